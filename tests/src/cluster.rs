@@ -1,9 +1,9 @@
 //! A cluster of real processes on loopback.
 //!
-//! Each cluster has an address of its own in 127.0.0.0/8, so fixed ports never collide. The servers are this binary,
-//! started again as `stela`; the output of each goes to a file beside its directory. Where a drill changes the links
-//! between servers, each server is known by the address of a proxy ([`Net`]). Processes that still run when the cluster
-//! is dropped are killed, each by its own id.
+//! Each cluster has its own address in 127.0.0.0/8, so fixed ports never collide. The servers are child processes that
+//! run this binary as `stela`, and each one writes its output to a file next to its data directory. If a drill injects
+//! network faults, each server advertises the address of a proxy ([`Net`]). Dropping the cluster kills its remaining
+//! processes by their ids.
 
 use std::net::IpAddr;
 use std::ops::Deref;
@@ -31,10 +31,10 @@ const BEHIND: usize = 20_000;
 /// The argument that makes this binary run as `stela`.
 pub const AS_STELA: &str = "as-stela";
 
-/// A command that runs this binary as `stela`.
+/// Returns a command that runs this binary as `stela`.
 ///
 /// # Errors
-/// Its path is not known.
+/// Fails if the path of this binary cannot be determined.
 pub fn stela() -> Result<Command> {
     let mut command = Command::new(std::env::current_exe()?);
     command.arg(AS_STELA);
@@ -43,27 +43,27 @@ pub fn stela() -> Result<Command> {
 
 /// One server.
 pub struct Server {
-    /// Its role.
+    /// The role of the server.
     pub role: Role,
-    /// The address at which others reach it.
+    /// The advertised address.
     pub endpoint: String,
-    /// Additional flags and environment variables for its next start.
+    /// Additional flags and environment variables for the server's next start.
     pub extra: Extra,
-    /// Its directory.
+    /// The data directory.
     pub dir: PathBuf,
-    /// The program that runs as this server; `None`: this binary.
+    /// The binary that the server runs, or `None` for this binary.
     pub program: Option<PathBuf>,
     listen: String,
     control: PathBuf,
     process: Process,
-    /// It has left the cluster, and is not started again.
+    /// Whether the server has left the cluster and must not be restarted.
     retired: bool,
 }
 
 /// Additional settings of a server.
 #[derive(Clone, Default, Debug)]
 pub struct Extra {
-    /// `--name=value`
+    /// Flags in the form `--name=value`.
     pub flags: Vec<String>,
     /// Names and values of environment variables.
     pub environment: Vec<(String, String)>,
@@ -78,13 +78,13 @@ pub struct Setup {
     pub tablets: usize,
     /// Puts a proxy in front of every server, so that links can fail.
     pub links: bool,
-    /// The program that all servers run at first; `None`: this binary.
+    /// The binary that all servers run initially, or `None` for this binary.
     pub program: Option<PathBuf>,
-    /// The program that the first tablet runs instead.
+    /// An older binary for the first tablet.
     pub old_tablet: Option<PathBuf>,
-    /// Allows faults inside the servers.
+    /// Enables fault injection inside the servers.
     pub faults: bool,
-    /// Allows faults inside the servers and power loss: every server records what it has not synced.
+    /// Enables fault injection and simulated power loss, for which every server records its unsynced changes.
     pub power: bool,
     /// Additional settings of every nameserver.
     pub nameserver: Extra,
@@ -129,7 +129,7 @@ pub struct Cluster {
     orders: u64,
     /// All servers, nameservers first.
     pub servers: Vec<Server>,
-    /// Dropped last: the servers have ended then.
+    /// Declared last, so that the directory is removed after the servers have exited.
     root: tempfile::TempDir,
 }
 
@@ -138,7 +138,7 @@ impl Cluster {
     /// the format level of that version is active.
     ///
     /// # Errors
-    /// A server did not become ready in time: its output is shown.
+    /// Fails if a server does not become ready in time. The error includes the servers' output.
     pub async fn start(setup: &Setup) -> Result<Self> {
         let [a, b, c]: [u8; 3] = rand::random();
         let mut cluster = Self::place(setup, [a.clamp(1, 254), b, c.clamp(1, 250)])?;
@@ -171,7 +171,7 @@ impl Cluster {
     /// Prepares a cluster at the address 127.a.b.c, without starting its servers.
     ///
     /// # Errors
-    /// Its directories cannot be created.
+    /// Fails if the directories cannot be created.
     pub fn place(setup: &Setup, [a, b, c]: [u8; 3]) -> Result<Self> {
         let root = tempfile::Builder::new().prefix("stela-drill-").tempdir()?;
         let ip = format!("127.{a}.{b}.{c}");
@@ -231,7 +231,7 @@ impl Cluster {
         self.root.path()
     }
 
-    /// The list of nameservers, as a flag takes it.
+    /// Returns the comma-separated nameserver addresses, as `--nameservers` expects them.
     #[must_use]
     pub fn nameservers(&self) -> &str {
         &self.nameservers
@@ -240,16 +240,16 @@ impl Cluster {
     /// Creates a client of the cluster.
     ///
     /// # Errors
-    /// No nameserver answers.
+    /// Fails if no nameserver responds.
     pub async fn client(&self) -> Result<Client> {
         self.client_of(0, Duration::from_secs(30)).await
     }
 
-    /// Creates a client of a group. The proxies identify the group by the client's address. `timeout` applies to its
-    /// requests.
+    /// Creates a client in the client group `group`, with `timeout` for its requests. The proxies identify the group by
+    /// the client's source address.
     ///
     /// # Errors
-    /// No nameserver answers.
+    /// Fails if no nameserver responds.
     pub async fn client_of(&self, group: u8, timeout: Duration) -> Result<Client> {
         let nameservers = self.nameservers.split(',').map(Into::into).collect();
         let [a, b, c] = self.ip;
@@ -265,10 +265,10 @@ impl Cluster {
         Ok(Client::connect(options).await?)
     }
 
-    /// Creates a client of that group for direct requests to a tablet.
+    /// Creates a client in `group` for direct requests to the tablet at index `at`.
     ///
     /// # Errors
-    /// The endpoint is invalid.
+    /// Fails if the endpoint is invalid.
     pub fn tablet_at(&self, at: usize, group: u8) -> Result<TabletClient<Channel>> {
         let [a, b, c] = self.ip;
         let source = self.net.as_ref().map(|_| IpAddr::from([127, a, b, c + 1 + group]));
@@ -279,12 +279,12 @@ impl Cluster {
     /// The network between the servers.
     ///
     /// # Errors
-    /// The cluster was set up without proxies.
+    /// Fails if the cluster was set up without proxies.
     pub fn net(&self) -> Result<&Net> {
         self.net.as_ref().context("this cluster has no links")
     }
 
-    /// One more nameserver with an empty directory, which does not run yet. Returns its position.
+    /// Adds a nameserver with an empty directory, without starting it. Returns its index.
     pub fn add_nameserver(&mut self) -> usize {
         let number = self.of(Role::Nameserver).len();
         let [a, b, c] = self.ip;
@@ -305,16 +305,16 @@ impl Cluster {
         self.servers.len() - 1
     }
 
-    /// A server that has ended has left the cluster.
+    /// Marks a stopped server as having left the cluster.
     pub fn retire(&mut self, at: usize) {
         self.servers[at].retired = true;
         self.list_nameservers();
     }
 
-    /// Gives a server that is down another address. The servers that run keep their lists of nameservers.
+    /// Gives a stopped server a new address. Running servers keep their old nameserver lists.
     ///
     /// # Errors
-    /// Its address has no port.
+    /// Fails if the server's address has no port.
     pub fn move_away(&mut self, at: usize) -> Result<()> {
         let server = &mut self.servers[at];
         let (host, port) = server.endpoint.rsplit_once(':').context("an address without a port")?;
@@ -332,14 +332,14 @@ impl Cluster {
     /// Starts a server that is down.
     ///
     /// # Errors
-    /// It runs already, or cannot be started.
+    /// Fails if the server is already running or cannot be started.
     pub fn launch(&mut self, at: usize) -> Result<()> {
         let nameservers = self.nameservers.clone();
         let keeps_power = self.loses_power(at);
         let server = &mut self.servers[at];
         ensure!(server.pid().is_none(), "{} runs already", server.endpoint);
         if keeps_power {
-            // Unless the power was cut, everything that the process before has written is there.
+            // Without a power cut, everything that the previous process wrote is kept, so its undo log is obsolete.
             let undo = faults::undo_dir(&server.control);
             fs::remove_dir_all(&undo)?;
             fs::create_dir_all(&fs::Disk::real(), &undo)?;
@@ -374,7 +374,7 @@ impl Cluster {
     /// Starts every server that is down, in the order of the list, and waits until all are ready.
     ///
     /// # Errors
-    /// One did not become ready.
+    /// Fails if a server does not become ready.
     pub async fn launch_all(&mut self) -> Result<()> {
         let here: Vec<usize> =
             (0..self.servers.len()).filter(|at| !self.servers[*at].retired).collect();
@@ -385,7 +385,7 @@ impl Cluster {
         }
         for at in here {
             if let Err(e) = self.await_ready(at).await {
-                // It may be waiting for another server, so the state of all is reported.
+                // The server may be waiting for another one, so the state of all servers is reported.
                 let state = |s: &mut Server| {
                     format!("{}: {:?}\n{}", s.endpoint, s.process.ended(), s.tail())
                 };
@@ -399,7 +399,7 @@ impl Cluster {
     /// Waits until a server that was started reports that it is ready.
     ///
     /// # Errors
-    /// It ended, or reported nothing for a minute.
+    /// Fails if the server exits, or is not ready within a minute.
     pub async fn await_ready(&mut self, at: usize) -> Result<()> {
         let server = &mut self.servers[at];
         let endpoint = server.endpoint.clone();
@@ -409,7 +409,7 @@ impl Cluster {
     /// Sends SIGKILL.
     ///
     /// # Errors
-    /// It does not run.
+    /// Fails if the server is not running.
     pub fn kill(&mut self, at: usize) -> Result<()> {
         if let Some(net) = &self.net {
             net.down(at);
@@ -419,10 +419,10 @@ impl Cluster {
         Ok(())
     }
 
-    /// Sends SIGTERM and waits for the clean end.
+    /// Sends SIGTERM and waits for a clean exit.
     ///
     /// # Errors
-    /// It does not run, or ends with another status than 0.
+    /// Fails if the server is not running, or exits with a non-zero status.
     pub fn stop(&mut self, at: usize) -> Result<()> {
         self.signal(at, Signal::TERM)?;
         if let Some(net) = &self.net {
@@ -439,7 +439,7 @@ impl Cluster {
     /// Sends SIGSTOP. The server's connections stay open.
     ///
     /// # Errors
-    /// It does not run.
+    /// Fails if the server is not running.
     pub fn pause(&self, at: usize) -> Result<()> {
         self.signal(at, Signal::STOP)
     }
@@ -447,7 +447,7 @@ impl Cluster {
     /// Sends SIGCONT.
     ///
     /// # Errors
-    /// It does not run.
+    /// Fails if the server is not running.
     pub fn resume(&self, at: usize) -> Result<()> {
         self.signal(at, Signal::CONT)
     }
@@ -457,11 +457,10 @@ impl Cluster {
         server.signal(signal).with_context(|| server.endpoint.clone())
     }
 
-    /// Sets the faults inside a server, in place of earlier ones. If the server is down, they apply from its next
-    /// start.
+    /// Replaces the faults that are injected into a server. If the server is down, they apply from its next start.
     ///
     /// # Errors
-    /// The server does not confirm the faults, or the cluster was set up without them.
+    /// Fails if the server does not confirm the faults, or if fault injection is disabled.
     pub async fn order(&mut self, at: usize, faults: Faults) -> Result<()> {
         ensure!(self.faults, "this cluster has no faults");
         self.orders += 1;
@@ -469,21 +468,21 @@ impl Cluster {
         faults::order(&self.servers[at].control, ordered, self.is_up(at)).await
     }
 
-    /// Simulates a power loss of a killed server's machine: all or some of what it had not synced is undone. Returns
-    /// the number of undone operations, and the number of operations that were not durable.
+    /// Simulates a power loss on the machine of a killed server by undoing all or some of its unsynced changes. Returns
+    /// the number of undone operations and the number of operations that were not durable.
     ///
     /// # Errors
-    /// The server runs, or the cluster was set up without power loss.
+    /// Fails if the server is running, or if the cluster was set up without power loss.
     pub fn power_cut(&self, at: usize, cut: Cut, random: &mut StdRng) -> Result<(usize, usize)> {
         let server = &self.servers[at];
         ensure!(server.pid().is_none(), "{} runs", server.endpoint);
         faults::power_cut(&server.dir, &faults::undo_dir(&server.control), cut, random)
     }
 
-    /// Waits until a running server ends by itself. Returns `false` if it has not ended within `limit`.
+    /// Waits for a running server to exit on its own. Returns `false` if it is still running after `limit`.
     ///
     /// # Errors
-    /// It does not run.
+    /// Fails if the server is not running.
     pub async fn await_end(&mut self, at: usize, limit: Duration) -> Result<bool> {
         let deadline = Instant::now() + limit;
         let server = &mut self.servers[at];
@@ -501,7 +500,7 @@ impl Cluster {
         Ok(true)
     }
 
-    /// Returns whether it runs, as far as is known.
+    /// Returns whether the server was started and has not been seen to exit.
     #[must_use]
     pub fn is_up(&self, at: usize) -> bool {
         self.servers[at].pid().is_some()
@@ -510,17 +509,17 @@ impl Cluster {
     /// Removes the directory of a server that is down.
     ///
     /// # Errors
-    /// It runs, or the directory cannot be removed.
+    /// Fails if the server is running, or if the directory cannot be removed.
     pub fn wipe(&self, at: usize) -> Result<()> {
         let server = &self.servers[at];
         ensure!(server.pid().is_none(), "{} runs", server.endpoint);
         Ok(fs::remove_dir_all(&server.dir)?)
     }
 
-    /// Ends all faults: links pass, suspended servers continue, stopped ones are started.
+    /// Restores all links, resumes paused servers and restarts stopped ones.
     ///
     /// # Errors
-    /// A server does not become ready.
+    /// Fails if a server does not become ready.
     pub async fn heal(&mut self) -> Result<()> {
         if let Some(net) = &self.net {
             net.heal();
@@ -533,34 +532,34 @@ impl Cluster {
         self.launch_all().await
     }
 
-    /// The position of the server with that endpoint.
+    /// Returns the index of the server with this endpoint.
     #[must_use]
     pub fn find(&self, endpoint: &str) -> Option<usize> {
         self.servers.iter().position(|s| s.endpoint == endpoint)
     }
 
-    /// The positions of the servers of a role.
+    /// Returns the indexes of the servers with this role.
     #[must_use]
     pub fn of(&self, role: Role) -> Vec<usize> {
         (0..self.servers.len()).filter(|at| self.servers[*at].role == role).collect()
     }
 
-    /// The positions of those that have not left the cluster.
+    /// Returns the indexes of the servers with this role that have not left the cluster.
     #[must_use]
     pub fn present(&self, role: Role) -> Vec<usize> {
         self.of(role).into_iter().filter(|at| !self.servers[*at].retired).collect()
     }
 
-    /// Returns whether a power loss of this server can be simulated: it has recorded what it did not sync.
+    /// Returns whether a power loss can be simulated for this server, which requires that it has an undo log.
     #[must_use]
     pub fn loses_power(&self, at: usize) -> bool {
         faults::has_notes(&faults::undo_dir(&self.servers[at].control))
     }
 
-    /// Returns whether the server has ended by itself since its start. It then counts as down.
+    /// Returns whether the server has exited on its own. If so, it counts as down from now on.
     ///
     /// # Errors
-    /// Its state cannot be read.
+    /// Fails if the state of the process cannot be read.
     pub fn reap(&mut self, at: usize) -> Result<bool> {
         let process = &mut self.servers[at].process;
         let ended = process.ended().is_some();
@@ -573,7 +572,7 @@ impl Cluster {
     /// Runs one command of `ns_client` and returns its standard output.
     ///
     /// # Errors
-    /// The command cannot be started.
+    /// Fails if the command cannot be started.
     pub fn ns_client(&self, args: &[&str]) -> Result<String> {
         let output = stela()?
             .arg("--role=ns_client")
@@ -585,7 +584,7 @@ impl Cluster {
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 
-    /// A figure of the kernel about a running server: the number after `name` in that file of its directory in /proc.
+    /// Returns the number that follows `name` in `/proc/<pid>/<file>` of a running server.
     pub fn figure(&self, at: usize, file: &str, name: &str) -> Option<u64> {
         let pid = self.servers[at].pid()?;
         let text = fs::read_to_string(format!("/proc/{pid}/{file}")).ok()?;
@@ -593,24 +592,24 @@ impl Cluster {
         figure.split_whitespace().next()?.parse().ok()
     }
 
-    /// The memory of a running server, in KiB.
+    /// Returns the resident memory of a running server, in KiB.
     pub fn resident(&self, at: usize) -> Option<u64> {
         self.figure(at, "status", "VmRSS:")
     }
 
-    /// The process ids of the servers that run.
+    /// Returns the process ids of the running servers.
     #[must_use]
     pub fn pids(&self) -> Vec<u32> {
         self.servers.iter().filter_map(|s| s.pid()).collect()
     }
 
-    /// Every line in which a server reports a panic.
+    /// Returns every output line in which a server reports a panic.
     #[must_use]
     pub fn panics(&self) -> Vec<String> {
         self.said("panicked at")
     }
 
-    /// Every line of a server's output with this text.
+    /// Returns every line of the servers' output that contains `text`.
     #[must_use]
     pub fn said(&self, text: &str) -> Vec<String> {
         let lines = |s: &Server| -> Vec<String> {
@@ -623,7 +622,7 @@ impl Cluster {
         self.servers.iter().flat_map(lines).collect()
     }
 
-    /// Keeps the directories after a failure, and returns where they are.
+    /// Kills the servers but keeps their directories for debugging, and returns the root directory.
     #[must_use]
     pub fn keep(mut self) -> PathBuf {
         for server in &mut self.servers {

@@ -1,8 +1,8 @@
-//! Many tablets as the nameservers see them, each with a port of its own: they register, report that they serve what they
-//! lead, add their followers to the in-sync set again, and hold no data.
+//! Many fake tablets for scale tests of the nameservers. Each one has its own port, registers, reports that it serves
+//! the partitions it leads, and adds its followers back to the in-sync set. They hold no data.
 //!
-//! A tablet that is *away* sends and reads nothing while its connections stay open, like behind a network that drops
-//! its packets. Its port still answers: then the nameserver is the one that is cut off.
+//! An *unreachable* tablet neither sends nor reads while its connections stay open, as if the network dropped its
+//! packets. Its port still accepts connections, so it looks as if the nameserver were the one that is partitioned.
 
 use std::net::{Ipv4Addr, TcpListener};
 use std::sync::Arc;
@@ -13,17 +13,17 @@ use parking_lot::Mutex;
 use stela_test_support::member::{self, Disk, Known};
 use stela_types::level::Level;
 
-/// The tablets.
+/// A set of fake tablets.
 pub struct Fleet {
     tablets: Vec<Arc<Mutex<Known>>>,
     runtime: Option<tokio::runtime::Runtime>,
 }
 
 impl Fleet {
-    /// Starts that many tablets on that address.
+    /// Starts `tablets` fake tablets on `address`.
     ///
     /// # Errors
-    /// There is no port left.
+    /// Fails if no port is available.
     pub fn start(tablets: usize, address: Ipv4Addr, nameservers: &str) -> Result<Self> {
         let runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
@@ -46,7 +46,7 @@ impl Fleet {
         self.tablets.len()
     }
 
-    /// Makes a tablet go away or return.
+    /// Makes a tablet unreachable, or reachable again.
     pub fn away(&self, tablet: usize, away: bool) {
         self.tablets[tablet].lock().mute = away;
     }

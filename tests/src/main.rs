@@ -1,5 +1,5 @@
-//! Tests of what Stela promises: drills on real processes, the crash test of the log, and the simulation. One command
-//! each.
+//! The test harness for Stela's guarantees: fault drills on real processes, crash tests of the log, and the
+//! deterministic simulation.
 
 mod check;
 mod cluster;
@@ -35,29 +35,29 @@ use crate::history::Stored;
 const SHORT_SEGMENTS_VARIABLE: &str = "STELA_TESTS_SHORT_SEGMENTS";
 const SHORT_SEGMENT_BYTES: u64 = 2 << 20;
 
-/// Drills and checks of Stela. Each prints what it does, then PASS (exit status 0), FAIL (1) or UNKNOWN (2: too
-/// little evidence). The exit status 3 means invalid arguments, or an error before the verdict.
+/// Fault drills and checks for Stela. Each prints its progress and then a verdict: PASS (exit status 0), FAIL (1) or
+/// UNKNOWN (2, too little evidence). Exit status 3 means invalid arguments, or an error before the verdict.
 #[derive(Parser)]
 #[command(name = "stela-tests", version, max_term_width = 100)]
 enum Command {
-    /// A fault drill on real processes on loopback
+    /// Run a fault drill on real processes on loopback
     Drill {
-        /// Its name
+        /// Name of the drill
         #[arg(ignore_case = true)]
         drill: Drill,
-        /// The seed of everything that is random in it
+        /// Seed for the drill's random choices
         #[arg(long, default_value_t = 1)]
         seed: u64,
-        /// How many faults (default: as many as there is time for)
+        /// Number of faults to inject (default: as many as time allows)
         #[arg(long)]
         rounds: Option<usize>,
-        /// How long (default: the drill's own time)
+        /// Duration in seconds (default: depends on the drill)
         #[arg(long)]
         seconds: Option<u64>,
-        /// The longest fault, in seconds (default: the drill's own)
+        /// Maximum duration of a fault, in seconds (default: depends on the drill)
         #[arg(long)]
         longest: Option<u64>,
-        /// Show times without judging them, for a machine that is busy with something else
+        /// Report timings without checking their limits, for use on a busy machine
         #[arg(long)]
         untimed: bool,
         /// Fail if the drill takes longer than this many seconds
@@ -71,18 +71,18 @@ enum Command {
         /// The file, or its directory
         history: PathBuf,
     },
-    /// The simulation of replication and failover: the code that decides, under a seeded scheduler
+    /// Simulate replication and failover by running the real decision logic under a seeded scheduler
     Sim(sim::Args),
-    /// Every drill in its short form, timed and one at a time, with the upgrades from each release
+    /// Run the short form of every drill, timed and one at a time, including upgrades from each release
     Suite(suite::Args),
-    /// Every drill and the simulation with many seeds; goes on where it was interrupted, and ends with a table
+    /// Run every drill and the simulation with many seeds, resume after an interruption, and print a summary table
     Nightly(nightly::Args),
-    /// Puts through the code of a leader and a follower, in one thread and without a network, for tests/bench/cost
+    /// Run puts through the leader and follower code in one thread, without a network, for tests/bench/cost
     Put {
-        /// How many
+        /// Number of puts
         puts: u64,
     },
-    /// Load on a peer of Stela, for tests/bench/compare; prints the requests per second
+    /// Generate load on Redis or etcd for tests/bench/compare, and print the requests per second
     #[command(subcommand)]
     Peer(peers::Peer),
 }
@@ -101,7 +101,7 @@ fn main() -> ExitCode {
     }
     let command = match Command::try_parse() {
         Ok(command) => command,
-        // The exit status that clap uses for invalid arguments is that of an inconclusive drill.
+        // By default clap exits with status 2, which here means an inconclusive drill.
         Err(error) if error.use_stderr() => {
             let _ = error.print();
             return ExitCode::from(3);

@@ -1,7 +1,7 @@
-//! What is long by nature: every drill and the simulation, with many seeds.
+//! The nightly tier, which runs every drill and the simulation with many seeds.
 //!
-//! Each seed of each part is a process of its own that takes a few minutes. What it prints is kept in a file, and its
-//! verdict in `results`. A run that was interrupted goes on behind the last verdict. A table is the end.
+//! Each seed of each test runs in its own process for a few minutes. Its output is saved to a log file, and its verdict
+//! to `results`. An interrupted run resumes after the last verdict, and a summary table is printed at the end.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -19,33 +19,33 @@ use crate::suite::drill_command;
 
 /// The file with a line for each verdict: part, seed, verdict and seconds, separated by tabs.
 const RESULTS: &str = "results";
-/// The seeds of the simulation that one process runs.
+/// The number of simulation seeds that one process runs.
 const BATCH: u64 = 2000;
 /// A drill fails if it runs this much longer than `--seconds`. Some drills have a fixed amount of work instead.
 const OVERRUN_TIMEOUT_SECONDS: u64 = 3600;
-/// The simulation, beside the drills.
+/// The name that selects the simulation instead of a drill.
 const SIM: &str = "sim";
 
 /// The arguments of `nightly`.
 #[derive(clap::Args)]
 pub struct Args {
-    /// Run only these: names of drills, or sim
+    /// Run only these tests: names of drills, or sim
     parts: Vec<String>,
-    /// How many seeds each part has
+    /// Number of seeds for each test
     #[arg(long, default_value_t = 3)]
     seeds: u64,
-    /// How long a drill goes on with one seed, in seconds, if it has no end of its own
+    /// Duration of each open-ended drill per seed, in seconds
     #[arg(long, default_value_t = 180)]
     seconds: u64,
-    /// Where results are kept
+    /// Directory for results and logs
     #[arg(long, default_value = "target/nightly")]
     dir: PathBuf,
-    /// Forget earlier results, and begin again
+    /// Discard earlier results and start over
     #[arg(long)]
     again: bool,
 }
 
-/// One seed of one part.
+/// The result of one test with one seed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct Ended {
     part: String,
@@ -59,7 +59,7 @@ impl Ended {
         format!("{}\t{}\t{}\t{}\n", self.part, self.seed, self.outcome, self.seconds)
     }
 
-    /// `None`: the line was not written to its end.
+    /// Parses a line of the results file. Returns `None` if the line is incomplete.
     fn parse(line: &str) -> Option<Self> {
         let mut fields = line.split('\t');
         let (part, seed) = (fields.next()?.to_owned(), fields.next()?.parse().ok()?);
@@ -73,10 +73,10 @@ impl Ended {
     }
 }
 
-/// Runs what has no verdict yet, prints the table, and returns the worst verdict.
+/// Runs every test and seed that has no verdict yet, prints the table, and returns the worst verdict.
 ///
 /// # Errors
-/// There is no such part, or the directory cannot be written.
+/// Fails if a test name is unknown, or if the directory cannot be written.
 pub fn run(args: &Args) -> Result<Outcome> {
     let drills = Drill::value_variants().iter().map(Drill::to_string);
     let all: Vec<String> = drills.chain([SIM.to_owned()]).collect();
@@ -92,7 +92,7 @@ pub fn run(args: &Args) -> Result<Outcome> {
         fs::read_to_string(&results)?
     };
     let mut ended: Vec<Ended> = known.lines().filter_map(Ended::parse).collect();
-    // Seed by seed, so that each part has had a turn when the night is short.
+    // Seeds are the outer loop, so that every test has run at least once if the run is interrupted early.
     for seed in 1..=args.seeds {
         for part in all.iter().filter(wanted) {
             if ended.iter().any(|it| (&it.part, it.seed) == (part, seed)) {
@@ -136,7 +136,7 @@ fn step(part: &str, seed: u64, args: &Args) -> Result<Ended> {
     Ok(Ended { part: part.to_owned(), seed, outcome, seconds: begun.elapsed().as_secs() })
 }
 
-/// A line for each part, and the file of each seed that did not pass.
+/// Formats one line per test, with the log file of each seed that did not pass.
 fn table(ended: &[Ended], dir: &Path) -> String {
     let mut parts: BTreeMap<&str, Vec<&Ended>> = BTreeMap::new();
     ended.iter().for_each(|it| parts.entry(&it.part).or_default().push(it));

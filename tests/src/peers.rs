@@ -1,5 +1,5 @@
-//! Load on the peers that `tests/bench/compare` measures beside Stela, where their own tools cannot produce it: Redis
-//! with an acknowledgement of its replicas, and etcd.
+//! Load generators for the systems that `tests/bench/compare` compares with Stela, where their own tools cannot produce
+//! the workload: Redis with replica acknowledgements, and etcd.
 
 use std::time::{Duration, Instant};
 
@@ -11,14 +11,14 @@ use tokio::task::JoinSet;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::Endpoint;
 
-/// A peer, and how it is reached.
+/// The system to benchmark, and its address.
 #[derive(clap::Subcommand)]
 pub enum Peer {
     /// Redis: SET, and WAIT until the replicas have it
     RedisWait {
         /// The port of the master on 127.0.0.1
         port: u16,
-        /// How many replicas must have each value
+        /// Number of replicas that must acknowledge each value
         #[arg(long, default_value_t = 2)]
         replicas: u32,
         #[command(flatten)]
@@ -34,19 +34,19 @@ pub enum Peer {
     },
 }
 
-/// The load.
+/// The workload parameters.
 #[derive(clap::Args, Clone)]
 pub struct Load {
-    /// Callers, each of which waits for its answer
+    /// Number of concurrent callers, each with one request in flight
     #[arg(long, default_value_t = 50)]
     callers: u32,
-    /// Seconds
+    /// Duration in seconds
     #[arg(long, default_value_t = 5)]
     seconds: u64,
     /// Bytes in each value
     #[arg(long, default_value_t = 100)]
     value_size: usize,
-    /// Different keys
+    /// Number of distinct keys
     #[arg(long, default_value_t = 10_000)]
     keys: u32,
 }
@@ -57,7 +57,7 @@ impl Load {
     }
 }
 
-/// Runs the load and prints how many requests were answered in a second.
+/// Runs the load and prints the throughput in requests per second.
 pub async fn run(peer: Peer) -> Result<()> {
     let mut callers = JoinSet::new();
     let load = match &peer {
@@ -123,7 +123,7 @@ struct Put {
     value: Vec<u8>,
 }
 
-/// etcd's `PutResponse`, of which nothing is read.
+/// etcd's `PutResponse`, whose fields are ignored.
 #[derive(Clone, PartialEq, Message)]
 struct Stored {}
 

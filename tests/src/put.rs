@@ -1,5 +1,6 @@
-//! What a put costs in the code of a leader and of a follower: the check of the request, its id, the log, the index, the
-//! frames between both, and the acknowledgement. Without sockets, tasks and clocks, each run does exactly the same.
+//! Measures the cost of a put on a leader and a follower: request validation, the request id, the log, the index, the
+//! replication frames and the acknowledgement. The workload uses no sockets, tasks or clocks, so every run does exactly
+//! the same work.
 
 use std::time::Duration;
 
@@ -17,14 +18,14 @@ use self::parts::{Costs, PARTITIONS, Parts, Shape, open, table};
 
 #[path = "../../tablet/benches/engine/parts.rs"]
 #[allow(dead_code, clippy::unwrap_used)]
-// the benchmark uses all of it, and what fails there ends it
+// The benchmark uses the whole module, and may panic on a failure.
 mod parts;
 
-/// The puts that arrive together.
+/// The number of puts that arrive together.
 const BATCH: u64 = 8;
-/// How long the follower's sync may wait.
+/// The longest time for which the follower may delay its sync.
 const SYNC: Duration = Duration::from_millis(10);
-/// More than any message has, in bytes.
+/// A size limit that no replication message reaches.
 const LONGEST: usize = 64 << 20;
 
 pub fn run(puts: u64) -> Result<()> {
@@ -36,8 +37,8 @@ pub fn run(puts: u64) -> Result<()> {
     for first in (0..puts).step_by(BATCH as usize) {
         let rows = first..puts.min(first + BATCH);
         let requests: Vec<_> = rows.map(|n| parts.request(shape.row(&table, n))).collect();
-        let at = parts.put(&leader, &requests, &mut costs);
-        let acked = replicate(&leader, &follower, &at)?;
+        let positions = parts.put(&leader, &requests, &mut costs);
+        let acked = replicate(&leader, &follower, &positions)?;
         ensure!(acked == requests.len(), "{acked} of {} puts are acknowledged", requests.len());
     }
     let stored: u64 = parts.offsets.iter().sum();
@@ -45,11 +46,12 @@ pub fn run(puts: u64) -> Result<()> {
     Ok(())
 }
 
-/// Sends the records there to a follower, which appends and acknowledges them. Returns how many it did.
+/// Sends the records at these log positions to a follower, which appends and acknowledges them. Returns the number of
+/// acknowledged records.
 fn replicate(leader: &Log, follower: &Log, at: &[Position]) -> Result<usize> {
     let mut sent = vec![BytesMut::new(); PARTITIONS as usize];
     for at in at {
-        let record = leader.read(*at).context("a record that was just written")?;
+        let record = leader.read(*at).context("cannot read a record that was just written")?;
         sent[record.partition().pid.0 as usize].extend_from_slice(record.raw());
     }
     let runs = (0..PARTITIONS).zip(sent).filter(|(_, records)| !records.is_empty());
@@ -63,31 +65,31 @@ fn replicate(leader: &Log, follower: &Log, at: &[Position]) -> Result<usize> {
     let message = FollowerBox::default().into_message(runs.collect(), Level::KNOWN);
     let arrived: pb::ToFollower = carried(&message)?;
 
-    let (mut pieces, mut acks) = (Vec::<Bytes>::new(), LeaderBox::default());
+    let (mut raw_records, mut acks) = (Vec::<Bytes>::new(), LeaderBox::default());
     for run in &arrived.runs {
         for record in log::parse(&run.records) {
             let record = record?;
             let (epoch, offset) = (Epoch(1), record.offset);
-            pieces.push(run.records.slice_ref(record.raw));
+            raw_records.push(run.records.slice_ref(record.raw));
             acks.message(record.partition, ToLeader::Ack { epoch, nonce: 1, offset });
         }
     }
-    let raw: Vec<Piece<'_>> = pieces.iter().map(|raw| Piece::Raw(raw)).collect();
+    let raw: Vec<Piece<'_>> = raw_records.iter().map(|raw| Piece::Raw(raw)).collect();
     follower.append_within(&raw, SYNC)?;
-    let answer: pb::ToLeader = carried(&acks.into_message())?;
-    let acked = wire::from_follower(&answer).context("what a follower says can be read")?;
-    ensure!(acked.len() == arrived.runs.len(), "each partition is acknowledged once");
+    let reply: pb::ToLeader = carried(&acks.into_message())?;
+    let acked = wire::from_follower(&reply).context("cannot decode the follower's reply")?;
+    ensure!(acked.len() == arrived.runs.len(), "each partition must be acknowledged once");
     ensure!(
         acked
             .iter()
             .all(|(_, ack)| matches!(ack, ToLeader::Ack { offset, .. } if *offset > Offset(0)))
     );
-    Ok(pieces.len())
+    Ok(raw_records.len())
 }
 
-/// A message as it arrives over a link.
+/// Encodes and decodes a message, as a replication link does.
 fn carried<M: prost::Message + Default>(message: &M) -> Result<M> {
     let mut bytes = BytesMut::new();
     frame::put(message, &mut bytes);
-    frame::take(&mut bytes, LONGEST)?.context("a message is whole")
+    frame::take(&mut bytes, LONGEST)?.context("the frame is incomplete")
 }

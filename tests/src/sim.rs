@@ -27,7 +27,7 @@ pub struct Args {
     /// Run with each rule broken on purpose in turn; the simulation must detect all of them
     #[arg(long, conflicts_with_all = ["mistake", "trace"])]
     mistakes: bool,
-    /// Use this profile for all seeds instead of one by seed
+    /// Use this profile for all seeds, instead of deriving the profile from the seed
     #[arg(long)]
     profile: Option<String>,
 }
@@ -35,7 +35,7 @@ pub struct Args {
 /// Runs the command and prints the result.
 ///
 /// # Errors
-/// There is no such mistake or profile.
+/// Fails if the named mistake or profile does not exist.
 pub fn run_command(args: &Args) -> anyhow::Result<Outcome> {
     let mistake = args.mistake.as_deref().map(mistake_named).transpose()?;
     let forced =
@@ -43,16 +43,16 @@ pub fn run_command(args: &Args) -> anyhow::Result<Outcome> {
     let choose = |seed| forced.unwrap_or_else(|| profile::of_seed(seed));
     let outcome = if args.trace {
         println!("seed {}, profile {}", args.seed, choose(args.seed).name);
-        let ended = run(args.seed, choose(args.seed), mistake, true);
-        println!("{}", ended.broken.as_deref().unwrap_or("all promises were kept"));
-        pass(ended.broken.is_some() == mistake.is_some())
+        let result = run(args.seed, choose(args.seed), mistake, true);
+        println!("{}", result.broken.as_deref().unwrap_or("all promises were kept"));
+        pass(result.broken.is_some() == mistake.is_some())
     } else if args.mistakes || mistake.is_some() {
         let planted = mistake.map_or(mistake::ALL, std::slice::from_ref);
-        let most = args.seeds.unwrap_or(5000);
-        // Every mistake is tried, also after one that was not detected.
-        let noticed = planted.iter().filter(|m| is_noticed(m, args.seed, most)).count();
-        println!("{noticed} of {} deliberate mistakes detected", planted.len());
-        pass(noticed == planted.len())
+        let max_seeds = args.seeds.unwrap_or(5000);
+        // Every mistake is tried, even if an earlier one was not detected.
+        let detected = planted.iter().filter(|m| is_noticed(m, args.seed, max_seeds)).count();
+        println!("{detected} of {} deliberate mistakes detected", planted.len());
+        pass(detected == planted.len())
     } else {
         let report = batch(args.seed, args.seeds.unwrap_or(2000), None, choose);
         println!("{report}");
@@ -67,19 +67,20 @@ pub fn run_command(args: &Args) -> anyhow::Result<Outcome> {
     Ok(outcome)
 }
 
-fn is_noticed(mistake: &Mistake, from: u64, seeds: u64) -> bool {
-    let began = Instant::now();
-    let noticed = hunt(mistake, from, seeds);
+/// Searches for a seed that detects the mistake, prints the result, and returns whether one was found.
+fn is_noticed(mistake: &Mistake, first_seed: u64, seeds: u64) -> bool {
+    let started = Instant::now();
+    let detected = hunt(mistake, first_seed, seeds);
     print!("{:<4} {}: ", mistake.name, mistake.what);
-    match &noticed {
-        Some(broken) => println!("detected after {} runs: {broken}", broken.seed - from + 1),
-        None => println!("NOT detected in {seeds} runs ({:.1} s)", began.elapsed().as_secs_f64()),
+    match &detected {
+        Some(broken) => println!("detected after {} runs: {broken}", broken.seed - first_seed + 1),
+        None => println!("NOT detected in {seeds} runs ({:.1} s)", started.elapsed().as_secs_f64()),
     }
-    noticed.is_some()
+    detected.is_some()
 }
 
-fn pass(kept: bool) -> Outcome {
-    if kept { Outcome::Pass } else { Outcome::Fail }
+fn pass(passed: bool) -> Outcome {
+    if passed { Outcome::Pass } else { Outcome::Fail }
 }
 
 fn mistake_named(name: &str) -> anyhow::Result<&'static Mistake> {

@@ -1,4 +1,4 @@
-//! The directory of a stopped nameserver.
+//! Opens the data directory of a stopped nameserver.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -11,13 +11,14 @@ use stela_meta::raft::log::LogStore;
 use stela_meta::raft::machine::Machine;
 use stela_meta::raft::stored;
 
-/// Opens the log and the state, as the nameserver does.
+/// Opens the Raft log and the state machine, as the nameserver does at startup.
 ///
 /// # Errors
-/// The nameserver would not start from this directory.
+/// Fails if a nameserver could not start from this directory.
 pub fn open(dir: &Path) -> Result<(LogStore, Machine)> {
     let identity = Identity::read(dir)?;
-    let identity = identity.with_context(|| format!("{} is no nameserver's", dir.display()))?;
+    let identity = identity
+        .with_context(|| format!("{} is not a nameserver's data directory", dir.display()))?;
     let owner = Keeper::new(Disk::real(), dir.to_owned(), identity);
     let segment = RaftConfig::default().segment_bytes;
     Ok(stored::open(Disk::real(), dir, segment, owner, Arc::new(()), |_| {})?)

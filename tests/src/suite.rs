@@ -1,4 +1,4 @@
-//! The drills tier: every drill in its short form, with its time limits judged.
+//! The drills tier, which runs every drill in its short form and enforces its time limits.
 //!
 //! The drills run one at a time, each in a process of its own, so that no drill disturbs the timing of another.
 
@@ -28,12 +28,12 @@ pub struct Args {
     dir: PathBuf,
 }
 
-/// The arguments that shorten a drill, or `None` for a drill that only `nightly` runs. The match has no wildcard, so a new
-/// drill does not compile until it has a short form.
+/// Returns the arguments that shorten a drill, or `None` for a drill that only `nightly` runs. The match has no
+/// wildcard, so a new drill does not compile until it has a short form.
 fn short_form(drill: Drill) -> Option<&'static str> {
     use Drill::*;
     Some(match drill {
-        // It misses its latency limit on two cores (docs/drills.md).
+        // This drill misses its latency limit on two cores (docs/drills.md).
         Stall => return None,
         Membership | QuorumLoss | MetadataLoss | Move | Appendix | Index | Corrections => "",
         OpenmldbImport | OpenmldbTroubles | FarApart | Secure | Closed | ClosedMixed => "",
@@ -63,7 +63,8 @@ fn short_form(drill: Drill) -> Option<&'static str> {
         Starts => "--rounds 100",
         Larger => "--longest 128",
         Rewrites => "--stored-mb 1000 --log-keep-mb 64",
-        // These compare throughputs, which a run of a few seconds does not measure. `nightly` judges them.
+        // These drills compare throughputs, which a run of a few seconds cannot measure. `nightly` checks their
+        // results.
         BackupSpeed => "--stored-mb 100 --untimed",
         OpenmldbSpeed => "--imported 200000 --untimed",
     })
@@ -81,7 +82,7 @@ struct Run {
 /// Runs the drills, and prints a line for each. The suite passes only if every drill passes.
 ///
 /// # Errors
-/// A selected drill has no short form, a release cannot be built, or the output cannot be stored.
+/// Fails if a selected drill has no short form, a release cannot be built, or the output cannot be stored.
 pub fn run(args: &Args) -> Result<Outcome> {
     let runs = select(&args.drills)?;
     fs::create_dir_all(&Disk::real(), &args.dir)?;
@@ -111,7 +112,8 @@ fn select(selected: &[Drill]) -> Result<Vec<Run>> {
             for commit in releases() {
                 let upgrade_from = Some(release_binary(&commit)?);
                 let name = format!("upgrade-from-{commit}");
-                // Releases are built without optimization. The run above judges the times of a rolling restart.
+                // Releases are built without optimization, so only the run above checks the timing of a rolling
+                // restart.
                 runs.push(Run { name, drill, arguments: "--rounds 1 --untimed", upgrade_from });
             }
         }
@@ -119,10 +121,10 @@ fn select(selected: &[Drill]) -> Result<Vec<Run>> {
     Ok(runs)
 }
 
-/// The command that runs a drill with a time limit. A drill that needs a disk keeps its data in `dir`.
+/// Builds the command that runs a drill with a time limit. A drill that needs a disk keeps its data in `dir`.
 ///
 /// # Errors
-/// The path of this binary or of `dir` cannot be determined.
+/// Fails if the path of this binary or of `dir` cannot be determined.
 pub fn drill_command(drill: Drill, timeout_seconds: u64, dir: &Path) -> Result<Command> {
     let mut command = Command::new(std::env::current_exe()?);
     command.args(["drill", &drill.to_string(), "--timeout", &timeout_seconds.to_string()]);

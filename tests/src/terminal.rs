@@ -23,7 +23,7 @@ impl Terminal {
     /// Starts `command` in a new terminal.
     ///
     /// # Errors
-    /// There is no terminal, or the program cannot be started.
+    /// Fails if no pseudoterminal can be opened, or if the program cannot be started.
     pub fn start(mut command: Command) -> Result<Self> {
         let master = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY)?;
         grantpt(&master)?;
@@ -32,25 +32,25 @@ impl Terminal {
         let slave =
             || rustix::fs::open(name.as_c_str(), OFlags::RDWR | OFlags::NOCTTY, Mode::empty());
         command.stdin(Stdio::from(slave()?)).stdout(Stdio::from(slave()?)).stderr(Stdio::null());
-        // A terminal without cursor movements: prompts are printed and lines are read plainly.
+        // A dumb terminal has no cursor movement, so prompts and input lines are plain text.
         command.env("TERM", "dumb");
         let child = command.spawn()?;
         drop(command);
-        let (master, seen) = (Arc::new(master), Arc::new(Mutex::new(String::new())));
-        let (reader, text) = (master.clone(), seen.clone());
+        let (master, output) = (Arc::new(master), Arc::new(Mutex::new(String::new())));
+        let (reader, text) = (master.clone(), output.clone());
         std::thread::spawn(move || {
             let mut buffer = [0; 4096];
             while let Ok(n @ 1..) = rustix::io::read(&*reader, &mut buffer) {
                 text.lock().push_str(&String::from_utf8_lossy(&buffer[..n]));
             }
         });
-        Ok(Self { child, master, seen, taken: 0 })
+        Ok(Self { child, master, seen: output, taken: 0 })
     }
 
     /// Types a line.
     ///
     /// # Errors
-    /// The terminal is gone.
+    /// Fails if the terminal is closed.
     pub fn type_line(&mut self, line: &str) -> Result<()> {
         let mut master = std::fs::File::from(self.master.try_clone()?);
         master.write_all(line.as_bytes())?;
@@ -58,19 +58,20 @@ impl Terminal {
         Ok(())
     }
 
-    /// What was printed since the last call, up to the next prompt (text that ends in `> `), which is included.
+    /// Waits for the next prompt (text that ends in `> `). Returns the output since the previous call, including the
+    /// prompt.
     ///
     /// # Errors
-    /// There is none within half a minute.
+    /// Fails if no prompt appears within 30 seconds.
     pub fn until_prompt(&mut self) -> Result<String> {
         let deadline = Instant::now() + Duration::from_secs(30);
         loop {
             {
-                let seen = self.seen.lock();
-                let new = &seen[self.taken..];
+                let output = self.seen.lock();
+                let new = &output[self.taken..];
                 if new.ends_with("> ") {
                     let text = new.replace('\r', "");
-                    self.taken = seen.len();
+                    self.taken = output.len();
                     return Ok(text);
                 }
                 if Instant::now() > deadline {
@@ -84,7 +85,7 @@ impl Terminal {
 
 impl Drop for Terminal {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // The child may already have exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }

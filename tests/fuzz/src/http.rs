@@ -1,4 +1,4 @@
-//! Requests for rows over HTTP, to a gateway whose cluster is in memory.
+//! Sends fuzzed HTTP requests to a gateway that is backed by a fake cluster.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use stela_types::wire;
 use tokio::runtime::Runtime;
 use tower::ServiceExt as _;
 
-/// The gateway and its cluster.
+/// An HTTP gateway with its fake nameserver and tablet.
 pub struct Http {
     runtime: Runtime,
     router: Router,
@@ -85,22 +85,23 @@ impl Default for Http {
 }
 
 impl Http {
-    /// Sends a request: its method, its path up to the end of the line, and its body.
+    /// Sends a request. The first input byte selects the method, the rest of the first line is the path, and the
+    /// remainder is the body.
     pub fn ask(&self, input: &[u8]) {
         let Some((method, rest)) = input.split_first() else { return };
         let end = rest.iter().position(|c| *c == b'\n').unwrap_or(rest.len());
         let (path, body) = (&rest[..end], rest.get(end + 1..).unwrap_or_default());
-        // A watch waits for rows.
+        // Skip watch requests, which would block until rows arrive.
         if path.windows(5).any(|word| word == b"watch") {
             return;
         }
         let request = Request::builder().method(METHODS[usize::from(method % 4)]).uri(path);
         let Ok(request) = request.body(Body::from(body.to_vec())) else { return };
         self.runtime.block_on(async {
-            let answer = self.router.clone().oneshot(request).await.expect("it cannot fail");
-            let status = answer.status();
-            assert_ne!(status.as_u16(), 500, "a request is no fault of the server");
-            to_bytes(answer.into_body(), 1 << 24).await.expect("the answer is whole");
+            let response = self.router.clone().oneshot(request).await.expect("the router is infallible");
+            let status = response.status();
+            assert_ne!(status.as_u16(), 500, "a request must not cause an internal server error");
+            to_bytes(response.into_body(), 1 << 24).await.expect("the response body must be complete");
         });
     }
 }

@@ -1,4 +1,4 @@
-//! What all fuzz targets share: a limit for memory, and a directory for files.
+//! Helpers shared by all fuzz targets: an allocation limit and a scratch directory.
 
 pub mod http;
 
@@ -9,20 +9,20 @@ use std::sync::OnceLock;
 use stela_common::fs::{self, Disk};
 use tempfile::TempDir;
 
-/// The most bytes that may be reserved at once. No input is longer than a small part of it.
+/// The size limit of a single allocation. Every input is far smaller.
 const MOST: usize = 256 << 20;
 
 fn check(size: usize) {
     if size > MOST {
-        eprintln!("{size} bytes are reserved at once");
+        eprintln!("an allocation of {size} bytes exceeds the limit");
         std::process::abort();
     }
 }
 
-/// The allocator of the system, which ends the process if an input makes it reserve much memory.
+/// Wraps the system allocator, and aborts the process if an input causes an oversized allocation.
 struct Limited;
 
-// SAFETY: all calls go to the allocator of the system unchanged.
+// SAFETY: All calls are forwarded unchanged to the system allocator.
 unsafe impl GlobalAlloc for Limited {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         check(layout.size());
@@ -30,9 +30,9 @@ unsafe impl GlobalAlloc for Limited {
         unsafe { System.alloc(layout) }
     }
 
-    unsafe fn dealloc(&self, at: *mut u8, layout: Layout) {
+    unsafe fn dealloc(&self, ptr: *mut u8, layout: Layout) {
         // SAFETY: see above.
-        unsafe { System.dealloc(at, layout) }
+        unsafe { System.dealloc(ptr, layout) }
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
@@ -41,21 +41,21 @@ unsafe impl GlobalAlloc for Limited {
         unsafe { System.alloc_zeroed(layout) }
     }
 
-    unsafe fn realloc(&self, at: *mut u8, layout: Layout, size: usize) -> *mut u8 {
+    unsafe fn realloc(&self, ptr: *mut u8, layout: Layout, size: usize) -> *mut u8 {
         check(size);
         // SAFETY: see above.
-        unsafe { System.realloc(at, layout, size) }
+        unsafe { System.realloc(ptr, layout, size) }
     }
 }
 
 #[global_allocator]
 static ALLOCATOR: Limited = Limited;
 
-/// A directory for the files of this process: in memory if `TMPDIR` says so.
+/// Returns a scratch directory for this process. It is in memory if `TMPDIR` points to a tmpfs.
 pub fn dir(name: &str) -> std::path::PathBuf {
     static DIR: OnceLock<TempDir> = OnceLock::new();
-    let all: &Path = DIR.get_or_init(|| tempfile::tempdir().expect("a directory")).path();
-    let dir = all.join(name);
+    let root: &Path = DIR.get_or_init(|| tempfile::tempdir().expect("a directory")).path();
+    let dir = root.join(name);
     if !dir.exists() {
         fs::create_dir_all(&Disk::real(), &dir).expect("a directory");
     }

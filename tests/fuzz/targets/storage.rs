@@ -1,5 +1,5 @@
-//! What servers read back: the log, snapshots, checkpoints, entries, the files beside the log, those of nameservers, and
-//! backups.
+//! Fuzzes the data that servers read from storage: the log, snapshots, checkpoints, entries, the small files next to
+//! the log, nameserver files and backups.
 #![no_main]
 
 use std::cell::OnceCell;

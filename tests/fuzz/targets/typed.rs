@@ -1,5 +1,5 @@
-//! What people type, save and import: commands, statements, definitions of tables, files of flags, times, and rows as
-//! CSV, lines of JSON and Parquet.
+//! Fuzzes user input: commands, statements, table definitions, flag files, timestamps, and rows in CSV, JSON Lines and
+//! Parquet.
 #![no_main]
 
 use std::cell::{OnceCell, RefCell};
@@ -11,7 +11,7 @@ thread_local! {
     static IMPORTER: OnceCell<Importer> = const { OnceCell::new() };
 }
 
-/// Time must not grow faster than the input: that is repeated up to this length.
+/// Some inputs are repeated up to this length, to detect running times that grow faster than the input.
 const LONG: usize = 1 << 18;
 
 libfuzzer_sys::fuzz_target!(|input: &[u8]| {

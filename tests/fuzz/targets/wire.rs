@@ -1,5 +1,5 @@
-//! What clients, tablets and nameservers send each other: rows, frames, requests, definitions of tables, metadata
-//! commands, and requests over HTTP.
+//! Fuzzes the data that clients, tablets and nameservers exchange: rows, frames, requests, table definitions, metadata
+//! commands and HTTP requests.
 #![no_main]
 
 use std::cell::OnceCell;
@@ -40,7 +40,8 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     }
 });
 
-/// The number of columns, the kind of each, and the bytes of a row.
+/// Checks that rows survive a round trip. The input is the number of columns, the type of each column, and the encoded
+/// row.
 fn rows(input: &[u8]) {
     let Some((count, input)) = input.split_first() else { return };
     let (kinds, bytes) = input.split_at(input.len().min((*count % 20).into()));
@@ -60,35 +61,35 @@ fn rows(input: &[u8]) {
     };
     let columns: Vec<Column> = kinds.iter().map(column).collect();
     let Ok(values) = row::decode(&columns, bytes) else { return };
-    let again = row::encode(&columns, &values).expect("values of these columns");
-    let read = row::decode(&columns, &again).expect("it was written");
-    // NaN is not equal to itself.
+    let encoded = row::encode(&columns, &values).expect("decoded values must be encodable");
+    let decoded = row::decode(&columns, &encoded).expect("an encoded row must be decodable");
+    // Compare the encodings, because NaN is not equal to itself.
     assert_eq!(
-        row::encode(&columns, &read).as_ref(),
-        Ok(&again),
-        "a row is read as it was written"
+        row::encode(&columns, &decoded).as_ref(),
+        Ok(&encoded),
+        "a row must survive a round trip"
     );
     for (column, value) in columns.iter().zip(&values) {
         let text = value.text();
         let parsed = Value::parse(&text, column);
-        let known = match value {
+        let is_parsable = match value {
             Value::Null => continue,
-            // Only the years 1 to 9999 can be typed.
+            // Only the years 1 to 9999 can be parsed.
             Value::Date(days) => (-719_162..=2_932_896).contains(days),
             Value::Varchar(text) => text != "null",
             _ => true,
         };
-        if known {
+        if is_parsable {
             assert_eq!(
                 parsed.map(|value| value.text()),
                 Ok(text),
-                "a value is read as it is shown"
+                "a formatted value must parse to the same value"
             );
         }
     }
 }
 
-/// The frames of sessions. Answers are decoded in a way of their own, which must agree with that of the library.
+/// Checks session frames. Responses have a custom decoder, which must agree with the one that prost generates.
 fn frames(input: &[u8]) {
     let mut frame = vec![0x0a];
     prost::encoding::encode_varint(input.len() as u64, &mut frame);
@@ -98,8 +99,8 @@ fn frames(input: &[u8]) {
     assert_eq!(found.ok(), expected.ok().map(|answer| vec![answer]));
     for bytes in [input, &frame] {
         if let Ok(calls) = tablet::SessionFrame::decode(bytes) {
-            let again = tablet::SessionFrame::decode(&calls.encode_to_vec()[..]);
-            assert_eq!(again.expect("it was written").calls, calls.calls);
+            let decoded = tablet::SessionFrame::decode(&calls.encode_to_vec()[..]);
+            assert_eq!(decoded.expect("an encoded frame must be decodable").calls, calls.calls);
         }
     }
     let mut link = Vec::from([0]);
@@ -110,36 +111,36 @@ fn frames(input: &[u8]) {
     }
 }
 
-/// What follows each other on a link between tablets is the same however the network cuts it.
+/// Checks that a replication link yields the same messages however the network splits the byte stream.
 fn on_link(input: &[u8]) {
-    let read = |arrived: &mut BytesMut, heard: &mut Vec<replication::ToFollower>| loop {
+    let read = |arrived: &mut BytesMut, received: &mut Vec<replication::ToFollower>| loop {
         match frame::take(arrived, 4096) {
-            Ok(Some(message)) => heard.push(message),
+            Ok(Some(message)) => received.push(message),
             Ok(None) => break false,
             Err(_) => break true,
         }
     };
-    let (mut whole, mut expected) = (BytesMut::from(input), Vec::new());
-    let fails = read(&mut whole, &mut expected);
-    let (mut arrived, mut heard) = (BytesMut::new(), Vec::new());
+    let (mut unsplit, mut expected) = (BytesMut::from(input), Vec::new());
+    let fails = read(&mut unsplit, &mut expected);
+    let (mut arrived, mut received) = (BytesMut::new(), Vec::new());
     let failed = input.chunks(7).any(|bytes| {
         arrived.extend_from_slice(bytes);
-        read(&mut arrived, &mut heard)
+        read(&mut arrived, &mut received)
     });
-    assert_eq!((failed, &heard), (fails, &expected));
-    let mut again = BytesMut::new();
-    expected.iter().for_each(|message| frame::put(message, &mut again));
-    let mut read_again = Vec::new();
-    assert!(!read(&mut again, &mut read_again) && read_again == expected);
+    assert_eq!((failed, &received), (fails, &expected));
+    let mut encoded = BytesMut::new();
+    expected.iter().for_each(|message| frame::put(message, &mut encoded));
+    let mut decoded = Vec::new();
+    assert!(!read(&mut encoded, &mut decoded) && decoded == expected);
 }
 
-/// Definitions of tables, and what a nameserver tells a tablet.
+/// Checks table definitions, partition views and the heartbeat responses that a nameserver sends to a tablet.
 fn tables(input: &[u8]) {
     if let Ok(sent) = common::Table::decode(input)
         && let Ok(table) = Table::try_from(&sent)
     {
-        let again = Table::try_from(&common::Table::from(&table)).expect("it was a table");
-        assert_eq!(again, table, "a table is read as it was sent");
+        let decoded = Table::try_from(&common::Table::from(&table)).expect("an encoded table must be decodable");
+        assert_eq!(decoded, table, "a table must survive a round trip");
         let (values, partitions) = (vec![Value::Null; table.columns.len()], table.partition_num);
         for (_, index) in table.live_indexes() {
             let key = table.key(index, &values);
@@ -160,13 +161,13 @@ fn tables(input: &[u8]) {
     }
 }
 
-/// Endpoints, tokens and JSON.
+/// Checks the parsers for JSON, endpoints and watch tokens.
 fn texts(input: &[u8]) {
     let _ = http::parse::<serde_json::Value>(input);
     let Ok(text) = std::str::from_utf8(input) else { return };
     if endpoint::check(text).is_ok() {
         let uri = format!("http://{text}").parse::<axum::http::Uri>();
-        assert!(uri.is_ok_and(|uri| uri.port_u16().is_some()), "an endpoint can be connected to");
+        assert!(uri.is_ok_and(|uri| uri.port_u16().is_some()), "a valid endpoint must form a URI with a port");
     }
     if let Ok(token) = text.parse::<stela_client::WatchToken>() {
         assert_eq!(token.to_string().parse(), Ok(token));

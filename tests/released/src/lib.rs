@@ -2,7 +2,7 @@
 //! unchanged.
 //!
 //! ```text
-//! released/level-N/<file>      a line: name, blank, bytes; what is no printable ASCII is \xNN, a backslash is \\
+//! released/level-N/<file>      each line: name, space, bytes; non-printable bytes are \xNN, a backslash is \\
 //! ```
 //!
 //! The files belong to the release that first wrote that level, and never change afterwards (`docs/compatibility.md`).
@@ -23,10 +23,10 @@ pub struct Release {
     pub commit: String,
 }
 
-/// All releases, oldest first.
+/// Returns all releases, oldest first.
 ///
 /// # Panics
-/// The list is missing, empty or malformed.
+/// Panics if the list is missing, empty or malformed.
 #[must_use]
 pub fn releases() -> Vec<Release> {
     let path = path("releases.txt");
@@ -45,7 +45,7 @@ pub fn releases() -> Vec<Release> {
     releases
 }
 
-/// The format levels that releases have written, lowest first.
+/// Returns the format levels that releases have written, lowest first.
 #[must_use]
 pub fn levels() -> Vec<u32> {
     let mut levels: Vec<u32> = releases().iter().map(|release| release.level).collect();
@@ -53,16 +53,17 @@ pub fn levels() -> Vec<u32> {
     levels
 }
 
-/// The path of a golden file.
+/// Returns the path of a golden file.
 #[must_use]
 pub fn path(file: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(file)
 }
 
-/// Reads a golden file. A missing one is first written with `text`, if `STELA_GOLDEN` asks for it.
+/// Reads a golden file. If it is missing and `STELA_GOLDEN=write` is set, it is first created with the result of
+/// `text`.
 ///
 /// # Panics
-/// The file is missing.
+/// Panics if the file is missing and may not be created.
 #[track_caller]
 #[must_use]
 pub fn text(file: &str, text: impl FnOnce() -> String) -> String {
@@ -74,11 +75,11 @@ pub fn text(file: &str, text: impl FnOnce() -> String) -> String {
     fs::read_to_string(&path).unwrap_or_else(|e| panic!("{file}: {e}"))
 }
 
-/// Checks that the values under `kind` in the file of each released level are read as the samples of that level, all of
-/// them, and are written again byte for byte.
+/// Checks the round trip of the values under `kind` in the file of each released level. The values must decode to
+/// exactly the samples of that level, and encode back to the same bytes.
 ///
 /// # Panics
-/// One of them is not.
+/// Panics if a value is missing, has no sample, or does not survive the round trip.
 #[track_caller]
 pub fn alike<T: PartialEq + Debug, E: Display>(
     file: &str,
@@ -93,21 +94,21 @@ pub fn alike<T: PartialEq + Debug, E: Display>(
             continue;
         }
         let name = |name: &str| format!("{kind}::{name}");
-        let made = || samples.iter().map(|(n, it)| line(&name(n), &write(it))).collect();
-        let mut kept = section(&file, kind, made);
-        for (sample, want) in &samples {
+        let record = || samples.iter().map(|(n, value)| line(&name(n), &write(value))).collect();
+        let mut recorded = section(&file, kind, record);
+        for (sample, expected) in &samples {
             let name = name(sample);
-            let bytes = kept.remove(&name).unwrap_or_else(|| panic!("{file} has no {name}"));
+            let bytes = recorded.remove(&name).unwrap_or_else(|| panic!("{file} has no {name}"));
             let found = read(&bytes).unwrap_or_else(|e| panic!("{file}: {name}: {e}"));
-            assert_eq!(found, *want, "{file}: {name} is read as something else");
-            let (again, bytes) = (escaped(&write(&found)), escaped(&bytes));
-            assert_eq!(again, bytes, "{file}: {name} is written in another way");
+            assert_eq!(found, *expected, "{file}: {name} decodes to a different value");
+            let (encoded, bytes) = (escaped(&write(&found)), escaped(&bytes));
+            assert_eq!(encoded, bytes, "{file}: {name} encodes to different bytes");
         }
-        assert!(kept.is_empty(), "{file}: no sample for {:?}", kept.keys());
+        assert!(recorded.is_empty(), "{file}: no sample for {:?}", recorded.keys());
     }
 }
 
-/// The samples of what exists from a level on.
+/// Restricts `samples` to the levels from `first` on, for data that was introduced in that level.
 pub fn since<T>(
     first: u32,
     samples: impl Fn(u32) -> Vec<(String, T)>,
@@ -115,28 +116,31 @@ pub fn since<T>(
     move |level| if level >= first { samples(level) } else { Vec::new() }
 }
 
-/// The lines of a file whose names begin with `kind`: the bytes by name. If there are none, they are those of `made`.
+/// Returns the bytes of all lines whose names start with `kind`, by name. If the file has no such lines, they are
+/// recorded from `record`.
 #[track_caller]
-fn section(file: &str, kind: &str, made: impl FnOnce() -> String) -> BTreeMap<String, Vec<u8>> {
-    let mut all = text(file, String::new);
-    let ours = |line: &&str| line.strip_prefix(kind).is_some_and(|rest| rest.starts_with("::"));
-    if !all.lines().any(|line| ours(&line)) {
-        let made = made();
-        if !made.is_empty() {
+fn section(file: &str, kind: &str, record: impl FnOnce() -> String) -> BTreeMap<String, Vec<u8>> {
+    let mut contents = text(file, String::new);
+    let is_in_section =
+        |line: &&str| line.strip_prefix(kind).is_some_and(|rest| rest.starts_with("::"));
+    if !contents.lines().any(|line| is_in_section(&line)) {
+        let record = record();
+        if !record.is_empty() {
             assert!(writes(), "{file} has no {kind}: tests/released/freeze records it");
-            all += &made;
-            write(&path(file), &all);
+            contents += &record;
+            write(&path(file), &contents);
         }
     }
-    let parsed = all.lines().filter(ours).map(|line| {
+    let parsed = contents.lines().filter(is_in_section).map(|line| {
         let (name, bytes) = line.split_once(' ').unwrap_or((line, ""));
-        let bytes = unescaped(bytes).unwrap_or_else(|| panic!("{file}: {name} is not readable"));
+        let bytes = unescaped(bytes)
+            .unwrap_or_else(|| panic!("{file}: {name} has an invalid escape sequence"));
         (name.to_owned(), bytes)
     });
     parsed.collect()
 }
 
-/// Whether missing golden files are written.
+/// Returns whether missing golden files are recorded (`STELA_GOLDEN=write`).
 #[must_use]
 pub fn writes() -> bool {
     std::env::var("STELA_GOLDEN").is_ok_and(|v| v == "write")
@@ -144,11 +148,11 @@ pub fn writes() -> bool {
 
 fn write(path: &Path, text: &str) {
     let dir = path.parent().unwrap_or(path);
-    let made = fs::create_dir_all(dir).and_then(|()| fs::write(path, text.as_bytes()));
-    made.unwrap_or_else(|e| panic!("{}: {e}", path.display()));
+    let result = fs::create_dir_all(dir).and_then(|()| fs::write(path, text.as_bytes()));
+    result.unwrap_or_else(|e| panic!("{}: {e}", path.display()));
 }
 
-/// A line of a golden file.
+/// Formats one line of a golden file.
 #[must_use]
 pub fn line(name: &str, bytes: &[u8]) -> String {
     format!("{name} {}\n", escaped(bytes))
@@ -163,20 +167,20 @@ fn escaped(bytes: &[u8]) -> String {
     bytes.iter().map(escape).collect()
 }
 
-/// Decodes the escaped text of a line.
+/// Decodes the escaped bytes of a line. Returns `None` if an escape sequence is invalid.
 #[must_use]
 pub fn unescaped(text: &str) -> Option<Vec<u8>> {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
-    while let Some((first, behind)) = rest.split_first() {
-        rest = behind;
-        bytes.push(match (first, behind) {
-            (b'\\', [b'\\', behind @ ..]) => {
-                rest = behind;
+    while let Some((first, tail)) = rest.split_first() {
+        rest = tail;
+        bytes.push(match (first, tail) {
+            (b'\\', [b'\\', tail @ ..]) => {
+                rest = tail;
                 b'\\'
             }
-            (b'\\', [b'x', high, low, behind @ ..]) => {
-                rest = behind;
+            (b'\\', [b'x', high, low, tail @ ..]) => {
+                rest = tail;
                 u8::from_str_radix(std::str::from_utf8(&[*high, *low]).ok()?, 16).ok()?
             }
             (b'\\', _) => return None,
@@ -186,54 +190,55 @@ pub fn unescaped(text: &str) -> Option<Vec<u8>> {
     Some(bytes)
 }
 
-/// The variants of an enum with the level of each: see [`variants!`](stela_golden::variants).
+/// The variants of an enum, each with the level that introduced it. See [`variants!`](stela_golden::variants).
 pub struct Variants<T> {
     /// The name of the enum.
     pub kind: &'static str,
     /// The level and the name of each variant.
     pub all: &'static [(u32, &'static str)],
-    /// The name of a value's variant.
+    /// Returns the name of a value's variant.
     pub of: fn(&T) -> &'static str,
 }
 
 impl<T> Variants<T> {
-    /// Names the samples of the variants that a level has. Several samples of one variant are distinguished by a note.
+    /// Selects the samples whose variants exist at `level`, and names each after its variant. A note distinguishes
+    /// several samples of one variant.
     ///
     /// # Panics
-    /// A variant of the level has no sample.
+    /// Panics if a variant of the level has no sample.
     #[track_caller]
     #[must_use]
     pub fn named(&self, level: u32, samples: Vec<(&str, T)>) -> Vec<(String, T)> {
         let all: Vec<&str> = self.up_to(level).collect();
-        let missing = |name: &&&str| !samples.iter().any(|(_, it)| (self.of)(it) == **name);
+        let missing = |name: &&&str| !samples.iter().any(|(_, sample)| (self.of)(sample) == **name);
         let missing: Vec<&&str> = all.iter().filter(missing).collect();
         assert!(missing.is_empty(), "no sample of {} {missing:?}", self.kind);
-        let name = |(note, it): (&str, T)| {
-            let variant = (self.of)(&it);
+        let name = |(note, sample): (&str, T)| {
+            let variant = (self.of)(&sample);
             let name = if note.is_empty() { variant.into() } else { format!("{variant}.{note}") };
-            all.contains(&variant).then_some((name, it))
+            all.contains(&variant).then_some((name, sample))
         };
         samples.into_iter().filter_map(name).collect()
     }
 
-    /// The names of the variants that a level has.
+    /// Returns the names of the variants that exist at `level`.
     pub fn up_to(&self, level: u32) -> impl Iterator<Item = &'static str> {
-        self.all.iter().filter(move |(of, _)| *of <= level).map(|(_, name)| *name)
+        self.all.iter().filter(move |(introduced, _)| *introduced <= level).map(|(_, name)| *name)
     }
 }
 
 /// Lists every variant of an enum with its level. There is no wildcard: a new variant does not compile until it is
 /// listed, under a level that no release has written yet.
 ///
-/// `variants!(Command { 1: Bootstrap=Found TakeOver; 2: SetLevel; })`: the variant `Bootstrap` is stored under the name
-/// `Found`.
+/// In `variants!(Command { 1: Bootstrap=Found TakeOver; 2: SetLevel;
+/// })`, the variant `Bootstrap` is stored under the name `Found`.
 #[macro_export]
 macro_rules! variants {
     (@stored $variant:ident) => { stringify!($variant) };
     (@stored $variant:ident $stored:ident) => { stringify!($stored) };
-    ($kind:ident { $($level:literal: $($variant:ident $(= $stored:ident)?)+;)+ }) => {
+    ($kind:ident $(= $stored_kind:ident)? { $($level:literal: $($variant:ident $(= $stored:ident)?)+;)+ }) => {
         $crate::Variants::<$kind> {
-            kind: stringify!($kind),
+            kind: $crate::variants!(@stored $kind $($stored_kind)?),
             all: &[$($(($level, $crate::variants!(@stored $variant $($stored)?)),)+)+],
             of: |it| match it { $($($kind::$variant { .. } => $crate::variants!(@stored $variant $($stored)?),)+)+ },
         }

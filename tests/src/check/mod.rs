@@ -1,7 +1,7 @@
-//! The checkers: what a stored history must satisfy.
+//! Checkers that verify a stored history.
 //!
-//! * `set`: every acknowledged row is found once by every read that must find it.
-//! * `register`: some order of all operations on a register explains every answer (linearizability).
+//! * `set`: every read that must see an acknowledged row returns it exactly once.
+//! * `register`: the operations on each register are linearizable.
 //! * `replicas`: every replica has the same rows.
 //!
 //! A verdict has three values: a history with too little evidence is UNKNOWN, never PASS.
@@ -17,11 +17,11 @@ use crate::history::{Op, Stored};
 /// The result of a check or a drill.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Outcome {
-    /// Enough was done, and every promise was kept.
+    /// The run produced enough evidence, and no guarantee was violated.
     Pass,
-    /// Too little was done to decide.
+    /// The run produced too little evidence for a verdict.
     Unknown,
-    /// A promise was broken.
+    /// A guarantee was violated.
     Fail,
 }
 
@@ -38,21 +38,21 @@ impl fmt::Display for Outcome {
 /// The result of one checker.
 #[derive(Debug)]
 pub struct Checked {
-    /// Its verdict.
+    /// The verdict.
     pub outcome: Outcome,
-    /// What it checked and found, in numbers.
+    /// A one-line summary with the counts of checked operations and violations.
     pub figures: String,
     /// The first few errors.
     pub examples: Vec<String>,
 }
 
-/// The most examples that are shown.
+/// The maximum number of errors that a checker reports in detail.
 const EXAMPLES: usize = 10;
 
 impl Checked {
-    fn new(outcome: Outcome, figures: String, mut examples: Vec<String>) -> Self {
+    fn new(outcome: Outcome, summary: String, mut examples: Vec<String>) -> Self {
         examples.truncate(EXAMPLES);
-        Self { outcome, figures, examples }
+        Self { outcome, figures: summary, examples }
     }
 }
 

@@ -1,24 +1,25 @@
-//! Linearizability of registers: is there an order of all operations, each between its invocation and its end, in which
-//! every read returns the last value written?
+//! Checks that registers are linearizable: there must be a total order of all operations, each placed between its
+//! invocation and its completion, in which every read returns the last value written.
 //!
-//! This is the search of Wing and Gong with Lowe's cache: try an operation that may come first, backtrack when that
-//! fails, and never try the same remaining operations with the same value twice. An operation of unknown outcome may
-//! take effect at any time after its invocation, or never. Of several of these that do the same, the one that was
-//! invoked first comes first, since they are interchangeable. Before the first write a register may have any value.
+//! The algorithm is the Wing and Gong search with Lowe's cache: try an operation that may come first, backtrack on
+//! failure, and never revisit the same set of remaining operations with the same value. An operation with an unknown
+//! outcome may take effect at any time after its invocation, or never. Identical operations with unknown outcomes are
+//! interchangeable, so they are only tried in invocation order. Before the first write, a register may have any value.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use super::{Checked, Outcome};
 use crate::history::{Done, End, Op, Stored};
 
-/// What an operation did to a register. Values are numbered.
+/// The effect of an operation on a register. Values are mapped to numbers.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Act {
     /// Sets the value.
     Write(u32),
     /// Returned this value.
     Read(u32),
-    /// Sets the second value if the first one is there. The third field says whether it was there, if that is known.
+    /// Compare-and-set from the first value to the second. The third field is whether the comparison succeeded, if
+    /// known.
     Cas(u32, u32, Option<bool>),
 }
 
@@ -27,9 +28,9 @@ pub enum Act {
 pub struct Operation {
     /// When the operation was started.
     pub invoked: u64,
-    /// When it ended; `None`: its outcome is unknown, and it may still take effect.
+    /// When the operation completed, or `None` if its outcome is unknown and it may still take effect.
     pub ended: Option<u64>,
-    /// What it did.
+    /// The effect of the operation.
     pub act: Act,
 }
 
@@ -38,13 +39,13 @@ pub struct Operation {
 pub enum Order {
     /// An order exists.
     Exists,
-    /// No order exists: this operation, by its number, cannot be explained.
+    /// No order exists. The field is the index of the operation that cannot be linearized.
     None(usize),
-    /// No order was found within the limit of steps.
+    /// The search reached its step limit without a result.
     GaveUp,
 }
 
-/// The most steps that are tried, which take some seconds.
+/// The step limit of the search. Reaching it takes a few seconds.
 const STEPS: u64 = 20_000_000;
 
 pub(super) fn check(history: &Stored) -> Checked {
@@ -88,15 +89,15 @@ pub(super) fn check(history: &Stored) -> Checked {
     if count == 0 {
         outcome = outcome.max(Outcome::Unknown);
     }
-    let figures = format!(
+    let summary = format!(
         "registers: {count} operations, {unknown} of unknown outcome, on {} registers: {} not linearizable",
         registers.len(),
         examples.len()
     );
-    Checked::new(outcome, figures, examples)
+    Checked::new(outcome, summary, examples)
 }
 
-/// The operation on the register; `None`: it had no effect and returned nothing.
+/// Converts a history entry to a register operation. Returns `None` if it had no effect and returned nothing.
 fn operation<'a>(done: &'a Done, numbers: &mut HashMap<&'a str, u32>) -> Option<Operation> {
     let mut number = |value: &'a str| {
         let next = u32::try_from(numbers.len()).unwrap_or(u32::MAX);
@@ -115,11 +116,11 @@ fn operation<'a>(done: &'a Done, numbers: &mut HashMap<&'a str, u32>) -> Option<
     Some(Operation { invoked: done.invoked, ended, act })
 }
 
-/// The value of a register; `None`: any, nothing is known yet.
+/// The value of a register. `None` means that the value is still unknown and matches any read.
 type Value = Option<u32>;
 
 impl Act {
-    /// The value afterwards, if it can be done now.
+    /// Returns the register's value after this action, or `None` if the action is impossible with the current value.
     fn step(self, value: Value) -> Option<Value> {
         match self {
             Self::Write(to) => Some(Some(to)),
@@ -134,21 +135,21 @@ impl Act {
     }
 }
 
-/// Searches for an order, in a limited number of steps.
+/// Searches for a linearization in at most `steps` steps.
 pub fn order(operations: &[Operation], steps: u64) -> Order {
     Search::new(operations).run(steps)
 }
 
-/// Invocations and ends in the order of time, as a doubly linked list. Operations that have been placed in the order
-/// are removed from it. Entry 0 is the list's head.
+/// The search state: a doubly linked list of invocations and completions in time order. Operations are unlinked when
+/// they are placed in the linearization. Entry 0 is the head of the list.
 struct Search<'a> {
     operations: &'a [Operation],
     entries: Vec<Entry>,
     next: Vec<usize>,
     previous: Vec<usize>,
-    /// The entry of each operation's end; 0: it has none.
+    /// The index of each operation's completion entry, or 0 if it has none.
     ends: Vec<usize>,
-    /// For each operation of unknown outcome, the previous operation that does the same.
+    /// For each operation with an unknown outcome, the previous identical one.
     likes: Vec<Option<usize>>,
     placed: Bits,
 }
@@ -163,7 +164,7 @@ impl<'a> Search<'a> {
     fn new(operations: &'a [Operation]) -> Self {
         let mut times: Vec<(u64, bool, usize)> = Vec::new();
         for (at, operation) in operations.iter().enumerate() {
-            // At the same time: invocations first, so that the two overlap.
+            // At equal times, invocations sort first, so that the operations count as concurrent.
             times.push((operation.invoked, false, at));
             times.extend(operation.ended.map(|ended| (ended, true, at)));
         }
@@ -301,7 +302,7 @@ impl Bits {
         }
     }
 
-    /// Identifies the set: the part that is not full, and where it begins.
+    /// Returns a compact cache key: the number of leading full words, followed by the remaining words.
     fn key(&self) -> Box<[u64]> {
         let rest = &self.words[self.full.min(self.end)..self.end];
         std::iter::once(self.full as u64).chain(rest.iter().copied()).collect()
@@ -366,9 +367,9 @@ mod tests {
         }
     }
 
-    /// A history that some order explains: `clients` clients, each with one operation at a time, on a register that
-    /// carries out each operation at some moment between its start and its end. One in `unknown` operations has
-    /// an unknown outcome.
+    /// Generates a linearizable history. Each of `clients` clients runs one operation at a time, and each operation
+    /// takes effect at a random time between its invocation and completion. One in `unknown` writes has an unknown
+    /// outcome.
     fn made_up(seed: u64, clients: usize, count: usize, unknown: u32) -> Vec<Operation> {
         let mut random = StdRng::seed_from_u64(seed);
         let mut free = vec![0u64; clients];
@@ -440,7 +441,7 @@ mod tests {
         let mut early = stale;
         early[2].invoked = 3;
         assert_eq!(order(&early, STEPS), Order::Exists);
-        // An operation of unknown outcome was seen, so it must not disappear again.
+        // A read observed the write with the unknown outcome, so the write must not disappear again.
         let back = [
             operation(1, 2, Act::Write(0)),
             Operation { invoked: 3, ended: None, act: Act::Write(1) },

@@ -1,5 +1,5 @@
-//! Compares the replicas record by record: when all are in sync and nothing is written, all have the same rows in the
-//! same order.
+//! Compares replicas row by row. When all replicas are in sync and writes have stopped, they must hold the same rows in
+//! the same order.
 
 use std::collections::BTreeMap;
 
@@ -41,12 +41,12 @@ pub(super) fn check(history: &Stored) -> Checked {
         (true, 0) => Outcome::Unknown,
         (true, _) => Outcome::Pass,
     };
-    let figures = format!(
+    let summary = format!(
         "replicas: {compared} rows of {} keys compared, {} replicas differ",
         copies.len(),
         differ.len()
     );
-    Checked::new(outcome, figures, differ)
+    Checked::new(outcome, summary, differ)
 }
 
 #[cfg(test)]

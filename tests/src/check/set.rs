@@ -1,11 +1,14 @@
-//! The rows of a table as a set: each is written once and never again.
+//! Checks a table as a grow-only set in which each row is written exactly once.
 //!
-//! An acknowledged row must be found by every read at the leader that begins afterwards, and at the end on every
-//! replica. The same holds for a row that an earlier read at the leader returned. A read that misses one is *stale*. A
-//! row that the last read of its key misses, at the leader or at a replica, is *lost*. A row is *doubled* when a read
-//! returns it twice. It is a *phantom* when no client had written it by then, when it has other bytes, or when its
-//! write was definitely refused. A write that begins after another one of its partition was acknowledged is never
-//! acknowledged in an earlier epoch.
+//! Once a row has been acknowledged, or returned by a read at the leader, every later read at the leader must return
+//! it, and so must the final read of every replica.
+//!
+//! A read that misses such a row is *stale*. A row is *lost* if the final read of its key misses it, at the leader or
+//! at a replica. A row is *doubled* if one read returns it twice. A row is a *phantom* if no client had written it yet,
+//! if its value differs, or if its write was definitely rejected.
+//!
+//! In addition, the epochs in which a partition acknowledges writes must never decrease from one write to a write that
+//! starts after it.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
@@ -13,16 +16,16 @@ use std::time::Duration;
 use super::{Checked, Outcome};
 use crate::history::{Done, End, Op, Stored};
 
-/// What is known about one row.
+/// The checker's state for one row.
 struct Row<'a> {
     value: &'a str,
     invoked: u64,
     refused: bool,
     acked: bool,
-    /// Every read that begins after this must return the row, as it was acknowledged or returned by then. `u64::MAX`:
-    /// not yet.
+    /// The time at which the row was first acknowledged or returned, or `u64::MAX` if neither has happened. Every read
+    /// that starts later must return the row.
     known: u64,
-    /// When the latest read began that missed the row although it had to return it.
+    /// The start time of the latest stale read that missed the row.
     missed: Option<u64>,
 }
 
@@ -65,7 +68,7 @@ pub(super) fn check(history: &Stored) -> Checked {
             }
         }
     }
-    // In the order of their ends, so that a scan knows what earlier scans returned.
+    // Scans are checked in completion order, so that each one is held to what earlier scans returned.
     let mut scans: Vec<&Done> = history
         .done
         .iter()
@@ -93,7 +96,7 @@ fn key_of(done: &Done) -> Key<'_> {
     }
 }
 
-/// The last full scan of each key on each replica.
+/// Returns the indexes of the last full scan of each key on each replica.
 fn last_whole_scans(scans: &[&Done]) -> BTreeSet<usize> {
     let mut last = HashMap::new();
     for (number, scan) in scans.iter().enumerate() {
@@ -151,14 +154,14 @@ fn look<'a>(scan: &'a Done, last: bool, keys: &mut Keys<'a>, finds: &mut Finds) 
     }
 }
 
-/// The longest time after which a row was still missed.
+/// Returns the longest time between a row becoming visible and a read that still missed it.
 fn worst_staleness(keys: &Keys<'_>) -> Duration {
     let late = |row: &Row<'_>| row.missed.map(|missed| missed.saturating_sub(row.known));
     let worst = keys.values().flat_map(BTreeMap::values).filter_map(late).max();
     Duration::from_nanos(worst.unwrap_or(0))
 }
 
-/// Checks that no epoch acknowledges after a later epoch has acknowledged.
+/// Checks that no write is acknowledged in an old epoch after a newer epoch has acknowledged one.
 fn epochs(history: &Stored, finds: &mut Finds) {
     let mut acked: Vec<(&Done, (&str, u32), u64)> = Vec::new();
     for done in &history.done {
@@ -190,15 +193,15 @@ fn epochs(history: &Stored, finds: &mut Finds) {
 
 impl Finds {
     fn conclude(self, staleness: Duration) -> Checked {
-        let wrong = [&self.lost, &self.stale, &self.doubled, &self.phantom, &self.regressed];
-        let outcome = if wrong.iter().any(|list| !list.is_empty()) {
+        let violations = [&self.lost, &self.stale, &self.doubled, &self.phantom, &self.regressed];
+        let outcome = if violations.iter().any(|list| !list.is_empty()) {
             Outcome::Fail
         } else if !self.unread.is_empty() || self.acked == 0 {
             Outcome::Unknown
         } else {
             Outcome::Pass
         };
-        let figures = format!(
+        let summary = format!(
             "set: {} rows acknowledged, {} of unknown outcome; {} reads looked for {} rows: {} lost, {} stale (worst \
              {staleness:.3?}), {} doubled, {} phantom, {} acknowledged in an old epoch, {} keys not read back",
             self.acked,
@@ -222,7 +225,7 @@ impl Finds {
             .chain(named("epoch", self.regressed))
             .chain(named("unread", self.unread))
             .collect();
-        Checked::new(outcome, figures, examples)
+        Checked::new(outcome, summary, examples)
     }
 }
 
@@ -250,7 +253,7 @@ mod tests {
         script.add(from, to, op, End::Ok, Answer { rows, ..Answer::default() });
     }
 
-    /// Rows 1 and 2 acknowledged, 3 unknown, 4 refused.
+    /// Returns a history in which rows 1 and 2 are acknowledged, 3 has an unknown outcome, and 4 is rejected.
     fn written() -> Script {
         let mut script = Script::default();
         put(&mut script, (10, 20), 1, End::Ok, 1);
@@ -260,7 +263,7 @@ mod tests {
         script
     }
 
-    /// The verdict, and the kinds of errors that were found.
+    /// Returns the verdict and the kind of the first error.
     fn verdict(script: Script) -> (Outcome, String) {
         let found = check(&script.stored());
         let about = found.examples.first().and_then(|e| e.split(':').next()).unwrap_or_default();
@@ -277,7 +280,7 @@ mod tests {
     fn what_is_there_is_found() {
         let pass = (Outcome::Pass, String::new());
         assert_eq!(with(|s| scan(s, (100, 110), 0, None, &[2, 1])), pass);
-        // A row of unknown outcome may be there, and may appear late.
+        // A row with an unknown outcome may exist, and may appear late.
         assert_eq!(with(|s| scan(s, (100, 110), 0, None, &[3, 2, 1])), pass);
         assert_eq!(
             with(|s| {
@@ -287,7 +290,8 @@ mod tests {
             }),
             pass
         );
-        // A row may or may not be there while it is written. A read with a limit proves nothing about older rows.
+        // A row may or may not be visible while its write is in flight. A read with a limit proves nothing about older
+        // rows.
         assert_eq!(
             with(|s| {
                 scan(s, (12, 18), 0, None, &[1]);

@@ -1,7 +1,7 @@
-//! The crash test of the small files beside the log. In a recorded run a tablet replaces its fences, its incarnations
-//! and a table, again and again; then the files are read after a power loss at every step.
+//! The crash test of a tablet's metadata files. In a recorded run, a tablet repeatedly replaces its fences, its
+//! incarnations and a table. The files are then read after a simulated power loss at every step.
 //!
-//! In each state every file is complete: it has the content whose replacement was last reported, or a newer one.
+//! In each state, every file must be complete and hold the last content that was reported as written, or a newer one.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -29,10 +29,10 @@ pub struct Report {
 /// The number of a replacement, which all files contain.
 type Number = u64;
 
-/// Runs the test with at least that many states.
+/// Runs the test with at least `states` crash states.
 ///
 /// # Errors
-/// The harness failed: no verdict.
+/// Fails if the harness itself fails, in which case there is no verdict.
 pub fn run(seed: u64, states: usize) -> Result<Report> {
     let base = tempfile::tempdir()?;
     let dir = base.path().join("run");
@@ -68,7 +68,7 @@ pub fn run(seed: u64, states: usize) -> Result<Report> {
                     fs::write(dir.join(name), bytes)?;
                 }
             }
-            // Before the first reported replacement the only promise is that no incomplete file is read.
+            // Before the first reported replacement, the only guarantee is that no incomplete file is read.
             if let Err(e) = look(&left, reported) {
                 report.failures.push(format!("step {step}, {cut:?}: {e:#}"));
             }
@@ -93,7 +93,7 @@ fn replace(files: &Files, number: Number) -> Result<()> {
     Ok(())
 }
 
-/// Reads everything as a starting tablet does.
+/// Reads the files as a starting tablet does, and checks them against the last reported replacement.
 fn look(left: &Path, reported: Option<Number>) -> Result<()> {
     let files = Files::new(Disk::real(), left.to_owned());
     let found = files.identity().context("its identity")?;

@@ -1,9 +1,9 @@
-//! A model of a disk: what a recorded run has made durable, what is only in the page cache, and what a power loss may
-//! leave of it.
+//! A disk model that tracks which changes of a recorded run are durable, which are only in the page cache, and what may
+//! survive a power loss.
 //!
-//! * A write that is not synced is dropped, kept, or torn: any subset of its 512-byte sectors may be there.
-//! * A name that was created, renamed or removed is durable after a sync of its directory. Before, each change may have
-//!   happened or not, independently of the others.
+//! * An unsynced write is dropped, kept, or torn: any subset of its 512-byte sectors may survive.
+//! * Creating, renaming or removing a file is durable once its directory is synced. Until then, each change may survive
+//!   or not, independently of the others.
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
@@ -18,15 +18,15 @@ const SECTOR: usize = 512;
 /// What happens to unsynced changes in a power cut.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cut {
-    /// They are lost.
+    /// All unsynced changes are lost.
     Drop,
-    /// They are all there: this is what the next process sees after a kill.
+    /// All unsynced changes survive, as they do when only the process is killed.
     Keep,
-    /// Each write, each of its sectors and each name is either there or lost.
+    /// Each write, each sector and each directory change survives or is lost at random.
     Tear,
-    /// Data is there, names are lost.
+    /// File data survives, and directory changes are lost.
     KeepBytes,
-    /// Names are there, data is lost.
+    /// Directory changes survive, and file data is lost.
     KeepNames,
 }
 
@@ -54,7 +54,7 @@ impl Cut {
 /// Files by name.
 pub type Files = BTreeMap<String, Vec<u8>>;
 
-/// The disk at one moment of a run.
+/// The state of the disk at one point of a run.
 #[derive(Clone)]
 pub struct Image {
     dir: PathBuf,
@@ -80,14 +80,14 @@ enum Change {
     Len(usize),
 }
 
-/// A name that is removed, added, or both.
+/// A directory change that removes a name, adds one, or both.
 #[derive(Clone)]
 struct Rename {
     from: Option<String>,
     to: Option<(String, usize)>,
 }
 
-/// The changes that are not durable yet, in order, and how many came before them.
+/// The changes that are not durable yet, in order, and the number of durable changes before them.
 #[derive(Clone)]
 struct Queue<T> {
     done: usize,
@@ -113,7 +113,7 @@ impl<T> Queue<T> {
 }
 
 impl Image {
-    /// A disk that holds these files in `dir`, all durable.
+    /// Creates a disk that durably holds `files` in `dir`.
     pub fn of(dir: &Path, files: &Files) -> Self {
         let inodes = files
             .values()
@@ -131,9 +131,9 @@ impl Image {
         }
     }
 
-    /// The same disk after a kill of the process, as the directory `dir`. The next process sees everything
-    /// ([`Cut::Keep`]), but unsynced pages must not count as dirty: after a failed sync they are clean, and another
-    /// sync reports no error (H7). So they never become durable by themselves.
+    /// Returns this disk after the process was killed, relocated to `dir`. The next process sees all changes
+    /// ([`Cut::Keep`]), but unsynced pages are not treated as dirty: after a failed sync the kernel marks them clean,
+    /// and another sync reports no error (H7). They therefore only become durable if they are written again.
     pub fn killed(mut self, dir: &Path) -> Self {
         self.dir = dir.to_owned();
         self.handles.clear();
@@ -226,7 +226,7 @@ impl Image {
         }
     }
 
-    /// The files that a power cut at this moment leaves.
+    /// Returns the files that survive a power cut at this point.
     pub fn cut(&self, cut: Cut, random: &mut StdRng) -> Files {
         let mut names = self.names.clone();
         for change in &self.changes.pending {
@@ -270,15 +270,15 @@ impl Inode {
 }
 
 impl Change {
-    /// Applies the change to the sectors that are `there`.
-    fn apply(&self, file: &mut Vec<u8>, mut there: impl FnMut(usize) -> bool) {
+    /// Applies the change to the sectors for which `survives` returns true.
+    fn apply(&self, file: &mut Vec<u8>, mut survives: impl FnMut(usize) -> bool) {
         match self {
             Self::Len(len) => file.resize(*len, 0),
             Self::Write { at, bytes } => {
                 let mut from = *at;
                 while from < at + bytes.len() {
                     let to = ((from / SECTOR + 1) * SECTOR).min(at + bytes.len());
-                    if there(from / SECTOR) {
+                    if survives(from / SECTOR) {
                         if file.len() < to {
                             file.resize(to, 0);
                         }

@@ -1,10 +1,11 @@
-//! The crash test of the segment log: a recorded run of the real log on real files. The real log then opens what a
-//! power loss leaves at every step of that run.
+//! The crash test of the segment log. It records a run of the real log on real files, simulates a power loss at every
+//! step of that run, and reopens the log on the resulting files.
 //!
-//! In each such state: every record that was reported as synced is there with its bytes; the records are those that
-//! were appended, in order, without a gap; no damage is reported, since there is none; nothing panics; the log accepts
-//! appends. Then the power fails once more, right after recovery and somewhere during or after it: nothing that
-//! recovery reported is lost (H7), and nothing that it cut returns (H6).
+//! In each crash state, every record that was reported as synced must be intact, the records must be the appended ones
+//! in order and without gaps, recovery must neither report corruption nor panic, and the log must accept appends.
+//!
+//! The test then simulates a second power loss during, immediately after, or some time after recovery. Nothing that
+//! recovery reported may be lost (H7), and nothing that it truncated may reappear (H6).
 
 mod files;
 mod image;
@@ -32,15 +33,15 @@ use self::story::{APPENDED, PURGED, SYNCED, Story};
 #[derive(Debug, Default)]
 pub struct Report {
     seed: u64,
-    /// Operations of the recorded run.
+    /// The number of operations in the recorded run.
     ops: usize,
-    /// Records appended in it.
+    /// The number of records appended in the recorded run.
     records: usize,
     /// States that were opened after the first power cut.
     states: usize,
     /// States that were opened after the second power cut.
     second: usize,
-    /// Synced records that were missing or wrong, over all states.
+    /// The number of synced records that were missing or corrupt, summed over all states.
     lost: usize,
     panics: usize,
     failures: usize,
@@ -103,15 +104,16 @@ impl fmt::Display for Report {
     }
 }
 
-/// Runs the crash test with at least that many states.
+/// Runs the crash test with at least `states` crash states.
 ///
 /// # Errors
-/// The harness failed: no verdict.
+/// Fails if the harness itself fails, in which case there is no verdict.
 pub fn run(seed: u64, states: usize) -> anyhow::Result<Report> {
     run_without(seed, states, None)
 }
 
-/// The same for a log with one step left out. It ends at the first loss.
+/// Runs the crash test on a log that omits the durability step `skip`, if given. Such a run stops at the first lost
+/// record.
 fn run_without(seed: u64, states: usize, skip: Option<Skip>) -> anyhow::Result<Report> {
     let (began, panics) = (Instant::now(), panics());
     let base = tempfile::tempdir()?;
@@ -120,7 +122,8 @@ fn run_without(seed: u64, states: usize, skip: Option<Skip>) -> anyhow::Result<R
     let recorder = Arc::new(Recorder::new().skip(skip).without_physical_sync());
     let story = story::record(&dir, recorder, StdRng::seed_from_u64(seed))?;
 
-    // All steps, or a part of them, with as many kinds of power cuts as needed. Each thread takes the next free one.
+    // Use all steps or an evenly spaced sample, with enough kinds of power cut per step to reach `states`. The threads
+    // take steps from a shared counter.
     let all = steps(&story.ops);
     let count = states.clamp(1, all.len());
     let steps: Vec<usize> = (0..count).map(|turn| all[turn * all.len() / count]).collect();
@@ -159,7 +162,7 @@ fn run_without(seed: u64, states: usize, skip: Option<Skip>) -> anyhow::Result<R
     Ok(report)
 }
 
-/// The number of panics in this process, including the log's threads.
+/// Returns the number of panics in this process, including those in the log's threads.
 fn panics() -> usize {
     static COUNT: AtomicUsize = AtomicUsize::new(0);
     static HOOK: Once = Once::new();
@@ -173,12 +176,12 @@ fn panics() -> usize {
     COUNT.load(Ordering::Relaxed)
 }
 
-/// The moments at which the power is cut: after each operation that changes the possible or the required content.
+/// Returns the steps at which to cut the power: after each operation that changes what the disk may or must contain.
 fn steps(ops: &[Op]) -> Vec<usize> {
-    let mut said = HashMap::new();
+    let mut last_marks = HashMap::new();
     let changes = |op: &Op| match op {
         Op::Mark { what: APPENDED, .. } => false,
-        Op::Mark { what, value } => said.insert(*what, *value) != Some(*value),
+        Op::Mark { what, value } => last_marks.insert(*what, *value) != Some(*value),
         Op::SyncStart { .. } | Op::SyncDirStart { .. } | Op::Open { .. } => false,
         _ => true,
     };

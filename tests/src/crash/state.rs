@@ -1,4 +1,4 @@
-//! One crash state: the log is opened in it, checked, written to, and loses power again.
+//! Tests one crash state: opens the log, checks it, appends to it, and simulates a second power loss.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
@@ -12,20 +12,20 @@ use stela_common::log::{Log, Position, Recovery};
 use super::image::{Cut, Files, Image};
 use super::story::{self, APPENDED, Author, Entry, OPENED, SYNCED};
 
-/// What a log must contain.
+/// The content that a recovered log must have.
 #[derive(Clone, Copy)]
 pub struct Expected<'a> {
     /// The appended entries, in order. The log contains a contiguous part of them.
     pub entries: &'a [Entry],
-    /// All entries before this one must be there.
+    /// All entries before this position must survive.
     pub synced: u64,
-    /// The log begins here or earlier.
+    /// The log must start at or before this position.
     pub purged: u64,
     /// The number of entries that had been appended when the power was cut.
     pub appended: u64,
 }
 
-/// A moment of the run, and the kind of power cut there.
+/// A point in the recorded run, and the kind of power cut to simulate there.
 pub struct State<'a> {
     pub image: Image,
     pub expected: Expected<'a>,
@@ -35,17 +35,17 @@ pub struct State<'a> {
     pub skip: Option<Skip>,
 }
 
-/// The result of a state.
+/// The result of testing one crash state.
 #[derive(Default)]
 pub struct Tried {
     /// The number of second power cuts.
     pub second: usize,
-    /// Synced records that are missing or wrong.
+    /// The number of synced records that are missing or corrupt.
     pub lost: usize,
     pub failure: Option<String>,
 }
 
-/// What is wrong with a state.
+/// A failed check of a crash state.
 struct Wrong {
     lost: usize,
     text: String,
@@ -93,7 +93,7 @@ impl State<'_> {
         let start = log.start();
         story::note(&recorder, &log, &entries);
 
-        // The log accepts appends. What is synced is recorded.
+        // The recovered log must accept appends. Its sync progress is recorded for the second power cut.
         let mut author = Author::new(StdRng::seed_from_u64(random.random()));
         let roll = random.random_bool(0.4);
         for at in 0..random.random_range(1..8) {
@@ -152,9 +152,9 @@ struct Again<'a> {
     ops: &'a [Op],
     /// The number of operations that belong to recovery.
     opened: usize,
-    /// What recovery had to find.
+    /// The content that the first recovery had to find.
     first: Expected<'a>,
-    /// Where the recovered log began.
+    /// The start position of the recovered log.
     start: Position,
     /// The number of entries that recovery reported. Later ones were appended afterwards.
     reported: usize,
@@ -201,7 +201,7 @@ fn lay(dir: &Path, files: &Files) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Compares the log with the expected entries. Returns the entry before which the log ends.
+/// Compares the log with the expected entries. Returns the index of the first expected entry after the end of the log.
 fn compare(log: &Log, recovery: &Recovery, expected: Expected<'_>) -> Result<usize, Wrong> {
     let mut found = Vec::new();
     let mut walk = log.walk(Position(0));

@@ -1,5 +1,5 @@
-//! A recorded run of the real log on real files: appends, new segments, truncations, purges with recycled segments,
-//! clean and unclean stops, and bursts in which a slow disk lets unsynced batches grow over several segments.
+//! Records a run of the real log on real files: appends, segment rollovers, truncations, purges that recycle segments,
+//! clean and unclean shutdowns, and bursts in which a slow disk lets unsynced batches span several segments.
 
 use std::io;
 use std::path::Path;
@@ -13,17 +13,17 @@ use stela_common::fs::{Disk, Op, Recorder};
 use stela_common::log::{Kind, Log, NewRecord, Options, Position};
 use stela_types::ids::{Epoch, Offset, PartitionKey};
 
-/// Mark: everything before this position was reported as synced.
+/// Marks that everything before this position was reported as synced.
 pub const SYNCED: u32 = 1;
-/// Mark: everything before this position may be purged from now on.
+/// Marks that everything before this position may be purged from now on.
 pub const PURGED: u32 = 2;
-/// Mark: recovery has ended.
+/// Marks the end of recovery.
 pub const OPENED: u32 = 3;
 
-/// Mark: the number of appended records.
+/// Marks the number of records appended so far.
 pub const APPENDED: u32 = 4;
 
-/// The length of a header, of a batch or of a record.
+/// The length of a batch header and of a record header. Record bodies are multiples of it.
 const UNIT: usize = 40;
 
 /// The length of a segment.
@@ -32,9 +32,9 @@ pub const SEGMENT: u64 = 64 << 10;
 /// One appended record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// Where it is.
+    /// The record's position in the log.
     pub at: Position,
-    /// Its bytes.
+    /// The encoded record.
     pub raw: Arc<[u8]>,
 }
 
@@ -46,7 +46,7 @@ pub struct Story {
     pub entries: Vec<Entry>,
 }
 
-/// The options of the logs here.
+/// Returns the log options for the crash test.
 pub fn options(mark_idle: bool) -> Options {
     Options { segment_bytes: SEGMENT, mark_idle, ..Options::default() }
 }
@@ -58,13 +58,14 @@ pub struct Author {
 }
 
 impl Author {
-    /// An author whose records only depend on the random numbers.
+    /// Creates a generator whose records depend only on `random`.
     pub fn new(random: StdRng) -> Self {
         Self { random, lasts: [0; 4] }
     }
 
-    /// Appends a batch, and records it. All lengths are multiples of one unit. So after a power cut a new batch often
-    /// ends where a lost one began, and the lost one must not reappear behind it (H6).
+    /// Appends a random batch and adds it to `entries`. All lengths are multiples of one unit, so that after a power
+    /// cut a new batch often ends exactly where a lost one began. The lost batch must not reappear after the new one
+    /// (H6).
     pub fn append(&mut self, log: &Log, entries: &mut Vec<Entry>) -> anyhow::Result<Position> {
         let (count, units) = match self.random.random_range(0..20) {
             0 => (1, 500),
@@ -76,7 +77,7 @@ impl Author {
         self.batch(log, entries, &lengths)
     }
 
-    /// Almost fills the segment: the log soon continues in another one.
+    /// Almost fills the current segment, so that the log soon rolls over.
     pub fn fill(&mut self, log: &Log, entries: &mut Vec<Entry>) -> anyhow::Result<Position> {
         let room = usize::try_from(SEGMENT - log.end().0 % SEGMENT)? / UNIT;
         let length = UNIT * room.saturating_sub(self.random.random_range(3..10)).min(1500);
@@ -134,13 +135,13 @@ pub fn open(
     Ok(Log::open(Disk::recording(recorder.clone()), dir, options(mark_idle), |_| {})?)
 }
 
-/// Marks what the log has reported so far.
+/// Records how many entries have been appended, and up to where the log reports them as synced.
 pub fn note(recorder: &Recorder, log: &Log, entries: &[Entry]) {
     recorder.mark(APPENDED, entries.len() as u64);
     recorder.mark(SYNCED, log.synced().0);
 }
 
-/// Waits until `done`.
+/// Polls until `done` returns true, for at most 30 seconds.
 pub fn await_that(what: &str, mut done: impl FnMut() -> bool) -> anyhow::Result<()> {
     let deadline = Instant::now() + Duration::from_secs(30);
     while !done() {
@@ -171,7 +172,7 @@ pub fn record(dir: &Path, recorder: Arc<Recorder>, random: StdRng) -> anyhow::Re
                         author.append(&log, &mut entries)?;
                         note(&recorder, &log, &entries);
                         if author.random.random_bool(0.05) {
-                            // The entries are not needed any more, but those after them are not synced.
+                            // Purge up to the end of the log while it is not yet synced.
                             recorder.mark(PURGED, log.end().0);
                             log.purge(log.end())?;
                         }
@@ -189,7 +190,7 @@ pub fn record(dir: &Path, recorder: Arc<Recorder>, random: StdRng) -> anyhow::Re
                     log.purge(Position(upto))?;
                 }
                 12..15 => {
-                    // The append fails as a whole, and the log continues.
+                    // The append fails atomically, and the log stays usable.
                     recorder.inject(|op| {
                         matches!(op, Op::Write { .. }).then(|| io::ErrorKind::StorageFull.into())
                     });
@@ -220,7 +221,7 @@ pub fn record(dir: &Path, recorder: Arc<Recorder>, random: StdRng) -> anyhow::Re
         if life % 3 == 1 {
             log.close().context("clean stop")?;
         } else {
-            // In the middle of the run, while the syncing thread may be busy.
+            // Drop the log without closing it, while the sync thread may be busy.
             recorder.slow(true);
             for _ in 0..3 {
                 author.append(&log, &mut entries)?;

@@ -12,7 +12,7 @@ fn no_power_cut_leaves_half_a_file_or_an_old_one() {
     assert!(report.states >= 1000 && report.failures.is_empty(), "{report:?}");
 }
 
-/// A log with this mistake must fail.
+/// Asserts that the crash test detects data loss in a log that omits this step.
 fn is_caught(skip: Skip) {
     let report = run_without(7, 1000, Some(skip)).unwrap();
     assert!(report.lost > 0, "{skip:?} went unnoticed: {report}");

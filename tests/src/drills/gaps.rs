@@ -1,53 +1,54 @@
-//! How long partitions accepted no writes, and why.
+//! Statistics on write gaps: the periods in which a partition accepted no writes.
 
 use std::fmt;
 use std::time::Duration;
 
-/// One pause of one partition.
+/// One write gap of one partition.
 #[derive(Clone, Debug)]
 struct Gap {
     length: Duration,
     cause: String,
 }
 
-/// Pauses of partitions: from the last acknowledged write before a fault to the first one after it.
+/// A collection of write gaps. A gap lasts from a partition's last acknowledged write before a fault to its first one
+/// after the fault.
 #[derive(Clone, Default, Debug)]
 pub struct Gaps(Vec<Gap>);
 
-/// The upper ends of the histogram's bars, ms.
+/// The exclusive upper bounds of the histogram buckets.
 const BARS: [u64; 12] = [25, 50, 100, 200, 300, 400, 500, 750, 1000, 1500, 3000, 10_000];
 
 impl Gaps {
-    /// Adds a pause with its cause.
+    /// Records a gap and its cause.
     pub fn add(&mut self, length: Duration, cause: impl Into<String>) {
         self.0.push(Gap { length, cause: cause.into() });
     }
 
-    /// The number of pauses.
+    /// Returns the number of gaps.
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// The length that this many of 1000 pauses do not exceed.
-    pub fn quantile(&self, of_thousand: usize) -> Duration {
+    /// Returns the length that `per_mille` out of 1000 gaps do not exceed, or zero if there are no gaps.
+    pub fn quantile(&self, per_mille: usize) -> Duration {
         let mut lengths: Vec<Duration> = self.0.iter().map(|g| g.length).collect();
         lengths.sort_unstable();
-        let at = (lengths.len() * of_thousand).div_ceil(1000).saturating_sub(1);
-        lengths.get(at).copied().unwrap_or_default()
+        let index = (lengths.len() * per_mille).div_ceil(1000).saturating_sub(1);
+        lengths.get(index).copied().unwrap_or_default()
     }
 
-    /// The median.
+    /// Returns the median gap length.
     pub fn median(&self) -> Duration {
         self.quantile(500)
     }
 
-    /// The longest pause.
+    /// Returns the length of the longest gap.
     pub fn worst(&self) -> Duration {
         self.quantile(1000)
     }
 }
 
-/// The figures, a histogram, and the worst with its cause.
+/// Formats the percentiles, a histogram, and the longest gap with its cause.
 impl fmt::Display for Gaps {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(
@@ -59,16 +60,16 @@ impl fmt::Display for Gaps {
             self.worst()
         )?;
         let mut from = 0;
-        for bar in BARS.into_iter().chain([u64::MAX]) {
+        for bound in BARS.into_iter().chain([u64::MAX]) {
             let within =
-                |g: &&Gap| (u128::from(from)..u128::from(bar)).contains(&g.length.as_millis());
+                |g: &&Gap| (u128::from(from)..u128::from(bound)).contains(&g.length.as_millis());
             let count = self.0.iter().filter(within).count();
             if count > 0 {
                 let stars = "*".repeat((count * 60).div_ceil(self.0.len().max(1)));
-                let to = if bar == u64::MAX { "more".into() } else { format!("{bar}") };
+                let to = if bound == u64::MAX { "more".into() } else { format!("{bound}") };
                 writeln!(f, "  {from:>5} to {to:>5} ms {count:>5} {stars}")?;
             }
-            from = bar;
+            from = bound;
         }
         match self.0.iter().max_by_key(|g| g.length) {
             Some(worst) => write!(f, "  the worst: {:.3?}, {}", worst.length, worst.cause),

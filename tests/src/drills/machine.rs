@@ -1,7 +1,7 @@
-//! How long the machine itself stands still, so that its pauses are not taken for pauses of the servers.
+//! Measures stalls of the test machine, so that they are not attributed to the servers.
 //!
-//! A thread sleeps 1 ms and syncs 4 KiB of a file of its own, again and again. It uses nothing of the servers but the
-//! processors and the disk that they share.
+//! A probe thread repeatedly sleeps for 1 ms and syncs 4 KiB to its own file. It shares only the CPUs and the disk with
+//! the servers.
 
 use std::fmt;
 use std::path::Path;
@@ -15,23 +15,23 @@ use stela_common::fs::{Disk, File, Why};
 const SLEEP: Duration = Duration::from_millis(1);
 const BYTES: [u8; 4 << 10] = [0; 4 << 10];
 
-/// The running thread. It ends when this is dropped.
+/// A handle to the probe thread, which exits when the handle is dropped.
 pub struct Machine(Arc<Mutex<Vec<(Instant, Delay)>>>);
 
-/// The delay of one turn of the thread.
+/// The delay measured by one iteration of the probe thread.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct Delay {
-    /// How much longer than intended it slept.
+    /// How much longer than requested the thread slept.
     late: Duration,
-    /// How long the sync took.
+    /// How long the write and the sync took.
     sync: Duration,
 }
 
 impl Machine {
-    /// Starts the thread. It creates its file at `path`.
+    /// Starts the probe thread with a new file at `path`.
     ///
     /// # Errors
-    /// The file or the thread cannot be created.
+    /// Returns an error if the file or the thread cannot be created.
     pub fn watch(path: &Path) -> Result<Self> {
         let file = Disk::real().create_new(path)?;
         let delays = Arc::new(Mutex::new(Vec::new()));
@@ -40,14 +40,14 @@ impl Machine {
             while let Some(delays) = weak.upgrade() {
                 match turn(&file) {
                     Ok(delay) => delays.lock().push((Instant::now(), delay)),
-                    Err(e) => return println!("the machine is no longer watched: {e}"),
+                    Err(e) => return println!("the stall probe has stopped: {e}"),
                 }
             }
         })?;
         Ok(Self(delays))
     }
 
-    /// The longest delay that ended after `from`.
+    /// Returns the longest delay that ended after `from`.
     pub fn longest(&self, from: Instant) -> Delay {
         let delays = self.0.lock();
         let since = delays.partition_point(|(end, _)| *end < from);
@@ -60,16 +60,16 @@ impl Machine {
 }
 
 fn turn(file: &File) -> std::io::Result<Delay> {
-    let began = Instant::now();
+    let started = Instant::now();
     std::thread::sleep(SLEEP);
     let woken = Instant::now();
     file.write_at(&BYTES, 0)?;
     file.sync(Why::Commit)?;
-    Ok(Delay { late: (woken - began).saturating_sub(SLEEP), sync: woken.elapsed() })
+    Ok(Delay { late: (woken - started).saturating_sub(SLEEP), sync: woken.elapsed() })
 }
 
 impl Delay {
-    /// The total delay.
+    /// Returns the total delay.
     pub fn length(&self) -> Duration {
         self.late + self.sync
     }
@@ -80,7 +80,7 @@ impl fmt::Display for Delay {
         let ms = |time: Duration| time.as_millis();
         write!(
             f,
-            "the machine itself stood still for {} ms (processor {}, disk {})",
+            "the machine stalled for {} ms (CPU {}, disk {})",
             ms(self.length()),
             ms(self.late),
             ms(self.sync)

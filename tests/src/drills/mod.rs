@@ -1,4 +1,4 @@
-//! The drills: real processes, real faults, and a verdict with figures.
+//! Drills: end-to-end tests that inject faults into real server processes, and report a verdict with measurements.
 
 mod compatibility;
 mod faults;
@@ -24,10 +24,10 @@ pub use self::sizes::Sizes;
 pub use crate::check::Outcome;
 use crate::history::History;
 
-/// A drill.
+/// The available drills. Each variant's doc comment is its `--help` text.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
 pub enum Drill {
-    /// kill -9 of the tablet that leads the most partitions, again and again
+    /// repeated kill -9 of the tablet that leads the most partitions
     KillLeader,
     /// kill -9 of the leading nameserver, while tables are created and dropped
     KillNameserver,
@@ -35,47 +35,47 @@ pub enum Drill {
     KillBothLeaders,
     /// SIGSTOP of the tablet that leads the most partitions
     PauseLeader,
-    /// the leading tablet and half of the clients are cut off, on and off
+    /// the leading tablet and half of the clients are repeatedly isolated and reconnected
     IsolateLeader,
-    /// tablets are cut off from nameservers only
+    /// tablets are isolated from the nameservers only
     IsolateNameservers,
     /// one-way links, a ring of majorities, a flapping link
     PartialPartitions,
-    /// the links of all six processes are blocked one after the other, and unblocked in another order
+    /// the links of all six processes are blocked one by one, and unblocked in a different order
     SwizzleClog,
     /// nameservers are added, replaced and removed
     Membership,
     /// a power loss at every step of a recorded run, without servers
     CrashConsistency,
-    /// power loss of all machines at once
+    /// simultaneous power loss on all machines
     PowerLoss,
-    /// syncs of a tablet fail, syncs hang, its disk is full
+    /// a tablet's fsyncs fail or hang, or its disk fills up
     DiskFaults,
-    /// the disk of one tablet is slow: writes must not wait for it for long
+    /// one tablet has a slow disk, which must not delay writes for long
     SlowFollower,
-    /// a row of 8 MB crosses links of 10 Mbit/s
+    /// an 8 MB row is replicated over 10 Mbit/s links
     SlowLink,
     /// corrupted bytes on the disk of one server
     DiskCorruption,
-    /// a tablet's disk is gone
+    /// a tablet loses its disk
     DiskLoss,
-    /// a tablet returns on an image of its disk that is some seconds old, also alone before all others
+    /// a tablet restarts from a disk snapshot that is a few seconds old, in some rounds before any other tablet
     OldImage,
-    /// the clock of one server is wrong
+    /// the clock of one server is skewed
     ClockSkew,
-    /// rolling restart; with STELA_OTHER, rolling upgrade from that version, back, and forward again
+    /// rolling restart; with STELA_OTHER, a rolling upgrade from that version, a rollback, and a second upgrade
     RollingRestart,
     /// a nameserver is killed between any two steps of every operation
     KillDuringOperations,
-    /// auto_failover is turned on and off all the time
+    /// auto_failover is toggled continuously
     ToggleFailover,
-    /// operators' commands at random, under load
+    /// random operator commands under load
     RandomCommands,
-    /// kills while snapshots are made and the log is shortened
+    /// servers are killed during snapshots and log compaction
     KillDuringSnapshots,
-    /// 200 of 230 tablets vanish; the leading nameserver is suspended
+    /// 200 of 230 tablets fail; the leading nameserver is suspended
     MassFailure,
-    /// the other end vanishes without closing its connections
+    /// a peer disappears without closing its connections
     HalfOpenConnections,
     /// two replicas on two tablets: one tablet is killed and restarted (alias two)
     #[value(alias = "two")]
@@ -83,114 +83,115 @@ pub enum Drill {
     /// one replica: its tablet is killed and restarted (alias one)
     #[value(alias = "one")]
     OneReplica,
-    /// a planned switch of every leader, again and again
+    /// repeated planned leader switches on every partition
     Switch,
     /// the disks of two of three nameservers are lost
     QuorumLoss,
     /// the disks of all nameservers are lost
     MetadataLoss,
-    /// every server gets another address, all at once and one by one
+    /// every server moves to a new address, first all together and then one by one
     Move,
-    /// a table moves in from a running OpenMLDB, whose leaders change, and the command is killed
+    /// a table is migrated from a running OpenMLDB, while its leaders change and the command is killed
     MoveIn,
     /// all six processes are killed and restarted in any order
     KillAll,
-    /// `confset auto_failover false` survives the death of all nameservers
+    /// `confset auto_failover false` survives a crash of all nameservers
     FailoverSwitch,
-    /// appendix D of the nameserver's description, item by item; --rounds N runs item N only
+    /// the acceptance checks in appendix D of the nameserver's description; --rounds N runs only item N
     Appendix,
-    /// 1,000 tables, and a tablet with a third of the leaders killed
+    /// 1,000 tables; a tablet that leads a third of the partitions is killed
     Scale,
     /// 12,000 partitions of wide tables on three tablets; each tablet is stopped, killed and restarted
     Starts,
-    /// a table of four times the memory that its tablet may use
+    /// a table four times as large as its tablet's memory limit
     Larger,
-    /// large operations beside a small load, which must not wait for them
+    /// large operations run alongside a light load, and must not stall it
     Stall,
-    /// the bytes that a tablet writes for each byte that it stores
+    /// write amplification: the bytes that a tablet writes for each byte that it stores
     Rewrites,
-    /// an index is added to a table under load, and servers are killed while it is filled
+    /// an index is added to a table under load, and servers are killed during the backfill
     Index,
-    /// readings are corrected by several programs in a table with replace=time, while servers fail and an index is added
+    /// several clients correct readings in a table with replace=time, while servers fail and an index is added
     Corrections,
-    /// rows of every type go through each way in and each way out
+    /// rows with every column type make a round trip through every write, import and export path
     RoundTrip,
-    /// aggregates of rows are asked for while tablets are killed, and compared with their definitions
+    /// aggregate queries run while tablets are killed, and are compared with reference results
     Questions,
     /// a table follows an OpenMLDB that restarts, loses log tails and is truncated; --rounds is the number of seeds
     OpenmldbHistory,
-    /// a table of OpenMLDB is imported from its files, while the import and tablets are killed
+    /// an OpenMLDB table is imported from its files, while the import and tablets are killed
     OpenmldbImport,
-    /// the speed and the memory of an import from OpenMLDB, beside one of the same rows from Parquet
+    /// the speed and memory use of an OpenMLDB import, compared with importing the same rows from Parquet
     OpenmldbSpeed,
-    /// something comes between an import from OpenMLDB: rights, a full disk, a dropped table, old servers
+    /// an OpenMLDB import is disrupted by missing permissions, a full disk, a dropped table or old servers
     OpenmldbTroubles,
-    /// the nameservers are 220 ms apart, and need another timing
+    /// the nameservers are 220 ms apart, and need different timing settings
     FarApart,
     /// a nameserver is killed at every step of a snapshot install, and restarted
     Installs,
-    /// programs in Rust and over HTTP write, watch and count while leaders are killed
+    /// Rust and HTTP clients write, watch and increment counters while leaders are killed
     Applications,
-    /// five tablets with everything at once: overlapping faults, operations, backups, upgrades, all kinds of clients
+    /// five tablets under overlapping faults, operations, backups and upgrades, with all kinds of clients
     Everything,
-    /// backups under load and kills; everything is wiped and restored to a moment
+    /// backups under load while servers are killed, then a point-in-time restore into a new cluster
     Backup,
     /// the drill `backup` with an S3 bucket with object lock; needs moto
     BackupS3,
     /// the drill `backup` with an Azure container; needs Azurite
     BackupAzure,
-    /// the speed of a backup and of a restore beside that of the disk
+    /// backup and restore throughput, compared with that of the disk
     BackupSpeed,
-    /// users, TLS and secrets turned on under load, secrets and certificates replaced, a user removed
+    /// authentication, TLS and peer secrets are enabled under load; secrets and certificates are rotated; a user is
+    /// removed
     Secure,
-    /// everything that answers is asked by everybody, at servers in every state
+    /// authorization of RPCs and HTTP routes, for every kind of caller and server state
     Closed,
     /// the drill `closed` with one nameserver of format level 2
     ClosedMixed,
-    /// connections, floods and calls of those who do not belong
+    /// idle connections, floods and calls from unauthorized clients
     Hostile,
     /// a reader requests large responses on 500 connections and reads none of them
     Unread,
-    /// every alert that is shipped, each fired by its trouble; needs prometheus
+    /// every shipped alert is triggered by the problem that it reports; needs prometheus
     Alerts,
-    /// every trouble that the manual lists, and the commands that end it, as stela doctor prints them
+    /// the problems that the manual lists are caused, and fixed with the commands that stela doctor prints
     Runbook,
     /// every command of both clients, each success and each error, compared with golden files
     Golden,
-    /// every call of the operations tool that OpenMLDB ships
+    /// every call made by OpenMLDB's operations tool
     Tool,
-    /// the operators' document as a session, compared with a golden file
+    /// the operators' document is replayed as a session, and compared with a golden file
     Transcript,
-    /// data of released versions is opened, and a program that was written for them runs
+    /// data from released versions is opened, and an application written for them is run
     Released,
 }
 
-/// The settings of a run.
+/// The settings of one run of a drill.
 #[derive(Clone, Copy, Debug)]
 pub struct Plan {
-    /// The drill.
+    /// The drill to run.
     pub drill: Drill,
-    /// The seed of the random numbers.
+    /// The seed of the random number generator.
     pub seed: u64,
-    /// The number of faults; `None`: as many as there is time for.
+    /// The number of faults to inject, or `None` for as many as fit into the duration.
     pub rounds: Option<usize>,
-    /// The duration in seconds; `None`: the drill's default.
+    /// The duration in seconds, or `None` for the drill's default.
     pub seconds: Option<u64>,
-    /// The longest fault in seconds; `None`: the drill's default.
+    /// The maximum duration of a fault in seconds, or `None` for the drill's default.
     pub longest: Option<u64>,
-    /// Whether a broken promise about time is a failure.
+    /// Whether exceeding a time limit fails the drill.
     pub times: bool,
-    /// How much data.
+    /// The data sizes for the drills that take them as options.
     pub sizes: Sizes,
 }
 
 impl Plan {
-    /// Starts the history of this run, in its own directory beside this program: runs of the same drill with the same
-    /// seed may go on at the same time.
+    /// Starts recording the history of this run in a directory next to the executable. Each run locks its own
+    /// directory, because runs with the same drill and seed may be concurrent.
     fn history(&self) -> Result<History> {
-        let program = std::env::current_exe()?;
+        let executable = std::env::current_exe()?;
         let (name, seed) = (self.drill.to_string(), self.seed);
-        let dir = program.parent().context("a program that is nowhere")?;
+        let dir = executable.parent().context("the executable has no parent directory")?;
         let mut dir = dir.join("drills").join(format!("{name}-seed-{seed}"));
         let dir = loop {
             match fs::lock_dir(&dir) {
@@ -201,21 +202,21 @@ impl Plan {
         History::begin(dir, &name, seed)
     }
 
-    /// Returns whether another fault follows after `done` of them and this time. `seconds` is the drill's default
-    /// duration. There is always a first fault.
-    fn goes_on(&self, done: usize, elapsed: Duration, seconds: u64) -> bool {
+    /// Returns whether to inject another fault, given that `done` faults have been injected in `elapsed`.
+    /// `default_seconds` is the drill's default duration. The first fault is always injected.
+    fn goes_on(&self, done: usize, elapsed: Duration, default_seconds: u64) -> bool {
         match (self.rounds, self.seconds) {
             _ if done == 0 => true,
             (Some(rounds), None) => done < rounds,
             (rounds, given) => {
                 done < rounds.unwrap_or(usize::MAX)
-                    && elapsed < Duration::from_secs(given.unwrap_or(seconds))
+                    && elapsed < Duration::from_secs(given.unwrap_or(default_seconds))
             }
         }
     }
 }
 
-/// The name on the command line.
+/// Formats the drill as its command-line name.
 impl fmt::Display for Drill {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.to_possible_value().unwrap_or_default().get_name())
@@ -228,10 +229,10 @@ impl Drill {
         matches!(self, Self::Rewrites | Self::BackupSpeed | Self::Larger | Self::Stall)
     }
 
-    /// Runs it, prints what happens, and returns the verdict.
+    /// Runs the drill that `plan` names, prints its progress, and returns the verdict.
     ///
     /// # Errors
-    /// The harness failed, so there is no verdict.
+    /// Returns an error if the harness itself fails, in which case there is no verdict.
     pub async fn run(plan: Plan) -> Result<Outcome> {
         println!("drill {}, seed {}", plan.drill, plan.seed);
         let outcome = match plan.drill {

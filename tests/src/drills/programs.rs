@@ -1,5 +1,6 @@
-//! Programs that use a table in every way, and what must be true of it in the end: writers with the Rust client and over
-//! HTTP, watches of the whole table, one of them slow, and counters that several programs replace at the same time.
+//! An application workload on one table, and the checks of its final state. The workload consists of writers that use
+//! the Rust client or HTTP, two watches on the entire table, one of them slow, and counters that several clients
+//! increment concurrently with compare-and-set.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,25 +22,26 @@ use crate::check::Outcome;
 use crate::history::{Answer, History, Op};
 use crate::workload::{DB, await_whole};
 
-/// The table of these programs.
+/// The table that the workload uses.
 pub(super) const TABLE: &str = "numbers";
 /// A writer that is asked to stop continues until this many of its rows are acknowledged.
 const MIN_ROWS_PER_WRITER: u64 = 250;
 /// A counter that is asked to stop continues until this many of its increments have succeeded.
 const MIN_INCREMENTS_PER_COUNTER: u64 = 10;
-/// The writers of each kind.
+/// The number of writers of each kind (Rust and HTTP).
 const WRITERS: u64 = 8;
 const COUNTERS: u64 = 4;
 const WHOLE: Duration = Duration::from_secs(60);
-/// The pause of the slow watch after each row, until the writers end.
+/// The pause of the slow watch after each row, until the writers are stopped.
 const SLOW: Duration = Duration::from_millis(20);
-/// The time of row 0.
+/// The timestamp of row 0.
 const BEGIN: u64 = 1_766_000_000_000;
-/// The number of the last row of a writer.
+/// The row number that marks the end of a writer's rows.
 const END: u64 = 1 << 40;
-/// All operations on a counter are checked together, so that another one takes its place after this time, in seconds.
+/// How long each counter key is used. All operations on one key are checked together, so the key is changed regularly
+/// to keep that history short.
 const SLOT: u64 = 10;
-/// The client number of the first counter in the history.
+/// The process id of the first counter client in the history.
 const PROCESS: u64 = 2000;
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -55,10 +57,10 @@ impl Number {
     }
 }
 
-/// Rows by their writer.
+/// Rows grouped by writer.
 type Rows = BTreeMap<String, Vec<Number>>;
 
-/// The running programs.
+/// The running workload.
 pub(super) struct Programs {
     table: Arc<TableHandle>,
     began: Instant,
@@ -68,20 +70,20 @@ pub(super) struct Programs {
     watches: Vec<(&'static str, JoinHandle<Result<Rows>>)>,
 }
 
-/// What they found.
+/// The results of the workload's final checks.
 pub(super) struct Findings {
-    /// What must be true, with examples of what is wrong.
+    /// The name of each check, with the violations that it found.
     pub(super) verdicts: Vec<(&'static str, Vec<String>)>,
 }
 
 impl Findings {
-    /// Prints the verdicts, and returns the worst.
+    /// Prints the result of each check, and returns `Fail` if any of them found a violation.
     pub(super) fn judge(&self) -> Outcome {
         let mut outcome = Outcome::Pass;
-        for (what, wrong) in &self.verdicts {
-            println!("{what}: {}", if wrong.is_empty() { "ok" } else { "BROKEN" });
-            wrong.iter().take(10).for_each(|line| println!("  {line}"));
-            if !wrong.is_empty() {
+        for (name, violations) in &self.verdicts {
+            println!("{name}: {}", if violations.is_empty() { "ok" } else { "BROKEN" });
+            violations.iter().take(10).for_each(|line| println!("  {line}"));
+            if !violations.is_empty() {
                 outcome = Outcome::Fail;
             }
         }
@@ -90,15 +92,15 @@ impl Findings {
 }
 
 impl Programs {
-    /// Creates the table and starts them. They rest for that time after each row. The counters' requests go into the
-    /// history, if there is one.
+    /// Creates the table and starts the workload. Writers and counters pause for `write_interval` between writes. The
+    /// counters' requests are recorded in `history`, if it is given.
     ///
     /// # Errors
-    /// The table cannot be created.
+    /// Returns an error if the table cannot be created.
     pub(super) async fn start(
         client: &Client,
         endpoints: Arc<[String]>,
-        rest: Duration,
+        write_interval: Duration,
         history: Option<&History>,
     ) -> Result<Self> {
         let table =
@@ -114,28 +116,38 @@ impl Programs {
         let stop = Arc::new(AtomicBool::new(false));
         let mut watches = Vec::new();
         for (name, pause) in [("a watch", Duration::ZERO), ("a slow watch", SLOW)] {
-            let (began, begins) = tokio::sync::oneshot::channel();
+            let (began, watch_ready) = tokio::sync::oneshot::channel();
             let watching = tokio::spawn(watch(table.clone(), began, pause, stop.clone()));
-            begins.await.context("the watch does not begin")?;
+            watch_ready.await.context("the watch failed to start")?;
             watches.push((name, watching));
         }
         let mut writers = JoinSet::new();
         for writer in 0..WRITERS {
-            writers.spawn(write(table.clone(), format!("rust{writer}"), rest, stop.clone()));
-            writers.spawn(post(endpoints.clone(), format!("http{writer}"), rest, stop.clone()));
+            writers.spawn(write(
+                table.clone(),
+                format!("rust{writer}"),
+                write_interval,
+                stop.clone(),
+            ));
+            writers.spawn(post(
+                endpoints.clone(),
+                format!("http{writer}"),
+                write_interval,
+                stop.clone(),
+            ));
         }
         let (began, mut counters) = (Instant::now(), JoinSet::new());
         for number in 0..COUNTERS {
             let history = history.map(|history| (history.clone(), PROCESS + number));
-            counters.spawn(count(table.clone(), began, rest, history, stop.clone()));
+            counters.spawn(count(table.clone(), began, write_interval, history, stop.clone()));
         }
         Ok(Self { table, began, stop, writers, counters, watches })
     }
 
-    /// Ends them on a cluster that works, and compares what they know with the table.
+    /// Stops the workload, and compares what its clients observed with the table. The cluster must be healthy.
     ///
     /// # Errors
-    /// A program failed, or the table cannot be read.
+    /// Returns an error if a client failed, or if the table cannot be read.
     pub(super) async fn finish(mut self) -> Result<Findings> {
         self.stop.store(true, Ordering::Relaxed);
         let mut acknowledged = BTreeMap::new();
@@ -143,13 +155,15 @@ impl Programs {
             let (name, rows) = writer??;
             acknowledged.insert(name, rows);
         }
-        let (mut increments, mut unclear) = (0, 0);
+        let (mut increments, mut indeterminate) = (0, 0);
         while let Some(counter) = self.counters.join_next().await {
-            let (sure, perhaps) = counter??;
-            (increments, unclear) = (increments + sure, unclear + perhaps);
+            let (succeeded, unknown) = counter??;
+            (increments, indeterminate) = (increments + succeeded, indeterminate + unknown);
         }
         let rows: u64 = acknowledged.values().sum();
-        println!("{rows} rows acknowledged, {increments} increments, {unclear} of unknown outcome");
+        println!(
+            "{rows} rows acknowledged, {increments} increments, {indeterminate} of unknown outcome"
+        );
 
         let mut stored = Rows::new();
         for writer in acknowledged.keys() {
@@ -158,13 +172,14 @@ impl Programs {
             stored.insert(writer.clone(), rows);
         }
         let mut verdicts = vec![("every row is there once", compare(&stored, &acknowledged))];
-        // A last row of each key ends the watches.
+        // An end marker for each writer makes the watches finish.
         for writer in acknowledged.keys() {
             self.table.put(&Number::new(writer, END)).await?;
         }
         for (name, watching) in self.watches {
             let seen = tokio::time::timeout(2 * WHOLE, watching).await;
-            let seen = seen.with_context(|| format!("{name} does not end"))???;
+            let seen =
+                seen.with_context(|| format!("timed out waiting for {name} to finish"))???;
             verdicts.push((name, differences(&seen, &stored)));
         }
         let mut total = 0;
@@ -172,38 +187,39 @@ impl Programs {
             let last: Option<Number> = self.table.get(counter(slot)).await?;
             total += last.map_or(0, |last| last.n);
         }
-        let wrong = !(increments..=increments + unclear).contains(&total);
-        let wrong = wrong.then(|| format!("they count {total}")).into_iter().collect();
-        verdicts.push(("the counters", wrong));
+        let mismatch = !(increments..=increments + indeterminate).contains(&total);
+        let mismatch =
+            mismatch.then(|| format!("the counters add up to {total}")).into_iter().collect();
+        verdicts.push(("the counters", mismatch));
         Ok(Findings { verdicts })
     }
 }
 
-/// The name of the counter of that time.
+/// Returns the counter key for a time slot.
 fn counter(slot: u64) -> String {
     format!("counter{slot}")
 }
 
-/// Says what is missing, and what is there twice. `acknowledged`: so many rows of a writer were, and the one behind them
-/// may be there.
+/// Returns a message for each writer with lost, duplicated or unexpected rows. `acknowledged` holds each writer's
+/// number of acknowledged rows. One further, unacknowledged row may also be stored.
 fn compare(stored: &Rows, acknowledged: &BTreeMap<String, u64>) -> Vec<String> {
-    let mut wrong = Vec::new();
+    let mut violations = Vec::new();
     for (writer, rows) in stored {
-        let sure = acknowledged.get(writer).copied().unwrap_or(0);
+        let acked = acknowledged.get(writer).copied().unwrap_or(0);
         let numbers: BTreeSet<u64> = rows.iter().map(|row| row.n).collect();
-        let lost = (0..sure).filter(|n| !numbers.contains(n)).count();
-        let twice = rows.len() - numbers.len();
-        if lost + twice > 0 || numbers.len() as u64 > sure + 1 {
-            wrong.push(format!(
-                "{writer}: {sure} acknowledged, {lost} lost, {twice} twice, {} there",
+        let lost = (0..acked).filter(|n| !numbers.contains(n)).count();
+        let duplicated = rows.len() - numbers.len();
+        if lost + duplicated > 0 || numbers.len() as u64 > acked + 1 {
+            violations.push(format!(
+                "{writer}: {acked} acknowledged, {lost} lost, {duplicated} duplicated, {} stored",
                 rows.len()
             ));
         }
     }
-    wrong
+    violations
 }
 
-/// The writers whose rows were not reported once and in order.
+/// Returns a message for each writer whose rows a watch did not report exactly once and in order.
 fn differences(seen: &Rows, stored: &Rows) -> Vec<String> {
     let differ = stored.iter().filter(|(writer, rows)| seen.get(*writer) != Some(rows));
     let differ = differ.map(|(writer, rows)| {
@@ -220,18 +236,18 @@ fn differences(seen: &Rows, stored: &Rows) -> Vec<String> {
     differ.collect()
 }
 
-/// Collects new rows by writer, until the last one of each.
+/// Collects new rows by writer, until every writer's end marker has arrived.
 async fn watch(
     table: Arc<TableHandle>,
-    began: tokio::sync::oneshot::Sender<()>,
+    ready: tokio::sync::oneshot::Sender<()>,
     pause: Duration,
     stop: Arc<AtomicBool>,
 ) -> Result<Rows> {
     let mut watch = table.watch::<Number>().await?;
-    began.send(()).map_err(|()| anyhow::anyhow!("nobody waits for it"))?;
+    ready.send(()).map_err(|()| anyhow::anyhow!("the receiver of the ready signal was dropped"))?;
     let (mut seen, mut ended) = (Rows::new(), 0);
     while ended < 2 * WRITERS {
-        // A partition without a leader is no end.
+        // Errors, such as a partition without a leader, do not end the watch.
         let Some(Ok(new)) = watch.next().await else { continue };
         if new.row.n == END {
             ended += 1;
@@ -248,23 +264,23 @@ async fn watch(
 async fn write(
     table: Arc<TableHandle>,
     writer: String,
-    rest: Duration,
+    write_interval: Duration,
     stop: Arc<AtomicBool>,
 ) -> Result<(String, u64)> {
     let mut n = 0;
     while n < MIN_ROWS_PER_WRITER || !stop.load(Ordering::Relaxed) {
         table.put(&Number::new(&writer, n)).await?;
-        tokio::time::sleep(rest).await;
+        tokio::time::sleep(write_interval).await;
         n += 1;
     }
     Ok((writer, n))
 }
 
-/// Posts rows to one server after the other. A request that fails is repeated, at the next one.
+/// Posts rows to the servers in round-robin order. A failed request is retried on the next server.
 async fn post(
     endpoints: Arc<[String]>,
     writer: String,
-    rest: Duration,
+    write_interval: Duration,
     stop: Arc<AtomicBool>,
 ) -> Result<(String, u64)> {
     static ASKED: AtomicU64 = AtomicU64::new(0);
@@ -275,7 +291,7 @@ async fn post(
         let body = serde_json::to_vec(&Number::new(&writer, n))?;
         let deadline = Instant::now() + WHOLE;
         loop {
-            ensure!(Instant::now() < deadline, "no server takes a row of {writer}");
+            ensure!(Instant::now() < deadline, "no server accepts a row from {writer}");
             let next = ASKED.fetch_add(1, Ordering::Relaxed);
             let server = &endpoints[usize::try_from(next)? % endpoints.len()];
             let request =
@@ -286,25 +302,29 @@ async fn post(
                 tokio::time::timeout(Duration::from_secs(5), http.request(request)).await
             {
                 let status = reply.status();
-                let answer = reply.into_body().collect().await;
-                if status.is_success() && answer.is_ok() {
+                let response_body = reply.into_body().collect().await;
+                if status.is_success() && response_body.is_ok() {
                     break;
                 }
-                ensure!(status.is_success() || status.is_server_error(), "{status}: {answer:?}");
+                ensure!(
+                    status.is_success() || status.is_server_error(),
+                    "{status}: {response_body:?}"
+                );
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        tokio::time::sleep(rest).await;
+        tokio::time::sleep(write_interval).await;
         n += 1;
     }
     Ok((writer, n))
 }
 
-/// Increments counters that others increment as well. Returns how often that succeeded, and how often it is not known.
+/// Increments the shared counters with compare-and-set. Returns the number of successful increments, and the number
+/// with an unknown outcome.
 async fn count(
     table: Arc<TableHandle>,
-    began: Instant,
-    rest: Duration,
+    started: Instant,
+    write_interval: Duration,
     history: Option<(History, u64)>,
     stop: Arc<AtomicBool>,
 ) -> Result<(u64, u64)> {
@@ -314,10 +334,10 @@ async fn count(
             history.ok(call, answer);
         }
     };
-    let (mut sure, mut perhaps) = (0, 0);
-    while sure < MIN_INCREMENTS_PER_COUNTER || !stop.load(Ordering::Relaxed) {
-        tokio::time::sleep(rest).await;
-        let name = counter(began.elapsed().as_secs() / SLOT);
+    let (mut succeeded, mut unknown) = (0, 0);
+    while succeeded < MIN_INCREMENTS_PER_COUNTER || !stop.load(Ordering::Relaxed) {
+        tokio::time::sleep(write_interval).await;
+        let name = counter(started.elapsed().as_secs() / SLOT);
         let call = invoke(Op::Read { key: name.clone() });
         let last: Option<Number> = table.get(&name).await?;
         let from = last.as_ref().map_or(0, |last| last.n);
@@ -327,17 +347,17 @@ async fn count(
         let call = invoke(Op::Cas { key, from: from.to_string(), to });
         match table.put_if_newest(last.as_ref(), &next).await {
             Ok(stored) => {
-                sure += u64::from(stored);
+                succeeded += u64::from(stored);
                 ok(call, Answer { swapped: Some(stored), ..Answer::default() });
             }
-            Err(WriteError::Unknown(why)) => {
-                perhaps += 1;
+            Err(WriteError::Unknown(reason)) => {
+                unknown += 1;
                 if let (Some((history, _)), Some(call)) = (&history, call) {
-                    history.info(call, why.to_string());
+                    history.info(call, reason.to_string());
                 }
             }
             Err(e) => return Err(e.into()),
         }
     }
-    Ok((sure, perhaps))
+    Ok((succeeded, unknown))
 }

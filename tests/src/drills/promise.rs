@@ -1,9 +1,9 @@
-//! The promises of a drill, beside the checks that end every drill.
+//! Drill-specific pass criteria, which apply in addition to the checks at the end of every drill.
 
 use std::fmt;
 use std::time::Duration;
 
-/// A condition, and whether it held.
+/// A pass criterion of a drill, together with the observed result.
 #[derive(Clone, Debug)]
 pub struct Promise {
     what: String,
@@ -19,22 +19,23 @@ enum Observed {
 }
 
 impl Promise {
-    /// A condition that does not depend on the speed of the machine.
+    /// Creates a criterion that does not depend on the speed of the machine.
     pub fn new(what: impl Into<String>, kept: bool) -> Self {
         Self { what: what.into(), result: Observed::Condition { held: kept } }
     }
 
-    /// A limit for a duration that a single stall of the machine prolongs, such as the longest failover.
+    /// Creates a time limit for a duration that a single machine stall can prolong, such as the longest failover.
     pub fn within(what: &str, took: Duration, limit: Duration) -> Self {
         Self { what: what.into(), result: Observed::Duration { took, limit, is_strict: false } }
     }
 
-    /// A limit that no stall of the machine extends: for a median, or for a percentile of many requests.
+    /// Creates a time limit that machine stalls do not extend, for a median or a percentile of many requests.
     pub fn strictly_within(what: &str, took: Duration, limit: Duration) -> Self {
         Self { what: what.into(), result: Observed::Duration { took, limit, is_strict: true } }
     }
 
-    /// Extends the limit by the longest stall of the machine in the same run, which is not the servers' fault.
+    /// Returns a copy whose limit, unless it is strict, is extended by `stall`. This is the longest machine stall in
+    /// the same run, for which the servers are not responsible.
     pub fn allowing(&self, stall: Duration) -> Self {
         let mut promise = self.clone();
         if let Observed::Duration { limit, is_strict: false, .. } = &mut promise.result {
@@ -43,11 +44,11 @@ impl Promise {
         promise
     }
 
-    /// Returns whether the drill fails because of this. `times`: whether limits for durations count.
-    pub fn broken(&self, times: bool) -> bool {
+    /// Returns whether this criterion fails the drill. Time limits count only if `enforce_time_limits` is set.
+    pub fn broken(&self, enforce_time_limits: bool) -> bool {
         match self.result {
             Observed::Condition { held } => !held,
-            Observed::Duration { took, limit, .. } => times && took > limit,
+            Observed::Duration { took, limit, .. } => enforce_time_limits && took > limit,
         }
     }
 }

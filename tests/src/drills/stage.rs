@@ -1,8 +1,9 @@
-//! What the drills share: a cluster under load, faults that are recorded in the history, and the verdict.
+//! The fixture that most drills share: a cluster under load, a history of requests and faults, and the final verdict.
 //!
-//! Every verdict includes: the checkers find nothing wrong with the history (see [`check`]), no server panicked, and
-//! every partition is fully replicated within a minute after the last fault. The load runs until
-//! [`MIN_ACKED_WRITES`] writes are acknowledged, so a slow machine makes a drill longer and does not change its verdict.
+//! Every verdict requires that the checkers find no violation in the history (see [`check`]), that no server panicked,
+//! and that every partition is fully replicated within a minute after the last fault. The load runs until
+//! [`MIN_ACKED_WRITES`] writes are acknowledged, so a slow machine makes a drill longer but does not change its
+//! verdict.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -23,44 +24,44 @@ use crate::drills::compatibility::upgrade::other;
 use crate::history::{History, Stored};
 use crate::workload::{Load, Parties, Place, await_whole, create, leaders, read_back};
 
-/// The number of acknowledged writes that every verdict is based on, at least. An untimed drill needs a fifth.
+/// The minimum number of acknowledged writes that a verdict is based on. An untimed drill needs only a fifth of it.
 const MIN_ACKED_WRITES: usize = 2000;
-/// The tables of the load, each with its number of partitions, on all tablets.
+/// The tables that the load uses.
 pub const TABLES: [&str; 2] = ["left", "right"];
-/// The partitions of each table.
+/// The number of partitions in each table.
 pub const PARTITIONS: u32 = 8;
-/// Names the binary or the commit of another version, which one of the tablets runs.
+/// The environment variable that names the binary or commit of another version for one of the tablets to run.
 const OLD_TABLET: &str = "STELA_OLD_TABLET";
-/// The longest time until every partition has recovered after the last fault.
+/// The maximum time for every partition to recover after the last fault.
 const WHOLE: Duration = Duration::from_secs(60);
 
 /// A cluster under load.
 pub struct Stage {
     /// The servers.
     pub cluster: Cluster,
-    /// A client of the first group, which no fault cuts off.
+    /// A client in the first client group, which faults never isolate.
     pub client: Client,
-    /// The requests and the answers.
+    /// The recorded requests and responses.
     pub history: History,
     /// The writers and readers.
     pub load: Load,
-    /// The random numbers of the drill.
+    /// The drill's seeded random number generator.
     pub random: StdRng,
     began: Instant,
-    /// Measures the stalls of the machine, if times are judged ([`Plan::times`]).
+    /// Measures machine stalls if time limits are enforced ([`Plan::times`]).
     machine: Option<Machine>,
 }
 
-/// The settings of a drill.
+/// The configuration of a [`Stage`].
 #[derive(Clone, Debug, Default)]
 pub struct Scene {
-    /// The cluster.
+    /// The cluster's configuration.
     pub setup: Setup,
-    /// Writers and readers.
+    /// The configuration of the writers and readers.
     pub parties: Parties,
     /// The tables' options.
     pub options: Options,
-    /// Puts the second half of the writers and readers into a client group of its own.
+    /// Whether the second half of the writers and readers forms a separate client group.
     pub two_groups: bool,
 }
 
@@ -68,20 +69,21 @@ impl Stage {
     /// Starts the cluster, creates the tables, and starts the load.
     ///
     /// # Errors
-    /// The cluster does not start.
-    pub async fn begin(plan: Plan, scene: Scene) -> Result<Self> {
+    /// Returns an error if the cluster does not start.
+    pub async fn begin(plan: Plan, config: Scene) -> Result<Self> {
         let history = plan.history()?;
         let old = std::env::var(OLD_TABLET).ok().map(|name| other::binary(&name)).transpose()?;
-        let cluster = Cluster::start(&Setup { old_tablet: old, ..scene.setup.clone() }).await?;
+        let cluster = Cluster::start(&Setup { old_tablet: old, ..config.setup.clone() }).await?;
         let client = cluster.client().await?;
-        let replicas = u32::try_from(scene.setup.tablets.min(3))?;
+        let replicas = u32::try_from(config.setup.tablets.min(3))?;
         for table in TABLES {
-            create(&client, table, PARTITIONS, replicas, scene.options).await?;
+            create(&client, table, PARTITIONS, replicas, config.options).await?;
         }
         await_whole(&client, WHOLE).await?;
-        let far = cluster.client_of(1, Duration::from_secs(30)).await?;
-        let clients: &[&Client] = if scene.two_groups { &[&client, &far] } else { &[&client] };
-        let parties = Parties { short: !plan.times, ..scene.parties };
+        let second_client = cluster.client_of(1, Duration::from_secs(30)).await?;
+        let clients: &[&Client] =
+            if config.two_groups { &[&client, &second_client] } else { &[&client] };
+        let parties = Parties { short: !plan.times, ..config.parties };
         let load = Load::start(&history, clients, &TABLES, parties).await?;
         load.await_acked(500).await?;
         let random = StdRng::seed_from_u64(plan.seed);
@@ -91,114 +93,123 @@ impl Stage {
         Ok(Self { cluster, client, history, load, random, began, machine })
     }
 
-    /// How long the load has been running.
+    /// Returns how long the load has been running.
     pub fn elapsed(&self) -> Duration {
         self.began.elapsed()
     }
 
-    /// The tablet that leads most partitions, and these partitions.
+    /// Returns the server index of the tablet that leads the most partitions, and those partitions.
     ///
     /// # Errors
-    /// The tables cannot be shown.
+    /// Returns an error if the tables cannot be listed, or if no tablet leads a partition.
     pub async fn busiest(&self) -> Result<(usize, BTreeSet<Place>)> {
         let mut led: Vec<(usize, BTreeSet<Place>)> = Vec::new();
         for (table, name) in TABLES.iter().enumerate() {
             for (endpoint, pids) in leaders(&self.client, name).await? {
-                let at = self.cluster.find(&endpoint).context("a tablet that is not ours")?;
-                let places = pids.into_iter().map(|pid| (table, pid));
+                let at = self.cluster.find(&endpoint).context("unknown tablet endpoint")?;
+                let partitions = pids.into_iter().map(|pid| (table, pid));
                 match led.iter_mut().find(|(server, _)| *server == at) {
-                    Some((_, known)) => known.extend(places),
-                    None => led.push((at, places.collect())),
+                    Some((_, known)) => known.extend(partitions),
+                    None => led.push((at, partitions.collect())),
                 }
             }
         }
-        led.into_iter().max_by_key(|(_, places)| places.len()).context("no tablet leads")
+        led.into_iter()
+            .max_by_key(|(_, partitions)| partitions.len())
+            .context("no tablet leads a partition")
     }
 
-    /// The leading nameserver.
+    /// Returns the server index of the leading nameserver.
     ///
     /// # Errors
-    /// There is none.
+    /// Returns an error if no nameserver is the leader.
     pub async fn leading_nameserver(&self) -> Result<usize> {
         let leader = self.client.leader().await?;
-        self.cluster.find(&leader).context("a nameserver that is not ours")
+        self.cluster.find(&leader).context("unknown nameserver endpoint")
     }
 
-    /// Waits until each of these partitions has acknowledged a write after `at`, and records its pause.
+    /// Waits until each of `partitions` has acknowledged a write after `fault_time`, and records its write gap in
+    /// `gaps`. Returns the longest of these gaps.
     ///
     /// # Errors
-    /// A partition acknowledged nothing for a minute.
+    /// Returns an error if a partition acknowledges no write for a minute.
     pub async fn await_gaps(
         &mut self,
-        places: &BTreeSet<Place>,
-        at: Instant,
+        partitions: &BTreeSet<Place>,
+        fault_time: Instant,
         cause: &str,
         gaps: &mut Gaps,
     ) -> Result<Duration> {
         self.history.note(cause);
         let mut longest = Duration::ZERO;
-        for place in places {
+        for partition in partitions {
             let gap = loop {
-                if let Some(gap) = self.load.tally.lock().gap(*place, at) {
+                if let Some(gap) = self.load.tally.lock().gap(*partition, fault_time) {
                     break gap;
                 }
-                ensure!(at.elapsed() < WHOLE, "{place:?} takes no writes again: {cause}");
+                ensure!(
+                    fault_time.elapsed() < WHOLE,
+                    "{partition:?} has not resumed accepting writes: {cause}"
+                );
                 tokio::time::sleep(Duration::from_millis(2)).await;
             };
-            gaps.add(gap, format!("partition {} of '{}', {cause}", place.1, TABLES[place.0]));
+            gaps.add(
+                gap,
+                format!("partition {} of '{}', {cause}", partition.1, TABLES[partition.0]),
+            );
             longest = longest.max(gap);
         }
         Ok(longest)
     }
 
-    /// Waits until every partition has recovered. Returns how long that took.
+    /// Waits until every partition is fully replicated, and returns how long that took.
     ///
     /// # Errors
-    /// A partition has not recovered within a minute.
+    /// Returns an error if a partition has not recovered within a minute.
     pub async fn await_whole(&self) -> Result<Duration> {
         await_whole(&self.client, WHOLE).await
     }
 
-    /// Ends all faults, stops the load, reads everything back, and returns the verdict.
+    /// Heals all faults, stops the load, reads all rows back, and returns the verdict.
     ///
     /// # Errors
-    /// The harness failed.
+    /// Returns an error if the harness itself fails.
     pub async fn conclude(mut self, promises: &[Promise]) -> Result<Outcome> {
         let healed = Instant::now();
-        let whole = match self.cluster.heal().await {
+        let recovery = match self.cluster.heal().await {
             Ok(()) => await_whole(&self.client, WHOLE).await,
             Err(e) => Err(e),
         };
         println!(
             "healed: {}",
-            match &whole {
+            match &recovery {
                 Ok(_) =>
                     format!("every partition is fully replicated after {:.3?}", healed.elapsed()),
                 Err(e) => format!("{e:#}"),
             }
         );
-        if whole.is_ok() {
+        if recovery.is_ok() {
             self.load.await_total(MIN_ACKED_WRITES).await?;
         }
         let stall = self.machine.take().map(|machine| machine.longest(self.began));
         let (tally, elapsed) = self.load.finish().await;
         let healed = Promise::new(
             format!("fully replicated within {WHOLE:?} after the last fault"),
-            whole.is_ok(),
+            recovery.is_ok(),
         );
         println!("{} rows acknowledged in {elapsed:.1?}", tally.count);
         show("write", &tally.errors);
         show("read", &tally.unread);
-        if whole.is_ok() {
+        if recovery.is_ok() {
             // When the cluster has recovered, every replica has the last acknowledged writes.
             await_whole(&self.client, WHOLE).await?;
             read_back(&self.client, &TABLES, &tally, &self.history).await?;
         }
         self.history.finish()?;
         let mut outcome = Outcome::Pass;
-        for found in check::all(&Stored::read(self.history.path())?) {
-            println!("{found}");
-            outcome = outcome.max(found.outcome);
+        for report in check::all(&Stored::read(self.history.path())?) {
+            println!("{report}");
+            outcome = outcome.max(report.outcome);
         }
         if let Some(stall) = stall {
             println!("baseline: {stall}");
@@ -226,8 +237,8 @@ impl Stage {
     }
 }
 
-fn show(what: &str, errors: &std::collections::BTreeMap<String, usize>) {
+fn show(operation: &str, errors: &std::collections::BTreeMap<String, usize>) {
     for (error, times) in errors.iter().take(10) {
-        println!("  {times} x {what}: {error}");
+        println!("  {times} x {operation}: {error}");
     }
 }

@@ -12,7 +12,7 @@ use stela_common::fs::{DiskSpace, Handle, Hook, Op, Synced, Why};
 use super::plan::Disk;
 use super::undo::Undo;
 
-/// How often a held sync checks whether it may continue.
+/// How often a stalled sync checks whether it may continue.
 const LOOK: Duration = Duration::from_millis(2);
 
 /// The disk of a server in a drill.
@@ -23,7 +23,7 @@ pub struct FaultyDisk {
 }
 
 impl FaultyDisk {
-    /// A disk without faults. `undo` is the directory in which it records unsynced changes.
+    /// Creates a disk without faults. If `undo` is given, unsynced changes are recorded in that directory.
     pub fn new(undo: Option<&Path>) -> io::Result<Self> {
         let undo = undo.map(Undo::begin).transpose()?.map(Mutex::new);
         Ok(Self { faults: Mutex::new(Disk::default()), handles: AtomicU64::new(1), undo })

@@ -1,4 +1,4 @@
-//! The server's side: reads the faults at its start, and whenever they change.
+//! The server side of fault injection, which reads the control file at startup and whenever it changes.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -19,10 +19,10 @@ const LOOK: Duration = Duration::from_millis(5);
 /// The interval at which wall time jumps.
 const STROBE: Duration = Duration::from_millis(100);
 
-/// Applies the faults from now on, if a drill has named a file. Called before any other part of the server runs.
+/// Starts fault injection if the environment names a control file. Must be called before any other server code runs.
 ///
 /// # Errors
-/// The file is invalid.
+/// Fails if the control file is invalid.
 pub fn begin() -> Result<()> {
     let control = std::env::var_os(ENVIRONMENT).map(PathBuf::from);
     points::begin(control.is_none());
@@ -36,7 +36,7 @@ pub fn begin() -> Result<()> {
         loop {
             std::thread::sleep(LOOK);
             if let Err(e) = watch.look() {
-                eprintln!("cannot read the faults to show: {e:#}");
+                eprintln!("cannot read the fault control file: {e:#}");
             }
         }
     })?;

@@ -1,10 +1,11 @@
-//! Faults inside a server: a wrong clock, a disk that fails, and power loss.
+//! Fault injection inside a server: clock skew, disk failures and power loss.
 //!
-//! The servers of a drill are this binary, which can show faults that the real one cannot. The drill names a file in
-//! the environment of the server, and the server watches that file for the faults to show.
+//! The servers of a drill run this binary, which contains fault injection that the production binary lacks. The drill
+//! passes the path of a control file in the server's environment, and the server polls that file for the faults to
+//! inject.
 //!
-//! `plan`: the faults. `points`: a process ends between two steps. `inside`: the server's side. `disk`: its disk.
-//! `undo`: what was not synced, and what a power loss leaves of a directory.
+//! `plan` defines the faults, `inside` applies them in the server, `disk` is the faulty disk, `points` kills a process
+//! at a failpoint, and `undo` reverts unsynced changes to simulate power loss.
 
 mod disk;
 mod inside;

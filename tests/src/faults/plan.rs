@@ -11,21 +11,21 @@ use stela_common::fs;
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Faults {
-    /// Its clock.
+    /// The clock faults.
     pub clock: Clock,
-    /// Its disk.
+    /// The disk faults.
     pub disk: Disk,
 }
 
-/// The errors of the clock; see [`stela_common::clock::Skew`].
+/// Clock skew; see [`stela_common::clock::Skew`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Clock {
-    /// Wall time is ahead by this, ms.
+    /// The offset that is added to wall time, in ms.
     pub offset_ms: i64,
-    /// All clocks go faster by this, in millionths.
+    /// How much faster all clocks run, in parts per million.
     pub rate_ppm: i64,
-    /// Wall time jumps back and forth by this, ms.
+    /// The amount by which wall time jumps back and forth, in ms.
     pub strobe_ms: i64,
 }
 
@@ -44,13 +44,13 @@ pub struct Disk {
 /// The content of the file that a server watches.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Ordered {
-    /// Identifies the order. The server writes this number back when the faults apply.
+    /// Identifies the request. The server writes this number back once it has applied the faults.
     pub number: u64,
-    /// The faults from now on.
+    /// The faults to inject, which replace all earlier ones.
     pub faults: Faults,
 }
 
-/// The file in which the server confirms an order.
+/// Returns the file in which the server confirms a request.
 pub(super) fn seen_file(control: &Path) -> PathBuf {
     control.with_extension("seen")
 }
@@ -60,18 +60,18 @@ pub fn undo_dir(control: &Path) -> PathBuf {
     control.with_extension("undo")
 }
 
-/// Writes an order into the file that a server watches. If the server runs, waits until it has applied the order.
+/// Writes a request to a server's control file. If the server is running, waits until it has applied the request.
 ///
 /// # Errors
-/// The file cannot be written, or the server does not confirm the order.
-pub async fn order(control: &Path, ordered: Ordered, runs: bool) -> Result<()> {
+/// Fails if the file cannot be written, or if the server does not confirm the request.
+pub async fn order(control: &Path, ordered: Ordered, is_running: bool) -> Result<()> {
     let aside = control.with_extension("next");
     fs::write(&aside, serde_json::to_vec(&ordered)?)?;
-    fs::rename(&aside, control).context("cannot order a fault")?;
+    fs::rename(&aside, control).context("cannot replace the fault control file")?;
     let deadline = tokio::time::Instant::now() + Duration::from_secs(10);
     let number = ordered.number.to_string();
-    while runs && fs::read_to_string(seen_file(control)).unwrap_or_default() != number {
-        ensure!(tokio::time::Instant::now() < deadline, "the server does not see its faults");
+    while is_running && fs::read_to_string(seen_file(control)).unwrap_or_default() != number {
+        ensure!(tokio::time::Instant::now() < deadline, "the server did not confirm its faults");
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
     Ok(())

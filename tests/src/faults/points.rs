@@ -1,6 +1,6 @@
-//! Ends a server between two steps. A drill names a directory in the environment. Each failpoint that is passed is
-//! recorded there once. If the drill has put a file with the name of a failpoint there, the first process that reaches
-//! it ends, as after kill -9. The steps in which a nameserver replaces its snapshot are failpoints, too.
+//! Kills a server at a failpoint. A drill names a directory in the environment, and each process records there which
+//! failpoints it has passed. If the drill creates a file named after a failpoint, the first process to reach that
+//! failpoint kills itself with SIGKILL. The steps in which a nameserver replaces its snapshot are also failpoints.
 
 use std::collections::{BTreeSet, HashSet};
 use std::io;
@@ -16,7 +16,8 @@ use stela_common::fs::{self, Handle, Hook, Op, Synced, Why};
 /// The environment variable that names the directory.
 pub const ENVIRONMENT: &str = "STELA_DRILL_POINTS";
 
-/// Watches the failpoints of this process, if requested. `disk`: it has no other disk hook.
+/// Installs the failpoint handler if the environment requests it. `disk` also installs the snapshot failpoints, which
+/// requires that the process has no other disk hook.
 pub(super) fn begin(disk: bool) {
     let Ok(dir) = std::env::var(ENVIRONMENT) else { return };
     let places = Arc::new(Places { dir: dir.into(), passed: Mutex::default() });
@@ -35,10 +36,10 @@ struct Places {
 impl Places {
     fn pass(&self, name: &str) {
         if self.passed.lock().insert(name.to_owned()) {
-            // Recorded so that the drill knows all of them; one record of each is enough.
+            // The record lets the drill enumerate the failpoints, so one per name is enough.
             let _ = fs::append_line(self.dir.join("passed"), name);
         }
-        // Only one of all processes finds the file, so only one ends.
+        // Only one process can remove the file, so only one is killed.
         if fs::remove_file(self.dir.join(name)).is_ok() {
             let _ = kill_process(getpid(), Signal::KILL);
             loop {
@@ -98,15 +99,15 @@ pub fn passed(dir: &Path) -> BTreeSet<String> {
     noted.lines().map(str::to_owned).collect()
 }
 
-/// Ends the next process that reaches this failpoint.
+/// Arms a failpoint, so that the next process to reach it is killed.
 ///
 /// # Errors
-/// The file cannot be written.
+/// Fails if the file cannot be written.
 pub fn arm(dir: &Path, name: &str) -> std::io::Result<()> {
     fs::write(dir.join(name), "")
 }
 
-/// Whether no process has reached the point yet.
+/// Returns whether the failpoint is still armed, that is, no process has reached it yet.
 pub fn is_armed(dir: &Path, name: &str) -> bool {
     fs::exists(dir.join(name))
 }

@@ -1,15 +1,15 @@
 //! Records unsynced changes and undoes them, to simulate power loss with killed processes.
 //!
-//! A killed server leaves everything that it wrote, since the kernel has it. A machine without power leaves only what
-//! was synced, and any part of the rest. So before each operation the server records how to undo it, in a file beside
-//! its directory, and after each sync that everything before it is durable. When the server is dead, [`power_cut`]
-//! undoes the rest, or a part of it, backwards.
+//! Killing a server loses no writes, because they are in the kernel's page cache. A power loss keeps only what was
+//! synced, plus an arbitrary subset of the rest. To simulate that, the server writes an undo record before each
+//! operation, and a sync record after each sync, to a file outside its data directory. After the server has been
+//! killed, [`power_cut`] undoes all or some of the unsynced operations in reverse order.
 //!
-//! * Files are known by their inode, which stays the same after a rename. What is replaced or removed is linked
-//!   elsewhere first, so no inode is reused while this file names it.
-//! * A sync makes durable what was recorded before the sync began.
-//! * The writes of sled bypass the disk layer and are not undone: they are derived data (R31), and a drill that
-//!   simulates power loss damages them separately.
+//! * Files are identified by inode, which survives a rename. A file that is replaced or removed is first hard-linked
+//!   elsewhere, so that no inode is reused while the undo log refers to it.
+//! * A sync only covers the operations that were recorded before it started.
+//! * Writes by sled bypass the disk layer and are not undone. They are derived data (R31), and a drill that simulates
+//!   power loss corrupts them separately.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -26,18 +26,19 @@ use stela_common::fs::{self, Handle, Op, Synced};
 /// The name of the undo log in its directory.
 const NOTES: &str = "notes";
 
-/// How to undo an operation, or which operations are durable now. The data that belongs to it follows.
+/// A record of the undo log, which describes how to undo an operation or which operations have become durable. Any
+/// overwritten data follows the record in the file.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 enum Note {
     /// Data was written at `at`. `old` bytes of former data follow, and the file had this `length`.
     Write { inode: u64, at: u64, old: usize, length: u64 },
-    /// The length was set: the former length, and the number of bytes that were cut off.
+    /// The file was resized from `length`. The `old` bytes that were truncated follow.
     Length { inode: u64, length: u64, old: usize },
     /// A name was created.
     Create { path: PathBuf },
-    /// A file was renamed. A file that it replaced was linked aside.
+    /// A file was renamed. If it replaced a file, that file was hard-linked to `aside`.
     Rename { from: PathBuf, to: PathBuf, aside: Option<PathBuf> },
-    /// A name was removed. Its file was linked aside.
+    /// A file was removed, after it was hard-linked to `aside`.
     Remove { path: PathBuf, aside: PathBuf },
     /// All changes of that file before this record number are durable.
     Synced { inode: u64, before: u64 },
@@ -45,7 +46,7 @@ enum Note {
     SyncedDir { dir: PathBuf, before: u64 },
 }
 
-/// The server's side.
+/// The writer of the undo log, which runs in the server.
 pub struct Undo {
     dir: PathBuf,
     notes: File,
@@ -92,12 +93,12 @@ impl Undo {
         Ok(())
     }
 
-    /// Returns the number of the next record, before a sync begins.
+    /// Returns the number of the next record. Call it before a sync starts.
     pub fn begun(&self) -> u64 {
         self.count
     }
 
-    /// Records that a sync has ended, which began at that record number.
+    /// Records that a sync has completed. `before` is the next record number at the time the sync started.
     pub fn synced(&mut self, of: &Synced, before: u64) -> io::Result<()> {
         match of {
             Synced::File(handle) => match self.files.get(handle) {
@@ -123,15 +124,15 @@ impl Undo {
         self.note(&Note::Length { inode: *inode, length, old: old.len() }, &old)
     }
 
-    /// Links a file aside, so that it survives the loss of its name.
+    /// Hard-links a file into the undo directory, so that it survives its removal.
     fn aside(&self, path: &Path) -> io::Result<PathBuf> {
         let aside = self.dir.join(self.count.to_string());
         std::fs::hard_link(path, &aside)?;
         Ok(aside)
     }
 
-    /// Writes a record in one write, so that a kill leaves all or nothing of it. In the latter case the operation has
-    /// not run.
+    /// Appends a record with a single write, so that a kill leaves all of it or nothing. If nothing is left, the
+    /// operation has not run either.
     fn note(&mut self, note: &Note, bytes: &[u8]) -> io::Result<()> {
         self.count += 1;
         let mut text = serde_json::to_vec(note)?;
@@ -150,9 +151,9 @@ fn read_at(file: &File, at: u64, len: u64) -> io::Result<Vec<u8>> {
 /// What happens to unsynced changes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Cut {
-    /// All are lost.
+    /// All unsynced changes are lost.
     Drop,
-    /// Each of them is lost or kept, at random.
+    /// Each unsynced change is lost or kept at random.
     Some,
 }
 
@@ -160,7 +161,7 @@ pub enum Cut {
 /// the number of operations that were not durable.
 ///
 /// # Errors
-/// The undo failed: the drill has no verdict.
+/// Fails if a change cannot be undone, in which case the drill has no verdict.
 pub fn power_cut(dir: &Path, undo: &Path, cut: Cut, random: &mut StdRng) -> Result<(usize, usize)> {
     let notes = read_notes(&undo.join(NOTES))?;
     let mut inodes = HashMap::new();
@@ -231,7 +232,7 @@ impl Note {
             }
             Self::Create { path } => drop(fs::remove_file(path)),
             Self::Rename { from, to, aside } => {
-                // If only a part is undone, a later rename may have moved the file on.
+                // If only some changes are undone, a later rename may have moved the file elsewhere.
                 if fs::exists(to) && !fs::exists(from) {
                     fs::rename(to, from)?;
                 }
@@ -247,25 +248,25 @@ impl Note {
     }
 }
 
-/// Whether a process has recorded something there.
+/// Returns whether the directory contains an undo log.
 pub fn has_notes(undo: &Path) -> bool {
     fs::exists(undo.join(NOTES))
 }
 
-/// Reads all records with their data. A kill may have cut the last one off.
+/// Reads all records with their data. The last record may have been truncated by a kill.
 fn read_notes(path: &Path) -> Result<Vec<(Note, Vec<u8>)>> {
     let mut all = Vec::new();
-    fs::open_read(path).context("there are no notes")?.read_to_end(&mut all)?;
+    fs::open_read(path).context("cannot open the undo log")?.read_to_end(&mut all)?;
     let (mut notes, mut rest) = (Vec::new(), all.as_slice());
     while let Some(end) = rest.iter().position(|b| *b == b'\n') {
-        let note: Note = serde_json::from_slice(&rest[..end]).context("a note makes no sense")?;
+        let note: Note = serde_json::from_slice(&rest[..end]).context("invalid undo record")?;
         let (Note::Write { old, .. } | Note::Length { old, .. }) = &note else {
             notes.push((note, Vec::new()));
             rest = &rest[end + 1..];
             continue;
         };
         let Some(bytes) = rest.get(end + 1..end + 1 + old) else {
-            ensure!(rest.len() < end + 1 + old, "a note is longer than its file");
+            ensure!(rest.len() < end + 1 + old, "an undo record exceeds its file");
             return Ok(notes);
         };
         let bytes = bytes.to_vec();
@@ -297,7 +298,7 @@ mod tests {
 
     use super::*;
 
-    /// A disk of the test itself that records its changes.
+    /// A disk hook that writes an undo log.
     struct Noting(Mutex<Undo>, Recorder);
 
     impl Hook for Noting {

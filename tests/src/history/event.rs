@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The first line: it identifies the run.
+/// The first line of a history, which identifies the run.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Head {
     /// The drill.
@@ -11,7 +11,7 @@ pub struct Head {
     pub seed: u64,
     /// The commit that was tested, if known.
     pub commit: String,
-    /// When it began, in seconds since 1970.
+    /// The start time of the run, in seconds since the Unix epoch.
     pub started: u64,
 }
 
@@ -19,27 +19,27 @@ pub struct Head {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(tag = "op", rename_all = "lowercase")]
 pub enum Op {
-    /// Writes a row. It is written only once; table, key and time identify it.
+    /// Writes a row. Each row is written only once, and is identified by its table, key and timestamp.
     Put {
-        /// Its table.
+        /// The table name.
         table: String,
-        /// Its key.
+        /// The row's key.
         key: String,
-        /// Its time.
+        /// The row's timestamp.
         ts: u64,
-        /// Its content.
+        /// The row's value.
         value: String,
     },
     /// Reads the newest rows of a key.
     Scan {
-        /// Their table.
+        /// The table name.
         table: String,
-        /// Their key.
+        /// The key to scan.
         key: String,
-        /// The limit; 0: none.
+        /// The maximum number of rows, or 0 for no limit.
         limit: usize,
-        /// The address of one replica, when the cluster is whole and there are no writes. `None`: the read is at the
-        /// leader, which must not miss anything.
+        /// The address of the replica to read, used once the cluster is fully replicated and writes have stopped.
+        /// `None` reads at the leader, which must not miss any acknowledged row.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         at: Option<String>,
     },
@@ -66,19 +66,19 @@ pub enum Op {
     },
 }
 
-/// The outcome.
+/// The outcome of an operation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum End {
-    /// It took effect.
+    /// The operation took effect.
     Ok,
-    /// It had no effect, and never will have.
+    /// The operation had no effect, and never will.
     Fail,
     /// The outcome is unknown.
     Info,
 }
 
-/// The answer. Fields that do not apply are left out.
+/// The response to an operation. Fields that do not apply are omitted.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Answer {
     /// For a scan: times and values, newest first.
@@ -96,7 +96,7 @@ pub struct Answer {
     /// For a put: the epoch in which it was acknowledged.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub epoch: Option<u64>,
-    /// Why it failed, or why its outcome is unknown.
+    /// The reason why the operation failed, or why its outcome is unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub why: Option<String>,
 }
@@ -112,7 +112,7 @@ pub(super) enum Line {
 /// The start or the end of an operation.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct Event {
-    /// ns since the run began.
+    /// Nanoseconds since the start of the run.
     pub t: u64,
     /// The logical operation.
     pub id: u64,

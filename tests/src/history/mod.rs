@@ -1,4 +1,4 @@
-//! The history of a run: requests and results, one line of JSON for each, written while the run goes on.
+//! The history of a run: one JSON line for each request and each result, written as the run proceeds.
 //!
 //! ```text
 //! {"drill":"kill-leader","seed":7,"commit":"67c0963","started":1764070000}
@@ -9,8 +9,9 @@
 //! **Invariants**
 //! * `t` counts nanoseconds since the start of the run, on a monotonic clock. The lines are in the order of the events:
 //!   an invocation is written before the request is sent, a result after the answer has arrived.
-//! * `id` identifies one logical operation and is never used again. `fail`: it had no effect and never will have.
-//!   `info`, or no result at all: the outcome is unknown. Such an operation is never repeated with the same `id`.
+//! * `id` identifies one logical operation and is never reused. The result `fail` means that the operation had no
+//!   effect and never will. `info`, or a missing result, means that the outcome is unknown. Such an operation is never
+//!   retried with the same `id`.
 //! * Checks only use the stored lines, so a history can also be checked later.
 
 mod event;

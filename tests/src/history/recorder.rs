@@ -22,7 +22,7 @@ const FILE: &str = "history.jsonl";
 pub struct History(Arc<Inner>);
 
 struct Inner {
-    /// No other run writes there.
+    /// The lock that keeps other runs from writing to the directory.
     _dir: DirLock,
     path: PathBuf,
     began: Instant,
@@ -48,7 +48,7 @@ impl History {
     /// Starts a history in `dir`, and replaces an earlier one.
     ///
     /// # Errors
-    /// It cannot be written.
+    /// Fails if the file cannot be written.
     pub fn begin(dir: DirLock, drill: &str, seed: u64) -> Result<Self> {
         let path = dir.dir().join(FILE);
         let begin = || {
@@ -88,7 +88,7 @@ impl History {
         self.event(&call, What::End(End::Fail), answer);
     }
 
-    /// Records that the outcome is unknown. The operation is never repeated with the same id.
+    /// Records that the outcome is unknown. The operation is never retried with the same id.
     pub fn info(&self, call: Call, why: impl Into<String>) {
         let answer = Answer { why: Some(why.into()), ..Answer::default() };
         self.event(&call, What::End(End::Info), answer);
@@ -103,7 +103,7 @@ impl History {
     /// Completes the file.
     ///
     /// # Errors
-    /// The history is incomplete, so there is no verdict.
+    /// Fails if any write failed. The history is then incomplete, so there is no verdict.
     pub fn finish(&self) -> Result<()> {
         match self.0.out.lock().broken.take() {
             None => Ok(()),
@@ -119,7 +119,7 @@ impl History {
 }
 
 impl Inner {
-    /// Takes the time under the lock, so that the lines are in order.
+    /// Appends a line. The timestamp is taken under the lock, so that the lines are in time order.
     fn write<T: Serialize>(&self, line: impl FnOnce(u64) -> T) {
         let mut out = self.out.lock();
         let t = u64::try_from(self.began.elapsed().as_nanos()).unwrap_or(u64::MAX);

@@ -18,18 +18,18 @@ pub struct Stored {
     pub done: Vec<Done>,
 }
 
-/// One operation.
+/// One operation, with its invocation and its result.
 #[derive(Clone, Debug)]
 pub struct Done {
     /// The requested operation.
     pub op: Op,
-    /// When it started, in ns since the start of the run.
+    /// The invocation time, in ns since the start of the run.
     pub invoked: u64,
-    /// When it ended; `u64::MAX`: never.
+    /// The completion time, or `u64::MAX` if the operation never completed.
     pub ended: u64,
-    /// Its outcome.
+    /// The outcome.
     pub end: End,
-    /// The answer.
+    /// The response.
     pub answer: Answer,
 }
 
@@ -39,7 +39,7 @@ impl Stored {
     /// Ignores an incomplete last line, which remains when the harness is killed.
     ///
     /// # Errors
-    /// The file does not exist, or is not a history.
+    /// Fails if the file does not exist or is not a valid history.
     pub fn read(path: &Path) -> Result<Self> {
         let path: PathBuf =
             if path.is_dir() { path.join("history.jsonl") } else { path.to_owned() };
@@ -68,7 +68,7 @@ impl Stored {
         match what {
             What::Invoke => {
                 if open.insert(id, self.done.len()).is_some() {
-                    bail!("operation {id} was asked for twice");
+                    bail!("operation {id} was invoked twice");
                 }
                 let (ended, end) = (u64::MAX, End::Info);
                 self.done.push(Done { op, invoked: t, ended, end, answer });

@@ -1,13 +1,14 @@
-//! Every link between two members of a cluster, under the control of a drill.
+//! Network fault injection on the links between the members of a cluster.
 //!
-//! Each server is known by the address of a proxy and listens elsewhere. The proxy finds out which process connects
-//! (`who`), and passes bytes on as the link between the two allows (`pump`): at once, late, later, or never.
+//! Each server advertises the address of a proxy and listens on another port. The proxy identifies the connecting
+//! process (`who`) and forwards bytes according to the state of the link (`pump`): immediately, delayed, throttled,
+//! after the link heals, or never.
 //!
 //! **Invariants**
-//! * A link has a direction, that of the bytes; it does not matter which end opened the connection. Bytes that are held
-//!   back are kept and flow when the link heals, as lost packets are sent again. A connection that is opened meanwhile
-//!   hangs. A connection that is cut ends with a reset, and so does a new one.
-//! * A change of several links takes effect at one moment.
+//! * Links are directed by the flow of bytes, regardless of which end opened the connection. Held bytes are delivered
+//!   when the link heals, like retransmitted packets, and a connection that is opened in the meantime hangs. A cut link
+//!   resets both existing and new connections.
+//! * A change of several links takes effect atomically.
 //! * The port of a server that is down refuses connections, as without a proxy.
 
 mod pump;
@@ -29,7 +30,7 @@ use tokio_util::sync::CancellationToken;
 /// One end of a link.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Party {
-    /// The server at this position of the cluster's list.
+    /// The server at this index in the cluster's list.
     Server(usize),
     /// The clients of this group.
     Clients(u8),
@@ -38,14 +39,14 @@ pub enum Party {
 /// What happens to bytes on a link in one direction.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Flow {
-    /// They arrive.
+    /// Bytes are delivered immediately.
     #[default]
     Pass,
-    /// They arrive with this delay.
+    /// Bytes are delivered after this delay.
     Late(Duration),
     /// Each connection carries this many bytes per second.
     Slow(u32),
-    /// They arrive when the link heals.
+    /// Bytes are held until the link heals.
     Hold,
     /// The connection is reset.
     Cut,
@@ -54,13 +55,13 @@ pub enum Flow {
 /// The interval at which a proxy checks whether its server listens.
 const LOOK: Duration = Duration::from_millis(5);
 
-/// How many bytes have arrived on each link.
+/// The number of bytes delivered on each link.
 type Carried = Mutex<BTreeMap<(Party, Party), u64>>;
 
 /// The state of all links. Links that are not listed are open.
 type Links = BTreeMap<(Party, Party), Flow>;
 
-/// The network of one cluster. Its proxies end when it is dropped.
+/// The network of one cluster. Dropping it stops its proxies.
 pub struct Net {
     shared: Arc<Shared>,
     runtime: Handle,
@@ -70,7 +71,7 @@ pub struct Net {
 struct Shared {
     links: watch::Sender<Arc<Links>>,
     carried: Arc<Carried>,
-    /// Processes of servers.
+    /// The process id of each running server.
     pids: Mutex<BTreeMap<usize, u32>>,
     /// The source address of each client group.
     sources: Mutex<BTreeMap<IpAddr, u8>>,
@@ -85,10 +86,10 @@ struct Door {
 }
 
 impl Net {
-    /// A network with open links, on its own thread.
+    /// Starts a network with all links open, on its own thread.
     ///
     /// # Errors
-    /// The thread cannot be started.
+    /// Fails if the thread cannot be started.
     pub fn start() -> Result<Self> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let (handle, stop) = (runtime.handle().clone(), CancellationToken::new());
@@ -117,7 +118,7 @@ impl Net {
         self.shared.sources.lock().insert(source, group);
     }
 
-    /// A server's process was started: the public port opens as soon as the server listens.
+    /// Registers a started server process. The public port opens as soon as the server listens.
     pub fn up(&self, server: usize, pid: u32) {
         self.shared.pids.lock().insert(server, pid);
         if let Some(door) = self.shared.doors.lock().get_mut(&server) {
@@ -126,7 +127,7 @@ impl Net {
         }
     }
 
-    /// A server's process is about to end: the public port closes first, so that it refuses immediately.
+    /// Closes the public port of a server that is about to exit, so that new connections are refused immediately.
     pub fn down(&self, server: usize) {
         self.shared.pids.lock().remove(&server);
         let open = self.shared.doors.lock().get_mut(&server).and_then(|d| d.open.take());
@@ -139,7 +140,7 @@ impl Net {
         }
     }
 
-    /// Changes several links at one moment. The others do not change.
+    /// Changes several links atomically, and leaves the others unchanged.
     pub fn set(&self, changes: impl IntoIterator<Item = ((Party, Party), Flow)>) {
         self.shared.links.send_modify(|links| {
             let mut changed = Links::clone(links);
@@ -169,7 +170,7 @@ impl Drop for Net {
     }
 }
 
-/// Both directions between some parties and some others.
+/// Returns the link changes that apply `flow` in both directions between two sets of parties.
 #[must_use]
 pub fn between(some: &[Party], others: &[Party], flow: Flow) -> Vec<((Party, Party), Flow)> {
     let pairs = some.iter().flat_map(|a| others.iter().map(move |b| (*a, *b)));
@@ -223,7 +224,7 @@ async fn connect(
 
 /// Makes the connection end with a reset.
 fn reset(stream: &TcpStream) {
-    // If it has ended already, nothing needs to be done.
+    // An error means that the connection is already closed.
     let _ = rustix::net::sockopt::set_socket_linger(stream, Some(Duration::ZERO));
 }
 

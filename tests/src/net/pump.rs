@@ -1,6 +1,6 @@
-//! The bytes of one connection, in both directions.
+//! Forwards the bytes of one connection in both directions.
 //!
-//! Invariant: bytes arrive in order, each at most once; what a link holds back is neither read nor lost.
+//! Invariant: bytes are delivered in order and at most once, and bytes on a held link are never lost.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -12,12 +12,12 @@ use tokio::sync::{mpsc, watch};
 
 use super::{Carried, Flow, Links, Party, flow, reset};
 
-/// The most pieces on the way of a delayed link.
+/// The maximum number of chunks in flight on a delayed link.
 const UNDER_WAY: usize = 256;
-/// The longest piece.
+/// The maximum size of a chunk.
 const PIECE: usize = 64 << 10;
 
-/// The state of a link.
+/// One direction of a link.
 #[derive(Clone)]
 struct Way {
     from: Party,
@@ -72,17 +72,17 @@ async fn one(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, mut way: Way) {
     let (send, mut late) = mpsc::channel::<(Instant, Vec<u8>)>(UNDER_WAY);
     let mut reading = way.clone();
     let read = async move {
-        let mut piece = vec![0; PIECE];
+        let mut chunk = vec![0; PIECE];
         loop {
             if reading.passes().await.is_err() {
                 return;
             }
             let read = tokio::select! {
-                read = from.read(&mut piece) => read,
+                read = from.read(&mut chunk) => read,
                 () = reading.clone().cut() => return,
             };
             let Ok(length @ 1..) = read else { return };
-            if send.send((Instant::now(), piece[..length].to_vec())).await.is_err() {
+            if send.send((Instant::now(), chunk[..length].to_vec())).await.is_err() {
                 return;
             }
         }
@@ -93,17 +93,17 @@ async fn one(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, mut way: Way) {
                 next = late.recv() => next,
                 () = way.clone().cut() => return reset(to.as_ref()),
             };
-            let Some((at, piece)) = next else { break };
+            let Some((at, chunk)) = next else { break };
             if let Flow::Late(by) = way.now() {
                 tokio::time::sleep_until((at + by).into()).await;
             }
             if let Flow::Slow(rate) = way.now() {
-                tokio::time::sleep(Duration::from_secs(piece.len() as u64) / rate).await;
+                tokio::time::sleep(Duration::from_secs(chunk.len() as u64) / rate).await;
             }
-            if way.passes().await.is_err() || to.write_all(&piece).await.is_err() {
+            if way.passes().await.is_err() || to.write_all(&chunk).await.is_err() {
                 return reset(to.as_ref());
             }
-            *way.carried.lock().entry((way.from, way.to)).or_default() += piece.len() as u64;
+            *way.carried.lock().entry((way.from, way.to)).or_default() += chunk.len() as u64;
         }
         // The end of the stream is subject to the link, like any byte.
         if way.passes().await.is_ok() {

@@ -8,7 +8,7 @@ use super::*;
 const A: Party = Party::Clients(1);
 const S: Party = Party::Server(0);
 
-/// A server that sends back what it gets, and a client's connection to it through a proxy.
+/// An echo server behind a proxy.
 struct Echo {
     net: Net,
     public: SocketAddr,

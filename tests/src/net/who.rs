@@ -1,4 +1,5 @@
-//! Which process opened a connection: a client is known by its address, a server by the process that owns the socket.
+//! Identifies who opened a connection: a client by its source address, and a server by the process that owns the
+//! socket.
 
 use std::net::SocketAddr;
 
@@ -13,7 +14,7 @@ use stela_common::fs;
 use super::{Party, Shared};
 
 impl Shared {
-    /// The party behind a connection between these addresses. `None`: it is not of this cluster, or has ended already.
+    /// Returns the party that opened the connection between these addresses, or `None` if the socket no longer exists.
     pub(super) fn who(&self, from: SocketAddr, to: SocketAddr) -> Option<Party> {
         if let Some(group) = self.sources.lock().get(&from.ip()) {
             return Some(Party::Clients(*group));
@@ -32,10 +33,10 @@ impl Shared {
     }
 }
 
-/// The inode of the socket that is connected from one address to the other. `None`: there is none any more.
+/// Returns the inode of the socket that connects `from` to `to`, or `None` if it no longer exists.
 ///
-/// The kernel finds it by its addresses. `/proc/net/tcp` lists all sockets of the machine, thousands of closed ones
-/// among them, and takes milliseconds.
+/// The lookup uses netlink, because `/proc/net/tcp` lists all sockets of the machine, including thousands of closed
+/// ones, and takes milliseconds to read.
 fn inode(from: SocketAddr, to: SocketAddr) -> Option<u32> {
     let request = InetRequest {
         family: AF_INET,

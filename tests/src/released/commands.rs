@@ -1,5 +1,5 @@
-//! What the commands of `stela` and of both clients print, and their exit status: kept as sessions, since scripts parse
-//! it. Times are masked, and several blanks count as one.
+//! Captures the output and exit status of the `stela` commands and of both shells. Scripts parse this output, so it is
+//! recorded as sessions. Timestamps are masked, and consecutive spaces count as one.
 
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -11,7 +11,7 @@ use tokio::process::Command;
 
 use crate::cluster::stela;
 
-/// On the cluster of level 1. They change nothing but options that they set back.
+/// The commands for the cluster of level 1. They only change options, which they then restore.
 pub const FIRST: &[&str] = &[
     "table show db1.plain",
     "table show db1.typed --output=json",
@@ -31,7 +31,7 @@ pub const FIRST: &[&str] = &[
     "lost show",
 ];
 
-/// On the cluster of level 2: what that level added.
+/// The commands for what level 2 added.
 pub const SECOND: &[&str] = &[
     "access show",
     "access on",
@@ -69,7 +69,7 @@ pub const THIRD: &[&str] = &[
     "lost remove",
 ];
 
-/// Commands that take no cluster.
+/// The commands that do not connect to a cluster.
 const ALONE: [&str; 7] = [
     "backup list",
     "backup show",
@@ -80,7 +80,7 @@ const ALONE: [&str; 7] = [
     "inspect",
 ];
 
-/// Whose JSON differs from run to run: the names and types of its fields are kept.
+/// The commands whose JSON values differ between runs. Only the names and types of their fields are recorded.
 const FIELDS: &[&str] = &[
     "cluster level",
     "cluster members",
@@ -92,7 +92,7 @@ const FIELDS: &[&str] = &[
     "ops list",
     "doctor",
 ];
-/// The same for the client of a cluster.
+/// The `ns-client` commands for which the JSON field names and types are recorded.
 const NS_CLIENT: &[&str] = &[
     "showtablet",
     "showns",
@@ -109,22 +109,22 @@ const NS_CLIENT: &[&str] = &[
     "agg readings key=s1 by=sensor every=1d avg=celsius count=true",
     "confget auto_balance",
 ];
-/// The same for the client of a tablet.
+/// The tablet shell's commands for which the JSON field names and types are recorded.
 const CLIENT: &[&str] = &["gettablestatus 1 0", "showschema 2 0"];
-/// No client knows this command. Its answer shows where the one before has ended.
+/// An unknown command and its error response, which marks the end of the previous command's output.
 const END: (&str, &str) = ("end", r#"{"ok":false,"message":"unsupported cmd"}"#);
 
-/// Runs commands.
+/// Runs `stela` commands against a cluster.
 pub struct Runner {
-    /// The cluster that they are for.
+    /// The nameserver endpoints of the cluster.
     pub nameservers: String,
-    /// The token of its user.
+    /// The token with which the commands authenticate.
     pub token: Option<String>,
-    /// Where they run. It is masked.
+    /// The working directory of the commands, which is masked in their output.
     pub dir: PathBuf,
 }
 
-/// What a command has printed.
+/// The exit status and output of a command.
 pub struct Printed {
     pub status: i32,
     pub out: String,
@@ -141,30 +141,30 @@ impl Runner {
     }
 
     /// Runs a command of `stela`.
-    pub async fn run(&self, words: &str) -> Result<Printed> {
+    pub async fn run(&self, args: &str) -> Result<Printed> {
         let mut command = self.command()?;
-        command.args(words.split(' '));
-        if !ALONE.iter().any(|alone| words.starts_with(alone)) {
+        command.args(args.split(' '));
+        if !ALONE.iter().any(|prefix| args.starts_with(prefix)) {
             command.arg(format!("--nameservers={}", self.nameservers));
         }
         printed(command, "").await
     }
 
-    /// The same; it must succeed.
-    pub async fn succeed(&self, words: &str) -> Result<String> {
-        let Printed { status, out, err } = self.run(words).await?;
-        ensure!(status == 0, "{words} ended with {status}: {err}");
+    /// Runs a command that must succeed, and returns its standard output.
+    pub async fn succeed(&self, args: &str) -> Result<String> {
+        let Printed { status, out, err } = self.run(args).await?;
+        ensure!(status == 0, "{args} exited with status {status}: {err}");
         Ok(out)
     }
 
-    /// Runs them all, one after the other. Returns the session.
+    /// Runs the commands in order, and returns their transcript as a session.
     pub async fn session(&self, commands: &[&str]) -> Result<String> {
         let mut session = String::new();
-        for words in commands {
-            let Printed { status, out, err } = self.run(words).await?;
-            session += &format!("> {words}\n");
+        for args in commands {
+            let Printed { status, out, err } = self.run(args).await?;
+            session += &format!("> {args}\n");
             out.lines().for_each(|line| session += &format!("{}\n", self.masked(line)));
-            // Progress of a command that takes long is no part of its result.
+            // A slow command prints its progress to standard error, which is not part of its result.
             let causes = err.lines().filter(|_| status != 0);
             causes.for_each(|line| session += &format!("! {}\n", self.masked(line)));
             session += &format!("status {status}\n");
@@ -172,12 +172,12 @@ impl Runner {
         Ok(session)
     }
 
-    /// The fields that each command has with `--output=json`, with their types, as a session.
+    /// Returns a session with the field names and types that each command prints with `--output=json`.
     pub async fn fields(&self, tablet: &str) -> Result<String> {
         let mut session = String::new();
-        for words in FIELDS {
-            let Printed { out, .. } = self.run(&format!("{words} --output=json")).await?;
-            session += &format!("> stela {words}\n{}\n", fields(&out)?);
+        for args in FIELDS {
+            let Printed { out, .. } = self.run(&format!("{args} --output=json")).await?;
+            session += &format!("> stela {args}\n{}\n", fields(&out)?);
         }
         let cluster = format!("--nameservers={}", self.nameservers);
         let tablet = format!("--endpoint={tablet}");
@@ -186,13 +186,13 @@ impl Runner {
         {
             let mut command = self.command()?;
             command.args([role, &server, "--interactive=false", "--output=json"]);
-            let lines = commands.iter().map(|words| format!("{words}\n{}\n", END.0));
+            let lines = commands.iter().map(|args| format!("{args}\n{}\n", END.0));
             let out = printed(command, &lines.collect::<String>()).await?.out;
-            let answers: Vec<&str> = out.split_terminator(&format!("{}\n", END.1)).collect();
-            ensure!(answers.len() == commands.len(), "not all commands have an answer: {out}");
-            for (words, answer) in commands.iter().zip(answers) {
-                session += &format!("> {role} {words}\n");
-                for line in answer.lines() {
+            let responses: Vec<&str> = out.split_terminator(&format!("{}\n", END.1)).collect();
+            ensure!(responses.len() == commands.len(), "some commands got no response: {out}");
+            for (args, response) in commands.iter().zip(responses) {
+                session += &format!("> {role} {args}\n");
+                for line in response.lines() {
                     session += &format!("{}\n", fields(line)?);
                 }
             }
@@ -200,7 +200,7 @@ impl Runner {
         Ok(session)
     }
 
-    /// Times are another each time: seconds since 1970, clock times and dates. So are directories.
+    /// Masks the values that differ between runs: Unix timestamps, clock times, dates and the working directory.
     fn masked(&self, line: &str) -> String {
         let line = line.replace(&*self.dir.to_string_lossy(), "DIR");
         let number = |part: &str| {
@@ -210,11 +210,11 @@ impl Runner {
         let numbers: String =
             line.split_inclusive(|c: char| !c.is_ascii_digit()).map(number).collect();
         let time = |word: &str| {
-            let of = |sign: char| {
-                word.split(sign).count() == 3
-                    && word.chars().all(|c| c.is_ascii_digit() || c == sign)
+            let is_separated_by = |separator: char| {
+                word.split(separator).count() == 3
+                    && word.chars().all(|c| c.is_ascii_digit() || c == separator)
             };
-            of(':') || of('-')
+            is_separated_by(':') || is_separated_by('-')
         };
         let words = numbers.split_whitespace().map(|word| if time(word) { "*" } else { word });
         words.collect::<Vec<_>>().join(" ")
@@ -224,7 +224,7 @@ impl Runner {
 async fn printed(mut command: Command, input: &str) -> Result<Printed> {
     let mut child = command.spawn()?;
     let mut stdin = child.stdin.take().context("no standard input")?;
-    // A command that reads nothing may have ended.
+    // A command that does not read its input may already have exited.
     _ = stdin.write_all(input.as_bytes()).await;
     drop(stdin);
     let output = child.wait_with_output().await?;
@@ -233,13 +233,13 @@ async fn printed(mut command: Command, input: &str) -> Result<Printed> {
     Ok(Printed { status, out: text(&output.stdout), err: text(&output.stderr) })
 }
 
-/// The fields of an answer with their types.
+/// Parses a JSON response, and replaces each value with the name of its type.
 pub fn fields(json: &str) -> Result<Value> {
-    let value = serde_json::from_str(json).with_context(|| format!("no JSON: {json}"))?;
+    let value = serde_json::from_str(json).with_context(|| format!("invalid JSON: {json}"))?;
     Ok(kinds(value))
 }
 
-/// Whether a value is one of the types that [`fields`] prints.
+/// Returns whether a value is one of the type names that [`field_types`] produces.
 pub fn is_kind(value: &Value) -> bool {
     matches!(value.as_str(), Some("true or false" | "number" | "text"))
 }
@@ -252,18 +252,20 @@ fn kinds(value: Value) -> Value {
         Value::String(_) => "text".into(),
         // All rows have the same fields. A cell may be empty in some of them.
         Value::Array(rows) => rows.into_iter().map(kinds).reduce(filled).into_iter().collect(),
-        Value::Object(fields) => fields.into_iter().map(|(name, it)| (name, kinds(it))).collect(),
+        Value::Object(fields) => {
+            fields.into_iter().map(|(name, field)| (name, kinds(field))).collect()
+        }
     }
 }
 
-/// The first row, with the cells that it lacks from the second one.
+/// Merges two rows: cells that are null or missing in the first are taken from the second.
 fn filled(first: Value, second: Value) -> Value {
     match (first, second) {
         (Value::Null, second) => second,
         (Value::Object(mut first), Value::Object(second)) => {
             for (name, cell) in second {
-                let known = first.remove(&name).unwrap_or_default();
-                first.insert(name, filled(known, cell));
+                let existing = first.remove(&name).unwrap_or_default();
+                first.insert(name, filled(existing, cell));
             }
             Value::Object(first)
         }

@@ -1,5 +1,5 @@
-//! What a release wrote into files: a backup with a log, which has the metadata, too, and exported rows. A new cluster
-//! takes them. It also gets the calls of a program over HTTP.
+//! Loads the files that a release wrote into a new cluster: a backup with its log and metadata, and exported rows. The
+//! same cluster also serves the recorded HTTP calls.
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
@@ -13,14 +13,14 @@ use super::{LIMIT, http, level_1, level_3, listing, pack, same, sessions};
 use crate::cluster::{Cluster, Setup};
 use crate::workload::await_whole;
 
-/// The archive with these files.
+/// The name of the archive that contains these files.
 pub const ARCHIVE: &str = "files.tar.gz";
-/// The endings of exported files.
+/// The file extensions of the exported files.
 pub const EXPORTED: [&str; 2] = ["csv", "parquet"];
-/// How keys begin that were written after the moment that is restored.
+/// The prefix of the keys that were written after the point in time that is restored.
 pub const TOO_LATE: &str = "too late";
 
-/// Takes all of them; tells how many rows were restored.
+/// Restores the backup and imports the exported files. Returns the number of restored rows.
 pub async fn open(level: Level) -> Result<usize> {
     let dir = tempfile::tempdir()?;
     pack::unpack(&golden::path(&format!("{}/{ARCHIVE}", level.name())), dir.path())?;
@@ -33,8 +33,8 @@ pub async fn open(level: Level) -> Result<usize> {
     let calls = http::session(&cluster.servers[1].endpoint).await?;
     sessions::compare(&level.name(), "http", &calls)?;
 
-    let moment = level.known("moment")?;
-    let restore = format!("restore --from backups --at {moment} --replicas 1");
+    let restore_time = level.known("moment")?;
+    let restore = format!("restore --from backups --at {restore_time} --replicas 1");
     let commands = [
         "backup list --from backups",
         "backup list --from backups --output=json",
@@ -53,7 +53,7 @@ pub async fn open(level: Level) -> Result<usize> {
     };
     let released = fs::read_to_string(listing(level))?;
     let restored = level_1::read(&client).await?;
-    ensure!(!restored.contains(TOO_LATE), "rows are restored that came after the moment");
+    ensure!(!restored.contains(TOO_LATE), "rows written after the restore point were restored");
     same(&rows(&released), &rows(&restored))?;
     if level >= Level(3) {
         let facts = released.lines().filter(|line| line.starts_with(level_3::DB));
@@ -61,30 +61,30 @@ pub async fn open(level: Level) -> Result<usize> {
     }
 
     let readings = data::rows(&*client.table(level_2::DB, "readings").await?).await?;
-    for ending in EXPORTED {
-        let name = format!("from_{ending}");
+    for extension in EXPORTED {
+        let name = format!("from_{extension}");
         client.create_table(data::readings(level_2::DB, &name)).await?;
         let import =
-            format!("import --db {} --table {name} exported/readings.{ending}", level_2::DB);
+            format!("import --db {} --table {name} exported/readings.{extension}", level_2::DB);
         stela.succeed(&import).await?;
         let imported = data::rows(&*client.table(level_2::DB, &name).await?).await?;
-        ensure!(imported == readings, "{import} brings other rows: {imported:#?}");
+        ensure!(imported == readings, "{import} imported different rows: {imported:#?}");
     }
     begin_again(level, &stela).await?;
     ensure!(cluster.panics().is_empty(), "a server panicked: {:?}", cluster.panics());
     Ok(rows(&restored).lines().count())
 }
 
-/// A nameserver begins with the metadata of the backup.
+/// Starts a nameserver from the metadata in the backup, and checks that metadata.
 async fn begin_again(level: Level, stela: &Runner) -> Result<()> {
     let backups = stela.succeed("backup list --from backups --output=json").await?;
     let backups: Value = serde_json::from_str(&backups)?;
     let newest = backups.as_array().and_then(|all| all.last()).context("there is no backup")?;
     let newest = newest["backup"].as_str().context("a backup without a name")?;
-    // Clusters of drills have addresses of their own.
+    // The clusters of other drills use different addresses.
     let [a, b]: [u8; 2] = rand::random();
-    let alone = Setup { nameservers: 1, tablets: 0, ..Setup::default() };
-    let mut cluster = Cluster::place(&alone, [254, a, b.clamp(1, 250)])?;
+    let setup = Setup { nameservers: 1, tablets: 0, ..Setup::default() };
+    let mut cluster = Cluster::place(&setup, [254, a, b.clamp(1, 250)])?;
     let server = &cluster.servers[0];
     let (to, endpoint) = (server.dir.display(), &server.endpoint);
     let file = format!("backups/{newest}/metadata");
@@ -93,7 +93,10 @@ async fn begin_again(level: Level, stela: &Runner) -> Result<()> {
     let client = level.connect(cluster.nameservers()).await?;
     let released = fs::read_to_string(listing(level))?;
     for fact in data::metadata(&client).await? {
-        ensure!(released.lines().any(|line| line == fact), "the metadata has {fact}");
+        ensure!(
+            released.lines().any(|line| line == fact),
+            "unexpected fact in the restored metadata: {fact}"
+        );
     }
     ensure!(client.databases().await?.iter().any(|name| name == level_2::DB));
     Ok(())

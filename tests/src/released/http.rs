@@ -1,4 +1,4 @@
-//! What a server answers over HTTP: calls of a program, and the names of its metrics.
+//! Captures the HTTP responses of a server: the results of API calls, and the names of its metrics.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -17,7 +17,8 @@ use crate::cluster::{Cluster, Role};
 
 const REPLACING_TABLE: &str = r#"{"name":"s","columns":[{"name":"site","type":"string"},{"name":"room","type":"string"},{"name":"at","type":"timestamp"},{"name":"v","type":"double"}],"indexes":[{"columns":["site","room"],"time":"at"}],"partitions":1,"replace":"time","exist_ok":true}"#;
 
-/// Calls in this order, on a cluster without tables. A word behind the path is the id of the request.
+/// The calls, which are sent in this order to a cluster without tables. A word after the path is the request's
+/// idempotency key.
 const CALLS: &[(&str, &str, &str)] = &[
     ("POST", "/dbs", r#"{"name":"web"}"#),
     ("POST", "/dbs", r#"{"name":"web"}"#),
@@ -109,7 +110,8 @@ const CALLS: &[(&str, &str, &str)] = &[
     ("GET", "/readyz", ""),
 ];
 
-/// Sends a request. Returns the status and the body of the answer. A word behind the path is the id of the request.
+/// Sends a request, and returns the status and body of the response. A word after the path is the request's idempotency
+/// key.
 pub async fn call(endpoint: &str, method: &str, path: &str, body: &str) -> Result<(u16, String)> {
     let (path, id) = path.split_once(' ').unwrap_or((path, ""));
     let mut request = Request::builder().method(method).uri(format!("http://{endpoint}{path}"));
@@ -117,38 +119,39 @@ pub async fn call(endpoint: &str, method: &str, path: &str, body: &str) -> Resul
         request = request.header("idempotency-key", id);
     }
     let client: Client<_, Full<Bytes>> = Client::builder(TokioExecutor::new()).build_http();
-    let answer = client.request(request.body(Full::from(body.to_owned()))?).await?;
-    let (head, body) = answer.into_parts();
+    let response = client.request(request.body(Full::from(body.to_owned()))?).await?;
+    let (head, body) = response.into_parts();
     let body = body.collect().await?.to_bytes();
     Ok((head.status.as_u16(), String::from_utf8_lossy(&body).into_owned()))
 }
 
-/// Each call with its answer, as a session.
+/// Sends all calls, and returns them with their responses as a session.
 pub async fn session(endpoint: &str) -> Result<String> {
     let mut session = String::new();
     for (method, path, body) in CALLS {
-        let (status, answer) = call(endpoint, method, path, body).await?;
-        session += &format!("> {method} {path} {body}\n{status}\n{}\n", answer.trim_end());
+        let (status, response) = call(endpoint, method, path, body).await?;
+        session += &format!("> {method} {path} {body}\n{status}\n{}\n", response.trim_end());
     }
     Ok(session)
 }
 
-/// The fields of `/health`, as a session.
+/// Returns the fields of each server's `/health` response as a session.
 pub async fn health(cluster: &Cluster) -> Result<String> {
     let mut session = String::new();
     for server in &cluster.servers {
-        let (_, answer) = call(&server.endpoint, "GET", "/health", "").await?;
-        session += &format!("> GET /health of a {:?}\n{}\n", server.role, fields(&answer)?);
+        let (_, response) = call(&server.endpoint, "GET", "/health", "").await?;
+        session += &format!("> GET /health of a {:?}\n{}\n", server.role, fields(&response)?);
     }
     Ok(session)
 }
 
-/// Every metric of a release is there, with its type and its labels. The cluster has a schedule of backups.
+/// Checks that every metric of a release still exists, with the same type and labels. The cluster must have a backup
+/// schedule.
 pub async fn metrics(level: &str, cluster: &Cluster, token: Option<String>) -> Result<()> {
     const LIMIT: Duration = Duration::from_secs(10);
     let security = Security::new(&Credentials { token, ..Credentials::default() });
     let security = security.map_err(anyhow::Error::msg)?;
-    let begun = Instant::now();
+    let started = Instant::now();
     loop {
         let mut present = BTreeSet::new();
         for server in &cluster.servers {
@@ -158,20 +161,20 @@ pub async fn metrics(level: &str, cluster: &Cluster, token: Option<String>) -> R
         }
         let all = || present.iter().map(|fact| format!("{fact}\n")).collect();
         let released = golden::text(&format!("{level}/metrics.txt"), all);
-        let gone: Vec<&str> = released.lines().filter(|fact| !present.contains(*fact)).collect();
-        if gone.is_empty() {
+        let missing: Vec<&str> = released.lines().filter(|fact| !present.contains(*fact)).collect();
+        if missing.is_empty() {
             return Ok(());
         }
-        // A server has some of them only after a while.
+        // Some metrics appear only after the server has run for a while.
         ensure!(
-            begun.elapsed() < LIMIT,
-            "a release has these metrics, and this version has not: {gone:#?}"
+            started.elapsed() < LIMIT,
+            "these released metrics are missing in this version: {missing:#?}"
         );
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 
-/// The name and the type of a metric, or its labels, by a line of the text.
+/// Extracts the name and type of a metric, or its label names, from one line of the Prometheus text format.
 fn named(role: &str, line: &str) -> Vec<String> {
     if let Some(kind) = line.strip_prefix("# TYPE ") {
         return vec![format!("{role} {}", kind.replace(' ', ": "))];

@@ -1,4 +1,4 @@
-//! The released format levels: where their servers were, and the programs that were written for them.
+//! The released format levels: the addresses of their servers, and the client programs that were written for them.
 
 use std::net::TcpListener;
 use std::time::{Duration, Instant};
@@ -11,31 +11,31 @@ use stela_golden as golden;
 use super::{LIMIT, level_1, level_2, level_3};
 use crate::cluster::{Cluster, Role, Setup};
 
-/// By which the servers of a cluster know each other.
+/// The secret with which the servers of a cluster authenticate each other.
 const SECRET: &str = "secret-of-the-release";
 
-/// A level. Its cluster also has what programs for the levels below have stored.
+/// A released format level. Its cluster also contains the data that the programs for lower levels stored.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Level(pub u32);
 
-/// The released levels, lowest first.
+/// Returns the released levels, lowest first.
 pub fn levels() -> Vec<Level> {
     golden::levels().into_iter().map(Level).collect()
 }
 
 impl Level {
-    /// The folder of its files.
+    /// Returns the name of the directory with this level's recorded files.
     pub fn name(self) -> String {
         format!("level-{}", self.0)
     }
 
-    /// A directory belongs to an endpoint, so this is for ever. Clusters of other drills are at 127.1.0.0 to
-    /// 127.254.255.255.
+    /// Returns the last three bytes of the cluster's IP address. They must never change, because a data directory is
+    /// tied to its endpoint. The clusters of other drills use 127.1.0.0 to 127.254.255.255.
     fn place(self) -> Result<[u8; 3]> {
         Ok([255, self.0.try_into()?, 1])
     }
 
-    /// One nameserver and some tablets, at the place where the released ones were.
+    /// Configures one nameserver and `tablets` tablets, at the addresses that the released servers had.
     pub fn cluster(self, tablets: usize) -> Result<Cluster> {
         let mut cluster = Cluster::place(
             &Setup { nameservers: 1, tablets, ..Setup::default() }.with_generous_timeouts(),
@@ -47,7 +47,7 @@ impl Level {
             for server in &mut cluster.servers {
                 server.extra.flags.push(format!("--peer_secrets={}", secrets.display()));
                 if server.role == Role::Nameserver {
-                    // A hundred years: the dropped table is older each time.
+                    // Keep the dropped table for a hundred years, because it is older on every run.
                     server.extra.flags.push("--drop_keep=52560000".into());
                 }
             }
@@ -55,17 +55,17 @@ impl Level {
         Ok(cluster)
     }
 
-    /// Waits until nobody else listens where the servers will.
+    /// Waits until the endpoints of all servers are free.
     ///
     /// # Errors
-    /// Somebody still does after some time.
+    /// Fails if another process still listens on one of them after the timeout.
     pub async fn await_place(cluster: &Cluster) -> Result<()> {
         let deadline = Instant::now() + LIMIT;
         for server in &cluster.servers {
             while let Err(e) = TcpListener::bind(&server.endpoint) {
                 if Instant::now() > deadline {
                     bail!(
-                        "{} is taken ({e}): the directories belong to that endpoint; stop who listens there",
+                        "{} is in use ({e}): the data directories need this endpoint; stop the process that listens on it",
                         server.endpoint
                     );
                 }
@@ -75,8 +75,8 @@ impl Level {
         Ok(())
     }
 
-    /// A client of its cluster. On a busy machine a server may verify the password for longer than a client waits, and
-    /// knows it the next time.
+    /// Connects to this level's cluster, with retries. On a busy machine, verifying the password may exceed the
+    /// client's timeout, but the server has the result cached on the next attempt.
     pub async fn connect(self, nameservers: &str) -> Result<Client> {
         let deadline = Instant::now() + LIMIT;
         loop {
@@ -93,7 +93,7 @@ impl Level {
         }
     }
 
-    /// Everything that is stored there, a fact on a line.
+    /// Lists everything that the cluster stores, one fact per line.
     pub async fn read(self, client: &Client) -> Result<String> {
         let mut facts = level_1::read(client).await?;
         if self >= Self(2) {
@@ -105,7 +105,7 @@ impl Level {
         Ok(facts)
     }
 
-    /// Runs the programs on a cluster with data.
+    /// Runs the released client programs on a cluster that already has data.
     pub async fn use_again(self, client: &Client, tablet: &str) -> Result<()> {
         level_1::write(client, "another").await?;
         level_1::operate(&client.admin(), tablet).await?;
@@ -119,11 +119,12 @@ impl Level {
         Ok(())
     }
 
-    /// What only the release knew: the `token` of a user, and the `moment` that is restored.
+    /// Returns a value that was recorded with the release: a user's `token`, or the point in time to restore
+    /// (`moment`).
     pub fn known(self, name: &str) -> Result<String> {
         let file = golden::path(&format!("{}/known.txt", self.name()));
         let text = fs::read_to_string(&file)?;
-        let known = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-        Ok(known.with_context(|| format!("{} has no {name}", file.display()))?.to_owned())
+        let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+        Ok(value.with_context(|| format!("{} has no {name}", file.display()))?.to_owned())
     }
 }

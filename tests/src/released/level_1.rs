@@ -1,8 +1,8 @@
-//! A program as a user wrote it against the first released version: every function of the client, and the types that they
-//! take and answer.
+//! A client program written against the first release. It uses every function of the client, and their argument and
+//! result types.
 //!
-//! It is never adapted to a change of the client: what does not compile here any more breaks the programs of users, and
-//! what does not run does, too. Values are built field by field where a program may do so.
+//! This program is never adapted to a change of the client: if it no longer compiles or runs, users' programs break
+//! too. Values are built field by field wherever the API allows that.
 
 use std::time::Duration;
 
@@ -20,10 +20,10 @@ use stela_common::table::{
 use stela_proto::nameserver::alter_table_request::Change;
 use stela_proto::nameserver::{ReplicaState, SetTtl, TableName};
 
-/// A time that no time to live reaches.
+/// A timestamp so far in the future that no TTL expires it.
 const LATER: u64 = 4_102_444_800_000;
 
-/// Connects as a program does that names everything.
+/// Connects with every option set explicitly.
 pub async fn connect(nameservers: &str) -> Result<Client> {
     let nameservers: Vec<String> = nameservers.split(',').map(Into::into).collect();
     let options =
@@ -68,7 +68,7 @@ fn table(db: &str, name: &str, columns: Vec<Column>, indexes: Vec<Index>) -> Tab
     }
 }
 
-/// A column of each type.
+/// Returns one column of each type.
 fn columns() -> Vec<Column> {
     use ColumnType::*;
     [Varchar, Timestamp, Bool, SmallInt, Int, BigInt, Float, Double, Date]
@@ -93,7 +93,7 @@ fn values(n: u64) -> Vec<Value> {
     ]
 }
 
-/// Makes a database with tables, and writes with every function that writes.
+/// Creates a database with tables, and calls every function that writes.
 pub async fn write(client: &Client, db: &str) -> Result<()> {
     let admin = client.admin();
     admin.create_db(db).await?;
@@ -147,7 +147,7 @@ pub async fn write(client: &Client, db: &str) -> Result<()> {
     Ok(())
 }
 
-/// Everything that is stored there, a fact on a line, with every function that reads.
+/// Lists everything that the cluster stores, one fact per line, using every function that reads.
 pub async fn read(client: &Client) -> Result<String> {
     let admin = client.admin();
     let mut lines = vec![format!("cluster {}", admin.cluster().await?.cluster)];
@@ -203,7 +203,8 @@ fn definition(table: &Table) -> String {
     )
 }
 
-/// The rows of one index of a partition, each read again by its key in every way that there is.
+/// Lists the rows of one index of a partition. The newest row of each key is also read back through every read
+/// function.
 async fn rows(
     client: &Client,
     table: &TableHandle,
@@ -234,7 +235,7 @@ async fn rows(
     }
 }
 
-/// The newest row of a key is what every way to read says that it is.
+/// Checks that every read function returns `newest` as the newest row of the key.
 async fn same(
     client: &Client,
     table: &TableHandle,
@@ -272,7 +273,8 @@ async fn same(
     Ok(())
 }
 
-/// What operators' programs call: it must compile, and each of them is refused for a table that is not there.
+/// Calls the administrative functions. They must still compile, and each must be rejected because its target does not
+/// exist.
 pub async fn operate(admin: &Admin, endpoint: &str) -> Result<()> {
     let table = || TableName { db: "none".into(), name: "none".into(), tid: 0 };
     let rows = vec![ReplicaState { endpoint: endpoint.into(), leader: true, alive: true }];

@@ -1,5 +1,5 @@
-//! Makes the files of a new level, before its release: a cluster in which everything happens that the level added, and
-//! its directories, a backup and exported rows.
+//! Records the files of a new level before its release. A cluster exercises everything that the level added, and its
+//! data directories, a backup and exported rows are archived.
 
 use std::time::{Duration, Instant};
 
@@ -20,13 +20,13 @@ use crate::cluster::{Cluster, Role};
 use crate::workload::await_whole;
 
 const DB: &str = "db1";
-/// It is never due: the next backup would be in a hundred years.
+/// A backup schedule that never triggers: the next backup would start in a hundred years.
 const SCHEDULE: &str = r#"{"to":"/backups","every_s":3153600000,"keep":7,"log":true}"#;
 
-/// Makes all files of a level, with this version.
+/// Records all files of a level, using this version.
 pub async fn make(level: Level) -> Result<()> {
     fs::create_dir_all(&Disk::real(), golden::path(&level.name()))?;
-    // The last tablet is forgotten later.
+    // The last tablet is later removed from the cluster with `forget_tablet`.
     let mut cluster = level.cluster(3)?;
     Level::await_place(&cluster).await?;
     let forgotten = cluster.of(Role::Tablet)[2];
@@ -38,8 +38,8 @@ pub async fn make(level: Level) -> Result<()> {
     }
     let client = level_1::connect(cluster.nameservers()).await?;
     until("the format level is raised", async || {
-        let shown = client.admin().show_level().await;
-        Ok(shown.iter().all(|(_, reply)| reply.as_ref().is_ok_and(|r| r.level == r.next)))
+        let replies = client.admin().show_level().await;
+        Ok(replies.iter().all(|(_, reply)| reply.as_ref().is_ok_and(|r| r.level == r.next)))
     })
     .await?;
     level_1::write(&client, DB).await?;
@@ -52,7 +52,7 @@ pub async fn make(level: Level) -> Result<()> {
     let admin = client.admin();
     admin.conf_set("backup_last", &wall_ms().to_string()).await?;
     admin.conf_set("backup_schedule", SCHEDULE).await?;
-    // Enough for a snapshot of the metadata, and for a log that begins behind it.
+    // Write enough entries to trigger a metadata snapshot, so that the Raft log starts after it.
     for n in 0..2_060 {
         admin.conf_set("auto_failover", if n % 2 == 0 { "false" } else { "true" }).await?;
     }
@@ -73,10 +73,10 @@ pub async fn make(level: Level) -> Result<()> {
     let dir = tempfile::tempdir()?;
     let nameservers = cluster.nameservers().to_owned();
     let stela = Runner { nameservers, token: Some(token.clone()), dir: dir.path().to_owned() };
-    let moment = save(&mut cluster, &client, &stela).await?;
+    let restore_time = save(&mut cluster, &client, &stela).await?;
     pack::pack(dir.path(), &golden::path(&format!("{}/{ARCHIVE}", level.name())))?;
-    let known = format!("token {token}\nmoment {moment}\n");
-    fs::write(golden::path(&format!("{}/known.txt", level.name())), known)?;
+    let recorded = format!("token {token}\nmoment {restore_time}\n");
+    fs::write(golden::path(&format!("{}/known.txt", level.name())), recorded)?;
 
     let facts = level.read(&client).await?;
     for at in 0..forgotten {
@@ -110,7 +110,7 @@ async fn alter(client: &Client) -> Result<()> {
     Ok(())
 }
 
-/// A tablet comes, and is gone for good.
+/// Starts a tablet, kills it permanently, and makes the cluster forget it.
 async fn forget(cluster: &mut Cluster, at: usize, client: &Client) -> Result<()> {
     cluster.launch(at)?;
     cluster.await_ready(at).await?;
@@ -124,13 +124,13 @@ async fn forget(cluster: &mut Cluster, at: usize, client: &Client) -> Result<()>
     .await
 }
 
-/// Makes backups and exported rows in the directory of the commands. Returns the moment that can be restored.
+/// Writes backups and exported rows into the runner's working directory. Returns the point in time to restore.
 async fn save(cluster: &mut Cluster, client: &Client, stela: &Runner) -> Result<u64> {
     for name in ["backups", "exported"] {
         fs::create_dir_all(&Disk::real(), stela.dir.join(name))?;
     }
     stela.succeed("backup create --to backups").await?;
-    // Another epoch, with entries behind the snapshot of the partition.
+    // Start a new epoch, with entries after the partition's snapshot.
     let tablet = cluster.of(Role::Tablet)[0];
     cluster.kill(tablet)?;
     restart(cluster, tablet, client).await?;
@@ -141,19 +141,19 @@ async fn save(cluster: &mut Cluster, client: &Client, stela: &Runner) -> Result<
     };
     put(&plain, "late").await?;
     await_whole(client, LIMIT).await?;
-    // The time of the cluster may differ a little from that of this program.
+    // The cluster's clock may differ slightly from that of this process.
     const CLOCKS: Duration = Duration::from_millis(500);
     tokio::time::sleep(CLOCKS).await;
-    let moment = wall_ms();
+    let restore_time = wall_ms();
     tokio::time::sleep(CLOCKS).await;
     put(&plain, TOO_LATE).await?;
     await_whole(client, LIMIT).await?;
     stela.succeed("backup create --to backups --log").await?;
-    for ending in EXPORTED {
+    for extension in EXPORTED {
         let export = format!("export --db {} --table readings", level_2::DB);
-        stela.succeed(&format!("{export} --to exported/readings.{ending}")).await?;
+        stela.succeed(&format!("{export} --to exported/readings.{extension}")).await?;
     }
-    Ok(moment)
+    Ok(restore_time)
 }
 
 async fn restart(cluster: &mut Cluster, at: usize, client: &Client) -> Result<()> {
@@ -171,10 +171,10 @@ async fn ended(client: &Client) -> Result<()> {
     .await
 }
 
-async fn until(what: &str, is: impl AsyncFn() -> Result<bool>) -> Result<()> {
+async fn until(description: &str, condition: impl AsyncFn() -> Result<bool>) -> Result<()> {
     let deadline = Instant::now() + LIMIT;
-    while !is().await? {
-        ensure!(Instant::now() < deadline, "it is not so that {what}");
+    while !condition().await? {
+        ensure!(Instant::now() < deadline, "timed out waiting until {description}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     Ok(())

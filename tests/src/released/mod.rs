@@ -1,12 +1,16 @@
-//! This version opens what released versions stored, and answers what they answered (`docs/compatibility.md`).
+//! Checks that this version opens the data of released versions, and gives the same responses
+//! (`docs/compatibility.md`).
 //!
-//! The directories of a small cluster, once stopped cleanly and once killed, are opened with all their data: `level` has
-//! the levels, `level_N` the programs that wrote the data and read it again, `pack` the directories in
-//! archives, `make` makes them. `files`: backups and exported rows, which a new cluster takes. `commands` and `http`: what
-//! is printed and answered, compared in `sessions`. Without a cluster: `wire`, the messages.
+//! The drill starts a small cluster from the data directories of each release, once after a clean shutdown and once
+//! after a kill.
+//! * `level` describes the format levels, and `level_N` has the client programs that wrote the data and read it back.
+//! * `make` records the directories, and `pack` stores them in archives.
+//! * `files` restores the backups and imports the exported rows of a release into a new cluster.
+//! * `commands` and `http` capture command output and HTTP responses, which `sessions` compares with the recordings.
+//! * `wire` checks the protobuf messages, and needs no cluster.
 //!
-//! Pass: all files can be read, the listing is the one that the release made, and the programs that were written for it
-//! run.
+//! The drill passes if all files are readable, the listing of the data matches the one that the release recorded, and
+//! the client programs written for the release still run.
 
 mod commands;
 mod files;
@@ -37,23 +41,24 @@ use crate::cluster::{Cluster, Role};
 use crate::workload::await_whole;
 
 const LIMIT: Duration = Duration::from_secs(60);
-/// How the servers had ended.
+/// The ways in which the servers were shut down before their directories were archived.
 const ENDS: [&str; 2] = ["killed", "stopped"];
-/// The position of the tablet that has moved, from level 2 on.
+/// The index of the tablet whose address has changed, in the clusters of level 2 and later.
 const MOVED: usize = 2;
 
-fn archive(level: Level, end: &str) -> PathBuf {
-    golden::path(&format!("{}/data-{end}.tar.gz", level.name()))
+fn archive(level: Level, shutdown: &str) -> PathBuf {
+    golden::path(&format!("{}/data-{shutdown}.tar.gz", level.name()))
 }
 
 fn listing(level: Level) -> PathBuf {
     golden::path(&format!("{}/data.txt", level.name()))
 }
 
-/// Opens all of them, those of different levels at the same time. Missing ones are created on request.
+/// Checks the data of all released levels, with the levels running concurrently. Missing recordings are created if
+/// `STELA_GOLDEN=write` is set.
 ///
 /// # Errors
-/// The harness failed.
+/// Fails if a level has no recorded data, or if recording it fails.
 pub async fn run() -> Result<Outcome> {
     for level in levels().into_iter().filter(|level| !fs::exists(listing(*level))) {
         let name = level.name();
@@ -62,8 +67,8 @@ pub async fn run() -> Result<Outcome> {
     }
     let directories = levels().into_iter().map(async |level| {
         let mut outcome = Outcome::Pass;
-        for end in ENDS {
-            outcome = outcome.max(verdict(level, end, open(level, end)).await);
+        for shutdown in ENDS {
+            outcome = outcome.max(verdict(level, shutdown, open(level, shutdown)).await);
         }
         outcome
     });
@@ -74,34 +79,35 @@ pub async fn run() -> Result<Outcome> {
     Ok(directories.into_iter().chain(files).fold(Outcome::Pass, Outcome::max))
 }
 
-/// Prints how a part went.
-async fn verdict(level: Level, what: &str, part: impl Future<Output = Result<usize>>) -> Outcome {
-    let (name, began) = (level.name(), Instant::now());
-    match part.await {
+/// Runs one check and prints its result.
+async fn verdict(level: Level, label: &str, check: impl Future<Output = Result<usize>>) -> Outcome {
+    let (name, started) = (level.name(), Instant::now());
+    match check.await {
         Ok(facts) => {
-            println!("{name}, {what}: {facts} facts in {:.1?}", began.elapsed());
+            println!("{name}, {label}: {facts} facts in {:.1?}", started.elapsed());
             Outcome::Pass
         }
         Err(e) => {
-            println!("{name}, {what}: {e:#}");
+            println!("{name}, {label}: {e:#}");
             Outcome::Fail
         }
     }
 }
 
-/// Everything is there, and can be used as then; tells how many facts that are.
-async fn open(level: Level, end: &str) -> Result<usize> {
+/// Starts a cluster from the archived directories, and checks that all data is present and usable. Returns the number
+/// of verified facts.
+async fn open(level: Level, shutdown: &str) -> Result<usize> {
     let mut cluster = level.cluster(2)?;
     if level >= Level(2) {
         cluster.move_away(MOVED)?;
     }
     Level::await_place(&cluster).await?;
-    pack::unpack(&archive(level, end), cluster.root())?;
+    pack::unpack(&archive(level, shutdown), cluster.root())?;
     let token = if level >= Level(2) { Some(level.known("token")?) } else { None };
     let nameservers = cluster.nameservers().to_owned();
     let stela = Runner { nameservers, token, dir: cluster.root().to_owned() };
     for at in cluster.of(Role::Tablet) {
-        // It finds nothing wrong.
+        // `stela inspect` must find no problem in the directory.
         stela.succeed(&format!("inspect {}", cluster.servers[at].dir.display())).await?;
     }
     cluster.launch_all().await?;
@@ -111,7 +117,7 @@ async fn open(level: Level, end: &str) -> Result<usize> {
     // The released programs assume that no leader changes while they run. The log shows whether one did.
     let log = || format!("the log of the nameserver ends with:\n{}\n", cluster.servers[0].tail());
     same(&listing, &level.read(&client).await.with_context(log)?)?;
-    if end == "stopped" {
+    if shutdown == "stopped" {
         answers(level, &cluster, &stela).await?;
     }
     level.use_again(&client, &cluster.servers[1].endpoint).await?;
@@ -119,7 +125,7 @@ async fn open(level: Level, end: &str) -> Result<usize> {
     Ok(listing.lines().count())
 }
 
-/// What commands and metrics say about the cluster.
+/// Compares the command output, JSON fields and metrics of the cluster with those of the release.
 async fn answers(level: Level, cluster: &Cluster, stela: &Runner) -> Result<()> {
     let name = &level.name();
     if level == Level(1) {
@@ -136,12 +142,17 @@ async fn answers(level: Level, cluster: &Cluster, stela: &Runner) -> Result<()> 
     sessions::compare(name, "stela", &session)
 }
 
-/// Every fact is there, and no other but operations that came since.
-fn same(want: &str, found: &str) -> Result<()> {
-    let (want, found): (Vec<&str>, Vec<&str>) = (want.lines().collect(), found.lines().collect());
-    let missing: Vec<&&str> = want.iter().filter(|line| !found.contains(line)).collect();
-    let more = found.iter().filter(|line| !line.starts_with("op ") && !want.contains(line));
-    let more: Vec<&&str> = more.collect();
-    ensure!(missing.is_empty() && more.is_empty(), "it lacks {missing:#?}\nand has {more:#?}");
+/// Checks that both listings have the same facts. Only operations that ran after the recording may be new.
+fn same(expected: &str, found: &str) -> Result<()> {
+    let (expected, found): (Vec<&str>, Vec<&str>) =
+        (expected.lines().collect(), found.lines().collect());
+    let missing: Vec<&&str> = expected.iter().filter(|line| !found.contains(line)).collect();
+    let unexpected =
+        found.iter().filter(|line| !line.starts_with("op ") && !expected.contains(line));
+    let unexpected: Vec<&&str> = unexpected.collect();
+    ensure!(
+        missing.is_empty() && unexpected.is_empty(),
+        "missing facts: {missing:#?}\nunexpected facts: {unexpected:#?}"
+    );
     Ok(())
 }

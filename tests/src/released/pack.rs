@@ -1,5 +1,5 @@
-//! Directories of servers in an archive. Segments have a fixed size and are mostly zeroes. These become holes, which
-//! take no space in the archive, and none on the disk where it is unpacked.
+//! Stores the data directories of servers in an archive. Segments have a fixed size and are mostly zeroes, so they are
+//! stored as sparse files. The holes take no space in the archive, or on the disk after unpacking.
 
 use std::io::Read as _;
 use std::path::Path;
@@ -11,22 +11,22 @@ use flate2::write::GzEncoder;
 use rustix::fs::{FallocateFlags, fallocate};
 use stela_common::fs::{self, Disk};
 
-/// What is looked at at a time.
+/// The size of the blocks that are checked for zeroes.
 const BLOCK: usize = 4096;
 
 /// Packs every directory in `root`.
 pub fn pack(root: &Path, archive: &Path) -> Result<()> {
-    let to = GzEncoder::new(Vec::new(), Compression::best());
-    let mut to = tar::Builder::new(to);
-    to.mode(tar::HeaderMode::Deterministic);
+    let writer = GzEncoder::new(Vec::new(), Compression::best());
+    let mut writer = tar::Builder::new(writer);
+    writer.mode(tar::HeaderMode::Deterministic);
     for path in fs::read_dir(root)?.into_iter().filter(|path| path.is_dir()) {
         hollow(&path)?;
-        to.append_dir_all(path.file_name().context("a directory without a name")?, &path)?;
+        writer.append_dir_all(path.file_name().context("a directory without a name")?, &path)?;
     }
-    Ok(fs::write(archive, to.into_inner()?.finish()?)?)
+    Ok(fs::write(archive, writer.into_inner()?.finish()?)?)
 }
 
-/// Blocks of zeroes become holes.
+/// Replaces all-zero blocks with holes in every file under `dir`.
 fn hollow(dir: &Path) -> Result<()> {
     for path in fs::read_dir(dir)? {
         if path.is_dir() {
@@ -35,10 +35,10 @@ fn hollow(dir: &Path) -> Result<()> {
         }
         let bytes = fs::read(&path)?;
         let file = fs::open_append(&path)?;
-        for (at, block) in (0..).step_by(BLOCK).zip(bytes.chunks(BLOCK)) {
+        for (offset, block) in (0..).step_by(BLOCK).zip(bytes.chunks(BLOCK)) {
             if block.len() == BLOCK && block.iter().all(|byte| *byte == 0) {
                 let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-                fallocate(&file, flags, at, BLOCK as u64)?;
+                fallocate(&file, flags, offset, BLOCK as u64)?;
             }
         }
     }
@@ -57,15 +57,15 @@ pub fn unpack(archive: &Path, root: &Path) -> Result<()> {
             continue;
         }
         let file = disk.create_new(&path)?;
-        let (mut at, mut block) = (0, Vec::with_capacity(BLOCK));
+        let (mut offset, mut block) = (0, Vec::with_capacity(BLOCK));
         while entry.by_ref().take(BLOCK as u64).read_to_end(&mut block)? > 0 {
             if block[..] != [0; BLOCK][..block.len()] {
-                file.write_at(&block, at)?;
+                file.write_at(&block, offset)?;
             }
-            at += block.len() as u64;
+            offset += block.len() as u64;
             block.clear();
         }
-        file.set_len(at)?;
+        file.set_len(offset)?;
     }
     Ok(())
 }

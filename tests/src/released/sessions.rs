@@ -1,10 +1,10 @@
-//! Commands print what they printed in a release, and calls are answered as they were.
+//! Checks that commands and HTTP calls produce the same output as in a release.
 //!
-//! A session has commands (`> ...`) with their results. Commands may be added, and existing ones keep their results,
-//! except for those that were wrong: [`CORRECTED`]. Objects in JSON may get more fields.
+//! A session is a transcript of commands (`> ...`) and their results. Commands may be added, but existing ones must
+//! keep their results, except for the corrected bugs in [`CORRECTED`]. JSON objects may gain fields.
 //!
-//! The sessions in `tests/golden` are compared with the output of this version (drills `golden`, `transcript`). Here
-//! they are compared with those of each release. The drill `released` makes the others.
+//! The drills `golden` and `transcript` compare the sessions in `tests/golden` with the output of this version, and
+//! this module compares them with those of each release. The drill `released` produces the other sessions.
 
 use std::iter::zip;
 
@@ -14,11 +14,11 @@ use stela_golden as golden;
 
 use super::commands::is_kind;
 
-/// Session and command of each result that was wrong in a release and has been corrected since, and why it was.
+/// The results that were incorrect in a release and have since been fixed, as (session, command, reason).
 const CORRECTED: [(&str, &str, &str); 1] =
-    [("ns_client", "> createdb a/b", "it did not say what is wrong with the name")];
+    [("ns_client", "> createdb a/b", "the error did not explain why the name is invalid")];
 
-/// `> command`, `A db> command` at a prompt, or `~ event`.
+/// Returns whether a line starts a case: `> command`, `A db> command` at a prompt, or `~ event`.
 fn begins(line: &str) -> bool {
     let prompt = |prompt: &str| {
         let mut letters = prompt.chars();
@@ -28,7 +28,7 @@ fn begins(line: &str) -> bool {
     line.starts_with("~ ") || line.split_once("> ").is_some_and(|(before, _)| prompt(before))
 }
 
-/// Each command, or event, with what is printed behind it.
+/// Splits a session into its commands and events, each with the output that follows it.
 fn cases(text: &str) -> Vec<(&str, Vec<&str>)> {
     let mut cases = vec![("", Vec::new())];
     for line in text.lines() {
@@ -41,7 +41,7 @@ fn cases(text: &str) -> Vec<(&str, Vec<&str>)> {
     cases.split_off(1)
 }
 
-/// Is it the result of the release? Help may have got more lines.
+/// Returns whether a command's result matches that of the release. Help texts may have gained lines.
 fn same(command: &str, released: &[&str], present: &[&str]) -> bool {
     if command.starts_with("> help") {
         let mut present = present.iter();
@@ -52,7 +52,7 @@ fn same(command: &str, released: &[&str], present: &[&str]) -> bool {
 
 fn same_line(released: &str, present: &str) -> bool {
     let json = |line: &str| -> Option<Value> {
-        // Masked numbers are no JSON.
+        // A masked number is not valid JSON, so quote it.
         let line = line.starts_with(['{', '[']).then(|| line.replace(":*", ":\"*\""))?;
         serde_json::from_str(&line).ok()
     };
@@ -60,7 +60,7 @@ fn same_line(released: &str, present: &str) -> bool {
         || json(released).zip(json(present)).is_some_and(|(old, new)| has(&new, &old))
 }
 
-/// Whether everything that a release answered is there, with the same values.
+/// Returns whether `present` contains everything in `released`, with the same values.
 fn has(present: &Value, released: &Value) -> bool {
     match (present, released) {
         (Value::Object(present), Value::Object(released)) => released
@@ -76,16 +76,16 @@ fn has(present: &Value, released: &Value) -> bool {
     }
 }
 
-/// The first case of the release that the present session does not have behind the ones before.
+/// Returns the first case of the release that is missing, changed or out of order in the current session.
 fn first_missing(session: &str, released: &str, present: &str) -> Option<String> {
     let corrected = |command: &str| CORRECTED.iter().any(|c| (c.0, c.1) == (session, command));
     let present = cases(present);
     let mut rest = present.as_slice();
     for (command, printed) in cases(released) {
-        let is = |(found, now): &(&str, Vec<&str>)| {
+        let is_match = |(found, now): &(&str, Vec<&str>)| {
             *found == command && (corrected(command) || same(command, &printed, now))
         };
-        let Some(at) = rest.iter().position(is) else {
+        let Some(at) = rest.iter().position(is_match) else {
             let now = rest.iter().find(|(found, _)| *found == command);
             return Some(format!("{command}\nreleased: {printed:#?}\nnow: {now:#?}"));
         };
@@ -94,10 +94,10 @@ fn first_missing(session: &str, released: &str, present: &str) -> Option<String>
     None
 }
 
-/// Compares a session with the one of a release.
+/// Compares a session with its recording from a release.
 ///
 /// # Errors
-/// A command has another result now.
+/// Fails if a recorded command is missing or has a different result.
 pub fn compare(level: &str, session: &str, present: &str) -> Result<()> {
     let file = format!("{level}/sessions/{session}.txt");
     let released = golden::text(&file, || present.to_owned());

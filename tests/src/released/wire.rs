@@ -1,7 +1,7 @@
-//! Every message, field, value and call of a release still exists, unchanged.
+//! Checks that every protobuf message, field, enum value and RPC of a release still exists, unchanged.
 //!
-//! The golden file has one of them per line. New ones may be added. Existing ones are neither changed nor removed,
-//! since old processes and programs send and read them.
+//! The golden file lists one item per line. Items may be added, but must not be changed or removed, because older
+//! servers and clients still send and read them.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,7 @@ use stela_golden as golden;
 
 use super::level::levels;
 
-fn field(of: &str, message: &DescriptorProto, field: &FieldDescriptorProto) -> String {
+fn field(scope: &str, message: &DescriptorProto, field: &FieldDescriptorProto) -> String {
     let kind = match field.r#type() {
         Type::Message | Type::Enum => field.type_name().trim_start_matches('.').to_owned(),
         kind => format!("{kind:?}").to_lowercase(),
@@ -22,23 +22,28 @@ fn field(of: &str, message: &DescriptorProto, field: &FieldDescriptorProto) -> S
         _ if field.proto3_optional() => "optional ",
         _ => "",
     };
-    let one = field.oneof_index.filter(|_| !field.proto3_optional());
-    let one = one.and_then(|at| message.oneof_decl.get(usize::try_from(at).ok()?));
-    let one = one.map(|one| format!(", one of {}", one.name())).unwrap_or_default();
-    format!("{of}.{} = {}: {label}{kind}{one}\n", field.name(), field.number())
+    let oneof = field.oneof_index.filter(|_| !field.proto3_optional());
+    let oneof = oneof.and_then(|at| message.oneof_decl.get(usize::try_from(at).ok()?));
+    let oneof = oneof.map(|oneof| format!(", one of {}", oneof.name())).unwrap_or_default();
+    format!("{scope}.{} = {}: {label}{kind}{oneof}\n", field.name(), field.number())
 }
 
-fn message(of: &str, it: &DescriptorProto, text: &mut String) {
-    let name = format!("{of}.{}", it.name());
+fn message(scope: &str, descriptor: &DescriptorProto, text: &mut String) {
+    let name = format!("{scope}.{}", descriptor.name());
     text.push_str(&format!("message {name}\n"));
-    it.field.iter().for_each(|f| text.push_str(&field(&name, it, f)));
-    it.nested_type.iter().for_each(|nested| message(&name, nested, text));
-    it.enum_type.iter().for_each(|nested| values(&name, nested, text));
+    descriptor.field.iter().for_each(|f| text.push_str(&field(&name, descriptor, f)));
+    descriptor.nested_type.iter().for_each(|nested| message(&name, nested, text));
+    descriptor.enum_type.iter().for_each(|nested| values(&name, nested, text));
 }
 
-fn values(of: &str, it: &EnumDescriptorProto, text: &mut String) {
-    for value in &it.value {
-        text.push_str(&format!("enum {of}.{} {} = {}\n", it.name(), value.name(), value.number()));
+fn values(scope: &str, descriptor: &EnumDescriptorProto, text: &mut String) {
+    for value in &descriptor.value {
+        text.push_str(&format!(
+            "enum {scope}.{} {} = {}\n",
+            descriptor.name(),
+            value.name(),
+            value.number()
+        ));
     }
 }
 
@@ -46,8 +51,8 @@ fn listing() -> String {
     let mut text = String::new();
     for file in FileDescriptorSet::decode(stela_proto::DESCRIPTOR).unwrap().file {
         let package = file.package();
-        file.enum_type.iter().for_each(|it| values(package, it, &mut text));
-        file.message_type.iter().for_each(|it| message(package, it, &mut text));
+        file.enum_type.iter().for_each(|descriptor| values(package, descriptor, &mut text));
+        file.message_type.iter().for_each(|descriptor| message(package, descriptor, &mut text));
         for service in &file.service {
             for call in &service.method {
                 let stream = |streams| if streams { "stream " } else { "" };
@@ -75,9 +80,9 @@ fn gone<'a>(released: &'a str, present: &str) -> Vec<&'a str> {
 fn every_message_of_a_release_is_there_and_the_same() {
     let present = listing();
     for level in levels() {
-        let kept = golden::text(&format!("{}/wire.txt", level.name()), || present.clone());
-        let changed = gone(&kept, &present);
-        assert!(changed.is_empty(), "a release has these, and this version has not:\n{changed:#?}");
+        let released = golden::text(&format!("{}/wire.txt", level.name()), || present.clone());
+        let changed = gone(&released, &present);
+        assert!(changed.is_empty(), "these released items are missing or changed:\n{changed:#?}");
     }
 }
 

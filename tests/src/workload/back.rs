@@ -12,10 +12,10 @@ use crate::history::{Answer, History, Op};
 /// The client number of these reads in the history.
 const PROCESS: u64 = 1000;
 
-/// Reads every key of these tables, at the leader and at each replica, into the history.
+/// Reads every key of these tables from the leader and from each replica, and records the results in the history.
 ///
 /// # Errors
-/// Some rows cannot be read.
+/// Fails if a table or one of its keys cannot be read.
 pub async fn read_back(
     client: &Client,
     tables: &[&str],
@@ -25,13 +25,14 @@ pub async fn read_back(
     for (at, table) in tables.iter().enumerate() {
         let handle = client.table(DB, table).await?;
         let rows = client.admin().show_table(DB, table, false).await?;
-        let shown = rows.tables.first().context("the table is not shown")?;
+        let table_row = rows.tables.first().context("the nameserver does not list the table")?;
         for key in tally.keys.iter().filter(|(_, table)| **table == at).map(|(key, _)| key) {
             let pid = route::partition_of(key.as_bytes(), handle.schema().partition_num).0;
-            let partition = shown.partitions.iter().find(|p| p.pid == pid);
-            let replicas = &partition.context("the partition is not shown")?.replicas;
-            let copies = replicas.iter().map(|r| Some(r.endpoint.clone()));
-            for at in std::iter::once(None).chain(copies) {
+            let partition = table_row.partitions.iter().find(|p| p.pid == pid);
+            let replicas =
+                &partition.context("the nameserver does not list the partition")?.replicas;
+            let endpoints = replicas.iter().map(|r| Some(r.endpoint.clone()));
+            for at in std::iter::once(None).chain(endpoints) {
                 let context = || format!("key {key} at {at:?}");
                 let table = handle.name().to_owned();
                 let op = Op::Scan { table, key: key.clone(), limit: 0, at: at.clone() };
@@ -49,7 +50,7 @@ pub async fn read_back(
     Ok(())
 }
 
-/// All rows of a key, newest first, from the leader or from one replica.
+/// Returns all rows of a key, newest first, from the replica `at`, or from the leader if `at` is `None`.
 async fn scan(
     client: &Client,
     table: &TableHandle,

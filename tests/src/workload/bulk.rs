@@ -1,16 +1,15 @@
-//! Filling a table as fast as it goes.
+//! Fills a table as fast as possible.
 
 use anyhow::{Result, anyhow};
 use futures::{StreamExt as _, TryStreamExt as _};
 use stela_client::{Client, Row, TableHandle};
 
-/// The number of requests at the same time.
 const AT_ONCE: usize = 32;
 
-/// Puts rows, `batch` of them in each request.
+/// Writes the rows, with `batch` rows per request.
 ///
 /// # Errors
-/// A request failed.
+/// Fails if a request fails.
 pub async fn fill(
     client: &Client,
     table: &TableHandle,

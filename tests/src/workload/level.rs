@@ -1,4 +1,4 @@
-//! The format level of a drill's cluster.
+//! Waits for a drill's cluster to reach a format level.
 
 use std::time::{Duration, Instant};
 
@@ -14,7 +14,7 @@ const RAISE_TIMEOUT: Duration = Duration::from_secs(60);
 /// within half a second, but one with a table waits for seconds, and a fast drill would end at level 1.
 ///
 /// # Errors
-/// The level is not raised within a minute.
+/// Fails if the level is not raised within a minute.
 pub async fn await_level(client: &Client, level: Level) -> Result<()> {
     await_reply(client, |reply| reply.as_ref().is_ok_and(|reply| reply.level >= level.0)).await
 }
@@ -22,11 +22,11 @@ pub async fn await_level(client: &Client, level: Level) -> Result<()> {
 /// Waits until the highest format level that the nameservers support is active.
 ///
 /// # Errors
-/// No nameserver reports its level, or the level is not raised within a minute.
+/// Fails if no nameserver reports its level, or if the level is not raised within a minute.
 pub async fn await_supported_level(client: &Client) -> Result<()> {
     await_reply(client, |reply| match reply {
         Ok(reply) => reply.next > 0 && reply.level >= reply.next,
-        // The first release has one level, and does not know the call.
+        // The first release has only one level, and does not implement this RPC.
         Err(error) => error.code == Code::Malformed,
     })
     .await

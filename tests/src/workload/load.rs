@@ -1,4 +1,4 @@
-//! Writers and readers.
+//! The writers and readers that put load on a cluster during a drill.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,9 +14,8 @@ use super::DB;
 use super::tally::{Tally, key_of};
 use crate::history::{Answer, History, Op};
 
-/// Keys of each writer.
 const KEYS: u64 = 32;
-/// The number of rows of a read.
+/// The number of rows that a read requests, newest first.
 const NEWEST: u32 = 8;
 /// The pause of a reader between two reads, which leaves time for the writers.
 const REST: Duration = Duration::from_millis(5);
@@ -29,15 +28,15 @@ const PROGRESS_TIMEOUT: Duration = Duration::from_secs(60);
 /// The numbers of writers and readers, and their settings.
 #[derive(Clone, Copy, Debug)]
 pub struct Parties {
-    /// Writers, each with one write at a time.
+    /// The number of writers. Each has one write in flight at a time.
     pub writers: u64,
-    /// Readers at the leaders, each with one read at a time.
+    /// The number of readers. Each has one read in flight at a time, and reads from the leader.
     pub readers: u64,
-    /// The smallest size of a row's value, in bytes.
+    /// The minimum size of a row's value, in bytes.
     pub value: usize,
-    /// They stop by themselves after this time.
+    /// The time after which the writers and readers stop automatically.
     pub limit: Duration,
-    /// The load is light, and drills wait for a fifth of the rows.
+    /// Whether the drill is short, in which case the load is light and the drill waits for only a fifth of the rows.
     pub short: bool,
 }
 
@@ -49,7 +48,7 @@ impl Default for Parties {
 
 /// A running load.
 pub struct Load {
-    /// The answers so far.
+    /// The statistics of the responses so far.
     pub tally: Arc<Mutex<Tally>>,
     stop: CancellationToken,
     tasks: tokio::task::JoinSet<()>,
@@ -74,16 +73,16 @@ impl Load {
     /// Starts the writers and readers, and distributes them over the tables and the clients.
     ///
     /// # Errors
-    /// A table cannot be opened.
+    /// Fails if a table cannot be opened.
     pub async fn start(
         history: &History,
         clients: &[&Client],
         tables: &[&str],
-        parties: Parties,
+        options: Parties,
     ) -> Result<Self> {
         let (tally, stop) = (Arc::new(Mutex::new(Tally::default())), CancellationToken::new());
         let mut tasks = tokio::task::JoinSet::new();
-        let until = Instant::now() + parties.limit;
+        let deadline = Instant::now() + options.limit;
         let mut opened = Vec::new();
         for client in clients {
             let mut handles = Vec::new();
@@ -92,40 +91,40 @@ impl Load {
             }
             opened.push(((*client).clone(), handles));
         }
-        let work = |(client, tables): &(Client, Vec<Arc<TableHandle>>), number| Worker {
+        let new_worker = |(client, tables): &(Client, Vec<Arc<TableHandle>>), number| Worker {
             client: client.clone(),
             tables: tables.clone(),
             number,
-            value: parties.value,
-            short: parties.short,
+            value: options.value,
+            short: options.short,
             history: history.clone(),
             tally: tally.clone(),
             stop: stop.clone(),
-            until,
+            until: deadline,
         };
         // Each client gets the same number of writers, on any table.
-        for (number, place) in (0..parties.writers).zip(opened.iter().cycle()) {
-            tasks.spawn(work(place, number).write(tables.len(), clients.len()));
+        for (number, connection) in (0..options.writers).zip(opened.iter().cycle()) {
+            tasks.spawn(new_worker(connection, number).write(tables.len(), clients.len()));
         }
-        for (number, place) in (0..parties.readers).zip(opened.iter().cycle()) {
-            tasks.spawn(work(place, number).read(parties.writers + number));
+        for (number, connection) in (0..options.readers).zip(opened.iter().cycle()) {
+            tasks.spawn(new_worker(connection, number).read(options.writers + number));
         }
-        Ok(Self { tally, stop, tasks, began: Instant::now(), short: parties.short })
+        Ok(Self { tally, stop, tasks, began: Instant::now(), short: options.short })
     }
 
-    /// Waits until `more` further rows were acknowledged; a fifth of them if the drill is short.
+    /// Waits until `more` additional rows are acknowledged, or a fifth as many if the drill is short.
     ///
     /// # Errors
-    /// No write was acknowledged for a minute.
+    /// Fails if no write is acknowledged for a minute.
     pub async fn await_acked(&self, more: usize) -> Result<()> {
         let total = self.tally.lock().count + self.scaled(more);
         self.await_count(total).await
     }
 
-    /// Waits until `total` rows were acknowledged since the start; a fifth of them if the drill is short.
+    /// Waits until `total` rows have been acknowledged since the start, or a fifth as many if the drill is short.
     ///
     /// # Errors
-    /// No write was acknowledged for a minute.
+    /// Fails if no write is acknowledged for a minute.
     pub async fn await_total(&self, total: usize) -> Result<()> {
         self.await_count(self.scaled(total)).await
     }
@@ -134,7 +133,7 @@ impl Load {
         if self.short { rows.div_ceil(5) } else { rows }
     }
 
-    /// Waits for as long as the writers make progress.
+    /// Waits until `total` writes are acknowledged, as long as the writers keep making progress.
     async fn await_count(&self, total: usize) -> Result<()> {
         let (mut acked, mut last_progress) = (self.tally.lock().count, Instant::now());
         while acked < total {
@@ -152,7 +151,7 @@ impl Load {
         Ok(())
     }
 
-    /// Stops them. Returns the answers, and how long they ran.
+    /// Stops the writers and readers. Returns their statistics and how long they ran.
     pub async fn finish(mut self) -> (Tally, Duration) {
         let elapsed = self.began.elapsed();
         self.stop.cancel();
@@ -168,8 +167,8 @@ impl Worker {
 
     async fn write(self, tables: usize, clients: usize) {
         let Self { client, number, history, .. } = &self;
-        let at = usize::try_from(*number).unwrap_or(0) / clients % tables;
-        let table = &self.tables[at];
+        let table_index = usize::try_from(*number).unwrap_or(0) / clients % tables;
+        let table = &self.tables[table_index];
         for ts in 1u64.. {
             if self.short {
                 tokio::time::sleep(SHORT_DRILL_PAUSE).await;
@@ -177,33 +176,33 @@ impl Worker {
             if !self.goes_on() {
                 return;
             }
-            let key = key_of(at, *number, ts % KEYS);
+            let key = key_of(table_index, *number, ts % KEYS);
             let value = format!("{number}:{ts}:{:016x}", rand::random::<u64>());
             let pid = table.partition_of(key.as_bytes());
             let padded = format!("{value:.<width$}", width = self.value);
             let row = table.plain(key.clone(), padded, ts);
-            self.tally.lock().keys.insert(key.clone(), at);
+            self.tally.lock().keys.insert(key.clone(), table_index);
             let put = Op::Put { table: table.name().into(), key, ts, value };
             let call = history.invoke(*number, put);
             let sent = Instant::now();
             let outcome = client.put(table, vec![row]).await;
-            let took = sent.elapsed();
+            let latency = sent.elapsed();
             let mut tally = self.tally.lock();
             match outcome {
-                Ok(told) => {
-                    let epoch = told.parts.first().map(|p| p.epoch);
+                Ok(stored) => {
+                    let epoch = stored.parts.first().map(|p| p.epoch);
                     history.ok(call, Answer { pid: Some(pid), epoch, ..Answer::default() });
                     let now = Instant::now();
-                    tally.times.entry((at, pid)).or_default().push(now);
-                    tally.took.push((now, took));
+                    tally.times.entry((table_index, pid)).or_default().push(now);
+                    tally.took.push((now, latency));
                     tally.count += 1;
                 }
                 Err(e) => {
-                    let why = e.to_string();
-                    *tally.errors.entry(why.clone()).or_default() += 1;
+                    let message = e.to_string();
+                    *tally.errors.entry(message.clone()).or_default() += 1;
                     match e {
-                        WriteError::Refused(_) => history.fail(call, why),
-                        WriteError::Unknown(_) => history.info(call, why),
+                        WriteError::Refused(_) => history.fail(call, message),
+                        WriteError::Unknown(_) => history.info(call, message),
                     }
                 }
             }
@@ -215,8 +214,8 @@ impl Worker {
         let Self { client, history, .. } = &self;
         while self.goes_on() {
             tokio::time::sleep(if self.short { SHORT_DRILL_PAUSE } else { REST }).await;
-            let Some((key, at)) = pick(&self.tally.lock().keys) else { continue };
-            let table = &self.tables[at];
+            let Some((key, table_index)) = pick(&self.tally.lock().keys) else { continue };
+            let table = &self.tables[table_index];
             let (name, limit) = (table.name().to_owned(), NEWEST as usize);
             let scan = Op::Scan { table: name, key: key.clone(), limit, at: None };
             let call = history.invoke(process, scan);
@@ -228,21 +227,21 @@ impl Worker {
                     history.ok(call, Answer { rows: Some(rows), ..Answer::default() });
                 }
                 Err(e) => {
-                    let why = e.to_string();
-                    *self.tally.lock().unread.entry(why.clone()).or_default() += 1;
-                    history.fail(call, why);
+                    let message = e.to_string();
+                    *self.tally.lock().unread.entry(message.clone()).or_default() += 1;
+                    history.fail(call, message);
                 }
             }
         }
     }
 }
 
-/// The value as the history has it, without the padding.
+/// Returns a value as the history records it, without the padding.
 pub(super) fn text(value: &[u8]) -> String {
     String::from_utf8_lossy(value).trim_end_matches('.').to_owned()
 }
 
-/// A random key, and its table.
+/// Picks a random key, and returns it with the index of its table.
 fn pick(keys: &BTreeMap<String, usize>) -> Option<(String, usize)> {
     let at = rand::rng().random_range(0..keys.len().max(1));
     keys.iter().nth(at).map(|(key, table)| (key.clone(), *table))

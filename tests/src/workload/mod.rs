@@ -1,11 +1,13 @@
-//! Writers and readers, and the answers that they got.
+//! The workload of the drills: concurrent writers and readers, and the responses that they received.
 //!
-//! Every row is written once and never again: its key and time name it. All requests and answers go into a
-//! [`History`](crate::history::History), from which the checkers judge.
+//! Every row is written exactly once, so its key and timestamp identify it. All requests and responses are recorded in
+//! a [`History`](crate::history::History), which the checkers verify.
 //!
-//! `load`: the writers and readers. `tally`: what a drill looks at while they work. `back`: reading everything back.
-//! `whole`: waiting until every partition has its leader and all its replicas. `tables`: the tables that they use.
-//! `bulk`: filling other tables.
+//! * `load` runs the writers and readers.
+//! * `tally` has the statistics that a drill inspects while they run.
+//! * `back` reads all rows back.
+//! * `whole` waits until every partition has a leader and is fully replicated.
+//! * `tables` creates the workload's tables, and `bulk` fills other tables.
 
 mod back;
 mod bulk;

@@ -1,4 +1,4 @@
-//! The tables of the drills.
+//! Creates and inspects the tables that the drills use.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,10 +10,10 @@ use stela_types::schema::{Options, Table};
 /// The database of the drills.
 pub const DB: &str = "drill";
 
-/// The tablet that leads most partitions of a table, and these partitions.
+/// Returns the tablet that leads the most partitions of a table, and those partitions.
 ///
 /// # Errors
-/// The table cannot be shown.
+/// Fails if the table cannot be looked up, or if no partition has a leader.
 pub async fn busiest_leader(client: &Client, table: &str) -> Result<(String, BTreeSet<u32>)> {
     leaders(client, table)
         .await?
@@ -22,25 +22,25 @@ pub async fn busiest_leader(client: &Client, table: &str) -> Result<(String, BTr
         .context("no partition has a leader")
 }
 
-/// The partitions of a table by their leader.
+/// Returns the partitions of a table, grouped by the endpoint of their leader.
 ///
 /// # Errors
-/// The table cannot be shown.
+/// Fails if the table cannot be looked up.
 pub async fn leaders(client: &Client, table: &str) -> Result<BTreeMap<String, BTreeSet<u32>>> {
-    let shown = client.admin().show_table(DB, table, false).await?;
-    let mut led: BTreeMap<String, BTreeSet<u32>> = BTreeMap::new();
-    for partition in shown.tables.iter().flat_map(|t| &t.partitions) {
+    let reply = client.admin().show_table(DB, table, false).await?;
+    let mut by_leader: BTreeMap<String, BTreeSet<u32>> = BTreeMap::new();
+    for partition in reply.tables.iter().flat_map(|t| &t.partitions) {
         if let Some(r) = partition.replicas.iter().find(|r| r.leader && r.alive) {
-            led.entry(r.endpoint.clone()).or_default().insert(partition.pid);
+            by_leader.entry(r.endpoint.clone()).or_default().insert(partition.pid);
         }
     }
-    Ok(led)
+    Ok(by_leader)
 }
 
-/// Creates the drills' database and a table without a schema.
+/// Creates a table without a schema, and the drills' database if it does not exist.
 ///
 /// # Errors
-/// It cannot be created.
+/// Fails if the database or the table cannot be created.
 pub async fn create_table(
     client: &Client,
     name: &str,
@@ -50,10 +50,10 @@ pub async fn create_table(
     create(client, name, partitions, replicas, Options::default()).await
 }
 
-/// The same with options.
+/// Like [`create_table`], but with the given table options.
 ///
 /// # Errors
-/// It cannot be created.
+/// Fails if the database or the table cannot be created.
 pub async fn create(
     client: &Client,
     name: &str,
@@ -68,7 +68,7 @@ pub async fn create(
     Ok(client.table(DB, name).await?)
 }
 
-/// The definition of a table without a schema.
+/// Returns the definition of a table without a schema.
 #[must_use]
 pub fn plain(name: &str, partitions: u32, replicas: u32, options: Options) -> Table {
     Table { db: DB.into(), options, ..Table::new(name, partitions, replicas) }

@@ -1,20 +1,20 @@
-//! The answers to writers and readers, as far as a drill uses them during the run.
+//! Statistics about the responses to writers and readers, which a drill inspects during the run.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// A partition: the number of its table, and its own.
+/// Identifies a partition by the index of its table in the workload and its partition id.
 pub type Place = (usize, u32);
 
-/// The time around a fault that is examined.
+/// The time before and after a fault in which acknowledgements are examined for a gap.
 const AROUND: Duration = Duration::from_millis(100);
 
-/// The answers to writers and readers.
+/// Statistics about the responses to writers and readers.
 #[derive(Default)]
 pub struct Tally {
-    /// When rows of that partition were acknowledged, in order.
+    /// The times at which each partition acknowledged writes, in order.
     pub times: BTreeMap<Place, Vec<Instant>>,
-    /// When each write was acknowledged, and how long it took, in order.
+    /// The acknowledgement time and the latency of each write, in order.
     pub took: Vec<(Instant, Duration)>,
     /// The number of acknowledged writes.
     pub count: usize,
@@ -22,21 +22,22 @@ pub struct Tally {
     pub errors: BTreeMap<String, usize>,
     /// The errors of failed reads, with their counts.
     pub unread: BTreeMap<String, usize>,
-    /// Every key that was written, with the number of its table.
+    /// Every key that was written, with the index of its table.
     pub keys: BTreeMap<String, usize>,
 }
 
-/// The key of a writer's row: it names the table.
+/// Returns a writer's `n`th key, which includes the index of the table.
 pub(super) fn key_of(table: usize, writer: u64, n: u64) -> String {
     format!("t{table}-w{writer}-{n}")
 }
 
 impl Tally {
-    /// The longest time between two acknowledgements of a partition around a fault at `at`. `None`: it is not over. An
-    /// acknowledgement that a client receives shortly after the fault may have been sent before it.
+    /// Returns the longest gap between two acknowledgements of a partition around a fault at time `at`, or `None` if
+    /// writes have not resumed yet. A margin is needed because an acknowledgement that arrives shortly after the fault
+    /// may have been sent before it.
     #[must_use]
-    pub fn gap(&self, place: Place, at: Instant) -> Option<Duration> {
-        let times = self.times.get(&place)?;
+    pub fn gap(&self, partition: Place, at: Instant) -> Option<Duration> {
+        let times = self.times.get(&partition)?;
         let after = times.partition_point(|t| *t <= at + AROUND);
         let before = times.partition_point(|t| at.duration_since(*t) > AROUND).saturating_sub(1);
         times.get(after)?;
@@ -44,24 +45,25 @@ impl Tally {
         longest.or_else(|| Some(times[after].duration_since(at)))
     }
 
-    /// The highest latency of a write that was acknowledged after `from`, with the client's retries.
+    /// Returns the highest latency, including the client's retries, of the writes that were acknowledged after `from`.
     #[must_use]
     pub fn slowest_write_since(&self, from: Instant) -> Duration {
         let since = self.took.iter().filter(|(acknowledged, _)| *acknowledged > from);
         since.map(|(_, latency)| *latency).max().unwrap_or_default()
     }
 
-    /// The longest time between two acknowledgements of one partition, begun after `from` and before `to`.
+    /// Returns the longest gap between two acknowledgements of any one partition, among the gaps that overlap the
+    /// period from `from` to `to`.
     #[must_use]
     pub fn longest_pause(&self, from: Instant, to: Instant) -> Duration {
-        let pauses = self.times.keys().map(|place| self.longest_pause_of(*place, from, to));
+        let pauses = self.times.keys().map(|partition| self.longest_pause_of(*partition, from, to));
         pauses.max().unwrap_or_default()
     }
 
-    /// The same for one partition.
+    /// Like [`Self::longest_pause`], but for a single partition.
     #[must_use]
-    pub fn longest_pause_of(&self, place: Place, from: Instant, to: Instant) -> Duration {
-        let times = self.times.get(&place).into_iter().flat_map(|times| times.windows(2));
+    pub fn longest_pause_of(&self, partition: Place, from: Instant, to: Instant) -> Duration {
+        let times = self.times.get(&partition).into_iter().flat_map(|times| times.windows(2));
         let pauses = times.filter(|w| w[1] > from && w[0] < to).map(|w| w[1] - w[0]);
         pauses.max().unwrap_or_default()
     }

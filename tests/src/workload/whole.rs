@@ -1,4 +1,4 @@
-//! Is every partition led, and are all of its replicas in sync?
+//! Waits until every partition has a leader and all of its replicas are in sync.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -9,52 +9,54 @@ use stela_proto::nameserver::{PartitionRow, ShowTableReply};
 
 /// Waits until every replica is in the in-sync set and has the leader's commit offset. Returns how long that took.
 ///
-/// Under load all offsets are never equal at one moment. The function therefore waits until every replica reaches the
-/// commit offset that its leader had when all replicas were first seen in sync, and none may leave the set before that.
+/// Under load, the offsets are never all equal at the same time. The function therefore waits until every replica
+/// reaches the commit offset that its leader had when all replicas were first seen in sync. If a replica leaves the
+/// in-sync set before then, the wait starts over.
 ///
 /// # Errors
-/// The cluster is not whole within `limit`.
-pub async fn await_whole(client: &Client, limit: Duration) -> Result<Duration> {
-    let began = Instant::now();
-    let mut goal: Option<Commits> = None;
+/// Fails if the cluster is not fully replicated within `timeout`.
+pub async fn await_whole(client: &Client, timeout: Duration) -> Result<Duration> {
+    let started = Instant::now();
+    let mut target: Option<Commits> = None;
     loop {
-        let last = match client.admin().show_table("", "", true).await {
-            Ok(shown) => match in_sync(&shown) {
+        let last_problem = match client.admin().show_table("", "", true).await {
+            Ok(reply) => match in_sync(&reply) {
                 Ok(commits) => {
-                    let goal = goal.get_or_insert(commits);
-                    match behind(&shown, goal) {
-                        None => return Ok(began.elapsed()),
-                        Some(why) => why,
+                    let target = target.get_or_insert(commits);
+                    match behind(&reply, target) {
+                        None => return Ok(started.elapsed()),
+                        Some(problem) => problem,
                     }
                 }
-                Err(why) => {
-                    goal = None;
-                    why
+                Err(problem) => {
+                    target = None;
+                    problem
                 }
             },
             Err(e) => e.to_string(),
         };
-        if began.elapsed() > limit {
-            bail!("not whole after {limit:?}: {last}");
+        if started.elapsed() > timeout {
+            bail!("not fully replicated after {timeout:?}: {last_problem}");
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
-/// What leaders have committed, by table and partition.
+/// The leaders' commit offsets, by table id and partition id.
 type Commits = BTreeMap<(u32, u32), u64>;
 
-fn partitions(shown: &ShowTableReply) -> impl Iterator<Item = ((u32, u32), &PartitionRow)> {
-    shown.tables.iter().flat_map(|table| {
+fn partitions(reply: &ShowTableReply) -> impl Iterator<Item = ((u32, u32), &PartitionRow)> {
+    reply.tables.iter().flat_map(|table| {
         let tid = table.table.as_ref().map_or(0, |t| t.tid);
         table.partitions.iter().map(move |p| ((tid, p.pid), p))
     })
 }
 
-/// The leaders' commit offsets, if every partition has a serving leader and all of its replicas in sync.
-fn in_sync(shown: &ShowTableReply) -> Result<Commits, String> {
+/// Returns the leaders' commit offsets if every partition has a serving leader and all of its replicas in sync.
+/// Otherwise, describes the first problem.
+fn in_sync(reply: &ShowTableReply) -> Result<Commits, String> {
     let mut commits = Commits::new();
-    for (key, partition) in partitions(shown) {
+    for (key, partition) in partitions(reply) {
         let leader = partition.replicas.iter().find(|r| r.leader && r.alive && r.in_sync);
         let Some(leader) = leader.filter(|_| partition.serving) else {
             return Err(format!("partition {key:?} has no serving leader"));
@@ -67,11 +69,11 @@ fn in_sync(shown: &ShowTableReply) -> Result<Commits, String> {
     Ok(commits)
 }
 
-/// The first replica that has not reached these offsets.
-fn behind(shown: &ShowTableReply, goal: &Commits) -> Option<String> {
-    partitions(shown).find_map(|(key, partition)| {
-        let goal = goal.get(&key).copied().unwrap_or_default();
-        let r = partition.replicas.iter().find(|r| r.commit < goal)?;
-        Some(format!("partition {key:?}: {} has {} of {goal}", r.endpoint, r.commit))
+/// Describes the first replica that has not reached the target offset of its partition.
+fn behind(reply: &ShowTableReply, target: &Commits) -> Option<String> {
+    partitions(reply).find_map(|(key, partition)| {
+        let target = target.get(&key).copied().unwrap_or_default();
+        let r = partition.replicas.iter().find(|r| r.commit < target)?;
+        Some(format!("partition {key:?}: {} has {} of {target}", r.endpoint, r.commit))
     })
 }

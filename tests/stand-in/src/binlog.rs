@@ -1,4 +1,4 @@
-//! The file that a tablet writes.
+//! Encodes a binlog file as an OpenMLDB tablet writes it.
 
 use prost::Message as _;
 
@@ -7,33 +7,33 @@ use stela_openmldb::entry::Entry;
 const BLOCK: usize = 4096;
 const HEAD: usize = 7;
 
-/// A binlog with these entries, as the last one of a tablet that runs.
+/// Returns a binlog with these entries. Like the newest binlog of a running tablet, it has no end marker.
 #[must_use]
 pub fn binlog(entries: &[Entry]) -> Vec<u8> {
     let mut file = Vec::new();
     for entry in entries {
         let record = entry.encode_to_vec();
-        let (mut rest, mut begins) = (&record[..], true);
+        let (mut rest, mut is_first) = (&record[..], true);
         loop {
-            let room = BLOCK - file.len() % BLOCK;
-            if room < HEAD {
-                file.resize(file.len() + room, 0);
+            let remaining = BLOCK - file.len() % BLOCK;
+            if remaining < HEAD {
+                file.resize(file.len() + remaining, 0);
                 continue;
             }
-            let (part, behind) = rest.split_at(rest.len().min(room - HEAD));
-            let kind = match (begins, behind.is_empty()) {
+            let (fragment, tail) = rest.split_at(rest.len().min(remaining - HEAD));
+            let kind = match (is_first, tail.is_empty()) {
                 (true, true) => 1,
                 (true, false) => 2,
                 (false, false) => 3,
                 (false, true) => 4,
             };
-            let sum = crc32c::crc32c_append(crc32c::crc32c(&[kind]), part);
-            let masked = sum.rotate_right(15).wrapping_add(0xa282_ead8);
+            let checksum = crc32c::crc32c_append(crc32c::crc32c(&[kind]), fragment);
+            let masked = checksum.rotate_right(15).wrapping_add(0xa282_ead8);
             file.extend(masked.to_le_bytes());
-            file.extend(u16::try_from(part.len()).unwrap_or(u16::MAX).to_le_bytes());
+            file.extend(u16::try_from(fragment.len()).unwrap_or(u16::MAX).to_le_bytes());
             file.push(kind);
-            file.extend(part);
-            (rest, begins) = (behind, false);
+            file.extend(fragment);
+            (rest, is_first) = (tail, false);
             if rest.is_empty() {
                 break;
             }

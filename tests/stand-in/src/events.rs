@@ -1,4 +1,5 @@
-//! What happens to the partitions of a real tablet besides puts and deletions, and what the tablet reports about them.
+//! Simulates the events other than puts and deletes that affect the partitions of a real tablet, and the status that
+//! the tablet reports for them.
 
 use super::tablet::{Shared, Tablet};
 use stela_openmldb::PartitionId;
@@ -6,8 +7,9 @@ use stela_openmldb::entry::Entry;
 use stela_openmldb::push::messages::{IndexStatus, LOADING, NORMAL, Status, Statuses};
 
 impl Tablet {
-    /// Restarts a leader after a power failure that cost up to `lost` entries after its snapshot. It takes its term from
-    /// `table_meta.txt`, and is loading until [`finish_loading`](Self::finish_loading). Returns how many entries are lost.
+    /// Restarts a leader after a power failure that lost up to `lost` entries after its snapshot. The leader takes its
+    /// term from `table_meta.txt`, and stays in the loading state until [`finish_loading`](Self::finish_loading).
+    /// Returns the number of lost entries.
     pub fn crash(&self, tid: u32, pid: u32, lost: usize) -> usize {
         self.shared.partition(PartitionId { tid, pid }, |partition| {
             let lost = lost.min(partition.log.len() - partition.snapshot);
@@ -30,7 +32,7 @@ impl Tablet {
         self.shared.partition(PartitionId { tid, pid }, |partition| partition.term = term);
     }
 
-    /// Fills an index: each row is appended again for that index alone, with its old term.
+    /// Backfills an index: each row is appended again for that index alone, with its old term.
     pub fn build_index(&self, tid: u32, pid: u32, index: u32) {
         self.shared.partition(PartitionId { tid, pid }, |partition| {
             for mut entry in partition.rows() {
@@ -42,7 +44,7 @@ impl Tablet {
         self.shared.changed.send_replace(());
     }
 
-    /// Removes all rows by writing an empty snapshot. No entry records that.
+    /// Removes all rows by writing an empty snapshot. No log entry records the truncation.
     pub fn truncate(&self, tid: u32, pid: u32) {
         self.shared.partition(PartitionId { tid, pid }, |partition| {
             (partition.emptied, partition.snapshot) = (partition.log.len(), partition.log.len());
@@ -50,7 +52,7 @@ impl Tablet {
         });
     }
 
-    /// Stops counting the deleted rows.
+    /// Runs a garbage collection, after which deleted rows no longer count towards the reported row count.
     pub fn collect_garbage(&self, tid: u32, pid: u32) {
         self.shared.partition(PartitionId { tid, pid }, |partition| partition.garbage = 0);
     }
@@ -60,13 +62,13 @@ impl Tablet {
         self.shared.partitions.lock().remove(&PartitionId { tid, pid });
     }
 
-    /// The puts whose rows the first index has.
+    /// Returns the puts whose rows are in the first index.
     #[must_use]
     pub fn rows(&self, tid: u32, pid: u32) -> Vec<Entry> {
         self.shared.partition(PartitionId { tid, pid }, |partition| partition.rows())
     }
 
-    /// Whether any partition keeps its binlogs or postpones its snapshots for a replica.
+    /// Returns whether any partition retains its binlogs or postpones its snapshots for a replica.
     #[must_use]
     pub fn keeps_logs(&self) -> bool {
         let partitions = self.shared.partitions.lock();

@@ -1,9 +1,9 @@
-//! A cluster of OpenMLDB for tests.
+//! A fake OpenMLDB cluster for tests.
 //!
-//! * [`binlog()`]: the file with the log of a partition.
-//! * [`Nameserver`]: says which tables there are, and who leads them.
-//! * [`Tablet`]: a server that has the logs of partitions in memory, and pushes them to replicas as a leader does.
-//! * [`mod@write`]: writes the data directories of tablets.
+//! * [`binlog()`] encodes the log file of a partition.
+//! * [`Nameserver`] reports the tables and their leaders.
+//! * [`Tablet`] keeps the logs of partitions in memory, and pushes them to replicas as a leader does.
+//! * [`mod@write`] writes the data directories of tablets.
 
 mod binlog;
 mod events;

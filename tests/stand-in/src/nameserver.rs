@@ -1,4 +1,4 @@
-//! A nameserver that says what the test wants.
+//! A fake nameserver that reports the tables that a test gives it.
 
 use std::future::pending;
 use std::io;
@@ -13,22 +13,22 @@ use tokio::task::JoinHandle;
 use stela_openmldb::push::server::{self, Failure, Service};
 use stela_openmldb::push::tables::{NAMESERVER, NOT_LEADER, SHOW_TABLE, Shown, TableInfo};
 
-/// A nameserver on a free port of this machine. It ends when it is dropped.
+/// A nameserver on a free local port. It stops when it is dropped.
 pub struct Nameserver {
     address: String,
     tables: Arc<Tables>,
     server: JoinHandle<io::Result<()>>,
 }
 
-/// What it knows; `None`: it does not lead.
+/// The tables to report, or `None` while the nameserver is not the leader.
 #[derive(Default)]
 struct Tables(Mutex<Option<Vec<TableInfo>>>);
 
 impl Nameserver {
-    /// Starts one that does not lead.
+    /// Starts a nameserver that is not the leader.
     ///
     /// # Errors
-    /// There is no free port.
+    /// Fails if no port is free.
     pub async fn start() -> io::Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let address = listener.local_addr()?.to_string();
@@ -37,13 +37,13 @@ impl Nameserver {
         Ok(Self { address, tables, server })
     }
 
-    /// `host:port`.
+    /// Returns the address as `host:port`.
     #[must_use]
     pub fn address(&self) -> &str {
         &self.address
     }
 
-    /// From now on it leads, and these are the tables.
+    /// Makes this nameserver the leader, and sets the tables that it reports.
     pub fn show(&self, tables: Vec<TableInfo>) {
         *self.tables.0.lock() = Some(tables);
     }
@@ -69,11 +69,11 @@ impl Service for Tables {
             if method != SHOW_TABLE {
                 return Err(Failure::no_method(&method));
             }
-            let shown = match tables {
+            let reply = match tables {
                 Some(tables) => Shown { tables, code: 0, msg: "ok".into() },
                 None => Shown { code: NOT_LEADER, msg: "not leader".into(), tables: vec![] },
             };
-            Ok(shown.encode_to_vec())
+            Ok(reply.encode_to_vec())
         }
     }
 }

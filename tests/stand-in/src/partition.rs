@@ -1,4 +1,4 @@
-//! A partition on a tablet: its log, and how far each replica is.
+//! A partition on a fake tablet: its log, and the progress of each replica.
 
 use std::sync::Arc;
 
@@ -10,41 +10,41 @@ use stela_openmldb::PartitionId;
 use stela_openmldb::entry::{DELETE, Entry};
 use stela_openmldb::push::messages::AppendEntries;
 
-/// The file of the newest snapshot.
+/// The file name of the newest snapshot.
 pub(crate) const SNAPSHOT: &str = "202601020304.sdb";
-/// The most entries in one call.
+/// The maximum number of entries in one `AppendEntries` call.
 const BATCH: usize = 32;
 
 #[derive(Default)]
 pub(crate) struct Partition {
     pub(crate) term: u64,
     pub(crate) leads: bool,
-    /// All entries that there ever were. Entry *n* is at *n* - 1.
+    /// All entries ever appended. The entry with log index *n* is at position *n* - 1.
     pub(crate) log: Vec<Entry>,
-    /// How many of them are not in the binlogs any more.
+    /// The number of entries that are no longer in the binlogs.
     pub(crate) trimmed: usize,
-    /// How many of them the snapshot covers.
+    /// The number of entries that the snapshot covers.
     pub(crate) snapshot: usize,
-    /// How many of them `TRUNCATE` has made void.
+    /// The number of entries that `TRUNCATE` has invalidated.
     pub(crate) emptied: usize,
-    /// The term in `table_meta.txt`, which a restart brings back.
+    /// The term in `table_meta.txt`, which a restart restores.
     pub(crate) meta_term: u64,
     pub(crate) is_loading: bool,
     /// The deleted rows that still count until a garbage collection.
     pub(crate) garbage: u64,
     pub(crate) counts_garbage: bool,
     pub(crate) replicas: Vec<Replica>,
-    /// `table_meta.txt`
+    /// The contents of `table_meta.txt`.
     pub(crate) meta: String,
-    /// It makes no snapshots.
+    /// Whether snapshots are paused.
     pub(crate) paused: bool,
-    /// A snapshot is on its way.
+    /// Whether a snapshot is being sent.
     pub(crate) sending: bool,
 }
 
 pub(crate) struct Replica {
     pub(crate) address: String,
-    /// The last log index that it has, once it has answered the first question.
+    /// The replica's last log index, known once it has answered the initial probe.
     pub(crate) has: Arc<Mutex<Option<u64>>>,
     pub(crate) task: AbortHandle,
 }
@@ -68,71 +68,73 @@ impl Partition {
         index
     }
 
-    /// The entries to send to a replica that has those up to `has`; `None`: there is nothing that can be sent. That is so,
-    /// without an error, if the next entry is not in the binlogs any more. A tablet keeps the file with the last trimmed entry.
+    /// Returns the request with the entries after log index `acked`, or `None` if there is nothing to send. It also
+    /// returns `None`, and no error, if the next entry is no longer in the binlogs. A tablet keeps the file with the
+    /// last trimmed entry.
     pub(crate) fn behind(
         &self,
         PartitionId { tid, pid }: PartitionId,
-        has: u64,
+        acked: u64,
     ) -> Option<AppendEntries> {
-        let from = usize::try_from(has)
+        let from = usize::try_from(acked)
             .ok()
             .filter(|from| *from + 1 >= self.trimmed && !self.is_loading)?;
         let entries = self.log.get(from..)?;
         let entries = entries[..entries.len().min(BATCH)].to_vec();
-        let request = AppendEntries { pre_log_index: has, entries, tid, pid, term: self.term };
+        let request = AppendEntries { pre_log_index: acked, entries, tid, pid, term: self.term };
         (!request.entries.is_empty()).then_some(request)
     }
 
-    /// The puts among the first `count` entries that have not been deleted.
+    /// Returns the puts among the first `count` entries that have not been deleted.
     pub(crate) fn standing(&self, count: usize) -> Vec<Entry> {
-        let mut standing: Vec<Entry> = Vec::new();
+        let mut live: Vec<Entry> = Vec::new();
         for entry in &self.log[self.emptied.min(count)..count] {
             if entry.method == Some(DELETE) {
-                standing.retain(|put| put.dimensions != entry.dimensions);
+                live.retain(|put| put.dimensions != entry.dimensions);
             } else {
-                standing.push(entry.clone());
+                live.push(entry.clone());
             }
         }
-        standing
+        live
     }
 
-    /// The rows of the first index.
+    /// Returns the rows of the first index.
     pub(crate) fn rows(&self) -> Vec<Entry> {
         let mut rows = self.standing(self.log.len());
         rows.retain(|put| put.dimensions.iter().any(|dimension| dimension.index == 0));
         rows
     }
 
-    /// The last log index, as the tablet reports it.
+    /// Returns the last log index, as the tablet reports it.
     pub(crate) fn offset(&self) -> u64 {
         if self.is_loading { 0 } else { self.log.len() as u64 }
     }
 
-    /// The files of its newest snapshot, which covers what is not in the binlogs any more. The last one comes last.
+    /// Returns the files of the newest snapshot in the order in which they are sent. The snapshot covers the entries
+    /// that are no longer in the binlogs.
     pub(crate) fn files(&self) -> Vec<(&'static str, Vec<u8>)> {
         let mut files = vec![("table_meta.txt", self.meta.clone().into_bytes())];
         if self.snapshot > 0 {
-            let standing = self.standing(self.snapshot);
+            let live = self.standing(self.snapshot);
             let manifest = format!(
                 "offset: {}\nname: \"{SNAPSHOT}\"\ncount: {}\nterm: {}\n",
                 self.snapshot,
-                standing.len(),
+                live.len(),
                 self.log[self.snapshot - 1].term
             );
-            files.push((SNAPSHOT, binlog(&standing)));
+            files.push((SNAPSHOT, binlog(&live)));
             files.push(("MANIFEST", manifest.into_bytes()));
         }
         files
     }
 
-    /// Forgets the binlogs that a snapshot has replaced and that no replica needs.
+    /// Takes a snapshot, and drops the binlogs that it replaces and that no replica needs.
     pub(crate) fn trim(&mut self) {
         let needed = self.replicas.iter().map(|replica| replica.has.lock().unwrap_or(0));
-        let needed = needed.min().and_then(|has| usize::try_from(has).ok());
-        let all = self.log.len();
-        self.snapshot = all;
-        self.trimmed = self.trimmed.max(needed.unwrap_or(all).min(all));
+        let needed = needed.min().and_then(|acked| usize::try_from(acked).ok());
+        let log_len = self.log.len();
+        self.snapshot = log_len;
+        self.trimmed = self.trimmed.max(needed.unwrap_or(log_len).min(log_len));
     }
 }
 

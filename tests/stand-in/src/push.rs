@@ -11,27 +11,28 @@ use stela_openmldb::PartitionId;
 use stela_openmldb::push::call::Channel;
 use stela_openmldb::push::messages::{APPEND_ENTRIES, AppendEntries, Appended, code};
 
-/// What a tablet says about itself.
+/// The authentication data that a tablet sends when it connects.
 pub(crate) const TABLET: Bytes = Bytes::from_static(b"sdefault");
 
-/// Asks the replica how far it is, and goes on from there, one call after the other. `acknowledged` is told what it has.
+/// Probes the replica for its last log index, and then sends it the following entries, one call at a time. Stores the
+/// replica's progress in `acknowledged`.
 pub(crate) async fn push(
     shared: Arc<Shared>,
-    place: PartitionId,
-    question: AppendEntries,
+    partition_id: PartitionId,
+    probe: AppendEntries,
     address: String,
     acknowledged: Arc<Mutex<Option<u64>>>,
 ) {
     let mut changed = shared.changed.subscribe();
     let mut sender = Sender { shared: shared.clone(), address, channel: None };
-    let mut has = sender.insist(&question).await.log_offset.unwrap_or(0);
+    let mut acked = sender.insist(&probe).await.log_offset.unwrap_or(0);
     sleep(shared.options.seek).await;
     loop {
-        *acknowledged.lock() = Some(has);
+        *acknowledged.lock() = Some(acked);
         shared.changed.send_replace(());
         let request = loop {
             changed.borrow_and_update();
-            if let Some(request) = shared.behind(place, has) {
+            if let Some(request) = shared.behind(partition_id, acked) {
                 break request;
             }
             if changed.changed().await.is_err() {
@@ -39,7 +40,7 @@ pub(crate) async fn push(
             }
         };
         sender.insist(&request).await;
-        has += request.entries.len() as u64;
+        acked += request.entries.len() as u64;
     }
 }
 
@@ -50,27 +51,27 @@ struct Sender {
 }
 
 impl Sender {
-    /// Sends the same again until the replica agrees.
+    /// Retries the request until the replica accepts it.
     async fn insist(&mut self, request: &AppendEntries) -> Appended {
         loop {
-            let patience = self.shared.options.patience;
-            if let Ok(Some(answer)) = timeout(patience, self.send(request)).await
-                && answer.code == code::OK
+            let ack_timeout = self.shared.options.patience;
+            if let Ok(Some(response)) = timeout(ack_timeout, self.send(request)).await
+                && response.code == code::OK
             {
-                return answer;
+                return response;
             }
             sleep(self.shared.options.again).await;
         }
     }
 
     async fn send(&mut self, request: &AppendEntries) -> Option<Appended> {
-        // It is kept only if an answer comes.
+        // The channel is reused only if the call gets a response.
         let mut channel = match self.channel.take() {
             Some(channel) => channel,
             None => Channel::open(&self.address, TABLET).await.ok()?,
         };
-        let answer = channel.call(APPEND_ENTRIES, request).await.ok()?;
+        let response = channel.call(APPEND_ENTRIES, request).await.ok()?;
         self.channel = Some(channel);
-        Some(answer)
+        Some(response)
     }
 }

@@ -17,11 +17,11 @@ use stela_openmldb::push::messages::{
 };
 use stela_openmldb::push::server::Failure;
 
-/// The bytes in a call.
+/// The maximum amount of file data in one call.
 const BLOCK: usize = 1000;
 
 impl Shared {
-    /// Answers a call that is about snapshots; `None`: it is another one.
+    /// Handles a snapshot RPC. Returns `None` for any other method.
     pub(crate) fn snapshot(
         self: &Arc<Self>,
         method: &str,
@@ -30,8 +30,8 @@ impl Shared {
         if ![GET_MANIFEST, PAUSE_SNAPSHOT, RECOVER_SNAPSHOT, SEND_SNAPSHOT].contains(&method) {
             return None;
         }
-        let begun = Partition::decode(request.clone()).map_err(|e| Failure::bad_request(&e));
-        Some(begun.map(|Partition { tid, pid }| {
+        let decoded = Partition::decode(request.clone()).map_err(|e| Failure::bad_request(&e));
+        Some(decoded.map(|Partition { tid, pid }| {
             let mut partitions = self.partitions.lock();
             let partition =
                 partitions.get_mut(&PartitionId { tid, pid }).filter(|partition| partition.leads);
@@ -82,7 +82,7 @@ async fn send(shared: Arc<Shared>, to: SendSnapshot, files: Vec<(&'static str, V
     }
 }
 
-/// Sends a file until the receiver has it, or three times.
+/// Sends a file, with up to three attempts. Returns whether the receiver has it.
 async fn insist(shared: &Shared, to: &SendSnapshot, name: &str, bytes: &[u8]) -> bool {
     for _ in 0..3 {
         if send_file(to, name, bytes).await.is_ok() {

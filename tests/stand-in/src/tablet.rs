@@ -1,4 +1,4 @@
-//! A tablet server that has its partitions in memory.
+//! A fake tablet server that keeps its partitions in memory.
 
 use std::collections::BTreeMap;
 use std::future::pending;
@@ -24,16 +24,16 @@ use stela_openmldb::push::messages::{
 };
 use stela_openmldb::push::server::{self, Failure, Service};
 
-/// How a tablet behaves.
+/// The settings of a fake tablet.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The pause before entries that were not acknowledged are sent again.
+    /// The delay before unacknowledged entries are sent again.
     pub again: Duration,
-    /// How long a replica may take to acknowledge them.
+    /// The time within which a replica must acknowledge entries.
     pub patience: Duration,
-    /// The only user who may call it, and the password; `None`: it accepts everybody.
+    /// The user name and password that callers must present. `None` disables authentication.
     pub login: Option<(String, String)>,
-    /// How long it reads its binlog before it sends the first entry to a new replica.
+    /// The time that the tablet spends reading its binlog before it sends the first entry to a new replica.
     pub seek: Duration,
     /// Whether deleted rows count until [`Tablet::collect_garbage`]. Each deletion then reads the whole log.
     pub counts_garbage: bool,
@@ -51,11 +51,11 @@ impl Default for Options {
     }
 }
 
-/// A tablet server on a free port of this machine. It ends when it is dropped. Several of them are a cluster.
+/// A tablet server on a free local port. It stops when it is dropped. Several tablets form a cluster.
 ///
 /// # Panics
-/// So do all methods when the tablet does not have the partition that they name, and those that change it when the tablet
-/// does not lead it.
+/// Every method panics if the tablet does not have the given partition. The methods that append to a partition or
+/// change its leader also panic if the tablet is not the leader.
 pub struct Tablet {
     address: String,
     pub(crate) shared: Arc<Shared>,
@@ -65,7 +65,7 @@ pub struct Tablet {
 pub(crate) struct Shared {
     pub(crate) options: Options,
     pub(crate) partitions: Mutex<BTreeMap<PartitionId, Partition>>,
-    /// Something about a partition or a replica is new.
+    /// Signals a change to a partition or a replica.
     pub(crate) changed: watch::Sender<()>,
 }
 
@@ -73,7 +73,7 @@ impl Tablet {
     /// Starts a tablet without partitions.
     ///
     /// # Errors
-    /// There is no free port.
+    /// Fails if no port is free.
     pub async fn start(options: Options) -> io::Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let address = listener.local_addr()?.to_string();
@@ -83,7 +83,7 @@ impl Tablet {
         Ok(Self { address, shared, server })
     }
 
-    /// `host:port`.
+    /// Returns the address as `host:port`.
     #[must_use]
     pub fn address(&self) -> &str {
         &self.address
@@ -106,13 +106,13 @@ impl Tablet {
         self.shared.partition(PartitionId { tid, pid }, |partition| partition.meta = meta);
     }
 
-    /// Whether it makes no snapshots of a partition, since somebody gets the last one.
+    /// Returns whether the snapshots of a partition are paused, as they are while a receiver fetches the newest one.
     #[must_use]
     pub fn is_paused(&self, tid: u32, pid: u32) -> bool {
         self.shared.partition(PartitionId { tid, pid }, |partition| partition.paused)
     }
 
-    /// Puts a row, with a key for each of some indexes. Returns its log index.
+    /// Puts a row under the given (index, key) pairs. Returns its log index.
     pub fn put(&self, tid: u32, pid: u32, time: u64, keys: &[(u32, &str)], row: &[u8]) -> u64 {
         let value = Bytes::copy_from_slice(row);
         let entry = Entry {
@@ -124,13 +124,13 @@ impl Tablet {
         self.append(tid, pid, entry)
     }
 
-    /// Deletes all rows with a key of an index. Returns the log index.
+    /// Deletes all rows with the given key from an index. Returns the log index.
     pub fn delete(&self, tid: u32, pid: u32, key: (u32, &str)) -> u64 {
         let dimensions = vec![dimension(&key)];
         self.append(tid, pid, Entry { method: Some(DELETE), dimensions, ..Entry::default() })
     }
 
-    /// Appends any entry, with the term of the leader and the next log index. Returns that.
+    /// Appends an arbitrary entry with the leader's term and the next log index. Returns that index.
     pub fn append(&self, tid: u32, pid: u32, entry: Entry) -> u64 {
         let index = self.shared.partition(PartitionId { tid, pid }, |partition| {
             assert!(partition.leads, "{} does not lead {tid}/{pid}", self.address);
@@ -140,14 +140,14 @@ impl Tablet {
         index
     }
 
-    /// The whole log, also what is not in the binlogs any more.
+    /// Returns the entire log, including the entries that are no longer in the binlogs.
     #[must_use]
     pub fn log(&self, tid: u32, pid: u32) -> Vec<Entry> {
         self.shared.partition(PartitionId { tid, pid }, |partition| partition.log.clone())
     }
 
-    /// Makes a snapshot and deletes the binlogs that no replica needs. Returns the log index of the first entry that is
-    /// kept, or would be.
+    /// Takes a snapshot and deletes the binlogs that no replica needs. Returns the log index of the first retained
+    /// entry, or of the next entry if none is retained.
     pub fn trim(&self, tid: u32, pid: u32) -> u64 {
         self.shared.partition(PartitionId { tid, pid }, |partition| {
             partition.trim();
@@ -155,7 +155,7 @@ impl Tablet {
         })
     }
 
-    /// The addresses of the replicas to which the log goes.
+    /// Returns the addresses of the replicas that receive the log.
     #[must_use]
     pub fn replicas(&self, tid: u32, pid: u32) -> Vec<String> {
         self.shared.partition(PartitionId { tid, pid }, |partition| {
@@ -163,19 +163,19 @@ impl Tablet {
         })
     }
 
-    /// Waits until every replica has acknowledged the whole log. There must be one.
+    /// Waits until the partition has at least one replica, and every replica has acknowledged the entire log.
     pub async fn caught_up(&self, tid: u32, pid: u32) {
         let mut changed = self.shared.changed.subscribe();
-        let is_behind = || {
+        let is_lagging = || {
             self.shared.partition(PartitionId { tid, pid }, |partition| {
-                let all = partition.log.len() as u64;
+                let last_index = partition.log.len() as u64;
                 let mut replicas = partition.replicas.iter();
                 partition.replicas.is_empty()
-                    || replicas.any(|r| r.has.lock().is_none_or(|has| has < all))
+                    || replicas.any(|r| r.has.lock().is_none_or(|acked| acked < last_index))
             })
         };
-        while is_behind() {
-            // The sender is this tablet's own.
+        while is_lagging() {
+            // This cannot fail, because the tablet owns the sender.
             let _ = changed.changed().await;
         }
     }
@@ -185,8 +185,8 @@ impl Tablet {
         self.shared.partitions.lock().values_mut().for_each(|partition| partition.replicas.clear());
     }
 
-    /// Makes another tablet the leader of a partition, in the next term. It did not get the last `lost` entries. This tablet
-    /// keeps them, but forgets its replicas. Returns the last log index before the new term.
+    /// Makes another tablet the leader of a partition, in the next term. The new leader lacks the last `lost` entries.
+    /// This tablet keeps them, but forgets its replicas. Returns the last log index before the new term.
     pub fn change_leader(&self, to: &Self, tid: u32, pid: u32, lost: usize) -> u64 {
         let mut partition = self.shared.partition(PartitionId { tid, pid }, |partition| {
             assert!(partition.leads, "{} does not lead {tid}/{pid}", self.address);
@@ -229,27 +229,27 @@ fn dimension((index, key): &(u32, &str)) -> Dimension {
 }
 
 impl Shared {
-    /// The entries to send to a replica that has those up to `has`, if there are any.
-    pub(crate) fn behind(&self, place: PartitionId, has: u64) -> Option<AppendEntries> {
-        self.partitions.lock().get(&place)?.behind(place, has)
+    /// Returns the request with the entries after log index `acked`, if there are any.
+    pub(crate) fn behind(&self, partition_id: PartitionId, acked: u64) -> Option<AppendEntries> {
+        self.partitions.lock().get(&partition_id)?.behind(partition_id, acked)
     }
 
     pub(crate) fn partition<T>(
         &self,
-        place @ PartitionId { tid, pid }: PartitionId,
-        use_it: impl FnOnce(&mut Partition) -> T,
+        partition_id @ PartitionId { tid, pid }: PartitionId,
+        action: impl FnOnce(&mut Partition) -> T,
     ) -> T {
         let mut partitions = self.partitions.lock();
-        let Some(partition) = partitions.get_mut(&place) else {
+        let Some(partition) = partitions.get_mut(&partition_id) else {
             drop(partitions);
             panic!("the tablet does not have {tid}/{pid}");
         };
-        use_it(partition)
+        action(partition)
     }
 
-    fn followers(&self, place: PartitionId) -> Followers {
+    fn followers(&self, partition_id: PartitionId) -> Followers {
         let partitions = self.partitions.lock();
-        let partition = partitions.get(&place);
+        let partition = partitions.get(&partition_id);
         let code = match partition {
             None => code::NO_TABLE,
             Some(partition) if !partition.leads => code::NOT_LEADER,
@@ -260,16 +260,16 @@ impl Shared {
             endpoint: replica.address.clone(),
             offset: replica.has.lock().unwrap_or(0),
         };
-        let leads = partition.filter(|partition| partition.leads);
+        let led_partition = partition.filter(|partition| partition.leads);
         Followers {
             code,
             msg: String::new(),
-            offset: leads.map_or(0, Partition::offset),
-            followers: leads.iter().flat_map(|p| p.replicas.iter().map(follower)).collect(),
+            offset: led_partition.map_or(0, Partition::offset),
+            followers: led_partition.iter().flat_map(|p| p.replicas.iter().map(follower)).collect(),
         }
     }
 
-    /// Adds or removes a replica. Returns a code, and the same in words.
+    /// Adds or removes a replica. Returns the status code and its message.
     fn change(self: &Arc<Self>, adds: bool, request: messages::Replica) -> (i32, &'static str) {
         let messages::Replica { tid, pid, endpoint: address } = request;
         let mut partitions = self.partitions.lock();
@@ -279,24 +279,24 @@ impl Shared {
         if !partition.leads {
             return (code::NOT_LEADER, "table is follower");
         }
-        let known = partition.replicas.iter().position(|replica| replica.address == address);
-        match (adds, known) {
+        let existing = partition.replicas.iter().position(|replica| replica.address == address);
+        match (adds, existing) {
             (true, Some(_)) => return (code::ALREADY_ADDED, "replica endpoint already exists"),
             (true, None) => {
-                let question =
+                let probe =
                     AppendEntries { tid, pid, term: partition.term, ..AppendEntries::default() };
-                let has = Arc::default();
+                let acked_index = Arc::default();
                 let push = push(
                     self.clone(),
                     PartitionId { tid, pid },
-                    question,
+                    probe,
                     address.clone(),
-                    Arc::clone(&has),
+                    Arc::clone(&acked_index),
                 );
                 let task = tokio::spawn(push).abort_handle();
-                partition.replicas.push(Replica { address, has, task });
+                partition.replicas.push(Replica { address, has: acked_index, task });
             }
-            (false, Some(known)) => drop(partition.replicas.remove(known)),
+            (false, Some(existing)) => drop(partition.replicas.remove(existing)),
             (false, None) => return (code::OK, "replica does not exist"),
         }
         (code::OK, "ok")
@@ -304,9 +304,9 @@ impl Shared {
 }
 
 impl Service for Shared {
-    fn admits(&self, by: Option<&[u8]>) -> bool {
+    fn admits(&self, credentials: Option<&[u8]>) -> bool {
         let Some((user, password)) = &self.options.login else { return true };
-        by.is_some_and(|by| by == authentication(user, password))
+        credentials.is_some_and(|credentials| credentials == authentication(user, password))
     }
 
     fn call(
@@ -315,19 +315,19 @@ impl Service for Shared {
         request: Bytes,
         _: Bytes,
     ) -> impl Future<Output = Result<Vec<u8>, Failure>> + Send + 'static {
-        let of_snapshot = self.snapshot(&method, &request);
-        let asked = messages::Replica::decode(request).map_err(|e| Failure::bad_request(&e));
-        let answer = asked.and_then(|asked| match method.as_str() {
+        let snapshot_response = self.snapshot(&method, &request);
+        let decoded = messages::Replica::decode(request).map_err(|e| Failure::bad_request(&e));
+        let response = decoded.and_then(|decoded| match method.as_str() {
             GET_STATUS => Ok(self.statuses().encode_to_vec()),
             ADD_REPLICA | DEL_REPLICA => {
-                let (code, msg) = self.change(method == ADD_REPLICA, asked);
+                let (code, msg) = self.change(method == ADD_REPLICA, decoded);
                 Ok(Done { code, msg: msg.to_owned() }.encode_to_vec())
             }
             GET_FOLLOWERS => {
-                Ok(self.followers(PartitionId::new(asked.tid, asked.pid)).encode_to_vec())
+                Ok(self.followers(PartitionId::new(decoded.tid, decoded.pid)).encode_to_vec())
             }
             _ => Err(Failure::no_method(&method)),
         });
-        async move { of_snapshot.unwrap_or(answer) }
+        async move { snapshot_response.unwrap_or(response) }
     }
 }

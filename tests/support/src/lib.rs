@@ -1,8 +1,8 @@
-//! What tests of several crates share: a nameserver and a tablet that answer a client as a test tells them to, and
-//! waiting for a condition.
+//! Test helpers shared by several crates: a scripted nameserver and tablet for testing clients, and functions that wait
+//! for a condition.
 //!
-//! It depends on `stela-proto` alone, since the unit tests of `stela-common` use it too. A test gives a refusal as the
-//! wire has it: `wire::refused(..)`.
+//! This crate must not depend on `stela-common`, whose unit tests use it too. A test therefore specifies an error in
+//! its wire form, with `wire::refused(..)`.
 
 // A server that cannot start fails its test.
 #![allow(clippy::unwrap_used)]
@@ -20,5 +20,5 @@ pub use server::{ClosedPort, Server};
 pub use tablet::{Act, Tablet, put_reply, session};
 pub use until::{until, until_async};
 
-/// The cluster that the servers belong to, unless a test says otherwise.
+/// The name of the cluster that the servers belong to, unless a test sets another.
 pub const CLUSTER: &str = "test";

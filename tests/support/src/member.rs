@@ -1,8 +1,8 @@
-//! A tablet as the nameservers see one: it registers, sends heartbeats, applies the answers, and holds no data.
+//! A fake tablet for testing nameservers. It registers, sends heartbeats and applies the responses, but stores no data.
 //!
-//! [`Tablet`](crate::Tablet) answers clients and never registers. This one is a client of the nameservers: it leads as
-//! soon as they say so, and reports it. It accepts messages of up to 4 MiB, the default of gRPC. A kill drops its runtime,
-//! which closes its sockets as the end of a process does.
+//! [`Tablet`](crate::Tablet) serves clients and never registers. In contrast, this tablet is a client of the
+//! nameservers: it becomes a leader as soon as they appoint it, and reports that. It accepts messages of up to 4 MiB,
+//! the gRPC default. Killing it drops its runtime, which closes its sockets as a process exit does.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,16 +25,16 @@ use tonic::{Request, Response, Status};
 
 use crate::{CLUSTER, until};
 
-/// After this silence of a nameserver a tablet connects to the next one.
+/// The time without a response after which the tablet connects to the next nameserver.
 const SILENCE: Duration = Duration::from_secs(1);
 
-/// What a tablet has received, and how it behaves.
+/// The metadata that a fake tablet has received, and the settings that control its behaviour.
 #[derive(Default)]
-#[allow(missing_docs)] // what a nameserver has told it
+#[allow(missing_docs)] // the undocumented fields mirror the heartbeat messages
 pub struct Known {
     cluster: String,
     beat: Duration,
-    /// As a leader, proposes to add healthy followers to the in-sync set again.
+    /// Whether the tablet, as a leader, proposes to add healthy followers back to the in-sync set.
     pub heals: bool,
     pub id: u32,
     index: u64,
@@ -43,52 +43,54 @@ pub struct Known {
     pub views: BTreeMap<(u32, u32), common::Partition>,
     pub addresses: BTreeMap<u32, common::TabletAddress>,
     pub dropped: BTreeSet<u32>,
-    /// Leases, by the heartbeat that they answer.
+    /// The leases that were granted, each identified by the heartbeat that it answers.
     pub leases: Vec<u64>,
     pub sent: u64,
     /// The nameserver that granted the last lease.
     pub leader: String,
-    /// A nameserver has sent something after another one had taken over: that is ignored (R20).
+    /// Whether a deposed nameserver sent a message after its successor had. Such messages are ignored (R20).
     deposed: bool,
-    /// Why it was not registered, the last time.
+    /// The error message of the last rejected registration.
     pub refused: String,
-    /// Sends and reads nothing, with an open stream, like behind a network that drops its packets.
+    /// Whether the tablet stops sending and reading while its stream stays open, as if the network dropped its packets.
     pub mute: bool,
-    /// Leads, but never begins to serve.
+    /// Whether the tablet accepts leadership but never starts serving.
     pub stuck: bool,
-    /// Partitions whose leader lacks what is committed here.
+    /// The partitions whose replica on this tablet has diverged, because the leader lacks entries that are committed
+    /// here.
     pub set_aside: BTreeSet<(u32, u32)>,
-    /// The epochs that it has surrendered.
+    /// The epoch that the tablet has surrendered, by partition.
     pub surrendered: BTreeMap<(u32, u32), u64>,
-    /// Figures to report, by partition: offset and the epoch of the last entry.
+    /// The offset and the epoch of the last entry that the tablet reports, by partition.
     pub offsets: BTreeMap<(u32, u32), (u64, u64)>,
-    /// The size of the largest message that it received, in bytes, and the number of messages that others followed.
+    /// The size of the largest message received, in bytes.
     pub largest: usize,
+    /// The number of received messages that were continued in a further message.
     pub parts: usize,
     level: u32,
-    /// The partitions that it received on this stream.
+    /// The partitions whose views were received on this stream.
     told: BTreeSet<(u32, u32)>,
-    /// The tables whose definition it received on this stream.
+    /// The tables whose definitions were received on this stream.
     defined: BTreeSet<u32>,
     reported: BTreeMap<(u32, u32), pb::ReplicaReport>,
 }
 
-/// A running tablet.
+/// A running fake tablet.
 pub struct FakeTablet {
-    /// Its address.
+    /// The tablet's address.
     pub endpoint: String,
-    /// The number of its run.
+    /// The tablet's current incarnation.
     pub run: u64,
-    /// What it knows.
+    /// The tablet's state, which a test may read and change.
     pub known: Arc<Mutex<Known>>,
-    /// The format level that its next run says that it knows; 0: it says none.
+    /// The supported format level that the next incarnation reports. With 0, it reports none.
     pub level: u32,
     nameservers: Vec<String>,
     runtime: Option<Runtime>,
 }
 
-/// What a tablet keeps on its disk.
-#[allow(missing_docs)] // as in its registration
+/// The identity that a tablet keeps on its disk.
+#[allow(missing_docs)] // the fields mirror the registration request
 pub struct Disk {
     pub endpoint: String,
     pub starts: Vec<u64>,
@@ -97,7 +99,7 @@ pub struct Disk {
 }
 
 impl Disk {
-    /// That of a tablet at this address after the runs `starts`.
+    /// Returns the disk of a tablet at `endpoint` whose previous incarnations are `starts`.
     #[must_use]
     pub fn of(endpoint: &str, starts: Vec<u64>, boot_id: &str) -> Self {
         let (dir_uuid, endpoint) = (format!("dir of {endpoint}"), endpoint.to_owned());
@@ -105,36 +107,36 @@ impl Disk {
     }
 }
 
-/// Lets a tablet run until the runtime ends. Returns the number of its run.
+/// Runs a tablet until the runtime shuts down. Returns its incarnation.
 pub fn spawn(
     runtime: &Handle,
     nameservers: &[String],
     listener: std::net::TcpListener,
     disk: Disk,
-    known: Arc<Mutex<Known>>,
+    state: Arc<Mutex<Known>>,
 ) -> u64 {
-    let run = rand::random_range(1..=u64::MAX);
+    let incarnation = rand::random_range(1..=u64::MAX);
     listener.set_nonblocking(true).unwrap();
-    let port = Port(tp::IdentityReply {
-        cluster: known.lock().cluster.clone(),
+    let service = Port(tp::IdentityReply {
+        cluster: state.lock().cluster.clone(),
         tablet: 0,
-        incarnation: run,
+        incarnation,
         endpoint: disk.endpoint.clone(),
         ..Default::default()
     });
     runtime.spawn(async move {
         let listener = tokio::net::TcpListener::from_std(listener).unwrap();
         tonic::transport::Server::builder()
-            .add_service(TabletServer::new(port))
+            .add_service(TabletServer::new(service))
             .serve_with_incoming(TcpListenerStream::new(listener))
             .await
     });
-    runtime.spawn(live(nameservers.to_vec(), disk, run, known));
-    run
+    runtime.spawn(live(nameservers.to_vec(), disk, incarnation, state));
+    incarnation
 }
 
 impl FakeTablet {
-    /// The first run on an empty disk.
+    /// Starts a tablet's first incarnation, on an empty disk.
     #[must_use]
     pub fn start(nameservers: &[String]) -> Self {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
@@ -144,31 +146,40 @@ impl FakeTablet {
 
     fn on(nameservers: &[String], listener: std::net::TcpListener, disk: Disk, level: u32) -> Self {
         let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-        let known = Known::new(CLUSTER, Duration::from_millis(50), level);
-        let known = Arc::new(Mutex::new(known));
+        let state = Known::new(CLUSTER, Duration::from_millis(50), level);
+        let state = Arc::new(Mutex::new(state));
         let endpoint = disk.endpoint.clone();
-        let run = spawn(runtime.handle(), nameservers, listener, disk, known.clone());
+        let incarnation = spawn(runtime.handle(), nameservers, listener, disk, state.clone());
         let nameservers = nameservers.to_vec();
-        Self { endpoint, run, known, level, nameservers, runtime: Some(runtime) }
+        Self {
+            endpoint,
+            run: incarnation,
+            known: state,
+            level,
+            nameservers,
+            runtime: Some(runtime),
+        }
     }
 
-    /// kill -9: when it returns, its port refuses, as that of a process does which has ended.
+    /// Simulates `kill -9`. When this returns, the tablet's port refuses connections, like that of an exited process.
     pub fn kill(&mut self) {
-        self.runtime.take().expect("it does not run").shutdown_background();
-        until("its port is closed", || std::net::TcpStream::connect(&self.endpoint).is_err());
+        self.runtime.take().expect("the tablet is not running").shutdown_background();
+        until("the tablet's port is closed", || {
+            std::net::TcpStream::connect(&self.endpoint).is_err()
+        });
     }
 
-    /// The next run, on the same disk, which knows the last one.
+    /// Starts the next incarnation on the same disk, which records the previous incarnation.
     pub fn restart(&mut self) {
         self.restart_in("boot");
     }
 
-    /// The same, after its machine lost power.
+    /// Restarts the tablet with a new boot id, as after a power loss.
     pub fn restart_after_power_cut(&mut self) {
         self.restart_in("next boot");
     }
 
-    /// The next run, of a version that knows that format level.
+    /// Restarts the tablet as a version that supports the given format level.
     pub fn restart_as(&mut self, level: u32) {
         if self.runtime.is_some() {
             self.kill();
@@ -181,24 +192,24 @@ impl FakeTablet {
         let listener = loop {
             match std::net::TcpListener::bind(&self.endpoint) {
                 Ok(listener) => break listener,
-                Err(_) => std::thread::sleep(Duration::from_millis(5)), // the killed one still holds the port
+                Err(_) => std::thread::sleep(Duration::from_millis(5)), // the killed tablet still holds the port
             }
         };
         let disk = Disk::of(&self.endpoint, vec![self.run], boot_id);
         *self = Self::on(&self.nameservers.clone(), listener, disk, self.level);
     }
 
-    /// Its number.
+    /// Returns the tablet id.
     #[must_use]
     pub fn id(&self) -> u32 {
         self.known.lock().id
     }
 
-    /// How many partitions it leads.
+    /// Returns the number of partitions that this tablet leads.
     #[must_use]
     pub fn leads(&self) -> usize {
-        let known = self.known.lock();
-        known.views.values().filter(|view| known.leads(view, self.run)).count()
+        let state = self.known.lock();
+        state.views.values().filter(|view| state.leads(view, self.run)).count()
     }
 }
 
@@ -207,12 +218,12 @@ impl Drop for FakeTablet {
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();
         }
-        let heard = self.known.lock().deposed && !std::thread::panicking();
-        assert!(!heard, "{} has heard a deposed nameserver", self.endpoint);
+        let saw_deposed = self.known.lock().deposed && !std::thread::panicking();
+        assert!(!saw_deposed, "{} received a message from a deposed nameserver", self.endpoint);
     }
 }
 
-/// A client of a nameserver; `None`: it does not answer.
+/// Connects to a nameserver. Returns `None` if it is unreachable.
 pub async fn connect(endpoint: &str) -> Option<RegistryClient<Channel>> {
     let address = tonic::transport::Endpoint::from_shared(format!("http://{endpoint}")).ok()?;
     Some(RegistryClient::new(
@@ -220,102 +231,107 @@ pub async fn connect(endpoint: &str) -> Option<RegistryClient<Channel>> {
     ))
 }
 
-/// Connects to one nameserver after the other, as their replies direct it.
-async fn live(nameservers: Vec<String>, disk: Disk, run: u64, known: Arc<Mutex<Known>>) {
+/// Connects to the nameservers in turn, following the leader hints in their replies.
+async fn live(nameservers: Vec<String>, disk: Disk, incarnation: u64, state: Arc<Mutex<Known>>) {
     let mut hint = String::new();
-    for turn in 0.. {
+    for attempt in 0.. {
         let endpoint = if hint.is_empty() {
-            nameservers[turn % nameservers.len()].clone()
+            nameservers[attempt % nameservers.len()].clone()
         } else {
             std::mem::take(&mut hint)
         };
         if let Some(mut client) = connect(&endpoint).await {
-            hint = attend(&endpoint, &mut client, &disk, run, &known).await.unwrap_or_default();
+            hint = attend(&endpoint, &mut client, &disk, incarnation, &state)
+                .await
+                .unwrap_or_default();
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
+/// Registers if necessary, and exchanges heartbeats with one nameserver until the stream ends or times out. Returns the
+/// leader hint, which may be empty.
 async fn attend(
     endpoint: &str,
     client: &mut RegistryClient<Channel>,
     disk: &Disk,
-    run: u64,
-    known: &Mutex<Known>,
+    incarnation: u64,
+    state: &Mutex<Known>,
 ) -> Result<String, Status> {
-    if known.lock().id == 0 {
-        let level = known.lock().level;
-        let cluster = known.lock().cluster.clone();
-        let request = pb::RegisterRequest { level, cluster, ..registration(disk, run) };
+    if state.lock().id == 0 {
+        let level = state.lock().level;
+        let cluster = state.lock().cluster.clone();
+        let request = pb::RegisterRequest { level, cluster, ..registration(disk, incarnation) };
         let reply = tokio::time::timeout(SILENCE * 2, client.register(request));
         let reply = reply.await.map_err(silent)??.into_inner();
         if let Some(status) = reply.status.filter(|s| s.code != 0) {
-            known.lock().refused = status.msg;
+            state.lock().refused = status.msg;
             return Ok(reply.leader);
         }
-        known.lock().id = reply.tablet;
+        state.lock().id = reply.tablet;
     }
-    let (up, requests) = mpsc::channel(4);
+    let (sender, requests) = mpsc::channel(4);
     {
-        let mut known = known.lock();
-        known.reported.clear();
-        known.told.clear();
-        known.defined.clear();
+        let mut state = state.lock();
+        state.reported.clear();
+        state.told.clear();
+        state.defined.clear();
     }
-    let _ = up.send(heartbeat(run, known)).await;
-    let opens = client.heartbeat(ReceiverStream::new(requests));
-    let mut answers = tokio::time::timeout(SILENCE, opens).await.map_err(silent)??.into_inner();
-    let mut timer = tokio::time::interval(known.lock().beat);
+    let _ = sender.send(heartbeat(incarnation, state)).await;
+    let open_stream = client.heartbeat(ReceiverStream::new(requests));
+    let mut responses =
+        tokio::time::timeout(SILENCE, open_stream).await.map_err(silent)??.into_inner();
+    let mut timer = tokio::time::interval(state.lock().beat);
     timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let (mut heard, mut proposals) = (tokio::time::Instant::now(), JoinSet::new());
+    let (mut last_response, mut proposals) = (tokio::time::Instant::now(), JoinSet::new());
     loop {
-        let mute = known.lock().mute;
+        let mute = state.lock().mute;
         tokio::select! {
             _ = timer.tick() => {
                 if mute {
-                    heard = tokio::time::Instant::now();
+                    last_response = tokio::time::Instant::now();
                     continue;
                 }
-                if heard.elapsed() > SILENCE {
+                if last_response.elapsed() > SILENCE {
                     return Ok(String::new());
                 }
-                // What does not fit into the channel is sent next time.
-                if let Ok(room) = up.try_reserve() {
-                    room.send(heartbeat(run, known));
+                // If the channel is full, the reports are sent with the next heartbeat.
+                if let Ok(permit) = sender.try_reserve() {
+                    permit.send(heartbeat(incarnation, state));
                 }
                 while proposals.try_join_next().is_some() {}
                 if proposals.is_empty() {
-                    for change in known.lock().changes(run) {
+                    for change in state.lock().changes(incarnation) {
                         let (mut client, mut request) = (client.clone(), Request::new(change));
                         request.set_timeout(SILENCE);
                         proposals.spawn(async move { client.change_in_sync(request).await.is_ok() });
                     }
                 }
             }
-            answer = answers.next(), if !mute => {
-                let Some(down) = answer else { return Ok(String::new()) };
+            response = responses.next(), if !mute => {
+                let Some(down) = response else { return Ok(String::new()) };
                 let down = down?;
                 if down.status.as_ref().is_some_and(|s| s.code != 0) {
                     return Ok(down.hint);
                 }
-                heard = tokio::time::Instant::now();
-                known.lock().take(endpoint, down);
+                last_response = tokio::time::Instant::now();
+                state.lock().take(endpoint, down);
             }
         }
     }
 }
 
 fn silent(_: tokio::time::error::Elapsed) -> Status {
-    Status::deadline_exceeded("the nameserver is silent")
+    Status::deadline_exceeded("the nameserver did not respond in time")
 }
 
-/// The registration of a run.
+/// Builds the registration request of an incarnation.
 #[must_use]
-pub fn registration(disk: &Disk, run: u64) -> pb::RegisterRequest {
+pub fn registration(disk: &Disk, incarnation: u64) -> pb::RegisterRequest {
     pb::RegisterRequest {
         cluster: CLUSTER.into(),
         endpoint: disk.endpoint.clone(),
-        starts: disk.starts.iter().copied().chain([run]).collect(),
+        starts: disk.starts.iter().copied().chain([incarnation]).collect(),
         dir_uuid: disk.dir_uuid.clone(),
         boot_id: disk.boot_id.clone(),
         clean: false,
@@ -324,20 +340,20 @@ pub fn registration(disk: &Disk, run: u64) -> pb::RegisterRequest {
     }
 }
 
-fn heartbeat(run: u64, known: &Mutex<Known>) -> pb::HeartbeatUp {
-    let mut known = known.lock();
-    known.sent += 1;
+fn heartbeat(incarnation: u64, state: &Mutex<Known>) -> pb::HeartbeatUp {
+    let mut state = state.lock();
+    state.sent += 1;
     pb::HeartbeatUp {
-        cluster: known.cluster.clone(),
-        tablet: known.id,
-        incarnation: run,
-        sent: known.sent,
-        known_index: known.index,
-        reports: known.reports(run),
+        cluster: state.cluster.clone(),
+        tablet: state.id,
+        incarnation,
+        sent: state.sent,
+        known_index: state.index,
+        reports: state.reports(incarnation),
         removed: Vec::new(),
-        dropped: known.dropped.iter().copied().collect(),
+        dropped: state.dropped.iter().copied().collect(),
         ask_lease: true,
-        level: known.level,
+        level: state.level,
         wall: 0,
         short: false,
         version: "1.2+a".into(),
@@ -346,15 +362,15 @@ fn heartbeat(run: u64, known: &Mutex<Known>) -> pb::HeartbeatUp {
         slow: Vec::new(),
         load: 0,
         threads: 0,
-        known_term: known.term,
+        known_term: state.term,
     }
 }
 
 impl Known {
-    /// Nothing yet. `beat` is the time between heartbeats, `level` the format level that it says it knows; 0: it says none.
+    /// Creates an empty state. `level` is the supported format level that the tablet reports; with 0, it reports none.
     #[must_use]
-    pub fn new(cluster: &str, beat: Duration, level: u32) -> Self {
-        Self { cluster: cluster.into(), beat, level, ..Self::default() }
+    pub fn new(cluster: &str, heartbeat_interval: Duration, level: u32) -> Self {
+        Self { cluster: cluster.into(), beat: heartbeat_interval, level, ..Self::default() }
     }
 
     fn take(&mut self, from: &str, down: pb::HeartbeatDown) {
@@ -365,22 +381,31 @@ impl Known {
         self.largest = self.largest.max(down.encoded_len());
         self.parts += usize::from(down.more);
         self.defined.extend(down.tables.iter().map(|t| t.tid));
-        let in_parts = self.level >= 2;
-        assert!(in_parts || !down.more && down.tables.is_empty(), "it does not know of parts");
+        let supports_split = self.level >= 2;
+        assert!(
+            supports_split || !down.more && down.tables.is_empty(),
+            "a tablet below level 2 got a split response"
+        );
         for view in &down.views {
             let tid = view.partition.as_ref().unwrap().tid;
-            assert_eq!(view.table.is_none(), in_parts);
-            assert!(!in_parts || self.defined.contains(&tid), "a table that was not told: {tid}");
+            assert_eq!(view.table.is_none(), supports_split);
+            assert!(
+                !supports_split || self.defined.contains(&tid),
+                "missing definition of table {tid}"
+            );
         }
         self.controller = down.controller_epoch;
         self.addresses.extend(down.tablets.into_iter().map(|t| (t.id, t)));
         for view in down.views.into_iter().filter_map(|v| v.partition) {
             let key = (view.tid, view.pid);
             let before = self.views.insert(key, view.clone()).map(|b| b.version);
-            assert!(before.is_none_or(|b| b <= view.version), "told of an earlier time: {view:?}");
+            assert!(
+                before.is_none_or(|b| b <= view.version),
+                "received an outdated view: {view:?}"
+            );
             assert!(
                 self.told.insert(key) || before < Some(view.version),
-                "told twice on one stream: {view:?}"
+                "received a view twice on one stream: {view:?}"
             );
         }
         for drop in down.drops {
@@ -392,7 +417,7 @@ impl Known {
         }
         assert!(down.index >= self.index);
         if down.more {
-            assert_eq!(down.lease_sent, 0, "it has not been told all");
+            assert_eq!(down.lease_sent, 0, "a lease was granted before the response was complete");
             return;
         }
         (self.index, self.term) = (down.index, down.term);
@@ -403,16 +428,16 @@ impl Known {
         }
     }
 
-    fn leads(&self, view: &common::Partition, run: u64) -> bool {
-        view.leader == self.id && view.leader_incarnation == run
+    fn leads(&self, view: &common::Partition, incarnation: u64) -> bool {
+        view.leader == self.id && view.leader_incarnation == incarnation
     }
 
-    /// Proposals to add healthy followers to the in-sync set again.
-    fn changes(&self, run: u64) -> Vec<pb::ChangeInSyncRequest> {
-        let led = self.views.values().filter(|view| self.heals && self.leads(view, run));
+    /// Returns the proposals to add healthy followers back to the in-sync set.
+    fn changes(&self, incarnation: u64) -> Vec<pb::ChangeInSyncRequest> {
+        let led = self.views.values().filter(|view| self.heals && self.leads(view, incarnation));
         let change = |view: &common::Partition| {
-            let is_in = |id: &u32| view.in_sync.iter().any(|m| m.tablet == *id);
-            let others = view.replicas.iter().filter(|id| !is_in(id));
+            let is_in_sync = |id: &u32| view.in_sync.iter().any(|m| m.tablet == *id);
+            let others = view.replicas.iter().filter(|id| !is_in_sync(id));
             let healthy = others.filter_map(|id| self.addresses.get(id).filter(|t| t.healthy));
             let member = |t: &common::TabletAddress| common::Member {
                 tablet: t.id,
@@ -428,21 +453,21 @@ impl Known {
                 expected_version: view.version,
                 in_sync,
                 tablet: self.id,
-                incarnation: run,
+                incarnation,
             })
         };
         led.filter_map(change).collect()
     }
 
-    /// Those that differ from the last ones.
-    fn reports(&mut self, run: u64) -> Vec<pb::ReplicaReport> {
+    /// Returns the replica reports that have changed since they were last sent.
+    fn reports(&mut self, incarnation: u64) -> Vec<pb::ReplicaReport> {
         let mut reports = Vec::new();
         for (key, view) in &self.views {
-            let leads = self.leads(view, run);
+            let leads = self.leads(view, incarnation);
             let surrendered = self.surrendered.get(key).copied().filter(|_| leads);
             let surrendered = surrendered.filter(|epoch| *epoch == view.epoch).unwrap_or(0);
             let serves = leads && !self.stuck && surrendered == 0;
-            let set_aside = self.set_aside.contains(key) && !leads;
+            let diverged = self.set_aside.contains(key) && !leads;
             let (offset, last_epoch) = self.offsets.get(key).copied().unwrap_or_default();
             let report = pb::ReplicaReport {
                 tid: key.0,
@@ -450,8 +475,8 @@ impl Known {
                 epoch: view.epoch,
                 serving: serves,
                 surrendered,
-                quarantined: set_aside,
-                set_aside,
+                quarantined: diverged,
+                set_aside: diverged,
                 leading: leads,
                 offset,
                 commit: offset,
@@ -468,7 +493,7 @@ impl Known {
     }
 }
 
-/// Its port: it says which tablet it is, and nothing else.
+/// The tablet's gRPC service, which only answers identity requests.
 struct Port(tp::IdentityReply);
 
 #[tonic::async_trait]

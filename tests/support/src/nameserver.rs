@@ -1,4 +1,4 @@
-//! A nameserver that knows the tables that a test gives it, and records metadata writes.
+//! A scripted nameserver that serves the tables that a test gives it, and records metadata writes.
 
 use std::sync::Arc;
 
@@ -10,19 +10,19 @@ use tonic::{Request, Response, Status};
 
 use crate::{CLUSTER, Server};
 
-/// What a nameserver answers from.
+/// The state from which a scripted nameserver answers requests.
 pub struct Metadata {
     /// The name of the cluster.
     pub cluster: String,
-    /// The endpoint of the nameserver that leads; empty: none.
+    /// The endpoint of the leading nameserver, or an empty string if there is no leader.
     pub leader: String,
-    /// All tables: it shows them to every request.
+    /// The tables, all of which are returned for every `ShowTable` request.
     pub tables: Vec<pb::TableRow>,
-    /// How often it was asked for tables.
+    /// The number of `ShowTable` requests received.
     pub shown: usize,
-    /// The metadata writes that it received.
+    /// The request ids of the metadata writes received.
     pub writes: Vec<pb::RequestId>,
-    /// What it answers to a metadata write; `None`: done.
+    /// The error returned for metadata writes. With `None`, they succeed.
     pub refuse: Option<Outcome>,
 }
 
@@ -42,15 +42,15 @@ impl Default for Metadata {
 
 /// A running nameserver.
 pub struct Nameserver {
-    /// `host:port`.
+    /// The address as `host:port`.
     pub endpoint: String,
-    /// What it answers from; a test may change it at any time.
+    /// The nameserver's state, which a test may change at any time.
     pub metadata: Arc<Mutex<Metadata>>,
     _server: Server,
 }
 
 impl Nameserver {
-    /// Starts one.
+    /// Starts a nameserver with the given state.
     #[must_use]
     pub fn start(metadata: Metadata) -> Self {
         let metadata = Arc::new(Mutex::new(metadata));
@@ -100,7 +100,8 @@ impl Service for Scripted {
     }
 }
 
-/// A table in epoch 1: `leaders` has the leader of each partition, and all partitions have the same replicas.
+/// Builds the description of a table in epoch 1. `leaders` has the leader of each partition, and all partitions have
+/// the same replicas.
 #[must_use]
 pub fn table_row(table: common::Table, leaders: &[&str], replicas: &[&str]) -> pb::TableRow {
     let replica = |endpoint: &str, leader| pb::ReplicaRow {

@@ -1,4 +1,4 @@
-//! A gRPC server on a port of its own, and a port without one.
+//! A gRPC server on a free port, and a reserved port that refuses connections.
 
 use std::thread::JoinHandle;
 
@@ -7,16 +7,16 @@ use tokio_stream::wrappers::TcpListenerStream;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::server::Router;
 
-/// A running server. Dropping it closes its port and all of its connections, as the end of a process does.
+/// A running server. Dropping it closes its port and all of its connections, as a process exit does.
 pub struct Server {
-    /// `host:port`.
+    /// The address as `host:port`.
     pub endpoint: String,
     stop: CancellationToken,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Server {
-    /// Serves, on a runtime of its own, the services that are made for its endpoint.
+    /// Starts a server on its own runtime. `services` receives the endpoint and builds the services.
     pub fn start(services: impl FnOnce(&str) -> Router) -> Self {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         listener.set_nonblocking(true).unwrap();
@@ -48,7 +48,7 @@ impl Drop for Server {
 
 /// A port that refuses connections and that no other process can take: it is bound, and nothing listens.
 pub struct ClosedPort {
-    /// `host:port`.
+    /// The address as `host:port`.
     pub endpoint: String,
     _socket: TcpSocket,
 }

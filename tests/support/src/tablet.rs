@@ -1,4 +1,4 @@
-//! A tablet that answers each call of a client as a script says, and records the calls.
+//! A tablet that answers each client call according to a script, and records the calls.
 
 use std::sync::Arc;
 
@@ -13,18 +13,18 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::{CLUSTER, Server};
 
-/// What a tablet does with a call.
+/// The action that a scripted tablet takes for a call.
 pub enum Act {
-    /// Answers it.
+    /// Sends this reply.
     Say(Kind),
-    /// Never answers it.
+    /// Never replies to the call.
     Ignore,
     /// Ends the session.
     HangUp,
 }
 
-/// The answer to a put or a deletion: its outcome, the offset of its entry, the leader if it is another tablet, and
-/// the epoch.
+/// Builds the reply to a put or a delete. `offset` is that of its log entry, and `leader` names the leader if it is
+/// another tablet.
 #[must_use]
 pub fn put_reply(status: Option<Outcome>, offset: u64, leader: &str, epoch: u64) -> pb::PutReply {
     pb::PutReply { status, offset, leader: leader.into(), epoch, ..Default::default() }
@@ -32,22 +32,22 @@ pub fn put_reply(status: Option<Outcome>, offset: u64, leader: &str, epoch: u64)
 
 /// A running tablet.
 pub struct Tablet {
-    /// `host:port`.
+    /// The address as `host:port`.
     pub endpoint: String,
-    /// The calls that it received.
+    /// The calls received so far.
     pub calls: Arc<Mutex<Vec<pb::Call>>>,
-    /// How many frames they came in.
+    /// The number of frames in which the calls arrived.
     pub frames: Arc<Mutex<usize>>,
     _server: Server,
 }
 
 impl Tablet {
-    /// A tablet of the cluster [`CLUSTER`].
+    /// Starts a tablet of the cluster [`CLUSTER`].
     pub fn start(script: impl FnMut(&pb::Call) -> Act + Send + 'static) -> Self {
         Self::of(CLUSTER, script)
     }
 
-    /// A tablet of any cluster.
+    /// Starts a tablet of the given cluster.
     pub fn of(cluster: &str, script: impl FnMut(&pb::Call) -> Act + Send + 'static) -> Self {
         let scripted = Scripted {
             cluster: cluster.into(),
@@ -110,7 +110,7 @@ pub fn session(
         let end = hang_up.then(|| Err(Status::unavailable("hung up")));
         futures::stream::iter(std::iter::once(Ok(answers.into())).chain(end))
     });
-    // Nothing follows an error: the session ends.
+    // The session ends after the first error.
     let answers = answers.scan(false, |ended, item| {
         let next = (!*ended).then_some(item);
         *ended |= next.as_ref().is_none_or(Result::is_err);

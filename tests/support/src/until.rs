@@ -1,25 +1,25 @@
-//! Waiting for a condition.
+//! Functions that wait for a condition.
 
 use std::time::{Duration, Instant};
 
 const LIMIT: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_millis(2);
 
-/// Waits until a condition holds. If that takes too long, the test fails and names it.
+/// Waits until a condition holds. After a timeout, the test fails with `description` in its message.
 #[track_caller]
-pub fn until(what: &str, mut holds: impl FnMut() -> bool) {
+pub fn until(description: &str, mut holds: impl FnMut() -> bool) {
     let deadline = Instant::now() + LIMIT;
     while !holds() {
-        assert!(Instant::now() < deadline, "timed out waiting for: {what}");
+        assert!(Instant::now() < deadline, "timed out waiting for: {description}");
         std::thread::sleep(PAUSE);
     }
 }
 
-/// The same on a runtime.
-pub async fn until_async(what: &str, mut holds: impl FnMut() -> bool) {
+/// The async version of [`until`].
+pub async fn until_async(description: &str, mut holds: impl FnMut() -> bool) {
     let deadline = Instant::now() + LIMIT;
     while !holds() {
-        assert!(Instant::now() < deadline, "timed out waiting for: {what}");
+        assert!(Instant::now() < deadline, "timed out waiting for: {description}");
         tokio::time::sleep(PAUSE).await;
     }
 }

@@ -1,6 +1,6 @@
 //! The drills that compare this version with recorded outputs and data.
 //!
-//! Tests start in alphabetical order. These two take longest, so they come before the other drills.
+//! Tests start in alphabetical order. These two take the longest, so they come before the other drills.
 
 use super::drills::drill;
 

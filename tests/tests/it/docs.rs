@@ -1,26 +1,27 @@
-//! The links of the documents: files, headings, and functions in the code.
+//! Checks that the links in the documentation point to existing files, headings and functions.
 
 use std::path::Path;
 
 use stela_common::fs;
 
-/// A heading as links name it.
+/// Converts a heading to the anchor that links use.
 fn anchor(heading: &str) -> String {
     let kept = heading.chars().filter(|c| c.is_alphanumeric() || " -_".contains(*c));
     kept.collect::<String>().trim().to_lowercase().replace(' ', "-")
 }
 
-/// Links of a document as text and target, without those to other sites.
+/// Returns the links of a document as (text, target), excluding those to other sites.
 fn links(text: &str) -> impl Iterator<Item = (&str, &str)> {
     text.match_indices("](").filter_map(|(at, _)| {
-        let (before, behind) = (&text[..at], &text[at + 2..]);
-        let target = &behind[..behind.find(')')?];
+        let (before, after) = (&text[..at], &text[at + 2..]);
+        let target = &after[..after.find(')')?];
         let name = &before[before.rfind('[')? + 1..];
         (!target.contains("://") && !target.contains(char::is_whitespace)).then_some((name, target))
     })
 }
 
-/// Why a link leads nowhere. A link to code whose text is a name in quotes leads to the function of that name.
+/// Returns the reason why a link is broken, or `None` if it is valid. If a link to Rust code has a name in backticks as
+/// its text, the file must define a function of that name.
 fn broken(from: &Path, (name, target): (&str, &str)) -> Option<String> {
     let (file, heading) = target.split_once('#').unwrap_or((target, ""));
     let path = if file.is_empty() { from.to_owned() } else { from.with_file_name(file) };
@@ -31,14 +32,14 @@ fn broken(from: &Path, (name, target): (&str, &str)) -> Option<String> {
         if path.is_file() { fs::read_to_string(&path).unwrap_or_default() } else { String::new() };
     if !heading.is_empty() {
         let mut headings = text.lines().filter_map(|line| line.strip_prefix('#'));
-        let has = headings.any(|line| anchor(line.trim_start_matches('#')) == heading)
+        let found = headings.any(|line| anchor(line.trim_start_matches('#')) == heading)
             || text.contains(&format!("id=\"{heading}\""));
-        return (!has).then(|| format!("{target}: there is no such heading"));
+        return (!found).then(|| format!("{target}: there is no such heading"));
     }
     let function = name.strip_prefix('`').and_then(|name| name.strip_suffix('`'));
     let function = function.filter(|name| target.ends_with(".rs") && !name.contains('.'))?;
-    let has = ["(", "<"].iter().any(|next| text.contains(&format!("fn {function}{next}")));
-    (!has).then(|| format!("{target}: there is no function {function}"))
+    let found = ["(", "<"].iter().any(|next| text.contains(&format!("fn {function}{next}")));
+    (!found).then(|| format!("{target}: there is no function {function}"))
 }
 
 #[test]
@@ -47,21 +48,21 @@ fn every_link_leads_somewhere() {
     let mut documents = fs::read_dir(root.join("docs")).unwrap();
     documents.retain(|path| path.extension().is_some_and(|e| e == "md"));
     documents.push(root.join("README.md"));
-    let mut wrong = Vec::new();
+    let mut errors = Vec::new();
     for path in documents {
         let text = fs::read_to_string(&path).unwrap();
         let found = links(&text).filter_map(|link| broken(&path, link));
-        wrong.extend(found.map(|why| format!("{}: {why}", path.display())));
+        errors.extend(found.map(|error| format!("{}: {error}", path.display())));
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(errors.is_empty(), "{}", errors.join("\n"));
 }
 
 #[test]
 fn a_function_that_is_gone_is_noticed() {
     let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/architecture.md");
-    let of = |name| broken(&page, (name, "../tablet/src/write.rs"));
-    assert_eq!((of("`drain`"), of("the write path")), (None, None));
-    assert!(of("`drains`").is_some());
+    let check = |name| broken(&page, (name, "../tablet/src/write.rs"));
+    assert_eq!((check("`drain`"), check("the write path")), (None, None));
+    assert!(check("`drains`").is_some());
     assert!(
         broken(&page, ("put", "#a-put")).is_none() && broken(&page, ("put", "#puts")).is_some()
     );

@@ -1,7 +1,7 @@
 //! The core drills, which exercise the README's guarantees and the documented recovery procedures on every commit.
 //!
-//! The servers are unoptimized and share the machine, so durations are not judged here. `stela-tests suite` runs every drill
-//! with its time limits.
+//! The servers are unoptimized and share the machine, so durations are not checked here. `stela-tests suite` runs every
+//! drill with its time limits.
 
 use std::process::{Command, Output};
 
@@ -22,7 +22,7 @@ fn run_drill(args: &[&str]) -> Output {
     output
 }
 
-/// An inconclusive drill, invalid arguments and an error of the harness are all failures.
+/// Returns whether a drill passed. An inconclusive drill, invalid arguments and a harness error all count as failures.
 fn has_passed(output: &Output) -> bool {
     let out = String::from_utf8_lossy(&output.stdout);
     output.status.success() && out.lines().last() == Some("PASS") && !out.contains("BROKEN")
@@ -30,7 +30,7 @@ fn has_passed(output: &Output) -> bool {
 
 /// Runs a drill, and fails the test unless it passes.
 pub(crate) fn drill(args: &[&str]) {
-    let _places = Places::take(match args[0] {
+    let _slots = Places::take(match args[0] {
         // This drill runs several clusters concurrently.
         "released" => 2,
         _ => 1,
@@ -110,7 +110,7 @@ fn a_backup_is_restored_to_a_point_in_time() {
     drill(&["backup", "--rounds", "1"]);
 }
 
-/// The recovery procedures of OpenMLDB's manual, with `auto_failover` on and off.
+/// Runs the recovery procedures of OpenMLDB's manual, with `auto_failover` on and off.
 #[test]
 fn the_recovery_procedures_print_the_golden_transcripts() {
     drill(&["transcript"]);

@@ -1,9 +1,10 @@
-//! docs/interleavings.md has a row for each interleaving, and everything that it names exists.
+//! Checks that docs/interleavings.md has a row for each interleaving, and that every test, drill, mistake and rule that
+//! it cites exists.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-/// How many rows of each kind there are.
+/// The expected number of rows for each name prefix.
 const KINDS: [(&str, usize); 2] = [("H", 52), ("L", 14)];
 
 fn root() -> PathBuf {
@@ -15,82 +16,82 @@ fn text(path: &str) -> String {
     String::from_utf8(bytes.unwrap_or_else(|e| panic!("{path}: {e}"))).expect("text")
 }
 
-/// What stands between backquotes.
+/// Returns the strings between backticks.
 fn quoted(cell: &str) -> Vec<&str> {
     cell.split('`').skip(1).step_by(2).collect()
 }
 
-/// The document, read.
+/// The parsed document.
 struct Document {
-    /// Short names of directories.
+    /// The directory for each abbreviation.
     short: BTreeMap<String, String>,
-    /// Of each row its name, its rules, and what shows it.
+    /// The name of each row, its rules, and the evidence that covers it.
     rows: Vec<(String, String, String)>,
 }
 
 fn document() -> Document {
-    let (mut short, mut rows) = (BTreeMap::new(), Vec::new());
+    let (mut abbreviations, mut rows) = (BTreeMap::new(), Vec::new());
     let text = text("docs/interleavings.md");
     for line in text.lines().map(str::trim).filter(|l| l.starts_with('|')) {
         let cells: Vec<&str> = line.trim_matches('|').split('|').map(str::trim).collect();
         match cells[..] {
-            [name, of] if name.starts_with('`') => {
-                short.insert(quoted(name)[0].to_owned(), quoted(of)[0].to_owned());
+            [name, directory] if name.starts_with('`') => {
+                abbreviations.insert(quoted(name)[0].to_owned(), quoted(directory)[0].to_owned());
             }
-            [name, _, rules, shown] if name.starts_with(['H', 'L']) => {
-                rows.push((name.to_owned(), rules.to_owned(), shown.to_owned()));
+            [name, _, rules, evidence] if name.starts_with(['H', 'L']) => {
+                rows.push((name.to_owned(), rules.to_owned(), evidence.to_owned()));
             }
             _ => {}
         }
     }
-    Document { short, rows }
+    Document { short: abbreviations, rows }
 }
 
-/// Is there a test function of that name in the file?
+/// Returns whether the file has a test function with this name.
 fn has_test(file: &str, name: &str) -> bool {
     let text = text(file);
     let lines: Vec<&str> = text.lines().map(str::trim).collect();
-    let is_it = |line: &&str| {
+    let is_definition = |line: &&str| {
         let line = line.trim_start_matches("async ");
         line.strip_prefix("fn ")
             .and_then(|l| l.strip_prefix(name))
             .is_some_and(|l| l.starts_with('('))
     };
-    lines.iter().position(is_it).is_some_and(|at| {
+    lines.iter().position(is_definition).is_some_and(|at| {
         let before =
             lines[..at].iter().rev().take_while(|l| l.starts_with("#[") || l.starts_with("//"));
         before.into_iter().any(|l| l.starts_with("#[") && l.contains("test"))
     })
 }
 
-/// Does the command line list a drill of that name, or with that alias?
+/// Returns whether `drill --help` lists a drill with this name or alias.
 fn has_drill(name: &str) -> bool {
     let help = std::process::Command::new(env!("CARGO_BIN_EXE_stela-tests"))
         .args(["drill", "--help"])
         .output()
         .expect("the drills are listed");
     let help = String::from_utf8(help.stdout).expect("the drills are listed");
-    // A long line is wrapped.
+    // The help text wraps long lines.
     let help = help.split_whitespace().collect::<Vec<_>>().join(" ");
     [format!(" - {name}: "), format!(" (alias {name})")].iter().any(|listed| help.contains(listed))
 }
 
-/// Is there a planted mistake of that name that the simulation has to notice?
+/// Returns whether a deliberate mistake with this name exists, and a test requires the simulation to detect it.
 fn has_mistake(name: &str) -> bool {
     text("tests/sim/src/mistake.rs").contains(&format!(" {name}: "))
         && text("tests/sim/src/tests.rs").contains(&format!("\"{name}\","))
 }
 
-fn exists(document: &Document, what: &str) -> bool {
-    if let Some(name) = what.strip_prefix("drill ") {
+fn exists(document: &Document, reference: &str) -> bool {
+    if let Some(name) = reference.strip_prefix("drill ") {
         return has_drill(name);
     }
-    let Some((file, name)) = what.split_once("::") else { return has_mistake(what) };
-    let long = document
+    let Some((file, name)) = reference.split_once("::") else { return has_mistake(reference) };
+    let full_path = document
         .short
         .iter()
         .find_map(|(s, l)| Some(format!("{l}{}", file.strip_prefix(s.as_str())?)));
-    has_test(&long.unwrap_or_else(|| file.to_owned()), name)
+    has_test(&full_path.unwrap_or_else(|| file.to_owned()), name)
 }
 
 #[test]
@@ -104,18 +105,18 @@ fn every_interleaving_has_a_row_in_order() {
 #[test]
 fn everything_that_is_named_exists() {
     let (document, rules) = (document(), text("docs/rules.md"));
-    let known: Vec<&str> = rules.split(|c: char| !c.is_alphanumeric()).collect();
-    for (name, named, shown) in &document.rows {
-        let what = quoted(shown);
+    let known_rules: Vec<&str> = rules.split(|c: char| !c.is_alphanumeric()).collect();
+    for (name, cited_rules, evidence) in &document.rows {
+        let cited = quoted(evidence);
         assert!(
-            !what.is_empty() || shown.starts_with("none can exist: "),
-            "{name} is shown by nothing"
+            !cited.is_empty() || evidence.starts_with("none can exist: "),
+            "{name} cites no test, drill or mistake"
         );
-        for what in what {
-            assert!(exists(&document, what), "{name}: there is no {what}");
+        for cited in cited {
+            assert!(exists(&document, cited), "{name}: there is no {cited}");
         }
-        for rule in named.split(", ").filter(|r| *r != "-") {
-            assert!(known.contains(&rule), "{name}: there is no rule {rule}");
+        for rule in cited_rules.split(", ").filter(|r| *r != "-") {
+            assert!(known_rules.contains(&rule), "{name}: there is no rule {rule}");
         }
     }
 }
@@ -130,7 +131,7 @@ fn a_drill_is_found_by_its_name_and_by_its_alias() {
 #[test]
 fn what_does_not_exist_is_noticed() {
     let document = document();
-    for what in [
+    for reference in [
         "core/commit.rs::interval",
         "core/commit.rs::acknowledged",
         "core/mod.rs::bench",
@@ -139,6 +140,6 @@ fn what_does_not_exist_is_noticed() {
         "B99",
         "B",
     ] {
-        assert!(!exists(&document, what), "{what}");
+        assert!(!exists(&document, reference), "{reference}");
     }
 }

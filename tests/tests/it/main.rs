@@ -1,4 +1,4 @@
-//! Tests of the whole: on clusters of real processes, and of what the documents name.
+//! End-to-end tests on clusters of real processes, and checks of the references in the documentation.
 
 mod compatibility;
 mod docs;

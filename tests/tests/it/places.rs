@@ -1,23 +1,22 @@
-//! The places for tests that run at the same time: each test takes one for every cluster that it keeps busy.
+//! Limits how many clusters run concurrently. Each test acquires one slot for every cluster that it keeps busy.
 
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 
-/// All places.
 const ALL: usize = 4;
 static ROOM: Mutex<usize> = Mutex::new(ALL);
 static FREED: Condvar = Condvar::new();
 
-/// The places of a test among those that run.
+/// The slots that a running test holds. They are released on drop.
 pub(crate) struct Places(usize);
 
 impl Places {
-    pub(crate) fn take(places: usize) -> Self {
-        let mut room = Self::room();
-        while *room < places {
-            room = FREED.wait(room).unwrap_or_else(PoisonError::into_inner);
+    pub(crate) fn take(slots: usize) -> Self {
+        let mut free = Self::room();
+        while *free < slots {
+            free = FREED.wait(free).unwrap_or_else(PoisonError::into_inner);
         }
-        *room -= places;
-        Self(places)
+        *free -= slots;
+        Self(slots)
     }
 
     fn room() -> MutexGuard<'static, usize> {

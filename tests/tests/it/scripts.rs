@@ -1,5 +1,5 @@
-//! The scripts of `deploy/`, run as an operator runs them: start, stop, recover, and their answers to bad input.
-//! `.ci/run drills` runs those of `deploy/drills/`.
+//! Runs the scripts in `deploy/` as an operator does: start, stop and recover, including their responses to invalid
+//! input. `.ci/run drills` runs the scripts in `deploy/drills/`.
 
 use std::io::{BufRead as _, BufReader};
 use std::net::TcpListener;
@@ -13,14 +13,14 @@ use tempfile::TempDir;
 
 use super::places::Places;
 
-/// A hosts file for three nameservers and three tablets, and the program that they run.
+/// A temporary deployment: a hosts file for three nameservers and three tablets, and the binary that they run.
 struct Place {
     root: TempDir,
     ip: String,
     _places: Places,
 }
 
-/// The output of a script, and its status.
+/// The exit status and output of a script.
 struct Said {
     status: Option<i32>,
     out: String,
@@ -41,16 +41,16 @@ fn said(command: &mut Command) -> Said {
 
 impl Place {
     fn new() -> Self {
-        let places = Places::take(1);
+        let slots = Places::take(1);
         let root =
             tempfile::Builder::new().prefix("stela-scripts-").tempdir().expect("a directory");
         let [a, b, c]: [u8; 3] = rand::random();
         let ip = format!("127.{}.{b}.{}", a.clamp(1, 254), c.clamp(2, 254));
-        let place = Self { root, ip, _places: places };
-        place.program("");
-        chmod(place.path("stela"), Mode::RWXU).expect("an executable file");
-        place.write("hosts", &place.hosts());
-        place
+        let deployment = Self { root, ip, _places: slots };
+        deployment.program("");
+        chmod(deployment.path("stela"), Mode::RWXU).expect("an executable file");
+        deployment.write("hosts", &deployment.hosts());
+        deployment
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -61,8 +61,8 @@ impl Place {
         fs::write(self.path(name), text.as_bytes()).unwrap_or_else(|e| panic!("{name}: {e}"));
     }
 
-    /// Writes the program `stela`, a shell script that runs `first` and then executes the test harness, which can run as
-    /// stela and is always built. The stela binary may be missing.
+    /// Writes the `stela` executable as a shell script that runs `first` and then executes the test harness. The
+    /// harness can act as `stela` and is always built, whereas the real binary may be missing.
     fn program(&self, first: &str) {
         let harness = env!("CARGO_BIN_EXE_stela-tests");
         let exec = format!("STELA_TESTS_SHORT_SEGMENTS=1 exec '{harness}' as-stela \"$@\"");
@@ -98,14 +98,14 @@ impl Place {
         said(self.command(name).args(args))
     }
 
-    /// A script that must succeed.
+    /// Runs a script that must succeed, and returns its standard output.
     fn must(&self, name: &str, args: &[&str]) -> String {
-        let said = self.run(name, args);
-        assert_eq!(said.status, Some(0), "{name} {args:?}");
-        said.out
+        let output = self.run(name, args);
+        assert_eq!(output.status, Some(0), "{name} {args:?}");
+        output.out
     }
 
-    /// A script that must refuse, with status 1 and these words on standard error.
+    /// Asserts that a script exits with status 1 and prints all of `words` to standard error.
     fn refuses(&self, command: &mut Command, words: &[&str]) {
         let said = said(command);
         assert_eq!(said.status, Some(1));
@@ -122,81 +122,90 @@ impl Place {
 
 impl Drop for Place {
     fn drop(&mut self) {
-        // Stops what a failed test left running. If nothing runs, this is no error.
+        // Stop any servers that a failed test left running. It is not an error if there are none.
         let _ = self.command("stop-all.sh").env("stela_patience", "10").output();
     }
 }
 
 #[test]
 fn a_cluster_is_started_stopped_and_recovered() {
-    let place = Place::new();
-    // Settings that were saved on Windows, and new volumes.
-    place.write("hosts", &format!("\u{feff}{}", place.hosts().replace('\n', "\r\n")));
+    let deployment = Place::new();
+    // Simulate a hosts file that was saved on Windows, and newly formatted volumes.
+    deployment.write("hosts", &format!("\u{feff}{}", deployment.hosts().replace('\n', "\r\n")));
     for server in ["nameserver6527", "tablet9527"] {
-        fs::create_dir_all(&Disk::real(), place.path(server).join("lost+found")).unwrap();
+        fs::create_dir_all(&Disk::real(), deployment.path(server).join("lost+found")).unwrap();
     }
-    let out = place.must("start-all.sh", &[]);
+    let out = deployment.must("start-all.sh", &[]);
     assert_eq!(out.matches(" is ready").count(), 6);
     assert!(out.contains("recoverdata") && out.contains("kDone"));
-    let pid = fs::read_to_string(place.path("tablet9527.pid")).unwrap();
+    let pid = fs::read_to_string(deployment.path("tablet9527.pid")).unwrap();
     assert!(pid.trim_end().parse::<u32>().is_ok(), "{pid}");
-    place.write("hosts", &place.hosts());
-    assert_eq!(place.must("start-all.sh", &[]).matches("runs already").count(), 6);
-    assert!(place.ns("createdb db").contains("ok"));
-    assert!(place.ns("create t 0 4 3").contains("ok"));
-    assert!(place.ns("put t k 1 v").contains("Put ok"));
+    deployment.write("hosts", &deployment.hosts());
+    assert_eq!(deployment.must("start-all.sh", &[]).matches("runs already").count(), 6);
+    assert!(deployment.ns("createdb db").contains("ok"));
+    assert!(deployment.ns("create t 0 4 3").contains("ok"));
+    assert!(deployment.ns("put t k 1 v").contains("Put ok"));
 
     // A recovery that has to wait continues after the script was interrupted.
-    let tablet = place.endpoint(9528);
-    place.must("stop-all.sh", &[&tablet]);
-    let mut recovery = place.command("recoverdata.sh");
+    let tablet = deployment.endpoint(9528);
+    deployment.must("stop-all.sh", &[&tablet]);
+    let mut recovery = deployment.command("recoverdata.sh");
     let mut recovery = recovery.stderr(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(recovery.stderr.take().unwrap()).lines().map_while(Result::ok);
-    assert!(lines.any(|line| line.contains("not in sync")), "it had nothing to wait for");
+    assert!(lines.any(|line| line.contains("not in sync")), "the recovery had nothing to wait for");
     kill_process(Pid::from_child(&recovery), Signal::TERM).unwrap();
     assert!(lines.any(|line| line.contains(" ops show ") && line.contains(" --wait ")));
     assert_eq!(recovery.wait().unwrap().code(), Some(130));
-    // As after a rotation of the logs: what the servers said at their start is gone.
+    // Simulate a log rotation, which removes the servers' startup messages.
     for port in 6527..6530 {
-        place.write(&format!("nameserver{port}.log"), "");
+        deployment.write(&format!("nameserver{port}.log"), "");
     }
-    place.must("start-all.sh", &[&tablet]);
-    assert!(place.must("recoverdata.sh", &[]).contains("kDone"));
-    assert_eq!(place.ns("showtable t").matches(" yes ").count(), 12);
+    deployment.must("start-all.sh", &[&tablet]);
+    assert!(deployment.must("recoverdata.sh", &[]).contains("kDone"));
+    assert_eq!(deployment.ns("showtable t").matches(" yes ").count(), 12);
 
-    assert_eq!(place.must("stop-all.sh", &[]).matches(" is stopped").count(), 6);
-    assert_eq!(place.must("stop-all.sh", &[]).matches(" does not run").count(), 6);
-    // A process that executes another program has no command line for a moment, and still runs.
-    place.program(
+    assert_eq!(deployment.must("stop-all.sh", &[]).matches(" is stopped").count(), 6);
+    assert_eq!(deployment.must("stop-all.sh", &[]).matches(" does not run").count(), 6);
+    // During `exec`, a process briefly has no command line, but must still count as running.
+    deployment.program(
         "[ \"${n:=0}\" -ge 200 ] || { export n=$((n + 1)); exec \"$0\" \"$@\"; }\nunset n",
     );
-    place.must("start-all.sh", &[]);
-    place.program("");
-    assert!(place.ns("get t k 1").contains("value :v"));
-    place.must("stop-all.sh", &[]);
+    deployment.must("start-all.sh", &[]);
+    deployment.program("");
+    assert!(deployment.ns("get t k 1").contains("value :v"));
+    deployment.must("stop-all.sh", &[]);
 }
 
 #[test]
 fn what_is_wrong_is_said_with_its_cure() {
-    let place = Place::new();
+    let deployment = Place::new();
     let [start, stop, recover] = ["start-all.sh", "stop-all.sh", "recoverdata.sh"]
         .map(|name| move |p: &Place| p.command(name));
 
-    // The binary.
+    // Problems with the binary.
     let unset = "openmldb_bin_path";
-    place.refuses(recover(&place).env(unset, ""), &["openmldb_bin_path is empty", "env.sh"]);
-    place.refuses(start(&place).env(unset, "/no/stela"), &["no program /no/stela", "env.sh"]);
-    place.refuses(start(&place).env(unset, "/bin/ls"), &["is not Stela"]);
-    place.refuses(place.command("drills/manual-mode.sh").env(unset, "/no/stela"), &["no program"]);
+    deployment
+        .refuses(recover(&deployment).env(unset, ""), &["openmldb_bin_path is empty", "env.sh"]);
+    deployment
+        .refuses(start(&deployment).env(unset, "/no/stela"), &["no program /no/stela", "env.sh"]);
+    deployment.refuses(start(&deployment).env(unset, "/bin/ls"), &["is not Stela"]);
+    deployment.refuses(
+        deployment.command("drills/manual-mode.sh").env(unset, "/no/stela"),
+        &["no program"],
+    );
 
-    // The cluster.
-    place.refuses(&mut recover(&place), &["no nameserver", "start-all.sh starts it"]);
-    place.refuses(recover(&place).env("zk_cluster", "127.0.0.1:1"), &["127.0.0.1:1"]);
-    place.refuses(start(&place).env("zk_cluster", "127.0.0.1:1"), &["zk_cluster is 127.0.0.1:1"]);
-    place.refuses(start(&place).arg("1.1.1.1:1"), &["no server 1.1.1.1:1"]);
+    // Problems with the cluster.
+    deployment.refuses(&mut recover(&deployment), &["no nameserver", "start-all.sh starts it"]);
+    deployment.refuses(recover(&deployment).env("zk_cluster", "127.0.0.1:1"), &["127.0.0.1:1"]);
+    deployment.refuses(
+        start(&deployment).env("zk_cluster", "127.0.0.1:1"),
+        &["zk_cluster is 127.0.0.1:1"],
+    );
+    deployment.refuses(start(&deployment).arg("1.1.1.1:1"), &["no server 1.1.1.1:1"]);
 
-    // The hosts file.
-    place.refuses(stop(&place).env("stela_hosts", "/no/hosts"), &["cannot read", "/no/hosts"]);
+    // Problems with the hosts file.
+    deployment
+        .refuses(stop(&deployment).env("stela_hosts", "/no/hosts"), &["cannot read", "/no/hosts"]);
     for (text, word) in [
         ("1.1.1.1:1 /x", "line 1: this server is in no section"),
         ("[tablets]", "no section [tablets]"),
@@ -210,31 +219,32 @@ fn what_is_wrong_is_said_with_its_cure() {
         ("[tablet]\n1.1.1.1:1 /x", "names no nameserver"),
         ("[nameserver]\n1.1.1.1:1 /x", "names no tablet"),
     ] {
-        place.write("hosts", text);
-        place.refuses(&mut start(&place), &[word]);
+        deployment.write("hosts", text);
+        deployment.refuses(&mut start(&deployment), &[word]);
     }
-    place.write("hosts", &place.hosts());
+    deployment.write("hosts", &deployment.hosts());
 
-    // A directory with something else in it, on a nameserver that the others wait for.
-    let foreign = place.path("nameserver6528");
+    // The directory of a nameserver that the others wait for contains an unrelated file.
+    let foreign = deployment.path("nameserver6528");
     fs::create_dir_all(&Disk::real(), &foreign).unwrap();
     fs::write(foreign.join("letter"), b"x").unwrap();
-    place.refuses(&mut start(&place), &["is not empty and not a nameserver's", "start again"]);
+    deployment
+        .refuses(&mut start(&deployment), &["is not empty and not a nameserver's", "start again"]);
     fs::remove_dir_all(&foreign).unwrap();
 
     // Another process uses a port: the other servers run, and the same command completes the start when the port is free.
-    let taken = TcpListener::bind(place.endpoint(9529)).unwrap();
-    place.refuses(&mut start(&place), &["9529: did not start", "Address already in use"]);
-    place.refuses(&mut stop(&place), &["9529: was not started by start-all.sh"]);
+    let taken = TcpListener::bind(deployment.endpoint(9529)).unwrap();
+    deployment.refuses(&mut start(&deployment), &["9529: did not start", "Address already in use"]);
+    deployment.refuses(&mut stop(&deployment), &["9529: was not started by start-all.sh"]);
     drop(taken);
-    place.must("start-all.sh", &[]);
-    place.must("stop-all.sh", &[]);
+    deployment.must("start-all.sh", &[]);
+    deployment.must("stop-all.sh", &[]);
 
-    // Tablets have data, but all nameservers have lost theirs: no second cluster is founded.
+    // The tablets have data, but all nameservers have lost theirs. The script must not bootstrap a second cluster.
     for port in 6527..6530 {
-        fs::remove_dir_all(place.path(&format!("nameserver{port}"))).unwrap();
+        fs::remove_dir_all(deployment.path(&format!("nameserver{port}"))).unwrap();
     }
-    place.refuses(&mut start(&place), &["all empty, but tablets have data"]);
+    deployment.refuses(&mut start(&deployment), &["all empty, but tablets have data"]);
 }
 
 #[test]

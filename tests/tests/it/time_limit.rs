@@ -1,4 +1,4 @@
-//! The script `tests/time-limit`, through which Cargo starts every test binary.
+//! Tests the script `tests/time-limit`, through which Cargo starts every test binary.
 
 use std::os::unix::fs::symlink;
 use std::process::{Command, Output};

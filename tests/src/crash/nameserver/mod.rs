@@ -1,9 +1,10 @@
-//! The crash test of a nameserver's directory: a recorded run of its log, its snapshot and its identity. The directory
-//! is then opened as a power loss leaves it at every step. sled's copy is left out, since it may be lost.
+//! The crash test of a nameserver's directory. It records the writes to the Raft log, the snapshot and the identity,
+//! and reopens the directory after a simulated power loss at every step. The sled copy of the state is left out,
+//! because it is allowed to be lost.
 //!
-//! In each state: the nameserver starts; its vote did not go back; every entry that it had acknowledged is in its log
-//! or in its snapshot, without a gap; its state is that of committed entries. What it then appends is there after the
-//! next start.
+//! In each state, the nameserver must start, its vote must not regress, every acknowledged entry must be in its log or
+//! snapshot without gaps, and its state must reflect only committed entries. An entry that it then appends must survive
+//! another restart.
 
 mod story;
 
@@ -26,10 +27,11 @@ use self::story::{Member, Moment, NODE, Others};
 use super::files::Report;
 use super::image::{Cut, Image};
 
-/// Runs the test with that many different states. `hasty` adds a mistake: a purge does not wait for its snapshot.
+/// Runs the test with about `states` distinct crash states. `hasty` injects a bug: a purge does not wait for its
+/// snapshot to be durable.
 ///
 /// # Errors
-/// The harness failed: no verdict.
+/// Fails if the harness itself fails, in which case there is no verdict.
 pub async fn run(seed: u64, states: usize, hasty: bool) -> Result<Report> {
     let base = memory()?;
     let mut random = StdRng::seed_from_u64(seed);
@@ -79,7 +81,7 @@ pub async fn run(seed: u64, states: usize, hasty: bool) -> Result<Report> {
     Ok(report)
 }
 
-/// A directory in memory, if the system has such a place: thousands of small databases are synced here.
+/// Creates a temporary directory on tmpfs if possible, because the test syncs thousands of small databases.
 fn memory() -> std::io::Result<tempfile::TempDir> {
     tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir())
 }
@@ -88,7 +90,7 @@ fn config(dir: &Path) -> Config {
     Config::new("a:1".into(), vec!["a:1".into()], dir.into(), "crash".into())
 }
 
-/// Starts twice, as a nameserver does.
+/// Opens the directory as a nameserver does, checks it, appends an entry, and opens it again.
 async fn look(left: &Path, moment: Option<&Moment>, committed: &[Entry]) -> Result<()> {
     let config = config(left);
     check_directory(&config)?;

@@ -1,8 +1,8 @@
-//! A recorded run of a nameserver's directory: the first start, votes, entries, entries of a leader that lost its term,
-//! snapshots that are built and that are installed, purges, restarts.
+//! Records a run of a nameserver's storage: bootstrap, votes, appends, uncommitted entries of a deposed leader,
+//! building and installing snapshots, purges and restarts.
 //!
-//! The calls come in the order of the Raft library (0.9.25): a snapshot is installed while the log is written, and the
-//! purge up to it is requested without waiting for the install.
+//! The calls are made in the same order as by openraft 0.9.25: a snapshot is installed concurrently with log writes,
+//! and the purge up to the snapshot is requested without waiting for the install.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -26,22 +26,22 @@ use stela_meta::raft::types::{Entry, LogId, Membership, Payload, Peer, Vote};
 use stela_meta_state::command::{Batch, Command, Proposal};
 use tokio::sync::watch;
 
-/// Small, so that the log changes segments and frees them.
+/// Segments are small, so that the log rolls over and frees them.
 const SEGMENT: u64 = 64 << 10;
-/// The number of this nameserver.
+/// The node id of the nameserver under test.
 pub const NODE: u64 = 1;
 
-/// What the nameserver had acknowledged at one moment.
+/// Everything that the nameserver had acknowledged at one point of the run.
 #[derive(Clone, Default, Debug)]
 pub struct Moment {
-    /// Its number is on disk.
+    /// Whether the node id is on disk.
     pub member: bool,
     pub vote: Option<Vote>,
-    /// Every entry, from the first one on: in the log, or in a snapshot.
+    /// The ids of all entries since the first, whether they are in the log or in a snapshot.
     pub log: Vec<LogId>,
 }
 
-/// The other members of the group, as one: they hold the committed entries.
+/// A stand-in for the rest of the Raft group, which holds the committed entries.
 pub struct Others {
     pub committed: Vec<Entry>,
     _log: LogStore,
@@ -60,8 +60,8 @@ pub struct Member {
     hasty: bool,
 }
 
-/// Opens the two stores of a directory as a nameserver does. With `hasty` a purge does not wait for its snapshot, which
-/// is the mistake that the test must find.
+/// Opens the log store and the state machine as a nameserver does. With `hasty`, a purge does not wait for its
+/// snapshot, which is the bug that the test must detect.
 pub fn open(disk: Disk, dir: &Path, hasty: bool) -> Result<(LogStore, Machine)> {
     let snapshots = Snapshots::open(disk.clone(), dir)?;
     let told = watch::Sender::new(*snapshots.0.covered().borrow());
@@ -75,7 +75,7 @@ pub fn open(disk: Disk, dir: &Path, hasty: bool) -> Result<(LogStore, Machine)> 
     Ok((log, machine))
 }
 
-/// The first calls that the Raft library makes to them.
+/// Makes the calls with which openraft initializes its storage.
 pub async fn begin(log: &mut LogStore, machine: &mut Machine) -> Result<()> {
     StorageHelper::new(log, machine).get_initial_state().await?;
     Ok(())
@@ -85,7 +85,7 @@ fn id(term: u64, index: u64) -> LogId {
     LogId::new(CommittedLeaderId::new(term, 2), index)
 }
 
-/// An entry of some length that creates a database.
+/// Returns an entry that creates a database, padded to a length that depends on `index`.
 pub fn entry(term: u64, index: u64, name: &str) -> Result<Entry> {
     let by = "x".repeat(usize::try_from(index % 5)? * 1000);
     let commands = [
@@ -120,7 +120,7 @@ impl Others {
 }
 
 impl Member {
-    /// A new directory becomes a member's, in the steps of `run.rs` and `founding.rs`.
+    /// Initializes a new directory as a Raft member, with the same steps as the real nameserver.
     pub async fn bootstrap(config: Config, recorder: Arc<Recorder>, hasty: bool) -> Result<Self> {
         let disk = Disk::recording(recorder.clone());
         let mut identity = Identity::draw(&config);
@@ -156,13 +156,13 @@ impl Member {
         Ok(())
     }
 
-    /// The number of its entries that are committed.
+    /// Returns the length of the log prefix that matches the committed entries.
     fn agrees(&self, others: &Others) -> usize {
         let pairs = self.now.log.iter().zip(&others.committed);
         pairs.take_while(|(ours, theirs)| **ours == theirs.log_id).count()
     }
 
-    /// Removes the entries from `from` on. From now on none of them is required.
+    /// Truncates the log at `from`. The removed entries no longer need to survive a crash.
     async fn truncate(&mut self, from: usize) -> Result<()> {
         if let Some(first) = self.now.log.get(from).copied() {
             self.now.log.truncate(from);
@@ -193,7 +193,7 @@ impl Member {
         Ok(())
     }
 
-    /// Makes a snapshot, and purges most entries before it.
+    /// Builds a snapshot, and purges all but the last `keep` entries that it covers.
     async fn compact(&mut self, others: &Others, keep: u64) -> Result<()> {
         self.apply(others).await?;
         let snapshot = self.machine.build_snapshot().await?;
@@ -206,8 +206,14 @@ impl Member {
         Ok(())
     }
 
-    /// Installs the leader's snapshot in the order of the library. The next entries may follow immediately.
-    async fn install(&mut self, others: &mut Others, behind: u64, at_once: bool) -> Result<()> {
+    /// Installs the leader's snapshot in openraft's call order. With `append_concurrently`, the next entries are
+    /// appended before the install completes.
+    async fn install(
+        &mut self,
+        others: &mut Others,
+        behind: u64,
+        append_concurrently: bool,
+    ) -> Result<()> {
         self.apply(others).await?;
         others.commit(behind).await?;
         let snapshot = others.machine.build_snapshot().await?;
@@ -217,21 +223,22 @@ impl Member {
         if ours.is_some_and(|ours| ours != last) {
             self.truncate(common).await?;
         } else if common < self.now.log.len() && ours.is_none() {
-            // The purge also removes entries of another leader. None of them is required.
+            // The purge also removes uncommitted entries of a deposed leader, which need not survive a crash.
             self.now.log.truncate(common);
             self.note();
         }
         let mut machine = self.machine.clone();
         let install =
             async move { machine.install_snapshot(&snapshot.meta, snapshot.snapshot).await };
-        // A hasty purge would race with the install. The install then starts last, which is the order that loses entries.
+        // A hasty purge would race with the install, so the install is started last. That is the order that loses
+        // entries.
         let installing = match self.hasty {
             true => install.map(Ok).left_future(),
             false => tokio::spawn(install).right_future(),
         };
         self.log.purge(last).await?;
         let upto = usize::try_from(last.index)? + 1;
-        if !at_once {
+        if !append_concurrently {
             installing.await??;
             self.now.log = others.committed[..upto].iter().map(|e| e.log_id).collect();
             self.note();
@@ -239,7 +246,7 @@ impl Member {
         }
         others.commit(2).await?;
         self.log.blocking_append(others.committed[upto..].to_vec()).await?;
-        // It was acknowledged before the library learned that the install had ended.
+        // The entries are acknowledged before openraft learns that the install has completed.
         self.now.log = others.committed.iter().map(|e| e.log_id).collect();
         self.note();
         installing.await??;
@@ -259,7 +266,7 @@ impl Member {
         Ok(Self { config, recorder, log, machine, now, moments, hasty })
     }
 
-    /// A random event of a nameserver.
+    /// Performs one random storage event.
     pub async fn step(mut self, others: &mut Others, random: &mut StdRng) -> Result<Self> {
         match random.random_range(0..100) {
             0..30 => self.follow(others, random.random_range(1..8)).await?,

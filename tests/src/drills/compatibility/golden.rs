@@ -1,13 +1,14 @@
-//! Every command of both clients, with each success and each error, as golden sessions on real processes.
+//! Runs every command of the nameserver client and the tablet client on real processes, with each success and error
+//! case, and compares the output with golden files.
 //!
-//! A golden file has commands (`> ...`), events between them (`~ ...`) and, below each command, its output. Endpoints
-//! are replaced by their role (`N1`: the leading nameserver, `T1`: the first tablet), and cells that differ from run to
-//! run by `*`. Several blanks count as one, since the column widths depend on the endpoints. Each command is a process
-//! of its own.
+//! A golden file contains commands (`> ...`), each followed by its output, and events between them (`~ ...`). Endpoints
+//! are replaced by their role (`N1` is the nameserver leader, `T1` the first tablet), and cells that differ from run to
+//! run by `*`. Consecutive spaces are collapsed, because the column widths depend on the endpoints. Each command runs
+//! in a separate process.
 //!
-//! The rows have times in 1970, so a session turns expiry off before it sets an absolute ttl on their table.
+//! The rows have timestamps in 1970, so a session disables expiry before it sets an absolute TTL on their table.
 //!
-//! Pass: the output is that of the file, and the file has every command of the reference.
+//! Pass: the output equals the golden file, and the file covers every command of the reference.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::{Command, Stdio};
@@ -24,7 +25,7 @@ use crate::workload::DB;
 const NS_CLIENT: &str = include_str!("../../../golden/ns_client.txt");
 const CLIENT: &str = include_str!("../../../golden/client.txt");
 
-/// The commands of the reference.
+/// The nameserver client's commands in the command reference.
 const NS_COMMANDS: [&str; 51] = [
     "addindex",
     "addrepcluster",
@@ -128,47 +129,47 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
         Cluster::start(&Setup { tablets: 4, ..Setup::default() }.with_generous_timeouts()).await?;
     let client = cluster.client().await?;
     client.admin().create_db(DB).await?;
-    let place = tempfile::tempdir()?;
-    let mut good = true;
-    for (client_word, golden, reference) in
+    let work_dir = tempfile::tempdir()?;
+    let mut passed = true;
+    for (role, golden, reference) in
         [("ns_client", NS_CLIENT, &NS_COMMANDS[..]), ("client", CLIENT, &TABLET_COMMANDS[..])]
     {
-        let mut session = Session::new(&cluster, &client, place.path().to_owned()).await?;
-        let mut got = String::new();
+        let mut session = Session::new(&cluster, &client, work_dir.path().to_owned()).await?;
+        let mut actual = String::new();
         let (mut used, mut cases, mut failures) = (BTreeSet::new(), 0, 0);
         for line in golden.lines() {
             if let Some(command) = line.strip_prefix("> ") {
-                let printed = session.say(&cluster, client_word, command)?;
+                let printed = session.say(&cluster, role, command)?;
                 used.insert(command.split(' ').next().unwrap_or_default().to_owned());
                 cases += 1;
                 let failed = printed.contains("error msg") || printed.contains("Fail");
                 failures += usize::from(failed || printed.contains("ormat"));
-                got.push_str(&format!("{line}\n{printed}"));
+                actual.push_str(&format!("{line}\n{printed}"));
             } else if let Some(event) = line.strip_prefix("~ ") {
                 happens(&mut cluster, &client, &mut session, event).await?;
-                got.push_str(&format!("{line}\n"));
+                actual.push_str(&format!("{line}\n"));
             } else if cases == 0 {
-                // The description of the file.
-                got.push_str(&format!("{line}\n"));
+                // The lines before the first command describe the file.
+                actual.push_str(&format!("{line}\n"));
             }
         }
         let missing: Vec<&&str> = reference.iter().filter(|c| !used.contains(**c)).collect();
         println!(
-            "{client_word}: {} commands, {cases} cases, {failures} of them errors; not tried: {missing:?}",
+            "{role}: {} commands, {cases} cases, {failures} of them errors; not tried: {missing:?}",
             used.len()
         );
-        good &= missing.is_empty() && same(client_word, &got, golden)?;
+        passed &= missing.is_empty() && same(role, &actual, golden)?;
     }
     ensure!(cluster.panics().is_empty(), "a server panicked: {:?}", cluster.panics());
-    Ok(if good { Outcome::Pass } else { Outcome::Fail })
+    Ok(if passed { Outcome::Pass } else { Outcome::Fail })
 }
 
-/// The names that replace values which differ from run to run.
+/// The state of a golden session, including the placeholders for values that differ from run to run.
 struct Session {
-    /// Endpoint by name, longest name first where it matters.
+    /// Maps placeholders such as `N1` and `T1` to endpoints.
     names: BTreeMap<String, String>,
     dir: std::path::PathBuf,
-    /// Which tablet the tablet's client talks to.
+    /// The endpoint that the tablet client connects to.
     tablet: String,
     tid: String,
 }
@@ -219,7 +220,7 @@ impl Session {
             _ => command.arg(format!("--endpoint={}", self.tablet)),
         };
         let output = command.output()?;
-        ensure!(output.status.success(), "{line} ended with {}", output.status);
+        ensure!(output.status.success(), "{line} exited with {}", output.status);
         let text = String::from_utf8(output.stdout)?;
         Ok(self.mask(&text))
     }
@@ -229,18 +230,18 @@ impl Session {
         for (name, endpoint) in &self.names {
             text = text.replace(endpoint.as_str(), name);
         }
-        let (mut header, mut before, mut out) = (Vec::new(), String::new(), String::new());
+        let (mut header, mut previous_line, mut out) = (Vec::new(), String::new(), String::new());
         for line in text.lines().filter(|l| !l.starts_with("ns leader:")) {
             let tokens: Vec<&str> = line.split_whitespace().collect();
             if line.starts_with("------") {
-                header = before.split_whitespace().map(str::to_owned).collect();
+                header = previous_line.split_whitespace().map(str::to_owned).collect();
                 out.push_str("---\n");
             } else if line.starts_with("  ") && !header.is_empty() {
                 let cell = |(at, t): (usize, &&str)| match header.get(at) {
                     Some(column) if MASKED.contains(&column.as_str()) && *t != "-" => "*".into(),
                     _ => (*t).to_owned(),
                 };
-                // Some units are separated from their number, in masked columns only.
+                // Drop size units that are printed as a separate word. They occur only in masked columns.
                 let values = tokens.iter().filter(|t| !["K", "M"].contains(t));
                 let cells = values.enumerate().map(cell);
                 out.push_str(&cells.collect::<Vec<_>>().join(" "));
@@ -250,7 +251,7 @@ impl Session {
                 out.push_str(tokens.join(" ").as_str());
                 out.push('\n');
             }
-            before = line.to_owned();
+            previous_line = line.to_owned();
         }
         out
     }
@@ -265,11 +266,11 @@ async fn happens(
     match event.split(' ').collect::<Vec<_>>()[..] {
         ["whole"] => {
             ended(client).await?;
-            await_that(client, "all is whole", true).await
+            await_that(client, "all replicas have caught up", true).await
         }
         ["ended"] => {
             ended(client).await?;
-            await_that(client, "all is led", false).await
+            await_that(client, "all partitions are serving", false).await
         }
         ["kill", name] => {
             let endpoint = &session.names[name];
@@ -280,7 +281,7 @@ async fn happens(
                 if tablets.iter().any(|t| t.endpoint == *endpoint && !t.healthy) {
                     return Ok(());
                 }
-                ensure!(Instant::now() < deadline, "{name} is not called offline");
+                ensure!(Instant::now() < deadline, "{name} is not reported as offline");
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         }
@@ -302,41 +303,48 @@ async fn ended(client: &Client) -> Result<()> {
     loop {
         let ops = client.admin().show_op_status("", "", None).await?.ops;
         let Some(op) = ops.iter().find(|op| op.end_time == 0) else { return Ok(()) };
-        ensure!(Instant::now() < deadline, "{op:?} does not end");
+        ensure!(Instant::now() < deadline, "{op:?} did not finish");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
 
-/// Waits until all partitions serve and, on request, all replicas are alive and equal.
-async fn await_that(client: &Client, what: &str, whole: bool) -> Result<()> {
+/// Waits until all partitions are serving. With `require_caught_up`, all replicas must also be alive and at the same
+/// offset.
+async fn await_that(client: &Client, description: &str, require_caught_up: bool) -> Result<()> {
     let deadline = Instant::now() + LIMIT;
     loop {
-        let shown = client.admin().show_table("", "", true).await?.tables;
-        let good = shown.iter().flat_map(|t| &t.partitions).all(|p| {
+        let tables = client.admin().show_table("", "", true).await?.tables;
+        let is_ready = tables.iter().flat_map(|t| &t.partitions).all(|p| {
             let offset = p.replicas.first().map(|r| r.offset);
             let equal = p.replicas.iter().all(|r| r.alive && r.known && Some(r.offset) == offset);
-            p.serving && (equal || !whole)
+            p.serving && (equal || !require_caught_up)
         });
-        if good {
+        if is_ready {
             return Ok(());
         }
-        ensure!(Instant::now() < deadline, "it does not come true that {what}: {shown:?}");
+        ensure!(Instant::now() < deadline, "timed out waiting until {description}: {tables:?}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
 
-/// Compares two texts and shows the differences. The actual text is kept beside this program.
-fn same(what: &str, got: &str, want: &str) -> Result<bool> {
-    if got == want {
+/// Returns whether the two texts are equal. Otherwise prints the first difference, and saves the actual text next to
+/// the test binary.
+fn same(role: &str, actual: &str, expected: &str) -> Result<bool> {
+    if actual == expected {
         return Ok(true);
     }
-    let kept = std::env::current_exe()?.with_file_name(format!("golden-{what}.txt"));
-    fs::write(&kept, got)?;
-    println!("{what}: DIFFERS; what was printed is in {}", kept.display());
-    let (got, want): (Vec<_>, Vec<_>) = (got.lines().collect(), want.lines().collect());
-    let at = got.iter().zip(&want).position(|(g, w)| g != w).unwrap_or(got.len().min(want.len()));
+    let saved_path = std::env::current_exe()?.with_file_name(format!("golden-{role}.txt"));
+    fs::write(&saved_path, actual)?;
+    println!("{role}: DIFFERS; the actual output is in {}", saved_path.display());
+    let (actual, expected): (Vec<_>, Vec<_>) =
+        (actual.lines().collect(), expected.lines().collect());
+    let at = actual
+        .iter()
+        .zip(&expected)
+        .position(|(g, w)| g != w)
+        .unwrap_or(actual.len().min(expected.len()));
     for n in at.saturating_sub(3)..(at + 6) {
-        println!("  - {}\n  + {}", want.get(n).unwrap_or(&""), got.get(n).unwrap_or(&""));
+        println!("  - {}\n  + {}", expected.get(n).unwrap_or(&""), actual.get(n).unwrap_or(&""));
     }
     Ok(false)
 }

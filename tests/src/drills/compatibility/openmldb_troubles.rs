@@ -1,8 +1,8 @@
-//! Something comes between an import from OpenMLDB: another table is restored at the same time, its user may not write or is
-//! removed, the table is dropped, the disk of a tablet is full, texts are not UTF-8, servers are too old.
+//! Disrupts an import from OpenMLDB in several ways: another table is restored concurrently, the user lacks permission
+//! or is removed, the table is dropped, the tablets' disks are full, strings are not UTF-8, or the servers are too old.
 //!
-//! Pass: the command succeeds, or says what is wrong; then the same command goes on after the cure, and the table has each
-//! row once.
+//! Pass: the command either succeeds or reports the problem. Once the problem is fixed, the same command resumes, and
+//! the table contains each row exactly once.
 
 use std::time::{Duration, Instant};
 
@@ -23,15 +23,14 @@ use crate::drills::compatibility::upgrade::other;
 use crate::drills::{Outcome, Plan};
 use crate::faults::{Disk, Faults};
 
-/// The database that the writer of files gives its tables.
+/// The database to which the file writer assigns its tables.
 const DB: &str = "db";
 const ROWS: i64 = 20_000;
-/// The time between two looks at what is waited for.
 const STEP: Duration = Duration::from_millis(10);
 const LIMIT: Duration = Duration::from_secs(120);
-/// Beijing in GBK.
+/// "Beijing" in the GBK encoding.
 const CITY: &[u8] = b"\xb1\xb1\xbe\xa9";
-/// The first release, whose servers cannot tell repeated rows.
+/// The commit of the first release, whose servers cannot deduplicate retried rows.
 const FIRST_RELEASE: &str = "27b3895";
 
 struct Drill {
@@ -62,7 +61,7 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     Ok(Outcome::Pass)
 }
 
-/// A table whose first row has a text in GBK.
+/// Writes the files of a table whose first row contains a GBK string.
 fn write(dir: &std::path::Path) -> Result<()> {
     let column = |name: &str, kind| Column { name: name.into(), kind, not_null: false };
     let columns = vec![column("number", Kind::BigInt), column("city", Kind::Text)];
@@ -81,29 +80,33 @@ fn write(dir: &std::path::Path) -> Result<()> {
     Ok(writer.finish()?)
 }
 
-/// The end of a command: its status, and what it said.
+/// The exit status of a command, and its combined stdout and stderr.
 struct Ended(Option<i32>, String);
 
 impl Ended {
-    /// Lets it go on, if it is suspended.
+    /// Resumes the command if it is suspended, and waits for it to exit.
     async fn of(command: Child) -> Result<Self> {
         signal(&command, Signal::CONT)?;
         let output = tokio::time::timeout(LIMIT, command.wait_with_output()).await??;
-        let said = [output.stdout, output.stderr].concat();
-        Ok(Self(output.status.code(), String::from_utf8_lossy(&said).into_owned()))
+        let printed = [output.stdout, output.stderr].concat();
+        Ok(Self(output.status.code(), String::from_utf8_lossy(&printed).into_owned()))
     }
 
-    fn expect(&self, status: i32, said: &str) -> Result<()> {
+    fn expect(&self, status: i32, message: &str) -> Result<()> {
         println!("{}", self.1.trim_end());
-        let fits = self.0 == Some(status) && self.1.contains(said);
-        ensure!(fits, "it ended with {:?}, and should with {status} and say {said:?}", self.0);
+        let is_expected = self.0 == Some(status) && self.1.contains(message);
+        ensure!(
+            is_expected,
+            "the command exited with {:?}; expected status {status} and {message:?}",
+            self.0
+        );
         Ok(())
     }
 }
 
 fn signal(command: &Child, signal: Signal) -> Result<()> {
     let pid = command.id().and_then(|id| Pid::from_raw(id.cast_signed()));
-    Ok(kill_process(pid.context("the command has ended")?, signal)?)
+    Ok(kill_process(pid.context("the command has exited")?, signal)?)
 }
 
 fn with_token(token: &str) -> Result<Security> {
@@ -111,24 +114,31 @@ fn with_token(token: &str) -> Result<Security> {
     Security::new(&credentials).map_err(anyhow::Error::msg)
 }
 
-fn import(nameservers: &str, dir: &std::path::Path, name: &str, more: &[&str]) -> Result<Child> {
+fn import(
+    nameservers: &str,
+    dir: &std::path::Path,
+    name: &str,
+    extra_args: &[&str],
+) -> Result<Child> {
     let mut import = Command::from(stela()?);
-    import.args(["openmldb", "import", "--nameservers", nameservers, "--as", name]).args(more);
+    import
+        .args(["openmldb", "import", "--nameservers", nameservers, "--as", name])
+        .args(extra_args);
     let import = import.arg(dir).stdout(std::process::Stdio::piped());
     Ok(import.stderr(std::process::Stdio::piped()).kill_on_drop(true).spawn()?)
 }
 
 impl Drill {
-    fn import(&self, name: &str, more: &[&str]) -> Result<Child> {
+    fn import(&self, name: &str, extra_args: &[&str]) -> Result<Child> {
         import(
             self.cluster.nameservers(),
             &self.dir,
             name,
-            &[&["--encoding", "gbk"], more].concat(),
+            &[&["--encoding", "gbk"], extra_args].concat(),
         )
     }
 
-    /// The numbers of the rows, and the text of the first.
+    /// Returns the sorted row numbers, and the city of row 0.
     async fn rows(&self, name: &str) -> Result<(Vec<i64>, Option<String>)> {
         let table = self.client.table(DB, name).await?;
         let (mut rows, mut city, mut cursor) = (Vec::new(), None, Bytes::new());
@@ -151,7 +161,11 @@ impl Drill {
 
     async fn is_whole(&self, name: &str) -> Result<()> {
         let (rows, city) = self.rows(name).await?;
-        ensure!(rows.iter().copied().eq(0..ROWS), "{name} has {} rows, or others", rows.len());
+        ensure!(
+            rows.iter().copied().eq(0..ROWS),
+            "the {} rows of {name} differ from the source",
+            rows.len()
+        );
         ensure!(
             city.as_deref() == Some("\u{5317}\u{4eac}"),
             "the first city of {name} is {city:?}"
@@ -159,47 +173,52 @@ impl Drill {
         Ok(())
     }
 
-    /// Starts an import, and suspends it when it has stored its first rows. So it cannot end before its trouble has begun.
-    async fn suspended(&self, name: &str, more: &[&str]) -> Result<Child> {
-        let (import, begun) = (self.import(name, more)?, Instant::now());
+    /// Starts an import and suspends it once it has stored its first rows, so that it cannot finish before the fault is
+    /// injected.
+    async fn suspended(&self, name: &str, extra_args: &[&str]) -> Result<Child> {
+        let (import, started) = (self.import(name, extra_args)?, Instant::now());
         loop {
             signal(&import, Signal::STOP)?;
             if self.rows(name).await.is_ok_and(|(rows, _)| !rows.is_empty()) {
                 return Ok(import);
             }
-            ensure!(begun.elapsed() < LIMIT, "nothing is imported to {name}");
+            ensure!(started.elapsed() < LIMIT, "nothing is imported to {name}");
             signal(&import, Signal::CONT)?;
             tokio::time::sleep(STEP).await;
         }
     }
 
-    /// Waits until every server takes a token, or none does.
+    /// Waits until every server accepts the token or, if `is_valid` is false, rejects it.
     async fn await_token(&self, token: &str, is_valid: bool) -> Result<()> {
-        let (security, begun) = (with_token(token)?, Instant::now());
+        let (security, started) = (with_token(token)?, Instant::now());
         for server in &self.cluster.servers {
             while security.get(&server.endpoint, "/dbs").await.is_ok() != is_valid {
-                ensure!(begun.elapsed() < LIMIT, "{} does not hear of a user", server.endpoint);
+                ensure!(
+                    started.elapsed() < LIMIT,
+                    "{} did not apply the user change",
+                    server.endpoint
+                );
                 tokio::time::sleep(STEP).await;
             }
         }
         Ok(())
     }
 
-    async fn succeeds(&self, name: &str, more: &[&str]) -> Result<()> {
-        Ended::of(self.import(name, more)?).await?.expect(0, "complete")?;
+    async fn succeeds(&self, name: &str, extra_args: &[&str]) -> Result<()> {
+        Ended::of(self.import(name, extra_args)?).await?.expect(0, "complete")?;
         self.is_whole(name).await
     }
 
     async fn texts(&self) -> Result<()> {
-        println!("\na text is not UTF-8");
-        let look = |more: &[&str]| {
-            let mut look = Command::from(stela()?);
-            look.args(["openmldb", "inspect"]).args(more).arg(&self.dir);
-            let look = look.stdout(std::process::Stdio::piped());
-            anyhow::Ok(look.stderr(std::process::Stdio::piped()).kill_on_drop(true).spawn()?)
+        println!("\na string is not UTF-8");
+        let inspect = |extra_args: &[&str]| {
+            let mut inspect = Command::from(stela()?);
+            inspect.args(["openmldb", "inspect"]).args(extra_args).arg(&self.dir);
+            let inspect = inspect.stdout(std::process::Stdio::piped());
+            anyhow::Ok(inspect.stderr(std::process::Stdio::piped()).kill_on_drop(true).spawn()?)
         };
-        Ended::of(look(&[])?).await?.expect(3, "--encoding")?;
-        Ended::of(look(&["--encoding", "gbk"])?).await?.expect(0, "complete")?;
+        Ended::of(inspect(&[])?).await?.expect(3, "--encoding")?;
+        Ended::of(inspect(&["--encoding", "gbk"])?).await?.expect(0, "complete")?;
         let without = import(self.cluster.nameservers(), &self.dir, "texts", &[])?;
         Ended::of(without).await?.expect(3, "--encoding")?;
         self.client.drop_table(DB, "texts").await?;
@@ -208,18 +227,18 @@ impl Drill {
 
     async fn beside_a_restore(&self) -> Result<()> {
         println!("\nanother table is restored");
-        let place = self.cluster.root().join("backups");
-        fs::create_dir_all(&fs::Disk::real(), &place)?;
-        let place = place.display().to_string();
+        let backup_dir = self.cluster.root().join("backups");
+        fs::create_dir_all(&fs::Disk::real(), &backup_dir)?;
+        let backup_dir = backup_dir.display().to_string();
         let command = |args: &[&str]| {
             let mut command = Command::from(stela()?);
             command.args(args).args(["--nameservers", self.cluster.nameservers()]);
             anyhow::Ok(command.kill_on_drop(true).output())
         };
-        let saved = command(&["backup", "create", "--to", &place])?.await?;
+        let saved = command(&["backup", "create", "--to", &backup_dir])?.await?;
         ensure!(saved.status.success(), "{saved:?}");
         let import = self.suspended("beside", &[]).await?;
-        let args = ["restore", "--from", &place, "--table", "db/texts", "--as", "db/restored"];
+        let args = ["restore", "--from", &backup_dir, "--table", "db/texts", "--as", "db/restored"];
         signal(&import, Signal::CONT)?;
         let restored = command(&args)?.await?;
         ensure!(restored.status.success(), "{restored:?}");
@@ -243,24 +262,24 @@ impl Drill {
         for at in self.cluster.of(Role::Tablet) {
             self.cluster.order(at, full).await?;
         }
-        let ended = Ended::of(import).await?;
+        let output = Ended::of(import).await?;
         for at in self.cluster.of(Role::Tablet) {
             self.cluster.order(at, Faults::default()).await?;
         }
-        ended.expect(1, "disk is full")?;
-        // Tablets notice the free space at their next look.
-        let begun = Instant::now();
+        output.expect(1, "disk is full")?;
+        // Tablets notice the free space only at their next disk check.
+        let started = Instant::now();
         loop {
-            let ended = Ended::of(self.import("full", &[])?).await?;
-            if !ended.1.contains("disk is full") || begun.elapsed() > LIMIT {
-                ended.expect(0, "complete")?;
+            let output = Ended::of(self.import("full", &[])?).await?;
+            if !output.1.contains("disk is full") || started.elapsed() > LIMIT {
+                output.expect(0, "complete")?;
                 return self.is_whole("full").await;
             }
         }
     }
 
     async fn users(&mut self) -> Result<()> {
-        println!("\na user has no right, or is removed");
+        println!("\na user lacks permission, or is removed");
         let user = async |client: &Client, name: &str, role: &str| {
             let request = ChangeUserRequest {
                 name: name.into(),
@@ -285,12 +304,13 @@ impl Drill {
         self.await_token(&mover, true).await?;
         self.client = root.clone();
         let import = self.suspended("users", &["--token", &mover]).await?;
-        let gone = ChangeUserRequest { name: "mover".into(), remove: true, ..Default::default() };
-        root.admin().change_user(gone).await?;
+        let removal =
+            ChangeUserRequest { name: "mover".into(), remove: true, ..Default::default() };
+        root.admin().change_user(removal).await?;
         self.await_token(&mover, false).await?;
         Ended::of(import).await?.expect(
             1,
-            "the token is wrong, or has ended; after the cure the same command goes on",
+            "the token is invalid or has expired; fix this, and run the same command to resume",
         )?;
         let mover = user(&root, "mover", "operator").await?;
         Ended::of(self.import("users", &["--token", &mover])?).await?.expect(0, "complete")?;
@@ -299,12 +319,12 @@ impl Drill {
 }
 
 async fn old_servers(dir: &std::path::Path) -> Result<()> {
-    println!("\nthe servers are of the first release");
+    println!("\nthe servers run the first release");
     let program = Some(other::binary(FIRST_RELEASE)?);
     let cluster = Cluster::start(&Setup { program, ..Setup::default() }).await?;
     let import = import(cluster.nameservers(), dir, "old", &[])?;
     Ended::of(import).await?.expect(1, "upgrade all servers")?;
     let tables = cluster.client().await?.tables(DB).await?;
-    ensure!(tables.is_empty(), "there are tables: {tables:?}");
+    ensure!(tables.is_empty(), "the rejected import created tables: {tables:?}");
     Ok(())
 }

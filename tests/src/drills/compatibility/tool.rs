@@ -1,13 +1,13 @@
-//! The operations tool that OpenMLDB ships, call by call: the commands that it runs (argument by argument, blanks
-//! included), how it parses their tables (by position), how it waits (for the last row of `showopstatus`), and what it
-//! posts.
+//! Emulates OpenMLDB's operations tool call by call. The drill runs the same commands (with identical arguments,
+//! including spaces), parses their tables by column position, waits on the last row of `showopstatus`, and sends the
+//! same POST requests.
 //!
-//! All seven of its operations run against three nameservers and four tablets: `recoverdata` with everything to repair,
-//! `scaleout` onto an empty tablet, `scalein`, `pre-upgrade` and `post-upgrade` around a restart, `showopstatus` and
-//! `showtablestatus`.
+//! All seven operations of the tool run against three nameservers and four tablets: `recoverdata` with every partition
+//! in need of repair, `scaleout` onto an empty tablet, `scalein`, `pre-upgrade` and `post-upgrade` around a restart,
+//! `showopstatus` and `showtablestatus`.
 //!
-//! Pass: each ends without an error, every replica is alive, every acknowledged row is there, and `auto_failover` has
-//! its former value.
+//! Pass: every operation succeeds, every replica is alive, every acknowledged row is readable, and `auto_failover` has
+//! its original value.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read as _, Write as _};
@@ -24,13 +24,13 @@ use crate::workload::{DB, create_table};
 
 const LIMIT: Duration = Duration::from_secs(60);
 const ROWS: usize = 200;
-/// The databases that the tool adds to those that it is shown.
+/// OpenMLDB's internal databases, which the tool adds to those that `showdb` lists.
 const INTERNAL: [&str; 3] = ["__INTERNAL_DB", "__PRE_AGG_DB", "INFORMATION_SCHEMA"];
 
 pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     let mut cluster = Cluster::start(&Setup { tablets: 4, ..Setup::default() }).await?;
     let client = cluster.client().await?;
-    // The last tablet must be empty at first.
+    // Keep the last tablet down while the tables are created, so that it starts out empty.
     let last = *cluster.of(Role::Tablet).last().context("no tablet")?;
     cluster.kill(last)?;
     await_offline(&client, &cluster.servers[last].endpoint).await?;
@@ -40,7 +40,8 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     cluster.await_ready(last).await?;
     let rows = write(&client).await?;
 
-    // With the switch off, restarted replicas are not recovered, so there is much to repair.
+    // With `auto_failover` off, restarted replicas are not recovered automatically, so `recoverdata` has to repair
+    // them.
     client.admin().conf_set("auto_failover", "false").await?;
     for at in cluster.of(Role::Tablet) {
         cluster.kill(at)?;
@@ -84,21 +85,24 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     println!("showtablestatus: {} tables", tool.show_table_status()?);
     whole(&client).await?;
     verify(&client, &rows).await?;
-    let switch = client.admin().conf_get("auto_failover").await?.rows;
-    ensure!(switch.iter().all(|r| r.value == "true"), "auto_failover is left as {switch:?}");
+    let auto_failover = client.admin().conf_get("auto_failover").await?.rows;
+    ensure!(
+        auto_failover.iter().all(|r| r.value == "true"),
+        "auto_failover is left as {auto_failover:?}"
+    );
     ensure!(cluster.panics().is_empty(), "a server panicked: {:?}", cluster.panics());
     println!("{} rows acknowledged and read back", rows.len());
     println!("{} commands and {} posts", tool.commands.get(), tool.posts.get());
     Ok(if repaired { Outcome::Pass } else { Outcome::Unknown })
 }
 
-/// Runs an operation as the tool does: with the switch off, and on again afterwards if it was on.
+/// Runs an operation as the tool does: disables `auto_failover`, and enables it again afterwards if it was on.
 async fn manage(
     tool: &Tool,
     name: &str,
     operation: impl AsyncFnOnce(&Tool) -> Result<()>,
 ) -> Result<()> {
-    let begun = Instant::now();
+    let started = Instant::now();
     let was_on = tool.ns("confget auto_failover", None)?.contains("true");
     if was_on {
         tool.ns("confset auto_failover false", None)?;
@@ -107,11 +111,11 @@ async fn manage(
     if was_on {
         tool.ns("confset auto_failover true", None)?;
     }
-    println!("{name}: done in {:.1?}", begun.elapsed());
+    println!("{name}: done in {:.1?}", started.elapsed());
     Ok(())
 }
 
-/// A row of `showtable`, by position.
+/// A row of `showtable`, parsed by column position.
 #[derive(Clone, Debug)]
 struct Row {
     tid: String,
@@ -122,7 +126,8 @@ struct Row {
     offset: u64,
 }
 
-/// A leadership that was moved: database, table, partition, where an extra replica is.
+/// A leadership that `pre-upgrade` moved: the database, table and partition, and the endpoint of the temporary replica
+/// if one was added.
 type Moved = (String, String, String, Option<String>);
 
 struct Tool {
@@ -140,8 +145,8 @@ impl Tool {
             commands: Default::default(),
             posts: Default::default(),
         };
-        let known = table(&this.zk("--cmd=showns")?);
-        let leader = known.iter().find(|r| r.get(2).is_some_and(|role| role == "leader"));
+        let nameservers = table(&this.zk("--cmd=showns")?);
+        let leader = nameservers.iter().find(|r| r.get(2).is_some_and(|role| role == "leader"));
         let leader = leader.context("connect OpenMLDB failed, get ns failed")?;
         ensure!(leader[1] == "-", "a real endpoint that was never set: {leader:?}");
         this.leader = leader[0].clone();
@@ -189,17 +194,17 @@ impl Tool {
     }
 
     fn databases(&self) -> Result<Vec<String>> {
-        let shown = table(&self.ns("showdb", None)?);
-        Ok(shown.into_iter().filter(|r| r.len() >= 2).map(|r| r[1].clone()).collect())
+        let rows = table(&self.ns("showdb", None)?);
+        Ok(rows.into_iter().filter(|r| r.len() >= 2).map(|r| r[1].clone()).collect())
     }
 
-    /// Returns all databases, beginning with the tool's own ones, which are never shown.
+    /// Returns all databases, starting with the internal ones, which `showdb` never lists.
     fn all_databases(&self) -> Result<Vec<String>> {
         let internal = INTERNAL.iter().map(|db| (*db).to_owned());
         Ok(internal.chain(self.databases()?).collect())
     }
 
-    /// Tables with their rows.
+    /// Returns the rows of `showtable`, grouped by table name.
     fn tables(&self, db: &str, name: &str) -> Result<BTreeMap<String, Vec<Row>>> {
         let mut tables: BTreeMap<String, Vec<Row>> = BTreeMap::new();
         for r in table(&self.ns(&format!("showtable {name}"), Some(db))?) {
@@ -220,11 +225,11 @@ impl Tool {
     }
 
     fn healthy(&self) -> Result<Vec<String>> {
-        let shown = table(&self.ns("showtablet", None)?);
-        Ok(shown.into_iter().filter(|r| r[2] == "kHealthy").map(|r| r[0].clone()).collect())
+        let rows = table(&self.ns("showtablet", None)?);
+        Ok(rows.into_iter().filter(|r| r[2] == "kHealthy").map(|r| r[0].clone()).collect())
     }
 
-    /// The mode and the state of each partition on a tablet.
+    /// Returns the mode and state of each partition on a tablet, keyed by `<tid>_<pid>`.
     fn status(
         &self,
         endpoint: &str,
@@ -242,9 +247,9 @@ impl Tool {
         Ok(rows.map(|r| (format!("{}_{}", r[0], r[1]), (r[3].clone(), r[4].clone()))).collect())
     }
 
-    /// Waits until the newest operation of a partition has ended.
+    /// Waits until the latest operation on a partition has finished.
     async fn wait_op(&self, db: &str, name: &str, pid: &str) -> Result<()> {
-        let begun = Instant::now();
+        let started = Instant::now();
         loop {
             let rows = table(&self.ns(&format!("showopstatus {name} {pid} "), Some(db))?);
             match rows.last().context("IndexError: no operation is shown")?[4].as_str() {
@@ -252,14 +257,21 @@ impl Tool {
                 "kFailed" => bail!("the operation failed: {:?}", rows.last()),
                 _ => return Ok(()),
             }
-            ensure!(begun.elapsed() < LIMIT, "the operation does not end: {:?}", rows.last());
+            ensure!(started.elapsed() < LIMIT, "the operation did not finish: {:?}", rows.last());
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }
 
-    async fn order(&self, cmd: &str, good: &str, db: &str, name: &str, pid: &str) -> Result<()> {
+    async fn order(
+        &self,
+        cmd: &str,
+        expected_output: &str,
+        db: &str,
+        name: &str,
+        pid: &str,
+    ) -> Result<()> {
         let text = self.ns(cmd, Some(db))?;
-        ensure!(text.contains(good), "{cmd}: {text}");
+        ensure!(text.contains(expected_output), "{cmd}: {text}");
         self.wait_op(db, name, pid).await
     }
 
@@ -280,17 +292,17 @@ impl Tool {
         src: &str,
         dst: &str,
     ) -> Result<()> {
-        let rows: Vec<Row> = self.tables(db, name)?.remove(name).context("the table is gone")?;
+        let rows: Vec<Row> = self.tables(db, name)?.remove(name).context("the table is missing")?;
         let rows: Vec<Row> = rows.into_iter().filter(|r| r.pid == pid).collect();
-        let sole = rows.len() == 1;
+        let is_sole_replica = rows.len() == 1;
         if rows.iter().any(|r| r.endpoint == src && r.leader) {
-            if sole {
+            if is_sole_replica {
                 let cmd = format!("addreplica {name} {pid} {dst}");
                 self.order(&cmd, "ok", db, name, pid).await?;
             }
-            self.change_leader(db, name, pid, if sole { dst } else { "auto" }).await?;
+            self.change_leader(db, name, pid, if is_sole_replica { dst } else { "auto" }).await?;
             self.recover(db, name, pid, src).await?;
-            if sole {
+            if is_sole_replica {
                 let cmd = format!("delreplica {name} {pid} {src}");
                 return self.order(&cmd, "ok", db, name, pid).await;
             }
@@ -309,13 +321,13 @@ impl Tool {
         Ok(())
     }
 
-    /// Returns whether everything is alive, and each tablet has the role that is shown.
+    /// Returns whether every replica is alive and its tablet reports the same role as `showtable`.
     fn is_healthy(&self, rows: &[Row]) -> Result<bool> {
         for row in rows {
             let status = self.status(&row.endpoint, "", "")?;
             let mode = if row.leader { "kTableLeader" } else { "kTableFollower" };
-            let there = status.get(&format!("{}_{}", row.tid, row.pid));
-            if !row.alive || there.is_none_or(|(is, _)| is != mode) {
+            let reported = status.get(&format!("{}_{}", row.tid, row.pid));
+            if !row.alive || reported.is_none_or(|(actual, _)| actual != mode) {
                 return Ok(false);
             }
         }
@@ -323,22 +335,22 @@ impl Tool {
     }
 
     async fn recover_one(&self, db: &str, name: &str) -> Result<()> {
-        let rows = self.tables(db, name)?.remove(name).context("the table is gone")?;
+        let rows = self.tables(db, name)?.remove(name).context("the table is missing")?;
         if self.is_healthy(&rows)? {
             return Ok(());
         }
         let body = serde_json::json!({"db": db, "name": name}).to_string();
-        let told = self.post(&self.leader, "/NameServer/ShowTable", &body)?;
-        let tables = told["table_info"].as_array().context("no table_info")?;
-        ensure!(told["code"] == 0 && tables.len() == 1, "{told}");
+        let reply = self.post(&self.leader, "/NameServer/ShowTable", &body)?;
+        let tables = reply["table_info"].as_array().context("no table_info")?;
+        ensure!(reply["code"] == 0 && tables.len() == 1, "{reply}");
         for partition in tables[0]["table_partition"].as_array().context("no partitions")? {
             let pid = partition["pid"].as_u64().context("no pid")?.to_string();
             let metas = partition["partition_meta"].as_array().context("no replicas")?;
             ensure!(metas.iter().all(|m| m["offset"].is_u64()), "KeyError: offset in {partition}");
-            let text =
+            let endpoint_of =
                 |m: &serde_json::Value| m["endpoint"].as_str().unwrap_or_default().to_owned();
             let Some(leader) = metas.iter().rfind(|m| m["is_leader"] == true) else { continue };
-            let (endpoint, tid) = (text(leader), rows[0].tid.clone());
+            let (endpoint, tid) = (endpoint_of(leader), rows[0].tid.clone());
             if !self.status(&endpoint, &tid, &pid)?.contains_key(&format!("{tid}_{pid}")) {
                 let body = format!(
                     r#"{{"table_meta": {{"name": "{name}", "tid": {tid}, "pid": {pid}, "ttl": 0, "seg_cnt": 8, "storage_mode": "kMemory"}}}}"#
@@ -349,8 +361,8 @@ impl Tool {
                 let cmd = format!("updatetablealive {name} {pid} {endpoint} yes");
                 ensure!(self.ns(&cmd, Some(db))?.contains("update ok"), "{cmd}");
             }
-            for other in metas.iter().map(text).filter(|e| *e != endpoint) {
-                let alive = metas.iter().any(|m| text(m) == other && m["is_alive"] != false);
+            for other in metas.iter().map(endpoint_of).filter(|e| *e != endpoint) {
+                let alive = metas.iter().any(|m| endpoint_of(m) == other && m["is_alive"] != false);
                 if alive {
                     let cmd = format!("updatetablealive {name} {pid} {other} no");
                     ensure!(self.ns(&cmd, Some(db))?.contains("update ok"), "{cmd}");
@@ -359,14 +371,14 @@ impl Tool {
                 ensure!(self.ns(&cmd, Some(db))?.contains("recover table ok"), "{cmd}");
             }
         }
-        let begun = Instant::now();
+        let started = Instant::now();
         loop {
             let ops = table(&self.ns(&format!("showopstatus {name}  "), Some(db))?);
-            let rows = self.tables(db, name)?.remove(name).context("the table is gone")?;
+            let rows = self.tables(db, name)?.remove(name).context("the table is missing")?;
             if ops.iter().all(|r| r[4] != "kDoing") && self.is_healthy(&rows)? {
                 return Ok(());
             }
-            ensure!(begun.elapsed() < LIMIT, "it is not healthy: {rows:?}");
+            ensure!(started.elapsed() < LIMIT, "the table is not healthy: {rows:?}");
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }
@@ -376,20 +388,23 @@ impl Tool {
             loop {
                 let endpoints = self.healthy()?;
                 let tables = self.tables(&db, "")?;
-                let holds = |e: &String| -> Vec<(&String, &String)> {
+                let partitions_on = |e: &String| -> Vec<(&String, &String)> {
                     let all =
                         tables.iter().flat_map(|(name, rows)| rows.iter().map(move |r| (name, r)));
                     all.filter(|(_, r)| r.endpoint == *e).map(|(name, r)| (name, &r.pid)).collect()
                 };
-                let most = endpoints.iter().max_by_key(|e| holds(e).len()).context("no tablet")?;
-                let least = endpoints.iter().min_by_key(|e| holds(e).len()).context("no tablet")?;
-                if holds(most).len() <= holds(least).len() + 1 {
+                let fullest =
+                    endpoints.iter().max_by_key(|e| partitions_on(e).len()).context("no tablet")?;
+                let emptiest =
+                    endpoints.iter().min_by_key(|e| partitions_on(e).len()).context("no tablet")?;
+                if partitions_on(fullest).len() <= partitions_on(emptiest).len() + 1 {
                     break;
                 }
-                let there: BTreeSet<_> = holds(least).into_iter().collect();
-                let mut movable = holds(most).into_iter().filter(|p| !there.contains(p));
+                let on_target: BTreeSet<_> = partitions_on(emptiest).into_iter().collect();
+                let mut movable =
+                    partitions_on(fullest).into_iter().filter(|p| !on_target.contains(p));
                 let (name, pid) = movable.next().context("IndexError: nothing can be moved")?;
-                self.migrate_partition(&db, name, pid, most, least).await?;
+                self.migrate_partition(&db, name, pid, fullest, emptiest).await?;
             }
         }
         Ok(())
@@ -403,10 +418,10 @@ impl Tool {
                     let tables = self.tables(&db, "")?;
                     let count =
                         |e: &String| tables.values().flatten().filter(|r| r.endpoint == *e).count();
-                    let has = |e: &String| {
+                    let has_replica = |e: &String| {
                         tables[&name].iter().any(|r| r.pid == row.pid && r.endpoint == *e)
                     };
-                    let to = remaining.iter().filter(|e| !has(e)).min_by_key(|e| count(e));
+                    let to = remaining.iter().filter(|e| !has_replica(e)).min_by_key(|e| count(e));
                     let to = to.context("can not find endpoint to migrate")?;
                     self.migrate_partition(&db, &name, &row.pid, leaving, to).await?;
                 }
@@ -426,9 +441,9 @@ impl Tool {
                         continue;
                     }
                     let _ = row.offset;
-                    let sole = rows.iter().filter(|r| r.pid == row.pid).count() == 1;
+                    let is_sole_replica = rows.iter().filter(|r| r.pid == row.pid).count() == 1;
                     let mut extra = None;
-                    if sole {
+                    if is_sole_replica {
                         let others = self.healthy()?.into_iter().filter(|e| e != endpoint);
                         let to = others.min().context("no other tablet")?;
                         let cmd = format!("addreplica {name} {} {to}", row.pid);
@@ -446,16 +461,16 @@ impl Tool {
     }
 
     async fn post_upgrade(&self, endpoint: &str, moved: &[Moved]) -> Result<()> {
-        let begun = Instant::now();
+        let started = Instant::now();
         for db in self.all_databases()? {
-            let open = |r: &Vec<String>| ["kInited", "kDoing"].contains(&r[4].as_str());
-            while table(&self.ns("showopstatus   ", Some(&db))?).iter().any(open) {
-                ensure!(begun.elapsed() < LIMIT, "operations do not end");
+            let is_pending = |r: &Vec<String>| ["kInited", "kDoing"].contains(&r[4].as_str());
+            while table(&self.ns("showopstatus   ", Some(&db))?).iter().any(is_pending) {
+                ensure!(started.elapsed() < LIMIT, "the operations did not finish");
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         }
         for (db, name, pid, extra) in moved {
-            let rows = self.tables(db, name)?.remove(name).context("the table is gone")?;
+            let rows = self.tables(db, name)?.remove(name).context("the table is missing")?;
             let key = format!("{}_{pid}", rows[0].tid);
             let status = self.status(endpoint, &rows[0].tid, pid)?;
             let (mode, _) = status.get(&key).context("the tablet does not list the partition")?;
@@ -475,7 +490,7 @@ impl Tool {
     }
 
     fn show_op_status(&self) -> Result<usize> {
-        let mut shown = 0;
+        let mut count = 0;
         for db in self.all_databases()? {
             for row in table(&self.ns("showopstatus   ", Some(&db))?) {
                 ensure!(row.len() == 10, "ValueError: a row of {} cells: {row:?}", row.len());
@@ -483,11 +498,11 @@ impl Tool {
                     !INTERNAL.contains(&db.as_str()),
                     "an operation of an unknown database: {row:?}"
                 );
-                shown += 1;
+                count += 1;
             }
         }
-        ensure!(shown > 0, "no operation is shown");
-        Ok(shown)
+        ensure!(count > 0, "no operation is shown");
+        Ok(count)
     }
 
     fn show_table_status(&self) -> Result<usize> {
@@ -495,26 +510,27 @@ impl Tool {
         ensure!(!text.contains("failed"), "{text}");
         let rows = table(&text);
         ensure!(rows.first().is_some_and(|r| r.len() == 14), "the header is {:?}", rows.first());
-        let kept = rows.iter().skip(1).filter(|r| [13, 14].contains(&r.len()));
-        let kept: Vec<_> = kept.collect();
-        ensure!(kept.len() == 2 && kept.iter().all(|r| r[8] == "0"), "{text}");
-        Ok(kept.len())
+        let tables = rows.iter().skip(1).filter(|r| [13, 14].contains(&r.len()));
+        let tables: Vec<_> = tables.collect();
+        ensure!(tables.len() == 2 && tables.iter().all(|r| r[8] == "0"), "{text}");
+        Ok(tables.len())
     }
 
-    /// Every nameserver must return the same as the leader. (The tool only asks the leader.)
+    /// Checks that a nameserver returns the same `ShowTable` reply as the leader. The tool itself only queries the
+    /// leader.
     async fn same_as_the_leader(&self, nameserver: &str) -> Result<()> {
-        let begun = Instant::now();
+        let started = Instant::now();
         let body = serde_json::json!({"db": DB, "name": "t"}).to_string();
         loop {
-            let told = self.post(nameserver, "/NameServer/ShowTable", &body)?;
-            let want = self.post(&self.leader, "/NameServer/ShowTable", &body)?;
-            if told == want && told["code"] == 0 {
+            let reply = self.post(nameserver, "/NameServer/ShowTable", &body)?;
+            let expected = self.post(&self.leader, "/NameServer/ShowTable", &body)?;
+            if reply == expected && reply["code"] == 0 {
                 return Ok(());
             }
-            // Reports of tablets may arrive between the two requests.
+            // Tablet reports may arrive between the two requests, so a mismatch is retried.
             ensure!(
-                begun.elapsed() < LIMIT,
-                "{nameserver} returns {told}, but the leader returns {want}"
+                started.elapsed() < LIMIT,
+                "{nameserver} returns {reply}, but the leader returns {expected}"
             );
         }
     }
@@ -529,21 +545,21 @@ impl Tool {
             "POST {path} HTTP/1.1\r\nHost: {endpoint}\r\nUser-Agent: python-requests/2.31.0\r\nAccept-Encoding: gzip, deflate\r\nAccept: */*\r\nConnection: close\r\nContent-type: application/json\r\nAuthorization: foo\r\nContent-Length: {}\r\n\r\n{body}",
             body.len()
         )?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer)?;
-        let (head, body) = answer.split_once("\r\n\r\n").context("no answer")?;
-        ensure!(head.starts_with("HTTP/1.1 200 "), "{answer}");
+        let mut response = String::new();
+        stream.read_to_string(&mut response)?;
+        let (head, body) = response.split_once("\r\n\r\n").context("no HTTP response")?;
+        ensure!(head.starts_with("HTTP/1.1 200 "), "{response}");
         Ok(serde_json::from_str(body)?)
     }
 }
 
-/// The rows after the first line of six dashes or more, split at spaces.
+/// Returns the rows after the first line of six or more dashes, split at whitespace.
 fn table(text: &str) -> Vec<Vec<String>> {
-    let (mut rows, mut on) = (Vec::new(), false);
+    let (mut rows, mut in_body) = (Vec::new(), false);
     for line in text.lines().map(str::trim_start) {
         if line.starts_with("------") {
-            on = true;
-        } else if on && !line.trim().is_empty() {
+            in_body = true;
+        } else if in_body && !line.trim().is_empty() {
             rows.push(line.split_whitespace().map(str::to_owned).collect());
         }
     }
@@ -574,39 +590,39 @@ async fn verify(client: &Client, rows: &[(&str, String)]) -> Result<()> {
     Ok(())
 }
 
-/// The number of replicas on each tablet.
+/// Returns the number of replicas on each tablet.
 async fn replicas(client: &Client) -> Result<BTreeMap<String, usize>> {
     let mut counts = BTreeMap::new();
-    let shown = client.admin().show_table(DB, "", false).await?.tables;
-    for replica in shown.iter().flat_map(|t| &t.partitions).flat_map(|p| &p.replicas) {
+    let tables = client.admin().show_table(DB, "", false).await?.tables;
+    for replica in tables.iter().flat_map(|t| &t.partitions).flat_map(|p| &p.replicas) {
         *counts.entry(replica.endpoint.clone()).or_default() += 1;
     }
     Ok(counts)
 }
 
 async fn whole(client: &Client) -> Result<()> {
-    let begun = Instant::now();
+    let started = Instant::now();
     loop {
-        let shown = client.admin().show_table(DB, "", false).await?.tables;
-        let good = |p: &stela_proto::nameserver::PartitionRow| {
+        let tables = client.admin().show_table(DB, "", false).await?.tables;
+        let is_healthy = |p: &stela_proto::nameserver::PartitionRow| {
             p.serving && p.replicas.iter().all(|r| r.alive)
         };
-        if shown.iter().flat_map(|t| &t.partitions).all(good) {
+        if tables.iter().flat_map(|t| &t.partitions).all(is_healthy) {
             return Ok(());
         }
-        ensure!(begun.elapsed() < LIMIT, "not whole: {shown:?}");
+        ensure!(started.elapsed() < LIMIT, "not fully replicated: {tables:?}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
 async fn await_offline(client: &Client, endpoint: &str) -> Result<()> {
-    let begun = Instant::now();
+    let started = Instant::now();
     loop {
         let tablets = client.admin().show_tablet().await?.tablets;
         if tablets.iter().any(|t| t.endpoint == endpoint && !t.healthy) {
             return Ok(());
         }
-        ensure!(begun.elapsed() < LIMIT, "{endpoint} is not called offline");
+        ensure!(started.elapsed() < LIMIT, "{endpoint} is not reported as offline");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }

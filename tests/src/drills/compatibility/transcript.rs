@@ -1,11 +1,12 @@
-//! The section "Downtime and Recovery" of the operators' document as two sessions in a terminal, compared with golden
-//! files: in automatic mode down to `showtable` after the failover, then the same commands through a pipe; and in
-//! manual mode to the end, with the one-click recovery and the manual data recovery after all replicas were down.
+//! Replays the section "Downtime and Recovery" of the operators' document as two terminal sessions, and compares them
+//! with golden files. The first session covers automatic mode up to `showtable` after the failover, and then runs
+//! `showtable` again through a pipe. The second covers manual mode to the end of the section, including the one-click
+//! recovery and the manual data recovery after all replicas were down.
 //!
-//! What differs from run to run is masked: endpoints become letters in the order in which they appear, and the columns
-//! with ids, ages, times and counts become `*`. Several blanks count as one, since the column widths depend on the
-//! endpoints. The ops of one failover are sorted: their order depends on which part detects first that a tablet is
-//! gone.
+//! Values that differ from run to run are masked: endpoints become letters in order of appearance, and the columns with
+//! ids, ages, times and counts become `*`. Consecutive spaces are collapsed, because the column widths depend on the
+//! endpoints. The operations of one failover are sorted, because their order depends on which component first detects
+//! that the tablet is down.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -42,7 +43,8 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     let client = cluster.client().await?;
     create_table(&client, "flow", 2, 3).await?;
     await_whole(&client, Duration::from_secs(30)).await?;
-    // A tablet whose disk was slow to create its replicas has left their in-sync sets and returned.
+    // A tablet that was slow to create its replicas may have left and rejoined their in-sync sets. Delete those
+    // operations, so that they do not appear in the transcript.
     await_ops(&client).await?;
     client.admin().delete_ops("done", "").await?;
     let shown = client.admin().show_table("drill", "flow", false).await?;
@@ -62,11 +64,11 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     command.arg("--zk_root_path=/openmldb");
     let mut terminal = Terminal::start(command)?;
     let mut text = terminal.until_prompt()?;
-    let mut say = |line: &str, text: &mut String| -> Result<String> {
+    let mut enter = |line: &str, text: &mut String| -> Result<String> {
         terminal.type_line(line)?;
-        let answer = terminal.until_prompt()?;
-        text.push_str(&answer);
-        Ok(answer)
+        let output = terminal.until_prompt()?;
+        text.push_str(&output);
+        Ok(output)
     };
     for line in [
         "use drill",
@@ -75,41 +77,42 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
         "confget auto_failover",
         "confset auto_failover true",
     ] {
-        say(line, &mut text)?;
+        enter(line, &mut text)?;
     }
-    say(&format!("offlineendpoint {victim}"), &mut text)?;
-    say("showtablet", &mut text)?;
-    say("showtable", &mut text)?;
-    let at = cluster.find(&victim).context("a tablet that is not ours")?;
+    enter(&format!("offlineendpoint {victim}"), &mut text)?;
+    enter("showtablet", &mut text)?;
+    enter("showtable", &mut text)?;
+    let at = cluster.find(&victim).context("unknown tablet")?;
     cluster.kill(at)?;
     await_failover(&client, &victim).await?;
     for line in ["showtablet", "showtable", "showopstatus"] {
-        say(line, &mut text)?;
+        enter(line, &mut text)?;
     }
 
     let mut endpoints = BTreeMap::new();
-    let got = mask(&text, &mut endpoints);
-    let mut kept = same("in a terminal", &got, GOLDEN);
+    let actual = mask(&text, &mut endpoints);
+    let mut passed = same("in a terminal", &actual, GOLDEN);
 
     let piped = pipe(&cluster, "use drill\nshowtable flow\n")?;
-    let got = mask(&piped, &mut endpoints);
+    let actual = mask(&piped, &mut endpoints);
     let table = after(GOLDEN, "> showtable", 2).unwrap_or_default();
-    let want = format!("ns leader: A\nUse database: drill\n{table}");
-    let got = got
+    let expected = format!("ns leader: A\nUse database: drill\n{table}");
+    let actual = actual
         .lines()
         .skip_while(|l| l.starts_with("Welcome"))
         .map(|l| format!("{l}\n"))
         .collect::<String>();
-    kept &= same("through a pipe", &got, &want);
+    passed &= same("through a pipe", &actual, &expected);
     cluster.launch(at)?;
     cluster.await_ready(at).await?;
     await_whole(&client, Duration::from_secs(30)).await?;
-    kept &= manual_mode(&mut cluster, &client).await?;
+    passed &= manual_mode(&mut cluster, &client).await?;
     ensure!(cluster.panics().is_empty(), "a server panicked: {:?}", cluster.panics());
-    Ok(if kept { Outcome::Pass } else { Outcome::Fail })
+    Ok(if passed { Outcome::Pass } else { Outcome::Fail })
 }
 
-/// The commands of the document in manual mode.
+/// Runs the document's commands for manual mode. Returns whether the transcript matches and the one-click recovery
+/// succeeded.
 async fn manual_mode(cluster: &mut Cluster, client: &Client) -> Result<bool> {
     let leader = |partition: &PartitionRow| {
         let leader = partition.replicas.iter().find(|r| r.leader && r.alive);
@@ -121,50 +124,50 @@ async fn manual_mode(cluster: &mut Cluster, client: &Client) -> Result<bool> {
     let mut terminal = Terminal::start(command)?;
     terminal.until_prompt()?;
     let mut text = String::new();
-    let mut say = |line: String, text: &mut String| -> Result<()> {
+    let mut enter = |line: String, text: &mut String| -> Result<()> {
         terminal.type_line(&line)?;
         text.push_str(&terminal.until_prompt()?);
         Ok(())
     };
-    say("use drill".into(), &mut text)?;
-    // Removes the operations of the other session.
+    enter("use drill".into(), &mut text)?;
+    // Delete the operations of the previous session.
     client.admin().delete_ops("done", "").await?;
     let before = partitions(client).await?;
     let (victim, follower) = (leader(&before[0]), leader(&before[1]));
     ensure!(victim != follower, "one tablet leads both partitions");
-    say("confset auto_failover false".into(), &mut text)?;
+    enter("confset auto_failover false".into(), &mut text)?;
 
     aside(&mut text, "# a node fails");
-    let at = cluster.find(&victim).context("a tablet that is not ours")?;
+    let at = cluster.find(&victim).context("unknown tablet")?;
     cluster.kill(at)?;
-    await_that(client, "the other partition goes on without it", |p| {
+    await_that(client, "the other partition serves without the failed node", |p| {
         p[1].serving && p[1].replicas.iter().all(|r| r.in_sync != (r.endpoint == victim))
     })
     .await?;
-    // The leader may notice this before the nameservers do.
+    // The partition leader may detect the failure before the nameservers do.
     await_offline(client, &victim).await?;
-    say("showtablet".into(), &mut text)?;
-    say(format!("offlineendpoint {victim}"), &mut text)?;
+    enter("showtablet".into(), &mut text)?;
+    enter(format!("offlineendpoint {victim}"), &mut text)?;
     await_ops(client).await?;
-    await_that(client, "both are led", |p| p.iter().all(|p| p.serving)).await?;
-    say("showtable".into(), &mut text)?;
-    say("changeleader flow 0".into(), &mut text)?;
-    say(format!("recoverendpoint {victim}"), &mut text)?;
+    await_that(client, "both partitions are serving", |p| p.iter().all(|p| p.serving)).await?;
+    enter("showtable".into(), &mut text)?;
+    enter("changeleader flow 0".into(), &mut text)?;
+    enter(format!("recoverendpoint {victim}"), &mut text)?;
 
     aside(&mut text, "# the node has recovered");
     cluster.launch(at)?;
     cluster.await_ready(at).await?;
-    say("showtablet".into(), &mut text)?;
-    say(format!("recoverendpoint {victim}"), &mut text)?;
+    enter("showtablet".into(), &mut text)?;
+    enter(format!("recoverendpoint {victim}"), &mut text)?;
     await_ops(client).await?;
     await_whole(client, Duration::from_secs(30)).await?;
-    say("showopstatus".into(), &mut text)?;
-    say("showtable".into(), &mut text)?;
-    say(format!("recovertable flow 0 {victim}"), &mut text)?;
+    enter("showopstatus".into(), &mut text)?;
+    enter("showtable".into(), &mut text)?;
+    enter(format!("recovertable flow 0 {victim}"), &mut text)?;
 
     aside(&mut text, "# one-click recovery");
     restart_tablets(cluster).await?;
-    say("showtable".into(), &mut text)?;
+    enter("showtable".into(), &mut text)?;
     let output = Command::new(std::env::current_exe()?)
         .args([AS_STELA, "ops", "recoverdata", "--wait", "--nameservers", cluster.nameservers()])
         .stderr(Stdio::null())
@@ -174,39 +177,39 @@ async fn manual_mode(cluster: &mut Cluster, client: &Client) -> Result<bool> {
         &mut text,
         &format!("$ ops recoverdata --wait\nstatus {}", output.status.code().unwrap_or(-1)),
     );
-    say("showtable".into(), &mut text)?;
-    say("confget auto_failover".into(), &mut text)?;
+    enter("showtable".into(), &mut text)?;
+    enter("confget auto_failover".into(), &mut text)?;
 
     aside(&mut text, "# manual data recovery");
     restart_tablets(cluster).await?;
-    say("showtable flow".into(), &mut text)?;
+    enter("showtable flow".into(), &mut text)?;
     let tablets: Vec<String> = before[0].replicas.iter().map(|r| r.endpoint.clone()).collect();
     for tablet in &tablets {
-        say(format!("updatetablealive flow * {tablet} no"), &mut text)?;
+        enter(format!("updatetablealive flow * {tablet} no"), &mut text)?;
     }
     let tid = client.table("drill", "flow").await?.tid();
     for (pid, leader) in [(0, &tablets[1]), (1, &tablets[2])] {
         for line in
             [format!("loadtable flow {tid} {pid} 144000 8"), format!("gettablestatus {tid} {pid}")]
         {
-            let shown = line.replace(&format!(" {tid} "), " TID ");
+            let masked_line = line.replace(&format!(" {tid} "), " TID ");
             let printed = tablet_client(leader, &line)?;
-            aside(&mut text, &format!("$ client {leader} {shown}\n{}", printed.trim_end()));
+            aside(&mut text, &format!("$ client {leader} {masked_line}\n{}", printed.trim_end()));
         }
-        say(format!("updatetablealive flow {pid} {leader} yes"), &mut text)?;
+        enter(format!("updatetablealive flow {pid} {leader} yes"), &mut text)?;
         for other in tablets.iter().filter(|t| *t != leader) {
-            say(format!("recovertable flow {pid} {other}"), &mut text)?;
+            enter(format!("recovertable flow {pid} {other}"), &mut text)?;
         }
     }
     await_ops(client).await?;
     await_whole(client, Duration::from_secs(30)).await?;
-    say("showtable flow".into(), &mut text)?;
-    say("confset auto_failover true".into(), &mut text)?;
-    let got = mask(&text, &mut BTreeMap::new());
-    Ok(same("in manual mode", &got, MANUAL) && finished)
+    enter("showtable flow".into(), &mut text)?;
+    enter("confset auto_failover true".into(), &mut text)?;
+    let actual = mask(&text, &mut BTreeMap::new());
+    Ok(same("in manual mode", &actual, MANUAL) && finished)
 }
 
-/// Inserts lines that do not come from the terminal before its prompt.
+/// Inserts lines that do not come from the terminal into the transcript, before the last prompt.
 fn aside(text: &mut String, lines: &str) {
     let prompt = text.rfind('\n').map_or(0, |at| at + 1);
     text.insert_str(prompt, &format!("{lines}\n"));
@@ -219,7 +222,7 @@ async fn partitions(client: &Client) -> Result<Vec<PartitionRow>> {
 
 async fn await_that(
     client: &Client,
-    what: &str,
+    description: &str,
     holds: impl Fn(&[PartitionRow]) -> bool,
 ) -> Result<()> {
     let deadline = std::time::Instant::now() + Duration::from_secs(30);
@@ -230,7 +233,7 @@ async fn await_that(
         }
         ensure!(
             std::time::Instant::now() < deadline,
-            "it does not come true that {what}: {partitions:?}"
+            "timed out waiting until {description}: {partitions:?}"
         );
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
@@ -254,12 +257,12 @@ async fn await_ops(client: &Client) -> Result<()> {
     loop {
         let ops = client.admin().show_op_status("", "", None).await?.ops;
         let Some(op) = ops.iter().find(|op| op.end_time == 0) else { return Ok(()) };
-        ensure!(std::time::Instant::now() < deadline, "{op:?} does not end");
+        ensure!(std::time::Instant::now() < deadline, "{op:?} did not finish");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
 
-/// Restarts all tablets at the same time, as after a power cut.
+/// Restarts all tablets at the same time, as after a power failure.
 async fn restart_tablets(cluster: &mut Cluster) -> Result<()> {
     for at in cluster.of(Role::Tablet) {
         cluster.kill(at)?;
@@ -267,7 +270,7 @@ async fn restart_tablets(cluster: &mut Cluster) -> Result<()> {
     cluster.launch_all().await
 }
 
-/// A command of the tablet's client, in the layout that the document shows.
+/// Runs a command of the tablet client and returns its output, in the layout that the document shows.
 fn tablet_client(endpoint: &str, line: &str) -> Result<String> {
     let output = Command::new(std::env::current_exe()?)
         .args([AS_STELA, "--role=client", "--interactive=false", "--layout=classic"])
@@ -307,10 +310,14 @@ fn pipe(cluster: &Cluster, lines: &str) -> Result<String> {
     Ok(String::from_utf8(child.wait_with_output()?.stdout)?)
 }
 
-/// The part of `text` between the `nth` line that ends with `word` and the next prompt.
-fn after(text: &str, word: &str, nth: usize) -> Option<String> {
-    let at =
-        text.lines().enumerate().filter(|(_, l)| l.ends_with(word)).map(|(n, _)| n).nth(nth - 1)?;
+/// Returns the lines of `text` between the `nth` line that ends with `suffix` and the next prompt.
+fn after(text: &str, suffix: &str, nth: usize) -> Option<String> {
+    let at = text
+        .lines()
+        .enumerate()
+        .filter(|(_, l)| l.ends_with(suffix))
+        .map(|(n, _)| n)
+        .nth(nth - 1)?;
     Some(
         text.lines()
             .skip(at + 1)
@@ -320,15 +327,16 @@ fn after(text: &str, word: &str, nth: usize) -> Option<String> {
     )
 }
 
-fn same(what: &str, got: &str, want: &str) -> bool {
-    if got == want {
-        println!("{what}: as in the document ({} lines)", got.lines().count());
+fn same(label: &str, actual: &str, expected: &str) -> bool {
+    if actual == expected {
+        println!("{label}: as in the document ({} lines)", actual.lines().count());
         return true;
     }
-    println!("{what}: DIFFERS");
-    let (got, want): (Vec<_>, Vec<_>) = (got.lines().collect(), want.lines().collect());
-    for n in 0..got.len().max(want.len()) {
-        let (g, w) = (got.get(n).copied().unwrap_or(""), want.get(n).copied().unwrap_or(""));
+    println!("{label}: DIFFERS");
+    let (actual, expected): (Vec<_>, Vec<_>) =
+        (actual.lines().collect(), expected.lines().collect());
+    for n in 0..actual.len().max(expected.len()) {
+        let (g, w) = (actual.get(n).copied().unwrap_or(""), expected.get(n).copied().unwrap_or(""));
         if g == w {
             println!("    {g}");
         } else {
@@ -341,12 +349,12 @@ fn same(what: &str, got: &str, want: &str) -> bool {
 fn mask(text: &str, endpoints: &mut BTreeMap<String, char>) -> String {
     let mut header: Vec<String> = Vec::new();
     let mut rows: Vec<String> = Vec::new();
-    let mut before = String::new();
+    let mut previous_line = String::new();
     let mut out = String::new();
     for line in text.lines().chain([""]) {
         let tokens: Vec<&str> = line.split_whitespace().collect();
         if line.starts_with("------") {
-            header = before.split_whitespace().map(Into::into).collect();
+            header = previous_line.split_whitespace().map(Into::into).collect();
             out.push_str("---\n");
         } else if tokens.is_empty() || line.contains("> ") || !line.starts_with("  ") {
             if header.first().is_some_and(|h| h == "op_id") {
@@ -380,18 +388,18 @@ fn mask(text: &str, endpoints: &mut BTreeMap<String, char>) -> String {
                 rows.push(cells.join(" "));
             }
         }
-        before = line.into();
+        previous_line = line.into();
     }
     out
 }
 
 fn endpoint(token: &str, endpoints: &mut BTreeMap<String, char>) -> String {
-    let is = token.split_once(':').is_some_and(|(ip, port)| {
+    let is_endpoint = token.split_once(':').is_some_and(|(ip, port)| {
         ip.split('.').count() == 4
             && ip.chars().all(|c| c.is_ascii_digit() || c == '.')
             && port.parse::<u16>().is_ok()
     });
-    if !is {
+    if !is_endpoint {
         return token.into();
     }
     let next = char::from(b'A' + u8::try_from(endpoints.len()).unwrap_or(25));

@@ -1,8 +1,8 @@
-//! Programs write, watch and count while leaders are killed ([`programs`](crate::drills::programs)). The first program of the
-//! README runs as well.
+//! Client applications write, watch and increment counters while leaders are killed
+//! ([`programs`](crate::drills::programs)). The drill also runs the first example of the README.
 //!
-//! Pass: every acknowledged row is there once, none is there twice; a watch of the whole table has reported each row
-//! once, and those of a key in order; the counters are the number of their increments.
+//! Pass: every acknowledged row is stored, and no row is duplicated. A watch on the entire table reports each row
+//! exactly once, in order for each key. Each counter equals the number of its increments.
 
 use std::time::{Duration, Instant};
 
@@ -26,16 +26,16 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let nameservers = cluster.nameservers().to_owned();
     readme::main(&nameservers)
         .await
-        .map_err(|e| anyhow::anyhow!("the program of the README: {e}"))?;
+        .map_err(|e| anyhow::anyhow!("the README example failed: {e}"))?;
     let client = cluster.client().await?;
     let endpoints = cluster.servers.iter().map(|s| s.endpoint.clone()).collect();
     let programs = Programs::start(&client, endpoints, Duration::ZERO, None).await?;
 
-    let (began, mut kills) = (Instant::now(), 0);
-    while plan.goes_on(kills, began.elapsed(), 30) {
+    let (started, mut kills) = (Instant::now(), 0);
+    while plan.goes_on(kills, started.elapsed(), 30) {
         kills += 1;
         let (endpoint, led) = busiest_leader(&client, TABLE).await?;
-        let at = cluster.find(&endpoint).context("a tablet that is not ours")?;
+        let at = cluster.find(&endpoint).context("the leader is not a tablet of this cluster")?;
         println!("kill {kills} of {endpoint}, which led {} partitions", led.len());
         cluster.kill(at)?;
         tokio::time::sleep(AWAY).await;
@@ -43,7 +43,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         cluster.await_ready(at).await?;
         await_whole(&client, WHOLE).await?;
     }
-    let mut found = programs.finish().await?;
-    found.verdicts.push(("no server panicked", cluster.panics()));
-    Ok(found.judge())
+    let mut findings = programs.finish().await?;
+    findings.verdicts.push(("no server panicked", cluster.panics()));
+    Ok(findings.judge())
 }

@@ -1,8 +1,9 @@
-//! The clock of one server is wrong, each server in turn: wall time an hour ahead or behind, wall time that jumps by
-//! half a second ten times a second, all clocks 5 % too fast or too slow.
+//! Skews the clock of one server per round, either the leading nameserver or the tablet that leads the most partitions.
+//! The wall clock runs an hour ahead, runs an hour behind, or jumps by half a second ten times per second; or all
+//! clocks of the server run 5 % too fast or too slow.
 //!
-//! Pass: nothing lost, no stale read, and leases are unaffected: no election, and no partition stops. Rows that do not
-//! expire by the right time are on every replica at the end.
+//! Pass: no write is lost and no read is stale. Leases are unaffected, so there is no election and no partition stalls.
+//! Rows that have not expired by the correct time are still on every replica at the end.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,25 +23,25 @@ use crate::faults::{Clock, Faults};
 use crate::workload::{DB, plain};
 
 const HOUR: i64 = 3_600_000;
-/// How long each clock is wrong: longer than two leases.
+/// How long each skew lasts. This is longer than two leases.
 const WRONG: Duration = Duration::from_secs(5);
-/// How many rows are put that expire in half an hour: a clock that is an hour ahead must not remove them.
+/// The number of rows written with a TTL of half an hour. A clock that is an hour ahead must not expire them.
 const PERISHABLE: u64 = 20;
-/// The longest pause of a partition. The loss of a lease would cause a longer one.
+/// The longest allowed pause in the writes to a partition. Losing a lease would cause a longer pause.
 const PAUSE: Duration = Duration::from_millis(1500);
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let setup = Setup { faults: true, ..Setup::default() };
     let mut stage = Stage::begin(plan, Scene { setup, ..Scene::default() }).await?;
-    let perishable = put_perishable(&stage).await?;
-    let (before, began) = (epochs(&stage).await?, Instant::now());
-    let right = Clock::default();
+    let expiring = put_perishable(&stage).await?;
+    let (before, started) = (epochs(&stage).await?, Instant::now());
+    let accurate = Clock::default();
     let clocks = [
-        ("an hour ahead", Clock { offset_ms: HOUR, ..right }),
-        ("an hour behind", Clock { offset_ms: -HOUR, ..right }),
-        ("jumping by half a second", Clock { strobe_ms: 500, ..right }),
-        ("5 % too fast", Clock { rate_ppm: 50_000, ..right }),
-        ("5 % too slow", Clock { rate_ppm: -50_000, ..right }),
+        ("an hour ahead", Clock { offset_ms: HOUR, ..accurate }),
+        ("an hour behind", Clock { offset_ms: -HOUR, ..accurate }),
+        ("jumping by half a second", Clock { strobe_ms: 500, ..accurate }),
+        ("5 % too fast", Clock { rate_ppm: 50_000, ..accurate }),
+        ("5 % too slow", Clock { rate_ppm: -50_000, ..accurate }),
     ];
     let mut rounds = 0;
     while plan.goes_on(rounds, stage.elapsed(), 60) {
@@ -51,21 +52,21 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         } else {
             stage.busiest().await?.0
         };
-        let wrong = Instant::now();
+        let skewed_at = Instant::now();
         stage.cluster.order(at, Faults { clock, ..Faults::default() }).await?;
         tokio::time::sleep(WRONG).await;
-        let pause = stage.load.tally.lock().longest_pause(wrong, Instant::now());
+        let pause = stage.load.tally.lock().longest_pause(skewed_at, Instant::now());
         stage.cluster.order(at, Faults::default()).await?;
-        let who = &stage.cluster.servers[at];
+        let server = &stage.cluster.servers[at];
         println!(
             "round {rounds}: {:?} {} is {name}: longest pause {pause:.3?}",
-            who.role, who.endpoint
+            server.role, server.endpoint
         );
     }
-    let pause = stage.load.tally.lock().longest_pause(began, Instant::now());
+    let pause = stage.load.tally.lock().longest_pause(started, Instant::now());
     let promises = [
         Promise::new("no election", epochs(&stage).await? == before),
-        Promise::new("no row expires by a wrong clock", are_there(&stage, &perishable).await?),
+        Promise::new("no row expires by a wrong clock", are_there(&stage, &expiring).await?),
         Promise::within("pause of a partition", pause, PAUSE),
     ];
     stage.conclude(&promises).await
@@ -82,7 +83,7 @@ async fn put_perishable(stage: &Stage) -> Result<Arc<TableHandle>> {
     Ok(table)
 }
 
-/// Whether every replica has all rows of the table.
+/// Returns whether every replica has all rows of the table.
 async fn are_there(stage: &Stage, table: &TableHandle) -> Result<bool> {
     for endpoint in table.replicas(0) {
         let found = stage.client.scan_at(&endpoint, table, 0, b"k", Range::default()).await?;
@@ -94,7 +95,7 @@ async fn are_there(stage: &Stage, table: &TableHandle) -> Result<bool> {
     Ok(true)
 }
 
-/// The epoch of every partition.
+/// Returns the epoch of every partition.
 async fn epochs(stage: &Stage) -> Result<BTreeMap<(&'static str, u32), u64>> {
     let mut epochs = BTreeMap::new();
     for table in TABLES {

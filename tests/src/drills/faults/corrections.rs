@@ -1,11 +1,12 @@
-//! Readings of sensors are corrected by several programs at a time, in a table that keeps one row for a sensor and a time.
-//! A sensor may then be in another city. Meanwhile a leader is killed, another tablet loses its disk, and two more indexes
-//! are added. Then the table is backed up and restored beside itself.
+//! Several clients concurrently overwrite sensor readings in a table that keeps one row per sensor and timestamp. A
+//! correction may move a reading to another city, which changes its key in a secondary index. Meanwhile a leader is
+//! killed, another tablet loses its disk, and two indexes are added. Finally the table is backed up and restored under
+//! another name.
 //!
-//! Writes are also given up at any step, and followed by another one for each sensor and time.
+//! The drill also cancels writes at random points, and then overwrites the row of every sensor and timestamp.
 //!
-//! Pass: every sensor has one row for each time that was acknowledged, each index has the same rows as the first, and so
-//! has every replica and the restored table. A request that is repeated under its id does not undo a later correction.
+//! Pass: every sensor has exactly one row for each acknowledged timestamp. All indexes, all replicas and the restored
+//! table contain the same rows. Retrying a request with the same request id does not undo a later correction.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::IntoFuture as _;
@@ -31,12 +32,13 @@ const TABLE: &str = "corrected";
 const WRITERS: usize = 8;
 const SENSORS: u64 = 12;
 const TIMES: u64 = 6;
-/// The first of them, ms since 1970.
+/// The first timestamp, in milliseconds since the Unix epoch.
 const FIRST: u64 = 1_800_000_000_000;
+/// The number of distinct cities, and of distinct sites.
 const PLACES: u64 = 5;
-/// How many rows are written before and after each step.
+/// The number of rows written before and after each step.
 const WRITES_BETWEEN_STEPS: u64 = 100;
-/// How long a write that was given up may still be under way. Nothing tells when it has ended.
+/// How long a cancelled write may still be in flight. The client cannot observe when it completes.
 const UNDER_WAY: Duration = Duration::from_secs(3);
 const WHOLE: Duration = Duration::from_secs(60);
 
@@ -115,109 +117,123 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
 
     let table = client.table(DB, TABLE).await?;
     await_whole(&client, WHOLE).await?;
-    let mut wrong = differences(&cluster, &client, &table, &written).await?;
-    let ended = interrupt(&cluster, &next).await?;
-    println!("{ended} writes were given up, and followed by others");
-    for (place, numbers) in &mut written {
+    let mut violations = differences(&cluster, &client, &table, &written).await?;
+    let cancelled = interrupt(&cluster, &next).await?;
+    println!("{cancelled} writes were given up, and followed by others");
+    for (row_id, numbers) in &mut written {
         let n = next.fetch_add(1, Ordering::Relaxed);
-        let reading = Reading { sensor: place.0.clone(), at: place.1, ..Reading::random(n) };
+        let reading = Reading { sensor: row_id.0.clone(), at: row_id.1, ..Reading::random(n) };
         table.put(&reading).await?;
         *numbers = BTreeSet::from([n]);
     }
     await_whole(&client, WHOLE).await?;
-    wrong.extend(differences(&cluster, &client, &table, &written).await?);
-    wrong.extend(repeat(&table).await?);
+    violations.extend(differences(&cluster, &client, &table, &written).await?);
+    violations.extend(repeat(&table).await?);
 
     let rows = found(&client, &table, "by_sensor", None).await?;
     let to = home.path().to_string_lossy().into_owned();
     stela_runs(&cluster, &["backup", "create", "--to", &to]).await?;
-    let (of, name) = (format!("{DB}/{TABLE}"), format!("{TABLE}_before"));
-    stela_runs(&cluster, &["restore", "--from", &to, "--table", &of, "--as", &name]).await?;
+    let (source, name) = (format!("{DB}/{TABLE}"), format!("{TABLE}_before"));
+    stela_runs(&cluster, &["restore", "--from", &to, "--table", &source, "--as", &name]).await?;
     let restored = client.table(DB, &name).await?;
     for index in ["by_sensor", "by_city", "by_site"] {
-        let there = found(&client, &restored, index, None).await?;
-        wrong.extend(compare(&format!("{index} of the restored table"), &rows, &there));
+        let restored_rows = found(&client, &restored, index, None).await?;
+        violations.extend(compare(
+            &format!("{index} of the restored table"),
+            &rows,
+            &restored_rows,
+        ));
     }
-    wrong.extend(cluster.panics());
-    wrong.iter().take(20).for_each(|wrong| println!("  {wrong}"));
-    Ok(match wrong.is_empty() {
+    violations.extend(cluster.panics());
+    violations.iter().take(20).for_each(|violations| println!("  {violations}"));
+    Ok(match violations.is_empty() {
         false => Outcome::Fail,
         true if count < 300 => Outcome::Unknown,
         true => Outcome::Pass,
     })
 }
 
-/// Waits until the writers have taken further numbers from `next`, one for each write.
+/// Waits until the writers have started [`WRITES_BETWEEN_STEPS`] more writes. Each write takes one number from `next`.
 async fn writers_go_on(next: &AtomicU64) -> Result<()> {
-    let (begun, enough) = (Instant::now(), next.load(Ordering::Relaxed) + WRITES_BETWEEN_STEPS);
+    let (started, enough) = (Instant::now(), next.load(Ordering::Relaxed) + WRITES_BETWEEN_STEPS);
     while next.load(Ordering::Relaxed) < enough {
-        ensure!(begun.elapsed() < WHOLE, "the writers stand still");
+        ensure!(started.elapsed() < WHOLE, "the writers are not making progress");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     Ok(())
 }
 
-/// Adds an index. Returns after what time it has all rows.
+/// Adds an index, and returns how long its backfill took.
 async fn add(client: &Client, name: &str, column: &str) -> Result<Duration> {
     let table = TableName { db: DB.into(), name: TABLE.into(), tid: 0 };
     let index = Index { ts: Some("at".into()), ..Index::new(name, &[column]) };
     client.admin().alter_table(table, Change::AddIndex((&index).into())).await?;
-    let begun = Instant::now();
+    let started = Instant::now();
     while client.table(DB, TABLE).await?.schema().filling().is_some() {
-        ensure!(begun.elapsed() < WHOLE, "{name} is not filled after {WHOLE:?}");
+        ensure!(
+            started.elapsed() < WHOLE,
+            "the backfill of index {name} has not finished after {WHOLE:?}"
+        );
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    Ok(begun.elapsed())
+    Ok(started.elapsed())
 }
 
-/// What is wrong with the rows, if these were written.
+/// Checks the stored rows against `written`, and compares them across all indexes and replicas. Returns the mismatches.
 async fn differences(
     cluster: &Cluster,
     client: &Client,
     table: &TableHandle,
     written: &BTreeMap<(String, u64), BTreeSet<u64>>,
 ) -> Result<Vec<String>> {
-    let mut wrong = Vec::new();
+    let mut mismatches = Vec::new();
     let rows = found(client, table, "by_sensor", None).await?;
-    for (place, rows) in &rows {
-        let known = written.get(place);
-        if rows.len() != 1 || !known.is_some_and(|known| known.contains(&rows[0].n)) {
-            wrong.push(format!("{place:?} has {rows:?}"));
+    for (row_id, rows) in &rows {
+        let acknowledged = written.get(row_id);
+        if rows.len() != 1
+            || !acknowledged.is_some_and(|acknowledged| acknowledged.contains(&rows[0].n))
+        {
+            mismatches.push(format!("{row_id:?} has {rows:?}"));
         }
     }
     if rows.len() != written.len() {
-        wrong.push(format!("{} places have rows, {} were written", rows.len(), written.len()));
+        mismatches.push(format!(
+            "{} pairs of sensor and timestamp have rows, but {} were written",
+            rows.len(),
+            written.len()
+        ));
     }
     let tablets = cluster.of(Role::Tablet).into_iter();
     let endpoints = tablets.map(|at| Some(cluster.servers[at].endpoint.clone()));
     for endpoint in [None].into_iter().chain(endpoints) {
         for index in ["by_sensor", "by_city", "by_site"] {
-            let there = found(client, table, index, endpoint.as_deref()).await?;
-            wrong.extend(compare(&format!("{index} of {endpoint:?}"), &rows, &there));
+            let actual = found(client, table, index, endpoint.as_deref()).await?;
+            mismatches.extend(compare(&format!("{index} of {endpoint:?}"), &rows, &actual));
         }
     }
-    Ok(wrong)
+    Ok(mismatches)
 }
 
-/// Gives up writes at any step. Returns how many.
+/// Starts writes with random short timeouts, so that they are cancelled at arbitrary steps. Returns the number of
+/// cancelled writes.
 async fn interrupt(cluster: &Cluster, next: &AtomicU64) -> Result<usize> {
     let table = cluster.client().await?.table(DB, TABLE).await?;
-    let mut ended = 0;
+    let mut cancelled = 0;
     for _ in 0..150 {
         let reading = Reading::random(next.fetch_add(1, Ordering::Relaxed));
-        let patience = Duration::from_micros(rand::rng().random_range(0..120_000));
-        ended += usize::from(
-            tokio::time::timeout(patience, table.put(&reading).into_future()).await.is_err(),
+        let time_limit = Duration::from_micros(rand::rng().random_range(0..120_000));
+        cancelled += usize::from(
+            tokio::time::timeout(time_limit, table.put(&reading).into_future()).await.is_err(),
         );
     }
-    // What is under way arrives.
+    // Let the writes that are still in flight complete.
     tokio::time::sleep(UNDER_WAY).await;
-    Ok(ended)
+    Ok(cancelled)
 }
 
-/// Creates the table, once the format level allows it.
+/// Creates the table, retrying until the format level of the cluster is high enough.
 async fn create(client: &Client) -> Result<()> {
-    let begun = Instant::now();
+    let started = Instant::now();
     loop {
         let table = NewTable::new(TABLE)
             .in_db(DB)
@@ -230,7 +246,7 @@ async fn create(client: &Client) -> Result<()> {
             .partitions(1)
             .replace(Replace::Time);
         match client.create_table(table).await {
-            Err(e) if e.code == Code::LevelTooLow && begun.elapsed() < WHOLE => {
+            Err(e) if e.code == Code::LevelTooLow && started.elapsed() < WHOLE => {
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
             done => return Ok(done?),
@@ -238,7 +254,7 @@ async fn create(client: &Client) -> Result<()> {
     }
 }
 
-/// Writes readings until it is stopped, and returns them. One whose outcome is unknown is put again.
+/// Writes readings until `stop` is set, and returns them. A write whose outcome is unknown is retried.
 async fn write(
     table: Arc<TableHandle>,
     stop: Arc<AtomicBool>,
@@ -246,13 +262,16 @@ async fn write(
 ) -> Result<Vec<Reading>> {
     let mut written = Vec::new();
     while !stop.load(Ordering::Relaxed) {
-        let some = rand::rng().random_range(1..4);
-        let readings: Vec<Reading> =
-            (0..some).map(|_| Reading::random(next.fetch_add(1, Ordering::Relaxed))).collect();
+        let batch_size = rand::rng().random_range(1..4);
+        let readings: Vec<Reading> = (0..batch_size)
+            .map(|_| Reading::random(next.fetch_add(1, Ordering::Relaxed)))
+            .collect();
         loop {
             match table.put_all(&readings).await {
                 Ok(_) => break,
-                Err(WriteError::Unknown(why)) => println!("again: {why}"),
+                Err(WriteError::Unknown(error)) => {
+                    println!("retrying a write with unknown outcome: {error}")
+                }
                 Err(e) => return Err(e.into()),
             }
         }
@@ -261,7 +280,8 @@ async fn write(
     Ok(written)
 }
 
-/// The rows of an index by sensor and time, from the leaders or from one tablet.
+/// Scans an index and groups its rows by sensor and timestamp. Reads from the tablet at `endpoint` if one is given, and
+/// otherwise from the leader.
 async fn found(
     client: &Client,
     table: &TableHandle,
@@ -282,7 +302,7 @@ async fn found(
             Some(endpoint) => client.scan_at(endpoint, table, at, key, range).await?,
             None => client.scan(table, at, key, range, stela_client::ReadFrom::Leader).await?,
         };
-        ensure!(scanned.finished, "a key has more rows than an answer takes");
+        ensure!(scanned.finished, "the rows of a key do not fit into one response");
         for (_, value) in scanned.rows {
             let reading = reading(&table.decode(&value)?)?;
             found.entry(reading.place()).or_default().push(reading);
@@ -312,19 +332,24 @@ fn reading(values: &[Value]) -> Result<Reading> {
 
 fn compare(
     what: &str,
-    rows: &BTreeMap<(String, u64), Vec<Reading>>,
-    there: &BTreeMap<(String, u64), Vec<Reading>>,
+    expected: &BTreeMap<(String, u64), Vec<Reading>>,
+    actual: &BTreeMap<(String, u64), Vec<Reading>>,
 ) -> Vec<String> {
-    let places: BTreeSet<_> = rows.keys().chain(there.keys()).collect();
-    let differ = places.into_iter().filter(|place| rows.get(place) != there.get(place));
+    let row_ids: BTreeSet<_> = expected.keys().chain(actual.keys()).collect();
+    let differ = row_ids.into_iter().filter(|row_id| expected.get(row_id) != actual.get(row_id));
     differ
-        .map(|place| {
-            format!("{what}: {place:?} is {:?}, not {:?}", there.get(place), rows.get(place))
+        .map(|row_id| {
+            format!(
+                "{what}: {row_id:?} is {:?}, not {:?}",
+                actual.get(row_id),
+                expected.get(row_id)
+            )
         })
         .collect()
 }
 
-/// Repeats a request with an id after its row was corrected, and replaces a row that is the newest.
+/// Retries a request with the same id after its row was corrected, and then exercises conditional puts. Returns the
+/// violations.
 async fn repeat(table: &TableHandle) -> Result<Vec<String>> {
     let reading = |city: &str, n| Reading {
         sensor: "sensor0".into(),
@@ -337,32 +362,33 @@ async fn repeat(table: &TableHandle) -> Result<Vec<String>> {
     table.put(&first).once("a file").await?;
     table.put(&second).await?;
     table.put(&first).once("a file").await?;
-    let mut wrong = Vec::new();
+    let mut violations = Vec::new();
     let newest: Option<Reading> = table.get("sensor0").await?;
     if newest.as_ref() != Some(&second) {
-        wrong.push(format!("a repeated request left {newest:?}"));
+        violations
+            .push(format!("a retried request undid a correction: the newest row is {newest:?}"));
     }
     if table.put_if_newest(Some(&first), &third).await?
         || !table.put_if_newest(Some(&second), &third).await?
         || !table.put(&third).if_absent().await?.existed
     {
-        wrong.push("a condition is judged wrongly".into());
+        violations.push("a conditional put had an unexpected outcome".into());
     }
     for (city, count) in [("city0", 0), ("city1", 0), ("city2", 1)] {
         let at = FIRST + TIMES;
         let rows = table.count(city).index("by_city").start(at).until(at).await?;
         if rows != count {
-            wrong.push(format!("{city} has {rows} rows of that time, not {count}"));
+            violations.push(format!("{city} has {rows} rows of that time, not {count}"));
         }
     }
-    Ok(wrong)
+    Ok(violations)
 }
 
 async fn stela_runs(cluster: &Cluster, args: &[&str]) -> Result<()> {
     let mut command = Command::from(stela()?);
     command.args(args).args(["--nameservers", cluster.nameservers()]).kill_on_drop(true);
     let output = command.output().await?;
-    let said = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{args:?}: {said}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "{args:?}: {stderr}");
     Ok(())
 }

@@ -1,8 +1,9 @@
-//! A power loss at every step of a recorded run of the segment log (it holds the writes of tablets, and the entries and
-//! votes of nameservers), of the small files beside it, and of a nameserver's directory. No servers run.
+//! Simulates a power loss at every step of a recorded sequence of file operations. The drill covers the segment log
+//! (which holds the writes of tablets, and the entries and votes of nameservers), the small files next to it, and a
+//! nameserver's directory. It starts no servers.
 //!
-//! Pass: recovery from each of at least 3,000 states of each; everything that was reported as synced is there; no
-//! panic.
+//! Pass: each of the three recovers from at least 3,000 crash states without a panic, and retains everything that was
+//! reported as synced.
 
 use anyhow::Result;
 

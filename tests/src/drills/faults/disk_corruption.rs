@@ -1,10 +1,11 @@
-//! Corrupted bytes on one server that is down: a flipped bit, a zeroed page or a truncated file, in a segment of a
-//! tablet's log, in a snapshot, in its fences, or in the log of a nameserver, which also has its votes.
+//! Corrupts a file of one server while it is down, by flipping a bit, zeroing a page or truncating the file. The target
+//! is a segment of a tablet's log, a snapshot, a tablet's `fences` file, or the log of a nameserver, which also holds
+//! its votes.
 //!
-//! Pass: the damage is detected every time, by a line in the server's output or by its refusal to start. Nothing is
-//! lost, so no damaged replica has led. The other replicas are kept, and every partition is fully replicated again when
-//! the damaged replicas have been rebuilt. Where the server refuses to start, the drill restores the file: replacing
-//! such a server is the operator's task.
+//! Pass: the server detects the corruption every time and reports it in its output, whether or not it starts. No write
+//! is lost, which shows that no corrupt replica became leader. The other replicas are kept, and every partition is
+//! fully replicated again once the corrupt replicas have been rebuilt. If the server refuses to start, the drill
+//! restores the file, because replacing such a server is the operator's task.
 
 use std::path::{Path, PathBuf};
 use std::time::Instant;
@@ -21,7 +22,7 @@ use crate::drills::promise::Promise;
 use crate::drills::stage::{Scene, Stage};
 use crate::drills::{Outcome, Plan};
 
-/// The messages of a server that detects damage.
+/// Phrases in a server's output that show that it detected corruption.
 const WORDS: [&str; 7] = [
     "damaged",
     "quarantined",
@@ -55,11 +56,11 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let tablet = Extra { flags: vec!["--snapshot_every=500".into()], ..Extra::default() };
     let setup = Setup { tablet, ..Setup::default() };
     let mut stage = Stage::begin(plan, Scene { setup, ..Scene::default() }).await?;
-    let (mut wholes, mut rounds, mut unnoticed) = (Gaps::default(), 0, Vec::new());
+    let (mut recovery_times, mut rounds, mut undetected) = (Gaps::default(), 0, Vec::new());
     while rounds < 2 || plan.goes_on(rounds, stage.elapsed(), 60) {
-        // Combines every target with every kind of damage.
+        // The lengths of the two lists are coprime, so the rounds cycle through every combination.
         let target = TARGETS[rounds % TARGETS.len()];
-        let damage = DAMAGES[rounds % DAMAGES.len()];
+        let corruption = DAMAGES[rounds % DAMAGES.len()];
         rounds += 1;
         stage.load.await_acked(3000).await?;
         let at = match target {
@@ -73,57 +74,57 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         stage.cluster.kill(at)?;
         let dir = stage.cluster.servers[at].dir.clone();
         let file = pick(&dir, target, &mut stage.random)?;
-        let good = fs::read(&file)?;
-        do_damage(&file, &good, target, damage, &mut stage.random)?;
-        let what = format!("{damage:?} in {target:?} {}", file.strip_prefix(&dir)?.display());
+        let original = fs::read(&file)?;
+        do_damage(&file, &original, target, corruption, &mut stage.random)?;
+        let what = format!("{corruption:?} in {target:?} {}", file.strip_prefix(&dir)?.display());
         let before = stage.cluster.servers[at].printed().len();
         stage.cluster.launch(at)?;
         let started = Instant::now();
         let up = stage.cluster.await_ready(at).await;
-        let said = stage.cluster.servers[at].printed().split_off(before);
-        let word = WORDS.iter().find(|word| said.contains(**word));
+        let output = stage.cluster.servers[at].printed().split_off(before);
+        let phrase = WORDS.iter().find(|phrase| output.contains(**phrase));
         if let Err(refused) = up {
             ensure!(stage.cluster.await_end(at, std::time::Duration::ZERO).await?, "{refused:#}");
-            println!("round {rounds}: {what}: it refuses to start ({})", word.unwrap_or(&"?"));
-            fs::write(&file, &good)?;
+            println!("round {rounds}: {what}: it refuses to start ({})", phrase.unwrap_or(&"?"));
+            fs::write(&file, &original)?;
             stage.cluster.launch(at)?;
             stage.cluster.await_ready(at).await?;
         } else {
             println!(
                 "round {rounds}: {what}: it starts, and reports: {}",
-                word.unwrap_or(&"nothing")
+                phrase.unwrap_or(&"nothing")
             );
         }
-        if word.is_none() {
-            unnoticed.push(what);
+        if phrase.is_none() {
+            undetected.push(what);
         }
         stage.await_whole().await?;
-        wholes.add(started.elapsed(), format!("round {rounds}"));
+        recovery_times.add(started.elapsed(), format!("round {rounds}"));
     }
-    println!("until fully replicated: {wholes}");
+    println!("until fully replicated: {recovery_times}");
     let promises = [Promise::new(
-        format!("damage is detected {rounds} times of {rounds} {unnoticed:?}"),
-        unnoticed.is_empty(),
+        format!("damage is detected {rounds} times of {rounds} {undetected:?}"),
+        undetected.is_empty(),
     )];
     stage.conclude(&promises).await
 }
 
-/// A file of that kind that is not empty.
+/// Picks a random non-empty file of the target kind.
 fn pick(dir: &Path, target: Target, random: &mut StdRng) -> Result<PathBuf> {
     let mut files = match target {
         Target::TabletLog | Target::RaftLog => fs::read_dir(dir.join("log"))?,
         Target::Fences => vec![dir.join("fences")],
         Target::Snapshot => {
             let mut files = Vec::new();
-            for of_partition in fs::read_dir(dir.join("snapshots"))? {
-                files.extend(fs::read_dir(of_partition)?);
+            for partition_dir in fs::read_dir(dir.join("snapshots"))? {
+                files.extend(fs::read_dir(partition_dir)?);
             }
             files
         }
     };
     files.retain(|file| file.extension().is_none_or(|e| e != "tmp"));
     if matches!(target, Target::TabletLog | Target::RaftLog) {
-        // Segments that are prepared in advance are empty.
+        // Skip preallocated segments, which are still empty.
         let mut used = Vec::new();
         for file in files {
             if used_bytes(&fs::read(&file)?) > PAGE {
@@ -135,37 +136,37 @@ fn pick(dir: &Path, target: Target, random: &mut StdRng) -> Result<PathBuf> {
     files.choose(random).cloned().with_context(|| format!("no file for {target:?}"))
 }
 
-/// The length up to the last byte that is not zero.
+/// Returns the length of `bytes` without trailing zeros.
 fn used_bytes(bytes: &[u8]) -> usize {
     bytes.iter().rposition(|b| *b != 0).map_or(0, |at| at + 1)
 }
 
-/// Damages a file. In a log it selects bytes that were synced long ago, as an unsynced tail is truncated and not
-/// reported as damage.
+/// Corrupts a file. In a log, the position is chosen from the first half, which was synced long ago, because recovery
+/// truncates an unsynced tail without reporting corruption.
 fn do_damage(
     file: &Path,
-    good: &[u8],
+    original: &[u8],
     target: Target,
-    damage: Damage,
+    corruption: Damage,
     random: &mut StdRng,
 ) -> Result<()> {
-    let used = used_bytes(good);
-    let at = match target {
+    let used = used_bytes(original);
+    let position = match target {
         Target::TabletLog | Target::RaftLog => random.random_range(0..(used / 2).max(1)),
         Target::Snapshot | Target::Fences => random.random_range(0..used),
     };
-    match damage {
+    match corruption {
         Damage::BitFlip => {
-            let flipped = good[at] ^ (1 << random.random_range(0..8));
-            Disk::real().open_write(file)?.write_at(&[flipped], at as u64)?;
+            let flipped = original[position] ^ (1 << random.random_range(0..8));
+            Disk::real().open_write(file)?.write_at(&[flipped], position as u64)?;
         }
         Damage::ZeroPage => {
-            // Selects a page that is not empty.
-            let page = at / PAGE * PAGE;
+            // The page lies within the used part of the file, so it holds data.
+            let page = position / PAGE * PAGE;
             let end = (page + PAGE).min(used);
             Disk::real().open_write(file)?.write_at(&vec![0; end - page], page as u64)?;
         }
-        Damage::Truncate => Disk::real().open_write(file)?.set_len(at as u64)?,
+        Damage::Truncate => Disk::real().open_write(file)?.set_len(position as u64)?,
     }
     Ok(())
 }

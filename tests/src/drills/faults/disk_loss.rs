@@ -1,7 +1,7 @@
-//! A tablet loses its disk. It is killed, its directory is removed, and it is restarted under the same endpoint; every
-//! second time it is the one that leads the most partitions.
+//! A tablet loses its disk: the drill kills it, deletes its directory and restarts it on the same endpoint. Even rounds
+//! pick the tablet that leads the most partitions, and odd rounds pick one at random.
 //!
-//! Pass: nothing lost, and every partition is fully replicated again without a command.
+//! Pass: no write is lost, and every partition becomes fully replicated again without operator action.
 
 use std::time::Instant;
 
@@ -15,7 +15,7 @@ use crate::drills::{Outcome, Plan};
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let mut stage = Stage::begin(plan, Scene::default()).await?;
-    let (mut gaps, mut wholes, mut rounds) = (Gaps::default(), Gaps::default(), 0);
+    let (mut gaps, mut recovery_times, mut rounds) = (Gaps::default(), Gaps::default(), 0);
     while rounds < 2 || plan.goes_on(rounds, stage.elapsed(), 60) {
         rounds += 1;
         let (busiest, led) = stage.busiest().await?;
@@ -36,13 +36,13 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         let started = Instant::now();
         stage.cluster.await_ready(at).await?;
         stage.await_whole().await?;
-        let whole = started.elapsed();
+        let recovery_time = started.elapsed();
         println!(
-            "round {rounds}: {} returned with an empty disk; fully replicated {whole:.3?} later",
+            "round {rounds}: {} returned with an empty disk; fully replicated {recovery_time:.3?} later",
             stage.cluster.servers[at].endpoint
         );
-        wholes.add(whole, format!("round {rounds}"));
+        recovery_times.add(recovery_time, format!("round {rounds}"));
     }
-    println!("{gaps}\nuntil fully replicated: {wholes}");
+    println!("{gaps}\nuntil fully replicated: {recovery_times}");
     stage.conclude(&[]).await
 }

@@ -1,7 +1,7 @@
-//! The nameservers of a running cluster are suddenly 220 ms apart, there and back.
+//! The round-trip time between the nameservers of a running cluster suddenly rises to 220 ms.
 //!
-//! Pass: one of them says which flag they need. Started with it, they create tables, another one can be told to lead,
-//! and they go on when the leading one is killed.
+//! Pass: a nameserver logs the flag that is needed for this latency. After a restart with that flag, the nameservers
+//! can create tables, transfer leadership on request, and fail over when the leader is killed.
 
 use std::time::{Duration, Instant};
 
@@ -14,7 +14,6 @@ use crate::cluster::{Cluster, Role, Setup};
 use crate::drills::{Outcome, Plan};
 use crate::net::{Flow, Party, between};
 
-/// The delay in each direction.
 const DELAY: Duration = Duration::from_millis(110);
 const FLAG: &str = "--nameserver_round_trip_ms=";
 const LIMIT: Duration = Duration::from_secs(60);
@@ -25,45 +24,53 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     let nameservers = cluster.of(Role::Nameserver);
     let parties: Vec<Party> = nameservers.iter().copied().map(Party::Server).collect();
     cluster.net()?.set(between(&parties, &parties, Flow::Late(DELAY)));
-    let begun = Instant::now();
+    let started = Instant::now();
     let flag = loop {
-        // The first measurement may have begun before.
-        let named = cluster.said(FLAG).into_iter().filter_map(|line| {
+        // The first measurement may have started before the delay was injected, so ignore values that are too low.
+        let suggested = cluster.said(FLAG).into_iter().filter_map(|line| {
             let ms = line.split(FLAG).nth(1)?.split_whitespace().next()?.parse().ok()?;
             Some((Duration::from_millis(ms), line))
         });
-        if let Some((round_trip, line)) = named.max().filter(|(named, _)| *named >= DELAY * 2) {
-            println!("after {:.1?}: {line}", begun.elapsed());
+        if let Some((round_trip, line)) =
+            suggested.max().filter(|(suggested, _)| *suggested >= DELAY * 2)
+        {
+            println!("after {:.1?}: {line}", started.elapsed());
             break format!("{FLAG}{}", round_trip.as_millis());
         }
-        ensure!(begun.elapsed() < LIMIT, "nobody says what is wrong");
+        ensure!(
+            started.elapsed() < LIMIT,
+            "no nameserver logged the round-trip flag that it needs"
+        );
         tokio::time::sleep(Duration::from_millis(50)).await;
     };
     for at in &nameservers {
         cluster.kill(*at)?;
         cluster.servers[*at].extra.flags.push(flag.clone());
     }
-    let begun = Instant::now();
+    let started = Instant::now();
     cluster.launch_all().await?;
-    println!("ready {:.1?} after the start with {flag}", begun.elapsed());
+    println!("ready {:.1?} after the start with {flag}", started.elapsed());
     let client = cluster.client().await?;
     create(&client, "before").await?;
-    let other = ChangeMembersRequest { change: Change::Lead.into(), ..Default::default() };
-    client.admin().change_members(other).await?;
-    let leader = cluster.find(&client.leader().await?).context("a leader that is not ours")?;
+    let transfer_leadership =
+        ChangeMembersRequest { change: Change::Lead.into(), ..Default::default() };
+    client.admin().change_members(transfer_leadership).await?;
+    let leader = cluster
+        .find(&client.leader().await?)
+        .context("the leader is not a nameserver of this cluster")?;
     cluster.kill(leader)?;
     create(&client, "after").await?;
     Ok(if cluster.panics().is_empty() { Outcome::Pass } else { Outcome::Fail })
 }
 
-/// Creates a table, however long the nameservers need to elect a leader.
+/// Creates a table, retrying while the nameservers elect a leader.
 async fn create(client: &Client, name: &str) -> Result<()> {
-    let begun = Instant::now();
+    let started = Instant::now();
     let table = NewTable::new(name).partitions(1).replicas(1);
     while let Err(refusal) = client.create_table(table.clone()).await {
-        ensure!(begun.elapsed() < LIMIT, "'{name}' cannot be created: {refusal}");
+        ensure!(started.elapsed() < LIMIT, "'{name}' cannot be created: {refusal}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    println!("a table was created in {:.1?}", begun.elapsed());
+    println!("a table was created in {:.1?}", started.elapsed());
     Ok(())
 }

@@ -1,10 +1,12 @@
-//! Fewer than three replicas, with kill -9 of their tablets in turn.
+//! Runs tables with fewer than three replicas, and kills their tablets in turn with `kill -9`.
 //!
-//! * Two replicas: writes continue at the other one as soon as the in-sync set has shrunk. The killed one returns, and
-//!   both are in sync again.
-//! * One replica: after its restart it serves again without a command, in a new epoch (R1).
+//! * With two replicas, writes continue on the survivor as soon as the in-sync set has shrunk. After the killed tablet
+//!   restarts, both replicas are in sync again.
+//! * With one replica, the tablet serves again after its restart without operator action. It uses a new epoch, because
+//!   an epoch belongs to a single incarnation (R1).
 //!
-//! Pass: nothing lost, fully replicated again without a command, and every partition accepts writes in between.
+//! Pass: no write is lost, every partition accepts writes between kills, and every partition becomes fully replicated
+//! again without operator action.
 
 use std::time::{Duration, Instant};
 
@@ -18,9 +20,10 @@ use crate::drills::{Outcome, Plan};
 pub(crate) async fn run(plan: Plan, tablets: usize) -> Result<Outcome> {
     let setup = Setup { tablets, ..Setup::default() };
     let mut stage = Stage::begin(plan, Scene { setup, ..Scene::default() }).await?;
-    let (mut gaps, mut wholes, mut rounds) = (Gaps::default(), Gaps::default(), 0);
+    let (mut gaps, mut recovery_times, mut rounds) = (Gaps::default(), Gaps::default(), 0);
     let tables = 0..TABLES.len();
-    let places = tables.flat_map(|table| (0..PARTITIONS).map(move |pid| (table, pid))).collect();
+    let partitions =
+        tables.flat_map(|table| (0..PARTITIONS).map(move |pid| (table, pid))).collect();
     while rounds < 2 || plan.goes_on(rounds, stage.elapsed(), 30) {
         let servers = stage.cluster.of(Role::Tablet);
         let at = servers[rounds % servers.len()];
@@ -31,23 +34,23 @@ pub(crate) async fn run(plan: Plan, tablets: usize) -> Result<Outcome> {
         stage.cluster.kill(at)?;
         let mut longest = Duration::ZERO;
         if tablets > 1 {
-            // The others continue while it is away.
-            longest = stage.await_gaps(&places, killed, &cause, &mut gaps).await?;
+            // Writes continue on the surviving replica while this tablet is down.
+            longest = stage.await_gaps(&partitions, killed, &cause, &mut gaps).await?;
             stage.load.await_acked(1000).await?;
         }
         stage.cluster.launch(at)?;
         let started = Instant::now();
         stage.cluster.await_ready(at).await?;
         if tablets == 1 {
-            longest = stage.await_gaps(&places, killed, &cause, &mut gaps).await?;
+            longest = stage.await_gaps(&partitions, killed, &cause, &mut gaps).await?;
         }
         stage.await_whole().await?;
-        let whole = started.elapsed();
+        let recovery_time = started.elapsed();
         println!(
-            "{cause} killed: longest pause {longest:.3?}, fully replicated {whole:.3?} after its start"
+            "{cause} killed: longest pause {longest:.3?}, fully replicated {recovery_time:.3?} after its start"
         );
-        wholes.add(whole, cause);
+        recovery_times.add(recovery_time, cause);
     }
-    println!("{gaps}\nuntil fully replicated: {wholes}");
+    println!("{gaps}\nuntil fully replicated: {recovery_times}");
     stage.conclude(&[]).await
 }

@@ -1,8 +1,7 @@
-//! The other end vanishes without closing its connections: nothing arrives any more, and nothing is reset.
+//! A peer vanishes without closing its connections, so no data arrives and no connection is reset.
 //!
-//! Pass: nothing lost. Between two tablets: the leader continues without the other one in less than 5 s. Between a
-//! client and a tablet, or the nameserver that it uses: the client detects it in less than 5 s, and gets its answer
-//! from another server that can give it.
+//! Pass: no write is lost. If a follower vanishes, its leader continues without it within 5 s. If a client's tablet or
+//! nameserver vanishes, the client detects this within 5 s, and fails over if another server can handle the request.
 
 use std::time::{Duration, Instant};
 
@@ -16,7 +15,7 @@ use crate::drills::{Outcome, Plan};
 use crate::net::{Flow, Party, between};
 use crate::workload::DB;
 
-/// The client group that is cut off from single servers.
+/// The client group whose links to individual servers are blocked.
 const LONELY: u8 = 3;
 const NOTICED: Duration = Duration::from_secs(5);
 
@@ -25,22 +24,22 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let mut stage = Stage::begin(plan, Scene { setup, ..Scene::default() }).await?;
     let client = stage.cluster.client_of(LONELY, Duration::from_secs(60)).await?;
     let table = client.table(DB, TABLES[0]).await?;
-    let (mut gaps, mut told, mut rounds) = (Gaps::default(), Gaps::default(), 0);
+    let (mut gaps, mut detection_times, mut rounds) = (Gaps::default(), Gaps::default(), 0);
     while plan.goes_on(rounds, stage.elapsed(), 45) {
         rounds += 1;
         let (leader, led) = stage.busiest().await?;
         let tablets = stage.cluster.of(Role::Tablet);
         let follower = *tablets.iter().find(|at| **at != leader).context("a second tablet")?;
-        let cut = Instant::now();
+        let blocked_at = Instant::now();
         stage.cluster.net()?.set(between(
             &[Party::Server(leader)],
             &[Party::Server(follower)],
             Flow::Hold,
         ));
         let cause = format!("round {rounds}: a follower has vanished");
-        let gap = stage.await_gaps(&led, cut, &cause, &mut gaps).await?;
+        let gap = stage.await_gaps(&led, blocked_at, &cause, &mut gaps).await?;
 
-        // A client uses a tablet that vanishes.
+        // The tablet that a client is using vanishes.
         let endpoint = stage.cluster.servers[follower].endpoint.clone();
         client.get_at(&endpoint, &table, 0, b"nothing", 0).await?;
         stage.cluster.net()?.set(between(
@@ -48,13 +47,13 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
             &[Party::Server(follower)],
             Flow::Hold,
         ));
-        let asked = Instant::now();
+        let sent_at = Instant::now();
         let answer = client.get_at(&endpoint, &table, 0, b"nothing", 0).await;
-        let tablet = asked.elapsed();
-        told.add(tablet, format!("round {rounds}: a tablet has vanished"));
-        anyhow::ensure!(answer.is_err(), "an answer came through a link that holds everything");
+        let tablet = sent_at.elapsed();
+        detection_times.add(tablet, format!("round {rounds}: a tablet has vanished"));
+        anyhow::ensure!(answer.is_err(), "a response arrived over a blocked link");
 
-        // A client uses a nameserver that vanishes: another one answers.
+        // The nameserver that a client is using vanishes, and another nameserver responds.
         client.admin().show_db().await?;
         let nameserver = stage.leading_nameserver().await?;
         stage.cluster.net()?.set(between(
@@ -62,24 +61,24 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
             &[Party::Server(nameserver)],
             Flow::Hold,
         ));
-        let asked = Instant::now();
+        let sent_at = Instant::now();
         client.admin().show_db().await?;
-        let catalog = asked.elapsed();
-        told.add(catalog, format!("round {rounds}: a nameserver has vanished"));
+        let catalog = sent_at.elapsed();
+        detection_times.add(catalog, format!("round {rounds}: a nameserver has vanished"));
         stage.cluster.net()?.heal();
-        let whole = stage.await_whole().await?;
+        let recovery_time = stage.await_whole().await?;
         println!(
-            "{cause}: gap {gap:.3?}; a client detects the loss of a tablet after {tablet:.3?}, of a nameserver after {catalog:.3?}; fully replicated {whole:.3?} later"
+            "{cause}: gap {gap:.3?}; a client detects the loss of a tablet after {tablet:.3?}, of a nameserver after {catalog:.3?}; fully replicated {recovery_time:.3?} later"
         );
     }
-    println!("{gaps}\nuntil a client detects it: {told}");
+    println!("{gaps}\nuntil a client detects it: {detection_times}");
     let promises = [
         Promise::within(
             "until a leader continues without a vanished follower",
             gaps.worst(),
             NOTICED,
         ),
-        Promise::within("until a client detects it", told.worst(), NOTICED),
+        Promise::within("until a client detects it", detection_times.worst(), NOTICED),
     ];
     stage.conclude(&promises).await
 }

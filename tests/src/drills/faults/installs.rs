@@ -1,8 +1,8 @@
-//! A nameserver that was down for so long that it gets its leader's snapshot is killed at one step of the install after
-//! the other, and restarted at once.
+//! A nameserver stays down until it needs a snapshot from its leader. The drill then kills it at each step of the
+//! snapshot installation in turn, and restarts it immediately.
 //!
-//! Pass: it starts each time, and has the leader's state each time that it was not killed. At the end the three have
-//! the same entries and the same state on disk.
+//! Pass: the nameserver starts every time, and reaches the leader's state whenever it is not killed. At the end, all
+//! three nameservers have the same entries and the same state on disk.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -22,7 +22,8 @@ use crate::stopped;
 
 const ROUNDS: usize = 200;
 const LIMIT: Duration = Duration::from_secs(60);
-/// Killed at one of these, the nameserver has no snapshot yet and receives it again.
+/// The failpoints before the snapshot is stored. After a kill at one of them, the nameserver receives the snapshot
+/// again.
 const BEFORE: [&str; 5] = [
     "raft.install.received",
     "raft.snapshot.create",
@@ -30,7 +31,7 @@ const BEFORE: [&str; 5] = [
     "raft.snapshot.sync",
     "raft.snapshot.rename",
 ];
-/// Killed at one of these, it has the snapshot, or may have it.
+/// The failpoints at which the nameserver has, or may have, stored the snapshot.
 const BEHIND: [&str; 11] = [
     "raft.purge.owed",
     "raft.snapshot.replaced",
@@ -48,7 +49,7 @@ const BEHIND: [&str; 11] = [
 struct Bench {
     cluster: Cluster,
     points: tempfile::TempDir,
-    /// The position of the nameserver that is killed.
+    /// The index of the nameserver that is killed.
     at: usize,
     leader: Client,
     kills: BTreeMap<&'static str, usize>,
@@ -57,41 +58,41 @@ struct Bench {
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let rounds = plan.rounds.unwrap_or(ROUNDS);
-    let mut bench = Bench::new().await?;
-    let begun = Instant::now();
-    let (mut behind, mut missed) = (BEHIND.iter().cycle(), 0);
-    while bench.count() < rounds {
-        bench.cluster.kill(bench.at)?;
-        bench.leave_behind().await?;
-        let last = behind.next().context("no place")?;
-        for place in BEFORE.iter().chain([last]) {
-            if bench.count() < rounds && !bench.start(place).await? {
+    let mut harness = Bench::new().await?;
+    let started = Instant::now();
+    let (mut late_failpoints, mut missed) = (BEHIND.iter().cycle(), 0);
+    while harness.count() < rounds {
+        harness.cluster.kill(harness.at)?;
+        harness.leave_behind().await?;
+        let last = late_failpoints.next().context("no failpoint is defined")?;
+        for failpoint in BEFORE.iter().chain([last]) {
+            if harness.count() < rounds && !harness.start(failpoint).await? {
                 missed += 1;
-                println!("{place} was not reached");
+                println!("{failpoint} was not reached");
             }
         }
-        bench.start_whole().await?;
+        harness.start_whole().await?;
         println!(
             "{} kills after {:.1?}: it has the leader's state",
-            bench.count(),
-            begun.elapsed()
+            harness.count(),
+            started.elapsed()
         );
     }
-    println!("{:#?}", bench.kills);
-    let panics = bench.cluster.panics();
+    println!("{:#?}", harness.kills);
+    let panics = harness.cluster.panics();
     ensure!(panics.is_empty(), "panics: {panics:?}");
-    // All at the same time, so that none of them can become leader.
-    for at in bench.cluster.of(Role::Nameserver) {
-        bench.cluster.kill(at)?;
+    // Kill all nameservers together, so that none of them can become leader.
+    for at in harness.cluster.of(Role::Nameserver) {
+        harness.cluster.kill(at)?;
     }
-    let same = bench.same_on_disk().await?;
+    let same = harness.same_on_disk().await?;
     println!(
         "{} kills at {} places, {missed} times a place was not reached; the three directories {}",
-        bench.count(),
-        bench.kills.len(),
+        harness.count(),
+        harness.kills.len(),
         if same { "hold the same" } else { "DIFFER" }
     );
-    let enough = missed * 10 <= bench.count();
+    let enough = missed * 10 <= harness.count();
     Ok(match (same, enough) {
         (false, _) => Outcome::Fail,
         (true, false) => Outcome::Unknown,
@@ -110,17 +111,17 @@ impl Bench {
         let leader = Client::connect(leader).await?;
         let points = tempfile::tempdir()?;
         let (kills, databases) = (BTreeMap::new(), 0);
-        let mut bench = Self { cluster, points, at, leader, kills, databases };
-        let environment = (points::ENVIRONMENT.into(), bench.points.path().display().to_string());
-        bench.cluster.servers[at].extra.environment.push(environment);
-        Ok(bench)
+        let mut harness = Self { cluster, points, at, leader, kills, databases };
+        let environment = (points::ENVIRONMENT.into(), harness.points.path().display().to_string());
+        harness.cluster.servers[at].extra.environment.push(environment);
+        Ok(harness)
     }
 
     fn count(&self) -> usize {
         self.kills.values().sum()
     }
 
-    /// The others continue until their logs no longer reach back to its last entry.
+    /// Commits entries until the other nameservers have purged the log entries that the victim needs to catch up.
     async fn leave_behind(&mut self) -> Result<()> {
         let raft = RaftConfig::default();
         self.databases += 1;
@@ -131,29 +132,33 @@ impl Bench {
         Ok(())
     }
 
-    /// Starts it with a kill at that failpoint. `false`: it became ready without reaching the failpoint.
-    async fn start(&mut self, place: &'static str) -> Result<bool> {
+    /// Starts the victim with `failpoint` armed to kill it. Returns `false` if it became ready without reaching the
+    /// failpoint.
+    async fn start(&mut self, failpoint: &'static str) -> Result<bool> {
         let points = self.points.path().to_owned();
-        points::arm(&points, place)?;
+        points::arm(&points, failpoint)?;
         let before = self.times_ready();
         self.cluster.launch(self.at)?;
         let deadline = Instant::now() + LIMIT;
         while !self.cluster.reap(self.at)? {
             if self.times_ready() > before {
-                fs::remove_file(points.join(place))?;
+                fs::remove_file(points.join(failpoint))?;
                 self.cluster.kill(self.at)?;
                 return Ok(false);
             }
-            ensure!(Instant::now() < deadline, "it neither starts nor comes to {place}");
+            ensure!(
+                Instant::now() < deadline,
+                "the nameserver neither became ready nor reached {failpoint}"
+            );
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
-        // Only that kill may have ended it.
+        // The failpoint is the only acceptable reason for the exit.
         ensure!(
-            !points::is_armed(&points, place),
-            "it ended by itself before {place}:\n{}",
+            !points::is_armed(&points, failpoint),
+            "the nameserver exited unexpectedly before {failpoint}:\n{}",
             self.cluster.servers[self.at].printed()
         );
-        *self.kills.entry(place).or_default() += 1;
+        *self.kills.entry(failpoint).or_default() += 1;
         Ok(true)
     }
 
@@ -162,12 +167,13 @@ impl Bench {
         self.cluster.await_ready(self.at).await
     }
 
-    /// How often it has reported that it is ready, which means that it has everything that the group acknowledged.
+    /// Returns how often the victim has reported that it is ready, meaning that it has every entry that the Raft group
+    /// acknowledged.
     fn times_ready(&self) -> usize {
         self.cluster.servers[self.at].printed().matches(" ready at ").count()
     }
 
-    /// Compares the states of all three at the last entry that all of them have.
+    /// Returns whether all three nameservers have the same state at the last log entry that they share.
     async fn same_on_disk(&self) -> Result<bool> {
         let mut opened = Vec::new();
         for at in self.cluster.of(Role::Nameserver) {

@@ -1,8 +1,8 @@
-//! The tablet that leads the most partitions and half of the clients are cut off from all others, on and off. Redis
-//! Sentinel loses writes in this test.
+//! Repeatedly partitions the tablet that leads the most partitions, together with half of the clients, from the rest of
+//! the cluster. Redis Sentinel loses writes in this scenario.
 //!
-//! Pass: nothing lost; the isolated leader refuses writes within 2.5 s of the cut, which is the lease and a margin; no
-//! client, on either side, gets a stale read from a leader.
+//! Pass: no write is lost. The isolated leader rejects writes within 2.5 s, which is the lease plus a margin. No client
+//! on either side gets a stale read from a leader.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ use crate::drills::{Outcome, Plan};
 use crate::net::{Flow, Party, between};
 use crate::workload::{DB, Place};
 
-/// The client group on the leader's side.
+/// The client group on the isolated leader's side of the network partition.
 const FAR: u8 = 1;
 const LEASE: Duration = Duration::from_millis(2500);
 
@@ -33,8 +33,8 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let setup = Setup { links: true, ..Setup::default() };
     let scene = Scene { setup, two_groups: true, ..Scene::default() };
     let mut stage = Stage::begin(plan, scene).await?;
-    let on = Duration::from_secs(plan.longest.unwrap_or(8));
-    let (mut gaps, mut refusals, mut cycles) = (Gaps::default(), Gaps::default(), 0);
+    let phase_duration = Duration::from_secs(plan.longest.unwrap_or(8));
+    let (mut gaps, mut rejection_times, mut cycles) = (Gaps::default(), Gaps::default(), 0);
     while plan.goes_on(cycles, stage.elapsed(), 60) {
         cycles += 1;
         let (at, led) = stage.busiest().await?;
@@ -44,50 +44,50 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
             .map(Party::Server)
             .chain([Party::Clients(0)])
             .collect();
-        let cut = Instant::now();
+        let isolated_at = Instant::now();
         stage.cluster.net()?.set(between(&minority, &majority, Flow::Hold));
-        let refused = until_refused(&stage, at, &led, cut).await?;
-        refusals.add(refused, format!("cycle {cycles}"));
-        // Its writers on the other side notice the failover.
+        let rejected_after = until_refused(&stage, at, &led, isolated_at).await?;
+        rejection_times.add(rejected_after, format!("cycle {cycles}"));
+        // The writers on the majority side observe the failover.
         let cause = format!("cut {cycles} of a leader of {} partitions", led.len());
-        let gap = stage.await_gaps(&led, cut, &cause, &mut gaps).await?;
-        tokio::time::sleep_until((cut + on).into()).await;
+        let gap = stage.await_gaps(&led, isolated_at, &cause, &mut gaps).await?;
+        tokio::time::sleep_until((isolated_at + phase_duration).into()).await;
         stage.cluster.net()?.heal();
         let healed = Instant::now();
-        let whole = stage.await_whole().await?;
+        let recovery_time = stage.await_whole().await?;
         println!(
-            "{cause}: it refuses after {refused:.3?}, longest gap {gap:.3?}, fully replicated {whole:.3?} after the heal"
+            "{cause}: it refuses after {rejected_after:.3?}, longest gap {gap:.3?}, fully replicated {recovery_time:.3?} after the heal"
         );
-        tokio::time::sleep_until((healed + on).into()).await;
+        tokio::time::sleep_until((healed + phase_duration).into()).await;
     }
-    println!("{gaps}\nuntil the cut-off leader refuses, {refusals}");
+    println!("{gaps}\nuntil the cut-off leader refuses, {rejection_times}");
     let promises = [
-        Promise::within("until a cut-off leader refuses", refusals.worst(), LEASE),
+        Promise::within("until a cut-off leader refuses", rejection_times.worst(), LEASE),
         Promise::within("every gap", gaps.worst(), Duration::from_secs(4)),
     ];
     stage.conclude(&promises).await
 }
 
-/// Writes to each partition of the isolated leader from its side. Returns the time after the cut at which it refused
-/// all.
+/// Writes to each partition of the isolated leader from the minority side. Returns the time from `isolated_at` until
+/// the leader has rejected a write to every partition.
 async fn until_refused(
     stage: &Stage,
     at: usize,
     led: &BTreeSet<Place>,
-    cut: Instant,
+    isolated_at: Instant,
 ) -> Result<Duration> {
-    let mut told = FuturesUnordered::new();
+    let mut rejections = FuturesUnordered::new();
     for (table, pid) in led {
         let handle = stage.client.table(DB, TABLES[*table]).await?;
-        told.push(refusal(stage.cluster.tablet_at(at, FAR)?, handle, *pid));
+        rejections.push(refusal(stage.cluster.tablet_at(at, FAR)?, handle, *pid));
     }
-    while let Some(refused) = told.next().await {
-        refused?;
+    while let Some(outcome) = rejections.next().await {
+        outcome?;
     }
-    Ok(cut.elapsed())
+    Ok(isolated_at.elapsed())
 }
 
-/// Returns when a write to that partition is refused.
+/// Writes to partition `pid` until the tablet rejects a write.
 async fn refusal(
     mut tablet: TabletClient<Channel>,
     table: Arc<TableHandle>,

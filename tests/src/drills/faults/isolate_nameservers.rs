@@ -1,9 +1,10 @@
-//! The links between one tablet and the nameservers are cut, while tablets and clients reach each other; then the links
-//! between all nameservers and all tablets.
+//! Blocks the links between one tablet and the nameservers, and then the links between all tablets and the nameservers.
+//! Tablets and clients can reach each other throughout.
 //!
-//! Pass: nothing lost, no stale read. The tablet serves until another leader is elected, and the gap is at most the
-//! lease and a second. With all nameservers cut off, writes and reads of partitions with two or more in-sync replicas
-//! never stop. When the links are back, every partition is fully replicated again without a command.
+//! Pass: no write is lost and no read is stale. The single isolated tablet serves until another leader is elected, and
+//! the write gap is at most the lease plus one second. While all nameservers are unreachable, partitions with two or
+//! more in-sync replicas keep serving reads and writes. After the links are healed, every partition becomes fully
+//! replicated again without operator action.
 
 use std::time::{Duration, Instant};
 
@@ -16,15 +17,15 @@ use crate::drills::stage::{Scene, Stage};
 use crate::drills::{Outcome, Plan};
 use crate::net::{Flow, Party, between};
 
-/// The lease, and a second.
+/// The lease plus one second.
 const GAP: Duration = Duration::from_millis(3200);
-/// A pause of writers that a busy machine may cause.
+/// The longest pause in writes that can be attributed to a busy machine.
 const PAUSE: Duration = Duration::from_millis(500);
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let setup = Setup { links: true, ..Setup::default() };
     let stage = Stage::begin(plan, Scene { setup, ..Scene::default() }).await?;
-    let on = Duration::from_secs(plan.longest.unwrap_or(8));
+    let isolation_time = Duration::from_secs(plan.longest.unwrap_or(8));
     let nameservers: Vec<Party> =
         stage.cluster.of(Role::Nameserver).into_iter().map(Party::Server).collect();
     let tablets: Vec<Party> =
@@ -33,30 +34,30 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     while plan.goes_on(rounds, stage.elapsed(), 60) {
         rounds += 1;
         let (at, led) = stage.busiest().await?;
-        let cut = Instant::now();
+        let isolated_at = Instant::now();
         stage.cluster.net()?.set(between(&[Party::Server(at)], &nameservers, Flow::Hold));
-        tokio::time::sleep_until((cut + on).into()).await;
+        tokio::time::sleep_until((isolated_at + isolation_time).into()).await;
         let moved = stage.busiest().await?.0 != at;
         stage.cluster.net()?.heal();
-        let longest = stage.load.tally.lock().longest_pause(cut, Instant::now());
+        let longest = stage.load.tally.lock().longest_pause(isolated_at, Instant::now());
         gaps.add(
             longest,
             format!("round {rounds}: a leader of {} cut off from the nameservers", led.len()),
         );
-        let whole = stage.await_whole().await?;
+        let recovery_time = stage.await_whole().await?;
         println!(
-            "round {rounds}: one leader cut off: longest pause {longest:.3?}, {}, fully replicated {whole:.3?} after the heal",
+            "round {rounds}: one leader cut off: longest pause {longest:.3?}, {}, fully replicated {recovery_time:.3?} after the heal",
             if moved { "others lead" } else { "it still leads most" }
         );
-        let cut = Instant::now();
+        let isolated_at = Instant::now();
         stage.cluster.net()?.set(between(&tablets, &nameservers, Flow::Hold));
-        tokio::time::sleep_until((cut + on).into()).await;
-        let longest = stage.load.tally.lock().longest_pause(cut, Instant::now());
+        tokio::time::sleep_until((isolated_at + isolation_time).into()).await;
+        let longest = stage.load.tally.lock().longest_pause(isolated_at, Instant::now());
         stage.cluster.net()?.heal();
         pauses.add(longest, format!("round {rounds}: all nameservers cut off"));
-        let whole = stage.await_whole().await?;
+        let recovery_time = stage.await_whole().await?;
         println!(
-            "round {rounds}: all cut off: longest pause {longest:.3?}, fully replicated {whole:.3?} after the heal"
+            "round {rounds}: all cut off: longest pause {longest:.3?}, fully replicated {recovery_time:.3?} after the heal"
         );
     }
     println!("one tablet cut off from the nameservers: {gaps}\nall of them: {pauses}");

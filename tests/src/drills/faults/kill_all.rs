@@ -1,6 +1,7 @@
-//! kill -9 of all six processes under load; they are restarted in a random order, without a command.
+//! Kills all six processes with `kill -9` under load, and restarts them in random order. They must recover without
+//! operator action.
 //!
-//! Pass: nothing lost, and every partition is fully replicated within 30 s of the restart.
+//! Pass: no write is lost, and every partition is fully replicated within 30 s of the restart.
 
 use std::time::{Duration, Instant};
 
@@ -16,7 +17,7 @@ const LIMIT: Duration = Duration::from_secs(30);
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let mut stage = Stage::begin(plan, Scene::default()).await?;
-    let (mut wholes, mut rounds) = (Gaps::default(), 0);
+    let (mut recovery_times, mut rounds) = (Gaps::default(), 0);
     while plan.goes_on(rounds, stage.elapsed(), 30) {
         rounds += 1;
         stage.load.await_acked(3000).await?;
@@ -31,14 +32,14 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
             stage.cluster.launch(*at)?;
         }
         stage.await_whole().await?;
-        let whole = restarted.elapsed();
+        let recovery_time = restarted.elapsed();
         stage.load.await_acked(1).await?;
         println!(
-            "round {rounds}: all six killed, restarted in the order {order:?}; fully replicated {whole:.3?} later"
+            "round {rounds}: all six killed, restarted in the order {order:?}; fully replicated {recovery_time:.3?} later"
         );
-        wholes.add(whole, format!("round {rounds}"));
+        recovery_times.add(recovery_time, format!("round {rounds}"));
     }
-    let worst = wholes.worst();
+    let worst = recovery_times.worst();
     let promises = [Promise::within("until every partition is fully replicated", worst, LIMIT)];
     stage.conclude(&promises).await
 }

@@ -1,7 +1,8 @@
-//! kill -9 of the leading nameserver and of the tablet that leads the most partitions, within 100 ms. Both are
-//! restarted when others have taken over.
+//! Kills the leading nameserver and the tablet that leads the most partitions with `kill -9`, within 100 ms of each
+//! other. Both are restarted after the failover.
 //!
-//! Pass: nothing lost; the gap of the partitions that the tablet led is at most 4.5 s for 95 of 100.
+//! Pass: no write is lost. For the partitions that the tablet led, the 95th percentile of the write gap is at most 4.5
+//! s.
 
 use std::time::{Duration, Instant};
 
@@ -20,27 +21,29 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         rounds += 1;
         let (tablet, led) = stage.busiest().await?;
         let nameserver = stage.leading_nameserver().await?;
-        let apart = Duration::from_millis(stage.random.random_range(0..100));
+        let kill_interval = Duration::from_millis(stage.random.random_range(0..100));
         let mut both = [tablet, nameserver];
         if stage.random.random_bool(0.5) {
             both.reverse();
         }
         let mut killed = Instant::now();
-        for (at, rest) in both.into_iter().zip([apart, Duration::ZERO]) {
+        for (at, delay) in both.into_iter().zip([kill_interval, Duration::ZERO]) {
             if at == tablet {
                 killed = Instant::now();
             }
             stage.cluster.kill(at)?;
-            tokio::time::sleep(rest).await;
+            tokio::time::sleep(delay).await;
         }
         let cause = format!("round {rounds}: {} of 16 partitions lost their leader", led.len());
         let gap = stage.await_gaps(&led, killed, &cause, &mut gaps).await?;
         stage.cluster.launch_all().await?;
-        let whole = stage.await_whole().await?;
-        println!("{cause}: longest gap {gap:.3?}, fully replicated {whole:.3?} after their return");
+        let recovery_time = stage.await_whole().await?;
+        println!(
+            "{cause}: longest gap {gap:.3?}, fully replicated {recovery_time:.3?} after their return"
+        );
     }
     println!("{gaps}");
-    let most = Duration::from_millis(4500);
-    let promises = [Promise::within("95th percentile", gaps.quantile(950), most)];
+    let max_gap = Duration::from_millis(4500);
+    let promises = [Promise::within("95th percentile", gaps.quantile(950), max_gap)];
     stage.conclude(&promises).await
 }

@@ -1,11 +1,11 @@
-//! A nameserver is killed between any two steps of every kind of operation.
+//! Kills a nameserver between every two steps of every kind of operation.
 //!
-//! First each operation runs once undisturbed, and every failpoint that a nameserver passes is recorded. Then it runs
-//! once for each of these failpoints, and the first nameserver that reaches it is killed.
+//! Each operation first runs once without faults, to record the failpoints that the nameservers pass. It then runs once
+//! per recorded failpoint, and the first nameserver to reach that failpoint is killed.
 //!
-//! Pass: a kill at every recorded failpoint. Each time the operation ended, or was reported as failed and left nothing
-//! behind. The replicas are the desired ones, each tablet has exactly what the catalog lists, in memory and on disk,
-//! and no table exists in part.
+//! Pass: a kill occurs at every recorded failpoint. Each time, the operation either completes, or is reported as failed
+//! and leaves nothing behind. The replicas are the desired ones, each tablet holds exactly what the catalog lists, both
+//! in memory and on disk, and no table is partially created.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -22,12 +22,12 @@ use crate::faults::points;
 use crate::workload::{DB, create_table};
 
 const LIMIT: Duration = Duration::from_secs(30);
-/// The time in which a failpoint may still be reached after everything else has ended.
+/// How long to wait for a failpoint to be reached after the operation appears to be complete.
 const LATE: Duration = Duration::from_secs(5);
-/// Timing decides whether an operation passes some failpoints, so the operation runs again until it does.
+/// Some failpoints are reached only with certain timing, so the operation runs up to this many times.
 const MAX_OPERATIONS_PER_FAILPOINT: usize = 5;
 
-/// The operations.
+/// The kinds of operation that the drill interrupts.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Act {
     CreateTable,
@@ -60,77 +60,77 @@ struct Bench {
 }
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
-    let place = tempfile::tempdir()?;
-    let points = place.path().to_owned();
+    let temp_dir = tempfile::tempdir()?;
+    let points = temp_dir.path().to_owned();
     let environment = vec![(points::ENVIRONMENT.to_owned(), points.display().to_string())];
-    // Dropped tables are removed at once.
+    // Remove dropped tables immediately.
     let flags = vec!["--drop_keep=0".into()];
     let nameserver = Extra { environment, flags };
     let cluster = Cluster::start(&Setup { tablets: 4, nameserver, ..Setup::default() }).await?;
-    let mut bench = Bench { cluster, points, kills: 0 };
-    let client = bench.client().await?;
+    let mut harness = Bench { cluster, points, kills: 0 };
+    let client = harness.client().await?;
     create_table(&client, "t", 1, 3).await?;
     client.admin().conf_set("auto_failover", "false").await?;
-    bench.whole(&client).await?;
+    harness.whole(&client).await?;
 
-    // The failpoints that are first passed during each operation, from its preparation until the state is restored.
-    let mut places: Vec<(Act, String)> = Vec::new();
+    // Attribute each failpoint to the first operation that passes it, including that operation's setup and cleanup.
+    let mut failpoints: Vec<(Act, String)> = Vec::new();
     let mut known = BTreeSet::new();
-    for act in ACTS {
-        bench.round(act).await?;
-        let mut passed = points::passed(&bench.points);
-        // What the group does on its own disk belongs to no operation. The drill `installs` covers it.
+    for operation in ACTS {
+        harness.round(operation).await?;
+        let mut passed = points::passed(&harness.points);
+        // The storage failpoints of Raft belong to no operation. The `installs` drill covers them.
         passed.retain(|name| !name.starts_with("raft."));
         let new: Vec<String> = passed.difference(&known).cloned().collect();
-        println!("{act:?}: {} failpoints: {}", new.len(), new.join(" "));
-        places.extend(new.into_iter().map(|name| (act, name)));
+        println!("{operation:?}: {} failpoints: {}", new.len(), new.join(" "));
+        failpoints.extend(new.into_iter().map(|name| (operation, name)));
         known = passed;
     }
 
-    let noted = places.len();
-    let places: Vec<_> = match plan.rounds {
-        // A selection, evenly distributed.
-        Some(rounds) => places.into_iter().step_by((noted / rounds.max(1)).max(1)).collect(),
-        None => places,
+    let recorded = failpoints.len();
+    let failpoints: Vec<_> = match plan.rounds {
+        // Take an evenly spaced sample.
+        Some(rounds) => failpoints.into_iter().step_by((recorded / rounds.max(1)).max(1)).collect(),
+        None => failpoints,
     };
     let mut missed = Vec::new();
-    for (act, name) in &places {
-        let begun = Instant::now();
-        points::arm(&bench.points, name)?;
+    for (operation, name) in &failpoints {
+        let started = Instant::now();
+        points::arm(&harness.points, name)?;
         for _ in 0..MAX_OPERATIONS_PER_FAILPOINT {
-            bench.round(*act).await.with_context(|| format!("with a kill at {name}"))?;
-            // The last step may come after the state looks complete.
-            let late = Instant::now() + LATE;
-            while points::is_armed(&bench.points, name) && Instant::now() < late {
+            harness.round(*operation).await.with_context(|| format!("with a kill at {name}"))?;
+            // The last step may run after the state already looks complete.
+            let deadline = Instant::now() + LATE;
+            while points::is_armed(&harness.points, name) && Instant::now() < deadline {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
-            bench.revive().await?;
-            bench.settled().await?;
-            if !points::is_armed(&bench.points, name) {
+            harness.revive().await?;
+            harness.settled().await?;
+            if !points::is_armed(&harness.points, name) {
                 break;
             }
         }
-        if points::is_armed(&bench.points, name) {
+        if points::is_armed(&harness.points, name) {
             missed.push(name.clone());
-            fs::remove_file(bench.points.join(name))?;
+            fs::remove_file(harness.points.join(name))?;
         }
-        println!("{act:?} killed at {name}: desired state {:.1?} later", begun.elapsed());
+        println!("{operation:?} killed at {name}: desired state {:.1?} later", started.elapsed());
     }
     println!(
-        "{} kills at {} of {noted} recorded failpoints{}",
-        bench.kills,
-        places.len(),
+        "{} kills at {} of {recorded} recorded failpoints{}",
+        harness.kills,
+        failpoints.len(),
         if missed.is_empty() { String::new() } else { format!("; never reached: {missed:?}") }
     );
-    ensure!(bench.cluster.panics().is_empty(), "panics: {:?}", bench.cluster.panics());
-    Ok(match (missed.is_empty(), noted >= 2 * ACTS.len()) {
+    ensure!(harness.cluster.panics().is_empty(), "panics: {:?}", harness.cluster.panics());
+    Ok(match (missed.is_empty(), recorded >= 2 * ACTS.len()) {
         (true, true) => Outcome::Pass,
         _ => Outcome::Unknown,
     })
 }
 
 impl Bench {
-    /// A client that uses the leading nameserver first.
+    /// Returns a client that tries the leading nameserver first.
     async fn client(&self) -> Result<Client> {
         let deadline = Instant::now() + LIMIT;
         loop {
@@ -155,7 +155,7 @@ impl Bench {
         at.into_iter().map(|at| self.cluster.servers[at].endpoint.clone()).collect()
     }
 
-    /// The replicas of table `t`: endpoint, leads, alive.
+    /// Returns the replicas of table `t` as `(endpoint, is_leader, is_alive)`.
     async fn replicas(client: &Client) -> Result<Vec<(String, bool, bool)>> {
         let shown = client.admin().show_table(DB, "t", false).await?;
         let partition = shown.tables.first().and_then(|t| t.partitions.first());
@@ -167,7 +167,7 @@ impl Bench {
         ns::TableName { db: DB.into(), name: "t".into(), tid: 0 }
     }
 
-    /// The one tablet that has no replica of `t`.
+    /// Returns the only tablet that has no replica of table `t`.
     async fn free(&self, client: &Client) -> Result<String> {
         let held: BTreeSet<String> =
             Self::replicas(client).await?.into_iter().map(|(e, ..)| e).collect();
@@ -182,10 +182,10 @@ impl Bench {
     }
 
     /// Creates the state that the operation needs.
-    async fn prepare(&mut self, act: Act) -> Result<()> {
+    async fn prepare(&mut self, operation: Act) -> Result<()> {
         let client = self.client().await?;
         let admin = client.admin();
-        match act {
+        match operation {
             Act::DropTable => {
                 create_table(&client, "u", 2, 3).await?;
             }
@@ -202,10 +202,10 @@ impl Bench {
         self.settled().await
     }
 
-    async fn act(&mut self, act: Act) -> Result<()> {
+    async fn act(&mut self, operation: Act) -> Result<()> {
         let client = self.client().await?;
         let admin = client.admin();
-        let done = match act {
+        let done = match operation {
             Act::CreateTable => create_table(&client, "u", 2, 3).await.map(drop),
             Act::DropTable => admin.drop_table(DB, "u").await.map(drop).map_err(Into::into),
             Act::AddReplica => {
@@ -214,7 +214,7 @@ impl Bench {
             }
             Act::DelReplica | Act::OfflineEndpoint | Act::Migrate => {
                 let follower = Self::follower(&client).await?;
-                match act {
+                match operation {
                     Act::DelReplica => admin.del_replica(Self::table(), vec![0], &follower).await,
                     Act::Migrate => {
                         let free = self.free(&client).await?;
@@ -232,22 +232,29 @@ impl Bench {
                 .map_err(Into::into),
             Act::RecoverTable => {
                 let replicas = Self::replicas(&client).await?;
-                let away = replicas.iter().find(|(.., alive)| !alive).context("all are alive")?;
-                admin.recover_table(Self::table(), 0, &away.0).await.map(drop).map_err(Into::into)
+                let offline = replicas
+                    .iter()
+                    .find(|(.., alive)| !alive)
+                    .context("there is no replica to recover: all are alive")?;
+                admin
+                    .recover_table(Self::table(), 0, &offline.0)
+                    .await
+                    .map(drop)
+                    .map_err(Into::into)
             }
             Act::MakeSnapshot => {
                 admin.make_snapshot(Self::table(), 0).await.map(drop).map_err(Into::into)
             }
         };
-        done.with_context(|| format!("{act:?} was refused"))
+        done.with_context(|| format!("{operation:?} was rejected"))
     }
 
-    /// Runs an operation, from its preparation until the state is restored.
-    async fn round(&mut self, act: Act) -> Result<()> {
-        self.prepare(act).await.context("before it")?;
-        self.act(act).await?;
-        self.settled().await.with_context(|| format!("{act:?}"))?;
-        self.restore().await.context("back to before")
+    /// Prepares and runs an operation, waits for it to finish, and restores the initial state.
+    async fn round(&mut self, operation: Act) -> Result<()> {
+        self.prepare(operation).await.context("cannot prepare the operation")?;
+        self.act(operation).await?;
+        self.settled().await.with_context(|| format!("{operation:?}"))?;
+        self.restore().await.context("cannot restore the initial state")
     }
 
     /// Restarts the nameservers that were killed.
@@ -262,21 +269,21 @@ impl Bench {
         Ok(())
     }
 
-    /// Waits until every operation has ended and each tablet has what the catalog lists.
+    /// Waits until every operation has finished and each tablet holds what the catalog lists.
     async fn settled(&mut self) -> Result<()> {
         let deadline = Instant::now() + LIMIT;
         loop {
-            let wrong = self.wrong().await?;
-            let Some(wrong) = wrong else { return Ok(()) };
+            let mismatch = self.wrong().await?;
+            let Some(mismatch) = mismatch else { return Ok(()) };
             if Instant::now() > deadline {
-                bail!("{wrong}");
+                bail!("{mismatch}");
             }
             self.revive().await?;
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
 
-    /// The first difference from the expected state.
+    /// Describes the first difference from the expected state, or returns `None` if there is none.
     async fn wrong(&self) -> Result<Option<String>> {
         let client = self.client().await?;
         let admin = client.admin();
@@ -293,7 +300,10 @@ impl Bench {
         for table in &shown.tables {
             let definition = table.table.as_ref().context("a table without a definition")?;
             if table.partitions.len() != definition.partition_num as usize {
-                return Ok(Some(format!("table {} is there by halves", definition.name)));
+                return Ok(Some(format!(
+                    "table {} has only some of its partitions",
+                    definition.name
+                )));
             }
             for partition in &table.partitions {
                 if !partition.serving {
@@ -303,8 +313,9 @@ impl Bench {
                     )));
                 }
                 for replica in &partition.replicas {
-                    let of = wanted.get_mut(&replica.endpoint).context("an unknown tablet")?;
-                    of.insert((definition.tid, partition.pid));
+                    let replicas =
+                        wanted.get_mut(&replica.endpoint).context("an unknown tablet")?;
+                    replicas.insert((definition.tid, partition.pid));
                 }
             }
         }
@@ -314,9 +325,9 @@ impl Bench {
             let request = tp::GetTableStatusRequest::default();
             let mut tablet = self.cluster.tablet_at(at, 0)?;
             let rows = tablet.get_table_status(request).await?.into_inner().rows;
-            let there: BTreeSet<(u32, u32)> = rows.iter().map(|r| (r.tid, r.pid)).collect();
-            if there != *wanted {
-                return Ok(Some(format!("{} has {there:?}, not {wanted:?}", server.endpoint)));
+            let actual: BTreeSet<(u32, u32)> = rows.iter().map(|r| (r.tid, r.pid)).collect();
+            if actual != *wanted {
+                return Ok(Some(format!("{} has {actual:?}, not {wanted:?}", server.endpoint)));
             }
             let tables: BTreeSet<u32> = wanted.iter().map(|(tid, _)| *tid).collect();
             let files = names(&server.dir.join("tables"))?;
@@ -329,12 +340,12 @@ impl Bench {
             }
             let keys: BTreeSet<String> =
                 wanted.iter().map(|(tid, pid)| format!("{tid}_{pid}")).collect();
-            let left: Vec<String> = names(&server.dir.join("snapshots"))?
+            let leftovers: Vec<String> = names(&server.dir.join("snapshots"))?
                 .into_iter()
                 .filter(|name| !keys.contains(name))
                 .collect();
-            if !left.is_empty() {
-                return Ok(Some(format!("{} has snapshots of {left:?}", server.endpoint)));
+            if !leftovers.is_empty() {
+                return Ok(Some(format!("{} has snapshots of {leftovers:?}", server.endpoint)));
             }
         }
         Ok(None)
@@ -343,13 +354,17 @@ impl Bench {
     async fn whole(&self, client: &Client) -> Result<()> {
         let deadline = Instant::now() + LIMIT;
         while !Self::replicas(client).await?.iter().all(|(.., alive)| *alive) {
-            ensure!(Instant::now() < deadline, "not whole: {:?}", Self::replicas(client).await?);
+            ensure!(
+                Instant::now() < deadline,
+                "some replicas are still not alive: {:?}",
+                Self::replicas(client).await?
+            );
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         Ok(())
     }
 
-    /// Restores the initial state: only table `t`, with three replicas, all alive.
+    /// Restores the initial state, in which only table `t` exists and its three replicas are alive.
     async fn restore(&mut self) -> Result<()> {
         let client = self.client().await?;
         let admin = client.admin();

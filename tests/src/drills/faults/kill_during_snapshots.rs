@@ -1,7 +1,8 @@
-//! The tablet that leads the most partitions is killed again and again, and stays down until the others have deleted
-//! the log entries that it lacks. Snapshots are made every 200 entries, and the log keeps as little as it can.
+//! Repeatedly kills the tablet that leads the most partitions. In every second round it stays down until the other
+//! tablets have deleted the log entries that it lacks. Snapshots are taken every 200 entries, and log retention is at
+//! its minimum.
 //!
-//! Pass: nothing lost, and a replica that falls behind catches up each time, from the log or from a snapshot.
+//! Pass: no write is lost, and the lagging replicas catch up every time, either from the log or from a snapshot.
 
 use std::time::{Duration, Instant};
 
@@ -13,9 +14,9 @@ use crate::drills::stage::{Scene, Stage};
 use crate::drills::{Outcome, Plan};
 use crate::workload::Parties;
 
-/// The longest time that a tablet stays down.
+/// How long the tablet stays down in the rounds that force a snapshot transfer.
 const AWAY: Duration = Duration::from_secs(12);
-/// The size of a value: large enough to fill the segments of the log.
+/// Values are large so that the log segments fill up quickly.
 const VALUE: usize = 4 << 10;
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
@@ -27,7 +28,8 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         ..Scene::default()
     };
     let mut stage = Stage::begin(plan, scene).await?;
-    let (mut gaps, mut wholes, mut rounds, mut fetched) = (Gaps::default(), Gaps::default(), 0, 0);
+    let (mut gaps, mut recovery_times, mut rounds, mut fetched) =
+        (Gaps::default(), Gaps::default(), 0, 0);
     while rounds < 2 || plan.goes_on(rounds, stage.elapsed(), 60) {
         rounds += 1;
         let (at, led) = stage.busiest().await?;
@@ -35,31 +37,32 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         stage.cluster.kill(at)?;
         let cause = format!("kill {rounds}");
         let gap = stage.await_gaps(&led, killed, &cause, &mut gaps).await?;
-        // Odd rounds: an early return, with entries from the log. Even rounds: a late return, with a snapshot.
-        let away = if rounds % 2 == 1 { Duration::from_secs(1) } else { AWAY };
-        tokio::time::sleep_until((killed + away).into()).await;
+        // In odd rounds the tablet returns early and catches up from the log. In even rounds it returns late and needs
+        // a snapshot.
+        let downtime = if rounds % 2 == 1 { Duration::from_secs(1) } else { AWAY };
+        tokio::time::sleep_until((killed + downtime).into()).await;
         let before = snapshots_fetched(&stage);
         let started = Instant::now();
         stage.cluster.launch(at)?;
         stage.cluster.await_ready(at).await?;
         stage.await_whole().await?;
-        let whole = started.elapsed();
-        let now = snapshots_fetched(&stage) - before;
-        fetched += now;
+        let recovery_time = started.elapsed();
+        let newly_fetched = snapshots_fetched(&stage) - before;
+        fetched += newly_fetched;
         println!(
-            "{cause}: it led {}, longest gap {gap:.3?}; back after {away:.0?}, fully replicated {whole:.3?} later, {now} snapshots \
+            "{cause}: it led {}, longest gap {gap:.3?}; back after {downtime:.0?}, fully replicated {recovery_time:.3?} later, {newly_fetched} snapshots \
              fetched",
             led.len()
         );
-        wholes.add(whole, cause);
+        recovery_times.add(recovery_time, cause);
     }
     println!(
-        "{gaps}\nuntil fully replicated: {wholes}\n{fetched} replicas were rebuilt from snapshots"
+        "{gaps}\nuntil fully replicated: {recovery_times}\n{fetched} replicas were rebuilt from snapshots"
     );
     stage.conclude(&[]).await
 }
 
-/// How often the tablets report that a copy came from a snapshot.
+/// Returns how often the tablets have logged that they installed a leader's snapshot.
 fn snapshots_fetched(stage: &Stage) -> usize {
     let tablets = stage.cluster.of(Role::Tablet).into_iter();
     let printed = tablets.map(|at| stage.cluster.servers[at].printed());

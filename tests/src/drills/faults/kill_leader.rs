@@ -1,8 +1,8 @@
-//! kill -9 of the tablet that leads the most partitions, as soon as every partition is fully replicated again and at
-//! least 5 s after the last kill. It is restarted 2 s later.
+//! Kills the tablet that leads the most partitions with `kill -9`, and restarts it 2 s later. The next kill follows
+//! once every partition is fully replicated again, and at least 5 s after the previous kill.
 //!
-//! Pass: nothing lost; for the partitions that it led, the gap between two acknowledged writes is at most 0.5 s in the
-//! median and 1.5 s for 95 of 100.
+//! Pass: no write is lost. For the partitions that the tablet led, the gap between two acknowledged writes has a median
+//! of at most 0.5 s and a 95th percentile of at most 1.5 s.
 
 use std::time::{Duration, Instant};
 
@@ -30,8 +30,10 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         tokio::time::sleep_until((killed + AWAY).into()).await;
         stage.cluster.launch(at)?;
         stage.cluster.await_ready(at).await?;
-        let whole = stage.await_whole().await?;
-        println!("{cause}: longest gap {gap:.3?}, fully replicated {whole:.3?} after its return");
+        let recovery_time = stage.await_whole().await?;
+        println!(
+            "{cause}: longest gap {gap:.3?}, fully replicated {recovery_time:.3?} after its return"
+        );
         tokio::time::sleep_until((killed + BETWEEN).into()).await;
     }
     println!("{gaps}");

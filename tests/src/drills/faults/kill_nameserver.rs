@@ -1,7 +1,7 @@
-//! kill -9 of the leading nameserver every 5 s, while a client creates and drops tables with request ids.
+//! Kills the leading nameserver with `kill -9` every 5 s, while a client creates and drops tables using request ids.
 //!
-//! Pass: nothing lost; each acknowledged create and drop has taken effect exactly once; the next metadata write
-//! succeeds within 1.5 s for 95 of 100, and data writes never stop for longer than 0.5 s.
+//! Pass: no write is lost, and each acknowledged create or drop takes effect exactly once. After 95 % of the kills, the
+//! next metadata write succeeds within 1.5 s. Data writes never pause for longer than 0.5 s.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ const BETWEEN: Duration = Duration::from_secs(5);
 /// The replies that the catalog client has received.
 #[derive(Default)]
 struct Catalog {
-    /// Tables by name: `true` = created, `false` = dropped, as last acknowledged.
+    /// The last acknowledged state of each table, by name: `true` if it was created, and `false` if it was dropped.
     told: BTreeMap<String, bool>,
     writes: usize,
     errors: BTreeMap<String, usize>,
@@ -41,7 +41,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         stage.load.await_acked(1000).await?;
         let before = catalog.lock().writes;
         while catalog.lock().writes < before + 2 {
-            anyhow::ensure!(!ddl.is_finished(), "the catalog client ended");
+            anyhow::ensure!(!ddl.is_finished(), "the catalog client stopped unexpectedly");
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
         let at = stage.leading_nameserver().await?;
@@ -72,8 +72,8 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     stop.cancel();
     ddl.await?;
     let catalog = std::mem::take(&mut *catalog.lock());
-    let wrong = check_catalog(&stage.client, &catalog).await?;
-    for what in wrong.iter().take(10) {
+    let mismatches = check_catalog(&stage.client, &catalog).await?;
+    for what in mismatches.iter().take(10) {
         println!("  {what}");
     }
     println!("metadata writes, {metadata}\npauses of data writes, {data}");
@@ -89,7 +89,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
                 "each of {} acknowledged creates and drops is there exactly once",
                 catalog.writes
             ),
-            wrong.is_empty(),
+            mismatches.is_empty(),
         ),
     ];
     stage.conclude(&promises).await
@@ -111,11 +111,11 @@ async fn create_and_drop(client: Client, catalog: Arc<Mutex<Catalog>>, stop: Can
     }
 }
 
-fn note(catalog: &Mutex<Catalog>, name: &str, there: bool, outcome: Result<(), String>) {
+fn note(catalog: &Mutex<Catalog>, name: &str, exists: bool, outcome: Result<(), String>) {
     let mut catalog = catalog.lock();
     match outcome {
         Ok(()) => {
-            catalog.told.insert(name.into(), there);
+            catalog.told.insert(name.into(), exists);
             catalog.writes += 1;
             catalog.times.push(Instant::now());
         }
@@ -136,9 +136,10 @@ async fn check_catalog(client: &Client, catalog: &Catalog) -> Result<Vec<String>
     for (error, times) in &catalog.errors {
         println!("  catalog: {times} x {error}");
     }
-    let wrong = catalog.told.iter().filter_map(|(name, there)| {
+    let mismatches = catalog.told.iter().filter_map(|(name, exists)| {
         let found = count.get(name).copied().unwrap_or(0);
-        (found != usize::from(*there)).then(|| format!("table {name}: {found} times, told {there}"))
+        (found != usize::from(*exists))
+            .then(|| format!("table {name}: listed {found} times, expected to exist: {exists}"))
     });
-    Ok(wrong.collect())
+    Ok(mismatches.collect())
 }

@@ -1,12 +1,13 @@
-//! A tablet returns on an image of its disk that was made some seconds earlier, while it was running, as when the snapshot
-//! of a virtual machine is restored. In every second round all tablets are killed at once, and the one on the old disk
-//! returns alone at first: nobody else can say what it lacks.
+//! A tablet restarts from a stale disk image that was taken a few seconds earlier while it was running, as when the
+//! snapshot of a virtual machine is restored. In every second round all tablets are killed together, and the one with
+//! the stale disk restarts first, so no other tablet can report which entries it lacks.
 //!
-//! After each round, the same happens to the nameservers. One is down while a database is created. Then all are killed,
-//! and that one returns together with one on an older image. Both lack the database, and are a majority.
+//! After each round, the drill does the same to the nameservers. One nameserver is down while a database is created.
+//! Then the others are killed, and the first restarts together with one that has a stale disk. These two form a
+//! majority in which neither knows the database.
 //!
-//! Pass: nothing lost, nothing wrong is read, every database is there, and every partition is fully replicated again
-//! without a command.
+//! Pass: no write is lost, no read returns an incorrect result, every database still exists, and every partition
+//! becomes fully replicated again without operator action.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -21,16 +22,18 @@ use crate::drills::promise::Promise;
 use crate::drills::stage::{Scene, Stage};
 use crate::drills::{Outcome, Plan};
 
-/// How old the image is at least. The last second or so before a stop is not covered (`docs/limits.md`).
+/// The minimum age of the disk image. Losing roughly the last second before a stop cannot be detected
+/// (`docs/limits.md`).
 const AGE: Duration = Duration::from_secs(3);
-/// How long a server on an old disk runs without the others. An election takes less than half of that.
+/// How long a server with a stale disk runs without the up-to-date servers. An election takes less than half of this
+/// time.
 const ALONE: Duration = Duration::from_secs(5);
-/// Tablets know of a change in the metadata by then (`docs/limits.md`).
+/// The time within which tablets learn of a metadata change (`docs/limits.md`).
 const TOLD: Duration = Duration::from_secs(1);
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let mut stage = Stage::begin(plan, Scene::default()).await?;
-    let (mut wholes, mut rounds) = (Gaps::default(), 0);
+    let (mut recovery_times, mut rounds) = (Gaps::default(), 0);
     while rounds < 2 || plan.goes_on(rounds, stage.elapsed(), 90) {
         rounds += 1;
         let (at, led) = stage.busiest().await?;
@@ -41,7 +44,8 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         let together = rounds % 2 == 0;
         let mut others = if together { stage.cluster.of(Role::Tablet) } else { Vec::new() };
         others.retain(|other| *other != at);
-        // That one first: if it was left alone, it could acknowledge rows that only its lost disk has.
+        // Kill the tablet that will be rolled back first. If it were the last one running, it could acknowledge rows
+        // that exist only on the disk that it is about to lose.
         for server in [&at].into_iter().chain(&others) {
             stage.cluster.kill(*server)?;
         }
@@ -51,61 +55,65 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         if together {
             tokio::time::sleep(ALONE).await;
         }
-        let complete = Instant::now();
+        let restarted_at = Instant::now();
         for server in others {
             stage.cluster.launch(server)?;
         }
         stage.await_whole().await?;
-        let whole = complete.elapsed();
+        let recovery_time = restarted_at.elapsed();
         println!(
-            "round {rounds}: {}, which led {} partitions, returned on an older disk{}; fully replicated {whole:.3?} later",
+            "round {rounds}: {}, which led {} partitions, returned on an older disk{}; fully replicated {recovery_time:.3?} later",
             stage.cluster.servers[at].endpoint,
             led.len(),
             if together { ", and the others after it" } else { "" }
         );
-        wholes.add(whole, format!("round {rounds}"));
+        recovery_times.add(recovery_time, format!("round {rounds}"));
         nameservers(&mut stage, rounds).await?;
     }
-    println!("until fully replicated: {wholes}");
+    println!("until fully replicated: {recovery_times}");
     let databases = stage.client.admin().show_db().await?.names;
-    let there = (1..=rounds).filter(|round| databases.contains(&database(*round))).count();
-    let promise = format!("{there} of {rounds} databases are there");
-    stage.conclude(&[Promise::new(promise, there == rounds)]).await
+    let surviving = (1..=rounds).filter(|round| databases.contains(&database(*round))).count();
+    let promise = format!("{surviving} of {rounds} databases are there");
+    stage.conclude(&[Promise::new(promise, surviving == rounds)]).await
 }
 
 fn database(round: usize) -> String {
     format!("round{round}")
 }
 
-/// Two nameservers return that lack the last database: one was down, the other one is on an older image.
+/// Restarts two nameservers that both lack the newest database: one was down when it was created, and the other is
+/// rolled back to a stale disk image.
 async fn nameservers(stage: &mut Stage, round: usize) -> Result<()> {
     let mut all = stage.cluster.of(Role::Nameserver);
     let count = all.len();
     all.rotate_left(round % count);
-    let (old, behind, whole) = (all[0], all[1], all[2]);
+    let (rolled_back, lagging, up_to_date) = (all[0], all[1], all[2]);
     let image = stage.cluster.root().join(format!("image-{round}-meta"));
-    make_image(stage, old, &image)?;
-    stage.cluster.kill(behind)?;
-    // The others elect a leader first, if that one led.
+    make_image(stage, rolled_back, &image)?;
+    stage.cluster.kill(lagging)?;
+    // If the killed nameserver was the leader, give the others time to elect a new one.
     stage.load.await_acked(500).await?;
     stage.client.admin().create_db(&database(round)).await?;
     tokio::time::sleep(TOLD).await;
-    stage.cluster.kill(old)?;
-    stage.cluster.kill(whole)?;
-    exchange(stage, old, image)?;
-    stage.cluster.launch(old)?;
-    stage.cluster.launch(behind)?;
+    stage.cluster.kill(rolled_back)?;
+    stage.cluster.kill(up_to_date)?;
+    exchange(stage, rolled_back, image)?;
+    stage.cluster.launch(rolled_back)?;
+    stage.cluster.launch(lagging)?;
     tokio::time::sleep(ALONE).await;
-    stage.cluster.launch(whole)?;
-    for at in [old, behind, whole] {
+    stage.cluster.launch(up_to_date)?;
+    for at in [rolled_back, lagging, up_to_date] {
         stage.cluster.await_ready(at).await?;
     }
     stage.await_whole().await?;
-    println!("round {round}: {} returned on an older disk", stage.cluster.servers[old].endpoint);
+    println!(
+        "round {round}: {} returned on an older disk",
+        stage.cluster.servers[rolled_back].endpoint
+    );
     Ok(())
 }
 
-/// Copies the disk of a server that is suspended meanwhile, as a snapshot of its machine would.
+/// Suspends a server and copies its directory, as a virtual machine snapshot would.
 fn make_image(stage: &Stage, at: usize, image: &Path) -> Result<()> {
     stage.cluster.pause(at)?;
     let copied = Command::new("cp")
@@ -113,12 +121,12 @@ fn make_image(stage: &Stage, at: usize, image: &Path) -> Result<()> {
         .args([&stage.cluster.servers[at].dir, image])
         .status();
     stage.cluster.resume(at)?;
-    ensure!(copied?.success(), "the image cannot be made");
+    ensure!(copied?.success(), "cannot copy the server's directory to a disk image");
     Ok(())
 }
 
-/// Puts the image in place of the disk of a server that is down.
+/// Replaces the directory of a stopped server with the image.
 fn exchange(stage: &mut Stage, at: usize, image: PathBuf) -> Result<()> {
-    let now = std::mem::replace(&mut stage.cluster.servers[at].dir, image);
-    Ok(fs::remove_dir_all(now)?)
+    let replaced = std::mem::replace(&mut stage.cluster.servers[at].dir, image);
+    Ok(fs::remove_dir_all(replaced)?)
 }

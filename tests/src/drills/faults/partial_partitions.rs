@@ -1,8 +1,9 @@
-//! Partial network partitions: links that work in one direction only, a ring of majorities (each tablet reaches only
-//! one other), and a link that fails and returns every 200 ms.
+//! Injects partial network partitions between tablets: a link that works in only one direction, overlapping majorities
+//! (two tablets cannot reach each other, but both reach the third), and a flapping link that is randomly blocked or
+//! unblocked every 200 ms.
 //!
-//! Pass: nothing lost, no stale read; once such a state has lasted a while, a partition changes its leader at most once
-//! in 10 s. Elections of nameservers are counted and printed.
+//! Pass: no write is lost and no read is stale. Once the cluster has adapted to the fault, each partition changes its
+//! leader at most once in 10 s. The drill also prints the number of nameserver elections.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -19,7 +20,7 @@ use crate::drills::{Outcome, Plan};
 use crate::net::{Flow, Party, between};
 use crate::workload::DB;
 
-/// The longest time until the cluster has adapted to a network state.
+/// The time that the cluster is given to adapt to a network fault.
 const SETTLES: Duration = Duration::from_secs(6);
 const FLAP: Duration = Duration::from_millis(200);
 
@@ -33,13 +34,13 @@ enum Fault {
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let setup = Setup { links: true, ..Setup::default() };
     let mut stage = Stage::begin(plan, Scene { setup, ..Scene::default() }).await?;
-    let on = Duration::from_secs(plan.longest.unwrap_or(16)).max(SETTLES * 2);
+    let fault_duration = Duration::from_secs(plan.longest.unwrap_or(16)).max(SETTLES * 2);
     let (mut worst, mut rounds) = (0.0_f64, 0);
     let faults = [Fault::OneWay, Fault::Ring, Fault::Flapping];
     while plan.goes_on(rounds, stage.elapsed(), 75) {
         let fault = faults[rounds % faults.len()];
         rounds += 1;
-        let began = Instant::now();
+        let started = Instant::now();
         let mut tablets: Vec<Party> =
             stage.cluster.of(Role::Tablet).into_iter().map(Party::Server).collect();
         tablets.shuffle(&mut stage.random);
@@ -55,29 +56,29 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
             Fault::Flapping => {}
         }
         let mut settled = None;
-        while began.elapsed() < on {
+        while started.elapsed() < fault_duration {
             if matches!(fault, Fault::Flapping) {
                 let flow = [Flow::Hold, Flow::Pass][usize::from(stage.random.random_bool(0.5))];
                 stage.cluster.net()?.set(between(&tablets[..1], &tablets[1..2], flow));
             }
             tokio::time::sleep(FLAP).await;
-            if settled.is_none() && began.elapsed() >= SETTLES {
+            if settled.is_none() && started.elapsed() >= SETTLES {
                 settled = Some((Instant::now(), epochs(&stage.client).await?));
             }
         }
         let after = epochs(&stage.client).await?;
         stage.cluster.net()?.heal();
-        let (since, before) = settled.unwrap_or((began, BTreeMap::new()));
+        let (since, before) = settled.unwrap_or((started, BTreeMap::new()));
         let seconds = since.elapsed().as_secs_f64();
         let moved =
             |(key, epoch): (&(usize, u32), &u64)| epoch - before.get(key).copied().unwrap_or(0);
-        let most = after.iter().map(moved).max().unwrap_or(0);
-        let rate = most as f64 * 10.0 / seconds;
+        let max_elections = after.iter().map(moved).max().unwrap_or(0);
+        let rate = max_elections as f64 * 10.0 / seconds;
         worst = worst.max(rate);
-        let pause = stage.load.tally.lock().longest_pause(began, Instant::now());
-        let whole = stage.await_whole().await?;
+        let pause = stage.load.tally.lock().longest_pause(started, Instant::now());
+        let recovery_time = stage.await_whole().await?;
         println!(
-            "round {rounds}, {fault:?}: at most {most} elections of a partition in {seconds:.1} s, longest pause {pause:.3?}, fully replicated {whole:.3?} after the heal"
+            "round {rounds}, {fault:?}: at most {max_elections} elections of a partition in {seconds:.1} s, longest pause {pause:.3?}, fully replicated {recovery_time:.3?} after the heal"
         );
     }
     let elected: usize = stage
@@ -87,12 +88,12 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         .map(|at| stage.cluster.servers[*at].printed().matches("became controller").count())
         .sum();
     println!("{elected} elections of nameservers");
-    let seldom = format!("at most one election of a partition in 10 s (worst {worst:.2})");
-    let promises = [Promise::new(seldom, worst <= 1.0)];
+    let description = format!("at most one election of a partition in 10 s (worst {worst:.2})");
+    let promises = [Promise::new(description, worst <= 1.0)];
     stage.conclude(&promises).await
 }
 
-/// The epoch of each partition.
+/// Returns the epoch of each partition.
 async fn epochs(client: &Client) -> Result<BTreeMap<(usize, u32), u64>> {
     let mut epochs = BTreeMap::new();
     for (table, name) in TABLES.iter().enumerate() {

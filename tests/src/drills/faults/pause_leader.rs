@@ -1,7 +1,8 @@
-//! SIGSTOP of the tablet that leads the most partitions for a random time, then SIGCONT.
+//! Suspends the tablet that leads the most partitions with `SIGSTOP`, and resumes it with `SIGCONT` after a random
+//! time.
 //!
-//! Pass: nothing lost, no stale read, and the resumed tablet acknowledges nothing in its old epoch. The gap is printed:
-//! it is the lease, a tenth of it, and an election.
+//! Pass: no write is lost, no read is stale, and the resumed tablet acknowledges nothing in its old epoch. The drill
+//! prints the write gap, which consists of the lease, a margin of a tenth of the lease, and an election.
 
 use std::time::{Duration, Instant};
 
@@ -27,9 +28,9 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         stage.cluster.resume(at)?;
         let cause = format!("pause {rounds} of {:.1} s", time.as_secs_f64());
         let gap = stage.await_gaps(&led, paused, &cause, &mut gaps).await?;
-        let whole = stage.await_whole().await?;
+        let recovery_time = stage.await_whole().await?;
         println!(
-            "{cause}: it led {}, longest gap {gap:.3?}, fully replicated {whole:.3?} later",
+            "{cause}: it led {}, longest gap {gap:.3?}, fully replicated {recovery_time:.3?} later",
             led.len()
         );
     }

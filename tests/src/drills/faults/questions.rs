@@ -1,7 +1,7 @@
-//! Questions about rows are asked by a program and over HTTP, while tablets are killed in turn: aggregates of one key and
-//! of the whole table, in buckets, in ranges and with conditions.
+//! Runs aggregate queries through the Rust client and over HTTP while tablets are killed in turn. The queries cover one
+//! key or the entire table, with and without time buckets, time ranges and filters.
 //!
-//! Pass: each answer is what its definition gives for the rows that were stored.
+//! Pass: each result matches a reference computation over the stored rows.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -19,20 +19,19 @@ use crate::workload::{DB, await_whole};
 
 const TABLE: &str = "readings";
 const ROWS: usize = 30_000;
-/// Each has more rows than a tablet looks at for one request with many aggregates.
+/// There are few sensors, so that each has more rows than a tablet scans in one request with many aggregates.
 const SENSORS: usize = 3;
-/// How long it goes on by default, in seconds.
 const SECONDS: u64 = 60;
-/// The questions between two kills.
+/// The number of queries between two kills.
 const QUESTIONS: usize = 50;
 const WHOLE: std::time::Duration = std::time::Duration::from_secs(60);
 const BEGIN: u64 = 1_766_000_000_000;
 const MINUTE: u64 = 60_000;
-/// The lengths of buckets that are asked for, in ms.
+/// The bucket widths that queries use, in query syntax and in milliseconds.
 const LENGTHS: [(&str, u64); 4] =
     [("30s", MINUTE / 2), ("1m", MINUTE), ("7m", 7 * MINUTE), ("1h", 60 * MINUTE)];
 
-/// The functions whose answers are exact for any number of rows.
+/// The aggregate functions whose results are exact for any number of rows.
 const FUNCTIONS: [Function; 7] = [
     Function::Count,
     Function::Sum,
@@ -46,12 +45,12 @@ const FUNCTIONS: [Function; 7] = [
 struct Row {
     sensor: usize,
     time: u64,
-    /// In quarters, so that every order of adding them gives the same sum.
+    /// A multiple of 0.25, so that floating-point sums do not depend on the order of addition.
     celsius: Option<f64>,
     door: Option<i64>,
 }
 
-/// A question, and the rows and the condition that it is about.
+/// An aggregate query with its optional key, time range, bucket width and filter.
 struct Question {
     sensor: Option<usize>,
     range: Option<(u64, u64)>,
@@ -63,13 +62,13 @@ struct Question {
 fn rows(random: &mut StdRng) -> Vec<Row> {
     let row = |_| Row {
         sensor: random.random_range(0..SENSORS),
-        // Several rows have the same time.
+        // The range is small enough that several rows share a timestamp.
         time: BEGIN + random.random_range(0..2 * 60 * 60) * 1000,
         celsius: random.random_bool(0.9).then(|| f64::from(random.random_range(-400..400)) / 4.0),
         door: random.random_bool(0.5).then(|| random.random_range(-9..9)),
     };
     let mut rows: Vec<Row> = (0..ROWS).map(row).collect();
-    // In the order of their times, and of inserts with the same time.
+    // The sort is stable, and rows with the same timestamp are later inserted in this order.
     rows.sort_by_key(|row| row.time);
     rows
 }
@@ -77,8 +76,8 @@ fn rows(random: &mut StdRng) -> Vec<Row> {
 fn question(random: &mut StdRng) -> Question {
     let mut aggregates = vec![(Function::Count, None)];
     for column in ["celsius", "door"] {
-        let some = FUNCTIONS.into_iter().filter(|_| random.random_bool(0.5));
-        aggregates.extend(some.map(|function| (function, Some(column))));
+        let functions = FUNCTIONS.into_iter().filter(|_| random.random_bool(0.5));
+        aggregates.extend(functions.map(|function| (function, Some(column))));
     }
     let start = BEGIN + random.random_range(0..100 * MINUTE);
     Question {
@@ -93,20 +92,22 @@ fn question(random: &mut StdRng) -> Question {
 }
 
 impl Question {
-    /// The answer by the definition of each aggregate.
+    /// Computes the expected result directly from the definition of each aggregate.
     fn expected(&self, rows: &[Row]) -> Vec<Map<String, Json>> {
-        let is_meant = |row: &&Row| {
+        let is_selected = |row: &&Row| {
             self.sensor.is_none_or(|sensor| row.sensor == sensor)
                 && self.range.is_none_or(|(start, end)| (start..end).contains(&row.time))
-                && self.warm.is_none_or(|least| row.celsius.is_some_and(|celsius| celsius > least))
+                && self
+                    .warm
+                    .is_none_or(|threshold| row.celsius.is_some_and(|celsius| celsius > threshold))
         };
         let mut buckets: BTreeMap<u64, Vec<&Row>> = BTreeMap::new();
-        let whole = self.range.map_or(0, |(start, _)| start);
+        let range_start = self.range.map_or(0, |(start, _)| start);
         if self.length.is_none() {
-            buckets.insert(whole, Vec::new());
+            buckets.insert(range_start, Vec::new());
         }
-        for row in rows.iter().filter(is_meant) {
-            let start = self.length.map_or(whole, |(_, length)| row.time / length * length);
+        for row in rows.iter().filter(is_selected) {
+            let start = self.length.map_or(range_start, |(_, length)| row.time / length * length);
             buckets.entry(start).or_default().push(row);
         }
         let answer = |(start, rows): (u64, Vec<&Row>)| {
@@ -125,40 +126,40 @@ impl Question {
     }
 
     async fn ask(&self, table: &TableHandle) -> Result<Vec<Map<String, Json>>> {
-        let mut question = match self.sensor {
+        let mut query = match self.sensor {
             Some(sensor) => table.aggregate(format!("s{sensor}")),
             None => table.aggregate_all(),
         };
         if let Some((start, end)) = self.range {
-            question = question.start(start).end(end);
+            query = query.start(start).end(end);
         }
         if let Some((length, _)) = self.length {
-            question = question.every(length);
+            query = query.every(length);
         }
-        if let Some(least) = self.warm {
-            question = question.filter(format!("celsius > {least}"));
+        if let Some(threshold) = self.warm {
+            query = query.filter(format!("celsius > {threshold}"));
         }
         for (function, column) in &self.aggregates {
-            question = match column {
-                Some(column) => question.of(*function, *column),
-                None => question.count(),
+            query = match column {
+                Some(column) => query.of(*function, *column),
+                None => query.count(),
             };
         }
-        Ok(question.await?)
+        Ok(query.await?)
     }
 
     async fn ask_by_http(&self, endpoint: &str) -> Result<Vec<Map<String, Json>>> {
-        let mut words = Vec::new();
-        words.extend(self.sensor.map(|sensor| format!("sensor=s{sensor}")));
-        words.extend(self.range.map(|(start, end)| format!("start={start}&end={end}")));
-        words.extend(self.length.map(|(length, _)| format!("every={length}")));
-        words.extend(self.warm.map(|least| format!("where=celsius%3E{least}")));
-        words.extend(
+        let mut parameters = Vec::new();
+        parameters.extend(self.sensor.map(|sensor| format!("sensor=s{sensor}")));
+        parameters.extend(self.range.map(|(start, end)| format!("start={start}&end={end}")));
+        parameters.extend(self.length.map(|(length, _)| format!("every={length}")));
+        parameters.extend(self.warm.map(|threshold| format!("where=celsius%3E{threshold}")));
+        parameters.extend(
             self.aggregates
                 .iter()
                 .map(|(function, column)| format!("{function}={}", column.unwrap_or("true"))),
         );
-        let path = format!("/dbs/{DB}/tables/{TABLE}/rows?{}", words.join("&"));
+        let path = format!("/dbs/{DB}/tables/{TABLE}/rows?{}", parameters.join("&"));
         let (status, answer) = http::call(endpoint, "GET", &path, "").await?;
         ensure!(status == 200, "GET {path}: {status} {answer}");
         let mut answer: Map<String, Json> = serde_json::from_str(&answer)?;
@@ -166,11 +167,11 @@ impl Question {
     }
 }
 
-/// The rows are in the order of their times.
+/// Computes one aggregate over `rows`, which must be sorted by time.
 fn compute(function: Function, column: Option<&str>, rows: &[&Row]) -> Json {
     let Some(column) = column else { return json!(rows.len()) };
-    let is_whole = column == "door";
-    let value = |row: &&Row| if is_whole { row.door.map(|n| n as f64) } else { row.celsius };
+    let is_integer = column == "door";
+    let value = |row: &&Row| if is_integer { row.door.map(|n| n as f64) } else { row.celsius };
     let values: Vec<f64> = rows.iter().filter_map(value).collect();
     let sum: f64 = values.iter().sum();
     let found = match function {
@@ -182,9 +183,9 @@ fn compute(function: Function, column: Option<&str>, rows: &[&Row]) -> Json {
         Function::Max => values.iter().copied().fold(f64::NEG_INFINITY, f64::max),
         Function::First => values[0],
         Function::Last => values[values.len() - 1],
-        other => unreachable!("{other} is not asked for"),
+        other => unreachable!("{other} is not used by this drill"),
     };
-    if is_whole { json!(found as i64) } else { json!(found) }
+    if is_integer { json!(found as i64) } else { json!(found) }
 }
 
 async fn create(client: &Client) -> Result<std::sync::Arc<TableHandle>> {
@@ -208,16 +209,16 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     await_whole(&client, WHOLE).await?;
     let mut random = StdRng::seed_from_u64(plan.seed);
     let rows = rows(&mut random);
-    for some in rows.chunks(1000) {
-        let some = some.iter().map(|row| {
+    for batch in rows.chunks(1000) {
+        let batch = batch.iter().map(|row| {
             json!({
                 "sensor": format!("s{}", row.sensor), "at": row.time, "celsius": row.celsius, "door": row.door,
             })
         });
-        table.put_all(&some.collect::<Vec<_>>()).await?;
+        table.put_all(&batch.collect::<Vec<_>>()).await?;
     }
-    let (begun, mut rounds, mut asked) = (Instant::now(), 0, 0);
-    while plan.goes_on(rounds, begun.elapsed(), SECONDS) {
+    let (started, mut rounds, mut queries_run) = (Instant::now(), 0, 0);
+    while plan.goes_on(rounds, started.elapsed(), SECONDS) {
         let tablets = cluster.of(Role::Tablet);
         let killed = tablets[rounds % tablets.len()];
         let endpoint = cluster.servers[cluster.of(Role::Nameserver)[0]].endpoint.clone();
@@ -225,36 +226,36 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
             if at == QUESTIONS / 3 {
                 cluster.kill(killed)?;
             }
-            let question = question(&mut random);
-            let expected = question.expected(&rows);
-            let answers = [question.ask(&table).await?, question.ask_by_http(&endpoint).await?];
-            for (answer, way) in answers.into_iter().zip(["a program", "HTTP"]) {
-                // Among rows of several keys with one time, any may be the first or the last.
+            let query = question(&mut random);
+            let expected = query.expected(&rows);
+            let answers = [query.ask(&table).await?, query.ask_by_http(&endpoint).await?];
+            for (answer, interface) in answers.into_iter().zip(["a program", "HTTP"]) {
+                // If rows of several keys share a timestamp, any of them may count as the first or the last.
                 let differ = |(name, value): (&String, &Json), other: &Map<String, Json>| {
-                    let is_any = question.sensor.is_none()
+                    let is_ambiguous = query.sensor.is_none()
                         && (name.starts_with("first_") || name.starts_with("last_"));
-                    !is_any && other.get(name) != Some(value)
+                    !is_ambiguous && other.get(name) != Some(value)
                 };
-                let wrong = answer.len() != expected.len()
+                let is_mismatch = answer.len() != expected.len()
                     || expected.iter().zip(&answer).any(|(want, got)| {
                         want.len() != got.len() || want.iter().any(|f| differ(f, got))
                     });
-                if wrong {
+                if is_mismatch {
                     let sample = expected.iter().zip(&answer).find(|(want, got)| want != got);
                     println!(
-                        "by {way}: {} answers where there must be {}, {sample:#?}",
+                        "incorrect result via {interface}: got {} rows, expected {}; first difference: {sample:#?}",
                         answer.len(),
                         expected.len()
                     );
                     return Ok(Outcome::Fail);
                 }
             }
-            asked += 1;
+            queries_run += 1;
         }
         cluster.launch(killed)?;
         await_whole(&client, WHOLE).await?;
         rounds += 1;
     }
-    println!("{asked} questions about {ROWS} rows were answered right, in two ways each");
+    println!("{queries_run} questions about {ROWS} rows were answered right, in two ways each");
     Ok(Outcome::Pass)
 }

@@ -1,7 +1,7 @@
-//! The disk of one of three tablets needs 100 ms more for each sync, for half a minute.
+//! Adds 100 ms to every sync on one of three tablets, for 20 s per round.
 //!
-//! Pass: 10 s later, p99 of the writes is as before, or nearly: the tablet has left the in-sync sets and leads nothing. When
-//! its disk is well, it returns to all sets. Nothing is lost.
+//! Pass: after 10 s, the p99 write latency is back near its baseline, because the tablet has left all in-sync sets and
+//! leads no partition. Once its disk has recovered, the tablet rejoins all in-sync sets. No write is lost.
 
 use std::time::{Duration, Instant};
 
@@ -14,11 +14,11 @@ use crate::drills::{Outcome, Plan};
 use crate::faults::{Disk, Faults};
 
 const SLOWER_MS: u64 = 100;
-/// The time in which writes have to be fast again.
+/// The time within which the write latency must recover.
 const LIMIT: Duration = Duration::from_secs(10);
-/// How long p99 is measured.
+/// The window over which the p99 latency is measured.
 const MEASURED: Duration = Duration::from_secs(10);
-/// What a busy machine may add to it.
+/// The extra latency that a busy machine may add.
 const NOISE: Duration = Duration::from_millis(25);
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
@@ -37,23 +37,23 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         let at_first = p99(&stage, LIMIT);
         tokio::time::sleep(MEASURED).await;
         let after = p99(&stage, MEASURED);
-        let counts = is_counted_on(&stage, slow).await?;
+        let is_in_sync = is_counted_on(&stage, slow).await?;
         stage.cluster.order(slow, Faults::default()).await?;
-        let well = stage.await_whole().await?;
+        let rejoin_time = stage.await_whole().await?;
         println!(
-            "round {rounds}: p99 {before:.1?} before, {at_first:.1?} in the first {LIMIT:?}, {after:.1?} after that; in all sets again {well:.1?} after its disk was well"
+            "round {rounds}: p99 {before:.1?} before, {at_first:.1?} in the first {LIMIT:?}, {after:.1?} after that; in all sets again {rejoin_time:.1?} after its disk was well"
         );
         promises.push(Promise::strictly_within(
             "p99 beside a slow disk",
             after,
             2 * before + NOISE,
         ));
-        promises.push(Promise::new("it is in no in-sync set and leads nothing", !counts));
+        promises.push(Promise::new("it is in no in-sync set and leads nothing", !is_in_sync));
     }
     stage.conclude(&promises).await
 }
 
-/// Whether a tablet leads a partition, or is in an in-sync set.
+/// Returns whether a tablet is in the in-sync set of any partition, either as leader or as follower.
 async fn is_counted_on(stage: &Stage, tablet: usize) -> Result<bool> {
     let endpoint = &stage.cluster.servers[tablet].endpoint;
     let tables = stage.client.admin().show_table("", "", true).await?.tables;
@@ -61,11 +61,11 @@ async fn is_counted_on(stage: &Stage, tablet: usize) -> Result<bool> {
     Ok(replicas.any(|r| r.endpoint == *endpoint && r.in_sync))
 }
 
-/// p99 of the writes that ended in the last `time`. Without any, that is the whole time.
-fn p99(stage: &Stage, time: Duration) -> Duration {
+/// Returns the p99 latency of the writes that completed within the last `window`, or `window` itself if none completed.
+fn p99(stage: &Stage, window: Duration) -> Duration {
     let (tally, now) = (stage.load.tally.lock(), Instant::now());
-    let recent = tally.took.iter().rev().take_while(|(at, _)| now.duration_since(*at) < time);
+    let recent = tally.took.iter().rev().take_while(|(at, _)| now.duration_since(*at) < window);
     let mut took: Vec<Duration> = recent.map(|(_, took)| *took).collect();
     took.sort_unstable();
-    took.get((took.len() * 99).div_ceil(100).saturating_sub(1)).copied().unwrap_or(time)
+    took.get((took.len() * 99).div_ceil(100).saturating_sub(1)).copied().unwrap_or(window)
 }

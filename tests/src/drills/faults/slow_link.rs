@@ -1,6 +1,8 @@
-//! A row of almost 8 MB crosses links of 10 Mbit/s, which takes longer than any timeout between tablets.
+//! Sends a row of almost 8 MB over links limited to 10 Mbit/s. The transfer takes longer than any timeout between
+//! tablets.
 //!
-//! Pass: the row is stored and read back, each follower receives it once, and all of them are in sync again.
+//! Pass: the row is stored and can be read back, each follower receives it only once, and all replicas are in sync
+//! afterwards.
 
 use std::time::{Duration, Instant};
 
@@ -32,9 +34,9 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     // Random bytes cannot be compressed.
     let mut value = vec![0; ROW_BYTES];
     rand::rngs::StdRng::seed_from_u64(plan.seed).fill_bytes(&mut value);
-    let begun = Instant::now();
+    let started = Instant::now();
     client.put(&table, vec![table.plain("key", value.clone(), 1)]).await?;
-    println!("the row was acknowledged after {:.1?}", begun.elapsed());
+    println!("the row was acknowledged after {:.1?}", started.elapsed());
     let found = client.get(&table, 0, b"key", 0, ReadFrom::Leader).await?;
     ensure!(found.is_some_and(|(_, found)| found == value), "the row was not read back");
     await_whole(&client, TIMEOUT).await?;
@@ -42,7 +44,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         tablets.iter().map(|at| net.received(*at) as f64 / ROW_BYTES as f64).collect();
     println!(
         "all replicas are in sync after {:.1?}, and received the row {copies:.1?} times",
-        begun.elapsed()
+        started.elapsed()
     );
     let passed = copies.iter().sum::<f64>() >= 2.0
         && copies.iter().all(|copies| *copies < 1.5)

@@ -1,7 +1,7 @@
-//! Swizzle-clogging, a test of FoundationDB: the links of all six processes become slow and are then blocked, one
-//! process after the other, and are unblocked in another order.
+//! Runs FoundationDB's swizzle-clogging test. The links of all six processes are first delayed and then blocked, one
+//! process at a time, and are finally unblocked in a different order.
 //!
-//! Pass: nothing lost, no stale read, and every partition is fully replicated within 15 s after each round.
+//! Pass: no write is lost, no read is stale, and every partition is fully replicated within 15 s after each round.
 
 use std::time::Duration;
 
@@ -21,29 +21,30 @@ const WHOLE: Duration = Duration::from_secs(15);
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let setup = Setup { links: true, ..Setup::default() };
     let mut stage = Stage::begin(plan, Scene { setup, ..Scene::default() }).await?;
-    let everybody: Vec<Party> =
+    let all_parties: Vec<Party> =
         (0..stage.cluster.servers.len()).map(Party::Server).chain([Party::Clients(0)]).collect();
-    let (mut wholes, mut rounds) = (Gaps::default(), 0);
+    let (mut recovery_times, mut rounds) = (Gaps::default(), 0);
     while plan.goes_on(rounds, stage.elapsed(), 60) {
         rounds += 1;
         let mut order: Vec<usize> = (0..stage.cluster.servers.len()).collect();
-        let late = Flow::Late(Duration::from_millis(stage.random.random_range(1..80)));
-        for flow in [late, Flow::Hold, Flow::Pass] {
+        let delayed = Flow::Late(Duration::from_millis(stage.random.random_range(1..80)));
+        for flow in [delayed, Flow::Hold, Flow::Pass] {
             order.shuffle(&mut stage.random);
             for at in &order {
-                stage.cluster.net()?.set(between(&[Party::Server(*at)], &everybody, flow));
+                stage.cluster.net()?.set(between(&[Party::Server(*at)], &all_parties, flow));
                 let pause = stage.random.random_range(50..700);
                 tokio::time::sleep(Duration::from_millis(pause)).await;
             }
         }
-        let whole = stage.await_whole().await?;
+        let recovery_time = stage.await_whole().await?;
         println!(
-            "round {rounds}: links blocked, and unblocked in the order {order:?}; fully replicated {whole:.3?} later"
+            "round {rounds}: links blocked, and unblocked in the order {order:?}; fully replicated {recovery_time:.3?} later"
         );
-        wholes.add(whole, format!("round {rounds}"));
+        recovery_times.add(recovery_time, format!("round {rounds}"));
         stage.load.await_acked(1000).await?;
     }
-    println!("until fully replicated: {wholes}");
-    let promises = [Promise::within("fully replicated after each round", wholes.worst(), WHOLE)];
+    println!("until fully replicated: {recovery_times}");
+    let promises =
+        [Promise::within("fully replicated after each round", recovery_times.worst(), WHOLE)];
     stage.conclude(&promises).await
 }

@@ -1,9 +1,10 @@
-//! Every alert that is shipped fires when its trouble is there, and none on a healthy cluster. A Prometheus evaluates
-//! the rules of `deploy/monitoring/alerts.yml` without their waiting times while one trouble after the other is caused.
-//! Every query of the dashboard is run, and `stela doctor` finds the same troubles.
+//! Checks that every shipped alert fires when its problem occurs, and that none fires on a healthy cluster. Prometheus
+//! evaluates the rules in `deploy/monitoring/alerts.yml`, with their `for` durations set to zero, while the drill
+//! causes one problem after another. The drill also runs every dashboard query, and checks that `stela doctor` reports
+//! the same problems.
 //!
-//! Pass: every alert has fired, none did before the first trouble, and no query is invalid. What depends on the machine
-//! (slow syncs, elections, a full disk) may fire before. The drill needs `prometheus` on the PATH.
+//! Pass: every alert has fired, none fired before the first problem, and every query is valid. Alerts that depend on
+//! the test machine (slow syncs, elections, a full disk) may fire earlier. The drill needs `prometheus` on the PATH.
 
 use std::collections::BTreeSet;
 use std::io::Write as _;
@@ -26,39 +27,39 @@ use crate::workload::{await_whole, busiest_leader, create_table};
 
 const WHOLE: Duration = Duration::from_secs(60);
 const LOOK: Duration = Duration::from_millis(100);
-/// How often in a row no alert must fire on the healthy cluster.
+/// The number of consecutive checks in which no alert may fire on the healthy cluster.
 const HEALTHY: usize = 3;
-/// These may fire on a healthy cluster, because of the machine.
+/// Alerts that the test machine itself can trigger on a healthy cluster.
 const OF_MACHINE: [&str; 3] = ["StelaSlowSyncs", "StelaLeaderChanges", "StelaDiskNearlyFull"];
-/// Rates over a short time, so that a trouble shows at once.
+/// Replacements that shorten the rate windows, so that a problem shows up quickly.
 const RANGES: [(&str, &str); 1] = [("[5m]", "[10s]")];
-/// A disk cannot be filled here, so this limit is raised until every disk is above it.
+/// The drill cannot fill a disk, so it raises the free-space threshold until every disk triggers the alert.
 const LIMITS: [(&str, &str); 1] =
     [("stela_tablet_disk_bytes < 0.15", "stela_tablet_disk_bytes < 1.1")];
-/// The open files that a tablet may have, and the share of them that it gets.
+/// The open-file limit of the constrained tablet, and the fraction of it that the drill uses up.
 const FILES: (u32, f64) = (64, 0.83);
 /// The table whose partitions have one replica each.
 const ALONE: &str = "alone";
 
-/// The alerts, and which of them have fired.
+/// Tracks which alerts have not fired yet.
 struct Alerts {
     prometheus: Prometheus,
     left: BTreeSet<String>,
 }
 
 impl Alerts {
-    /// Waits until these alerts fire. Those that do not are left.
+    /// Waits until all the named alerts fire. On a timeout they remain in `unfired`, which fails the drill.
     async fn await_firing(&mut self, cause: &str, names: &[&str]) -> Result<()> {
-        let begun = Instant::now();
+        let started = Instant::now();
         loop {
             let firing = self.prometheus.firing()?;
             let silent: Vec<_> = names.iter().filter(|name| !firing.contains(**name)).collect();
             if silent.is_empty() {
-                println!("{cause}: {} after {:.1?}", names.join(", "), begun.elapsed());
+                println!("{cause}: {} after {:.1?}", names.join(", "), started.elapsed());
                 self.left.retain(|name| !names.contains(&name.as_str()));
                 return Ok(());
             }
-            if begun.elapsed() > WHOLE {
+            if started.elapsed() > WHOLE {
                 println!("{cause}: BROKEN, {silent:?} do not fire");
                 return Ok(());
             }
@@ -83,13 +84,13 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     let names = ALERTS.lines().filter_map(|line| line.trim().strip_prefix("- alert: "));
     let left = names.map(ToOwned::to_owned).collect();
     let mut alerts = Alerts { prometheus: Prometheus::start(&cluster, &rules).await?, left };
-    let mut good = is_silent(&alerts.prometheus).await?;
-    good &= queries_work(&alerts.prometheus)?;
-    good &= doctor_finds(&cluster, &[])?;
+    let mut passed = is_silent(&alerts.prometheus).await?;
+    passed &= queries_work(&alerts.prometheus)?;
+    passed &= doctor_finds(&cluster, &[])?;
 
     let schedule = r#"{"to":"/nowhere","every_s":1,"keep":1,"log":false}"#;
     client.admin().conf_set("backup_schedule", schedule).await?;
-    alerts.await_firing("backups to a place that does not exist", &["StelaBackupLate"]).await?;
+    alerts.await_firing("backups to a location that does not exist", &["StelaBackupLate"]).await?;
 
     let tablets = cluster.of(Role::Tablet);
     let slow = Faults { disk: Disk { stall_ms: 200, ..Disk::default() }, ..Faults::default() };
@@ -98,8 +99,8 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     cluster.order(tablets[0], Faults::default()).await?;
     writer.abort();
 
-    let place = tempfile::tempdir()?;
-    constrain(&mut cluster, tablets[0], place.path())?;
+    let temp_dir = tempfile::tempdir()?;
+    constrain(&mut cluster, tablets[0], temp_dir.path())?;
     cluster.stop(tablets[0])?;
     cluster.launch(tablets[0])?;
     cluster.await_ready(tablets[0]).await?;
@@ -111,7 +112,7 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     elect(&mut cluster, &client, &mut alerts).await?;
 
     let victim = busiest_leader(&client, ALONE).await?.0;
-    cluster.kill(cluster.find(&victim).context("a tablet that is not ours")?)?;
+    cluster.kill(cluster.find(&victim).context("unknown tablet endpoint")?)?;
     let lost = [
         "StelaServerDown",
         "StelaTabletOffline",
@@ -121,7 +122,7 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     alerts.await_firing("a tablet is killed", &lost).await?;
     let (victim, constrained) =
         (format!("tablet {victim} is offline"), &cluster.servers[tablets[0]].endpoint);
-    good &= doctor_finds(
+    passed &= doctor_finds(
         &cluster,
         &[
             &victim,
@@ -129,12 +130,12 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
             "partitions have too few replicas in sync: drill/watched",
             &format!("{constrained} refuses puts for lack of disk space"),
             &format!("{constrained} may open only {} files", FILES.0),
-            &format!("the certificate of {constrained} ends in 1d"),
+            &format!("the certificate of {constrained} expires in 1d"),
             "the last backup is",
         ],
     )?;
 
-    // The leading one goes on and reaches nobody.
+    // The leading nameserver keeps running, but cannot reach any other nameserver.
     let leader = client.leader().await?;
     for at in cluster.of(Role::Nameserver) {
         if cluster.servers[at].endpoint != leader {
@@ -150,41 +151,41 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
         alerts.await_firing(&format!("'{from}' is now '{to}'"), &["StelaDiskNearlyFull"]).await?;
     }
     println!("never fired: {:?}", alerts.left);
-    good &= alerts.left.is_empty() && cluster.panics().is_empty();
-    Ok(if good { Outcome::Pass } else { Outcome::Fail })
+    passed &= alerts.left.is_empty() && cluster.panics().is_empty();
+    Ok(if passed { Outcome::Pass } else { Outcome::Fail })
 }
 
-/// Whether the report of `stela doctor` has these findings; without any, whether it finds nothing but the machine's disk
-/// and that there is no backup.
-fn doctor_finds(cluster: &Cluster, troubles: &[&str]) -> Result<bool> {
+/// Returns whether `stela doctor` reports all of `problems`. If `problems` is empty, the report may mention only the
+/// machine's disk and the missing backup.
+fn doctor_finds(cluster: &Cluster, problems: &[&str]) -> Result<bool> {
     let mut doctor = stela()?;
     let report = doctor.args(["doctor", "--nameservers", cluster.nameservers()]).output()?;
     let text = String::from_utf8_lossy(&report.stdout);
     println!("stela doctor: {text}");
-    let missing: Vec<_> = troubles.iter().filter(|trouble| !text.contains(**trouble)).collect();
+    let missing: Vec<_> = problems.iter().filter(|problem| !text.contains(**problem)).collect();
     let found =
         text.lines().filter(|line| line.starts_with("BAD: ") || line.starts_with("WARNING: "));
     let expected = ["the disk of", "of the syncs at", "there is no backup"];
     let healthy = found.clone().all(|line| expected.iter().any(|known| line.contains(known)));
-    let good = missing.is_empty()
-        && healthy == troubles.is_empty()
+    let passed = missing.is_empty()
+        && healthy == problems.is_empty()
         && report.status.success() == (found.count() == 0);
-    if !good {
+    if !passed {
         println!("stela doctor: BROKEN with {}, not found: {missing:?}", report.status);
     }
-    Ok(good)
+    Ok(passed)
 }
 
-/// Writes one row after the other.
+/// Writes rows sequentially until a write fails.
 async fn put_rows(client: Client, table: Arc<TableHandle>) {
     for n in 0.. {
         if let Err(e) = client.put(&table, vec![table.plain(n.to_string(), "row", n)]).await {
-            return println!("the writer ends: {e:?}");
+            return println!("the writer has stopped: {e:?}");
         }
     }
 }
 
-/// The rules with alerts that fire at once.
+/// Rewrites the rules so that alerts fire immediately.
 fn without_waiting(rules: &str) -> String {
     let lines = rules.lines().map(|line| match line.split_once("for: ") {
         Some((indent, _)) if indent.trim().is_empty() => format!("{indent}for: 0s\n"),
@@ -193,29 +194,30 @@ fn without_waiting(rules: &str) -> String {
     RANGES.iter().fold(lines.collect(), |rules, (from, to)| rules.replace(from, to))
 }
 
-/// Whether no alert fires on the healthy cluster. On a busy machine, a server may not answer at first.
+/// Returns whether no alert fires on the healthy cluster. Alerts are tolerated at first, because a server may be slow
+/// to respond on a busy machine.
 async fn is_silent(prometheus: &Prometheus) -> Result<bool> {
-    let (mut fired, mut silent, begun) = (BTreeSet::new(), 0, Instant::now());
+    let (mut fired, mut silent, started) = (BTreeSet::new(), 0, Instant::now());
     while silent < HEALTHY {
-        if begun.elapsed() > WHOLE {
+        if started.elapsed() > WHOLE {
             println!("healthy cluster: BROKEN, these fire: {fired:?}");
             return Ok(false);
         }
         prometheus.next_evaluation().await?;
         let firing = prometheus.firing()?;
-        let wrong = firing.iter().any(|name| !OF_MACHINE.contains(&name.as_str()));
-        silent = if wrong { 0 } else { silent + 1 };
+        let has_unexpected = firing.iter().any(|name| !OF_MACHINE.contains(&name.as_str()));
+        silent = if has_unexpected { 0 } else { silent + 1 };
         fired.extend(firing);
     }
     println!("healthy cluster: silent; because of this machine, these fired for a time: {fired:?}");
     Ok(true)
 }
 
-/// Runs every query of the dashboard, and shows which have no value.
+/// Runs every dashboard query, prints the panels that have no data, and returns whether all queries are valid.
 fn queries_work(prometheus: &Prometheus) -> Result<bool> {
     let dashboard: serde_json::Value = serde_json::from_str(DASHBOARD)?;
     let panels = dashboard["panels"].as_array().context("a dashboard without panels")?;
-    let (mut queries, mut empty, mut good) = (0, Vec::new(), true);
+    let (mut queries, mut empty, mut all_valid) = (0, Vec::new(), true);
     for panel in panels {
         for target in panel["targets"].as_array().into_iter().flatten() {
             let query = target["expr"].as_str().context("a panel without a query")?;
@@ -226,39 +228,40 @@ fn queries_work(prometheus: &Prometheus) -> Result<bool> {
                 Ok(_) => {}
                 Err(e) => {
                     println!("{}: BROKEN, {e:#}", panel["title"]);
-                    good = false;
+                    all_valid = false;
                 }
             }
         }
     }
     println!("dashboard: {queries} queries, without a value now: {}", empty.join(", "));
-    Ok(good)
+    Ok(all_valid)
 }
 
-/// From its next start on, a tablet refuses puts, has a certificate that ends soon, and may open few files.
-fn constrain(cluster: &mut Cluster, at: usize, place: &Path) -> Result<()> {
+/// Configures a tablet so that, from its next start, it rejects puts, has a certificate that expires soon, and has a
+/// low open-file limit.
+fn constrain(cluster: &mut Cluster, at: usize, dir: &Path) -> Result<()> {
     let server = &mut cluster.servers[at];
     let host = server.endpoint.split(':').next().unwrap_or_default().to_owned();
     for args in [&["ca"][..], &["server", "server", "--days", "1", "--host", &host]] {
-        let made = stela()?.arg("cert").args(args).arg("--dir").arg(place).output()?;
-        ensure!(made.status.success(), "{args:?}: {}", String::from_utf8_lossy(&made.stderr));
+        let output = stela()?.arg("cert").args(args).arg("--dir").arg(dir).output()?;
+        ensure!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
     }
-    let file = |name: &str| place.join(name).display().to_string();
+    let file = |name: &str| dir.join(name).display().to_string();
     server.extra.flags.extend([
         format!("--tls_cert={}", file("server.pem")),
         format!("--tls_key={}", file("server-key.pem")),
         format!("--disk_reserve_mb={}", u32::MAX),
     ]);
-    let (harness, program) = (std::env::current_exe()?, place.join("stela"));
+    let (harness, wrapper) = (std::env::current_exe()?, dir.join("stela"));
     let harness = harness.display();
     let script = format!("#!/bin/sh\nulimit -n {}\nexec '{harness}' {AS_STELA} \"$@\"\n", FILES.0);
-    fs::write(&program, script)?;
-    chmod(&program, Mode::RWXU)?;
-    server.program = Some(program);
+    fs::write(&wrapper, script)?;
+    chmod(&wrapper, Mode::RWXU)?;
+    server.program = Some(wrapper);
     Ok(())
 }
 
-/// Opens connections until a server uses most of its open files.
+/// Opens connections until the server has used most of its file descriptors.
 fn connect(endpoint: &str) -> Result<Vec<TcpStream>> {
     let mut held = Vec::new();
     loop {
@@ -271,17 +274,17 @@ fn connect(endpoint: &str) -> Result<Vec<TcpStream>> {
             return Ok(held);
         }
         let mut connection = TcpStream::connect(endpoint)?;
-        // A connection without a request would be closed.
+        // The server would close a connection that sends no request.
         write!(connection, "GET /health HTTP/1.1\r\nHost: {endpoint}\r\n\r\n")?;
         held.push(connection);
     }
 }
 
-/// Restarts the leading nameserver again and again.
+/// Restarts the leading nameserver five times, and waits for the alert on leader changes.
 async fn elect(cluster: &mut Cluster, client: &Client, alerts: &mut Alerts) -> Result<()> {
     for _ in 0..5 {
         let leader = client.leader().await?;
-        let at = cluster.find(&leader).context("a nameserver that is not ours")?;
+        let at = cluster.find(&leader).context("unknown nameserver endpoint")?;
         cluster.stop(at)?;
         cluster.launch(at)?;
         cluster.await_ready(at).await?;

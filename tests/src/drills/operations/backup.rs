@@ -1,10 +1,10 @@
-//! Backups of a cluster that is written, to a directory or to an object store. A tablet, the leading nameserver
-//! and the command are killed meanwhile. Then somebody deletes rows by mistake, everything is wiped, and a new cluster
-//! with another number of tablets gets the state of the moment before the mistake.
+//! Backs up a cluster under write load, to a directory or an object store, while a tablet, the leading nameserver and
+//! the backup command are killed. Rows are then deleted "by mistake", the cluster is wiped, and a new cluster with a
+//! different number of tablets is restored to the point in time before the deletion.
 //!
-//! Pass: every row that was acknowledged before that moment is there, and none that was sent after it. A small database
-//! is as it was before, between and after changes that lie between two backups: a table is dropped and created anew, and
-//! another one gets other indexes and columns.
+//! Pass: the restored table has every row that was acknowledged before the restore point, and none that was sent after
+//! it. A second, small database is restored correctly to points before, between and after schema changes made between
+//! two backups: one table is dropped and recreated, and another has its indexes and columns altered.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::{Output, Stdio};
@@ -31,19 +31,19 @@ use crate::workload::{DB, await_whole, busiest_leader};
 
 const TABLE: &str = "readings";
 const WRITERS: usize = 8;
-/// The number of rows that each writer gets acknowledged between two steps.
+/// The number of acknowledged rows that each writer adds between two steps of the drill.
 const ROWS_PER_STEP: usize = 30;
 /// The pause after each write in an untimed run, which shares the CPUs with other tests.
 const UNTIMED_WRITE_INTERVAL: Duration = Duration::from_millis(25);
 const WHOLE: Duration = Duration::from_secs(60);
-/// How far the clocks of this program and of the cluster may differ, ms.
+/// The maximum clock skew between the drill and the cluster.
 const CLOCKS: u64 = 500;
 
 /// A database whose tables change between two backups.
 const CHANGED: &str = "changed";
-/// An empty one, which is dropped.
+/// An empty database, which is dropped after the restore point.
 const EMPTY: &str = "empty";
-/// A schedule that has to come back.
+/// A backup schedule that the restore must bring back.
 const DAILY: &str = r#"{"to":"/backups","every_s":86400,"keep":7,"log":false}"#;
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -53,14 +53,14 @@ struct Reading {
     n: u64,
 }
 
-/// What a table of [`CHANGED`] had: its name, the number of its columns, the indexes that find its row, and whether it has
-/// one.
+/// The expected state of a table in [`CHANGED`]: its name, its column count, its live indexes, and whether it contains
+/// its one row.
 type Was = (&'static str, usize, &'static [&'static str], bool);
 
-/// Moments, each with the tables of [`CHANGED`] at that time.
+/// Restore timestamps, each with the tables that [`CHANGED`] had at that time.
 type Moments = Vec<(u64, &'static [Was])>;
 
-/// When a row was sent and acknowledged, wall time in ms.
+/// Maps each row number to the wall-clock times, in ms, at which the row was sent and acknowledged.
 type Written = BTreeMap<u64, (u64, u64)>;
 
 /// Runs the drill with backups in a directory.
@@ -79,7 +79,7 @@ pub(crate) async fn run_with_azure(plan: Plan) -> Result<Outcome> {
     back_up_and_restore(plan, &Location::azurite().await?).await
 }
 
-async fn back_up_and_restore(plan: Plan, place: &Location) -> Result<Outcome> {
+async fn back_up_and_restore(plan: Plan, location: &Location) -> Result<Outcome> {
     let mut cluster = Cluster::start(&Setup::default().with_generous_timeouts()).await?;
     let client = cluster.client().await?;
     client.create_db(DB).await?;
@@ -99,16 +99,16 @@ async fn back_up_and_restore(plan: Plan, place: &Location) -> Result<Outcome> {
     }
 
     create_changing(&client).await?;
-    // It is not due in the drill.
+    // Record a recent backup, so that the schedule does not trigger during the drill.
     client.admin().conf_set("backup_last", &wall_ms().to_string()).await?;
     client.admin().conf_set("backup_schedule", DAILY).await?;
-    // A server has all metrics only with a schedule.
-    let names = wrong_names(&cluster)?;
-    ensure!(names.is_empty(), "the names of the metrics: {names:?}");
+    // A server exports all of its metrics only if a backup schedule is set.
+    let mismatches = wrong_names(&cluster)?;
+    ensure!(mismatches.is_empty(), "metric name mismatches: {mismatches:?}");
 
     await_rows(&mut progress).await?;
-    succeed(cluster.nameservers(), place, &["backup", "create", "--to", &place.url]).await?;
-    // From here on, the rows come from snapshots and the log behind them.
+    succeed(cluster.nameservers(), location, &["backup", "create", "--to", &location.url]).await?;
+    // From now on, backups read the rows from snapshots and the log entries after them.
     for partition in client.admin().show_table(DB, TABLE, false).await?.tables[0].partitions.iter()
     {
         let name = TableName { db: DB.into(), name: TABLE.into(), tid: 0 };
@@ -116,17 +116,17 @@ async fn back_up_and_restore(plan: Plan, place: &Location) -> Result<Outcome> {
     }
     let interruptions = plan.rounds.unwrap_or(5);
     for round in 0..interruptions {
-        interrupt(&mut cluster, place, round).await?;
+        interrupt(&mut cluster, location, round).await?;
     }
     await_rows(&mut progress).await?;
-    let moment = wall_ms();
+    let restore_time = wall_ms();
     tokio::time::sleep(Duration::from_millis(2 * CLOCKS)).await;
     table.delete("writer0").await?;
-    let moments = change(&client, moment).await?;
+    let restore_points = change(&client, restore_time).await?;
     await_rows(&mut progress).await?;
-    let args = ["backup", "create", "--log", "--to", &place.url];
-    succeed(cluster.nameservers(), place, &args).await?;
-    succeed("", place, &["backup", "verify", "--from", &place.url]).await?;
+    let args = ["backup", "create", "--log", "--to", &location.url];
+    succeed(cluster.nameservers(), location, &args).await?;
+    succeed("", location, &["backup", "verify", "--from", &location.url]).await?;
     stop.store(true, Ordering::Relaxed);
     let mut written = BTreeMap::new();
     while let Some(writer) = writers.join_next().await {
@@ -141,36 +141,41 @@ async fn back_up_and_restore(plan: Plan, place: &Location) -> Result<Outcome> {
         written.values().map(Written::len).sum::<usize>()
     );
 
-    let wrong = restored(place, moment, &written, &moments).await?;
-    println!("restored from {}: {}", place.url, if wrong.is_empty() { "ok" } else { "BROKEN" });
-    wrong.iter().take(10).for_each(|line| println!("  {line}"));
-    Ok(if wrong.is_empty() { Outcome::Pass } else { Outcome::Fail })
+    let violations = restored(location, restore_time, &written, &restore_points).await?;
+    println!(
+        "restored from {}: {}",
+        location.url,
+        if violations.is_empty() { "ok" } else { "BROKEN" }
+    );
+    violations.iter().take(10).for_each(|line| println!("  {line}"));
+    Ok(if violations.is_empty() { Outcome::Pass } else { Outcome::Fail })
 }
 
-/// A command of `stela`, for the cluster if there is a list of nameservers.
-fn command(nameservers: &str, place: &Location, args: &[&str]) -> Result<Command> {
+/// Builds a `stela` command. `--nameservers` is passed only if `nameservers` is not empty.
+fn command(nameservers: &str, location: &Location, args: &[&str]) -> Result<Command> {
     let mut command = Command::from(stela()?);
     command.args(args).kill_on_drop(true);
-    command.envs(place.environment.iter().map(|(name, value)| (name, value)));
+    command.envs(location.environment.iter().map(|(name, value)| (name, value)));
     if !nameservers.is_empty() {
         command.args(["--nameservers", nameservers]);
     }
     Ok(command)
 }
 
-async fn succeed(nameservers: &str, place: &Location, args: &[&str]) -> Result<Output> {
-    let begun = Instant::now();
-    let output = command(nameservers, place, args)?.output().await?;
-    let said = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{args:?}: {said}");
-    println!("{} in {:.1?}", args.join(" "), begun.elapsed());
+/// Runs a `stela` command, and returns an error unless it succeeds.
+async fn succeed(nameservers: &str, location: &Location, args: &[&str]) -> Result<Output> {
+    let started = Instant::now();
+    let output = command(nameservers, location, args)?.output().await?;
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "{args:?}: {stderr}");
+    println!("{} in {:.1?}", args.join(" "), started.elapsed());
     Ok(output)
 }
 
-/// Kills the command in the middle, and a server. The next backup continues the one that was interrupted.
-async fn interrupt(cluster: &mut Cluster, place: &Location, round: usize) -> Result<()> {
-    let args = ["backup", "create", "--full", "--to", &place.url];
-    let mut running = command(cluster.nameservers(), place, &args)?;
+/// Kills a backup command midway, and then kills a server during the next backup, which resumes the interrupted one.
+async fn interrupt(cluster: &mut Cluster, location: &Location, round: usize) -> Result<()> {
+    let args = ["backup", "create", "--full", "--to", &location.url];
+    let mut running = command(cluster.nameservers(), location, &args)?;
     let mut running = running.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
     tokio::time::sleep(Duration::from_millis(20 * (round as u64 % 5 + 1))).await;
     running.kill().await?;
@@ -180,24 +185,24 @@ async fn interrupt(cluster: &mut Cluster, place: &Location, round: usize) -> Res
     } else {
         cluster.find(&client.leader().await?)
     };
-    let at = at.context("a server that is not ours")?;
+    let at = at.context("unknown server endpoint")?;
     println!("kill {} of {} and of the command", round + 1, cluster.servers[at].endpoint);
-    let args = ["backup", "create", "--log", "--to", &place.url];
-    let again = command(cluster.nameservers(), place, &args)?.output();
+    let args = ["backup", "create", "--log", "--to", &location.url];
+    let retry = command(cluster.nameservers(), location, &args)?.output();
     let kill = async {
         tokio::time::sleep(Duration::from_millis(30)).await;
         cluster.kill(at)
     };
-    let (again, killed) = tokio::join!(again, kill);
+    let (retry, killed) = tokio::join!(retry, kill);
     killed?;
-    let again = again?;
-    ensure!(again.status.success(), "{}", String::from_utf8_lossy(&again.stderr));
+    let retry = retry?;
+    ensure!(retry.status.success(), "{}", String::from_utf8_lossy(&retry.stderr));
     cluster.launch(at)?;
     cluster.await_ready(at).await?;
     await_whole(&client, WHOLE).await.map(drop)
 }
 
-/// Creates tables with a row, and an empty database.
+/// Creates an empty database, and the tables of [`CHANGED`] with one row each.
 async fn create_changing(client: &Client) -> Result<()> {
     client.create_db(EMPTY).await?;
     client.create_db(CHANGED).await?;
@@ -216,7 +221,8 @@ fn changing(name: &str) -> NewTable {
     table.index("by_writer", &["writer"], Some("at")).index("by_number", &["n"], Some("at"))
 }
 
-/// Changes the definitions, step by step. `before`: the moment before.
+/// Changes the schemas in two steps, and returns the restore points before, between and after them. `before` is a
+/// timestamp that precedes all changes.
 async fn change(client: &Client, before: u64) -> Result<Moments> {
     let pause = Duration::from_millis(2 * CLOCKS);
     let admin = client.admin();
@@ -238,9 +244,9 @@ async fn change(client: &Client, before: u64) -> Result<Moments> {
         ..Default::default()
     };
     admin.alter_table(kept(), Change::AddIndex(index)).await?;
-    let begun = Instant::now();
+    let started = Instant::now();
     while admin.show_op_status("", "", None).await?.ops.iter().any(|op| op.end_time == 0) {
-        ensure!(begun.elapsed() < WHOLE, "the new index is not filled");
+        ensure!(started.elapsed() < WHOLE, "timed out waiting for the backfill of the new index");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     tokio::time::sleep(pause).await;
@@ -256,44 +262,44 @@ async fn change(client: &Client, before: u64) -> Result<Moments> {
     Ok(vec![(before, BEFORE), (between, BETWEEN), (wall_ms(), AFTER)])
 }
 
-/// Restores the database with these tables for each moment. Returns what is wrong.
+/// Restores [`CHANGED`] to each restore point under a new name, and returns the differences from the expected tables.
 async fn restored_changes(
     cluster: &Cluster,
     client: &Client,
-    place: &Location,
-    moments: &Moments,
+    location: &Location,
+    restore_points: &Moments,
 ) -> Result<Vec<String>> {
-    let mut wrong = Vec::new();
-    for (number, (moment, tables)) in moments.iter().enumerate() {
-        let (db, at) = (format!("at{number}"), moment.to_string());
-        let args = ["restore", "--from", &place.url, "--db", CHANGED, "--as", &db, "--at", &at];
-        succeed(cluster.nameservers(), place, &args).await?;
+    let mut violations = Vec::new();
+    for (number, (timestamp, tables)) in restore_points.iter().enumerate() {
+        let (db, at) = (format!("at{number}"), timestamp.to_string());
+        let args = ["restore", "--from", &location.url, "--db", CHANGED, "--as", &db, "--at", &at];
+        succeed(cluster.nameservers(), location, &args).await?;
         await_whole(client, WHOLE).await?;
-        let shown = client.admin().show_table(&db, "", false).await?.tables;
-        let names = shown.iter().filter_map(|row| row.table.as_ref());
+        let listed = client.admin().show_table(&db, "", false).await?.tables;
+        let names = listed.iter().filter_map(|row| row.table.as_ref());
         let names: Vec<&str> = names.filter(|t| t.db == db).map(|t| t.name.as_str()).collect();
-        if !names.iter().eq(tables.iter().map(|was| &was.0)) {
-            wrong.push(format!("{db} has the tables {names:?}"));
+        if !names.iter().eq(tables.iter().map(|expected| &expected.0)) {
+            violations.push(format!("{db} has the tables {names:?}"));
             continue;
         }
         for (name, columns, indexes, has_row) in *tables {
             let table = client.table(&db, name).await?;
             let live: Vec<(usize, String)> =
                 table.schema().live_indexes().map(|(at, index)| (at, index.name.clone())).collect();
-            let mut same = table.schema().columns.len() == *columns
+            let mut is_expected = table.schema().columns.len() == *columns
                 && live.iter().map(|(_, name)| name).eq(indexes.iter());
             for (at, index) in &live {
                 let key = if index == "by_writer" { name.as_bytes() } else { b"7" };
                 let at = u32::try_from(*at)?;
                 let rows = client.count(&table, at, key, None, ReadFrom::Leader).await?;
-                same &= rows == u64::from(*has_row);
+                is_expected &= rows == u64::from(*has_row);
             }
-            if !same {
-                wrong.push(format!("{db}/{name} is {:?}", table.schema()));
+            if !is_expected {
+                violations.push(format!("{db}/{name} is {:?}", table.schema()));
             }
         }
     }
-    Ok(wrong)
+    Ok(violations)
 }
 
 /// Waits until each writer has had [`ROWS_PER_STEP`] more rows acknowledged.
@@ -327,27 +333,27 @@ async fn write(
     Ok((name, rows))
 }
 
-/// Restores into a new cluster, in which a tablet is killed meanwhile. Returns what is wrong.
+/// Restores the backup into a new cluster while a tablet is killed, and returns the violations found.
 async fn restored(
-    place: &Location,
-    moment: u64,
+    location: &Location,
+    restore_time: u64,
     written: &BTreeMap<String, Written>,
-    moments: &Moments,
+    restore_points: &Moments,
 ) -> Result<Vec<String>> {
     let mut cluster =
         Cluster::start(&Setup { tablets: 4, ..Setup::default() }.with_generous_timeouts()).await?;
-    let at = moment.to_string();
-    let args = ["restore", "--from", &place.url, "--schedule", "--at", &at];
-    let mut cut_off = command(cluster.nameservers(), place, &args)?;
-    let mut cut_off = cut_off.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
+    let at = restore_time.to_string();
+    let args = ["restore", "--from", &location.url, "--schedule", "--at", &at];
+    let mut interrupted = command(cluster.nameservers(), location, &args)?;
+    let mut interrupted = interrupted.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
     tokio::time::sleep(Duration::from_millis(40)).await;
-    cut_off.kill().await?;
+    interrupted.kill().await?;
     let client = cluster.client().await?;
     let tables = client.admin().show_table("", "", true).await?.tables;
-    let mut wrong = Vec::new();
+    let mut violations = Vec::new();
     if tables.is_empty() {
         let tablet = cluster.of(Role::Tablet)[1];
-        let restore = command(cluster.nameservers(), place, &args)?.output();
+        let restore = command(cluster.nameservers(), location, &args)?.output();
         let kill = async {
             tokio::time::sleep(Duration::from_millis(60)).await;
             cluster.kill(tablet)
@@ -362,31 +368,31 @@ async fn restored(
     await_whole(&client, WHOLE).await?;
     let schedule = client.admin().conf_get("backup_schedule").await?.rows;
     if schedule.first().is_none_or(|row| !row.value.contains(r#""every_s":86400"#)) {
-        wrong.push(format!("the schedule is {schedule:?}"));
+        violations.push(format!("the schedule is {schedule:?}"));
     }
     if !client.databases().await?.iter().any(|name| name == EMPTY) {
-        wrong.push("the empty database is missing".into());
+        violations.push("the empty database is missing".into());
     }
-    wrong.extend(restored_changes(&cluster, &client, place, moments).await?);
-    let args = ["backup", "verify", "--restore", "--from", &place.url];
-    succeed(cluster.nameservers(), place, &args).await?;
+    violations.extend(restored_changes(&cluster, &client, location, restore_points).await?);
+    let args = ["backup", "verify", "--restore", "--from", &location.url];
+    succeed(cluster.nameservers(), location, &args).await?;
     let table = client.table(DB, TABLE).await?;
     for (writer, rows) in written {
         let found: Vec<Reading> = table.scan(writer).await?;
         let numbers: BTreeSet<u64> = found.iter().map(|row| row.n).collect();
-        let before = rows.iter().filter(|(_, (_, acked))| acked + CLOCKS < moment);
+        let before = rows.iter().filter(|(_, (_, acked))| acked + CLOCKS < restore_time);
         let lost = before.clone().filter(|(n, _)| !numbers.contains(n)).count();
-        let later = rows.iter().filter(|(_, (sent, _))| *sent > moment + CLOCKS);
-        let more = later.filter(|(n, _)| numbers.contains(n)).count();
+        let later = rows.iter().filter(|(_, (sent, _))| *sent > restore_time + CLOCKS);
+        let too_new = later.filter(|(n, _)| numbers.contains(n)).count();
         let changed = found.iter().filter(|row| rows.get(&row.n).is_none_or(|w| w.0 != row.at));
-        let (changed, twice) = (changed.count(), found.len() - numbers.len());
-        if lost + more + changed + twice > 0 || before.count() == 0 {
-            wrong.push(format!(
-                "{writer}: {lost} lost, {more} too new, {changed} changed, {twice} twice, {} there",
+        let (changed, duplicated) = (changed.count(), found.len() - numbers.len());
+        if lost + too_new + changed + duplicated > 0 || before.count() == 0 {
+            violations.push(format!(
+                "{writer}: {lost} lost, {too_new} too new, {changed} changed, {duplicated} duplicated, {} found",
                 found.len()
             ));
         }
     }
-    wrong.extend(cluster.panics());
-    Ok(wrong)
+    violations.extend(cluster.panics());
+    Ok(violations)
 }

@@ -16,11 +16,11 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 const AZURE_ACCOUNT: &str = "drill";
 const AZURE_KEY: &str = "ZHJpbGw=";
 
-/// A backup location, and the environment that a command needs to use it.
+/// A backup location, and the environment variables that a command needs to access it.
 pub(crate) struct Location {
     pub(crate) url: String,
     pub(crate) environment: Vec<(&'static str, String)>,
-    /// The process of the store, which is killed when it is dropped.
+    /// The object store process, which is killed on drop.
     _store: Option<Child>,
 }
 
@@ -46,7 +46,7 @@ impl Location {
         Ok(Self { url: format!("s3://{BUCKET}/stela"), environment, _store: Some(store) })
     }
 
-    /// Starts Azurite, and creates a container that is reached with a connection string.
+    /// Starts Azurite, and creates a container that is accessed with a connection string.
     pub(crate) async fn azurite() -> Result<Self> {
         let mut command = Command::new("azurite-blob");
         command.args([
@@ -66,7 +66,7 @@ impl Location {
     }
 }
 
-/// Starts a store on a loopback address of its own, and returns its URL once it listens.
+/// Starts an object store on a random loopback address, and returns the process and its URL once it is listening.
 async fn start(mut command: Command, host_flag: &str, port_flag: &str) -> Result<(Child, String)> {
     let [a, b]: [u8; 2] = rand::random();
     let host = format!("127.201.{a}.{}", b.clamp(1, 254));
@@ -79,7 +79,7 @@ async fn start(mut command: Command, host_flag: &str, port_flag: &str) -> Result
     let started = Instant::now();
     while tokio::net::TcpStream::connect((host.as_str(), PORT)).await.is_err() {
         ensure!(store.try_wait()?.is_none(), "{program} has exited");
-        ensure!(started.elapsed() < START_TIMEOUT, "{program} does not listen");
+        ensure!(started.elapsed() < START_TIMEOUT, "timed out waiting for {program} to listen");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     Ok((store, format!("http://{host}:{PORT}")))

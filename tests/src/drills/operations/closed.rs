@@ -1,9 +1,11 @@
-//! A closed cluster, asked by everybody for everything, at servers in every state.
+//! Tests authorization on a cluster with authentication enabled: every kind of caller tries the RPCs and HTTP routes of
+//! servers in several states.
 //!
-//! Pass: each call is refused to all who lack the right to it, by every server: also by a nameserver that has no metadata
-//! yet, and by a tablet that was restarted without the flags by which it knows others. A watch ends with the right to it.
+//! Pass: every server denies each call to all callers that lack the permission for it. This includes a nameserver that
+//! has no metadata yet, and a tablet that was restarted without its peer authentication flags. A watch ends when its
+//! user loses access.
 //!
-//! **Invariant**: [`CALLS`] and [`ROUTES`] name everything that answers. A call that is missing there fails the drill.
+//! **Invariant**: [`CALLS`] and [`ROUTES`] list every RPC and HTTP route. An unlisted one fails the drill.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -35,34 +37,34 @@ use crate::drills::compatibility::upgrade::other;
 use crate::drills::{Outcome, Plan};
 use crate::workload::await_level;
 
-/// The database and the table that most requests are for.
+/// The database that most requests target.
 const DB: &str = "a";
 const TABLE: &str = "t";
-/// How long a call may take. One that waits for something was not refused.
+/// The timeout for a call that should be allowed. A call that is still blocked by then counts as not denied.
 const REFUSAL_LIMIT: Duration = Duration::from_millis(700);
-/// And one that has to be refused, on a machine that is busy.
+/// The timeout for a call that must be denied, which is long enough for a busy machine.
 const REFUSAL: Duration = Duration::from_secs(20);
-/// A right that was taken away ends within this time, everywhere.
+/// A revoked permission must stop working on every server within this time.
 const OUT: Duration = Duration::from_secs(4);
 
-/// What a call needs.
+/// The permission that a call requires.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Right {
-    /// Nothing.
+    /// The call is open to everyone.
     None,
-    /// To be known.
+    /// Any authenticated user may make the call.
     Login,
-    /// A role in the database: 1 reads, 2 writes, 3 changes tables.
+    /// A minimum role in the target database: 1 is reader, 2 is writer and 3 is operator.
     Here(u8),
-    /// A role in all databases, and 4: an admin.
+    /// A minimum role in all databases. The ranks are the same, and 4 is admin.
     All(u8),
-    /// To be a server of the cluster.
+    /// Only servers of the cluster may make the call.
     Server,
 }
 
 use Right::{All, Here, Login};
 
-/// Every service with its calls, what each needs, and the field that names the database or the table.
+/// Every RPC, with its required permission and the request field that names the database or table.
 const CALLS: [(&str, Right, &str); 90] = [
     ("nameserver.Nameserver/Cluster", Login, ""),
     ("nameserver.Nameserver/ShowDb", Login, ""),
@@ -156,7 +158,7 @@ const CALLS: [(&str, Right, &str); 90] = [
     ("tablet.Tablet/Backup", All(3), ""),
 ];
 
-/// The HTTP requests, with the server that has them if only one does.
+/// Every HTTP route, with its required permission and, if only one kind of server has the route, that kind.
 const ROUTES: [(&str, &str, Right, Option<Server>); 31] = [
     ("GET", "/health", Right::None, None),
     ("GET", "/livez", Right::None, None),
@@ -191,13 +193,15 @@ const ROUTES: [(&str, &str, Right, Option<Server>); 31] = [
     ("GET", "/unknown", Right::Server, None),
 ];
 
-/// Somebody who asks.
+/// An identity that sends requests.
 struct Caller {
     name: &'static str,
     credentials: Credentials,
-    /// It is known, with these roles in [`DB`] and in all databases.
+    /// Whether the caller's credentials are valid.
     known: bool,
+    /// The rank of the caller's role in [`DB`], or 0 if it has none.
     here: u8,
+    /// The rank of the caller's role in all databases, or 0 if it has none.
     all: u8,
 }
 
@@ -206,13 +210,14 @@ impl Caller {
         Self { name, credentials, known: false, here: 0, all: 0 }
     }
 
-    /// The number of concurrent requests. A server without an access policy waits for one before each denial.
+    /// Returns how many requests to send concurrently. Unauthenticated callers send several, because a server that has
+    /// no access policy waits for one before each denial.
     fn concurrency(&self) -> usize {
         if self.known { 1 } else { 16 }
     }
 
-    fn may(&self, right: Right) -> bool {
-        match right {
+    fn may(&self, permission: Right) -> bool {
+        match permission {
             Right::None => true,
             Login => self.known,
             Here(role) => self.here.max(self.all) >= role,
@@ -222,7 +227,7 @@ impl Caller {
     }
 }
 
-/// Messages as they are.
+/// A gRPC codec that passes messages through as raw bytes.
 #[derive(Clone, Copy, Default)]
 struct Plain;
 
@@ -260,18 +265,20 @@ impl Decoder for Plain {
     }
 }
 
-/// The beginning of most replies.
+/// The leading status field that most replies have in common.
 #[derive(Clone, PartialEq, prost::Message)]
 struct Said {
     #[prost(message, optional, tag = "1")]
     status: Option<stela_proto::common::Status>,
 }
 
-/// A message with one field, which may be in others.
-fn message(of: MessageDescriptor, path: &str, tid: u32) -> Result<DynamicMessage> {
-    let mut message = DynamicMessage::new(of.clone());
+/// Builds a request in which only the possibly nested field at `path` is set, to `tid` or to the database name.
+fn message(descriptor: MessageDescriptor, path: &str, tid: u32) -> Result<DynamicMessage> {
+    let mut message = DynamicMessage::new(descriptor.clone());
     let (name, rest) = path.split_once('.').unwrap_or((path, ""));
-    let field = of.get_field_by_name(name).with_context(|| format!("no {path} in {of:?}"))?;
+    let field = descriptor
+        .get_field_by_name(name)
+        .with_context(|| format!("no {path} in {descriptor:?}"))?;
     let value = match field.kind().as_message() {
         Some(inner) => Value::Message(self::message(inner.clone(), rest, tid)?),
         None if name == "tid" => Value::U32(tid),
@@ -281,16 +288,16 @@ fn message(of: MessageDescriptor, path: &str, tid: u32) -> Result<DynamicMessage
     Ok(message)
 }
 
-/// Whether a call is refused because of who sends it.
+/// Sends a call, and returns whether authentication or authorization denies it.
 async fn is_refused(
     channel: Channel,
     path: &str,
     message: Bytes,
-    patience: Duration,
+    time_limit: Duration,
 ) -> Result<bool> {
     let mut client = tonic::client::Grpc::new(channel);
     let path = http::uri::PathAndQuery::try_from(format!("/stela.{path}"))?;
-    let ask = async {
+    let call = async {
         client.ready().await.map_err(|e| Status::unavailable(e.to_string()))?;
         client
             .server_streaming(Request::new(message), path, Plain)
@@ -299,61 +306,61 @@ async fn is_refused(
             .message()
             .await
     };
-    let Ok(answer) = tokio::time::timeout(patience, ask).await else { return Ok(false) };
-    Ok(match answer {
+    let Ok(response) = tokio::time::timeout(time_limit, call).await else { return Ok(false) };
+    Ok(match response {
         Ok(reply) => {
-            let said =
-                reply.and_then(|reply| Said::decode(reply).ok()).and_then(|said| said.status);
-            said.is_some_and(|status| status.code == Code::NotAllowed as i32)
+            let decoded =
+                reply.and_then(|reply| Said::decode(reply).ok()).and_then(|decoded| decoded.status);
+            decoded.is_some_and(|status| status.code == Code::NotAllowed as i32)
         }
         Err(status) => match status.code() {
             tonic::Code::Unauthenticated | tonic::Code::PermissionDenied => true,
-            _ => status.message().contains("who may do what"),
+            _ => status.message().contains("has not received the access policy"),
         },
     })
 }
 
-/// What was asked, and what was answered wrongly.
+/// The number of calls checked, and those that were wrongly allowed or denied.
 #[derive(Default)]
 struct Judged {
     count: usize,
     wrong: Vec<String>,
 }
 
-/// One server, as somebody sees it.
+/// A server under test.
 struct Asked<'a> {
     at: &'a str,
     role: Server,
-    /// What is special about it.
+    /// A description of the server's unusual state for the report, or empty for a normal server.
     state: &'a str,
     tid: u32,
 }
 
 impl Judged {
-    fn expect(&mut self, what: &str, caller: &Caller, allowed: bool, refused: bool) {
+    fn expect(&mut self, call: &str, caller: &Caller, allowed: bool, denied: bool) {
         self.count += 1;
-        if allowed == refused {
-            let found = if refused { "is refused" } else { "gets an answer" };
-            self.wrong.push(format!("{} {found}: {what}", caller.name));
+        if allowed == denied {
+            let found = if denied { "is wrongly denied" } else { "is wrongly allowed" };
+            self.wrong.push(format!("{} {found}: {call}", caller.name));
         }
     }
 }
 
 impl Asked<'_> {
-    /// Each caller asks for everything.
-    async fn by(&self, callers: &[Caller], found: &mut Judged) -> Result<()> {
-        let asked = callers.iter().map(|caller| self.by_one(caller));
-        for one in futures::future::try_join_all(asked).await? {
-            found.count += one.count;
-            found.wrong.extend(one.wrong);
+    /// Checks the calls of all callers concurrently, and adds the outcomes to `results`.
+    async fn by(&self, callers: &[Caller], results: &mut Judged) -> Result<()> {
+        let checks = callers.iter().map(|caller| self.by_one(caller));
+        for checked in futures::future::try_join_all(checks).await? {
+            results.count += checked.count;
+            results.wrong.extend(checked.wrong);
         }
         Ok(())
     }
 
     async fn by_one(&self, caller: &Caller) -> Result<Judged> {
-        let mut found = Judged::default();
+        let mut checked = Judged::default();
         let tablet = self.role == Server::Tablet;
-        let own: &[&str] = if tablet {
+        let served: &[&str] = if tablet {
             &["tablet.", "replication."]
         } else {
             &["nameserver.", "raft.", "heartbeat."]
@@ -362,41 +369,41 @@ impl Asked<'_> {
         let security = Security::new(&caller.credentials).map_err(anyhow::Error::msg)?;
         let channel = security.connect_lazy(&Endpoint::from_shared(format!("http://{}", self.at))?);
         let mut requests = Vec::new();
-        for (path, right, field) in CALLS {
-            let is_there = own.iter().any(|own| path.starts_with(own));
-            let allowed = caller.may(right);
-            let patience = if allowed { REFUSAL_LIMIT } else { REFUSAL };
+        for (path, permission, field) in CALLS {
+            let is_served = served.iter().any(|served| path.starts_with(served));
+            let allowed = caller.may(permission);
+            let time_limit = if allowed { REFUSAL_LIMIT } else { REFUSAL };
             let (service, name) = path.split_once('/').context("no call")?;
-            // Servers and programs ask this first, before it is known who may do what.
-            let greets = matches!(name, "Cluster" | "Identity") && !self.state.is_empty();
-            // An answer to a call that changes the cluster would show nothing more.
-            if !is_there || greets || (allowed && matches!(right, Here(3) | All(3..))) {
+            // Servers and clients make these handshake calls first, before the access policy is available.
+            let is_handshake = matches!(name, "Cluster" | "Identity") && !self.state.is_empty();
+            // Allowed calls that would modify the cluster are skipped, because their replies would prove nothing more.
+            if !is_served || is_handshake || (allowed && matches!(permission, Here(3) | All(3..))) {
                 continue;
             }
             let service = pool.get_service_by_name(&format!("stela.{service}"));
             let method = service.and_then(|s| s.methods().find(|m| m.name() == name));
-            let of = method.with_context(|| format!("there is no {path}"))?.input();
+            let descriptor = method.with_context(|| format!("there is no {path}"))?.input();
             let body = match field {
                 "" => Bytes::new(),
-                field => message(of, field, self.tid)?.encode_to_vec().into(),
+                field => message(descriptor, field, self.tid)?.encode_to_vec().into(),
             };
             let channel = channel.clone();
             requests.push(async move {
-                anyhow::Ok((path, allowed, is_refused(channel, path, body, patience).await?))
+                anyhow::Ok((path, allowed, is_refused(channel, path, body, time_limit).await?))
             });
         }
         let mut results = futures::stream::iter(requests).buffered(caller.concurrency());
-        while let Some((path, allowed, refused)) = results.try_next().await? {
-            found.expect(&format!("{path} {}", self.state), caller, allowed, refused);
+        while let Some((path, allowed, denied)) = results.try_next().await? {
+            checked.expect(&format!("{path} {}", self.state), caller, allowed, denied);
         }
         let client: Http<HttpConnector, Full<Bytes>> =
             Http::builder(TokioExecutor::new()).build_http();
         let mut requests = Vec::new();
-        for (method, path, right, only) in ROUTES {
-            let allowed = caller.may(right);
-            let patience = if allowed { REFUSAL_LIMIT } else { REFUSAL };
-            let is_there = only.is_none_or(|only| only == self.role);
-            if !is_there || (allowed && matches!(right, Here(2..) | All(3..))) {
+        for (method, path, permission, only) in ROUTES {
+            let allowed = caller.may(permission);
+            let time_limit = if allowed { REFUSAL_LIMIT } else { REFUSAL };
+            let is_served = only.is_none_or(|only| only == self.role);
+            if !is_served || (allowed && matches!(permission, Here(2..) | All(3..))) {
                 continue;
             }
             let path = path.replace("{db}", DB).replace("{table}", TABLE).replace("{file}", "data");
@@ -405,32 +412,33 @@ impl Asked<'_> {
             if let Some(token) = &caller.credentials.token {
                 request = request.header("authorization", format!("Bearer {token}"));
             }
-            let asked = client.request(request.body(Full::from("{}"))?);
+            let response = client.request(request.body(Full::from("{}"))?);
             requests.push(async move {
-                let refused = match tokio::time::timeout(patience, asked).await {
+                let denied = match tokio::time::timeout(time_limit, response).await {
                     Err(_) => false,
                     Ok(Err(_)) => true,
                     Ok(Ok(reply)) => match reply.status().as_u16() {
                         401 | 403 => true,
                         503 => {
                             let text = reply.into_body().collect().await?.to_bytes();
-                            String::from_utf8_lossy(&text).contains("who may do what")
+                            String::from_utf8_lossy(&text)
+                                .contains("has not received the access policy")
                         }
                         _ => false,
                     },
                 };
-                anyhow::Ok((method, path, allowed, refused))
+                anyhow::Ok((method, path, allowed, denied))
             });
         }
         let mut results = futures::stream::iter(requests).buffered(caller.concurrency());
-        while let Some((method, path, allowed, refused)) = results.try_next().await? {
-            found.expect(&format!("{method} {path} {}", self.state), caller, allowed, refused);
+        while let Some((method, path, allowed, denied)) = results.try_next().await? {
+            checked.expect(&format!("{method} {path} {}", self.state), caller, allowed, denied);
         }
-        Ok(found)
+        Ok(checked)
     }
 }
 
-/// Returns the gRPC methods and HTTP routes that the tables of this drill lack.
+/// Returns the gRPC methods and HTTP routes that are missing from [`CALLS`] and [`ROUTES`].
 fn missing() -> Result<Vec<String>> {
     let pool = DescriptorPool::decode(stela_proto::DESCRIPTOR)?;
     let known: BTreeSet<String> = CALLS.iter().map(|(path, ..)| format!("stela.{path}")).collect();
@@ -441,7 +449,7 @@ fn missing() -> Result<Vec<String>> {
         service.methods().map(name).collect::<Vec<_>>()
     });
     let mut missing: Vec<String> = calls.filter(|call| !known.contains(call)).collect();
-    // It writes what it reads, as a backup does.
+    // `Restore` has no entry of its own. It requires the same permission as `Backup`.
     missing.retain(|call| call != "stela.tablet.Tablet/Restore");
     for route in Route::ALL {
         let (method, path) = (route.method(), route.path());
@@ -452,6 +460,7 @@ fn missing() -> Result<Vec<String>> {
     Ok(missing)
 }
 
+/// Creates a user with the given roles, and returns credentials with a token for that user.
 async fn add(admin: &Client, name: &'static str, roles: &[(&str, &str)]) -> Result<Credentials> {
     let request = ChangeUserRequest {
         name: name.into(),
@@ -478,7 +487,7 @@ async fn callers(admin: &Client, dir: &Path) -> Result<Vec<Caller>> {
     let credentials = add(admin, "reader of another", &[("b", "operator")]).await?;
     all.push(Caller { name: "operator of another", credentials, known: true, here: 0, all: 0 });
     let removed = add(admin, "removed", &[("*", "admin")]).await?;
-    let ended = add(admin, "ended", &[("*", "admin")]).await?;
+    let revoked = add(admin, "ended", &[("*", "admin")]).await?;
     for request in [
         ChangeUserRequest { name: "removed".into(), remove: true, ..Default::default() },
         ChangeUserRequest { name: "ended".into(), end_token: "drill".into(), ..Default::default() },
@@ -486,33 +495,34 @@ async fn callers(admin: &Client, dir: &Path) -> Result<Vec<Caller>> {
         admin.admin().change_user(request).await?;
     }
     all.push(Caller::stranger("a removed admin", removed));
-    all.push(Caller::stranger("an admin with an ended token", ended));
+    all.push(Caller::stranger("an admin with a revoked token", revoked));
     fs::write(dir.join("wrong"), "another secret, of 1")?;
     let wrong = Credentials { peer_secrets: Some(dir.join("wrong")), ..Credentials::default() };
     all.push(Caller::stranger("a server with a wrong secret", wrong));
     Ok(all)
 }
 
-/// A watch over HTTP ends when its user is removed.
-async fn watch_ends(admin: &Client, at: &str) -> Result<bool> {
+/// Returns whether an HTTP watch ends when its user is removed.
+async fn watch_ends(admin: &Client, endpoint: &str) -> Result<bool> {
     let credentials = add(admin, "watcher", &[(DB, "reader")]).await?;
     let client: Http<HttpConnector, Full<Bytes>> = Http::builder(TokioExecutor::new()).build_http();
-    let request = http::Request::get(format!("http://{at}/dbs/{DB}/tables/{TABLE}/watch"));
+    let request = http::Request::get(format!("http://{endpoint}/dbs/{DB}/tables/{TABLE}/watch"));
     let token = credentials.token.unwrap_or_default();
     let request = request.header("authorization", format!("Bearer {token}"));
     let mut reply = client.request(request.body(Full::default())?).await?;
-    ensure!(reply.status().is_success(), "no watch: {}", reply.status());
+    ensure!(reply.status().is_success(), "cannot start the watch: {}", reply.status());
     reply.body_mut().frame().await.context("the watch is empty")??;
     let removed = Instant::now();
     let request = ChangeUserRequest { name: "watcher".into(), remove: true, ..Default::default() };
     admin.admin().change_user(request).await?;
-    let rest = async { while reply.body_mut().frame().await.is_some_and(|frame| frame.is_ok()) {} };
-    let ended = tokio::time::timeout(OUT, rest).await.is_ok();
+    let drain =
+        async { while reply.body_mut().frame().await.is_some_and(|frame| frame.is_ok()) {} };
+    let ended = tokio::time::timeout(OUT, drain).await.is_ok();
     println!("the watch of a removed user: ended {ended}, after {:.1?}", removed.elapsed());
     Ok(ended)
 }
 
-/// The last release that knows other servers by the secret itself.
+/// The last release that authenticates peers with the raw secret.
 const OLDER: &str = "3aefb4a";
 
 /// Runs the drill on servers of this version.
@@ -525,7 +535,8 @@ pub(crate) async fn run_mixed(_: Plan) -> Result<Outcome> {
     Ok(if round(Some(other::binary(OLDER)?)).await? { Outcome::Pass } else { Outcome::Fail })
 }
 
-/// Asks one cluster. One of its nameservers may run another program.
+/// Runs all checks on one cluster, and returns whether they passed. If `older` is given, one nameserver runs that
+/// binary.
 async fn round(older: Option<PathBuf>) -> Result<bool> {
     let home = tempfile::tempdir()?;
     let secrets = home.path().join("secrets");
@@ -547,14 +558,14 @@ async fn round(older: Option<PathBuf>) -> Result<bool> {
         cluster.servers[last - 1].program = older;
     }
     cluster.launch_all().await?;
-    let open = cluster.client().await?;
-    await_level(&open, level).await?;
-    open.create_db(DB).await?;
-    open.create_table(NewTable::new(TABLE).in_db(DB).partitions(1).replicas(1)).await?;
-    let shown = open.admin().show_table(DB, TABLE, false).await?.tables;
+    let anonymous = cluster.client().await?;
+    await_level(&anonymous, level).await?;
+    anonymous.create_db(DB).await?;
+    anonymous.create_table(NewTable::new(TABLE).in_db(DB).partitions(1).replicas(1)).await?;
+    let shown = anonymous.admin().show_table(DB, TABLE, false).await?.tables;
     let tid = shown.first().and_then(|row| row.table.as_ref()).context("no table")?.tid;
-    let root = add(&open, "root", &[("*", "admin")]).await?;
-    open.admin().set_access(Some(true), None).await?;
+    let root = add(&anonymous, "root", &[("*", "admin")]).await?;
+    anonymous.admin().set_access(Some(true), None).await?;
     let security = Security::new(&root).map_err(anyhow::Error::msg)?;
     let options: Options = cluster.nameservers().into();
     let admin = Client::connect_with(options, security).await?;
@@ -565,11 +576,11 @@ async fn round(older: Option<PathBuf>) -> Result<bool> {
     let level = levels.filter_map(|(_, shown)| Some(shown.ok()?.level)).max().unwrap_or(0);
     let missing = missing()?;
 
-    let mut found = Judged::default();
+    let mut results = Judged::default();
     for (at, role) in [(&nameserver, Server::Nameserver), (&tablet, Server::Tablet)] {
-        Asked { at, role, state: "", tid }.by(&callers, &mut found).await?;
+        Asked { at, role, state: "", tid }.by(&callers, &mut results).await?;
     }
-    // Nobody is known to a nameserver that has no metadata, and that the others cannot reach.
+    // A nameserver that has no metadata, and that the others cannot reach, cannot authenticate anyone.
     let (host, port) = nameserver.rsplit_once(':').context("no port")?;
     let new = format!("{host}:{}", port.parse::<u16>()? + 7);
     let mut child = stela()?
@@ -579,40 +590,46 @@ async fn round(older: Option<PathBuf>) -> Result<bool> {
         .arg(format!("--db_root_path={}", home.path().join("new").display()))
         .args(&flags)
         .spawn()?;
-    let begun = Instant::now();
+    let started = Instant::now();
     while tokio::net::TcpStream::connect(&new).await.is_err() {
-        ensure!(begun.elapsed() < Duration::from_secs(30), "the new nameserver does not listen");
+        ensure!(
+            started.elapsed() < Duration::from_secs(30),
+            "timed out waiting for the new nameserver"
+        );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    let strangers = [Caller::stranger("nobody", Credentials::default())];
+    let unauthenticated = [Caller::stranger("nobody", Credentials::default())];
     let state = "at a nameserver without metadata";
-    let asked = Asked { at: &new, role: Server::Nameserver, state, tid };
-    let outcome = asked.by(&strangers, &mut found).await;
+    let target = Asked { at: &new, role: Server::Nameserver, state, tid };
+    let outcome = target.by(&unauthenticated, &mut results).await;
     child.kill()?;
     child.wait()?;
     outcome?;
 
-    let ends = watch_ends(&admin, &tablet).await?;
-    // Somebody restarts the tablet and forgets the flags.
+    let watch_ended = watch_ends(&admin, &tablet).await?;
+    // Simulate an operator who restarts the tablet and forgets the flags.
     cluster.stop(last)?;
     cluster.servers[last].extra.flags.clear();
     cluster.launch(last)?;
-    let begun = Instant::now();
+    let started = Instant::now();
     while tokio::net::TcpStream::connect(&tablet).await.is_err() {
-        ensure!(begun.elapsed() < Duration::from_secs(30), "the tablet does not listen");
+        ensure!(
+            started.elapsed() < Duration::from_secs(30),
+            "timed out waiting for the tablet to listen"
+        );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     let state = "at a tablet that was started without its flags";
-    let asked = Asked { at: &tablet, role: Server::Tablet, state, tid };
-    asked.by(&strangers, &mut found).await?;
+    let target = Asked { at: &tablet, role: Server::Tablet, state, tid };
+    target.by(&unauthenticated, &mut results).await?;
 
-    let Judged { wrong, count } = found;
+    let Judged { wrong, count } = results;
     println!(
         "level {level}: {count} calls, {} with a wrong answer; {} are not in the table",
         wrong.len(),
         missing.len()
     );
     wrong.iter().for_each(|wrong| println!("  {wrong}"));
-    missing.iter().for_each(|call| println!("  {call} has no row"));
-    Ok(wrong.is_empty() && missing.is_empty() && ends && cluster.panics().is_empty())
+    missing.iter().for_each(|call| println!("  {call} is not listed in CALLS or ROUTES"));
+    Ok(wrong.is_empty() && missing.is_empty() && watch_ended && cluster.panics().is_empty())
 }

@@ -1,6 +1,6 @@
-//! `confset auto_failover false`, then kill -9 of all nameservers: after their restart `confget` still answers false.
-//! As long as it does, a killed leader is not replaced. After `true` it is replaced, and every partition is fully
-//! replicated again. At the end SIGTERM stops every server cleanly.
+//! Checks that `confset auto_failover false` survives a kill -9 of all nameservers: after they restart, `confget` still
+//! returns false. While the setting is false, a killed leader is not replaced. Once it is true, the leader is replaced
+//! and every partition becomes fully replicated again. Finally, SIGTERM must stop every server cleanly.
 
 use std::time::{Duration, Instant};
 
@@ -20,61 +20,67 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let client = cluster.client().await?;
     create_table(&client, TABLE, 1, 3).await?;
     await_whole(&client, LIMIT).await?;
-    let mut kept = true;
+    let mut passed = true;
     for value in
         ["false", "true"].into_iter().cycle().take(plan.rounds.unwrap_or(3)).chain(["false"])
     {
-        kept &= outlives(&mut cluster, &client, value).await?;
+        passed &= outlives(&mut cluster, &client, value).await?;
     }
-    kept &= nobody_is_elected_but_on_demand(&mut cluster, &client).await?;
-    kept &= cluster.panics().is_empty();
+    passed &= nobody_is_elected_but_on_demand(&mut cluster, &client).await?;
+    passed &= cluster.panics().is_empty();
     for at in 0..cluster.servers.len() {
         cluster.stop(at)?;
     }
     println!("SIGTERM: all six have stopped cleanly");
-    if kept {
+    if passed {
         return Ok(Outcome::Pass);
     }
     println!("the servers' directories and output are in {}", cluster.keep().display());
     Ok(Outcome::Fail)
 }
 
-/// Sets the switch, kills and restarts all nameservers, and reads the switch from the first one that answers.
+/// Sets `auto_failover`, kills and restarts all nameservers, and returns whether the first one to respond still has the
+/// value.
 async fn outlives(cluster: &mut Cluster, client: &Client, value: &str) -> Result<bool> {
     client.admin().conf_set("auto_failover", value).await?;
     for at in cluster.of(Role::Nameserver) {
         cluster.kill(at)?;
     }
     cluster.launch_all().await?;
-    let asked = tokio::time::timeout(LIMIT, client.admin().conf_get("auto_failover")).await??;
-    let got = asked.rows.first().map(|r| r.value.clone()).unwrap_or_default();
+    let reply = tokio::time::timeout(LIMIT, client.admin().conf_get("auto_failover")).await??;
+    let got = reply.rows.first().map(|r| r.value.clone()).unwrap_or_default();
     println!(
         "confset auto_failover {value}; all nameservers killed and started: confget says {got}"
     );
     Ok(got == value)
 }
 
-/// With the switch off, a killed leader is not replaced until the switch is on again.
+/// Returns whether a killed leader stays unreplaced while `auto_failover` is off. Then enables the setting, and waits
+/// for the failover.
 async fn nobody_is_elected_but_on_demand(cluster: &mut Cluster, client: &Client) -> Result<bool> {
     let before = shown(client).await?;
     let (leader, _) = busiest_leader(client, TABLE).await?;
-    let at = cluster.find(&leader).context("a tablet that is not ours")?;
+    let at = cluster.find(&leader).context("unknown tablet endpoint")?;
     cluster.kill(at)?;
     let offline = |p: &PartitionRow| p.replicas.iter().any(|r| r.endpoint == leader && !r.alive);
-    let judged = until(client, "the killed leader is seen as offline", offline).await?;
-    let idle = judged.epoch == before.epoch;
-    println!("off: the leader was killed, its epoch is {} as before: {idle}", judged.epoch);
+    let after_kill = until(client, "the killed leader is seen as offline", offline).await?;
+    let same_epoch = after_kill.epoch == before.epoch;
+    println!(
+        "off: the leader was killed, its epoch is {} as before: {same_epoch}",
+        after_kill.epoch
+    );
 
     client.admin().conf_set("auto_failover", "true").await?;
-    let again = until(client, "another one leads", |p| p.epoch > before.epoch && p.serving).await?;
-    println!("on: another tablet leads in epoch {}", again.epoch);
+    let after_failover =
+        until(client, "another tablet leads", |p| p.epoch > before.epoch && p.serving).await?;
+    println!("on: another tablet leads in epoch {}", after_failover.epoch);
     cluster.launch(at)?;
     cluster.await_ready(at).await?;
     println!(
         "the killed tablet has returned; fully replicated after {:.3?}",
         await_whole(client, LIMIT).await?
     );
-    Ok(idle)
+    Ok(same_epoch)
 }
 
 async fn shown(client: &Client) -> Result<PartitionRow> {

@@ -1,10 +1,11 @@
-//! Indexes are added to a table under load. While the first index is filled, a leader and the leading nameserver are
-//! killed. The second index takes its times from requests, and one tablet learns of it only after entries with it have
-//! arrived there. Then rows are deleted by each index, also by a client that opened the table before.
+//! Adds two indexes to a table under load. During the backfill of the first, a partition leader and the leading
+//! nameserver are killed. The second index takes its timestamps from the requests, and one tablet learns of it only
+//! after receiving log entries that use it. Rows are then deleted through each index, including by a client that opened
+//! the table before the indexes were added.
 //!
-//! Pass: as soon as an index answers, it finds every acknowledged row once, and again at the end; writers that opened
-//! the table before saw no error; deleted rows are in no index; all replicas have the same rows. One row in eight has
-//! the key and the time of an earlier one: these must be found in the order in which they were written.
+//! Pass: an index returns every acknowledged row exactly once, both as soon as it is readable and at the end. Writers
+//! that opened the table earlier see no errors, deleted rows are in no index, and all replicas have the same rows. One
+//! row in eight has the same key and timestamp as an earlier row, and such pairs must keep their insertion order.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,36 +26,38 @@ use crate::net::{Flow, Party, between};
 use crate::workload::{DB, await_whole, fill};
 
 const NAME: &str = "indexed";
-/// Rows that are there before the index.
+/// The number of rows written before any index is added.
 const BEFORE: u64 = 40_000;
 const CARDS: u64 = 500;
 const SHOPS: u64 = 97;
 const WRITERS: u64 = 4;
-/// The times of requests begin here, so that they differ from those of the column.
+/// The base of the request timestamps, chosen so that they differ from the values of the timestamp column.
 const REQUESTED: u64 = 1 << 40;
-/// The number of rows that each writer puts before an index is added.
+/// The total number of rows that the writers put before the first index is added.
 const WARM: u64 = 50;
-/// The longest time until all rows are in an added index.
+/// The maximum time for backfilling an added index.
 const FILLED: Duration = Duration::from_secs(90);
 const WHOLE: Duration = Duration::from_secs(60);
-/// The longest time for which a tablet is cut off from decisions.
+/// The maximum time for which a tablet is isolated from the nameservers.
 const KEPT: Duration = Duration::from_secs(20);
-/// The tablet learns of the index when this many entries wait for it.
+/// The isolated tablet is reconnected, and so learns of the index, once this many entries are pending on it.
 const WAIT: u64 = 20;
-/// The names of the added indexes. The key of both is the shop.
+/// The names of the two added indexes, which are both keyed by the `shop` column.
 const SHOP: &str = "shop";
 const PLACE: &str = "place";
 
-/// Cards and shops whose rows are deleted by their own index, and shops whose rows are deleted by the other index.
+/// The numbers of the cards deleted through the card index, and of the shops deleted through the first added index.
 const DELETED: [u64; 3] = [1, 2, 3];
+/// The numbers of the shops deleted through the second added index.
 const ALSO_DELETED: [u64; 3] = [4, 5, 6];
 
-/// Every eighth row has the key and the time of the row before it.
+/// Returns the number from which row `n` derives its keys and timestamp. Every eighth row shares them with the previous
+/// row.
 fn same(n: u64) -> u64 {
     n - u64::from(n % 8 == 7)
 }
 
-/// Row `n`.
+/// Returns the column values of row `n`.
 fn values(n: u64) -> [Value; 4] {
     let same = same(n);
     let text = |prefix: &str, n| Value::Varchar(format!("{prefix}{n}"));
@@ -101,7 +104,7 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     let idle = cluster.client().await?;
     let opened = idle.table(DB, NAME).await?;
     let rows = (0..BEFORE).map(|n| row(&table, n)).collect::<Result<Vec<_>>>()?;
-    // Pairs of rows with the same key and time are in one batch, so their order is known.
+    // Rows with the same key and timestamp are in the same batch, so their order is known.
     fill(&client, &table, rows.into_iter(), 64).await?;
     println!("{BEFORE} rows written");
 
@@ -114,50 +117,50 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
             tokio::spawn(async move { write(&client, &table, writer, &stop, &written).await })
         })
         .collect();
-    let before: Vec<u64> = (0..BEFORE).collect();
-    // Other clients see the new definition of the table.
+    let initial_rows: Vec<u64> = (0..BEFORE).collect();
+    // A separate client sees the new table definition.
     let other = cluster.client().await?;
 
-    let begun = Instant::now();
+    let started = Instant::now();
     while written.load(Ordering::Relaxed) < WARM {
-        ensure!(begun.elapsed() < WHOLE, "writers do not get on");
+        ensure!(started.elapsed() < WHOLE, "the writers make no progress");
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
     add(&client, &index(SHOP, "shop", Some("at"))).await?;
     let leader = table.leader(0).context("partition 0 has no leader")?;
     let killed = cluster.find(&leader).context("no such tablet")?;
     let leading = cluster.find(&client.leader().await?).context("no such nameserver")?;
-    let mid_filling = !is_filled(&other, SHOP).await?;
+    let killed_during_backfill = !is_filled(&other, SHOP).await?;
     cluster.kill(killed)?;
     cluster.kill(leading)?;
     tokio::time::sleep(Duration::from_millis(500)).await;
     cluster.launch(killed)?;
     cluster.launch(leading)?;
     let filled = await_filled(&other, SHOP).await?;
-    let during = written.load(Ordering::Relaxed).saturating_sub(WARM);
-    let mut wrong = Vec::new();
-    // Rows that were acknowledged before this read are there.
-    check(SHOP, &found(&other, SHOP).await?, &before, &mut wrong);
+    let concurrent_rows = written.load(Ordering::Relaxed).saturating_sub(WARM);
+    let mut violations = Vec::new();
+    // The index must contain the rows that were acknowledged before this read.
+    check(SHOP, &found(&other, SHOP).await?, &initial_rows, &mut violations);
     println!(
-        "the first index: filled after {filled:.1?}, {during} rows were written meanwhile, one of each kind of server killed"
+        "the first index: filled after {filled:.1?}, {concurrent_rows} rows were written meanwhile, one of each kind of server killed"
     );
 
-    // A tablet without contact to the nameservers continues as a follower.
+    // A tablet that cannot reach the nameservers keeps replicating as a follower.
     await_whole(&client, WHOLE).await?;
     let nameservers: Vec<Party> =
         cluster.of(Role::Nameserver).into_iter().map(Party::Server).collect();
     cluster.net()?.set(between(&[Party::Server(killed)], &nameservers, Flow::Hold));
     add(&client, &index(PLACE, "shop", None)).await?;
-    let late = await_late(&cluster, killed, table.tid()).await?;
+    let pending = await_late(&cluster, killed, table.tid()).await?;
     cluster.net()?.heal();
     let filled = await_filled(&other, PLACE).await?;
-    check(PLACE, &found(&other, PLACE).await?, &before, &mut wrong);
+    check(PLACE, &found(&other, PLACE).await?, &initial_rows, &mut violations);
     println!(
-        "the second index: filled after {filled:.1?}, {late} entries waited for a tablet to learn of it"
+        "the second index: filled after {filled:.1?}, {pending} entries waited for a tablet to learn of it"
     );
 
     stop.store(true, Ordering::Relaxed);
-    let mut rows = before;
+    let mut rows = initial_rows;
     for writer in writers {
         rows.extend(writer.await??);
     }
@@ -165,11 +168,11 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     await_whole(&client, WHOLE).await?;
     for index in [SHOP, PLACE] {
         let found = found(&other, index).await?;
-        check(index, &found, &rows, &mut wrong);
+        check(index, &found, &rows, &mut violations);
         let count: usize = found.values().map(Vec::len).sum();
         println!("{count} rows are found by {index}, {} were put", rows.len());
         if count != rows.len() {
-            wrong.push(format!("{index}: {count} rows where {} were put", rows.len()));
+            violations.push(format!("{index}: {count} rows found, but {} were put", rows.len()));
         }
     }
 
@@ -190,38 +193,39 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
         let (card, shop) = (same % CARDS, same % SHOPS);
         DELETED.contains(&card) || DELETED.contains(&shop) || ALSO_DELETED.contains(&shop)
     };
-    let left: BTreeSet<u64> = rows.iter().filter(|n| !is_deleted(n)).copied().collect();
+    let remaining: BTreeSet<u64> = rows.iter().filter(|n| !is_deleted(n)).copied().collect();
     await_whole(&client, WHOLE).await?;
     for tablet in cluster.of(Role::Tablet) {
         let held = held(&cluster, tablet, &table).await?;
         for (index, held) in table.schema().indexes.iter().zip(held) {
             let what = format!("{} of {}", index.name, cluster.servers[tablet].endpoint);
             let all: BTreeSet<u64> = held.iter().copied().collect();
-            let (lacks, ghosts) = (left.difference(&all).count(), all.difference(&left).count());
-            let twice = held.len() - all.len();
-            if (lacks, ghosts, twice) != (0, 0, 0) {
-                wrong.push(format!(
-                    "{what}: {lacks} rows are missing, {ghosts} were deleted and are there, {twice} are there twice"
+            let (missing, undeleted) =
+                (remaining.difference(&all).count(), all.difference(&remaining).count());
+            let duplicated = held.len() - all.len();
+            if (missing, undeleted, duplicated) != (0, 0, 0) {
+                violations.push(format!(
+                    "{what}: {missing} rows are missing, {undeleted} deleted rows are still present, {duplicated} are duplicated"
                 ));
             }
         }
     }
-    println!("{} rows were deleted", rows.len() - left.len());
-    wrong.extend(cluster.panics());
-    for wrong in &wrong {
-        println!("  {wrong}");
+    println!("{} rows were deleted", rows.len() - remaining.len());
+    violations.extend(cluster.panics());
+    for violation in &violations {
+        println!("  {violation}");
     }
-    if !wrong.is_empty() {
+    if !violations.is_empty() {
         return Ok(Outcome::Fail);
     }
-    Ok(if mid_filling && during >= WRITERS && late >= WAIT {
+    Ok(if killed_during_backfill && concurrent_rows >= WRITERS && pending >= WAIT {
         Outcome::Pass
     } else {
         Outcome::Unknown
     })
 }
 
-/// Puts rows until it is stopped. Returns them.
+/// Puts rows until `stop` is set, and returns their numbers.
 async fn write(
     client: &Client,
     table: &TableHandle,
@@ -256,53 +260,54 @@ async fn is_filled(client: &Client, index: &str) -> Result<bool> {
 }
 
 async fn await_filled(client: &Client, index: &str) -> Result<Duration> {
-    let begun = Instant::now();
+    let started = Instant::now();
     while !is_filled(client, index).await? {
-        ensure!(begun.elapsed() < FILLED, "{index} is not filled after {FILLED:?}");
+        ensure!(started.elapsed() < FILLED, "{index} is not filled after {FILLED:?}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    Ok(begun.elapsed())
+    Ok(started.elapsed())
 }
 
-/// Waits until a tablet has entries that it cannot apply yet. Returns the largest number of them in one partition.
+/// Waits until a tablet has [`WAIT`] entries that it cannot apply yet in one partition, or until [`KEPT`] has elapsed.
+/// Returns the largest such backlog seen.
 async fn await_late(cluster: &Cluster, tablet: usize, tid: u32) -> Result<u64> {
-    let begun = Instant::now();
-    let mut most = 0;
-    while most < WAIT && begun.elapsed() < KEPT {
+    let started = Instant::now();
+    let mut max_pending = 0;
+    while max_pending < WAIT && started.elapsed() < KEPT {
         let all = tablet_pb::GetTableStatusRequest { tid: Some(tid), pid: None };
         let reply = cluster.tablet_at(tablet, 0)?.get_table_status(all).await?.into_inner();
         let waiting = reply.rows.iter().map(|r| r.offset.saturating_sub(r.commit));
-        most = most.max(waiting.max().unwrap_or_default());
+        max_pending = max_pending.max(waiting.max().unwrap_or_default());
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    Ok(most)
+    Ok(max_pending)
 }
 
 fn number(table: &TableHandle, value: &[u8]) -> Result<u64> {
     match table.decode(value)?.pop() {
         Some(Value::BigInt(n)) => Ok(n.unsigned_abs()),
-        other => Err(anyhow!("no number: {other:?}")),
+        other => Err(anyhow!("expected a row number, got {other:?}")),
     }
 }
 
-/// The numbers of the rows of each shop, in the order of a scan.
+/// Scans an index, and returns the row numbers of each shop in scan order.
 async fn found(client: &Client, index: &str) -> Result<BTreeMap<u64, Vec<u64>>> {
     let table = client.table(DB, NAME).await?;
-    let index = table.schema().index(index).context("the index is not there")?;
+    let index = table.schema().index(index).context("the index does not exist")?;
     let index = u32::try_from(index)?;
     let mut found = BTreeMap::new();
     for shop in 0..SHOPS {
         let key = format!("shop{shop}");
         let range = Range::default();
         let all = client.scan(&table, index, key.as_bytes(), range, ReadFrom::Leader).await?;
-        ensure!(all.finished, "{key} has more rows than an answer takes");
+        ensure!(all.finished, "{key} has more rows than fit into one reply");
         let numbers = all.rows.iter().map(|(_, value)| number(&table, value));
         found.insert(shop, numbers.collect::<Result<_>>()?);
     }
     Ok(found)
 }
 
-/// The numbers of the rows that one tablet has, by index.
+/// Returns the row numbers stored on one tablet, for each index.
 async fn held(cluster: &Cluster, tablet: usize, table: &TableHandle) -> Result<Vec<Vec<u64>>> {
     let mut tablet = cluster.tablet_at(tablet, 0)?;
     let mut held = Vec::new();
@@ -319,7 +324,7 @@ async fn held(cluster: &Cluster, tablet: usize, table: &TableHandle) -> Result<V
             };
             let reply = tablet.scan(request).await?.into_inner();
             stela_types::wire::outcome(reply.status.as_ref())?;
-            ensure!(reply.finished, "{key} has more rows than an answer takes");
+            ensure!(reply.finished, "{key} has more rows than fit into one reply");
             for row in &reply.rows {
                 numbers.push(number(table, &row.value)?);
             }
@@ -329,17 +334,20 @@ async fn held(cluster: &Cluster, tablet: usize, table: &TableHandle) -> Result<V
     Ok(held)
 }
 
-/// Checks that each of these rows is there, and that newer inserts come first.
-fn check(index: &str, found: &BTreeMap<u64, Vec<u64>>, rows: &[u64], wrong: &mut Vec<String>) {
-    let place: BTreeMap<u64, usize> =
-        found.values().flat_map(|of| of.iter().enumerate().map(|(at, n)| (*n, at))).collect();
-    let missing = rows.iter().filter(|n| !place.contains_key(n)).count();
-    // Pairs with the same key and time were put one after the other.
+/// Checks that `found` contains all of `rows`, and that the later insert comes first among rows with the same key and
+/// timestamp.
+fn check(index: &str, found: &BTreeMap<u64, Vec<u64>>, rows: &[u64], violations: &mut Vec<String>) {
+    let positions: BTreeMap<u64, usize> = found
+        .values()
+        .flat_map(|numbers| numbers.iter().enumerate().map(|(at, n)| (*n, at)))
+        .collect();
+    let missing = rows.iter().filter(|n| !positions.contains_key(n)).count();
+    // The two rows of a pair with the same key and timestamp were put consecutively.
     let pairs = rows.iter().filter(|n| *n % 8 == 7 && **n < BEFORE);
-    let swapped = pairs.filter(|n| place.get(n) > place.get(&(*n - 1))).count();
+    let swapped = pairs.filter(|n| positions.get(n) > positions.get(&(*n - 1))).count();
     if (missing, swapped) != (0, 0) {
-        wrong.push(format!(
-            "{index}: {missing} rows are not found, {swapped} come behind those that they were put after"
+        violations.push(format!(
+            "{index}: {missing} rows are not found, {swapped} pairs are in the wrong order"
         ));
     }
 }

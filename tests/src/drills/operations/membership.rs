@@ -1,8 +1,9 @@
-//! The group of nameservers grows from one to three and to five, one of them loses its disk, and it shrinks to three
-//! again without its leader, while clients write rows and create and drop databases.
+//! Changes the nameservers' Raft membership while clients write rows and create and drop databases. The group grows
+//! from one member to three and then to five, one member loses its disk, and two members, including the leader, are
+//! removed.
 //!
-//! Pass: nothing lost, no metadata write failed for good, `auto_failover` and all tables are as before, and exactly the
-//! three nameservers that are left vote.
+//! Pass: no data is lost, no metadata write fails permanently, `auto_failover` and all tables are unchanged, and the
+//! voters are exactly the three remaining nameservers.
 
 use std::time::{Duration, Instant};
 
@@ -18,7 +19,7 @@ use crate::drills::stage::{Scene, Stage, TABLES};
 use crate::drills::{Outcome, Plan};
 use crate::workload::DB;
 
-/// The longest time for a change of the members.
+/// The maximum time for one membership change.
 const LIMIT: Duration = Duration::from_secs(60);
 const AGAIN: Duration = Duration::from_millis(200);
 
@@ -50,34 +51,38 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     stage.cluster.await_ready(wiped).await?;
     await_voters(&stage, 5).await?;
     println!("{} votes again with an empty disk", stage.cluster.servers[wiped].endpoint);
-    for gone in [leader, others[1]] {
-        remove(&stage, gone).await?;
-        let ended = stage.cluster.await_end(gone, LIMIT).await?;
-        ensure!(ended, "{} goes on after it was removed", stage.cluster.servers[gone].endpoint);
-        stage.cluster.retire(gone);
+    for removed in [leader, others[1]] {
+        remove(&stage, removed).await?;
+        let exited = stage.cluster.await_end(removed, LIMIT).await?;
+        ensure!(
+            exited,
+            "{} is still running after its removal",
+            stage.cluster.servers[removed].endpoint
+        );
+        stage.cluster.retire(removed);
         stage.load.await_acked(2000).await?;
     }
     await_voters(&stage, 3).await?;
     stop.cancel();
     let (writes, errors) = metadata.await?;
     errors.iter().take(5).for_each(|error| println!("  {error}"));
-    let switch = stage.client.admin().conf_get("auto_failover").await?.rows;
+    let setting = stage.client.admin().conf_get("auto_failover").await?.rows;
     let tables = stage.client.admin().show_table(DB, "", false).await?.tables.len();
     let promises = [
         Promise::new(
             format!("{writes} metadata writes, {} failed", errors.len()),
             writes > 0 && errors.is_empty(),
         ),
-        Promise::new("auto_failover is on", switch.iter().all(|row| row.value == "true")),
+        Promise::new("auto_failover is on", setting.iter().all(|row| row.value == "true")),
         Promise::new(format!("{tables} tables are there"), tables == TABLES.len()),
     ];
     stage.conclude(&promises).await
 }
 
-/// Changes the members, as soon as that is possible.
+/// Applies a membership change, retrying until it succeeds.
 async fn change(stage: &Stage, change: Change, at: usize) -> Result<()> {
     let endpoint = stage.cluster.servers[at].endpoint.clone();
-    let (begun, request) = (
+    let (started, request) = (
         Instant::now(),
         ChangeMembersRequest {
             change: change.into(),
@@ -85,44 +90,44 @@ async fn change(stage: &Stage, change: Change, at: usize) -> Result<()> {
             ..Default::default()
         },
     );
-    while let Err(refusal) = stage.client.admin().change_members(request.clone()).await {
-        ensure!(begun.elapsed() < LIMIT, "{change:?} {endpoint}: {refusal}");
+    while let Err(error) = stage.client.admin().change_members(request.clone()).await {
+        ensure!(started.elapsed() < LIMIT, "{change:?} {endpoint}: {error}");
         tokio::time::sleep(AGAIN).await;
-        // An attempt whose outcome was not known may have made the change.
+        // An attempt with an unknown outcome may have applied the change.
         let Ok(reply) = stage.client.admin().members().await else { continue };
         let votes = reply.members.iter().find(|m| m.endpoint == endpoint).map(|m| m.voter);
         if votes == (change == Change::Promote).then_some(true) {
             break;
         }
     }
-    println!("{change:?} {endpoint}: {:.3?}", begun.elapsed());
+    println!("{change:?} {endpoint}: {:.3?}", started.elapsed());
     Ok(())
 }
 
-/// Gives a vote to a nameserver.
+/// Promotes a nameserver to a voter.
 pub(crate) async fn promote(stage: &Stage, at: usize) -> Result<()> {
     change(stage, Change::Promote, at).await
 }
 
-/// Removes a nameserver. Its process ends.
+/// Removes a nameserver from the Raft group, which makes its process exit.
 pub(crate) async fn remove(stage: &Stage, at: usize) -> Result<()> {
     change(stage, Change::Remove, at).await
 }
 
-/// Waits until that many nameservers vote and answer, and no other is a member.
+/// Waits until the Raft group has exactly `count` members, and all of them are responsive voters.
 pub(crate) async fn await_voters(stage: &Stage, count: usize) -> Result<()> {
-    let begun = Instant::now();
+    let started = Instant::now();
     loop {
         let members = stage.client.admin().members().await?.members;
         if members.len() == count && members.iter().all(|m| m.voter && m.answers) {
             return Ok(());
         }
-        ensure!(begun.elapsed() < LIMIT, "{count} were expected to vote: {members:?}");
+        ensure!(started.elapsed() < LIMIT, "expected {count} voters, got {members:?}");
         tokio::time::sleep(AGAIN).await;
     }
 }
 
-/// Creates and drops databases until `stop`. Returns the number of writes, and the errors.
+/// Creates and drops databases until `stop` is cancelled. Returns the number of writes, and the errors.
 async fn create_and_drop(client: Client, stop: CancellationToken) -> (usize, Vec<String>) {
     let (mut writes, mut errors) = (0, Vec::new());
     while !stop.is_cancelled() {

@@ -1,8 +1,8 @@
-//! The disks of all nameservers are lost, while clients write rows. New nameservers begin with a file of the metadata,
-//! which is older than the last table and the last move of a replica, as `docs/backup.md` says.
+//! All nameservers lose their disks while clients write rows. New nameservers are restored from a metadata backup, as
+//! described in `docs/backup.md`. The backup predates the newest table and the latest replica move.
 //!
-//! Pass: nothing lost, all tables are there, also the last one, the copy that was moved is found, and three nameservers
-//! vote.
+//! Pass: no data is lost, all tables exist, including the newest, the moved replica is found, and three nameservers are
+//! voters.
 
 use std::process::Output;
 use std::sync::Arc;
@@ -20,9 +20,9 @@ use crate::drills::stage::{Scene, Stage, TABLES};
 use crate::drills::{Outcome, Plan};
 use crate::workload::{DB, create_table, leaders};
 
-/// A table that is not in the file.
+/// A table that is created after the metadata backup.
 const LATE: &str = "late";
-/// A table that is on another tablet than the file says.
+/// A table whose replica moves to another tablet after the metadata backup.
 const MOVED: &str = "moved";
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
@@ -33,8 +33,8 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     stage.client.put(&moved, vec![moved.plain("key", "value", 1)]).await?;
     let file = stage.cluster.root().join("metadata");
     let file = file.to_string_lossy().into_owned();
-    let list = stage.cluster.nameservers().to_owned();
-    command(&["cluster", "backup", "--to", &file, "--nameservers", &list]).await?;
+    let endpoints = stage.cluster.nameservers().to_owned();
+    command(&["cluster", "backup", "--to", &file, "--nameservers", &endpoints]).await?;
     move_away(&stage, &moved).await?;
     let late = create_table(&stage.client, LATE, 4, 3).await?;
     stage.client.put(&late, vec![late.plain("key", "value", 1)]).await?;
@@ -44,7 +44,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     for at in &nameservers {
         stage.cluster.kill(*at)?;
     }
-    let begun = Instant::now();
+    let started = Instant::now();
     for at in &nameservers {
         stage.cluster.wipe(*at)?;
     }
@@ -58,7 +58,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     stage.cluster.await_ready(first).await?;
     command(&["cluster", "adopt", "--yes", "--nameservers", &endpoint]).await?;
     stage.await_whole().await?;
-    println!("every partition is served {:.3?} after the loss", begun.elapsed());
+    println!("every partition is served {:.3?} after the loss", started.elapsed());
     for at in others {
         stage.cluster.launch(*at)?;
         stage.cluster.await_ready(*at).await?;
@@ -87,7 +87,7 @@ async fn move_away(stage: &Stage, table: &Arc<TableHandle>) -> Result<()> {
     let admin = stage.client.admin();
     let name = || TableName { db: DB.into(), name: MOVED.into(), tid: 0 };
     let led = leaders(&stage.client, MOVED).await?;
-    let from = led.keys().next().context("it has no leader")?;
+    let from = led.keys().next().context("the table has no leader")?;
     let tablets = stage.cluster.of(Role::Tablet);
     let mut to = tablets.iter().map(|at| &stage.cluster.servers[*at].endpoint);
     let to = to.find(|endpoint| *endpoint != from).context("there is no other tablet")?;
@@ -101,7 +101,7 @@ async fn move_away(stage: &Stage, table: &Arc<TableHandle>) -> Result<()> {
     Ok(())
 }
 
-/// Runs a command of `stela`, which must succeed.
+/// Runs a `stela` command, prints its output, and returns an error unless it succeeds.
 pub(crate) async fn command(args: &[&str]) -> Result<Output> {
     let mut command = stela()?;
     command.args(args);

@@ -1,4 +1,4 @@
-//! Drills of what operators do: backups, security, membership changes, monitoring and recovery procedures.
+//! Drills for operator tasks: backups, security, membership changes, monitoring and recovery procedures.
 
 pub(super) mod alerts;
 pub(super) mod backup;

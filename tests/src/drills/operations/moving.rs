@@ -1,7 +1,7 @@
-//! Every server gets another address: first all at once, as after a move to another network, then one by one under
+//! Moves every server to a new address: first all together, as in a move to another network, and then one by one under
 //! load.
 //!
-//! Pass: the servers find each other and their data without a command, and nothing is lost.
+//! Pass: the servers find each other and their data without operator commands, and no data is lost.
 
 use std::time::{Duration, Instant};
 
@@ -15,37 +15,39 @@ use crate::drills::stage::{Scene, Stage};
 use crate::drills::{Outcome, Plan};
 use crate::workload::{DB, await_whole, create_table, fill};
 
-/// The rows of the table that moves as a whole.
+/// The number of rows in the cluster whose servers all move together.
 const ROWS: u64 = 10_000;
 const BATCH: usize = 500;
 const WHOLE: Duration = Duration::from_secs(60);
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
-    let (there, took) = all_at_once().await?;
-    println!("all at once: {there} of {ROWS} rows are there, {took:.3?} after the start");
+    let (rows_found, took) = all_at_once().await?;
+    println!("all at once: {rows_found} of {ROWS} rows are there, {took:.3?} after the start");
 
     let mut stage = Stage::begin(plan, Scene::default()).await?;
-    let mut wholes = Gaps::default();
+    let mut recovery_times = Gaps::default();
     for at in 0..stage.cluster.servers.len() {
         let before = stage.cluster.servers[at].endpoint.clone();
         stage.load.await_acked(1000).await?;
         stage.cluster.stop(at)?;
         stage.cluster.move_away(at)?;
-        let begun = Instant::now();
+        let started = Instant::now();
         stage.cluster.launch(at)?;
         stage.cluster.await_ready(at).await?;
-        // The clients learn where the nameservers are.
+        // This call makes the client learn the nameservers' current addresses.
         stage.client.leader().await?;
         stage.await_whole().await?;
         let now = &stage.cluster.servers[at].endpoint;
-        println!("{before} is {now} now; fully replicated after {:.3?}", begun.elapsed());
-        wholes.add(begun.elapsed(), before);
+        println!("{before} is {now} now; fully replicated after {:.3?}", started.elapsed());
+        recovery_times.add(started.elapsed(), before);
     }
-    let promises = [Promise::new(format!("{there} of {ROWS} rows moved at once"), there == ROWS)];
+    let promises =
+        [Promise::new(format!("{rows_found} of {ROWS} rows moved at once"), rows_found == ROWS)];
     stage.conclude(&promises).await
 }
 
-/// Moves a whole cluster. Returns the number of rows that are there afterwards, and the time until it served.
+/// Moves all servers of a cluster together. Returns the number of rows found afterwards, and the time until the cluster
+/// was fully replicated again.
 async fn all_at_once() -> Result<(u64, Duration)> {
     let mut cluster = Cluster::start(&Setup::default()).await?;
     let client = cluster.client().await?;
@@ -56,17 +58,17 @@ async fn all_at_once() -> Result<(u64, Duration)> {
         cluster.stop(at)?;
         cluster.move_away(at)?;
     }
-    let begun = Instant::now();
+    let started = Instant::now();
     cluster.launch_all().await?;
     let client = cluster.client().await?;
     await_whole(&client, WHOLE).await?;
-    let took = begun.elapsed();
+    let took = started.elapsed();
     let table = client.table(DB, "moved").await?;
-    let mut there = 0;
+    let mut rows_found = 0;
     for n in 0..ROWS {
         let key = format!("key{n}");
         let found = client.get(&table, 0, key.as_bytes(), 0, ReadFrom::Leader).await?;
-        there += u64::from(found.is_some());
+        rows_found += u64::from(found.is_some());
     }
-    Ok((there, took))
+    Ok((rows_found, took))
 }

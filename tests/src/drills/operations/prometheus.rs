@@ -1,4 +1,4 @@
-//! A Prometheus that collects the metrics of a cluster and evaluates alert rules, every second or two.
+//! Runs a Prometheus server that scrapes a cluster every two seconds and evaluates alert rules every second.
 
 use std::collections::BTreeSet;
 use std::process::Stdio;
@@ -13,17 +13,17 @@ use tokio::process::{Child, Command};
 use crate::cluster::{Cluster, Role};
 use crate::drills::operations::metrics::request;
 
-/// The program, which Debian has as a package of this name.
+/// The name of the binary, and of the Debian package that provides it.
 const PROGRAM: &str = "prometheus";
-/// Nothing else listens at the address of a cluster.
+/// The port can be fixed, because each test cluster has its own loopback address.
 const PORT: u16 = 9090;
 const EVALUATED: &str = "1s";
-/// This is also how long a server may take to answer, on a busy machine.
+/// The scrape interval is also the scrape timeout, so it must be long enough for a busy machine.
 const COLLECTED: &str = "2s";
 const LIMIT: Duration = Duration::from_secs(30);
 const LOOK: Duration = Duration::from_millis(100);
 
-/// The running process. It ends when this is dropped.
+/// A running Prometheus process, which is killed on drop.
 pub struct Prometheus {
     endpoint: String,
     home: TempDir,
@@ -31,15 +31,15 @@ pub struct Prometheus {
 }
 
 impl Prometheus {
-    /// Whether it can be started here.
+    /// Returns whether the Prometheus binary can be run.
     pub async fn is_installed() -> bool {
         Command::new(PROGRAM).arg("--version").output().await.is_ok()
     }
 
-    /// Starts it with these alert rules, and waits until it answers.
+    /// Starts Prometheus with the given alert rules, and waits until it is ready.
     ///
     /// # Errors
-    /// It does not answer.
+    /// Returns an error if Prometheus does not become ready in time.
     pub async fn start(cluster: &Cluster, rules: &str) -> Result<Self> {
         let job = |name: &str, role| {
             let servers = cluster.of(role).into_iter().map(|at| &cluster.servers[at].endpoint);
@@ -47,7 +47,7 @@ impl Prometheus {
             let group = json!({"targets": targets, "labels": {"cluster": "drill"}});
             json!({"job_name": name, "static_configs": [group]})
         };
-        // JSON is YAML, too.
+        // JSON is valid YAML.
         let config = json!({
             "global": {
                 "scrape_interval": COLLECTED,
@@ -74,9 +74,9 @@ impl Prometheus {
             .stdin(Stdio::null())
             .kill_on_drop(true)
             .spawn()?;
-        let begun = Instant::now();
+        let started = Instant::now();
         while request(&endpoint, "GET", "/-/ready").is_err() {
-            ensure!(begun.elapsed() < LIMIT, "{PROGRAM} does not answer at {endpoint}");
+            ensure!(started.elapsed() < LIMIT, "{PROGRAM} is not ready at {endpoint}");
             tokio::time::sleep(LOOK).await;
         }
         Ok(Self { endpoint, home, _process: process })
@@ -85,46 +85,46 @@ impl Prometheus {
     /// Replaces the alert rules.
     ///
     /// # Errors
-    /// They are invalid.
+    /// Returns an error if the rules are invalid.
     pub fn replace_rules(&self, rules: &str) -> Result<()> {
         fs::write(self.home.path().join("rules.yml"), rules)?;
         request(&self.endpoint, "POST", "/-/reload").map(drop)
     }
 
     fn get(&self, path: &str) -> Result<Value> {
-        let answer: Value = serde_json::from_str(&request(&self.endpoint, "GET", path)?)?;
-        Ok(answer["data"].clone())
+        let response: Value = serde_json::from_str(&request(&self.endpoint, "GET", path)?)?;
+        Ok(response["data"].clone())
     }
 
-    /// The names of the alerts that fire.
+    /// Returns the names of the firing alerts.
     ///
     /// # Errors
-    /// It does not answer.
+    /// Returns an error if Prometheus does not respond.
     pub fn firing(&self) -> Result<BTreeSet<String>> {
-        let told = self.get("/api/v1/alerts")?;
-        let alerts = told["alerts"].as_array().context("no list of alerts")?;
+        let data = self.get("/api/v1/alerts")?;
+        let alerts = data["alerts"].as_array().context("no list of alerts")?;
         let firing = alerts.iter().filter(|alert| alert["state"] == "firing");
         let names = firing.filter_map(|alert| alert["labels"]["alertname"].as_str());
         Ok(names.map(ToOwned::to_owned).collect())
     }
 
-    /// Waits until it has collected all metrics and evaluated all rules again.
+    /// Waits until Prometheus has scraped all servers again and evaluated the rules on the new samples.
     ///
     /// # Errors
-    /// A rule fails, or nothing is evaluated.
+    /// Returns an error if a rule fails, or if no evaluation happens in time.
     pub async fn next_evaluation(&self) -> Result<()> {
-        // The first ones may still see what was collected before.
+        // The first evaluations may still see samples from the previous scrape.
         for _ in 0..3 {
-            let (before, begun) = (self.evaluated()?, Instant::now());
+            let (before, started) = (self.evaluated()?, Instant::now());
             while self.evaluated()? == before {
-                ensure!(begun.elapsed() < LIMIT, "no rule is evaluated");
+                ensure!(started.elapsed() < LIMIT, "timed out waiting for a rule evaluation");
                 tokio::time::sleep(LOOK).await;
             }
         }
         Ok(())
     }
 
-    /// When the rules were evaluated last.
+    /// Returns the time of the last rule evaluation.
     fn evaluated(&self) -> Result<Value> {
         let group = self.get("/api/v1/rules")?["groups"][0].clone();
         for rule in group["rules"].as_array().context("no rules")? {
@@ -133,13 +133,13 @@ impl Prometheus {
         Ok(group["lastEvaluation"].clone())
     }
 
-    /// The number of values that a query has now.
+    /// Returns the number of series that `query` currently yields.
     ///
     /// # Errors
-    /// The query is invalid.
+    /// Returns an error if the query is invalid.
     pub fn count(&self, query: &str) -> Result<usize> {
         let escaped: String = query.bytes().map(|byte| format!("%{byte:02X}")).collect();
-        let told = self.get(&format!("/api/v1/query?query={escaped}"))?;
-        Ok(told["result"].as_array().context("no result")?.len())
+        let data = self.get(&format!("/api/v1/query?query={escaped}"))?;
+        Ok(data["result"].as_array().context("no result")?.len())
     }
 }

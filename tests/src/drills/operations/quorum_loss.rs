@@ -1,7 +1,7 @@
-//! The disks of two of three nameservers are lost, while clients write rows. The third one goes on alone, and two new
-//! ones are added.
+//! Two of three nameservers lose their disks while clients write rows. The Raft group is recovered from the survivor,
+//! and two new nameservers are added.
 //!
-//! Pass: nothing lost, all tables are there, and the three nameservers vote again.
+//! Pass: no data is lost, all tables exist, and three nameservers are voters again.
 
 use std::time::Instant;
 
@@ -22,20 +22,20 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     for at in &nameservers {
         stage.cluster.kill(*at)?;
     }
-    let begun = Instant::now();
-    let (left, lost) = (nameservers[0], &nameservers[1..]);
+    let started = Instant::now();
+    let (survivor, lost) = (nameservers[0], &nameservers[1..]);
     for at in lost {
         stage.cluster.wipe(*at)?;
     }
-    let dir = stage.cluster.servers[left].dir.clone();
+    let dir = stage.cluster.servers[survivor].dir.clone();
     let dir = dir.to_string_lossy();
     command(&["cluster", "recover", &dir, "--accept-loss", "--yes"]).await?;
-    stage.cluster.launch(left)?;
-    stage.cluster.await_ready(left).await?;
-    let endpoint = stage.cluster.servers[left].endpoint.clone();
+    stage.cluster.launch(survivor)?;
+    stage.cluster.await_ready(survivor).await?;
+    let endpoint = stage.cluster.servers[survivor].endpoint.clone();
     command(&["cluster", "adopt", "--yes", "--nameservers", &endpoint]).await?;
     stage.await_whole().await?;
-    println!("every partition is served {:.3?} after the loss", begun.elapsed());
+    println!("every partition is served {:.3?} after the loss", started.elapsed());
     for at in lost {
         stage.cluster.launch(*at)?;
         stage.cluster.await_ready(*at).await?;

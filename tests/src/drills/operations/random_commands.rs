@@ -1,8 +1,9 @@
-//! Random commands of an operator: `offlineendpoint`, `recoverendpoint`, `migrate`, `changeleader`, `recovertable`,
-//! `updatetablealive` and `makesnapshot`, with `auto_failover` off, under load.
+//! Runs random operator commands under load, with `auto_failover` off: `offlineendpoint`, `recoverendpoint`, `migrate`,
+//! `changeleader`, `recovertable`, `updatetablealive` and `makesnapshot`.
 //!
-//! Pass: at the end every partition has its three replicas, all in sync; every tablet has what the catalog lists; no
-//! epoch of a partition had two leaders; nothing is lost, and every command gave a documented answer.
+//! Pass: at the end, every partition has three in-sync replicas, and every tablet hosts exactly the replicas that the
+//! catalog lists. No partition had two leaders in one epoch, no data is lost, and every command returned a documented
+//! response.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -18,7 +19,7 @@ use crate::drills::stage::{PARTITIONS, Scene, Stage, TABLES};
 use crate::drills::{Outcome, Plan};
 use crate::workload::DB;
 
-/// The longest pause between two commands, ms.
+/// The maximum pause between two commands.
 const PAUSE: u64 = 300;
 /// The drill continues until this many commands have succeeded.
 const MIN_SUCCESSFUL_COMMANDS: usize = 30;
@@ -34,31 +35,34 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         .into_iter()
         .map(|at| stage.cluster.servers[at].endpoint.clone())
         .collect();
-    let mut answers: BTreeMap<(String, bool), usize> = BTreeMap::new();
-    let mut strange = Vec::new();
+    let mut outcome_counts: BTreeMap<(String, bool), usize> = BTreeMap::new();
+    let mut undocumented = Vec::new();
     let (mut steps, mut succeeded) = (0, 0);
     while succeeded < MIN_SUCCESSFUL_COMMANDS || plan.goes_on(steps, stage.elapsed(), 600) {
         steps += 1;
-        let (ok, line) = command(&mut stage, &tablets);
+        let (success_prefix, line) = command(&mut stage, &tablets);
         let printed =
             stage.cluster.ns_client(&[&format!("--cmd={line}"), &format!("--database={DB}")])?;
-        let answer = printed.lines().rfind(|l| !l.starts_with("ns leader:")).unwrap_or_default();
-        let done = answer.starts_with(ok);
-        succeeded += usize::from(done);
-        let word = line.split(' ').next().unwrap_or_default().to_owned();
-        *answers.entry((word, done)).or_default() += 1;
-        if !done && !answer.contains("error msg") {
-            strange.push(format!("{line}: {answer}"));
+        let response = printed.lines().rfind(|l| !l.starts_with("ns leader:")).unwrap_or_default();
+        let is_success = response.starts_with(success_prefix);
+        succeeded += usize::from(is_success);
+        let command_name = line.split(' ').next().unwrap_or_default().to_owned();
+        *outcome_counts.entry((command_name, is_success)).or_default() += 1;
+        if !is_success && !response.contains("error msg") {
+            undocumented.push(format!("{line}: {response}"));
         }
         let pause = stage.random.random_range(0..PAUSE);
         tokio::time::sleep(Duration::from_millis(pause)).await;
     }
-    for ((word, done), count) in &answers {
-        println!("{word:16} {} {count}", if *done { "carried out" } else { "refused    " });
+    for ((command_name, is_success), count) in &outcome_counts {
+        println!(
+            "{command_name:16} {} {count}",
+            if *is_success { "carried out" } else { "refused    " }
+        );
     }
 
-    // Restores everything with manual commands.
-    let begun = Instant::now();
+    // Recover all tablets with manual commands.
+    let started = Instant::now();
     for tablet in &tablets {
         await_ops(&stage).await?;
         stage.client.admin().recover_endpoint(tablet, false, 0).await?;
@@ -67,25 +71,31 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let wrong = loop {
         match wrong(&stage).await? {
             None => break None,
-            wrong if begun.elapsed() > REST => break wrong,
+            wrong if started.elapsed() > REST => break wrong,
             _ => tokio::time::sleep(Duration::from_millis(50)).await,
         }
     };
-    println!("the desired state was reached {:.1?} after the last command", begun.elapsed());
+    println!("the desired state was reached {:.1?} after the last command", started.elapsed());
     let printed = stage.cluster.of(Role::Tablet).into_iter();
     let printed: Vec<String> = printed.map(|at| stage.cluster.servers[at].printed()).collect();
-    let (epochs, doubled) = two_leaders(&printed);
+    let (epochs, split_brain_epochs) = two_leaders(&printed);
     println!("{epochs} epochs were served");
     let promises = [
         Promise::new("the tablets have logged the epochs that they served", epochs > 0),
         Promise::new(format!("every replica is where it should be ({wrong:?})"), wrong.is_none()),
-        Promise::new(format!("one leader in each epoch ({doubled:?})"), doubled.is_empty()),
-        Promise::new(format!("documented answers only ({strange:?})"), strange.is_empty()),
+        Promise::new(
+            format!("one leader in each epoch ({split_brain_epochs:?})"),
+            split_brain_epochs.is_empty(),
+        ),
+        Promise::new(
+            format!("documented answers only ({undocumented:?})"),
+            undocumented.is_empty(),
+        ),
     ];
     stage.conclude(&promises).await
 }
 
-/// A random command, and the beginning of its answer if it succeeds.
+/// Returns the prefix of the success response and the command line of a random command.
 fn command(stage: &mut Stage, tablets: &[String]) -> (&'static str, String) {
     let random = &mut stage.random;
     let pid = random.random_range(0..PARTITIONS);
@@ -108,31 +118,37 @@ fn command(stage: &mut Stage, tablets: &[String]) -> (&'static str, String) {
     }
 }
 
+/// Waits until all operations on the nameserver have finished.
 pub(crate) async fn await_ops(stage: &Stage) -> Result<()> {
-    let begun = Instant::now();
+    let started = Instant::now();
     loop {
         let ops = stage.client.admin().show_op_status("", "", None).await?.ops;
         let Some(op) = ops.iter().find(|op| op.end_time == 0) else { return Ok(()) };
-        ensure!(begun.elapsed() < REST, "{op:?} does not end");
+        ensure!(started.elapsed() < REST, "timed out waiting for {op:?}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 
-/// What differs from the desired state.
+/// Returns a description of the first deviation from the desired state, or `None` if there is none.
 async fn wrong(stage: &Stage) -> Result<Option<String>> {
-    let shown = stage.client.admin().show_table(DB, "", false).await?;
+    let catalog = stage.client.admin().show_table(DB, "", false).await?;
     let mut wanted: BTreeMap<String, BTreeSet<(u32, u32)>> = BTreeMap::new();
-    for table in &shown.tables {
+    for table in &catalog.tables {
         let definition = table.table.as_ref().context("a table without a definition")?;
         for p in &table.partitions {
-            let places: BTreeSet<&str> = p.replicas.iter().map(|r| r.endpoint.as_str()).collect();
+            let endpoints: BTreeSet<&str> =
+                p.replicas.iter().map(|r| r.endpoint.as_str()).collect();
             let leaders = p.replicas.iter().filter(|r| r.leader && r.alive).count();
             let alive = p.replicas.iter().all(|r| r.alive && r.in_sync);
-            if places.len() != 3 || p.replicas.len() != 3 || leaders != 1 || !alive || !p.serving {
+            if endpoints.len() != 3 || p.replicas.len() != 3 || leaders != 1 || !alive || !p.serving
+            {
                 return Ok(Some(format!("{} {}: {p:?}", definition.name, p.pid)));
             }
-            for place in places {
-                wanted.entry(place.to_owned()).or_default().insert((definition.tid, p.pid));
+            for replica_endpoint in endpoints {
+                wanted
+                    .entry(replica_endpoint.to_owned())
+                    .or_default()
+                    .insert((definition.tid, p.pid));
             }
         }
     }
@@ -141,19 +157,20 @@ async fn wrong(stage: &Stage) -> Result<Option<String>> {
         let request = tp::GetTableStatusRequest::default();
         let mut tablet = stage.cluster.tablet_at(at, 0)?;
         let rows = tablet.get_table_status(request).await?.into_inner().rows;
-        let there: BTreeSet<(u32, u32)> = rows.iter().map(|r| (r.tid, r.pid)).collect();
+        let hosted: BTreeSet<(u32, u32)> = rows.iter().map(|r| (r.tid, r.pid)).collect();
         let wanted = wanted.get(endpoint).cloned().unwrap_or_default();
-        if there != wanted {
-            return Ok(Some(format!("{endpoint} has {there:?}, not {wanted:?}")));
+        if hosted != wanted {
+            return Ok(Some(format!("{endpoint} has {hosted:?}, not {wanted:?}")));
         }
     }
     Ok(None)
 }
 
-/// The number of epochs in which a tablet served, and those in which several did, according to the tablets' logs.
-fn two_leaders(printed: &[String]) -> (usize, Vec<String>) {
+/// Parses the tablets' logs. Returns the number of partition epochs that had a leader, and the epochs that had more
+/// than one.
+fn two_leaders(logs: &[String]) -> (usize, Vec<String>) {
     let mut served: BTreeMap<String, BTreeSet<usize>> = BTreeMap::new();
-    for (tablet, text) in printed.iter().enumerate() {
+    for (tablet, text) in logs.iter().enumerate() {
         for (_, fields) in text.lines().filter_map(|line| line.split_once("serves as leader")) {
             let field = |name: &str| {
                 let word = fields.split_whitespace().find_map(|w| w.strip_prefix(name));
@@ -164,7 +181,14 @@ fn two_leaders(printed: &[String]) -> (usize, Vec<String>) {
         }
     }
     let epochs = served.len();
-    (epochs, served.into_iter().filter(|(_, by)| by.len() > 1).map(|(epoch, _)| epoch).collect())
+    (
+        epochs,
+        served
+            .into_iter()
+            .filter(|(_, tablets)| tablets.len() > 1)
+            .map(|(epoch, _)| epoch)
+            .collect(),
+    )
 }
 
 #[cfg(test)]

@@ -1,7 +1,8 @@
-//! Rows with values of every type, made at random, are stored in each way: by a program in Rust, over HTTP, and by files in
-//! CSV, lines of JSON and Parquet. They are read in each way as well, and exported and imported again.
+//! Writes random rows with values of every type through each ingestion path: the Rust client, HTTP, and imports of CSV
+//! and JSON Lines. The rows are also exported to CSV and Parquet and imported again. Every resulting table is then read
+//! back.
 //!
-//! Pass: all ways give the same rows.
+//! Pass: every path yields the same rows.
 
 use std::fmt::Write as _;
 use std::path::Path;
@@ -22,9 +23,9 @@ use crate::drills::{Outcome, Plan};
 use crate::released::http;
 use crate::workload::DB;
 
-/// The rows that are written at a time.
+/// The number of rows written in each round.
 const ROWS: usize = 200;
-/// How long it goes on by default, in seconds.
+/// The default duration of the drill.
 const SECONDS: u64 = 60;
 const DAY: i64 = 86_400_000;
 
@@ -41,7 +42,7 @@ const COLUMNS: [(&str, ColumnType); 10] = [
     ("moment", ColumnType::Timestamp),
 ];
 
-/// What texts are made of: what files, programs and people give a meaning.
+/// The fragments that random strings are built from. Most have a special meaning in some file format or parser.
 const PARTS: [&str; 36] = [
     "a",
     "B",
@@ -87,27 +88,29 @@ struct Row {
 }
 
 fn text(random: &mut StdRng) -> String {
-    let parts = random.random_range(0..5);
-    (0..parts).filter_map(|_| PARTS.choose(random)).copied().collect()
+    let fragments = random.random_range(0..5);
+    (0..fragments).filter_map(|_| PARTS.choose(random)).copied().collect()
 }
 
 fn value(random: &mut StdRng, kind: ColumnType) -> Value {
-    let whole = random.random_range(-100..=100);
-    let is_whole = random.random_bool(0.5);
+    let integer = random.random_range(-100..=100);
+    let is_integer = random.random_bool(0.5);
     match kind {
         _ if random.random_bool(0.1) => Value::Null,
         ColumnType::Bool => Value::Bool(random.random()),
         ColumnType::SmallInt => Value::SmallInt(random.random()),
         ColumnType::Int => Value::Int(random.random()),
         ColumnType::BigInt => Value::BigInt(random.random()),
-        ColumnType::Float if is_whole => Value::Float(whole as f32),
+        ColumnType::Float if is_integer => Value::Float(integer as f32),
         ColumnType::Float => Value::Float(f32::from_bits(random.random())),
-        ColumnType::Double if is_whole => Value::Double(f64::from(whole)),
+        ColumnType::Double if is_integer => Value::Double(f64::from(integer)),
         ColumnType::Double => Value::Double(f64::from_bits(random.random())),
         ColumnType::Varchar => Value::Varchar(text(random)),
         // From the year 100 to 9999.
         ColumnType::Date => Value::Date(random.random_range(-683_000..2_932_000)),
-        ColumnType::Timestamp if is_whole => Value::Timestamp(random.random_range(-5000..100_000)),
+        ColumnType::Timestamp if is_integer => {
+            Value::Timestamp(random.random_range(-5000..100_000))
+        }
         ColumnType::Timestamp => {
             Value::Timestamp(random.random_range(-59_000_000_000_000..253_000_000_000_000))
         }
@@ -118,7 +121,7 @@ fn rows(random: &mut StdRng) -> Vec<Row> {
     let row = |_| {
         let mut values: Vec<Value> = COLUMNS.iter().map(|(_, kind)| value(random, *kind)).collect();
         if values[0] == Value::Varchar(String::new()) {
-            // A key is not empty.
+            // A key must not be empty.
             values[0] = Value::Varchar(format!("{}", random.random::<u8>()));
         }
         let is_old = random.random_bool(0.1);
@@ -128,20 +131,21 @@ fn rows(random: &mut StdRng) -> Vec<Row> {
     (0..ROWS).map(row).collect()
 }
 
-/// A row as text, to be compared. There is one NaN.
+/// Formats a row for comparison. All NaN values are formatted alike.
 fn shown(time: u64, values: &[Value]) -> String {
-    let mut shown = time.to_string();
+    let mut formatted = time.to_string();
     for value in values {
         let _ = match value {
-            Value::Float(number) if number.is_nan() => write!(shown, " NaN"),
-            Value::Double(number) if number.is_nan() => write!(shown, " NaN"),
-            value => write!(shown, " {value:?}"),
+            Value::Float(number) if number.is_nan() => write!(formatted, " NaN"),
+            Value::Double(number) if number.is_nan() => write!(formatted, " NaN"),
+            value => write!(formatted, " {value:?}"),
         };
     }
-    shown
+    formatted
 }
 
-/// `as_text`: times are ISO 8601. An import has to find out what numbers are.
+/// Converts a row to JSON. If `as_text` is set, timestamps are ISO 8601 strings, because an import would have to infer
+/// the meaning of a number.
 fn in_json(row: &Row, as_text: bool) -> Json {
     let number = |number: f64| match number {
         n if n.is_nan() => json!("NaN"),
@@ -170,7 +174,7 @@ fn in_json(row: &Row, as_text: bool) -> Json {
     object.into()
 }
 
-/// A moment as ISO 8601 has it.
+/// Formats a timestamp in milliseconds as ISO 8601.
 fn iso(ms: i64) -> String {
     let (day, ms) = (ms.div_euclid(DAY), ms.rem_euclid(DAY));
     let date = Value::Date(i32::try_from(day).unwrap_or(0)).text();
@@ -184,7 +188,7 @@ fn in_csv(rows: &[Row]) -> String {
     for row in rows {
         for (at, value) in row.values.iter().enumerate() {
             match value {
-                // A key that is left out is a mistake.
+                // An omitted key is an error, so a null key is written explicitly.
                 Value::Null if at == 0 => csv.push_str("\\N"),
                 Value::Null => {}
                 Value::Varchar(text) => csv.push_str(&format!("\"{}\"", text.replace('"', "\"\""))),
@@ -199,7 +203,8 @@ fn in_csv(rows: &[Row]) -> String {
     csv
 }
 
-/// Creates a table, whose rows have their time beside their columns.
+/// Creates a table without a timestamp column for its index, so that each row's time is stored separately from its
+/// columns.
 async fn create(client: &Client, name: &str) -> Result<std::sync::Arc<TableHandle>> {
     let new = NewTable::new(name).in_db(DB).partitions(2).replicas(1);
     let new = COLUMNS.iter().fold(new, |new, (name, kind)| new.column(name, *kind));
@@ -207,7 +212,7 @@ async fn create(client: &Client, name: &str) -> Result<std::sync::Arc<TableHandl
     Ok(client.table(DB, name).await?)
 }
 
-/// All rows of a table, in order.
+/// Returns all rows of a table, formatted and sorted.
 async fn stored(client: &Client, table: &TableHandle) -> Result<Vec<String>> {
     let mut rows = Vec::new();
     for pid in 0..table.schema().partition_num {
@@ -227,6 +232,7 @@ async fn stored(client: &Client, table: &TableHandle) -> Result<Vec<String>> {
     Ok(rows)
 }
 
+/// Runs `stela import` and `stela export` in the directory that holds the files.
 struct Files<'a> {
     dir: &'a Path,
     nameservers: &'a str,
@@ -236,9 +242,9 @@ impl Files<'_> {
     async fn run(&self, words: &[&str]) -> Result<()> {
         let mut command = Command::from(stela()?);
         command.args(words).args(["--db", DB, "--nameservers", self.nameservers]);
-        let done = command.current_dir(self.dir).output().await?;
-        let said = String::from_utf8_lossy(&done.stderr);
-        ensure!(done.status.success(), "{}: {}: {said}", words.join(" "), done.status);
+        let output = command.current_dir(self.dir).output().await?;
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        ensure!(output.status.success(), "{}: {}: {stderr}", words.join(" "), output.status);
         Ok(())
     }
 }
@@ -250,32 +256,32 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     client.create_db(DB).await?;
     let endpoint = &cluster.servers[1].endpoint;
     let files = Files { dir: home.path(), nameservers: cluster.nameservers() };
-    let (begun, mut done) = (Instant::now(), 0);
-    while plan.goes_on(done, begun.elapsed(), SECONDS) {
+    let (started, mut done) = (Instant::now(), 0);
+    while plan.goes_on(done, started.elapsed(), SECONDS) {
         let mut random = StdRng::seed_from_u64(plan.seed.wrapping_add(done as u64));
         let rows = rows(&mut random);
         let mut want: Vec<String> = rows.iter().map(|row| shown(row.time, &row.values)).collect();
         want.sort();
 
-        let made = create(&client, "by_program").await?;
-        let given = rows.iter().map(|row| made.row(&row.values, row.time));
-        client.put(&made, given.collect::<Result<_, _>>()?).await?;
+        let source = create(&client, "by_program").await?;
+        let given = rows.iter().map(|row| source.row(&row.values, row.time));
+        client.put(&source, given.collect::<Result<_, _>>()?).await?;
         create(&client, "by_http").await?;
         let sent = Json::from_iter(rows.iter().map(|row| in_json(row, false))).to_string();
         let path = format!("/dbs/{DB}/tables/by_http/rows");
-        let (status, said) = http::call(endpoint, "POST", &path, &sent).await?;
-        ensure!(status == 200, "POST {path}: {status} {said}");
-        for (ending, text) in [
+        let (status, body) = http::call(endpoint, "POST", &path, &sent).await?;
+        ensure!(status == 200, "POST {path}: {status} {body}");
+        for (extension, text) in [
             ("csv", in_csv(&rows)),
             ("jsonl", rows.iter().map(|row| format!("{}\n", in_json(row, true))).collect()),
         ] {
-            fs::write(home.path().join(format!("made.{ending}")), text)?;
-            create(&client, &format!("by_{ending}")).await?;
-            let (table, file) = (format!("by_{ending}"), format!("made.{ending}"));
+            fs::write(home.path().join(format!("made.{extension}")), text)?;
+            create(&client, &format!("by_{extension}")).await?;
+            let (table, file) = (format!("by_{extension}"), format!("made.{extension}"));
             files.run(&["import", "--quiet", "--table", &table, &file]).await?;
         }
-        for ending in ["csv", "parquet"] {
-            let (table, file) = (format!("again_{ending}"), format!("rows.{ending}"));
+        for extension in ["csv", "parquet"] {
+            let (table, file) = (format!("again_{extension}"), format!("rows.{extension}"));
             files.run(&["export", "--table", "by_program", "--to", &file]).await?;
             create(&client, &table).await?;
             files.run(&["import", "--quiet", "--table", &table, &file]).await?;
@@ -286,9 +292,9 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         for table in tables.drain(..) {
             let name = table.definition.name;
             let found = stored(&client, &*client.table(DB, &name).await?).await?;
-            let other = want.iter().zip(&found).find(|(want, found)| want != found);
+            let first_difference = want.iter().zip(&found).find(|(want, found)| want != found);
             if found != want {
-                println!("round {done}: {name} has {} rows, {other:#?}", found.len());
+                println!("round {done}: {name} has {} rows, {first_difference:#?}", found.len());
                 return Ok(Outcome::Fail);
             }
             client.drop_table(DB, &name).await?;

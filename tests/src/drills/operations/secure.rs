@@ -1,7 +1,7 @@
-//! Users, TLS and secrets are turned on in a cluster that began without any, while clients write. Then the secrets and
-//! the certificates of all servers are replaced, and a user is removed.
+//! Enables authentication, TLS and peer secrets on a cluster that started without them, while clients write. Then
+//! rotates the secrets and certificates of all servers, and removes a user.
 //!
-//! Pass: those who belong see no error, no acknowledged row is lost, and the removed user is locked out within 2 s.
+//! Pass: authorized clients see no errors, no acknowledged row is lost, and the removed user is locked out within 2 s.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -22,14 +22,14 @@ use crate::workload::{DB, await_whole, create_table};
 const TABLE: &str = "guarded";
 const WHOLE: Duration = Duration::from_secs(60);
 const LOCKED_OUT: Duration = Duration::from_secs(2);
-/// The rows that are written between two steps.
+/// The number of rows written between two steps of the drill.
 const ROWS: u64 = 40;
-/// The pause after each write, which leaves the CPUs to the servers that restart.
+/// The pause after each write, which leaves CPU time for the restarting servers.
 const WRITE_INTERVAL: Duration = Duration::from_millis(10);
-/// Files are looked at once in a second.
+/// How long to wait for the servers to reload changed files, which they check once per second.
 const LOOKED: Duration = Duration::from_millis(1500);
 
-/// The files of the servers.
+/// The directory with the servers' certificates, keys and peer secrets.
 struct Files {
     dir: PathBuf,
 }
@@ -42,8 +42,8 @@ impl Files {
     fn cert(&self, args: &[&str]) -> Result<()> {
         let mut command = stela()?;
         command.arg("cert").args(args).arg("--dir").arg(&self.dir);
-        let made = command.output()?;
-        ensure!(made.status.success(), "{args:?}: {}", String::from_utf8_lossy(&made.stderr));
+        let output = command.output()?;
+        ensure!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
         Ok(())
     }
 
@@ -62,7 +62,7 @@ impl Files {
     }
 }
 
-/// A program that writes rows one after the other.
+/// A client that writes rows sequentially.
 struct Writer {
     name: &'static str,
     acked: Arc<AtomicU64>,
@@ -85,9 +85,9 @@ impl Writer {
         let client = connect(cluster, credentials).await?;
         let table: Arc<TableHandle> = client.table(DB, TABLE).await?;
         let (acked, stop) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));
-        let (count, ends) = (acked.clone(), stop.clone());
+        let (count, should_stop) = (acked.clone(), stop.clone());
         let task = tokio::spawn(async move {
-            while !ends.load(Ordering::Relaxed) {
+            while !should_stop.load(Ordering::Relaxed) {
                 let n = 1 + count.load(Ordering::Relaxed);
                 let row = table.plain(name, n.to_string(), n);
                 client
@@ -102,12 +102,12 @@ impl Writer {
         Ok(Self { name, acked, stop, task })
     }
 
-    /// Waits until it has written more rows.
+    /// Waits until [`ROWS`] more rows have been acknowledged.
     async fn goes_on(&self) -> Result<()> {
-        let (from, begun) = (self.acked.load(Ordering::Relaxed), Instant::now());
+        let (from, started) = (self.acked.load(Ordering::Relaxed), Instant::now());
         while self.acked.load(Ordering::Relaxed) < from + ROWS {
-            ensure!(!self.task.is_finished(), "{} has ended", self.name);
-            ensure!(begun.elapsed() < WHOLE, "{} writes nothing", self.name);
+            ensure!(!self.task.is_finished(), "the writer {} has stopped", self.name);
+            ensure!(started.elapsed() < WHOLE, "the writer {} makes no progress", self.name);
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         Ok(())
@@ -115,8 +115,8 @@ impl Writer {
 
     async fn end(self) -> Result<(&'static str, u64, Result<(), (Instant, Code)>)> {
         self.stop.store(true, Ordering::Relaxed);
-        let ended = self.task.await?;
-        Ok((self.name, self.acked.load(Ordering::Relaxed), ended))
+        let result = self.task.await?;
+        Ok((self.name, self.acked.load(Ordering::Relaxed), result))
     }
 }
 
@@ -136,9 +136,9 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     let home = tempfile::tempdir()?;
     let files = Files { dir: home.path().to_owned() };
     let mut cluster = Cluster::start(&Setup::default()).await?;
-    let open = cluster.client().await?;
-    create_table(&open, TABLE, 6, 3).await?;
-    await_whole(&open, WHOLE).await?;
+    let anonymous_client = cluster.client().await?;
+    create_table(&anonymous_client, TABLE, 6, 3).await?;
+    await_whole(&anonymous_client, WHOLE).await?;
     files.cert(&["ca"])?;
     let host = cluster.nameservers().split(':').next().unwrap_or_default().to_owned();
     files.cert(&["server", "server", "--host", &host])?;
@@ -146,24 +146,24 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     files.secrets(&[first])?;
 
     let anonymous = Writer::start(&cluster, "anonymous", &Credentials::default()).await?;
-    // Tablets first: they find nameservers that know neither secrets nor TLS.
+    // Restart the tablets first, so that they meet nameservers that have neither secrets nor TLS yet.
     for at in (0..cluster.servers.len()).rev() {
         cluster.servers[at].extra.flags.extend(files.flags());
         cluster.stop(at)?;
         cluster.launch(at)?;
         cluster.await_ready(at).await?;
-        await_whole(&open, WHOLE).await?;
+        await_whole(&anonymous_client, WHOLE).await?;
         anonymous.goes_on().await?;
     }
     println!("all servers have certificates and secrets");
 
-    let admin = user(&open, "root", "*", "admin").await?;
-    let plain = user(&open, "plain", DB, "writer").await?;
-    let bob = user(&open, "bob", DB, "writer").await?;
-    let mut ended = vec![anonymous.end().await?];
+    let admin = user(&anonymous_client, "root", "*", "admin").await?;
+    let plain = user(&anonymous_client, "plain", DB, "writer").await?;
+    let bob = user(&anonymous_client, "bob", DB, "writer").await?;
+    let mut finished = vec![anonymous.end().await?];
     let early = Writer::start(&cluster, "early", &plain).await?;
     early.goes_on().await?;
-    open.admin().set_access(Some(true), None).await?;
+    anonymous_client.admin().set_access(Some(true), None).await?;
     early.goes_on().await?;
     println!("everybody has to log in");
 
@@ -172,7 +172,7 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     let guarded =
         Writer::start(&cluster, "guarded", &Credentials { tls_ca: ca(), ..plain }).await?;
     let revoked = Writer::start(&cluster, "revoked", &Credentials { tls_ca: ca(), ..bob }).await?;
-    ended.push(early.end().await?);
+    finished.push(early.end().await?);
     root.admin().set_access(None, Some(true)).await?;
     guarded.goes_on().await?;
     println!("every connection is encrypted");
@@ -184,7 +184,7 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     }
     replace(&files, &host)?;
     tokio::time::sleep(LOOKED).await;
-    // New connections use what is new.
+    // Restart two servers, so that new connections use the new secret and certificate.
     for at in [0, cluster.servers.len() - 1] {
         cluster.stop(at)?;
         cluster.launch(at)?;
@@ -198,22 +198,24 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     let removed = Instant::now();
     let request = ChangeUserRequest { name: "bob".into(), remove: true, ..Default::default() };
     root.admin().change_user(request).await?;
-    let outcome = tokio::time::timeout(WHOLE, revoked.task).await.context("it still writes")??;
+    let outcome = tokio::time::timeout(WHOLE, revoked.task)
+        .await
+        .context("the removed user can still write")??;
     guarded.goes_on().await?;
-    ended.push(guarded.end().await?);
+    finished.push(guarded.end().await?);
 
     let table = root.table(DB, TABLE).await?;
     let mut passed = cluster.panics().is_empty();
-    for (name, acked, error) in ended {
+    for (name, acked, error) in finished {
         let found = root.count(&table, 0, name.as_bytes(), None, ReadFrom::Leader).await?;
         println!("{name}: {acked} rows acknowledged, {found} there, {error:?}");
         passed &= error.is_ok() && found >= acked && acked > 0;
     }
     match outcome {
-        // A write that was under way may have been applied.
+        // A write that was in flight may have been applied.
         Err((at, Code::NotAllowed | Code::UnknownOutcome)) => {
             println!("the removed user is locked out after {:.1?}", at - removed);
-            // Its client tries again for a second, in case the server has not heard of the user yet.
+            // The client retries for one second, in case the server has not yet learned of the user.
             passed &= at - removed < LOCKED_OUT + Duration::from_secs(1);
         }
         other => {
@@ -224,7 +226,7 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     Ok(if passed { Outcome::Pass } else { Outcome::Fail })
 }
 
-/// Makes a new certificate of the servers in the place of the old one.
+/// Replaces the servers' certificate and key with new ones.
 fn replace(files: &Files, host: &str) -> Result<()> {
     files.cert(&["server", "next", "--host", host])?;
     for (from, to) in [("next-key.pem", "server-key.pem"), ("next.pem", "server.pem")] {

@@ -1,7 +1,8 @@
-//! A planned switch (R12) of every leader, again and again, under load.
+//! Repeatedly switches the leader of every partition under load. In a planned switch, the old leader stops accepting
+//! writes and lets its log commit before the next one is elected (R12).
 //!
-//! Pass: nothing lost, no client sees an error, and the longest pause of a partition around its switch is at most 100 ms
-//! in the median.
+//! Pass: no data is lost, no client sees an error, and the median of the partitions' longest write gaps around a switch
+//! is at most 100 ms.
 
 use std::time::{Duration, Instant};
 
@@ -25,7 +26,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
                 }
                 switches += 1;
                 let before = leader(&stage, name, pid).await?;
-                let asked = Instant::now();
+                let requested = Instant::now();
                 admin.change_leader(DB, name, pid, "").await?;
                 let after = loop {
                     let now = leader(&stage, name, pid).await?;
@@ -33,15 +34,15 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
                         break now;
                     }
                     ensure!(
-                        asked.elapsed() < Duration::from_secs(30),
+                        requested.elapsed() < Duration::from_secs(30),
                         "partition {pid} of '{name}' does not change its leader"
                     );
                     tokio::time::sleep(Duration::from_millis(2)).await;
                 };
                 let cause = format!("switch {switches} from {} to {}", before.1, after.1);
                 ensure!(before.1 != after.1, "{cause}: no switch");
-                let place = [(table, pid)].into();
-                stage.await_gaps(&place, asked, &cause, &mut gaps).await?;
+                let partitions = [(table, pid)].into();
+                stage.await_gaps(&partitions, requested, &cause, &mut gaps).await?;
             }
         }
     }
@@ -58,10 +59,11 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     stage.conclude(&promises).await
 }
 
-/// Epoch, endpoint, and whether it serves.
+/// Returns a partition's epoch, its leader's endpoint and whether it is serving, or default values if it has no live
+/// leader.
 async fn leader(stage: &Stage, table: &str, pid: u32) -> Result<(u64, String, bool)> {
-    let shown = stage.client.admin().show_table(DB, table, false).await?;
-    let partitions = shown.tables.into_iter().flat_map(|t| t.partitions);
+    let reply = stage.client.admin().show_table(DB, table, false).await?;
+    let partitions = reply.tables.into_iter().flat_map(|t| t.partitions);
     let found = partitions.into_iter().find(|p| p.pid == pid).and_then(|p| {
         let leader = p.replicas.iter().find(|r| r.leader && r.alive)?;
         Some((p.epoch, leader.endpoint.clone(), p.serving))

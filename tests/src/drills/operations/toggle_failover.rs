@@ -1,8 +1,8 @@
-//! Three clients set `auto_failover` to true or false at random every 2 s and read it in between, while the tablet that
+//! Three clients each set `auto_failover` to a random value every 2 s and read it in between, while the tablet that
 //! leads the most partitions is killed and restarted.
 //!
-//! Pass: nothing lost; the value is linearizable over all clients; in the order of the Raft log, the cluster elected no
-//! leader by itself while the value was false.
+//! Pass: no data is lost, the setting is linearizable across all clients, and, in Raft log order, no leader was elected
+//! automatically while the setting was false.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,12 +21,13 @@ use crate::drills::{Outcome, Plan};
 use crate::history::{Answer, History, Op};
 
 const SWITCH: &str = "auto_failover";
+/// How long the killed tablet stays down, and how long it runs before the next kill.
 const AWAY: Duration = Duration::from_secs(2);
 
-/// The client numbers in the history of those that use the switch begin here.
+/// The first process id that the toggling clients use in the history.
 const PROCESS: u64 = 2000;
 
-/// The values of the switch, by the index of the log entry that set them. An entry may contain several commands.
+/// The values written to the setting, keyed by Raft log index. One entry may contain several commands.
 #[derive(Default)]
 struct Values(BTreeMap<u64, Vec<bool>>);
 
@@ -39,13 +40,13 @@ impl Values {
         self.0.values().map(Vec::len).sum()
     }
 
-    /// Whether it was certainly off when another decision was made at that index. The order within one entry is
-    /// unknown.
+    /// Returns whether the setting was certainly off for a decision at log index `index`. The order of commands within
+    /// one entry is unknown.
     fn off(&self, index: u64) -> bool {
         let on = |values: &Vec<bool>| values.contains(&true);
         let before = self.0.range(..index).next_back().map(|(_, values)| values);
         match self.0.get(&index) {
-            Some(here) if on(here) => false,
+            Some(same_entry) if on(same_entry) => false,
             _ => before.is_some_and(|before| !on(before)),
         }
     }
@@ -76,14 +77,14 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     stage.client.admin().conf_set(SWITCH, "true").await?;
     let values = std::mem::take(&mut *values.lock());
     let elected = elections(&stage);
-    let wrong: Vec<u64> = elected.iter().copied().filter(|index| values.off(*index)).collect();
+    let violations: Vec<u64> = elected.iter().copied().filter(|index| values.off(*index)).collect();
     println!(
-        "the switch was set {} times; {} elections, {} of them while it was off {wrong:?}",
+        "the switch was set {} times; {} elections, {} of them while it was off {violations:?}",
         values.count(),
         elected.len(),
-        wrong.len()
+        violations.len()
     );
-    let promises = [Promise::new("no election while it is off", wrong.is_empty())];
+    let promises = [Promise::new("no election while it is off", violations.is_empty())];
     stage.conclude(&promises).await
 }
 
@@ -120,7 +121,7 @@ async fn toggle(
     }
 }
 
-/// The indexes at which leaders were elected, according to the nameservers' logs.
+/// Returns the Raft log indexes at which partition leaders were elected, according to the nameservers' log output.
 fn elections(stage: &Stage) -> Vec<u64> {
     let printed = stage.cluster.of(Role::Nameserver).into_iter();
     let printed: Vec<String> = printed.map(|at| stage.cluster.servers[at].printed()).collect();
@@ -135,7 +136,7 @@ fn elections(stage: &Stage) -> Vec<u64> {
 mod tests {
     use super::*;
 
-    /// Found by this drill: an entry had two commands, and the check forgot the one that was answered first.
+    /// One entry can contain two commands, and the check must consider both, whichever was acknowledged first.
     #[test]
     fn within_one_entry_nobody_knows_whether_it_was_off() {
         let mut values = Values::default();

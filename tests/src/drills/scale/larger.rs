@@ -1,8 +1,8 @@
-//! A table larger than memory: the heap of the tablet is limited (`RLIMIT_DATA`), and the table has four times that
-//! size.
+//! Stores a table that is larger than memory. The tablet's heap is limited with `RLIMIT_DATA`, and the table is four
+//! times as large as the limit.
 //!
-//! Pass: every row is acknowledged, read back by a scan, and read back again after a restart. Printed: the tablet's own
-//! memory after each part. `--longest` is the limit in MiB.
+//! Pass: every row is acknowledged, is returned by a scan, and is returned again after a restart. The drill prints the
+//! tablet's memory use after each phase. `--longest` sets the limit in MiB.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::time::{Duration, Instant};
@@ -14,7 +14,7 @@ use crate::cluster::{AS_STELA, Cluster, Role, Setup};
 use crate::drills::{Outcome, Plan};
 use crate::workload::{DB, await_whole, create_table, fill};
 
-/// The limit, MiB, unless `--longest` says otherwise.
+/// The heap limit, unless `--longest` overrides it.
 const LIMIT: u64 = 256;
 /// The size of the table, as a multiple of the limit.
 const TIMES: u64 = 4;
@@ -28,17 +28,17 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         Cluster::start(&Setup { nameservers: 1, tablets: 1, ..Setup::default() }).await?;
     let at = cluster.of(Role::Tablet)[0];
     // A shell script sets the limit and then starts the tablet.
-    let program = cluster.servers[at].dir.with_extension("sh");
-    let own = std::env::current_exe()?;
+    let wrapper = cluster.servers[at].dir.with_extension("sh");
+    let executable = std::env::current_exe()?;
     let text = format!(
         "#!/bin/sh\nulimit -d {} || exit 1\nexec '{}' {AS_STELA} \"$@\"\n",
         limit << 10,
-        own.display()
+        executable.display()
     );
-    stela_common::fs::write(&program, text)?;
-    #[allow(clippy::disallowed_methods)] // a script of its own
-    std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o755))?;
-    cluster.servers[at].program = Some(program);
+    stela_common::fs::write(&wrapper, text)?;
+    #[allow(clippy::disallowed_methods)] // The drill owns this script.
+    std::fs::set_permissions(&wrapper, std::fs::Permissions::from_mode(0o755))?;
+    cluster.servers[at].program = Some(wrapper);
     cluster.stop(at)?;
     cluster.launch(at)?;
     cluster.await_ready(at).await?;
@@ -49,7 +49,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let table = client.table(DB, "larger").await?;
     let rows = (limit << 20) * TIMES / VALUE as u64;
     let keys = rows.div_ceil(PER_KEY);
-    let begun = Instant::now();
+    let started = Instant::now();
     let row = |n| table.plain(key(n % keys), value(n), 1 + n / keys);
     fill(&client, &table, (0..keys * PER_KEY).map(row), 1).await?;
     let bytes = keys * PER_KEY * VALUE as u64;
@@ -57,19 +57,19 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         "{} MiB in {} rows written in {:.1?} by a tablet limited to {limit} MiB; it uses {}",
         bytes >> 20,
         keys * PER_KEY,
-        begun.elapsed(),
+        started.elapsed(),
         own_memory(&cluster, at)?
     );
-    let begun = Instant::now();
+    let started = Instant::now();
     read_all(&client, &table, keys).await?;
-    println!("all read in {:.1?}; it uses {}", begun.elapsed(), own_memory(&cluster, at)?);
+    println!("all read in {:.1?}; it uses {}", started.elapsed(), own_memory(&cluster, at)?);
 
     cluster.stop(at)?;
-    let begun = Instant::now();
+    let started = Instant::now();
     cluster.launch(at)?;
     cluster.await_ready(at).await?;
     await_whole(&client, WHOLE).await?;
-    println!("serves {:.1?} after its restart", begun.elapsed());
+    println!("serves {:.1?} after its restart", started.elapsed());
     read_all(&client, &table, keys).await?;
     println!("all read again; it uses {}", own_memory(&cluster, at)?);
     ensure!(cluster.panics().is_empty(), "panics: {:?}", cluster.panics());
@@ -80,7 +80,7 @@ fn key(n: u64) -> String {
     format!("key{n}")
 }
 
-/// A value that differs from those of all other rows.
+/// Returns a value that is unique to row `n`.
 fn value(n: u64) -> Vec<u8> {
     n.to_le_bytes().into_iter().cycle().take(VALUE).collect()
 }
@@ -93,7 +93,11 @@ async fn read_all(client: &Client, table: &TableHandle, keys: u64) -> Result<()>
             let found =
                 client.scan(table, index, key(k).as_bytes(), range, ReadFrom::Leader).await?;
             for (ts, bytes) in &found.rows {
-                ensure!(*bytes == value(k + (ts - 1) * keys), "{} at {ts} is another row", key(k));
+                ensure!(
+                    *bytes == value(k + (ts - 1) * keys),
+                    "{} at {ts} has an unexpected value",
+                    key(k)
+                );
             }
             seen += found.rows.len() as u64;
             match found.rows.last() {
@@ -101,14 +105,14 @@ async fn read_all(client: &Client, table: &TableHandle, keys: u64) -> Result<()>
                 _ => break,
             }
         }
-        ensure!(seen == PER_KEY, "{seen} of {PER_KEY} rows of {} are there", key(k));
+        ensure!(seen == PER_KEY, "{seen} of {PER_KEY} rows of {} were found", key(k));
     }
     Ok(())
 }
 
-/// A server's memory without mapped files, and the memory that the limit counts.
+/// Formats a server's anonymous resident memory, and the size of its data segment, to which the limit applies.
 fn own_memory(cluster: &Cluster, at: usize) -> Result<String> {
-    let figure = |name| cluster.figure(at, "status", name).context("the tablet does not run");
-    let (own, data) = (figure("RssAnon:")?, figure("VmData:")?);
-    Ok(format!("{} MiB of its own in use, {} MiB that count", own >> 10, data >> 10))
+    let read_kib = |name| cluster.figure(at, "status", name).context("the tablet is not running");
+    let (resident, data) = (read_kib("RssAnon:")?, read_kib("VmData:")?);
+    Ok(format!("{} MiB of its own in use, {} MiB that count", resident >> 10, data >> 10))
 }

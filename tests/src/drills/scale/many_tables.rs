@@ -1,8 +1,8 @@
-//! Many tables: 1,000 tables of 8 partitions with 3 replicas on three tablets. Then a tablet with a third of the
-//! leaders is killed.
+//! Creates 1,000 tables, each with 8 partitions and 3 replicas, on three tablets. Then kills a tablet that leads a
+//! third of the partitions.
 //!
-//! Pass: `showtable` of all tables takes at most 1 s, and every partition has a leader that serves at most 3 s after
-//! the kill. Printed: how fast tables are created, and the memory of a nameserver and a tablet.
+//! Pass: `showtable` lists all tables within 1 s, and every partition has a serving leader within 3 s of the kill. The
+//! drill prints the rate of table creation and the memory use of the nameservers and tablets.
 
 use std::time::{Duration, Instant};
 
@@ -14,10 +14,10 @@ use crate::drills::promise::Promise;
 use crate::drills::{Outcome, Plan};
 use crate::workload::{DB, create_table};
 
-/// The number of tables, unless `--rounds` sets another one.
+/// The number of tables, unless `--rounds` overrides it.
 const TABLES: usize = 1_000;
 const PARTITIONS: u32 = 8;
-/// The number of clients that create tables at the same time.
+/// The number of clients that create tables concurrently.
 const CALLERS: usize = 8;
 /// If recovery takes longer, the machine is too slow for this drill.
 const WHOLE: Duration = Duration::from_secs(120);
@@ -28,7 +28,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let client = cluster.client().await?;
     create_table(&client, "first", 1, 3).await?;
 
-    let begun = Instant::now();
+    let started = Instant::now();
     let creators = (0..CALLERS).map(|caller| {
         let (client, group) = (cluster.client(), caller);
         async move {
@@ -40,7 +40,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         }
     });
     futures::future::try_join_all(creators).await?;
-    let took = begun.elapsed();
+    let took = started.elapsed();
     let partitions = tables * PARTITIONS as usize + 1;
     println!(
         "{tables} tables of {PARTITIONS} partitions with 3 replicas created in {took:.1?}: {:.0} tables/s",
@@ -49,16 +49,16 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let served = await_served(&client, partitions, WHOLE).await?;
     println!("all {partitions} partitions serve {served:.3?} after the last was created");
 
-    let mut shows: Vec<Duration> = Vec::new();
+    let mut latencies: Vec<Duration> = Vec::new();
     for _ in 0..5 {
-        let asked = Instant::now();
+        let sent_at = Instant::now();
         let shown = client.admin().show_table(DB, "", false).await?.tables.len();
-        shows.push(asked.elapsed());
+        latencies.push(sent_at.elapsed());
         ensure!(shown == tables + 1, "{shown} tables are shown");
     }
-    shows.sort_unstable();
+    latencies.sort_unstable();
     let command = showtable(&cluster)?;
-    println!("showtable: {shows:.3?} over the wire, {command:.3?} as a command");
+    println!("showtable: {latencies:.3?} over the wire, {command:.3?} as a command");
     for role in [Role::Nameserver, Role::Tablet] {
         let memory: Vec<String> = cluster
             .of(role)
@@ -69,25 +69,25 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     }
 
     let victim = busiest(&client).await?;
-    let at = cluster.find(&victim.0).context("a tablet that is not ours")?;
+    let at = cluster.find(&victim.0).context("the leader is not a tablet of this cluster")?;
     cluster.kill(at)?;
-    let led = await_served(&client, partitions, WHOLE).await?;
+    let failover_time = await_served(&client, partitions, WHOLE).await?;
     println!(
-        "{} led {} of {partitions} partitions; killed, all are led and serve again {led:.3?} later",
+        "{} led {} of {partitions} partitions; killed, all are led and serve again {failover_time:.3?} later",
         victim.0, victim.1
     );
-    let again = Instant::now();
+    let restarted_at = Instant::now();
     cluster.launch(at)?;
     cluster.await_ready(at).await?;
-    let whole = await_whole(&client, partitions * 3, WHOLE).await?;
+    let recovery_time = await_whole(&client, partitions * 3, WHOLE).await?;
     println!(
-        "started again, all replicas are in sync {whole:.3?} later ({:.3?} after its start)",
-        again.elapsed()
+        "started again, all replicas are in sync {recovery_time:.3?} later ({:.3?} after its start)",
+        restarted_at.elapsed()
     );
     ensure!(cluster.panics().is_empty(), "a server panicked: {:?}", cluster.panics());
     let promises = [
         Promise::within("showtable", command, Duration::from_secs(1)),
-        Promise::within("led again after the kill", led, Duration::from_secs(3)),
+        Promise::within("led again after the kill", failover_time, Duration::from_secs(3)),
     ];
     promises.iter().for_each(|promise| println!("{promise}"));
     Ok(if promises.iter().any(|promise| promise.broken(plan.times)) {
@@ -97,52 +97,52 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     })
 }
 
-/// The duration of the operators' command, including the start of its process.
+/// Returns how long the `showtable` command takes, including process startup.
 fn showtable(cluster: &Cluster) -> Result<Duration> {
-    let asked = Instant::now();
+    let started = Instant::now();
     let output = cluster.ns_client(&[&format!("--database={DB}"), "--cmd=showtable"])?;
-    ensure!(output.lines().count() > 1, "nothing is shown: {output}");
-    Ok(asked.elapsed())
+    ensure!(output.lines().count() > 1, "showtable listed no tables: {output}");
+    Ok(started.elapsed())
 }
 
-/// Waits until that many partitions have a leader that serves. Returns how long that took.
+/// Waits until exactly `partitions` partitions have a serving leader, and returns how long that took.
 pub(crate) async fn await_served(
     client: &Client,
     partitions: usize,
     limit: Duration,
 ) -> Result<Duration> {
-    let begun = Instant::now();
+    let started = Instant::now();
     loop {
         let shown = client.admin().show_table(DB, "", false).await?;
         let serving = shown.tables.iter().flat_map(|t| &t.partitions).filter(|p| p.serving).count();
         if serving == partitions {
-            return Ok(begun.elapsed());
+            return Ok(started.elapsed());
         }
-        ensure!(begun.elapsed() < limit, "{serving} of {partitions} partitions serve");
+        ensure!(started.elapsed() < limit, "{serving} of {partitions} partitions serve");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
-/// Waits until that many replicas are alive.
+/// Waits until exactly `replicas` replicas are alive, and returns how long that took.
 pub(crate) async fn await_whole(
     client: &Client,
     replicas: usize,
     limit: Duration,
 ) -> Result<Duration> {
-    let begun = Instant::now();
+    let started = Instant::now();
     loop {
         let shown = client.admin().show_table(DB, "", false).await?;
         let all = shown.tables.iter().flat_map(|t| &t.partitions).flat_map(|p| &p.replicas);
         let alive = all.filter(|r| r.alive).count();
         if alive == replicas {
-            return Ok(begun.elapsed());
+            return Ok(started.elapsed());
         }
-        ensure!(begun.elapsed() < limit, "{alive} of {replicas} replicas are alive");
+        ensure!(started.elapsed() < limit, "{alive} of {replicas} replicas are alive");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 
-/// The tablet that leads most partitions, and how many.
+/// Returns the tablet that leads the most partitions, and the number that it leads.
 async fn busiest(client: &Client) -> Result<(String, usize)> {
     let shown = client.admin().show_table(DB, "", false).await?;
     let mut led = std::collections::BTreeMap::<String, usize>::new();

@@ -1,6 +1,8 @@
-//! A table of four partitions is imported from OpenMLDB's files. Then the same rows are imported from Parquet.
+//! Imports a table of four partitions from OpenMLDB's files, and then imports the same rows from Parquet for
+//! comparison.
 //!
-//! Pass: the first import, with its comparison of all rows, is at least half as fast, and needs less than 1 GiB.
+//! Pass: the OpenMLDB import, including its verification of all rows, is at least half as fast as the Parquet import
+//! and uses less than 1 GiB of memory.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -28,20 +30,20 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let (dir, file) = (cluster.root().join("openmldb"), cluster.root().join("rows.parquet"));
     let rows = plan.sizes.imported;
     write(&dir, rows)?;
-    let (moved, kib) = measure(&cluster, "openmldb import --replicas=3", &dir).await?;
+    let (openmldb_time, kib) = measure(&cluster, "openmldb import --replicas=3", &dir).await?;
     measure(&cluster, "export --db=db --table=moved --to", &file).await?;
-    let again = NewTable::new("again")
+    let parquet_table = NewTable::new("again")
         .partitions(PARTITIONS)
         .replicas(3)
         .column("card", ColumnType::Varchar)
         .column("at", ColumnType::Timestamp)
         .column("amount", ColumnType::Double)
         .index("by_card", &["card"], Some("at"));
-    cluster.client().await?.create_table(again).await?;
-    let (imported, _) = measure(&cluster, "import --table=again", &file).await?;
-    let ratio = imported.as_secs_f64() / moved.as_secs_f64();
+    cluster.client().await?.create_table(parquet_table).await?;
+    let (parquet_time, _) = measure(&cluster, "import --table=again", &file).await?;
+    let ratio = parquet_time.as_secs_f64() / openmldb_time.as_secs_f64();
     println!(
-        "{rows} rows from OpenMLDB: {moved:.1?} and {} MiB; from Parquet: {imported:.1?}; ratio of the rates: {ratio:.2}",
+        "{rows} rows from OpenMLDB: {openmldb_time:.1?} and {} MiB; from Parquet: {parquet_time:.1?}; ratio of the rates: {ratio:.2}",
         kib >> 10
     );
     Ok(if kib < MOST_KIB && (ratio >= 0.5 || !plan.times) { Outcome::Pass } else { Outcome::Fail })
@@ -69,19 +71,19 @@ fn write(dir: &Path, rows: u64) -> Result<()> {
     Ok(writers.into_iter().try_for_each(Writer::finish)?)
 }
 
-/// Runs a command whose last argument is a path. Returns its time, and its most memory in KiB.
-async fn measure(cluster: &Cluster, words: &str, path: &Path) -> Result<(Duration, u64)> {
+/// Runs `stela` with `args` followed by `path`. Returns the elapsed time and the peak memory in KiB.
+async fn measure(cluster: &Cluster, args: &str, path: &Path) -> Result<(Duration, u64)> {
     let mut command = Command::from(stela()?);
-    command.args(words.split(' ')).arg(path).args(["--nameservers", cluster.nameservers()]);
-    let (begun, mut running) = (Instant::now(), command.kill_on_drop(true).spawn()?);
-    let (figures, mut most_kib) = (format!("/proc/{}/status", running.id().unwrap_or(0)), 0);
+    command.args(args.split(' ')).arg(path).args(["--nameservers", cluster.nameservers()]);
+    let (started, mut running) = (Instant::now(), command.kill_on_drop(true).spawn()?);
+    let (status_path, mut peak_kib) = (format!("/proc/{}/status", running.id().unwrap_or(0)), 0);
     loop {
-        let text = fs::read_to_string(&figures).unwrap_or_default();
+        let text = fs::read_to_string(&status_path).unwrap_or_default();
         let kib = text.split_whitespace().skip_while(|word| *word != "VmHWM:").nth(1);
-        most_kib = kib.map_or(Ok(most_kib), str::parse)?;
+        peak_kib = kib.map_or(Ok(peak_kib), str::parse)?;
         if let Some(status) = running.try_wait()? {
-            ensure!(status.success(), "stela {words} ended with {status}");
-            return Ok((begun.elapsed(), most_kib));
+            ensure!(status.success(), "stela {args} exited with {status}");
+            return Ok((started.elapsed(), peak_kib));
         }
         tokio::time::sleep(LOOK_INTERVAL).await;
     }

@@ -1,4 +1,5 @@
-//! Large operations beside a small load: 8 writers and 8 readers use small tables while, one after the other,
+//! Checks that large operations do not stall a small workload. Eight writers and eight readers use small tables while
+//! the following operations run in sequence:
 //!
 //! * a table of 2,000 partitions is created and dropped,
 //! * a table of 6 million keys is dropped,
@@ -6,10 +7,10 @@
 //! * `stela import` reads a file at full speed into one partition,
 //! * each replica makes a snapshot of that partition.
 //!
-//! Pass: no small table gets a new leader or epoch, no tablet is declared offline, and no call of the load fails. In
-//! each phase, p99 of the puts is at most 50 ms, and the longest time without an acknowledged put 250 ms. Filling the
-//! first two tables is no phase. The longest delay of the machine itself is shown beside ([`Machine`]); nothing is
-//! subtracted.
+//! Pass: no small table gets a new leader or epoch, no tablet is declared offline, and no request of the workload
+//! fails. In each phase, the p99 put latency is at most 50 ms, and the longest time without an acknowledged put is at
+//! most 250 ms. Loading the tables that are later dropped or deleted from is not measured. The longest stall of the
+//! machine itself ([`Machine`]) is printed for comparison, but is not subtracted.
 
 use std::fmt::{self, Write as _};
 use std::path::Path;
@@ -32,34 +33,33 @@ use crate::drills::stage::{Scene, Stage, TABLES};
 use crate::drills::{Outcome, Plan};
 use crate::workload::{DB, Parties, create_table, fill, plain};
 
-/// The longest time of 99 of 100 puts.
 const SLOW: Duration = Duration::from_millis(50);
-/// The longest time without an acknowledged put.
+/// The longest allowed time without an acknowledged put.
 const PAUSE: Duration = Duration::from_millis(250);
-/// A phase ends after this number of further puts, since tablets go on with an operation after its answer.
+/// A phase lasts for this many more puts after its operation returns, because tablets keep working on an operation
+/// after they have responded.
 const AFTER: usize = 2_000;
-/// The rows of a request that fills a table.
+/// The number of rows per request when loading a table.
 const BATCH: usize = 500;
-/// The longest time until all tablets have dropped a table.
+/// How long to wait until all tablets have dropped a table.
 const DROPPED: Duration = Duration::from_secs(60);
 /// The key whose rows are deleted.
 const LARGE: &str = "large";
 
-/// The load during one operation.
+/// The measurements of the workload during one operation.
 struct Phase {
     what: String,
-    /// The outcome of the operation.
     done: Result<()>,
     length: Duration,
     puts: Gaps,
     /// The longest time without an acknowledged put.
     pause: Duration,
-    /// How much the epochs of the small tables have grown.
+    /// The total increase in the epochs of the small tables.
     elections: u64,
     machine: Delay,
 }
 
-/// Observes the load.
+/// Runs operations and records their effect on the workload.
 struct Observer<'a> {
     stage: &'a Stage,
     machine: Machine,
@@ -68,7 +68,7 @@ struct Observer<'a> {
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let parties = Parties { readers: 8, ..Parties::default() };
-    // Dropped tables are removed at once.
+    // Remove dropped tables immediately.
     let nameserver = Extra { flags: vec!["--drop_keep=0".into()], ..Extra::default() };
     let setup = Setup { nameserver, ..Setup::default() };
     let stage = Stage::begin(plan, Scene { parties, setup, ..Scene::default() }).await?;
@@ -93,7 +93,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     stage.conclude(&promises).await
 }
 
-/// All operations, with a client of their own.
+/// Runs all operations in sequence, using a separate client.
 async fn operate(observer: &mut Observer<'_>, plan: Plan) -> Result<()> {
     let (cluster, sizes) = (&observer.stage.cluster, plan.sizes);
     let client = &cluster.client().await?;
@@ -128,7 +128,7 @@ async fn operate(observer: &mut Observer<'_>, plan: Plan) -> Result<()> {
 }
 
 impl Observer<'_> {
-    /// Does `work`, and prints and keeps the figures of the load meanwhile.
+    /// Runs `work`, and prints and records the metrics of the workload during that time.
     async fn phase(&mut self, what: &str, work: impl Future<Output = Result<()>>) -> Result<()> {
         let stage = self.stage;
         stage.history.note(what);
@@ -147,9 +147,9 @@ impl Observer<'_> {
     }
 
     async fn fill(&mut self, table: &str, filling: impl Future<Output = Result<()>>) -> Result<()> {
-        let begun = Instant::now();
+        let started = Instant::now();
         filling.await?;
-        println!("  table '{table}' was filled in {:.1?}", begun.elapsed());
+        println!("  table '{table}' was filled in {:.1?}", started.elapsed());
         Ok(())
     }
 }
@@ -180,7 +180,8 @@ impl fmt::Display for Phase {
     }
 }
 
-/// How long the puts took that were acknowledged in this time, and the longest time without one.
+/// Returns the latencies of the puts acknowledged between `from` and `to`, and the longest time without an
+/// acknowledgement.
 fn puts(stage: &Stage, from: Instant, to: Instant) -> (Gaps, Duration) {
     let tally = stage.load.tally.lock();
     let first = tally.took.partition_point(|(at, _)| *at < from).saturating_sub(1);
@@ -192,7 +193,7 @@ fn puts(stage: &Stage, from: Instant, to: Instant) -> (Gaps, Duration) {
     (puts, pause)
 }
 
-/// The sum of the epochs of all partitions of the small tables.
+/// Returns the sum of the epochs of all partitions of the small tables.
 async fn epochs(stage: &Stage) -> Result<u64> {
     let mut sum = 0;
     for table in TABLES {
@@ -214,19 +215,19 @@ async fn create_and_drop(cluster: &Cluster, client: &Client, partitions: u32) ->
 async fn drop_table(cluster: &Cluster, client: &Client, name: &str) -> Result<()> {
     let tid = client.table(DB, name).await?.tid();
     client.admin().drop_table(DB, name).await?;
-    let begun = Instant::now();
+    let started = Instant::now();
     for at in cluster.of(Role::Tablet) {
         let mut tablet = cluster.tablet_at(at, 0)?;
         let all = pb::GetTableStatusRequest { tid: Some(tid), pid: None };
         while !tablet.get_table_status(all).await?.into_inner().rows.is_empty() {
-            ensure!(begun.elapsed() < DROPPED, "a tablet still has table '{name}'");
+            ensure!(started.elapsed() < DROPPED, "a tablet still has table '{name}'");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
     Ok(())
 }
 
-/// A table of one partition, so that one entry deletes a key from both indexes.
+/// Defines a table with two indexes and a single partition, so that one log entry deletes a key from both indexes.
 fn indexed() -> Table {
     let column =
         |name: &str| Column { name: name.into(), kind: ColumnType::Varchar, not_null: true };
@@ -236,7 +237,7 @@ fn indexed() -> Table {
     table
 }
 
-/// Writes a file for `stela import`: 100 rows of each key, with values of 100 bytes.
+/// Writes a CSV file for `stela import`, with 100 rows per key and values of 100 bytes.
 fn write_rows(path: &Path, rows: u64) -> Result<()> {
     let mut text = String::from("key,time,value\n");
     for n in 0..rows {
@@ -254,7 +255,7 @@ async fn import(cluster: &Cluster, file: &Path) -> Result<()> {
     Ok(())
 }
 
-/// One tablet after the other makes a snapshot of partition 0.
+/// Makes each tablet in turn take a snapshot of partition 0.
 async fn make_snapshots(cluster: &Cluster, tid: u32) -> Result<()> {
     for at in cluster.of(Role::Tablet) {
         let request = pb::MakeSnapshotRequest { tid, pid: 0 };

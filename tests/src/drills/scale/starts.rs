@@ -1,8 +1,10 @@
-//! Starts of tablets with many partitions: 1,500 tables of 300 columns, each with 8 partitions of 3 replicas, on three
-//! tablets.
+//! Measures the startup of tablets that host many partitions. Three tablets hold 1,500 tables, each with 300 columns, 8
+//! partitions and 3 replicas.
 //!
-//! Each tablet is stopped cleanly, and killed. Pass: it is ready again within 10 s, and no message with its assignments
-//! reaches 4 MiB. Printed: how long creating the tables took.
+//! Each tablet is restarted twice: after a clean stop, and after a kill.
+//!
+//! Pass: the tablet is ready within 10 s, and every message that carries its assignments is smaller than 4 MiB. The
+//! drill also prints how long it took to create the tables.
 
 use std::time::{Duration, Instant};
 
@@ -15,11 +17,11 @@ use crate::drills::scale::many_tables::{await_served, await_whole};
 use crate::drills::{Outcome, Plan};
 use crate::workload::{DB, plain};
 
-/// The number of tables, unless `--rounds` sets another one.
+/// The number of tables, unless `--rounds` overrides it.
 const TABLES: usize = 1_500;
 const PARTITIONS: u32 = 8;
 const COLUMNS: usize = 300;
-/// The number of tables that are created before the drill waits for all of them.
+/// The number of tables that are created before the drill waits for them to be served.
 const AT_ONCE: usize = 100;
 /// If recovery takes longer, the machine is too slow for this drill.
 const WHOLE: Duration = Duration::from_secs(240);
@@ -32,15 +34,18 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let mut cluster = Cluster::start(&Setup::default()).await?;
     let client = cluster.client().await?;
     client.admin().create_db(DB).await?;
-    let begun = Instant::now();
+    let started_creating = Instant::now();
     for n in 0..tables {
         client.admin().create(&wide(n)).await?;
-        // No faster than the tablets follow.
+        // Do not create tables faster than the tablets can open them.
         if (n + 1) % AT_ONCE == 0 || n + 1 == tables {
             await_served(&client, (n + 1) * PARTITIONS as usize, WHOLE).await?;
         }
     }
-    println!("{tables} tables of {COLUMNS} columns created and served in {:.1?}", begun.elapsed());
+    println!(
+        "{tables} tables of {COLUMNS} columns created and served in {:.1?}",
+        started_creating.elapsed()
+    );
 
     let (mut slowest, mut largest) = (Duration::ZERO, 0);
     for at in cluster.of(Role::Tablet) {
@@ -54,20 +59,20 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
             cluster.launch(at)?;
             cluster.await_ready(at).await?;
             let took = started.elapsed();
-            let told = told(&cluster.servers[at].printed())?;
-            let whole = await_whole(&client, partitions * 3, WHOLE).await?;
+            let assignments = told(&cluster.servers[at].printed())?;
+            let recovery_time = await_whole(&client, partitions * 3, WHOLE).await?;
             let how = if killed { "killed" } else { "stopped" };
             println!(
-                "{how}, {} is ready {took:.1?} after its start; the largest of {} messages has {} bytes; in sync {whole:.1?} later",
-                cluster.servers[at].endpoint, told.messages, told.largest
+                "{how}, {} is ready {took:.1?} after its start; the largest of {} messages has {} bytes; in sync {recovery_time:.1?} later",
+                cluster.servers[at].endpoint, assignments.messages, assignments.largest
             );
-            // Changes during the transfer are sent again.
+            // The count can be higher, because assignments that change during the transfer are sent again.
             ensure!(
-                told.partitions >= partitions,
-                "it received only {} partitions",
-                told.partitions
+                assignments.partitions >= partitions,
+                "the tablet received the assignments of only {} partitions",
+                assignments.partitions
             );
-            (slowest, largest) = (slowest.max(took), largest.max(told.largest));
+            (slowest, largest) = (slowest.max(took), largest.max(assignments.largest));
         }
     }
     ensure!(cluster.panics().is_empty(), "a server panicked: {:?}", cluster.panics());
@@ -95,24 +100,24 @@ fn wide(n: usize) -> Table {
     table
 }
 
-/// A tablet's log line about the assignments that it received.
+/// The statistics that a tablet logs about the assignments it received.
 struct Told {
     partitions: usize,
     messages: usize,
     largest: usize,
 }
 
-/// The values of the last start.
+/// Parses the assignment statistics of the most recent start from a tablet's output.
 fn told(printed: &str) -> Result<Told> {
     let line = printed.lines().rfind(|line| line.contains("received the list of its replicas"));
-    let line = line.context("it does not say what it received")?;
-    let figure = |name: &str| -> Result<usize> {
+    let line = line.context("the tablet did not log the assignments that it received")?;
+    let field = |name: &str| -> Result<usize> {
         let value = line.split_whitespace().find_map(|word| word.strip_prefix(name));
         Ok(value.with_context(|| format!("no {name} in: {line}"))?.parse()?)
     };
     Ok(Told {
-        partitions: figure("partitions=")?,
-        messages: figure("messages=")?,
-        largest: figure("largest=")?,
+        partitions: field("partitions=")?,
+        messages: field("messages=")?,
+        largest: field("largest=")?,
     })
 }

@@ -1,4 +1,5 @@
-//! One reader opens 500 connections, requests large scans, aggregates and watches over HTTP and gRPC, and reads nothing.
+//! One user opens 500 connections, requests large scans, aggregates and watches over HTTP and gRPC, and never reads the
+//! responses.
 //!
 //! Pass: the memory of each server grows by at most its buffer budget plus 20 %, and every put and get of another user
 //! succeeds meanwhile.
@@ -30,7 +31,7 @@ const PASSWORD: &str = "password-of-the-drill";
 const FIRST_TIME: u64 = 1_790_000_000_000;
 const ROWS: u64 = 500;
 const ROW_BYTES: usize = 20_000;
-/// The drill outlasts the 20 s that a request waits for the budget.
+/// The default is longer than the 20 s for which a request waits for the buffer budget.
 const DEFAULT_SECONDS: u64 = 30;
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
@@ -47,15 +48,17 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         ..Setup::default()
     };
     let cluster = Cluster::start(&setup.with_generous_timeouts()).await?;
-    let open = cluster.client().await?;
+    let anonymous = cluster.client().await?;
     let definition = NewTable::new("docs")
         .column("k", ColumnType::Varchar)
         .column("at", ColumnType::Timestamp)
         .column("doc", ColumnType::Varchar);
-    open.create_table(definition.index("k", &["k"], Some("at")).partitions(1)).await?;
-    let (writer, reader) =
-        (add_user(&open, "writer", "admin").await?, add_user(&open, "reader", "reader").await?);
-    open.admin().set_access(Some(true), None).await?;
+    anonymous.create_table(definition.index("k", &["k"], Some("at")).partitions(1)).await?;
+    let (writer, reader) = (
+        add_user(&anonymous, "writer", "admin").await?,
+        add_user(&anonymous, "reader", "reader").await?,
+    );
+    anonymous.admin().set_access(Some(true), None).await?;
     let client = Client::connect_with(Options::from(cluster.nameservers()), writer).await?;
     let table = client.table("", "docs").await?;
     let large = |n: u64| json!(["large", FIRST_TIME + n, "x".repeat(ROW_BYTES)]);
@@ -92,8 +95,8 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         }
     }
 
-    let (begun, mut grown, mut slowest, mut rounds) = (Instant::now(), [0; 2], Duration::ZERO, 0);
-    while begun.elapsed().as_secs() < plan.seconds.unwrap_or(DEFAULT_SECONDS) {
+    let (started, mut grown, mut slowest, mut rounds) = (Instant::now(), [0; 2], Duration::ZERO, 0);
+    while started.elapsed().as_secs() < plan.seconds.unwrap_or(DEFAULT_SECONDS) {
         let (round, row) = (
             Instant::now(),
             json!({"k": "other", "at": FIRST_TIME + rounds, "doc": "y".repeat(ROW_BYTES)}),
@@ -145,7 +148,7 @@ async fn get(server: &str, query: &str) -> Result<TcpStream> {
     Ok(socket)
 }
 
-/// Calls a method of the tablet on a connection of its own, and keeps the response unread.
+/// Calls a tablet method on a separate connection, and never reads the response.
 async fn call(
     reader: Security,
     tablet: String,

@@ -11,35 +11,35 @@ use super::Packing;
 use stela_openmldb::blocks::{BLOCK, END, FIRST, Form, LAST, MIDDLE, WHOLE, masked};
 use stela_openmldb::pack;
 
-/// Records in blocks.
+/// Writes records, split into fragments that fit into fixed-size blocks.
 pub(super) struct LogWriter {
     out: BufWriter<File>,
     packing: Packing,
     form: Form,
     /// The current block.
     block: Vec<u8>,
-    /// How much of it is written. Compressed blocks are written whole.
+    /// The number of bytes of the block that are already written. Compressed blocks are only written in full.
     written: usize,
 }
 
 impl LogWriter {
-    pub(super) fn new(path: &Path, packing: Packing) -> io::Result<Self> {
-        let form = if packing == Packing::None { Form::Plain } else { Form::Packed };
+    pub(super) fn new(path: &Path, compression: Packing) -> io::Result<Self> {
+        let form = if compression == Packing::None { Form::Plain } else { Form::Packed };
         let out = BufWriter::with_capacity(64 * BLOCK, File::create(path)?);
-        Ok(Self { out, packing, form, block: Vec::new(), written: 0 })
+        Ok(Self { out, packing: compression, form, block: Vec::new(), written: 0 })
     }
 
     pub(super) fn append(&mut self, mut rest: &[u8]) -> io::Result<()> {
-        let mut begun = false;
+        let mut is_continuation = false;
         loop {
             let left = self.form.block() - self.block.len();
-            let Some(room) = left.checked_sub(self.form.header()) else {
+            let Some(capacity) = left.checked_sub(self.form.header()) else {
                 self.end_block()?;
                 continue;
             };
-            let (data, later) = rest.split_at(room.min(rest.len()));
+            let (data, later) = rest.split_at(capacity.min(rest.len()));
             self.fragment(
-                match (begun, later.is_empty()) {
+                match (is_continuation, later.is_empty()) {
                     (false, true) => WHOLE,
                     (false, false) => FIRST,
                     (true, false) => MIDDLE,
@@ -50,20 +50,20 @@ impl LogWriter {
             if later.is_empty() {
                 return Ok(());
             }
-            (rest, begun) = (later, true);
+            (rest, is_continuation) = (later, true);
         }
     }
 
     fn fragment(&mut self, kind: u8, data: &[u8]) {
-        let begin = self.block.len();
+        let start = self.block.len();
         self.block.extend([0; 4]);
         let len = (data.len() as u32).to_le_bytes();
         self.block.extend(if self.form == Form::Plain { &len[..2] } else { &len[..] });
-        let summed = self.block.len();
+        let checksum_start = self.block.len();
         self.block.push(kind);
         self.block.extend_from_slice(data);
-        let crc = masked(crc32c::crc32c(&self.block[summed..]));
-        self.block[begin..begin + 4].copy_from_slice(&crc.to_le_bytes());
+        let crc = masked(crc32c::crc32c(&self.block[checksum_start..]));
+        self.block[start..start + 4].copy_from_slice(&crc.to_le_bytes());
     }
 
     fn end_block(&mut self) -> io::Result<()> {
@@ -71,19 +71,19 @@ impl LogWriter {
         if self.form == Form::Plain {
             self.out.write_all(&self.block[self.written..])?;
         } else {
-            let (kind, packed) = if self.packing == Packing::Zlib {
+            let (kind, compressed) = if self.packing == Packing::Zlib {
                 let mut encoder = ZlibEncoder::new(Vec::new(), Compression::fast());
                 encoder.write_all(&self.block)?;
                 (pack::ZLIB, encoder.finish()?)
             } else {
-                let packed = snap::raw::Encoder::new().compress_vec(&self.block);
-                (pack::SNAPPY, packed.map_err(io::Error::other)?)
+                let compressed = snap::raw::Encoder::new().compress_vec(&self.block);
+                (pack::SNAPPY, compressed.map_err(io::Error::other)?)
             };
             let mut header = [0; pack::HEADER];
-            header[..4].copy_from_slice(&(packed.len() as u32).to_le_bytes());
+            header[..4].copy_from_slice(&(compressed.len() as u32).to_le_bytes());
             header[4] = kind;
             self.out.write_all(&header)?;
-            self.out.write_all(&packed)?;
+            self.out.write_all(&compressed)?;
         }
         self.block.clear();
         self.written = 0;

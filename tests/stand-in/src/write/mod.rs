@@ -1,7 +1,7 @@
-//! Writes directories as OpenMLDB's tablets leave them, for tests.
+//! Writes data directories in the format of OpenMLDB's tablets, for tests.
 //!
-//! * What is written has all that [`survey`](stela_openmldb::survey) and [`rows`] read, and nothing else.
-//! * All rows of a [`Writer`] go into its partition, under all indexes: keys do not select partitions here.
+//! * The directories contain only what [`survey`](stela_openmldb::survey) and [`rows`] read.
+//! * All rows of a [`Writer`] go into its partition, under all indexes. Rows are not routed by key.
 
 mod log;
 mod text;
@@ -19,18 +19,18 @@ use stela_openmldb::rows::Value;
 use stela_openmldb::survey::Table;
 use stela_openmldb::survey::{Column, Index};
 
-/// How a snapshot is compressed.
+/// The compression of a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Packing {
-    /// Not at all.
+    /// No compression.
     None,
-    /// With zlib.
+    /// Compression with zlib.
     Zlib,
-    /// With snappy.
+    /// Compression with Snappy.
     Snappy,
 }
 
-/// A table for a [`Writer`].
+/// Returns a table definition for a [`Writer`].
 #[must_use]
 pub fn table(
     tid: u32,
@@ -57,7 +57,7 @@ pub fn table(
     }
 }
 
-/// Writes a copy of a partition.
+/// Writes the directory of one replica of a partition.
 pub struct Writer {
     table: Table,
     pid: u32,
@@ -69,10 +69,10 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// Makes the directory `TID_PID` in a root.
+    /// Creates the directory `TID_PID` under `root`.
     ///
     /// # Errors
-    /// It cannot be written.
+    /// Fails if the directory cannot be written.
     pub fn new(root: &Path, table: &Table, pid: u32) -> io::Result<Self> {
         let dir = root.join(format!("{}_{pid}", table.tid));
         fs::create_dir_all(dir.join("binlog"))?;
@@ -84,7 +84,7 @@ impl Writer {
     /// Puts a row with a value for each column.
     ///
     /// # Errors
-    /// It cannot be written.
+    /// Fails if the row cannot be compressed or the binlog cannot be written.
     pub fn put(&mut self, time: u64, row: &[Value]) -> io::Result<()> {
         let live = self.table.indexes.iter().enumerate().filter(|(_, index)| !index.dropped);
         let dimensions = live.map(|(at, index)| Dimension {
@@ -103,10 +103,10 @@ impl Writer {
         })
     }
 
-    /// Deletes all rows with a key under an index.
+    /// Deletes all rows with the given key from an index.
     ///
     /// # Errors
-    /// It cannot be written.
+    /// Fails if the binlog cannot be written.
     pub fn delete(&mut self, index: u32, key: &[u8]) -> io::Result<()> {
         let dimensions = vec![Dimension { key: key.to_vec().into(), index }];
         self.append(Entry { dimensions, method: Some(DELETE), ..Entry::default() })
@@ -115,7 +115,7 @@ impl Writer {
     /// Appends an entry, which gets the next log index.
     ///
     /// # Errors
-    /// It cannot be written.
+    /// Fails if the binlog cannot be written.
     pub fn append(&mut self, entry: Entry) -> io::Result<()> {
         self.last += 1;
         self.record.clear();
@@ -124,30 +124,30 @@ impl Writer {
         self.log.append(&self.record)
     }
 
-    /// Ends the binlog and begins the next one.
+    /// Closes the current binlog and starts the next one.
     ///
     /// # Errors
-    /// It cannot be written.
+    /// Fails if either binlog cannot be written.
     pub fn roll(&mut self) -> io::Result<()> {
         self.file += 1;
         let next = LogWriter::new(&binlog(&self.dir, self.file), Packing::None)?;
         std::mem::replace(&mut self.log, next).end()
     }
 
-    /// Makes a snapshot of all rows. The binlogs stay.
+    /// Writes a snapshot of all rows. The binlogs are kept.
     ///
     /// # Errors
-    /// It cannot be written.
-    pub fn snapshot(&mut self, packing: Packing) -> io::Result<()> {
+    /// Fails if the binlog or the snapshot cannot be written.
+    pub fn snapshot(&mut self, compression: Packing) -> io::Result<()> {
         self.log.flush()?;
-        let name = match packing {
+        let name = match compression {
             Packing::None => "202601020304.sdb",
             Packing::Zlib => "202601020304.sdb.zlib.zlib",
             Packing::Snappy => "202601020304.sdb.snappy.snappy",
         };
         let dir = self.dir.join("snapshot");
         fs::create_dir_all(&dir)?;
-        let mut snapshot = LogWriter::new(&dir.join(format!("{name}.tmp")), packing)?;
+        let mut snapshot = LogWriter::new(&dir.join(format!("{name}.tmp")), compression)?;
         let mut count = 0;
         for record in rows::standing(&self.table, &self.dir, self.pid) {
             snapshot.append(&record)?;
@@ -162,10 +162,10 @@ impl Writer {
         )
     }
 
-    /// Writes what is still in memory. As with a running tablet, the last binlog has no end mark.
+    /// Flushes the buffered entries. As on a running tablet, the last binlog has no end marker.
     ///
     /// # Errors
-    /// It cannot be written.
+    /// Fails if the binlog cannot be written.
     pub fn finish(mut self) -> io::Result<()> {
         self.log.flush()
     }

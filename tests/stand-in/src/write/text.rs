@@ -1,11 +1,11 @@
-//! `table_meta.txt`.
+//! Formats `table_meta.txt`.
 
 use std::fmt::Write;
 
 use stela_openmldb::survey::Table;
 use stela_openmldb::survey::{Kind, SchemaVersion, TtlKind};
 
-/// What the copy of a partition says about its table.
+/// Returns the table definition that a replica of a partition stores.
 pub(super) fn meta(table: &Table, pid: u32) -> String {
     let mut text = format!(
         "tid: {}\nname: {}\npid: {pid}\nmode: kTableLeader\nterm: 1\n",
@@ -76,7 +76,7 @@ fn quoted(text: &str) -> String {
         match byte {
             b'"' | b'\\' => quoted.extend(['\\', byte.into()]),
             b' '..=b'~' => quoted.push(byte.into()),
-            _ => write!(quoted, "\\{byte:03o}").expect("a text takes everything"),
+            _ => write!(quoted, "\\{byte:03o}").expect("writing to a String cannot fail"),
         }
     }
     quoted + "\""

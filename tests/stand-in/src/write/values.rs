@@ -1,9 +1,9 @@
-//! Rows and keys.
+//! Encodes rows and keys in OpenMLDB's format.
 
 use stela_openmldb::rows::{Value, width};
 use stela_openmldb::survey::{Column, Kind};
 
-/// The key of a row under an index.
+/// Returns the key of a row in the index over the columns `names`.
 pub(super) fn key(columns: &[Column], names: &[String], row: &[Value]) -> Vec<u8> {
     let mut key = Vec::new();
     for (at, name) in names.iter().enumerate() {
@@ -27,12 +27,12 @@ pub(super) fn key(columns: &[Column], names: &[String], row: &[Value]) -> Vec<u8
     key
 }
 
-/// A row of the first schema version.
+/// Encodes a row with the first schema version.
 pub(super) fn encode(columns: &[Column], values: &[Value]) -> Vec<u8> {
     let mut row = vec![1, 1, 0, 0, 0, 0];
     let nulls = row.len();
     row.resize(nulls + values.len().div_ceil(8), 0xff);
-    let mut texts = Vec::new();
+    let mut strings = Vec::new();
     for (at, (column, value)) in columns.iter().zip(values).enumerate() {
         if *value != Value::Null {
             row[nulls + at / 8] &= !(1 << (at % 8));
@@ -43,9 +43,9 @@ pub(super) fn encode(columns: &[Column], values: &[Value]) -> Vec<u8> {
                 Kind::SmallInt => row.extend([0; 2]),
                 Kind::Int | Kind::Float | Kind::Date => row.extend([0; 4]),
                 Kind::BigInt | Kind::Double | Kind::Timestamp => row.extend([0; 8]),
-                Kind::Text | Kind::Other(_) => texts.push(&[][..]),
+                Kind::Text | Kind::Other(_) => strings.push(&[][..]),
             },
-            Value::Text(text) => texts.push(text),
+            Value::Text(text) => strings.push(text),
             Value::Bool(v) => row.push((*v).into()),
             Value::SmallInt(v) => row.extend(v.to_le_bytes()),
             Value::Int(v) => row.extend(v.to_le_bytes()),
@@ -55,32 +55,33 @@ pub(super) fn encode(columns: &[Column], values: &[Value]) -> Vec<u8> {
             Value::Date(v) => row.extend(date(*v).to_le_bytes()),
         }
     }
-    let length: usize = texts.iter().map(|text| text.len()).sum();
-    let size = |width: usize| row.len() + texts.len() * width + length;
+    let length: usize = strings.iter().map(|text| text.len()).sum();
+    let size = |width: usize| row.len() + strings.len() * width + length;
     let bytes = (1..4).find(|&bytes| width(size(bytes)) == bytes).unwrap_or(4);
-    let (mut begin, size) = (row.len() + texts.len() * bytes, size(bytes) as u32);
-    for text in &texts {
-        let place = (begin as u32).to_le_bytes();
+    let (mut start, size) = (row.len() + strings.len() * bytes, size(bytes) as u32);
+    for text in &strings {
+        let offset = (start as u32).to_le_bytes();
         if bytes == 3 {
-            row.extend(place[..3].iter().rev());
+            row.extend(offset[..3].iter().rev());
         } else {
-            row.extend(&place[..bytes]);
+            row.extend(&offset[..bytes]);
         }
-        begin += text.len();
+        start += text.len();
     }
-    texts.iter().for_each(|text| row.extend_from_slice(text));
+    strings.iter().for_each(|text| row.extend_from_slice(text));
     row[2..6].copy_from_slice(&size.to_le_bytes());
     row
 }
 
-/// A date as it is stored, by Howard Hinnant's `civil_from_days`.
+/// Converts days since the Unix epoch to OpenMLDB's date encoding, using Howard Hinnant's `civil_from_days`.
 fn date(days: i32) -> u32 {
     let days = days + 719_468;
-    let (era, of_era) = (days.div_euclid(146_097), days.rem_euclid(146_097));
-    let year_of_era = (of_era - of_era / 1460 + of_era / 36_524 - of_era / 146_096) / 365;
-    let of_year = of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let month = (5 * of_year + 2) / 153;
-    let day = of_year - (153 * month + 2) / 5 + 1;
+    let (era, day_of_era) = (days.div_euclid(146_097), days.rem_euclid(146_097));
+    let year_of_era =
+        (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
+    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
+    let month = (5 * day_of_year + 2) / 153;
+    let day = day_of_year - (153 * month + 2) / 5 + 1;
     let (year, month) = (year_of_era + era * 400 + i32::from(month >= 10), (month + 2) % 12);
     ((year - 1900) << 16 | month << 8 | day).cast_unsigned()
 }

@@ -1,10 +1,10 @@
-//! A cluster of one nameserver and one tablet in memory, for tests of what the commands print.
+//! An in-memory cluster of one nameserver and one tablet, for testing the output of commands.
 //!
-//! The servers of `stela-test-support` answer as a test tells them to. These carry the commands out: a [`Model`] keeps
-//! what one command stored, and the next one shows it.
+//! Unlike the scripted servers in this crate, these servers execute the commands: a [`Model`] keeps what one command
+//! stored, so that the next one can read it.
 
-/// Calls that are answered alike, by a function of the service, the name of the call and the request. `async_trait` does not
-/// see what a macro makes: the futures are boxed here.
+/// Implements several RPCs with one handler, which receives the service, the name of the RPC and the request. The
+/// futures are boxed explicitly, because `async_trait` does not see the output of a macro.
 macro_rules! alike {
     ($reply:ty = $answer:expr; $($name:ident($request:ty);)*) => {
         $(fn $name<'a, 'b>(
@@ -45,32 +45,32 @@ struct Stored {
     value: bytes::Bytes,
 }
 
-/// What the cluster holds.
+/// The state of the fake cluster.
 #[derive(Default)]
 pub struct Model {
-    /// Databases.
+    /// The names of the databases.
     pub databases: Vec<String>,
-    /// Tables with their replicas.
+    /// The tables with their replicas.
     pub tables: Vec<ns::TableRow>,
-    /// Tablets as `showtablet` has them.
+    /// The tablets that `showtablet` lists.
     pub tablets: Vec<ns::TabletRow>,
-    /// Recorded operations.
+    /// The recorded operations.
     pub ops: Vec<ns::OpRow>,
-    /// `auto_failover`.
+    /// The `auto_failover` setting.
     pub auto_failover: bool,
-    /// What a tablet says of its partitions.
+    /// The partition statuses that the tablet reports.
     pub status: Vec<pb::TableStatusRow>,
-    /// Followers; none: refused.
+    /// The followers that the tablet reports. If there are none, the request is rejected.
     pub followers: Vec<pb::FollowerRow>,
-    /// What every request to the nameserver is refused with.
+    /// If set, the nameserver rejects requests with this error.
     pub refuse: Option<Refusal>,
-    /// What every put is refused with.
+    /// If set, the tablet rejects every put with this error.
     pub refuse_put: Option<Refusal>,
-    /// What a tablet refuses everything with that is about one replica by hand.
+    /// If set, the tablet rejects every manual request for a single replica with this error.
     pub refuse_manual: Option<Refusal>,
-    /// What tablets were asked by hand, in words.
+    /// The manual requests that the tablet received, each as its name followed by its `Debug` form.
     pub asked: Vec<String>,
-    /// Rows of a scan that one reply takes; 0: all.
+    /// The maximum number of rows in one scan or traverse reply. 0 means no limit.
     pub page: usize,
     rows: Vec<Stored>,
     nameserver: String,
@@ -79,13 +79,13 @@ pub struct Model {
     down: String,
 }
 
-/// The cluster.
+/// A running fake cluster.
 pub struct Fake {
     /// The nameserver's endpoint.
     pub nameserver: String,
-    /// The tablet's.
+    /// The tablet's endpoint.
     pub tablet: String,
-    /// What it holds.
+    /// The state of the cluster, which a test may read and change.
     pub model: Arc<Mutex<Model>>,
     _servers: [Server; 2],
     _down: ClosedPort,
@@ -94,7 +94,7 @@ pub struct Fake {
 #[derive(Clone)]
 struct Service(Arc<Mutex<Model>>);
 
-/// Starts it.
+/// Starts a fake cluster.
 pub fn start() -> Fake {
     let down = ClosedPort::reserve();
     let model = Model { auto_failover: true, down: down.endpoint.clone(), ..Model::default() };
@@ -117,9 +117,8 @@ pub fn start() -> Fake {
     }
 }
 
-/// Endpoints by what they are, so that texts can be compared.
 impl Fake {
-    /// Forgets everything.
+    /// Resets the cluster to its initial state.
     pub fn clear(&self) {
         let mut model = self.model.lock();
         let (nameserver, tablet, down) =
@@ -127,12 +126,12 @@ impl Fake {
         *model = Model { auto_failover: true, nameserver, tablet, down, ..Model::default() };
     }
 
-    /// The text with the tablet's endpoint as `TABLET` and the nameserver's as `NS`.
+    /// Replaces the tablet's endpoint with `TABLET` and the nameserver's with `NS`, so that output can be compared.
     pub fn mask(&self, text: &str) -> String {
         text.replace(&self.tablet, "TABLET").replace(&self.nameserver, "NS")
     }
 
-    /// Everything that the cluster holds, with names.
+    /// Returns the database of each table, by table name.
     pub fn names(&self) -> BTreeMap<String, String> {
         let model = self.model.lock();
         model

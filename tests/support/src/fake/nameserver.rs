@@ -1,4 +1,4 @@
-//! The nameserver.
+//! The nameserver of the fake cluster.
 
 use stela_proto::nameserver as ns;
 use stela_proto::nameserver::nameserver_server::Nameserver;
@@ -9,10 +9,10 @@ use tonic::{Request, Response, Status};
 use super::{Model, Service};
 
 impl Service {
-    /// Ok, or what the test wants.
+    /// Returns the error that the test injected, if any, and otherwise `refusal` or success.
     fn status(&self, refusal: Option<Code>) -> Option<stela_proto::common::Status> {
-        let wanted = self.0.lock().refuse.clone();
-        match wanted.or(refusal.map(Into::into)) {
+        let injected = self.0.lock().refuse.clone();
+        match injected.or(refusal.map(Into::into)) {
             Some(refusal) => wire::refused(&refusal),
             None => wire::ok(),
         }
@@ -31,8 +31,8 @@ impl Service {
     }
 }
 
-fn unless<T>(good: bool, code: T) -> Option<T> {
-    (!good).then_some(code)
+fn unless<T>(ok: bool, code: T) -> Option<T> {
+    (!ok).then_some(code)
 }
 
 #[tonic::async_trait]
@@ -51,7 +51,7 @@ impl Nameserver for Service {
             let model = self.0.lock();
             (model.nameserver.clone(), model.down.clone())
         };
-        // One that is away, one that answers, the leader, and one that only follows.
+        // The list has an unreachable nameserver, a reachable follower, the leader and a learner.
         let port = leader.rsplit(':').next().unwrap_or_default();
         let standby = format!("0.0.0.0:{port}");
         let learner = ns::NameserverRow { voter: false, ..row(4, &standby, false) };
@@ -118,8 +118,8 @@ impl Nameserver for Service {
     ) -> Result<Response<ns::WriteReply>, Status> {
         let r = r.into_inner();
         let value = r.value.parse::<bool>();
-        let good = r.key == "auto_failover" && value.is_ok();
-        self.wrote(unless(good, Code::InvalidParameter), |m| m.auto_failover = value.unwrap())
+        let valid = r.key == "auto_failover" && value.is_ok();
+        self.wrote(unless(valid, Code::InvalidParameter), |m| m.auto_failover = value.unwrap())
     }
 
     async fn show_db(
@@ -135,8 +135,8 @@ impl Nameserver for Service {
         r: Request<ns::DbRequest>,
     ) -> Result<Response<ns::WriteReply>, Status> {
         let name = r.into_inner().name;
-        let known = self.0.lock().databases.contains(&name);
-        self.wrote(unless(!known, Code::DatabaseExists), |m| m.databases.push(name))
+        let exists = self.0.lock().databases.contains(&name);
+        self.wrote(unless(!exists, Code::DatabaseExists), |m| m.databases.push(name))
     }
 
     async fn drop_db(&self, r: Request<ns::DbRequest>) -> Result<Response<ns::WriteReply>, Status> {
@@ -146,8 +146,8 @@ impl Nameserver for Service {
     }
 
     async fn use_db(&self, r: Request<ns::DbRequest>) -> Result<Response<ns::WriteReply>, Status> {
-        let known = self.0.lock().databases.contains(&r.into_inner().name);
-        self.wrote(unless(known, Code::DatabaseNotFound), |_| {})
+        let exists = self.0.lock().databases.contains(&r.into_inner().name);
+        self.wrote(unless(exists, Code::DatabaseNotFound), |_| {})
     }
 
     async fn create_table(
@@ -158,7 +158,7 @@ impl Nameserver for Service {
         if table.partition_num > 1000 || table.replica_num > 100 {
             return self.wrote(Some(Code::InvalidParameter), |_| {});
         }
-        let (known, tid) = {
+        let (exists, tid) = {
             let model = self.0.lock();
             let same = |t: &ns::TableRow| {
                 t.table.as_ref().is_some_and(|t| t.db == table.db && t.name == table.name)
@@ -189,7 +189,7 @@ impl Nameserver for Service {
             })
             .collect();
         let row = ns::TableRow { table: Some(table), partitions };
-        self.wrote(unless(!known, Code::TableExists), |m| m.tables.push(row))
+        self.wrote(unless(!exists, Code::TableExists), |m| m.tables.push(row))
     }
 
     async fn drop_table(
@@ -197,13 +197,13 @@ impl Nameserver for Service {
         r: Request<ns::DropTableRequest>,
     ) -> Result<Response<ns::WriteReply>, Status> {
         let r = r.into_inner();
-        let is =
+        let is_target =
             |t: &ns::TableRow| t.table.as_ref().is_some_and(|t| t.db == r.db && t.name == r.name);
-        let known = self.0.lock().tables.iter().any(is);
-        self.wrote(unless(known, Code::TableNotFound), |m| m.tables.retain(|t| !is(t)))
+        let exists = self.0.lock().tables.iter().any(is_target);
+        self.wrote(unless(exists, Code::TableNotFound), |m| m.tables.retain(|t| !is_target(t)))
     }
 
-    // Orders are not carried out. They are accepted, or refused if the test sets a refusal.
+    // These operations are not executed. They are accepted, unless the test has injected an error.
     alike! {
         ns::WriteReply = |this: &Self, _, _: &_| this.wrote(None, |_| {});
         change_leader(ns::ChangeLeaderRequest);

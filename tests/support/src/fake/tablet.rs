@@ -1,4 +1,4 @@
-//! The tablet.
+//! The tablet of the fake cluster.
 
 use std::fmt::Debug;
 
@@ -26,9 +26,9 @@ impl Model {
         found
     }
 
-    fn say(&mut self, asked: Asked) -> Said {
+    fn say(&mut self, call: Asked) -> Said {
         let tid = |target: Option<pb::Target>| target.unwrap().tid;
-        match asked {
+        match call {
             Asked::Put(r) => {
                 let status = match &self.refuse_put {
                     Some(refusal) => wire::refused(refusal),
@@ -85,21 +85,21 @@ impl Model {
         }
     }
 
-    /// By key; the cursor is how many rows came before.
+    /// Returns a page of rows in key order. The cursor is the number of rows that were already returned.
     fn traverse(&self, r: &pb::TraverseRequest) -> pb::TraverseReply {
         let target = r.target.unwrap();
         let table =
             self.tables.iter().find_map(|t| t.table.as_ref().filter(|t| t.tid == target.tid));
         let count = table.map_or(1, |t| t.partition_num);
-        let here = |s: &&Stored| {
+        let is_in_partition = |s: &&Stored| {
             let pid = stela_types::route::partition_of(&s.key, count).0;
             (s.tid, s.index, pid) == (target.tid, r.index, target.pid)
         };
-        let mut found: Vec<_> = self.rows.iter().rev().filter(here).cloned().collect();
+        let mut found: Vec<_> = self.rows.iter().rev().filter(is_in_partition).cloned().collect();
         found.sort_by_key(|s| (s.key.clone(), std::cmp::Reverse(s.ts)));
         let from = r.cursor.first().map_or(0, |n| usize::from(*n));
-        let most = [r.limit as usize, self.page].into_iter().filter(|n| *n > 0).min();
-        let upto = most.map_or(found.len(), |most| (from + most).min(found.len()));
+        let limit = [r.limit as usize, self.page].into_iter().filter(|n| *n > 0).min();
+        let upto = limit.map_or(found.len(), |limit| (from + limit).min(found.len()));
         let row = |s: &Stored| pb::TraverseRow {
             key: s.key.clone().into(),
             ts: s.ts,
@@ -123,15 +123,15 @@ impl Model {
         }
         let mut found = self.newest_first(tid, r.index, &r.key);
         found.retain(|s| (r.st == 0 || s.ts <= r.st) && s.ts > r.et);
-        let most = [r.limit as usize, self.page]
+        let limit = [r.limit as usize, self.page]
             .into_iter()
             .filter(|n| *n > 0)
             .min()
             .unwrap_or(usize::MAX);
-        let finished = found.len() <= most;
+        let finished = found.len() <= limit;
         let rows = found
             .into_iter()
-            .take(most)
+            .take(limit)
             .map(|s| pb::ScanRow { ts: s.ts, value: s.value })
             .collect();
         pb::ScanReply { status: wire::ok(), rows, finished, ..Default::default() }
@@ -139,10 +139,10 @@ impl Model {
 }
 
 impl Service {
-    /// Ok, or what the test wants; notes what was asked.
-    fn by_hand(&self, word: &str, request: &dyn Debug) -> Option<stela_proto::common::Status> {
+    /// Records a manual request. Returns the error that the test injected, or success.
+    fn by_hand(&self, name: &str, request: &dyn Debug) -> Option<stela_proto::common::Status> {
         let mut model = self.0.lock();
-        model.asked.push(format!("{word} {request:?}"));
+        model.asked.push(format!("{name} {request:?}"));
         model.refuse_manual.as_ref().map_or_else(wire::ok, wire::refused)
     }
 }

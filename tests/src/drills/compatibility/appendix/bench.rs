@@ -1,4 +1,5 @@
-//! The cluster that the items share, the rows that they write, and how they wait.
+//! The test fixture of the appendix items: a shared cluster, its acknowledged rows, and helpers that wait for
+//! conditions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -12,17 +13,17 @@ use crate::cluster::{Cluster, Role, Setup};
 use crate::net::{Flow, Net, Party, between};
 use crate::workload::{DB, create_table};
 
-/// The longest wait for a condition.
+/// The maximum time to wait for a condition.
 pub const SOON: Duration = Duration::from_secs(30);
-/// Requests under way at a time.
 const AT_ONCE: usize = 32;
-/// Partitions of the table that most items use.
+/// The number of partitions of table `t`, which most items use.
 pub const PARTITIONS: u32 = 4;
 
+/// A cluster with two tables: `t` has three replicas per partition, and `one` has a single replica.
 pub struct Bench {
     pub cluster: Cluster,
     pub client: Client,
-    /// Keys that were acknowledged, with their table, and the time and value last written.
+    /// The acknowledged rows by table and key. The number is both the row's timestamp and its value.
     rows: BTreeMap<(String, String), u64>,
     next: u64,
 }
@@ -46,10 +47,10 @@ impl Bench {
     }
 
     pub fn acknowledged_in(&self, table: &str) -> usize {
-        self.rows.keys().filter(|(of, _)| of == table).count()
+        self.rows.keys().filter(|(row_table, _)| row_table == table).count()
     }
 
-    /// Writes that many rows. Each must be acknowledged.
+    /// Writes `rows` new rows. Fails unless all of them are acknowledged.
     pub async fn put(&mut self, table: &str, rows: usize) -> Result<()> {
         let handle = self.client.table(DB, table).await?;
         let first = self.next + 1;
@@ -77,30 +78,32 @@ impl Bench {
     pub async fn verify_table(&self, table: &str) -> Result<()> {
         let handle = &self.client.table(DB, table).await?;
         let index = handle.first_index();
-        let rows = self.rows.iter().filter(|((of, _), _)| of == table);
+        let rows = self.rows.iter().filter(|((row_table, _), _)| row_table == table);
         stream::iter(rows.map(anyhow::Ok))
             .try_for_each_concurrent(AT_ONCE, async |((_, key), value)| {
                 let got =
                     self.client.get(handle, index, key.as_bytes(), 0, ReadFrom::Leader).await?;
-                let right =
+                let is_intact =
                     got.is_some_and(|(ts, bytes)| ts == *value && bytes == value.to_string());
-                ensure!(right, "row {key} of '{table}' is lost");
+                ensure!(is_intact, "row {key} of '{table}' is lost");
                 Ok(())
             })
             .await
     }
 
     pub async fn partitions(&self, table: &str) -> Result<Vec<ns::PartitionRow>> {
-        let shown = self.client.admin().show_table(DB, table, false).await?;
-        Ok(shown.tables.into_iter().flat_map(|t| t.partitions).collect())
+        let reply = self.client.admin().show_table(DB, table, false).await?;
+        Ok(reply.tables.into_iter().flat_map(|t| t.partitions).collect())
     }
 
     pub async fn partition(&self, table: &str, pid: u32) -> Result<ns::PartitionRow> {
         let all = self.partitions(table).await?;
-        all.into_iter().find(|p| p.pid == pid).with_context(|| format!("{table} {pid} is gone"))
+        all.into_iter()
+            .find(|p| p.pid == pid)
+            .with_context(|| format!("partition {pid} of {table} does not exist"))
     }
 
-    /// The leader, if it is alive; empty: there is none.
+    /// Returns the endpoint of the partition's leader, or an empty string if no leader is alive.
     pub async fn leader(&self, table: &str, pid: u32) -> Result<String> {
         Ok(alive_leader(&self.partition(table, pid).await?))
     }
@@ -110,25 +113,25 @@ impl Bench {
         Ok(rows.filter(|r| !r.leader && r.alive).map(|r| r.endpoint).collect())
     }
 
-    /// A tablet without a replica of that partition.
+    /// Returns a tablet that has no replica of the partition.
     pub async fn free(&self, table: &str, pid: u32) -> Result<String> {
-        let held = self.partition(table, pid).await?.replicas;
+        let replicas = self.partition(table, pid).await?.replicas;
         let tablets = self.cluster.of(Role::Tablet).into_iter();
         let mut free = tablets
             .map(|at| self.cluster.servers[at].endpoint.clone())
-            .filter(|e| held.iter().all(|r| r.endpoint != *e));
+            .filter(|e| replicas.iter().all(|r| r.endpoint != *e));
         free.next().context("every tablet has a replica")
     }
 
     pub fn at(&self, endpoint: &str) -> Result<usize> {
-        self.cluster.find(endpoint).with_context(|| format!("no server is called {endpoint}"))
+        self.cluster.find(endpoint).with_context(|| format!("unknown server {endpoint}"))
     }
 
     pub fn net(&self) -> Result<&Net> {
         self.cluster.net()
     }
 
-    /// Cuts a server off from all others and from clients.
+    /// Disconnects a server from all other servers and from the default client.
     pub fn isolate(&self, at: usize) -> Result<()> {
         let others: Vec<Party> = (0..self.cluster.servers.len())
             .filter(|other| *other != at)
@@ -139,7 +142,7 @@ impl Bench {
         Ok(())
     }
 
-    /// Cuts a server off from all of that role.
+    /// Applies `flow` to the links between a server and all other servers with the role `from`.
     pub fn cut(&self, at: usize, from: Role, flow: Flow) -> Result<()> {
         let others: Vec<Party> =
             self.cluster.of(from).into_iter().filter(|o| *o != at).map(Party::Server).collect();
@@ -147,32 +150,33 @@ impl Bench {
         Ok(())
     }
 
-    /// Waits until it comes true.
+    /// Polls until `holds` returns true, and returns the elapsed time. On timeout, the error includes the state of all
+    /// replicas.
     pub async fn until<F: Future<Output = Result<bool>>>(
         &self,
-        what: &str,
+        description: &str,
         holds: impl Fn() -> F,
     ) -> Result<Duration> {
-        let begun = Instant::now();
+        let started = Instant::now();
         loop {
-            // Without an answer the condition does not hold.
+            // A failed request counts as a condition that does not hold yet.
             if holds().await.unwrap_or(false) {
-                return Ok(begun.elapsed());
+                return Ok(started.elapsed());
             }
             ensure!(
-                begun.elapsed() < SOON,
-                "it does not come true that {what}: {}",
+                started.elapsed() < SOON,
+                "timed out waiting until {description}: {}",
                 self.shown().await
             );
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
 
-    /// The replicas as they are now, for people.
+    /// Formats the current state of all replicas for an error message.
     async fn shown(&self) -> String {
         let admin = self.client.admin();
         match admin.show_table(DB, "", false).await {
-            Ok(shown) => shown
+            Ok(reply) => reply
                 .tables
                 .iter()
                 .flat_map(|t| {
@@ -195,7 +199,7 @@ impl Bench {
         }
     }
 
-    /// Waits until that replica is shown alive, or not alive.
+    /// Waits until every replica of `table` on `endpoint` is reported with the given `alive` status.
     pub async fn until_alive(&self, table: &str, endpoint: &str, alive: bool) -> Result<Duration> {
         self.until(&format!("{endpoint} is alive={alive}"), || async {
             let partitions = self.partitions(table).await?;
@@ -205,9 +209,9 @@ impl Bench {
         .await
     }
 
-    /// Waits until another one leads every partition that it led, and serves.
+    /// Waits until every partition of `table` is served by a leader other than `endpoint`.
     pub async fn until_led_without(&self, table: &str, endpoint: &str) -> Result<Duration> {
-        self.until(&format!("others than {endpoint} lead"), || async {
+        self.until(&format!("all leaders have moved off {endpoint}"), || async {
             let partitions = self.partitions(table).await?;
             Ok(partitions.iter().all(|p| {
                 let leader = alive_leader(p);
@@ -217,9 +221,9 @@ impl Bench {
         .await
     }
 
-    /// Waits until all operations have ended.
+    /// Waits until all operations have finished.
     pub async fn ops_ended(&self) -> Result<()> {
-        self.until("all operations have ended", || async {
+        self.until("all operations have finished", || async {
             let ops = self.client.admin().show_op_status("", "", None).await?.ops;
             Ok(ops.iter().all(|op| op.end_time != 0))
         })
@@ -227,11 +231,11 @@ impl Bench {
         .map(drop)
     }
 
-    /// Waits until every partition serves, all replicas are alive, and each has what the leader has.
+    /// Waits until every partition is serving and all its replicas are alive and at the same offset.
     pub async fn whole(&self) -> Result<Duration> {
-        self.until("all replicas are alive and equal", || async {
-            let shown = self.client.admin().show_table(DB, "", false).await?.tables;
-            Ok(shown.iter().flat_map(|t| &t.partitions).all(|p| {
+        self.until("all replicas are alive and caught up", || async {
+            let tables = self.client.admin().show_table(DB, "", false).await?.tables;
+            Ok(tables.iter().flat_map(|t| &t.partitions).all(|p| {
                 let offset = p.replicas.first().map(|r| r.offset);
                 p.serving
                     && p.replicas.iter().all(|r| r.alive && r.known && Some(r.offset) == offset)
@@ -240,15 +244,15 @@ impl Bench {
         .await
     }
 
-    pub async fn switch(&self, on: bool) -> Result<()> {
-        self.client.admin().conf_set("auto_failover", &on.to_string()).await?;
+    pub async fn switch(&self, enabled: bool) -> Result<()> {
+        self.client.admin().conf_set("auto_failover", &enabled.to_string()).await?;
         Ok(())
     }
 
-    /// What an order is refused with; an error if it was not.
+    /// Returns the error message of a rejected command. Fails if the command succeeded.
     pub fn refusal<T>(result: Result<T, stela_types::code::Refusal>) -> Result<String> {
         match result {
-            Ok(_) => anyhow::bail!("it was not refused"),
+            Ok(_) => anyhow::bail!("the command must be rejected, but it succeeded"),
             Err(refusal) => Ok(refusal.text),
         }
     }
@@ -270,7 +274,8 @@ impl Bench {
         self.cluster.await_ready(at).await
     }
 
-    /// All links pass, all servers are up, the switch is on, all is whole, with three replicas each.
+    /// Restores the initial state: all links work, all servers run, `auto_failover` is on, every partition is fully
+    /// replicated, and `t` has three replicas per partition. Fails if a server has panicked.
     pub async fn back_to_normal(&mut self) -> Result<()> {
         self.cluster.heal().await?;
         self.switch(true).await?;

@@ -1,4 +1,4 @@
-//! Manual operations.
+//! Items that test manual operations.
 
 use anyhow::{Context as _, Result, ensure};
 
@@ -12,7 +12,7 @@ pub async fn manual_commands_are_refused_while_the_switch_is_on(b: &mut Bench) -
     let endpoint = b.leader("t", 0).await?;
     let other = b.free("t", 0).await?;
     let table = || Bench::name("t");
-    let refused = [
+    let rejections = [
         Bench::refusal(admin.offline_endpoint(&endpoint, 0).await)?,
         Bench::refusal(admin.recover_endpoint(&endpoint, false, 0).await)?,
         Bench::refusal(admin.recover_table(table(), 0, &endpoint).await)?,
@@ -22,7 +22,7 @@ pub async fn manual_commands_are_refused_while_the_switch_is_on(b: &mut Bench) -
         Bench::refusal(admin.set_table_partition(table(), 0, Vec::new()).await)?,
         Bench::refusal(admin.cancel_op(1).await)?,
     ];
-    ensure!(refused.iter().all(|text| text == ENABLED), "{refused:?}");
+    ensure!(rejections.iter().all(|text| text == ENABLED), "{rejections:?}");
     b.switch(false).await?;
     admin.change_leader_by_hand(DB, "t", 0, Some("")).await?;
     b.ops_ended().await?;
@@ -32,7 +32,7 @@ pub async fn manual_commands_are_refused_while_the_switch_is_on(b: &mut Bench) -
     b.ops_ended().await?;
     b.whole().await?;
     admin.recover_table(table(), 0, &endpoint).await?;
-    Ok(format!("{} commands", refused.len()))
+    Ok(format!("{} commands", rejections.len()))
 }
 
 pub async fn changeleader_in_all_its_forms(b: &mut Bench) -> Result<String> {
@@ -49,7 +49,7 @@ pub async fn changeleader_in_all_its_forms(b: &mut Bench) -> Result<String> {
     ensure!(text == "create op failed", "{text}");
     let text = Bench::refusal(admin.change_leader_by_hand(DB, "none", 0, Some("")).await)?;
     ensure!(text == "table does not exist", "{text}");
-    // In OpenMLDB the third switch in a row is refused, because former leaders are not attached again.
+    // OpenMLDB rejects the third consecutive leader change, because it does not reattach former leaders.
     for _ in 0..3 {
         let before = b.leader("t", 0).await?;
         let to = b.followers("t", 0).await?.remove(0);
@@ -60,7 +60,7 @@ pub async fn changeleader_in_all_its_forms(b: &mut Bench) -> Result<String> {
     }
     let before = b.leader("t", 0).await?;
     change(0, Some(String::new())).await?;
-    b.until("another one leads", || async {
+    b.until("another replica leads", || async {
         let leader = b.leader("t", 0).await?;
         Ok(!leader.is_empty() && leader != before)
     })
@@ -73,7 +73,7 @@ pub async fn recoverendpoint_and_leadership_back(b: &mut Bench) -> Result<String
     let admin = b.client.admin();
     let leader = b.leader("t", 0).await?;
     b.cluster.kill(b.at(&leader)?)?;
-    b.until("it is offline", || async {
+    b.until("the tablet is offline", || async {
         let tablets = b.client.admin().show_tablet().await?.tablets;
         Ok(tablets.iter().any(|t| t.endpoint == leader && !t.healthy))
     })
@@ -87,7 +87,8 @@ pub async fn recoverendpoint_and_leadership_back(b: &mut Bench) -> Result<String
     b.put("t", 10).await?;
     b.start_again(&leader).await?;
     admin.recover_endpoint(&leader, true, 2).await?;
-    b.until("it leads again", || async { Ok(b.leader("t", 0).await? == leader) }).await?;
+    b.until("the former leader leads again", || async { Ok(b.leader("t", 0).await? == leader) })
+        .await?;
     b.ops_ended().await?;
     b.whole().await?;
     let ops = admin.show_op_status(DB, "t", Some(0)).await?.ops;
@@ -103,16 +104,17 @@ pub async fn offlineendpoint_of_leader_follower_and_live_tablet(b: &mut Bench) -
     ensure!(text == "endpoint does not exist", "{text}");
     let text = Bench::refusal(admin.offline_endpoint(&b.leader("t", 0).await?, 9).await)?;
     ensure!(text == "invalid parameter", "{text}");
-    // A tablet that leads some partitions, follows in others, and is alive.
+    // Take a live tablet offline that leads some partitions and follows in others.
     let leader = b.leader("t", 0).await?;
     admin.offline_endpoint(&leader, 0).await?;
     b.ops_ended().await?;
     b.until_led_without("t", &leader).await?;
     b.until_alive("t", &leader, false).await?;
     b.put("t", 20).await?;
-    // It does not return by itself, although it is healthy.
+    // The replica does not rejoin automatically, although its tablet is healthy.
     let partition = b.partition("t", 0).await?;
-    let former = partition.replicas.iter().find(|r| r.endpoint == leader).context("gone")?;
+    let former =
+        partition.replicas.iter().find(|r| r.endpoint == leader).context("no former leader")?;
     ensure!(former.leader && !former.alive && !former.in_sync, "{former:?}");
     admin.recover_endpoint(&leader, false, 0).await?;
     b.ops_ended().await?;
@@ -126,21 +128,21 @@ pub async fn a_failover_wins_over_a_migration(b: &mut Bench) -> Result<String> {
     let table = || Bench::name("t");
     let leader = b.leader("t", 0).await?;
     let followers = b.followers("t", 0).await?;
-    let free = b.free("t", 0).await?;
-    let text = Bench::refusal(admin.migrate(&leader, table(), vec![0], &free).await)?;
+    let spare = b.free("t", 0).await?;
+    let text = Bench::refusal(admin.migrate(&leader, table(), vec![0], &spare).await)?;
     ensure!(text == "cannot migrate leader. name[t] pid[0]", "{text}");
     let text = Bench::refusal(admin.migrate(&followers[0], table(), vec![0], &followers[1]).await)?;
     ensure!(text.starts_with("partition[0] is already in des_endpoint["), "{text}");
-    // The other tablets cannot reach the destination, so the migration hangs. Then the leader dies, and the replica
-    // that is being moved is elected.
-    b.cut(b.at(&free)?, crate::cluster::Role::Tablet, crate::net::Flow::Hold)?;
-    admin.migrate(&followers[0], table(), vec![0], &free).await?;
+    // The other tablets cannot reach the destination, so the migration hangs. The leader is then killed, and the
+    // replica that is being migrated is elected.
+    b.cut(b.at(&spare)?, crate::cluster::Role::Tablet, crate::net::Flow::Hold)?;
+    admin.migrate(&followers[0], table(), vec![0], &spare).await?;
     b.switch(true).await?;
     let other = b.at(&followers[1])?;
     b.cluster.kill(other)?;
     b.until_alive("t", &followers[1], false).await?;
     b.cluster.kill(b.at(&leader)?)?;
-    b.until("the one that was to move leads", || async {
+    b.until("the source of the migration leads", || async {
         Ok(b.leader("t", 0).await? == followers[0])
     })
     .await?;
@@ -151,50 +153,50 @@ pub async fn a_failover_wins_over_a_migration(b: &mut Bench) -> Result<String> {
     b.put("t", 10).await?;
     b.cluster.heal().await?;
     b.whole().await?;
-    let held = b.partition("t", 0).await?.replicas;
-    ensure!(held.len() == 3 && held.iter().all(|r| r.endpoint != free), "{held:?}");
-    // Later it succeeds.
+    let replicas = b.partition("t", 0).await?.replicas;
+    ensure!(replicas.len() == 3 && replicas.iter().all(|r| r.endpoint != spare), "{replicas:?}");
+    // A new migration succeeds once the cluster has recovered.
     b.switch(false).await?;
     let follower = b.followers("t", 0).await?.remove(0);
-    admin.migrate(&follower, table(), vec![0], &free).await?;
+    admin.migrate(&follower, table(), vec![0], &spare).await?;
     b.ops_ended().await?;
-    let held = b.partition("t", 0).await?.replicas;
-    let moved =
-        held.iter().any(|r| r.endpoint == free) && held.iter().all(|r| r.endpoint != follower);
-    ensure!(moved && held.len() == 3, "{held:?}");
+    let replicas = b.partition("t", 0).await?.replicas;
+    let moved = replicas.iter().any(|r| r.endpoint == spare)
+        && replicas.iter().all(|r| r.endpoint != follower);
+    ensure!(moved && replicas.len() == 3, "{replicas:?}");
     Ok(migration.why.clone())
 }
 
 pub async fn replicas_are_added_and_taken_away(b: &mut Bench) -> Result<String> {
     let admin = b.client.admin();
     let table = || Bench::name("t");
-    let free = b.free("t", 1).await?;
+    let spare = b.free("t", 1).await?;
     let leader = b.leader("t", 1).await?;
-    let text = Bench::refusal(admin.add_replica(table(), vec![1, 99], &free).await)?;
+    let text = Bench::refusal(admin.add_replica(table(), vec![1, 99], &spare).await)?;
     ensure!(text == "invalid parameter", "{text}");
     let text = Bench::refusal(admin.add_replica(table(), vec![1], &leader).await)?;
     ensure!(text == format!("pid 1 is exist in {leader}"), "{text}");
     let text = Bench::refusal(admin.add_replica(table(), vec![1], "127.0.0.1:1").await)?;
     ensure!(text == "tablet is not healthy", "{text}");
-    admin.add_replica(table(), vec![1], &free).await?;
+    admin.add_replica(table(), vec![1], &spare).await?;
     b.ops_ended().await?;
     b.whole().await?;
-    ensure!(b.partition("t", 1).await?.replicas.len() == 4, "it was not added");
-    let text = Bench::refusal(admin.del_replica(table(), vec![99], &free).await)?;
+    ensure!(b.partition("t", 1).await?.replicas.len() == 4, "the replica was not added");
+    let text = Bench::refusal(admin.del_replica(table(), vec![99], &spare).await)?;
     ensure!(text == "max pid is greater than partition size", "{text}");
     let text = Bench::refusal(admin.del_replica(table(), vec![1], &leader).await)?;
     ensure!(text == format!("can not del leader. pid 1 endpoint {leader}"), "{text}");
-    admin.del_replica(table(), vec![1], &free).await?;
+    admin.del_replica(table(), vec![1], &spare).await?;
     b.ops_ended().await?;
-    let text = Bench::refusal(admin.del_replica(table(), vec![1], &free).await)?;
-    ensure!(text == format!("pid 1 is not in {free}"), "{text}");
-    b.cluster.kill(b.at(&free)?)?;
-    b.until("it is offline", || async {
+    let text = Bench::refusal(admin.del_replica(table(), vec![1], &spare).await)?;
+    ensure!(text == format!("pid 1 is not in {spare}"), "{text}");
+    b.cluster.kill(b.at(&spare)?)?;
+    b.until("the tablet is offline", || async {
         let tablets = b.client.admin().show_tablet().await?.tablets;
-        Ok(tablets.iter().any(|t| t.endpoint == free && !t.healthy))
+        Ok(tablets.iter().any(|t| t.endpoint == spare && !t.healthy))
     })
     .await?;
-    let text = Bench::refusal(admin.add_replica(table(), vec![1], &free).await)?;
+    let text = Bench::refusal(admin.add_replica(table(), vec![1], &spare).await)?;
     ensure!(text == "tablet is not healthy", "{text}");
     Ok(String::new())
 }
@@ -207,9 +209,9 @@ pub async fn confset_takes_true_and_false(b: &mut Bench) -> Result<String> {
     }
     for value in ["false", "TRUE", "False", "true"] {
         admin.conf_set("auto_failover", value).await?;
-        let shown = admin.conf_get("auto_failover").await?.rows;
-        let wanted = value.to_ascii_lowercase();
-        ensure!(shown.iter().all(|r| r.value == wanted), "{shown:?}");
+        let settings = admin.conf_get("auto_failover").await?.rows;
+        let expected = value.to_ascii_lowercase();
+        ensure!(settings.iter().all(|r| r.value == expected), "{settings:?}");
     }
     Ok(String::new())
 }

@@ -1,4 +1,4 @@
-//! Servers fail or are cut off, and the others continue.
+//! Items in which servers crash or are disconnected, and the remaining servers keep serving.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -16,21 +16,23 @@ pub async fn a_killed_leader_is_replaced(b: &mut Bench) -> Result<String> {
     b.cluster.kill(b.at(&leader)?)?;
     let took = b.until_led_without("t", &leader).await?;
     let partition = b.partition("t", 0).await?;
-    let former = partition.replicas.iter().find(|r| r.endpoint == leader).context("gone")?;
+    let former =
+        partition.replicas.iter().find(|r| r.endpoint == leader).context("no former leader")?;
     ensure!(former.leader && !former.alive, "the former leader is shown as {former:?}");
     b.put("t", 20).await?;
     followers_receive(b, &leader).await?;
-    Ok(format!("led again after {took:.1?}"))
+    Ok(format!("failed over after {took:.1?}"))
 }
 
-/// The followers of the new leader receive new writes.
-async fn followers_receive(b: &Bench, without: &str) -> Result<()> {
-    b.until("followers have what the leader has", || async {
+/// Waits until every partition of `t` has at least two live replicas outside the tablet `excluded`, all at the same
+/// offset.
+async fn followers_receive(b: &Bench, excluded: &str) -> Result<()> {
+    b.until("the followers have caught up", || async {
         let partitions = b.partitions("t").await?;
         Ok(partitions.iter().all(|p| {
-            let here = || p.replicas.iter().filter(|r| r.endpoint != without && r.alive);
-            let offset = here().map(|r| r.offset).max();
-            here().count() >= 2 && here().all(|r| Some(r.offset) == offset)
+            let live_replicas = || p.replicas.iter().filter(|r| r.endpoint != excluded && r.alive);
+            let offset = live_replicas().map(|r| r.offset).max();
+            live_replicas().count() >= 2 && live_replicas().all(|r| Some(r.offset) == offset)
         }))
     })
     .await
@@ -43,16 +45,16 @@ pub async fn a_leader_that_is_cut_off_is_replaced(b: &mut Bench) -> Result<Strin
     let took = b.until_led_without("t", &leader).await?;
     b.put("t", 20).await?;
     followers_receive(b, &leader).await?;
-    Ok(format!("led again after {took:.1?}"))
+    Ok(format!("failed over after {took:.1?}"))
 }
 
 pub async fn a_killed_follower_disturbs_nobody(b: &mut Bench) -> Result<String> {
     let before = b.leader("t", 1).await?;
     let follower = b.followers("t", 1).await?.remove(0);
     b.cluster.kill(b.at(&follower)?)?;
-    let asked = Instant::now();
+    let started = Instant::now();
     b.put("t", 20).await?;
-    let took = asked.elapsed();
+    let took = started.elapsed();
     b.until_alive("t", &follower, false).await?;
     ensure!(b.leader("t", 1).await? == before, "the leader changed");
     Ok(format!("20 rows in {took:.1?}"))
@@ -73,14 +75,16 @@ pub async fn whoever_has_all_wins_although_it_led_before(b: &mut Bench) -> Resul
     b.restart(&first).await?;
     b.whole().await?;
     let second = b.leader("t", 0).await?;
-    ensure!(second != first, "the restarted leader leads still");
-    let third = b.followers("t", 0).await?.into_iter().find(|f| *f != first).context("no third")?;
+    ensure!(second != first, "the restarted leader is still the leader");
+    let third =
+        b.followers("t", 0).await?.into_iter().find(|f| *f != first).context("no third replica")?;
     // The third replica misses the following writes.
     b.isolate(b.at(&third)?)?;
     b.until_alive("t", &third, false).await?;
     b.put("t", 20).await?;
     b.cluster.kill(b.at(&second)?)?;
-    b.until("the first one leads", || async { Ok(b.leader("t", 0).await? == first) }).await?;
+    b.until("the first leader leads again", || async { Ok(b.leader("t", 0).await? == first) })
+        .await?;
     b.put("t", 5).await?;
     Ok(String::new())
 }
@@ -100,13 +104,13 @@ pub async fn a_nameserver_and_a_tablet_die_together(b: &mut Bench) -> Result<Str
 pub async fn one_member_is_left_whoever_is_cut_off(b: &mut Bench) -> Result<String> {
     for at in b.cluster.of(Role::Tablet) {
         b.isolate(at)?;
-        // Long enough for a reaction: the in-sync set shrinks, or the tablet is shown as offline.
+        // Stay isolated until the cluster reacts: the in-sync set shrinks, or the tablet is reported as offline.
         let endpoint = b.cluster.servers[at].endpoint.clone();
         b.until_alive("t", &endpoint, false).await?;
     }
     for partition in b.partitions("t").await? {
         let members = partition.replicas.iter().filter(|r| r.in_sync).count();
-        ensure!(members >= 1, "no member is left in {partition:?}");
+        ensure!(members >= 1, "the in-sync set is empty in {partition:?}");
     }
     b.cluster.heal().await?;
     let took = b.whole().await?;
@@ -116,8 +120,8 @@ pub async fn one_member_is_left_whoever_is_cut_off(b: &mut Bench) -> Result<Stri
 pub async fn nameservers_fail_over_and_forget_nothing(b: &mut Bench) -> Result<String> {
     let admin = b.client.admin();
     b.switch(false).await?;
-    let free = b.free("t", 0).await?;
-    admin.add_replica(Bench::name("t"), vec![0], &free).await?;
+    let spare = b.free("t", 0).await?;
+    admin.add_replica(Bench::name("t"), vec![0], &spare).await?;
     let tables =
         |shown: stela_proto::nameserver::ShowTableReply| -> BTreeSet<(u32, String, usize)> {
             let row = |t: stela_proto::nameserver::TableRow| {
@@ -135,7 +139,7 @@ pub async fn nameservers_fail_over_and_forget_nothing(b: &mut Bench) -> Result<S
         let shown = tables(b.client.admin().show_table(DB, "", false).await?);
         ensure!(shown == before, "tables before {before:?}, now {shown:?}");
         let conf = b.client.admin().conf_get("auto_failover").await?.rows;
-        ensure!(conf.iter().any(|r| r.value == "false"), "the switch is forgotten: {conf:?}");
+        ensure!(conf.iter().any(|r| r.value == "false"), "auto_failover was reset: {conf:?}");
         let healthy = b.client.admin().show_tablet().await?.tablets;
         ensure!(healthy.iter().all(|t| t.healthy) && healthy.len() == 4, "{healthy:?}");
         b.start_again(&leader).await?;
@@ -154,11 +158,11 @@ pub async fn a_nameserver_restarts_and_nobody_notices(b: &mut Bench) -> Result<S
         .map(|at| b.cluster.servers[at].endpoint.clone())
         .find(|e| *e != leader)
         .context("no standby")?;
-    let begun = Instant::now();
+    let started = Instant::now();
     b.cluster.kill(b.at(&standby)?)?;
     b.put("t", 20).await?;
     b.client.admin().conf_set("auto_failover", "true").await?;
-    let took = begun.elapsed();
+    let took = started.elapsed();
     b.start_again(&standby).await?;
     Ok(format!("20 rows and a confset in {took:.1?}"))
 }
@@ -176,12 +180,12 @@ pub async fn two_of_three_are_gone_and_then_all(b: &mut Bench) -> Result<String>
     })
     .await?;
     b.put("t", 10).await?;
-    // The other table has one replica of each partition, which may be on the lost tablets.
+    // Only `t` is verified, because the single replicas of table `one` may be on the killed tablets.
     b.verify_table("t").await?;
     let took = killed.elapsed();
     ensure!(took < SOON, "{took:?}");
     b.cluster.kill(b.at(&holders[2])?)?;
-    // A read returns an error, never an empty result.
+    // Without replicas, a read must return an error, never an empty result.
     let client = b.cluster.client_of(0, Duration::from_secs(3)).await?;
     let handle = client.table(DB, "t").await?;
     let index = handle.first_index();
@@ -199,19 +203,19 @@ pub async fn two_of_three_are_gone_and_then_all(b: &mut Bench) -> Result<String>
             break;
         }
     }
-    ensure!(errors > 0, "no key of partition 0 was asked for");
+    ensure!(errors > 0, "no key of partition 0 was read");
     for holder in &holders {
         b.start_again(holder).await?;
     }
-    let whole = b.whole().await?;
+    let recovery_time = b.whole().await?;
     Ok(format!(
-        "10 rows written and all read {took:.1?} after two failed; fully replicated {whole:.1?} after all came back"
+        "10 rows written and all read {took:.1?} after two failed; fully replicated {recovery_time:.1?} after all came back"
     ))
 }
 
 pub async fn a_leader_is_cut_off_from_each_kind_of_party(b: &mut Bench) -> Result<String> {
-    let mut said = Vec::new();
-    for (what, kind) in [
+    let mut timings = Vec::new();
+    for (peers, kind) in [
         ("nameservers", Some(Role::Nameserver)),
         ("tablets", Some(Role::Tablet)),
         ("clients", None),
@@ -225,54 +229,56 @@ pub async fn a_leader_is_cut_off_from_each_kind_of_party(b: &mut Bench) -> Resul
                 b.net()?.set(links);
             }
         }
-        let begun = Instant::now();
+        let started = Instant::now();
         if kind.is_none() {
-            // A leader that is only cut off from clients stays the leader. These clients reach only the other tablets.
+            // A leader that is cut off only from clients keeps its role. The writes therefore go through a second
+            // client, whose links are intact.
             let other = b.cluster.client_of(1, SOON).await?;
-            let near = std::mem::replace(&mut b.client, other);
+            let disconnected = std::mem::replace(&mut b.client, other);
             b.put("t", 10).await?;
-            b.client = near;
+            b.client = disconnected;
         } else {
             b.put("t", 10).await?;
         }
-        said.push(format!("{what} {:.1?}", begun.elapsed()));
+        timings.push(format!("{peers} {:.1?}", started.elapsed()));
         b.cluster.heal().await?;
         b.whole().await?;
         b.verify().await?;
     }
-    Ok(format!("10 rows while cut off from: {}", said.join(", ")))
+    Ok(format!("10 rows while cut off from: {}", timings.join(", ")))
 }
 
 pub async fn the_same_name_is_created_and_dropped_at_once(b: &mut Bench) -> Result<String> {
-    let (mut created, begun) = (0, Instant::now());
-    // It is random how many creations a drop overtakes, so this repeats until enough creations have succeeded.
+    let (mut created, started) = (0, Instant::now());
+    // Drops race with creations, so an unpredictable number of creations fail. Retry until enough of them have
+    // succeeded.
     while created < 5 {
-        ensure!(begun.elapsed() < SOON * 2, "only {created} were created");
-        let tries = (0..4).map(|n| {
+        ensure!(started.elapsed() < SOON * 2, "only {created} were created");
+        let attempts = (0..4).map(|n| {
             let cluster = &b.cluster;
             async move {
                 let client = cluster.client_of(n, SOON).await?;
-                let made = create_table(&client, "same", 2, 3).await.is_ok();
+                let succeeded = create_table(&client, "same", 2, 3).await.is_ok();
                 if n % 2 == 1 {
                     let _ = client.admin().drop_table(DB, "same").await;
                 }
-                anyhow::Ok(made)
+                anyhow::Ok(succeeded)
             }
         });
-        let made = futures::future::try_join_all(tries).await?;
-        created += made.iter().filter(|made| **made).count();
+        let succeeded = futures::future::try_join_all(attempts).await?;
+        created += succeeded.iter().filter(|succeeded| **succeeded).count();
         let shown = b.partitions("same").await?;
-        ensure!(shown.is_empty() || shown.len() == 2, "half a table: {shown:?}");
-        // Drops the table if it still exists.
+        ensure!(shown.is_empty() || shown.len() == 2, "the table is incomplete: {shown:?}");
+        // Drop the table if it still exists.
         let _ = b.client.admin().drop_table(DB, "same").await;
     }
-    // No tablet has any of the tables left.
+    // No tablet may keep a replica of a dropped table.
     let tids: BTreeSet<u32> = {
         let shown = b.client.admin().show_table(DB, "", false).await?;
         shown.tables.iter().filter_map(|t| t.table.as_ref()).map(|t| t.tid).collect()
     };
     for at in b.cluster.of(Role::Tablet) {
-        b.until("no tablet has anything of dropped tables", || async {
+        b.until("the dropped tables are deleted", || async {
             let mut tablet = b.cluster.tablet_at(at, 0)?;
             let rows =
                 tablet.get_table_status(stela_proto::tablet::GetTableStatusRequest::default());
@@ -280,5 +286,5 @@ pub async fn the_same_name_is_created_and_dropped_at_once(b: &mut Bench) -> Resu
         })
         .await?;
     }
-    Ok(format!("{created} times created"))
+    Ok(format!("created {created} times"))
 }

@@ -1,9 +1,9 @@
-//! The behaviour that OpenMLDB's own tests of a nameserver check, and some that they lack: appendix D of the
-//! nameserver's description, each item by its number, on real processes.
+//! Runs the nameserver acceptance tests of OpenMLDB, and some additional ones, on real processes. The items are
+//! numbered as in appendix D of the nameserver's description.
 //!
-//! An item passes when its conditions hold, each within half a minute, and every acknowledged row can be read
-//! afterwards. Items share a cluster of three nameservers and four tablets with a proxy on every link. Each restores
-//! the state that it found.
+//! An item passes if each of its conditions holds within 30 s and every acknowledged row can be read afterwards. The
+//! items share a cluster of three nameservers and four tablets with a proxy on every link. The cluster is reset after
+//! each item.
 
 mod bench;
 mod by_hand;
@@ -19,13 +19,13 @@ use crate::drills::{Outcome, Plan};
 
 macro_rules! items {
     ($($number:literal $name:ident in $file:ident;)*) => {
-        /// Every item: its number, its name.
+        /// The number and name of every item.
         const ITEMS: &[(u32, &str)] = &[$(($number, stringify!($name))),*];
 
         async fn item(bench: &mut Bench, name: &str) -> Result<String> {
             match name {
                 $(stringify!($name) => $file::$name(bench).await,)*
-                _ => anyhow::bail!("no item is called {name}"),
+                _ => anyhow::bail!("unknown item {name}"),
             }
         }
     };
@@ -63,20 +63,20 @@ items! {
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     // Item 23 is the drill `kill-during-operations`.
     let mut bench = Bench::start().await?;
-    let chosen = |number: u32| plan.rounds.is_none_or(|only| only as u32 == number);
+    let is_selected = |number: u32| plan.rounds.is_none_or(|only| only as u32 == number);
     let (mut passed, mut failed) = (0, Vec::new());
-    for (number, name) in ITEMS.iter().filter(|(number, _)| chosen(*number)) {
-        let begun = Instant::now();
+    for (number, name) in ITEMS.iter().filter(|(number, _)| is_selected(*number)) {
+        let started = Instant::now();
         let outcome = async {
-            let said = item(&mut bench, name).await?;
-            bench.back_to_normal().await.context("afterwards")?;
-            bench.verify().await.context("afterwards")?;
-            anyhow::Ok(said)
+            let summary = item(&mut bench, name).await?;
+            bench.back_to_normal().await.context("cannot reset the cluster")?;
+            bench.verify().await.context("cannot read the rows back")?;
+            anyhow::Ok(summary)
         };
         match outcome.await {
-            Ok(said) => {
+            Ok(summary) => {
                 passed += 1;
-                println!("PASS {number:2} {name} ({:.1?}) {said}", begun.elapsed());
+                println!("PASS {number:2} {name} ({:.1?}) {summary}", started.elapsed());
             }
             Err(e) => {
                 println!("FAIL {number:2} {name}: {e:#}");

@@ -1,4 +1,4 @@
-//! Servers return, and resume their role without a command.
+//! Items in which servers restart or reconnect, and rejoin the cluster automatically.
 
 use anyhow::{Context as _, Result, ensure};
 use stela_common::fs;
@@ -14,7 +14,7 @@ pub async fn a_restarted_follower_catches_up(b: &mut Bench) -> Result<String> {
     b.put("t", 40).await?;
     b.start_again(&follower).await?;
     let took = b.whole().await?;
-    Ok(format!("equal after {took:.1?}"))
+    Ok(format!("caught up after {took:.1?}"))
 }
 
 pub async fn the_same_tablet_restarts_twice(b: &mut Bench) -> Result<String> {
@@ -22,7 +22,7 @@ pub async fn the_same_tablet_restarts_twice(b: &mut Bench) -> Result<String> {
     b.restart(&tablet).await?;
     b.whole().await?;
     b.put("t", 10).await?;
-    // It is restarted again while it recovers.
+    // The second of these restarts interrupts the tablet's recovery.
     b.restart(&tablet).await?;
     b.restart(&tablet).await?;
     b.put("t", 10).await?;
@@ -30,15 +30,15 @@ pub async fn the_same_tablet_restarts_twice(b: &mut Bench) -> Result<String> {
     Ok(format!("fully replicated after {took:.1?}"))
 }
 
-/// The cases of OpenMLDB's recovery table: how the former leader or a follower is lost, what is written before it
-/// returns, and whether a snapshot was made. At the end all replicas are equal, and the returned one received little
-/// more than it had missed, not a whole copy.
+/// Runs the cases of OpenMLDB's recovery table, which differ in how the leader or a follower fails, what is written
+/// before it rejoins, and whether a snapshot is taken. In each case all replicas must converge, and the rejoining
+/// replica must receive little more than the entries that it missed, not a full copy.
 pub async fn a_return_costs_what_was_missed_and_no_more(b: &mut Bench) -> Result<String> {
-    let mut said = Vec::new();
-    // So many rows that a transfer of a whole copy would be noticed.
+    let mut results = Vec::new();
+    // Write enough rows that a full copy would exceed the byte limit below.
     b.put("t", 3_000).await?;
     b.whole().await?;
-    for (what, lost, leader, written, snapshot) in [
+    for (case, failure, fails_leader, written, snapshot) in [
         ("leader cut from nameservers, nothing written", Lost::Cut, true, 0, None),
         ("leader cut, written", Lost::Cut, true, 50, None),
         ("leader cut, written, snapshot of the new leader", Lost::Cut, true, 50, Some(When::After)),
@@ -56,15 +56,15 @@ pub async fn a_return_costs_what_was_missed_and_no_more(b: &mut Bench) -> Result
         ("follower cut", Lost::Cut, false, 50, None),
         ("follower killed, no snapshot", Lost::Killed, false, 50, None),
     ] {
-        let leads = b.leader("t", 0).await?;
-        let victim = if leader { leads } else { b.followers("t", 0).await?.remove(0) };
+        let leader = b.leader("t", 0).await?;
+        let victim = if fails_leader { leader } else { b.followers("t", 0).await?.remove(0) };
         let at = b.at(&victim)?;
         if snapshot == Some(When::Before) {
             make_snapshots(b).await?;
         }
-        match lost {
+        match failure {
             Lost::Cut => b.cut(at, Role::Nameserver, Flow::Hold)?,
-            // Clients still reach it, and send their next write to it.
+            // Clients can still reach the old leader, and send their next write to it.
             Lost::Alone => {
                 b.cut(at, Role::Nameserver, Flow::Hold)?;
                 b.cut(at, Role::Tablet, Flow::Cut)?;
@@ -72,34 +72,35 @@ pub async fn a_return_costs_what_was_missed_and_no_more(b: &mut Bench) -> Result
             }
             Lost::Killed => b.cluster.kill(at)?,
         }
-        if leader {
-            b.until_led_without("t", &victim).await.with_context(|| what.to_owned())?;
-        } else if lost == Lost::Killed {
-            b.until_alive("t", &victim, false).await.with_context(|| what.to_owned())?;
+        if fails_leader {
+            b.until_led_without("t", &victim).await.with_context(|| case.to_owned())?;
+        } else if failure == Lost::Killed {
+            b.until_alive("t", &victim, false).await.with_context(|| case.to_owned())?;
         }
         b.put("t", written).await?;
         if snapshot == Some(When::After) {
             make_snapshots(b).await?;
         }
         let before = b.net()?.received(at);
-        match lost {
+        match failure {
             Lost::Cut | Lost::Alone => b.cluster.heal().await?,
             Lost::Killed => b.start_again(&victim).await?,
         }
-        b.whole().await.with_context(|| what.to_owned())?;
+        b.whole().await.with_context(|| case.to_owned())?;
         let bytes = b.net()?.received(at) - before;
-        // The missed entries, heartbeats, permits and decisions. A whole copy has more than 3,000 rows.
-        ensure!(bytes < 120_000, "{what}: {bytes} bytes were sent");
-        said.push(format!("{what}: {bytes} B"));
+        // The limit allows for the missed entries, heartbeats, read permits and nameserver decisions. A full copy would
+        // contain more than 3,000 rows.
+        ensure!(bytes < 120_000, "{case}: {bytes} bytes were sent");
+        results.push(format!("{case}: {bytes} B"));
     }
-    Ok(said.join("; "))
+    Ok(results.join("; "))
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Lost {
-    /// It is cut off from the nameservers.
+    /// The tablet is cut off from the nameservers.
     Cut,
-    /// It is cut off from all servers.
+    /// The tablet is cut off from all servers, but not from clients.
     Alone,
     Killed,
 }
@@ -110,7 +111,7 @@ enum When {
     After,
 }
 
-/// Every leader makes a snapshot.
+/// Takes a snapshot on the leader of every partition of `t`.
 async fn make_snapshots(b: &Bench) -> Result<()> {
     for partition in b.partitions("t").await? {
         b.client.admin().make_snapshot(Bench::name("t"), partition.pid).await?;
@@ -119,12 +120,12 @@ async fn make_snapshots(b: &Bench) -> Result<()> {
 }
 
 pub async fn a_single_replica_leads_again(b: &mut Bench) -> Result<String> {
-    let only = b.leader("one", 0).await?;
-    b.cluster.kill(b.at(&only)?)?;
-    b.until("nobody leads it", || async { Ok(b.leader("one", 0).await?.is_empty()) }).await?;
-    b.start_again(&only).await?;
+    let tablet = b.leader("one", 0).await?;
+    b.cluster.kill(b.at(&tablet)?)?;
+    b.until("there is no leader", || async { Ok(b.leader("one", 0).await?.is_empty()) }).await?;
+    b.start_again(&tablet).await?;
     let took =
-        b.until("it leads again", || async { Ok(b.leader("one", 0).await? == only) }).await?;
+        b.until("the replica leads", || async { Ok(b.leader("one", 0).await? == tablet) }).await?;
     b.put("one", 10).await?;
     Ok(format!("after {took:.1?}"))
 }
@@ -142,7 +143,7 @@ pub async fn everything_dies_and_serves_again_by_itself(b: &mut Bench) -> Result
 
 pub async fn every_tablet_restarts_in_turn(b: &mut Bench) -> Result<String> {
     let rows = b.acknowledged_in("t") as u64;
-    b.until("the offsets count all rows", || async { Ok(offset(b).await? >= rows) }).await?;
+    b.until("the offsets cover all rows", || async { Ok(offset(b).await? >= rows) }).await?;
     let mut offsets = offset(b).await?;
     let tablets = b.cluster.of(Role::Tablet);
     for at in &tablets {
@@ -150,7 +151,7 @@ pub async fn every_tablet_restarts_in_turn(b: &mut Bench) -> Result<String> {
         b.restart(&endpoint).await?;
         b.put("t", 10).await?;
         b.whole().await?;
-        b.until("the offsets count them", || async { Ok(offset(b).await? >= offsets + 10) })
+        b.until("the offsets have grown", || async { Ok(offset(b).await? >= offsets + 10) })
             .await?;
         let now = offset(b).await?;
         ensure!(now == offsets + 10, "10 rows made the offsets grow by {}", now - offsets);
@@ -159,7 +160,7 @@ pub async fn every_tablet_restarts_in_turn(b: &mut Bench) -> Result<String> {
     Ok(format!("{} tablets", tablets.len()))
 }
 
-/// The sum of the leaders' offsets.
+/// Returns the sum of the leaders' offsets in table `t`.
 async fn offset(b: &Bench) -> Result<u64> {
     let partitions = b.partitions("t").await?;
     let leaders = partitions.iter().flat_map(|p| p.replicas.iter().find(|r| r.leader && r.alive));
@@ -169,20 +170,22 @@ async fn offset(b: &Bench) -> Result<u64> {
 pub async fn a_missing_directory_is_never_loaded_as_empty(b: &mut Bench) -> Result<String> {
     let victim = b.followers("t", 0).await?.remove(0);
     let at = b.at(&victim)?;
-    // Other tables may have their only replicas here, which must not be lost with the directory.
-    let holds_one = b.partitions("one").await?;
-    let holds_one = holds_one.iter().flat_map(|p| &p.replicas).any(|r| r.endpoint == victim);
+    // The tablet may hold the only replica of a partition of `one`. The directory is moved rather than deleted, so that
+    // this replica can be restored.
+    let holds_sole_replica = b.partitions("one").await?;
+    let holds_sole_replica =
+        holds_sole_replica.iter().flat_map(|p| &p.replicas).any(|r| r.endpoint == victim);
     b.cluster.kill(at)?;
     let dir = b.cluster.servers[at].dir.join("tables");
-    let aside = b.cluster.servers[at].dir.with_extension("aside");
-    fs::rename(&b.cluster.servers[at].dir, &aside)?;
-    ensure!(!dir.exists(), "the directory is still there");
+    let saved_dir = b.cluster.servers[at].dir.with_extension("aside");
+    fs::rename(&b.cluster.servers[at].dir, &saved_dir)?;
+    ensure!(!dir.exists(), "the directory still exists");
     b.put("t", 10).await?;
     b.start_again(&victim).await?;
-    if holds_one {
-        // A partition also reports that it waits while its tablet is down. Only the mark on its copy shows that the
-        // tablet has registered with the empty directory.
-        b.until("the loss of the only copy is reported", || async {
+    if holds_sole_replica {
+        // A partition also reports that it is waiting while its tablet is merely down. Only the `untrusted` flag of its
+        // replica proves that the tablet has registered with the empty directory.
+        b.until("the loss of the only replica is reported", || async {
             let partitions = b.partitions("one").await?;
             let lost = partitions.iter().find(|p| p.replicas.iter().any(|r| r.endpoint == victim));
             let lost = lost.context("the tablet holds no partition")?;
@@ -193,7 +196,7 @@ pub async fn a_missing_directory_is_never_loaded_as_empty(b: &mut Bench) -> Resu
         .await?;
         b.cluster.kill(at)?;
         fs::remove_dir_all(&b.cluster.servers[at].dir)?;
-        fs::rename(&aside, &b.cluster.servers[at].dir)?;
+        fs::rename(&saved_dir, &b.cluster.servers[at].dir)?;
         b.start_again(&victim).await?;
         elect_back(b, &victim).await?;
     }
@@ -201,15 +204,16 @@ pub async fn a_missing_directory_is_never_loaded_as_empty(b: &mut Bench) -> Resu
     Ok(format!("rebuilt from the others after {took:.1?}"))
 }
 
-/// R16: the tablet has registered with another disk since then (R14), so only an operator can decide that the old disk
-/// is back. The state of its copy, with its offset, is shown before it becomes leader again.
+/// Elects the tablet's replicas of `one` again after its original directory was restored. The tablet has registered
+/// with another disk in between, so its replicas are untrusted (R14) and only an operator can elect them (R16). Each
+/// replica must be listed as a candidate, with its offset, before the election.
 async fn elect_back(b: &Bench, endpoint: &str) -> Result<()> {
     let admin = b.client.admin();
     for partition in b.partitions("one").await? {
         if partition.replicas.iter().all(|r| r.endpoint != endpoint) {
             continue;
         }
-        b.until("its copy can be elected", || async {
+        b.until("the replica can be elected", || async {
             let shown = admin.candidates(DB, "one", partition.pid).await?;
             let row = shown.rows.first().context("no candidate is shown")?;
             if !(row.known && row.untrusted && row.offset > 0) {

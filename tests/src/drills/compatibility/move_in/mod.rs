@@ -1,14 +1,17 @@
-//! A table moves in from a running OpenMLDB ([stand-in](stela_stand_in)), with `stela openmldb follow`.
+//! Migrates a table from a running OpenMLDB ([stand-in](stela_stand_in)) with `stela openmldb follow`.
 //!
-//! The tablets have deleted their first binlogs, so the command begins with a copy of them. Many rows at once show how fast it
-//! is. Then programs write 1,000 rows in a second, and delete some. Meanwhile the partitions get other leaders twice, the command is killed and started again, and
-//! the table gets a column and an index. Another command asks the first one to compare the rows, and at the end to finish.
+//! The source tablets have deleted their oldest binlogs, so the command starts from a copy of their data directories. A
+//! burst of rows measures its throughput. Applications then make 1,000 changes per second, some of them deletes.
+//! Meanwhile the partition leaders change twice, the command is killed and restarted, and the table gains a column and
+//! an index. A second invocation asks the running command to compare the rows (`--compare`), and finally to finish
+//! (`--finish`).
 //!
-//! Before that, the command is used where it cannot succeed: without the copy, and with a new leader that lacks what the old
-//! one had sent. And it gets a table from snapshots that the leaders send.
+//! Before that, the drill runs the command in cases where it must fail, such as without the copy, or with a new leader
+//! that lacks entries which the old leader had sent. It also migrates a table from snapshots that the leaders send.
 //!
-//! Pass: it says so, and ends; every row that was not deleted is there once, none that was deleted, and nobody sends to the command any more.
-//! The writers have to pause for less than a second.
+//! Pass: in the failure cases, the command reports the cause and exits. After a migration, every row that was not
+//! deleted exists exactly once, no deleted row exists, and the source no longer replicates to the command. The writers
+//! must pause for less than a second.
 
 mod source;
 
@@ -26,17 +29,17 @@ use crate::cluster::{Cluster, Setup, stela};
 use crate::drills::{Outcome, Plan};
 
 const PER_SECOND: u64 = 1000;
-/// The changes before the copy.
+/// The number of changes that are made before the copy or snapshot is taken.
 const BEFORE: u64 = 3000;
-/// The rows that are put at once.
+/// The number of rows in the burst that measures throughput.
 const AT_ONCE: u64 = 10_000;
-/// The shortest pause between changes.
+/// The shortest sleep between changes.
 const PAUSE: Duration = Duration::from_millis(10);
-/// How long the writers may have to wait for the end.
+/// The maximum time that the writers may have to wait for the cutover.
 const LONGEST_PAUSE: Duration = Duration::from_secs(1);
-/// What the command says about a table whose rows are right.
+/// The text that the command prints for a table whose rows match the source.
 const COMPARED: &str = "rows so far: counted and compared";
-/// How long the command may take to notice what is wrong.
+/// The maximum time for the command to catch up or to detect a problem.
 const NOTICED: Duration = Duration::from_secs(90);
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
@@ -50,14 +53,14 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let mut follow = Process::new(log);
     let command = follow_command(&cluster, &source, Some(&copy));
     follow.launch(command()?)?;
-    timeout(NOTICED, source.caught_up()).await.context("nobody follows")?;
-    let began = Instant::now();
+    timeout(NOTICED, source.caught_up()).await.context("follow did not start replicating")?;
+    let started = Instant::now();
     (0..AT_ONCE).try_for_each(|_| source.put())?;
-    timeout(NOTICED, source.caught_up()).await.context("it does not catch up")?;
-    println!("it can take {:.0} rows per second", AT_ONCE as f64 / began.elapsed().as_secs_f64());
+    timeout(NOTICED, source.caught_up()).await.context("follow did not catch up")?;
+    println!("throughput: {:.0} rows per second", AT_ONCE as f64 / started.elapsed().as_secs_f64());
 
     let seconds = plan.seconds.unwrap_or(30);
-    let (began, mut done, mut compared) = (Instant::now(), 0, None);
+    let (started, mut done, mut compared) = (Instant::now(), 0, None);
     let mut events =
         [1, 2, 3].map(|part| part * seconds * PER_SECOND / 4).into_iter().zip(1..).peekable();
     while done < seconds * PER_SECOND {
@@ -66,12 +69,11 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         if let Some((_, event)) = events.next_if(|(at, _)| *at == done) {
             println!(
                 "after {:.1?}: {}",
-                began.elapsed(),
-                ["", "other leaders", "kill -9", "other leaders, and a column and an index more"]
-                    [event]
+                started.elapsed(),
+                ["", "leader change", "kill -9", "leader change, new column and new index"][event]
             );
             if event == 2 {
-                follow.kill().context("follow has ended")?;
+                follow.kill().context("follow has already exited")?;
                 follow.launch(command()?)?;
             } else {
                 source.has_note = event == 3;
@@ -86,30 +88,31 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         if done == seconds * PER_SECOND / 2 - 1
             && let Some(compared) = compared.take()
         {
-            let output = timeout(NOTICED, compared).await.context("nothing is compared")???;
+            let output = timeout(NOTICED, compared).await.context("--compare timed out")???;
             let printed = String::from_utf8_lossy(&output.stdout);
             ensure!(output.status.success() && printed.contains(COMPARED), "--compare: {output:?}");
             print!("--compare: {printed}");
         }
-        let ahead = Duration::from_millis(done * 1000 / PER_SECOND).saturating_sub(began.elapsed());
+        let ahead =
+            Duration::from_millis(done * 1000 / PER_SECOND).saturating_sub(started.elapsed());
         if ahead > PAUSE {
             sleep(ahead).await;
         }
     }
 
-    // As the manual says, the writers stop when the table is compared and not behind.
-    let began = Instant::now();
+    // As the manual instructs, the writers stop once the table has been compared and has no replication lag.
+    let started = Instant::now();
     while !follow
         .printed()
         .rsplit("receives the logs")
         .next()
         .is_some_and(|last| last.contains(COMPARED))
     {
-        ensure!(began.elapsed() < NOTICED, "nothing is compared:\n{}", follow.tail());
+        ensure!(started.elapsed() < NOTICED, "no comparison was reported:\n{}", follow.tail());
         source.change()?;
         sleep(PAUSE).await;
     }
-    timeout(NOTICED, source.caught_up()).await.context("the changes do not arrive")?;
+    timeout(NOTICED, source.caught_up()).await.context("follow did not catch up")?;
     (0..PER_SECOND / 100).try_for_each(|_| source.change())?;
     let stopped = Instant::now();
     let mut finish = command()?;
@@ -121,14 +124,19 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let found = source.compare(&cluster).await?;
     let receivers = source.receivers();
     println!(
-        "{} rows, {} missing, {} too many; {receivers} partitions are still sent",
+        "{} rows, {} missing, {} unexpected; {receivers} partitions are still replicated",
         found.rows, found.missing, found.too_many
     );
-    let good = output.status.success() && found.missing + found.too_many == 0 && receivers == 0;
-    Ok(if good && (!plan.times || paused < LONGEST_PAUSE) { Outcome::Pass } else { Outcome::Fail })
+    let passed = output.status.success() && found.missing + found.too_many == 0 && receivers == 0;
+    Ok(if passed && (!plan.times || paused < LONGEST_PAUSE) {
+        Outcome::Pass
+    } else {
+        Outcome::Fail
+    })
 }
 
-/// Without a copy, the leaders send their snapshots. The command is killed while it gets them.
+/// Migrates a table without a copy, from snapshots that the leaders send. The command is killed and restarted during
+/// the transfer.
 async fn fetched(cluster: &Cluster, seed: u64) -> Result<()> {
     let mut source = Source::start("levels", seed).await?;
     (0..BEFORE).try_for_each(|_| source.change())?;
@@ -142,31 +150,33 @@ async fn fetched(cluster: &Cluster, seed: u64) -> Result<()> {
     };
     let mut follow = Process::new(log);
     follow.launch(fetch()?)?;
-    let began = Instant::now();
+    let started = Instant::now();
     while source.paused() == 0 {
-        ensure!(began.elapsed() < NOTICED, "nothing is fetched:\n{}", follow.tail());
+        ensure!(started.elapsed() < NOTICED, "no snapshot was fetched:\n{}", follow.tail());
         sleep(Duration::from_millis(1)).await;
     }
-    follow.kill().context("follow has ended")?;
+    follow.kill().context("follow has already exited")?;
     (0..PER_SECOND).try_for_each(|_| source.change())?;
     follow.launch(fetch()?)?;
-    timeout(NOTICED, source.caught_up()).await.context("nobody follows after a snapshot")?;
+    timeout(NOTICED, source.caught_up())
+        .await
+        .context("follow did not catch up after a snapshot")?;
     (0..PER_SECOND).try_for_each(|_| source.change())?;
     let mut finish = fetch()?;
     let output = tokio::task::spawn_blocking(move || finish.arg("--finish").output()).await??;
     print!("{}{}", follow.printed(), String::from_utf8_lossy(&output.stderr));
     let found = source.compare(cluster).await?;
-    println!("from snapshots: {found:?}, {} partitions without new ones", source.paused());
+    println!("from snapshots: {found:?}, {} partitions with snapshots paused", source.paused());
     ensure!(
         output.status.success() && found.missing + found.too_many + source.paused() == 0,
-        "it ended with {}",
+        "the migration failed; --finish exited with {}",
         output.status
     );
     ensure!(std::fs::read_dir(&dir)?.next().is_none(), "snapshots are left in {}", dir.display());
     Ok(())
 }
 
-/// Makes the command that follows a cluster.
+/// Returns a closure that builds the `stela openmldb follow` command for `source`.
 fn follow_command<'a>(
     cluster: &'a Cluster,
     source: &Source,
@@ -181,7 +191,8 @@ fn follow_command<'a>(
     }
 }
 
-/// What cannot succeed is said, and OpenMLDB need not keep its logs for it.
+/// Checks that the command reports each case in which it cannot succeed, and that OpenMLDB does not have to retain its
+/// binlogs afterwards.
 async fn troubles(cluster: &Cluster, seed: u64) -> Result<()> {
     let mut source = Source::start("alarms", seed).await?;
     let (log, copy) = (cluster.root().join("troubles.log"), cluster.root().join("alarms"));
@@ -193,49 +204,53 @@ async fn troubles(cluster: &Cluster, seed: u64) -> Result<()> {
 
     let command = follow_command(cluster, &source, Some(&copy));
     follow.launch(command()?)?;
-    timeout(NOTICED, source.caught_up()).await.context("nobody follows")?;
+    timeout(NOTICED, source.caught_up()).await.context("follow did not start replicating")?;
     follow.signal(Signal::INT)?;
     ended(&mut follow, 130, "interrupted").await?;
     ensure!(source.receivers() == 0, "OpenMLDB keeps its logs after an interruption");
 
     follow.launch(command()?)?;
     (0..PER_SECOND).try_for_each(|_| source.change())?;
-    timeout(NOTICED, source.caught_up()).await.context("nobody follows any more")?;
-    follow.kill().context("follow has ended")?;
-    let listen = source.receiver().context("a command that was killed is still added")?;
+    timeout(NOTICED, source.caught_up()).await.context("follow did not resume")?;
+    follow.kill().context("follow has already exited")?;
+    let listen = source.receiver().context("a killed command must remain registered")?;
     let mut release = stela()?;
     release.args(["openmldb", "release", "--from", &source.addresses(), "--listen", &listen]);
     let released = tokio::task::spawn_blocking(move || release.status()).await??;
     ensure!(released.success() && source.receivers() == 0, "OpenMLDB keeps its logs: {released}");
 
     follow.launch(command()?)?;
-    timeout(NOTICED, source.caught_up()).await.context("nobody follows after a kill")?;
+    timeout(NOTICED, source.caught_up()).await.context("follow did not resume after a kill")?;
     cluster.client().await?.drop_table("plant", "alarms").await?;
     (0..PER_SECOND).try_for_each(|_| source.change())?;
     ended(&mut follow, 1, "dropped in Stela").await?;
-    ensure!(source.receivers() == 0, "OpenMLDB keeps its logs for a table that is not there");
+    ensure!(source.receivers() == 0, "OpenMLDB keeps its logs for a dropped table");
 
     follow.launch(command()?)?;
-    timeout(NOTICED, source.caught_up()).await.context("nobody follows after a drop")?;
+    timeout(NOTICED, source.caught_up()).await.context("follow did not resume after a drop")?;
     source.change_leaders(5);
     ended(&mut follow, 1, "does not have them").await?;
-    ensure!(source.receivers() == 0, "OpenMLDB keeps its logs for a table that is given up");
+    ensure!(source.receivers() == 0, "OpenMLDB keeps its logs for an abandoned table");
     Ok(())
 }
 
-/// Waits until the command ends with this status, and has said this.
-async fn ended(follow: &mut Process, status: i32, said: &str) -> Result<()> {
-    let began = Instant::now();
+/// Waits for the command to exit, and checks its exit status and that its output contains `message`.
+async fn ended(follow: &mut Process, status: i32, message: &str) -> Result<()> {
+    let started = Instant::now();
     let ended = loop {
         match follow.ended() {
             Some(ended) => break ended,
-            None => ensure!(began.elapsed() < NOTICED, "it goes on:\n{}", follow.tail()),
+            None => ensure!(started.elapsed() < NOTICED, "follow did not exit:\n{}", follow.tail()),
         }
         sleep(Duration::from_millis(50)).await;
     };
     follow.release();
-    let fits = ended.code() == Some(status) && follow.printed().contains(said);
-    ensure!(fits, "it ended with {ended}, and did not say {said:?}:\n{}", follow.tail());
-    println!("it said in time: {said:?}");
+    let is_expected = ended.code() == Some(status) && follow.printed().contains(message);
+    ensure!(
+        is_expected,
+        "follow exited with {ended}; expected status {status} and {message:?}:\n{}",
+        follow.tail()
+    );
+    println!("follow reported in time: {message:?}");
     Ok(())
 }

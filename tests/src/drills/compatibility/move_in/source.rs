@@ -1,4 +1,4 @@
-//! The cluster of OpenMLDB, and the rows that its table should have.
+//! The source of the migration: a stand-in OpenMLDB cluster with one table.
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
@@ -22,21 +22,21 @@ use crate::cluster::Cluster;
 const TID: u32 = 7;
 const PARTITIONS: u32 = 4;
 const KEYS: u32 = 500;
-/// One of so many changes is a delete.
+/// On average, one in this many changes is a delete.
 const DELETES: u32 = 40;
 
-/// The cluster of OpenMLDB, and the rows that it should have.
+/// A stand-in OpenMLDB cluster, and the rows that its table is expected to contain.
 pub(super) struct Source {
     name: &'static str,
     random: StdRng,
     nameservers: [Nameserver; 2],
     tablets: [Tablet; 2],
-    /// The tablet that leads.
+    /// The index of the tablet that leads all partitions.
     leader: usize,
     terms: Vec<Vec<Term>>,
     rows: BTreeMap<u32, Vec<i64>>,
     next: i64,
-    /// A column was added.
+    /// Whether the column `note` and its index have been added.
     pub(super) has_note: bool,
 }
 
@@ -48,12 +48,12 @@ pub(super) struct Compared {
 }
 
 impl Source {
-    /// Its nameservers.
+    /// Returns the comma-separated addresses of the nameservers.
     pub(super) fn addresses(&self) -> String {
         self.nameservers.each_ref().map(Nameserver::address).join(",")
     }
 
-    /// Waits until somebody has the whole log of every partition.
+    /// Waits until every partition has a replica, and all replicas have acknowledged the entire log.
     pub(super) async fn caught_up(&self) {
         for pid in 0..PARTITIONS {
             self.tablets[self.leader].caught_up(TID, pid).await;
@@ -67,7 +67,7 @@ impl Source {
         let source = Self {
             name,
             random: StdRng::seed_from_u64(seed),
-            // The first one does not lead.
+            // The first nameserver is not the leader.
             nameservers: [Nameserver::start().await?, Nameserver::start().await?],
             tablets: [tablet().await?, tablet().await?],
             leader: 0,
@@ -123,7 +123,7 @@ impl Source {
         }]);
     }
 
-    /// Puts a row, or deletes those of a key.
+    /// Puts a row, or deletes all rows of a key.
     pub(super) fn change(&mut self) -> Result<()> {
         if !self.random.random_ratio(1, DELETES) {
             return self.put();
@@ -144,11 +144,11 @@ impl Source {
         Ok(())
     }
 
-    /// The `table_meta.txt` of a partition.
+    /// Returns the contents of a partition's `table_meta.txt`.
     fn meta(&self, pid: u32) -> String {
-        let place = "partition_meta { endpoint: \"a:1\" is_leader: true }";
+        let replica_meta = "partition_meta { endpoint: \"a:1\" is_leader: true }";
         let partitions =
-            (0..PARTITIONS).map(|pid| format!("table_partition {{ pid: {pid} {place} }}\n"));
+            (0..PARTITIONS).map(|pid| format!("table_partition {{ pid: {pid} {replica_meta} }}\n"));
         let partitions: String = partitions.collect();
         format!(
             "tid: {TID}\npid: {pid}\ndb: \"plant\"\nname: \"{}\"\n\
@@ -159,20 +159,20 @@ impl Source {
         )
     }
 
-    /// The tablet makes snapshots and deletes its binlogs.
+    /// Makes the leader take snapshots and delete its binlogs.
     pub(super) fn trim(&self) {
         for pid in 0..PARTITIONS {
             self.tablets[self.leader].trim(TID, pid);
         }
     }
 
-    /// How many partitions have no new snapshots.
+    /// Returns the number of partitions whose snapshots are paused for a transfer.
     pub(super) fn paused(&self) -> usize {
         let leader = &self.tablets[self.leader];
         (0..PARTITIONS).filter(|pid| leader.is_paused(TID, *pid)).count()
     }
 
-    /// Copies the data directories. Then the tablet deletes its binlogs.
+    /// Copies the leader's data directories to `to`, and then makes the leader delete its binlogs.
     pub(super) fn copy(&self, to: &Path) -> Result<()> {
         for pid in 0..PARTITIONS {
             let dir = to.join(format!("{TID}_{pid}"));
@@ -196,12 +196,12 @@ impl Source {
         self.show();
     }
 
-    /// To whom the first partition is sent.
+    /// Returns the address to which the first partition is replicated, if any.
     pub(super) fn receiver(&self) -> Option<String> {
         self.tablets[self.leader].replicas(TID, 0).into_iter().next()
     }
 
-    /// How many partitions are sent to somebody.
+    /// Returns the number of partitions that are being replicated to a receiver.
     pub(super) fn receivers(&self) -> usize {
         let leader = &self.tablets[self.leader];
         (0..PARTITIONS).filter(|pid| !leader.replicas(TID, *pid).is_empty()).count()
@@ -211,10 +211,10 @@ impl Source {
         let client = cluster.client().await?;
         let table = client.table("plant", self.name).await?;
         let indexes = table.schema().live_indexes().count();
-        ensure!(indexes == 1 + usize::from(self.has_note), "it has {indexes} indexes");
-        let mut left: BTreeMap<i64, bool> =
+        ensure!(indexes == 1 + usize::from(self.has_note), "the table has {indexes} indexes");
+        let mut expected: BTreeMap<i64, bool> =
             self.rows.values().flatten().map(|n| (*n, false)).collect();
-        let mut found = Compared { rows: left.len(), missing: 0, too_many: 0 };
+        let mut found = Compared { rows: expected.len(), missing: 0, too_many: 0 };
         for pid in 0..PARTITIONS {
             let mut cursor = Bytes::new();
             loop {
@@ -223,7 +223,7 @@ impl Source {
                     let Some(Value::BigInt(n)) = table.decode(value)?.into_iter().next() else {
                         bail!("a row without a number");
                     };
-                    match left.get_mut(&n) {
+                    match expected.get_mut(&n) {
                         Some(seen) if !*seen => *seen = true,
                         _ => found.too_many += 1,
                     }
@@ -234,22 +234,23 @@ impl Source {
                 }
             }
         }
-        found.missing = left.values().filter(|seen| !**seen).count();
+        found.missing = expected.values().filter(|seen| !**seen).count();
         Ok(found)
     }
 }
 
-/// A row of OpenMLDB with a number and a short text, and a note if there is such a column.
+/// Encodes a row in OpenMLDB's format: a number, a short string and, if `has_note` is set, a note.
 fn row(number: i64, text: &str, has_note: bool) -> Result<Vec<u8>> {
-    let (version, nulls, begin) =
+    let (version, nulls, string_offset) =
         if has_note { (2, 0b1111_1000, 24) } else { (1, 0b1111_1100, 16) };
-    let size = u8::try_from(text.len())?.checked_add(begin).context("the text is too long")?;
+    let size =
+        u8::try_from(text.len())?.checked_add(string_offset).context("the text is too long")?;
     let mut row = vec![1, version, size, 0, 0, 0, nulls];
     row.extend(number.to_le_bytes());
     if has_note {
         row.extend((-number).to_le_bytes());
     }
-    row.push(begin);
+    row.push(string_offset);
     row.extend(text.as_bytes());
     Ok(row)
 }

@@ -1,9 +1,10 @@
-//! `stela openmldb follow` migrates a table from a [stand-in](stela_stand_in) whose history comes from a seed:
-//! restarts, leader changes, lost log tails, slow loading, snapshots, index builds and drops, truncation, and interruptions of
-//! the command, in any order. Each round is one seed, from `--seed` on.
+//! `stela openmldb follow` migrates a table from a [stand-in](stela_stand_in) whose history is generated from a seed:
+//! restarts, leader changes, lost log tails, slow loading, snapshots, index builds and drops, truncation, and
+//! interruptions of the command, in any order. Each round runs one seed, starting at `--seed`.
 //!
-//! Pass: the command either ends with exactly the source's rows and indexes, or exits with an error that names the table. It
-//! may do the latter only if the source has lost something. After its exit, the source keeps no log for it.
+//! Pass: the command either finishes with exactly the source's rows and indexes, or exits with an error that names the
+//! table. An error is allowed only if the source has lost data. After the command exits, the source retains no log for
+//! it.
 
 mod source;
 
@@ -26,7 +27,7 @@ use crate::cluster::{Cluster, Setup, stela};
 use crate::drills::{Outcome, Plan};
 
 const DEFAULT_SEEDS: usize = 500;
-/// The most clusters that run seeds concurrently. A seed mostly waits.
+/// The maximum number of clusters that run seeds concurrently. A seed spends most of its time waiting.
 const MAX_CLUSTERS: usize = 12;
 const EXIT_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -57,7 +58,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     Ok(if count(None) == 0 { Outcome::Pass } else { Outcome::Fail })
 }
 
-/// Draws an event. In half of the seeds, the source loses nothing.
+/// Draws a random event. Events that lose data require `may_lose`, which is set for half of the seeds.
 fn draw(random: &mut StdRng, may_lose: bool) -> Event {
     let lost = if may_lose && random.random() { random.random_range(1..6) } else { 0 };
     match random.random_range(0..40) {
@@ -77,7 +78,7 @@ async fn migrate(cluster: &Cluster, seed: u64) -> Result<bool> {
     let mut source = Source::start(1 + (seed % 1_000_000) as u32, &mut random).await?;
     let (dir, password) = (home.path().join("files"), home.path().join("password"));
     fs::write(&password, format!("{}\n", LOGIN.1))?;
-    // The source has a past: its terms have risen and fallen.
+    // Give the source a history in which its terms have both risen and fallen.
     for event in
         [Event::Write, Event::ChangeLeader(0), Event::Write, Event::Restart(0), Event::Write]
     {
@@ -93,7 +94,7 @@ async fn migrate(cluster: &Cluster, seed: u64) -> Result<bool> {
         }
     };
     let from = source.nameserver.address().to_owned();
-    let command = |more: &[&str]| {
+    let command = |extra_args: &[&str]| {
         let mut command = stela()?;
         command.args([
             "openmldb",
@@ -109,7 +110,7 @@ async fn migrate(cluster: &Cluster, seed: u64) -> Result<bool> {
             .arg(&password)
             .args(["--nameservers", cluster.nameservers()])
             .args(&base)
-            .args(more);
+            .args(extra_args);
         anyhow::Ok(command)
     };
     let mut follow = Process::new(home.path().join("follow.log"));
@@ -118,7 +119,7 @@ async fn migrate(cluster: &Cluster, seed: u64) -> Result<bool> {
     let (may_lose, mut events) = (random.random(), Vec::new());
     let mut launches = 1;
     for _ in 0..random.random_range(4..12) {
-        // An event meets a command that has caught up, or one that is in the middle of its work.
+        // The event occurs either after the command has caught up, or while it is still working.
         let pause =
             Duration::from_millis(if random.random() { 2500 } else { random.random_range(0..300) });
         let _ = timeout(pause, source.caught_up()).await;
@@ -152,37 +153,37 @@ async fn migrate(cluster: &Cluster, seed: u64) -> Result<bool> {
         }
     })
     .await;
-    // Until the source has collected its deleted rows, they can hide truncated ones from the count.
+    // Until the source has garbage-collected its deleted rows, they can hide truncated rows from the count.
     source.collect_garbage();
     let mut finish = Process::new(home.path().join("finish.log"));
-    let has_ended = follow.ended().is_some();
-    if !has_ended {
+    let has_exited = follow.ended().is_some();
+    if !has_exited {
         finish.launch(command(&["--finish"])?)?;
     }
     sleep(Duration::from_millis(random.random_range(0..1000))).await;
     source.finish_loading();
     let status = exit(&mut follow).await.with_context(|| format!("{events:?}"))?;
-    if !has_ended {
+    if !has_exited {
         exit(&mut finish).await?;
     }
-    let judged = judge(cluster, &source, status, &follow.printed()).await;
-    judged
+    let verdict = judge(cluster, &source, status, &follow.printed()).await;
+    verdict
         .with_context(|| format!("{events:?}, {status}\n{}{}", follow.printed(), finish.printed()))
 }
 
-/// Whether each of the launches has taken the lease.
+/// Returns whether each of the `launches` invocations has acquired the lease.
 fn is_receiving(follow: &Process, launches: usize) -> bool {
     follow.printed().matches("receives the logs").count() >= launches
 }
 
 async fn exit(process: &mut Process) -> Result<ExitStatus> {
-    let began = Instant::now();
+    let started = Instant::now();
     loop {
         if let Some(status) = process.ended() {
             process.release();
             return Ok(status);
         }
-        ensure!(began.elapsed() < EXIT_TIMEOUT, "the command does not end:\n{}", process.tail());
+        ensure!(started.elapsed() < EXIT_TIMEOUT, "the command did not exit:\n{}", process.tail());
         sleep(POLL_INTERVAL).await;
     }
 }
@@ -219,7 +220,7 @@ async fn judge(
     stored.sort_unstable();
     ensure!(
         stored.iter().eq(&source.rows()),
-        "{} rows are stored, and the source has {} or others",
+        "the {} stored rows differ from the {} rows of the source",
         stored.len(),
         source.rows().len()
     );

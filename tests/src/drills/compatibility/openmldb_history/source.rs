@@ -19,18 +19,19 @@ pub(super) const DB: &str = "plant";
 pub(super) const LOGIN: (&str, &str) = ("mover", "password-of-the-source");
 const PARTITIONS: u32 = 2;
 const KEYS: u32 = 12;
-/// The position of the row's number in its bytes.
+/// The byte offset of the number within an encoded row.
 const NUMBER_AT: usize = 7;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Event {
     Write,
-    /// A leader restarts with a lower term, loses this many entries, and is loading until the next write.
+    /// A leader restarts with a lower term and loses this many entries. It stays in the loading state until the next
+    /// event that is not a restart.
     Restart(usize),
-    /// The other tablet leads, and lacks this many entries.
+    /// The other tablet becomes the leader, and lacks this many entries.
     ChangeLeader(usize),
     Snapshot,
-    /// An index is built, or the one that was built is dropped.
+    /// The second index is built, or dropped if it exists.
     ToggleIndex,
     Truncate,
     DropTable,
@@ -41,12 +42,12 @@ pub(super) struct Source {
     tid: u32,
     pub(super) nameserver: Nameserver,
     tablets: [Tablet; 2],
-    /// For each partition, the tablet that leads it, and its terms.
+    /// The index of the leader tablet and the term history of each partition.
     partitions: Vec<(usize, Vec<Term>)>,
     indexes_built: u32,
     pub(super) has_second_index: bool,
     pub(super) is_dropped: bool,
-    /// An event may have removed rows or logs that the migration had received or needed.
+    /// Whether an event may have removed rows or logs that the migration had received or still needed.
     pub(super) is_lossy: bool,
     next_number: i64,
 }
@@ -94,7 +95,7 @@ impl Source {
         ).replace('\'', "\"")
     }
 
-    /// Makes the nameserver report the present state. It omits dropped indexes.
+    /// Makes the nameserver report the current state of the table. Dropped indexes are omitted.
     fn publish(&self) {
         let column = |name: &str, kind| ColumnInfo {
             name: name.into(),
@@ -186,7 +187,7 @@ impl Source {
         self.publish();
     }
 
-    /// Puts a row, or deletes those of a key.
+    /// Puts a row, or deletes all rows of a key.
     fn write(&mut self, random: &mut StdRng) {
         let key = random.random_range(0..KEYS);
         let (pid, text) = (key % PARTITIONS, format!("key{key}"));
@@ -212,14 +213,14 @@ impl Source {
             .for_each(|pid| self.leader(pid).collect_garbage(self.tid, pid));
     }
 
-    /// Waits until a replica has acknowledged every log.
+    /// Waits until the log of every partition has been acknowledged by a replica.
     pub(super) async fn caught_up(&self) {
         for pid in (0..PARTITIONS).filter(|_| !self.is_dropped) {
             self.leader(pid).caught_up(self.tid, pid).await;
         }
     }
 
-    /// Writes the data directories of the leaders.
+    /// Writes a copy of the leaders' data directories to `to`.
     pub(super) fn copy(&self, to: &Path) -> Result<()> {
         for pid in 0..PARTITIONS {
             let dir = to.join(format!("{}_{pid}", self.tid));
@@ -231,7 +232,7 @@ impl Source {
         Ok(())
     }
 
-    /// The numbers of the rows that the table has.
+    /// Returns the numbers of the table's current rows.
     pub(super) fn rows(&self) -> BTreeSet<i64> {
         let puts = (0..PARTITIONS)
             .filter(|_| !self.is_dropped)

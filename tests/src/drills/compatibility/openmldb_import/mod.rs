@@ -1,8 +1,8 @@
-//! Tables of OpenMLDB are imported from its files: first [samples], then a larger one. Its import is killed again and again,
-//! and so is the tablet that leads most of the table. Some rows are equal, some have the same key and time, and some are
-//! deleted.
+//! Imports OpenMLDB tables from their files: first the [samples], then a larger generated table. The large import is
+//! killed repeatedly, and the tablet that leads most of the table's partitions is killed once. The data includes
+//! identical rows, rows with the same key and timestamp, and deletes.
 //!
-//! Pass: the cluster has the rows that stand in the files, each as often as there, and those with the same key and time in
+//! Pass: the cluster contains each row exactly as often as the files do, and rows with the same key and timestamp keep
 //! their order.
 
 mod samples;
@@ -28,23 +28,21 @@ use crate::workload::{DB, await_whole, busiest_leader};
 const ROWS: usize = 40_000;
 const KEYS: usize = 2_000;
 const PARTITIONS: u32 = 2;
-/// The import is killed so often at most. Then it gets the time that it needs.
+/// The maximum number of times that the import is killed. It then runs to completion.
 const KILLS: usize = 4;
 /// How long the import runs between two counts of its rows.
 const RUN_BETWEEN_COUNTS: Duration = Duration::from_millis(20);
 const WHOLE: Duration = Duration::from_secs(60);
 const BEGIN: u64 = 1_700_000_000_000;
 
-/// The numbers of the rows of each key and time, in the order of their insertion.
+/// The row numbers for each key and timestamp, in insertion order.
 type Rows = BTreeMap<(String, u64), Vec<i64>>;
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let mut random = StdRng::seed_from_u64(plan.seed);
     let mut cluster = Cluster::start(&Setup::default()).await?;
-    let (samples, wrong_samples) = samples::check(&cluster).await?;
-    println!(
-        "{samples} samples were imported, and {wrong_samples} give other rows than they should"
-    );
+    let (samples, failed_samples) = samples::check(&cluster).await?;
+    println!("{samples} samples were imported, and {failed_samples} have unexpected rows");
     let dir = cluster.root().join("openmldb");
     let expected = write(&dir, &mut random)?;
     let count = |rows: &Rows| rows.values().map(Vec::len).sum::<usize>();
@@ -55,17 +53,18 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         import.args(["openmldb", "import", "--nameservers", cluster.nameservers()]).arg(&dir);
         let mut import = import.kill_on_drop(true).spawn()?;
         let before = killed_at.last().copied().unwrap_or(0);
-        let enough = before + random.random_range(1..ROWS / 4);
+        let kill_threshold = before + random.random_range(1..ROWS / 4);
         let status = loop {
             if let Some(status) = import.try_wait()? {
                 break Some(status);
             }
             if killed_at.len() < KILLS {
-                // The import is suspended while its rows are counted, or a fast one would end before it is killed.
+                // Suspend the import while its rows are counted. Otherwise a fast import could finish before it is
+                // killed.
                 signal(&import, Signal::STOP)?;
-                let there = stored(&client).await.map_or(0, |rows| count(&rows));
-                if (enough..count(&expected)).contains(&there) {
-                    killed_at.push(there);
+                let imported = stored(&client).await.map_or(0, |rows| count(&rows));
+                if (kill_threshold..count(&expected)).contains(&imported) {
+                    killed_at.push(imported);
                     import.kill().await?;
                     break None;
                 }
@@ -74,12 +73,12 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
             tokio::time::sleep(RUN_BETWEEN_COUNTS).await;
         };
         if let Some(status) = status {
-            ensure!(status.success(), "the import ended with {status}");
+            ensure!(status.success(), "the import exited with {status}");
             break;
         }
         if killed_at.len() == KILLS / 2 {
             let (leader, _) = busiest_leader(&client, "moved").await?;
-            let at = cluster.find(&leader).context("a tablet that is not ours")?;
+            let at = cluster.find(&leader).context("unknown tablet")?;
             cluster.kill(at)?;
             cluster.launch(at)?;
         }
@@ -87,13 +86,21 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     await_whole(&client, WHOLE).await?;
     let found = stored(&client).await?;
     println!("{} rows; the import was killed when it had stored {killed_at:?}", count(&found));
-    let wrong = expected.iter().find(|(place, rows)| found.get(place) != Some(rows));
-    if let Some((place, rows)) = wrong {
-        println!("{place:?} should have the rows {rows:?}, and has {:?}", found.get(place));
+    let mismatch =
+        expected.iter().find(|(key_and_time, rows)| found.get(key_and_time) != Some(rows));
+    if let Some((key_and_time, rows)) = mismatch {
+        println!(
+            "{key_and_time:?} should have the rows {rows:?}, and has {:?}",
+            found.get(key_and_time)
+        );
     }
-    let is_whole = wrong.is_none() && found.len() == expected.len() && wrong_samples == 0;
-    println!("{} rows were expected: {}", count(&expected), if is_whole { "PASS" } else { "FAIL" });
-    Ok(if !is_whole {
+    let is_complete = mismatch.is_none() && found.len() == expected.len() && failed_samples == 0;
+    println!(
+        "{} rows were expected: {}",
+        count(&expected),
+        if is_complete { "PASS" } else { "FAIL" }
+    );
+    Ok(if !is_complete {
         Outcome::Fail
     } else if killed_at.len() >= KILLS / 2 {
         Outcome::Pass
@@ -104,10 +111,10 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
 
 fn signal(import: &Child, signal: Signal) -> Result<()> {
     let pid = import.id().and_then(|id| Pid::from_raw(id.try_into().ok()?));
-    Ok(kill_process(pid.context("the import has ended")?, signal)?)
+    Ok(kill_process(pid.context("the import has exited")?, signal)?)
 }
 
-/// Writes the files. Returns the rows that stand in them.
+/// Writes the OpenMLDB files, and returns the rows that an import must produce.
 fn write(dir: &std::path::Path, random: &mut StdRng) -> Result<Rows> {
     let column = |name: &str, kind| Column { name: name.into(), kind, not_null: false };
     let columns = vec![column("name", Kind::Text), column("number", Kind::BigInt)];
@@ -124,7 +131,7 @@ fn write(dir: &std::path::Path, random: &mut StdRng) -> Result<Rows> {
     for pid in 0..PARTITIONS {
         let mut writer = Writer::new(dir, &table, pid)?;
         for number in 0..ROWS {
-            // One key has many rows with the same time.
+            // One hot key has many rows with the same timestamp.
             let is_hot = random.random_bool(0.0005);
             let key = if is_hot { 0 } else { random.random_range(1..KEYS) };
             let name = format!("{pid} {key}");
@@ -135,8 +142,8 @@ fn write(dir: &std::path::Path, random: &mut StdRng) -> Result<Rows> {
             let (time, number) =
                 (if is_hot { BEGIN } else { BEGIN + number as u64 }, number as i64);
             let fields = [Field::Text(Bytes::from(name.clone())), Field::BigInt(number)];
-            let equal = if random.random_bool(0.01) { 2 } else { 1 };
-            for _ in 0..equal {
+            let copies = if random.random_bool(0.01) { 2 } else { 1 };
+            for _ in 0..copies {
                 writer.put(time, &fields)?;
                 rows.entry((name.clone(), time)).or_default().push(number);
             }
@@ -160,7 +167,7 @@ async fn stored(client: &Client) -> Result<Rows> {
             for (_, time, value) in page.rows {
                 let [Value::Varchar(name), Value::BigInt(number)] = &table.decode(&value)?[..]
                 else {
-                    anyhow::bail!("a row has other columns");
+                    anyhow::bail!("a row has unexpected columns");
                 };
                 rows.entry((name.clone(), time)).or_default().push(*number);
             }
@@ -170,7 +177,7 @@ async fn stored(client: &Client) -> Result<Rows> {
             }
         }
     }
-    // The newest comes first.
+    // A traversal returns the newest row first.
     rows.values_mut().for_each(|rows| rows.reverse());
     Ok(rows)
 }

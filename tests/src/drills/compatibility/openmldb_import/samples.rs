@@ -1,5 +1,6 @@
-//! Directories that OpenMLDB's own classes wrote are imported. Programs must read from each index what `expected.jsonl` says:
-//! each row as often as there, with its values and its time, and rows with the same key and time in their order.
+//! Imports sample directories that were written by OpenMLDB's own classes. Every index must return the rows in
+//! `expected.jsonl`, each equally often and with its values and timestamp. Rows with the same key and timestamp must
+//! keep their order.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -18,24 +19,25 @@ use tokio::process::Command;
 use crate::cluster::{Cluster, stela};
 
 const DATA: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../cli/openmldb/tests/data");
-/// Where the rows of a directory are described that has no description of its own.
+/// The sample whose `expected.jsonl` applies to samples that have none of their own.
 const SAME_ROWS: &str = "events";
-/// The status of an import that leaves out what is damaged or torn.
+/// The exit status of an import that skipped corrupt or torn records.
 const PARTLY: i32 = 3;
 
-/// Rows in the order of their insertion, by their key and time under an index.
+/// The rows of one index by key and timestamp, in insertion order.
 type Rows = BTreeMap<(String, u64), Vec<String>>;
 
-/// Returns how many directories there were, and how many of them gave other rows.
+/// Imports all samples. Returns the number of samples, and the number whose rows differ from the expected ones.
 pub(super) async fn check(cluster: &Cluster) -> Result<(usize, usize)> {
     let client = cluster.client().await?;
-    let (mut all, mut wrong) = (0, 0);
+    let (mut total, mut failed) = (0, 0);
     for sample in std::fs::read_dir(DATA)? {
         let sample = sample?.path();
         if !sample.is_dir() {
             continue;
         }
-        let name = sample.file_name().and_then(|name| name.to_str()).context("a name")?;
+        let name =
+            sample.file_name().and_then(|name| name.to_str()).context("invalid sample name")?;
         let mut import = Command::from(stela()?);
         import.args(["openmldb", "import", "--nameservers", cluster.nameservers()]);
         import.args(["--as", name, "--keep-expired", "--skip-damaged"]).arg(&sample);
@@ -43,19 +45,19 @@ pub(super) async fn check(cluster: &Cluster) -> Result<(usize, usize)> {
         let expected_status = if matches!(name, "damaged" | "torn") { PARTLY } else { 0 };
         ensure!(
             output.status.code() == Some(expected_status),
-            "the import of {name} ended with {}:\n{}",
+            "the import of {name} exited with {}:\n{}",
             output.status,
             String::from_utf8_lossy(&output.stderr)
         );
-        all += 1;
+        total += 1;
         let tables = survey(std::slice::from_ref(&sample))?.tables;
         let db = &tables.first().context("no table")?.db;
         let table = client.table(db, name).await?;
         if !is_as_expected(&client, &table, &sample).await? {
-            wrong += 1;
+            failed += 1;
         }
     }
-    Ok((all, wrong))
+    Ok((total, failed))
 }
 
 async fn is_as_expected(client: &Client, table: &TableHandle, sample: &Path) -> Result<bool> {
@@ -66,7 +68,7 @@ async fn is_as_expected(client: &Client, table: &TableHandle, sample: &Path) -> 
         sample.with_file_name(SAME_ROWS).join("expected.jsonl")
     };
     let lines = fs::read_to_string(file)?;
-    let mut is_right = true;
+    let mut all_match = true;
     for (at, index) in table.schema().live_indexes() {
         let mut expected = Rows::new();
         for line in lines.lines() {
@@ -75,19 +77,19 @@ async fn is_as_expected(client: &Client, table: &TableHandle, sample: &Path) -> 
             add(&mut expected, index, &line["row"], put);
         }
         let found = stored(client, table, (u32::try_from(at)?, index)).await?;
-        let other = |rows: &&(String, u64)| found.get(*rows) != expected.get(*rows);
-        if let Some(place) = expected.keys().chain(found.keys()).find(other) {
+        let differs = |rows: &&(String, u64)| found.get(*rows) != expected.get(*rows);
+        if let Some(key_and_time) = expected.keys().chain(found.keys()).find(differs) {
             println!(
-                "{}, index {}: {place:?} should have {:?}, and has {:?}",
+                "{}, index {}: {key_and_time:?} should have {:?}, and has {:?}",
                 table.name(),
                 index.name,
-                expected.get(place),
-                found.get(place)
+                expected.get(key_and_time),
+                found.get(key_and_time)
             );
-            is_right = false;
+            all_match = false;
         }
     }
-    Ok(is_right)
+    Ok(all_match)
 }
 
 async fn stored(client: &Client, table: &TableHandle, (at, index): (u32, &Index)) -> Result<Rows> {
@@ -102,7 +104,7 @@ async fn stored(client: &Client, table: &TableHandle, (at, index): (u32, &Index)
                 None => break,
             }
         }
-        // The newest comes first.
+        // A traversal returns the newest row first.
         for (key, time, value) in found.into_iter().rev() {
             add(&mut rows, index, &row(table, &key, &value)?, time);
         }
@@ -110,7 +112,7 @@ async fn stored(client: &Client, table: &TableHandle, (at, index): (u32, &Index)
     Ok(rows)
 }
 
-/// Adds a row that was put or is stored at this time.
+/// Adds a row under its key and timestamp in `index`. `time` is used unless the index's timestamp column has a value.
 fn add(rows: &mut Rows, index: &Index, row: &Json, time: u64) {
     let key = match index.columns.len() {
         0 => row["key"].to_string(),

@@ -1,4 +1,5 @@
-//! Every command that changes tables, and every operation, once: each must answer as the reference does, and succeed.
+//! Runs every command that changes tables, and every operation, once. Each must succeed and respond as in the
+//! reference.
 
 use std::cell::Cell;
 use std::time::{Duration, Instant};
@@ -11,7 +12,8 @@ use crate::workload::await_whole;
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// Runs them in a separate database, and leaves one table with its rows there. Returns the number of commands.
+/// Runs all commands in the new database `database`, and leaves its tables and rows in place for later checks. Returns
+/// the number of commands.
 pub async fn all(stage: &Stage, database: &str) -> Result<usize> {
     let exercise = Exercise { stage, database, said: Cell::new(0) };
     exercise.tables().await?;
@@ -32,28 +34,29 @@ impl Exercise<'_> {
         self.stage.cluster.ns_client(&[&format!("--cmd={line}"), &database])
     }
 
-    /// Waits until a tablet has heard that an index is complete, which is after the operation has ended.
+    /// Retries a command until the tablet has learned that the index is complete, which happens only after the
+    /// operation has finished.
     async fn filled(&self, line: &str) -> Result<()> {
-        let begun = Instant::now();
+        let started = Instant::now();
         while self.print(line)?.contains("the index is being filled") {
-            ensure!(begun.elapsed() < LIMIT, "the index of '{line}' is still being filled");
+            ensure!(started.elapsed() < LIMIT, "the index of '{line}' is still being filled");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         Ok(())
     }
 
-    /// Runs a command, and checks how its answer begins.
-    fn say(&self, line: &str, answer: &str) -> Result<()> {
+    /// Runs a command, and checks that a line of its output starts with `expected`.
+    fn say(&self, line: &str, expected: &str) -> Result<()> {
         let printed = self.print(line)?;
-        let said = printed.lines().any(|l| l.trim_start().starts_with(answer));
+        let is_expected = printed.lines().any(|l| l.trim_start().starts_with(expected));
         self.said.set(self.said.get() + 1);
-        ensure!(said, "'{line}' was answered with: {printed}");
+        ensure!(is_expected, "'{line}' printed unexpected output: {printed}");
         Ok(())
     }
 
     async fn tables(&self) -> Result<()> {
         self.stage.client.admin().create_db(self.database).await?;
-        for (line, answer) in [
+        for (line, expected) in [
             ("createdb other", "Create database other ok"),
             ("dropdb other", "Drop database other ok"),
             ("create flow 0 2 3 read=confirm min_insync=2", "Create table ok"),
@@ -64,10 +67,10 @@ impl Exercise<'_> {
             ("create gone 0 2 3", "Create table ok"),
             ("drop gone", "drop ok"),
         ] {
-            self.say(line, answer)?;
+            self.say(line, expected)?;
         }
         await_whole(&self.stage.client, LIMIT).await?;
-        for (line, answer) in [
+        for (line, expected) in [
             ("put flow k1 1 v1", "Put ok"),
             ("put rows 5 c1 m1 1.5", "Put ok"),
             ("put rows 6 c1 m2 2.5", "Put ok"),
@@ -75,11 +78,11 @@ impl Exercise<'_> {
             ("put rows 7 c1 m1 3.5 extra", "Put ok"),
             ("addindex rows more", "addindex ok"),
         ] {
-            self.say(line, answer)?;
+            self.say(line, expected)?;
         }
         self.ended().await?;
         self.filled("count rows extra more").await?;
-        for (line, answer) in [
+        for (line, expected) in [
             ("count rows extra more", "count: 1"),
             ("delete rows m2 mcc", "delete ok"),
             ("count rows c1 card", "count: 2"),
@@ -87,7 +90,7 @@ impl Exercise<'_> {
             ("setttl flow latest 5", "Set ttl ok"),
             ("scan flow k1 0 0", "1"),
         ] {
-            self.say(line, answer)?;
+            self.say(line, expected)?;
         }
         Ok(())
     }
@@ -96,24 +99,24 @@ impl Exercise<'_> {
         let admin = self.stage.client.admin();
         let shown = admin.show_table(self.database, "flow", false).await?;
         let replicas = &shown.tables.first().context("no table")?.partitions[0].replicas;
-        let holds = |endpoint: &String| replicas.iter().any(|r| r.endpoint == *endpoint);
+        let has_replica = |endpoint: &String| replicas.iter().any(|r| r.endpoint == *endpoint);
         let tablets = self.stage.cluster.of(Role::Tablet).into_iter();
         let mut tablets = tablets.map(|at| self.stage.cluster.servers[at].endpoint.clone());
-        let free = tablets.find(|e| !holds(e)).context("every tablet has a replica")?;
+        let spare = tablets.find(|e| !has_replica(e)).context("every tablet has a replica")?;
         let follower = replicas.iter().find(|r| !r.leader).context("no follower")?.endpoint.clone();
         self.say("confset auto_failover false", "set auto_failover ok")?;
-        for (line, answer) in [
+        for (line, expected) in [
             ("makesnapshot flow 0".to_owned(), "MakeSnapshot ok"),
             (format!("changeleader flow 0 {follower}"), "change leader ok"),
-            (format!("addreplica flow 0 {free}"), "AddReplica ok"),
-            (format!("delreplica flow 0 {free}"), "DelReplica ok"),
+            (format!("addreplica flow 0 {spare}"), "AddReplica ok"),
+            (format!("delreplica flow 0 {spare}"), "DelReplica ok"),
             ("changeleader flow 0 auto".to_owned(), "change leader ok"),
-            (format!("updatetablealive flow * {free} yes"), ""),
-            (format!("offlineendpoint {free}"), "offline endpoint ok"),
-            (format!("recoverendpoint {free}"), "recover endpoint ok"),
+            (format!("updatetablealive flow * {spare} yes"), ""),
+            (format!("offlineendpoint {spare}"), "offline endpoint ok"),
+            (format!("recoverendpoint {spare}"), "recover endpoint ok"),
             (format!("recovertable flow 0 {follower}"), "recover table ok"),
         ] {
-            self.say(&line, answer)?;
+            self.say(&line, expected)?;
             self.ended().await?;
         }
         self.say("confset auto_failover true", "set auto_failover ok")?;
@@ -125,15 +128,15 @@ impl Exercise<'_> {
         let admin = self.stage.client.admin();
         for kind in ["scaleout", "recoverdata"] {
             let id = admin.start_job(kind, &[], false).await?.job;
-            let begun = Instant::now();
+            let started = Instant::now();
             loop {
                 let jobs = admin.show_jobs(id).await?.jobs;
-                let job = jobs.first().context("the job is forgotten")?;
+                let job = jobs.first().context("the job is not listed")?;
                 if job.end_time != 0 {
                     ensure!(job.status == "kDone", "{kind}: {job:?}");
                     break;
                 }
-                ensure!(begun.elapsed() < LIMIT, "{kind} is still running: {job:?}");
+                ensure!(started.elapsed() < LIMIT, "{kind} is still running: {job:?}");
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         }
@@ -142,14 +145,14 @@ impl Exercise<'_> {
 
     /// Waits until every operation has succeeded.
     async fn ended(&self) -> Result<()> {
-        let begun = Instant::now();
+        let started = Instant::now();
         loop {
             let ops = self.stage.client.admin().show_op_status("", "", None).await?.ops;
             if let Some(failed) = ops.iter().find(|op| op.status == "kFailed") {
                 anyhow::bail!("an operation has failed: {failed:?}");
             }
             let Some(op) = ops.iter().find(|op| op.end_time == 0) else { return Ok(()) };
-            ensure!(begun.elapsed() < LIMIT, "{op:?} does not end");
+            ensure!(started.elapsed() < LIMIT, "{op:?} did not finish");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }

@@ -13,15 +13,16 @@ use anyhow::{Context as _, Result, ensure};
 use stela_common::fs::{self, Disk};
 use stela_golden as golden;
 
-/// The commits of all releases, oldest first.
+/// Returns the commits of all releases, oldest first.
 pub fn releases() -> Vec<String> {
     golden::releases().into_iter().map(|release| release.commit).collect()
 }
 
-/// The binary that `name` names: a path, or a commit. `STELA_RELEASE_<commit>` supplies a binary instead of a build.
+/// Returns the binary for `name`, which is a path or a commit. Set `STELA_RELEASE_<commit>` to use an existing binary
+/// instead of building the commit.
 ///
 /// # Errors
-/// The name is neither a path nor a commit, or the commit does not build.
+/// Fails if `name` is neither a path nor a commit, or if the commit does not build.
 pub fn binary(name: &str) -> Result<PathBuf> {
     if fs::exists(name) {
         return Ok(name.into());
@@ -45,7 +46,7 @@ pub fn binary(name: &str) -> Result<PathBuf> {
         return Ok(cached);
     }
     fs::create_dir_all(&Disk::real(), versions.join(&commit))?;
-    // Concurrent drills share the source and build directories. The lock ends when the file is closed.
+    // Concurrent drills share the source and build directories. The lock is released when the file is closed.
     let lock = fs::open_read(&versions)?;
     rustix::fs::flock(&lock, rustix::fs::FlockOperation::LockExclusive)?;
     if !fs::exists(&cached) {
@@ -58,7 +59,7 @@ pub fn binary(name: &str) -> Result<PathBuf> {
     Ok(cached)
 }
 
-/// The full hash of a commit.
+/// Returns the full hash of a commit.
 fn resolve(repository: &Path, name: &str) -> Result<String> {
     ensure!(
         fs::exists(repository.join(".git")),
@@ -90,8 +91,8 @@ fn extract(repository: &Path, commit: &str, source: &Path) -> Result<()> {
         .stdout(Stdio::piped())
         .spawn()?;
     let archive = git.stdout.take().context("git has no standard output")?;
-    // The archive dates its files at the commit, so Cargo would take the artifacts of the previous build as fresh.
-    // With -m they get the current time.
+    // The archived files carry the commit's timestamp, so Cargo would consider the artifacts of the previous build
+    // fresh. `-m` gives them the current time.
     let tar = Command::new("tar").args(["-x", "-m", "-C"]).arg(source).stdin(archive).status();
     let archived = git.wait()?.success();
     let extracted = tar.context("cannot run tar: install it")?.success();

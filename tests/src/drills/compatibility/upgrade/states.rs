@@ -1,7 +1,7 @@
-//! Compares the state of a stopped nameserver with the one that this version computes from the same entries.
+//! Compares the state of a stopped nameserver with the state that this version computes from the same log entries.
 //!
-//! Each nameserver that is stopped leaves its applied state and its log. The state that the previous one left, and the
-//! entries since then, must give the same state, whichever version applied them.
+//! A stopped nameserver leaves its applied state and its log on disk. Replaying the newer entries onto the state of the
+//! previously stopped nameserver must produce the same state, whichever version originally applied them.
 
 use std::path::Path;
 
@@ -11,44 +11,46 @@ use stela_meta_state::state::State;
 
 use crate::stopped;
 
-/// The states of stopped nameservers.
+/// Checks the states of successively stopped nameservers against each other.
 #[derive(Default)]
 pub struct States {
     last: Option<State>,
-    /// The number of states that were compared with an earlier one.
+    /// The number of states that were compared with an earlier state.
     pub compared: usize,
-    /// Those that differ.
+    /// The endpoint and log index of each state that differed.
     pub differing: Vec<String>,
 }
 
 impl States {
-    /// Adds the state that the nameserver at `endpoint` left in `dir`.
+    /// Reads the state that the nameserver at `endpoint` left in `dir`, and compares it with the result of replaying
+    /// the log onto the previous state.
     ///
     /// # Errors
-    /// The state cannot be read.
+    /// Fails if the state or the log cannot be read.
     pub fn compare(&mut self, endpoint: &str, dir: &Path) -> Result<()> {
-        let place = tempfile::tempdir()?;
-        let copy = place.path().join("copy");
+        let temp_dir = tempfile::tempdir()?;
+        let copy = temp_dir.path().join("copy");
         copy_all(dir, &copy)?;
         let (log, machine) = stopped::open(&copy)?;
-        let left = machine.store().read(State::clone);
+        let actual = machine.store().read(State::clone);
         machine.copy().close();
         if let Some(mut expected) = self.last.take() {
-            // This nameserver was behind the others when it was stopped, so its state is older than the known one.
-            if left.applied <= expected.applied {
+            // This nameserver was lagging when it stopped, so its state is no newer than the previous one.
+            if actual.applied <= expected.applied {
                 self.last = Some(expected);
                 return Ok(());
             }
-            let since = log.batches(expected.applied + 1, left.applied).map_err(|e| anyhow!(e))?;
+            let since =
+                log.batches(expected.applied + 1, actual.applied).map_err(|e| anyhow!(e))?;
             for (index, batch) in since {
                 expected.apply(index, &batch);
             }
             self.compared += 1;
-            if expected != left {
-                self.differing.push(format!("{endpoint} at entry {}", left.applied));
+            if expected != actual {
+                self.differing.push(format!("{endpoint} at entry {}", actual.applied));
             }
         }
-        self.last = Some(left);
+        self.last = Some(actual);
         Ok(())
     }
 }

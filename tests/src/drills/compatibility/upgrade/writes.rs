@@ -1,4 +1,4 @@
-//! Metadata writes one after the other, to measure the longest one.
+//! Issues sequential metadata writes in the background, to measure the longest pause.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,7 +9,8 @@ use stela_client::Client;
 use stela_types::code::Refusal;
 use tokio::task::JoinHandle;
 
-/// The pause between two writes. With more writes the log would not have all entries since the last stop.
+/// The delay between two writes. At a higher rate, the log would no longer contain all entries since the last
+/// nameserver stop.
 const PAUSE: Duration = Duration::from_millis(20);
 
 /// The results of the writes.
@@ -17,27 +18,27 @@ const PAUSE: Duration = Duration::from_millis(20);
 pub struct Written {
     /// The number of successful writes.
     pub count: usize,
-    /// The longest time between two successful writes.
+    /// The longest time between the completions of two consecutive writes.
     pub longest: Duration,
-    /// The errors of the other writes.
+    /// The number of failed writes by error message.
     pub errors: BTreeMap<String, usize>,
 }
 
-/// Writes until this is dropped.
+/// A background task that writes metadata until this handle is dropped.
 pub struct Writes {
     written: Arc<Mutex<Written>>,
     task: JoinHandle<()>,
 }
 
 impl Writes {
-    /// Creates and drops databases through this client.
+    /// Starts creating and dropping databases through `client`.
     pub fn start(client: Client) -> Self {
         let written = Arc::new(Mutex::new(Written::default()));
         let task = tokio::spawn(write(client, written.clone()));
         Self { written, task }
     }
 
-    /// The results up to now.
+    /// Returns the results so far.
     pub fn written(&self) -> Written {
         self.written.lock().clone()
     }
@@ -49,11 +50,11 @@ impl Drop for Writes {
     }
 }
 
-fn note(written: &mut Written, refusal: Option<Refusal>, took: Duration) {
-    written.longest = written.longest.max(took);
-    match refusal {
-        None => written.count += 1,
-        Some(refusal) => *written.errors.entry(refusal.text).or_default() += 1,
+fn note(stats: &mut Written, error: Option<Refusal>, took: Duration) {
+    stats.longest = stats.longest.max(took);
+    match error {
+        None => stats.count += 1,
+        Some(error) => *stats.errors.entry(error.text).or_default() += 1,
     }
 }
 
@@ -61,11 +62,11 @@ async fn write(client: Client, written: Arc<Mutex<Written>>) {
     let admin = client.admin();
     let mut last = Instant::now();
     for n in 0u64.. {
-        // Every second write undoes the one before it.
+        // Every second write undoes the previous one.
         let name = format!("written{}", n / 2);
-        let answer =
+        let result =
             if n % 2 == 0 { admin.create_db(&name).await } else { admin.drop_db(&name).await };
-        note(&mut written.lock(), answer.err(), last.elapsed());
+        note(&mut written.lock(), result.err(), last.elapsed());
         last = Instant::now();
         tokio::time::sleep(PAUSE).await;
     }

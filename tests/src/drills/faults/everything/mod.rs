@@ -1,14 +1,15 @@
-//! Five tablets, with everything at once, as the seed chooses: servers are killed, paused and cut off, lose power or a disk,
-//! and have slow disks, several at a time (`trouble`). Meanwhile tables are created, changed and dropped, leaders are moved,
-//! jobs run, and backups are made (`work`), nameservers are added and removed, and all kinds of programs write and watch
-//! ([`programs`](crate::drills::programs)). With odd seeds, servers go back and forth between a released version and this one until
-//! half of the time has passed.
+//! Runs all faults and workloads concurrently on five tablets, in an order chosen by the seed. Several servers at a
+//! time are killed, paused or partitioned, lose power or a disk, or have slow disks (`trouble`). Meanwhile an operator
+//! creates, alters and drops tables, moves leaders, runs jobs and takes backups (`work`), nameservers are added and
+//! removed, and client applications of every kind write and watch ([`programs`](crate::drills::programs)). With an odd
+//! seed, servers switch back and forth between a released version and the current build during the first half of the
+//! drill.
 //!
-//! Rough phases alternate with calm ones, in which all faults end.
+//! Fault phases alternate with recovery phases, in which all faults are healed.
 //!
-//! Pass: nothing lost, doubled or stale, on any replica; counters and watches are right; every partition is fully
-//! replicated within a minute after each rough phase; the tables are those that were created and not dropped; the last
-//! backup is whole.
+//! Pass: no replica has lost, duplicated or stale rows, and counters and watches are correct. Every partition is fully
+//! replicated within a minute after each fault phase. Exactly the tables that were created and not dropped exist, and
+//! the last backup is intact.
 
 mod trouble;
 mod work;
@@ -32,17 +33,16 @@ use crate::drills::stage::{Scene, Stage};
 use crate::drills::{Outcome, Plan};
 use crate::workload::Parties;
 
-/// The release from which servers are upgraded with odd seeds: the last one with a lower format level.
+/// The release that servers are upgraded from when the seed is odd. It is the last release with a lower format level.
 const RELEASED: &str = "3aefb4a";
-/// The default length of the drill, in seconds.
 const LENGTH: u64 = 540;
-/// The length of a rough phase, in ms.
+/// The range from which the duration of a fault phase is drawn.
 const ROUGH: std::ops::Range<u64> = 10_000..40_000;
-/// The most time between two faults, in ms.
+/// The maximum delay between two faults.
 const PAUSE: u64 = 1500;
-/// The pause of a program after each row. The faults are what matters, and not the load.
+/// How long an application sleeps after each row. The load is kept low because this drill is about faults.
 const REST: Duration = Duration::from_millis(50);
-/// Clients repeat their requests for longer than any fault lasts.
+/// The client timeout, chosen so that retries outlast any fault.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(180);
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
@@ -57,13 +57,13 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     match play(&mut stage, plan, old).await {
         Ok(promises) => stage.conclude(&promises).await,
         Err(e) => {
-            let place = stage.cluster.keep();
-            Err(e.context(format!("the servers' directories are in {}", place.display())))
+            let kept_dir = stage.cluster.keep();
+            Err(e.context(format!("the servers' directories are in {}", kept_dir.display())))
         }
     }
 }
 
-/// Runs the scenario, and returns the promises that the verdict includes in addition to the checks of the history.
+/// Runs the scenario, and returns the promises to evaluate in addition to the history checks.
 async fn play(stage: &mut Stage, plan: Plan, old: Option<PathBuf>) -> Result<Vec<Promise>> {
     let is_mixed = old.is_some();
     if is_mixed {
@@ -75,62 +75,63 @@ async fn play(stage: &mut Stage, plan: Plan, old: Option<PathBuf>) -> Result<Vec
     let work = Work::start(stage, plan.seed).await?;
 
     let length = Duration::from_secs(plan.seconds.unwrap_or(LENGTH));
-    let mut trouble = Trouble::new(old);
-    let (mut wholes, mut phases) = (Gaps::default(), 0);
+    let mut injector = Trouble::new(old);
+    let (mut recovery_times, mut phases) = (Gaps::default(), 0);
     while phases < 2 || plan.goes_on(phases, stage.elapsed(), LENGTH) {
         phases += 1;
-        let began = stage.elapsed();
-        if began > length / 2 && trouble.upgrade() {
+        let phase_start = stage.elapsed();
+        if phase_start > length / 2 && injector.upgrade() {
             println!("from now on, servers start with this version only");
         }
-        rough(stage, &mut trouble).await?;
-        let whole = stage.await_whole().await.with_context(|| format!("after phase {phases}"))?;
-        wholes.add(whole, format!("phase {phases}"));
-        println!("phase {phases}: {}; whole {whole:.1?} later", trouble.take_told());
+        rough(stage, &mut injector).await?;
+        let recovery_time =
+            stage.await_whole().await.with_context(|| format!("after phase {phases}"))?;
+        recovery_times.add(recovery_time, format!("phase {phases}"));
+        println!("phase {phases}: {}; whole {recovery_time:.1?} later", injector.take_told());
         if stage.random.random_bool(0.3) {
             exchange_nameserver(stage).await?;
         }
         stage.load.await_acked(500).await?;
     }
     if is_mixed {
-        trouble.upgrade();
-        trouble.replace_old(stage).await?;
+        injector.upgrade();
+        injector.replace_old(stage).await?;
         hold_level(stage, false).await?;
     }
-    println!("until fully replicated: {wholes}");
+    println!("until fully replicated: {recovery_times}");
     let mut promises = work.finish(stage).await?;
-    let found = programs.finish().await?;
-    promises.push(Promise::new("programs", found.judge() == Outcome::Pass));
+    let findings = programs.finish().await?;
+    promises.push(Promise::new("programs", findings.judge() == Outcome::Pass));
     Ok(promises)
 }
 
-/// Every nameserver holds the format level back, or releases it.
+/// Makes every nameserver hold the format level at its current value, or release that hold.
 async fn hold_level(stage: &Stage, hold: bool) -> Result<()> {
-    let told = stage.client.admin().hold_level(hold).await;
+    let replies = stage.client.admin().hold_level(hold).await;
     let cluster = &stage.cluster;
     for at in cluster.present(Role::Nameserver) {
         let endpoint = &cluster.servers[at].endpoint;
-        let done = told.iter().any(|(at, answer)| at == endpoint && answer.is_ok());
-        ensure!(done, "{endpoint} does not hold or release the level: {told:?}");
+        let done = replies.iter().any(|(at, answer)| at == endpoint && answer.is_ok());
+        ensure!(done, "{endpoint} failed to hold or release the format level: {replies:?}");
     }
     Ok(())
 }
 
-/// Causes faults for a while, and ends them.
-async fn rough(stage: &mut Stage, trouble: &mut Trouble) -> Result<()> {
+/// Injects random faults for the duration of one phase, and then heals them all.
+async fn rough(stage: &mut Stage, injector: &mut Trouble) -> Result<()> {
     let until = Instant::now() + Duration::from_millis(stage.random.random_range(ROUGH));
-    // Only a cluster that is whole can lose a disk.
-    trouble.lose_disk(stage).await?;
+    // Losing a disk is safe only while the cluster is fully replicated, so it comes first.
+    injector.lose_disk(stage).await?;
     while Instant::now() < until {
-        trouble.cause(stage).await?;
+        injector.cause(stage).await?;
         let pause = stage.random.random_range(0..PAUSE);
         tokio::time::sleep(Duration::from_millis(pause)).await;
-        trouble.end_due(stage).await?;
+        injector.end_due(stage).await?;
     }
-    trouble.end(stage).await
+    injector.end(stage).await
 }
 
-/// Adds a nameserver, and removes another one while a third one is down.
+/// Adds a nameserver, and then removes an old one while a third is down.
 async fn exchange_nameserver(stage: &mut Stage) -> Result<()> {
     let before = stage.cluster.present(Role::Nameserver);
     let new = stage.cluster.add_nameserver();
@@ -145,7 +146,7 @@ async fn exchange_nameserver(stage: &mut Stage) -> Result<()> {
     membership::remove(stage, leaving).await?;
     ensure!(
         stage.cluster.await_end(leaving, REQUEST_TIMEOUT).await?,
-        "a removed nameserver does not end"
+        "a removed nameserver did not exit"
     );
     stage.cluster.retire(leaving);
     stage.cluster.launch(down)?;

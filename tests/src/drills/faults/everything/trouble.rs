@@ -1,4 +1,5 @@
-//! Faults that overlap. A server has one fault of its own at a time, and its links may fail besides.
+//! Injects overlapping faults. Each server has at most one process or disk fault at a time, but its links may fail in
+//! addition.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -13,16 +14,16 @@ use crate::drills::stage::Stage;
 use crate::faults::{Cut, Disk, Faults};
 use crate::net::{Flow, Party, between};
 
-/// How long a fault lasts, in ms.
+/// The range from which the duration of a fault is drawn.
 const LASTS: std::ops::Range<u64> = 200..12_000;
-/// The extra time of each sync of a slow disk, in ms.
+/// The range from which the extra latency of each sync on a slow disk is drawn.
 const SLOW: std::ops::Range<u64> = 5..500;
-/// A server that ends by itself more often than this cannot be helped by starting it again.
+/// The drill fails after this many unexpected server exits, because restarting evidently does not help.
 const ENDS: usize = 50;
 
-/// The faults that go on, and how many there were of each kind.
+/// Injects and heals faults, and counts them by kind.
 pub(super) struct Trouble {
-    /// The released version that servers may run instead of this one.
+    /// The binary of the released version, which servers may run instead of the current build.
     old: Option<PathBuf>,
     open: Vec<Open>,
     told: BTreeMap<&'static str, usize>,
@@ -56,7 +57,7 @@ impl Trouble {
         Self { old, open: Vec::new(), told: BTreeMap::new(), ends: 0 }
     }
 
-    /// From now on, servers start with this version. Returns whether that is new.
+    /// Makes all later starts use the current build. Returns `false` if that was already the case.
     pub(super) fn upgrade(&mut self) -> bool {
         self.old.take().is_some()
     }
@@ -74,14 +75,15 @@ impl Trouble {
         Ok(())
     }
 
-    /// What has happened since the last call.
+    /// Returns a summary of the faults injected since the last call, and resets the counts.
     pub(super) fn take_told(&mut self) -> String {
-        let told = std::mem::take(&mut self.told);
-        let told = told.iter().map(|(what, times)| format!("{times} x {what}"));
-        told.collect::<Vec<_>>().join(", ")
+        let counts = std::mem::take(&mut self.told);
+        let counts = counts.iter().map(|(what, times)| format!("{times} x {what}"));
+        counts.collect::<Vec<_>>().join(", ")
     }
 
-    /// Sometimes a server of a whole cluster loses its disk, and another one fails before that is rebuilt.
+    /// Wipes the disk of a random server in half of the calls. If the server is a tablet, a second tablet fails shortly
+    /// afterwards, so that the failure can overlap the rebuild. The cluster must be fully replicated.
     pub(super) async fn lose_disk(&mut self, stage: &mut Stage) -> Result<()> {
         let role = match stage.random.random_range(0..6) {
             0 | 1 => Role::Tablet,
@@ -93,8 +95,8 @@ impl Trouble {
         stage.cluster.kill(at)?;
         stage.cluster.wipe(at)?;
         self.launch(stage, at)?;
-        let soon = stage.random.random_range(0..2000);
-        tokio::time::sleep(Duration::from_millis(soon)).await;
+        let delay_ms = stage.random.random_range(0..2000);
+        tokio::time::sleep(Duration::from_millis(delay_ms)).await;
         if role == Role::Tablet
             && let Some(other) = self.free(stage, Some(role)).filter(|other| *other != at)
         {
@@ -103,7 +105,7 @@ impl Trouble {
         Ok(())
     }
 
-    /// Causes the next fault.
+    /// Injects a random fault.
     pub(super) async fn cause(&mut self, stage: &mut Stage) -> Result<()> {
         let kind = stage.random.random_range(0..20);
         let until = self.until(stage);
@@ -115,7 +117,7 @@ impl Trouble {
             }
             6..9 => self.pause(stage, None)?,
             9..12 => {
-                // The released version shows no faults.
+                // The released binary does not support fault injection.
                 let at = self.free(stage, Some(Role::Tablet));
                 if let Some(at) = at.filter(|at| stage.cluster.servers[*at].program.is_none()) {
                     self.tell("slow disk");
@@ -149,7 +151,7 @@ impl Trouble {
                 stage.cluster.net()?.set(links);
                 self.open.push(Open { what, until });
             }
-            // Only the others can answer then.
+            // Take out three tablets together, so that only the remaining ones can respond.
             _ => {
                 self.tell("two paused and a third without power");
                 for _ in 0..2 {
@@ -167,20 +169,20 @@ impl Trouble {
         Instant::now() + Duration::from_millis(stage.random.random_range(LASTS))
     }
 
-    fn tell(&mut self, what: &'static str) {
-        *self.told.entry(what).or_default() += 1;
+    fn tell(&mut self, kind: &'static str) {
+        *self.told.entry(kind).or_default() += 1;
     }
 
-    /// A server that runs and has no fault of its own.
+    /// Picks a random server that is running and has no process or disk fault.
     fn free(&self, stage: &mut Stage, role: Option<Role>) -> Option<usize> {
         let cluster = &stage.cluster;
-        let mut free: Vec<usize> = (0..cluster.servers.len()).collect();
-        free.retain(|at| {
+        let mut candidates: Vec<usize> = (0..cluster.servers.len()).collect();
+        candidates.retain(|at| {
             role.is_none_or(|role| cluster.servers[*at].role == role)
                 && cluster.is_up(*at)
                 && self.open.iter().all(|open| open.what.server() != Some(*at))
         });
-        free.choose(&mut stage.random).copied()
+        candidates.choose(&mut stage.random).copied()
     }
 
     fn pause(&mut self, stage: &mut Stage, role: Option<Role>) -> Result<()> {
@@ -195,7 +197,7 @@ impl Trouble {
 
     fn bring_down(&mut self, stage: &mut Stage, at: usize, power: bool) -> Result<()> {
         stage.cluster.kill(at)?;
-        // Nobody records what the released version does not sync.
+        // The released binary does not record its unsynced writes, so a power loss cannot be simulated for it.
         let server = &stage.cluster.servers[at];
         if power && server.program.is_none() && stage.cluster.loses_power(at) {
             self.tell("power loss");
@@ -215,33 +217,34 @@ impl Trouble {
         stage.cluster.launch(at)
     }
 
-    /// Ends the faults that have lasted long enough, and starts servers that have ended by themselves, as a supervisor
-    /// does.
+    /// Heals the faults whose deadline has passed, and restarts servers that exited unexpectedly, as a supervisor
+    /// would.
     pub(super) async fn end_due(&mut self, stage: &mut Stage) -> Result<()> {
         let now = Instant::now();
-        let (due, open) = std::mem::take(&mut self.open).into_iter().partition(|o| o.until <= now);
+        let (expired, open) =
+            std::mem::take(&mut self.open).into_iter().partition(|o| o.until <= now);
         self.open = open;
-        for Open { what, .. } in due {
+        for Open { what, .. } in expired {
             self.end_one(stage, what).await?;
         }
         for at in 0..stage.cluster.servers.len() {
             if stage.cluster.reap(at)? {
                 self.ends += 1;
-                let said = stage.cluster.servers[at].tail();
-                println!("{} has ended: {said}", stage.cluster.servers[at].endpoint);
-                ensure!(self.ends < ENDS, "servers end again and again");
+                let output = stage.cluster.servers[at].tail();
+                println!("{} exited unexpectedly: {output}", stage.cluster.servers[at].endpoint);
+                ensure!(self.ends < ENDS, "too many unexpected server exits");
                 self.launch(stage, at)?;
             }
         }
         Ok(())
     }
 
-    async fn end_one(&self, stage: &mut Stage, what: What) -> Result<()> {
-        match what {
+    async fn end_one(&self, stage: &mut Stage, fault: What) -> Result<()> {
+        match fault {
             What::Down(at) => self.launch(stage, at)?,
             What::Paused(at) => stage.cluster.resume(at)?,
             What::Slow(at) => {
-                // One that has ended by itself reads them when it starts again.
+                // If the server has exited, it reads the cleared fault settings when it restarts.
                 stage.cluster.reap(at)?;
                 stage.cluster.order(at, Faults::default()).await?;
                 if !stage.cluster.is_up(at) {
@@ -255,7 +258,7 @@ impl Trouble {
         Ok(())
     }
 
-    /// Ends all faults, and waits until all servers are ready.
+    /// Heals all faults, and waits until all servers are ready.
     pub(super) async fn end(&mut self, stage: &mut Stage) -> Result<()> {
         for Open { what, .. } in std::mem::take(&mut self.open) {
             self.end_one(stage, what).await?;

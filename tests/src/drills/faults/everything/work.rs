@@ -1,5 +1,6 @@
-//! What operators do meanwhile: tables are created, changed and dropped, leaders are moved, jobs run, and backups are made.
-//! During a fault each of these may fail. What succeeded must be true in the end.
+//! The operator workload that runs during the faults. It creates, alters and drops tables, moves leaders, runs jobs and
+//! takes backups. Any of these actions may fail during a fault, but the effect of a successful action must be visible
+//! at the end.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -24,17 +25,17 @@ use crate::drills::promise::Promise;
 use crate::drills::stage::Stage;
 use crate::workload::{DB, plain};
 
-/// The longest pause between two actions, in ms.
+/// The maximum pause between two actions.
 const PAUSE: u64 = 4000;
-/// The kinds of work.
+/// The number of different actions.
 const KINDS: usize = 6;
-/// The rows of a new table.
+/// The number of rows written to each new table.
 const ROWS: u64 = 10;
-/// The tables that exist at a time.
+/// The maximum number of the operator's tables that exist at the same time.
 const TABLES: usize = 5;
 const JOB: Duration = Duration::from_secs(60);
 
-/// The operator.
+/// A handle to the background task that runs the operator's actions.
 pub(super) struct Work {
     stop: CancellationToken,
     task: JoinHandle<Operator>,
@@ -46,13 +47,13 @@ struct Operator {
     tablets: Vec<String>,
     backups: PathBuf,
     random: StdRng,
-    /// Whether each table exists; `None`: the outcome of the last command is unknown.
+    /// Whether each table exists, or `None` if the outcome of the last command on it is unknown.
     tables: BTreeMap<String, Option<bool>>,
-    /// The new tables that have all of their rows.
+    /// The new tables for which all rows were acknowledged.
     filled: Vec<String>,
-    /// Whether the table of the programs has an index more.
+    /// Whether the applications' table currently has the extra index.
     indexed: bool,
-    /// How often each action succeeded and failed, and the last error.
+    /// For each action, the number of successes, the number of failures, and the last error.
     done: BTreeMap<&'static str, (usize, usize, String)>,
 }
 
@@ -77,36 +78,40 @@ impl Work {
         Ok(Self { stop, task })
     }
 
-    /// Ends it on a cluster that works.
+    /// Stops the workload and checks its results. The cluster must be healthy.
     pub(super) async fn finish(self, stage: &Stage) -> Result<Vec<Promise>> {
         self.stop.cancel();
         let mut operator = self.task.await?;
-        for (what, (good, bad, why)) in &operator.done {
-            println!("{what}: {good} times, {bad} failed {why}");
+        for (action, (successes, failures, last_error)) in &operator.done {
+            println!("{action}: {successes} times, {failures} failed {last_error}");
         }
         let shown = stage.client.admin().show_table(DB, "", false).await?.tables;
-        let there: Vec<String> =
+        let existing: Vec<String> =
             shown.into_iter().filter_map(|t| t.table.map(|table| table.name)).collect();
-        let wrong = |(name, exists): (&String, &Option<bool>)| {
-            exists.is_some_and(|exists| exists != there.contains(name)).then(|| name.clone())
+        let mismatched = |(name, exists): (&String, &Option<bool>)| {
+            exists.is_some_and(|exists| exists != existing.contains(name)).then(|| name.clone())
         };
-        let wrong: Vec<String> = operator.tables.iter().filter_map(wrong).collect();
-        // The members may have changed since the operator began.
+        let mismatched: Vec<String> = operator.tables.iter().filter_map(mismatched).collect();
+        // The set of nameservers may have changed since the workload started.
         operator.nameservers = stage.cluster.nameservers().to_owned();
         let backup = match operator.backup().await {
             Ok(()) => operator.stela(&["backup", "verify", "--from"]).await.err(),
             failed => failed.err(),
         };
-        let moved = operator.done.values().filter(|(good, ..)| *good > 0).count();
+        let succeeded_kinds =
+            operator.done.values().filter(|(successes, ..)| *successes > 0).count();
         let lost = operator.lost_rows().await?;
         Ok(vec![
             Promise::new(
-                format!("the tables are those that were created {wrong:?}"),
-                wrong.is_empty(),
+                format!("the tables are those that were created {mismatched:?}"),
+                mismatched.is_empty(),
             ),
             Promise::new(format!("the last backup is whole {backup:?}"), backup.is_none()),
             Promise::new(format!("the new tables have their rows {lost:?}"), lost.is_empty()),
-            Promise::new(format!("{moved} of {KINDS} kinds of work succeeded"), moved >= KINDS / 2),
+            Promise::new(
+                format!("{succeeded_kinds} of {KINDS} kinds of work succeeded"),
+                succeeded_kinds >= KINDS / 2,
+            ),
         ])
     }
 }
@@ -116,7 +121,7 @@ impl Operator {
         let mut number = 0;
         while !stop.is_cancelled() {
             number += 1;
-            let (what, done) = match self.random.random_range(0..10) {
+            let (action, outcome) = match self.random.random_range(0..10) {
                 0 | 1 => ("create a table", self.create(number).await),
                 2 | 3 => ("drop a table", self.drop().await),
                 4 | 5 => ("add or delete an index", self.index().await),
@@ -124,10 +129,10 @@ impl Operator {
                 8 => ("spread replicas", self.job("scaleout", &[]).await),
                 _ => ("make a backup", self.backup().await),
             };
-            let (good, bad, why) = self.done.entry(what).or_default();
-            match done {
-                Ok(()) => *good += 1,
-                Err(e) => (*bad, *why) = (*bad + 1, format!("({e:#})")),
+            let (successes, failures, last_error) = self.done.entry(action).or_default();
+            match outcome {
+                Ok(()) => *successes += 1,
+                Err(e) => (*failures, *last_error) = (*failures + 1, format!("({e:#})")),
             }
             let pause = Duration::from_millis(self.random.random_range(0..PAUSE));
             let _ = tokio::time::timeout(pause, stop.cancelled()).await;
@@ -136,8 +141,8 @@ impl Operator {
     }
 
     async fn create(&mut self, number: usize) -> Result<()> {
-        let there = self.tables.values().filter(|exists| **exists == Some(true)).count();
-        ensure!(there < TABLES, "there are enough");
+        let existing = self.tables.values().filter(|exists| **exists == Some(true)).count();
+        ensure!(existing < TABLES, "the maximum number of tables already exists");
         let name = format!("work{number}");
         self.tables.insert(name.clone(), None);
         let partitions = self.random.random_range(1..5);
@@ -152,7 +157,7 @@ impl Operator {
         Ok(())
     }
 
-    /// The tables that are there and lack a row that was acknowledged.
+    /// Returns the acknowledged rows that are missing from existing tables, each as its table name and key.
     async fn lost_rows(&self) -> Result<Vec<String>> {
         let mut lost = Vec::new();
         for name in self.filled.iter().filter(|name| self.tables[*name] == Some(true)) {
@@ -169,9 +174,9 @@ impl Operator {
     }
 
     async fn drop(&mut self) -> Result<()> {
-        let there = self.tables.iter().filter(|(_, exists)| **exists == Some(true));
-        let there: Vec<String> = there.map(|(name, _)| name.clone()).collect();
-        let name = there.choose(&mut self.random).context("there is none")?;
+        let existing = self.tables.iter().filter(|(_, exists)| **exists == Some(true));
+        let existing: Vec<String> = existing.map(|(name, _)| name.clone()).collect();
+        let name = existing.choose(&mut self.random).context("there is no table to drop")?;
         self.tables.insert(name.clone(), None);
         self.client.admin().drop_table(DB, name).await?;
         self.tables.insert(name.clone(), Some(false));
@@ -188,33 +193,33 @@ impl Operator {
         let mut client = Command::from(stela()?);
         client.args(["--role=ns_client", "--interactive=false", "--strict_exit"]);
         client.args([&nameservers, &cmd, &db]);
-        let said = client.stdin(Stdio::null()).output().await?;
-        ensure!(said.status.success(), "{}", String::from_utf8_lossy(&said.stdout));
+        let output = client.stdin(Stdio::null()).output().await?;
+        ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
         self.indexed = !self.indexed;
         Ok(())
     }
 
     async fn hand_over(&mut self) -> Result<()> {
         let tablet = self.tablets.choose(&mut self.random).context("no tablet")?.clone();
-        let away = self.job("pre-upgrade", std::slice::from_ref(&tablet)).await;
-        // Otherwise it would lead nothing from now on.
-        let back = self.job("post-upgrade", &[tablet]).await;
-        away.and(back)
+        let drained = self.job("pre-upgrade", std::slice::from_ref(&tablet)).await;
+        // Run this even if the first job failed, or the tablet would never lead again.
+        let restored = self.job("post-upgrade", &[tablet]).await;
+        drained.and(restored)
     }
 
     async fn job(&self, kind: &str, tablets: &[String]) -> Result<()> {
-        let (admin, begun) = (self.client.admin(), Instant::now());
+        let (admin, started) = (self.client.admin(), Instant::now());
         let id = admin.start_job(kind, tablets, false).await?.job;
         loop {
             let jobs = admin.show_jobs(id).await?.jobs;
-            let job = jobs.first().context("the job is forgotten")?;
+            let job = jobs.first().context("the nameserver no longer lists the job")?;
             if job.end_time != 0 {
                 ensure!(job.status == "kDone", "{kind}: {job:?}");
                 return Ok(());
             }
-            if begun.elapsed() > JOB {
+            if started.elapsed() > JOB {
                 admin.cancel_job(id).await?;
-                bail!("{kind} takes too long: {job:?}");
+                bail!("{kind} timed out: {job:?}");
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
@@ -225,12 +230,12 @@ impl Operator {
         self.stela(&["backup", "create", &nameservers, "--to"]).await
     }
 
-    /// Runs a command that ends with the directory of the backups.
+    /// Runs `stela` with `args`, followed by the backup directory.
     async fn stela(&self, args: &[&str]) -> Result<()> {
         let mut command = Command::from(stela()?);
         command.args(args).arg(&self.backups).stdin(Stdio::null()).kill_on_drop(true);
-        let said = tokio::time::timeout(REQUEST_TIMEOUT, command.output()).await??;
-        ensure!(said.status.success(), "{args:?}: {}", String::from_utf8_lossy(&said.stderr));
+        let output = tokio::time::timeout(REQUEST_TIMEOUT, command.output()).await??;
+        ensure!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
         Ok(())
     }
 }

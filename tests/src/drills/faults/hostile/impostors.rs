@@ -1,4 +1,4 @@
-//! Somebody has the secret of the servers and repeats what one of them has said, or says it in the name of another.
+//! An impostor who knows the peer secret replays a server's stale messages, or sends messages under a forged identity.
 
 use anyhow::{Context as _, Result};
 use stela_client::Client;
@@ -13,94 +13,101 @@ use super::{TABLE, channel};
 use crate::cluster::{Cluster, Role};
 use crate::workload::DB;
 
-/// Returns what servers believed.
+/// Sends forged messages to a nameserver and a tablet, and describes each one that was not rejected.
 pub(super) async fn believed(
     cluster: &Cluster,
     client: &Client,
     peer: &Security,
 ) -> Result<Vec<String>> {
-    let mut believed = nameserver(cluster, peer).await?;
-    believed.extend(tablet(cluster, client, peer).await?);
-    Ok(believed)
+    let mut accepted = nameserver(cluster, peer).await?;
+    accepted.extend(tablet(cluster, client, peer).await?);
+    Ok(accepted)
 }
 
-/// An append of an earlier term, and of others than the members.
+/// Sends Raft append requests with a stale term and with forged identities. Describes each one that was not rejected.
 async fn nameserver(cluster: &Cluster, peer: &Security) -> Result<Vec<String>> {
-    let mut known = Vec::new();
+    let mut members = Vec::new();
     for at in cluster.of(Role::Nameserver) {
-        let mut there = RaftClient::new(channel(&cluster.servers[at].endpoint, peer).await?);
-        let ask = raft::IntroduceRequest::default();
-        known.push((there.introduce(ask).await?.into_inner(), there));
+        let mut peer_client = RaftClient::new(channel(&cluster.servers[at].endpoint, peer).await?);
+        let request = raft::IntroduceRequest::default();
+        members.push((peer_client.introduce(request).await?.into_inner(), peer_client));
     }
-    let (sender, mut receiver) = (known.remove(0).0, known.remove(0));
-    let right = raft::Identity {
+    let (sender, mut receiver) = (members.remove(0).0, members.remove(0));
+    let genuine = raft::Identity {
         cluster: sender.cluster,
         node: sender.node,
         dir_uuid: sender.dir_uuid,
         to: receiver.0.node,
         to_dir_uuid: receiver.0.dir_uuid,
     };
-    let mut believed = Vec::new();
+    let mut accepted = Vec::new();
     let other = || "other".to_owned();
     for (what, from) in [
-        ("an earlier term", right.clone()),
-        ("another cluster", raft::Identity { cluster: other(), ..right.clone() }),
-        ("a member with another directory", raft::Identity { dir_uuid: other(), ..right.clone() }),
+        ("an earlier term", genuine.clone()),
+        ("another cluster", raft::Identity { cluster: other(), ..genuine.clone() }),
         (
-            "one who means another directory",
-            raft::Identity { to_dir_uuid: other(), ..right.clone() },
+            "a member with another directory",
+            raft::Identity { dir_uuid: other(), ..genuine.clone() },
         ),
-        ("one who means another member", raft::Identity { to: right.to + 100, ..right.clone() }),
+        (
+            "a request addressed to another directory",
+            raft::Identity { to_dir_uuid: other(), ..genuine.clone() },
+        ),
+        (
+            "a request addressed to another member",
+            raft::Identity { to: genuine.to + 100, ..genuine.clone() },
+        ),
     ] {
-        let vote = raft::Vote { term: 0, node: right.node, committed: true };
+        let vote = raft::Vote { term: 0, node: genuine.node, committed: true };
         let append = raft::AppendRequest {
             from: Some(from.clone()),
             vote: Some(vote),
             ..Default::default()
         };
-        let refused = match receiver.1.append_entries(append).await {
+        let is_rejected = match receiver.1.append_entries(append).await {
             Ok(reply) => {
-                from == right
+                from == genuine
                     && matches!(
                         reply.into_inner().outcome,
                         Some(raft::append_reply::Outcome::HigherVote(vote)) if vote.term > 0
                     )
             }
-            Err(status) => from != right && status.code() == tonic::Code::PermissionDenied,
+            Err(status) => from != genuine && status.code() == tonic::Code::PermissionDenied,
         };
-        if !refused {
-            believed.push(format!("a nameserver believes {what}"));
+        if !is_rejected {
+            accepted.push(format!("a nameserver did not reject {what}"));
         }
     }
-    Ok(believed)
+    Ok(accepted)
 }
 
-/// The leader of an earlier epoch, and others than the tablets.
+/// Opens replication streams as the leader of a stale epoch and with forged identities. Describes each one that was not
+/// rejected.
 async fn tablet(cluster: &Cluster, client: &Client, peer: &Security) -> Result<Vec<String>> {
-    let mut known = Vec::new();
+    let mut tablets = Vec::new();
     for at in cluster.of(Role::Tablet) {
         let endpoint = &cluster.servers[at].endpoint;
-        let mut there = TabletClient::new(channel(endpoint, peer).await?);
-        known.push((there.identity(IdentityRequest {}).await?.into_inner(), endpoint));
+        let mut peer_client = TabletClient::new(channel(endpoint, peer).await?);
+        tablets.push((peer_client.identity(IdentityRequest {}).await?.into_inner(), endpoint));
     }
-    let ((sender, _), (receiver, endpoint)) = (&known[0], &known[1]);
+    let ((sender, _), (receiver, endpoint)) = (&tablets[0], &tablets[1]);
     let shown = client.admin().show_table(DB, TABLE, false).await?;
     let row = shown.tables.first().context("the table is gone")?;
     let (table, partition) = (row.table.clone().context("no table")?, &row.partitions[0]);
-    let right = replication::Open {
+    let genuine = replication::Open {
         cluster: sender.cluster.clone(),
         tablet: sender.tablet,
         incarnation: sender.incarnation,
         to_tablet: receiver.tablet,
         to_incarnation: receiver.incarnation,
     };
-    let mut believed = Vec::new();
+    let mut accepted = Vec::new();
     for (what, open) in [
-        ("an earlier epoch", right.clone()),
-        ("another cluster", replication::Open { cluster: "other".into(), ..right.clone() }),
+        ("an earlier epoch", genuine.clone()),
+        ("another cluster", replication::Open { cluster: "other".into(), ..genuine.clone() }),
         (
-            "one who means an earlier run",
-            replication::Open { to_incarnation: right.to_incarnation ^ 1, ..right.clone() },
+            "a stream addressed to another incarnation",
+            replication::Open { to_incarnation: genuine.to_incarnation ^ 1, ..genuine.clone() },
         ),
     ] {
         let lead = replication::Lead {
@@ -114,22 +121,22 @@ async fn tablet(cluster: &Cluster, client: &Client, peer: &Security) -> Result<V
             leads: vec![lead],
             ..Default::default()
         };
-        let mut there = ReplicationClient::new(channel(endpoint, peer).await?);
-        // The stream stays open until the answer is here.
+        let mut peer_client = ReplicationClient::new(channel(endpoint, peer).await?);
+        // Keep the stream open until the response has arrived.
         let sent =
             tokio_stream::StreamExt::chain(tokio_stream::once(first), tokio_stream::pending());
-        let refused = match there.stream(sent).await {
-            Err(status) => open != right && status.code() != tonic::Code::Unavailable,
-            Ok(answers) => open == right && leaves(answers.into_inner(), partition.epoch).await?,
+        let is_rejected = match peer_client.stream(sent).await {
+            Err(status) => open != genuine && status.code() != tonic::Code::Unavailable,
+            Ok(answers) => open == genuine && leaves(answers.into_inner(), partition.epoch).await?,
         };
-        if !refused {
-            believed.push(format!("a tablet believes {what}"));
+        if !is_rejected {
+            accepted.push(format!("a tablet did not reject {what}"));
         }
     }
-    Ok(believed)
+    Ok(accepted)
 }
 
-/// Whether a follower answers that it knows this epoch, instead of following.
+/// Returns whether the follower declines to follow and reports `epoch` as its current epoch.
 async fn leaves(mut answers: tonic::Streaming<replication::ToLeader>, epoch: u64) -> Result<bool> {
     loop {
         let answer = answers.message().await?.context("the stream ended without an answer")?;

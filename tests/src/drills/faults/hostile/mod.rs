@@ -1,8 +1,9 @@
-//! What servers do about those who do not belong: idle and half-open connections, messages that are announced and never
-//! sent, floods of frames, deep nesting, wrong identities, paths instead of names, and a user who tries every call.
+//! Checks that servers withstand hostile clients. The drill tries idle and half-open connections, messages that are
+//! announced but never sent, floods of HTTP/2 frames, deeply nested messages, forged identities, path traversal, and a
+//! read-only user who calls every method.
 //!
-//! Pass: every server lives and stays small, each attempt is refused, writers beside it take at most twice as long, and no
-//! log has a secret.
+//! Pass: every server survives with bounded memory, and every attempt is rejected. The latency of concurrent writes at
+//! most doubles, and no log contains a secret.
 
 mod impostors;
 
@@ -30,15 +31,15 @@ use crate::workload::{DB, await_whole, create_table};
 const TABLE: &str = "guarded";
 const WHOLE: Duration = Duration::from_secs(60);
 const SECRET: &str = "canary-of-the-servers";
-/// Connections that send nothing, or half a request.
+/// The number of connections that send nothing, or only part of a request.
 const IDLE: usize = 10_000;
-/// Frames of a flood.
+/// The maximum number of sends in one flood.
 const FRAMES: u32 = 20_000;
-/// The writes by which their time is judged.
+/// The number of writes from which the latency percentile is computed.
 const WRITES: u64 = 300;
-/// Slower writes than this are slow in any case.
+/// A write latency up to this value always passes, even if it is more than twice the baseline.
 const SLOW: Duration = Duration::from_millis(20);
-/// What a server may grow by, MB.
+/// The maximum growth in the memory of the largest server.
 const GROWS: u64 = 300;
 
 const OPENING: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
@@ -49,13 +50,13 @@ const RESET: u8 = 3;
 const CONTINUATION: u8 = 9;
 const END_HEADERS: u8 = 4;
 
-/// A frame of HTTP/2.
+/// Encodes an HTTP/2 frame.
 fn frame(kind: u8, flags: u8, stream: u32, body: &[u8]) -> Vec<u8> {
     let len = u32::try_from(body.len()).unwrap_or(0).to_be_bytes();
     [&len[1..], &[kind, flags], &stream.to_be_bytes(), body].concat()
 }
 
-/// The headers of a put, without compression.
+/// Encodes the headers of a put request, without compression.
 fn headers() -> Vec<u8> {
     let pairs = [
         (":method", "POST"),
@@ -71,62 +72,64 @@ fn headers() -> Vec<u8> {
 
 async fn open(to: &str, first: &[u8]) -> Result<TcpStream> {
     let mut tcp = TcpStream::connect(to).await?;
-    // The server may refuse it before it has read everything.
+    // The server may close the connection before it has read everything.
     let _ = tcp.write_all(first).await;
     Ok(tcp)
 }
 
-/// Sends the same frames again and again until the server ends the connection, or there were enough.
+/// Sends `first`, and then the frames produced by `next`, until the server closes the connection or the flood is
+/// complete. Returns whether the server closed the connection.
 async fn flood(to: &str, first: Vec<u8>, next: impl Fn(u32) -> Vec<u8>) -> Result<bool> {
-    let begun = [OPENING, &frame(SETTINGS, 0, 0, &[]), &first].concat();
-    let (mut read, mut write) = open(to, &begun).await?.into_split();
-    let ended = tokio::spawn(async move {
+    let opening = [OPENING, &frame(SETTINGS, 0, 0, &[]), &first].concat();
+    let (mut read, mut write) = open(to, &opening).await?.into_split();
+    let closed = tokio::spawn(async move {
         let mut answers = vec![0; 1 << 16];
         while read.read(&mut answers).await.is_ok_and(|read| read > 0) {}
     });
     for n in 0..FRAMES {
-        if write.write_all(&next(1 + 2 * n)).await.is_err() || ended.is_finished() {
+        if write.write_all(&next(1 + 2 * n)).await.is_err() || closed.is_finished() {
             return Ok(true);
         }
     }
-    Ok(tokio::time::timeout(Duration::from_secs(1), ended).await.is_ok())
+    Ok(tokio::time::timeout(Duration::from_secs(1), closed).await.is_ok())
 }
 
+/// Returns the anonymous resident memory of the largest server, in MiB.
 fn memory(cluster: &Cluster) -> Result<u64> {
-    let mut all = 0;
+    let mut largest = 0;
     for pid in cluster.pids() {
         let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
         let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:"));
         let kib: u64 =
             line.and_then(|l| l.trim().strip_suffix("kB")?.trim().parse().ok()).unwrap_or(0);
-        all = all.max(kib >> 10);
+        largest = largest.max(kib >> 10);
     }
-    Ok(all)
+    Ok(largest)
 }
 
-/// The 99th percentile of the time that a write takes.
+/// Performs a series of writes and returns their 99th percentile latency.
 async fn p99(client: &Client) -> Result<Duration> {
     let table = client.table(DB, TABLE).await?;
     let mut took = Vec::new();
     for n in 0..WRITES {
-        let begun = Instant::now();
+        let started = Instant::now();
         client.put(&table, vec![table.plain(format!("k{n}"), "v", 1 + n)]).await?;
-        took.push(begun.elapsed());
+        took.push(started.elapsed());
     }
     took.sort_unstable();
     Ok(took[took.len() * 99 / 100])
 }
 
-/// Opens connections that never become requests, and floods of frames.
+/// Opens connections that never complete a request, sends malformed messages, and floods each server with frames.
 async fn harass(to: Vec<String>) -> Result<()> {
     let mut kept = Vec::new();
     for n in 0..IDLE {
-        let half: &[u8] = [&b""[..], b"GET /metr", b"PRI * HT"][n % 3];
-        kept.push(open(&to[n % to.len()], half).await?);
+        let partial_request: &[u8] = [&b""[..], b"GET /metr", b"PRI * HT"][n % 3];
+        kept.push(open(&to[n % to.len()], partial_request).await?);
     }
-    // A gigabyte is announced, and ten bytes come.
+    // This message announces 1 GiB but delivers only ten bytes.
     let huge = [&[0u8][..], &(1u32 << 30).to_be_bytes(), &[1; 10]].concat();
-    // Groups in groups: the parser must not follow them for ever.
+    // Deeply nested protobuf groups, which the parser must not follow without limit.
     let nested = vec![0x0b; 10_000];
     let deep = [&[0u8][..], &(nested.len() as u32).to_be_bytes(), &nested].concat();
     for endpoint in &to {
@@ -138,13 +141,19 @@ async fn harass(to: Vec<String>) -> Result<()> {
             );
         }
         let reset = |n| {
-            let begun = frame(HEADERS, END_HEADERS, n, &headers());
-            [begun, frame(RESET, 0, n, &8u32.to_be_bytes())].concat()
+            let opening = frame(HEADERS, END_HEADERS, n, &headers());
+            [opening, frame(RESET, 0, n, &8u32.to_be_bytes())].concat()
         };
-        ensure!(flood(endpoint, Vec::new(), reset).await?, "{endpoint} takes a flood of resets");
+        ensure!(
+            flood(endpoint, Vec::new(), reset).await?,
+            "{endpoint} did not close the connection during a flood of stream resets"
+        );
         let more = |_| frame(CONTINUATION, 0, 1, &[0; 1024]);
-        let begun = frame(HEADERS, 0, 1, &headers());
-        ensure!(flood(endpoint, begun, more).await?, "{endpoint} takes headers without an end");
+        let opening = frame(HEADERS, 0, 1, &headers());
+        ensure!(
+            flood(endpoint, opening, more).await?,
+            "{endpoint} did not close the connection during a flood of CONTINUATION frames"
+        );
     }
     Ok(())
 }
@@ -154,20 +163,23 @@ async fn channel(endpoint: &str, security: &Security) -> Result<Channel> {
     Ok(security.connect(&address).await?)
 }
 
-/// Calls every method as a user who may only read one database. Returns those that were let in.
+/// Calls every method as a user who may only read one database. Returns the methods that were not denied.
 async fn tries_everything(cluster: &Cluster, reader: &Security) -> Result<Vec<String>> {
     let pool = prost_reflect::DescriptorPool::decode(DESCRIPTOR)?;
     let nameserver =
         channel(cluster.nameservers().split(',').next().unwrap_or_default(), reader).await?;
     let tablet = &cluster.servers[cluster.of(Role::Tablet)[0]].endpoint;
     let tablet = channel(tablet, reader).await?;
-    let mut let_in = Vec::new();
+    let mut allowed = Vec::new();
     for method in pool.services().flat_map(|s| s.methods().collect::<Vec<_>>()) {
         let service = method.parent_service().full_name().to_owned();
-        let there =
+        let is_tablet_service =
             ["stela.tablet.Tablet", "stela.replication.Replication"].contains(&service.as_str());
-        let mut client =
-            tonic::client::Grpc::new(if there { tablet.clone() } else { nameserver.clone() });
+        let mut client = tonic::client::Grpc::new(if is_tablet_service {
+            tablet.clone()
+        } else {
+            nameserver.clone()
+        });
         client.ready().await?;
         let path = PathAndQuery::try_from(format!("/{service}/{}", method.name()))?;
         let mut request = tonic::Request::new(());
@@ -175,14 +187,14 @@ async fn tries_everything(cluster: &Cluster, reader: &Security) -> Result<Vec<St
         let codec = ProstCodec::<(), ()>::default();
         let reply = client.server_streaming(request, path, codec).await;
         if !reply.is_err_and(|status| status.code() == tonic::Code::PermissionDenied) {
-            let_in.push(method.name().to_owned());
+            allowed.push(method.name().to_owned());
         }
     }
-    let_in.sort();
-    Ok(let_in)
+    allowed.sort();
+    Ok(allowed)
 }
 
-/// What a reader of one database may call. The tablets verify the table.
+/// The methods that a reader of one database may call. Tablets additionally check access to the requested table.
 const READER: [&str; 10] = [
     "Aggregate",
     "Changes",
@@ -204,9 +216,9 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
         Extra { flags: vec![format!("--peer_secrets={}", secrets.display())], ..Extra::default() };
     let setup = Setup { nameserver: extra.clone(), tablet: extra, ..Setup::default() };
     let cluster = Cluster::start(&setup).await?;
-    let open = cluster.client().await?;
-    create_table(&open, TABLE, 6, 3).await?;
-    await_whole(&open, WHOLE).await?;
+    let anonymous = cluster.client().await?;
+    create_table(&anonymous, TABLE, 6, 3).await?;
+    await_whole(&anonymous, WHOLE).await?;
     let user = async |name: &str, db: &str, role: &str| {
         let request = ChangeUserRequest {
             name: name.into(),
@@ -215,51 +227,52 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
             roles: [(db.to_owned(), role.to_owned())].into(),
             ..ChangeUserRequest::default()
         };
-        open.admin().change_user(request).await?;
+        anonymous.admin().change_user(request).await?;
         let user = Some((name.to_owned(), format!("canary-of-{name}")));
         let security = Security::new(&Credentials { user, ..Credentials::default() });
         security.map_err(anyhow::Error::msg)
     };
     let (root, reader) = (user("root", "*", "admin").await?, user("reader", DB, "reader").await?);
-    open.admin().set_access(Some(true), None).await?;
+    anonymous.admin().set_access(Some(true), None).await?;
     let client = Client::connect_with(Options::from(cluster.nameservers()), root.clone()).await?;
 
-    let mut wrong = Vec::new();
-    let (alone, before) = (p99(&client).await?, memory(&cluster)?);
+    let mut violations = Vec::new();
+    let (baseline_p99, before) = (p99(&client).await?, memory(&cluster)?);
     let all: Vec<String> = cluster.servers.iter().map(|server| server.endpoint.clone()).collect();
-    let mut harassing = JoinSet::new();
-    harassing.spawn(harass(all));
-    let beside = p99(&client).await?;
-    while let Some(done) = harassing.join_next().await {
+    let mut hostile_traffic = JoinSet::new();
+    hostile_traffic.spawn(harass(all));
+    let loaded_p99 = p99(&client).await?;
+    while let Some(done) = hostile_traffic.join_next().await {
         if let Err(e) = done? {
-            wrong.push(format!("{e:#}"));
+            violations.push(format!("{e:#}"));
         }
     }
     let grown = memory(&cluster)?.saturating_sub(before);
     println!(
-        "99 % of writes take {alone:.1?} alone, {beside:.1?} beside it; {grown} MB more memory"
+        "99 % of writes take {baseline_p99:.1?} alone, {loaded_p99:.1?} beside it; {grown} MB more memory"
     );
-    if beside > SLOW.max(alone * 2) || grown > GROWS {
-        wrong.push("others notice it".into());
+    if loaded_p99 > SLOW.max(baseline_p99 * 2) || grown > GROWS {
+        violations
+            .push("hostile traffic raised write latency or memory use beyond the limit".into());
     }
 
-    let let_in = tries_everything(&cluster, &reader).await?;
-    println!("a reader may call {}", let_in.join(", "));
-    if let_in.iter().any(|method| !READER.contains(&method.as_str())) {
-        wrong.push("a reader may do too much".into());
+    let allowed = tries_everything(&cluster, &reader).await?;
+    println!("a reader may call {}", allowed.join(", "));
+    if allowed.iter().any(|method| !READER.contains(&method.as_str())) {
+        violations.push("a reader may call a method that its role does not allow".into());
     }
 
-    // Somebody with the right to do so, and wrong names.
+    // Authenticated callers send forged identities and invalid file names.
     let peer = Credentials { peer_secrets: Some(secrets), ..Credentials::default() };
     let peer = Security::new(&peer).map_err(anyhow::Error::msg)?;
-    wrong.extend(impostors::believed(&cluster, &client, &peer).await?);
+    violations.extend(impostors::believed(&cluster, &client, &peer).await?);
     let tablet = &cluster.servers[cluster.of(Role::Tablet)[0]].endpoint;
     let mut tablet = TabletClient::new(channel(tablet, &root).await?);
     for name in ["../../../etc/passwd", "/etc/passwd", "a\0b", &"x".repeat(4096)] {
         let reply = tablet.lost_read(LostReadRequest { name: name.into(), at: 0 }).await;
         if reply.is_ok_and(|reply| reply.into_inner().status.is_none_or(|status| status.code == 0))
         {
-            wrong.push(format!("a file is read by the name {name:?}"));
+            violations.push(format!("a tablet served a file for the invalid name {name:?}"));
         }
     }
 
@@ -267,7 +280,7 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     let mut doctor = stela()?;
     doctor.args(["doctor", "--nameservers", cluster.nameservers(), "--user", "root"]);
     doctor.args(["--password=canary-of-root", "--bundle"]).arg(&bundle);
-    let report = doctor.output().context("no report")?;
+    let report = doctor.output().context("cannot run stela doctor")?;
     let mut texts = vec![report.stdout, report.stderr];
     let packed = fs::read(&bundle)?;
     let mut archive = tar::Archive::new(flate2::read::GzDecoder::new(&packed[..]));
@@ -281,9 +294,11 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
         texts.iter().filter(|text| String::from_utf8_lossy(text).contains("canary")).count();
     println!("{} texts, {found} with a secret", texts.len());
     if found > 0 || texts.len() < 20 {
-        wrong.push("a secret is written down".into());
+        violations.push(
+            "a log or diagnostic output contains a secret, or too few outputs were checked".into(),
+        );
     }
-    wrong.extend(cluster.panics());
-    wrong.iter().for_each(|what| println!("WRONG: {what}"));
-    Ok(if wrong.is_empty() { Outcome::Pass } else { Outcome::Fail })
+    violations.extend(cluster.panics());
+    violations.iter().for_each(|what| println!("WRONG: {what}"));
+    Ok(if violations.is_empty() { Outcome::Pass } else { Outcome::Fail })
 }

@@ -1,7 +1,8 @@
-//! Every row of the table in `docs/operating.md`, "When something is wrong": causes the trouble on one cluster, waits until
-//! `stela doctor` finds it, runs the commands as they are printed, and waits until all is well.
+//! Tests the rows of the troubleshooting table in `docs/operating.md` on one cluster. For each row, the drill causes
+//! the problem, waits until `stela doctor` reports it, runs the suggested commands as printed, and waits until the
+//! cluster is healthy.
 //!
-//! Pass: that works for each row. With `--rounds 1`, only for those that take a few seconds.
+//! Pass: every problem is reported and resolved. With `--rounds 1`, only the rows that take a few seconds are tested.
 
 mod site;
 
@@ -15,7 +16,7 @@ use self::site::Site;
 use crate::drills::{Outcome, Plan};
 use crate::faults::{Clock, Disk, Faults};
 
-/// The rows that this drill causes, in that order, and whether that takes a few seconds only.
+/// The rows that this drill tests, in order, each with whether it takes only a few seconds.
 const ROWS: [(&str, bool); 21] = [
     ("no-backup", true),
     ("tablet-offline", true),
@@ -40,7 +41,7 @@ const ROWS: [(&str, bool); 21] = [
     ("memory-full", false),
 ];
 
-/// The rows whose troubles other tests cause: the drill, or the unit test of the findings.
+/// The rows that are covered elsewhere, each with the drill or unit test that covers it.
 #[cfg(test)]
 const ELSEWHERE: [(&str, &str); 10] = [
     ("copies-set-aside", "drill old-image"),
@@ -55,7 +56,7 @@ const ELSEWHERE: [(&str, &str); 10] = [
     ("backup-here", "cli, doctor/findings"),
 ];
 
-/// A tablet, and a nameserver.
+/// The ports of the tablet and the nameserver that the faults target.
 const TABLET: u16 = 9528;
 const NAMESERVER: u16 = 6529;
 
@@ -66,18 +67,18 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         .await?;
     site.ns("create t 0 4 3").await?;
     site.ns("create alone 0 3 1").await?;
-    // What this machine has, such as a full disk, is no trouble of the cluster.
-    let mut before: Vec<String> = Vec::new();
+    // Findings caused by the test machine, such as a full disk, are not problems of the cluster and are ignored.
+    let mut baseline: Vec<String> = Vec::new();
     for (row, _) in ROWS.into_iter().filter(|(_, quick)| *quick || plan.rounds != Some(1)) {
-        if row != ROWS[0].0 && before.is_empty() {
+        if row != ROWS[0].0 && baseline.is_empty() {
             let known = site.findings().await?.into_iter().flatten();
-            before.extend(known.map(|finding| finding.row));
+            baseline.extend(known.map(|finding| finding.row));
         }
-        let begun = Instant::now();
-        match end(&mut site, row, &before).await {
+        let started = Instant::now();
+        match end(&mut site, row, &baseline).await {
             Ok(took) => println!(
-                "{row}: ok, it ended {took:.1?} after the cure, {:.1?} in all",
-                begun.elapsed()
+                "{row}: ok, resolved {took:.1?} after the remedy, {:.1?} in all",
+                started.elapsed()
             ),
             Err(e) => {
                 println!("{row}: BROKEN: {e:#}");
@@ -89,30 +90,30 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     Ok(Outcome::Pass)
 }
 
-/// Causes a trouble and ends it. Returns how long that took after the cure.
-async fn end(site: &mut Site, row: &str, before: &[String]) -> Result<std::time::Duration> {
+/// Causes the problem of `row` and resolves it. Returns how long the finding took to clear after the remedy.
+async fn end(site: &mut Site, row: &str, baseline: &[String]) -> Result<std::time::Duration> {
     cause(site, row).await?;
     let finding = site.await_finding(row).await?;
     println!("{row}: {}", finding.finding);
     by_hand(site, row).await?;
-    let place = site.path("backups").display().to_string();
+    let backup_location = site.path("backups").display().to_string();
     for command in finding.commands.iter().flat_map(|all| all.lines()) {
         let new = site.endpoint(NAMESERVER);
-        let command = command.replace("PLACE", &place).replace("ENDPOINT", &new);
+        let command = command.replace("PLACE", &backup_location).replace("ENDPOINT", &new);
         println!("  $ {command}");
         site.run(&command).await?;
     }
-    // The commands of these only show what is wrong.
+    // For these two rows, the suggested commands only diagnose the problem.
     if !["lost-found", "backup-late"].contains(&row) {
         let took = site.await_end(row).await?;
         after(site, row).await?;
         if row != ROWS[0].0 {
-            site.await_well(row, before).await?;
+            site.await_well(row, baseline).await?;
         }
         return Ok(took);
     }
     after(site, row).await?;
-    site.await_well(row, before).await
+    site.await_well(row, baseline).await
 }
 
 async fn cause(site: &mut Site, row: &str) -> Result<()> {
@@ -132,8 +133,9 @@ async fn cause(site: &mut Site, row: &str) -> Result<()> {
             site.ns(&format!("updatetablealive t * {endpoint} no")).await?;
         }
         "few-nameservers" | "nameserver-without-vote" => {
-            let (nameservers, gone) = (site.nameservers(), site.endpoint(NAMESERVER));
-            site.run(&format!("stela cluster remove {gone} --nameservers {nameservers}")).await?;
+            let (nameservers, removed) = (site.nameservers(), site.endpoint(NAMESERVER));
+            site.run(&format!("stela cluster remove {removed} --nameservers {nameservers}"))
+                .await?;
             if row == "nameserver-without-vote" {
                 start_anew(site).await?;
             }
@@ -177,7 +179,7 @@ async fn cause(site: &mut Site, row: &str) -> Result<()> {
             fs::write(site.path("rows.jsonl"), (0..30_000).map(row).collect::<String>())?;
             let (rows, nameservers) = (site.path("rows.jsonl"), site.nameservers());
             let to = format!("--db db --table t --nameservers {nameservers}");
-            // It is refused in the end.
+            // The import is expected to be rejected once the memory limit is reached.
             let import = format!("timeout 20 stela import -q {} {to}", rows.display());
             let _ = site.run(&import).await;
         }
@@ -193,16 +195,16 @@ async fn cause(site: &mut Site, row: &str) -> Result<()> {
             let elsewhere = site.endpoint(TABLET + 100);
             fs::write(site.dir(TABLET).with_extension("args"), format!("--listen={elsewhere}\n"))?;
             site.run(&format!("deploy/stop-all.sh {endpoint}")).await?;
-            // The script waits in vain for an answer at its address.
+            // The script times out, because the tablet does not listen on its advertised address.
             let _ = site.run(&format!("stela_patience=5 deploy/start-all.sh {endpoint}")).await;
         }
         "no-figures" => site.signal(NAMESERVER, Signal::STOP)?,
-        _ => bail!("nothing causes {row}"),
+        _ => bail!("the drill cannot cause the problem {row}"),
     }
     Ok(())
 }
 
-/// A certificate for that many days.
+/// Creates a server certificate that is valid for `days` days.
 async fn certificate(site: &Site, days: u32) -> Result<()> {
     let dir = site.path("tls").display().to_string();
     let host = site.endpoint(0);
@@ -215,7 +217,7 @@ async fn certificate(site: &Site, days: u32) -> Result<()> {
     Ok(())
 }
 
-/// Starts the nameserver that was removed with an empty directory.
+/// Restarts the removed nameserver with an empty directory.
 async fn start_anew(site: &Site) -> Result<()> {
     let endpoint = site.endpoint(NAMESERVER);
     site.run(&format!("deploy/stop-all.sh {endpoint}")).await?;
@@ -224,7 +226,7 @@ async fn start_anew(site: &Site) -> Result<()> {
     Ok(())
 }
 
-/// What the text of the cure asks for and no command can do.
+/// Performs the steps of the remedy that are described in prose and have no command.
 async fn by_hand(site: &mut Site, row: &str) -> Result<()> {
     match row {
         "few-nameservers" => start_anew(site).await?,
@@ -240,7 +242,7 @@ async fn by_hand(site: &mut Site, row: &str) -> Result<()> {
     Ok(())
 }
 
-/// What the commands show, but do not end; and what the trouble has left.
+/// Resolves the problems that the suggested commands only diagnose, and undoes the remaining side effects.
 async fn after(site: &mut Site, row: &str) -> Result<()> {
     let (endpoint, nameservers) = (site.endpoint(TABLET), site.nameservers());
     match row {

@@ -1,7 +1,7 @@
-//! A cluster as an operator has it: started by the scripts of `deploy/`, with its servers in a hosts file.
+//! A cluster deployed as an operator would deploy it: listed in a hosts file and started by the scripts in `deploy/`.
 //!
-//! The program `stela` is a shell script that runs this binary. It gives each server the faults that the drill orders, and
-//! reads more flags and limits for one server from the files `DIRECTORY.args` and `DIRECTORY.env`.
+//! The `stela` executable is a wrapper script around the test binary. It enables fault injection for each server, and
+//! reads that server's extra flags and resource limits from the files `DIRECTORY.args` and `DIRECTORY.env`.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -17,9 +17,9 @@ use tokio::process::Command;
 use crate::cluster::AS_STELA;
 use crate::faults::{self, Faults, Ordered};
 
-/// The longest time until a finding is there, or has ended.
+/// The maximum time for a finding to appear or to clear.
 const LIMIT: Duration = Duration::from_secs(60);
-/// The longest time until it is known which servers are away.
+/// The maximum time for `stela doctor` to determine which servers are down.
 const KNOWN: Duration = Duration::from_secs(5);
 const LOOK: Duration = Duration::from_millis(300);
 
@@ -29,10 +29,11 @@ pub(super) struct Finding {
     pub(super) row: String,
     pub(super) level: String,
     pub(super) finding: String,
-    /// One on each line.
+    /// The suggested commands, one per line.
     pub(super) commands: Option<String>,
 }
 
+/// A cluster in a temporary directory, managed with the deployment scripts. Its servers are killed on drop.
 pub(super) struct Site {
     root: tempfile::TempDir,
     repository: PathBuf,
@@ -41,7 +42,7 @@ pub(super) struct Site {
 }
 
 impl Site {
-    /// Three nameservers and three tablets.
+    /// Starts three nameservers and three tablets.
     pub(super) async fn start() -> Result<Self> {
         let [a, b, c]: [u8; 3] = rand::random();
         let repository = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").canonicalize()?;
@@ -52,7 +53,7 @@ impl Site {
             orders: 0,
         };
         let harness = std::env::current_exe()?;
-        let program = format!(
+        let wrapper = format!(
             "#!/bin/bash\n\
              for word; do case $word in --db_root_path=*) dir=${{word#*=}};; esac; done\n\
              if [[ ${{dir-}} ]]; then\n\
@@ -64,7 +65,7 @@ impl Site {
             faults::ENVIRONMENT,
             harness.display()
         );
-        fs::write(site.path("stela"), program)?;
+        fs::write(site.path("stela"), wrapper)?;
         chmod(site.path("stela"), Mode::RWXU)?;
         let line = |name: &str, port: u16| {
             format!("{}:{port} {}\n", site.ip, site.path(&format!("{name}{port}")).display())
@@ -90,12 +91,12 @@ impl Site {
         format!("{}:{port}", self.ip)
     }
 
-    /// The directory of the server on that port.
+    /// Returns the data directory of the server on `port`.
     pub(super) fn dir(&self, port: u16) -> PathBuf {
         self.path(&format!("{}{port}", if port < 9000 { "nameserver" } else { "tablet" }))
     }
 
-    /// Runs a command in the repository as somebody types it, and returns what it printed.
+    /// Runs a shell command in the repository root, and returns its stdout followed by its stderr.
     pub(super) async fn run(&self, command: &str) -> Result<String> {
         let path = std::env::var("PATH").unwrap_or_default();
         let output = Command::new("bash")
@@ -109,13 +110,13 @@ impl Site {
             .stdin(Stdio::null())
             .output()
             .await?;
-        let said = [output.stdout, output.stderr].concat();
-        let said = String::from_utf8_lossy(&said).into_owned();
-        ensure!(output.status.success(), "'{command}' ended with {}: {said}", output.status);
-        Ok(said)
+        let printed = [output.stdout, output.stderr].concat();
+        let printed = String::from_utf8_lossy(&printed).into_owned();
+        ensure!(output.status.success(), "'{command}' failed with {}: {printed}", output.status);
+        Ok(printed)
     }
 
-    /// A command of `ns_client`.
+    /// Runs an `ns_client` command.
     pub(super) async fn ns(&self, command: &str) -> Result<String> {
         let nameservers = self.nameservers();
         let line = format!(
@@ -130,7 +131,7 @@ impl Site {
         Ok(kill_process(pid, signal)?)
     }
 
-    /// Restarts a server, with these flags and limits besides.
+    /// Restarts a server with extra flags and resource limits. An empty string removes the previous ones.
     pub(super) async fn restart_with(&self, port: u16, flags: &str, limits: &str) -> Result<()> {
         let dir = self.dir(port);
         for (kind, text) in [("args", flags), ("env", limits)] {
@@ -147,69 +148,73 @@ impl Site {
         Ok(())
     }
 
+    /// Replaces the faults that are injected into the server on `port`.
     pub(super) async fn order(&mut self, port: u16, faults: Faults) -> Result<()> {
         self.orders += 1;
         let control = self.dir(port).with_extension("faults");
         faults::order(&control, Ordered { number: self.orders, faults }, true).await
     }
 
-    /// What `stela doctor` finds now; `None`: no nameserver answers it.
+    /// Returns the current findings of `stela doctor`, or `None` if no nameserver responds.
     pub(super) async fn findings(&self) -> Result<Option<Vec<Finding>>> {
         let nameservers = self.nameservers();
-        let said = self
+        let report = self
             .run(&format!(
                 "stela doctor --output json --nameservers {nameservers} 2>/dev/null || true"
             ))
             .await?;
-        let findings =
-            || serde_json::from_str(&said).with_context(|| format!("doctor says {said}"));
-        (!said.is_empty()).then(findings).transpose()
+        let findings = || {
+            serde_json::from_str(&report)
+                .with_context(|| format!("invalid output of stela doctor: {report}"))
+        };
+        (!report.is_empty()).then(findings).transpose()
     }
 
-    /// Waits until a finding with that row is there. At first it may be known that something is wrong, and not yet which
-    /// server has to be started.
+    /// Waits for a finding for `row`. A finding without commands is accepted only after [`KNOWN`], because
+    /// `stela doctor` may detect a problem before it knows which server must be started.
     pub(super) async fn await_finding(&self, row: &str) -> Result<Finding> {
-        let begun = Instant::now();
+        let started = Instant::now();
         loop {
             let all = self.findings().await?.unwrap_or_default();
             let found = all.iter().find(|finding| finding.row == row);
-            let is_known = |found: &&Finding| found.commands.is_some() || begun.elapsed() > KNOWN;
-            if let Some(found) = found.filter(is_known) {
+            let is_diagnosed =
+                |found: &&Finding| found.commands.is_some() || started.elapsed() > KNOWN;
+            if let Some(found) = found.filter(is_diagnosed) {
                 return Ok(found.clone());
             }
-            ensure!(begun.elapsed() < LIMIT, "{row} is not found, but {all:?}");
+            ensure!(started.elapsed() < LIMIT, "no finding for {row}; findings: {all:?}");
             tokio::time::sleep(LOOK).await;
         }
     }
 
-    /// Waits until there is no finding with that row.
+    /// Waits until there is no finding for `row`, and returns how long that took.
     pub(super) async fn await_end(&self, row: &str) -> Result<Duration> {
-        let begun = Instant::now();
+        let started = Instant::now();
         loop {
             let all = self.findings().await?;
             if all.as_ref().is_some_and(|all| all.iter().all(|finding| finding.row != row)) {
-                return Ok(begun.elapsed());
+                return Ok(started.elapsed());
             }
-            ensure!(begun.elapsed() < LIMIT, "{row} does not end: {all:?}");
+            ensure!(started.elapsed() < LIMIT, "the finding {row} has not cleared: {all:?}");
             tokio::time::sleep(LOOK).await;
         }
     }
 
-    /// Waits until nothing is found but what was there before, and no finding with that row.
-    pub(super) async fn await_well(&self, row: &str, before: &[String]) -> Result<Duration> {
-        let begun = Instant::now();
+    /// Waits until there is no finding for `row`, and all other findings are notes or are listed in `baseline`.
+    pub(super) async fn await_well(&self, row: &str, baseline: &[String]) -> Result<Duration> {
+        let started = Instant::now();
         loop {
             let Some(mut all) = self.findings().await? else {
-                ensure!(begun.elapsed() < LIMIT, "no nameserver answers");
+                ensure!(started.elapsed() < LIMIT, "no nameserver answers");
                 continue;
             };
-            let is_known =
-                |finding: &Finding| finding.level == "NOTE" || before.contains(&finding.row);
-            all.retain(|finding| finding.row == row || !is_known(finding));
+            let is_tolerated =
+                |finding: &Finding| finding.level == "NOTE" || baseline.contains(&finding.row);
+            all.retain(|finding| finding.row == row || !is_tolerated(finding));
             if all.is_empty() {
-                return Ok(begun.elapsed());
+                return Ok(started.elapsed());
             }
-            ensure!(begun.elapsed() < LIMIT, "it does not end: {all:?}");
+            ensure!(started.elapsed() < LIMIT, "findings have not cleared: {all:?}");
             tokio::time::sleep(LOOK).await;
         }
     }
@@ -218,7 +223,7 @@ impl Site {
 impl Drop for Site {
     fn drop(&mut self) {
         for port in (6527..6530).chain(9527..9530) {
-            // Those that do not run are no error.
+            // Errors are ignored, because the server may already have exited.
             let _ = self.signal(port, Signal::KILL);
         }
     }
