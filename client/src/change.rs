@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use stela_proto::nameserver::SetTtl;
 use stela_proto::nameserver::TableName;
 use stela_proto::nameserver::alter_table_request::Change;
-use stela_query::{Comparison, Condition, Test};
+use stela_query::{ColumnPredicate, Comparison, Condition};
 use stela_types::code::{Code, Refusal};
 use stela_types::row::Value;
 use stela_types::schema::{Column, ColumnType, Index, TimeUnit, Ttl};
@@ -100,7 +100,7 @@ impl TableHandle {
         if table.live_indexes().next().is_some_and(|(_, first)| first.ts == index.ts) {
             return Ok(0);
         }
-        let tests = [Test::Null(true), Test::Is(Comparison::Less, zero)];
+        let tests = [ColumnPredicate::Null(true), ColumnPredicate::Is(Comparison::Less, zero)];
         let filter = Condition::Any(tests.map(|test| Condition::Column(at, test)).into());
         match self.aggregate_all::<(u64, u64)>().matching(filter).count().await {
             Ok(counts) => Ok(counts.iter().map(|(count, _time)| count).sum()),

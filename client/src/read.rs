@@ -365,7 +365,7 @@ impl Client {
         // If an encoded key can stand for several keys, find the newest row of each first, and filter on the client.
         let client_filter =
             filter.filter(|_| newest && may_share(&table.routes.definition(), index as usize));
-        let filter = filter.filter(|_| client_filter.is_none()).map(RowFilter::write);
+        let filter = filter.filter(|_| client_filter.is_none()).map(RowFilter::to_wire);
         let request = pb::TraverseRequest {
             target,
             index,
@@ -526,7 +526,7 @@ pub(super) fn scan_request(
         distinct,
         left: options.left,
         oldest_first: options.oldest_first,
-        filter: options.filter.map(RowFilter::write),
+        filter: options.filter.map(RowFilter::to_wire),
     }
 }
 

@@ -183,7 +183,7 @@ impl<'a> Partition<'a> {
             after: after.map(|_| offset),
             uncleans,
             keys: self.keys.clone(),
-            filter: self.filter.as_deref().map(RowFilter::write),
+            filter: self.filter.as_deref().map(RowFilter::to_wire),
             wait_ms: u32::try_from(WAIT.as_millis()).unwrap_or(0),
         };
         let call = |epoch| pb::call::Kind::Changes(aimed(&request, epoch, |r| &mut r.target));

@@ -105,13 +105,13 @@ const ANSWER_SCAN: u32 = 4;
 
 impl EncodedRows {
     /// Allocates space for `rows` rows whose values total `values` bytes.
-    pub fn with_room(rows: usize, values: usize) -> Self {
+    pub fn with_capacity_for(rows: usize, values: usize) -> Self {
         Self(Vec::with_capacity(values + rows * 20))
     }
 
     /// Adds a row.
     pub fn push(&mut self, ts: u64, value: &[u8]) {
-        let mut fields = Short::default();
+        let mut fields = SmallBuffer::default();
         if ts != 0 {
             fields.key(ROW_TS, WireType::Varint);
             fields.varint(ts);
@@ -120,7 +120,7 @@ impl EncodedRows {
             fields.key(ROW_VALUE, WireType::LengthDelimited);
             fields.varint(value.len() as u64);
         }
-        let mut row = Short::default();
+        let mut row = SmallBuffer::default();
         row.key(ROWS, WireType::LengthDelimited);
         row.varint((fields.bytes().len() + value.len()) as u64);
         self.0.extend_from_slice(row.bytes());
@@ -144,12 +144,12 @@ impl EncodedRows {
 
 /// A stack buffer for up to two field keys and two varints. On this hot path it takes a third of the time of a `Vec`.
 #[derive(Default)]
-struct Short {
+struct SmallBuffer {
     encoded: [u8; 22],
     len: usize,
 }
 
-impl Short {
+impl SmallBuffer {
     /// Appends the key of a field whose tag is below 16.
     #[allow(clippy::cast_possible_truncation)]
     fn key(&mut self, tag: u32, wire_type: WireType) {
@@ -178,16 +178,16 @@ impl Short {
 impl SessionAnswer {
     /// Adds the answer to a write.
     pub fn push_put(&mut self, id: u64, reply: &PutReply) {
-        self.push_parts(id, ANSWER_PUT, reply, &[]);
+        self.push_reply(id, ANSWER_PUT, reply, &[]);
     }
 
     /// Adds the answer to a scan, which consists of `reply` and the pre-encoded `rows`.
     pub fn push_scan(&mut self, id: u64, reply: &ScanReply, rows: &EncodedRows) {
-        self.push_parts(id, ANSWER_SCAN, reply, &rows.0);
+        self.push_reply(id, ANSWER_SCAN, reply, &rows.0);
     }
 
     /// Adds an answer whose reply has the field number `kind`. `more` holds further pre-encoded fields of the reply.
-    fn push_parts(&mut self, id: u64, kind: u32, reply: &impl Message, more: &[u8]) {
+    fn push_reply(&mut self, id: u64, kind: u32, reply: &impl Message, more: &[u8]) {
         let len = reply.encoded_len() + more.len();
         let id_len = if id == 0 { 0 } else { uint64::encoded_len(ANSWER_ID, &id) };
         let all = id_len + key_len(kind) + encoded_len_varint(len as u64) + len;
@@ -207,14 +207,14 @@ impl SessionAnswer {
 /// Decodes an answer. Scan answers take a fast path, because they have many rows and prost takes several times longer
 /// per row.
 fn answer(bytes: Bytes) -> Result<Answer, DecodeError> {
-    match scan_answer(&bytes) {
+    match decode_scan_answer(&bytes) {
         Some(answer) => Ok(answer),
         None => Answer::decode(bytes),
     }
 }
 
 /// Decodes a scan answer. Returns `None` for any other answer or an unusual encoding, which prost must decode.
-fn scan_answer(bytes: &Bytes) -> Option<Answer> {
+fn decode_scan_answer(bytes: &Bytes) -> Option<Answer> {
     let mut rest = &bytes[..];
     let mut id = 0;
     if rest.first() == Some(&VARINT_1) {
@@ -225,7 +225,7 @@ fn scan_answer(bytes: &Bytes) -> Option<Answer> {
         return None;
     }
     rest = &rest[1..];
-    let mut fields = field(&mut rest)?;
+    let mut fields = length_delimited(&mut rest)?;
     if !rest.is_empty() {
         return None;
     }
@@ -237,16 +237,16 @@ fn scan_answer(bytes: &Bytes) -> Option<Answer> {
             continue;
         }
         fields = &fields[1..];
-        let mut row = field(&mut fields)?;
+        let mut row = length_delimited(&mut fields)?;
         if reply.rows.is_empty() {
-            reply.rows.reserve((fields.len() / (row.len() + 2) + 1).min(MANY));
+            reply.rows.reserve((fields.len() / (row.len() + 2) + 1).min(MAX_PREALLOCATED_ROWS));
         }
         let (mut ts, mut value) = (0, Bytes::new());
         while let Some((key, after)) = row.split_first() {
             row = after;
             match *key {
                 VARINT_1 => ts = varint(&mut row)?,
-                BYTES_2 => value = bytes.slice_ref(field(&mut row)?),
+                BYTES_2 => value = bytes.slice_ref(length_delimited(&mut row)?),
                 _ => return None,
             }
         }
@@ -260,7 +260,7 @@ const VARINT_1: u8 = 1 << 3;
 const BYTES_2: u8 = 2 << 3 | 2;
 const BYTES_4: u8 = 4 << 3 | 2;
 /// The maximum number of rows to preallocate.
-const MANY: usize = 16_384;
+const MAX_PREALLOCATED_ROWS: usize = 16_384;
 
 fn varint(rest: &mut &[u8]) -> Option<u64> {
     match rest.split_first() {
@@ -273,7 +273,7 @@ fn varint(rest: &mut &[u8]) -> Option<u64> {
 }
 
 /// Consumes a length-delimited field and returns its contents.
-fn field<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
+fn length_delimited<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
     let len = usize::try_from(varint(rest)?).ok()?;
     let (field, after) = rest.split_at_checked(len)?;
     *rest = after;
@@ -287,7 +287,7 @@ mod tests {
 
     /// Pre-encoded items decode exactly like items that were encoded normally.
     #[test]
-    fn a_frame_is_received_as_its_parts() {
+    fn pre_encoded_frame_round_trips() {
         let status = Some(Status { code: 0, msg: "ok".into() });
         let put = PutReply { status: status.clone(), offset: 7, ..Default::default() };
         let values = [&b""[..], b"v", &[7; 200], &[9; 70_000]];
@@ -327,7 +327,7 @@ mod tests {
 
     /// For any input, the fast path agrees with prost.
     #[test]
-    fn damaged_and_unusual_answers_are_decoded_by_the_rules() {
+    fn corrupt_and_unusual_answers_decode_like_prost() {
         let row = |ts| ScanRow { ts, value: Bytes::from_static(b"value") };
         let reply = ScanReply {
             rows: vec![row(7), row(300)],

@@ -10,8 +10,7 @@ use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyList, PyString};
 use stela_client::{
-    ColumnType, CountRows, QuestionText, Refusal, TableHandle, Ttl, WatchRows, WatchToken,
-    WriteError,
+    ColumnType, CountRows, QueryText, Refusal, TableHandle, Ttl, WatchRows, WatchToken, WriteError,
 };
 use tokio::sync::{Mutex, mpsc};
 use tokio::time::timeout;
@@ -320,7 +319,7 @@ impl Table {
         let (selection, table) = (which.selection()?, self.open()?);
         let keys =
             keys.map(|keys| keys.iter().map(key).collect::<PyResult<Vec<_>>>()).transpose()?;
-        let mut text = QuestionText::default();
+        let mut text = QueryText::default();
         words.iter().try_for_each(|(word, value)| text.set(word, value)).map_err(refused)?;
         let execute = async move {
             let unit = selection

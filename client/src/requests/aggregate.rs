@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use serde::de::DeserializeOwned;
 use stela_proto::tablet as pb;
-use stela_query::{Answer, Condition, Function, Parts, QuestionText};
+use stela_query::{Condition, Function, PartialResult, QueryResult, QueryText};
 use stela_types::code::{Code, Refusal};
 use stela_types::row;
 use stela_types::schema::{Index, Table};
@@ -37,7 +37,7 @@ pub struct AggregateRows<'a, T> {
     keys: Option<Vec<GivenKey>>,
     /// The time range, with an inclusive start and an exclusive end.
     pub(super) range: (Option<u64>, Option<u64>),
-    text: QuestionText,
+    text: QueryText,
     /// An additional filter for a query over all keys.
     matching: Option<Condition>,
     /// Called whenever the query's memory use grows. An error aborts the query.
@@ -62,7 +62,7 @@ impl<'a, T> AggregateRows<'a, T> {
             at,
             keys,
             range: (None, None),
-            text: QuestionText::default(),
+            text: QueryText::default(),
             matching: None,
             meter: None,
             of: PhantomData,
@@ -137,7 +137,7 @@ impl<'a, T> AggregateRows<'a, T> {
     }
 
     /// Replaces the aggregates, groups and buckets with those of a user-written query.
-    pub fn asking(self, text: QuestionText) -> Self {
+    pub fn asking(self, text: QueryText) -> Self {
         Self { text, ..self }
     }
 
@@ -230,10 +230,15 @@ impl<'a, T> AggregateRows<'a, T> {
     }
 
     /// Fetches and merges the partial aggregates of one source, page by page.
-    async fn gather(&self, schema: &Table, index: u32, source: Source) -> Result<Parts, Refusal> {
+    async fn gather(
+        &self,
+        schema: &Table,
+        index: u32,
+        source: Source,
+    ) -> Result<PartialResult, Refusal> {
         let Place { table, replicas, .. } = self.at;
-        let query = self.text.question(&schema.columns, source.only)?;
-        let mut answer = Answer::new(&query, &schema.columns);
+        let query = self.text.to_query(&schema.columns, source.only)?;
+        let mut answer = QueryResult::new(&query, &schema.columns);
         let q = read::Question { table, pid: source.pid, index, size: 0 };
         let mut request = pb::AggregateRequest {
             target: Some(q.target()),
@@ -250,10 +255,10 @@ impl<'a, T> AggregateRows<'a, T> {
             let reply: pb::AggregateReply =
                 table.client.ask_for(&q, replicas, Duration::ZERO, call).await?;
             let before = answer.bytes();
-            answer.merge(query.read_parts(&reply.buckets, &schema.columns)?)?;
+            answer.merge(query.decode_partials(&reply.buckets, &schema.columns)?)?;
             self.meter(answer.bytes().saturating_sub(before))?;
             if reply.cursor.is_empty() {
-                return Ok(answer.into_parts());
+                return Ok(answer.into_partial_result());
             }
             request.cursor = reply.cursor;
         }
@@ -268,7 +273,7 @@ impl<'a, T> AggregateRows<'a, T> {
             return Err(Refusal::new(Code::InvalidParameter, text));
         }
         self.text.conditions.append(&mut self.at.conditions);
-        let make = |schema: Arc<Table>| Ok((self.text.question(&schema.columns, None)?, schema));
+        let make = |schema: Arc<Table>| Ok((self.text.to_query(&schema.columns, None)?, schema));
         let (query, schema) = self.at.table.prepare(make).await?;
         let unit = schema
             .indexes
@@ -276,7 +281,7 @@ impl<'a, T> AggregateRows<'a, T> {
             .and_then(|index| index.time_unit)
             .unwrap_or_default();
         let query = query.in_unit(unit);
-        let mut answer = Answer::new(&query, &schema.columns);
+        let mut answer = QueryResult::new(&query, &schema.columns);
         let gather = |source| self.gather(&schema, index, source);
         let mut partials = stream::iter(self.sources()?).map(gather).buffered(AT_ONCE);
         while let Some(parts) = partials.next().await {

@@ -4,7 +4,7 @@
 //! does the client inspect row values, in which case finding the newest row or counting rows can take several requests.
 
 use bytes::Bytes;
-use stela_query::{Comparison, Condition, Test};
+use stela_query::{ColumnPredicate, Comparison, Condition};
 use stela_types::code::{Code, Refusal};
 use stela_types::row::Value;
 use stela_types::schema::ColumnType;
@@ -82,9 +82,12 @@ impl Place<'_> {
                     ColumnType::Varchar => Ok(Value::Varchar(text.into())),
                     _ => Value::parse(&text, column),
                 };
-                value.map(|value| Test::Is(Comparison::Equal, value))
+                value.map(|value| ColumnPredicate::Is(Comparison::Equal, value))
             });
-            Some(test.unwrap_or(Ok(Test::Null(true))).map(|test| Condition::Column(at, test)))
+            Some(
+                test.unwrap_or(Ok(ColumnPredicate::Null(true)))
+                    .map(|test| Condition::Column(at, test)),
+            )
         });
         let tests: Result<Vec<_>, _> = tests.collect();
         let tests = tests.map_err(|e| Refusal::new(Code::InvalidParameter, e.to_string()))?;

@@ -16,7 +16,7 @@ use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use serde::Serialize;
 use serde_json::Value;
-use stela_client::{CountRows, GivenKey, Key as _, QuestionText, ScanRows, TableHandle};
+use stela_client::{CountRows, GivenKey, Key as _, QueryText, ScanRows, TableHandle};
 
 use super::body::Sent;
 use super::json::{self, Given, ReadRow};
@@ -82,7 +82,7 @@ pub(super) struct Asked {
     newest: bool,
     if_absent: bool,
     /// The aggregates to compute instead of returning rows. The query's filters also apply to plain reads.
-    pub(super) question: QuestionText,
+    pub(super) question: QueryText,
     /// Return 64-bit integers as strings.
     pub(super) numbers_as_text: bool,
     /// The token after which a watch resumes.
@@ -100,7 +100,7 @@ impl Asked {
         let mut columns: Vec<(&str, &str)> = Vec::new();
         let is_column = |name: &str| table.schema().column(name).is_some();
         let is_accepted = |name: &str| {
-            accepted.contains(&name) || accepted.contains(&QUESTION) && QuestionText::takes(name)
+            accepted.contains(&name) || accepted.contains(&QUESTION) && QueryText::accepts(name)
         };
         let mut named: Vec<&str> = Vec::new();
         // If the request has `key`, it selects no key by columns, so ambiguous names are parameters.
@@ -153,7 +153,7 @@ impl Asked {
                 "page" => params.page = Some(value.to_owned()),
                 "newest" => params.newest = flag()?,
                 "if_absent" => params.if_absent = flag()?,
-                name if QuestionText::takes(name) => params.question.set(name, value)?,
+                name if QueryText::accepts(name) => params.question.set(name, value)?,
                 "numbers" if value == "text" => params.numbers_as_text = true,
                 "numbers" => return Err(invalid("not 'numbers=text'")),
                 _ => params.after = Some(value.to_owned()),
@@ -167,7 +167,7 @@ impl Asked {
         let is_aggregate = !params.question.aggregates.is_empty();
         let is_misplaced = |name: &str| match is_aggregate {
             true => ["limit", "page", "newest", "oldest_first"].contains(&name),
-            false => name != "where" && QuestionText::takes(name),
+            false => name != "where" && QueryText::accepts(name),
         };
         if let Some(name) = named.iter().find(|name| is_misplaced(name)) {
             return Err(Failure::invalid(match is_aggregate {
@@ -181,7 +181,7 @@ impl Asked {
             let mut other = params.question.clone();
             is_aggregate
                 && other.set(name, value).is_ok()
-                && other.question(&table.schema().columns, None).is_ok()
+                && other.to_query(&table.schema().columns, None).is_ok()
         };
         if let Some((name, value)) = columns.iter().find(is_also_parameter) {
             return Err(Failure::invalid(format!(

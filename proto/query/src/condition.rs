@@ -8,11 +8,11 @@ use std::cmp::Ordering;
 use stela_types::code::Refusal;
 use stela_types::row::{Field, Value};
 
-use super::wrong;
+use super::invalid_parameter;
 
 /// Limits on the number of comparisons in a predicate, and on the total number of values in its `in` lists.
-const MOST_COMPARISONS: usize = 100;
-const MOST_VALUES: usize = 10_000;
+const MAX_COMPARISONS: usize = 100;
+const MAX_LIST_VALUES: usize = 10_000;
 
 /// A predicate on a row.
 #[derive(Clone, PartialEq, Debug)]
@@ -22,12 +22,12 @@ pub enum Condition {
     /// True if at least one operand is true (`or`).
     Any(Vec<Condition>),
     /// A predicate on the column with this index.
-    Column(usize, Test),
+    Column(usize, ColumnPredicate),
 }
 
 /// A predicate on the value of one column.
 #[derive(Clone, PartialEq, Debug)]
-pub enum Test {
+pub enum ColumnPredicate {
     /// A comparison with a constant.
     Is(Comparison, Value),
     /// `in` (`true`) or `not in` (`false`). The values must be sorted.
@@ -70,7 +70,7 @@ pub fn compare(left: Field<'_>, right: Field<'_>) -> Option<Ordering> {
     }
 }
 
-impl Test {
+impl ColumnPredicate {
     /// Creates an `in` predicate, or `not in` if `is_in` is `false`.
     #[must_use]
     pub fn one_of(is_in: bool, mut values: Vec<Value>) -> Self {
@@ -78,7 +78,7 @@ impl Test {
         Self::In(is_in, values)
     }
 
-    fn passes(&self, field: Field<'_>) -> bool {
+    fn is_satisfied_by(&self, field: Field<'_>) -> bool {
         match self {
             Self::Null(is) => (field == Field::Null) == *is,
             Self::Is(comparison, value) => {
@@ -123,7 +123,9 @@ impl Condition {
         match self {
             Self::All(parts) => parts.iter().all(|part| part.holds(fields)),
             Self::Any(parts) => parts.iter().any(|part| part.holds(fields)),
-            Self::Column(at, test) => test.passes(fields.get(*at).copied().unwrap_or_default()),
+            Self::Column(at, test) => {
+                test.is_satisfied_by(fields.get(*at).copied().unwrap_or_default())
+            }
         }
     }
 
@@ -136,7 +138,7 @@ impl Condition {
                     list_values: sum.list_values + part.list_values,
                 })
             }
-            Self::Column(_, Test::In(_, values)) => {
+            Self::Column(_, ColumnPredicate::In(_, values)) => {
                 FilterSize { comparisons: 1, list_values: values.len() }
             }
             Self::Column(..) => FilterSize { comparisons: 1, list_values: 0 },
@@ -156,9 +158,9 @@ impl Condition {
     /// row.
     pub(crate) fn checked_columns(&self) -> Result<Vec<usize>, Refusal> {
         let FilterSize { comparisons, list_values: values } = self.size();
-        if comparisons > MOST_COMPARISONS || values > MOST_VALUES {
-            return Err(wrong(format!(
-                "a condition must have at most {MOST_COMPARISONS} comparisons, and {MOST_VALUES} values in lists"
+        if comparisons > MAX_COMPARISONS || values > MAX_LIST_VALUES {
+            return Err(invalid_parameter(format!(
+                "a condition must have at most {MAX_COMPARISONS} comparisons, and {MAX_LIST_VALUES} values in lists"
             )));
         }
         Ok(self.columns())

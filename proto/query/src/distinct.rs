@@ -8,7 +8,7 @@ use stela_types::route::murmur64;
 use stela_types::row::Field;
 use stela_types::wire::Malformed;
 
-use super::EXACT_VALUES;
+use super::MAX_EXACT_VALUES;
 
 /// 2^14 registers take 16 KiB and give a standard error of 0.8 %.
 const REGISTERS_LOG2: u8 = 14;
@@ -53,14 +53,14 @@ impl Distinct {
         match self {
             Self::Sketch(sketch) => sketch.update_value(fingerprint),
             Self::Exact(all) => {
-                if all.insert(fingerprint) && all.len() > EXACT_VALUES {
-                    self.move_into(empty_sketch());
+                if all.insert(fingerprint) && all.len() > MAX_EXACT_VALUES {
+                    self.convert_to_sketch(empty_sketch());
                 }
             }
         }
     }
 
-    fn move_into(&mut self, sketch: Box<HllUnion>) {
+    fn convert_to_sketch(&mut self, sketch: Box<HllUnion>) {
         let exact = std::mem::replace(self, Self::Sketch(sketch));
         self.merge(&exact);
     }
@@ -68,7 +68,7 @@ impl Distinct {
     pub(crate) fn merge(&mut self, other: &Self) {
         match (&mut *self, other) {
             (_, Self::Exact(more)) => more.iter().for_each(|one| self.insert(*one)),
-            (Self::Exact(_), Self::Sketch(more)) => self.move_into(more.clone()),
+            (Self::Exact(_), Self::Sketch(more)) => self.convert_to_sketch(more.clone()),
             (Self::Sketch(sketch), Self::Sketch(more)) => {
                 sketch.update(&more.to_sketch(HllType::Hll8));
             }
@@ -81,7 +81,7 @@ impl Distinct {
             // This estimator does not depend on the order of the values. The lower bound keeps an estimate from being
             // mistaken for an exact count.
             Self::Sketch(sketch) => {
-                (sketch.composite_estimate().round() as u64).max(EXACT_VALUES as u64 + 1)
+                (sketch.composite_estimate().round() as u64).max(MAX_EXACT_VALUES as u64 + 1)
             }
         }
     }
@@ -93,7 +93,7 @@ impl Distinct {
         }
     }
 
-    pub(crate) fn write(&self) -> pb::Part {
+    pub(crate) fn to_wire(&self) -> pb::Part {
         let mut part = pb::Part::default();
         match self {
             Self::Exact(all) => part.fingerprints = all.iter().copied().collect(),
@@ -102,7 +102,7 @@ impl Distinct {
         part
     }
 
-    pub(crate) fn read(part: &pb::Part) -> Result<Self, Malformed> {
+    pub(crate) fn from_wire(part: &pb::Part) -> Result<Self, Malformed> {
         if part.sketch.is_empty() {
             return Ok(Self::Exact(part.fingerprints.iter().copied().collect()));
         }

@@ -4,7 +4,7 @@ use datasketches::ddsketch::{DdSketch, DdSketchBuilder, StoreKind};
 use stela_proto::tablet as pb;
 use stela_types::wire::Malformed;
 
-use super::EXACT_VALUES;
+use super::MAX_EXACT_VALUES;
 use super::function::MILLION;
 
 /// The maximum relative error of a value from a sketch.
@@ -27,15 +27,15 @@ impl Distribution {
             f64::NEG_INFINITY => self.minus_infinities += 1,
             f64::INFINITY => self.infinities += 1,
             _ if number.is_nan() => self.nans += 1,
-            _ if self.sketch.is_none() && self.exact.len() < EXACT_VALUES => {
+            _ if self.sketch.is_none() && self.exact.len() < MAX_EXACT_VALUES => {
                 self.exact.push(number)
             }
-            _ => self.sketched().update(number),
+            _ => self.sketch_mut().update(number),
         }
     }
 
     /// Returns the sketch, creating it from the exact values if necessary.
-    fn sketched(&mut self) -> &mut DdSketch<u64> {
+    fn sketch_mut(&mut self) -> &mut DdSketch<u64> {
         self.sketch.get_or_insert_with(|| {
             // The other kinds of stores lose accuracy or grow if a few values are far from the rest.
             let sketch = DdSketchBuilder::new(RELATIVE_ERROR).store(StoreKind::Sparse).build();
@@ -51,7 +51,7 @@ impl Distribution {
         self.infinities += other.infinities;
         self.nans += other.nans;
         match &other.sketch {
-            Some(more) => self.sketched().merge(more).map_err(|_| Malformed("sketch")),
+            Some(more) => self.sketch_mut().merge(more).map_err(|_| Malformed("sketch")),
             None => Ok(()),
         }
     }
@@ -60,35 +60,35 @@ impl Distribution {
     /// `None` if there are no values.
     pub(crate) fn percentile(mut self, millionths: u32) -> Option<f64> {
         self.exact.sort_unstable_by(f64::total_cmp);
-        let all = self.minus_infinities + self.finite() + self.infinities + self.nans;
+        let all = self.minus_infinities + self.finite_count() + self.infinities + self.nans;
         let scaled_rank = u128::from(all.checked_sub(1)?) * u128::from(millionths);
         let (rank, remainder) =
             ((scaled_rank / u128::from(MILLION)) as u64, scaled_rank % u128::from(MILLION));
-        let low = self.at(rank)?;
-        let high = if remainder == 0 { low } else { self.at(rank + 1)? };
+        let low = self.value_at_rank(rank)?;
+        let high = if remainder == 0 { low } else { self.value_at_rank(rank + 1)? };
         let fraction = remainder as f64 / f64::from(MILLION);
         Some(if low == high { low } else { low * (1.0 - fraction) + high * fraction })
     }
 
-    fn finite(&self) -> u64 {
+    fn finite_count(&self) -> u64 {
         self.sketch.as_ref().map_or(self.exact.len() as u64, |sketch| sketch.total_weight())
     }
 
     /// Returns the value with this 0-based rank.
-    fn at(&self, rank: u64) -> Option<f64> {
+    fn value_at_rank(&self, rank: u64) -> Option<f64> {
         let Some(rank) = rank.checked_sub(self.minus_infinities) else {
             return Some(f64::NEG_INFINITY);
         };
-        if let Some(above) = rank.checked_sub(self.finite()) {
+        if let Some(above) = rank.checked_sub(self.finite_count()) {
             return Some(if above < self.infinities { f64::INFINITY } else { f64::NAN });
         }
         match &self.sketch {
             None => self.exact.get(rank as usize).copied(),
             Some(sketch) if rank == 0 => sketch.min_value(),
             // The sketch rounds a rank down.
-            Some(sketch) => {
-                sketch.quantile(((rank as f64 + 0.5) / (self.finite() - 1) as f64).min(1.0)).ok()?
-            }
+            Some(sketch) => sketch
+                .quantile(((rank as f64 + 0.5) / (self.finite_count() - 1) as f64).min(1.0))
+                .ok()?,
         }
     }
 
@@ -97,14 +97,14 @@ impl Distribution {
         self.exact.len() * size_of::<f64>() + sketch
     }
 
-    pub(crate) fn write(self) -> Result<pb::Part, Malformed> {
+    pub(crate) fn into_wire(self) -> Result<pb::Part, Malformed> {
         let Self { exact: numbers, sketch, minus_infinities, infinities, nans } = self;
         let sketch = sketch.map(|sketch| sketch.serialize_compat()).transpose();
         let sketch = sketch.map_err(|_| Malformed("sketch"))?.unwrap_or_default().into();
         Ok(pb::Part { numbers, sketch, minus_infinities, infinities, nans, ..Default::default() })
     }
 
-    pub(crate) fn read(part: &pb::Part) -> Result<Self, Malformed> {
+    pub(crate) fn from_wire(part: &pb::Part) -> Result<Self, Malformed> {
         let pb::Part { minus_infinities, infinities, nans, .. } = *part;
         let mut decoded = Self { minus_infinities, infinities, nans, ..Self::default() };
         if !part.sketch.is_empty() {

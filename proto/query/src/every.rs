@@ -6,46 +6,46 @@ use std::sync::Arc;
 use chrono::{DateTime, Datelike, NaiveDate, NaiveTime};
 use stela_types::code::Refusal;
 
-use super::wrong;
+use super::invalid_parameter;
 use super::zone_rules::ZoneRules;
 
 pub(crate) const DAY_MS: u64 = 86_400_000;
 /// The start of the year 10000. Calendar buckets put all later times into one bucket.
-const LAST: u64 = 253_402_300_800_000;
+const CALENDAR_END_MS: u64 = 253_402_300_800_000;
 
 /// A division of time into buckets. Buckets of days, weeks, months and years follow the calendar of a time zone,
 /// including daylight saving time, and so do shorter buckets whose length divides a day. All others are aligned
 /// to 1970.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Every {
-    pub(crate) length: Length,
+pub struct TimeBuckets {
+    pub(crate) length: BucketLength,
     /// The time zone, or `None` for UTC.
     pub(crate) zone: Option<Arc<ZoneRules>>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Length {
+pub(crate) enum BucketLength {
     /// A single bucket for all times.
-    Whole,
+    Unbounded,
     Millis(u64),
     Days(u32),
     Months(u32),
 }
 
-impl Default for Every {
+impl Default for TimeBuckets {
     fn default() -> Self {
-        Self { length: Length::Whole, zone: None }
+        Self { length: BucketLength::Unbounded, zone: None }
     }
 }
 
-impl Every {
+impl TimeBuckets {
     /// Parses a bucket length such as `15m`.
     ///
     /// # Errors
     /// The text is not a valid length.
     pub fn parse(text: &str) -> Result<Self, Refusal> {
-        let length = length(text).ok_or_else(|| {
-            wrong(format!(
+        let length = parse_length(text).ok_or_else(|| {
+            invalid_parameter(format!(
                 "'{text}' is not a length of time such as 500ms, 30s, 15m, 1h, 1d, 1w, 1mo or 1y"
             ))
         })?;
@@ -58,7 +58,7 @@ impl Every {
     /// There is no such time zone.
     pub fn zone(self, name: &str) -> Result<Self, Refusal> {
         let rules = ZoneRules::find(name).ok_or_else(|| {
-            wrong(format!("'{name}' is not a time zone such as Europe/Lisbon or UTC"))
+            invalid_parameter(format!("'{name}' is not a time zone such as Europe/Lisbon or UTC"))
         })?;
         let zone = (rules.name != "UTC").then(|| Arc::new(rules));
         Ok(Self { zone, ..self })
@@ -66,80 +66,87 @@ impl Every {
 
     /// Returns the time range of the bucket that contains `time`, in ms since 1970.
     #[must_use]
-    pub fn around(&self, time: u64) -> RangeInclusive<u64> {
+    pub fn bucket_containing(&self, time: u64) -> RangeInclusive<u64> {
         let fixed = |length: u64| {
             let start = time - time % length;
             start..=start.saturating_add(length - 1)
         };
         match self.length {
-            Length::Whole => 0..=u64::MAX,
-            Length::Millis(length) if self.zone.is_none() || !DAY_MS.is_multiple_of(length) => {
+            BucketLength::Unbounded => 0..=u64::MAX,
+            BucketLength::Millis(length)
+                if self.zone.is_none() || !DAY_MS.is_multiple_of(length) =>
+            {
                 fixed(length)
             }
-            _ if time >= LAST => LAST..=u64::MAX,
-            Length::Millis(length) => {
-                let date = self.date(time);
-                let (midnight, next) = (self.begin(date), self.begin(after(date, 1)));
+            _ if time >= CALENDAR_END_MS => CALENDAR_END_MS..=u64::MAX,
+            BucketLength::Millis(length) => {
+                let date = self.local_date(time);
+                let (midnight, next) =
+                    (self.start_of_day(date), self.start_of_day(add_days(date, 1)));
                 let start = midnight + time.saturating_sub(midnight) / length * length;
                 start..=(start + length).min(next.max(start + 1)) - 1
             }
-            Length::Days(days) => {
-                let (days, day) = (i64::from(days), i64::from(self.date(time).num_days_from_ce()));
+            BucketLength::Days(days) => {
+                let (days, day) =
+                    (i64::from(days), i64::from(self.local_date(time).num_days_from_ce()));
                 // Weeks start on Monday, like day 1 of the calendar. Other lengths are aligned to 1970-01-01.
                 let origin = if days % 7 == 0 { 1 } else { 719_163 };
                 let first = origin + (day - origin).div_euclid(days) * days;
-                self.between(from_ce(first), from_ce(first + days))
+                self.date_range(from_ce(first), from_ce(first + days))
             }
-            Length::Months(months) => {
-                let month = month_of(self.date(time));
+            BucketLength::Months(months) => {
+                let month = month_number(self.local_date(time));
                 let first = month - month % i64::from(months);
-                self.between(of_month(first), of_month(first + i64::from(months)))
+                self.date_range(
+                    first_day_of_month(first),
+                    first_day_of_month(first + i64::from(months)),
+                )
             }
         }
     }
 
     /// Returns the start of the bucket that is `buckets` before the one at `start`, or 0 if that is before 1970.
-    pub(crate) fn back(&self, start: u64, buckets: u64) -> u64 {
+    pub(crate) fn earlier_bucket_start(&self, start: u64, buckets: u64) -> u64 {
         let times =
             |length: u32| i64::try_from(buckets.saturating_mul(length.into())).unwrap_or(i64::MAX);
         match self.length {
-            Length::Whole => 0,
+            BucketLength::Unbounded => 0,
             // A bucket can be shorter around a clock change, so use the boundary that is nearest to the nominal length.
-            Length::Millis(length) => {
-                let end = self.around(start).end().saturating_add(1);
+            BucketLength::Millis(length) => {
+                let end = self.bucket_containing(start).end().saturating_add(1);
                 let exact = end.saturating_sub((buckets + 1).saturating_mul(length));
-                let (first, last) = self.around(exact).into_inner();
+                let (first, last) = self.bucket_containing(exact).into_inner();
                 start.min(if exact - first <= last - exact {
                     first
                 } else {
                     last.saturating_add(1)
                 })
             }
-            Length::Days(days) => {
-                self.begin(from_ce(i64::from(self.date(start).num_days_from_ce()) - times(days)))
-            }
-            Length::Months(months) => {
-                self.begin(of_month((month_of(self.date(start)) - times(months)).max(0)))
-            }
+            BucketLength::Days(days) => self.start_of_day(from_ce(
+                i64::from(self.local_date(start).num_days_from_ce()) - times(days),
+            )),
+            BucketLength::Months(months) => self.start_of_day(first_day_of_month(
+                (month_number(self.local_date(start)) - times(months)).max(0),
+            )),
         }
     }
 
-    fn between(&self, first: NaiveDate, next: NaiveDate) -> RangeInclusive<u64> {
-        let start = self.begin(first);
-        start..=self.begin(next).max(start + 1) - 1
+    fn date_range(&self, first: NaiveDate, next: NaiveDate) -> RangeInclusive<u64> {
+        let start = self.start_of_day(first);
+        start..=self.start_of_day(next).max(start + 1) - 1
     }
 
     /// Returns the local date of a time. Once a day has started, it continues even if clocks are set back across
     /// midnight.
-    fn date(&self, time: u64) -> NaiveDate {
-        let seconds = (time.min(LAST) / 1000).cast_signed();
+    fn local_date(&self, time: u64) -> NaiveDate {
+        let seconds = (time.min(CALENDAR_END_MS) / 1000).cast_signed();
         let local = seconds + self.zone.as_ref().map_or(0, |zone| zone.offset(seconds));
         let date = DateTime::from_timestamp(local, 0).unwrap_or_default().date_naive();
-        Some(after(date, 1)).filter(|next| self.begin(*next) <= time).unwrap_or(date)
+        Some(add_days(date, 1)).filter(|next| self.start_of_day(*next) <= time).unwrap_or(date)
     }
 
     /// Returns the start of a day, or 0 if that is before 1970. It is later than midnight if clocks skip midnight.
-    fn begin(&self, date: NaiveDate) -> u64 {
+    fn start_of_day(&self, date: NaiveDate) -> u64 {
         let midnight = date.and_time(NaiveTime::MIN).and_utc().timestamp();
         let first = self.zone.as_ref().map_or(Some(midnight), |zone| {
             (0..=24 * 4).find_map(|quarter| zone.earliest(midnight + quarter * 15 * 60))
@@ -148,24 +155,24 @@ impl Every {
     }
 }
 
-fn length(text: &str) -> Option<Length> {
+fn parse_length(text: &str) -> Option<BucketLength> {
     let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit())?);
     let number: u32 = number.parse().ok().filter(|number| *number > 0)?;
-    let millis = |unit: u64| Length::Millis(u64::from(number) * unit);
+    let millis = |unit: u64| BucketLength::Millis(u64::from(number) * unit);
     Some(match unit {
         "ms" => millis(1),
         "s" => millis(1000),
         "m" | "min" => millis(60_000),
         "h" => millis(3_600_000),
-        "d" => Length::Days(number),
-        "w" => Length::Days(number.checked_mul(7)?),
-        "mo" => Length::Months(number),
-        "y" => Length::Months(number.checked_mul(12)?),
+        "d" => BucketLength::Days(number),
+        "w" => BucketLength::Days(number.checked_mul(7)?),
+        "mo" => BucketLength::Months(number),
+        "y" => BucketLength::Months(number.checked_mul(12)?),
         _ => return None,
     })
 }
 
-fn after(date: NaiveDate, days: i64) -> NaiveDate {
+fn add_days(date: NaiveDate, days: i64) -> NaiveDate {
     from_ce(i64::from(date.num_days_from_ce()) + days)
 }
 
@@ -176,12 +183,12 @@ fn from_ce(day: i64) -> NaiveDate {
 }
 
 /// Returns the month of a date, counted from the year 0.
-fn month_of(date: NaiveDate) -> i64 {
+fn month_number(date: NaiveDate) -> i64 {
     i64::from(date.year()) * 12 + i64::from(date.month0())
 }
 
 /// Returns the first day of a month, counted from the year 0.
-fn of_month(month: i64) -> NaiveDate {
+fn first_day_of_month(month: i64) -> NaiveDate {
     let year = i32::try_from(month / 12).ok();
     let number = u32::try_from(month % 12 + 1).unwrap_or(1);
     year.and_then(|year| NaiveDate::from_ymd_opt(year, number, 1)).unwrap_or(NaiveDate::MAX)
@@ -252,21 +259,24 @@ mod tests {
                 "2018-11-05T02:00:00Z",
             ),
         ] {
-            let bucket = Every::parse(every).unwrap().zone(zone).unwrap().around(ms(time));
+            let bucket =
+                TimeBuckets::parse(every).unwrap().zone(zone).unwrap().bucket_containing(ms(time));
             assert_eq!(bucket, ms(first)..=ms(next) - 1, "{every} in {zone}");
         }
-        assert_eq!(Every::default().around(7), 0..=u64::MAX);
+        assert_eq!(TimeBuckets::default().bucket_containing(7), 0..=u64::MAX);
     }
 
     #[test]
-    fn what_is_no_length_or_zone_is_refused() {
+    fn invalid_length_or_zone_is_rejected() {
         for text in
             ["", "1", "h", "0s", "-1h", "1.5h", "1 h", "1month", "99999999999s", "4294967295w"]
         {
-            let refusal = Every::parse(text).unwrap_err();
+            let refusal = TimeBuckets::parse(text).unwrap_err();
             assert!(refusal.text.contains("is not a length of time such as"), "{text}");
         }
-        assert!(Every::default().zone("Berlin").unwrap_err().text.contains("is not a time zone"));
+        assert!(
+            TimeBuckets::default().zone("Berlin").unwrap_err().text.contains("is not a time zone")
+        );
     }
 
     proptest! {
@@ -276,12 +286,12 @@ mod tests {
             unit in prop::sample::select(vec!["ms", "s", "m", "h", "d", "w", "mo", "y"]),
             zone in prop::sample::select(vec!["UTC", "Europe/Berlin", "America/New_York", "Asia/Kathmandu", "Australia/Lord_Howe"]),
         ) {
-            let every = Every::parse(&format!("{number}{unit}")).unwrap().zone(zone).unwrap();
-            let bucket = every.around(time);
+            let every = TimeBuckets::parse(&format!("{number}{unit}")).unwrap().zone(zone).unwrap();
+            let bucket = every.bucket_containing(time);
             prop_assert!(bucket.contains(&time), "{bucket:?}");
-            prop_assert_eq!(every.around(*bucket.start()), bucket.clone());
+            prop_assert_eq!(every.bucket_containing(*bucket.start()), bucket.clone());
             if let Some(next) = bucket.end().checked_add(1) {
-                prop_assert_eq!(*every.around(next).start(), next);
+                prop_assert_eq!(*every.bucket_containing(next).start(), next);
             }
         }
     }

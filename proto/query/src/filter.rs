@@ -7,16 +7,16 @@ use stela_types::code::Refusal;
 use stela_types::row::{self, Field};
 use stela_types::schema::{Column, Table};
 
-use super::{Condition, wrong};
+use super::{Condition, invalid_parameter};
 
 /// The leading fields of a decoded row. Up to 16 need no allocation.
 pub(crate) type Fields<'a> = SmallVec<[Field<'a>; 16]>;
 
 /// Returns a mask of the columns with these indexes. The mask ends at the last selected column.
-pub(crate) fn wanted(indexes: &[usize], columns: &[Column]) -> Result<Vec<bool>, Refusal> {
+pub(crate) fn column_mask(indexes: &[usize], columns: &[Column]) -> Result<Vec<bool>, Refusal> {
     let Some(last) = indexes.iter().max() else { return Ok(Vec::new()) };
     if *last >= columns.len() {
-        return Err(wrong(format!("there is no column {last}")));
+        return Err(invalid_parameter(format!("there is no column {last}")));
     }
     let mut wanted = vec![false; last + 1];
     indexes.iter().for_each(|at| wanted[*at] = true);
@@ -28,7 +28,7 @@ pub(crate) fn wanted(indexes: &[usize], columns: &[Column]) -> Result<Vec<bool>,
 pub struct RowFilter {
     pub(crate) condition: Condition,
     pub(crate) table: Arc<Table>,
-    wanted: Vec<bool>,
+    column_mask: Vec<bool>,
 }
 
 impl RowFilter {
@@ -37,15 +37,16 @@ impl RowFilter {
     /// # Errors
     /// The predicate refers to an unknown column, or is too large.
     pub fn new(condition: Condition, table: Arc<Table>) -> Result<Self, Refusal> {
-        let wanted = wanted(&condition.checked_columns()?, &table.columns)?;
-        Ok(Self { condition, table, wanted })
+        let wanted = column_mask(&condition.checked_columns()?, &table.columns)?;
+        Ok(Self { condition, table, column_mask: wanted })
     }
 
     /// Returns whether a row matches. A malformed row matches, so that its reader reports the error.
     #[must_use]
     pub fn passes(&self, row: &[u8]) -> bool {
         let mut fields = Fields::new();
-        let read = row::first(&self.table.columns, &self.wanted, row, |field| fields.push(field));
+        let read =
+            row::first(&self.table.columns, &self.column_mask, row, |field| fields.push(field));
         read.is_err() || self.condition.holds(&fields)
     }
 }

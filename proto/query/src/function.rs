@@ -7,7 +7,7 @@ use stela_proto::tablet as pb;
 use stela_types::code::Refusal;
 use stela_types::schema::{Column, ColumnType};
 
-use super::wrong;
+use super::invalid_parameter;
 
 /// The 100th percentile, in millionths.
 pub(crate) const MILLION: u32 = 1_000_000;
@@ -250,27 +250,30 @@ impl Aggregate {
     ///
     /// # Errors
     /// The column does not exist, or the function does not support its type.
-    pub fn answer(self, columns: &[Column]) -> Result<Column, Refusal> {
+    pub fn result_column(self, columns: &[Column]) -> Result<Column, Refusal> {
         let function = self.function;
         let (name, kind) = match self.column {
             None if function.definition().argument == Argument::Optional => {
                 (function.to_string(), function.definition().result.of(ColumnType::BigInt))
             }
-            None => return Err(wrong(format!("{function} needs a column"))),
+            None => return Err(invalid_parameter(format!("{function} needs a column"))),
             Some(at) => {
-                let column =
-                    columns.get(at).ok_or_else(|| wrong(format!("there is no column {at}")))?;
-                (format!("{function}_{}", column.name), self.kind(column)?)
+                let column = columns
+                    .get(at)
+                    .ok_or_else(|| invalid_parameter(format!("there is no column {at}")))?;
+                (format!("{function}_{}", column.name), self.result_type(column)?)
             }
         };
         Ok(Column { name, kind, not_null: false })
     }
 
-    fn kind(self, column: &Column) -> Result<ColumnType, Refusal> {
+    fn result_type(self, column: &Column) -> Result<ColumnType, Refusal> {
         use ColumnType::{BigInt, Double, Float, Int, SmallInt};
         let (function, kind) = (self.function, column.kind);
         if function.millionths() > MILLION {
-            return Err(wrong("a percentile must be from 0 to 100, such as p95 or p99.9"));
+            return Err(invalid_parameter(
+                "a percentile must be from 0 to 100, such as p95 or p99.9",
+            ));
         }
         let definition = function.definition();
         let is_accepted = match definition.argument {
@@ -279,7 +282,7 @@ impl Aggregate {
         };
         if !is_accepted {
             let name = &column.name;
-            return Err(wrong(format!(
+            return Err(invalid_parameter(format!(
                 "{function} needs a column of numbers, and {name} is a {kind}"
             )));
         }

@@ -6,11 +6,11 @@ use stela_types::row::Value;
 use stela_types::schema::{Column, ColumnType};
 use stela_types::time_unit;
 
-use super::condition::{Comparison, Condition, Test};
-use super::wrong;
+use super::condition::{ColumnPredicate, Comparison, Condition};
+use super::invalid_parameter;
 
 /// The maximum nesting depth of parentheses.
-const DEPTH: usize = 32;
+const MAX_DEPTH: usize = 32;
 
 #[derive(Clone, PartialEq, Debug)]
 enum Token {
@@ -21,21 +21,21 @@ enum Token {
     /// A string literal in single quotes.
     Text(String),
     /// An operator, a parenthesis or a comma.
-    Sign(&'static str),
+    Symbol(&'static str),
 }
 
 /// Longer symbols come first, so that they match before their prefixes.
-const SIGNS: [&str; 12] = ["<=", ">=", "!=", "<>", "==", "<", ">", "=", "(", ")", ",", ";"];
+const SYMBOLS: [&str; 12] = ["<=", ">=", "!=", "<>", "==", "<", ">", "=", "(", ")", ",", ";"];
 
-fn tokens(text: &str) -> Result<Vec<Token>, Refusal> {
+fn tokenize(text: &str) -> Result<Vec<Token>, Refusal> {
     let (mut tokens, mut rest) = (Vec::new(), text.trim_start());
     while let Some(first) = rest.chars().next() {
-        if let Some(symbol) = SIGNS.into_iter().find(|symbol| rest.starts_with(symbol)) {
-            tokens.push(Token::Sign(symbol));
+        if let Some(symbol) = SYMBOLS.into_iter().find(|symbol| rest.starts_with(symbol)) {
+            tokens.push(Token::Symbol(symbol));
             rest = &rest[symbol.len()..];
         } else if matches!(first, '\'' | '"') {
-            let (quoted, after) = quoted(&rest[1..], first).ok_or_else(|| {
-                wrong(format!("the condition has an open quote before {}", &rest[1..]))
+            let (quoted, after) = split_quoted(&rest[1..], first).ok_or_else(|| {
+                invalid_parameter(format!("the condition has an open quote before {}", &rest[1..]))
             })?;
             tokens.push(if first == '"' { Token::Name(quoted) } else { Token::Text(quoted) });
             rest = after;
@@ -53,7 +53,7 @@ fn tokens(text: &str) -> Result<Vec<Token>, Refusal> {
 
 /// Splits `text` at the closing quote into the unescaped contents and the remainder. A doubled quote is an escaped
 /// quote.
-fn quoted(text: &str, quote: char) -> Option<(String, &str)> {
+fn split_quoted(text: &str, quote: char) -> Option<(String, &str)> {
     let (mut found, mut rest) = (String::new(), text);
     loop {
         let (before, after) = rest.split_once(quote)?;
@@ -80,12 +80,15 @@ impl Condition {
     /// # Errors
     /// The text has a syntax error, an unknown column, or a value of the wrong type.
     pub fn parse(text: &str, columns: &[Column]) -> Result<Self, Refusal> {
-        let tokens = tokens(text)?.into_iter().peekable();
+        let tokens = tokenize(text)?.into_iter().peekable();
         let mut parser = Parser { columns, tokens, depth: 0 };
-        let condition = parser.any()?;
+        let condition = parser.parse_or()?;
         match parser.tokens.next() {
             None => Ok(condition),
-            Some(token) => Err(wrong(format!("{} must follow 'and' or 'or'", shown(&token)))),
+            Some(token) => Err(invalid_parameter(format!(
+                "{} must follow 'and' or 'or'",
+                describe_token(&token)
+            ))),
         }
     }
 
@@ -100,156 +103,186 @@ impl Condition {
     }
 }
 
-fn shown(token: &Token) -> String {
+fn describe_token(token: &Token) -> String {
     match token {
         Token::Word(word) => format!("'{word}'"),
         Token::Name(name) => format!("\"{name}\""),
         Token::Text(text) => format!("the text '{text}'"),
-        Token::Sign(sign) => format!("'{sign}'"),
+        Token::Symbol(sign) => format!("'{sign}'"),
     }
 }
 
 impl Parser<'_> {
     /// Consumes the next token if it is this keyword.
-    fn word(&mut self, keyword: &str) -> bool {
+    fn accept_keyword(&mut self, keyword: &str) -> bool {
         let is = |token: &Token| matches!(token, Token::Word(word) if word.eq_ignore_ascii_case(keyword));
         self.tokens.next_if(is).is_some()
     }
 
-    fn sign(&mut self, sign: &'static str) -> bool {
-        self.tokens.next_if_eq(&Token::Sign(sign)).is_some()
+    fn accept_symbol(&mut self, sign: &'static str) -> bool {
+        self.tokens.next_if_eq(&Token::Symbol(sign)).is_some()
     }
 
-    fn any(&mut self) -> Result<Condition, Refusal> {
-        let mut parts = vec![self.all()?];
-        while self.word("or") {
-            parts.push(self.all()?);
+    fn parse_or(&mut self) -> Result<Condition, Refusal> {
+        let mut parts = vec![self.parse_and()?];
+        while self.accept_keyword("or") {
+            parts.push(self.parse_and()?);
         }
         Ok(if parts.len() == 1 { parts.remove(0) } else { Condition::Any(parts) })
     }
 
-    fn all(&mut self) -> Result<Condition, Refusal> {
-        let mut parts = vec![self.one()?];
-        while self.word("and") {
-            parts.push(self.one()?);
+    fn parse_and(&mut self) -> Result<Condition, Refusal> {
+        let mut parts = vec![self.parse_primary()?];
+        while self.accept_keyword("and") {
+            parts.push(self.parse_primary()?);
         }
         Ok(if parts.len() == 1 { parts.remove(0) } else { Condition::All(parts) })
     }
 
-    fn one(&mut self) -> Result<Condition, Refusal> {
-        if self.sign("(") {
+    fn parse_primary(&mut self) -> Result<Condition, Refusal> {
+        if self.accept_symbol("(") {
             self.depth += 1;
-            if self.depth > DEPTH {
-                return Err(wrong(format!("more than {DEPTH} parentheses are nested")));
+            if self.depth > MAX_DEPTH {
+                return Err(invalid_parameter(format!(
+                    "more than {MAX_DEPTH} parentheses are nested"
+                )));
             }
-            let inner = self.any()?;
+            let inner = self.parse_or()?;
             self.depth -= 1;
-            return if self.sign(")") { Ok(inner) } else { Err(wrong("a ')' is missing")) };
+            return if self.accept_symbol(")") {
+                Ok(inner)
+            } else {
+                Err(invalid_parameter("a ')' is missing"))
+            };
         }
         let name = match self.tokens.next() {
             Some(Token::Word(name) | Token::Name(name)) => name,
             Some(token) => {
-                return Err(wrong(format!("{} is where a column must be", shown(&token))));
+                return Err(invalid_parameter(format!(
+                    "{} is where a column must be",
+                    describe_token(&token)
+                )));
             }
-            None => return Err(wrong("a column is missing at the end of the condition")),
+            None => {
+                return Err(invalid_parameter("a column is missing at the end of the condition"));
+            }
         };
         let at = column_number(&name, self.columns)?;
-        Ok(Condition::Column(at, self.test(&self.columns[at])?))
+        Ok(Condition::Column(at, self.parse_column_predicate(&self.columns[at])?))
     }
 
-    fn test(&mut self, column: &Column) -> Result<Test, Refusal> {
-        if self.word("is") {
-            let is_positive = !self.word("not");
-            return if self.word("null") {
-                Ok(Test::Null(is_positive))
+    fn parse_column_predicate(&mut self, column: &Column) -> Result<ColumnPredicate, Refusal> {
+        if self.accept_keyword("is") {
+            let is_positive = !self.accept_keyword("not");
+            return if self.accept_keyword("null") {
+                Ok(ColumnPredicate::Null(is_positive))
             } else {
-                Err(wrong(format!("'null' must follow '{} is'", column.name)))
+                Err(invalid_parameter(format!("'null' must follow '{} is'", column.name)))
             };
         }
-        let is_positive = !self.word("not");
-        if self.word("in") {
-            return self.list(column, is_positive);
+        let is_positive = !self.accept_keyword("not");
+        if self.accept_keyword("in") {
+            return self.parse_list(column, is_positive);
         }
-        if is_positive && self.word("like") {
-            return self.pattern(column);
+        if is_positive && self.accept_keyword("like") {
+            return self.parse_like_pattern(column);
         }
         let comparison = match self.tokens.next() {
-            Some(Token::Sign("=" | "==")) if is_positive => Comparison::Equal,
-            Some(Token::Sign("!=" | "<>")) if is_positive => Comparison::Unequal,
-            Some(Token::Sign("<")) if is_positive => Comparison::Less,
-            Some(Token::Sign("<=")) if is_positive => Comparison::LessOrEqual,
-            Some(Token::Sign(">")) if is_positive => Comparison::Greater,
-            Some(Token::Sign(">=")) if is_positive => Comparison::GreaterOrEqual,
+            Some(Token::Symbol("=" | "==")) if is_positive => Comparison::Equal,
+            Some(Token::Symbol("!=" | "<>")) if is_positive => Comparison::Unequal,
+            Some(Token::Symbol("<")) if is_positive => Comparison::Less,
+            Some(Token::Symbol("<=")) if is_positive => Comparison::LessOrEqual,
+            Some(Token::Symbol(">")) if is_positive => Comparison::Greater,
+            Some(Token::Symbol(">=")) if is_positive => Comparison::GreaterOrEqual,
             _ => {
                 let text = "=, !=, <, <=, >, >=, in, not in, like, is null or is not null";
-                return Err(wrong(format!("column {} must be followed by {text}", column.name)));
+                return Err(invalid_parameter(format!(
+                    "column {} must be followed by {text}",
+                    column.name
+                )));
             }
         };
-        Ok(Test::Is(comparison, self.value(column)?))
+        Ok(ColumnPredicate::Is(comparison, self.parse_value(column)?))
     }
 
-    fn list(&mut self, column: &Column, is_in: bool) -> Result<Test, Refusal> {
+    fn parse_list(&mut self, column: &Column, is_in: bool) -> Result<ColumnPredicate, Refusal> {
         let mut values = Vec::new();
-        if !self.sign("(") {
-            return Err(wrong(format!("a list such as (1, 2) must follow '{} in'", column.name)));
+        if !self.accept_symbol("(") {
+            return Err(invalid_parameter(format!(
+                "a list such as (1, 2) must follow '{} in'",
+                column.name
+            )));
         }
         loop {
-            values.push(self.value(column)?);
-            if self.sign(")") {
-                return Ok(Test::one_of(is_in, values));
+            values.push(self.parse_value(column)?);
+            if self.accept_symbol(")") {
+                return Ok(ColumnPredicate::one_of(is_in, values));
             }
-            if !self.sign(",") {
-                return Err(wrong("a ',' or a ')' is missing in a list"));
+            if !self.accept_symbol(",") {
+                return Err(invalid_parameter("a ',' or a ')' is missing in a list"));
             }
         }
     }
 
-    fn pattern(&mut self, column: &Column) -> Result<Test, Refusal> {
+    fn parse_like_pattern(&mut self, column: &Column) -> Result<ColumnPredicate, Refusal> {
         let text = match self.tokens.next() {
             Some(Token::Text(text)) if column.kind == ColumnType::Varchar => text,
             _ => {
-                return Err(wrong(format!(
+                return Err(invalid_parameter(format!(
                     "'like' compares a text column with a text in quotes, as in {} like 'ab%'",
                     column.name
                 )));
             }
         };
-        prefix_of(&text).map(Test::Begins).ok_or_else(|| {
-            wrong(format!(
+        like_prefix(&text).map(ColumnPredicate::Begins).ok_or_else(|| {
+            invalid_parameter(format!(
                 r"'{text}': a pattern must have a single %, at its end; write \_, \% and \\ for these characters"
             ))
         })
     }
 
-    fn value(&mut self, column: &Column) -> Result<Value, Refusal> {
+    fn parse_value(&mut self, column: &Column) -> Result<Value, Refusal> {
         let is_text = column.kind == ColumnType::Varchar;
         let text = match self.tokens.next() {
             Some(Token::Text(text)) => text,
             Some(Token::Word(word)) if word.eq_ignore_ascii_case("null") => {
                 let name = &column.name;
-                return Err(wrong(format!("nothing compares with null: write '{name} is null'")));
+                return Err(invalid_parameter(format!(
+                    "nothing compares with null: write '{name} is null'"
+                )));
             }
             Some(Token::Word(word)) if !is_text => word,
             Some(Token::Word(word) | Token::Name(word)) => {
-                return Err(wrong(format!("a text is in single quotes: '{word}'")));
+                return Err(invalid_parameter(format!("a text is in single quotes: '{word}'")));
             }
-            _ => return Err(wrong(format!("a value for column {} is missing", column.name))),
+            _ => {
+                return Err(invalid_parameter(format!(
+                    "a value for column {} is missing",
+                    column.name
+                )));
+            }
         };
         if is_text {
             return Ok(Value::Varchar(text));
         }
         if column.kind == ColumnType::Timestamp {
-            return time(&text).map(Value::Timestamp);
+            return parse_timestamp(&text).map(Value::Timestamp);
         }
-        let value = Value::parse(&text, column).map_err(|e| wrong(e.to_string()))?;
-        if value == Value::Null { Err(wrong("nothing compares with null")) } else { Ok(value) }
+        let value = Value::parse(&text, column).map_err(|e| invalid_parameter(e.to_string()))?;
+        if value == Value::Null {
+            Err(invalid_parameter("nothing compares with null"))
+        } else {
+            Ok(value)
+        }
     }
 }
 
 /// Parses the value of a timestamp column into ms since 1970.
-fn time(text: &str) -> Result<i64, Refusal> {
+fn parse_timestamp(text: &str) -> Result<i64, Refusal> {
     let reject = |reason: &str| {
-        wrong(format!("'{text}' {reason}: write '2026-12-24T18:00:00Z', or ms since 1970"))
+        invalid_parameter(format!(
+            "'{text}' {reason}: write '2026-12-24T18:00:00Z', or ms since 1970"
+        ))
     };
     if let Ok(time) = DateTime::parse_from_rfc3339(text) {
         let is_whole_ms = time.timestamp_subsec_nanos().is_multiple_of(1_000_000);
@@ -265,7 +298,7 @@ fn time(text: &str) -> Result<i64, Refusal> {
 }
 
 /// Returns the literal prefix of a `like` pattern, or `None` if the pattern is not a simple prefix match.
-fn prefix_of(pattern: &str) -> Option<String> {
+fn like_prefix(pattern: &str) -> Option<String> {
     let (mut prefix, mut rest) = (String::new(), pattern.strip_suffix('%')?.chars());
     while let Some(next) = rest.next() {
         prefix.push(match next {
@@ -281,7 +314,7 @@ fn prefix_of(pattern: &str) -> Option<String> {
 pub(crate) fn column_number(name: &str, columns: &[Column]) -> Result<usize, Refusal> {
     columns.iter().position(|column| column.name == name).ok_or_else(|| {
         let names: Vec<&str> = columns.iter().map(|column| column.name.as_str()).collect();
-        wrong(match names.len() {
+        invalid_parameter(match names.len() {
             0 => format!("there is no column '{name}', as the table has no schema"),
             _ => format!("there is no column '{name}': the table has {}", names.join(", ")),
         })
@@ -344,8 +377,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_said() {
-        let deep = "(".repeat(DEPTH + 1);
+    fn errors_describe_the_problem() {
+        let deep = "(".repeat(MAX_DEPTH + 1);
         for (text, expected) in [
             ("", "a column is missing"),
             ("m = 1", "no column 'm': the table has n, x, room, odd>name, day"),

@@ -12,20 +12,20 @@ use super::condition::compare;
 use super::distinct::Distinct;
 use super::distribution::Distribution;
 use super::function::{Accumulator, Selection};
-use super::{Aggregate, Function, wrong};
+use super::{Aggregate, Function, invalid_parameter};
 
 /// A row's time and encoded bytes.
 pub type TimedRow<'a> = (u64, &'a [u8]);
 
 /// The state of one aggregate over a subset of the rows.
 #[derive(Clone, Debug)]
-pub(crate) enum Part {
+pub(crate) enum PartialAggregate {
     /// The number of values.
     Count(u64),
     /// The sum and the number of the values.
     Sum(Sum),
     /// The selected value and the time of its row.
-    One(Selection, Option<(u64, Value)>),
+    Selected(Selection, Option<(u64, Value)>),
     Distinct(Distinct),
     Distribution(Distribution),
 }
@@ -34,27 +34,27 @@ pub(crate) enum Part {
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
 pub(crate) struct Sum {
     pub(crate) count: u64,
-    pub(crate) whole: i128,
-    pub(crate) real: f64,
-    pub(crate) lost: f64,
+    pub(crate) integer: i128,
+    pub(crate) float: f64,
+    pub(crate) compensation: f64,
 }
 
 impl Sum {
     #[inline]
     fn add(&mut self, number: f64) {
-        let sum = self.real + number;
+        let sum = self.float + number;
         // A sum that is not finite stays so, and its compensation is then ignored.
-        let is_larger = self.real.abs() >= number.abs();
-        let (large, small) = if is_larger { (self.real, number) } else { (number, self.real) };
-        self.lost += (large - sum) + small;
-        self.real = sum;
+        let is_larger = self.float.abs() >= number.abs();
+        let (large, small) = if is_larger { (self.float, number) } else { (number, self.float) };
+        self.compensation += (large - sum) + small;
+        self.float = sum;
     }
 
     /// The fast path for a numeric column. Adds rows up to the first that needs full decoding, and returns how many it
     /// added.
     fn add_column(&mut self, column: &Locator<'_>, rows: &[TimedRow<'_>]) -> usize {
         let add_float = |sum: &mut Self, number| sum.add(number);
-        let add_integer = |sum: &mut Self, number: i64| sum.whole += i128::from(number);
+        let add_integer = |sum: &mut Self, number: i64| sum.integer += i128::from(number);
         match column.kind() {
             ColumnType::Double => {
                 self.add_each(column, rows, |s, n| add_float(s, f64::from_le_bytes(n)))
@@ -91,17 +91,17 @@ impl Sum {
     }
 
     fn total(&self) -> f64 {
-        if self.real.is_finite() { self.real + self.lost } else { self.real }
+        if self.float.is_finite() { self.float + self.compensation } else { self.float }
     }
 }
 
-impl Part {
+impl PartialAggregate {
     /// Returns the initial state for `function`, which covers no rows.
-    pub(crate) fn of(function: Function) -> Self {
+    pub(crate) fn empty(function: Function) -> Self {
         match function.definition().accumulator {
             Accumulator::Count => Self::Count(0),
             Accumulator::Sum | Accumulator::Mean => Self::Sum(Sum::default()),
-            Accumulator::Select(selection) => Self::One(selection, None),
+            Accumulator::Select(selection) => Self::Selected(selection, None),
             Accumulator::Distinct => Self::Distinct(Distinct::default()),
             Accumulator::Quantile { .. } => Self::Distribution(Distribution::default()),
         }
@@ -110,10 +110,10 @@ impl Part {
     /// Returns the approximate memory usage in bytes.
     pub(crate) fn bytes(&self) -> usize {
         let heap = match self {
-            Self::One(_, Some((_, Value::Varchar(text)))) => text.len(),
+            Self::Selected(_, Some((_, Value::Varchar(text)))) => text.len(),
             Self::Distinct(distinct) => distinct.heap_bytes(),
             Self::Distribution(numbers) => numbers.heap_bytes(),
-            Self::Count(_) | Self::Sum(_) | Self::One(..) => 0,
+            Self::Count(_) | Self::Sum(_) | Self::Selected(..) => 0,
         };
         size_of::<Self>() + heap
     }
@@ -126,7 +126,7 @@ impl Part {
             (Self::Count(count), _) => *count += 1,
             (Self::Sum(sum), Field::Whole(number)) => {
                 sum.count += 1;
-                sum.whole += i128::from(number);
+                sum.integer += i128::from(number);
             }
             (Self::Sum(sum), Field::Real(number)) => {
                 sum.count += 1;
@@ -136,7 +136,7 @@ impl Part {
             (Self::Distribution(numbers), Field::Whole(number)) => numbers.add(number as f64),
             (Self::Distribution(numbers), Field::Real(number)) => numbers.add(number),
             (Self::Sum(_) | Self::Distribution(_), _) => {}
-            (Self::One(selection, selected), field) => {
+            (Self::Selected(selection, selected), field) => {
                 if selected.as_ref().is_none_or(|old| replaces(*selection, old, time, field)) {
                     *selected = field.value(kind).map(|value| (time, value));
                 }
@@ -169,11 +169,11 @@ impl Part {
             (Self::Count(count), Self::Count(more)) => *count += more,
             (Self::Sum(sum), Self::Sum(more)) => {
                 sum.count += more.count;
-                sum.whole += more.whole;
-                sum.add(more.real);
-                sum.lost += more.lost;
+                sum.integer += more.integer;
+                sum.add(more.float);
+                sum.compensation += more.compensation;
             }
-            (Self::One(selection, selected), Self::One(_, Some((time, value))))
+            (Self::Selected(selection, selected), Self::Selected(_, Some((time, value))))
                 if selected
                     .as_ref()
                     .is_none_or(|old| replaces(*selection, old, *time, value.into())) =>
@@ -186,7 +186,7 @@ impl Part {
             (
                 Self::Count(_)
                 | Self::Sum(_)
-                | Self::One(..)
+                | Self::Selected(..)
                 | Self::Distinct(_)
                 | Self::Distribution(_),
                 _,
@@ -199,27 +199,31 @@ impl Part {
     ///
     /// # Errors
     /// An integer sum does not fit into 64 bits.
-    pub(crate) fn value(
+    pub(crate) fn finalize(
         self,
         aggregate: Aggregate,
         column: Option<&Column>,
     ) -> Result<Value, Refusal> {
-        let is_float = column.is_some_and(|column| is_real(column.kind));
+        let is_float = column.is_some_and(|column| is_floating_point(column.kind));
         Ok(match self {
             Self::Count(count) => Value::BigInt(i64::try_from(count).unwrap_or(i64::MAX)),
             Self::Sum(sum) if sum.count == 0 => Value::Null,
             #[allow(clippy::cast_precision_loss)]
             Self::Sum(sum) if aggregate.function.definition().accumulator == Accumulator::Mean => {
-                let total = if is_float { sum.total() } else { sum.whole as f64 };
+                let total = if is_float { sum.total() } else { sum.integer as f64 };
                 Value::Double(total / sum.count as f64)
             }
             Self::Sum(sum) if is_float => Value::Double(sum.total()),
-            Self::Sum(sum) => Value::BigInt(i64::try_from(sum.whole).map_err(|_| {
+            Self::Sum(sum) => Value::BigInt(i64::try_from(sum.integer).map_err(|_| {
                 let name = column.map_or("", |column| &column.name);
-                wrong(format!("the sum of {name} does not fit into 64 bits: ask for its average"))
+                invalid_parameter(format!(
+                    "the sum of {name} does not fit into 64 bits: ask for its average"
+                ))
             })?),
-            Self::One(_, selected) => selected.map_or(Value::Null, |(_, value)| value),
-            Self::Distinct(distinct) => Self::Count(distinct.count()).value(aggregate, column)?,
+            Self::Selected(_, selected) => selected.map_or(Value::Null, |(_, value)| value),
+            Self::Distinct(distinct) => {
+                Self::Count(distinct.count()).finalize(aggregate, column)?
+            }
             Self::Distribution(numbers) => {
                 let millionths = aggregate.function.millionths();
                 numbers.percentile(millionths).map_or(Value::Null, Value::Double)
@@ -243,11 +247,11 @@ fn replaces(
     }
 }
 
-fn is_real(kind: ColumnType) -> bool {
+fn is_floating_point(kind: ColumnType) -> bool {
     matches!(kind, ColumnType::Float | ColumnType::Double)
 }
 
 /// Returns the approximate memory usage of a bucket's partial aggregates in bytes.
-pub(crate) fn bytes(parts: &[Part]) -> usize {
-    parts.iter().map(Part::bytes).sum()
+pub(crate) fn total_bytes(parts: &[PartialAggregate]) -> usize {
+    parts.iter().map(PartialAggregate::bytes).sum()
 }

@@ -4,32 +4,32 @@ use stela_types::code::Refusal;
 use stela_types::schema::{Column, TimeUnit};
 use stela_types::wire::Malformed;
 
-use super::every::Length;
-use super::filter::wanted;
-use super::part::Part;
-use super::{Aggregate, Condition, Every, wrong};
+use super::every::BucketLength;
+use super::filter::column_mask;
+use super::part::PartialAggregate;
+use super::{Aggregate, Condition, TimeBuckets, invalid_parameter};
 
 /// Limits on the number of aggregates and of group-by columns in a query.
-const MOST_AGGREGATES: usize = 64;
-const MOST_GROUP_COLUMNS: usize = 8;
+const MAX_AGGREGATES: usize = 64;
+const MAX_GROUP_COLUMNS: usize = 8;
 
 /// A query that computes aggregates over the rows that match a predicate, for each group and time bucket.
 #[derive(Clone, PartialEq, Debug)]
-pub struct Question {
+pub struct Query {
     pub(crate) aggregates: Vec<Aggregate>,
     /// The indexes of the group-by columns.
-    pub(crate) by: Vec<usize>,
-    pub(crate) every: Every,
+    pub(crate) group_by: Vec<usize>,
+    pub(crate) every: TimeBuckets,
     /// The unit of the rows' times. Buckets are always in ms.
     pub(crate) unit: TimeUnit,
     pub(crate) condition: Option<Condition>,
     /// A mask of the columns that the query reads.
-    pub(crate) wanted: Vec<bool>,
+    pub(crate) column_mask: Vec<bool>,
     /// The result columns: first the group-by columns, then the aggregates.
-    pub(crate) answer: Vec<Column>,
+    pub(crate) result_columns: Vec<Column>,
 }
 
-impl Question {
+impl Query {
     /// Creates a query over rows with these columns.
     ///
     /// # Errors
@@ -38,25 +38,36 @@ impl Question {
         columns: &[Column],
         aggregates: Vec<Aggregate>,
         by: Vec<usize>,
-        every: Every,
+        every: TimeBuckets,
         condition: Option<Condition>,
     ) -> Result<Self, Refusal> {
-        if aggregates.is_empty() || aggregates.len() > MOST_AGGREGATES {
-            return Err(wrong(format!(
-                "a query must have 1 to {MOST_AGGREGATES} aggregates, such as count or avg"
+        if aggregates.is_empty() || aggregates.len() > MAX_AGGREGATES {
+            return Err(invalid_parameter(format!(
+                "a query must have 1 to {MAX_AGGREGATES} aggregates, such as count or avg"
             )));
         }
-        if by.len() > MOST_GROUP_COLUMNS {
-            return Err(wrong(format!("'by' takes at most {MOST_GROUP_COLUMNS} columns")));
+        if by.len() > MAX_GROUP_COLUMNS {
+            return Err(invalid_parameter(format!(
+                "'by' takes at most {MAX_GROUP_COLUMNS} columns"
+            )));
         }
         let mut used = condition.as_ref().map_or(Ok(Vec::new()), Condition::checked_columns)?;
         used.extend(aggregates.iter().filter_map(|aggregate| aggregate.column));
         used.extend(&by);
-        let wanted = wanted(&used, columns)?;
+        let wanted = column_mask(&used, columns)?;
         let group = by.iter().map(|at| Ok(columns[*at].clone()));
-        let answer = group.chain(aggregates.iter().map(|aggregate| aggregate.answer(columns)));
+        let answer =
+            group.chain(aggregates.iter().map(|aggregate| aggregate.result_column(columns)));
         let answer = answer.collect::<Result<_, _>>()?;
-        Ok(Self { aggregates, by, every, unit: TimeUnit::default(), condition, wanted, answer })
+        Ok(Self {
+            aggregates,
+            group_by: by,
+            every,
+            unit: TimeUnit::default(),
+            condition,
+            column_mask: wanted,
+            result_columns: answer,
+        })
     }
 
     /// Sets the time unit of the index that the query runs on.
@@ -68,30 +79,37 @@ impl Question {
     /// Returns whether the query groups rows by time.
     #[must_use]
     pub fn has_buckets(&self) -> bool {
-        self.every.length != Length::Whole
+        self.every.length != BucketLength::Unbounded
     }
 
     /// Returns whether the query needs only the times of rows, so that no values have to be read.
     #[must_use]
     #[inline]
-    pub fn is_about_times(&self) -> bool {
-        self.wanted.is_empty()
+    pub fn needs_only_times(&self) -> bool {
+        self.column_mask.is_empty()
     }
 
     /// Returns the cost per row as the number of result columns and comparisons, which is at least 1.
     #[must_use]
     pub fn steps_per_row(&self) -> usize {
-        self.answer.len()
+        self.result_columns.len()
             + self.condition.as_ref().map_or(0, |condition| condition.size().comparisons)
     }
 
     /// Returns the initial partial aggregates of a bucket.
-    pub(crate) fn none(&self) -> Vec<Part> {
-        self.aggregates.iter().map(|aggregate| Part::of(aggregate.function)).collect()
+    pub(crate) fn empty_partials(&self) -> Vec<PartialAggregate> {
+        self.aggregates
+            .iter()
+            .map(|aggregate| PartialAggregate::empty(aggregate.function))
+            .collect()
     }
 
     /// Merges `more` into the partial aggregates of a bucket.
-    pub(crate) fn merge(&self, parts: &mut [Part], more: &[Part]) -> Result<(), Malformed> {
+    pub(crate) fn merge(
+        &self,
+        parts: &mut [PartialAggregate],
+        more: &[PartialAggregate],
+    ) -> Result<(), Malformed> {
         parts.iter_mut().zip(more).try_for_each(|(part, more)| part.merge(more))
     }
 }

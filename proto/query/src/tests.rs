@@ -1,6 +1,6 @@
 //! Checks that results match the definition of each aggregate, however the rows are divided among tablets and requests.
 
-use super::{Aggregate, Answer, Function, Gathering, Question, QuestionText};
+use super::{Aggregate, Aggregator, Function, Query, QueryResult, QueryText};
 use proptest::prelude::*;
 use stela_proto::tablet as pb;
 use stela_types::row::{Value, encode};
@@ -40,8 +40,8 @@ fn rows() -> impl Strategy<Value = Vec<Row>> {
 }
 
 /// Parses a query from `name=value` pairs separated by `&`.
-fn text(words: &str) -> QuestionText {
-    let mut text = QuestionText::default();
+fn text(words: &str) -> QueryText {
+    let mut text = QueryText::default();
     for (word, value) in words.split('&').filter_map(|pair| pair.split_once('=')) {
         text.set(word, value).unwrap();
     }
@@ -65,21 +65,25 @@ fn percentile(mut numbers: Vec<f64>, part: f64) -> f64 {
 
 /// Runs a query as a client does, with `batch_size` rows per request, and passes the query and the partial aggregates
 /// through their wire encoding.
-fn ask(words: &str, rows: &[Row], batch_size: usize) -> Result<Vec<(u64, Vec<Value>)>, String> {
+fn run_query(
+    words: &str,
+    rows: &[Row],
+    batch_size: usize,
+) -> Result<Vec<(u64, Vec<Value>)>, String> {
     let (columns, text) = (columns(), text(words));
     let run = || {
-        let query = text.question(&columns, None)?;
-        let sent = Question::read(&pb::Question::from(&query), &columns).unwrap();
-        let mut answer = Answer::new(&query, &columns);
+        let query = text.to_query(&columns, None)?;
+        let sent = Query::from_wire(&pb::Question::from(&query), &columns).unwrap();
+        let mut answer = QueryResult::new(&query, &columns);
         for some in rows.chunks(batch_size) {
-            let mut aggregator = Gathering::new(&sent, &columns);
+            let mut aggregator = Aggregator::new(&sent, &columns);
             let bytes: Vec<_> =
                 some.iter().map(|row| encode(&columns, &values(row)).unwrap()).collect();
             let timed: Vec<_> =
                 some.iter().zip(&bytes).map(|(row, bytes)| (row.0, &bytes[..])).collect();
             aggregator.add(&timed).unwrap();
-            let buckets = Question::write_parts(aggregator.parts().unwrap()).unwrap();
-            answer.merge(query.read_parts(&buckets, &columns).unwrap())?;
+            let buckets = Query::encode_partials(aggregator.finish().unwrap()).unwrap();
+            answer.merge(query.decode_partials(&buckets, &columns).unwrap())?;
         }
         answer.complete(&text, None, None)?;
         answer.rows().collect::<Result<_, _>>()
@@ -139,7 +143,7 @@ fn are_close(a: &Value, b: &Value) -> bool {
 
 proptest! {
     #[test]
-    fn parts_make_the_whole(
+    fn merged_partials_equal_direct_computation(
         rows in rows(), at_once in 1usize..70, fill in any::<bool>(), grouped in any::<bool>(), window in 1..6u64,
         filtered in any::<bool>(),
     ) {
@@ -147,7 +151,7 @@ proptest! {
         let condition = if filtered { "&where=n > -20000 or n is null" } else { "" };
         let options = format!("every=3s&window={}s&fill={fill}{condition}{by}", 3 * window);
         let words = format!("{}&{options}", every_aggregate());
-        let found = ask(&words, &rows, at_once).unwrap();
+        let found = run_query(&words, &rows, at_once).unwrap();
 
         let meant: Vec<&Row> = rows.iter().filter(|row| !filtered || row.1.is_none_or(|n| n > -20_000)).collect();
         let group = |row: &Row| grouped.then(|| (row.3.is_none(), row.3.clone()));
@@ -157,7 +161,7 @@ proptest! {
             buckets.extend((first / 3000..=last / 3000).map(|number| (group(row), number)));
         }
         prop_assert_eq!(found.len(), buckets.len());
-        let aggregates = text(&words).question(&columns(), None).unwrap().aggregates;
+        let aggregates = text(&words).to_query(&columns(), None).unwrap().aggregates;
         for ((start, mut values), (room, number)) in found.into_iter().zip(buckets) {
             prop_assert_eq!(start, number * 3000);
             if let Some((_, room)) = room.clone() {
@@ -174,7 +178,7 @@ proptest! {
     }
 
     #[test]
-    fn a_message_from_outside_is_answered_or_refused(
+    fn arbitrary_wire_query_is_accepted_or_rejected(
         function in -1..10, column in 0..4u32, millionths in any::<u32>(), comparison in -1..12,
         numbers in prop::collection::vec(any::<Option<i16>>(), 0..40), length in any::<u32>(), unit in 0..3,
         time in any::<u64>(), shift in 0..40,
@@ -188,30 +192,30 @@ proptest! {
             zone: "Pacific/Apia".into(),
             ..Default::default()
         };
-        prop_assert!(Question::read(&message, &columns()).is_err() || is_valid);
+        prop_assert!(Query::from_wire(&message, &columns()).is_err() || is_valid);
         message.condition = None;
         match unit {
             0 => message.every_ms = length.into(),
             1 => message.every_days = length,
             _ => message.every_months = length,
         }
-        if let Ok(question) = Question::read(&message, &columns()) {
-            prop_assert!(question.every.around(time >> shift).contains(&(time >> shift)));
+        if let Ok(question) = Query::from_wire(&message, &columns()) {
+            prop_assert!(question.every.bucket_containing(time >> shift).contains(&(time >> shift)));
         }
     }
 }
 
 /// Runs a query over these values of the column `x`.
-fn about(words: &str, numbers: &[f64], batch_size: usize) -> Vec<f64> {
+fn aggregate_numbers(words: &str, numbers: &[f64], batch_size: usize) -> Vec<f64> {
     let rows: Vec<Row> = numbers.iter().map(|x| (1, None, Some(*x), None)).collect();
-    let values = ask(words, &rows, batch_size).unwrap().remove(0).1;
+    let values = run_query(words, &rows, batch_size).unwrap().remove(0).1;
     values.iter().map(|value| value.text().parse().unwrap()).collect()
 }
 
 #[test]
-fn numbers_that_are_not_finite_follow_a_rule() {
+fn non_finite_numbers_have_defined_results() {
     let about = |numbers: &[f64]| {
-        format!("{:?}", about("sum=x&min=x&max=x&median=x&distinct=x", numbers, 2))
+        format!("{:?}", aggregate_numbers("sum=x&min=x&max=x&median=x&distinct=x", numbers, 2))
     };
     assert_eq!(about(&[1e308, f64::NAN, -1.0]), "[NaN, -1.0, NaN, 1e308, 3.0]");
     assert_eq!(about(&[1e308, 1e308]), "[inf, 1e308, 1e308, 1e308, 1.0]");
@@ -233,7 +237,7 @@ fn sketches_keep_their_error_however_rows_are_divided() {
         let mut numbers: Vec<f64> = (2..count).map(|n| f64::from(n - 500).powi(3)).collect();
         // Their sum is not finite.
         numbers.extend([f64::MAX, 1.7e308]);
-        let found = about(words, &numbers, usize::MAX);
+        let found = aggregate_numbers(words, &numbers, usize::MAX);
         assert!((found[0] / f64::from(count) - 1.0).abs() <= of_count, "{found:?}");
         for (found, part) in found[1..].iter().zip([0.0, 0.01, 0.5, 0.999, 1.0]) {
             let exact = percentile(numbers.clone(), part);
@@ -243,7 +247,7 @@ fn sketches_keep_their_error_however_rows_are_divided() {
             );
         }
         for batch_size in [700, 4500] {
-            assert_eq!(about(words, &numbers, batch_size), found);
+            assert_eq!(aggregate_numbers(words, &numbers, batch_size), found);
         }
     }
 }
@@ -254,7 +258,7 @@ fn windows_follow_the_calendar() {
     let days = (0..120).rev().map(|day| (1_767_268_800_000 + day * 86_400_000, None, None, None));
     let days: Vec<Row> = days.collect();
     let counts = |words: &str| {
-        let rows = ask(&format!("count=true&zone=Europe/Vienna&{words}"), &days, 50).unwrap();
+        let rows = run_query(&format!("count=true&zone=Europe/Vienna&{words}"), &days, 50).unwrap();
         rows.iter().map(|(_, values)| values[0].text().parse().unwrap()).collect::<Vec<u32>>()
     };
     assert_eq!(counts("every=1mo&window=2mo"), [31, 59, 59, 61]);
@@ -270,7 +274,7 @@ fn a_moving_day_has_23_to_25_hours() {
             (0..hours).rev().map(|hour| (begin + hour * 3_600_000, None, None, None)).collect();
         for (every, most_off) in [(1, 0), (6, 1), (12, 1)] {
             let words = format!("count=true&zone=Europe/Vienna&every={every}h&window=24h");
-            for (start, values) in &ask(&words, &rows, 50).unwrap()[24 / every..] {
+            for (start, values) in &run_query(&words, &rows, 50).unwrap()[24 / every..] {
                 let count: u32 = values[0].text().parse().unwrap();
                 assert!(count.abs_diff(24) <= most_off, "{words}: {count} at {start}");
             }
@@ -279,7 +283,7 @@ fn a_moving_day_has_23_to_25_hours() {
 }
 
 #[test]
-fn what_does_not_fit_or_would_take_too_long_is_refused() {
+fn invalid_or_expensive_queries_are_rejected() {
     let list = |values| format!("count=true&where=n in ({})", vec!["7"; values].join(","));
     let tests = |tests| format!("count=true&where={}", vec!["n = 1"; tests].join(" or "));
     let rows = [2_000_000, 0].map(|time| (time, None, None, Some("x".repeat(1 << 20))));
@@ -299,8 +303,8 @@ fn what_does_not_fit_or_would_take_too_long_is_refused() {
         (&list(10_001), "10000 values in lists"),
         (&tests(101), "at most 100 comparisons"),
     ] {
-        let refusal = ask(words, &rows, 1).map(drop).unwrap_err();
+        let refusal = run_query(words, &rows, 1).map(drop).unwrap_err();
         assert!(refusal.contains(expected), "{words}: {refusal}");
     }
-    assert!(ask(&list(10_000), &rows, 1).is_ok() && ask(&tests(100), &rows, 1).is_ok());
+    assert!(run_query(&list(10_000), &rows, 1).is_ok() && run_query(&tests(100), &rows, 1).is_ok());
 }

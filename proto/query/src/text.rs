@@ -5,7 +5,7 @@ use stela_types::schema::Column;
 
 use super::parse::column_number;
 use super::window::Window;
-use super::{Aggregate, Condition, Every, Function, Question, wrong};
+use super::{Aggregate, Condition, Function, Query, TimeBuckets, invalid_parameter};
 
 /// The parameters that are not function names.
 const OPTIONS: [&str; 6] = ["by", "every", "window", "zone", "where", "fill"];
@@ -13,7 +13,7 @@ const OPTIONS: [&str; 6] = ["by", "every", "window", "zone", "where", "fill"];
 /// An aggregate query as a user writes it, with column names and unparsed options.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
-pub struct QuestionText {
+pub struct QueryText {
     /// The functions, each with its column. A column of `None` counts rows.
     pub aggregates: Vec<(Function, Option<String>)>,
     /// The columns to group by.
@@ -30,10 +30,10 @@ pub struct QuestionText {
     pub fill: bool,
 }
 
-impl QuestionText {
+impl QueryText {
     /// Returns whether [`set`](Self::set) accepts this parameter name.
     #[must_use]
-    pub fn takes(name: &str) -> bool {
+    pub fn accepts(name: &str) -> bool {
         OPTIONS.contains(&name) || Function::named(name).is_some()
     }
 
@@ -43,7 +43,7 @@ impl QuestionText {
     /// The parameter is unknown, has an invalid value, or may be given only once.
     pub fn set(&mut self, name: &str, value: &str) -> Result<(), Refusal> {
         let once = |option: &mut Option<String>| match option.replace(value.into()) {
-            Some(_) => Err(wrong(format!("{name} is given twice"))),
+            Some(_) => Err(invalid_parameter(format!("{name} is given twice"))),
             None => Ok(()),
         };
         match (name, value) {
@@ -53,10 +53,13 @@ impl QuestionText {
             ("by", _) => self.by.push(value.into()),
             ("where", _) => self.conditions.push(value.into()),
             ("fill", "true" | "false") => self.fill = value == "true",
-            ("fill", _) => return Err(wrong(format!("fill={value} is neither true nor false"))),
+            ("fill", _) => {
+                return Err(invalid_parameter(format!("fill={value} is neither true nor false")));
+            }
             ("count", "true") => self.aggregates.push((Function::Count, None)),
             _ => {
-                let function = Function::named(name).ok_or_else(|| unknown_word_error(name))?;
+                let function =
+                    Function::named(name).ok_or_else(|| unknown_parameter_error(name))?;
                 self.aggregates.push((function, Some(value.into())));
             }
         }
@@ -67,44 +70,47 @@ impl QuestionText {
     ///
     /// # Errors
     /// The query does not match the columns, or one of its options cannot be parsed.
-    pub fn question(
+    pub fn to_query(
         &self,
         columns: &[Column],
         extra_condition: Option<Condition>,
-    ) -> Result<Question, Refusal> {
+    ) -> Result<Query, Refusal> {
         let number = |name: &String| column_number(name, columns);
         let aggregates = self.aggregates.iter().map(|(function, column)| {
             Ok(Aggregate { function: *function, column: column.as_ref().map(number).transpose()? })
         });
         let aggregates = aggregates.collect::<Result<_, Refusal>>()?;
         let by = self.by.iter().map(number).collect::<Result<_, _>>()?;
-        let mut every = self.every.as_deref().map(Every::parse).transpose()?.unwrap_or_default();
+        let mut every =
+            self.every.as_deref().map(TimeBuckets::parse).transpose()?.unwrap_or_default();
         if let Some(zone) = &self.zone {
             every = every.zone(zone)?;
         }
         self.window(&every)?;
         let condition =
             Condition::both(extra_condition, Condition::parse_all(&self.conditions, columns)?);
-        let query = Question::new(columns, aggregates, by, every, condition)?;
+        let query = Query::new(columns, aggregates, by, every, condition)?;
         let mut fields = vec!["time"];
-        for Column { name, .. } in &query.answer {
+        for Column { name, .. } in &query.result_columns {
             if fields.contains(&name.as_str()) {
-                return Err(wrong(format!("the answer would have the field {name} twice")));
+                return Err(invalid_parameter(format!(
+                    "the answer would have the field {name} twice"
+                )));
             }
             fields.push(name);
         }
         Ok(query)
     }
 
-    pub(crate) fn window(&self, every: &Every) -> Result<Option<Window>, Refusal> {
+    pub(crate) fn window(&self, every: &TimeBuckets) -> Result<Option<Window>, Refusal> {
         self.window.as_deref().map(|text| Window::parse(text, every)).transpose()
     }
 }
 
-fn unknown_word_error(word: &str) -> Refusal {
+fn unknown_parameter_error(word: &str) -> Refusal {
     let functions: Vec<_> = Function::ALL.iter().map(ToString::to_string).collect();
     let (functions, options) = (functions.join(", "), OPTIONS.join(", "));
-    wrong(format!(
+    invalid_parameter(format!(
         "unknown aggregate function '{word}'; supported: {functions}, percentiles such as p95, and the options {options}"
     ))
 }

@@ -7,10 +7,10 @@
 
 use stela_types::code::Refusal;
 
-use super::every::{DAY_MS, Length};
+use super::every::{BucketLength, DAY_MS};
 use super::memory::check_memory;
-use super::part::{self, Part};
-use super::{Every, Question, wrong};
+use super::part::{self, PartialAggregate};
+use super::{Query, TimeBuckets, invalid_parameter};
 
 /// The length of a window, in buckets.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -18,21 +18,21 @@ pub(crate) struct Window(u64);
 
 impl Window {
     /// Parses a length such as `24h`.
-    pub(crate) fn parse(text: &str, every: &Every) -> Result<Self, Refusal> {
+    pub(crate) fn parse(text: &str, every: &TimeBuckets) -> Result<Self, Refusal> {
         let millis = |length| match length {
-            Length::Millis(length) => Some(length),
-            Length::Days(days) => Some(u64::from(days) * DAY_MS),
-            Length::Whole | Length::Months(_) => None,
+            BucketLength::Millis(length) => Some(length),
+            BucketLength::Days(days) => Some(u64::from(days) * DAY_MS),
+            BucketLength::Unbounded | BucketLength::Months(_) => None,
         };
-        let lengths = match (Every::parse(text)?.length, every.length) {
-            (Length::Months(window), Length::Months(bucket)) => {
+        let lengths = match (TimeBuckets::parse(text)?.length, every.length) {
+            (BucketLength::Months(window), BucketLength::Months(bucket)) => {
                 Some((window.into(), bucket.into()))
             }
             (window, bucket) => millis(window).zip(millis(bucket)),
         };
         match lengths {
             Some((window, bucket)) if window.is_multiple_of(bucket) => Ok(Self(window / bucket)),
-            _ => Err(wrong(format!(
+            _ => Err(invalid_parameter(format!(
                 "window={text} must be a multiple of 'every', as in every=1h and window=24h"
             ))),
         }
@@ -40,55 +40,59 @@ impl Window {
 }
 
 /// A window that slides over the buckets of one group, from oldest to newest.
-pub(crate) struct Sliding<'a> {
-    question: &'a Question,
+pub(crate) struct SlidingWindow<'a> {
+    query: &'a Query,
     window: Window,
     /// The buckets of the oldest block with their start times, oldest last. Each is merged with all newer buckets that
     /// are not in `newer`.
-    older: Vec<(u64, Vec<Part>)>,
+    older: Vec<(u64, Vec<PartialAggregate>)>,
     /// The blocks between `older` and `newer`, the oldest last.
     blocks: Vec<Block>,
     /// The newer buckets, and their merged aggregates in `all_newer`.
-    newer: Vec<(u64, Vec<Part>)>,
-    all_newer: Vec<Part>,
+    newer: Vec<(u64, Vec<PartialAggregate>)>,
+    all_newer: Vec<PartialAggregate>,
 }
 
 /// Consecutive buckets that have not been merged yet.
 struct Block {
     /// The buckets, oldest last.
-    buckets: Vec<(u64, Vec<Part>)>,
+    buckets: Vec<(u64, Vec<PartialAggregate>)>,
     /// The buckets of all newer blocks, merged.
-    later: Vec<Part>,
+    later: Vec<PartialAggregate>,
 }
 
-impl<'a> Sliding<'a> {
-    pub(crate) fn new(query: &'a Question, window: Window) -> Self {
+impl<'a> SlidingWindow<'a> {
+    pub(crate) fn new(query: &'a Query, window: Window) -> Self {
         Self {
-            question: query,
+            query,
             window,
             older: Vec::new(),
             blocks: Vec::new(),
             newer: Vec::new(),
-            all_newer: query.none(),
+            all_newer: query.empty_partials(),
         }
     }
 
     /// Advances the end of the window to this bucket, and returns the merged aggregates of the window.
-    pub(crate) fn advance(&mut self, start: u64, parts: Vec<Part>) -> Result<Vec<Part>, Refusal> {
-        let first = self.question.every.back(start, self.window.0 - 1);
+    pub(crate) fn advance(
+        &mut self,
+        start: u64,
+        parts: Vec<PartialAggregate>,
+    ) -> Result<Vec<PartialAggregate>, Refusal> {
+        let first = self.query.every.earlier_bucket_start(start, self.window.0 - 1);
         if self.newer.first().is_some_and(|(start, _)| *start < first) {
-            self.turn_over(first)?;
+            self.move_newer_to_blocks(first)?;
         }
         loop {
             while self.older.pop_if(|(start, _)| *start < first).is_some() {}
             let Some(block) = self.blocks.pop_if(|_| self.older.is_empty()) else { break };
             self.expand(block)?;
         }
-        self.question.merge(&mut self.all_newer, &parts)?;
+        self.query.merge(&mut self.all_newer, &parts)?;
         self.newer.push((start, parts));
         let mut all = self.all_newer.clone();
         if let Some((_, older)) = self.older.last() {
-            self.question.merge(&mut all, older)?;
+            self.query.merge(&mut all, older)?;
         }
         Ok(all)
     }
@@ -97,9 +101,8 @@ impl<'a> Sliding<'a> {
     fn expand(&mut self, Block { buckets, later }: Block) -> Result<(), Refusal> {
         let mut bytes = 0;
         for (start, mut parts) in buckets {
-            self.question
-                .merge(&mut parts, self.older.last().map_or(&later, |(_, later)| later))?;
-            bytes += part::bytes(&parts);
+            self.query.merge(&mut parts, self.older.last().map_or(&later, |(_, later)| later))?;
+            bytes += part::total_bytes(&parts);
             check_memory(bytes)?;
             self.older.push((start, parts));
         }
@@ -107,11 +110,11 @@ impl<'a> Sliding<'a> {
     }
 
     /// Divides the newer buckets that start at or after `first` into blocks. All other buckets have left the window.
-    fn turn_over(&mut self, first: u64) -> Result<(), Refusal> {
+    fn move_newer_to_blocks(&mut self, first: u64) -> Result<(), Refusal> {
         self.older.clear();
         self.blocks.clear();
         let (block_len, mut bytes, mut later) =
-            (self.newer.len().isqrt().max(1), 0, self.question.none());
+            (self.newer.len().isqrt().max(1), 0, self.query.empty_partials());
         let mut remaining = std::mem::take(&mut self.newer)
             .into_iter()
             .rev()
@@ -119,16 +122,13 @@ impl<'a> Sliding<'a> {
             .peekable();
         while remaining.peek().is_some() {
             let buckets: Vec<_> = remaining.by_ref().take(block_len).collect();
-            bytes += part::bytes(&later);
+            bytes += part::total_bytes(&later);
             check_memory(bytes)?;
             let block = Block { buckets, later: later.clone() };
-            block
-                .buckets
-                .iter()
-                .try_for_each(|(_, parts)| self.question.merge(&mut later, parts))?;
+            block.buckets.iter().try_for_each(|(_, parts)| self.query.merge(&mut later, parts))?;
             self.blocks.push(block);
         }
-        self.all_newer = self.question.none();
+        self.all_newer = self.query.empty_partials();
         Ok(())
     }
 }
@@ -147,18 +147,23 @@ mod tests {
         let columns = [Column { name: "v".into(), kind: ColumnType::Double, not_null: false }];
         let aggregates = [Function::Median, Function::Count]
             .map(|function| Aggregate { function, column: Some(0) });
-        let query =
-            Question::new(&columns, aggregates.into(), vec![], Every::parse("1s").unwrap(), None)
-                .unwrap();
-        let mut sliding = Sliding::new(&query, Window(BUCKETS));
+        let query = Query::new(
+            &columns,
+            aggregates.into(),
+            vec![],
+            TimeBuckets::parse("1s").unwrap(),
+            None,
+        )
+        .unwrap();
+        let mut sliding = SlidingWindow::new(&query, Window(BUCKETS));
         for bucket in 0..3 * BUCKETS {
-            let mut parts = query.none();
+            let mut parts = query.empty_partials();
             for part in &mut parts {
                 part.add(0, Field::Real(bucket as f64), ColumnType::Double);
             }
             let window = sliding.advance(bucket * 1000, parts).unwrap();
             assert!(
-                matches!(window[1], Part::Count(rows) if rows == BUCKETS.min(bucket + 1)),
+                matches!(window[1], PartialAggregate::Count(rows) if rows == BUCKETS.min(bucket + 1)),
                 "{bucket}"
             );
             assert!(

@@ -8,21 +8,21 @@ use stela_types::row::{Field, Value};
 use stela_types::schema::{Column, ColumnType, Table};
 use stela_types::wire::Malformed;
 
-use super::condition::{Comparison, Condition, Test};
+use super::condition::{ColumnPredicate, Comparison, Condition};
 use super::distinct::Distinct;
 use super::distribution::Distribution;
-use super::every::{Every, Length};
+use super::every::{BucketLength, TimeBuckets};
 use super::function::{Aggregate, Function};
-use super::gather::{BucketId, Group};
-use super::part::{Part, Sum};
+use super::gather::{BucketId, GroupKey};
+use super::part::{PartialAggregate, Sum};
 use super::zone_rules::ZoneRules;
-use super::{Parts, Question, RowFilter};
+use super::{PartialResult, Query, RowFilter};
 
-fn number(column: usize) -> u32 {
+fn to_u32(column: usize) -> u32 {
     u32::try_from(column).unwrap_or(u32::MAX)
 }
 
-fn scalar(value: &Value) -> pb::Scalar {
+fn encode_scalar(value: &Value) -> pb::Scalar {
     use pb::scalar::Kind;
     let kind = match Field::from(value) {
         Field::Null => None,
@@ -34,7 +34,7 @@ fn scalar(value: &Value) -> pb::Scalar {
     pb::Scalar { kind }
 }
 
-fn value(scalar: &pb::Scalar, kind: ColumnType) -> Result<Value, Malformed> {
+fn decode_scalar(scalar: &pb::Scalar, kind: ColumnType) -> Result<Value, Malformed> {
     use pb::scalar::Kind;
     let field = match &scalar.kind {
         None => Field::Null,
@@ -79,18 +79,20 @@ impl From<&Condition> for pb::Condition {
         let (column, test) = match condition {
             Condition::All(all) => return Self { all: parts(all), ..Self::default() },
             Condition::Any(any) => return Self { any: parts(any), ..Self::default() },
-            Condition::Column(column, test) => (number(*column), test),
+            Condition::Column(column, test) => (to_u32(*column), test),
         };
         let (comparison, values) = match test {
-            Test::Is(comparison, value) => (pb::Comparison::from(*comparison), vec![scalar(value)]),
-            Test::In(is, values) => {
-                let comparison = if *is { pb::Comparison::In } else { pb::Comparison::NotIn };
-                (comparison, values.iter().map(scalar).collect())
+            ColumnPredicate::Is(comparison, value) => {
+                (pb::Comparison::from(*comparison), vec![encode_scalar(value)])
             }
-            Test::Null(true) => (pb::Comparison::Null, Vec::new()),
-            Test::Null(false) => (pb::Comparison::NotNull, Vec::new()),
-            Test::Begins(text) => {
-                (pb::Comparison::Begins, vec![scalar(&Value::Varchar(text.clone()))])
+            ColumnPredicate::In(is, values) => {
+                let comparison = if *is { pb::Comparison::In } else { pb::Comparison::NotIn };
+                (comparison, values.iter().map(encode_scalar).collect())
+            }
+            ColumnPredicate::Null(true) => (pb::Comparison::Null, Vec::new()),
+            ColumnPredicate::Null(false) => (pb::Comparison::NotNull, Vec::new()),
+            ColumnPredicate::Begins(text) => {
+                (pb::Comparison::Begins, vec![encode_scalar(&Value::Varchar(text.clone()))])
             }
         };
         Self { column, comparison: comparison.into(), values, ..Self::default() }
@@ -98,9 +100,9 @@ impl From<&Condition> for pb::Condition {
 }
 
 /// Decodes a predicate. The recursion is bounded, because prost rejects messages nested more than 100 deep.
-fn condition(message: &pb::Condition, columns: &[Column]) -> Result<Condition, Malformed> {
+fn decode_condition(message: &pb::Condition, columns: &[Column]) -> Result<Condition, Malformed> {
     let parts = |parts: &[pb::Condition]| {
-        parts.iter().map(|part| condition(part, columns)).collect::<Result<Vec<_>, _>>()
+        parts.iter().map(|part| decode_condition(part, columns)).collect::<Result<Vec<_>, _>>()
     };
     if !message.all.is_empty() {
         return Ok(Condition::All(parts(&message.all)?));
@@ -110,21 +112,23 @@ fn condition(message: &pb::Condition, columns: &[Column]) -> Result<Condition, M
     }
     let at = message.column as usize;
     let kind = columns.get(at).ok_or(Malformed("column"))?.kind;
-    let values = message.values.iter().map(|v| value(v, kind)).collect::<Result<Vec<_>, _>>()?;
+    let values =
+        message.values.iter().map(|v| decode_scalar(v, kind)).collect::<Result<Vec<_>, _>>()?;
     if values.contains(&Value::Null) {
         return Err(Malformed("values"));
     }
     let comparison =
         pb::Comparison::try_from(message.comparison).map_err(|_| Malformed("comparison"))?;
     let test = match (comparison, &values[..]) {
-        (pb::Comparison::In, _) => Test::one_of(true, values),
-        (pb::Comparison::NotIn, _) => Test::one_of(false, values),
-        (pb::Comparison::Null, []) => Test::Null(true),
-        (pb::Comparison::NotNull, []) => Test::Null(false),
-        (pb::Comparison::Begins, [Value::Varchar(text)]) => Test::Begins(text.clone()),
-        (_, [value]) => {
-            Test::Is(binary_comparison(comparison).ok_or(Malformed("comparison"))?, value.clone())
-        }
+        (pb::Comparison::In, _) => ColumnPredicate::one_of(true, values),
+        (pb::Comparison::NotIn, _) => ColumnPredicate::one_of(false, values),
+        (pb::Comparison::Null, []) => ColumnPredicate::Null(true),
+        (pb::Comparison::NotNull, []) => ColumnPredicate::Null(false),
+        (pb::Comparison::Begins, [Value::Varchar(text)]) => ColumnPredicate::Begins(text.clone()),
+        (_, [value]) => ColumnPredicate::Is(
+            binary_comparison(comparison).ok_or(Malformed("comparison"))?,
+            value.clone(),
+        ),
         _ => return Err(Malformed("values")),
     };
     Ok(Condition::Column(at, test))
@@ -135,16 +139,16 @@ impl RowFilter {
     ///
     /// # Errors
     /// The filter does not match the table, or the message is malformed.
-    pub fn read(message: &pb::RowFilter, table: Arc<Table>) -> Result<Self, Refusal> {
+    pub fn from_wire(message: &pb::RowFilter, table: Arc<Table>) -> Result<Self, Refusal> {
         let sent = message.condition.as_ref().ok_or(Malformed("condition"))?;
-        Self::new(condition(sent, &table.columns)?, table)
+        Self::new(decode_condition(sent, &table.columns)?, table)
     }
 
     /// Encodes the filter as a field of a request.
     #[must_use]
-    pub fn write(&self) -> Box<pb::RowFilter> {
+    pub fn to_wire(&self) -> Box<pb::RowFilter> {
         let (condition, columns) =
-            (Some((&self.condition).into()), number(self.table.columns.len()));
+            (Some((&self.condition).into()), to_u32(self.table.columns.len()));
         Box::new(pb::RowFilter { condition, columns })
     }
 }
@@ -153,57 +157,59 @@ impl From<&Aggregate> for pb::Aggregate {
     fn from(aggregate: &Aggregate) -> Self {
         let function = aggregate.function.definition().wire.into();
         let millionths = aggregate.function.millionths();
-        Self { function, column: aggregate.column.map(number), millionths }
+        Self { function, column: aggregate.column.map(to_u32), millionths }
     }
 }
 
-impl From<&Question> for pb::Question {
-    fn from(query: &Question) -> Self {
+impl From<&Query> for pb::Question {
+    fn from(query: &Query) -> Self {
         let zone = query.every.zone.as_deref();
         let mut message = Self {
             aggregates: query.aggregates.iter().map(Into::into).collect(),
-            by: query.by.iter().copied().map(number).collect(),
+            by: query.group_by.iter().copied().map(to_u32).collect(),
             condition: query.condition.as_ref().map(Into::into),
             zone: zone.map_or("UTC", |zone| &zone.name).into(),
-            zone_rules: zone.map(ZoneRules::write),
+            zone_rules: zone.map(ZoneRules::to_wire),
             ..Self::default()
         };
         match query.every.length {
-            Length::Whole => {}
-            Length::Millis(length) => message.every_ms = length,
-            Length::Days(length) => message.every_days = length,
-            Length::Months(length) => message.every_months = length,
+            BucketLength::Unbounded => {}
+            BucketLength::Millis(length) => message.every_ms = length,
+            BucketLength::Days(length) => message.every_days = length,
+            BucketLength::Months(length) => message.every_months = length,
         }
         message
     }
 }
 
-impl Question {
+impl Query {
     /// Decodes a query over rows with these columns.
     ///
     /// # Errors
     /// The query does not match the columns, or the message is malformed.
-    pub fn read(message: &pb::Question, columns: &[Column]) -> Result<Self, Refusal> {
+    pub fn from_wire(message: &pb::Question, columns: &[Column]) -> Result<Self, Refusal> {
         let aggregates = message.aggregates.iter().map(|aggregate| {
             let function = Function::from_wire(aggregate).ok_or(Malformed("function"))?;
             Ok(Aggregate { function, column: aggregate.column.map(|at| at as usize) })
         });
         let length = match (message.every_ms, message.every_days, message.every_months) {
-            (0, 0, 0) => Length::Whole,
-            (length, 0, 0) => Length::Millis(length),
-            (0, length, 0) => Length::Days(length),
-            (0, 0, length) => Length::Months(length),
+            (0, 0, 0) => BucketLength::Unbounded,
+            (length, 0, 0) => BucketLength::Millis(length),
+            (0, length, 0) => BucketLength::Days(length),
+            (0, 0, length) => BucketLength::Months(length),
             _ => return Err(Malformed("every_ms").into()),
         };
-        let every = Every { length, ..Every::default() };
+        let every = TimeBuckets { length, ..TimeBuckets::default() };
         let every = match &message.zone_rules {
-            Some(rules) => {
-                Every { zone: Some(Arc::new(ZoneRules::read(&message.zone, rules)?)), ..every }
-            }
+            Some(rules) => TimeBuckets {
+                zone: Some(Arc::new(ZoneRules::from_wire(&message.zone, rules)?)),
+                ..every
+            },
             None if message.zone.is_empty() => every,
             None => every.zone(&message.zone)?,
         };
-        let condition = message.condition.as_ref().map(|c| condition(c, columns)).transpose()?;
+        let condition =
+            message.condition.as_ref().map(|c| decode_condition(c, columns)).transpose()?;
         let by = message.by.iter().map(|at| *at as usize).collect();
         Self::new(columns, aggregates.collect::<Result<_, Malformed>>()?, by, every, condition)
     }
@@ -212,10 +218,10 @@ impl Question {
     ///
     /// # Errors
     /// A sketch has more values than its format can count.
-    pub fn write_parts(parts: Parts) -> Result<Vec<pb::Bucket>, Malformed> {
-        let bucket = |((Group(values), start), parts): (BucketId, Vec<Part>)| {
-            let parts = parts.into_iter().map(write_part).collect::<Result<_, _>>()?;
-            Ok(pb::Bucket { start, parts, group: values.iter().map(scalar).collect() })
+    pub fn encode_partials(parts: PartialResult) -> Result<Vec<pb::Bucket>, Malformed> {
+        let bucket = |((GroupKey(values), start), parts): (BucketId, Vec<PartialAggregate>)| {
+            let parts = parts.into_iter().map(encode_partial).collect::<Result<_, _>>()?;
+            Ok(pb::Bucket { start, parts, group: values.iter().map(encode_scalar).collect() })
         };
         parts.buckets.into_iter().map(bucket).collect()
     }
@@ -224,56 +230,70 @@ impl Question {
     ///
     /// # Errors
     /// The buckets do not match this query.
-    pub fn read_parts(
+    pub fn decode_partials(
         &self,
         buckets: &[pb::Bucket],
         columns: &[Column],
-    ) -> Result<Parts, Malformed> {
-        let mut decoded = Parts::default();
+    ) -> Result<PartialResult, Malformed> {
+        let mut decoded = PartialResult::default();
         for bucket in buckets {
-            if (bucket.parts.len(), bucket.group.len()) != (self.aggregates.len(), self.by.len()) {
+            if (bucket.parts.len(), bucket.group.len())
+                != (self.aggregates.len(), self.group_by.len())
+            {
                 return Err(Malformed("parts"));
             }
-            let group = bucket.group.iter().zip(&self.answer).map(|(one, of)| value(one, of.kind));
-            let id = (Group(group.collect::<Result<_, _>>()?), bucket.start);
+            let group = bucket
+                .group
+                .iter()
+                .zip(&self.result_columns)
+                .map(|(one, of)| decode_scalar(one, of.kind));
+            let id = (GroupKey(group.collect::<Result<_, _>>()?), bucket.start);
             let parts = self.aggregates.iter().zip(&bucket.parts);
-            let parts = parts.map(|(aggregate, part)| read_part(*aggregate, part, columns));
+            let parts = parts.map(|(aggregate, part)| decode_partial(*aggregate, part, columns));
             decoded.put(id, parts.collect::<Result<_, _>>()?);
         }
         Ok(decoded)
     }
 }
 
-fn write_part(part: Part) -> Result<pb::Part, Malformed> {
+fn encode_partial(part: PartialAggregate) -> Result<pb::Part, Malformed> {
     let none = pb::Part::default();
     Ok(match part {
-        Part::Count(count) => pb::Part { count, ..none },
-        Part::Sum(Sum { count, whole, real, lost }) => {
+        PartialAggregate::Count(count) => pb::Part { count, ..none },
+        PartialAggregate::Sum(Sum { count, integer: whole, float: real, compensation: lost }) => {
             pb::Part { count, high: (whole >> 64) as i64, low: whole as u64, real, lost, ..none }
         }
-        Part::One(_, None) => none,
-        Part::One(_, Some((time, value))) => pb::Part { value: Some(scalar(&value)), time, ..none },
-        Part::Distinct(distinct) => distinct.write(),
-        Part::Distribution(numbers) => numbers.write()?,
+        PartialAggregate::Selected(_, None) => none,
+        PartialAggregate::Selected(_, Some((time, value))) => {
+            pb::Part { value: Some(encode_scalar(&value)), time, ..none }
+        }
+        PartialAggregate::Distinct(distinct) => distinct.to_wire(),
+        PartialAggregate::Distribution(numbers) => numbers.into_wire()?,
     })
 }
 
-fn read_part(aggregate: Aggregate, part: &pb::Part, columns: &[Column]) -> Result<Part, Malformed> {
-    Ok(match Part::of(aggregate.function) {
-        Part::Count(_) => Part::Count(part.count),
-        Part::Sum(_) => Part::Sum(Sum {
+fn decode_partial(
+    aggregate: Aggregate,
+    part: &pb::Part,
+    columns: &[Column],
+) -> Result<PartialAggregate, Malformed> {
+    Ok(match PartialAggregate::empty(aggregate.function) {
+        PartialAggregate::Count(_) => PartialAggregate::Count(part.count),
+        PartialAggregate::Sum(_) => PartialAggregate::Sum(Sum {
             count: part.count,
-            whole: i128::from(part.high) << 64 | i128::from(part.low),
-            real: part.real,
-            lost: part.lost,
+            integer: i128::from(part.high) << 64 | i128::from(part.low),
+            float: part.real,
+            compensation: part.lost,
         }),
-        Part::Distinct(_) => Part::Distinct(Distinct::read(part)?),
-        Part::Distribution(_) => Part::Distribution(Distribution::read(part)?),
-        Part::One(selection, _) => {
+        PartialAggregate::Distinct(_) => PartialAggregate::Distinct(Distinct::from_wire(part)?),
+        PartialAggregate::Distribution(_) => {
+            PartialAggregate::Distribution(Distribution::from_wire(part)?)
+        }
+        PartialAggregate::Selected(selection, _) => {
             let column =
                 aggregate.column.and_then(|at| columns.get(at)).ok_or(Malformed("column"))?;
-            let one = part.value.as_ref().map(|v| Ok((part.time, value(v, column.kind)?)));
-            Part::One(selection, one.transpose()?)
+            let one = part.value.as_ref().map(|v| Ok((part.time, decode_scalar(v, column.kind)?)));
+            PartialAggregate::Selected(selection, one.transpose()?)
         }
     })
 }

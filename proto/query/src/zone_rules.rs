@@ -54,11 +54,11 @@ impl ZoneRules {
         candidates.into_iter().filter(|time| time + self.offset(*time) == local).min()
     }
 
-    pub(crate) fn write(&self) -> pb::ZoneRules {
+    pub(crate) fn to_wire(&self) -> pb::ZoneRules {
         pb::ZoneRules { transitions: self.transitions.clone(), offsets: self.offsets.clone() }
     }
 
-    pub(crate) fn read(name: &str, message: &pb::ZoneRules) -> Result<Self, Malformed> {
+    pub(crate) fn from_wire(name: &str, message: &pb::ZoneRules) -> Result<Self, Malformed> {
         let pb::ZoneRules { transitions, offsets } = message;
         let is_valid = transitions.len() <= MAX_TRANSITIONS
             && transitions.is_sorted()
@@ -86,7 +86,7 @@ fn in_equivalent_year(time: i64) -> Option<i64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Question, QuestionText};
+    use crate::{Query, QueryText};
 
     #[test]
     fn the_table_agrees_with_the_database_also_after_its_end() {
@@ -101,15 +101,15 @@ mod tests {
 
     #[test]
     fn a_tablet_uses_the_rules_of_the_client() {
-        let mut text = QuestionText::default();
+        let mut text = QueryText::default();
         for (word, value) in [("count", "true"), ("every", "1d"), ("zone", "Europe/Berlin")] {
             text.set(word, value).unwrap();
         }
-        let mut message = pb::Question::from(&text.question(&[], None).unwrap());
+        let mut message = pb::Question::from(&text.to_query(&[], None).unwrap());
         message.zone_rules = Some(pb::ZoneRules { transitions: vec![], offsets: vec![-3600] });
-        let day = Question::read(&message, &[]).unwrap().every.around(100_000_000);
+        let day = Query::from_wire(&message, &[]).unwrap().every.bucket_containing(100_000_000);
         assert_eq!(*day.start(), 90_000_000);
         message.zone_rules = Some(pb::ZoneRules { transitions: vec![1], offsets: vec![0] });
-        assert!(Question::read(&message, &[]).is_err());
+        assert!(Query::from_wire(&message, &[]).is_err());
     }
 }

@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_role_for_all_databases_is_one_for_each_and_for_the_cluster() {
+    fn wildcard_role_applies_to_every_database_and_the_cluster() {
         let user = |roles: &[(&str, Role)]| User {
             roles: roles.iter().map(|(db, role)| ((*db).to_owned(), *role)).collect(),
             ..User::default()

@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_and_names_are_taken() {
+    fn ip_addresses_and_host_names_are_accepted() {
         for good in ["10.0.0.1:6527", "localhost:1", "tablet-0.stela_2.svc:65535", "[fe80::1]:9527"]
         {
             assert_eq!(check(good), Ok(()), "{good}");
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_work_is_refused_with_the_right_spelling() {
+    fn invalid_addresses_are_rejected_with_a_remedy() {
         let all = "|x|10.0.0.1|:1|a:0|a:65536|a b:1|a/b:1|[::1:5|[x]:5|a!}:95|a%41:1|b\u{fc}ro:1";
         for bad in all.split('|') {
             assert!(

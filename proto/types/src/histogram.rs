@@ -4,13 +4,13 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 /// The inclusive upper bounds of the buckets, in µs.
-const LIMITS: [u64; 10] =
+const BUCKET_BOUNDS_MICROS: [u64; 10] =
     [10, 100, 1_000, 2_500, 5_000, 10_000, 25_000, 100_000, 250_000, 1_000_000];
 
 /// A histogram of durations with fixed buckets.
 #[derive(Clone, Default, Debug)]
 pub struct Histogram {
-    buckets: [u64; LIMITS.len() + 1],
+    buckets: [u64; BUCKET_BOUNDS_MICROS.len() + 1],
     sum: Duration,
 }
 
@@ -23,7 +23,7 @@ impl Histogram {
     /// Records the same duration `count` times.
     pub fn add_many(&mut self, duration: Duration, count: u32) {
         let micros = u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
-        let bucket = LIMITS.iter().take_while(|limit| micros > **limit).count();
+        let bucket = BUCKET_BOUNDS_MICROS.iter().take_while(|limit| micros > **limit).count();
         self.buckets[bucket] += u64::from(count);
         self.sum += duration * count;
     }
@@ -37,7 +37,7 @@ impl Histogram {
     /// Appends the histogram to `out` in the Prometheus text format, in seconds. `label` is either empty or a single
     /// label such as `kind="put"`.
     pub fn write(&self, name: &str, label: &str, out: &mut String) {
-        let limits = LIMITS.iter().map(|limit| (*limit as f64 / 1e6).to_string());
+        let limits = BUCKET_BOUNDS_MICROS.iter().map(|limit| (*limit as f64 / 1e6).to_string());
         let (label_prefix, label_set) = match label {
             "" => (String::new(), String::new()),
             label => (format!("{label},"), format!("{{{label}}}")),
@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_bucket_has_everything_up_to_its_limit() {
+    fn buckets_are_cumulative() {
         let (mut one, mut other) = (Histogram::default(), Histogram::default());
         for micros in [0, 10, 11, 250_000] {
             one.add(Duration::from_micros(micros));

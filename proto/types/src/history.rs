@@ -9,9 +9,9 @@ use crate::schema::{Hidden, Table, Ttl};
 
 /// The tolerated clock skew between servers. A column that was added this soon after the requested time is kept,
 /// because a row with more columns than its table cannot be read.
-const CLOCKS: u64 = 1000;
+const MAX_CLOCK_SKEW_MS: u64 = 1000;
 /// The maximum total number of indexes in the earlier definitions of a table. The oldest definitions are dropped first.
-const INDEXES: usize = 1000;
+const MAX_HISTORY_INDEXES: usize = 1000;
 
 /// An earlier definition of a table.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -41,7 +41,7 @@ pub struct IndexBefore {
 }
 
 impl Before {
-    fn of(table: &Table, until: u64) -> Self {
+    fn from_table(table: &Table, until: u64) -> Self {
         let index = |index: &crate::schema::Index| IndexBefore {
             ttl: index.ttl,
             deleted: index.deleted,
@@ -63,13 +63,13 @@ impl Before {
 impl Table {
     /// Records that this definition replaced `old` at `now`, in ms since the Unix epoch.
     pub fn replaces(&mut self, old: &Self, now: u64) {
-        let before = Before::of(old, now);
-        if before == Before::of(self, now) {
+        let before = Before::from_table(old, now);
+        if before == Before::from_table(self, now) {
             return;
         }
         self.before.push(before);
         let mut indexes: usize = self.before.iter().map(|before| before.indexes.len()).sum();
-        while indexes > INDEXES {
+        while indexes > MAX_HISTORY_INDEXES {
             indexes -= self.before.remove(0).indexes.len();
         }
     }
@@ -91,7 +91,8 @@ impl Table {
         table.before.retain(|before| before.until <= time);
         let Some(then) = then else { return Some(table) };
         table.name.clone_from(&then.name);
-        let later = self.before.iter().find(|before| before.until > time.saturating_add(CLOCKS));
+        let later =
+            self.before.iter().find(|before| before.until > time.saturating_add(MAX_CLOCK_SKEW_MS));
         let columns = later.map_or(table.columns.len(), |later| later.columns as usize);
         let columns = columns.min(table.columns.len());
         let later = u32::try_from(table.columns.len() - columns).unwrap_or(u32::MAX);
@@ -119,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_is_known_as_it_was_at_each_time() {
+    fn definition_is_reconstructed_at_any_point_in_time() {
         let column =
             |name: &str| Column { name: name.into(), kind: ColumnType::Varchar, not_null: false };
         let mut first = Table::new("t", 1, 1);
@@ -159,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_that_was_brought_back_was_away_and_had_another_name() {
+    fn undropped_table_remembers_its_drop_and_old_name() {
         let first = Table { created: 1, ..Table::new("t", 1, 1) };
         let dropped = Table { hidden: Some(Hidden::Dropped(10)), ..first.clone() };
         let mut back = Table { hidden: None, name: "t_old".into(), ..dropped.clone() };
@@ -170,11 +171,11 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_definitions_are_forgotten() {
+    fn oldest_definitions_are_dropped() {
         let mut table = Table::new("t", 1, 1);
         for now in 0..2000 {
             table = changed(&table, now, |t| t.indexes[0].ttl.abs = now + 1);
         }
-        assert_eq!((table.before.len(), table.before[0].until), (INDEXES, 1000));
+        assert_eq!((table.before.len(), table.before[0].until), (MAX_HISTORY_INDEXES, 1000));
     }
 }

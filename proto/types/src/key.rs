@@ -34,7 +34,7 @@ enum Escapes {
 }
 
 impl Escapes {
-    fn of(columns: usize) -> Self {
+    fn for_column_count(columns: usize) -> Self {
         if columns == 1 { Self::Null } else { Self::All }
     }
 
@@ -83,7 +83,7 @@ pub fn join<T: AsRef<[u8]>>(texts: impl IntoIterator<Item = Option<T>>) -> Bytes
     Escapes::Off.join(texts.into_iter())
 }
 
-fn text(value: &Value) -> Option<Cow<'_, [u8]>> {
+fn key_text(value: &Value) -> Option<Cow<'_, [u8]>> {
     match value {
         Value::Null => None,
         Value::Varchar(text) => Some(text.as_bytes().into()),
@@ -93,7 +93,7 @@ fn text(value: &Value) -> Option<Cow<'_, [u8]>> {
 
 impl Index {
     fn escapes(&self) -> Escapes {
-        if self.escaped { Escapes::of(self.columns.len()) } else { Escapes::Off }
+        if self.escaped { Escapes::for_column_count(self.columns.len()) } else { Escapes::Off }
     }
 
     /// Returns whether the escaped and unescaped keys of these column values may differ. The key alone is ambiguous, so
@@ -142,7 +142,7 @@ impl Index {
     pub fn check_key(&self, key: &[u8]) -> Result<(), Refusal> {
         if self.escapes() != Escapes::All
             || !self.may_have_escapes(key)
-            || columns_of(key) == Some(self.columns.len())
+            || count_key_columns(key) == Some(self.columns.len())
         {
             return Ok(());
         }
@@ -157,7 +157,7 @@ impl Index {
 }
 
 /// Returns the number of columns in an escaped key, or `None` if the key contains an invalid escape sequence.
-fn columns_of(key: &[u8]) -> Option<usize> {
+fn count_key_columns(key: &[u8]) -> Option<usize> {
     let (mut columns, mut at_column_start, mut bytes) = (1, true, key.iter().peekable());
     while let Some(byte) = bytes.next() {
         match byte {
@@ -179,14 +179,15 @@ impl Table {
     /// Returns the key of a row in an index.
     #[must_use]
     pub fn key(&self, index: &Index, values: &[Value]) -> Bytes {
-        index.escapes().join(self.key_columns(index, values).map(text))
+        index.escapes().join(self.key_columns(index, values).map(key_text))
     }
 
     /// Returns the escaped key of a row, even if the index is unescaped. Rows that differ in their key columns never
     /// share this key.
     #[must_use]
     pub fn exact_key(&self, index: &Index, values: &[Value]) -> Bytes {
-        Escapes::of(index.columns.len()).join(self.key_columns(index, values).map(text))
+        Escapes::for_column_count(index.columns.len())
+            .join(self.key_columns(index, values).map(key_text))
     }
 
     /// Returns whether the row's key in this index differs from its unescaped key.
@@ -223,7 +224,7 @@ impl Table {
             *is_string && text.is_none_or(|text| text == NULL || (several && text.contains(&b'|')))
         };
         let shared = !index.escaped && texts().zip(&are_text).any(shared);
-        let exact = shared.then(|| Escapes::of(index.columns.len()).join(texts()));
+        let exact = shared.then(|| Escapes::for_column_count(index.columns.len()).join(texts()));
         (index.escapes().join(texts()), exact)
     }
 
@@ -234,7 +235,7 @@ impl Table {
         index: &'a Index,
         row: &'a [Value],
     ) -> Vec<Option<Cow<'a, [u8]>>> {
-        self.key_columns(index, row).map(text).collect()
+        self.key_columns(index, row).map(key_text).collect()
     }
 
     fn key_columns<'a>(
@@ -282,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_one_key_is_two_in_an_escaped_index() {
+    fn escaping_separates_colliding_keys() {
         assert_eq!(keys(&[Some("a"), Some("b|c")]), ["a|b|c", r"a|b\|c"]);
         assert_eq!(keys(&[Some("a|b"), Some("c")]), ["a|b|c", r"a\|b|c"]);
         assert_eq!(keys(&[Some("-"), None]), ["-|-", r"\-|-"]);
@@ -297,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_without_its_escapes_is_refused_with_how_it_is_written() {
+    fn unescaped_key_is_rejected_with_the_escape_syntax() {
         let two = &table(&[ColumnType::Varchar; 2], true).indexes[0];
         for good in ["a|b", "|", "-|-", r"a\|b|c", r"\-|\\", r"a|\-"] {
             assert_eq!(two.check_key(good.as_bytes()), Ok(()), "{good}");
@@ -314,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn the_text_that_looks_like_null_has_a_key_of_its_own() {
+    fn dash_string_and_null_have_different_keys() {
         let (two, one) =
             (table(&[ColumnType::Varchar; 2], true), table(&[ColumnType::Varchar], true));
         let dashes = |table: &Table, key: &str| {
@@ -331,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_key_that_others_may_have_is_compared() {
+    fn only_ambiguous_keys_have_an_exact_key() {
         let (text, int) = (ColumnType::Varchar, ColumnType::Int);
         let exact = |kinds: &[ColumnType], texts: &[Option<&str>]| {
             let table = table(kinds, false);
@@ -368,7 +369,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(4096))]
 
         #[test]
-        fn rows_with_other_columns_have_other_keys((kinds, [one, other]) in rows()) {
+        fn different_rows_have_different_escaped_keys((kinds, [one, other]) in rows()) {
             let (old, new) = (table(&kinds, false), table(&kinds, true));
             let (old_index, index) = (&old.indexes[0], &new.indexes[0]);
             let (key, plain) = (new.key(index, &one), old.key(old_index, &one));

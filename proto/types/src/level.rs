@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn there_is_no_level_below_the_first() {
+    fn level_zero_is_read_as_the_first_level() {
         let read = |stored: u32| {
             let from: U32Deserializer<Error> = stored.into_deserializer();
             Level::deserialize(from).expect("a number is a level")

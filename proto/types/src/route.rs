@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_belongs_to_one_partition() {
+    fn key_sent_to_the_wrong_partition_is_rejected() {
         let own = partition_of(b"key1", 8).0;
         assert_eq!(check(b"key1", own, 8), Ok(()));
         let error = check(b"key1", own + 1, 8).unwrap_err();

@@ -17,7 +17,7 @@ use crate::schema::{Column, ColumnType};
 
 const FORMAT: u8 = 2;
 /// The legacy format, which does not record the number of columns.
-const UNCOUNTED: u8 = 1;
+const LEGACY_FORMAT: u8 = 1;
 
 /// A value of a column.
 #[derive(Clone, PartialEq, Debug)]
@@ -159,13 +159,17 @@ impl Value {
             ColumnType::Float => {
                 let number: f32 = text.parse().map_err(|_| invalid())?;
                 Self::Float(
-                    Some(number).filter(|n| n.is_finite() || says_so(text)).ok_or_else(invalid)?,
+                    Some(number)
+                        .filter(|n| n.is_finite() || is_non_finite_literal(text))
+                        .ok_or_else(invalid)?,
                 )
             }
             ColumnType::Double => {
                 let number: f64 = text.parse().map_err(|_| invalid())?;
                 Self::Double(
-                    Some(number).filter(|n| n.is_finite() || says_so(text)).ok_or_else(invalid)?,
+                    Some(number)
+                        .filter(|n| n.is_finite() || is_non_finite_literal(text))
+                        .ok_or_else(invalid)?,
                 )
             }
             ColumnType::Varchar => Self::Varchar(text.into()),
@@ -207,7 +211,7 @@ impl Value {
 }
 
 /// Returns whether `text` spells out infinity or `NaN`, as opposed to a number that overflows to infinity.
-fn says_so(text: &str) -> bool {
+fn is_non_finite_literal(text: &str) -> bool {
     !text.contains(|c: char| c.is_ascii_digit())
 }
 
@@ -266,24 +270,30 @@ pub fn decode(columns: &[Column], bytes: &[u8]) -> Result<Vec<Value>, RowError> 
     match format {
         FORMAT => {
             let [high] = array(&mut rest)?;
-            counted(columns, u16::from_le_bytes([next, high]).into(), rest)
+            decode_columns(columns, u16::from_le_bytes([next, high]).into(), rest)
         }
-        UNCOUNTED => uncounted(columns, rest).map(|(_, values)| values).ok_or(RowError::Bytes),
+        LEGACY_FORMAT => {
+            decode_legacy(columns, rest).map(|(_, values)| values).ok_or(RowError::Bytes)
+        }
         newer if newer > FORMAT => Err(RowError::Newer(newer)),
         _ => Err(RowError::Bytes),
     }
 }
 
 /// Decodes a row in the legacy format. Returns the inferred number of columns and the values.
-fn uncounted(columns: &[Column], rest: &[u8]) -> Option<(usize, Vec<Value>)> {
+fn decode_legacy(columns: &[Column], rest: &[u8]) -> Option<(usize, Vec<Value>)> {
     // Try the highest number of columns first, which is correct unless columns were added after the row was written.
     let min_count = usize::from(!columns.is_empty());
-    let fits = |count| Some((count, counted(columns, count, rest).ok()?));
+    let fits = |count| Some((count, decode_columns(columns, count, rest).ok()?));
     (min_count..=columns.len()).rev().find_map(fits)
 }
 
 /// Decodes a row that was written with `count` columns.
-fn counted(columns: &[Column], count: usize, mut rest: &[u8]) -> Result<Vec<Value>, RowError> {
+fn decode_columns(
+    columns: &[Column],
+    count: usize,
+    mut rest: &[u8],
+) -> Result<Vec<Value>, RowError> {
     let (known, added) = columns.split_at(count.min(columns.len()));
     if (known.is_empty() && !columns.is_empty()) || added.iter().any(|c| c.not_null) {
         return Err(RowError::Bytes);
@@ -295,7 +305,7 @@ fn counted(columns: &[Column], count: usize, mut rest: &[u8]) -> Result<Vec<Valu
     }
     let mut values = Vec::with_capacity(columns.len());
     for (at, column) in known.iter().enumerate() {
-        let field = field(column.kind, is_null(nulls, at), &mut rest)?;
+        let field = read_field(column.kind, is_null(nulls, at), &mut rest)?;
         values.push(field.value(column.kind).ok_or(RowError::Bytes)?);
     }
     // Unknown columns may hold any bytes, so they cannot be checked.
@@ -313,7 +323,11 @@ fn is_null(nulls: &[u8], at: usize) -> bool {
 
 /// Decodes the next field of a row and advances `rest` past it.
 #[inline(always)]
-fn field<'a>(kind: ColumnType, is_null: bool, rest: &mut &'a [u8]) -> Result<Field<'a>, RowError> {
+fn read_field<'a>(
+    kind: ColumnType,
+    is_null: bool,
+    rest: &mut &'a [u8],
+) -> Result<Field<'a>, RowError> {
     if is_null {
         return Ok(Field::Null);
     }
@@ -327,7 +341,7 @@ fn field<'a>(kind: ColumnType, is_null: bool, rest: &mut &'a [u8]) -> Result<Fie
         ColumnType::Float => Field::Real(f32::from_le_bytes(array(rest)?).into()),
         ColumnType::Double => Field::Real(f64::from_le_bytes(array(rest)?)),
         ColumnType::Varchar => {
-            Field::Text(std::str::from_utf8(text(rest)?).map_err(|_| RowError::Bytes)?)
+            Field::Text(std::str::from_utf8(take_string(rest)?).map_err(|_| RowError::Bytes)?)
         }
     })
 }
@@ -347,11 +361,11 @@ pub fn first<'a>(
     bytes: &'a [u8],
     visit: impl FnMut(Field<'a>),
 ) -> Result<(), RowError> {
-    walk(columns, wanted.iter().copied(), bytes, visit)
+    visit_fields(columns, wanted.iter().copied(), bytes, visit)
 }
 
 #[inline]
-fn walk<'a>(
+fn visit_fields<'a>(
     columns: &[Column],
     wanted: impl Iterator<Item = bool>,
     bytes: &'a [u8],
@@ -359,7 +373,9 @@ fn walk<'a>(
 ) -> Result<(), RowError> {
     let (count, mut rest) = match bytes {
         [FORMAT, low, high, rest @ ..] => (u16::from_le_bytes([*low, *high]).into(), rest),
-        [UNCOUNTED, _, rest @ ..] => (uncounted(columns, rest).ok_or(RowError::Bytes)?.0, rest),
+        [LEGACY_FORMAT, _, rest @ ..] => {
+            (decode_legacy(columns, rest).ok_or(RowError::Bytes)?.0, rest)
+        }
         [newer, _, _, ..] if *newer > FORMAT => return Err(RowError::Newer(*newer)),
         _ => return Err(RowError::Bytes),
     };
@@ -367,10 +383,10 @@ fn walk<'a>(
     for (at, (column, wanted)) in columns.iter().zip(wanted).enumerate() {
         let is_null = at >= count || is_null(nulls, at);
         if column.kind == ColumnType::Varchar && !wanted && !is_null {
-            text(&mut rest)?;
+            take_string(&mut rest)?;
             visit(Field::Null);
         } else {
-            visit(field(column.kind, is_null, &mut rest)?);
+            visit(read_field(column.kind, is_null, &mut rest)?);
         }
     }
     Ok(())
@@ -383,9 +399,9 @@ pub struct Locator<'a> {
     at: usize,
     /// For each string column before the target column, the size of the fixed-width columns between the previous string
     /// and this one.
-    before_texts: Vec<usize>,
+    bytes_before_strings: Vec<usize>,
     /// The size of the fixed-width columns between the last such string and the target column.
-    before_column: usize,
+    bytes_before_column: usize,
 }
 
 impl<'a> Locator<'a> {
@@ -402,7 +418,7 @@ impl<'a> Locator<'a> {
                 ColumnType::BigInt | ColumnType::Timestamp | ColumnType::Double => bytes += 8,
             }
         }
-        Self { columns, at, before_texts, before_column: bytes }
+        Self { columns, at, bytes_before_strings: before_texts, bytes_before_column: bytes }
     }
 
     /// Returns the type of the column.
@@ -413,7 +429,7 @@ impl<'a> Locator<'a> {
     }
 
     /// Returns the bytes of the row starting at the column's value. This fast path requires that the column and all
-    /// earlier ones are present and not null. If it returns `None`, use [`field`](Self::field).
+    /// earlier ones are present and not null. If it returns `None`, use [`read_field`](Self::read_field).
     #[inline(always)]
     #[must_use]
     pub fn bytes<'r>(&self, row: &'r [u8]) -> Option<&'r [u8]> {
@@ -424,11 +440,11 @@ impl<'a> Locator<'a> {
         if self.at >= count || last << (7 - self.at % 8) != 0 || earlier.iter().any(|n| *n != 0) {
             return None;
         }
-        for before in &self.before_texts {
+        for before in &self.bytes_before_strings {
             let (len, text) = rest.get(*before..)?.split_first_chunk()?;
             rest = text.get(u32::from_le_bytes(*len) as usize..)?;
         }
-        rest.get(self.before_column..)
+        rest.get(self.bytes_before_column..)
     }
 
     /// Returns the value of the column, with the same result as [`first`].
@@ -438,7 +454,7 @@ impl<'a> Locator<'a> {
     #[inline]
     pub fn field<'r>(&self, row: &'r [u8]) -> Result<Field<'r>, RowError> {
         match self.bytes(row) {
-            Some(mut rest) => field(self.kind(), false, &mut rest),
+            Some(mut rest) => read_field(self.kind(), false, &mut rest),
             None => self.field_among_nulls(row),
         }
     }
@@ -446,12 +462,12 @@ impl<'a> Locator<'a> {
     fn field_among_nulls<'r>(&self, row: &'r [u8]) -> Result<Field<'r>, RowError> {
         let mut found = Field::Null;
         let wanted = (0..=self.at).map(|at| at == self.at);
-        walk(self.columns, wanted, row, |field| found = field).map(|()| found)
+        visit_fields(self.columns, wanted, row, |field| found = field).map(|()| found)
     }
 }
 
 #[inline]
-fn text<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], RowError> {
+fn take_string<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], RowError> {
     let len = u32::from_le_bytes(array(rest)?) as usize;
     take(rest, len)
 }
@@ -549,24 +565,24 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_encoded_is_decoded(values in values()) {
+        fn rows_round_trip(values in values()) {
             let bytes = encode(&columns(), &values).unwrap();
             prop_assert_eq!(decode(&columns(), &bytes).unwrap(), values);
         }
 
         #[test]
-        fn foreign_bytes_are_an_error_and_no_panic(bytes in proptest::collection::vec(any::<u8>(), 0..80)) {
+        fn decoding_arbitrary_bytes_does_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..80)) {
             let _ = decode(&columns(), &bytes);
         }
 
         #[test]
-        fn every_cut_of_a_row_is_refused(values in values(), at in 0usize..1000) {
+        fn truncated_row_is_rejected(values in values(), at in 0usize..1000) {
             let bytes = encode(&columns(), &values).unwrap();
             prop_assert!(decode(&columns(), &bytes[..at % bytes.len()]).is_err());
         }
 
         #[test]
-        fn a_row_is_read_with_columns_added_since_and_by_who_knows_of_fewer(values in values(), count in 1usize..10) {
+        fn row_is_readable_with_older_and_newer_schemas(values in values(), count in 1usize..10) {
             let (all, some) = (columns(), &columns()[..count]);
             let mut padded = values[..count].to_vec();
             padded.resize(all.len(), Value::Null);
@@ -575,7 +591,7 @@ mod tests {
         }
 
         #[test]
-        fn a_column_is_found_where_it_is_decoded(
+        fn locator_agrees_with_decode(
             values in values(), written in 1usize..=10, cut in 0usize..200,
         ) {
             let all = columns();
@@ -591,13 +607,13 @@ mod tests {
         }
 
         #[test]
-        fn the_first_fields_are_those_that_are_decoded(
+        fn first_fields_agree_with_decode(
             values in values(), written in 1usize..=10, number in 0usize..=10, old in any::<bool>(),
         ) {
             let all = columns();
             let mut bytes = encode(&all[..written], &values[..written]).unwrap();
             if old {
-                bytes.splice(..3, [UNCOUNTED, 1]);
+                bytes.splice(..3, [LEGACY_FORMAT, 1]);
             }
             // Rows in the legacy format can be ambiguous.
             if let Ok(decoded) = decode(&all, &bytes) {
@@ -611,15 +627,15 @@ mod tests {
         }
 
         #[test]
-        fn foreign_bytes_have_no_fields_and_are_no_panic(bytes in proptest::collection::vec(any::<u8>(), 0..80)) {
+        fn visiting_arbitrary_bytes_does_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..80)) {
             let _ = first(&columns(), &[true; 10], &bytes, |_| {});
         }
 
         #[test]
-        fn rows_that_do_not_say_how_many_columns_they_have_are_read(values in values(), count in 1usize..=10) {
+        fn legacy_rows_without_a_column_count_are_decoded(values in values(), count in 1usize..=10) {
             let (all, some) = (columns(), &columns()[..count]);
             let counted = encode(some, &values[..count]).unwrap();
-            let bytes: Vec<u8> = [UNCOUNTED, 1].into_iter().chain(counted[3..].iter().copied()).collect();
+            let bytes: Vec<u8> = [LEGACY_FORMAT, 1].into_iter().chain(counted[3..].iter().copied()).collect();
             prop_assert_eq!(decode(some, &bytes).unwrap(), &values[..count]);
             // The row is unambiguous if both schemas have null bitmaps of the same length.
             let same = &all[..if count <= 8 { 8 } else { 10 }];
@@ -630,7 +646,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_column_reads_as_null_only_where_it_may_be() {
+    fn missing_column_reads_as_null_only_if_nullable() {
         let mut columns = columns();
         let row = encode(&columns[..1], &[Value::Bool(true)]).unwrap();
         assert_eq!(decode(&columns[..2], &row), Ok(vec![Value::Bool(true), Value::Null]));
@@ -693,7 +709,7 @@ mod tests {
     }
 
     #[test]
-    fn infinity_is_stored_only_where_it_is_meant() {
+    fn overflow_is_rejected_but_explicit_infinity_is_accepted() {
         let parse =
             |kind, text| Value::parse(text, &Column { name: "f".into(), kind, not_null: false });
         assert_eq!(parse(ColumnType::Double, "-inf"), Ok(Value::Double(f64::NEG_INFINITY)));

@@ -240,7 +240,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_definition_is_the_same_for_programs_and_for_stela() {
+    fn client_definition_round_trips_through_the_internal_one() {
         let time = Column { name: "t".into(), kind: ColumnType::Timestamp, not_null: true };
         let ttl = Ttl { kind: TtlKind::AbsOrLat, abs: 1, lat: 2 };
         let added = Added { version: 3, filling: true };

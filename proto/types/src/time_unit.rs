@@ -59,7 +59,7 @@ impl TimeUnit {
     /// Returns the range of timestamps in this unit that [`to_millis`](Self::to_millis) maps into `millis`.
     #[must_use]
     pub fn range_of(self, millis: &RangeInclusive<u64>) -> RangeInclusive<u64> {
-        self.ceil(Duration::from_millis(*millis.start()))..=self.last_of(*millis.end())
+        self.ceil(Duration::from_millis(*millis.start()))..=self.end_of_millisecond(*millis.end())
     }
 
     /// Returns the unit that `time` appears to be in, if it differs from this one. A unit is plausible if it places
@@ -69,14 +69,13 @@ impl TimeUnit {
         let fits =
             |unit: &Self| (1_000_000_000_000..10_000_000_000_000).contains(&unit.to_millis(time));
         let units = [Self::Seconds, Self::Milliseconds, Self::Microseconds, Self::Nanoseconds];
-        units
-            .into_iter()
-            .find(fits)
-            .filter(|unit| *unit != self && !LAST.iter().any(|last| last.contains(&time)))
+        units.into_iter().find(fits).filter(|unit| {
+            *unit != self && !UNBOUNDED_SENTINELS.iter().any(|last| last.contains(&time))
+        })
     }
 
     /// Returns the greatest timestamp in this unit that is not after the end of the millisecond `millis`.
-    fn last_of(self, millis: u64) -> u64 {
+    fn end_of_millisecond(self, millis: u64) -> u64 {
         match (self, millis) {
             (Self::Milliseconds, _) | (_, u64::MAX) => millis,
             _ => self.floor(Duration::from_millis(millis) + Duration::from_nanos(999_999)),
@@ -129,7 +128,7 @@ impl Retention {
     #[must_use]
     pub fn cutoff(&self, now: u64) -> Option<u64> {
         let age = self.ttl.abs.saturating_mul(60_000);
-        (age != 0).then(|| self.unit.last_of(now.saturating_sub(age)))
+        (age != 0).then(|| self.unit.end_of_millisecond(now.saturating_sub(age)))
     }
 
     /// Like [`Ttl::expired`], for a time in the unit of the index.
@@ -153,7 +152,7 @@ impl From<Ttl> for Retention {
 }
 
 /// The maximum timestamps of common languages. As the end of a range, they mean that the range is unbounded.
-const LAST: [RangeInclusive<u64>; 6] = [
+const UNBOUNDED_SENTINELS: [RangeInclusive<u64>; 6] = [
     // The end of the year 9999 in any time zone, which is the maximum in Python and other languages.
     253_402_200_000_000..=253_402_387_200_000,
     // Chrono's maximum date, JavaScript's maximum date, and JavaScript's maximum safe integer.
@@ -179,7 +178,7 @@ pub fn of_row(time: u64) -> Option<&'static str> {
 /// Like [`of_row`], for the bound of a time range. Sentinel values that mean "unbounded" return `None`.
 #[must_use]
 pub fn of_bound(time: u64) -> Option<&'static str> {
-    of_row(time).filter(|_| !LAST.iter().any(|last| last.contains(&time)))
+    of_row(time).filter(|_| !UNBOUNDED_SENTINELS.iter().any(|last| last.contains(&time)))
 }
 
 #[cfg(test)]
@@ -187,7 +186,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_instant_between_two_times_rounds_towards_the_range() {
+    fn bounds_are_rounded_into_the_range() {
         let instant = Duration::from_micros(1_700_000_000_000_500);
         assert_eq!(
             (TimeUnit::Seconds.floor(instant), TimeUnit::Seconds.ceil(instant)),

@@ -382,7 +382,7 @@ mod tests {
     /// Regression test: adding a column to such a table crashed a nameserver built with overflow checks. Other builds
     /// counted the new column as an original one.
     #[test]
-    fn a_table_has_no_more_added_columns_than_columns() {
+    fn added_column_count_is_capped_at_the_column_count() {
         let sent = pb::Table { added_columns: u32::MAX, ..(&Table::new("t", 1, 2)).into() };
         assert_eq!(Table::try_from(&sent).map(|table| table.added_columns), Ok(0));
     }

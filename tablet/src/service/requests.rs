@@ -140,7 +140,7 @@ impl Read for pb::ScanRequest {
         let (mut rows, mut passed) = (pb::EncodedRows::default(), 0);
         let Rest { finished, left } = match filter {
             None => {
-                rows = pb::EncodedRows::with_room(found.len(), found.fetch());
+                rows = pb::EncodedRows::with_capacity_for(found.len(), found.fetch());
                 found.see(|ts, value| rows.push(ts, value))?
             }
             Some((filter, limit)) => found.see_while(|ts, value| {

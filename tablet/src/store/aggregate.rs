@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use stela_common::log::Log;
 use stela_proto::tablet as pb;
-use stela_query::{Gathering, Question, RowFilter};
+use stela_query::{Aggregator, Query, RowFilter};
 use stela_types::code::{Code, Refusal};
 use stela_types::schema::Table;
 
@@ -46,7 +46,7 @@ pub struct Asked<'a> {
 /// One page of the rows that a query covers, located but not yet read.
 #[derive(Debug)]
 pub struct FoundForQuestion {
-    question: Question,
+    question: Query,
     table: Arc<Table>,
     points: Vec<Point>,
     /// Each key with the end index of its rows in `points`.
@@ -71,7 +71,7 @@ impl Store {
     pub fn filter(&self, sent: Option<&pb::RowFilter>) -> Result<Option<RowFilter>, Refusal> {
         let Some(sent) = sent else { return Ok(None) };
         self.knows_columns(sent.columns)?;
-        RowFilter::read(sent, self.table.clone()).map(Some)
+        RowFilter::from_wire(sent, self.table.clone()).map(Some)
     }
 
     /// The number of rows of a key from `start` up to but excluding `end`, including expired ones. Returns `None` if the index
@@ -103,7 +103,7 @@ impl Store {
     ) -> Result<FoundForQuestion, Refusal> {
         let table = self.table.clone();
         let (definition, (index, ttl)) = (table.indexes.get(index as usize), self.index(index)?);
-        let query = Question::read(query, &table.columns)?.in_unit(ttl.unit);
+        let query = Query::from_wire(query, &table.columns)?.in_unit(ttl.unit);
         let needs_unit =
             definition.filter(|index| query.has_buckets() && table.has_unknown_unit(index));
         let begin = Cursor::parse(range.cursor)?;
@@ -147,7 +147,7 @@ impl Store {
                 break;
             }
         }
-        let read = if query.is_about_times() { &[] } else { &points[..] };
+        let read = if query.needs_only_times() { &[] } else { &points[..] };
         let values = Values::new(log, self.snapshot.as_ref(), read.iter().map(|p| p.place));
         Ok(FoundForQuestion { question: query, table, points, keys, next, values })
     }
@@ -159,7 +159,7 @@ impl FoundForQuestion {
     /// # Errors
     /// The outer error means that a value is corrupt. The inner error means that the query failed.
     pub fn answer(self) -> Result<Result<pb::AggregateReply, Refusal>, Damaged> {
-        let mut accumulator = Gathering::new(&self.question, &self.table.columns);
+        let mut accumulator = Aggregator::new(&self.question, &self.table.columns);
         let (mut next, mut read_bytes) = (self.next.clone(), 0);
         let (mut values, mut at) = (self.values.reader(), 0);
         while let Some(point) = self.points.get(at) {
@@ -171,7 +171,7 @@ impl FoundForQuestion {
                 next = self.from(at);
                 break;
             }
-            if self.question.is_about_times() {
+            if self.question.needs_only_times() {
                 accumulator.add_time(point.ts);
                 at += 1;
                 continue;
@@ -187,7 +187,7 @@ impl FoundForQuestion {
                 return Ok(Err(Refusal::new(Code::InvalidParameter, text)));
             }
         }
-        let buckets = accumulator.parts().and_then(|parts| Ok(Question::write_parts(parts)?));
+        let buckets = accumulator.finish().and_then(|parts| Ok(Query::encode_partials(parts)?));
         let cursor = next.as_ref().map(Cursor::bytes).unwrap_or_default();
         let reply = |buckets| pb::AggregateReply { buckets, cursor, ..Default::default() };
         Ok(buckets.map(reply))

@@ -1,6 +1,6 @@
 //! `agg`: runs an aggregate query.
 
-use stela_client::{AggregateRows, QuestionText, TableHandle};
+use stela_client::{AggregateRows, QueryText, TableHandle};
 use stela_types::code::{Code, Refusal};
 use stela_types::row;
 
@@ -19,7 +19,7 @@ struct Arguments<'a> {
     index: Option<&'a str>,
     start: Option<u64>,
     end: Option<u64>,
-    question: QuestionText,
+    question: QueryText,
 }
 
 pub(crate) async fn agg(session: &Session, args: &[&str]) -> Answer {

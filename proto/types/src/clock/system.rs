@@ -64,14 +64,14 @@ pub struct Skew {
 }
 
 /// The active skew and the time at which it started.
-struct Skewed {
+struct SkewState {
     skew: Skew,
     /// The real and the skewed monotonic time when the skew started, in ns.
     since: (u64, u64),
 }
 
-static WRONG: AtomicBool = AtomicBool::new(false);
-static SKEWED: Mutex<Skewed> = Mutex::new(Skewed {
+static IS_SKEWED: AtomicBool = AtomicBool::new(false);
+static SKEWED: Mutex<SkewState> = Mutex::new(SkewState {
     skew: Skew { offset_ms: 0, rate_ppm: 0, strobe_ms: 0, strobe_period: Duration::ZERO },
     since: (0, 0),
 });
@@ -81,17 +81,17 @@ pub fn skew(skew: Skew) {
     let mut skewed = SKEWED.lock();
     let real = boot_ns();
     // The monotonic clock continues from its last reported time, so that it never goes backwards.
-    let reported = if WRONG.load(Ordering::Relaxed) { skewed.boot_ns(real) } else { real };
-    *skewed = Skewed { skew, since: (real, reported) };
-    WRONG.store(true, Ordering::Release);
+    let reported = if IS_SKEWED.load(Ordering::Relaxed) { skewed.boot_ns(real) } else { real };
+    *skewed = SkewState { skew, since: (real, reported) };
+    IS_SKEWED.store(true, Ordering::Release);
 }
 
 #[inline]
-fn skewed(show: impl FnOnce(&Skewed) -> u64) -> Option<u64> {
-    WRONG.load(Ordering::Acquire).then(|| show(&SKEWED.lock()))
+fn skewed(show: impl FnOnce(&SkewState) -> u64) -> Option<u64> {
+    IS_SKEWED.load(Ordering::Acquire).then(|| show(&SKEWED.lock()))
 }
 
-impl Skewed {
+impl SkewState {
     fn boot_ns(&self, real: u64) -> u64 {
         let (from, reported) = self.since;
         let passed = i128::from(real.saturating_sub(from));
@@ -117,26 +117,27 @@ mod tests {
     const S: u64 = 1_000_000_000;
 
     #[test]
-    fn a_skewed_clock_of_leases_goes_at_its_rate_and_never_jumps() {
+    fn skewed_monotonic_clock_runs_at_its_rate_without_jumps() {
         let skew = Skew { offset_ms: 3_600_000, rate_ppm: 50_000, ..Skew::default() };
-        let fast = Skewed { skew, since: (100 * S, 130 * S) };
+        let fast = SkewState { skew, since: (100 * S, 130 * S) };
         assert_eq!(fast.boot_ns(100 * S), 130 * S);
         assert_eq!(fast.boot_ns(120 * S), 151 * S);
-        let slow = Skewed { skew: Skew { rate_ppm: -50_000, ..skew }, since: (120 * S, 151 * S) };
+        let slow =
+            SkewState { skew: Skew { rate_ppm: -50_000, ..skew }, since: (120 * S, 151 * S) };
         assert_eq!(slow.boot_ns(120 * S), 151 * S);
         assert_eq!(slow.boot_ns(140 * S), 170 * S);
     }
 
     #[test]
-    fn skewed_wall_time_is_off_by_the_offset_and_by_what_the_rate_has_added() {
+    fn skewed_wall_clock_includes_offset_and_drift() {
         let now = boot_ns();
         let skew = Skew { offset_ms: -3_600_000, ..Skew::default() };
-        let back = Skewed { skew, since: (now, now) };
+        let back = SkewState { skew, since: (now, now) };
         assert_eq!(back.wall_ms(10_000_000), 6_400_000);
-        let ahead = Skewed { skew, since: (now, now + 5 * S) };
+        let ahead = SkewState { skew, since: (now, now + 5 * S) };
         assert_eq!(ahead.wall_ms(10_000_000), 6_405_000);
         assert_eq!(back.wall_ms(1000), 0, "wall time has no time before 1970");
         let strobe = Skew { strobe_ms: 500, strobe_period: Duration::MAX, ..Skew::default() };
-        assert_eq!(Skewed { skew: strobe, since: (now, now) }.wall_ms(1000), 1500);
+        assert_eq!(SkewState { skew: strobe, since: (now, now) }.wall_ms(1000), 1500);
     }
 }

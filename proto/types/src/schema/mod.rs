@@ -432,7 +432,7 @@ mod tests {
 
     /// Regression test: validation took quadratic time, because it compared each column with all others.
     #[test]
-    fn a_table_of_many_columns_is_checked_in_time() {
+    fn table_with_many_columns_is_validated_quickly() {
         let column = |at| Column { name: format!("c{at}"), kind: ColumnType::Int, not_null: false };
         let mut table = Table::new("t", 1, 1);
         table.columns = (0..100_000).map(column).collect();
@@ -444,7 +444,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deleted_index_keeps_its_place_and_is_found_by_nobody() {
+    fn deleted_index_keeps_its_position_but_is_not_found() {
         let index = |name: &str, ts: Option<&str>, deleted| Index {
             ts: ts.map(Into::into),
             deleted,

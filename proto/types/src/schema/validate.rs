@@ -247,7 +247,7 @@ mod tests {
     use crate::schema::{Column, Options, Replace};
 
     #[test]
-    fn rows_that_replace_others_have_one_time_and_one_partition() {
+    fn replace_requires_one_timestamp_and_one_partition() {
         let column = |name: &str, kind| Column { name: name.into(), kind, not_null: false };
         let table = |partitions, indexes: &[(&str, Option<&str>)]| {
             let index = |(name, ts): &(&str, Option<&str>)| Index {

@@ -1,6 +1,6 @@
 //! Tests of aggregate queries that take several requests.
 
-use stela_query::{Aggregate, Answer, Every, Function, Question};
+use stela_query::{Aggregate, Function, Query, QueryResult, TimeBuckets};
 
 use super::*;
 use crate::store::aggregate::Asked;
@@ -10,15 +10,16 @@ fn ask(store: &Store, log: &Log, key: Option<&[u8]>) -> (Vec<(u64, i64)>, usize)
     let columns = store.table().columns.clone();
     let rows = Aggregate { function: Function::Count, column: None };
     let min = Aggregate { function: Function::Min, column: Some(0) };
-    let every = Every::parse("1ms").unwrap();
-    let query = Question::new(&columns, vec![rows, min], vec![], every, None).unwrap();
-    let (mut answer, mut cursor, mut requests) = (Answer::new(&query, &columns), Bytes::new(), 0);
+    let every = TimeBuckets::parse("1ms").unwrap();
+    let query = Query::new(&columns, vec![rows, min], vec![], every, None).unwrap();
+    let (mut answer, mut cursor, mut requests) =
+        (QueryResult::new(&query, &columns), Bytes::new(), 0);
     loop {
         let range = Asked { key, cursor: &cursor, ..Asked::default() };
         let found = store.find_for_question(log, 0, &(&query).into(), range, 0).unwrap();
         let reply = found.answer().unwrap().unwrap();
         assert!(reply.buckets.len() < 50, "a reply is bounded");
-        answer.merge(query.read_parts(&reply.buckets, &columns).unwrap()).unwrap();
+        answer.merge(query.decode_partials(&reply.buckets, &columns).unwrap()).unwrap();
         requests += 1;
         cursor = reply.cursor;
         if cursor.is_empty() {
@@ -82,7 +83,7 @@ fn a_request_ends_between_two_times_unless_very_many_rows_have_one() {
         let columns = &store.table().columns;
         let all = Aggregate { function: Function::Count, column: Some(0) };
         let query =
-            Question::new(columns, vec![all; 64], vec![], Every::parse("1d").unwrap(), None)
+            Query::new(columns, vec![all; 64], vec![], TimeBuckets::parse("1d").unwrap(), None)
                 .unwrap();
         let (mut counts, mut cursor) = (Vec::new(), Bytes::new());
         while counts.is_empty() || !cursor.is_empty() {
