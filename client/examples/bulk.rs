@@ -16,8 +16,8 @@ struct Event {
     amount: i64,
 }
 
-const BATCH: u64 = 1000;
-const AT_ONCE: usize = 8;
+const BATCH_ROWS: u64 = 1000;
+const CONCURRENCY: usize = 8;
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -42,15 +42,15 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         at: 1_766_000_000_000 + n,
         amount: i64::try_from(n % 100).unwrap_or_default(),
     };
-    let batches = stream::iter(0..rows.div_ceil(BATCH)).map(|batch| {
+    let batches = stream::iter(0..rows.div_ceil(BATCH_ROWS)).map(|batch| {
         let events = &events;
         async move {
             let rows: Vec<Event> =
-                (batch * BATCH..rows.min((batch + 1) * BATCH)).map(event).collect();
+                (batch * BATCH_ROWS..rows.min((batch + 1) * BATCH_ROWS)).map(event).collect();
             events.put_all(&rows).once(format!("events {batch}")).await
         }
     });
-    batches.buffer_unordered(AT_ONCE).try_for_each(|_| async { Ok(()) }).await?;
+    batches.buffer_unordered(CONCURRENCY).try_for_each(|_| async { Ok(()) }).await?;
     let seconds = started.elapsed().as_secs_f64();
     println!("{rows} rows in {seconds:.1} s: {:.0} per second", rows as f64 / seconds);
     Ok(())

@@ -71,7 +71,7 @@ macro_rules! reads {
         pub async fn $name(&self, $($arg: $type),*) -> Result<pb::$reply, Refusal> {
             fn send(this: &Admin, request: pb::$request) -> Sending<'_, Result<pb::$reply, Refusal>> {
                 let call = call!($call($request) -> $reply);
-                this.0.nameservers.ask(false, this.deadline(), call, &request)
+                this.0.nameservers.send_request(false, this.deadline(), call, &request)
             }
             send(self, pb::$request { $($field)* }).await
         })*
@@ -89,7 +89,7 @@ macro_rules! writes {
         pub async fn $name(&self, $($arg: $type),*) -> Result<pb::WriteReply, Refusal> {
             fn send(this: &Admin, request: pb::$request) -> Sending<'_, Result<pb::WriteReply, Refusal>> {
                 let call = call!($call($request) -> WriteReply);
-                this.0.nameservers.ask(true, this.deadline(), call, &request)
+                this.0.nameservers.send_request(true, this.deadline(), call, &request)
             }
             let id = self.0.request_ids.next();
             let $id = Some(id);
@@ -138,7 +138,7 @@ impl Admin {
     pub async fn show_level(&self) -> Vec<(String, Result<pb::ShowLevelReply, Refusal>)> {
         fn send(this: &Admin) -> Sending<'_, Vec<(String, Result<pb::ShowLevelReply, Refusal>)>> {
             let call = call!(show_level(ShowLevelRequest) -> ShowLevelReply);
-            Box::pin(this.0.nameservers.ask_each(this.deadline(), call, &pb::ShowLevelRequest {}))
+            Box::pin(this.0.nameservers.broadcast(this.deadline(), call, &pb::ShowLevelRequest {}))
         }
         send(self).await
     }
@@ -152,7 +152,7 @@ impl Admin {
             let call = call!(hold_level(HoldLevelRequest) -> WriteReply);
             Box::pin(async move {
                 let request = pb::HoldLevelRequest { hold };
-                this.0.nameservers.ask_each(this.deadline(), call, &request).await
+                this.0.nameservers.broadcast(this.deadline(), call, &request).await
             })
         }
         send(self, hold).await
@@ -169,7 +169,7 @@ impl Admin {
         type Answer = Result<pb::ChangeUserReply, Refusal>;
         fn send(this: &Admin, request: pb::ChangeUserRequest) -> Sending<'_, Answer> {
             let call = call!(change_user(ChangeUserRequest) -> ChangeUserReply);
-            this.0.nameservers.ask(true, this.deadline(), call, &request)
+            this.0.nameservers.send_request(true, this.deadline(), call, &request)
         }
         let id = self.0.request_ids.next();
         let reply = send(self, pb::ChangeUserRequest { request: Some(id), ..request }).await;
@@ -188,11 +188,11 @@ impl Admin {
         type Answer = Result<pb::WriteReply, Refusal>;
         fn send(this: &Admin, request: pb::ChangeMembersRequest) -> Sending<'_, Answer> {
             let call = call!(change_members(ChangeMembersRequest) -> WriteReply);
-            this.0.nameservers.ask(true, this.deadline(), call, &request)
+            this.0.nameservers.send_request(true, this.deadline(), call, &request)
         }
         let is_done = async || {
             let members = self.members().await.ok()?.members;
-            Some(are_changed(&members, &request))
+            Some(is_membership_change_applied(&members, &request))
         };
         let before = is_done().await;
         let reply = send(self, request.clone()).await;
@@ -274,7 +274,7 @@ impl Admin {
             this: &Admin,
             without_passwords: bool,
         ) -> Sending<'_, Result<pb::MetadataPart, Refusal>> {
-            Box::pin(this.0.nameservers.collect(this.deadline(), move |mut client| {
+            Box::pin(this.0.nameservers.send_streaming(this.deadline(), move |mut client| {
                 Box::pin(async move {
                     let request = pb::SaveMetadataRequest { without_passwords };
                     let mut parts = client.save_metadata(request).await?.into_inner();
@@ -308,7 +308,7 @@ impl Admin {
         let mut after = Some(pb::TableName::default());
         while after.is_some() {
             let request = pb::ShowTableRequest { after, ..template.clone() };
-            let next = self.0.nameservers.ask(false, deadline, "show_table", &request);
+            let next = self.0.nameservers.send_request(false, deadline, "show_table", &request);
             after = wire::add_tables(&mut all, next.await?);
         }
         Ok(all)
@@ -511,7 +511,10 @@ impl Admin {
 }
 
 /// Returns whether `members` already reflects the requested membership change.
-fn are_changed(members: &[pb::MemberRow], request: &pb::ChangeMembersRequest) -> bool {
+fn is_membership_change_applied(
+    members: &[pb::MemberRow],
+    request: &pb::ChangeMembersRequest,
+) -> bool {
     let is_member =
         |name: &str| members.iter().any(|m| m.endpoint == name || m.id.to_string() == name);
     let votes = |endpoint: &str| members.iter().any(|m| m.voter && m.endpoint == endpoint);
@@ -528,7 +531,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_change_of_the_nameservers_is_recognized_when_it_is_done() {
+    fn applied_membership_change_is_detected() {
         let member = |id, voter| pb::MemberRow {
             id,
             endpoint: format!("n{id}:1"),
@@ -539,7 +542,7 @@ mod tests {
         let is_done = |change: Change, endpoint: &str, instead_of: &str| {
             let (endpoint, instead_of) = (endpoint.to_owned(), instead_of.to_owned());
             let request = pb::ChangeMembersRequest { change: change.into(), endpoint, instead_of };
-            are_changed(&members, &request)
+            is_membership_change_applied(&members, &request)
         };
         assert!(is_done(Change::Promote, "n2:1", "") && !is_done(Change::Promote, "n3:1", ""));
         assert!(is_done(Change::Remove, "n4:1", "") && is_done(Change::Remove, "4", ""));

@@ -6,16 +6,16 @@ use std::time::{Duration, Instant};
 use stela_proto::tablet::{answer, call};
 use tokio::sync::watch;
 
-use super::link::{Link, Lost};
+use super::link::{CallFailure, Link};
 use super::{Shared, TableHandle};
 use stela_types::code::{Code, Refusal};
 
 /// The timeout of the first attempt. It doubles with each unanswered attempt, so that a slow response eventually
 /// arrives in time.
-const ATTEMPT: Duration = Duration::from_secs(1);
-const ATTEMPT_MOST: Duration = Duration::from_secs(8);
+const INITIAL_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
+const MAX_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(8);
 /// How long access denials are retried. New users and secrets reach every server within this time.
-pub(super) const DENIED: Duration = Duration::from_secs(1);
+pub(super) const DENIAL_RETRY_PERIOD: Duration = Duration::from_secs(1);
 
 /// Returns the delay before a retry. The delay doubles from 10 ms to 200 ms, and half of it is jitter so that callers
 /// do not retry in lockstep.
@@ -26,19 +26,19 @@ pub(super) fn backoff(tries: u32) -> Duration {
 
 /// What to do after a request was rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Advice {
+pub(super) enum RetryAction {
     /// Follow the leader hint, because the leader or the epoch has changed.
     Redirect,
     /// Retry at the leader that the route names by then, which may be the same replica.
-    Again,
+    Retry,
     /// Fail, because a retry would get the same error.
-    Final,
+    Fail,
 }
 
 /// Returns the retry action for an error code.
-pub(super) fn advice(code: Code) -> Advice {
+pub(super) fn retry_action(code: Code) -> RetryAction {
     match code {
-        Code::TableIsFollower | Code::StaleEpoch => Advice::Redirect,
+        Code::TableIsFollower | Code::StaleEpoch => RetryAction::Redirect,
         // TableNotFound is retried because the replica may not know a new table yet. The route shows whether the table
         // was dropped.
         Code::TableNotFound
@@ -48,8 +48,8 @@ pub(super) fn advice(code: Code) -> Advice {
         | Code::Busy
         | Code::NotEnoughInSync
         | Code::Behind
-        | Code::Quarantined => Advice::Again,
-        _ => Advice::Final,
+        | Code::Quarantined => RetryAction::Retry,
+        _ => RetryAction::Fail,
     }
 }
 
@@ -59,17 +59,17 @@ pub(super) struct Attempts<'a> {
     table: &'a TableHandle,
     pid: u32,
     deadline: Instant,
-    patience: Duration,
+    attempt_timeout: Duration,
     tries: u32,
     /// Redirects followed since the last pause.
-    hops: u32,
+    redirects: u32,
     /// Consecutive attempts without a response. From the second on, other replicas may be asked for the leader.
-    astray: u32,
+    unanswered: u32,
     /// When the current series of access denials started.
-    denied: Option<Instant>,
-    changes: watch::Receiver<u64>,
+    denied_since: Option<Instant>,
+    route_changes: watch::Receiver<u64>,
     /// The error of the last attempt, or `None` if no attempt was made.
-    last: Option<Refusal>,
+    last_error: Option<Refusal>,
 }
 
 impl<'a> Attempts<'a> {
@@ -84,144 +84,159 @@ impl<'a> Attempts<'a> {
             table,
             pid,
             deadline,
-            patience: ATTEMPT,
+            attempt_timeout: INITIAL_ATTEMPT_TIMEOUT,
             tries: 0,
-            hops: 0,
-            astray: 0,
-            denied: None,
-            changes: table.routes.changes(),
-            last: None,
+            redirects: 0,
+            unanswered: 0,
+            denied_since: None,
+            route_changes: table.routes.changes(),
+            last_error: None,
         }
     }
 
     /// Extends the attempt timeout by `wait`, for requests that the server may hold that long.
-    pub(super) fn wait_for(&mut self, wait: Duration) {
-        self.patience += wait;
+    pub(super) fn extend_timeout(&mut self, wait: Duration) {
+        self.attempt_timeout += wait;
     }
 
     /// Returns the replica and the epoch for the next attempt of a request to the leader.
     pub(super) fn target(&mut self) -> Option<(Arc<Link>, u64)> {
-        self.changes.mark_unchanged();
-        let route = self.table.routes.of(self.pid);
+        self.route_changes.mark_unchanged();
+        let route = self.table.routes.route(self.pid);
         // After two unanswered attempts with no nameserver reachable, try the other replicas, which may know the
         // leader.
-        if self.astray > 1 && self.table.routes.trouble().is_some() && !route.replicas.is_empty() {
-            let at = (self.astray as usize - 2) % route.replicas.len();
+        if self.unanswered > 1
+            && self.table.routes.last_refresh_error().is_some()
+            && !route.replicas.is_empty()
+        {
+            let at = (self.unanswered as usize - 2) % route.replicas.len();
             return Some((route.replicas[at].clone(), route.epoch));
         }
         route.leader.clone().map(|leader| (leader, route.epoch))
     }
 
     /// Returns the next replica, round-robin, for a read that any replica may serve. Epoch 0 accepts any epoch.
-    pub(super) fn replica(&mut self, tries: usize) -> Option<(Arc<Link>, u64)> {
-        self.changes.mark_unchanged();
-        let route = self.table.routes.of(self.pid);
+    pub(super) fn next_replica(&mut self, tries: usize) -> Option<(Arc<Link>, u64)> {
+        self.route_changes.mark_unchanged();
+        let route = self.table.routes.route(self.pid);
         let at = tries % route.replicas.len().max(1);
         route.replicas.get(at).or(route.leader.as_ref()).cloned().map(|link| (link, 0))
     }
 
     /// Makes one attempt.
-    pub(super) async fn ask(
+    pub(super) async fn attempt(
         &mut self,
         link: &Arc<Link>,
         kind: call::Kind,
         size: usize,
-    ) -> Result<answer::Kind, Lost> {
+    ) -> Result<answer::Kind, CallFailure> {
         let driver = &self.shared.driver;
-        let deadline = (Instant::now() + self.patience).min(self.deadline);
+        let deadline = (Instant::now() + self.attempt_timeout).min(self.deadline);
         link.call(driver.handle(), driver.cluster(), kind, size, deadline).await
     }
 
     /// Returns the retry action for an error code. `index` is the index that the request reads, or `None` for a write
     /// to all indexes.
-    pub(super) async fn advice(&self, code: Code, index: Option<u32>) -> Advice {
+    pub(super) async fn retry_action_for(&self, code: Code, index: Option<u32>) -> RetryAction {
         // The nameservers may already have marked the backfill as complete without the tablet knowing yet.
-        if code == Code::IndexFilling && self.table.routes.ask(self.shared).await.is_ok() {
+        if code == Code::IndexFilling && self.table.routes.refresh_now(self.shared).await.is_ok() {
             let definition = self.table.routes.definition();
             let filling = definition.filling().map(|(at, _)| at);
             if filling.is_none_or(|at| index.is_some_and(|index| index as usize != at)) {
-                return Advice::Again;
+                return RetryAction::Retry;
             }
         }
         if code == Code::IndexNotFound {
             // The index may have been dropped and re-created under a new id, which the next request needs.
             let _ = self.table.refresh().await;
         }
-        advice(code)
+        retry_action(code)
     }
 
     /// Records an attempt that got no response, and backs off. Returns `false` if the deadline has passed, the table
     /// was dropped, or access is persistently denied.
-    pub(super) async fn lost(&mut self, lost: &Lost) -> bool {
-        self.astray += 1;
+    pub(super) async fn on_no_response(&mut self, lost: &CallFailure) -> bool {
+        self.unanswered += 1;
         if lost.sent {
-            self.patience = (self.patience * 2).min(ATTEMPT_MOST.max(self.patience));
+            self.attempt_timeout =
+                (self.attempt_timeout * 2).min(MAX_ATTEMPT_TIMEOUT.max(self.attempt_timeout));
         }
         if lost.denied {
-            self.last = Some(Refusal::new(Code::NotAllowed, lost.text.clone()));
-            if self.denied.get_or_insert_with(Instant::now).elapsed() > DENIED {
+            self.last_error = Some(Refusal::new(Code::NotAllowed, lost.text.clone()));
+            if self.denied_since.get_or_insert_with(Instant::now).elapsed() > DENIAL_RETRY_PERIOD {
                 return false;
             }
         } else {
-            self.denied = None;
-            self.last = Some(Refusal::new(Code::RpcFailed, lost.text.clone()));
+            self.denied_since = None;
+            self.last_error = Some(Refusal::new(Code::RpcFailed, lost.text.clone()));
         }
         self.table.routes.refresh(self.shared);
-        self.pause().await
+        self.back_off().await
     }
 
     /// Records a retryable error, and backs off unless it redirects to a new leader. Returns `false` if the deadline
     /// has passed or the table was dropped.
-    pub(super) async fn refused(&mut self, refusal: Refusal, leader: &str, epoch: u64) -> bool {
-        self.astray = 0;
-        let redirect = advice(refusal.code) == Advice::Redirect;
-        self.last = Some(refusal);
+    pub(super) async fn on_rejection(
+        &mut self,
+        refusal: Refusal,
+        leader: &str,
+        epoch: u64,
+    ) -> bool {
+        self.unanswered = 0;
+        let redirect = retry_action(refusal.code) == RetryAction::Redirect;
+        self.last_error = Some(refusal);
         let has_new_leader = redirect
             && epoch != 0
-            && self.table.routes.hint(&self.shared.driver, self.pid, leader, epoch);
-        if has_new_leader && self.hops < 2 {
-            self.hops += 1;
+            && self.table.routes.apply_leader_hint(&self.shared.driver, self.pid, leader, epoch);
+        if has_new_leader && self.redirects < 2 {
+            self.redirects += 1;
             return Instant::now() < self.deadline;
         }
         self.table.routes.refresh(self.shared);
-        self.pause().await
+        self.back_off().await
     }
 
     /// Backs off because no target replica is known. Returns `false` if the deadline has passed or the table was
     /// dropped.
-    pub(super) async fn nobody(&mut self) -> bool {
+    pub(super) async fn on_no_target(&mut self) -> bool {
         self.table.routes.refresh(self.shared);
-        self.pause().await
+        self.back_off().await
     }
 
     /// Waits for a table definition newer than `version` and returns its version. This is needed when the leader knows
     /// an index that the client does not. Returns `None` if the deadline has passed or the table was dropped.
-    pub(super) async fn newer_than(&mut self, version: u32, refusal: Refusal) -> Option<u32> {
-        self.last = Some(refusal);
+    pub(super) async fn wait_for_newer_version(
+        &mut self,
+        version: u32,
+        refusal: Refusal,
+    ) -> Option<u32> {
+        self.last_error = Some(refusal);
         loop {
             let newest = self.table.routes.definition().version();
             if newest > version {
                 return Some(newest);
             }
             self.table.routes.refresh(self.shared);
-            if !self.pause().await {
+            if !self.back_off().await {
                 return None;
             }
         }
     }
 
     /// Waits until the backoff expires or the route changes. Returns whether to retry.
-    async fn pause(&mut self) -> bool {
+    async fn back_off(&mut self) -> bool {
         let now = Instant::now();
         if now >= self.deadline {
             return false;
         }
         let until = (now + backoff(self.tries)).min(self.deadline);
         self.tries += 1;
-        self.hops = 0;
-        let _ = self.shared.driver.within(until, self.changes.changed()).await;
-        if let Some(gone) = self.table.routes.trouble().filter(|t| t.code == Code::TableNotFound) {
-            self.last = Some(gone);
+        self.redirects = 0;
+        let _ = self.shared.driver.timeout_at(until, self.route_changes.changed()).await;
+        if let Some(gone) =
+            self.table.routes.last_refresh_error().filter(|t| t.code == Code::TableNotFound)
+        {
+            self.last_error = Some(gone);
             return false;
         }
         Instant::now() < self.deadline
@@ -229,19 +244,19 @@ impl<'a> Attempts<'a> {
 
     /// Returns the final error of a request that ran out of time: the error of its last attempt, plus the reason why
     /// the partition has no leader.
-    pub(super) fn over(self) -> Refusal {
+    pub(super) fn into_error(self) -> Refusal {
         let nobody = || {
             let text =
                 format!("partition {} of table {} has no leader", self.pid, self.table.name());
             Refusal::new(Code::NotServing, text)
         };
-        let last = self.last.unwrap_or_else(nobody);
+        let last = self.last_error.unwrap_or_else(nobody);
         if matches!(last.code, Code::TableNotFound | Code::NotAllowed) {
             return last;
         }
         let tried = self.shared.timeout.as_secs_f64();
-        let route = self.table.routes.of(self.pid);
-        let reason = match route.waits.as_str() {
+        let route = self.table.routes.route(self.pid);
+        let reason = match route.leaderless_reason.as_str() {
             "" => String::new(),
             waits => format!("; partition {}: {waits}", self.pid),
         };

@@ -14,10 +14,10 @@ use stela_types::wire;
 use super::TableHandle;
 
 /// How often to check whether an index backfill has finished.
-const LOOK: Duration = Duration::from_millis(100);
+const BACKFILL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl TableHandle {
-    async fn change(&self, change: Change) -> Result<(), Refusal> {
+    async fn alter(&self, change: Change) -> Result<(), Refusal> {
         let (db, name) = (self.db().to_owned(), self.name().to_owned());
         let table = TableName { db, name, tid: 0 };
         self.client.admin().alter_table(table, change).await?;
@@ -31,7 +31,7 @@ impl TableHandle {
     /// [`SetFailed`](Code::SetFailed), the column may have been added.
     pub async fn add_column(&self, name: &str, kind: ColumnType) -> Result<(), Refusal> {
         let column = Column { name: name.to_owned(), kind, not_null: false };
-        self.change(Change::AddColumn((&column).into())).await
+        self.alter(Change::AddColumn((&column).into())).await
     }
 
     /// Adds an index and waits until it is backfilled. `time` has the same meaning as for a [new
@@ -73,12 +73,12 @@ impl TableHandle {
         let index = self.routes.definition().with_declared_unit(index);
         self.check_ttl(&index).await?;
         let omitted = self.count_rows_without_time(&index).await?;
-        self.change(Change::AddIndex((&index).into())).await?;
+        self.alter(Change::AddIndex((&index).into())).await?;
         while self.routes.definition().filling().is_some() {
             if Instant::now() > deadline {
                 return Err(Code::IndexFilling.into());
             }
-            self.client.0.driver.sleep(LOOK).await;
+            self.client.0.driver.sleep(BACKFILL_POLL_INTERVAL).await;
             self.refresh().await?;
         }
         Ok(omitted)
@@ -116,7 +116,7 @@ impl TableHandle {
     /// Fails if the index does not exist or is the only one. After [`SetFailed`](Code::SetFailed), the index may have
     /// been dropped.
     pub async fn drop_index(&self, name: &str) -> Result<(), Refusal> {
-        self.change(Change::DeleteIndex(name.to_owned())).await
+        self.alter(Change::DeleteIndex(name.to_owned())).await
     }
 
     /// Sets the TTL of one index, or of all indexes if `index` is `None`.
@@ -131,6 +131,6 @@ impl TableHandle {
             }
         }
         let index = index.unwrap_or_default().to_owned();
-        self.change(Change::Ttl(SetTtl { ttl: Some(wire::ttl(&ttl)), index })).await
+        self.alter(Change::Ttl(SetTtl { ttl: Some(wire::ttl(&ttl)), index })).await
     }
 }

@@ -10,7 +10,7 @@ use stela_types::schema::Table;
 use super::TableHandle;
 
 /// The format level that introduced filters. An older tablet would ignore a filter and return all rows.
-const LEVEL: Level = Level(3);
+const FILTER_LEVEL: Level = Level(3);
 
 impl TableHandle {
     /// Builds a filter or a query from the table's schema, after checking that all tablets support them.
@@ -18,12 +18,12 @@ impl TableHandle {
         &self,
         make: impl Fn(Arc<Table>) -> Result<T, Refusal>,
     ) -> Result<T, Refusal> {
-        if self.routes.level() < LEVEL {
+        if self.routes.level() < FILTER_LEVEL {
             self.refresh().await?;
         }
-        if self.routes.level() < LEVEL {
+        if self.routes.level() < FILTER_LEVEL {
             let text = format!(
-                "aggregates and conditions need format level {LEVEL}: upgrade all servers; \
+                "aggregates and conditions need format level {FILTER_LEVEL}: upgrade all servers; \
                  'stela cluster level' shows what blocks the upgrade"
             );
             return Err(Refusal::new(Code::LevelTooLow, text));

@@ -13,9 +13,9 @@ use bytes::Bytes;
 use stela_proto::tablet as pb;
 
 use super::attempts::backoff;
-use super::key::Only;
-use super::read::Way;
-use super::write::Part;
+use super::key::ExactKeyMatcher;
+use super::read::ScanOptions;
+use super::write::PartitionWrite;
 use super::{Client, PutOutcome, Range, ReadFrom, TableHandle, WriteError};
 use stela_types::code::Code;
 use stela_types::level::Level;
@@ -24,7 +24,7 @@ use stela_types::row;
 use stela_types::schema::{Table, limits};
 
 /// The format level from which a delete can have an idempotency key.
-const REQUEST_IDS: Level = Level(4);
+const IDEMPOTENT_DELETE_LEVEL: Level = Level(4);
 
 /// The rows of a key that a delete covers. Times are in ms since 1970. The default covers all rows of the key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -58,26 +58,26 @@ impl Client {
         key: &[u8],
         deletion: Deletion,
     ) -> Result<PutOutcome, WriteError> {
-        self.delete_only(table, index, key, None, deletion, None).await
+        self.delete_matching(table, index, key, None, deletion, None).await
     }
 
-    /// Like [`delete_only`](Self::delete_only), unless a delete with this id has already completed. The id is recorded
+    /// Like [`delete_matching`](Self::delete_matching), unless a delete with this id has already completed. The id is recorded
     /// by the last step, so a retry resumes an interrupted delete.
     pub(super) async fn delete_once(
         &self,
         table: &TableHandle,
         index: u32,
         key: &[u8],
-        only: Option<&Only>,
+        only: Option<&ExactKeyMatcher>,
         deletion: Deletion,
         id: &str,
     ) -> Result<PutOutcome, WriteError> {
-        if table.routes.level() < REQUEST_IDS {
+        if table.routes.level() < IDEMPOTENT_DELETE_LEVEL {
             // If no nameserver responds, use the cached level.
-            let _ = table.routes.ask(&self.0).await;
+            let _ = table.routes.refresh_now(&self.0).await;
         }
-        if table.routes.level() < REQUEST_IDS {
-            return self.delete_only(table, index, key, only, deletion, None).await;
+        if table.routes.level() < IDEMPOTENT_DELETE_LEVEL {
+            return self.delete_matching(table, index, key, only, deletion, None).await;
         }
         let id = format!("delete {id}");
         let empty_delete = |probe| {
@@ -95,7 +95,7 @@ impl Client {
             };
             self.write_with_id(
                 table,
-                (table.partition_of(key), Part::Delete(request)),
+                (table.partition_of(key), PartitionWrite::Delete(request)),
                 key.len(),
                 Some(&id),
             )
@@ -105,7 +105,7 @@ impl Client {
             Err(WriteError::Unknown(text)) if text == Code::KeyNotFound.text() => {}
             completed => return completed,
         }
-        let outcome = self.delete_only(table, index, key, only, deletion, Some(&id)).await?;
+        let outcome = self.delete_matching(table, index, key, only, deletion, Some(&id)).await?;
         if only.is_some() {
             // The rows were deleted one by one, so no request has recorded the id yet.
             empty_delete(false).await.map_err(|e| WriteError::Unknown(e.to_string()))?;
@@ -114,12 +114,12 @@ impl Client {
     }
 
     /// Like [`delete`](Self::delete), restricted to the rows that match `only` if it is given.
-    pub(super) async fn delete_only(
+    pub(super) async fn delete_matching(
         &self,
         table: &TableHandle,
         index: u32,
         key: &[u8],
-        only: Option<&Only>,
+        only: Option<&ExactKeyMatcher>,
         deletion: Deletion,
         id: Option<&str>,
     ) -> Result<PutOutcome, WriteError> {
@@ -130,8 +130,12 @@ impl Client {
             // The leader rejects a stale one.
             let definition = table.routes.definition();
             let deleted = match only {
-                None => self.delete_by(table, &definition, index, key, deletion, id).await,
-                Some(_) => self.delete_each(table, &definition, index, key, only, deletion).await,
+                None => {
+                    self.delete_with_definition(table, &definition, index, key, deletion, id).await
+                }
+                Some(_) => {
+                    self.scan_and_delete(table, &definition, index, key, only, deletion).await
+                }
             };
             match deleted {
                 Err(WriteError::Refused(e))
@@ -151,7 +155,7 @@ impl Client {
     }
 
     /// Performs a delete using one version of the table definition.
-    async fn delete_by(
+    async fn delete_with_definition(
         &self,
         table: &TableHandle,
         definition: &Table,
@@ -161,7 +165,7 @@ impl Client {
         id: Option<&str>,
     ) -> Result<PutOutcome, WriteError> {
         if !deletion.only_there {
-            self.delete_elsewhere(table, definition, index, key, deletion).await?;
+            self.delete_from_other_partitions(table, definition, index, key, deletion).await?;
         }
         let key = Bytes::copy_from_slice(key);
         let (pid, size) = (table.partition_of(&key), key.len());
@@ -173,11 +177,11 @@ impl Client {
             table_version: definition.version(),
             ..Default::default()
         };
-        self.write_with_id(table, (pid, Part::Delete(request)), size, id).await
+        self.write_with_id(table, (pid, PartitionWrite::Delete(request)), size, id).await
     }
 
     /// Deletes the index entries of these rows from other partitions.
-    async fn delete_elsewhere(
+    async fn delete_from_other_partitions(
         &self,
         table: &TableHandle,
         definition: &Table,
@@ -194,18 +198,18 @@ impl Client {
         {
             return Ok(()); // the range is empty, or the partition rejects it
         }
-        self.delete_each(table, definition, index, key, None, deletion).await.map(drop)
+        self.scan_and_delete(table, definition, index, key, None, deletion).await.map(drop)
     }
 
     /// Scans the rows of a key and deletes their entries in other partitions. If `only` is given, also deletes the
     /// matching rows in the key's own partition.
-    async fn delete_each(
+    async fn scan_and_delete(
         &self,
         table: &TableHandle,
         definition: &Table,
         index: u32,
         key: &[u8],
-        only: Option<&Only>,
+        only: Option<&ExactKeyMatcher>,
         deletion: Deletion,
     ) -> Result<PutOutcome, WriteError> {
         let own = table.partition_of(key);
@@ -215,18 +219,18 @@ impl Client {
             // Tablets omit rows with time 0 unless `at_least` requires them.
             range.at_least = u32::MAX;
         }
-        let (mut outcome, mut cursor) = (PutOutcome::default(), Way::default());
+        let (mut outcome, mut cursor) = (PutOutcome::default(), ScanOptions::default());
         loop {
             let page = self.scan_page(table, index, key, range, cursor, ReadFrom::Leader).await;
             let (page, end) = page.map_err(WriteError::Refused)?;
-            let (mut parts, mut last) = (Parts::new(), Parts::new());
+            let (mut parts, mut last) = (EntriesByPartition::new(), EntriesByPartition::new());
             for (ts, value) in &page.rows {
                 if only.is_some_and(|only| {
-                    !only.has(value) || deletion.newest.is_some_and(|n| *ts > n)
+                    !only.matches_row(value) || deletion.newest.is_some_and(|n| *ts > n)
                 }) {
                     continue;
                 }
-                for (pid, row) in entries(definition, index, *ts, value) {
+                for (pid, row) in index_entries(definition, index, *ts, value) {
                     let found_by = row.index == index;
                     if only.is_some() && found_by {
                         last.entry(pid).or_default().push(row);
@@ -258,7 +262,7 @@ impl Client {
         &self,
         table: &TableHandle,
         table_version: u32,
-        parts: Parts,
+        parts: EntriesByPartition,
     ) -> Result<PutOutcome, WriteError> {
         let mut outcome = PutOutcome::default();
         for (pid, mut rows) in parts {
@@ -273,7 +277,9 @@ impl Client {
                 }
                 let request =
                     pb::DeleteRequest { rows: batch, table_version, ..Default::default() };
-                outcome.add(self.write(table, vec![(pid, Part::Delete(request))], size).await?);
+                outcome.add(
+                    self.write(table, vec![(pid, PartitionWrite::Delete(request))], size).await?,
+                );
             }
         }
         Ok(outcome)
@@ -281,10 +287,15 @@ impl Client {
 }
 
 /// Index entries to delete, by partition.
-type Parts = BTreeMap<u32, Vec<pb::DeletedRow>>;
+type EntriesByPartition = BTreeMap<u32, Vec<pb::DeletedRow>>;
 
 /// Returns the entries of a row in all indexes, each with its partition.
-fn entries(description: &Table, index: u32, ts: u64, value: &Bytes) -> Vec<(u32, pb::DeletedRow)> {
+fn index_entries(
+    description: &Table,
+    index: u32,
+    ts: u64,
+    value: &Bytes,
+) -> Vec<(u32, pb::DeletedRow)> {
     // A value that does not match the schema has no keys in other indexes.
     let Ok(values) = row::decode(&description.columns, value) else { return Vec::new() };
     let Some(found_by) = description.indexes.get(index as usize) else { return Vec::new() };

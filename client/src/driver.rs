@@ -24,7 +24,7 @@ use super::link::Link;
 use super::secure::Security;
 
 /// The total size limit of in-flight requests to all tablets, in KiB. A request counts as at least 1 KiB.
-const IN_FLIGHT_KIB: usize = 64 << 10;
+const MAX_IN_FLIGHT_KIB: usize = 64 << 10;
 
 /// The I/O thread, its connections, and the identity of their cluster.
 pub(super) struct Driver {
@@ -59,7 +59,7 @@ impl Driver {
             cluster_id: Arc::default(),
             source,
             security,
-            in_flight: Semaphore::new(IN_FLIGHT_KIB),
+            in_flight: Semaphore::new(MAX_IN_FLIGHT_KIB),
         })
     }
 
@@ -111,12 +111,16 @@ impl Driver {
     }
 
     /// Reserves `size` bytes of the in-flight budget. Returns `None` if they are not available by the deadline.
-    pub(super) async fn room(&self, size: usize, deadline: Instant) -> Option<SemaphorePermit<'_>> {
-        let kib = u32::try_from((size >> 10).clamp(1, IN_FLIGHT_KIB)).unwrap_or(1);
+    pub(super) async fn reserve_in_flight(
+        &self,
+        size: usize,
+        deadline: Instant,
+    ) -> Option<SemaphorePermit<'_>> {
+        let kib = u32::try_from((size >> 10).clamp(1, MAX_IN_FLIGHT_KIB)).unwrap_or(1);
         if let Ok(permit) = self.in_flight.try_acquire_many(kib) {
             return Some(permit);
         }
-        self.within(deadline, self.in_flight.acquire_many(kib)).await?.ok()
+        self.timeout_at(deadline, self.in_flight.acquire_many(kib)).await?.ok()
     }
 
     /// Waits until `at`, with a timer of this runtime.
@@ -131,7 +135,7 @@ impl Driver {
     }
 
     /// Returns the output of `future`, or `None` if it is not ready by the deadline.
-    pub(super) async fn within<F: Future>(
+    pub(super) async fn timeout_at<F: Future>(
         &self,
         deadline: Instant,
         future: F,

@@ -26,7 +26,7 @@ pub enum ConnectError {
 }
 
 /// The prefix of the last error if a nameserver responded but denied access.
-pub(super) const REFUSED: &str = "refused by ";
+pub(super) const ACCESS_DENIED_PREFIX: &str = "refused by ";
 
 impl fmt::Display for ConnectError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -34,7 +34,9 @@ impl fmt::Display for ConnectError {
             Self::NoAnswer { tried, .. } if tried.is_empty() => f.write_str(
                 "no nameserver is given: name them as a list of host:port, separated by commas",
             ),
-            Self::NoAnswer { last, .. } if last.starts_with(REFUSED) => f.write_str(last),
+            Self::NoAnswer { last, .. } if last.starts_with(ACCESS_DENIED_PREFIX) => {
+                f.write_str(last)
+            }
             Self::NoAnswer { tried, last } => {
                 let list = tried.join(",");
                 write!(

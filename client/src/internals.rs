@@ -10,10 +10,10 @@ use tokio_util::sync::CancellationToken;
 
 use super::Key as _;
 use super::read::{
-    Answer, Get, Question, Range, ReadFrom, Scanned, Selection, Traversed, Way, common, found,
-    get_request, question, scan_request, scanned, something_else,
+    Answer, Get, Range, ReadFrom, ReadTarget, ScanOptions, Scanned, Selection, Traversed, common,
+    get_request, into_get_result, into_scan_result, read_target, scan_request, unexpected_reply,
 };
-use super::write::When;
+use super::write::PutMode;
 use super::{
     AggregateRows, Client, GivenKey, PutOutcome, PutRows, Row, ScanRows, TableHandle, WriteError,
 };
@@ -23,9 +23,9 @@ impl TableHandle {
     ///
     /// # Errors
     /// Fails if a value does not have the type of its column.
-    pub fn spell_key(&self, index: u32, text: &str) -> Result<Bytes, Refusal> {
+    pub fn normalize_key(&self, index: u32, text: &str) -> Result<Bytes, Refusal> {
         let given = GivenKey::Text(text.to_owned().into());
-        Ok(given.checked(&self.routes.definition(), index)?.to_key())
+        Ok(given.normalized(&self.routes.definition(), index)?.to_key())
     }
 
     /// Like [`put_if_newest`](Self::put_if_newest), for JSON rows. `rounded` names the columns whose integers
@@ -82,7 +82,7 @@ impl<'a, T> AggregateRows<'a, T> {
     /// # Errors
     /// Returns the error reported by the cluster.
     pub async fn stored(self) -> Result<(Table, Vec<(u64, Bytes)>), Refusal> {
-        self.ask().await
+        self.execute().await
     }
 }
 
@@ -103,7 +103,7 @@ impl Client {
     ) -> Result<Traversed, Refusal> {
         let filter = table.row_filter(conditions, None).await?;
         let selection = Selection { newest, filter: filter.as_ref() };
-        self.page(table, pid, table.first_index(), limit, cursor, selection).await
+        self.traverse_page(table, pid, table.first_index(), limit, cursor, selection).await
     }
 
     /// Backfills an index with existing rows, like [`put_if_absent`](Self::put_if_absent). Each row carries only its
@@ -116,7 +116,7 @@ impl Client {
         table: &TableHandle,
         rows: Vec<Row>,
     ) -> Result<PutOutcome, WriteError> {
-        self.put_rows(table, rows, When::Filling.into()).await
+        self.put_rows(table, rows, PutMode::Backfill.into()).await
     }
 
     /// Like [`get`](Self::get), but reads without retries from the replica at `endpoint` (`host:port`), which may lag.
@@ -132,10 +132,10 @@ impl Client {
         key: &[u8],
         ts: u64,
     ) -> Result<Option<(u64, Bytes)>, Refusal> {
-        let q = question(table, index, key);
+        let q = read_target(table, index, key);
         let get = Get { ts, ..Get::default() };
         let request = get_request(&q, index, key, get, ReadFrom::Any);
-        found(self.ask_at(&q, endpoint, pb::call::Kind::Get(request)).await)
+        into_get_result(self.read_from_endpoint(&q, endpoint, pb::call::Kind::Get(request)).await)
     }
 
     /// Like [`scan`](Self::scan), but reads without retries from the replica at `endpoint` (`host:port`), which may
@@ -152,14 +152,14 @@ impl Client {
         key: &[u8],
         range: Range,
     ) -> Result<Scanned, Refusal> {
-        let q = question(table, index, key);
-        let request = scan_request(&q, index, key, range, Way::default(), ReadFrom::Any);
-        scanned(self.ask_at(&q, endpoint, pb::call::Kind::Scan(request)).await)
+        let q = read_target(table, index, key);
+        let request = scan_request(&q, index, key, range, ScanOptions::default(), ReadFrom::Any);
+        into_scan_result(self.read_from_endpoint(&q, endpoint, pb::call::Kind::Scan(request)).await)
     }
 
-    async fn ask_at<R: Answer>(
+    async fn read_from_endpoint<R: Answer>(
         &self,
-        q: &Question<'_>,
+        q: &ReadTarget<'_>,
         endpoint: &str,
         kind: pb::call::Kind,
     ) -> Result<R, Refusal> {
@@ -168,9 +168,9 @@ impl Client {
         let deadline = Instant::now() + self.0.timeout;
         let answer = link.call(driver.handle(), driver.cluster(), kind, q.size, deadline).await;
         let kind = answer.map_err(|lost| Refusal::new(Code::RpcFailed, lost.text))?;
-        let (outcome, ..) = common(&kind).ok_or_else(|| something_else(endpoint))?;
+        let (outcome, ..) = common(&kind).ok_or_else(|| unexpected_reply(endpoint))?;
         outcome?;
-        R::take(kind).ok_or_else(|| something_else(endpoint))
+        R::take(kind).ok_or_else(|| unexpected_reply(endpoint))
     }
 
     /// Returns the runtime of the client's I/O thread. A task spawned on it avoids a thread switch per request, but

@@ -63,7 +63,7 @@ impl GivenKey {
     ///
     /// # Errors
     /// Fails if the key has the wrong number of values, or a value of the wrong type.
-    pub(super) fn checked(&self, table: &Table, index: u32) -> Result<Cow<'_, Self>, Refusal> {
+    pub(super) fn normalized(&self, table: &Table, index: u32) -> Result<Cow<'_, Self>, Refusal> {
         let Some(index) =
             table.indexes.get(index as usize).filter(|index| !index.columns.is_empty())
         else {
@@ -122,7 +122,11 @@ impl GivenKey {
 
     /// Encodes the key for an index. If other column values can have the same encoding, also returns a matcher that
     /// distinguishes their rows.
-    pub(super) fn stored(&self, table: &Arc<Table>, index: u32) -> (Bytes, Option<Only>) {
+    pub(super) fn encode_for_index(
+        &self,
+        table: &Arc<Table>,
+        index: u32,
+    ) -> (Bytes, Option<ExactKeyMatcher>) {
         let index = index as usize;
         let definition = table.indexes.get(index).filter(|index| !index.columns.is_empty());
         let Some(definition) = definition else { return (self.to_key(), None) };
@@ -135,22 +139,22 @@ impl GivenKey {
             }
             _ => (self.to_key(), None),
         };
-        (key, exact.map(|key| Only { table: table.clone(), index, key }))
+        (key, exact.map(|key| ExactKeyMatcher { table: table.clone(), index, key }))
     }
 }
 
 /// Selects the rows of one key when an index without escaping stores other column values under the same encoded key.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Only {
+pub(super) struct ExactKeyMatcher {
     table: Arc<Table>,
     index: usize,
     /// The escaped, and therefore unambiguous, key.
     key: Bytes,
 }
 
-impl Only {
+impl ExactKeyMatcher {
     /// Returns a matcher for rows with the same key columns as `value`, or `None` if its encoded key is unambiguous.
-    pub(super) fn like(table: &Arc<Table>, index: u32, value: &[u8]) -> Option<Self> {
+    pub(super) fn for_row(table: &Arc<Table>, index: u32, value: &[u8]) -> Option<Self> {
         let definition = table.indexes.get(index as usize)?;
         let values = row::decode(&table.columns, value).ok()?;
         let texts = table.key_texts(definition, &values);
@@ -159,7 +163,7 @@ impl Only {
     }
 
     /// Returns whether the encoded row has this exact key.
-    pub(super) fn has(&self, value: &[u8]) -> bool {
+    pub(super) fn matches_row(&self, value: &[u8]) -> bool {
         let values = row::decode(&self.table.columns, value);
         values.is_ok_and(|v| self.table.exact_key(&self.table.indexes[self.index], &v) == self.key)
     }
@@ -292,10 +296,10 @@ mod tests {
     }
 
     #[test]
-    fn a_tuple_is_the_key_that_rows_have_in_an_index_of_several_columns() {
+    fn tuple_encodes_like_a_multi_column_key() {
         for table in [table(false), table(true)] {
             let stored = |values: &[Value]| table.key(&table.indexes[0], values);
-            let given = |key: &dyn Key| key.given().stored(&table, 0).0;
+            let given = |key: &dyn Key| key.given().encode_for_index(&table, 0).0;
             assert_eq!(given(&("são|paulo", -7, true)), stored(&row("são|paulo", -7)));
             let null = [Value::Null, Value::SmallInt(-7), Value::Bool(false)];
             assert_eq!(given(&(None::<String>, -7i16, false)), stored(&null));
@@ -308,10 +312,10 @@ mod tests {
     }
 
     #[test]
-    fn a_text_alone_is_a_value_and_bytes_are_as_stored() {
+    fn string_is_escaped_and_bytes_are_used_verbatim() {
         let (old, new) = (table(false), table(true));
         let stored = |key: &dyn Key, table, index| {
-            let (key, only) = key.given().stored(table, index);
+            let (key, only) = key.given().encode_for_index(table, index);
             (String::from_utf8(key.to_vec()).unwrap(), only.is_some())
         };
         assert_eq!(stored(&"-", &new, 1), (r"\-".into(), false));
@@ -329,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_of_other_columns_are_told_from_those_of_a_key() {
+    fn matcher_distinguishes_rows_with_colliding_keys() {
         let column =
             |name: &str| Column { name: name.into(), kind: ColumnType::Varchar, not_null: false };
         let table = Arc::new(Table {
@@ -341,12 +345,16 @@ mod tests {
             let values = [site, sensor].map(|text| Value::Varchar(text.into()));
             row::encode(&table.columns, &values).unwrap()
         };
-        let (key, only) = ("a|b", "c").given().stored(&table, 0);
+        let (key, only) = ("a|b", "c").given().encode_for_index(&table, 0);
         let only = only.unwrap();
         assert_eq!(key, "a|b|c");
-        assert!(only.has(&row("a|b", "c")) && !only.has(&row("a", "b|c")) && !only.has(b"no row"));
-        assert_eq!(Only::like(&table, 0, &row("a|b", "c")), Some(only));
-        assert_eq!(Only::like(&table, 0, &row("a", "c")), None);
+        assert!(
+            only.matches_row(&row("a|b", "c"))
+                && !only.matches_row(&row("a", "b|c"))
+                && !only.matches_row(b"no row")
+        );
+        assert_eq!(ExactKeyMatcher::for_row(&table, 0, &row("a|b", "c")), Some(only));
+        assert_eq!(ExactKeyMatcher::for_row(&table, 0, &row("a", "c")), None);
     }
 
     #[test]
@@ -358,7 +366,7 @@ mod tests {
             columns.map(|(name, kind)| Column { name: name.into(), kind, not_null: false }).into();
         let indexes = vec![Index::new("both", &["city", "line"]), Index::new("ok", &["ok"])];
         let table = Table { columns, indexes, ..Table::new("t", 1, 1) };
-        let checked = |key: GivenKey, index| key.checked(&table, index).map(|key| key.to_key());
+        let checked = |key: GivenKey, index| key.normalized(&table, index).map(|key| key.to_key());
         assert_eq!(checked(("porto", "07").given(), 0).unwrap(), "porto|7");
         assert_eq!(checked(1.given(), 1).unwrap(), "true");
         assert!(checked(("porto", None::<i32>).given(), 0).is_ok());

@@ -153,14 +153,14 @@ impl From<String> for Options {
 }
 
 /// How often the client refreshes the list of nameservers and their leader, both of which can change while it runs.
-const FOLLOW: Duration = Duration::from_secs(5);
+const NAMESERVER_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 /// The delay before the first refresh, which short-lived applications do not need.
-const FIRST: Duration = Duration::from_millis(200);
+const FIRST_REFRESH_DELAY: Duration = Duration::from_millis(200);
 
-async fn follow_nameservers(client: Weak<Shared>) {
-    let mut pause = FIRST;
+async fn refresh_nameservers_periodically(client: Weak<Shared>) {
+    let mut pause = FIRST_REFRESH_DELAY;
     loop {
-        tokio::time::sleep(std::mem::replace(&mut pause, FOLLOW)).await;
+        tokio::time::sleep(std::mem::replace(&mut pause, NAMESERVER_REFRESH_INTERVAL)).await;
         let Some(client) = client.upgrade() else { return };
         client.nameservers.refresh().await;
     }
@@ -186,7 +186,7 @@ impl Client {
     /// # Errors
     /// Fails if no nameserver responds within 1.5 s, or if those that respond belong to another cluster.
     pub async fn connect(options: impl Into<Options>) -> Result<Self, ConnectError> {
-        Self::connect_with(options, Security::of_process()).await
+        Self::connect_with(options, Security::process_default()).await
     }
 
     /// Like [`connect`](Self::connect), for a cluster that requires TLS or authentication.
@@ -204,10 +204,10 @@ impl Client {
         options: Options,
         security: Security,
     ) -> requests::Sending<'static, Result<Self, ConnectError>> {
-        Box::pin(Self::begin(options, security))
+        Box::pin(Self::establish(options, security))
     }
 
-    async fn begin(options: Options, security: Security) -> Result<Self, ConnectError> {
+    async fn establish(options: Options, security: Security) -> Result<Self, ConnectError> {
         let no_thread = |e: std::io::Error| ConnectError::NoAnswer {
             tried: options.nameservers.clone(),
             last: format!("cannot start the client's thread: {e}"),
@@ -223,7 +223,7 @@ impl Client {
             request_ids: RequestIds::default(),
         };
         let client = Self(Arc::new(shared), Arc::default());
-        client.0.driver.handle().spawn(follow_nameservers(Arc::downgrade(&client.0)));
+        client.0.driver.handle().spawn(refresh_nameservers_periodically(Arc::downgrade(&client.0)));
         Ok(client)
     }
 
@@ -248,7 +248,7 @@ impl Client {
         let deadline = Instant::now() + self.0.timeout;
         for tries in 0.. {
             let reply = self.admin().cluster().await?;
-            self.0.nameservers.learn(&reply);
+            self.0.nameservers.update_peers(&reply);
             if !reply.leader.is_empty() {
                 return Ok(reply.leader);
             }

@@ -4,8 +4,8 @@
 //! * There is at most one connection per endpoint. The first call opens it.
 //! * Whenever the transport is ready, the stream sends all queued calls. There is no batching timer: the longer the
 //!   transport is busy, the more calls a frame holds.
-//! * Every call completes with its response, or with [`Lost`] when the connection closes or its deadline passes.
-//!   [`Lost::sent`] is `false` only if no byte of the call can have reached the tablet.
+//! * Every call completes with its response, or with [`CallFailure`] when the connection closes or its deadline passes.
+//!   [`CallFailure::sent`] is `false` only if no byte of the call can have reached the tablet.
 //! * No call is sent to a tablet whose cluster has another name or ID.
 
 use std::collections::{HashMap, VecDeque};
@@ -28,17 +28,17 @@ use tonic::transport::Endpoint;
 use super::secure::Security;
 
 /// The maximum message size in either direction.
-pub(super) const MESSAGE: usize = 64 << 20;
+pub(super) const MAX_MESSAGE_BYTES: usize = 64 << 20;
 /// No more calls are added to a frame once it reaches this size.
-const FRAME: usize = 1 << 20;
-const CONNECT: Duration = Duration::from_millis(500);
-const GREET: Duration = Duration::from_secs(1);
-const KEEP_ALIVE: Duration = Duration::from_secs(2);
+const TARGET_FRAME_BYTES: usize = 1 << 20;
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1);
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2);
 /// A connection that receives nothing for this long is closed. An idle connection still receives ping responses.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Effectively disabled, because a ping response can be queued behind a large message. [`SILENCE_TIMEOUT`] detects dead
 /// connections instead.
-const KEEP_ALIVE_ANSWER: Duration = Duration::from_secs(3600);
+const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(3600);
 /// While a large message is being transferred, no call times out sooner than this.
 const TRANSFER_GRACE: Duration = Duration::from_secs(1);
 const MAX_TRANSFER_GRACE: Duration = Duration::from_secs(30);
@@ -62,12 +62,12 @@ impl Upload {
 }
 
 /// How often calls are checked for expired deadlines.
-const SWEEP: Duration = Duration::from_millis(50);
-const WINDOW: u32 = 4 << 20;
+const SWEEP_INTERVAL: Duration = Duration::from_millis(50);
+const HTTP2_WINDOW_BYTES: u32 = 4 << 20;
 
 /// The error of a call that got no response.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Lost {
+pub(super) struct CallFailure {
     /// Whether the tablet may have received the call.
     pub(super) sent: bool,
     /// Whether the tablet denied access to this client.
@@ -76,7 +76,7 @@ pub(super) struct Lost {
     pub(super) text: String,
 }
 
-type Reply = Result<answer::Kind, Lost>;
+type Reply = Result<answer::Kind, CallFailure>;
 
 /// The link to one tablet.
 pub(super) struct Link {
@@ -85,7 +85,7 @@ pub(super) struct Link {
     source: Option<IpAddr>,
     security: Security,
     cluster_id: Arc<OnceLock<String>>,
-    ids: AtomicU64,
+    next_call_id: AtomicU64,
     state: Mutex<State>,
 }
 
@@ -93,30 +93,31 @@ pub(super) struct Link {
 struct State {
     connected: bool,
     /// Incremented when a connection closes, which ends that connection's frame stream.
-    life: u64,
-    queue: VecDeque<Queued>,
-    sent: HashMap<u64, Waiting>,
+    generation: u64,
+    queue: VecDeque<QueuedCall>,
+    sent: HashMap<u64, Waiter>,
     waker: Option<Waker>,
 }
 
-struct Queued {
+struct QueuedCall {
     call: Call,
     size: usize,
-    waiting: Waiting,
+    waiting: Waiter,
 }
 
-struct Waiting {
+struct Waiter {
     deadline: Instant,
     answer: oneshot::Sender<Reply>,
 }
 
-impl Waiting {
-    fn lose(self, sent: bool, text: &str) {
-        let _ = self.answer.send(Err(Lost { sent, denied: false, text: text.to_owned() }));
+impl Waiter {
+    fn fail(self, sent: bool, text: &str) {
+        let _ = self.answer.send(Err(CallFailure { sent, denied: false, text: text.to_owned() }));
     }
 
     fn deny(self, text: &str) {
-        let _ = self.answer.send(Err(Lost { sent: false, denied: true, text: text.to_owned() }));
+        let _ =
+            self.answer.send(Err(CallFailure { sent: false, denied: true, text: text.to_owned() }));
     }
 }
 
@@ -132,7 +133,7 @@ impl Link {
             source,
             security,
             cluster_id,
-            ids: AtomicU64::new(1),
+            next_call_id: AtomicU64::new(1),
             state: Mutex::default(),
         }
     }
@@ -150,17 +151,17 @@ impl Link {
         size: usize,
         deadline: Instant,
     ) -> Reply {
-        let (id, reply) = self.queue(runtime, cluster, kind, size, deadline);
-        let mut forget = Forget(Some((self, id)));
+        let (id, reply) = self.enqueue(runtime, cluster, kind, size, deadline);
+        let mut forget = CancelGuard(Some((self, id)));
         let reply = reply.await;
         forget.0 = None;
         reply.unwrap_or_else(|_| {
-            Err(Lost { sent: true, denied: false, text: "the client is closed".into() })
+            Err(CallFailure { sent: true, denied: false, text: "the client is closed".into() })
         })
     }
 
     /// Queues a call, connecting first if necessary. Returns the call's id and the receiver for its response.
-    fn queue(
+    fn enqueue(
         self: &Arc<Self>,
         runtime: &Handle,
         cluster: &str,
@@ -168,21 +169,21 @@ impl Link {
         size: usize,
         deadline: Instant,
     ) -> (u64, oneshot::Receiver<Reply>) {
-        let id = self.ids.fetch_add(1, Ordering::Relaxed);
+        let id = self.next_call_id.fetch_add(1, Ordering::Relaxed);
         let (answer, reply) = oneshot::channel();
-        let queued = Queued {
+        let queued = QueuedCall {
             call: Call { id, kind: Some(kind) },
             size,
-            waiting: Waiting { deadline, answer },
+            waiting: Waiter { deadline, answer },
         };
         let (connect, waker) = {
             let mut state = self.state.lock();
             state.queue.push_back(queued);
             let connect = !std::mem::replace(&mut state.connected, true);
-            (connect.then_some(state.life), state.waker.take())
+            (connect.then_some(state.generation), state.waker.take())
         };
         if let Some(generation) = connect {
-            runtime.spawn(self.clone().live(generation, cluster.to_owned()));
+            runtime.spawn(self.clone().run_connection(generation, cluster.to_owned()));
         }
         if let Some(waker) = waker {
             waker.wake();
@@ -191,49 +192,57 @@ impl Link {
     }
 
     /// Runs one connection until it closes, then fails all pending calls.
-    async fn live(self: Arc<Self>, generation: u64, cluster: String) {
+    async fn run_connection(self: Arc<Self>, generation: u64, cluster: String) {
         let ended = self.serve(generation, &cluster).await;
         let (denied, text) = match ended {
             Ok(()) => (false, format!("{} ended the session", self.endpoint)),
-            Err(Broken { denied, text }) => (denied, format!("{}: {text}", self.endpoint)),
+            Err(ConnectionFailure { denied, text }) => {
+                (denied, format!("{}: {text}", self.endpoint))
+            }
         };
         tracing::debug!(endpoint = self.endpoint, reason = text, "tablet connection ended");
         let (queue, sent, waker) = {
             let mut state = self.state.lock();
-            state.life += 1;
+            state.generation += 1;
             state.connected = false;
             (std::mem::take(&mut state.queue), std::mem::take(&mut state.sent), state.waker.take())
         };
-        let lose = |waiting: Waiting| {
-            if denied { waiting.deny(&text) } else { waiting.lose(false, &text) }
+        let lose = |waiting: Waiter| {
+            if denied { waiting.deny(&text) } else { waiting.fail(false, &text) }
         };
         queue.into_iter().for_each(|q| lose(q.waiting));
-        sent.into_values().for_each(|w| w.lose(true, &text));
+        sent.into_values().for_each(|w| w.fail(true, &text));
         if let Some(waker) = waker {
             waker.wake();
         }
     }
 
-    async fn serve(self: &Arc<Self>, generation: u64, cluster: &str) -> Result<(), Broken> {
+    async fn serve(
+        self: &Arc<Self>,
+        generation: u64,
+        cluster: &str,
+    ) -> Result<(), ConnectionFailure> {
         let endpoint = Endpoint::from_shared(format!("http://{}", self.endpoint))
-            .map_err(|e| describe(&e))?
-            .connect_timeout(CONNECT)
+            .map_err(|e| root_cause(&e))?
+            .connect_timeout(CONNECT_TIMEOUT)
             .tcp_nodelay(true)
-            .http2_keep_alive_interval(KEEP_ALIVE)
-            .keep_alive_timeout(KEEP_ALIVE_ANSWER)
+            .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
+            .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
             .keep_alive_while_idle(true)
-            .initial_stream_window_size(WINDOW)
-            .initial_connection_window_size(WINDOW);
+            .initial_stream_window_size(HTTP2_WINDOW_BYTES)
+            .initial_connection_window_size(HTTP2_WINDOW_BYTES);
         let received = Arc::new(AtomicU64::new(0));
         let channel =
             self.security.connect_counting(&endpoint, self.source, received.clone()).await;
-        let channel = channel.map_err(|e| describe(&e))?;
+        let channel = channel.map_err(|e| root_cause(&e))?;
         let mut client = TabletClient::new(channel)
-            .max_decoding_message_size(MESSAGE)
-            .max_encoding_message_size(MESSAGE);
+            .max_decoding_message_size(MAX_MESSAGE_BYTES)
+            .max_encoding_message_size(MAX_MESSAGE_BYTES);
         // Send no call until the tablet has identified itself, because the process may hang or belong to another
         // cluster.
-        let identity = timely("identity", client.identity(IdentityRequest {})).await?.into_inner();
+        let identity = with_handshake_timeout("identity", client.identity(IdentityRequest {}))
+            .await?
+            .into_inner();
         let found = identity.cluster;
         if !found.is_empty() && !cluster.is_empty() && found != cluster {
             return Err(format!("the tablet is of cluster '{found}', not '{cluster}'").into());
@@ -246,10 +255,11 @@ impl Link {
             )
             .into());
         }
-        let mut frames = tonic::Request::new(Frames { link: self.clone(), life: generation });
+        let mut frames = tonic::Request::new(Frames { link: self.clone(), generation });
         frames.metadata_mut().insert(stela_proto::PROGRESS_HEADER, 1.into());
-        let mut answers = timely("session", client.session(frames)).await?.into_inner();
-        let mut sweep = tokio::time::interval(SWEEP);
+        let mut answers =
+            with_handshake_timeout("session", client.session(frames)).await?.into_inner();
+        let mut sweep = tokio::time::interval(SWEEP_INTERVAL);
         sweep.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         // Count silence in sweeps rather than elapsed time, so that a suspended process first reads what arrived in the
         // meantime.
@@ -274,14 +284,14 @@ impl Link {
                 _ = sweep.tick() => {
                     let total = received.load(Ordering::Relaxed);
                     let arrived = total - std::mem::replace(&mut seen, total);
-                    silence = if arrived == 0 { silence + SWEEP } else { Duration::ZERO };
+                    silence = if arrived == 0 { silence + SWEEP_INTERVAL } else { Duration::ZERO };
                     if silence > SILENCE_TIMEOUT {
                         return Err(format!("nothing received for {} s", SILENCE_TIMEOUT.as_secs()).into());
                     }
                     if !std::mem::take(&mut has_frame) && arrived >= MIN_PROGRESS_BYTES {
                         self.extend_deadlines(TRANSFER_GRACE);
                     }
-                    self.sweep();
+                    self.expire_calls();
                 }
             }
         }
@@ -312,29 +322,29 @@ impl Link {
         }
     }
 
-    fn sweep(&self) {
+    fn expire_calls(&self) {
         let now = Instant::now();
         let mut state = self.state.lock();
         for waiting in state.sent.extract_if(|_, w| w.deadline <= now).map(|(_, w)| w) {
-            waiting.lose(true, &format!("{} does not answer", self.endpoint));
+            waiting.fail(true, &format!("{} does not answer", self.endpoint));
         }
         if state.queue.iter().any(|q| q.waiting.deadline <= now) {
             let (late, rest) = std::mem::take(&mut state.queue)
                 .into_iter()
                 .partition(|q| q.waiting.deadline <= now);
-            let late: VecDeque<Queued> = late;
+            let late: VecDeque<QueuedCall> = late;
             state.queue = rest;
             late.into_iter().for_each(|q| {
-                q.waiting.lose(false, &format!("{} does not accept requests", self.endpoint))
+                q.waiting.fail(false, &format!("{} does not accept requests", self.endpoint))
             });
         }
     }
 }
 
 /// Removes the call when its caller stops waiting.
-struct Forget<'a>(Option<(&'a Link, u64)>);
+struct CancelGuard<'a>(Option<(&'a Link, u64)>);
 
-impl Drop for Forget<'_> {
+impl Drop for CancelGuard<'_> {
     fn drop(&mut self) {
         if let Some((link, id)) = self.0 {
             link.state.lock().sent.remove(&id);
@@ -345,7 +355,7 @@ impl Drop for Forget<'_> {
 /// The stream of outgoing frames of one connection.
 struct Frames {
     link: Arc<Link>,
-    life: u64,
+    generation: u64,
 }
 
 impl Stream for Frames {
@@ -353,12 +363,12 @@ impl Stream for Frames {
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<SessionFrame>> {
         let mut state = self.link.state.lock();
-        if state.life != self.life {
+        if state.generation != self.generation {
             return Poll::Ready(None);
         }
         let mut calls = Vec::with_capacity(state.queue.len());
         let mut bytes = 0;
-        while bytes < FRAME {
+        while bytes < TARGET_FRAME_BYTES {
             let Some(queued) = state.queue.pop_front() else { break };
             if queued.waiting.answer.is_closed() {
                 continue;
@@ -375,32 +385,34 @@ impl Stream for Frames {
     }
 }
 
-async fn timely<T>(
+async fn with_handshake_timeout<T>(
     what: &str,
     call: impl Future<Output = Result<T, tonic::Status>>,
-) -> Result<T, Broken> {
-    match tokio::time::timeout(GREET, call).await {
+) -> Result<T, ConnectionFailure> {
+    match tokio::time::timeout(HANDSHAKE_TIMEOUT, call).await {
         Ok(result) => result.map_err(Into::into),
-        Err(_) => Err(format!("no answer to {what} within {} s", GREET.as_secs()).into()),
+        Err(_) => {
+            Err(format!("no answer to {what} within {} s", HANDSHAKE_TIMEOUT.as_secs()).into())
+        }
     }
 }
 
 /// The error that closed a connection.
-struct Broken {
+struct ConnectionFailure {
     /// Whether the tablet denied access to this client.
     denied: bool,
     text: String,
 }
 
-impl From<String> for Broken {
+impl From<String> for ConnectionFailure {
     fn from(text: String) -> Self {
         Self { denied: false, text }
     }
 }
 
-impl From<tonic::Status> for Broken {
+impl From<tonic::Status> for ConnectionFailure {
     fn from(status: tonic::Status) -> Self {
-        Self { denied: is_denial(&status), text: brief(&status) }
+        Self { denied: is_denial(&status), text: status_message(&status) }
     }
 }
 
@@ -410,7 +422,7 @@ pub(super) fn is_denial(status: &tonic::Status) -> bool {
 }
 
 /// Returns the message of an error's root cause, which is usually the most informative.
-pub(super) fn describe(error: &dyn std::error::Error) -> String {
+pub(super) fn root_cause(error: &dyn std::error::Error) -> String {
     let mut cause = error;
     while let Some(inner) = cause.source() {
         cause = inner;
@@ -419,9 +431,9 @@ pub(super) fn describe(error: &dyn std::error::Error) -> String {
 }
 
 /// Returns a short message for a gRPC error.
-pub(super) fn brief(status: &tonic::Status) -> String {
+pub(super) fn status_message(status: &tonic::Status) -> String {
     if std::error::Error::source(status).is_some() {
-        return describe(status);
+        return root_cause(status);
     }
     if status.message().is_empty() {
         status.code().to_string()

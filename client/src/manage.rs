@@ -8,9 +8,9 @@ use stela_types::wire::Malformed;
 
 use super::{Ack, Client, ReadMode, SyncMode};
 
-const PARTITIONS: u32 = 8;
+const DEFAULT_PARTITIONS: u32 = 8;
 /// The default number of replicas, which is reduced if there are fewer tablets.
-const REPLICAS: u32 = 3;
+const DEFAULT_REPLICAS: u32 = 3;
 
 /// The definition of a table to create: see [`Client::create_table`].
 ///
@@ -30,7 +30,7 @@ impl NewTable {
     /// Starts the definition of a table outside any database. By default it has 8 partitions with 3 replicas each
     /// (fewer if there are fewer tablets), and its rows do not expire.
     pub fn new(name: &str) -> Self {
-        let table = Table { indexes: Vec::new(), ..Table::new(name, PARTITIONS, 0) };
+        let table = Table { indexes: Vec::new(), ..Table::new(name, DEFAULT_PARTITIONS, 0) };
         Self { table, partitions: None, ttl: Ttl::default(), exist_ok: false, invalid_option: None }
     }
 
@@ -145,13 +145,13 @@ impl NewTable {
         let Self { mut table, partitions, ttl, .. } = self;
         let needs_single_partition = !table.options.replace.is_nothing() && table.indexes.len() > 1;
         table.partition_num =
-            partitions.unwrap_or(if needs_single_partition { 1 } else { PARTITIONS });
+            partitions.unwrap_or(if needs_single_partition { 1 } else { DEFAULT_PARTITIONS });
         if table.columns.is_empty() && table.indexes.is_empty() {
             table.indexes = Table::new("", 1, 1).indexes;
         }
         table.indexes.iter_mut().for_each(|index| index.ttl = ttl);
         if table.replica_num == 0 {
-            table.replica_num = tablets().clamp(1, REPLICAS);
+            table.replica_num = tablets().clamp(1, DEFAULT_REPLICAS);
         }
         table
     }
@@ -214,7 +214,7 @@ impl Client {
             Err(e) if e.code == Code::TableNotFound => return Err(refusal),
             Err(e) => return Err(e),
         };
-        difference(&table, existing.schema()).map_or(Ok(()), |other| {
+        schema_mismatch(&table, existing.schema()).map_or(Ok(()), |other| {
             let text = format!("table {} exists, but {other}", table.full_name());
             Err(Refusal::new(Code::TableExists, text))
         })
@@ -291,7 +291,7 @@ impl Client {
 }
 
 /// Describes the first way in which `existing` does not satisfy the definition `wanted`, if any.
-fn difference(wanted: &Table, existing: &Table) -> Option<String> {
+fn schema_mismatch(wanted: &Table, existing: &Table) -> Option<String> {
     if wanted.options.replace != existing.options.replace {
         let keeps = match existing.options.replace {
             Replace::Nothing => "keeps all rows of a key and time",
@@ -360,7 +360,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_new_table_is_complete() {
+    fn new_table_gets_defaults() {
         let ttl = Ttl { kind: TtlKind::Latest, abs: 0, lat: 5 };
         let plain = NewTable::new("t").in_db("d").ttl(ttl).finish(|| 7);
         assert_eq!((plain.check(), plain.replica_num, plain.partition_num), (Ok(()), 3, 8));
@@ -377,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn an_existing_table_may_have_more_but_not_less() {
+    fn existing_table_must_be_a_superset() {
         let wanted = NewTable::new("t")
             .required("city", ColumnType::Varchar)
             .column("at", ColumnType::Timestamp)
@@ -385,27 +385,27 @@ mod tests {
         let more =
             wanted.clone().column("wind", ColumnType::Double).index("by_wind", &["wind"], None);
         let (wanted, more) = (wanted.finish(|| 1), more.finish(|| 1));
-        assert_eq!(difference(&wanted, &more), None);
-        assert_eq!(difference(&more, &wanted).unwrap(), "has no column wind");
+        assert_eq!(schema_mismatch(&wanted, &more), None);
+        assert_eq!(schema_mismatch(&more, &wanted).unwrap(), "has no column wind");
         let mut other = more.clone();
         other.indexes[0].ts = None;
-        let lacks = difference(&wanted, &other).unwrap();
+        let lacks = schema_mismatch(&wanted, &other).unwrap();
         assert_eq!(lacks, "has no index by_city of city with the time of at");
         other.indexes[0] = Index { deleted: true, ..more.indexes[0].clone() };
-        assert_eq!(difference(&wanted, &other).unwrap(), lacks);
+        assert_eq!(schema_mismatch(&wanted, &other).unwrap(), lacks);
         other.columns[0].not_null = false;
-        let lacks = difference(&wanted, &other).unwrap();
+        let lacks = schema_mismatch(&wanted, &other).unwrap();
         let text =
             "its column city is a varchar that may be null, not a varchar that may not be null";
         assert_eq!(lacks, text);
-        assert_eq!(difference(&wanted, &Table::new("t", 1, 1)).unwrap(), "has no columns");
+        assert_eq!(schema_mismatch(&wanted, &Table::new("t", 1, 1)).unwrap(), "has no columns");
         let replacing = NewTable::new("t").replace(Replace::Time).finish(|| 1);
         let plain = Table::new("t", 1, 1);
         let keeps = "keeps all rows of a key and time";
-        assert_eq!(difference(&replacing, &plain).unwrap(), keeps);
+        assert_eq!(schema_mismatch(&replacing, &plain).unwrap(), keeps);
         let keeps = "keeps one row of a key and time";
-        assert_eq!(difference(&plain, &replacing).unwrap(), keeps);
-        assert_eq!(difference(&replacing, &replacing), None);
+        assert_eq!(schema_mismatch(&plain, &replacing).unwrap(), keeps);
+        assert_eq!(schema_mismatch(&replacing, &replacing), None);
         let two = NewTable::new("t").index("a", &["a"], None).index("b", &["b"], None);
         let partitions = |table: &NewTable| table.clone().finish(|| 1).partition_num;
         let replacing = two.clone().replace(Replace::Time);
@@ -428,7 +428,7 @@ mod tests {
         assert_eq!(typed, named);
         let table = typed.finish(|| 3);
         assert_eq!((table.options.sync, table.options.min_insync), (SyncMode::Interval(50), 2));
-        assert_eq!(difference(&table, &NewTable::new("t").finish(|| 3)), None);
+        assert_eq!(schema_mismatch(&table, &NewTable::new("t").finish(|| 3)), None);
     }
 
     #[test]

@@ -22,10 +22,10 @@ use stela_proto::nameserver as pb;
 use stela_proto::nameserver::nameserver_client::NameserverClient;
 use tonic::transport::Endpoint;
 
-use super::attempts::{DENIED, backoff};
+use super::attempts::{DENIAL_RETRY_PERIOD, backoff};
 use super::driver::Driver;
-use super::error::{ConnectError, REFUSED};
-use super::link::{MESSAGE, brief, describe, is_denial};
+use super::error::{ACCESS_DENIED_PREFIX, ConnectError};
+use super::link::{MAX_MESSAGE_BYTES, is_denial, root_cause, status_message};
 use super::requests::Sending;
 use super::secure::Channel;
 use super::unary;
@@ -34,11 +34,11 @@ use stela_types::{endpoint, wire};
 
 /// The timeout for the first response. It is short, so that an incorrect nameserver list is reported within two
 /// seconds.
-const CONNECT: Duration = Duration::from_millis(1500);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
 /// The timeout of the first attempt. It doubles with each unanswered attempt, so that a slow response eventually
 /// arrives in time.
-const ATTEMPT: Duration = Duration::from_secs(1);
-const ATTEMPT_MOST: Duration = Duration::from_secs(8);
+const INITIAL_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
+const MAX_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(8);
 
 pub(super) type Client = NameserverClient<Channel>;
 
@@ -85,15 +85,15 @@ type Request<'a> =
     dyn Fn(Channel) -> Sending<'a, Result<Box<dyn Reply>, tonic::Status>> + Send + Sync + 'a;
 
 /// Builds a request that has a single reply message.
-fn one<'a, R: Reply + Message + Default>(
+fn unary_request<'a, R: Reply + Message + Default>(
     call: &'static str,
     request: &impl Message,
 ) -> Box<Request<'a>> {
     let decode = |reply: Bytes| Ok(Box::new(R::decode(reply)?) as Box<dyn Reply>);
-    encoded(call, request.encode_to_vec().into(), decode)
+    encoded_request(call, request.encode_to_vec().into(), decode)
 }
 
-fn encoded<'a>(
+fn encoded_request<'a>(
     call: &'static str,
     request: Bytes,
     decode: fn(Bytes) -> Result<Box<dyn Reply>, DecodeError>,
@@ -108,7 +108,7 @@ fn encoded<'a>(
 }
 
 /// Downcasts a type-erased reply to the type that the request expects.
-fn reply<R: Reply>(any: Box<dyn Reply>) -> Result<R, Refusal> {
+fn downcast_reply<R: Reply>(any: Box<dyn Reply>) -> Result<R, Refusal> {
     let reply = (any as Box<dyn Any>).downcast();
     reply.map(|reply| *reply).map_err(|_| Code::Malformed.into())
 }
@@ -117,9 +117,9 @@ struct Peer {
     endpoint: String,
     channel: Channel,
     /// Whether the application listed this address. Such an address may forward to another, so it is never forgotten.
-    given: bool,
+    is_seed: bool,
     /// Whether the nameserver has confirmed that it belongs to this cluster.
-    ours: AtomicBool,
+    verified: AtomicBool,
 }
 
 impl Peer {
@@ -150,20 +150,20 @@ impl Nameservers {
         let no_answer = |last: String| ConnectError::NoAnswer { tried: list.to_vec(), last };
         let peers = list
             .iter()
-            .map(|e| peer(&driver, e, true))
+            .map(|e| new_peer(&driver, e, true))
             .collect::<Result<Vec<_>, _>>()
             .map_err(|error| no_answer(error.to_string()))?;
-        let deadline = Instant::now() + CONNECT;
+        let deadline = Instant::now() + CONNECT_TIMEOUT;
         let mut last = String::from("nothing within 1.5 s");
         let mut wrong_cluster = None;
         for tries in 0.. {
             let mut probes: FuturesUnordered<_> =
-                peers.iter().enumerate().map(|(at, p)| greet(&driver, at, p, deadline)).collect();
+                peers.iter().enumerate().map(|(at, p)| probe(&driver, at, p, deadline)).collect();
             while let Some((at, answer)) = probes.next().await {
                 match answer {
                     // An access denial is more informative than any other error, so keep it.
                     Err(error)
-                        if last.starts_with(REFUSED)
+                        if last.starts_with(ACCESS_DENIED_PREFIX)
                             && !matches!(error, ContactError::Denied { .. }) => {}
                     Err(error) => last = error.to_string(),
                     Ok(reply) => match asked {
@@ -177,7 +177,7 @@ impl Nameservers {
                         }
                         _ => {
                             drop(probes);
-                            peers[at].ours.store(true, Ordering::Relaxed);
+                            peers[at].verified.store(true, Ordering::Relaxed);
                             driver.set_cluster(reply.cluster.clone());
                             let this = Self {
                                 driver,
@@ -185,7 +185,7 @@ impl Nameservers {
                                 current: AtomicUsize::new(at),
                                 leader: RwLock::default(),
                             };
-                            this.learn(&reply);
+                            this.update_peers(&reply);
                             return Ok(this);
                         }
                     },
@@ -206,19 +206,19 @@ impl Nameservers {
     /// Retries a request until it has a definite outcome. At the deadline, fails with [`Code::SetFailed`] if a write
     /// may have been applied, and otherwise with the code of the last attempt, such as [`Code::RpcFailed`]. `call` is
     /// the method name in the generated client.
-    pub(super) fn ask<'a, R: Reply + Message + Default>(
+    pub(super) fn send_request<'a, R: Reply + Message + Default>(
         &'a self,
         write: bool,
         deadline: Instant,
         call: &'static str,
         request: &impl Message,
     ) -> Sending<'a, Result<R, Refusal>> {
-        let answer = self.ask_any(write, deadline, one::<R>(call, request));
-        Box::pin(async move { reply(answer.await?) })
+        let answer = self.send_boxed(write, deadline, unary_request::<R>(call, request));
+        Box::pin(async move { downcast_reply(answer.await?) })
     }
 
-    /// Like [`ask`](Self::ask), for a read with a streamed reply.
-    pub(super) async fn collect<'a, R: Reply>(
+    /// Like [`send_request`](Self::send_request), for a read with a streamed reply.
+    pub(super) async fn send_streaming<'a, R: Reply>(
         &'a self,
         deadline: Instant,
         request: impl Fn(Client) -> Sending<'a, Result<R, tonic::Status>> + Send + Sync + 'a,
@@ -227,19 +227,19 @@ impl Nameservers {
             let answer = request(client(channel));
             Box::pin(async move { Ok(Box::new(answer.await?) as Box<dyn Reply>) })
         });
-        reply(self.ask_any(false, deadline, request).await?)
+        downcast_reply(self.send_boxed(false, deadline, request).await?)
     }
 
-    fn ask_any<'a>(
+    fn send_boxed<'a>(
         &'a self,
         write: bool,
         deadline: Instant,
         request: Box<Request<'a>>,
     ) -> Sending<'a, Result<Box<dyn Reply>, Refusal>> {
-        Box::pin(self.repeat(write, deadline, request))
+        Box::pin(self.send_with_retries(write, deadline, request))
     }
 
-    async fn repeat(
+    async fn send_with_retries(
         &self,
         write: bool,
         deadline: Instant,
@@ -248,7 +248,7 @@ impl Nameservers {
         let mut last = Refusal::new(Code::RpcFailed, "no nameserver was asked");
         let mut maybe_applied = false;
         let mut leaderless = false;
-        let mut attempt_timeout = ATTEMPT;
+        let mut attempt_timeout = INITIAL_ATTEMPT_TIMEOUT;
         let mut denied_since: Option<Instant> = None;
         let mut foreign = 0;
         for tries in 0.. {
@@ -264,34 +264,39 @@ impl Nameservers {
                     {
                         maybe_applied |= refusal.code == Code::SetFailed;
                         leaderless |= refusal.code == Code::NotLeader;
-                        self.leave(&peer);
+                        self.advance_past(&peer);
                         refusal
                     }
                     Err(refusal) => return Err(refusal),
                 },
-                Err(Failed::Broken(text)) => return Err(Refusal::new(Code::Malformed, text)),
-                Err(Failed::Forbidden(text)) => return Err(Refusal::new(Code::NotAllowed, text)),
-                Err(Failed::Foreign(text)) => {
-                    self.leave(&peer);
+                Err(AttemptError::InvalidRequest(text)) => {
+                    return Err(Refusal::new(Code::Malformed, text));
+                }
+                Err(AttemptError::Forbidden(text)) => {
+                    return Err(Refusal::new(Code::NotAllowed, text));
+                }
+                Err(AttemptError::OtherCluster(text)) => {
+                    self.advance_past(&peer);
                     foreign += 1;
                     if foreign > count && foreign > tries {
                         return Err(Refusal::new(Code::WrongCluster, text));
                     }
                     Refusal::new(Code::RpcFailed, text)
                 }
-                Err(Failed::Denied(text)) => {
+                Err(AttemptError::Denied(text)) => {
                     let refusal = Refusal::new(Code::NotAllowed, text);
-                    if denied_since.get_or_insert_with(Instant::now).elapsed() > DENIED {
+                    if denied_since.get_or_insert_with(Instant::now).elapsed() > DENIAL_RETRY_PERIOD
+                    {
                         return Err(refusal);
                     }
-                    self.leave(&peer);
+                    self.advance_past(&peer);
                     refusal
                 }
-                Err(Failed::NoAnswer { sent, text }) => {
+                Err(AttemptError::NoAnswer { sent, text }) => {
                     maybe_applied |= sent;
-                    self.leave(&peer);
+                    self.advance_past(&peer);
                     attempt_timeout = if sent {
-                        (attempt_timeout * 2).min(ATTEMPT_MOST)
+                        (attempt_timeout * 2).min(MAX_ATTEMPT_TIMEOUT)
                     } else {
                         attempt_timeout
                     };
@@ -327,24 +332,27 @@ impl Nameservers {
         peer: &Peer,
         until: Instant,
         request: &Request<'_>,
-    ) -> Result<Box<dyn Reply>, Failed> {
-        if !peer.ours.load(Ordering::Relaxed) {
-            let found = match cluster(&self.driver, peer, until).await {
+    ) -> Result<Box<dyn Reply>, AttemptError> {
+        if !peer.verified.load(Ordering::Relaxed) {
+            let found = match fetch_cluster(&self.driver, peer, until).await {
                 Some(Ok(reply)) => reply.cluster,
-                Some(Err(status)) => return Err(Failed::unsent(peer, &brief(&status))),
-                None => return Err(Failed::unsent(peer, "no answer")),
+                Some(Err(status)) => {
+                    return Err(AttemptError::unsent(peer, &status_message(&status)));
+                }
+                None => return Err(AttemptError::unsent(peer, "no answer")),
             };
             if found != self.driver.cluster() {
-                return Err(Failed::unsent(peer, &format!("it is of cluster '{found}'")));
+                return Err(AttemptError::unsent(peer, &format!("it is of cluster '{found}'")));
             }
-            peer.ours.store(true, Ordering::Relaxed);
+            peer.verified.store(true, Ordering::Relaxed);
         }
-        match self.driver.within(until, request(peer.channel(&self.driver))).await {
+        match self.driver.timeout_at(until, request(peer.channel(&self.driver))).await {
             Some(Ok(reply)) => Ok(reply),
-            Some(Err(status)) => Err(Failed::from_status(peer, &status)),
-            None => {
-                Err(Failed::NoAnswer { sent: true, text: format!("{}: no answer", peer.endpoint) })
-            }
+            Some(Err(status)) => Err(AttemptError::from_status(peer, &status)),
+            None => Err(AttemptError::NoAnswer {
+                sent: true,
+                text: format!("{}: no answer", peer.endpoint),
+            }),
         }
     }
 
@@ -357,7 +365,7 @@ impl Nameservers {
     }
 
     /// Moves on to the next nameserver, unless another request has done so already.
-    fn leave(&self, peer: &Arc<Peer>) {
+    fn advance_past(&self, peer: &Arc<Peer>) {
         self.leader.write().take_if(|leader| Arc::ptr_eq(leader, peer));
         let peers = self.peers.read();
         let at = self.current.load(Ordering::Relaxed);
@@ -368,24 +376,28 @@ impl Nameservers {
     }
 
     /// Sends a request to every known nameserver. Returns each one's endpoint and reply.
-    pub(super) async fn ask_each<R: Reply + Message + Default>(
+    pub(super) async fn broadcast<R: Reply + Message + Default>(
         &self,
         deadline: Instant,
         call: &'static str,
         request: &impl Message,
     ) -> Vec<(String, Result<R, Refusal>)> {
-        let request = one::<R>(call, request);
+        let request = unary_request::<R>(call, request);
         let peers = self.peers.read().clone();
-        let until = deadline.min(Instant::now() + ATTEMPT_MOST);
+        let until = deadline.min(Instant::now() + MAX_ATTEMPT_TIMEOUT);
         let answers = peers.iter().map(|peer| async {
             let answer = match self.attempt(peer, until, &request).await {
-                Ok(any) => any.outcome().and_then(|()| reply(any)),
-                Err(Failed::Broken(text)) => Err(Refusal::new(Code::Malformed, text)),
-                Err(Failed::Denied(text) | Failed::Forbidden(text)) => {
+                Ok(any) => any.outcome().and_then(|()| downcast_reply(any)),
+                Err(AttemptError::InvalidRequest(text)) => Err(Refusal::new(Code::Malformed, text)),
+                Err(AttemptError::Denied(text) | AttemptError::Forbidden(text)) => {
                     Err(Refusal::new(Code::NotAllowed, text))
                 }
-                Err(Failed::Foreign(text)) => Err(Refusal::new(Code::WrongCluster, text)),
-                Err(Failed::NoAnswer { text, .. }) => Err(Refusal::new(Code::RpcFailed, text)),
+                Err(AttemptError::OtherCluster(text)) => {
+                    Err(Refusal::new(Code::WrongCluster, text))
+                }
+                Err(AttemptError::NoAnswer { text, .. }) => {
+                    Err(Refusal::new(Code::RpcFailed, text))
+                }
             };
             (peer.endpoint.clone(), answer)
         });
@@ -395,12 +407,13 @@ impl Nameservers {
     /// Refreshes the list of nameservers and the leader from one peer.
     pub(super) async fn refresh(&self) {
         let (peer, _) = self.pick(false);
-        let ask = one::<pb::ClusterReply>("cluster", &pb::ClusterRequest {});
-        let answer = self.attempt(&peer, Instant::now() + ATTEMPT, &ask).await;
-        let Some(reply) = answer.ok().and_then(|any| reply::<pb::ClusterReply>(any).ok()) else {
-            return self.leave(&peer);
+        let ask = unary_request::<pb::ClusterReply>("cluster", &pb::ClusterRequest {});
+        let answer = self.attempt(&peer, Instant::now() + INITIAL_ATTEMPT_TIMEOUT, &ask).await;
+        let Some(reply) = answer.ok().and_then(|any| downcast_reply::<pb::ClusterReply>(any).ok())
+        else {
+            return self.advance_past(&peer);
         };
-        self.learn(&reply);
+        self.update_peers(&reply);
         let leader = self.peers.read().iter().find(|p| p.endpoint == reply.leader).cloned();
         let known = self.leader.read().clone();
         let is_known = |leader| known.as_ref().is_some_and(|known| Arc::ptr_eq(known, leader));
@@ -409,7 +422,12 @@ impl Nameservers {
         }
         // Probe the new leader, which may be unreachable from this client, so that no request has to wait to find out.
         *self.leader.write() = match leader {
-            Some(leader) if self.attempt(&leader, Instant::now() + ATTEMPT, &ask).await.is_ok() => {
+            Some(leader)
+                if self
+                    .attempt(&leader, Instant::now() + INITIAL_ATTEMPT_TIMEOUT, &ask)
+                    .await
+                    .is_ok() =>
+            {
                 Some(leader)
             }
             _ => None,
@@ -417,18 +435,18 @@ impl Nameservers {
     }
 
     /// Adds the nameservers in `reply` to the known peers, and forgets discovered peers that are no longer members.
-    pub(super) fn learn(&self, reply: &pb::ClusterReply) {
+    pub(super) fn update_peers(&self, reply: &pb::ClusterReply) {
         self.driver.learn_cluster_id(&reply.cluster_id);
         let mut peers = self.peers.write();
         let current = peers[self.current.load(Ordering::Relaxed) % peers.len()].clone();
         let is_member =
             |endpoint: &str| reply.nameservers.iter().any(|row| row.endpoint == endpoint);
         if !reply.nameservers.is_empty() {
-            peers.retain(|p| p.given || Arc::ptr_eq(p, &current) || is_member(&p.endpoint));
+            peers.retain(|p| p.is_seed || Arc::ptr_eq(p, &current) || is_member(&p.endpoint));
         }
         for row in &reply.nameservers {
             if !row.endpoint.is_empty() && !peers.iter().any(|p| p.endpoint == row.endpoint) {
-                peers.extend(peer(&self.driver, &row.endpoint, false));
+                peers.extend(new_peer(&self.driver, &row.endpoint, false));
             }
         }
         let at = peers.iter().position(|p| Arc::ptr_eq(p, &current)).unwrap_or(0);
@@ -436,34 +454,34 @@ impl Nameservers {
     }
 }
 
-enum Failed {
+enum AttemptError {
     /// The message itself was rejected, so a retry would not help.
-    Broken(String),
+    InvalidRequest(String),
     /// Authentication failed, possibly because the nameserver does not know a new user yet.
     Denied(String),
     /// The client is not authorized for the request.
     Forbidden(String),
     /// The nameserver belongs to a cluster with another ID.
-    Foreign(String),
+    OtherCluster(String),
     NoAnswer {
         sent: bool,
         text: String,
     },
 }
 
-impl Failed {
+impl AttemptError {
     fn unsent(peer: &Peer, text: &str) -> Self {
         Self::NoAnswer { sent: false, text: format!("{}: {text}", peer.endpoint) }
     }
 
     fn from_status(peer: &Peer, status: &tonic::Status) -> Self {
-        let text = format!("{}: {}", peer.endpoint, brief(status));
+        let text = format!("{}: {}", peer.endpoint, status_message(status));
         match status.code() {
             tonic::Code::PermissionDenied => Self::Forbidden(text),
-            tonic::Code::FailedPrecondition => Self::Foreign(text),
+            tonic::Code::FailedPrecondition => Self::OtherCluster(text),
             _ if is_denial(status) => Self::Denied(text),
             tonic::Code::InvalidArgument | tonic::Code::Unimplemented | tonic::Code::OutOfRange => {
-                Self::Broken(text)
+                Self::InvalidRequest(text)
             }
             // The connection was refused: nothing was sent.
             _ => Self::NoAnswer { sent: !wire::connection_refused(status), text },
@@ -476,17 +494,17 @@ impl Failed {
 enum ContactError {
     #[error(transparent)]
     InvalidEndpoint(#[from] endpoint::EndpointError),
-    #[error("'{endpoint}' is not host:port: {}", describe(cause))]
+    #[error("'{endpoint}' is not host:port: {}", root_cause(cause))]
     InvalidUri { endpoint: String, cause: tonic::transport::Error },
-    #[error("{REFUSED}{endpoint}: {}", brief(status))]
+    #[error("{ACCESS_DENIED_PREFIX}{endpoint}: {}", status_message(status))]
     Denied { endpoint: String, status: Box<tonic::Status> },
-    #[error("{endpoint}: {}", brief(status))]
+    #[error("{endpoint}: {}", status_message(status))]
     Failed { endpoint: String, status: Box<tonic::Status> },
     #[error("{0}: no answer")]
     TimedOut(String),
 }
 
-fn peer(driver: &Driver, endpoint: &str, given: bool) -> Result<Arc<Peer>, ContactError> {
+fn new_peer(driver: &Driver, endpoint: &str, given: bool) -> Result<Arc<Peer>, ContactError> {
     endpoint::check_listen(endpoint)?;
     let address = Endpoint::from_shared(format!("http://{endpoint}"))
         .map_err(|cause| ContactError::InvalidUri { endpoint: endpoint.to_owned(), cause })?
@@ -497,34 +515,34 @@ fn peer(driver: &Driver, endpoint: &str, given: bool) -> Result<Arc<Peer>, Conta
     let _inside = driver.handle().enter();
     let channel = driver.security().connect_lazy_from(&address, driver.source());
     let (endpoint, ours) = (endpoint.to_owned(), AtomicBool::new(false));
-    Ok(Arc::new(Peer { endpoint, channel, given, ours }))
+    Ok(Arc::new(Peer { endpoint, channel, is_seed: given, verified: ours }))
 }
 
 fn client(channel: Channel) -> Client {
-    Client::new(channel).max_decoding_message_size(MESSAGE)
+    Client::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES)
 }
 
 /// Requests a nameserver's cluster information. Returns `None` if there is no response by `until`.
-async fn cluster(
+async fn fetch_cluster(
     driver: &Driver,
     peer: &Peer,
     until: Instant,
 ) -> Option<Result<pb::ClusterReply, tonic::Status>> {
     let answer = unary::call(peer.channel(driver), "cluster", Bytes::new());
-    let answer = driver.within(until, answer).await?;
+    let answer = driver.timeout_at(until, answer).await?;
     Some(answer.and_then(|reply| {
         pb::ClusterReply::decode(reply).map_err(|e| tonic::Status::internal(e.to_string()))
     }))
 }
 
-async fn greet(
+async fn probe(
     driver: &Driver,
     at: usize,
     peer: &Peer,
     deadline: Instant,
 ) -> (usize, Result<pb::ClusterReply, ContactError>) {
     let endpoint = peer.endpoint.clone();
-    let answer = match cluster(driver, peer, deadline).await {
+    let answer = match fetch_cluster(driver, peer, deadline).await {
         Some(Ok(reply)) => Ok(reply),
         Some(Err(status)) if is_denial(&status) => {
             Err(ContactError::Denied { endpoint, status: status.into() })

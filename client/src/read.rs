@@ -7,9 +7,9 @@ use bytes::Bytes;
 use stela_proto::tablet as pb;
 use stela_query::RowFilter;
 
-use super::attempts::{Advice, Attempts};
+use super::attempts::{Attempts, RetryAction};
 use super::link::Link;
-use super::requests::{Sending, apart, may_share};
+use super::requests::{Sending, may_have_ambiguous_keys, split_ambiguous_keys};
 use super::write::WriteToken;
 use super::{Client, TableHandle};
 use stela_types::code::{Code, Refusal};
@@ -95,7 +95,7 @@ impl Range {
 
 /// The direction, filter and resume point of a scan.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Way<'a> {
+pub(super) struct ScanOptions<'a> {
     /// Limits the rows with exactly the time `st` to the last `left` of them.
     pub(super) left: Option<u32>,
     /// Whether to return the oldest rows first. If so, `et` is inclusive and `skip` applies to rows with that time.
@@ -156,7 +156,7 @@ pub enum ReadFrom {
 impl ReadFrom {
     /// Returns the request fields: which replicas may serve the read, and the offset and unclean election count that
     /// they must have reached.
-    fn asked(self) -> (i32, u64, u64) {
+    fn to_request_fields(self) -> (i32, u64, u64) {
         match self {
             Self::Leader => (pb::ReadFrom::Leader.into(), 0, 0),
             Self::Any => (pb::ReadFrom::Any.into(), 0, 0),
@@ -166,7 +166,7 @@ impl ReadFrom {
 }
 
 /// The partition and the index that a read goes to, and the size of the request in bytes.
-pub(super) struct Question<'a> {
+pub(super) struct ReadTarget<'a> {
     pub(super) table: &'a TableHandle,
     pub(super) pid: u32,
     pub(super) index: u32,
@@ -179,7 +179,7 @@ pub(super) trait Answer: Sized {
 }
 
 /// The fields shared by all read replies: the outcome, the leader and its epoch.
-type Common<'a> = (Result<(), Refusal>, &'a str, u64);
+type ReplyHeader<'a> = (Result<(), Refusal>, &'a str, u64);
 
 macro_rules! answer {
     ($($kind:ident($reply:ident)),*) => {
@@ -190,7 +190,7 @@ macro_rules! answer {
         })*
 
         /// Returns the shared fields of a read reply, or `None` if `kind` is not a read reply.
-        pub(super) fn common(kind: &pb::answer::Kind) -> Option<Common<'_>> {
+        pub(super) fn common(kind: &pb::answer::Kind) -> Option<ReplyHeader<'_>> {
             match kind {
                 $(pb::answer::Kind::$kind(reply) => {
                     Some((wire::outcome(reply.status.as_ref()), &reply.leader, reply.epoch))
@@ -240,11 +240,11 @@ impl Client {
         get: Get,
         from: ReadFrom,
     ) -> Result<Option<(u64, Bytes)>, Refusal> {
-        let q = question(table, index, key);
+        let q = read_target(table, index, key);
         let request = get_request(&q, index, key, get, from);
-        found(
-            self.ask(&q, from, |epoch| {
-                pb::call::Kind::Get(aimed(&request, epoch, |r| &mut r.target))
+        into_get_result(
+            self.send_read(&q, from, |epoch| {
+                pb::call::Kind::Get(with_epoch(&request, epoch, |r| &mut r.target))
             })
             .await,
         )
@@ -262,7 +262,7 @@ impl Client {
         range: Range,
         from: ReadFrom,
     ) -> Result<Scanned, Refusal> {
-        let page = self.scan_page(table, index, key, range, Way::default(), from).await?;
+        let page = self.scan_page(table, index, key, range, ScanOptions::default(), from).await?;
         Ok(page.0)
     }
 
@@ -273,13 +273,15 @@ impl Client {
         index: u32,
         key: &[u8],
         range: Range,
-        options: Way<'_>,
+        options: ScanOptions<'_>,
         from: ReadFrom,
     ) -> Result<(Scanned, PageEnd), Refusal> {
-        let q = question(table, index, key);
+        let q = read_target(table, index, key);
         let request = scan_request(&q, index, key, range, options, from);
         let reply: Result<pb::ScanReply, _> = self
-            .ask(&q, from, |epoch| pb::call::Kind::Scan(aimed(&request, epoch, |r| &mut r.target)))
+            .send_read(&q, from, |epoch| {
+                pb::call::Kind::Scan(with_epoch(&request, epoch, |r| &mut r.target))
+            })
             .await;
         let end = match &reply {
             Ok(reply) if options.oldest_first && !reply.oldest_first => {
@@ -289,7 +291,7 @@ impl Client {
             Ok(reply) => PageEnd { left: reply.left, last_examined: reply.last_examined },
             Err(_) => PageEnd::default(),
         };
-        Ok((scanned(reply)?, end))
+        Ok((into_scan_result(reply)?, end))
     }
 
     /// Counts the rows of a key. Without a filter, all stored rows count; with one, the rows that match it and have not
@@ -305,9 +307,9 @@ impl Client {
         filter: Option<Filter>,
         from: ReadFrom,
     ) -> Result<u64, Refusal> {
-        let q = question(table, index, key);
+        let q = read_target(table, index, key);
         let key = Bytes::copy_from_slice(key);
-        let (replicas, at_least, at_least_uncleans) = from.asked();
+        let (replicas, at_least, at_least_uncleans) = from.to_request_fields();
         let Filter { st, st_kind, et, et_kind, distinct } = filter.unwrap_or_default();
         let request = pb::CountRequest {
             target: Some(q.target()),
@@ -324,7 +326,9 @@ impl Client {
             distinct,
         };
         let reply: Result<pb::CountReply, _> = self
-            .ask(&q, from, |epoch| pb::call::Kind::Count(aimed(&request, epoch, |r| &mut r.target)))
+            .send_read(&q, from, |epoch| {
+                pb::call::Kind::Count(with_epoch(&request, epoch, |r| &mut r.target))
+            })
             .await;
         match reply {
             Ok(reply) => Ok(reply.count),
@@ -347,11 +351,11 @@ impl Client {
         limit: u32,
         cursor: Bytes,
     ) -> Result<Traversed, Refusal> {
-        self.page(table, pid, index, limit, cursor, Selection::default()).await
+        self.traverse_page(table, pid, index, limit, cursor, Selection::default()).await
     }
 
     /// Like [`traverse`](Self::traverse), but returns only the selected rows.
-    pub(super) async fn page(
+    pub(super) async fn traverse_page(
         &self,
         table: &TableHandle,
         pid: u32,
@@ -360,11 +364,12 @@ impl Client {
         cursor: Bytes,
         Selection { newest, filter }: Selection<'_>,
     ) -> Result<Traversed, Refusal> {
-        let q = Question { table, pid, index, size: cursor.len() };
+        let q = ReadTarget { table, pid, index, size: cursor.len() };
         let target = Some(q.target());
         // If an encoded key can stand for several keys, find the newest row of each first, and filter on the client.
-        let client_filter =
-            filter.filter(|_| newest && may_share(&table.routes.definition(), index as usize));
+        let client_filter = filter.filter(|_| {
+            newest && may_have_ambiguous_keys(&table.routes.definition(), index as usize)
+        });
         let filter = filter.filter(|_| client_filter.is_none()).map(RowFilter::to_wire);
         let request = pb::TraverseRequest {
             target,
@@ -376,44 +381,45 @@ impl Client {
             ..Default::default()
         };
         let reply: pb::TraverseReply = self
-            .ask(&q, ReadFrom::Leader, |epoch| {
-                pb::call::Kind::Traverse(aimed(&request, epoch, |r| &mut r.target))
+            .send_read(&q, ReadFrom::Leader, |epoch| {
+                pb::call::Kind::Traverse(with_epoch(&request, epoch, |r| &mut r.target))
             })
             .await?;
         let rows = reply.rows.into_iter().map(|r| (r.key, r.ts, r.value)).collect();
         let page = Traversed { rows, next: (!reply.finished).then_some(reply.cursor) };
-        let mut page = if newest { Box::pin(apart(table, index, page)).await? } else { page };
+        let mut page =
+            if newest { Box::pin(split_ambiguous_keys(table, index, page)).await? } else { page };
         if let Some(filter) = client_filter {
             page.rows.retain(|(_, _, value)| filter.passes(value));
         }
         Ok(page)
     }
 
-    async fn ask<R: Answer>(
+    async fn send_read<R: Answer>(
         &self,
-        q: &Question<'_>,
+        q: &ReadTarget<'_>,
         from: ReadFrom,
         request: impl Fn(u64) -> pb::call::Kind + Send + Sync,
     ) -> Result<R, Refusal> {
-        self.ask_for(q, from, Duration::ZERO, request).await
+        self.send_read_with_wait(q, from, Duration::ZERO, request).await
     }
 
     /// Like [`ask`](Self::ask), for a request that the tablet may hold for up to `wait`.
-    pub(super) async fn ask_for<R: Answer>(
+    pub(super) async fn send_read_with_wait<R: Answer>(
         &self,
-        q: &Question<'_>,
+        q: &ReadTarget<'_>,
         from: ReadFrom,
         wait: Duration,
         request: impl Fn(u64) -> pb::call::Kind + Send + Sync,
     ) -> Result<R, Refusal> {
-        let (link, kind) = self.answer(q, from, wait, &request).await?;
-        R::take(kind).ok_or_else(|| something_else(link.endpoint()))
+        let (link, kind) = self.read_with_retries(q, from, wait, &request).await?;
+        R::take(kind).ok_or_else(|| unexpected_reply(link.endpoint()))
     }
 
     /// Retries a read until it has a definite outcome. Returns the reply and the link that it came from.
-    fn answer<'a>(
+    fn read_with_retries<'a>(
         &'a self,
-        q: &'a Question<'_>,
+        q: &'a ReadTarget<'_>,
         from: ReadFrom,
         wait: Duration,
         request: &'a (dyn Fn(u64) -> pb::call::Kind + Send + Sync),
@@ -423,32 +429,33 @@ impl Client {
             // Long polls are exempt from the in-flight budget, because they would starve other requests.
             let _permit = match wait {
                 Duration::ZERO => {
-                    let permit = self.0.driver.room(q.size, deadline).await;
+                    let permit = self.0.driver.reserve_in_flight(q.size, deadline).await;
                     Some(permit.ok_or_else(|| Refusal::from(Code::Busy))?)
                 }
                 _ => None,
             };
             let mut attempts = Attempts::new(&self.0, q.table, q.pid, deadline + wait);
-            attempts.wait_for(wait);
+            attempts.extend_timeout(wait);
             for tries in 0.. {
                 let target = match from {
-                    ReadFrom::Any | ReadFrom::After(_) => attempts.replica(tries),
+                    ReadFrom::Any | ReadFrom::After(_) => attempts.next_replica(tries),
                     ReadFrom::Leader => attempts.target(),
                 };
                 let should_retry = match target {
-                    None => attempts.nobody().await,
+                    None => attempts.on_no_target().await,
                     Some((link, epoch)) => {
-                        match attempts.ask(&link, request(epoch), q.size).await {
-                            Err(lost) => attempts.lost(&lost).await,
+                        match attempts.attempt(&link, request(epoch), q.size).await {
+                            Err(lost) => attempts.on_no_response(&lost).await,
                             Ok(kind) => match common(&kind) {
-                                None => return Err(something_else(link.endpoint())),
+                                None => return Err(unexpected_reply(link.endpoint())),
                                 Some((Ok(()), ..)) => return Ok((link, kind)),
                                 Some((Err(refusal), leader, epoch)) => {
-                                    let advice = attempts.advice(refusal.code, Some(q.index));
-                                    if advice.await == Advice::Final {
+                                    let advice =
+                                        attempts.retry_action_for(refusal.code, Some(q.index));
+                                    if advice.await == RetryAction::Fail {
                                         return Err(refusal);
                                     }
-                                    attempts.refused(refusal, leader, epoch).await
+                                    attempts.on_rejection(refusal, leader, epoch).await
                                 }
                             },
                         }
@@ -458,33 +465,33 @@ impl Client {
                     break;
                 }
             }
-            Err(attempts.over())
+            Err(attempts.into_error())
         })
     }
 }
 
-pub(super) fn something_else(endpoint: &str) -> Refusal {
+pub(super) fn unexpected_reply(endpoint: &str) -> Refusal {
     Refusal::new(Code::Malformed, format!("{endpoint} sent an unexpected reply"))
 }
 
-impl Question<'_> {
+impl ReadTarget<'_> {
     pub(super) fn target(&self) -> pb::Target {
         pb::Target { tid: self.table.tid(), pid: self.pid, epoch: 0 }
     }
 }
 
-pub(super) fn question<'a>(table: &'a TableHandle, index: u32, key: &[u8]) -> Question<'a> {
-    Question { table, pid: table.partition_of(key), index, size: key.len() }
+pub(super) fn read_target<'a>(table: &'a TableHandle, index: u32, key: &[u8]) -> ReadTarget<'a> {
+    ReadTarget { table, pid: table.partition_of(key), index, size: key.len() }
 }
 
 pub(super) fn get_request(
-    q: &Question,
+    q: &ReadTarget,
     index: u32,
     key: &[u8],
     get: Get,
     from: ReadFrom,
 ) -> pb::GetRequest {
-    let (from, at_least, at_least_uncleans) = from.asked();
+    let (from, at_least, at_least_uncleans) = from.to_request_fields();
     let key = Bytes::copy_from_slice(key);
     pb::GetRequest {
         target: Some(q.target()),
@@ -501,16 +508,16 @@ pub(super) fn get_request(
 }
 
 pub(super) fn scan_request(
-    q: &Question,
+    q: &ReadTarget,
     index: u32,
     key: &[u8],
     range: Range,
-    options: Way<'_>,
+    options: ScanOptions<'_>,
     from: ReadFrom,
 ) -> pb::ScanRequest {
     let Range { st, et, limit, at_least: min_rows, skip, distinct } = range;
     let key = Bytes::copy_from_slice(key);
-    let (from, at_least, at_least_uncleans) = from.asked();
+    let (from, at_least, at_least_uncleans) = from.to_request_fields();
     pb::ScanRequest {
         target: Some(q.target()),
         key,
@@ -532,12 +539,12 @@ pub(super) fn scan_request(
 
 /// Returns an aggregate request in which only the replica selection is set.
 pub(super) fn aggregate_request(from: ReadFrom) -> pb::AggregateRequest {
-    let (from, at_least, at_least_uncleans) = from.asked();
+    let (from, at_least, at_least_uncleans) = from.to_request_fields();
     pb::AggregateRequest { from, at_least, at_least_uncleans, ..Default::default() }
 }
 
 /// Returns a copy of the request with the route's epoch, for one attempt.
-pub(super) fn aimed<R: Clone>(
+pub(super) fn with_epoch<R: Clone>(
     request: &R,
     epoch: u64,
     target: impl Fn(&mut R) -> &mut Option<pb::Target>,
@@ -549,7 +556,9 @@ pub(super) fn aimed<R: Clone>(
     request
 }
 
-pub(super) fn found(reply: Result<pb::GetReply, Refusal>) -> Result<Option<(u64, Bytes)>, Refusal> {
+pub(super) fn into_get_result(
+    reply: Result<pb::GetReply, Refusal>,
+) -> Result<Option<(u64, Bytes)>, Refusal> {
     match reply {
         Ok(reply) => Ok(Some((reply.ts, reply.value))),
         Err(e) if e.code == Code::KeyNotFound => Ok(None),
@@ -557,7 +566,7 @@ pub(super) fn found(reply: Result<pb::GetReply, Refusal>) -> Result<Option<(u64,
     }
 }
 
-pub(super) fn scanned(reply: Result<pb::ScanReply, Refusal>) -> Result<Scanned, Refusal> {
+pub(super) fn into_scan_result(reply: Result<pb::ScanReply, Refusal>) -> Result<Scanned, Refusal> {
     match reply {
         Ok(reply) => {
             let rows = reply.rows.into_iter().map(|r| (r.ts, r.value)).collect();

@@ -21,13 +21,13 @@ use stela_types::level::Level;
 use stela_types::schema::Table;
 
 /// How long a refresh is retried.
-const REFRESH: Duration = Duration::from_secs(3);
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The minimum interval between refreshes during an index backfill.
-const WHILE_FILLING: Duration = Duration::from_secs(2);
+const BACKFILL_REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The minimum interval between refreshes that the application triggers.
-const PAUSE: Duration = Duration::from_millis(100);
+const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The last known route of one partition.
 #[derive(Clone, Default)]
@@ -38,7 +38,7 @@ pub(super) struct Route {
     pub(super) replicas: Vec<Arc<Link>>,
     /// The nameservers' explanation of why there is no leader and what an operator can do. Empty unless the problem has
     /// persisted.
-    pub(super) waits: String,
+    pub(super) leaderless_reason: String,
 }
 
 /// The routes of a table's partitions.
@@ -50,12 +50,12 @@ pub(super) struct Routes {
     /// The newest definition that was received.
     definition: Mutex<Arc<Table>>,
     /// The time of the last refresh.
-    asked: Mutex<Instant>,
+    last_refresh: Mutex<Instant>,
     /// The start time of the last successful foreground refresh. The lock lets one caller refresh for all that are
     /// waiting.
-    answered: tokio::sync::Mutex<Option<Instant>>,
+    last_success: tokio::sync::Mutex<Option<Instant>>,
     /// The error of the last refresh: the table was dropped, or no nameserver answered.
-    trouble: Mutex<Option<Refusal>>,
+    refresh_error: Mutex<Option<Refusal>>,
     /// A lower bound on the cluster's format level.
     level: Mutex<Level>,
     refreshing: AtomicBool,
@@ -70,9 +70,9 @@ impl Routes {
             tid: table.tid.0,
             routes: Mutex::new(vec![Arc::default(); table.partition_num as usize]),
             definition: Mutex::new(Arc::new(table.clone())),
-            asked: Mutex::new(Instant::now()),
-            answered: tokio::sync::Mutex::default(),
-            trouble: Mutex::new(None),
+            last_refresh: Mutex::new(Instant::now()),
+            last_success: tokio::sync::Mutex::default(),
+            refresh_error: Mutex::new(None),
             // Tables have a creation time from format level 3 on.
             level: Mutex::new(if table.created > 0 { Level(3) } else { Level::FIRST }),
             refreshing: AtomicBool::new(false),
@@ -87,7 +87,7 @@ impl Routes {
         *self.level.lock()
     }
 
-    pub(super) fn of(&self, pid: u32) -> Arc<Route> {
+    pub(super) fn route(&self, pid: u32) -> Arc<Route> {
         self.routes.lock().get(pid as usize).cloned().unwrap_or_default()
     }
 
@@ -97,15 +97,15 @@ impl Routes {
     }
 
     /// Starts a rate-limited refresh during an index backfill, to detect when the backfill completes.
-    pub(super) fn watch_filling(self: &Arc<Self>, shared: &Arc<Shared>) {
-        if self.asked.lock().elapsed() > WHILE_FILLING {
+    pub(super) fn poll_backfill(self: &Arc<Self>, shared: &Arc<Shared>) {
+        if self.last_refresh.lock().elapsed() > BACKFILL_REFRESH_INTERVAL {
             self.refresh(shared);
         }
     }
 
     /// Returns the error of the last background refresh.
-    pub(super) fn trouble(&self) -> Option<Refusal> {
-        self.trouble.lock().clone()
+    pub(super) fn last_refresh_error(&self) -> Option<Refusal> {
+        self.refresh_error.lock().clone()
     }
 
     /// Subscribes to future route changes.
@@ -132,7 +132,7 @@ impl Routes {
                 row.epoch > route.epoch || leader.as_ref().is_some_and(|l| !same(l, &route.leader));
             route.replicas = row.replicas.iter().map(|r| driver.link(&r.endpoint)).collect();
             route.epoch = row.epoch;
-            route.waits.clone_from(&row.waits);
+            route.leaderless_reason.clone_from(&row.waits);
             route.leader = leader.or(route.leader.take());
         }
         drop(routes);
@@ -142,7 +142,13 @@ impl Routes {
     }
 
     /// Updates a route from the leader hint in a tablet's error. Returns whether the route changed.
-    pub(super) fn hint(&self, driver: &Driver, pid: u32, leader: &str, epoch: u64) -> bool {
+    pub(super) fn apply_leader_hint(
+        &self,
+        driver: &Driver,
+        pid: u32,
+        leader: &str,
+        epoch: u64,
+    ) -> bool {
         let mut routes = self.routes.lock();
         let Some(route) = routes.get_mut(pid as usize).map(Arc::make_mut) else { return false };
         if epoch < route.epoch {
@@ -166,10 +172,10 @@ impl Routes {
         if self.refreshing.swap(true, Ordering::AcqRel) {
             return;
         }
-        *self.asked.lock() = Instant::now();
+        *self.last_refresh.lock() = Instant::now();
         let (this, shared) = (self.clone(), shared.clone());
         shared.driver.clone().handle().spawn(async move {
-            let done = Done(&this.refreshing);
+            let done = RefreshGuard(&this.refreshing);
             let result = this.fetch(&shared).await;
             match &result {
                 Ok(partitions) => this.update(&shared.driver, partitions),
@@ -177,21 +183,21 @@ impl Routes {
                 Err(e) if e.code == Code::TableNotFound => this.changed.send_modify(|n| *n += 1),
                 Err(_) => {}
             }
-            *this.trouble.lock() = result.err();
+            *this.refresh_error.lock() = result.err();
             drop(done);
         });
     }
 
     /// Refreshes from the nameservers and waits for the result. Calls are rate-limited, so that application errors do
     /// not flood the nameservers.
-    pub(super) async fn ask(&self, shared: &Shared) -> Result<(), Refusal> {
+    pub(super) async fn refresh_now(&self, shared: &Shared) -> Result<(), Refusal> {
         let called = Instant::now();
-        let mut answered = self.answered.lock().await;
+        let mut answered = self.last_success.lock().await;
         if answered.is_some_and(|started| started > called) {
             return Ok(());
         }
-        let since = std::mem::replace(&mut *self.asked.lock(), Instant::now()).elapsed();
-        if let Some(pause) = PAUSE.checked_sub(since) {
+        let since = std::mem::replace(&mut *self.last_refresh.lock(), Instant::now()).elapsed();
+        if let Some(pause) = MIN_REFRESH_INTERVAL.checked_sub(since) {
             shared.driver.sleep(pause).await;
         }
         let started = Instant::now();
@@ -201,7 +207,7 @@ impl Routes {
         Ok(())
     }
 
-    fn learn(&self, table: Table) {
+    fn update_definition(&self, table: Table) {
         let mut definition = self.definition.lock();
         let newer = table.version() > definition.version();
         if table.version() >= definition.version() && **definition != table {
@@ -220,9 +226,9 @@ impl Routes {
             all_databases: false,
             ..Default::default()
         };
-        let deadline = Instant::now() + REFRESH;
+        let deadline = Instant::now() + REFRESH_TIMEOUT;
         let reply: pb::ShowTableReply =
-            shared.nameservers.ask(false, deadline, "show_table", &request).await?;
+            shared.nameservers.send_request(false, deadline, "show_table", &request).await?;
         shared.driver.learn_cluster_id(&reply.cluster_id);
         if Level(reply.level) > self.level() {
             *self.level.lock() = Level(reply.level);
@@ -231,7 +237,7 @@ impl Routes {
         match reply.tables.into_iter().find(ours) {
             Some(row) => {
                 if let Some(Ok(table)) = row.table.as_ref().map(Table::try_from) {
-                    self.learn(table);
+                    self.update_definition(table);
                 }
                 Ok(row.partitions)
             }
@@ -244,9 +250,9 @@ impl Routes {
 }
 
 /// Clears the `refreshing` flag even if the task is dropped.
-struct Done<'a>(&'a AtomicBool);
+struct RefreshGuard<'a>(&'a AtomicBool);
 
-impl Drop for Done<'_> {
+impl Drop for RefreshGuard<'_> {
     fn drop(&mut self) {
         self.0.store(false, Ordering::Release);
     }

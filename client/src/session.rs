@@ -3,8 +3,8 @@
 //! Invariants:
 //! * Sequence numbers start at 1, and no second request is sent until the first is acknowledged. The partition
 //!   therefore knows the session before it sees a higher number, in whatever order retries arrive.
-//! * The highest number in use is less than [`WINDOW`] above the lowest in-flight one, because the partition remembers
-//!   only the last [`WINDOW`] numbers of a session. A request waits until a number is available.
+//! * The highest number in use is less than [`DEDUP_WINDOW`] above the lowest in-flight one, because the partition remembers
+//!   only the last [`DEDUP_WINDOW`] numbers of a session. A request waits until a number is available.
 //! * A number belongs to one request, whose retries are identical. A session is abandoned if its first request was not
 //!   acknowledged or if the partition has forgotten it.
 
@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 /// How many numbers of one session a partition remembers.
-pub(super) const WINDOW: u64 = 64;
+pub(super) const DEDUP_WINDOW: u64 = 64;
 
 /// The request ids of one client in one partition.
 pub(super) struct Session {
@@ -25,28 +25,33 @@ pub(super) struct Session {
 struct State {
     id: u64,
     next: u64,
-    known: bool,
-    open: BTreeSet<u64>,
+    established: bool,
+    in_flight: BTreeSet<u64>,
 }
 
 impl State {
     fn new() -> Self {
         // 0 is "no request id" on the wire.
-        Self { id: rand::random_range(1..=u64::MAX), next: 1, known: false, open: BTreeSet::new() }
+        Self {
+            id: rand::random_range(1..=u64::MAX),
+            next: 1,
+            established: false,
+            in_flight: BTreeSet::new(),
+        }
     }
 
-    fn room(&self) -> u64 {
-        match self.open.first() {
-            _ if !self.known => u64::from(self.next == 1),
-            Some(lowest) => (lowest + WINDOW).saturating_sub(self.next),
-            None => WINDOW,
+    fn available_slots(&self) -> u64 {
+        match self.in_flight.first() {
+            _ if !self.established => u64::from(self.next == 1),
+            Some(lowest) => (lowest + DEDUP_WINDOW).saturating_sub(self.next),
+            None => DEDUP_WINDOW,
         }
     }
 }
 
 /// One request id. Dropping it releases the number.
 pub(super) struct Slot<'a> {
-    of: &'a Session,
+    owner: &'a Session,
     /// The session id.
     pub(super) session: u64,
     /// The sequence number within the session.
@@ -60,14 +65,14 @@ impl Session {
     }
 
     /// Waits for a free slot in the window and returns the next request id.
-    pub(super) async fn begin(&self) -> Slot<'_> {
+    pub(super) async fn acquire_slot(&self) -> Slot<'_> {
         loop {
-            if let Some(slot) = self.try_begin() {
+            if let Some(slot) = self.try_acquire_slot() {
                 return slot;
             }
             let mut freed = std::pin::pin!(self.freed.notified());
             freed.as_mut().enable();
-            if let Some(slot) = self.try_begin() {
+            if let Some(slot) = self.try_acquire_slot() {
                 return slot;
             }
             freed.await;
@@ -75,51 +80,51 @@ impl Session {
     }
 
     /// Returns the next request id, or `None` if the window is full.
-    pub(super) fn try_begin(&self) -> Option<Slot<'_>> {
+    pub(super) fn try_acquire_slot(&self) -> Option<Slot<'_>> {
         let mut state = self.state.lock();
-        if state.room() == 0 {
+        if state.available_slots() == 0 {
             return None;
         }
         let seq = state.next;
         state.next += 1;
-        state.open.insert(seq);
-        Some(Slot { of: self, session: state.id, seq, acknowledged: false })
+        state.in_flight.insert(seq);
+        Some(Slot { owner: self, session: state.id, seq, acknowledged: false })
     }
 }
 
 impl Slot<'_> {
     /// Records that the partition has acknowledged the request, and therefore knows the session.
-    pub(super) fn acknowledged(&mut self) {
+    pub(super) fn mark_acknowledged(&mut self) {
         self.acknowledged = true;
     }
 
     /// Starts a new session because the partition has forgotten this one. Requests that still use the old session get
     /// the same error.
-    pub(super) fn forgotten(&self) {
-        let mut state = self.of.state.lock();
+    pub(super) fn abandon_session(&self) {
+        let mut state = self.owner.state.lock();
         if state.id == self.session {
             *state = State::new();
         }
         drop(state);
-        self.of.freed.notify_one();
+        self.owner.freed.notify_one();
     }
 }
 
 impl Drop for Slot<'_> {
     fn drop(&mut self) {
-        let mut state = self.of.state.lock();
-        let before = state.room();
+        let mut state = self.owner.state.lock();
+        let before = state.available_slots();
         if state.id == self.session {
-            state.open.remove(&self.seq);
+            state.in_flight.remove(&self.seq);
             if self.acknowledged {
-                state.known = true;
-            } else if !state.known {
+                state.established = true;
+            } else if !state.established {
                 *state = State::new();
             }
         }
-        let freed = state.room().saturating_sub(before);
+        let freed = state.available_slots().saturating_sub(before);
         drop(state);
-        (0..freed).for_each(|_| self.of.freed.notify_one());
+        (0..freed).for_each(|_| self.owner.freed.notify_one());
     }
 }
 
@@ -131,51 +136,53 @@ mod tests {
 
     fn known() -> Session {
         let session = Session::new();
-        session.try_begin().unwrap().acknowledged();
+        session.try_acquire_slot().unwrap().mark_acknowledged();
         session
     }
 
     #[test]
-    fn the_first_request_of_a_session_is_alone() {
+    fn first_request_of_a_session_blocks_later_ones() {
         let session = Session::new();
-        let mut first = session.try_begin().unwrap();
+        let mut first = session.try_acquire_slot().unwrap();
         assert_eq!(first.seq, 1);
-        assert!(session.begin().now_or_never().is_none());
-        first.acknowledged();
+        assert!(session.acquire_slot().now_or_never().is_none());
+        first.mark_acknowledged();
         let id = first.session;
         drop(first);
-        let (a, b) = (session.try_begin().unwrap(), session.try_begin().unwrap());
+        let (a, b) = (session.try_acquire_slot().unwrap(), session.try_acquire_slot().unwrap());
         assert_eq!((a.session, a.seq, b.session, b.seq), (id, 2, id, 3));
     }
 
     #[test]
     fn a_session_whose_first_request_failed_is_not_used_again() {
         let session = Session::new();
-        let first = session.try_begin().unwrap().session;
-        let second = session.try_begin().unwrap();
+        let first = session.try_acquire_slot().unwrap().session;
+        let second = session.try_acquire_slot().unwrap();
         assert_ne!(second.session, first);
         assert_eq!(second.seq, 1);
     }
 
     #[test]
-    fn the_window_is_kept_by_span_and_not_by_number() {
+    fn window_limits_the_span_of_sequence_numbers() {
         let session = known();
-        let mut open: Vec<Slot> = (0..WINDOW).map(|_| session.try_begin().unwrap()).collect();
-        assert!(session.try_begin().is_none());
+        let mut open: Vec<Slot> =
+            (0..DEDUP_WINDOW).map(|_| session.try_acquire_slot().unwrap()).collect();
+        assert!(session.try_acquire_slot().is_none());
         // 63 of them are answered, but the lowest is not: the next number would push it out of the window.
         let lowest = open.remove(0);
         drop(open);
-        assert!(session.try_begin().is_none());
+        assert!(session.try_acquire_slot().is_none());
         drop(lowest);
-        assert_eq!(session.try_begin().unwrap().seq, WINDOW + 2);
+        assert_eq!(session.try_acquire_slot().unwrap().seq, DEDUP_WINDOW + 2);
     }
 
     #[tokio::test]
-    async fn everyone_who_waits_gets_in() {
+    async fn every_waiter_gets_a_slot() {
         let session = known();
-        let open: Vec<Slot> = (0..WINDOW).map(|_| session.try_begin().unwrap()).collect();
+        let open: Vec<Slot> =
+            (0..DEDUP_WINDOW).map(|_| session.try_acquire_slot().unwrap()).collect();
         let waiting = futures::future::join_all((0..500).map(|_| async {
-            let slot = session.begin().await;
+            let slot = session.acquire_slot().await;
             tokio::task::yield_now().await;
             slot.seq
         }));
@@ -191,16 +198,16 @@ mod tests {
     #[test]
     fn a_forgotten_session_is_replaced_once() {
         let session = known();
-        let (a, b) = (session.try_begin().unwrap(), session.try_begin().unwrap());
-        a.forgotten();
-        let new = session.try_begin().unwrap().session;
+        let (a, b) = (session.try_acquire_slot().unwrap(), session.try_acquire_slot().unwrap());
+        a.abandon_session();
+        let new = session.try_acquire_slot().unwrap().session;
         assert_ne!(new, a.session);
-        let mut first = session.try_begin().unwrap();
+        let mut first = session.try_acquire_slot().unwrap();
         let id = first.session;
-        b.forgotten();
-        first.acknowledged();
+        b.abandon_session();
+        first.mark_acknowledged();
         drop(first);
         drop((a, b));
-        assert_eq!(session.try_begin().unwrap().session, id);
+        assert_eq!(session.try_acquire_slot().unwrap().session, id);
     }
 }

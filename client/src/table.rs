@@ -9,7 +9,7 @@ use tokio::sync::Mutex;
 
 use super::routing::Routes;
 use super::session::Session;
-use super::versions::Versions;
+use super::versions::SchemaHistory;
 use super::{Client, Shared};
 use stela_types::code::Refusal;
 use stela_types::route::partition_of;
@@ -46,24 +46,31 @@ impl Row {
 pub struct TableHandle {
     /// The client that opened the table, without its table cache, which would create a reference cycle.
     pub(super) client: Client,
-    schema: Versions,
+    schema: SchemaHistory,
     table: table::Table,
     pub(super) routes: Arc<Routes>,
     pub(super) sessions: Vec<Session>,
     /// When a refresh last failed to find the extra columns of a row.
-    not_refreshed: Mutex<Option<Instant>>,
+    last_failed_refresh: Mutex<Option<Instant>>,
 }
 
 /// How long rows are read without their unknown columns before the schema refresh is retried.
-const PAUSE: Duration = Duration::from_secs(5);
+const SCHEMA_REFRESH_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 impl TableHandle {
     pub(super) fn new(shared: Arc<Shared>, schema: Table, routes: Routes) -> Self {
         let client = Client(shared, Arc::default());
         let sessions = (0..schema.partition_num).map(|_| Session::new()).collect();
-        let (table, schema) = ((&schema).into(), Versions::new(schema));
+        let (table, schema) = ((&schema).into(), SchemaHistory::new(schema));
         let not_refreshed = Mutex::default();
-        Self { client, table, schema, routes: Arc::new(routes), sessions, not_refreshed }
+        Self {
+            client,
+            table,
+            schema,
+            routes: Arc::new(routes),
+            sessions,
+            last_failed_refresh: not_refreshed,
+        }
     }
 
     /// Returns the definition that the table had when it was opened, with only the fields of the first release.
@@ -85,12 +92,12 @@ impl TableHandle {
     /// # Errors
     /// Fails if the table was dropped or no nameserver responds.
     pub async fn refresh(&self) -> Result<bool, Refusal> {
-        self.routes.ask(&self.client.0).await?;
+        self.routes.refresh_now(&self.client.0).await?;
         Ok(self.schema.add(&self.routes.definition()))
     }
 
     /// Refreshes the schema if any of these rows has more columns than are known.
-    pub(super) async fn keep_up(&self, rows: impl IntoIterator<Item = &Bytes>) {
+    pub(super) async fn refresh_if_wider(&self, rows: impl IntoIterator<Item = &Bytes>) {
         let known = || self.schema().columns.len();
         let max_columns = match known() {
             0 => None,
@@ -100,8 +107,10 @@ impl TableHandle {
             return;
         };
         // Many concurrent reads may see such rows, so the lock lets only one of them refresh.
-        let mut failed = self.not_refreshed.lock().await;
-        if max_columns <= known() || failed.is_some_and(|at: Instant| at.elapsed() < PAUSE) {
+        let mut failed = self.last_failed_refresh.lock().await;
+        if max_columns <= known()
+            || failed.is_some_and(|at: Instant| at.elapsed() < SCHEMA_REFRESH_RETRY_DELAY)
+        {
             return;
         }
         // If the refresh fails, only the known columns are read.
@@ -136,13 +145,13 @@ impl TableHandle {
     /// Returns the endpoint (`host:port`) of the last known leader of a partition.
     #[must_use]
     pub fn leader(&self, pid: u32) -> Option<String> {
-        self.routes.of(pid).leader.as_ref().map(|l| l.endpoint().to_owned())
+        self.routes.route(pid).leader.as_ref().map(|l| l.endpoint().to_owned())
     }
 
     /// Returns the endpoints (`host:port`) of the last known replicas of a partition.
     #[must_use]
     pub fn replicas(&self, pid: u32) -> Vec<String> {
-        self.routes.of(pid).replicas.iter().map(|l| l.endpoint().to_owned()).collect()
+        self.routes.route(pid).replicas.iter().map(|l| l.endpoint().to_owned()).collect()
     }
 
     /// Builds a row of a table with a schema from one value per column. `time`, in ms since 1970, applies to the
@@ -173,7 +182,11 @@ impl TableHandle {
     ///
     /// # Errors
     /// Fails if the bytes of a row do not match the columns of the table.
-    pub(super) fn complete(&self, newest: &Table, rows: &mut [Row]) -> Result<(), RowError> {
+    pub(super) fn add_new_index_keys(
+        &self,
+        newest: &Table,
+        rows: &mut [Row],
+    ) -> Result<(), RowError> {
         let added: Vec<_> = added_since(newest, self.schema.first().version()).collect();
         for row in rows.iter_mut().filter(|_| !added.is_empty()) {
             let values = row::decode(&newest.columns, &row.value)?;
@@ -185,7 +198,7 @@ impl TableHandle {
     }
 
     /// Returns the time of a row in the index of its first key.
-    pub(super) fn time_in_first(&self, row: &Row) -> u64 {
+    pub(super) fn time_in_first_index(&self, row: &Row) -> u64 {
         let definition = self.routes.definition();
         let index = row.dimensions.first().and_then(|(at, _)| definition.indexes.get(*at as usize));
         let own = index.filter(|index| index.ts.is_some()).and_then(|index| {

@@ -33,7 +33,7 @@ impl TableHandle {
                 check_for_instant(&table, index, time)?;
             }
             for key in keys {
-                let (key, _) = key.checked(&table, at)?.stored(&table, at);
+                let (key, _) = key.normalized(&table, at)?.encode_for_index(&table, at);
                 if let Some((newest, _)) =
                     self.client.get(self, at, &key, 0, ReadFrom::Leader).await?
                 {

@@ -14,11 +14,11 @@ use stela_types::code::{Code, Refusal};
 use stela_types::schema::limits;
 
 /// Tokens of new tables are packed above this number of partitions. Earlier versions know only the long form.
-const MANY: usize = 64;
+const PACK_THRESHOLD: usize = 64;
 /// All tokens are packed above this number of partitions, because the long form would not fit in a header.
-const TOO_MANY: usize = 500;
+const FORCED_PACK_THRESHOLD: usize = 500;
 /// The character that starts the packed part of a token.
-const SHORT: char = '~';
+const PACKED_MARKER: char = '~';
 
 /// A position in the sequence of rows written to a partition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -41,8 +41,13 @@ pub struct WatchToken {
 
 impl fmt::Display for WatchToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.positions.len() > if self.packed { MANY } else { TOO_MANY } {
-            return write!(f, "{}{SHORT}{}", self.tid, BASE64_URL_SAFE_NO_PAD.encode(self.pack()));
+        if self.positions.len() > if self.packed { PACK_THRESHOLD } else { FORCED_PACK_THRESHOLD } {
+            return write!(
+                f,
+                "{}{PACKED_MARKER}{}",
+                self.tid,
+                BASE64_URL_SAFE_NO_PAD.encode(self.pack())
+            );
         }
         write!(f, "{}", self.tid)?;
         for (pid, Position { offset, rows, uncleans }) in &self.positions {
@@ -57,7 +62,7 @@ impl FromStr for WatchToken {
 
     fn from_str(text: &str) -> Result<Self, Refusal> {
         let parse = || {
-            if let Some((tid, packed)) = text.split_once(SHORT) {
+            if let Some((tid, packed)) = text.split_once(PACKED_MARKER) {
                 let packed = BASE64_URL_SAFE_NO_PAD.decode(packed).ok()?;
                 let positions = unpack(&packed)?;
                 return Some(Self { tid: tid.parse().ok()?, positions, packed: true });
@@ -96,29 +101,29 @@ impl WatchToken {
             if first == 0 {
                 same += 1;
             } else {
-                write_same(&mut packed, std::mem::take(&mut same));
-                write(&mut packed, first);
+                write_run(&mut packed, std::mem::take(&mut same));
+                write_varint(&mut packed, first);
             }
             if more {
-                write(&mut packed, (pid - next).into());
-                write(&mut packed, (*rows).into());
-                write(&mut packed, (*uncleans).into());
+                write_varint(&mut packed, (pid - next).into());
+                write_varint(&mut packed, (*rows).into());
+                write_varint(&mut packed, (*uncleans).into());
             }
             (next, last) = (pid + 1, *offset);
         }
-        write_same(&mut packed, same);
+        write_run(&mut packed, same);
         packed
     }
 }
 
-fn write_same(to: &mut Vec<u8>, partitions: u128) {
+fn write_run(to: &mut Vec<u8>, partitions: u128) {
     if partitions > 0 {
         to.push(0);
-        write(to, partitions);
+        write_varint(to, partitions);
     }
 }
 
-fn write(to: &mut Vec<u8>, mut number: u128) {
+fn write_varint(to: &mut Vec<u8>, mut number: u128) {
     while number >= 0x80 {
         to.push((number & 0x7f) as u8 | 0x80);
         number >>= 7;
@@ -126,7 +131,7 @@ fn write(to: &mut Vec<u8>, mut number: u128) {
     to.push(number as u8);
 }
 
-fn read(from: &mut &[u8]) -> Option<u128> {
+fn read_varint(from: &mut &[u8]) -> Option<u128> {
     let mut number = 0;
     for shift in (0..70).step_by(7) {
         let (byte, rest) = from.split_first()?;
@@ -142,17 +147,17 @@ fn read(from: &mut &[u8]) -> Option<u128> {
 fn unpack(mut packed: &[u8]) -> Option<BTreeMap<u32, Position>> {
     let (mut positions, mut next, mut last) = (BTreeMap::new(), 0u32, 0u64);
     while !packed.is_empty() {
-        let first = read(&mut packed)?;
+        let first = read_varint(&mut packed)?;
         let change = first >> 1;
         let change = (change >> 1).cast_signed() ^ -(change & 1).cast_signed();
         let offset = last.wrapping_add(i64::try_from(change).ok()?.cast_unsigned());
         let (mut pid, mut position) = (next, Position { offset, ..Position::default() });
         if first & 1 == 1 {
-            let mut number = || u64::try_from(read(&mut packed)?).ok();
+            let mut number = || u64::try_from(read_varint(&mut packed)?).ok();
             pid = next.checked_add(u32::try_from(number()?).ok()?)?;
             (position.rows, position.uncleans) = (number()?, number()?);
         }
-        let count = if first == 0 { u32::try_from(read(&mut packed)?).ok()? } else { 1 };
+        let count = if first == 0 { u32::try_from(read_varint(&mut packed)?).ok()? } else { 1 };
         if count as usize > limits::PARTITIONS as usize - positions.len() {
             return None;
         }
@@ -191,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn partitions_without_new_rows_take_no_room() {
+    fn partitions_with_equal_offsets_are_run_length_encoded() {
         let position =
             |pid| (pid, Position { offset: 1 + u64::from(pid % 20 == 7), ..Position::default() });
         let token =
@@ -203,7 +208,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_token_is_read_again(
+        fn every_token_round_trips(
             places in prop_oneof![
                 prop::collection::btree_map(any::<u32>(), any::<(u64, u8, u8)>(), 1..200),
                 prop::collection::btree_map(0..220u32, (0..2u64, 0..1u8, 0..1u8), 1..200),
@@ -213,7 +218,7 @@ mod tests {
                 (pid.min(u32::MAX - 1), Position { offset, rows: rows.into(), uncleans: uncleans.into() })
             };
             let positions = places.into_iter().map(position).collect::<BTreeMap<_, _>>();
-            let packed = positions.len() > MANY;
+            let packed = positions.len() > PACK_THRESHOLD;
             let token = WatchToken { tid: 1, positions, packed };
             prop_assert_eq!(token.to_string().parse::<WatchToken>().unwrap(), token);
         }

@@ -7,30 +7,30 @@ use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::{Request, Status};
 
-use super::link::MESSAGE;
+use super::link::MAX_MESSAGE_BYTES;
 use super::secure::Channel;
 
 /// Calls a method of the nameserver service by its Rust name, such as `show_tablet`.
 pub(super) async fn call(channel: Channel, name: &str, request: Bytes) -> Result<Bytes, Status> {
-    let path = format!("/{SERVICE_NAME}/{}", in_protocol(name));
+    let path = format!("/{SERVICE_NAME}/{}", grpc_method_name(name));
     let path = PathAndQuery::try_from(path).map_err(|e| Status::invalid_argument(e.to_string()))?;
-    let mut client = Grpc::new(channel).max_decoding_message_size(MESSAGE);
+    let mut client = Grpc::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
     let ready = client.ready().await;
     ready.map_err(|e| Status::unknown(format!("Service was not ready: {e}")))?;
-    Ok(client.unary(Request::new(request), path, Encoded).await?.into_inner())
+    Ok(client.unary(Request::new(request), path, PassthroughCodec).await?.into_inner())
 }
 
 /// Converts a Rust method name to its gRPC name, such as `ShowTablet` for `show_tablet`.
-fn in_protocol(name: &str) -> String {
+fn grpc_method_name(name: &str) -> String {
     let word = |word: &str| word[..1].to_uppercase() + &word[1..];
     name.split('_').map(word).collect()
 }
 
 /// A codec that passes encoded messages through unchanged.
 #[derive(Clone, Copy, Default)]
-struct Encoded;
+struct PassthroughCodec;
 
-impl Codec for Encoded {
+impl Codec for PassthroughCodec {
     type Encode = Bytes;
     type Decode = Bytes;
     type Encoder = Self;
@@ -45,7 +45,7 @@ impl Codec for Encoded {
     }
 }
 
-impl Encoder for Encoded {
+impl Encoder for PassthroughCodec {
     type Item = Bytes;
     type Error = Status;
 
@@ -55,7 +55,7 @@ impl Encoder for Encoded {
     }
 }
 
-impl Decoder for Encoded {
+impl Decoder for PassthroughCodec {
     type Item = Bytes;
     type Error = Status;
 

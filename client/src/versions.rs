@@ -5,12 +5,12 @@ use std::sync::OnceLock;
 use stela_types::schema::Table;
 
 /// A linked list of a table definition and its successors.
-pub(super) struct Versions {
+pub(super) struct SchemaHistory {
     table: Table,
-    next: OnceLock<Box<Versions>>,
+    next: OnceLock<Box<SchemaHistory>>,
 }
 
-impl Versions {
+impl SchemaHistory {
     pub(super) fn new(table: Table) -> Self {
         Self { table, next: OnceLock::new() }
     }
@@ -63,7 +63,7 @@ mod tests {
         let column =
             |name: &str| Column { name: name.into(), kind: ColumnType::Int, not_null: false };
         let mut table = Table { columns: vec![column("a")], ..Table::new("t", 1, 1) };
-        let versions = Versions::new(table.clone());
+        let versions = SchemaHistory::new(table.clone());
         let first = versions.newest();
         assert!(!versions.add(&table));
         table.columns.push(column("b"));

@@ -22,20 +22,20 @@ use stela_proto::tablet as pb;
 use stela_query::RowFilter;
 use stela_types::code::{Code, Refusal};
 
-use super::attempts::{Advice, advice};
+use super::attempts::{RetryAction, retry_action};
 use super::fields;
-use super::key::Only;
-use super::read::{Question, ReadFrom, aimed};
+use super::key::ExactKeyMatcher;
+use super::read::{ReadFrom, ReadTarget, with_epoch};
 use super::requests::Sending;
 use super::token::Position;
 pub use super::token::WatchToken;
 use super::{GivenKey, Key, TableHandle};
 
 /// How long a tablet waits for new rows before it returns an empty reply.
-const WAIT: Duration = Duration::from_secs(5);
+const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// For each ambiguous encoded key, the matchers that select the watched rows.
-type Meant = HashMap<Bytes, Vec<Option<Only>>>;
+type KeyMatchers = HashMap<Bytes, Vec<Option<ExactKeyMatcher>>>;
 
 /// A new row, and the token that resumes the watch after it.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -55,7 +55,7 @@ pub struct WatchRows<'a, T> {
     index: Option<String>,
     conditions: Vec<String>,
     after: Option<WatchToken>,
-    of: PhantomData<fn() -> T>,
+    row_type: PhantomData<fn() -> T>,
 }
 
 impl<'a, T> WatchRows<'a, T> {
@@ -66,7 +66,7 @@ impl<'a, T> WatchRows<'a, T> {
             index: None,
             conditions: Vec::new(),
             after: None,
-            of: PhantomData,
+            row_type: PhantomData,
         }
     }
 
@@ -96,9 +96,10 @@ impl<'a, T> WatchRows<'a, T> {
     async fn start(self) -> Result<Watch<'a, T>, Refusal> {
         let (table, index) = (self.table, self.table.find_index(self.index.as_deref()).await?);
         let mut keys: BTreeMap<u32, Vec<Bytes>> = BTreeMap::new();
-        let (mut matchers, definition) = (Meant::new(), table.routes.definition());
+        let (mut matchers, definition) = (KeyMatchers::new(), table.routes.definition());
         for given in &self.keys {
-            let (key, only) = given.checked(&definition, index)?.stored(&definition, index);
+            let (key, only) =
+                given.normalized(&definition, index)?.encode_for_index(&definition, index);
             keys.entry(table.partition_of(&key)).or_default().push(key.clone());
             matchers.entry(key).or_default().push(only);
         }
@@ -107,9 +108,10 @@ impl<'a, T> WatchRows<'a, T> {
             keys = (0..table.schema().partition_num).map(|pid| (pid, Vec::new())).collect();
         }
         let filter = table.row_filter(&self.conditions, None).await?.map(Arc::new);
-        let partition = |(pid, keys)| Partition { table, pid, index, keys, filter: filter.clone() };
+        let partition =
+            |(pid, keys)| WatchedPartition { table, pid, index, keys, filter: filter.clone() };
         let watched = keys.into_iter().map(partition);
-        let watched: Vec<Partition<'a>> = watched.collect();
+        let watched: Vec<WatchedPartition<'a>> = watched.collect();
         let token = match self.after {
             Some(token)
                 if token.tid == table.tid()
@@ -123,7 +125,7 @@ impl<'a, T> WatchRows<'a, T> {
             }
             None => {
                 let requests = FuturesUnordered::new();
-                watched.iter().for_each(|partition| requests.push(partition.present()));
+                watched.iter().for_each(|partition| requests.push(partition.current_position()));
                 let positions = requests.try_collect().await?;
                 WatchToken { tid: table.tid(), positions, packed: false }
             }
@@ -137,12 +139,12 @@ impl<'a, T> WatchRows<'a, T> {
         }
         Ok(Watch {
             table,
-            meant: matchers,
+            matchers,
             batches,
             ready: VecDeque::new(),
             buffered_bytes: 0,
             token: Arc::new(token),
-            of: PhantomData,
+            row_type: PhantomData,
         })
     }
 }
@@ -156,7 +158,7 @@ impl<'a, T: DeserializeOwned + 'a> IntoFuture for WatchRows<'a, T> {
     }
 }
 
-struct Partition<'a> {
+struct WatchedPartition<'a> {
     table: &'a TableHandle,
     pid: u32,
     index: u32,
@@ -173,9 +175,9 @@ struct Batch {
     end: Position,
 }
 
-impl<'a> Partition<'a> {
-    async fn ask(&self, after: Option<Position>) -> Result<pb::ChangesReply, Refusal> {
-        let q = Question { table: self.table, pid: self.pid, index: self.index, size: 0 };
+impl<'a> WatchedPartition<'a> {
+    async fn fetch_changes(&self, after: Option<Position>) -> Result<pb::ChangesReply, Refusal> {
+        let q = ReadTarget { table: self.table, pid: self.pid, index: self.index, size: 0 };
         let Position { offset, uncleans, .. } = after.unwrap_or_default();
         let request = pb::ChangesRequest {
             target: Some(q.target()),
@@ -184,10 +186,14 @@ impl<'a> Partition<'a> {
             uncleans,
             keys: self.keys.clone(),
             filter: self.filter.as_deref().map(RowFilter::to_wire),
-            wait_ms: u32::try_from(WAIT.as_millis()).unwrap_or(0),
+            wait_ms: u32::try_from(LONG_POLL_TIMEOUT.as_millis()).unwrap_or(0),
         };
-        let call = |epoch| pb::call::Kind::Changes(aimed(&request, epoch, |r| &mut r.target));
-        let reply = self.table.client.ask_for(&q, ReadFrom::Leader, WAIT, call).await;
+        let call = |epoch| pb::call::Kind::Changes(with_epoch(&request, epoch, |r| &mut r.target));
+        let reply = self
+            .table
+            .client
+            .send_read_with_wait(&q, ReadFrom::Leader, LONG_POLL_TIMEOUT, call)
+            .await;
         reply.map_err(|e| match e.code {
             Code::Malformed => {
                 let text =
@@ -199,8 +205,8 @@ impl<'a> Partition<'a> {
     }
 
     /// Returns the partition's current end position, after which new rows appear.
-    async fn present(&self) -> Result<(u32, Position), Refusal> {
-        let pb::ChangesReply { offset, uncleans, .. } = self.ask(None).await?;
+    async fn current_position(&self) -> Result<(u32, Position), Refusal> {
+        let pb::ChangesReply { offset, uncleans, .. } = self.fetch_changes(None).await?;
         Ok((self.pid, Position { offset, rows: 0, uncleans }))
     }
 
@@ -209,9 +215,9 @@ impl<'a> Partition<'a> {
         let next = |state: Option<(Self, Position)>| async move {
             let (this, from) = state?;
             loop {
-                match this.ask(Some(from)).await {
+                match this.fetch_changes(Some(from)).await {
                     Ok(reply) => {
-                        this.table.keep_up(reply.rows.iter().map(|row| &row.value)).await;
+                        this.table.refresh_if_wider(reply.rows.iter().map(|row| &row.value)).await;
                         let batch = Batch::new(this.pid, from, reply);
                         if batch.end != from {
                             let end = batch.end;
@@ -219,7 +225,7 @@ impl<'a> Partition<'a> {
                         }
                     }
                     Err(e) => {
-                        let next = (!ends(e.code)).then_some((this, from));
+                        let next = (!is_fatal(e.code)).then_some((this, from));
                         return Some((Err(e), next));
                     }
                 }
@@ -231,8 +237,8 @@ impl<'a> Partition<'a> {
 
 /// Returns whether an error ends the watch. After other errors, the watch resumes once the partition has a leader
 /// again.
-fn ends(code: Code) -> bool {
-    let is_retryable = code == Code::RpcFailed || advice(code) != Advice::Final;
+fn is_fatal(code: Code) -> bool {
+    let is_retryable = code == Code::RpcFailed || retry_action(code) != RetryAction::Fail;
     code == Code::TableNotFound || !is_retryable
 }
 
@@ -266,13 +272,13 @@ impl Batch {
 /// Any other error is the stream's last item.
 pub struct Watch<'a, T> {
     table: &'a TableHandle,
-    meant: Meant,
+    matchers: KeyMatchers,
     batches: SelectAll<BoxStream<'a, Result<Batch, Refusal>>>,
     /// Rows that have been received but not yet returned.
     ready: VecDeque<(u32, Position, Option<pb::NewRow>)>,
     buffered_bytes: usize,
     token: Arc<WatchToken>,
-    of: PhantomData<fn() -> T>,
+    row_type: PhantomData<fn() -> T>,
 }
 
 impl<T: DeserializeOwned> Watch<'_, T> {
@@ -305,11 +311,13 @@ impl<T: DeserializeOwned> Stream for Watch<'_, T> {
                 Arc::make_mut(&mut this.token).positions.insert(pid, after);
                 let Some(pb::NewRow { key, ts, value, .. }) = row else { continue };
                 this.buffered_bytes -= key.len() + value.len();
-                let only = this.meant.get(&key);
-                if only.is_some_and(|only| !only.iter().flatten().any(|only| only.has(&value))) {
+                let only = this.matchers.get(&key);
+                if only
+                    .is_some_and(|only| !only.iter().flatten().any(|only| only.matches_row(&value)))
+                {
                     continue;
                 }
-                let row = fields::write(this.table.schema(), &key, ts, &value);
+                let row = fields::deserialize_row(this.table.schema(), &key, ts, &value);
                 let new = |row| NewRow { row, token: this.token.clone() };
                 return Poll::Ready(Some(row.map(new).map_err(Refusal::from)));
             }
@@ -317,7 +325,7 @@ impl<T: DeserializeOwned> Stream for Watch<'_, T> {
                 None => return Poll::Ready(None),
                 Some(Err(e)) => {
                     // Stop all partitions, because continuing without one would silently omit rows.
-                    if ends(e.code) {
+                    if is_fatal(e.code) {
                         this.batches.clear();
                     }
                     return Poll::Ready(Some(Err(e)));
@@ -342,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_text_and_comes_back() {
+    fn token_round_trips_as_a_string() {
         let positions = BTreeMap::from([(0, at(17, 0)), (7, at(u64::MAX, 3))]);
         let token = WatchToken { tid: 5, positions, packed: false };
         assert_eq!(token.to_string(), "5_0.17.0.2_7.18446744073709551615.3.2");
@@ -363,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn a_watch_goes_on_behind_the_last_row_wherever_that_was() {
+    fn watch_resumes_after_any_row() {
         let row = |offset, place, key: &'static str| pb::NewRow {
             offset,
             place,

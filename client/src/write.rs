@@ -10,7 +10,7 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use stela_proto::tablet as pb;
 
-use super::attempts::{Advice, Attempts};
+use super::attempts::{Attempts, RetryAction};
 use super::requests::Sending;
 use super::session::Slot;
 use super::table::added_since;
@@ -21,7 +21,7 @@ use stela_types::schema::{Ack, Table, limits};
 use stela_types::wire;
 
 /// The maximum number of sessions tried for one request, if the partition forgets each of them.
-const SESSIONS: u32 = 3;
+const MAX_SESSION_ATTEMPTS: u32 = 3;
 
 /// Identifies an acknowledged write in one partition. A read [`After`](super::ReadFrom::After) it sees the write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -48,31 +48,31 @@ pub struct PutOutcome {
 
 /// The options of a put.
 #[derive(Clone, Debug)]
-pub(super) struct How {
+pub(super) struct PutOptions {
     /// The replicas that must have the rows, or `None` for the table's setting.
     pub(super) ack: Option<Ack>,
-    pub(super) when: When,
+    pub(super) mode: PutMode,
     /// The idempotency key, which identifies the request even if another process retries it.
     pub(super) once: Option<String>,
     /// For a compare-and-put of a single row, the expected newest row of its first key.
     pub(super) newest: Option<Option<pb::ScanRow>>,
 }
 
-impl From<When> for How {
-    fn from(when: When) -> Self {
-        Self { ack: None, when, once: None, newest: None }
+impl From<PutMode> for PutOptions {
+    fn from(when: PutMode) -> Self {
+        Self { ack: None, mode: when, once: None, newest: None }
     }
 }
 
 /// Derives request ids from an idempotency key, so that a retry by another process uses the same ids. Each id depends
 /// on the key and on the number of earlier requests to the same partition.
 #[derive(Debug, Default)]
-pub(super) struct Once {
+pub(super) struct IdempotentIds {
     id: String,
     sent: Mutex<HashMap<u32, u64>>,
 }
 
-impl Once {
+impl IdempotentIds {
     fn next(&self, pid: u32) -> u64 {
         let mut sent = self.sent.lock();
         let sent = sent.entry(pid).or_default();
@@ -92,11 +92,11 @@ impl PutOutcome {
 }
 
 /// The part of a write that goes to one partition.
-pub(super) enum Part {
+pub(super) enum PartitionWrite {
     Rows {
         rows: Vec<pb::Row>,
         ack: pb::AckLevel,
-        when: When,
+        when: PutMode,
         /// The schema version for whose indexes the rows have keys.
         version: u32,
         /// For a compare-and-put, the expected newest row of the first key.
@@ -106,7 +106,7 @@ pub(super) enum Part {
     Delete(pb::DeleteRequest),
 }
 
-impl Part {
+impl PartitionWrite {
     /// Returns whether any row has a key in the given index.
     fn has_index(&self, index: Option<u32>) -> bool {
         let Self::Rows { rows, .. } = self else { return false };
@@ -124,14 +124,14 @@ impl Part {
 
 /// The condition under which a row is stored.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) enum When {
+pub(super) enum PutMode {
     /// Store the row unconditionally.
     Always,
     /// Store the row unless it already exists.
-    Absent,
+    IfAbsent,
     /// Store the row only if it does not exist and the index is being backfilled.
     #[cfg_attr(not(feature = "internals"), allow(dead_code, reason = "only tablets fill one"))]
-    Filling,
+    Backfill,
 }
 
 impl Client {
@@ -157,7 +157,7 @@ impl Client {
         rows: Vec<Row>,
         ack: Option<Ack>,
     ) -> Result<PutOutcome, WriteError> {
-        self.put_rows(table, rows, How { ack, ..When::Always.into() }).await
+        self.put_rows(table, rows, PutOptions { ack, ..PutMode::Always.into() }).await
     }
 
     /// Like [`put`](Self::put), with an idempotency key. If any process retries with the same `id` and the same rows in
@@ -171,7 +171,7 @@ impl Client {
         rows: Vec<Row>,
         id: impl Into<String>,
     ) -> Result<PutOutcome, WriteError> {
-        let options = How { once: Some(id.into()), ..When::Always.into() };
+        let options = PutOptions { once: Some(id.into()), ..PutMode::Always.into() };
         self.put_rows(table, rows, options).await
     }
 
@@ -185,7 +185,7 @@ impl Client {
         table: &TableHandle,
         rows: Vec<Row>,
     ) -> Result<PutOutcome, WriteError> {
-        self.put_rows(table, rows, When::Absent.into()).await
+        self.put_rows(table, rows, PutMode::IfAbsent.into()).await
     }
 
     /// Stores each row in all indexes that the table has at the time of the acknowledgement.
@@ -193,7 +193,7 @@ impl Client {
         &'a self,
         table: &'a TableHandle,
         rows: Vec<Row>,
-        options: How,
+        options: PutOptions,
     ) -> Sending<'a, Result<PutOutcome, WriteError>> {
         Box::pin(self.store(table, rows, options))
     }
@@ -202,10 +202,10 @@ impl Client {
         &self,
         table: &TableHandle,
         mut rows: Vec<Row>,
-        options: How,
+        options: PutOptions,
     ) -> Result<PutOutcome, WriteError> {
-        let mode = options.when;
-        let once = options.once.clone().map(|id| Once { id, ..Once::default() });
+        let mode = options.mode;
+        let once = options.once.clone().map(|id| IdempotentIds { id, ..IdempotentIds::default() });
         let once = once.as_ref();
         let ack = match options.ack {
             None => pb::AckLevel::Table,
@@ -215,35 +215,35 @@ impl Client {
         let mut definition = table.routes.definition();
         let complete = |definition: &Table, rows: &mut Vec<Row>| {
             table
-                .complete(definition, rows)
+                .add_new_index_keys(definition, rows)
                 .map_err(|e| WriteError::Refused(Refusal::new(Code::PutFailed, e.to_string())))
         };
         complete(&definition, &mut rows)?;
-        let size = check_all(&rows).map_err(WriteError::Refused)?;
+        let size = check_request_limits(&rows).map_err(WriteError::Refused)?;
         let filling = definition.filling().and_then(|(at, _)| u32::try_from(at).ok());
         if filling.is_some() {
-            table.routes.watch_filling(&self.0);
+            table.routes.poll_backfill(&self.0);
         }
         // The backfill job may write the same rows, which must not be stored twice.
         let mode_for_index =
-            |index| if Some(index) == filling { mode.max(When::Absent) } else { mode };
+            |index| if Some(index) == filling { mode.max(PutMode::IfAbsent) } else { mode };
         let typed_rows = rows.iter().filter(|_| definition.has_schema());
         let kept: Vec<(u64, Bytes)> = typed_rows.map(|r| (r.time, r.value.clone())).collect();
         let first = rows.first().and_then(|row| Some(row.dimensions.first()?.0));
-        let mut parts = parts_of(table, &definition, rows, ack, mode_for_index);
+        let mut parts = split_by_partition(table, &definition, rows, ack, mode_for_index);
         let mut outcome = PutOutcome::default();
         if let Some(newest) = options.newest {
             // Write the part with the first key first, because its comparison decides whether the others are written.
-            let decides = |(_, part): &(u32, Part)| part.has_index(first);
+            let decides = |(_, part): &(u32, PartitionWrite)| part.has_index(first);
             let (pid, part) = parts.swap_remove(parts.iter().position(decides).unwrap_or(0));
             let deciding = vec![(pid, part.if_newest(newest))];
-            outcome = Box::pin(self.write_once(table, deciding, size, once)).await?;
+            outcome = Box::pin(self.write_partitions(table, deciding, size, once)).await?;
             if outcome.existed {
                 return Ok(outcome);
             }
         }
         if !parts.is_empty() {
-            let stored = self.write_once(table, parts, size, once).await;
+            let stored = self.write_partitions(table, parts, size, once).await;
             outcome = match stored {
                 Ok(stored) if outcome.parts.is_empty() => stored,
                 Ok(stored) => {
@@ -277,8 +277,9 @@ impl Client {
             complete(&newest, &mut rows).map_err(|e| late(&e))?;
             let added: Vec<u32> = added_since(&newest, since).map(|(at, _)| at).collect();
             rows.iter_mut().for_each(|r| r.dimensions.retain(|(at, _)| added.contains(at)));
-            let parts = parts_of(table, &newest, rows, ack, |_| When::Absent);
-            let stored = self.write_once(table, parts, size, once).await.map_err(|e| late(&e))?;
+            let parts = split_by_partition(table, &newest, rows, ack, |_| PutMode::IfAbsent);
+            let stored =
+                self.write_partitions(table, parts, size, once).await.map_err(|e| late(&e))?;
             outcome.parts.extend(stored.parts);
             definition = newest;
         }
@@ -307,44 +308,44 @@ impl Client {
         newest: Option<(u64, Bytes)>,
         once: Option<String>,
     ) -> Result<PutOutcome, WriteError> {
-        if newest.as_ref().is_some_and(|(ts, _)| table.time_in_first(&row) < *ts) {
+        if newest.as_ref().is_some_and(|(ts, _)| table.time_in_first_index(&row) < *ts) {
             let text = "the row is older than the one that it should replace";
             return Err(WriteError::Refused(Refusal::new(Code::InvalidParameter, text)));
         }
         let newest = Some(newest.map(|(ts, value)| pb::ScanRow { ts, value }));
-        self.put_rows(table, vec![row], How { newest, once, ..When::Always.into() }).await
+        self.put_rows(table, vec![row], PutOptions { newest, once, ..PutMode::Always.into() }).await
     }
 
     pub(super) fn write<'a>(
         &'a self,
         table: &'a TableHandle,
-        parts: Vec<(u32, Part)>,
+        parts: Vec<(u32, PartitionWrite)>,
         size: usize,
     ) -> Sending<'a, Result<PutOutcome, WriteError>> {
-        Box::pin(self.write_once(table, parts, size, None))
+        Box::pin(self.write_partitions(table, parts, size, None))
     }
 
     /// Writes to one partition, with a request id derived from the idempotency key `id` if there is one.
     pub(super) async fn write_with_id(
         &self,
         table: &TableHandle,
-        part: (u32, Part),
+        part: (u32, PartitionWrite),
         size: usize,
         id: Option<&str>,
     ) -> Result<PutOutcome, WriteError> {
-        let once = id.map(|id| Once { id: id.to_owned(), ..Once::default() });
-        Box::pin(self.write_once(table, vec![part], size, once.as_ref())).await
+        let once = id.map(|id| IdempotentIds { id: id.to_owned(), ..IdempotentIds::default() });
+        Box::pin(self.write_partitions(table, vec![part], size, once.as_ref())).await
     }
 
-    async fn write_once(
+    async fn write_partitions(
         &self,
         table: &TableHandle,
-        parts: Vec<(u32, Part)>,
+        parts: Vec<(u32, PartitionWrite)>,
         size: usize,
-        once: Option<&Once>,
+        once: Option<&IdempotentIds>,
     ) -> Result<PutOutcome, WriteError> {
         let deadline = Instant::now() + self.0.timeout;
-        let Some(_permit) = self.0.driver.room(size, deadline).await else {
+        let Some(_permit) = self.0.driver.reserve_in_flight(size, deadline).await else {
             return Err(WriteError::Refused(Code::Busy.into()));
         };
         let results = match <[_; 1]>::try_from(parts) {
@@ -358,7 +359,7 @@ impl Client {
                 join_all(parts).await
             }
         };
-        merge(results)
+        merge_outcomes(results)
     }
 }
 
@@ -367,7 +368,7 @@ fn too_large(what: &str, len: usize, limit: usize) -> Refusal {
 }
 
 /// Checks the limits of keys and values. Returns the size of the row in bytes.
-pub(super) fn check(row: &Row) -> Result<usize, Refusal> {
+pub(super) fn check_row_limits(row: &Row) -> Result<usize, Refusal> {
     if row.value.len() > limits::VALUE {
         return Err(too_large("a value", row.value.len(), limits::VALUE));
     }
@@ -381,10 +382,10 @@ pub(super) fn check(row: &Row) -> Result<usize, Refusal> {
 }
 
 /// Checks the limits of rows and of the whole request. Returns its size in bytes.
-fn check_all(rows: &[Row]) -> Result<usize, Refusal> {
+fn check_request_limits(rows: &[Row]) -> Result<usize, Refusal> {
     let mut size = 0;
     for row in rows {
-        size += check(row)?;
+        size += check_row_limits(row)?;
         if size > limits::REQUEST {
             return Err(too_large("a request", size, limits::REQUEST));
         }
@@ -394,25 +395,25 @@ fn check_all(rows: &[Row]) -> Result<usize, Refusal> {
 
 /// Groups the dimensions of a row that are sent together: by partition, by put mode, and by index if that is checked
 /// separately.
-type Place = (u32, When, Option<u32>);
+type DimensionGroup = (u32, PutMode, Option<u32>);
 
 /// Splits rows by partition and put mode. Each part has only the dimensions that belong to its partition.
-fn parts_of(
+fn split_by_partition(
     table: &TableHandle,
     definition: &Table,
     rows: Vec<Row>,
     ack: pb::AckLevel,
-    mode: impl Fn(u32) -> When,
-) -> Vec<(u32, Part)> {
+    mode: impl Fn(u32) -> PutMode,
+) -> Vec<(u32, PartitionWrite)> {
     // A tablet checks only a row's first key for existence. That says nothing about an index added later, so such a key
     // is sent as a separate row.
     let separate_index = |index: u32, mode| {
         let added = definition.indexes.get(index as usize).is_some_and(|i| i.added.version > 0);
-        (mode != When::Always && added).then_some(index)
+        (mode != PutMode::Always && added).then_some(index)
     };
-    let mut parts: BTreeMap<(u32, When), Vec<pb::Row>> = BTreeMap::new();
+    let mut parts: BTreeMap<(u32, PutMode), Vec<pb::Row>> = BTreeMap::new();
     for Row { time, dimensions, value } in rows {
-        let mut groups: Vec<(Place, Vec<pb::Dimension>)> = Vec::with_capacity(1);
+        let mut groups: Vec<(DimensionGroup, Vec<pb::Dimension>)> = Vec::with_capacity(1);
         for (index, key) in dimensions {
             let mode = mode(index);
             let group = (table.partition_of(&key), mode, separate_index(index, mode));
@@ -428,12 +429,15 @@ fn parts_of(
         }
     }
     let version = definition.version();
-    let part =
-        |((pid, mode), rows)| (pid, Part::Rows { rows, ack, when: mode, version, newest: None });
+    let part = |((pid, mode), rows)| {
+        (pid, PartitionWrite::Rows { rows, ack, when: mode, version, newest: None })
+    };
     parts.into_iter().map(part).collect()
 }
 
-fn merge(results: Vec<Result<(WriteToken, bool), WriteError>>) -> Result<PutOutcome, WriteError> {
+fn merge_outcomes(
+    results: Vec<Result<(WriteToken, bool), WriteError>>,
+) -> Result<PutOutcome, WriteError> {
     let several = results.len() > 1;
     let (mut parts, mut errors) = (Vec::with_capacity(results.len()), Vec::new());
     let mut all_existed = !results.is_empty();
@@ -461,18 +465,18 @@ fn merge(results: Vec<Result<(WriteToken, bool), WriteError>>) -> Result<PutOutc
     }
 }
 
-fn request(
+fn build_request(
     table: &TableHandle,
     pid: u32,
     epoch: u64,
-    id: &Id<'_>,
-    part: &Part,
+    id: &WriteId<'_>,
+    part: &PartitionWrite,
     again: bool,
 ) -> pb::call::Kind {
     let target = Some(pb::Target { tid: table.tid(), pid, epoch });
-    let (session, seq) = id.numbers();
+    let (session, seq) = id.session_and_seq();
     match part {
-        Part::Rows { rows, ack, when, version, newest } => {
+        PartitionWrite::Rows { rows, ack, when, version, newest } => {
             let put = pb::PutRequest {
                 target,
                 session,
@@ -480,10 +484,10 @@ fn request(
                 rows: rows.clone(),
                 again,
                 ack: (*ack).into(),
-                if_absent: *when != When::Always,
+                if_absent: *when != PutMode::Always,
                 table_version: *version,
-                filling: *when == When::Filling,
-                once: matches!(id, Id::Once(_)),
+                filling: *when == PutMode::Backfill,
+                once: matches!(id, WriteId::Once(_)),
                 escapes: true,
             };
             match newest.clone() {
@@ -494,9 +498,9 @@ fn request(
                 }
             }
         }
-        Part::Delete(request) => {
+        PartitionWrite::Delete(request) => {
             let request = request.clone();
-            let once = matches!(id, Id::Once(_));
+            let once = matches!(id, WriteId::Once(_));
             pb::call::Kind::Delete(pb::DeleteRequest {
                 target,
                 session,
@@ -510,15 +514,15 @@ fn request(
 }
 
 /// The request id of a write to one partition.
-enum Id<'a> {
+enum WriteId<'a> {
     /// An id from the client's session with the partition.
     Slot(Slot<'a>),
     /// An id derived from an idempotency key.
     Once(u64),
 }
 
-impl Id<'_> {
-    fn numbers(&self) -> (u64, u64) {
+impl WriteId<'_> {
+    fn session_and_seq(&self) -> (u64, u64) {
         match self {
             Self::Slot(slot) => (slot.session, slot.seq),
             Self::Once(session) => (*session, 0),
@@ -528,7 +532,7 @@ impl Id<'_> {
 
 /// Returns whether a write may be in the log even though it was rejected. A leader that steps down or loses its lease
 /// fails pending writes with these codes, but its successor may still commit them (H13).
-fn taken_up(code: Code) -> bool {
+fn may_be_in_log(code: Code) -> bool {
     matches!(code, Code::TableIsFollower | Code::LeaseExpired | Code::WriteDataFailed)
 }
 
@@ -536,10 +540,10 @@ async fn write_part(
     shared: &Arc<Shared>,
     table: &TableHandle,
     pid: u32,
-    mut part: Part,
+    mut part: PartitionWrite,
     size: usize,
     deadline: Instant,
-    once: Option<&Once>,
+    once: Option<&IdempotentIds>,
 ) -> Result<(WriteToken, bool), WriteError> {
     let Some(session) = table.sessions.get(pid as usize) else {
         return Err(WriteError::Refused(Code::PidNotFound.into()));
@@ -549,18 +553,18 @@ async fn write_part(
     let mut maybe_applied = false;
     let mut sessions = 0;
     let mut id = match once {
-        Some(once) => Id::Once(once.next(pid)),
-        None => Id::Slot(begin(shared, session, deadline).await?),
+        Some(once) => WriteId::Once(once.next(pid)),
+        None => WriteId::Slot(acquire_request_id(shared, session, deadline).await?),
     };
     loop {
         let Some((link, epoch)) = attempts.target() else {
-            if attempts.nobody().await {
+            if attempts.on_no_target().await {
                 continue;
             }
-            return Err(over(attempts, maybe_applied));
+            return Err(final_error(attempts, maybe_applied));
         };
         let reply = match attempts
-            .ask(&link, request(table, pid, epoch, &id, &part, maybe_applied), size)
+            .attempt(&link, build_request(table, pid, epoch, &id, &part, maybe_applied), size)
             .await
         {
             Ok(pb::answer::Kind::Put(reply)) => reply,
@@ -572,16 +576,16 @@ async fn write_part(
             }
             Err(lost) => {
                 maybe_applied |= lost.sent;
-                if attempts.lost(&lost).await {
+                if attempts.on_no_response(&lost).await {
                     continue;
                 }
-                return Err(over(attempts, maybe_applied));
+                return Err(final_error(attempts, maybe_applied));
             }
         };
         let refusal = match wire::outcome(reply.status.as_ref()) {
             Ok(()) => {
-                if let Id::Slot(slot) = &mut id {
-                    slot.acknowledged();
+                if let WriteId::Slot(slot) = &mut id {
+                    slot.mark_acknowledged();
                 }
                 // Older servers report this only in the status message.
                 let existed = reply.existed || reply.status.is_some_and(|s| s.msg == wire::EXISTED);
@@ -590,56 +594,62 @@ async fn write_part(
             }
             Err(refusal) => refusal,
         };
-        match (refusal.code, attempts.advice(refusal.code, None).await) {
+        match (refusal.code, attempts.retry_action_for(refusal.code, None).await) {
             (Code::UnknownOutcome, _) => {
-                let Id::Slot(slot) = &id else { return Err(WriteError::Unknown(refusal.text)) };
-                slot.forgotten();
+                let WriteId::Slot(slot) = &id else {
+                    return Err(WriteError::Unknown(refusal.text));
+                };
+                slot.abandon_session();
                 sessions += 1;
                 // A new session is safe only if no earlier attempt can have been applied.
-                if maybe_applied || sessions == SESSIONS {
+                if maybe_applied || sessions == MAX_SESSION_ATTEMPTS {
                     return Err(WriteError::Unknown(refusal.text));
                 }
-                id = Id::Slot(begin(shared, session, deadline).await?);
+                id = WriteId::Slot(acquire_request_id(shared, session, deadline).await?);
             }
             // Retry with the newer schema version. The caller writes the rows to the new index afterwards.
             (Code::StaleTable, _) => match &mut part {
-                Part::Rows { version, .. } => match attempts.newer_than(*version, refusal).await {
-                    Some(newer) => *version = newer,
-                    None => return Err(over(attempts, maybe_applied)),
-                },
+                PartitionWrite::Rows { version, .. } => {
+                    match attempts.wait_for_newer_version(*version, refusal).await {
+                        Some(newer) => *version = newer,
+                        None => return Err(final_error(attempts, maybe_applied)),
+                    }
+                }
                 // The caller retries with a broader delete, so it does not matter whether this one was applied.
-                Part::Delete(_) => return Err(WriteError::Refused(refusal)),
+                PartitionWrite::Delete(_) => return Err(WriteError::Refused(refusal)),
             },
-            (_, Advice::Final) if maybe_applied => return Err(WriteError::Unknown(refusal.text)),
+            (_, RetryAction::Fail) if maybe_applied => {
+                return Err(WriteError::Unknown(refusal.text));
+            }
             (Code::WriteDataFailed, _) => return Err(WriteError::Unknown(refusal.text)),
-            (_, Advice::Final) => return Err(WriteError::Refused(refusal)),
+            (_, RetryAction::Fail) => return Err(WriteError::Refused(refusal)),
             (code, _) => {
-                maybe_applied |= taken_up(code);
-                if !attempts.refused(refusal, &reply.leader, reply.epoch).await {
-                    return Err(over(attempts, maybe_applied));
+                maybe_applied |= may_be_in_log(code);
+                if !attempts.on_rejection(refusal, &reply.leader, reply.epoch).await {
+                    return Err(final_error(attempts, maybe_applied));
                 }
             }
         }
     }
 }
 
-async fn begin<'a>(
+async fn acquire_request_id<'a>(
     shared: &Shared,
     session: &'a super::session::Session,
     deadline: Instant,
 ) -> Result<Slot<'a>, WriteError> {
-    match session.try_begin() {
+    match session.try_acquire_slot() {
         Some(slot) => Ok(slot),
         None => shared
             .driver
-            .within(deadline, session.begin())
+            .timeout_at(deadline, session.acquire_slot())
             .await
             .ok_or_else(|| WriteError::Refused(Code::Busy.into())),
     }
 }
 
-fn over(attempts: Attempts, maybe_applied: bool) -> WriteError {
-    let refusal = attempts.over();
+fn final_error(attempts: Attempts, maybe_applied: bool) -> WriteError {
+    let refusal = attempts.into_error();
     if maybe_applied {
         WriteError::Unknown(format!("{}: {refusal}", Code::UnknownOutcome.text()))
     } else {
@@ -653,12 +663,12 @@ mod tests {
 
     /// Clients in other languages are implemented from the protocol's README.
     #[test]
-    fn the_description_of_the_protocol_names_the_codes_that_leave_the_outcome_open() {
+    fn protocol_readme_lists_the_unknown_outcome_codes() {
         let text = include_str!("../../proto/README.md").replace('\n', " ");
         let (_, named) = text.split_once("the next leader may keep it: ").expect("the list");
         let (named, _) = named.split_once('.').expect("its end");
         let named: Vec<i32> = named.split(", ").map(|code| code.parse().unwrap()).collect();
-        let open = |code: &Code| taken_up(*code) || *code == Code::UnknownOutcome;
+        let open = |code: &Code| may_be_in_log(*code) || *code == Code::UnknownOutcome;
         let open = (0..2000).filter_map(Code::from_number).filter(open);
         assert_eq!(named, open.map(|code| code as i32).collect::<Vec<_>>());
     }

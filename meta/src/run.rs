@@ -127,11 +127,11 @@ async fn run_all(
     config.check()?;
     check_directory(&config)?;
     // Allow plaintext until the metadata requires TLS, because the other nameservers may not support TLS yet.
-    let security = secure::Security::of_process();
+    let security = secure::Security::process_default();
     security.allow_plain(true);
     let identity = Identity::read(&config.dir)?;
     let list = config.list().into_iter().collect();
-    security.sends_secret(match &identity {
+    security.set_secret_recipients(match &identity {
         Some(identity) if identity.level >= PROOFS => SendsSecret::ToNobody,
         _ => SendsSecret::To(list),
     });

@@ -157,7 +157,7 @@ fn connect(
         .map_err(|e| pyo3::exceptions::PyValueError::new_err(format!("timeout: {e}")))?;
     let options = Options { cluster, timeout, ..Options::new(nameservers) };
     let security = match credentials.iter().any(Option::is_some) {
-        false => Security::of_process(),
+        false => Security::process_default(),
         true => {
             let [user, password, token, tls_ca, tls_cert, tls_key] = credentials;
             let credentials = Credentials {

@@ -331,7 +331,7 @@ impl Table {
                 Some(keys) => table.aggregate_keys::<ReadRow>(keys),
                 None => table.aggregate_all(),
             };
-            restrict!(query, selection).asking(text).with_columns().await.map_err(refused)
+            restrict!(query, selection).with_query(text).with_columns().await.map_err(refused)
         };
         run(py, blocking, execute, |py, (table, rows)| {
             let columns = table.columns.iter().map(|column| (&*column.name, column.kind));

@@ -251,7 +251,7 @@ fn carry_out(node: &Arc<Node>, down: &pb::HeartbeatDown, update: Told) -> Result
         node.config.guard.learn(&Access::default());
     }
     node.config.guard.rules.confirm();
-    secure::Security::of_process().sends_secret(match node.level() >= PROOFS {
+    secure::Security::process_default().set_secret_recipients(match node.level() >= PROOFS {
         true => SendsSecret::ToNobody,
         false => SendsSecret::ToAll,
     });

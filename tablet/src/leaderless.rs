@@ -75,7 +75,7 @@ async fn has_no_majority(endpoint: &str) -> bool {
     match TcpStream::connect(endpoint).await {
         Err(e) => e.kind() == ErrorKind::ConnectionRefused,
         Ok(_) => {
-            let health = Security::of_process().get(endpoint, "/health").await;
+            let health = Security::process_default().get(endpoint, "/health").await;
             let health = health.ok().and_then(|text| serde_json::from_str::<Health>(&text).ok());
             health.is_some_and(|health| health.majority == Some(false))
         }

@@ -103,9 +103,9 @@ async fn run_all(
     let identity = files.identity().map_err(|e| directory(e.to_string()))?;
     check_identity(&config, identity.as_ref())?;
     let fences = files.fences().map_err(|e| directory(e.to_string()))?;
-    let security = secure::Security::of_process();
+    let security = secure::Security::process_default();
     security.allow_plain(!fences.encrypted);
-    security.sends_secret(match &identity {
+    security.set_secret_recipients(match &identity {
         Some(identity) if identity.format >= PROOFS.0 => SendsSecret::ToNobody,
         _ => SendsSecret::To(config.nameservers.clone()),
     });

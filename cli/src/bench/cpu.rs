@@ -14,7 +14,7 @@ const NAME: &str = "process_cpu_seconds_total ";
 async fn of_servers(endpoints: &[String]) -> Option<Duration> {
     let mut total = Duration::ZERO;
     for endpoint in endpoints {
-        total += read(&Security::of_process().get(endpoint, "/metrics").await.ok()?)?;
+        total += read(&Security::process_default().get(endpoint, "/metrics").await.ok()?)?;
     }
     Some(total)
 }

@@ -81,7 +81,7 @@ impl Session {
     /// Explains why the server at the endpoint does not implement a tablet request.
     async fn who_answers(&self) -> String {
         let endpoint = &self.endpoint;
-        match Security::of_process().get(endpoint, "/health").await {
+        match Security::process_default().get(endpoint, "/health").await {
             Ok(health) if health.contains("\"role\":\"nameserver\"") => format!(
                 "{endpoint} is a nameserver: give the address of a tablet with --endpoint, or use stela ns-client"
             ),

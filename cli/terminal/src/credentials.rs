@@ -46,7 +46,7 @@ pub fn apply(get: impl Fn(&str) -> String) -> Result<()> {
         || credentials.token.is_some()
         || credentials.peer_secrets.is_some()
     {
-        Security::new(&credentials).map_err(anyhow::Error::msg)?.for_process();
+        Security::new(&credentials).map_err(anyhow::Error::msg)?.set_process_default();
     }
     Ok(())
 }

@@ -6,19 +6,19 @@ use serde::de::{Deserializer, IntoDeserializer, Visitor};
 use serde::forward_to_deserialize_any;
 use stela_types::row::Value;
 
-use super::Mismatch;
+use super::ConversionError;
 
 /// Deserializes a stored row as a map by column name, or as a sequence in column order. The row's time comes last.
-pub(super) struct RowReader<'a>(pub(super) Vec<Cell<'a>>);
+pub(super) struct RowDeserializer<'a>(pub(super) Vec<Cell<'a>>);
 
-impl<'de> Deserializer<'de> for RowReader<'_> {
-    type Error = Mismatch;
+impl<'de> Deserializer<'de> for RowDeserializer<'_> {
+    type Error = ConversionError;
 
-    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Mismatch> {
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ConversionError> {
         visitor.visit_map(MapDeserializer::new(self.0.into_iter().map(|cell| (cell.name, cell))))
     }
 
-    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Mismatch> {
+    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ConversionError> {
         visitor.visit_seq(SeqDeserializer::new(self.0.into_iter()))
     }
 
@@ -26,7 +26,7 @@ impl<'de> Deserializer<'de> for RowReader<'_> {
         self,
         _: usize,
         visitor: V,
-    ) -> Result<V::Value, Mismatch> {
+    ) -> Result<V::Value, ConversionError> {
         self.deserialize_seq(visitor)
     }
 
@@ -35,7 +35,7 @@ impl<'de> Deserializer<'de> for RowReader<'_> {
         _: &'static str,
         _: usize,
         visitor: V,
-    ) -> Result<V::Value, Mismatch> {
+    ) -> Result<V::Value, ConversionError> {
         self.deserialize_seq(visitor)
     }
 
@@ -43,7 +43,7 @@ impl<'de> Deserializer<'de> for RowReader<'_> {
         self,
         _: &'static str,
         visitor: V,
-    ) -> Result<V::Value, Mismatch> {
+    ) -> Result<V::Value, ConversionError> {
         visitor.visit_newtype_struct(self)
     }
 
@@ -65,7 +65,7 @@ pub(super) enum Content {
     Time(u64),
 }
 
-impl IntoDeserializer<'_, Mismatch> for Cell<'_> {
+impl IntoDeserializer<'_, ConversionError> for Cell<'_> {
     type Deserializer = Self;
 
     fn into_deserializer(self) -> Self {
@@ -74,9 +74,9 @@ impl IntoDeserializer<'_, Mismatch> for Cell<'_> {
 }
 
 impl<'de> Deserializer<'de> for Cell<'_> {
-    type Error = Mismatch;
+    type Error = ConversionError;
 
-    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Mismatch> {
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ConversionError> {
         let result = match self.content {
             Content::Time(ms) => visitor.visit_u64(ms),
             Content::Bytes(bytes) => match std::str::from_utf8(&bytes) {
@@ -96,17 +96,17 @@ impl<'de> Deserializer<'de> for Cell<'_> {
                 Value::Date(_) => visitor.visit_string(value.text()),
             },
         };
-        result.map_err(|e: Mismatch| Mismatch(format!("column {}: {e}", self.name)))
+        result.map_err(|e: ConversionError| ConversionError(format!("column {}: {e}", self.name)))
     }
 
-    fn deserialize_f32<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Mismatch> {
+    fn deserialize_f32<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ConversionError> {
         match self.content {
             Content::Value(Value::Float(n)) => visitor.visit_f32(n),
             _ => self.deserialize_any(visitor),
         }
     }
 
-    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Mismatch> {
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ConversionError> {
         match self.content {
             Content::Value(Value::Null) => visitor.visit_none(),
             _ => visitor.visit_some(self),
@@ -117,26 +117,29 @@ impl<'de> Deserializer<'de> for Cell<'_> {
         self,
         _: &'static str,
         visitor: V,
-    ) -> Result<V::Value, Mismatch> {
+    ) -> Result<V::Value, ConversionError> {
         visitor.visit_newtype_struct(self)
     }
 
     /// Serde treats a `Vec<u8>` as a sequence.
-    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Mismatch> {
+    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ConversionError> {
         match self.content {
             Content::Bytes(bytes) => visitor.visit_seq(SeqDeserializer::new(bytes.into_iter())),
             _ => self.deserialize_any(visitor),
         }
     }
 
-    fn deserialize_bytes<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Mismatch> {
+    fn deserialize_bytes<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ConversionError> {
         match self.content {
             Content::Bytes(bytes) => visitor.visit_bytes(&bytes),
             _ => self.deserialize_any(visitor),
         }
     }
 
-    fn deserialize_byte_buf<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Mismatch> {
+    fn deserialize_byte_buf<V: Visitor<'de>>(
+        self,
+        visitor: V,
+    ) -> Result<V::Value, ConversionError> {
         self.deserialize_bytes(visitor)
     }
 
@@ -146,7 +149,7 @@ impl<'de> Deserializer<'de> for Cell<'_> {
         _: &'static str,
         _: &'static [&'static str],
         visitor: V,
-    ) -> Result<V::Value, Mismatch> {
+    ) -> Result<V::Value, ConversionError> {
         match self.content {
             Content::Value(Value::Varchar(text)) => visitor.visit_enum(text.into_deserializer()),
             _ => self.deserialize_any(visitor),

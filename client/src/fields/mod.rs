@@ -19,43 +19,43 @@ mod take;
 #[cfg(test)]
 mod tests;
 
-use self::give::{Cell, Content, RowReader};
-use self::take::{RowWriter, Taken};
+use self::give::{Cell, Content, RowDeserializer};
+use self::take::{RowFields, RowSerializer};
 
 /// The field that holds a row's time, unless a column has this name.
 const TIME: &str = "time";
-const MILLIS: &str = "a time in ms since 1970";
+const EXPECTED_MILLIS: &str = "a time in ms since 1970";
 /// The fields of a schemaless table.
 const KEY: &str = "key";
 const VALUE: &str = "value";
-const PLAIN: [&str; 2] = [KEY, VALUE];
+const SCHEMALESS_FIELDS: [&str; 2] = [KEY, VALUE];
 
 /// An error converting between an application value and a row.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Mismatch(String);
+pub(super) struct ConversionError(String);
 
-impl fmt::Display for Mismatch {
+impl fmt::Display for ConversionError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
     }
 }
 
-impl std::error::Error for Mismatch {}
+impl std::error::Error for ConversionError {}
 
-impl ser::Error for Mismatch {
+impl ser::Error for ConversionError {
     fn custom<T: fmt::Display>(text: T) -> Self {
         Self(text.to_string())
     }
 }
 
-impl de::Error for Mismatch {
+impl de::Error for ConversionError {
     fn custom<T: fmt::Display>(text: T) -> Self {
         Self(text.to_string())
     }
 }
 
-impl From<Mismatch> for Refusal {
-    fn from(e: Mismatch) -> Self {
+impl From<ConversionError> for Refusal {
+    fn from(e: ConversionError) -> Self {
         Self::new(Code::InvalidParameter, e.0)
     }
 }
@@ -70,30 +70,31 @@ pub(super) enum Fields {
 }
 
 /// Converts an application row. Also returns its time, if it has a time field.
-pub(super) fn read<T: Serialize + ?Sized>(
+pub(super) fn serialize_row<T: Serialize + ?Sized>(
     table: &Table,
     row: &T,
-) -> Result<(Fields, Option<u64>), Mismatch> {
+) -> Result<(Fields, Option<u64>), ConversionError> {
     let names = table.columns.iter().map(|c| c.name.as_str());
-    let mut fields = match row.serialize(RowWriter)? {
-        Taken::Named(fields) => fields,
-        Taken::Listed(values) => {
-            let names: Vec<&str> = if table.has_schema() { names.collect() } else { PLAIN.into() };
+    let mut fields = match row.serialize(RowSerializer)? {
+        RowFields::Named(fields) => fields,
+        RowFields::Listed(values) => {
+            let names: Vec<&str> =
+                if table.has_schema() { names.collect() } else { SCHEMALESS_FIELDS.into() };
             if values.len() != names.len() {
                 let (got, names) = (values.len(), names.join(", "));
-                return Err(Mismatch(format!("{got} values for the columns {names}")));
+                return Err(ConversionError(format!("{got} values for the columns {names}")));
             }
             names.into_iter().map(str::to_owned).zip(values).collect()
         }
     };
     let mut time = None;
-    if has_time(table)
+    if has_time_field(table)
         && let Some(at) = fields.iter().position(|(name, _)| name == TIME)
     {
         time = match fields.swap_remove(at).1 {
             Field::Null => None,
-            Field::Int(ms) => Some(ms.try_into().map_err(|_| wrong(TIME, MILLIS))?),
-            _ => return Err(wrong(TIME, MILLIS)),
+            Field::Int(ms) => Some(ms.try_into().map_err(|_| type_error(TIME, EXPECTED_MILLIS))?),
+            _ => return Err(type_error(TIME, EXPECTED_MILLIS)),
         };
     }
     let fields = if table.has_schema() { columns(table, fields) } else { plain(table, fields) };
@@ -103,38 +104,38 @@ pub(super) fn read<T: Serialize + ?Sized>(
 /// Converts a row that is about to be written. If an index has no time column and the table has a `timestamp` column
 /// named `time`, that column supplies the row's time. Tables created by earlier releases keep using the arrival time
 /// for such rows.
-pub(super) fn read_new<T: Serialize + ?Sized>(
+pub(super) fn serialize_new_row<T: Serialize + ?Sized>(
     table: &Table,
     row: &T,
-) -> Result<(Fields, Option<u64>), Mismatch> {
-    let (fields, mut time) = read(table, row)?;
+) -> Result<(Fields, Option<u64>), ConversionError> {
+    let (fields, mut time) = serialize_row(table, row)?;
     let uses_time_column =
         table.created > 0 && table.live_indexes().any(|(_, index)| index.ts.is_none());
     if let (Fields::Columns(values), Some(at), true) =
         (&fields, table.column(TIME), uses_time_column)
         && let Value::Timestamp(ms) = values[at]
     {
-        time = Some(u64::try_from(ms).map_err(|_| before_1970(TIME))?);
+        time = Some(u64::try_from(ms).map_err(|_| negative_time_error(TIME))?);
     }
     time.map_or(Ok(()), check_time)?;
     Ok((fields, time))
 }
 
-fn before_1970(column: &str) -> Mismatch {
-    Mismatch(format!("column {column}: the time of a row must not be before 1970"))
+fn negative_time_error(column: &str) -> ConversionError {
+    ConversionError(format!("column {column}: the time of a row must not be before 1970"))
 }
 
 /// Converts the rows of a request. If there are several, the error names the invalid row.
-pub(super) fn read_all<'r, T: Serialize + ?Sized + 'r>(
+pub(super) fn serialize_rows<'r, T: Serialize + ?Sized + 'r>(
     table: &Table,
     rows: impl IntoIterator<Item = &'r T>,
-) -> Result<Vec<(Fields, Option<u64>)>, Mismatch> {
+) -> Result<Vec<(Fields, Option<u64>)>, ConversionError> {
     let (mut rows, mut done) = (rows.into_iter().peekable(), Vec::new());
     while let Some(row) = rows.next() {
-        match read_new(table, row) {
+        match serialize_new_row(table, row) {
             Ok(fields) => done.push(fields),
             Err(e) if done.is_empty() && rows.peek().is_none() => return Err(e),
-            Err(e) => return Err(Mismatch(format!("row {}: {e}", done.len() + 1))),
+            Err(e) => return Err(ConversionError(format!("row {}: {e}", done.len() + 1))),
         }
     }
     Ok(done)
@@ -142,46 +143,47 @@ pub(super) fn read_all<'r, T: Serialize + ?Sized + 'r>(
 
 /// Returns whether rows have a separate `time` field, which is the case if an index has no time column and no column
 /// has that name.
-fn has_time(table: &Table) -> bool {
+fn has_time_field(table: &Table) -> bool {
     let mut indexes = table.live_indexes();
     table.column(TIME).is_none() && indexes.any(|(_, index)| index.ts.is_none())
 }
 
-fn columns(table: &Table, fields: Vec<(String, Field)>) -> Result<Fields, Mismatch> {
+fn columns(table: &Table, fields: Vec<(String, Field)>) -> Result<Fields, ConversionError> {
     let mut values: Vec<Option<Value>> = vec![None; table.columns.len()];
     for (name, field) in fields {
-        let at = table.column(&name).ok_or_else(|| no_column(table, &name))?;
-        values[at] = Some(field.fit(&table.columns[at])?);
+        let at = table.column(&name).ok_or_else(|| unknown_column_error(table, &name))?;
+        values[at] = Some(field.into_column_value(&table.columns[at])?);
     }
-    let absent =
-        |(value, column): (Option<Value>, _)| value.map_or_else(|| Field::Null.fit(column), Ok);
+    let absent = |(value, column): (Option<Value>, _)| {
+        value.map_or_else(|| Field::Null.into_column_value(column), Ok)
+    };
     let values: Vec<Value> =
         values.into_iter().zip(&table.columns).map(absent).collect::<Result<_, _>>()?;
     // A tablet would reject these values too, but the row's entries on other tablets would still be stored.
     for index in table.live_indexes().map(|(_, index)| index) {
         let Some(at) = index.ts.as_ref().and_then(|ts| table.column(ts)) else { continue };
         let name = &table.columns[at].name;
-        let wrong = |reason: &dyn fmt::Display| Mismatch(format!("column {name}: {reason}"));
+        let wrong = |reason: &dyn fmt::Display| ConversionError(format!("column {name}: {reason}"));
         let (Value::Timestamp(time) | Value::BigInt(time)) = values[at] else {
             return Err(wrong(&"it has the time of the row, and may not be null"));
         };
-        let time = u64::try_from(time).map_err(|_| before_1970(name))?;
+        let time = u64::try_from(time).map_err(|_| negative_time_error(name))?;
         if is_in_ms(table, index) {
             check_time(time).map_err(|e| wrong(&e))?;
         }
     }
-    table.check_time_units(&values).map_err(|e| Mismatch(e.text))?;
+    table.check_time_units(&values).map_err(|e| ConversionError(e.text))?;
     Ok(Fields::Columns(values))
 }
 
-fn plain(table: &Table, mut fields: Vec<(String, Field)>) -> Result<Fields, Mismatch> {
+fn plain(table: &Table, mut fields: Vec<(String, Field)>) -> Result<Fields, ConversionError> {
     let mut take = |wanted| {
         let at = fields.iter().position(|(name, _)| name == wanted);
         match at.map(|at| fields.swap_remove(at).1) {
             Some(Field::Text(text)) => Ok(Bytes::from(text)),
             Some(Field::Bytes(bytes)) => Ok(Bytes::from(bytes)),
-            Some(_) => Err(wrong(wanted, "text or bytes")),
-            None => Err(Mismatch(format!(
+            Some(_) => Err(type_error(wanted, "text or bytes")),
+            None => Err(ConversionError(format!(
                 "the row has no field '{wanted}': a row of table {} has the fields key and value, and may have time",
                 table.name
             ))),
@@ -190,21 +192,23 @@ fn plain(table: &Table, mut fields: Vec<(String, Field)>) -> Result<Fields, Mism
     let (key, value) = (take(KEY)?, take(VALUE)?);
     match fields.first() {
         None => Ok(Fields::Plain { key, value }),
-        Some((name, _)) => Err(no_column(table, name)),
+        Some((name, _)) => Err(unknown_column_error(table, name)),
     }
 }
 
 /// Rejects a row time that appears to be in another unit. The current time in seconds would be a day in 1970, and in
 /// microseconds it would be thousands of years in the future.
-pub(super) fn check_time(time: u64) -> Result<(), Mismatch> {
+pub(super) fn check_time(time: u64) -> Result<(), ConversionError> {
     let Some(unit) = time_unit::of_row(time) else { return Ok(()) };
-    Err(Mismatch(format!("{time} seems to be in {unit}: the time of a row is in ms since 1970")))
+    Err(ConversionError(format!(
+        "{time} seems to be in {unit}: the time of a row is in ms since 1970"
+    )))
 }
 
 /// Rejects a range bound that is in another unit than the index, using the same rule as for rows. Otherwise, deleting
 /// "the last hour" in seconds would delete everything since 1970.
-pub(super) fn check_bound(table: &Table, index: &Index, time: u64) -> Result<(), Mismatch> {
-    index.check_unit(time).map_err(|e| Mismatch(e.text))?;
+pub(super) fn check_bound(table: &Table, index: &Index, time: u64) -> Result<(), ConversionError> {
+    index.check_unit(time).map_err(|e| ConversionError(e.text))?;
     if time_unit::of_bound(time).is_none() || !is_in_ms(table, index) {
         Ok(())
     } else {
@@ -218,46 +222,51 @@ fn is_in_ms(table: &Table, index: &Index) -> bool {
     column.is_none_or(|at| table.columns[at].kind == ColumnType::Timestamp)
 }
 
-fn no_column(table: &Table, name: &str) -> Mismatch {
+fn unknown_column_error(table: &Table, name: &str) -> ConversionError {
     let columns: Vec<&str> = match table.has_schema() {
         true => table.columns.iter().map(|c| c.name.as_str()).collect(),
         false => vec![KEY, VALUE, TIME],
     };
-    Mismatch(format!("table {} has no column '{name}': it has {}", table.name, columns.join(", ")))
+    ConversionError(format!(
+        "table {} has no column '{name}': it has {}",
+        table.name,
+        columns.join(", ")
+    ))
 }
 
-fn wrong(column: &str, wanted: &str) -> Mismatch {
-    Mismatch(format!("column {column} takes {wanted}"))
+fn type_error(column: &str, wanted: &str) -> ConversionError {
+    ConversionError(format!("column {column} takes {wanted}"))
 }
 
 /// Returns the field names of a stored row, in order.
 pub(super) fn names(table: &Table) -> Vec<&str> {
     let columns = table.columns.iter().map(|c| c.name.as_str());
-    let plain = PLAIN.into_iter().filter(|_| !table.has_schema());
-    columns.chain(plain).chain(has_time(table).then_some(TIME)).collect()
+    let plain = SCHEMALESS_FIELDS.into_iter().filter(|_| !table.has_schema());
+    columns.chain(plain).chain(has_time_field(table).then_some(TIME)).collect()
 }
 
 /// Converts a stored row to an application value.
-pub(super) fn write<T: DeserializeOwned>(
+pub(super) fn deserialize_row<T: DeserializeOwned>(
     table: &Table,
     key: &[u8],
     time: u64,
     value: &Bytes,
-) -> Result<T, Mismatch> {
+) -> Result<T, ConversionError> {
     let cell = |name, content| Cell { name, content };
     let mut cells = Vec::with_capacity(table.columns.len() + 3);
     if table.has_schema() {
-        let values = row::decode(&table.columns, value).map_err(|e| Mismatch(e.to_string()))?;
+        let values =
+            row::decode(&table.columns, value).map_err(|e| ConversionError(e.to_string()))?;
         let named = table.columns.iter().zip(values);
         cells.extend(named.map(|(column, value)| cell(&column.name, Content::Value(value))));
     } else {
         cells.push(cell(KEY, Content::Bytes(Bytes::copy_from_slice(key))));
         cells.push(cell(VALUE, Content::Bytes(value.clone())));
     }
-    if has_time(table) {
+    if has_time_field(table) {
         cells.push(cell(TIME, Content::Time(time)));
     }
-    T::deserialize(RowReader(cells))
+    T::deserialize(RowDeserializer(cells))
 }
 
 /// A field of an application row.
@@ -273,13 +282,16 @@ enum Field {
 
 impl Field {
     /// Converts the field to the type of `column`.
-    fn fit(self, column: &Column) -> Result<Value, Mismatch> {
-        let wanted = |what: &str| Err(wrong(&column.name, what));
+    fn into_column_value(self, column: &Column) -> Result<Value, ConversionError> {
+        let wanted = |what: &str| Err(type_error(&column.name, what));
         macro_rules! integer {
             ($kind:ident, $what:expr) => {
                 match self {
                     Self::Int(n) => n.try_into().map(Value::$kind).map_err(|_| {
-                        Mismatch(format!("{n} does not fit column {}: {}", column.name, $what))
+                        ConversionError(format!(
+                            "{n} does not fit column {}: {}",
+                            column.name, $what
+                        ))
                     }),
                     _ => wanted($what),
                 }
@@ -287,7 +299,7 @@ impl Field {
         }
         if self == Self::Null {
             return match column.not_null {
-                true => Err(Mismatch(format!("column {} may not be null", column.name))),
+                true => Err(ConversionError(format!("column {} may not be null", column.name))),
                 false => Ok(Value::Null),
             };
         }
@@ -299,7 +311,7 @@ impl Field {
             ColumnType::SmallInt => integer!(SmallInt, "an integer of 16 bits"),
             ColumnType::Int => integer!(Int, "an integer of 32 bits"),
             ColumnType::BigInt => integer!(BigInt, "an integer of 64 bits"),
-            ColumnType::Timestamp => integer!(Timestamp, MILLIS),
+            ColumnType::Timestamp => integer!(Timestamp, EXPECTED_MILLIS),
             ColumnType::Float | ColumnType::Double => {
                 let number = match self {
                     Self::Float(number) => number,
@@ -319,7 +331,9 @@ impl Field {
                 _ => wanted("text"),
             },
             ColumnType::Date => match &self {
-                Self::Text(text) => Value::parse(text, column).map_err(|e| Mismatch(e.to_string())),
+                Self::Text(text) => {
+                    Value::parse(text, column).map_err(|e| ConversionError(e.to_string()))
+                }
                 _ => wanted("a day as text: 2026-12-31"),
             },
         }

@@ -5,13 +5,13 @@ use serde::ser::{
     SerializeTupleStruct, Serializer,
 };
 
-use super::{Field, Mismatch};
+use super::{ConversionError, Field};
 
 /// Splits a struct, map, tuple or sequence into fields.
-pub(super) struct RowWriter;
+pub(super) struct RowSerializer;
 
 /// The fields of a row.
-pub(super) enum Taken {
+pub(super) enum RowFields {
     /// The fields of a struct or a map, by name.
     Named(Vec<(String, Field)>),
     /// The fields of a tuple or a sequence, in column order.
@@ -28,12 +28,12 @@ pub(super) struct Named {
 /// Collects the elements of a tuple or a sequence.
 pub(super) struct Listed(Vec<Field>);
 
-const NO_ROW: &str =
+const INVALID_ROW_MESSAGE: &str =
     "a row is a struct or a map with a field for each column, or a tuple of all columns";
 
 macro_rules! refuse {
     ($why:expr; $($method:ident($($of:ty),*) $(-> $part:ident)?),* $(,)?) => {
-        $(fn $method(self $(, _: $of)*) -> Result<refuse!(@ $($part)?), Mismatch> { Err(Mismatch($why.into())) })*
+        $(fn $method(self $(, _: $of)*) -> Result<refuse!(@ $($part)?), ConversionError> { Err(ConversionError($why.into())) })*
 
         fn serialize_newtype_variant<T: Serialize + ?Sized>(
             self,
@@ -41,26 +41,26 @@ macro_rules! refuse {
             _: u32,
             _: &'static str,
             _: &T,
-        ) -> Result<Self::Ok, Mismatch> {
-            Err(Mismatch($why.into()))
+        ) -> Result<Self::Ok, ConversionError> {
+            Err(ConversionError($why.into()))
         }
     };
     (@) => { Self::Ok };
     (@ $part:ident) => { Self::$part };
 }
 
-impl Serializer for RowWriter {
-    type Ok = Taken;
-    type Error = Mismatch;
+impl Serializer for RowSerializer {
+    type Ok = RowFields;
+    type Error = ConversionError;
     type SerializeSeq = Listed;
     type SerializeTuple = Listed;
     type SerializeTupleStruct = Listed;
-    type SerializeTupleVariant = Impossible<Self::Ok, Mismatch>;
+    type SerializeTupleVariant = Impossible<Self::Ok, ConversionError>;
     type SerializeMap = Named;
     type SerializeStruct = Named;
-    type SerializeStructVariant = Impossible<Self::Ok, Mismatch>;
+    type SerializeStructVariant = Impossible<Self::Ok, ConversionError>;
 
-    refuse! { NO_ROW;
+    refuse! { INVALID_ROW_MESSAGE;
         serialize_bool(bool), serialize_i8(i8), serialize_i16(i16), serialize_i32(i32), serialize_i64(i64),
         serialize_u8(u8), serialize_u16(u16), serialize_u32(u32), serialize_u64(u64), serialize_f32(f32),
         serialize_f64(f64), serialize_char(char), serialize_str(&str), serialize_bytes(&[u8]), serialize_none(),
@@ -70,7 +70,7 @@ impl Serializer for RowWriter {
         serialize_struct_variant(&'static str, u32, &'static str, usize) -> SerializeStructVariant,
     }
 
-    fn serialize_some<T: Serialize + ?Sized>(self, row: &T) -> Result<Self::Ok, Mismatch> {
+    fn serialize_some<T: Serialize + ?Sized>(self, row: &T) -> Result<Self::Ok, ConversionError> {
         row.serialize(self)
     }
 
@@ -78,85 +78,85 @@ impl Serializer for RowWriter {
         self,
         _: &'static str,
         row: &T,
-    ) -> Result<Self::Ok, Mismatch> {
+    ) -> Result<Self::Ok, ConversionError> {
         row.serialize(self)
     }
 
-    fn serialize_seq(self, _: Option<usize>) -> Result<Listed, Mismatch> {
+    fn serialize_seq(self, _: Option<usize>) -> Result<Listed, ConversionError> {
         Ok(Listed(Vec::new()))
     }
 
-    fn serialize_tuple(self, _: usize) -> Result<Listed, Mismatch> {
+    fn serialize_tuple(self, _: usize) -> Result<Listed, ConversionError> {
         Ok(Listed(Vec::new()))
     }
 
-    fn serialize_tuple_struct(self, _: &'static str, _: usize) -> Result<Listed, Mismatch> {
+    fn serialize_tuple_struct(self, _: &'static str, _: usize) -> Result<Listed, ConversionError> {
         Ok(Listed(Vec::new()))
     }
 
-    fn serialize_map(self, _: Option<usize>) -> Result<Named, Mismatch> {
+    fn serialize_map(self, _: Option<usize>) -> Result<Named, ConversionError> {
         Ok(Named::default())
     }
 
-    fn serialize_struct(self, _: &'static str, len: usize) -> Result<Named, Mismatch> {
+    fn serialize_struct(self, _: &'static str, len: usize) -> Result<Named, ConversionError> {
         Ok(Named { fields: Vec::with_capacity(len), key: None })
     }
 }
 
 impl SerializeMap for Named {
-    type Ok = Taken;
-    type Error = Mismatch;
+    type Ok = RowFields;
+    type Error = ConversionError;
 
-    fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<(), Mismatch> {
-        match key.serialize(FieldWriter)? {
+    fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<(), ConversionError> {
+        match key.serialize(FieldSerializer)? {
             Field::Text(name) => self.key = Some(name),
-            _ => return Err(Mismatch("map keys must be column names".into())),
+            _ => return Err(ConversionError("map keys must be column names".into())),
         }
         Ok(())
     }
 
-    fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Mismatch> {
+    fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), ConversionError> {
         let name = self.key.take().unwrap_or_default();
         self.fields.push(field(name, value)?);
         Ok(())
     }
 
-    fn end(self) -> Result<Self::Ok, Mismatch> {
-        Ok(Taken::Named(self.fields))
+    fn end(self) -> Result<Self::Ok, ConversionError> {
+        Ok(RowFields::Named(self.fields))
     }
 }
 
 impl SerializeStruct for Named {
-    type Ok = Taken;
-    type Error = Mismatch;
+    type Ok = RowFields;
+    type Error = ConversionError;
 
     fn serialize_field<T: Serialize + ?Sized>(
         &mut self,
         name: &'static str,
         value: &T,
-    ) -> Result<(), Mismatch> {
+    ) -> Result<(), ConversionError> {
         self.fields.push(field(name.to_owned(), value)?);
         Ok(())
     }
 
-    fn end(self) -> Result<Self::Ok, Mismatch> {
-        Ok(Taken::Named(self.fields))
+    fn end(self) -> Result<Self::Ok, ConversionError> {
+        Ok(RowFields::Named(self.fields))
     }
 }
 
 macro_rules! listed {
     ($($of:ident::$method:ident),*) => {
         $(impl $of for Listed {
-            type Ok = Taken;
-            type Error = Mismatch;
+            type Ok = RowFields;
+            type Error = ConversionError;
 
-            fn $method<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Mismatch> {
-                self.0.push(value.serialize(FieldWriter)?);
+            fn $method<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), ConversionError> {
+                self.0.push(value.serialize(FieldSerializer)?);
                 Ok(())
             }
 
-            fn end(self) -> Result<Taken, Mismatch> {
-                Ok(Taken::Listed(self.0))
+            fn end(self) -> Result<RowFields, ConversionError> {
+                Ok(RowFields::Listed(self.0))
             }
         })*
     };
@@ -166,37 +166,40 @@ listed! {
     SerializeSeq::serialize_element, SerializeTuple::serialize_element, SerializeTupleStruct::serialize_field
 }
 
-fn field<T: Serialize + ?Sized>(name: String, value: &T) -> Result<(String, Field), Mismatch> {
-    match value.serialize(FieldWriter) {
+fn field<T: Serialize + ?Sized>(
+    name: String,
+    value: &T,
+) -> Result<(String, Field), ConversionError> {
+    match value.serialize(FieldSerializer) {
         Ok(value) => Ok((name, value)),
-        Err(e) => Err(Mismatch(format!("column {name}: {e}"))),
+        Err(e) => Err(ConversionError(format!("column {name}: {e}"))),
     }
 }
 
 /// Serializes the value of one field.
-struct FieldWriter;
+struct FieldSerializer;
 
 /// Collects a sequence of integers from 0 to 255, which is how serde presents a `Vec<u8>`.
-struct ByteWriter(Vec<u8>);
+struct BytesSerializer(Vec<u8>);
 
-const NO_FIELD: &str = "a column takes a single value";
+const INVALID_FIELD_MESSAGE: &str = "a column takes a single value";
 
 macro_rules! scalar {
     ($($method:ident($of:ty) => $field:ident($by:expr)),* $(,)?) => {
-        $(fn $method(self, value: $of) -> Result<Field, Mismatch> { Ok(Field::$field($by(value))) })*
+        $(fn $method(self, value: $of) -> Result<Field, ConversionError> { Ok(Field::$field($by(value))) })*
     };
 }
 
-impl Serializer for FieldWriter {
+impl Serializer for FieldSerializer {
     type Ok = Field;
-    type Error = Mismatch;
-    type SerializeSeq = ByteWriter;
-    type SerializeTuple = ByteWriter;
-    type SerializeTupleStruct = Impossible<Field, Mismatch>;
-    type SerializeTupleVariant = Impossible<Field, Mismatch>;
-    type SerializeMap = Impossible<Field, Mismatch>;
-    type SerializeStruct = Impossible<Field, Mismatch>;
-    type SerializeStructVariant = Impossible<Field, Mismatch>;
+    type Error = ConversionError;
+    type SerializeSeq = BytesSerializer;
+    type SerializeTuple = BytesSerializer;
+    type SerializeTupleStruct = Impossible<Field, ConversionError>;
+    type SerializeTupleVariant = Impossible<Field, ConversionError>;
+    type SerializeMap = Impossible<Field, ConversionError>;
+    type SerializeStruct = Impossible<Field, ConversionError>;
+    type SerializeStructVariant = Impossible<Field, ConversionError>;
 
     scalar! {
         serialize_bool(bool) => Bool(std::convert::identity),
@@ -216,15 +219,15 @@ impl Serializer for FieldWriter {
         serialize_bytes(&[u8]) => Bytes(<[u8]>::to_vec),
     }
 
-    fn serialize_none(self) -> Result<Field, Mismatch> {
+    fn serialize_none(self) -> Result<Field, ConversionError> {
         Ok(Field::Null)
     }
 
-    fn serialize_unit(self) -> Result<Field, Mismatch> {
+    fn serialize_unit(self) -> Result<Field, ConversionError> {
         Ok(Field::Null)
     }
 
-    refuse! { NO_FIELD;
+    refuse! { INVALID_FIELD_MESSAGE;
         serialize_unit_struct(&'static str),
         serialize_tuple_struct(&'static str, usize) -> SerializeTupleStruct,
         serialize_tuple_variant(&'static str, u32, &'static str, usize) -> SerializeTupleVariant,
@@ -233,7 +236,7 @@ impl Serializer for FieldWriter {
         serialize_struct_variant(&'static str, u32, &'static str, usize) -> SerializeStructVariant,
     }
 
-    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<Field, Mismatch> {
+    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<Field, ConversionError> {
         value.serialize(self)
     }
 
@@ -243,7 +246,7 @@ impl Serializer for FieldWriter {
         _: &'static str,
         _: u32,
         variant: &'static str,
-    ) -> Result<Field, Mismatch> {
+    ) -> Result<Field, ConversionError> {
         Ok(Field::Text(variant.to_owned()))
     }
 
@@ -251,45 +254,51 @@ impl Serializer for FieldWriter {
         self,
         _: &'static str,
         value: &T,
-    ) -> Result<Field, Mismatch> {
+    ) -> Result<Field, ConversionError> {
         value.serialize(self)
     }
 
-    fn serialize_seq(self, len: Option<usize>) -> Result<ByteWriter, Mismatch> {
-        Ok(ByteWriter(Vec::with_capacity(len.unwrap_or(0).min(1 << 20))))
+    fn serialize_seq(self, len: Option<usize>) -> Result<BytesSerializer, ConversionError> {
+        Ok(BytesSerializer(Vec::with_capacity(len.unwrap_or(0).min(1 << 20))))
     }
 
-    fn serialize_tuple(self, len: usize) -> Result<ByteWriter, Mismatch> {
+    fn serialize_tuple(self, len: usize) -> Result<BytesSerializer, ConversionError> {
         self.serialize_seq(Some(len))
     }
 }
 
-impl SerializeSeq for ByteWriter {
+impl SerializeSeq for BytesSerializer {
     type Ok = Field;
-    type Error = Mismatch;
+    type Error = ConversionError;
 
-    fn serialize_element<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Mismatch> {
-        match value.serialize(FieldWriter)? {
+    fn serialize_element<T: Serialize + ?Sized>(
+        &mut self,
+        value: &T,
+    ) -> Result<(), ConversionError> {
+        match value.serialize(FieldSerializer)? {
             Field::Int(byte @ 0..=255) => self.0.push(byte as u8),
-            _ => return Err(Mismatch(NO_FIELD.into())),
+            _ => return Err(ConversionError(INVALID_FIELD_MESSAGE.into())),
         }
         Ok(())
     }
 
-    fn end(self) -> Result<Field, Mismatch> {
+    fn end(self) -> Result<Field, ConversionError> {
         Ok(Field::Bytes(self.0))
     }
 }
 
-impl SerializeTuple for ByteWriter {
+impl SerializeTuple for BytesSerializer {
     type Ok = Field;
-    type Error = Mismatch;
+    type Error = ConversionError;
 
-    fn serialize_element<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Mismatch> {
+    fn serialize_element<T: Serialize + ?Sized>(
+        &mut self,
+        value: &T,
+    ) -> Result<(), ConversionError> {
         SerializeSeq::serialize_element(self, value)
     }
 
-    fn end(self) -> Result<Field, Mismatch> {
+    fn end(self) -> Result<Field, ConversionError> {
         SerializeSeq::end(self)
     }
 }

@@ -53,56 +53,57 @@ fn stored(table: &Table, fields: &Fields) -> Bytes {
 }
 
 fn refusal<T: Serialize>(table: &Table, row: &T) -> String {
-    read(table, row).unwrap_err().to_string()
+    serialize_row(table, row).unwrap_err().to_string()
 }
 
 proptest! {
     #[test]
-    fn a_struct_comes_back(
+    fn struct_round_trips(
         flag: Option<bool>, small: i16, medium: Option<i32>, large: i64, single in -1e30f32..1e30,
         double in prop::option::of(-1e300..1e300), text: String, day: Option<u8>, at in 0u64..1_000_000_000,
     ) {
         let day = day.map(|day| format!("2024-02-{:02}", day % 29 + 1));
         let reading = Reading { flag, small, medium, large, single, double, text, day, at };
         let table = table();
-        let (fields, time) = read(&table, &reading).unwrap();
+        let (fields, time) = serialize_row(&table, &reading).unwrap();
         prop_assert_eq!(time, None);
         let value = stored(&table, &fields);
-        prop_assert_eq!(write::<Reading>(&table, b"", 5, &value).unwrap(), reading.clone());
+        prop_assert_eq!(deserialize_row::<Reading>(&table, b"", 5, &value).unwrap(), reading.clone());
         // As a map, and as a list, the row is the same.
-        let map: serde_json::Map<String, serde_json::Value> = write(&table, b"", 5, &value).unwrap();
-        prop_assert_eq!(read(&table, &map).unwrap().0, fields.clone());
+        let map: serde_json::Map<String, serde_json::Value> = deserialize_row(&table, b"", 5, &value).unwrap();
+        prop_assert_eq!(serialize_row(&table, &map).unwrap().0, fields.clone());
         let ordered: Vec<&serde_json::Value> =
             table.columns.iter().map(|c| &map[&c.name]).collect();
-        prop_assert_eq!(read(&table, &ordered).unwrap().0, fields);
+        prop_assert_eq!(serialize_row(&table, &ordered).unwrap().0, fields);
     }
 
     #[test]
-    fn a_plain_row_comes_back(key: Vec<u8>, value: Vec<u8>, time in 0u64..1_000_000_000) {
+    fn schemaless_row_round_trips(key: Vec<u8>, value: Vec<u8>, time in 0u64..1_000_000_000) {
         let table = Table::new("t", 1, 1);
         #[derive(PartialEq, Debug, Serialize, Deserialize)]
         struct Plain { key: Vec<u8>, value: Vec<u8>, time: u64 }
         let row = Plain { key, value, time };
-        let (fields, own) = read(&table, &row).unwrap();
+        let (fields, own) = serialize_row(&table, &row).unwrap();
         prop_assert_eq!(own, Some(time));
         let Fields::Plain { key, value } = fields else { panic!("the table has no columns") };
-        prop_assert_eq!(write::<Plain>(&table, &key, time, &value).unwrap(), row);
+        prop_assert_eq!(deserialize_row::<Plain>(&table, &key, time, &value).unwrap(), row);
     }
 }
 
 #[test]
-fn text_is_text_in_a_plain_table() {
+fn schemaless_table_preserves_strings() {
     let table = Table::new("t", 1, 1);
-    let (fields, time) = read(&table, &("k", "v")).unwrap();
+    let (fields, time) = serialize_row(&table, &("k", "v")).unwrap();
     assert_eq!((&fields, time), (&Fields::Plain { key: "k".into(), value: "v".into() }, None));
-    let back: (String, String, u64) = write(&table, b"k", 7, &"v".into()).unwrap();
+    let back: (String, String, u64) = deserialize_row(&table, b"k", 7, &"v".into()).unwrap();
     assert_eq!(back, ("k".into(), "v".into(), 7));
-    let map: BTreeMap<String, serde_json::Value> = write(&table, b"k", 7, &"v".into()).unwrap();
+    let map: BTreeMap<String, serde_json::Value> =
+        deserialize_row(&table, b"k", 7, &"v".into()).unwrap();
     assert_eq!(serde_json::to_string(&map).unwrap(), r#"{"key":"k","time":7,"value":"v"}"#);
 }
 
 #[test]
-fn what_does_not_fit_is_refused_with_the_column() {
+fn conversion_error_names_the_column() {
     let mut table = table();
     let json = |text: &str| -> serde_json::Value { serde_json::from_str(text).unwrap() };
     for (row, why) in [
@@ -131,12 +132,12 @@ fn what_does_not_fit_is_refused_with_the_column() {
     assert_eq!(refusal(&plain, &noon), "column time takes a time in ms since 1970");
     assert!(refusal(&plain, &json(r#"{"key": "a"}"#)).contains("no field 'value'"));
     assert!(refusal(&plain, &json(r#"{"key": "a", "value": "b", "c": 1}"#)).contains("'c'"));
-    let error = write::<(u8,)>(&plain, b"k", 1, &"v".into()).unwrap_err().to_string();
+    let error = deserialize_row::<(u8,)>(&plain, b"k", 1, &"v".into()).unwrap_err().to_string();
     assert!(error.starts_with("column key: invalid type"), "{error}");
 }
 
 #[test]
-fn a_time_in_another_unit_is_noticed() {
+fn time_in_wrong_unit_is_rejected() {
     for (time, unit) in
         [(1_766_200_000, "seconds"), (1_766_200_000_000_000, "micro"), (u64::MAX, "nano")]
     {
@@ -146,7 +147,7 @@ fn a_time_in_another_unit_is_noticed() {
 }
 
 #[test]
-fn a_range_in_another_unit_is_noticed_unless_the_column_may_have_it() {
+fn bound_in_wrong_unit_is_rejected_except_for_bigint_column() {
     let index = |ts: Option<&str>| Index { ts: ts.map(Into::into), ..Index::new("i", &["text"]) };
     let (plain, at, large) = (index(None), index(Some("at")), index(Some("large")));
     let table = table();

@@ -15,24 +15,24 @@ use stela_types::code::{Code, Refusal};
 use stela_types::row;
 use stela_types::schema::{Index, Table};
 
-use super::super::read::{self, ReadFrom, aimed};
+use super::super::read::{self, ReadFrom, with_epoch};
 use super::super::{GivenKey, fields};
-use super::{Place, Sending, placed};
+use super::{RowSelector, Sending, placed};
 
 placed!(AggregateRows<T>, conditions);
 
 /// The number of partitions or keys that are queried concurrently.
-const AT_ONCE: usize = 4;
+const MAX_CONCURRENT_SOURCES: usize = 4;
 /// The memory overhead of one field of a converted row, in addition to its value.
-const FIELD_BYTES: usize = 96;
+const FIELD_OVERHEAD_BYTES: usize = 96;
 /// How long result rows are computed before yielding to other tasks.
-const TURN: Duration = Duration::from_micros(500);
+const YIELD_INTERVAL: Duration = Duration::from_micros(500);
 
 /// An aggregate query: see [`TableHandle::aggregate`](super::super::TableHandle::aggregate).
 #[must_use = "the query does not run until it is awaited"]
 pub struct AggregateRows<'a, T> {
     /// The selector's own key is ignored in favor of `keys`.
-    at: Place<'a>,
+    selector: RowSelector<'a>,
     /// The keys to aggregate, or `None` for the whole table.
     keys: Option<Vec<GivenKey>>,
     /// The time range, with an inclusive start and an exclusive end.
@@ -42,7 +42,7 @@ pub struct AggregateRows<'a, T> {
     matching: Option<Condition>,
     /// Called whenever the query's memory use grows. An error aborts the query.
     pub(crate) meter: Option<&'a Meter<'a>>,
-    of: PhantomData<fn() -> T>,
+    row_type: PhantomData<fn() -> T>,
 }
 
 pub(crate) type Meter<'a> = dyn Fn(usize) -> Result<(), Refusal> + Sync + 'a;
@@ -53,19 +53,19 @@ struct Source {
     /// The encoded key, or `None` for all keys.
     key: Option<Bytes>,
     /// An additional filter, for example to exclude other rows with the same encoded key.
-    only: Option<Condition>,
+    filter: Option<Condition>,
 }
 
 impl<'a, T> AggregateRows<'a, T> {
-    pub(super) fn new(at: Place<'a>, keys: Option<Vec<GivenKey>>) -> Self {
+    pub(super) fn new(at: RowSelector<'a>, keys: Option<Vec<GivenKey>>) -> Self {
         Self {
-            at,
+            selector: at,
             keys,
             range: (None, None),
             text: QueryText::default(),
             matching: None,
             meter: None,
-            of: PhantomData,
+            row_type: PhantomData,
         }
     }
 
@@ -76,28 +76,28 @@ impl<'a, T> AggregateRows<'a, T> {
 
     /// Includes only rows at or after `time`, in ms since 1970.
     pub fn start(mut self, time: u64) -> Self {
-        self.at.times[0] = Some(time);
+        self.selector.times[0] = Some(time);
         self.range.0 = Some(time);
         self
     }
 
     /// Includes only rows before `time`, in ms since 1970.
     pub fn end(mut self, time: u64) -> Self {
-        self.at.times[1] = Some(time);
+        self.selector.times[1] = Some(time);
         self.range.1 = Some(time);
         self
     }
 
     /// Includes only rows after `time`, in ms since 1970.
     pub fn after(mut self, time: u64) -> Self {
-        self.at.times[0] = Some(time);
+        self.selector.times[0] = Some(time);
         self.range.0 = Some(time.saturating_add(1));
         self
     }
 
     /// Includes only rows at or before `time`, in ms since 1970.
     pub fn until(mut self, time: u64) -> Self {
-        self.at.times[1] = Some(time);
+        self.selector.times[1] = Some(time);
         self.range.1 = time.checked_add(1);
         self
     }
@@ -137,7 +137,7 @@ impl<'a, T> AggregateRows<'a, T> {
     }
 
     /// Replaces the aggregates, groups and buckets with those of a user-written query.
-    pub fn asking(self, text: QueryText) -> Self {
+    pub fn with_query(self, text: QueryText) -> Self {
         Self { text, ..self }
     }
 
@@ -206,17 +206,17 @@ impl<'a, T> AggregateRows<'a, T> {
 
     /// Returns the sources to query. Duplicate keys count once.
     fn sources(&self) -> Result<Vec<Source>, Refusal> {
-        let table = self.at.table;
+        let table = self.selector.table;
         let Some(keys) = &self.keys else {
-            let all_keys = |pid| Source { pid, key: None, only: self.matching.clone() };
+            let all_keys = |pid| Source { pid, key: None, filter: self.matching.clone() };
             return Ok((0..table.schema().partition_num).map(all_keys).collect());
         };
         let mut stored = BTreeMap::<Bytes, Vec<Option<Condition>>>::new();
         for key in keys {
-            let selector = Place { key: key.clone(), ..self.at.clone() };
-            let resolved = selector.sought()?;
+            let selector = RowSelector { key: key.clone(), ..self.selector.clone() };
+            let resolved = selector.resolve_cached()?;
             let (only, known) =
-                (selector.own_columns(&resolved)?, stored.entry(resolved.key).or_default());
+                (selector.exact_key_filter(&resolved)?, stored.entry(resolved.key).or_default());
             if !known.contains(&only) {
                 known.push(only);
             }
@@ -224,22 +224,22 @@ impl<'a, T> AggregateRows<'a, T> {
         let source = |(key, only): (Bytes, Vec<_>)| Source {
             pid: table.partition_of(&key),
             key: Some(key),
-            only: only.into_iter().collect::<Option<_>>().map(Condition::Any),
+            filter: only.into_iter().collect::<Option<_>>().map(Condition::Any),
         };
         Ok(stored.into_iter().map(source).collect())
     }
 
     /// Fetches and merges the partial aggregates of one source, page by page.
-    async fn gather(
+    async fn aggregate_source(
         &self,
         schema: &Table,
         index: u32,
         source: Source,
     ) -> Result<PartialResult, Refusal> {
-        let Place { table, replicas, .. } = self.at;
-        let query = self.text.to_query(&schema.columns, source.only)?;
+        let RowSelector { table, replicas, .. } = self.selector;
+        let query = self.text.to_query(&schema.columns, source.filter)?;
         let mut answer = QueryResult::new(&query, &schema.columns);
-        let q = read::Question { table, pid: source.pid, index, size: 0 };
+        let q = read::ReadTarget { table, pid: source.pid, index, size: 0 };
         let mut request = pb::AggregateRequest {
             target: Some(q.target()),
             index,
@@ -251,9 +251,10 @@ impl<'a, T> AggregateRows<'a, T> {
             ..read::aggregate_request(replicas)
         };
         loop {
-            let call = |epoch| pb::call::Kind::Aggregate(aimed(&request, epoch, |r| &mut r.target));
+            let call =
+                |epoch| pb::call::Kind::Aggregate(with_epoch(&request, epoch, |r| &mut r.target));
             let reply: pb::AggregateReply =
-                table.client.ask_for(&q, replicas, Duration::ZERO, call).await?;
+                table.client.send_read_with_wait(&q, replicas, Duration::ZERO, call).await?;
             let before = answer.bytes();
             answer.merge(query.decode_partials(&reply.buckets, &schema.columns)?)?;
             self.meter(answer.bytes().saturating_sub(before))?;
@@ -266,15 +267,15 @@ impl<'a, T> AggregateRows<'a, T> {
 
     /// Runs the query. Returns the result's schema as a table definition, and the time and encoded bytes of each result
     /// row.
-    pub(crate) async fn ask(mut self) -> Result<(Table, Vec<(u64, Bytes)>), Refusal> {
-        let (index, (start, end)) = (self.at.locate().await?.index, self.range);
+    pub(crate) async fn execute(mut self) -> Result<(Table, Vec<(u64, Bytes)>), Refusal> {
+        let (index, (start, end)) = (self.selector.resolve().await?.index, self.range);
         if let Some((start, end)) = start.zip(end).filter(|(start, end)| start > end) {
             let text = format!("the start of the range, {start}, must not be after its end, {end}");
             return Err(Refusal::new(Code::InvalidParameter, text));
         }
-        self.text.conditions.append(&mut self.at.conditions);
+        self.text.conditions.append(&mut self.selector.conditions);
         let make = |schema: Arc<Table>| Ok((self.text.to_query(&schema.columns, None)?, schema));
-        let (query, schema) = self.at.table.prepare(make).await?;
+        let (query, schema) = self.selector.table.prepare(make).await?;
         let unit = schema
             .indexes
             .get(index as usize)
@@ -282,8 +283,9 @@ impl<'a, T> AggregateRows<'a, T> {
             .unwrap_or_default();
         let query = query.in_unit(unit);
         let mut answer = QueryResult::new(&query, &schema.columns);
-        let gather = |source| self.gather(&schema, index, source);
-        let mut partials = stream::iter(self.sources()?).map(gather).buffered(AT_ONCE);
+        let gather = |source| self.aggregate_source(&schema, index, source);
+        let mut partials =
+            stream::iter(self.sources()?).map(gather).buffered(MAX_CONCURRENT_SOURCES);
         while let Some(parts) = partials.next().await {
             answer.merge(parts?)?;
         }
@@ -299,9 +301,9 @@ impl<'a, T> AggregateRows<'a, T> {
             let value = row::encode(&columns, &values)
                 .map_err(|e| Refusal::new(Code::InvalidParameter, e.to_string()))?;
             // Each row is held three times: encoded, converted, and in the caller's output format.
-            self.meter(3 * value.len() + FIELD_BYTES * (columns.len() + 1))?;
+            self.meter(3 * value.len() + FIELD_OVERHEAD_BYTES * (columns.len() + 1))?;
             rows.push((time, value.into()));
-            if last_yield.elapsed() > TURN {
+            if last_yield.elapsed() > YIELD_INTERVAL {
                 tokio::task::yield_now().await;
                 last_yield = Instant::now();
             }
@@ -318,8 +320,9 @@ impl<T: DeserializeOwned> AggregateRows<'_, T> {
     /// # Errors
     /// Fails in the same cases as awaiting the query.
     pub async fn with_columns(self) -> Result<(Table, Vec<T>), Refusal> {
-        let (table, rows) = self.ask().await?;
-        let rows = rows.iter().map(|(time, value)| fields::write(&table, &[], *time, value));
+        let (table, rows) = self.execute().await?;
+        let rows =
+            rows.iter().map(|(time, value)| fields::deserialize_row(&table, &[], *time, value));
         let rows = rows.collect::<Result<_, _>>()?;
         Ok((table, rows))
     }
@@ -331,5 +334,13 @@ impl<'a, T: DeserializeOwned + 'a> IntoFuture for AggregateRows<'a, T> {
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move { Ok(self.with_columns().await?.1) })
+    }
+}
+
+impl<T> AggregateRows<'_, T> {
+    /// The former name of [`with_query`](Self::with_query).
+    #[doc(hidden)]
+    pub fn asking(self, text: stela_query::QuestionText) -> Self {
+        self.with_query(text)
     }
 }

@@ -6,14 +6,14 @@ use stela_types::code::{Code, Refusal};
 use stela_types::row::Value;
 
 use super::super::fields::{self, Fields};
-use super::super::key::Only;
+use super::super::key::ExactKeyMatcher;
 use super::super::read::{Get, ReadFrom};
-use super::super::write::{How, When};
+use super::super::write::{PutMode, PutOptions};
 use super::super::{TableHandle, WriteError};
-use super::write::{now, refused, row};
+use super::write::{encode_row, now, rejected_write};
 
 /// Returns whether two values are equal, treating NaN as equal to itself.
-fn are_same(one: &Value, other: &Value) -> bool {
+fn values_equal(one: &Value, other: &Value) -> bool {
     let are_nan = match (one, other) {
         (Value::Float(one), Value::Float(other)) => one.is_nan() && other.is_nan(),
         (Value::Double(one), Value::Double(other)) => one.is_nan() && other.is_nan(),
@@ -23,7 +23,7 @@ fn are_same(one: &Value, other: &Value) -> bool {
 }
 
 /// Returns whether `given` could be `stored` rounded to 53 bits, as happens in JavaScript.
-fn stands_for(given: &Value, stored: &Value) -> bool {
+fn is_rounded_from(given: &Value, stored: &Value) -> bool {
     match (given, stored) {
         (Value::BigInt(given), Value::BigInt(stored)) => {
             given.unsigned_abs() >= 1 << 53 && *given as f64 == *stored as f64
@@ -42,11 +42,12 @@ pub(in super::super) async fn put_if_newest<T: Serialize + ?Sized>(
     rounded: &[&str],
     id: Option<&str>,
 ) -> Result<bool, WriteError> {
-    let expected = expected.map(|row| fields::read(table.schema(), row)).transpose();
-    let expected = expected.map_err(refused)?;
-    let (mut given, time) = fields::read_new(table.schema(), new).map_err(refused)?;
+    let expected = expected.map(|row| fields::serialize_row(table.schema(), row)).transpose();
+    let expected = expected.map_err(rejected_write)?;
+    let (mut given, time) =
+        fields::serialize_new_row(table.schema(), new).map_err(rejected_write)?;
     let time = time.unwrap_or_else(now);
-    let new = row(table, (given.clone(), None), time).map_err(WriteError::Refused)?;
+    let new = encode_row(table, (given.clone(), None), time).map_err(WriteError::Refused)?;
     let Some((index, key)) = new.dimensions.first() else {
         return Err(WriteError::Refused(Code::InvalidDimension.into()));
     };
@@ -58,7 +59,8 @@ pub(in super::super) async fn put_if_newest<T: Serialize + ?Sized>(
     // The cluster compares the newest row of the encoded key, which may belong to other column values.
     let definition = table.routes.definition();
     if let Some((_, value)) = &newest
-        && Only::like(&definition, *index, &new.value).is_some_and(|only| !only.has(value))
+        && ExactKeyMatcher::for_row(&definition, *index, &new.value)
+            .is_some_and(|only| !only.matches_row(value))
     {
         let key = String::from_utf8_lossy(key);
         let text = format!(
@@ -72,11 +74,12 @@ pub(in super::super) async fn put_if_newest<T: Serialize + ?Sized>(
             let same = match fields {
                 Fields::Plain { key: of, value: expected } => (of, expected) == (key, value),
                 Fields::Columns(values) => table.decode(value).is_ok_and(|stored| {
-                    restore(table, (values, &stored), &mut given, rounded);
+                    restore_rounded_values(table, (values, &stored), &mut given, rounded);
                     let same = |(at, (stored, value)): (usize, (&Value, &Value))| {
                         let column = table.schema().columns.get(at).map(|c| c.name.as_str());
                         let is_rounded = || column.is_some_and(|name| rounded.contains(&name));
-                        are_same(stored, value) || is_rounded() && stands_for(value, stored)
+                        values_equal(stored, value)
+                            || is_rounded() && is_rounded_from(value, stored)
                     };
                     // Columns that were added since are null.
                     stored.len() >= values.len() && stored.iter().zip(values).enumerate().all(same)
@@ -91,7 +94,7 @@ pub(in super::super) async fn put_if_newest<T: Serialize + ?Sized>(
         // an unknown id as not stored, because no row matches this random expected value.
         let newest =
             Some(Some(pb::ScanRow { ts: 0, value: rand::random::<[u8; 16]>().to_vec().into() }));
-        let how = How { newest, once, ..When::Always.into() };
+        let how = PutOptions { newest, once, ..PutMode::Always.into() };
         return Ok(!client.put_rows(table, vec![new], how).await?.existed);
     }
     if !same {
@@ -100,13 +103,13 @@ pub(in super::super) async fn put_if_newest<T: Serialize + ?Sized>(
     let new = if rounded.is_empty() {
         new
     } else {
-        row(table, (given, None), time).map_err(WriteError::Refused)?
+        encode_row(table, (given, None), time).map_err(WriteError::Refused)?
     };
     Ok(!client.put_if_newest_once(table, new, newest, once).await?.existed)
 }
 
 /// Replaces unchanged rounded integers in the new row with their exact stored values.
-fn restore(
+fn restore_rounded_values(
     table: &TableHandle,
     (expected, stored): (&[Value], &[Value]),
     new: &mut Fields,
@@ -119,7 +122,7 @@ fn restore(
         else {
             continue;
         };
-        if rounded.contains(&&*column.name) && new == expected && stands_for(new, stored) {
+        if rounded.contains(&&*column.name) && new == expected && is_rounded_from(new, stored) {
             new.clone_from(stored);
         }
     }

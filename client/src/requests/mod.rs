@@ -24,17 +24,17 @@ use stela_types::row::Value;
 use stela_types::schema::{Column, Index};
 
 pub use self::aggregate::AggregateRows;
-pub(super) use self::newest::{apart, may_share};
-use self::place::Place;
+pub(super) use self::newest::{may_have_ambiguous_keys, split_ambiguous_keys};
+use self::place::RowSelector;
 pub use self::read::{CountRows, FindRow, Page, ScanRows};
 pub use self::write::{DeleteRows, PutRows};
 use super::fields;
 use super::read::{Filter, Get, Range, ReadFrom, Selection};
 use super::watch::WatchRows;
-use super::write::When;
+use super::write::PutMode;
 use super::{Deletion, GivenKey, Key, TableHandle, WriteError};
 
-const AT_ONCE: usize = 256;
+const MAX_CONCURRENT_GETS: usize = 256;
 
 /// The key, the time and the stored bytes of a row.
 type ScannedRow = (Bytes, u64, Bytes);
@@ -61,8 +61,8 @@ impl TableHandle {
         &self,
         rows: impl IntoIterator<Item = &'r T>,
     ) -> PutRows<'_> {
-        let rows = fields::read_all(self.schema(), rows);
-        PutRows { table: self, rows, time: None, how: When::Always.into(), stop: None }
+        let rows = fields::serialize_rows(self.schema(), rows);
+        PutRows { table: self, rows, time: None, options: PutMode::Always.into(), stop: None }
     }
 
     /// Reads the newest row of a key. The result is `None` if the key has no rows.
@@ -70,7 +70,7 @@ impl TableHandle {
     /// # Errors
     /// Fails if the cluster returns an error or the row cannot be converted to `T`.
     pub fn get<T: DeserializeOwned>(&self, key: impl Key) -> FindRow<'_, T> {
-        FindRow { at: self.place(key), get: Get::default(), of: PhantomData }
+        FindRow { selector: self.selector(key), get: Get::default(), row_type: PhantomData }
     }
 
     /// Reads the rows of a key, newest first. Without a limit, all rows are returned.
@@ -78,7 +78,7 @@ impl TableHandle {
     /// # Errors
     /// See [`get`](Self::get).
     pub fn scan<T: DeserializeOwned>(&self, key: impl Key) -> ScanRows<'_, T> {
-        ScanRows::new(self.place(key), Range::default(), usize::MAX)
+        ScanRows::new(self.selector(key), Range::default(), usize::MAX)
     }
 
     /// Counts the rows of a key.
@@ -86,7 +86,7 @@ impl TableHandle {
     /// # Errors
     /// Returns the error reported by the cluster.
     pub fn count(&self, key: impl Key) -> CountRows<'_> {
-        CountRows { at: self.place(key), filter: Filter::default() }
+        CountRows { selector: self.selector(key), filter: Filter::default() }
     }
 
     /// Computes aggregates, such as counts and averages, over the rows of a key, either in total or per time bucket.
@@ -120,7 +120,7 @@ impl TableHandle {
         keys: impl IntoIterator<Item = impl Key>,
     ) -> AggregateRows<'_, T> {
         AggregateRows::new(
-            self.place(Bytes::new()),
+            self.selector(Bytes::new()),
             Some(keys.into_iter().map(|key| key.given()).collect()),
         )
     }
@@ -130,7 +130,7 @@ impl TableHandle {
     /// # Errors
     /// See [`aggregate`](Self::aggregate).
     pub fn aggregate_all<T: DeserializeOwned>(&self) -> AggregateRows<'_, T> {
-        AggregateRows::new(self.place(Bytes::new()), None)
+        AggregateRows::new(self.selector(Bytes::new()), None)
     }
 
     /// Deletes the rows of a key, from all indexes.
@@ -139,7 +139,7 @@ impl TableHandle {
     /// After [`WriteError::Refused`], nothing was deleted. After [`WriteError::Unknown`], some rows may have been
     /// deleted.
     pub fn delete(&self, key: impl Key) -> DeleteRows<'_> {
-        DeleteRows { at: self.place(key), which: Deletion::default(), id: None }
+        DeleteRows { selector: self.selector(key), deletion: Deletion::default(), id: None }
     }
 
     /// Compare-and-put: stores `row` if `expected` is still the newest row of its key in the first index, or if the key
@@ -167,7 +167,7 @@ impl TableHandle {
         keys: impl IntoIterator<Item = impl Key>,
     ) -> Result<Vec<Option<T>>, Refusal> {
         let found = keys.into_iter().map(|key| self.get(key).into_future());
-        stream::iter(found).buffered(AT_ONCE).try_collect().await
+        stream::iter(found).buffered(MAX_CONCURRENT_GETS).try_collect().await
     }
 
     /// Reads the newest row of every key, in no particular order.
@@ -175,17 +175,17 @@ impl TableHandle {
     pub fn newest<T: DeserializeOwned + Send>(&self) -> BoxStream<'_, Result<T, Refusal>> {
         // Tablets of the first release return the older rows as well.
         let mut last = Bytes::new();
-        let newest = self.pages(true, None).try_filter(move |(key, ..)| {
+        let newest = self.traverse_partitions(true, None).try_filter(move |(key, ..)| {
             let other = std::mem::replace(&mut last, key.clone()) != *key;
             future::ready(other)
         });
-        self.read(newest)
+        self.deserialize_stream(newest)
     }
 
     /// Reads every unexpired row of the table, in no particular order. Rows written concurrently may be missed.
     #[must_use]
     pub fn rows<T: DeserializeOwned + Send>(&self) -> BoxStream<'_, Result<T, Refusal>> {
-        self.read(self.pages(false, None))
+        self.deserialize_stream(self.traverse_partitions(false, None))
     }
 
     /// Reads the newest row of every key, if that row matches a filter such as `celsius > 20`.
@@ -212,11 +212,13 @@ impl TableHandle {
         condition: String,
     ) -> BoxStream<'_, Result<T, Refusal>> {
         let filter = stream::once(async move { self.row_filter(&[condition], None).await });
-        self.read(filter.map_ok(move |filter| self.pages(newest, filter)).try_flatten())
+        self.deserialize_stream(
+            filter.map_ok(move |filter| self.traverse_partitions(newest, filter)).try_flatten(),
+        )
     }
 
     /// Streams the rows of the first index, partition by partition. The rows of a key are adjacent, newest first.
-    fn pages(
+    fn traverse_partitions(
         &self,
         newest: bool,
         filter: Option<RowFilter>,
@@ -227,21 +229,22 @@ impl TableHandle {
             stream::try_unfold(first, move |(cursor, filter)| async move {
                 let Some(cursor) = cursor else { return Ok(None) };
                 let selection = Selection { newest, filter: filter.as_ref() };
-                let page = self.client.page(self, pid, index, 0, cursor, selection).await?;
-                self.keep_up(page.rows.iter().map(|(_, _, value)| value)).await;
+                let page =
+                    self.client.traverse_page(self, pid, index, 0, cursor, selection).await?;
+                self.refresh_if_wider(page.rows.iter().map(|(_, _, value)| value)).await;
                 Ok::<_, Refusal>(Some((page.rows, (page.next, filter))))
             })
         });
         pages.map_ok(|rows| stream::iter(rows).map(Ok)).try_flatten()
     }
 
-    fn read<'a, T: DeserializeOwned + Send>(
+    fn deserialize_stream<'a, T: DeserializeOwned + Send>(
         &'a self,
         rows: impl Stream<Item = Result<ScannedRow, Refusal>> + Send + 'a,
     ) -> BoxStream<'a, Result<T, Refusal>> {
         rows.map(|row| {
             let (key, time, value) = row?;
-            Ok(fields::write(self.schema(), &key, time, &value)?)
+            Ok(fields::deserialize_row(self.schema(), &key, time, &value)?)
         })
         .boxed()
     }
@@ -260,13 +263,13 @@ impl TableHandle {
     pub fn key_by(&self, columns: &[(&str, &str)]) -> Result<(String, String), Refusal> {
         let (name, key) = self.key_of(columns)?;
         let (definition, index) = (self.routes.definition(), self.index(Some(&name))?);
-        let stored = key.stored(&definition, index).0;
+        let stored = key.encode_for_index(&definition, index).0;
         let text = match key {
             GivenKey::Columns(mut columns) if columns.len() == 1 => columns.remove(0),
             _ => None,
         };
         let text = text.unwrap_or_else(|| stored.clone());
-        if GivenKey::Text(text.clone()).stored(&definition, index).0 != stored {
+        if GivenKey::Text(text.clone()).encode_for_index(&definition, index).0 != stored {
             let text = format!("null has no string form in index {name}: use the key None");
             return Err(Refusal::new(Code::InvalidParameter, text));
         }
@@ -328,7 +331,7 @@ impl TableHandle {
         time: u64,
         value: &Bytes,
     ) -> Result<T, Refusal> {
-        Ok(fields::write(self.schema(), key, time, value)?)
+        Ok(fields::deserialize_row(self.schema(), key, time, value)?)
     }
 
     /// Returns the id of the named index, or of the first index if `name` is `None`.
@@ -355,9 +358,9 @@ impl TableHandle {
         self.index(name)
     }
 
-    fn place(&self, key: impl Key) -> Place<'_> {
+    fn selector(&self, key: impl Key) -> RowSelector<'_> {
         let replicas = ReadFrom::Leader;
-        Place {
+        RowSelector {
             table: self,
             key: key.given(),
             index: None,
@@ -375,7 +378,7 @@ macro_rules! placed {
         impl<'a$(, $row)?> $name<'a$(, $row)?> {
             /// Selects the index that the key belongs to. The default is the first index.
             pub fn index(mut self, name: &str) -> Self {
-                self.at.index = Some(name.to_owned());
+                self.selector.index = Some(name.to_owned());
                 self
             }
         }
@@ -387,7 +390,7 @@ macro_rules! placed {
             /// Selects the replicas that may serve the read. The default is the leader, which has every acknowledged
             /// write.
             pub fn read_from(mut self, replicas: ReadFrom) -> Self {
-                self.at.replicas = replicas;
+                self.selector.replicas = replicas;
                 self
             }
         }
@@ -398,7 +401,7 @@ macro_rules! placed {
         impl<'a$(, $row)?> $name<'a$(, $row)?> {
             /// Adds a filter, such as `celsius > 20 and room in ('hall', 'attic')`. Rows must match all filters.
             pub fn filter(mut self, condition: impl Into<String>) -> Self {
-                self.at.conditions.push(condition.into());
+                self.selector.conditions.push(condition.into());
                 self
             }
         }

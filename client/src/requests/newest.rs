@@ -8,37 +8,39 @@ use stela_types::row;
 use stela_types::schema::Table;
 
 use super::super::TableHandle;
-use super::super::key::Only;
+use super::super::key::ExactKeyMatcher;
 use super::super::read::{Range, Traversed};
-use super::{Place, ScanRows};
+use super::{RowSelector, ScanRows};
 
 /// Returns whether a value in this key contains `|`, so that other column values may have the same encoding. Null and
 /// the string `-` collide too, but that case is ignored: it would require reading all rows of the key, and null keys
 /// can have many.
-fn is_shared(table: &Table, index: usize, key: &[u8]) -> bool {
-    may_share(table, index)
+fn is_ambiguous_key(table: &Table, index: usize, key: &[u8]) -> bool {
+    may_have_ambiguous_keys(table, index)
         && key.iter().filter(|b| **b == b'|').count() >= table.indexes[index].columns.len()
 }
 
 /// Returns whether an index can have ambiguous keys.
-pub(crate) fn may_share(table: &Table, index: usize) -> bool {
+pub(crate) fn may_have_ambiguous_keys(table: &Table, index: usize) -> bool {
     table.indexes.get(index).is_some_and(|index| !index.escaped && index.columns.len() > 1)
 }
 
 /// Expands each ambiguous key in a page of newest rows into the newest row of every key that shares its encoding. The
 /// expanded rows have escaped keys.
-pub(crate) async fn apart(
+pub(crate) async fn split_ambiguous_keys(
     table: &TableHandle,
     index: u32,
     page: Traversed,
 ) -> Result<Traversed, Refusal> {
     let (definition, at) = (table.routes.definition(), index as usize);
-    if !page.rows.iter().any(|(key, ..)| is_shared(&definition, at, key)) {
+    if !page.rows.iter().any(|(key, ..)| is_ambiguous_key(&definition, at, key)) {
         return Ok(page);
     }
     let (mut rows, mut last) = (Vec::with_capacity(page.rows.len()), Bytes::new());
     for (key, time, value) in page.rows {
-        if !is_shared(&definition, at, &key) || Only::like(&definition, index, &value).is_none() {
+        if !is_ambiguous_key(&definition, at, &key)
+            || ExactKeyMatcher::for_row(&definition, index, &value).is_none()
+        {
             rows.push((key, time, value));
             continue;
         }
@@ -46,7 +48,8 @@ pub(crate) async fn apart(
         if std::mem::replace(&mut last, key.clone()) == key {
             continue;
         }
-        let place = Place { index: Some(definition.indexes[at].name.clone()), ..table.place(key) };
+        let place =
+            RowSelector { index: Some(definition.indexes[at].name.clone()), ..table.selector(key) };
         let range = Range::default();
         let scan = ScanRows::<()>::new(place, range, usize::MAX);
         let (mut rest, mut seen) = (Some(scan), HashSet::new());

@@ -10,17 +10,17 @@ use stela_types::row::Value;
 use stela_types::schema::ColumnType;
 
 use super::super::fields;
-use super::super::key::Only;
+use super::super::key::ExactKeyMatcher;
 use super::super::read::{Filter, Get, Range, ReadFrom, Scanned, TimeMatch};
 use super::super::{GivenKey, TableHandle};
 use super::{AggregateRows, ScanRows, ScannedRow};
 
 /// The minimum page size when rows of colliding keys have to be filtered out.
-const SOME: usize = 256;
+const MIN_AMBIGUOUS_PAGE_ROWS: usize = 256;
 
 /// The rows that a request applies to.
 #[derive(Clone)]
-pub(super) struct Place<'a> {
+pub(super) struct RowSelector<'a> {
     pub(super) table: &'a TableHandle,
     pub(super) key: GivenKey,
     /// The name of the index.
@@ -37,23 +37,23 @@ pub(super) struct Place<'a> {
 }
 
 /// A key resolved to its index and encoding.
-pub(super) struct Sought {
+pub(super) struct ResolvedKey {
     /// The id of the index.
     pub(super) index: u32,
     pub(super) key: Bytes,
     /// Selects the rows of the requested key if the encoded key is ambiguous.
-    pub(super) only: Option<Only>,
+    pub(super) matcher: Option<ExactKeyMatcher>,
 }
 
-impl Place<'_> {
-    /// Like [`sought`](Self::sought), but also finds an index that was added after the table was opened.
-    pub(super) async fn locate(&self) -> Result<Sought, Refusal> {
+impl RowSelector<'_> {
+    /// Like [`resolve_cached`](Self::resolve_cached), but also finds an index that was added after the table was opened.
+    pub(super) async fn resolve(&self) -> Result<ResolvedKey, Refusal> {
         self.table.find_index(self.index.as_deref()).await?;
-        self.sought()
+        self.resolve_cached()
     }
 
     /// Resolves the key using the cached schema. Rejects range bounds that are in another unit than the index.
-    pub(super) fn sought(&self) -> Result<Sought, Refusal> {
+    pub(super) fn resolve_cached(&self) -> Result<ResolvedKey, Refusal> {
         let at = self.table.index(self.index.as_deref())?;
         let table = self.table.routes.definition();
         if let Some(index) = table.indexes.get(at as usize) {
@@ -61,13 +61,16 @@ impl Place<'_> {
                 fields::check_bound(&table, index, time)?;
             }
         }
-        let (key, only) = self.key.checked(&table, at)?.stored(&table, at);
-        Ok(Sought { index: at, key, only })
+        let (key, only) = self.key.normalized(&table, at)?.encode_for_index(&table, at);
+        Ok(ResolvedKey { index: at, key, matcher: only })
     }
 
     /// Returns a filter that excludes the rows of colliding keys, or `None` if the encoded key is unambiguous.
-    pub(super) fn own_columns(&self, resolved: &Sought) -> Result<Option<Condition>, Refusal> {
-        let (Some(_), GivenKey::Columns(key)) = (&resolved.only, &self.key) else {
+    pub(super) fn exact_key_filter(
+        &self,
+        resolved: &ResolvedKey,
+    ) -> Result<Option<Condition>, Refusal> {
+        let (Some(_), GivenKey::Columns(key)) = (&resolved.matcher, &self.key) else {
             return Ok(None);
         };
         let table = self.table.routes.definition();
@@ -95,7 +98,7 @@ impl Place<'_> {
     }
 
     pub(super) async fn find(&self, get: Get) -> Result<Option<ScannedRow>, Refusal> {
-        let Sought { index, key, only } = self.locate().await?;
+        let ResolvedKey { index, key, matcher: only } = self.resolve().await?;
         if only.is_none() {
             let found = self.table.client.find(self.table, index, &key, get, self.replicas).await?;
             return Ok(found.map(|(time, value)| (key, time, value)));
@@ -117,7 +120,7 @@ impl Place<'_> {
     }
 
     pub(super) async fn count(&self, filter: Filter) -> Result<u64, Refusal> {
-        let Sought { index, key, only } = self.locate().await?;
+        let ResolvedKey { index, key, matcher: only } = self.resolve().await?;
         if self.is_empty {
             return Ok(0);
         }
@@ -163,19 +166,23 @@ impl Place<'_> {
     }
 }
 
-impl Sought {
+impl ResolvedKey {
     /// Returns how many rows to request in order to find `limit` matching ones.
-    pub(super) fn room(&self, limit: usize) -> usize {
-        if self.only.is_some() { limit.max(SOME) } else { limit }
+    pub(super) fn fetch_limit(&self, limit: usize) -> usize {
+        if self.matcher.is_some() { limit.max(MIN_AMBIGUOUS_PAGE_ROWS) } else { limit }
     }
 
     /// Returns up to `limit` rows of the page that have the exact key, or `None` if the key is unambiguous. Truncates
     /// the page after the last examined row.
-    pub(super) fn only_in(&self, page: &mut Scanned, limit: usize) -> Option<Vec<(u64, Bytes)>> {
-        let only = self.only.as_ref()?;
+    pub(super) fn take_matching(
+        &self,
+        page: &mut Scanned,
+        limit: usize,
+    ) -> Option<Vec<(u64, Bytes)>> {
+        let only = self.matcher.as_ref()?;
         let (mut matching, mut seen) = (Vec::new(), 0);
         while let Some(row) = page.rows.get(seen).filter(|_| matching.len() < limit) {
-            matching.extend(only.has(&row.1).then(|| row.clone()));
+            matching.extend(only.matches_row(&row.1).then(|| row.clone()));
             seen += 1;
         }
         page.finished &= seen == page.rows.len();

@@ -13,8 +13,8 @@ use stela_types::code::{Code, Refusal};
 use super::super::TableHandle;
 use super::super::fields;
 use super::super::key::Key as _;
-use super::super::read::{Filter, Get, Range, ReadFrom, TimeMatch, Way};
-use super::{Place, ScannedRow, Sending, placed};
+use super::super::read::{Filter, Get, Range, ReadFrom, ScanOptions, TimeMatch};
+use super::{RowSelector, ScannedRow, Sending, placed};
 
 placed!(FindRow<T>, replicas);
 placed!(ScanRows<T>, conditions);
@@ -26,15 +26,15 @@ const PAGE_BYTES: usize = 4 << 20;
 /// A request for a single row: see [`TableHandle::get`].
 #[must_use = "nothing is read until it is awaited"]
 pub struct FindRow<'a, T> {
-    pub(super) at: Place<'a>,
+    pub(super) selector: RowSelector<'a>,
     pub(super) get: Get,
-    pub(super) of: PhantomData<fn() -> T>,
+    pub(super) row_type: PhantomData<fn() -> T>,
 }
 
 impl<T> FindRow<'_, T> {
     /// Selects the row with exactly this time, in ms since 1970.
     pub fn at(mut self, time: u64) -> Self {
-        self.at.times = [Some(time), None];
+        self.selector.times = [Some(time), None];
         // A tablet treats time 0 as a request for the newest row.
         self.get = match time {
             0 => Get { ts: 1, kind: TimeMatch::Lt, ..Get::default() },
@@ -45,7 +45,7 @@ impl<T> FindRow<'_, T> {
 
     /// Selects the newest row at or before `time`, in ms since 1970.
     pub fn until(mut self, time: u64) -> Self {
-        self.at.times = [None, Some(time)];
+        self.selector.times = [None, Some(time)];
         self.get = match time {
             0 => Get { ts: 1, kind: TimeMatch::Lt, ..Get::default() },
             _ => Get { ts: time, kind: TimeMatch::Le, ..Get::default() },
@@ -55,9 +55,9 @@ impl<T> FindRow<'_, T> {
 
     /// Selects the newest row before `time`, in ms since 1970.
     pub fn end(mut self, time: u64) -> Self {
-        self.at.is_empty = time == 0;
+        self.selector.is_empty = time == 0;
         let mut find = self.until(time.saturating_sub(1));
-        find.at.times[1] = Some(time);
+        find.selector.times[1] = Some(time);
         find
     }
 }
@@ -68,10 +68,13 @@ impl<'a, T: DeserializeOwned + 'a> IntoFuture for FindRow<'a, T> {
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
-            let found = if self.at.is_empty { None } else { self.at.find(self.get).await? };
-            self.at.table.keep_up(found.iter().map(|(_, _, value)| value)).await;
-            let schema = self.at.table.schema();
-            let read = |(key, time, value): ScannedRow| fields::write(schema, &key, time, &value);
+            let found =
+                if self.selector.is_empty { None } else { self.selector.find(self.get).await? };
+            self.selector.table.refresh_if_wider(found.iter().map(|(_, _, value)| value)).await;
+            let schema = self.selector.table.schema();
+            let read = |(key, time, value): ScannedRow| {
+                fields::deserialize_row(schema, &key, time, &value)
+            };
             Ok(found.map(read).transpose()?)
         })
     }
@@ -80,37 +83,37 @@ impl<'a, T: DeserializeOwned + 'a> IntoFuture for FindRow<'a, T> {
 /// A scan of one key: see [`TableHandle::scan`].
 #[must_use = "nothing is read until it is awaited"]
 pub struct ScanRows<'a, T> {
-    at: Place<'a>,
+    selector: RowSelector<'a>,
     range: Range,
-    /// See [`Way::left`].
+    /// See [`ScanOptions::left`].
     left: Option<u32>,
     oldest_first: bool,
     /// The time at which an oldest-first scan resumes.
-    first: Option<u64>,
+    resume_time: Option<u64>,
     /// Whether only rows with time 0 are selected, which a tablet range cannot express.
-    of_zero: bool,
+    only_time_zero: bool,
     /// The number of rows with time 0 that a newest-first scan has already returned.
     zeros_read: usize,
     /// Whether the range's upper bound comes from a page token.
     is_resumed: bool,
     limit: usize,
-    of: PhantomData<fn() -> T>,
+    row_type: PhantomData<fn() -> T>,
 }
 
 impl<'a, T> ScanRows<'a, T> {
-    pub(super) fn new(at: Place<'a>, range: Range, limit: usize) -> Self {
+    pub(super) fn new(at: RowSelector<'a>, range: Range, limit: usize) -> Self {
         let (left, first, of) = (None, None, PhantomData);
         Self {
-            at,
+            selector: at,
             range,
             left,
             oldest_first: false,
-            first,
-            of_zero: false,
+            resume_time: first,
+            only_time_zero: false,
             zeros_read: 0,
             is_resumed: false,
             limit,
-            of,
+            row_type: of,
         }
     }
 }
@@ -118,39 +121,39 @@ impl<'a, T> ScanRows<'a, T> {
 impl<'a, T: DeserializeOwned + Send + 'a> ScanRows<'a, T> {
     /// Includes only rows at or after `time`, in ms since 1970.
     pub fn start(mut self, time: u64) -> Self {
-        self.at.times[0] = Some(time);
-        self.at.above_zero = time > 0;
+        self.selector.times[0] = Some(time);
+        self.selector.above_zero = time > 0;
         self.range.et = time.saturating_sub(1);
         self
     }
 
     /// Includes only rows before `time`, in ms since 1970.
     pub fn end(mut self, time: u64) -> Self {
-        self.at.is_empty = time == 0;
+        self.selector.is_empty = time == 0;
         let mut scan = self.until(time.saturating_sub(1));
-        scan.at.times[1] = Some(time);
+        scan.selector.times[1] = Some(time);
         scan
     }
 
     /// Includes only rows after `time`, in ms since 1970.
     pub fn after(mut self, time: u64) -> Self {
-        self.at.times[0] = Some(time);
-        self.at.above_zero = true;
+        self.selector.times[0] = Some(time);
+        self.selector.above_zero = true;
         self.range.et = time;
         self
     }
 
     /// Includes only rows at or before `time`, in ms since 1970.
     pub fn until(mut self, time: u64) -> Self {
-        self.at.times[1] = Some(time);
-        if self.is_resumed && (self.of_zero || time >= self.range.st) {
+        self.selector.times[1] = Some(time);
+        if self.is_resumed && (self.only_time_zero || time >= self.range.st) {
             return self;
         }
         if std::mem::take(&mut self.is_resumed) {
             (self.range.skip, self.left) = (0, None);
         }
         self.range.st = time.max(1);
-        self.of_zero = time == 0;
+        self.only_time_zero = time == 0;
         self
     }
 
@@ -170,8 +173,8 @@ impl<'a, T: DeserializeOwned + Send + 'a> ScanRows<'a, T> {
     /// # Errors
     /// See [`get`](super::super::TableHandle::get).
     pub async fn page(self) -> Result<Page<T>, Refusal> {
-        let (table, key) = (self.at.table, self.at.key.to_key());
-        let is_filtered = !self.at.conditions.is_empty();
+        let (table, key) = (self.selector.table, self.selector.key.to_key());
+        let is_filtered = !self.selector.conditions.is_empty();
         let (mut rows, mut bytes, mut rest) = (Vec::new(), 0, Some(self));
         // A tablet examines a limited number of rows per reply, however few of them match.
         while let Some(scan) = rest
@@ -183,22 +186,23 @@ impl<'a, T: DeserializeOwned + Send + 'a> ScanRows<'a, T> {
             rest = more;
         }
         let schema = table.schema();
-        let read = |(time, value): (u64, Bytes)| fields::write(schema, &key, time, &value);
-        let next = rest.map(|rest| rest.place());
+        let read =
+            |(time, value): (u64, Bytes)| fields::deserialize_row(schema, &key, time, &value);
+        let next = rest.map(|rest| rest.page_token());
         Ok(Page { rows: rows.into_iter().map(read).collect::<Result<_, _>>()?, next })
     }
 
     /// Returns the token at which the scan resumes: `time.skip.left`, or `otime.skip` for an oldest-first scan.
     /// Released versions know only `time.skip`. For a table created after those versions, that form means that `left`
     /// is 0.
-    fn place(&self) -> String {
+    fn page_token(&self) -> String {
         let (st, skip) = (self.range.st, self.range.skip);
-        match (self.first, self.left) {
+        match (self.resume_time, self.left) {
             _ if self.zeros_read > 0 => format!("0.{}", self.zeros_read),
             (Some(first), _) => format!("o{first}.{skip}"),
             (None, Some(0)) => format!("{st}.{skip}"),
             (None, Some(left)) => format!("{st}.{skip}.{left}"),
-            (None, None) if self.is_new() => format!("{st}.{skip}."),
+            (None, None) if self.has_creation_time() => format!("{st}.{skip}."),
             (None, None) => format!("{st}.{skip}"),
         }
     }
@@ -219,7 +223,7 @@ impl<'a, T: DeserializeOwned + Send + 'a> ScanRows<'a, T> {
         let numbers: Vec<&str> = numbers.split('.').collect();
         let (time, skip) = match numbers[..] {
             [time, skip] => {
-                self.left = (!oldest_first && self.is_new()).then_some(0);
+                self.left = (!oldest_first && self.has_creation_time()).then_some(0);
                 (time, skip)
             }
             [time, skip, ""] => (time, skip),
@@ -232,13 +236,15 @@ impl<'a, T: DeserializeOwned + Send + 'a> ScanRows<'a, T> {
         let time = time.parse().map_err(|_| invalid_token())?;
         self.range.skip = skip.parse().map_err(|_| invalid_token())?;
         match (oldest_first, self.oldest_first) {
-            (true, true) => self.first = Some(time),
+            (true, true) => self.resume_time = Some(time),
             (false, false) if time == 0 => {
                 self.zeros_read = std::mem::take(&mut self.range.skip) as usize;
-                (self.range.st, self.left, self.of_zero) = (1, None, true);
+                (self.range.st, self.left, self.only_time_zero) = (1, None, true);
             }
             // The range ends before the page begins, so none of its rows was returned yet.
-            (false, false) if self.of_zero || (self.range.st != 0 && self.range.st < time) => {
+            (false, false)
+                if self.only_time_zero || (self.range.st != 0 && self.range.st < time) =>
+            {
                 (self.range.skip, self.left) = (0, None);
                 return Ok(self);
             }
@@ -252,7 +258,7 @@ impl<'a, T: DeserializeOwned + Send + 'a> ScanRows<'a, T> {
     /// Streams the rows, fetching one page at a time, for results that do not fit in memory.
     #[must_use]
     pub fn stream(self) -> BoxStream<'a, Result<T, Refusal>> {
-        let (table, key) = (self.at.table, self.at.key.to_key());
+        let (table, key) = (self.selector.table, self.selector.key.to_key());
         let pages = stream::try_unfold(Some(self), |scan| async move {
             match scan {
                 Some(scan) => scan.fetch().await.map(Some),
@@ -263,7 +269,7 @@ impl<'a, T: DeserializeOwned + Send + 'a> ScanRows<'a, T> {
             .map_ok(move |rows| {
                 let key = key.clone();
                 let read = move |(time, value): (u64, Bytes)| {
-                    Ok(fields::write(table.schema(), &key, time, &value)?)
+                    Ok(fields::deserialize_row(table.schema(), &key, time, &value)?)
                 };
                 stream::iter(rows.into_iter().map(read))
             })
@@ -273,52 +279,59 @@ impl<'a, T: DeserializeOwned + Send + 'a> ScanRows<'a, T> {
 }
 
 impl<T> ScanRows<'_, T> {
-    fn is_new(&self) -> bool {
-        self.at.table.schema().created > 0
+    fn has_creation_time(&self) -> bool {
+        self.selector.table.schema().created > 0
     }
 
     /// Reads a page. Also returns the remainder of the scan, if any.
     pub(crate) async fn fetch(mut self) -> Result<(Vec<(u64, Bytes)>, Option<Self>), Refusal> {
-        let mut resolved = self.at.locate().await?;
+        let mut resolved = self.selector.resolve().await?;
         let mut filter = None;
-        if !self.at.conditions.is_empty() {
+        if !self.selector.conditions.is_empty() {
             // With a filter, the tablet can also exclude the rows of colliding keys.
-            let own = self.at.own_columns(&resolved)?;
-            filter = self.at.table.row_filter(&self.at.conditions, own).await?;
-            resolved.only = None;
+            let own = self.selector.exact_key_filter(&resolved)?;
+            filter = self.selector.table.row_filter(&self.selector.conditions, own).await?;
+            resolved.matcher = None;
         }
-        if self.limit == 0 || self.at.is_empty {
+        if self.limit == 0 || self.selector.is_empty {
             return Ok((Vec::new(), None));
         }
-        let limit = if self.of_zero { usize::MAX } else { self.limit };
+        let limit = if self.only_time_zero { usize::MAX } else { self.limit };
         // A limit above `u32::MAX` becomes 0, which means as many rows as fit in a page.
-        self.range.limit = u32::try_from(resolved.room(limit)).unwrap_or(0);
+        self.range.limit = u32::try_from(resolved.fetch_limit(limit)).unwrap_or(0);
         let mut range = self.range;
         if self.oldest_first {
-            let zero = range.et == 0 && !self.at.above_zero;
+            let zero = range.et == 0 && !self.selector.above_zero;
             let first = if zero { Some(0) } else { range.et.checked_add(1) };
-            if self.first.take_if(|resumed| first.is_none_or(|first| *resumed < first)).is_some() {
+            if self
+                .resume_time
+                .take_if(|resumed| first.is_none_or(|first| *resumed < first))
+                .is_some()
+            {
                 // The range starts after the token's position, so none of its rows has been returned yet.
                 (self.range.skip, range.skip) = (0, 0);
             }
             // The range is empty if its upper bound is immediately before its lower bound.
             let is_empty = |first: &u64| range.st != 0 && range.st.checked_add(1) == Some(*first);
-            let Some(first) = self.first.or(first).filter(|first| !is_empty(first)) else {
+            let Some(first) = self.resume_time.or(first).filter(|first| !is_empty(first)) else {
                 return Ok((Vec::new(), None));
             };
             range.et = first;
-        } else if range.et == 0 && !self.at.above_zero {
+        } else if range.et == 0 && !self.selector.above_zero {
             // Tablets omit rows with time 0 unless `at_least` requires them.
             range.at_least = if range.limit == 0 { u32::MAX } else { range.limit };
         }
-        let Place { table, replicas, .. } = &self.at;
-        let options =
-            Way { left: self.left, oldest_first: self.oldest_first, filter: filter.as_ref() };
+        let RowSelector { table, replicas, .. } = &self.selector;
+        let options = ScanOptions {
+            left: self.left,
+            oldest_first: self.oldest_first,
+            filter: filter.as_ref(),
+        };
         let scan =
             table.client.scan_page(table, resolved.index, &resolved.key, range, options, *replicas);
         let (mut page, end) = scan.await?;
-        table.keep_up(page.rows.iter().map(|(_, value)| value)).await;
-        let only = resolved.only_in(&mut page, limit);
+        table.refresh_if_wider(page.rows.iter().map(|(_, value)| value)).await;
+        let only = resolved.take_matching(&mut page, limit);
         // The tablet's count does not apply if the client may have truncated the page.
         let left = end.left.filter(|_| only.is_none());
         let (last, same) = match end.last_examined {
@@ -331,7 +344,7 @@ impl<T> ScanRows<'_, T> {
         let last = last.filter(|_| !page.finished);
         let mut rows = only.unwrap_or(page.rows);
         let mut has_more = last == Some(0);
-        if self.of_zero {
+        if self.only_time_zero {
             rows.retain(|(time, _)| *time == 0);
             rows.drain(..self.zeros_read.min(rows.len()));
             has_more |= rows.len() > self.limit;
@@ -346,15 +359,15 @@ impl<T> ScanRows<'_, T> {
                 return Err(Refusal::new(Code::TooLarge, text));
             }
             // Released versions would restart at the newest row when given such a token.
-            let has_next = self.zeros_read > 0 && self.is_new();
+            let has_next = self.zeros_read > 0 && self.has_creation_time();
             return Ok((rows, has_next.then_some(self)));
         }
         let Some(last) = last else { return Ok((rows, None)) };
-        let from = if self.oldest_first { self.first } else { Some(self.range.st) };
+        let from = if self.oldest_first { self.resume_time } else { Some(self.range.st) };
         let before = if from == Some(last) { self.range.skip } else { 0 };
         self.range.skip = before.saturating_add(u32::try_from(same).unwrap_or(u32::MAX));
         if self.oldest_first {
-            self.first = Some(last);
+            self.resume_time = Some(last);
         } else {
             (self.range.st, self.left) = (last, left);
         }
@@ -384,38 +397,38 @@ pub struct Page<T> {
 /// A count of the rows of one key: see [`TableHandle::count`].
 #[must_use = "nothing is counted until it is awaited"]
 pub struct CountRows<'a> {
-    pub(super) at: Place<'a>,
+    pub(super) selector: RowSelector<'a>,
     pub(super) filter: Filter,
 }
 
 impl CountRows<'_> {
     /// Counts only rows at or after `time`, in ms since 1970.
     pub fn start(mut self, time: u64) -> Self {
-        self.at.times[0] = Some(time);
-        self.at.above_zero = time > 0;
+        self.selector.times[0] = Some(time);
+        self.selector.above_zero = time > 0;
         self.filter.et = time.saturating_sub(1);
         self
     }
 
     /// Counts only rows before `time`, in ms since 1970.
     pub fn end(mut self, time: u64) -> Self {
-        self.at.is_empty = time == 0;
+        self.selector.is_empty = time == 0;
         let mut count = self.until(time.saturating_sub(1));
-        count.at.times[1] = Some(time);
+        count.selector.times[1] = Some(time);
         count
     }
 
     /// Counts only rows after `time`, in ms since 1970.
     pub fn after(mut self, time: u64) -> Self {
-        self.at.times[0] = Some(time);
-        self.at.above_zero = true;
+        self.selector.times[0] = Some(time);
+        self.selector.above_zero = true;
         self.filter.et = time;
         self
     }
 
     /// Counts only rows at or before `time`, in ms since 1970.
     pub fn until(mut self, time: u64) -> Self {
-        self.at.times[1] = Some(time);
+        self.selector.times[1] = Some(time);
         // A tablet treats time 0 as unbounded.
         (self.filter.st, self.filter.st_kind) = match time {
             0 => (1, TimeMatch::Lt),
@@ -430,6 +443,6 @@ impl<'a> IntoFuture for CountRows<'a> {
     type IntoFuture = Sending<'a, Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
-        Box::pin(async move { self.at.count(self.filter).await })
+        Box::pin(async move { self.selector.count(self.filter).await })
     }
 }

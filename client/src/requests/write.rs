@@ -8,17 +8,17 @@ use stela_types::code::{Code, Refusal};
 use stela_types::schema::Ack;
 use tokio_util::sync::CancellationToken;
 
-use super::super::fields::{self, Fields, Mismatch};
-use super::super::write::{How, When, check};
+use super::super::fields::{self, ConversionError, Fields};
+use super::super::write::{PutMode, PutOptions, check_row_limits};
 use super::super::{Deletion, PutOutcome, Row, TableHandle, WriteError};
-use super::place::{Place, Sought};
+use super::place::{ResolvedKey, RowSelector};
 use super::{Sending, placed};
 
 /// The approximate size of the batches in which rows are sent.
-const REQUEST: usize = 1 << 20;
+const BATCH_BYTES: usize = 1 << 20;
 /// The number of rows per batch of a put with an idempotency key. Batching by size would let a schema change between
 /// two attempts give the same id to different rows. This value must never change.
-const ONCE: usize = 1000;
+const IDEMPOTENT_BATCH_ROWS: usize = 1000;
 
 placed!(DeleteRows);
 
@@ -26,9 +26,9 @@ placed!(DeleteRows);
 #[must_use = "nothing is stored until it is awaited"]
 pub struct PutRows<'a> {
     pub(super) table: &'a TableHandle,
-    pub(super) rows: Result<Vec<(Fields, Option<u64>)>, Mismatch>,
+    pub(super) rows: Result<Vec<(Fields, Option<u64>)>, ConversionError>,
     pub(super) time: Option<u64>,
-    pub(super) how: How,
+    pub(super) options: PutOptions,
     /// No further batch is sent once this is cancelled.
     pub(crate) stop: Option<CancellationToken>,
 }
@@ -41,13 +41,13 @@ impl PutRows<'_> {
 
     /// Overrides the table's setting for which replicas must have the rows before they are acknowledged.
     pub fn ack(self, ack: Ack) -> Self {
-        Self { how: How { ack: Some(ack), ..self.how }, ..self }
+        Self { options: PutOptions { ack: Some(ack), ..self.options }, ..self }
     }
 
     /// Skips rows that already exist with the same key, time and content. This makes it safe to retry a put whose
     /// outcome is unknown.
     pub fn if_absent(self) -> Self {
-        Self { how: How { when: When::Absent, ..self.how }, ..self }
+        Self { options: PutOptions { mode: PutMode::IfAbsent, ..self.options }, ..self }
     }
 
     /// Sets an idempotency key, such as the name of the file that the rows come from. If any process retries the put
@@ -55,25 +55,26 @@ impl PutRows<'_> {
     /// was already used are acknowledged but not stored. A partition remembers an id until 65,536 other requests have
     /// followed it.
     pub fn once(self, id: impl Into<String>) -> Self {
-        Self { how: How { once: Some(id.into()), ..self.how }, ..self }
+        Self { options: PutOptions { once: Some(id.into()), ..self.options }, ..self }
     }
 
     async fn send(self) -> Result<PutOutcome, WriteError> {
-        self.time.map_or(Ok(()), fields::check_time).map_err(refused)?;
+        self.time.map_or(Ok(()), fields::check_time).map_err(rejected_write)?;
         let (table, time) = (self.table, self.time.unwrap_or_else(now));
         let given = match self.rows {
             Ok(given) => given,
             Err(e) => {
                 // The row may use a newly added column. Refresh the schema so that a retry can succeed.
                 let _ = table.refresh().await;
-                return Err(refused(e));
+                return Err(rejected_write(e));
             }
         };
         let untimed: Vec<bool> =
             given.iter().map(|(_, own)| own.is_none() && self.time.is_none()).collect();
         let several = given.len() > 1;
         let rows = given.into_iter().enumerate().map(|(at, fields)| {
-            let row = row(table, fields, time).and_then(|row| check(&row).map(|_| row));
+            let row =
+                encode_row(table, fields, time).and_then(|row| check_row_limits(&row).map(|_| row));
             row.map_err(|mut e| {
                 if several {
                     e.text = format!("row {}: {}", at + 1, e.text);
@@ -88,10 +89,10 @@ impl PutRows<'_> {
         let mut rows = rows.into_iter().peekable();
         while rows.peek().is_some() {
             let (mut batch, mut size): (Vec<Row>, usize) = (Vec::new(), 0);
-            let once = self.how.once.is_some();
+            let once = self.options.once.is_some();
             while let Some(row) = rows.next_if(|row| match once {
-                true => batch.len() < ONCE,
-                false => size == 0 || size + row.size() <= REQUEST,
+                true => batch.len() < IDEMPOTENT_BATCH_ROWS,
+                false => size == 0 || size + row.size() <= BATCH_BYTES,
             }) {
                 size += row.size();
                 batch.push(row);
@@ -99,8 +100,8 @@ impl PutRows<'_> {
             let count = batch.len();
             sent += 1;
             // Each batch has its own id.
-            let once = self.how.once.as_ref().map(|id| format!("{sent} {id}"));
-            let how = How { once, ..self.how.clone() };
+            let once = self.options.once.as_ref().map(|id| format!("{sent} {id}"));
+            let how = PutOptions { once, ..self.options.clone() };
             let result = match &self.stop {
                 Some(stop) if stop.is_cancelled() => Err(WriteError::Refused(Refusal::new(
                     Code::RpcFailed,
@@ -140,8 +141,8 @@ impl<'a> IntoFuture for PutRows<'a> {
 /// A request to delete rows: see [`TableHandle::delete`].
 #[must_use = "nothing is deleted until it is awaited"]
 pub struct DeleteRows<'a> {
-    pub(super) at: Place<'a>,
-    pub(super) which: Deletion,
+    pub(super) selector: RowSelector<'a>,
+    pub(super) deletion: Deletion,
     pub(super) id: Option<String>,
 }
 
@@ -154,30 +155,30 @@ impl DeleteRows<'_> {
 
     /// Deletes only rows at or after `time`, in ms since 1970.
     pub fn start(mut self, time: u64) -> Self {
-        self.at.times[0] = Some(time);
-        self.which.oldest = time.checked_sub(1);
+        self.selector.times[0] = Some(time);
+        self.deletion.oldest = time.checked_sub(1);
         self
     }
 
     /// Deletes only rows before `time`, in ms since 1970.
     pub fn end(mut self, time: u64) -> Self {
-        self.at.is_empty = time == 0;
-        self.at.times[1] = Some(time);
-        self.which.newest = Some(time.saturating_sub(1));
+        self.selector.is_empty = time == 0;
+        self.selector.times[1] = Some(time);
+        self.deletion.newest = Some(time.saturating_sub(1));
         self
     }
 
     /// Deletes only rows after `time`, in ms since 1970.
     pub fn after(mut self, time: u64) -> Self {
-        self.at.times[0] = Some(time);
-        self.which.oldest = Some(time);
+        self.selector.times[0] = Some(time);
+        self.deletion.oldest = Some(time);
         self
     }
 
     /// Deletes only rows at or before `time`, in ms since 1970.
     pub fn until(mut self, time: u64) -> Self {
-        self.at.times[1] = Some(time);
-        self.which.newest = Some(time);
+        self.selector.times[1] = Some(time);
+        self.deletion.newest = Some(time);
         self
     }
 }
@@ -188,23 +189,23 @@ impl<'a> IntoFuture for DeleteRows<'a> {
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
-            let Sought { index, key, only } =
-                self.at.locate().await.map_err(WriteError::Refused)?;
-            if self.at.is_empty {
+            let ResolvedKey { index, key, matcher: only } =
+                self.selector.resolve().await.map_err(WriteError::Refused)?;
+            if self.selector.is_empty {
                 return Ok(PutOutcome { parts: Vec::new(), existed: false });
             }
-            let table = self.at.table;
+            let table = self.selector.table;
             match &self.id {
                 None => {
                     table
                         .client
-                        .delete_only(table, index, &key, only.as_ref(), self.which, None)
+                        .delete_matching(table, index, &key, only.as_ref(), self.deletion, None)
                         .await
                 }
                 Some(id) => {
                     table
                         .client
-                        .delete_once(table, index, &key, only.as_ref(), self.which, id)
+                        .delete_once(table, index, &key, only.as_ref(), self.deletion, id)
                         .await
                 }
             }
@@ -239,12 +240,12 @@ pub(super) fn now() -> u64 {
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
-pub(super) fn refused(e: Mismatch) -> WriteError {
+pub(super) fn rejected_write(e: ConversionError) -> WriteError {
     WriteError::Refused(e.into())
 }
 
 /// Encodes a row, using `time` if it has no time of its own. Rejects empty keys.
-pub(super) fn row(
+pub(super) fn encode_row(
     table: &TableHandle,
     (fields, own): (Fields, Option<u64>),
     time: u64,

@@ -23,7 +23,7 @@ pub struct Channel {
     security: Security,
     /// Whether requests carry an `Authorization` header. They do not if the handshake authenticated the connection, or
     /// if the server must not receive secrets.
-    says_who: Arc<AtomicBool>,
+    sends_auth_header: Arc<AtomicBool>,
     encrypted: Arc<AtomicBool>,
     /// The ID of the cluster that the requests are meant for.
     cluster_id: Option<HeaderValue>,
@@ -77,7 +77,7 @@ impl Security {
     ) -> Sending<'a, Result<Channel, Error>> {
         Box::pin(async move {
             let (sends_auth_header, encrypted) = (Arc::new(AtomicBool::new(true)), Arc::default());
-            let inner = if self.opens_plainly() {
+            let inner = if self.uses_default_connector() {
                 to.clone().local_address(source).connect().await?
             } else {
                 to.connect_with_connector(self.connector(source, &sends_auth_header, &encrypted))
@@ -86,7 +86,7 @@ impl Security {
             Ok(Channel {
                 inner,
                 security: self.clone(),
-                says_who: sends_auth_header,
+                sends_auth_header,
                 encrypted,
                 cluster_id: None,
             })
@@ -107,7 +107,7 @@ impl Security {
         Ok(Channel {
             inner,
             security: self.clone(),
-            says_who: sends_auth_header,
+            sends_auth_header,
             encrypted,
             cluster_id: None,
         })
@@ -123,18 +123,12 @@ impl Security {
     #[must_use]
     pub fn connect_lazy_from(&self, to: &Endpoint, source: Option<IpAddr>) -> Channel {
         let (sends_auth_header, encrypted) = (Arc::new(AtomicBool::new(true)), Arc::default());
-        let inner = if self.opens_plainly() {
+        let inner = if self.uses_default_connector() {
             to.clone().local_address(source).connect_lazy()
         } else {
             to.connect_with_connector_lazy(self.connector(source, &sends_auth_header, &encrypted))
         };
-        Channel {
-            inner,
-            security: self.clone(),
-            says_who: sends_auth_header,
-            encrypted,
-            cluster_id: None,
-        }
+        Channel { inner, security: self.clone(), sends_auth_header, encrypted, cluster_id: None }
     }
 
     fn connector(
@@ -146,7 +140,7 @@ impl Security {
         let (sends_auth_header, encrypted) = (sends_auth_header.clone(), encrypted.clone());
         Connector {
             security: self.clone(),
-            says_who: sends_auth_header,
+            sends_auth_header,
             encrypted,
             source,
             received: Arc::default(),
@@ -159,13 +153,13 @@ impl Security {
 /// # Errors
 /// Fails if the server is unreachable or the handshake fails.
 pub async fn connect(to: &Endpoint) -> Result<Channel, Error> {
-    Security::of_process().connect(to).await
+    Security::process_default().connect(to).await
 }
 
 /// Returns a channel with the process-wide security settings that connects on its first request.
 #[must_use]
 pub fn connect_lazy(to: &Endpoint) -> Channel {
-    Security::of_process().connect_lazy(to)
+    Security::process_default().connect_lazy(to)
 }
 
 impl Service<Request<Body>> for Channel {
@@ -178,8 +172,8 @@ impl Service<Request<Body>> for Channel {
     }
 
     fn call(&mut self, mut request: Request<Body>) -> ResponseFuture {
-        if self.says_who.load(Ordering::Acquire)
-            && let Some(proof) = self.security.proof()
+        if self.sends_auth_header.load(Ordering::Acquire)
+            && let Some(proof) = self.security.authorization_header()
         {
             // Keep an existing header, which belongs to a forwarded request.
             request.headers_mut().entry(AUTHORIZATION).or_insert(proof);

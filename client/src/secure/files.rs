@@ -6,13 +6,13 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
 /// The minimum interval between checks for changed files.
-const LOOK: Duration = Duration::from_secs(1);
+const RELOAD_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A file's length and modification time, used to detect changes. Symlinks are followed, so retargeting one is a change
 /// too.
 type Stamp = Option<(u64, SystemTime)>;
 type ParseError = Box<dyn std::error::Error + Send + Sync>;
-type Make<T> = Box<dyn Fn(&[Vec<u8>]) -> Result<T, ParseError> + Send + Sync>;
+type Parser<T> = Box<dyn Fn(&[Vec<u8>]) -> Result<T, ParseError> + Send + Sync>;
 
 /// The reason why a value cannot be loaded from its files.
 #[derive(Debug, thiserror::Error)]
@@ -45,14 +45,14 @@ fn join_paths(paths: &[PathBuf]) -> String {
 /// value is kept.
 pub struct Reloaded<T> {
     paths: Vec<PathBuf>,
-    make: Make<T>,
+    parse: Parser<T>,
     state: Mutex<State<T>>,
 }
 
 struct State<T> {
     value: Arc<T>,
     stamps: Vec<Stamp>,
-    looked: Instant,
+    last_checked: Instant,
 }
 
 impl<T> fmt::Debug for Reloaded<T> {
@@ -81,23 +81,27 @@ impl<T> Reloaded<T> {
         paths: Vec<PathBuf>,
         make: impl Fn(&[Vec<u8>]) -> Result<T, ParseError> + Send + Sync + 'static,
     ) -> Result<Self, FileError> {
-        let make: Make<T> = Box::new(make);
+        let make: Parser<T> = Box::new(make);
         let stamps = stamps(&paths);
-        let value = Arc::new(made(&paths, &make)?);
-        Ok(Self { paths, make, state: Mutex::new(State { value, stamps, looked: Instant::now() }) })
+        let value = Arc::new(read_and_parse(&paths, &make)?);
+        Ok(Self {
+            paths,
+            parse: make,
+            state: Mutex::new(State { value, stamps, last_checked: Instant::now() }),
+        })
     }
 
     /// Returns the current value, which lags the files by at most a second.
     pub fn get(&self) -> Arc<T> {
         let mut state = self.state.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-        if state.looked.elapsed() >= LOOK {
-            state.looked = Instant::now();
+        if state.last_checked.elapsed() >= RELOAD_CHECK_INTERVAL {
+            state.last_checked = Instant::now();
             let now = stamps(&self.paths);
             if now != state.stamps {
                 // Record the stamps even if parsing fails. If the second file of a pair is updated later, that triggers
                 // another reload.
                 state.stamps = now;
-                match made(&self.paths, &self.make) {
+                match read_and_parse(&self.paths, &self.parse) {
                     Ok(value) => {
                         tracing::info!(files = ?self.paths, "reloaded changed files");
                         state.value = Arc::new(value);
@@ -120,7 +124,7 @@ fn stamps(paths: &[PathBuf]) -> Vec<Stamp> {
     paths.iter().map(stamp).collect()
 }
 
-fn made<T>(paths: &[PathBuf], make: &Make<T>) -> Result<T, FileError> {
+fn read_and_parse<T>(paths: &[PathBuf], make: &Parser<T>) -> Result<T, FileError> {
     #[expect(clippy::disallowed_methods, reason = "configuration files are not cluster data")]
     let read = |path: &PathBuf| {
         std::fs::read(path).map_err(|cause| FileError::Unreadable { path: path.clone(), cause })

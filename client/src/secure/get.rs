@@ -10,11 +10,11 @@ use tonic::codegen::http::{Request, Uri};
 
 use super::Security;
 use super::stream::Connector;
-use crate::link::describe;
+use crate::link::root_cause;
 use crate::requests::Sending;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-const LONGEST: usize = 16 << 20;
+const MAX_RESPONSE_BYTES: usize = 16 << 20;
 
 impl Security {
     /// Sends a GET request for `path` to a server (`host:port`) and returns the response body.
@@ -22,11 +22,16 @@ impl Security {
     /// # Errors
     /// Fails if the server does not respond, or responds with an unsuccessful status.
     pub async fn get(&self, endpoint: &str, path: &str) -> Result<String, String> {
-        let response = tokio::time::timeout(REQUEST_TIMEOUT, self.ask(endpoint, path)).await;
+        let response =
+            tokio::time::timeout(REQUEST_TIMEOUT, self.fetch_boxed(endpoint, path)).await;
         response.unwrap_or_else(|_| Err("it does not answer".into()))
     }
 
-    fn ask<'a>(&'a self, endpoint: &'a str, path: &'a str) -> Sending<'a, Result<String, String>> {
+    fn fetch_boxed<'a>(
+        &'a self,
+        endpoint: &'a str,
+        path: &'a str,
+    ) -> Sending<'a, Result<String, String>> {
         Box::pin(self.fetch(endpoint, path))
     }
 
@@ -38,27 +43,27 @@ impl Security {
         let (security, needs_auth_header) = (self.clone(), sends_auth_header.clone());
         let wire = Connector {
             security,
-            says_who: sends_auth_header,
+            sends_auth_header,
             encrypted: Arc::default(),
             source: None,
             received: Arc::default(),
         }
         .call(to)
         .await;
-        let wire = wire.map_err(|e| describe(&e))?;
+        let wire = wire.map_err(|e| root_cause(&e))?;
         let (mut sender, connection) =
-            hyper::client::conn::http1::handshake(wire).await.map_err(|e| describe(&e))?;
+            hyper::client::conn::http1::handshake(wire).await.map_err(|e| root_cause(&e))?;
         tokio::spawn(connection);
         let mut request = Request::get(path).header(HOST, endpoint);
         if needs_auth_header.load(Ordering::Acquire)
-            && let Some(proof) = self.proof()
+            && let Some(proof) = self.authorization_header()
         {
             request = request.header(AUTHORIZATION, proof);
         }
         let request = request.body(Empty::<bytes::Bytes>::new()).map_err(|e| e.to_string())?;
-        let reply = sender.send_request(request).await.map_err(|e| describe(&e))?;
+        let reply = sender.send_request(request).await.map_err(|e| root_cause(&e))?;
         let status = reply.status();
-        let body = Limited::new(reply.into_body(), LONGEST).collect().await;
+        let body = Limited::new(reply.into_body(), MAX_RESPONSE_BYTES).collect().await;
         let text = body.map_err(|e| e.to_string())?.to_bytes();
         let text = String::from_utf8_lossy(&text).into_owned();
         if status.is_success() { Ok(text) } else { Err(format!("{status}: {}", text.trim())) }

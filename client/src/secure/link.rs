@@ -9,12 +9,12 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tonic::codegen::http::Uri;
 
 use super::Security;
-use super::peer::{begins_with, headers};
+use super::peer::{read_headers, stream_starts_with};
 use super::stream::open;
 use super::wire::Wire;
 
 /// The request line of the upgrade request.
-const HELLO: &[u8] = b"GET /stela-link HTTP/1.1\r\n";
+const LINK_REQUEST_LINE: &[u8] = b"GET /stela-link HTTP/1.1\r\n";
 const ACCEPTED: &[u8] = b"HTTP/1.1 101 ";
 
 impl Security {
@@ -25,19 +25,22 @@ impl Security {
     pub async fn open_link(&self, endpoint: &str) -> io::Result<Wire> {
         let to: Uri = format!("http://{endpoint}").parse().map_err(io::Error::other)?;
         let (mut wire, _) = open(self, None, &to).await?;
-        ask(&mut wire, endpoint).await?;
+        request_upgrade(&mut wire, endpoint).await?;
         Ok(wire)
     }
 }
 
-async fn ask(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), host: &str) -> io::Result<()> {
-    let first = String::from_utf8_lossy(HELLO);
+async fn request_upgrade(
+    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    host: &str,
+) -> io::Result<()> {
+    let first = String::from_utf8_lossy(LINK_REQUEST_LINE);
     let hello =
         format!("{first}host: {host}\r\nconnection: upgrade\r\nupgrade: stela-link\r\n\r\n");
     stream.write_all(hello.as_bytes()).await?;
     stream.flush().await?;
     // The server sends no link data before our first message, so anything after the headers is a rejection reason.
-    let (answer, reason) = headers(stream, Vec::new()).await?;
+    let (answer, reason) = read_headers(stream, Vec::new()).await?;
     if answer.starts_with(ACCEPTED) {
         return Ok(());
     }
@@ -50,14 +53,14 @@ async fn ask(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), host: &str) -> 
 ///
 /// # Errors
 /// Fails if the connection closes or the request is invalid.
-pub async fn asks_for_link(
+pub async fn is_link_request(
     stream: &mut (impl AsyncRead + Unpin),
     read: &mut Vec<u8>,
 ) -> io::Result<bool> {
-    if !begins_with(HELLO, stream, read).await? {
+    if !stream_starts_with(LINK_REQUEST_LINE, stream, read).await? {
         return Ok(false);
     }
-    let (_, rest) = headers(stream, std::mem::take(read)).await?;
+    let (_, rest) = read_headers(stream, std::mem::take(read)).await?;
     if rest.is_empty() {
         return Ok(true);
     }
@@ -68,7 +71,7 @@ pub async fn asks_for_link(
 ///
 /// # Errors
 /// Fails if the connection is closed.
-pub async fn answer_link(
+pub async fn respond_to_link_request(
     stream: &mut (impl AsyncWrite + Unpin),
     refusal: Option<&str>,
 ) -> io::Result<()> {
@@ -93,15 +96,15 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn who_asks_for_a_link_gets_it_or_the_reason() {
+    async fn link_request_is_accepted_or_rejected_with_reason() {
         for refusal in [None, Some("it is no server of this cluster")] {
             let (mut one, mut other) = duplex(4096);
             let answers = async {
                 let mut read = Vec::new();
-                assert!(asks_for_link(&mut other, &mut read).await.unwrap());
-                answer_link(&mut other, refusal).await.unwrap();
+                assert!(is_link_request(&mut other, &mut read).await.unwrap());
+                respond_to_link_request(&mut other, refusal).await.unwrap();
             };
-            let (asked, ()) = tokio::join!(ask(&mut one, "10.0.0.1:9527"), answers);
+            let (asked, ()) = tokio::join!(request_upgrade(&mut one, "10.0.0.1:9527"), answers);
             match refusal {
                 None => asked.unwrap(),
                 Some(why) => assert!(asked.unwrap_err().to_string().ends_with(why)),
@@ -110,7 +113,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn other_requests_lose_nothing() {
+    async fn bytes_of_other_requests_are_preserved() {
         for text in
             [&b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..], b"GET /status HTTP/1.1\r\n\r\n", b"GET /st"]
         {
@@ -118,7 +121,7 @@ mod tests {
             one.write_all(&text[3..]).await.unwrap();
             drop(one);
             let mut read = text[..3].to_vec();
-            assert!(!asks_for_link(&mut other, &mut read).await.unwrap());
+            assert!(!is_link_request(&mut other, &mut read).await.unwrap());
             other.read_to_end(&mut read).await.unwrap();
             assert_eq!(read, text);
         }

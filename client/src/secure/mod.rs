@@ -1,7 +1,7 @@
 //! TLS and authentication for outgoing connections.
 //!
 //! A [`Security`] applies to the connections of one client, or to all connections of the process
-//! ([`Security::for_process`]).
+//! ([`Security::set_process_default`]).
 //!
 //! **Invariants**
 //! * If TLS is configured, a connection uses it or fails. Only servers of a cluster that is migrating to TLS fall back
@@ -33,7 +33,9 @@ use tonic::codegen::http::HeaderValue;
 
 pub use self::channel::{CLUSTER_ID_HEADER, Channel, connect, connect_lazy};
 pub use self::files::{FileError, Reloaded};
-pub use self::link::{answer_link, asks_for_link};
+pub use self::link::{is_link_request, respond_to_link_request};
+#[doc(hidden)]
+pub use self::link::{is_link_request as asks_for_link, respond_to_link_request as answer_link};
 pub use self::stream::canonical;
 pub use self::tls::{SYSTEM, certificates, key, provider, roots, trusted};
 pub use self::wire::Wire;
@@ -86,7 +88,7 @@ pub enum CredentialsError {
 
 /// How this side authenticates.
 #[derive(Default)]
-enum Proof {
+enum AuthMethod {
     #[default]
     Nothing,
     Header(HeaderValue),
@@ -109,13 +111,13 @@ pub enum SendsSecret {
 #[derive(Default)]
 struct Inner {
     tls: Option<Reloaded<Arc<ClientConfig>>>,
-    proof: Proof,
+    auth_method: AuthMethod,
     /// Whether to fall back to plaintext for a server that does not support TLS.
-    plain_too: AtomicBool,
+    allow_plaintext: AtomicBool,
     /// The servers that have used TLS before. The plaintext fallback never applies to them.
-    spoke_tls: Mutex<HashSet<(String, u16)>>,
+    known_tls_servers: Mutex<HashSet<(String, u16)>>,
     /// Whether to reject servers that cannot prove that they belong to the cluster.
-    closed: AtomicBool,
+    requires_peer_auth: AtomicBool,
     sends_secret: Mutex<SendsSecret>,
     anonymous: Option<Security>,
 }
@@ -130,7 +132,28 @@ impl fmt::Debug for Security {
     }
 }
 
-static OF_PROCESS: RwLock<Option<Security>> = RwLock::new(None);
+static PROCESS_DEFAULT: RwLock<Option<Security>> = RwLock::new(None);
+
+/// Former method names, which released applications use.
+#[doc(hidden)]
+impl Security {
+    #[must_use]
+    pub fn of_process() -> Self {
+        Self::process_default()
+    }
+
+    pub fn for_process(self) {
+        self.set_process_default();
+    }
+
+    pub fn close(&self, closed: bool) {
+        self.require_peer_auth(closed);
+    }
+
+    pub fn sends_secret(&self, to: SendsSecret) {
+        self.set_secret_recipients(to);
+    }
+}
 
 impl Security {
     /// Loads the files that the credentials refer to.
@@ -152,50 +175,50 @@ impl Security {
             || credentials.token.is_some()
             || credentials.user.is_some();
         let tls = match (&credentials.tls_ca, &credentials.tls_cert) {
-            (Some(ca), cert) => Some(tls::client(ca, cert.as_ref(), has_other_credentials)?),
+            (Some(ca), cert) => Some(tls::client_config(ca, cert.as_ref(), has_other_credentials)?),
             (None, Some(_)) => {
                 return Err(CredentialsError::MissingCa);
             }
             (None, None) => None,
         };
         let proof = if let Some(path) = &credentials.peer_secrets {
-            Proof::Secrets(Reloaded::load(vec![path.clone()], |files| {
+            AuthMethod::Secrets(Reloaded::load(vec![path.clone()], |files| {
                 let secrets = secrets(&files[0])?;
                 secrets.iter().try_for_each(|secret| peer_header(secret).map(drop))?;
                 Ok(secrets)
             })?)
         } else if let Some(token) = &credentials.token {
-            Proof::Header(header(&format!("Bearer {}", token.trim()))?)
+            AuthMethod::Header(header(&format!("Bearer {}", token.trim()))?)
         } else if let Some((name, password)) = &credentials.user {
             if name.contains(':') {
                 return Err(CredentialsError::ColonInUserName(name.clone()));
             }
-            Proof::Header(header(&format!(
+            AuthMethod::Header(header(&format!(
                 "Basic {}",
                 STANDARD.encode(format!("{name}:{password}"))
             ))?)
         } else {
-            Proof::Nothing
+            AuthMethod::Nothing
         };
         let anonymous = match (&tls, &credentials.tls_ca) {
             (Some(_), Some(ca)) => {
-                let tls = Some(tls::client(ca, None, true)?);
+                let tls = Some(tls::client_config(ca, None, true)?);
                 Some(Self(Arc::new(Inner { tls, ..Inner::default() })))
             }
             _ => None,
         };
-        Ok(Self(Arc::new(Inner { tls, proof, anonymous, ..Inner::default() })))
+        Ok(Self(Arc::new(Inner { tls, auth_method: proof, anonymous, ..Inner::default() })))
     }
 
     /// Returns the process-wide default, which applies to connections without settings of their own.
     #[must_use]
-    pub fn of_process() -> Self {
-        OF_PROCESS.read().ok().and_then(|set| set.clone()).unwrap_or_default()
+    pub fn process_default() -> Self {
+        PROCESS_DEFAULT.read().ok().and_then(|set| set.clone()).unwrap_or_default()
     }
 
     /// Makes these settings the process-wide default for future connections.
-    pub fn for_process(self) {
-        if let Ok(mut of_process) = OF_PROCESS.write() {
+    pub fn set_process_default(self) {
+        if let Ok(mut of_process) = PROCESS_DEFAULT.write() {
             *of_process = Some(self);
         }
     }
@@ -203,18 +226,18 @@ impl Security {
     /// Sets whether to fall back to plaintext for servers that do not support TLS. The servers of a cluster use this
     /// while it migrates to TLS.
     pub fn allow_plain(&self, allowed: bool) {
-        self.0.plain_too.store(allowed, Ordering::Relaxed);
+        self.0.allow_plaintext.store(allowed, Ordering::Relaxed);
         self.0.anonymous.iter().for_each(|anonymous| anonymous.allow_plain(allowed));
     }
 
     /// Sets whether servers must prove that they belong to the cluster. It has an effect only if this side has peer
     /// secrets.
-    pub fn close(&self, required: bool) {
-        self.0.closed.store(required, Ordering::Relaxed);
+    pub fn require_peer_auth(&self, required: bool) {
+        self.0.requires_peer_auth.store(required, Ordering::Relaxed);
     }
 
     /// Sets which older servers are sent the peer secret itself.
-    pub fn sends_secret(&self, to: SendsSecret) {
+    pub fn set_secret_recipients(&self, to: SendsSecret) {
         *self.0.sends_secret.lock() = to;
     }
 
@@ -227,8 +250,8 @@ impl Security {
     }
 
     /// Returns whether tonic's default connector suffices, which is the case without TLS and peer secrets.
-    fn opens_plainly(&self) -> bool {
-        self.0.tls.is_none() && !matches!(self.0.proof, Proof::Secrets(_))
+    fn uses_default_connector(&self) -> bool {
+        self.0.tls.is_none() && !matches!(self.0.auth_method, AuthMethod::Secrets(_))
     }
 
     /// Returns the same TLS settings without any credentials.
@@ -238,11 +261,11 @@ impl Security {
     }
 
     /// Returns the value of the `Authorization` header for requests.
-    fn proof(&self) -> Option<HeaderValue> {
-        match &self.0.proof {
-            Proof::Nothing => None,
-            Proof::Header(header) => Some(header.clone()),
-            Proof::Secrets(file) => peer_header(&file.get()[0]).ok(),
+    fn authorization_header(&self) -> Option<HeaderValue> {
+        match &self.0.auth_method {
+            AuthMethod::Nothing => None,
+            AuthMethod::Header(header) => Some(header.clone()),
+            AuthMethod::Secrets(file) => peer_header(&file.get()[0]).ok(),
         }
     }
 }
@@ -264,7 +287,7 @@ fn header(text: &str) -> Result<HeaderValue, CredentialsError> {
 /// # Errors
 /// Fails if the file has no secret, or one that is short enough to be guessed.
 pub fn secrets(file: &[u8]) -> Result<Vec<String>, String> {
-    const SHORTEST: usize = 16;
+    const MIN_SECRET_LEN: usize = 16;
     let text = std::str::from_utf8(file).map_err(|_| "it is not text".to_owned())?;
     let lines = text.trim_start_matches('\u{feff}').lines().map(str::trim);
     let secrets: Vec<String> =
@@ -272,8 +295,8 @@ pub fn secrets(file: &[u8]) -> Result<Vec<String>, String> {
     if secrets.is_empty() {
         return Err("it has no secret: write one into its first line".into());
     }
-    if secrets.iter().any(|secret| secret.len() < SHORTEST) {
-        return Err(format!("a secret must not have fewer than {SHORTEST} characters"));
+    if secrets.iter().any(|secret| secret.len() < MIN_SECRET_LEN) {
+        return Err(format!("a secret must not have fewer than {MIN_SECRET_LEN} characters"));
     }
     Ok(secrets)
 }
@@ -283,7 +306,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn secrets_are_read_however_the_file_was_saved() {
+    fn secrets_file_tolerates_bom_crlf_and_comments() {
         let one = "0123456789abcdef";
         for text in [one.to_owned(), format!("\u{feff}{one}\r\n"), format!("# new\n\n  {one} \n")] {
             assert_eq!(secrets(text.as_bytes()).unwrap(), [one], "{text:?}");
@@ -306,7 +329,7 @@ mod tests {
             ..Credentials::default()
         };
         let security = Security::new(&credentials).unwrap();
-        let text = format!("{credentials:?} {security:?} {:?}", security.proof());
+        let text = format!("{credentials:?} {security:?} {:?}", security.authorization_header());
         assert!(text.contains("ann") && !text.contains("canary"), "{text}");
     }
 }

@@ -20,14 +20,17 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsStream;
 
 /// The request line that starts a peer handshake.
-const HELLO: &[u8] = b"GET /stela-peer HTTP/1.1\r\n";
+const PEER_REQUEST_LINE: &[u8] = b"GET /stela-peer HTTP/1.1\r\n";
 /// The prefix of the header that carries the handshake values.
-const VALUES: &str = "\r\nstela-peer: ";
-const END: &[u8] = b"\r\n\r\n";
-const LONGEST: usize = 2048;
-const SECRETS: usize = 16;
+const HANDSHAKE_HEADER: &str = "\r\nstela-peer: ";
+const HEADERS_END: &[u8] = b"\r\n\r\n";
+const MAX_HEADER_BYTES: usize = 2048;
+const MAX_OFFERED_SECRETS: usize = 16;
 /// The TLS exporter label for the channel binding.
-const EXPORTER: &[u8] = b"EXPORTER-stela-peer";
+const EXPORTER_LABEL: &[u8] = b"EXPORTER-stela-peer";
+// Former names, which released applications use.
+#[doc(hidden)]
+pub use self::{AcceptedHandshake as Greeted, accept_handshake as greet};
 
 /// A channel binding: a value that identifies the connection to both of its ends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -46,10 +49,10 @@ impl Binding {
     pub fn of_tls(stream: &TlsStream<TcpStream>) -> io::Result<Self> {
         let keys = match stream {
             TlsStream::Client(own) => {
-                own.get_ref().1.export_keying_material([0; 32], EXPORTER, None)
+                own.get_ref().1.export_keying_material([0; 32], EXPORTER_LABEL, None)
             }
             TlsStream::Server(own) => {
-                own.get_ref().1.export_keying_material([0; 32], EXPORTER, None)
+                own.get_ref().1.export_keying_material([0; 32], EXPORTER_LABEL, None)
             }
         };
         keys.map(Self::Keys).map_err(io::Error::other)
@@ -71,20 +74,20 @@ pub(super) enum Outcome {
     /// Neither side was authenticated, for the given reason. The connection is still usable.
     Unproven(String),
     /// The server is too old to support the handshake. The connection is not usable.
-    Older,
+    Unsupported,
 }
 
 /// The inputs of one handshake's proofs: both nonces and the channel binding.
 struct Exchange<'a> {
-    asker: &'a str,
-    answerer: &'a str,
+    client_nonce: &'a str,
+    server_nonce: &'a str,
     binding: Binding,
 }
 
 impl Exchange<'_> {
     fn proof(&self, secret: &str, side: &str) -> String {
         let mut all = hmac::Context::with_key(&hmac::Key::new(HMAC_SHA256, secret.as_bytes()));
-        for part in [side.as_bytes(), self.asker.as_bytes(), self.answerer.as_bytes()] {
+        for part in [side.as_bytes(), self.client_nonce.as_bytes(), self.server_nonce.as_bytes()] {
             all.update(part);
             all.update(&[0]);
         }
@@ -97,43 +100,43 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-fn drawn() -> String {
+fn random_nonce() -> String {
     hex(&rand::random::<[u8; 32]>())
 }
 
 /// Returns a fingerprint that identifies a secret only to those who know it.
-fn mark(secret: &str, client_nonce: &str) -> String {
+fn secret_fingerprint(secret: &str, client_nonce: &str) -> String {
     let key = hmac::Key::new(HMAC_SHA256, secret.as_bytes());
     hex(&hmac::sign(&key, format!("mark {client_nonce}").as_bytes()).as_ref()[..8])
 }
 
-fn same(one: &str, other: &str) -> bool {
+fn constant_time_eq(one: &str, other: &str) -> bool {
     verify_slices_are_equal(one.as_bytes(), other.as_bytes()).is_ok()
 }
 
-fn wrong(text: impl Into<String>) -> io::Error {
+fn invalid_data(text: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, text.into())
 }
 
 /// Parses the handshake values from a message's headers.
-fn values(headers: &[u8]) -> Option<Vec<&str>> {
+fn parse_handshake_values(headers: &[u8]) -> Option<Vec<&str>> {
     let text = std::str::from_utf8(headers).ok()?;
-    let (_, rest) = text.split_once(VALUES)?;
+    let (_, rest) = text.split_once(HANDSHAKE_HEADER)?;
     Some(rest.lines().next()?.split(' ').collect())
 }
 
 /// Reads through the end of the headers. Returns the headers and any bytes read after them.
-pub(super) async fn headers(
+pub(super) async fn read_headers(
     stream: &mut (impl AsyncRead + Unpin),
     mut read: Vec<u8>,
 ) -> io::Result<(Vec<u8>, Vec<u8>)> {
     loop {
-        if let Some(at) = read.windows(END.len()).position(|part| part == END) {
-            let rest = read.split_off(at + END.len());
+        if let Some(at) = read.windows(HEADERS_END.len()).position(|part| part == HEADERS_END) {
+            let rest = read.split_off(at + HEADERS_END.len());
             return Ok((read, rest));
         }
-        if read.len() > LONGEST {
-            return Err(wrong("the headers are too long"));
+        if read.len() > MAX_HEADER_BYTES {
+            return Err(invalid_data("the headers are too long"));
         }
         if stream.read_buf(&mut read).await? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
@@ -147,36 +150,40 @@ pub(super) async fn prove(
     secrets: &[String],
     binding: Binding,
 ) -> io::Result<Outcome> {
-    let client_nonce = drawn();
-    let fingerprints: Vec<String> =
-        secrets.iter().take(SECRETS).map(|s| mark(s, &client_nonce)).collect();
+    let client_nonce = random_nonce();
+    let fingerprints: Vec<String> = secrets
+        .iter()
+        .take(MAX_OFFERED_SECRETS)
+        .map(|s| secret_fingerprint(s, &client_nonce))
+        .collect();
     let to = match binding {
         Binding::Keys(_) => "-".to_owned(),
         Binding::Address(to) => to.to_string(),
     };
-    let first = String::from_utf8_lossy(HELLO);
+    let first = String::from_utf8_lossy(PEER_REQUEST_LINE);
     let hello = format!(
-        "{first}host: stela\r\nconnection: upgrade\r\nupgrade: stela-peer{VALUES}{client_nonce} {to} {}\r\n\r\n",
+        "{first}host: stela\r\nconnection: upgrade\r\nupgrade: stela-peer{HANDSHAKE_HEADER}{client_nonce} {to} {}\r\n\r\n",
         fingerprints.join(",")
     );
     stream.write_all(hello.as_bytes()).await?;
     stream.flush().await?;
-    let (answer, rest) = headers(stream, Vec::new()).await?;
+    let (answer, rest) = read_headers(stream, Vec::new()).await?;
     if !answer.starts_with(b"HTTP/1.1 101 ") {
-        return Ok(Outcome::Older);
+        return Ok(Outcome::Unsupported);
     }
-    let values = values(&answer).filter(|_| rest.is_empty());
+    let values = parse_handshake_values(&answer).filter(|_| rest.is_empty());
     let (server_nonce, number, theirs) = match values.as_deref() {
         Some(["none", reason @ ..]) => return Ok(Outcome::Unproven(reason.join(" "))),
         Some([server_nonce, number, theirs]) => {
             (*server_nonce, number.parse::<usize>().ok(), *theirs)
         }
-        _ => return Err(wrong("the server's proof cannot be read")),
+        _ => return Err(invalid_data("the server's proof cannot be read")),
     };
-    let exchange = Exchange { asker: &client_nonce, answerer: server_nonce, binding };
+    let exchange = Exchange { client_nonce: &client_nonce, server_nonce, binding };
     let secret = number.and_then(|number| secrets.get(number));
-    let Some(secret) = secret.filter(|s| same(&exchange.proof(s, "answers"), theirs)) else {
-        return Err(wrong("the server does not know the secret that it says it knows"));
+    let Some(secret) = secret.filter(|s| constant_time_eq(&exchange.proof(s, "answers"), theirs))
+    else {
+        return Err(invalid_data("the server does not know the secret that it says it knows"));
     };
     stream.write_all(exchange.proof(secret, "asks").as_bytes()).await?;
     stream.flush().await?;
@@ -185,7 +192,7 @@ pub(super) async fn prove(
 
 /// The result of the handshake on an accepted connection.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Greeted {
+pub struct AcceptedHandshake {
     /// Bytes that were read ahead and belong to the protocol that follows.
     pub rest: Vec<u8>,
     /// The secret that the peer proved to know, if any.
@@ -198,58 +205,61 @@ pub struct Greeted {
 ///
 /// # Errors
 /// Fails if the connection closes or a proof is invalid.
-pub async fn greet(
+pub async fn accept_handshake(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     secrets: impl FnOnce() -> Vec<String>,
     bind: impl AsyncFnOnce(Option<SocketAddr>) -> Result<Binding, String>,
-) -> io::Result<Greeted> {
+) -> io::Result<AcceptedHandshake> {
     let mut read = Vec::with_capacity(512);
-    if !begins_with(HELLO, stream, &mut read).await? {
-        return Ok(Greeted { rest: read, secret: None });
+    if !stream_starts_with(PEER_REQUEST_LINE, stream, &mut read).await? {
+        return Ok(AcceptedHandshake { rest: read, secret: None });
     }
-    let (hello, rest) = headers(stream, read).await?;
+    let (hello, rest) = read_headers(stream, read).await?;
     let Some([client_nonce, to, fingerprints]) =
-        values(&hello).and_then(|v| <[&str; 3]>::try_from(v).ok())
+        parse_handshake_values(&hello).and_then(|v| <[&str; 3]>::try_from(v).ok())
     else {
-        return Err(wrong("the request for a proof cannot be read"));
+        return Err(invalid_data("the request for a proof cannot be read"));
     };
     if !rest.is_empty() {
-        return Err(wrong("unexpected data before the peer's proof"));
+        return Err(invalid_data("unexpected data before the peer's proof"));
     }
     let known = secrets();
     let find = |(number, theirs): (usize, &str)| {
-        let secret = known.iter().find(|secret| same(&mark(secret, client_nonce), theirs))?;
+        let secret = known
+            .iter()
+            .find(|secret| constant_time_eq(&secret_fingerprint(secret, client_nonce), theirs))?;
         Some((number, secret.clone()))
     };
-    let (secret, answer) = match fingerprints.split(',').take(SECRETS).enumerate().find_map(find) {
-        None if known.is_empty() => (None, "none it was started without --peer_secrets".into()),
-        None => (None, "none it has none of these secrets in its --peer_secrets".into()),
-        // Call `bind` only after a secret has matched, because resolving this server's address can be expensive.
-        Some((number, secret)) => match bind(to.parse().ok()).await {
-            Err(reason) => (None, format!("none {reason}")),
-            Ok(binding) => {
-                let server_nonce = drawn();
-                let exchange = Exchange { asker: client_nonce, answerer: &server_nonce, binding };
-                let ours = exchange.proof(&secret, "answers");
-                let theirs = exchange.proof(&secret, "asks");
-                (Some((secret, theirs)), format!("{server_nonce} {number} {ours}"))
-            }
-        },
-    };
+    let (secret, answer) =
+        match fingerprints.split(',').take(MAX_OFFERED_SECRETS).enumerate().find_map(find) {
+            None if known.is_empty() => (None, "none it was started without --peer_secrets".into()),
+            None => (None, "none it has none of these secrets in its --peer_secrets".into()),
+            // Call `bind` only after a secret has matched, because resolving this server's address can be expensive.
+            Some((number, secret)) => match bind(to.parse().ok()).await {
+                Err(reason) => (None, format!("none {reason}")),
+                Ok(binding) => {
+                    let server_nonce = random_nonce();
+                    let exchange = Exchange { client_nonce, server_nonce: &server_nonce, binding };
+                    let ours = exchange.proof(&secret, "answers");
+                    let theirs = exchange.proof(&secret, "asks");
+                    (Some((secret, theirs)), format!("{server_nonce} {number} {ours}"))
+                }
+            },
+        };
     let head = "HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: stela-peer";
-    stream.write_all(format!("{head}{VALUES}{answer}\r\n\r\n").as_bytes()).await?;
+    stream.write_all(format!("{head}{HANDSHAKE_HEADER}{answer}\r\n\r\n").as_bytes()).await?;
     stream.flush().await?;
-    let Some((secret, expected)) = secret else { return Ok(Greeted::default()) };
+    let Some((secret, expected)) = secret else { return Ok(AcceptedHandshake::default()) };
     let mut theirs = vec![0; expected.len()];
     stream.read_exact(&mut theirs).await?;
     if verify_slices_are_equal(&theirs, expected.as_bytes()).is_err() {
-        return Err(wrong("the other side does not know the secret that it says it knows"));
+        return Err(invalid_data("the other side does not know the secret that it says it knows"));
     }
-    Ok(Greeted { rest: Vec::new(), secret: Some(secret) })
+    Ok(AcceptedHandshake { rest: Vec::new(), secret: Some(secret) })
 }
 
 /// Returns whether the connection starts with `hello`, reading as much as needed to decide. The bytes remain in `read`.
-pub(super) async fn begins_with(
+pub(super) async fn stream_starts_with(
     hello: &[u8],
     stream: &mut (impl AsyncRead + Unpin),
     read: &mut Vec<u8>,
@@ -282,7 +292,7 @@ mod tests {
 
     /// Runs a handshake between a client with the secrets `ours` and a server at address `at` with the secrets
     /// `theirs`.
-    async fn meet(ours: &[&str], theirs: &[&str], at: &str) -> (Outcome, Greeted) {
+    async fn handshake(ours: &[&str], theirs: &[&str], at: &str) -> (Outcome, AcceptedHandshake) {
         let (mut one, mut other) = duplex(4096);
         let binding = Binding::Address(ADDRESS.parse().unwrap());
         let (ours, theirs, at) = (secrets(ours), secrets(theirs), at.parse().unwrap());
@@ -296,7 +306,7 @@ mod tests {
             here.then_some(Binding::Address(at)).ok_or_else(|| "it is elsewhere".to_owned())
         };
         let answers = async {
-            let greeted = greet(&mut other, || theirs, bind).await.unwrap();
+            let greeted = accept_handshake(&mut other, || theirs, bind).await.unwrap();
             let mut next = [0; 3];
             other.read_exact(&mut next).await.unwrap();
             assert_eq!(&next, b"PRI", "the connection goes on");
@@ -307,7 +317,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn servers_with_a_common_secret_prove_it_and_others_go_on_without() {
+    async fn peers_authenticate_only_with_a_shared_secret() {
         for (ours, theirs, common) in [
             (&["a"][..], &["a"][..], Some("a")),
             (&["new", "old"], &["old"], Some("old")),
@@ -315,18 +325,18 @@ mod tests {
             (&["a"], &["b"], None),
             (&["a"], &[], None),
         ] {
-            let (outcome, greeted) = meet(ours, theirs, ADDRESS).await;
+            let (outcome, greeted) = handshake(ours, theirs, ADDRESS).await;
             assert_eq!(greeted.secret.as_deref(), common, "{ours:?} {theirs:?}");
             assert_eq!(outcome == Outcome::Proven, common.is_some(), "{outcome:?}");
         }
-        let (outcome, greeted) = meet(&["a"], &["a"], "10.0.0.2:6527").await;
+        let (outcome, greeted) = handshake(&["a"], &["a"], "10.0.0.2:6527").await;
         assert_eq!(outcome, Outcome::Unproven("it is elsewhere".into()));
-        assert_eq!(greeted, Greeted::default());
+        assert_eq!(greeted, AcceptedHandshake::default());
     }
 
     /// Relays a handshake through a man in the middle and inspects the traffic.
     #[tokio::test]
-    async fn no_secret_is_sent_and_nobody_in_the_middle_is_taken_for_a_server() {
+    async fn relay_learns_no_secret_and_cannot_authenticate() {
         let ((mut one, mut middle), (mut beyond, mut other)) = (duplex(4096), duplex(4096));
         let binding = |text: &str| Binding::Address(text.parse().unwrap());
         let secret = secrets(&["the secret"]);
@@ -344,14 +354,15 @@ mod tests {
             middle.write_all(&answer[..read]).await.unwrap();
             beyond.write_all(&[b'0'; 64]).await.unwrap();
         };
-        let greets = greet(&mut other, || secret.clone(), async |_| Ok(binding(ADDRESS)));
+        let greets =
+            accept_handshake(&mut other, || secret.clone(), async |_| Ok(binding(ADDRESS)));
         let (asked, (), greeted) = tokio::join!(asks, passes_on, greets);
         assert!(asked.unwrap_err().to_string().contains("does not know the secret"));
         assert!(greeted.unwrap_err().to_string().contains("does not know the secret"));
     }
 
     #[tokio::test]
-    async fn other_connections_lose_nothing_and_older_servers_are_known() {
+    async fn other_traffic_is_preserved_and_older_servers_are_detected() {
         for text in
             [&b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..], b"GET /metrics HTTP/1.1\r\n\r\n", b"G"]
         {
@@ -359,13 +370,13 @@ mod tests {
             one.write_all(text).await.unwrap();
             drop(one);
             let none = async |_| Err(String::new());
-            let greeted = greet(&mut other, Vec::new, none).await.unwrap();
-            assert_eq!(greeted, Greeted { rest: text.to_vec(), secret: None });
+            let greeted = accept_handshake(&mut other, Vec::new, none).await.unwrap();
+            assert_eq!(greeted, AcceptedHandshake { rest: text.to_vec(), secret: None });
         }
         let (mut one, mut other) = duplex(4096);
         other.write_all(b"HTTP/1.1 404 Not Found\r\ncontent-length: 0\r\n\r\n").await.unwrap();
         let binding = Binding::Address(ADDRESS.parse().unwrap());
         let asked = prove(&mut one, &secrets(&["a"]), binding).await;
-        assert_eq!(asked.unwrap(), Outcome::Older);
+        assert_eq!(asked.unwrap(), Outcome::Unsupported);
     }
 }

@@ -16,16 +16,16 @@ use tokio_rustls::client::TlsStream;
 use tonic::codegen::Service;
 use tonic::codegen::http::Uri;
 
-use super::counted::Counted;
+use super::counted::CountingStream;
 use super::peer::{self, Binding, Outcome};
 use super::wire::Wire;
-use super::{Proof, Security};
+use super::{AuthMethod, Security};
 
 /// The connector that opens tonic's HTTP/2 connections.
 pub(super) struct Connector {
     pub(super) security: Security,
     /// Set while requests on the connection need an `Authorization` header.
-    pub(super) says_who: Arc<AtomicBool>,
+    pub(super) sends_auth_header: Arc<AtomicBool>,
     /// Set while the connection is encrypted.
     pub(super) encrypted: Arc<AtomicBool>,
     /// The local address to bind to.
@@ -35,7 +35,7 @@ pub(super) struct Connector {
 }
 
 impl Service<Uri> for Connector {
-    type Response = TokioIo<Counted>;
+    type Response = TokioIo<CountingStream>;
     type Error = io::Error;
     type Future = BoxFuture<'static, io::Result<Self::Response>>;
 
@@ -46,12 +46,13 @@ impl Service<Uri> for Connector {
     fn call(&mut self, to: Uri) -> Self::Future {
         let (security, source, received) =
             (self.security.clone(), self.source, self.received.clone());
-        let (sends_auth_header, encrypted) = (self.says_who.clone(), self.encrypted.clone());
+        let (sends_auth_header, encrypted) =
+            (self.sends_auth_header.clone(), self.encrypted.clone());
         Box::pin(async move {
             let (wire, needs_auth_header) = open(&security, source, &to).await?;
             sends_auth_header.store(needs_auth_header, Ordering::Release);
             encrypted.store(matches!(wire, Wire::Tls(_)), Ordering::Release);
-            Ok(TokioIo::new(Counted { wire, received }))
+            Ok(TokioIo::new(CountingStream { wire, received }))
         })
     }
 }
@@ -67,25 +68,27 @@ pub(super) async fn open(
     let host = to.host().ok_or_else(|| invalid("the address has no host"))?;
     let host = host.trim_start_matches('[').trim_end_matches(']');
     let port = to.port_u16().ok_or_else(|| invalid("the address has no port"))?;
-    let mut wire = encrypted(security, source, host, port).await?;
+    let mut wire = connect_transport(security, source, host, port).await?;
     // Never send a password, token or secret over a connection that fell back to plaintext.
     let fell_back = security.0.tls.is_some() && matches!(wire, Wire::Plain(_));
-    let Proof::Secrets(secrets) = &security.0.proof else { return Ok((wire, !fell_back)) };
+    let AuthMethod::Secrets(secrets) = &security.0.auth_method else {
+        return Ok((wire, !fell_back));
+    };
     let binding = match &wire {
         Wire::Plain(tcp) => Binding::Address(canonical(tcp.peer_addr()?)),
         Wire::Tls(tls) => Binding::of_tls(tls)?,
     };
     match peer::prove(&mut wire, &secrets.get(), binding).await? {
         Outcome::Proven => Ok((wire, false)),
-        Outcome::Unproven(reason) if security.0.closed.load(Ordering::Relaxed) => Err(
+        Outcome::Unproven(reason) if security.0.requires_peer_auth.load(Ordering::Relaxed) => Err(
             io::Error::other(format!("{host}:{port} is not a server of this cluster: {reason}")),
         ),
         Outcome::Unproven(_) => Ok((wire, false)),
         // An older server expects the secret itself, in a header.
-        Outcome::Older => {
+        Outcome::Unsupported => {
             let address = to.authority().map_or("", |authority| authority.as_str());
             let sends_secret = !fell_back && security.may_send_secret(address);
-            Ok((encrypted(security, source, host, port).await?, sends_secret))
+            Ok((connect_transport(security, source, host, port).await?, sends_secret))
         }
     }
 }
@@ -97,7 +100,7 @@ pub fn canonical(address: SocketAddr) -> SocketAddr {
 }
 
 /// Opens a connection, with TLS if it is configured.
-async fn encrypted(
+async fn connect_transport(
     security: &Security,
     source: Option<IpAddr>,
     host: &str,
@@ -105,16 +108,16 @@ async fn encrypted(
 ) -> io::Result<Wire> {
     let tcp = connect(source, host, port).await?;
     let Some(tls) = &security.0.tls else { return Ok(Wire::Plain(tcp)) };
-    match shake_hands(tls.get().as_ref().clone(), host, tcp).await {
+    match tls_handshake(tls.get().as_ref().clone(), host, tcp).await {
         Ok(stream) => {
-            security.0.spoke_tls.lock().insert((host.to_owned(), port));
+            security.0.known_tls_servers.lock().insert((host.to_owned(), port));
             Ok(stream.into())
         }
         Err(e) if speaks_tls(&e) => Err(e),
         Err(e) => {
             // Prevent downgrade attacks: never fall back to plaintext for a server that has used TLS before.
-            let spoke = security.0.spoke_tls.lock().contains(&(host.to_owned(), port));
-            if !spoke && security.0.plain_too.load(Ordering::Relaxed) {
+            let spoke = security.0.known_tls_servers.lock().contains(&(host.to_owned(), port));
+            if !spoke && security.0.allow_plaintext.load(Ordering::Relaxed) {
                 return connect(source, host, port).await.map(Wire::Plain);
             }
             let text = if spoke {
@@ -145,7 +148,7 @@ async fn connect(source: Option<IpAddr>, host: &str, port: u16) -> io::Result<Tc
     Err(last)
 }
 
-async fn shake_hands(
+async fn tls_handshake(
     config: Arc<ClientConfig>,
     host: &str,
     tcp: TcpStream,

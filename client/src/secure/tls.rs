@@ -14,7 +14,7 @@ use super::files::{FileError, Reloaded};
 /// The special CA path that selects the system's trust store.
 pub const SYSTEM: &str = "system";
 
-const FOR_SERVERS: &str = "the certificate is for servers only (its extended key usage lacks clientAuth), so it cannot prove who connects: give --peer_secrets, too, or another certificate";
+const SERVER_ONLY_CERTIFICATE_MESSAGE: &str = "the certificate is for servers only (its extended key usage lacks clientAuth), so it cannot prove who connects: give --peer_secrets, too, or another certificate";
 
 /// Returns the crypto provider that all connections use.
 #[must_use]
@@ -67,7 +67,7 @@ pub fn trusted(ca: &Path, file: Option<&Vec<u8>>) -> Result<RootCertStore, Strin
 }
 
 /// Returns whether a certificate may be used for client authentication. Many CAs issue server-only certificates.
-fn is_for_clients(certificate: &CertificateDer<'_>) -> bool {
+fn allows_client_auth(certificate: &CertificateDer<'_>) -> bool {
     let Ok((_, parsed)) = X509Certificate::from_der(certificate) else { return true };
     match parsed.extended_key_usage() {
         Ok(Some(uses)) => uses.value.client_auth || uses.value.any,
@@ -89,7 +89,7 @@ pub fn roots(file: &[u8]) -> Result<RootCertStore, String> {
 
 /// Builds the TLS configuration for outgoing connections. A server-only certificate is an error unless
 /// `has_other_credentials` is set.
-pub(super) fn client(
+pub(super) fn client_config(
     ca: &Path,
     cert: Option<&(PathBuf, PathBuf)>,
     has_other_credentials: bool,
@@ -111,10 +111,10 @@ pub(super) fn client(
         };
         let own = if own { Some((certificates(&files[0])?, key(&files[1])?)) } else { None };
         let mut config = match own {
-            Some((cert, key)) if is_for_clients(&cert[0]) => {
+            Some((cert, key)) if allows_client_auth(&cert[0]) => {
                 builder.with_client_auth_cert(cert, key)?
             }
-            Some(_) if !has_other_credentials => return Err(FOR_SERVERS.into()),
+            Some(_) if !has_other_credentials => return Err(SERVER_ONLY_CERTIFICATE_MESSAGE.into()),
             _ => builder.with_no_client_auth(),
         };
         config.alpn_protocols = vec![b"h2".to_vec()];

@@ -8,10 +8,10 @@ use futures::future::join_all;
 use stela_proto::tablet as pb;
 use stela_test_support::{Act, ClosedPort, Metadata, Nameserver, Tablet};
 
-use self::scene::{client, ids, key, no, stored, table_row};
+use self::scene::{client, ids, key, reject, stored, table_row};
 use super::*;
 
-const SHORT: Duration = Duration::from_secs(5);
+const TEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns a script that performs the given actions in order, and then acknowledges every write.
 fn steps(list: Vec<Act>) -> impl FnMut(&pb::Call) -> Act + Send {
@@ -23,9 +23,9 @@ fn steps(list: Vec<Act>) -> impl FnMut(&pb::Call) -> Act + Send {
 async fn a_redirect_follows_the_hint() {
     let new = Tablet::start(|_| stored(9));
     let hint = new.endpoint.clone();
-    let old = Tablet::start(move |_| no(Code::TableIsFollower, &hint, 2));
+    let old = Tablet::start(move |_| reject(Code::TableIsFollower, &hint, 2));
     let (client, table, nameserver) =
-        client(table_row(&[&old.endpoint], &[&old.endpoint]), SHORT).await;
+        client(table_row(&[&old.endpoint], &[&old.endpoint]), TEST_TIMEOUT).await;
     // The redirect does not need the nameserver.
     drop(nameserver);
     let outcome = client.put(&table, vec![table.plain("k", "v", 1)]).await.unwrap();
@@ -44,15 +44,15 @@ async fn a_retry_keeps_the_request_id() {
         stored(1),
         Act::HangUp,
         Act::Ignore,
-        no(Code::LeaseExpired, "", 1),
-        no(Code::NotServing, "", 1),
-        no(Code::TableNotFound, "", 0),
-        no(Code::Busy, "", 0),
-        no(Code::NotEnoughInSync, "", 1),
+        reject(Code::LeaseExpired, "", 1),
+        reject(Code::NotServing, "", 1),
+        reject(Code::TableNotFound, "", 0),
+        reject(Code::Busy, "", 0),
+        reject(Code::NotEnoughInSync, "", 1),
     ];
     let fake = Tablet::start(steps(list));
     let (client, table, _nameserver) =
-        client(table_row(&[&fake.endpoint], &[&fake.endpoint]), SHORT).await;
+        client(table_row(&[&fake.endpoint], &[&fake.endpoint]), TEST_TIMEOUT).await;
     for n in 1..=3 {
         client.put(&table, vec![table.plain("k", "v", n)]).await.unwrap();
     }
@@ -66,9 +66,9 @@ async fn a_retry_keeps_the_request_id() {
 
 #[tokio::test]
 async fn an_unknown_outcome_of_a_first_attempt_opens_a_new_session() {
-    let fake = Tablet::start(steps(vec![stored(1), no(Code::UnknownOutcome, "", 1)]));
+    let fake = Tablet::start(steps(vec![stored(1), reject(Code::UnknownOutcome, "", 1)]));
     let (client, table, _nameserver) =
-        client(table_row(&[&fake.endpoint], &[&fake.endpoint]), SHORT).await;
+        client(table_row(&[&fake.endpoint], &[&fake.endpoint]), TEST_TIMEOUT).await;
     for n in 1..=2 {
         client.put(&table, vec![table.plain("k", "v", n)]).await.unwrap();
     }
@@ -79,11 +79,14 @@ async fn an_unknown_outcome_of_a_first_attempt_opens_a_new_session() {
 }
 
 #[tokio::test]
-async fn an_unknown_outcome_of_a_repeat_is_reported() {
-    for first in [Act::HangUp, no(Code::LeaseExpired, "", 1), no(Code::TableIsFollower, "", 1)] {
-        let fake = Tablet::start(steps(vec![stored(1), first, no(Code::UnknownOutcome, "", 1)]));
+async fn unknown_outcome_of_a_retry_is_reported() {
+    for first in
+        [Act::HangUp, reject(Code::LeaseExpired, "", 1), reject(Code::TableIsFollower, "", 1)]
+    {
+        let fake =
+            Tablet::start(steps(vec![stored(1), first, reject(Code::UnknownOutcome, "", 1)]));
         let (client, table, _nameserver) =
-            client(table_row(&[&fake.endpoint], &[&fake.endpoint]), SHORT).await;
+            client(table_row(&[&fake.endpoint], &[&fake.endpoint]), TEST_TIMEOUT).await;
         client.put(&table, vec![table.plain("k", "v", 1)]).await.unwrap();
         let error = client.put(&table, vec![table.plain("k", "v", 2)]).await.unwrap_err();
         assert!(matches!(error, WriteError::Unknown(_)), "{error:?}");
@@ -94,14 +97,14 @@ async fn an_unknown_outcome_of_a_repeat_is_reported() {
 }
 
 #[tokio::test]
-async fn refusals_are_told_apart_from_doubt() {
+async fn rejection_is_distinguished_from_unknown_outcome() {
     let fake = Tablet::start(steps(vec![
-        no(Code::DiskFull, "", 1),
+        reject(Code::DiskFull, "", 1),
         Act::HangUp,
-        no(Code::DiskFull, "", 1),
+        reject(Code::DiskFull, "", 1),
     ]));
     let (client, table, _nameserver) =
-        client(table_row(&[&fake.endpoint], &[&fake.endpoint]), SHORT).await;
+        client(table_row(&[&fake.endpoint], &[&fake.endpoint]), TEST_TIMEOUT).await;
     let put = || client.put(&table, vec![table.plain("k", "v", 1)]);
     assert_eq!(put().await, Err(WriteError::Refused(Code::DiskFull.into())));
     assert!(
@@ -113,7 +116,7 @@ async fn refusals_are_told_apart_from_doubt() {
 }
 
 #[tokio::test]
-async fn a_dead_leader_is_a_refusal_at_the_deadline_and_a_silent_one_is_doubt() {
+async fn dead_leader_gives_rejection_and_silent_leader_unknown_outcome() {
     let fake = Tablet::start(|_| Act::Ignore);
     let (client, table, _nameserver) =
         client(table_row(&[&fake.endpoint], &[&fake.endpoint]), Duration::from_millis(600)).await;
@@ -132,7 +135,7 @@ async fn a_dead_leader_is_a_refusal_at_the_deadline_and_a_silent_one_is_doubt() 
 async fn a_new_leader_is_learned_from_the_nameservers() {
     let (old, new) = (Tablet::start(|_| stored(1)), Tablet::start(|_| stored(2)));
     let (client, table, nameserver) =
-        client(table_row(&[&old.endpoint], &[&old.endpoint]), SHORT).await;
+        client(table_row(&[&old.endpoint], &[&old.endpoint]), TEST_TIMEOUT).await;
     client.put(&table, vec![table.plain("k", "v", 1)]).await.unwrap();
     let mut row = table_row(&[&new.endpoint], &[&old.endpoint, &new.endpoint]);
     row.partitions[0].epoch = 2;
@@ -150,19 +153,19 @@ async fn a_new_leader_is_learned_from_the_nameservers() {
 
 /// A delete that may already have been sent must not report an unknown outcome just because the table has a new index.
 #[tokio::test]
-async fn a_repeated_deletion_learns_of_a_new_index() {
+async fn retried_delete_picks_up_a_new_index() {
     let mut attempts = 0;
     let fake = Tablet::start(move |call| {
         let Some(pb::call::Kind::Delete(delete)) = &call.kind else { return stored(1) };
         attempts += 1;
         match (attempts, delete.table_version) {
             (1, _) => Act::HangUp,
-            (_, 0) => no(Code::StaleTable, "", 1),
+            (_, 0) => reject(Code::StaleTable, "", 1),
             _ => stored(2),
         }
     });
     let (client, table, nameserver) =
-        client(table_row(&[&fake.endpoint], &[&fake.endpoint]), SHORT).await;
+        client(table_row(&[&fake.endpoint], &[&fake.endpoint]), TEST_TIMEOUT).await;
     {
         let table = &mut nameserver.metadata.lock().tables[0];
         let indexes = &mut table.table.as_mut().unwrap().indexes;
@@ -175,7 +178,7 @@ async fn a_repeated_deletion_learns_of_a_new_index() {
     let deleted = client.delete(&table, 0, b"k", Deletion::default()).await.unwrap();
     assert_eq!(deleted.parts[0].offset, 2);
     // If the nameservers do not return the new schema in time, the delete may have been partly applied.
-    let newer = Tablet::start(|_| no(Code::StaleTable, "", 1));
+    let newer = Tablet::start(|_| reject(Code::StaleTable, "", 1));
     let row = table_row(&[&newer.endpoint], &[&newer.endpoint]);
     let (client, table, _nameserver) = scene::client(row, Duration::from_millis(300)).await;
     let error = client.delete(&table, 0, b"k", Deletion::default()).await.unwrap_err();
@@ -185,7 +188,7 @@ async fn a_repeated_deletion_learns_of_a_new_index() {
 /// Existence is checked separately for an index that was added later. Checking only the first key would leave rows
 /// missing from that index.
 #[tokio::test]
-async fn what_is_stored_if_it_is_absent_is_looked_for_in_an_added_index_too() {
+async fn put_if_absent_checks_an_added_index_separately() {
     let fake = Tablet::start(|_| stored(1));
     let mut row = table_row(&[&fake.endpoint], &[&fake.endpoint]);
     let indexes = &mut row.table.as_mut().unwrap().indexes;
@@ -193,7 +196,7 @@ async fn what_is_stored_if_it_is_absent_is_looked_for_in_an_added_index_too() {
         let index = stela_proto::common::Index { name: name.into(), version, ..indexes[0].clone() };
         indexes.push(index);
     }
-    let (client, table, _nameserver) = client(row, SHORT).await;
+    let (client, table, _nameserver) = client(row, TEST_TIMEOUT).await;
     let dimensions = (0..3).map(|index| (index, "k".into())).collect();
     let row = Row { time: 1, dimensions, value: "v".into() };
     let asked = |fake: &Tablet| -> Vec<Vec<u32>> {
@@ -208,10 +211,10 @@ async fn what_is_stored_if_it_is_absent_is_looked_for_in_an_added_index_too() {
 }
 
 #[tokio::test]
-async fn a_dropped_table_is_a_refusal() {
-    let fake = Tablet::start(|_| no(Code::TableNotFound, "", 0));
+async fn write_to_dropped_table_is_rejected() {
+    let fake = Tablet::start(|_| reject(Code::TableNotFound, "", 0));
     let (client, table, nameserver) =
-        client(table_row(&[&fake.endpoint], &[&fake.endpoint]), SHORT).await;
+        client(table_row(&[&fake.endpoint], &[&fake.endpoint]), TEST_TIMEOUT).await;
     nameserver.metadata.lock().tables.clear();
     let error = client.put(&table, vec![table.plain("k", "v", 1)]).await.unwrap_err();
     assert!(matches!(&error, WriteError::Refused(r) if r.code == Code::TableNotFound), "{error:?}");
@@ -219,13 +222,13 @@ async fn a_dropped_table_is_a_refusal() {
 }
 
 #[tokio::test]
-async fn at_most_64_are_unanswered_per_partition() {
+async fn at_most_64_writes_are_in_flight_per_partition() {
     // Only the first write gets a response.
     let fake = Tablet::start(steps(
         std::iter::once(stored(1)).chain((0..300).map(|_| Act::Ignore)).collect(),
     ));
     let (client, table, _nameserver) =
-        client(table_row(&[&fake.endpoint], &[&fake.endpoint]), SHORT).await;
+        client(table_row(&[&fake.endpoint], &[&fake.endpoint]), TEST_TIMEOUT).await;
     let puts = (0..300).map(|n| client.put(&table, vec![table.plain("k", "v", n)])).map(Box::pin);
     let mut puts = std::pin::pin!(join_all(puts));
     let mut arrived = async |count: usize, timeout: Duration| {
@@ -236,7 +239,7 @@ async fn at_most_64_are_unanswered_per_partition() {
         }
         fake.calls.lock().len()
     };
-    assert_eq!(arrived(65, SHORT).await, 65);
+    assert_eq!(arrived(65, TEST_TIMEOUT).await, 65);
     assert_eq!(arrived(66, Duration::from_millis(300)).await, 65, "the others wait");
 }
 
@@ -244,7 +247,7 @@ async fn at_most_64_are_unanswered_per_partition() {
 async fn many_callers_share_frames() {
     let fake = Tablet::start(|_| stored(1));
     let (client, table, _nameserver) =
-        client(table_row(&[fake.endpoint.as_str(); 64], &[&fake.endpoint]), SHORT).await;
+        client(table_row(&[fake.endpoint.as_str(); 64], &[&fake.endpoint]), TEST_TIMEOUT).await;
     // The thread that sends frames is blocked until all callers have queued their calls.
     let (release, released) = std::sync::mpsc::channel::<()>();
     let (blocks, is_blocked) = tokio::sync::oneshot::channel();
@@ -267,9 +270,10 @@ async fn many_callers_share_frames() {
 
 #[tokio::test]
 async fn rows_are_one_request_per_partition() {
-    let (good, bad) = (Tablet::start(|_| stored(5)), Tablet::start(|_| no(Code::DiskFull, "", 1)));
+    let (good, bad) =
+        (Tablet::start(|_| stored(5)), Tablet::start(|_| reject(Code::DiskFull, "", 1)));
     let ends = [good.endpoint.as_str(), good.endpoint.as_str()];
-    let (client, table, _nameserver) = client(table_row(&ends, &ends), SHORT).await;
+    let (client, table, _nameserver) = client(table_row(&ends, &ends), TEST_TIMEOUT).await;
     let rows = || -> Vec<Row> { (0..20).map(|n| table.plain(key(n), "v", 1)).collect() };
     let outcome = client.put(&table, rows()).await.unwrap();
     assert_eq!(outcome.parts.iter().map(|p| p.pid).collect::<Vec<_>>(), [0, 1]);
@@ -285,7 +289,7 @@ async fn rows_are_one_request_per_partition() {
     assert_eq!((good.calls.lock().len(), total), (2, 20));
 
     // The row's keys are in two partitions. One rejects the write, so the row may be stored only in the other (R33).
-    table.routes.hint(&client.0.driver, 1, &bad.endpoint, 2);
+    table.routes.apply_leader_hint(&client.0.driver, 1, &bad.endpoint, 2);
     let (a, b) = (
         (0..).map(key).find(|k| table.partition_of(k) == 0),
         (0..).map(key).find(|k| table.partition_of(k) == 1),
@@ -320,7 +324,7 @@ async fn reads_find_and_miss_and_follow_redirects() {
     ];
     let fake = Tablet::start(steps(list));
     let (client, table, _nameserver) =
-        client(table_row(&[&fake.endpoint], &[&fake.endpoint]), SHORT).await;
+        client(table_row(&[&fake.endpoint], &[&fake.endpoint]), TEST_TIMEOUT).await;
     let get = || client.get(&table, 0, b"k", 0, ReadFrom::Leader);
     assert_eq!(get().await, Ok(Some((4, "x".into()))));
     assert_eq!(get().await, Ok(None));
@@ -328,13 +332,13 @@ async fn reads_find_and_miss_and_follow_redirects() {
 }
 
 #[tokio::test]
-async fn an_index_that_was_confirmed_as_filled_is_waited_for() {
+async fn request_is_retried_if_backfill_is_confirmed_complete() {
     let get = |status| Act::Say(pb::answer::Kind::Get(pb::GetReply { status, ..<_>::default() }));
     let behind = || get(stela_types::wire::refused(&Code::IndexFilling.into()));
     let late = vec![
         behind(),
         get(stela_types::wire::ok()),
-        no(Code::IndexFilling, "", 1),
+        reject(Code::IndexFilling, "", 1),
         stored(1),
         behind(),
         get(stela_types::wire::ok()),
@@ -342,7 +346,7 @@ async fn an_index_that_was_confirmed_as_filled_is_waited_for() {
     ];
     let fake = Tablet::start(steps(late));
     let row = table_row(&[&fake.endpoint], &[&fake.endpoint]);
-    let (client, table, nameserver) = client(row.clone(), SHORT).await;
+    let (client, table, nameserver) = client(row.clone(), TEST_TIMEOUT).await;
     let get = |index| client.get(&table, index, b"k", 0, ReadFrom::Leader);
     assert_eq!(get(0).await, Ok(Some((0, "".into()))));
     client.delete(&table, 0, b"k", Deletion::default()).await.unwrap();
@@ -360,7 +364,7 @@ async fn an_index_that_was_confirmed_as_filled_is_waited_for() {
 }
 
 #[tokio::test]
-async fn one_caller_asks_the_nameservers_for_all() {
+async fn concurrent_callers_share_a_refresh() {
     let fake = Tablet::start(|_| {
         let status = stela_types::wire::refused(&Code::IndexFilling.into());
         Act::Say(pb::answer::Kind::Get(pb::GetReply { status, ..<_>::default() }))
@@ -369,7 +373,7 @@ async fn one_caller_asks_the_nameservers_for_all() {
     let index = stela_types::schema::Index::new("first", &["key"]);
     let filling = stela_proto::common::Index { filling: true, ..(&index).into() };
     row.table.as_mut().unwrap().indexes = vec![filling];
-    let (client, table, nameserver) = client(row, SHORT).await;
+    let (client, table, nameserver) = client(row, TEST_TIMEOUT).await;
     let before = nameserver.metadata.lock().shown;
     let all = join_all((0..50).map(|_| client.get(&table, 0, b"k", 0, ReadFrom::Leader))).await;
     assert!(all.iter().all(|one| *one == Err(Code::IndexFilling.into())));
@@ -379,10 +383,10 @@ async fn one_caller_asks_the_nameservers_for_all() {
 
 #[cfg(feature = "internals")]
 #[tokio::test]
-async fn a_read_at_one_replica_is_not_repeated() {
+async fn read_from_a_specific_replica_is_not_retried() {
     let closed = ClosedPort::reserve();
     let (client, table, _nameserver) =
-        client(table_row(&[&closed.endpoint], &[&closed.endpoint]), SHORT).await;
+        client(table_row(&[&closed.endpoint], &[&closed.endpoint]), TEST_TIMEOUT).await;
     let gone = client.get_at(&closed.endpoint, &table, 0, b"k", 0).await;
     assert_eq!(gone.unwrap_err().code, Code::RpcFailed);
 }
@@ -401,7 +405,7 @@ async fn a_tablet_of_another_cluster_gets_no_call() {
 }
 
 #[tokio::test]
-async fn connecting_names_cause_and_cure_in_time() {
+async fn connect_fails_fast_with_cause_and_remedy() {
     let server = Nameserver::start(Metadata { cluster: "prod".into(), ..Default::default() });
     let port = ClosedPort::reserve();
     let closed = &port.endpoint;
@@ -432,7 +436,7 @@ fn failing() -> Metadata {
 }
 
 #[tokio::test]
-async fn a_metadata_write_is_repeated_elsewhere_with_the_same_id() {
+async fn metadata_write_fails_over_with_the_same_id() {
     let (a, b) = (Nameserver::start(failing()), Nameserver::start(Metadata::default()));
     let client = Client::connect(Options::new(vec![a.endpoint.clone()])).await.unwrap();
     let row = |e: &str| stela_proto::nameserver::NameserverRow {
@@ -443,7 +447,7 @@ async fn a_metadata_write_is_repeated_elsewhere_with_the_same_id() {
     client
         .0
         .nameservers
-        .learn(&stela_proto::nameserver::ClusterReply { nameservers, ..Default::default() });
+        .update_peers(&stela_proto::nameserver::ClusterReply { nameservers, ..Default::default() });
     client.admin().conf_set("auto_failover", "false").await.unwrap();
     client.admin().conf_set("auto_failover", "true").await.unwrap();
     let (failed, done) = (a.metadata.lock().writes.clone(), b.metadata.lock().writes.clone());
@@ -476,7 +480,7 @@ async fn metadata_writes_go_to_the_leader_and_elsewhere_when_it_is_gone() {
 }
 
 #[tokio::test]
-async fn a_metadata_write_without_an_answer_is_in_doubt() {
+async fn unanswered_metadata_write_has_unknown_outcome() {
     let server = Nameserver::start(failing());
     let options = Options {
         timeout: Duration::from_millis(300),
@@ -499,7 +503,7 @@ async fn a_metadata_write_without_an_answer_is_in_doubt() {
 }
 
 #[test]
-fn the_ends_of_a_range_have_names() {
+fn range_builders_set_the_bounds() {
     let range = Range { limit: 7, ..Range::default() }.newest(30).oldest(10);
     assert_eq!((range.st, range.et, range.limit), (30, 10, 7));
     let filter = Filter { distinct: true, ..Filter::default() }.newest(30).oldest(10);

@@ -38,7 +38,7 @@ pub fn stored(offset: u64) -> Act {
 }
 
 /// Returns a reply that rejects a put with `code` and a leader hint.
-pub fn no(code: Code, leader: &str, epoch: u64) -> Act {
+pub fn reject(code: Code, leader: &str, epoch: u64) -> Act {
     Act::Say(pb::answer::Kind::Put(put_reply(wire::refused(&code.into()), 0, leader, epoch)))
 }
 

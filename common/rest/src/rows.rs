@@ -348,7 +348,7 @@ async fn aggregates(table: &TableHandle, params: &Asked, meter: Arc<Meter>) -> R
         [] => table.aggregate_all::<ReadRow>(),
         keys => table.aggregate_keys(keys),
     };
-    let request = within!(request, params).asking(params.question.clone()).metered(&meter);
+    let request = within!(request, params).with_query(params.question.clone()).metered(&meter);
     let (columns, mut rows) = request.with_columns().await?;
     if params.numbers_as_text {
         rows = rows.into_iter().map(|row| row.with_numbers_as_text(&columns)).collect();

@@ -80,9 +80,10 @@ impl Guard {
                 self.endpoint()
             )),
         };
-        let accepted = peer::greet(&mut wire, || self.secrets(), bind).await.inspect_err(
-            |error| tracing::debug!(%error, "a connection ended before its first request"),
-        )?;
+        let accepted =
+            peer::accept_handshake(&mut wire, || self.secrets(), bind).await.inspect_err(
+                |error| tracing::debug!(%error, "a connection ended before its first request"),
+            )?;
         auth.secret = accepted.secret.map(Into::into);
         // This is the only place that sets it.
         let _ = proven.set(auth);

@@ -269,9 +269,9 @@ impl Guard {
         self.access.send_if_modified(|known| {
             let new = known.as_ref().is_none_or(|known| known.access != *access);
             if new {
-                let security = secure::Security::of_process();
+                let security = secure::Security::process_default();
                 security.allow_plain(!access.needs_tls());
-                security.close(access.on);
+                security.require_peer_auth(access.on);
                 *known = Some(Arc::new(access.into()));
             }
             new

@@ -314,7 +314,7 @@ async fn servers_prove_a_secret_that_is_never_sent_until_it_is_removed() {
     first.get(&at, "/log").await.unwrap();
     assert!(other.get(&at, "/log").await.unwrap_err().contains("log in"));
     // A client that requires peer authentication detects that the server is not in its cluster.
-    other.close(true);
+    other.require_peer_auth(true);
     assert!(other.get(&at, "/log").await.unwrap_err().contains("none of these secrets"));
 
     file("known", "the second secret");
@@ -383,10 +383,10 @@ async fn an_older_server_gets_the_secret_only_where_that_is_allowed() {
     let server = Server::builder().accept_http1(true).add_routes(routes);
     tokio::spawn(server.serve_with_incoming(incoming));
     assert_eq!(security.get(&at, "/log").await.unwrap(), "nothing");
-    security.sends_secret(SendsSecret::To(vec!["127.0.0.1:1".into()]));
+    security.set_secret_recipients(SendsSecret::To(vec!["127.0.0.1:1".into()]));
     assert_eq!(security.get(&at, "/log").await.unwrap(), "nothing");
     for allowed in [SendsSecret::To(vec![at.clone()]), SendsSecret::ToAll] {
-        security.sends_secret(allowed);
+        security.set_secret_recipients(allowed);
         assert_eq!(security.get(&at, "/log").await.unwrap(), "Peer the first secret");
     }
 }

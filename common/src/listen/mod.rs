@@ -21,7 +21,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use rustix::process::{Resource, getrlimit};
-use stela_client::secure::{Wire, answer_link};
+use stela_client::secure::{Wire, respond_to_link_request};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpListener;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
@@ -105,7 +105,8 @@ impl Link {
                 tracing::warn!(from, why = reason, suppressed, "rejected a link");
             }
         }
-        let answered = timeout(FIRST_REQUEST_TIMEOUT, answer_link(&mut wire, refusal)).await;
+        let answered =
+            timeout(FIRST_REQUEST_TIMEOUT, respond_to_link_request(&mut wire, refusal)).await;
         let (Ok(caller), Ok(Ok(()))) = (admitted, answered) else { return };
         tokio::select! {
             () = serve(wire) => {}

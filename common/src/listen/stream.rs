@@ -8,7 +8,7 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 
 use futures::future::BoxFuture;
-use stela_client::secure::{Wire, asks_for_link};
+use stela_client::secure::{Wire, is_link_request};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
@@ -33,7 +33,7 @@ impl Stream {
     ) -> Self {
         Self::Begins(Box::pin(async move {
             let (mut wire, mut read) = guard.begin(tcp, &proven).await?;
-            let is_link = links && asks_for_link(&mut wire, &mut read).await?;
+            let is_link = links && is_link_request(&mut wire, &mut read).await?;
             Ok((wire, read, is_link))
         }))
     }

@@ -84,10 +84,10 @@ fn older_may_be_here(state: &State) -> Option<bool> {
 }
 
 fn send_secret(older: &Option<bool>) {
-    let security = secure::Security::of_process();
+    let security = secure::Security::process_default();
     match older {
-        Some(true) => security.sends_secret(SendsSecret::ToAll),
-        Some(false) => security.sends_secret(SendsSecret::ToNobody),
+        Some(true) => security.set_secret_recipients(SendsSecret::ToAll),
+        Some(false) => security.set_secret_recipients(SendsSecret::ToNobody),
         None => {}
     }
 }
@@ -96,7 +96,7 @@ fn send_secret(older: &Option<bool>) {
 pub(crate) async fn others_are_open(others: Vec<String>, timeout: Duration) -> bool {
     let probes = others.iter().map(|endpoint| async move {
         let address = address(endpoint)?.connect_timeout(timeout);
-        let channel = secure::Security::of_process().anonymous().connect(&address).await;
+        let channel = secure::Security::process_default().anonymous().connect(&address).await;
         let mut request = tonic::Request::new(pb::ClusterRequest {});
         request.metadata_mut().insert(WHO, MetadataValue::from_static("?"));
         let mut client = NameserverClient::new(channel.ok()?);

@@ -123,7 +123,7 @@ async fn stream(node: &Arc<Node>, peer: TabletId, address: &Address) -> Result<(
 }
 
 async fn open_link(address: &Address) -> Result<Wire, Status> {
-    let wire = timeout(BEGIN, Security::of_process().open_link(&address.endpoint)).await;
+    let wire = timeout(BEGIN, Security::process_default().open_link(&address.endpoint)).await;
     Ok(wire.map_err(|_| Status::unavailable("it does not answer"))??)
 }
 

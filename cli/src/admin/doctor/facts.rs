@@ -17,7 +17,7 @@ const AGAIN: Duration = Duration::from_secs(2);
 
 /// Fetches the metrics of these servers.
 async fn figures(endpoints: Vec<String>) -> BTreeMap<String, anyhow::Result<Figures>> {
-    let security = Security::of_process();
+    let security = Security::process_default();
     let figures = join_all(endpoints.iter().map(|endpoint| async {
         let started = wall_ms();
         let text = security.get(endpoint, "/metrics").await;

@@ -70,7 +70,7 @@ async fn ask(session: &Session, table: &TableHandle, words: &[&str]) -> Result<T
     let request = index.into_iter().fold(request, AggregateRows::index);
     let request = start.into_iter().fold(request, AggregateRows::start);
     let request = end.into_iter().fold(request, AggregateRows::end);
-    let (answer, rows) = request.asking(query).stored().await?;
+    let (answer, rows) = request.with_query(query).stored().await?;
     let names = answer.columns.iter().map(|column| column.name.as_str());
     let mut shown = Table::new(&["time"].into_iter().chain(names).collect::<Vec<_>>());
     for (time, bytes) in rows {

@@ -124,7 +124,7 @@ async fn key_of(
     index: u32,
     word: &str,
 ) -> Result<Bytes, Refusal> {
-    let null = table.spell_key(index, word)?;
+    let null = table.normalize_key(index, word)?;
     let definition = table.schema().indexes.get(index as usize);
     if let Some(definition) = definition.filter(|index| word.is_empty() && index.columns.len() == 1)
     {
