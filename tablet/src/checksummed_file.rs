@@ -17,7 +17,7 @@ use std::io;
 use std::ops::Range;
 use std::path::Path;
 
-use stela_common::fs::{Disk, File, Why};
+use stela_common::fs::{Disk, File, SyncReason};
 use stela_common::log::Map;
 
 /// Size of the preamble before the body.
@@ -106,7 +106,7 @@ impl Writer {
 
     /// Writes the first `len` bytes of the buffer and records their checksums.
     fn put(&mut self, len: usize) -> io::Result<()> {
-        self.file.write_steadily(&self.buffer[..len], self.at)?;
+        self.file.write_paced(&self.buffer[..len], self.at)?;
         for chunk in self.buffer[..len].chunks(CHUNK) {
             self.sums.extend(crc32c::crc32c(chunk).to_le_bytes());
         }
@@ -132,7 +132,7 @@ impl Writer {
         let crc = foot_crc(&foot);
         foot[12..16].copy_from_slice(&crc.to_le_bytes());
         self.file.write_at(&[&self.sums[..], &foot].concat(), self.at)?;
-        self.file.sync(Why::Replace)
+        self.file.sync(SyncReason::Replace)
     }
 }
 

@@ -167,7 +167,7 @@ pub(crate) fn set_fences(node: &Node, change: impl FnOnce(&mut Fences)) -> std::
     change(&mut fences);
     match node.files.set_fences(&fences) {
         // A tablet that cannot store its fences can apply no decision and would serve nothing.
-        Err(e) if e.kind() == ErrorKind::StorageFull && node.log.make_room() => {
+        Err(e) if e.kind() == ErrorKind::StorageFull && node.log.release_spare() => {
             tracing::warn!("disk is full; released a preallocated log segment to store the fences");
             node.files.set_fences(&fences)?;
         }

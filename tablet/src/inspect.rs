@@ -170,7 +170,7 @@ impl Inspector {
                 damage: None,
             });
         }
-        for damage in found.damage {
+        for damage in found.corruption {
             let suspects: Vec<String> = damage.suspects.iter().map(ToString::to_string).collect();
             let suspects = match suspects.is_empty() {
                 true => "every partition is whole without them".to_owned(),

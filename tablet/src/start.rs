@@ -225,7 +225,7 @@ pub(crate) fn open(
         tracing::error!(error = %e, "a sync of the log failed; the tablet exits");
         std::process::exit(74);
     })?;
-    for damage in &recovery.damage {
+    for damage in &recovery.corruption {
         tracing::error!(path = %damage.path.display(), at = %damage.at, bytes = damage.bytes, reason = %damage.reason, partitions = ?damage.suspects, "the log is damaged");
     }
     let found = open_snapshots(&files).map_err(directory)?;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::{Bytes, BytesMut};
-use stela_common::log::{self, Log, Piece, Position};
+use stela_common::log::{self, BatchRecord, Log, Position};
 use stela_proto::replication as pb;
 use stela_replica::message::ToLeader;
 use stela_shard::outbox::{FollowerBox, LeaderBox};
@@ -74,7 +74,7 @@ fn replicate(leader: &Log, follower: &Log, at: &[Position]) -> Result<usize> {
             acks.message(record.partition, ToLeader::Ack { epoch, nonce: 1, offset });
         }
     }
-    let raw: Vec<Piece<'_>> = raw_records.iter().map(|raw| Piece::Raw(raw)).collect();
+    let raw: Vec<BatchRecord<'_>> = raw_records.iter().map(|raw| BatchRecord::Raw(raw)).collect();
     follower.append_within(&raw, SYNC)?;
     let reply: pb::ToLeader = carried(&acks.into_message())?;
     let acked = wire::from_follower(&reply).context("cannot decode the follower's reply")?;

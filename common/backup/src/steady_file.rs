@@ -5,7 +5,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use stela_common::fs::{self, Disk, File, Why};
+use stela_common::fs::{self, Disk, File, SyncReason};
 
 /// A file that is written under a temporary name. It is removed if it is dropped unfinished.
 pub(crate) struct SteadyFile {
@@ -28,17 +28,17 @@ impl SteadyFile {
     }
 
     pub(crate) fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.file.write_steadily(bytes, self.length)?;
+        self.file.write_paced(bytes, self.length)?;
         self.length += bytes.len() as u64;
         // Release the written pages, so that the backup does not evict the tablet's data from the page cache.
         self.file.drop_from_cache_before(self.length)
     }
 
     pub(crate) fn finish(mut self) -> io::Result<()> {
-        self.file.sync(Why::Replace)?;
+        self.file.sync(SyncReason::Replace)?;
         self.disk.rename(&self.unfinished, &self.path)?;
         self.ended = true;
-        self.disk.sync_dir(self.path.parent().unwrap_or(Path::new("/")), Why::Replace)
+        self.disk.sync_dir(self.path.parent().unwrap_or(Path::new("/")), SyncReason::Replace)
     }
 }
 

@@ -19,7 +19,7 @@ use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use parking_lot::Mutex;
 use prost::Message as _;
 use stela_common::failpoint;
-use stela_common::fs::{self, Disk, Why};
+use stela_common::fs::{self, Disk, SyncReason};
 use stela_proto::raft as pb;
 use tokio::sync::watch;
 
@@ -196,7 +196,7 @@ pub fn move_aside(disk: &Disk, path: &Path) -> Result<PathBuf, StartError> {
         .find(|p| !fs::exists(p));
     let aside = aside.unwrap_or_else(|| path.with_file_name(format!("{name}.bad")));
     let dir = path.parent().unwrap_or(path);
-    let moved = disk.rename(path, &aside).and_then(|()| disk.sync_dir(dir, Why::Replace));
+    let moved = disk.rename(path, &aside).and_then(|()| disk.sync_dir(dir, SyncReason::Replace));
     moved.map_err(StartError::io(path))?;
     Ok(aside)
 }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use stela_common::fs::Disk;
-use stela_common::log::{Kind, Log, NewRecord, Options, Piece, Position, Recovery};
+use stela_common::log::{BatchRecord, Kind, Log, NewRecord, Options, Position, Recovery};
 use stela_proto::tablet as pb;
 use stela_shard::dedup::Dedup;
 use stela_tablet::config::Format;
@@ -136,11 +136,11 @@ impl Parts {
         costs.dedup += start.elapsed();
         let start = Instant::now();
         let records: Vec<[&[u8]; 1]> = bodies.iter().map(|body| [&body[..]]).collect();
-        let records: Vec<Piece<'_>> = requests
+        let records: Vec<BatchRecord<'_>> = requests
             .iter()
             .zip(&records)
             .map(|((pid, request), body)| {
-                Piece::New(NewRecord {
+                BatchRecord::New(NewRecord {
                     kind: Kind::Entry,
                     partition: key_of(u32::try_from(*pid).unwrap()),
                     offset: Offset(request.seq),

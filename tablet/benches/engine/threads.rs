@@ -105,7 +105,7 @@ fn run(shape: Shape, threads: u32, sharing: Common) -> Rates {
             workload.parts.put(&workload.log, requests, &mut Costs::default());
         }
     });
-    let appending = work[0].log.appending();
+    let appending = work[0].log.append_lock_time();
     while work.iter().any(|workload| workload.log.synced() < workload.log.end()) {
         std::thread::sleep(Duration::from_millis(1));
     }

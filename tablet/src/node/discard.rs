@@ -6,7 +6,7 @@
 
 use std::io;
 
-use stela_common::fs::{self, Why};
+use stela_common::fs::{self, SyncReason};
 use stela_shard::batch::Record;
 use stela_types::code::Code;
 use stela_types::ids::{Offset, PartitionKey};
@@ -93,11 +93,11 @@ impl Node {
                 return Ok(());
             }
             fs::remove_dir_all(&dir)?;
-            return disk.sync_dir(&self.files.snapshots(), Why::Replace);
+            return disk.sync_dir(&self.files.snapshots(), SyncReason::Replace);
         };
         let others = files::others(&dir, keep.as_deref())?;
         others.iter().try_for_each(|path| disk.remove_file(path))?;
-        if others.is_empty() { Ok(()) } else { disk.sync_dir(&dir, Why::Replace) }
+        if others.is_empty() { Ok(()) } else { disk.sync_dir(&dir, SyncReason::Replace) }
     }
 
     /// Removes obsolete snapshots, logging any failure.

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use stela_common::clock::Millis;
-use stela_common::fs::{self, Why};
+use stela_common::fs::{self, SyncReason};
 use stela_common::log::{AppendError, Kind, NewRecord, Position};
 use stela_shard::restart::suspend;
 use stela_types::code::{Code, Refusal};
@@ -116,7 +116,7 @@ impl Node {
         let dir = self.files.snapshots_of(key);
         fs::create_dir_all(disk, &dir)?;
         let path = files::installed(&dir, snapshot.header().id);
-        disk.open_write(file)?.sync(Why::Replace)?;
+        disk.open_write(file)?.sync(SyncReason::Replace)?;
         if read_back {
             snapshot.read_back(disk).inspect_err(|_| _ = fs::remove(disk, file))?;
         }

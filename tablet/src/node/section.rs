@@ -3,7 +3,9 @@
 use std::time::{Duration, Instant};
 
 use stela_common::clock::Millis;
-use stela_common::log::{AppendError, Appended, Kind, NewRecord, Piece, Position, RECORD_HEADER};
+use stela_common::log::{
+    AppendError, Appended, BatchRecord, Kind, NewRecord, Position, RECORD_HEADER,
+};
 use stela_replica::message::{Conn, Output, Timing, Write};
 use stela_shard::batch::{Record, Work};
 use stela_shard::host::{Host, Unanswered, Uncut};
@@ -103,9 +105,9 @@ impl Section<'_> {
     }
 
     /// Converts a record into the log's input format, with `body` as its content.
-    fn piece<'r>(&self, (key, record): &'r Unwritten, body: &'r [&'r [u8]]) -> Piece<'r> {
+    fn piece<'r>(&self, (key, record): &'r Unwritten, body: &'r [&'r [u8]]) -> BatchRecord<'r> {
         let new = |kind, offset, epoch, commit_lag| {
-            Piece::New(NewRecord { kind, partition: *key, offset, epoch, commit_lag, body })
+            BatchRecord::New(NewRecord { kind, partition: *key, offset, epoch, commit_lag, body })
         };
         match record {
             Record::New { admitted, .. } => {
@@ -113,7 +115,7 @@ impl Section<'_> {
                 let lag = u32::try_from(lag).unwrap_or(u32::MAX);
                 new(Kind::Entry, admitted.offset, admitted.epoch, lag)
             }
-            Record::Received { entry, .. } => Piece::Raw(&entry.raw),
+            Record::Received { entry, .. } => BatchRecord::Raw(&entry.raw),
             Record::Epoch { epoch, first, .. } => new(Kind::EpochStart, *first, *epoch, 0),
             Record::Truncate { to, .. } => {
                 let p = self.shard.partitions.get(key);
@@ -176,7 +178,7 @@ impl Host for Section<'_> {
             })
             .collect();
         let pieces = records.iter().zip(&bodies).map(|(record, body)| self.piece(record, body));
-        let pieces: Vec<Piece<'_>> = pieces.collect();
+        let pieces: Vec<BatchRecord<'_>> = pieces.collect();
         let appended = self.node.log.append_within(&pieces, self.patience(records));
         match &appended {
             Ok(_) if std::mem::take(&mut self.shard.refused) => {

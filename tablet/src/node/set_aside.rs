@@ -8,7 +8,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use stela_common::fs::{self, Why};
+use stela_common::fs::{self, SyncReason};
 use stela_replica::epochs::Epochs;
 use stela_types::ids::{Epoch, Offset, PartitionKey};
 
@@ -160,7 +160,7 @@ impl Node {
             }
             linked => linked?,
         }
-        disk.sync_dir(&dir, Why::Replace)?;
+        disk.sync_dir(&dir, SyncReason::Replace)?;
         tracing::warn!(%key, file = %kept.display(), "a snapshot with entries that the leader does not have was set aside");
         Ok(())
     }

@@ -11,7 +11,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use stela_common::fs::{self, Disk, File, Why};
+use stela_common::fs::{self, Disk, File, SyncReason};
 use stela_types::ids::PartitionKey;
 
 /// The file is synced after this many bytes, so that the final sync is short.
@@ -92,7 +92,7 @@ impl Part {
         }
         let path = dir.join(name(key, created, id, total));
         let file = disk.create_new(&path)?;
-        disk.sync_dir(dir, Why::Replace)?;
+        disk.sync_dir(dir, SyncReason::Replace)?;
         Ok(Self { path, file, id, total, len: 0, synced: 0 })
     }
 
@@ -129,7 +129,7 @@ impl Part {
     }
 
     fn sync(&mut self) -> io::Result<()> {
-        self.file.sync(Why::Replace)?;
+        self.file.sync(SyncReason::Replace)?;
         self.synced = self.len;
         Ok(())
     }

@@ -14,7 +14,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use stela_common::fs::{self, Disk, Why};
+use stela_common::fs::{self, Disk, SyncReason};
 use stela_common::log::Position;
 use stela_types::ids::{Offset, PartitionKey};
 
@@ -50,7 +50,7 @@ pub fn aside(path: &Path) -> PathBuf {
 pub fn publish(disk: &Disk, from: &Path, to: &Path) -> io::Result<()> {
     disk.rename(from, to)?;
     match to.parent() {
-        Some(dir) => disk.sync_dir(dir, Why::Replace),
+        Some(dir) => disk.sync_dir(dir, SyncReason::Replace),
         None => Ok(()),
     }
 }

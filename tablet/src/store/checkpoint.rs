@@ -220,7 +220,7 @@ pub(crate) fn restore(
     found: &BTreeMap<PartitionKey, FoundSnapshots>,
 ) -> Option<BTreeMap<PartitionKey, Loaded>> {
     let path = path(dir);
-    if !fs::exists(&path) || !recovery.clean || !recovery.damage.is_empty() {
+    if !fs::exists(&path) || !recovery.clean || !recovery.corruption.is_empty() {
         return None;
     }
     let restored = open(disk, &path).and_then(|file| {

@@ -95,7 +95,7 @@ pub fn replay(
     for (key, partition) in &mut loaded {
         partition.finish(recovery.ends.get(key));
     }
-    for damage in &recovery.damage {
+    for damage in &recovery.corruption {
         let end = Position(damage.at.0 + damage.bytes);
         for key in &damage.suspects {
             let partition = loaded.entry(*key).or_default();

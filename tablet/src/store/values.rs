@@ -93,7 +93,8 @@ impl Values {
         let contents = if place & IN_SNAPSHOT != 0 {
             self.snapshot.as_ref().and_then(|snapshot| snapshot.whole())
         } else {
-            let contents = self.segment(position(place)).and_then(|(segment, _)| segment.whole());
+            let contents =
+                self.segment(position(place)).and_then(|(segment, _)| segment.intact_bytes());
             contents.map(|(first, bytes)| (first.0, bytes))
         };
         match contents {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
-use stela_common::fs::{Disk, Handle, Hook, Op, Synced, Why};
+use stela_common::fs::{Disk, Handle, Hook, Op, SyncReason, Synced};
 
 use crate::cluster::*;
 use crate::nameserver::FakeNameserver;
@@ -38,8 +38,13 @@ impl Hook for Files {
         run()
     }
 
-    fn sync(&self, _: Synced, why: Why, run: &mut dyn FnMut() -> io::Result<()>) -> io::Result<()> {
-        if why == Why::Replace {
+    fn sync(
+        &self,
+        _: Synced,
+        why: SyncReason,
+        run: &mut dyn FnMut() -> io::Result<()>,
+    ) -> io::Result<()> {
+        if why == SyncReason::Replace {
             *self.waiting.lock() += 1;
             self.free.wait_while(&mut self.stuck.lock(), |stuck| *stuck);
             *self.waiting.lock() -= 1;

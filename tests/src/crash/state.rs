@@ -233,8 +233,8 @@ fn compare(log: &Log, recovery: &Recovery, expected: Expected<'_>) -> Result<usi
             recovery.end, expected.synced
         ));
     }
-    if !recovery.damage.is_empty() {
-        return wrong(format!("damage where there is none: {:?}", recovery.damage));
+    if !recovery.corruption.is_empty() {
+        return wrong(format!("damage where there is none: {:?}", recovery.corruption));
     }
     if same < found.len() {
         return wrong(format!("a record at {} that was never appended there", found[same].at));

@@ -159,7 +159,7 @@ pub fn record(dir: &Path, recorder: Arc<Recorder>, random: StdRng) -> anyhow::Re
     for life in 0..lives {
         let (log, recovery) = open(&recorder, dir, life == 2)?;
         ensure!(
-            recovery.damage.is_empty() && recovery.torn.is_none(),
+            recovery.corruption.is_empty() && recovery.torn.is_none(),
             "a run without a power cut: {recovery:?}"
         );
         note(&recorder, &log, &entries);

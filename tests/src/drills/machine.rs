@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use parking_lot::Mutex;
-use stela_common::fs::{Disk, File, Why};
+use stela_common::fs::{Disk, File, SyncReason};
 
 const SLEEP: Duration = Duration::from_millis(1);
 const BYTES: [u8; 4 << 10] = [0; 4 << 10];
@@ -64,7 +64,7 @@ fn turn(file: &File) -> std::io::Result<Delay> {
     std::thread::sleep(SLEEP);
     let woken = Instant::now();
     file.write_at(&BYTES, 0)?;
-    file.sync(Why::Commit)?;
+    file.sync(SyncReason::Commit)?;
     Ok(Delay { late: (woken - started).saturating_sub(SLEEP), sync: woken.elapsed() })
 }
 

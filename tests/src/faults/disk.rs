@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use rustix::io::Errno;
-use stela_common::fs::{DiskSpace, Handle, Hook, Op, Synced, Why};
+use stela_common::fs::{DiskSpace, Handle, Hook, Op, SyncReason, Synced};
 
 use super::plan::Disk;
 use super::undo::Undo;
@@ -62,7 +62,12 @@ impl Hook for FaultyDisk {
         }
     }
 
-    fn sync(&self, of: Synced, _: Why, run: &mut dyn FnMut() -> io::Result<()>) -> io::Result<()> {
+    fn sync(
+        &self,
+        of: Synced,
+        _: SyncReason,
+        run: &mut dyn FnMut() -> io::Result<()>,
+    ) -> io::Result<()> {
         let begun = self.undo.as_ref().map(|undo| undo.lock().begun());
         self.stall();
         if self.faults().sync_fails {

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::Mutex;
 use rustix::process::{Signal, getpid, kill_process};
 use stela_common::failpoint;
-use stela_common::fs::{self, Handle, Hook, Op, Synced, Why};
+use stela_common::fs::{self, Handle, Hook, Op, SyncReason, Synced};
 
 /// The environment variable that names the directory.
 pub const ENVIRONMENT: &str = "STELA_DRILL_POINTS";
@@ -85,7 +85,12 @@ impl Hook for Replaced {
         run()
     }
 
-    fn sync(&self, of: Synced, _: Why, run: &mut dyn FnMut() -> io::Result<()>) -> io::Result<()> {
+    fn sync(
+        &self,
+        of: Synced,
+        _: SyncReason,
+        run: &mut dyn FnMut() -> io::Result<()>,
+    ) -> io::Result<()> {
         if matches!(of, Synced::File(handle) if self.ours.lock().remove(&handle)) {
             self.places.pass("raft.snapshot.sync");
         }

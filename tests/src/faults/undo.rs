@@ -294,7 +294,7 @@ mod tests {
 
     use parking_lot::Mutex;
     use rand::SeedableRng as _;
-    use stela_common::fs::{Disk, Hook, Recorder, Why};
+    use stela_common::fs::{Disk, Hook, Recorder, SyncReason};
 
     use super::*;
 
@@ -313,7 +313,7 @@ mod tests {
         fn sync(
             &self,
             of: Synced,
-            _: Why,
+            _: SyncReason,
             run: &mut dyn FnMut() -> io::Result<()>,
         ) -> io::Result<()> {
             let begun = self.0.lock().begun();
@@ -364,8 +364,8 @@ mod tests {
         let path = place.dir().join("log");
         let file = disk.create_new(&path).unwrap();
         file.write_at(b"one two three", 0).unwrap();
-        file.sync(Why::Commit).unwrap();
-        disk.sync_dir(&place.dir(), Why::Commit).unwrap();
+        file.sync(SyncReason::Commit).unwrap();
+        disk.sync_dir(&place.dir(), SyncReason::Commit).unwrap();
         file.write_at(b"TWO", 4).unwrap();
         file.write_at(b" four", 13).unwrap();
         disk.create_new(&place.dir().join("new")).unwrap().write_at(b"x", 0).unwrap();
@@ -388,7 +388,7 @@ mod tests {
             let aside = place.dir().join("aside");
             let file = disk.create_new(&aside).unwrap();
             file.write_at(b"three", 0).unwrap();
-            file.sync(Why::Replace).unwrap();
+            file.sync(SyncReason::Replace).unwrap();
             disk.rename(&aside, &path).unwrap();
             place.cut(Cut::Some, seed);
             let found = fs::read(&path).unwrap();

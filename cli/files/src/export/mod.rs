@@ -347,7 +347,7 @@ impl Target {
         let Some(temp_path) = self.aside.take() else { return Ok(None) };
         let disk = fs::Disk::real();
         let file = disk.open_write(&temp_path)?;
-        file.sync(fs::Why::Replace)?;
+        file.sync(fs::SyncReason::Replace)?;
         disk.rename(&temp_path, &self.path)?;
         Ok(Some(file.len()?))
     }

@@ -11,7 +11,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::hook::{self, Hook, Synced};
-use super::operation::{Handle, Op, Why};
+use super::operation::{Handle, Op, SyncReason};
 use super::record::Recorder;
 
 /// The file system, with an optional hook that intercepts each operation.
@@ -24,7 +24,7 @@ impl Disk {
     /// Returns the real disk, with the process-wide hook if a test has installed one.
     #[must_use]
     pub fn real() -> Self {
-        Self { hook: hook::of_the_process() }
+        Self { hook: hook::process_hook() }
     }
 
     /// Returns a disk that records all operations.
@@ -106,7 +106,7 @@ impl Disk {
     }
 
     /// Syncs a directory: names created, renamed or removed in `dir` before this call are on disk when it returns.
-    pub fn sync_dir(&self, dir: &Path, reason: Why) -> io::Result<()> {
+    pub fn sync_dir(&self, dir: &Path, reason: SyncReason) -> io::Result<()> {
         match &self.hook {
             None => sync_dir(dir),
             Some(hook) => hook.sync(Synced::Dir(dir.to_owned()), reason, &mut || sync_dir(dir)),
@@ -148,7 +148,7 @@ impl File {
 
     /// Calls `fdatasync`: bytes written and lengths set before this call are on disk when it returns. Must not be
     /// called again after an error.
-    pub fn sync(&self, reason: Why) -> io::Result<()> {
+    pub fn sync(&self, reason: SyncReason) -> io::Result<()> {
         match &self.hook {
             None => self.file.sync_data(),
             Some((hook, handle)) => {

@@ -4,7 +4,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 
-use super::{DiskSpace, Handle, Op, Why};
+use super::{DiskSpace, Handle, Op, SyncReason};
 
 /// The target of a sync.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -30,8 +30,12 @@ pub trait Hook: Send + Sync {
     ///
     /// # Errors
     /// The error of the sync, or an injected one.
-    fn sync(&self, of: Synced, why: Why, run: &mut dyn FnMut() -> io::Result<()>)
-    -> io::Result<()>;
+    fn sync(
+        &self,
+        of: Synced,
+        why: SyncReason,
+        run: &mut dyn FnMut() -> io::Result<()>,
+    ) -> io::Result<()>;
 
     /// Returns the free and the total bytes of the disk, given those that the operating system reports.
     fn free_bytes(&self, real: DiskSpace) -> DiskSpace {
@@ -39,13 +43,13 @@ pub trait Hook: Send + Sync {
     }
 }
 
-static PROCESS: OnceLock<Arc<dyn Hook>> = OnceLock::new();
+static PROCESS_HOOK: OnceLock<Arc<dyn Hook>> = OnceLock::new();
 
 /// Installs a hook for every real disk of this process. Returns `false` and does nothing if one is already installed.
 pub fn install_hook(hook: Arc<dyn Hook>) -> bool {
-    PROCESS.set(hook).is_ok()
+    PROCESS_HOOK.set(hook).is_ok()
 }
 
-pub(super) fn of_the_process() -> Option<Arc<dyn Hook>> {
-    PROCESS.get().cloned()
+pub(super) fn process_hook() -> Option<Arc<dyn Hook>> {
+    PROCESS_HOOK.get().cloned()
 }

@@ -24,7 +24,7 @@ mod uncached;
 pub use disk::{Disk, File};
 pub use hook::{Hook, Synced, install_hook};
 pub use lock::{DirLock, LockError, check_writable, lock_dir};
-pub use operation::{Handle, Op, Why};
+pub use operation::{Handle, Op, SyncReason};
 pub use plain::{
     LOST_AND_FOUND, append_line, canonicalize, create, create_dir_all, exists, free_bytes,
     keep_private, mode, open_append, open_read, read, read_dir, read_to_string, remove,

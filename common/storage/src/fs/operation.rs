@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 /// The purpose of a sync. A real disk ignores it, but a test can use it to skip specific syncs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Why {
+pub enum SyncReason {
     /// The log syncs appended records before it reports them as durable.
     Commit,
     /// The log syncs a full segment, or the directory, when it rolls to a new segment.
@@ -65,7 +65,7 @@ pub enum Op {
         /// The file.
         handle: Handle,
         /// The purpose of the sync.
-        why: Why,
+        why: SyncReason,
     },
     /// A sync of a directory started.
     SyncDirStart {
@@ -74,7 +74,7 @@ pub enum Op {
         /// The directory.
         dir: PathBuf,
         /// The purpose of the sync.
-        why: Why,
+        why: SyncReason,
     },
     /// A sync returned without an error.
     SyncDone {

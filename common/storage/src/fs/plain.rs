@@ -4,7 +4,7 @@
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
-use super::{Disk, DiskSpace, Why, hook};
+use super::{Disk, DiskSpace, SyncReason, hook};
 
 /// Reads a whole file.
 pub fn read(path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
@@ -26,7 +26,7 @@ pub fn write(path: impl AsRef<Path>, bytes: impl AsRef<[u8]>) -> io::Result<()> 
 /// when this returns. It is written to another file, synced and renamed; then the directory is synced.
 pub fn replace(disk: &Disk, path: impl AsRef<Path>, bytes: impl AsRef<[u8]>) -> io::Result<()> {
     let (path, bytes) = (path.as_ref(), bytes.as_ref());
-    let (dir, temp) = (parent(path), aside(path)?);
+    let (dir, temp) = (parent(path), temp_path(path)?);
     match disk.remove_file(&temp) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {} // removed a leftover from a crash, or there was none
@@ -34,9 +34,9 @@ pub fn replace(disk: &Disk, path: impl AsRef<Path>, bytes: impl AsRef<[u8]>) -> 
     let file = disk.create_new(&temp)?;
     let written = file
         .write_at(bytes, 0)
-        .and_then(|()| file.sync(Why::Replace))
+        .and_then(|()| file.sync(SyncReason::Replace))
         .and_then(|()| disk.rename(&temp, path))
-        .and_then(|()| disk.sync_dir(&dir, Why::Replace));
+        .and_then(|()| disk.sync_dir(&dir, SyncReason::Replace));
     if written.is_err() {
         // Best effort: the next replacement removes it too.
         let _ = disk.remove_file(&temp);
@@ -44,7 +44,7 @@ pub fn replace(disk: &Disk, path: impl AsRef<Path>, bytes: impl AsRef<[u8]>) -> 
     written
 }
 
-fn aside(path: &Path) -> io::Result<PathBuf> {
+fn temp_path(path: &Path) -> io::Result<PathBuf> {
     let mut name = path
         .file_name()
         .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "path without a name"))?
@@ -104,7 +104,7 @@ pub fn create_dir_all(disk: &Disk, path: impl AsRef<Path>) -> io::Result<()> {
     }
     std::fs::create_dir_all(path)?;
     for dir in absent.into_iter().rev() {
-        disk.sync_dir(&parent(dir), Why::Replace)?;
+        disk.sync_dir(&parent(dir), SyncReason::Replace)?;
     }
     Ok(())
 }
@@ -153,7 +153,7 @@ pub fn keep_private(dir: impl AsRef<Path>) {
 /// Removes a file. Durable when this returns.
 pub fn remove(disk: &Disk, path: impl AsRef<Path>) -> io::Result<()> {
     disk.remove_file(path.as_ref())?;
-    disk.sync_dir(&parent(path.as_ref()), Why::Replace)
+    disk.sync_dir(&parent(path.as_ref()), SyncReason::Replace)
 }
 
 /// Renames a file and replaces the one at `to`. Durable after [`sync_dir`].
@@ -173,7 +173,7 @@ pub fn remove_dir_all(path: impl AsRef<Path>) -> io::Result<()> {
 
 /// Syncs a directory: names created, renamed or removed in `dir` before this call are on disk when it returns.
 pub fn sync_dir(dir: impl AsRef<Path>) -> io::Result<()> {
-    Disk::real().sync_dir(dir.as_ref(), Why::Replace)
+    Disk::real().sync_dir(dir.as_ref(), SyncReason::Replace)
 }
 
 /// A directory that some file systems create at their root. It does not count as data.
@@ -200,5 +200,5 @@ pub fn free_bytes(path: impl AsRef<Path>) -> io::Result<DiskSpace> {
         available: stat.f_bavail * stat.f_frsize,
         total: stat.f_blocks * stat.f_frsize,
     };
-    Ok(hook::of_the_process().map_or(real, |hook| hook.free_bytes(real)))
+    Ok(hook::process_hook().map_or(real, |hook| hook.free_bytes(real)))
 }

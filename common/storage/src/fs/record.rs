@@ -10,7 +10,7 @@ use std::io;
 
 use parking_lot::{Condvar, Mutex};
 
-use super::{Handle, Hook, Op, Synced, Why};
+use super::{Handle, Hook, Op, SyncReason, Synced};
 
 /// A step to skip, in order to check that a crash test detects the bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,44 +31,44 @@ pub enum Skip {
 }
 
 impl Skip {
-    fn sync(self, reason: Why, dir: bool) -> bool {
+    fn skips_sync(self, reason: SyncReason, dir: bool) -> bool {
         match self {
-            Self::Commit => reason == Why::Commit,
-            Self::Roll => reason == Why::Roll && !dir,
-            Self::RollDir => reason == Why::Roll && dir,
+            Self::Commit => reason == SyncReason::Commit,
+            Self::Roll => reason == SyncReason::Roll && !dir,
+            Self::RollDir => reason == SyncReason::Roll && dir,
             Self::WriteAgain => false,
-            Self::Recover => reason == Why::Recover,
-            Self::Replace => reason == Why::Replace && !dir,
+            Self::Recover => reason == SyncReason::Recover,
+            Self::Replace => reason == SyncReason::Replace && !dir,
         }
     }
 }
 
-type Inject = Box<dyn FnMut(&Op) -> Option<io::Error> + Send>;
+type FaultInjector = Box<dyn FnMut(&Op) -> Option<io::Error> + Send>;
 
 /// A disk hook that records every operation.
 pub struct Recorder {
-    noted: Mutex<Noted>,
+    recording: Mutex<Recording>,
     slow: Mutex<bool>,
-    quick: Condvar,
+    resumed: Condvar,
     skip: Option<Skip>,
-    physical: bool,
+    physical_sync: bool,
 }
 
 #[derive(Default)]
-struct Noted {
+struct Recording {
     ops: Vec<Op>,
-    names: u64,
-    inject: Option<Inject>,
+    last_id: u64,
+    inject: Option<FaultInjector>,
 }
 
 impl Default for Recorder {
     fn default() -> Self {
         Self {
-            noted: Mutex::default(),
+            recording: Mutex::default(),
             slow: Mutex::new(false),
-            quick: Condvar::new(),
+            resumed: Condvar::new(),
             skip: None,
-            physical: true,
+            physical_sync: true,
         }
     }
 }
@@ -91,34 +91,34 @@ impl Recorder {
     /// thousands of small recoveries take seconds instead of minutes.
     #[must_use]
     pub fn without_physical_sync(mut self) -> Self {
-        self.physical = false;
+        self.physical_sync = false;
         self
     }
 
     /// Passes each later operation to `inject` first, which may make it fail.
     pub fn inject(&self, inject: impl FnMut(&Op) -> Option<io::Error> + Send + 'static) {
-        self.noted.lock().inject = Some(Box::new(inject));
+        self.recording.lock().inject = Some(Box::new(inject));
     }
 
     /// Stops injecting errors.
     pub fn heal(&self) {
-        self.noted.lock().inject = None;
+        self.recording.lock().inject = None;
     }
 
     /// Stalls or resumes the disk. While it is stalled, log syncs start but do not finish, so appends accumulate.
     pub fn slow(&self, slow: bool) {
         *self.slow.lock() = slow;
-        self.quick.notify_all();
+        self.resumed.notify_all();
     }
 
     /// Inserts a test marker into the recording.
     pub fn mark(&self, what: u32, value: u64) {
-        self.noted.lock().ops.push(Op::Mark { what, value });
+        self.recording.lock().ops.push(Op::Mark { what, value });
     }
 
     /// Returns the number of recorded operations.
     pub fn len(&self) -> usize {
-        self.noted.lock().ops.len()
+        self.recording.lock().ops.len()
     }
 
     /// Returns whether nothing has been recorded.
@@ -128,20 +128,20 @@ impl Recorder {
 
     /// Returns a copy of the recorded operations.
     pub fn ops(&self) -> Vec<Op> {
-        self.noted.lock().ops.clone()
+        self.recording.lock().ops.clone()
     }
 }
 
 impl Hook for Recorder {
     fn handle(&self) -> Handle {
-        Handle(self.noted.lock().name())
+        Handle(self.recording.lock().next_id())
     }
 
     /// Runs and records an operation under the lock, so a write recorded before the start of a sync has completed
     /// before that sync.
     fn run(&self, op: Op, run: &mut dyn FnMut() -> io::Result<()>) -> io::Result<()> {
-        let mut recording = self.noted.lock();
-        recording.refuse(&op)?;
+        let mut recording = self.recording.lock();
+        recording.inject_fault(&op)?;
         run()?;
         let skipped =
             self.skip == Some(Skip::WriteAgain) && matches!(op, Op::Write { again: true, .. });
@@ -154,42 +154,42 @@ impl Hook for Recorder {
     fn sync(
         &self,
         of: Synced,
-        why: Why,
+        why: SyncReason,
         run: &mut dyn FnMut() -> io::Result<()>,
     ) -> io::Result<()> {
         let dir = matches!(of, Synced::Dir(_));
         let sync = {
-            let mut recording = self.noted.lock();
-            let sync = recording.name();
+            let mut recording = self.recording.lock();
+            let sync = recording.next_id();
             let op = match of {
                 Synced::File(handle) => Op::SyncStart { sync, handle, why },
                 Synced::Dir(dir) => Op::SyncDirStart { sync, dir, why },
             };
-            recording.refuse(&op)?;
-            if self.skip.is_some_and(|skip| skip.sync(why, dir)) {
+            recording.inject_fault(&op)?;
+            if self.skip.is_some_and(|skip| skip.skips_sync(why, dir)) {
                 return Ok(());
             }
             recording.ops.push(op);
             sync
         };
-        if matches!(why, Why::Commit | Why::Roll) {
-            self.quick.wait_while(&mut self.slow.lock(), |slow| *slow);
+        if matches!(why, SyncReason::Commit | SyncReason::Roll) {
+            self.resumed.wait_while(&mut self.slow.lock(), |slow| *slow);
         }
-        if self.physical {
+        if self.physical_sync {
             run()?;
         }
-        self.noted.lock().ops.push(Op::SyncDone { sync });
+        self.recording.lock().ops.push(Op::SyncDone { sync });
         Ok(())
     }
 }
 
-impl Noted {
-    fn name(&mut self) -> u64 {
-        self.names += 1;
-        self.names
+impl Recording {
+    fn next_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
     }
 
-    fn refuse(&mut self, op: &Op) -> io::Result<()> {
+    fn inject_fault(&mut self, op: &Op) -> io::Result<()> {
         match self.inject.as_mut().and_then(|inject| inject(op)) {
             Some(error) => Err(error),
             None => Ok(()),

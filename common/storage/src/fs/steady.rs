@@ -13,15 +13,15 @@ use super::File;
 
 /// The number of bytes submitted to the disk at a time. With chunks four times as large, a concurrent log sync takes
 /// twice as long, and the file is written no faster.
-const PART: usize = 128 << 10;
+const CHUNK_BYTES: usize = 128 << 10;
 
 impl File {
     /// Like [`write_at`](Self::write_at), but waits for the writeback of each chunk before it writes the next.
     ///
     /// # Errors
     /// An I/O error. The contents of the file are then undefined, and it must not be synced again.
-    pub fn write_steadily(&self, bytes: &[u8], at: u64) -> io::Result<()> {
-        for (chunk, at) in bytes.chunks(PART).zip((at..).step_by(PART)) {
+    pub fn write_paced(&self, bytes: &[u8], at: u64) -> io::Result<()> {
+        for (chunk, at) in bytes.chunks(CHUNK_BYTES).zip((at..).step_by(CHUNK_BYTES)) {
             self.write_at(chunk, at)?;
             write_back(self.inner(), at, chunk.len())?;
         }
@@ -56,17 +56,17 @@ mod tests {
     use crate::fs::{Disk, read};
 
     #[test]
-    fn every_part_is_where_it_belongs() {
+    fn chunks_are_written_at_their_offsets() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("large");
         let file = Disk::real().create_new(&path).unwrap();
-        let bytes: Vec<u8> = (0..3 * PART + 5000).map(|n| (n % 251) as u8).collect();
-        let (first, rest) = bytes.split_at(PART + 777);
-        file.write_steadily(first, 0).unwrap();
-        file.write_steadily(rest, first.len() as u64).unwrap();
+        let bytes: Vec<u8> = (0..3 * CHUNK_BYTES + 5000).map(|n| (n % 251) as u8).collect();
+        let (first, rest) = bytes.split_at(CHUNK_BYTES + 777);
+        file.write_paced(first, 0).unwrap();
+        file.write_paced(rest, first.len() as u64).unwrap();
         assert!(read(&path).unwrap() == bytes);
-        file.write_steadily(&[], 0).unwrap();
+        file.write_paced(&[], 0).unwrap();
         let readable = Disk::real().open(&path).unwrap();
-        assert!(readable.write_steadily(&bytes, 0).is_err(), "it is open for reading only");
+        assert!(readable.write_paced(&bytes, 0).is_err(), "it is open for reading only");
     }
 }

@@ -45,7 +45,7 @@ fn replace_leaves_the_old_content_when_the_disk_is_full() {
 }
 
 #[test]
-fn a_directory_has_one_owner() {
+fn directory_lock_is_exclusive() {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("a/b");
     let lock = lock_dir(&data).unwrap();
@@ -59,7 +59,7 @@ fn a_directory_has_one_owner() {
 }
 
 #[test]
-fn an_unusable_directory_is_said_to_be_so() {
+fn unwritable_directory_is_reported() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("file");
     write(&file, b"x").unwrap();
@@ -77,7 +77,7 @@ fn lines_are_appended() {
 }
 
 #[test]
-fn whether_a_directory_is_writable_is_found_out_without_a_trace() {
+fn writability_check_leaves_no_files_behind() {
     let root = tempfile::tempdir().unwrap();
     let absent = root.path().join("a/b/c");
     check_writable(&absent).unwrap();

@@ -15,7 +15,7 @@ use rustix::io::Errno;
 use super::File;
 
 /// `O_DIRECT` requires addresses, offsets and lengths to be block-aligned. No disk has larger blocks than this.
-const BLOCK: usize = 4096;
+const BLOCK_BYTES: usize = 4096;
 
 impl File {
     /// Reads a range of the file from the disk.
@@ -24,17 +24,17 @@ impl File {
     /// `InvalidData` if the disk cannot read the range or the file is too short. Other errors do not imply that the
     /// data is corrupt.
     pub fn read_from_disk(&self, range: Range<u64>) -> io::Result<Vec<u8>> {
-        let block = BLOCK as u64;
+        let block = BLOCK_BYTES as u64;
         let (start, end) = (range.start / block * block, range.end.next_multiple_of(block));
         let len = |from: u64, to: u64| usize::try_from(to - from).map_err(io::Error::other);
         let (skip, wanted) = (len(start, range.start)?, len(range.start, range.end)?);
         let blocks = len(start, end)?;
-        let mut buffer = vec![0; blocks + BLOCK];
-        let first = buffer.as_ptr().align_offset(BLOCK).min(BLOCK);
+        let mut buffer = vec![0; blocks + BLOCK_BYTES];
+        let first = buffer.as_ptr().align_offset(BLOCK_BYTES).min(BLOCK_BYTES);
         let bytes = &mut buffer[first..first + blocks];
-        let read = match self.direct().and_then(|file| fill(&file, bytes, start)) {
+        let read = match self.reopen_direct().and_then(|file| fill(&file, bytes, start)) {
             Err(error) if !is_unreadable(&error) => {
-                self.forget(start, end - start)?;
+                self.evict_range(start, end - start)?;
                 fill(self.inner(), bytes, start)
             }
             read => read,
@@ -57,25 +57,25 @@ impl File {
     /// Evicts the file from the page cache, except for mapped and dirty pages, so that the next read comes from the
     /// disk.
     pub fn drop_from_cache(&self) -> io::Result<()> {
-        self.forget(0, 0)
+        self.evict_range(0, 0)
     }
 
     /// Evicts the file's pages before `at` from the page cache. An incomplete last block stays cached, because the next
     /// write needs it.
     pub fn drop_from_cache_before(&self, at: u64) -> io::Result<()> {
-        match at / BLOCK as u64 * BLOCK as u64 {
+        match at / BLOCK_BYTES as u64 * BLOCK_BYTES as u64 {
             0 => Ok(()),
-            aligned => self.forget(0, aligned),
+            aligned => self.evict_range(0, aligned),
         }
     }
 
     /// Evicts a range from the page cache. A length of 0 extends to the end of the file.
-    fn forget(&self, from: u64, len: u64) -> io::Result<()> {
+    fn evict_range(&self, from: u64, len: u64) -> io::Result<()> {
         Ok(rustix::fs::fadvise(self.inner(), from, NonZeroU64::new(len), Advice::DontNeed)?)
     }
 
     /// Reopens the file with `O_DIRECT`. This works even if it has been renamed or removed.
-    fn direct(&self) -> io::Result<std::fs::File> {
+    fn reopen_direct(&self) -> io::Result<std::fs::File> {
         let path = format!("/proc/self/fd/{}", self.inner().as_raw_fd());
         std::fs::OpenOptions::new().read(true).custom_flags(libc::O_DIRECT).open(path)
     }
@@ -98,7 +98,7 @@ fn fill(file: &std::fs::File, bytes: &mut [u8], at: u64) -> io::Result<usize> {
             Err(error) => return Err(error),
         }
         // A partial block means the end of the file, and a further read would be unaligned.
-        if !read.is_multiple_of(BLOCK) {
+        if !read.is_multiple_of(BLOCK_BYTES) {
             break;
         }
     }
@@ -114,10 +114,19 @@ mod tests {
 
     fn check(dir: &Path) {
         let path = dir.join("uncached");
-        let bytes: Vec<u8> = (0..5 * BLOCK + 100).map(|n| (n % 251) as u8).collect();
+        let bytes: Vec<u8> = (0..5 * BLOCK_BYTES + 100).map(|n| (n % 251) as u8).collect();
         write(&path, &bytes).unwrap();
         let file = Disk::real().open(&path).unwrap();
-        let edges = [0, 1, BLOCK - 1, BLOCK, BLOCK + 1, 3 * BLOCK, 5 * BLOCK + 99, bytes.len()];
+        let edges = [
+            0,
+            1,
+            BLOCK_BYTES - 1,
+            BLOCK_BYTES,
+            BLOCK_BYTES + 1,
+            3 * BLOCK_BYTES,
+            5 * BLOCK_BYTES + 99,
+            bytes.len(),
+        ];
         for from in edges {
             for to in edges.into_iter().filter(|to| *to >= from) {
                 let read = file.read_from_disk(from as u64..to as u64).unwrap();

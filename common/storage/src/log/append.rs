@@ -21,7 +21,7 @@ use stela_types::ids::{Offset, PartitionKey};
 
 /// One record of a batch.
 #[derive(Clone, Copy, Debug)]
-pub enum Piece<'a> {
+pub enum BatchRecord<'a> {
     /// A record for the log to encode.
     New(NewRecord<'a>),
     /// Exactly one encoded record, already verified by [`parse`](super::parse). The bytes are written unchanged.
@@ -39,14 +39,14 @@ pub struct Appended {
 
 /// A batch under construction. Its header is blank until it is sealed.
 #[derive(Default)]
-pub(super) struct Draft {
+pub(super) struct BatchBuilder {
     bytes: Vec<u8>,
     /// The byte offset of each record.
     starts: Vec<usize>,
     crc: u32,
 }
 
-impl Draft {
+impl BatchBuilder {
     fn clear(&mut self) {
         self.bytes.clear();
         self.bytes.resize(BATCH_HEADER, 0);
@@ -60,14 +60,14 @@ impl Draft {
         draft
     }
 
-    fn piece(&mut self, piece: &Piece<'_>) -> Result<(), Malformed> {
+    fn piece(&mut self, piece: &BatchRecord<'_>) -> Result<(), Malformed> {
         let start = self.bytes.len();
         let crc = match piece {
-            Piece::New(NewRecord { kind: Kind::Ends, .. }) => {
+            BatchRecord::New(NewRecord { kind: Kind::Ends, .. }) => {
                 return Err(Malformed("a kind that only the log writes"));
             }
-            Piece::New(new) => record::encode(&mut self.bytes, new, 0)?,
-            Piece::Raw(raw) => {
+            BatchRecord::New(new) => record::encode(&mut self.bytes, new, 0)?,
+            BatchRecord::Raw(raw) => {
                 let one = record::decode(raw)
                     .map_err(|_| Malformed("raw bytes are not a valid record"))?;
                 if one.raw.len() != raw.len() {
@@ -80,11 +80,16 @@ impl Draft {
                 record::stored_crc(raw)
             }
         };
-        self.added(start, crc);
+        self.register_record(start, crc);
         Ok(())
     }
 
-    fn own(&mut self, flags: u8, offset: Offset, body: &[u8]) -> Result<(), Malformed> {
+    fn push_internal_record(
+        &mut self,
+        flags: u8,
+        offset: Offset,
+        body: &[u8],
+    ) -> Result<(), Malformed> {
         let start = self.bytes.len();
         let record = NewRecord {
             kind: Kind::Ends,
@@ -95,13 +100,13 @@ impl Draft {
             body: &[body],
         };
         let crc = record::encode(&mut self.bytes, &record, flags)?;
-        self.added(start, crc);
+        self.register_record(start, crc);
         Ok(())
     }
 
-    fn added(&mut self, start: usize, crc: u32) {
+    fn register_record(&mut self, start: usize, crc: u32) {
         self.starts.push(start);
-        self.crc = batch::add(self.crc, crc);
+        self.crc = batch::add_record_crc(self.crc, crc);
     }
 
     fn seal(&mut self, seed: Seed, at: Position, mark: Position) {
@@ -116,24 +121,28 @@ impl Draft {
 
 /// Builds the opening batch of a segment. It holds the end of the previous segment, the ends of all partitions (R30),
 /// and the owner's checkpoint.
-fn opening(previous: Position, ends: &Ends, checkpoint: Option<&[u8]>) -> Result<Draft, Malformed> {
-    let mut draft = Draft::empty();
-    draft.own(0, Offset(previous.0), &ends.encode())?;
+fn opening_batch(
+    previous: Position,
+    ends: &Ends,
+    checkpoint: Option<&[u8]>,
+) -> Result<BatchBuilder, Malformed> {
+    let mut draft = BatchBuilder::empty();
+    draft.push_internal_record(0, Offset(previous.0), &ends.encode())?;
     if let Some(blob) = checkpoint {
-        draft.own(CHECKPOINT, Offset(0), blob)?;
+        draft.push_internal_record(CHECKPOINT, Offset(0), blob)?;
     }
     Ok(draft)
 }
 
 /// Returns the bytes of a segment that has only its header and opening batch.
-pub(super) fn first_bytes(
+pub(super) fn initial_segment_bytes(
     id: LogId,
     length: u64,
     number: u64,
     ends: &Ends,
     checkpoint: Option<&[u8]>,
 ) -> Result<Vec<u8>, Malformed> {
-    let mut draft = opening(Position(0), ends, checkpoint)?;
+    let mut draft = opening_batch(Position(0), ends, checkpoint)?;
     draft.seal(Seed::new(id, number), Position(number * length + HEADER), Position(0));
     let mut bytes = Header { id, number, length }.encode();
     bytes.extend_from_slice(&draft.bytes);
@@ -151,34 +160,34 @@ pub(super) struct Appender {
 }
 
 /// Bytes kept free after each batch, so that an idle sync mark always fits.
-const RESERVE: u64 = BATCH_HEADER as u64;
+const RESERVED_BYTES: u64 = BATCH_HEADER as u64;
 /// Larger buffers are freed instead of reused.
-const KEPT_BUFFER: usize = 4 << 20;
+const MAX_REUSED_BUFFER_BYTES: usize = 4 << 20;
 
 thread_local! {
     /// The buffer of this thread's last batch. It is reused per thread, so that buffers do not move between CPU cores.
-    static DRAFT: Cell<Draft> = Cell::default();
+    static BATCH_BUFFER: Cell<BatchBuilder> = Cell::default();
 }
 
 impl Shared {
     pub(super) fn append(
         &self,
-        records: &[Piece<'_>],
+        records: &[BatchRecord<'_>],
         max_sync_delay: Duration,
     ) -> Result<Appended, AppendError> {
-        let mut builder = DRAFT.take();
+        let mut builder = BATCH_BUFFER.take();
         builder.clear();
-        let appended = self.append_draft(&mut builder, records, max_sync_delay);
-        if builder.bytes.capacity() <= KEPT_BUFFER {
-            DRAFT.set(builder);
+        let appended = self.build_and_append(&mut builder, records, max_sync_delay);
+        if builder.bytes.capacity() <= MAX_REUSED_BUFFER_BYTES {
+            BATCH_BUFFER.set(builder);
         }
         appended
     }
 
-    fn append_draft(
+    fn build_and_append(
         &self,
-        builder: &mut Draft,
-        records: &[Piece<'_>],
+        builder: &mut BatchBuilder,
+        records: &[BatchRecord<'_>],
         max_sync_delay: Duration,
     ) -> Result<Appended, AppendError> {
         for record in records {
@@ -192,9 +201,9 @@ impl Shared {
             return Err(AppendError::Closed);
         }
         let started = Instant::now();
-        let at = self.put(&mut appender, builder)?;
+        let at = self.write_batch(&mut appender, builder)?;
         let held = u64::try_from(started.elapsed().as_nanos()).unwrap_or_default();
-        self.appending.fetch_add(held, Ordering::Relaxed);
+        self.append_lock_nanos.fetch_add(held, Ordering::Relaxed);
         drop(appender);
         self.syncing.wake(max_sync_delay);
         let positions = builder.starts.iter().map(|start| Position(at.0 + *start as u64)).collect();
@@ -202,18 +211,22 @@ impl Shared {
     }
 
     /// Writes the batch and returns its start position.
-    fn put(&self, appender: &mut Appender, builder: &mut Draft) -> Result<Position, AppendError> {
+    fn write_batch(
+        &self,
+        appender: &mut Appender,
+        builder: &mut BatchBuilder,
+    ) -> Result<Position, AppendError> {
         if let Some(fatal) = self.syncing.fatal() {
             return Err(fatal.into());
         }
-        let capacity = self.length - HEADER - RESERVE;
+        let capacity = self.length - HEADER - RESERVED_BYTES;
         if builder.len() > capacity {
             return Err(AppendError::TooLarge { bytes: builder.len(), max: capacity });
         }
-        let at = if appender.at + builder.len() + RESERVE > self.length {
+        let at = if appender.at + builder.len() + RESERVED_BYTES > self.length {
             self.roll(appender, builder)?
         } else {
-            self.put_here(appender, builder)?
+            self.write_in_current_segment(appender, builder)?
         };
         for start in &builder.starts {
             if let Ok(record) = record::decode(&builder.bytes[*start..]) {
@@ -224,10 +237,10 @@ impl Shared {
         Ok(at)
     }
 
-    fn put_here(
+    fn write_in_current_segment(
         &self,
         appender: &mut Appender,
-        builder: &mut Draft,
+        builder: &mut BatchBuilder,
     ) -> Result<Position, AppendError> {
         let at = appender.segment.position(appender.at);
         builder.seal(appender.seed, at, self.syncing.synced());
@@ -241,18 +254,25 @@ impl Shared {
     }
 
     /// Starts a new segment and writes this batch after its opening batch.
-    fn roll(&self, appender: &mut Appender, builder: &mut Draft) -> Result<Position, AppendError> {
+    fn roll(
+        &self,
+        appender: &mut Appender,
+        builder: &mut BatchBuilder,
+    ) -> Result<Position, AppendError> {
         let number = appender.segment.number + 1;
         let base = number * self.length;
         let seed = Seed::new(self.id, number);
         let mark = self.syncing.synced();
         let checkpoint = self.checkpoint.lock().clone();
-        let mut first =
-            opening(appender.segment.position(appender.at), &appender.ends, checkpoint.as_deref())?;
+        let mut first = opening_batch(
+            appender.segment.position(appender.at),
+            &appender.ends,
+            checkpoint.as_deref(),
+        )?;
         let at = HEADER + first.len();
         let end = at + builder.len();
-        if end + RESERVE > self.length {
-            let max = (self.length - RESERVE).saturating_sub(at);
+        if end + RESERVED_BYTES > self.length {
+            let max = (self.length - RESERVED_BYTES).saturating_sub(at);
             return Err(AppendError::TooLarge { bytes: builder.len(), max });
         }
         first.seal(seed, Position(base + HEADER), mark);
@@ -276,7 +296,7 @@ impl Shared {
             }
         };
         if !spare.filled {
-            self.spares.fill(number);
+            self.spares.request_fill(number);
         }
         let segment = Arc::new(Segment::new(number, self.length, spare.file, map));
         // Queue the roll before the end advances, so that a sync up to the new end covers the old segment and the
@@ -295,11 +315,14 @@ impl Shared {
     pub(super) fn mark_idle(&self) -> Option<Position> {
         let mut appender = self.append.try_lock()?;
         let here = appender.segment.position(appender.at);
-        if appender.closed || self.syncing.synced() != here || appender.at + RESERVE > self.length {
+        if appender.closed
+            || self.syncing.synced() != here
+            || appender.at + RESERVED_BYTES > self.length
+        {
             return None;
         }
-        let mut mark = Draft::empty();
-        match self.put_here(&mut appender, &mut mark) {
+        let mut mark = BatchBuilder::empty();
+        match self.write_in_current_segment(&mut appender, &mut mark) {
             Ok(_) => {
                 let end = appender.segment.position(appender.at);
                 self.end.store(end.0, Ordering::Release);
@@ -313,17 +336,17 @@ impl Shared {
     }
 
     /// Rejects all further appends. Returns `false` if the log was already closed.
-    pub(super) fn shut(&self) -> bool {
+    pub(super) fn reject_appends(&self) -> bool {
         !std::mem::replace(&mut self.append.lock().closed, true)
     }
 
     /// Writes the clean-shutdown record to a log that already rejects appends. Its sync mark shows that everything
     /// before it is synced.
-    pub(super) fn put_clean(&self) -> Result<(), AppendError> {
+    pub(super) fn write_clean_shutdown_record(&self) -> Result<(), AppendError> {
         let mut appender = self.append.lock();
-        let mut builder = Draft::empty();
-        builder.own(CLEAN, Offset(0), &appender.ends.encode())?;
-        self.put(&mut appender, &mut builder)?;
+        let mut builder = BatchBuilder::empty();
+        builder.push_internal_record(CLEAN, Offset(0), &appender.ends.encode())?;
+        self.write_batch(&mut appender, &mut builder)?;
         drop(appender);
         self.syncing.wake(Duration::ZERO);
         Ok(())

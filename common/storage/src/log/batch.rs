@@ -9,7 +9,7 @@
 //! file, or from another log, is invalid (R25). A record can never be mistaken for a batch, because `MAGIC` exceeds any
 //! record length.
 
-use super::record::{self, Fault, Record};
+use super::record::{self, DecodeError, Record};
 use super::{LogId, Position};
 
 pub(super) const BATCH_HEADER: usize = 40;
@@ -28,7 +28,7 @@ impl Seed {
 
 /// A validated batch header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Head {
+pub(super) struct BatchHeader {
     pub(super) len: usize,
     pub(super) count: u32,
     pub(super) mark: Position,
@@ -37,11 +37,11 @@ pub(super) struct Head {
 
 /// The reason some bytes are not a valid batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Bad {
+pub(super) enum BatchError {
     /// There is no header that belongs to the current use of this segment file.
     NoHeader,
     /// The header is valid, but the records are not.
-    Records(Head, &'static str),
+    Records(BatchHeader, &'static str),
     /// The checksums are valid, but the batch was written in a newer format.
     Newer { what: &'static str, version: u32 },
 }
@@ -70,13 +70,19 @@ pub(super) fn seal(
 
 /// Returns whether the bytes start with a batch header rather than a record.
 #[inline]
-pub(super) fn begins(bytes: &[u8]) -> bool {
+pub(super) fn starts_with_header(bytes: &[u8]) -> bool {
     bytes.first_chunk() == Some(&MAGIC.to_le_bytes())
 }
 
 /// Parses the header at the start of `bytes`, which are at position `at`.
-pub(super) fn head(bytes: &[u8], seed: Seed, at: Position) -> Result<Head, Bad> {
-    let Some(header) = bytes.first_chunk::<BATCH_HEADER>() else { return Err(Bad::NoHeader) };
+pub(super) fn parse_header(
+    bytes: &[u8],
+    seed: Seed,
+    at: Position,
+) -> Result<BatchHeader, BatchError> {
+    let Some(header) = bytes.first_chunk::<BATCH_HEADER>() else {
+        return Err(BatchError::NoHeader);
+    };
     let u32_at =
         |i: usize| u32::from_le_bytes([header[i], header[i + 1], header[i + 2], header[i + 3]]);
     let u64_at = |i: usize| u64::from(u32_at(i)) | u64::from(u32_at(i + 4)) << 32;
@@ -85,19 +91,22 @@ pub(super) fn head(bytes: &[u8], seed: Seed, at: Position) -> Result<Head, Bad> 
         || u64_at(32) != at.0
         || crc32c::crc32c_append(seed.0, &header[8..]) != u32_at(4)
     {
-        return Err(Bad::NoHeader);
+        return Err(BatchError::NoHeader);
     }
     if header[20] != VERSION || header[21..24] != [0; 3] {
-        return Err(Bad::Newer { what: "a batch of a newer format", version: header[20].into() });
+        return Err(BatchError::Newer {
+            what: "a batch of a newer format",
+            version: header[20].into(),
+        });
     }
-    let parsed = Head {
+    let parsed = BatchHeader {
         len: u32_at(8) as usize,
         count: u32_at(12),
         mark: Position(u64_at(24)),
         records_crc: u32_at(16),
     };
     if parsed.len < BATCH_HEADER || parsed.mark > at {
-        return Err(Bad::NoHeader);
+        return Err(BatchError::NoHeader);
     }
     Ok(parsed)
 }
@@ -108,9 +117,9 @@ pub(super) fn check<'a>(
     seed: Seed,
     at: Position,
     mut visit: impl FnMut(&Record<'a>),
-) -> Result<Head, Bad> {
-    let head = head(bytes, seed, at)?;
-    let bad = |reason| Err(Bad::Records(head, reason));
+) -> Result<BatchHeader, BatchError> {
+    let head = parse_header(bytes, seed, at)?;
+    let bad = |reason| Err(BatchError::Records(head, reason));
     let Some(mut rest) = bytes.get(BATCH_HEADER..head.len) else {
         return bad("the batch is longer than the file");
     };
@@ -118,13 +127,13 @@ pub(super) fn check<'a>(
     for _ in 0..head.count {
         match record::check(rest) {
             Ok(record) => {
-                crc = add(crc, record::stored_crc(record.raw));
+                crc = add_record_crc(crc, record::stored_crc(record.raw));
                 visit(&record);
                 rest = rest.get(record.raw.len()..).unwrap_or_default();
             }
-            Err(Fault::Malformed(malformed)) => return bad(malformed.0),
-            Err(Fault::Newer(kind)) => {
-                return Err(Bad::Newer {
+            Err(DecodeError::Malformed(malformed)) => return bad(malformed.0),
+            Err(DecodeError::Newer(kind)) => {
+                return Err(BatchError::Newer {
                     what: "a record of an unknown kind",
                     version: kind.into(),
                 });
@@ -139,6 +148,6 @@ pub(super) fn check<'a>(
 }
 
 /// Folds a record's checksum into the batch's checksum of checksums.
-pub(super) fn add(crc: u32, record: u32) -> u32 {
+pub(super) fn add_record_crc(crc: u32, record: u32) -> u32 {
     crc32c::crc32c_append(crc, &record.to_le_bytes())
 }

@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_equals_that_of_the_library_at_every_length_and_alignment() {
+    fn matches_crc32c_crate_at_every_length_and_alignment() {
         assert_eq!(checksum(b"123456789"), 0xe306_9283);
         let bytes: Vec<u8> = (0..1000u32).map(|n| (n * n / 7) as u8).collect();
         for (start, end) in (0..9).flat_map(|start| (start..1000).map(move |end| (start, end))) {

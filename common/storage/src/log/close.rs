@@ -6,7 +6,7 @@
 use std::io;
 
 use super::shared::Shared;
-use crate::fs::Why;
+use crate::fs::SyncReason;
 
 impl Shared {
     /// Syncs the log and marks it as cleanly shut down. Appends must already be rejected, and the threads must still be
@@ -14,19 +14,19 @@ impl Shared {
     pub(super) fn close(&self) -> io::Result<()> {
         let _no_purge = self.purge.lock();
         self.syncing.wait(self.end())?;
-        if let Some(leftover) = self.spares.left() {
+        if let Some(leftover) = self.spares.leftover() {
             let text = format!(
                 "{} could not be removed: the log is not marked as cleanly stopped",
                 leftover.display()
             );
             return Err(io::Error::other(text));
         }
-        if let Err(error) = self.disk.sync_dir(&self.dir, Why::Purge) {
+        if let Err(error) = self.disk.sync_dir(&self.dir, SyncReason::Purge) {
             let reported = io::Error::new(error.kind(), error.to_string());
             self.syncing.fail(error);
             return Err(reported);
         }
-        self.put_clean().map_err(io::Error::other)?;
+        self.write_clean_shutdown_record().map_err(io::Error::other)?;
         Ok(self.syncing.wait(self.end())?)
     }
 }

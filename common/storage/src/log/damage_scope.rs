@@ -17,8 +17,8 @@ use stela_types::ids::{Offset, PartitionKey};
 
 /// The partitions that one corrupt range may have affected.
 #[derive(Debug, Default)]
-struct Question {
-    damage: usize,
+struct OpenAssessment {
+    corruption_index: usize,
     /// Partitions that existed before the corruption and have not yet been shown to be intact.
     unproven: BTreeSet<PartitionKey>,
     /// Partitions that have lost entries, or may have.
@@ -27,20 +27,20 @@ struct Question {
 
 /// Assesses corruption while the records of a log are fed to it in order.
 #[derive(Debug, Default)]
-pub(super) struct DamageScope {
+pub(super) struct CorruptionScope {
     ends: Ends,
-    open: Vec<Question>,
+    open: Vec<OpenAssessment>,
     /// The suspect partitions of each corrupt range, in log order.
     suspects: Vec<BTreeSet<PartitionKey>>,
 }
 
-impl DamageScope {
+impl CorruptionScope {
     /// Notes that the next bytes of the log are corrupt.
-    pub(super) fn damage(&mut self) {
+    pub(super) fn note_corruption(&mut self) {
         let damage = self.suspects.len();
         self.suspects.push(BTreeSet::new());
-        self.open.push(Question {
-            damage,
+        self.open.push(OpenAssessment {
+            corruption_index: damage,
             unproven: self.ends.partitions().collect(),
             lost: BTreeSet::new(),
         });
@@ -50,17 +50,17 @@ impl DamageScope {
     pub(super) fn record(&mut self, record: &Record<'_>) {
         if record.kind == Kind::Ends {
             if record.flags & CHECKPOINT == 0 {
-                self.evidence(Ends::decode(record.body));
+                self.resolve_with_ends(Ends::decode(record.body));
             }
             return;
         }
         if !self.open.is_empty() {
-            self.behind_damage(record);
+            self.check_after_corruption(record);
         }
         self.ends.apply(record);
     }
 
-    fn behind_damage(&mut self, record: &Record<'_>) {
+    fn check_after_corruption(&mut self, record: &Record<'_>) {
         let known = self.ends.get(record.partition);
         let end = known.unwrap_or_default();
         for assessment in &mut self.open {
@@ -94,12 +94,12 @@ impl DamageScope {
     }
 
     /// Resolves the open assessments against the recorded ends of all partitions.
-    fn evidence(&mut self, recorded: Ends) {
+    fn resolve_with_ends(&mut self, recorded: Ends) {
         for mut assessment in self.open.drain(..) {
             let is_intact = |key: &PartitionKey| self.ends.get(*key) == recorded.get(*key);
             assessment.lost.extend(assessment.unproven.into_iter().filter(|key| !is_intact(key)));
             assessment.lost.extend(recorded.partitions().filter(|key| !is_intact(key)));
-            self.suspects[assessment.damage] = assessment.lost;
+            self.suspects[assessment.corruption_index] = assessment.lost;
         }
         self.ends = recorded;
     }
@@ -108,7 +108,7 @@ impl DamageScope {
     pub(super) fn finish(mut self) -> (Ends, Vec<BTreeSet<PartitionKey>>) {
         for mut assessment in self.open {
             assessment.lost.append(&mut assessment.unproven);
-            self.suspects[assessment.damage] = assessment.lost;
+            self.suspects[assessment.corruption_index] = assessment.lost;
         }
         (self.ends, self.suspects)
     }

@@ -22,9 +22,9 @@ pub struct End {
 
 /// The ends of all partitions of a log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Ends(HashMap<PartitionKey, End, BuildHasherDefault<Mix>>);
+pub(super) struct Ends(HashMap<PartitionKey, End, BuildHasherDefault<PartitionHasher>>);
 
-const STORED: usize = 32;
+const ENCODED_END_BYTES: usize = 32;
 
 impl Ends {
     pub(super) fn get(&self, partition: PartitionKey) -> Option<End> {
@@ -68,7 +68,7 @@ impl Ends {
     }
 
     pub(super) fn encode(&self) -> Vec<u8> {
-        let mut body = Vec::with_capacity(self.0.len() * STORED);
+        let mut body = Vec::with_capacity(self.0.len() * ENCODED_END_BYTES);
         for (key, end) in self.0.iter().collect::<BTreeMap<_, _>>() {
             body.extend_from_slice(&key.tid.0.to_le_bytes());
             body.extend_from_slice(&key.pid.0.to_le_bytes());
@@ -82,7 +82,7 @@ impl Ends {
     /// Decodes the body of an `Ends` record whose checksum was verified. Trailing bytes that are too short for an item
     /// are ignored.
     pub(super) fn decode(body: &[u8]) -> Self {
-        let (items, _) = body.as_chunks::<STORED>();
+        let (items, _) = body.as_chunks::<ENCODED_END_BYTES>();
         let decoded = items.iter().map(|item| {
             let u64_at = |i: usize| {
                 (0..8).fold(0, |sum, byte| sum | u64::from(item[i + byte]) << (8 * byte))
@@ -107,9 +107,9 @@ impl Ends {
 /// A fast hasher for two small integers. The cluster assigns partition keys, so an attacker cannot choose colliding
 /// ones.
 #[derive(Default)]
-pub(super) struct Mix(u64);
+pub(super) struct PartitionHasher(u64);
 
-impl Hasher for Mix {
+impl Hasher for PartitionHasher {
     fn finish(&self) -> u64 {
         self.0 ^ (self.0 >> 32)
     }

@@ -9,16 +9,16 @@ use std::path::{Path, PathBuf};
 use crate::fs;
 
 /// Segment numbers are limited so that a position fits into 64 bits.
-const HIGHEST: u64 = u32::MAX as u64;
-const SEGMENT: &str = "seg";
-const SPARE: &str = "spare";
+const MAX_SEGMENT_NUMBER: u64 = u32::MAX as u64;
+const SEGMENT_EXTENSION: &str = "seg";
+const SPARE_EXTENSION: &str = "spare";
 
 pub(super) fn segment(dir: &Path, number: u64) -> PathBuf {
-    dir.join(format!("{number:016}.{SEGMENT}"))
+    dir.join(format!("{number:016}.{SEGMENT_EXTENSION}"))
 }
 
 pub(super) fn spare(dir: &Path, n: u64) -> PathBuf {
-    dir.join(format!("{n:016}.{SPARE}"))
+    dir.join(format!("{n:016}.{SPARE_EXTENSION}"))
 }
 
 /// The files in a log's directory.
@@ -33,12 +33,13 @@ pub(super) fn list(dir: &Path) -> io::Result<Files> {
     for path in fs::read_dir(dir)? {
         let number =
             path.file_stem().and_then(|stem| stem.to_str()).filter(|stem| stem.len() == 16);
-        let number =
-            number.and_then(|stem| stem.parse::<u64>().ok()).filter(|number| *number <= HIGHEST);
+        let number = number
+            .and_then(|stem| stem.parse::<u64>().ok())
+            .filter(|number| *number <= MAX_SEGMENT_NUMBER);
         let Some(number) = number else { continue };
         match path.extension().and_then(|extension| extension.to_str()) {
-            Some(SEGMENT) => files.segments.insert(number, path),
-            Some(SPARE) => files.spares.insert(number, path),
+            Some(SEGMENT_EXTENSION) => files.segments.insert(number, path),
+            Some(SPARE_EXTENSION) => files.spares.insert(number, path),
             _ => None,
         };
     }

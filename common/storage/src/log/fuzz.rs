@@ -14,7 +14,7 @@ use super::{Log, LogId, OpenError, Options, Position, Recovery, files, inspect, 
 use crate::fs::{self, Disk};
 use stela_types::ids::{Epoch, Offset, PartitionKey};
 
-const LENGTH: u64 = Options::LEAST;
+const SEGMENT_BYTES: u64 = Options::MIN_SEGMENT_BYTES;
 const ID: LogId = LogId([7; 16]);
 
 /// Parses raw records as a follower receives them, after fixing their checksums.
@@ -66,7 +66,7 @@ pub fn records(input: &[u8]) {
 pub fn recovery(input: &[u8], dir: &Path) {
     let mut input = Input(input);
     let cut = u64::from(input.number());
-    let mut image = Image::new();
+    let mut image = LogImage::new();
     while !input.0.is_empty() && image.files.len() < 4 {
         image.step(&mut input);
     }
@@ -83,9 +83,9 @@ pub fn recovery(input: &[u8], dir: &Path) {
     };
     if intact {
         assert_eq!(found, written, "everything that was written is there");
-        assert_eq!((recovery.damage, recovery.torn), (Vec::new(), None), "nothing is damaged");
+        assert_eq!((recovery.corruption, recovery.torn), (Vec::new(), None), "nothing is damaged");
         let (mark, end) = (image.mark, image.at());
-        image.cut(HEADER + cut);
+        image.truncate_last_segment(HEADER + cut);
         let cut = image.at();
         image.write(dir);
         let Some((found, recovery)) = open_twice(dir) else {
@@ -94,7 +94,7 @@ pub fn recovery(input: &[u8], dir: &Path) {
         };
         assert!(written.starts_with(&found), "only the last records are gone");
         if cut >= mark && cut < end {
-            assert_eq!(recovery.damage, [], "what was never synced is no damage");
+            assert_eq!(recovery.corruption, [], "what was never synced is no damage");
         }
     }
 }
@@ -112,14 +112,15 @@ fn open_twice(dir: &Path) -> Option<(Records, Recovery)> {
         (Err(e), Ok(_)) => panic!("a log can be inspected, but not opened: {e}"),
     };
     let inspected = inspected.ok()?;
-    assert_eq!((&inspected.damage, inspected.torn), (&first.damage, first.torn));
+    assert_eq!((&inspected.corruption, inspected.torn), (&first.corruption, first.torn));
     assert_eq!((&inspected.ends, inspected.clean), (&first.ends, first.clean));
     let (again, second) = open(dir).expect("a log that was opened can be opened again");
     assert_eq!(records, again, "the same records are found again");
     assert_eq!((second.torn, &second.ends), (None, &first.ends), "recovery is complete");
     // Ignore corrupt headers, which hold no records and may have been repaired.
     let lost = |recovery: &Recovery| {
-        let records = recovery.damage.iter().filter(|damage| damage.at.0 % LENGTH >= HEADER);
+        let records =
+            recovery.corruption.iter().filter(|damage| damage.at.0 % SEGMENT_BYTES >= HEADER);
         records.map(|damage| damage.at).collect::<Vec<_>>()
     };
     assert_eq!(lost(&first), lost(&second), "damage stays known");
@@ -127,7 +128,7 @@ fn open_twice(dir: &Path) -> Option<(Records, Recovery)> {
 }
 
 fn open(dir: &Path) -> Result<(Records, Recovery), OpenError> {
-    let options = Options { segment_bytes: LENGTH, spares: 0, mark_idle: false };
+    let options = Options { segment_bytes: SEGMENT_BYTES, spares: 0, mark_idle: false };
     let (log, recovery) = Log::open(Disk::real(), dir, options, |_| {})?;
     let mut records = Vec::new();
     let mut walk = log.walk(Position(0));
@@ -166,7 +167,7 @@ impl<'a> Input<'a> {
 type New<'a> = (Kind, u8, PartitionKey, u64, u64, &'a [u8]);
 
 /// An in-memory model of a log's files.
-struct Image {
+struct LogImage {
     /// The used bytes of each segment.
     files: BTreeMap<u64, Vec<u8>>,
     /// The number of the last segment.
@@ -180,7 +181,7 @@ struct Image {
     damage: usize,
 }
 
-impl Image {
+impl LogImage {
     fn new() -> Self {
         let mut image = Self {
             files: BTreeMap::new(),
@@ -198,13 +199,13 @@ impl Image {
     /// Returns the end of the log.
     fn at(&self) -> Position {
         let used = self.files.get(&self.number).map_or(0, Vec::len);
-        Position(self.number * LENGTH + used as u64)
+        Position(self.number * SEGMENT_BYTES + used as u64)
     }
 
     /// Starts a segment that records `previous` as the end of the previous one.
     fn roll(&mut self, previous: Position) {
         self.number += 1;
-        let header = Header { id: ID, number: self.number, length: LENGTH };
+        let header = Header { id: ID, number: self.number, length: SEGMENT_BYTES };
         self.files.insert(self.number, header.encode());
         let body = self.ends.encode();
         self.append(&[(Kind::Ends, 0, PartitionKey::default(), previous.0, 0, &body)]);
@@ -220,10 +221,10 @@ impl Image {
             let new = NewRecord { kind, partition, offset, epoch, commit_lag: 3, body: &[body] };
             starts.push(batch.len());
             let crc = record::encode(&mut batch, &new, *flags).expect("it is short");
-            sum = batch::add(sum, crc);
+            sum = batch::add_record_crc(sum, crc);
         }
         let Some(file) = self.files.get_mut(&self.number) else { return };
-        if file.len() + batch.len() + BATCH_HEADER > LENGTH as usize {
+        if file.len() + batch.len() + BATCH_HEADER > SEGMENT_BYTES as usize {
             return;
         }
         let count = u32::try_from(records.len()).unwrap_or(0);
@@ -309,7 +310,7 @@ impl Image {
     }
 
     /// Truncates the last segment to `len` bytes.
-    fn cut(&mut self, len: u64) {
+    fn truncate_last_segment(&mut self, len: u64) {
         if let Some(file) = self.files.get_mut(&self.number) {
             file.truncate(usize::try_from(len).unwrap_or(usize::MAX));
         }
@@ -324,7 +325,7 @@ impl Image {
             let mut bytes = used.clone();
             // A file that was truncated within its header is not padded.
             if bytes.len() as u64 >= HEADER {
-                bytes.resize(LENGTH as usize, 0);
+                bytes.resize(SEGMENT_BYTES as usize, 0);
             }
             fs::write(files::segment(dir, *number), &bytes).expect("files can be written");
         }
@@ -348,7 +349,7 @@ mod tests {
     #[test]
     fn a_log_with_one_readable_header_keeps_one() {
         let dir = tempfile::tempdir().unwrap();
-        let mut image = Image::new();
+        let mut image = LogImage::new();
         image.append(&[(Kind::Entry, 0, PartitionKey::new(1, 1), 1, 1, b"row")]);
         let end = image.at();
         // Skip a segment number, so that the next segment does not continue this one.
@@ -363,18 +364,18 @@ mod tests {
     /// Regression test from the fuzz target `storage`. The end of a segment is corrupt, the next segment is missing,
     /// and recovery truncates the one after it, which was the only evidence of the lost data.
     #[test]
-    fn damage_up_to_the_end_of_the_last_segment_stays_known() {
+    fn corruption_at_end_of_last_segment_is_reported_after_reopening() {
         let dir = tempfile::tempdir().unwrap();
-        let mut image = Image::new();
+        let mut image = LogImage::new();
         image.append(&[(Kind::Entry, 0, PartitionKey::new(1, 1), 1, 1, b"row")]);
         let behind = image.at();
-        let end = Position(2 * LENGTH);
+        let end = Position(2 * SEGMENT_BYTES);
         image.mark = end;
         image.number += 1;
         image.roll(end);
         image.write(dir.path());
         let (records, found) = open_twice(dir.path()).unwrap();
-        assert_eq!((records.len(), found.damage.len()), (1, 1), "{found:?}");
-        assert_eq!((found.damage[0].at, found.torn.map(|torn| torn.at)), (behind, Some(end)));
+        assert_eq!((records.len(), found.corruption.len()), (1, 1), "{found:?}");
+        assert_eq!((found.corruption[0].at, found.torn.map(|torn| torn.at)), (behind, Some(end)));
     }
 }

@@ -14,8 +14,8 @@ use stela_types::histogram::Histogram;
 
 use super::shared::Shared;
 use super::{
-    AppendError, Appended, LogId, NewRecord, Piece, Position, ReadError, RecordRef, SegmentRef,
-    Verified, Walk,
+    AppendError, Appended, BatchRecord, LogId, NewRecord, Position, ReadError, RecordRef,
+    SegmentRef, VerifyStep, Walk,
 };
 
 /// An open log. Clones share the same log. If the last one is dropped without [`close`](Self::close), the log stops as
@@ -44,7 +44,7 @@ pub(super) struct Running {
 
 impl Running {
     fn stop(&self) {
-        self.shared.shut();
+        self.shared.reject_appends();
         self.shared.syncing.stop();
         self.shared.spares.stop();
         for thread in self.threads.lock().drain(..) {
@@ -68,7 +68,7 @@ impl Log {
     }
 
     /// Takes ownership of the log's threads, which stop when the log is dropped.
-    pub(super) fn adopt(&self, threads: Vec<JoinHandle<()>>) {
+    pub(super) fn adopt_threads(&self, threads: Vec<JoinHandle<()>>) {
         self.running.threads.lock().extend(threads);
     }
 
@@ -81,7 +81,8 @@ impl Log {
     /// # Errors
     /// See [`AppendError`] for whether the log stays usable.
     pub fn append(&self, records: &[NewRecord<'_>]) -> Result<Appended, AppendError> {
-        let batch: Vec<Piece<'_>> = records.iter().map(|record| Piece::New(*record)).collect();
+        let batch: Vec<BatchRecord<'_>> =
+            records.iter().map(|record| BatchRecord::New(*record)).collect();
         self.shared().append(&batch, Duration::ZERO)
     }
 
@@ -89,7 +90,7 @@ impl Log {
     ///
     /// # Errors
     /// See [`AppendError`] for whether the log stays usable.
-    pub fn append_mixed(&self, records: &[Piece<'_>]) -> Result<Appended, AppendError> {
+    pub fn append_mixed(&self, records: &[BatchRecord<'_>]) -> Result<Appended, AppendError> {
         self.shared().append(records, Duration::ZERO)
     }
 
@@ -100,7 +101,7 @@ impl Log {
     /// See [`AppendError`] for whether the log stays usable.
     pub fn append_within(
         &self,
-        records: &[Piece<'_>],
+        records: &[BatchRecord<'_>],
         max_sync_delay: Duration,
     ) -> Result<Appended, AppendError> {
         self.shared().append(records, max_sync_delay)
@@ -108,25 +109,25 @@ impl Log {
 
     /// Returns the total time for which appends have held the append lock since the log was opened.
     #[must_use]
-    pub fn appending(&self) -> Duration {
-        Duration::from_nanos(self.shared().appending.load(Ordering::Relaxed))
+    pub fn append_lock_time(&self) -> Duration {
+        Duration::from_nanos(self.shared().append_lock_nanos.load(Ordering::Relaxed))
     }
 
     /// Deletes one spare segment to free disk space. Returns `false` if there is none.
-    pub fn make_room(&self) -> bool {
-        self.shared().spares.give_up()
+    pub fn release_spare(&self) -> bool {
+        self.shared().spares.release_one()
     }
 
     /// Returns a histogram of sync durations.
     #[must_use]
     pub fn sync_times(&self) -> Histogram {
-        self.shared().syncing.took()
+        self.shared().syncing.durations()
     }
 
     /// Returns when the current sync started, or `None` if no sync is running.
     #[must_use]
     pub fn syncing_since(&self) -> Option<Millis> {
-        self.shared().syncing.since()
+        self.shared().syncing.running_since()
     }
 
     /// Reads the record at `at`, a position that an append or a walk has returned.
@@ -158,7 +159,7 @@ impl Log {
     ///
     /// # Errors
     /// An I/O error that does not imply corruption.
-    pub fn verify(&self, from: Position, step: u64) -> io::Result<Option<Verified>> {
+    pub fn verify(&self, from: Position, step: u64) -> io::Result<Option<VerifyStep>> {
         self.shared().verify(from, step)
     }
 
@@ -222,7 +223,7 @@ impl Log {
     /// The clean-shutdown record could not be written. The next start treats the shutdown as unclean.
     pub fn close(&self) -> io::Result<()> {
         let shared = self.shared();
-        if !shared.shut() {
+        if !shared.reject_appends() {
             return Ok(());
         }
         let closed = shared.close();

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use super::ends::End;
 use super::record::Kind;
-use super::recovery_plan::{self, Damage, RecoveryPlan, Torn};
+use super::recovery_plan::{self, CorruptRange, RecoveryPlan, TornTail};
 use super::segment::{HEADER, Segment};
 use super::{OpenError, Position, files, scan};
 use crate::fs::Disk;
@@ -23,9 +23,9 @@ pub struct Inspection {
     /// Whether the log was stopped cleanly.
     pub clean: bool,
     /// The torn tail that recovery would truncate. It was never reported as synced.
-    pub torn: Option<Torn>,
+    pub torn: Option<TornTail>,
     /// Ranges that were synced and are now corrupt.
-    pub damage: Vec<Damage>,
+    pub corruption: Vec<CorruptRange>,
     /// The end of each partition.
     pub ends: BTreeMap<PartitionKey, End>,
     /// The offset of each partition's first retained entry. Partitions whose first record is not an entry are omitted.
@@ -45,7 +45,7 @@ pub fn inspect(disk: &Disk, dir: &Path) -> Result<Inspection, OpenError> {
     let mut end = scan.end;
     for found in plan.kept {
         used.push((found.path.clone(), found.end));
-        let holes = recovery_plan::holes(&plan.damage, found.number, scan.length);
+        let holes = recovery_plan::holes(&plan.corruption, found.number, scan.length);
         let segment =
             Segment::new(found.number, scan.length, found.file, found.map).with_holes(holes);
         segment.seal(found.end);
@@ -54,13 +54,13 @@ pub fn inspect(disk: &Disk, dir: &Path) -> Result<Inspection, OpenError> {
     }
     let start = segments.first().map_or(end, |first| first.position(0));
     let list: Vec<&Segment> = segments.iter().collect();
-    let (ends, damage) = recovery_plan::assess(dir, scan.length, &list, end, plan.damage);
+    let (ends, damage) = recovery_plan::assess(dir, scan.length, &list, end, plan.corruption);
     let (clean, torn, ends) = (plan.clean, plan.torn, ends.sorted());
-    let begins = begins(&segments, end);
-    Ok(Inspection { segments: used, start, end, clean, torn, damage, ends, begins })
+    let begins = first_offsets(&segments, end);
+    Ok(Inspection { segments: used, start, end, clean, torn, corruption: damage, ends, begins })
 }
 
-fn begins(segments: &[Segment], log_end: Position) -> BTreeMap<PartitionKey, Offset> {
+fn first_offsets(segments: &[Segment], log_end: Position) -> BTreeMap<PartitionKey, Offset> {
     let mut begins: BTreeMap<PartitionKey, Option<Offset>> = BTreeMap::new();
     for segment in segments {
         let (limit, _) = segment.end(log_end);

@@ -8,14 +8,14 @@
 use std::io;
 use std::ops::Range;
 
-use super::unreadable::Registered;
+use super::unreadable::MapRegistration;
 use crate::fs::File;
 
 /// A read-only map of a whole file, such as a segment or a snapshot.
 pub struct Map {
     /// The registration with the `SIGBUS` handler, which must be dropped before the map. If it is `None`, an unreadable
     /// page crashes the process.
-    registered: Option<Registered>,
+    registered: Option<MapRegistration>,
     /// `None` for an empty file, which cannot be mapped.
     map: Option<memmap2::Mmap>,
 }
@@ -32,7 +32,7 @@ impl Map {
         // file or changes bytes that have been handed out as a slice (see above; slices are taken only below the
         // published end).
         let map = unsafe { memmap2::Mmap::map(file.inner())? };
-        Ok(Self { registered: Registered::new(&map), map: Some(map) })
+        Ok(Self { registered: MapRegistration::new(&map), map: Some(map) })
     }
 
     /// Returns the length of the map in bytes.
@@ -100,9 +100,9 @@ impl std::fmt::Debug for Map {
 /// Starts loading these bytes into the CPU cache, without waiting for them.
 #[inline]
 pub fn prefetch(bytes: &[u8]) {
-    const LINE: usize = 64;
+    const CACHE_LINE_BYTES: usize = 64;
     // The last byte may be in a cache line of its own.
-    for byte in bytes.iter().step_by(LINE).chain(bytes.last()) {
+    for byte in bytes.iter().step_by(CACHE_LINE_BYTES).chain(bytes.last()) {
         #[cfg(target_arch = "x86_64")]
         {
             use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};

@@ -54,7 +54,7 @@ mod unreadable;
 mod verify;
 mod walk;
 
-pub use append::{Appended, Piece};
+pub use append::{Appended, BatchRecord};
 pub use checksum::checksum;
 pub use ends::End;
 pub use error::{AppendError, Fatal, OpenError, ReadError};
@@ -64,10 +64,10 @@ pub use inspect::{Inspection, inspect};
 pub use map::{Map, prefetch};
 pub use open::Recovery;
 pub use options::Options;
-pub use record::{Kind, Malformed, NewRecord, Parse, RECORD_HEADER, Record, parse};
-pub use recovery_plan::{Damage, Torn};
+pub use record::{Kind, Malformed, NewRecord, RECORD_HEADER, Record, RecordParser, parse};
+pub use recovery_plan::{CorruptRange, TornTail};
 pub use stela_types::position::Position;
-pub use verify::Verified;
+pub use verify::VerifyStep;
 pub use walk::{RecordRef, SegmentRef, Walk};
 
 #[cfg(test)]

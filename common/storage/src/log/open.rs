@@ -15,15 +15,15 @@ use parking_lot::Mutex;
 use super::append::{self, Appender};
 use super::ends::End;
 use super::files::{self, Files};
-use super::recovery_plan::{self, Damage, RecoveryPlan, Torn};
+use super::recovery_plan::{self, CorruptRange, RecoveryPlan, TornTail};
 use super::scan::{self, Scan};
 use super::segment::{FoundHeader, HEADER, Header, Segment};
 use super::segments::Segments;
 use super::shared::Shared;
 use super::spare::{Spare, Spares};
-use super::sync::Syncing;
+use super::sync::Syncer;
 use super::{Log, LogId, OpenError, Options, Position};
-use crate::fs::{self, Disk, Why};
+use crate::fs::{self, Disk, SyncReason};
 use stela_types::ids::PartitionKey;
 
 /// The result of recovery.
@@ -35,9 +35,9 @@ pub struct Recovery {
     /// has reported. If it is lower, the disk was restored from an older snapshot or has lost synced data.
     pub end: Position,
     /// Ranges that were synced and are now corrupt. A walk skips them.
-    pub damage: Vec<Damage>,
+    pub corruption: Vec<CorruptRange>,
     /// The torn tail that recovery truncated.
-    pub torn: Option<Torn>,
+    pub torn: Option<TornTail>,
     /// The owner's checkpoint at the start of the log. It holds the state that the owner needs from purged records.
     pub checkpoint: Option<Vec<u8>>,
     /// The end of each partition, including those whose records were purged.
@@ -75,7 +75,7 @@ impl Log {
             tracing::warn!(dir = %dir.display(), at = %torn.at, bytes = torn.bytes, "truncated a log tail that was never synced");
         }
         let next = plan.kept.last().map_or(0, |last| last.number + 1);
-        let ready = spares(&disk, &files, &scan, next, plan.clean && plan.torn.is_none())?;
+        let ready = recover_spares(&disk, &files, &scan, next, plan.clean && plan.torn.is_none())?;
         let last_spare_id = files.spares.last_key_value().map_or(0, |(name, _)| *name);
 
         let mut openings = plan.kept.iter().filter_map(|found| scan.opening(found));
@@ -85,7 +85,7 @@ impl Log {
             .and_then(|opening| opening.checkpoint)
             .or_else(|| checkpoint.clone());
         drop(openings);
-        let RecoveryPlan { kept, clean, torn, damage, end: found, .. } = plan;
+        let RecoveryPlan { kept, clean, torn, corruption: damage, end: found, .. } = plan;
         let mut segments = BTreeMap::new();
         let mut active = None;
         for found in kept {
@@ -108,9 +108,10 @@ impl Log {
         let segment = segments.get(&number).cloned().ok_or_else(unreadable)?;
         segment.unseal();
 
-        let recovery = Recovery { clean, end: found, damage, torn, checkpoint, ends: known };
+        let recovery =
+            Recovery { clean, end: found, corruption: damage, torn, checkpoint, ends: known };
         let sparse = segment.file.is_sparse().map_err(io_error())?;
-        let (syncing, report) = Syncing::new(
+        let (syncing, report) = Syncer::new(
             disk.clone(),
             dir.to_owned(),
             options.mark_idle,
@@ -135,29 +136,30 @@ impl Log {
             end: AtomicU64::new(end.0),
             segments: Segments::new(segments),
             append: Mutex::new(appender),
-            appending: AtomicU64::new(0),
+            append_lock_nanos: AtomicU64::new(0),
             syncing,
             checkpoint: Mutex::new(latest),
             purge: Mutex::default(),
         });
         let mut threads = Vec::new();
         if sparse {
-            shared.spares.fill(number);
+            shared.spares.request_fill(number);
         }
         let (syncer, sparer) = (shared.clone(), shared.clone());
         let log = Self::new(shared);
-        let started = start("log-sync", &mut threads, move || syncer.syncing.run(&syncer, &report))
-            .and_then(|()| {
-                let fill = move || sparer.spares.run(|number| sparer.preallocate(number));
-                start("log-spares", &mut threads, fill)
-            });
-        log.adopt(threads);
+        let started =
+            spawn_thread("log-sync", &mut threads, move || syncer.syncing.run(&syncer, &report))
+                .and_then(|()| {
+                    let fill = move || sparer.spares.run(|number| sparer.preallocate(number));
+                    spawn_thread("log-spares", &mut threads, fill)
+                });
+        log.adopt_threads(threads);
         started.map_err(io_error())?;
         Ok((log, recovery))
     }
 }
 
-fn start(
+fn spawn_thread(
     name: &str,
     threads: &mut Vec<JoinHandle<()>>,
     run: impl FnOnce() + Send + 'static,
@@ -178,14 +180,15 @@ fn create(disk: &Disk, dir: &Path, files: &mut Files, length: u64) -> Result<(),
         files::spare(dir, files.spares.last_key_value().map_or(0, |(name, _)| *name) + 1);
     files.spares.clear();
     let write = || {
-        let bytes = append::first_bytes(id, length, number, &super::ends::Ends::default(), None)
-            .map_err(io::Error::other)?;
+        let bytes =
+            append::initial_segment_bytes(id, length, number, &super::ends::Ends::default(), None)
+                .map_err(io::Error::other)?;
         let file = disk.create_new(&temp_path)?;
         file.write_at(&bytes, 0)?;
         file.set_len(length)?;
-        file.sync(Why::Recover)?;
+        file.sync(SyncReason::Recover)?;
         disk.rename(&temp_path, &path)?;
-        disk.sync_dir(dir, Why::Recover)
+        disk.sync_dir(dir, SyncReason::Recover)
     };
     write().map_err(OpenError::io(&path))?;
     files.segments.insert(number, path);
@@ -195,7 +198,7 @@ fn create(disk: &Disk, dir: &Path, files: &mut Files, length: u64) -> Result<(),
 /// Returns the reusable spares and removes the others. After an unclean shutdown all are removed, because a power
 /// failure can leave batches of the next segment under a spare's name, and they would become valid when the spare is
 /// used.
-fn spares(
+fn recover_spares(
     disk: &Disk,
     files: &Files,
     scan: &Scan,
@@ -210,7 +213,7 @@ fn spares(
         let has_full_length = file.len().map_err(io_error())? == scan.length;
         let is_stale = has_full_length
             && match file.read_at(&mut page, 0).map(|()| Header::decode(&page)) {
-                Ok(FoundHeader::Good(header)) => header.id == scan.id && header.number < next,
+                Ok(FoundHeader::Valid(header)) => header.id == scan.id && header.number < next,
                 Ok(FoundHeader::None) => true,
                 Ok(FoundHeader::Newer(_)) | Err(_) => false,
             };

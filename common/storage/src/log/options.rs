@@ -22,19 +22,20 @@ impl Default for Options {
 }
 
 impl Options {
-    pub(super) const LEAST: u64 = 64 << 10;
-    pub(super) const MOST: u64 = 1 << 30;
+    pub(super) const MIN_SEGMENT_BYTES: u64 = 64 << 10;
+    pub(super) const MAX_SEGMENT_BYTES: u64 = 1 << 30;
 
     pub(super) fn check(&self) -> Result<(), OpenError> {
-        let fits = (Self::LEAST..=Self::MOST).contains(&self.segment_bytes);
+        let fits =
+            (Self::MIN_SEGMENT_BYTES..=Self::MAX_SEGMENT_BYTES).contains(&self.segment_bytes);
         if fits && self.segment_bytes.is_multiple_of(HEADER) {
             return Ok(());
         }
         Err(OpenError::Options(format!(
             "invalid segment size of {} bytes; it must be a multiple of {HEADER} from {} to {}",
             self.segment_bytes,
-            Self::LEAST,
-            Self::MOST
+            Self::MIN_SEGMENT_BYTES,
+            Self::MAX_SEGMENT_BYTES
         )))
     }
 }

@@ -7,10 +7,10 @@ use parking_lot::MutexGuard;
 
 use super::shared::Shared;
 use super::spare;
-use crate::fs::Why;
+use crate::fs::SyncReason;
 
 /// The number of bytes written per acquisition of the lock, which takes tens of microseconds.
-const CHUNK: u64 = 256 << 10;
+const CHUNK_BYTES: u64 = 256 << 10;
 
 impl Shared {
     /// Zero-fills the unused part of segment `number`. Stops early if the log rolls to the next segment.
@@ -22,7 +22,7 @@ impl Shared {
             if appender.closed || appender.segment.number != number || at >= self.length {
                 return;
             }
-            let end = self.length.min(at + CHUNK);
+            let end = self.length.min(at + CHUNK_BYTES);
             let file = appender.segment.clone();
             let written = spare::zero(&file.file, at..end, &|| false);
             MutexGuard::unlock_fair(appender);
@@ -33,9 +33,9 @@ impl Shared {
             }
             unsynced += end - at;
             at = end;
-            if unsynced >= spare::AT_ONCE || at == self.length {
+            if unsynced >= spare::FILL_SYNC_BYTES || at == self.length {
                 unsynced = 0;
-                if let Err(error) = file.file.sync(Why::Prepare) {
+                if let Err(error) = file.file.sync(SyncReason::Prepare) {
                     // The failed pages may also hold appended batches, so the error is fatal (H7).
                     return self.syncing.fail(error);
                 }

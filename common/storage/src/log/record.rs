@@ -100,7 +100,7 @@ impl Record<'_> {
     /// opened.
     #[must_use]
     pub fn verify(&self) -> bool {
-        fits(self.raw)
+        has_valid_checksum(self.raw)
     }
 }
 
@@ -111,7 +111,7 @@ pub struct Malformed(pub &'static str);
 
 /// The reason bytes cannot be decoded as a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Fault {
+pub(super) enum DecodeError {
     Malformed(Malformed),
     /// The kind or flags are unknown. If the checksum matches, a newer version wrote the record.
     Newer(u8),
@@ -148,8 +148,8 @@ pub(super) fn encode(
 
 /// Parses the record at the start of `bytes` without verifying its checksum.
 #[inline]
-pub(super) fn decode(bytes: &[u8]) -> Result<Record<'_>, Fault> {
-    let malformed = |reason| Err(Fault::Malformed(Malformed(reason)));
+pub(super) fn decode(bytes: &[u8]) -> Result<Record<'_>, DecodeError> {
+    let malformed = |reason| Err(DecodeError::Malformed(Malformed(reason)));
     let Some(header) = bytes.first_chunk::<RECORD_HEADER>() else {
         return malformed("shorter than a header");
     };
@@ -165,7 +165,7 @@ pub(super) fn decode(bytes: &[u8]) -> Result<Record<'_>, Fault> {
         if kind == Kind::Ends as u8 { flags & !(CLEAN | CHECKPOINT) == 0 } else { flags == 0 };
     let kind = match Kind::from_number(kind) {
         Some(kind) if known && header[10] == 0 && header[11] == 0 => kind,
-        _ => return Err(Fault::Newer(kind)),
+        _ => return Err(DecodeError::Newer(kind)),
     };
     Ok(Record {
         kind,
@@ -180,17 +180,21 @@ pub(super) fn decode(bytes: &[u8]) -> Result<Record<'_>, Fault> {
 }
 
 /// Parses the record at the start of `bytes` and verifies its checksum.
-pub(super) fn check(bytes: &[u8]) -> Result<Record<'_>, Fault> {
+pub(super) fn check(bytes: &[u8]) -> Result<Record<'_>, DecodeError> {
     let verdict = decode(bytes);
     let raw = match &verdict {
         Ok(record) => record.raw,
-        Err(Fault::Malformed(_)) => return verdict,
+        Err(DecodeError::Malformed(_)) => return verdict,
         // The length is valid, because the record was not rejected as malformed.
-        Err(Fault::Newer(_)) => {
+        Err(DecodeError::Newer(_)) => {
             bytes.first_chunk().and_then(|h| bytes.get(..stored_len(h))).unwrap_or_default()
         }
     };
-    if fits(raw) { verdict } else { Err(Fault::Malformed(Malformed("checksum mismatch"))) }
+    if has_valid_checksum(raw) {
+        verdict
+    } else {
+        Err(DecodeError::Malformed(Malformed("checksum mismatch")))
+    }
 }
 
 /// Returns the checksum stored in an encoded record.
@@ -199,7 +203,7 @@ pub(super) fn stored_crc(raw: &[u8]) -> u32 {
     raw.first_chunk::<RECORD_HEADER>().map_or(0, |header| u32_at(header, 4))
 }
 
-fn fits(raw: &[u8]) -> bool {
+fn has_valid_checksum(raw: &[u8]) -> bool {
     raw.len() >= RECORD_HEADER && checksum(raw) == stored_crc(raw)
 }
 
@@ -225,17 +229,17 @@ fn u64_at(header: &[u8; RECORD_HEADER], at: usize) -> u64 {
 /// Iterates over consecutive raw records, as received from a leader, and verifies each checksum. Iteration stops after
 /// the first error, because the start of the next record is then unknown.
 #[must_use]
-pub fn parse(raw: &[u8]) -> Parse<'_> {
-    Parse { rest: raw }
+pub fn parse(raw: &[u8]) -> RecordParser<'_> {
+    RecordParser { rest: raw }
 }
 
 /// The iterator returned by [`parse`].
 #[derive(Clone, Debug)]
-pub struct Parse<'a> {
+pub struct RecordParser<'a> {
     rest: &'a [u8],
 }
 
-impl<'a> Iterator for Parse<'a> {
+impl<'a> Iterator for RecordParser<'a> {
     type Item = Result<Record<'a>, Malformed>;
 
     fn next(&mut self) -> Option<Self::Item> {
@@ -248,8 +252,10 @@ impl<'a> Iterator for Parse<'a> {
                 self.rest = rest.get(record.raw.len()..).unwrap_or_default();
                 Ok(record)
             }
-            Err(Fault::Malformed(malformed)) => Err(malformed),
-            Err(Fault::Newer(_)) => Err(Malformed("of a kind that this version does not know")),
+            Err(DecodeError::Malformed(malformed)) => Err(malformed),
+            Err(DecodeError::Newer(_)) => {
+                Err(Malformed("of a kind that this version does not know"))
+            }
         })
     }
 }
@@ -275,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_comes_back_as_it_was() {
+    fn record_round_trips() {
         let bytes = raw(Kind::Vote, b"body");
         let record = parse(&bytes).next().unwrap().unwrap();
         assert_eq!(
@@ -287,19 +293,19 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_kind_is_newer_only_if_the_checksum_fits() {
+    fn unknown_kind_counts_as_newer_only_with_valid_checksum() {
         let mut bytes = raw(Kind::Entry, b"x");
         bytes[8] = 99;
-        assert_eq!(check(&bytes), Err(Fault::Malformed(Malformed("checksum mismatch"))));
+        assert_eq!(check(&bytes), Err(DecodeError::Malformed(Malformed("checksum mismatch"))));
         let crc = checksum(&bytes);
         bytes[4..8].copy_from_slice(&crc.to_le_bytes());
-        assert_eq!(check(&bytes), Err(Fault::Newer(99)));
+        assert_eq!(check(&bytes), Err(DecodeError::Newer(99)));
         assert!(parse(&bytes).next().unwrap().is_err());
     }
 
     proptest! {
         #[test]
-        fn any_changed_bit_is_noticed(body in prop::collection::vec(any::<u8>(), 0..200), bit in any::<prop::sample::Index>()) {
+        fn any_bit_flip_is_detected(body in prop::collection::vec(any::<u8>(), 0..200), bit in any::<prop::sample::Index>()) {
             let mut bytes = raw(Kind::Entry, &body);
             let bit = bit.index(bytes.len() * 8);
             bytes[bit / 8] ^= 1 << (bit % 8);
@@ -307,7 +313,7 @@ mod tests {
         }
 
         #[test]
-        fn no_bytes_panic(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
+        fn arbitrary_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
             prop_assert!(parse(&bytes).count() <= 1 + bytes.len() / RECORD_HEADER);
         }
     }

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
-use super::damage_scope::DamageScope;
+use super::damage_scope::CorruptionScope;
 use super::ends::Ends;
 use super::scan::{FoundSegment, Scan};
 use super::segment::{HEADER, Segment};
@@ -18,7 +18,7 @@ use stela_types::ids::PartitionKey;
 
 /// A range that was synced and is now corrupt. Recovery leaves it in place.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Damage {
+pub struct CorruptRange {
     /// The segment file in which the range starts.
     pub path: PathBuf,
     /// The start of the range.
@@ -33,7 +33,7 @@ pub struct Damage {
 
 /// A tail that was never reported as synced. It is truncated because it was only partly written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Torn {
+pub struct TornTail {
     /// The new end of the log.
     pub at: Position,
     /// The distance from the new end to the end of the last valid bytes.
@@ -51,8 +51,8 @@ pub(super) struct RecoveryPlan {
     /// The start of the tail, after which nothing is known to be synced.
     pub(super) tail: Position,
     pub(super) clean: bool,
-    pub(super) torn: Option<Torn>,
-    pub(super) damage: Vec<(Range<u64>, &'static str)>,
+    pub(super) torn: Option<TornTail>,
+    pub(super) corruption: Vec<(Range<u64>, &'static str)>,
 }
 
 impl RecoveryPlan {
@@ -62,13 +62,14 @@ impl RecoveryPlan {
     /// None of the segments to keep is readable. A repair would leave no log for later starts, so the files are left
     /// unchanged.
     pub(super) fn new(dir: &Path, scan: &mut Scan) -> Result<Self, OpenError> {
-        let corrupt = scan.mark.max(scan.short);
-        let torn_at = scan.breaks.iter().position(|one| one.cut >= corrupt);
+        let corrupt = scan.mark.max(scan.unreadable_end);
+        let torn_at = scan.breaks.iter().position(|one| one.truncate_at >= corrupt);
         let torn = torn_at.map(|at| &scan.breaks[at]);
-        let (end, clean) = torn.map_or((scan.end, scan.clean), |one| (one.cut, one.clean));
-        let torn = torn.map(|one| Torn { at: one.cut, bytes: scan.end.0 - one.cut.0 });
+        let (end, clean) = torn.map_or((scan.end, scan.clean), |one| (one.truncate_at, one.clean));
+        let torn =
+            torn.map(|one| TornTail { at: one.truncate_at, bytes: scan.end.0 - one.truncate_at.0 });
         let corrupt = &scan.breaks[..torn_at.unwrap_or(scan.breaks.len())];
-        let corruption = corrupt.iter().map(|one| (one.bad.clone(), one.reason)).collect();
+        let corruption = corrupt.iter().map(|one| (one.range.clone(), one.reason)).collect();
         let length = scan.length;
         // A segment without any valid batch is dropped, and the log continues at the end of the previous one.
         let (mut kept, dropped): (Vec<_>, Vec<_>) = std::mem::take(&mut scan.found)
@@ -80,7 +81,7 @@ impl RecoveryPlan {
         if !kept.iter().any(|found| found.readable) {
             return Err(OpenError::Unreadable { dir: dir.to_owned() });
         }
-        Ok(Self { kept, dropped, end, tail: scan.mark, clean, torn, damage: corruption })
+        Ok(Self { kept, dropped, end, tail: scan.mark, clean, torn, corruption })
     }
 }
 
@@ -105,10 +106,10 @@ pub(super) fn assess(
     segments: &[&Segment],
     end: Position,
     corruption: Vec<(Range<u64>, &'static str)>,
-) -> (Ends, Vec<Damage>) {
+) -> (Ends, Vec<CorruptRange>) {
     // Each segment starts with the ends of all partitions, so without corruption only the last segment is needed.
     let from = if corruption.is_empty() { segments.len().saturating_sub(1) } else { 0 };
-    let mut scope = DamageScope::default();
+    let mut scope = CorruptionScope::default();
     let mut ahead = corruption.iter().map(|(bad, _)| bad.start).peekable();
     for segment in &segments[from..] {
         let (limit, _) = segment.end(end);
@@ -117,17 +118,17 @@ pub(super) fn assess(
             let next = segment.record(byte, limit);
             let at = segment.position(next.map_or(limit, |(start, _)| start));
             while ahead.next_if(|start| *start < at.0).is_some() {
-                scope.damage();
+                scope.note_corruption();
             }
             let Some((start, record)) = next else { break };
             scope.record(&record);
             byte = start + record.raw.len() as u64;
         }
     }
-    ahead.for_each(|_| scope.damage());
+    ahead.for_each(|_| scope.note_corruption());
     let (ends, suspects) = scope.finish();
     let corruption = corruption.into_iter().zip(suspects);
-    let corruption = corruption.map(|((bad, reason), suspects)| Damage {
+    let corruption = corruption.map(|((bad, reason), suspects)| CorruptRange {
         path: files::segment(dir, bad.start / length),
         at: Position(bad.start),
         bytes: bad.end - bad.start,

@@ -23,9 +23,9 @@ use super::recovery_plan::{self, RecoveryPlan};
 use super::scan::{FoundSegment, Scan};
 use super::segment::{FoundHeader, Header};
 use super::{OpenError, Position, spare};
-use crate::fs::{Disk, Why};
+use crate::fs::{Disk, SyncReason};
 
-const CHUNK: usize = 1 << 20;
+const CHUNK_BYTES: usize = 1 << 20;
 
 /// Executes the repair. Afterwards, the last retained segment ends with the new sync mark.
 pub(super) fn repair(
@@ -35,16 +35,16 @@ pub(super) fn repair(
     plan: &mut RecoveryPlan,
 ) -> Result<(), OpenError> {
     for found in &plan.kept {
-        let holes = recovery_plan::holes(&plan.damage, found.number, scan.length);
-        write_again(found, plan.tail, scan.length, &holes)?;
+        let holes = recovery_plan::holes(&plan.corruption, found.number, scan.length);
+        rewrite_tail(found, plan.tail, scan.length, &holes)?;
     }
-    disk.sync_dir(dir, Why::Recover).map_err(OpenError::io(dir))?;
+    disk.sync_dir(dir, SyncReason::Recover).map_err(OpenError::io(dir))?;
     let intact = plan.clean && plan.torn.is_none();
     if let Some(last) = plan.kept.last_mut() {
         let io = |last: &FoundSegment| OpenError::io(&last.path);
         let last_mark_offset = scan.length - BATCH_HEADER as u64;
         if last.end == scan.length
-            && damaged_from(last, scan.length, &plan.damage) <= last_mark_offset
+            && corrupt_suffix_start(last, scan.length, &plan.corruption) <= last_mark_offset
         {
             last.end = last_mark_offset;
         }
@@ -54,22 +54,22 @@ pub(super) fn repair(
             let mut mark = vec![0; BATCH_HEADER];
             batch::seal(&mut mark, 0, 0, scan.seed(last.number), at, at);
             last.file.write_at(&mark, last.end).map_err(io(last))?;
-            last.file.sync(Why::Recover).map_err(io(last))?;
+            last.file.sync(SyncReason::Recover).map_err(io(last))?;
             last.end += BATCH_HEADER as u64;
         }
         if !intact || last.map.unreadable().is_some() {
             spare::zero(&last.file, last.end..scan.length, &|| false).map_err(io(last))?;
-            last.file.sync(Why::Recover).map_err(io(last))?;
+            last.file.sync(SyncReason::Recover).map_err(io(last))?;
         }
     }
-    let has_header = |found: &FoundSegment| matches!(found.header, FoundHeader::Good(_));
+    let has_header = |found: &FoundSegment| matches!(found.header, FoundHeader::Valid(_));
     if !plan.kept.iter().any(has_header)
         && let Some(found) = plan.kept.iter().rfind(|found| found.readable)
     {
         let header = Header { id: scan.id, number: found.number, length: scan.length };
         let write = || {
             found.file.write_at(&header.encode(), 0)?;
-            found.file.sync(Why::Recover)
+            found.file.sync(SyncReason::Recover)
         };
         write().map_err(OpenError::io(&found.path))?;
     }
@@ -79,12 +79,12 @@ pub(super) fn repair(
     if plan.dropped.is_empty() {
         return Ok(());
     }
-    disk.sync_dir(dir, Why::Recover).map_err(OpenError::io(dir))
+    disk.sync_dir(dir, SyncReason::Recover).map_err(OpenError::io(dir))
 }
 
 /// Returns the offset from which the rest of the segment is corrupt, or `length` if its end is intact. Also returns
 /// `length` for unreadable pages and short files, which every recovery detects without a sync mark.
-fn damaged_from(
+fn corrupt_suffix_start(
     last: &FoundSegment,
     length: u64,
     corruption: &[(Range<u64>, &'static str)],
@@ -97,7 +97,7 @@ fn damaged_from(
 }
 
 /// Rewrites and syncs the valid bytes from `tail` onwards, skipping the holes.
-fn write_again(
+fn rewrite_tail(
     found: &FoundSegment,
     tail: Position,
     length: u64,
@@ -109,7 +109,7 @@ fn write_again(
         return Ok(());
     }
     let io = || OpenError::io(&found.path);
-    let mut chunk = vec![0; CHUNK];
+    let mut chunk = vec![0; CHUNK_BYTES];
     let mut at = from;
     while at < end {
         if let Some(hole) = holes.iter().find(|hole| hole.contains(&at)) {
@@ -118,10 +118,10 @@ fn write_again(
         }
         let hole = holes.iter().map(|hole| hole.start).find(|start| *start > at);
         // The cast is lossless, because the length is at most one chunk.
-        let len = (end.min(hole.unwrap_or(end)) - at).min(CHUNK as u64) as usize;
+        let len = (end.min(hole.unwrap_or(end)) - at).min(CHUNK_BYTES as u64) as usize;
         found.file.read_at(&mut chunk[..len], at).map_err(io())?;
         found.file.write_again_at(&chunk[..len], at).map_err(io())?;
         at += len as u64;
     }
-    found.file.sync(Why::Recover).map_err(io())
+    found.file.sync(SyncReason::Recover).map_err(io())
 }

@@ -15,7 +15,7 @@ use super::segment::Segment;
 use super::shared::Shared;
 use super::spare::Spare;
 use super::{Position, files};
-use crate::fs::Why;
+use crate::fs::SyncReason;
 
 impl Shared {
     pub(super) fn purge(&self, upto: Position) -> io::Result<()> {
@@ -39,7 +39,8 @@ impl Shared {
     fn free(&self, segment: Arc<Segment>) -> io::Result<()> {
         let path = files::segment(&self.dir, segment.number);
         // The segment is not in the list any more, so no new reader can appear.
-        let spare = if Arc::strong_count(&segment) == 1 { self.spares.wanted() } else { None };
+        let spare =
+            if Arc::strong_count(&segment) == 1 { self.spares.recycle_path() } else { None };
         let freed = match &spare {
             Some(to) => self.disk.rename(&path, to),
             None => self.disk.remove_file(&path),
@@ -49,7 +50,7 @@ impl Shared {
             self.segments.insert(segment);
             return Err(error);
         }
-        if let Err(error) = self.disk.sync_dir(&self.dir, Why::Purge) {
+        if let Err(error) = self.disk.sync_dir(&self.dir, SyncReason::Purge) {
             let reported = io::Error::new(error.kind(), error.to_string());
             self.syncing.fail(error);
             return Err(reported);

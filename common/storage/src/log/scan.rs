@@ -13,7 +13,7 @@ use std::io::{self, BufRead as _};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
-use super::batch::{self, BATCH_HEADER, Bad, Seed};
+use super::batch::{self, BATCH_HEADER, BatchError, Seed};
 use super::record::{CHECKPOINT, CLEAN, Kind, Record};
 use super::segment::{FoundHeader, HEADER, Header};
 use super::{LogId, Map, OpenError, Position};
@@ -37,16 +37,16 @@ pub(super) struct FoundSegment {
 /// Invalid bytes where a batch should be.
 pub(super) struct Break {
     /// The end of the log if it is truncated at this break.
-    pub(super) cut: Position,
+    pub(super) truncate_at: Position,
     /// The range of invalid or missing bytes.
-    pub(super) bad: Range<u64>,
+    pub(super) range: Range<u64>,
     pub(super) reason: &'static str,
     /// Whether the record before the break is a clean-shutdown record.
     pub(super) clean: bool,
 }
 
 /// The contents of a segment's opening batch.
-pub(super) struct Opening {
+pub(super) struct OpeningBatch {
     /// The end of the previous segment.
     pub(super) previous: Position,
     /// The owner's checkpoint.
@@ -63,7 +63,7 @@ pub(super) struct Scan {
     pub(super) mark: Position,
     /// The end of the bytes that are missing from short files or are unreadable. A short file is always corrupt,
     /// because a segment has its full length on disk before it is used.
-    pub(super) short: Position,
+    pub(super) unreadable_end: Position,
     /// The end of all valid batches.
     pub(super) end: Position,
     /// Whether the last record is a clean-shutdown record.
@@ -93,7 +93,7 @@ pub(super) fn read(dir: &Path, mut found: Vec<FoundSegment>) -> Result<Scan, Ope
         // The start of the oldest segment is durable, because it was synced before the log was used or before the
         // previous segment was freed.
         mark: Position(base + HEADER + 1),
-        short: Position(0),
+        unreadable_end: Position(0),
         end: Position(base),
         clean: false,
         batches: 0,
@@ -103,9 +103,9 @@ pub(super) fn read(dir: &Path, mut found: Vec<FoundSegment>) -> Result<Scan, Ope
         let expected_start = at.checked_sub(1).map(|before| (found[before].number + 1) * length);
         let limit = next
             .and_then(|next| scan.opening(next))
-            .and_then(|opening| scan.within(segment, opening.previous));
+            .and_then(|opening| scan.offset_in_segment(segment, opening.previous));
         let before = scan.batches;
-        found[at].end = scan.segment(segment, expected_start, limit)?;
+        found[at].end = scan.scan_segment(segment, expected_start, limit)?;
         found[at].readable = scan.batches > before;
     }
     scan.found = found;
@@ -139,7 +139,7 @@ pub(super) fn open(disk: &Disk, number: u64, path: &Path) -> Result<FoundSegment
 fn identity(dir: &Path, found: &[FoundSegment]) -> Result<(LogId, u64), OpenError> {
     let headers = || {
         found.iter().filter_map(|found| match found.header {
-            FoundHeader::Good(header) => Some((header, found)),
+            FoundHeader::Valid(header) => Some((header, found)),
             _ => None,
         })
     };
@@ -147,9 +147,10 @@ fn identity(dir: &Path, found: &[FoundSegment]) -> Result<(LogId, u64), OpenErro
     let ours = headers()
         .map(|(header, _)| header)
         .reduce(|best, one| if votes(one.id) > votes(best.id) { one } else { best });
-    let Some(ours) =
-        ours.filter(|ours| (super::Options::LEAST..=super::Options::MOST).contains(&ours.length))
-    else {
+    let Some(ours) = ours.filter(|ours| {
+        (super::Options::MIN_SEGMENT_BYTES..=super::Options::MAX_SEGMENT_BYTES)
+            .contains(&ours.length)
+    }) else {
         return Err(match found.iter().find(|found| found.map.unreadable().is_some()) {
             Some(found) => OpenError::io(&found.path)(io::Error::other(UNREADABLE)),
             None => OpenError::Unreadable { dir: dir.to_owned() },
@@ -173,7 +174,7 @@ impl Scan {
     }
 
     /// Returns the segment's opening batch, if it is readable.
-    pub(super) fn opening(&self, segment: &FoundSegment) -> Option<Opening> {
+    pub(super) fn opening(&self, segment: &FoundSegment) -> Option<OpeningBatch> {
         let bytes = segment.map.all().get(HEADER as usize..)?;
         let (mut previous, mut checkpoint) = (None, None);
         let visit = |record: &Record<'_>| match (record.kind, record.flags) {
@@ -183,33 +184,33 @@ impl Scan {
         };
         let at = Position(self.base(segment) + HEADER);
         batch::check(bytes, self.seed(segment.number), at, visit).ok()?;
-        Some(Opening { previous: previous?, checkpoint })
+        Some(OpeningBatch { previous: previous?, checkpoint })
     }
 
     /// Converts a position to an offset in the segment, or returns `None` if it is outside the segment.
-    fn within(&self, segment: &FoundSegment, at: Position) -> Option<u64> {
+    fn offset_in_segment(&self, segment: &FoundSegment, at: Position) -> Option<u64> {
         let byte = at.0.checked_sub(self.base(segment))?;
         (HEADER..=self.length).contains(&byte).then_some(byte)
     }
 
-    fn broken(&mut self, bad: Range<u64>, reason: &'static str) {
+    fn add_break(&mut self, bad: Range<u64>, reason: &'static str) {
         let end = Position(bad.end);
-        self.breaks.push(Break { cut: self.end, bad, reason, clean: self.clean });
+        self.breaks.push(Break { truncate_at: self.end, range: bad, reason, clean: self.clean });
         self.end = end;
     }
 
-    /// Like [`broken`](Self::broken), but merges the range with a break that directly precedes it.
-    fn broken_further(&mut self, bad: Range<u64>, reason: &'static str) {
-        let before = self.breaks.pop_if(|before| before.bad.end == bad.start);
-        let (cut, start) = before.map_or((self.end, bad.start), |b| (b.cut, b.bad.start));
+    /// Like [`add_break`](Self::add_break), but merges the range with a break that directly precedes it.
+    fn extend_break(&mut self, bad: Range<u64>, reason: &'static str) {
+        let before = self.breaks.pop_if(|before| before.range.end == bad.start);
+        let (cut, start) = before.map_or((self.end, bad.start), |b| (b.truncate_at, b.range.start));
         self.end = cut;
-        self.broken(start..bad.end, reason);
+        self.add_break(start..bad.end, reason);
         self.clean = false;
     }
 
     /// Records unreadable pages as corruption. Returns the end of the segment, which is `byte` or the end of those
     /// pages.
-    fn unreadable(&mut self, segment: &FoundSegment, byte: u64, wanted: u64) -> u64 {
+    fn record_unreadable_pages(&mut self, segment: &FoundSegment, byte: u64, wanted: u64) -> u64 {
         let Some(pages) = segment.map.unreadable() else { return byte };
         tracing::error!(path = %segment.path.display(), ?pages, "{UNREADABLE}");
         let (from, to) = (pages.start as u64, wanted.min(pages.end as u64));
@@ -219,20 +220,20 @@ impl Scan {
         }
         let base = self.base(segment);
         if byte < to {
-            self.broken_further(base + byte..base + to, UNREADABLE);
+            self.extend_break(base + byte..base + to, UNREADABLE);
         }
         for one in &mut self.breaks {
-            if one.bad.start < base + to && base + from < one.bad.end {
+            if one.range.start < base + to && base + from < one.range.end {
                 one.reason = UNREADABLE;
             }
         }
-        self.short = self.short.max(Position(base + to));
+        self.unreadable_end = self.unreadable_end.max(Position(base + to));
         byte.max(to)
     }
 
     /// Scans one segment and returns its actual end. `begin` is the position at which it should start, and `limit` is
     /// its end, if known.
-    fn segment(
+    fn scan_segment(
         &mut self,
         segment: &FoundSegment,
         begin: Option<u64>,
@@ -240,11 +241,11 @@ impl Scan {
     ) -> Result<u64, OpenError> {
         let base = self.base(segment);
         if let Some(begin) = begin.filter(|begin| *begin < base) {
-            self.broken(begin..base, "the file of a segment is missing");
+            self.add_break(begin..base, "the file of a segment is missing");
         }
         let ours = Header { id: self.id, number: segment.number, length: self.length };
-        if segment.header != FoundHeader::Good(ours) {
-            self.broken(base..base + HEADER, "a segment's header is not readable");
+        if segment.header != FoundHeader::Valid(ours) {
+            self.add_break(base..base + HEADER, "a segment's header is not readable");
         } else if !segment.map.all().starts_with(&ours.encode()) {
             // Nothing is lost as long as one copy is valid, but the disk needs attention.
             tracing::warn!(path = %segment.path.display(), "a segment's header page is corrupt, but its header is readable");
@@ -271,36 +272,36 @@ impl Scan {
                     byte += head.len as u64;
                     self.end = Position(base + byte);
                 }
-                Err(Bad::Records(head, reason)) => {
+                Err(BatchError::Records(head, reason)) => {
                     self.mark = self.mark.max(head.mark);
                     let len = (head.len as u64).min(limit - byte);
-                    self.broken(at.0..at.0 + len, reason);
+                    self.add_break(at.0..at.0 + len, reason);
                     byte += len;
                 }
-                Err(Bad::Newer { what, version }) => {
+                Err(BatchError::Newer { what, version }) => {
                     return Err(OpenError::Newer {
                         path: segment.path.clone(),
                         what: what.into(),
                         version,
                     });
                 }
-                Err(Bad::NoHeader) => {
-                    let next = search(bytes, seed, at).map(|skipped| byte + skipped);
+                Err(BatchError::NoHeader) => {
+                    let next = find_next_batch(bytes, seed, at).map(|skipped| byte + skipped);
                     // A segment must have a batch at its start, and batches up to the end that the next segment
                     // records.
                     let Some(next) = next.or((known || byte == HEADER).then_some(limit)) else {
                         break;
                     };
-                    self.broken(at.0..base + next, "no batch is readable");
+                    self.add_break(at.0..base + next, "no batch is readable");
                     byte = next;
                 }
             }
         }
         segment.map.sequential(false);
-        byte = self.unreadable(segment, byte, limit);
+        byte = self.record_unreadable_pages(segment, byte, limit);
         if limit < wanted {
-            self.broken_further(base + byte..base + wanted, "the file of a segment is too short");
-            self.short = self.end;
+            self.extend_break(base + byte..base + wanted, "the file of a segment is too short");
+            self.unreadable_end = self.end;
             byte = wanted;
         }
         Ok(byte)
@@ -308,7 +309,7 @@ impl Scan {
 }
 
 /// Returns the distance to the next batch header after the start of `bytes`, which are at position `at`.
-fn search(bytes: &[u8], seed: Seed, at: Position) -> Option<u64> {
+fn find_next_batch(bytes: &[u8], seed: Seed, at: Position) -> Option<u64> {
     let [first, ..] = batch::MAGIC.to_le_bytes();
     let mut rest = bytes.get(1..)?;
     loop {
@@ -317,8 +318,9 @@ fn search(bytes: &[u8], seed: Seed, at: Position) -> Option<u64> {
         rest.skip_until(first).ok().filter(|skipped| *skipped > 0)?;
         let start = bytes.len() - rest.len() - 1;
         let candidate = &bytes[start..];
-        if batch::begins(candidate)
-            && batch::head(candidate, seed, Position(at.0 + start as u64)) != Err(Bad::NoHeader)
+        if batch::starts_with_header(candidate)
+            && batch::parse_header(candidate, seed, Position(at.0 + start as u64))
+                != Err(BatchError::NoHeader)
         {
             return Some(start as u64);
         }

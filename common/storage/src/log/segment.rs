@@ -21,8 +21,8 @@ pub(super) const HEADER: u64 = 4096;
 /// The format version of headers, batches and records that this version writes, and the newest that it reads.
 pub(super) const FORMAT: u32 = 1;
 const MAGIC: [u8; 8] = *b"STELALOG";
-const USED: usize = 64;
-const COPIES: [usize; 2] = [0, 2048];
+const HEADER_COPY_BYTES: usize = 64;
+const HEADER_COPY_OFFSETS: [usize; 2] = [0, 2048];
 
 /// The fields of a segment's header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,14 +35,14 @@ pub(super) struct Header {
 /// The result of reading a header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum FoundHeader {
-    Good(Header),
+    Valid(Header),
     Newer(u32),
     None,
 }
 
 impl Header {
     pub(super) fn encode(&self) -> Vec<u8> {
-        let mut copy = [0; USED];
+        let mut copy = [0; HEADER_COPY_BYTES];
         copy[0..8].copy_from_slice(&MAGIC);
         copy[8..12].copy_from_slice(&FORMAT.to_le_bytes());
         copy[16..32].copy_from_slice(&self.id.0);
@@ -51,22 +51,24 @@ impl Header {
         let crc = header_crc(&copy);
         copy[12..16].copy_from_slice(&crc.to_le_bytes());
         let mut page = vec![0; HEADER as usize];
-        for at in COPIES {
-            page[at..at + USED].copy_from_slice(&copy);
+        for at in HEADER_COPY_OFFSETS {
+            page[at..at + HEADER_COPY_BYTES].copy_from_slice(&copy);
         }
         page
     }
 
     /// Parses the header in the first bytes of a file.
     pub(super) fn decode(page: &[u8]) -> FoundHeader {
-        let copies = COPIES.iter().filter_map(|at| page.get(*at..)?.first_chunk::<USED>());
+        let copies = HEADER_COPY_OFFSETS
+            .iter()
+            .filter_map(|at| page.get(*at..)?.first_chunk::<HEADER_COPY_BYTES>());
         copies
-            .map(Self::decode_one)
+            .map(Self::decode_copy)
             .find(|found| *found != FoundHeader::None)
             .unwrap_or(FoundHeader::None)
     }
 
-    fn decode_one(one: &[u8; USED]) -> FoundHeader {
+    fn decode_copy(one: &[u8; HEADER_COPY_BYTES]) -> FoundHeader {
         let u32_at = |i: usize| u32::from_le_bytes([one[i], one[i + 1], one[i + 2], one[i + 3]]);
         let u64_at = |i: usize| u64::from(u32_at(i)) | u64::from(u32_at(i + 4)) << 32;
         if one[0..8] != MAGIC || header_crc(one) != u32_at(12) {
@@ -78,11 +80,11 @@ impl Header {
         }
         let mut id = [0; 16];
         id.copy_from_slice(&one[16..32]);
-        FoundHeader::Good(Self { id: LogId(id), number: u64_at(32), length: u64_at(40) })
+        FoundHeader::Valid(Self { id: LogId(id), number: u64_at(32), length: u64_at(40) })
     }
 }
 
-fn header_crc(copy: &[u8; USED]) -> u32 {
+fn header_crc(copy: &[u8; HEADER_COPY_BYTES]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&copy[..12]), &copy[16..])
 }
 
@@ -150,7 +152,7 @@ impl Segment {
                 continue;
             }
             let bytes = self.bytes(byte..limit).filter(|bytes| !bytes.is_empty())?;
-            if batch::begins(bytes) {
+            if batch::starts_with_header(bytes) {
                 byte += BATCH_HEADER as u64;
                 continue;
             }

@@ -12,24 +12,24 @@ use parking_lot::RwLock;
 
 use super::segment::Segment;
 
-const COPIES: usize = 16;
+const LIST_COPIES: usize = 16;
 
 /// A reference that keeps a segment mapped. The outer count belongs to one copy of the list.
-pub(super) type Held = Arc<Arc<Segment>>;
+pub(super) type SegmentHandle = Arc<Arc<Segment>>;
 
 /// One copy of the list, aligned to avoid false sharing.
 #[derive(Default)]
 #[repr(align(128))]
-struct List(RwLock<BTreeMap<u64, Held>>);
+struct List(RwLock<BTreeMap<u64, SegmentHandle>>);
 
 /// The segments in use.
-pub(super) struct Segments([List; COPIES]);
+pub(super) struct Segments([List; LIST_COPIES]);
 
-static THREADS: AtomicUsize = AtomicUsize::new(0);
+static THREAD_COUNT: AtomicUsize = AtomicUsize::new(0);
 
 thread_local! {
     /// The copy that this thread uses.
-    static COPY: usize = THREADS.fetch_add(1, Ordering::Relaxed) % COPIES;
+    static LIST_INDEX: usize = THREAD_COUNT.fetch_add(1, Ordering::Relaxed) % LIST_COPIES;
 }
 
 impl Segments {
@@ -40,28 +40,28 @@ impl Segments {
     }
 
     #[inline]
-    fn mine(&self) -> &RwLock<BTreeMap<u64, Held>> {
-        &self.0[COPY.with(|copy| *copy)].0
+    fn local_list(&self) -> &RwLock<BTreeMap<u64, SegmentHandle>> {
+        &self.0[LIST_INDEX.with(|copy| *copy)].0
     }
 
     /// Returns the segment with this number.
     #[inline]
-    pub(super) fn get(&self, number: u64) -> Option<Held> {
-        self.mine().read().get(&number).cloned()
+    pub(super) fn get(&self, number: u64) -> Option<SegmentHandle> {
+        self.local_list().read().get(&number).cloned()
     }
 
     /// Returns the first segment whose number is at least `number`.
-    pub(super) fn from(&self, number: u64) -> Option<Held> {
-        self.mine().read().range(number..).next().map(|(_, segment)| segment.clone())
+    pub(super) fn first_from(&self, number: u64) -> Option<SegmentHandle> {
+        self.local_list().read().range(number..).next().map(|(_, segment)| segment.clone())
     }
 
     /// Returns the number of the oldest segment.
     pub(super) fn first(&self) -> Option<u64> {
-        self.mine().read().first_key_value().map(|(number, _)| *number)
+        self.local_list().read().first_key_value().map(|(number, _)| *number)
     }
 
     pub(super) fn len(&self) -> usize {
-        self.mine().read().len()
+        self.local_list().read().len()
     }
 
     pub(super) fn insert(&self, segment: Arc<Segment>) {

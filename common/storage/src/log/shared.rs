@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::Mutex;
 
 use super::append::Appender;
-use super::segments::{Held, Segments};
+use super::segments::{SegmentHandle, Segments};
 use super::spare::Spares;
-use super::sync::Syncing;
+use super::sync::Syncer;
 use super::{LogId, Position};
 use crate::fs::Disk;
 
@@ -27,9 +27,9 @@ pub(super) struct Shared {
     pub(super) segments: Segments,
     pub(super) append: Mutex<Appender>,
     /// The total time for which appends have held the `append` lock, in ns.
-    pub(super) appending: AtomicU64,
+    pub(super) append_lock_nanos: AtomicU64,
     pub(super) spares: Spares,
-    pub(super) syncing: Syncing,
+    pub(super) syncing: Syncer,
     pub(super) checkpoint: Mutex<Option<Vec<u8>>>,
     pub(super) purge: Mutex<()>,
 }
@@ -47,12 +47,12 @@ impl Shared {
 
     /// Returns the segment that contains `at`.
     #[inline]
-    pub(super) fn segment(&self, at: Position) -> Option<Held> {
+    pub(super) fn segment(&self, at: Position) -> Option<SegmentHandle> {
         self.segments.get(at.0 / self.length)
     }
 
     /// Returns the first segment whose number is at least `number`.
-    pub(super) fn segment_from(&self, number: u64) -> Option<Held> {
-        self.segments.from(number)
+    pub(super) fn segment_from(&self, number: u64) -> Option<SegmentHandle> {
+        self.segments.first_from(number)
     }
 }

@@ -18,13 +18,13 @@ use std::time::{Duration, Instant};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::files;
-use crate::fs::{Disk, File, Why};
+use crate::fs::{Disk, File, SyncReason};
 
-const CHUNK: usize = 1 << 20;
+const CHUNK_BYTES: usize = 1 << 20;
 /// Zero-filling starts only this long after the last roll. A log that rolls more often is already limited by the disk.
-const CALM: Duration = Duration::from_secs(1);
+const FILL_DELAY: Duration = Duration::from_secs(1);
 /// The number of zeros written between two syncs. It is small, so that the sync of an append is not delayed by much.
-pub(super) const AT_ONCE: u64 = 1 << 20;
+pub(super) const FILL_SYNC_BYTES: u64 = 1 << 20;
 
 /// A segment-sized file that has no segment number yet.
 #[derive(Debug)]
@@ -53,13 +53,13 @@ struct Pool {
     /// The number of the active segment, if it came from a sparse spare and still needs filling.
     unfilled: Option<u64>,
     /// When an append last took a spare.
-    taken: Option<Instant>,
+    last_taken: Option<Instant>,
     /// The number in the most recently assigned file name.
-    names: u64,
+    last_spare_id: u64,
     /// Whether preparing the last spare failed. The next request for a spare clears this.
     failed: bool,
     /// A discarded spare that could not be removed.
-    left: Option<PathBuf>,
+    leftover: Option<PathBuf>,
     stop: bool,
 }
 
@@ -74,7 +74,7 @@ impl Spares {
     ) -> Self {
         // Treat at most one spare as empty. Some file systems do not store zeros, so all spares look sparse.
         let empty = ready.iter().position(|spare| !spare.filled).map(|at| ready.remove(at));
-        let pool = Mutex::new(Pool { ready, empty, names: last_spare_id, ..Pool::default() });
+        let pool = Mutex::new(Pool { ready, empty, last_spare_id, ..Pool::default() });
         Self { disk, dir: dir.to_owned(), length, target, pool, changed: Condvar::new() }
     }
 
@@ -82,7 +82,7 @@ impl Spares {
     pub(super) fn take(&self) -> io::Result<Spare> {
         let mut pool = self.pool.lock();
         pool.failed = false;
-        pool.taken = Some(Instant::now());
+        pool.last_taken = Some(Instant::now());
         self.changed.notify_all();
         if let Some(spare) = pool.ready.pop() {
             return Ok(spare);
@@ -91,21 +91,21 @@ impl Spares {
         if let Some(spare) = pool.empty.take() {
             return Ok(spare);
         }
-        let path = pool.name(&self.dir);
+        let path = pool.next_path(&self.dir);
         drop(pool);
-        self.create(path)
+        self.create_sparse(path)
     }
 
     /// Asks the thread to zero-fill segment `number`, which is already in use.
-    pub(super) fn fill(&self, number: u64) {
+    pub(super) fn request_fill(&self, number: u64) {
         self.pool.lock().unfilled = Some(number);
         self.changed.notify_all();
     }
 
     /// Returns the path under which to recycle a freed segment, or `None` if there are enough spares.
-    pub(super) fn wanted(&self) -> Option<PathBuf> {
+    pub(super) fn recycle_path(&self) -> Option<PathBuf> {
         let mut pool = self.pool.lock();
-        (self.target > 0 && pool.ready.len() <= self.target).then(|| pool.name(&self.dir))
+        (self.target > 0 && pool.ready.len() <= self.target).then(|| pool.next_path(&self.dir))
     }
 
     /// Adds a spare whose name is durable.
@@ -118,17 +118,17 @@ impl Spares {
     pub(super) fn discard(&self, spare: Spare) {
         if let Err(error) = self.disk.remove_file(&spare.path) {
             tracing::warn!(path = %spare.path.display(), %error, "cannot remove a spare segment");
-            self.pool.lock().left = Some(spare.path);
+            self.pool.lock().leftover = Some(spare.path);
         }
     }
 
     /// Returns a discarded spare that could not be removed. A start after a clean shutdown would wrongly reuse it.
-    pub(super) fn left(&self) -> Option<PathBuf> {
-        self.pool.lock().left.clone()
+    pub(super) fn leftover(&self) -> Option<PathBuf> {
+        self.pool.lock().leftover.clone()
     }
 
     /// Deletes a spare to free space for small files on a full disk. Returns `false` if there is none.
-    pub(super) fn give_up(&self) -> bool {
+    pub(super) fn release_one(&self) -> bool {
         let mut pool = self.pool.lock();
         let Some(spare) = pool.ready.pop() else { return false };
         // Keep the thread from immediately preparing a replacement.
@@ -160,17 +160,17 @@ impl Spares {
         while !pool.stop {
             let prepare = self.target > 0 && !pool.failed;
             if prepare && pool.empty.is_none() {
-                let path = pool.name(&self.dir);
-                let made = MutexGuard::unlocked(&mut pool, || self.create(path));
-                pool.empty = self.note(&mut pool, made);
-            } else if let Some(left) = pool.restless() {
+                let path = pool.next_path(&self.dir);
+                let made = MutexGuard::unlocked(&mut pool, || self.create_sparse(path));
+                pool.empty = self.record_failure(&mut pool, made);
+            } else if let Some(left) = pool.remaining_fill_delay() {
                 self.changed.wait_for(&mut pool, left);
             } else if let Some(number) = pool.unfilled.take() {
                 MutexGuard::unlocked(&mut pool, || fill(number));
             } else if prepare && pool.ready.len() < self.target {
-                let path = pool.name(&self.dir);
-                let made = MutexGuard::unlocked(&mut pool, || self.make(path));
-                let made = self.note(&mut pool, made).flatten();
+                let path = pool.next_path(&self.dir);
+                let made = MutexGuard::unlocked(&mut pool, || self.create_filled(path));
+                let made = self.record_failure(&mut pool, made).flatten();
                 pool.ready.extend(made);
             } else {
                 self.changed.wait(&mut pool);
@@ -178,7 +178,7 @@ impl Spares {
         }
     }
 
-    fn note<T>(&self, pool: &mut Pool, made: io::Result<T>) -> Option<T> {
+    fn record_failure<T>(&self, pool: &mut Pool, made: io::Result<T>) -> Option<T> {
         made.inspect_err(|error| {
             tracing::warn!(dir = %self.dir.display(), %error, "cannot prepare a spare segment");
             pool.failed = true;
@@ -193,10 +193,10 @@ impl Spares {
     }
 
     /// Creates a sparse spare.
-    fn create(&self, path: PathBuf) -> io::Result<Spare> {
+    fn create_sparse(&self, path: PathBuf) -> io::Result<Spare> {
         self.check_space()?;
         let spare = Spare { file: self.disk.create_new(&path)?, path, filled: false };
-        match spare.file.set_len(self.length).and_then(|()| spare.file.sync(Why::Prepare)) {
+        match spare.file.set_len(self.length).and_then(|()| spare.file.sync(SyncReason::Prepare)) {
             Ok(()) => Ok(spare),
             Err(error) => {
                 self.discard(spare);
@@ -207,7 +207,7 @@ impl Spares {
 
     /// Creates a zero-filled spare, so that later writes change no file metadata. Returns `None` if the log is
     /// stopping.
-    fn make(&self, path: PathBuf) -> io::Result<Option<Spare>> {
+    fn create_filled(&self, path: PathBuf) -> io::Result<Option<Spare>> {
         self.check_space()?;
         let spare = Spare { file: self.disk.create_new(&path)?, path, filled: true };
         match fill(&spare.file, self.length, || self.pool.lock().stop) {
@@ -223,25 +223,25 @@ impl Spares {
 impl Pool {
     /// Returns how much longer to delay zero-filling. A log that rolls in quick succession is limited by the disk, and
     /// filling would make the disk write everything twice.
-    fn restless(&self) -> Option<Duration> {
-        CALM.checked_sub(self.taken?.elapsed()).filter(|left| !left.is_zero())
+    fn remaining_fill_delay(&self) -> Option<Duration> {
+        FILL_DELAY.checked_sub(self.last_taken?.elapsed()).filter(|left| !left.is_zero())
     }
 
-    fn name(&mut self, dir: &Path) -> PathBuf {
-        self.names += 1;
-        files::spare(dir, self.names)
+    fn next_path(&mut self, dir: &Path) -> PathBuf {
+        self.last_spare_id += 1;
+        files::spare(dir, self.last_spare_id)
     }
 }
 
 fn fill(file: &File, length: u64, stop: impl Fn() -> bool) -> io::Result<bool> {
     let mut at = 0;
     while at < length {
-        let end = length.min(at + AT_ONCE);
+        let end = length.min(at + FILL_SYNC_BYTES);
         zero(file, at..end, &stop)?;
         if stop() {
             return Ok(false);
         }
-        file.sync(Why::Prepare)?;
+        file.sync(SyncReason::Prepare)?;
         at = end;
     }
     Ok(true)
@@ -253,11 +253,11 @@ pub(super) fn zero(
     range: std::ops::Range<u64>,
     stop: &impl Fn() -> bool,
 ) -> io::Result<()> {
-    let zeroes = vec![0; CHUNK];
+    let zeroes = vec![0; CHUNK_BYTES];
     let mut at = range.start;
     while at < range.end && !stop() {
         // The cast is lossless, because the length is at most one chunk.
-        let len = (range.end - at).min(CHUNK as u64) as usize;
+        let len = (range.end - at).min(CHUNK_BYTES as u64) as usize;
         file.write_at(&zeroes[..len], at)?;
         at += len as u64;
     }

@@ -21,18 +21,18 @@ use tokio::sync::watch;
 use super::segment::Segment;
 use super::shared::Shared;
 use super::{Fatal, Position};
-use crate::fs::{Disk, Why};
+use crate::fs::{Disk, SyncReason};
 use stela_types::clock::Millis;
 use stela_types::histogram::Histogram;
 
 /// An idle log writes a sync mark this long after its last sync. R24 allows one second.
-const IDLE: Duration = Duration::from_millis(500);
+const IDLE_MARK_DELAY: Duration = Duration::from_millis(500);
 
 /// The owner's callback for a failed sync.
 pub(super) type OnFatal = Box<dyn Fn(io::Error) + Send + Sync>;
 
 /// Tracks the synced position and the files that need a sync.
-pub(super) struct Syncing {
+pub(super) struct Syncer {
     disk: Disk,
     dir: PathBuf,
     mark_idle: bool,
@@ -44,10 +44,10 @@ pub(super) struct Syncing {
     done: Condvar,
     synced: AtomicU64,
     /// When the current sync started, in ms of `CLOCK_BOOTTIME`, or 0 if none is running.
-    began: AtomicU64,
+    sync_started_ms: AtomicU64,
     failed: AtomicBool,
     /// A histogram of sync durations.
-    took: Mutex<Histogram>,
+    durations: Mutex<Histogram>,
     reports: watch::Receiver<Position>,
 }
 
@@ -56,12 +56,12 @@ struct State {
     /// Previous segments that still have unsynced writes.
     rolled: Vec<Arc<Segment>>,
     /// The time until which the next sync may be delayed.
-    due: Option<Instant>,
+    deadline: Option<Instant>,
     fatal: Option<Fatal>,
     stop: bool,
 }
 
-impl Syncing {
+impl Syncer {
     /// Creates the state of a log that is synced up to `synced`. Pass the returned sender to [`run`](Self::run).
     pub(super) fn new(
         disk: Disk,
@@ -72,8 +72,13 @@ impl Syncing {
         synced: Position,
     ) -> (Self, watch::Sender<Position>) {
         let (report, reports) = watch::channel(synced);
-        let state =
-            Mutex::new(State { active, rolled: Vec::new(), due: None, fatal: None, stop: false });
+        let state = Mutex::new(State {
+            active,
+            rolled: Vec::new(),
+            deadline: None,
+            fatal: None,
+            stop: false,
+        });
         let syncing = Self {
             disk,
             dir,
@@ -83,9 +88,9 @@ impl Syncing {
             work: Condvar::new(),
             done: Condvar::new(),
             synced: AtomicU64::new(synced.0),
-            began: AtomicU64::new(0),
+            sync_started_ms: AtomicU64::new(0),
             failed: AtomicBool::new(false),
-            took: Mutex::default(),
+            durations: Mutex::default(),
             reports,
         };
         (syncing, report)
@@ -101,13 +106,13 @@ impl Syncing {
     }
 
     /// Returns when the current sync started, or `None` if no sync is running.
-    pub(super) fn since(&self) -> Option<Millis> {
-        Some(Millis(self.began.load(Ordering::Acquire))).filter(|began| began.0 != 0)
+    pub(super) fn running_since(&self) -> Option<Millis> {
+        Some(Millis(self.sync_started_ms.load(Ordering::Acquire))).filter(|began| began.0 != 0)
     }
 
     /// Returns a histogram of sync durations.
-    pub(super) fn took(&self) -> Histogram {
-        self.took.lock().clone()
+    pub(super) fn durations(&self) -> Histogram {
+        self.durations.lock().clone()
     }
 
     /// Requests a sync of the appended records within `max_delay`.
@@ -118,9 +123,9 @@ impl Syncing {
         // lost.
         let sooner = {
             let mut state = self.state.lock();
-            let sooner = state.due.is_none_or(|known| deadline < known);
+            let sooner = state.deadline.is_none_or(|known| deadline < known);
             if sooner {
-                state.due = Some(deadline);
+                state.deadline = Some(deadline);
             }
             sooner
         };
@@ -160,7 +165,7 @@ impl Syncing {
     pub(super) fn wait(&self, to: Position) -> Result<(), Fatal> {
         let mut state = self.state.lock();
         // Cancel any delay and sync immediately.
-        state.due = None;
+        state.deadline = None;
         self.work.notify_one();
         while self.synced() < to {
             if let Some(fatal) = &state.fatal {
@@ -188,19 +193,20 @@ impl Syncing {
         while !state.stop && state.fatal.is_none() {
             let end = log.end();
             if end > self.synced() {
-                if let Some(deadline) = state.due.filter(|deadline| *deadline > Instant::now()) {
+                if let Some(deadline) = state.deadline.filter(|deadline| *deadline > Instant::now())
+                {
                     self.work.wait_until(&mut state, deadline);
                     continue;
                 }
-                state.due = None;
+                state.deadline = None;
                 // Take the list after reading the end, so that it includes all segments completed before that end.
                 let (rolled, active) = (std::mem::take(&mut state.rolled), state.active.clone());
                 drop(state);
-                self.began.store(Millis::now().0, Ordering::Release);
+                self.sync_started_ms.store(Millis::now().0, Ordering::Release);
                 let started = Instant::now();
                 let synced = self.sync(&rolled, &active);
-                self.took.lock().add(started.elapsed());
-                self.began.store(0, Ordering::Release);
+                self.durations.lock().add(started.elapsed());
+                self.sync_started_ms.store(0, Ordering::Release);
                 match synced {
                     Ok(()) => self.report(end, report),
                     Err(error) => self.fail(error),
@@ -210,10 +216,10 @@ impl Syncing {
                 continue;
             }
             // A late wakeup for records that are already synced must not set a deadline for the next sync.
-            state.due = None;
+            state.deadline = None;
             if !self.mark_idle || marked == end {
                 self.work.wait(&mut state);
-            } else if self.work.wait_for(&mut state, IDLE).timed_out() {
+            } else if self.work.wait_for(&mut state, IDLE_MARK_DELAY).timed_out() {
                 drop(state);
                 marked = log.mark_idle().unwrap_or(end);
                 state = self.state.lock();
@@ -223,12 +229,12 @@ impl Syncing {
 
     fn sync(&self, rolled: &[Arc<Segment>], active: &Segment) -> io::Result<()> {
         for full in rolled {
-            full.file.sync(Why::Roll)?;
+            full.file.sync(SyncReason::Roll)?;
         }
         if !rolled.is_empty() {
-            self.disk.sync_dir(&self.dir, Why::Roll)?;
+            self.disk.sync_dir(&self.dir, SyncReason::Roll)?;
         }
-        active.file.sync(Why::Commit)
+        active.file.sync(SyncReason::Commit)
     }
 
     fn report(&self, end: Position, report: &watch::Sender<Position>) {

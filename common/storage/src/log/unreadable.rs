@@ -24,34 +24,34 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use parking_lot::Mutex;
 
 /// The maximum number of registered maps. It exceeds Linux's default limit per process (`vm.max_map_count`).
-const MAPS: usize = 1 << 16;
+const MAX_MAPS: usize = 1 << 16;
 /// Packed ranges count in units of 4 KiB, the smallest page size.
-const UNIT: u32 = 12;
+const UNIT_SHIFT: u32 = 12;
 /// The number of low bits of a packed range that hold the length, enough for 1 TiB. The other bits hold the start.
-const LENGTH: u32 = 28;
+const LENGTH_BITS: u32 = 28;
 
 /// The byte that fills replacement pages.
 const FILLER: u8 = 0xff;
 /// The length of the in-memory file of filler pages. Adjacent pages are replaced by adjacent filler pages, which the
 /// kernel merges into one mapping.
-const FILLERS: usize = 1 << 20;
+const FILLER_FILE_BYTES: usize = 1 << 20;
 
 /// The registry entry of one map.
 struct Slot {
     /// The map's address range as packed by [`place`], or 0 if the slot is free.
-    place: AtomicU64,
+    packed_range: AtomicU64,
     /// The addresses from the first to the last unreadable page. `from` is greater than `to` if there is none.
     from: AtomicUsize,
     to: AtomicUsize,
 }
 
-static SLOTS: [Slot; MAPS] = [const {
-    Slot { place: AtomicU64::new(0), from: AtomicUsize::new(0), to: AtomicUsize::new(0) }
-}; MAPS];
+static SLOTS: [Slot; MAX_MAPS] = [const {
+    Slot { packed_range: AtomicU64::new(0), from: AtomicUsize::new(0), to: AtomicUsize::new(0) }
+}; MAX_MAPS];
 /// The number of slots that have ever been used.
-static USED: AtomicUsize = AtomicUsize::new(0);
+static USED_SLOTS: AtomicUsize = AtomicUsize::new(0);
 /// The indexes of used slots that are free again.
-static FREE: Mutex<Vec<usize>> = Mutex::new(Vec::new());
+static FREE_SLOTS: Mutex<Vec<usize>> = Mutex::new(Vec::new());
 static HANDLER: OnceLock<Option<Handler>> = OnceLock::new();
 
 struct Handler {
@@ -62,24 +62,25 @@ struct Handler {
 }
 
 /// Packs the start and length of a map into one word, or returns `None` if they do not fit.
-fn place(map: &[u8]) -> Option<u64> {
-    let start = map.as_ptr().addr() as u64 >> UNIT;
-    let units = (map.len() as u64).div_ceil(1 << UNIT);
-    (start < 1 << (u64::BITS - LENGTH) && units < 1 << LENGTH).then_some(start << LENGTH | units)
+fn pack_range(map: &[u8]) -> Option<u64> {
+    let start = map.as_ptr().addr() as u64 >> UNIT_SHIFT;
+    let units = (map.len() as u64).div_ceil(1 << UNIT_SHIFT);
+    (start < 1 << (u64::BITS - LENGTH_BITS) && units < 1 << LENGTH_BITS)
+        .then_some(start << LENGTH_BITS | units)
 }
 
 /// Unpacks an address range, which is rounded up to whole units.
-fn addresses(packed: u64) -> Range<usize> {
-    let start = packed >> LENGTH;
-    let end = start + (packed & ((1 << LENGTH) - 1));
+fn unpack_range(packed: u64) -> Range<usize> {
+    let start = packed >> LENGTH_BITS;
+    let end = start + (packed & ((1 << LENGTH_BITS) - 1));
     // The casts are lossless, because the values came from addresses.
-    (start << UNIT) as usize..(end << UNIT) as usize
+    (start << UNIT_SHIFT) as usize..(end << UNIT_SHIFT) as usize
 }
 
 /// The registration of a map with the handler. It must be dropped before the memory is unmapped.
-pub(super) struct Registered(usize);
+pub(super) struct MapRegistration(usize);
 
-impl Registered {
+impl MapRegistration {
     /// Registers a map. Returns `None` if there are too many maps, the map is too long, or the handler cannot be
     /// installed.
     pub(super) fn new(map: &[u8]) -> Option<Self> {
@@ -87,43 +88,43 @@ impl Registered {
             install().inspect_err(|error| tracing::warn!(%error, "no SIGBUS handler: a sector that the disk cannot read will crash this process")).ok()
         };
         HANDLER.get_or_init(installed).as_ref()?;
-        let packed = place(map)?;
-        let mut free = FREE.lock();
-        let at = free.pop().unwrap_or_else(|| USED.load(Ordering::Relaxed));
+        let packed = pack_range(map)?;
+        let mut free = FREE_SLOTS.lock();
+        let at = free.pop().unwrap_or_else(|| USED_SLOTS.load(Ordering::Relaxed));
         let slot = SLOTS.get(at)?;
         slot.from.store(usize::MAX, Ordering::Relaxed);
         slot.to.store(0, Ordering::Relaxed);
-        slot.place.store(packed, Ordering::Release);
-        USED.fetch_max(at + 1, Ordering::Release);
+        slot.packed_range.store(packed, Ordering::Release);
+        USED_SLOTS.fetch_max(at + 1, Ordering::Release);
         Some(Self(at))
     }
 
     /// Returns the byte range of the map from the first to the last page that has failed to read.
     pub(super) fn unreadable(&self) -> Option<Range<usize>> {
         let slot = &SLOTS[self.0];
-        let start = addresses(slot.place.load(Ordering::Relaxed)).start;
+        let start = unpack_range(slot.packed_range.load(Ordering::Relaxed)).start;
         let (from, to) = (slot.from.load(Ordering::Acquire), slot.to.load(Ordering::Acquire));
         (from < to).then(|| from - start..to - start)
     }
 }
 
-impl Drop for Registered {
+impl Drop for MapRegistration {
     fn drop(&mut self) {
-        SLOTS[self.0].place.store(0, Ordering::Release);
-        FREE.lock().push(self.0);
+        SLOTS[self.0].packed_range.store(0, Ordering::Release);
+        FREE_SLOTS.lock().push(self.0);
     }
 }
 
 fn page_size() -> usize {
     // SAFETY: `sysconf` has no preconditions.
-    usize::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).unwrap_or(1 << UNIT)
+    usize::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).unwrap_or(1 << UNIT_SHIFT)
 }
 
 /// Installs the handler. A signal that arrives before the installation completes is raised again until it has.
 fn install() -> io::Result<Handler> {
     let fillers = rustix::fs::memfd_create("unreadable", rustix::fs::MemfdFlags::CLOEXEC)?;
     let mut file = std::fs::File::from(fillers);
-    file.write_all(&vec![FILLER; FILLERS])?;
+    file.write_all(&vec![FILLER; FILLER_FILE_BYTES])?;
     let on_bus: extern "C" fn(libc::c_int, *mut libc::siginfo_t, *mut libc::c_void) = on_bus;
     // SAFETY: all zeros is a valid `sigaction`, and both pointers are valid. The handler may run at any time.
     let (previous, installed) = unsafe {
@@ -145,20 +146,21 @@ extern "C" fn on_bus(signal: libc::c_int, info: *mut libc::siginfo_t, context: *
     // SAFETY: the kernel passes a valid `siginfo_t` with this signal. A code above 0 means that the kernel raised it,
     // so the address is set.
     let address = unsafe { ((*info).si_code > 0).then(|| (*info).si_addr().addr()) };
-    if !address.is_some_and(|address| replace(address, handler)) {
-        pass_on(&handler.previous, signal, info, context);
+    if !address.is_some_and(|address| replace_page(address, handler)) {
+        call_previous_handler(&handler.previous, signal, info, context);
     }
 }
 
 /// Maps a filler page at `address` if it belongs to a registered map. Returns whether it did.
-fn replace(address: usize, handler: &Handler) -> bool {
-    let used = USED.load(Ordering::Acquire).min(MAPS);
-    let here = |slot: &&Slot| addresses(slot.place.load(Ordering::Acquire)).contains(&address);
+fn replace_page(address: usize, handler: &Handler) -> bool {
+    let used = USED_SLOTS.load(Ordering::Acquire).min(MAX_MAPS);
+    let here =
+        |slot: &&Slot| unpack_range(slot.packed_range.load(Ordering::Acquire)).contains(&address);
     let Some(slot) = SLOTS[..used].iter().find(here) else { return false };
     let page = handler.page;
     let start = address & !(page - 1);
     // The cast is lossless, because the offset is within the filler file.
-    let offset = (start % FILLERS) as libc::off_t;
+    let offset = (start % FILLER_FILE_BYTES) as libc::off_t;
     // SAFETY: the page belongs to a read-only file mapping, which stays mapped while the interrupted code reads it.
     // `errno` is restored because that code may be about to read it.
     let replaced = unsafe {
@@ -178,7 +180,7 @@ fn replace(address: usize, handler: &Handler) -> bool {
 
 /// Calls the previous handler. If there was none, restores the default action, which kills the process when the signal
 /// is raised again.
-fn pass_on(
+fn call_previous_handler(
     previous: &libc::sigaction,
     signal: libc::c_int,
     info: *mut libc::siginfo_t,
@@ -191,14 +193,14 @@ fn pass_on(
             libc::sigaction(signal, &raw const default, ptr::null_mut());
         }
     } else if previous.sa_flags & libc::SA_SIGINFO != 0 {
-        type Informed = extern "C" fn(libc::c_int, *mut libc::siginfo_t, *mut libc::c_void);
+        type InfoHandler = extern "C" fn(libc::c_int, *mut libc::siginfo_t, *mut libc::c_void);
         // SAFETY: with `SA_SIGINFO`, the handler has this signature.
-        let call = unsafe { std::mem::transmute::<usize, Informed>(previous.sa_sigaction) };
+        let call = unsafe { std::mem::transmute::<usize, InfoHandler>(previous.sa_sigaction) };
         call(signal, info, context);
     } else {
-        type Plain = extern "C" fn(libc::c_int);
+        type PlainHandler = extern "C" fn(libc::c_int);
         // SAFETY: without `SA_SIGINFO`, the handler has this signature.
-        let call = unsafe { std::mem::transmute::<usize, Plain>(previous.sa_sigaction) };
+        let call = unsafe { std::mem::transmute::<usize, PlainHandler>(previous.sa_sigaction) };
         call(signal);
     }
 }
@@ -234,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn maps_come_and_go_while_others_are_unreadable() {
+    fn concurrent_registration_and_page_faults() {
         let dir = tempfile::tempdir().unwrap();
         let page = page_size();
         std::thread::scope(|scope| {
@@ -253,11 +255,11 @@ mod tests {
     }
 
     #[test]
-    fn the_place_of_a_map_is_one_word() {
+    fn packed_range_round_trips() {
         let dir = tempfile::tempdir().unwrap();
         let map = map(&dir.path().join("file"), &[7; 10_000]);
         let start = map.all().as_ptr().addr();
-        assert_eq!(addresses(place(map.all()).unwrap()), start..start + 12_288);
-        assert_eq!(addresses(0), 0..0);
+        assert_eq!(unpack_range(pack_range(map.all()).unwrap()), start..start + 12_288);
+        assert_eq!(unpack_range(0), 0..0);
     }
 }

@@ -16,7 +16,7 @@ use stela_types::ids::PartitionKey;
 
 /// The result of one verification step.
 #[derive(Debug)]
-pub struct Verified {
+pub struct VerifyStep {
     /// The start of the next step.
     pub next: Position,
     /// The number of bytes that were read.
@@ -27,7 +27,7 @@ pub struct Verified {
 
 impl Shared {
     /// Verifies about `step` bytes starting at `from`. Returns `None` when no synced data is left.
-    pub(super) fn verify(&self, from: Position, step: u64) -> io::Result<Option<Verified>> {
+    pub(super) fn verify(&self, from: Position, step: u64) -> io::Result<Option<VerifyStep>> {
         let synced = self.syncing.synced();
         let Some(segment) = self.segment_from(from.0 / self.length) else { return Ok(None) };
         let begin = from.0.saturating_sub(segment.base).max(HEADER);
@@ -45,7 +45,7 @@ impl Shared {
         if byte == begin {
             let next = segment.position(self.length);
             let more = sealed && limit == end;
-            return Ok(more.then_some(Verified { next, bytes: 0, lost: Vec::new() }));
+            return Ok(more.then_some(VerifyStep { next, bytes: 0, lost: Vec::new() }));
         }
         let is_intact = |raw: &[u8]| record::check(raw).is_ok_and(|one| one.raw.len() == raw.len());
         let mut lost = Vec::new();
@@ -68,6 +68,6 @@ impl Shared {
                 lost.push((at, partition));
             }
         }
-        Ok(Some(Verified { next: segment.position(byte), bytes: byte - begin, lost }))
+        Ok(Some(VerifyStep { next: segment.position(byte), bytes: byte - begin, lost }))
     }
 }

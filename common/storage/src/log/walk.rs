@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use super::record::{self, Kind, Record};
 use super::segment::HEADER;
-use super::segments::Held;
+use super::segments::SegmentHandle;
 use super::shared::Shared;
 use super::{Position, ReadError, batch};
 use stela_types::ids::{Epoch, Offset, PartitionKey};
@@ -18,7 +18,7 @@ use stela_types::ids::{Epoch, Offset, PartitionKey};
 /// A record that keeps its segment alive.
 #[derive(Clone)]
 pub struct RecordRef {
-    segment: Held,
+    segment: SegmentHandle,
     range: Range<u64>,
     kind: Kind,
     partition: PartitionKey,
@@ -97,7 +97,7 @@ impl std::fmt::Debug for RecordRef {
 /// values, read them without going through the log.
 #[derive(Clone)]
 pub struct SegmentRef {
-    segment: Held,
+    segment: SegmentHandle,
     limit: u64,
 }
 
@@ -117,7 +117,7 @@ impl SegmentRef {
     /// Returns the position of the first batch, and all bytes that [`from`](Self::from) can return. Returns `None` if
     /// the segment has corrupt ranges.
     #[must_use]
-    pub fn whole(&self) -> Option<(Position, &[u8])> {
+    pub fn intact_bytes(&self) -> Option<(Position, &[u8])> {
         let bytes = self.segment.bytes(HEADER..self.limit)?;
         (!self.segment.has_holes()).then_some((self.segment.position(HEADER), bytes))
     }
@@ -141,7 +141,7 @@ impl SegmentRef {
     #[inline]
     #[must_use]
     pub fn record(&self, at: Position) -> Option<Record<'_>> {
-        let bytes = self.from(at).filter(|bytes| !batch::begins(bytes))?;
+        let bytes = self.from(at).filter(|bytes| !batch::starts_with_header(bytes))?;
         record::decode(bytes).ok()
     }
 }
@@ -164,7 +164,7 @@ impl Shared {
         let (segment, byte, limit) = self.locate(at)?;
         let absent = Err(ReadError::Absent { at });
         let Some(bytes) = segment.bytes(byte..limit) else { return absent };
-        if batch::begins(bytes) {
+        if batch::starts_with_header(bytes) {
             return absent;
         }
         let Ok(record) = record::decode(bytes) else { return absent };
@@ -181,7 +181,7 @@ impl Shared {
 
     /// Returns the segment that contains `at`, the offset in it, and the end of its visible bytes.
     #[inline]
-    fn locate(&self, at: Position) -> Result<(Held, u64, u64), ReadError> {
+    fn locate(&self, at: Position) -> Result<(SegmentHandle, u64, u64), ReadError> {
         let end = self.end();
         let Some(segment) = self.segment(at) else {
             let start = self.start();
@@ -204,7 +204,7 @@ impl Shared {
 pub struct Walk {
     log: Arc<Shared>,
     at: Position,
-    segment: Option<Held>,
+    segment: Option<SegmentHandle>,
 }
 
 impl Walk {
@@ -220,7 +220,7 @@ impl Walk {
 
     /// Returns the next record and its position.
     pub fn next_at(&mut self) -> Option<(Position, Record<'_>)> {
-        let end = self.settle()?;
+        let end = self.seek_next_record()?;
         let at = std::mem::replace(&mut self.at, end);
         let segment = self.segment.as_deref()?;
         let bytes = segment.bytes(at.0 - segment.base..end.0 - segment.base)?;
@@ -230,14 +230,14 @@ impl Walk {
     /// Returns the position of the record that [`next`](Self::next) will return, or the end of the log if there is none
     /// yet.
     pub fn position(&mut self) -> Position {
-        if self.settle().is_none() {
+        if self.seek_next_record().is_none() {
             self.at = self.at.max(self.log.end());
         }
         self.at
     }
 
     /// Advances to the next record that is not internal to the log, and returns its end.
-    fn settle(&mut self) -> Option<Position> {
+    fn seek_next_record(&mut self) -> Option<Position> {
         loop {
             // Read the end before looking up the segment. If the segment is sealed in between, its own end is still
             // correct for this end of the log.

@@ -4,7 +4,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use stela_common::fs::{self, Disk, Why};
+use stela_common::fs::{self, Disk, SyncReason};
 use stela_meta_state::object::{Key, Object};
 
 use super::error::CopyError;
@@ -123,7 +123,7 @@ fn sync_all(dir: &Path) -> std::io::Result<()> {
         if entry.is_dir() {
             sync_all(&entry)?;
         } else {
-            Disk::real().open(&entry)?.sync(Why::Replace)?;
+            Disk::real().open(&entry)?.sync(SyncReason::Replace)?;
         }
     }
     fs::sync_dir(dir)

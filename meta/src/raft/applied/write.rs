@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use stela_common::failpoint;
-use stela_common::fs::{self, Disk, Why};
+use stela_common::fs::{self, Disk, SyncReason};
 use stela_meta_state::object::{Key, Object};
 
 use super::error::CopyError;
@@ -312,8 +312,9 @@ impl Writer {
         let Some(db) = &self.db else { return Ok(()) };
         db.flush()?;
         failpoint::pass(|| Some("raft.copy.flushed".into()));
-        let synced =
-            Disk::real().open(&self.health.dir.join("db")).and_then(|f| f.sync(Why::Replace)); // D1
+        let synced = Disk::real()
+            .open(&self.health.dir.join("db"))
+            .and_then(|f| f.sync(SyncReason::Replace)); // D1
         synced?;
         failpoint::pass(|| Some("raft.copy.synced".into()));
         Ok(())

@@ -128,7 +128,7 @@ impl LogStore {
         }
         // Corruption may have destroyed votes or entries, so it is always an error. The other members still have the
         // data.
-        if let Some(damage) = recovery.damage.first() {
+        if let Some(damage) = recovery.corruption.first() {
             return Err(corrupt(format!(
                 "its log is damaged at byte {}, in {}: {}",
                 damage.at,

@@ -7,8 +7,8 @@ fn full(op: &Op) -> Option<io::Error> {
 }
 
 #[test]
-fn a_full_disk_is_an_error_value_and_the_log_goes_on() {
-    let dir = Place::new();
+fn log_stays_usable_after_disk_full_error() {
+    let dir = LogDir::new();
     let (log, _) = dir.open();
     put(&log, 1, 1, b"before");
     let end = log.end();
@@ -18,20 +18,20 @@ fn a_full_disk_is_an_error_value_and_the_log_goes_on() {
     let error = log.append(&batch).unwrap_err();
     assert!(error.is_full(), "{error}");
     assert_eq!(log.end(), end);
-    assert_eq!(all(&log).len(), 1, "all or nothing");
+    assert_eq!(all_records(&log).len(), 1, "all or nothing");
     dir.recorder.heal();
     put(&log, 1, 2, b"after");
     until_synced(&log);
     let expected = [(1, 1, b"before".to_vec()), (1, 2, b"after".to_vec())];
-    assert_eq!(all(&log), expected);
+    assert_eq!(all_records(&log), expected);
     drop(log);
     let (log, recovery) = dir.open();
-    assert_eq!((all(&log), recovery.torn), (expected.to_vec(), None));
+    assert_eq!((all_records(&log), recovery.torn), (expected.to_vec(), None));
 }
 
 #[test]
-fn a_part_of_a_batch_that_failed_is_not_found_again() {
-    let dir = Place::new();
+fn partly_written_batch_is_not_recovered() {
+    let dir = LogDir::new();
     let (log, _) = dir.open();
     put(&log, 1, 1, b"whole");
     let at = log.end();
@@ -45,14 +45,14 @@ fn a_part_of_a_batch_that_failed_is_not_found_again() {
     // A failed write leaves no header.
     copy.edit(next, |bytes| bytes[..40].fill(0));
     let (log, recovery) = copy.open();
-    assert_eq!((all(&log).len(), recovery.damage.len()), (1, 0));
+    assert_eq!((all_records(&log).len(), recovery.corruption.len()), (1, 0));
     put(&log, 1, 2, b"anew");
-    assert_eq!(all(&log)[1].2, b"anew");
+    assert_eq!(all_records(&log)[1].2, b"anew");
 }
 
 #[test]
-fn no_space_for_a_new_segment_is_an_error_until_there_is() {
-    let mut dir = Place::new();
+fn roll_fails_until_space_is_available() {
+    let mut dir = LogDir::new();
     dir.options.spares = 0;
     let (log, _) = dir.open();
     put(&log, 1, 1, &[1; 60_000]);
@@ -67,12 +67,12 @@ fn no_space_for_a_new_segment_is_an_error_until_there_is() {
     put(&log, 1, 3, &[3; 30_000]);
     assert_eq!(log.size().segments, 2);
     until_synced(&log);
-    assert_eq!(all(&log).len(), 3);
+    assert_eq!(all_records(&log).len(), 3);
 }
 
 #[test]
-fn what_cannot_be_appended_changes_nothing() {
-    let dir = Place::new();
+fn rejected_append_changes_nothing() {
+    let dir = LogDir::new();
     let (log, _) = dir.open();
     let end = log.end();
     let large = log.append(&[record(Kind::Entry, 1, 1, 1, &[&[0; SEGMENT as usize]])]).unwrap_err();
@@ -80,7 +80,7 @@ fn what_cannot_be_appended_changes_nothing() {
     let own = log.append(&[record(Kind::Ends, 1, 1, 1, &[])]).unwrap_err();
     assert!(matches!(own, AppendError::Malformed(_)), "{own}");
     for raw in [&b"too short"[..], &[0; 100]] {
-        let error = log.append_mixed(&[Piece::Raw(raw)]).unwrap_err();
+        let error = log.append_mixed(&[BatchRecord::Raw(raw)]).unwrap_err();
         assert!(matches!(error, AppendError::Malformed(_)), "{error}");
     }
     assert_eq!(log.append(&[]).unwrap(), Appended { positions: vec![], end });
@@ -89,7 +89,7 @@ fn what_cannot_be_appended_changes_nothing() {
 
 #[test]
 fn a_batch_of_nearly_a_segment_fits() {
-    let dir = Place::new();
+    let dir = LogDir::new();
     let (log, _) = dir.open();
     let len = (SEGMENT - 4096 - 4 * 40 - 2 * 40) as usize;
     for offset in 1..=3 {
@@ -97,12 +97,12 @@ fn a_batch_of_nearly_a_segment_fits() {
     }
     until_synced(&log);
     drop(log);
-    assert_eq!(all(&dir.open().0).len(), 3);
+    assert_eq!(all_records(&dir.open().0).len(), 3);
 }
 
 #[test]
-fn readers_and_writers_at_once() {
-    let dir = Place::new();
+fn concurrent_readers_and_writers() {
+    let dir = LogDir::new();
     let (log, _) = dir.open();
     std::thread::scope(|scope| {
         for pid in 0..4 {
@@ -141,11 +141,11 @@ fn readers_and_writers_at_once() {
 /// Waiting for a new file to be zero-filled would stall an append for about 160 ms.
 #[test]
 fn no_append_waits_until_a_segment_is_filled() {
-    let place = Place::new();
+    let place = LogDir::new();
     let slow = Arc::new(parking_lot::Mutex::new(()));
     let held = slow.lock();
     let filling = slow.clone();
-    let disk = Disk::with_hook(Arc::new(Before(move |op: &Op| {
+    let disk = Disk::with_hook(Arc::new(BeforeOp(move |op: &Op| {
         if matches!(op, Op::Write { bytes, .. } if bytes.len() as u64 == SEGMENT) {
             drop(filling.lock());
         }
@@ -162,5 +162,5 @@ fn no_append_waits_until_a_segment_is_filled() {
     let active = place.segment(log.end().0 / SEGMENT);
     let active = Disk::real().open(&active).unwrap();
     until("the segment in use is filled", || !active.is_sparse().unwrap());
-    assert_eq!(all(&log).len() as u64, offset);
+    assert_eq!(all_records(&log).len() as u64, offset);
 }

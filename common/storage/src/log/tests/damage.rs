@@ -8,14 +8,14 @@ use super::*;
 const ENTRIES: usize = 57;
 
 /// A log of several segments, with entries that alternate between partitions 1, 2 and 3.
-pub(super) struct Written {
-    pub(super) place: Place,
+pub(super) struct PopulatedLog {
+    pub(super) dir: LogDir,
     /// The partition, offset and position of each entry.
     pub(super) entries: Vec<(u32, u64, Position)>,
 }
 
-pub(super) fn written(clean: bool) -> Written {
-    let place = Place::new();
+pub(super) fn populated_log(clean: bool) -> PopulatedLog {
+    let place = LogDir::new();
     let (log, _) = place.open();
     let mut entries = Vec::new();
     for turn in 0..ENTRIES as u32 {
@@ -29,7 +29,7 @@ pub(super) fn written(clean: bool) -> Written {
         // This batch carries a sync mark for everything before it.
         vote(&log);
     }
-    Written { place, entries }
+    PopulatedLog { dir: place, entries }
 }
 
 /// Appends a record that does not change the end of any partition.
@@ -37,15 +37,15 @@ fn vote(log: &Log) {
     log.append(&[record(Kind::Vote, 9, 0, 0, &[b"vote"])]).unwrap();
 }
 
-impl Written {
+impl PopulatedLog {
     /// Flips a bit in the body of this entry.
     fn flip(&self, entry: usize) {
-        self.place.edit(Position(self.entries[entry].2.0 + 100), |bytes| bytes[0] ^= 4);
+        self.dir.edit(Position(self.entries[entry].2.0 + 100), |bytes| bytes[0] ^= 4);
     }
 
     /// Zeroes the file from the batch header of this entry.
     fn zero(&self, entry: usize) {
-        self.place.edit(Position(self.entries[entry].2.0 - 40), |bytes| bytes[..100].fill(0));
+        self.dir.edit(Position(self.entries[entry].2.0 - 40), |bytes| bytes[..100].fill(0));
     }
 
     fn segment_of(&self, entry: usize) -> u64 {
@@ -56,15 +56,15 @@ impl Written {
     fn recover(&self, missing: &[usize], suspects: &[&[u32]]) {
         // Recover twice, because the corruption stays in the file.
         for _ in 0..2 {
-            let (log, recovery) = self.place.open();
+            let (log, recovery) = self.dir.open();
             assert_eq!(recovery.torn, None);
             let found: Vec<BTreeSet<PartitionKey>> =
-                recovery.damage.iter().map(|damage| damage.suspects.clone()).collect();
+                recovery.corruption.iter().map(|damage| damage.suspects.clone()).collect();
             let expected: Vec<BTreeSet<PartitionKey>> =
                 suspects.iter().map(|pids| pids.iter().map(|pid| key(*pid)).collect()).collect();
-            assert_eq!(found, expected, "{:?}", recovery.damage);
+            assert_eq!(found, expected, "{:?}", recovery.corruption);
             let there: Vec<(u32, u64)> =
-                all(&log).iter().map(|r| (r.0, r.1)).filter(|r| r.0 < 4).collect();
+                all_records(&log).iter().map(|r| (r.0, r.1)).filter(|r| r.0 < 4).collect();
             let whole = (0..self.entries.len())
                 .filter(|at| !missing.contains(at))
                 .map(|at| self.entries[at]);
@@ -82,47 +82,47 @@ impl Written {
 #[test]
 fn only_the_partition_that_lost_an_entry_is_suspect() {
     for clean in [false, true] {
-        let log = written(clean);
+        let log = populated_log(clean);
         log.flip(4);
         log.recover(&[4], &[&[2]]);
     }
 }
 
 #[test]
-fn a_lost_batch_header_is_damage_too() {
-    let log = written(false);
+fn lost_batch_header_is_corruption() {
+    let log = populated_log(false);
     log.zero(4);
     log.recover(&[4], &[&[2]]);
 }
 
 #[test]
-fn the_last_entries_before_a_clean_stop_are_judged_by_its_record() {
-    let log = written(true);
+fn last_entries_are_checked_against_clean_shutdown_record() {
+    let log = populated_log(true);
     log.flip(55);
     // No later entry follows, but the clean-shutdown record has the partition ends.
     log.recover(&[55], &[&[2]]);
 }
 
 #[test]
-fn without_evidence_only_partitions_that_continue_are_whole() {
-    let log = written(false);
+fn without_recorded_ends_only_continuing_partitions_are_intact() {
+    let log = populated_log(false);
     assert_eq!(
         log.segment_of(53),
-        log.place.open().0.end().0 / SEGMENT,
+        log.dir.open().0.end().0 / SEGMENT,
         "no segment behind it may tell"
     );
     log.flip(53);
     // Entries 54 and 55 show that partitions 1 and 2 are intact. Entry 56 of partition 3 lacks its predecessor.
     log.recover(&[53], &[&[3]]);
-    let log = written(false);
+    let log = populated_log(false);
     log.flip(55);
     // Entry 56 shows that partition 3 is intact. No entry of partition 1 follows.
     log.recover(&[55], &[&[1, 2]]);
 }
 
 #[test]
-fn the_last_entry_of_a_segment_is_judged_by_the_next_one() {
-    let log = written(false);
+fn last_entry_of_segment_is_checked_against_next_segment() {
+    let log = populated_log(false);
     let last = (0..ENTRIES).rev().find(|at| log.segment_of(*at) == 1).unwrap();
     log.flip(last);
     log.recover(&[last], &[&[log.entries[last].0]]);
@@ -132,20 +132,20 @@ fn the_last_entry_of_a_segment_is_judged_by_the_next_one() {
 
 #[test]
 fn a_lost_segment_header_loses_nothing_else() {
-    let log = written(false);
-    edit(&log.place.segment(2), |bytes| bytes[..4096].fill(0));
+    let log = populated_log(false);
+    edit(&log.dir.segment(2), |bytes| bytes[..4096].fill(0));
     log.recover(&[], &[&[]]);
 }
 
 /// Regression test from the drill disk-corruption: a bit flip in one copy of the header must not go unnoticed.
 #[test]
 fn d13_a_header_page_that_has_changed_anywhere_is_noticed_and_nothing_is_lost() {
-    let log = written(false);
+    let log = populated_log(false);
     for byte in [3, 1000, 2050, 4000] {
-        edit(&log.place.segment(1), |bytes| bytes[byte] ^= 1);
+        edit(&log.dir.segment(1), |bytes| bytes[byte] ^= 1);
         let logged = capture(|| log.recover(&[], &[]));
         assert!(logged.contains("header page is corrupt"), "byte {byte}: {logged}");
-        edit(&log.place.segment(1), |bytes| bytes[byte] ^= 1);
+        edit(&log.dir.segment(1), |bytes| bytes[byte] ^= 1);
     }
     assert!(!capture(|| log.recover(&[], &[])).contains("header page"));
 }
@@ -153,8 +153,8 @@ fn d13_a_header_page_that_has_changed_anywhere_is_noticed_and_nothing_is_lost() 
 /// Returns what this thread logs during the work.
 fn capture(work: impl FnOnce()) -> String {
     #[derive(Clone, Default)]
-    struct Said(std::sync::Arc<parking_lot::Mutex<Vec<u8>>>);
-    impl std::io::Write for Said {
+    struct LogBuffer(std::sync::Arc<parking_lot::Mutex<Vec<u8>>>);
+    impl std::io::Write for LogBuffer {
         fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
             self.0.lock().extend_from_slice(bytes);
             Ok(bytes.len())
@@ -163,7 +163,7 @@ fn capture(work: impl FnOnce()) -> String {
             Ok(())
         }
     }
-    let said = Said::default();
+    let said = LogBuffer::default();
     let writer = said.clone();
     let subscriber = tracing_subscriber::fmt().with_writer(move || writer.clone()).finish();
     tracing::subscriber::with_default(subscriber, work);
@@ -172,55 +172,58 @@ fn capture(work: impl FnOnce()) -> String {
 }
 
 #[test]
-fn a_lost_first_batch_of_a_segment_takes_the_proof_with_it() {
-    let log = written(false);
-    edit(&log.place.segment(2), |bytes| bytes[4096..4200].fill(0));
+fn lost_opening_batch_leaves_continuing_partitions_intact() {
+    let log = populated_log(false);
+    edit(&log.dir.segment(2), |bytes| bytes[4096..4200].fill(0));
     // All partitions continue after it without a gap.
     log.recover(&[], &[&[]]);
 }
 
 #[test]
-fn a_missing_file_is_damage() {
-    let log = written(false);
-    fs::remove_file(log.place.segment(2)).unwrap();
+fn missing_file_is_corruption() {
+    let log = populated_log(false);
+    fs::remove_file(log.dir.segment(2)).unwrap();
     let missing: Vec<usize> = (0..ENTRIES).filter(|at| log.segment_of(*at) == 2).collect();
-    let (opened, recovery) = log.place.open();
-    assert_eq!(recovery.damage.len(), 1);
-    assert_eq!((recovery.damage[0].at, recovery.damage[0].bytes), (Position(2 * SEGMENT), SEGMENT));
-    assert_eq!(recovery.damage[0].suspects, [key(1), key(2), key(3)].into());
-    assert_eq!(all(&opened).iter().filter(|r| r.0 < 4).count(), ENTRIES - missing.len());
+    let (opened, recovery) = log.dir.open();
+    assert_eq!(recovery.corruption.len(), 1);
+    assert_eq!(
+        (recovery.corruption[0].at, recovery.corruption[0].bytes),
+        (Position(2 * SEGMENT), SEGMENT)
+    );
+    assert_eq!(recovery.corruption[0].suspects, [key(1), key(2), key(3)].into());
+    assert_eq!(all_records(&opened).iter().filter(|r| r.0 < 4).count(), ENTRIES - missing.len());
 }
 
 #[test]
-fn a_shortened_file_is_damage() {
-    let log = written(false);
-    edit(&log.place.segment(2), |bytes| bytes.truncate(30_000));
-    let (_, recovery) = log.place.open();
-    assert_eq!(recovery.damage.len(), 1, "{:?}", recovery.damage);
-    assert_eq!(recovery.damage[0].suspects, [key(1), key(2), key(3)].into());
+fn shortened_file_is_corruption() {
+    let log = populated_log(false);
+    edit(&log.dir.segment(2), |bytes| bytes.truncate(30_000));
+    let (_, recovery) = log.dir.open();
+    assert_eq!(recovery.corruption.len(), 1, "{:?}", recovery.corruption);
+    assert_eq!(recovery.corruption[0].suspects, [key(1), key(2), key(3)].into());
 }
 
 /// Regression test from the drill disk-corruption. The sync marks are lost with the end of the file, but the loss must
 /// not be mistaken for a torn tail. A later segment must not vouch for replicas that have lost entries either.
 #[test]
-fn d13_a_shortened_last_file_is_damage_at_every_start() {
+fn d13_shortened_last_file_is_corruption_at_every_start() {
     for clean in [false, true] {
-        let log = written(clean);
+        let log = populated_log(clean);
         let last = log.segment_of(ENTRIES - 1);
         let cut = (0..ENTRIES).find(|at| log.segment_of(*at) == last).unwrap() + 2;
         // At the end of a batch, so that all remaining batches are valid.
         let at = log.entries[cut].2.0 - 40 - last * SEGMENT;
-        edit(&log.place.segment(last), |bytes| bytes.truncate(at as usize));
+        edit(&log.dir.segment(last), |bytes| bytes.truncate(at as usize));
         for start in 0..3 {
-            let (opened, recovery) = log.place.open();
+            let (opened, recovery) = log.dir.open();
             assert_eq!((recovery.clean, recovery.torn), (false, None));
-            assert_eq!(recovery.damage.len(), 1, "{:?}", recovery.damage);
+            assert_eq!(recovery.corruption.len(), 1, "{:?}", recovery.corruption);
             assert_eq!(
-                recovery.damage[0].suspects,
+                recovery.corruption[0].suspects,
                 [key(1), key(2), key(3)].into(),
                 "start {start}"
             );
-            let entries = all(&opened).iter().filter(|r| r.0 < 4).count();
+            let entries = all_records(&opened).iter().filter(|r| r.0 < 4).count();
             assert_eq!(entries, cut, "what is readable stays");
             if start == 1 {
                 put(&opened, 4, 1, b"begins a new segment");
@@ -233,11 +236,11 @@ fn d13_a_shortened_last_file_is_damage_at_every_start() {
 /// There is no later evidence at the end of the log, so a new segment must not record the ends of suspects.
 #[test]
 fn a_suspect_stays_one_when_the_log_continues_in_a_new_segment() {
-    let log = written(false);
+    let log = populated_log(false);
     log.flip(55);
     for start in 0..3 {
-        let (opened, recovery) = log.place.open();
-        assert_eq!(recovery.damage[0].suspects, [key(1), key(2)].into(), "start {start}");
+        let (opened, recovery) = log.dir.open();
+        assert_eq!(recovery.corruption[0].suspects, [key(1), key(2)].into(), "start {start}");
         let number = opened.end().0 / SEGMENT;
         while opened.end().0 / SEGMENT == number {
             opened.append(&[record(Kind::Vote, 9, 0, 0, &[&[0; 4_000]])]).unwrap();
@@ -247,33 +250,33 @@ fn a_suspect_stays_one_when_the_log_continues_in_a_new_segment() {
 }
 
 #[test]
-fn damage_and_a_torn_tail_are_told_apart() {
-    let log = written(false);
-    let (opened, _) = log.place.open();
+fn corruption_is_distinguished_from_torn_tail() {
+    let log = populated_log(false);
+    let (opened, _) = log.dir.open();
     let synced = put(&opened, 4, 2, b"synced");
     until_synced(&opened);
-    log.place.recorder.slow(true);
+    log.dir.recorder.slow(true);
     put(&opened, 4, 3, b"tail");
     let torn = put(&opened, 4, 4, b"torn");
     put(&opened, 4, 5, b"behind");
-    let copy = Written { place: log.place.copied(), entries: log.entries.clone() };
-    log.place.recorder.slow(false);
+    let copy = PopulatedLog { dir: log.dir.copied(), entries: log.entries.clone() };
+    log.dir.recorder.slow(false);
     copy.flip(4);
-    copy.place.edit(torn, |bytes| bytes[41] ^= 1);
+    copy.dir.edit(torn, |bytes| bytes[41] ^= 1);
     for again in [false, true] {
-        let (opened, recovery) = copy.place.open();
-        assert_eq!(recovery.damage.len(), 1);
-        assert_eq!(recovery.damage[0].suspects, [key(2)].into());
+        let (opened, recovery) = copy.dir.open();
+        assert_eq!(recovery.corruption.len(), 1);
+        assert_eq!(recovery.corruption[0].suspects, [key(2)].into());
         assert_eq!(recovery.torn.is_some(), !again);
         assert!(opened.read(synced).is_ok());
-        let last = all(&opened).pop().unwrap();
+        let last = all_records(&opened).pop().unwrap();
         assert_eq!((last.0, last.1), (4, 3));
     }
 }
 
 #[test]
-fn a_change_of_epoch_behind_damage_proves_nothing() {
-    let dir = Place::new();
+fn epoch_change_after_corruption_leaves_partition_suspect() {
+    let dir = LogDir::new();
     let (log, _) = dir.open();
     let hit = put(&log, 2, 1, b"hit");
     put(&log, 1, 1, b"before");
@@ -285,12 +288,12 @@ fn a_change_of_epoch_behind_damage_proves_nothing() {
     assert!(hit < damaged);
     dir.edit(Position(damaged.0 + 41), |bytes| bytes[0] ^= 1);
     let (_, recovery) = dir.open();
-    assert_eq!(recovery.damage[0].suspects, [key(1), key(2)].into());
+    assert_eq!(recovery.corruption[0].suspects, [key(1), key(2)].into());
 }
 
 #[test]
-fn a_snapshot_behind_damage_makes_whole() {
-    let dir = Place::new();
+fn snapshot_after_corruption_clears_suspect() {
+    let dir = LogDir::new();
     let (log, _) = dir.open();
     put(&log, 1, 1, b"");
     let damaged = put(&log, 1, 2, b"hit");
@@ -300,16 +303,16 @@ fn a_snapshot_behind_damage_makes_whole() {
     drop(log);
     dir.edit(Position(damaged.0 + 41), |bytes| bytes[0] ^= 1);
     let (_, recovery) = dir.open();
-    assert_eq!(recovery.damage.len(), 1);
-    assert_eq!(recovery.damage[0].suspects, [].into());
+    assert_eq!(recovery.corruption.len(), 1);
+    assert_eq!(recovery.corruption[0].suspects, [].into());
     let end = recovery.ends[&key(1)];
     assert_eq!((end.offset, end.epoch), (Offset(9), Epoch(3)));
 }
 
 #[test]
-fn what_the_disk_loses_while_the_log_is_used_is_named() {
-    let log = written(true);
-    let (opened, _) = log.place.open();
+fn verify_reports_records_corrupted_while_open() {
+    let log = populated_log(true);
+    let (opened, _) = log.dir.open();
     let lost = || {
         let (mut next, mut lost) = (opened.start(), Vec::new());
         while let Some(read) = opened.verify(next, 10_000).unwrap() {

@@ -5,7 +5,7 @@ use crate::log::batch::{BATCH_HEADER, Seed};
 use crate::log::segment::{FORMAT, FoundHeader, Header};
 
 #[track_caller]
-fn refused(dir: &Place) -> OpenError {
+fn open_error(dir: &LogDir) -> OpenError {
     let before = dir.contents();
     let error = dir.try_open().map(drop).unwrap_err();
     assert_eq!(dir.contents(), before, "nothing may change");
@@ -23,8 +23,8 @@ fn newer(bytes: &mut [u8]) {
 }
 
 /// Returns a stopped log with several segments.
-fn stopped() -> Place {
-    let dir = Place::new();
+fn stopped() -> LogDir {
+    let dir = LogDir::new();
     let (log, _) = dir.open();
     for offset in 1..=4 {
         put(&log, 1, offset, &[0; 30_000]);
@@ -35,11 +35,11 @@ fn stopped() -> Place {
 }
 
 #[test]
-fn a_newer_segment_is_refused() {
+fn newer_segment_is_rejected() {
     for number in [1, 2] {
         let dir = stopped();
         edit(&dir.segment(number), |bytes| newer(bytes));
-        let error = refused(&dir);
+        let error = open_error(&dir);
         assert!(
             matches!(error, OpenError::Newer { version, .. } if version == FORMAT + 1),
             "{error}"
@@ -48,9 +48,9 @@ fn a_newer_segment_is_refused() {
 }
 
 #[test]
-fn a_newer_batch_or_record_is_refused_even_in_the_tail() {
-    let id = |dir: &Place| match Header::decode(&fs::read(dir.segment(1)).unwrap()) {
-        FoundHeader::Good(header) => header.id,
+fn newer_batch_or_record_is_rejected_even_in_the_tail() {
+    let id = |dir: &LogDir| match Header::decode(&fs::read(dir.segment(1)).unwrap()) {
+        FoundHeader::Valid(header) => header.id,
         other => panic!("{other:?}"),
     };
     let dir = stopped();
@@ -72,7 +72,7 @@ fn a_newer_batch_or_record_is_refused_even_in_the_tail() {
         );
         bytes[4..8].copy_from_slice(&crc.to_le_bytes());
     });
-    let error = refused(&copy);
+    let error = open_error(&copy);
     assert!(matches!(error, OpenError::Newer { version: 2, .. }), "{error}");
 
     let copy = dir.copied();
@@ -82,20 +82,20 @@ fn a_newer_batch_or_record_is_refused_even_in_the_tail() {
         record[8] = 99;
         let crc = crc32c::crc32c_append(crc32c::crc32c(&record[..4]), &record[8..]);
         record[4..8].copy_from_slice(&crc.to_le_bytes());
-        let records = crate::log::batch::add(0, crc);
+        let records = crate::log::batch::add_record_crc(0, crc);
         let mut whole = bytes[..len].to_vec();
         crate::log::batch::seal(&mut whole, 1, records, seed, batch, Position(0));
         bytes[..len].copy_from_slice(&whole);
     });
-    let error = refused(&copy);
+    let error = open_error(&copy);
     assert!(matches!(error, OpenError::Newer { version: 99, .. }), "{error}");
 }
 
 #[test]
-fn a_foreign_segment_is_refused() {
+fn foreign_segment_is_rejected() {
     let (ours, other) = (stopped(), stopped());
     fs::write(ours.segment(9), fs::read(other.segment(2)).unwrap()).unwrap();
-    let error = refused(&ours);
+    let error = open_error(&ours);
     assert!(
         matches!(&error, OpenError::Foreign { path, .. } if *path == ours.segment(9)),
         "{error}"
@@ -103,7 +103,7 @@ fn a_foreign_segment_is_refused() {
 }
 
 #[test]
-fn a_directory_without_a_readable_segment_is_refused() {
+fn directory_without_readable_segment_is_rejected() {
     let dir = stopped();
     for number in 1..=4 {
         edit(&dir.segment(number), |bytes| bytes[..].fill(0xA5));
@@ -112,23 +112,23 @@ fn a_directory_without_a_readable_segment_is_refused() {
         }
         break;
     }
-    let error = refused(&dir);
+    let error = open_error(&dir);
     assert!(matches!(error, OpenError::Unreadable { .. }), "{error}");
 }
 
 #[test]
-fn one_bad_copy_of_a_header_is_no_damage() {
+fn one_bad_header_copy_is_not_corruption() {
     let dir = stopped();
     edit(&dir.segment(1), |bytes| bytes[..512].fill(0));
     edit(&dir.segment(2), |bytes| bytes[2048..2560].fill(0));
     let (log, recovery) = dir.open();
-    assert_eq!(recovery.damage, []);
-    assert_eq!(all(&log).len(), 4);
+    assert_eq!(recovery.corruption, []);
+    assert_eq!(all_records(&log).len(), 4);
 }
 
 #[test]
-fn senseless_options_are_refused() {
-    let mut dir = Place::new();
+fn invalid_segment_size_is_rejected() {
+    let mut dir = LogDir::new();
     for bytes in [0, 1000, (64 << 10) + 1, 2 << 30] {
         dir.options.segment_bytes = bytes;
         assert!(matches!(dir.try_open(), Err(OpenError::Options(_))));
@@ -142,7 +142,7 @@ fn an_existing_log_keeps_its_segment_length() {
     dir.options.segment_bytes = 1 << 20;
     let (log, _) = dir.open();
     put(&log, 1, 5, &[0; 30_000]);
-    assert_eq!(all(&log).len(), 5);
+    assert_eq!(all_records(&log).len(), 5);
     assert_eq!(log.size().bytes % SEGMENT, 0);
     assert!(log.size().bytes < 1 << 20);
 }
@@ -154,6 +154,6 @@ fn other_files_are_left_alone() {
         fs::write(dir.dir.path().join(name), b"mine").unwrap();
     }
     let (log, recovery) = dir.open();
-    assert_eq!((all(&log).len(), recovery.damage.len()), (4, 0));
+    assert_eq!((all_records(&log).len(), recovery.corruption.len()), (4, 0));
     assert_eq!(fs::read(dir.dir.path().join("README")).unwrap(), b"mine");
 }

@@ -20,13 +20,13 @@ use stela_test_support::until;
 use tempfile::TempDir;
 
 use super::*;
-use crate::fs::{self, Disk, Handle, Hook, Op, Recorder, Synced, Why};
+use crate::fs::{self, Disk, Handle, Hook, Op, Recorder, SyncReason, Synced};
 use stela_types::ids::{Epoch, Offset, PartitionKey};
 
 /// A hook that calls a function before each operation other than a sync.
-struct Before<F>(F);
+struct BeforeOp<F>(F);
 
-impl<F: Fn(&Op) + Send + Sync> Hook for Before<F> {
+impl<F: Fn(&Op) + Send + Sync> Hook for BeforeOp<F> {
     fn handle(&self) -> Handle {
         Handle(0)
     }
@@ -36,7 +36,12 @@ impl<F: Fn(&Op) + Send + Sync> Hook for Before<F> {
         run()
     }
 
-    fn sync(&self, _: Synced, _: Why, run: &mut dyn FnMut() -> io::Result<()>) -> io::Result<()> {
+    fn sync(
+        &self,
+        _: Synced,
+        _: SyncReason,
+        run: &mut dyn FnMut() -> io::Result<()>,
+    ) -> io::Result<()> {
         run()
     }
 }
@@ -45,14 +50,14 @@ impl<F: Fn(&Op) + Send + Sync> Hook for Before<F> {
 const SEGMENT: u64 = 64 << 10;
 
 /// A directory, and a disk that records its operations.
-struct Place {
+struct LogDir {
     dir: TempDir,
     recorder: Arc<Recorder>,
     fatal: Arc<AtomicUsize>,
     options: Options,
 }
 
-impl Place {
+impl LogDir {
     fn new() -> Self {
         Self {
             dir: tempfile::tempdir().unwrap(),
@@ -139,7 +144,7 @@ fn put(log: &Log, pid: u32, offset: u64, body: &[u8]) -> Position {
 }
 
 /// Returns the partition, offset and body of all records.
-fn all(log: &Log) -> Vec<(u32, u64, Vec<u8>)> {
+fn all_records(log: &Log) -> Vec<(u32, u64, Vec<u8>)> {
     let mut walk = log.walk(Position(0));
     let mut found = Vec::new();
     while let Some(record) = walk.next() {

@@ -34,7 +34,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 }
 
 struct Model {
-    place: Place,
+    dir: LogDir,
     log: Option<Log>,
     /// The position and the bytes of each record.
     records: Vec<(Position, Vec<u8>)>,
@@ -64,7 +64,7 @@ impl Model {
         }
     }
 
-    fn append(&mut self, pieces: &[Piece<'_>]) {
+    fn append(&mut self, pieces: &[BatchRecord<'_>]) {
         match self.log().append_mixed(pieces) {
             Ok(appended) => {
                 assert_eq!(appended.positions.len(), pieces.len());
@@ -77,7 +77,7 @@ impl Model {
         }
     }
 
-    fn walked(&self, from: Position) {
+    fn check_walk(&self, from: Position) {
         let mut walk = self.log().walk(from);
         let start = self.log().start();
         for (at, raw) in self.records.iter().filter(|(at, _)| *at >= from && *at >= start) {
@@ -98,9 +98,9 @@ impl Model {
                 let new = records.iter().zip(&parts).map(|((_, pid), body)| {
                     let last = offsets.entry(key((*pid).into())).or_default();
                     last.0 = last.0.next();
-                    Piece::New(record(Kind::Entry, (*pid).into(), last.0.0, 1, body))
+                    BatchRecord::New(record(Kind::Entry, (*pid).into(), last.0.0, 1, body))
                 });
-                let pieces: Vec<Piece<'_>> = new.collect();
+                let pieces: Vec<BatchRecord<'_>> = new.collect();
                 self.append(&pieces);
             }
             Step::Mixed(again) => {
@@ -109,8 +109,9 @@ impl Model {
                     .filter(|_| !self.records.is_empty())
                     .map(|i| i.get(&self.records).1.clone())
                     .collect();
-                let mut pieces: Vec<Piece<'_>> = raw.iter().map(|raw| Piece::Raw(raw)).collect();
-                pieces.push(Piece::New(record(Kind::Entry, 7, 1, 2, &[b"new", b"", b"one"])));
+                let mut pieces: Vec<BatchRecord<'_>> =
+                    raw.iter().map(|raw| BatchRecord::Raw(raw)).collect();
+                pieces.push(BatchRecord::New(record(Kind::Entry, 7, 1, 2, &[b"new", b"", b"one"])));
                 self.append(&pieces);
             }
             Step::Read(index) if !self.records.is_empty() => {
@@ -126,7 +127,7 @@ impl Model {
                 }
             }
             Step::Walk(index) if !self.records.is_empty() => {
-                self.walked(index.get(&self.records).0)
+                self.check_walk(index.get(&self.records).0)
             }
             Step::Purge(index) if !self.records.is_empty() => {
                 let upto = index.get(&self.records).0;
@@ -141,14 +142,17 @@ impl Model {
                 }
                 let synced = log.synced();
                 drop(log);
-                let (log, recovery) = self.place.open();
+                let (log, recovery) = self.dir.open();
                 assert!(recovery.end >= synced && recovery.end <= log.synced());
                 self.log = Some(log);
-                assert_eq!((recovery.clean, recovery.torn, recovery.damage), (clean, None, vec![]));
+                assert_eq!(
+                    (recovery.clean, recovery.torn, recovery.corruption),
+                    (clean, None, vec![])
+                );
                 let ends =
                     recovery.ends.into_iter().map(|(key, end)| (key, (end.offset, end.epoch)));
                 assert_eq!(ends.collect::<BTreeMap<_, _>>(), self.ends);
-                self.walked(Position(0));
+                self.check_walk(Position(0));
             }
             _ => {}
         }
@@ -159,13 +163,13 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 96, ..ProptestConfig::default() })]
     #[test]
     fn a_log_holds_what_was_appended(steps in steps()) {
-        let dir = Place::new();
+        let dir = LogDir::new();
         let log = Some(dir.open().0);
-        let mut model = Model { place: dir, log, records: vec![], ends: Default::default(), purged: Position(0) };
+        let mut model = Model { dir, log, records: vec![], ends: Default::default(), purged: Position(0) };
         for step in steps {
             model.step(step);
         }
         model.step(Step::Reopen { clean: false });
-        prop_assert_eq!(model.place.fatal.load(Ordering::SeqCst), 0);
+        prop_assert_eq!(model.dir.fatal.load(Ordering::SeqCst), 0);
     }
 }

@@ -98,7 +98,7 @@ fn segments_of_a_release() {
     // The rest of the page holds only a second copy of the header.
     let short = |header: &Header| header.encode()[..64].to_vec();
     let found = |bytes: &[u8]| match Header::decode(bytes) {
-        FoundHeader::Good(header) => Ok(header),
+        FoundHeader::Valid(header) => Ok(header),
         other => Err(format!("{other:?}")),
     };
     alike(FILE, "Segment", |_| vec![("header".into(), header)], short, found);
@@ -112,7 +112,7 @@ fn segments_of_a_release() {
     let seal = |samples: &Vec<Sample>| {
         let (mut batch, mut crc) = (vec![0; BATCH_HEADER], 0);
         for raw in samples.iter().map(write) {
-            crc = batch::add(crc, stored_crc(&raw));
+            crc = batch::add_record_crc(crc, stored_crc(&raw));
             batch.extend(raw);
         }
         batch::seal(&mut batch, samples.len() as u32, crc, seed, at, mark);

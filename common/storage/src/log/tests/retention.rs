@@ -4,7 +4,7 @@ use super::*;
 
 #[test]
 fn the_size_stays_bounded() {
-    let dir = Place::new();
+    let dir = LogDir::new();
     let (log, _) = dir.open();
     let mut positions = std::collections::VecDeque::new();
     let mut largest = 0;
@@ -26,15 +26,15 @@ fn the_size_stays_bounded() {
     assert!(log.start() > Position(20 * SEGMENT));
     drop(log);
     let (log, recovery) = dir.open();
-    assert_eq!((recovery.damage, recovery.torn), (vec![], None));
-    let records = all(&log);
+    assert_eq!((recovery.corruption, recovery.torn), (vec![], None));
+    let records = all_records(&log);
     assert_eq!(records.last().unwrap().1, 2000);
     assert!(records.windows(2).all(|two| two[0].1 + 1 == two[1].1));
 }
 
 #[test]
-fn what_is_purged_is_gone_and_the_rest_is_not() {
-    let dir = Place::new();
+fn purge_removes_only_older_segments() {
+    let dir = LogDir::new();
     let (log, _) = dir.open();
     let positions: Vec<Position> =
         (1..=10).map(|offset| put(&log, 1, offset, &[1; 20_000])).collect();
@@ -48,7 +48,7 @@ fn what_is_purged_is_gone_and_the_rest_is_not() {
             Err(error) => assert_eq!(error, ReadError::Purged { at: *at, start }),
         }
     }
-    assert_eq!(log.walk(Position(0)).next().unwrap().offset.0, all(&log)[0].1);
+    assert_eq!(log.walk(Position(0)).next().unwrap().offset.0, all_records(&log)[0].1);
     // A purge never frees the active segment or an unsynced one.
     log.purge(Position(u64::MAX)).unwrap();
     assert_eq!(log.size().segments, 1);
@@ -56,8 +56,8 @@ fn what_is_purged_is_gone_and_the_rest_is_not() {
 }
 
 #[test]
-fn nothing_is_freed_before_what_follows_is_synced() {
-    let dir = Place::new();
+fn segment_is_not_freed_before_its_successor_is_synced() {
+    let dir = LogDir::new();
     let (log, _) = dir.open();
     put(&log, 1, 1, &[1; 40_000]);
     until_synced(&log);
@@ -72,8 +72,8 @@ fn nothing_is_freed_before_what_follows_is_synced() {
 }
 
 #[test]
-fn a_recycled_file_never_shows_its_former_life() {
-    let dir = Place::new();
+fn stale_contents_of_recycled_file_are_never_recovered() {
+    let dir = LogDir::new();
     let (log, _) = dir.open();
     for offset in 1.. {
         // All batches have the same size, so that old ones are at the positions of new ones.
@@ -88,16 +88,16 @@ fn a_recycled_file_never_shows_its_former_life() {
         }
         assert!(offset < 2000, "no file is recycled");
     }
-    let records = all(&log);
+    let records = all_records(&log);
     drop(log);
     let (log, recovery) = dir.open();
-    assert_eq!((recovery.damage, recovery.torn), (vec![], None));
-    assert_eq!(all(&log), records);
+    assert_eq!((recovery.corruption, recovery.torn), (vec![], None));
+    assert_eq!(all_records(&log), records);
 }
 
 #[test]
-fn a_file_that_somebody_reads_is_not_recycled() {
-    let dir = Place::new();
+fn file_with_readers_is_not_recycled() {
+    let dir = LogDir::new();
     let (log, _) = dir.open();
     let at = put(&log, 1, 1, &[5; 40_000]);
     let held = log.read(at).unwrap();
@@ -112,7 +112,7 @@ fn a_file_that_somebody_reads_is_not_recycled() {
 
 #[test]
 fn a_purge_that_fails_leaves_no_hole() {
-    let dir = Place::new();
+    let dir = LogDir::new();
     let (log, _) = dir.open();
     let positions: Vec<Position> =
         (1..=4).map(|offset| put(&log, 1, offset, &[1; 40_000])).collect();
@@ -123,16 +123,16 @@ fn a_purge_that_fails_leaves_no_hole() {
     });
     log.purge(positions[3]).unwrap_err();
     dir.recorder.heal();
-    assert_eq!(all(&log).len(), 4);
+    assert_eq!(all_records(&log).len(), 4);
     log.purge(positions[3]).unwrap();
-    assert_eq!(all(&log).len(), 1);
+    assert_eq!(all_records(&log).len(), 1);
     drop(log);
-    assert_eq!(dir.open().1.damage, []);
+    assert_eq!(dir.open().1.corruption, []);
 }
 
 #[test]
 fn spares_outlive_a_clean_stop_only() {
-    let dir = Place::new();
+    let dir = LogDir::new();
     let spares = || {
         let mut paths = fs::read_dir(dir.dir.path()).unwrap();
         paths.retain(|path| path.extension().is_some_and(|extension| extension == "spare"));

@@ -5,28 +5,28 @@ use crate::fs::Op;
 
 #[test]
 fn a_new_log_is_empty_and_ready() {
-    let dir = Place::new();
+    let dir = LogDir::new();
     let (log, recovery) = dir.open();
     assert!(
         recovery.clean
-            && recovery.damage.is_empty()
+            && recovery.corruption.is_empty()
             && recovery.torn.is_none()
             && recovery.checkpoint.is_none()
     );
     assert!(recovery.ends.is_empty());
     assert_eq!(log.synced(), log.end());
-    assert!(all(&log).is_empty());
+    assert!(all_records(&log).is_empty());
     assert_eq!(log.walk(Position(0)).position(), log.end());
 }
 
 #[test]
-fn a_clean_stop_is_seen_once() {
-    let dir = Place::new();
+fn clean_shutdown_is_reported_once() {
+    let dir = LogDir::new();
     let (log, _) = dir.open();
     put(&log, 1, 1, b"x");
     log.close().unwrap();
     assert!(matches!(log.append(&[record(Kind::Entry, 1, 2, 1, &[])]), Err(AppendError::Closed)));
-    assert_eq!(all(&log).len(), 1, "reads still work");
+    assert_eq!(all_records(&log).len(), 1, "reads still work");
     log.close().unwrap();
     drop(log);
     let (log, recovery) = dir.open();
@@ -35,12 +35,12 @@ fn a_clean_stop_is_seen_once() {
     // The log was opened and not closed. The clean mark is removed durably before the first append (R14).
     let (log, recovery) = dir.open();
     assert!(!recovery.clean);
-    assert_eq!(all(&log).len(), 1);
+    assert_eq!(all_records(&log).len(), 1);
 }
 
 #[test]
 fn the_clean_mark_is_gone_from_disk_before_the_first_append() {
-    let dir = Place::new();
+    let dir = LogDir::new();
     dir.open().0.close().unwrap();
     let before = dir.recorder.len();
     let (log, recovery) = dir.open();
@@ -58,7 +58,7 @@ fn the_clean_mark_is_gone_from_disk_before_the_first_append() {
 
 #[test]
 fn the_checkpoint_is_that_of_the_oldest_segment() {
-    let dir = Place::new();
+    let dir = LogDir::new();
     let (log, _) = dir.open();
     let mut at = Position(0);
     for offset in 1..=5 {
@@ -82,8 +82,8 @@ fn the_checkpoint_is_that_of_the_oldest_segment() {
 }
 
 #[test]
-fn ends_follow_what_the_records_say() {
-    let dir = Place::new();
+fn partition_ends_are_derived_from_records() {
+    let dir = LogDir::new();
     let (log, _) = dir.open();
     let records = [
         record(Kind::EpochStart, 1, 0, 3, &[]),
@@ -112,8 +112,8 @@ fn ends_follow_what_the_records_say() {
 }
 
 #[test]
-fn a_torn_tail_is_cut_and_its_valid_prefix_made_certain() {
-    let dir = Place::new();
+fn torn_tail_is_truncated_and_valid_prefix_is_resynced() {
+    let dir = LogDir::new();
     let (log, _) = dir.open();
     put(&log, 1, 1, b"synced");
     until_synced(&log);
@@ -126,11 +126,11 @@ fn a_torn_tail_is_cut_and_its_valid_prefix_made_certain() {
     copy.edit(Position(torn.0 + 1024), |bytes| bytes[..512].fill(0));
 
     let (log, recovery) = copy.open();
-    assert_eq!(recovery.damage, []);
+    assert_eq!(recovery.corruption, []);
     let cut = recovery.torn.unwrap();
     assert!(cut.at > first && cut.at <= torn && cut.bytes > 3000, "{cut:?}");
     assert_eq!(recovery.ends[&key(1)].offset, Offset(2));
-    assert_eq!(all(&log).iter().map(|r| r.1).collect::<Vec<_>>(), [1, 2]);
+    assert_eq!(all_records(&log).iter().map(|r| r.1).collect::<Vec<_>>(), [1, 2]);
     // The valid record of the tail was rewritten and synced before it was reported (H7).
     let ops = copy.recorder.ops();
     let tail = b"first of the tail";
@@ -145,12 +145,12 @@ fn a_torn_tail_is_cut_and_its_valid_prefix_made_certain() {
     copy.edit(end, |bytes| assert!(bytes.iter().all(|byte| *byte == 0)));
     put(&log, 1, 3, b"anew");
     drop(log);
-    assert_eq!(all(&copy.open().0)[2].2, b"anew");
+    assert_eq!(all_records(&copy.open().0)[2].2, b"anew");
 }
 
 #[test]
-fn a_torn_new_segment_goes_as_a_whole() {
-    let dir = Place::new();
+fn torn_new_segment_is_removed_entirely() {
+    let dir = LogDir::new();
     let (log, _) = dir.open();
     put(&log, 1, 1, &[1; 40_000]);
     until_synced(&log);
@@ -162,19 +162,19 @@ fn a_torn_new_segment_goes_as_a_whole() {
     // Its header did not reach the disk.
     edit(&copy.segment(2), |bytes| bytes[..4096].fill(0));
     let (log, recovery) = copy.open();
-    assert!(recovery.torn.is_some() && recovery.damage.is_empty());
-    assert_eq!(all(&log).len(), 1);
+    assert!(recovery.torn.is_some() && recovery.corruption.is_empty());
+    assert_eq!(all_records(&log).len(), 1);
     assert_eq!(log.size().segments, 1);
     for offset in 2..=4 {
         put(&log, 1, offset, &[9; 40_000]);
     }
     drop(log);
-    assert_eq!(all(&copy.open().0).len(), 4);
+    assert_eq!(all_records(&copy.open().0).len(), 4);
 }
 
 #[test]
 fn a_log_on_the_real_disk() {
-    let dir = Place::new();
+    let dir = LogDir::new();
     let open = || {
         Log::open(Disk::real(), dir.dir.path(), dir.options.clone(), |error| panic!("{error}"))
             .unwrap()
@@ -187,12 +187,12 @@ fn a_log_on_the_real_disk() {
     drop(log);
     let (log, recovery) = open();
     assert!(recovery.clean);
-    assert_eq!(all(&log).len(), 200);
+    assert_eq!(all_records(&log).len(), 200);
 }
 
 #[test]
-fn the_first_segment_is_written_ahead_in_the_background() {
-    let mut dir = Place::new();
+fn first_segment_is_preallocated_in_the_background() {
+    let mut dir = LogDir::new();
     dir.options.segment_bytes = 4 << 20;
     let (log, _) = dir.open();
     let mut expected = Vec::new();
@@ -204,7 +204,7 @@ fn the_first_segment_is_written_ahead_in_the_background() {
     until("no holes are left", || !Disk::real().open(&path).unwrap().is_sparse().unwrap());
     put(&log, 1, 51, b"last");
     expected.push((1, 51, b"last".to_vec()));
-    assert_eq!(all(&log), expected);
+    assert_eq!(all_records(&log), expected);
     drop(log);
-    assert_eq!(all(&dir.open().0), expected);
+    assert_eq!(all_records(&dir.open().0), expected);
 }

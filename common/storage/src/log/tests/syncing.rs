@@ -3,18 +3,18 @@
 use std::io;
 
 use super::*;
-use crate::fs::{Op, Why};
+use crate::fs::{Op, SyncReason};
 
 #[test]
 fn a_failed_sync_is_fatal_once() {
-    let dir = Place::new();
+    let dir = LogDir::new();
     let (log, _) = dir.open();
     let mut reports = log.watch_synced();
     put(&log, 1, 1, b"good");
     until_synced(&log);
     let synced = log.synced();
     dir.recorder.inject(|op| {
-        let commit = matches!(op, Op::SyncStart { why: Why::Commit, .. });
+        let commit = matches!(op, Op::SyncStart { why: SyncReason::Commit, .. });
         commit.then(|| io::Error::from_raw_os_error(5))
     });
     put(&log, 1, 2, b"lost");
@@ -33,14 +33,15 @@ fn a_failed_sync_is_fatal_once() {
     let ops = dir.recorder.ops();
     let is_lost = |op: &Op| matches!(op, Op::Write { bytes, .. } if bytes.ends_with(b"lost"));
     let after = &ops[ops.iter().position(is_lost).unwrap()..];
-    let syncs_log = |op: &Op| matches!(op, Op::SyncStart { why, .. } if *why != Why::Prepare);
+    let syncs_log =
+        |op: &Op| matches!(op, Op::SyncStart { why, .. } if *why != SyncReason::Prepare);
     assert!(!after.iter().any(syncs_log), "{after:?}");
 }
 
 #[test]
 fn a_failed_sync_of_the_directory_is_fatal_too() {
-    for why in [Why::Roll, Why::Purge] {
-        let dir = Place::new();
+    for why in [SyncReason::Roll, SyncReason::Purge] {
+        let dir = LogDir::new();
         let (log, _) = dir.open();
         let mut last = Position(0);
         for offset in 1..=3 {
@@ -52,7 +53,7 @@ fn a_failed_sync_of_the_directory_is_fatal_too() {
             let this = matches!(op, Op::SyncDirStart { why: found, .. } if *found == why);
             this.then(|| io::Error::from_raw_os_error(5))
         });
-        if why == Why::Roll {
+        if why == SyncReason::Roll {
             put(&log, 1, 4, &[0; 40_000]);
         } else {
             log.purge(last).unwrap_err();
@@ -67,8 +68,8 @@ fn a_failed_sync_of_the_directory_is_fatal_too() {
 }
 
 #[test]
-fn an_idle_log_marks_what_is_synced() {
-    let mut dir = Place::new();
+fn idle_log_writes_sync_mark() {
+    let mut dir = LogDir::new();
     dir.options.mark_idle = true;
     let (log, _) = dir.open();
     let at = put(&log, 1, 1, b"safe");
@@ -83,17 +84,20 @@ fn an_idle_log_marks_what_is_synced() {
     let copy = dir.copied();
     copy.edit(at, |bytes| bytes[41] ^= 1);
     let (_, recovery) = copy.open();
-    assert_eq!((recovery.damage.len(), recovery.torn), (1, None));
+    assert_eq!((recovery.corruption.len(), recovery.torn), (1, None));
 }
 
 #[test]
 fn many_appends_share_a_sync() {
-    let dir = Place::new();
+    let dir = LogDir::new();
     let (log, _) = dir.open();
     dir.recorder.slow(true);
     put(&log, 1, 1, b"");
     until("a sync has begun", || {
-        dir.recorder.ops().iter().any(|op| matches!(op, Op::SyncStart { why: Why::Commit, .. }))
+        dir.recorder
+            .ops()
+            .iter()
+            .any(|op| matches!(op, Op::SyncStart { why: SyncReason::Commit, .. }))
     });
     for offset in 2..=100 {
         put(&log, 1, offset, b"");
@@ -105,14 +109,14 @@ fn many_appends_share_a_sync() {
         .recorder
         .ops()
         .iter()
-        .filter(|op| matches!(op, Op::SyncStart { why: Why::Commit, .. }))
+        .filter(|op| matches!(op, Op::SyncStart { why: SyncReason::Commit, .. }))
         .count();
     assert!(syncs <= 3, "{syncs} syncs");
 }
 
 #[test]
 fn reports_arrive_by_channel() {
-    let dir = Place::new();
+    let dir = LogDir::new();
     let (log, _) = dir.open();
     let mut reports = log.watch_synced();
     let end = log.append(&[record(Kind::Entry, 1, 1, 1, &[])]).unwrap().end;
@@ -124,27 +128,28 @@ fn reports_arrive_by_channel() {
 
 /// An append with a sync delay is synced with the next urgent append, or at its deadline.
 #[test]
-fn an_append_that_may_wait_is_synced_in_time_and_delays_no_other() {
-    let dir = Place::new();
+fn delayed_sync_meets_its_deadline_and_delays_no_other_append() {
+    let dir = LogDir::new();
     let (log, _) = dir.open();
     put(&log, 1, 1, b"first");
     until_synced(&log);
     let first = log.synced();
     let record = record(Kind::Entry, 1, 2, 1, &[b"patient"]);
-    let delayed = log.append_within(&[Piece::New(record)], Duration::from_secs(3600)).unwrap();
+    let delayed =
+        log.append_within(&[BatchRecord::New(record)], Duration::from_secs(3600)).unwrap();
     assert_eq!(log.synced(), first);
     put(&log, 1, 3, b"in a hurry");
     until_synced(&log);
     assert!(log.synced() >= delayed.end);
     let soon = log.append_within(
-        &[Piece::New(super::record(Kind::Entry, 1, 4, 1, &[b"soon"]))],
+        &[BatchRecord::New(super::record(Kind::Entry, 1, 4, 1, &[b"soon"]))],
         Duration::from_millis(20),
     );
     let soon = soon.unwrap().end;
     until("its time is over", || log.synced() >= soon);
     // A clean shutdown does not wait for the delay.
     let last = log.append_within(
-        &[Piece::New(super::record(Kind::Entry, 1, 5, 1, &[b"last"]))],
+        &[BatchRecord::New(super::record(Kind::Entry, 1, 5, 1, &[b"last"]))],
         Duration::from_secs(3600),
     );
     last.unwrap();
@@ -155,8 +160,8 @@ fn an_append_that_may_wait_is_synced_in_time_and_delays_no_other() {
 /// A wakeup for an append that is already synced must not leave a deadline set, or later appends would not wake the
 /// thread.
 #[test]
-fn a_wake_after_the_sync_does_not_silence_the_next() {
-    let dir = Place::new();
+fn late_wakeup_does_not_suppress_next_sync() {
+    let dir = LogDir::new();
     let (log, _) = dir.open();
     for offset in 1..=20 {
         put(&log, 1, offset, b"x");

@@ -1,7 +1,7 @@
 //! Unreadable pages count as corruption wherever they are. The tests simulate them by truncating a mapped file, which
 //! raises the same signal.
 
-use super::damage::{Written, written};
+use super::damage::{PopulatedLog, populated_log};
 use super::*;
 use crate::fs::Op;
 use crate::log::batch::BATCH_HEADER;
@@ -11,32 +11,31 @@ use crate::log::scan;
 #[test]
 fn a_log_with_unreadable_pages_in_the_middle_opens_and_names_the_partitions() {
     for inspected in [false, true] {
-        let log = written(false);
+        let log = populated_log(false);
         // All partitions have entries in this segment, and in the next one.
-        let file = log.place.segment(2);
+        let file = log.dir.segment(2);
         // Truncate the file when the next one is opened, because it is mapped by then.
-        let (mapped, next) = (file.clone(), log.place.segment(3));
-        log.place.recorder.inject(move |op| {
+        let (mapped, next) = (file.clone(), log.dir.segment(3));
+        log.dir.recorder.inject(move |op| {
             if matches!(op, Op::Open { path, .. } if *path == next) {
                 edit(&mapped, |bytes| bytes.truncate(5 * 4096));
             }
             None
         });
-        let disk = Disk::recording(log.place.recorder.clone());
+        let disk = Disk::recording(log.dir.recorder.clone());
         let damage = if inspected {
-            inspect(&disk, log.place.dir.path()).unwrap().damage
+            inspect(&disk, log.dir.dir.path()).unwrap().corruption
         } else {
-            let options = log.place.options.clone();
-            let (opened, recovery) =
-                Log::open(disk, log.place.dir.path(), options, |_| ()).unwrap();
+            let options = log.dir.options.clone();
+            let (opened, recovery) = Log::open(disk, log.dir.dir.path(), options, |_| ()).unwrap();
             assert_eq!(recovery.torn, None);
-            let there = all(&opened).iter().filter(|record| record.0 < 4).count();
+            let there = all_records(&opened).iter().filter(|record| record.0 < 4).count();
             let lost = log
                 .entries
                 .iter()
                 .filter(|entry| entry.2.0 / SEGMENT == 2 && entry.2.0 % SEGMENT + 4_040 > 5 * 4096);
             assert_eq!(there, log.entries.len() - lost.count());
-            recovery.damage
+            recovery.corruption
         };
         assert!(!damage.is_empty());
         for damage in damage {
@@ -47,8 +46,8 @@ fn a_log_with_unreadable_pages_in_the_middle_opens_and_names_the_partitions() {
 }
 
 /// Maps the log, truncates its last segment to `len` bytes, and scans it. Returns the end and the recovery plan.
-fn cut_last(log: &Written, len: u64) -> (Position, RecoveryPlan) {
-    let dir = log.place.dir.path();
+fn truncate_last_and_scan(log: &PopulatedLog, len: u64) -> (Position, RecoveryPlan) {
+    let dir = log.dir.dir.path();
     let list = files::list(dir).unwrap().segments;
     let found = list.iter().map(|(number, path)| scan::open(&Disk::real(), *number, path).unwrap());
     let found = found.collect();
@@ -59,27 +58,28 @@ fn cut_last(log: &Written, len: u64) -> (Position, RecoveryPlan) {
 }
 
 #[test]
-fn an_unreadable_end_of_the_log_is_damage_and_no_torn_tail() {
+fn unreadable_log_end_is_corruption_not_torn_tail() {
     for clean in [false, true] {
-        let log = written(clean);
+        let log = populated_log(clean);
         let last = log.entries.last().unwrap().2;
         // Truncate at the page in which the last batch starts.
         let page = (last.0 - BATCH_HEADER as u64) % SEGMENT / 4096 * 4096;
-        let (end, plan) = cut_last(&log, page);
+        let (end, plan) = truncate_last_and_scan(&log, page);
         assert_eq!((plan.torn, plan.clean), (None, false));
-        let [(bad, reason)] = &plan.damage[..] else { panic!("{:?}", plan.damage) };
+        let [(bad, reason)] = &plan.corruption[..] else { panic!("{:?}", plan.corruption) };
         assert_eq!(*reason, "the disk cannot read it");
         assert!(bad.contains(&last.0) && end.0 == bad.end, "{bad:?}, {end}");
     }
 }
 
 #[test]
-fn unreadable_pages_behind_the_end_of_the_log_are_no_damage() {
-    let log = written(true);
-    let (_, before) = cut_last(&log, SEGMENT);
+fn unreadable_pages_after_log_end_are_not_corruption() {
+    let log = populated_log(true);
+    let (_, before) = truncate_last_and_scan(&log, SEGMENT);
     let end = before.kept.last().unwrap().end;
-    let (_, plan) = cut_last(&log, (end + BATCH_HEADER as u64).next_multiple_of(4096));
-    assert_eq!((plan.torn, plan.clean, plan.damage.len()), (None, true, 0));
+    let (_, plan) =
+        truncate_last_and_scan(&log, (end + BATCH_HEADER as u64).next_multiple_of(4096));
+    assert_eq!((plan.torn, plan.clean, plan.corruption.len()), (None, true, 0));
     let last = plan.kept.last().unwrap();
     assert_eq!(last.end, end);
     assert!(last.map.unreadable().is_some(), "the next start makes them usable");
