@@ -13,28 +13,28 @@ use stela_common::infinite::Infinite;
 
 use super::reply::{Failure, Result};
 
-const LONGEST: usize = 16 << 20;
+const MAX_BODY_BYTES: usize = 16 << 20;
 /// Limits on the number of objects and arrays in a body, and on its total number of values and keys.
-const NESTED: usize = 100_000;
-const VALUES: usize = 2_000_000;
+const MAX_CONTAINERS: usize = 100_000;
+const MAX_VALUES: usize = 2_000_000;
 /// A body is held in memory three times: as text, as parsed values, and as encoded rows.
-const COPIES: usize = 3;
+const IN_MEMORY_COPIES: usize = 3;
 /// The memory overhead of a parsed value, in addition to its text.
 const VALUE_BYTES: usize = 48;
 
 /// A request body and the memory account of its sender.
-pub(crate) struct Sent {
+pub(crate) struct RequestBody {
     body: Body,
     account: Account,
 }
 
-impl From<Body> for Sent {
+impl From<Body> for RequestBody {
     fn from(body: Body) -> Self {
         Self { body, account: Account::default() }
     }
 }
 
-impl<S: Sync> FromRequest<S> for Sent {
+impl<S: Sync> FromRequest<S> for RequestBody {
     type Rejection = Infallible;
 
     async fn from_request(request: Request, _: &S) -> std::result::Result<Self, Infallible> {
@@ -46,17 +46,21 @@ impl<S: Sync> FromRequest<S> for Sent {
 /// Reads a body and calls `handle` with it. The body and its parsed values stay charged to the sender until `handle`
 /// returns.
 pub(crate) async fn read<T>(
-    request: impl Into<Sent>,
+    request: impl Into<RequestBody>,
     handle: impl AsyncFnOnce(Bytes) -> Result<T>,
 ) -> Result<T> {
-    let Sent { body, account } = request.into();
-    let values = |bytes: &[u8]| count(bytes).1.min(VALUES) * VALUE_BYTES;
-    let bytes =
-        budget::collect(body, LONGEST, &account, COPIES, values).await.map_err(|error| {
-            Failure::before(match error {
+    let RequestBody { body, account } = request.into();
+    let values = |bytes: &[u8]| count_elements(bytes).1.min(MAX_VALUES) * VALUE_BYTES;
+    let bytes = budget::collect(body, MAX_BODY_BYTES, &account, IN_MEMORY_COPIES, values)
+        .await
+        .map_err(|error| {
+            Failure::nothing_stored(match error {
                 BodyError::TooLong => Refusal::new(
                     Code::TooLarge,
-                    format!("the body is longer than {} MiB: send it in parts", LONGEST >> 20),
+                    format!(
+                        "the body is longer than {} MiB: send it in parts",
+                        MAX_BODY_BYTES >> 20
+                    ),
                 ),
                 BodyError::Failed(refusal) => refusal,
             })
@@ -66,7 +70,7 @@ pub(crate) async fn read<T>(
 }
 
 /// Returns the number of objects and arrays, and the total number of values and keys, without parsing the JSON.
-fn count(json: &[u8]) -> (usize, usize) {
+fn count_elements(json: &[u8]) -> (usize, usize) {
     let (mut nested, mut all, mut quoted, mut escaped) = (0, 0, false, false);
     for byte in json {
         match byte {
@@ -82,13 +86,14 @@ fn count(json: &[u8]) -> (usize, usize) {
 }
 
 /// Parses a body as a sequence of JSON values, such as JSON Lines or a single value.
-pub(crate) fn values(bytes: &[u8]) -> Result<Vec<Value>> {
+pub(crate) fn parse_values(bytes: &[u8]) -> Result<Vec<Value>> {
     // Small values take many times their length in memory.
-    let (nested, all) = count(bytes);
-    if nested > NESTED || all > VALUES {
-        let text =
-            format!("the body has more than {NESTED} rows, or {VALUES} values: send it in parts");
-        return Err(Failure::before(Refusal::new(Code::TooLarge, text)));
+    let (nested, all) = count_elements(bytes);
+    if nested > MAX_CONTAINERS || all > MAX_VALUES {
+        let text = format!(
+            "the body has more than {MAX_CONTAINERS} rows, or {MAX_VALUES} values: send it in parts"
+        );
+        return Err(Failure::nothing_stored(Refusal::new(Code::TooLarge, text)));
     }
     // Editors on Windows begin a file with a byte order mark.
     let bytes = bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes);
@@ -103,19 +108,22 @@ pub(crate) fn values(bytes: &[u8]) -> Result<Vec<Value>> {
     });
     parsed.map_err(|e| {
         let text = format!("the body is not JSON: {e}");
-        Failure::before(Refusal::new(Code::Malformed, text))
+        Failure::nothing_stored(Refusal::new(Code::Malformed, text))
     })
 }
 
 /// Parses a body as exactly one JSON value.
-pub(crate) fn value<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Result<T> {
-    let [value] = <[Value; 1]>::try_from(values(bytes)?).map_err(|values| {
-        Failure::before(Refusal::new(
+pub(crate) fn parse_value<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Result<T> {
+    let [value] = <[Value; 1]>::try_from(parse_values(bytes)?).map_err(|values| {
+        Failure::nothing_stored(Refusal::new(
             Code::Malformed,
             format!("the body must contain exactly one JSON value, found {}", values.len()),
         ))
     })?;
     serde_json::from_value(value).map_err(|e| {
-        Failure::before(Refusal::new(Code::Malformed, format!("the body is not as expected: {e}")))
+        Failure::nothing_stored(Refusal::new(
+            Code::Malformed,
+            format!("the body is not as expected: {e}"),
+        ))
     })
 }

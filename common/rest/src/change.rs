@@ -9,10 +9,10 @@ use serde_json::json;
 
 use stela_client::Ttl;
 
-use super::body::Sent;
-use super::manage::{Column, Index, done, no_write};
+use super::body::RequestBody;
+use super::manage::{Column, Index, empty_success, without_stored};
 use super::reply::{Failure, Result, ok};
-use super::{Gateway, Name, body};
+use super::{Gateway, TablePath, body};
 
 /// The requested changes, applied in field order. The first failure aborts the rest.
 #[derive(Deserialize)]
@@ -30,14 +30,14 @@ struct Changes {
 }
 
 /// `PATCH /dbs/{db}/tables/{table}`
-pub(super) async fn change(
+pub(super) async fn alter_table(
     State(gateway): State<Arc<Gateway>>,
-    Path(name): Path<Name>,
-    request: Sent,
+    Path(name): Path<TablePath>,
+    request: RequestBody,
 ) -> Result {
     body::read(request, async |bytes| {
         stela_client::extend_idempotency_key(&bytes);
-        let changes = body::value::<Changes>(&bytes)?;
+        let changes = body::parse_value::<Changes>(&bytes)?;
         let table = gateway.table(&name).await?;
         for column in &changes.add_columns {
             if column.not_null {
@@ -66,9 +66,9 @@ pub(super) async fn change(
             let limits = [changes.ttl_minutes, changes.ttl_rows].map(Option::unwrap_or_default);
             table.set_ttl(Ttl::either(limits[0], limits[1]), None).await?;
         }
-        gateway.forget_tables();
-        if omitted.is_empty() { done() } else { Ok(ok(json!({ "omitted": omitted }))) }
+        gateway.clear_table_cache();
+        if omitted.is_empty() { empty_success() } else { Ok(ok(json!({ "omitted": omitted }))) }
     })
     .await
-    .map_err(no_write)
+    .map_err(without_stored)
 }

@@ -14,7 +14,7 @@ pub(crate) fn key(headers: &HeaderMap) -> Option<String> {
 /// Middleware that applies the key to a request's metadata changes. The nameservers share one set of request ids among
 /// all users and tables, so the id includes the user and the URI. Row writes pass the key to their partitions
 /// themselves.
-pub(crate) async fn of_metadata(request: Request, next: Next) -> Response {
+pub(crate) async fn apply_to_metadata_changes(request: Request, next: Next) -> Response {
     let Some(key) = key(request.headers()) else { return next.run(request).await };
     let user = request.extensions().get::<Caller>().map_or("", Caller::name);
     let id = format!("{user} {} {} {key}", request.method(), request.uri());

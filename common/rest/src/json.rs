@@ -18,7 +18,7 @@ const NOT_FINITE: [(&str, f64); 3] =
     [("NaN", f64::NAN), ("Infinity", f64::INFINITY), ("-Infinity", f64::NEG_INFINITY)];
 
 /// A row from a request: an object keyed by column name, or an array in column order.
-pub(crate) struct Given<'a> {
+pub(crate) struct InputRow<'a> {
     row: &'a Value,
     table: &'a Table,
 }
@@ -26,13 +26,13 @@ pub(crate) struct Given<'a> {
 /// The value of one column, and the column's type if the column exists.
 struct Field<'a>(&'a Value, Option<ColumnType>);
 
-impl<'a> Given<'a> {
+impl<'a> InputRow<'a> {
     pub(crate) fn new(row: &'a Value, table: &'a Table) -> Self {
         Self { row, table }
     }
 }
 
-impl Serialize for Given<'_> {
+impl Serialize for InputRow<'_> {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         let table = self.table;
         let kind = |at: Option<usize>| Some(table.columns.get(at?)?.kind);
@@ -88,7 +88,7 @@ impl Serialize for Field<'_> {
 }
 
 /// Returns the columns of a row that JavaScript may have rounded: 64-bit integers of magnitude 2^53 or more.
-pub(crate) fn rounded<'a>(row: &Value, table: &'a Table) -> Vec<&'a str> {
+pub(crate) fn possibly_rounded_columns<'a>(row: &Value, table: &'a Table) -> Vec<&'a str> {
     let is_long = |value: &Value| value.as_i64().is_some_and(|n| n.unsigned_abs() >= 1 << 53);
     let columns = table.columns.iter().enumerate();
     let value = |at: usize, name: &str| row.get(name).or_else(|| row.get(at));
@@ -102,9 +102,9 @@ pub(crate) fn rounded<'a>(row: &Value, table: &'a Table) -> Vec<&'a str> {
 
 /// A row for a response, with its columns in schema order.
 #[derive(Clone, PartialEq, Debug)]
-pub(crate) struct ReadRow(Vec<(String, Value)>);
+pub(crate) struct OutputRow(Vec<(String, Value)>);
 
-impl ReadRow {
+impl OutputRow {
     /// Returns the approximate size of the row in bytes.
     pub(crate) fn size(&self) -> usize {
         let size = |(name, value): &(String, Value)| match value {
@@ -126,28 +126,28 @@ impl ReadRow {
     }
 }
 
-impl Serialize for ReadRow {
+impl Serialize for OutputRow {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         to.collect_map(self.0.iter().map(|(name, value)| (name, value)))
     }
 }
 
-impl<'de> Deserialize<'de> for ReadRow {
+impl<'de> Deserialize<'de> for OutputRow {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
         struct Fields;
         impl<'de> Visitor<'de> for Fields {
-            type Value = ReadRow;
+            type Value = OutputRow;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("a row")
             }
 
-            fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<ReadRow, A::Error> {
+            fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<OutputRow, A::Error> {
                 let mut fields = Vec::new();
-                while let Some((name, Stored(value))) = map.next_entry()? {
+                while let Some((name, StoredValue(value))) = map.next_entry()? {
                     fields.push((name, value));
                 }
-                Ok(ReadRow(fields))
+                Ok(OutputRow(fields))
             }
         }
         from.deserialize_map(Fields)
@@ -155,18 +155,18 @@ impl<'de> Deserialize<'de> for ReadRow {
 }
 
 /// A stored column value, converted to JSON.
-struct Stored(Value);
+struct StoredValue(Value);
 
-impl<'de> Deserialize<'de> for Stored {
+impl<'de> Deserialize<'de> for StoredValue {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
         struct Any;
         macro_rules! visits {
             ($($method:ident($of:ty)),*) => {
-                $(fn $method<E>(self, value: $of) -> Result<Stored, E> { Ok(Stored(json!(value))) })*
+                $(fn $method<E>(self, value: $of) -> Result<StoredValue, E> { Ok(StoredValue(json!(value))) })*
             };
         }
         impl Visitor<'_> for Any {
-            type Value = Stored;
+            type Value = StoredValue;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("a value")
@@ -174,18 +174,18 @@ impl<'de> Deserialize<'de> for Stored {
 
             visits!(visit_bool(bool), visit_i64(i64), visit_u64(u64), visit_str(&str));
 
-            fn visit_f64<E>(self, number: f64) -> Result<Stored, E> {
+            fn visit_f64<E>(self, number: f64) -> Result<StoredValue, E> {
                 let is_it = |of: &f64| *of == number || of.is_nan() && number.is_nan();
                 let name = NOT_FINITE.iter().find(|(_, of)| is_it(of)).map(|(name, _)| *name);
-                Ok(Stored(name.map_or_else(|| json!(number), Value::from)))
+                Ok(StoredValue(name.map_or_else(|| json!(number), Value::from)))
             }
 
-            fn visit_unit<E>(self) -> Result<Stored, E> {
-                Ok(Stored(Value::Null))
+            fn visit_unit<E>(self) -> Result<StoredValue, E> {
+                Ok(StoredValue(Value::Null))
             }
 
-            fn visit_bytes<E>(self, bytes: &[u8]) -> Result<Stored, E> {
-                Ok(Stored(json!({ BASE64: BASE64_STANDARD.encode(bytes) })))
+            fn visit_bytes<E>(self, bytes: &[u8]) -> Result<StoredValue, E> {
+                Ok(StoredValue(json!({ BASE64: BASE64_STANDARD.encode(bytes) })))
             }
         }
         from.deserialize_any(Any)

@@ -44,17 +44,17 @@ use tokio::sync::OnceCell;
 const OPENAPI: &str = include_str!("../openapi.json");
 
 /// How long a cached table handle is used before it is refreshed.
-const FRESH: Duration = Duration::from_secs(1);
+const TABLE_CACHE_TTL: Duration = Duration::from_secs(1);
 /// How long a request waits for the nameservers to refresh a table before it uses the cached handle.
-const ANSWERS: Duration = Duration::from_millis(500);
-const TABLES: usize = 10_000;
+const TABLE_REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
+const MAX_CACHED_TABLES: usize = 10_000;
 
 /// Forwards a server's HTTP requests to its cluster.
 pub struct Gateway {
     options: Box<dyn Fn() -> Options + Send + Sync>,
     client: OnceCell<Client>,
     /// Cached table handles and the time each was cached. Handles expire because a table's schema can change.
-    tables: Mutex<HashMap<Name, (Instant, Arc<TableHandle>)>>,
+    tables: Mutex<HashMap<TablePath, (Instant, Arc<TableHandle>)>>,
     threads: Threads,
 }
 
@@ -79,19 +79,19 @@ impl Gateway {
         self.client.get_or_try_init(connect).await
     }
 
-    async fn table(self: &Arc<Self>, name: &Name) -> Result<Arc<TableHandle>, Refusal> {
+    async fn table(self: &Arc<Self>, name: &TablePath) -> Result<Arc<TableHandle>, Refusal> {
         let cached = self.tables.lock().get(name).cloned();
         let cached = match cached {
-            Some((since, table)) if since.elapsed() < FRESH => return Ok(table),
+            Some((since, table)) if since.elapsed() < TABLE_CACHE_TTL => return Ok(table),
             cached => cached.map(|(_, table)| table),
         };
         let Some(cached) = cached else { return self.open(name).await };
         // Resetting the cache time lets only this request refresh the table. If no nameserver is reachable, the cached
         // handle stays in use.
-        self.keep(name, cached.clone());
+        self.cache_table(name, cached.clone());
         let (this, table_name) = (self.clone(), name.clone());
         let opened = tokio::spawn(async move { this.open(&table_name).await });
-        match tokio::time::timeout(ANSWERS, opened).await {
+        match tokio::time::timeout(TABLE_REFRESH_TIMEOUT, opened).await {
             Ok(Ok(Err(e))) if !matches!(e.code, Code::RpcFailed | Code::NotLeader) => Err(e),
             Ok(Ok(Ok(table))) => Ok(table),
             _ => Ok(cached),
@@ -100,9 +100,9 @@ impl Gateway {
 
     /// Runs `operation` on a table. If it fails because the schema has changed or the table was recreated, runs it
     /// again with a fresh handle, so that a confirmed schema change is visible to every client.
-    async fn on<T, F: Future<Output = reply::Result<T>>>(
+    async fn with_table<T, F: Future<Output = reply::Result<T>>>(
         self: &Arc<Self>,
-        name: &Name,
+        name: &TablePath,
         operation: impl Fn(Arc<TableHandle>) -> F,
     ) -> reply::Result<T> {
         let table = self.table(name).await?;
@@ -112,7 +112,7 @@ impl Gateway {
         };
         let before = shape(&table);
         let result = operation(table.clone()).await;
-        if !result.as_ref().is_err_and(Failure::may_be_of_an_old_table) {
+        if !result.as_ref().is_err_and(Failure::may_be_stale_schema) {
             return result;
         }
         match self.open(name).await {
@@ -121,35 +121,35 @@ impl Gateway {
         }
     }
 
-    async fn open(&self, name: &Name) -> Result<Arc<TableHandle>, Refusal> {
+    async fn open(&self, name: &TablePath) -> Result<Arc<TableHandle>, Refusal> {
         let opened = self.client().await?.table(&name.db, &name.table).await;
         match &opened {
-            Ok(table) => self.keep(name, table.clone()),
+            Ok(table) => self.cache_table(name, table.clone()),
             Err(e) if matches!(e.code, Code::RpcFailed | Code::NotLeader) => {}
             Err(_) => drop(self.tables.lock().remove(name)),
         }
         opened
     }
 
-    fn keep(&self, name: &Name, table: Arc<TableHandle>) {
+    fn cache_table(&self, name: &TablePath, table: Arc<TableHandle>) {
         let mut tables = self.tables.lock();
-        if tables.len() >= TABLES {
-            tables.retain(|_, (since, _)| since.elapsed() < FRESH);
+        if tables.len() >= MAX_CACHED_TABLES {
+            tables.retain(|_, (since, _)| since.elapsed() < TABLE_CACHE_TTL);
         }
-        if tables.len() < TABLES {
+        if tables.len() < MAX_CACHED_TABLES {
             tables.insert(name.clone(), (Instant::now(), table));
         }
     }
 
     /// Clears the table cache after this gateway has created, altered or dropped a table.
-    fn forget_tables(&self) {
+    fn clear_table_cache(&self) {
         self.tables.lock().clear();
     }
 }
 
 /// The database and table names in a request path.
 #[derive(serde::Deserialize, Clone, PartialEq, Eq, Hash, Debug)]
-struct Name {
+struct TablePath {
     /// Empty if the table belongs to no database.
     #[serde(default)]
     db: String,
@@ -163,12 +163,12 @@ pub fn router(gateway: Arc<Gateway>) -> ApiRouter {
         .route(Route::ListDatabases, openmldb::databases)
         .route(Route::CreateDatabase, manage::create_db)
         .route(Route::DropDatabase, manage::drop_db)
-        .route(Route::Refresh, async || manage::done())
+        .route(Route::Refresh, async || manage::empty_success())
         .route(Route::ListTables, openmldb::tables)
         .route(Route::CreateTable, manage::create_table)
         .route(Route::ShowTable, openmldb::table)
         .route(Route::PutOpenmldbRows, openmldb::put)
-        .route(Route::AlterTable, change::change)
+        .route(Route::AlterTable, change::alter_table)
         .route(Route::DropTable, manage::drop_table)
         .route(Route::ReadRows, rows::read)
         .route(Route::WriteRows, rows::write)
@@ -179,8 +179,8 @@ pub fn router(gateway: Arc<Gateway>) -> ApiRouter {
         .route(Route::OpenApi, async || ([(CONTENT_TYPE, "application/json")], OPENAPI))
         .with_layers(|router| {
             router
-                .layer(from_fn(idempotency::of_metadata))
-                .layer(from_fn_with_state(gateway.clone(), threads::elsewhere))
+                .layer(from_fn(idempotency::apply_to_metadata_changes))
+                .layer(from_fn_with_state(gateway.clone(), threads::run_on_request_threads))
         })
         .with_state(gateway)
 }

@@ -7,9 +7,9 @@ use serde::Deserialize;
 use serde_json::{Map, Value};
 use stela_client::{Code, ColumnType, NewTable, Refusal, Replace, TableOption, TimeUnit, Ttl};
 
-use super::body::Sent;
+use super::body::RequestBody;
 use super::reply::{Failure, Result, ok};
-use super::{Gateway, Name, body};
+use super::{Gateway, TablePath, body};
 
 #[derive(Deserialize)]
 struct Table {
@@ -133,32 +133,32 @@ fn unknown_field_error(name: &str) -> Failure {
 /// `POST /dbs/{db}/tables`
 pub(super) async fn create_table(
     State(gateway): State<Arc<Gateway>>,
-    Path(name): Path<Name>,
-    request: Sent,
+    Path(name): Path<TablePath>,
+    request: RequestBody,
 ) -> Result {
     body::read(request, async |bytes| {
         stela_client::extend_idempotency_key(&bytes);
-        let table = body::value::<Table>(&bytes)?.definition(&name.db)?;
+        let table = body::parse_value::<Table>(&bytes)?.definition(&name.db)?;
         gateway.client().await?.create_table(table).await?;
-        gateway.forget_tables();
-        done()
+        gateway.clear_table_cache();
+        empty_success()
     })
     .await
-    .map_err(no_write)
+    .map_err(without_stored)
 }
 
 /// `DELETE /dbs/{db}/tables/{table}`
 pub(super) async fn drop_table(
     State(gateway): State<Arc<Gateway>>,
-    Path(name): Path<Name>,
+    Path(name): Path<TablePath>,
 ) -> Result {
     gateway.client().await?.drop_table(&name.db, &name.table).await?;
-    gateway.forget_tables();
-    done()
+    gateway.clear_table_cache();
+    empty_success()
 }
 
 /// `POST /dbs` with `{"name": ..}`
-pub(super) async fn create_db(State(gateway): State<Arc<Gateway>>, request: Sent) -> Result {
+pub(super) async fn create_db(State(gateway): State<Arc<Gateway>>, request: RequestBody) -> Result {
     #[derive(Deserialize)]
     #[serde(deny_unknown_fields)]
     struct Database {
@@ -166,25 +166,28 @@ pub(super) async fn create_db(State(gateway): State<Arc<Gateway>>, request: Sent
     }
     body::read(request, async |bytes| {
         stela_client::extend_idempotency_key(&bytes);
-        let Database { name } = body::value(&bytes)?;
+        let Database { name } = body::parse_value(&bytes)?;
         gateway.client().await?.create_db(&name).await?;
-        done()
+        empty_success()
     })
     .await
-    .map_err(no_write)
+    .map_err(without_stored)
 }
 
 /// `DELETE /dbs/{db}`
-pub(super) async fn drop_db(State(gateway): State<Arc<Gateway>>, Path(name): Path<Name>) -> Result {
+pub(super) async fn drop_db(
+    State(gateway): State<Arc<Gateway>>,
+    Path(name): Path<TablePath>,
+) -> Result {
     gateway.client().await?.drop_db(&name.db).await?;
-    done()
+    empty_success()
 }
 
-pub(super) fn done() -> Result {
+pub(super) fn empty_success() -> Result {
     Ok(ok(Map::new()))
 }
 
 /// Removes the `stored` field from the failure of a request that writes no rows.
-pub(super) fn no_write(failure: Failure) -> Failure {
+pub(super) fn without_stored(failure: Failure) -> Failure {
     Failure { stored: None, ..failure }
 }

@@ -16,7 +16,7 @@ use super::reply::Result;
 
 /// The reservation for a page of rows, whose size is not known until it has arrived.
 pub(crate) const PAGE_BYTES: usize = 4 << 20;
-const SLOW_READ: Duration = Duration::from_millis(500);
+const SLOW_READ_THRESHOLD: Duration = Duration::from_millis(500);
 
 /// The caller's memory account.
 pub(crate) struct Memory(pub(crate) Account);
@@ -33,7 +33,7 @@ impl Memory {
     /// Reads a page of rows once the budget has capacity for it.
     pub(crate) async fn page(&self, read: impl Future<Output = Result>) -> Result {
         let charge = self.0.reserve(PAGE_BYTES).await?;
-        Ok(hand_over(read.await?, charge))
+        Ok(attach_charge(read.await?, charge))
     }
 
     /// Like [`page`](Self::page), for a read that may wait for an unreachable tablet. A slow read releases its reservation until
@@ -44,8 +44,8 @@ impl Memory {
         probe: impl Future<Output = Result<()>>,
     ) -> Result {
         let charge = self.0.reserve(PAGE_BYTES).await?;
-        if let Ok(response) = tokio::time::timeout(SLOW_READ, read()).await {
-            return Ok(hand_over(response?, charge));
+        if let Ok(response) = tokio::time::timeout(SLOW_READ_THRESHOLD, read()).await {
+            return Ok(attach_charge(response?, charge));
         }
         drop(charge);
         probe.await?;
@@ -71,7 +71,7 @@ impl Memory {
             let result = run(meter.clone()).await;
             let usage = meter.0.lock();
             if !usage.is_exceeded {
-                return Ok(hand_over(result?, self.0.charge(0)));
+                return Ok(attach_charge(result?, self.0.charge(0)));
             }
             reservation = usage.needed.max(reservation) * 4;
             while self.0.is_largest(reservation / 2) {
@@ -82,7 +82,7 @@ impl Memory {
 }
 
 /// Keeps a response charged until the server's middleware has charged its frames.
-fn hand_over(mut response: Response, mut charge: Charge) -> Response {
+fn attach_charge(mut response: Response, mut charge: Charge) -> Response {
     charge.resize(usize::try_from(response.body().size_hint().lower()).unwrap_or(0));
     response.extensions_mut().insert(Arc::new(charge));
     response

@@ -11,12 +11,12 @@ use stela_client::{ColumnType, Refusal, TableOption, TtlKind};
 use stela_common::guard::{Caller, may_read};
 use stela_types::schema::{Column, Index, Table};
 
-use super::body::Sent;
+use super::body::RequestBody;
 use super::reply::{Failure, Result, Stored, ok, response};
 use super::threads::Disconnected;
-use super::{Gateway, Name, body, rows};
+use super::{Gateway, TablePath, body, rows};
 
-fn answer(result: Result) -> Response {
+fn openmldb_response(result: Result) -> Response {
     match result {
         Ok(answer) => answer,
         Err(Failure { refusal, stored }) => {
@@ -34,7 +34,7 @@ fn answer(result: Result) -> Response {
     .into_response()
 }
 
-fn said(text: &str) -> Failure {
+fn openmldb_error(text: &str) -> Failure {
     Failure::invalid(text)
 }
 
@@ -48,13 +48,13 @@ pub(super) async fn databases(
         names.retain(|db| may_read(caller.as_deref(), db));
         Ok(names)
     };
-    answer(names().await.map(|names| ok(json!({ "dbs": names }))))
+    openmldb_response(names().await.map(|names| ok(json!({ "dbs": names }))))
 }
 
 /// `GET /dbs/{db}/tables`
 pub(super) async fn tables(
     State(gateway): State<Arc<Gateway>>,
-    Path(name): Path<Name>,
+    Path(name): Path<TablePath>,
     caller: Option<Extension<Caller>>,
 ) -> Response {
     let tables = async || {
@@ -64,20 +64,23 @@ pub(super) async fn tables(
         // The listing for a database also includes tables that belong to no database.
         let visible = tables.iter().map(|table| &table.definition);
         let visible = visible.filter(|table| may_read(caller.as_deref(), &table.db));
-        let tables: Vec<Value> = visible.map(described).collect();
+        let tables: Vec<Value> = visible.map(describe_table).collect();
         Ok(ok(json!({ "tables": tables })))
     };
-    answer(tables().await)
+    openmldb_response(tables().await)
 }
 
 /// `GET /dbs/{db}/tables/{table}`
-pub(super) async fn table(State(gateway): State<Arc<Gateway>>, Path(name): Path<Name>) -> Response {
+pub(super) async fn table(
+    State(gateway): State<Arc<Gateway>>,
+    Path(name): Path<TablePath>,
+) -> Response {
     let table = async || {
         check_db(&gateway, &name.db).await?;
         let table = gateway.table(&name).await.map_err(not_found)?;
-        Ok(ok(json!({ "table": described(table.schema()) })))
+        Ok(ok(json!({ "table": describe_table(table.schema()) })))
     };
-    answer(table().await)
+    openmldb_response(table().await)
 }
 
 fn not_found(refusal: Refusal) -> Failure {
@@ -90,46 +93,46 @@ fn not_found(refusal: Refusal) -> Failure {
 
 async fn check_db(gateway: &Gateway, db: &str) -> Result<()> {
     let known = db.is_empty() || gateway.client().await?.databases().await?.iter().any(|d| d == db);
-    if known { Ok(()) } else { Err(said("DB not found")) }
+    if known { Ok(()) } else { Err(openmldb_error("DB not found")) }
 }
 
 /// `PUT /dbs/{db}/tables/{table}` with `{"value": [[..]]}`, where a row has one value per column. OpenMLDB accepts one
 /// row per request, and Stela accepts many.
 pub(super) async fn put(
     State(gateway): State<Arc<Gateway>>,
-    Path(name): Path<Name>,
+    Path(name): Path<TablePath>,
     headers: HeaderMap,
     Extension(disconnected): Extension<Disconnected>,
-    request: Sent,
+    request: RequestBody,
 ) -> Response {
     #[derive(serde::Deserialize)]
     struct Put {
         value: Vec<Value>,
     }
     let put = async || {
-        gateway.table(&name).await.map_err(Failure::before)?;
+        gateway.table(&name).await.map_err(Failure::nothing_stored)?;
         body::read(request, async |bytes| {
-            let Put { value } = body::value(&bytes)?;
+            let Put { value } = body::parse_value(&bytes)?;
             if value.is_empty() || !value.iter().all(Value::is_array) {
                 return Err(Failure {
                     stored: Some(Stored::Nothing),
-                    ..said("Invalid value in body")
+                    ..openmldb_error("Invalid value in body")
                 });
             }
             let (value, headers, disconnected) = (&value, &headers, &disconnected);
             let put = |table: Arc<_>| async move {
                 rows::put(&table, value, false, headers, disconnected).await
             };
-            gateway.on(&name, put).await.map_err(Failure::of_write)
+            gateway.with_table(&name, put).await.map_err(Failure::for_write)
         })
         .await
     };
-    answer(put().await)
+    openmldb_response(put().await)
 }
 
-fn described(table: &Table) -> Value {
+fn describe_table(table: &Table) -> Value {
     let first = table.first_columns().min(table.columns.len());
-    let columns = |columns: &[Column]| columns.iter().map(column).collect::<Value>();
+    let columns = |columns: &[Column]| columns.iter().map(describe_column).collect::<Value>();
     let mut description = json!({
         "name": table.name,
         "table_partition_size": table.partition_num,
@@ -138,7 +141,7 @@ fn described(table: &Table) -> Value {
         "replica_num": table.replica_num,
         "compress_type": "nocompress",
         "column_desc": columns(&table.columns[..first]),
-        "column_key": table.live_indexes().map(|(_, i)| index(i)).collect::<Value>(),
+        "column_key": table.live_indexes().map(|(_, i)| describe_index(i)).collect::<Value>(),
         "added_column_desc": columns(&table.columns[first..]),
         "db": table.db,
         "partition_key": [],
@@ -152,7 +155,7 @@ fn described(table: &Table) -> Value {
     description
 }
 
-fn column(column: &Column) -> Value {
+fn describe_column(column: &Column) -> Value {
     let kind = match column.kind {
         ColumnType::Bool => "kBool",
         ColumnType::SmallInt => "kSmallInt",
@@ -167,7 +170,7 @@ fn column(column: &Column) -> Value {
     json!({ "name": column.name, "data_type": kind, "not_null": column.not_null })
 }
 
-fn index(index: &Index) -> Value {
+fn describe_index(index: &Index) -> Value {
     let kind = match index.ttl.kind {
         TtlKind::Absolute => "absolute",
         TtlKind::Latest => "latest",

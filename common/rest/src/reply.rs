@@ -42,17 +42,17 @@ impl From<WriteError> for Failure {
 
 impl Failure {
     /// Creates the failure of a write that was rejected before anything was stored.
-    pub(crate) fn before(refusal: Refusal) -> Self {
+    pub(crate) fn nothing_stored(refusal: Refusal) -> Self {
         Self { refusal, stored: Some(Stored::Nothing) }
     }
 
     /// Marks this as the failure of a write. If it has no outcome yet, nothing was stored.
-    pub(crate) fn of_write(self) -> Self {
+    pub(crate) fn for_write(self) -> Self {
         Self { stored: self.stored.or(Some(Stored::Nothing)), ..self }
     }
 
     /// Returns whether the request had no effect and may have failed because the cached schema is stale.
-    pub(crate) fn may_be_of_an_old_table(&self) -> bool {
+    pub(crate) fn may_be_stale_schema(&self) -> bool {
         let codes =
             [Code::TableNotFound, Code::IndexNotFound, Code::InvalidParameter, Code::PutFailed];
         codes.contains(&self.refusal.code) && self.stored != Some(Stored::Unknown)
@@ -110,18 +110,18 @@ pub(crate) fn status(code: Code) -> StatusCode {
 /// Returns a success response that includes the fields of `rest`.
 pub(crate) fn ok(rest: impl Serialize) -> Response {
     #[derive(Serialize)]
-    struct Answer<T> {
+    struct SuccessBody<T> {
         code: i32,
         msg: &'static str,
         #[serde(flatten)]
         rest: T,
     }
-    match serde_json::to_string(&Answer { code: 0, msg: "ok", rest }) {
+    match serde_json::to_string(&SuccessBody { code: 0, msg: "ok", rest }) {
         Ok(mut body) => {
             body.push('\n');
             // The budget is charged by length, so release the spare capacity.
             body.shrink_to_fit();
-            text(StatusCode::OK, body)
+            json_response(StatusCode::OK, body)
         }
         Err(e) => {
             Failure::invalid(format!("cannot serialize the response as JSON: {e}")).into_response()
@@ -130,10 +130,10 @@ pub(crate) fn ok(rest: impl Serialize) -> Response {
 }
 
 pub(crate) fn response(status: StatusCode, body: &Map<String, Value>) -> Response {
-    text(status, format!("{}\n", Value::Object(body.clone())))
+    json_response(status, format!("{}\n", Value::Object(body.clone())))
 }
 
-fn text(status: StatusCode, body: String) -> Response {
+fn json_response(status: StatusCode, body: String) -> Response {
     let mut response = (status, body).into_response();
     let headers = response.headers_mut();
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));

@@ -18,27 +18,27 @@ use serde::Serialize;
 use serde_json::Value;
 use stela_client::{CountRows, GivenKey, Key as _, QueryText, ScanRows, TableHandle};
 
-use super::body::Sent;
-use super::json::{self, Given, ReadRow};
+use super::body::RequestBody;
+use super::json::{self, InputRow, OutputRow};
 use super::memory::{Memory, Meter};
 use super::reply::{Failure, Result, ok};
 use super::threads::Disconnected;
-use super::{Gateway, Name, body, idempotency};
+use super::{Gateway, TablePath, body, idempotency};
 
 /// The default and the maximum number of rows per page.
-const ROWS: usize = 1000;
-const MOST: usize = 10_000;
+const DEFAULT_PAGE_ROWS: usize = 1000;
+const MAX_PAGE_ROWS: usize = 10_000;
 
 /// The approximate size limit of the stored rows in a page.
-const BYTES: usize = 4 << 20;
+const MAX_PAGE_BYTES: usize = 4 << 20;
 
-type Words = Query<Vec<(String, String)>>;
+type UrlParameters = Query<Vec<(String, String)>>;
 
 /// The end of a time range.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum End {
-    Before(u64),
-    With(u64),
+enum EndBound {
+    Exclusive(u64),
+    Inclusive(u64),
 }
 
 /// Applies the requested index and time range to a client request.
@@ -53,28 +53,29 @@ macro_rules! within {
         }
         match $asked.end {
             None => request,
-            Some(End::Before(end)) => request.end(end),
-            Some(End::With(last)) => request.until(last),
+            Some(EndBound::Exclusive(end)) => request.end(end),
+            Some(EndBound::Inclusive(last)) => request.until(last),
         }
     }};
 }
 
 /// The parameters that select rows of a key.
-const RANGE: [&str; 6] = ["key", "index", "from", "to", "start", "end"];
+const RANGE_PARAMETERS: [&str; 6] = ["key", "index", "from", "to", "start", "end"];
 /// Parameters added after the first release. The error that lists the valid parameters omits them, because applications
 /// may match on its text.
-const LATER: [&str; 6] = ["numbers", "start", "end", "oldest_first", "where", QUESTION];
+const UNLISTED_PARAMETERS: [&str; 6] =
+    ["numbers", "start", "end", "oldest_first", "where", AGGREGATE_MARKER];
 /// An endpoint that accepts this parameter accepts all parameters of an aggregate query.
-const QUESTION: &str = "every";
+const AGGREGATE_MARKER: &str = "every";
 
 /// The parsed query string of a request.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(super) struct Asked {
+pub(super) struct RowParams {
     pub(super) keys: Vec<GivenKey>,
     pub(super) index: Option<String>,
     start: Option<u64>,
-    end: Option<End>,
-    /// Whether the start and the end are instants in ms, which [`Asked::in_unit_of`] has yet to convert.
+    end: Option<EndBound>,
+    /// Whether the start and the end are instants in ms, which [`RowParams::in_unit_of`] has yet to convert.
     instants: [bool; 2],
     oldest_first: bool,
     limit: Option<usize>,
@@ -82,14 +83,14 @@ pub(super) struct Asked {
     newest: bool,
     if_absent: bool,
     /// The aggregates to compute instead of returning rows. The query's filters also apply to plain reads.
-    pub(super) question: QueryText,
+    pub(super) query: QueryText,
     /// Return 64-bit integers as strings.
     pub(super) numbers_as_text: bool,
     /// The token after which a watch resumes.
     pub(super) after: Option<String>,
 }
 
-impl Asked {
+impl RowParams {
     /// Parses the query string of an endpoint that supports the parameters in `accepted`.
     pub(super) fn parse(
         table: &TableHandle,
@@ -100,7 +101,8 @@ impl Asked {
         let mut columns: Vec<(&str, &str)> = Vec::new();
         let is_column = |name: &str| table.schema().column(name).is_some();
         let is_accepted = |name: &str| {
-            accepted.contains(&name) || accepted.contains(&QUESTION) && QueryText::accepts(name)
+            accepted.contains(&name)
+                || accepted.contains(&AGGREGATE_MARKER) && QueryText::accepts(name)
         };
         let mut named: Vec<&str> = Vec::new();
         // If the request has `key`, it selects no key by columns, so ambiguous names are parameters.
@@ -126,7 +128,8 @@ impl Asked {
             }
             if !is_accepted(name) {
                 let columns = table.schema().columns.iter().map(|c| c.name.as_str());
-                let listed = accepted.iter().copied().filter(|name| !LATER.contains(name));
+                let listed =
+                    accepted.iter().copied().filter(|name| !UNLISTED_PARAMETERS.contains(name));
                 let all: Vec<&str> = listed.chain(columns).collect();
                 return Err(Failure::invalid(format!(
                     "no parameter '{name}': there are {}",
@@ -143,17 +146,18 @@ impl Asked {
                 "key" => params.keys.push(value.given()),
                 "index" => params.index = Some(value.to_owned()),
                 "from" | "start" => params.start = Some(number()?),
-                "to" => params.end = Some(End::With(number()?)),
-                "end" => params.end = Some(End::Before(number()?)),
+                "to" => params.end = Some(EndBound::Inclusive(number()?)),
+                "end" => params.end = Some(EndBound::Exclusive(number()?)),
                 "oldest_first" => params.oldest_first = flag()?,
                 "limit" => {
-                    let limit = value.parse().ok().filter(|limit| (1..=MOST).contains(limit));
+                    let limit =
+                        value.parse().ok().filter(|limit| (1..=MAX_PAGE_ROWS).contains(limit));
                     params.limit = Some(limit.ok_or_else(|| invalid("no number from 1 to 10000"))?);
                 }
                 "page" => params.page = Some(value.to_owned()),
                 "newest" => params.newest = flag()?,
                 "if_absent" => params.if_absent = flag()?,
-                name if QueryText::accepts(name) => params.question.set(name, value)?,
+                name if QueryText::accepts(name) => params.query.set(name, value)?,
                 "numbers" if value == "text" => params.numbers_as_text = true,
                 "numbers" => return Err(invalid("not 'numbers=text'")),
                 _ => params.after = Some(value.to_owned()),
@@ -164,7 +168,7 @@ impl Asked {
                 return Err(Failure::invalid(format!("give either {one} or {other}")));
             }
         }
-        let is_aggregate = !params.question.aggregates.is_empty();
+        let is_aggregate = !params.query.aggregates.is_empty();
         let is_misplaced = |name: &str| match is_aggregate {
             true => ["limit", "page", "newest", "oldest_first"].contains(&name),
             false => name != "where" && QueryText::accepts(name),
@@ -178,7 +182,7 @@ impl Asked {
         // Reject ambiguous names. Otherwise `zone=UTC` would silently select an empty key in a table with a column
         // `zone`.
         let is_also_parameter = |(name, value): &&(&str, &str)| {
-            let mut other = params.question.clone();
+            let mut other = params.query.clone();
             is_aggregate
                 && other.set(name, value).is_ok()
                 && other.to_query(&table.schema().columns, None).is_ok()
@@ -216,8 +220,10 @@ impl Asked {
             let ceil = |millis| unit.ceil(Duration::from_millis(millis));
             self.start = self.start.map(|time| if start { ceil(time) } else { time });
             self.end = self.end.map(|bound| match bound {
-                End::Before(time) if end => End::Before(ceil(time)),
-                End::With(time) if end => End::With(*unit.range_of(&(0..=time)).end()),
+                EndBound::Exclusive(time) if end => EndBound::Exclusive(ceil(time)),
+                EndBound::Inclusive(time) if end => {
+                    EndBound::Inclusive(*unit.range_of(&(0..=time)).end())
+                }
                 bound => bound,
             });
         }
@@ -225,7 +231,7 @@ impl Asked {
     }
 
     /// Formats a row as the request specifies.
-    pub(super) fn shown(&self, table: &TableHandle, row: ReadRow) -> ReadRow {
+    pub(super) fn format_row(&self, table: &TableHandle, row: OutputRow) -> OutputRow {
         if self.numbers_as_text { row.with_numbers_as_text(table.schema()) } else { row }
     }
 
@@ -251,7 +257,7 @@ impl Asked {
 
 #[derive(Serialize)]
 struct Rows {
-    rows: Vec<ReadRow>,
+    rows: Vec<OutputRow>,
     #[serde(skip_serializing_if = "Option::is_none")]
     next: Option<String>,
 }
@@ -259,12 +265,14 @@ struct Rows {
 /// `GET`: returns the rows of a key, newest first, or the rows of all keys if none is given.
 pub(super) async fn read(
     State(gateway): State<Arc<Gateway>>,
-    Path(name): Path<Name>,
-    Query(pairs): Words,
+    Path(name): Path<TablePath>,
+    Query(pairs): UrlParameters,
     memory: Memory,
 ) -> Result {
     let (gateway, pairs, memory) = (&gateway, &pairs, &memory);
-    gateway.on(&name, |table| async move { read_from(gateway, &table, pairs, memory).await }).await
+    gateway
+        .with_table(&name, |table| async move { read_from(gateway, &table, pairs, memory).await })
+        .await
 }
 
 async fn read_from(
@@ -273,14 +281,14 @@ async fn read_from(
     pairs: &[(String, String)],
     memory: &Memory,
 ) -> Result {
-    let others = ["limit", "page", "newest", "numbers", "oldest_first", QUESTION];
-    let accepted = [&RANGE[..], &others].concat();
-    let params = Asked::parse(table, pairs, &accepted)?.in_unit_of(table).await?;
-    if !params.question.aggregates.is_empty() {
+    let others = ["limit", "page", "newest", "numbers", "oldest_first", AGGREGATE_MARKER];
+    let accepted = [&RANGE_PARAMETERS[..], &others].concat();
+    let params = RowParams::parse(table, pairs, &accepted)?.in_unit_of(table).await?;
+    if !params.query.aggregates.is_empty() {
         return memory.query(|meter| aggregates(table, &params, meter)).await;
     }
     if params.keys.is_empty() {
-        return memory.page(all(gateway, table, &params)).await;
+        return memory.page(read_all_keys(gateway, table, &params)).await;
     }
     let probe = async {
         for key in &params.keys {
@@ -293,12 +301,12 @@ async fn read_from(
         }
         Ok(())
     };
-    memory.page_when_reachable(|| of_keys(table, &params), probe).await
+    memory.page_when_reachable(|| read_keys(table, &params), probe).await
 }
 
 /// Returns a page of the rows of the requested keys.
-async fn of_keys(table: &TableHandle, params: &Asked) -> Result {
-    let conditions = &params.question.conditions;
+async fn read_keys(table: &TableHandle, params: &RowParams) -> Result {
+    let conditions = &params.query.conditions;
     if params.newest && !conditions.is_empty() {
         let text = "newest and where go together only without a key: for the newest row that meets a condition, give limit=1";
         return Err(Failure::invalid(text));
@@ -313,10 +321,10 @@ async fn of_keys(table: &TableHandle, params: &Asked) -> Result {
             number.ok_or_else(|| Failure::invalid(format!("no such page: {key}k{rest}")))?;
         page = Some(rest).filter(|rest| !rest.is_empty());
     }
-    let (mut rows, limit) = (Vec::new(), params.limit.unwrap_or(ROWS));
+    let (mut rows, limit) = (Vec::new(), params.limit.unwrap_or(DEFAULT_PAGE_ROWS));
     let (mut next, mut bytes) = (None, 0);
-    while key_index < params.keys.len() && rows.len() < limit && bytes < BYTES {
-        let mut scan = within!(table.scan::<ReadRow>(&params.keys[key_index]), params);
+    while key_index < params.keys.len() && rows.len() < limit && bytes < MAX_PAGE_BYTES {
+        let mut scan = within!(table.scan::<OutputRow>(&params.keys[key_index]), params);
         scan = conditions.iter().fold(scan, ScanRows::filter);
         scan = scan.limit(if params.newest { 1 } else { limit - rows.len() });
         if params.oldest_first {
@@ -326,8 +334,8 @@ async fn of_keys(table: &TableHandle, params: &Asked) -> Result {
             scan = scan.from_page(page)?;
         }
         let found = scan.page().await?;
-        bytes += found.rows.iter().map(ReadRow::size).sum::<usize>();
-        rows.extend(found.rows.into_iter().map(|row| params.shown(table, row)));
+        bytes += found.rows.iter().map(OutputRow::size).sum::<usize>();
+        rows.extend(found.rows.into_iter().map(|row| params.format_row(table, row)));
         next = found.next.filter(|_| !params.newest);
         if !several || next.is_some() {
             break;
@@ -342,13 +350,13 @@ async fn of_keys(table: &TableHandle, params: &Asked) -> Result {
 }
 
 /// Computes aggregates over the requested keys, or over the whole table.
-async fn aggregates(table: &TableHandle, params: &Asked, meter: Arc<Meter>) -> Result {
+async fn aggregates(table: &TableHandle, params: &RowParams, meter: Arc<Meter>) -> Result {
     let meter = |bytes| meter.add(bytes);
     let request = match &params.keys[..] {
-        [] => table.aggregate_all::<ReadRow>(),
+        [] => table.aggregate_all::<OutputRow>(),
         keys => table.aggregate_keys(keys),
     };
-    let request = within!(request, params).with_query(params.question.clone()).metered(&meter);
+    let request = within!(request, params).with_query(params.query.clone()).metered(&meter);
     let (columns, mut rows) = request.with_columns().await?;
     if params.numbers_as_text {
         rows = rows.into_iter().map(|row| row.with_numbers_as_text(&columns)).collect();
@@ -357,7 +365,7 @@ async fn aggregates(table: &TableHandle, params: &Asked, meter: Arc<Meter>) -> R
 }
 
 /// Returns a page of the rows of all keys, partition by partition.
-async fn all(gateway: &Gateway, table: &TableHandle, params: &Asked) -> Result {
+async fn read_all_keys(gateway: &Gateway, table: &TableHandle, params: &RowParams) -> Result {
     if params.start.is_some() || params.end.is_some() || params.index.is_some() {
         return Err(Failure::invalid("from, to and index need a key"));
     }
@@ -377,18 +385,18 @@ async fn all(gateway: &Gateway, table: &TableHandle, params: &Asked) -> Result {
         }
     };
     let client = gateway.client().await?;
-    let limit = params.limit.unwrap_or(ROWS);
+    let limit = params.limit.unwrap_or(DEFAULT_PAGE_ROWS);
     let (mut rows, partitions) = (Vec::new(), table.schema().partition_num);
     let mut bytes = 0;
-    while rows.len() < limit && bytes < BYTES && pid < partitions {
+    while rows.len() < limit && bytes < MAX_PAGE_BYTES && pid < partitions {
         let left = u32::try_from(limit - rows.len()).unwrap_or(0).min(1000);
-        let conditions = &params.question.conditions;
+        let conditions = &params.query.conditions;
         let page =
             client.traverse_where(table, pid, left, cursor, params.newest, conditions).await?;
         for (key, time, value) in page.rows {
             bytes += key.len() + value.len();
             if !(params.newest && std::mem::replace(&mut last, key.clone()) == key) {
-                rows.push(params.shown(table, table.convert(&key, time, &value)?));
+                rows.push(params.format_row(table, table.convert(&key, time, &value)?));
             }
         }
         (pid, cursor) = match page.next {
@@ -411,7 +419,7 @@ struct Written {
 }
 
 /// Extracts the rows of a body. Each row is an object or an array, either at the top level or inside an array.
-pub(super) fn rows(values: Vec<Value>) -> Vec<Value> {
+pub(super) fn flatten_rows(values: Vec<Value>) -> Vec<Value> {
     let is_row = |value: &Value| value.is_object() || value.is_array();
     let each = values.into_iter().flat_map(|value| match value {
         Value::Array(rows) if !rows.is_empty() && rows.iter().all(is_row) => rows,
@@ -424,22 +432,22 @@ pub(super) fn rows(values: Vec<Value>) -> Vec<Value> {
 /// `POST`: stores rows. With the header `Idempotency-Key`, a retried request stores no duplicates.
 pub(super) async fn write(
     State(gateway): State<Arc<Gateway>>,
-    Path(name): Path<Name>,
-    Query(pairs): Words,
+    Path(name): Path<TablePath>,
+    Query(pairs): UrlParameters,
     headers: HeaderMap,
     Extension(disconnected): Extension<Disconnected>,
-    request: Sent,
+    request: RequestBody,
 ) -> Result {
-    let table = gateway.table(&name).await.map_err(Failure::before)?;
-    let params =
-        Asked::parse(&table, &pairs, &["if_absent"]).map_err(|e| Failure::before(e.refusal))?;
+    let table = gateway.table(&name).await.map_err(Failure::nothing_stored)?;
+    let params = RowParams::parse(&table, &pairs, &["if_absent"])
+        .map_err(|e| Failure::nothing_stored(e.refusal))?;
     body::read(request, async |bytes| {
-        let rows = rows(body::values(&bytes)?);
+        let rows = flatten_rows(body::parse_values(&bytes)?);
         let (rows, params, headers, disconnected) = (&rows, &params, &headers, &disconnected);
         let put = |table: Arc<_>| async move {
             put(&table, rows, params.if_absent, headers, disconnected).await
         };
-        gateway.on(&name, put).await.map_err(Failure::of_write)
+        gateway.with_table(&name, put).await.map_err(Failure::for_write)
     })
     .await
 }
@@ -452,7 +460,8 @@ pub(super) async fn put(
     headers: &HeaderMap,
     disconnected: &Disconnected,
 ) -> Result {
-    let given: Vec<Given<'_>> = rows.iter().map(|row| Given::new(row, table.schema())).collect();
+    let given: Vec<InputRow<'_>> =
+        rows.iter().map(|row| InputRow::new(row, table.schema())).collect();
     let mut put = table.put_all(&given).until_cancelled(disconnected.0.clone());
     if if_absent {
         put = put.if_absent();
@@ -468,34 +477,37 @@ pub(super) async fn put(
 /// `PUT`: stores `row` if `expected` is the newest row of its key, or if `expected` is `null` and the key has no rows.
 pub(super) async fn replace(
     State(gateway): State<Arc<Gateway>>,
-    Path(name): Path<Name>,
+    Path(name): Path<TablePath>,
     headers: HeaderMap,
-    request: Sent,
+    request: RequestBody,
 ) -> Result {
     #[derive(serde::Deserialize)]
     #[serde(deny_unknown_fields)]
-    struct Exchange {
+    struct CompareAndPutBody {
         expected: Value,
         row: Value,
     }
-    gateway.table(&name).await.map_err(Failure::before)?;
+    gateway.table(&name).await.map_err(Failure::nothing_stored)?;
     // JavaScript's `fetch` sends this header. Other clients send exact numbers, which are compared exactly.
     let may_round = headers.contains_key("sec-fetch-mode");
     let id = idempotency::key(&headers);
     let id = id.as_deref();
     body::read(request, async |bytes| {
-        let Exchange { expected, row } = body::value(&bytes)?;
+        let CompareAndPutBody { expected, row } = body::parse_value(&bytes)?;
         let (expected, row) = (&expected, &row);
         let put = |table: Arc<TableHandle>| async move {
-            let given = |row| Given::new(row, table.schema());
-            let rounded =
-                if may_round { json::rounded(expected, table.schema()) } else { Vec::new() };
+            let given = |row| InputRow::new(row, table.schema());
+            let rounded = if may_round {
+                json::possibly_rounded_columns(expected, table.schema())
+            } else {
+                Vec::new()
+            };
             let expected = Some(expected).filter(|row| !row.is_null()).map(given);
             let (expected, row) = (expected.as_ref(), given(row));
             let stored = table.put_if_newest_rounded(expected, &row, &rounded, id).await?;
             Ok(ok(Written { stored: stored.into(), existed: false }))
         };
-        gateway.on(&name, put).await.map_err(Failure::of_write)
+        gateway.with_table(&name, put).await.map_err(Failure::for_write)
     })
     .await
 }
@@ -503,8 +515,8 @@ pub(super) async fn replace(
 /// `GET .../count`: the number of rows of a key.
 pub(super) async fn count(
     State(gateway): State<Arc<Gateway>>,
-    Path(name): Path<Name>,
-    Query(pairs): Words,
+    Path(name): Path<TablePath>,
+    Query(pairs): UrlParameters,
 ) -> Result {
     #[derive(Serialize)]
     struct Count {
@@ -512,25 +524,26 @@ pub(super) async fn count(
     }
     let pairs = &pairs;
     let count = |table: Arc<TableHandle>| async move {
-        let params = Asked::parse(&table, pairs, &[&RANGE[..], &["where"]].concat())?;
+        let params =
+            RowParams::parse(&table, pairs, &[&RANGE_PARAMETERS[..], &["where"]].concat())?;
         let params = params.in_unit_of(&table).await?;
         let count = within!(table.count(params.key(&table)?), params);
-        let count = params.question.conditions.iter().fold(count, CountRows::filter);
+        let count = params.query.conditions.iter().fold(count, CountRows::filter);
         Ok(ok(Count { count: count.await? }))
     };
-    gateway.on(&name, count).await
+    gateway.with_table(&name, count).await
 }
 
 /// `DELETE`: deletes rows of a key from all indexes.
 pub(super) async fn delete(
     State(gateway): State<Arc<Gateway>>,
-    Path(name): Path<Name>,
-    Query(pairs): Words,
+    Path(name): Path<TablePath>,
+    Query(pairs): UrlParameters,
     headers: HeaderMap,
 ) -> Result {
     let (pairs, headers) = (&pairs, &headers);
     let delete = |table: Arc<TableHandle>| async move {
-        let params = Asked::parse(&table, pairs, &RANGE)?.in_unit_of(&table).await?;
+        let params = RowParams::parse(&table, pairs, &RANGE_PARAMETERS)?.in_unit_of(&table).await?;
         let mut delete = within!(table.delete(params.key(&table)?), params);
         if let Some(id) = idempotency::key(headers) {
             // The id includes the query string, so reusing an idempotency key for other rows does not skip their
@@ -540,5 +553,5 @@ pub(super) async fn delete(
         delete.await?;
         Ok(ok(serde_json::Map::new()))
     };
-    gateway.on(&name, delete).await.map_err(|e| Failure { stored: None, ..e })
+    gateway.with_table(&name, delete).await.map_err(|e| Failure { stored: None, ..e })
 }

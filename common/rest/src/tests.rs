@@ -10,12 +10,12 @@ use stela_client::Options;
 use stela_types::schema::{Column, ColumnType, Table};
 use tower::ServiceExt as _;
 
-use super::json::{Given, ReadRow};
+use super::json::{InputRow, OutputRow};
 use super::*;
 
 mod released;
 
-async fn ask(method: &str, path: &str, body: impl Into<Body>) -> (StatusCode, Value) {
+async fn send_request(method: &str, path: &str, body: impl Into<Body>) -> (StatusCode, Value) {
     let gateway = Gateway::new(|| Options::new(vec!["127.0.0.1:1".into()]));
     let request = Request::builder().method(method).uri(path).body(body.into()).unwrap();
     let response = router(gateway).into_axum().oneshot(request).await.unwrap();
@@ -48,7 +48,7 @@ async fn every_route_of_the_gateway_has_a_handler() {
     });
     let checks = routes.map(async |route| {
         let path = route.path().replace("{db}", "d").replace("{table}", "t");
-        let (status, _) = ask(route.method().as_str(), &path, "{}").await;
+        let (status, _) = send_request(route.method().as_str(), &path, "{}").await;
         let unhandled = [StatusCode::NOT_FOUND, StatusCode::METHOD_NOT_ALLOWED];
         assert!(!unhandled.contains(&status), "{route:?}: {status}");
     });
@@ -56,16 +56,16 @@ async fn every_route_of_the_gateway_has_a_handler() {
 }
 
 #[tokio::test]
-async fn a_cluster_that_does_not_answer_is_no_fault_of_the_request() {
-    let (status, body) = ask("POST", "/tables/t/rows", r#"{"key":"a","value":"b"}"#).await;
+async fn unreachable_cluster_is_not_a_client_error() {
+    let (status, body) = send_request("POST", "/tables/t/rows", r#"{"key":"a","value":"b"}"#).await;
     assert_eq!((status, &body["stored"]), (StatusCode::SERVICE_UNAVAILABLE, &json!(0)), "{body}");
     assert!(body["msg"].as_str().unwrap().contains("127.0.0.1:1"), "{body}");
-    let (status, body) = ask("PUT", "/dbs/d/tables/t", r#"{"value":[[1]]}"#).await;
+    let (status, body) = send_request("PUT", "/dbs/d/tables/t", r#"{"value":[[1]]}"#).await;
     assert_eq!((status, &body["code"]), (StatusCode::OK, &json!(-1)));
 }
 
 #[tokio::test]
-async fn a_body_has_a_limit() {
+async fn oversized_body_is_rejected() {
     let read = async |body: Body| body::read(body, async |bytes| Ok(bytes.len())).await;
     assert_eq!(read(Body::from("abc")).await, Ok(3));
     let long = vec![b' '; (16 << 20) + 1];
@@ -78,8 +78,8 @@ async fn a_body_has_a_limit() {
 }
 
 #[test]
-fn rows_come_in_lines_and_in_lists() {
-    let rows = |text: &str| rows::rows(body::values(text.as_bytes()).unwrap());
+fn rows_parse_from_json_lines_and_arrays() {
+    let rows = |text: &str| rows::flatten_rows(body::parse_values(text.as_bytes()).unwrap());
     assert_eq!(rows("{\"a\":1}\r\n{\"a\":2}\n"), [json!({"a": 1}), json!({"a": 2})]);
     assert_eq!(rows("\u{feff}[{\"a\":1},{\"a\":2}]"), [json!({"a": 1}), json!({"a": 2})]);
     assert_eq!(rows("[1,\"b\"]\n[2,\"c\"]"), [json!([1, "b"]), json!([2, "c"])]);
@@ -89,7 +89,7 @@ fn rows_come_in_lines_and_in_lists() {
     assert_eq!(rows(odd), [json!(["NaN", "-Infinity", "Infinity", "a \" NaN", -1])]);
     let deep = "[".repeat(100_000);
     for bad in ["{", "{\"a\":1} x", deep.as_str()] {
-        let refused = body::values(bad.as_bytes()).unwrap_err();
+        let refused = body::parse_values(bad.as_bytes()).unwrap_err();
         assert_eq!(
             (refused.refusal.code, refused.stored),
             (Code::Malformed, Some(reply::Stored::Nothing))
@@ -98,8 +98,8 @@ fn rows_come_in_lines_and_in_lists() {
 }
 
 #[test]
-fn small_values_are_counted() {
-    let values = |text: String| body::values(text.as_bytes()).map(|values| values.len());
+fn too_many_small_values_are_rejected() {
+    let values = |text: String| body::parse_values(text.as_bytes()).map(|values| values.len());
     assert_eq!(values("{\"a,{\\\"{\":1}".into()), Ok(1));
     for many in ["{}".repeat(100_001), format!("[{}1]", "1,".repeat(2_000_000))] {
         assert_eq!(values(many).unwrap_err().refusal.code, Code::TooLarge);
@@ -107,20 +107,20 @@ fn small_values_are_counted() {
 }
 
 #[test]
-fn bytes_that_are_no_text_are_base64() {
+fn binary_values_use_base64() {
     let row = json!({"key": "k", "value": {"base64": "/wA="}});
     let table = Table::new("t", 1, 1);
-    let seen = serde_json::to_value(Given::new(&row, &table)).unwrap();
+    let seen = serde_json::to_value(InputRow::new(&row, &table)).unwrap();
     assert_eq!(seen["value"], json!([255, 0]), "JSON shows bytes as a list");
     let wrong = json!({"value": {"base64": "?"}});
-    assert!(serde_json::to_value(Given::new(&wrong, &table)).is_err());
-    let found: ReadRow = serde_json::from_value(json!({"b": 1, "a": null, "c": 2.5})).unwrap();
+    assert!(serde_json::to_value(InputRow::new(&wrong, &table)).is_err());
+    let found: OutputRow = serde_json::from_value(json!({"b": 1, "a": null, "c": 2.5})).unwrap();
     assert_eq!(serde_json::to_value(&found).unwrap(), json!({"a": null, "b": 1, "c": 2.5}));
 }
 
 /// JSON has no non-finite numbers, and JavaScript rounds large integers.
 #[test]
-fn numbers_that_are_read_can_be_sent_back() {
+fn special_numbers_round_trip() {
     let column = |name: &str, kind| Column { name: name.into(), kind, not_null: false };
     let mut table = Table::new("t", 1, 1);
     table.columns = vec![
@@ -128,7 +128,7 @@ fn numbers_that_are_read_can_be_sent_back() {
         column("wind", ColumnType::Double),
         column("text", ColumnType::Varchar),
     ];
-    let given = |row: Value| serde_json::to_value(Given::new(&row, &table)).unwrap();
+    let given = |row: Value| serde_json::to_value(InputRow::new(&row, &table)).unwrap();
     let row = json!({"id": i64::MAX.to_string(), "text": "12", "wind": 1.5});
     assert_eq!(given(row), json!({"id": i64::MAX, "text": "12", "wind": 1.5}));
     assert_eq!(given(json!(["-7", 2, "Infinity"])), json!([-7, 2, "Infinity"]));
@@ -138,13 +138,14 @@ fn numbers_that_are_read_can_be_sent_back() {
     {
         let of = [("wind", number)].into_iter();
         let read = serde::de::value::MapDeserializer::<_, serde::de::value::Error>::new(of);
-        let found = ReadRow::deserialize(read).unwrap();
+        let found = OutputRow::deserialize(read).unwrap();
         let row = serde_json::to_value(&found).unwrap();
         assert_eq!(row, json!({ "wind": name }));
         // `serde_json` serializes the parsed non-finite number as null.
         assert_eq!(given(row), json!({ "wind": null }));
     }
-    let found: ReadRow = serde_json::from_value(json!({"id": 7, "wind": 7, "text": "7"})).unwrap();
+    let found: OutputRow =
+        serde_json::from_value(json!({"id": 7, "wind": 7, "text": "7"})).unwrap();
     let shown = serde_json::to_value(found.with_numbers_as_text(&table)).unwrap();
     assert_eq!(shown, json!({"id": "7", "wind": 7, "text": "7"}));
 }

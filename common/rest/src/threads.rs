@@ -48,7 +48,7 @@ pub(crate) struct Disconnected(pub(crate) CancellationToken);
 
 /// Runs a request on the request runtime until its caller disconnects. Row changes are not aborted, because that could
 /// leave a row in only some indexes: a put stops before its next batch, and a deletion completes its key.
-pub(crate) async fn elsewhere(
+pub(crate) async fn run_on_request_threads(
     State(gateway): State<Arc<Gateway>>,
     mut request: Request,
     next: Next,

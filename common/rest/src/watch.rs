@@ -20,11 +20,11 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::json::ReadRow;
+use super::json::OutputRow;
 use super::memory::{Memory, PAGE_BYTES};
 use super::reply::{Result, status};
-use super::rows::Asked;
-use super::{Gateway, Name};
+use super::rows::RowParams;
+use super::{Gateway, TablePath};
 
 /// The maximum number of events queued for a slow client.
 const QUEUED_EVENTS: usize = 64;
@@ -38,24 +38,27 @@ const SEND_TIMEOUT: Duration = Duration::from_millis(100);
 /// is the token of an earlier event.
 pub(super) async fn watch(
     State(gateway): State<Arc<Gateway>>,
-    Path(name): Path<Name>,
+    Path(name): Path<TablePath>,
     Query(pairs): Query<Vec<(String, String)>>,
     headers: HeaderMap,
     Memory(account): Memory,
 ) -> Result {
     let (pairs, headers, account) = (&pairs, &headers, &account);
     gateway
-        .on(&name, |table| async move { begin(table, pairs, headers, account.clone()).await })
+        .with_table(&name, |table| async move {
+            start_stream(table, pairs, headers, account.clone()).await
+        })
         .await
 }
 
-async fn begin(
+async fn start_stream(
     table: Arc<TableHandle>,
     pairs: &[(String, String)],
     headers: &HeaderMap,
     account: Account,
 ) -> Result {
-    let mut params = Asked::parse(&table, pairs, &["key", "index", "after", "numbers", "where"])?;
+    let mut params =
+        RowParams::parse(&table, pairs, &["key", "index", "after", "numbers", "where"])?;
     if let Some(last) = headers.get("last-event-id") {
         params.after = Some(String::from_utf8_lossy(last.as_bytes()).into_owned());
     }
@@ -63,7 +66,7 @@ async fn begin(
     let (events, queued) = mpsc::channel(QUEUED_EVENTS);
     let (opened_tx, opened_rx) = oneshot::channel();
     tokio::spawn(async move {
-        let feed = Feed { table, asked: params, account, events };
+        let feed = Feed { table, params, account, events };
         tokio::select! {
             () = feed.events.closed() => {}
             _ = feed.run(after, opened_tx) => {}
@@ -80,7 +83,7 @@ async fn begin(
 /// Produces the events of one response. Its functions return `None` when the response has ended.
 struct Feed {
     table: Arc<TableHandle>,
-    asked: Asked,
+    params: RowParams,
     account: Account,
     events: mpsc::Sender<(Event, Charge)>,
 }
@@ -115,15 +118,15 @@ impl Feed {
     async fn open(
         &self,
         after: Option<WatchToken>,
-    ) -> std::result::Result<Watch<'_, ReadRow>, Refusal> {
-        let mut watch = self.table.watch::<ReadRow>();
-        for key in &self.asked.keys {
+    ) -> std::result::Result<Watch<'_, OutputRow>, Refusal> {
+        let mut watch = self.table.watch::<OutputRow>();
+        for key in &self.params.keys {
             watch = watch.key(key);
         }
-        for condition in &self.asked.question.conditions {
+        for condition in &self.params.query.conditions {
             watch = watch.filter(condition);
         }
-        if let Some(index) = &self.asked.index {
+        if let Some(index) = &self.params.index {
             watch = watch.index(index);
         }
         if let Some(after) = after {
@@ -136,7 +139,7 @@ impl Feed {
     /// as the reservation for the first rows, and then tracks the size of the watch's buffer.
     async fn forward(
         &self,
-        mut watch: Watch<'_, ReadRow>,
+        mut watch: Watch<'_, OutputRow>,
         mut buffered: Charge,
     ) -> Option<WatchToken> {
         let mut sent = Arc::new(watch.token().clone());
@@ -150,7 +153,7 @@ impl Feed {
             }
             let (event, token) = match next {
                 Ok(Some(Ok(new))) => {
-                    let data = serde_json::to_string(&self.asked.shown(&self.table, new.row))
+                    let data = serde_json::to_string(&self.params.format_row(&self.table, new.row))
                         .unwrap_or_default();
                     let id = new.token.to_string();
                     let charge = self.charge(id.len() + data.len());

@@ -106,7 +106,7 @@ impl<'a> Facts<'a> {
 }
 
 /// Returns the released facts that no longer hold, and new requirements that released clients do not meet.
-fn broken(released: &Value, present: &Value) -> Vec<String> {
+fn breaking_changes(released: &Value, present: &Value) -> Vec<String> {
     let (released, present) = (Facts::of(released), Facts::of(present));
     let gone = released.difference(&present).filter(|fact| !fact.contains(" needs "));
     let more = present.difference(&released).filter(|fact| {
@@ -116,24 +116,24 @@ fn broken(released: &Value, present: &Value) -> Vec<String> {
 }
 
 #[test]
-fn every_call_of_a_release_is_answered() {
+fn every_endpoint_of_a_release_is_still_supported() {
     let present = serde_json::from_str(OPENAPI).unwrap();
     // Level 1 had no HTTP API.
     for level in golden::levels().into_iter().filter(|level| *level >= 2) {
         let file = format!("level-{level}/openapi.json");
         let released = golden::text(&file, || OPENAPI.to_owned());
-        let broken = broken(&serde_json::from_str(&released).unwrap(), &present);
+        let broken = breaking_changes(&serde_json::from_str(&released).unwrap(), &present);
         assert!(broken.is_empty(), "{file}: its clients rely on something else:\n{broken:#?}");
     }
 }
 
 #[test]
-fn the_description_may_grow_and_not_change() {
+fn only_additive_api_changes_are_compatible() {
     let released: Value = serde_json::from_str(OPENAPI).unwrap();
     let after = |change: &dyn Fn(&mut Value)| {
         let mut present = released.clone();
         change(&mut present);
-        broken(&released, &present)
+        breaking_changes(&released, &present)
     };
     let rows = "/paths/~1dbs~1{db}~1tables~1{table}~1rows";
     let new = json!({"name": "new", "in": "query", "schema": {"type": "string"}});
