@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use stela_backup::create::{self, BackupProgress};
 use stela_backup::keep::{self, BackupFolder};
 use stela_backup::manifest::Backup;
-use stela_backup::place::{Place, Settings};
+use stela_backup::place::{BackupLocation, Settings};
 use stela_backup::{rehearse, restore};
 use stela_client::Admin;
 
@@ -165,7 +165,7 @@ pub(crate) struct PlaceArgs {
 }
 
 impl PlaceArgs {
-    fn open(&self) -> Result<Place> {
+    fn open(&self) -> Result<BackupLocation> {
         open(&self.from)
     }
 
@@ -218,13 +218,14 @@ pub(crate) struct Args {
 }
 
 /// Opens a backup location. A path is made absolute, because the servers have different working directories.
-fn open(location: &str) -> Result<Place> {
+fn open(location: &str) -> Result<BackupLocation> {
     let location = match location.contains("://") {
         true => location.to_owned(),
         false => absolute(location)?.to_str().context("the path is not UTF-8")?.to_owned(),
     };
     let tell = |why: &str| crate::tell(&format!("{why}: trying again"));
-    Ok(Place::open(&location, Settings::from_environment(&location))?.telling(tell))
+    Ok(BackupLocation::open(&location, Settings::from_environment(&location))?
+        .with_outage_reporter(tell))
 }
 
 /// Returns the absolute path of a directory. Symbolic links are resolved only if the path contains `..`, because they
@@ -258,7 +259,8 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
             Command::Create { to, db, table, full, log, mb_s, cluster } => {
                 let (db, table) = scope(db, table)?;
                 let bytes_s = mb_s << 20;
-                let wanted = create::Wanted { db, table, full, log, bytes_s, ..Default::default() };
+                let wanted =
+                    create::BackupOptions { db, table, full, log, bytes_s, ..Default::default() };
                 let (place, client) = (open(&to)?, cluster.connect().await?);
                 let reporter = Shown::new("backed up");
                 let backup =
@@ -280,7 +282,7 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
             }
             Command::List { place } => {
                 let all = keep::list(&place.open()?).await?;
-                let damaged = all.iter().any(|found| matches!(found, BackupFolder::Damaged(..)));
+                let damaged = all.iter().any(|found| matches!(found, BackupFolder::Unreadable(..)));
                 place.answer(&Answer { failed: damaged, ..Answer::table(listed(&all)) })
             }
             Command::Show { name, place } => {
@@ -370,7 +372,8 @@ async fn rehearse(name: &str, from: &PlaceArgs, nameservers: Vec<String>) -> Res
         name => keep::find(&place, name).await?,
     };
     let reporter = Shown::new("restored for a test");
-    let found = rehearse::rehearse(&client, &place, &backup, &|p| reporter.progress(p)).await?;
+    let found =
+        rehearse::verify_by_restoring(&client, &place, &backup, &|p| reporter.progress(p)).await?;
     from.answer(&Answer::done(format!(
         "{} can be restored: {} partitions, {} rows, state of {}",
         backup.name,
@@ -383,7 +386,7 @@ async fn rehearse(name: &str, from: &PlaceArgs, nameservers: Vec<String>) -> Res
 async fn verify(name: &str, from: &PlaceArgs) -> Result<ExitCode> {
     let place = from.open()?;
     let backup = keep::find(&place, name).await?;
-    let (reporter, all) = (Shown::new("verified"), backup.pieces().count());
+    let (reporter, all) = (Shown::new("verified"), backup.chunks().count());
     let done = Mutex::new(BackupProgress { partitions: all, ..BackupProgress::default() });
     let read = |bytes| {
         let mut done = done.lock();
@@ -414,7 +417,7 @@ async fn delete(
 ) -> Result<ExitCode> {
     let place = from.open()?;
     let names = match keep {
-        Some(keep) => keep::surplus(keep::list(&place).await?, keep as usize, None),
+        Some(keep) => keep::beyond_retention(keep::list(&place).await?, keep as usize, None),
         None => names,
     };
     if names.is_empty() {
@@ -456,7 +459,7 @@ pub(crate) fn restore(args: Args) -> Result<ExitCode> {
             None => (None, Some(new)),
         },
     };
-    let wanted = restore::Wanted {
+    let wanted = restore::RestoreOptions {
         backup: name,
         at,
         db,
@@ -472,13 +475,13 @@ pub(crate) fn restore(args: Args) -> Result<ExitCode> {
         let reporter = Shown::new("restored");
         let restored =
             restore::restore(&client, &place, &wanted, &|p| reporter.progress(p)).await?;
-        restored.lacks.iter().chain(&restored.notes).for_each(|note| crate::complain(note));
+        restored.omissions.iter().chain(&restored.notes).for_each(|note| crate::complain(note));
         let mut table = Table::new(&["database", "name", "state_of", "backup"]);
         for restore::TableName { db, name } in restored.tables {
             let backup = Cell::text(&restored.backup);
             table.push(vec![Cell::text(db), Cell::text(name), time(restored.time), backup]);
         }
-        let failed = !restored.lacks.is_empty();
+        let failed = !restored.omissions.is_empty();
         cluster.answer(&Answer { failed, ..Answer::table(table) })
     })
 }
@@ -539,7 +542,7 @@ fn since(first: Option<u64>, backup: &Backup) -> Cell {
 fn cluster(backup: &Backup, all: &[BackupFolder]) -> String {
     let is_other = |found: &BackupFolder| match found {
         BackupFolder::Complete(other) => other.cluster == backup.cluster && other.id != backup.id,
-        BackupFolder::Unfinished(_) | BackupFolder::Damaged(..) => false,
+        BackupFolder::Unfinished(_) | BackupFolder::Unreadable(..) => false,
     };
     match all.iter().any(is_other) {
         true => format!("{} ({})", backup.cluster, backup.id),
@@ -564,14 +567,14 @@ fn listed(all: &[BackupFolder]) -> Table {
                 }),
                 time(backup.time),
                 since(Some(backup.since), backup),
-                Cell::number(backup.shown().count() as u64),
+                Cell::number(backup.visible_tables().count() as u64),
                 Cell::bytes(backup.bytes()),
                 Cell::text("complete"),
             ],
             BackupFolder::Unfinished(_) => {
                 status_only("interrupted: the next backup continues it".into())
             }
-            BackupFolder::Damaged(_, why) => status_only(format!("damaged: {why}")),
+            BackupFolder::Unreadable(_, why) => status_only(format!("damaged: {why}")),
         };
         table.push([vec![Cell::text(found.name())], row].concat());
     }
@@ -581,9 +584,9 @@ fn listed(all: &[BackupFolder]) -> Table {
 fn tables(backup: &Backup) -> Table {
     let mut table =
         Table::new(&["database", "name", "partitions", "replicas", "size", "any_since"]);
-    for it in backup.shown() {
+    for it in backup.visible_tables() {
         let bytes = it.partitions.iter().flat_map(|p| &p.pieces).map(|p| p.bytes).sum();
-        let mut first = it.partitions.iter().map(|p| p.since());
+        let mut first = it.partitions.iter().map(|p| p.earliest_restorable());
         let first = first.try_fold(0, |most, since| since.map(|since| since.max(most)));
         table.push(vec![
             Cell::text(&it.table.db),

@@ -11,13 +11,13 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use serde::{Deserialize, Serialize};
 use stela_common::fs;
 
-use crate::layout::{TOKEN, is_name};
+use crate::layout::{TOKEN_FILE, is_backup_name};
 use crate::manifest::{Backup, PartitionBackup};
-use crate::piece::Piece;
-use crate::place::{Error, Place};
+use crate::piece::BackupChunk;
+use crate::place::{BackupLocation, Error};
 
 /// A backup whose token has not been renewed for this long counts as interrupted.
-const DEAD: i64 = 45_000;
+const LEASE_TIMEOUT_MS: i64 = 45_000;
 
 /// Identifies a process across machines. It is serialized as the array `[machine, pid]`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -43,7 +43,7 @@ impl From<ProcessId> for (String, u32) {
 
 /// The content of the token file of an unfinished backup.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Begun {
+pub struct BackupLease {
     /// The name of the backup.
     pub name: String,
     /// The unique ID of the source cluster.
@@ -60,38 +60,38 @@ pub struct Begun {
 
 /// The progress of one partition, saved so that an interrupted backup can resume.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Part {
+pub(crate) struct PartitionCheckpoint {
     pub(crate) tid: u32,
     pub(crate) pid: u32,
     pub(crate) created_index: u64,
     pub(crate) partition: PartitionBackup,
 }
 
-impl Begun {
+impl BackupLease {
     /// Reads the token in `folder`. Returns `None` if the folder has no valid token.
     ///
     /// # Errors
     /// Fails if the backup location cannot be read.
-    pub async fn read(place: &Place, folder: &str) -> Result<Option<Self>, Error> {
-        match place.read(&Backup::path(folder, TOKEN)).await {
+    pub async fn read(place: &BackupLocation, folder: &str) -> Result<Option<Self>, Error> {
+        match place.read(&Backup::path(folder, TOKEN_FILE)).await {
             // Others may write to the location, so a token must not redirect us to another folder.
             Ok(bytes) => {
                 let lease: Option<Self> = serde_json::from_slice(&bytes).ok();
-                Ok(lease.filter(|lease| lease.name == folder && is_name(folder)))
+                Ok(lease.filter(|lease| lease.name == folder && is_backup_name(folder)))
             }
             Err(Error::Missing(_)) => Ok(None),
             Err(e) => Err(e),
         }
     }
 
-    pub(crate) async fn write(&self, place: &Place) -> Result<(), Error> {
-        let text = serde_json::to_vec(self).map_err(|e| Error::Refused(e.to_string()))?;
-        place.write(&Backup::path(&self.name, TOKEN), text).await
+    pub(crate) async fn write(&self, place: &BackupLocation) -> Result<(), Error> {
+        let text = serde_json::to_vec(self).map_err(|e| Error::Rejected(e.to_string()))?;
+        place.write(&Backup::path(&self.name, TOKEN_FILE), text).await
     }
 
     /// Renews the lease to show that this process is still running.
-    pub(crate) async fn renew(&self, place: &Place) {
-        let token = Backup::path(&self.name, TOKEN);
+    pub(crate) async fn renew(&self, place: &BackupLocation) {
+        let token = Backup::path(&self.name, TOKEN_FILE);
         // Prefer touching the file, because a new file is briefly unreadable for other users.
         if !place.touch(&token) {
             // Ignore the error: an outage may be brief, and essential writes report their own errors.
@@ -100,28 +100,33 @@ impl Begun {
     }
 
     /// Returns the modification time of the token, by the clock of the backup location.
-    async fn seen(&self, place: &Place) -> Result<Option<DateTime<Utc>>, Error> {
-        let token = Backup::path(&self.name, TOKEN);
+    async fn last_renewed(&self, place: &BackupLocation) -> Result<Option<DateTime<Utc>>, Error> {
+        let token = Backup::path(&self.name, TOKEN_FILE);
         let files = place.files(&self.name).await?;
         Ok(files.into_iter().find(|(name, _)| *name == token).map(|(_, meta)| meta.last_modified))
     }
 
-    pub(crate) async fn parts(&self, place: &Place) -> Result<Vec<Part>, Error> {
+    pub(crate) async fn checkpoints(
+        &self,
+        place: &BackupLocation,
+    ) -> Result<Vec<PartitionCheckpoint>, Error> {
         let files = place.files(&self.name).await?;
         let parts = files.into_iter().map(|(name, _)| name).filter(|name| name.ends_with(".part"));
         let read = futures::stream::iter(parts).map(|name| async move { place.read(&name).await });
         let read: Vec<_> = read.buffer_unordered(16).try_collect().await?;
         // A truncated checkpoint is ignored.
-        let parts = read.iter().filter_map(|bytes| serde_json::from_slice::<Part>(bytes).ok());
-        Ok(parts.filter(|p| p.partition.pieces.iter().all(Piece::is_in_a_backup)).collect())
+        let parts = read
+            .iter()
+            .filter_map(|bytes| serde_json::from_slice::<PartitionCheckpoint>(bytes).ok());
+        Ok(parts.filter(|p| p.partition.pieces.iter().all(BackupChunk::has_valid_path)).collect())
     }
 
     /// Returns the paths of the chunks that are required to resume this backup.
     ///
     /// # Errors
     /// Fails if the backup location cannot be read.
-    pub async fn needs(&self, place: &Place) -> Result<BTreeSet<String>, Error> {
-        let parts = self.parts(place).await?;
+    pub async fn required_chunks(&self, place: &BackupLocation) -> Result<BTreeSet<String>, Error> {
+        let parts = self.checkpoints(place).await?;
         let pieces = parts.into_iter().flat_map(|part| part.partition.pieces);
         Ok(pieces.map(|piece| piece.path).collect())
     }
@@ -135,23 +140,28 @@ pub(crate) fn this_process() -> ProcessId {
 }
 
 /// Fails if a process is still working on the backup.
-pub(crate) async fn refuse_running(place: &Place, lease: &Begun) -> Result<(), Error> {
+pub(crate) async fn ensure_not_running(
+    place: &BackupLocation,
+    lease: &BackupLease,
+) -> Result<(), Error> {
     let ProcessId { machine, pid } = &lease.by;
     if *machine == this_process().machine && !fs::exists(format!("/proc/{pid}")) {
         return Ok(());
     }
-    let now = now(place, &lease.name).await?;
-    match lease.seen(place).await? {
-        Some(seen) if (now - seen).num_milliseconds() < DEAD => Err(Error::Refused(format!(
-            "backup {} is being made: wait until it is done, or for a minute if it was interrupted",
-            lease.name
-        ))),
+    let now = location_time(place, &lease.name).await?;
+    match lease.last_renewed(place).await? {
+        Some(seen) if (now - seen).num_milliseconds() < LEASE_TIMEOUT_MS => {
+            Err(Error::Rejected(format!(
+                "backup {} is being made: wait until it is done, or for a minute if it was interrupted",
+                lease.name
+            )))
+        }
         _ => Ok(()),
     }
 }
 
 /// Returns the current time by the clock of the backup location. This also checks that the location is writable.
-async fn now(place: &Place, folder: &str) -> Result<DateTime<Utc>, Error> {
+async fn location_time(place: &BackupLocation, folder: &str) -> Result<DateTime<Utc>, Error> {
     let path = Backup::path(folder, "time");
     place.write(&path, "").await?;
     let files = place.files(folder).await?;
@@ -160,7 +170,7 @@ async fn now(place: &Place, folder: &str) -> Result<DateTime<Utc>, Error> {
     let time =
         files.into_iter().find(|(name, _)| *name == path).map(|(_, meta)| meta.last_modified);
     time.ok_or_else(|| {
-        Error::Place(format!("{} does not list a file that was just written", place.url()))
+        Error::Location(format!("{} does not list a file that was just written", place.url()))
     })
 }
 
@@ -170,44 +180,51 @@ mod tests {
 
     use super::*;
     use crate::keep::{self, BackupFolder};
-    use crate::start::begin;
+    use crate::start::start_or_resume;
 
     #[tokio::test]
-    async fn a_token_leads_nowhere_else() {
+    async fn token_that_names_another_folder_is_ignored() {
         let dir = tempfile::tempdir().unwrap();
-        let place = Place::open(dir.path().to_str().unwrap(), Default::default()).unwrap();
-        let (begun, _) = begin(&place, &[], "c", "").await.unwrap();
+        let place = BackupLocation::open(dir.path().to_str().unwrap(), Default::default()).unwrap();
+        let (begun, _) = start_or_resume(&place, &[], "c", "").await.unwrap();
         for name in ["/tmp/elsewhere", "../x", "20251220T030640Z-abcd"] {
-            let text = serde_json::to_vec(&Begun { name: name.into(), ..begun.clone() }).unwrap();
-            place.write(&Backup::path(&begun.name, TOKEN), text).await.unwrap();
-            assert_eq!(Begun::read(&place, &begun.name).await.unwrap(), None, "{name}");
+            let text =
+                serde_json::to_vec(&BackupLease { name: name.into(), ..begun.clone() }).unwrap();
+            place.write(&Backup::path(&begun.name, TOKEN_FILE), text).await.unwrap();
+            assert_eq!(BackupLease::read(&place, &begun.name).await.unwrap(), None, "{name}");
             assert!(keep::list(&place).await.unwrap().is_empty(), "{name}");
         }
     }
 
     #[tokio::test]
-    async fn an_interrupted_backup_is_continued_and_a_running_one_is_left_alone() {
+    async fn interrupted_backup_resumes_but_running_backup_is_not_taken_over() {
         let dir = tempfile::tempdir().unwrap();
-        let place = Place::open(dir.path().to_str().unwrap(), Default::default()).unwrap();
-        let (first, parts) = begin(&place, &[], "c", "").await.unwrap();
+        let place = BackupLocation::open(dir.path().to_str().unwrap(), Default::default()).unwrap();
+        let (first, parts) = start_or_resume(&place, &[], "c", "").await.unwrap();
         assert!(parts.is_empty());
         let found = keep::list(&place).await.unwrap();
         assert!(matches!(&found[..], [BackupFolder::Unfinished(begun)] if *begun == first));
-        let running = begin(&place, &found, "c", "").await.unwrap_err().to_string();
+        let running = start_or_resume(&place, &found, "c", "").await.unwrap_err().to_string();
         assert!(running.contains("is being made"), "{running}");
-        let (other, _) = begin(&place, &found, "c", "db/t").await.unwrap();
+        let (other, _) = start_or_resume(&place, &found, "c", "db/t").await.unwrap();
         assert_ne!(other.name, first.name, "the scope differs");
 
-        let dead = Begun { by: ProcessId { pid: u32::MAX, ..this_process() }, ..first.clone() };
-        refuse_running(&place, &dead).await.unwrap();
-        let token = dir.path().join(&first.name).join(TOKEN);
+        let dead =
+            BackupLease { by: ProcessId { pid: u32::MAX, ..this_process() }, ..first.clone() };
+        ensure_not_running(&place, &dead).await.unwrap();
+        let token = dir.path().join(&first.name).join(TOKEN_FILE);
         let long_ago = std::time::SystemTime::now() - Duration::from_secs(3600);
-        let part = Part { tid: 1, pid: 2, created_index: 3, partition: PartitionBackup::default() };
+        let part = PartitionCheckpoint {
+            tid: 1,
+            pid: 2,
+            created_index: 3,
+            partition: PartitionBackup::default(),
+        };
         let part = serde_json::to_vec(&part).unwrap();
         place.write(&Backup::path(&first.name, "1_2.part"), part).await.unwrap();
         place.write(&Backup::path(&first.name, "1_3.part"), "{").await.unwrap();
         fs::open_read(token).unwrap().set_modified(long_ago).unwrap();
-        let (second, parts) = begin(&place, &found, "c", "").await.unwrap();
+        let (second, parts) = start_or_resume(&place, &found, "c", "").await.unwrap();
         assert_eq!((&second.name, parts.len()), (&first.name, 1));
         assert_ne!(second.secret, first.secret);
     }

@@ -26,32 +26,35 @@ use stela_types::code::{Code, Refusal};
 use stela_types::level::Level;
 use stela_types::schema::{Hidden, Table};
 
-use crate::begun::{Begun, Part};
+use crate::begun::{BackupLease, PartitionCheckpoint};
 use crate::keep::{self, BackupFolder};
-use crate::layout::{PRIVATE, TOKEN};
+use crate::layout::{PRIVATE_FILES, TOKEN_FILE};
 use crate::manifest::{Backup, PartitionBackup, TableBackup, scope};
-use crate::noted::Made;
-use crate::piece::Piece;
-use crate::place::{Error, Place};
+use crate::noted::LastBackup;
+use crate::piece::BackupChunk;
+use crate::place::{BackupLocation, Error};
 use crate::probe;
-use crate::source::{self, HISTORY, SCHEDULE};
-use crate::tablets::{Known, Tablets, for_tablets, outcome, passes, waits};
+use crate::source::{self, SCHEDULE_SETTING, TABLE_HISTORY_LEVEL};
+use crate::tablets::{
+    TabletConnection, TabletConnections, is_retryable, location_message, should_retry,
+    status_to_result,
+};
 
 /// The interval at which a running backup renews its token.
-const ALIVE: Duration = Duration::from_secs(10);
+const LEASE_RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a partition may be without a leader.
-const NO_LEADER_LIMIT: Duration = Duration::from_secs(60);
-const AGAIN: Duration = Duration::from_millis(200);
+const NO_LEADER_TIMEOUT: Duration = Duration::from_secs(60);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// The maximum number of attempts to bring all partitions to the same backup time.
-const PASSES: usize = 10;
+const MAX_PASSES: usize = 10;
 /// The maximum number of log chunks after a partition's latest snapshot.
-const LOGS: usize = 200;
+const MAX_LOG_CHUNKS: usize = 200;
 /// The number of partitions that are backed up concurrently across the cluster.
-const AT_ONCE: usize = 64;
+const MAX_CONCURRENT_PARTITIONS: usize = 64;
 
 /// What to back up, and how.
 #[derive(Clone, Debug, Default)]
-pub struct Wanted {
+pub struct BackupOptions {
     /// Limits the backup to this database. `None` selects all databases.
     pub db: Option<String>,
     /// Limits the backup to this table of the database.
@@ -80,31 +83,31 @@ pub struct BackupProgress {
 }
 
 /// A partition to back up.
-struct Work {
+struct PartitionTask {
     table: Table,
     pid: u32,
     /// The chunks of this partition that the location already has.
-    has: PartitionBackup,
+    stored: PartitionBackup,
     /// The time of the backup that `stored` comes from, or 0 if there is none.
-    before: u64,
+    previous_time: u64,
     /// Whether to request a full snapshot.
-    whole: bool,
+    needs_snapshot: bool,
     /// Whether the latest pass uploaded a snapshot.
-    anew: bool,
+    wrote_snapshot: bool,
 }
 
 /// The state of a running backup.
-struct Run<'a> {
+struct BackupCoordinator<'a> {
     client: &'a Client,
-    place: &'a Place,
-    begun: Begun,
-    wanted: &'a Wanted,
+    place: &'a BackupLocation,
+    lease: BackupLease,
+    options: &'a BackupOptions,
     level: Level,
     /// The dropped tables, with their drop times, that earlier backups cover up to the drop.
-    ended: BTreeSet<(TableKey, u64)>,
+    finalized_drops: BTreeSet<(TableKey, u64)>,
     /// The time of the previous backup, or 0 if there is none.
-    previous: u64,
-    tablets: Tablets,
+    previous_time: u64,
+    tablets: TabletConnections,
     done: AtomicUsize,
     partitions: AtomicUsize,
     bytes: AtomicU64,
@@ -119,24 +122,24 @@ struct Run<'a> {
 /// Fails if the backup location or the cluster rejects a request or stays unreachable.
 pub fn create<'a>(
     client: &'a Client,
-    place: &'a Place,
-    options: &'a Wanted,
+    place: &'a BackupLocation,
+    options: &'a BackupOptions,
     progress: &'a (dyn Fn(BackupProgress) + Sync),
 ) -> BoxFuture<'a, Result<Backup, Error>> {
-    Box::pin(make(client, place, options, progress))
+    Box::pin(run_backup(client, place, options, progress))
 }
 
-async fn make(
+async fn run_backup(
     client: &Client,
-    place: &Place,
-    options: &Wanted,
+    place: &BackupLocation,
+    options: &BackupOptions,
     progress: &(dyn Fn(BackupProgress) + Sync),
 ) -> Result<Backup, Error> {
-    let refused = |what: &str, e: Refusal| Error::Refused(format!("{what}: {}", e.text));
+    let refused = |what: &str, e: Refusal| Error::Rejected(format!("{what}: {}", e.text));
     let admin = client.admin();
     let cluster = admin.cluster().await.map_err(|e| refused("the cluster", e))?.cluster;
-    let level = source::level(client).await?;
-    let id = source::new_identity(client)
+    let level = source::format_level(client).await?;
+    let id = source::ensure_identity(client)
         .await
         .map_err(|e| refused("the identity of the cluster", e))?;
     let of = scope(options.db.as_deref(), options.table.as_deref());
@@ -162,72 +165,81 @@ async fn make(
         let folder = Backup::path(&begun.name, "");
         parts.retain(|part| part.partition.pieces.iter().all(|p| p.path.starts_with(&folder)));
     }
-    let mut known = known(all, options.full);
+    let mut known = latest_partition_backups(all, options.full);
     for part in parts {
         let has = known.entry((part.tid, part.created_index, part.pid)).or_default();
         has.0 = part.partition;
     }
-    let run = Run {
+    let run = BackupCoordinator {
         client,
         place,
-        wanted: options,
+        options,
         level,
-        ended,
-        previous,
-        tablets: Tablets::of(client),
+        finalized_drops: ended,
+        previous_time: previous,
+        tablets: TabletConnections::for_client(client),
         done: AtomicUsize::new(0),
         partitions: AtomicUsize::new(0),
         bytes: AtomicU64::new(0),
         time: AtomicU64::new(0),
         progress,
-        begun,
+        lease: begun,
     };
     let mut earlier_tables = run.tables().await?;
     if earlier_tables.is_empty() {
-        source::refuse_nothing(options.db.as_deref(), options.table.as_deref())?;
+        source::reject_empty_selection(options.db.as_deref(), options.table.as_deref())?;
     }
     let mut work = Vec::new();
     for table in &earlier_tables {
         for pid in 0..table.partition_num {
             let key = (table.tid.0, table.created_index, pid);
             let (has, before) = known.remove(&key).unwrap_or_default();
-            work.push(Work { has, before, ..Work::new(table, pid) });
+            work.push(PartitionTask {
+                stored: has,
+                previous_time: before,
+                ..PartitionTask::new(table, pid)
+            });
         }
     }
-    let missing = keep::missing(place, work.iter().flat_map(|work| &work.has.pieces)).await?;
+    let missing =
+        keep::missing_chunks(place, work.iter().flat_map(|work| &work.stored.pieces)).await?;
     for work in &mut work {
-        if work.has.pieces.iter().any(|piece| missing.contains(&piece.path)) {
+        if work.stored.pieces.iter().any(|piece| missing.contains(&piece.path)) {
             let (table, pid) = (&work.table.name, work.pid);
             tracing::warn!(
                 table,
                 pid,
                 "files of an earlier backup are missing: all rows are saved again"
             );
-            (work.has, work.before) = Default::default();
+            (work.stored, work.previous_time) = Default::default();
         }
-        work.whole = work.has.pieces.is_empty() || grown(&work.has);
+        work.needs_snapshot = work.stored.pieces.is_empty() || is_log_too_long(&work.stored);
     }
     let made = async {
-        probe::check_ranges(place, &run.begun).await?;
-        let mut seen: BTreeSet<TableKey> = earlier_tables.iter().map(key_of).collect();
-        let mut written = run.all(work, 0).await?;
-        for _ in 0..PASSES {
+        probe::check_ranges(place, &run.lease).await?;
+        let mut seen: BTreeSet<TableKey> = earlier_tables.iter().map(table_key).collect();
+        let mut written = run.back_up_partitions(work, 0).await?;
+        for _ in 0..MAX_PASSES {
             let time = match run.time.load(Ordering::Relaxed) {
                 0 => wall_ms(),
                 time => time,
             };
             let now = run.tables().await?;
-            let new = now.iter().filter(|table| seen.insert(key_of(table)));
-            let new = new.flat_map(|t| (0..t.partition_num).map(|pid| Work::new(t, pid)));
+            let new = now.iter().filter(|table| seen.insert(table_key(table)));
+            let new = new.flat_map(|t| (0..t.partition_num).map(|pid| PartitionTask::new(t, pid)));
             let again = written.into_iter();
-            let again = again.map(|work| Work { whole: false, anew: false, ..work });
-            written = run.all(again.chain(new).collect(), time).await?;
-            if written.iter().all(|work| !work.anew) {
+            let again = again.map(|work| PartitionTask {
+                needs_snapshot: false,
+                wrote_snapshot: false,
+                ..work
+            });
+            written = run.back_up_partitions(again.chain(new).collect(), time).await?;
+            if written.iter().all(|work| !work.wrote_snapshot) {
                 return run.complete(written, earlier_tables, time, &cluster).await;
             }
             earlier_tables = now;
         }
-        Err(Error::Refused("partition leaders keep changing: retry the command later".into()))
+        Err(Error::Rejected("partition leaders keep changing: retry the command later".into()))
     };
     let made = tokio::select! {
         made = made => made,
@@ -235,12 +247,12 @@ async fn make(
     };
     if made.is_err() && is_new && run.bytes.load(Ordering::Relaxed) == 0 {
         // There is nothing to resume, and another user might be unable to take over the token.
-        let _ = place.delete(&Backup::path(&run.begun.name, TOKEN)).await;
+        let _ = place.delete(&Backup::path(&run.lease.name, TOKEN_FILE)).await;
     }
     let backup = made?;
-    if backup.of.is_empty() && level >= HISTORY {
-        let made = Made { time: backup.time, elsewhere: place.is_elsewhere() };
-        made.note(client).await;
+    if backup.of.is_empty() && level >= TABLE_HISTORY_LEVEL {
+        let made = LastBackup { time: backup.time, elsewhere: place.is_remote() };
+        made.record(client).await;
     }
     Ok(backup)
 }
@@ -248,31 +260,41 @@ async fn make(
 /// Identifies a table by its ID and the log index of its creation.
 type TableKey = (u32, u64);
 
-fn key_of(table: &Table) -> TableKey {
+fn table_key(table: &Table) -> TableKey {
     (table.tid.0, table.created_index)
 }
 
 /// Returns the key and the drop time of a table, if it was dropped.
 fn dropped_at(table: &Table) -> Option<(TableKey, u64)> {
     match table.hidden {
-        Some(Hidden::Dropped(at)) => Some((key_of(table), at)),
+        Some(Hidden::Dropped(at)) => Some((table_key(table), at)),
         _ => None,
     }
 }
 
-impl Work {
+impl PartitionTask {
     /// Creates the task for a partition that has no earlier backup.
     fn new(table: &Table, pid: u32) -> Self {
         let (has, table) = (PartitionBackup::default(), table.clone());
-        Self { table, pid, has, before: 0, whole: false, anew: false }
+        Self {
+            table,
+            pid,
+            stored: has,
+            previous_time: 0,
+            needs_snapshot: false,
+            wrote_snapshot: false,
+        }
     }
 }
 
 /// Identifies a partition by table ID, the table's creation index, and partition ID.
-type Key = (u32, u64, u32);
+type PartitionKey = (u32, u64, u32);
 
 /// Returns the latest backup of each partition, with its time. The result is empty for a full backup.
-fn known(all: Vec<BackupFolder>, full: bool) -> BTreeMap<Key, (PartitionBackup, u64)> {
+fn latest_partition_backups(
+    all: Vec<BackupFolder>,
+    full: bool,
+) -> BTreeMap<PartitionKey, (PartitionBackup, u64)> {
     let mut complete: Vec<Backup> = keep::complete(all).filter(|_| !full).collect();
     complete.sort_by_key(|backup| backup.time);
     let mut known = BTreeMap::new();
@@ -289,20 +311,20 @@ fn known(all: Vec<BackupFolder>, full: bool) -> BTreeMap<Key, (PartitionBackup, 
 
 /// Returns whether the log after the latest snapshot would take too long to restore, because it is larger than the
 /// snapshot or has too many chunks.
-fn grown(stored: &PartitionBackup) -> bool {
+fn is_log_too_long(stored: &PartitionBackup) -> bool {
     let rows = stored.pieces.iter().rposition(|p| p.rows);
     let (base, log) = stored.pieces.split_at(rows.map_or(0, |at| at + 1));
     let base = base.last().map_or(0, |p| p.bytes);
-    log.len() > LOGS || log.iter().map(|p| p.bytes).sum::<u64>() > base.max(64 << 20)
+    log.len() > MAX_LOG_CHUNKS || log.iter().map(|p| p.bytes).sum::<u64>() > base.max(64 << 20)
 }
 
-fn taken_over() -> Error {
-    Error::Refused("another backup has taken over from this one".into())
+fn taken_over_error() -> Error {
+    Error::Rejected("another backup has taken over from this one".into())
 }
 
 /// Marks an index as still backfilling unless it was complete in the `earlier_tables` definition. Below format level 3,
 /// a table has no history from which to get its definition at the backup time.
-fn as_filled(mut table: Table, earlier_tables: &BTreeMap<u32, Table>) -> Table {
+fn mark_unfilled_indexes(mut table: Table, earlier_tables: &BTreeMap<u32, Table>) -> Table {
     let Some(before) = earlier_tables.get(&table.tid.0) else { return table };
     for (at, index) in table.indexes.iter_mut().enumerate() {
         index.added.filling |= before.indexes.get(at).is_none_or(|before| before.added.filling);
@@ -310,14 +332,16 @@ fn as_filled(mut table: Table, earlier_tables: &BTreeMap<u32, Table>) -> Table {
     table
 }
 
-impl Run<'_> {
+impl BackupCoordinator<'_> {
     /// Returns the current table definitions, plus the dropped tables that no earlier backup covers up to their drop.
     async fn tables(&self) -> Result<Vec<Table>, Error> {
-        let (db, table) = (self.wanted.db.as_deref(), self.wanted.table.as_deref());
+        let (db, table) = (self.options.db.as_deref(), self.options.table.as_deref());
         let mut tables = source::tables(self.client, db, table).await?;
-        if self.level >= HISTORY {
-            let gone = source::dropped(self.client, db, table).await?;
-            let is_new = |table: &Table| dropped_at(table).is_none_or(|d| !self.ended.contains(&d));
+        if self.level >= TABLE_HISTORY_LEVEL {
+            let gone = source::dropped_tables(self.client, db, table).await?;
+            let is_new = |table: &Table| {
+                dropped_at(table).is_none_or(|d| !self.finalized_drops.contains(&d))
+            };
             tables.extend(gone.into_iter().filter(is_new));
         }
         Ok(tables)
@@ -327,29 +351,34 @@ impl Run<'_> {
     /// has taken over.
     async fn keep_alive(&self) -> Error {
         loop {
-            tokio::time::sleep(ALIVE).await;
-            match Begun::read(self.place, &self.begun.name).await {
-                Ok(Some(now)) if now != self.begun => return taken_over(),
-                Ok(_) | Err(_) => self.begun.renew(self.place).await,
+            tokio::time::sleep(LEASE_RENEWAL_INTERVAL).await;
+            match BackupLease::read(self.place, &self.lease.name).await {
+                Ok(Some(now)) if now != self.lease => return taken_over_error(),
+                Ok(_) | Err(_) => self.lease.renew(self.place).await,
             }
         }
     }
 
     /// Backs up the partitions concurrently. Tables that are dropped meanwhile and cannot be saved are omitted.
-    async fn all(&self, work: Vec<Work>, until: u64) -> Result<Vec<Work>, Error> {
+    async fn back_up_partitions(
+        &self,
+        work: Vec<PartitionTask>,
+        until: u64,
+    ) -> Result<Vec<PartitionTask>, Error> {
         self.done.store(0, Ordering::Relaxed);
         self.partitions.store(work.len(), Ordering::Relaxed);
         let done = futures::stream::iter(work).map(|work| async {
-            let written = self.one(work, until).await;
+            let written = self.back_up_partition(work, until).await;
             self.done.fetch_add(1, Ordering::Relaxed);
-            self.show();
+            self.report_progress();
             written
         });
-        let written: Vec<Option<Work>> = done.buffered(AT_ONCE).try_collect().await?;
+        let written: Vec<Option<PartitionTask>> =
+            done.buffered(MAX_CONCURRENT_PARTITIONS).try_collect().await?;
         Ok(written.into_iter().flatten().collect())
     }
 
-    fn show(&self) {
+    fn report_progress(&self) {
         (self.progress)(BackupProgress {
             done: self.done.load(Ordering::Relaxed),
             partitions: self.partitions.load(Ordering::Relaxed),
@@ -359,27 +388,34 @@ impl Run<'_> {
 
     /// Backs up one partition through its current leader, retrying on transient errors. Returns `None` if the table was
     /// dropped and cannot be saved.
-    async fn one(&self, mut work: Work, until: u64) -> Result<Option<Work>, Error> {
+    async fn back_up_partition(
+        &self,
+        mut work: PartitionTask,
+        until: u64,
+    ) -> Result<Option<PartitionTask>, Error> {
         let mut since = Instant::now();
         // A dropped table may have lost its tablets unnoticed, so it gets a shorter timeout.
         let is_dropped = work.table.hidden.is_some();
-        let timeout = if is_dropped { NO_LEADER_LIMIT / 10 } else { NO_LEADER_LIMIT };
+        let timeout = if is_dropped { NO_LEADER_TIMEOUT / 10 } else { NO_LEADER_TIMEOUT };
         loop {
             let attempt_start = Instant::now();
-            let Some(leader) = self.leader(&work).await? else { return Ok(None) };
+            let Some(leader) = self.find_leader(&work).await? else { return Ok(None) };
             let attempt = match leader {
-                Some(leader) => self.write(&leader, &mut work, until).await,
+                Some(leader) => self.request_upload(&leader, &mut work, until).await,
                 None => Err(Refusal::new(Code::TableIsFollower, "it has no leader")),
             };
             match attempt {
                 Ok(changed) => {
                     if changed && until == 0 {
-                        self.note(&work).await?;
+                        self.write_checkpoint(&work).await?;
                     }
                     return Ok(Some(work));
                 }
-                Err(refusal) if passes(&refusal) && waits(&mut since, attempt_start, timeout) => {
-                    tokio::time::sleep(AGAIN).await;
+                Err(refusal)
+                    if is_retryable(&refusal)
+                        && should_retry(&mut since, attempt_start, timeout) =>
+                {
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
                 Err(refusal) if is_dropped => {
                     let table = work.table.full_name();
@@ -395,7 +431,7 @@ impl Run<'_> {
                     let text = format!(
                         "partition {pid} of table {table} is not saved: {reason}{resume_hint}"
                     );
-                    return Err(Error::Refused(text));
+                    return Err(Error::Rejected(text));
                 }
             }
         }
@@ -403,10 +439,11 @@ impl Run<'_> {
 
     /// Looks up the address of a partition's leader. Returns `None` if the table no longer exists, and `Some(None)` if
     /// the partition has no leader.
-    async fn leader(&self, work: &Work) -> Result<Option<Option<String>>, Error> {
+    async fn find_leader(&self, work: &PartitionTask) -> Result<Option<Option<String>>, Error> {
         let (db, name, admin) = (&work.table.db, &work.table.name, self.client.admin());
-        let refused =
-            |e: Refusal| Error::Refused(format!("cannot look up the partition leader: {}", e.text));
+        let refused = |e: Refusal| {
+            Error::Rejected(format!("cannot look up the partition leader: {}", e.text))
+        };
         let mut shown = match admin.show_table(db, name, false).await {
             Ok(shown) => shown.tables,
             Err(e) if e.code == Code::TableNotFound => Vec::new(),
@@ -415,7 +452,7 @@ impl Run<'_> {
         let is_same_table = |row: &ns::TableRow| {
             row.table.as_ref().is_some_and(|t| t.tid == work.table.tid.0 && t.db == *db)
         };
-        if self.level >= HISTORY && !shown.iter().any(is_same_table) {
+        if self.level >= TABLE_HISTORY_LEVEL && !shown.iter().any(is_same_table) {
             shown = admin.show_dropped().await.map_err(refused)?.tables;
             if !shown.iter().any(is_same_table) {
                 // The table may have been undropped under another name.
@@ -429,29 +466,35 @@ impl Run<'_> {
     }
 
     /// Requests that the leader upload what the location lacks. Returns whether it uploaded any chunk.
-    async fn write(&self, leader: &str, work: &mut Work, until: u64) -> Result<bool, Refusal> {
-        let Known { mut tablet, places, answered } = self.tablets.at(leader)?;
+    async fn request_upload(
+        &self,
+        leader: &str,
+        work: &mut PartitionTask,
+        until: u64,
+    ) -> Result<bool, Refusal> {
+        let TabletConnection { mut tablet, slots: places, storage_reached: answered } =
+            self.tablets.connection(leader)?;
         let _place = places.acquire().await;
         let place = pb::BackupPlace {
-            folder: self.begun.name.clone(),
-            secret: self.begun.secret.clone(),
-            ..for_tablets(self.place, &answered)
+            folder: self.lease.name.clone(),
+            secret: self.lease.secret.clone(),
+            ..location_message(self.place, &answered)
         };
         let request = pb::BackupRequest {
             target: Some(pb::Target { tid: work.table.tid.0, pid: work.pid, epoch: 0 }),
             place: Some(place),
-            after: work.has.last,
-            after_epoch: work.has.epoch,
-            after_uncleans: work.has.uncleans,
-            whole: work.whole,
-            log: self.wanted.log,
+            after: work.stored.last,
+            after_epoch: work.stored.epoch,
+            after_uncleans: work.stored.uncleans,
+            whole: work.needs_snapshot,
+            log: self.options.log,
             until,
-            bytes_s: self.wanted.bytes_s,
+            bytes_s: self.options.bytes_s,
         };
         let mut replies = match tablet.backup(request).await {
             Ok(replies) => replies.into_inner(),
             Err(status) => {
-                return Err(outcome(Err(&status)).err().unwrap_or(Code::RpcFailed.into()));
+                return Err(status_to_result(Err(&status)).err().unwrap_or(Code::RpcFailed.into()));
             }
         };
         let mut read = 0;
@@ -462,13 +505,15 @@ impl Run<'_> {
                     return Err(Refusal::new(Code::RpcFailed, "the reply stream ended early"));
                 }
                 Err(status) => {
-                    return Err(outcome(Err(&status)).err().unwrap_or(Code::RpcFailed.into()));
+                    return Err(status_to_result(Err(&status))
+                        .err()
+                        .unwrap_or(Code::RpcFailed.into()));
                 }
             };
-            outcome(Ok(reply.status.as_ref()))?;
+            status_to_result(Ok(reply.status.as_ref()))?;
             self.bytes.fetch_add(reply.done.saturating_sub(read), Ordering::Relaxed);
             read = read.max(reply.done);
-            self.show();
+            self.report_progress();
             if reply.done > 0 || reply.finished {
                 answered.store(true, Ordering::Relaxed);
             }
@@ -479,58 +524,61 @@ impl Run<'_> {
             let changed = !reply.pieces.is_empty();
             if reply.anew {
                 // The leader's log does not continue from the end of the previous backup.
-                work.has.pieces.clear();
+                work.stored.pieces.clear();
             }
-            work.anew |= reply.pieces.iter().any(|piece| piece.rows);
-            work.has.pieces.extend(reply.pieces.into_iter().map(Piece::from));
-            (work.has.last, work.has.epoch) = (reply.last, reply.last_epoch);
-            work.has.uncleans = reply.uncleans;
-            if self.level >= HISTORY {
-                (work.has.rows, work.has.memory) = (reply.rows, reply.memory);
+            work.wrote_snapshot |= reply.pieces.iter().any(|piece| piece.rows);
+            work.stored.pieces.extend(reply.pieces.into_iter().map(BackupChunk::from));
+            (work.stored.last, work.stored.epoch) = (reply.last, reply.last_epoch);
+            work.stored.uncleans = reply.uncleans;
+            if self.level >= TABLE_HISTORY_LEVEL {
+                (work.stored.rows, work.stored.memory) = (reply.rows, reply.memory);
             }
             return Ok(changed);
         }
     }
 
     /// Saves the progress of a partition, so that the backup can resume after an interruption.
-    async fn note(&self, work: &Work) -> Result<(), Error> {
+    async fn write_checkpoint(&self, work: &PartitionTask) -> Result<(), Error> {
         let (tid, pid) = (work.table.tid.0, work.pid);
         let created_index = work.table.created_index;
-        let part = Part { tid, pid, created_index, partition: work.has.clone() };
-        let text = serde_json::to_vec(&part).map_err(|e| Error::Refused(e.to_string()))?;
-        self.place.write(&Backup::path(&self.begun.name, &format!("{tid}_{pid}.part")), text).await
+        let part = PartitionCheckpoint { tid, pid, created_index, partition: work.stored.clone() };
+        let text = serde_json::to_vec(&part).map_err(|e| Error::Rejected(e.to_string()))?;
+        self.place.write(&Backup::path(&self.lease.name, &format!("{tid}_{pid}.part")), text).await
     }
 
     /// Writes the metadata and the manifest, which completes the backup.
     async fn complete(
         &self,
-        written: Vec<Work>,
+        written: Vec<PartitionTask>,
         earlier_tables: Vec<Table>,
         time: u64,
         cluster: &str,
     ) -> Result<Backup, Error> {
-        let refused = |e: Refusal| Error::Refused(e.text);
+        let refused = |e: Refusal| Error::Rejected(e.text);
         // Definitions may have changed since the backup started.
         let now = self.tables().await?;
         let earlier_tables: BTreeMap<u32, Table> =
             earlier_tables.into_iter().map(|t| (t.tid.0, t)).collect();
-        let has_history = self.level >= HISTORY;
-        let defined = |table| if has_history { table } else { as_filled(table, &earlier_tables) };
+        let has_history = self.level >= TABLE_HISTORY_LEVEL;
+        let defined =
+            |table| if has_history { table } else { mark_unfilled_indexes(table, &earlier_tables) };
         let now = now.into_iter().map(|t| (t.tid.0, defined(t)));
         let now: BTreeMap<u32, Table> = now.collect();
         let mut tables: Vec<TableBackup> = Vec::new();
         for mut work in written {
-            if self.wanted.log {
-                work.has.forget_before(work.before);
+            if self.options.log {
+                work.stored.prune_before(work.previous_time);
             } else {
                 // Without the log, only the final state can be restored.
-                work.has.pieces = work.has.needed(None).unwrap_or(work.has.pieces);
+                work.stored.pieces =
+                    work.stored.required_chunks(None).unwrap_or(work.stored.pieces);
             }
             match tables.last_mut().filter(|t| t.table.tid == work.table.tid) {
-                Some(table) => table.partitions.push(work.has),
+                Some(table) => table.partitions.push(work.stored),
                 None => {
                     let Some(table) = now.get(&work.table.tid.0) else { continue };
-                    tables.push(TableBackup { table: table.clone(), partitions: vec![work.has] });
+                    tables
+                        .push(TableBackup { table: table.clone(), partitions: vec![work.stored] });
                 }
             }
         }
@@ -538,14 +586,14 @@ impl Run<'_> {
         tables.retain(|t| t.partitions.len() == t.table.partition_num as usize);
         let partitions = || tables.iter().flat_map(|t| &t.partitions);
         let since = partitions()
-            .map(PartitionBackup::since)
+            .map(PartitionBackup::earliest_restorable)
             .try_fold(0, |most, since| since.map(|since| since.max(most)));
         let admin = self.client.admin();
-        let (databases, settings) = if self.begun.of.is_empty() {
+        let (databases, settings) = if self.lease.of.is_empty() {
             let settings = admin.conf_get("").await.map_err(refused)?.rows;
             let mut settings: Vec<_> =
                 settings.into_iter().map(|row| (row.key, row.value)).collect();
-            match admin.conf_get(SCHEDULE).await {
+            match admin.conf_get(SCHEDULE_SETTING).await {
                 Ok(schedule) => {
                     settings.extend(schedule.rows.into_iter().map(|row| (row.key, row.value)));
                 }
@@ -559,25 +607,25 @@ impl Run<'_> {
         };
         let backup = Backup {
             format: Backup::format(),
-            name: self.begun.name.clone(),
+            name: self.lease.name.clone(),
             cluster: cluster.to_owned(),
             level: self.level,
             time,
-            begun: self.begun.begun,
-            id: self.begun.id.clone(),
-            of: self.begun.of.clone(),
+            begun: self.lease.begun,
+            id: self.lease.id.clone(),
+            of: self.lease.of.clone(),
             // Tables that were dropped before the previous backup are only in that one.
-            since: since.unwrap_or(time).max(self.previous).min(time),
+            since: since.unwrap_or(time).max(self.previous_time).min(time),
             databases,
             settings,
             tables,
-            scheduled: self.wanted.scheduled,
+            scheduled: self.options.scheduled,
         };
-        let private = PRIVATE.map(|name| Backup::path(&backup.name, name));
+        let private = PRIVATE_FILES.map(|name| Backup::path(&backup.name, name));
         if backup.of.is_empty() {
-            match admin.saved_metadata(!self.wanted.without_passwords).await {
+            match admin.saved_metadata(!self.options.without_passwords).await {
                 // An older nameserver ignores the request to omit password hashes.
-                Ok(saved) if self.wanted.without_passwords && !saved.without_passwords => {
+                Ok(saved) if self.options.without_passwords && !saved.without_passwords => {
                     tracing::warn!("the backup has no metadata, since it would have passwords");
                 }
                 Ok(saved) => {
@@ -595,19 +643,19 @@ impl Run<'_> {
             }
         }
         // Another process may have deleted files or taken over the backup.
-        let missing = keep::missing(self.place, backup.pieces()).await?;
-        if Begun::read(self.place, &backup.name).await?.as_ref() != Some(&self.begun) {
-            return Err(taken_over());
+        let missing = keep::missing_chunks(self.place, backup.chunks()).await?;
+        if BackupLease::read(self.place, &backup.name).await?.as_ref() != Some(&self.lease) {
+            return Err(taken_over_error());
         }
         if let Some(path) = missing.first() {
             let text = format!("{path} was deleted during the backup: retry the command");
-            return Err(Error::Refused(text));
+            return Err(Error::Rejected(text));
         }
         probe::read_back(self.place, &backup).await?;
         backup.write(self.place).await?;
         // Remove the files that were only needed to resume. This is best effort: leftovers are removed when the backup
         // is deleted.
-        let needed: BTreeSet<&str> = backup.pieces().map(|p| p.path.as_str()).collect();
+        let needed: BTreeSet<&str> = backup.chunks().map(|p| p.path.as_str()).collect();
         let kept = Backup::path(&backup.name, crate::manifest::FILE);
         for (path, _) in self.place.files(&backup.name).await.unwrap_or_default() {
             if path != kept && !private.contains(&path) && !needed.contains(path.as_str()) {

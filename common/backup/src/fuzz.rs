@@ -7,8 +7,8 @@ use stela_common::fs::{self, Disk};
 use tokio::runtime::Runtime;
 
 use crate::manifest::{Backup, FILE};
-use crate::piece::{self, Piece};
-use crate::place::{Place, Settings};
+use crate::piece::{self, BackupChunk};
+use crate::place::{BackupLocation, Settings};
 use crate::{begun, keep};
 
 /// The name of the backup.
@@ -17,7 +17,7 @@ const NAME: &str = "20260102T030405Z-abcd";
 /// A backup location in a local directory.
 pub struct Backups {
     runtime: Runtime,
-    place: Place,
+    place: BackupLocation,
     dir: PathBuf,
 }
 
@@ -30,7 +30,7 @@ impl Backups {
     pub fn new(dir: &Path) -> Self {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let url = dir.to_str().expect("the name of the directory is text");
-        let place = Place::open(url, Settings::default()).expect("it is a directory");
+        let place = BackupLocation::open(url, Settings::default()).expect("it is a directory");
         let dir = dir.join(NAME);
         fs::create_dir_all(&Disk::real(), &dir).expect("a new directory");
         Self { runtime: runtime.expect("a runtime"), place, dir }
@@ -44,9 +44,10 @@ impl Backups {
         for file in ["token", "1_0.part", FILE] {
             fs::write(self.dir.join(file), input).expect("files can be written");
         }
-        let _ = self.runtime.block_on(begun::Begun::read(&self.place, NAME));
-        if let Ok(Some(begun)) = self.runtime.block_on(begun::Begun::read(&self.place, NAME)) {
-            let _ = self.runtime.block_on(begun.needs(&self.place));
+        let _ = self.runtime.block_on(begun::BackupLease::read(&self.place, NAME));
+        if let Ok(Some(begun)) = self.runtime.block_on(begun::BackupLease::read(&self.place, NAME))
+        {
+            let _ = self.runtime.block_on(begun.required_chunks(&self.place));
         }
         let Ok(raw) = serde_json::from_slice::<Box<RawValue>>(input) else { return };
         let crc = crc32c::crc32c(raw.get().as_bytes());
@@ -55,12 +56,12 @@ impl Backups {
         let Ok(mut backup) = self.runtime.block_on(Backup::read(&self.place, NAME)) else { return };
         let _ = (backup.bytes(), backup.covers(Some("d"), Some("t")));
         for partition in backup.tables.iter().flat_map(|t| &t.partitions) {
-            let since = partition.since();
-            assert!(since.is_none_or(|since| partition.needed(Some(since)).is_some()));
-            let _ = (partition.needed(None), partition.needed(Some(backup.time)));
+            let since = partition.earliest_restorable();
+            assert!(since.is_none_or(|since| partition.required_chunks(Some(since)).is_some()));
+            let _ = (partition.required_chunks(None), partition.required_chunks(Some(backup.time)));
         }
         let found = self.runtime.block_on(keep::list(&self.place)).expect("the place is readable");
-        let _ = keep::surplus(found, 0, None);
+        let _ = keep::beyond_retention(found, 0, None);
         backup.name = NAME.into();
         self.runtime.block_on(backup.write(&self.place)).expect("it can be written");
         let again = self.runtime.block_on(Backup::read(&self.place, NAME));
@@ -70,11 +71,11 @@ impl Backups {
     /// Decompresses `input` as a chunk with a valid length and checksum.
     pub fn piece(&self, input: &[u8]) {
         fs::write(self.dir.join("1_0.log"), input).expect("files can be written");
-        let piece = Piece {
+        let piece = BackupChunk {
             path: format!("{NAME}/1_0.log"),
             bytes: input.len() as u64,
             crc32c: crc32c::crc32c(input),
-            ..Piece::default()
+            ..BackupChunk::default()
         };
         let read = piece::read(&self.place, &piece, |unpacked| {
             std::io::copy(unpacked, &mut std::io::sink())
@@ -85,5 +86,5 @@ impl Backups {
 
 /// Opens `text` as a backup location. This sends no requests.
 pub fn url(text: &str) {
-    let _ = Place::open(text, Settings::default());
+    let _ = BackupLocation::open(text, Settings::default());
 }

@@ -5,15 +5,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures::{StreamExt as _, TryStreamExt as _};
 use stela_client::Client;
 
-use crate::begun::{self, Begun};
-use crate::layout::is_name;
+use crate::begun::{self, BackupLease};
+use crate::layout::is_backup_name;
 use crate::manifest::{self, Backup};
-use crate::piece::{self, Piece};
-use crate::place::{Error, Place};
+use crate::piece::{self, BackupChunk};
+use crate::place::{BackupLocation, Error};
 use crate::source;
 
 /// The number of chunks that are verified concurrently.
-const AT_ONCE: usize = 4;
+const MAX_CONCURRENT_READS: usize = 4;
 
 /// The state of a folder in a backup location.
 #[derive(Clone, Debug)]
@@ -21,9 +21,9 @@ pub enum BackupFolder {
     /// A complete backup.
     Complete(Box<Backup>),
     /// An unfinished backup. The next backup with the same scope resumes it.
-    Unfinished(Begun),
+    Unfinished(BackupLease),
     /// A backup that cannot be read, with its name and the error.
-    Damaged(String, Error),
+    Unreadable(String, Error),
 }
 
 impl BackupFolder {
@@ -42,7 +42,7 @@ impl BackupFolder {
         match self {
             Self::Complete(backup) => &backup.name,
             Self::Unfinished(begun) => &begun.name,
-            Self::Damaged(name, _) => name,
+            Self::Unreadable(name, _) => name,
         }
     }
 }
@@ -51,23 +51,23 @@ impl BackupFolder {
 ///
 /// # Errors
 /// Fails if the location rejects a request or is unreachable.
-pub async fn list(place: &Place) -> Result<Vec<BackupFolder>, Error> {
+pub async fn list(place: &BackupLocation) -> Result<Vec<BackupFolder>, Error> {
     let mut folders = place.folders().await?;
-    folders.retain(|name| is_name(name));
+    folders.retain(|name| is_backup_name(name));
     folders.sort_unstable();
     let found = futures::stream::iter(folders).map(|name| async move {
         let found = match Backup::read(place, &name).await {
             Ok(backup) if backup.name == name => Ok(Some(BackupFolder::Complete(Box::new(backup)))),
-            Ok(backup) => Err(Error::Damaged(format!("it is a copy of {}", backup.name))),
+            Ok(backup) => Err(Error::Corrupt(format!("it is a copy of {}", backup.name))),
             // The folder of a deleted backup may remain, with only the chunks that later backups need.
-            Err(Error::Missing(_)) => {
-                Begun::read(place, &name).await.map(|begun| begun.map(BackupFolder::Unfinished))
-            }
+            Err(Error::Missing(_)) => BackupLease::read(place, &name)
+                .await
+                .map(|begun| begun.map(BackupFolder::Unfinished)),
             Err(e) => Err(e),
         };
         match found {
-            Err(why @ (Error::Damaged(_) | Error::Place(_))) => {
-                Ok(Some(BackupFolder::Damaged(name, why)))
+            Err(why @ (Error::Corrupt(_) | Error::Location(_))) => {
+                Ok(Some(BackupFolder::Unreadable(name, why)))
             }
             found => found,
         }
@@ -85,18 +85,18 @@ pub fn complete(all: Vec<BackupFolder>) -> impl Iterator<Item = Backup> {
 }
 
 /// Returns a suffix for a "backup not found" error that names the newest unreadable backup, if there is one.
-pub(crate) fn unread(all: &[BackupFolder]) -> String {
+pub(crate) fn unreadable_hint(all: &[BackupFolder]) -> String {
     let newest = all.iter().rev().find_map(|found| match found {
-        BackupFolder::Damaged(name, why) => Some(format!("; {name} cannot be read: {why}")),
+        BackupFolder::Unreadable(name, why) => Some(format!("; {name} cannot be read: {why}")),
         _ => None,
     });
     newest.unwrap_or_default()
 }
 
 /// Returns the paths of the chunks that do not exist or have the wrong length.
-pub(crate) async fn missing(
-    place: &Place,
-    pieces: impl Iterator<Item = &Piece>,
+pub(crate) async fn missing_chunks(
+    place: &BackupLocation,
+    pieces: impl Iterator<Item = &BackupChunk>,
 ) -> Result<BTreeSet<String>, Error> {
     let mut missing: BTreeMap<String, u64> = pieces.map(|p| (p.path.clone(), p.bytes)).collect();
     let folder = |path: &String| path.split_once('/').map(|(folder, _)| folder.to_owned());
@@ -115,10 +115,10 @@ pub(crate) async fn missing(
 ///
 /// # Errors
 /// Fails if there is no such backup or it cannot be read.
-pub async fn find(place: &Place, name: &str) -> Result<Backup, Error> {
+pub async fn find(place: &BackupLocation, name: &str) -> Result<Backup, Error> {
     if !name.is_empty() {
         return match Backup::read(place, name).await {
-            Err(Error::Missing(_)) => Err(Error::Refused(format!(
+            Err(Error::Missing(_)) => Err(Error::Rejected(format!(
                 "there is no complete backup {name} in {}: stela backup list shows those that are there",
                 place.url()
             ))),
@@ -126,25 +126,25 @@ pub async fn find(place: &Place, name: &str) -> Result<Backup, Error> {
         };
     }
     let all = list(place).await?;
-    let unread = unread(&all);
+    let unread = unreadable_hint(&all);
     let newest = complete(all).max_by_key(|b| (b.of.is_empty(), b.time));
     let missing = || format!("there is no complete backup in {}{unread}", place.url());
-    newest.ok_or_else(|| Error::Refused(missing()))
+    newest.ok_or_else(|| Error::Rejected(missing()))
 }
 
 /// Returns the newest complete cluster-wide backup, preferring backups of the client's own cluster.
 ///
 /// # Errors
 /// Fails if there is no such backup.
-pub async fn newest(client: &Client, place: &Place) -> Result<Backup, Error> {
+pub async fn newest(client: &Client, place: &BackupLocation) -> Result<Backup, Error> {
     let own = source::identity(client).await;
     let all = list(place).await?;
-    let unread = unread(&all);
+    let unread = unreadable_hint(&all);
     let whole = complete(all).filter(|backup| backup.of.is_empty());
     let newest = whole.max_by_key(|backup| (Some(&backup.id) == own.as_ref(), backup.time));
     newest.ok_or_else(|| {
         let url = place.url();
-        Error::Refused(format!("there is no complete backup of a whole cluster in {url}{unread}"))
+        Error::Rejected(format!("there is no complete backup of a whole cluster in {url}{unread}"))
     })
 }
 
@@ -154,20 +154,21 @@ pub async fn newest(client: &Client, place: &Place) -> Result<Backup, Error> {
 /// # Errors
 /// Fails if the location rejects a request or is unreachable.
 pub async fn verify(
-    place: &Place,
+    place: &BackupLocation,
     backup: &Backup,
     on_chunk: &(dyn Fn(u64) + Sync),
 ) -> Result<Vec<String>, Error> {
-    let verified = futures::stream::iter(backup.pieces()).map(|piece| async move {
+    let verified = futures::stream::iter(backup.chunks()).map(|piece| async move {
         let read = piece::read(place, piece, |_| Ok(())).await;
         on_chunk(piece.bytes);
         match read {
             Ok(()) => Ok(None),
-            Err(Error::Damaged(what) | Error::Missing(what)) => Ok(Some(what)),
+            Err(Error::Corrupt(what) | Error::Missing(what)) => Ok(Some(what)),
             Err(e) => Err(e),
         }
     });
-    let problems: Vec<Option<String>> = verified.buffer_unordered(AT_ONCE).try_collect().await?;
+    let problems: Vec<Option<String>> =
+        verified.buffer_unordered(MAX_CONCURRENT_READS).try_collect().await?;
     Ok(problems.into_iter().flatten().collect())
 }
 
@@ -178,10 +179,10 @@ pub async fn verify(
 /// # Errors
 /// Fails if a named backup does not exist, a backup is running, or the location rejects a request. Some of the named
 /// backups may already be deleted, but the remaining backups are intact.
-pub async fn delete(place: &Place, names: &[String]) -> Result<u64, Error> {
+pub async fn delete(place: &BackupLocation, names: &[String]) -> Result<u64, Error> {
     let all = list(place).await?;
     if let Some(name) = names.iter().find(|name| all.iter().all(|found| found.name() != *name)) {
-        return Err(Error::Refused(format!("there is no backup {name} in {}", place.url())));
+        return Err(Error::Rejected(format!("there is no backup {name} in {}", place.url())));
     }
     let (gone, stay): (Vec<BackupFolder>, Vec<BackupFolder>) =
         all.into_iter().partition(|found| names.iter().any(|name| name == found.name()));
@@ -190,13 +191,13 @@ pub async fn delete(place: &Place, names: &[String]) -> Result<u64, Error> {
     for found in &stay {
         match found {
             BackupFolder::Complete(backup) => {
-                needed.extend(backup.pieces().map(|p| p.path.clone()))
+                needed.extend(backup.chunks().map(|p| p.path.clone()))
             }
             BackupFolder::Unfinished(begun) => {
-                begun::refuse_running(place, begun).await?;
-                needed.extend(begun.needs(place).await?);
+                begun::ensure_not_running(place, begun).await?;
+                needed.extend(begun.required_chunks(place).await?);
             }
-            BackupFolder::Damaged(name, why) => {
+            BackupFolder::Unreadable(name, why) => {
                 tracing::warn!(name, %why, "older files stay, since this backup may need them");
                 newest_unreadable = newest_unreadable.max(name);
             }
@@ -204,14 +205,14 @@ pub async fn delete(place: &Place, names: &[String]) -> Result<u64, Error> {
     }
     for found in &gone {
         if let BackupFolder::Unfinished(begun) = found {
-            begun::refuse_running(place, begun).await?;
+            begun::ensure_not_running(place, begun).await?;
         }
         // Deleting the manifest first makes the backup incomplete before any chunk disappears.
         place.delete(&Backup::path(found.name(), manifest::FILE)).await?;
     }
     let mut freed = 0;
     for folder in place.folders().await? {
-        if stay.iter().any(|found| found.name() == folder) || !is_name(&folder) {
+        if stay.iter().any(|found| found.name() == folder) || !is_backup_name(&folder) {
             continue;
         }
         let may_be_needed =
@@ -229,7 +230,11 @@ pub async fn delete(place: &Place, names: &[String]) -> Result<u64, Error> {
 /// Returns the names of the complete backups beyond the newest `keep` for each cluster and scope. If `schedule` is a
 /// cluster ID, only that cluster's scheduled backups are considered.
 #[must_use]
-pub fn surplus(all: Vec<BackupFolder>, keep: usize, schedule: Option<&str>) -> Vec<String> {
+pub fn beyond_retention(
+    all: Vec<BackupFolder>,
+    keep: usize,
+    schedule: Option<&str>,
+) -> Vec<String> {
     let mut series: BTreeMap<(String, String), Vec<(u64, String)>> = BTreeMap::new();
     for Backup { id, of, time, name, scheduled, .. } in complete(all) {
         if schedule.is_none_or(|cluster| scheduled && cluster == id) {
@@ -248,7 +253,7 @@ mod tests {
     use super::*;
     use crate::manifest::tests::backup;
 
-    async fn names(place: &Place) -> Vec<String> {
+    async fn names(place: &BackupLocation) -> Vec<String> {
         list(place).await.unwrap().iter().map(|found| found.name().to_owned()).collect()
     }
 
@@ -257,9 +262,9 @@ mod tests {
     const NEW: &str = "20261220T080000Z-cccc";
 
     #[tokio::test]
-    async fn a_backup_goes_and_what_others_need_stays() {
+    async fn delete_keeps_chunks_that_other_backups_need() {
         let dir = tempfile::tempdir().unwrap();
-        let place = Place::open(dir.path().to_str().unwrap(), Default::default()).unwrap();
+        let place = BackupLocation::open(dir.path().to_str().unwrap(), Default::default()).unwrap();
         let at = |name: &str, file: &str| format!("{name}/{file}");
         let (base, log) = (at(OLD, "base"), at(MIDDLE, "log"));
         for path in [&base, &log, &at(OLD, "only"), &at(NEW, "base"), &"mine/file".to_owned()] {
@@ -282,9 +287,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_a_damaged_backup_may_need_stays_until_it_is_deleted() {
+    async fn unreadable_backup_protects_older_chunks() {
         let dir = tempfile::tempdir().unwrap();
-        let place = Place::open(dir.path().to_str().unwrap(), Default::default()).unwrap();
+        let place = BackupLocation::open(dir.path().to_str().unwrap(), Default::default()).unwrap();
         let at = |name: &str, file: &str| format!("{name}/{file}");
         let (old, new) = (at(OLD, "rows.zst"), at(NEW, "rows.zst"));
         for path in [&old, &new] {
@@ -303,9 +308,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_what_has_the_name_of_a_backup_counts() {
+    async fn folders_without_a_backup_name_are_ignored() {
         let dir = tempfile::tempdir().unwrap();
-        let place = Place::open(dir.path().to_str().unwrap(), Default::default()).unwrap();
+        let place = BackupLocation::open(dir.path().to_str().unwrap(), Default::default()).unwrap();
         backup(OLD, &[]).write(&place).await.unwrap();
         let copy = format!("{OLD}.old");
         for other in ["wiki", "lost+found", &copy] {
@@ -320,26 +325,27 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_piece_that_is_gone_or_cut_off_is_missing() {
+    async fn deleted_or_truncated_chunk_is_missing() {
         let dir = tempfile::tempdir().unwrap();
-        let place = Place::open(dir.path().to_str().unwrap(), Default::default()).unwrap();
+        let place = BackupLocation::open(dir.path().to_str().unwrap(), Default::default()).unwrap();
         place.write("a/whole", "x").await.unwrap();
         place.write("a/cut", "").await.unwrap();
         let made = backup(NEW, &["a/whole", "a/cut", "a/gone", "b/gone"]);
-        let found = missing(&place, made.pieces()).await.unwrap();
+        let found = missing_chunks(&place, made.chunks()).await.unwrap();
         assert_eq!(found.into_iter().collect::<Vec<_>>(), ["a/cut", "a/gone", "b/gone"]);
     }
 
     #[test]
-    fn the_oldest_go_first() {
+    fn retention_removes_the_oldest_backups() {
         let complete = |name: &str, time| {
             BackupFolder::Complete(Box::new(Backup { time, ..backup(name, &[]) }))
         };
         let mut all = vec![complete("b", 2), complete("a", 1), complete("c", 3)];
-        assert_eq!(surplus(all.clone(), 1, None), ["a", "b"]);
-        assert_eq!(surplus(all.clone(), 2, None), ["a"]);
+        assert_eq!(beyond_retention(all.clone(), 1, None), ["a", "b"]);
+        assert_eq!(beyond_retention(all.clone(), 2, None), ["a"]);
         assert!(
-            surplus(all.clone(), 3, None).is_empty() && surplus(all.clone(), 9, None).is_empty()
+            beyond_retention(all.clone(), 3, None).is_empty()
+                && beyond_retention(all.clone(), 9, None).is_empty()
         );
 
         let of = |name: &str, time, id: &str, of: &str| {
@@ -351,9 +357,9 @@ mod tests {
             of("other", 0, "2e", ""),
             of("old", 0, "1f", "d/t"),
         ]);
-        assert_eq!(surplus(all.clone(), 1, None), ["a", "b", "old"]);
+        assert_eq!(beyond_retention(all.clone(), 1, None), ["a", "b", "old"]);
         assert!(
-            surplus(all.clone(), 1, Some("1f")).is_empty(),
+            beyond_retention(all.clone(), 1, Some("1f")).is_empty(),
             "the schedule keeps manual backups"
         );
         for found in &mut all {
@@ -361,6 +367,6 @@ mod tests {
                 backup.scheduled = backup.name != "b";
             }
         }
-        assert_eq!(surplus(all, 1, Some("1f")), ["a", "old"]);
+        assert_eq!(beyond_retention(all, 1, Some("1f")), ["a", "old"]);
     }
 }

@@ -3,26 +3,26 @@
 use chrono::DateTime;
 
 /// The file with the cluster metadata.
-const METADATA: &str = "metadata";
+const METADATA_FILE: &str = "metadata";
 
 /// The file with the access policy.
-pub(crate) const ACCESS: &str = "access";
+pub(crate) const ACCESS_FILE: &str = "access";
 
 /// The files that only their owner may read, because they can contain password hashes.
-pub(crate) const PRIVATE: [&str; 2] = [METADATA, ACCESS];
+pub(crate) const PRIVATE_FILES: [&str; 2] = [METADATA_FILE, ACCESS_FILE];
 
 /// The file with the lease of an unfinished backup. Tablets check its secret before they write to the folder.
-pub(crate) const TOKEN: &str = "token";
+pub(crate) const TOKEN_FILE: &str = "token";
 
 /// Generates a backup name from the time and a random suffix.
-pub(crate) fn new_name(now: u64) -> String {
+pub(crate) fn new_backup_name(now: u64) -> String {
     let time =
         i64::try_from(now).ok().and_then(DateTime::from_timestamp_millis).unwrap_or_default();
     format!("{}-{:04x}", time.format("%Y%m%dT%H%M%SZ"), rand::random::<u16>())
 }
 
 /// Returns whether `folder` is a valid backup name.
-pub(crate) fn is_name(folder: &str) -> bool {
+pub(crate) fn is_backup_name(folder: &str) -> bool {
     let shape = |(at, c): (usize, u8)| match at {
         8 => c == b'T',
         15 => c == b'Z',
@@ -38,14 +38,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_sorts_by_time_and_is_told_from_other_folders() {
-        let one = new_name(1_766_200_000_000);
+    fn backup_names_sort_by_time_and_are_recognized() {
+        let one = new_backup_name(1_766_200_000_000);
         assert!(one.starts_with("20251220T030640Z-"), "{one}");
-        assert!(one < new_name(1_766_200_001_000) && is_name(&one));
+        assert!(one < new_backup_name(1_766_200_001_000) && is_backup_name(&one));
         for other in
             ["", "backups", "20251220T030640Z", "20251220T030640Z-xyz1", "2025122xT030640Z-0000"]
         {
-            assert!(!is_name(other), "{other}");
+            assert!(!is_backup_name(other), "{other}");
         }
     }
 }

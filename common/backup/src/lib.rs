@@ -46,4 +46,4 @@ mod steady_file;
 mod tablets;
 mod users;
 
-pub use place::{Error, Place};
+pub use place::{BackupLocation, Error};

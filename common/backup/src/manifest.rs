@@ -11,8 +11,8 @@ use serde_json::value::RawValue;
 use stela_types::level::Level;
 use stela_types::schema::{Hidden, Table};
 
-use crate::piece::Piece;
-use crate::place::{Error, Place};
+use crate::piece::BackupChunk;
+use crate::place::{BackupLocation, Error};
 
 /// The format that this version writes, and the newest that it reads.
 const FORMAT: u32 = 1;
@@ -70,7 +70,7 @@ pub struct PartitionBackup {
     /// The number of unclean elections up to the backup.
     pub uncleans: u64,
     /// The chunks, ordered by their last offset.
-    pub pieces: Vec<Piece>,
+    pub pieces: Vec<BackupChunk>,
     /// The row count at the end of the backup, if known. Recorded from format level 3.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rows: Option<u64>,
@@ -95,11 +95,12 @@ impl PartitionBackup {
     /// snapshot before that time, followed by the log after it. The last chunk may extend past `until`. Returns `None`
     /// if the log has a gap.
     #[must_use]
-    pub fn needed(&self, until: Option<u64>) -> Option<Vec<Piece>> {
-        let is_usable_snapshot = |p: &&Piece| p.rows && until.is_none_or(|until| p.until <= until);
+    pub fn required_chunks(&self, until: Option<u64>) -> Option<Vec<BackupChunk>> {
+        let is_usable_snapshot =
+            |p: &&BackupChunk| p.rows && until.is_none_or(|until| p.until <= until);
         let base = self.pieces.iter().filter(is_usable_snapshot).max_by_key(|p| p.last);
         let mut covered_offset = base.map_or(0, |p| p.last);
-        let mut needed: Vec<Piece> = base.cloned().into_iter().collect();
+        let mut needed: Vec<BackupChunk> = base.cloned().into_iter().collect();
         for log in self.pieces.iter().filter(|p| !p.rows) {
             if log.last <= covered_offset {
                 continue;
@@ -126,7 +127,7 @@ impl PartitionBackup {
     }
 
     /// Removes the chunks that are only required to restore points in time before `time`.
-    pub(crate) fn forget_before(&mut self, time: u64) {
+    pub(crate) fn prune_before(&mut self, time: u64) {
         let rows = self.pieces.iter().filter(|p| p.rows && p.until <= time);
         let Some(base) = rows.max_by_key(|p| p.last).cloned() else { return };
         self.pieces.retain(|p| p.last > base.last || *p == base);
@@ -135,10 +136,10 @@ impl PartitionBackup {
     /// Returns the earliest point in time that can be restored, which requires an older snapshot or the start of the
     /// log, and a gapless log after it.
     #[must_use]
-    pub fn since(&self) -> Option<u64> {
+    pub fn earliest_restorable(&self) -> Option<u64> {
         let rows = self.pieces.iter().filter(|p| p.rows).map(|p| p.until);
-        let first = if self.needed(Some(0)).is_some() { Some(0) } else { None };
-        first.or_else(|| rows.filter(|until| self.needed(Some(*until)).is_some()).min())
+        let first = if self.required_chunks(Some(0)).is_some() { Some(0) } else { None };
+        first.or_else(|| rows.filter(|until| self.required_chunks(Some(*until)).is_some()).min())
     }
 }
 
@@ -158,13 +159,13 @@ enum ManifestError {
 }
 
 #[derive(Serialize)]
-struct Sealed<'a> {
+struct EnvelopeToWrite<'a> {
     crc32c: u32,
     backup: &'a RawValue,
 }
 
 #[derive(Deserialize)]
-struct Opened<'a> {
+struct ParsedEnvelope<'a> {
     crc32c: u32,
     #[serde(borrow)]
     backup: &'a RawValue,
@@ -181,12 +182,13 @@ impl Backup {
     ///
     /// # Errors
     /// Fails if the location rejects the write.
-    pub async fn write(&self, place: &Place) -> Result<(), Error> {
-        let failed = |e: serde_json::Error| Error::Refused(e.to_string());
+    pub async fn write(&self, place: &BackupLocation) -> Result<(), Error> {
+        let failed = |e: serde_json::Error| Error::Rejected(e.to_string());
         let text = serde_json::to_string(self).map_err(failed)?;
         let crc32c = crc32c::crc32c(text.as_bytes());
         let backup = RawValue::from_string(text).map_err(failed)?;
-        let sealed = serde_json::to_vec(&Sealed { crc32c, backup: &backup }).map_err(failed)?;
+        let sealed =
+            serde_json::to_vec(&EnvelopeToWrite { crc32c, backup: &backup }).map_err(failed)?;
         place.write(&Self::path(&self.name, FILE), sealed).await
     }
 
@@ -194,10 +196,10 @@ impl Backup {
     ///
     /// # Errors
     /// Fails if the backup is incomplete, corrupt, or written by a newer version.
-    pub async fn read(place: &Place, name: &str) -> Result<Self, Error> {
+    pub async fn read(place: &BackupLocation, name: &str) -> Result<Self, Error> {
         let path = Self::path(name, FILE);
         let bytes = place.read(&path).await?;
-        Self::parse(&bytes).map_err(|what| Error::Damaged(format!("{}/{path} {what}", place.url())))
+        Self::parse(&bytes).map_err(|what| Error::Corrupt(format!("{}/{path} {what}", place.url())))
     }
 
     fn parse(bytes: &[u8]) -> Result<Self, ManifestError> {
@@ -205,7 +207,7 @@ impl Backup {
         struct Head {
             format: u32,
         }
-        let Opened { crc32c, backup } = serde_json::from_slice(bytes)?;
+        let ParsedEnvelope { crc32c, backup } = serde_json::from_slice(bytes)?;
         if crc32c::crc32c(backup.get().as_bytes()) != crc32c {
             return Err(ManifestError::ChecksumMismatch);
         }
@@ -217,7 +219,7 @@ impl Backup {
         if backup.level > Level::KNOWN {
             return Err(ManifestError::NewerLevel(backup.level));
         }
-        if let Some(piece) = backup.pieces().find(|piece| !piece.is_in_a_backup()) {
+        if let Some(piece) = backup.chunks().find(|piece| !piece.has_valid_path()) {
             return Err(ManifestError::ForeignPath(piece.path.clone()));
         }
         Ok(backup)
@@ -230,7 +232,7 @@ impl Backup {
     }
 
     /// Returns the tables that were visible to users at the backup time.
-    pub fn shown(&self) -> impl Iterator<Item = &TableBackup> {
+    pub fn visible_tables(&self) -> impl Iterator<Item = &TableBackup> {
         self.tables.iter().filter(|it| match it.table.hidden {
             Some(Hidden::Dropped(at)) => at > self.time,
             hidden => hidden.is_none(),
@@ -238,7 +240,7 @@ impl Backup {
     }
 
     /// Returns all chunks that the backup depends on.
-    pub fn pieces(&self) -> impl Iterator<Item = &Piece> {
+    pub fn chunks(&self) -> impl Iterator<Item = &BackupChunk> {
         self.tables.iter().flat_map(|t| &t.partitions).flat_map(|p| &p.pieces)
     }
 
@@ -251,7 +253,7 @@ impl Backup {
     /// Returns the total compressed size of the chunks.
     #[must_use]
     pub fn bytes(&self) -> u64 {
-        self.pieces().map(|p| p.bytes).sum()
+        self.chunks().map(|p| p.bytes).sum()
     }
 }
 
@@ -260,7 +262,8 @@ pub(crate) mod tests {
     use super::*;
 
     pub(crate) fn backup(name: &str, pieces: &[&str]) -> Backup {
-        let piece = |path: &&str| Piece { path: (*path).into(), bytes: 1, ..Piece::default() };
+        let piece =
+            |path: &&str| BackupChunk { path: (*path).into(), bytes: 1, ..BackupChunk::default() };
         let pieces = pieces.iter().map(piece).collect();
         let partitions =
             vec![PartitionBackup { last: 1, epoch: 1, pieces, ..PartitionBackup::default() }];
@@ -282,17 +285,24 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_moment_takes_the_last_rows_before_it_and_the_log_behind_them() {
-        let rows = |last, until| Piece { rows: true, last, until, ..Piece::default() };
-        let log =
-            |first, last, since, until| Piece { first, last, since, until, ..Piece::default() };
-        let of = |last, pieces: &[Piece]| PartitionBackup {
+    fn point_in_time_needs_the_preceding_snapshot_and_the_log_after_it() {
+        let rows = |last, until| BackupChunk { rows: true, last, until, ..BackupChunk::default() };
+        let log = |first, last, since, until| BackupChunk {
+            first,
+            last,
+            since,
+            until,
+            ..BackupChunk::default()
+        };
+        let of = |last, pieces: &[BackupChunk]| PartitionBackup {
             last,
             pieces: pieces.to_vec(),
             ..PartitionBackup::default()
         };
         let needed = |partition: &PartitionBackup, until| {
-            partition.needed(until).map(|all| all.iter().map(|p| p.last).collect::<Vec<_>>())
+            partition
+                .required_chunks(until)
+                .map(|all| all.iter().map(|p| p.last).collect::<Vec<_>>())
         };
         let all =
             of(30, &[rows(10, 100), log(11, 20, 110, 200), rows(18, 205), log(21, 30, 210, 300)]);
@@ -302,28 +312,37 @@ pub(crate) mod tests {
         assert_eq!(needed(&all, Some(207)), Some(vec![18, 20]));
         assert_eq!(needed(&all, Some(150)), Some(vec![10, 20]));
         assert_eq!(needed(&all, Some(105)), Some(vec![10]));
-        assert_eq!((needed(&all, Some(99)), all.since()), (None, Some(100)));
+        assert_eq!((needed(&all, Some(99)), all.earliest_restorable()), (None, Some(100)));
 
         let mut short = all.clone();
-        short.forget_before(150);
+        short.prune_before(150);
         assert_eq!(short, all, "the first rows are needed for that moment");
-        short.forget_before(207);
+        short.prune_before(207);
         assert_eq!(
             (needed(&short, Some(150)), needed(&short, Some(207))),
             (None, Some(vec![18, 20]))
         );
 
         let gap = of(30, &all.pieces[2..]);
-        assert_eq!((needed(&gap, None), needed(&gap, Some(250)), gap.since()), (None, None, None));
+        assert_eq!(
+            (needed(&gap, None), needed(&gap, Some(250)), gap.earliest_restorable()),
+            (None, None, None)
+        );
         let young = of(30, &[log(1, 30, 100, 200)]);
-        assert_eq!((needed(&young, Some(50)), young.since()), (Some(vec![]), Some(0)));
+        assert_eq!(
+            (needed(&young, Some(50)), young.earliest_restorable()),
+            (Some(vec![]), Some(0))
+        );
         let untimed = of(9, &[log(1, 9, 0, 0)]);
-        assert_eq!((needed(&untimed, None), untimed.since()), (Some(vec![9]), None));
-        assert_eq!((needed(&of(0, &[]), Some(5)), of(0, &[]).since()), (Some(vec![]), Some(0)));
+        assert_eq!((needed(&untimed, None), untimed.earliest_restorable()), (Some(vec![9]), None));
+        assert_eq!(
+            (needed(&of(0, &[]), Some(5)), of(0, &[]).earliest_restorable()),
+            (Some(vec![]), Some(0))
+        );
     }
 
     #[test]
-    fn a_backup_covers_what_it_is_of() {
+    fn backup_covers_its_scope_and_narrower_ones() {
         let of = |db, table| Backup { of: scope(db, table), ..backup("b", &[]) };
         let made = [of(None, None), of(Some("d"), None), of(Some("d"), Some("t"))];
         let covered = |db, table| made.each_ref().map(|backup| backup.covers(db, table));
@@ -335,9 +354,9 @@ pub(crate) mod tests {
     }
 
     #[tokio::test]
-    async fn only_a_whole_file_of_a_known_version_is_read() {
+    async fn corrupt_or_newer_manifest_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
-        let place = Place::open(dir.path().to_str().unwrap(), Default::default()).unwrap();
+        let place = BackupLocation::open(dir.path().to_str().unwrap(), Default::default()).unwrap();
         let written = backup("b", &["20261220T060000Z-aaaa/x"]);
         written.write(&place).await.unwrap();
         assert_eq!(Backup::read(&place, "b").await.unwrap(), written);
@@ -355,7 +374,7 @@ pub(crate) mod tests {
         ] {
             place.write("b/backup.json", wrong).await.unwrap();
             let refused = Backup::read(&place, "b").await.unwrap_err();
-            assert!(matches!(refused, Error::Damaged(_)));
+            assert!(matches!(refused, Error::Corrupt(_)));
             assert!(refused.to_string().contains(what), "{refused}");
         }
     }

@@ -8,12 +8,12 @@ use std::collections::BTreeSet;
 use stela_types::schema::{Hidden, Index, Table};
 
 use crate::manifest::{Backup, PartitionBackup, TableBackup};
-use crate::selection::Wanted;
-use crate::source::HISTORY;
+use crate::selection::RestoreOptions;
+use crate::source::TABLE_HISTORY_LEVEL;
 
 /// The tables and chunks that make up the state at a point in time.
 #[derive(Debug)]
-pub(crate) struct Moment {
+pub(crate) struct RestorePlan {
     pub(crate) backup: Backup,
     /// The time at which log replay stops. If `None`, all entries in the chunks are restored.
     pub(crate) until: Option<u64>,
@@ -22,7 +22,7 @@ pub(crate) struct Moment {
     /// The databases, including empty ones.
     pub(crate) databases: BTreeSet<String>,
     /// Messages that describe what cannot be restored, with the remedy.
-    pub(crate) lacks: Vec<String>,
+    pub(crate) omissions: Vec<String>,
 }
 
 /// The reason why the backups cannot provide the requested tables at the requested point in time. Times are in milliseconds
@@ -39,29 +39,29 @@ pub(crate) enum RestoreError {
     NotInBackup { backup: String, target: String },
     #[error("no complete backup in {url} has {target}")]
     NotInAnyBackup { url: String, target: String },
-    #[error("the table was dropped at {}: give --at with an earlier time", time(*at))]
+    #[error("the table was dropped at {}: give --at with an earlier time", format_timestamp(*at))]
     TableDropped { at: u64 },
-    #[error("backup {backup} has the state of {}, not a later one", time(*end))]
+    #[error("backup {backup} has the state of {}, not a later one", format_timestamp(*end))]
     AfterBackup { backup: String, end: u64 },
-    #[error("the newest backup of it in {url} has the state of {}: choose that or an earlier time", time(*end))]
+    #[error("the newest backup of it in {url} has the state of {}: choose that or an earlier time", format_timestamp(*end))]
     AfterNewestBackup { url: String, end: u64 },
-    #[error("{table} had no rows then: its first one is of {}", time(*first))]
+    #[error("{table} had no rows then: its first one is of {}", format_timestamp(*first))]
     BeforeFirstRow { table: String, first: u64 },
-    #[error("the earliest moment of {table} in backup {backup} is {}", time(*earliest))]
+    #[error("the earliest moment of {table} in backup {backup} is {}", format_timestamp(*earliest))]
     BeforeRetainedLog { table: String, backup: String, earliest: u64 },
-    #[error("backup {backup} has {table} at {}, and at no moment before: make backups with --log to keep those", time(*end))]
+    #[error("backup {backup} has {table} at {}, and at no moment before: make backups with --log to keep those", format_timestamp(*end))]
     NoLog { table: String, backup: String, end: u64 },
 }
 
 /// Formats a timestamp as RFC 3339 in UTC.
-pub(crate) fn time(ms: u64) -> String {
+pub(crate) fn format_timestamp(ms: u64) -> String {
     let time = i64::try_from(ms).ok().and_then(chrono::DateTime::from_timestamp_millis);
     time.map_or_else(|| ms.to_string(), |t| t.format("%Y-%m-%dT%H:%M:%S%.3fZ").to_string())
 }
 
 /// Returns the definition of a table at `until`, or at the backup time. The stored definition may be newer, because
 /// definitions are saved after the rows.
-fn as_of(table: &Table, until: Option<u64>, backup: &Backup) -> Option<Table> {
+fn definition_at(table: &Table, until: Option<u64>, backup: &Backup) -> Option<Table> {
     match until {
         // The backup has the table's rows, so the table existed, whatever its creation time.
         None => Table { created: 0, ..table.clone() }.at(backup.time),
@@ -70,23 +70,23 @@ fn as_of(table: &Table, until: Option<u64>, backup: &Backup) -> Option<Table> {
 }
 
 /// Finds `table` in another backup by its ID and creation index.
-fn same<'a>(backup: &'a Backup, table: &Table) -> Option<&'a TableBackup> {
+fn find_same_table<'a>(backup: &'a Backup, table: &Table) -> Option<&'a TableBackup> {
     let key = |t: &Table| (t.tid, t.created_index);
     backup.tables.iter().find(|it| key(&it.table) == key(table))
 }
 
-impl Wanted {
+impl RestoreOptions {
     /// Returns the table's definition if the table is selected and existed at the requested time.
-    fn finds(&self, saved: &TableBackup, backup: &Backup) -> Option<Table> {
-        as_of(&saved.table, self.until(backup), backup).filter(|table| self.is_it(table))
+    fn selected_definition(&self, saved: &TableBackup, backup: &Backup) -> Option<Table> {
+        definition_at(&saved.table, self.until(backup), backup).filter(|table| self.selects(table))
     }
 
-    fn is_it(&self, table: &Table) -> bool {
+    fn selects(&self, table: &Table) -> bool {
         self.db.as_ref().is_none_or(|db| table.db == *db)
             && self.table.as_ref().is_none_or(|name| table.name == *name)
     }
 
-    fn covered(&self, backup: &Backup) -> bool {
+    fn is_covered_by(&self, backup: &Backup) -> bool {
         backup.covers(self.db.as_deref(), self.table.as_deref())
     }
 
@@ -96,15 +96,15 @@ impl Wanted {
     }
 
     /// Returns whether `backup` contains everything that is selected.
-    fn is_in(&self, backup: &Backup) -> bool {
-        let is_there = |it: &TableBackup| self.finds(it, backup).is_some();
-        self.covered(backup) && (self.db.is_none() || backup.tables.iter().any(is_there))
+    fn is_contained_in(&self, backup: &Backup) -> bool {
+        let is_there = |it: &TableBackup| self.selected_definition(it, backup).is_some();
+        self.is_covered_by(backup) && (self.db.is_none() || backup.tables.iter().any(is_there))
     }
 
     /// Explains why none of `backups` contains the requested tables.
     fn not_found_error(&self, url: &str, backups: &[Backup]) -> RestoreError {
         let dropped = backups.iter().rev().flat_map(|backup| &backup.tables);
-        let dropped = dropped.filter(|it| self.table.is_some() && self.is_it(&it.table));
+        let dropped = dropped.filter(|it| self.table.is_some() && self.selects(&it.table));
         let dropped = dropped.filter_map(|it| match it.table.hidden {
             Some(Hidden::Dropped(at)) => Some(at),
             _ => None,
@@ -125,7 +125,7 @@ impl Wanted {
                 format!("table {}{like}", table.full_name())
             }
         };
-        let then = self.at.map_or_else(String::new, |at| format!(" at {}", time(at)));
+        let then = self.at.map_or_else(String::new, |at| format!(" at {}", format_timestamp(at)));
         let target = format!("{of}{then}");
         match backups {
             [one] => RestoreError::NotInBackup { backup: one.name.clone(), target },
@@ -135,15 +135,15 @@ impl Wanted {
 }
 
 /// Plans the restore of `selection` from the complete backups at `url`. `own_cluster_id` identifies the target cluster.
-pub(crate) fn find(
+pub(crate) fn plan_restore(
     url: &str,
     mut all: Vec<Backup>,
-    selection: &Wanted,
+    selection: &RestoreOptions,
     own_cluster_id: &str,
-) -> Result<Moment, RestoreError> {
+) -> Result<RestorePlan, RestoreError> {
     all.sort_by_key(|backup| backup.time);
-    let mut backup = choose(url, &all, selection, own_cluster_id)?;
-    if !selection.is_in(&backup) {
+    let mut backup = choose_backup(url, &all, selection, own_cluster_id)?;
+    if !selection.is_contained_in(&backup) {
         return Err(selection.not_found_error(url, std::slice::from_ref(&backup)));
     }
     if selection.at.is_some_and(|at| at > backup.time) {
@@ -152,45 +152,49 @@ pub(crate) fn find(
     if selection.at.is_some() {
         // A dropped table may only have been saved by a later backup, after its tablet came back.
         let later = all.iter().filter(|other| other.id == backup.id && other.time > backup.time);
-        for it in later.filter(|other| selection.covered(other)).flat_map(|other| &other.tables) {
-            if it.table.hidden.is_some() && same(&backup, &it.table).is_none() {
+        for it in
+            later.filter(|other| selection.is_covered_by(other)).flat_map(|other| &other.tables)
+        {
+            if it.table.hidden.is_some() && find_same_table(&backup, &it.table).is_none() {
                 backup.tables.push(it.clone());
             }
         }
     }
-    let (backup, at) = before_its_drop(&all, &backup, selection).unwrap_or((backup, selection.at));
-    let selection = &Wanted { at, ..selection.clone() };
+    let (backup, at) =
+        backup_before_drop(&all, &backup, selection).unwrap_or((backup, selection.at));
+    let selection = &RestoreOptions { at, ..selection.clone() };
     let is_earlier =
         |other: &Backup| other.id == backup.id && at.is_some_and(|at| other.time <= at);
     all.retain(|other| is_earlier(other) && other.name != backup.name);
-    state(backup, &all, selection)
+    build_plan(backup, &all, selection)
 }
 
 /// Finds a later backup with the selected table's final rows, if the table was dropped after `chosen`. Returns that
 /// backup and the time just before the drop.
-fn before_its_drop(
+fn backup_before_drop(
     all: &[Backup],
     chosen: &Backup,
-    selection: &Wanted,
+    selection: &RestoreOptions,
 ) -> Option<(Backup, Option<u64>)> {
     if selection.at.is_some() || !selection.backup.is_empty() || selection.table.is_none() {
         return None;
     }
-    let table = chosen.tables.iter().find_map(|it| selection.finds(it, chosen))?;
+    let table = chosen.tables.iter().find_map(|it| selection.selected_definition(it, chosen))?;
     let later = all.iter().filter(|other| other.id == chosen.id && other.time > chosen.time);
     later.rev().find_map(|other| {
-        let it = same(other, &table)?;
+        let it = find_same_table(other, &table)?;
         let Some(Hidden::Dropped(at)) = it.table.hidden else { return None };
         let last = Some(at.saturating_sub(1));
-        let has_it = it.partitions.iter().all(|partition| partition.needed(last).is_some());
+        let has_it =
+            it.partitions.iter().all(|partition| partition.required_chunks(last).is_some());
         has_it.then(|| (other.clone(), last))
     })
 }
 
-fn choose(
+fn choose_backup(
     url: &str,
     all: &[Backup],
-    selection: &Wanted,
+    selection: &RestoreOptions,
     own_cluster_id: &str,
 ) -> Result<Backup, RestoreError> {
     if !selection.backup.is_empty() {
@@ -200,7 +204,8 @@ fn choose(
             url: url.to_owned(),
         });
     }
-    let candidates: Vec<&Backup> = all.iter().filter(|backup| selection.is_in(backup)).collect();
+    let candidates: Vec<&Backup> =
+        all.iter().filter(|backup| selection.is_contained_in(backup)).collect();
     let mut ids: BTreeSet<&str> = candidates.iter().map(|backup| backup.id.as_str()).collect();
     if ids.len() > 1 && ids.contains(own_cluster_id) {
         ids.retain(|id| *id == own_cluster_id);
@@ -231,31 +236,36 @@ fn choose(
 }
 
 /// Builds the plan from the chosen backup. `earlier` contains the preceding backups, oldest first.
-fn state(backup: Backup, earlier: &[Backup], selection: &Wanted) -> Result<Moment, RestoreError> {
+fn build_plan(
+    backup: Backup,
+    earlier: &[Backup],
+    selection: &RestoreOptions,
+) -> Result<RestorePlan, RestoreError> {
     let until = selection.until(&backup);
-    let before = earlier.iter().rfind(|other| until.is_some() && selection.covered(other));
+    let before = earlier.iter().rfind(|other| until.is_some() && selection.is_covered_by(other));
     // Tables record the history of their definition only from format level 3.
     let lacks_history = |table: &Table| {
-        let changed = before.is_some_and(|before| before.level < HISTORY);
-        until.is_some() && (backup.level < HISTORY || (changed && table.created == 0))
+        let changed = before.is_some_and(|before| before.level < TABLE_HISTORY_LEVEL);
+        until.is_some() && (backup.level < TABLE_HISTORY_LEVEL || (changed && table.created == 0))
     };
     let (mut tables, mut lacks): (Vec<TableBackup>, _) = (Vec::new(), Vec::new());
     let mut first_error = None;
     for it in &backup.tables {
-        let Some(mut table) = selection.finds(it, &backup) else { continue };
-        let pieces = it.partitions.iter().map(|partition| partition.needed(until));
+        let Some(mut table) = selection.selected_definition(it, &backup) else { continue };
+        let pieces = it.partitions.iter().map(|partition| partition.required_chunks(until));
         let Some(pieces) = pieces.collect::<Option<Vec<_>>>() else {
-            let error = too_early(&backup, it);
+            let error = too_early_error(&backup, it);
             lacks.push(error.to_string());
             first_error.get_or_insert(error);
             continue;
         };
         if lacks_history(&it.table) {
-            let old = earlier.iter().rev().find_map(|other| same(other, &it.table));
+            let old = earlier.iter().rev().find_map(|other| find_same_table(other, &it.table));
             match old {
-                Some(old) => guess(&mut table, &old.table),
+                Some(old) => approximate_definition(&mut table, &old.table),
                 None if pieces.iter().all(Vec::is_empty) => {
-                    if let Some(first) = first_row(it).filter(|_| selection.table.is_some()) {
+                    if let Some(first) = first_entry_time(it).filter(|_| selection.table.is_some())
+                    {
                         return Err(RestoreError::BeforeFirstRow {
                             table: it.table.full_name(),
                             first,
@@ -291,15 +301,16 @@ fn state(backup: Backup, earlier: &[Backup], selection: &Wanted) -> Result<Momen
     let mut databases: BTreeSet<String> = backup.databases.iter().cloned().collect();
     if let Some(before) = before {
         databases.extend(before.databases.iter().cloned());
-        let then = before.shown().map(|it| &it.table).filter(|table| selection.is_it(table));
-        let gone = then.filter(|table| same(&backup, table).is_none());
+        let then =
+            before.visible_tables().map(|it| &it.table).filter(|table| selection.selects(table));
+        let gone = then.filter(|table| find_same_table(&backup, table).is_none());
         lacks.extend(gone.map(|table| {
-            let (name, time, old) = (table.full_name(), time(before.time), &before.name);
+            let (name, time, old) = (table.full_name(), format_timestamp(before.time), &before.name);
             format!("table {name} was dropped after {time}, and its later rows are in no backup: --table {name} {old} restores it as it was then")
         }));
     }
     if before.is_none() && selection.table.is_none() && until.is_some_and(|at| at < backup.since) {
-        let since = time(backup.since);
+        let since = format_timestamp(backup.since);
         lacks.push(format!(
             "tables that were dropped before {since} may be missing: an older backup had them"
         ));
@@ -307,18 +318,18 @@ fn state(backup: Backup, earlier: &[Backup], selection: &Wanted) -> Result<Momen
     if selection.db.is_some() {
         databases.clear();
     }
-    Ok(Moment { backup, until, tables, databases, lacks })
+    Ok(RestorePlan { backup, until, tables, databases, omissions: lacks })
 }
 
 /// Returns the write time of the table's earliest log entry in the backup.
-fn first_row(saved: &TableBackup) -> Option<u64> {
+fn first_entry_time(saved: &TableBackup) -> Option<u64> {
     let pieces = saved.partitions.iter().flat_map(|p| &p.pieces);
     pieces.filter(|piece| !piece.rows).map(|piece| piece.since).min()
 }
 
-fn too_early(backup: &Backup, saved: &TableBackup) -> RestoreError {
+fn too_early_error(backup: &Backup, saved: &TableBackup) -> RestoreError {
     let (table, end, backup) = (saved.table.full_name(), backup.time, backup.name.clone());
-    match saved.partitions.iter().map(PartitionBackup::since).max().flatten() {
+    match saved.partitions.iter().map(PartitionBackup::earliest_restorable).max().flatten() {
         Some(earliest) if earliest < end => {
             RestoreError::BeforeRetainedLog { table, backup, earliest }
         }
@@ -329,7 +340,7 @@ fn too_early(backup: &Backup, saved: &TableBackup) -> RestoreError {
 /// Approximates a table's definition between two backups, which is not recorded below format level 3. The TTLs come
 /// from the earlier backup, so that rows that were live then do not expire on restore. Indexes that were added since
 /// are backfilled again.
-fn guess(table: &mut Table, before: &Table) {
+fn approximate_definition(table: &mut Table, before: &Table) {
     for (index, old) in table.indexes.iter_mut().zip(&before.indexes) {
         index.ttl = old.ttl;
     }
@@ -340,7 +351,7 @@ fn guess(table: &mut Table, before: &Table) {
 
 /// Marks the indexes that were still backfilling as deleted, and returns them so that they can be added again after the
 /// restore.
-pub(crate) fn without_unfilled(table: &mut Table) -> Vec<Index> {
+pub(crate) fn take_unfilled_indexes(table: &mut Table) -> Vec<Index> {
     let unfilled = table.indexes.iter_mut().filter(|i| i.added.filling && !i.deleted);
     let taken = unfilled.map(|index| {
         let taken = Index { added: Default::default(), ..index.clone() };
@@ -357,7 +368,7 @@ mod tests {
 
     use super::*;
     use crate::manifest::tests::backup;
-    use crate::piece::Piece;
+    use crate::piece::BackupChunk;
 
     /// A table with a log since its creation.
     fn table(tid: u32, name: &str, created: u64, dropped: Option<u64>) -> TableBackup {
@@ -368,7 +379,13 @@ mod tests {
             hidden: dropped.map(Hidden::Dropped),
             ..Table::new(name, 1, 1)
         };
-        let log = Piece { first: 1, last: 9, since: created, until: 1000, ..Piece::default() };
+        let log = BackupChunk {
+            first: 1,
+            last: 9,
+            since: created,
+            until: 1000,
+            ..BackupChunk::default()
+        };
         let partition = PartitionBackup { last: 9, pieces: vec![log], ..Default::default() };
         TableBackup { table, partitions: vec![partition] }
     }
@@ -377,12 +394,12 @@ mod tests {
         Backup { time, tables, level: Level(3), ..backup(name, &[]) }
     }
 
-    fn names(moment: &Moment) -> Vec<(u32, &str)> {
+    fn names(moment: &RestorePlan) -> Vec<(u32, &str)> {
         moment.tables.iter().map(|it| (it.table.tid.0, it.table.name.as_str())).collect()
     }
 
     #[test]
-    fn a_moment_has_the_tables_that_there_were() {
+    fn plan_contains_the_tables_that_existed_at_that_time() {
         let (kept, gone, again) =
             (table(1, "kept", 1, None), table(2, "gone", 1, None), table(3, "again", 1, None));
         let first = of("a", 100, vec![kept.clone(), gone, again]);
@@ -399,19 +416,24 @@ mod tests {
         );
         let all = || vec![second.clone(), first.clone()];
         let at = |at| {
-            let wanted = Wanted { at, ..Wanted::default() };
-            find("/b", all(), &wanted, "").unwrap()
+            let wanted = RestoreOptions { at, ..RestoreOptions::default() };
+            plan_restore("/b", all(), &wanted, "").unwrap()
         };
         assert_eq!(names(&at(Some(90))), [(1, "kept"), (2, "gone"), (3, "again")]);
         assert_eq!(names(&at(Some(149))), [(1, "kept"), (2, "gone"), (3, "again")]);
         assert_eq!(names(&at(Some(155))), [(1, "kept"), (3, "again")]);
         assert_eq!(names(&at(Some(175))), [(1, "kept"), (4, "again")]);
         assert_eq!(names(&at(None)), [(1, "kept"), (4, "again"), (5, "new")]);
-        assert!([Some(149), None].into_iter().all(|moment| at(moment).lacks.is_empty()));
+        assert!([Some(149), None].into_iter().all(|moment| at(moment).omissions.is_empty()));
 
         let one = |name: &str, at| {
             let (db, table) = (Some(String::new()), Some(name.to_owned()));
-            find("/b", all(), &Wanted { db, table, at, ..Wanted::default() }, "")
+            plan_restore(
+                "/b",
+                all(),
+                &RestoreOptions { db, table, at, ..RestoreOptions::default() },
+                "",
+            )
         };
         assert_eq!(names(&one("gone", Some(149)).unwrap()), [(2, "gone")]);
         assert_eq!(names(&one("again", Some(175)).unwrap()), [(4, "again")]);
@@ -421,7 +443,7 @@ mod tests {
     }
 
     #[test]
-    fn what_no_backup_has_is_named() {
+    fn unrestorable_tables_are_reported() {
         let first = of("a", 100, vec![table(1, "kept", 1, None), table(2, "gone", 1, None)]);
         let first = Backup { databases: vec!["old".into()], ..first };
         let mut short = table(3, "short", 1, None);
@@ -429,32 +451,35 @@ mod tests {
         let second = of("b", 200, vec![table(1, "kept", 1, None), short]);
         for level in [2, 3] {
             let second = Backup { level: Level(level), ..second.clone() };
-            let wanted = Wanted { at: Some(150), ..Wanted::default() };
-            let found = find("/b", vec![first.clone(), second], &wanted, "").unwrap();
+            let wanted = RestoreOptions { at: Some(150), ..RestoreOptions::default() };
+            let found = plan_restore("/b", vec![first.clone(), second], &wanted, "").unwrap();
             assert_eq!(names(&found), [(1, "kept")]);
-            let [short, gone] = &found.lacks[..] else { panic!("{:?}", found.lacks) };
+            let [short, gone] = &found.omissions[..] else { panic!("{:?}", found.omissions) };
             assert!(short.contains("short") && gone.contains("table gone was dropped"));
             assert!(found.databases.contains("old") && found.databases.contains("db"));
         }
     }
 
     #[test]
-    fn backups_of_several_clusters_are_told_apart() {
+    fn backups_of_different_clusters_are_distinguished() {
         let of = |name, id: &str| Backup { id: id.into(), ..of(name, 100, vec![]) };
         let all = || vec![of("a", "1f"), of("b", "2e")];
-        let found = |own| find("/b", all(), &Wanted::default(), own).map(|found| found.backup.name);
+        let found = |own| {
+            plan_restore("/b", all(), &RestoreOptions::default(), own)
+                .map(|found| found.backup.name)
+        };
         assert_eq!((found("1f"), found("2e")), (Ok("a".into()), Ok("b".into())));
         let both = found("none").unwrap_err().to_string();
         assert!(both.contains("a (cluster c, id 1f), b (cluster c, id 2e)"), "{both}");
     }
 
     #[test]
-    fn an_index_without_all_rows_is_added_again() {
+    fn backfilling_index_is_added_again() {
         let mut now = Table::new("t", 1, 1);
         now.indexes.push(Index::new("late", &[]));
         now.indexes[0].ttl.abs = 9;
-        guess(&mut now, &Table::new("t", 1, 1));
-        let again = without_unfilled(&mut now);
+        approximate_definition(&mut now, &Table::new("t", 1, 1));
+        let again = take_unfilled_indexes(&mut now);
         assert_eq!(again, [Index::new("late", &[])]);
         assert!(now.indexes[1].deleted && now.indexes[0].ttl.abs == 0);
     }

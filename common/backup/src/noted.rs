@@ -4,13 +4,13 @@ use serde::{Deserialize, Serialize};
 use stela_client::Client;
 
 /// The setting that records the latest cluster-wide backup.
-const MADE: &str = "backup_made";
+const LAST_BACKUP_SETTING: &str = "backup_made";
 /// The setting that records the latest successful test restore.
-const PROVEN: &str = "backup_proven";
+const LAST_VERIFIED_SETTING: &str = "backup_proven";
 
 /// The latest cluster-wide backup.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Made {
+pub struct LastBackup {
     /// The backup time, in milliseconds since the Unix epoch.
     pub time: u64,
     /// Whether the backup is known to be on remote storage rather than on a server's local disk.
@@ -19,26 +19,26 @@ pub struct Made {
 
 /// The latest backup that passed a test restore.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Proven {
+pub struct LastVerifiedBackup {
     /// The backup time, in milliseconds since the Unix epoch.
     pub time: u64,
     /// The time of the test restore.
     pub at: u64,
 }
 
-impl Made {
-    pub(crate) async fn note(&self, client: &Client) {
-        note(client, MADE, self).await;
+impl LastBackup {
+    pub(crate) async fn record(&self, client: &Client) {
+        store_setting(client, LAST_BACKUP_SETTING, self).await;
     }
 }
 
-impl Proven {
-    pub(crate) async fn note(&self, client: &Client) {
-        note(client, PROVEN, self).await;
+impl LastVerifiedBackup {
+    pub(crate) async fn record(&self, client: &Client) {
+        store_setting(client, LAST_VERIFIED_SETTING, self).await;
     }
 }
 
-async fn note(client: &Client, key: &str, value: &impl Serialize) {
+async fn store_setting(client: &Client, key: &str, value: &impl Serialize) {
     let text = serde_json::to_string(value).unwrap_or_default();
     if let Err(refusal) = client.admin().conf_set(key, &text).await {
         tracing::warn!(

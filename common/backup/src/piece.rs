@@ -14,26 +14,26 @@ use tokio::sync::{mpsc, oneshot};
 use zstd::bulk::Compressor;
 use zstd::zstd_safe::CParameter;
 
-use crate::layout::is_name;
-use crate::place::{Error, Large, Place, Upload};
-use crate::steady_file::SteadyFile;
+use crate::layout::is_backup_name;
+use crate::place::{BackupLocation, Error, LargeFile, Upload};
+use crate::steady_file::StagedFile;
 
 /// A fast compression level, because the tablet keeps serving requests during a backup.
-const LEVEL: i32 = 1;
+const COMPRESSION_LEVEL: i32 = 1;
 /// The level for incompressible data, at which zstd barely searches for matches.
-const HARDLY: i32 = -1000;
+const INCOMPRESSIBLE_LEVEL: i32 = -1000;
 /// The size of the sample that determines whether a block is compressible.
-const SAMPLE: usize = 16 << 10;
+const SAMPLE_BYTES: usize = 16 << 10;
 /// A thread with this niceness gets about a tenth of the CPU share of a normal thread.
-const NICE: i32 = 10;
+const BACKGROUND_NICENESS: i32 = 10;
 /// The size of each range request. A failed request is retried individually.
-const BLOCK: u64 = 8 << 20;
+const RANGE_REQUEST_BYTES: u64 = 8 << 20;
 /// The maximum number of downloaded blocks that wait for decompression.
-const WAITING: usize = 2;
+const MAX_QUEUED_BLOCKS: usize = 2;
 
 /// Describes a backup file that contains a snapshot or a log range of one partition.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Piece {
+pub struct BackupChunk {
     /// The path within the backup location.
     pub path: String,
     /// Whether the chunk is a snapshot at offset `last`. Otherwise it contains the log entries from `first` to `last`.
@@ -59,8 +59,8 @@ pub struct Piece {
     pub body: u64,
 }
 
-impl From<&Piece> for pb::BackupPiece {
-    fn from(p: &Piece) -> Self {
+impl From<&BackupChunk> for pb::BackupPiece {
+    fn from(p: &BackupChunk) -> Self {
         Self {
             path: p.path.clone(),
             rows: p.rows,
@@ -76,7 +76,7 @@ impl From<&Piece> for pb::BackupPiece {
     }
 }
 
-impl From<pb::BackupPiece> for Piece {
+impl From<pb::BackupPiece> for BackupChunk {
     fn from(p: pb::BackupPiece) -> Self {
         Self {
             path: p.path,
@@ -93,56 +93,60 @@ impl From<pb::BackupPiece> for Piece {
     }
 }
 
-impl Piece {
+impl BackupChunk {
     /// Returns whether the path names a file directly inside a backup folder. Manifests are untrusted input.
-    pub(crate) fn is_in_a_backup(&self) -> bool {
+    pub(crate) fn has_valid_path(&self) -> bool {
         let file = |name: &str| !name.is_empty() && !name.starts_with('.') && !name.contains('/');
-        self.path.split_once('/').is_some_and(|(folder, name)| is_name(folder) && file(name))
+        self.path.split_once('/').is_some_and(|(folder, name)| is_backup_name(folder) && file(name))
     }
 }
 
 /// The destination of a chunk.
-enum To {
+enum Destination {
     Store(Box<Upload>),
-    File(SteadyFile),
+    File(StagedFile),
 }
 
 /// Writes a chunk. If the writer is dropped unfinished, no file appears in the location.
-pub struct Writer {
-    place: Place,
+pub struct ChunkWriter {
+    place: BackupLocation,
     path: String,
-    to: Option<To>,
+    destination: Option<Destination>,
     compressor: Option<Compressor<'static>>,
     bytes: u64,
     crc32c: u32,
-    content: u64,
+    uncompressed_bytes: u64,
 }
 
-impl Writer {
+impl ChunkWriter {
     /// Starts a chunk of about `expected` bytes.
     ///
     /// # Errors
     /// Fails if the location rejects the request.
-    pub async fn create(place: &Place, path: String, expected: u64) -> Result<Self, Error> {
-        let to = match place.large(&path, expected).await? {
-            Large::File(file) => {
-                let file = SteadyFile::create(file).map_err(|e| place.io(&path, &e))?;
-                place.share(&path);
-                To::File(file)
+    pub async fn create(
+        place: &BackupLocation,
+        path: String,
+        expected: u64,
+    ) -> Result<Self, Error> {
+        let to = match place.create_large_file(&path, expected).await? {
+            LargeFile::File(file) => {
+                let file = StagedFile::create(file).map_err(|e| place.io_error(&path, &e))?;
+                place.share_with_group(&path);
+                Destination::File(file)
             }
-            Large::Upload(upload) => To::Store(upload),
+            LargeFile::Upload(upload) => Destination::Store(upload),
         };
-        let failed = |e: io::Error| Error::Place(format!("cannot compress: {e}"));
-        let mut compressor = Compressor::new(LEVEL).map_err(failed)?;
+        let failed = |e: io::Error| Error::Location(format!("cannot compress: {e}"));
+        let mut compressor = Compressor::new(COMPRESSION_LEVEL).map_err(failed)?;
         compressor.set_parameter(CParameter::ChecksumFlag(true)).map_err(failed)?;
         Ok(Self {
             place: place.clone(),
             path,
-            to: Some(to),
+            destination: Some(to),
             compressor: Some(compressor),
             bytes: 0,
             crc32c: 0,
-            content: 0,
+            uncompressed_bytes: 0,
         })
     }
 
@@ -155,36 +159,36 @@ impl Writer {
         &mut self,
         fill: impl FnOnce(&mut Vec<u8>) -> io::Result<T> + Send + 'static,
     ) -> Result<T, Error> {
-        let mut compressor = self.compressor.take().ok_or_else(ended)?;
+        let mut compressor = self.compressor.take().ok_or_else(incomplete_chunk_error)?;
         // Only a file moves to the worker thread. An upload stays in `self` and is aborted on drop.
-        let mut file = match self.to.take() {
-            Some(To::File(file)) => Some(file),
+        let mut file = match self.destination.take() {
+            Some(Destination::File(file)) => Some(file),
             upload => {
-                self.to = upload;
+                self.destination = upload;
                 None
             }
         };
         let (place, path, before) = (self.place.clone(), self.path.clone(), self.crc32c);
-        let written = giving_way(move || {
+        let written = run_at_low_priority(move || {
             let mut content = Vec::new();
-            let output = fill(&mut content).map_err(|e| Error::Damaged(e.to_string()))?;
-            let packed = pack(&mut compressor, &content);
-            let packed = packed.map_err(|e| Error::Place(format!("cannot compress: {e}")))?;
+            let output = fill(&mut content).map_err(|e| Error::Corrupt(e.to_string()))?;
+            let packed = compress_block(&mut compressor, &content);
+            let packed = packed.map_err(|e| Error::Location(format!("cannot compress: {e}")))?;
             let crc32c = crc32c::crc32c_append(before, &packed);
             if let Some(file) = &mut file {
-                file.append(&packed).map_err(|e| place.io(&path, &e))?;
+                file.append(&packed).map_err(|e| place.io_error(&path, &e))?;
             }
             Ok((output, compressor, file, content.len(), crc32c, packed))
         });
-        let written = written.await.map_err(|e| Error::Place(e.to_string()))?;
+        let written = written.await.map_err(|e| Error::Location(e.to_string()))?;
         let (output, compressor, file, content, crc32c, packed) = written?;
         self.crc32c = crc32c;
-        self.content += content as u64;
+        self.uncompressed_bytes += content as u64;
         self.bytes += packed.len() as u64;
         if let Some(file) = file {
-            self.to = Some(To::File(file));
+            self.destination = Some(Destination::File(file));
         }
-        if let Some(To::Store(upload)) = &mut self.to {
+        if let Some(Destination::Store(upload)) = &mut self.destination {
             upload.put(&packed).await?;
         }
         self.compressor = Some(compressor);
@@ -193,61 +197,63 @@ impl Writer {
 
     /// Returns the number of uncompressed bytes written so far.
     #[must_use]
-    pub fn content(&self) -> u64 {
-        self.content
+    pub fn uncompressed_len(&self) -> u64 {
+        self.uncompressed_bytes
     }
 
     /// Completes the chunk. It is durable in the location when this returns.
     ///
     /// # Errors
     /// Fails if the location rejects the write or an earlier write failed.
-    pub async fn finish(mut self) -> Result<Piece, Error> {
+    pub async fn finish(mut self) -> Result<BackupChunk, Error> {
         if self.compressor.is_none() {
-            return Err(ended());
+            return Err(incomplete_chunk_error());
         }
-        match self.to.take() {
-            Some(To::Store(to)) => {
+        match self.destination.take() {
+            Some(Destination::Store(to)) => {
                 to.finish().await?;
             }
-            Some(To::File(file)) => {
+            Some(Destination::File(file)) => {
                 let ended = tokio::task::spawn_blocking(|| file.finish()).await;
                 let ended = ended.unwrap_or_else(|e| Err(io::Error::other(e)));
-                ended.map_err(|e| self.place.io(&self.path, &e))?;
-                self.place.share(&self.path);
+                ended.map_err(|e| self.place.io_error(&self.path, &e))?;
+                self.place.share_with_group(&self.path);
             }
             None => {}
         }
-        Ok(Piece {
+        Ok(BackupChunk {
             path: std::mem::take(&mut self.path),
             bytes: self.bytes,
             crc32c: self.crc32c,
-            content: self.content,
-            ..Piece::default()
+            content: self.uncompressed_bytes,
+            ..BackupChunk::default()
         })
     }
 }
 
-fn ended() -> Error {
-    Error::Place("the chunk is incomplete because an earlier write failed".into())
+fn incomplete_chunk_error() -> Error {
+    Error::Location("the chunk is incomplete because an earlier write failed".into())
 }
 
 /// Compresses a block. Incompressible blocks are detected from a sample and cost almost no CPU time.
-fn pack(compressor: &mut Compressor<'_>, block: &[u8]) -> io::Result<Vec<u8>> {
+fn compress_block(compressor: &mut Compressor<'_>, block: &[u8]) -> io::Result<Vec<u8>> {
     let middle = block.len() / 2;
-    let sample = &block[middle..block.len().min(middle + SAMPLE)];
-    compressor.set_compression_level(LEVEL)?;
+    let sample = &block[middle..block.len().min(middle + SAMPLE_BYTES)];
+    compressor.set_compression_level(COMPRESSION_LEVEL)?;
     if compressor.compress(sample)?.len() * 16 > sample.len() * 15 {
-        compressor.set_compression_level(HARDLY)?;
+        compressor.set_compression_level(INCOMPRESSIBLE_LEVEL)?;
     }
     compressor.compress(block)
 }
 
 /// Runs `work` on a dedicated low-priority thread.
-async fn giving_way<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
+async fn run_at_low_priority<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> io::Result<T> {
     let (send, receive) = oneshot::channel();
     std::thread::Builder::new().name("backup".into()).spawn(move || {
         // On Linux this affects only the calling thread. If it fails, the work runs at normal priority.
-        let _ = rustix::process::setpriority_process(None, NICE);
+        let _ = rustix::process::setpriority_process(None, BACKGROUND_NICENESS);
         let _ = send.send(work());
     })?;
     receive.await.map_err(io::Error::other)
@@ -255,15 +261,15 @@ async fn giving_way<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static
 
 /// Reads the compressed bytes of a chunk as they are downloaded. The final read fails if the length or checksum does
 /// not match.
-struct Received {
+struct VerifyingReader {
     blocks: mpsc::Receiver<Result<Bytes, Error>>,
     block: Bytes,
-    left: u64,
+    remaining_bytes: u64,
     crc32c: u32,
-    piece: Piece,
+    piece: BackupChunk,
 }
 
-impl Read for Received {
+impl Read for VerifyingReader {
     fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
         let damaged = |what: &str| {
             let text = format!("{} is damaged: {what}", self.piece.path);
@@ -272,15 +278,15 @@ impl Read for Received {
         while self.block.is_empty() {
             match self.blocks.blocking_recv() {
                 Some(Ok(block)) => {
-                    if block.len() as u64 > self.left {
+                    if block.len() as u64 > self.remaining_bytes {
                         return Err(damaged("it is longer than it was"));
                     }
-                    self.left -= block.len() as u64;
+                    self.remaining_bytes -= block.len() as u64;
                     self.crc32c = crc32c::crc32c_append(self.crc32c, &block);
                     self.block = block;
                 }
                 Some(Err(e)) => return Err(io::Error::other(e)),
-                None if self.left > 0 => return Err(damaged("it is truncated")),
+                None if self.remaining_bytes > 0 => return Err(damaged("it is truncated")),
                 None if self.crc32c != self.piece.crc32c => {
                     return Err(damaged("its bytes were altered"));
                 }
@@ -299,33 +305,41 @@ impl Read for Received {
 /// # Errors
 /// Fails if the chunk is corrupt or missing, the location is unreachable, or `consume` fails.
 pub async fn read<T: Send + 'static>(
-    place: &Place,
-    piece: &Piece,
+    place: &BackupLocation,
+    piece: &BackupChunk,
     consume: impl FnOnce(&mut dyn Read) -> io::Result<T> + Send + 'static,
 ) -> Result<T, Error> {
-    if !piece.is_in_a_backup() {
+    if !piece.has_valid_path() {
         let text = format!("'{}' is not a file of a backup: somebody has altered it", piece.path);
-        return Err(Error::Damaged(text));
+        return Err(Error::Corrupt(text));
     }
     let length = place.length(&piece.path).await?;
     if length != piece.bytes {
         let text =
             format!("{} is damaged: it has {length} bytes instead of {}", piece.path, piece.bytes);
-        return Err(Error::Damaged(text));
+        return Err(Error::Corrupt(text));
     }
-    let (send, blocks) = mpsc::channel(WAITING);
+    let (send, blocks) = mpsc::channel(MAX_QUEUED_BLOCKS);
     let (left, path, piece) = (piece.bytes, piece.path.clone(), piece.clone());
     let taken = tokio::task::spawn_blocking(move || {
-        let received = Received { blocks, block: Bytes::new(), left, crc32c: 0, piece };
+        let received = VerifyingReader {
+            blocks,
+            block: Bytes::new(),
+            remaining_bytes: left,
+            crc32c: 0,
+            piece,
+        };
         let mut unpacked = zstd::stream::read::Decoder::new(received)?;
         let taken = consume(&mut unpacked)?;
         // Read the remainder so that the checksum is verified.
         io::copy(&mut unpacked, &mut io::sink())?;
         Ok(taken)
     });
-    let ranges = (0..length).step_by(BLOCK as usize).map(|from| from..length.min(from + BLOCK));
-    let blocks = futures::stream::iter(ranges).map(|range| place.range(&path, range));
-    let mut blocks = std::pin::pin!(blocks.buffered(WAITING));
+    let ranges = (0..length)
+        .step_by(RANGE_REQUEST_BYTES as usize)
+        .map(|from| from..length.min(from + RANGE_REQUEST_BYTES));
+    let blocks = futures::stream::iter(ranges).map(|range| place.read_range(&path, range));
+    let mut blocks = std::pin::pin!(blocks.buffered(MAX_QUEUED_BLOCKS));
     while let Some(block) = blocks.next().await {
         if send.send(block).await.is_err() {
             break;
@@ -335,8 +349,8 @@ pub async fn read<T: Send + 'static>(
     let taken = taken.await.unwrap_or_else(|e| Err(io::Error::other(e)));
     taken.map_err(|e| match e.downcast::<Error>() {
         Ok(place) => place,
-        Err(e) if e.to_string().contains(&path) => Error::Damaged(e.to_string()),
-        Err(e) => Error::Damaged(format!("{path} is damaged: {e}")),
+        Err(e) if e.to_string().contains(&path) => Error::Corrupt(e.to_string()),
+        Err(e) => Error::Corrupt(format!("{path} is damaged: {e}")),
     })
 }
 
@@ -349,12 +363,12 @@ mod tests {
 
     const NAME: &str = "20261220T060000Z-aaaa";
 
-    fn place(dir: &tempfile::TempDir) -> Place {
-        Place::open(dir.path().to_str().unwrap(), Settings::default()).unwrap()
+    fn place(dir: &tempfile::TempDir) -> BackupLocation {
+        BackupLocation::open(dir.path().to_str().unwrap(), Settings::default()).unwrap()
     }
 
-    async fn write(place: &Place, content: &[u8]) -> Piece {
-        let mut writer = Writer::create(place, format!("{NAME}/piece.zst"), 0).await.unwrap();
+    async fn write(place: &BackupLocation, content: &[u8]) -> BackupChunk {
+        let mut writer = ChunkWriter::create(place, format!("{NAME}/piece.zst"), 0).await.unwrap();
         for part in content.chunks(1 << 20) {
             let part = part.to_vec();
             writer.write(move |to| to.write_all(&part)).await.unwrap();
@@ -362,7 +376,7 @@ mod tests {
         writer.finish().await.unwrap()
     }
 
-    async fn all(place: &Place, piece: &Piece) -> Result<Vec<u8>, Error> {
+    async fn all(place: &BackupLocation, piece: &BackupChunk) -> Result<Vec<u8>, Error> {
         let whole = |from: &mut dyn Read| {
             let mut all = Vec::new();
             from.read_to_end(&mut all).map(|_| all)
@@ -371,7 +385,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_written_comes_back_and_damage_is_noticed() {
+    async fn chunk_round_trips_and_corruption_is_detected() {
         let dir = tempfile::tempdir().unwrap();
         let place = place(&dir);
         let content: Vec<u8> = (0..3_000_000u32).flat_map(|n| (n / 7).to_le_bytes()).collect();
@@ -382,8 +396,8 @@ mod tests {
 
         // zstd itself rejects the changes below. Only the chunk checksum detects a different valid file of the same
         // length.
-        let other = Piece { crc32c: !piece.crc32c, ..piece.clone() };
-        assert!(matches!(all(&place, &other).await, Err(Error::Damaged(_))));
+        let other = BackupChunk { crc32c: !piece.crc32c, ..piece.clone() };
+        assert!(matches!(all(&place, &other).await, Err(Error::Corrupt(_))));
 
         let packed = place.read(&piece.path).await.unwrap().to_vec();
         let mut altered = packed.clone();
@@ -394,7 +408,7 @@ mod tests {
         {
             place.write(&piece.path, bytes).await.unwrap();
             let damaged = all(&place, &piece).await;
-            assert!(matches!(damaged, Err(Error::Damaged(_))), "{wrong}: {damaged:?}");
+            assert!(matches!(damaged, Err(Error::Corrupt(_))), "{wrong}: {damaged:?}");
         }
         place.delete(&piece.path).await.unwrap();
         assert!(matches!(all(&place, &piece).await, Err(Error::Missing(_))));
@@ -406,17 +420,17 @@ mod tests {
         let place = place(&dir);
         place.write("mine", "secret").await.unwrap();
         for path in ["mine", "/etc/passwd", "../x", &format!("{NAME}/../mine"), "x/y"] {
-            let piece = Piece { path: path.into(), bytes: 6, ..Piece::default() };
+            let piece = BackupChunk { path: path.into(), bytes: 6, ..BackupChunk::default() };
             let refused = all(&place, &piece).await.unwrap_err().to_string();
             assert!(refused.contains("is not a file of a backup"), "{refused}");
         }
     }
 
     #[tokio::test]
-    async fn a_piece_that_is_given_up_does_not_appear() {
+    async fn abandoned_chunk_leaves_no_file() {
         let dir = tempfile::tempdir().unwrap();
         let place = place(&dir);
-        let mut writer = Writer::create(&place, format!("{NAME}/piece.zst"), 0).await.unwrap();
+        let mut writer = ChunkWriter::create(&place, format!("{NAME}/piece.zst"), 0).await.unwrap();
         writer.write(|to| to.write_all(b"some")).await.unwrap();
         let failed = writer.write(|_| io::Result::<()>::Err(io::Error::other("the disk"))).await;
         assert!(failed.unwrap_err().to_string().contains("the disk"));

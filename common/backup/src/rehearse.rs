@@ -15,20 +15,20 @@ use stela_types::schema::{Options, Table};
 
 use crate::create::BackupProgress;
 use crate::manifest::{Backup, TableBackup};
-use crate::noted::Proven;
-use crate::piece::Piece;
-use crate::place::{Error, Place};
-use crate::restore::{Coming, begin};
-use crate::source::{self, HISTORY};
-use crate::tablets::{Tablets, passes, waits};
+use crate::noted::LastVerifiedBackup;
+use crate::piece::BackupChunk;
+use crate::place::{BackupLocation, Error};
+use crate::restore::{RestoringTable, create_hidden_table};
+use crate::source::{self, TABLE_HISTORY_LEVEL};
+use crate::tablets::{TabletConnections, is_retryable, should_retry};
 
 /// How long to retry while a tablet is unreachable.
-const AWAY_LIMIT: Duration = Duration::from_secs(30);
-const AGAIN: Duration = Duration::from_millis(200);
+const TABLET_RETRY_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// The result of a test restore.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Rehearsed {
+pub struct TestRestoreSummary {
     /// The number of partitions restored.
     pub partitions: usize,
     /// The total number of rows in these partitions.
@@ -40,25 +40,25 @@ pub struct Rehearsed {
 ///
 /// # Errors
 /// Fails if a chunk is missing or corrupt, or a tablet lacks memory or disk space.
-pub fn rehearse<'a>(
+pub fn verify_by_restoring<'a>(
     client: &'a Client,
-    place: &'a Place,
+    place: &'a BackupLocation,
     backup: &'a Backup,
     progress: &'a (dyn Fn(BackupProgress) + Sync),
-) -> BoxFuture<'a, Result<Rehearsed, Error>> {
-    Box::pin(all(client, place, backup, progress))
+) -> BoxFuture<'a, Result<TestRestoreSummary, Error>> {
+    Box::pin(restore_all_partitions(client, place, backup, progress))
 }
 
-async fn all(
+async fn restore_all_partitions(
     client: &Client,
-    place: &Place,
+    place: &BackupLocation,
     backup: &Backup,
     progress: &(dyn Fn(BackupProgress) + Sync),
-) -> Result<Rehearsed, Error> {
-    let tablets = Tablets::of(client);
-    let partitions = backup.shown().map(|it| it.partitions.len()).sum();
-    let (bytes, mut summary) = (AtomicU64::new(0), Rehearsed::default());
-    for it in backup.shown() {
+) -> Result<TestRestoreSummary, Error> {
+    let tablets = TabletConnections::for_client(client);
+    let partitions = backup.visible_tables().map(|it| it.partitions.len()).sum();
+    let (bytes, mut summary) = (AtomicU64::new(0), TestRestoreSummary::default());
+    for it in backup.visible_tables() {
         for (pid, partition) in it.partitions.iter().enumerate() {
             let table = it.table.full_name();
             let failed = |why: &dyn std::fmt::Display| {
@@ -66,10 +66,11 @@ async fn all(
                 let text = format!(
                     "partition {pid} of table {table} in backup {name} is not restored: {why}"
                 );
-                Error::Refused(text)
+                Error::Rejected(text)
             };
-            let pieces =
-                partition.needed(None).ok_or_else(|| failed(&"a part of it is missing"))?;
+            let pieces = partition
+                .required_chunks(None)
+                .ok_or_else(|| failed(&"a part of it is missing"))?;
             let scratch = Table {
                 // A second attempt replaces the first one.
                 name: format!("rehearsal-{}-{pid}", it.table.tid),
@@ -80,12 +81,14 @@ async fn all(
                 ..it.table.clone()
             };
             let scratch = TableBackup { table: scratch, partitions: vec![partition.clone()] };
-            let pending = begin(client, scratch).await?;
+            let pending = create_hidden_table(client, scratch).await?;
             let read = |more| {
                 let bytes = bytes.fetch_add(more, Ordering::Relaxed) + more;
                 progress(BackupProgress { done: summary.partitions, partitions, bytes });
             };
-            let rows = one(&tablets, place, &pending, (&pieces, partition.memory), &read).await;
+            let rows =
+                restore_partition(&tablets, place, &pending, (&pieces, partition.memory), &read)
+                    .await;
             // If this request fails, the cluster removes the hidden table later.
             let _ = client.admin().give_up_restore(pending.tid).await;
             let rows = rows.map_err(|refusal| failed(&refusal.text))?;
@@ -97,18 +100,19 @@ async fn all(
         }
     }
     let is_own = source::identity(client).await.as_ref() == Some(&backup.id);
-    if is_own && backup.of.is_empty() && source::level(client).await? >= HISTORY {
-        Proven { time: backup.time, at: wall_ms() }.note(client).await;
+    if is_own && backup.of.is_empty() && source::format_level(client).await? >= TABLE_HISTORY_LEVEL
+    {
+        LastVerifiedBackup { time: backup.time, at: wall_ms() }.record(client).await;
     }
     Ok(summary)
 }
 
 /// Restores one partition and returns its row count.
-async fn one(
-    tablets: &Tablets,
-    place: &Place,
-    pending: &Coming,
-    (pieces, memory): (&[Piece], u64),
+async fn restore_partition(
+    tablets: &TabletConnections,
+    place: &BackupLocation,
+    pending: &RestoringTable,
+    (pieces, memory): (&[BackupChunk], u64),
     progress: &(dyn Fn(u64) + Sync),
 ) -> Result<u64, Refusal> {
     let endpoint = pending.replicas.first().and_then(|replicas| replicas.first());
@@ -128,8 +132,11 @@ async fn one(
         match tablets.restore(endpoint, place, request.clone(), progress).await {
             Ok(reply) => return Ok(reply.rows),
             // The tablet may not know the new table yet.
-            Err(refusal) if passes(&refusal) && waits(&mut since, attempt_start, AWAY_LIMIT) => {
-                tokio::time::sleep(AGAIN).await;
+            Err(refusal)
+                if is_retryable(&refusal)
+                    && should_retry(&mut since, attempt_start, TABLET_RETRY_TIMEOUT) =>
+            {
+                tokio::time::sleep(RETRY_DELAY).await;
             }
             Err(refusal) => return Err(refusal),
         }

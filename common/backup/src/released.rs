@@ -10,29 +10,29 @@ use stela_types::schema::{Hidden, Table};
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
-use crate::begun::{Begun, Part, ProcessId};
+use crate::begun::{BackupLease, PartitionCheckpoint, ProcessId};
 use crate::keep::{self, BackupFolder};
 use crate::manifest::{Backup, PartitionBackup, TableBackup};
-use crate::noted::{Made, Proven};
-use crate::piece::{self, Piece};
-use crate::place::{Error, Place};
+use crate::noted::{LastBackup, LastVerifiedBackup};
+use crate::piece::{self, BackupChunk};
+use crate::place::{BackupLocation, Error};
 
 const FILE: &str = "backup.txt";
 const NAME: &str = "20231114T221320Z-0a1b";
 const NOW: u64 = 1_700_000_000_000;
 
 /// A temporary backup location that contains the folder of one backup.
-struct Scene {
+struct Fixture {
     dir: TempDir,
-    place: Place,
+    place: BackupLocation,
     runtime: Runtime,
 }
 
-impl Scene {
+impl Fixture {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir_all(&Disk::real(), dir.path().join(NAME)).unwrap();
-        let place = Place::open(dir.path().to_str().unwrap(), Default::default()).unwrap();
+        let place = BackupLocation::open(dir.path().to_str().unwrap(), Default::default()).unwrap();
         Self { dir, place, runtime: Runtime::new().unwrap() }
     }
 
@@ -54,7 +54,7 @@ impl Scene {
 }
 
 fn partition(level: u32) -> PartitionBackup {
-    let rows = Piece {
+    let rows = BackupChunk {
         path: format!("{NAME}/5_0_300_0a1b2c3d.snapshot.zst"),
         rows: true,
         bytes: 1 << 33,
@@ -63,15 +63,15 @@ fn partition(level: u32) -> PartitionBackup {
         last: 300,
         until: NOW - 1,
         body: 1 << 20,
-        ..Piece::default()
+        ..BackupChunk::default()
     };
-    let log = Piece {
+    let log = BackupChunk {
         path: format!("{NAME}/5_0_400_0a1b2c3e.log.zst"),
         first: 301,
         last: 400,
         since: NOW - 2,
         until: NOW,
-        ..Piece::default()
+        ..BackupChunk::default()
     };
     PartitionBackup {
         last: 400,
@@ -84,7 +84,7 @@ fn partition(level: u32) -> PartitionBackup {
 }
 
 #[test]
-fn the_description_of_a_complete_backup() {
+fn manifest_matches_released_format() {
     let backup = |level| {
         let table = Table { hidden: Some(Hidden::Dropped(NOW)), ..Table::new("t1", 2, 3) };
         let partitions = vec![partition(level), PartitionBackup::default()];
@@ -105,21 +105,21 @@ fn the_description_of_a_complete_backup() {
         }
     };
     let write = |backup: &Backup| {
-        let scene = Scene::new();
+        let scene = Fixture::new();
         scene.runtime.block_on(backup.write(&scene.place)).unwrap();
         scene.file("backup.json")
     };
-    let read = |bytes: &[u8]| match Scene::with("backup.json", bytes).found()? {
+    let read = |bytes: &[u8]| match Fixture::with("backup.json", bytes).found()? {
         BackupFolder::Complete(backup) => Ok(*backup),
-        BackupFolder::Damaged(_, why) => Err(why),
+        BackupFolder::Unreadable(_, why) => Err(why),
         BackupFolder::Unfinished(_) => Err(Error::Missing("it is not complete".into())),
     };
     alike(FILE, "backup.json", since(2, |level| vec![("file".into(), backup(level))]), write, read);
 }
 
 #[test]
-fn a_backup_that_was_begun() {
-    let begun = || Begun {
+fn token_and_checkpoint_match_released_format() {
+    let begun = || BackupLease {
         name: NAME.into(),
         id: "1f".into(),
         of: "db1/".into(),
@@ -127,12 +127,12 @@ fn a_backup_that_was_begun() {
         secret: "0123456789abcdef0123456789abcdef".into(),
         by: ProcessId { machine: "boot host".into(), pid: 77 },
     };
-    let write = |begun: &Begun| {
-        let scene = Scene::new();
+    let write = |begun: &BackupLease| {
+        let scene = Fixture::new();
         scene.runtime.block_on(begun.write(&scene.place)).unwrap();
         scene.file("token")
     };
-    let read = |bytes: &[u8]| match Scene::with("token", bytes).found()? {
+    let read = |bytes: &[u8]| match Fixture::with("token", bytes).found()? {
         BackupFolder::Unfinished(begun) => Ok(begun),
         other => Err(Error::Missing(format!("{other:?}"))),
     };
@@ -141,10 +141,16 @@ fn a_backup_that_was_begun() {
     type Fields = (u32, u32, u64, PartitionBackup);
     let write = |(tid, pid, created_index, partition): &Fields| {
         let (tid, pid, created_index) = (*tid, *pid, *created_index);
-        serde_json::to_vec(&Part { tid, pid, created_index, partition: partition.clone() }).unwrap()
+        serde_json::to_vec(&PartitionCheckpoint {
+            tid,
+            pid,
+            created_index,
+            partition: partition.clone(),
+        })
+        .unwrap()
     };
     let read = |bytes: &[u8]| {
-        let part = serde_json::from_slice::<Part>(bytes)?;
+        let part = serde_json::from_slice::<PartitionCheckpoint>(bytes)?;
         Ok::<Fields, serde_json::Error>((part.tid, part.pid, part.created_index, part.partition))
     };
     alike(
@@ -158,10 +164,11 @@ fn a_backup_that_was_begun() {
 
 /// The cluster stores these records as JSON in its settings.
 #[test]
-fn the_notes_about_the_last_backups() {
-    let made = since(3, |_| vec![("setting".into(), Made { time: NOW, elsewhere: true })]);
+fn backup_records_match_released_format() {
+    let made = since(3, |_| vec![("setting".into(), LastBackup { time: NOW, elsewhere: true })]);
     alike(FILE, "Made", made, |it| serde_json::to_vec(it).unwrap(), |b| serde_json::from_slice(b));
-    let proven = since(3, |_| vec![("setting".into(), Proven { time: NOW, at: NOW + 1 })]);
+    let proven =
+        since(3, |_| vec![("setting".into(), LastVerifiedBackup { time: NOW, at: NOW + 1 })]);
     alike(
         FILE,
         "Proven",
@@ -188,10 +195,10 @@ impl PartialEq for Packed {
 /// Writes a chunk with one compressible and one incompressible block.
 fn packed() -> Packed {
     let blocks = [b"stela ".repeat(50), (0..=255).collect()];
-    let scene = Scene::new();
+    let scene = Fixture::new();
     let write = async {
         let path = Backup::path(NAME, "piece.zst");
-        let mut writer = piece::Writer::create(&scene.place, path, 0).await?;
+        let mut writer = piece::ChunkWriter::create(&scene.place, path, 0).await?;
         for block in blocks.clone() {
             writer.write(move |to| to.write_all(&block)).await?;
         }
@@ -204,12 +211,12 @@ fn packed() -> Packed {
 #[test]
 fn a_piece_of_a_release() {
     let read = |packed: &[u8]| {
-        let scene = Scene::with("piece.zst", packed);
-        let piece = Piece {
+        let scene = Fixture::with("piece.zst", packed);
+        let piece = BackupChunk {
             path: Backup::path(NAME, "piece.zst"),
             bytes: packed.len() as u64,
             crc32c: crc32c::crc32c(packed),
-            ..Piece::default()
+            ..BackupChunk::default()
         };
         let content = piece::read(&scene.place, &piece, |from| {
             let mut content = Vec::new();

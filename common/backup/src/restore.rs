@@ -24,20 +24,20 @@ use stela_types::schema::{Index, Table, Ttl};
 use crate::create::BackupProgress;
 use crate::keep::{self, BackupFolder};
 use crate::manifest::{Backup, PartitionBackup, TableBackup};
-use crate::moment::{self, Moment, without_unfilled};
-use crate::place::{Error, Place};
-pub use crate::selection::Wanted;
-use crate::source::{self, HISTORY, SCHEDULE};
-use crate::tablets::{Tablets, passes, waits};
+use crate::moment::{self, RestorePlan, take_unfilled_indexes};
+use crate::place::{BackupLocation, Error};
+pub use crate::selection::RestoreOptions;
+use crate::source::{self, SCHEDULE_SETTING, TABLE_HISTORY_LEVEL};
+use crate::tablets::{TabletConnections, is_retryable, should_retry};
 use crate::users;
 
 /// How long to retry an unreachable tablet before the restore continues without it.
-const AWAY_LIMIT: Duration = Duration::from_secs(30);
-const AGAIN: Duration = Duration::from_millis(200);
+const TABLET_RETRY_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// The number of replicas that are restored concurrently across the cluster.
-const AT_ONCE: usize = 64;
+const MAX_CONCURRENT_REPLICAS: usize = 64;
 /// How often the final step is retried if tablets have restarted during the restore.
-const ENDS: usize = 5;
+const MAX_FINISH_RETRIES: usize = 5;
 
 /// The qualified name of a table.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -50,7 +50,7 @@ pub struct TableName {
 
 /// The result of a restore.
 #[derive(Clone, Debug, Default)]
-pub struct Restored {
+pub struct RestoreSummary {
     /// The restored point in time, in milliseconds since the Unix epoch.
     pub time: u64,
     /// The name of the backup that was used.
@@ -60,11 +60,11 @@ pub struct Restored {
     /// Notes for the operator about differences from the original cluster.
     pub notes: Vec<String>,
     /// Messages that describe what was in no backup or could not be restored.
-    pub lacks: Vec<String>,
+    pub omissions: Vec<String>,
 }
 
 /// A table that is being restored.
-pub(crate) struct Coming {
+pub(crate) struct RestoringTable {
     pub(crate) tid: u32,
     pub(crate) created_index: u64,
     table: Table,
@@ -74,11 +74,11 @@ pub(crate) struct Coming {
 }
 
 /// The state of a running restore.
-struct Run<'a> {
+struct RestoreCoordinator<'a> {
     client: &'a Client,
-    place: &'a Place,
+    place: &'a BackupLocation,
     until: Option<u64>,
-    tablets: Tablets,
+    tablets: TabletConnections,
     done: AtomicUsize,
     partitions: usize,
     bytes: AtomicU64,
@@ -92,48 +92,49 @@ struct Run<'a> {
 /// corrupt, or the cluster rejects a request.
 pub fn restore<'a>(
     client: &'a Client,
-    place: &'a Place,
-    options: &'a Wanted,
+    place: &'a BackupLocation,
+    options: &'a RestoreOptions,
     progress: &'a (dyn Fn(BackupProgress) + Sync),
-) -> BoxFuture<'a, Result<Restored, Error>> {
-    Box::pin(bring_back(client, place, options, progress))
+) -> BoxFuture<'a, Result<RestoreSummary, Error>> {
+    Box::pin(run_restore(client, place, options, progress))
 }
 
-async fn bring_back(
+async fn run_restore(
     client: &Client,
-    place: &Place,
-    options: &Wanted,
+    place: &BackupLocation,
+    options: &RestoreOptions,
     progress: &(dyn Fn(BackupProgress) + Sync),
-) -> Result<Restored, Error> {
+) -> Result<RestoreSummary, Error> {
     let found = keep::list(place).await?;
-    if let Some(BackupFolder::Damaged(name, why)) =
+    if let Some(BackupFolder::Unreadable(name, why)) =
         found.iter().find(|it| it.name() == options.backup)
     {
-        return Err(Error::Refused(format!("backup {name} cannot be read: {why}")));
+        return Err(Error::Rejected(format!("backup {name} cannot be read: {why}")));
     }
     let own = source::identity(client).await.unwrap_or_default();
-    let unread = if options.backup.is_empty() { keep::unread(&found) } else { String::new() };
-    let found = moment::find(place.url(), keep::complete(found).collect(), options, &own);
-    let Moment { backup, until, mut tables, databases, lacks } =
-        found.map_err(|why| Error::Refused(format!("{why}{unread}")))?;
-    let mut restored = Restored {
+    let unread =
+        if options.backup.is_empty() { keep::unreadable_hint(&found) } else { String::new() };
+    let found = moment::plan_restore(place.url(), keep::complete(found).collect(), options, &own);
+    let RestorePlan { backup, until, mut tables, databases, omissions: lacks } =
+        found.map_err(|why| Error::Rejected(format!("{why}{unread}")))?;
+    let mut restored = RestoreSummary {
         time: until.unwrap_or(backup.time),
         backup: backup.name.clone(),
-        lacks,
-        ..Restored::default()
+        omissions: lacks,
+        ..RestoreSummary::default()
     };
     let mut unfilled = Vec::new();
     for it in &mut tables {
-        adapt(&mut it.table, options);
-        let indexes = without_unfilled(&mut it.table);
+        apply_overrides(&mut it.table, options);
+        let indexes = take_unfilled_indexes(&mut it.table);
         let (db, name) = (&it.table.db, &it.table.name);
         unfilled.extend(indexes.into_iter().map(|index| (db.clone(), name.clone(), index)));
     }
-    let is_new = free(client, &tables).await?;
-    let level = source::level(client).await?;
+    let is_new = check_names_available(client, &tables).await?;
+    let level = source::format_level(client).await?;
     let of_tables = || tables.iter().map(|it| &it.table.db).filter(|db| !db.is_empty());
     let mut created = Vec::new();
-    if level < HISTORY {
+    if level < TABLE_HISTORY_LEVEL {
         // From format level 3, databases are created together with their tables.
         for db in of_tables().cloned().collect::<BTreeSet<String>>() {
             if create_db(client, &db).await? {
@@ -144,20 +145,20 @@ async fn bring_back(
     let mut restoring = Vec::new();
     let made = async {
         for it in tables {
-            restoring.push(begin(client, it).await?);
+            restoring.push(create_hidden_table(client, it).await?);
         }
         let replicas = restoring.iter().flat_map(|t| &t.replicas).map(Vec::len).sum();
-        let run = Run {
+        let run = RestoreCoordinator {
             client,
             place,
             until,
-            tablets: Tablets::of(client),
+            tablets: TabletConnections::for_client(client),
             done: AtomicUsize::new(0),
             partitions: replicas,
             bytes: AtomicU64::new(0),
             progress,
         };
-        run.all(&restoring).await
+        run.restore_tables(&restoring).await
     };
     if let Err(e) = made.await {
         // If this request fails, the cluster removes the hidden tables later.
@@ -175,19 +176,19 @@ async fn bring_back(
         .collect();
     for db in databases {
         if let Err(e) = create_db(client, &db).await {
-            restored.lacks.push(e.to_string());
+            restored.omissions.push(e.to_string());
         }
     }
     for (db, table, index) in unfilled {
         if let Err(e) = add_index(client, &db, &table, &index).await {
             let text = format!("index {} of {table} is not added again: {}", index.name, e.text);
-            restored.lacks.push(text);
+            restored.omissions.push(text);
         }
     }
     if options.db.is_none() {
-        settings(client, &backup, options, &mut restored.notes).await;
-        if level >= HISTORY {
-            restored.notes.extend(users::bring_back(client, place, &backup, is_new).await);
+        restore_settings(client, &backup, options, &mut restored.notes).await;
+        if level >= TABLE_HISTORY_LEVEL {
+            restored.notes.extend(users::restore_users(client, place, &backup, is_new).await);
         } else {
             restored.notes.push("users are restored from format level 3 on".into());
         }
@@ -200,7 +201,7 @@ async fn create_db(client: &Client, db: &str) -> Result<bool, Error> {
     match client.admin().create_db(db).await {
         Ok(_) => Ok(true),
         Err(e) if e.code == Code::DatabaseExists => Ok(false),
-        Err(e) => Err(Error::Refused(format!("database {db}: {}", e.text))),
+        Err(e) => Err(Error::Rejected(format!("database {db}: {}", e.text))),
     }
 }
 
@@ -211,8 +212,8 @@ async fn add_index(client: &Client, db: &str, table: &str, index: &Index) -> Res
         let table = ns::TableName { db: db.into(), name: table.into(), tid: 0 };
         match client.admin().alter_table(table, Change::AddIndex(index.into())).await {
             // Another index is being backfilled.
-            Err(e) if e.code == Code::OpExists && since.elapsed() < AWAY_LIMIT => {
-                tokio::time::sleep(AGAIN).await;
+            Err(e) if e.code == Code::OpExists && since.elapsed() < TABLET_RETRY_TIMEOUT => {
+                tokio::time::sleep(RETRY_DELAY).await;
             }
             added => return added.map(drop),
         }
@@ -221,9 +222,14 @@ async fn add_index(client: &Client, db: &str, table: &str, index: &Index) -> Res
 
 /// Restores the cluster settings. The backup schedule is skipped unless requested, because the source cluster may still
 /// be running it.
-async fn settings(client: &Client, backup: &Backup, options: &Wanted, notes: &mut Vec<String>) {
+async fn restore_settings(
+    client: &Client,
+    backup: &Backup,
+    options: &RestoreOptions,
+    notes: &mut Vec<String>,
+) {
     for (key, value) in &backup.settings {
-        if key == SCHEDULE && !options.schedule {
+        if key == SCHEDULE_SETTING && !options.schedule {
             if !value.is_empty() {
                 let text = "the schedule of backups is not restored: stela backup schedule sets a new one, or restore with --schedule";
                 notes.push(text.into());
@@ -236,7 +242,7 @@ async fn settings(client: &Client, backup: &Backup, options: &Wanted, notes: &mu
     }
 }
 
-fn adapt(table: &mut Table, options: &Wanted) {
+fn apply_overrides(table: &mut Table, options: &RestoreOptions) {
     if options.keep_expired {
         table.indexes.iter_mut().for_each(|index| index.ttl = Ttl::default());
     }
@@ -247,8 +253,8 @@ fn adapt(table: &mut Table, options: &Wanted) {
 }
 
 /// Fails if any of the tables already exists. Otherwise returns whether the cluster has no tables at all.
-async fn free(client: &Client, tables: &[TableBackup]) -> Result<bool, Error> {
-    let refused = |e: Refusal| Error::Refused(format!("cannot list the tables: {}", e.text));
+async fn check_names_available(client: &Client, tables: &[TableBackup]) -> Result<bool, Error> {
+    let refused = |e: Refusal| Error::Rejected(format!("cannot list the tables: {}", e.text));
     let existing = client.admin().show_table("", "", true).await.map_err(refused)?.tables;
     let existing: BTreeSet<(String, String)> =
         existing.into_iter().filter_map(|row| row.table).map(|t| (t.db, t.name)).collect();
@@ -260,32 +266,39 @@ async fn free(client: &Client, tables: &[TableBackup]) -> Result<bool, Error> {
     let some = taken[..taken.len().min(5)].join(", ");
     let more =
         if taken.len() > 5 { format!(" and {} more", taken.len() - 5) } else { String::new() };
-    Err(Error::Refused(format!(
+    Err(Error::Rejected(format!(
         "already there: {some}{more}. Drop them first, or restore beside them with --as"
     )))
 }
 
-fn is_early(refusal: &Refusal) -> bool {
+fn is_cluster_not_ready(refusal: &Refusal) -> bool {
     matches!(refusal.code, Code::TabletNotHealthy | Code::TooFewTablets | Code::LevelTooLow)
 }
 
 /// Creates the hidden table into which `saved` is restored.
-pub(crate) async fn begin(client: &Client, saved: TableBackup) -> Result<Coming, Error> {
+pub(crate) async fn create_hidden_table(
+    client: &Client,
+    saved: TableBackup,
+) -> Result<RestoringTable, Error> {
     let TableBackup { table, partitions } = saved;
     let refused = |e: Refusal| {
         let remedy = match e.code {
             Code::TooFewTablets => ": start more of them, or give --replicas",
             _ => "",
         };
-        Error::Refused(format!("table {} cannot be created: {}{remedy}", table.full_name(), e.text))
+        Error::Rejected(format!(
+            "table {} cannot be created: {}{remedy}",
+            table.full_name(),
+            e.text
+        ))
     };
     let since = Instant::now();
     let tid = loop {
         match client.admin().begin_restore(&table).await {
             Ok(reply) => break reply.tid,
             // Either a tablet has just failed, and the next attempt avoids it, or the cluster has just started.
-            Err(e) if is_early(&e) && since.elapsed() < AWAY_LIMIT / 6 => {
-                tokio::time::sleep(AGAIN).await;
+            Err(e) if is_cluster_not_ready(&e) && since.elapsed() < TABLET_RETRY_TIMEOUT / 6 => {
+                tokio::time::sleep(RETRY_DELAY).await;
             }
             Err(e) => return Err(refused(e)),
         }
@@ -293,7 +306,7 @@ pub(crate) async fn begin(client: &Client, saved: TableBackup) -> Result<Coming,
     let shown = client.admin().show_restoring(tid).await.map_err(refused)?.tables;
     let row = shown.into_iter().next().ok_or_else(|| refused(Code::TableNotFound.into()))?;
     let endpoints = |p: &ns::PartitionRow| p.replicas.iter().map(|r| r.endpoint.clone()).collect();
-    Ok(Coming {
+    Ok(RestoringTable {
         tid,
         created_index: row.table.map_or(0, |t| t.created_index),
         replicas: row.partitions.iter().map(endpoints).collect(),
@@ -303,37 +316,39 @@ pub(crate) async fn begin(client: &Client, saved: TableBackup) -> Result<Coming,
 }
 
 /// Identifies a replica by its table's position in the restore, its partition, and its tablet's address.
-type Replica = (usize, usize, String);
+type ReplicaKey = (usize, usize, String);
 
-impl Run<'_> {
+impl RestoreCoordinator<'_> {
     /// Loads all replicas, and then makes the tables visible together.
-    async fn all(&self, tables: &[Coming]) -> Result<(), Error> {
-        let mut loaded: BTreeMap<Replica, Member> = BTreeMap::new();
+    async fn restore_tables(&self, tables: &[RestoringTable]) -> Result<(), Error> {
+        let mut loaded: BTreeMap<ReplicaKey, Member> = BTreeMap::new();
         let mut tries = 0;
         loop {
-            self.fill(tables, &mut loaded).await?;
+            self.load_replicas(tables, &mut loaded).await?;
             let restored =
-                (0..).zip(tables).map(|(at, table)| table.restored(at, &loaded)).collect();
+                (0..).zip(tables).map(|(at, table)| table.loaded_replicas(at, &loaded)).collect();
             match self.client.admin().end_restore(restored).await {
                 Ok(_) => return Ok(()),
-                Err(refusal) if refusal.code == Code::TabletNotHealthy && tries < ENDS => {
+                Err(refusal)
+                    if refusal.code == Code::TabletNotHealthy && tries < MAX_FINISH_RETRIES =>
+                {
                     // Tablets have restarted, so query them again for their new incarnations. They still have the rows.
                     tries += 1;
                     loaded.clear();
-                    tokio::time::sleep(AGAIN).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
-                Err(refusal) => return Err(Error::Refused(refusal.text)),
+                Err(refusal) => return Err(Error::Rejected(refusal.text)),
             }
         }
     }
 
     /// Loads the replicas that are not yet in `loaded`.
-    async fn fill(
+    async fn load_replicas(
         &self,
-        tables: &[Coming],
-        loaded: &mut BTreeMap<Replica, Member>,
+        tables: &[RestoringTable],
+        loaded: &mut BTreeMap<ReplicaKey, Member>,
     ) -> Result<(), Error> {
-        let mut remaining: Vec<Replica> = Vec::new();
+        let mut remaining: Vec<ReplicaKey> = Vec::new();
         for (at, table) in tables.iter().enumerate() {
             for (pid, endpoints) in table.replicas.iter().enumerate() {
                 remaining.extend(endpoints.iter().map(|endpoint| (at, pid, endpoint.clone())));
@@ -341,22 +356,22 @@ impl Run<'_> {
         }
         remaining.retain(|replica| !loaded.contains_key(replica));
         let filled = futures::stream::iter(remaining).map(|replica| async move {
-            let filled = self.replica(&tables[replica.0], replica.1, &replica.2).await;
+            let filled = self.load_replica(&tables[replica.0], replica.1, &replica.2).await;
             self.done.fetch_add(1, Ordering::Relaxed);
-            self.report();
+            self.report_progress();
             (replica, filled)
         });
-        let mut filled = filled.buffer_unordered(AT_ONCE);
+        let mut filled = filled.buffer_unordered(MAX_CONCURRENT_REPLICAS);
         let mut failed: BTreeMap<(usize, usize), Refusal> = BTreeMap::new();
         while let Some((replica, outcome)) = filled.next().await {
             match outcome {
                 Ok(member) => _ = loaded.insert(replica, member),
                 // Another replica may succeed. In contrast, a corrupt chunk or a rejection by the location affects all
                 // of them.
-                Err(refusal) if passes(&refusal) => {
+                Err(refusal) if is_retryable(&refusal) => {
                     failed.insert((replica.0, replica.1), refusal);
                 }
-                Err(refusal) => return Err(Error::Refused(refusal.text)),
+                Err(refusal) => return Err(Error::Rejected(refusal.text)),
             }
         }
         for ((at, pid), refusal) in failed {
@@ -366,13 +381,13 @@ impl Run<'_> {
                     tables[at].table.full_name(),
                     refusal.text
                 );
-                return Err(Error::Refused(text));
+                return Err(Error::Rejected(text));
             }
         }
         Ok(())
     }
 
-    fn report(&self) {
+    fn report_progress(&self) {
         (self.progress)(BackupProgress {
             done: self.done.load(Ordering::Relaxed),
             partitions: self.partitions,
@@ -380,22 +395,33 @@ impl Run<'_> {
         });
     }
 
-    async fn replica(&self, table: &Coming, pid: usize, endpoint: &str) -> Result<Member, Refusal> {
+    async fn load_replica(
+        &self,
+        table: &RestoringTable,
+        pid: usize,
+        endpoint: &str,
+    ) -> Result<Member, Refusal> {
         let mut since = Instant::now();
         loop {
             let attempt_start = Instant::now();
-            match self.attempt(table, pid, endpoint).await {
+            match self.try_load_replica(table, pid, endpoint).await {
                 Err(refusal)
-                    if passes(&refusal) && waits(&mut since, attempt_start, AWAY_LIMIT) =>
+                    if is_retryable(&refusal)
+                        && should_retry(&mut since, attempt_start, TABLET_RETRY_TIMEOUT) =>
                 {
-                    tokio::time::sleep(AGAIN).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
                 outcome => return outcome,
             }
         }
     }
 
-    async fn attempt(&self, table: &Coming, pid: usize, endpoint: &str) -> Result<Member, Refusal> {
+    async fn try_load_replica(
+        &self,
+        table: &RestoringTable,
+        pid: usize,
+        endpoint: &str,
+    ) -> Result<Member, Refusal> {
         let partition = &table.partitions[pid];
         let request = pb::RestoreRequest {
             tid: table.tid,
@@ -407,19 +433,19 @@ impl Run<'_> {
         };
         let progress = |bytes| {
             self.bytes.fetch_add(bytes, Ordering::Relaxed);
-            self.report();
+            self.report_progress();
         };
         let reply = self.tablets.restore(endpoint, self.place, request, progress).await?;
         reply.member.ok_or_else(|| Code::RpcFailed.into())
     }
 }
 
-impl Coming {
+impl RestoringTable {
     /// Lists the loaded replicas of each partition of this table.
-    fn restored(
+    fn loaded_replicas(
         &self,
         table_index: usize,
-        loaded: &BTreeMap<Replica, Member>,
+        loaded: &BTreeMap<ReplicaKey, Member>,
     ) -> ns::RestoredTable {
         let members = |pid: usize| {
             let of = loaded

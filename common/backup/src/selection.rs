@@ -2,7 +2,7 @@
 
 /// What to restore, and to which point in time.
 #[derive(Clone, Debug, Default)]
-pub struct Wanted {
+pub struct RestoreOptions {
     /// The name of the backup. If empty, the newest backup is used, or the first one that covers `at`.
     pub backup: String,
     /// The point in time, in milliseconds since the Unix epoch. `None` selects the backup time.

@@ -12,19 +12,19 @@ use stela_types::schema::{Hidden, Table};
 use crate::place::Error;
 
 /// The setting that holds the backup schedule.
-pub(crate) const SCHEDULE: &str = "backup_schedule";
+pub(crate) const SCHEDULE_SETTING: &str = "backup_schedule";
 
 /// The format level from which tables record the history of their definition and dropped tables are backed up.
-pub(crate) const HISTORY: Level = Level(3);
+pub(crate) const TABLE_HISTORY_LEVEL: Level = Level(3);
 
 /// The setting that holds the cluster's unique ID.
-const IDENTITY: &str = "backup_id";
+const CLUSTER_ID_SETTING: &str = "backup_id";
 /// How long to wait for the nameservers to elect a leader.
-const NO_LEADER_LIMIT: Duration = Duration::from_secs(6);
-const AGAIN: Duration = Duration::from_millis(200);
+const NO_LEADER_TIMEOUT: Duration = Duration::from_secs(6);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Returns the format level of the cluster. Fails below level 2, which backups require.
-pub(crate) async fn level(client: &Client) -> Result<Level, Error> {
+pub(crate) async fn format_level(client: &Client) -> Result<Level, Error> {
     let since = Instant::now();
     loop {
         let answers = client.admin().show_level().await;
@@ -32,16 +32,16 @@ pub(crate) async fn level(client: &Client) -> Result<Level, Error> {
         match known.max() {
             Some(level) if level >= 2 => return Ok(Level(level)),
             // The responding nameservers may not know a leader yet.
-            level if since.elapsed() > NO_LEADER_LIMIT => {
+            level if since.elapsed() > NO_LEADER_TIMEOUT => {
                 let text = match level {
                     Some(1..) => {
                         "backups need format level 2: it rises once every server has this version"
                     }
                     _ => "no nameserver leads: a majority of them must be up",
                 };
-                return Err(Error::Refused(text.into()));
+                return Err(Error::Rejected(text.into()));
             }
-            _ => tokio::time::sleep(AGAIN).await,
+            _ => tokio::time::sleep(RETRY_DELAY).await,
         }
     }
 }
@@ -54,56 +54,56 @@ pub(crate) async fn tables(
     name: Option<&str>,
 ) -> Result<Vec<Table>, Error> {
     let shown = client.admin().show_table(db.unwrap_or_default(), "", true).await;
-    defined(shown, db, name)
+    matching_definitions(shown, db, name)
 }
 
 /// Reports an empty selection as an error if a database or table was named explicitly.
-pub(crate) fn refuse_nothing(db: Option<&str>, name: Option<&str>) -> Result<(), Error> {
+pub(crate) fn reject_empty_selection(db: Option<&str>, name: Option<&str>) -> Result<(), Error> {
     let Some(db) = db else { return Ok(()) };
     let of = name.map_or(String::new(), |name| format!(" {name}"));
     let db = if db.is_empty() { String::new() } else { format!(" in database {db}") };
-    Err(Error::Refused(format!("there is no table{of}{db}")))
+    Err(Error::Rejected(format!("there is no table{of}{db}")))
 }
 
 /// Returns the dropped tables that match `db` and `name` and can still be undropped.
-pub(crate) async fn dropped(
+pub(crate) async fn dropped_tables(
     client: &Client,
     db: Option<&str>,
     name: Option<&str>,
 ) -> Result<Vec<Table>, Error> {
-    let mut tables = defined(client.admin().show_dropped().await, db, name)?;
+    let mut tables = matching_definitions(client.admin().show_dropped().await, db, name)?;
     tables.retain(|table| matches!(table.hidden, Some(Hidden::Dropped(_))));
     Ok(tables)
 }
 
-fn defined(
+fn matching_definitions(
     reply: Result<ShowTableReply, Refusal>,
     db: Option<&str>,
     name: Option<&str>,
 ) -> Result<Vec<Table>, Error> {
-    let refused = |e: Refusal| Error::Refused(format!("cannot list the tables: {}", e.text));
+    let refused = |e: Refusal| Error::Rejected(format!("cannot list the tables: {}", e.text));
     let rows = reply.map_err(refused)?.tables.into_iter().filter_map(|row| row.table);
     let matching = rows.filter(|table| {
         db.is_none_or(|db| table.db == db) && name.is_none_or(|name| table.name == name)
     });
     let table =
-        |table: pb::Table| Table::try_from(&table).map_err(|e| Error::Refused(e.to_string()));
+        |table: pb::Table| Table::try_from(&table).map_err(|e| Error::Rejected(e.to_string()));
     matching.map(table).collect()
 }
 
 /// Returns the unique ID of the cluster, which exists once it has been backed up.
 pub(crate) async fn identity(client: &Client) -> Option<String> {
-    Some(client.admin().conf_get(IDENTITY).await.ok()?.rows.pop()?.value)
+    Some(client.admin().conf_get(CLUSTER_ID_SETTING).await.ok()?.rows.pop()?.value)
 }
 
 /// Returns the unique ID of the cluster, assigning one if this is its first backup.
-pub(crate) async fn new_identity(client: &Client) -> Result<String, Refusal> {
+pub(crate) async fn ensure_identity(client: &Client) -> Result<String, Refusal> {
     if let Some(id) = identity(client).await {
         return Ok(id);
     }
     // If several backups race, the cluster keeps the first ID, so read it back.
     let admin = client.admin();
-    admin.conf_set(IDENTITY, &format!("{:016x}", rand::random::<u64>())).await?;
-    let id = admin.conf_get(IDENTITY).await?.rows.pop();
+    admin.conf_set(CLUSTER_ID_SETTING, &format!("{:016x}", rand::random::<u64>())).await?;
+    let id = admin.conf_get(CLUSTER_ID_SETTING).await?.rows.pop();
     id.map(|row| row.value).ok_or_else(|| Code::InvalidParameter.into())
 }

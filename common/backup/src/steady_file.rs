@@ -8,23 +8,23 @@ use std::path::{Path, PathBuf};
 use stela_common::fs::{self, Disk, File, SyncReason};
 
 /// A file that is written under a temporary name. It is removed if it is dropped unfinished.
-pub(crate) struct SteadyFile {
+pub(crate) struct StagedFile {
     disk: Disk,
     path: PathBuf,
-    unfinished: PathBuf,
+    temporary_path: PathBuf,
     file: File,
     length: u64,
-    ended: bool,
+    renamed: bool,
 }
 
-impl SteadyFile {
+impl StagedFile {
     /// Creates the temporary file and its parent directory.
     pub(crate) fn create(path: PathBuf) -> io::Result<Self> {
         let disk = Disk::real();
         fs::create_dir_all(&disk, path.parent().unwrap_or(Path::new("/")))?;
         let unfinished = path.with_extension("unfinished");
         let file = disk.create_new(&unfinished)?;
-        Ok(Self { disk, path, unfinished, file, length: 0, ended: false })
+        Ok(Self { disk, path, temporary_path: unfinished, file, length: 0, renamed: false })
     }
 
     pub(crate) fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
@@ -36,17 +36,17 @@ impl SteadyFile {
 
     pub(crate) fn finish(mut self) -> io::Result<()> {
         self.file.sync(SyncReason::Replace)?;
-        self.disk.rename(&self.unfinished, &self.path)?;
-        self.ended = true;
+        self.disk.rename(&self.temporary_path, &self.path)?;
+        self.renamed = true;
         self.disk.sync_dir(self.path.parent().unwrap_or(Path::new("/")), SyncReason::Replace)
     }
 }
 
-impl Drop for SteadyFile {
+impl Drop for StagedFile {
     fn drop(&mut self) {
-        if !self.ended {
+        if !self.renamed {
             // A leftover file is removed when the backup is deleted.
-            let _ = fs::remove(&self.disk, &self.unfinished);
+            let _ = fs::remove(&self.disk, &self.temporary_path);
         }
     }
 }

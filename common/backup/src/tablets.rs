@@ -15,34 +15,34 @@ use stela_types::wire;
 use tokio::sync::Semaphore;
 use tonic::transport::Endpoint;
 
-use crate::place::Place;
+use crate::place::BackupLocation;
 
 /// The number of partitions that one tablet processes concurrently.
-const AT_ONCE: usize = 2;
+const MAX_PARTITIONS_PER_TABLET: usize = 2;
 
 /// A connection to a tablet, with the semaphore that limits its concurrent calls.
 #[derive(Clone)]
-pub(crate) struct Known {
+pub(crate) struct TabletConnection {
     pub(crate) tablet: TabletClient<Channel>,
-    pub(crate) places: Arc<Semaphore>,
+    pub(crate) slots: Arc<Semaphore>,
     /// Whether this tablet has reached the backup location.
-    pub(crate) answered: Arc<AtomicBool>,
+    pub(crate) storage_reached: Arc<AtomicBool>,
 }
 
 /// Connections to tablets.
-pub(crate) struct Tablets {
+pub(crate) struct TabletConnections {
     cluster_id: String,
-    connections: Mutex<BTreeMap<String, Known>>,
+    connections: Mutex<BTreeMap<String, TabletConnection>>,
 }
 
-impl Tablets {
+impl TabletConnections {
     /// Creates an empty pool. Tablets that do not belong to the client's cluster reject every call.
-    pub(crate) fn of(client: &Client) -> Self {
+    pub(crate) fn for_client(client: &Client) -> Self {
         Self { cluster_id: client.cluster_id(), connections: Mutex::default() }
     }
 
     /// Returns the connection to a tablet, creating it on first use.
-    pub(crate) fn at(&self, endpoint: &str) -> Result<Known, Refusal> {
+    pub(crate) fn connection(&self, endpoint: &str) -> Result<TabletConnection, Refusal> {
         let mut all = self.connections.lock();
         if let Some(known) = all.get(endpoint) {
             return Ok(known.clone());
@@ -55,35 +55,37 @@ impl Tablets {
             .http2_keep_alive_interval(Duration::from_secs(2))
             .keep_alive_timeout(Duration::from_secs(4))
             .keep_alive_while_idle(true);
-        let new = Known {
+        let new = TabletConnection {
             tablet: TabletClient::new(secure::connect_lazy(&address).for_cluster(&self.cluster_id)),
-            places: Arc::new(Semaphore::new(AT_ONCE)),
-            answered: Arc::default(),
+            slots: Arc::new(Semaphore::new(MAX_PARTITIONS_PER_TABLET)),
+            storage_reached: Arc::default(),
         };
         all.insert(endpoint.to_owned(), new.clone());
         Ok(new)
     }
 }
 
-impl Tablets {
+impl TabletConnections {
     /// Restores one replica from the backup location. Calls `progress` with the number of newly read bytes.
     pub(crate) async fn restore(
         &self,
         endpoint: &str,
-        place: &Place,
+        place: &BackupLocation,
         request: pb::RestoreRequest,
         progress: impl Fn(u64),
     ) -> Result<pb::RestoreReply, Refusal> {
-        let Known { mut tablet, places, answered } = self.at(endpoint)?;
+        let TabletConnection { mut tablet, slots: places, storage_reached: answered } =
+            self.connection(endpoint)?;
         let _slot = places.acquire().await;
-        let request = pb::RestoreRequest { place: Some(for_tablets(place, &answered)), ..request };
+        let request =
+            pb::RestoreRequest { place: Some(location_message(place, &answered)), ..request };
         let failed = |status: &tonic::Status| {
-            outcome(Err(status)).err().unwrap_or_else(|| Code::RpcFailed.into())
+            status_to_result(Err(status)).err().unwrap_or_else(|| Code::RpcFailed.into())
         };
         let mut replies = tablet.restore(request).await.map_err(|e| failed(&e))?.into_inner();
         let mut read = 0;
         while let Some(reply) = replies.message().await.map_err(|e| failed(&e))? {
-            outcome(Ok(reply.status.as_ref()))?;
+            status_to_result(Ok(reply.status.as_ref()))?;
             if reply.done > read {
                 answered.store(true, Ordering::Relaxed);
                 progress(reply.done - read);
@@ -98,7 +100,10 @@ impl Tablets {
 }
 
 /// Converts a backup location to the message that tablets receive.
-pub(crate) fn for_tablets(place: &Place, storage_reached: &AtomicBool) -> pb::BackupPlace {
+pub(crate) fn location_message(
+    place: &BackupLocation,
+    storage_reached: &AtomicBool,
+) -> pb::BackupPlace {
     pb::BackupPlace {
         url: place.url().to_owned(),
         settings: place.settings().for_servers().0.into_iter().collect(),
@@ -108,7 +113,7 @@ pub(crate) fn for_tablets(place: &Place, storage_reached: &AtomicBool) -> pb::Ba
 }
 
 /// Converts the status of a reply, or a transport error, to a result.
-pub(crate) fn outcome(
+pub(crate) fn status_to_result(
     status: Result<Option<&stela_proto::common::Status>, &tonic::Status>,
 ) -> Result<(), Refusal> {
     match status {
@@ -122,7 +127,7 @@ pub(crate) fn outcome(
 }
 
 /// Returns whether a retry, possibly on another tablet, may succeed.
-pub(crate) fn passes(refusal: &Refusal) -> bool {
+pub(crate) fn is_retryable(refusal: &Refusal) -> bool {
     matches!(
         refusal.code,
         Code::RpcFailed
@@ -139,7 +144,7 @@ pub(crate) fn passes(refusal: &Refusal) -> bool {
 
 /// Returns whether a failed attempt should be retried. `failing_since` is the start of the current series of failures.
 /// An attempt that ran for longer than `timeout` before it failed starts a new series.
-pub(crate) fn waits(
+pub(crate) fn should_retry(
     failing_since: &mut Instant,
     attempt_start: Instant,
     timeout: Duration,

@@ -6,27 +6,30 @@ use stela_client::Client;
 use stela_common::guard::Access;
 use stela_types::code::Code;
 
-use crate::layout::ACCESS;
+use crate::layout::ACCESS_FILE;
 use crate::manifest::Backup;
-use crate::place::{Error, Place};
+use crate::place::{BackupLocation, Error};
 
-const OPEN: &str = "this cluster is open: anyone who can reach it can read and change everything (docs/security.md)";
+const NO_AUTHENTICATION_WARNING: &str = "this cluster is open: anyone who can reach it can read and change everything (docs/security.md)";
 
 /// Restores the users into a new cluster, and enables authentication if the source cluster required it. Returns a note
 /// for the operator, if any.
-pub(crate) async fn bring_back(
+pub(crate) async fn restore_users(
     client: &Client,
-    place: &Place,
+    place: &BackupLocation,
     backup: &Backup,
     is_new: bool,
 ) -> Option<String> {
     let admin = client.admin();
     // With authentication enabled, only an admin can read the policy.
     let is_open = || async { admin.show_access().await.is_ok_and(|shown| !shown.on) };
-    let text = match place.read(&Backup::path(&backup.name, ACCESS)).await {
+    let text = match place.read(&Backup::path(&backup.name, ACCESS_FILE)).await {
         Ok(text) => text,
         Err(Error::Missing(_)) => {
-            let text = format!("backup {} does not say who may log in, and {OPEN}", backup.name);
+            let text = format!(
+                "backup {} does not say who may log in, and {NO_AUTHENTICATION_WARNING}",
+                backup.name
+            );
             return is_open().await.then_some(text);
         }
         Err(why) => {
@@ -61,14 +64,15 @@ pub(crate) async fn bring_back(
         )),
         Ok(_) => Some(format!("these users are back, with their passwords and tokens: {names}")),
         Err(e) if e.code == Code::NotAllowed => not_restored(&"only an admin can do that", false),
-        Err(e) if access.on && is_open().await => {
-            Some(format!("the cluster of the backup was closed, and {OPEN}. {}", e.text))
-        }
+        Err(e) if access.on && is_open().await => Some(format!(
+            "the cluster of the backup was closed, and {NO_AUTHENTICATION_WARNING}. {}",
+            e.text
+        )),
         Err(e) => not_restored(&e.text, false),
     }
 }
 
 fn not_restored(why: &dyn std::fmt::Display, is_open: bool) -> Option<String> {
-    let open = if is_open { format!(", and {OPEN}") } else { String::new() };
+    let open = if is_open { format!(", and {NO_AUTHENTICATION_WARNING}") } else { String::new() };
     Some(format!("the users are not restored: {why}{open}"))
 }

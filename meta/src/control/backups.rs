@@ -9,12 +9,12 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use stela_backup::create::{self, BackupProgress, Wanted};
+use stela_backup::create::{self, BackupOptions, BackupProgress};
 use stela_backup::manifest::Backup;
-use stela_backup::noted::{Made, Proven};
+use stela_backup::noted::{LastBackup, LastVerifiedBackup};
 use stela_backup::place::Settings;
-use stela_backup::rehearse::{self, Rehearsed};
-use stela_backup::{Error, Place, keep};
+use stela_backup::rehearse::{self, TestRestoreSummary};
+use stela_backup::{BackupLocation, Error, keep};
 use stela_client::{Client, Options};
 use stela_common::clock::wall_ms;
 use stela_meta_state::apply::{BACKUP_LAST, BACKUP_MADE, BACKUP_PROVEN, BACKUP_SCHEDULE};
@@ -82,13 +82,13 @@ fn noted<T: DeserializeOwned>(state: &State, key: &str) -> Option<T> {
 
 /// Returns the last full-cluster backup, whether scheduled or manual.
 #[must_use]
-pub fn made(state: &State) -> Option<Made> {
+pub fn made(state: &State) -> Option<LastBackup> {
     noted(state, BACKUP_MADE)
 }
 
 /// Returns the last backup that was verified by a test restore.
 #[must_use]
-pub fn proven(state: &State) -> Option<Proven> {
+pub fn proven(state: &State) -> Option<LastVerifiedBackup> {
     noted(state, BACKUP_PROVEN)
 }
 
@@ -164,21 +164,21 @@ pub(super) async fn rehearse(control: Arc<Control>) {
     }
 }
 
-async fn test(control: &Control, schedule: &Schedule) -> Result<Rehearsed, Error> {
+async fn test(control: &Control, schedule: &Schedule) -> Result<TestRestoreSummary, Error> {
     let (client, place) = open(control, schedule).await?;
     let newest = keep::newest(&client, &place).await?;
-    rehearse::rehearse(&client, &place, &newest, &|_| {}).await
+    rehearse::verify_by_restoring(&client, &place, &newest, &|_| {}).await
 }
 
 /// Connects a client to this cluster and opens the backup location.
-async fn open(control: &Control, schedule: &Schedule) -> Result<(Client, Place), Error> {
+async fn open(control: &Control, schedule: &Schedule) -> Result<(Client, BackupLocation), Error> {
     let members = control.group.members().into_iter().map(|(_, endpoint)| endpoint);
     let options = Options {
         cluster: Some(control.group.cluster().to_owned()),
         ..Options::new(members.collect())
     };
-    let client = Client::connect(options).await.map_err(|e| Error::Refused(e.to_string()))?;
-    Ok((client, Place::open(&schedule.to, Settings::from_environment(&schedule.to))?))
+    let client = Client::connect(options).await.map_err(|e| Error::Rejected(e.to_string()))?;
+    Ok((client, BackupLocation::open(&schedule.to, Settings::from_environment(&schedule.to))?))
 }
 
 async fn propose(control: &Control, command: Command) {
@@ -196,11 +196,11 @@ async fn note(control: &Control, schedule: &Schedule, status: OpStatus, task: St
 async fn make(control: &Control, schedule: &Schedule) -> Result<u64, Error> {
     let (client, place) = open(control, schedule).await?;
     let auth_enabled = control.group.store().read(|state| state.access().on);
-    let wanted = Wanted {
+    let wanted = BackupOptions {
         log: schedule.log,
         scheduled: true,
         without_passwords: auth_enabled && schedule.by_admin != Some(true),
-        ..Wanted::default()
+        ..BackupOptions::default()
     };
     let done = Mutex::new(BackupProgress::default());
     let show = |progress| *done.lock() = progress;
@@ -233,8 +233,8 @@ async fn make(control: &Control, schedule: &Schedule) -> Result<u64, Error> {
 }
 
 /// Deletes the scheduled backups that exceed the retention count.
-async fn prune(place: &Place, newest: &Backup, keep: usize) -> Result<(), Error> {
-    let surplus = keep::surplus(keep::list(place).await?, keep, Some(&newest.id));
+async fn prune(place: &BackupLocation, newest: &Backup, keep: usize) -> Result<(), Error> {
+    let surplus = keep::beyond_retention(keep::list(place).await?, keep, Some(&newest.id));
     if !surplus.is_empty() {
         keep::delete(place, &surplus).await?;
     }

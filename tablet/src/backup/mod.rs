@@ -12,7 +12,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
 use stela_backup::place::Settings;
-use stela_backup::{Error, Place};
+use stela_backup::{BackupLocation, Error};
 use stela_common::fs;
 use stela_proto::tablet as pb;
 use stela_types::code::{Code, Refusal};
@@ -44,10 +44,10 @@ fn unreadable(why: impl std::fmt::Display) -> Refusal {
 }
 
 /// Opens a backup location. Settings that the request omits come from the tablet's environment.
-fn open(place: pb::BackupPlace) -> Result<Place, Refusal> {
+fn open(place: pb::BackupPlace) -> Result<BackupLocation, Refusal> {
     let settings = Settings(place.settings.into_iter().collect());
-    let opened = Place::open(&place.url, settings.or_environment(&place.url));
-    Ok(opened.map_err(|e| refusal(&e))?.that_answered(place.answered))
+    let opened = BackupLocation::open(&place.url, settings.or_environment(&place.url));
+    Ok(opened.map_err(|e| refusal(&e))?.with_known_reachable(place.answered))
 }
 
 /// Runs a long task and streams its progress in bytes read. The task is cancelled when the client disconnects.

@@ -15,8 +15,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use futures::stream::BoxStream;
-use stela_backup::piece::{self, Piece};
-use stela_backup::{Error, Place};
+use stela_backup::piece::{self, BackupChunk};
+use stela_backup::{BackupLocation, Error};
 use stela_common::fs;
 use stela_common::log::{self, Kind};
 use stela_proto::common::Member;
@@ -63,8 +63,8 @@ async fn restore(
 ) -> Result<pb::RestoreReply, Refusal> {
     let key = PartitionKey::new(request.tid, request.pid);
     let place = open(request.place.unwrap_or_default())?;
-    let pieces = request.pieces.into_iter().map(Piece::from);
-    let (rows, logs): (Vec<Piece>, Vec<Piece>) = pieces.partition(|piece| piece.rows);
+    let pieces = request.pieces.into_iter().map(BackupChunk::from);
+    let (rows, logs): (Vec<BackupChunk>, Vec<BackupChunk>) = pieces.partition(|piece| piece.rows);
     if request.rehearsal {
         // The rows need disk space twice: in the snapshot and in the log.
         let bytes: u64 = rows.iter().chain(&logs).map(|piece| piece.content).sum();
@@ -143,8 +143,8 @@ async fn install(
     node: &Arc<Node>,
     key: PartitionKey,
     created_index: u64,
-    place: &Place,
-    piece: &Piece,
+    place: &BackupLocation,
+    piece: &BackupChunk,
 ) -> Result<(), Refusal> {
     let dir = node.files.incoming_dir();
     let path = dir.join(format!("{key}_{:016x}.restored", rand::random::<u64>()));
@@ -178,8 +178,8 @@ async fn install(
 /// Appends the entries of one log chunk, up to the timestamp `until` (0 means all).
 async fn entries(
     filling: &Arc<Filling>,
-    place: &Place,
-    piece: &Piece,
+    place: &BackupLocation,
+    piece: &BackupChunk,
     until: u64,
     done: Arc<AtomicU64>,
 ) -> Result<(), Refusal> {
@@ -189,7 +189,7 @@ async fn entries(
         let mut bytes = 0;
         let append = |batch: &mut Vec<(Offset, Bytes)>| {
             let appended = to.append(RESTORED, &std::mem::take(batch));
-            appended.map_err(|refusal| io::Error::other(Error::Refused(refusal.text)))
+            appended.map_err(|refusal| io::Error::other(Error::Rejected(refusal.text)))
         };
         while let Some(raw) = record(from)? {
             let damaged = || {

@@ -11,9 +11,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::stream::BoxStream;
-use stela_backup::begun::Begun;
-use stela_backup::piece::{Piece, Writer};
-use stela_backup::{Error, Place};
+use stela_backup::begun::BackupLease;
+use stela_backup::piece::{BackupChunk, ChunkWriter};
+use stela_backup::{BackupLocation, Error};
 use stela_common::log::{self, RecordRef};
 use stela_proto::tablet as pb;
 use stela_shard::replica::ReadPosition;
@@ -67,7 +67,7 @@ struct Plan {
 struct Saving {
     node: Arc<Node>,
     key: PartitionKey,
-    place: Place,
+    place: BackupLocation,
     folder: String,
     pace: Pace,
     done: Arc<AtomicU64>,
@@ -84,7 +84,7 @@ async fn save(
     let (folder, secret) = (requested.folder.clone(), requested.secret.clone());
     let place = open(requested)?;
     // The secret proves that the caller can read the location, and that both sides see the same location.
-    match Begun::read(&place, &folder).await.map_err(|e| refusal(&e))? {
+    match BackupLease::read(&place, &folder).await.map_err(|e| refusal(&e))? {
         Some(begun) if begun.secret == secret && !secret.is_empty() => {}
         _ => {
             let text = format!(
@@ -198,10 +198,10 @@ impl Saving {
 
     /// Starts a chunk of about `expected` bytes. The name is random, so it cannot collide with an abandoned attempt
     /// that is still running.
-    async fn begin(&self, last: Offset, kind: &str, expected: u64) -> Result<Writer, Refusal> {
+    async fn begin(&self, last: Offset, kind: &str, expected: u64) -> Result<ChunkWriter, Refusal> {
         let path =
             format!("{}/{}_{last}_{:08x}.{kind}.zst", self.folder, self.key, rand::random::<u32>());
-        Writer::create(&self.place, path, expected).await.map_err(|e| refusal(&e))
+        ChunkWriter::create(&self.place, path, expected).await.map_err(|e| refusal(&e))
     }
 
     async fn took(&self, bytes: u64) {
@@ -221,7 +221,7 @@ impl Saving {
     }
 
     /// Writes the active snapshot as one chunk.
-    async fn rows(&self, snapshot: &Arc<Snapshot>) -> Result<Piece, Refusal> {
+    async fn rows(&self, snapshot: &Arc<Snapshot>) -> Result<BackupChunk, Refusal> {
         let last = snapshot.header().offset;
         let until = self.newest();
         let mut writer = self.begin(last, "snapshot", snapshot.bytes()).await?;
@@ -229,7 +229,7 @@ impl Saving {
         let step = AT_ONCE * 4;
         for from in (0..chunks).step_by(step) {
             let (snapshot, to) = (snapshot.clone(), chunks.min(from + step));
-            let before = writer.content();
+            let before = writer.uncompressed_len();
             writer
                 .write(move |out| {
                     out.extend_from_slice(snapshot.verified(from..to)?);
@@ -237,15 +237,20 @@ impl Saving {
                 })
                 .await
                 .map_err(failed)?;
-            self.took(writer.content() - before).await;
+            self.took(writer.uncompressed_len() - before).await;
         }
         let piece = writer.finish().await.map_err(failed)?;
-        Ok(Piece { rows: true, last: last.0, until, body: snapshot.body(), ..piece })
+        Ok(BackupChunk { rows: true, last: last.0, until, body: snapshot.body(), ..piece })
     }
 
     /// Writes the entries in `from..=to` that were admitted by `until`, or as many as fit into one chunk. Returns
     /// `None` if there are none.
-    async fn log(&self, from: Offset, to: Offset, until: u64) -> Result<Option<Piece>, Refusal> {
+    async fn log(
+        &self,
+        from: Offset,
+        to: Offset,
+        until: u64,
+    ) -> Result<Option<BackupChunk>, Refusal> {
         let entries = {
             let shard = self.node.shard(self.key);
             let p = shard.partitions.get(&self.key).ok_or(Code::TableNotFound)?;
@@ -256,11 +261,14 @@ impl Saving {
         let first = tokio::task::spawn_blocking(move || reader.read(from, 0)).await;
         let first = first.unwrap_or_else(|e| Err(io::Error::other(e))).map_err(unreadable)?;
         let Some(first) = first.first() else { return Ok(None) };
-        let mut piece =
-            Piece { first: from.0, since: admitted_at(first.body()), ..Piece::default() };
+        let mut piece = BackupChunk {
+            first: from.0,
+            since: admitted_at(first.body()),
+            ..BackupChunk::default()
+        };
         let mut writer = self.begin(to, "log", LOG).await?;
         let mut next = from;
-        while next <= to && writer.content() < LOG {
+        while next <= to && writer.uncompressed_len() < LOG {
             let entries = entries.clone();
             let write = move |out: &mut Vec<u8>| {
                 let batch = entries.read(next, BLOCK)?;
@@ -268,21 +276,21 @@ impl Saving {
                 let newest = batch.iter().map(|record| admitted_at(record.body())).max();
                 Ok(batch.last().map(|last| (last.offset(), newest.unwrap_or_default())))
             };
-            let before = writer.content();
+            let before = writer.uncompressed_len();
             let Some((last, newest)) = writer.write(write).await.map_err(failed)? else { break };
             (piece.last, piece.until, next) = (last.0, piece.until.max(newest), last.next());
-            self.took(writer.content() - before).await;
+            self.took(writer.uncompressed_len() - before).await;
         }
         let written = writer.finish().await.map_err(failed)?;
-        let Piece { first, last, since, until, .. } = piece;
-        Ok(Some(Piece { first, last, since, until, ..written }))
+        let BackupChunk { first, last, since, until, .. } = piece;
+        Ok(Some(BackupChunk { first, last, since, until, ..written }))
     }
 }
 
 /// Converts a failure to read local data, or an error of the backup location, into an RPC error.
 fn failed(error: Error) -> Refusal {
     match error {
-        Error::Damaged(why) => unreadable(why),
+        Error::Corrupt(why) => unreadable(why),
         error => refusal(&error),
     }
 }

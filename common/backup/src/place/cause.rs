@@ -7,7 +7,7 @@ use object_store::client::{HttpError, HttpErrorKind};
 use super::Settings;
 
 /// The maximum length of an error message.
-const LONGEST: usize = 300;
+const MAX_MESSAGE_CHARS: usize = 300;
 
 /// Error codes that are transient, although their HTTP status is 400 or 409.
 const TRANSIENT_CODES: [&str; 4] =
@@ -17,9 +17,9 @@ const TRANSIENT_CODES: [&str; 4] =
 pub(super) struct Cause {
     pub(super) text: String,
     /// Whether the store is unreachable or busy, so that a retry may succeed.
-    pub(super) passes: bool,
+    pub(super) is_retryable: bool,
     /// Whether the store itself sent the error, which proves that it exists.
-    pub(super) answers: bool,
+    pub(super) store_responded: bool,
 }
 
 fn chain<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
@@ -27,7 +27,7 @@ fn chain<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn 
 }
 
 /// Finds the root cause in an `object_store` error, which wraps it in details about the request and its retries.
-pub(super) fn of(error: &(dyn Error + 'static), settings: &Settings) -> Cause {
+pub(super) fn classify(error: &(dyn Error + 'static), settings: &Settings) -> Cause {
     let text = error.to_string();
     let http = chain(error).find_map(|error| error.downcast_ref::<HttpError>());
     let is_unreachable = http.is_some_and(|error| {
@@ -39,7 +39,7 @@ pub(super) fn of(error: &(dyn Error + 'static), settings: &Settings) -> Cause {
     let status: Option<u16> = answer.and_then(|answer| answer.get(..3)?.parse().ok());
     let is_busy = |status| matches!(status, 408 | 429 | 500 | 502..=506);
     let body = answer.or_else(|| text.split_once("error response: ").map(|(_, answer)| answer));
-    let message = body.and_then(|body| of_xml(body).or_else(|| of_json(body)));
+    let message = body.and_then(|body| parse_xml_error(body).or_else(|| parse_json_error(body)));
     let message = message.or_else(|| {
         let line = answer?.split(": ").next()?.trim();
         Some(match status {
@@ -51,16 +51,16 @@ pub(super) fn of(error: &(dyn Error + 'static), settings: &Settings) -> Cause {
     let is_transient = code.is_some_and(|code| TRANSIENT_CODES.contains(&code));
     let innermost = || chain(error).last().map_or_else(String::new, ToString::to_string);
     Cause {
-        text: clean(&message.unwrap_or_else(innermost), settings),
-        answers: body.is_some(),
-        passes: is_unreachable
+        text: sanitize(&message.unwrap_or_else(innermost), settings),
+        store_responded: body.is_some(),
+        is_retryable: is_unreachable
             || is_transient
             || status.is_some_and(is_busy)
             || (answer.is_none() && body.is_some()),
     }
 }
 
-fn of_xml(body: &str) -> Option<String> {
+fn parse_xml_error(body: &str) -> Option<String> {
     let tag = |name: &str| {
         let (_, rest) = body.split_once(&format!("<{name}>"))?;
         Some(rest.split_once("</")?.0.to_owned())
@@ -68,7 +68,7 @@ fn of_xml(body: &str) -> Option<String> {
     Some(format!("{}: {}", tag("Code")?, tag("Message").unwrap_or_default()))
 }
 
-fn of_json(body: &str) -> Option<String> {
+fn parse_json_error(body: &str) -> Option<String> {
     let json: serde_json::Value = serde_json::from_str(body.get(body.find('{')?..)?).ok()?;
     let text = |value: &serde_json::Value| value.as_str().map(str::to_owned);
     let error = json.get("error")?;
@@ -76,7 +76,7 @@ fn of_json(body: &str) -> Option<String> {
 }
 
 /// Reduces a message to a single line of bounded length, with credentials redacted.
-pub(super) fn clean(text: &str, settings: &Settings) -> String {
+pub(super) fn sanitize(text: &str, settings: &Settings) -> String {
     let mut text: String = text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect();
     for secret in settings.0.values().filter(|value| value.len() >= 6) {
         // URLs are not secret, and they help to diagnose the error.
@@ -84,7 +84,7 @@ pub(super) fn clean(text: &str, settings: &Settings) -> String {
             text = text.replace(secret, "...");
         }
     }
-    match text.char_indices().nth(LONGEST) {
+    match text.char_indices().nth(MAX_MESSAGE_CHARS) {
         Some((end, _)) => format!("{}...", &text[..end]),
         None => text,
     }
@@ -98,12 +98,12 @@ mod tests {
         let secrets = [("aws_secret_access_key", "very-secret"), ("aws_endpoint", "http://1:9")];
         let secrets = secrets.map(|(name, value)| (name.to_owned(), value.to_owned()));
         let error = object_store::Error::Generic { store: "S3", source: text.into() };
-        let Cause { text, passes, .. } = of(&error, &Settings(secrets.into()));
+        let Cause { text, is_retryable: passes, .. } = classify(&error, &Settings(secrets.into()));
         (text, passes)
     }
 
     #[test]
-    fn the_store_says_what_is_wrong() {
+    fn store_errors_are_extracted_and_classified() {
         let before = "Error performing PUT http://1:9/a/very/long/name in 9ms - Server returned non-2xx status code: ";
         for (answer, wanted, passes) in [
             (

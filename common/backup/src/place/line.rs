@@ -17,24 +17,24 @@ use object_store::client::{
 use tonic::codegen::http::StatusCode;
 
 /// How long a store may take to respond, or to send more of its response.
-const ANSWER: Duration = Duration::from_secs(60);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The largest request body that is assumed to be sent within the response timeout.
-const SMALL: usize = 4 << 10;
+const SMALL_REQUEST_BYTES: usize = 4 << 10;
 /// An upload that is slower than this times out.
-const SLOWEST: u64 = 8 << 10;
+const MIN_UPLOAD_BYTES_PER_SECOND: u64 = 8 << 10;
 
 /// Creates HTTP clients for object stores.
 #[derive(Debug)]
-pub(super) struct Line {
+pub(super) struct StoreConnector {
     /// Set when a response shows that the store keeps deleted objects.
     pub(super) keeps_versions: Arc<AtomicBool>,
 }
 
-impl HttpConnector for Line {
+impl HttpConnector for StoreConnector {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
         let connect = |options: &ClientOptions| ReqwestConnector::default().connect(options);
-        Ok(HttpClient::new(Sender {
-            requests: connect(&options.clone().with_read_timeout(ANSWER))?,
+        Ok(HttpClient::new(StoreHttpService {
+            requests: connect(&options.clone().with_read_timeout(RESPONSE_TIMEOUT))?,
             uploads: connect(options)?,
             keeps_versions: self.keeps_versions.clone(),
         }))
@@ -42,19 +42,20 @@ impl HttpConnector for Line {
 }
 
 #[derive(Debug)]
-struct Sender {
+struct StoreHttpService {
     requests: HttpClient,
     uploads: HttpClient,
     keeps_versions: Arc<AtomicBool>,
 }
 
-impl Sender {
+impl StoreHttpService {
     async fn send(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let bytes = request.body().content_length();
-        if bytes <= SMALL {
+        if bytes <= SMALL_REQUEST_BYTES {
             return self.requests.execute(request).await;
         }
-        let timeout = ANSWER + Duration::from_secs(bytes as u64 / SLOWEST);
+        let timeout =
+            RESPONSE_TIMEOUT + Duration::from_secs(bytes as u64 / MIN_UPLOAD_BYTES_PER_SECOND);
         let sent = tokio::time::timeout(timeout, self.uploads.execute(request)).await;
         let silent = io::Error::new(io::ErrorKind::TimedOut, "the upload timed out");
         sent.unwrap_or_else(|_| Err(HttpError::new(HttpErrorKind::Timeout, silent)))
@@ -70,7 +71,7 @@ fn shows_versions(response: &HttpResponse) -> bool {
         || header("x-ms-delete-type-permanent").is_some_and(|permanent| permanent == "false")
 }
 
-impl HttpService for Sender {
+impl HttpService for StoreHttpService {
     fn call<'a, 'b>(
         &'a self,
         request: HttpRequest,

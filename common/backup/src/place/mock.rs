@@ -9,22 +9,22 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 
-use super::{Place, Settings};
+use super::{BackupLocation, Settings};
 
 /// The maximum number of keys in one list response.
-const PAGE: usize = 1000;
+const LIST_PAGE_SIZE: usize = 1000;
 /// The minimum size of every upload part except the last.
-const LEAST: usize = 5 << 20;
+const MIN_PART_BYTES: usize = 5 << 20;
 
 /// How the store behaves.
 #[derive(Clone, Default)]
-pub(super) struct Rules {
+pub(super) struct StoreBehavior {
     /// Every request gets this status and code.
-    pub(super) refuses: Option<(u16, &'static str)>,
+    pub(super) rejects_with: Option<(u16, &'static str)>,
     /// The store responds with 503 until this time.
     pub(super) busy_until: Option<Instant>,
     /// The credentials may not delete anything.
-    pub(super) keeps: bool,
+    pub(super) denies_deletes: bool,
     /// The bucket has object lock: it keeps versions, and requires a checksum with each upload.
     pub(super) object_lock: bool,
     /// A range request gets the whole object.
@@ -35,7 +35,7 @@ pub(super) struct Rules {
 
 #[derive(Default)]
 struct Store {
-    rules: Rules,
+    rules: StoreBehavior,
     objects: BTreeMap<String, Vec<u8>>,
     uploads: BTreeMap<String, BTreeMap<usize, Vec<u8>>>,
     /// The lengths of the parts of the last upload that was completed.
@@ -52,13 +52,13 @@ pub(super) struct Mock {
 struct Request {
     method: String,
     path: String,
-    asked: BTreeMap<String, String>,
+    query: BTreeMap<String, String>,
     range: Option<(usize, usize)>,
     has_checksum: bool,
     body: Vec<u8>,
 }
 
-type Answer = (u16, Vec<u8>);
+type MockResponse = (u16, Vec<u8>);
 
 impl Mock {
     pub(super) async fn start() -> Self {
@@ -81,7 +81,7 @@ impl Mock {
         Self { address: address.to_owned(), store: Arc::default() }
     }
 
-    pub(super) fn place(&self) -> Place {
+    pub(super) fn place(&self) -> BackupLocation {
         let settings = [
             ("aws_endpoint", self.address.as_str()),
             ("aws_allow_http", "true"),
@@ -90,15 +90,18 @@ impl Mock {
             ("aws_region", "here"),
         ];
         let settings = settings.map(|(name, value)| (name.to_owned(), value.to_owned()));
-        Place::open("s3://bucket/backups", Settings(settings.into())).unwrap()
+        BackupLocation::open("s3://bucket/backups", Settings(settings.into())).unwrap()
     }
 
-    pub(super) fn behaves(&self, rules: Rules) {
+    pub(super) fn set_behavior(&self, rules: StoreBehavior) {
         self.store.lock().rules = rules;
     }
 
-    pub(super) fn is_busy_for(&self, time: Duration) {
-        self.behaves(Rules { busy_until: Some(Instant::now() + time), ..Rules::default() });
+    pub(super) fn set_busy_for(&self, time: Duration) {
+        self.set_behavior(StoreBehavior {
+            busy_until: Some(Instant::now() + time),
+            ..StoreBehavior::default()
+        });
     }
 
     pub(super) fn parts(&self) -> Vec<usize> {
@@ -160,26 +163,26 @@ async fn read(stream: &mut BufReader<TcpStream>) -> std::io::Result<Option<Reque
     let url = url::Url::parse("http://h").unwrap().join(words.next().unwrap_or_default()).unwrap();
     let asked = url.query_pairs().into_owned().collect();
     let path = url.path().trim_start_matches("/bucket").trim_start_matches('/').to_owned();
-    Ok(Some(Request { method, path, asked, range, has_checksum, body }))
+    Ok(Some(Request { method, path, query: asked, range, has_checksum, body }))
 }
 
-fn refused(status: u16, code: &str) -> Answer {
+fn error_response(status: u16, code: &str) -> MockResponse {
     let text = format!("<Error><Code>{code}</Code><Message>The text of {code}.</Message></Error>");
     (status, text.into())
 }
 
 impl Store {
-    fn answer(&mut self, request: &Request) -> Answer {
-        if let Some((status, code)) = self.rules.refuses {
-            return refused(status, code);
+    fn answer(&mut self, request: &Request) -> MockResponse {
+        if let Some((status, code)) = self.rules.rejects_with {
+            return error_response(status, code);
         }
         if self.rules.busy_until.is_some_and(|until| Instant::now() < until) {
-            return refused(503, "SlowDown");
+            return error_response(503, "SlowDown");
         }
         if self.rules.object_lock && request.method == "PUT" && !request.has_checksum {
-            return refused(400, "InvalidRequest");
+            return error_response(400, "InvalidRequest");
         }
-        let asked = |name: &str| request.asked.get(name).cloned();
+        let asked = |name: &str| request.query.get(name).cloned();
         let path = request.path.clone();
         match (request.method.as_str(), asked("uploadId")) {
             ("POST", None) if asked("uploads").is_some() => {
@@ -191,7 +194,7 @@ impl Store {
                 (200, text.into())
             }
             // Bulk deletion is not supported.
-            ("POST", None) => refused(501, "NotImplemented"),
+            ("POST", None) => error_response(501, "NotImplemented"),
             ("PUT", Some(id)) => {
                 let number = asked("partNumber").unwrap().parse().unwrap();
                 self.uploads.get_mut(&id).unwrap().insert(number, request.body.clone());
@@ -201,15 +204,15 @@ impl Store {
                 let parts = self.uploads.get(&id).cloned().unwrap();
                 self.parts = parts.values().map(Vec::len).collect();
                 let whole = &self.parts[..self.parts.len() - 1];
-                if whole.iter().any(|part| *part < LEAST || *part != whole[0]) {
-                    return refused(400, "EntityTooSmall");
+                if whole.iter().any(|part| *part < MIN_PART_BYTES || *part != whole[0]) {
+                    return error_response(400, "EntityTooSmall");
                 }
                 self.objects.insert(path, parts.into_values().flatten().collect());
                 let text =
                     "<CompleteMultipartUploadResult><ETag>x</ETag></CompleteMultipartUploadResult>";
                 (200, text.into())
             }
-            ("DELETE", _) if self.rules.keeps => refused(403, "AccessDenied"),
+            ("DELETE", _) if self.rules.denies_deletes => error_response(403, "AccessDenied"),
             ("DELETE", id) => {
                 match id {
                     Some(id) => drop(self.uploads.remove(&id)),
@@ -221,12 +224,12 @@ impl Store {
                 self.objects.insert(path, request.body.clone());
                 (200, Vec::new())
             }
-            _ if path.is_empty() => (200, self.list(&request.asked).into()),
+            _ if path.is_empty() => (200, self.list(&request.query).into()),
             _ => match (
                 self.objects.get(&path),
                 request.range.filter(|_| !self.rules.ignores_ranges),
             ) {
-                (None, _) => refused(404, "NoSuchKey"),
+                (None, _) => error_response(404, "NoSuchKey"),
                 (Some(body), None) => (200, body.clone()),
                 (Some(body), Some((from, to))) => {
                     (206, body[from..(to + 1).min(body.len())].to_vec())
@@ -247,8 +250,8 @@ impl Store {
                 names.push((name, body.len()));
             }
         }
-        let (more, mut found) = (names.len() > PAGE, String::new());
-        names.truncate(PAGE);
+        let (more, mut found) = (names.len() > LIST_PAGE_SIZE, String::new());
+        names.truncate(LIST_PAGE_SIZE);
         for (name, size) in &names {
             if name.ends_with('/') {
                 write!(found, "<CommonPrefixes><Prefix>{name}</Prefix></CommonPrefixes>").unwrap();

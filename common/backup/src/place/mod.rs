@@ -39,20 +39,20 @@ use url::Url;
 
 pub use self::settings::Settings;
 pub(crate) use self::upload::Upload;
-use crate::layout::PRIVATE;
+use crate::layout::PRIVATE_FILES;
 
 /// How long to retry if the location has never responded. This is short because its address may be wrong.
-const AT_FIRST: Duration = Duration::from_secs(10);
+const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to retry if the location has responded before.
-const LATER: Duration = Duration::from_secs(900);
+const OUTAGE_TIMEOUT: Duration = Duration::from_secs(900);
 /// The initial and the maximum delay between retries.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(5));
+const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(5));
 /// The interval between reports of a continuing outage.
-const AGAIN: Duration = Duration::from_secs(60);
+const OUTAGE_REPORT_INTERVAL: Duration = Duration::from_secs(60);
 /// The message suffix for a file system permission error.
-const DENIED: &str = ": permission denied. The user of the servers and the one of this command must both be able to write there: run it as the user of the servers, or give the directory to a group of both";
+const PERMISSION_DENIED_HINT: &str = ": permission denied. The user of the servers and the one of this command must both be able to write there: run it as the user of the servers, or give the directory to a group of both";
 /// The `statfs` types of network file systems. All other types are assumed to be on a local disk.
-const REMOTE: [u64; 10] = [
+const REMOTE_FILE_SYSTEMS: [u64; 10] = [
     0x6969,      // NFS
     0x517b,      // SMB
     0xff53_4d42, // CIFS
@@ -73,56 +73,56 @@ pub enum Error {
     Missing(String),
     /// The location does not exist, rejects the request, or is full.
     #[error("{0}")]
-    Place(String),
+    Location(String),
     /// The location is unreachable or overloaded.
     #[error("{0}")]
-    Away(String),
+    Unavailable(String),
     /// A file differs from what was written.
     #[error("{0}")]
-    Damaged(String),
+    Corrupt(String),
     /// The request is invalid, or the cluster cannot carry it out.
     #[error("{0}")]
-    Refused(String),
+    Rejected(String),
 }
 
 /// The kind of storage behind a location.
 #[derive(Clone)]
-enum At {
+enum Backend {
     Directory(PathBuf),
     Bucket(Arc<dyn MultipartStore>),
 }
 
 /// An open backup location.
 #[derive(Clone)]
-pub struct Place {
+pub struct BackupLocation {
     store: Arc<dyn ObjectStore>,
-    at: At,
+    backend: Backend,
     prefix: Path,
     url: String,
     settings: Settings,
     /// Whether the location has ever responded. If so, an outage is assumed to be temporary.
-    answered: Arc<AtomicBool>,
+    has_responded: Arc<AtomicBool>,
     /// Whether the store may keep deleted objects, as far as its responses have shown.
     keeps_versions: Arc<AtomicBool>,
     /// The callback that reports an outage.
-    tell: fn(&str),
+    report_outage: fn(&str),
 }
 
-impl fmt::Debug for Place {
+impl fmt::Debug for BackupLocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "BackupLocation({})", self.url)
     }
 }
 
 /// The destination of a large file that is written incrementally.
-pub(crate) enum Large {
+pub(crate) enum LargeFile {
     /// The path of the file, if the location is a directory.
     File(PathBuf),
     /// A multipart upload, if the location is a bucket.
     Upload(Box<Upload>),
 }
 
-impl Place {
+impl BackupLocation {
     /// Opens a location given as an absolute directory path or as a URL such as `s3://bucket/folder`. Nothing is read
     /// or written yet.
     ///
@@ -130,7 +130,7 @@ impl Place {
     /// Fails if the URL or a setting is invalid.
     pub fn open(url: &str, settings: Settings) -> Result<Self, Error> {
         let invalid = |why: &dyn fmt::Display| {
-            Error::Place(cause::clean(&format!("{url} cannot be used: {why}"), &settings))
+            Error::Location(cause::sanitize(&format!("{url} cannot be used: {why}"), &settings))
         };
         let parsed = parse(url)?;
         let (scheme, prefix) = scheme(&parsed)?;
@@ -154,7 +154,7 @@ impl Place {
                 let builder = $builder::new()
                     .with_client_options(client)
                     .with_retry(retry)
-                    .with_http_connector(line::Line { keeps_versions: keeps_versions.clone() })
+                    .with_http_connector(line::StoreConnector { keeps_versions: keeps_versions.clone() })
                     .with_url(url);
                 $(let builder = builder.with_config($defaults, "true");)*
                 let with = |builder: $builder, (name, value): (&String, &String)| {
@@ -165,7 +165,7 @@ impl Place {
                 };
                 let builder = settings.0.iter().fold(builder, with);
                 let store = Arc::new(builder.build().map_err(|e| invalid(&e))?);
-                (store.clone() as Arc<dyn ObjectStore>, At::Bucket(store))
+                (store.clone() as Arc<dyn ObjectStore>, Backend::Bucket(store))
             }};
         }
         let (store, at) = match scheme {
@@ -184,13 +184,13 @@ impl Place {
                         "{} is not a directory here: check its name; a backup location must exist, and be mounted at every server",
                         dir.display()
                     );
-                    return Err(Error::Place(text));
+                    return Err(Error::Location(text));
                 }
                 // A new file is private until it is shared with the directory's group.
                 rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
                 let files = LocalFileSystem::new_with_prefix(&dir).map_err(|e| invalid(&e))?;
                 let store = Arc::new(files.with_fsync(true)) as Arc<dyn ObjectStore>;
-                (store, At::Directory(dir))
+                (store, Backend::Directory(dir))
             }
             _ => {
                 let text =
@@ -198,17 +198,26 @@ impl Place {
                 return Err(invalid(&text));
             }
         };
-        let prefix = if matches!(at, At::Directory(_)) { Path::default() } else { prefix };
+        let prefix = if matches!(at, Backend::Directory(_)) { Path::default() } else { prefix };
         let tell = |why: &str| tracing::warn!(why, "the backup location is unavailable; retrying");
         let answered = Arc::default();
-        Ok(Self { store, at, prefix, url: url.into(), settings, answered, keeps_versions, tell })
+        Ok(Self {
+            store,
+            backend: at,
+            prefix,
+            url: url.into(),
+            settings,
+            has_responded: answered,
+            keeps_versions,
+            report_outage: tell,
+        })
     }
 
     /// Records whether the location has responded to another server. If so, it is known to exist and gets the longer
     /// outage timeout.
     #[must_use]
-    pub fn that_answered(self, answered: bool) -> Self {
-        self.answered.fetch_or(answered, Ordering::Relaxed);
+    pub fn with_known_reachable(self, answered: bool) -> Self {
+        self.has_responded.fetch_or(answered, Ordering::Relaxed);
         self
     }
 
@@ -224,22 +233,27 @@ impl Place {
         let mut settings = self.settings.clone();
         settings.0.insert(SETTING.into(), "sha256".into());
         let place = Self::open(&self.url, settings).ok()?;
-        Some(place.that_answered(self.answered.load(Ordering::Relaxed)).telling(self.tell))
+        Some(
+            place
+                .with_known_reachable(self.has_responded.load(Ordering::Relaxed))
+                .with_outage_reporter(self.report_outage),
+        )
     }
 
     /// Sets the callback that reports outages to the user.
     #[must_use]
-    pub fn telling(self, report_outage: fn(&str)) -> Self {
-        Self { tell: report_outage, ..self }
+    pub fn with_outage_reporter(self, report_outage: fn(&str)) -> Self {
+        Self { report_outage, ..self }
     }
 
     /// Returns whether the location is known to be remote: a bucket or a network file system.
     #[must_use]
-    pub fn is_elsewhere(&self) -> bool {
-        match &self.at {
-            At::Bucket(_) => true,
-            At::Directory(dir) => rustix::fs::statfs(dir)
-                .is_ok_and(|found| REMOTE.contains(&(found.f_type.cast_unsigned() & 0xffff_ffff))),
+    pub fn is_remote(&self) -> bool {
+        match &self.backend {
+            Backend::Bucket(_) => true,
+            Backend::Directory(dir) => rustix::fs::statfs(dir).is_ok_and(|found| {
+                REMOTE_FILE_SYSTEMS.contains(&(found.f_type.cast_unsigned() & 0xffff_ffff))
+            }),
         }
     }
 
@@ -263,41 +277,51 @@ impl Place {
     }
 
     /// Starts a large file of about `expected` bytes.
-    pub(crate) async fn large(&self, name: &str, expected: u64) -> Result<Large, Error> {
-        Ok(match &self.at {
-            At::Directory(dir) => Large::File(dir.join(name)),
-            At::Bucket(store) => {
-                Large::Upload(Box::new(Upload::begin(self, store, name, expected).await?))
+    pub(crate) async fn create_large_file(
+        &self,
+        name: &str,
+        expected: u64,
+    ) -> Result<LargeFile, Error> {
+        Ok(match &self.backend {
+            Backend::Directory(dir) => LargeFile::File(dir.join(name)),
+            Backend::Bucket(store) => {
+                LargeFile::Upload(Box::new(Upload::begin(self, store, name, expected).await?))
             }
         })
     }
 
     /// Runs `request`, retrying with exponential backoff while the location is unavailable and the outage timeout has
     /// not expired.
-    async fn again<T, F>(&self, name: &str, request: impl Fn() -> F) -> Result<T, Error>
+    async fn with_retries<T, F>(&self, name: &str, request: impl Fn() -> F) -> Result<T, Error>
     where
         F: Future<Output = object_store::Result<T>>,
     {
-        let (mut outage_start, mut pause, mut last_report) = (None, PAUSE.0, None);
+        let (mut outage_start, mut pause, mut last_report) = (None, RETRY_BACKOFF.0, None);
         loop {
             let error = match request().await {
                 Ok(answer) => {
-                    self.answered.store(true, Ordering::Relaxed);
+                    self.has_responded.store(true, Ordering::Relaxed);
                     return Ok(answer);
                 }
                 Err(error) => self.error(name, &error),
             };
             let since = *outage_start.get_or_insert_with(Instant::now);
-            let timeout = if self.answered.load(Ordering::Relaxed) { LATER } else { AT_FIRST };
-            if !matches!(error, Error::Away(_)) || since.elapsed() + pause > timeout {
+            let timeout = if self.has_responded.load(Ordering::Relaxed) {
+                OUTAGE_TIMEOUT
+            } else {
+                FIRST_CONTACT_TIMEOUT
+            };
+            if !matches!(error, Error::Unavailable(_)) || since.elapsed() + pause > timeout {
                 return Err(error);
             }
-            if last_report.is_none_or(|last_report: Instant| last_report.elapsed() > AGAIN) {
+            if last_report
+                .is_none_or(|last_report: Instant| last_report.elapsed() > OUTAGE_REPORT_INTERVAL)
+            {
                 last_report = Some(Instant::now());
-                (self.tell)(&error.to_string());
+                (self.report_outage)(&error.to_string());
             }
             tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(PAUSE.1);
+            pause = (pause * 2).min(RETRY_BACKOFF.1);
         }
     }
 
@@ -309,23 +333,24 @@ impl Place {
         let at = |what: &str| format!("{}/{name}{what}", self.url);
         match error {
             object_store::Error::NotFound { .. } => Error::Missing(at(" is not there")),
-            error if denied(error) => Error::Place(at(DENIED)),
+            error if is_permission_denied(error) => Error::Location(at(PERMISSION_DENIED_HINT)),
             error => {
-                let cause::Cause { text, passes, answers } = cause::of(error, &self.settings);
-                self.answered.fetch_or(answers, Ordering::Relaxed);
-                let kind = if passes { Error::Away } else { Error::Place };
+                let cause::Cause { text, is_retryable: passes, store_responded: answers } =
+                    cause::classify(error, &self.settings);
+                self.has_responded.fetch_or(answers, Ordering::Relaxed);
+                let kind = if passes { Error::Unavailable } else { Error::Location };
                 kind(at(&format!(": {text}")))
             }
         }
     }
 
     /// Converts a file system error on the file `name`.
-    pub(crate) fn io(&self, name: &str, error: &std::io::Error) -> Error {
+    pub(crate) fn io_error(&self, name: &str, error: &std::io::Error) -> Error {
         match error.kind() {
             std::io::ErrorKind::PermissionDenied => {
-                Error::Place(format!("{}/{name}{DENIED}", self.url))
+                Error::Location(format!("{}/{name}{PERMISSION_DENIED_HINT}", self.url))
             }
-            _ => Error::Place(format!("{}/{name}: {error}", self.url)),
+            _ => Error::Location(format!("{}/{name}: {error}", self.url)),
         }
     }
 
@@ -335,7 +360,7 @@ impl Place {
     /// Fails if the file does not exist or the location is unreachable.
     pub async fn read(&self, name: &str) -> Result<Bytes, Error> {
         let path = self.path(name);
-        self.again(name, || async { self.store.get(&path).await?.bytes().await }).await
+        self.with_retries(name, || async { self.store.get(&path).await?.bytes().await }).await
     }
 
     /// Writes a small file, atomically replacing any existing one.
@@ -344,15 +369,15 @@ impl Place {
     /// Fails if the location rejects the write or is full.
     pub async fn write(&self, name: &str, bytes: impl Into<Bytes>) -> Result<(), Error> {
         let (path, bytes) = (self.path(name), bytes.into());
-        self.again(name, || self.store.put(&path, bytes.clone().into())).await?;
-        self.share(name);
+        self.with_retries(name, || self.store.put(&path, bytes.clone().into())).await?;
+        self.share_with_group(name);
         Ok(())
     }
 
     /// In a directory, grants the directory's owner and group access to a file, because servers and operators may be
     /// different users. Other users get no access, and only the owner can read files with password hashes.
-    pub(crate) fn share(&self, name: &str) {
-        let At::Directory(place) = &self.at else { return };
+    pub(crate) fn share_with_group(&self, name: &str) {
+        let Backend::Directory(place) = &self.backend else { return };
         let group = fs::mode(place).unwrap_or(0) & 0o070;
         let mut at = place.clone();
         for part in name.split('/') {
@@ -360,7 +385,7 @@ impl Place {
             fs::share_owner(&at, place);
             match fs::mode(&at) {
                 Some(mode) if at.is_dir() => fs::set_mode(&at, mode & 0o7000 | 0o700 | group),
-                Some(_) if PRIVATE.contains(&part) => fs::set_mode(&at, 0o600),
+                Some(_) if PRIVATE_FILES.contains(&part) => fs::set_mode(&at, 0o600),
                 Some(_) => fs::set_mode(&at, 0o600 | group & 0o060),
                 None => {}
             }
@@ -369,7 +394,7 @@ impl Place {
 
     /// Sets a file's modification time to now. Returns `false` if that fails or the location is a bucket.
     pub(crate) fn touch(&self, name: &str) -> bool {
-        let At::Directory(dir) = &self.at else { return false };
+        let Backend::Directory(dir) = &self.backend else { return false };
         let file = fs::open_read(dir.join(name));
         file.is_ok_and(|file| file.set_modified(SystemTime::now()).is_ok())
     }
@@ -380,7 +405,7 @@ impl Place {
     /// Fails if the location rejects the request.
     pub async fn delete(&self, name: &str) -> Result<(), Error> {
         let path = self.path(name);
-        match self.again(name, || self.store.delete(&path)).await {
+        match self.with_retries(name, || self.store.delete(&path)).await {
             Ok(()) | Err(Error::Missing(_)) => Ok(()),
             Err(e) => Err(e),
         }
@@ -392,7 +417,7 @@ impl Place {
     /// Fails if the location rejects the request or is unreachable.
     pub async fn folders(&self) -> Result<Vec<String>, Error> {
         let prefix = Some(&self.prefix).filter(|p| !p.as_ref().is_empty());
-        let listed = self.again("", || self.store.list_with_delimiter(prefix)).await?;
+        let listed = self.with_retries("", || self.store.list_with_delimiter(prefix)).await?;
         let name = |path: &Path| path.filename().map(str::to_owned);
         Ok(listed.common_prefixes.iter().filter_map(name).collect())
     }
@@ -403,8 +428,9 @@ impl Place {
     /// Fails if the location rejects the request or is unreachable.
     pub async fn files(&self, folder: &str) -> Result<Vec<(String, ObjectMeta)>, Error> {
         let path = self.path(folder);
-        let files =
-            self.again(folder, || self.store.list(Some(&path)).try_collect::<Vec<_>>()).await?;
+        let files = self
+            .with_retries(folder, || self.store.list(Some(&path)).try_collect::<Vec<_>>())
+            .await?;
         let named = files.into_iter().map(|meta| {
             let name = meta.location.filename().unwrap_or_default();
             (format!("{folder}/{name}"), meta)
@@ -418,18 +444,18 @@ impl Place {
     /// Fails if the file does not exist or the location is unreachable.
     pub async fn length(&self, name: &str) -> Result<u64, Error> {
         let path = self.path(name);
-        Ok(self.again(name, || self.store.head(&path)).await?.size)
+        Ok(self.with_retries(name, || self.store.head(&path)).await?.size)
     }
 
     /// Reads a byte range of a file.
-    pub(crate) async fn range(&self, name: &str, range: Range<u64>) -> Result<Bytes, Error> {
+    pub(crate) async fn read_range(&self, name: &str, range: Range<u64>) -> Result<Bytes, Error> {
         let path = self.path(name);
-        self.again(name, || self.store.get_range(&path, range.clone())).await
+        self.with_retries(name, || self.store.get_range(&path, range.clone())).await
     }
 }
 
 /// Returns whether the error was caused by a file system permission error.
-fn denied(error: &object_store::Error) -> bool {
+fn is_permission_denied(error: &object_store::Error) -> bool {
     let mut cause: Option<&dyn std::error::Error> = Some(error);
     while let Some(error) = cause {
         let io = error.downcast_ref::<std::io::Error>();
@@ -445,23 +471,24 @@ fn denied(error: &object_store::Error) -> bool {
 fn parse(url: &str) -> Result<Url, Error> {
     if url.starts_with('/') {
         let parsed = Url::from_directory_path(FilePath::new(url));
-        return parsed.map_err(|()| Error::Place(format!("{url} is not the path of a directory")));
+        return parsed
+            .map_err(|()| Error::Location(format!("{url} is not the path of a directory")));
     }
     let parsed = Url::parse(url).map_err(|_| {
-        Error::Place(format!(
+        Error::Location(format!(
             "{url} is neither an absolute path nor a URL such as s3://bucket/folder"
         ))
     })?;
     if parsed.password().is_some() || parsed.query().is_some() {
         // Do not quote the URL, because it contains a secret.
         let text = "the URL of a backup location must not contain credentials: set them in the environment, such as AWS_SECRET_ACCESS_KEY";
-        return Err(Error::Place(text.into()));
+        return Err(Error::Location(text.into()));
     }
     Ok(parsed)
 }
 
 fn scheme(url: &Url) -> Result<(ObjectStoreScheme, Path), Error> {
-    let invalid = |e: &dyn fmt::Display| Error::Place(format!("{url} cannot be used: {e}"));
+    let invalid = |e: &dyn fmt::Display| Error::Location(format!("{url} cannot be used: {e}"));
     let (scheme, path) = ObjectStoreScheme::parse(url).map_err(|e| invalid(&e))?;
     Ok((scheme, Path::parse(path).map_err(|e| invalid(&e))?))
 }

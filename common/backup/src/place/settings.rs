@@ -16,7 +16,7 @@ use stela_common::fs;
 use super::{azure, parse, scheme};
 
 /// Substrings of the names of machine-local settings: file paths and credential services.
-const HERE: [&str; 13] = [
+const MACHINE_LOCAL: [&str; 13] = [
     "token_file",
     "container_credentials",
     "metadata_endpoint",
@@ -47,7 +47,7 @@ const CREDENTIALS: [&str; 12] = [
     "skip_signature",
 ];
 /// Substrings of the names of settings that are only useful together with credentials.
-const BESIDE: [&str; 5] =
+const CREDENTIAL_COMPANIONS: [&str; 5] =
     ["client_id", "tenant_id", "authority_id", "object_id", "credential_type"];
 /// The settings that name an endpoint.
 const ENDPOINTS: &[&str] = &[
@@ -113,21 +113,22 @@ pub(super) enum SettingsError {
     UnreadableCaBundle(std::io::Error),
 }
 
-fn is_one_of(parts: &[&str], name: &str) -> bool {
+fn contains_any(parts: &[&str], name: &str) -> bool {
     parts.iter().any(|part| name.contains(part))
 }
 
 fn is_credential(name: &str) -> bool {
-    is_one_of(&CREDENTIALS, name)
+    contains_any(&CREDENTIALS, name)
 }
 
 /// Returns whether a setting is only meaningful on this machine.
-fn is_here(name: &str) -> bool {
-    (is_one_of(&HERE, name) || PROFILE_VARIABLES.contains(&name)) && !is_credential(name)
+fn is_machine_local(name: &str) -> bool {
+    (contains_any(&MACHINE_LOCAL, name) || PROFILE_VARIABLES.contains(&name))
+        && !is_credential(name)
 }
 
-fn is_beside(name: &str) -> bool {
-    is_one_of(&BESIDE, name)
+fn is_credential_companion(name: &str) -> bool {
+    contains_any(&CREDENTIAL_COMPANIONS, name)
 }
 
 impl Settings {
@@ -198,7 +199,9 @@ impl Settings {
     pub fn for_servers(&self) -> Self {
         let mut sent = self.clone();
         let has_credentials = self.has_credentials();
-        sent.0.retain(|name, _| !is_here(name) && (has_credentials || !is_beside(name)));
+        sent.0.retain(|name, _| {
+            !is_machine_local(name) && (has_credentials || !is_credential_companion(name))
+        });
         sent.0.remove(CA_BUNDLE_FILE);
         if let Ok(Some(pem)) = self.ca_bundle() {
             sent.0.insert(CA_BUNDLE_PEM.to_owned(), pem);
@@ -218,18 +221,20 @@ impl Settings {
     /// Fills in missing settings from the environment.
     #[must_use]
     pub fn or_environment(self, url: &str) -> Self {
-        self.or(Self::from_environment(url))
+        self.with_fallback(Self::from_environment(url))
     }
 
     fn has_credentials(&self) -> bool {
         self.0.keys().any(|name| is_credential(name))
     }
 
-    fn or(self, own: Self) -> Self {
+    fn with_fallback(self, own: Self) -> Self {
         let mut all = own.0;
         let own_account = AZURE_ACCOUNTS.iter().find_map(|name| all.get(*name)).cloned();
         if self.has_credentials() {
-            all.retain(|name, _| !is_credential(name) && !is_here(name) && !is_beside(name));
+            all.retain(|name, _| {
+                !is_credential(name) && !is_machine_local(name) && !is_credential_companion(name)
+            });
         }
         let sets_one_of = |group: &[&str]| group.iter().any(|name| self.0.contains_key(*name));
         for group in GROUPS.into_iter().filter(|group| sets_one_of(group)) {
@@ -270,15 +275,18 @@ mod tests {
             ("aws_secret_access_key", "sent"),
             ("aws_endpoint", "http://s3"),
         ]);
-        let both = sent.clone().or(own.clone());
+        let both = sent.clone().with_fallback(own.clone());
         let mut wanted = sent.clone();
         wanted.0.insert("aws_region".into(), "here".into());
         assert_eq!(both, wanted, "a token of other credentials would make them invalid");
-        assert_eq!(settings(&[("aws_region", "there")]).or(own.clone()).0.len(), own.0.len());
+        assert_eq!(
+            settings(&[("aws_region", "there")]).with_fallback(own.clone()).0.len(),
+            own.0.len()
+        );
     }
 
     #[test]
-    fn paths_stay_and_the_contents_of_key_files_are_sent() {
+    fn key_file_contents_are_sent_instead_of_paths() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("key.json");
         let path = file.to_str().unwrap();
@@ -316,9 +324,12 @@ mod tests {
             ("aws_region", "own"),
         ]);
         let sent = settings(&[("aws_endpoint", "http://sent"), ("aws_default_region", "sent")]);
-        assert_eq!(sent.clone().or(own).0, sent.0);
+        assert_eq!(sent.clone().with_fallback(own).0, sent.0);
         let sent = settings(&[("azure_endpoint", "http://sent")]);
-        assert_eq!(sent.clone().or(settings(&[("azure_storage_use_emulator", "true")])).0, sent.0);
+        assert_eq!(
+            sent.clone().with_fallback(settings(&[("azure_storage_use_emulator", "true")])).0,
+            sent.0
+        );
     }
 
     #[test]
@@ -328,7 +339,7 @@ mod tests {
             profile.validate().unwrap_err().to_string().starts_with("AWS_PROFILE is not supported")
         );
         let keys = settings(&[("aws_access_key_id", "id"), ("aws_secret_access_key", "secret")]);
-        keys.or(profile).validate().unwrap();
+        keys.with_fallback(profile).validate().unwrap();
     }
 
     #[test]
@@ -339,7 +350,7 @@ mod tests {
         assert!(command.root_certificates().unwrap_err().to_string().contains("AWS_CA_BUNDLE"));
         fs::write(&file, "not a certificate").unwrap();
         assert!(command.root_certificates().unwrap_err().to_string().contains("PEM format"));
-        let received = command.for_servers().or(settings(&[(CA_BUNDLE_FILE, "/own")]));
+        let received = command.for_servers().with_fallback(settings(&[(CA_BUNDLE_FILE, "/own")]));
         assert_eq!(received.0, settings(&[(CA_BUNDLE_PEM, "not a certificate")]).0);
     }
 }

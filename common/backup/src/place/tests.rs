@@ -5,19 +5,19 @@ use std::time::Instant;
 
 use rand::Rng as _;
 
-use super::mock::{Mock, Rules};
+use super::mock::{Mock, StoreBehavior};
 use super::*;
 use crate::manifest::tests::backup;
-use crate::piece::Writer;
+use crate::piece::ChunkWriter;
 use crate::{begun, keep, probe, start};
 
 const NAME: &str = "20261220T060000Z-aaaa";
 
 #[tokio::test]
-async fn the_group_of_a_place_shares_everything_but_metadata() {
+async fn group_can_access_everything_but_metadata() {
     let dir = tempfile::tempdir().unwrap();
     fs::set_mode(dir.path(), 0o770);
-    let place = Place::open(dir.path().to_str().unwrap(), Settings::default()).unwrap();
+    let place = BackupLocation::open(dir.path().to_str().unwrap(), Settings::default()).unwrap();
     for (name, wanted) in [("a/x", 0o660), ("a/metadata", 0o600), ("a/access", 0o600), ("a", 0o770)]
     {
         if name != "a" {
@@ -28,13 +28,13 @@ async fn the_group_of_a_place_shares_everything_but_metadata() {
 }
 
 /// Checks the file operations that directories and buckets have in common.
-async fn keeps_files(place: &Place) {
+async fn check_file_operations(place: &BackupLocation) {
     assert!(matches!(place.read("a/x").await, Err(Error::Missing(_))));
     place.write("a/x", "one").await.unwrap();
     place.write("a/x", "two").await.unwrap();
     place.write("b/y", "").await.unwrap();
     assert_eq!(place.read("a/x").await.unwrap(), "two");
-    assert_eq!(place.range("a/x", 1..3).await.unwrap(), "wo");
+    assert_eq!(place.read_range("a/x", 1..3).await.unwrap(), "wo");
     assert_eq!(place.length("a/x").await.unwrap(), 3);
     assert_eq!(place.folders().await.unwrap(), ["a", "b"]);
     let files = place.files("a").await.unwrap();
@@ -47,15 +47,16 @@ async fn keeps_files(place: &Place) {
 #[tokio::test]
 async fn files_of_a_directory_and_of_a_bucket() {
     let dir = tempfile::tempdir().unwrap();
-    let directory = Place::open(dir.path().to_str().unwrap(), Settings::default()).unwrap();
-    keeps_files(&directory).await;
+    let directory =
+        BackupLocation::open(dir.path().to_str().unwrap(), Settings::default()).unwrap();
+    check_file_operations(&directory).await;
     let bucket = Mock::start().await.place();
-    keeps_files(&bucket).await;
-    assert!(bucket.is_elsewhere());
+    check_file_operations(&bucket).await;
+    assert!(bucket.is_remote());
 }
 
 #[tokio::test]
-async fn a_store_lists_some_names_at_a_time() {
+async fn listing_follows_pagination() {
     let place = Mock::start().await.place();
     for n in 0..2300 {
         place.write(&format!("20261220T060000Z-{n:04x}/token"), "{").await.unwrap();
@@ -64,13 +65,13 @@ async fn a_store_lists_some_names_at_a_time() {
 }
 
 #[tokio::test]
-async fn a_large_file_goes_in_equal_parts_while_the_store_is_busy_now_and_then() {
+async fn multipart_upload_uses_equal_parts_and_retries_a_busy_store() {
     let store = Mock::start().await;
     let place = store.place();
-    let mut file = Writer::create(&place, format!("{NAME}/1_0.log.zst"), 0).await.unwrap();
+    let mut file = ChunkWriter::create(&place, format!("{NAME}/1_0.log.zst"), 0).await.unwrap();
     for n in 0..34u8 {
         if n == 20 {
-            store.is_busy_for(Duration::from_secs(3));
+            store.set_busy_for(Duration::from_secs(3));
         }
         let mut random = vec![0; 1 << 20];
         rand::rng().fill_bytes(&mut random);
@@ -81,21 +82,24 @@ async fn a_large_file_goes_in_equal_parts_while_the_store_is_busy_now_and_then()
     let parts = store.parts();
     assert_eq!((parts.len(), parts[0], parts[1]), (3, 16 << 20, 16 << 20));
 
-    store.is_busy_for(Duration::from_secs(2));
+    store.set_busy_for(Duration::from_secs(2));
     let read = crate::piece::read(&place, &piece, |from| std::io::copy(from, &mut std::io::sink()));
     assert_eq!(read.await.unwrap(), 34 << 20);
 }
 
 #[tokio::test]
-async fn a_store_says_at_once_why_it_refuses() {
+async fn permanent_errors_are_reported_without_retries() {
     let store = Mock::start().await;
     let place = store.place();
     for (status, code) in
         [(403, "RequestTimeTooSkewed"), (403, "QuotaExceeded"), (400, "ExpiredToken")]
     {
-        store.behaves(Rules { refuses: Some((status, code)), ..Rules::default() });
+        store.set_behavior(StoreBehavior {
+            rejects_with: Some((status, code)),
+            ..StoreBehavior::default()
+        });
         let begun = Instant::now();
-        let upload = Writer::create(&place, format!("{NAME}/x.zst"), 0).await.map(drop);
+        let upload = ChunkWriter::create(&place, format!("{NAME}/x.zst"), 0).await.map(drop);
         for refused in [place.folders().await.map(drop), place.write("a/x", "").await, upload] {
             let refused = refused.unwrap_err().to_string();
             assert!(refused.contains(&format!("{code}: The text of {code}.")), "{refused}");
@@ -105,20 +109,20 @@ async fn a_store_says_at_once_why_it_refuses() {
 }
 
 #[tokio::test]
-async fn a_store_that_keeps_everything_takes_backups_and_refuses_only_to_delete_them() {
+async fn store_that_denies_deletes_still_accepts_backups() {
     let store = Mock::start().await;
-    store.behaves(Rules { keeps: true, ..Rules::default() });
+    store.set_behavior(StoreBehavior { denies_deletes: true, ..StoreBehavior::default() });
     let place = store.place();
-    let (first, _) = start::begin(&place, &[], "c", "").await.unwrap();
+    let (first, _) = start::start_or_resume(&place, &[], "c", "").await.unwrap();
     // The lease belongs to a process on another machine. Its age is measured by the store's clock, which is fixed in
     // the past.
-    let elsewhere = begun::Begun {
+    let elsewhere = begun::BackupLease {
         by: begun::ProcessId { machine: "elsewhere".into(), pid: 1 },
         ..first.clone()
     };
     elsewhere.write(&place).await.unwrap();
     let all = keep::list(&place).await.unwrap();
-    let refused = start::begin(&place, &all, "c", "").await.unwrap_err().to_string();
+    let refused = start::start_or_resume(&place, &all, "c", "").await.unwrap_err().to_string();
     assert!(refused.contains("is being made"), "its date is that of the store: {refused}");
     backup(&first.name, &[]).write(&place).await.unwrap();
     let refused = keep::delete(&place, &[first.name]).await.unwrap_err().to_string();
@@ -126,21 +130,21 @@ async fn a_store_that_keeps_everything_takes_backups_and_refuses_only_to_delete_
 }
 
 #[tokio::test]
-async fn a_wrong_address_is_told_soon() {
+async fn unreachable_address_fails_quickly() {
     // Nothing listens on this port once the listener is dropped.
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = format!("http://{}", listener.local_addr().unwrap());
     drop(listener);
     let begun = Instant::now();
     let refused = Mock::at(&address).place().folders().await.unwrap_err();
-    assert!(matches!(refused, Error::Away(_)), "{refused}");
+    assert!(matches!(refused, Error::Unavailable(_)), "{refused}");
     assert!(refused.to_string().contains("Connection refused"), "{refused}");
-    assert!(begun.elapsed() < AT_FIRST * 2);
+    assert!(begun.elapsed() < FIRST_CONTACT_TIMEOUT * 2);
 }
 
 #[test]
-fn what_is_no_place_is_refused_with_the_reason() {
-    let open = |url: &str| Place::open(url, Settings::default()).unwrap_err().to_string();
+fn invalid_location_is_rejected_with_the_reason() {
+    let open = |url: &str| BackupLocation::open(url, Settings::default()).unwrap_err().to_string();
     assert!(open("/no/such/directory").contains("is not a directory here"));
     assert!(open("backups").contains("absolute path"));
     assert!(open("ftp://host/x").contains("cannot be used"));
@@ -151,7 +155,7 @@ fn what_is_no_place_is_refused_with_the_reason() {
 async fn a_deletion_shows_whether_the_bucket_keeps_versions() {
     let store = Mock::start().await;
     for object_lock in [false, true] {
-        store.behaves(Rules { object_lock, ..Rules::default() });
+        store.set_behavior(StoreBehavior { object_lock, ..StoreBehavior::default() });
         let place = store.place();
         place.delete("a/x").await.unwrap();
         assert_eq!(place.keeps_versions(), object_lock);
@@ -164,10 +168,10 @@ async fn a_bucket_with_object_lock_gets_checksums_from_the_command_and_the_table
     let (plain, ..) = probe::begin(&store.place(), &[], "c", "").await.unwrap();
     assert_eq!(plain.settings(), store.place().settings());
 
-    store.behaves(Rules { object_lock: true, ..Rules::default() });
+    store.set_behavior(StoreBehavior { object_lock: true, ..StoreBehavior::default() });
     let (locked, ..) = probe::begin(&store.place(), &[], "c", "").await.unwrap();
-    let at_tablet = Place::open(locked.url(), locked.settings().for_servers()).unwrap();
-    let mut file = Writer::create(&at_tablet, format!("{NAME}/1_0.log.zst"), 0).await.unwrap();
+    let at_tablet = BackupLocation::open(locked.url(), locked.settings().for_servers()).unwrap();
+    let mut file = ChunkWriter::create(&at_tablet, format!("{NAME}/1_0.log.zst"), 0).await.unwrap();
     file.write(|to| to.write_all(b"rows")).await.unwrap();
     file.finish().await.unwrap();
 }
@@ -176,9 +180,9 @@ async fn a_bucket_with_object_lock_gets_checksums_from_the_command_and_the_table
 async fn a_store_must_serve_ranges() {
     let store = Mock::start().await;
     let (place, begun, _) = probe::begin(&store.place(), &[], "c", "").await.unwrap();
-    store.behaves(Rules { ranges_with_200: true, ..Rules::default() });
+    store.set_behavior(StoreBehavior { ranges_with_200: true, ..StoreBehavior::default() });
     probe::check_ranges(&place, &begun).await.unwrap();
-    store.behaves(Rules { ignores_ranges: true, ..Rules::default() });
+    store.set_behavior(StoreBehavior { ignores_ranges: true, ..StoreBehavior::default() });
     let error = probe::check_ranges(&place, &begun).await.unwrap_err().to_string();
     assert!(error.contains("does not serve range requests"), "{error}");
 }
@@ -186,7 +190,7 @@ async fn a_store_must_serve_ranges() {
 #[tokio::test]
 async fn reading_back_finds_a_file_that_the_store_has_altered() {
     let place = Mock::start().await.place();
-    let mut file = Writer::create(&place, format!("{NAME}/1_0.log.zst"), 0).await.unwrap();
+    let mut file = ChunkWriter::create(&place, format!("{NAME}/1_0.log.zst"), 0).await.unwrap();
     file.write(|to| to.write_all(b"rows")).await.unwrap();
     let piece = file.finish().await.unwrap();
     let mut made = backup(NAME, &[&piece.path]);
