@@ -34,7 +34,7 @@ use crate::guard::{self, Guard, Route};
 use crate::logging;
 
 /// The maximum size of a request body.
-pub(crate) const LONGEST: usize = 1 << 20;
+pub(crate) const MAX_BODY_BYTES: usize = 1 << 20;
 
 /// An HTTP error: its status, and the error for its body.
 pub type Rejected = (StatusCode, Refusal);
@@ -109,17 +109,17 @@ pub fn attach(routes: &mut RoutesBuilder, own: ApiRouter, guard: Arc<Guard>) {
     let all = grpc
         .merge(own.merge(log_routes()).into_axum())
         .fallback(not_found)
-        .method_not_allowed_fallback(async |request: Request| wrong_method(&request))
+        .method_not_allowed_fallback(async |request: Request| method_not_allowed(&request))
         .layer(from_fn_with_state(guard.clone(), guard::check));
-    let all = match guard.browsers.pages() {
+    let all = match guard.browsers.allowed_origins() {
         [] => all,
-        pages => all.layer(pages_of_others(pages)),
+        pages => all.layer(cors_layer(pages)),
     };
     *routes = RoutesBuilder::from(Routes::from(all));
 }
 
 /// Returns the CORS layer that lets these origins send requests and read the responses.
-fn pages_of_others(origins: &[HeaderValue]) -> CorsLayer {
+fn cors_layer(origins: &[HeaderValue]) -> CorsLayer {
     let headers = ["last-event-id", "idempotency-key"].map(HeaderName::from_static);
     CorsLayer::new()
         .allow_origin(AllowOrigin::list(origins.iter().cloned()))
@@ -134,18 +134,18 @@ fn pages_of_others(origins: &[HeaderValue]) -> CorsLayer {
 /// Fails if the body is too long, times out, or is not the expected JSON.
 pub async fn read<T: DeserializeOwned>(request: Request) -> Result<T, Rejected> {
     let account = request.extensions().get::<Account>().cloned().unwrap_or_default();
-    match budget::collect(request.into_body(), LONGEST, &account, 1, |_| 0).await {
+    match budget::collect(request.into_body(), MAX_BODY_BYTES, &account, 1, |_| 0).await {
         Ok(bytes) => parse(&bytes).map_err(|refusal| (StatusCode::BAD_REQUEST, refusal)),
         Err(BodyError::TooLong) => {
-            let text = format!("the body is longer than {LONGEST} bytes");
+            let text = format!("the body is longer than {MAX_BODY_BYTES} bytes");
             Err((StatusCode::PAYLOAD_TOO_LARGE, Refusal::new(Code::TooLarge, text)))
         }
-        Err(BodyError::Failed(refusal)) => Err(unread_body(refusal)),
+        Err(BodyError::Failed(refusal)) => Err(body_read_error(refusal)),
     }
 }
 
 /// Returns the error for a body that timed out, or for which the budget had no capacity.
-pub(crate) fn unread_body(refusal: Refusal) -> Rejected {
+pub(crate) fn body_read_error(refusal: Refusal) -> Rejected {
     let is_busy = refusal.code == Code::Busy;
     (if is_busy { StatusCode::SERVICE_UNAVAILABLE } else { StatusCode::REQUEST_TIMEOUT }, refusal)
 }
@@ -164,25 +164,25 @@ pub fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Refusal> {
 
 /// Returns the status fields of a response: `{"code":0,"msg":"ok"}`, or an error's code and message.
 #[must_use]
-pub fn outcome(outcome: Result<(), Refusal>) -> Map<String, Value> {
+pub fn status_fields(outcome: Result<(), Refusal>) -> Map<String, Value> {
     let Refusal { code, text } = outcome.err().unwrap_or_else(|| Code::Ok.into());
     Map::from_iter([("code".into(), json!(code as i32)), ("msg".into(), json!(text))])
 }
 
 /// Converts a gRPC status to a [`Refusal`].
 #[must_use]
-pub fn of(status: &tonic::Status) -> Refusal {
+pub fn refusal_from_status(status: &tonic::Status) -> Refusal {
     Refusal::new(Code::RpcFailed, status.message())
 }
 
 /// Builds the JSON response to a well-formed request.
-pub fn answer(value: Map<String, Value>) -> Response {
-    response(StatusCode::OK, &Value::Object(value))
+pub fn ok_response(value: Map<String, Value>) -> Response {
+    json_response(StatusCode::OK, &Value::Object(value))
 }
 
 /// Builds the JSON response to a malformed or rejected request.
 pub fn rejected((status, refusal): Rejected) -> Response {
-    response(status, &Value::Object(outcome(Err(refusal))))
+    json_response(status, &Value::Object(status_fields(Err(refusal))))
 }
 
 /// Builds the response to a readiness probe: `ok`, or status 503 with the reason.
@@ -193,7 +193,7 @@ pub fn readiness(ready: Result<(), &str>) -> Response {
     }
 }
 
-fn response(status: StatusCode, value: &Value) -> Response {
+fn json_response(status: StatusCode, value: &Value) -> Response {
     let mut response = (status, format!("{value}\n")).into_response();
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
@@ -211,7 +211,7 @@ async fn not_found(request: Request) -> Response {
     rejected((StatusCode::NOT_FOUND, Refusal::new(Code::InvalidParameter, text)))
 }
 
-fn wrong_method(request: &Request) -> Response {
+fn method_not_allowed(request: &Request) -> Response {
     let text = format!("method {} is not allowed for {}", request.method(), request.uri().path());
     rejected((StatusCode::METHOD_NOT_ALLOWED, Refusal::new(Code::InvalidParameter, text)))
 }
@@ -221,15 +221,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_begins_with_its_code() {
+    fn response_starts_with_its_code() {
         let text = |o: Map<String, Value>| Value::Object(o).to_string();
-        assert_eq!(text(outcome(Ok(()))), r#"{"code":0,"msg":"ok"}"#);
-        let refused = text(outcome(Err(Code::NotLeader.into())));
+        assert_eq!(text(status_fields(Ok(()))), r#"{"code":0,"msg":"ok"}"#);
+        let refused = text(status_fields(Err(Code::NotLeader.into())));
         assert_eq!(refused, r#"{"code":300,"msg":"nameserver is not leader"}"#);
     }
 
     #[test]
-    fn what_is_not_json_is_told_with_its_place() {
+    fn json_error_gives_line_and_column() {
         let deep = "[".repeat(100_000);
         for bad in ["", "{", "[1,", "\u{feff}{}", "{\"a\":}", "nul", deep.as_str()] {
             let refusal = parse::<Value>(bad.as_bytes()).unwrap_err();

@@ -3,20 +3,20 @@
 
 use std::io::{self, Read};
 
-const PART: usize = 64 << 10;
+const CHUNK_BYTES: usize = 64 << 10;
 
 /// A reader that turns bare non-finite numbers in JSON into strings.
-pub struct Infinite<R> {
-    from: R,
-    part: Vec<u8>,
-    ready: Vec<u8>,
-    taken: usize,
-    within: Within,
+pub struct NonFiniteQuoter<R> {
+    inner: R,
+    chunk: Vec<u8>,
+    output: Vec<u8>,
+    consumed: usize,
+    state: LexerState,
 }
 
 /// The lexer state after the last byte.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Within {
+enum LexerState {
     Outside,
     Text,
     /// After a backslash in a string.
@@ -27,26 +27,26 @@ enum Within {
     Number(usize),
 }
 
-impl<R: Read> Infinite<R> {
+impl<R: Read> NonFiniteQuoter<R> {
     /// Wraps a reader of JSON.
     pub fn new(inner: R) -> Self {
-        let chunk = vec![0; PART];
-        Self { from: inner, part: chunk, ready: Vec::new(), taken: 0, within: Within::Outside }
+        let chunk = vec![0; CHUNK_BYTES];
+        Self { inner, chunk, output: Vec::new(), consumed: 0, state: LexerState::Outside }
     }
 
-    fn add(&mut self, byte: u8) {
-        use Within::{Escape, Minus, Number, Outside, Text};
+    fn push_byte(&mut self, byte: u8) {
+        use LexerState::{Escape, Minus, Number, Outside, Text};
         let begins = matches!(byte, b'N' | b'I');
-        match self.within {
-            Number(_) if byte.is_ascii_alphabetic() => return self.ready.push(byte),
+        match self.state {
+            Number(_) if byte.is_ascii_alphabetic() => return self.output.push(byte),
             Minus if begins => {
-                self.within = Number(self.ready.len());
-                return self.ready.extend([b'-', byte]);
+                self.state = Number(self.output.len());
+                return self.output.extend([b'-', byte]);
             }
-            Number(_) | Minus => self.end(),
+            Number(_) | Minus => self.finish_token(),
             _ => {}
         }
-        self.within = match (self.within, byte) {
+        self.state = match (self.state, byte) {
             // A line break ends any string, so that a malformed line does not affect the next one.
             (_, b'\n' | b'\r') => Outside,
             (Text, b'\\') => Escape,
@@ -54,63 +54,63 @@ impl<R: Read> Infinite<R> {
             (Text | Escape, _) => Text,
             (_, b'"') => Text,
             (_, b'-') => {
-                self.within = Minus;
+                self.state = Minus;
                 return;
             }
-            _ if begins => Number(self.ready.len()),
+            _ if begins => Number(self.output.len()),
             _ => Outside,
         };
-        self.ready.push(byte);
+        self.output.push(byte);
     }
 
     /// Outputs the pending non-finite number or minus sign.
-    fn end(&mut self) {
-        match std::mem::replace(&mut self.within, Within::Outside) {
-            Within::Number(begin) => {
-                let name = match &self.ready[begin..] {
+    fn finish_token(&mut self) {
+        match std::mem::replace(&mut self.state, LexerState::Outside) {
+            LexerState::Number(begin) => {
+                let name = match &self.output[begin..] {
                     b"Inf" => b"Infinity".to_vec(),
                     b"-Inf" => b"-Infinity".to_vec(),
                     b"-NaN" => b"NaN".to_vec(),
                     name => name.to_vec(),
                 };
-                self.ready.truncate(begin);
-                self.ready.push(b'"');
-                self.ready.extend(name);
-                self.ready.push(b'"');
+                self.output.truncate(begin);
+                self.output.push(b'"');
+                self.output.extend(name);
+                self.output.push(b'"');
             }
-            Within::Minus => self.ready.push(b'-'),
+            LexerState::Minus => self.output.push(b'-'),
             _ => {}
         }
     }
 }
 
-impl<R: Read> Read for Infinite<R> {
+impl<R: Read> Read for NonFiniteQuoter<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         // A non-finite number is held back until it is complete.
-        let ready = |this: &Self| match this.within {
-            Within::Number(begin) => begin,
-            _ => this.ready.len(),
+        let ready = |this: &Self| match this.state {
+            LexerState::Number(begin) => begin,
+            _ => this.output.len(),
         };
-        while self.taken == ready(self) {
-            self.ready.drain(..self.taken);
-            if let Within::Number(begin) = &mut self.within {
+        while self.consumed == ready(self) {
+            self.output.drain(..self.consumed);
+            if let LexerState::Number(begin) = &mut self.state {
                 *begin = 0;
             }
-            self.taken = 0;
-            let read = self.from.read(&mut self.part)?;
+            self.consumed = 0;
+            let read = self.inner.read(&mut self.chunk)?;
             if read == 0 {
-                self.end();
-                if self.ready.is_empty() {
+                self.finish_token();
+                if self.output.is_empty() {
                     return Ok(0);
                 }
             }
             for at in 0..read {
-                self.add(self.part[at]);
+                self.push_byte(self.chunk[at]);
             }
         }
-        let length = buffer.len().min(ready(self) - self.taken);
-        buffer[..length].copy_from_slice(&self.ready[self.taken..self.taken + length]);
-        self.taken += length;
+        let length = buffer.len().min(ready(self) - self.consumed);
+        buffer[..length].copy_from_slice(&self.output[self.consumed..self.consumed + length]);
+        self.consumed += length;
         Ok(length)
     }
 }
@@ -134,9 +134,10 @@ mod tests {
             ("[Inf,-Inf,-NaN,-1]", r#"["Infinity","-Infinity","NaN",-1]"#),
         ] {
             let mut read = String::new();
-            Infinite::new(text.as_bytes()).read_to_string(&mut read).unwrap();
+            NonFiniteQuoter::new(text.as_bytes()).read_to_string(&mut read).unwrap();
             assert_eq!(read, want);
-            let mut slow = Infinite { part: vec![0], ..Infinite::new(text.as_bytes()) };
+            let mut slow =
+                NonFiniteQuoter { chunk: vec![0], ..NonFiniteQuoter::new(text.as_bytes()) };
             read.clear();
             slow.read_to_string(&mut read).unwrap();
             assert_eq!(read, want, "byte by byte");

@@ -6,21 +6,21 @@ use axum::body::{Body, to_bytes};
 
 use crate::code::{Code, Refusal};
 
-const LONGEST: usize = 4096;
+const MAX_FILTER_BYTES: usize = 4096;
 
 /// Sets the filter, or returns why it is invalid.
-type Set = Box<dyn Fn(&str) -> Result<(), Box<dyn std::error::Error>> + Send + Sync>;
+type SetFilter = Box<dyn Fn(&str) -> Result<(), Box<dyn std::error::Error>> + Send + Sync>;
 
 /// Callbacks that read and set the log filter.
-pub struct Control {
+pub struct LogFilterControl {
     /// Returns the active filter.
     pub show: Box<dyn Fn() -> String + Send + Sync>,
     /// Sets a new filter, such as `debug` or `info,stela_meta=debug`.
-    pub set: Set,
+    pub set: SetFilter,
 }
 
 /// The log filter control of this process, if it has a log.
-pub static CONTROL: OnceLock<Control> = OnceLock::new();
+pub static CONTROL: OnceLock<LogFilterControl> = OnceLock::new();
 
 /// Returns the active filter as a line of text.
 pub(crate) fn filter() -> String {
@@ -32,8 +32,9 @@ pub(crate) fn filter() -> String {
 pub(crate) async fn set_filter(body: Body) -> Result<(), Refusal> {
     let invalid = |text: String| Refusal::new(Code::InvalidParameter, text);
     let control = CONTROL.get().ok_or_else(|| invalid("this process has no log".into()))?;
-    let body = to_bytes(body, LONGEST).await;
-    let body = body.map_err(|_| invalid(format!("a filter must have at most {LONGEST} bytes")))?;
+    let body = to_bytes(body, MAX_FILTER_BYTES).await;
+    let body =
+        body.map_err(|_| invalid(format!("a filter must have at most {MAX_FILTER_BYTES} bytes")))?;
     (control.set)(String::from_utf8_lossy(&body).trim()).map_err(|error| invalid(error.to_string()))
 }
 

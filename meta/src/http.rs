@@ -17,8 +17,8 @@ use axum::response::Response;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use stela_common::guard::Route;
-use stela_common::http::{self, ApiRouter, answer, outcome, rejected};
-use stela_common::metrics::Text;
+use stela_common::http::{self, ApiRouter, ok_response, rejected, status_fields};
+use stela_common::metrics::MetricsText;
 use stela_proto::nameserver as pb;
 use stela_proto::nameserver::nameserver_server::Nameserver as _;
 use stela_types::wire;
@@ -43,9 +43,9 @@ pub fn router(service: Arc<NameserverService>, endpoint: String) -> ApiRouter {
 
 /// Serves the metrics. Every nameserver reports them from its local copy of the metadata.
 async fn metrics(State(service): State<Arc<NameserverService>>, headers: HeaderMap) -> Response {
-    let mut text = Text::wanted(&headers);
+    let mut text = MetricsText::for_request(&headers);
     service.group().metrics(&mut text);
-    text.answer()
+    text.into_http_response()
 }
 
 /// Serves the readiness check for load balancers and supervisors.
@@ -91,10 +91,12 @@ async fn show_table(State(service): State<Arc<NameserverService>>, request: Requ
     while request.after.is_some() {
         match service.show_table(tonic::Request::new(request.clone())).await {
             Ok(next) => request.after = wire::add_tables(&mut all, next.into_inner()),
-            Err(status) => return answer(outcome(Err(http::of(&status)))),
+            Err(status) => {
+                return ok_response(status_fields(Err(http::refusal_from_status(&status))));
+            }
         }
     }
-    answer(tables(&all))
+    ok_response(tables(&all))
 }
 
 async fn health(State(service): State<Arc<NameserverService>>, endpoint: &str) -> Response {
@@ -103,7 +105,7 @@ async fn health(State(service): State<Arc<NameserverService>>, endpoint: &str) -
     if service.group().is_cut_off() {
         known.leader.clear();
     }
-    answer(Map::from_iter([
+    ok_response(Map::from_iter([
         ("status".into(), json!("ok")),
         ("role".into(), json!("nameserver")),
         ("endpoint".into(), json!(endpoint)),
@@ -119,7 +121,7 @@ async fn health(State(service): State<Arc<NameserverService>>, endpoint: &str) -
 fn tables(reply: &pb::ShowTableReply) -> Map<String, Value> {
     let result = wire::outcome(reply.status.as_ref());
     let tables = result.is_ok().then(|| reply.tables.iter().map(table).collect::<Value>());
-    let mut answer = outcome(result);
+    let mut answer = status_fields(result);
     answer.extend(tables.map(|tables| ("table_info".to_owned(), tables)));
     answer
 }

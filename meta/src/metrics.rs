@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use stela_common::clock::wall_ms;
-use stela_common::metrics::{Labels, Text};
+use stela_common::metrics::{Labels, MetricsText};
 use stela_meta_state::op::OpStatus;
 use stela_meta_state::state::State;
 
@@ -16,15 +16,15 @@ use crate::raft::node::RaftNode;
 
 impl RaftNode {
     /// Writes all nameserver metrics to `text`.
-    pub fn metrics(&self, text: &mut Text) {
-        text.server("nameserver", self.guard());
+    pub fn metrics(&self, text: &mut MetricsText) {
+        text.add_server_metrics("nameserver", self.guard());
         self.raft_metrics(text);
         self.store().read(|state| of_state(state, text));
     }
 }
 
 fn labelled(
-    text: &mut Text,
+    text: &mut MetricsText,
     name: &str,
     help: &str,
     label: &str,
@@ -35,7 +35,7 @@ fn labelled(
     text.gauges(name, help, values);
 }
 
-fn of_state(state: &State, text: &mut Text) {
+fn of_state(state: &State, text: &mut MetricsText) {
     let mut tablets = BTreeMap::from([("online", 0), ("offline", 0)]);
     for tablet in state.tablets.values().filter(|tablet| !tablet.leaving) {
         *tablets.entry(if tablet.healthy { "online" } else { "offline" }).or_default() += 1;

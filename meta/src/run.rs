@@ -69,11 +69,11 @@ fn nameserver(config: Config, stop: CancellationToken, ready: Ready<'_>) -> Runn
     let (own, guard) = (config.clone(), config.guard.clone());
     let others: Vec<String> =
         own.list().into_iter().filter(|other| *other != own.endpoint).collect();
-    guard.rules.forget();
+    guard.policy_freshness.mark_unconfirmed();
     let request_timeout = config.raft.stretched(service::ANSWER);
-    guard
-        .rules
-        .ask_with(move || Box::pin(service::others_are_open(others.clone(), request_timeout)));
+    guard.policy_freshness.set_open_probe(move || {
+        Box::pin(service::others_are_open(others.clone(), request_timeout))
+    });
     let attach = move |group: &Group, routes: &mut RoutesBuilder| {
         let control = Control::start(group.clone(), &own);
         let nameserver =
@@ -135,9 +135,9 @@ async fn run_all(
         Some(identity) if identity.level >= PROOFS => SendsSecret::ToNobody,
         _ => SendsSecret::To(list),
     });
-    config.guard.is_reached_at(&config.endpoint);
+    config.guard.set_endpoint(&config.endpoint);
     let names = config.list().into_iter().chain([config.endpoint.clone(), config.listen().into()]);
-    config.guard.browsers.are_told(&names.collect::<Vec<_>>());
+    config.guard.browsers.set_own_addresses(&names.collect::<Vec<_>>());
     bootstrap::check_cluster(&config, identity.as_ref()).await?;
     let bind_error = |source| StartError::Listen { endpoint: config.listen().to_owned(), source };
     let listener = tokio::select! {
@@ -249,7 +249,7 @@ async fn serve(
     let server = Server::builder()
         // Operators' tools post JSON to this port. The protocol is detected from the first bytes of a connection.
         .accept_http1(true)
-        .max_concurrent_streams(listen::CALLS)
+        .max_concurrent_streams(listen::MAX_CONCURRENT_STREAMS)
         .http2_keepalive_interval(Some(Duration::from_secs(5)))
         .http2_keepalive_timeout(Some(Duration::from_secs(5)))
         .add_routes(routes.routes())

@@ -235,7 +235,7 @@ fn carry_out(node: &Arc<Node>, down: &pb::HeartbeatDown, update: Told) -> Result
     if !down.access.is_empty() {
         match serde_json::from_str(&down.access) {
             Ok(access) => {
-                if node.config.guard.learn(&access)
+                if node.config.guard.update_policy(&access)
                     && let Err(error) =
                         set_fences(node, |fences| fences.encrypted = access.needs_tls())
                 {
@@ -248,9 +248,9 @@ fn carry_out(node: &Arc<Node>, down: &pb::HeartbeatDown, update: Told) -> Result
         }
     } else if node.config.guard.access().is_none() {
         // Nameservers of the first release have no users and send no access policy.
-        node.config.guard.learn(&Access::default());
+        node.config.guard.update_policy(&Access::default());
     }
-    node.config.guard.rules.confirm();
+    node.config.guard.policy_freshness.confirm();
     secure::Security::process_default().set_secret_recipients(match node.level() >= PROOFS {
         true => SendsSecret::ToNobody,
         false => SendsSecret::ToAll,

@@ -12,8 +12,8 @@ use axum::response::Response;
 use serde::Deserialize;
 use serde_json::{Map, json};
 use stela_common::guard::Route;
-use stela_common::http::{self, ApiRouter, answer, outcome, rejected};
-use stela_common::metrics::Text;
+use stela_common::http::{self, ApiRouter, ok_response, rejected, status_fields};
+use stela_common::metrics::MetricsText;
 use stela_proto::tablet as pb;
 use stela_proto::tablet::tablet_server::Tablet as _;
 use stela_types::wire;
@@ -55,16 +55,16 @@ async fn load_table(State(service): State<Service>, request: Request) -> Respons
         Ok(body) => body,
         Err(why) => return rejected(why),
     };
-    answer(outcome(match service.load_table(tonic::Request::new(body.into())).await {
+    ok_response(status_fields(match service.load_table(tonic::Request::new(body.into())).await {
         Ok(reply) => wire::outcome(reply.into_inner().status.as_ref()),
-        Err(status) => Err(http::of(&status)),
+        Err(status) => Err(http::refusal_from_status(&status)),
     }))
 }
 
 async fn health(State(service): State<Service>) -> Response {
     let known = service.identity(tonic::Request::new(pb::IdentityRequest {})).await;
     let known = known.map(tonic::Response::into_inner).unwrap_or_default();
-    answer(Map::from_iter([
+    ok_response(Map::from_iter([
         ("status".into(), json!("ok")),
         ("role".into(), json!("tablet")),
         ("endpoint".into(), json!(known.endpoint)),
@@ -76,9 +76,9 @@ async fn health(State(service): State<Service>) -> Response {
 }
 
 async fn metrics(State(service): State<Service>, headers: HeaderMap) -> Response {
-    let mut text = Text::wanted(&headers);
+    let mut text = MetricsText::for_request(&headers);
     service.metrics(&mut text);
-    text.answer()
+    text.into_http_response()
 }
 
 /// Answers the readiness probe of load balancers and supervisors.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use stela_common::clock::Millis;
 use stela_common::fs;
-use stela_common::metrics::{Histogram, Labels, Text};
+use stela_common::metrics::{Histogram, Labels, MetricsText};
 
 use crate::node::Node;
 use crate::read_latency::NAMES;
@@ -76,8 +76,8 @@ impl Sums {
 
 impl Node {
     /// Appends the tablet's metrics to `text`.
-    pub fn metrics(&self, text: &mut Text) {
-        text.server("tablet", &self.config.guard);
+    pub fn metrics(&self, text: &mut MetricsText) {
+        text.add_server_metrics("tablet", &self.config.guard);
         let sums = Sums::of(self);
         let reads = NAMES.into_iter().zip(self.reads.0.iter().map(|kind| kind.lock().clone()));
         let calls = reads.chain([("write", sums.writes)]);

@@ -109,10 +109,10 @@ async fn run_all(
         Some(identity) if identity.format >= PROOFS.0 => SendsSecret::ToNobody,
         _ => SendsSecret::To(config.nameservers.clone()),
     });
-    config.guard.is_reached_at(&config.endpoint);
+    config.guard.set_endpoint(&config.endpoint);
     let names = config.nameservers.iter().cloned();
     let names = names.chain([config.endpoint.clone(), config.listen().to_owned()]);
-    config.guard.browsers.are_told(&names.collect::<Vec<_>>());
+    config.guard.browsers.set_own_addresses(&names.collect::<Vec<_>>());
     let lock = || fs::lock_dir(&config.dir);
     // Lock an existing directory now. A new one is locked only after a nameserver of the cluster has answered.
     let early = if fs::exists(config.dir.join("LOCK")) { Some(lock()?) } else { None };
@@ -312,7 +312,7 @@ async fn serve(
         .initial_stream_window_size(4 << 20)
         .initial_connection_window_size(8 << 20)
         .max_frame_size(1 << 20)
-        .max_concurrent_streams(listen::CALLS)
+        .max_concurrent_streams(listen::MAX_CONCURRENT_STREAMS)
         .http2_keepalive_interval(Some(Duration::from_secs(5)))
         .add_routes(routes.routes())
         .serve_with_incoming_shutdown(

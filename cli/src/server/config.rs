@@ -101,7 +101,7 @@ fn guard(flags: &Flags, cluster: &str) -> Result<Arc<Guard>, FlagError> {
     let origins = Some(flags.list("cors")).filter(|_| flags.is_given("cors")).unwrap_or_default();
     guard
         .browsers
-        .allow(&origins)
+        .allow_origins(&origins)
         .map_err(|why| FlagError::new(format!("invalid --cors: {why}")))?;
     let buffer_mb = usize::try_from(flags.number("max_buffer_mb")).unwrap_or(usize::MAX);
     if !(32..=1 << 20).contains(&buffer_mb) {
@@ -111,7 +111,7 @@ fn guard(flags: &Flags, cluster: &str) -> Result<Arc<Guard>, FlagError> {
     }
     guard.budget.set_limit(buffer_mb << 20);
     let age = flags.number("access_policy_max_age");
-    guard.rules.hold_for((age > 0).then(|| Duration::from_secs(age)));
+    guard.policy_freshness.set_max_age((age > 0).then(|| Duration::from_secs(age)));
     Ok(Arc::new(guard))
 }
 
@@ -191,7 +191,7 @@ pub(super) fn tablet(flags: &Flags) -> Result<stela_tablet::Config, FlagError> {
     config.guard = guard(flags, &config.cluster)?;
     // Start without an access policy: the cluster may require authentication, and this tablet may have been started
     // without the credentials for it.
-    config.guard.forget();
+    config.guard.clear_policy();
     Ok(config)
 }
 

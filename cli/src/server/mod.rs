@@ -20,7 +20,7 @@ use std::sync::Once;
 use std::time::Duration;
 
 use rustix::process::{Resource, getrlimit, setrlimit};
-use stela_common::logging::{CONTROL, Control};
+use stela_common::logging::{CONTROL, LogFilterControl};
 use stela_meta::StartError;
 use tokio::runtime::{Builder, Runtime};
 use tokio_util::sync::CancellationToken;
@@ -193,7 +193,7 @@ fn log(flags: &Flags) -> Result<Output, FlagError> {
     if installed {
         let reader = handle.clone();
         // This is the only place that sets it.
-        let _ = CONTROL.set(Control {
+        let _ = CONTROL.set(LogFilterControl {
             show: Box::new(move || reader.with_current(ToString::to_string).unwrap_or_default()),
             set: Box::new(move |wanted| {
                 let filter =

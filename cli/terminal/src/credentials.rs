@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use anyhow::{Result, anyhow, bail};
 use stela_client::secure::{Credentials, Security};
 use stela_common::fs;
-use stela_common::guard::{Files, Guard};
+use stela_common::guard::{Guard, SecurityFiles};
 
 /// The credential flags of commands. Servers have additional ones.
 const NAMES: [&str; 9] = [
@@ -99,7 +99,7 @@ fn read(get: &impl Fn(&str) -> String) -> Result<Credentials> {
 /// # Errors
 /// Fails in the same cases as [`apply`].
 pub fn guard(cluster: &str, get: impl Fn(&str) -> String) -> Result<Guard> {
-    let files = Files {
+    let files = SecurityFiles {
         tls: certificate(&get)?,
         tls_ca: path(&get, "tls_ca"),
         tls_crl: path(&get, "tls_crl"),

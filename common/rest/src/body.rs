@@ -9,7 +9,7 @@ use bytes::Bytes;
 use serde_json::Value;
 use stela_client::{Code, Refusal};
 use stela_common::budget::{self, Account, BodyError};
-use stela_common::infinite::Infinite;
+use stela_common::infinite::NonFiniteQuoter;
 
 use super::reply::{Failure, Result};
 
@@ -103,7 +103,7 @@ pub(crate) fn parse_values(bytes: &[u8]) -> Result<Vec<Value>> {
     };
     let parsed = parse(bytes).or_else(|e| {
         let mut quoted = Vec::new();
-        let read = Infinite::new(bytes).read_to_end(&mut quoted);
+        let read = NonFiniteQuoter::new(bytes).read_to_end(&mut quoted);
         if read.is_ok() && quoted != bytes { parse(&quoted) } else { Err(e) }
     });
     parsed.map_err(|e| {

@@ -111,7 +111,7 @@ impl Meter {
         }
         // Growth counts as a large reservation, so it leaves room for small requests.
         let step = missing.max(SMALL_BYTES + 1);
-        if !usage.is_final && !usage.charge.account().has_room(step) {
+        if !usage.is_final && !usage.charge.account().has_capacity(step) {
             usage.is_exceeded = true;
             return Err(Code::Busy.into());
         }

@@ -148,7 +148,7 @@ impl Feed {
         loop {
             let next = timeout(PROGRESS_INTERVAL, watch.next()).await;
             buffered.resize(watch.buffered_bytes());
-            if !std::mem::take(&mut is_reserved) && !self.account.has_room(PAGE_BYTES / 8) {
+            if !std::mem::take(&mut is_reserved) && !self.account.has_capacity(PAGE_BYTES / 8) {
                 return Some(Arc::unwrap_or_clone(sent));
             }
             let (event, token) = match next {

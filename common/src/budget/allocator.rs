@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use crate::clock::Millis;
 
 /// After this long without a wait for the budget, the allocator may cache large buffers again.
-const CALM_MS: u64 = 60_000;
+const IDLE_PERIOD_MS: u64 = 60_000;
 const SMALL_THRESHOLD_BYTES: i32 = 128 << 10;
 /// The upper limit of glibc's own dynamic threshold.
 const LARGE_THRESHOLD_BYTES: i32 = 32 << 20;
@@ -23,10 +23,10 @@ pub(super) fn note_wait() {
     }
 }
 
-pub(super) fn relax_if_calm() {
+pub(super) fn restore_threshold_if_idle() {
     let last = LAST_WAIT_MS.load(Relaxed);
     if last != 0
-        && Millis::now().0 > last + CALM_MS
+        && Millis::now().0 > last + IDLE_PERIOD_MS
         && LAST_WAIT_MS.compare_exchange(last, 0, Relaxed, Relaxed).is_ok()
     {
         set_threshold(LARGE_THRESHOLD_BYTES);

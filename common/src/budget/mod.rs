@@ -110,7 +110,7 @@ impl Budget {
     /// Returns a user's account for the requests on one connection.
     #[must_use]
     pub fn account(self: &Arc<Self>, user: &str, connection: Option<Arc<Activity>>) -> Account {
-        allocator::relax_if_calm();
+        allocator::restore_threshold_if_idle();
         let mut users = self.users.lock();
         let user = users.get(user).and_then(Weak::upgrade).unwrap_or_else(|| {
             if users.len() == users.capacity() {
@@ -128,7 +128,7 @@ impl Budget {
     }
 
     /// Registers a new connection.
-    pub(crate) fn connected(&self) -> Arc<Activity> {
+    pub(crate) fn register_connection(&self) -> Arc<Activity> {
         let activity = Arc::new(Activity::default());
         let mut connections = self.connections.lock();
         if connections.len() == connections.capacity() {
@@ -190,7 +190,7 @@ impl Account {
     /// Returns whether the user may buffer this many more bytes. A request larger than a quarter of the budget counts
     /// as a quarter, so that it can run when the user holds little else.
     #[must_use]
-    pub fn has_room(&self, bytes: usize) -> bool {
+    pub fn has_capacity(&self, bytes: usize) -> bool {
         let (budget, limit) = (&self.user.budget, self.user.budget.limit());
         let available = if bytes <= SMALL_BYTES { limit } else { limit - limit / 8 };
         let (own, all) =
@@ -214,16 +214,16 @@ impl Account {
     /// Returns [`Code::Busy`] if there is no capacity within 20 s.
     pub async fn reserve(&self, bytes: usize) -> Result<Charge, Refusal> {
         let queue = &self.user.queues[usize::from(bytes > SMALL_BYTES)];
-        if self.has_room(bytes) && (bytes <= SMALL_BYTES || queue.try_lock().is_ok()) {
+        if self.has_capacity(bytes) && (bytes <= SMALL_BYTES || queue.try_lock().is_ok()) {
             return Ok(self.charge(bytes));
         }
         let budget = &self.user.budget;
         let wait = Box::pin(async {
-            let _waiting = Waiting::begin(self);
+            let _waiting = WaitGuard::begin(self);
             let _first = queue.lock().await;
             loop {
                 let released = budget.released.notified();
-                if self.has_room(bytes) {
+                if self.has_capacity(bytes) {
                     return self.charge(bytes);
                 }
                 budget.close_stalled_connections();
@@ -245,7 +245,7 @@ impl Account {
     /// # Errors
     /// See [`reserve`](Self::reserve).
     pub async fn admit(&self) -> Result<(), Refusal> {
-        if self.has_room(0) { Ok(()) } else { self.reserve(0).await.map(drop) }
+        if self.has_capacity(0) { Ok(()) } else { self.reserve(0).await.map(drop) }
     }
 
     /// Charges bytes that are already buffered, even if the user has no capacity.
@@ -264,9 +264,9 @@ impl Account {
 }
 
 /// Counts a request as waiting until this guard is dropped.
-struct Waiting<'a>(&'a Account);
+struct WaitGuard<'a>(&'a Account);
 
-impl<'a> Waiting<'a> {
+impl<'a> WaitGuard<'a> {
     fn begin(account: &'a Account) -> Self {
         allocator::note_wait();
         let waiting = Self(account);
@@ -280,7 +280,7 @@ impl<'a> Waiting<'a> {
     }
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for WaitGuard<'_> {
     fn drop(&mut self) {
         self.counters().for_each(|counter| _ = counter.fetch_sub(1, SeqCst));
     }

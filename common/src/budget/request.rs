@@ -73,7 +73,7 @@ pub async fn collect(
         // The length was not declared. Double the reservation while there is capacity, and otherwise wait for a
         // reservation of the full limit.
         let doubled = (2 * length).min(limit) * copies;
-        if length * copies > charge.bytes() && account.has_room(doubled) {
+        if length * copies > charge.bytes() && account.has_capacity(doubled) {
             charge.resize(doubled);
         } else if length * copies > charge.bytes() {
             let wanted = if length * copies <= SMALL_BYTES { SMALL_BYTES } else { limit * copies };
@@ -86,7 +86,7 @@ pub async fn collect(
         all.extend_from_slice(&data);
     }
     let (mut charge, total) = (charge.in_transfer(false), all.len() * copies + extra(&all));
-    if total > charge.bytes() && !account.has_room(total - charge.bytes()) {
+    if total > charge.bytes() && !account.has_capacity(total - charge.bytes()) {
         // Nothing is held during the wait, so bodies never wait for each other.
         charge.resize(0);
         charge = account.reserve(total).await.map_err(BodyError::Failed)?;

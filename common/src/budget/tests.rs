@@ -23,12 +23,12 @@ async fn greedy_users_leave_room_for_others_and_for_their_own_small_requests() {
     let accounts = ["ada", "bob", "eve"].map(|user| budget.account(user, None));
     let held = accounts.each_ref().map(|account| {
         let held = exhaust(account);
-        assert!(account.has_room(1000));
+        assert!(account.has_capacity(1000));
         held
     });
     assert_eq!(held.each_ref().map(Vec::len), [27, 14, 7]);
 
-    assert!(budget.account("kim", None).has_room(MIB));
+    assert!(budget.account("kim", None).has_capacity(MIB));
     drop(held);
     assert_eq!(budget.used(), 0);
 }
@@ -36,7 +36,8 @@ async fn greedy_users_leave_room_for_others_and_for_their_own_small_requests() {
 #[tokio::test(start_paused = true)]
 async fn a_stalled_connection_that_delays_only_itself_stays_open() {
     let budget = budget();
-    let [stalled, other] = [(); 2].map(|()| budget.account("ada", Some(budget.connected())));
+    let [stalled, other] =
+        [(); 2].map(|()| budget.account("ada", Some(budget.register_connection())));
     stalled.connection.as_ref().unwrap().awaits_write.store(true, SeqCst);
     let _unread = stalled.charge(30 * MIB).in_transfer(true);
     assert_eq!(stalled.reserve(MIB).await.unwrap_err().code, Code::Busy);
@@ -50,7 +51,7 @@ async fn a_stalled_connection_that_delays_only_itself_stays_open() {
 #[tokio::test(start_paused = true)]
 async fn waiting_closes_a_stalled_connection_but_not_one_that_waits_or_reads() {
     let budget = budget();
-    let [stalled, waiting, reading] = [(); 3].map(|()| budget.connected());
+    let [stalled, waiting, reading] = [(); 3].map(|()| budget.register_connection());
     [&stalled, &waiting, &reading]
         .iter()
         .for_each(|connection| connection.awaits_write.store(true, SeqCst));
@@ -109,8 +110,8 @@ async fn a_slow_body_is_read_as_long_as_it_makes_progress() {
 fn a_request_larger_than_the_budget_leaves_room_for_others() {
     let budget = budget();
     let oversized = budget.account("ada", None).charge(200 * MIB);
-    assert!(!oversized.account().has_room(0));
-    assert!(budget.account("bob", None).has_room(30 * MIB));
+    assert!(!oversized.account().has_capacity(0));
+    assert!(budget.account("bob", None).has_capacity(30 * MIB));
     drop(oversized);
     assert_eq!((budget.used(), budget.excess.load(SeqCst)), (0, 0));
 }

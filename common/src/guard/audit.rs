@@ -25,20 +25,20 @@ use crate::clock::Millis;
 use crate::code::{Code, Refusal};
 
 /// The fields that are redacted from the log.
-const SECRET: [&str; 4] = ["password", "token", "secret", "settings"];
+const SECRET_FIELDS: [&str; 4] = ["password", "token", "secret", "settings"];
 /// The length at which the logged text of a request is truncated.
-const LONGEST: usize = 500;
+const MAX_LOGGED_CHARS: usize = 500;
 /// The length of the prefix of a gRPC message.
-const FRAME: usize = 5;
+const GRPC_PREFIX_BYTES: usize = 5;
 
 /// A larger request is logged without its content.
-const SHOWN: usize = 64 << 10;
+const MAX_DECODED_BYTES: usize = 64 << 10;
 
 /// The length from which a string is masked as a token. A token has 49 characters, so a slightly truncated one is
 /// masked too.
 const MIN_TOKEN_CHARS: usize = 32;
 /// The number of failed logins per second that are logged individually.
-const FAILED: u32 = 5;
+const MAX_LOGGED_FAILURES_PER_SECOND: u32 = 5;
 
 /// The body of a gRPC or JSON request.
 pub(super) struct Message {
@@ -47,7 +47,7 @@ pub(super) struct Message {
     method: Option<MethodDescriptor>,
 }
 
-fn method(path: &str) -> Option<MethodDescriptor> {
+fn method_descriptor(path: &str) -> Option<MethodDescriptor> {
     static POOL: OnceLock<Option<DescriptorPool>> = OnceLock::new();
     let pool =
         POOL.get_or_init(|| DescriptorPool::decode(stela_proto::DESCRIPTOR).ok()).as_ref()?;
@@ -57,7 +57,7 @@ fn method(path: &str) -> Option<MethodDescriptor> {
 
 /// Returns all values of a length-delimited field without decoding the other fields, or `None` if the message is
 /// malformed.
-fn fields(mut message: Bytes, number: u32) -> Option<Vec<Bytes>> {
+fn field_values(mut message: Bytes, number: u32) -> Option<Vec<Bytes>> {
     let mut found = Vec::new();
     while !message.is_empty() {
         let (tag, kind) = decode_key(&mut message).ok()?;
@@ -76,13 +76,18 @@ fn fields(mut message: Bytes, number: u32) -> Option<Vec<Bytes>> {
 
 impl Message {
     /// Extracts the message from a request body. Returns `None` if there is no readable message.
-    pub(super) fn of(path: &str, body: &Bytes, grpc: bool) -> Option<Self> {
+    pub(super) fn from_body(path: &str, body: &Bytes, grpc: bool) -> Option<Self> {
         if !grpc {
             return (!body.is_empty()).then(|| Self { content: body.clone(), method: None });
         }
         // Stela never sends compressed messages.
-        let plain = body.len() >= FRAME && body[0] == 0;
-        plain.then(|| Some(Self { content: body.slice(FRAME..), method: Some(method(path)?) }))?
+        let plain = body.len() >= GRPC_PREFIX_BYTES && body[0] == 0;
+        plain.then(|| {
+            Some(Self {
+                content: body.slice(GRPC_PREFIX_BYTES..),
+                method: Some(method_descriptor(path)?),
+            })
+        })?
     }
 
     fn is_streamed(&self) -> bool {
@@ -96,7 +101,7 @@ impl Message {
         let (outer, name) = path.rsplit_once('.').unwrap_or(("", path));
         for part in outer.split('.').filter(|part| !part.is_empty()) {
             let inner = kind.get_field_by_name(part)?;
-            let mut all = fields(message, inner.number())?;
+            let mut all = field_values(message, inner.number())?;
             // Protobuf merges repeated occurrences of a message, so the database could come from any of them.
             message = if all.len() > 1 { return None } else { all.pop().unwrap_or_default() };
             kind = inner.kind().as_message()?.clone();
@@ -108,32 +113,32 @@ impl Message {
             }
         }
         // The last occurrence wins, as in protobuf decoding.
-        let db = fields(message, kind.get_field_by_name(name)?.number())?.pop();
+        let db = field_values(message, kind.get_field_by_name(name)?.number())?.pop();
         String::from_utf8(db.unwrap_or_default().to_vec()).ok()
     }
 
-    fn text(&self) -> String {
-        if self.content.len() > SHOWN {
+    fn redacted_text(&self) -> String {
+        if self.content.len() > MAX_DECODED_BYTES {
             return format!("{} bytes", self.content.len());
         }
         let unknown = || "a message that cannot be read".to_owned();
         let text = match &self.method {
             None => match serde_json::from_slice(&self.content) {
                 Ok(mut decoded) => {
-                    hide_json(&mut decoded);
+                    redact_json(&mut decoded);
                     decoded.to_string()
                 }
                 Err(_) => return unknown(),
             },
             Some(method) => match DynamicMessage::decode(method.input(), self.content.clone()) {
                 Ok(mut decoded) => {
-                    hide(&mut decoded);
+                    redact(&mut decoded);
                     decoded.to_text_format()
                 }
                 Err(_) => return unknown(),
             },
         };
-        match text.char_indices().nth(LONGEST) {
+        match text.char_indices().nth(MAX_LOGGED_CHARS) {
             Some((at, _)) => format!("{}...", &text[..at]),
             None => text,
         }
@@ -141,31 +146,31 @@ impl Message {
 }
 
 /// Recursively removes the secret fields and the request id.
-fn hide(message: &mut DynamicMessage) {
+fn redact(message: &mut DynamicMessage) {
     let names: Vec<String> = message.fields().map(|(field, _)| field.name().to_owned()).collect();
     for name in names {
-        if SECRET.contains(&name.as_str()) {
+        if SECRET_FIELDS.contains(&name.as_str()) {
             message.clear_field_by_name(&name);
         } else if let Some(Value::Message(inner)) = message.get_field_by_name_mut(&name) {
-            hide(inner);
+            redact(inner);
         }
     }
     message.clear_field_by_name("request");
 }
 
-fn hide_json(value: &mut serde_json::Value) {
+fn redact_json(value: &mut serde_json::Value) {
     match value {
         serde_json::Value::Object(fields) => {
-            fields.retain(|name, _| !SECRET.contains(&name.as_str()));
-            fields.values_mut().for_each(hide_json);
+            fields.retain(|name, _| !SECRET_FIELDS.contains(&name.as_str()));
+            fields.values_mut().for_each(redact_json);
         }
-        serde_json::Value::Array(all) => all.iter_mut().for_each(hide_json),
+        serde_json::Value::Array(all) => all.iter_mut().for_each(redact_json),
         _ => {}
     }
 }
 
 /// Returns the identity that a request claims, without any secret.
-fn claimed(head: &Parts) -> String {
+fn claimed_user(head: &Parts) -> String {
     let text = head.headers.get(AUTHORIZATION).and_then(|value| value.to_str().ok());
     let Some((kind, value)) = text.and_then(|text| text.split_once(' ')) else {
         return "nobody".into();
@@ -176,12 +181,12 @@ fn claimed(head: &Parts) -> String {
     }
     let decoded = STANDARD.decode(value.trim()).ok().and_then(|both| String::from_utf8(both).ok());
     let name = decoded.as_deref().and_then(|both| both.split_once(':')).map(|(name, _)| name);
-    masked(name.unwrap_or_default()).chars().take(64).collect()
+    mask_tokens(name.unwrap_or_default()).chars().take(64).collect()
 }
 
 /// Masks tokens in a string from a client. Many services accept a token as the user name, so clients send one there by
 /// mistake.
-fn masked(text: &str) -> String {
+fn mask_tokens(text: &str) -> String {
     let is_token_char = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
     let mask = |word: &str| {
         let (name, end) = word.split_at(word.find(|c| !is_token_char(c)).unwrap_or(word.len()));
@@ -196,25 +201,30 @@ fn masked(text: &str) -> String {
 }
 
 /// Logs a failed authentication attempt.
-pub(super) fn failed_login(origin: Option<&Origin>, head: &Parts, refusal: &Refusal) {
+pub(super) fn record_failed_login(origin: Option<&Origin>, head: &Parts, refusal: &Refusal) {
     static LAST: Mutex<(u64, u32)> = Mutex::new((0, 0));
     let second = Millis::now().0 / 1000;
     let (before, now) = {
         let mut last = LAST.lock();
-        let before = if last.0 == second { 0 } else { last.1.saturating_sub(FAILED) };
+        let before = if last.0 == second {
+            0
+        } else {
+            last.1.saturating_sub(MAX_LOGGED_FAILURES_PER_SECOND)
+        };
         *last = if last.0 == second { (second, last.1 + 1) } else { (second, 1) };
         (before, last.1)
     };
     if before > 0 {
         tracing::info!(target: "audit", failed_logins = before, "more failed logins were not recorded one by one");
     }
-    if now <= FAILED {
-        let (user, from, path) = (claimed(head), from(origin), masked(head.uri.path()));
+    if now <= MAX_LOGGED_FAILURES_PER_SECOND {
+        let (user, from, path) =
+            (claimed_user(head), remote_address(origin), mask_tokens(head.uri.path()));
         tracing::info!(target: "audit", user, from, action = "login", request = path, result = refusal.text);
     }
 }
 
-fn from(origin: Option<&Origin>) -> String {
+fn remote_address(origin: Option<&Origin>) -> String {
     origin.and_then(|o| o.tcp.remote_addr()).map(|a| a.to_string()).unwrap_or_default()
 }
 
@@ -232,17 +242,17 @@ pub(super) fn record(
     message: Option<&Message>,
     outcome: Result<(), &Refusal>,
 ) {
-    let from = from(origin);
+    let from = remote_address(origin);
     let path = head.uri.path();
     let action = path.strip_prefix("/stela.").and_then(|p| p.split_once('/')).map_or(path, |p| p.1);
     let action = if action == path { format!("{} {path}", head.method) } else { action.to_owned() };
-    let request = message.map(Message::text).unwrap_or_default();
+    let request = message.map(Message::redacted_text).unwrap_or_default();
     let result = outcome.map_or_else(|refusal| refusal.text.clone(), |()| "done".to_owned());
     tracing::info!(target: "audit", user = caller.name(), %from, action, request, result);
 }
 
 /// Logs a request with the result taken from its response, and returns the response.
-pub(super) async fn answered(
+pub(super) async fn record_response(
     caller: &Caller,
     origin: Option<&Origin>,
     head: &Parts,
@@ -261,7 +271,7 @@ pub(super) async fn answered(
         return Response::from_parts(parts, Body::empty());
     };
     let (trailers, bytes) = (collected.trailers().cloned(), collected.to_bytes());
-    let reply = bytes.get(FRAME..).and_then(|content| Outcome::decode(content).ok());
+    let reply = bytes.get(GRPC_PREFIX_BYTES..).and_then(|content| Outcome::decode(content).ok());
     let status = parts.headers.get("grpc-message").and_then(|text| text.to_str().ok());
     let outcome = match (reply, status) {
         (None, Some(text)) => Err(Refusal::new(Code::RpcFailed, text)),
@@ -293,10 +303,13 @@ mod tests {
     }
 
     #[test]
-    fn the_database_is_the_one_that_the_service_will_see() {
+    fn extracted_database_matches_what_the_service_decodes() {
         let of = |parts: &[Vec<u8>], field| {
-            let message =
-                Message::of("/stela.nameserver.Nameserver/CreateTable", &framed(parts), true);
+            let message = Message::from_body(
+                "/stela.nameserver.Nameserver/CreateTable",
+                &framed(parts),
+                true,
+            );
             message.and_then(|message| message.database(field))
         };
         assert_eq!(of(&[create("a")], "table.db").as_deref(), Some("a"));
@@ -307,7 +320,7 @@ mod tests {
             let table = pb::TableName { db: "a".into(), name: name.into(), tid };
             let request = pb::UndropRequest { table: Some(table), ..pb::UndropRequest::default() };
             let body = framed(&[request.encode_to_vec()]);
-            Message::of("/stela.nameserver.Nameserver/Undrop", &body, true)
+            Message::from_body("/stela.nameserver.Nameserver/Undrop", &body, true)
                 .unwrap()
                 .database("table.db")
         };
@@ -316,34 +329,36 @@ mod tests {
     }
 
     #[test]
-    fn secrets_are_not_written_down() {
+    fn secrets_are_redacted() {
         let request = pb::ChangeUserRequest {
             name: "ann".into(),
             password: Some("canary".into()),
             ..pb::ChangeUserRequest::default()
         };
         let body = framed(&[request.encode_to_vec()]);
-        let text =
-            Message::of("/stela.nameserver.Nameserver/ChangeUser", &body, true).unwrap().text();
+        let text = Message::from_body("/stela.nameserver.Nameserver/ChangeUser", &body, true)
+            .unwrap()
+            .redacted_text();
         assert!(text.contains("ann") && !text.contains("canary"), "{text}");
         let settings = [("AWS_SECRET_ACCESS_KEY".to_owned(), "canary".to_owned())].into();
         let place = stela_proto::tablet::BackupPlace { settings, ..Default::default() };
         let request =
             stela_proto::tablet::BackupRequest { place: Some(place), ..Default::default() };
         let body = framed(&[request.encode_to_vec()]);
-        let text = Message::of("/stela.tablet.Tablet/Backup", &body, true).unwrap().text();
+        let text =
+            Message::from_body("/stela.tablet.Tablet/Backup", &body, true).unwrap().redacted_text();
         assert!(!text.contains("canary"), "{text}");
         let body = br#"{"name":"t","nested":[{"token":"canary"}]}"#.to_vec().into();
-        let text = Message::of("/tables", &body, false).unwrap().text();
+        let text = Message::from_body("/tables", &body, false).unwrap().redacted_text();
         assert!(text.contains("\"name\":\"t\"") && !text.contains("canary"), "{text}");
     }
 
     #[test]
-    fn a_token_in_the_place_of_a_name_is_masked() {
+    fn token_sent_as_user_name_is_masked() {
         let token = crate::guard::new_token();
         let claim = |authorization: String| {
             let request = axum::http::Request::builder().header(AUTHORIZATION, authorization);
-            claimed(&request.body(()).unwrap().into_parts().0)
+            claimed_user(&request.body(()).unwrap().into_parts().0)
         };
         let basic = |name: &str| claim(format!("Basic {}", STANDARD.encode(format!("{name}:x"))));
         assert_eq!(

@@ -15,7 +15,7 @@ use axum::http::header::{HOST, ORIGIN, USER_AGENT};
 use axum::http::{HeaderMap, HeaderValue, Method, Uri, request};
 
 /// Domain suffixes that never belong to a public Internet host.
-const PRIVATE: [&str; 4] = [".localhost", ".local", ".internal", ".home.arpa"];
+const PRIVATE_SUFFIXES: [&str; 4] = [".localhost", ".local", ".internal", ".home.arpa"];
 
 /// A value of `--cors` that is not a web origin.
 #[derive(Debug, thiserror::Error)]
@@ -24,9 +24,9 @@ pub struct InvalidOrigin(pub String);
 
 /// The origins and host names that browser requests may use.
 #[derive(Default)]
-pub struct Browsers {
-    names: OnceLock<Vec<String>>,
-    pages: OnceLock<Vec<HeaderValue>>,
+pub struct BrowserPolicy {
+    host_names: OnceLock<Vec<String>>,
+    origins: OnceLock<Vec<HeaderValue>>,
 }
 
 /// Returns the lowercase host of `host:port`.
@@ -40,7 +40,7 @@ fn host_of(authority: &str) -> String {
 }
 
 /// Returns whether `origin` is the same as the host that the request is addressed to.
-fn is_own(origin: &HeaderValue, host: &str) -> bool {
+fn is_same_origin(origin: &HeaderValue, host: &str) -> bool {
     let Some((scheme, from)) = origin.to_str().ok().and_then(|o| o.split_once("://")) else {
         return false;
     };
@@ -49,20 +49,20 @@ fn is_own(origin: &HeaderValue, host: &str) -> bool {
     bare(from) == bare(host)
 }
 
-impl Browsers {
+impl BrowserPolicy {
     /// Sets the addresses by which this server is known. The machine's host name is added automatically.
-    pub fn are_told(&self, addresses: &[String]) {
+    pub fn set_own_addresses(&self, addresses: &[String]) {
         let machine = rustix::system::uname().nodename().to_string_lossy().into_owned();
         let names = addresses.iter().chain([&machine]).map(|address| host_of(address)).collect();
         // The addresses are set once, before any request is served.
-        let _ = self.names.set(names);
+        let _ = self.host_names.set(names);
     }
 
     /// Allows the origins given with `--cors`.
     ///
     /// # Errors
     /// Fails if a value is not a valid origin.
-    pub fn allow(&self, origins: &[String]) -> Result<(), InvalidOrigin> {
+    pub fn allow_origins(&self, origins: &[String]) -> Result<(), InvalidOrigin> {
         let origin = |page: &String| {
             let parsed: Option<Uri> = page.parse().ok();
             let is_origin = parsed.is_some_and(|uri| {
@@ -74,17 +74,17 @@ impl Browsers {
                 _ => Err(InvalidOrigin(page.clone())),
             }
         };
-        let _ = self.pages.set(origins.iter().map(origin).collect::<Result<_, _>>()?);
+        let _ = self.origins.set(origins.iter().map(origin).collect::<Result<_, _>>()?);
         Ok(())
     }
 
     /// Returns the origins given with `--cors`.
     #[must_use]
-    pub fn pages(&self) -> &[HeaderValue] {
-        self.pages.get().map_or(&[], Vec::as_slice)
+    pub fn allowed_origins(&self) -> &[HeaderValue] {
+        self.origins.get().map_or(&[], Vec::as_slice)
     }
 
-    fn knows(&self, host: &str) -> bool {
+    fn is_trusted_host(&self, host: &str) -> bool {
         let name = host_of(host);
         let is_page = |page: &HeaderValue| {
             page.to_str()
@@ -92,13 +92,13 @@ impl Browsers {
         };
         !name.contains('.')
             || name.parse::<IpAddr>().is_ok()
-            || PRIVATE.iter().any(|end| name.ends_with(end))
-            || self.names.get().is_some_and(|names| names.contains(&name))
-            || self.pages().iter().any(is_page)
+            || PRIVATE_SUFFIXES.iter().any(|end| name.ends_with(end))
+            || self.host_names.get().is_some_and(|names| names.contains(&name))
+            || self.allowed_origins().iter().any(is_page)
     }
 
     /// Returns the reason for rejecting a browser request, or `None` if it is allowed.
-    pub(super) fn refuse(&self, head: &request::Parts) -> Option<String> {
+    pub(super) fn rejection_reason(&self, head: &request::Parts) -> Option<String> {
         let text =
             |name| head.headers.get(name).and_then(|value: &HeaderValue| value.to_str().ok());
         let origin = head.headers.get(ORIGIN);
@@ -106,12 +106,12 @@ impl Browsers {
         if origin.is_none() && site.is_none() && !is_browser(&head.headers) {
             return None;
         }
-        if origin.is_some_and(|origin| self.pages().contains(origin)) {
+        if origin.is_some_and(|origin| self.allowed_origins().contains(origin)) {
             return None;
         }
         let host = head.uri.authority().map(|at| at.as_str()).or_else(|| text(HOST.as_str()));
         let host = host.unwrap_or_default();
-        if !self.knows(host) {
+        if !self.is_trusted_host(host) {
             let name = host_of(host);
             return Some(format!(
                 "this server is not known as {name}: open it by its address, or start it with --cors=http://{host}"
@@ -119,7 +119,7 @@ impl Browsers {
         }
         let is_mutating = !matches!(head.method, Method::GET | Method::HEAD | Method::OPTIONS);
         let is_cross_origin =
-            site == Some("cross-site") || origin.is_some_and(|o| !is_own(o, host));
+            site == Some("cross-site") || origin.is_some_and(|o| !is_same_origin(o, host));
         (is_mutating && is_cross_origin).then(|| {
             "a page of another site may not change anything, unless the server is started with --cors and its address"
                 .to_owned()
@@ -137,19 +137,19 @@ mod tests {
 
     use super::*;
 
-    fn refused(browsers: &Browsers, method: &str, headers: &[(&str, &str)]) -> bool {
+    fn refused(browsers: &BrowserPolicy, method: &str, headers: &[(&str, &str)]) -> bool {
         let mut request = Request::builder().method(method).uri("/tables/t/rows");
         for (name, value) in headers {
             request = request.header(*name, *value);
         }
-        browsers.refuse(&request.body(()).unwrap().into_parts().0).is_some()
+        browsers.rejection_reason(&request.body(()).unwrap().into_parts().0).is_some()
     }
 
     #[test]
-    fn only_pages_of_this_server_and_those_that_are_named_change_anything() {
-        let browsers = Browsers::default();
-        browsers.are_told(&["ns1.example.com:6527".to_owned()]);
-        browsers.allow(&["https://App.example.com/".to_owned()]).unwrap();
+    fn only_same_origin_and_cors_origins_may_mutate() {
+        let browsers = BrowserPolicy::default();
+        browsers.set_own_addresses(&["ns1.example.com:6527".to_owned()]);
+        browsers.allow_origins(&["https://App.example.com/".to_owned()]).unwrap();
         let with = |method, headers: &[(&str, &str)]| refused(&browsers, method, headers);
         let page = |host: &str, origin: &str| with("POST", &[("host", host), ("origin", origin)]);
         for (host, origin) in [
@@ -182,9 +182,12 @@ mod tests {
     }
 
     #[test]
-    fn a_page_is_named_by_its_origin() {
+    fn cors_value_must_be_an_origin() {
         for wrong in ["*", "app.example.com", "https://a.example/page", "https://", ""] {
-            let error = Browsers::default().allow(&[wrong.to_owned()]).unwrap_err().to_string();
+            let error = BrowserPolicy::default()
+                .allow_origins(&[wrong.to_owned()])
+                .unwrap_err()
+                .to_string();
             assert!(error.contains("is not the origin"), "{wrong}: {error}");
         }
     }

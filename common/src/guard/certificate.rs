@@ -15,7 +15,7 @@ use crate::clock::wall_ms;
 
 /// The identity that a certificate asserts.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Named {
+pub enum CertificateIdentity {
     /// A server of the cluster.
     Server,
     /// A user.
@@ -35,7 +35,7 @@ pub fn user_uri(cluster: &str, user: &str) -> String {
 }
 
 /// Returns the earliest expiry time in a chain, as a duration since 1970.
-pub(super) fn ends(chain: &[CertificateDer<'_>]) -> Option<Duration> {
+pub(super) fn earliest_expiry(chain: &[CertificateDer<'_>]) -> Option<Duration> {
     let end = |der: &CertificateDer<'_>| {
         let (_, parsed) = X509Certificate::from_der(der).ok()?;
         u64::try_from(parsed.validity().not_after.timestamp()).ok().map(Duration::from_secs)
@@ -44,19 +44,19 @@ pub(super) fn ends(chain: &[CertificateDer<'_>]) -> Option<Duration> {
 }
 
 /// Uniquely identifies a certificate by its issuer and serial number.
-type Id = (Vec<u8>, Vec<u8>);
+type CertificateId = (Vec<u8>, Vec<u8>);
 
 /// The certificate that the other end of a connection presented. Its signature has been verified.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Shown {
+pub struct PeerCertificate {
     /// The certificate's identity in this cluster, if it has one.
-    pub(super) whom: Option<Named>,
-    until_ms: u64,
+    pub(super) identity: Option<CertificateIdentity>,
+    expires_at_ms: u64,
     /// The ids of the certificate and of the CAs above it.
-    chain: Vec<Id>,
+    chain: Vec<CertificateId>,
 }
 
-impl Shown {
+impl PeerCertificate {
     /// Parses a certificate, or returns `None` if it is malformed. `authorities` are the CA certificates that the peer
     /// sent and those that this server trusts.
     pub(super) fn read<'a>(
@@ -69,10 +69,12 @@ impl Shown {
         let user = user_uri(cluster, "");
         let identity = names.and_then(|names| {
             names.value.general_names.iter().find_map(|name| match name {
-                GeneralName::URI(uri) if *uri == server_uri(cluster) => Some(Named::Server),
+                GeneralName::URI(uri) if *uri == server_uri(cluster) => {
+                    Some(CertificateIdentity::Server)
+                }
                 GeneralName::URI(uri) => {
                     let name = uri.strip_prefix(user.as_str())?;
-                    (!name.is_empty()).then(|| Named::User(name.to_owned()))
+                    (!name.is_empty()).then(|| CertificateIdentity::User(name.to_owned()))
                 }
                 _ => None,
             })
@@ -81,23 +83,23 @@ impl Shown {
         let authorities =
             authorities.into_iter().filter_map(|der| Some(X509Certificate::from_der(der).ok()?.1));
         Some(Self {
-            whom: identity,
-            until_ms: until.saturating_mul(1000),
-            chain: chain(parsed, authorities.collect()),
+            identity,
+            expires_at_ms: until.saturating_mul(1000),
+            chain: chain_ids(parsed, authorities.collect()),
         })
     }
 
     /// Returns whether the certificate has not expired. A connection can outlive its certificate.
     pub(super) fn is_valid(&self) -> bool {
-        wall_ms() < self.until_ms
+        wall_ms() < self.expires_at_ms
     }
 }
 
 /// Returns the ids of a certificate and of every candidate that is above it on some path.
-fn chain<'a>(
+fn chain_ids<'a>(
     certificate: X509Certificate<'a>,
     mut candidates: Vec<X509Certificate<'a>>,
-) -> Vec<Id> {
+) -> Vec<CertificateId> {
     let (mut pending, mut ids) = (vec![certificate], Vec::new());
     while let Some(next) = pending.pop() {
         pending.extend(candidates.extract_if(.., |candidate| has_issued(candidate, &next)));
@@ -124,9 +126,9 @@ pub(super) enum CrlError {
 
 /// The set of revoked certificates.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Revoked(HashSet<Id>);
+pub(super) struct RevocationList(HashSet<CertificateId>);
 
-impl Revoked {
+impl RevocationList {
     /// Parses the certificate revocation lists in a PEM file.
     pub(super) fn read(file: &[u8]) -> Result<Self, CrlError> {
         let lists: Result<Vec<_>, _> = CertificateRevocationListDer::pem_slice_iter(file).collect();
@@ -146,7 +148,7 @@ impl Revoked {
 
     /// Returns whether the certificate or a CA above it is revoked (RFC 5280, 6.1.3). rustls would check this only
     /// during the handshake, but a new list must also close connections that are already open.
-    pub(super) fn has(&self, certificate: &Shown) -> bool {
+    pub(super) fn revokes(&self, certificate: &PeerCertificate) -> bool {
         certificate.chain.iter().any(|id| self.0.contains(id))
     }
 }
@@ -171,10 +173,11 @@ mod tests {
         let group = CertifiedIssuer::signed_by(params("group"), key(), &team).unwrap();
         let below = params("ada").signed_by(&key(), &group).unwrap();
         let beside = params("bob").signed_by(&key(), &root).unwrap();
-        let shown =
-            |der: &[u8]| Shown::read(der, [root.der(), team.der(), group.der()], "c").unwrap();
-        let revoked = Revoked([shown(team.der()).chain[0].clone()].into());
-        assert!(revoked.has(&shown(below.der())));
-        assert!(!revoked.has(&shown(beside.der())));
+        let shown = |der: &[u8]| {
+            PeerCertificate::read(der, [root.der(), team.der(), group.der()], "c").unwrap()
+        };
+        let revoked = RevocationList([shown(team.der()).chain[0].clone()].into());
+        assert!(revoked.revokes(&shown(below.der())));
+        assert!(!revoked.revokes(&shown(beside.der())));
     }
 }

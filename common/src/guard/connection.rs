@@ -12,22 +12,22 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
 
 use super::Guard;
-use super::certificate::Shown;
+use super::certificate::PeerCertificate;
 
 /// The first byte of a TLS connection, which is the record type of a handshake.
-const HANDSHAKE: u8 = 0x16;
+const TLS_HANDSHAKE_BYTE: u8 = 0x16;
 
 /// The credentials that the other end presented during the handshake.
 #[derive(Clone, PartialEq, Eq, Default)]
-pub struct Proven {
+pub struct ConnectionAuth {
     /// Whether the connection uses TLS.
     pub(super) encrypted: bool,
-    pub(super) certificate: Option<Shown>,
+    pub(super) certificate: Option<PeerCertificate>,
     /// The peer secret that the other end proved to know.
     pub(super) secret: Option<Arc<str>>,
 }
 
-impl fmt::Debug for Proven {
+impl fmt::Debug for ConnectionAuth {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let secret = self.secret.as_ref().map(|_| "..");
         f.debug_struct("ConnectionAuth")
@@ -40,16 +40,17 @@ impl fmt::Debug for Proven {
 
 impl Guard {
     /// Runs the handshake of an accepted connection. Returns the connection and the request bytes that were read ahead.
-    pub(crate) async fn begin(
+    pub(crate) async fn handshake(
         &self,
         tcp: TcpStream,
-        proven: &OnceLock<Proven>,
+        proven: &OnceLock<ConnectionAuth>,
     ) -> io::Result<(Wire, Vec<u8>)> {
         let local = canonical(tcp.local_addr()?);
         let mut first = [0];
         let tls = self.tls();
-        let speaks_tls = tls.is_some() && tcp.peek(&mut first).await? == 1 && first[0] == HANDSHAKE;
-        let mut auth = Proven::default();
+        let speaks_tls =
+            tls.is_some() && tcp.peek(&mut first).await? == 1 && first[0] == TLS_HANDSHAKE_BYTE;
+        let mut auth = ConnectionAuth::default();
         let mut wire = match tls.filter(|_| speaks_tls) {
             None => Wire::from(tcp),
             Some(tls) => {
@@ -63,7 +64,7 @@ impl Guard {
                 let presented = state.peer_certificates().and_then(<[_]>::split_first);
                 auth.encrypted = true;
                 auth.certificate = presented.and_then(|(own, sent)| {
-                    Shown::read(own, sent.iter().chain(trusted), &self.cluster)
+                    PeerCertificate::read(own, sent.iter().chain(trusted), &self.cluster)
                 });
                 Wire::from(tls_stream)
             }
@@ -74,7 +75,9 @@ impl Guard {
         };
         let bind = async |to: Option<SocketAddr>| match (keys, to) {
             (Some(keys), _) => Ok(keys),
-            (None, Some(to)) if to == local || self.is_at(to).await => Ok(Binding::Address(to)),
+            (None, Some(to)) if to == local || self.is_own_address(to).await => {
+                Ok(Binding::Address(to))
+            }
             _ => Err(format!(
                 "it is at {}, which is another address: correct its --endpoint",
                 self.endpoint()
@@ -96,7 +99,7 @@ impl Guard {
     }
 
     /// Returns whether this server's advertised endpoint resolves to `to`.
-    async fn is_at(&self, to: SocketAddr) -> bool {
+    async fn is_own_address(&self, to: SocketAddr) -> bool {
         let found = tokio::net::lookup_host(self.endpoint().to_owned()).await;
         found.is_ok_and(|mut found| found.any(|own| canonical(own) == to))
     }

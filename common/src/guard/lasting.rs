@@ -8,20 +8,20 @@ use axum::response::Response;
 use futures::future::BoxFuture;
 
 /// Ends the response body when `revoked` completes.
-pub(super) fn until(
+pub(super) fn end_on_revocation(
     response: Response,
     revoked: impl Future<Output = ()> + Send + 'static,
 ) -> Response {
-    response.map(|body| Body::new(Lasting { body, over: Some(Box::pin(revoked)) }))
+    response.map(|body| Body::new(RevocableBody { body, revoked: Some(Box::pin(revoked)) }))
 }
 
-struct Lasting {
+struct RevocableBody {
     body: Body,
     /// `None` once the permission has been revoked.
-    over: Option<BoxFuture<'static, ()>>,
+    revoked: Option<BoxFuture<'static, ()>>,
 }
 
-impl http_body::Body for Lasting {
+impl http_body::Body for RevocableBody {
     type Data = Bytes;
     type Error = axum::Error;
 
@@ -30,8 +30,8 @@ impl http_body::Body for Lasting {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<http_body::Frame<Bytes>, axum::Error>>> {
         let this = self.get_mut();
-        if this.over.as_mut().is_none_or(|over| over.as_mut().poll(cx).is_ready()) {
-            this.over = None;
+        if this.revoked.as_mut().is_none_or(|over| over.as_mut().poll(cx).is_ready()) {
+            this.revoked = None;
             this.body = Body::empty();
             return Poll::Ready(None);
         }
@@ -39,7 +39,7 @@ impl http_body::Body for Lasting {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.over.is_none() || self.body.is_end_stream()
+        self.revoked.is_none() || self.body.is_end_stream()
     }
 
     fn size_hint(&self) -> http_body::SizeHint {

@@ -13,9 +13,9 @@ use axum::response::Response;
 use parking_lot::Mutex;
 use tonic::transport::server::TcpConnectInfo;
 
-use super::caller::ANYBODY;
-use super::connection::Proven;
-use super::methods::{self, Need};
+use super::caller::ANONYMOUS;
+use super::connection::ConnectionAuth;
+use super::methods::{self, RequiredAccess};
 use super::{Caller, Guard, audit, lasting, routes};
 use crate::budget::{self, Account, BodyError, Charge};
 use crate::code::{Code, Refusal};
@@ -24,15 +24,15 @@ use crate::listen::Activity;
 use stela_types::access::Role;
 
 /// If a request has this header, the response has it too, with the name under which the caller was authenticated.
-pub const WHO: &str = "stela-who";
+pub const CALLER_HEADER: &str = "stela-who";
 /// The value of that response header while the server does not have the access policy yet.
-pub const UNKNOWN: &str = "(unknown)";
+pub const UNKNOWN_CALLER: &str = "(unknown)";
 /// The delay before a running read is authorized again. Most reads finish sooner.
-const CHECKED_AGAIN_AFTER: std::time::Duration = std::time::Duration::from_millis(200);
+const REAUTHORIZE_DELAY: std::time::Duration = std::time::Duration::from_millis(200);
 /// The maximum body size of an administrative request.
-const LONGEST: usize = 4 << 20;
+const MAX_ADMIN_BODY_BYTES: usize = 4 << 20;
 /// The maximum body size of a health check.
-const GREETING: usize = 1024;
+const MAX_HEALTH_CHECK_BYTES: usize = 1024;
 /// The memory overhead of a request in progress, in addition to its body.
 const REQUEST_OVERHEAD_BYTES: usize = 4 << 10;
 
@@ -42,90 +42,90 @@ pub struct Origin {
     /// The addresses of the connection.
     pub tcp: TcpConnectInfo,
     /// The credentials presented during the connection's handshake.
-    pub proven: Arc<OnceLock<Proven>>,
+    pub auth: Arc<OnceLock<ConnectionAuth>>,
     /// The connection's progress and close signal.
     pub activity: Arc<Activity>,
 }
 
 impl Origin {
     pub(super) fn is_encrypted(&self) -> bool {
-        self.proven.get().is_some_and(|proven| proven.encrypted)
+        self.auth.get().is_some_and(|proven| proven.encrypted)
     }
 }
 
 /// The properties of a request that determine how it is authorized.
-struct Asked {
-    need: Option<Need>,
+struct RequestInfo {
+    need: Option<RequiredAccess>,
     /// The database, if it is in the path.
     db: Option<String>,
     grpc: bool,
     /// Whether this is a discovery call, which servers and clients send first to identify the server.
-    greets: bool,
+    is_discovery: bool,
 }
 
 /// The permission that a request requires, with its database resolved.
-enum Right {
+enum Permission {
     Login,
     Server,
     /// A role in any database. The service checks the specific database.
-    Somewhere(Role),
+    AnyDatabase(Role),
     /// A role in the given database, or in all databases if it is `None`.
-    In(Role, Option<String>),
+    Database(Role, Option<String>),
     /// The request is not listed, so no user may send it.
-    None,
+    Unlisted,
 }
 
-impl Asked {
-    fn of(head: &request::Parts) -> Self {
+impl RequestInfo {
+    fn from_head(head: &request::Parts) -> Self {
         let path = head.uri.path();
         let call = path.strip_prefix('/').and_then(|path| path.split_once('/'));
         if let Some((service, method)) = call.filter(|(service, _)| service.contains('.')) {
-            let need = methods::of_grpc(service, method);
+            let need = methods::grpc_requirement(service, method);
             let is_discovery =
-                need == Some(Need::Login) && matches!(method, "Identity" | "Cluster");
-            return Self { need, db: None, grpc: true, greets: is_discovery };
+                need == Some(RequiredAccess::Login) && matches!(method, "Identity" | "Cluster");
+            return Self { need, db: None, grpc: true, is_discovery };
         }
         let found = routes::requirement(&head.method, path);
         let kind = head.headers.get(CONTENT_TYPE);
         let grpc = kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
         let (need, db) = found.map_or((None, None), |found| (Some(found.need), found.db));
-        Self { need, db, grpc, greets: false }
+        Self { need, db, grpc, is_discovery: false }
     }
 
-    fn right(&self, message: Option<&audit::Message>) -> Right {
+    fn permission(&self, message: Option<&audit::Message>) -> Permission {
         match self.need {
-            Some(Need::Nothing | Need::Login) => Right::Login,
-            Some(Need::Peer) => Right::Server,
-            Some(Need::Table(role)) => Right::Somewhere(role),
-            Some(Need::Cluster(role)) => Right::In(role, None),
-            Some(Need::Database(role, "")) => Right::In(role, self.db.clone()),
-            Some(Need::Database(role, field)) => {
-                Right::In(role, message.and_then(|message| message.database(field)))
+            Some(RequiredAccess::Nothing | RequiredAccess::Login) => Permission::Login,
+            Some(RequiredAccess::Peer) => Permission::Server,
+            Some(RequiredAccess::Table(role)) => Permission::AnyDatabase(role),
+            Some(RequiredAccess::Cluster(role)) => Permission::Database(role, None),
+            Some(RequiredAccess::Database(role, "")) => Permission::Database(role, self.db.clone()),
+            Some(RequiredAccess::Database(role, field)) => {
+                Permission::Database(role, message.and_then(|message| message.database(field)))
             }
-            None => Right::None,
+            None => Permission::Unlisted,
         }
     }
 }
 
-impl Right {
+impl Permission {
     /// Waits until the caller loses this permission.
     async fn until_lost(&self, caller: &Caller) {
-        let check = |access: &super::Known| match caller.user(access)? {
-            Some(_) => self.of_user(caller),
+        let check = |access: &super::AccessPolicy| match caller.user(access)? {
+            Some(_) => self.check_user(caller),
             None => Ok(()),
         };
-        caller.until_refused(check).await;
+        caller.until_denied(check).await;
     }
 
     /// Checks that a user has this permission.
-    fn of_user(&self, caller: &Caller) -> Result<(), Refusal> {
+    fn check_user(&self, caller: &Caller) -> Result<(), Refusal> {
         let deny = |text: &str| Err(Refusal::new(Code::NotAllowed, text));
         match self {
             Self::Login => Ok(()),
             Self::Server => deny("only servers of the cluster may do this"),
-            Self::Somewhere(role) => caller.may_somewhere(*role),
-            Self::In(role, db) => caller.may(*role, db.as_deref()),
-            Self::None => deny("users cannot access this path or method"),
+            Self::AnyDatabase(role) => caller.require_role_in_any_database(*role),
+            Self::Database(role, db) => caller.require_role(*role, db.as_deref()),
+            Self::Unlisted => deny("users cannot access this path or method"),
         }
     }
 }
@@ -133,7 +133,7 @@ impl Right {
 /// Authorizes a request, runs it if it is allowed, and records its metrics.
 pub async fn check(State(guard): State<Arc<Guard>>, request: Request, next: Next) -> Response {
     let (kind, started) = (methods::label(request.uri().path()), Instant::now());
-    let response = checked(&guard, kind, request, next).await;
+    let response = authorize_and_serve(&guard, kind, request, next).await;
     if let Some(kind) = kind {
         guard.requests.add(kind, started.elapsed());
     }
@@ -152,12 +152,12 @@ struct Denied;
 /// through the latter.
 fn account(
     guard: &Guard,
-    info: &Asked,
+    info: &RequestInfo,
     caller: Option<&Caller>,
     origin: Option<&Origin>,
 ) -> Account {
     let connection = origin.map(|origin| origin.activity.clone());
-    if let Some(name) = caller.map(Caller::name).filter(|name| *name != ANYBODY) {
+    if let Some(name) = caller.map(Caller::name).filter(|name| *name != ANONYMOUS) {
         return guard.budget.account(name, connection);
     }
     let address = origin.and_then(|origin| origin.tcp.remote_addr()).map(|from| from.ip());
@@ -168,12 +168,12 @@ fn account(
 async fn serve(
     guard: &Guard,
     kind: Option<&str>,
-    info: &Asked,
+    info: &RequestInfo,
     request: Request,
     next: Next,
 ) -> Response {
     request.extensions().get::<Origin>().into_iter().for_each(|origin| origin.activity.admit());
-    if info.need == Some(Need::Peer) {
+    if info.need == Some(RequiredAccess::Peer) {
         // Replication, Raft and heartbeats have limits of their own, and must never wait for clients.
         return next.run(request).await;
     }
@@ -185,7 +185,7 @@ async fn serve(
 async fn within_budget(
     guard: &Guard,
     is_unary: bool,
-    info: &Asked,
+    info: &RequestInfo,
     request: Request,
     next: Next,
 ) -> Response {
@@ -193,7 +193,7 @@ async fn within_budget(
     let account = account(guard, info, head.extensions.get(), head.extensions.get());
     let held = match account.reserve(REQUEST_OVERHEAD_BYTES).await {
         Ok(charge) => Arc::new(Mutex::new(charge)),
-        Err(busy) => return answer(info, StatusCode::SERVICE_UNAVAILABLE, busy),
+        Err(busy) => return error_response(info, StatusCode::SERVICE_UNAVAILABLE, busy),
     };
     if info.grpc {
         body = budget::charge_messages(body, account.clone(), is_unary.then(|| held.clone()));
@@ -207,32 +207,42 @@ async fn within_budget(
 
 /// Serves a health check, which needs no login. It has its own budget account, so that a greedy user cannot make it
 /// fail.
-async fn greet(guard: &Guard, info: &Asked, request: Request, next: Next) -> Response {
+async fn serve_health_check(
+    guard: &Guard,
+    info: &RequestInfo,
+    request: Request,
+    next: Next,
+) -> Response {
     let (head, body) = request.into_parts();
     let connection = head.extensions.get::<Origin>().map(|origin| origin.activity.clone());
     let account = guard.budget.account("(health checks)", connection);
-    match received(body, GREETING, &account).await {
+    match read_body(body, MAX_HEALTH_CHECK_BYTES, &account).await {
         Ok(bytes) => {
             let response = next.run(Request::from_parts(head, Body::from(bytes))).await;
             response.map(|body| budget::charge_frames(body, account))
         }
-        Err((status, refusal)) => refused(info, status, refusal),
+        Err((status, refusal)) => denied_response(info, status, refusal),
     }
 }
 
-async fn received(body: Body, limit: usize, account: &Account) -> Result<Bytes, Rejected> {
+async fn read_body(body: Body, limit: usize, account: &Account) -> Result<Bytes, Rejected> {
     budget::collect(body, limit, account, 1, |_| 0).await.map_err(|error| match error {
         BodyError::TooLong => {
             let text = format!("the message is longer than {limit} bytes");
             (StatusCode::PAYLOAD_TOO_LARGE, Refusal::new(Code::TooLarge, text))
         }
-        BodyError::Failed(refusal) => http::unread_body(refusal),
+        BodyError::Failed(refusal) => http::body_read_error(refusal),
     })
 }
 
-async fn checked(guard: &Arc<Guard>, kind: Option<&str>, request: Request, next: Next) -> Response {
+async fn authorize_and_serve(
+    guard: &Arc<Guard>,
+    kind: Option<&str>,
+    request: Request,
+    next: Next,
+) -> Response {
     let (mut head, mut body) = request.into_parts();
-    let info = Asked::of(&head);
+    let info = RequestInfo::from_head(&head);
     let origin = head.extensions.get::<Origin>().cloned();
     if let Some(origin) = &origin {
         // tonic looks for the connection info under this type.
@@ -241,66 +251,74 @@ async fn checked(guard: &Arc<Guard>, kind: Option<&str>, request: Request, next:
             body = budget::watch_for_abandonment(body, origin.activity.clone());
         }
     }
-    if let Some(reason) = guard.browsers.refuse(&head) {
-        return refused(&info, StatusCode::FORBIDDEN, Refusal::new(Code::NotAllowed, reason));
+    if let Some(reason) = guard.browsers.rejection_reason(&head) {
+        return denied_response(
+            &info,
+            StatusCode::FORBIDDEN,
+            Refusal::new(Code::NotAllowed, reason),
+        );
     }
     if guard.is_for_another_cluster(&head.headers) {
         let text = "this server belongs to another cluster with the same name; check the addresses";
-        return answer(
+        return error_response(
             &info,
             StatusCode::MISDIRECTED_REQUEST,
             Refusal::new(Code::WrongCluster, text),
         );
     }
-    if info.need == Some(Need::Nothing) {
-        head.extensions.insert(guard.nobody(origin.as_ref()));
-        return greet(guard, &info, Request::from_parts(head, body), next).await;
+    if info.need == Some(RequiredAccess::Nothing) {
+        head.extensions.insert(guard.anonymous_caller(origin.as_ref()));
+        return serve_health_check(guard, &info, Request::from_parts(head, body), next).await;
     }
     let access = guard.access();
     let is_open = access.as_ref().is_some_and(|access| !access.on && !access.tls);
-    let is_audited = info.need.is_some_and(Need::is_administrative);
-    let wants_caller_name = head.headers.contains_key(WHO);
+    let is_audited = info.need.is_some_and(RequiredAccess::is_administrative);
+    let wants_caller_name = head.headers.contains_key(CALLER_HEADER);
     // Streams must end when their permission is revoked. Sessions are exempt, because they authorize each call.
-    let is_streaming = kind.is_none() && !matches!(info.need, Some(Need::Table(_)));
+    let is_streaming = kind.is_none() && !matches!(info.need, Some(RequiredAccess::Table(_)));
     // The HTTP gateway reads rows with the server's own identity, and a query can run indefinitely, so the caller is
     // re-checked meanwhile.
     let reads_rows = kind == Some("http") && [Method::GET, Method::HEAD].contains(&head.method);
     if is_open && !is_audited && !wants_caller_name && !is_streaming {
         // A session still needs a caller, because it authorizes each call.
-        let caller = guard.nobody(origin.as_ref());
+        let caller = guard.anonymous_caller(origin.as_ref());
         head.extensions.insert(caller.clone());
         let served = serve(guard, kind, &info, Request::from_parts(head, body), next);
         return while_allowed(served, reads_rows.then_some(&caller), &info).await;
     }
     let authorization = head.headers.get(AUTHORIZATION).map(HeaderValue::as_bytes);
-    let found = guard.caller(origin.as_ref(), authorization).await;
+    let found = guard.authenticate(origin.as_ref(), authorization).await;
     let is_server = found.as_ref().is_ok_and(Caller::is_peer);
-    if info.need == Some(Need::Peer) && !is_open && !is_server && guard.takes_unproven().await {
-        head.extensions.insert(guard.nobody(origin.as_ref()));
+    if info.need == Some(RequiredAccess::Peer)
+        && !is_open
+        && !is_server
+        && guard.accepts_unauthenticated_peers().await
+    {
+        head.extensions.insert(guard.anonymous_caller(origin.as_ref()));
         return serve(guard, kind, &info, Request::from_parts(head, body), next).await;
     }
     let caller = match found {
         Ok(caller) => caller,
-        Err(_) if is_open => guard.nobody(origin.as_ref()),
+        Err(_) if is_open => guard.anonymous_caller(origin.as_ref()),
         Err(busy) if busy.code == Code::Busy => {
-            return refused(&info, StatusCode::SERVICE_UNAVAILABLE, busy);
+            return denied_response(&info, StatusCode::SERVICE_UNAVAILABLE, busy);
         }
         Err(refusal) => {
-            audit::failed_login(origin.as_ref(), &head, &refusal);
-            return refused(&info, StatusCode::UNAUTHORIZED, refusal);
+            audit::record_failed_login(origin.as_ref(), &head, &refusal);
+            return denied_response(&info, StatusCode::UNAUTHORIZED, refusal);
         }
     };
     // The policy may have changed during authentication.
     let Some(access) = guard.access() else {
-        if caller.is_peer() || info.greets {
+        if caller.is_peer() || info.is_discovery {
             head.extensions.insert(caller);
             let request = Request::from_parts(head, body);
             let mut response = serve(guard, kind, &info, request, next).await;
-            response.headers_mut().insert(WHO, HeaderValue::from_static(UNKNOWN));
+            response.headers_mut().insert(CALLER_HEADER, HeaderValue::from_static(UNKNOWN_CALLER));
             return response;
         }
         let text = "this server has not received the access policy yet; try again";
-        return refused(
+        return denied_response(
             &info,
             StatusCode::SERVICE_UNAVAILABLE,
             Refusal::new(Code::NotServing, text),
@@ -309,38 +327,43 @@ async fn checked(guard: &Arc<Guard>, kind: Option<&str>, request: Request, next:
     let is_user = match caller.user(&access) {
         Ok(user) => user.is_some(),
         Err(old) if old.code == Code::NotServing => {
-            return refused(&info, StatusCode::SERVICE_UNAVAILABLE, old);
+            return denied_response(&info, StatusCode::SERVICE_UNAVAILABLE, old);
         }
-        Err(refusal) => return refused(&info, StatusCode::UNAUTHORIZED, refusal),
+        Err(refusal) => return denied_response(&info, StatusCode::UNAUTHORIZED, refusal),
     };
     if is_user
         && !info.grpc
-        && matches!(info.need, Some(Need::Database(..)))
-        && let Some(reason) = guard.rules.out_of_touch()
+        && matches!(info.need, Some(RequiredAccess::Database(..)))
+        && let Some(reason) = guard.policy_freshness.isolation_reason()
     {
         let refusal = Refusal::new(Code::NotServing, reason);
-        return refused(&info, StatusCode::SERVICE_UNAVAILABLE, refusal);
+        return denied_response(&info, StatusCode::SERVICE_UNAVAILABLE, refusal);
     }
     // Read the body if it is needed to determine the database or for the audit log.
     let mut message = None;
-    let by_message = matches!(info.need, Some(Need::Database(_, field)) if !field.is_empty());
+    let by_message =
+        matches!(info.need, Some(RequiredAccess::Database(_, field)) if !field.is_empty());
     if is_audited || (info.grpc && by_message && is_user) {
         // The routes of OpenMLDB's tools have a lower limit than gRPC and the REST API.
-        let limit = if info.grpc || kind == Some("http") { LONGEST } else { http::LONGEST };
-        let account = account(guard, &info, Some(&caller), origin.as_ref());
-        let bytes = match received(body, limit, &account).await {
-            Ok(bytes) => bytes,
-            Err((status, refusal)) => return refused(&info, status, refusal),
+        let limit = if info.grpc || kind == Some("http") {
+            MAX_ADMIN_BODY_BYTES
+        } else {
+            http::MAX_BODY_BYTES
         };
-        message = audit::Message::of(head.uri.path(), &bytes, info.grpc);
+        let account = account(guard, &info, Some(&caller), origin.as_ref());
+        let bytes = match read_body(body, limit, &account).await {
+            Ok(bytes) => bytes,
+            Err((status, refusal)) => return denied_response(&info, status, refusal),
+        };
+        message = audit::Message::from_body(head.uri.path(), &bytes, info.grpc);
         body = Body::from(bytes);
     }
-    let permission = info.right(message.as_ref());
-    if is_user && let Err(refusal) = permission.of_user(&caller) {
+    let permission = info.permission(message.as_ref());
+    if is_user && let Err(refusal) = permission.check_user(&caller) {
         if is_audited {
             audit::record(&caller, origin.as_ref(), &head, message.as_ref(), Err(&refusal));
         }
-        return refused(&info, StatusCode::FORBIDDEN, refusal);
+        return denied_response(&info, StatusCode::FORBIDDEN, refusal);
     }
     let name = wants_caller_name.then(|| HeaderValue::from_str(caller.name()).ok()).flatten();
     head.extensions.insert(caller.clone());
@@ -349,45 +372,46 @@ async fn checked(guard: &Arc<Guard>, kind: Option<&str>, request: Request, next:
     let mut response = while_allowed(served, reads_rows.then_some(&caller), &info).await;
     if let Some(head) = record {
         response =
-            audit::answered(&caller, origin.as_ref(), &head, message.as_ref(), response).await;
+            audit::record_response(&caller, origin.as_ref(), &head, message.as_ref(), response)
+                .await;
     }
     if let Some(name) = name {
-        response.headers_mut().insert(WHO, name);
+        response.headers_mut().insert(CALLER_HEADER, name);
     }
     if !is_streaming {
         return response;
     }
-    lasting::until(response, async move { permission.until_lost(&caller).await })
+    lasting::end_on_revocation(response, async move { permission.until_lost(&caller).await })
 }
 
 /// Waits for a response. If `caller` is given, the request is aborted when the caller loses permission.
 async fn while_allowed(
     served: impl Future<Output = Response>,
     caller: Option<&Caller>,
-    info: &Asked,
+    info: &RequestInfo,
 ) -> Response {
     let Some(caller) = caller else { return served.await };
     let lost = async {
-        tokio::time::sleep(CHECKED_AGAIN_AFTER).await;
-        info.right(None).until_lost(caller).await;
+        tokio::time::sleep(REAUTHORIZE_DELAY).await;
+        info.permission(None).until_lost(caller).await;
     };
     tokio::select! {
         biased;
         response = served => response,
         () = lost => {
             let text = "read permission was revoked while the request was in progress";
-            refused(info, StatusCode::FORBIDDEN, Refusal::new(Code::NotAllowed, text))
+            denied_response(info, StatusCode::FORBIDDEN, Refusal::new(Code::NotAllowed, text))
         }
     }
 }
 
-fn refused(info: &Asked, status: StatusCode, refusal: Refusal) -> Response {
-    let mut response = answer(info, status, refusal);
+fn denied_response(info: &RequestInfo, status: StatusCode, refusal: Refusal) -> Response {
+    let mut response = error_response(info, status, refusal);
     response.extensions_mut().insert(Denied);
     response
 }
 
-fn answer(info: &Asked, status: StatusCode, refusal: Refusal) -> Response {
+fn error_response(info: &RequestInfo, status: StatusCode, refusal: Refusal) -> Response {
     if info.grpc {
         let status = match status {
             StatusCode::UNAUTHORIZED => tonic::Status::unauthenticated(refusal.text),

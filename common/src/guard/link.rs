@@ -12,16 +12,16 @@ impl Guard {
     /// # Errors
     /// Fails if the caller is not a server of this cluster, or if the access policy is not known yet.
     pub async fn admit_link(self: &Arc<Self>, origin: &Origin) -> Result<Caller, Refusal> {
-        let found = self.caller(Some(origin), None).await;
+        let found = self.authenticate(Some(origin), None).await;
         let open = self.access().is_some_and(|access| !access.on && !access.tls);
         let is_server = found.as_ref().is_ok_and(Caller::is_peer);
         let caller = if is_server {
             found?
         } else if open {
-            self.nobody(Some(origin))
-        } else if self.takes_unproven().await {
+            self.anonymous_caller(Some(origin))
+        } else if self.accepts_unauthenticated_peers().await {
             origin.activity.admit();
-            return Ok(self.nobody(Some(origin)));
+            return Ok(self.anonymous_caller(Some(origin)));
         } else {
             found?
         };

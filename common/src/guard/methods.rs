@@ -8,7 +8,7 @@ use std::sync::OnceLock;
 use stela_types::access::Role::{self, Admin, Operator, Reader, Writer};
 
 /// Streaming methods, whose duration is not a meaningful latency.
-const STREAMS: [&str; 9] = [
+const STREAMING_METHODS: [&str; 9] = [
     "Session",
     "Heartbeat",
     "Stream",
@@ -44,12 +44,12 @@ pub fn label(path: &str) -> Option<&'static str> {
             _ => "other",
         },
     };
-    (!STREAMS.contains(&name)).then_some(name)
+    (!STREAMING_METHODS.contains(&name)).then_some(name)
 }
 
 /// The permission that a method or route requires.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Need {
+pub enum RequiredAccess {
     /// No authentication is required.
     Nothing,
     /// Any authenticated caller is allowed.
@@ -64,7 +64,7 @@ pub enum Need {
     Cluster(Role),
 }
 
-impl Need {
+impl RequiredAccess {
     /// Returns whether a call changes the cluster or its tables. Such calls are audited.
     #[must_use]
     pub fn is_administrative(self) -> bool {
@@ -74,55 +74,55 @@ impl Need {
 
 /// Returns the permission that a gRPC method requires, or `None` if the method is unknown.
 #[must_use]
-pub fn of_grpc(service: &str, method: &str) -> Option<Need> {
+pub fn grpc_requirement(service: &str, method: &str) -> Option<RequiredAccess> {
     Some(match service {
-        "grpc.health.v1.Health" => Need::Nothing,
+        "grpc.health.v1.Health" => RequiredAccess::Nothing,
         "grpc.reflection.v1.ServerReflection" | "grpc.reflection.v1alpha.ServerReflection" => {
-            Need::Login
+            RequiredAccess::Login
         }
         "stela.raft.Raft" | "stela.heartbeat.Registry" | "stela.replication.Replication" => {
-            Need::Peer
+            RequiredAccess::Peer
         }
-        "stela.nameserver.Nameserver" => of_nameserver(method)?,
-        "stela.tablet.Tablet" => of_tablet(method)?,
+        "stela.nameserver.Nameserver" => nameserver_requirement(method)?,
+        "stela.tablet.Tablet" => tablet_requirement(method)?,
         _ => return None,
     })
 }
 
-fn of_nameserver(method: &str) -> Option<Need> {
+fn nameserver_requirement(method: &str) -> Option<RequiredAccess> {
     Some(match method {
-        "Cluster" | "ShowDb" => Need::Login,
-        "ShowTable" => Need::Database(Reader, "db"),
-        "UseDb" => Need::Database(Reader, "name"),
-        "CreateTable" => Need::Database(Operator, "table.db"),
-        "DropTable" | "SetTable" => Need::Database(Operator, "db"),
-        "AlterTable" | "Undrop" => Need::Database(Operator, "table.db"),
+        "Cluster" | "ShowDb" => RequiredAccess::Login,
+        "ShowTable" => RequiredAccess::Database(Reader, "db"),
+        "UseDb" => RequiredAccess::Database(Reader, "name"),
+        "CreateTable" => RequiredAccess::Database(Operator, "table.db"),
+        "DropTable" | "SetTable" => RequiredAccess::Database(Operator, "db"),
+        "AlterTable" | "Undrop" => RequiredAccess::Database(Operator, "table.db"),
         "ShowTablet" | "ShowOpStatus" | "ConfGet" | "Candidates" | "ShowJobs" | "ShowLevel"
-        | "Members" => Need::Cluster(Reader),
+        | "Members" => RequiredAccess::Cluster(Reader),
         "ConfSet" | "CreateDb" | "DropDb" | "ChangeLeader" | "Elect" | "AddReplica"
         | "DelReplica" | "Migrate" | "OfflineEndpoint" | "RecoverEndpoint" | "RecoverTable"
         | "UpdateTableAlive" | "SetTablePartition" | "MakeSnapshot" | "CancelOp" | "DeleteOp"
         | "SetSdkEndpoint" | "StartJob" | "CancelJob" | "RaiseLevel" | "HoldLevel"
         | "ChangeMembers" | "ForgetTablet" | "BeginRestore" | "EndRestore" | "AdoptTable"
         // Only an admin receives password hashes.
-        | "SaveMetadata" => Need::Cluster(Operator),
-        "ShowAccess" | "SetAccess" | "ChangeUser" => Need::Cluster(Admin),
+        | "SaveMetadata" => RequiredAccess::Cluster(Operator),
+        "ShowAccess" | "SetAccess" | "ChangeUser" => RequiredAccess::Cluster(Admin),
         _ => return None,
     })
 }
 
-fn of_tablet(method: &str) -> Option<Need> {
+fn tablet_requirement(method: &str) -> Option<RequiredAccess> {
     Some(match method {
-        "Identity" => Need::Login,
+        "Identity" => RequiredAccess::Login,
         // Each call within a session is authorized separately.
         "Get" | "Scan" | "Count" | "Traverse" | "Changes" | "Aggregate" | "Session" => {
-            Need::Table(Reader)
+            RequiredAccess::Table(Reader)
         }
-        "Put" | "Delete" | "PutIfNewest" => Need::Table(Writer),
-        "GetTableStatus" | "GetFollower" | "TableSchema" => Need::Cluster(Reader),
+        "Put" | "Delete" | "PutIfNewest" => RequiredAccess::Table(Writer),
+        "GetTableStatus" | "GetFollower" | "TableSchema" => RequiredAccess::Cluster(Reader),
         "MakeSnapshot" | "FillIndex" | "LostList" | "LostRead" | "LostRemove" | "LoadTable"
         | "DropReplica" | "PauseSnapshot" | "RecoverSnapshot" | "SendSnapshot" | "SetExpire"
-        | "Backup" | "Restore" => Need::Cluster(Operator),
+        | "Backup" | "Restore" => RequiredAccess::Cluster(Operator),
         _ => return None,
     })
 }
@@ -139,9 +139,9 @@ mod tests {
         let mut seen = 0;
         for method in pool.services().flat_map(|s| s.methods().collect::<Vec<_>>()) {
             let service = method.parent_service().full_name().to_owned();
-            let need = of_grpc(&service, method.name());
+            let need = grpc_requirement(&service, method.name());
             let need = need.unwrap_or_else(|| panic!("{} is not listed", method.full_name()));
-            if let Need::Database(_, path) = need {
+            if let RequiredAccess::Database(_, path) = need {
                 let mut message = method.input();
                 for name in path.split('.') {
                     let field = message.get_field_by_name(name).expect(path);
@@ -153,7 +153,7 @@ mod tests {
             seen += 1;
         }
         assert!(seen > 80, "only {seen} methods");
-        assert_eq!(of_grpc("stela.tablet.Tablet", "New"), None);
-        assert_eq!(of_grpc("other.Service", "Get"), None);
+        assert_eq!(grpc_requirement("stela.tablet.Tablet", "New"), None);
+        assert_eq!(grpc_requirement("other.Service", "Get"), None);
     }
 }

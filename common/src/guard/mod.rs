@@ -44,24 +44,24 @@ use stela_client::secure::{self, FileError, Reloaded};
 use tokio::sync::watch;
 
 pub use self::browser::InvalidOrigin;
-pub use self::caller::{Caller, PEER, Rights, may_read};
-pub use self::certificate::{Named, server_uri, user_uri};
-pub use self::connection::Proven;
-pub use self::layer::{Origin, UNKNOWN, WHO, check};
-pub use self::passwords::{PasswordError, hashed, new_token, token_hash};
+pub use self::caller::{Caller, PEER, SessionAuthorizer, may_read};
+pub use self::certificate::{CertificateIdentity, server_uri, user_uri};
+pub use self::connection::ConnectionAuth;
+pub use self::layer::{CALLER_HEADER, Origin, UNKNOWN_CALLER, check};
+pub use self::passwords::{PasswordError, hash_password, new_token, token_hash};
 pub use self::routes::Route;
 pub use stela_types::access::{ALL, Access, Role, Token, User};
 
-use self::browser::Browsers;
-use self::certificate::Revoked;
-use self::passwords::Passwords;
-use self::rules::Rules;
+use self::browser::BrowserPolicy;
+use self::certificate::RevocationList;
+use self::passwords::PasswordChecker;
+use self::rules::PolicyFreshness;
 use crate::budget::Budget;
-use crate::metrics::Requests;
+use crate::metrics::RequestLatencies;
 
 /// The files with which a server authenticates itself and verifies others.
 #[derive(Clone, Debug, Default)]
-pub struct Files {
+pub struct SecurityFiles {
     /// The server's certificate and private key. Setting them enables TLS.
     pub tls: Option<(PathBuf, PathBuf)>,
     /// The CA certificates against which client certificates are verified.
@@ -72,7 +72,7 @@ pub struct Files {
     pub peer_secrets: Option<PathBuf>,
 }
 
-/// The reason why a [`Guard`] cannot be created from its [`Files`].
+/// The reason why a [`Guard`] cannot be created from its [`SecurityFiles`].
 #[derive(Debug, thiserror::Error)]
 pub enum GuardError {
     /// A certificate, key, revocation list or secrets file cannot be loaded.
@@ -85,12 +85,12 @@ pub enum GuardError {
 
 /// The access policy, with an index from token hashes to user names.
 #[derive(Debug, Default)]
-pub struct Known {
+pub struct AccessPolicy {
     access: Access,
     tokens: HashMap<String, String>,
 }
 
-impl From<&Access> for Known {
+impl From<&Access> for AccessPolicy {
     fn from(access: &Access) -> Self {
         let user_tokens = |(name, user): (&String, &User)| {
             user.tokens.values().map(|token| (token.hash.clone(), name.clone())).collect::<Vec<_>>()
@@ -99,7 +99,7 @@ impl From<&Access> for Known {
     }
 }
 
-impl std::ops::Deref for Known {
+impl std::ops::Deref for AccessPolicy {
     type Target = Access;
 
     fn deref(&self) -> &Access {
@@ -109,12 +109,12 @@ impl std::ops::Deref for Known {
 
 /// The server's TLS configuration.
 #[derive(Debug)]
-struct Served {
+struct ServerTls {
     config: Arc<ServerConfig>,
     /// The earliest expiry time in the certificate chain.
-    ends: Option<Duration>,
+    expires_at: Option<Duration>,
     /// Whether the certificate identifies a server of this cluster.
-    proves: bool,
+    identifies_peer: bool,
     /// The certificates in `--tls_ca`, which a peer need not send.
     authorities: Vec<CertificateDer<'static>>,
 }
@@ -127,20 +127,20 @@ pub struct Guard {
     cluster_id: RwLock<String>,
     /// The address at which others reach this server.
     endpoint: OnceLock<String>,
-    tls: Option<Reloaded<Served>>,
+    tls: Option<Reloaded<ServerTls>>,
     /// Whether client certificates are verified and can authenticate a caller.
-    certificates: bool,
-    revoked: Option<Reloaded<Revoked>>,
+    verifies_client_certificates: bool,
+    revoked: Option<Reloaded<RevocationList>>,
     secrets: Option<Reloaded<Vec<String>>>,
     /// The access policy, or `None` until it is known.
-    access: watch::Sender<Option<Arc<Known>>>,
+    access: watch::Sender<Option<Arc<AccessPolicy>>>,
     /// Tracks how fresh the access policy is.
-    pub rules: Rules,
+    pub policy_freshness: PolicyFreshness,
     /// The browser origins that may send requests.
-    pub browsers: Browsers,
-    passwords: Passwords,
+    pub browsers: BrowserPolicy,
+    passwords: PasswordChecker,
     /// The request latency metrics.
-    pub requests: Requests,
+    pub requests: RequestLatencies,
     /// The number of rejected requests.
     pub refused: AtomicU64,
     /// The memory budget for client requests and responses.
@@ -160,14 +160,14 @@ impl Default for Guard {
             cluster_id: RwLock::default(),
             endpoint: OnceLock::new(),
             tls: None,
-            certificates: false,
+            verifies_client_certificates: false,
             revoked: None,
             secrets: None,
             access: watch::Sender::new(Some(Arc::default())),
-            rules: Rules::default(),
-            browsers: Browsers::default(),
-            passwords: Passwords::default(),
-            requests: Requests::default(),
+            policy_freshness: PolicyFreshness::default(),
+            browsers: BrowserPolicy::default(),
+            passwords: PasswordChecker::default(),
+            requests: RequestLatencies::default(),
             refused: AtomicU64::new(0),
             budget: Arc::default(),
         }
@@ -179,12 +179,12 @@ impl Guard {
     ///
     /// # Errors
     /// Fails if a file is unreadable or invalid. The message names the file.
-    pub fn new(cluster: &str, files: &Files) -> Result<Self, GuardError> {
+    pub fn new(cluster: &str, files: &SecurityFiles) -> Result<Self, GuardError> {
         let secrets = |path: &PathBuf| {
             Reloaded::load(vec![path.clone()], |files| Ok(secure::secrets(&files[0])?))
         };
         let revoked = |path: &PathBuf| {
-            Reloaded::load(vec![path.clone()], |files| Ok(Revoked::read(&files[0])?))
+            Reloaded::load(vec![path.clone()], |files| Ok(RevocationList::read(&files[0])?))
         };
         if files.tls_crl.is_some() && files.tls_ca.is_none() {
             return Err(GuardError::CrlWithoutCa);
@@ -194,23 +194,23 @@ impl Guard {
             tls: files
                 .tls
                 .as_ref()
-                .map(|own| tls(cluster, own, files.tls_ca.as_ref()))
+                .map(|own| load_server_tls(cluster, own, files.tls_ca.as_ref()))
                 .transpose()?,
-            certificates: files.tls.is_some() && files.tls_ca.is_some(),
+            verifies_client_certificates: files.tls.is_some() && files.tls_ca.is_some(),
             revoked: files.tls_crl.as_ref().map(revoked).transpose()?,
             secrets: files.peer_secrets.as_ref().map(secrets).transpose()?,
             ..Self::default()
         };
-        if this.proves_itself() {
-            this.forget();
+        if this.has_peer_credentials() {
+            this.clear_policy();
         }
         Ok(this)
     }
 
     /// Discards the access policy. Until it is set again, callers that might need to authenticate are rejected.
-    pub fn forget(&self) {
+    pub fn clear_policy(&self) {
         self.access.send_replace(None);
-        self.rules.forget();
+        self.policy_freshness.mark_unconfirmed();
     }
 
     /// Sets the ID of the cluster. Requests that are meant for a cluster with another ID are rejected.
@@ -235,7 +235,7 @@ impl Guard {
     }
 
     /// Sets the address at which others reach this server.
-    pub fn is_reached_at(&self, endpoint: &str) {
+    pub fn set_endpoint(&self, endpoint: &str) {
         // The address is set once, before any request is served.
         let _ = self.endpoint.set(endpoint.to_owned());
     }
@@ -253,19 +253,19 @@ impl Guard {
     /// Returns the earliest expiry time in this server's certificate chain, as a duration since 1970, or `None` without
     /// a certificate.
     #[must_use]
-    pub fn certificate_ends(&self) -> Option<Duration> {
-        self.tls.as_ref()?.get().ends
+    pub fn certificate_expiry(&self) -> Option<Duration> {
+        self.tls.as_ref()?.get().expires_at
     }
 
     /// Returns whether this server can authenticate to other servers as a member of the cluster, which gives it all
     /// permissions there.
-    fn proves_itself(&self) -> bool {
-        let by_certificate = || self.tls.as_ref().is_some_and(|tls| tls.get().proves);
-        self.secrets.is_some() || (self.certificates && by_certificate())
+    fn has_peer_credentials(&self) -> bool {
+        let by_certificate = || self.tls.as_ref().is_some_and(|tls| tls.get().identifies_peer);
+        self.secrets.is_some() || (self.verifies_client_certificates && by_certificate())
     }
 
     /// Applies the access policy from the metadata. Returns whether it changed.
-    pub fn learn(&self, access: &Access) -> bool {
+    pub fn update_policy(&self, access: &Access) -> bool {
         self.access.send_if_modified(|known| {
             let new = known.as_ref().is_none_or(|known| known.access != *access);
             if new {
@@ -280,16 +280,16 @@ impl Guard {
 
     /// Returns the access policy, or `None` if it is not known yet.
     #[must_use]
-    pub fn access(&self) -> Option<Arc<Known>> {
+    pub fn access(&self) -> Option<Arc<AccessPolicy>> {
         self.access.borrow().clone()
     }
 }
 
-fn tls(
+fn load_server_tls(
     cluster: &str,
     (cert, key): &(PathBuf, PathBuf),
     ca: Option<&PathBuf>,
-) -> Result<Reloaded<Served>, FileError> {
+) -> Result<Reloaded<ServerTls>, FileError> {
     let ca_file = ca.filter(|ca| ca.as_os_str() != secure::SYSTEM);
     let paths = [cert, key].into_iter().chain(ca_file).cloned().collect();
     let (ca, cluster) = (ca.cloned(), cluster.to_owned());
@@ -311,13 +311,19 @@ fn tls(
             None => builder.with_no_client_auth(),
         };
         let chain = secure::certificates(&files[0])?;
-        let ends = certificate::ends(&chain);
-        let leaf = chain.first().and_then(|der| certificate::Shown::read(der, [], &cluster));
-        let proves = leaf.is_some_and(|leaf| leaf.whom == Some(Named::Server));
+        let ends = certificate::earliest_expiry(&chain);
+        let leaf =
+            chain.first().and_then(|der| certificate::PeerCertificate::read(der, [], &cluster));
+        let proves = leaf.is_some_and(|leaf| leaf.identity == Some(CertificateIdentity::Server));
         let mut config = builder.with_single_cert(chain, secure::key(&files[1])?)?;
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
         let authorities =
             files.get(2).map(|ca| secure::certificates(ca)).transpose()?.unwrap_or_default();
-        Ok(Served { config: Arc::new(config), ends, proves, authorities })
+        Ok(ServerTls {
+            config: Arc::new(config),
+            expires_at: ends,
+            identifies_peer: proves,
+            authorities,
+        })
     })
 }

@@ -1,7 +1,7 @@
 //! Passwords and tokens.
 //!
 //! Passwords are hashed with Argon2id, which takes tens of milliseconds and 19 MB. Verified passwords are therefore
-//! cached, as an HMAC under a key that exists only in this process. All others wait in a [fair queue](Turns).
+//! cached, as an HMAC under a key that exists only in this process. All others wait in a [fair queue](LoginQueue).
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -13,18 +13,18 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use parking_lot::Mutex;
 
-use super::turns::{Asker, Turns};
+use super::turns::{LoginQueue, LoginSource};
 
-const KNOWN: usize = 10_000;
+const MAX_CACHED_PASSWORDS: usize = 10_000;
 /// The minimum response time for a wrong password.
-const PAUSE: Duration = Duration::from_millis(300);
-const LONGEST: usize = 1024;
+const FAILED_LOGIN_DELAY: Duration = Duration::from_millis(300);
+const MAX_PASSWORD_BYTES: usize = 1024;
 
 /// The reason why a password cannot be hashed.
 #[derive(Debug, thiserror::Error)]
 pub enum PasswordError {
     /// The password is empty or too long.
-    #[error("a password must have 1 to {LONGEST} bytes")]
+    #[error("a password must have 1 to {MAX_PASSWORD_BYTES} bytes")]
     InvalidLength,
     /// Argon2 failed.
     #[error("{0}")]
@@ -35,8 +35,8 @@ pub enum PasswordError {
 ///
 /// # Errors
 /// Fails if the password is empty or too long.
-pub fn hashed(password: &str) -> Result<String, PasswordError> {
-    if password.is_empty() || password.len() > LONGEST {
+pub fn hash_password(password: &str) -> Result<String, PasswordError> {
+    if password.is_empty() || password.len() > MAX_PASSWORD_BYTES {
         return Err(PasswordError::InvalidLength);
     }
     let hash = Argon2::default().hash_password(password.as_bytes());
@@ -60,61 +60,66 @@ pub fn token_hash(token: &str) -> String {
 }
 
 /// Verifies passwords and caches the successful results.
-pub(super) struct Passwords {
+pub(super) struct PasswordChecker {
     key: hmac::Key,
-    known: Mutex<HashSet<Vec<u8>>>,
-    turns: Turns,
+    verified: Mutex<HashSet<Vec<u8>>>,
+    queue: LoginQueue,
 }
 
-impl Default for Passwords {
+impl Default for PasswordChecker {
     fn default() -> Self {
         Self {
             key: hmac::Key::new(hmac::HMAC_SHA256, &rand::random::<[u8; 32]>()),
-            known: Mutex::default(),
-            turns: Turns::default(),
+            verified: Mutex::default(),
+            queue: LoginQueue::default(),
         }
     }
 }
 
-impl Passwords {
+impl PasswordChecker {
     /// Returns whether `password` matches `hash`, or `None` if the queue is full. An empty hash matches nothing.
-    pub(super) async fn fits(&self, source: Asker, password: &str, hash: &str) -> Option<bool> {
+    pub(super) async fn verify(
+        &self,
+        source: LoginSource,
+        password: &str,
+        hash: &str,
+    ) -> Option<bool> {
         let mut cache_key = hmac::Context::with_key(&self.key);
         cache_key.update(hash.as_bytes());
         cache_key.update(&[0]);
         cache_key.update(password.as_bytes());
         let cache_key = cache_key.sign().as_ref().to_vec();
-        if self.known.lock().contains(&cache_key) {
+        if self.verified.lock().contains(&cache_key) {
             return Some(true);
         }
-        let mut permit = self.turns.take(source).await?;
+        let mut permit = self.queue.acquire(source).await?;
         // The same client may have logged in on another connection in the meantime.
-        if self.known.lock().contains(&cache_key) {
+        if self.verified.lock().contains(&cache_key) {
             return Some(true);
         }
         let (password, hash) = (password.to_owned(), hash.to_owned());
         // Spawn a task, so that the permit is held until hashing finishes even if the request is cancelled.
         let verified = tokio::spawn(async move {
             let is_match = tokio::task::spawn_blocking(move || {
-                if hash.is_empty() || password.len() > LONGEST {
+                if hash.is_empty() || password.len() > MAX_PASSWORD_BYTES {
                     // Hash anyway, so that timing does not reveal whether the user exists.
-                    let _ = hashed("nobody");
+                    let _ = hash_password("nobody");
                     return false;
                 }
                 Argon2::default().verify_password(password.as_bytes(), hash.as_str()).is_ok()
             });
             let is_match = is_match.await.unwrap_or(false);
             // Release the slot first, so that the delay holds up only this source's queue.
-            permit.is_done();
+            permit.release_slot();
             if !is_match {
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(FAILED_LOGIN_DELAY).await;
             }
             is_match
         });
         let is_match = verified.await.unwrap_or(false);
         if is_match {
-            let mut known = self.known.lock();
-            if known.len() >= KNOWN {
+            let mut known = self.verified.lock();
+            if known.len() >= MAX_CACHED_PASSWORDS {
                 known.clear();
             }
             known.insert(cache_key);
@@ -127,15 +132,15 @@ impl Passwords {
 mod tests {
     use futures::FutureExt as _;
 
-    use super::super::turns::IN_LINE;
+    use super::super::turns::MAX_QUEUE_LEN;
     use super::*;
 
     #[tokio::test]
-    async fn only_the_password_fits() {
-        let hash = hashed("secret").unwrap();
+    async fn only_the_correct_password_is_accepted() {
+        let hash = hash_password("secret").unwrap();
         assert!(hash.starts_with("$argon2id$"), "{hash}");
-        let passwords = Passwords::default();
-        let fits = |password, hash| passwords.fits(Asker::new(None, "ann"), password, hash);
+        let passwords = PasswordChecker::default();
+        let fits = |password, hash| passwords.verify(LoginSource::new(None, "ann"), password, hash);
         for _ in 0..2 {
             assert_eq!(fits("secret", &hash).await, Some(true));
         }
@@ -143,12 +148,16 @@ mod tests {
         assert_eq!(fits("", "").await, Some(false));
         assert_eq!(fits("nobody", "").await, Some(false));
         // A full queue is not reported as a wrong password.
-        let _turn = passwords.turns.take(Asker::new(None, "ann")).await;
-        let mut others: Vec<_> = (0..IN_LINE).map(|_| Box::pin(fits("Secret", &hash))).collect();
+        let _turn = passwords.queue.acquire(LoginSource::new(None, "ann")).await;
+        let mut others: Vec<_> =
+            (0..MAX_QUEUE_LEN).map(|_| Box::pin(fits("Secret", &hash))).collect();
         assert!(others.iter_mut().all(|other| other.now_or_never().is_none()));
         assert_eq!(fits("Secret", &hash).await, None);
         assert_eq!(fits("secret", &hash).await, Some(true));
-        assert!(hashed("").is_err() && hashed(&"x".repeat(LONGEST + 1)).is_err());
+        assert!(
+            hash_password("").is_err()
+                && hash_password(&"x".repeat(MAX_PASSWORD_BYTES + 1)).is_err()
+        );
     }
 
     #[test]

@@ -6,14 +6,14 @@
 use axum::http::Method;
 use stela_types::access::Role::{self, Operator, Reader, Writer};
 
-use super::methods::Need;
+use super::methods::RequiredAccess;
 
 /// The prefix of paths that name a database. Tables outside of any database have the same paths without it.
 const DATABASE_PREFIX: &str = "/dbs/{db}";
 
 /// Requires the role in the database that the path names.
-const fn in_database(role: Role) -> Need {
-    Need::Database(role, "")
+const fn in_database(role: Role) -> RequiredAccess {
+    RequiredAccess::Database(role, "")
 }
 
 /// Declares [`Route`] and its accessors from one list.
@@ -47,7 +47,7 @@ macro_rules! routes {
 
             /// The permission that a caller needs.
             #[must_use]
-            pub fn need(self) -> Need {
+            pub fn need(self) -> RequiredAccess {
                 match self {
                     $(Self::$variant => $need,)*
                 }
@@ -58,13 +58,13 @@ macro_rules! routes {
 
 routes! {
     /// Lists the databases that the caller may read.
-    ListDatabases: GET "/dbs" => Need::Login;
+    ListDatabases: GET "/dbs" => RequiredAccess::Login;
     /// Creates a database.
-    CreateDatabase: POST "/dbs" => Need::Cluster(Operator);
+    CreateDatabase: POST "/dbs" => RequiredAccess::Cluster(Operator);
     /// Drops a database.
-    DropDatabase: DELETE "/dbs/{db}" => Need::Cluster(Operator);
+    DropDatabase: DELETE "/dbs/{db}" => RequiredAccess::Cluster(Operator);
     /// Does nothing. OpenMLDB's API server reloads its catalog here.
-    Refresh: POST "/refresh" => Need::Login;
+    Refresh: POST "/refresh" => RequiredAccess::Login;
     /// Lists the tables of a database.
     ListTables: GET "/dbs/{db}/tables" => in_database(Reader);
     /// Creates a table.
@@ -90,37 +90,37 @@ routes! {
     /// Streams new rows as server-sent events.
     WatchRows: GET "/dbs/{db}/tables/{table}/watch" => in_database(Reader);
     /// Returns the OpenAPI document.
-    OpenApi: GET "/openapi.json" => Need::Nothing;
+    OpenApi: GET "/openapi.json" => RequiredAccess::Nothing;
     /// Describes the server process.
-    Health: GET "/health" => Need::Nothing;
+    Health: GET "/health" => RequiredAccess::Nothing;
     /// Answers the liveness probe.
-    Liveness: GET "/livez" => Need::Nothing;
+    Liveness: GET "/livez" => RequiredAccess::Nothing;
     /// Answers the readiness probe.
-    Readiness: GET "/readyz" => Need::Nothing;
+    Readiness: GET "/readyz" => RequiredAccess::Nothing;
     /// Returns the metrics of the server.
-    Metrics: GET "/metrics" => Need::Login;
+    Metrics: GET "/metrics" => RequiredAccess::Login;
     /// Returns the log filter.
-    GetLogFilter: GET "/log" => Need::Cluster(Reader);
+    GetLogFilter: GET "/log" => RequiredAccess::Cluster(Reader);
     /// Sets the log filter.
-    PutLogFilter: PUT "/log" => Need::Cluster(Operator);
+    PutLogFilter: PUT "/log" => RequiredAccess::Cluster(Operator);
     /// Sets the log filter, like `PUT`.
-    PostLogFilter: POST "/log" => Need::Cluster(Operator);
+    PostLogFilter: POST "/log" => RequiredAccess::Cluster(Operator);
     /// Returns the web console of a nameserver.
-    Console: GET "/console" => Need::Cluster(Reader);
+    Console: GET "/console" => RequiredAccess::Cluster(Reader);
     /// Returns the web console, for a path with a trailing slash.
-    ConsoleIndex: GET "/console/" => Need::Cluster(Reader);
+    ConsoleIndex: GET "/console/" => RequiredAccess::Cluster(Reader);
     /// Returns a script, the style sheet or the data of the web console.
-    ConsoleFile: GET "/console/{file}" => Need::Cluster(Reader);
+    ConsoleFile: GET "/console/{file}" => RequiredAccess::Cluster(Reader);
     /// Lists the replicas of tables at a nameserver, for OpenMLDB's operations tool.
-    ToolShowTable: POST "/NameServer/ShowTable" => Need::Cluster(Reader);
+    ToolShowTable: POST "/NameServer/ShowTable" => RequiredAccess::Cluster(Reader);
     /// Loads a replica at a tablet, for OpenMLDB's operations tool.
-    ToolLoadTable: POST "/TabletServer/LoadTable" => Need::Cluster(Operator);
+    ToolLoadTable: POST "/TabletServer/LoadTable" => RequiredAccess::Cluster(Operator);
 }
 
 /// The permission that an HTTP request needs.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) struct Requirement {
-    pub(super) need: Need,
+    pub(super) need: RequiredAccess,
     /// The database that the role applies to. It is empty for tables outside of any database, and `None` if the route is
     /// not authorized per database.
     pub(super) db: Option<String>,
@@ -145,12 +145,15 @@ pub(super) fn requirement(method: &Method, path: &str) -> Option<Requirement> {
     // If no route has the method, the router answers 405. Callers who may use the first route of the path get that answer.
     let first = *routes.peek()?;
     let need = routes.find(|route| route.method() == method).unwrap_or(first).need();
-    if !matches!(need, Need::Database(..)) {
+    if !matches!(need, RequiredAccess::Database(..)) {
         return Some(Requirement { need, db: None });
     }
     let mut segments = segments(path);
-    let db =
-        if segments.next() == Some("dbs") { decoded(segments.next()?)? } else { String::new() };
+    let db = if segments.next() == Some("dbs") {
+        percent_decode(segments.next()?)?
+    } else {
+        String::new()
+    };
     Some(Requirement { need, db: Some(db) })
 }
 
@@ -167,7 +170,7 @@ fn matches(pattern: &str, path: &str) -> bool {
 }
 
 /// Percent-decodes a path segment.
-fn decoded(part: &str) -> Option<String> {
+fn percent_decode(part: &str) -> Option<String> {
     let mut bytes = Vec::with_capacity(part.len());
     let mut rest = part.bytes();
     while let Some(byte) = rest.next() {
@@ -207,7 +210,7 @@ mod tests {
         }
         assert_eq!(
             required("DELETE", "/dbs/a"),
-            Some(Requirement { need: Need::Cluster(Operator), db: None })
+            Some(Requirement { need: RequiredAccess::Cluster(Operator), db: None })
         );
     }
 

@@ -21,50 +21,50 @@ use crate::clock::Millis;
 
 /// A nameserver that has not heard from its Raft group for this long stops forwarding row requests, because it may have
 /// been removed.
-const OUT_OF_TOUCH: Duration = Duration::from_secs(10);
+const GROUP_CONTACT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the other nameservers' answer is cached.
-const ASKED: Duration = Duration::from_secs(1);
+const OPEN_PROBE_CACHE_TTL: Duration = Duration::from_secs(1);
 /// The policy age at which the first warning is logged.
-const OLD: u64 = 60_000;
+const STALE_WARNING_AGE_MS: u64 = 60_000;
 
-type Ask = Box<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>;
+type OpenProbe = Box<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>;
 
 /// The freshness of a server's copy of the access policy.
-pub struct Rules {
+pub struct PolicyFreshness {
     confirmed: AtomicBool,
     /// When the policy was last confirmed.
-    at: AtomicU64,
+    confirmed_at_ms: AtomicU64,
     /// The age up to which the policy is trusted, or 0 for no limit.
-    max_age: AtomicU64,
-    told: AtomicU64,
+    max_age_ms: AtomicU64,
+    warned_age_ms: AtomicU64,
     /// Asks the other nameservers whether the cluster is open. It is set only on nameservers.
-    ask: OnceLock<Ask>,
-    asked: Arc<Mutex<Option<(Instant, bool)>>>,
+    open_probe: OnceLock<OpenProbe>,
+    last_probe: Arc<Mutex<Option<(Instant, bool)>>>,
 }
 
-impl Default for Rules {
+impl Default for PolicyFreshness {
     fn default() -> Self {
         Self {
             confirmed: AtomicBool::new(true),
-            at: AtomicU64::new(Millis::now().0),
-            max_age: AtomicU64::new(0),
-            told: AtomicU64::new(0),
-            ask: OnceLock::new(),
-            asked: Arc::default(),
+            confirmed_at_ms: AtomicU64::new(Millis::now().0),
+            max_age_ms: AtomicU64::new(0),
+            warned_age_ms: AtomicU64::new(0),
+            open_probe: OnceLock::new(),
+            last_probe: Arc::default(),
         }
     }
 }
 
-impl Rules {
+impl PolicyFreshness {
     /// Marks the policy as possibly stale.
-    pub fn forget(&self) {
+    pub fn mark_unconfirmed(&self) {
         self.confirmed.store(false, Ordering::Release);
     }
 
     /// Records that this server's policy is current.
     pub fn confirm(&self) {
-        self.at.store(Millis::now().0, Ordering::Relaxed);
-        self.told.store(0, Ordering::Relaxed);
+        self.confirmed_at_ms.store(Millis::now().0, Ordering::Relaxed);
+        self.warned_age_ms.store(0, Ordering::Relaxed);
         self.confirmed.store(true, Ordering::Release);
     }
 
@@ -77,28 +77,33 @@ impl Rules {
     /// Returns the time since the policy was last confirmed.
     #[must_use]
     pub fn age(&self) -> Duration {
-        Millis::now().since(Millis(self.at.load(Ordering::Relaxed)))
+        Millis::now().since(Millis(self.confirmed_at_ms.load(Ordering::Relaxed)))
     }
 
     /// Sets the age up to which the policy is trusted. `None` means no limit.
-    pub fn hold_for(&self, age: Option<Duration>) {
+    pub fn set_max_age(&self, age: Option<Duration>) {
         let ms = age.map_or(0, |age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX).max(1));
-        self.max_age.store(ms, Ordering::Relaxed);
+        self.max_age_ms.store(ms, Ordering::Relaxed);
     }
 
     /// Sets how this nameserver finds out whether the cluster is open until its Raft group confirms the policy.
-    pub fn ask_with(&self, probe: impl Fn() -> BoxFuture<'static, bool> + Send + Sync + 'static) {
+    pub fn set_open_probe(
+        &self,
+        probe: impl Fn() -> BoxFuture<'static, bool> + Send + Sync + 'static,
+    ) {
         // The probe is set once, before any request is served.
-        let _ = self.ask.set(Box::new(probe));
+        let _ = self.open_probe.set(Box::new(probe));
     }
 
     /// Returns the reason for rejecting users if the policy has exceeded its maximum age. Also logs a warning each time
     /// the age doubles.
-    pub(super) fn too_old(&self) -> Option<String> {
-        let (age, max_age_ms) = (self.age(), self.max_age.load(Ordering::Relaxed));
+    pub(super) fn expiry_reason(&self) -> Option<String> {
+        let (age, max_age_ms) = (self.age(), self.max_age_ms.load(Ordering::Relaxed));
         let age_ms = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
-        if age_ms >= OLD && age_ms >= 2 * self.told.load(Ordering::Relaxed) {
-            self.told.store(age_ms, Ordering::Relaxed);
+        if age_ms >= STALE_WARNING_AGE_MS
+            && age_ms >= 2 * self.warned_age_ms.load(Ordering::Relaxed)
+        {
+            self.warned_age_ms.store(age_ms, Ordering::Relaxed);
             let seconds = age.as_secs();
             tracing::warn!(
                 seconds,
@@ -114,22 +119,22 @@ impl Rules {
     }
 
     /// Returns the reason for not forwarding row requests if this nameserver has lost contact with its Raft group.
-    pub(super) fn out_of_touch(&self) -> Option<String> {
-        let is_nameserver = self.ask.get().is_some();
-        let silent = !self.is_confirmed() || self.age() > OUT_OF_TOUCH;
+    pub(super) fn isolation_reason(&self) -> Option<String> {
+        let is_nameserver = self.open_probe.get().is_some();
+        let silent = !self.is_confirmed() || self.age() > GROUP_CONTACT_TIMEOUT;
         (is_nameserver && silent).then(|| {
             "this nameserver has no connection to its group: ask another server".to_owned()
         })
     }
 
-    async fn others_say_open(&self) -> bool {
-        let Some(probe) = self.ask.get() else { return false };
-        let (answer, last_probe) = (probe(), self.asked.clone());
+    async fn peers_report_open(&self) -> bool {
+        let Some(probe) = self.open_probe.get() else { return false };
+        let (answer, last_probe) = (probe(), self.last_probe.clone());
         // Spawn a task, so that the result is cached even if the caller stops waiting.
         let task = tokio::spawn(async move {
             let mut last_probe = last_probe.lock().await;
             match *last_probe {
-                Some((at, open)) if at.elapsed() < ASKED => open,
+                Some((at, open)) if at.elapsed() < OPEN_PROBE_CACHE_TTL => open,
                 _ => {
                     let open = answer.await;
                     *last_probe = Some((Instant::now(), open));
@@ -144,21 +149,21 @@ impl Rules {
 impl Guard {
     /// Applies the policy from this nameserver's local metadata, which may be stale. Returns whether the policy
     /// changed.
-    pub fn recall(&self, access: &Access) -> bool {
-        let may_be_old = !self.rules.is_confirmed() && self.proves_itself();
+    pub fn apply_local_policy(&self, access: &Access) -> bool {
+        let may_be_old = !self.policy_freshness.is_confirmed() && self.has_peer_credentials();
         if may_be_old && !access.on && !access.tls && self.access().is_none() {
             return false;
         }
-        self.learn(access)
+        self.update_policy(access)
     }
 
     /// Returns whether unauthenticated peer messages are accepted while the policy is still unconfirmed.
-    pub(super) async fn takes_unproven(&self) -> bool {
-        if self.rules.is_confirmed() {
+    pub(super) async fn accepts_unauthenticated_peers(&self) -> bool {
+        if self.policy_freshness.is_confirmed() {
             return false;
         }
         // A server without peer credentials has no permissions elsewhere that an attacker could abuse.
         let open = self.access().is_some_and(|known| !known.on && !known.tls);
-        (open && !self.proves_itself()) || self.rules.others_say_open().await
+        (open && !self.has_peer_credentials()) || self.policy_freshness.peers_report_open().await
     }
 }

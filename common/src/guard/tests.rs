@@ -25,7 +25,9 @@ use tonic_reflection::pb::v1::server_reflection_client::ServerReflectionClient;
 use tonic_reflection::pb::v1::server_reflection_request::MessageRequest;
 
 use super::Route;
-use super::{Access, Files, Guard, Role, Token, User, new_token, server_uri, token_hash, user_uri};
+use super::{
+    Access, Guard, Role, SecurityFiles, Token, User, new_token, server_uri, token_hash, user_uri,
+};
 use crate::http::ApiRouter;
 use crate::listen;
 
@@ -122,13 +124,17 @@ async fn serve_routes(guard: Arc<Guard>, own: ApiRouter) -> String {
                 let (mut from, mut to) = tokio::io::split(wire);
                 let _ = tokio::io::copy(&mut from, &mut to).await;
             };
-            tokio::spawn(link.admitted(guard.clone(), echo));
+            tokio::spawn(link.serve_if_authorized(guard.clone(), echo));
         }
     });
     address
 }
 
-async fn ask(at: &str, ca: Option<&Path>, cert: Option<(PathBuf, PathBuf)>) -> Result<(), String> {
+async fn get_log(
+    at: &str,
+    ca: Option<&Path>,
+    cert: Option<(PathBuf, PathBuf)>,
+) -> Result<(), String> {
     let credentials =
         Credentials { tls_ca: ca.map(Into::into), tls_cert: cert, ..Default::default() };
     let security = Security::new(&credentials).unwrap();
@@ -136,59 +142,66 @@ async fn ask(at: &str, ca: Option<&Path>, cert: Option<(PathBuf, PathBuf)>) -> R
 }
 
 #[tokio::test]
-async fn only_right_certificates_open_a_connection_and_say_who_comes() {
+async fn only_valid_certificates_connect_and_authenticate() {
     let (ours, other) = (Authority::new(), Authority::new());
     let (server, user) = (server_uri(CLUSTER), user_uri(CLUSTER, "ann"));
     let good = ours.sign("good", Some("127.0.0.1"), &server, 2100);
     let guarded = |own| {
-        let files = Files { tls: Some(own), tls_ca: Some(ours.ca()), ..Files::default() };
+        let files =
+            SecurityFiles { tls: Some(own), tls_ca: Some(ours.ca()), ..SecurityFiles::default() };
         Arc::new(Guard::new(CLUSTER, &files).unwrap())
     };
     let guard = guarded(good.clone());
     let at = serve(guard.clone()).await;
     let ca = ours.ca();
     assert!(
-        ask(&at, Some(&ca), None).await.unwrap_err().contains("has not received the access policy")
+        get_log(&at, Some(&ca), None)
+            .await
+            .unwrap_err()
+            .contains("has not received the access policy")
     );
-    guard.learn(&Access::default());
-    ask(&at, Some(&ca), None).await.unwrap();
-    ask(&at, None, None).await.unwrap();
+    guard.update_policy(&Access::default());
+    get_log(&at, Some(&ca), None).await.unwrap();
+    get_log(&at, None, None).await.unwrap();
 
     let roles = [("*".to_owned(), Role::Reader)].into();
     let users = [("ann".to_owned(), User { roles, ..User::default() })].into();
-    guard.learn(&Access { on: true, tls: true, users, ..Access::default() });
-    let refused = ask(&at, None, None).await.unwrap_err();
+    guard.update_policy(&Access { on: true, tls: true, users, ..Access::default() });
+    let refused = get_log(&at, None, None).await.unwrap_err();
     assert!(refused.contains("only encrypted connections"), "{refused}");
-    assert!(ask(&at, Some(&ca), None).await.unwrap_err().contains("log in"));
+    assert!(get_log(&at, Some(&ca), None).await.unwrap_err().contains("log in"));
     let mine = |name: &str, uri: &str| Some(ours.sign(name, None, uri, 2100));
-    ask(&at, Some(&ca), mine("ann", &user)).await.unwrap();
-    ask(&at, Some(&ca), mine("server", &server)).await.unwrap();
+    get_log(&at, Some(&ca), mine("ann", &user)).await.unwrap();
+    get_log(&at, Some(&ca), mine("server", &server)).await.unwrap();
     for (name, uri) in [("bob", user_uri(CLUSTER, "bob")), ("away", server_uri("c2"))] {
         assert!(
-            ask(&at, Some(&ca), mine(name, &uri)).await.unwrap_err().contains("log in"),
+            get_log(&at, Some(&ca), mine(name, &uri)).await.unwrap_err().contains("log in"),
             "{name}"
         );
     }
     // The failure cases: another CA on either side, an expired certificate, a certificate for another address, and no
     // TLS.
-    assert!(ask(&at, Some(&ca), Some(other.sign("ann", None, &user, 2100))).await.is_err());
+    assert!(get_log(&at, Some(&ca), Some(other.sign("ann", None, &user, 2100))).await.is_err());
     assert!(
-        ask(&at, Some(&other.ca()), None).await.unwrap_err().contains("invalid peer certificate")
+        get_log(&at, Some(&other.ca()), None)
+            .await
+            .unwrap_err()
+            .contains("invalid peer certificate")
     );
     for (host, until, why) in
         [("127.0.0.1", 2000, "Expired"), ("127.0.0.9", 2100, "not valid for name")]
     {
         let at = serve(guarded(ours.sign("wrong", Some(host), &server, until))).await;
-        let refused = ask(&at, Some(&ca), None).await.unwrap_err();
+        let refused = get_log(&at, Some(&ca), None).await.unwrap_err();
         assert!(refused.to_lowercase().contains(&why.to_lowercase()), "{refused}");
     }
     let plain = serve(Arc::default()).await;
-    assert!(ask(&plain, Some(&ca), None).await.unwrap_err().contains("does not speak TLS"));
+    assert!(get_log(&plain, Some(&ca), None).await.unwrap_err().contains("does not speak TLS"));
 
     // A certificate that replaces the old one is used without a restart.
     let begun = Instant::now();
     ours.sign("good", Some("127.0.0.9"), &server, 2101);
-    while ask(&at, Some(&ca), mine("ann", &user)).await.is_ok() {
+    while get_log(&at, Some(&ca), mine("ann", &user)).await.is_ok() {
         assert!(begun.elapsed() < Duration::from_secs(30), "the old one is still in use");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
@@ -196,10 +209,11 @@ async fn only_right_certificates_open_a_connection_and_say_who_comes() {
 
 /// A hello retry would cost another round trip.
 #[tokio::test]
-async fn programs_in_other_languages_shake_hands_once() {
+async fn x25519_clients_need_no_hello_retry() {
     let ours = Authority::new();
     let own = ours.sign("server", Some("127.0.0.1"), &server_uri(CLUSTER), 2100);
-    let files = Files { tls: Some(own), tls_ca: Some(ours.ca()), ..Files::default() };
+    let files =
+        SecurityFiles { tls: Some(own), tls_ca: Some(ours.ca()), ..SecurityFiles::default() };
     let at = serve(Arc::new(Guard::new(CLUSTER, &files).unwrap())).await;
 
     let mut theirs = rustls::crypto::aws_lc_rs::default_provider();
@@ -217,9 +231,9 @@ async fn programs_in_other_languages_shake_hands_once() {
 }
 
 #[tokio::test]
-async fn a_token_is_good_as_soon_as_it_was_given() {
-    let guard = Arc::new(Guard::new(CLUSTER, &Files::default()).unwrap());
-    guard.learn(&Access { on: true, ..Access::default() });
+async fn new_token_is_accepted_immediately() {
+    let guard = Arc::new(Guard::new(CLUSTER, &SecurityFiles::default()).unwrap());
+    guard.update_policy(&Access { on: true, ..Access::default() });
     let at = serve(guard.clone()).await;
     let token = new_token();
     let credentials = Credentials { token: Some(token.clone()), ..Default::default() };
@@ -240,13 +254,13 @@ async fn a_token_is_good_as_soon_as_it_was_given() {
         ..User::default()
     };
     let users = [("ann".to_owned(), user)].into();
-    guard.learn(&Access { on: true, users, ..Access::default() });
+    guard.update_policy(&Access { on: true, users, ..Access::default() });
     asked.await.unwrap().unwrap();
     assert!(reading.await.unwrap().unwrap_err().contains("404"));
 }
 
 #[tokio::test]
-async fn a_long_read_ends_with_the_right_to_it() {
+async fn long_read_is_aborted_when_permission_is_revoked() {
     let token = new_token();
     let with = |db: &str| {
         let known = Token { hash: token_hash(&token), made: 0, until: 0 };
@@ -258,8 +272,8 @@ async fn a_long_read_ends_with_the_right_to_it() {
     let changes =
         [(with("d"), nobody()), (with("d"), with("other")), (Access::default(), nobody())];
     for (before, after) in changes {
-        let guard = Arc::new(Guard::new(CLUSTER, &Files::default()).unwrap());
-        guard.learn(&before);
+        let guard = Arc::new(Guard::new(CLUSTER, &SecurityFiles::default()).unwrap());
+        guard.update_policy(&before);
         let (began, mut begins) = mpsc::unbounded_channel();
         let endless = async move || {
             let (work, ends) = tokio::sync::oneshot::channel::<()>();
@@ -274,7 +288,7 @@ async fn a_long_read_ends_with_the_right_to_it() {
         let security = Security::new(&credentials).unwrap();
         let reading = tokio::spawn(async move { security.get(&at, rows).await });
         let ends = begins.recv().await.unwrap();
-        guard.learn(&after);
+        guard.update_policy(&after);
         let refusal = reading.await.unwrap().unwrap_err();
         assert!(refusal.contains("403") || refusal.contains("was revoked"), "{refusal}");
         assert!(ends.await.is_err(), "the work is dropped");
@@ -291,14 +305,14 @@ async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
 }
 
 #[tokio::test]
-async fn servers_prove_a_secret_that_is_never_sent_until_it_is_removed() {
+async fn peer_secret_authenticates_until_it_is_removed() {
     let dir = tempfile::tempdir().unwrap();
     let file = |name: &str, secrets: &str| {
         crate::fs::write(dir.path().join(name), secrets).unwrap();
         dir.path().join(name)
     };
     let known = file("known", "the first secret\nthe second secret");
-    let files = Files { peer_secrets: Some(known), ..Files::default() };
+    let files = SecurityFiles { peer_secrets: Some(known), ..SecurityFiles::default() };
     let guard = Arc::new(Guard::new(CLUSTER, &files).unwrap());
     let at = serve(guard.clone()).await;
     let server = |secret: &str| {
@@ -310,7 +324,7 @@ async fn servers_prove_a_secret_that_is_never_sent_until_it_is_removed() {
     assert!(
         other.get(&at, "/log").await.unwrap_err().contains("has not received the access policy")
     );
-    guard.learn(&Access { on: true, ..Access::default() });
+    guard.update_policy(&Access { on: true, ..Access::default() });
     first.get(&at, "/log").await.unwrap();
     assert!(other.get(&at, "/log").await.unwrap_err().contains("log in"));
     // A client that requires peer authentication detects that the server is not in its cluster.
@@ -323,14 +337,14 @@ async fn servers_prove_a_secret_that_is_never_sent_until_it_is_removed() {
 }
 
 #[tokio::test]
-async fn only_servers_of_a_closed_cluster_open_links_and_as_long_as_they_may() {
+async fn links_require_valid_peer_credentials_when_auth_is_on() {
     let dir = tempfile::tempdir().unwrap();
     let file = |name: &str, secret: &str| {
         crate::fs::write(dir.path().join(name), secret).unwrap();
         Some(dir.path().join(name))
     };
     let known = file("known", "the first secret");
-    let files = Files { peer_secrets: known, ..Files::default() };
+    let files = SecurityFiles { peer_secrets: known, ..SecurityFiles::default() };
     let guard = Arc::new(Guard::new(CLUSTER, &files).unwrap());
     let at = serve(guard.clone()).await;
     let with = |credentials| Security::new(&credentials).unwrap();
@@ -344,7 +358,7 @@ async fn only_servers_of_a_closed_cluster_open_links_and_as_long_as_they_may() {
         assert!(refused.contains("has not received the access policy"), "{refused}");
     }
     let mut link = server.open_link(&at).await.unwrap();
-    guard.learn(&Access { on: true, ..Access::default() });
+    guard.update_policy(&Access { on: true, ..Access::default() });
     for stranger in &strangers {
         let refused = stranger.open_link(&at).await.unwrap_err().to_string();
         assert!(refused.contains("log in"), "{refused}");
@@ -357,7 +371,7 @@ async fn only_servers_of_a_closed_cluster_open_links_and_as_long_as_they_may() {
     file("known", "the second secret");
     assert_eq!(timeout(Duration::from_secs(30), link.read(&mut echo)).await.unwrap().unwrap(), 0);
 
-    guard.learn(&Access::default());
+    guard.update_policy(&Access::default());
     for stranger in &strangers {
         stranger.open_link(&at).await.unwrap();
     }
@@ -392,16 +406,20 @@ async fn an_older_server_gets_the_secret_only_where_that_is_allowed() {
 }
 
 #[tokio::test]
-async fn a_revoked_certificate_opens_nothing_also_on_an_open_connection() {
+async fn revoked_certificate_is_rejected_even_on_an_open_connection() {
     let ours = Authority::new();
     let own = ours.sign("server", Some("127.0.0.1"), &server_uri(CLUSTER), 2100);
     let crl = ours.revoke(&["somebody"]);
-    let files =
-        Files { tls: Some(own), tls_ca: Some(ours.ca()), tls_crl: Some(crl), ..Files::default() };
+    let files = SecurityFiles {
+        tls: Some(own),
+        tls_ca: Some(ours.ca()),
+        tls_crl: Some(crl),
+        ..SecurityFiles::default()
+    };
     let guard = Arc::new(Guard::new(CLUSTER, &files).unwrap());
     let roles = [("*".to_owned(), Role::Reader)].into();
     let users = [("ann".to_owned(), User { roles, ..User::default() })].into();
-    guard.learn(&Access { on: true, users, ..Access::default() });
+    guard.update_policy(&Access { on: true, users, ..Access::default() });
     let at = serve(guard).await;
     let uri = user_uri(CLUSTER, "ann");
     let lost = ours.sign("lost", None, &uri, 2100);
@@ -428,7 +446,7 @@ async fn a_revoked_certificate_opens_nothing_also_on_an_open_connection() {
 
 /// CAs often issue server-only certificates, which cannot authenticate a client.
 #[tokio::test]
-async fn a_certificate_for_servers_only_needs_a_secret_beside_it() {
+async fn server_only_certificate_requires_a_peer_secret() {
     let ours = Authority::new();
     let uses = [ExtendedKeyUsagePurpose::ServerAuth];
     let own = ours.sign_for("server", Some("127.0.0.1"), &server_uri(CLUSTER), 2100, &uses);
@@ -441,14 +459,14 @@ async fn a_certificate_for_servers_only_needs_a_secret_beside_it() {
         refused.contains("lacks clientAuth") && refused.contains("--peer_secrets"),
         "{refused}"
     );
-    let files = Files {
+    let files = SecurityFiles {
         tls: Some(own),
         tls_ca: Some(ours.ca()),
         peer_secrets: Some(secrets.clone()),
-        ..Files::default()
+        ..SecurityFiles::default()
     };
     let guard = Arc::new(Guard::new(CLUSTER, &files).unwrap());
-    guard.learn(&Access { on: true, tls: true, ..Access::default() });
+    guard.update_policy(&Access { on: true, tls: true, ..Access::default() });
     let at = serve(guard).await;
     let credentials = Credentials { peer_secrets: Some(secrets), ..credentials };
     Security::new(&credentials).unwrap().get(&at, "/log").await.unwrap();
@@ -456,16 +474,16 @@ async fn a_certificate_for_servers_only_needs_a_secret_beside_it() {
 
 /// The expiry metric must cover intermediate certificates, and must describe the chain that is actually served.
 #[tokio::test]
-async fn the_end_is_that_of_the_certificates_that_are_served() {
+async fn expiry_is_that_of_the_served_chain() {
     let ours = Authority::new();
     let uri = server_uri(CLUSTER);
     let own = ours.sign("server", Some("127.0.0.1"), &uri, 2090);
     let middle = ours.sign("middle", None, &uri, 2080);
     let chain = [&own.0, &middle.0].map(|file| crate::fs::read(file).unwrap()).concat();
     crate::fs::write(&own.0, chain).unwrap();
-    let files = Files { tls: Some(own.clone()), ..Files::default() };
+    let files = SecurityFiles { tls: Some(own.clone()), ..SecurityFiles::default() };
     let guard = Guard::new(CLUSTER, &files).unwrap();
-    let year = || 1970 + guard.certificate_ends().unwrap().as_secs() / 31_556_952;
+    let year = || 1970 + guard.certificate_expiry().unwrap().as_secs() / 31_556_952;
     assert_eq!(year(), 2080);
     // A new certificate is not served until its key is in place.
     let new = ours.sign("new", Some("127.0.0.1"), &uri, 2095);

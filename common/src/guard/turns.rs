@@ -13,19 +13,19 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-const AT_ONCE: usize = 2;
+const MAX_CONCURRENT_CHECKS: usize = 2;
 /// The maximum number of waiting checks, in one queue and in all queues together.
-pub(super) const IN_LINE: usize = 128;
-const WAITING: usize = 1024;
+pub(super) const MAX_QUEUE_LEN: usize = 128;
+const MAX_TOTAL_WAITING: usize = 1024;
 
 /// The client address and user name of a login attempt. The name is empty for an unknown user.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub(super) struct Asker {
+pub(super) struct LoginSource {
     address: Option<IpAddr>,
     user: String,
 }
 
-impl Asker {
+impl LoginSource {
     pub(super) fn new(address: Option<IpAddr>, user: &str) -> Self {
         // Group IPv6 addresses by /64 network, because one client usually controls a whole network.
         let network = |ip: IpAddr| match ip.to_canonical() {
@@ -36,55 +36,55 @@ impl Asker {
     }
 }
 
-type Line = VecDeque<oneshot::Sender<()>>;
+type WaiterQueue = VecDeque<oneshot::Sender<()>>;
 
 #[derive(Default)]
-struct Lines {
+struct Scheduler {
     /// How many passwords are being verified.
     running: usize,
     /// The sources that hold a permit, including during the delay after a failed check.
-    busy: HashSet<Asker>,
+    busy: HashSet<LoginSource>,
     /// The queue of each waiting source, in round-robin order.
-    lines: VecDeque<(Asker, Line)>,
+    queues: VecDeque<(LoginSource, WaiterQueue)>,
 }
 
-impl Lines {
+impl Scheduler {
     fn waiting(&self) -> usize {
-        self.lines.iter().map(|(_, queue)| queue.len()).sum()
+        self.queues.iter().map(|(_, queue)| queue.len()).sum()
     }
 
-    fn wait(&mut self, source: &Asker) -> Option<oneshot::Receiver<()>> {
+    fn enqueue(&mut self, source: &LoginSource) -> Option<oneshot::Receiver<()>> {
         let (grant, granted) = oneshot::channel();
-        let own = self.lines.iter().position(|(owner, _)| owner == source);
+        let own = self.queues.iter().position(|(owner, _)| owner == source);
         // Drop cancelled waiters, so that they do not count toward the limit.
-        own.into_iter().for_each(|at| self.lines[at].1.retain(|grant| !grant.is_closed()));
-        let length = own.map_or(0, |at| self.lines[at].1.len());
-        if length >= IN_LINE {
+        own.into_iter().for_each(|at| self.queues[at].1.retain(|grant| !grant.is_closed()));
+        let length = own.map_or(0, |at| self.queues[at].1.len());
+        if length >= MAX_QUEUE_LEN {
             return None;
         }
-        if self.waiting() >= WAITING {
-            let longest = self.lines.iter_mut().max_by_key(|(_, line)| line.len())?;
+        if self.waiting() >= MAX_TOTAL_WAITING {
+            let longest = self.queues.iter_mut().max_by_key(|(_, line)| line.len())?;
             if longest.1.len() <= length + 1 {
                 return None;
             }
             longest.1.pop_back();
         }
         match own {
-            Some(at) => self.lines[at].1.push_back(grant),
-            None => self.lines.push_back((source.clone(), [grant].into())),
+            Some(at) => self.queues[at].1.push_back(grant),
+            None => self.queues.push_back((source.clone(), [grant].into())),
         }
-        self.next();
+        self.grant_permits();
         Some(granted)
     }
 
-    fn next(&mut self) {
-        while self.running < AT_ONCE {
-            let free = |(source, _): &(Asker, Line)| !self.busy.contains(source);
-            let Some(at) = self.lines.iter().position(free) else { return };
-            let Some((source, mut queue)) = self.lines.remove(at) else { return };
+    fn grant_permits(&mut self) {
+        while self.running < MAX_CONCURRENT_CHECKS {
+            let free = |(source, _): &(LoginSource, WaiterQueue)| !self.busy.contains(source);
+            let Some(at) = self.queues.iter().position(free) else { return };
+            let Some((source, mut queue)) = self.queues.remove(at) else { return };
             let grant = queue.pop_front();
             if !queue.is_empty() {
-                self.lines.push_back((source.clone(), queue));
+                self.queues.push_back((source.clone(), queue));
             }
             if grant.is_some_and(|grant| grant.send(()).is_ok()) {
                 self.running += 1;
@@ -96,65 +96,65 @@ impl Lines {
 
 /// Hands out permits to verify a password.
 #[derive(Default)]
-pub(super) struct Turns(Arc<Mutex<Lines>>);
+pub(super) struct LoginQueue(Arc<Mutex<Scheduler>>);
 
 /// A permit to verify a password. Until it is dropped, no other check from the same source gets one.
-pub(super) struct Turn {
-    lines: Arc<Mutex<Lines>>,
-    asker: Asker,
-    runs: bool,
+pub(super) struct LoginPermit {
+    scheduler: Arc<Mutex<Scheduler>>,
+    source: LoginSource,
+    holds_slot: bool,
 }
 
-impl Turns {
+impl LoginQueue {
     /// Waits for a permit. Returns `None` if the queue is full.
-    pub(super) async fn take(&self, source: Asker) -> Option<Turn> {
-        let granted = self.0.lock().wait(&source)?;
-        let mut pending = Waits(self, Some((source, granted)));
+    pub(super) async fn acquire(&self, source: LoginSource) -> Option<LoginPermit> {
+        let granted = self.0.lock().enqueue(&source)?;
+        let mut pending = PendingPermit(self, Some((source, granted)));
         let result = match &mut pending.1 {
             Some((_, granted)) => granted.await,
             None => return None,
         };
         let (source, _) = pending.1.take()?;
-        result.ok().map(|()| self.turn(source))
+        result.ok().map(|()| self.new_permit(source))
     }
 
-    fn turn(&self, source: Asker) -> Turn {
-        Turn { lines: self.0.clone(), asker: source, runs: true }
+    fn new_permit(&self, source: LoginSource) -> LoginPermit {
+        LoginPermit { scheduler: self.0.clone(), source, holds_slot: true }
     }
 }
 
 /// A pending acquisition. If it is cancelled after a permit was granted, dropping it releases that permit.
-struct Waits<'a>(&'a Turns, Option<(Asker, oneshot::Receiver<()>)>);
+struct PendingPermit<'a>(&'a LoginQueue, Option<(LoginSource, oneshot::Receiver<()>)>);
 
-impl Drop for Waits<'_> {
+impl Drop for PendingPermit<'_> {
     fn drop(&mut self) {
         if let Some((source, mut granted)) = self.1.take()
             // Close the channel first, so that no permit can be granted afterwards.
             && { granted.close(); granted.try_recv().is_ok() }
         {
-            drop(self.0.turn(source));
+            drop(self.0.new_permit(source));
         }
     }
 }
 
-impl Turn {
+impl LoginPermit {
     /// Releases the verification slot so that another source can run. This source stays blocked until the permit is
     /// dropped.
-    pub(super) fn is_done(&mut self) {
-        if std::mem::take(&mut self.runs) {
-            let mut scheduler = self.lines.lock();
+    pub(super) fn release_slot(&mut self) {
+        if std::mem::take(&mut self.holds_slot) {
+            let mut scheduler = self.scheduler.lock();
             scheduler.running -= 1;
-            scheduler.next();
+            scheduler.grant_permits();
         }
     }
 }
 
-impl Drop for Turn {
+impl Drop for LoginPermit {
     fn drop(&mut self) {
-        self.is_done();
-        let mut scheduler = self.lines.lock();
-        scheduler.busy.remove(&self.asker);
-        scheduler.next();
+        self.release_slot();
+        let mut scheduler = self.scheduler.lock();
+        scheduler.busy.remove(&self.source);
+        scheduler.grant_permits();
     }
 }
 
@@ -164,21 +164,21 @@ mod tests {
 
     use super::*;
 
-    fn asker(address: &str, user: &str) -> Asker {
-        Asker::new(Some(address.parse().unwrap()), user)
+    fn login_source(address: &str, user: &str) -> LoginSource {
+        LoginSource::new(Some(address.parse().unwrap()), user)
     }
 
     #[tokio::test]
-    async fn who_guesses_waits_for_itself() {
-        let queue = Turns::default();
-        let guesser = || queue.take(asker("10.0.0.1", "root"));
+    async fn brute_force_delays_only_its_own_queue() {
+        let queue = LoginQueue::default();
+        let guesser = || queue.acquire(login_source("10.0.0.1", "root"));
         let first = guesser().await.unwrap();
-        let mut others: Vec<_> = (0..IN_LINE).map(|_| Box::pin(guesser())).collect();
+        let mut others: Vec<_> = (0..MAX_QUEUE_LEN).map(|_| Box::pin(guesser())).collect();
         assert!(others.iter_mut().all(|other| other.now_or_never().is_none()));
         assert!(guesser().await.is_none(), "the queue is full");
         // Another address or user is served immediately, even while a failed check is being delayed.
         for (address, user) in [("10.0.0.2", "root"), ("10.0.0.1", "ann")] {
-            assert!(queue.take(asker(address, user)).now_or_never().flatten().is_some());
+            assert!(queue.acquire(login_source(address, user)).now_or_never().flatten().is_some());
         }
         drop(first);
         // Each released permit admits the next waiter.
@@ -189,34 +189,35 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn one_who_does_not_wait_any_more_blocks_nobody() {
-        let queue = Turns::default();
-        let one = asker("::1", "a");
-        let first = queue.take(one.clone()).await.unwrap();
-        let mut waits = Box::pin(queue.take(one.clone()));
+    async fn cancelled_waiter_releases_its_permit() {
+        let queue = LoginQueue::default();
+        let one = login_source("::1", "a");
+        let first = queue.acquire(one.clone()).await.unwrap();
+        let mut waits = Box::pin(queue.acquire(one.clone()));
         assert!((&mut waits).now_or_never().is_none());
         drop(first);
         // The waiter was granted a permit, but is dropped before it notices.
         drop(waits);
-        assert!(queue.take(one).now_or_never().flatten().is_some());
+        assert!(queue.acquire(one).now_or_never().flatten().is_some());
     }
 
     #[tokio::test]
-    async fn a_new_line_takes_the_place_of_the_last_in_the_longest() {
-        let queue = Turns::default();
-        let of = |line: usize| asker(&format!("10.0.{line}.1"), "a");
-        let both = [queue.take(of(0)).await.unwrap(), queue.take(of(1)).await.unwrap()];
-        let mut waiting: Vec<_> =
-            (0..WAITING).map(|at| Box::pin(queue.take(of(2 + at / IN_LINE)))).collect();
+    async fn new_source_evicts_from_the_longest_queue() {
+        let queue = LoginQueue::default();
+        let of = |line: usize| login_source(&format!("10.0.{line}.1"), "a");
+        let both = [queue.acquire(of(0)).await.unwrap(), queue.acquire(of(1)).await.unwrap()];
+        let mut waiting: Vec<_> = (0..MAX_TOTAL_WAITING)
+            .map(|at| Box::pin(queue.acquire(of(2 + at / MAX_QUEUE_LEN))))
+            .collect();
         assert!(waiting.iter_mut().all(|one| one.now_or_never().is_none()));
-        let mut new = Box::pin(queue.take(of(200)));
+        let mut new = Box::pin(queue.acquire(of(200)));
         assert!((&mut new).now_or_never().is_none(), "it waits");
-        assert_eq!(queue.0.lock().waiting(), WAITING);
+        assert_eq!(queue.0.lock().waiting(), MAX_TOTAL_WAITING);
         drop(both);
         drop(waiting);
         assert!(new.await.is_some());
         // Each IPv6 /64 network shares one queue.
-        assert_eq!(asker("2001:db8::1", "a"), asker("2001:db8::2", "a"));
-        assert_ne!(asker("2001:db8:0:1::1", "a"), asker("2001:db8::2", "a"));
+        assert_eq!(login_source("2001:db8::1", "a"), login_source("2001:db8::2", "a"));
+        assert_ne!(login_source("2001:db8:0:1::1", "a"), login_source("2001:db8::2", "a"));
     }
 }

@@ -31,34 +31,34 @@ use tonic::transport::server::{Connected, TcpConnectInfo};
 pub use self::activity::Activity;
 use self::linger::Linger;
 use self::stream::Stream;
-use crate::guard::{Guard, Origin, Proven};
+use crate::guard::{ConnectionAuth, Guard, Origin};
 use crate::logging::RateLimit;
 
 /// The maximum number of concurrent HTTP/2 streams on one connection.
-pub const CALLS: u32 = 4096;
+pub const MAX_CONCURRENT_STREAMS: u32 = 4096;
 
 /// A connection that has sent no request is closed after this time.
 const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The length of the HTTP/2 preface. A connection that has sent this many bytes has chosen its protocol.
-const OPENING: usize = 24;
+const PREFACE_BYTES: usize = 24;
 /// The delay before retrying after a system error.
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How long to wait for an evicted connection to close before evicting another.
-const MAKES_ROOM: Duration = Duration::from_millis(100);
+const EVICTION_TIMEOUT: Duration = Duration::from_millis(100);
 /// The minimum interval between two warnings.
-const REPEAT: Duration = Duration::from_secs(60);
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// The number of file descriptors reserved for the rest of the process, up to half of the limit.
-const RESERVE: u64 = 1024;
+const RESERVED_FILES: u64 = 1024;
 
 /// How long name resolution is retried, because the machine's network may still be starting.
-const RESOLVES: Duration = Duration::from_secs(30);
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Listens on `host:port`. If the name has several addresses, one local address is enough.
 ///
 /// # Errors
 /// Fails if the name cannot be resolved, or if none of its addresses can be bound.
 pub async fn bind(address: &str) -> io::Result<TcpListener> {
-    let deadline = Instant::now() + RESOLVES;
+    let deadline = Instant::now() + RESOLVE_TIMEOUT;
     let mut has_warned = false;
     loop {
         let resolve_error = match tokio::net::lookup_host(address).await {
@@ -77,7 +77,7 @@ pub async fn bind(address: &str) -> io::Result<TcpListener> {
         if !std::mem::replace(&mut has_warned, true) {
             tracing::warn!(address, error = %resolve_error, "waiting until the name can be resolved");
         }
-        sleep(PAUSE).await;
+        sleep(RETRY_DELAY).await;
     }
 }
 
@@ -85,17 +85,17 @@ pub async fn bind(address: &str) -> io::Result<TcpListener> {
 pub struct Link {
     wire: Wire,
     origin: Origin,
-    room: Option<OwnedSemaphorePermit>,
+    slot: Option<OwnedSemaphorePermit>,
 }
 
 impl Link {
     /// Authorizes the link, and runs `serve` on it for as long as the peer remains authorized.
-    pub async fn admitted<F: Future<Output = ()>>(
+    pub async fn serve_if_authorized<F: Future<Output = ()>>(
         self,
         guard: Arc<Guard>,
         serve: impl FnOnce(Wire) -> F,
     ) {
-        let Self { mut wire, origin, room: _slot } = self;
+        let Self { mut wire, origin, slot: _slot } = self;
         let admitted = guard.admit_link(&origin).await;
         let refusal = admitted.as_ref().err().map(|refusal| refusal.text.as_str());
         if let Some(reason) = refusal {
@@ -110,7 +110,7 @@ impl Link {
         let (Ok(caller), Ok(Ok(()))) = (admitted, answered) else { return };
         tokio::select! {
             () = serve(wire) => {}
-            () = caller.is_out() => tracing::warn!("closing a link because its peer is no longer authorized"),
+            () = caller.until_revoked() => tracing::warn!("closing a link because its peer is no longer authorized"),
         }
     }
 }
@@ -123,59 +123,60 @@ pub fn incoming(
     links: Option<mpsc::UnboundedSender<Link>>,
 ) -> impl futures::Stream<Item = io::Result<Connection>> + Send {
     let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-    let max_connections = files - (files / 2).min(RESERVE);
+    let max_connections = files - (files / 2).min(RESERVED_FILES);
     let max_connections =
         usize::try_from(max_connections).unwrap_or(usize::MAX).clamp(1, Semaphore::MAX_PERMITS);
-    bounded(listener, max_connections, FIRST_REQUEST_TIMEOUT, guard, links)
+    incoming_with_limit(listener, max_connections, FIRST_REQUEST_TIMEOUT, guard, links)
 }
 
-fn bounded(
+fn incoming_with_limit(
     listener: TcpListener,
     max_connections: usize,
     first_request_timeout: Duration,
     guard: Arc<Guard>,
     links: Option<mpsc::UnboundedSender<Link>>,
 ) -> impl futures::Stream<Item = io::Result<Connection>> + Send {
-    let acceptor = Door {
+    let acceptor = Acceptor {
         listener,
-        room: Arc::new(Semaphore::new(max_connections)),
-        most: max_connections,
-        patience: first_request_timeout,
+        slots: Arc::new(Semaphore::new(max_connections)),
+        max_connections,
+        first_request_timeout,
 
-        strangers: VecDeque::new(),
-        told: None,
+        unauthenticated: VecDeque::new(),
+        last_warning: None,
         guard,
         links,
     };
     futures::stream::unfold(acceptor, |mut acceptor| async move {
-        let connection = acceptor.next().await;
+        let connection = acceptor.accept_next().await;
         Some((Ok(connection), acceptor))
     })
 }
 
-struct Door {
+struct Acceptor {
     listener: TcpListener,
-    room: Arc<Semaphore>,
-    most: usize,
-    patience: Duration,
+    slots: Arc<Semaphore>,
+    max_connections: usize,
+    first_request_timeout: Duration,
     /// The candidates for eviction, oldest first. Some may have authenticated since they were added.
-    strangers: VecDeque<Weak<Activity>>,
-    told: Option<Instant>,
+    unauthenticated: VecDeque<Weak<Activity>>,
+    last_warning: Option<Instant>,
     guard: Arc<Guard>,
     /// The receiver of connections that become links.
     links: Option<mpsc::UnboundedSender<Link>>,
 }
 
-impl Door {
-    async fn next(&mut self) -> Connection {
+impl Acceptor {
+    async fn accept_next(&mut self) -> Connection {
         loop {
             match self.listener.accept().await {
                 Ok((stream, _)) => {
-                    let slot = self.room().await;
+                    let slot = self.acquire_slot().await;
                     let _ = stream.set_nodelay(true); // otherwise small responses would be delayed
 
-                    let (activity, proven) = (self.guard.budget.connected(), Arc::default());
-                    self.strangers.push_back(Arc::downgrade(&activity));
+                    let (activity, proven) =
+                        (self.guard.budget.register_connection(), Arc::default());
+                    self.unauthenticated.push_back(Arc::downgrade(&activity));
                     let (tcp, links) = (stream.connect_info(), self.links.clone());
                     let stream_auth = Arc::clone(&proven);
                     return Connection {
@@ -187,14 +188,14 @@ impl Door {
                             stream_auth,
                             links.is_some(),
                         ),
-                        proven,
+                        auth: proven,
                         links,
                         opening: Some(Opening {
-                            read: 0,
-                            closed: Box::pin(sleep(self.patience)),
-                            ended: false,
+                            bytes_read: 0,
+                            timer: Box::pin(sleep(self.first_request_timeout)),
+                            timed_out: false,
                         }),
-                        room: Some(slot),
+                        slot: Some(slot),
                         linger: None,
                     };
                 }
@@ -205,43 +206,45 @@ impl Door {
                         io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset
                     ) => {}
                 Err(e) => {
-                    self.tell(&format!(
+                    self.warn_rate_limited(&format!(
                         "cannot accept connections: {e}; raise the limit of open files (ulimit -n)"
                     ));
-                    sleep(PAUSE).await;
+                    sleep(RETRY_DELAY).await;
                 }
             }
         }
     }
 
     /// Waits for a connection slot. At the limit, evicts the oldest unauthenticated connection.
-    async fn room(&mut self) -> OwnedSemaphorePermit {
+    async fn acquire_slot(&mut self) -> OwnedSemaphorePermit {
         let is_unauthenticated =
             |activity: &Weak<Activity>| activity.upgrade().is_some_and(|t| t.is_unauthenticated());
-        while self.strangers.front().is_some_and(|activity| !is_unauthenticated(activity)) {
-            self.strangers.pop_front();
+        while self.unauthenticated.front().is_some_and(|activity| !is_unauthenticated(activity)) {
+            self.unauthenticated.pop_front();
         }
-        if self.strangers.len() > 2 * self.most {
-            self.strangers.retain(is_unauthenticated);
+        if self.unauthenticated.len() > 2 * self.max_connections {
+            self.unauthenticated.retain(is_unauthenticated);
         }
-        if let Ok(slot) = self.room.clone().try_acquire_owned() {
+        if let Ok(slot) = self.slots.clone().try_acquire_owned() {
             return slot;
         }
-        let limit = self.most;
-        self.tell(&format!(
+        let limit = self.max_connections;
+        self.warn_rate_limited(&format!(
             "{limit} connections are open, the most that the limit of open files allows: idle ones are closed; raise the limit (ulimit -n)"
         ));
         loop {
-            self.close_one();
-            if let Ok(Ok(slot)) = timeout(MAKES_ROOM, self.room.clone().acquire_owned()).await {
+            self.evict_one();
+            if let Ok(Ok(slot)) =
+                timeout(EVICTION_TIMEOUT, self.slots.clone().acquire_owned()).await
+            {
                 return slot;
             }
         }
     }
 
     /// Closes the oldest unauthenticated connection, if there is one.
-    fn close_one(&mut self) {
-        while let Some(activity) = self.strangers.pop_front() {
+    fn evict_one(&mut self) {
+        while let Some(activity) = self.unauthenticated.pop_front() {
             if let Some(activity) =
                 activity.upgrade().filter(|activity| activity.is_unauthenticated())
             {
@@ -250,9 +253,9 @@ impl Door {
         }
     }
 
-    fn tell(&mut self, message: &str) {
-        if self.told.is_none_or(|at| at.elapsed() > REPEAT) {
-            self.told = Some(Instant::now());
+    fn warn_rate_limited(&mut self, message: &str) {
+        if self.last_warning.is_none_or(|at| at.elapsed() > WARNING_INTERVAL) {
+            self.last_warning = Some(Instant::now());
             tracing::warn!("{message}");
         }
     }
@@ -260,10 +263,10 @@ impl Door {
 
 /// The state of a connection that has not sent a request yet.
 struct Opening {
-    read: usize,
-    closed: Pin<Box<Sleep>>,
+    bytes_read: usize,
+    timer: Pin<Box<Sleep>>,
     /// Whether the timeout has been reported as end of stream. A reader may poll again after that.
-    ended: bool,
+    timed_out: bool,
 }
 
 /// An accepted connection.
@@ -272,12 +275,12 @@ pub struct Connection {
     tcp: TcpConnectInfo,
     activity: Arc<Activity>,
     /// The client's credentials, set once the handshake is complete.
-    proven: Arc<OnceLock<Proven>>,
+    auth: Arc<OnceLock<ConnectionAuth>>,
     /// Present until the connection has chosen its protocol.
     opening: Option<Opening>,
     /// The receiver of this connection if it becomes a link.
     links: Option<mpsc::UnboundedSender<Link>>,
-    room: Option<OwnedSemaphorePermit>,
+    slot: Option<OwnedSemaphorePermit>,
     /// Present once the server has shut down its write side and discards what still arrives.
     linger: Option<Linger>,
 }
@@ -287,7 +290,7 @@ impl Connected for Connection {
 
     fn connect_info(&self) -> Origin {
         let (tcp, activity) = (self.tcp.clone(), self.activity.clone());
-        Origin { tcp, proven: self.proven.clone(), activity }
+        Origin { tcp, auth: self.auth.clone(), activity }
     }
 }
 
@@ -308,23 +311,23 @@ impl AsyncRead for Connection {
         let Some(opening) = &mut this.opening else { return read };
         if let Some(wire) = this.stream.take_link() {
             this.opening = None;
-            let (origin, slot) = (this.connect_info(), this.room.take());
+            let (origin, slot) = (this.connect_info(), this.slot.take());
             if let Some(links) = this.links.take() {
                 // The server may be stopping.
-                let _ = links.send(Link { wire, origin, room: slot });
+                let _ = links.send(Link { wire, origin, slot });
             }
             return Poll::Ready(Ok(()));
         }
         if read.is_pending() {
             // On timeout, report end of stream, as if the client had closed the connection.
-            if !opening.ended {
-                ready!(opening.closed.as_mut().poll(cx));
-                opening.ended = true;
+            if !opening.timed_out {
+                ready!(opening.timer.as_mut().poll(cx));
+                opening.timed_out = true;
             }
             return Poll::Ready(Ok(()));
         }
-        opening.read += buf.filled().len() - before;
-        if opening.read >= OPENING {
+        opening.bytes_read += buf.filled().len() - before;
+        if opening.bytes_read >= PREFACE_BYTES {
             this.opening = None;
         }
         read
@@ -397,7 +400,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         (
             listener.local_addr().unwrap(),
-            Box::pin(bounded(
+            Box::pin(incoming_with_limit(
                 listener,
                 max_connections,
                 first_request_timeout,
@@ -419,12 +422,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn at_the_limit_a_silent_connection_makes_room_and_an_authenticated_one_does_not() {
+    async fn limit_evicts_silent_but_not_authenticated_connection() {
         let (at, mut incoming) = listen(2, FIRST_REQUEST_TIMEOUT).await;
         let mut speaks = TcpStream::connect(at).await.unwrap();
-        speaks.write_all(&[b'x'; OPENING]).await.unwrap();
+        speaks.write_all(&[b'x'; PREFACE_BYTES]).await.unwrap();
         let mut first = incoming.next().await.unwrap().unwrap();
-        let mut opening = [0; OPENING];
+        let mut opening = [0; PREFACE_BYTES];
         first.read_exact(&mut opening).await.unwrap();
         first.activity.admit();
         let first = served(first);
@@ -439,7 +442,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn one_that_does_not_ask_for_anything_is_closed_after_a_while() {
+    async fn connection_without_request_times_out() {
         let first_request_timeout = Duration::from_millis(50);
         let (at, mut incoming) = listen(2, first_request_timeout).await;
         let mut half = TcpStream::connect(at).await.unwrap();
@@ -450,12 +453,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_idle_stranger_gives_way_to_a_client_that_has_not_spoken_yet() {
+    async fn oldest_unauthenticated_connection_is_evicted_first() {
         let (at, mut incoming) = listen(2, FIRST_REQUEST_TIMEOUT).await;
         let mut idle = TcpStream::connect(at).await.unwrap();
-        idle.write_all(&[b'x'; OPENING]).await.unwrap();
+        idle.write_all(&[b'x'; PREFACE_BYTES]).await.unwrap();
         let mut stranger = incoming.next().await.unwrap().unwrap();
-        stranger.read_exact(&mut [0; OPENING]).await.unwrap();
+        stranger.read_exact(&mut [0; PREFACE_BYTES]).await.unwrap();
         let stranger = served(stranger);
         let _connections =
             [TcpStream::connect(at).await.unwrap(), TcpStream::connect(at).await.unwrap()];

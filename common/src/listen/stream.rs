@@ -12,10 +12,10 @@ use stela_client::secure::{Wire, is_link_request};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
-use crate::guard::{Guard, Proven};
+use crate::guard::{ConnectionAuth, Guard};
 
 pub(super) enum Stream {
-    Begins(BoxFuture<'static, io::Result<(Wire, Vec<u8>, bool)>>),
+    Handshaking(BoxFuture<'static, io::Result<(Wire, Vec<u8>, bool)>>),
     /// The open connection, with the unconsumed bytes that the handshake read ahead.
     Open(Wire, Vec<u8>),
     /// The client requested a link, so the connection is over as far as HTTP is concerned.
@@ -28,11 +28,11 @@ impl Stream {
     pub(super) fn new(
         tcp: TcpStream,
         guard: Arc<Guard>,
-        proven: Arc<OnceLock<Proven>>,
+        proven: Arc<OnceLock<ConnectionAuth>>,
         links: bool,
     ) -> Self {
-        Self::Begins(Box::pin(async move {
-            let (mut wire, mut read) = guard.begin(tcp, &proven).await?;
+        Self::Handshaking(Box::pin(async move {
+            let (mut wire, mut read) = guard.handshake(tcp, &proven).await?;
             let is_link = links && is_link_request(&mut wire, &mut read).await?;
             Ok((wire, read, is_link))
         }))
@@ -50,8 +50,8 @@ impl Stream {
     }
 
     /// Drives the handshake until the connection is ready for I/O.
-    fn open(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<(&mut Wire, &mut Vec<u8>)>> {
-        if let Self::Begins(pending) = self {
+    fn poll_open(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<(&mut Wire, &mut Vec<u8>)>> {
+        if let Self::Handshaking(pending) = self {
             let result = ready!(pending.as_mut().poll(cx));
             *self = Self::Failed;
             let (wire, read, is_link) = result?;
@@ -68,7 +68,7 @@ impl Stream {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let (wire, read) = ready!(self.open(cx))?;
+        let (wire, read) = ready!(self.poll_open(cx))?;
         if read.is_empty() {
             return Pin::new(wire).poll_read(cx, buf);
         }
@@ -86,7 +86,7 @@ impl Stream {
         cx: &mut Context<'_>,
         bytes: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let (wire, _) = ready!(self.open(cx))?;
+        let (wire, _) = ready!(self.poll_open(cx))?;
         Pin::new(wire).poll_write_vectored(cx, bytes)
     }
 

@@ -18,39 +18,42 @@ use parking_lot::Mutex;
 
 pub use stela_types::histogram::Histogram;
 
-const PLAIN: &str = "text/plain; version=0.0.4; charset=utf-8";
-const OPEN: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+const PROMETHEUS_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
+const OPENMETRICS_CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 /// The labels of a value.
 pub type Labels<'a> = &'a [(&'a str, &'a str)];
 
 /// Builds the text of a metrics response.
-pub struct Text {
+pub struct MetricsText {
     text: String,
     /// Whether to use the OpenMetrics format.
-    open: bool,
+    is_openmetrics: bool,
 }
 
-impl Text {
+impl MetricsText {
     /// Starts an empty response in the format that the request's `Accept` header asks for.
     #[must_use]
-    pub fn wanted(headers: &HeaderMap) -> Self {
+    pub fn for_request(headers: &HeaderMap) -> Self {
         let accepted = headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok());
-        Self { text: String::new(), open: accepted.into_iter().any(|a| a.contains("openmetrics")) }
+        Self {
+            text: String::new(),
+            is_openmetrics: accepted.into_iter().any(|a| a.contains("openmetrics")),
+        }
     }
 
     /// Writes the `HELP` and `TYPE` lines of a metric.
-    fn head(&mut self, name: &str, kind: &str, help: &str) {
+    fn write_header(&mut self, name: &str, kind: &str, help: &str) {
         // In OpenMetrics, the `_total` suffix is not part of a counter's name.
         let name = match name.strip_suffix("_total") {
-            Some(stem) if self.open => stem,
+            Some(stem) if self.is_openmetrics => stem,
             _ => name,
         };
         // Writing to a string does not fail.
         let _ = writeln!(self.text, "# HELP {name} {help}\n# TYPE {name} {kind}");
     }
 
-    fn line(&mut self, name: &str, labels: Labels<'_>, value: f64) {
+    fn write_sample(&mut self, name: &str, labels: Labels<'_>, value: f64) {
         let _ = write!(self.text, "{name}");
         if !labels.is_empty() {
             let escaped =
@@ -74,19 +77,19 @@ impl Text {
         help: &str,
         values: impl IntoIterator<Item = (Labels<'a>, f64)>,
     ) {
-        self.head(name, "gauge", help);
-        values.into_iter().for_each(|(labels, value)| self.line(name, labels, value));
+        self.write_header(name, "gauge", help);
+        values.into_iter().for_each(|(labels, value)| self.write_sample(name, labels, value));
     }
 
     /// Adds a counter. Its name must end with `_total`.
     pub fn counter(&mut self, name: &str, help: &str, value: f64) {
-        self.head(name, "counter", help);
-        self.line(name, &[], value);
+        self.write_header(name, "counter", help);
+        self.write_sample(name, &[], value);
     }
 
     /// Adds a histogram of durations.
     pub fn histogram(&mut self, name: &str, help: &str, histogram: &Histogram) {
-        self.head(name, "histogram", help);
+        self.write_header(name, "histogram", help);
         histogram.write(name, "", &mut self.text);
     }
 
@@ -98,7 +101,7 @@ impl Text {
         label: &str,
         all: impl IntoIterator<Item = (&'a str, Histogram)>,
     ) {
-        self.head(name, "histogram", help);
+        self.write_header(name, "histogram", help);
         for (value, histogram) in all {
             histogram.write(name, &format!("{label}=\"{value}\""), &mut self.text);
         }
@@ -115,12 +118,16 @@ impl Text {
 
     /// Finishes the HTTP response.
     #[must_use]
-    pub fn answer(mut self) -> Response {
-        if self.open {
+    pub fn into_http_response(mut self) -> Response {
+        if self.is_openmetrics {
             self.text += "# EOF\n";
         }
         let mut response = self.text.into_response();
-        let kind = HeaderValue::from_static(if self.open { OPEN } else { PLAIN });
+        let kind = HeaderValue::from_static(if self.is_openmetrics {
+            OPENMETRICS_CONTENT_TYPE
+        } else {
+            PROMETHEUS_CONTENT_TYPE
+        });
         response.headers_mut().insert(CONTENT_TYPE, kind);
         response
     }
@@ -128,9 +135,9 @@ impl Text {
 
 /// Request latency histograms, by kind of request.
 #[derive(Debug, Default)]
-pub struct Requests(Mutex<BTreeMap<&'static str, Histogram>>);
+pub struct RequestLatencies(Mutex<BTreeMap<&'static str, Histogram>>);
 
-impl Requests {
+impl RequestLatencies {
     /// Records the latency of a request.
     pub fn add(&self, kind: &'static str, took: Duration) {
         self.0.lock().entry(kind).or_default().add(took);
@@ -149,7 +156,7 @@ mod tests {
 
     fn text(accept: &str) -> String {
         let headers = HeaderMap::from_iter([(ACCEPT, HeaderValue::from_str(accept).unwrap())]);
-        let mut text = Text::wanted(&headers);
+        let mut text = MetricsText::for_request(&headers);
         text.counter("a_total", "Help.", 3.0);
         text.gauges("b", "Help.", [(&[("x", "1\"\\\n")] as Labels<'_>, 0.5)]);
         text.text

@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
-use super::Text;
+use super::MetricsText;
 use crate::clock::{process_time, wall_ms};
 use crate::fs;
 use crate::guard::Guard;
 use crate::level::Level;
 use crate::version;
 
-impl Text {
+impl MetricsText {
     /// Adds the metrics common to all servers. `role` is the kind of server.
-    pub fn server(&mut self, role: &str, guard: &Guard) {
+    pub fn add_server_metrics(&mut self, role: &str, guard: &Guard) {
         let labels = [("role", role), ("version", version::VERSION)];
         self.gauges("stela_info", "Which server this is; always 1.", [(&labels[..], 1.0)]);
         let level = Level::KNOWN.to_string();
@@ -43,13 +43,13 @@ impl Text {
         let help =
             "Connections that were closed because they held buffers and transferred nothing.";
         self.counter("stela_stalled_connections_total", help, budget.closed() as f64);
-        if let Some(expiry) = guard.certificate_ends() {
+        if let Some(expiry) = guard.certificate_expiry() {
             let left = expiry.saturating_sub(Duration::from_millis(wall_ms()));
             let help = "Seconds until the certificate of this server expires.";
             self.gauge("stela_certificate_left_seconds", help, left.as_secs_f64());
         }
         let help = "Seconds since the nameservers confirmed the access policy.";
-        self.gauge("stela_rules_age_seconds", help, guard.rules.age().as_secs_f64());
+        self.gauge("stela_rules_age_seconds", help, guard.policy_freshness.age().as_secs_f64());
         let time = process_time().as_secs_f64();
         self.counter("process_cpu_seconds_total", "CPU time used by the process.", time);
         let status = fs::read_to_string("/proc/self/status").unwrap_or_default();

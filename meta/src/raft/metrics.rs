@@ -3,7 +3,7 @@
 use openraft::ServerState;
 use stela_common::fs;
 use stela_common::guard::Guard;
-use stela_common::metrics::Text;
+use stela_common::metrics::MetricsText;
 
 use super::node::RaftNode;
 
@@ -43,7 +43,7 @@ impl RaftNode {
     }
 
     /// Writes the metrics of the Raft group.
-    pub(crate) fn raft_metrics(&self, text: &mut Text) {
+    pub(crate) fn raft_metrics(&self, text: &mut MetricsText) {
         let Some(member) = self.member() else { return };
         let now = member.raft.metrics().borrow().clone();
         // Only the leader tracks quorum acknowledgements.

@@ -7,7 +7,8 @@ use stela_client::secure;
 use stela_client::secure::SendsSecret;
 use stela_common::clock::wall_ms;
 use stela_common::guard::{
-    Access, Guard, PEER, Role, Token, UNKNOWN, User, WHO, hashed, new_token, token_hash,
+    Access, CALLER_HEADER, Guard, PEER, Role, Token, UNKNOWN_CALLER, User, hash_password,
+    new_token, token_hash,
 };
 use stela_meta_state::apply::ACCESS;
 use stela_meta_state::command::{AccessChange, Command};
@@ -51,7 +52,7 @@ pub(crate) async fn teach(group: Group, guard: Arc<Guard>) {
             is_new.then(|| (set.to_owned(), state.access()))
         });
         if let Some((value, access)) = new {
-            guard.recall(&access);
+            guard.apply_local_policy(&access);
             last = Some(value);
         }
         store.read(|state| guard.set_cluster_id(state.cluster_id()));
@@ -60,10 +61,10 @@ pub(crate) async fn teach(group: Group, guard: Arc<Guard>) {
             changed = applied.changed() => if changed.is_err() { return },
             now = &mut confirmed => {
                 if now {
-                    guard.rules.confirm();
+                    guard.policy_freshness.confirm();
                     last = None;
                 }
-                let pause = if guard.rules.is_confirmed() { CONFIRM } else { SOON };
+                let pause = if guard.policy_freshness.is_confirmed() { CONFIRM } else { SOON };
                 confirmed = Box::pin(self::confirmed(group.clone(), pause));
             }
         }
@@ -98,11 +99,15 @@ pub(crate) async fn others_are_open(others: Vec<String>, timeout: Duration) -> b
         let address = address(endpoint)?.connect_timeout(timeout);
         let channel = secure::Security::process_default().anonymous().connect(&address).await;
         let mut request = tonic::Request::new(pb::ClusterRequest {});
-        request.metadata_mut().insert(WHO, MetadataValue::from_static("?"));
+        request.metadata_mut().insert(CALLER_HEADER, MetadataValue::from_static("?"));
         let mut client = NameserverClient::new(channel.ok()?);
         match tokio::time::timeout(timeout, client.cluster(request)).await.ok()? {
             // The first release has no users and does not return a caller name.
-            Ok(reply) => reply.metadata().get(WHO).is_none_or(|who| who != UNKNOWN).then_some(true),
+            Ok(reply) => reply
+                .metadata()
+                .get(CALLER_HEADER)
+                .is_none_or(|who| who != UNKNOWN_CALLER)
+                .then_some(true),
             Err(status) => (status.code() == tonic::Code::Unauthenticated).then_some(false),
         }
     });
@@ -143,18 +148,18 @@ async fn knows_us(endpoint: &str, is_tablet: bool) -> Result<bool, PeerCheckErro
         let who = MetadataValue::from_static("?");
         let answer = if is_tablet {
             let mut request = tonic::Request::new(IdentityRequest {});
-            request.metadata_mut().insert(WHO, who);
+            request.metadata_mut().insert(CALLER_HEADER, who);
             TabletClient::new(channel).identity(request).await.map(|reply| reply.metadata().clone())
         } else {
             let mut request = tonic::Request::new(pb::ClusterRequest {});
-            request.metadata_mut().insert(WHO, who);
+            request.metadata_mut().insert(CALLER_HEADER, who);
             NameserverClient::new(channel)
                 .cluster(request)
                 .await
                 .map(|reply| reply.metadata().clone())
         };
         let answer = answer.map_err(PeerCheckError::Rpc)?;
-        match answer.get(WHO).and_then(|who| who.to_str().ok()) {
+        match answer.get(CALLER_HEADER).and_then(|who| who.to_str().ok()) {
             Some(PEER) => Ok(encrypted),
             Some(_) => Err(PeerCheckError::NotAuthenticated),
             None => Err(PeerCheckError::VersionTooOld),
@@ -260,7 +265,7 @@ impl NameserverService {
                     return refused(format!("a password must have at least {least} characters"));
                 }
                 // Hashing is slow, so it runs on a blocking thread.
-                let hash = tokio::task::spawn_blocking(move || hashed(&password)).await;
+                let hash = tokio::task::spawn_blocking(move || hash_password(&password)).await;
                 let hash = hash.or_else(|e| refused(e.to_string()))?;
                 Some(hash.or_else(|e| refused(e.to_string()))?)
             }

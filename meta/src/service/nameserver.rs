@@ -319,7 +319,7 @@ fn check_database(name: &str) -> Result<(), Refusal> {
 
 /// Returns whether the caller is an admin, and may therefore see password hashes.
 fn is_admin(caller: Option<&Caller>) -> bool {
-    caller.is_none_or(|caller| caller.may(Role::Admin, None).is_ok())
+    caller.is_none_or(|caller| caller.require_role(Role::Admin, None).is_ok())
 }
 
 /// Returns the reply of a read, or on error an empty reply with the error status.

@@ -60,7 +60,7 @@ pub async fn serve_links(node: Arc<Node>, mut links: mpsc::UnboundedReceiver<lis
                 }
             }
         };
-        tokio::spawn(link.admitted(guard, follow));
+        tokio::spawn(link.serve_if_authorized(guard, follow));
     }
 }
 

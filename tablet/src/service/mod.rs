@@ -18,8 +18,8 @@ use futures::Stream;
 use futures::stream::BoxStream;
 use stela_common::budget::Account;
 use stela_common::clock::Millis;
-use stela_common::guard::{self, Rights, Role};
-use stela_common::metrics::Text;
+use stela_common::guard::{self, Role, SessionAuthorizer};
+use stela_common::metrics::MetricsText;
 use stela_proto::replication::replication_server::{Replication, ReplicationServer};
 use stela_proto::replication::{
     CompareReply, CompareRequest, FetchChunk, FetchRequest, ToFollower, ToLeader,
@@ -63,7 +63,7 @@ fn may(
 ) -> Result<(), Refusal> {
     let Some(caller) = caller else { return Ok(()) };
     match node.database_of(target.tid) {
-        Some(db) => caller.may(role, Some(&db)),
+        Some(db) => caller.require_role(role, Some(&db)),
         None => Ok(()),
     }
 }
@@ -122,7 +122,7 @@ impl Service {
     }
 
     /// Appends the tablet's metrics to `text`.
-    pub(crate) fn metrics(&self, text: &mut Text) {
+    pub(crate) fn metrics(&self, text: &mut MetricsText) {
         self.node.metrics(text);
     }
 
@@ -389,7 +389,8 @@ impl Tablet for Service {
         &self,
         request: Request<Streaming<pb::SessionFrame>>,
     ) -> Result<Response<tonic::codegen::BoxStream<pb::SessionAnswer>>, Status> {
-        let rights = request.extensions().get::<guard::Caller>().cloned().map(Rights::new);
+        let rights =
+            request.extensions().get::<guard::Caller>().cloned().map(SessionAuthorizer::new);
         let (node, inbox) = (self.node.clone(), self.inbox.clone());
         let account = account(request.extensions());
         let reports_progress = request.metadata().contains_key(stela_proto::PROGRESS_HEADER);

@@ -122,7 +122,7 @@ pub(super) async fn served<R: Read>(
             return R::reply(Err(busy), About::default());
         }
         let mut worker = if needs_worker(node, request) { Some(Turn::next().await) } else { None };
-        if worker.is_some() && !account.has_room(0) {
+        if worker.is_some() && !account.has_capacity(0) {
             continue;
         }
         let mut step = look(node, request, since);
@@ -168,7 +168,7 @@ pub(super) fn at_once<R: Read>(
     since: Millis,
     account: &Account,
 ) -> Option<R::Reply> {
-    if request.is_long() || !account.has_room(0) {
+    if request.is_long() || !account.has_capacity(0) {
         return None;
     }
     let mut step = look(node, request, since);

@@ -9,7 +9,7 @@ use futures::stream::BoxStream;
 use prost::Message;
 use stela_common::budget::Account;
 use stela_common::clock::Millis;
-use stela_common::guard::{self, Rights, Role};
+use stela_common::guard::{self, Role, SessionAuthorizer};
 use stela_proto::tablet::{self as pb, call};
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::Epoch;
@@ -37,7 +37,7 @@ const PARKED: usize = 1024;
 pub(super) fn serve(
     node: Arc<Node>,
     inbox: Arc<Inbox>,
-    mut rights: Option<Rights>,
+    mut rights: Option<SessionAuthorizer>,
     account: Account,
     reports_progress: bool,
     mut frames: Streaming<pb::SessionFrame>,
@@ -51,10 +51,10 @@ pub(super) fn serve(
     tokio::spawn(async move {
         let parked = Arc::new(Semaphore::new(PARKED));
         let watching = Arc::new(Semaphore::new(WATCHING));
-        let caller = rights.as_ref().map(Rights::caller);
+        let caller = rights.as_ref().map(SessionAuthorizer::caller);
         let mut revoked = std::pin::pin!(async {
             match &caller {
-                Some(caller) => caller.is_out().await,
+                Some(caller) => caller.until_revoked().await,
                 None => std::future::pending().await,
             }
         });
@@ -74,7 +74,7 @@ pub(super) fn serve(
                 _ = progress.tick(), if reports_progress => {
                     let before = std::mem::replace(&mut received, account.received_bytes());
                     let is_within_frame = !std::mem::take(&mut has_frame);
-                    if is_within_frame && received - before >= MIN_PROGRESS_BYTES && account.has_room(0) {
+                    if is_within_frame && received - before >= MIN_PROGRESS_BYTES && account.has_capacity(0) {
                         // Call ID 0 is reserved for progress reports if the client asks for them.
                         queue.fill(|answers| answers.add(|to| to.push(&pb::Answer { id: 0, kind: None })));
                     }
@@ -131,7 +131,12 @@ pub(super) fn serve(
 }
 
 /// Checks that the client has the role that a call requires for its table.
-fn may(node: &Node, rights: &mut Rights, now: Instant, call: &pb::Call) -> Result<(), Refusal> {
+fn may(
+    node: &Node,
+    rights: &mut SessionAuthorizer,
+    now: Instant,
+    call: &pb::Call,
+) -> Result<(), Refusal> {
     let (role, target) = match &call.kind {
         Some(call::Kind::Put(r)) => (Role::Writer, r.target),
         Some(call::Kind::PutIfNewest(r)) => {
@@ -147,7 +152,7 @@ fn may(node: &Node, rights: &mut Rights, now: Instant, call: &pb::Call) -> Resul
         None => return Ok(()),
     };
     let tid = target.unwrap_or_default().tid;
-    rights.may(role, tid, now, || node.database_of(tid))
+    rights.authorize(role, tid, now, || node.database_of(tid))
 }
 
 fn refuse(queue: &BatchQueue<Answers>, call: pb::Call, refusal: Refusal) {

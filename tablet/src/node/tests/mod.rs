@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use stela_common::fs::Disk;
 use stela_common::log::Position;
-use stela_common::metrics::Text;
+use stela_common::metrics::MetricsText;
 use stela_proto::tablet as pb;
 use stela_shard::replica::Replica as _;
 use stela_shard::restart::quarantine;
@@ -273,7 +273,7 @@ async fn every_replica_has_its_turn_in_as_many_parts_as_there_are() {
 async fn the_manual_has_every_metric() {
     let dir = tempfile::tempdir().unwrap();
     let running = Running::on(Disk::real(), dir.path());
-    let mut text = Text::wanted(&axum::http::HeaderMap::new());
+    let mut text = MetricsText::for_request(&axum::http::HeaderMap::new());
     running.node.metrics(&mut text);
     let manual = include_str!("../../../../docs/monitoring.md");
     assert_eq!(text.missing_in(manual, "stela_"), [""; 0], "in docs/monitoring.md");

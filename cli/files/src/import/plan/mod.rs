@@ -11,7 +11,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 
-use stela_common::infinite::Infinite;
+use stela_common::infinite::NonFiniteQuoter;
 use stela_types::schema::Table;
 
 use self::header::Header;
@@ -201,11 +201,11 @@ impl Plan {
                 Source::Csv(Sections::new(csv, shape))
             }
             Format::Json { end } => {
-                let lines = Lines::new(Box::new(Infinite::new(text)), *end);
+                let lines = Lines::new(Box::new(NonFiniteQuoter::new(text)), *end);
                 Source::Json(Json::new(lines, self.columns.names()))
             }
             Format::Document(place) => {
-                let text = Box::new(Infinite::new(text));
+                let text = Box::new(NonFiniteQuoter::new(text));
                 Source::Document(Document::new(text, place.clone(), self.columns.names())?)
             }
             Format::Parquet => bail!("{} has changed", self.name),

@@ -5,7 +5,7 @@ use std::io::{Cursor, Read};
 
 use anyhow::{Result, anyhow, bail};
 use serde_json::value::RawValue;
-use stela_common::infinite::Infinite;
+use stela_common::infinite::NonFiniteQuoter;
 use stela_types::schema::Table;
 
 use super::super::columns::Columns;
@@ -66,11 +66,11 @@ pub(super) fn find(
         Ok(Formatted { format, columns, mapping, notes: Vec::new() })
     };
     let mut first = Vec::new();
-    Infinite::new(head).read_to_end(&mut first)?;
+    NonFiniteQuoter::new(head).read_to_end(&mut first)?;
     let head = &first[..];
     let full_reader = || -> Result<Box<dyn Read + Send>> {
         Ok(match input.is_file() {
-            true => Box::new(Infinite::new(input.again(flags.text)?)),
+            true => Box::new(NonFiniteQuoter::new(input.again(flags.text)?)),
             false => Box::new(Cursor::new(head.to_vec())),
         })
     };
