@@ -169,7 +169,7 @@ fn tablets(state: &State, live: &Live, now: u64) -> (Vec<TabletId>, Part<Tablet>
     for partition in state.partitions.values() {
         for replica in &partition.replicas {
             let (leads, follows) = replicas.entry(replica.tablet).or_default();
-            let leader = partition.leader == replica.tablet && state.leader_runs(partition);
+            let leader = partition.leader == replica.tablet && state.is_leader_running(partition);
             *if leader { leads } else { follows } += 1;
         }
     }

@@ -46,7 +46,7 @@ impl Condition {
 
     /// Infers the health of a partition from the metadata alone.
     pub(crate) fn of(state: &State, partition: &Partition) -> Self {
-        match state.leader_runs(partition) && !partition.copies_unknown {
+        match state.is_leader_running(partition) && !partition.copies_unknown {
             false => Self::Leaderless,
             true if partition.replicas.iter().all(|r| is_in_sync(state, partition, r.tablet)) => {
                 Self::Whole
@@ -79,7 +79,7 @@ pub(super) fn condition(
     partition: &Partition,
     stats: Option<&Figures>,
 ) -> Condition {
-    let runs = state.leader_runs(partition) && !partition.copies_unknown;
+    let runs = state.is_leader_running(partition) && !partition.copies_unknown;
     let waits = stats.is_some_and(|f| !f.waits.is_empty());
     if !stats.map_or(runs, |f| f.serving) {
         return if runs && !waits { Condition::Starting } else { Condition::Leaderless };

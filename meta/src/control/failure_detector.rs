@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use stela_common::clock::{Millis, ms};
-use stela_meta_state::plan::Seen;
+use stela_meta_state::plan::TabletLiveness;
 use stela_meta_state::state::State;
 use stela_types::ids::{Incarnation, TabletId};
 
@@ -263,7 +263,7 @@ impl FailureDetector {
 
     /// Returns the liveness of every registered tablet.
     #[must_use]
-    pub fn seen(&self, state: &State, now: Millis) -> BTreeMap<TabletId, Seen> {
+    pub fn seen(&self, state: &State, now: Millis) -> BTreeMap<TabletId, TabletLiveness> {
         state
             .tablets
             .iter()
@@ -273,11 +273,16 @@ impl FailureDetector {
 
     /// Returns the liveness of one incarnation.
     #[must_use]
-    pub fn seen_as(&self, tablet: TabletId, incarnation: Incarnation, now: Millis) -> Seen {
+    pub fn seen_as(
+        &self,
+        tablet: TabletId,
+        incarnation: Incarnation,
+        now: Millis,
+    ) -> TabletLiveness {
         let contact = self.contacts.get(&tablet).filter(|c| c.incarnation == incarnation);
         let heard = contact.map_or(self.since, |c| c.heard.max(self.since));
         let silence = contact.map_or(Duration::MAX, |c| now.since(c.heard));
-        Seen {
+        TabletLiveness {
             incarnation,
             alive: contact.is_some_and(|c| c.stream.is_some()) && silence <= self.timing.lately(),
             silent: now.since(heard) > self.timing.granted(),
@@ -344,7 +349,7 @@ mod tests {
         }
     }
 
-    fn seen(detector: &FailureDetector, at: u64) -> Seen {
+    fn seen(detector: &FailureDetector, at: u64) -> TabletLiveness {
         detector.seen(&state(RUN), ms(at))[&T]
     }
 
@@ -352,7 +357,10 @@ mod tests {
     fn one_that_was_never_heard_has_a_lease_and_a_tenth_from_the_take_over() {
         let mut detector = FailureDetector::new(TIMING, ms(0));
         run(&mut detector, 0, 2200);
-        assert_eq!(seen(&detector, 2200), Seen { incarnation: RUN, ..Seen::default() });
+        assert_eq!(
+            seen(&detector, 2200),
+            TabletLiveness { incarnation: RUN, ..TabletLiveness::default() }
+        );
         assert!(seen(&detector, 2201).silent);
     }
 
@@ -497,7 +505,7 @@ mod tests {
         let next = detector.seen(&state(NEXT), ms(100))[&T];
         assert_eq!(
             next,
-            Seen { incarnation: NEXT, ..Seen::default() },
+            TabletLiveness { incarnation: NEXT, ..TabletLiveness::default() },
             "registered, and its stream is not there yet"
         );
         assert!(
@@ -520,7 +528,10 @@ mod tests {
         detector.refused(T, RUN, ms(12));
         detector.heard(T, StreamId(2), ms(200));
         run(&mut detector, 0, 200);
-        assert_eq!(seen(&detector, 200), Seen { incarnation: RUN, alive: true, ..Seen::default() });
+        assert_eq!(
+            seen(&detector, 200),
+            TabletLiveness { incarnation: RUN, alive: true, ..TabletLiveness::default() }
+        );
         assert!(detector.closed(T, StreamId(2)), "it is the stream that counts");
     }
 }

@@ -130,7 +130,7 @@ fn progress(
 
 #[cfg(test)]
 mod tests {
-    use stela_meta_state::plan::Seen;
+    use stela_meta_state::plan::TabletLiveness;
     use stela_types::ids::{Incarnation, TabletId};
 
     use super::*;
@@ -138,7 +138,11 @@ mod tests {
 
     /// Returns observations in which the first of two tablets leads epoch 1 and is alive, but has not reported yet.
     fn observed() -> Observed {
-        let seen = |n| Seen { incarnation: Incarnation(n), alive: true, ..Seen::default() };
+        let seen = |n| TabletLiveness {
+            incarnation: Incarnation(n),
+            alive: true,
+            ..TabletLiveness::default()
+        };
         Observed {
             tablets: [(TabletId(1), seen(1)), (TabletId(2), seen(2))].into(),
             ..Observed::default()

@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use stela_common::clock::Millis;
-use stela_meta_state::plan::Seen;
+use stela_meta_state::plan::TabletLiveness;
 use stela_meta_state::state::State;
 use stela_types::ids::TabletId;
 
@@ -46,7 +46,7 @@ impl MassFailure {
     pub fn weigh(
         &mut self,
         state: &State,
-        seen: &mut BTreeMap<TabletId, Seen>,
+        seen: &mut BTreeMap<TabletId, TabletLiveness>,
         lease: Duration,
         now: Millis,
     ) {
@@ -125,15 +125,19 @@ mod tests {
 
         /// Returns the tablets that count as silent at time `at`, if those in `lost` are down and the others alive.
         fn silent(&mut self, lost: &[u32], at: u64) -> Vec<u32> {
-            self.seen(at, |n| Seen { silent: lost.contains(&n), ..Seen::default() }, lost)
+            self.seen(
+                at,
+                |n| TabletLiveness { silent: lost.contains(&n), ..TabletLiveness::default() },
+                lost,
+            )
         }
 
-        fn seen(&mut self, at: u64, of: impl Fn(u32) -> Seen, lost: &[u32]) -> Vec<u32> {
+        fn seen(&mut self, at: u64, of: impl Fn(u32) -> TabletLiveness, lost: &[u32]) -> Vec<u32> {
             let seen = |n: u32| {
                 let incarnation = Incarnation(n.into());
-                Seen { incarnation, alive: !lost.contains(&n), ..of(n) }
+                TabletLiveness { incarnation, alive: !lost.contains(&n), ..of(n) }
             };
-            let mut all: BTreeMap<TabletId, Seen> =
+            let mut all: BTreeMap<TabletId, TabletLiveness> =
                 self.state.tablets.keys().map(|id| (*id, seen(id.0))).collect();
             self.mass_failure.weigh(
                 &self.state,
@@ -178,7 +182,7 @@ mod tests {
     #[test]
     fn r19_those_who_fall_silent_one_after_the_other_are_counted_together() {
         let mut scene = Scene::of(5);
-        let first = |n| Seen { silent: n == 1, ..Seen::default() };
+        let first = |n| TabletLiveness { silent: n == 1, ..TabletLiveness::default() };
         assert!(scene.seen(0, first, &[1, 2, 3]).is_empty());
     }
 
@@ -188,9 +192,16 @@ mod tests {
         for n in [5, 6, 7] {
             scene.state.tablets.get_mut(&TabletId(n)).unwrap().healthy = false;
         }
-        let away = |n| Seen { silent: [1, 2].contains(&n) || n > 4, ..Seen::default() };
+        let away = |n| TabletLiveness {
+            silent: [1, 2].contains(&n) || n > 4,
+            ..TabletLiveness::default()
+        };
         assert_eq!(scene.seen(0, away, &[1, 2, 5, 6, 7]), [1, 2, 5, 6, 7]);
-        let dead = |n| Seen { silent: n == 1, refused: n == 2 || n == 3, ..Seen::default() };
+        let dead = |n| TabletLiveness {
+            silent: n == 1,
+            refused: n == 2 || n == 3,
+            ..TabletLiveness::default()
+        };
         assert_eq!(Scene::of(4).seen(0, dead, &[1, 2, 3]), [1]);
     }
 

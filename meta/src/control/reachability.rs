@@ -16,7 +16,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream;
 use stela_common::clock::Millis;
-use stela_meta_state::plan::Seen;
+use stela_meta_state::plan::TabletLiveness;
 use stela_types::ids::{Incarnation, TabletId};
 
 use super::Control;
@@ -111,7 +111,7 @@ impl Reachability {
     }
 
     /// Marks the unreachable tablets as silent.
-    pub fn weigh(&self, seen: &mut BTreeMap<TabletId, Seen>) {
+    pub fn weigh(&self, seen: &mut BTreeMap<TabletId, TabletLiveness>) {
         for (tablet, seen) in seen {
             if self.0.get(tablet).is_some_and(|p| p.confirmed && p.run == seen.incarnation) {
                 (seen.alive, seen.silent) = (false, true);
@@ -184,8 +184,8 @@ mod tests {
     const B: TabletId = TabletId(2);
     const RUN: Incarnation = Incarnation(5);
 
-    fn seen(reachability: &Reachability, tablet: TabletId) -> Seen {
-        let alive = Seen { incarnation: RUN, alive: true, ..Seen::default() };
+    fn seen(reachability: &Reachability, tablet: TabletId) -> TabletLiveness {
+        let alive = TabletLiveness { incarnation: RUN, alive: true, ..TabletLiveness::default() };
         let mut all = [(tablet, alive)].into();
         reachability.weigh(&mut all);
         all[&tablet]

@@ -18,7 +18,7 @@ use stela_meta_state::job::Job;
 use stela_meta_state::mutations::{Mutations, NoMutations};
 use stela_meta_state::op::{OpKind, OpStatus};
 use stela_meta_state::order::Order;
-use stela_meta_state::plan::{self, Drain, Observed, Report, Seen};
+use stela_meta_state::plan::{self, Drain, Observed, Report, TabletLiveness};
 use stela_meta_state::state::State;
 use stela_types::ids::{
     Epoch, Incarnation, JobId, Offset, OpId, PartitionKey, TableId, TabletId, Version,
@@ -120,7 +120,7 @@ struct Blocked {
 struct Basis {
     applied: u64,
     revision: u64,
-    tablets: BTreeMap<TabletId, Seen>,
+    tablets: BTreeMap<TabletId, TabletLiveness>,
 }
 
 impl VolatileState {
@@ -455,7 +455,7 @@ impl VolatileState {
 
     /// Marks the stalled jobs, and returns the next time at which a job may stall.
     fn watch_jobs(&mut self, state: &State, now: Millis) -> Option<Millis> {
-        self.observed.standing.clear();
+        self.observed.stalled_jobs.clear();
         let running: BTreeMap<JobId, plan::JobProgress> = state
             .jobs
             .iter()
@@ -471,7 +471,7 @@ impl VolatileState {
             }
             let until = known.1.plus(STALLED_AFTER);
             if until <= now {
-                self.observed.standing.insert(id);
+                self.observed.stalled_jobs.insert(id);
             } else {
                 next = Some(next.map_or(until, |n: Millis| n.min(until)));
             }

@@ -223,7 +223,7 @@ fn unclean(
     }
     let old = (partition.leader, partition.leader_incarnation);
     let mut surrendered = None;
-    if state.leader_runs(partition) {
+    if state.is_leader_running(partition) {
         let is_over = is_over(volatile, state, key, partition);
         may_replace(state, partition, report, is_over)?;
         if !is_over {

@@ -63,7 +63,7 @@ macro_rules! orders {
                     let id = request.get_ref().request;
                     let order: Result<Order, Refusal> = ($order)(request.get_ref().clone());
                     Ok(Response::new(match order {
-                        Ok(order) if plan::takes_copies(&order) => {
+                        Ok(order) if plan::may_remove_replicas(&order) => {
                             let ask = |mut there: Peer, r| async move { there.$name(r).await };
                             match self.controller(request, ask).await {
                                 Ok(Asked::Here(_)) => self.take_copies(order, id).await,

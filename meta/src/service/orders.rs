@@ -2,7 +2,7 @@
 
 use stela_meta_state::job::JobKind;
 use stela_meta_state::op::OpStatus;
-use stela_meta_state::order::{Adopted, Alter, Candidate, Order, Row, TableRef, Which};
+use stela_meta_state::order::{AdoptedReplicas, Alter, Candidate, Order, Row, TableRef, Which};
 use stela_proto::nameserver as pb;
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::{Epoch, JobId, OpId, TableId};
@@ -146,8 +146,10 @@ impl Ordered for pb::StartJobRequest {
 impl Ordered for pb::AdoptTableRequest {
     fn order(self) -> Result<Order, Refusal> {
         let table = Table::try_from(&self.table.ok_or(Malformed("table"))?)?;
-        let adopted =
-            |p: pb::AdoptedPartition| Adopted { epoch: Epoch(p.epoch), endpoints: p.endpoints };
+        let adopted = |p: pb::AdoptedPartition| AdoptedReplicas {
+            epoch: Epoch(p.epoch),
+            endpoints: p.endpoints,
+        };
         Ok(Order::Adopt { table, partitions: self.partitions.into_iter().map(adopted).collect() })
     }
 }

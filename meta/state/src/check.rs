@@ -12,19 +12,19 @@ use stela_types::schema::{Hidden, Sync, Table};
 use crate::apply::{ACCESS, BACKUP_SETTINGS, NEWER_BACKUP_SETTINGS};
 use crate::op::{Op, OpKind, OpStatus};
 use crate::state::{
-    AUTO_BALANCE, CLUSTER_ID, HISTORY, JOBS, LEADERS_TOGETHER, OPS, PAST, Partition, SESSIONS,
-    State, Tablet,
+    AUTO_BALANCE, CLUSTER_ID, LEADERS_TOGETHER, MAX_HISTORY_EPOCHS, MAX_PAST_INCARNATIONS,
+    MAX_RETAINED_JOBS, MAX_RETAINED_OPS, MAX_SESSIONS, Partition, State, Tablet,
 };
 
 /// A violated invariant.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{0}")]
-pub struct Broken(pub String);
+pub struct InvariantViolation(pub String);
 
 macro_rules! holds {
     ($condition:expr, $($text:tt)+) => {
         if !$condition {
-            return Err(Broken(format!($($text)+)));
+            return Err(InvariantViolation(format!($($text)+)));
         }
     };
 }
@@ -33,7 +33,7 @@ macro_rules! holds {
 ///
 /// # Errors
 /// Returns the first violated invariant.
-pub fn state(state: &State) -> Result<(), Broken> {
+pub fn state(state: &State) -> Result<(), InvariantViolation> {
     catalog(state)?;
     let mut switches = BTreeSet::new();
     for (key, partition) in &state.partitions {
@@ -67,13 +67,17 @@ pub fn state(state: &State) -> Result<(), Broken> {
         holds!(back.is_none(), "{back:?} of {key} is there and taken away");
     }
     for (id, tablet) in &state.tablets {
-        runs(*id, tablet)?;
+        incarnations(*id, tablet)?;
     }
     records(state)
 }
 
 /// Checks that all queued operations are open, and that only the first one has started.
-fn queue(state: &State, key: PartitionKey, partition: &Partition) -> Result<(), Broken> {
+fn queue(
+    state: &State,
+    key: PartitionKey,
+    partition: &Partition,
+) -> Result<(), InvariantViolation> {
     for (at, id) in partition.queue.iter().enumerate() {
         let op = state.ops.get(id);
         holds!(
@@ -90,7 +94,7 @@ fn queue(state: &State, key: PartitionKey, partition: &Partition) -> Result<(), 
 }
 
 /// Checks that names are unique, ids do not exceed their counters, and every table has all of its partitions (R37).
-fn catalog(state: &State) -> Result<(), Broken> {
+fn catalog(state: &State) -> Result<(), InvariantViolation> {
     let mut names = BTreeSet::new();
     for (tid, table) in &state.tables {
         holds!(
@@ -131,7 +135,7 @@ fn catalog(state: &State) -> Result<(), Broken> {
 
 /// Checks one partition: the leader is in the in-sync set, the set is a subset of the replicas, and the history ends
 /// with the current epoch.
-fn shape(key: PartitionKey, partition: &Partition) -> Result<(), Broken> {
+fn shape(key: PartitionKey, partition: &Partition) -> Result<(), InvariantViolation> {
     let distinct =
         |tablets: Vec<TabletId>| tablets.iter().collect::<BTreeSet<_>>().len() == tablets.len();
     holds!(
@@ -170,7 +174,7 @@ fn shape(key: PartitionKey, partition: &Partition) -> Result<(), Broken> {
     holds!(partition.epoch.0 != 0, "{key} has no epoch");
     let history = &partition.history;
     holds!(
-        !history.is_empty() && history.len() <= HISTORY,
+        !history.is_empty() && history.len() <= MAX_HISTORY_EPOCHS,
         "{key} has {} epochs on record",
         history.len()
     );
@@ -185,7 +189,11 @@ fn shape(key: PartitionKey, partition: &Partition) -> Result<(), Broken> {
 }
 
 /// Checks that every trusted member is in the set under its registered incarnation (R14).
-fn members(state: &State, key: PartitionKey, partition: &Partition) -> Result<(), Broken> {
+fn members(
+    state: &State,
+    key: PartitionKey,
+    partition: &Partition,
+) -> Result<(), InvariantViolation> {
     for replica in &partition.replicas {
         holds!(
             state.tablets.contains_key(&replica.tablet),
@@ -215,7 +223,7 @@ fn members(state: &State, key: PartitionKey, partition: &Partition) -> Result<()
 
 /// Checks that the list of starts ends with the registered incarnation, and that this incarnation is not superseded
 /// (R14).
-fn runs(id: TabletId, tablet: &Tablet) -> Result<(), Broken> {
+fn incarnations(id: TabletId, tablet: &Tablet) -> Result<(), InvariantViolation> {
     holds!(tablet.incarnation.0 != 0, "tablet {id} has no run");
     holds!(
         tablet.starts.last() == Some(&tablet.incarnation),
@@ -225,12 +233,16 @@ fn runs(id: TabletId, tablet: &Tablet) -> Result<(), Broken> {
         !tablet.past.contains(&tablet.incarnation),
         "tablet {id} is registered as a superseded run"
     );
-    holds!(tablet.past.len() <= PAST, "tablet {id} remembers {} past runs", tablet.past.len());
+    holds!(
+        tablet.past.len() <= MAX_PAST_INCARNATIONS,
+        "tablet {id} remembers {} past runs",
+        tablet.past.len()
+    );
     Ok(())
 }
 
 /// Checks operations, jobs, sessions and settings.
-fn records(state: &State) -> Result<(), Broken> {
+fn records(state: &State) -> Result<(), InvariantViolation> {
     for (id, op) in &state.ops {
         holds!(id.0 != 0 && id.0 <= state.counters.op, "op {id} was never numbered");
         holds!(
@@ -246,17 +258,21 @@ fn records(state: &State) -> Result<(), Broken> {
     holds!(open == queued, "{open} ops have not ended, and {queued} are queued");
     let open_jobs = state.jobs.values().filter(|job| !job.status.is_final()).count();
     holds!(
-        open_jobs <= 1 && state.jobs.len() <= JOBS,
+        open_jobs <= 1 && state.jobs.len() <= MAX_RETAINED_JOBS,
         "{open_jobs} of {} jobs go on",
         state.jobs.len()
     );
-    holds!(state.ops.len() <= OPS.max(open), "{} ops are remembered", state.ops.len());
+    holds!(state.ops.len() <= MAX_RETAINED_OPS.max(open), "{} ops are remembered", state.ops.len());
     let mut used = BTreeSet::new();
     for (client, session) in &state.sessions {
         holds!(session.used <= state.counters.session, "session {client} was used in the future");
         holds!(used.insert(session.used), "session {client} was used at the same time as another");
     }
-    holds!(state.sessions.len() <= SESSIONS, "{} sessions are remembered", state.sessions.len());
+    holds!(
+        state.sessions.len() <= MAX_SESSIONS,
+        "{} sessions are remembered",
+        state.sessions.len()
+    );
     for (key, setting) in &state.config {
         let of_backups =
             BACKUP_SETTINGS.iter().chain(&NEWER_BACKUP_SETTINGS).any(|known| key == known);
@@ -279,7 +295,7 @@ fn records(state: &State) -> Result<(), Broken> {
 ///
 /// # Errors
 /// Returns the first violated invariant.
-pub fn step(before: &State, after: &State) -> Result<(), Broken> {
+pub fn step(before: &State, after: &State) -> Result<(), InvariantViolation> {
     holds!(
         after.level >= before.level,
         "the format level went back from {} to {}",
@@ -333,7 +349,7 @@ pub fn step(before: &State, after: &State) -> Result<(), Broken> {
 }
 
 /// Checks that ids are never reused, and that a drop stays on record until it is confirmed (R37).
-fn counters(before: &State, after: &State) -> Result<(), Broken> {
+fn counters(before: &State, after: &State) -> Result<(), InvariantViolation> {
     let (was, is) = (&before.counters, &after.counters);
     let grow = is.table >= was.table
         && is.tablet >= was.tablet
@@ -375,7 +391,7 @@ fn counters(before: &State, after: &State) -> Result<(), Broken> {
 }
 
 /// Checks that epochs and versions never decrease, and that the record of an epoch never changes.
-fn epochs(key: PartitionKey, was: &Partition, is: &Partition) -> Result<(), Broken> {
+fn epochs(key: PartitionKey, was: &Partition, is: &Partition) -> Result<(), InvariantViolation> {
     holds!(
         is.epoch >= was.epoch,
         "the epoch of {key} went back from {} to {}",
@@ -417,7 +433,7 @@ fn same_epoch(
     key: PartitionKey,
     was: &Partition,
     is: &Partition,
-) -> Result<(), Broken> {
+) -> Result<(), InvariantViolation> {
     let leader = |p: &Partition| (p.leader, p.leader_incarnation);
     holds!(leader(was) == leader(is), "epoch {} of {key} has two leaders", is.epoch);
     holds!(was.uncleans == is.uncleans, "epoch {} of {key} became unclean later", is.epoch);
@@ -449,7 +465,7 @@ fn elected(
     key: PartitionKey,
     was: &Partition,
     is: &Partition,
-) -> Result<(), Broken> {
+) -> Result<(), InvariantViolation> {
     holds!(is.epoch == was.epoch.next(), "{key} went from epoch {} to {}", was.epoch, is.epoch);
     let unclean = is.history.last().is_some_and(|l| l.unclean);
     holds!(

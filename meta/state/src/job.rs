@@ -48,7 +48,7 @@ impl JobKind {
 
 /// A leader that a `pre-upgrade` moves away, so that the `post-upgrade` can move it back.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Moved {
+pub struct MovedLeader {
     /// The partition.
     pub key: PartitionKey,
     /// The tablet that received a temporary extra replica.
@@ -70,7 +70,7 @@ pub struct Job {
     pub status: OpStatus,
     /// The leaders that a `pre-upgrade` moved away.
     #[serde(default)]
-    pub moved: Vec<Moved>,
+    pub moved: Vec<MovedLeader>,
     /// The number of operations that succeeded.
     #[serde(default)]
     pub done: u32,

@@ -63,7 +63,7 @@ pub enum Which {
 
 /// A partition as found on the tablets.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Adopted {
+pub struct AdoptedReplicas {
     /// The highest epoch in which one of its replicas acted.
     pub epoch: Epoch,
     /// The tablets that have a replica. For a known table, only those missing from the metadata need to be listed.
@@ -224,7 +224,7 @@ pub enum Order {
         /// The table definition, including its id and creation index. An unknown table is added.
         table: Table,
         /// The table's partitions, in order.
-        partitions: Vec<Adopted>,
+        partitions: Vec<AdoptedReplicas>,
     },
     /// `undrop`.
     Undrop {

@@ -34,7 +34,7 @@ pub fn place(state: &State, partitions: u32, replicas: u32) -> Option<Vec<Vec<Ta
     let mut load = loads(state, &tablets);
     let named = |row: Vec<usize>| row.into_iter().map(|at| tablets[at].1).collect();
     let together = state.leaders_together();
-    Some((0..partitions).map(|_| named(row(&mut load, wanted, together))).collect())
+    Some((0..partitions).map(|_| named(place_partition(&mut load, wanted, together))).collect())
 }
 
 /// Returns the current load of each tablet, in the order of `tablets`.
@@ -50,7 +50,7 @@ fn loads(state: &State, tablets: &[(&str, TabletId)]) -> Vec<Load> {
 }
 
 /// Places one partition. Returns the leader, then the followers in cyclic order after it.
-fn row(load: &mut [Load], wanted: usize, together: bool) -> Vec<usize> {
+fn place_partition(load: &mut [Load], wanted: usize, together: bool) -> Vec<usize> {
     let count = load.len();
     let rank = |at: &usize| {
         let Load { leaders, replicas } = load[*at];
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn leaders_go_around_and_followers_come_after_them() {
+    fn leaders_rotate_and_followers_come_after_them() {
         let (world, t) = world(3);
         let rows = place(&world.state, 3, 3).unwrap();
         assert_eq!(rows, [[t[0], t[1], t[2]], [t[1], t[2], t[0]], [t[2], t[0], t[1]]]);
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_there_already_counts_and_who_is_offline_gets_nothing() {
+    fn placement_counts_existing_load_and_skips_offline_tablets() {
         let (mut world, t) = world(3);
         world.create("first", &[&[t[0]]]);
         assert_eq!(place(&world.state, 2, 1).unwrap(), [[t[1]], [t[2]]]);

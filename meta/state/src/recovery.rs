@@ -18,15 +18,15 @@ use stela_types::schema::Hidden;
 use stela_types::wire::Member;
 
 use crate::op::OpStatus;
-use crate::state::{Doubt, HISTORY, Leadership, State};
+use crate::state::{Doubt, Leadership, MAX_HISTORY_EPOCHS, State};
 
 /// An upper bound on the epochs that the lost nameservers may have assigned since the last known one.
-pub(crate) const EPOCHS: u64 = 1 << 20;
+pub(crate) const RECOVERY_EPOCH_GAP: u64 = 1 << 20;
 /// The corresponding bound for the ids of tables, tablets, operations and jobs.
-const NUMBERS: u32 = 1 << 12;
+const RECOVERY_ID_GAP: u32 = 1 << 12;
 /// The placeholder incarnation of every tablet until it registers again, since its last registration may be among the
 /// lost changes.
-pub const UNKNOWN_RUN: Incarnation = Incarnation(1);
+pub const UNKNOWN_INCARNATION: Incarnation = Incarnation(1);
 
 impl State {
     /// Returns the recovered state as of Raft index `index`, which must be higher than any index of the lost group.
@@ -43,30 +43,33 @@ impl State {
                 None => None,
             };
         }
-        self.controller.epoch += EPOCHS;
+        self.controller.epoch += RECOVERY_EPOCH_GAP;
         let counters = &mut self.counters;
-        counters.table = counters.table.saturating_add(NUMBERS);
-        counters.tablet = counters.tablet.saturating_add(NUMBERS);
-        counters.op += u64::from(NUMBERS);
-        counters.job += u64::from(NUMBERS);
+        counters.table = counters.table.saturating_add(RECOVERY_ID_GAP);
+        counters.tablet = counters.tablet.saturating_add(RECOVERY_ID_GAP);
+        counters.op += u64::from(RECOVERY_ID_GAP);
+        counters.job += u64::from(RECOVERY_ID_GAP);
         for tablet in self.tablets.values_mut() {
             tablet.healthy = false;
             tablet.version = Version(index);
-            tablet.past.retain(|run| *run != UNKNOWN_RUN);
-            (tablet.incarnation, tablet.starts) = (UNKNOWN_RUN, vec![UNKNOWN_RUN]);
+            tablet.past.retain(|run| *run != UNKNOWN_INCARNATION);
+            (tablet.incarnation, tablet.starts) = (UNKNOWN_INCARNATION, vec![UNKNOWN_INCARNATION]);
         }
         // A replica that was being removed may have been added again since.
         self.removals.clear();
         for partition in self.partitions.values_mut() {
-            partition.epoch = Epoch(partition.epoch.0 + EPOCHS);
-            partition.leader_incarnation = UNKNOWN_RUN;
+            partition.epoch = Epoch(partition.epoch.0 + RECOVERY_EPOCH_GAP);
+            partition.leader_incarnation = UNKNOWN_INCARNATION;
             partition.version = Version(index);
             partition.switch = None;
             partition.copies_unknown = true;
             partition.began_again = doubts.then_some(Version(index));
             partition.queue.clear();
-            let doubted =
-                |tablet: TabletId| Member { tablet, incarnation: UNKNOWN_RUN, untrusted: true };
+            let doubted = |tablet: TabletId| Member {
+                tablet,
+                incarnation: UNKNOWN_INCARNATION,
+                untrusted: true,
+            };
             partition.in_sync = partition.replicas.iter().map(|r| doubted(r.tablet)).collect();
             for replica in &mut partition.replicas {
                 (replica.was_leader, replica.doubt) = (false, Some(Doubt::Tail));
@@ -76,7 +79,7 @@ impl State {
                 leader: partition.leader,
                 ..Default::default()
             });
-            partition.history.drain(..partition.history.len().saturating_sub(HISTORY));
+            partition.history.drain(..partition.history.len().saturating_sub(MAX_HISTORY_EPOCHS));
         }
         let why = "the nameservers were lost";
         for op in self.ops.values_mut().filter(|op| !op.status.is_final()) {

@@ -107,7 +107,7 @@ pub struct Partition {
     /// online, so that a rejected proposal cannot take effect later (R7). Fields that are only for display, and those
     /// that record a rejected shrink (R20b), do not change it.
     pub version: Version,
-    /// The last [`HISTORY`] epochs and how each began.
+    /// The last [`MAX_HISTORY_EPOCHS`] epochs and how each began.
     pub history: Vec<Leadership>,
     /// When a shrink was last rejected, in wall-clock milliseconds. A proposal that removes all other members although
     /// they are healthy is rejected once per 10 s (R20b).
@@ -239,7 +239,7 @@ pub struct Tablet {
     pub since: u64,
     /// The Raft index of the last change.
     pub version: Version,
-    /// Up to [`PAST`] incarnations that precede `starts`. Their messages are stale too.
+    /// Up to [`MAX_PAST_INCARNATIONS`] incarnations that precede `starts`. Their messages are stale too.
     #[serde(default)]
     pub past: Vec<Incarnation>,
     /// Whether the tablet is being drained or has been drained. No new replica is placed on it.
@@ -308,23 +308,23 @@ pub const AUTO_BALANCE: &str = "auto_balance";
 /// The setting that keeps leaders together on few tablets. Available from level 3 on.
 pub const LEADERS_TOGETHER: &str = "leaders_together";
 /// The maximum number of retained client sessions.
-pub const SESSIONS: usize = 10_000;
+pub const MAX_SESSIONS: usize = 10_000;
 /// The maximum number of retained operations. Only finished ones are deleted, oldest first.
-pub const OPS: usize = 10_000;
+pub const MAX_RETAINED_OPS: usize = 10_000;
 /// The maximum number of retained jobs. Only finished ones are deleted, oldest first.
-pub const JOBS: usize = 100;
+pub const MAX_RETAINED_JOBS: usize = 100;
 /// The maximum number of epochs in a partition's history.
-pub const HISTORY: usize = 64;
+pub const MAX_HISTORY_EPOCHS: usize = 64;
 /// The maximum number of past incarnations retained per tablet.
-pub const PAST: usize = 64;
+pub const MAX_PAST_INCARNATIONS: usize = 64;
 /// The endpoint prefix of a tablet whose address another tablet has taken.
-pub(crate) const FORMER: &str = "former-";
+pub(crate) const DISPLACED_PREFIX: &str = "former-";
 
 impl Tablet {
     /// Returns whether another tablet has taken this tablet's address. A displaced tablet must register again.
     #[must_use]
     pub fn is_displaced(&self) -> bool {
-        self.endpoint.starts_with(FORMER)
+        self.endpoint.starts_with(DISPLACED_PREFIX)
     }
 }
 
@@ -366,14 +366,14 @@ impl State {
     /// Returns whether the cluster may fail over automatically: `auto_failover` is on, or a `recoverdata` job is
     /// running (R21).
     #[must_use]
-    pub fn acts_by_itself(&self) -> bool {
+    pub fn allows_automatic_changes(&self) -> bool {
         let recovers = |job: &Job| job.kind == JobKind::RecoverData && !job.status.is_final();
         self.auto_failover() || self.jobs.values().any(recovers)
     }
 
     /// Returns whether the incarnation that was elected as leader (R1) is registered and healthy.
     #[must_use]
-    pub fn leader_runs(&self, partition: &Partition) -> bool {
+    pub fn is_leader_running(&self, partition: &Partition) -> bool {
         self.tablets
             .get(&partition.leader)
             .is_some_and(|t| t.healthy && t.incarnation == partition.leader_incarnation)

@@ -238,7 +238,7 @@ fn batch(commands: &[Command], now: u64) -> Batch {
 fn moved_by_itself(before: &State, after: &State, commands: &[Command]) -> Option<PartitionKey> {
     let enables_failover =
         |c: &Command| matches!(c, Command::SetConfig { value, .. } if value == "true");
-    if before.acts_by_itself() || commands.iter().any(enables_failover) {
+    if before.allows_automatic_changes() || commands.iter().any(enables_failover) {
         return None;
     }
     let epoch = |state: &State, key| state.partitions.get(key).map(|p| p.epoch);

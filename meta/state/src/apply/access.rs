@@ -15,8 +15,8 @@ use crate::state::{Setting, State};
 /// The setting that stores the access policy as JSON.
 pub const ACCESS: &str = "access";
 /// The size limit of the access policy, which is sent to every tablet.
-const LONGEST: usize = 1 << 20;
-const NAME: usize = 64;
+const MAX_POLICY_BYTES: usize = 1 << 20;
+const MAX_USER_NAME_BYTES: usize = 64;
 
 impl State {
     /// Returns the access policy.
@@ -27,20 +27,20 @@ impl State {
     }
 }
 
-fn refused<T>(text: impl Into<String>) -> Result<T, Refusal> {
+fn invalid_parameter<T>(text: impl Into<String>) -> Result<T, Refusal> {
     Err(Refusal::new(Code::InvalidParameter, text))
 }
 
-fn check(name: &str, user: &User) -> Result<(), Refusal> {
+fn validate_user(name: &str, user: &User) -> Result<(), Refusal> {
     // Logs use parentheses for callers that are not users.
     let is_forbidden = |c: char| ":()".contains(c) || c.is_control();
-    if name.is_empty() || name.len() > NAME || name.contains(is_forbidden) {
-        return refused(format!(
-            "the name of a user has 1 to {NAME} bytes, no colon and no parentheses"
+    if name.is_empty() || name.len() > MAX_USER_NAME_BYTES || name.contains(is_forbidden) {
+        return invalid_parameter(format!(
+            "the name of a user has 1 to {MAX_USER_NAME_BYTES} bytes, no colon and no parentheses"
         ));
     }
     if user.roles.iter().any(|(db, role)| *role == Role::Admin && db != ALL) {
-        return refused("an admin is one for all databases: give the role for *");
+        return invalid_parameter("an admin is one for all databases: give the role for *");
     }
     Ok(())
 }
@@ -55,15 +55,15 @@ impl Step<'_> {
                 access.servers_tls &= access.on;
             }
             AccessChange::Create { name, user } => {
-                check(name, user)?;
+                validate_user(name, user)?;
                 if access.users.contains_key(name) {
-                    return refused(format!("user {name} exists"));
+                    return invalid_parameter(format!("user {name} exists"));
                 }
                 access.users.insert(name.clone(), user.clone());
             }
             AccessChange::Change { name, password, roles, tokens } => {
                 let Some(user) = access.users.get_mut(name) else {
-                    return refused(format!("there is no user {name}"));
+                    return invalid_parameter(format!("there is no user {name}"));
                 };
                 if let Some(password) = password {
                     user.password.clone_from(password);
@@ -78,35 +78,39 @@ impl Step<'_> {
                     match new {
                         Some(new) => drop(user.tokens.insert(token.clone(), new.clone())),
                         None if user.tokens.remove(token).is_some() => {}
-                        None => return refused(format!("user {name} has no token {token}")),
+                        None => {
+                            return invalid_parameter(format!("user {name} has no token {token}"));
+                        }
                     }
                 }
-                check(name, user)?;
+                validate_user(name, user)?;
             }
             AccessChange::Bring { users } => {
                 // Importing the same users again is allowed, because a client may retry.
                 if !access.users.is_empty() && access.users != *users {
-                    return refused("there are users already: theirs are the passwords that count");
+                    return invalid_parameter(
+                        "there are users already: theirs are the passwords that count",
+                    );
                 }
-                users.iter().try_for_each(|(name, user)| check(name, user))?;
+                users.iter().try_for_each(|(name, user)| validate_user(name, user))?;
                 access.users.clone_from(users);
             }
             AccessChange::ServersTls(only) => access.servers_tls = *only && access.on,
             AccessChange::Remove { name } => {
                 if access.users.remove(name).is_none() {
-                    return refused(format!("there is no user {name}"));
+                    return invalid_parameter(format!("there is no user {name}"));
                 }
             }
         }
         let now = if self.state.level >= Level(3) { self.now } else { 0 };
         if access.on && !access.users.values().any(|user| user.is_admin(now)) {
-            return refused(
+            return invalid_parameter(
                 "no admin could log in any more: there must be one with a password, or with a token that has not ended",
             );
         }
         let value = serde_json::to_string(&access).unwrap_or_default();
-        if value.is_empty() || value.len() > LONGEST {
-            return refused("there are too many users and tokens");
+        if value.is_empty() || value.len() > MAX_POLICY_BYTES {
+            return invalid_parameter("there are too many users and tokens");
         }
         let setting = Setting { value, by: String::new(), at: self.now };
         self.state.config.insert(ACCESS.to_owned(), setting);

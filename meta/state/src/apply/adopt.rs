@@ -14,20 +14,20 @@ use stela_types::level::Level;
 use stela_types::schema::{Sync, Table};
 use stela_types::wire::Member;
 
-use super::catalog::first;
+use super::catalog::initial_partition;
 use super::{Outcome, Step};
 use crate::command::Reply;
 use crate::object::Key;
-use crate::order::Adopted;
-use crate::recovery::{EPOCHS, UNKNOWN_RUN};
+use crate::order::AdoptedReplicas;
+use crate::recovery::{RECOVERY_EPOCH_GAP, UNKNOWN_INCARNATION};
 use crate::state::{Doubt, Replica};
 
 impl Step<'_> {
-    pub(super) fn adopt(&mut self, table: &Table, partitions: &[Adopted]) -> Outcome {
+    pub(super) fn adopt(&mut self, table: &Table, partitions: &[AdoptedReplicas]) -> Outcome {
         let tid = table.tid;
         let known = self.state.tables.get(&tid);
         if known.is_some_and(|known| known.created_index == table.created_index) {
-            return self.adopt_copies(tid, partitions);
+            return self.adopt_replicas(tid, partitions);
         }
         let known = known.is_some() || self.state.tombstones.contains_key(&tid);
         if known || self.state.table(&table.db, &table.name).is_some() {
@@ -43,7 +43,11 @@ impl Step<'_> {
         for partition in partitions {
             let tablets = self.tablets_of(partition)?;
             let first = *tablets.first().ok_or(Code::PidNotFound)?;
-            placed.push((Epoch(partition.epoch.0.saturating_add(EPOCHS)), first, tablets));
+            placed.push((
+                Epoch(partition.epoch.0.saturating_add(RECOVERY_EPOCH_GAP)),
+                first,
+                tablets,
+            ));
         }
         if !table.db.is_empty() && !self.state.databases.contains_key(&table.db) {
             self.create_database(&table.db)?;
@@ -52,10 +56,15 @@ impl Step<'_> {
         self.state.tables.insert(tid, Table { hidden: None, ..table.clone() });
         self.changed.insert(Key::Table(tid));
         for (pid, (epoch, leader, tablets)) in (0..).zip(placed) {
-            let in_sync = tablets.into_iter().map(doubted).collect();
+            let in_sync = tablets.into_iter().map(untrusted_member).collect();
             let may_lose_tail = matches!(table.options.sync, Sync::Interval(_));
-            let mut partition =
-                first(epoch, doubted(leader), in_sync, self.version(), may_lose_tail);
+            let mut partition = initial_partition(
+                epoch,
+                untrusted_member(leader),
+                in_sync,
+                self.version(),
+                may_lose_tail,
+            );
             partition.replicas.iter_mut().for_each(|r| r.doubt = Some(Doubt::Tail));
             // The number of past unclean elections is unknown.
             partition.began_again = (self.state.level >= Level(3)).then_some(self.version());
@@ -67,12 +76,12 @@ impl Step<'_> {
     }
 
     /// Returns the tablets that hold replicas of a partition.
-    fn tablets_of(&self, partition: &Adopted) -> Result<BTreeSet<TabletId>, Refusal> {
+    fn tablets_of(&self, partition: &AdoptedReplicas) -> Result<BTreeSet<TabletId>, Refusal> {
         partition.endpoints.iter().map(|endpoint| self.tablet_at(endpoint)).collect()
     }
 
     /// Adds the discovered replicas to a known table and stops waiting for more.
-    fn adopt_copies(&mut self, tid: TableId, partitions: &[Adopted]) -> Outcome {
+    fn adopt_replicas(&mut self, tid: TableId, partitions: &[AdoptedReplicas]) -> Outcome {
         let copies = partitions.iter().map(|partition| self.tablets_of(partition));
         let copies = copies.collect::<Result<Vec<_>, _>>()?;
         let version = self.version();
@@ -89,7 +98,7 @@ impl Step<'_> {
                         held: false,
                         doubt,
                     });
-                    partition.in_sync.push(doubted(tablet));
+                    partition.in_sync.push(untrusted_member(tablet));
                 }
             }
             partition.copies_unknown = false;
@@ -100,6 +109,6 @@ impl Step<'_> {
     }
 }
 
-fn doubted(tablet: TabletId) -> Member {
-    Member { tablet, incarnation: UNKNOWN_RUN, untrusted: true }
+fn untrusted_member(tablet: TabletId) -> Member {
+    Member { tablet, incarnation: UNKNOWN_INCARNATION, untrusted: true }
 }

@@ -5,7 +5,7 @@
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::PartitionKey;
 
-use super::ops::About;
+use super::ops::OpParams;
 use super::{Outcome, Step};
 use crate::command::Reply;
 use crate::object::Key;
@@ -27,11 +27,11 @@ pub const PROVEN: &str = "backup_proven";
 /// The backup settings that exist from level 3 on.
 pub const NEWER_SETTINGS: [&str; 2] = [MADE, PROVEN];
 /// The size limit of a backup setting.
-const LONGEST: usize = 4096;
+const MAX_SETTING_BYTES: usize = 4096;
 
 impl Step<'_> {
     pub(super) fn set_backup(&mut self, key: &str, value: &str, by: &str) -> Outcome {
-        if value.len() > LONGEST {
+        if value.len() > MAX_SETTING_BYTES {
             return Err(Refusal::new(Code::InvalidParameter, "the value is too long"));
         }
         if key == IDENTITY && self.state.config.contains_key(key) {
@@ -44,7 +44,7 @@ impl Step<'_> {
     }
 
     /// Records the progress of a scheduled backup to the given location.
-    pub(super) fn note_backup(
+    pub(super) fn record_backup(
         &mut self,
         location: &str,
         status: OpStatus,
@@ -56,8 +56,13 @@ impl Step<'_> {
         let id = match open {
             Some(id) => id,
             None => {
-                let id = self.note(OpKind::Backup, PartitionKey::default(), About::default(), true);
-                self.mark_begun(id);
+                let id = self.insert_op(
+                    OpKind::Backup,
+                    PartitionKey::default(),
+                    OpParams::default(),
+                    true,
+                );
+                self.mark_started(id);
                 id
             }
         };

@@ -64,7 +64,10 @@ impl Step<'_> {
         }
         // The rows of a table that is being restored keep their keys.
         if table.hidden.is_none() {
-            table.indexes.iter_mut().for_each(|index| index.escaped = self.escapes(index));
+            table
+                .indexes
+                .iter_mut()
+                .for_each(|index| index.escaped = self.uses_escaped_keys(index));
         }
         table.share_time_units();
         // A new table has no rows that an index could lack. A table that is being restored keeps the version at which
@@ -116,9 +119,10 @@ impl Step<'_> {
         let may_lose_tail = matches!(table.options.sync, Sync::Interval(_));
         for (pid, (leader, in_sync)) in (0..table.partition_num).zip(sets) {
             let key = PartitionKey { tid, pid: PartitionId(pid) };
-            let mut partition = first(Epoch(1), leader, in_sync, self.version(), may_lose_tail);
+            let mut partition =
+                initial_partition(Epoch(1), leader, in_sync, self.version(), may_lose_tail);
             if table.hidden.is_some() {
-                partition = hidden::waiting(partition);
+                partition = hidden::awaiting_restore(partition);
             }
             self.state.partitions.insert(key, partition);
             self.changed.insert(Key::Partition(key));
@@ -127,7 +131,7 @@ impl Step<'_> {
     }
 
     /// Returns whether the keys of a new index are escaped. The client's value is ignored.
-    pub(super) fn escapes(&self, index: &Index) -> bool {
+    pub(super) fn uses_escaped_keys(&self, index: &Index) -> bool {
         self.state.level >= Level(3) && !index.columns.is_empty()
     }
 
@@ -253,7 +257,7 @@ impl Step<'_> {
 }
 
 /// Returns a partition in its first known epoch, with the given in-sync set.
-pub(super) fn first(
+pub(super) fn initial_partition(
     epoch: Epoch,
     leader: Member,
     in_sync: Vec<Member>,

@@ -53,9 +53,9 @@ impl Step<'_> {
         if key == LEADERS_TOGETHER {
             // Operations in progress are harmless and may finish.
         } else if value == "false" {
-            self.end_maintaining(key);
+            self.cancel_maintenance(key);
         } else if key == "auto_failover" {
-            self.end_holding();
+            self.cancel_hold_ops();
             self.clear_holds();
         }
         self.state
@@ -83,7 +83,7 @@ impl Step<'_> {
 
     /// Cancels queued maintenance operations, except on partitions where one has already started: a half-finished move
     /// would leave an extra replica. Maintenance operations exist only from level 3 on.
-    fn end_maintaining(&mut self, setting: &str) {
+    fn cancel_maintenance(&mut self, setting: &str) {
         let begun = |op: &Op| op.maintains && op.status == OpStatus::Doing;
         let begun: BTreeSet<PartitionKey> =
             self.state.ops.values().filter(|op| begun(op)).map(|op| op.key).collect();
@@ -99,7 +99,7 @@ impl Step<'_> {
     }
 
     /// Cancels queued operations that would hold a replica (H21).
-    fn end_holding(&mut self) {
+    fn cancel_hold_ops(&mut self) {
         let open = self.state.partitions.values().flat_map(|p| &p.queue).copied();
         let holds = |id: &OpId| {
             self.state.ops.get(id).is_some_and(|op| {

@@ -14,16 +14,16 @@ use stela_types::ids::{Epoch, Offset, PartitionKey, TabletId};
 use stela_types::level::Level;
 use stela_types::wire::Member;
 
-use super::{Outcome, Step, same_version, stale};
+use super::{Outcome, Step, check_version, stale};
 use crate::command::{Elect, Reply};
 use crate::mutations::Mutations;
 use crate::object::Key;
 use crate::op::OpKind;
-use crate::state::{Doubt, HISTORY, Leadership, Partition};
+use crate::state::{Doubt, Leadership, MAX_HISTORY_EPOCHS, Partition};
 
 impl Step<'_> {
     pub(super) fn elect<R: Mutations>(&mut self, elect: &Elect) -> Outcome {
-        self.may_elect::<R>(elect)?;
+        self.check_election::<R>(elect)?;
         let partition = self.partition(elect.key)?;
         let (mut in_sync, left): (Vec<Member>, Vec<Member>) =
             partition.in_sync.iter().partition(|m| !m.untrusted && self.state.is_healthy(m.tablet));
@@ -72,18 +72,24 @@ impl Step<'_> {
                 start: None,
                 spread,
             });
-            let old = partition.history.len().saturating_sub(HISTORY);
+            let old = partition.history.len().saturating_sub(MAX_HISTORY_EPOCHS);
             partition.history.drain(..old);
             self.changed.insert(Key::Partition(elect.key));
         }
         let why = if elect.auto { "tail may be lost" } else { "unclean" };
         let remark = elect.unclean.as_ref().map(|shown| format!("{why}: {shown}"));
         if let Some(switch) = switch {
-            self.fulfil(switch, elect.leader);
+            self.complete_switch(switch, elect.leader);
         }
         if switch.is_none() || remark.is_some() {
             let remark = remark.unwrap_or_default();
-            self.record_as(OpKind::ChangeLeader, elect.key, elect.leader, elect.auto, &remark);
+            self.record_with_remark(
+                OpKind::ChangeLeader,
+                elect.key,
+                elect.leader,
+                elect.auto,
+                &remark,
+            );
         }
         for tablet in offline {
             self.record(OpKind::OfflineReplica, elect.key, tablet, elect.auto);
@@ -91,12 +97,12 @@ impl Step<'_> {
         Ok(Reply::Version(version))
     }
 
-    fn may_elect<R: Mutations>(&self, elect: &Elect) -> Result<(), Refusal> {
-        if elect.auto && !self.state.acts_by_itself() {
+    fn check_election<R: Mutations>(&self, elect: &Elect) -> Result<(), Refusal> {
+        if elect.auto && !self.state.allows_automatic_changes() {
             return Err(Refusal::new(Code::AutoFailoverEnabled, "auto_failover is disabled"));
         }
         let partition = self.partition(elect.key)?;
-        same_version(partition, elect.expected)?;
+        check_version(partition, elect.expected)?;
         if elect.surrendered.is_some_and(|t| t != partition.leader) {
             return Err(Refusal::new(Code::InvalidParameter, "who surrendered does not lead"));
         }
@@ -114,8 +120,8 @@ impl Step<'_> {
             return Ok(());
         }
         match &elect.unclean {
-            Some(_) if elect.auto => return self.may_elect_longest(partition, elect),
-            Some(_) => return self.may_elect_unclean(partition, elect),
+            Some(_) if elect.auto => return self.check_longest_log_election(partition, elect),
+            Some(_) => return self.check_unclean_election(partition, elect),
             None => {}
         }
         let refused = |why| Err(Refusal::new(Code::InvalidParameter, why));
@@ -130,7 +136,11 @@ impl Step<'_> {
     }
 
     /// Checks an election of the longest log: every member must be online and may have lost only its tail (R15).
-    fn may_elect_longest(&self, partition: &Partition, elect: &Elect) -> Result<(), Refusal> {
+    fn check_longest_log_election(
+        &self,
+        partition: &Partition,
+        elect: &Elect,
+    ) -> Result<(), Refusal> {
         let refused = |why| Err(Refusal::new(Code::InvalidParameter, why));
         let back = |m: &Member| {
             partition.doubt(m.tablet) == Some(Doubt::Tail) && self.state.is_healthy(m.tablet)
@@ -151,7 +161,7 @@ impl Step<'_> {
     /// Checks an operator's unclean election (R16). It is allowed if the partition has no leader and none can be
     /// elected without loss. It is also allowed if the leader has surrendered because it lacks entries of the elected
     /// replica, which the proposer verifies.
-    fn may_elect_unclean(&self, partition: &Partition, elect: &Elect) -> Result<(), Refusal> {
+    fn check_unclean_election(&self, partition: &Partition, elect: &Elect) -> Result<(), Refusal> {
         if self.state.level >= Level(3) && elect.surrendered.is_some() {
             return Ok(());
         }
@@ -159,7 +169,7 @@ impl Step<'_> {
         let endpoint_of = |id: TabletId| {
             self.state.tablets.get(&id).map_or_else(String::new, |t| t.endpoint.clone())
         };
-        if self.state.leader_runs(partition) {
+        if self.state.is_leader_running(partition) {
             return refused(format!("{} leads: use changeleader", endpoint_of(partition.leader)));
         }
         let clean = partition.in_sync.iter().map(|m| m.tablet);
@@ -173,7 +183,12 @@ impl Step<'_> {
 
     /// Records, for display, where the leader's log ended at the start of its epoch (R10). The version does not change,
     /// because no decision depends on this.
-    pub(super) fn started(&mut self, key: PartitionKey, epoch: Epoch, start: Offset) -> Outcome {
+    pub(super) fn record_epoch_start(
+        &mut self,
+        key: PartitionKey,
+        epoch: Epoch,
+        start: Offset,
+    ) -> Outcome {
         self.partition(key)?;
         let began = self
             .state

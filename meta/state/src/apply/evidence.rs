@@ -6,7 +6,7 @@
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::{PartitionKey, TabletId, Version};
 
-use super::{Outcome, Step, same_version};
+use super::{Outcome, Step, check_version};
 use crate::command::{Reply, SyncedLog};
 use crate::object::Key;
 use crate::state::Doubt;
@@ -14,7 +14,7 @@ use crate::state::Doubt;
 impl Step<'_> {
     /// Records how far each tablet's log is synced. The tablets' versions do not change, because no other server needs
     /// this information.
-    pub(super) fn note_synced(&mut self, logs: &[SyncedLog]) -> Outcome {
+    pub(super) fn record_synced(&mut self, logs: &[SyncedLog]) -> Outcome {
         for log in logs {
             let tablet = self.state.tablets.get_mut(&log.tablet);
             if let Some(tablet) =
@@ -34,8 +34,8 @@ impl Step<'_> {
         tablet: TabletId,
     ) -> Outcome {
         let partition = self.partition(key)?;
-        same_version(partition, expected)?;
-        if partition.leader == tablet && self.state.leader_runs(partition) {
+        check_version(partition, expected)?;
+        if partition.leader == tablet && self.state.is_leader_running(partition) {
             return Err(Code::TableIsLeader.into());
         }
         if partition.member(tablet).is_none_or(|m| m.untrusted) {

@@ -17,7 +17,7 @@ use crate::command::Reply;
 use crate::object::Key;
 use crate::op::OpStatus;
 use crate::order::TableRef;
-use crate::recovery::UNKNOWN_RUN;
+use crate::recovery::UNKNOWN_INCARNATION;
 use crate::state::{Doubt, Leadership, Partition, State};
 
 impl State {
@@ -68,18 +68,18 @@ impl Step<'_> {
             let text = "no such table was dropped, or its rows are removed already";
             return Err(Refusal::new(Code::TableNotFound, text));
         };
-        let mut shown = self.shown(found, name)?;
-        self.database_of(&shown)?;
+        let mut shown = self.visible_table(found, name)?;
+        self.check_database_exists(&shown)?;
         let tid = shown.tid;
         if self.state.level >= Level(3) {
             shown.replaces(found, self.now);
         }
-        self.show(shown);
+        self.publish_table(shown);
         Ok(Reply::Created(tid))
     }
 
     /// Fails if the table's database does not exist.
-    fn database_of(&self, table: &Table) -> Result<(), Refusal> {
+    fn check_database_exists(&self, table: &Table) -> Result<(), Refusal> {
         if table.db.is_empty() || self.state.databases.contains_key(&table.db) {
             return Ok(());
         }
@@ -88,7 +88,7 @@ impl Step<'_> {
     }
 
     /// Returns the visible form of a hidden table, renamed to `name` unless that is empty.
-    fn shown(&self, hidden: &Table, name: &str) -> Result<Table, Refusal> {
+    fn visible_table(&self, hidden: &Table, name: &str) -> Result<Table, Refusal> {
         let name = if name.is_empty() { &hidden.name } else { name };
         let table = Table { name: name.to_owned(), hidden: None, ..hidden.clone() };
         table.check().map_err(|what| Refusal::new(Code::InvalidParameter, what))?;
@@ -99,7 +99,7 @@ impl Step<'_> {
         Ok(table)
     }
 
-    fn show(&mut self, table: Table) {
+    fn publish_table(&mut self, table: Table) {
         self.changed.insert(Key::Table(table.tid));
         self.state.tables.insert(table.tid, table);
     }
@@ -134,16 +134,16 @@ impl Step<'_> {
             }
             for ((pid, partition), members) in self.state.partitions_of(*tid).zip(restored) {
                 let key = PartitionKey { tid: *tid, pid };
-                let set = self.restored(partition, members);
+                let set = self.restored_members(partition, members);
                 let first = *set.first().ok_or_else(|| {
                     let text = format!("no tablet that has the rows of partition {key} is healthy");
                     Refusal::new(Code::TabletNotHealthy, text)
                 })?;
                 sets.push((key, first, set));
             }
-            let table = self.shown(table, "")?;
+            let table = self.visible_table(table, "")?;
             if self.state.level < Level(3) {
-                self.database_of(&table)?;
+                self.check_database_exists(&table)?;
             }
             if let Some(twice) = shown.insert((table.db.clone(), table.name.clone()), table) {
                 let text = format!("a table {} exists: give another name", twice.name);
@@ -156,7 +156,7 @@ impl Step<'_> {
                 self.state.databases.insert(table.db.clone(), version);
                 self.changed.insert(Key::Database(table.db.clone()));
             }
-            self.show(table);
+            self.publish_table(table);
         }
         for (key, leader, in_sync) in sets {
             let Some(partition) = self.state.partitions.get_mut(&key) else { continue };
@@ -178,7 +178,7 @@ impl Step<'_> {
     }
 
     /// Returns the named replicas whose incarnation is still registered and healthy, in placement order.
-    fn restored(&self, partition: &Partition, named: &[Member]) -> Vec<Member> {
+    fn restored_members(&self, partition: &Partition, named: &[Member]) -> Vec<Member> {
         let runs = |tablet: TabletId| self.state.tablets.get(&tablet).filter(|t| t.healthy);
         let has = |tablet: TabletId| {
             let run = runs(tablet)?.incarnation;
@@ -192,10 +192,10 @@ impl Step<'_> {
 }
 
 /// Makes a new partition wait for its rows from a backup: it has no leader and no trusted replica.
-pub(super) fn waiting(mut partition: Partition) -> Partition {
-    partition.leader_incarnation = UNKNOWN_RUN;
+pub(super) fn awaiting_restore(mut partition: Partition) -> Partition {
+    partition.leader_incarnation = UNKNOWN_INCARNATION;
     for member in &mut partition.in_sync {
-        (member.incarnation, member.untrusted) = (UNKNOWN_RUN, true);
+        (member.incarnation, member.untrusted) = (UNKNOWN_INCARNATION, true);
     }
     partition.replicas.iter_mut().for_each(|r| r.doubt = Some(Doubt::Disk));
     partition

@@ -11,7 +11,7 @@ use stela_types::code::{Code, Refusal};
 use stela_types::ids::{Epoch, PartitionKey, TabletId};
 use stela_types::wire::Member;
 
-use super::{Outcome, Step, same_version, stale};
+use super::{Outcome, Step, check_version, stale};
 use crate::command::{ChangeInSync, Reply};
 use crate::mutations::Mutations;
 use crate::object::Key;
@@ -20,13 +20,13 @@ use crate::state::{Doubt, Partition};
 
 /// A proposal that leaves the leader alone in the set is rejected at most once in this many wall-clock milliseconds
 /// (R20b).
-pub const REFUSED_ONCE_IN: u64 = 10_000;
+pub const SHRINK_REJECTION_INTERVAL_MS: u64 = 10_000;
 /// Retries of a rejected shrink are also rejected for this many wall-clock milliseconds, so that the nameserver can
 /// elect another leader first (R20b).
-pub const REFUSAL_HOLDS: u64 = 1_000;
+pub const SHRINK_REJECTION_DURATION_MS: u64 = 1_000;
 
 /// The difference between the current and the proposed in-sync set.
-struct Asked {
+struct InSyncDiff {
     added: Vec<TabletId>,
     removed: Vec<TabletId>,
     /// Members that lost entries they had acknowledged (R6). They can no longer be elected.
@@ -35,9 +35,9 @@ struct Asked {
 
 impl Step<'_> {
     pub(super) fn change_in_sync<R: Mutations>(&mut self, change: &ChangeInSync) -> Outcome {
-        let diff = self.may_change::<R>(change)?;
-        self.rather_elect(change, &diff)?;
-        let in_sync = self.bound(change);
+        let diff = self.check_in_sync_change::<R>(change)?;
+        self.reject_suspicious_shrink(change, &diff)?;
+        let in_sync = self.resolve_members(change);
         let version = self.version();
         if let Some(partition) = self.state.partitions.get_mut(&change.key) {
             for replica in partition.replicas.iter_mut().filter(|r| diff.added.contains(&r.tablet))
@@ -59,14 +59,14 @@ impl Step<'_> {
             self.record(OpKind::OfflineReplica, change.key, tablet, true);
         }
         for tablet in diff.added {
-            self.note_addition(change.key, tablet);
+            self.record_addition(change.key, tablet);
         }
         Ok(Reply::Version(version))
     }
 
     /// Records an operation for a replica that joins the set, unless the partition's current operation already covers
     /// it. Tools assume that the newest operation is the one they are waiting for.
-    fn note_addition(&mut self, key: PartitionKey, tablet: TabletId) {
+    fn record_addition(&mut self, key: PartitionKey, tablet: TabletId) {
         let current = self.state.partitions.get(&key).and_then(|p| self.state.current_op(p));
         match current.map(|(id, op)| (id, op.kind, op.tablet, op.copies_to())) {
             Some((id, OpKind::ReAddReplica, about, _)) if about == tablet => {
@@ -77,7 +77,10 @@ impl Step<'_> {
         }
     }
 
-    fn may_change<R: Mutations>(&self, change: &ChangeInSync) -> Result<Asked, Refusal> {
+    fn check_in_sync_change<R: Mutations>(
+        &self,
+        change: &ChangeInSync,
+    ) -> Result<InSyncDiff, Refusal> {
         let partition = self.partition(change.key)?;
         if partition.epoch != change.epoch {
             return Err(stale(format_args!(
@@ -85,7 +88,7 @@ impl Step<'_> {
                 change.epoch, partition.epoch
             )));
         }
-        same_version(partition, change.expected)?;
+        check_version(partition, change.expected)?;
         let proposer = self.tablet_of(change.by)?;
         if proposer.incarnation != change.by_incarnation || partition.replica(change.by).is_none() {
             return Err(Refusal::new(
@@ -93,7 +96,7 @@ impl Step<'_> {
                 "the proposer is not a registered replica",
             ));
         }
-        let diff = compare(partition, &change.in_sync)?;
+        let diff = diff_members(partition, &change.in_sync)?;
         if diff.removed.contains(&partition.leader) || diff.marked.contains(&partition.leader) {
             return Err(Refusal::new(Code::TableIsLeader, "can not del leader"));
         }
@@ -107,13 +110,17 @@ impl Step<'_> {
             ));
         }
         for member in change.in_sync.iter().filter(|m| diff.added.contains(&m.tablet)) {
-            self.may_add::<R>(partition, member)?;
+            self.check_new_member::<R>(partition, member)?;
         }
         Ok(diff)
     }
 
     /// Checks that a replica may join the in-sync set (R8).
-    fn may_add<R: Mutations>(&self, partition: &Partition, member: &Member) -> Result<(), Refusal> {
+    fn check_new_member<R: Mutations>(
+        &self,
+        partition: &Partition,
+        member: &Member,
+    ) -> Result<(), Refusal> {
         let replica = partition.replica(member.tablet).ok_or(Code::PidNotFound)?;
         let tablet = self.tablet_of(member.tablet)?;
         if !tablet.healthy {
@@ -133,7 +140,7 @@ impl Step<'_> {
 
     /// Returns the new in-sync set. Remaining members keep their incarnation and stay or become untrusted as marked.
     /// New members are trusted and get the registered incarnation.
-    fn bound(&self, change: &ChangeInSync) -> Vec<Member> {
+    fn resolve_members(&self, change: &ChangeInSync) -> Vec<Member> {
         let partition = self.state.partitions.get(&change.key);
         let bind = |m: &Member| {
             let stays = partition.and_then(|p| p.member(m.tablet)).copied();
@@ -149,23 +156,30 @@ impl Step<'_> {
     /// Rejects a proposal that removes all other members although they are healthy, because the leader itself may be
     /// isolated (R20b). The rejection is recorded without changing the version, and the planner then elects another
     /// replica. With `auto_failover` off there would be no election, so the proposal is accepted.
-    fn rather_elect(&mut self, change: &ChangeInSync, diff: &Asked) -> Result<(), Refusal> {
+    fn reject_suspicious_shrink(
+        &mut self,
+        change: &ChangeInSync,
+        diff: &InSyncDiff,
+    ) -> Result<(), Refusal> {
         let partition = self.partition(change.key)?;
         let healthy = diff.removed.iter().all(|t| self.state.is_healthy(*t));
         let electable = diff.removed.iter().any(|t| self.state.is_electable(partition, *t));
         let alone = !diff.removed.is_empty() && change.in_sync.len() == 1;
-        if !alone || !healthy || !electable || !self.state.acts_by_itself() {
+        if !alone || !healthy || !electable || !self.state.allows_automatic_changes() {
             return Ok(());
         }
         let since = self.now.saturating_sub(partition.refused_shrink_at);
         // A timestamp ahead of this proposer's clock comes from another nameserver and is ignored.
         let past = (1..=self.now).contains(&partition.refused_shrink_at);
-        let noted = past && since < REFUSED_ONCE_IN;
-        if noted && (partition.refused_shrink_epoch != change.epoch || since >= REFUSAL_HOLDS) {
+        let noted = past && since < SHRINK_REJECTION_INTERVAL_MS;
+        if noted
+            && (partition.refused_shrink_epoch != change.epoch
+                || since >= SHRINK_REJECTION_DURATION_MS)
+        {
             return Ok(());
         }
         if !noted {
-            self.note_refusal(change.key);
+            self.record_rejected_shrink(change.key);
         }
         Err(Refusal::new(
             Code::NotEnoughInSync,
@@ -173,7 +187,7 @@ impl Step<'_> {
         ))
     }
 
-    fn note_refusal(&mut self, key: PartitionKey) {
+    fn record_rejected_shrink(&mut self, key: PartitionKey) {
         if let Some(partition) = self.state.partitions.get_mut(&key) {
             partition.refused_shrink_at = self.now.max(1);
             partition.refused_shrink_epoch = partition.epoch;
@@ -184,7 +198,7 @@ impl Step<'_> {
 
 /// Compares a proposed set with the current one. A remaining member must be named with the incarnation that is in the
 /// set.
-fn compare(partition: &Partition, proposed: &[Member]) -> Result<Asked, Refusal> {
+fn diff_members(partition: &Partition, proposed: &[Member]) -> Result<InSyncDiff, Refusal> {
     let invalid = |why| Err(Refusal::new(Code::InvalidParameter, why));
     let tablets: BTreeSet<TabletId> = proposed.iter().map(|m| m.tablet).collect();
     if tablets.len() != proposed.len() {
@@ -206,5 +220,5 @@ fn compare(partition: &Partition, proposed: &[Member]) -> Result<Asked, Refusal>
     if added.is_empty() && removed.is_empty() && marked.is_empty() {
         return invalid("nothing would change");
     }
-    Ok(Asked { added, removed, marked })
+    Ok(InSyncDiff { added, removed, marked })
 }

@@ -1,7 +1,7 @@
 //! Starts, advances and ends jobs.
 //!
 //! Invariants: at most one job is open. A job acts through operations. When it ends, its queued operations are canceled
-//! and its running operations continue to completion. At most [`JOBS`] jobs are retained.
+//! and its running operations continue to completion. At most [`MAX_RETAINED_JOBS`] jobs are retained.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,10 +12,10 @@ use stela_types::schema::Hidden;
 
 use super::{Outcome, Step};
 use crate::command::{Reply, Work};
-use crate::job::{Job, JobKind, Moved};
+use crate::job::{Job, JobKind, MovedLeader};
 use crate::object::Key;
 use crate::op::{OpKind, OpStatus};
-use crate::state::{JOBS, Partition, Tablet};
+use crate::state::{MAX_RETAINED_JOBS, Partition, Tablet};
 
 impl Step<'_> {
     pub(super) fn start_job(
@@ -35,8 +35,8 @@ impl Step<'_> {
             })?;
             tablets.push(id);
         }
-        let moved = self.may_start(kind, &tablets)?;
-        let why = self.make_room(kind, &tablets);
+        let moved = self.check_job(kind, &tablets)?;
+        let why = self.purge_blocking_tables(kind, &tablets);
         for (id, tablet) in &mut self.state.tablets {
             let leaving = match kind {
                 JobKind::ScaleIn if tablets.contains(id) => true,
@@ -68,12 +68,12 @@ impl Step<'_> {
         };
         self.state.jobs.insert(id, job);
         self.changed.insert(Key::Job(id));
-        self.forget_jobs();
+        self.prune_jobs();
         Ok(Reply::Job(id))
     }
 
     /// Checks the preconditions of a job. Returns the leaders that a `post-upgrade` has to move back.
-    fn may_start(&self, kind: JobKind, tablets: &[TabletId]) -> Result<Vec<Moved>, Refusal> {
+    fn check_job(&self, kind: JobKind, tablets: &[TabletId]) -> Result<Vec<MovedLeader>, Refusal> {
         let refused = |text: String| Err(Refusal::new(Code::InvalidParameter, text));
         let expected = match kind {
             JobKind::RecoverData | JobKind::ScaleOut => 0,
@@ -97,8 +97,8 @@ impl Step<'_> {
         }
         match kind {
             JobKind::ScaleIn => {
-                let (stay, too_many) = self.without_room(tablets);
-                let stays = |tid: &TableId| !self.gives_way(*tid);
+                let (stay, too_many) = self.tables_exceeding_capacity(tablets);
+                let stays = |tid: &TableId| !self.is_purgeable(*tid);
                 if let Some((tid, replicas)) = too_many.iter().find(|(tid, _)| stays(tid)) {
                     let name = self.state.tables.get(tid).map_or("", |t| t.name.as_str());
                     return refused(format!(
@@ -123,7 +123,7 @@ impl Step<'_> {
 
     /// Returns the number of healthy tablets that remain without `tablets`, and the tables that need more than that,
     /// with their replica counts.
-    fn without_room(&self, tablets: &[TabletId]) -> (usize, BTreeMap<TableId, usize>) {
+    fn tables_exceeding_capacity(&self, tablets: &[TabletId]) -> (usize, BTreeMap<TableId, usize>) {
         let stays = |(id, t): &(&TabletId, &Tablet)| t.healthy && !tablets.contains(id);
         let stay = self.state.tablets.iter().filter(stays).count();
         let too_many = self.state.partitions.iter().filter(|(key, p)| {
@@ -143,13 +143,13 @@ impl Step<'_> {
     }
 
     /// Returns whether the table is dropped and may be purged so that it does not block a `scalein` (from level 3 on).
-    fn gives_way(&self, tid: TableId) -> bool {
+    fn is_purgeable(&self, tid: TableId) -> bool {
         let hidden = self.state.tables.get(&tid).and_then(|table| table.hidden);
         self.state.level >= Level(3) && matches!(hidden, Some(Hidden::Dropped(_)))
     }
 
     /// Purges the dropped tables that would block a `scalein`. Returns a message that names them, or an empty string.
-    fn make_room(&mut self, kind: JobKind, tablets: &[TabletId]) -> String {
+    fn purge_blocking_tables(&mut self, kind: JobKind, tablets: &[TabletId]) -> String {
         if kind != JobKind::ScaleIn || self.state.level < Level(3) {
             return String::new();
         }
@@ -159,9 +159,10 @@ impl Step<'_> {
                 && p.in_sync.iter().all(|m| !self.state.is_healthy(m.tablet))
         };
         let lost = self.state.partitions.iter().filter(|(_, p)| is_lost(p)).map(|(key, _)| key.tid);
-        let mut gone: BTreeSet<TableId> = self.without_room(tablets).1.into_keys().collect();
+        let mut gone: BTreeSet<TableId> =
+            self.tables_exceeding_capacity(tablets).1.into_keys().collect();
         gone.extend(lost);
-        gone.retain(|tid| self.gives_way(*tid));
+        gone.retain(|tid| self.is_purgeable(*tid));
         let names = gone.iter().filter_map(|tid| self.state.tables.get(tid));
         let names: Vec<String> = names.map(|table| table.full_name()).collect();
         gone.into_iter().for_each(|tid| self.remove_table(tid));
@@ -191,7 +192,7 @@ impl Step<'_> {
             for piece in work.iter().filter(|w| w.kind == OpKind::ChangeLeader) {
                 let extra =
                     work.iter().find(|w| w.kind == OpKind::AddReplica && w.key == piece.key);
-                let moved = Moved { key: piece.key, extra: extra.and_then(|w| w.to) };
+                let moved = MovedLeader { key: piece.key, extra: extra.and_then(|w| w.to) };
                 if job.moved.iter().all(|m| m.key != moved.key) {
                     job.moved.push(moved);
                 }
@@ -204,7 +205,7 @@ impl Step<'_> {
     }
 
     /// Counts a finished operation towards its job's totals.
-    pub(super) fn count_for(&mut self, id: JobId, status: OpStatus) {
+    pub(super) fn count_finished_op(&mut self, id: JobId, status: OpStatus) {
         if let Some(job) = self.state.jobs.get_mut(&id).filter(|j| !j.status.is_final()) {
             match status {
                 OpStatus::Done => job.done += 1,
@@ -259,8 +260,8 @@ impl Step<'_> {
         Ok(Reply::Done)
     }
 
-    fn forget_jobs(&mut self) {
-        while self.state.jobs.len() > JOBS {
+    fn prune_jobs(&mut self) {
+        while self.state.jobs.len() > MAX_RETAINED_JOBS {
             let oldest =
                 self.state.jobs.iter().find(|(_, j)| j.status.is_final()).map(|(id, _)| *id);
             let Some(id) = oldest else { return };

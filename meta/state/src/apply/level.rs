@@ -10,7 +10,7 @@ use crate::command::Reply;
 
 impl Step<'_> {
     /// Rejects a command that needs a level which is not active yet.
-    pub(super) fn in_force(&self, needed: Level) -> Result<(), Refusal> {
+    pub(super) fn require_level(&self, needed: Level) -> Result<(), Refusal> {
         if needed <= self.state.level {
             return Ok(());
         }

@@ -35,7 +35,7 @@ pub use self::backup::{
     LAST as BACKUP_LAST, MADE as BACKUP_MADE, NEWER_SETTINGS as NEWER_BACKUP_SETTINGS,
     PROVEN as BACKUP_PROVEN, SCHEDULE as BACKUP_SCHEDULE, SETTINGS as BACKUP_SETTINGS,
 };
-pub use self::in_sync::{REFUSAL_HOLDS, REFUSED_ONCE_IN};
+pub use self::in_sync::{SHRINK_REJECTION_DURATION_MS, SHRINK_REJECTION_INTERVAL_MS};
 use crate::command::{Batch, Command, Reply};
 use crate::mutations::{Mutations, NoMutations};
 use crate::object::{Changed, Key};
@@ -90,12 +90,12 @@ impl State {
         let mut replies = Vec::with_capacity(batch.commands.len());
         for proposal in &batch.commands {
             let mut step = Step { state: self, changed, index, now: proposal.now };
-            let reply = match proposal.request.and_then(|request| step.recall(request)) {
+            let reply = match proposal.request.and_then(|request| step.cached_reply(request)) {
                 Some(reply) => reply,
                 None => {
                     let reply = step.command::<R>(&proposal.command).unwrap_or_else(Into::into);
                     if let Some(request) = proposal.request {
-                        step.remember(request, &reply);
+                        step.cache_reply(request, &reply);
                     }
                     reply
                 }
@@ -108,7 +108,7 @@ impl State {
 
 impl Step<'_> {
     fn command<R: Mutations>(&mut self, command: &Command) -> Outcome {
-        self.in_force(command.level())?;
+        self.require_level(command.level())?;
         match command {
             Command::Bootstrap { cluster } => self.bootstrap(cluster),
             Command::TakeOver { node } => self.take_over(*node),
@@ -128,7 +128,7 @@ impl Step<'_> {
             Command::EndSwitch { key, op, why } => self.end_switch(*key, *op, why),
             Command::SetTable { db, name, changes } => self.set_table(db, name, changes),
             Command::ChangeInSync(it) => self.change_in_sync::<R>(it),
-            Command::Started { key, epoch, start } => self.started(*key, *epoch, *start),
+            Command::Started { key, epoch, start } => self.record_epoch_start(*key, *epoch, *start),
             Command::Order(order) => self.order(order),
             Command::StartOp { op } => self.start_op(*op),
             Command::RemoveReplica { op } => self.remove_replica(*op),
@@ -141,11 +141,11 @@ impl Step<'_> {
             Command::SetLevel { level } => self.set_level(*level),
             Command::Purge { tid } => self.purge(*tid),
             Command::NoteBackup { place, status, task, why } => {
-                self.note_backup(place, *status, task, why)
+                self.record_backup(place, *status, task, why)
             }
             Command::EndRestore { restored } => self.end_restore(restored),
             Command::ChangeAccess(change) => self.change_access(change),
-            Command::NoteSynced { logs } => self.note_synced(logs),
+            Command::NoteSynced { logs } => self.record_synced(logs),
             Command::Distrust { key, expected, tablet } => self.distrust(*key, *expected, *tablet),
         }
     }
@@ -165,7 +165,7 @@ impl Step<'_> {
 
     /// Bumps the version of every partition that has an out-of-sync replica on tablet `id`. This invalidates proposals
     /// that were made before the tablet changed.
-    fn renew_outsiders(&mut self, id: TabletId) {
+    fn bump_out_of_sync_partitions(&mut self, id: TabletId) {
         let version = self.version();
         for (key, partition) in &mut self.state.partitions {
             if partition.replica(id).is_some() && partition.member(id).is_none() {
@@ -182,7 +182,7 @@ fn stale(what: impl std::fmt::Display) -> Refusal {
 }
 
 /// Rejects a decision that was based on another version of the partition.
-fn same_version(partition: &Partition, expected: Version) -> Result<(), Refusal> {
+fn check_version(partition: &Partition, expected: Version) -> Result<(), Refusal> {
     if partition.version == expected {
         Ok(())
     } else {

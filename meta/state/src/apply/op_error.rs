@@ -10,7 +10,7 @@ use stela_types::code::{Code, Refusal};
 pub(super) enum OpError {
     #[error("{}", .0.text)]
     Rejected(Refusal),
-    #[error("{}", .0.why())]
+    #[error("{}", .0.failure_reason())]
     IneligibleCandidate(Ineligible),
     #[error("{endpoint} holds no replica")]
     NoReplicaAt { endpoint: String },
@@ -57,7 +57,7 @@ impl Ineligible {
     }
 
     /// Returns the reason that is stored in a failed operation.
-    pub(super) fn why(self) -> &'static str {
+    pub(super) fn failure_reason(self) -> &'static str {
         match self {
             Self::NoReplica => "the candidate has no replica",
             Self::Held => "the candidate is held",

@@ -1,7 +1,7 @@
 //! Queues, starts and ends operations, and rolls back those that fail.
 //!
 //! Invariants: a finished operation never changes. An open operation is in its partition's queue, and only the head of
-//! the queue can be running. At most [`OPS`] operations are retained; the oldest finished one is deleted first.
+//! the queue can be running. At most [`MAX_RETAINED_OPS`] operations are retained; the oldest finished one is deleted first.
 //! Preconditions are checked when an operation is ordered and again when it starts. An operation that cannot start
 //! fails.
 
@@ -16,11 +16,11 @@ use super::{Outcome, Step};
 use crate::command::{Reply, Work};
 use crate::object::Key;
 use crate::op::{Op, OpKind, OpStatus, Task};
-use crate::state::{OPS, Switch};
+use crate::state::{MAX_RETAINED_OPS, Switch};
 
 /// The parameters of an operation, except its kind.
 #[derive(Clone, Copy, Default)]
-pub(super) struct About {
+pub(super) struct OpParams {
     pub(super) tablet: TabletId,
     pub(super) to: Option<TabletId>,
     pub(super) parent: Option<OpId>,
@@ -30,7 +30,7 @@ pub(super) struct About {
     pub(super) maintains: bool,
 }
 
-impl About {
+impl OpParams {
     pub(super) fn tablet(tablet: TabletId) -> Self {
         Self { tablet, ..Self::default() }
     }
@@ -39,11 +39,11 @@ impl About {
 impl Step<'_> {
     /// Records a change that the current command makes directly, as an already finished operation.
     pub(super) fn record(&mut self, kind: OpKind, key: PartitionKey, tablet: TabletId, auto: bool) {
-        self.record_as(kind, key, tablet, auto, "");
+        self.record_with_remark(kind, key, tablet, auto, "");
     }
 
     /// Records an already finished operation with a remark.
-    pub(super) fn record_as(
+    pub(super) fn record_with_remark(
         &mut self,
         kind: OpKind,
         key: PartitionKey,
@@ -51,15 +51,15 @@ impl Step<'_> {
         auto: bool,
         why: &str,
     ) {
-        let op = self.note(kind, key, About::tablet(tablet), auto);
-        self.mark_begun(op);
+        let op = self.insert_op(kind, key, OpParams::tablet(tablet), auto);
+        self.mark_started(op);
         self.finish(op, OpStatus::Done, why);
     }
 
     /// Appends an operation to its partition's queue. It starts immediately if the queue was empty, it copies no data
     /// and it has no concurrency limit.
-    pub(super) fn enqueue(&mut self, kind: OpKind, key: PartitionKey, params: About) -> OpId {
-        let op = self.note(kind, key, params, false);
+    pub(super) fn enqueue(&mut self, kind: OpKind, key: PartitionKey, params: OpParams) -> OpId {
+        let op = self.insert_op(kind, key, params, false);
         let first = self.state.partitions.get_mut(&key).is_some_and(|partition| {
             partition.queue.push(op);
             partition.queue.len() == 1
@@ -74,7 +74,7 @@ impl Step<'_> {
     /// Inserts a child operation ahead of all waiting operations of the parent's partition, and starts it immediately.
     fn begin_child(&mut self, parent: OpId, kind: OpKind, tablet: TabletId) {
         let Some(parent_op) = self.state.ops.get(&parent).cloned() else { return };
-        let params = About {
+        let params = OpParams {
             tablet,
             to: kind.is_switch().then_some(tablet),
             parent: Some(parent),
@@ -83,7 +83,7 @@ impl Step<'_> {
             hold: false,
             maintains: parent_op.maintains,
         };
-        let child = self.note(kind, parent_op.key, params, false);
+        let child = self.insert_op(kind, parent_op.key, params, false);
         if let Some(partition) = self.state.partitions.get_mut(&parent_op.key) {
             partition.queue.insert(1.min(partition.queue.len()), child);
             self.changed.insert(Key::Partition(parent_op.key));
@@ -91,11 +91,11 @@ impl Step<'_> {
         self.begin(child);
     }
 
-    pub(super) fn note(
+    pub(super) fn insert_op(
         &mut self,
         kind: OpKind,
         key: PartitionKey,
-        params: About,
+        params: OpParams,
         auto: bool,
     ) -> OpId {
         let table = self.state.tables.get(&key.tid);
@@ -124,11 +124,11 @@ impl Step<'_> {
         };
         self.state.ops.insert(id, op);
         self.changed.insert(Key::Op(id));
-        self.forget_ops();
+        self.prune_ops();
         id
     }
 
-    pub(super) fn mark_begun(&mut self, id: OpId) {
+    pub(super) fn mark_started(&mut self, id: OpId) {
         let (version, at) = (self.version(), self.now / 1000);
         if let Some(op) = self.state.ops.get_mut(&id) {
             op.status = OpStatus::Doing;
@@ -151,7 +151,7 @@ impl Step<'_> {
     }
 
     fn begin(&mut self, id: OpId) {
-        self.mark_begun(id);
+        self.mark_started(id);
         let Some(op) = self.state.ops.get(&id).cloned() else { return };
         let started = match op.kind {
             OpKind::ChangeLeader | OpKind::ReLoadTable => self.begin_switch(id, &op),
@@ -163,7 +163,7 @@ impl Step<'_> {
             OpKind::RecoverTable => self.begin_recovery(id, &op),
             OpKind::AddReplica => self.begin_copy(id, &op),
             OpKind::Migrate => self.may_migrate(&op).and_then(|()| self.begin_copy(id, &op)),
-            OpKind::DelReplica => self.take_replica(op.key, op.tablet).map(|()| {
+            OpKind::DelReplica => self.drop_replica(op.key, op.tablet).map(|()| {
                 self.set_task(id, Task::DropTable);
             }),
             OpKind::MakeSnapshot | OpKind::ReAddReplica | OpKind::AddIndex | OpKind::Backup => {
@@ -181,7 +181,7 @@ impl Step<'_> {
         }
         let runs = |step: &Self| {
             step.state.partitions.get(&op.key).is_some_and(|p| {
-                step.state.leader_runs(p)
+                step.state.is_leader_running(p)
                     && op.to.map_or(op.hold && p.leader != op.tablet, |to| to == p.leader)
             })
         };
@@ -192,7 +192,7 @@ impl Step<'_> {
         }
         if let Some(to) = op.to {
             let partition = self.partition(op.key).map_err(OpError::Rejected)?;
-            self.may_take_over(partition, to).map_err(OpError::IneligibleCandidate)?;
+            self.check_switch_target(partition, to).map_err(OpError::IneligibleCandidate)?;
         }
         if let Some(partition) = self.state.partitions.get_mut(&op.key) {
             partition.switch = Some(Switch { target: op.to, op: id });
@@ -212,7 +212,7 @@ impl Step<'_> {
         }
         self.release(op.key, op.tablet);
         let partition = self.partition(op.key).map_err(OpError::Rejected)?;
-        let led = self.state.leader_runs(partition);
+        let led = self.state.is_leader_running(partition);
         let single = partition.replicas.len() == 1;
         let child = if led && self.state.is_alive(partition, op.tablet) {
             None
@@ -267,7 +267,7 @@ impl Step<'_> {
         if op.kind != OpKind::Migrate || op.status != OpStatus::Doing || !target_in_sync {
             return Err(Code::OpNotOpen.into());
         }
-        match self.take_replica(op.key, op.tablet) {
+        match self.drop_replica(op.key, op.tablet) {
             Ok(()) => self.set_task(id, Task::DropTable),
             Err(why) => {
                 self.set_task(id, Task::DelReplica);
@@ -307,16 +307,16 @@ impl Step<'_> {
         if let Some(to) = copy.filter(|_| status != OpStatus::Done) {
             // This fails if the new replica has become the leader or the partition has none. The replica is then kept
             // like any other.
-            let _ = self.take_replica(op.key, to);
+            let _ = self.drop_replica(op.key, to);
         }
         self.finish(id, status, why);
         if op.kind == OpKind::AddIndex {
-            self.fill(op.key.tid, status);
+            self.finish_backfill(op.key.tid, status);
         }
     }
 
     /// Completes a new index once all partitions have backfilled it. If one of them fails, the index is deleted.
-    fn fill(&mut self, tid: TableId, status: OpStatus) {
+    fn finish_backfill(&mut self, tid: TableId, status: OpStatus) {
         let is_open =
             |op: &Op| op.kind == OpKind::AddIndex && op.key.tid == tid && !op.status.is_final();
         if status == OpStatus::Done && self.state.ops.values().any(is_open) {
@@ -342,12 +342,12 @@ impl Step<'_> {
         let job = op.job;
         self.changed.insert(Key::Op(id));
         if let Some(job) = job {
-            self.count_for(job, status);
+            self.count_finished_op(job, status);
         }
     }
 
-    fn forget_ops(&mut self) {
-        while self.state.ops.len() > OPS {
+    fn prune_ops(&mut self) {
+        while self.state.ops.len() > MAX_RETAINED_OPS {
             let oldest =
                 self.state.ops.iter().find(|(_, op)| op.status.is_final()).map(|(id, _)| *id);
             let Some(id) = oldest else { return };
@@ -367,7 +367,7 @@ impl Step<'_> {
         if op.status == OpStatus::Inited {
             return Err(Code::OpNotOpen.into());
         }
-        let off = op.auto && !self.state.acts_by_itself() && !status.is_final();
+        let off = op.auto && !self.state.allows_automatic_changes() && !status.is_final();
         let status = if off { OpStatus::Canceled } else { status };
         if status.is_final() {
             self.end_op(id, status, "");
@@ -385,7 +385,8 @@ impl Step<'_> {
     /// Queues an operation for a job, or a maintenance operation if `job` is `None`.
     pub(super) fn enqueue_work(&mut self, job: Option<JobId>, work: &Work) {
         let maintains = job.is_none() && self.state.level >= Level(3);
-        let params = About { tablet: work.tablet, to: work.to, job, maintains, ..About::default() };
+        let params =
+            OpParams { tablet: work.tablet, to: work.to, job, maintains, ..OpParams::default() };
         if self.state.partitions.contains_key(&work.key) {
             self.enqueue(work.kind, work.key, params);
         }

@@ -12,7 +12,7 @@ use stela_types::ids::{OpId, PartitionId, PartitionKey, TableId, TabletId};
 use stela_types::level::Level;
 use stela_types::schema::{Added, Index, Table};
 
-use super::ops::About;
+use super::ops::OpParams;
 use super::{Outcome, Step};
 use crate::command::{Elect, Reply};
 use crate::object::Key;
@@ -21,9 +21,9 @@ use crate::order::{Alter, Candidate, Order, Row, TableRef, Which};
 use crate::state::Partition;
 
 /// The highest accepted concurrency (`name_server_task_max_concurrency`).
-const CONCURRENCY: u32 = 8;
+const MAX_CONCURRENCY: u32 = 8;
 /// The maximum number of columns that can be added to a table after its creation.
-const ADDED_COLUMNS: usize = 63;
+const MAX_ADDED_COLUMNS: usize = 63;
 
 impl Step<'_> {
     pub(super) fn order(&mut self, order: &Order) -> Outcome {
@@ -62,7 +62,7 @@ impl Step<'_> {
         }
     }
 
-    fn by_hand(&self) -> Result<(), Refusal> {
+    fn require_manual_mode(&self) -> Result<(), Refusal> {
         if self.state.auto_failover() { Err(Code::AutoFailoverEnabled.into()) } else { Ok(()) }
     }
 
@@ -104,20 +104,20 @@ impl Step<'_> {
         let keys = keys(tid, pids);
         for key in &keys {
             let partition = self.partition(*key).map_err(|_| Code::InvalidParameter)?;
-            if partition.replica(to).is_some() || self.is_coming(partition, to) {
+            if partition.replica(to).is_some() || self.is_replica_pending(partition, to) {
                 let text = format!("pid {} is exist in {endpoint}", key.pid);
                 return Err(Refusal::new(Code::PidExists, text));
             }
         }
         for key in keys {
-            let params = About { to: Some(to), ..About::tablet(to) };
+            let params = OpParams { to: Some(to), ..OpParams::tablet(to) };
             self.enqueue(OpKind::AddReplica, key, params);
         }
         Ok(Reply::Done)
     }
 
     /// Returns whether a queued or running operation will add a replica on `to`.
-    fn is_coming(&self, partition: &Partition, to: TabletId) -> bool {
+    fn is_replica_pending(&self, partition: &Partition, to: TabletId) -> bool {
         let mut ops = partition.queue.iter().filter_map(|id| self.state.ops.get(id));
         ops.any(|op| op.copies_to() == Some(to))
     }
@@ -140,13 +140,13 @@ impl Step<'_> {
             }
         }
         for key in keys {
-            self.enqueue(OpKind::DelReplica, key, About::tablet(from));
+            self.enqueue(OpKind::DelReplica, key, OpParams::tablet(from));
         }
         Ok(Reply::Done)
     }
 
     fn migrate(&mut self, from: &str, table: &TableRef, pids: &[u32], to: &str) -> Outcome {
-        self.by_hand()?;
+        self.require_manual_mode()?;
         let source = self.source_at(from, Code::SourceNotHealthy)?;
         let destination = self.healthy_at(to, Code::DestinationNotHealthy)?;
         let table = self.table_of(table)?;
@@ -157,7 +157,7 @@ impl Step<'_> {
             let pid = key.pid;
             let partition = self.partition(*key)?;
             let leader = self.state.endpoint(partition.leader);
-            if !self.state.leader_runs(partition) {
+            if !self.state.is_leader_running(partition) {
                 return failed(format!("leader[{leader}] is offline. name[{name}] pid[{pid}]"));
             }
             if partition.leader == source {
@@ -168,14 +168,16 @@ impl Step<'_> {
                     "src_endpoint[{from}] has not partition[{pid}]. name[{name}]"
                 ));
             }
-            if partition.replica(destination).is_some() || self.is_coming(partition, destination) {
+            if partition.replica(destination).is_some()
+                || self.is_replica_pending(partition, destination)
+            {
                 return failed(format!(
                     "partition[{pid}] is already in des_endpoint[{to}]. name[{name}]"
                 ));
             }
         }
         for key in keys {
-            let params = About { to: Some(destination), ..About::tablet(source) };
+            let params = OpParams { to: Some(destination), ..OpParams::tablet(source) };
             self.enqueue(OpKind::Migrate, key, params);
         }
         Ok(Reply::Done)
@@ -189,11 +191,11 @@ impl Step<'_> {
         always: bool,
     ) -> Outcome {
         if !always {
-            self.by_hand()?;
+            self.require_manual_mode()?;
         }
         let key = self.key_of(table, pid)?;
         let partition = self.partition(key)?;
-        let runs = self.state.leader_runs(partition);
+        let runs = self.state.is_leader_running(partition);
         if partition.replicas.len() < 2 && runs {
             return Err(Refusal::new(Code::HasNoFollower, "no follower"));
         }
@@ -212,7 +214,7 @@ impl Step<'_> {
                 // A replica that is not in sync catches up first, if the partition has a leader (R22).
                 let fit = |id: &TabletId| {
                     let led = runs && *id != partition.leader;
-                    is_eligible(*id) || (led && self.may_take_over(partition, *id).is_ok())
+                    is_eligible(*id) || (led && self.check_switch_target(partition, *id).is_ok())
                 };
                 Some(to.filter(fit).ok_or(Code::CreateOpFailed)?)
             }
@@ -222,20 +224,20 @@ impl Step<'_> {
                 return Err(Refusal::new(Code::NoAliveFollower, text));
             }
         };
-        let params = About { to, ..About::tablet(to.unwrap_or(partition.leader)) };
+        let params = OpParams { to, ..OpParams::tablet(to.unwrap_or(partition.leader)) };
         self.enqueue(OpKind::ChangeLeader, key, params);
         Ok(Reply::Done)
     }
 
     fn offline_endpoint(&mut self, endpoint: &str, concurrency: u32) -> Outcome {
-        self.by_hand()?;
+        self.require_manual_mode()?;
         let tablet = self.tablet_at(endpoint)?;
-        if concurrency > CONCURRENCY {
+        if concurrency > MAX_CONCURRENCY {
             return Err(Code::InvalidParameter.into());
         }
         for key in self.keys_on(tablet) {
             let Some(partition) = self.state.partitions.get(&key) else { continue };
-            let led = self.state.leader_runs(partition);
+            let led = self.state.is_leader_running(partition);
             let others = partition.replicas.iter().map(|r| r.tablet).filter(|id| *id != tablet);
             let mut others = others.filter(|id| self.state.is_electable(partition, *id));
             let kind = if partition.replicas.len() == 1 {
@@ -249,7 +251,7 @@ impl Step<'_> {
                 continue;
             };
             let hold = kind == OpKind::ChangeLeader;
-            self.enqueue(kind, key, About { hold, ..About::tablet(tablet) });
+            self.enqueue(kind, key, OpParams { hold, ..OpParams::tablet(tablet) });
         }
         Ok(Reply::Done)
     }
@@ -260,12 +262,12 @@ impl Step<'_> {
         need_restore: bool,
         concurrency: u32,
     ) -> Outcome {
-        self.by_hand()?;
+        self.require_manual_mode()?;
         let tablet = self.tablet_at(endpoint)?;
         if !self.state.is_healthy(tablet) {
             return Err(Code::TabletNotHealthy.into());
         }
-        if concurrency > CONCURRENCY {
+        if concurrency > MAX_CONCURRENCY {
             return Err(Code::InvalidParameter.into());
         }
         for key in self.keys_on(tablet) {
@@ -275,10 +277,10 @@ impl Step<'_> {
                 continue;
             }
             let led = partition.replica(tablet).is_some_and(|r| r.was_leader);
-            let about = About { limit: concurrency, ..About::tablet(tablet) };
+            let about = OpParams { limit: concurrency, ..OpParams::tablet(tablet) };
             self.enqueue(OpKind::RecoverTable, key, about);
             if need_restore && led {
-                let about = About { to: Some(tablet), limit: concurrency, ..about };
+                let about = OpParams { to: Some(tablet), limit: concurrency, ..about };
                 self.enqueue(OpKind::ChangeLeader, key, about);
             }
         }
@@ -286,7 +288,7 @@ impl Step<'_> {
     }
 
     fn recover_table(&mut self, table: &TableRef, pid: u32, endpoint: &str) -> Outcome {
-        self.by_hand()?;
+        self.require_manual_mode()?;
         self.table_of(table)?;
         let tablet = self.tablet_at(endpoint)?;
         if !self.state.is_healthy(tablet) {
@@ -296,7 +298,7 @@ impl Step<'_> {
         if self.partition(key)?.replica(tablet).is_none() {
             return Err(Code::PidNotFound.into());
         }
-        self.enqueue(OpKind::RecoverTable, key, About::tablet(tablet));
+        self.enqueue(OpKind::RecoverTable, key, OpParams::tablet(tablet));
         Ok(Reply::Done)
     }
 
@@ -309,7 +311,7 @@ impl Step<'_> {
         endpoint: &str,
         alive: bool,
     ) -> Outcome {
-        self.by_hand()?;
+        self.require_manual_mode()?;
         let tid = self.table_of(table)?.tid;
         let tablet = self.tablet_at(endpoint)?;
         let here = self.keys_on(tablet).into_iter();
@@ -325,12 +327,12 @@ impl Step<'_> {
         let mut elections = Vec::new();
         for key in &keys {
             let partition = self.partition(*key)?;
-            if self.state.leader_runs(partition) {
+            if self.state.is_leader_running(partition) {
                 continue;
             }
-            let leader = match self.unfit(partition, tablet) {
+            let leader = match self.ineligibility_reason(partition, tablet) {
                 None => tablet,
-                Some(why) => self.stand_in(partition, tablet).ok_or_else(|| {
+                Some(why) => self.substitute_leader(partition, tablet).ok_or_else(|| {
                     Refusal::new(Code::InvalidParameter, format!("pid {}: {why}", key.pid))
                 })?,
             };
@@ -338,14 +340,14 @@ impl Step<'_> {
         }
         keys.iter().for_each(|key| self.release(*key, tablet));
         for (key, leader) in elections {
-            self.elect_by_hand(key, leader)?;
+            self.elect_manually(key, leader)?;
         }
         Ok(Reply::Done)
     }
 
     /// Returns the reason why the replica cannot be elected in a leaderless partition, or `None` if it can. A hold does
     /// not count as a reason.
-    fn unfit(&self, partition: &Partition, tablet: TabletId) -> Option<String> {
+    fn ineligibility_reason(&self, partition: &Partition, tablet: TabletId) -> Option<String> {
         let endpoint = self.state.endpoint(tablet);
         if !self.state.is_healthy(tablet) {
             return Some(format!("{endpoint} is offline: start it first"));
@@ -368,7 +370,7 @@ impl Step<'_> {
 
     /// Returns a replica that can lead without loss and bring the one on `tablet` up to date. Returns `None` below
     /// level 3.
-    fn stand_in(&self, partition: &Partition, tablet: TabletId) -> Option<TabletId> {
+    fn substitute_leader(&self, partition: &Partition, tablet: TabletId) -> Option<TabletId> {
         if self.state.level < Level(3) || !self.state.is_healthy(tablet) {
             return None;
         }
@@ -376,7 +378,7 @@ impl Step<'_> {
         others.find(|id| self.state.is_electable(partition, *id))
     }
 
-    fn elect_by_hand(&mut self, key: PartitionKey, leader: TabletId) -> Outcome {
+    fn elect_manually(&mut self, key: PartitionKey, leader: TabletId) -> Outcome {
         let expected = self.partition(key)?.version;
         let chosen = (leader, self.tablet_of(leader)?.incarnation);
         let elect = Elect { auto: false, ..Elect::automatic(key, expected, chosen) };
@@ -386,7 +388,7 @@ impl Step<'_> {
     /// Applies `settablepartition`, which sets the leader and the held replicas from a file. The file cannot add or
     /// remove replicas, because a new replica needs its data first.
     fn set_partition(&mut self, table: &TableRef, pid: u32, rows: &[Row]) -> Outcome {
-        self.by_hand()?;
+        self.require_manual_mode()?;
         let key = self.key_of(table, pid)?;
         let partition = self.partition(key)?.clone();
         let mut named = BTreeSet::new();
@@ -400,9 +402,9 @@ impl Step<'_> {
         }
         let leads = rows.iter().find(|r| r.leader && r.alive);
         let leader = leads.map(|r| self.tablet_at(&r.endpoint)).transpose()?;
-        let runs = self.state.leader_runs(&partition);
+        let runs = self.state.is_leader_running(&partition);
         if let Some(leader) = leader.filter(|_| !runs)
-            && let Some(why) = self.unfit(&partition, leader)
+            && let Some(why) = self.ineligibility_reason(&partition, leader)
         {
             return Err(Refusal::new(Code::InvalidParameter, why));
         }
@@ -414,9 +416,9 @@ impl Step<'_> {
             if row.alive { self.release(key, tablet) } else { self.hold(key, tablet) }
         }
         match leader {
-            Some(leader) if !runs => self.elect_by_hand(key, leader),
+            Some(leader) if !runs => self.elect_manually(key, leader),
             Some(leader) if leader != partition.leader => {
-                let about = About { to: Some(leader), ..About::tablet(leader) };
+                let about = OpParams { to: Some(leader), ..OpParams::tablet(leader) };
                 self.enqueue(OpKind::ChangeLeader, key, about);
                 Ok(Reply::Done)
             }
@@ -427,11 +429,11 @@ impl Step<'_> {
     fn make_snapshot(&mut self, table: &TableRef, pid: u32) -> Outcome {
         let key = self.key_of(table, pid)?;
         let partition = self.partition(key)?;
-        if !self.state.leader_runs(partition) {
+        if !self.state.is_leader_running(partition) {
             return Err(Code::CreateOpFailed.into());
         }
         let leader = partition.leader;
-        self.enqueue(OpKind::MakeSnapshot, key, About::tablet(leader));
+        self.enqueue(OpKind::MakeSnapshot, key, OpParams::tablet(leader));
         Ok(Reply::Done)
     }
 
@@ -456,7 +458,7 @@ impl Step<'_> {
                     let text = "the table has no schema";
                     return Err(Refusal::new(Code::InvalidParameter, text));
                 }
-                if table.columns.len() >= table.first_columns() + ADDED_COLUMNS {
+                if table.columns.len() >= table.first_columns() + MAX_ADDED_COLUMNS {
                     return Err(Code::TooManyColumns.into());
                 }
                 // In logs of earlier versions the counter may have any value, so it must wrap as it did then.
@@ -472,7 +474,8 @@ impl Step<'_> {
                 }
                 // Without a schema, the new index keys of existing rows are unknown.
                 let added = Added { version: table.version() + 1, filling: table.has_schema() };
-                let mut index = Index { added, escaped: self.escapes(index), ..index.clone() };
+                let mut index =
+                    Index { added, escaped: self.uses_escaped_keys(index), ..index.clone() };
                 // The new index can use the request's timestamp only if another index does.
                 let timed = table.live_indexes().all(|(_, i)| i.ts.is_some());
                 if index.ts.is_none() && timed {
@@ -506,7 +509,7 @@ impl Step<'_> {
                 self.state.partitions_of(tid).map(|(pid, p)| (pid, p.leader)).collect();
             for (pid, leader) in led {
                 let key = PartitionKey { tid, pid };
-                self.enqueue(OpKind::AddIndex, key, About::tablet(leader));
+                self.enqueue(OpKind::AddIndex, key, OpParams::tablet(leader));
             }
         }
         Ok(Reply::Done)
@@ -526,7 +529,7 @@ impl Step<'_> {
     }
 
     fn cancel_op(&mut self, id: OpId) -> Outcome {
-        self.by_hand()?;
+        self.require_manual_mode()?;
         if self.state.ops.get(&id).is_none_or(|op| op.status.is_final()) {
             return Err(Code::OpNotOpen.into());
         }

@@ -14,14 +14,14 @@ use super::{Outcome, Step, stale};
 use crate::command::{Register, Reply};
 use crate::mutations::Mutations;
 use crate::object::Key;
-use crate::recovery::UNKNOWN_RUN;
-use crate::state::{Doubt, FORMER, PAST, Tablet};
+use crate::recovery::UNKNOWN_INCARNATION;
+use crate::state::{DISPLACED_PREFIX, Doubt, MAX_PAST_INCARNATIONS, Tablet};
 
 /// A higher table id cannot come from a real catalog. It is ignored so that it does not exhaust the remaining ids.
-const NUMBERS: u32 = u32::MAX / 2;
+const MAX_PLAUSIBLE_TABLE_ID: u32 = u32::MAX / 2;
 
 /// What a registration proves about the replicas on the tablet's disk.
-struct Proof<'a> {
+struct DiskEvidence<'a> {
     /// Whether the disk was neither rolled back, cloned nor wiped: the directory is the same, it names the last
     /// registered incarnation, and its log reaches the position known to be synced.
     same_disk: bool,
@@ -31,7 +31,7 @@ struct Proof<'a> {
     damaged: &'a [PartitionKey],
 }
 
-impl Proof<'_> {
+impl DiskEvidence<'_> {
     /// Returns the doubt that remains about the replica of the given partition.
     fn doubt(&self, key: PartitionKey, may_lose_tail: bool) -> Option<Doubt> {
         if !self.same_disk {
@@ -48,16 +48,16 @@ impl Proof<'_> {
 
 impl Step<'_> {
     pub(super) fn register<R: Mutations>(&mut self, register: &Register) -> Outcome {
-        let own = own_run(register)?;
+        let own = registering_incarnation(register)?;
         let outcome = self.admit::<R>(register, own)?;
-        self.keep_numbers(register.highest);
+        self.reserve_table_ids(register.highest);
         Ok(outcome)
     }
 
     /// Advances the table id counter, so that a recreated or restored catalog never assigns an id for which replicas
     /// still exist (R37, H26).
-    fn keep_numbers(&mut self, highest: TableId) {
-        if highest.0 <= NUMBERS {
+    fn reserve_table_ids(&mut self, highest: TableId) {
+        if highest.0 <= MAX_PLAUSIBLE_TABLE_ID {
             self.state.counters.table = self.state.counters.table.max(highest.0);
         }
     }
@@ -65,18 +65,18 @@ impl Step<'_> {
     fn admit<R: Mutations>(&mut self, register: &Register, own: Incarnation) -> Outcome {
         let Some((id, known)) = self.state.registered(&register.endpoint, &register.dir_uuid)
         else {
-            return self.welcome(register, own);
+            return self.add_tablet(register, own);
         };
         if known.incarnation == own {
             let (moves, returns) = (known.endpoint != register.endpoint, !known.healthy);
             if moves {
                 // A late registration of another tablet had taken its address.
                 self.vacate(&register.endpoint);
-                self.settle(id, &register.endpoint);
+                self.set_endpoint(id, &register.endpoint);
             }
             if returns {
                 self.set_health(id, true);
-                self.renew_outsiders(id);
+                self.bump_out_of_sync_partitions(id);
             }
             return Ok(Reply::Registered(id));
         }
@@ -86,18 +86,18 @@ impl Step<'_> {
         // Below level 3, neither log position is known.
         let older =
             !register.log_end.is_start() && register.log_end < known.synced && !R::TRUST_OLD_DISK;
-        let proof = Proof {
+        let proof = DiskEvidence {
             same_disk: known.dir_uuid == register.dir_uuid
                 && !older
                 && (register.starts.contains(&known.incarnation)
-                    || known.incarnation == UNKNOWN_RUN),
+                    || known.incarnation == UNKNOWN_INCARNATION),
             no_tail_lost: register.clean
                 || (!register.boot_id.is_empty() && register.boot_id == known.boot_id),
             damaged: &register.damaged,
         };
         let mut past = known.past.clone();
         past.extend(known.starts.iter().filter(|run| !register.starts.contains(run)));
-        past.drain(..past.len().saturating_sub(PAST));
+        past.drain(..past.len().saturating_sub(MAX_PAST_INCARNATIONS));
         let sdk_endpoint = known.sdk_endpoint.clone();
         // Draining lasts until an operator ends it. At lower levels, a restart ends it.
         let leaving = known.leaving && self.state.level >= Level(4);
@@ -105,7 +105,7 @@ impl Step<'_> {
             self.vacate(&register.endpoint);
         }
         self.rebind::<R>(id, own, &proof);
-        let tablet = Tablet { sdk_endpoint, leaving, ..self.described(register, own, past) };
+        let tablet = Tablet { sdk_endpoint, leaving, ..self.tablet_record(register, own, past) };
         self.state.tablets.insert(id, tablet);
         self.changed.insert(Key::Tablet(id));
         Ok(Reply::Registered(id))
@@ -116,10 +116,10 @@ impl Step<'_> {
     fn vacate(&mut self, endpoint: &str) {
         let Some((before, _)) = self.state.tablet(endpoint) else { return };
         self.set_health(before, false);
-        self.settle(before, &format!("{FORMER}{before}.{endpoint}"));
+        self.set_endpoint(before, &format!("{DISPLACED_PREFIX}{before}.{endpoint}"));
     }
 
-    fn settle(&mut self, id: TabletId, endpoint: &str) {
+    fn set_endpoint(&mut self, id: TabletId, endpoint: &str) {
         let version = self.version();
         if let Some(tablet) = self.state.tablets.get_mut(&id) {
             endpoint.clone_into(&mut tablet.endpoint);
@@ -129,16 +129,21 @@ impl Step<'_> {
     }
 
     /// Adds a tablet that registers for the first time.
-    fn welcome(&mut self, register: &Register, own: Incarnation) -> Outcome {
+    fn add_tablet(&mut self, register: &Register, own: Incarnation) -> Outcome {
         let number = self.state.counters.tablet.checked_add(1).ok_or(Code::InvalidParameter)?;
         let id = TabletId(number);
         self.state.counters.tablet = number;
-        self.state.tablets.insert(id, self.described(register, own, Vec::new()));
+        self.state.tablets.insert(id, self.tablet_record(register, own, Vec::new()));
         self.changed.insert(Key::Tablet(id));
         Ok(Reply::Registered(id))
     }
 
-    fn described(&self, register: &Register, own: Incarnation, past: Vec<Incarnation>) -> Tablet {
+    fn tablet_record(
+        &self,
+        register: &Register,
+        own: Incarnation,
+        past: Vec<Incarnation>,
+    ) -> Tablet {
         Tablet {
             endpoint: register.endpoint.clone(),
             incarnation: own,
@@ -159,9 +164,9 @@ impl Step<'_> {
     /// Moves the tablet's in-sync memberships to its new incarnation, or marks them as untrusted. With `auto_failover`
     /// off, its replicas are held until an operator recovers them (R21). Every partition with a replica on the tablet
     /// gets a new version, because proposals about the old incarnation are stale.
-    fn rebind<R: Mutations>(&mut self, id: TabletId, own: Incarnation, proof: &Proof<'_>) {
+    fn rebind<R: Mutations>(&mut self, id: TabletId, own: Incarnation, proof: &DiskEvidence<'_>) {
         let version = self.version();
-        let hold = !self.state.acts_by_itself();
+        let hold = !self.state.allows_automatic_changes();
         for (key, partition) in &mut self.state.partitions {
             let Some(replica) = partition.replicas.iter_mut().find(|r| r.tablet == id) else {
                 continue;
@@ -185,7 +190,7 @@ impl Step<'_> {
 }
 
 /// Validates a registration and returns its incarnation, which is the last entry of `starts`.
-fn own_run(register: &Register) -> Result<Incarnation, Refusal> {
+fn registering_incarnation(register: &Register) -> Result<Incarnation, Refusal> {
     let endpoint = &register.endpoint;
     if endpoint.is_empty()
         || endpoint.len() > limits::NAME

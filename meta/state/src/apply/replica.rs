@@ -38,7 +38,7 @@ impl Step<'_> {
     }
 
     /// Removes a replica. The remaining members of the in-sync set have every acknowledged write.
-    pub(super) fn take_replica(
+    pub(super) fn drop_replica(
         &mut self,
         key: PartitionKey,
         from: TabletId,
@@ -54,7 +54,7 @@ impl Step<'_> {
         if partition.leader == from {
             return Err(OpError::RemovesLeader);
         }
-        if !self.state.leader_runs(partition) {
+        if !self.state.is_leader_running(partition) {
             return Err(OpError::NoLeader);
         }
         let min_insync =
@@ -91,7 +91,7 @@ impl Step<'_> {
     /// Holds a replica, which leaves the in-sync set if another replica leads (R22).
     pub(super) fn hold(&mut self, key: PartitionKey, tablet: TabletId) {
         let version = self.version();
-        let led = self.state.partitions.get(&key).is_some_and(|p| self.state.leader_runs(p));
+        let led = self.state.partitions.get(&key).is_some_and(|p| self.state.is_leader_running(p));
         let Some(partition) = self.state.partitions.get_mut(&key) else { return };
         let Some(replica) = partition.replicas.iter_mut().find(|r| r.tablet == tablet) else {
             return;

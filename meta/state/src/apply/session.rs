@@ -8,14 +8,14 @@ use stela_types::code::{Code, Refusal};
 use super::Step;
 use crate::command::{Reply, RequestId};
 use crate::object::Key;
-use crate::state::{SESSIONS, Session};
+use crate::state::{MAX_SESSIONS, Session};
 
 /// The number of sessions evicted together, so that the search for the oldest ones is rare.
-const EVICTED_AT_ONCE: usize = 256;
+const EVICTION_BATCH_SIZE: usize = 256;
 
 impl Step<'_> {
     /// Returns the reply to an already applied request, or `None` if the request is new.
-    pub(super) fn recall(&self, request: RequestId) -> Option<Reply> {
+    pub(super) fn cached_reply(&self, request: RequestId) -> Option<Reply> {
         let session = self.state.sessions.get(&request.client)?;
         match request.seq.cmp(&session.seq) {
             std::cmp::Ordering::Equal => Some(session.reply.clone()),
@@ -25,13 +25,13 @@ impl Step<'_> {
     }
 
     /// Caches the reply to a new request.
-    pub(super) fn remember(&mut self, request: RequestId, reply: &Reply) {
+    pub(super) fn cache_reply(&mut self, request: RequestId, reply: &Reply) {
         self.state.counters.session += 1;
         let session =
             Session { seq: request.seq, reply: reply.clone(), used: self.state.counters.session };
         self.state.sessions.insert(request.client, session);
         self.changed.insert(Key::Session(request.client));
-        if self.state.sessions.len() > SESSIONS {
+        if self.state.sessions.len() > MAX_SESSIONS {
             self.evict();
         }
     }
@@ -40,7 +40,7 @@ impl Step<'_> {
         let mut oldest: Vec<(u64, u64)> =
             self.state.sessions.iter().map(|(client, session)| (session.used, *client)).collect();
         oldest.sort_unstable();
-        for (_, client) in oldest.into_iter().take(EVICTED_AT_ONCE) {
+        for (_, client) in oldest.into_iter().take(EVICTION_BATCH_SIZE) {
             self.state.sessions.remove(&client);
             self.changed.insert(Key::Session(client));
         }

@@ -8,7 +8,7 @@ use stela_types::code::{Code, Refusal};
 use stela_types::ids::{OpId, PartitionKey, TabletId};
 
 use super::op_error::Ineligible;
-use super::ops::About;
+use super::ops::OpParams;
 use super::{Outcome, Step, stale};
 use crate::command::Reply;
 use crate::op::{OpKind, OpStatus};
@@ -17,7 +17,7 @@ use crate::state::{Partition, Switch};
 impl Step<'_> {
     /// Checks the target of a planned switch, both when the switch is ordered and when its operation begins. The target
     /// need not be in sync: it catches up first.
-    pub(super) fn may_take_over(
+    pub(super) fn check_switch_target(
         &self,
         partition: &Partition,
         target: TabletId,
@@ -35,25 +35,28 @@ impl Step<'_> {
 
     pub(super) fn switch(&mut self, key: PartitionKey, target: Option<TabletId>) -> Outcome {
         let partition = self.partition(key)?;
-        self.may_switch(partition, target)?;
-        let params = About { to: target, ..About::tablet(target.unwrap_or(partition.leader)) };
+        self.check_switch(partition, target)?;
+        let params =
+            OpParams { to: target, ..OpParams::tablet(target.unwrap_or(partition.leader)) };
         self.enqueue(OpKind::ChangeLeader, key, params);
         Ok(Reply::Done)
     }
 
-    fn may_switch(&self, partition: &Partition, target: Option<TabletId>) -> Result<(), Refusal> {
+    fn check_switch(&self, partition: &Partition, target: Option<TabletId>) -> Result<(), Refusal> {
         let refused = |why: &str| Err(Refusal::new(Code::InvalidParameter, why));
         if partition.switch.is_some() {
             return refused("the leader is being changed already; showopstatus shows it");
         }
         match target {
             Some(target) if target == partition.leader => return refused("it leads already"),
-            Some(target) => self.may_take_over(partition, target).map_err(Ineligible::refusal)?,
+            Some(target) => {
+                self.check_switch_target(partition, target).map_err(Ineligible::refusal)?
+            }
             None if partition.replicas.len() < 2 => return refused("there is no other replica"),
             None => {}
         }
         // Without a running leader there is nothing to drain, and an election is needed instead.
-        if self.state.leader_runs(partition) {
+        if self.state.is_leader_running(partition) {
             Ok(())
         } else {
             refused("its leader is not there: an election is due, not a switch")
@@ -70,7 +73,7 @@ impl Step<'_> {
     }
 
     /// Ends a switch after `leader` was elected. The switch succeeds unless it targeted another replica.
-    pub(super) fn fulfil(&mut self, switch: Switch, leader: TabletId) {
+    pub(super) fn complete_switch(&mut self, switch: Switch, leader: TabletId) {
         match switch.target {
             Some(target) if target != leader => {
                 self.end_op(switch.op, OpStatus::Failed, "another replica was elected");

@@ -13,7 +13,7 @@ use crate::state::Tablet;
 
 impl Step<'_> {
     pub(super) fn offline(&mut self, id: TabletId, incarnation: Incarnation) -> Outcome {
-        if !self.run(id, incarnation)?.healthy {
+        if !self.registered_tablet(id, incarnation)?.healthy {
             return Err(Code::TabletNotHealthy.into());
         }
         self.set_health(id, false);
@@ -21,11 +21,11 @@ impl Step<'_> {
     }
 
     pub(super) fn online(&mut self, id: TabletId, incarnation: Incarnation) -> Outcome {
-        if self.run(id, incarnation)?.healthy {
+        if self.registered_tablet(id, incarnation)?.healthy {
             return Err(Refusal::new(Code::InvalidParameter, "tablet is healthy already"));
         }
         self.set_health(id, true);
-        self.renew_outsiders(id);
+        self.bump_out_of_sync_partitions(id);
         Ok(Reply::Done)
     }
 
@@ -59,7 +59,11 @@ impl Step<'_> {
     }
 
     /// Returns the tablet, or fails if `incarnation` is not its registered incarnation.
-    fn run(&self, id: TabletId, incarnation: Incarnation) -> Result<&Tablet, Refusal> {
+    fn registered_tablet(
+        &self,
+        id: TabletId,
+        incarnation: Incarnation,
+    ) -> Result<&Tablet, Refusal> {
         let tablet = self.tablet_of(id)?;
         if tablet.incarnation == incarnation {
             Ok(tablet)

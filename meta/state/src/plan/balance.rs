@@ -54,25 +54,25 @@ impl<'a> Balance<'a> {
         self.replicas.get(&tablet).copied().unwrap_or(0)
     }
 
-    fn led(&self, tablet: TabletId) -> usize {
+    fn leader_count(&self, tablet: TabletId) -> usize {
         self.leaders.get(&tablet).copied().unwrap_or(0)
     }
 
-    fn most(&self, by: impl Fn(TabletId) -> usize) -> Option<TabletId> {
+    fn max_tablet_by(&self, by: impl Fn(TabletId) -> usize) -> Option<TabletId> {
         self.tablets.iter().copied().max_by_key(|t| (by(*t), std::cmp::Reverse(*t)))
     }
 
-    fn least(&self, by: impl Fn(TabletId) -> usize) -> Option<TabletId> {
+    fn min_tablet_by(&self, by: impl Fn(TabletId) -> usize) -> Option<TabletId> {
         self.tablets.iter().copied().min_by_key(|t| (by(*t), *t))
     }
 
     /// Returns the number of moves until everything is balanced. Leader moves count only once the replicas are
     /// balanced, and only while one is possible, since the new leader needs a replica.
     pub(super) fn moves_left(&mut self) -> usize {
-        match self.uneven(|t| self.load(t)) {
+        match self.moves_to_balance(|t| self.load(t)) {
             0 if self.next_leader(&BTreeSet::new()).is_some() => {
                 // The move that was just found counts, too.
-                1 + self.uneven(|t| self.led(t))
+                1 + self.moves_to_balance(|t| self.leader_count(t))
             }
             0 => 0,
             moves => moves,
@@ -80,7 +80,7 @@ impl<'a> Balance<'a> {
     }
 
     /// Returns the number of moves until no tablet has two more than another.
-    fn uneven(&self, by: impl Fn(TabletId) -> usize) -> usize {
+    fn moves_to_balance(&self, by: impl Fn(TabletId) -> usize) -> usize {
         let counts: Vec<usize> = self.tablets.iter().map(|t| by(*t)).collect();
         let (sum, tablets) = (counts.iter().sum::<usize>(), counts.len().max(1));
         let (least, most) = (sum / tablets, sum.div_ceil(tablets));
@@ -123,7 +123,8 @@ impl<'a> Balance<'a> {
 
     /// Plans one move from the most loaded tablet to the least loaded one.
     fn next_move(&mut self, touched: &BTreeSet<PartitionKey>) -> Option<Vec<Work>> {
-        let (from, to) = (self.most(|t| self.load(t))?, self.least(|t| self.load(t))?);
+        let (from, to) =
+            (self.max_tablet_by(|t| self.load(t))?, self.min_tablet_by(|t| self.load(t))?);
         if self.load(from) < self.load(to) + 2 {
             return None;
         }
@@ -141,7 +142,7 @@ impl<'a> Balance<'a> {
     }
 
     /// Excludes the given tablets from balancing.
-    pub(super) fn leave_out(&mut self, tablets: &BTreeSet<TabletId>) {
+    pub(super) fn exclude(&mut self, tablets: &BTreeSet<TabletId>) {
         self.tablets.retain(|tablet| !tablets.contains(tablet));
     }
 
@@ -173,11 +174,11 @@ impl<'a> Balance<'a> {
         if offline && partition.replicas.len() > wanted {
             return vec![Work { kind: OpKind::DelReplica, key, tablet: from, to: None }];
         }
-        let Some(to) = self.elsewhere(key) else { return Vec::new() };
+        let Some(to) = self.least_loaded_target(key) else { return Vec::new() };
         self.relocate(key, partition, from, to)
     }
 
-    fn elsewhere(&self, key: PartitionKey) -> Option<TabletId> {
+    fn least_loaded_target(&self, key: PartitionKey) -> Option<TabletId> {
         let holders = self.holders.get(&key)?;
         let free = self.tablets.iter().copied().filter(|t| !holders.contains(t));
         free.min_by_key(|t| (self.load(*t), *t))
@@ -221,7 +222,7 @@ impl<'a> Balance<'a> {
         let others = partition.replicas.iter().map(|r| r.tablet).filter(|t| *t != from);
         let able = others.filter(|t| self.state.is_electable(partition, *t));
         let stays = |t: &TabletId| !self.tablets.contains(t);
-        let next = able.min_by_key(|t| (stays(t), self.led(*t), *t))?;
+        let next = able.min_by_key(|t| (stays(t), self.leader_count(*t), *t))?;
         *self.leaders.entry(next).or_default() += 1;
         if let Some(count) = self.leaders.get_mut(&from) {
             *count = count.saturating_sub(1);
@@ -236,7 +237,7 @@ impl<'a> Balance<'a> {
             let next = self.successor(partition, partition.leader);
             return next.map(|to| work(OpKind::ChangeLeader, to)).into_iter().collect();
         }
-        let Some(to) = self.elsewhere(key) else { return Vec::new() };
+        let Some(to) = self.least_loaded_target(key) else { return Vec::new() };
         *self.replicas.entry(to).or_default() += 1;
         vec![work(OpKind::AddReplica, to), work(OpKind::ChangeLeader, to)]
     }
@@ -245,19 +246,19 @@ impl<'a> Balance<'a> {
         if self.state.leaders_together() {
             return None;
         }
-        let from = self.most(|t| self.led(t))?;
-        let most = self.led(from);
+        let from = self.max_tablet_by(|t| self.leader_count(t))?;
+        let most = self.leader_count(from);
         let led = self.state.partitions.iter();
         let led = led.filter(|(key, p)| p.leader == from && !touched.contains(key));
         let choices = led.filter_map(|(key, partition)| {
             let others = partition.replicas.iter().map(|r| r.tablet);
             let able = others.filter(|t| {
                 self.tablets.contains(t)
-                    && self.led(*t) + 2 <= most
+                    && self.leader_count(*t) + 2 <= most
                     && self.state.is_electable(partition, *t)
             });
-            let to = able.min_by_key(|t| (self.led(*t), *t))?;
-            Some((self.led(to), *key, to))
+            let to = able.min_by_key(|t| (self.leader_count(*t), *t))?;
+            Some((self.leader_count(to), *key, to))
         });
         let (_, key, to) = choices.min()?;
         *self.leaders.entry(to).or_default() += 1;

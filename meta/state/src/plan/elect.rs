@@ -16,17 +16,17 @@ use crate::op::OpKind;
 use crate::state::Partition;
 
 /// The number of partitions that each tablet leads.
-pub(super) type Load = BTreeMap<TabletId, usize>;
+pub(super) type LeaderCounts = BTreeMap<TabletId, usize>;
 
 impl Pass<'_> {
     pub(super) fn elect<R: Mutations>(&mut self) {
-        let mut load = Load::new();
+        let mut load = LeaderCounts::new();
         let restoring = self.restoring();
         for (key, partition, report) in self.observed.with_leaders(self.state) {
             if restoring.contains(&key.tid) {
                 continue;
             }
-            if self.runs(partition, report) && !self.is_to_be_replaced(key, partition) {
+            if self.is_leader_active(partition, report) && !self.needs_replacement(key, partition) {
                 *load.entry(partition.leader).or_default() += 1;
             } else {
                 self.open.push(key);
@@ -34,7 +34,7 @@ impl Pass<'_> {
         }
         for key in self.open.clone() {
             let Some(partition) = self.state.partitions.get(&key) else { continue };
-            if self.moves_with_this_batch(partition) || self.awaits_successor::<R>(key, partition) {
+            if self.changes_in_this_batch(partition) || self.awaits_successor::<R>(key, partition) {
                 continue;
             }
             let Some(elect) = self.election::<R>(key, partition, &load) else {
@@ -51,7 +51,7 @@ impl Pass<'_> {
         &self,
         key: PartitionKey,
         partition: &Partition,
-        load: &Load,
+        load: &LeaderCounts,
     ) -> Option<Elect> {
         // An election that an operator asked for also happens with `auto_failover` off (R12, R21).
         let surrendered = self.has_surrendered(key, partition).then_some(partition.leader);
@@ -67,12 +67,13 @@ impl Pass<'_> {
             unclean,
         };
         if let Some(chosen) = self.choose::<R>(key, partition, load) {
-            return (!auto || self.state.acts_by_itself()).then(|| elect(chosen, auto, None));
+            return (!auto || self.state.allows_automatic_changes())
+                .then(|| elect(chosen, auto, None));
         }
         // No trusted member can lead, so fall back to the longest log (R15).
         let longest = self.longest(key, partition)?;
         let log_ends = self.logs(key, partition);
-        self.state.acts_by_itself().then(|| elect(longest, true, Some(log_ends)))
+        self.state.allows_automatic_changes().then(|| elect(longest, true, Some(log_ends)))
     }
 
     /// Returns whether an operator has ordered a leader change, or has ordered the recovery of a replica since the
@@ -103,7 +104,7 @@ impl Pass<'_> {
 
     /// Returns whether another replica should take over if possible, because the leader's proposal to remove all other
     /// members was rejected (R20b) or the leader has not started serving (R23).
-    fn is_to_be_replaced(&self, key: PartitionKey, partition: &Partition) -> bool {
+    fn needs_replacement(&self, key: PartitionKey, partition: &Partition) -> bool {
         partition.refused_shrink_epoch == partition.epoch || self.is_stalled(key, partition)
     }
 
@@ -114,17 +115,17 @@ impl Pass<'_> {
 
     /// Returns whether the partition has a leader that does not need to be replaced.
     pub(super) fn is_led(&self, key: PartitionKey, partition: &Partition) -> bool {
-        self.has_leader(key, partition) && !self.is_to_be_replaced(key, partition)
+        self.has_leader(key, partition) && !self.needs_replacement(key, partition)
     }
 
     /// Returns whether the partition has a leader: the elected incarnation (R1) is registered and not known to be down,
     /// and its replica is intact.
     pub(super) fn has_leader(&self, key: PartitionKey, partition: &Partition) -> bool {
-        self.runs(partition, self.observed.replicas.get(&(key, partition.leader)))
+        self.is_leader_active(partition, self.observed.replicas.get(&(key, partition.leader)))
     }
 
     /// Like `has_leader`, for a caller that already has the leader's report.
-    fn runs(&self, partition: &Partition, report: Option<&Report>) -> bool {
+    fn is_leader_active(&self, partition: &Partition, report: Option<&Report>) -> bool {
         let leader = self.state.tablets.get(&partition.leader);
         let runs = leader.is_some_and(|t| t.incarnation == partition.leader_incarnation)
             && self.healthy.contains(&partition.leader);
@@ -138,11 +139,11 @@ impl Pass<'_> {
 
     /// Returns whether a replica outside the in-sync set comes back online in this batch. That changes the partition's
     /// version, so the election must wait for the next pass.
-    fn moves_with_this_batch(&self, partition: &Partition) -> bool {
+    fn changes_in_this_batch(&self, partition: &Partition) -> bool {
         partition
             .replicas
             .iter()
-            .any(|r| self.risen.contains(&r.tablet) && partition.member(r.tablet).is_none())
+            .any(|r| self.back_online.contains(&r.tablet) && partition.member(r.tablet).is_none())
     }
 
     /// Returns whether a planned switch waits for the next report of its successor. A replica that has just joined the
@@ -174,7 +175,7 @@ impl Pass<'_> {
         &self,
         key: PartitionKey,
         partition: &Partition,
-        load: &Load,
+        load: &LeaderCounts,
     ) -> Option<(TabletId, Incarnation)> {
         let together = self.state.leaders_together();
         let rank = |(at, tablet, incarnation): &(usize, TabletId, Incarnation)| {
@@ -190,7 +191,7 @@ impl Pass<'_> {
             let turn = passed.filter(|p| p.incarnation == *incarnation).map_or(0, |p| p.turn);
             let load = load.get(tablet).copied().unwrap_or(0);
             let load = if together { usize::MAX - load } else { load };
-            let replaced = *tablet == partition.leader && self.is_to_be_replaced(key, partition);
+            let replaced = *tablet == partition.leader && self.needs_replacement(key, partition);
             (replaced, !wanted, turn, Reverse(log), load, *at)
         };
         let candidates = partition.replicas.iter().enumerate().filter_map(|(at, replica)| {
@@ -214,7 +215,7 @@ impl Pass<'_> {
         // be the only candidate left (R1).
         let leads = (id, tablet.incarnation) == (partition.leader, partition.leader_incarnation);
         let contested = leads
-            && self.is_to_be_replaced(key, partition)
+            && self.needs_replacement(key, partition)
             && !self.has_surrendered(key, partition);
         let excluded =
             contested || self.is_quarantined(key, id) || self.is_behind::<R>(key, partition, id);

@@ -11,9 +11,9 @@ use crate::command::Command;
 use crate::state::State;
 
 /// The maximum total number of partitions of retained dropped tables.
-const PARTITIONS: usize = 1_000;
+const MAX_DROPPED_PARTITIONS: usize = 1_000;
 /// A restore that has not finished after this time is abandoned.
-const RESTORE: u64 = 24 * 3_600_000;
+const RESTORE_TIMEOUT_MS: u64 = 24 * 3_600_000;
 
 /// Returns the hidden tables to purge. `time` is the current time and `keep` the retention of dropped tables, both in
 /// milliseconds. `short` lists the tablets that are low on memory or disk space. Their dropped tables are purged oldest
@@ -32,7 +32,7 @@ pub fn expired(
             Some(Hidden::Dropped(at)) if time.saturating_sub(at) < keep => {
                 dropped.push((at, table.tid, table.partition_num as usize));
             }
-            Some(Hidden::Restoring(since)) if time.saturating_sub(since) < RESTORE => {}
+            Some(Hidden::Restoring(since)) if time.saturating_sub(since) < RESTORE_TIMEOUT_MS => {}
             Some(_) => _ = expired.insert(table.tid),
             None => {}
         }
@@ -44,7 +44,7 @@ pub fn expired(
     for (_, tid, partitions) in dropped {
         let on = state.partitions_of(tid).flat_map(|(_, p)| p.replicas.iter().map(|r| r.tablet));
         let relieved: BTreeSet<TabletId> = on.filter(|t| short.contains(t)).collect();
-        if left > PARTITIONS || !relieved.is_empty() {
+        if left > MAX_DROPPED_PARTITIONS || !relieved.is_empty() {
             short.retain(|t| !relieved.contains(t));
             left -= partitions;
             expired.insert(tid);

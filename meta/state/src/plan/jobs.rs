@@ -11,14 +11,14 @@ use stela_types::ids::{JobId, PartitionKey, TableId, TabletId};
 use super::Pass;
 use super::balance::Balance;
 use crate::command::{Command, Work};
-use crate::job::{Job, JobKind, Moved};
+use crate::job::{Job, JobKind, MovedLeader};
 use crate::op::{OpKind, OpStatus};
 use crate::state::{Partition, State};
 
 /// The number of partitions that a job works on concurrently.
-pub(super) const AT_A_TIME: usize = 8;
+pub(super) const MAX_CONCURRENT_PARTITIONS: usize = 8;
 /// A job fails when its failed operations exceed both this number and its successful operations.
-const FAILURES: u32 = 20;
+const MAX_FAILED_OPS: u32 = 20;
 
 /// The progress of a job. A job is stalled if this value does not change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -49,7 +49,7 @@ pub fn progress(state: &State, observed: &super::Observed, job: &Job) -> JobProg
 /// Describes what an open job is waiting for.
 #[must_use]
 pub fn waits_for(state: &State, observed: &super::Observed, job: &Job) -> String {
-    Pass::new(state, observed).what_is_left(job)
+    Pass::new(state, observed).describe_remaining(job)
 }
 
 fn work(kind: OpKind, key: PartitionKey, tablet: TabletId, to: Option<TabletId>) -> Work {
@@ -83,23 +83,23 @@ impl Pass<'_> {
         if left == 0 && open == 0 {
             return end(OpStatus::Done, String::new());
         }
-        if job.failed > FAILURES && job.failed > job.done {
+        if job.failed > MAX_FAILED_OPS && job.failed > job.done {
             return end(
                 OpStatus::Failed,
                 format!("{} operations failed: showopstatus", job.failed),
             );
         }
-        if open < AT_A_TIME {
+        if open < MAX_CONCURRENT_PARTITIONS {
             let restoring = self.restoring();
             let waiting = self.state.partitions.keys().filter(|key| restoring.contains(&key.tid));
             let busy = busy.iter().chain(waiting).copied().collect();
-            let work = self.next_work(job, &busy, AT_A_TIME - open);
+            let work = self.next_work(job, &busy, MAX_CONCURRENT_PARTITIONS - open);
             if !work.is_empty() {
                 return Some(Command::ContinueJob { job: id, work });
             }
         }
-        if open == 0 && self.observed.standing.contains(&id) {
-            return end(OpStatus::Failed, self.why_not(job));
+        if open == 0 && self.observed.stalled_jobs.contains(&id) {
+            return end(OpStatus::Failed, self.describe_stall(job));
         }
         None
     }
@@ -112,8 +112,8 @@ impl Pass<'_> {
         match job.kind {
             // Recovery does not wait for dropped tables.
             JobKind::RecoverData => partitions
-                .filter(|(key, _)| self.is_shown(key.tid))
-                .map(|(key, p)| self.lacks(*key, p))
+                .filter(|(key, _)| self.is_visible(key.tid))
+                .map(|(key, p)| self.unrecovered_replicas(*key, p))
                 .sum(),
             JobKind::ScaleOut => Balance::new(self.state).moves_left(),
             JobKind::ScaleIn => {
@@ -126,11 +126,11 @@ impl Pass<'_> {
                     .count();
                 partitions.map(|(_, p)| here(p)).sum::<usize>() + dropping
             }
-            JobKind::PreUpgrade => partitions.filter(|(_, p)| self.is_to_leave(job, p)).count(),
+            JobKind::PreUpgrade => partitions.filter(|(_, p)| self.needs_handover(job, p)).count(),
             JobKind::PostUpgrade => {
-                let back = |m: &&Moved| {
+                let back = |m: &&MovedLeader| {
                     self.state.partitions.get(&m.key).is_some_and(|p| {
-                        job.tablets.iter().any(|home| self.is_to_come_back(p, m, *home))
+                        job.tablets.iter().any(|home| self.needs_handback(p, m, *home))
                     })
                 };
                 job.moved.iter().filter(back).count()
@@ -140,7 +140,7 @@ impl Pass<'_> {
 
     /// Returns the number of the partition's replicas that are not in the desired state. Without a serving leader, all
     /// of them count.
-    fn lacks(&self, key: PartitionKey, partition: &Partition) -> usize {
+    fn unrecovered_replicas(&self, key: PartitionKey, partition: &Partition) -> usize {
         let serves = self.report(key, partition.leader).is_some_and(|r| {
             r.serving && r.epoch == partition.epoch && r.incarnation == partition.leader_incarnation
         });
@@ -151,16 +151,16 @@ impl Pass<'_> {
         partition.replicas.iter().filter(|r| missing(r.tablet)).count()
     }
 
-    fn is_shown(&self, tid: TableId) -> bool {
+    fn is_visible(&self, tid: TableId) -> bool {
         self.state.tables.get(&tid).is_some_and(|table| table.hidden.is_none())
     }
 
-    fn is_to_leave(&self, job: &Job, partition: &Partition) -> bool {
+    fn needs_handover(&self, job: &Job, partition: &Partition) -> bool {
         let stays = job.allow_single_replica && partition.replicas.len() == 1;
         job.tablets.contains(&partition.leader) && !stays
     }
 
-    fn is_to_come_back(&self, partition: &Partition, moved: &Moved, home: TabletId) -> bool {
+    fn needs_handback(&self, partition: &Partition, moved: &MovedLeader, home: TabletId) -> bool {
         partition.replica(home).is_some()
             && (partition.leader != home
                 || moved.extra.is_some_and(|extra| partition.replica(extra).is_some()))
@@ -191,7 +191,7 @@ impl Pass<'_> {
             }
             JobKind::PreUpgrade => {
                 let free = self.state.partitions.iter().filter(|(key, _)| !busy.contains(key));
-                let leaving = free.filter(|(_, p)| self.is_to_leave(job, p)).take(limit);
+                let leaving = free.filter(|(_, p)| self.needs_handover(job, p)).take(limit);
                 let handed = leaving.flat_map(|(key, p)| balance.hand_over(*key, p));
                 handed.collect()
             }
@@ -200,7 +200,7 @@ impl Pass<'_> {
                 let back = free.filter_map(|m| {
                     let partition = self.state.partitions.get(&m.key)?;
                     let home = *job.tablets.first()?;
-                    self.is_to_come_back(partition, m, home).then(|| {
+                    self.needs_handback(partition, m, home).then(|| {
                         let back = work(OpKind::ChangeLeader, m.key, home, Some(home));
                         let extra = m.extra.filter(|extra| partition.replica(*extra).is_some());
                         let gone = extra.map(|extra| work(OpKind::DelReplica, m.key, extra, None));
@@ -215,7 +215,7 @@ impl Pass<'_> {
     }
 
     /// Describes the remaining work of a running job.
-    fn what_is_left(&self, job: &Job) -> String {
+    fn describe_remaining(&self, job: &Job) -> String {
         match (self.remaining(job), job.kind) {
             (0, _) => "the last operations end".into(),
             (left, JobKind::RecoverData) => self.not_recovered(left),
@@ -227,7 +227,7 @@ impl Pass<'_> {
     }
 
     /// Describes why a job cannot make progress, and the remedy.
-    fn why_not(&self, job: &Job) -> String {
+    fn describe_stall(&self, job: &Job) -> String {
         match (self.remaining(job), job.kind) {
             (0, _) => "the last operations end".into(),
             (left, JobKind::RecoverData) => self.not_recovered(left),
@@ -247,7 +247,7 @@ impl Pass<'_> {
     fn not_recovered(&self, left: usize) -> String {
         let mut text = format!("{left} replicas are not in sync");
         let mut why = super::obstacles(self.state, self.observed);
-        why.retain(|(key, _)| self.is_shown(key.tid));
+        why.retain(|(key, _)| self.is_visible(key.tid));
         if let Some((key, first)) = why.first() {
             text += &format!(", {} partitions have no leader ({key} {first})", why.len());
         }

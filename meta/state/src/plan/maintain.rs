@@ -17,16 +17,16 @@ use stela_types::level::Level;
 
 use super::Pass;
 use super::balance::Balance;
-use super::jobs::AT_A_TIME;
+use super::jobs::MAX_CONCURRENT_PARTITIONS;
 use crate::command::{Command, Work};
 use crate::job::{Job, JobKind};
 use crate::op::{OpKind, OpStatus};
 use crate::state::State;
 
 /// The number of partitions that are moved concurrently for rebalancing. It is low because no data is at risk.
-const SLOWLY: usize = 2;
+const MAX_CONCURRENT_REBALANCES: usize = 2;
 /// The number of leaders that are moved off slow disks in one pass.
-const RELIEVED: usize = 100;
+const MAX_SLOW_DISK_HANDOVERS: usize = 100;
 
 impl Pass<'_> {
     pub(super) fn maintain(&mut self) {
@@ -38,9 +38,9 @@ impl Pass<'_> {
         {
             return;
         }
-        let mut excluded = without_leaders(self.state);
+        let mut excluded = upgrading_tablets(self.state);
         excluded.extend(&self.observed.slow);
-        let work = self.relieve(&excluded);
+        let work = self.move_leaders_off_slow_disks(&excluded);
         if !work.is_empty() {
             self.commands.push(Command::Maintain { work });
             return;
@@ -49,22 +49,22 @@ impl Pass<'_> {
             return;
         }
         if self.observed.settled && self.state.leaders_together() {
-            let work = self.gather_leaders(&excluded);
+            let work = self.consolidate_leaders(&excluded);
             if !work.is_empty() {
                 self.commands.push(Command::Maintain { work });
                 return;
             }
         }
         let uneven = match self.observed.settled {
-            true => self.unevenness(),
-            false => Unevenness::default(),
+            true => self.imbalance(),
+            false => Imbalance::default(),
         };
         if self.observed.gone.is_empty() && !uneven.replicas && !uneven.leaders {
             return;
         }
         let queued = self.state.partitions.iter().filter(|(_, p)| !p.queue.is_empty());
         let busy: BTreeSet<PartitionKey> = queued.map(|(key, _)| *key).collect();
-        let limit = AT_A_TIME.saturating_sub(busy.len());
+        let limit = MAX_CONCURRENT_PARTITIONS.saturating_sub(busy.len());
         let mut balance = Balance::new(self.state);
         let mut work = Vec::new();
         for (key, partition) in self.state.partitions.iter().filter(|(key, _)| !busy.contains(key))
@@ -79,9 +79,9 @@ impl Pass<'_> {
                 work.extend(Some(moved).filter(|moved| self.may_begin(moved)).unwrap_or_default());
             }
         }
-        balance.leave_out(&excluded);
+        balance.exclude(&excluded);
         if uneven.replicas && work.is_empty() {
-            let limit = SLOWLY.saturating_sub(busy.len());
+            let limit = MAX_CONCURRENT_REBALANCES.saturating_sub(busy.len());
             let restoring = self.restoring();
             let waiting = self.state.partitions.keys().filter(|key| restoring.contains(&key.tid));
             let untouched = busy.iter().chain(waiting).copied().collect();
@@ -97,7 +97,7 @@ impl Pass<'_> {
 
     /// Moves leaders off tablets with slow disks, because each of their writes waits for that disk. Tablets in
     /// `excluded` receive no leaders.
-    fn relieve(&self, excluded: &BTreeSet<TabletId>) -> Vec<Work> {
+    fn move_leaders_off_slow_disks(&self, excluded: &BTreeSet<TabletId>) -> Vec<Work> {
         let slow = &self.observed.slow;
         if slow.is_empty() || self.observed.failed {
             return Vec::new();
@@ -116,11 +116,11 @@ impl Pass<'_> {
             *led.entry(to).or_default() += 1;
             Some(Work { kind: OpKind::ChangeLeader, key: *key, tablet: to, to: Some(to) })
         });
-        handed.take(RELIEVED).collect()
+        handed.take(MAX_SLOW_DISK_HANDOVERS).collect()
     }
 
     /// Returns what is out of balance. This must be cheap, because it runs in every pass.
-    fn unevenness(&self) -> Unevenness {
+    fn imbalance(&self) -> Imbalance {
         let taking_part = self.state.tablets.iter().filter(|(_, t)| t.healthy && !t.leaving);
         let mut led: BTreeMap<TabletId, usize> = taking_part.map(|(id, _)| (*id, 0)).collect();
         let mut held = led.clone();
@@ -137,17 +137,17 @@ impl Pass<'_> {
             }
         }
         let spreads = self.state.auto_balance();
-        Unevenness {
-            replicas: spreads && is_noticeable(&held),
+        Imbalance {
+            replicas: spreads && is_imbalanced(&held),
             leaders: !self.state.leaders_together()
-                && ((failed_over && difference(&led) > 1) || (spreads && is_noticeable(&led))),
+                && ((failed_over && difference(&led) > 1) || (spreads && is_imbalanced(&led))),
         }
     }
 }
 
 /// Whether replicas and leaders are unevenly distributed across the tablets.
 #[derive(Default)]
-struct Unevenness {
+struct Imbalance {
     replicas: bool,
     leaders: bool,
 }
@@ -157,13 +157,13 @@ fn difference(counts: &BTreeMap<TabletId, usize>) -> usize {
     least.zip(most).map_or(0, |(least, most)| most - least)
 }
 
-fn is_noticeable(counts: &BTreeMap<TabletId, usize>) -> bool {
+fn is_imbalanced(counts: &BTreeMap<TabletId, usize>) -> bool {
     let average = counts.values().sum::<usize>() / counts.len().max(1);
     difference(counts) > 1.max(average / 10)
 }
 
 /// Returns the tablets that have had a `pre-upgrade` but no `post-upgrade` yet, and so must not receive leaders.
-fn without_leaders(state: &State) -> BTreeSet<TabletId> {
+fn upgrading_tablets(state: &State) -> BTreeSet<TabletId> {
     let mut without = BTreeSet::new();
     for job in state.jobs.values().filter(|job| job.status != OpStatus::Canceled) {
         match job.kind {

@@ -29,8 +29,8 @@ use stela_types::ids::{PartitionKey, TabletId};
 
 pub use self::hidden::expired;
 pub use self::jobs::{JobProgress, progress, remaining, waits_for};
-pub use self::needed::{needed, takes_copies};
-pub use self::observed::{Observed, PassedOver, Report, Seen};
+pub use self::needed::{may_remove_replicas, needed};
+pub use self::observed::{Observed, PassedOver, Report, TabletLiveness};
 pub use self::switch::{Drain, drains};
 pub use self::wait::{logs, obstacles};
 use crate::command::Command;
@@ -57,14 +57,14 @@ pub fn plan_and_explain<R: Mutations>(
     observed: &Observed,
 ) -> (Vec<Command>, Vec<(PartitionKey, String)>) {
     let mut pass = Pass::new(state, observed);
-    pass.judge_tablets();
+    pass.update_tablet_health();
     pass.elect::<R>();
     pass.end_switches();
     pass.advance_ops();
     pass.advance_jobs();
     pass.maintain();
     pass.purge_expired();
-    pass.note_serving();
+    pass.record_epoch_starts();
     pass.confirm_dropped();
     pass.confirm_removed();
     let open = std::mem::take(&mut pass.open);
@@ -78,7 +78,7 @@ struct Pass<'a> {
     /// The tablets that will be healthy once the commands planned so far are applied.
     healthy: BTreeSet<TabletId>,
     /// The tablets that come back online with this batch.
-    risen: BTreeSet<TabletId>,
+    back_online: BTreeSet<TabletId>,
     /// The partitions that have no leader, or whose leader must be replaced.
     open: Vec<PartitionKey>,
     commands: Vec<Command>,
@@ -91,14 +91,14 @@ impl<'a> Pass<'a> {
             state,
             observed,
             healthy,
-            risen: BTreeSet::new(),
+            back_online: BTreeSet::new(),
             open: Vec::new(),
             commands: Vec::new(),
         }
     }
 
     /// Returns the observations of the registered incarnation. Those of other incarnations are ignored.
-    fn seen(&self, id: TabletId, tablet: &Tablet) -> Option<&'a Seen> {
+    fn seen(&self, id: TabletId, tablet: &Tablet) -> Option<&'a TabletLiveness> {
         self.observed.tablets.get(&id).filter(|seen| seen.incarnation == tablet.incarnation)
     }
 
@@ -113,7 +113,7 @@ impl<'a> Pass<'a> {
         self.state.tablets.get(&id).map_or_else(|| id.to_string(), |t| t.endpoint.clone())
     }
 
-    fn judge_tablets(&mut self) {
+    fn update_tablet_health(&mut self) {
         for (id, tablet) in &self.state.tablets {
             let (tablet_id, incarnation) = (*id, tablet.incarnation);
             match self.seen(*id, tablet) {
@@ -127,7 +127,7 @@ impl<'a> Pass<'a> {
                 }
                 Some(seen) if !tablet.healthy && seen.alive => {
                     self.healthy.insert(*id);
-                    self.risen.insert(*id);
+                    self.back_online.insert(*id);
                     self.commands.push(Command::Online { tablet: tablet_id, incarnation });
                 }
                 _ => {}
@@ -146,7 +146,7 @@ impl<'a> Pass<'a> {
     }
 
     /// Records, for display, where an epoch started once its leader serves (R10).
-    fn note_serving(&mut self) {
+    fn record_epoch_starts(&mut self) {
         for (key, partition) in &self.state.partitions {
             if partition.history.last().is_none_or(|l| l.start.is_some()) {
                 continue;

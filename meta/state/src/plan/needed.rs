@@ -17,7 +17,7 @@ use crate::state::{Partition, State};
 
 /// Returns whether an order may remove or hold replicas. If so, the leading nameserver must call [`needed`] first.
 #[must_use]
-pub fn takes_copies(order: &Order) -> bool {
+pub fn may_remove_replicas(order: &Order) -> bool {
     matches!(
         order,
         Order::DelReplica { .. }
@@ -76,7 +76,8 @@ pub fn needed(state: &State, observed: &Observed, order: &Order) -> Option<Strin
         endpoints.into_iter().filter_map(|e| state.tablet(e)).map(|(id, _)| id).collect();
     let mut partitions = state.partitions.iter().filter(|(key, _)| named(key));
     partitions.find_map(|(key, partition)| {
-        let why = tablets.iter().find_map(|tablet| pass.needs(*key, partition, *tablet))?;
+        let why =
+            tablets.iter().find_map(|tablet| pass.reason_to_keep(*key, partition, *tablet))?;
         Some(format!("pid {}: {why}", key.pid))
     })
 }
@@ -84,14 +85,15 @@ pub fn needed(state: &State, observed: &Observed, order: &Order) -> Option<Strin
 impl Pass<'_> {
     /// Returns the reason why the replica on `tablet` must stay for now. Returns `None` if it may go, or if the state
     /// machine would reject its removal anyway.
-    pub(super) fn needs(
+    pub(super) fn reason_to_keep(
         &self,
         key: PartitionKey,
         partition: &Partition,
         tablet: TabletId,
     ) -> Option<String> {
         let leads = partition.leader == tablet;
-        if leads || partition.replica(tablet).is_none() || !self.state.leader_runs(partition) {
+        if leads || partition.replica(tablet).is_none() || !self.state.is_leader_running(partition)
+        {
             return None;
         }
         let leader = self.endpoint(partition.leader);
@@ -112,7 +114,8 @@ impl Pass<'_> {
         work.first().is_none_or(|first| {
             let partition = self.state.partitions.get(&first.key);
             first.kind != OpKind::DelReplica
-                || partition.is_none_or(|p| self.needs(first.key, p, first.tablet).is_none())
+                || partition
+                    .is_none_or(|p| self.reason_to_keep(first.key, p, first.tablet).is_none())
         })
     }
 }

@@ -13,7 +13,7 @@ use crate::state::{Partition, State};
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Observed {
     /// The liveness of each tablet. The planner does not change the health of a tablet that is missing from this map.
-    pub tablets: BTreeMap<TabletId, Seen>,
+    pub tablets: BTreeMap<TabletId, TabletLiveness>,
     /// The reports of replicas.
     pub replicas: BTreeMap<(PartitionKey, TabletId), Report>,
     /// The last entry of each partition that any replica has reported as committed, even if that replica has since
@@ -28,7 +28,7 @@ pub struct Observed {
     /// The operations that have timed out, by the local clock.
     pub overdue: BTreeSet<OpId>,
     /// The jobs that have made no progress for some time, by the local clock.
-    pub standing: BTreeSet<JobId>,
+    pub stalled_jobs: BTreeSet<JobId>,
     /// Tablets that have been offline for so long that their replicas must be rebuilt on others.
     pub gone: BTreeSet<TabletId>,
     /// The hidden tables that are to be purged.
@@ -82,7 +82,7 @@ pub struct PassedOver {
 
 /// The liveness of one tablet incarnation. If no flag is set, nothing is known yet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Seen {
+pub struct TabletLiveness {
     /// The incarnation.
     pub incarnation: Incarnation,
     /// Whether the tablet's stream is open and it sent a heartbeat recently, so that it can be given a role. This

@@ -13,7 +13,7 @@ use crate::mutations::Mutations;
 use crate::state::Partition;
 
 /// The format level from which such a replica can be marked as untrusted.
-const MARKS: Level = Level(3);
+const DISTRUST_LEVEL: Level = Level(3);
 
 impl Pass<'_> {
     /// Returns whether the replica may lack committed entries. Such a replica is not a candidate.
@@ -25,7 +25,7 @@ impl Pass<'_> {
     ) -> bool {
         let committed = self.observed.committed.get(&key);
         let committed = committed.filter(|(epoch, _)| *epoch >= partition.last_unclean);
-        self.state.level >= MARKS
+        self.state.level >= DISTRUST_LEVEL
             && !R::TRUST_OLD_DISK
             && committed.is_some_and(|committed| {
                 let report = self.report(key, id);

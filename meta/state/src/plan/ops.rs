@@ -9,24 +9,24 @@ use std::collections::BTreeMap;
 use stela_types::ids::{OpId, PartitionKey, TabletId};
 
 use super::Pass;
-use super::elect::Load;
+use super::elect::LeaderCounts;
 use crate::command::Command;
 use crate::mutations::NoMutations;
 use crate::op::{Op, OpKind, OpStatus, Task};
 use crate::state::{Partition, State};
 
 /// The number of replicas that a tablet receives concurrently.
-const TRANSFERS: usize = 2;
+const MAX_TRANSFERS_PER_TABLET: usize = 2;
 
 /// The number of running operations per tablet.
-struct Busy {
-    copies: BTreeMap<TabletId, usize>,
+struct RunningOps {
+    transfers: BTreeMap<TabletId, usize>,
     recoveries: BTreeMap<TabletId, usize>,
 }
 
-impl Busy {
+impl RunningOps {
     fn new(state: &State) -> Self {
-        let mut busy = Self { copies: BTreeMap::new(), recoveries: BTreeMap::new() };
+        let mut busy = Self { transfers: BTreeMap::new(), recoveries: BTreeMap::new() };
         let current = state.partitions.values().filter_map(|p| state.current_op(p));
         for (_, op) in current.filter(|(_, op)| op.status == OpStatus::Doing) {
             busy.add(op);
@@ -36,7 +36,7 @@ impl Busy {
 
     fn add(&mut self, op: &Op) {
         if let Some(to) = op.copies_to() {
-            *self.copies.entry(to).or_default() += 1;
+            *self.transfers.entry(to).or_default() += 1;
         }
         if op.limit > 0 {
             *self.recoveries.entry(op.tablet).or_default() += 1;
@@ -44,16 +44,16 @@ impl Busy {
     }
 
     /// Returns whether the limits allow the operation to begin.
-    fn has_room(&self, op: &Op) -> bool {
+    fn has_capacity(&self, op: &Op) -> bool {
         let count = |of: &BTreeMap<TabletId, usize>, id| of.get(&id).copied().unwrap_or(0);
-        op.copies_to().is_none_or(|to| count(&self.copies, to) < TRANSFERS)
+        op.copies_to().is_none_or(|to| count(&self.transfers, to) < MAX_TRANSFERS_PER_TABLET)
             && (op.limit == 0 || count(&self.recoveries, op.tablet) < op.limit as usize)
     }
 }
 
 impl Pass<'_> {
     pub(super) fn advance_ops(&mut self) {
-        let mut busy = Busy::new(self.state);
+        let mut busy = RunningOps::new(self.state);
         for (key, partition) in &self.state.partitions {
             let Some((id, op)) = self.state.current_op(partition) else { continue };
             if op.status == OpStatus::Inited {
@@ -65,12 +65,12 @@ impl Pass<'_> {
                 // A replica is not deleted while it may be the only intact one.
                 let free = free
                     && (op.kind != OpKind::DelReplica
-                        || self.needs(*key, partition, op.tablet).is_none());
-                if free && busy.has_room(op) {
+                        || self.reason_to_keep(*key, partition, op.tablet).is_none());
+                if free && busy.has_capacity(op) {
                     busy.add(op);
                     self.commands.push(Command::StartOp { op: id });
                 }
-            } else if let Some(step) = self.step_of(*key, partition, id, op) {
+            } else if let Some(step) = self.next_step(*key, partition, id, op) {
                 self.commands.push(step);
             }
         }
@@ -80,7 +80,7 @@ impl Pass<'_> {
         self.state.removals.get(&key).is_some_and(|gone| gone.contains_key(&tablet))
     }
 
-    fn step_of(
+    fn next_step(
         &self,
         key: PartitionKey,
         partition: &Partition,
@@ -98,7 +98,9 @@ impl Pass<'_> {
                 return failed("the replica was taken away");
             }
             // A failed operation removes its new replica, so it must not fail while that replica is needed.
-            if partition.member(tablet).is_some() && self.needs(key, partition, tablet).is_some() {
+            if partition.member(tablet).is_some()
+                && self.reason_to_keep(key, partition, tablet).is_some()
+            {
                 return None;
             }
             if !self.state.is_healthy(tablet) {
@@ -130,7 +132,7 @@ impl Pass<'_> {
                     return failed("src_endpoint has become the leader");
                 }
                 let led = || self.is_led(key, partition);
-                let needed = || self.needs(key, partition, op.tablet).is_some();
+                let needed = || self.reason_to_keep(key, partition, op.tablet).is_some();
                 if self.state.is_alive(partition, to) && led() && !needed() {
                     return Some(Command::RemoveReplica { op: id });
                 }
@@ -147,7 +149,7 @@ impl Pass<'_> {
                 }
                 // Make way for the next operation, which may recover a replica that can lead.
                 let led = self.has_leader(key, partition)
-                    || self.election::<NoMutations>(key, partition, &Load::new()).is_some();
+                    || self.election::<NoMutations>(key, partition, &LeaderCounts::new()).is_some();
                 if partition.queue.len() > 1 && !led {
                     return failed("the partition has no leader that could bring it up to date");
                 }

@@ -19,17 +19,17 @@ use crate::state::Partition;
 
 /// The load, as a percentage of thread time, at which a tablet hands leaders to another tablet until both lead equally
 /// many.
-const FULL: u32 = 70;
+const SPLIT_LOAD_PERCENT: u32 = 70;
 /// The receiving tablet's load must be lower by at least this many percentage points.
-const NOTICEABLE: u32 = 10;
+const MIN_LOAD_GAP_PERCENT: u32 = 10;
 /// The combined load up to which the leaders of two tablets are consolidated on one.
-const ROOM: u64 = 50;
+const MERGE_LOAD_PERCENT: u64 = 50;
 /// The number of leaders that move in one pass.
-const AT_A_TIME: usize = 100;
+const MAX_MOVES_PER_PASS: usize = 100;
 
 impl Pass<'_> {
     /// Returns the next leader moves. Tablets in `excluded` receive no leaders.
-    pub(super) fn gather_leaders(&self, excluded: &BTreeSet<TabletId>) -> Vec<Work> {
+    pub(super) fn consolidate_leaders(&self, excluded: &BTreeSet<TabletId>) -> Vec<Work> {
         let mut loads = BTreeMap::new();
         for (id, _) in self.state.tablets.iter().filter(|(_, t)| t.healthy) {
             let Some(load) = self.observed.loads.get(id) else { return Vec::new() };
@@ -48,14 +48,19 @@ impl Pass<'_> {
         };
         let hand_over = |from: TabletId, to: TabletId, most: usize| {
             let moved = self.led_by(from).filter(|(_, partition)| takes(partition, to));
-            moved.map(|(key, _)| lead(key, to)).take(most.min(AT_A_TIME)).collect()
+            moved
+                .map(|(key, _)| change_leader_op(key, to))
+                .take(most.min(MAX_MOVES_PER_PASS))
+                .collect()
         };
         let count = |tablet: TabletId| led.get(&tablet).copied().unwrap_or(0);
-        let full = loads.iter().filter(|(id, load)| **load >= FULL && count(**id) > 1);
+        let full =
+            loads.iter().filter(|(id, load)| **load >= SPLIT_LOAD_PERCENT && count(**id) > 1);
         if let Some((from, most)) = full.max_by_key(|(id, load)| (**load, Reverse(**id))) {
             let able = self.led_by(*from).flat_map(|(_, p)| p.replicas.iter().map(move |r| (p, r)));
             let able = able.filter_map(|(p, r)| Some((*loads.get(&r.tablet)?, r.tablet, p)));
-            let able = able.filter(|(load, to, p)| load + NOTICEABLE <= *most && takes(p, *to));
+            let able =
+                able.filter(|(load, to, p)| load + MIN_LOAD_GAP_PERCENT <= *most && takes(p, *to));
             let Some((_, to)) = able.map(|(load, to, _)| (load, to)).min() else {
                 return Vec::new();
             };
@@ -65,33 +70,34 @@ impl Pass<'_> {
         let rank = |tablet: TabletId| (Reverse(count(tablet)), tablet);
         let threads = |tablet| u64::from(*self.observed.threads.get(&tablet).unwrap_or(&1)).max(1);
         let mut pairs = BTreeSet::new();
-        for partition in self.state.partitions.values().filter(|p| is_free(p)) {
+        for partition in self.state.partitions.values().filter(|p| is_movable(p)) {
             let from = partition.leader;
             let Some(load) = loads.get(&from) else { continue };
             for to in partition.replicas.iter().map(|r| r.tablet) {
                 // The same work is a higher load for a tablet with fewer threads.
                 let moved = u64::from(*load) * threads(from) / threads(to);
-                let fits = loads.get(&to).is_some_and(|own| moved + u64::from(*own) <= ROOM);
+                let fits =
+                    loads.get(&to).is_some_and(|own| moved + u64::from(*own) <= MERGE_LOAD_PERCENT);
                 if fits && rank(to) < rank(from) && takes(partition, to) {
                     pairs.insert((Reverse(rank(from)), rank(to)));
                 }
             }
         }
         let Some((Reverse((_, from)), (_, to))) = pairs.pop_first() else { return Vec::new() };
-        hand_over(from, to, AT_A_TIME)
+        hand_over(from, to, MAX_MOVES_PER_PASS)
     }
 
     /// Returns the partitions that a tablet leads and can hand over.
     fn led_by(&self, tablet: TabletId) -> impl Iterator<Item = (PartitionKey, &Partition)> {
         let led = self.state.partitions.iter().filter(move |(_, p)| p.leader == tablet);
-        led.filter(|(_, p)| is_free(p)).map(|(key, partition)| (*key, partition))
+        led.filter(|(_, p)| is_movable(p)).map(|(key, partition)| (*key, partition))
     }
 }
 
-fn is_free(partition: &Partition) -> bool {
+fn is_movable(partition: &Partition) -> bool {
     partition.queue.is_empty() && !partition.is_leader_chosen()
 }
 
-fn lead(key: PartitionKey, to: TabletId) -> Work {
+fn change_leader_op(key: PartitionKey, to: TabletId) -> Work {
     Work { kind: OpKind::ChangeLeader, key, tablet: to, to: Some(to) }
 }

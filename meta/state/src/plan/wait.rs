@@ -6,7 +6,7 @@
 use stela_types::ids::{PartitionKey, TabletId};
 use stela_types::wire::Member;
 
-use super::elect::Load;
+use super::elect::LeaderCounts;
 use super::{Observed, Pass};
 use crate::mutations::NoMutations;
 use crate::state::{Doubt, Partition, State};
@@ -30,7 +30,7 @@ pub(super) fn obstacles_of(
         // A leader whose proposal to remove all other members was rejected keeps leading if no other replica can
         // (R20b).
         let free = (pass.has_leader(*key, partition) && !pass.is_stalled(*key, partition))
-            || pass.election::<NoMutations>(*key, partition, &Load::new()).is_some();
+            || pass.election::<NoMutations>(*key, partition, &LeaderCounts::new()).is_some();
         (!free).then(|| (*key, pass.obstacle(*key, partition)))
     };
     keys.iter().filter_map(blocked).collect()
@@ -50,7 +50,7 @@ impl Pass<'_> {
         let set = &partition.in_sync;
         let ordered =
             self.is_recovering(partition) || (!set.iter().any(intact) && set.iter().any(lost));
-        if !self.state.acts_by_itself() && !ordered {
+        if !self.state.allows_automatic_changes() && !ordered {
             return "auto_failover is off: changeleader elects a leader".into();
         }
         if partition.copies_unknown {

@@ -7,14 +7,14 @@ use stela_types::ids::{NodeId, TableId};
 
 use super::{World, set, table, three};
 use crate::command::{Batch, Command, Reply};
-use crate::state::{SESSIONS, State};
+use crate::state::{MAX_SESSIONS, State};
 
 fn drop_table(name: &str) -> Command {
     Command::DropTable { db: "db".into(), name: name.into() }
 }
 
 #[test]
-fn a_table_is_made_whole_or_not_at_all() {
+fn table_creation_is_atomic() {
     let mut w = World::new();
     let t = ["a:1", "b:1"].map(|e| w.register(e));
     let create = |table, placement: Vec<Vec<_>>| Command::CreateTable { table, placement };
@@ -96,7 +96,7 @@ fn only_auto_failover_is_set_and_only_to_true_or_false() {
 }
 
 #[test]
-fn a_request_that_is_repeated_gets_the_first_answer_and_is_applied_once() {
+fn retried_request_gets_the_first_reply_and_is_applied_once() {
     let mut w = World::new();
     let create = Command::CreateDatabase { name: "new".into() };
     assert_eq!(w.request(7, 1, create.clone()), Reply::Done);
@@ -111,7 +111,7 @@ fn a_request_that_is_repeated_gets_the_first_answer_and_is_applied_once() {
 }
 
 #[test]
-fn sessions_are_forgotten_in_the_order_of_their_last_use() {
+fn least_recently_used_sessions_are_evicted_first() {
     let mut state = State::default();
     let ask = |state: &mut State, client: u64, seq: u64| {
         let proposal = crate::command::Proposal {
@@ -122,18 +122,18 @@ fn sessions_are_forgotten_in_the_order_of_their_last_use() {
         let index = state.applied + 1;
         state.apply(index, &Batch { commands: vec![proposal] })
     };
-    for client in 1..=SESSIONS as u64 {
+    for client in 1..=MAX_SESSIONS as u64 {
         ask(&mut state, client, 1);
     }
     ask(&mut state, 1, 2);
     ask(&mut state, u64::MAX, 1);
-    assert!(state.sessions.len() <= SESSIONS);
+    assert!(state.sessions.len() <= MAX_SESSIONS);
     assert!(state.sessions.contains_key(&1) && state.sessions.contains_key(&u64::MAX));
     assert!(!state.sessions.contains_key(&2));
 }
 
 #[test]
-fn an_index_is_applied_once() {
+fn raft_index_is_applied_once() {
     let mut w = World::new();
     let batch = |name: &str| Batch {
         commands: vec![crate::command::Proposal {

@@ -37,7 +37,7 @@ fn offline_and_the_elections_that_follow_are_one_batch() {
 }
 
 #[test]
-fn a_restarted_leader_needs_a_new_epoch_also_alone() {
+fn restarted_leader_needs_a_new_epoch_even_as_the_only_member() {
     let (mut w, key, [a, b, c]) = three();
     w.shrink(key, &[b]);
     w.offline(c);
@@ -57,7 +57,7 @@ fn a_restarted_leader_needs_a_new_epoch_also_alone() {
 }
 
 #[test]
-fn nobody_is_elected_who_might_lack_something() {
+fn replica_that_may_lack_writes_is_not_elected() {
     let (mut w, key, [a, b, c]) = three();
     w.shrink(key, &[c]);
     let elect = w.elect(key, c);
@@ -79,7 +79,7 @@ fn nobody_is_elected_who_might_lack_something() {
 }
 
 #[test]
-fn a_decision_on_an_earlier_version_is_refused() {
+fn election_based_on_another_version_is_rejected() {
     let (mut w, key, [_, b, c]) = three();
     let elect = w.elect(key, c);
     w.shrink(key, &[b]);
@@ -118,7 +118,7 @@ fn automatic_elections_stop_with_auto_failover() {
 }
 
 #[test]
-fn where_an_epoch_began_is_noted_once_and_moves_no_version() {
+fn epoch_start_is_recorded_once_without_changing_the_version() {
     let (mut w, key, [_, b, _]) = three();
     let version = w.of(key).version;
     w.done(Command::Started { key, epoch: Epoch(1), start: Offset(0) });
@@ -141,12 +141,12 @@ fn a_history_keeps_the_latest_epochs() {
     let p = w.of(key);
     assert_eq!(
         (p.epoch, p.history.len(), p.history[0].epoch),
-        (Epoch(201), crate::state::HISTORY, Epoch(138))
+        (Epoch(201), crate::state::MAX_HISTORY_EPOCHS, Epoch(138))
     );
 }
 
 #[test]
-fn a_tablet_goes_offline_as_the_run_that_was_judged() {
+fn health_changes_apply_only_to_the_named_incarnation() {
     let (mut w, key, [a, b, _]) = three();
     let judged = w.incarnation(a);
     w.restart(a);
@@ -162,7 +162,7 @@ fn a_tablet_goes_offline_as_the_run_that_was_judged() {
 
 /// Proves that the invariant check works: it detects the election of a replica outside the in-sync set.
 #[test]
-fn the_check_notices_who_is_elected_outside_the_set() {
+fn check_detects_an_election_outside_the_in_sync_set() {
     struct Outside;
     impl crate::mutations::Mutations for Outside {
         const ELECT_OUTSIDE: bool = true;

@@ -12,7 +12,7 @@ use super::{World, table};
 use crate::command::{Command, Reply};
 use crate::op::OpStatus;
 use crate::order::{Order, TableRef};
-use crate::plan::{self, Observed, Seen, expired};
+use crate::plan::{self, Observed, TabletLiveness, expired};
 
 const DAY: u64 = 24 * 3_600_000;
 
@@ -34,7 +34,7 @@ fn undrop(name: &str, new: &str) -> Command {
 }
 
 #[test]
-fn a_dropped_table_keeps_its_replicas_and_comes_back() {
+fn dropped_table_keeps_its_replicas_and_can_be_undropped() {
     let (mut w, t) = world();
     let first = w.create("t", &[&t, &[t[1], t[2], t[0]]]);
     let key = PartitionKey { tid: first, pid: 0.into() };
@@ -63,7 +63,7 @@ fn a_dropped_table_keeps_its_replicas_and_comes_back() {
 }
 
 #[test]
-fn a_dropped_table_holds_no_database_and_needs_it_to_come_back() {
+fn dropped_table_does_not_block_dropdb_but_undrop_needs_the_database() {
     let (mut w, t) = world();
     w.create("t", &[&t]);
     w.done(drop_table("t"));
@@ -86,7 +86,7 @@ fn only_hidden_tables_are_purged_and_their_tablets_confirm_it() {
 }
 
 #[test]
-fn a_dropped_table_goes_when_its_time_is_over_or_its_tablets_need_the_space() {
+fn dropped_table_is_purged_after_retention_or_when_space_is_low() {
     let (mut w, t) = world();
     let drop_at = |w: &mut World, name: &str, at: u64, row: &[TabletId]| {
         w.now = at;
@@ -109,8 +109,11 @@ fn a_dropped_table_goes_when_its_time_is_over_or_its_tablets_need_the_space() {
     assert_eq!(gone(&w, 2_000, &BTreeSet::from([t[0], t[1]])), [one, two]);
     assert_eq!(gone(&w, 2_000, &BTreeSet::from([t[2]])), [], "it has none of them");
 
-    let seen =
-        |id: &TabletId| Seen { incarnation: w.incarnation(*id), alive: true, ..Seen::default() };
+    let seen = |id: &TabletId| TabletLiveness {
+        incarnation: w.incarnation(*id),
+        alive: true,
+        ..TabletLiveness::default()
+    };
     let tablets = t.iter().map(|id| (*id, seen(id))).collect();
     let observed =
         Observed { expired: BTreeSet::from([one, shown]), tablets, ..Observed::default() };
@@ -132,11 +135,14 @@ fn restoring(w: &mut World, name: &str, rows: &[&[TabletId]]) -> TableId {
 }
 
 #[test]
-fn a_restored_table_is_led_and_shown_when_every_partition_has_its_rows() {
+fn restored_table_gets_leaders_and_becomes_visible_when_complete() {
     let (mut w, t) = world();
     let tid = restoring(&mut w, "t", &[&t, &[t[1], t[2], t[0]]]);
-    let seen =
-        |id: &TabletId| Seen { incarnation: w.incarnation(*id), alive: true, ..Seen::default() };
+    let seen = |id: &TabletId| TabletLiveness {
+        incarnation: w.incarnation(*id),
+        alive: true,
+        ..TabletLiveness::default()
+    };
     let tablets = t.iter().map(|id| (*id, seen(id))).collect();
     let observed = Observed { tablets, ..Observed::default() };
     assert_eq!(plan::plan(&w.state, &observed), [], "nobody leads before it has the rows");
@@ -161,7 +167,7 @@ fn a_restored_table_is_led_and_shown_when_every_partition_has_its_rows() {
     let led: Vec<_> =
         w.state.partitions_of(tid).map(|(_, p)| (p.leader, p.in_sync.len())).collect();
     assert_eq!(led, [(t[1], 2), (t[1], 2)]);
-    assert!(w.state.partitions_of(tid).all(|(_, p)| w.state.leader_runs(p)));
+    assert!(w.state.partitions_of(tid).all(|(_, p)| w.state.is_leader_running(p)));
     assert_eq!(w.state.table("db", "t").map(|t| t.tid), Some(tid));
     w.refused(end(&[all.clone(), all]), Code::TableNotFound);
 }

@@ -3,14 +3,14 @@
 use stela_types::code::Code;
 use stela_types::ids::{Incarnation, PartitionKey, TabletId};
 
-use super::planning::{all_alive, carry_out, elected, report};
+use super::planning::{all_alive, apply_plan, elected, report};
 use super::{World, three};
-use crate::apply::{REFUSAL_HOLDS, REFUSED_ONCE_IN};
+use crate::apply::{SHRINK_REJECTION_DURATION_MS, SHRINK_REJECTION_INTERVAL_MS};
 use crate::command::{ChangeInSync, Command, Verdict};
 use crate::state::Doubt;
 
 #[test]
-fn the_leader_removes_and_adds() {
+fn leader_removes_and_adds_members() {
     let (mut w, key, [a, b, c]) = three();
     let version = w.shrink(key, &[c]);
     assert_eq!((w.in_sync(key), w.of(key).version), (vec![a, b], version));
@@ -22,7 +22,7 @@ fn the_leader_removes_and_adds() {
 }
 
 #[test]
-fn a_proposal_that_was_sent_twice_takes_effect_once_and_its_fate_is_unknown_to_the_second() {
+fn duplicate_proposal_is_applied_once_and_gets_an_unknown_verdict() {
     let (mut w, key, [_, _, c]) = three();
     let change = w.change(key, &[c], &[]);
     w.done(Command::ChangeInSync(change.clone()));
@@ -30,7 +30,7 @@ fn a_proposal_that_was_sent_twice_takes_effect_once_and_its_fate_is_unknown_to_t
 }
 
 #[test]
-fn an_addition_that_is_refused_stays_refused_whatever_happens_later() {
+fn rejected_addition_never_takes_effect_later() {
     let (mut w, key, [_, _, c]) = three();
     w.shrink(key, &[c]);
     w.offline(c);
@@ -49,7 +49,7 @@ fn an_addition_that_is_refused_stays_refused_whatever_happens_later() {
 }
 
 #[test]
-fn only_the_run_that_leads_adds_and_nobody_removes_it() {
+fn only_the_leader_adds_members_and_it_cannot_be_removed() {
     let (mut w, key, [a, b, c]) = three();
     w.shrink(key, &[c]);
     let by =
@@ -61,14 +61,14 @@ fn only_the_run_that_leads_adds_and_nobody_removes_it() {
     w.refused(Command::ChangeInSync(remove), Code::TableIsLeader);
     // Any other member may be removed by any tablet that holds a replica.
     let remove = by(w.change(key, &[b], &[]), c, w.incarnation(c));
-    w.now += REFUSED_ONCE_IN;
+    w.now += SHRINK_REJECTION_INTERVAL_MS;
     w.offline(b);
     w.done(Command::ChangeInSync(remove));
     assert_eq!(w.in_sync(key), [a]);
 }
 
 #[test]
-fn a_set_that_is_none_is_refused() {
+fn invalid_in_sync_set_is_rejected() {
     let (mut w, key, [_, _, c]) = three();
     let change = w.change(key, &[], &[]);
     w.refused(Command::ChangeInSync(change), Code::InvalidParameter);
@@ -87,7 +87,7 @@ fn a_set_that_is_none_is_refused() {
 }
 
 #[test]
-fn a_mark_of_distrust_goes_with_the_membership() {
+fn member_stays_untrusted_until_it_leaves_the_set() {
     let (mut w, key, [a, b, c]) = three();
     let mut registration = w.registration("c:1");
     registration.dir_uuid = "a new disk".into();
@@ -107,7 +107,7 @@ fn a_mark_of_distrust_goes_with_the_membership() {
 }
 
 #[test]
-fn a_leader_that_removes_all_others_is_refused_once_while_they_are_healthy() {
+fn removing_all_healthy_followers_is_rejected_once() {
     let (mut w, key, [a, b, c]) = three();
     let alone = w.change(key, &[b, c], &[]);
     let before = w.of(key).version;
@@ -115,7 +115,7 @@ fn a_leader_that_removes_all_others_is_refused_once_while_they_are_healthy() {
     assert_eq!(reply.verdict(), Verdict::Rejected);
     let p = w.of(key);
     assert_eq!((p.version, p.refused_shrink_epoch), (before, p.epoch));
-    w.now += REFUSAL_HOLDS - 1;
+    w.now += SHRINK_REJECTION_DURATION_MS - 1;
     assert_eq!(w.apply(Command::ChangeInSync(alone.clone())).verdict(), Verdict::Rejected);
     // No other replica was elected, so the leader succeeds now.
     w.now += 1;
@@ -124,7 +124,7 @@ fn a_leader_that_removes_all_others_is_refused_once_while_they_are_healthy() {
 }
 
 #[test]
-fn the_one_elected_in_its_place_may_shrink_at_once() {
+fn successor_may_shrink_immediately() {
     let (mut w, key, [a, b, c]) = three();
     let alone = w.change(key, &[b, c], &[]);
     w.apply(Command::ChangeInSync(alone));
@@ -136,7 +136,7 @@ fn the_one_elected_in_its_place_may_shrink_at_once() {
 }
 
 #[test]
-fn a_leader_shrinks_to_itself_at_once_when_the_others_are_offline_or_nobody_would_be_elected() {
+fn leader_shrinks_to_itself_immediately_if_no_other_would_be_elected() {
     let (mut w, key, [a, b, c]) = three();
     w.offline(b);
     w.offline(c);
@@ -158,7 +158,7 @@ fn mark(w: &World, key: PartitionKey, lost: TabletId) -> ChangeInSync {
 
 /// Without the mark, a rejected shrink (R20b) would elect the very replica that lost acknowledged writes.
 #[test]
-fn r20b_a_follower_that_lost_acknowledged_writes_is_not_elected_in_place_of_who_removes_it() {
+fn r20b_follower_that_lost_acknowledged_writes_does_not_replace_the_leader() {
     let (mut w, key, [a, b, c]) = three();
     w.offline(c);
     w.shrink(key, &[c]);
@@ -177,7 +177,7 @@ fn r20b_a_follower_that_lost_acknowledged_writes_is_not_elected_in_place_of_who_
 
 /// After a rejected shrink (R20b), the intact replica must lead, even if the one that lost writes has a longer log.
 #[test]
-fn r20b_the_whole_one_of_the_removed_is_elected() {
+fn r20b_the_intact_removed_replica_is_elected() {
     let (mut w, key, [_, b, c]) = three();
     let marks = mark(&w, key, b);
     w.done(Command::ChangeInSync(marks));
@@ -185,11 +185,11 @@ fn r20b_the_whole_one_of_the_removed_is_elected() {
     assert_eq!(w.apply(Command::ChangeInSync(alone)).verdict(), Verdict::Rejected);
     let mut o = all_alive(&w);
     report(&w, &mut o, key, b, 9, 99);
-    assert_eq!(elected(&carry_out(&mut w, &o)), [(key, c)]);
+    assert_eq!(elected(&apply_plan(&mut w, &o)), [(key, c)]);
 }
 
 #[test]
-fn only_the_run_that_leads_marks_others_and_a_mark_does_not_end_a_refusal() {
+fn only_the_leader_marks_members_and_a_mark_keeps_the_rejected_shrink() {
     let (mut w, key, [a, b, c]) = three();
     let marks = mark(&w, key, b);
     let by = ChangeInSync { by: c, by_incarnation: w.incarnation(c), ..marks };

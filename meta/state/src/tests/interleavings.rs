@@ -5,7 +5,7 @@ use stela_types::code::Code;
 use stela_types::ids::{PartitionKey, TabletId};
 use stela_types::wire::Member;
 
-use super::planning::{all_alive, carry_out, elected, refused, report};
+use super::planning::{all_alive, apply_plan, elected, refused, report};
 use super::{World, three};
 use crate::command::{ChangeInSync, Command, Elect, Register};
 use crate::plan::plan;
@@ -18,20 +18,20 @@ fn on_an_empty_disk(w: &mut World, endpoint: &str) {
 
 /// H4b: a wiped follower is still in the set under its old endpoint when the leader, which has all the data, fails.
 #[test]
-fn h4_a_wiped_member_is_not_elected_when_the_last_whole_one_dies() {
+fn h4_a_wiped_member_is_not_elected_when_the_last_intact_one_dies() {
     let (mut w, key, [a, b, c]) = three();
     w.shrink(key, &[c]);
     on_an_empty_disk(&mut w, "b:1");
     let mut o = all_alive(&w);
     refused(&mut o, a);
     report(&w, &mut o, key, b, 0, 0);
-    assert_eq!(elected(&carry_out(&mut w, &o)), []);
+    assert_eq!(elected(&apply_plan(&mut w, &o)), []);
     let elect = w.elect(key, b);
     w.refused(Command::Elect(elect), Code::InvalidParameter);
     // The intact replica returns and is elected, which removes the wiped one from the set.
     w.restart(a);
     let o = all_alive(&w);
-    assert_eq!(elected(&carry_out(&mut w, &o)), [(key, a)]);
+    assert_eq!(elected(&apply_plan(&mut w, &o)), [(key, a)]);
     assert_eq!(w.in_sync(key), [a]);
 }
 
@@ -44,7 +44,7 @@ fn h15_two_of_three_tablets_die_and_the_third_leads_everything() {
     let mut o = all_alive(&w);
     refused(&mut o, a);
     refused(&mut o, b);
-    carry_out(&mut w, &o);
+    apply_plan(&mut w, &o);
     for pid in 0..3 {
         let p = w.of(PartitionKey::new(tid.0, pid));
         assert_eq!(p.leader, c);
@@ -61,12 +61,12 @@ fn h18_the_next_set_drops_the_dead_and_keeps_the_slow() {
     let mut o = all_alive(&w);
     refused(&mut o, a);
     o.tablets.get_mut(&c).unwrap().alive = false;
-    assert_eq!(elected(&carry_out(&mut w, &o)), [(key, b)]);
+    assert_eq!(elected(&apply_plan(&mut w, &o)), [(key, b)]);
     assert_eq!(w.in_sync(key), [b, c]);
     let mut o = all_alive(&w);
     refused(&mut o, a);
     refused(&mut o, b);
-    assert_eq!(elected(&carry_out(&mut w, &o)), [(key, c)]);
+    assert_eq!(elected(&apply_plan(&mut w, &o)), [(key, c)]);
 }
 
 /// H19: no sequence of commands removes the last replica that has all the data.
@@ -99,13 +99,13 @@ fn h19_the_last_member_stays_whatever_happens_to_it() {
     on_an_empty_disk(&mut w, "a:1");
     assert_eq!(w.in_sync(key), [a], "marked, and still there: an operator can see what is lost");
     let o = all_alive(&w);
-    assert_eq!(elected(&carry_out(&mut w, &o)), []);
+    assert_eq!(elected(&apply_plan(&mut w, &o)), []);
 }
 
 /// H20: with `auto_failover` off, the leader can still remove members, and the same incarnation can rejoin. Otherwise
 /// every brief follower outage would stop all writes until an operator acts.
 #[test]
-fn h20_with_auto_failover_off_a_leader_still_removes_and_takes_back() {
+fn h20_with_auto_failover_off_a_leader_still_removes_and_readds_members() {
     let (mut w, key, [a, b, c]) = three();
     w.auto_failover("false");
     w.shrink(key, &[c]);
@@ -122,7 +122,7 @@ fn h20_with_auto_failover_off_a_leader_still_removes_and_takes_back() {
 
 /// H21: an automatic decision is applied after turning `auto_failover` off was acknowledged.
 #[test]
-fn h21_an_election_that_was_decided_before_the_switch_and_comes_behind_it_is_refused() {
+fn h21_election_planned_before_auto_failover_is_turned_off_is_rejected() {
     let (mut w, key, [a, b, _]) = three();
     let mut o = all_alive(&w);
     refused(&mut o, a);
@@ -137,37 +137,37 @@ fn h21_an_election_that_was_decided_before_the_switch_and_comes_behind_it_is_ref
 /// L5, L8: a replica outside the set is never elected, even if it has the longest log or is the only one left. Every
 /// member of the set has all acknowledged writes, so the extra entries of other replicas were never acknowledged.
 #[test]
-fn l8_the_longest_log_outside_the_set_leads_nothing() {
+fn l8_the_longest_log_outside_the_set_is_not_elected() {
     let (mut w, key, [a, b, c]) = three();
     w.shrink(key, &[c]);
     let mut o = all_alive(&w);
     refused(&mut o, a);
     report(&w, &mut o, key, b, 1, 10);
     report(&w, &mut o, key, c, 1, 1_000_000);
-    assert_eq!(elected(&carry_out(&mut w, &o)), [(key, b)]);
+    assert_eq!(elected(&apply_plan(&mut w, &o)), [(key, b)]);
     let mut o = all_alive(&w);
     for t in [a, b] {
         refused(&mut o, t);
     }
     report(&w, &mut o, key, c, 1, 1_000_000);
-    assert_eq!(elected(&carry_out(&mut w, &o)), []);
+    assert_eq!(elected(&apply_plan(&mut w, &o)), []);
     let elect = Elect { auto: false, ..w.elect(key, c) };
     w.refused(Command::Elect(elect), Code::InvalidParameter);
 }
 
 /// L11: the disk of the only replica is not mounted, so the tablet starts on an empty directory.
 #[test]
-fn l11_the_only_copy_is_not_led_from_an_empty_directory() {
+fn l11_the_only_replica_is_not_elected_from_an_empty_directory() {
     let mut w = World::new();
     let a = w.register("a:1");
     let key = PartitionKey { tid: w.create("t", &[&[a]]), pid: 0.into() };
     on_an_empty_disk(&mut w, "a:1");
     let mut o = all_alive(&w);
     report(&w, &mut o, key, a, 0, 0);
-    assert_eq!(elected(&carry_out(&mut w, &o)), []);
+    assert_eq!(elected(&apply_plan(&mut w, &o)), []);
     // The remounted directory differs from the one that registered last and might be a stale snapshot, so it proves
     // nothing either. An operator must decide (R16).
     w.restart(a);
     let o = all_alive(&w);
-    assert_eq!(elected(&carry_out(&mut w, &o)), []);
+    assert_eq!(elected(&apply_plan(&mut w, &o)), []);
 }

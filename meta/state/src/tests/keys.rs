@@ -5,7 +5,7 @@ use stela_types::schema::{Added, Column, ColumnType, Hidden, Index, Table};
 
 use super::{World, table};
 use crate::command::Command;
-use crate::order::{Adopted, Alter, Order, TableRef};
+use crate::order::{AdoptedReplicas, Alter, Order, TableRef};
 
 fn wide(name: &str, escaped: bool) -> Table {
     let column =
@@ -50,7 +50,7 @@ fn only_new_indexes_get_escapes_and_only_from_level_3_on() {
 
 /// Restored and adopted rows must keep their existing keys.
 #[test]
-fn tables_that_come_with_their_rows_keep_their_escapes() {
+fn restored_and_adopted_tables_keep_their_key_escaping() {
     let mut w = World::new();
     w.done(Command::SetLevel { level: Level(3) });
     let t = w.register("a:1");
@@ -66,7 +66,7 @@ fn tables_that_come_with_their_rows_keep_their_escapes() {
 
         let name = if escaped { "new" } else { "old" };
         let found = Table { tid: (tid.0 + 10).into(), created_index: 1, ..wide(name, escaped) };
-        let partitions = vec![Adopted { epoch: 1.into(), endpoints: vec!["a:1".into()] }];
+        let partitions = vec![AdoptedReplicas { epoch: 1.into(), endpoints: vec!["a:1".into()] }];
         let adopt = Command::Order(Order::Adopt { table: found, partitions });
         assert_eq!(adopt.level(), Level(if escaped { 3 } else { 2 }));
         w.done(adopt);

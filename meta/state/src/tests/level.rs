@@ -11,7 +11,7 @@ use crate::object::{Key, Object};
 use crate::op::OpStatus;
 
 #[test]
-fn it_only_grows() {
+fn level_never_decreases() {
     let mut w = World::new();
     assert_eq!(w.state.level, Level::FIRST);
     w.done(Command::SetLevel { level: Level(2) });
@@ -21,7 +21,7 @@ fn it_only_grows() {
 }
 
 #[test]
-fn a_command_of_a_higher_level_changes_nothing_before_that_is_in_force() {
+fn command_is_rejected_until_its_level_is_active() {
     let mut w = World::new();
     let registration = Register { level: Level(2), ..w.registration("a:1") };
     let command = Command::Register(registration);
@@ -33,7 +33,7 @@ fn a_command_of_a_higher_level_changes_nothing_before_that_is_in_force() {
 }
 
 #[test]
-fn a_table_whose_rows_replace_each_other_needs_the_third_level() {
+fn replace_option_needs_level_3() {
     let mut w = World::new();
     let id = w.register("a:1");
     w.done(Command::SetLevel { level: Level(2) });
@@ -53,7 +53,7 @@ fn a_table_whose_rows_replace_each_other_needs_the_third_level() {
 
 /// The first release reads these bytes, and must write the same ones.
 #[test]
-fn what_is_stored_at_the_first_level_does_not_name_it() {
+fn level_field_is_not_serialized_at_level_1() {
     let mut w = World::new();
     let registration = w.registration("a:1");
     let id = w.register("a:1");

@@ -5,7 +5,7 @@ use stela_types::code::Code;
 use stela_types::ids::{Epoch, Incarnation, Offset, PartitionKey, TabletId};
 use stela_types::schema::{Options, Sync, Table};
 
-use super::planning::{all_alive, carry_out};
+use super::planning::{all_alive, apply_plan};
 use super::{World, table};
 use crate::command::{Command, Elect, Register};
 use crate::op::OpStatus;
@@ -29,7 +29,7 @@ fn lose_power(w: &mut World, tablet: TabletId) {
     w.register_as(Register { boot_id, ..registration });
 }
 
-fn has(w: &World, o: &mut Observed, key: PartitionKey, t: TabletId, log: (u64, u64)) {
+fn report_log_end(w: &World, o: &mut Observed, key: PartitionKey, t: TabletId, log: (u64, u64)) {
     let (last_epoch, offset) = (Epoch(log.0), Offset(log.1));
     let incarnation = w.incarnation(t);
     o.replicas.insert((key, t), Report { incarnation, last_epoch, offset, ..Report::default() });
@@ -43,7 +43,7 @@ fn all_back(logs: [(u64, u64); 3]) -> (World, PartitionKey, [TabletId; 3], Obser
     }
     let mut o = all_alive(&w);
     for (t, log) in t.into_iter().zip(logs) {
-        has(&w, &mut o, key, t, log);
+        report_log_end(&w, &mut o, key, t, log);
     }
     (w, key, t, o)
 }
@@ -57,9 +57,9 @@ fn why(w: &World, o: &Observed) -> String {
 
 /// H17: without this rule the partition would have no leader.
 #[test]
-fn h17_when_all_have_lost_their_tails_the_longest_leads_and_it_is_on_record() {
+fn h17_longest_log_is_elected_uncleanly_when_all_tails_are_lost() {
     let (mut w, key, [_, b, _], o) = all_back([(1, 90), (2, 7), (1, 100)]);
-    let commands = carry_out(&mut w, &o);
+    let commands = apply_plan(&mut w, &o);
     let shown = "a:1 90 of epoch 1, b:1 7 of epoch 2, c:1 100 of epoch 1";
     assert!(
         matches!(&commands[..], [Command::Elect(Elect { leader, auto: true, unclean: Some(text), .. })] if *leader == b && text == shown),
@@ -86,7 +86,7 @@ fn h17_nobody_is_elected_before_all_are_back_and_have_reported() {
     let mut o = all_alive(&w);
     o.tablets.get_mut(&c).expect("seen").alive = false;
     for t in [a, b] {
-        has(&w, &mut o, key, t, (1, 100));
+        report_log_end(&w, &mut o, key, t, (1, 100));
     }
     assert_eq!(plan(&w.state, &o), []);
     assert_eq!(why(&w, &o), "waits for c:1");
@@ -97,8 +97,8 @@ fn h17_nobody_is_elected_before_all_are_back_and_have_reported() {
     let mut o = Observed { replicas: o.replicas, ..all_alive(&w) };
     assert_eq!(plan(&w.state, &o), [], "it has not said what it has");
     assert_eq!(why(&w, &o), "waits for c:1");
-    has(&w, &mut o, key, c, (1, 101));
-    carry_out(&mut w, &o);
+    report_log_end(&w, &mut o, key, c, (1, 101));
+    apply_plan(&mut w, &o);
     assert_eq!(w.of(key).leader, c);
 }
 
@@ -119,7 +119,7 @@ fn r15_a_report_counts_when_its_tablet_knows_that_the_last_epoch_is_over() {
 }
 
 #[test]
-fn r15_one_that_comes_back_whole_is_elected_as_ever() {
+fn r15_replica_that_returns_intact_is_elected_cleanly() {
     let (mut w, key, [a, b, c]) = on_interval();
     for t in [a, b] {
         lose_power(&mut w, t);
@@ -127,14 +127,14 @@ fn r15_one_that_comes_back_whole_is_elected_as_ever() {
     w.restart(c);
     let mut o = all_alive(&w);
     for (t, n) in [(a, 100), (b, 100), (c, 50)] {
-        has(&w, &mut o, key, t, (1, n));
+        report_log_end(&w, &mut o, key, t, (1, n));
     }
-    carry_out(&mut w, &o);
+    apply_plan(&mut w, &o);
     assert_eq!((w.of(key).leader, w.in_sync(key), w.of(key).uncleans), (c, vec![c], 0));
 }
 
 #[test]
-fn r15_a_single_replica_that_lost_power_leads_again_by_itself() {
+fn r15_a_single_replica_that_lost_power_leads_again_automatically() {
     let mut w = World::new();
     let a = w.register("a:1");
     let options = Options { sync: Sync::Interval(100), ..Options::default() };
@@ -142,14 +142,14 @@ fn r15_a_single_replica_that_lost_power_leads_again_by_itself() {
     let key = PartitionKey { tid, pid: 0.into() };
     lose_power(&mut w, a);
     let mut o = all_alive(&w);
-    has(&w, &mut o, key, a, (1, 10));
-    carry_out(&mut w, &o);
+    report_log_end(&w, &mut o, key, a, (1, 10));
+    apply_plan(&mut w, &o);
     assert_eq!((w.of(key).epoch, w.of(key).uncleans), (Epoch(2), 1));
 }
 
 /// A wiped or corrupt member needs an operator, regardless of what the others have lost.
 #[test]
-fn r15_a_wiped_or_damaged_member_is_never_elected_without_an_operator() {
+fn r15_a_wiped_or_corrupt_member_is_never_elected_without_an_operator() {
     for (damaged, what) in [
         (true, "its copy is damaged"),
         (false, "it is on another disk, or on an older image of its disk"),
@@ -167,7 +167,7 @@ fn r15_a_wiped_or_damaged_member_is_never_elected_without_an_operator() {
         });
         let mut o = all_alive(&w);
         for t in t {
-            has(&w, &mut o, key, t, (1, 100));
+            report_log_end(&w, &mut o, key, t, (1, 100));
         }
         assert_eq!(plan(&w.state, &o), []);
         let lost = "its last writes may be lost";
@@ -204,7 +204,7 @@ fn r15_a_doubt_never_becomes_smaller_while_the_membership_lasts() {
 
 /// A member with a shorter log is not elected in place of one that is held, unreachable or corrupt.
 #[test]
-fn r15_the_longest_is_waited_for() {
+fn r15_election_waits_for_the_longest_log() {
     let (w, key, [_, _, c], o) = all_back([(1, 90), (1, 90), (1, 100)]);
     let mut away = o.clone();
     away.tablets.get_mut(&c).expect("seen").alive = false;
@@ -222,7 +222,7 @@ fn r15_the_longest_is_waited_for() {
 }
 
 #[test]
-fn r21_with_auto_failover_off_the_longest_waits_for_the_switch() {
+fn r21_longest_log_is_not_elected_while_auto_failover_is_off() {
     let (mut w, key, t) = on_interval();
     w.auto_failover("false");
     for t in t {
@@ -230,12 +230,12 @@ fn r21_with_auto_failover_off_the_longest_waits_for_the_switch() {
     }
     let mut o = all_alive(&w);
     for t in t {
-        has(&w, &mut o, key, t, (1, 100));
+        report_log_end(&w, &mut o, key, t, (1, 100));
     }
     assert_eq!(plan(&w.state, &o), []);
     assert_eq!(why(&w, &o), "auto_failover is off: changeleader elects a leader");
     w.auto_failover("true");
     o.known = all_alive(&w).known;
-    carry_out(&mut w, &o);
+    apply_plan(&mut w, &o);
     assert_eq!(w.of(key).uncleans, 1);
 }

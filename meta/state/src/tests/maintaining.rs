@@ -170,7 +170,7 @@ fn a_new_tablet_takes_its_share_slowly_and_nothing_moves_back() {
 }
 
 #[test]
-fn nothing_is_spread_while_that_is_turned_off_or_a_job_runs() {
+fn no_rebalancing_while_it_is_disabled_or_a_job_runs() {
     let (mut w, _) = grown(3);
     let settled = Observed { settled: true, ..all_alive(&w) };
     let work = maintained(&w, &settled);

@@ -11,7 +11,7 @@ use crate::order::{Order, Row};
 use crate::plan::{Observed, needed, plan};
 
 /// Returns observations in which the leader's replica is corrupt, which only its report shows.
-fn damaged(w: &World, key: PartitionKey) -> Observed {
+fn corrupt_leader(w: &World, key: PartitionKey) -> Observed {
     let mut observed = reports(w);
     let leader = w.of(key).leader;
     let report = observed.replicas.get_mut(&(key, leader)).unwrap();
@@ -24,7 +24,7 @@ fn del(endpoint: &str) -> Order {
 }
 
 #[test]
-fn r45_an_order_that_takes_a_copy_away_waits_for_a_leader_that_serves() {
+fn r45_order_that_removes_a_replica_waits_for_a_serving_leader() {
     let (mut w, key, _) = three();
     let hold = Order::SetAlive { table: t(), pid: None, endpoint: "b:1".into(), alive: false };
     let off = Order::OfflineEndpoint { endpoint: "b:1".into(), concurrency: 0 };
@@ -34,14 +34,14 @@ fn r45_an_order_that_takes_a_copy_away_waits_for_a_leader_that_serves() {
     w.auto_failover("false");
     for order in [del("b:1"), hold, off, file] {
         assert_eq!(needed(&w.state, &reports(&w), &order), None, "{order:?}");
-        let why = needed(&w.state, &damaged(&w, key), &order).unwrap();
+        let why = needed(&w.state, &corrupt_leader(&w, key), &order).unwrap();
         assert!(why.contains("the replica on its leader a:1 is corrupt"), "{why}");
         let why = needed(&w.state, &Observed::default(), &order).unwrap();
         assert!(why.contains("a:1 does not serve yet"), "{why}");
     }
     // The state machine rejects these orders with its own reasons.
-    assert_eq!(needed(&w.state, &damaged(&w, key), &del("a:1")), None);
-    assert_eq!(needed(&w.state, &damaged(&w, key), &del("x:1")), None);
+    assert_eq!(needed(&w.state, &corrupt_leader(&w, key), &del("a:1")), None);
+    assert_eq!(needed(&w.state, &corrupt_leader(&w, key), &del("x:1")), None);
 }
 
 /// Returns the kind and status of each open operation.
@@ -51,7 +51,7 @@ fn open(w: &World) -> Vec<(OpKind, OpStatus)> {
 }
 
 #[test]
-fn r45_the_planner_deletes_no_copy_while_the_leader_s_is_damaged() {
+fn r45_planner_deletes_no_replica_while_the_leader_is_corrupt() {
     let (mut w, key, [a, b, c]) = three();
     w.auto_failover("false");
     let d = w.register("d:1");
@@ -63,7 +63,7 @@ fn r45_the_planner_deletes_no_copy_while_the_leader_s_is_damaged() {
     w.propose(begin);
     let joined = w.change(key, &[], &[d]);
     w.done(Command::ChangeInSync(joined));
-    let mut observed = damaged(&w, key);
+    let mut observed = corrupt_leader(&w, key);
     observed.overdue = w.state.ops.keys().copied().collect();
     assert_eq!(plan(&w.state, &observed), []);
     assert_eq!(holders(&w), [a, b, c, d]);
@@ -75,14 +75,14 @@ fn r45_the_planner_deletes_no_copy_while_the_leader_s_is_damaged() {
     w.done(Command::Order(del("c:1")));
     let snapshot = *w.of(key).queue.first().unwrap();
     w.done(Command::EndOp { op: snapshot, status: OpStatus::Done, why: String::new() });
-    assert_eq!(plan(&w.state, &damaged(&w, key)), []);
+    assert_eq!(plan(&w.state, &corrupt_leader(&w, key)), []);
     assert_eq!(open(&w), [(OpKind::DelReplica, OpStatus::Inited)]);
     settle(&mut w);
     assert_eq!((holders(&w), open(&w)), (vec![a, d], vec![]));
 }
 
 #[test]
-fn r45_a_replica_that_is_one_too_many_stays_while_the_leader_s_copy_is_damaged() {
+fn r45_surplus_replica_stays_while_the_leader_is_corrupt() {
     let mut w = World::new();
     let t = ["a:1", "b:1", "c:1"].map(|e| w.register(e));
     let tid = w.create("t", &[&t[..2]]);
@@ -100,7 +100,7 @@ fn r45_a_replica_that_is_one_too_many_stays_while_the_leader_s_copy_is_damaged()
         commands.iter().any(|c| matches!(c, Command::Maintain { work } if gone_from(work) == [b]))
     };
     // The planner only elects another leader now.
-    assert!(!planned(damaged(&w, key), &w));
+    assert!(!planned(corrupt_leader(&w, key), &w));
     assert!(!planned(Observed { replicas: Default::default(), ..reports(&w) }, &w));
     assert!(planned(reports(&w), &w));
 }

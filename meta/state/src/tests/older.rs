@@ -6,7 +6,7 @@ use stela_types::level::Level;
 use stela_types::position::Position;
 
 use super::operations::{alive, order, recover, settle};
-use super::planning::{all_alive, carry_out, elected};
+use super::planning::{all_alive, apply_plan, elected};
 use super::{World, three};
 use crate::command::{Command, Register, SyncedLog};
 use crate::op::{OpKind, OpStatus};
@@ -46,7 +46,7 @@ fn why(w: &World, o: &Observed) -> String {
 }
 
 #[test]
-fn a_log_that_ends_before_what_was_synced_is_an_older_disk_and_any_other_is_not() {
+fn only_a_log_shorter_than_the_synced_position_is_a_stale_disk() {
     let (mut w, key, [a, b, c]) = three_synced();
     return_with(&mut w, "b:1", 100);
     return_with(&mut w, "c:1", 99);
@@ -62,7 +62,7 @@ fn a_log_that_ends_before_what_was_synced_is_an_older_disk_and_any_other_is_not(
 }
 
 #[test]
-fn what_is_noted_of_a_log_only_grows_and_is_of_the_registered_run() {
+fn synced_position_only_grows_and_belongs_to_the_registered_incarnation() {
     let (mut w, key, [a, b, _]) = three_synced();
     let version = w.state.tablets[&a].version;
     note(&mut w, &[a], 90);
@@ -77,7 +77,7 @@ fn what_is_noted_of_a_log_only_grows_and_is_of_the_registered_run() {
 }
 
 #[test]
-fn before_level_3_nothing_is_noted_and_nobody_is_doubted_for_it() {
+fn stale_disks_are_not_detected_below_level_3() {
     let (mut w, key, [a, ..]) = three();
     w.done(Command::SetLevel { level: Level(2) });
     w.refused(Command::NoteSynced { logs: Vec::new() }, Code::LevelTooLow);
@@ -91,7 +91,7 @@ fn before_level_3_nothing_is_noted_and_nobody_is_doubted_for_it() {
 
 /// All replicas stop, and the one with the stale disk returns first.
 #[test]
-fn the_older_copy_waits_for_a_whole_one_and_names_it() {
+fn stale_replica_waits_for_an_intact_one_and_names_it() {
     let (mut w, key, [a, b, c]) = three_synced();
     for tablet in [a, b, c] {
         w.offline(tablet);
@@ -102,17 +102,17 @@ fn the_older_copy_waits_for_a_whole_one_and_names_it() {
         o.tablets.get_mut(&tablet).unwrap().alive = false;
     }
     report(&w, &mut o, a, (1, 5), true);
-    assert_eq!(elected(&carry_out(&mut w, &o)), []);
+    assert_eq!(elected(&apply_plan(&mut w, &o)), []);
     assert_eq!(why(&w, &o), "waits for b:1, c:1");
     return_with(&mut w, "b:1", 100);
     let mut o = all_alive(&w);
     o.tablets.get_mut(&c).unwrap().alive = false;
-    assert_eq!(elected(&carry_out(&mut w, &o)), [(key, b)]);
+    assert_eq!(elected(&apply_plan(&mut w, &o)), [(key, b)]);
     assert_eq!(w.in_sync(key), [b]);
 }
 
 #[test]
-fn if_all_copies_are_older_an_operator_decides() {
+fn operator_decides_if_all_replicas_are_stale() {
     let (mut w, _, t) = three_synced();
     for endpoint in ["a:1", "b:1", "c:1"] {
         return_with(&mut w, endpoint, 40);
@@ -128,7 +128,7 @@ fn if_all_copies_are_older_an_operator_decides() {
 
 /// With `auto_failover` off, an operator recovers the tablet with the stale disk while intact replicas are running.
 #[test]
-fn whoever_brings_an_older_copy_back_by_hand_gets_a_whole_leader() {
+fn manual_recovery_of_a_stale_replica_elects_an_intact_leader() {
     let endpoint = || "a:1".to_owned();
     let endpoints =
         || Order::RecoverEndpoint { endpoint: endpoint(), need_restore: false, concurrency: 0 };
@@ -137,18 +137,18 @@ fn whoever_brings_an_older_copy_back_by_hand_gets_a_whole_leader() {
         w.auto_failover("false");
         return_with(&mut w, "a:1", 40);
         settle(&mut w);
-        assert!(!w.state.leader_runs(w.of(key)));
+        assert!(!w.state.is_leader_running(w.of(key)));
         w.done(command.clone());
         settle(&mut w);
         let p = w.of(key);
-        assert!(w.state.leader_runs(p) && [b, c].contains(&p.leader), "{command:?}: {p:?}");
+        assert!(w.state.is_leader_running(p) && [b, c].contains(&p.leader), "{command:?}: {p:?}");
         assert!([a, b, c].iter().all(|t| w.state.is_alive(p, *t) && p.doubt(*t).is_none()));
     }
 }
 
 /// All tablets were restarted with `auto_failover` off, and the one with the stale disk is recovered first.
 #[test]
-fn the_recovery_of_an_older_copy_gives_way_to_that_of_a_whole_one() {
+fn recovery_of_a_stale_replica_yields_to_that_of_an_intact_one() {
     let (mut w, key, [a, b, c]) = three_synced();
     w.auto_failover("false");
     for (endpoint, log_end) in [("a:1", 40), ("b:1", 100), ("c:1", 100)] {
@@ -156,7 +156,7 @@ fn the_recovery_of_an_older_copy_gives_way_to_that_of_a_whole_one() {
     }
     w.done(recover("a:1"));
     settle(&mut w);
-    assert!(!w.state.leader_runs(w.of(key)), "the others are still held");
+    assert!(!w.state.is_leader_running(w.of(key)), "the others are still held");
     let waits = w.state.ops.values().find(|op| op.kind == OpKind::ReAddReplica).unwrap();
     assert_eq!(waits.status, OpStatus::Doing);
     w.done(recover("b:1"));
@@ -181,7 +181,7 @@ fn report(w: &World, o: &mut Observed, t: TabletId, log: (u64, u64), unproven: b
 
 /// The snapshot is so recent that no later synced position was recorded. Only the reports reveal it.
 #[test]
-fn a_copy_that_lacks_what_another_one_has_committed_is_not_elected_but_marked() {
+fn replica_that_lacks_committed_entries_is_distrusted_and_not_elected() {
     let (mut w, key, [a, b, c]) = three_synced();
     for tablet in [a, b, c] {
         w.offline(tablet);
@@ -199,7 +199,7 @@ fn a_copy_that_lacks_what_another_one_has_committed_is_not_elected_but_marked() 
     o.known.insert(a, (w.incarnation(a), 1));
     assert_eq!(plan(&w.state, &o), [], "the report may be older than the loss of the leader");
     o.known.insert(a, (w.incarnation(a), w.state.applied));
-    let commands = carry_out(&mut w, &o);
+    let commands = apply_plan(&mut w, &o);
     assert!(matches!(commands[..], [Command::Distrust { tablet, .. }] if tablet == a));
     assert_eq!(w.of(key).doubt(a), Some(Doubt::Lost));
     // The tablet has applied this decision too.
@@ -228,7 +228,7 @@ fn a_planned_switch_waits_for_a_current_report_of_its_target_until_it_is_overdue
 }
 
 #[test]
-fn a_late_report_of_a_replica_that_has_followed_is_no_sign_of_an_older_disk() {
+fn delayed_report_of_a_caught_up_replica_does_not_indicate_a_stale_disk() {
     let (mut w, key, [a, b, c]) = three_synced();
     w.offline(a);
     let mut o = all_alive(&w);
@@ -240,7 +240,7 @@ fn a_late_report_of_a_replica_that_has_followed_is_no_sign_of_an_older_disk() {
 }
 
 #[test]
-fn what_an_unclean_election_has_made_void_counts_for_nothing() {
+fn entries_discarded_by_an_unclean_election_are_ignored() {
     let (mut w, key, [a, b, c]) = three_synced();
     for endpoint in ["a:1", "b:1", "c:1"] {
         return_with(&mut w, endpoint, 40);
@@ -260,7 +260,7 @@ fn what_an_unclean_election_has_made_void_counts_for_nothing() {
 }
 
 #[test]
-fn nobody_who_leads_is_distrusted_and_no_decision_of_another_version_counts() {
+fn distrust_rejects_the_leader_and_stale_versions() {
     let (mut w, key, [a, b, _]) = three_synced();
     let distrust = |w: &World, tablet| {
         let expected = w.of(key).version;

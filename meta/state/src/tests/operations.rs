@@ -49,12 +49,12 @@ pub(super) fn reports(w: &World) -> Observed {
 }
 
 /// Makes the leaders add every replica that may join the in-sync set (R8).
-fn take_in(w: &mut World) -> bool {
+fn add_caught_up_replicas(w: &mut World) -> bool {
     let wanted: Vec<(PartitionKey, TabletId)> = w
         .state
         .partitions
         .iter()
-        .filter(|(_, p)| w.state.leader_runs(p))
+        .filter(|(_, p)| w.state.is_leader_running(p))
         .flat_map(|(key, p)| p.replicas.iter().map(|r| (*key, *r)))
         .filter(|(key, r)| {
             w.of(*key).member(r.tablet).is_none() && !r.held && w.state.is_healthy(r.tablet)
@@ -80,7 +80,7 @@ pub(super) fn pass_as(w: &mut World, observed: &Observed) -> bool {
     for (command, reply) in commands.iter().zip(w.propose(commands.clone())) {
         assert_eq!(reply.refusal(), None, "{command:?}");
     }
-    take_in(w) | planned
+    add_caught_up_replicas(w) | planned
 }
 
 /// Runs until nothing happens any more, timing out the operations that are still open.
@@ -144,7 +144,7 @@ pub(super) fn alive(pid: Option<u32>, endpoint: &str, alive: bool) -> Command {
 }
 
 #[test]
-fn a_replica_is_added_when_it_is_in_sync_and_taken_away_when_nothing_is_left() {
+fn addreplica_ends_when_in_sync_and_delreplica_when_the_data_is_deleted() {
     let (mut w, key, [a, b, c]) = three();
     let d = w.register("d:1");
     w.done(add("d:1"));
@@ -167,7 +167,7 @@ fn a_replica_is_added_when_it_is_in_sync_and_taken_away_when_nothing_is_left() {
 }
 
 #[test]
-fn what_cannot_be_added_or_taken_away() {
+fn invalid_replica_additions_and_removals_are_rejected() {
     let (mut w, _, [_, b, _]) = three();
     w.register("d:1");
     w.refused(add("e:1"), Code::TabletNotHealthy);
@@ -183,7 +183,7 @@ fn what_cannot_be_added_or_taken_away() {
 }
 
 #[test]
-fn a_copy_whose_tablet_dies_is_taken_back() {
+fn addreplica_is_rolled_back_when_its_tablet_dies() {
     let (mut w, key, [a, b, c]) = three();
     let d = w.register("d:1");
     w.done(add("d:1"));
@@ -202,7 +202,7 @@ fn a_copy_whose_tablet_dies_is_taken_back() {
 }
 
 #[test]
-fn a_replica_moves_and_a_failover_wins() {
+fn migration_moves_a_replica_and_fails_if_the_source_is_elected() {
     let (mut w, key, [a, b, c]) = three();
     let d = w.register("d:1");
     w.refused(migrate("b:1", "d:1"), Code::AutoFailoverEnabled);
@@ -234,7 +234,7 @@ fn a_replica_moves_and_a_failover_wins() {
 }
 
 #[test]
-fn operations_of_a_partition_wait_for_each_other_and_for_no_others() {
+fn operations_are_serialized_per_partition_only() {
     let mut w = World::new();
     let [a, b, c, _] = ["a:1", "b:1", "c:1", "d:1"].map(|e| w.register(e));
     let tid = w.create("t", &[&[a, b], &[b, c]]);
@@ -257,7 +257,7 @@ fn operations_of_a_partition_wait_for_each_other_and_for_no_others() {
 }
 
 #[test]
-fn only_some_copies_are_made_to_a_tablet_at_a_time() {
+fn concurrent_transfers_per_tablet_are_limited() {
     let mut w = World::new();
     let [a, _] = ["a:1", "b:1"].map(|e| w.register(e));
     let row: &[TabletId] = &[a];
@@ -270,7 +270,7 @@ fn only_some_copies_are_made_to_a_tablet_at_a_time() {
 }
 
 #[test]
-fn an_endpoint_is_taken_off_and_brought_back() {
+fn offlineendpoint_and_recoverendpoint_round_trip() {
     let (mut w, key, [a, b, c]) = three();
     let off = |concurrency| Order::OfflineEndpoint { endpoint: "a:1".into(), concurrency };
     let back = |need_restore| Order::RecoverEndpoint {
@@ -308,7 +308,7 @@ fn an_endpoint_is_taken_off_and_brought_back() {
 }
 
 #[test]
-fn a_live_leader_that_is_taken_off_hands_over_and_leaves_the_set() {
+fn offlineendpoint_makes_a_live_leader_hand_over_and_leave_the_set() {
     let (mut w, key, [a, b, c]) = three();
     w.auto_failover("false");
     w.done(order(Order::OfflineEndpoint { endpoint: "a:1".into(), concurrency: 0 }));
@@ -324,7 +324,7 @@ fn a_live_leader_that_is_taken_off_hands_over_and_leaves_the_set() {
 
 /// Follows the last section of the operations guide, with every replica down.
 #[test]
-fn a_partition_of_which_all_replicas_were_down_comes_back_by_hand() {
+fn partition_with_all_replicas_down_is_recovered_manually() {
     let (mut w, key, [a, b, c]) = three();
     w.auto_failover("false");
     for tablet in [a, b, c] {
@@ -334,13 +334,13 @@ fn a_partition_of_which_all_replicas_were_down_comes_back_by_hand() {
         w.restart(tablet);
     }
     settle(&mut w);
-    assert!(!w.state.leader_runs(w.of(key)), "with the switch off nobody is elected");
+    assert!(!w.state.is_leader_running(w.of(key)), "with the switch off nobody is elected");
     for endpoint in ["a:1", "b:1", "c:1"] {
         w.done(alive(None, endpoint, false));
     }
     assert_eq!(w.in_sync(key).len(), 3, "H19: nobody leaves the set for that");
     w.done(alive(Some(0), "b:1", true));
-    assert_eq!((w.of(key).leader, w.state.leader_runs(w.of(key))), (b, true));
+    assert_eq!((w.of(key).leader, w.state.is_leader_running(w.of(key))), (b, true));
     for endpoint in ["a:1", "c:1"] {
         w.done(recover(endpoint));
         settle(&mut w);
@@ -349,7 +349,7 @@ fn a_partition_of_which_all_replicas_were_down_comes_back_by_hand() {
 }
 
 #[test]
-fn r22_alive_is_for_those_that_can_lead_without_loss() {
+fn r22_updatetablealive_elects_only_replicas_that_lose_nothing() {
     let (mut w, key, [a, b, c]) = three();
     w.refused(alive(None, "a:1", true), Code::AutoFailoverEnabled);
     w.auto_failover("false");
@@ -394,7 +394,7 @@ fn a_leader_is_changed_and_changed_again() {
     w.offline(leader);
     w.done(change_leader(Candidate::IfNobodyLeads));
     settle(&mut w);
-    assert!(w.state.leader_runs(w.of(key)));
+    assert!(w.state.is_leader_running(w.of(key)));
     for tablet in [a, b, c] {
         if w.state.is_healthy(tablet) {
             w.offline(tablet);
@@ -404,7 +404,7 @@ fn a_leader_is_changed_and_changed_again() {
 }
 
 #[test]
-fn what_is_recovered_twice_is_recovered_at_once() {
+fn recovering_an_in_sync_replica_finishes_immediately() {
     let (mut w, _, [_, _, c]) = three();
     w.refused(recover("c:1"), Code::AutoFailoverEnabled);
     w.auto_failover("false");
@@ -431,13 +431,13 @@ fn a_single_replica_is_held_and_leads_again() {
         Order::RecoverEndpoint { endpoint: "a:1".into(), need_restore: false, concurrency: 0 };
     w.done(order(back));
     settle(&mut w);
-    assert!(w.state.is_alive(w.of(key), a) && w.state.leader_runs(w.of(key)));
+    assert!(w.state.is_alive(w.of(key), a) && w.state.is_leader_running(w.of(key)));
     let kinds = ["kUpdatePartitionStatusOP", "kRecoverTableOP", "kReLoadTableOP"];
     assert_eq!(ended(&w), kinds.map(|kind| (kind, "kDone")));
 }
 
 #[test]
-fn operations_are_cancelled_and_forgotten() {
+fn operations_are_canceled_and_deleted() {
     let (mut w, key, _) = three();
     w.register("d:1");
     w.done(add("d:1"));
@@ -463,7 +463,7 @@ fn operations_are_cancelled_and_forgotten() {
 }
 
 #[test]
-fn a_dropped_table_takes_its_operations_along() {
+fn dropping_a_table_cancels_its_operations() {
     let (mut w, key, _) = three();
     let d = w.register("d:1");
     w.done(add("d:1"));
@@ -477,7 +477,7 @@ fn a_dropped_table_takes_its_operations_along() {
 }
 
 #[test]
-fn a_partition_is_set_as_a_file_says() {
+fn settablepartition_sets_the_leader_and_holds() {
     let (mut w, key, [a, b, c]) = three();
     let set = |rows: &[(&str, bool, bool)]| {
         let row = |(endpoint, leader, alive): &(&str, bool, bool)| Row {
@@ -500,7 +500,7 @@ fn a_partition_is_set_as_a_file_says() {
 
 /// Regression test, found while writing the fuzz target `wire`: nameservers built with overflow checks panicked here.
 #[test]
-fn a_column_is_added_to_a_table_with_an_impossible_number_of_added_ones() {
+fn added_column_counter_does_not_panic_on_overflow() {
     use stela_types::schema::{Column, ColumnType, Index, Table};
     let mut w = World::new();
     let a = w.register("a:1");
@@ -512,7 +512,7 @@ fn a_column_is_added_to_a_table_with_an_impossible_number_of_added_ones() {
 }
 
 #[test]
-fn a_definition_changes() {
+fn alter_changes_ttl_columns_and_indexes() {
     use stela_types::schema::{Column, ColumnType, Index, Ttl, TtlKind};
     let mut w = World::new();
     let a = w.register("a:1");
@@ -563,7 +563,7 @@ fn a_definition_changes() {
 
 /// A new index is complete once every partition has backfilled it, and is deleted if one fails.
 #[test]
-fn an_index_is_filled_by_all_partitions_or_taken_back() {
+fn index_is_backfilled_by_all_partitions_or_rolled_back() {
     use stela_types::schema::{Added, Column, ColumnType, Index};
     let mut w = World::new();
     let a = w.register("a:1");
@@ -628,7 +628,7 @@ fn spread(w: &World) -> (Vec<usize>, Vec<usize>) {
 }
 
 #[test]
-fn a_new_tablet_gets_its_share_and_is_emptied_again() {
+fn scaleout_balances_and_scalein_drains_a_tablet() {
     let mut w = World::new();
     let [a, b, c] = ["a:1", "b:1", "c:1"].map(|e| w.register(e));
     w.create("t", &[&[a, b, c], &[b, c, a], &[c, a, b], &[a, b, c], &[b, c, a], &[c, a, b]]);
@@ -668,7 +668,7 @@ fn a_new_tablet_gets_its_share_and_is_emptied_again() {
 }
 
 #[test]
-fn leaders_leave_a_tablet_and_come_back() {
+fn pre_upgrade_moves_leaders_and_post_upgrade_moves_them_back() {
     let mut w = World::new();
     let [a, b, c] = ["a:1", "b:1", "c:1"].map(|e| w.register(e));
     w.create("t", &[&[a, b, c], &[b, c, a], &[a, c, b]]);
@@ -694,7 +694,7 @@ fn leaders_leave_a_tablet_and_come_back() {
 }
 
 #[test]
-fn all_is_recovered_whatever_the_switch_says() {
+fn recoverdata_works_with_auto_failover_off() {
     let (mut w, key, [a, b, c]) = three();
     w.auto_failover("false");
     for tablet in [a, b, c] {
@@ -704,10 +704,10 @@ fn all_is_recovered_whatever_the_switch_says() {
         w.restart(tablet);
     }
     settle(&mut w);
-    assert!(!w.state.leader_runs(w.of(key)));
+    assert!(!w.state.is_leader_running(w.of(key)));
     let id = job(&mut w, JobKind::RecoverData, &[]);
     settle(&mut w);
-    assert!(w.state.leader_runs(w.of(key)) && w.in_sync(key).len() == 2);
+    assert!(w.state.is_leader_running(w.of(key)) && w.in_sync(key).len() == 2);
     assert_eq!(w.state.jobs[&id].status, OpStatus::Doing, "one is not there yet");
     w.restart(c);
     settle(&mut w);
@@ -718,7 +718,7 @@ fn all_is_recovered_whatever_the_switch_says() {
     let id = job(&mut w, JobKind::RecoverData, &[]);
     settle(&mut w);
     let mut o = reports(&w);
-    o.standing.insert(id);
+    o.stalled_jobs.insert(id);
     let commands = plan(&w.state, &o);
     w.propose(commands);
     let job = &w.state.jobs[&id];

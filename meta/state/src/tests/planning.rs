@@ -6,13 +6,17 @@ use stela_types::ids::{Epoch, Incarnation, Offset, PartitionKey, TabletId};
 
 use super::{World, three};
 use crate::command::Command;
-use crate::plan::{Observed, PassedOver, Report, Seen, obstacles, plan};
+use crate::plan::{Observed, PassedOver, Report, TabletLiveness, obstacles, plan};
 
 /// Returns observations in which all registered incarnations are alive.
 pub(super) fn all_alive(w: &World) -> Observed {
     let tablets = w.state.tablets.iter();
-    let tablets = tablets
-        .map(|(id, t)| (*id, Seen { incarnation: t.incarnation, alive: true, ..Seen::default() }));
+    let tablets = tablets.map(|(id, t)| {
+        (
+            *id,
+            TabletLiveness { incarnation: t.incarnation, alive: true, ..TabletLiveness::default() },
+        )
+    });
     let known = w.state.tablets.iter().map(|(id, t)| (*id, (t.incarnation, w.state.applied)));
     Observed { tablets: tablets.collect(), known: known.collect(), ..Observed::default() }
 }
@@ -52,7 +56,7 @@ pub(super) fn elected(commands: &[Command]) -> Vec<(PartitionKey, TabletId)> {
 }
 
 /// Applies the planned commands, none of which may be rejected.
-pub(super) fn carry_out(w: &mut World, o: &Observed) -> Vec<Command> {
+pub(super) fn apply_plan(w: &mut World, o: &Observed) -> Vec<Command> {
     let commands = plan(&w.state, o);
     for (command, reply) in commands.iter().zip(w.propose(commands.clone())) {
         assert_eq!(reply.refusal(), None, "{command:?}");
@@ -61,9 +65,9 @@ pub(super) fn carry_out(w: &mut World, o: &Observed) -> Vec<Command> {
 }
 
 /// Applies the plan for a cluster in which all tablets are alive.
-fn mend(w: &mut World) -> Vec<Command> {
+fn apply_plan_all_alive(w: &mut World) -> Vec<Command> {
     let observed = all_alive(w);
-    carry_out(w, &observed)
+    apply_plan(w, &observed)
 }
 
 #[test]
@@ -77,13 +81,13 @@ fn nothing_is_planned_when_all_is_well_or_nothing_is_known() {
 }
 
 #[test]
-fn a_lost_leader_is_replaced_in_the_batch_that_calls_it_offline() {
+fn lost_leader_is_replaced_in_the_batch_that_marks_it_offline() {
     let (w, key, [a, b, c]) = three();
     for lose in [silent, refused] {
         let mut w = World { state: w.state.clone(), ..World::new() };
         let mut o = all_alive(&w);
         lose(&mut o, a);
-        let commands = carry_out(&mut w, &o);
+        let commands = apply_plan(&mut w, &o);
         assert!(matches!(commands[0], Command::Offline { tablet, auto: true, .. } if tablet == a));
         assert_eq!(elected(&commands), [(key, b)]);
         assert_eq!(w.in_sync(key), [b, c]);
@@ -92,11 +96,11 @@ fn a_lost_leader_is_replaced_in_the_batch_that_calls_it_offline() {
 }
 
 #[test]
-fn a_lost_follower_is_offline_and_its_leader_is_left_to_shrink() {
+fn lost_follower_is_marked_offline_without_shrinking_the_set() {
     let (mut w, key, [_, b, _]) = three();
     let mut o = all_alive(&w);
     refused(&mut o, b);
-    assert_eq!(carry_out(&mut w, &o).len(), 1);
+    assert_eq!(apply_plan(&mut w, &o).len(), 1);
     assert_eq!((w.of(key).epoch, w.in_sync(key).len()), (Epoch(1), 3));
 }
 
@@ -108,7 +112,7 @@ fn the_partitions_of_a_lost_tablet_are_spread() {
     w.create("t", &[&[a, b, c], &[b, c, a], &[c, a, b], &[a, b, c], &[b, c, a], &[a, b, c]]);
     let mut o = all_alive(&w);
     refused(&mut o, a);
-    let commands = carry_out(&mut w, &o);
+    let commands = apply_plan(&mut w, &o);
     assert_eq!(elected(&commands).iter().map(|(_, t)| *t).collect::<Vec<_>>(), [c, b, c]);
 }
 
@@ -128,7 +132,7 @@ fn the_longest_log_is_preferred_and_a_later_epoch_counts_more_than_length() {
 }
 
 #[test]
-fn a_restarted_leader_is_followed_by_a_new_epoch_as_soon_as_somebody_is_alive() {
+fn leader_restart_starts_a_new_epoch_once_a_candidate_is_alive() {
     let (mut w, key, [a, b, c]) = three();
     w.restart(a);
     let mut o = all_alive(&w);
@@ -140,7 +144,7 @@ fn a_restarted_leader_is_followed_by_a_new_epoch_as_soon_as_somebody_is_alive() 
     }
     assert_eq!(plan(&w.state, &o), [], "nobody is known to be there: it has to wait");
     o.tablets.get_mut(&c).unwrap().alive = true;
-    assert_eq!(elected(&carry_out(&mut w, &o)), [(key, c)]);
+    assert_eq!(elected(&apply_plan(&mut w, &o)), [(key, c)]);
     assert_eq!(w.in_sync(key), [a, b, c].to_vec(), "who is slow to answer stays in the set (R13)");
 }
 
@@ -151,19 +155,19 @@ fn one_replica_gets_a_new_epoch_when_its_tablet_is_back() {
     let key = PartitionKey { tid: w.create("t", &[&[a]]), pid: 0.into() };
     let mut o = all_alive(&w);
     silent(&mut o, a);
-    assert_eq!(carry_out(&mut w, &o).len(), 1, "offline, and nobody to elect");
+    assert_eq!(apply_plan(&mut w, &o).len(), 1, "offline, and nobody to elect");
     w.restart(a);
-    assert_eq!(elected(&mend(&mut w)), [(key, a)]);
+    assert_eq!(elected(&apply_plan_all_alive(&mut w)), [(key, a)]);
     assert_eq!(plan(&w.state, &all_alive(&w)), []);
 }
 
 #[test]
-fn a_tablet_that_is_heard_again_is_online_and_goes_on_leading_if_it_was_not_replaced() {
+fn returning_tablet_keeps_leading_if_it_was_not_replaced() {
     let mut w = World::new();
     let a = w.register("a:1");
     let tid = w.create("t", &[&[a]]);
     w.offline(a);
-    let commands = mend(&mut w);
+    let commands = apply_plan_all_alive(&mut w);
     assert!(
         matches!(commands[..], [Command::Online { tablet, .. }] if tablet == a),
         "{commands:?}"
@@ -172,19 +176,19 @@ fn a_tablet_that_is_heard_again_is_online_and_goes_on_leading_if_it_was_not_repl
 }
 
 #[test]
-fn an_election_waits_for_the_version_that_a_return_moves() {
+fn election_waits_for_the_version_change_of_a_returning_replica() {
     let (mut w, key, [a, b, c]) = three();
     w.shrink(key, &[c]);
     w.offline(c);
     let mut o = all_alive(&w);
     silent(&mut o, a);
-    let commands = carry_out(&mut w, &o);
+    let commands = apply_plan(&mut w, &o);
     assert_eq!((commands.len(), elected(&commands)), (2, vec![]), "{commands:?}");
-    assert_eq!(elected(&carry_out(&mut w, &o)), [(key, b)]);
+    assert_eq!(elected(&apply_plan(&mut w, &o)), [(key, b)]);
 }
 
 #[test]
-fn who_is_held_untrusted_quarantined_or_outside_is_no_candidate() {
+fn untrusted_quarantined_and_out_of_sync_replicas_are_not_candidates() {
     let (mut w, key, [a, b, c]) = three();
     let mut registration = w.registration("b:1");
     registration.damaged = vec![key];
@@ -204,7 +208,7 @@ fn who_is_held_untrusted_quarantined_or_outside_is_no_candidate() {
     silent(&mut o, b);
     report(&w, &mut o, key, c, 9, 99);
     assert_eq!(
-        elected(&carry_out(&mut w, &o)),
+        elected(&apply_plan(&mut w, &o)),
         [],
         "the only one alive is outside the set: wait (R16)"
     );
@@ -212,18 +216,18 @@ fn who_is_held_untrusted_quarantined_or_outside_is_no_candidate() {
 }
 
 #[test]
-fn a_leader_that_may_be_cut_off_is_replaced_by_one_that_it_wanted_to_remove() {
+fn possibly_isolated_leader_is_replaced_by_a_follower_it_tried_to_remove() {
     let (mut w, key, [a, b, c]) = three();
     let alone = w.change(key, &[b, c], &[]);
     w.apply(Command::ChangeInSync(alone));
     let mut o = all_alive(&w);
     report(&w, &mut o, key, a, 1, 100);
-    assert_eq!(elected(&carry_out(&mut w, &o)), [(key, b)]);
+    assert_eq!(elected(&apply_plan(&mut w, &o)), [(key, b)]);
     assert_eq!(plan(&w.state, &o), []);
 }
 
 #[test]
-fn a_leader_that_was_refused_to_shrink_is_a_candidate_again_as_another_run() {
+fn leader_with_a_rejected_shrink_is_a_candidate_again_after_a_restart() {
     // Found by the simulation: no other replica could be elected, so the partition stayed leaderless (R1, R20b).
     let (mut w, key, [a, b, c]) = three();
     let alone = w.change(key, &[b, c], &[]);
@@ -232,38 +236,38 @@ fn a_leader_that_was_refused_to_shrink_is_a_candidate_again_as_another_run() {
     let mut o = all_alive(&w);
     o.tablets.get_mut(&b).unwrap().alive = false;
     o.tablets.get_mut(&c).unwrap().alive = false;
-    assert_eq!(elected(&carry_out(&mut w, &o)), [(key, a)]);
+    assert_eq!(elected(&apply_plan(&mut w, &o)), [(key, a)]);
     assert_eq!(plan(&w.state, &o), []);
 }
 
 #[test]
-fn a_leader_that_finds_its_copy_damaged_is_replaced() {
+fn leader_with_a_corrupt_replica_is_replaced() {
     let (mut w, key, [a, b, _]) = three();
     let mut o = all_alive(&w);
     report(&w, &mut o, key, a, 1, 100);
     o.replicas.get_mut(&(key, a)).unwrap().quarantined = true;
-    assert_eq!(elected(&carry_out(&mut w, &o)), [(key, b)]);
+    assert_eq!(elected(&apply_plan(&mut w, &o)), [(key, b)]);
 }
 
 #[test]
-fn with_auto_failover_off_findings_are_recorded_and_no_role_changes() {
+fn with_auto_failover_off_health_is_recorded_and_no_role_changes() {
     let (mut w, key, [a, b, c]) = three();
     w.auto_failover("false");
     let mut o = all_alive(&w);
     silent(&mut o, a);
-    let commands = carry_out(&mut w, &o);
+    let commands = apply_plan(&mut w, &o);
     assert!(matches!(commands[..], [Command::Offline { .. }]), "{commands:?}");
     w.restart(a);
     assert_eq!(plan(&w.state, &all_alive(&w)), [], "a leader that came back is held");
     // Turning `auto_failover` on triggers the pending election.
     w.auto_failover("true");
-    assert_eq!(elected(&mend(&mut w)), [(key, a)]);
+    assert_eq!(elected(&apply_plan_all_alive(&mut w)), [(key, a)]);
     assert_eq!(w.in_sync(key), [a, b, c]);
 }
 
 /// H16: the replica with the longest log must not be re-elected forever if it never starts serving.
 #[test]
-fn h16_a_leader_that_does_not_come_to_serve_is_passed_over_in_turn() {
+fn h16_leaders_that_never_serve_are_passed_over_round_robin() {
     let (mut w, key, [a, b, c]) = three();
     let mut o = all_alive(&w);
     for (t, offset) in [(a, 100), (b, 50), (c, 99)] {
@@ -276,7 +280,7 @@ fn h16_a_leader_that_does_not_come_to_serve_is_passed_over_in_turn() {
         let passed =
             PassedOver { incarnation: w.incarnation(leader), turn, ..PassedOver::default() };
         o.passed_over.insert((key, leader), passed);
-        carry_out(&mut w, &o);
+        apply_plan(&mut w, &o);
         assert_eq!(plan(&w.state, &o), [], "the epoch that is over is judged no more");
         turns.push(w.of(key).leader);
     }
@@ -290,7 +294,7 @@ fn h16_a_leader_that_does_not_come_to_serve_is_passed_over_in_turn() {
 }
 
 #[test]
-fn r23_a_leader_that_nobody_can_replace_goes_on() {
+fn r23_stalled_leader_without_a_replacement_keeps_leading() {
     let (mut w, key, [a, b, c]) = three();
     for t in [b, c] {
         w.offline(t);
@@ -313,7 +317,7 @@ fn r23_a_leader_that_nobody_can_replace_goes_on() {
 }
 
 #[test]
-fn where_an_epoch_began_is_recorded_once_its_leader_serves() {
+fn epoch_start_is_recorded_once_the_leader_serves() {
     let (mut w, key, [a, _, _]) = three();
     let mut o = all_alive(&w);
     report(&w, &mut o, key, a, 0, 0);
@@ -322,18 +326,18 @@ fn where_an_epoch_began_is_recorded_once_its_leader_serves() {
     assert_eq!(plan(&w.state, &o), []);
     o.replicas.get_mut(&(key, a)).unwrap().serving = true;
     assert_eq!(
-        carry_out(&mut w, &o),
+        apply_plan(&mut w, &o),
         [Command::Started { key, epoch: Epoch(1), start: Offset(0) }]
     );
     assert_eq!(plan(&w.state, &o), []);
 }
 
 #[test]
-fn what_is_dropped_is_confirmed_once() {
+fn table_deletion_is_confirmed_once() {
     let (mut w, key, [a, b, _]) = three();
     w.done(Command::DropTable { db: "db".into(), name: "t".into() });
     let mut o = all_alive(&w);
     o.dropped = BTreeSet::from([(a, key.tid), (b, key.tid), (b, 77.into())]);
-    assert_eq!(carry_out(&mut w, &o).len(), 2);
+    assert_eq!(apply_plan(&mut w, &o).len(), 2);
     assert_eq!(plan(&w.state, &o), []);
 }

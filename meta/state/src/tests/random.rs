@@ -321,7 +321,7 @@ proptest! {
     /// if it has a trusted member, or if its members lack at most their tails (R15). The planner is then idle, and
     /// gives a reason for every leaderless partition.
     #[test]
-    fn what_can_be_led_is_led_in_the_end(batches in prop::collection::vec(prop::collection::vec(outline(), 1..3), 1..60)) {
+    fn every_recoverable_partition_eventually_gets_a_leader(batches in prop::collection::vec(prop::collection::vec(outline(), 1..3), 1..60)) {
         let mut w = world_after(&batches);
         w.auto_failover("true");
         settle_in_time(&mut w);

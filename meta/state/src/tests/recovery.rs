@@ -9,7 +9,7 @@ use super::planning::all_alive;
 use super::{World, table, three};
 use crate::check;
 use crate::command::{Command, Elect, Register};
-use crate::order::{Adopted, Order, TableRef};
+use crate::order::{AdoptedReplicas, Order, TableRef};
 use crate::plan::{Observed, Report, obstacles, plan};
 
 /// Returns observations in which the given tablets are alive and have reported their log ends.
@@ -28,7 +28,10 @@ fn reported(w: &World, key: PartitionKey, logs: &[(TabletId, u64)]) -> Observed 
 fn adopt(w: &World, key: PartitionKey, endpoints: &[&str]) -> Command {
     let endpoints = endpoints.iter().map(|&endpoint| endpoint.into()).collect();
     let table = w.state.tables[&key.tid].clone();
-    Command::Order(Order::Adopt { table, partitions: vec![Adopted { epoch: Epoch(7), endpoints }] })
+    Command::Order(Order::Adopt {
+        table,
+        partitions: vec![AdoptedReplicas { epoch: Epoch(7), endpoints }],
+    })
 }
 
 /// Re-registers the tablet under its existing incarnation.
@@ -71,7 +74,7 @@ fn the_longest_log_leads_once_all_replicas_are_back() {
 
 /// The metadata lists three replicas, but all of them have moved to other tablets, one of which is unknown.
 #[test]
-fn a_copy_that_the_metadata_does_not_name_is_found_before_an_empty_one_leads() {
+fn unlisted_replica_is_adopted_before_an_empty_one_can_lead() {
     let (mut w, key, [a, b, c]) = three();
     let d = w.register("d:1");
     w.done(Command::SetLevel { level: Level(2) });
@@ -111,7 +114,7 @@ fn elects(command: &Command) -> bool {
 }
 
 #[test]
-fn open_operations_end_and_numbers_are_not_given_twice() {
+fn recovery_ends_open_operations_and_never_reuses_ids() {
     let mut w = World::new();
     let [a, b] = ["a:1", "b:1"].map(|e| w.register(e));
     let tid = w.create("t", &[&[a, b]]);
@@ -127,7 +130,7 @@ fn open_operations_end_and_numbers_are_not_given_twice() {
 /// A client or watch that presents an unclean election count from before the recovery must not be mistaken for one that
 /// knows the current log (R35).
 #[test]
-fn a_number_of_unclean_elections_is_never_told_twice() {
+fn unclean_election_count_is_never_reused() {
     let (mut w, key, [a, b, c]) = three();
     w.done(Command::SetLevel { level: Level(3) });
     w.auto_failover("false");
@@ -156,7 +159,7 @@ fn a_number_of_unclean_elections_is_never_told_twice() {
 
     // This also holds for an adopted table that the metadata did not know.
     let table = Table { tid: TableId(9_000), created_index: 300, ..table("found", 1, 1) };
-    let partitions = vec![Adopted { epoch: Epoch(7), endpoints: vec!["a:1".into()] }];
+    let partitions = vec![AdoptedReplicas { epoch: Epoch(7), endpoints: vec!["a:1".into()] }];
     w.done(Command::Order(Order::Adopt { table, partitions }));
     assert!(w.state.view(PartitionKey::new(9_000, 0)).unwrap().uncleans > 1 << 30);
 }
@@ -164,7 +167,7 @@ fn a_number_of_unclean_elections_is_never_told_twice() {
 /// An interrupted restore leaves only some of the rows. A restore that has finished since leaves a table that may have
 /// been written to.
 #[test]
-fn a_table_that_was_being_restored_is_in_doubt_and_is_not_led_until_it_is_brought_back() {
+fn table_that_was_being_restored_has_no_leader_until_it_is_undropped() {
     let mut w = World::new();
     w.done(Command::SetLevel { level: Level(3) });
     let a = w.register("a:1");
@@ -187,7 +190,7 @@ fn a_table_that_was_being_restored_is_in_doubt_and_is_not_led_until_it_is_brough
 }
 
 #[test]
-fn a_table_that_was_hidden_in_an_old_copy_is_not_removed_but_can_be_brought_back() {
+fn recovery_restarts_the_retention_of_dropped_tables() {
     let (mut w, key, _) = three();
     w.done(Command::SetLevel { level: Level(2) });
     w.done(Command::DropTable { db: "db".into(), name: w.state.tables[&key.tid].name.clone() });

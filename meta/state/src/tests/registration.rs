@@ -8,7 +8,7 @@ use super::{World, table, three};
 use crate::command::{Command, Register};
 
 #[test]
-fn a_restart_after_a_kill_keeps_its_place_as_the_new_run() {
+fn restart_after_a_kill_stays_in_sync_as_the_new_incarnation() {
     let (mut w, key, [a, b, _]) = three();
     let before = w.of(key).version;
     w.restart(b);
@@ -19,7 +19,7 @@ fn a_restart_after_a_kill_keeps_its_place_as_the_new_run() {
 }
 
 #[test]
-fn a_run_that_was_tried_and_never_answered_counts_as_known() {
+fn incarnations_with_lost_registrations_count_as_superseded() {
     let (mut w, key, [_, b, _]) = three();
     // The registrations of two starts were lost. The third one arrives and lists them all.
     let (known, lost) = (w.incarnation(b), [w.run(), w.run()]);
@@ -38,7 +38,7 @@ fn a_run_that_was_tried_and_never_answered_counts_as_known() {
 }
 
 #[test]
-fn a_late_registration_of_a_run_that_was_superseded_long_ago_is_refused() {
+fn delayed_registration_of_an_old_incarnation_is_rejected() {
     let (mut w, _, [_, b, _]) = three();
     let old = w.registration("b:1");
     w.register_as(old.clone());
@@ -49,7 +49,7 @@ fn a_late_registration_of_a_run_that_was_superseded_long_ago_is_refused() {
 }
 
 #[test]
-fn a_disk_that_does_not_know_the_last_run_is_not_trusted() {
+fn disk_that_does_not_know_the_last_incarnation_is_untrusted() {
     let (mut w, key, [_, b, _]) = three();
     let image = w.registration("b:1");
     w.restart(b);
@@ -64,7 +64,7 @@ fn a_disk_that_does_not_know_the_last_run_is_not_trusted() {
 }
 
 #[test]
-fn another_directory_or_damage_is_not_trusted_and_stays_in_the_set() {
+fn wiped_or_corrupt_replica_is_untrusted_and_stays_in_the_set() {
     let (mut w, key, [_, b, c]) = three();
     let mut registration = w.registration("b:1");
     registration.dir_uuid = "wiped".into();
@@ -80,7 +80,7 @@ fn another_directory_or_damage_is_not_trusted_and_stays_in_the_set() {
 }
 
 #[test]
-fn a_lost_power_costs_trust_only_where_syncs_are_at_intervals() {
+fn power_loss_causes_distrust_only_with_sync_interval() {
     let mut w = World::new();
     let t = ["a:1", "b:1"].map(|e| w.register(e));
     let commit = w.create("commit", &[&t]);
@@ -152,7 +152,7 @@ fn a_tablet_whose_address_was_taken_by_a_late_registration_takes_it_back() {
 }
 
 #[test]
-fn what_is_no_registration_is_refused() {
+fn invalid_registration_is_rejected() {
     let (mut w, _, _) = three();
     let good = w.registration("d:1");
     let zero = stela_types::ids::Incarnation(0);
@@ -182,7 +182,7 @@ fn an_offline_tablet_that_repeats_its_registration_is_healthy() {
 
 /// H26: a new catalog never assigns a table id for which a replica exists.
 #[test]
-fn h26_no_number_is_given_out_of_which_a_tablet_has_a_copy() {
+fn h26_table_id_of_an_existing_replica_is_never_assigned() {
     let mut w = World::new();
     let registration = Register { highest: 7.into(), ..w.registration("a:1") };
     let a = w.register_as(registration);

@@ -4,7 +4,7 @@ use stela_types::code::Code;
 use stela_types::ids::{Epoch, OpId, PartitionKey, TabletId};
 use stela_types::level::Level;
 
-use super::planning::{all_alive, carry_out};
+use super::planning::{all_alive, apply_plan};
 use super::{World, three};
 use crate::command::{Command, Elect};
 use crate::op::OpStatus;
@@ -45,7 +45,7 @@ fn a_switch_drains_then_elects_the_target_and_is_an_op_until_then() {
     assert_eq!(plan(&w.state, &o), [], "it leads until it has surrendered");
     leads(&w, &mut o, key, true);
     assert_eq!(drains(&w.state, &o), [], "it is drained");
-    let commands = carry_out(&mut w, &o);
+    let commands = apply_plan(&mut w, &o);
     assert!(
         matches!(&commands[..], [Command::Elect(e)] if e.leader == c && e.surrendered == Some(a) && !e.auto),
         "{commands:?}"
@@ -57,7 +57,7 @@ fn a_switch_drains_then_elects_the_target_and_is_an_op_until_then() {
 
 /// H11: a controller that fails after the surrender leaves a leader that will never lead again in its epoch.
 #[test]
-fn h11_a_surrendered_leader_is_replaced_or_elected_again_without_any_wish() {
+fn h11_surrendered_leader_is_replaced_or_reelected_without_an_open_switch() {
     let (mut w, key, [a, b, c]) = three();
     w.auto_failover("false");
     let mut o = all_alive(&w);
@@ -74,7 +74,7 @@ fn h11_a_surrendered_leader_is_replaced_or_elected_again_without_any_wish() {
         o.tablets.get_mut(&t).expect("seen").alive = false;
     }
     leads(&w, &mut o, key, true);
-    let commands = carry_out(&mut w, &o);
+    let commands = apply_plan(&mut w, &o);
     assert!(matches!(&commands[..], [Command::Elect(e)] if e.leader == a), "{commands:?}");
 }
 
@@ -97,14 +97,14 @@ fn a_surrendered_leader_that_should_be_replaced_is_elected_again_if_nobody_else_
 }
 
 #[test]
-fn a_switch_that_takes_too_long_fails_and_one_that_was_overtaken_too() {
+fn switch_fails_on_timeout_or_when_another_replica_is_elected() {
     let (mut w, key, [_, b, c]) = three();
     w.done(switch(key, Some(c)));
     let op_id = w.of(key).switch.expect("a requested switch").op;
     let mut o = all_alive(&w);
     leads(&w, &mut o, key, false);
     o.overdue.insert(op_id);
-    let commands = carry_out(&mut w, &o);
+    let commands = apply_plan(&mut w, &o);
     assert!(matches!(&commands[..], [Command::EndSwitch { .. }]));
     assert_eq!((op(&w).0, w.of(key).switch), (OpStatus::Failed, None));
     w.done(switch(key, Some(c)));
@@ -115,7 +115,7 @@ fn a_switch_that_takes_too_long_fails_and_one_that_was_overtaken_too() {
 }
 
 #[test]
-fn what_no_switch_can_be() {
+fn invalid_switch_is_rejected() {
     let (mut w, key, [a, b, c]) = three();
     w.refused(switch(key, Some(a)), Code::InvalidParameter);
     w.refused(switch(key, Some(TabletId(9))), Code::PidNotFound);
@@ -131,12 +131,12 @@ fn what_no_switch_can_be() {
 
 /// A replica that was rebuilt from its log no longer leads in its epoch (R1), although its process keeps running.
 #[test]
-fn a_leader_that_was_made_anew_gets_a_new_epoch() {
+fn rebuilt_leader_gets_a_new_epoch() {
     let (mut w, key, [a, ..]) = three();
     let mut o = all_alive(&w);
     leads(&w, &mut o, key, false);
     o.replicas.get_mut(&(key, a)).expect("reported").leading = false;
-    let commands = carry_out(&mut w, &o);
+    let commands = apply_plan(&mut w, &o);
     assert!(matches!(&commands[..], [Command::Elect(_)]), "{commands:?}");
     assert_eq!(w.of(key).epoch, Epoch(2));
 }
@@ -180,7 +180,7 @@ fn r16_an_unclean_election_needs_an_operator_and_a_partition_that_nobody_can_lea
 
 /// The leader lacks entries that another replica knows to be committed. It is running and has surrendered.
 #[test]
-fn r16_a_leader_that_surrendered_is_replaced_by_hand_from_level_3_on() {
+fn r16_surrendered_leader_is_replaced_manually_from_level_3_on() {
     let (mut w, key, [a, b, c]) = three();
     w.auto_failover("false");
     w.shrink(key, &[b, c]);
@@ -193,7 +193,7 @@ fn r16_a_leader_that_surrendered_is_replaced_by_hand_from_level_3_on() {
 }
 
 #[test]
-fn r16_an_unclean_election_is_refused_while_a_clean_one_can_be() {
+fn r16_unclean_election_is_rejected_while_a_clean_one_is_possible() {
     let (mut w, key, [a, b, _]) = three();
     w.offline(a);
     let elect = unclean(&w, key, b);

@@ -50,7 +50,7 @@ fn settle(w: &mut World, tablets: [TabletId; 3], load: impl Fn(usize) -> u32) ->
 }
 
 #[test]
-fn one_tablet_leads_everything_until_that_is_too_much_for_it() {
+fn one_tablet_leads_everything_until_it_is_overloaded() {
     let (mut w, tablets) = spread(12);
     // `each` is the load that one partition adds to its leader, in percent.
     for (each, expected) in
@@ -78,7 +78,7 @@ fn leaders_stay_while_a_load_is_unknown_and_where_an_operator_put_them() {
 }
 
 #[test]
-fn a_small_tablet_does_not_get_back_what_was_too_much_for_it() {
+fn small_tablet_does_not_get_back_the_leaders_that_overloaded_it() {
     let (w, [a, b, c]) = spread(3);
     let mut observed = observed(&w, [(a, 38), (b, 5), (c, 5)]);
     let taker = |observed: &Observed| maintained(&w, observed)[0].to;
@@ -88,7 +88,7 @@ fn a_small_tablet_does_not_get_back_what_was_too_much_for_it() {
 }
 
 #[test]
-fn new_tables_and_those_of_a_failed_tablet_are_led_by_one() {
+fn placement_and_failover_keep_leaders_on_one_tablet() {
     let (mut w, [a, b, c]) = spread(1);
     let rows = place(&w.state, 5, 3).unwrap();
     assert!(rows.iter().all(|row| row[0] == a), "{rows:?}");

@@ -10,7 +10,7 @@ use stela_types::wire::Member;
 use super::super::{World, table};
 use crate::command::{AccessChange, Command, Elect, Register, Work};
 use crate::op::{OpKind, OpStatus};
-use crate::order::{Adopted, Order, TableRef};
+use crate::order::{AdoptedReplicas, Order, TableRef};
 use crate::state::State;
 
 /// Returns the recovered state, and the world with the batches applied since.
@@ -41,7 +41,7 @@ fn register_at(world: &mut World, known: &str, endpoint: &str) -> TabletId {
 
 fn adopt(world: &mut World, tid: TableId) {
     let [a, ..] = ["a:1", "b:1", "c:1"].map(|endpoint| register_at(world, endpoint, endpoint));
-    let adopted = |endpoints: &[&str]| Adopted {
+    let adopted = |endpoints: &[&str]| AdoptedReplicas {
         epoch: Epoch(7),
         endpoints: endpoints.iter().map(|&endpoint| endpoint.into()).collect(),
     };

@@ -84,7 +84,7 @@ fn definition(turn: usize) -> Command {
 }
 
 /// Applies the orders that need `auto_failover` off to a healthy partition.
-fn by_hand(world: &mut World) {
+fn apply_manual_orders(world: &mut World) {
     world.auto_failover("false");
     let tablets = ["a:1", "b:1", "c:1", "d:1"].map(|endpoint| world.register(endpoint));
     let tid = world.create("by_hand", &[&tablets[..3]]);
@@ -145,7 +145,7 @@ fn record(level: u32) -> String {
             world.propose(vec![definition(turn / 4)]);
         }
     }
-    by_hand(&mut world);
+    apply_manual_orders(&mut world);
     let mut text = lines(State::default(), &world.log);
     if level >= 2 {
         let (start, world) = after_loss::history(level);
@@ -220,7 +220,7 @@ fn replay(history: &str) -> BTreeSet<Name> {
 }
 
 #[test]
-fn what_a_release_applied_is_applied_alike() {
+fn released_histories_replay_to_the_same_states() {
     let mut carried_out = BTreeSet::new();
     for level in golden::levels() {
         let file = format!("level-{level}/history.txt");

@@ -68,7 +68,7 @@ fn compare<T: Serialize + DeserializeOwned + PartialEq + Debug>(
 }
 
 #[test]
-fn commands_and_their_answers() {
+fn commands_and_replies_match_the_released_encoding() {
     compare(&commands(), samples::commands);
     compare(&orders(), orders::orders);
     compare(&access_changes(), |_| [level_2::access_changes(), level_3::access_changes()].concat());
@@ -85,7 +85,7 @@ fn commands_and_their_answers() {
 }
 
 #[test]
-fn what_commands_are_made_of() {
+fn command_fields_match_the_released_encoding() {
     compare(&variants!(TableRef { 1: Name Id; }), |_| orders::tables());
     compare(&variants!(Candidate { 1: IfNobodyLeads Auto Endpoint; }), |_| orders::candidates());
     compare(&variants!(Which { 1: Id Ended; }), |_| orders::which());
@@ -120,7 +120,7 @@ fn what_commands_are_made_of() {
 }
 
 #[test]
-fn objects_and_whole_states() {
+fn objects_and_states_match_the_released_encoding() {
     let keys = variants!(Key {
         1: Meta Database Table Partition Tablet Tombstone Removal Op Job Config Session;
     });
@@ -148,7 +148,7 @@ fn objects_and_whole_states() {
 
 /// The access policy is stored in a setting as JSON.
 #[test]
-fn who_may_do_what() {
+fn access_policy_matches_the_released_encoding() {
     let samples = |level| {
         let full = if level >= 3 { level_3::access() } else { level_2::access() };
         vec![("empty".into(), Default::default()), ("full".into(), full)]

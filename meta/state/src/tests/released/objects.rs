@@ -15,7 +15,7 @@ use stela_types::wire::Member;
 
 use super::{key, level_2, level_3, node, tablet};
 use crate::command::Reply;
-use crate::job::{Job, JobKind, Moved};
+use crate::job::{Job, JobKind, MovedLeader};
 use crate::object::{Key, Meta, Object};
 use crate::op::{Op, OpKind, OpStatus};
 use crate::state::{
@@ -167,8 +167,8 @@ fn job(all: bool) -> Job {
         status: if all { OpStatus::Done } else { OpStatus::Doing },
         moved: match all {
             true => vec![
-                Moved { key: key(), extra: Some(tablet(3)) },
-                Moved { key: key(), extra: None },
+                MovedLeader { key: key(), extra: Some(tablet(3)) },
+                MovedLeader { key: key(), extra: None },
             ],
             false => Vec::new(),
         },

@@ -6,7 +6,7 @@ use stela_types::schema::{Column, ColumnType, Ttl, TtlKind};
 use super::objects;
 use crate::job::JobKind;
 use crate::op::OpStatus;
-use crate::order::{Adopted, Alter, Candidate, Order, Row, TableRef, Which};
+use crate::order::{AdoptedReplicas, Alter, Candidate, Order, Row, TableRef, Which};
 
 const A: &str = "10.0.0.1:9527";
 const B: &str = "10.0.0.2:9527";
@@ -86,8 +86,8 @@ pub(super) fn orders(level: u32) -> Vec<(&'static str, Order)> {
             Order::Adopt {
                 table: objects::table(level),
                 partitions: vec![
-                    Adopted { epoch: Epoch(4), endpoints: vec![endpoint(), B.into()] },
-                    Adopted { epoch: Epoch(0), endpoints: Vec::new() },
+                    AdoptedReplicas { epoch: Epoch(4), endpoints: vec![endpoint(), B.into()] },
+                    AdoptedReplicas { epoch: Epoch(0), endpoints: Vec::new() },
                 ],
             },
         ),
