@@ -30,18 +30,18 @@ use crate::raft::node::RaftNode;
 use crate::raft::types::Peer;
 
 /// The delay between two rounds of polling the other nameservers.
-const PAUSE: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The timeout of one `Introduce` request.
-const ANSWER: Duration = Duration::from_millis(600);
+const INTRODUCE_TIMEOUT: Duration = Duration::from_millis(600);
 /// The interval at which an unchanged reason for waiting is logged again.
-const REPEAT: Duration = Duration::from_secs(30);
+const WAIT_LOG_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The `Introduce` replies by endpoint, with `None` for a nameserver that did not respond.
-pub(crate) type Answers = BTreeMap<String, Option<pb::IntroduceReply>>;
+pub(crate) type PeerReplies = BTreeMap<String, Option<pb::IntroduceReply>>;
 
 /// The next action of a nameserver with an empty directory.
 #[derive(Clone, PartialEq, Eq, Debug)]
-enum Step {
+enum BootstrapStep {
     /// Bootstrap a new group with these members.
     Bootstrap(BTreeMap<u64, Peer>),
     /// Join the existing group with this node ID.
@@ -64,8 +64,8 @@ pub async fn check_cluster(config: &Config, identity: Option<&Identity>) -> Resu
         from: Some(pb::Identity { cluster, dir_uuid: dir_uuid.clone(), ..Default::default() }),
         ..Default::default()
     };
-    let mut answers = ask(&channels, others(config), &request).await;
-    same_cluster(config, &answers)?;
+    let mut answers = introduce_to_peers(&channels, peer_endpoints(config), &request).await;
+    check_peer_replies(config, &answers)?;
     let Some(identity) = member else { return Ok(()) };
     // Another process with this directory may still be running at a previous address.
     let known = answers.values().flatten().map(|answer| answer.known_at.clone());
@@ -73,7 +73,7 @@ pub async fn check_cluster(config: &Config, identity: Option<&Identity>) -> Resu
         .chain([identity.endpoint.clone()])
         .filter(|at| !at.is_empty() && *at != config.endpoint && !answers.contains_key(at))
         .collect();
-    answers.extend(ask(&channels, previous_endpoints, &request).await);
+    answers.extend(introduce_to_peers(&channels, previous_endpoints, &request).await);
     let same = |answer: &Option<pb::IntroduceReply>| {
         answer.as_ref().is_some_and(|answer| answer.dir_uuid == dir_uuid)
     };
@@ -84,7 +84,7 @@ pub async fn check_cluster(config: &Config, identity: Option<&Identity>) -> Resu
 }
 
 /// Returns the configured nameservers other than this one.
-fn others(config: &Config) -> BTreeSet<String> {
+fn peer_endpoints(config: &Config) -> BTreeSet<String> {
     config.list().into_iter().filter(|endpoint| *endpoint != config.endpoint).collect()
 }
 
@@ -112,10 +112,10 @@ pub async fn become_member(
             level: Level::KNOWN.0,
             ..Default::default()
         };
-        let answers = ask(&channels, others(config), &request).await;
-        same_cluster(config, &answers)?;
-        match decide(config, identity, &answers)? {
-            Step::Bootstrap(members) => {
+        let answers = introduce_to_peers(&channels, peer_endpoints(config), &request).await;
+        check_peer_replies(config, &answers)?;
+        match next_step(config, identity, &answers)? {
+            BootstrapStep::Bootstrap(members) => {
                 let own = members
                     .iter()
                     .find(|(_, peer)| peer.dir_uuid == identity.dir_uuid)
@@ -125,22 +125,22 @@ pub async fn become_member(
                     members = members.len(),
                     "bootstrapping the nameserver group"
                 );
-                node.forgets_nothing();
+                node.mark_fresh_directory();
                 start(node, own).await?;
                 return node.bootstrap(members).await;
             }
-            Step::Join(id) => {
+            BootstrapStep::Join(id) => {
                 tracing::info!(cluster = config.cluster, id, "joining the group of nameservers");
                 return start(node, id).await;
             }
-            Step::Wait(what) => {
-                if node.set_waiting(what.clone()) || last_logged.elapsed() > REPEAT {
+            BootstrapStep::Wait(what) => {
+                if node.set_waiting(what.clone()) || last_logged.elapsed() > WAIT_LOG_INTERVAL {
                     tracing::warn!(endpoint = config.endpoint, "waits: {what}");
                     last_logged = Instant::now();
                 }
             }
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -151,14 +151,14 @@ async fn start(node: &Arc<RaftNode>, id: u64) -> Result<(), StartError> {
 }
 
 /// Sends `Introduce` to all `endpoints` concurrently and collects the replies.
-pub(crate) async fn ask(
+pub(crate) async fn introduce_to_peers(
     channels: &Channels,
     endpoints: BTreeSet<String>,
     introduction: &pb::IntroduceRequest,
-) -> Answers {
-    let request_timeout = channels.stretched(ANSWER);
+) -> PeerReplies {
+    let request_timeout = channels.scale_timeout(INTRODUCE_TIMEOUT);
     let requests = endpoints.into_iter().map(|endpoint| async move {
-        let answer = match channels.client(&endpoint, Lane::Talk) {
+        let answer = match channels.client(&endpoint, Lane::Control) {
             Ok(mut client) => {
                 let mut request = tonic::Request::new(introduction.clone());
                 request.set_timeout(request_timeout);
@@ -175,7 +175,7 @@ pub(crate) async fn ask(
     join_all(requests).await.into_iter().collect()
 }
 
-fn same_cluster(config: &Config, answers: &Answers) -> Result<(), StartError> {
+fn check_peer_replies(config: &Config, answers: &PeerReplies) -> Result<(), StartError> {
     let other = answers.iter().find_map(|(endpoint, answer)| {
         let theirs = &answer.as_ref()?.cluster;
         (*theirs != config.cluster).then(|| (endpoint.clone(), theirs.clone()))
@@ -192,11 +192,15 @@ fn same_cluster(config: &Config, answers: &Answers) -> Result<(), StartError> {
     }
 }
 
-fn decide(config: &Config, identity: &Identity, answers: &Answers) -> Result<Step, StartError> {
+fn next_step(
+    config: &Config,
+    identity: &Identity,
+    answers: &PeerReplies,
+) -> Result<BootstrapStep, StartError> {
     let present =
         || answers.iter().filter_map(|(endpoint, answer)| answer.as_ref().map(|a| (endpoint, a)));
     if let Some((_, answer)) = present().find(|(_, a)| a.admitted != 0) {
-        return Ok(Step::Join(answer.admitted));
+        return Ok(BootstrapStep::Join(answer.admitted));
     }
     let mut seen = BTreeMap::from([(identity.dir_uuid.as_str(), config.endpoint.as_str())]);
     for (endpoint, answer) in present() {
@@ -207,12 +211,12 @@ fn decide(config: &Config, identity: &Identity, answers: &Answers) -> Result<Ste
         }
     }
     if let Some((endpoint, _)) = present().find(|(_, a)| a.state() == pb::DirState::Group) {
-        return Ok(Step::Wait(format!(
+        return Ok(BootstrapStep::Wait(format!(
             "{endpoint} has a group already; this empty directory comes in as a learner when the group's leader takes it in"
         )));
     }
     if !config.bootstrap {
-        return Ok(Step::Wait("the directory is empty and no group takes it in; to found one, start it with --bootstrap".into()));
+        return Ok(BootstrapStep::Wait("the directory is empty and no group takes it in; to found one, start it with --bootstrap".into()));
     }
     let list = config.list();
     let reasons: Vec<String> = answers
@@ -231,18 +235,21 @@ fn decide(config: &Config, identity: &Identity, answers: &Answers) -> Result<Ste
         })
         .collect();
     if !reasons.is_empty() {
-        return Ok(Step::Wait(format!("to found the group it waits for {}", reasons.join(", "))));
+        return Ok(BootstrapStep::Wait(format!(
+            "to found the group it waits for {}",
+            reasons.join(", ")
+        )));
     }
     match list.first() {
         Some(first) if *first != config.endpoint => {
-            Ok(Step::Wait(format!("{first} is about to found the group")))
+            Ok(BootstrapStep::Wait(format!("{first} is about to found the group")))
         }
-        _ => Ok(Step::Bootstrap(members(config, identity, answers))),
+        _ => Ok(BootstrapStep::Bootstrap(members(config, identity, answers))),
     }
 }
 
 /// Returns the members of a new group, numbered from 1 in endpoint order.
-fn members(config: &Config, identity: &Identity, answers: &Answers) -> BTreeMap<u64, Peer> {
+fn members(config: &Config, identity: &Identity, answers: &PeerReplies) -> BTreeMap<u64, Peer> {
     let uuid = |endpoint: &String| match answers.get(endpoint) {
         Some(Some(answer)) => answer.dir_uuid.clone(),
         _ => identity.dir_uuid.clone(),
@@ -271,26 +278,26 @@ mod tests {
         }
     }
 
-    fn answers(of: &[(&str, Option<pb::IntroduceReply>)]) -> Answers {
+    fn answers(of: &[(&str, Option<pb::IntroduceReply>)]) -> PeerReplies {
         of.iter().map(|(e, a)| ((*e).to_owned(), a.clone())).collect()
     }
 
-    fn step(own: &str, of: &[(&str, Option<pb::IntroduceReply>)]) -> Step {
+    fn step(own: &str, of: &[(&str, Option<pb::IntroduceReply>)]) -> BootstrapStep {
         let config = config(own);
-        let identity = Identity { dir_uuid: format!("u{own}"), ..Identity::draw(&config) };
-        decide(&config, &identity, &answers(of)).unwrap()
+        let identity = Identity { dir_uuid: format!("u{own}"), ..Identity::generate(&config) };
+        next_step(&config, &identity, &answers(of)).unwrap()
     }
 
-    fn waits_for(step: &Step, text: &str) {
+    fn waits_for(step: &BootstrapStep, text: &str) {
         assert!(
-            matches!(step, Step::Wait(what) if what.contains(text)),
+            matches!(step, BootstrapStep::Wait(what) if what.contains(text)),
             "{step:?} does not name {text}"
         );
     }
 
     #[test]
-    fn the_first_of_the_list_founds_when_all_others_are_empty_and_have_the_same_list() {
-        let Step::Bootstrap(members) =
+    fn first_nameserver_bootstraps_when_all_peers_are_empty_and_agree() {
+        let BootstrapStep::Bootstrap(members) =
             step("a:1", &[("b:1", Some(empty("ub"))), ("c:1", Some(empty("uc")))])
         else {
             panic!("not founded")
@@ -305,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn it_waits_and_says_for_whom() {
+    fn wait_reason_names_the_blocking_peer() {
         waits_for(
             &step("a:1", &[("b:1", Some(empty("ub"))), ("c:1", None)]),
             "c:1 (does not answer)",
@@ -324,25 +331,25 @@ mod tests {
     }
 
     #[test]
-    fn where_there_is_a_group_it_founds_nothing() {
+    fn does_not_bootstrap_when_a_group_exists() {
         let group = pb::IntroduceReply { state: pb::DirState::Group.into(), ..empty("uc") };
         waits_for(
             &step("a:1", &[("b:1", Some(empty("ub"))), ("c:1", Some(group.clone()))]),
             "c:1 has a group",
         );
         let named = pb::IntroduceReply { admitted: 3, ..group };
-        assert_eq!(step("a:1", &[("b:1", None), ("c:1", Some(named))]), Step::Join(3));
+        assert_eq!(step("a:1", &[("b:1", None), ("c:1", Some(named))]), BootstrapStep::Join(3));
     }
 
     #[test]
-    fn one_server_under_two_names_and_another_cluster_are_refused() {
+    fn rejects_duplicate_server_and_foreign_cluster() {
         let config = config("a:1");
-        let identity = Identity { dir_uuid: "ua".into(), ..Identity::draw(&config) };
+        let identity = Identity { dir_uuid: "ua".into(), ..Identity::generate(&config) };
         let twice = answers(&[("b:1", Some(empty("ub"))), ("c:1", Some(empty("ub")))]);
-        let refused = decide(&config, &identity, &twice).unwrap_err().to_string();
+        let refused = next_step(&config, &identity, &twice).unwrap_err().to_string();
         assert!(refused.contains("b:1 and c:1 are the same nameserver"), "{refused}");
         let other = pb::IntroduceReply { cluster: "d".into(), ..empty("ub") };
-        let refused = same_cluster(&config, &answers(&[("b:1", Some(other)), ("c:1", None)]))
+        let refused = check_peer_replies(&config, &answers(&[("b:1", Some(other)), ("c:1", None)]))
             .unwrap_err()
             .to_string();
         assert!(

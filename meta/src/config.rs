@@ -84,7 +84,7 @@ impl Default for RaftConfig {
 /// after the last heartbeat.
 pub const LONGEST_ROUND_TRIP_MS: u64 = 300;
 /// Recommended round-trip settings are rounded up to a multiple of this value.
-const STEP: u64 = 10;
+const ROUND_TRIP_STEP_MS: u64 = 10;
 
 impl RaftConfig {
     /// Scales the heartbeat and election timing for a round-trip time of `ms` between nameservers. Up to 66 ms, the
@@ -93,7 +93,7 @@ impl RaftConfig {
     pub fn with_round_trip(self, ms: u64) -> Self {
         let defaults = Self::default();
         let deadline = defaults.deadline_ms();
-        let scale = |time: u64| time * Self::needed_for(ms).max(deadline) / deadline;
+        let scale = |time: u64| time * Self::required_deadline_ms(ms).max(deadline) / deadline;
         Self {
             heartbeat_ms: scale(defaults.heartbeat_ms),
             election_min_ms: scale(defaults.election_min_ms),
@@ -111,20 +111,20 @@ impl RaftConfig {
 
     /// Scales a timeout that suits a local network to the configured round-trip time.
     #[must_use]
-    pub fn stretched(&self, base: Duration) -> Duration {
+    pub fn scale_timeout(&self, base: Duration) -> Duration {
         base * u32::try_from(self.deadline_ms() / 10).unwrap_or(u32::MAX).max(10) / 10
     }
 
     /// Returns the message deadline that a round-trip time requires, including a margin for jitter.
     #[must_use]
-    pub fn needed_for(round_trip_ms: u64) -> u64 {
+    pub fn required_deadline_ms(round_trip_ms: u64) -> u64 {
         round_trip_ms * 3 / 2
     }
 
     /// Returns advice for an operator whose message deadline is too short for this round-trip time.
     #[must_use]
-    pub fn cure_for(round_trip_ms: u64) -> String {
-        let set = (round_trip_ms / STEP + 1) * STEP;
+    pub fn round_trip_remedy(round_trip_ms: u64) -> String {
+        let set = (round_trip_ms / ROUND_TRIP_STEP_MS + 1) * ROUND_TRIP_STEP_MS;
         if set <= LONGEST_ROUND_TRIP_MS {
             format!("start every nameserver with --nameserver_round_trip_ms={set}")
         } else {
@@ -233,7 +233,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_have_time_for_the_round_trip_and_elections_for_messages() {
+    fn timing_scales_with_round_trip() {
         let usual = RaftConfig::default();
         for near in [0, 1, 66] {
             assert_eq!(usual.with_round_trip(near).heartbeat_ms, usual.heartbeat_ms);
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_that_lacks_the_own_endpoint_or_is_no_list_is_refused() {
+    fn rejects_list_without_own_endpoint_or_with_invalid_endpoint() {
         let config = |own: &str, list: &[&str]| {
             Config::new(
                 own.into(),

@@ -115,7 +115,7 @@ pub enum StartError {
     },
     /// A file in the directory is corrupt or missing.
     #[error("{}: {what}; move the directory away and start again: the nameserver then waits to be added to its group", dir.display())]
-    Damaged {
+    Corrupt {
         /// The directory.
         dir: PathBuf,
         /// A description of the corruption.

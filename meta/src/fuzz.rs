@@ -14,7 +14,7 @@ use stela_proto::raft as pb;
 
 use crate::identity::Identity;
 use crate::raft::codec;
-use crate::raft::levels::Said;
+use crate::raft::levels::LevelReport;
 use crate::raft::snapshot::Snapshots;
 use crate::raft::types::{Image, Payload};
 
@@ -24,37 +24,39 @@ use crate::raft::types::{Image, Payload};
 /// Panics if a decoded value does not survive an encode/decode round trip.
 pub fn message(input: &[u8]) {
     let bytes = || Bytes::copy_from_slice(input);
-    if let Ok(entry) = codec::entry_from(bytes()) {
-        let again = codec::entry_from(codec::entry_bytes(&entry).into()).expect("it was written");
+    if let Ok(entry) = codec::entry_from_bytes(bytes()) {
+        let again =
+            codec::entry_from_bytes(codec::entry_bytes(&entry).into()).expect("it was written");
         assert_eq!(again, entry);
     }
     if let Ok(request) = pb::AppendRequest::decode(bytes()) {
         let level = stela_types::level::Level(request.level);
         let from = request.from.clone().unwrap_or_default();
         let sender = request.vote.as_ref().map_or(0, |vote| vote.node);
-        if let Ok(append) = codec::append_of(request, sender) {
-            let again = codec::append_of(codec::append(from, &append, level), sender);
+        if let Ok(append) = codec::decode_append(request, sender) {
+            let again = codec::decode_append(codec::append(from, &append, level), sender);
             let again = again.expect("it was accepted before");
             assert_eq!((again.vote, again.entries), (append.vote, append.entries));
         }
     }
     if let Ok(request) = pb::VoteRequest::decode(bytes()) {
         let sender = request.vote.as_ref().map_or(0, |vote| vote.node);
-        if let Ok(vote) = codec::vote_request_of(&request, sender) {
+        if let Ok(vote) = codec::decode_vote_request(&request, sender) {
             let again = codec::vote_request(request.from.unwrap_or_default(), &vote);
-            assert_eq!(codec::vote_request_of(&again, sender), Ok(vote));
+            assert_eq!(codec::decode_vote_request(&again, sender), Ok(vote));
         }
     }
     if let Ok(reply) = pb::AppendReply::decode(bytes())
-        && let Ok(read) = codec::append_reply_of(&reply)
+        && let Ok(read) = codec::decode_append_reply(&reply)
     {
-        let said = Said { known: stela_types::level::Level(reply.level), holds: reply.holds };
-        assert_eq!(codec::append_reply_of(&codec::append_reply(&read, said)), Ok(read));
+        let said =
+            LevelReport { known: stela_types::level::Level(reply.level), holds: reply.holds };
+        assert_eq!(codec::decode_append_reply(&codec::append_reply(&read, said)), Ok(read));
     }
     if let Ok(reply) = pb::VoteReply::decode(bytes())
-        && let Ok(read) = codec::vote_reply_of(&reply)
+        && let Ok(read) = codec::decode_vote_reply(&reply)
     {
-        assert_eq!(codec::vote_reply_of(&codec::vote_reply(&read)), Ok(read));
+        assert_eq!(codec::decode_vote_reply(&codec::vote_reply(&read)), Ok(read));
     }
 }
 
@@ -118,7 +120,7 @@ pub fn files(input: &[u8], dir: &Path) {
     let Some((len, rest)) = input.split_first() else { return };
     let (meta, body) = rest.split_at(rest.len().min((*len).into()));
     let Ok(meta) = pb::SnapshotMeta::decode(meta) else { return };
-    let Ok(meta) = codec::snapshot_meta_of(&meta) else { return };
+    let Ok(meta) = codec::decode_snapshot_meta(&meta) else { return };
     let image = Image::from(Bytes::copy_from_slice(body));
     // A corrupt snapshot has already been renamed.
     let _ = fs::remove_file(dir.join("snapshot"));

@@ -15,7 +15,7 @@
 use std::sync::Arc;
 
 pub use crate::raft::committed::Committed;
-pub use crate::raft::error::{COMMAND, DEADLINE, NotLeading, ProposeError};
+pub use crate::raft::error::{MAX_COMMAND_BYTES, NotLeading, ProposeError, REQUEST_TIMEOUT};
 pub use crate::raft::membership::Leadership;
 use crate::raft::node::RaftNode;
 

@@ -46,13 +46,13 @@ mod tests {
     }
 
     #[test]
-    fn one_that_knows_is_enough_after_the_others_are_replaced_by_new_or_older_ones() {
+    fn hold_survives_on_a_single_nameserver() {
         assert_eq!(agree([HELD, Hold::default(), Hold::default()]), HELD);
         assert_eq!(agree([Hold::default(), Hold::UNDATED, Hold::default()]), Hold::UNDATED);
     }
 
     #[test]
-    fn who_was_away_or_has_an_old_copy_of_its_disk_does_not_bring_a_hold_back() {
+    fn stale_nameserver_does_not_restore_released_hold() {
         assert_eq!(agree([RELEASED, HELD, Hold::default()]), RELEASED);
         assert_eq!(agree([RELEASED, RELEASED, Hold::UNDATED]), RELEASED);
         let again = RELEASED.followed_by(true, 300);
@@ -60,7 +60,7 @@ mod tests {
     }
 
     #[test]
-    fn a_decision_is_later_than_the_one_before_whatever_the_clock_says() {
+    fn new_decision_wins_despite_clock_skew() {
         let ahead = Hold::default().followed_by(true, 1_000_000);
         let released = ahead.followed_by(false, 5);
         assert_eq!(agree([ahead, released, ahead]), released);
@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn of_two_decisions_at_the_same_time_the_hold_counts() {
+    fn hold_wins_timestamp_tie() {
         let released = Hold { holds: false, ..HELD };
         assert_eq!(agree([released, HELD, released]), HELD);
     }

@@ -62,14 +62,14 @@ async fn is_ready(State(service): State<Arc<NameserverService>>) -> Response {
 /// The request body of `ShowTable`, which selects the tables.
 #[derive(Deserialize, PartialEq, Eq, Debug, Default)]
 #[serde(default)]
-struct Asked {
+struct ShowTableBody {
     db: String,
     name: String,
     show_all: bool,
 }
 
-impl From<Asked> for pb::ShowTableRequest {
-    fn from(body: Asked) -> Self {
+impl From<ShowTableBody> for pb::ShowTableRequest {
+    fn from(body: ShowTableBody) -> Self {
         let after = Some(pb::TableName::default());
         Self {
             db: body.db,
@@ -82,7 +82,7 @@ impl From<Asked> for pb::ShowTableRequest {
 }
 
 async fn show_table(State(service): State<Arc<NameserverService>>, request: Request) -> Response {
-    let body: Asked = match http::read(request).await {
+    let body: ShowTableBody = match http::read(request).await {
         Ok(body) => body,
         Err(why) => return rejected(why),
     };
@@ -157,13 +157,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_tool_s_request_and_others() {
-        let asked = |text: &str| http::parse::<Asked>(text.as_bytes());
-        let want = Asked { db: "db1".into(), name: "t1".into(), show_all: false };
+    fn parses_valid_and_rejects_malformed_requests() {
+        let asked = |text: &str| http::parse::<ShowTableBody>(text.as_bytes());
+        let want = ShowTableBody { db: "db1".into(), name: "t1".into(), show_all: false };
         assert_eq!(asked(r#"{"db": "db1", "name": "t1"}"#), Ok(want));
-        let all = Asked { show_all: true, ..Asked::default() };
+        let all = ShowTableBody { show_all: true, ..ShowTableBody::default() };
         assert_eq!(asked(r#"{"show_all":true,"need_replica_info":{"a":[1]}}"#), Ok(all));
-        assert_eq!(asked("{}"), Ok(Asked::default()));
+        assert_eq!(asked("{}"), Ok(ShowTableBody::default()));
         for bad in [r#"{"db":1}"#, r#"{"name":null}"#, "7", r#"["a","b"]"#] {
             assert_eq!(asked(bad).unwrap_err().code, Code::Malformed, "{bad}");
         }
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_is_a_code_and_has_no_tables() {
+    fn error_response_has_code_and_no_tables() {
         let refused = wire::refused(&Refusal::from(Code::NotLeader));
         let reply = pb::ShowTableReply { status: refused, ..Default::default() };
         let want = json!({"code": 300, "msg": "nameserver is not leader"});

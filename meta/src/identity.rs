@@ -25,10 +25,10 @@ use crate::hold::Hold;
 const FILE: &str = "NAMESERVER";
 const MAGIC: &str = "stela nameserver";
 /// The line that marks a hold on the format level. The first released version ignores it.
-const HOLDS: &str = "holds level";
+const HOLD_LINE: &str = "holds level";
 /// The key of the line that holds the time of the last hold or release. Older versions ignore the line, and drop it
 /// when they rewrite the file.
-const DECIDED: &str = "hold_decided";
+const HOLD_TIME_KEY: &str = "hold_decided";
 
 /// The identity of a data directory.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -53,7 +53,7 @@ pub struct Identity {
 impl Identity {
     /// Generates a new identity for an empty directory.
     #[must_use]
-    pub fn draw(config: &Config) -> Self {
+    pub fn generate(config: &Config) -> Self {
         let (high, low): (u64, u64) = (rand::random(), rand::random());
         Self {
             cluster: config.cluster.clone(),
@@ -95,7 +95,7 @@ impl Identity {
     }
 
     fn parse(text: &str, path: &Path) -> Result<Self, StartError> {
-        let corrupt = |what: &str| StartError::Damaged {
+        let corrupt = |what: &str| StartError::Corrupt {
             dir: path.parent().unwrap_or(path).to_owned(),
             what: format!("file {FILE} is damaged ({what})"),
         };
@@ -130,8 +130,8 @@ impl Identity {
             nameservers: field("nameservers")?.split(',').map(str::to_owned).collect(),
             level,
             hold: Hold {
-                decided: field(DECIDED).ok().and_then(|at| at.parse().ok()).unwrap_or(0),
-                holds: body.lines().any(|l| l == HOLDS),
+                decided: field(HOLD_TIME_KEY).ok().and_then(|at| at.parse().ok()).unwrap_or(0),
+                holds: body.lines().any(|l| l == HOLD_LINE),
             },
         })
     }
@@ -151,10 +151,10 @@ impl Identity {
             self.nameservers.join(",")
         );
         if self.hold.holds {
-            body.push_str(&format!("{HOLDS}\n"));
+            body.push_str(&format!("{HOLD_LINE}\n"));
         }
         if self.hold.decided != 0 {
-            body.push_str(&format!("{DECIDED} {}\n", self.hold.decided));
+            body.push_str(&format!("{HOLD_TIME_KEY} {}\n", self.hold.decided));
         }
         let crc = crc32c::crc32c(body.as_bytes());
         let path = dir.join(FILE);
@@ -182,7 +182,7 @@ impl Identity {
 
 /// A shared handle to the identity of an open directory. Changes are persisted before they become visible.
 #[derive(Clone)]
-pub struct Keeper {
+pub struct IdentityStore {
     disk: Disk,
     dir: PathBuf,
     /// Held while the file is written, so that readers do not wait for the disk.
@@ -190,7 +190,7 @@ pub struct Keeper {
     identity: Arc<Mutex<Identity>>,
 }
 
-impl Keeper {
+impl IdentityStore {
     /// Wraps an identity that is already stored in `dir`.
     #[must_use]
     pub fn new(disk: Disk, dir: PathBuf, identity: Identity) -> Self {
@@ -223,7 +223,7 @@ impl Keeper {
     ///
     /// # Errors
     /// Fails if this version does not support the level, or the file cannot be written.
-    pub fn raise(&self, level: Level) -> Result<(), StartError> {
+    pub fn raise_level(&self, level: Level) -> Result<(), StartError> {
         if level > Level::KNOWN {
             return Err(StartError::TooOld { level });
         }
@@ -235,7 +235,7 @@ impl Keeper {
 ///
 /// # Errors
 /// Fails if the directory belongs to a tablet, has a log but no identity file, or contains unrelated files.
-pub fn check_kind(config: &Config) -> Result<(), StartError> {
+pub fn check_directory_role(config: &Config) -> Result<(), StartError> {
     let at = |name: &str| -> PathBuf { config.dir.join(name) };
     if fs::exists(at("TABLET")) {
         return Err(StartError::Foreign {
@@ -250,7 +250,7 @@ pub fn check_kind(config: &Config) -> Result<(), StartError> {
     }
     if fs::exists(at("log")) {
         let what = format!("it has a log, but no file {FILE} that says whose it is");
-        return Err(StartError::Damaged { dir: config.dir.clone(), what });
+        return Err(StartError::Corrupt { dir: config.dir.clone(), what });
     }
     // A crash before the file was renamed leaves a directory that counts as empty.
     let ours = ["LOCK".to_owned(), format!("{FILE}.tmp"), fs::LOST_AND_FOUND.to_owned()];
@@ -270,26 +270,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_with_somebody_elses_files_is_not_taken() {
+    fn rejects_directory_with_unrelated_files() {
         let dir = tempfile::tempdir().unwrap();
         let list = vec!["a:1".to_owned()];
         let config = Config::new("a:1".into(), list, dir.path().into(), "c".into());
-        check_kind(&config).unwrap();
+        check_directory_role(&config).unwrap();
         fs::write(dir.path().join("LOCK"), b"").unwrap();
-        check_kind(&config).unwrap();
+        check_directory_role(&config).unwrap();
         fs::write(dir.path().join("mine.txt"), b"x").unwrap();
-        assert!(matches!(check_kind(&config), Err(StartError::NotEmpty { .. })));
-        Identity::draw(&config).write(&Disk::real(), dir.path()).unwrap();
-        check_kind(&config).unwrap();
+        assert!(matches!(check_directory_role(&config), Err(StartError::NotEmpty { .. })));
+        Identity::generate(&config).write(&Disk::real(), dir.path()).unwrap();
+        check_directory_role(&config).unwrap();
     }
 
     /// Versions without hold timestamps keep the hold, but drop the timestamp when they rewrite the file.
     #[test]
-    fn a_hold_survives_the_way_back_to_an_older_version() {
+    fn hold_survives_downgrade() {
         let dir = tempfile::tempdir().unwrap();
         let config = Config::new("a:1".into(), vec![], dir.path().into(), "c".into());
         let store = |hold: Hold| {
-            let identity = Identity { hold, ..Identity::draw(&config) };
+            let identity = Identity { hold, ..Identity::generate(&config) };
             identity.write(&Disk::real(), dir.path()).unwrap();
             Identity::read(dir.path()).unwrap().unwrap().hold
         };
@@ -297,7 +297,7 @@ mod tests {
         let released = held.followed_by(false, 2_000);
         assert_eq!((store(held), store(released)), (held, released));
         let lines = fs::read_to_string(dir.path().join(FILE)).unwrap();
-        assert!(lines.contains("\nhold_decided 2000\n") && !lines.contains(HOLDS), "{lines}");
+        assert!(lines.contains("\nhold_decided 2000\n") && !lines.contains(HOLD_LINE), "{lines}");
         let before = wall_ms() - 1_000; // the file system's clock is coarse
         let kept = store(Hold::UNDATED);
         assert!(kept.holds && kept.decided >= before, "{kept:?}");
@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_read_and_what_is_changed_is_refused() {
+    fn identity_round_trips_and_rejects_modified_file() {
         let dir = tempfile::tempdir().unwrap();
         let config = Config::new(
             "a:1".into(),
@@ -314,7 +314,7 @@ mod tests {
             "c".into(),
         );
         assert_eq!(Identity::read(dir.path()).unwrap(), None);
-        let mut id = Identity::draw(&config);
+        let mut id = Identity::generate(&config);
         id.node = 3;
         id.write(&Disk::real(), dir.path()).unwrap();
         assert_eq!(Identity::read(dir.path()).unwrap(), Some(id.clone()));
@@ -325,7 +325,7 @@ mod tests {
         let path = dir.path().join(FILE);
         let text = fs::read_to_string(&path).unwrap();
         fs::write(&path, text.replace("node 3", "node 4").as_bytes()).unwrap();
-        assert!(matches!(Identity::read(dir.path()), Err(StartError::Damaged { .. })));
+        assert!(matches!(Identity::read(dir.path()), Err(StartError::Corrupt { .. })));
         fs::write(&path, text.replace("nameserver 1", "nameserver 9").as_bytes()).unwrap();
         assert!(matches!(Identity::read(dir.path()), Err(StartError::Newer { found: 9, .. })));
     }

@@ -10,7 +10,7 @@ use stela_common::metrics::{Labels, MetricsText};
 use stela_meta_state::op::OpStatus;
 use stela_meta_state::state::State;
 
-use crate::console::Condition;
+use crate::console::PartitionHealth;
 use crate::control::backups;
 use crate::raft::node::RaftNode;
 
@@ -19,11 +19,11 @@ impl RaftNode {
     pub fn metrics(&self, text: &mut MetricsText) {
         text.add_server_metrics("nameserver", self.guard());
         self.raft_metrics(text);
-        self.store().read(|state| of_state(state, text));
+        self.store().read(|state| write_metadata_metrics(state, text));
     }
 }
 
-fn labelled(
+fn write_labelled_gauges(
     text: &mut MetricsText,
     name: &str,
     help: &str,
@@ -35,22 +35,34 @@ fn labelled(
     text.gauges(name, help, values);
 }
 
-fn of_state(state: &State, text: &mut MetricsText) {
+fn write_metadata_metrics(state: &State, text: &mut MetricsText) {
     let mut tablets = BTreeMap::from([("online", 0), ("offline", 0)]);
     for tablet in state.tablets.values().filter(|tablet| !tablet.leaving) {
         *tablets.entry(if tablet.healthy { "online" } else { "offline" }).or_default() += 1;
     }
-    labelled(text, "stela_tablets", "The tablets of the cluster, by state.", "state", &tablets);
+    write_labelled_gauges(
+        text,
+        "stela_tablets",
+        "The tablets of the cluster, by state.",
+        "state",
+        &tablets,
+    );
     // The metadata does not record whether a leader has started serving.
-    let known = [Condition::Whole, Condition::Short, Condition::Leaderless];
+    let known = [
+        PartitionHealth::FullyReplicated,
+        PartitionHealth::UnderReplicated,
+        PartitionHealth::Leaderless,
+    ];
     let mut partitions = BTreeMap::from(known.map(|condition| (condition.name(), 0)));
     for (key, partition) in &state.partitions {
         if state.tables.get(&key.tid).is_some_and(|table| table.hidden.is_none()) {
-            *partitions.entry(Condition::of(state, partition).name()).or_default() += 1;
+            *partitions
+                .entry(PartitionHealth::from_metadata(state, partition).name())
+                .or_default() += 1;
         }
     }
     let help = "The partitions of the cluster, by state.";
-    labelled(text, "stela_partitions", help, "state", &partitions);
+    write_labelled_gauges(text, "stela_partitions", help, "state", &partitions);
     let mut ops = BTreeMap::from([("waiting", 0), ("running", 0), ("failed", 0)]);
     for op in state.ops.values() {
         let name = match op.status {
@@ -61,7 +73,13 @@ fn of_state(state: &State, text: &mut MetricsText) {
         };
         *ops.entry(name).or_default() += 1;
     }
-    labelled(text, "stela_operations", "The recorded operations, by status.", "status", &ops);
+    write_labelled_gauges(
+        text,
+        "stela_operations",
+        "The recorded operations, by status.",
+        "status",
+        &ops,
+    );
     let access = state.access();
     let as_gauge = |yes: bool| f64::from(u8::from(yes));
     for (name, help, value) in [
@@ -91,9 +109,9 @@ fn of_state(state: &State, text: &mut MetricsText) {
     }
     let now = wall_ms();
     let age = |time: u64| now.saturating_sub(time) as f64 / 1000.0;
-    let made = backups::made(state);
+    let made = backups::last_backup(state);
     // Earlier versions recorded only scheduled backups.
-    let newest = made.map_or(0, |made| made.time).max(backups::last(state));
+    let newest = made.map_or(0, |made| made.time).max(backups::last_success_ms(state));
     if newest != 0 {
         let help = "The age of the last backup of the whole cluster, whoever made it.";
         text.gauge("stela_backup_newest_age_seconds", help, age(newest));
@@ -102,7 +120,7 @@ fn of_state(state: &State, text: &mut MetricsText) {
         let help = "1 if the newest backup is known not to be on a server's disk.";
         text.gauge("stela_backup_elsewhere", help, as_gauge(made.elsewhere));
     }
-    if let Some(proven) = backups::proven(state) {
+    if let Some(proven) = backups::last_verified(state) {
         let help = "The age of the last backup that passed a test restore.";
         text.gauge("stela_backup_proven_age_seconds", help, age(proven.time));
     }

@@ -16,50 +16,52 @@ use tokio::time::timeout;
 use tonic::transport::Endpoint;
 
 /// The timeout for connecting to a tablet's port.
-const CONNECT: Duration = Duration::from_millis(150);
-const ANSWER: Duration = Duration::from_millis(250);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(150);
+const IDENTITY_TIMEOUT: Duration = Duration::from_millis(250);
 /// How long a probe result is reused.
-const FRESH: Duration = Duration::from_millis(400);
+const RESULT_TTL: Duration = Duration::from_millis(400);
 
 /// The result of a probe.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Handshake {
+pub enum ProbeResult {
     /// The connection was refused or another incarnation responded, so the probed incarnation appears to have exited.
     Gone,
     /// The probed incarnation responded.
-    There,
+    Alive,
     /// The probe timed out or failed in a way that proves nothing.
-    Unclear,
+    Inconclusive,
 }
 
 /// Checks whether the given incarnation of a tablet responds at `endpoint`.
-pub async fn probe(endpoint: &str, incarnation: Incarnation) -> Handshake {
-    match timeout(CONNECT, TcpStream::connect(endpoint)).await {
+pub async fn probe(endpoint: &str, incarnation: Incarnation) -> ProbeResult {
+    match timeout(CONNECT_TIMEOUT, TcpStream::connect(endpoint)).await {
         Ok(Ok(_)) => {}
-        Ok(Err(e)) if e.kind() == std::io::ErrorKind::ConnectionRefused => return Handshake::Gone,
-        Ok(Err(_)) | Err(_) => return Handshake::Unclear,
+        Ok(Err(e)) if e.kind() == std::io::ErrorKind::ConnectionRefused => {
+            return ProbeResult::Gone;
+        }
+        Ok(Err(_)) | Err(_) => return ProbeResult::Inconclusive,
     }
-    match timeout(ANSWER, identity(endpoint)).await {
-        Ok(Some(answers)) if answers == incarnation => Handshake::There,
-        Ok(Some(_)) => Handshake::Gone,
-        Ok(None) | Err(_) => Handshake::Unclear,
+    match timeout(IDENTITY_TIMEOUT, fetch_incarnation(endpoint)).await {
+        Ok(Some(answers)) if answers == incarnation => ProbeResult::Alive,
+        Ok(Some(_)) => ProbeResult::Gone,
+        Ok(None) | Err(_) => ProbeResult::Inconclusive,
     }
 }
 
 /// Deduplicates concurrent probes, because every partition of a lost tablet triggers one.
 #[derive(Default)]
-pub struct Probes(Mutex<BTreeMap<Incarnation, (Millis, Look)>>);
+pub struct ProbeCache(Mutex<BTreeMap<Incarnation, (Millis, SharedProbe)>>);
 
 /// A probe whose result is shared by all callers.
-type Look = Shared<BoxFuture<'static, Handshake>>;
+type SharedProbe = Shared<BoxFuture<'static, ProbeResult>>;
 
-impl Probes {
+impl ProbeCache {
     /// Returns the result of a probe of the incarnation that started at most 400 ms ago.
-    pub async fn look(&self, endpoint: String, run: Incarnation) -> Handshake {
+    pub async fn get_or_probe(&self, endpoint: String, run: Incarnation) -> ProbeResult {
         let now = Millis::now();
         let shared = {
             let mut probes = self.0.lock();
-            probes.retain(|_, (at, _)| now.since(*at) < FRESH);
+            probes.retain(|_, (at, _)| now.since(*at) < RESULT_TTL);
             let fresh = || (now, async move { probe(&endpoint, run).await }.boxed().shared());
             probes.entry(run).or_insert_with(fresh).1.clone()
         };
@@ -67,9 +69,9 @@ impl Probes {
     }
 }
 
-async fn identity(endpoint: &str) -> Option<Incarnation> {
+async fn fetch_incarnation(endpoint: &str) -> Option<Incarnation> {
     let address = Endpoint::from_shared(format!("http://{endpoint}")).ok()?;
-    let channel = secure::connect(&address.connect_timeout(CONNECT)).await.ok()?;
+    let channel = secure::connect(&address.connect_timeout(CONNECT_TIMEOUT)).await.ok()?;
     let reply = TabletClient::new(channel).identity(IdentityRequest {}).await.ok()?;
     Some(Incarnation(reply.into_inner().incarnation))
 }

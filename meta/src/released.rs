@@ -79,15 +79,15 @@ fn entries() {
         contents.named(level, samples).into_iter().map(entry).collect()
     };
     let read = |bytes: &[u8]| {
-        let entry = codec::entry_from(bytes.to_vec().into())?;
+        let entry = codec::entry_from_bytes(bytes.to_vec().into())?;
         // Decode the entry as a receiving follower does.
-        codec::entry_of(codec::entry(&entry), true)
+        codec::decode_entry(codec::entry(&entry), true)
     };
     alike::<_, Malformed>(FILE, "Entry", samples, codec::entry_bytes, read);
 }
 
 #[test]
-fn the_file_that_says_whose_a_directory_is() {
+fn identity_file() {
     let identity = |level| Identity {
         cluster: "openmldb".into(),
         endpoint: "10.0.0.1:6527".into(),
@@ -155,7 +155,7 @@ fn the_saved_metadata() {
         let (file, new) = (dir.path().join("metadata"), dir.path().join("new"));
         fs::write(&file, bytes).unwrap();
         let runtime = tokio::runtime::Runtime::new().unwrap();
-        let begun = runtime.block_on(recovery::begin_again(&file, &new, "10.0.0.9:6527"));
+        let begun = runtime.block_on(recovery::restore_directory(&file, &new, "10.0.0.9:6527"));
         let begun = begun.map_err(|e| e.to_string())?;
         assert_eq!((begun.cluster.as_str(), begun.last), ("openmldb", 70_000));
         read_snapshot(bytes).map(|(_, state)| state)

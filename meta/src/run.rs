@@ -35,17 +35,17 @@ use stela_rest::Gateway;
 
 use crate::group::Group;
 use crate::http;
-use crate::identity::{self, Identity, Keeper};
+use crate::identity::{self, Identity, IdentityStore};
 use crate::raft::node::RaftNode;
 use crate::raft::stored::LOG;
 use crate::raft::{self, snapshot};
 use crate::service::{self, NameserverService};
 
 /// The time that in-flight calls get to finish during a clean shutdown.
-const DRAIN: Duration = Duration::from_millis(500);
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A watch that receives the error of a failed log sync.
-type Failed = watch::Receiver<Option<Arc<io::Error>>>;
+type SyncFailure = watch::Receiver<Option<Arc<io::Error>>>;
 
 /// Runs a nameserver until `stop` is cancelled. `ready` is called once it is a member of its group and is serving.
 ///
@@ -70,9 +70,9 @@ fn nameserver(config: Config, stop: CancellationToken, ready: Ready<'_>) -> Runn
     let others: Vec<String> =
         own.list().into_iter().filter(|other| *other != own.endpoint).collect();
     guard.policy_freshness.mark_unconfirmed();
-    let request_timeout = config.raft.stretched(service::ANSWER);
+    let request_timeout = config.raft.scale_timeout(service::AUTH_PROBE_TIMEOUT);
     guard.policy_freshness.set_open_probe(move || {
-        Box::pin(service::others_are_open(others.clone(), request_timeout))
+        Box::pin(service::peers_have_auth_disabled(others.clone(), request_timeout))
     });
     let attach = move |group: &Group, routes: &mut RoutesBuilder| {
         let control = Control::start(group.clone(), &own);
@@ -90,7 +90,7 @@ fn nameserver(config: Config, stop: CancellationToken, ready: Ready<'_>) -> Runn
         });
         let calls = calls.merge(stela_rest::router(gateway));
         stela_common::http::attach(routes, calls, guard.clone());
-        tokio::spawn(service::teach(group.clone(), guard));
+        tokio::spawn(service::sync_access_policy(group.clone(), guard));
     };
     run_boxed(config, stop, ready, Box::new(attach))
 }
@@ -169,13 +169,13 @@ async fn run_all(
 /// # Errors
 /// Fails if the directory belongs to another server, has a newer format, or is incomplete.
 pub fn check_directory(config: &Config) -> Result<(), StartError> {
-    identity::check_kind(config)?;
+    identity::check_directory_role(config)?;
     let Some(found) = Identity::read(&config.dir)? else { return Ok(()) };
     found.check(config)?;
-    snapshot::refuse_newer(&config.dir)?;
+    snapshot::check_snapshot_format(&config.dir)?;
     if found.node != 0 && !fs::exists(config.dir.join(LOG)) {
         let what = "its log is missing: votes that it gave may be forgotten".into();
-        return Err(StartError::Damaged { dir: config.dir.clone(), what });
+        return Err(StartError::Corrupt { dir: config.dir.clone(), what });
     }
     Ok(())
 }
@@ -185,11 +185,11 @@ fn open(
     config: &Config,
     lock: Arc<DirLock>,
     stop: CancellationToken,
-) -> Result<(Arc<RaftNode>, Failed), StartError> {
+) -> Result<(Arc<RaftNode>, SyncFailure), StartError> {
     let identity = match Identity::read(&config.dir)? {
         Some(identity) => identity,
         None => {
-            let identity = Identity::draw(config);
+            let identity = Identity::generate(config);
             identity.write(&Disk::real(), &config.dir)?;
             identity
         }
@@ -199,13 +199,13 @@ fn open(
         tracing::error!(%error, "a sync of the log failed: the nameserver stops");
         fail.send_replace(Some(Arc::new(error)));
     };
-    let owner = Keeper::new(Disk::real(), config.dir.clone(), identity.clone());
+    let owner = IdentityStore::new(Disk::real(), config.dir.clone(), identity.clone());
     let node = RaftNode::open(config, owner.clone(), lock, stop, on_fatal)?;
     let list: Vec<String> = config.list().into_iter().collect();
     if !node.is_empty() {
         if identity.node == 0 {
             let what = "it has a log, but no number in the group".into();
-            return Err(StartError::Damaged { dir: config.dir.clone(), what });
+            return Err(StartError::Corrupt { dir: config.dir.clone(), what });
         }
         if identity.endpoint != config.endpoint {
             tracing::info!(
@@ -225,9 +225,9 @@ fn open(
     }
     // Generate a new UUID, which invalidates any bootstrap replies that were sent under the old list.
     owner.change(|identity| {
-        *identity = Identity { hold: identity.hold, ..Identity::draw(config) }
+        *identity = Identity { hold: identity.hold, ..Identity::generate(config) }
     })?;
-    Ok((Arc::new(node.renamed()), failed))
+    Ok((Arc::new(node.with_reloaded_identity()), failed))
 }
 
 struct Listening {
@@ -241,7 +241,7 @@ async fn serve(
     group: &Group,
     config: &Config,
     listening: Listening,
-    mut failed: Failed,
+    mut failed: SyncFailure,
     ready: Ready<'_>,
 ) -> Result<(), StartError> {
     let Listening { listener, address, routes } = listening;
@@ -280,7 +280,7 @@ async fn serve(
         if !node.is_voter() {
             tracing::warn!("following the group as a learner, without a vote until it is admitted");
         }
-        raft::holding::begin(node).await;
+        raft::holding::start_propagation(node).await;
         ready(address);
         std::future::pending::<Result<(), StartError>>().await
     };
@@ -288,13 +288,13 @@ async fn serve(
         () = stop.cancelled() => Ok(()),
         ended = &mut server => Err(listen_error(config, ended)),
         error = sync_failed(&mut failed) => Err(StartError::io(config.dir.join(LOG))(error)),
-        error = node.died() => Err(error),
+        error = node.wait_for_fatal_error() => Err(error),
         ended = lifecycle => ended,
     };
     stop.cancel();
     drop(drain);
     // Streams that clients keep open are dropped after this timeout.
-    let _ = tokio::time::timeout(DRAIN, server).await;
+    let _ = tokio::time::timeout(DRAIN_TIMEOUT, server).await;
     outcome
 }
 
@@ -306,7 +306,7 @@ fn listen_error(config: &Config, ended: Result<(), tonic::transport::Error>) -> 
     StartError::Listen { endpoint: config.listen().to_owned(), source }
 }
 
-async fn sync_failed(failed: &mut Failed) -> io::Error {
+async fn sync_failed(failed: &mut SyncFailure) -> io::Error {
     match failed.wait_for(Option::is_some).await.ok().and_then(|e| e.clone()) {
         Some(error) => io::Error::new(error.kind(), error.to_string()),
         None => std::future::pending().await, // the log was closed
@@ -314,7 +314,7 @@ async fn sync_failed(failed: &mut Failed) -> io::Error {
 }
 
 /// Ensures that the metadata has a cluster name, and returns whether it does.
-async fn named(group: &Group) -> bool {
+async fn ensure_cluster_name(group: &Group) -> bool {
     if group.confirm().await.is_err() {
         return false;
     }
@@ -335,7 +335,7 @@ async fn name_cluster(group: Group) {
     loop {
         let unnamed = leadership.borrow_and_update().here
             && group.store().read(|state| state.cluster.is_empty());
-        if unnamed && !named(&group).await {
+        if unnamed && !ensure_cluster_name(&group).await {
             tokio::time::sleep(Duration::from_millis(50)).await;
             continue;
         }

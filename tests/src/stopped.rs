@@ -6,7 +6,7 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result};
 use stela_common::fs::Disk;
 use stela_meta::RaftConfig;
-use stela_meta::identity::{Identity, Keeper};
+use stela_meta::identity::{Identity, IdentityStore};
 use stela_meta::raft::log::LogStore;
 use stela_meta::raft::machine::Machine;
 use stela_meta::raft::stored;
@@ -19,7 +19,7 @@ pub fn open(dir: &Path) -> Result<(LogStore, Machine)> {
     let identity = Identity::read(dir)?;
     let identity = identity
         .with_context(|| format!("{} is not a nameserver's data directory", dir.display()))?;
-    let owner = Keeper::new(Disk::real(), dir.to_owned(), identity);
+    let owner = IdentityStore::new(Disk::real(), dir.to_owned(), identity);
     let segment = RaftConfig::default().segment_bytes;
     Ok(stored::open(Disk::real(), dir, segment, owner, Arc::new(()), |_| {})?)
 }

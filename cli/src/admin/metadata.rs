@@ -45,7 +45,7 @@ pub(super) fn backup(to: &Path, cluster: &Cluster) -> Result<ExitCode> {
 /// Creates a nameserver directory from a metadata backup.
 pub(super) fn restore(file: &Path, dir: &Path, endpoint: &str) -> Result<ExitCode> {
     block_on(async {
-        let restored = recovery::begin_again(file, dir, endpoint).await?;
+        let restored = recovery::restore_directory(file, dir, endpoint).await?;
         crate::say(&format!(
             "{} is the directory of nameserver {endpoint} of cluster {} (tables: {}, tablets: {}).\n\
              Start it with --nameservers={endpoint}, and all tablets with the same list. Then run stela cluster adopt, and add new nameservers with stela cluster add.\n",

@@ -7,13 +7,13 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::Result;
-use stela_meta::raft::recovery::{self, Left};
+use stela_meta::raft::recovery::{self, RecoverySummary};
 
 use super::{agree, block_on};
 
 pub(super) fn run(dir: &Path, accept_loss: bool, yes: bool) -> Result<ExitCode> {
     block_on(async {
-        let survivor = recovery::look(dir).await?;
+        let survivor = recovery::inspect_directory(dir).await?;
         crate::say(&describe(&survivor));
         if !accept_loss {
             crate::say(
@@ -34,8 +34,8 @@ pub(super) fn run(dir: &Path, accept_loss: bool, yes: bool) -> Result<ExitCode> 
     })
 }
 
-fn describe(survivor: &Left) -> String {
-    let Left { endpoint, others, cluster, last, tables, tablets, .. } = survivor;
+fn describe(survivor: &RecoverySummary) -> String {
+    let RecoverySummary { endpoint, others, cluster, last, tables, tablets, .. } = survivor;
     let others = match others.as_slice() {
         [] => "It is the only nameserver, and needs no recovery.".to_owned(),
         others => format!(

@@ -14,20 +14,20 @@ use stela_proto::nameserver as pb;
 use stela_types::ids::TabletId;
 use stela_types::schema::Table;
 
-use super::live::Live;
+use super::live::LiveStatus;
 use super::operations::{Operations, operations};
-use super::partitions::{self, Condition, Counts, Map, Mapper};
-use super::verdict::{Facts, Verdict, verdict};
+use super::partitions::{self, HealthCounts, Mapper, PartitionHealth, PartitionMap};
+use super::verdict::{ClusterFacts, Verdict, verdict};
 use crate::control::backups;
 
 /// The maximum number of tablets in a response.
-const TABLETS: usize = 500;
+const MAX_TABLETS: usize = 500;
 /// The maximum number of tables in a response.
-const TABLES: usize = 300;
+const MAX_TABLES: usize = 300;
 
 /// Local information about this nameserver that is not part of the metadata.
 #[derive(Default, Debug)]
-pub(super) struct Here {
+pub(super) struct LocalView {
     /// The wall-clock time, in ms.
     pub now: u64,
     pub endpoint: String,
@@ -41,7 +41,7 @@ pub(super) struct Here {
 }
 
 #[derive(Serialize, Debug)]
-pub(super) struct Answer {
+pub(super) struct ConsoleData {
     /// The wall-clock time of this nameserver, in ms.
     at: u64,
     cluster: String,
@@ -49,11 +49,11 @@ pub(super) struct Answer {
     endpoint: String,
     version: String,
     verdict: Verdict,
-    nameservers: Vec<Nameserver>,
-    tablets: Part<Tablet>,
-    tables: Part<Shown>,
-    /// The partitions of all tables, by [`Condition`].
-    partitions: Counts,
+    nameservers: Vec<NameserverSummary>,
+    tablets: TruncatedList<TabletSummary>,
+    tables: TruncatedList<TableSummary>,
+    /// The partitions of all tables, by [`PartitionHealth`].
+    partitions: HealthCounts,
     running: Operations,
     failed: Operations,
     /// The age of the last scheduled backup in seconds, or `null` if there is no schedule.
@@ -62,14 +62,14 @@ pub(super) struct Answer {
 
 /// A list that may have been truncated.
 #[derive(Serialize, Debug)]
-struct Part<T> {
+struct TruncatedList<T> {
     rows: Vec<T>,
     /// The number of rows before truncation.
     all: usize,
 }
 
 #[derive(Serialize, Debug)]
-struct Nameserver {
+struct NameserverSummary {
     endpoint: String,
     leads: bool,
     votes: bool,
@@ -82,7 +82,7 @@ struct Nameserver {
 }
 
 #[derive(Serialize, Debug)]
-struct Tablet {
+struct TabletSummary {
     endpoint: String,
     healthy: bool,
     /// The time since `healthy` last changed.
@@ -99,50 +99,52 @@ struct Tablet {
 }
 
 #[derive(Serialize, Debug)]
-struct Shown {
+struct TableSummary {
     db: String,
     name: String,
     replicas: u32,
-    partitions: Counts,
+    partitions: HealthCounts,
     /// The row count. Like `memory` (bytes, all replicas) and `entries` (log entries), it is `null` unless every
     /// partition has reported.
     rows: Option<u64>,
     memory: Option<u64>,
     entries: Option<u64>,
-    map: Map,
+    map: PartitionMap,
 }
 
-impl Answer {
+impl ConsoleData {
     /// Returns the total number of partitions.
-    pub fn number(&self) -> u32 {
+    pub fn partition_count(&self) -> u32 {
         self.partitions.iter().sum()
     }
 }
 
 /// Builds the response from the metadata, the leader's live data and the local view.
-pub(super) fn answer(state: &State, live: &Live, here: Here) -> Answer {
-    let mut tables: Vec<(&Table, Counts)> = state
+pub(super) fn answer(state: &State, live: &LiveStatus, here: LocalView) -> ConsoleData {
+    let mut tables: Vec<(&Table, HealthCounts)> = state
         .tables
         .values()
         .filter(|t| t.hidden.is_none())
         .map(|t| (t, partitions::count(state, live, t.tid)))
         .collect();
-    let mut all = Counts::default();
+    let mut all = HealthCounts::default();
     for (sum, n) in tables.iter().flat_map(|(_, counts)| counts.iter().enumerate()) {
         all[sum] += n;
     }
     let number = tables.len();
     tables.sort_by_key(|(t, counts)| (Reverse(worst(counts)), &t.db, &t.name));
-    tables.truncate(TABLES);
+    tables.truncate(MAX_TABLES);
     let (ids, tablets) = tablets(state, live, here.now);
     let mut mapper = Mapper::new(state, live, &ids);
-    let mut rows: Vec<Shown> =
-        tables.into_iter().map(|(t, counts)| shown(live, t, counts, mapper.map(t))).collect();
+    let mut rows: Vec<TableSummary> = tables
+        .into_iter()
+        .map(|(t, counts)| summarize_table(live, t, counts, mapper.map(t)))
+        .collect();
     rows.sort_by(|a, b| (&a.db, &a.name).cmp(&(&b.db, &b.name)));
     let nameservers = nameservers(live, &here);
     let (running, failed) = operations(state, here.now / 1000);
     let backup = backup(state, here.now);
-    Answer {
+    ConsoleData {
         at: here.now,
         version: version::with_commit(),
         verdict: verdict(&facts(state, live, &here, &nameservers, all, backup)),
@@ -150,7 +152,7 @@ pub(super) fn answer(state: &State, live: &Live, here: Here) -> Answer {
         endpoint: here.endpoint,
         nameservers,
         tablets,
-        tables: Part { rows, all: number },
+        tables: TruncatedList { rows, all: number },
         partitions: all,
         running,
         failed,
@@ -159,12 +161,16 @@ pub(super) fn answer(state: &State, live: &Live, here: Here) -> Answer {
 }
 
 /// Returns the index of the worst condition that any partition is in.
-fn worst(counts: &Counts) -> Option<usize> {
+fn worst(counts: &HealthCounts) -> Option<usize> {
     counts.iter().rposition(|n| *n > 0)
 }
 
 /// Returns the tablets to include, sorted by endpoint. Offline tablets take priority if the list is truncated.
-fn tablets(state: &State, live: &Live, now: u64) -> (Vec<TabletId>, Part<Tablet>) {
+fn tablets(
+    state: &State,
+    live: &LiveStatus,
+    now: u64,
+) -> (Vec<TabletId>, TruncatedList<TabletSummary>) {
     let mut replicas: BTreeMap<TabletId, (u32, u32)> = BTreeMap::new();
     for partition in state.partitions.values() {
         for replica in &partition.replicas {
@@ -176,11 +182,11 @@ fn tablets(state: &State, live: &Live, now: u64) -> (Vec<TabletId>, Part<Tablet>
     let mut all: Vec<_> = state.tablets.iter().filter(|(_, t)| !t.is_displaced()).collect();
     let number = all.len();
     all.sort_by_key(|(_, t)| (t.healthy, &t.endpoint));
-    all.truncate(TABLETS);
+    all.truncate(MAX_TABLETS);
     all.sort_by_key(|(_, t)| &t.endpoint);
     let row = |(id, t): &(&TabletId, &stela_meta_state::state::Tablet)| {
         let (leads, follows) = replicas.get(id).copied().unwrap_or_default();
-        Tablet {
+        TabletSummary {
             endpoint: t.endpoint.clone(),
             healthy: t.healthy,
             age_ms: now.saturating_sub(t.since),
@@ -192,16 +198,21 @@ fn tablets(state: &State, live: &Live, now: u64) -> (Vec<TabletId>, Part<Tablet>
         }
     };
     let rows = all.iter().map(row).collect();
-    (all.iter().map(|(id, _)| **id).collect(), Part { rows, all: number })
+    (all.iter().map(|(id, _)| **id).collect(), TruncatedList { rows, all: number })
 }
 
-fn shown(live: &Live, table: &Table, partitions: Counts, map: Map) -> Shown {
+fn summarize_table(
+    live: &LiveStatus,
+    table: &Table,
+    partitions: HealthCounts,
+    map: PartitionMap,
+) -> TableSummary {
     let all = partitions.iter().sum::<u32>() as usize;
     let reported = || live.partitions_of(table.tid);
     let offsets: Option<Vec<u64>> = reported().map(|f| f.offset).collect();
     let offsets = offsets.filter(|offsets| offsets.len() == all);
     let known = |sum: u64| offsets.as_ref().map(|_| sum);
-    Shown {
+    TableSummary {
         db: table.db.clone(),
         name: table.name.clone(),
         replicas: table.replica_num,
@@ -213,10 +224,10 @@ fn shown(live: &Live, table: &Table, partitions: Counts, map: Map) -> Shown {
     }
 }
 
-fn nameservers(live: &Live, here: &Here) -> Vec<Nameserver> {
+fn nameservers(live: &LiveStatus, here: &LocalView) -> Vec<NameserverSummary> {
     let leader_replied = !live.members.is_empty();
     let members = if leader_replied { &live.members } else { &here.members };
-    let row = |m: &pb::MemberRow| Nameserver {
+    let row = |m: &pb::MemberRow| NameserverSummary {
         endpoint: m.endpoint.clone(),
         // Without a reply from the leader, no nameserver is known to have a quorum.
         leads: leader_replied && m.leader,
@@ -233,24 +244,24 @@ fn backup(state: &State, now: u64) -> Option<(u64, u64)> {
     let schedule = backups::schedule(state)?;
     // Until the first backup succeeds, use the age of the schedule.
     let set = state.config.get(stela_meta_state::apply::BACKUP_SCHEDULE).map_or(0, |s| s.at);
-    Some((now.saturating_sub(backups::last(state).max(set)) / 1000, schedule.every_s))
+    Some((now.saturating_sub(backups::last_success_ms(state).max(set)) / 1000, schedule.every_s))
 }
 
 fn facts(
     state: &State,
-    live: &Live,
-    here: &Here,
-    nameservers: &[Nameserver],
-    partitions: Counts,
+    live: &LiveStatus,
+    here: &LocalView,
+    nameservers: &[NameserverSummary],
+    partitions: HealthCounts,
     backup: Option<(u64, u64)>,
-) -> Facts {
+) -> ClusterFacts {
     let tablets = || state.tablets.values().filter(|t| !t.is_displaced());
     let silent = nameservers.iter().filter(|n| n.answers == Some(false));
     let named = |(id, why): (&TabletId, &String)| format!("{}: {why}", state.endpoint(*id));
     let unreachable = live.unreachable.iter().map(named);
-    let leaderless = partitions[Condition::Leaderless as usize] > 0;
+    let leaderless = partitions[PartitionHealth::Leaderless as usize] > 0;
     let obstacle = live.partitions.values().map(|f| &f.waits).find(|waits| !waits.is_empty());
-    Facts {
+    ClusterFacts {
         waiting: here.waiting.clone(),
         no_leader: live.members.is_empty(),
         missing: live.missing.clone(),

@@ -4,7 +4,7 @@
 //! to the leader.
 //!
 //! **Invariants**
-//! * [`Live::ask`] returns within [`LEADER_TIMEOUT`] with whatever has arrived, and with a reason if anything is
+//! * [`LiveStatus::fetch`] returns within [`LEADER_TIMEOUT`] with whatever has arrived, and with a reason if anything is
 //!   missing.
 //! * Only the statistics of each reply are kept, so that a cluster with many tables needs memory for only one reply at
 //!   a time.
@@ -25,8 +25,8 @@ const LEADER_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// The live status of the cluster, as reported by the leading nameserver.
 #[derive(Default, Debug)]
-pub(super) struct Live {
-    pub partitions: BTreeMap<PartitionKey, Figures>,
+pub(super) struct LiveStatus {
+    pub partitions: BTreeMap<PartitionKey, PartitionStats>,
     /// Tablets that send heartbeats but accept no connections, with the reason.
     pub unreachable: BTreeMap<TabletId, String>,
     /// The versions of the tablets.
@@ -39,7 +39,7 @@ pub(super) struct Live {
 
 /// The statistics that tablets have reported for a partition.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
-pub(super) struct Figures {
+pub(super) struct PartitionStats {
     /// Whether the leader serves reads and writes.
     pub serving: bool,
     /// The reason why the partition has no leader. Empty if it has one or will have one soon.
@@ -52,9 +52,9 @@ pub(super) struct Figures {
     pub memory: u64,
 }
 
-impl Live {
+impl LiveStatus {
     /// Fetches the live status from the leading nameserver.
-    pub async fn ask(service: &impl Nameserver) -> Self {
+    pub async fn fetch(service: &impl Nameserver) -> Self {
         let deadline = Instant::now() + LEADER_TIMEOUT;
         let mut live = Self::default();
         let members = Box::pin(service.members(Request::new(pb::MembersRequest {})));
@@ -65,8 +65,8 @@ impl Live {
             timeout_at(deadline, Box::pin(tables(service, &mut live.partitions))),
         );
         let members =
-            within(members, |reply| &reply.status).map(|reply| live.members = reply.members);
-        let tablets = within(tablets, |reply| &reply.status).map(|reply| {
+            check_reply(members, |reply| &reply.status).map(|reply| live.members = reply.members);
+        let tablets = check_reply(tablets, |reply| &reply.status).map(|reply| {
             for tablet in reply.tablets {
                 let id = TabletId(tablet.id);
                 if !tablet.unreachable.is_empty() {
@@ -81,7 +81,7 @@ impl Live {
     }
 
     /// Returns the statistics of a table's partitions.
-    pub fn partitions_of(&self, tid: TableId) -> impl Iterator<Item = &Figures> {
+    pub fn partitions_of(&self, tid: TableId) -> impl Iterator<Item = &PartitionStats> {
         let key = |pid| PartitionKey { tid, pid: PartitionId(pid) };
         self.partitions.range(key(0)..=key(u32::MAX)).map(|(_, figures)| figures)
     }
@@ -98,11 +98,12 @@ enum LeaderRequestError {
     Rejected(Refusal),
 }
 
-type Answered<T> = Result<Result<tonic::Response<T>, tonic::Status>, tokio::time::error::Elapsed>;
+type TimedRpcResult<T> =
+    Result<Result<tonic::Response<T>, tonic::Status>, tokio::time::error::Elapsed>;
 
 /// Extracts a successful reply, or converts a timeout, RPC failure or rejection into an error.
-fn within<T>(
-    answered: Answered<T>,
+fn check_reply<T>(
+    answered: TimedRpcResult<T>,
     status: impl FnOnce(&T) -> &Option<stela_proto::common::Status>,
 ) -> Result<T, LeaderRequestError> {
     let reply = answered.map_err(|_| LeaderRequestError::Timeout)?;
@@ -114,27 +115,27 @@ fn within<T>(
 /// Fetches the statistics of all tables, page by page.
 async fn tables(
     service: &impl Nameserver,
-    partitions: &mut BTreeMap<PartitionKey, Figures>,
+    partitions: &mut BTreeMap<PartitionKey, PartitionStats>,
 ) -> Result<(), LeaderRequestError> {
     let mut after = Some(pb::TableName::default());
     while after.is_some() {
         let request = pb::ShowTableRequest { all_databases: true, after, ..Default::default() };
         let reply = service.show_table(Request::new(request)).await;
-        let reply = within(Ok(reply), |reply| &reply.status)?;
+        let reply = check_reply(Ok(reply), |reply| &reply.status)?;
         for row in &reply.tables {
             let tid = TableId(row.table.as_ref().map_or(0, |table| table.tid));
             let key = |pid| PartitionKey { tid, pid: PartitionId(pid) };
-            partitions.extend(row.partitions.iter().map(|p| (key(p.pid), figures(p))));
+            partitions.extend(row.partitions.iter().map(|p| (key(p.pid), partition_stats(p))));
         }
         after = wire::add_tables(&mut pb::ShowTableReply::default(), reply);
     }
     Ok(())
 }
 
-fn figures(partition: &pb::PartitionRow) -> Figures {
+fn partition_stats(partition: &pb::PartitionRow) -> PartitionStats {
     let known = || partition.replicas.iter().filter(|replica| replica.known);
     let longest = known().max_by_key(|replica| (replica.offset, replica.record_cnt));
-    Figures {
+    PartitionStats {
         serving: partition.serving,
         waits: partition.waits.clone(),
         offset: longest.map(|replica| replica.offset),
@@ -148,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn figures_are_those_of_the_longest_log_that_was_reported() {
+    fn stats_come_from_longest_reported_log() {
         let replica = |known, offset, record_cnt| pb::ReplicaRow {
             known,
             offset,
@@ -158,10 +159,15 @@ mod tests {
         };
         let replicas = vec![replica(true, 7, 5), replica(true, 9, 6), replica(false, 0, 0)];
         let row = pb::PartitionRow { serving: true, replicas, ..Default::default() };
-        let want =
-            Figures { serving: true, offset: Some(9), rows: 6, memory: 20, ..Default::default() };
-        assert_eq!(figures(&row), want);
+        let want = PartitionStats {
+            serving: true,
+            offset: Some(9),
+            rows: 6,
+            memory: 20,
+            ..Default::default()
+        };
+        assert_eq!(partition_stats(&row), want);
         let silent = pb::PartitionRow { replicas: vec![replica(false, 0, 0)], ..row };
-        assert_eq!(figures(&silent).offset, None);
+        assert_eq!(partition_stats(&silent).offset, None);
     }
 }

@@ -18,7 +18,7 @@ mod remembered;
 mod tests;
 mod verdict;
 
-pub(crate) use self::partitions::Condition;
+pub(crate) use self::partitions::PartitionHealth;
 use std::sync::Arc;
 
 use axum::Router;
@@ -31,9 +31,9 @@ use bytes::Bytes;
 use stela_common::clock::{Millis, wall_ms};
 use stela_proto::nameserver as pb;
 
-use self::answer::{Here, answer};
-use self::live::Live;
-use self::remembered::Remembered;
+use self::answer::{LocalView, answer};
+use self::live::LiveStatus;
+use self::remembered::ResponseCache;
 use crate::group::Group;
 use crate::service::NameserverService;
 
@@ -61,9 +61,9 @@ const FILES: [(&str, &str, &str); 9] = [
 
 /// Returns the routes for the page and its data.
 pub fn router(service: Arc<NameserverService>) -> Router {
-    let cache = Arc::new(Remembered::default());
+    let cache = Arc::new(ResponseCache::default());
     let data = async move || {
-        let answer = cache.get(Millis::now, Box::pin(make(&service))).await;
+        let answer = cache.get(Millis::now, Box::pin(build_response(&service))).await;
         ([(CONTENT_TYPE, "application/json"), (CACHE_CONTROL, "no-store")], answer)
     };
     let add = |router: Router, (path, kind, text)| {
@@ -85,16 +85,16 @@ fn file(kind: &'static str, text: &'static str) -> impl IntoResponse {
 }
 
 /// Builds the JSON response, and returns it with the number of partitions.
-async fn make(service: &NameserverService) -> (Bytes, u32) {
-    let live = Live::ask(service).await;
-    let here = here(service.group());
+async fn build_response(service: &NameserverService) -> (Bytes, u32) {
+    let live = LiveStatus::fetch(service).await;
+    let here = local_view(service.group());
     let answer = service.group().store().read(|state| answer(state, &live, here));
-    let number = answer.number();
+    let number = answer.partition_count();
     (serde_json::to_vec(&answer).unwrap_or_default().into(), number)
 }
 
 /// Collects the information that is available without contacting another nameserver.
-fn here(group: &Group) -> Here {
+fn local_view(group: &Group) -> LocalView {
     let leader = group.leadership().borrow().leader.clone();
     let voters = group.voters();
     let member = |(id, endpoint): (stela_types::ids::NodeId, String)| pb::MemberRow {
@@ -105,7 +105,7 @@ fn here(group: &Group) -> Here {
         ..Default::default()
     };
     let waiting = group.waiting().borrow().clone();
-    Here {
+    LocalView {
         now: wall_ms(),
         endpoint: group.endpoint().to_owned(),
         cluster: group.cluster().to_owned(),

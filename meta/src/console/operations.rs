@@ -1,6 +1,6 @@
 //! Running and recently failed operations and jobs.
 //!
-//! **Invariant**: at most [`RUNNING`] running and [`FAILED`] failed operations are sent, but all are counted.
+//! **Invariant**: at most [`MAX_RUNNING`] running and [`MAX_FAILED`] failed operations are sent, but all are counted.
 
 use serde::Serialize;
 use stela_meta_state::job::Job;
@@ -9,9 +9,9 @@ use stela_meta_state::state::State;
 use stela_types::ids::TabletId;
 
 /// The maximum number of unfinished operations in a response.
-const RUNNING: usize = 20;
+const MAX_RUNNING: usize = 20;
 /// The maximum number of failed operations in a response.
-const FAILED: usize = 10;
+const MAX_FAILED: usize = 10;
 
 /// A truncated list of running or failed operations.
 #[derive(Serialize, PartialEq, Eq, Debug)]
@@ -63,7 +63,7 @@ pub(super) fn operations(state: &State, now: u64) -> (Operations, Operations) {
         rows: recorded.iter().take(limit).map(|r| r.show(state, now)).collect(),
         all: recorded.len(),
     };
-    (first(running, RUNNING), first(failed, FAILED))
+    (first(running, MAX_RUNNING), first(failed, MAX_FAILED))
 }
 
 impl Recorded<'_> {

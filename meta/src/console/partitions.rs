@@ -3,7 +3,7 @@
 //! **Invariants**
 //! * Whether a partition is served is taken from its leader's report to the leading nameserver. Only without a report
 //!   is it inferred from the metadata.
-//! * At most [`SQUARES`] partitions and [`REASONS`] reasons are included, unhealthy tables first. All partitions are
+//! * At most [`MAX_SQUARES`] partitions and [`MAX_REASONS`] reasons are included, unhealthy tables first. All partitions are
 //!   counted.
 
 use std::collections::BTreeMap;
@@ -13,56 +13,56 @@ use stela_meta_state::state::{Partition, State};
 use stela_types::ids::{PartitionKey, TableId, TabletId};
 use stela_types::schema::Table;
 
-use super::live::{Figures, Live};
+use super::live::{LiveStatus, PartitionStats};
 
 /// The maximum number of partitions described in a response.
-const SQUARES: usize = 4_000;
+const MAX_SQUARES: usize = 4_000;
 /// The maximum number of reasons in a response.
-const REASONS: usize = 100;
+const MAX_REASONS: usize = 100;
 
-/// The health of a partition. The discriminant is its digit in [`Map::states`].
+/// The health of a partition. The discriminant is its digit in [`PartitionMap::states`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Condition {
+pub(crate) enum PartitionHealth {
     /// The partition is served, and all replicas are in sync.
-    Whole = 0,
+    FullyReplicated = 0,
     /// The partition is served, but a replica is missing or out of sync.
-    Short = 1,
+    UnderReplicated = 1,
     /// The leader is not serving yet, because it is loading or waiting for other replicas.
     Starting = 2,
     /// The partition has no leader.
     Leaderless = 3,
 }
 
-impl Condition {
+impl PartitionHealth {
     /// Returns the metric label.
     pub(crate) const fn name(self) -> &'static str {
         match self {
-            Self::Whole => "whole",
-            Self::Short => "under_replicated",
+            Self::FullyReplicated => "whole",
+            Self::UnderReplicated => "under_replicated",
             Self::Starting => "starting",
             Self::Leaderless => "leaderless",
         }
     }
 
     /// Infers the health of a partition from the metadata alone.
-    pub(crate) fn of(state: &State, partition: &Partition) -> Self {
+    pub(crate) fn from_metadata(state: &State, partition: &Partition) -> Self {
         match state.is_leader_running(partition) && !partition.copies_unknown {
             false => Self::Leaderless,
             true if partition.replicas.iter().all(|r| is_in_sync(state, partition, r.tablet)) => {
-                Self::Whole
+                Self::FullyReplicated
             }
-            true => Self::Short,
+            true => Self::UnderReplicated,
         }
     }
 }
 
-/// The number of partitions in each [`Condition`].
-pub(super) type Counts = [u32; 4];
+/// The number of partitions in each [`PartitionHealth`].
+pub(super) type HealthCounts = [u32; 4];
 
 /// The partitions of a table, in order. The lists are truncated if there are too many partitions.
 #[derive(Serialize, PartialEq, Eq, Debug, Default)]
-pub(super) struct Map {
-    /// One digit per partition, which encodes its [`Condition`].
+pub(super) struct PartitionMap {
+    /// One digit per partition, which encodes its [`PartitionHealth`].
     pub states: String,
     /// The replicas of each partition as indexes into the tablet list, leader first. `-1 - n` means that the replica on
     /// tablet `n` is out of sync.
@@ -74,18 +74,22 @@ pub(super) struct Map {
 }
 
 /// Returns the health of a partition, preferring the reported statistics to the metadata.
-pub(super) fn condition(
+pub(super) fn partition_health(
     state: &State,
     partition: &Partition,
-    stats: Option<&Figures>,
-) -> Condition {
+    stats: Option<&PartitionStats>,
+) -> PartitionHealth {
     let runs = state.is_leader_running(partition) && !partition.copies_unknown;
     let waits = stats.is_some_and(|f| !f.waits.is_empty());
     if !stats.map_or(runs, |f| f.serving) {
-        return if runs && !waits { Condition::Starting } else { Condition::Leaderless };
+        return if runs && !waits {
+            PartitionHealth::Starting
+        } else {
+            PartitionHealth::Leaderless
+        };
     }
     let all_in_sync = partition.replicas.iter().all(|r| is_in_sync(state, partition, r.tablet));
-    if all_in_sync { Condition::Whole } else { Condition::Short }
+    if all_in_sync { PartitionHealth::FullyReplicated } else { PartitionHealth::UnderReplicated }
 }
 
 /// Returns whether the replica is a trusted member of the in-sync set under its tablet's current incarnation.
@@ -96,11 +100,11 @@ fn is_in_sync(state: &State, partition: &Partition, tablet: TabletId) -> bool {
 }
 
 /// Counts the partitions of a table by health.
-pub(super) fn count(state: &State, live: &Live, tid: TableId) -> Counts {
-    let mut counts = Counts::default();
+pub(super) fn count(state: &State, live: &LiveStatus, tid: TableId) -> HealthCounts {
+    let mut counts = HealthCounts::default();
     for (pid, partition) in state.partitions_of(tid) {
         let stats = live.partitions.get(&PartitionKey { tid, pid });
-        counts[condition(state, partition, stats) as usize] += 1;
+        counts[partition_health(state, partition, stats) as usize] += 1;
     }
     counts
 }
@@ -108,7 +112,7 @@ pub(super) fn count(state: &State, live: &Live, tid: TableId) -> Counts {
 /// Builds the partition maps of successive tables until the size limits are reached.
 pub(super) struct Mapper<'a> {
     state: &'a State,
-    live: &'a Live,
+    live: &'a LiveStatus,
     /// The index of each tablet in the tablet list.
     tablets: BTreeMap<TabletId, i64>,
     squares: usize,
@@ -117,23 +121,26 @@ pub(super) struct Mapper<'a> {
 
 impl<'a> Mapper<'a> {
     /// `tablets` lists the tablets of the response, in order.
-    pub fn new(state: &'a State, live: &'a Live, tablets: &[TabletId]) -> Self {
+    pub fn new(state: &'a State, live: &'a LiveStatus, tablets: &[TabletId]) -> Self {
         let tablets = tablets.iter().copied().zip(0..).collect();
-        Self { state, live, tablets, squares: SQUARES, reasons: REASONS }
+        Self { state, live, tablets, squares: MAX_SQUARES, reasons: MAX_REASONS }
     }
 
     /// Builds the partition map of the next table.
-    pub fn map(&mut self, table: &Table) -> Map {
-        let mut map = Map::default();
+    pub fn map(&mut self, table: &Table) -> PartitionMap {
+        let mut map = PartitionMap::default();
         let tid = table.tid;
         for (pid, partition) in self.state.partitions_of(tid).take(self.squares) {
             let stats = self.live.partitions.get(&PartitionKey { tid, pid });
-            let condition = condition(self.state, partition, stats);
+            let condition = partition_health(self.state, partition, stats);
             map.states.push(char::from(b'0' + condition as u8));
             map.replicas.push(self.replicas(partition));
             map.offsets.push(stats.and_then(|f| f.offset));
             let reason = self.reason(partition, stats);
-            if condition != Condition::Whole && !reason.is_empty() && self.reasons > 0 {
+            if condition != PartitionHealth::FullyReplicated
+                && !reason.is_empty()
+                && self.reasons > 0
+            {
                 self.reasons -= 1;
                 map.reasons.push((pid.0, reason));
             }
@@ -153,7 +160,7 @@ impl<'a> Mapper<'a> {
         std::iter::once(partition.leader).chain(others).map(place).collect()
     }
 
-    fn reason(&self, partition: &Partition, stats: Option<&Figures>) -> String {
+    fn reason(&self, partition: &Partition, stats: Option<&PartitionStats>) -> String {
         let waits = stats.map(|f| f.waits.clone()).filter(|waits| !waits.is_empty());
         let doubts = partition.replicas.iter().filter_map(|r| {
             let why = match partition.doubt(r.tablet) {

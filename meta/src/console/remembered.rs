@@ -8,15 +8,15 @@ use stela_common::clock::{Millis, ms};
 use tokio::sync::Mutex;
 
 /// The minimum time for which a response is cached.
-const SHORTEST: u64 = 1_000;
+const MIN_TTL_MS: u64 = 1_000;
 /// The TTL grows by 1 ms for every this many partitions, because larger responses cost more to build.
-const PARTITIONS: u64 = 20;
+const PARTITIONS_PER_TTL_MS: u64 = 20;
 
 /// The cached response and its expiry time.
 #[derive(Default)]
-pub(super) struct Remembered(Mutex<Option<(Millis, Bytes)>>);
+pub(super) struct ResponseCache(Mutex<Option<(Millis, Bytes)>>);
 
-impl Remembered {
+impl ResponseCache {
     /// Returns the cached response if it has not expired. Otherwise awaits `make`, which yields a new response and its
     /// partition count.
     pub async fn get(
@@ -32,7 +32,7 @@ impl Remembered {
         }
         let (answer, partitions) = make.await;
         // The TTL starts after the response is built, so that requests that waited for it can use it.
-        let until = now().plus(ms(SHORTEST + u64::from(partitions) / PARTITIONS));
+        let until = now().plus(ms(MIN_TTL_MS + u64::from(partitions) / PARTITIONS_PER_TTL_MS));
         *last = Some((until, answer.clone()));
         answer
     }
@@ -45,8 +45,8 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn whoever_asks_within_a_second_gets_the_same_answer() {
-        let (cache, made, time) = (Remembered::default(), Cell::new(0), Cell::new(0));
+    async fn requests_within_ttl_share_one_response() {
+        let (cache, made, time) = (ResponseCache::default(), Cell::new(0), Cell::new(0));
         let now = || Millis(time.get());
         let ask = || {
             cache.get(now, async {

@@ -9,8 +9,8 @@ use stela_proto::nameserver as pb;
 use stela_types::ids::{Incarnation, PartitionKey, TabletId};
 use stela_types::schema::Table;
 
-use super::answer::{Here, answer};
-use super::live::{Figures, Live};
+use super::answer::{LocalView, answer};
+use super::live::{LiveStatus, PartitionStats};
 
 fn apply(state: &mut State, command: Command) -> Reply {
     let index = state.applied + 1;
@@ -42,10 +42,15 @@ fn create(state: &mut State, name: &str, placement: Vec<Vec<TabletId>>) {
 }
 
 /// Returns a live status in which every partition is served and has 10 entries.
-fn live(state: &State) -> Live {
-    let figures =
-        Figures { serving: true, offset: Some(10), rows: 8, memory: 96, ..Default::default() };
-    let partitions: BTreeMap<PartitionKey, Figures> =
+fn live(state: &State) -> LiveStatus {
+    let figures = PartitionStats {
+        serving: true,
+        offset: Some(10),
+        rows: 8,
+        memory: 96,
+        ..Default::default()
+    };
+    let partitions: BTreeMap<PartitionKey, PartitionStats> =
         state.partitions.keys().map(|key| (*key, figures.clone())).collect();
     let member = |n, leader| pb::MemberRow {
         id: n,
@@ -57,13 +62,13 @@ fn live(state: &State) -> Live {
     };
     let versions = state.tablets.keys().map(|id| (*id, "1.2+a".to_owned())).collect();
     let members = vec![member(1, true), member(2, false)];
-    Live { partitions, members, versions, ..Live::default() }
+    LiveStatus { partitions, members, versions, ..LiveStatus::default() }
 }
 
-fn shown(state: &State, live: &Live) -> Value {
+fn shown(state: &State, live: &LiveStatus) -> Value {
     let versions = [("n:1".to_owned(), "1.2+b".to_owned())].into();
     let (endpoint, cluster) = ("n:2".into(), "c".into());
-    let here = Here { now: 61_000, endpoint, cluster, versions, ..Here::default() };
+    let here = LocalView { now: 61_000, endpoint, cluster, versions, ..LocalView::default() };
     serde_json::to_value(answer(state, live, here)).unwrap()
 }
 
@@ -90,7 +95,7 @@ fn a_healthy_cluster() {
 }
 
 #[test]
-fn a_tablet_that_fails_leaves_partitions_short_or_without_a_leader() {
+fn failed_tablet_leaves_partitions_under_replicated_or_leaderless() {
     let mut state = State::default();
     let t = tablets(&mut state, 2);
     create(&mut state, "copied", vec![vec![t[0], t[1]]]);
@@ -98,7 +103,7 @@ fn a_tablet_that_fails_leaves_partitions_short_or_without_a_leader() {
     let mut live = live(&state);
     apply(&mut state, Command::Offline { tablet: t[1], incarnation: Incarnation(2), auto: true });
     let lost = live.partitions.get_mut(&PartitionKey::new(2, 1)).unwrap();
-    *lost = Figures { waits: "waits for a:2".into(), ..Figures::default() };
+    *lost = PartitionStats { waits: "waits for a:2".into(), ..PartitionStats::default() };
     let shown = shown(&state, &live);
     let map = |table: usize| &shown["tables"]["rows"][table]["map"];
     assert_eq!((&map(0)["states"], &map(0)["replicas"]), (&json!("1"), &json!([[0, -2]])));
@@ -119,7 +124,7 @@ fn without_a_leading_nameserver_the_metadata_is_shown() {
     let mut state = State::default();
     let t = tablets(&mut state, 1);
     create(&mut state, "t", vec![t.clone()]);
-    let live = Live { missing: Some("nobody answers".into()), ..Live::default() };
+    let live = LiveStatus { missing: Some("nobody answers".into()), ..LiveStatus::default() };
     let shown = shown(&state, &live);
     assert_eq!(shown["verdict"]["level"], "bad");
     assert_eq!(shown["tables"]["rows"][0]["map"]["states"], "0");
@@ -128,7 +133,7 @@ fn without_a_leading_nameserver_the_metadata_is_shown() {
 }
 
 #[test]
-fn the_answer_is_small_with_a_thousand_partitions_and_bounded_with_many_tables() {
+fn response_size_is_bounded() {
     let mut state = State::default();
     let t = tablets(&mut state, 3);
     create(
@@ -143,7 +148,7 @@ fn the_answer_is_small_with_a_thousand_partitions_and_bounded_with_many_tables()
     }
     let mut live = live(&state);
     let last = live.partitions.values_mut().last().unwrap();
-    *last = Figures { waits: "waits for a:1".into(), ..Figures::default() };
+    *last = PartitionStats { waits: "waits for a:1".into(), ..PartitionStats::default() };
     let shown = shown(&state, &live);
     let tables = &shown["tables"];
     assert_eq!((&tables["all"], tables["rows"].as_array().unwrap().len()), (&json!(401), 300));

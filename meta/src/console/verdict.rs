@@ -4,12 +4,12 @@
 
 use serde::Serialize;
 
-use super::partitions::{Condition, Counts};
+use super::partitions::{HealthCounts, PartitionHealth};
 
 /// The severity of a problem.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Debug)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum Level {
+pub(super) enum Severity {
     /// The cluster is healthy.
     Good,
     /// Rows can be read and written, but fault tolerance is reduced.
@@ -20,7 +20,7 @@ pub(super) enum Level {
 
 /// The cluster-wide facts from which the headline is derived.
 #[derive(Default, Debug, Clone)]
-pub(super) struct Facts {
+pub(super) struct ClusterFacts {
     /// The reason why this nameserver is not yet a member of a Raft group.
     pub waiting: Option<String>,
     /// Whether no nameserver is known to lead with a quorum.
@@ -28,7 +28,7 @@ pub(super) struct Facts {
     /// The reason why data from the leading nameserver is incomplete.
     pub missing: Option<String>,
     /// The partitions of all tables, counted by health.
-    pub partitions: Counts,
+    pub partitions: HealthCounts,
     /// The reason why one of the leaderless partitions has no leader.
     pub obstacle: Option<String>,
     /// The number of online tablets.
@@ -48,7 +48,7 @@ pub(super) struct Facts {
 /// The headline.
 #[derive(PartialEq, Eq, Serialize, Debug)]
 pub(super) struct Verdict {
-    pub level: Level,
+    pub level: Severity,
     /// The headline itself.
     pub text: String,
     /// Further problems.
@@ -56,26 +56,26 @@ pub(super) struct Verdict {
 }
 
 /// The severity and the singular and plural message for each kind of unhealthy partition.
-const TROUBLE: [(Condition, Level, [&str; 2]); 3] = [
+const PARTITION_PROBLEMS: [(PartitionHealth, Severity, [&str; 2]); 3] = [
     (
-        Condition::Leaderless,
-        Level::Bad,
+        PartitionHealth::Leaderless,
+        Severity::Bad,
         [
             "# partition has no leader and cannot be read or written",
             "# partitions have no leader and cannot be read or written",
         ],
     ),
     (
-        Condition::Starting,
-        Level::Warning,
+        PartitionHealth::Starting,
+        Severity::Warning,
         [
             "The leader of # partition does not serve yet",
             "The leaders of # partitions do not serve yet",
         ],
     ),
     (
-        Condition::Short,
-        Level::Warning,
+        PartitionHealth::UnderReplicated,
+        Severity::Warning,
         [
             "# partition is served, but not all its replicas are in sync",
             "# partitions are served, but not all their replicas are in sync",
@@ -84,17 +84,17 @@ const TROUBLE: [(Condition, Level, [&str; 2]); 3] = [
 ];
 
 /// Derives the headline and the list of further problems from `facts`.
-pub(super) fn verdict(facts: &Facts) -> Verdict {
+pub(super) fn verdict(facts: &ClusterFacts) -> Verdict {
     let mut problems = problems(facts);
     problems.sort_by_key(|(level, _)| std::cmp::Reverse(*level));
     let mut problems = problems.into_iter();
     let Some((level, text)) = problems.next() else {
-        return Verdict { level: Level::Good, text: praise(facts), more: Vec::new() };
+        return Verdict { level: Severity::Good, text: healthy_summary(facts), more: Vec::new() };
     };
     Verdict { level, text, more: problems.map(|(_, text)| text).collect() }
 }
 
-fn praise(facts: &Facts) -> String {
+fn healthy_summary(facts: &ClusterFacts) -> String {
     let all = facts.partitions.iter().sum::<u32>() as usize;
     let served = [
         "The only partition is served, with all its replicas.",
@@ -104,54 +104,60 @@ fn praise(facts: &Facts) -> String {
         "# tablet is online, and there are no tables yet.",
         "# tablets are online, and there are no tables yet.",
     ];
-    let text = if all == 0 { counted(facts.tablets, online) } else { counted(all, served) };
+    let text = if all == 0 { pluralize(facts.tablets, online) } else { pluralize(all, served) };
     format!("All is well. {text}")
 }
 
-fn problems(facts: &Facts) -> Vec<(Level, String)> {
-    let servers = servers(facts).into_iter().map(|text| (Level::Warning, text));
-    group(facts).into_iter().chain(servers).chain(partitions(facts)).collect()
+fn problems(facts: &ClusterFacts) -> Vec<(Severity, String)> {
+    let servers = server_problems(facts).into_iter().map(|text| (Severity::Warning, text));
+    group_problem(facts).into_iter().chain(servers).chain(partition_problems(facts)).collect()
 }
 
 /// Returns the problem with the nameserver group, if any.
-fn group(facts: &Facts) -> Option<(Level, String)> {
+fn group_problem(facts: &ClusterFacts) -> Option<(Severity, String)> {
     if let Some(why) = &facts.waiting {
         let text = format!("This nameserver is not a member of a cluster yet: {why}.");
-        return Some((Level::Bad, text));
+        return Some((Severity::Bad, text));
     }
     if facts.no_leader {
         let text = "No leading nameserver answers this one in time. If there is none, nothing fails over and no table \
                     can be changed. The rest of this page is what was known before.";
-        return Some((Level::Bad, text.into()));
+        return Some((Severity::Bad, text.into()));
     }
     let why = facts.missing.as_ref()?;
-    Some((Level::Warning, format!("Some figures are missing: {why}.")))
+    Some((Severity::Warning, format!("Some figures are missing: {why}.")))
 }
 
 /// Returns the problems with partitions.
-fn partitions(facts: &Facts) -> Vec<(Level, String)> {
+fn partition_problems(facts: &ClusterFacts) -> Vec<(Severity, String)> {
     let why = facts.obstacle.as_ref().map(|why| format!(" ({why})")).unwrap_or_default();
-    let some = TROUBLE.iter().filter(|(condition, ..)| facts.partitions[*condition as usize] > 0);
+    let some = PARTITION_PROBLEMS
+        .iter()
+        .filter(|(condition, ..)| facts.partitions[*condition as usize] > 0);
     some.map(|(condition, level, texts)| {
-        let text = counted(facts.partitions[*condition as usize] as usize, *texts);
-        let why = if *condition == Condition::Leaderless { &why } else { "" };
+        let text = pluralize(facts.partitions[*condition as usize] as usize, *texts);
+        let why = if *condition == PartitionHealth::Leaderless { &why } else { "" };
         (*level, format!("{text}{why}."))
     })
     .collect()
 }
 
 /// Returns the problems with tablets, nameservers, settings and backups.
-fn servers(facts: &Facts) -> Vec<String> {
+fn server_problems(facts: &ClusterFacts) -> Vec<String> {
     let mut messages = Vec::new();
     if !facts.offline.is_empty() {
-        let text = counted(facts.offline.len(), ["# tablet is offline", "# tablets are offline"]);
+        let text = pluralize(facts.offline.len(), ["# tablet is offline", "# tablets are offline"]);
         messages.push(format!("{text}: {}.", names(&facts.offline)));
     }
     let unreachable = facts.unreachable.iter().take(3);
     messages.extend(unreachable.map(|why| format!("Nobody can connect to the tablet at {why}.")));
     if !facts.silent.is_empty() {
         let text = ["# nameserver does not answer", "# nameservers do not answer"];
-        messages.push(format!("{}: {}.", counted(facts.silent.len(), text), names(&facts.silent)));
+        messages.push(format!(
+            "{}: {}.",
+            pluralize(facts.silent.len(), text),
+            names(&facts.silent)
+        ));
     }
     if facts.tablets + facts.offline.len() == 0 && facts.waiting.is_none() {
         messages.push("No tablet has registered yet, so there is no place for tables.".into());
@@ -161,8 +167,8 @@ fn servers(facts: &Facts) -> Vec<String> {
     }
     if let Some(age) = facts.late_backup {
         let age = match age / 60 {
-            minutes @ 0..120 => counted(minutes as usize, ["# minute", "# minutes"]),
-            minutes => counted((minutes / 60) as usize, ["# hour", "# hours"]),
+            minutes @ 0..120 => pluralize(minutes as usize, ["# minute", "# minutes"]),
+            minutes => pluralize((minutes / 60) as usize, ["# hour", "# hours"]),
         };
         messages.push(format!(
             "The last backup is {age} old, more than twice as long as the schedule says."
@@ -172,7 +178,7 @@ fn servers(facts: &Facts) -> Vec<String> {
 }
 
 /// Selects the singular or plural text, and replaces `#` with `n` formatted like `1,000`.
-fn counted(n: usize, [one, many]: [&str; 2]) -> String {
+fn pluralize(n: usize, [one, many]: [&str; 2]) -> String {
     let digits = n.to_string();
     let mut number = String::new();
     for (at, digit) in digits.chars().enumerate() {
@@ -195,12 +201,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_healthy_cluster_is_said_to_be_healthy() {
-        let facts = Facts { partitions: [1_000, 0, 0, 0], tablets: 3, ..Facts::default() };
+    fn healthy_cluster_is_reported_as_healthy() {
+        let facts =
+            ClusterFacts { partitions: [1_000, 0, 0, 0], tablets: 3, ..ClusterFacts::default() };
         let said = verdict(&facts);
-        assert_eq!((said.level, said.more.len()), (Level::Good, 0));
+        assert_eq!((said.level, said.more.len()), (Severity::Good, 0));
         assert_eq!(said.text, "All is well. All 1,000 partitions are served, with all replicas.");
-        let empty = Facts { partitions: [0; 4], ..facts };
+        let empty = ClusterFacts { partitions: [0; 4], ..facts };
         assert_eq!(
             verdict(&empty).text,
             "All is well. 3 tablets are online, and there are no tables yet."
@@ -208,17 +215,17 @@ mod tests {
     }
 
     #[test]
-    fn the_worst_comes_first_and_nothing_is_left_out() {
-        let facts = Facts {
+    fn lists_all_problems_most_severe_first() {
+        let facts = ClusterFacts {
             partitions: [0, 7, 0, 1],
             obstacle: Some("its only replica is offline".into()),
             tablets: 2,
             offline: ["a", "b", "c", "d", "e"].map(String::from).to_vec(),
             manual: true,
-            ..Facts::default()
+            ..ClusterFacts::default()
         };
         let said = verdict(&facts);
-        assert_eq!(said.level, Level::Bad);
+        assert_eq!(said.level, Severity::Bad);
         let text = "1 partition has no leader and cannot be read or written (its only replica is offline).";
         assert_eq!(said.text, text);
         assert_eq!(said.more[0], "5 tablets are offline: a, b, c and 2 more.");
@@ -227,8 +234,12 @@ mod tests {
 
     #[test]
     fn a_group_without_a_leader_is_bad_even_if_every_partition_is_served() {
-        let facts =
-            Facts { no_leader: true, partitions: [8, 0, 0, 0], tablets: 3, ..Facts::default() };
-        assert_eq!(verdict(&facts).level, Level::Bad);
+        let facts = ClusterFacts {
+            no_leader: true,
+            partitions: [8, 0, 0, 0],
+            tablets: 3,
+            ..ClusterFacts::default()
+        };
+        assert_eq!(verdict(&facts).level, Severity::Bad);
     }
 }

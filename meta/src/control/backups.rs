@@ -25,11 +25,12 @@ use stela_meta_state::state::State;
 use super::Control;
 
 /// The interval at which the schedule is checked.
-const LOOK: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The interval at which progress is recorded.
-const NOTE: Duration = Duration::from_secs(10);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 /// The initial and the maximum retry delay after a failure.
-const PAUSE: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(3600));
+const RETRY_DELAY_RANGE: (Duration, Duration) =
+    (Duration::from_secs(60), Duration::from_secs(3600));
 
 /// The backup schedule and destination.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -53,7 +54,7 @@ pub struct Schedule {
 
 /// Returns the schedule JSON to store, with `by_admin` overwritten by the caller's actual role.
 #[must_use]
-pub fn set_by(value: &str, is_admin: bool) -> String {
+pub fn with_admin_flag(value: &str, is_admin: bool) -> String {
     let Ok(schedule) = serde_json::from_str::<Schedule>(value) else { return value.to_owned() };
     let schedule = Schedule { by_admin: Some(is_admin), ..schedule };
     serde_json::to_string(&schedule).unwrap_or_default()
@@ -67,7 +68,7 @@ pub fn schedule(state: &State) -> Option<Schedule> {
 
 /// Returns the time of the last successful scheduled backup as Unix time in ms, or 0 if there is none.
 #[must_use]
-pub fn last(state: &State) -> u64 {
+pub fn last_success_ms(state: &State) -> u64 {
     state.config.get(BACKUP_LAST).and_then(|last| last.value.parse().ok()).unwrap_or(0)
 }
 
@@ -76,20 +77,20 @@ fn is_due(schedule: &Schedule, last: u64, now: u64) -> bool {
     now >= last.saturating_add(schedule.every_s.saturating_mul(1000))
 }
 
-fn noted<T: DeserializeOwned>(state: &State, key: &str) -> Option<T> {
+fn read_json_setting<T: DeserializeOwned>(state: &State, key: &str) -> Option<T> {
     serde_json::from_str(&state.config.get(key)?.value).ok()
 }
 
 /// Returns the last full-cluster backup, whether scheduled or manual.
 #[must_use]
-pub fn made(state: &State) -> Option<LastBackup> {
-    noted(state, BACKUP_MADE)
+pub fn last_backup(state: &State) -> Option<LastBackup> {
+    read_json_setting(state, BACKUP_MADE)
 }
 
 /// Returns the last backup that was verified by a test restore.
 #[must_use]
-pub fn proven(state: &State) -> Option<LastVerifiedBackup> {
-    noted(state, BACKUP_PROVEN)
+pub fn last_verified(state: &State) -> Option<LastVerifiedBackup> {
+    read_json_setting(state, BACKUP_PROVEN)
 }
 
 /// Returns the age in seconds of the last successful scheduled backup or, before the first one, of the schedule.
@@ -97,49 +98,58 @@ pub fn proven(state: &State) -> Option<LastVerifiedBackup> {
 #[must_use]
 pub fn age(state: &State, now: u64) -> Option<u64> {
     let set = state.config.get(BACKUP_SCHEDULE).map_or(0, |setting| setting.at);
-    Some(last(state).max(set)).filter(|at| *at != 0).map(|at| now.saturating_sub(at) / 1000)
+    Some(last_success_ms(state).max(set))
+        .filter(|at| *at != 0)
+        .map(|at| now.saturating_sub(at) / 1000)
 }
 
-pub(super) async fn keep(control: Arc<Control>) {
+pub(super) async fn run_schedule(control: Arc<Control>) {
     let control = &control;
-    let mut retry_delay = PAUSE.0;
+    let mut retry_delay = RETRY_DELAY_RANGE.0;
     let mut failed: Option<(Schedule, Instant)> = None;
     loop {
-        tokio::time::sleep(LOOK).await;
-        let (schedule, last) = control.group.store().read(|state| (schedule(state), last(state)));
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let (schedule, last) =
+            control.group.store().read(|state| (schedule(state), last_success_ms(state)));
         let Some(schedule) = schedule.filter(|schedule| is_due(schedule, last, wall_ms())) else {
             continue;
         };
         match &failed {
             // The retry delay applies only while the schedule is unchanged.
             Some((same, again)) if *same == schedule && Instant::now() < *again => continue,
-            Some((same, _)) if *same != schedule => retry_delay = PAUSE.0,
+            Some((same, _)) if *same != schedule => retry_delay = RETRY_DELAY_RANGE.0,
             _ => {}
         }
-        match Box::pin(make(control, &schedule)).await {
+        match Box::pin(create_backup(control, &schedule)).await {
             Ok(time) => {
-                retry_delay = PAUSE.0;
+                retry_delay = RETRY_DELAY_RANGE.0;
                 let (key, value, by) = (BACKUP_LAST.into(), time.to_string(), String::new());
                 propose(control, Command::SetConfig { key, value, by }).await;
-                note(control, &schedule, OpStatus::Done, String::new(), String::new()).await;
+                record_status(control, &schedule, OpStatus::Done, String::new(), String::new())
+                    .await;
             }
             Err(e) => {
                 tracing::error!(error = %e, to = schedule.to, again_s = retry_delay.as_secs(), "a scheduled backup failed");
-                note(control, &schedule, OpStatus::Failed, String::new(), e.to_string()).await;
+                record_status(control, &schedule, OpStatus::Failed, String::new(), e.to_string())
+                    .await;
                 failed = Some((schedule, Instant::now() + retry_delay));
-                retry_delay = (retry_delay * 2).min(PAUSE.1);
+                retry_delay = (retry_delay * 2).min(RETRY_DELAY_RANGE.1);
             }
         }
     }
 }
 
 /// Periodically verifies the newest backup with a test restore.
-pub(super) async fn rehearse(control: Arc<Control>) {
-    let (mut retry_delay, mut succeeded) = (PAUSE.0, 0);
+pub(super) async fn run_test_restores(control: Arc<Control>) {
+    let (mut retry_delay, mut succeeded) = (RETRY_DELAY_RANGE.0, 0);
     loop {
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         let (schedule, tested, last) = control.group.store().read(|state| {
-            (schedule(state), proven(state).map_or(0, |proven| proven.at), last(state))
+            (
+                schedule(state),
+                last_verified(state).map_or(0, |proven| proven.at),
+                last_success_ms(state),
+            )
         });
         let Some((schedule, every)) = schedule.and_then(|s| s.rehearse_s.map(|every| (s, every)))
         else {
@@ -150,21 +160,24 @@ pub(super) async fn rehearse(control: Arc<Control>) {
         if last == 0 || wall_ms() < tested.saturating_add(every.saturating_mul(1000)) {
             continue;
         }
-        match Box::pin(test(&control, &schedule)).await {
+        match Box::pin(test_restore_newest(&control, &schedule)).await {
             Ok(found) => {
-                (retry_delay, succeeded) = (PAUSE.0, wall_ms());
+                (retry_delay, succeeded) = (RETRY_DELAY_RANGE.0, wall_ms());
                 tracing::info!(found.partitions, found.rows, "the newest backup can be restored");
             }
             Err(e) => {
                 tracing::error!(error = %e, to = schedule.to, again_s = retry_delay.as_secs(), "test restore of the newest backup failed");
                 tokio::time::sleep(retry_delay).await;
-                retry_delay = (retry_delay * 2).min(PAUSE.1);
+                retry_delay = (retry_delay * 2).min(RETRY_DELAY_RANGE.1);
             }
         }
     }
 }
 
-async fn test(control: &Control, schedule: &Schedule) -> Result<TestRestoreSummary, Error> {
+async fn test_restore_newest(
+    control: &Control,
+    schedule: &Schedule,
+) -> Result<TestRestoreSummary, Error> {
     let (client, place) = open(control, schedule).await?;
     let newest = keep::newest(&client, &place).await?;
     rehearse::verify_by_restoring(&client, &place, &newest, &|_| {}).await
@@ -187,13 +200,19 @@ async fn propose(control: &Control, command: Command) {
     let _ = control.group.propose(command, None).await;
 }
 
-async fn note(control: &Control, schedule: &Schedule, status: OpStatus, task: String, why: String) {
+async fn record_status(
+    control: &Control,
+    schedule: &Schedule,
+    status: OpStatus,
+    task: String,
+    why: String,
+) {
     let place = schedule.to.clone();
     propose(control, Command::NoteBackup { place, status, task, why }).await;
 }
 
 /// Creates a backup and prunes those beyond the retention count. Returns the point in time that the backup captures.
-async fn make(control: &Control, schedule: &Schedule) -> Result<u64, Error> {
+async fn create_backup(control: &Control, schedule: &Schedule) -> Result<u64, Error> {
     let (client, place) = open(control, schedule).await?;
     let auth_enabled = control.group.store().read(|state| state.access().on);
     let wanted = BackupOptions {
@@ -208,9 +227,15 @@ async fn make(control: &Control, schedule: &Schedule) -> Result<u64, Error> {
     let report_progress = async {
         loop {
             let BackupProgress { done, partitions, .. } = *done.lock();
-            note(control, schedule, OpStatus::Doing, format!("{done}/{partitions}"), String::new())
-                .await;
-            tokio::time::sleep(NOTE).await;
+            record_status(
+                control,
+                schedule,
+                OpStatus::Doing,
+                format!("{done}/{partitions}"),
+                String::new(),
+            )
+            .await;
+            tokio::time::sleep(PROGRESS_INTERVAL).await;
         }
     };
     let started_at = Instant::now();
@@ -246,7 +271,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_is_due_when_the_last_is_old_enough() {
+    fn backup_is_due_after_interval() {
         let schedule = Schedule { to: "/b".into(), every_s: 3600, ..Schedule::default() };
         assert!(is_due(&schedule, 0, 3_600_000));
         assert!(!is_due(&schedule, 5_000, 3_604_999) && is_due(&schedule, 5_000, 3_605_000));
@@ -254,13 +279,14 @@ mod tests {
     }
 
     #[test]
-    fn nobody_says_of_himself_that_he_is_an_admin() {
+    fn caller_cannot_forge_admin_flag() {
         let sent = r#"{"to":"/b","every_s":60,"keep":0,"log":false,"by_admin":true}"#;
         let stored = |is_admin| {
-            let stored = serde_json::from_str::<Schedule>(&set_by(sent, is_admin)).unwrap();
+            let stored =
+                serde_json::from_str::<Schedule>(&with_admin_flag(sent, is_admin)).unwrap();
             stored.by_admin
         };
         assert_eq!((stored(false), stored(true)), (Some(false), Some(true)));
-        assert_eq!(set_by("", false), "", "there is no schedule any more");
+        assert_eq!(with_admin_flag("", false), "", "there is no schedule any more");
     }
 }

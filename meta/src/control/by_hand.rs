@@ -6,7 +6,7 @@
 //!   writes (R12).
 //! * The tablet of the old leader gets no lease while the election is proposed (R17).
 //!
-//! This module is pure, except for [`Turn`].
+//! This module is pure, except for [`ManualElectionGuard`].
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -20,7 +20,7 @@ use super::Control;
 
 /// The state of a partition's old leader during a manual election.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Old {
+pub enum OldLeaderState {
     /// The old leader may keep leading, because the election is waiting for something else.
     Leads,
     /// The old leader must surrender this epoch.
@@ -31,14 +31,14 @@ pub enum Old {
 
 /// The manual elections in progress. They are discarded when this nameserver loses the controller role.
 #[derive(Debug, Default)]
-pub struct ByHand(BTreeMap<PartitionKey, Old>);
+pub struct ManualElections(BTreeMap<PartitionKey, OldLeaderState>);
 
-impl ByHand {
+impl ManualElections {
     /// Starts a manual election for the partition. Returns `false` if one is already in progress.
     pub fn begin(&mut self, key: PartitionKey) -> bool {
         match self.0.entry(key) {
             Entry::Vacant(vacant) => {
-                vacant.insert(Old::Leads);
+                vacant.insert(OldLeaderState::Leads);
                 true
             }
             Entry::Occupied(_) => false,
@@ -54,7 +54,7 @@ impl ByHand {
     ///
     /// # Errors
     /// Returns `NotLeader` if the election was discarded with the controller role.
-    pub fn step(&mut self, key: PartitionKey, old: Old) -> Result<(), Refusal> {
+    pub fn step(&mut self, key: PartitionKey, old: OldLeaderState) -> Result<(), Refusal> {
         let known = self.0.get_mut(&key).ok_or(Code::NotLeader)?;
         *known = old;
         Ok(())
@@ -62,38 +62,38 @@ impl ByHand {
 
     /// Returns whether a manual election is in progress for the partition.
     #[must_use]
-    pub fn decides(&self, key: PartitionKey) -> bool {
+    pub fn is_in_progress(&self, key: PartitionKey) -> bool {
         self.0.contains_key(&key)
     }
 
     /// Returns whether a manual election requires withholding the tablet's lease.
     #[must_use]
-    pub fn denies(&self, tablet: TabletId) -> bool {
-        self.0.values().any(|old| *old == Old::Replaced(tablet))
+    pub fn denies_lease(&self, tablet: TabletId) -> bool {
+        self.0.values().any(|old| *old == OldLeaderState::Replaced(tablet))
     }
 
     /// Returns the leaders that must surrender.
     pub fn drains(&self) -> impl Iterator<Item = Drain> + '_ {
         self.0.iter().filter_map(|(key, old)| match *old {
-            Old::Surrenders(leader, epoch) => Some(Drain { key: *key, leader, epoch }),
-            Old::Leads | Old::Replaced(_) => None,
+            OldLeaderState::Surrenders(leader, epoch) => Some(Drain { key: *key, leader, epoch }),
+            OldLeaderState::Leads | OldLeaderState::Replaced(_) => None,
         })
     }
 }
 
 /// A guard for one manual election. Dropping it ends the election, regardless of the outcome.
-pub struct Turn {
+pub struct ManualElectionGuard {
     control: Arc<Control>,
     key: PartitionKey,
 }
 
-impl Turn {
+impl ManualElectionGuard {
     /// Starts a manual election for the partition.
     ///
     /// # Errors
     /// Returns `Busy` if another manual election of the partition is in progress.
     pub fn begin(control: &Arc<Control>, key: PartitionKey) -> Result<Self, Refusal> {
-        if control.note(|volatile, _| volatile.by_hand().begin(key)) {
+        if control.update_volatile(|volatile, _| volatile.manual_elections_mut().begin(key)) {
             return Ok(Self { control: control.clone(), key });
         }
         let text = "another election of this partition was ordered: wait for it";
@@ -101,10 +101,10 @@ impl Turn {
     }
 }
 
-impl Drop for Turn {
+impl Drop for ManualElectionGuard {
     fn drop(&mut self) {
-        self.control.note(|volatile, _| volatile.by_hand().end(self.key));
+        self.control.update_volatile(|volatile, _| volatile.manual_elections_mut().end(self.key));
         // If the leader surrendered but was not replaced, the planner must elect it again.
-        self.control.signs.send_replace(());
+        self.control.planner_wakeup.send_replace(());
     }
 }

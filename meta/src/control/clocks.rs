@@ -12,11 +12,11 @@ use stela_common::clock::Millis;
 use stela_types::ids::TabletId;
 
 /// A clock sample older than this is ignored.
-const OLD: Duration = Duration::from_secs(10);
+const MAX_SAMPLE_AGE: Duration = Duration::from_secs(10);
 /// A clock skew above this threshold is logged.
-const WRONG: u64 = 5_000;
+const SKEW_WARNING_THRESHOLD_MS: u64 = 5_000;
 /// The interval at which the same skewed clock is logged again.
-const AGAIN: Duration = Duration::from_secs(60);
+const SKEW_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The offsets of the tablets' clocks from this nameserver's clock.
 #[derive(Debug, Default)]
@@ -28,41 +28,46 @@ pub struct Clocks {
 struct Clock {
     /// How far the clock is ahead of this nameserver's, in ms.
     ahead: i64,
-    heard: Millis,
+    sampled_at: Millis,
     /// The earliest time at which a skew is logged again.
-    says: Millis,
+    next_warning_at: Millis,
 }
 
 impl Clocks {
     /// Records a tablet's wall-clock time. `wall` is the wall-clock time of this nameserver.
-    pub fn heard(&mut self, tablet: TabletId, tablet_wall: u64, wall: u64, now: Millis) {
-        let clock = self.tablets.entry(tablet).or_insert(Clock { ahead: 0, heard: now, says: now });
+    pub fn record_sample(&mut self, tablet: TabletId, tablet_wall: u64, wall: u64, now: Millis) {
+        let clock = self.tablets.entry(tablet).or_insert(Clock {
+            ahead: 0,
+            sampled_at: now,
+            next_warning_at: now,
+        });
         clock.ahead = tablet_wall.wrapping_sub(wall).cast_signed();
-        clock.heard = now;
+        clock.sampled_at = now;
     }
 
     /// Returns the cluster time as Unix time in ms.
     #[must_use]
     pub fn time(&self, wall: u64, now: Millis) -> u64 {
-        wall.saturating_add_signed(self.middle(now))
+        wall.saturating_add_signed(self.median_offset(now))
     }
 
     /// Returns how far the median clock is ahead of this nameserver's, in ms.
-    fn middle(&self, now: Millis) -> i64 {
-        let present = self.tablets.values().filter(|c| now.since(c.heard) <= OLD);
+    fn median_offset(&self, now: Millis) -> i64 {
+        let present = self.tablets.values().filter(|c| now.since(c.sampled_at) <= MAX_SAMPLE_AGE);
         let mut ahead: Vec<i64> = present.map(|c| c.ahead).chain([0]).collect();
         ahead.sort_unstable();
         ahead[(ahead.len() - 1) / 2]
     }
 
     /// Returns how far a tablet's clock is ahead of the cluster time in ms, if the skew should be logged now.
-    pub fn wrong(&mut self, tablet: TabletId, now: Millis) -> Option<i64> {
-        let median = self.middle(now);
+    pub fn skew_to_report(&mut self, tablet: TabletId, now: Millis) -> Option<i64> {
+        let median = self.median_offset(now);
         let clock = self.tablets.get_mut(&tablet)?;
         let ahead = clock.ahead.saturating_sub(median);
-        let should_warn = ahead.unsigned_abs() > WRONG && clock.says <= now;
+        let should_warn =
+            ahead.unsigned_abs() > SKEW_WARNING_THRESHOLD_MS && clock.next_warning_at <= now;
         if should_warn {
-            clock.says = now.plus(AGAIN);
+            clock.next_warning_at = now.plus(SKEW_WARNING_INTERVAL);
         }
         should_warn.then_some(ahead)
     }
@@ -79,13 +84,13 @@ mod tests {
         let mut clocks = Clocks::default();
         for (tablet, ahead) in (1..).zip(ahead) {
             let said = WALL.saturating_add_signed(*ahead);
-            clocks.heard(TabletId(tablet), said, WALL, Millis(100));
+            clocks.record_sample(TabletId(tablet), said, WALL, Millis(100));
         }
         clocks
     }
 
     #[test]
-    fn a_wrong_clock_decides_nothing() {
+    fn single_skewed_clock_does_not_affect_cluster_time() {
         for (ahead, middle) in [
             (&[][..], 0),
             (&[HOURS], 0),
@@ -102,19 +107,28 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_is_not_heard_any_more_does_not_count() {
+    fn stale_samples_are_ignored() {
         let clocks = clocks(&[-HOURS, -HOURS]);
-        assert_eq!(clocks.time(WALL, Millis(100).plus(OLD)), WALL.saturating_add_signed(-HOURS));
-        assert_eq!(clocks.time(WALL, Millis(101).plus(OLD)), WALL);
+        assert_eq!(
+            clocks.time(WALL, Millis(100).plus(MAX_SAMPLE_AGE)),
+            WALL.saturating_add_signed(-HOURS)
+        );
+        assert_eq!(clocks.time(WALL, Millis(101).plus(MAX_SAMPLE_AGE)), WALL);
     }
 
     #[test]
-    fn a_clock_that_differs_is_reported_once_a_minute() {
+    fn skew_is_reported_once_a_minute() {
         let mut clocks = clocks(&[HOURS, 3, 0]);
-        assert_eq!(clocks.wrong(TabletId(2), Millis(100)), None);
-        assert_eq!(clocks.wrong(TabletId(1), Millis(100)), Some(HOURS));
-        assert_eq!(clocks.wrong(TabletId(1), Millis(99).plus(AGAIN)), None);
-        assert_eq!(clocks.wrong(TabletId(1), Millis(100).plus(AGAIN)), Some(HOURS));
-        assert_eq!(clocks.wrong(TabletId(9), Millis(100)), None);
+        assert_eq!(clocks.skew_to_report(TabletId(2), Millis(100)), None);
+        assert_eq!(clocks.skew_to_report(TabletId(1), Millis(100)), Some(HOURS));
+        assert_eq!(
+            clocks.skew_to_report(TabletId(1), Millis(99).plus(SKEW_WARNING_INTERVAL)),
+            None
+        );
+        assert_eq!(
+            clocks.skew_to_report(TabletId(1), Millis(100).plus(SKEW_WARNING_INTERVAL)),
+            Some(HOURS)
+        );
+        assert_eq!(clocks.skew_to_report(TabletId(9), Millis(100)), None);
     }
 }

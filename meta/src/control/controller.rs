@@ -20,22 +20,22 @@ use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 
 use super::failpoints::{self, When};
-use super::{ActiveController, Control, PULSE, backups, execute, level, reachability};
+use super::{ActiveController, Control, TICK_INTERVAL, backups, execute, level, reachability};
 use crate::group::Committed;
 use crate::group::{Leadership, ProposeError};
 
 /// The maximum number of commands in one log entry.
-const BATCH: usize = 2_000;
+const MAX_BATCH_COMMANDS: usize = 2_000;
 /// After a pass that takes longer than this, the planner sleeps for `THROTTLE_FACTOR` times the duration of the pass,
 /// up to `MAX_THROTTLE_DELAY`.
-const SHORT: Duration = Duration::from_millis(1);
-const REST: u32 = 3;
-const LONGEST_PAUSE: Duration = Duration::from_millis(50);
+const THROTTLE_THRESHOLD: Duration = Duration::from_millis(1);
+const THROTTLE_FACTOR: u32 = 3;
+const MAX_THROTTLE_DELAY: Duration = Duration::from_millis(50);
 
 /// Signals that the outcome of a proposal is unknown, which ends the controller role even if this nameserver is still
 /// the Raft leader.
 #[derive(Debug)]
-struct Unsettled;
+struct OutcomeUnknown;
 
 /// Acquires the controller role whenever this nameserver becomes the Raft leader, until the process stops.
 pub(super) async fn run(control: Arc<Control>) {
@@ -49,33 +49,33 @@ pub(super) async fn run(control: Arc<Control>) {
         let Ok(term) = led else { return };
         tokio::select! {
             () = stop.cancelled() => {}
-            () = deposed(&mut leadership, term) => {}
-            Unsettled = active(&control) => {}
+            () = wait_until_deposed(&mut leadership, term) => {}
+            OutcomeUnknown = run_as_controller(&control) => {}
         }
         control.active.send_replace(None);
-        control.forget();
+        control.reset_volatile_state();
     }
 }
 
-async fn deposed(leadership: &mut watch::Receiver<Leadership>, term: u64) {
+async fn wait_until_deposed(leadership: &mut watch::Receiver<Leadership>, term: u64) {
     // An error means that the process is stopping.
     let _ = leadership.wait_for(|l| !l.here || l.term != term).await;
 }
 
-async fn active(control: &Arc<Control>) -> Unsettled {
+async fn run_as_controller(control: &Arc<Control>) -> OutcomeUnknown {
     let epoch = take_over(control).await;
-    control.forget();
+    control.reset_volatile_state();
     control.active.send_replace(Some(ActiveController { epoch }));
     tracing::info!(epoch, "became controller");
     // Background tasks are aborted when the role ends, and never delay a tick.
     let mut background = JoinSet::new();
-    background.spawn(backups::keep(control.clone()));
-    background.spawn(backups::rehearse(control.clone()));
+    background.spawn(backups::run_schedule(control.clone()));
+    background.spawn(backups::run_test_restores(control.clone()));
     tokio::select! {
-        () = pulse(control) => Unsettled,
-        unsettled = passes(control) => unsettled,
-        () = level::keep(control) => Unsettled,
-        () = reachability::keep(control) => Unsettled,
+        () = tick_loop(control) => OutcomeUnknown,
+        unsettled = planning_loop(control) => unsettled,
+        () = level::raise_level_loop(control) => OutcomeUnknown,
+        () = reachability::probe_loop(control) => OutcomeUnknown,
     }
 }
 
@@ -92,14 +92,14 @@ async fn take_over(control: &Control) -> u64 {
             Err(e) => tracing::warn!(error = %e, "cannot take over as controller yet"),
         }
         // This nameserver has lost leadership or its quorum. The caller detects that and cancels this loop.
-        tokio::time::sleep(PULSE).await;
+        tokio::time::sleep(TICK_INTERVAL).await;
     }
 }
 
 /// Checks timeouts and probes suspected tablets again. This loop is separate from the planning passes, so that it keeps
 /// running while a pass waits for Raft. A gap between ticks therefore means that the entire process was paused.
-async fn pulse(control: &Arc<Control>) {
-    let mut ticks = tokio::time::interval(PULSE);
+async fn tick_loop(control: &Arc<Control>) {
+    let mut ticks = tokio::time::interval(TICK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
@@ -109,36 +109,37 @@ async fn pulse(control: &Arc<Control>) {
             volatile.tick(now);
             (
                 volatile.detector.suspects(),
-                volatile.mass_failure.question(now),
-                volatile.complaints(now),
+                volatile.mass_failure.next_cross_check(now),
+                volatile.take_leaderless_warnings(now),
             )
         };
         for (tablet, run) in suspects {
-            control.suspect(tablet, run);
+            control.probe_suspect(tablet, run);
         }
         if let Some(missing) = missing {
-            control.ask_another(missing);
+            control.cross_check_silent_tablets(missing);
         }
         for (why, partitions) in blocked {
             tracing::warn!(partitions, why, "partitions have no leader");
         }
-        control.signs.send_replace(());
+        control.planner_wakeup.send_replace(());
     }
 }
 
 /// Runs a planning pass whenever a tablet reports a change, a timeout expires, or relevant metadata changes.
-async fn passes(control: &Arc<Control>) -> Unsettled {
-    let (mut wakeup, mut applied) = (control.signs.subscribe(), control.group.store().watch());
+async fn planning_loop(control: &Arc<Control>) -> OutcomeUnknown {
+    let (mut wakeup, mut applied) =
+        (control.planner_wakeup.subscribe(), control.group.store().watch());
     let mut checked_index = *applied.borrow_and_update();
     loop {
-        let planned = match pass(control).await {
+        let planned = match run_pass(control).await {
             Ok(planned) => planned,
             Err(unsettled) => return unsettled,
         };
         execute::execute(control);
         // With thousands of partitions a pass takes milliseconds, so a burst of events is coalesced into one pass.
-        if planned > SHORT {
-            tokio::time::sleep((planned * REST).min(LONGEST_PAUSE)).await;
+        if planned > THROTTLE_THRESHOLD {
+            tokio::time::sleep((planned * THROTTLE_FACTOR).min(MAX_THROTTLE_DELAY)).await;
         }
         loop {
             tokio::select! {
@@ -146,7 +147,7 @@ async fn passes(control: &Arc<Control>) -> Unsettled {
                 _ = applied.changed() => {}
             }
             let since = std::mem::replace(&mut checked_index, *applied.borrow_and_update());
-            if matter(control, since) {
+            if has_relevant_changes(control, since) {
                 break;
             }
         }
@@ -155,12 +156,12 @@ async fn passes(control: &Arc<Control>) -> Unsettled {
 
 /// Returns whether any metadata that affects planning has changed after index `since`. Also prunes the volatile state
 /// of dropped objects.
-fn matter(control: &Control, since: u64) -> bool {
+fn has_relevant_changes(control: &Control, since: u64) -> bool {
     let Some(keys) = control.group.store().changed_since(since) else {
-        control.note(|volatile, state| volatile.prune(state));
+        control.update_volatile(|volatile, state| volatile.prune(state));
         return true;
     };
-    control.note(|volatile, state| {
+    control.update_volatile(|volatile, state| {
         let gone = |key: &Key| match key {
             Key::Table(tid) => !state.tables.contains_key(tid),
             Key::Tombstone(_) | Key::Removal(_) => true,
@@ -186,21 +187,21 @@ fn matter(control: &Control, since: u64) -> bool {
 
 /// Runs one planning pass and returns how long planning took. A pass without commands only reads local state and needs
 /// no Raft round.
-async fn pass(control: &Arc<Control>) -> Result<Duration, Unsettled> {
+async fn run_pass(control: &Arc<Control>) -> Result<Duration, OutcomeUnknown> {
     let started_at = Instant::now();
-    let (commands, has_drains) = control.note(|volatile, state| {
+    let (commands, has_drains) = control.update_volatile(|volatile, state| {
         volatile.watch_dropped(state, wall_ms(), Millis::now());
         let commands = volatile.plan(state, Millis::now());
         (commands, volatile.drains().next().is_some())
     });
     let planned = started_at.elapsed();
     if has_drains {
-        control.orders.send_replace(());
+        control.drain_wakeup.send_replace(());
     }
     if commands.is_empty() || control.group.confirm().await.is_err() {
         return Ok(planned);
     }
-    let commands = control.note(|volatile, state| {
+    let commands = control.update_volatile(|volatile, state| {
         let commands = volatile.plan(state, Millis::now());
         volatile.deny_leases(state, &commands);
         for (partition, leader) in volatile.passed_over(state, &commands) {
@@ -208,7 +209,7 @@ async fn pass(control: &Arc<Control>) -> Result<Duration, Unsettled> {
         }
         commands
     });
-    let result = carry_out(control, &commands).await;
+    let result = propose_commands(control, &commands).await;
     if result.is_ok() {
         control.volatile.lock().allow_leases();
     }
@@ -217,15 +218,18 @@ async fn pass(control: &Arc<Control>) -> Result<Duration, Unsettled> {
 
 /// Proposes the commands in order, in as few entries as possible. Commands that were definitely not proposed are left
 /// to the next pass.
-async fn carry_out(control: &Control, mut commands: &[Command]) -> Result<(), Unsettled> {
-    let mut batch_size = BATCH;
+async fn propose_commands(
+    control: &Control,
+    mut commands: &[Command],
+) -> Result<(), OutcomeUnknown> {
+    let mut batch_size = MAX_BATCH_COMMANDS;
     while !commands.is_empty() {
         let (batch, rest) = commands.split_at(batch_size.min(commands.len()));
         let steps = failpoints::pass(&control.group, batch, When::Before);
         match control.group.propose_batch(batch.to_vec()).await {
             Ok(Committed { reply: replies, index }) => {
                 failpoints::pass_again(&steps, When::After);
-                report(control, batch, &replies, index);
+                log_outcomes(control, batch, &replies, index);
                 commands = rest;
             }
             Err(ProposeError::TooLarge { .. }) if batch.len() > 1 => batch_size = batch.len() / 2,
@@ -234,7 +238,7 @@ async fn carry_out(control: &Control, mut commands: &[Command]) -> Result<(), Un
                     commands = commands.len(),
                     "the outcome of a proposal is unknown: taking over as controller again"
                 );
-                return Err(Unsettled);
+                return Err(OutcomeUnknown);
             }
             Err(e) => {
                 tracing::warn!(error = %e, commands = commands.len(), "commands were not proposed");
@@ -245,16 +249,16 @@ async fn carry_out(control: &Control, mut commands: &[Command]) -> Result<(), Un
     Ok(())
 }
 
-fn report(control: &Control, commands: &[Command], replies: &[Reply], index: u64) {
+fn log_outcomes(control: &Control, commands: &[Command], replies: &[Reply], index: u64) {
     for (command, reply) in commands.iter().zip(replies) {
         match (command, reply.refusal()) {
             (_, Some(refusal)) => {
                 tracing::debug!(index, ?command, %refusal, "command rejected because the state changed after it was planned")
             }
             (Command::Offline { tablet, .. }, None) => {
-                let run = control.run_of(*tablet);
+                let run = control.incarnation_of(*tablet);
                 let volatile = control.volatile.lock();
-                let why = if let Some(why) = volatile.reachability.why(*tablet, run) {
+                let why = if let Some(why) = volatile.reachability.failure_reason(*tablet, run) {
                     why
                 } else if volatile.detector.is_stuck(*tablet, Millis::now()) {
                     "it sends heartbeats, but does not confirm what it was sent: look at its log"
@@ -277,7 +281,7 @@ fn report(control: &Control, commands: &[Command], replies: &[Reply], index: u64
             }
             (Command::EndOp { op, status: OpStatus::Failed, why }, None) => {
                 tracing::warn!(index, %op, why, "an operation has failed");
-                control.volatile.lock().unsettle(Millis::now());
+                control.volatile.lock().record_failed_operation(Millis::now());
             }
             (Command::EndJob { job, status, why }, None) => {
                 tracing::info!(index, %job, status = status.word(), why, "a job has ended");

@@ -26,19 +26,19 @@ use super::Control;
 use super::failpoints::{self, When};
 
 /// The timeout for connecting to a tablet.
-const CONNECT: Duration = Duration::from_millis(1500);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
 /// A large snapshot takes minutes. The operation fails after this timeout.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 /// Backfilling the index of a large partition can take hours. The call is retried after this timeout.
-const FILLING: Duration = Duration::from_secs(86_400);
+const BACKFILL_TIMEOUT: Duration = Duration::from_secs(86_400);
 /// The interval and the timeout of HTTP/2 keep-alive pings.
-const ALIVE: Duration = Duration::from_secs(5);
+const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The delay before retrying a leader that cannot backfill the index yet.
-const PAUSE: Duration = Duration::from_millis(300);
+const BACKFILL_RETRY_DELAY: Duration = Duration::from_millis(300);
 
 /// The operations that have a call in flight.
 #[derive(Default)]
-pub(super) struct Calls(Mutex<BTreeSet<OpId>>);
+pub(super) struct InFlightCalls(Mutex<BTreeSet<OpId>>);
 
 /// The call that an operation needs.
 enum Call {
@@ -62,7 +62,7 @@ enum CallError {
 
 /// Starts the required calls that are not already in flight.
 pub(super) fn execute(control: &Arc<Control>) {
-    for (op, key, endpoint, call) in control.group.store().read(wanted) {
+    for (op, key, endpoint, call) in control.group.store().read(required_calls) {
         if !control.calls.0.lock().insert(op) {
             continue;
         }
@@ -75,16 +75,16 @@ pub(super) fn execute(control: &Arc<Control>) {
             let place = |place: &str| failpoint::pass(|| Some(format!("{}.{place}", kind.word())));
             place("call.before");
             let cluster_id = control.group.store().read(|state| state.cluster_id().to_owned());
-            let made = ask(&endpoint, &cluster_id, key, &call).await;
+            let made = call_tablet(&endpoint, &cluster_id, key, &call).await;
             place("call.after");
             let (status, why) = match made {
                 Ok(()) => (OpStatus::Done, String::new()),
                 Err(why) if kind == OpKind::AddIndex => {
                     // Retry with whichever tablet then leads, until the operation is cancelled.
                     tracing::info!(%op, %key, %why, "an index is not filled yet");
-                    tokio::time::sleep(PAUSE).await;
+                    tokio::time::sleep(BACKFILL_RETRY_DELAY).await;
                     control.calls.0.lock().remove(&op);
-                    control.signs.send_replace(());
+                    control.planner_wakeup.send_replace(());
                     return;
                 }
                 Err(why) => (OpStatus::Failed, why.to_string()),
@@ -102,7 +102,7 @@ pub(super) fn execute(control: &Arc<Control>) {
     }
 }
 
-fn wanted(state: &State) -> Vec<(OpId, PartitionKey, String, Call)> {
+fn required_calls(state: &State) -> Vec<(OpId, PartitionKey, String, Call)> {
     let current = state.partitions.iter().filter_map(|(key, p)| {
         let (id, op) = state.current_op(p)?;
         let (call, tablet) = match op.kind {
@@ -124,7 +124,7 @@ fn wanted(state: &State) -> Vec<(OpId, PartitionKey, String, Call)> {
     current.collect()
 }
 
-async fn ask(
+async fn call_tablet(
     endpoint: &str,
     cluster_id: &str,
     key: PartitionKey,
@@ -133,20 +133,22 @@ async fn ask(
     let address = Endpoint::from_shared(format!("http://{endpoint}"))?;
     let timeout = match call {
         Call::MakeSnapshot => SNAPSHOT_TIMEOUT,
-        Call::FillIndex(_) => FILLING,
+        Call::FillIndex(_) => BACKFILL_TIMEOUT,
     };
-    let address = address.connect_timeout(CONNECT).timeout(timeout);
+    let address = address.connect_timeout(CONNECT_TIMEOUT).timeout(timeout);
     // The keep-alive aborts a call to a tablet that has disappeared.
-    let address = address.http2_keep_alive_interval(ALIVE).keep_alive_timeout(ALIVE);
+    let address = address
+        .http2_keep_alive_interval(KEEP_ALIVE_TIMEOUT)
+        .keep_alive_timeout(KEEP_ALIVE_TIMEOUT);
     let channel = secure::connect(&address).await.map(|channel| channel.for_cluster(cluster_id));
     let tablet = TabletClient::new(
         channel.map_err(|_| CallError::Unreachable { endpoint: endpoint.to_owned() })?,
     );
-    let status = status_of(tablet, key, call).await.map_err(CallError::Rpc)?;
+    let status = send_request(tablet, key, call).await.map_err(CallError::Rpc)?;
     wire::outcome(status.as_ref()).map_err(CallError::Rejected)
 }
 
-async fn status_of(
+async fn send_request(
     mut tablet: TabletClient<Channel>,
     PartitionKey { tid, pid }: PartitionKey,
     call: &Call,

@@ -26,7 +26,7 @@ pub(crate) fn pass<'a>(
     let mut names = Vec::new();
     for command in commands {
         failpoint::pass(|| {
-            let name = group.store().read(|state| step(state, command))?;
+            let name = group.store().read(|state| step_name(state, command))?;
             names.push(name.clone());
             Some(format!("{name}.{}", word(when)))
         });
@@ -49,13 +49,13 @@ fn word(when: When) -> &'static str {
 }
 
 /// Returns the step name of a command, or `None` if the command is not part of an operation.
-fn step(state: &State, command: &Command) -> Option<String> {
+fn step_name(state: &State, command: &Command) -> Option<String> {
     let kind = |op| state.ops.get(op).map(|op| op.kind.word());
     Some(match command {
         Command::CreateTable { .. } => "CreateTable.create".into(),
         Command::DropTable { .. } => "DropTable.drop".into(),
         Command::ConfirmDropped { .. } => "DropTable.confirm".into(),
-        Command::Order(order) => format!("{}.order", ordered(order)?),
+        Command::Order(order) => format!("{}.order", operation_name(order)?),
         Command::StartOp { op } => format!("{}.start", kind(op)?),
         Command::RemoveReplica { op } => format!("{}.remove-replica", kind(op)?),
         Command::EndOp { op, .. } => format!("{}.end", kind(op)?),
@@ -78,7 +78,7 @@ fn step(state: &State, command: &Command) -> Option<String> {
     })
 }
 
-fn ordered(order: &Order) -> Option<&'static str> {
+fn operation_name(order: &Order) -> Option<&'static str> {
     Some(match order {
         Order::AddReplica { .. } => "kAddReplicaOP",
         Order::DelReplica { .. } => "kDelReplicaOP",

@@ -29,76 +29,76 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::failure_detector::StreamId;
-use super::updates::{News, Told};
+use super::updates::{TabletUpdate, UpdateTracker};
 use super::volatile_state::VolatileState;
 use super::{ActiveController, Control};
 
 /// The maximum number of heartbeats per tablet that wait for a linearizable read.
-const WAITING: usize = 64;
+const MAX_PENDING_HEARTBEATS: usize = 64;
 /// The maximum number of queued messages that the tablet has not read yet.
-pub const UNREAD: usize = 8;
+pub const SEND_QUEUE_CAPACITY: usize = 8;
 /// How long to wait for a tablet's first heartbeat, or for it to read a message, before closing the stream.
-const READS: Duration = Duration::from_secs(2);
+const STREAM_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a tablet may take to apply one message of a multi-message update before reading the next. Such messages
 /// carry new tables, which the tablet writes to disk.
-const CARRIES_OUT: Duration = Duration::from_secs(10);
+const UPDATE_APPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The time that a leader gets to commit its log tail before surrendering (R12).
-const DRAIN: u32 = 1_000;
+const DRAIN_DEADLINE_MS: u32 = 1_000;
 /// The maximum number of drains per message. The rest follow once these leaders have surrendered.
-const DRAINS: usize = 10_000;
+const MAX_DRAINS: usize = 10_000;
 
 /// The sending half of a heartbeat stream.
-pub type Answers = mpsc::Sender<Result<pb::HeartbeatDown, tonic::Status>>;
+pub type HeartbeatSender = mpsc::Sender<Result<pb::HeartbeatDown, tonic::Status>>;
 
 /// Serves one stream until it ends.
-pub async fn attend(
+pub async fn serve_stream(
     control: Arc<Control>,
     mut heartbeats: impl Stream<Item = Result<pb::HeartbeatUp, tonic::Status>> + Unpin,
-    sender: Answers,
+    sender: HeartbeatSender,
 ) {
-    let first = match tokio::time::timeout(READS, heartbeats.next()).await {
+    let first = match tokio::time::timeout(STREAM_TIMEOUT, heartbeats.next()).await {
         Ok(Some(Ok(first))) => first,
-        Ok(Some(Err(malformed))) => return complain(&sender, malformed).await,
+        Ok(Some(Err(malformed))) => return send_error(&sender, malformed).await,
         Ok(None) | Err(_) => return,
     };
-    let session = match Visit::open(&control, &first) {
+    let session = match HeartbeatSession::open(&control, &first) {
         Ok(session) => session,
-        Err(refusal) => return say(&sender, control.dismissal(&refusal)).await,
+        Err(refusal) => return send_final(&sender, control.closing_message(&refusal)).await,
     };
     let (tablet, run, stream) = (session.tablet, session.run, session.stream);
-    let outcome = session.go_on(first, heartbeats, &sender).await;
-    if control.volatile.lock().detector.closed(tablet, stream) {
-        control.suspect(tablet, run);
-        control.signs.send_replace(());
+    let outcome = session.serve(first, heartbeats, &sender).await;
+    if control.volatile.lock().detector.on_stream_closed(tablet, stream) {
+        control.probe_suspect(tablet, run);
+        control.planner_wakeup.send_replace(());
     }
     if let Err(refusal) = outcome {
-        say(&sender, control.dismissal(&refusal)).await;
+        send_final(&sender, control.closing_message(&refusal)).await;
     }
 }
 
-async fn say(sender: &Answers, down: pb::HeartbeatDown) {
+async fn send_final(sender: &HeartbeatSender, down: pb::HeartbeatDown) {
     // A tablet that has disconnected or stopped reading misses this message.
-    let _ = tokio::time::timeout(READS, sender.send(Ok(down))).await;
+    let _ = tokio::time::timeout(STREAM_TIMEOUT, sender.send(Ok(down))).await;
 }
 
 /// Sends a final error to a tablet whose heartbeat cannot be decoded.
-async fn complain(sender: &Answers, status: tonic::Status) {
-    let _ = tokio::time::timeout(READS, sender.send(Err(status))).await;
+async fn send_error(sender: &HeartbeatSender, status: tonic::Status) {
+    let _ = tokio::time::timeout(STREAM_TIMEOUT, sender.send(Err(status))).await;
 }
 
 /// Waits until the tablet has read all messages, so that large ones do not pile up.
-async fn all_read(sender: &Answers, deadline: Instant) -> Result<(), Refusal> {
+async fn wait_until_drained(sender: &HeartbeatSender, deadline: Instant) -> Result<(), Refusal> {
     let all = sender.reserve_many(sender.max_capacity());
     match tokio::time::timeout_at(deadline, all).await {
         Ok(Ok(_)) => Ok(()),
         // The tablet has disconnected, and the caller ends the stream.
         Ok(Err(_)) => std::future::pending().await,
-        Err(_) => Err(unread()),
+        Err(_) => Err(slow_reader_error()),
     }
 }
 
-fn unread() -> Refusal {
+fn slow_reader_error() -> Refusal {
     Refusal::new(Code::Busy, "the tablet does not read its heartbeat stream")
 }
 
@@ -126,10 +126,10 @@ impl VolatileState {
         let known = Level::of_message(first.level);
         if known < state.level {
             // The tablet learns the reason when it registers again.
-            return Err(Refusal::new(Code::StaleEpoch, too_old(state.level, known)));
+            return Err(Refusal::new(Code::StaleEpoch, too_old_message(state.level, known)));
         }
-        self.tells_version(tablet, run, known, &first.version);
-        self.detector.opened(tablet, run, stream, now);
+        self.record_version(tablet, run, known, &first.version);
+        self.detector.on_stream_opened(tablet, run, stream, now);
         Ok(())
     }
 
@@ -137,7 +137,7 @@ impl VolatileState {
     ///
     /// # Errors
     /// Fails if another incarnation of the tablet has registered in the meantime.
-    pub fn hear(
+    pub fn handle_heartbeat(
         &mut self,
         state: &State,
         stream: StreamId,
@@ -151,73 +151,79 @@ impl VolatileState {
                 "another run of this tablet has registered",
             ));
         }
-        self.detector.confirmed(tablet, run, up.known_index);
-        self.detector.progressed(tablet, run, up.progress, now);
+        self.detector.on_update_acked(tablet, run, up.known_index);
+        self.detector.on_update_progress(tablet, run, up.progress, now);
         if up.ask_lease {
-            self.detector.heard(tablet, stream, now);
+            self.detector.on_heartbeat(tablet, stream, now);
         }
-        let informed = self.carried_out(tablet, run, up.known_index);
-        self.dropped(state, tablet, up.dropped.iter().map(|tid| TableId(*tid)));
+        let informed = self.record_applied_index(tablet, run, up.known_index);
+        self.record_dropped(state, tablet, up.dropped.iter().map(|tid| TableId(*tid)));
         let removed = up.removed.iter();
         let removed = removed.map(|r| (PartitionKey::new(r.tid, r.pid), Version(r.removal)));
-        self.removed(state, tablet, removed);
-        self.logs.heard(tablet, run, Position(up.log_synced));
+        self.record_removed(state, tablet, removed);
+        self.logs.record_position(tablet, run, Position(up.log_synced));
         let decisive = self.report(state, tablet, up.reports.iter().map(|r| report(run, r)));
         let slow = up.slow.iter().map(|id| TabletId(*id)).collect();
         let slow = self.set_slow(tablet, slow, now);
         let load = up.load.checked_sub(1);
         let loaded = load.is_some_and(|load| self.set_load(state, tablet, load, up.threads, now));
-        Ok(self.logs.due(state, now).is_some() || decisive || informed || slow || loaded)
+        Ok(self.logs.pending_command(state, now).is_some()
+            || decisive
+            || informed
+            || slow
+            || loaded)
     }
 
     /// Returns the partitions whose leadership a tablet must surrender (R12). Every message repeats them until they
     /// have another leader.
     #[must_use]
     pub fn drains_of(&self, tablet: TabletId) -> Vec<pb::Drain> {
-        let drains = self.drains().filter(|d| d.leader == tablet).take(DRAINS);
+        let drains = self.drains().filter(|d| d.leader == tablet).take(MAX_DRAINS);
         let order = |d: Drain| pb::Drain {
             tid: d.key.tid.0,
             pid: d.key.pid.0,
             epoch: d.epoch.0,
-            deadline_ms: DRAIN,
+            deadline_ms: DRAIN_DEADLINE_MS,
         };
         drains.map(order).collect()
     }
 }
 
 /// The open heartbeat stream of a registered incarnation.
-struct Visit {
+struct HeartbeatSession {
     control: Arc<Control>,
     active: ActiveController,
     tablet: TabletId,
     run: Incarnation,
     stream: StreamId,
-    told: Told,
+    updates: UpdateTracker,
     /// When the last message was sent.
-    said: Instant,
+    last_sent: Instant,
     /// The send time of the latest lease request whose read is confirmed but which has not been answered yet.
-    asks: Option<u64>,
+    pending_lease_request: Option<u64>,
     /// The nameserver list last sent to the tablet.
     nameservers: Vec<String>,
     /// The access policy last sent to the tablet.
     access: String,
 }
 
-impl Visit {
+impl HeartbeatSession {
     /// Opens a session from the first heartbeat, which identifies the tablet and its incarnation.
     fn open(control: &Arc<Control>, first: &pb::HeartbeatUp) -> Result<Self, Refusal> {
-        control.same_cluster(&first.cluster)?;
+        control.check_cluster_name(&first.cluster)?;
         let endpoint = control.endpoint_of(TabletId(first.tablet));
         // A term of 0 means that the tablet has received nothing from this group, or runs an older version.
         if first.known_term != 0 {
-            control.group.tablet_has(first.known_term, first.known_index, &endpoint);
+            control.group.record_tablet_witness(first.known_term, first.known_index, &endpoint);
         }
         let active = control.active.borrow().ok_or(Code::NotLeader)?;
         let (tablet, run) = (TabletId(first.tablet), Incarnation(first.incarnation));
         let stream = control.next_stream();
-        control.note(|volatile, state| volatile.open(state, stream, first, Millis::now()))?;
+        control.update_volatile(|volatile, state| {
+            volatile.open(state, stream, first, Millis::now())
+        })?;
         tracing::info!(%tablet, endpoint, "heartbeat stream opened");
-        let told = Told::new(tablet, first.known_index, Level::of_message(first.level));
+        let told = UpdateTracker::new(tablet, first.known_index, Level::of_message(first.level));
         let (control, said) = (control.clone(), Instant::now());
         let (nameservers, access) = (Vec::new(), String::new());
         Ok(Self {
@@ -226,70 +232,70 @@ impl Visit {
             tablet,
             run,
             stream,
-            told,
-            said,
-            asks: None,
+            updates: told,
+            last_sent: said,
+            pending_lease_request: None,
             nameservers,
             access,
         })
     }
 
     /// Serves the stream until the tablet closes it (`Ok`), or until an error occurs that is then sent to the tablet.
-    async fn go_on(
+    async fn serve(
         mut self,
         first: pb::HeartbeatUp,
         mut heartbeats: impl Stream<Item = Result<pb::HeartbeatUp, tonic::Status>> + Unpin,
-        sender: &Answers,
+        sender: &HeartbeatSender,
     ) -> Result<(), Refusal> {
         let control = self.control.clone();
         let mut applied = control.group.store().watch();
         let mut active = control.active();
-        let mut orders = control.orders.subscribe();
-        self.still(*active.borrow_and_update())?;
+        let mut orders = control.drain_wakeup.subscribe();
+        self.check_controller(*active.borrow_and_update())?;
         let mut reads = FuturesOrdered::new();
         let read = |up: &pb::HeartbeatUp| {
             let (group, sent) = (control.group.clone(), up.ask_lease.then_some(up.sent));
             async move { (sent, group.confirm().await.is_ok()) }
         };
-        self.hear(&first)?;
+        self.handle_heartbeat(&first)?;
         reads.push_back(read(&first));
         // Decisions about the tablet are sent before its first lease.
-        let news = self.news();
+        let news = self.next_update();
         self.send(sender, news, None).await?;
-        control.signs.send_replace(());
+        control.planner_wakeup.send_replace(());
         loop {
-            let has_more = self.told.goes_on();
+            let has_more = self.updates.has_more();
             tokio::select! {
-                up = heartbeats.next(), if reads.len() < WAITING => {
+                up = heartbeats.next(), if reads.len() < MAX_PENDING_HEARTBEATS => {
                     let up = match up {
                         Some(Ok(up)) => up,
                         Some(Err(malformed)) => {
-                            complain(sender, malformed).await;
+                            send_error(sender, malformed).await;
                             return Ok(());
                         }
                         None => return Ok(()),
                     };
-                    self.hear(&up)?;
+                    self.handle_heartbeat(&up)?;
                     reads.push_back(read(&up));
                 }
                 Some((sent, confirmed)) = reads.next(), if !reads.is_empty() => {
                     if confirmed {
-                        self.asks = self.asks.max(sent);
+                        self.pending_lease_request = self.pending_lease_request.max(sent);
                         if !has_more {
                             self.answer(sender).await?;
                         }
                     }
                 }
-                read = all_read(sender, self.said + CARRIES_OUT), if has_more => {
+                read = wait_until_drained(sender, self.last_sent + UPDATE_APPLY_TIMEOUT), if has_more => {
                     read?;
-                    let news = self.news();
+                    let news = self.next_update();
                     self.send(sender, news, None).await?;
-                    if !self.told.goes_on() && self.asks.is_some() {
+                    if !self.updates.has_more() && self.pending_lease_request.is_some() {
                         self.answer(sender).await?;
                     }
                 }
                 Ok(()) = applied.changed(), if !has_more => {
-                    let news = self.news();
+                    let news = self.next_update();
                     if !news.is_empty() {
                         self.send(sender, news, None).await?;
                     }
@@ -297,22 +303,22 @@ impl Visit {
                 Ok(()) = orders.changed(), if !has_more => {
                     orders.borrow_and_update();
                     if !self.drains().is_empty() {
-                        let news = self.news();
+                        let news = self.next_update();
                         self.send(sender, news, None).await?;
                     }
                 }
-                _ = active.changed() => self.still(*active.borrow_and_update())?,
+                _ = active.changed() => self.check_controller(*active.borrow_and_update())?,
                 () = sender.closed() => return Ok(()),
             }
         }
     }
 
     /// Checks that the controller role under which the stream was opened is still active.
-    fn still(&self, now: Option<ActiveController>) -> Result<(), Refusal> {
+    fn check_controller(&self, now: Option<ActiveController>) -> Result<(), Refusal> {
         if now == Some(self.active) { Ok(()) } else { Err(Code::NotLeader.into()) }
     }
 
-    fn hear(&self, up: &pb::HeartbeatUp) -> Result<(), Refusal> {
+    fn handle_heartbeat(&self, up: &pb::HeartbeatUp) -> Result<(), Refusal> {
         if (up.tablet, up.incarnation) != (self.tablet.0, self.run.0) {
             return Err(Refusal::new(
                 Code::Malformed,
@@ -322,20 +328,20 @@ impl Visit {
         let now = Millis::now();
         let hear = |volatile: &mut VolatileState, state: &State| {
             if up.wall != 0 {
-                volatile.clocks.heard(self.tablet, up.wall, wall_ms(), now);
+                volatile.clocks.record_sample(self.tablet, up.wall, wall_ms(), now);
             }
-            volatile.set_short(self.tablet, up.short);
-            let ahead = volatile.clocks.wrong(self.tablet, now);
-            volatile.hear(state, self.stream, up, now).map(|decisive| (decisive, ahead))
+            volatile.set_low_on_resources(self.tablet, up.short);
+            let ahead = volatile.clocks.skew_to_report(self.tablet, now);
+            volatile.handle_heartbeat(state, self.stream, up, now).map(|decisive| (decisive, ahead))
         };
-        let (decisive, ahead) = self.control.note(hear)?;
+        let (decisive, ahead) = self.control.update_volatile(hear)?;
         if let Some(ahead_ms) = ahead {
             let endpoint = self.control.endpoint_of(self.tablet);
             tracing::warn!(%endpoint, ahead_ms, "a tablet's clock is skewed; it is not used for row expiry");
         }
         if decisive {
             // A planned leader switch is waiting for this report, and the partition accepts no writes until then (R12).
-            self.control.signs.send_replace(());
+            self.control.planner_wakeup.send_replace(());
         }
         Ok(())
     }
@@ -344,42 +350,43 @@ impl Visit {
         self.control.volatile.lock().drains_of(self.tablet)
     }
 
-    fn news(&mut self) -> News {
+    fn next_update(&mut self) -> TabletUpdate {
         let store = self.control.group.store();
-        store.read(|state| self.told.news(state, store.changed_since(self.told.upto())))
+        store
+            .read(|state| self.updates.next_update(state, store.changed_since(self.updates.upto())))
     }
 
     /// Computes the update and the lease atomically. The set of tablets that are denied leases is discarded with the
     /// controller role, so no lease is granted once the role has ended.
-    fn news_with_lease(&mut self) -> (News, Option<Duration>) {
+    fn next_update_with_lease(&mut self) -> (TabletUpdate, Option<Duration>) {
         let store = self.control.group.store();
         let volatile = self.control.volatile.lock();
         let is_active = *self.control.active.borrow() == Some(self.active);
         let now = Millis::now();
         store.read(|state| {
             let lease = volatile.lease(state, self.tablet, self.run, now).filter(|_| is_active);
-            (self.told.news(state, store.changed_since(self.told.upto())), lease)
+            (self.updates.next_update(state, store.changed_since(self.updates.upto())), lease)
         })
     }
 
     /// Replies to a heartbeat with the next update, and with the lease if no further update follows.
-    async fn answer(&mut self, sender: &Answers) -> Result<(), Refusal> {
-        let (news, lease) = self.news_with_lease();
-        let lease_request = if news.more { None } else { self.asks.take() };
+    async fn answer(&mut self, sender: &HeartbeatSender) -> Result<(), Refusal> {
+        let (news, lease) = self.next_update_with_lease();
+        let lease_request = if news.more { None } else { self.pending_lease_request.take() };
         self.send(sender, news, lease_request.zip(lease)).await
     }
 
     async fn send(
         &mut self,
-        sender: &Answers,
-        update: News,
+        sender: &HeartbeatSender,
+        update: TabletUpdate,
         lease: Option<(u64, Duration)>,
     ) -> Result<(), Refusal> {
         if !update.is_empty() {
             let mut volatile = self.control.volatile.lock();
-            volatile.detector.told(self.tablet, self.run, update.index, Millis::now());
+            volatile.detector.on_update_sent(self.tablet, self.run, update.index, Millis::now());
         }
-        self.said = Instant::now();
+        self.last_sent = Instant::now();
         let members = self.control.group.members().into_iter();
         let members: Vec<String> = members.map(|(_, endpoint)| endpoint).collect();
         let nameservers = if members == self.nameservers { Vec::new() } else { members.clone() };
@@ -414,16 +421,16 @@ impl Visit {
             time: self.control.volatile.lock().clocks.time(wall_ms(), Millis::now()),
             term: self.control.group.store().last().map_or(0, |id| id.leader_id.term),
         };
-        match tokio::time::timeout(READS, sender.send(Ok(down))).await {
+        match tokio::time::timeout(STREAM_TIMEOUT, sender.send(Ok(down))).await {
             Ok(_) => Ok(()),
-            Err(_) => Err(unread()),
+            Err(_) => Err(slow_reader_error()),
         }
     }
 }
 
 impl Control {
     /// Builds the final message of a stream, which carries the error and a leader hint.
-    fn dismissal(&self, refusal: &Refusal) -> pb::HeartbeatDown {
+    fn closing_message(&self, refusal: &Refusal) -> pb::HeartbeatDown {
         let hint = self.group.leadership().borrow().leader.clone().unwrap_or_default();
         pb::HeartbeatDown { status: wire::refused(refusal), hint, ..Default::default() }
     }
@@ -432,7 +439,7 @@ impl Control {
     ///
     /// # Errors
     /// Returns `WrongCluster` if the cluster names differ.
-    pub fn same_cluster(&self, asked: &str) -> Result<(), Refusal> {
+    pub fn check_cluster_name(&self, asked: &str) -> Result<(), Refusal> {
         let ours = self.group.cluster();
         if asked == ours {
             return Ok(());
@@ -447,7 +454,7 @@ impl Control {
 
 /// Returns the error message for a tablet whose version is too old.
 #[must_use]
-pub fn too_old(in_force: Level, known: Level) -> String {
+pub fn too_old_message(in_force: Level, known: Level) -> String {
     format!(
         "format level {in_force} is in force in the cluster, and this tablet's version knows up to {known}; start a newer version of it"
     )

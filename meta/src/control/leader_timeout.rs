@@ -18,19 +18,19 @@ use stela_meta_state::state::{Partition, State};
 use stela_types::ids::{Epoch, PartitionKey};
 
 /// The time that a leader gets to start serving on its first attempt.
-const SERVES: Duration = Duration::from_secs(2);
+const INITIAL_SERVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of times the timeout is doubled.
-const DOUBLED: u32 = 4;
+const MAX_DOUBLINGS: u32 = 4;
 
 /// Tracks the leaders that are not serving yet.
 #[derive(Debug, Default)]
 pub struct LeaderTimeouts {
-    open: BTreeMap<PartitionKey, Trial>,
+    open: BTreeMap<PartitionKey, ServeAttempt>,
     turns: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Trial {
+struct ServeAttempt {
     epoch: Epoch,
     since: Millis,
 }
@@ -38,11 +38,11 @@ struct Trial {
 /// The progress of a leader.
 enum LeaderStage {
     /// The leader is serving.
-    Serves,
+    Serving,
     /// The leader is waiting for something outside its control.
-    Waits,
+    Blocked,
     /// The leader still has work of its own to do before it can serve.
-    Owes,
+    Starting,
 }
 
 impl LeaderTimeouts {
@@ -54,11 +54,11 @@ impl LeaderTimeouts {
         let mut next_deadline: Option<Millis> = None;
         let (mut serving, mut starting) = (Vec::new(), Vec::new());
         for (key, partition, report) in observed.with_leaders(state) {
-            match progress(state, observed, partition, report) {
-                LeaderStage::Serves if observed.passed_over.is_empty() => {}
-                LeaderStage::Serves => serving.push((key, partition.leader)),
-                LeaderStage::Waits => {}
-                LeaderStage::Owes => starting.push((key, partition)),
+            match leader_stage(state, observed, partition, report) {
+                LeaderStage::Serving if observed.passed_over.is_empty() => {}
+                LeaderStage::Serving => serving.push((key, partition.leader)),
+                LeaderStage::Blocked => {}
+                LeaderStage::Starting => starting.push((key, partition)),
             }
         }
         for replica in serving {
@@ -66,9 +66,9 @@ impl LeaderTimeouts {
         }
         for (key, partition) in starting {
             let known = self.open.get(&key).filter(|t| t.epoch == partition.epoch);
-            let trial = *known.unwrap_or(&Trial { epoch: partition.epoch, since: now });
+            let trial = *known.unwrap_or(&ServeAttempt { epoch: partition.epoch, since: now });
             open.insert(key, trial);
-            match self.assess(key, partition, trial, observed, now) {
+            match self.check_deadline(key, partition, trial, observed, now) {
                 Some(until) => next_deadline = Some(next_deadline.map_or(until, |d| d.min(until))),
                 None => {
                     observed.stalled.insert((key, partition.epoch));
@@ -80,11 +80,11 @@ impl LeaderTimeouts {
     }
 
     /// Returns the leader's deadline. If it has passed, marks the leader as passed over and returns `None`.
-    fn assess(
+    fn check_deadline(
         &mut self,
         key: PartitionKey,
         partition: &Partition,
-        trial: Trial,
+        trial: ServeAttempt,
         observed: &mut Observed,
         now: Millis,
     ) -> Option<Millis> {
@@ -94,7 +94,7 @@ impl LeaderTimeouts {
         let before = before.unwrap_or_default();
         // A timeout in this same epoch does not extend the deadline.
         let turns = before.times - u32::from(before.epoch == trial.epoch && before.times > 0);
-        let until = trial.since.plus(SERVES * (1 << turns.min(DOUBLED)));
+        let until = trial.since.plus(INITIAL_SERVE_TIMEOUT * (1 << turns.min(MAX_DOUBLINGS)));
         if now < until {
             return Some(until);
         }
@@ -109,7 +109,7 @@ impl LeaderTimeouts {
     }
 }
 
-fn progress(
+fn leader_stage(
     state: &State,
     observed: &Observed,
     partition: &Partition,
@@ -118,13 +118,13 @@ fn progress(
     let (leader, run) = (partition.leader, partition.leader_incarnation);
     let alive = observed.tablets.get(&leader).is_some_and(|s| s.alive && s.incarnation == run);
     if !alive || !state.is_healthy(leader) {
-        return LeaderStage::Waits;
+        return LeaderStage::Blocked;
     }
     let report = report.filter(|r| r.incarnation == run && r.epoch == partition.epoch);
     match report {
-        Some(report) if report.serving => LeaderStage::Serves,
-        Some(r) if r.waits_for_others || r.surrendered == partition.epoch => LeaderStage::Waits,
-        _ => LeaderStage::Owes,
+        Some(report) if report.serving => LeaderStage::Serving,
+        Some(r) if r.waits_for_others || r.surrendered == partition.epoch => LeaderStage::Blocked,
+        _ => LeaderStage::Starting,
     }
 }
 
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn r23_each_further_turn_has_twice_the_time() {
+    fn r23_timeout_doubles_with_each_attempt() {
         let (mut state, mut o, mut timeouts) = (state(), observed(), LeaderTimeouts::default());
         let mut now = 0;
         for (turn, timeout) in [2000, 4000, 8000, 16_000, 32_000, 32_000].into_iter().enumerate() {

@@ -19,16 +19,16 @@ use stela_types::level::Level;
 use tokio::time::Instant;
 
 use super::volatile_state::VolatileState;
-use super::{Control, PULSE};
+use super::{Control, TICK_INTERVAL};
 use crate::group::Committed;
 
 /// The interval at which the processes are checked.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long there must be no objection before the level is raised.
-const SETTLED: Duration = Duration::from_secs(5);
+const RAISE_DELAY: Duration = Duration::from_secs(5);
 
 /// The maximum number of blocking processes listed in a message.
-const NAMED: usize = 5;
+const MAX_LISTED_BLOCKERS: usize = 5;
 
 /// A process and the format level that it reports.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -49,7 +49,7 @@ pub struct Process {
 
 impl Process {
     /// Returns the reason why this process blocks level `next`, if it does.
-    fn objects(&self, next: Level) -> Option<String> {
+    fn blocking_reason(&self, next: Level) -> Option<String> {
         let Self { role, endpoint, .. } = self;
         match self.known {
             _ if !self.needed => None,
@@ -65,23 +65,23 @@ impl Process {
 
 /// The active format level, and the levels that the cluster's processes support.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Census {
+pub struct LevelCensus {
     /// The active level.
     pub level: Level,
     /// All processes, nameservers first.
     pub processes: Vec<Process>,
 }
 
-impl Census {
+impl LevelCensus {
     /// Describes what blocks the next level. Returns an empty string if nothing does.
     #[must_use]
-    pub fn waits(&self) -> String {
+    pub fn describe_blockers(&self) -> String {
         let next = Level(self.level.0 + 1);
         let mut objections: Vec<_> =
-            self.processes.iter().filter_map(|p| p.objects(next)).collect();
-        let more = objections.len().saturating_sub(NAMED);
+            self.processes.iter().filter_map(|p| p.blocking_reason(next)).collect();
+        let more = objections.len().saturating_sub(MAX_LISTED_BLOCKERS);
         if more > 0 {
-            objections.truncate(NAMED);
+            objections.truncate(MAX_LISTED_BLOCKERS);
             objections.push(format!("and {more} more"));
         }
         objections.join("; ")
@@ -131,7 +131,7 @@ fn tablets(volatile: &VolatileState, state: &State) -> Vec<Process> {
 impl Control {
     /// Returns the levels that all processes have reported to the active controller.
     #[must_use]
-    pub fn census(&self) -> Census {
+    pub fn census(&self) -> LevelCensus {
         let nameservers = self.group.levels().into_iter().map(|(endpoint, said)| Process {
             role: "nameserver",
             endpoint,
@@ -141,9 +141,9 @@ impl Control {
             offline: false,
         });
         let mut processes: Vec<_> = nameservers.collect();
-        self.look(|volatile, state| {
+        self.read_state(|volatile, state| {
             processes.extend(tablets(volatile, state));
-            Census { level: state.level, processes }
+            LevelCensus { level: state.level, processes }
         })
     }
 
@@ -160,7 +160,11 @@ impl Control {
                 Err(Refusal::new(Code::InvalidParameter, text))
             }
             None => {
-                let text = format!("level {} stays in force: {}", census.level, census.waits());
+                let text = format!(
+                    "level {} stays in force: {}",
+                    census.level,
+                    census.describe_blockers()
+                );
                 Err(Refusal::new(Code::LevelTooLow, text))
             }
         }
@@ -178,7 +182,7 @@ impl Control {
 
     async fn set_level(&self, level: Level) -> Result<Committed, Refusal> {
         let held = || Refusal::new(Code::LevelTooLow, "the format level is held back".to_owned());
-        let _no_hold = self.group.no_hold().await.ok_or_else(held)?;
+        let _no_hold = self.group.lock_if_not_held().await.ok_or_else(held)?;
         let mut commands = vec![Command::SetLevel { level }];
         commands.extend(self.missing_cluster_id(level));
         let Committed { reply: replies, index } = self.group.propose_batch(commands).await?;
@@ -194,23 +198,23 @@ impl Control {
 }
 
 /// Raises the level whenever possible, while this nameserver is the active controller.
-pub(super) async fn keep(control: &Arc<Control>) {
+pub(super) async fn raise_level_loop(control: &Arc<Control>) {
     let mut ready: Option<(Level, Instant)> = None;
     loop {
         let is_new = control.group.store().read(|state| state.tables.is_empty());
-        tokio::time::sleep(if is_new { PULSE } else { LOOK }).await;
+        tokio::time::sleep(if is_new { TICK_INTERVAL } else { POLL_INTERVAL }).await;
         if control.group.store().read(|state| state.level) >= Level::KNOWN {
-            control.group.set_level_waits(String::new());
+            control.group.set_level_blockers(String::new());
             continue;
         }
         let census = control.census();
-        control.group.set_level_waits(census.waits());
+        control.group.set_level_blockers(census.describe_blockers());
         ready = census.next().map(|level| match ready {
             Some((before, since)) if before == level => (level, since),
             _ => (level, Instant::now()),
         });
         if let Some((level, since)) = ready
-            && (is_new || since.elapsed() >= SETTLED)
+            && (is_new || since.elapsed() >= RAISE_DELAY)
             && let Err(refusal) = control.set_level(level).await
         {
             tracing::warn!(%level, %refusal, "cannot raise the format level yet");
@@ -228,36 +232,46 @@ mod tests {
         Process { role, endpoint, known, holds: false, needed: true, offline: false }
     }
 
-    fn census(processes: Vec<Process>) -> Census {
-        Census { level: Level(1), processes }
+    fn census(processes: Vec<Process>) -> LevelCensus {
+        LevelCensus { level: Level(1), processes }
     }
 
     #[test]
-    fn it_is_raised_to_what_all_know() {
+    fn level_is_raised_to_highest_common_level() {
         let all = |of: [u32; 3]| census(of.map(|n| process("nameserver", Some(n))).to_vec());
         assert_eq!(all([2, 2, 2]).next(), Some(Level(2)));
         assert_eq!(all([3, 4, 3]).next(), Some(Level(3)));
         assert_eq!(all([1, 1, 1]).next(), None);
         let old = all([2, 1, 2]);
         assert_eq!(old.next(), None);
-        assert!(old.waits().contains("nameserver:1 runs a version that knows up to level 1"));
+        assert!(
+            old.describe_blockers()
+                .contains("nameserver:1 runs a version that knows up to level 1")
+        );
         let many = census((0..200).map(|_| process("tablet", Some(1))).collect());
-        assert!(many.waits().ends_with("; and 195 more") && many.waits().len() < 500);
+        assert!(
+            many.describe_blockers().ends_with("; and 195 more")
+                && many.describe_blockers().len() < 500
+        );
     }
 
     #[test]
-    fn it_waits_for_one_that_does_not_answer_and_for_one_that_holds_it() {
+    fn unreachable_or_holding_process_blocks_level() {
         let silent = census(vec![process("nameserver", Some(2)), process("nameserver", None)]);
         assert_eq!(silent.next(), None);
-        assert!(silent.waits().contains("does not answer"), "{}", silent.waits());
+        assert!(
+            silent.describe_blockers().contains("does not answer"),
+            "{}",
+            silent.describe_blockers()
+        );
         let holds = Process { holds: true, ..process("nameserver", Some(2)) };
         let held = census(vec![process("nameserver", Some(2)), holds]);
         assert_eq!(held.next(), None);
-        assert!(held.waits().contains("holds it back"), "{}", held.waits());
+        assert!(held.describe_blockers().contains("holds it back"), "{}", held.describe_blockers());
     }
 
     #[test]
-    fn a_tablet_that_is_offline_counts_while_it_has_replicas_unless_it_is_left_behind() {
+    fn offline_tablet_with_replicas_blocks_level_unless_excluded() {
         let gone = Process { offline: true, ..process("tablet", None) };
         let here = process("nameserver", Some(2));
         let both = census(vec![here.clone(), gone.clone()]);

@@ -21,29 +21,29 @@ use stela_meta_state::state::State;
 use stela_types::ids::TabletId;
 
 /// The minimum number of silent tablets that counts as a mass failure.
-const MASS: usize = 3;
+const MIN_SILENT_TABLETS: usize = 3;
 /// The interval between cross-checks with another nameserver.
-const ASKS: Duration = Duration::from_millis(500);
+const CROSS_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Decides whether silent tablets may be declared offline yet.
 #[derive(Debug, Default)]
 pub struct MassFailure {
-    doubt: Option<Doubt>,
+    suspicion: Option<Suspicion>,
 }
 
 /// A suspected mass failure: many tablets are silent, and the cause is not known yet.
 #[derive(Debug)]
-struct Doubt {
+struct Suspicion {
     since: Millis,
     missing: BTreeSet<TabletId>,
-    asked: Option<Millis>,
-    settled: bool,
+    last_cross_check: Option<Millis>,
+    confirmed: bool,
 }
 
 impl MassFailure {
     /// Clears the `silent` flags while a mass failure is suspected but unconfirmed. `seen` comes from the failure
     /// detector.
-    pub fn weigh(
+    pub fn mask_silence(
         &mut self,
         state: &State,
         seen: &mut BTreeMap<TabletId, TabletLiveness>,
@@ -58,46 +58,46 @@ impl MassFailure {
             .collect();
         let all = state.tablets.values().filter(|t| t.healthy).count();
         let any_timed_out = missing.iter().any(|id| seen.get(id).is_some_and(|s| s.silent));
-        let mass = missing.len() >= MASS && missing.len() * 2 > all;
+        let mass = missing.len() >= MIN_SILENT_TABLETS && missing.len() * 2 > all;
         let suspected =
-            if self.doubt.is_some() { mass || any_timed_out } else { mass && any_timed_out };
+            if self.suspicion.is_some() { mass || any_timed_out } else { mass && any_timed_out };
         if !suspected {
-            self.doubt = None;
+            self.suspicion = None;
             return;
         }
-        let doubt = self.doubt.get_or_insert_with(|| Doubt {
+        let doubt = self.suspicion.get_or_insert_with(|| Suspicion {
             since: now,
             missing: BTreeSet::new(),
-            asked: None,
-            settled: false,
+            last_cross_check: None,
+            confirmed: false,
         });
         doubt.missing = missing;
-        doubt.settled |= now.since(doubt.since) > lease;
-        if !doubt.settled {
+        doubt.confirmed |= now.since(doubt.since) > lease;
+        if !doubt.confirmed {
             seen.values_mut().for_each(|s| s.silent = false);
         }
     }
 
     /// Discards the suspicion after this nameserver was paused, because the grace period of all tablets restarts.
-    pub fn begin_again(&mut self) {
-        self.doubt = None;
+    pub fn reset(&mut self) {
+        self.suspicion = None;
     }
 
     /// Returns the tablets to cross-check with another nameserver, if a check is due.
-    pub fn question(&mut self, now: Millis) -> Option<BTreeSet<TabletId>> {
-        let doubt = self.doubt.as_mut().filter(|d| !d.settled)?;
-        if doubt.asked.is_some_and(|at| now.since(at) < ASKS) {
+    pub fn next_cross_check(&mut self, now: Millis) -> Option<BTreeSet<TabletId>> {
+        let doubt = self.suspicion.as_mut().filter(|d| !d.confirmed)?;
+        if doubt.last_cross_check.is_some_and(|at| now.since(at) < CROSS_CHECK_INTERVAL) {
             return None;
         }
-        doubt.asked = Some(now);
+        doubt.last_cross_check = Some(now);
         Some(doubt.missing.clone())
     }
 
     /// Records that another nameserver cannot reach any of these tablets either, and that a quorum has confirmed this
     /// nameserver's leadership.
-    pub fn unreachable(&mut self, asked: &BTreeSet<TabletId>) {
-        if let Some(doubt) = &mut self.doubt {
-            doubt.settled |= doubt.missing.is_subset(asked);
+    pub fn confirm_unreachable(&mut self, asked: &BTreeSet<TabletId>) {
+        if let Some(doubt) = &mut self.suspicion {
+            doubt.confirmed |= doubt.missing.is_subset(asked);
         }
     }
 }
@@ -111,12 +111,12 @@ mod tests {
 
     const LEASE: u64 = 2000;
 
-    struct Scene {
+    struct Fixture {
         state: State,
         mass_failure: MassFailure,
     }
 
-    impl Scene {
+    impl Fixture {
         fn of(tablets: u32) -> Self {
             let all = (1..=tablets).map(|n| (TabletId(n), tablet(n)));
             let state = State { tablets: all.collect(), ..State::default() };
@@ -139,7 +139,7 @@ mod tests {
             };
             let mut all: BTreeMap<TabletId, TabletLiveness> =
                 self.state.tablets.keys().map(|id| (*id, seen(id.0))).collect();
-            self.mass_failure.weigh(
+            self.mass_failure.mask_silence(
                 &self.state,
                 &mut all,
                 Duration::from_millis(LEASE),
@@ -152,16 +152,16 @@ mod tests {
     /// With only the "more than half" condition, three replicas would not survive the failures that they promise to
     /// survive (H15).
     #[test]
-    fn h15_two_of_three_and_one_of_one_are_judged_at_once() {
-        assert_eq!(Scene::of(3).silent(&[1, 2], 0), [1, 2]);
-        assert_eq!(Scene::of(1).silent(&[1], 0), [1]);
-        assert_eq!(Scene::of(2).silent(&[1, 2], 0), [1, 2]);
-        assert_eq!(Scene::of(6).silent(&[1, 2, 3], 0), [1, 2, 3], "half is not more than half");
+    fn h15_small_failures_are_not_delayed() {
+        assert_eq!(Fixture::of(3).silent(&[1, 2], 0), [1, 2]);
+        assert_eq!(Fixture::of(1).silent(&[1], 0), [1]);
+        assert_eq!(Fixture::of(2).silent(&[1, 2], 0), [1, 2]);
+        assert_eq!(Fixture::of(6).silent(&[1, 2, 3], 0), [1, 2, 3], "half is not more than half");
     }
 
     #[test]
-    fn r19_a_mass_of_silent_tablets_waits_for_one_lease_and_no_longer() {
-        let mut scene = Scene::of(5);
+    fn r19_mass_failure_is_delayed_by_at_most_one_lease() {
+        let mut scene = Fixture::of(5);
         let lost = [1, 2, 3];
         assert!(scene.silent(&lost, 100).is_empty());
         assert!(scene.silent(&lost, 100 + LEASE).is_empty());
@@ -169,8 +169,8 @@ mod tests {
     }
 
     #[test]
-    fn r19_those_who_return_one_after_the_other_get_the_same_time() {
-        let mut scene = Scene::of(5);
+    fn r19_delay_continues_while_tablets_return() {
+        let mut scene = Fixture::of(5);
         assert!(scene.silent(&[1, 2, 3], 0).is_empty());
         assert!(scene.silent(&[1, 2], 10).is_empty(), "too few for a mass failure that begins");
         assert_eq!(scene.silent(&[1], 1 + LEASE), [1]);
@@ -180,15 +180,15 @@ mod tests {
     }
 
     #[test]
-    fn r19_those_who_fall_silent_one_after_the_other_are_counted_together() {
-        let mut scene = Scene::of(5);
+    fn r19_staggered_failures_are_counted_together() {
+        let mut scene = Fixture::of(5);
         let first = |n| TabletLiveness { silent: n == 1, ..TabletLiveness::default() };
         assert!(scene.seen(0, first, &[1, 2, 3]).is_empty());
     }
 
     #[test]
-    fn r19_who_is_offline_already_or_refuses_is_not_counted() {
-        let mut scene = Scene::of(7);
+    fn r19_offline_and_refusing_tablets_are_not_counted() {
+        let mut scene = Fixture::of(7);
         for n in [5, 6, 7] {
             scene.state.tablets.get_mut(&TabletId(n)).unwrap().healthy = false;
         }
@@ -202,34 +202,34 @@ mod tests {
             refused: n == 2 || n == 3,
             ..TabletLiveness::default()
         };
-        assert_eq!(Scene::of(4).seen(0, dead, &[1, 2, 3]), [1]);
+        assert_eq!(Fixture::of(4).seen(0, dead, &[1, 2, 3]), [1]);
     }
 
     #[test]
-    fn r19_it_goes_on_at_once_when_another_nameserver_reaches_none_of_them() {
-        let mut scene = Scene::of(5);
+    fn r19_cross_check_ends_delay() {
+        let mut scene = Fixture::of(5);
         let lost = [1, 2, 3];
-        assert_eq!(scene.mass_failure.question(Millis(0)), None, "nothing is in doubt");
+        assert_eq!(scene.mass_failure.next_cross_check(Millis(0)), None, "nothing is in doubt");
         scene.silent(&lost, 0);
-        let asked = scene.mass_failure.question(Millis(10)).expect("a question");
+        let asked = scene.mass_failure.next_cross_check(Millis(10)).expect("a question");
         assert_eq!(asked, lost.map(TabletId).into());
-        assert_eq!(scene.mass_failure.question(Millis(509)), None);
-        assert!(scene.mass_failure.question(Millis(510)).is_some());
+        assert_eq!(scene.mass_failure.next_cross_check(Millis(509)), None);
+        assert!(scene.mass_failure.next_cross_check(Millis(510)).is_some());
         assert!(scene.silent(&[1, 2, 3, 4], 600).is_empty());
-        scene.mass_failure.unreachable(&asked);
+        scene.mass_failure.confirm_unreachable(&asked);
         assert!(scene.silent(&[1, 2, 3, 4], 700).is_empty(), "nobody was asked about the fourth");
-        let asked = scene.mass_failure.question(Millis(1100)).expect("a question");
-        scene.mass_failure.unreachable(&asked);
+        let asked = scene.mass_failure.next_cross_check(Millis(1100)).expect("a question");
+        scene.mass_failure.confirm_unreachable(&asked);
         assert_eq!(scene.silent(&[1, 2, 3, 4], 1100), [1, 2, 3, 4]);
-        assert_eq!(scene.mass_failure.question(Millis(9999)), None);
+        assert_eq!(scene.mass_failure.next_cross_check(Millis(9999)), None);
     }
 
     #[test]
-    fn r19_after_a_gap_the_doubt_begins_again() {
-        let mut scene = Scene::of(5);
+    fn r19_pause_restarts_delay() {
+        let mut scene = Fixture::of(5);
         let lost = [1, 2, 3];
         scene.silent(&lost, 0);
-        scene.mass_failure.begin_again();
+        scene.mass_failure.reset();
         assert!(scene.silent(&lost, 1900).is_empty());
         assert!(scene.silent(&lost, 1900 + LEASE).is_empty());
         assert_eq!(scene.silent(&lost, 1901 + LEASE), lost);

@@ -57,14 +57,14 @@ use self::failure_detector::{StreamId, Timing};
 use self::volatile_state::VolatileState;
 use crate::config::Config;
 use crate::group::Group;
-use crate::probe::{self, Probes};
+use crate::probe::{self, ProbeCache};
 
 /// The interval at which timeouts are checked.
-pub const PULSE: Duration = Duration::from_millis(100);
+pub const TICK_INTERVAL: Duration = Duration::from_millis(100);
 /// The maximum time that a leader's proposal to remove a replica waits for the tablet to be probed.
-const VERDICT: Duration = Duration::from_millis(400);
+const REMOVAL_PROBE_TIMEOUT: Duration = Duration::from_millis(400);
 /// How long a stopping incarnation may keep responding after its successor has started.
-const ENDING: Duration = Duration::from_secs(1);
+const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// One tenure of this nameserver as the active controller.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -80,11 +80,11 @@ pub struct Control {
     volatile: Mutex<VolatileState>,
     active: watch::Sender<Option<ActiveController>>,
     /// Notified when the planner may have something to do.
-    signs: watch::Sender<()>,
+    planner_wakeup: watch::Sender<()>,
     /// Notified when drain requests must be sent to tablets.
-    orders: watch::Sender<()>,
-    probes: Probes,
-    calls: execute::Calls,
+    drain_wakeup: watch::Sender<()>,
+    probes: ProbeCache,
+    calls: execute::InFlightCalls,
     streams: AtomicU64,
 }
 
@@ -103,10 +103,10 @@ impl Control {
             timing,
             volatile: Mutex::new(VolatileState::new(timing, Millis::now())),
             active: watch::Sender::new(None),
-            signs: watch::Sender::new(()),
-            orders: watch::Sender::new(()),
-            probes: Probes::default(),
-            calls: execute::Calls::default(),
+            planner_wakeup: watch::Sender::new(()),
+            drain_wakeup: watch::Sender::new(()),
+            probes: ProbeCache::default(),
+            calls: execute::InFlightCalls::default(),
             streams: AtomicU64::new(0),
         });
         tokio::spawn(controller::run(this.clone()));
@@ -126,38 +126,38 @@ impl Control {
         run: Incarnation,
         inventory: impl IntoIterator<Item = (PartitionKey, Report)>,
     ) {
-        self.note(|volatile, state| {
+        self.update_volatile(|volatile, state| {
             // A later incarnation may have registered in the meantime.
             if state.tablets.get(&tablet).is_some_and(|t| t.incarnation == run) {
                 volatile.detector.registered(tablet, run, Millis::now());
                 volatile.report(state, tablet, inventory);
             }
         });
-        self.signs.send_replace(());
+        self.planner_wakeup.send_replace(());
     }
 
     /// Reads the volatile state and the replicated state together.
-    pub fn look<T>(&self, look: impl FnOnce(&VolatileState, &State) -> T) -> T {
-        self.note(|volatile, state| look(volatile, state))
+    pub fn read_state<T>(&self, look: impl FnOnce(&VolatileState, &State) -> T) -> T {
+        self.update_volatile(|volatile, state| look(volatile, state))
     }
 
     /// Probes the tablets that a leader wants to remove from an in-sync set. If one has died, that must be recorded
     /// before the proposal is applied, because a leader may remove dead members (R20b) and elections take priority.
     /// Returns once the outcome is recorded, or after a short timeout.
-    pub async fn settle(&self, removed: &[TabletId]) {
+    pub async fn probe_before_removal(&self, removed: &[TabletId]) {
         if self.active.borrow().is_none() {
             return;
         }
         let settled = removed.iter().copied().filter_map(|tablet| {
-            let (endpoint, run) = self.healthy(tablet)?;
+            let (endpoint, run) = self.healthy_tablet(tablet)?;
             Some(async move {
-                if self.probes.look(endpoint, run).await == probe::Handshake::Gone {
+                if self.probes.get_or_probe(endpoint, run).await == probe::ProbeResult::Gone {
                     self.await_offline(tablet).await;
                 }
             })
         });
         let settled = futures::future::join_all(settled);
-        if tokio::time::timeout(VERDICT, settled).await.is_err() {
+        if tokio::time::timeout(REMOVAL_PROBE_TIMEOUT, settled).await.is_err() {
             tracing::debug!(?removed, "timed out probing tablets that a leader wants to remove");
         }
     }
@@ -165,20 +165,25 @@ impl Control {
     /// Returns the endpoint of a live process that conflicts with a registration: an earlier incarnation of the same
     /// tablet, or another tablet at the same address. That process may be shutting down, so it is given a grace period
     /// first.
-    pub async fn living(&self, endpoint: &str, dir_uuid: &str, run: Incarnation) -> Option<String> {
+    pub async fn find_conflicting_process(
+        &self,
+        endpoint: &str,
+        dir_uuid: &str,
+        run: Incarnation,
+    ) -> Option<String> {
         let others: BTreeSet<(String, Incarnation)> = self.group.store().read(|state| {
             let known = [state.registered(endpoint, dir_uuid), state.tablet(endpoint)];
             let others = known.into_iter().flatten().map(|(_, tablet)| tablet);
             let others = others.filter(|t| t.healthy && t.incarnation != run);
             others.map(|t| (t.endpoint.clone(), t.incarnation)).collect()
         });
-        let deadline = tokio::time::Instant::now() + ENDING;
+        let deadline = tokio::time::Instant::now() + SHUTDOWN_GRACE_PERIOD;
         for (endpoint, known) in others {
-            while probe::probe(&endpoint, known).await == probe::Handshake::There {
+            while probe::probe(&endpoint, known).await == probe::ProbeResult::Alive {
                 if tokio::time::Instant::now() >= deadline {
                     return Some(endpoint);
                 }
-                tokio::time::sleep(PULSE).await;
+                tokio::time::sleep(TICK_INTERVAL).await;
             }
         }
         None
@@ -187,22 +192,22 @@ impl Control {
     /// Waits until a tablet whose process has exited is recorded as offline.
     async fn await_offline(&self, tablet: TabletId) {
         let mut applied = self.group.store().watch();
-        while self.healthy(tablet).is_some() && applied.changed().await.is_ok() {}
+        while self.healthy_tablet(tablet).is_some() && applied.changed().await.is_ok() {}
     }
 
     /// Returns the endpoint and incarnation of a tablet if it is recorded as healthy.
-    fn healthy(&self, tablet: TabletId) -> Option<(String, Incarnation)> {
+    fn healthy_tablet(&self, tablet: TabletId) -> Option<(String, Incarnation)> {
         self.group.store().read(|state| {
             let it = state.tablets.get(&tablet).filter(|t| t.healthy)?;
             Some((it.endpoint.clone(), it.incarnation))
         })
     }
 
-    fn forget(&self) {
+    fn reset_volatile_state(&self) {
         *self.volatile.lock() = VolatileState::new(self.timing, Millis::now());
     }
 
-    fn run_of(&self, tablet: TabletId) -> Incarnation {
+    fn incarnation_of(&self, tablet: TabletId) -> Incarnation {
         let run = |state: &State| state.tablets.get(&tablet).map(|t| t.incarnation);
         self.group.store().read(run).unwrap_or_default()
     }
@@ -213,7 +218,10 @@ impl Control {
         })
     }
 
-    pub(crate) fn note<T>(&self, note: impl FnOnce(&mut VolatileState, &State) -> T) -> T {
+    pub(crate) fn update_volatile<T>(
+        &self,
+        note: impl FnOnce(&mut VolatileState, &State) -> T,
+    ) -> T {
         // Lock order: first the volatile state, then the replicated state.
         let mut volatile = self.volatile.lock();
         self.group.store().read(|state| note(&mut volatile, state))
@@ -224,23 +232,24 @@ impl Control {
     }
 
     /// Immediately probes an incarnation whose stream has ended, unless it is already recorded as offline (R18).
-    fn suspect(self: &Arc<Self>, tablet: TabletId, run: Incarnation) {
-        let Some((endpoint, _)) = self.healthy(tablet).filter(|(_, registered)| *registered == run)
+    fn probe_suspect(self: &Arc<Self>, tablet: TabletId, run: Incarnation) {
+        let Some((endpoint, _)) =
+            self.healthy_tablet(tablet).filter(|(_, registered)| *registered == run)
         else {
             return;
         };
         let (this, started_at) = (self.clone(), Millis::now());
         tokio::spawn(async move {
-            if probe::probe(&endpoint, run).await == probe::Handshake::Gone {
-                this.volatile.lock().detector.refused(tablet, run, started_at);
-                this.signs.send_replace(());
+            if probe::probe(&endpoint, run).await == probe::ProbeResult::Gone {
+                this.volatile.lock().detector.on_probe_refused(tablet, run, started_at);
+                this.planner_wakeup.send_replace(());
             }
         });
     }
 
     /// Determines whether the tablets are down or this nameserver is partitioned from them (R19). Confirms leadership
     /// with a quorum, then asks one other nameserver whether it can reach any of the tablets.
-    fn ask_another(self: &Arc<Self>, missing: BTreeSet<TabletId>) {
+    fn cross_check_silent_tablets(self: &Arc<Self>, missing: BTreeSet<TabletId>) {
         let this = self.clone();
         tokio::spawn(async move {
             tracing::warn!(
@@ -250,8 +259,8 @@ impl Control {
             if this.group.confirm().await.is_ok()
                 && this.group.reached_by_another(&missing).await == Some(false)
             {
-                this.volatile.lock().mass_failure.unreachable(&missing);
-                this.signs.send_replace(());
+                this.volatile.lock().mass_failure.confirm_unreachable(&missing);
+                this.planner_wakeup.send_replace(());
             }
         });
     }

@@ -20,39 +20,39 @@ use stela_meta_state::plan::TabletLiveness;
 use stela_types::ids::{Incarnation, TabletId};
 
 use super::Control;
-use crate::probe::{self, Handshake};
+use crate::probe::{self, ProbeResult};
 
 /// The interval between two rounds of probes.
-const ROUND: Duration = Duration::from_millis(300);
+const PROBE_ROUND_INTERVAL: Duration = Duration::from_millis(300);
 /// The interval at which a reachable tablet is probed again.
-const REACHED: Duration = Duration::from_secs(10);
+const REPROBE_INTERVAL: Duration = Duration::from_secs(10);
 /// A port that refuses connections for this long is assumed not to belong to the tablet.
-const REFUSES: Duration = Duration::from_secs(1);
+const REFUSED_TIMEOUT: Duration = Duration::from_secs(1);
 /// A port that does not respond for this long is unreachable. Even a busy tablet responds sooner.
-const SILENT: Duration = Duration::from_secs(15);
+const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(15);
 /// The maximum number of probes per round. Probing hundreds of tablets concurrently would delay heartbeats on a
 /// nameserver that has just become controller.
-const AT_ONCE: usize = 8;
+const MAX_PROBES_PER_ROUND: usize = 8;
 
 /// The probe results for each tablet's port.
 #[derive(Debug, Default)]
-pub struct Reachability(BTreeMap<TabletId, Port>);
+pub struct Reachability(BTreeMap<TabletId, PortStatus>);
 
 #[derive(Debug)]
-struct Port {
+struct PortStatus {
     run: Incarnation,
     /// The time when the last probe finished.
-    tried: Millis,
+    last_probed: Millis,
     /// The time since which probes have failed, and whether connections are refused.
-    fails: Option<(Millis, bool)>,
+    failing: Option<(Millis, bool)>,
     /// Whether another nameserver has confirmed that the port is unreachable.
     confirmed: bool,
 }
 
-impl Port {
-    fn suspect(&self, now: Millis) -> bool {
-        self.fails.is_some_and(|(since, refuses)| {
-            now.since(since) >= if refuses { REFUSES } else { SILENT }
+impl PortStatus {
+    fn is_suspect(&self, now: Millis) -> bool {
+        self.failing.is_some_and(|(since, refuses)| {
+            now.since(since) >= if refuses { REFUSED_TIMEOUT } else { UNRESPONSIVE_TIMEOUT }
         })
     }
 }
@@ -60,31 +60,42 @@ impl Port {
 impl Reachability {
     /// If the incarnation is due for a probe, returns the time of its last probe. Callers probe the oldest first.
     #[must_use]
-    pub fn due(&self, tablet: TabletId, run: Incarnation, now: Millis) -> Option<Millis> {
+    pub fn probe_priority(
+        &self,
+        tablet: TabletId,
+        run: Incarnation,
+        now: Millis,
+    ) -> Option<Millis> {
         match self.0.get(&tablet).filter(|port| port.run == run) {
             None => Some(Millis(0)),
             Some(port) => {
-                let due = port.fails.is_some() || now.since(port.tried) >= REACHED;
-                due.then_some(port.tried)
+                let due = port.failing.is_some() || now.since(port.last_probed) >= REPROBE_INTERVAL;
+                due.then_some(port.last_probed)
             }
         }
     }
 
     /// Records the result of a probe.
-    pub fn tried(&mut self, tablet: TabletId, run: Incarnation, found: Handshake, now: Millis) {
-        let new = || Port { run, tried: now, fails: None, confirmed: false };
+    pub fn record_probe(
+        &mut self,
+        tablet: TabletId,
+        run: Incarnation,
+        found: ProbeResult,
+        now: Millis,
+    ) {
+        let new = || PortStatus { run, last_probed: now, failing: None, confirmed: false };
         let port = self.0.entry(tablet).or_insert_with(new);
         if port.run != run {
             *port = new();
         }
-        port.tried = now;
-        if found == Handshake::There {
-            (port.fails, port.confirmed) = (None, false);
+        port.last_probed = now;
+        if found == ProbeResult::Alive {
+            (port.failing, port.confirmed) = (None, false);
             return;
         }
-        let refuses = found == Handshake::Gone;
-        let since = port.fails.filter(|(_, before)| *before == refuses).map_or(now, |(at, _)| at);
-        port.fails = Some((since, refuses));
+        let refuses = found == ProbeResult::Gone;
+        let since = port.failing.filter(|(_, before)| *before == refuses).map_or(now, |(at, _)| at);
+        port.failing = Some((since, refuses));
     }
 
     /// Discards the results of all tablets that are not in `tablets`.
@@ -95,23 +106,23 @@ impl Reachability {
     /// Returns the tablets to cross-check with another nameserver. The set is empty if this nameserver cannot reach any
     /// tablet.
     #[must_use]
-    pub fn question(&self, now: Millis) -> BTreeSet<TabletId> {
-        if self.0.values().all(|port| port.fails.is_some()) {
+    pub fn tablets_to_cross_check(&self, now: Millis) -> BTreeSet<TabletId> {
+        if self.0.values().all(|port| port.failing.is_some()) {
             return BTreeSet::new();
         }
-        let open = self.0.iter().filter(|(_, port)| !port.confirmed && port.suspect(now));
+        let open = self.0.iter().filter(|(_, port)| !port.confirmed && port.is_suspect(now));
         open.map(|(tablet, _)| *tablet).collect()
     }
 
     /// Records that no other nameserver can reach the tablet either.
     pub fn confirm(&mut self, tablet: TabletId) {
         if let Some(port) = self.0.get_mut(&tablet) {
-            port.confirmed = port.fails.is_some();
+            port.confirmed = port.failing.is_some();
         }
     }
 
     /// Marks the unreachable tablets as silent.
-    pub fn weigh(&self, seen: &mut BTreeMap<TabletId, TabletLiveness>) {
+    pub fn mark_unreachable(&self, seen: &mut BTreeMap<TabletId, TabletLiveness>) {
         for (tablet, seen) in seen {
             if self.0.get(tablet).is_some_and(|p| p.confirmed && p.run == seen.incarnation) {
                 (seen.alive, seen.silent) = (false, true);
@@ -122,12 +133,12 @@ impl Reachability {
     /// Returns the reason why this nameserver cannot connect to the incarnation, or `None` if no failure is
     /// established.
     #[must_use]
-    pub fn why(&self, tablet: TabletId, run: Incarnation) -> Option<String> {
+    pub fn failure_reason(&self, tablet: TabletId, run: Incarnation) -> Option<String> {
         let port = self.0.get(&tablet).filter(|port| port.run == run)?;
-        if !port.confirmed && !port.suspect(port.tried) {
+        if !port.confirmed && !port.is_suspect(port.last_probed) {
             return None;
         }
-        let what = match port.fails {
+        let what = match port.failing {
             Some((_, true)) => "the port refuses connections, or another server answers there",
             _ => "the port does not answer",
         };
@@ -136,41 +147,41 @@ impl Reachability {
 }
 
 /// Probes the port of every live tablet while this nameserver is the active controller.
-pub(super) async fn keep(control: &Arc<Control>) {
+pub(super) async fn probe_loop(control: &Arc<Control>) {
     loop {
-        tokio::time::sleep(ROUND).await;
-        let due = control.note(|volatile, state| {
+        tokio::time::sleep(PROBE_ROUND_INTERVAL).await;
+        let due = control.update_volatile(|volatile, state| {
             let now = Millis::now();
             let alive: BTreeMap<_, _> = state
                 .tablets
                 .iter()
-                .filter(|(id, t)| volatile.detector.seen_as(**id, t.incarnation, now).alive)
+                .filter(|(id, t)| volatile.detector.liveness_of(**id, t.incarnation, now).alive)
                 .map(|(id, t)| (*id, (t.endpoint.clone(), t.incarnation)))
                 .collect();
             volatile.reachability.retain(&alive.keys().copied().collect());
             let due = alive.into_iter().filter_map(|(id, (endpoint, run))| {
-                Some((volatile.reachability.due(id, run, now)?, id, endpoint, run))
+                Some((volatile.reachability.probe_priority(id, run, now)?, id, endpoint, run))
             });
             let mut due: Vec<_> = due.collect();
             due.sort_unstable();
-            due.truncate(AT_ONCE);
+            due.truncate(MAX_PROBES_PER_ROUND);
             due
         });
         let handshakes = due.into_iter().map(|(_, tablet, endpoint, run)| async move {
             (tablet, run, probe::probe(&endpoint, run).await)
         });
-        let mut handshakes = stream::iter(handshakes).buffer_unordered(AT_ONCE);
+        let mut handshakes = stream::iter(handshakes).buffer_unordered(MAX_PROBES_PER_ROUND);
         while let Some((tablet, run, found)) = handshakes.next().await {
-            control.volatile.lock().reachability.tried(tablet, run, found, Millis::now());
+            control.volatile.lock().reachability.record_probe(tablet, run, found, Millis::now());
         }
-        let suspects = control.volatile.lock().reachability.question(Millis::now());
+        let suspects = control.volatile.lock().reachability.tablets_to_cross_check(Millis::now());
         for tablet in suspects {
             let alone = control.group.members().len() == 1;
             if alone || control.group.reached_by_another(&[tablet].into()).await == Some(false) {
                 control.volatile.lock().reachability.confirm(tablet);
                 let endpoint = control.endpoint_of(tablet);
                 tracing::warn!(%tablet, endpoint, "tablet sends heartbeats but accepts no connections");
-                control.signs.send_replace(());
+                control.planner_wakeup.send_replace(());
             }
         }
     }
@@ -187,51 +198,62 @@ mod tests {
     fn seen(reachability: &Reachability, tablet: TabletId) -> TabletLiveness {
         let alive = TabletLiveness { incarnation: RUN, alive: true, ..TabletLiveness::default() };
         let mut all = [(tablet, alive)].into();
-        reachability.weigh(&mut all);
+        reachability.mark_unreachable(&mut all);
         all[&tablet]
     }
 
     #[test]
-    fn one_whose_port_refuses_for_a_second_counts_as_silent_until_it_is_reached() {
+    fn refusing_port_counts_as_silent_until_reached() {
         let mut it = Reachability::default();
-        it.tried(A, RUN, Handshake::There, Millis(0));
-        it.tried(B, RUN, Handshake::Gone, Millis(0));
-        it.tried(B, RUN, Handshake::Gone, Millis(900));
-        assert!(it.question(Millis(900)).is_empty());
-        it.tried(B, RUN, Handshake::Gone, Millis(1_000));
-        assert_eq!(it.question(Millis(1_000)), [B].into());
+        it.record_probe(A, RUN, ProbeResult::Alive, Millis(0));
+        it.record_probe(B, RUN, ProbeResult::Gone, Millis(0));
+        it.record_probe(B, RUN, ProbeResult::Gone, Millis(900));
+        assert!(it.tablets_to_cross_check(Millis(900)).is_empty());
+        it.record_probe(B, RUN, ProbeResult::Gone, Millis(1_000));
+        assert_eq!(it.tablets_to_cross_check(Millis(1_000)), [B].into());
         assert!(seen(&it, B).alive, "another nameserver may reach it");
-        assert!(it.why(A, RUN).is_none());
+        assert!(it.failure_reason(A, RUN).is_none());
         it.confirm(B);
         assert!(seen(&it, B).silent && !seen(&it, B).alive && seen(&it, A).alive);
-        assert!(it.why(B, RUN).unwrap().contains("--listen"));
-        assert_eq!(it.why(B, Incarnation(6)), None);
-        it.tried(B, RUN, Handshake::There, Millis(2_000));
-        assert!(seen(&it, B).alive && it.why(B, RUN).is_none());
+        assert!(it.failure_reason(B, RUN).unwrap().contains("--listen"));
+        assert_eq!(it.failure_reason(B, Incarnation(6)), None);
+        it.record_probe(B, RUN, ProbeResult::Alive, Millis(2_000));
+        assert!(seen(&it, B).alive && it.failure_reason(B, RUN).is_none());
     }
 
     #[test]
-    fn a_busy_one_has_more_time_and_none_is_judged_by_a_nameserver_that_reaches_nobody() {
+    fn unresponsive_port_gets_longer_and_isolated_nameserver_decides_nothing() {
         let mut it = Reachability::default();
-        it.tried(A, RUN, Handshake::There, Millis(0));
-        it.tried(B, RUN, Handshake::Unclear, Millis(0));
-        assert!(it.question(Millis(0).plus(SILENT - Duration::from_millis(1))).is_empty());
-        assert_eq!(it.question(Millis(0).plus(SILENT)), [B].into());
-        it.tried(A, RUN, Handshake::Unclear, Millis(0).plus(SILENT));
-        it.tried(B, RUN, Handshake::Unclear, Millis(0).plus(SILENT));
-        assert!(it.question(Millis(0).plus(SILENT)).is_empty());
-        assert!(it.why(B, RUN).is_some() && seen(&it, B).alive, "it is shown all the same");
+        it.record_probe(A, RUN, ProbeResult::Alive, Millis(0));
+        it.record_probe(B, RUN, ProbeResult::Inconclusive, Millis(0));
+        assert!(
+            it.tablets_to_cross_check(
+                Millis(0).plus(UNRESPONSIVE_TIMEOUT - Duration::from_millis(1))
+            )
+            .is_empty()
+        );
+        assert_eq!(it.tablets_to_cross_check(Millis(0).plus(UNRESPONSIVE_TIMEOUT)), [B].into());
+        it.record_probe(A, RUN, ProbeResult::Inconclusive, Millis(0).plus(UNRESPONSIVE_TIMEOUT));
+        it.record_probe(B, RUN, ProbeResult::Inconclusive, Millis(0).plus(UNRESPONSIVE_TIMEOUT));
+        assert!(it.tablets_to_cross_check(Millis(0).plus(UNRESPONSIVE_TIMEOUT)).is_empty());
+        assert!(
+            it.failure_reason(B, RUN).is_some() && seen(&it, B).alive,
+            "it is shown all the same"
+        );
     }
 
     #[test]
-    fn one_that_was_reached_is_left_alone_for_a_while() {
+    fn reachable_tablet_is_reprobed_after_interval() {
         let mut it = Reachability::default();
-        assert_eq!(it.due(A, RUN, Millis(0)), Some(Millis(0)));
-        it.tried(A, RUN, Handshake::There, Millis(0));
-        assert_eq!(it.due(A, RUN, Millis(0).plus(REACHED - Duration::from_millis(1))), None);
-        assert!(it.due(A, RUN, Millis(0).plus(REACHED)).is_some());
-        assert!(it.due(A, Incarnation(6), Millis(1)).is_some(), "another run");
+        assert_eq!(it.probe_priority(A, RUN, Millis(0)), Some(Millis(0)));
+        it.record_probe(A, RUN, ProbeResult::Alive, Millis(0));
+        assert_eq!(
+            it.probe_priority(A, RUN, Millis(0).plus(REPROBE_INTERVAL - Duration::from_millis(1))),
+            None
+        );
+        assert!(it.probe_priority(A, RUN, Millis(0).plus(REPROBE_INTERVAL)).is_some());
+        assert!(it.probe_priority(A, Incarnation(6), Millis(1)).is_some(), "another run");
         it.retain(&[B].into());
-        assert!(it.due(A, RUN, Millis(1)).is_some());
+        assert!(it.probe_priority(A, RUN, Millis(1)).is_some());
     }
 }

@@ -16,20 +16,20 @@ use stela_types::ids::{Incarnation, TabletId};
 use stela_types::level::Level;
 
 /// The minimum interval between two `NoteSynced` commands.
-const EVERY: Duration = Duration::from_secs(1);
+const MIN_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval is at least this multiple of the last command's latency. On slow disks the Raft log is therefore idle
 /// most of the time, and failovers and heartbeats rarely wait for this bookkeeping.
 const IDLE_FACTOR: u32 = 10;
 const MAX_INTERVAL: Duration = Duration::from_secs(30);
 /// The first format level that supports `NoteSynced`.
-const NOTES: Level = Level(3);
+const NOTE_SYNCED_LEVEL: Level = Level(3);
 
 /// The durable log positions that tablets have reported, and when they were last recorded in the metadata.
 #[derive(Debug, Default)]
 pub struct SyncedLogs {
-    heard: BTreeMap<TabletId, (Incarnation, Position)>,
+    reported: BTreeMap<TabletId, (Incarnation, Position)>,
     /// The positions in the metadata, or `None` if this nameserver has not read them yet.
-    noted: Option<Vec<Position>>,
+    recorded: Option<Vec<Position>>,
     /// The time when the recorded positions were last seen to change.
     changed: Option<Millis>,
     /// The time when the pending command was first returned.
@@ -40,30 +40,30 @@ pub struct SyncedLogs {
 
 impl SyncedLogs {
     /// Records that the incarnation's log is durable up to `upto`. Position 0 means that the tablet does not report it.
-    pub fn heard(&mut self, tablet: TabletId, run: Incarnation, upto: Position) {
+    pub fn record_position(&mut self, tablet: TabletId, run: Incarnation, upto: Position) {
         if !upto.is_start() {
-            self.heard.insert(tablet, (run, upto));
+            self.reported.insert(tablet, (run, upto));
         }
     }
 
     /// Returns the command to propose, if any. The command is returned again until it has been applied.
-    pub fn due(&mut self, state: &State, now: Millis) -> Option<Command> {
-        if state.level < NOTES {
+    pub fn pending_command(&mut self, state: &State, now: Millis) -> Option<Command> {
+        if state.level < NOTE_SYNCED_LEVEL {
             return None;
         }
         let positions = state.tablets.values().map(|t| t.synced);
-        let same = self.noted.as_ref().is_some_and(|n| positions.clone().eq(n.iter().copied()));
-        if !same && self.noted.replace(positions.collect()).is_some() {
+        let same = self.recorded.as_ref().is_some_and(|n| positions.clone().eq(n.iter().copied()));
+        if !same && self.recorded.replace(positions.collect()).is_some() {
             self.changed = Some(now);
             self.latency =
                 self.proposed.take().map_or(self.latency, |proposed| now.since(proposed));
         }
-        let interval = (self.latency * IDLE_FACTOR).clamp(EVERY, MAX_INTERVAL);
+        let interval = (self.latency * IDLE_FACTOR).clamp(MIN_INTERVAL, MAX_INTERVAL);
         if self.changed.is_some_and(|changed| now.since(changed) < interval) {
             return None;
         }
         let grown = state.tablets.iter().filter_map(|(tablet, known)| {
-            let (incarnation, upto) = *self.heard.get(tablet)?;
+            let (incarnation, upto) = *self.reported.get(tablet)?;
             let grown = incarnation == known.incarnation && upto > known.synced;
             grown.then_some(SyncedLog { tablet: *tablet, incarnation, upto })
         });
@@ -86,38 +86,42 @@ mod tests {
     }
 
     #[test]
-    fn one_command_a_second_while_logs_grow_and_none_while_they_do_not() {
+    fn proposes_once_per_second_only_while_logs_grow() {
         let (mut state, mut logs) = (state(), SyncedLogs::default());
         state.level = Level(3);
         let [a, b] = [1, 2].map(|n| (TabletId(n), Incarnation(n.into())));
-        assert_eq!(logs.due(&state, Millis(50)), None);
-        logs.heard(a.0, a.1, Position(100));
-        logs.heard(b.0, b.1, Position(70));
-        let first = logs.due(&state, Millis(60)).expect("it need not wait");
-        assert_eq!(logs.due(&state, Millis(61)), Some(first.clone()), "until it is applied");
+        assert_eq!(logs.pending_command(&state, Millis(50)), None);
+        logs.record_position(a.0, a.1, Position(100));
+        logs.record_position(b.0, b.1, Position(70));
+        let first = logs.pending_command(&state, Millis(60)).expect("it need not wait");
+        assert_eq!(
+            logs.pending_command(&state, Millis(61)),
+            Some(first.clone()),
+            "until it is applied"
+        );
         apply(&mut state, first);
         assert_eq!([a, b].map(|(t, _)| state.tablets[&t].synced), [Position(100), Position(70)]);
-        assert_eq!(logs.due(&state, Millis(70)), None);
-        logs.heard(a.0, a.1, Position(200));
-        assert_eq!(logs.due(&state, Millis(1_069)), None);
-        let second = logs.due(&state, Millis(1_070)).unwrap();
+        assert_eq!(logs.pending_command(&state, Millis(70)), None);
+        logs.record_position(a.0, a.1, Position(200));
+        assert_eq!(logs.pending_command(&state, Millis(1_069)), None);
+        let second = logs.pending_command(&state, Millis(1_070)).unwrap();
         let grown = SyncedLog { tablet: a.0, incarnation: a.1, upto: Position(200) };
         assert_eq!(second, Command::NoteSynced { logs: vec![grown] });
         apply(&mut state, second);
-        assert_eq!(logs.due(&state, Millis(1_071)), None);
-        assert_eq!(logs.due(&state, Millis(99_000)), None, "nothing grows");
-        logs.heard(a.0, a.1, Position(201));
-        assert!(logs.due(&state, Millis(99_001)).is_some(), "at once after a rest");
+        assert_eq!(logs.pending_command(&state, Millis(1_071)), None);
+        assert_eq!(logs.pending_command(&state, Millis(99_000)), None, "nothing grows");
+        logs.record_position(a.0, a.1, Position(201));
+        assert!(logs.pending_command(&state, Millis(99_001)).is_some(), "at once after a rest");
     }
 
     #[test]
-    fn only_what_the_registered_run_reports_counts_and_only_from_level_3_on() {
+    fn requires_registered_incarnation_and_level_3() {
         let (mut state, mut logs) = (state(), SyncedLogs::default());
-        logs.heard(TabletId(1), Incarnation(1), Position(100));
-        assert_eq!(logs.due(&state, Millis(5_000)), None);
+        logs.record_position(TabletId(1), Incarnation(1), Position(100));
+        assert_eq!(logs.pending_command(&state, Millis(5_000)), None);
         state.level = Level(3);
-        logs.heard(TabletId(1), Incarnation(9), Position(100));
-        logs.heard(TabletId(2), Incarnation(2), Position(0));
-        assert_eq!(logs.due(&state, Millis(6_000)), None);
+        logs.record_position(TabletId(1), Incarnation(9), Position(100));
+        logs.record_position(TabletId(2), Incarnation(2), Position(0));
+        assert_eq!(logs.pending_command(&state, Millis(6_000)), None);
     }
 }

@@ -24,22 +24,22 @@ use stela_types::level::Level;
 use stela_types::schema::Table;
 
 /// The first format level at which a tablet accepts an update split across several messages.
-const PARTS: Level = Level(2);
+const MULTI_MESSAGE_LEVEL: Level = Level(2);
 /// A message ends with the table or partition that brings it to this size.
-const PART: usize = 1 << 20;
+const TARGET_MESSAGE_BYTES: usize = 1 << 20;
 /// The overhead of the protobuf tag and length of each element.
-const FRAMING: usize = 4;
+const FRAMING_BYTES: usize = 4;
 /// The maximum number of changes examined per message, which bounds how long the state is read-locked.
-const CHANGES: usize = 20_000;
+const MAX_CHANGES_PER_MESSAGE: usize = 20_000;
 
 /// Tracks what has been sent to one tablet on one stream.
 #[derive(Debug)]
-pub struct Told {
+pub struct UpdateTracker {
     tablet: TabletId,
     /// Every change up to this index has been sent or is in `unsent`.
     upto: u64,
     /// The changed keys that have not been sent yet.
-    left: BTreeSet<Key>,
+    unsent: BTreeSet<Key>,
     /// The tables whose current definition was sent on this stream, or `None` if the tablet gets the definition with
     /// each partition.
     defined: Option<BTreeSet<TableId>>,
@@ -56,7 +56,7 @@ pub struct Told {
 
 /// One message of metadata updates for a tablet.
 #[derive(Clone, PartialEq, Debug, Default)]
-pub struct News {
+pub struct TabletUpdate {
     /// The metadata index up to which the tablet is current after this update, unless `more` is set.
     pub index: u64,
     /// Whether further messages are needed to complete the update.
@@ -73,7 +73,7 @@ pub struct News {
     bytes: usize,
 }
 
-impl News {
+impl TabletUpdate {
     /// Returns whether the update contains nothing but the index.
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -81,12 +81,12 @@ impl News {
     }
 
     fn add<M: Message>(&mut self, list: impl FnOnce(&mut Self) -> &mut Vec<M>, message: M) {
-        self.bytes += message.encoded_len() + FRAMING;
+        self.bytes += message.encoded_len() + FRAMING_BYTES;
         list(self).push(message);
     }
 }
 
-impl Told {
+impl UpdateTracker {
     /// Creates a tracker for a tablet that has acknowledged everything up to index `known` and supports format level
     /// `level`.
     #[must_use]
@@ -94,8 +94,8 @@ impl Told {
         Self {
             tablet,
             upto: known,
-            left: BTreeSet::new(),
-            defined: (level >= PARTS).then(BTreeSet::new),
+            unsent: BTreeSet::new(),
+            defined: (level >= MULTI_MESSAGE_LEVEL).then(BTreeSet::new),
             views: BTreeMap::new(),
             tablets: BTreeMap::new(),
             drops: BTreeSet::new(),
@@ -103,7 +103,7 @@ impl Told {
         }
     }
 
-    /// Returns the index after which [`Self::news`] needs the changed keys.
+    /// Returns the index after which [`Self::next_update`] needs the changed keys.
     #[must_use]
     pub fn upto(&self) -> u64 {
         self.upto
@@ -111,37 +111,39 @@ impl Told {
 
     /// Returns whether unsent changes remain after the last message.
     #[must_use]
-    pub fn goes_on(&self) -> bool {
-        !self.left.is_empty()
+    pub fn has_more(&self) -> bool {
+        !self.unsent.is_empty()
     }
 
     /// Returns the next message for the tablet and marks its content as sent. `changed` lists the keys that changed
     /// after [`Self::upto`]. If it is `None`, that history is no longer available and everything is sent.
-    pub fn news(&mut self, state: &State, changed: Option<Vec<Key>>) -> News {
+    pub fn next_update(&mut self, state: &State, changed: Option<Vec<Key>>) -> TabletUpdate {
         match changed {
-            Some(changed) => self.note(changed.into_iter()),
+            Some(changed) => self.queue_changes(changed.into_iter()),
             None => {
                 self.views.clear();
                 self.tablets.clear();
-                self.note(state.keys());
+                self.queue_changes(state.keys());
             }
         }
         self.upto = state.applied.max(self.upto);
-        let mut update = News { index: self.upto, ..News::default() };
+        let mut update = TabletUpdate { index: self.upto, ..TabletUpdate::default() };
         let mut examined = 0;
-        while let Some(key) = self.left.pop_first() {
-            self.tell(state, &key, &mut update);
+        while let Some(key) = self.unsent.pop_first() {
+            self.add_change(state, &key, &mut update);
             examined += 1;
-            if self.defined.is_some() && (update.bytes >= PART || examined >= CHANGES) {
+            if self.defined.is_some()
+                && (update.bytes >= TARGET_MESSAGE_BYTES || examined >= MAX_CHANGES_PER_MESSAGE)
+            {
                 break;
             }
         }
-        update.more = self.goes_on();
+        update.more = self.has_more();
         update
     }
 
     /// Queues the keys that may have changed.
-    fn note(&mut self, changed: impl Iterator<Item = Key>) {
+    fn queue_changes(&mut self, changed: impl Iterator<Item = Key>) {
         for key in changed {
             match key {
                 Key::Table(tid) => {
@@ -157,19 +159,19 @@ impl Told {
                 | Key::Config(_)
                 | Key::Session(_) => continue,
             }
-            self.left.insert(key);
+            self.unsent.insert(key);
         }
     }
 
-    fn tell(&mut self, state: &State, key: &Key, update: &mut News) {
+    fn add_change(&mut self, state: &State, key: &Key, update: &mut TabletUpdate) {
         match *key {
             Key::Partition(key) => {
-                self.view(state, key, update);
-                self.removal(state, key, update);
+                self.add_partition(state, key, update);
+                self.add_removal(state, key, update);
             }
-            Key::Table(tid) => self.table(state, tid, update),
-            Key::Tombstone(tid) => self.tombstone(state, tid, update),
-            Key::Removal(key) => self.removal(state, key, update),
+            Key::Table(tid) => self.add_table(state, tid, update),
+            Key::Tombstone(tid) => self.add_tombstone(state, tid, update),
+            Key::Removal(key) => self.add_removal(state, key, update),
             Key::Tablet(id) => {
                 let Some(t) = state.tablets.get(&id) else { return };
                 // The tablet's synced log position changes constantly without changing its version, and is of no
@@ -195,7 +197,7 @@ impl Told {
     }
 
     /// Adds a partition if the tablet has a replica of it and was not sent this version.
-    fn view(&mut self, state: &State, key: PartitionKey, update: &mut News) {
+    fn add_partition(&mut self, state: &State, key: PartitionKey, update: &mut TabletUpdate) {
         let Some(partition) = state.partitions.get(&key) else {
             self.views.remove(&key);
             return;
@@ -207,18 +209,18 @@ impl Told {
             return;
         }
         let repeated = self.defined.is_none().then(|| table.into());
-        self.define(table, update);
+        self.add_definition(table, update);
         let partition = Some((&partition.view(key)).into());
         update.add(|n| &mut n.views, pb::PartitionView { table: repeated, partition });
     }
 
     /// Adds a changed table definition, which applies to all of the table's partitions. A tablet at the first format
     /// level is sent each partition again instead.
-    fn table(&mut self, state: &State, tid: TableId, update: &mut News) {
+    fn add_table(&mut self, state: &State, tid: TableId, update: &mut TabletUpdate) {
         let Some(table) = state.tables.get(&tid) else { return };
         if self.defined.is_some() {
             if state.partitions_of(tid).any(|(_, p)| p.replica(self.tablet).is_some()) {
-                self.define(table, update);
+                self.add_definition(table, update);
             }
             return;
         }
@@ -226,18 +228,18 @@ impl Told {
             state.partitions_of(tid).map(|(pid, _)| PartitionKey { tid, pid }).collect();
         for key in keys {
             self.views.remove(&key);
-            self.view(state, key, update);
+            self.add_partition(state, key, update);
         }
     }
 
     /// Adds a table definition if the tablet accepts definitions separately and was not sent this one yet.
-    fn define(&mut self, table: &Table, update: &mut News) {
+    fn add_definition(&mut self, table: &Table, update: &mut TabletUpdate) {
         if self.defined.as_mut().is_some_and(|defined| defined.insert(table.tid)) {
             update.add(|n| &mut n.tables, table.into());
         }
     }
 
-    fn tombstone(&mut self, state: &State, tid: TableId, update: &mut News) {
+    fn add_tombstone(&mut self, state: &State, tid: TableId, update: &mut TabletUpdate) {
         let waits = state.tombstones.get(&tid).filter(|t| t.waiting.contains(&self.tablet));
         if let Some(tombstone) = waits.filter(|_| self.drops.insert(tid)) {
             let created_index = tombstone.created_index;
@@ -246,7 +248,7 @@ impl Told {
         }
     }
 
-    fn removal(&mut self, state: &State, key: PartitionKey, update: &mut News) {
+    fn add_removal(&mut self, state: &State, key: PartitionKey, update: &mut TabletUpdate) {
         let removal = state.removals.get(&key).and_then(|gone| gone.get(&self.tablet));
         let Some(removal) = removal else { return };
         let led = state.partitions.get(&key).map(|p| (p.leader, p.epoch));
@@ -304,8 +306,8 @@ mod tests {
             Some(keys.into_iter().collect())
         }
 
-        fn news(&self, told: &mut Told) -> News {
-            told.news(&self.state, self.since(told.upto()))
+        fn news(&self, told: &mut UpdateTracker) -> TabletUpdate {
+            told.next_update(&self.state, self.since(told.upto()))
         }
 
         fn register(&mut self, endpoint: &str, run: u64) -> TabletId {
@@ -346,12 +348,16 @@ mod tests {
         }
     }
 
-    fn first_version(tablet: TabletId, known: u64) -> Told {
-        Told::new(tablet, known, Level::FIRST)
+    fn first_version(tablet: TabletId, known: u64) -> UpdateTracker {
+        UpdateTracker::new(tablet, known, Level::FIRST)
     }
 
     /// Returns the messages of one update. `between` runs after each message except the last.
-    fn parts(meta: &mut Meta, told: &mut Told, mut between: impl FnMut(&mut Meta)) -> Vec<News> {
+    fn parts(
+        meta: &mut Meta,
+        told: &mut UpdateTracker,
+        mut between: impl FnMut(&mut Meta),
+    ) -> Vec<TabletUpdate> {
         let mut parts = vec![meta.news(told)];
         while parts.last().is_some_and(|news| news.more) {
             between(meta);
@@ -361,7 +367,7 @@ mod tests {
     }
 
     /// Returns the tablet's resulting view: its partitions by key, each with its table definition.
-    fn taken(parts: &[News]) -> BTreeMap<(u32, u32), (common::Table, common::Partition)> {
+    fn taken(parts: &[TabletUpdate]) -> BTreeMap<(u32, u32), (common::Table, common::Partition)> {
         let mut tables = BTreeMap::new();
         let mut partitions = BTreeMap::new();
         for news in parts {
@@ -381,23 +387,23 @@ mod tests {
         partitions
     }
 
-    fn message(news: News) -> pb::HeartbeatDown {
-        let News { index, more, tables, views, drops, tablets, bytes: _ } = news;
+    fn message(news: TabletUpdate) -> pb::HeartbeatDown {
+        let TabletUpdate { index, more, tables, views, drops, tablets, bytes: _ } = news;
         pb::HeartbeatDown { index, more, tables, views, drops, tablets, ..Default::default() }
     }
 
-    fn told_partitions(news: &News) -> Vec<(u32, u32)> {
+    fn sent_partitions(news: &TabletUpdate) -> Vec<(u32, u32)> {
         news.views.iter().filter_map(|v| v.partition.as_ref()).map(|p| (p.tid, p.pid)).collect()
     }
 
     #[test]
-    fn a_tablet_is_told_its_own_partitions_once_and_every_address() {
+    fn sends_own_partitions_once_and_all_addresses() {
         let mut meta = Meta::default();
         let [a, b, c] = [("a:1", 1), ("b:1", 2), ("c:1", 3)].map(|(e, run)| meta.register(e, run));
         let tid = meta.create("t", &[&[a, b], &[b, c], &[c, a]]);
         let mut told = first_version(a, 0);
         let news = meta.news(&mut told);
-        assert_eq!(told_partitions(&news), [(tid, 0), (tid, 2)]);
+        assert_eq!(sent_partitions(&news), [(tid, 0), (tid, 2)]);
         assert_eq!(news.views[0].table.as_ref().map(|t| t.created_index), Some(meta.state.applied));
         assert_eq!(news.tablets.len(), 3);
         assert_eq!(news.index, meta.state.applied);
@@ -405,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn what_changed_since_is_told_and_what_concerns_others_is_not() {
+    fn sends_only_relevant_changes() {
         let mut meta = Meta::default();
         let [a, b] = [("a:1", 1), ("b:1", 2)].map(|(e, run)| meta.register(e, run));
         let tid = meta.create("t", &[&[a, b], &[b, a]]);
@@ -419,7 +425,7 @@ mod tests {
         let elect = Elect::automatic(key, expected, (b, Incarnation(2)));
         meta.apply(Command::Elect(elect));
         let news = meta.news(&mut told);
-        assert_eq!(told_partitions(&news), [(tid, 0)]);
+        assert_eq!(sent_partitions(&news), [(tid, 0)]);
         assert_eq!(news.views[0].partition.as_ref().map(|p| (p.epoch, p.leader)), Some((2, b.0)));
         // A change that only affects display is not sent to tablets.
         meta.apply(Command::Started { key, epoch: Epoch(2), start: 0.into() });
@@ -432,7 +438,7 @@ mod tests {
     }
 
     #[test]
-    fn a_drop_is_told_to_those_who_have_to_confirm_it() {
+    fn drop_is_sent_to_tablets_that_must_confirm_it() {
         let mut meta = Meta::default();
         let [a, b, c] = [("a:1", 1), ("b:1", 2), ("c:1", 3)].map(|(e, run)| meta.register(e, run));
         let tid = meta.create("t", &[&[a, b]]);
@@ -452,15 +458,15 @@ mod tests {
     /// A tablet contacts the leader before deleting a replica, so it must learn of each new leader until it confirms
     /// the removal.
     #[test]
-    fn a_removal_is_told_again_when_another_replica_leads() {
+    fn removal_is_resent_after_leader_change() {
         let mut meta = Meta::default();
         let [a, b, c] = [("a:1", 1), ("b:1", 2), ("c:1", 3)].map(|(e, run)| meta.register(e, run));
         let tid = meta.create("t", &[&[a, b, c]]);
         let (key, table) = (PartitionKey::new(tid, 0), TableRef::Id(tid.into()));
-        let mut told = Told::new(c, meta.state.applied, PARTS);
+        let mut told = UpdateTracker::new(c, meta.state.applied, MULTI_MESSAGE_LEVEL);
         let endpoint = "c:1".to_owned();
         meta.apply(Command::Order(Order::DelReplica { table, pids: vec![0], endpoint }));
-        let leads = |news: News| -> Vec<_> {
+        let leads = |news: TabletUpdate| -> Vec<_> {
             news.drops.iter().map(|d| (d.pid, d.removal > 0, d.leader, d.epoch)).collect()
         };
         assert_eq!(leads(meta.news(&mut told)), [(Some(0), true, a.0, 1)]);
@@ -474,14 +480,14 @@ mod tests {
     }
 
     #[test]
-    fn when_nobody_remembers_what_changed_everything_is_told_again() {
+    fn resends_everything_without_change_history() {
         let mut meta = Meta::default();
         let a = meta.register("a:1", 1);
         let tid = meta.create("t", &[&[a], &[a]]);
         let mut told = first_version(a, 0);
         meta.news(&mut told);
-        let again = told.news(&meta.state, None);
-        assert_eq!(told_partitions(&again), [(tid, 0), (tid, 1)]);
+        let again = told.next_update(&meta.state, None);
+        assert_eq!(sent_partitions(&again), [(tid, 0), (tid, 1)]);
         assert_eq!(again.tablets.len(), 1);
     }
 
@@ -503,9 +509,9 @@ mod tests {
     }
 
     #[test]
-    fn much_is_told_in_parts_and_each_definition_once() {
+    fn large_update_is_split_and_sends_each_definition_once() {
         let (mut meta, [a, _]) = large();
-        let mut told = Told::new(a, 0, PARTS);
+        let mut told = UpdateTracker::new(a, 0, MULTI_MESSAGE_LEVEL);
         let parts = parts(&mut meta, &mut told, |_| {});
         assert!(parts.len() >= 4, "{} parts", parts.len());
         assert!(parts.iter().rev().skip(1).all(|news| news.more && !news.is_empty()));
@@ -515,19 +521,19 @@ mod tests {
         assert!(!whole.more && whole.tables.is_empty() && whole.views.len() == 180);
         assert!(whole.views.iter().all(|v| v.table.is_some()));
         assert_eq!(taken(&parts), taken(std::slice::from_ref(&whole)));
-        assert!(message(whole).encoded_len() > 10 * PART);
+        assert!(message(whole).encoded_len() > 10 * TARGET_MESSAGE_BYTES);
         for news in parts {
             let (counted, size) = (news.bytes, message(news).encoded_len());
             assert!(size <= counted + 20, "{size} bytes, counted as {counted}");
-            assert!(size < 2 * PART, "{size} bytes");
+            assert!(size < 2 * TARGET_MESSAGE_BYTES, "{size} bytes");
         }
         assert!(meta.news(&mut told).is_empty());
     }
 
     #[test]
-    fn what_changes_while_parts_are_told_is_told_before_the_last_one_ends() {
+    fn split_update_includes_concurrent_changes() {
         let (mut meta, [a, b]) = large();
-        let mut told = Told::new(a, 0, PARTS);
+        let mut told = UpdateTracker::new(a, 0, MULTI_MESSAGE_LEVEL);
         let mut round = 0;
         let parts = parts(&mut meta, &mut told, |meta| {
             round += 1;
@@ -552,21 +558,22 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_that_breaks_between_two_parts_has_told_nothing() {
+    fn interrupted_split_update_is_resent_in_full() {
         let (mut meta, [a, _]) = large();
-        let mut broken = Told::new(a, 0, PARTS);
+        let mut broken = UpdateTracker::new(a, 0, MULTI_MESSAGE_LEVEL);
         assert!(meta.news(&mut broken).more && meta.news(&mut broken).more);
         // The tablet has confirmed nothing of this.
-        let again = parts(&mut meta, &mut Told::new(a, 0, PARTS), |_| {});
+        let again = parts(&mut meta, &mut UpdateTracker::new(a, 0, MULTI_MESSAGE_LEVEL), |_| {});
         assert_eq!(taken(&again).len(), 180);
     }
 
     #[test]
-    fn another_definition_is_told_without_the_partitions() {
+    fn changed_definition_is_sent_without_partitions() {
         let mut meta = Meta::default();
         let [a, b] = [("a:1", 1), ("b:1", 2)].map(|(e, run)| meta.register(e, run));
         let tid = meta.create("t", &[&[a], &[a]]);
-        let mut streams = [a, b].map(|t| Told::new(t, meta.state.applied, PARTS));
+        let mut streams =
+            [a, b].map(|t| UpdateTracker::new(t, meta.state.applied, MULTI_MESSAGE_LEVEL));
         let mut old = first_version(a, meta.state.applied);
         let change = |ack| Command::SetTable {
             db: String::new(),

@@ -25,7 +25,7 @@ use stela_types::ids::{
 };
 use stela_types::level::Level;
 
-use super::by_hand::ByHand;
+use super::by_hand::ManualElections;
 use super::clocks::Clocks;
 use super::failure_detector::{FailureDetector, Timing};
 use super::leader_timeout::LeaderTimeouts;
@@ -34,23 +34,23 @@ use super::reachability::Reachability;
 use super::synced_logs::SyncedLogs;
 
 /// The timeout of a planned leader switch (R12).
-const SWITCH_TAKES: Duration = Duration::from_secs(10);
+const SWITCH_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout of a snapshot that an operator requested.
-const SNAPSHOT_TAKES: Duration = Duration::from_secs(600);
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 /// The time that a new replica gets to become in sync (OpenMLDB's `name_server_op_execute_timeout`).
-const COPY_TAKES: Duration = Duration::from_secs(7_200);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(7_200);
 /// A job that has made no progress for this long is stalled.
 const STALLED_AFTER: Duration = Duration::from_secs(30);
 /// Leaders are rebalanced only after no tablet has joined or left for this long.
-const SETTLED_AFTER: Duration = Duration::from_secs(60);
+const REBALANCE_DELAY: Duration = Duration::from_secs(60);
 /// Load reports are ignored for this long after leaders have moved, because they cover the preceding 10 s.
-const LOADS_AGAIN: Duration = Duration::from_secs(15);
+const LOAD_COOLDOWN: Duration = Duration::from_secs(15);
 /// The smallest change in load that may affect a decision, in percent of thread time.
-const NEW_LOAD: u32 = 5;
+const MIN_LOAD_CHANGE_PERCENT: u32 = 5;
 /// The delay before a leaderless partition is logged. A normal election finishes sooner.
-const BLOCKED_SAID_AFTER: Duration = Duration::from_secs(5);
+const LEADERLESS_LOG_DELAY: Duration = Duration::from_secs(5);
 /// The interval at which a leaderless partition is logged again.
-const BLOCKED_SAID_AGAIN: Duration = Duration::from_secs(60);
+const LEADERLESS_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The active controller's unreplicated state.
 #[derive(Debug)]
@@ -73,31 +73,31 @@ pub struct VolatileState {
     /// Incremented by each report that may change a decision.
     revision: u64,
     /// The inputs of the last plan, if it produced no commands.
-    idle: Option<Basis>,
+    idle: Option<PlanInputs>,
     /// The next time at which a timeout can change the plan, if any.
-    due: Option<Millis>,
+    next_deadline: Option<Millis>,
     /// Partitions without a leader for which no replica can be elected, as of the last plan.
     blocked: BTreeMap<PartitionKey, Blocked>,
     denied_leases: BTreeSet<TabletId>,
-    by_hand: ByHand,
+    manual_elections: ManualElections,
     /// For each tablet, the followers whose slow disks delay its writes.
     slow: BTreeMap<TabletId, BTreeSet<TabletId>>,
     /// Load reports are ignored until this time.
     loads_from: Millis,
     /// Tablets that lack memory or disk space.
-    short: BTreeSet<TabletId>,
+    low_on_resources: BTreeSet<TabletId>,
     /// The running operations, with the time when this nameserver first saw each.
     ops: BTreeMap<OpId, Millis>,
     /// The unfinished jobs, with their last progress and its time.
     jobs: BTreeMap<JobId, (plan::JobProgress, Millis)>,
-    health: Health,
+    health: HealthHistory,
     drains: Vec<Drain>,
     timing: Timing,
 }
 
 /// Tracks how long the health of the tablets has been stable.
 #[derive(Debug, Default)]
-struct Health {
+struct HealthHistory {
     /// The registered incarnation of each tablet, and whether it is healthy.
     tablets: BTreeMap<TabletId, (Incarnation, bool)>,
     changed: Millis,
@@ -112,12 +112,12 @@ struct Health {
 struct Blocked {
     why: String,
     /// The time when the partition is logged next.
-    says: Millis,
+    next_log_at: Millis,
 }
 
 /// The inputs of a plan, excluding statistics that only rank candidates.
 #[derive(PartialEq, Debug)]
-struct Basis {
+struct PlanInputs {
     applied: u64,
     revision: u64,
     tablets: BTreeMap<TabletId, TabletLiveness>,
@@ -138,16 +138,16 @@ impl VolatileState {
             versions: BTreeMap::new(),
             revision: 0,
             idle: None,
-            due: None,
+            next_deadline: None,
             blocked: BTreeMap::new(),
             denied_leases: BTreeSet::new(),
-            by_hand: ByHand::default(),
-            short: BTreeSet::new(),
+            manual_elections: ManualElections::default(),
+            low_on_resources: BTreeSet::new(),
             slow: BTreeMap::new(),
             loads_from: now,
             ops: BTreeMap::new(),
             jobs: BTreeMap::new(),
-            health: Health::default(),
+            health: HealthHistory::default(),
             drains: Vec::new(),
             timing,
         }
@@ -155,7 +155,7 @@ impl VolatileState {
 
     /// Records that an incarnation has applied all decisions up to `index`. Returns whether the planner may have been
     /// waiting for that.
-    pub fn carried_out(&mut self, tablet: TabletId, run: Incarnation, index: u64) -> bool {
+    pub fn record_applied_index(&mut self, tablet: TabletId, run: Incarnation, index: u64) -> bool {
         let before = self.observed.known.insert(tablet, (run, index));
         let awaited = before != Some((run, index)) && !self.blocked.is_empty();
         self.revision += u64::from(awaited);
@@ -164,12 +164,12 @@ impl VolatileState {
 
     /// Returns the index up to which a tablet has applied all decisions, or 0 if it has not reported one.
     #[must_use]
-    pub fn known(&self, tablet: TabletId) -> u64 {
+    pub fn applied_index_of(&self, tablet: TabletId) -> u64 {
         self.observed.known.get(&tablet).map_or(0, |(_, index)| *index)
     }
 
     /// Records the highest supported format level and the software version of an incarnation.
-    pub fn tells_version(
+    pub fn record_version(
         &mut self,
         tablet: TabletId,
         run: Incarnation,
@@ -193,11 +193,11 @@ impl VolatileState {
     }
 
     /// Records whether a tablet is low on memory or disk space.
-    pub fn set_short(&mut self, tablet: TabletId, short: bool) {
+    pub fn set_low_on_resources(&mut self, tablet: TabletId, short: bool) {
         if short {
-            self.short.insert(tablet)
+            self.low_on_resources.insert(tablet)
         } else {
-            self.short.remove(&tablet)
+            self.low_on_resources.remove(&tablet)
         };
     }
 
@@ -227,7 +227,7 @@ impl VolatileState {
             return false;
         }
         let before = self.observed.loads.get(&tablet);
-        let is_new = before.is_none_or(|before| before.abs_diff(load) >= NEW_LOAD);
+        let is_new = before.is_none_or(|before| before.abs_diff(load) >= MIN_LOAD_CHANGE_PERCENT);
         if is_new {
             self.observed.loads.insert(tablet, load);
             self.observed.threads.insert(tablet, threads);
@@ -240,7 +240,7 @@ impl VolatileState {
     pub fn watch_dropped(&mut self, state: &State, wall: u64, now: Millis) {
         let time = self.clocks.time(wall, now);
         let keep = self.timing.drop_keep.as_millis() as u64;
-        let expired = plan::expired(state, time, keep, &self.short);
+        let expired = plan::expired(state, time, keep, &self.low_on_resources);
         if expired != self.observed.expired {
             self.observed.expired = expired;
             self.revision += 1;
@@ -250,7 +250,7 @@ impl VolatileState {
     /// Advances the time and detects pauses of this nameserver.
     pub fn tick(&mut self, now: Millis) {
         if self.detector.tick(now) {
-            self.mass_failure.begin_again();
+            self.mass_failure.reset();
         }
     }
 
@@ -270,7 +270,8 @@ impl VolatileState {
                     *last = (*last).max((report.commit_epoch, report.commit));
                 }
                 let before = self.observed.replicas.insert((key, tablet), report);
-                self.revision += u64::from(before.map(decisive) != Some(decisive(report)));
+                self.revision +=
+                    u64::from(before.map(decision_fields) != Some(decision_fields(report)));
             }
         }
         self.revision != revision
@@ -278,7 +279,7 @@ impl VolatileState {
 
     /// Records that a tablet has deleted all data of these dropped tables. Tables that are not waiting for this tablet
     /// are ignored.
-    pub fn dropped(
+    pub fn record_dropped(
         &mut self,
         state: &State,
         tablet: TabletId,
@@ -292,7 +293,7 @@ impl VolatileState {
     }
 
     /// Records that a tablet has deleted all data of these removed replicas.
-    pub fn removed(
+    pub fn record_removed(
         &mut self,
         state: &State,
         tablet: TabletId,
@@ -328,17 +329,17 @@ impl VolatileState {
     /// Like [`Self::plan`], but with mutations that the simulation can use to inject bugs.
     pub fn plan_with<R: Mutations>(&mut self, state: &State, now: Millis) -> Vec<Command> {
         let mut commands = self.decide::<R>(state, now);
-        commands.extend(self.logs.due(state, now));
+        commands.extend(self.logs.pending_command(state, now));
         commands
     }
 
     fn decide<R: Mutations>(&mut self, state: &State, now: Millis) -> Vec<Command> {
-        self.detector.acquaint(state, now);
+        self.detector.track_registered(state, now);
         let mut tablets = self.detector.seen(state, now);
-        self.mass_failure.weigh(state, &mut tablets, self.timing.lease, now);
-        self.reachability.weigh(&mut tablets);
-        let inputs = Basis { applied: state.applied, revision: self.revision, tablets };
-        if self.idle.as_ref() == Some(&inputs) && self.due.is_none_or(|due| now < due) {
+        self.mass_failure.mask_silence(state, &mut tablets, self.timing.lease, now);
+        self.reachability.mark_unreachable(&mut tablets);
+        let inputs = PlanInputs { applied: state.applied, revision: self.revision, tablets };
+        if self.idle.as_ref() == Some(&inputs) && self.next_deadline.is_none_or(|due| now < due) {
             return Vec::new();
         }
         self.observed.tablets.clone_from(&inputs.tablets);
@@ -348,10 +349,10 @@ impl VolatileState {
         let timeouts = self.timeouts.watch(state, &mut self.observed, now);
         let jobs = self.watch_jobs(state, now);
         let health = self.watch_health(state, now);
-        self.due = ops.into_iter().chain(timeouts).chain(jobs).chain(health).min();
+        self.next_deadline = ops.into_iter().chain(timeouts).chain(jobs).chain(health).min();
         let (mut commands, obstacles) = plan::plan_and_explain::<R>(state, &self.observed);
         commands.retain(|command| match command {
-            Command::Elect(elect) => !self.by_hand.decides(elect.key),
+            Command::Elect(elect) => !self.manual_elections.is_in_progress(elect.key),
             _ => true,
         });
         let moves_leaders = |command: &Command| match command {
@@ -361,40 +362,41 @@ impl VolatileState {
         if commands.iter().any(moves_leaders) {
             self.observed.loads.clear();
             self.observed.threads.clear();
-            self.loads_from = now.plus(LOADS_AGAIN);
+            self.loads_from = now.plus(LOAD_COOLDOWN);
         }
         self.drains = plan::drains(state, &self.observed);
-        self.note_blocked(obstacles, now);
+        self.update_blocked(obstacles, now);
         self.idle = commands.is_empty().then_some(inputs);
         commands
     }
 
-    fn note_blocked(&mut self, obstacles: Vec<(PartitionKey, String)>, now: Millis) {
+    fn update_blocked(&mut self, obstacles: Vec<(PartitionKey, String)>, now: Millis) {
         let mut before = std::mem::take(&mut self.blocked);
         let noted = obstacles.into_iter().map(|(key, why)| {
-            let says = before.remove(&key).map_or(now.plus(BLOCKED_SAID_AFTER), |b| b.says);
-            (key, Blocked { why, says })
+            let says =
+                before.remove(&key).map_or(now.plus(LEADERLESS_LOG_DELAY), |b| b.next_log_at);
+            (key, Blocked { why, next_log_at: says })
         });
         self.blocked = noted.collect();
     }
 
     /// Returns the reason why a replica that an operator's command would remove must stay, if there is one.
     #[must_use]
-    pub fn needed(&self, state: &State, order: &Order) -> Option<String> {
+    pub fn removal_blocker(&self, state: &State, order: &Order) -> Option<String> {
         plan::needed(state, &self.observed, order)
     }
 
     /// Returns why the partition had no leader in the last plan, or `None` if it has one or one is being elected.
     #[must_use]
-    pub fn obstacle(&self, key: PartitionKey) -> Option<&str> {
+    pub fn leaderless_reason(&self, key: PartitionKey) -> Option<&str> {
         self.blocked.get(&key).map(|b| b.why.as_str())
     }
 
     /// Returns the leaderless partitions that are due to be logged, as a count per reason.
-    pub fn complaints(&mut self, now: Millis) -> BTreeMap<String, usize> {
+    pub fn take_leaderless_warnings(&mut self, now: Millis) -> BTreeMap<String, usize> {
         let mut warnings = BTreeMap::new();
-        for blocked in self.blocked.values_mut().filter(|b| b.says <= now) {
-            blocked.says = now.plus(BLOCKED_SAID_AGAIN);
+        for blocked in self.blocked.values_mut().filter(|b| b.next_log_at <= now) {
+            blocked.next_log_at = now.plus(LEADERLESS_LOG_INTERVAL);
             *warnings.entry(blocked.why.clone()).or_default() += 1;
         }
         warnings
@@ -421,7 +423,7 @@ impl VolatileState {
 
     /// Returns the leaders that must surrender because of the last plan or a manual election (R12).
     pub fn drains(&self) -> impl Iterator<Item = Drain> + '_ {
-        self.drains.iter().copied().chain(self.by_hand.drains())
+        self.drains.iter().copied().chain(self.manual_elections.drains())
     }
 
     /// Marks the operations that have timed out, and returns the next deadline. An operation's timeout starts when this
@@ -432,9 +434,9 @@ impl VolatileState {
             .filter(|(_, op)| op.status == OpStatus::Doing)
             .map(|(id, op)| {
                 let time = match op.kind {
-                    OpKind::MakeSnapshot => SNAPSHOT_TAKES,
-                    kind if kind.is_switch() => SWITCH_TAKES,
-                    _ => COPY_TAKES,
+                    OpKind::MakeSnapshot => SNAPSHOT_TIMEOUT,
+                    kind if kind.is_switch() => SWITCH_TIMEOUT,
+                    _ => CATCH_UP_TIMEOUT,
                 };
                 (id, time)
             })
@@ -484,7 +486,7 @@ impl VolatileState {
     fn watch_health(&mut self, state: &State, now: Millis) -> Option<Millis> {
         let tablets = state.tablets.iter().map(|(id, t)| (*id, (t.incarnation, t.healthy)));
         let tablets: BTreeMap<_, _> = tablets.collect();
-        let Health { tablets: before, changed, failed, offline } = &mut self.health;
+        let HealthHistory { tablets: before, changed, failed, offline } = &mut self.health;
         if tablets != *before {
             (*before, *changed) = (tablets, now);
         }
@@ -492,9 +494,9 @@ impl VolatileState {
         for (id, _) in before.iter().filter(|(_, (_, healthy))| !healthy) {
             offline.entry(*id).or_insert(now);
         }
-        let settled = changed.plus(SETTLED_AFTER);
+        let settled = changed.plus(REBALANCE_DELAY);
         self.observed.settled = now >= settled;
-        self.observed.failed = failed.is_some_and(|at| now.since(at) < SETTLED_AFTER);
+        self.observed.failed = failed.is_some_and(|at| now.since(at) < REBALANCE_DELAY);
         let replace = self.timing.replace_after;
         let gone = |since: &Millis| !replace.is_zero() && now.since(*since) >= replace;
         self.observed.gone = offline.iter().filter(|(_, at)| gone(at)).map(|(id, _)| *id).collect();
@@ -505,15 +507,15 @@ impl VolatileState {
 
     /// Records a failed operation. Rebalancing is suspended for a while, so that an operation that always fails does
     /// little harm.
-    pub fn unsettle(&mut self, now: Millis) {
+    pub fn record_failed_operation(&mut self, now: Millis) {
         (self.health.changed, self.health.failed) = (now, Some(now));
         self.revision += 1;
     }
 
     /// Returns the manual elections for modification, and invalidates the last plan.
-    pub fn by_hand(&mut self) -> &mut ByHand {
+    pub fn manual_elections_mut(&mut self) -> &mut ManualElections {
         self.revision += 1;
-        &mut self.by_hand
+        &mut self.manual_elections
     }
 
     /// Returns the number of steps that a job has left.
@@ -553,7 +555,8 @@ impl VolatileState {
         now: Millis,
     ) -> Option<Duration> {
         let registered = state.tablets.get(&tablet).is_some_and(|t| t.incarnation == incarnation);
-        let denied = self.denied_leases.contains(&tablet) || self.by_hand.denies(tablet);
+        let denied =
+            self.denied_leases.contains(&tablet) || self.manual_elections.denies_lease(tablet);
         (registered && !denied && !self.detector.is_stuck(tablet, now)).then_some(self.timing.lease)
     }
 
@@ -570,12 +573,12 @@ impl VolatileState {
         state
             .tablets
             .get(&tablet)
-            .is_some_and(|t| self.detector.seen_as(tablet, t.incarnation, now).alive)
+            .is_some_and(|t| self.detector.liveness_of(tablet, t.incarnation, now).alive)
     }
 }
 
 /// Returns the fields of a report that can change a decision.
-fn decisive(report: Report) -> (Incarnation, Epoch, [bool; 6], Epoch, Option<Offset>) {
+fn decision_fields(report: Report) -> (Incarnation, Epoch, [bool; 6], Epoch, Option<Offset>) {
     let Report { incarnation, epoch, leading, serving, surrendered, start, .. } = report;
     let Report { waits_for_others, quarantined, set_aside, unproven, .. } = report;
     let flags = [leading, serving, waits_for_others, quarantined, set_aside, unproven];
@@ -638,7 +641,7 @@ pub(crate) mod tests {
     fn volatile() -> VolatileState {
         let mut volatile = VolatileState::new(TIMING, Millis(0));
         for n in 1..=2 {
-            volatile.detector.opened(
+            volatile.detector.on_stream_opened(
                 TabletId(n),
                 Incarnation(n.into()),
                 StreamId(n.into()),
@@ -658,9 +661,9 @@ pub(crate) mod tests {
         state.level = Level(3);
         let mut volatile = volatile();
         volatile.plan(&state, Millis(0));
-        let later = Millis(0).plus(SETTLED_AFTER);
+        let later = Millis(0).plus(REBALANCE_DELAY);
         for (n, key) in [(1, KEY), (2, key)] {
-            volatile.detector.heard(TabletId(n), StreamId(n.into()), later);
+            volatile.detector.on_heartbeat(TabletId(n), StreamId(n.into()), later);
             let (incarnation, epoch) = (Incarnation(n.into()), 1.into());
             let serves =
                 Report { incarnation, epoch, leading: true, serving: true, ..Report::default() };
@@ -682,11 +685,11 @@ pub(crate) mod tests {
             (OpKind::ChangeLeader, key, Some(TabletId(1)))
         );
         assert_eq!(told(&mut volatile, later), [false; 2], "a part of that time was before");
-        assert_eq!(told(&mut volatile, later.plus(LOADS_AGAIN)), [true; 2]);
+        assert_eq!(told(&mut volatile, later.plus(LOAD_COOLDOWN)), [true; 2]);
     }
 
     #[test]
-    fn whoever_a_decision_is_directed_against_gets_no_lease_until_it_is_settled() {
+    fn lease_is_denied_while_decision_against_tablet_is_pending() {
         let (state, mut volatile) = (state(), volatile());
         let leases = |volatile: &VolatileState| {
             [1, 2].map(|n| volatile.lease(&state, TabletId(n), Incarnation(n.into()), Millis(0)))
@@ -714,12 +717,12 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_dead_leader_is_planned_for_as_soon_as_its_port_refuses() {
+    fn failover_is_planned_as_soon_as_port_refuses() {
         let (state, mut volatile) = (state(), volatile());
         assert_eq!(volatile.plan(&state, Millis(10)), []);
-        volatile.detector.closed(TabletId(1), StreamId(1));
+        volatile.detector.on_stream_closed(TabletId(1), StreamId(1));
         assert_eq!(volatile.plan(&state, Millis(10)), []);
-        volatile.detector.refused(TabletId(1), Incarnation(1), Millis(10));
+        volatile.detector.on_probe_refused(TabletId(1), Incarnation(1), Millis(10));
         let commands = volatile.plan(&state, Millis(10));
         assert!(
             matches!(&commands[..], [Command::Offline { .. }, Command::Elect(e)] if e.leader == TabletId(2)),
@@ -728,7 +731,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn what_leaves_nothing_to_do_is_not_looked_at_twice_and_what_changes_that_is_seen() {
+    fn empty_plan_is_cached_until_inputs_change() {
         let (mut state, mut volatile) = (state(), volatile());
         assert_eq!(volatile.plan(&state, Millis(10)), []);
         assert!(volatile.idle.is_some());
@@ -756,7 +759,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn reports_are_kept_of_replicas_that_there_are() {
+    fn reports_are_kept_only_for_existing_replicas() {
         let (mut state, mut volatile) = (state(), volatile());
         let report = Report { incarnation: Incarnation(1), offset: Offset(5), ..Report::default() };
         let elsewhere = PartitionKey { tid: TableId(2), ..KEY };
@@ -770,13 +773,13 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn only_drops_that_are_waited_for_are_confirmed_and_each_until_it_is_known() {
+    fn only_pending_drops_are_confirmed_until_applied() {
         let (mut state, mut volatile) = (state(), volatile());
         let tombstone =
             Tombstone { created_index: 1, waiting: [TabletId(1)].into(), version: Version(2) };
         state.tombstones.insert(TableId(7), tombstone);
-        volatile.dropped(&state, TabletId(1), [TableId(7), TableId(8)]);
-        volatile.dropped(&state, TabletId(2), [TableId(7)]);
+        volatile.record_dropped(&state, TabletId(1), [TableId(7), TableId(8)]);
+        volatile.record_dropped(&state, TabletId(2), [TableId(7)]);
         let confirm = [Command::ConfirmDropped { tid: TableId(7), tablet: TabletId(1) }];
         assert_eq!(volatile.plan(&state, Millis(10)), confirm);
         assert_eq!(volatile.plan(&state, Millis(10)), confirm);

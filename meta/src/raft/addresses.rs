@@ -22,17 +22,17 @@ use stela_proto::raft as pb;
 use stela_types::endpoint;
 use tokio::time::{sleep, timeout};
 
-use super::error::DEADLINE;
+use super::error::REQUEST_TIMEOUT;
 use super::node::RaftNode;
 use super::types::Peer;
-use crate::bootstrap::{Answers, ask};
+use crate::bootstrap::{PeerReplies, introduce_to_peers};
 
 /// The interval between discovery rounds while the group has a leader.
-const CALM: Duration = Duration::from_secs(10);
+const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// The interval between discovery rounds while the group has no leader.
-const SEARCHING: Duration = Duration::from_millis(300);
+const LEADERLESS_POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// The maximum number of address hints kept for the next round.
-const HINTS: usize = 16;
+const MAX_HINTS: usize = 16;
 
 /// The discovered addresses of the members. Clones share the same data.
 #[derive(Clone, Default)]
@@ -49,7 +49,7 @@ struct KnownAddresses {
 impl Addresses {
     /// Returns the member's discovered address, or the one in the membership if none was discovered.
     #[must_use]
-    pub fn of(&self, peer: &Peer) -> String {
+    pub fn endpoint_of(&self, peer: &Peer) -> String {
         self.0.lock().by_uuid.get(&peer.dir_uuid).unwrap_or(&peer.endpoint).clone()
     }
 
@@ -67,14 +67,14 @@ impl Addresses {
     }
 
     /// Records the software version of the process with this directory.
-    pub(super) fn runs(&self, dir_uuid: &str, version: &str) {
+    pub(super) fn record_version(&self, dir_uuid: &str, version: &str) {
         self.0.lock().versions.insert(dir_uuid.to_owned(), version.to_owned());
     }
 
     /// Records an address that a member claims, to be verified in the next round.
     pub(super) fn hint(&self, endpoint: &str) {
         let mut found = self.0.lock();
-        if found.hints.len() < HINTS && endpoint::check(endpoint).is_ok() {
+        if found.hints.len() < MAX_HINTS && endpoint::check(endpoint).is_ok() {
             found.hints.insert(endpoint.to_owned());
         }
     }
@@ -90,23 +90,24 @@ pub(super) async fn run(node: Weak<RaftNode>) {
     loop {
         let has_leader = {
             let Some(node) = node.upgrade().filter(|node| !node.is_stopping()) else { return };
-            node.look_around().await;
+            node.discover_peers().await;
             leadership.borrow_and_update().leader.is_some()
         };
         tokio::select! {
-            () = sleep(if has_leader { CALM } else { SEARCHING }) => {}
+            () = sleep(if has_leader { IDLE_POLL_INTERVAL } else { LEADERLESS_POLL_INTERVAL }) => {}
             changed = leadership.changed() => if changed.is_err() { return },
         }
     }
 }
 
 impl RaftNode {
-    async fn look_around(self: &Arc<Self>) {
+    async fn discover_peers(self: &Arc<Self>) {
         let mut endpoints = self.addresses().take_hints();
         endpoints.extend(self.config().list());
         self.with_membership(|m| {
-            endpoints
-                .extend(m.nodes().flat_map(|(_, p)| [p.endpoint.clone(), self.addresses().of(p)]))
+            endpoints.extend(
+                m.nodes().flat_map(|(_, p)| [p.endpoint.clone(), self.addresses().endpoint_of(p)]),
+            )
         });
         endpoints.remove(self.endpoint());
         let request = pb::IntroduceRequest {
@@ -119,21 +120,21 @@ impl RaftNode {
             version: version::with_commit(),
             ..Default::default()
         };
-        let mut answers = ask(self.channels(), endpoints.clone(), &request).await;
+        let mut answers = introduce_to_peers(self.channels(), endpoints.clone(), &request).await;
         endpoints.insert(self.endpoint().to_owned());
         for (endpoint, answer) in &mut answers {
             let Some(own) = answer.as_ref().map(|answer| &answer.endpoint) else { continue };
-            let is_right = !misleads(endpoint, own, &endpoints);
-            self.channels().answered(endpoint, is_right);
+            let is_right = !is_misresolved(endpoint, own, &endpoints);
+            self.channels().record_resolution(endpoint, is_right);
             answer.take_if(|_| !is_right);
         }
         for answer in answers.values().flatten() {
-            self.addresses().runs(&answer.dir_uuid, &answer.version);
+            self.addresses().record_version(&answer.dir_uuid, &answer.version);
         }
         let members = self.with_membership(|m| m.nodes().map(|(_, peer)| peer.clone()).collect());
         let members: Vec<Peer> = members.unwrap_or_default();
-        self.heard_members(&answers, &members);
-        for (dir_uuid, endpoint) in found(&answers, self.cluster(), members) {
+        self.record_member_replies(&answers, &members);
+        for (dir_uuid, endpoint) in discovered_endpoints(&answers, self.cluster(), members) {
             if dir_uuid != self.dir_uuid() {
                 self.addresses().learn(&dir_uuid, &endpoint);
             }
@@ -141,17 +142,17 @@ impl RaftNode {
         if let Some(endpoint) = replaced_at(&answers, self.dir_uuid()) {
             self.set_replaced(endpoint);
         }
-        if !self.is_led() && self.is_removed(&answers) {
+        if !self.has_live_leader() && self.is_removed(&answers) {
             self.set_removed();
         }
         if self.leadership().borrow().here {
-            self.correct_addresses().await;
+            self.store_changed_addresses().await;
         }
     }
 
     /// Returns whether the leader has removed this directory from the membership. A leader whose membership is older
     /// than the local one may simply not know the directory yet, and is ignored.
-    fn is_removed(&self, answers: &Answers) -> bool {
+    fn is_removed(&self, answers: &PeerReplies) -> bool {
         let Some(member) = self.member() else { return false };
         let stored = member.raft.metrics().borrow().membership_config.clone();
         let known = stored.log_id().map_or(0, |id| id.index);
@@ -162,10 +163,10 @@ impl RaftNode {
     }
 
     /// Writes the addresses that have changed into the membership.
-    async fn correct_addresses(&self) {
+    async fn store_changed_addresses(&self) {
         let moved = self.with_membership(|m| {
             let moved = m.nodes().filter_map(|(id, peer)| {
-                let endpoint = self.addresses().of(peer);
+                let endpoint = self.addresses().endpoint_of(peer);
                 let dir_uuid = peer.dir_uuid.clone();
                 (endpoint != peer.endpoint).then_some((*id, Peer { endpoint, dir_uuid }))
             });
@@ -180,7 +181,7 @@ impl RaftNode {
             tracing::info!(id, endpoint = peer.endpoint, "a nameserver has another address now");
         }
         let change = member.raft.change_membership(ChangeMembers::SetNodes(moved), true);
-        match timeout(DEADLINE, change).await {
+        match timeout(REQUEST_TIMEOUT, change).await {
             Ok(Ok(_)) => {}
             Ok(Err(error)) => tracing::warn!(%error, "the address is not stored yet"),
             Err(_) => tracing::warn!("the address is not stored yet: no quorum"),
@@ -189,13 +190,17 @@ impl RaftNode {
 }
 
 /// Returns whether a host name led to a nameserver that identifies itself as a different `known` endpoint.
-fn misleads(contacted: &str, reported: &str, known: &BTreeSet<String>) -> bool {
+fn is_misresolved(contacted: &str, reported: &str, known: &BTreeSet<String>) -> bool {
     contacted.parse::<SocketAddr>().is_err() && contacted != reported && known.contains(reported)
 }
 
 /// Maps each directory UUID to the endpoint that responded with it. If two processes have the same directory, the one
 /// at the stored address wins.
-fn found(answers: &Answers, cluster: &str, members: Vec<Peer>) -> BTreeMap<String, String> {
+fn discovered_endpoints(
+    answers: &PeerReplies,
+    cluster: &str,
+    members: Vec<Peer>,
+) -> BTreeMap<String, String> {
     let ours = |(endpoint, answer): (&String, &Option<pb::IntroduceReply>)| {
         let answer = answer.as_ref().filter(|answer| answer.cluster == cluster)?;
         Some((answer.dir_uuid.clone(), endpoint.clone()))
@@ -211,7 +216,7 @@ fn found(answers: &Answers, cluster: &str, members: Vec<Peer>) -> BTreeMap<Strin
 }
 
 /// Returns the address of another process with the same directory, if that is the address known to the group.
-pub(crate) fn replaced_at(answers: &Answers, dir_uuid: &str) -> Option<String> {
+pub(crate) fn replaced_at(answers: &PeerReplies, dir_uuid: &str) -> Option<String> {
     let known: BTreeSet<&str> =
         answers.values().flatten().map(|answer| answer.known_at.as_str()).collect();
     let same = answers.iter().filter(|(_, a)| a.as_ref().is_some_and(|a| a.dir_uuid == dir_uuid));
@@ -227,55 +232,61 @@ mod tests {
     }
 
     #[test]
-    fn an_address_is_that_of_the_directory_which_answered_there_last() {
+    fn address_belongs_to_last_responding_directory() {
         let addresses = Addresses::default();
         let (a, b) = (peer("a", "old:1"), peer("b", "old:2"));
-        assert_eq!(addresses.of(&a), "old:1");
+        assert_eq!(addresses.endpoint_of(&a), "old:1");
         addresses.learn("a", "new:1");
-        assert_eq!((addresses.of(&a), addresses.of(&b)), ("new:1".into(), "old:2".into()));
+        assert_eq!(
+            (addresses.endpoint_of(&a), addresses.endpoint_of(&b)),
+            ("new:1".into(), "old:2".into())
+        );
         // The second member takes over the address of the first, which falls back to its stored address.
         addresses.learn("b", "new:1");
-        assert_eq!((addresses.of(&a), addresses.of(&b)), ("old:1".into(), "new:1".into()));
+        assert_eq!(
+            (addresses.endpoint_of(&a), addresses.endpoint_of(&b)),
+            ("old:1".into(), "new:1".into())
+        );
     }
 
     #[test]
-    fn a_name_misleads_if_a_nameserver_with_another_name_answers() {
+    fn detects_host_name_resolving_to_another_nameserver() {
         let known = ["a:1", "b:1", "127.0.0.1:1"].map(String::from).into();
-        assert!(misleads("a:1", "b:1", &known));
-        assert!(!misleads("a:1", "a:1", &known));
-        assert!(!misleads("a:1", "", &known), "an earlier version does not say its name");
-        assert!(!misleads("a:1", "inside:1", &known), "this may be the only way to it");
-        assert!(!misleads("127.0.0.1:1", "b:1", &known), "an address leads where it leads");
+        assert!(is_misresolved("a:1", "b:1", &known));
+        assert!(!is_misresolved("a:1", "a:1", &known));
+        assert!(!is_misresolved("a:1", "", &known), "an earlier version does not say its name");
+        assert!(!is_misresolved("a:1", "inside:1", &known), "this may be the only way to it");
+        assert!(!is_misresolved("127.0.0.1:1", "b:1", &known), "an address leads where it leads");
     }
 
     #[test]
-    fn hints_are_bounded_and_are_addresses() {
+    fn hints_are_bounded_and_validated() {
         let addresses = Addresses::default();
         addresses.hint("0.0.0.0:1");
         addresses.hint("no address");
         assert!(addresses.take_hints().is_empty());
         (1..100).for_each(|port| addresses.hint(&format!("a:{port}")));
-        assert_eq!(addresses.take_hints().len(), HINTS);
+        assert_eq!(addresses.take_hints().len(), MAX_HINTS);
         assert!(addresses.take_hints().is_empty());
     }
 
     #[test]
-    fn the_process_that_the_group_knows_stays() {
+    fn duplicate_process_at_known_address_wins() {
         let answer = |uuid: &str, known_at: &str| {
             let (dir_uuid, known_at) = (uuid.into(), known_at.into());
             Some(pb::IntroduceReply { dir_uuid, known_at, ..Default::default() })
         };
-        let answers = |known_at: &str| -> Answers {
+        let answers = |known_at: &str| -> PeerReplies {
             [("a:1", answer("u", "")), ("b:1", answer("v", known_at)), ("c:1", None)]
                 .map(|(endpoint, answer)| (endpoint.to_owned(), answer))
                 .into()
         };
         assert_eq!(replaced_at(&answers("a:1"), "u").as_deref(), Some("a:1"));
-        let twice: Answers = [("a:1", answer("u", "")), ("b:1", answer("u", ""))]
+        let twice: PeerReplies = [("a:1", answer("u", "")), ("b:1", answer("u", ""))]
             .map(|(endpoint, answer)| (endpoint.to_owned(), answer))
             .into();
         for stored in ["a:1", "b:1"] {
-            assert_eq!(found(&twice, "", vec![peer("u", stored)])["u"], stored);
+            assert_eq!(discovered_endpoints(&twice, "", vec![peer("u", stored)])["u"], stored);
         }
         assert_eq!(replaced_at(&answers("here:1"), "u"), None, "the other one has to end");
         assert_eq!(replaced_at(&answers("a:1"), "w"), None);

@@ -20,19 +20,19 @@ use tonic::transport::Endpoint;
 use crate::config::RaftConfig;
 
 /// The maximum size of a message between nameservers (O19).
-pub const MESSAGE: usize = 64 << 20;
+pub const MAX_MESSAGE_BYTES: usize = 64 << 20;
 /// The connect timeout on a local network.
-const CONNECT: Duration = Duration::from_millis(300);
-const KEEP_ALIVE: Duration = Duration::from_secs(2);
-const KEEP_ALIVE_ANSWER: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2);
+const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The keep-alive timeout of the snapshot lane, where a ping may queue behind a snapshot chunk on a slow link.
-const KEEP_ALIVE_BEHIND: Duration = Duration::from_secs(10);
+const BULK_KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The purpose of a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Lane {
     /// Short Raft and control messages.
-    Talk,
+    Control,
     /// Snapshots.
     Bulk,
     /// Client requests that are forwarded to the leader.
@@ -42,9 +42,9 @@ pub enum Lane {
 /// The pool of connections to other nameservers. Clones share the pool.
 #[derive(Clone)]
 pub struct Channels {
-    made: Arc<Mutex<HashMap<(String, Lane), Channel>>>,
+    connections: Arc<Mutex<HashMap<(String, Lane), Channel>>>,
     /// The endpoints whose last reply came from the wrong nameserver.
-    misleading: Arc<Mutex<HashSet<String>>>,
+    misresolved: Arc<Mutex<HashSet<String>>>,
     raft: RaftConfig,
 }
 
@@ -52,13 +52,13 @@ impl Channels {
     /// Creates an empty pool that derives its timeouts from `raft`.
     #[must_use]
     pub fn new(raft: &RaftConfig) -> Self {
-        Self { made: Arc::default(), misleading: Arc::default(), raft: *raft }
+        Self { connections: Arc::default(), misresolved: Arc::default(), raft: *raft }
     }
 
-    /// See [`RaftConfig::stretched`].
+    /// See [`RaftConfig::scale_timeout`].
     #[must_use]
-    pub fn stretched(&self, base: Duration) -> Duration {
-        self.raft.stretched(base)
+    pub fn scale_timeout(&self, base: Duration) -> Duration {
+        self.raft.scale_timeout(base)
     }
 
     /// Returns a client for the nameserver at `endpoint`.
@@ -67,21 +67,21 @@ impl Channels {
     /// The endpoint is not a valid address.
     pub fn client(&self, endpoint: &str, lane: Lane) -> Result<RaftClient<Channel>, Status> {
         Ok(RaftClient::new(self.channel(endpoint, lane)?)
-            .max_decoding_message_size(MESSAGE)
-            .max_encoding_message_size(MESSAGE))
+            .max_decoding_message_size(MAX_MESSAGE_BYTES)
+            .max_encoding_message_size(MAX_MESSAGE_BYTES))
     }
 
     /// Records whether the expected nameserver responded at `endpoint`. The connections are dropped after every wrong
     /// reply and once more after the first correct one, because each lane may have resolved the name at a different
     /// time.
-    pub fn answered(&self, endpoint: &str, is_right: bool) {
-        let mut misresolved = self.misleading.lock();
+    pub fn record_resolution(&self, endpoint: &str, is_right: bool) {
+        let mut misresolved = self.misresolved.lock();
         let was_wrong = misresolved.remove(endpoint);
         if !is_right {
             misresolved.insert(endpoint.to_owned());
         }
         if was_wrong || !is_right {
-            self.made.lock().retain(|(to, _), _| to != endpoint);
+            self.connections.lock().retain(|(to, _), _| to != endpoint);
         }
     }
 
@@ -90,7 +90,7 @@ impl Channels {
     /// # Errors
     /// The endpoint is not a valid address.
     pub fn channel(&self, endpoint: &str, lane: Lane) -> Result<Channel, Status> {
-        let mut connections = self.made.lock();
+        let mut connections = self.connections.lock();
         Ok(match connections.get(&(endpoint.to_owned(), lane)) {
             Some(channel) => channel.clone(),
             None => {
@@ -100,12 +100,12 @@ impl Channels {
                             "'{endpoint}' is not a valid address: {e}"
                         ))
                     })?
-                    .connect_timeout(self.stretched(CONNECT))
+                    .connect_timeout(self.scale_timeout(CONNECT_TIMEOUT))
                     .tcp_nodelay(true)
-                    .http2_keep_alive_interval(KEEP_ALIVE)
+                    .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
                     .keep_alive_timeout(match lane {
-                        Lane::Talk | Lane::Requests => KEEP_ALIVE_ANSWER,
-                        Lane::Bulk => KEEP_ALIVE_BEHIND,
+                        Lane::Control | Lane::Requests => KEEP_ALIVE_TIMEOUT,
+                        Lane::Bulk => BULK_KEEP_ALIVE_TIMEOUT,
                     })
                     .keep_alive_while_idle(true);
                 let channel = secure::connect_lazy(&address);

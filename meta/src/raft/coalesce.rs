@@ -55,7 +55,7 @@ mod tests {
 
     /// Round n ends when the gate is opened for the n-th time.
     #[tokio::test]
-    async fn who_comes_during_a_round_waits_for_the_next_one() {
+    async fn callers_during_a_round_share_the_next_one() {
         let (begun, gate) = (Arc::new(AtomicU32::new(0)), Arc::new(Semaphore::new(0)));
         let rounds = {
             let (begun, gate) = (begun.clone(), gate.clone());

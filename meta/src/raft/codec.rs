@@ -13,7 +13,7 @@ use stela_proto::raft as pb;
 use stela_types::level::Level;
 use stela_types::wire::Malformed;
 
-use super::levels::Said;
+use super::levels::LevelReport;
 use super::types::{
     Entry, LogId, Membership, Payload, Peer, SnapshotMeta, StoredMembership, TypeConfig, Vote,
 };
@@ -24,7 +24,7 @@ pub fn vote(v: &Vote) -> pb::Vote {
 }
 
 /// Decodes a vote.
-pub fn vote_of(v: &pb::Vote) -> Vote {
+pub fn decode_vote(v: &pb::Vote) -> Vote {
     if v.committed { Vote::new_committed(v.term, v.node) } else { Vote::new(v.term, v.node) }
 }
 
@@ -34,7 +34,7 @@ pub fn log_id(id: &LogId) -> pb::LogId {
 }
 
 /// Decodes the id of an entry.
-pub fn log_id_of(id: &pb::LogId) -> LogId {
+pub fn decode_log_id(id: &pb::LogId) -> LogId {
     LogId::new(CommittedLeaderId::new(id.term, id.node), id.index)
 }
 
@@ -58,7 +58,7 @@ pub fn membership(m: &Membership) -> pb::Membership {
 }
 
 /// Decodes a membership, and checks that every voter has a node description.
-pub fn membership_of(m: &pb::Membership) -> Result<Membership, Malformed> {
+pub fn decode_membership(m: &pb::Membership) -> Result<Membership, Malformed> {
     let configs: Vec<BTreeSet<u64>> =
         m.configs.iter().map(|set| set.ids.iter().copied().collect()).collect();
     let nodes: BTreeMap<u64, Peer> = m
@@ -81,9 +81,9 @@ pub fn stored_membership(m: &StoredMembership) -> pb::StoredMembership {
 }
 
 /// Decodes a membership with its entry.
-pub fn stored_membership_of(m: &pb::StoredMembership) -> Result<StoredMembership, Malformed> {
+pub fn decode_stored_membership(m: &pb::StoredMembership) -> Result<StoredMembership, Malformed> {
     let inner = m.membership.as_ref().ok_or(Malformed("stored_membership.membership"))?;
-    Ok(StoredMembership::new(m.log_id.as_ref().map(log_id_of), membership_of(inner)?))
+    Ok(StoredMembership::new(m.log_id.as_ref().map(decode_log_id), decode_membership(inner)?))
 }
 
 /// Encodes an entry.
@@ -97,15 +97,15 @@ pub fn entry(e: &Entry) -> pb::Entry {
 }
 
 /// Decodes an entry. If `check` is set, as for entries from other nameservers, its commands are validated too.
-pub fn entry_of(e: pb::Entry, check: bool) -> Result<Entry, Malformed> {
-    let log_id = log_id_of(&e.log_id.ok_or(Malformed("entry.log_id"))?);
+pub fn decode_entry(e: pb::Entry, check: bool) -> Result<Entry, Malformed> {
+    let log_id = decode_log_id(&e.log_id.ok_or(Malformed("entry.log_id"))?);
     let payload = match e.payload.ok_or(Malformed("entry.payload"))? {
         pb::entry::Payload::Blank(_) => EntryPayload::Blank,
         pb::entry::Payload::Command(bytes) if check => {
             EntryPayload::Normal(Payload::decode(bytes).map_err(|_| Malformed("entry.command"))?)
         }
         pb::entry::Payload::Command(bytes) => EntryPayload::Normal(Payload::raw(bytes)),
-        pb::entry::Payload::Membership(m) => EntryPayload::Membership(membership_of(&m)?),
+        pb::entry::Payload::Membership(m) => EntryPayload::Membership(decode_membership(&m)?),
     };
     Ok(Entry { log_id, payload })
 }
@@ -116,8 +116,8 @@ pub fn entry_bytes(e: &Entry) -> Vec<u8> {
 }
 
 /// Decodes an entry of the log.
-pub fn entry_from(bytes: Bytes) -> Result<Entry, Malformed> {
-    entry_of(pb::Entry::decode(bytes).map_err(|_| Malformed("entry"))?, false)
+pub fn entry_from_bytes(bytes: Bytes) -> Result<Entry, Malformed> {
+    decode_entry(pb::Entry::decode(bytes).map_err(|_| Malformed("entry"))?, false)
 }
 
 /// Encodes snapshot metadata.
@@ -130,11 +130,11 @@ pub fn snapshot_meta(m: &SnapshotMeta) -> pb::SnapshotMeta {
 }
 
 /// Decodes snapshot metadata.
-pub fn snapshot_meta_of(m: &pb::SnapshotMeta) -> Result<SnapshotMeta, Malformed> {
+pub fn decode_snapshot_meta(m: &pb::SnapshotMeta) -> Result<SnapshotMeta, Malformed> {
     let membership = m.membership.as_ref().ok_or(Malformed("snapshot_meta.membership"))?;
     Ok(SnapshotMeta {
-        last_log_id: m.last.as_ref().map(log_id_of),
-        last_membership: stored_membership_of(membership)?,
+        last_log_id: m.last.as_ref().map(decode_log_id),
+        last_membership: decode_stored_membership(membership)?,
         snapshot_id: m.id.clone(),
     })
 }
@@ -156,17 +156,17 @@ pub fn append(
 }
 
 /// Decodes an AppendEntries request of node `sender`.
-pub fn append_of(
+pub fn decode_append(
     r: pb::AppendRequest,
     sender: u64,
 ) -> Result<AppendEntriesRequest<TypeConfig>, Malformed> {
-    let vote = vote_of(&r.vote.ok_or(Malformed("append.vote"))?);
+    let vote = decode_vote(&r.vote.ok_or(Malformed("append.vote"))?);
     if !vote.committed || vote.leader_id.node_id != sender {
         return Err(Malformed("append.vote"));
     }
-    let prev_log_id = r.prev.as_ref().map(log_id_of);
+    let prev_log_id = r.prev.as_ref().map(decode_log_id);
     let entries =
-        r.entries.into_iter().map(|e| entry_of(e, true)).collect::<Result<Vec<_>, _>>()?;
+        r.entries.into_iter().map(|e| decode_entry(e, true)).collect::<Result<Vec<_>, _>>()?;
     let mut last = prev_log_id;
     for e in &entries {
         let follows = match &last {
@@ -184,12 +184,12 @@ pub fn append_of(
         vote,
         prev_log_id,
         entries,
-        leader_commit: r.commit.as_ref().map(log_id_of),
+        leader_commit: r.commit.as_ref().map(decode_log_id),
     })
 }
 
 /// Encodes an AppendEntries response, including this nameserver's format level report.
-pub fn append_reply(r: &AppendEntriesResponse<u64>, report: Said) -> pb::AppendReply {
+pub fn append_reply(r: &AppendEntriesResponse<u64>, report: LevelReport) -> pb::AppendReply {
     use pb::append_reply::Outcome;
     let (outcome, partial_none) = match r {
         AppendEntriesResponse::Success => (Some(Outcome::Success(true)), false),
@@ -210,13 +210,15 @@ pub fn append_reply(r: &AppendEntriesResponse<u64>, report: Said) -> pb::AppendR
 }
 
 /// Decodes an AppendEntries response.
-pub fn append_reply_of(r: &pb::AppendReply) -> Result<AppendEntriesResponse<u64>, Malformed> {
+pub fn decode_append_reply(r: &pb::AppendReply) -> Result<AppendEntriesResponse<u64>, Malformed> {
     use pb::append_reply::Outcome;
     Ok(match &r.outcome {
         Some(Outcome::Success(_)) => AppendEntriesResponse::Success,
-        Some(Outcome::Partial(id)) => AppendEntriesResponse::PartialSuccess(Some(log_id_of(id))),
+        Some(Outcome::Partial(id)) => {
+            AppendEntriesResponse::PartialSuccess(Some(decode_log_id(id)))
+        }
         Some(Outcome::Conflict(_)) => AppendEntriesResponse::Conflict,
-        Some(Outcome::HigherVote(v)) => AppendEntriesResponse::HigherVote(vote_of(v)),
+        Some(Outcome::HigherVote(v)) => AppendEntriesResponse::HigherVote(decode_vote(v)),
         None if r.partial_none => AppendEntriesResponse::PartialSuccess(None),
         None => return Err(Malformed("append_reply.outcome")),
     })
@@ -232,12 +234,15 @@ pub fn vote_request(from: pb::Identity, r: &VoteRequest<u64>) -> pb::VoteRequest
 }
 
 /// Decodes a RequestVote request from node `sender`.
-pub fn vote_request_of(r: &pb::VoteRequest, sender: u64) -> Result<VoteRequest<u64>, Malformed> {
-    let vote = vote_of(r.vote.as_ref().ok_or(Malformed("vote.vote"))?);
+pub fn decode_vote_request(
+    r: &pb::VoteRequest,
+    sender: u64,
+) -> Result<VoteRequest<u64>, Malformed> {
+    let vote = decode_vote(r.vote.as_ref().ok_or(Malformed("vote.vote"))?);
     if vote.committed || vote.leader_id.node_id != sender {
         return Err(Malformed("vote.vote"));
     }
-    Ok(VoteRequest::new(vote, r.last.as_ref().map(log_id_of)))
+    Ok(VoteRequest::new(vote, r.last.as_ref().map(decode_log_id)))
 }
 
 /// Encodes a RequestVote response.
@@ -251,9 +256,9 @@ pub fn vote_reply(r: &VoteResponse<u64>) -> pb::VoteReply {
 }
 
 /// Decodes a RequestVote response.
-pub fn vote_reply_of(r: &pb::VoteReply) -> Result<VoteResponse<u64>, Malformed> {
-    let vote = vote_of(r.vote.as_ref().ok_or(Malformed("vote_reply.vote"))?);
-    Ok(VoteResponse::new(vote, r.last.as_ref().map(log_id_of), r.granted))
+pub fn decode_vote_reply(r: &pb::VoteReply) -> Result<VoteResponse<u64>, Malformed> {
+    let vote = decode_vote(r.vote.as_ref().ok_or(Malformed("vote_reply.vote"))?);
+    Ok(VoteResponse::new(vote, r.last.as_ref().map(decode_log_id), r.granted))
 }
 
 #[cfg(test)]
@@ -274,7 +279,7 @@ mod tests {
         let normal = Entry { log_id: id(0, 2, 1), payload: EntryPayload::Normal(batch) };
         let bytes = entry_bytes(&normal);
         assert_eq!(bytes[..8], [10, 4, 16, 2, 24, 1, 26, 11]);
-        assert_eq!(entry_from(bytes.into()).unwrap(), normal);
+        assert_eq!(entry_from_bytes(bytes.into()).unwrap(), normal);
         let peer = Peer { endpoint: "a:1".into(), dir_uuid: "u".into() };
         let m = Membership::new(vec![BTreeSet::from([1])], BTreeMap::from([(1, peer)]));
         let member = Entry { log_id: id(0, 0, 0), payload: EntryPayload::Membership(m) };
@@ -283,11 +288,11 @@ mod tests {
             bytes,
             [10, 0, 34, 17, 10, 3, 10, 1, 1, 18, 10, 8, 1, 18, 3, 97, 58, 49, 26, 1, 117]
         );
-        assert_eq!(entry_from(bytes.into()).unwrap(), member);
+        assert_eq!(entry_from_bytes(bytes.into()).unwrap(), member);
     }
 
     #[test]
-    fn entries_that_do_not_follow_are_malformed() {
+    fn non_consecutive_entries_are_malformed() {
         let blank = |term, index| pb::Entry {
             log_id: Some(pb::LogId { term, node: 1, index }),
             payload: Some(pb::entry::Payload::Blank(true)),
@@ -301,18 +306,18 @@ mod tests {
             level: 0,
         };
         let prev = Some(pb::LogId { term: 1, node: 1, index: 4 });
-        assert!(append_of(request(prev, vec![blank(1, 5), blank(2, 6)]), 1).is_ok());
-        assert!(append_of(request(prev, vec![blank(1, 5), blank(2, 7)]), 1).is_err());
-        assert!(append_of(request(prev, vec![blank(3, 5)]), 1).is_err());
-        assert!(append_of(request(None, vec![blank(1, 5)]), 1).is_err());
-        assert!(append_of(request(prev, vec![blank(1, 5)]), 2).is_err());
+        assert!(decode_append(request(prev, vec![blank(1, 5), blank(2, 6)]), 1).is_ok());
+        assert!(decode_append(request(prev, vec![blank(1, 5), blank(2, 7)]), 1).is_err());
+        assert!(decode_append(request(prev, vec![blank(3, 5)]), 1).is_err());
+        assert!(decode_append(request(None, vec![blank(1, 5)]), 1).is_err());
+        assert!(decode_append(request(prev, vec![blank(1, 5)]), 2).is_err());
         let junk = pb::Entry {
             log_id: Some(pb::LogId { term: 1, node: 1, index: 5 }),
             payload: Some(pb::entry::Payload::Command(Bytes::from_static(b"junk"))),
         };
-        assert!(append_of(request(prev, vec![junk]), 1).is_err());
+        assert!(decode_append(request(prev, vec![junk]), 1).is_err());
         assert!(
-            membership_of(&pb::Membership {
+            decode_membership(&pb::Membership {
                 configs: vec![pb::NodeSet { ids: vec![1] }],
                 nodes: vec![]
             })
@@ -321,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_survive_the_wire() {
+    fn append_replies_round_trip() {
         for r in [
             AppendEntriesResponse::Success,
             AppendEntriesResponse::Conflict,
@@ -329,9 +334,9 @@ mod tests {
             AppendEntriesResponse::PartialSuccess(Some(id(1, 2, 3))),
             AppendEntriesResponse::HigherVote(Vote::new(4, 5)),
         ] {
-            let said = Said { known: Level(3), holds: true };
+            let said = LevelReport { known: Level(3), holds: true };
             let reply = append_reply(&r, said);
-            assert_eq!(append_reply_of(&reply).unwrap(), r);
+            assert_eq!(decode_append_reply(&reply).unwrap(), r);
             assert_eq!((reply.level, reply.holds), (3, true));
         }
     }

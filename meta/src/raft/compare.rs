@@ -26,13 +26,13 @@ use super::service;
 use super::types::{CodecError, Image, SnapshotMeta};
 
 /// The interval between two comparisons.
-const EVERY: Duration = Duration::from_secs(10);
+const COMPARE_INTERVAL: Duration = Duration::from_secs(10);
 /// The delay before the first comparison, and the interval while the local state mismatches.
-const SOON: Duration = Duration::from_secs(1);
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The timeout of a checksum request. The other nameserver may have to apply the entry first.
-const ANSWER: Duration = Duration::from_secs(2);
+const DIGEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for transferring the full state.
-const STATE: Duration = Duration::from_secs(60);
+const STATE_TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The reason why another member's state cannot be fetched or installed.
 #[derive(Debug, thiserror::Error)]
@@ -54,7 +54,7 @@ pub(super) enum StateTransferError {
 }
 
 /// The checksum that another member reported.
-struct Answer {
+struct PeerChecksum {
     endpoint: String,
     identity: pb::Identity,
     sum: u64,
@@ -66,13 +66,13 @@ enum Verdict {
     /// The replies are not enough to determine the authoritative state.
     Unknown,
     /// The local state is the authoritative one.
-    Right,
+    Matches,
     /// The local state differs from the authoritative state, which has this checksum.
-    Wrong(u64),
+    Differs(u64),
 }
 
 /// Compares the local checksum with those of the other members. The flag in `others` marks the leader.
-fn judge(own: u64, leads: bool, others: &[(u64, bool)]) -> Verdict {
+fn compare_checksums(own: u64, leads: bool, others: &[(u64, bool)]) -> Verdict {
     if others.is_empty() {
         return Verdict::Unknown;
     }
@@ -84,14 +84,14 @@ fn judge(own: u64, leads: bool, others: &[(u64, bool)]) -> Verdict {
     let leader = if leads { Some(own) } else { others.iter().find(|o| o.1).map(|o| o.0) };
     match majority.or(leader) {
         None => Verdict::Unknown,
-        Some(right) if right == own => Verdict::Right,
-        Some(right) => Verdict::Wrong(right),
+        Some(right) if right == own => Verdict::Matches,
+        Some(right) => Verdict::Differs(right),
     }
 }
 
 /// Compares checksums periodically until the node stops.
 pub(super) async fn run(node: Weak<RaftNode>) {
-    let mut delay = SOON;
+    let mut delay = RECHECK_INTERVAL;
     let mut compared = 0;
     loop {
         tokio::time::sleep(delay).await;
@@ -99,28 +99,28 @@ pub(super) async fn run(node: Weak<RaftNode>) {
         if node.is_stopping() {
             return;
         }
-        delay = if node.is_wrong() { SOON } else { EVERY };
+        delay = if node.has_state_mismatch() { RECHECK_INTERVAL } else { COMPARE_INTERVAL };
         let StateChecksum { index, sum: own } = node.store().digest();
-        if index == compared && !node.is_wrong() {
+        if index == compared && !node.has_state_mismatch() {
             continue;
         }
-        let answers = node.ask_digests(index).await;
+        let answers = node.fetch_peer_checksums(index).await;
         let sums: Vec<(u64, bool)> = answers.iter().map(|a| (a.sum, a.leads)).collect();
         let leads = node.leadership().borrow().here;
-        match judge(own, leads, &sums) {
+        match compare_checksums(own, leads, &sums) {
             Verdict::Unknown => {}
-            Verdict::Right => {
+            Verdict::Matches => {
                 compared = index;
-                if node.set_wrong(false) {
+                if node.set_state_mismatch(false) {
                     tracing::info!(
                         index,
                         "the state of this nameserver equals that of the others again"
                     );
                 }
             }
-            Verdict::Wrong(right) => {
-                delay = SOON;
-                if !node.set_wrong(true) {
+            Verdict::Differs(right) => {
+                delay = RECHECK_INTERVAL;
+                if !node.set_state_mismatch(true) {
                     tracing::error!(
                         index,
                         "the state of this nameserver differs from that of the others: it answers no reads until it has copied theirs"
@@ -128,7 +128,7 @@ pub(super) async fn run(node: Weak<RaftNode>) {
                 }
                 let source = answers.iter().filter(|a| a.sum == right).max_by_key(|a| a.leads);
                 if let Some(source) = source
-                    && let Err(error) = node.take_over_state(source).await
+                    && let Err(error) = node.repair_state_from(source).await
                 {
                     tracing::warn!(
                         error = error.to_string(),
@@ -143,25 +143,25 @@ pub(super) async fn run(node: Weak<RaftNode>) {
 
 impl RaftNode {
     /// Fetches the checksum after entry `index` from every other member that supports the request.
-    async fn ask_digests(&self, index: u64) -> Vec<Answer> {
+    async fn fetch_peer_checksums(&self, index: u64) -> Vec<PeerChecksum> {
         let leader = self.leadership().borrow().leader.clone();
         let ask = |(endpoint, identity): (String, pb::Identity)| {
             let leads = leader.as_ref() == Some(&endpoint);
             async move {
-                let mut client = self.channels().client(&endpoint, Lane::Talk).ok()?;
+                let mut client = self.channels().client(&endpoint, Lane::Control).ok()?;
                 let from = Some(identity.clone());
                 let mut request = Request::new(pb::DigestRequest { from, index });
-                request.set_timeout(ANSWER);
-                let answer = tokio::time::timeout(ANSWER, client.digest(request)).await;
+                request.set_timeout(DIGEST_TIMEOUT);
+                let answer = tokio::time::timeout(DIGEST_TIMEOUT, client.digest(request)).await;
                 let reply = answer.ok()?.ok()?.into_inner();
-                reply.known.then_some(Answer { endpoint, identity, sum: reply.sum, leads })
+                reply.known.then_some(PeerChecksum { endpoint, identity, sum: reply.sum, leads })
             }
         };
-        join_all(self.others().into_iter().map(ask)).await.into_iter().flatten().collect()
+        join_all(self.peers().into_iter().map(ask)).await.into_iter().flatten().collect()
     }
 
     /// Fetches the full state of another member, applied at least up to `index`.
-    pub(super) async fn state_of(
+    pub(super) async fn fetch_state(
         &self,
         endpoint: &str,
         identity: pb::Identity,
@@ -174,20 +174,24 @@ impl RaftNode {
             let mut chunks = client.state(request).await?.into_inner();
             let head = chunks.message().await?.and_then(|head| head.meta);
             let head = head.ok_or(stela_types::wire::Malformed("state.meta"))?;
-            let meta = codec::snapshot_meta_of(&head)?;
+            let meta = codec::decode_snapshot_meta(&head)?;
             Ok::<_, tonic::Status>((meta, service::receive(&mut chunks).await?))
         };
-        let received = tokio::time::timeout(STATE, receive).await;
+        let received = tokio::time::timeout(STATE_TRANSFER_TIMEOUT, receive).await;
         received.map_err(|_| StateTransferError::Timeout)?.map_err(StateTransferError::Rpc)
     }
 
-    async fn take_over_state(self: &Arc<Self>, source: &Answer) -> Result<(), StateTransferError> {
+    async fn repair_state_from(
+        self: &Arc<Self>,
+        source: &PeerChecksum,
+    ) -> Result<(), StateTransferError> {
         let index = self.store().applied();
-        let (meta, image) = self.state_of(&source.endpoint, source.identity.clone(), index).await?;
+        let (meta, image) =
+            self.fetch_state(&source.endpoint, source.identity.clone(), index).await?;
         let upto = meta.last_log_id.map_or(0, |id| id.index);
         let mut applied = self.store().watch();
         let reached = applied.wait_for(|at| *at >= upto);
-        let reached = tokio::time::timeout(ANSWER, reached).await;
+        let reached = tokio::time::timeout(DIGEST_TIMEOUT, reached).await;
         reached.map_err(|_| MachineError::NotApplied(upto))??;
         let node = self.clone();
         let replaced = tokio::task::spawn_blocking(move || node.replace_state(&meta, &image));
@@ -200,14 +204,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn most_members_are_right_and_without_a_majority_the_leader_is() {
-        assert_eq!(judge(1, true, &[]), Verdict::Unknown);
-        assert_eq!(judge(1, false, &[(1, true), (2, false)]), Verdict::Right);
-        assert_eq!(judge(2, false, &[(1, true), (1, false)]), Verdict::Wrong(1));
-        assert_eq!(judge(2, true, &[(1, false), (1, false)]), Verdict::Wrong(1));
-        assert_eq!(judge(2, false, &[(1, true)]), Verdict::Wrong(1));
-        assert_eq!(judge(2, true, &[(1, false)]), Verdict::Right);
-        assert_eq!(judge(2, false, &[(1, true), (3, false)]), Verdict::Wrong(1));
-        assert_eq!(judge(2, false, &[(1, false)]), Verdict::Unknown);
+    fn majority_is_authoritative_then_leader() {
+        assert_eq!(compare_checksums(1, true, &[]), Verdict::Unknown);
+        assert_eq!(compare_checksums(1, false, &[(1, true), (2, false)]), Verdict::Matches);
+        assert_eq!(compare_checksums(2, false, &[(1, true), (1, false)]), Verdict::Differs(1));
+        assert_eq!(compare_checksums(2, true, &[(1, false), (1, false)]), Verdict::Differs(1));
+        assert_eq!(compare_checksums(2, false, &[(1, true)]), Verdict::Differs(1));
+        assert_eq!(compare_checksums(2, true, &[(1, false)]), Verdict::Matches);
+        assert_eq!(compare_checksums(2, false, &[(1, true), (3, false)]), Verdict::Differs(1));
+        assert_eq!(compare_checksums(2, false, &[(1, false)]), Verdict::Unknown);
     }
 }

@@ -17,7 +17,7 @@ use tokio::time::timeout;
 
 use super::channels::Lane;
 use super::codec;
-use super::error::{DEADLINE, NotLeading};
+use super::error::{NotLeading, REQUEST_TIMEOUT};
 use super::node::RaftNode;
 use super::types::{Peer, Raft, Vote};
 
@@ -35,7 +35,7 @@ pub(super) async fn round(node: Weak<RaftNode>, raft: Raft) -> Result<u64, NotLe
     }
     // Retry once if no quorum responded within openraft's short deadline (O2).
     for _ in 0..2 {
-        match timeout(DEADLINE, raft.ensure_linearizable()).await {
+        match timeout(REQUEST_TIMEOUT, raft.ensure_linearizable()).await {
             Ok(Ok(id)) => return Ok(id.map_or(0, |id| id.index)),
             Ok(Err(RaftError::APIError(CheckIsLeaderError::QuorumNotEnough(_)))) => {}
             Ok(Err(RaftError::APIError(CheckIsLeaderError::ForwardToLeader(to)))) => {
@@ -75,7 +75,7 @@ impl RaftNode {
 
         let others = stored.nodes().filter(|(other, _)| **other != id && voters.contains(other));
         let mut answers: FuturesUnordered<_> =
-            others.map(|(other, peer)| self.vote_of(id, *other, peer)).collect();
+            others.map(|(other, peer)| self.fetch_current_vote(id, *other, peer)).collect();
         let mut missing = voters.len() / 2;
         while missing > 0 {
             missing -= usize::from(
@@ -89,10 +89,11 @@ impl RaftNode {
         Some(committed.index)
     }
 
-    async fn vote_of(&self, id: u64, other: u64, peer: &Peer) -> Option<Vote> {
-        let mut client = self.channels().client(&self.addresses().of(peer), Lane::Talk).ok()?;
-        let from = Some(self.speaker(id).to(other, &peer.dir_uuid));
+    async fn fetch_current_vote(&self, id: u64, other: u64, peer: &Peer) -> Option<Vote> {
+        let mut client =
+            self.channels().client(&self.addresses().endpoint_of(peer), Lane::Control).ok()?;
+        let from = Some(self.sender_identity(id).to(other, &peer.dir_uuid));
         let reply = client.current_vote(pb::CurrentVoteRequest { from }).await.ok()?;
-        reply.get_ref().vote.as_ref().map(codec::vote_of)
+        reply.get_ref().vote.as_ref().map(codec::decode_vote)
     }
 }

@@ -13,7 +13,7 @@ use stela_meta_state::state::State;
 use super::applied::hash_of;
 
 /// The number of entries for which checksums are retained.
-const REMEMBERED: usize = 4096;
+const HISTORY_ENTRIES: usize = 4096;
 
 /// The checksum of the state after a log entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -36,7 +36,7 @@ pub struct Digest {
 impl Digest {
     /// Computes the checksum of a state that is applied up to `index`.
     #[must_use]
-    pub fn of(state: &State, index: u64) -> Self {
+    pub fn from_state(state: &State, index: u64) -> Self {
         let objects: BTreeMap<Key, u64> =
             state.keys().filter_map(|key| Some((key.clone(), hash(state, &key)?))).collect();
         let sum = objects.values().fold(0u64, |sum, hash| sum.wrapping_add(*hash));
@@ -56,7 +56,7 @@ impl Digest {
             self.sum = self.sum.wrapping_sub(old.unwrap_or(0));
         }
         self.past.push_back(StateChecksum { index, sum: self.sum });
-        if self.past.len() > REMEMBERED {
+        if self.past.len() > HISTORY_ENTRIES {
             self.past.pop_front();
         }
     }
@@ -97,22 +97,23 @@ mod tests {
     }
 
     #[test]
-    fn it_follows_the_state_and_is_remembered_for_each_entry() {
+    fn checksum_tracks_state_and_keeps_history() {
         let mut state = State::default();
-        let mut digest = Digest::of(&state, 0);
+        let mut digest = Digest::from_state(&state, 0);
         let named = |name: String| Command::CreateDatabase { name };
         for n in 0..10 {
             apply(&mut state, &mut digest, named(format!("d{n}")));
-            assert_eq!(digest.last(), Digest::of(&state, state.applied).last());
+            assert_eq!(digest.last(), Digest::from_state(&state, state.applied).last());
         }
         let StateChecksum { index: before, sum } = digest.last();
         apply(&mut state, &mut digest, Command::DropDatabase { name: "d3".into() });
-        assert_eq!(digest.last(), Digest::of(&state, state.applied).last());
+        assert_eq!(digest.last(), Digest::from_state(&state, state.applied).last());
         assert_eq!(digest.at(before), Some(sum));
         assert_ne!(digest.at(before + 1), Some(sum));
         // A later entry that changes nothing, such as the first one of a new leader.
         assert_eq!(digest.at(before + 9), Some(digest.last().sum));
-        let (another, mut other) = (State::default(), Digest::of(&State::default(), before));
+        let (another, mut other) =
+            (State::default(), Digest::from_state(&State::default(), before));
         assert_eq!(other.at(before - 1), None, "nobody knows any more");
         let mut another = another;
         another.applied = before;

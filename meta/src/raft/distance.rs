@@ -16,27 +16,29 @@ use super::node::RaftNode;
 use crate::config::RaftConfig;
 
 /// The interval between two rounds.
-const EVERY: Duration = Duration::from_secs(5);
+const MEASURE_INTERVAL: Duration = Duration::from_secs(5);
 /// The timeout of a ping, and therefore the longest measurable round trip.
-const LONGEST: Duration = Duration::from_secs(2);
+const PING_TIMEOUT: Duration = Duration::from_secs(2);
 /// The number of pings per round. The fastest one counts, because a busy machine delays some.
-const QUESTIONS: usize = 3;
+const PINGS_PER_ROUND: usize = 3;
 /// The warning is logged again when the round-trip time grows into a higher multiple of this value.
-const STEP: u64 = 10;
+const WARNING_STEP_MS: u64 = 10;
 
 /// Measures the round-trip time periodically until the node stops.
 pub(super) async fn run(node: Weak<RaftNode>) {
     let (mut last, mut warned_ms) = (None, 0);
     loop {
-        sleep(EVERY).await;
+        sleep(MEASURE_INTERVAL).await;
         // Do not keep the node alive while waiting for replies.
         let (channels, others, raft) = match node.upgrade() {
             Some(node) if !node.is_stopping() => {
-                (node.channels().clone(), node.others(), node.config().raft)
+                (node.channels().clone(), node.peers(), node.config().raft)
             }
             _ => return,
         };
-        let pings = others.into_iter().map(|(endpoint, from)| ask(&channels, endpoint, from));
+        let pings = others
+            .into_iter()
+            .map(|(endpoint, from)| measure_round_trip(&channels, endpoint, from));
         let farthest = join_all(pings).await.into_iter().flatten().max();
         let Some(node) = node.upgrade() else { return };
         let now = farthest.as_ref().map(|(time, _)| *time);
@@ -47,7 +49,7 @@ pub(super) async fn run(node: Weak<RaftNode>) {
         let Some((time, (_, endpoint))) = steady.zip(farthest) else { continue };
         let ms = time.as_millis() as u64;
         match advice(ms, &raft) {
-            Some(advice) if ms / STEP > warned_ms / STEP => {
+            Some(advice) if ms / WARNING_STEP_MS > warned_ms / WARNING_STEP_MS => {
                 tracing::warn!(endpoint, "{advice}");
                 warned_ms = ms;
             }
@@ -61,18 +63,18 @@ pub(super) async fn run(node: Weak<RaftNode>) {
 }
 
 /// Returns the round-trip time to a nameserver together with its endpoint, or `None` if it does not respond.
-async fn ask(
+async fn measure_round_trip(
     channels: &Channels,
     endpoint: String,
     from: pb::Identity,
 ) -> Option<(Duration, String)> {
-    let mut client = channels.client(&endpoint, Lane::Talk).ok()?;
+    let mut client = channels.client(&endpoint, Lane::Control).ok()?;
     let mut fastest = None;
-    for _ in 0..QUESTIONS {
+    for _ in 0..PINGS_PER_ROUND {
         // A `Reach` request without tablets does no work, so it serves as a ping.
         let ping = pb::ReachRequest { from: Some(from.clone()), tablets: Vec::new() };
         let started_at = Instant::now();
-        let answered = match timeout(LONGEST, client.reach(Request::new(ping))).await {
+        let answered = match timeout(PING_TIMEOUT, client.reach(Request::new(ping))).await {
             Ok(Ok(_)) => true,
             // A rejection also completes a round trip.
             Ok(Err(status)) => {
@@ -92,10 +94,10 @@ async fn ask(
 /// Returns advice for the operator if the message deadline is too short for a round trip of `ms`.
 fn advice(ms: u64, raft: &RaftConfig) -> Option<String> {
     let limit = raft.deadline_ms();
-    if RaftConfig::needed_for(ms) <= limit {
+    if RaftConfig::required_deadline_ms(ms) <= limit {
         return None;
     }
-    let remedy = RaftConfig::cure_for(ms);
+    let remedy = RaftConfig::round_trip_remedy(ms);
     Some(format!(
         "a round trip to this nameserver takes {ms} ms, and messages have {limit} ms: a leader may be unable to decide anything; {remedy}"
     ))
@@ -106,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_advice_ends_the_trouble() {
+    fn following_the_advice_resolves_the_warning() {
         let usual = RaftConfig::default();
         assert_eq!(advice(20, &usual), None);
         let said = advice(110, &usual).unwrap();

@@ -26,13 +26,13 @@ type LeaderId = openraft::LeaderId<u64>;
 use crate::error::StartError;
 
 /// The timeout for fetching the other side's state.
-const ANSWER: Duration = Duration::from_secs(3);
+const FETCH_STATE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The maximum number of tables listed in the error.
-const NAMED: usize = 5;
+const MAX_LISTED_TABLES: usize = 5;
 
 /// The leader whose log has diverged from the local one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Rival {
+pub(super) struct DivergedLeader {
     /// The leader's node ID.
     pub(super) node: u64,
     /// The index of the first entry known to conflict with a local one.
@@ -42,7 +42,7 @@ pub(super) struct Rival {
 /// Returns the index of the first entry in `theirs` that conflicts with the local entries up to `applied`. `ours` looks
 /// up the local entries that have not been purged. Terms never decrease in a log, so an entry at or before `applied`
 /// with a later term conflicts even if the local one was purged.
-fn contradicts(
+fn first_conflict(
     applied: LogId,
     leader: LeaderId,
     theirs: impl IntoIterator<Item = LogId>,
@@ -59,13 +59,13 @@ fn contradicts(
 }
 
 /// A summary of one side's metadata: the index of its last entry and the names of its tables.
-struct Side {
+struct StateSummary {
     last: u64,
     tables: BTreeSet<String>,
 }
 
-impl Side {
-    fn of(state: &State, last: u64) -> Self {
+impl StateSummary {
+    fn from_state(state: &State, last: u64) -> Self {
         let tables = state.tables.values().filter(|table| table.hidden.is_none());
         Self { last, tables: tables.map(|t| format!("{}.{}", t.db, t.name)).collect() }
     }
@@ -79,8 +79,8 @@ impl Side {
             None => Vec::new(),
         };
         if !only.is_empty() {
-            let named = only.iter().take(NAMED).copied().collect::<Vec<_>>().join(", ");
-            let more = only.len().saturating_sub(NAMED);
+            let named = only.iter().take(MAX_LISTED_TABLES).copied().collect::<Vec<_>>().join(", ");
+            let more = only.len().saturating_sub(MAX_LISTED_TABLES);
             let more = if more > 0 { format!(" and {more} more") } else { String::new() };
             text.push_str(&format!(" (only there: {named}{more})"));
         }
@@ -113,30 +113,32 @@ impl RaftNode {
         ids: impl IntoIterator<Item = LogId>,
     ) -> Result<(), Status> {
         let Some(applied) = self.store().last() else { return Ok(()) };
-        let Some(from) = contradicts(applied, leader, ids, |index| self.log().id_at(index)) else {
+        let Some(from) = first_conflict(applied, leader, ids, |index| self.log().id_at(index))
+        else {
             return Ok(());
         };
-        self.set_rival(Rival { node: leader.node_id, from });
+        self.set_diverged(DivergedLeader { node: leader.node_id, from });
         // This status makes the sender back off before retrying.
         let text = format!("this nameserver has committed another entry {from}");
         Err(Status::permission_denied(text))
     }
 
     /// Builds the error with which this nameserver exits, describing both sides.
-    pub(super) async fn diverged(&self, leader: &Rival) -> StartError {
-        let peer = self.others().into_iter().find(|(_, identity)| identity.to == leader.node);
+    pub(super) async fn divergence_error(&self, leader: &DivergedLeader) -> StartError {
+        let peer = self.peers().into_iter().find(|(_, identity)| identity.to == leader.node);
         let theirs = match &peer {
             Some((endpoint, identity)) => {
-                timeout(ANSWER, self.state_of(endpoint, identity.clone(), 0)).await
+                timeout(FETCH_STATE_TIMEOUT, self.fetch_state(endpoint, identity.clone(), 0)).await
             }
             None => Ok(Err(StateTransferError::NotMember)),
         };
         let theirs = theirs.unwrap_or(Err(StateTransferError::Timeout));
         let theirs = theirs.and_then(|(meta, image)| {
             let state = image.state()?;
-            Ok(Side::of(&state, meta.last_log_id.map_or(0, |id| id.index)))
+            Ok(StateSummary::from_state(&state, meta.last_log_id.map_or(0, |id| id.index)))
         });
-        let ours = self.store().read(|state| Side::of(state, self.store().applied()));
+        let ours =
+            self.store().read(|state| StateSummary::from_state(state, self.store().applied()));
         StartError::Diverged {
             dir: self.config().dir.clone(),
             from: leader.from,
@@ -157,12 +159,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_is_applied_here_can_be_contradicted() {
+    fn only_applied_entries_can_conflict() {
         let ours =
             |index: u64| (index >= 5).then(|| log_id(if index < 8 { 2 } else { 3 }, 1, index));
         let of = |term: u64, theirs: &[LogId]| {
             let leader = LeaderId::new(term, 2);
-            contradicts(log_id(3, 1, 9), leader, theirs.iter().copied(), ours)
+            first_conflict(log_id(3, 1, 9), leader, theirs.iter().copied(), ours)
         };
         let with = |theirs: &[LogId]| of(4, theirs);
         assert_eq!(with(&[log_id(2, 1, 7), log_id(3, 1, 8), log_id(3, 1, 9)]), None);
@@ -179,10 +181,10 @@ mod tests {
     }
 
     #[test]
-    fn both_sides_say_what_only_they_have() {
+    fn summary_lists_tables_missing_on_other_side() {
         let side = |last, names: &[&str]| {
             let tables = names.iter().map(|name| format!("db.{name}")).collect();
-            Side { last, tables }
+            StateSummary { last, tables }
         };
         let (ours, theirs) = (side(40, &["a", "b", "c"]), side(12, &["a"]));
         assert_eq!(

@@ -7,9 +7,9 @@ use stela_types::code::{Code, Refusal};
 
 /// The timeout of proposals and linearizable reads. When it expires, the outcome of a command is unknown and a read
 /// fails.
-pub const DEADLINE: Duration = Duration::from_secs(5);
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum encoded size of a command (O19).
-pub const COMMAND: usize = 1 << 20;
+pub const MAX_COMMAND_BYTES: usize = 1 << 20;
 
 /// The reason why a proposal failed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -24,7 +24,7 @@ pub enum ProposeError {
     #[error("not proposed: {0}")]
     Unsent(String),
     /// The command was not proposed, because it is too large.
-    #[error("a command of {bytes} bytes is too large, the limit is {COMMAND}")]
+    #[error("a command of {bytes} bytes is too large, the limit is {MAX_COMMAND_BYTES}")]
     TooLarge {
         /// The encoded size of the command.
         bytes: usize,
@@ -79,7 +79,7 @@ pub enum ReadError {
     },
     /// The file is corrupt.
     #[error("snapshot {} is damaged: {what}", path.display())]
-    Damaged {
+    Corrupt {
         /// The file.
         path: PathBuf,
         /// The check that failed.

@@ -20,13 +20,13 @@ use tonic::{Request, Status};
 
 use super::channels::Lane;
 use super::committed::Committed;
-use super::error::{DEADLINE, NotLeading, ProposeError};
+use super::error::{NotLeading, ProposeError, REQUEST_TIMEOUT};
 use super::node::RaftNode;
 
 /// The delay between attempts, unless leadership changes sooner.
-const PAUSE: Duration = Duration::from_millis(20);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// The timeout of one retryable attempt.
-const TRY: Duration = Duration::from_millis(1500);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1500);
 
 impl RaftNode {
     /// Proposes a command from any nameserver. Returns the reply and the index at which the command was applied.
@@ -39,14 +39,17 @@ impl RaftNode {
         request: Option<RequestId>,
     ) -> Result<Committed, ProposeError> {
         let proposal = Proposal { request, now: wall_ms(), command };
-        let deadline = Instant::now() + DEADLINE;
+        let deadline = Instant::now() + REQUEST_TIMEOUT;
         let mut leadership = self.leadership();
         let mut may_have_applied = false;
         let mut last = ProposeError::NotLeading { hint: None };
         loop {
             let known = leadership.borrow_and_update().clone();
-            let until =
-                if request.is_some() { deadline.min(Instant::now() + TRY) } else { deadline };
+            let until = if request.is_some() {
+                deadline.min(Instant::now() + ATTEMPT_TIMEOUT)
+            } else {
+                deadline
+            };
             let attempt = if known.here {
                 self.propose_one(proposal.clone(), until).await
             } else {
@@ -60,7 +63,7 @@ impl RaftNode {
                 Err(e @ (ProposeError::NotLeading { .. } | ProposeError::Unsent(_))) => last = e,
                 done => return done,
             }
-            if Instant::now() + PAUSE >= deadline || self.is_stopping() {
+            if Instant::now() + RETRY_DELAY >= deadline || self.is_stopping() {
                 return Err(match last {
                     _ if may_have_applied => ProposeError::Unknown,
                     ProposeError::NotLeading { .. } => {
@@ -69,7 +72,7 @@ impl RaftNode {
                     last => last,
                 });
             }
-            let _ = tokio::time::timeout(PAUSE, leadership.changed()).await; // retry in either case
+            let _ = tokio::time::timeout(RETRY_DELAY, leadership.changed()).await; // retry in either case
         }
     }
 
@@ -97,7 +100,7 @@ impl RaftNode {
         let now = wall_ms();
         let proposals =
             commands.into_iter().map(|command| Proposal { request: None, now, command }).collect();
-        self.propose_here_until(proposals, Instant::now() + DEADLINE).await
+        self.propose_here_until(proposals, Instant::now() + REQUEST_TIMEOUT).await
     }
 
     async fn forward(
@@ -117,7 +120,7 @@ impl RaftNode {
         let unsent = |text: String| ProposeError::Unsent(text);
         let command = rmp_serde::to_vec_named(proposal).map_err(|e| unsent(e.to_string()))?;
         let mut client =
-            self.channels().client(&leader, Lane::Talk).map_err(|e| unsent(e.to_string()))?;
+            self.channels().client(&leader, Lane::Control).map_err(|e| unsent(e.to_string()))?;
         let mut request =
             Request::new(pb::ForwardRequest { from: Some(from), command: Bytes::from(command) });
         request.set_timeout(until.saturating_duration_since(Instant::now()));
@@ -126,11 +129,11 @@ impl RaftNode {
         let reply = tokio::select! {
             reply = sent => reply,
             // A deposed leader may never reply, so retry at the new one.
-            () = self.replaced(&leader), if retryable => return Err(ProposeError::Unknown),
+            () = self.wait_for_new_leader(&leader), if retryable => return Err(ProposeError::Unknown),
         };
         let reply = match reply {
             Err(_) => return Err(ProposeError::Unknown),
-            Ok(Err(status)) if is_definite(&status) => {
+            Ok(Err(status)) if had_no_effect(&status) => {
                 return Err(unsent(format!("{leader}: {}", status.message())));
             }
             Ok(Err(_)) => return Err(ProposeError::Unknown),
@@ -163,11 +166,11 @@ impl RaftNode {
     /// # Errors
     /// Fails if no leader with a quorum is found, or this nameserver does not catch up, before the deadline.
     pub async fn linearizable(&self) -> Result<u64, NotLeading> {
-        let deadline = Instant::now() + DEADLINE;
+        let deadline = Instant::now() + REQUEST_TIMEOUT;
         let mut leadership = self.leadership();
         loop {
             let known = leadership.borrow_and_update().clone();
-            let found = if self.is_wrong() {
+            let found = if self.has_state_mismatch() {
                 None
             } else if known.here {
                 self.confirm().await.ok()
@@ -183,30 +186,30 @@ impl RaftNode {
                     return Ok(*at);
                 }
             }
-            if Instant::now() + PAUSE >= deadline || self.is_stopping() {
+            if Instant::now() + RETRY_DELAY >= deadline || self.is_stopping() {
                 return Err(NotLeading { hint: known.leader });
             }
-            let _ = tokio::time::timeout(PAUSE, leadership.changed()).await; // retry in either case
+            let _ = tokio::time::timeout(RETRY_DELAY, leadership.changed()).await; // retry in either case
         }
     }
 
     /// Requests a read index from the leader, without retrying.
-    pub(crate) async fn ask_index(&self) -> Option<u64> {
+    pub(crate) async fn request_read_index(&self) -> Option<u64> {
         let (leader, from) = self.leader()?;
-        let mut client = self.channels().client(&leader, Lane::Talk).ok()?;
+        let mut client = self.channels().client(&leader, Lane::Control).ok()?;
         let mut request = Request::new(pb::ReadIndexRequest { from: Some(from) });
-        request.set_timeout(TRY);
+        request.set_timeout(ATTEMPT_TIMEOUT);
         tokio::select! {
-            reply = tokio::time::timeout(TRY, client.read_index(request)) => match reply {
+            reply = tokio::time::timeout(ATTEMPT_TIMEOUT, client.read_index(request)) => match reply {
                 Ok(Ok(reply)) if !reply.get_ref().not_leader => Some(reply.get_ref().index),
                 _ => None,
             },
-            () = self.replaced(&leader) => None,
+            () = self.wait_for_new_leader(&leader) => None,
         }
     }
 
     /// Waits until a nameserver other than `leader` is the leader.
-    async fn replaced(&self, leader: &str) {
+    async fn wait_for_new_leader(&self, leader: &str) {
         let mut leadership = self.leadership();
         let _ = leadership
             .wait_for(|now| now.here || now.leader.as_ref().is_some_and(|l| l != leader))
@@ -216,7 +219,7 @@ impl RaftNode {
 
 /// Returns whether the request definitely had no effect, because the connection was refused or the call was rejected
 /// before the command was processed.
-fn is_definite(status: &Status) -> bool {
+fn had_no_effect(status: &Status) -> bool {
     matches!(
         status.code(),
         tonic::Code::PermissionDenied

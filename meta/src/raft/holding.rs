@@ -7,7 +7,7 @@
 //!   unreachable or too old.
 //! * A starting nameserver queries the others before it reports readiness. An operator who replaces nameservers one by
 //!   one therefore never removes the only one that has the decision.
-//! * The level is never raised after the leader has stored a hold ([`RaftNode::no_hold`]).
+//! * The level is never raised after the leader has stored a hold ([`RaftNode::lock_if_not_held`]).
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -25,12 +25,12 @@ use crate::error::StartError;
 use crate::hold::Hold;
 
 /// How long another nameserver may take to store a decision.
-const ANSWER: Duration = Duration::from_secs(1);
+const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The interval at which the newest decision is resent to nameservers that lack it.
-const AGAIN: Duration = Duration::from_secs(1);
+const RESEND_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum number of attempts at an operator's decision, which is retried if another nameserver turns out to have a
 /// later one.
-const ATTEMPTS: usize = 3;
+const MAX_ATTEMPTS: usize = 3;
 
 /// The reason why a decision to hold or release the format level was not stored.
 #[derive(Debug, thiserror::Error)]
@@ -59,21 +59,21 @@ impl From<pb::Held> for Hold {
 }
 
 /// Exchanges decisions with the other nameservers, then spawns a task that propagates changes until the node stops.
-pub(crate) async fn begin(node: &Arc<RaftNode>) {
-    let peer_holds = node.exchange(node.others()).await;
+pub(crate) async fn start_propagation(node: &Arc<RaftNode>) {
+    let peer_holds = node.exchange_holds(node.peers()).await;
     tokio::spawn(run(Arc::downgrade(node), peer_holds));
 }
 
 /// Resends the newest decision to members that lack it. `peer_holds` has the last known decision of each member.
 async fn run(node: Weak<RaftNode>, mut peer_holds: BTreeMap<u64, Hold>) {
     loop {
-        sleep(AGAIN).await;
+        sleep(RESEND_INTERVAL).await;
         let Some(node) = node.upgrade().filter(|node| !node.is_stopping()) else { return };
-        node.hear_older_versions().await;
+        node.adopt_legacy_hold().await;
         let known = node.hold();
-        let mut others = node.others();
+        let mut others = node.peers();
         others.retain(|(_, identity)| peer_holds.get(&identity.to) != Some(&known));
-        peer_holds.extend(node.exchange(others).await);
+        peer_holds.extend(node.exchange_holds(others).await);
     }
 }
 
@@ -89,9 +89,9 @@ impl RaftNode {
     /// # Errors
     /// Fails if the decision cannot be stored, or a concurrent opposite decision took precedence.
     pub async fn hold_level(&self, holds: bool) -> Result<(), HoldError> {
-        for _ in 0..ATTEMPTS {
+        for _ in 0..MAX_ATTEMPTS {
             self.store_hold(move |known| known.followed_by(holds, wall_ms())).await?;
-            self.exchange(self.others()).await;
+            self.exchange_holds(self.peers()).await;
             if self.hold().holds == holds {
                 return Ok(());
             }
@@ -116,8 +116,8 @@ impl RaftNode {
 
     /// Returns a guard that prevents this nameserver from storing a hold until it is dropped, or `None` if the level is
     /// already held.
-    pub async fn no_hold(&self) -> Option<MutexGuard<'_, ()>> {
-        let deciding = self.deciding.lock().await;
+    pub async fn lock_if_not_held(&self) -> Option<MutexGuard<'_, ()>> {
+        let deciding = self.level_change_lock.lock().await;
         (!self.hold().holds).then_some(deciding)
     }
 
@@ -125,7 +125,7 @@ impl RaftNode {
         &self,
         change: impl FnOnce(Hold) -> Hold + Send + 'static,
     ) -> Result<(), HoldError> {
-        let _deciding = self.deciding.lock().await;
+        let _deciding = self.level_change_lock.lock().await;
         let owner = self.owner().clone();
         let change = move || owner.change(|identity| identity.hold = change(identity.hold));
         Ok(tokio::task::spawn_blocking(change).await??)
@@ -133,13 +133,13 @@ impl RaftNode {
 
     /// Sends the local decision to these nameservers and merges theirs. Returns the decision of each one that
     /// responded.
-    async fn exchange(&self, others: Vec<(String, pb::Identity)>) -> BTreeMap<u64, Hold> {
+    async fn exchange_holds(&self, others: Vec<(String, pb::Identity)>) -> BTreeMap<u64, Hold> {
         let known = self.hold();
         let ask = |(endpoint, identity): (String, pb::Identity)| async move {
             let to = identity.to;
-            let mut client = self.channels().client(&endpoint, Lane::Talk).ok()?;
+            let mut client = self.channels().client(&endpoint, Lane::Control).ok()?;
             let request = pb::HoldRequest { from: Some(identity), held: Some(known.into()) };
-            let reply = timeout(ANSWER, client.hold(request)).await.ok()?.ok()?;
+            let reply = timeout(EXCHANGE_TIMEOUT, client.hold(request)).await.ok()?.ok()?;
             Some((to, Hold::from(reply.into_inner().held?)))
         };
         let answers: BTreeMap<u64, Hold> =
@@ -156,7 +156,7 @@ impl RaftNode {
     }
 
     /// Adopts a hold from a nameserver of an older version, which reports its hold only to the leader.
-    async fn hear_older_versions(&self) {
+    async fn adopt_legacy_hold(&self) {
         let holds = || self.levels().iter().any(|(_, said)| said.is_some_and(|said| said.holds));
         if Hold::UNDATED > self.hold()
             && holds()

@@ -21,22 +21,22 @@ use tokio::time::{Instant, timeout};
 
 use super::codec;
 use super::committed::Committed;
-use super::error::{DEADLINE, ProposeError};
-use super::node::{RaftNode, SOON};
+use super::error::{ProposeError, REQUEST_TIMEOUT};
+use super::node::{RaftNode, SHORT_REQUEST_TIMEOUT};
 use super::types::{Membership, Peer};
 
 /// The highest node ID of a bootstrap member. Learners get higher IDs.
-const FOUNDERS: u64 = 7;
+const MAX_BOOTSTRAP_NODE_ID: u64 = 7;
 
 /// The maximum number of nameservers that are logged, once each, as too old to join.
-const REFUSED: usize = 100;
+const MAX_LOGGED_REJECTIONS: usize = 100;
 
 /// Ensures that only one membership change runs at a time.
 #[derive(Default)]
 pub(super) struct Admission {
     busy: Arc<Mutex<()>>,
     /// The rejected nameservers that were already logged. They retry many times per second.
-    refused: parking_lot::Mutex<BTreeSet<String>>,
+    rejected: parking_lot::Mutex<BTreeSet<String>>,
 }
 
 impl Admission {
@@ -47,9 +47,9 @@ impl Admission {
     }
 
     /// Logs that a nameserver cannot join because its version is too old.
-    fn refused(&self, endpoint: &str, level: Level) {
-        let mut rejected = self.refused.lock();
-        if rejected.len() < REFUSED && rejected.insert(endpoint.to_owned()) {
+    fn log_rejection(&self, endpoint: &str, level: Level) {
+        let mut rejected = self.rejected.lock();
+        if rejected.len() < MAX_LOGGED_REJECTIONS && rejected.insert(endpoint.to_owned()) {
             tracing::warn!(
                 endpoint,
                 %level,
@@ -78,18 +78,18 @@ impl RaftNode {
     ) -> pb::IntroduceReply {
         let uuid = request.from.as_ref().map(|f| f.dir_uuid.clone()).unwrap_or_default();
         let ours = request.from.as_ref().is_some_and(|f| f.cluster == self.cluster());
-        let admitted = if ours && !uuid.is_empty() { self.number_of(&uuid) } else { 0 };
+        let admitted = if ours && !uuid.is_empty() { self.node_id_of(&uuid) } else { 0 };
         let stored = if ours { self.stored_address(&uuid) } else { None };
         if stored.is_some() && !request.member_at.is_empty() {
             self.addresses().hint(&request.member_at);
-            self.addresses().runs(&uuid, &request.version);
+            self.addresses().record_version(&uuid, &request.version);
         }
         let level = self.store().read(|state| state.level);
         if ours && admitted == 0 && !uuid.is_empty() && !request.endpoint.is_empty() {
             if Level::of_message(request.level) >= level {
                 self.admit(Peer { endpoint: request.endpoint.clone(), dir_uuid: uuid });
             } else if self.leadership().borrow().here {
-                self.admission.refused(&request.endpoint, level);
+                self.admission.log_rejection(&request.endpoint, level);
             }
         }
         let state = if self.is_empty() { pb::DirState::Empty } else { pb::DirState::Group };
@@ -107,7 +107,7 @@ impl RaftNode {
             known_at: stored.unwrap_or_default(),
             version: version::with_commit(),
             members_at: self.store().membership().log_id().map_or(0, |id| id.index),
-            last: self.log().ends().last.as_ref().map(codec::log_id),
+            last: self.log().bounds().last.as_ref().map(codec::log_id),
             committed: self.committed().as_ref().map(codec::log_id),
             endpoint: self.endpoint().to_owned(),
         }
@@ -122,7 +122,7 @@ impl RaftNode {
 
     /// Returns the node ID of a directory, or 0 unless the assignment is final: its membership entry must be applied or
     /// be the bootstrap entry.
-    fn number_of(&self, dir_uuid: &str) -> u64 {
+    fn node_id_of(&self, dir_uuid: &str) -> u64 {
         let find_id = |m: &Membership| {
             m.nodes().find(|(_, peer)| peer.dir_uuid == dir_uuid).map(|(id, _)| *id)
         };
@@ -148,7 +148,7 @@ impl RaftNode {
         let node = self.clone();
         tokio::spawn(async move {
             let _busy = busy;
-            match timeout(DEADLINE, node.add_learner(peer.clone())).await {
+            match timeout(REQUEST_TIMEOUT, node.add_learner(peer.clone())).await {
                 Ok(Ok(id)) => tracing::info!(
                     endpoint = peer.endpoint,
                     id,
@@ -170,14 +170,14 @@ impl RaftNode {
 
     async fn add_learner(&self, peer: Peer) -> Result<u64, AddLearnerError> {
         let member = self.member().ok_or(AddLearnerError::NotMember)?;
-        let deadline = Instant::now() + SOON;
+        let deadline = Instant::now() + SHORT_REQUEST_TIMEOUT;
         let Committed { index, .. } = self.propose_here_until(Vec::new(), deadline).await?;
         // Any membership change started by an earlier leader or attempt has been applied by now.
-        let known = self.number_of(&peer.dir_uuid);
+        let known = self.node_id_of(&peer.dir_uuid);
         if known != 0 {
             return Ok(known);
         }
-        let id = index + FOUNDERS;
+        let id = index + MAX_BOOTSTRAP_NODE_ID;
         let add = ChangeMembers::AddNodes(BTreeMap::from([(id, peer.clone())]));
         member.raft.change_membership(add, true).await?;
         // Remove earlier learners at the same endpoint, because their directories no longer exist.
@@ -185,7 +185,7 @@ impl RaftNode {
             let voters: BTreeSet<u64> = m.voter_ids().collect();
             let same = m.nodes().filter(|(n, p)| {
                 let another = **n != id && p.dir_uuid != peer.dir_uuid;
-                another && self.addresses().of(p) == peer.endpoint && !voters.contains(*n)
+                another && self.addresses().endpoint_of(p) == peer.endpoint && !voters.contains(*n)
             });
             same.map(|(n, _)| *n).collect::<BTreeSet<u64>>()
         });

@@ -13,11 +13,11 @@ use stela_types::level::Level;
 use crate::config::RaftConfig;
 
 /// How long a report stays valid on a local network. This spans several heartbeats.
-const FRESH: Duration = Duration::from_secs(1);
+const REPORT_TTL: Duration = Duration::from_secs(1);
 
 /// A nameserver's report about the format level.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Said {
+pub struct LevelReport {
     /// The highest level that the nameserver supports.
     pub known: Level,
     /// Whether the nameserver has stored an operator's hold on the level.
@@ -26,27 +26,27 @@ pub struct Said {
 
 /// The level reports of the other nameservers. Clones share the same data.
 #[derive(Clone)]
-pub struct Levels {
-    heard: Arc<Mutex<BTreeMap<u64, (Said, Instant)>>>,
-    fresh: Duration,
+pub struct PeerLevels {
+    reports: Arc<Mutex<BTreeMap<u64, (LevelReport, Instant)>>>,
+    ttl: Duration,
 }
 
-impl Levels {
+impl PeerLevels {
     /// Creates an empty set of reports, whose TTL is scaled to the Raft timing.
     #[must_use]
     pub fn new(raft: &RaftConfig) -> Self {
-        Self { heard: Arc::default(), fresh: raft.stretched(FRESH) }
+        Self { reports: Arc::default(), ttl: raft.scale_timeout(REPORT_TTL) }
     }
 
     /// Records a member's report.
-    pub fn heard(&self, node: u64, report: Said) {
-        self.heard.lock().insert(node, (report, Instant::now()));
+    pub fn record(&self, node: u64, report: LevelReport) {
+        self.reports.lock().insert(node, (report, Instant::now()));
     }
 
     /// Returns a member's report, unless it has expired.
     #[must_use]
-    pub fn of(&self, node: u64) -> Option<Said> {
-        let known = self.heard.lock();
-        known.get(&node).filter(|(_, at)| at.elapsed() < self.fresh).map(|(said, _)| *said)
+    pub fn report_of(&self, node: u64) -> Option<LevelReport> {
+        let known = self.reports.lock();
+        known.get(&node).filter(|(_, at)| at.elapsed() < self.ttl).map(|(said, _)| *said)
     }
 }

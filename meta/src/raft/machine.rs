@@ -6,7 +6,7 @@
 //! * The applied entry, the membership and the state change together, under one lock. Waiters for an index are woken
 //!   afterwards.
 //! * An entry that cannot be decoded stops the process, because skipping it would make this nameserver's state diverge.
-//! * Before anything of a new format level is stored, the directory is marked with that level ([`Keeper::raise`]).
+//! * Before anything of a new format level is stored, the directory is marked with that level ([`IdentityStore::raise_level`]).
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -21,7 +21,7 @@ use stela_meta_state::object::{Changed, Key};
 use stela_meta_state::state::State;
 use tokio::sync::watch;
 
-use super::applied::{self, Applied, Copy, Delta, Fit};
+use super::applied::{self, Applied, CopyWriter, Delta, Fit};
 use super::digest::{Digest, StateChecksum};
 use super::log::{LogStore, ReadBatchesError};
 use super::snapshot::{Snapshots, WeakSnapshots};
@@ -30,22 +30,22 @@ use super::types::{
     TypeConfig,
 };
 use crate::error::StartError;
-use crate::identity::Keeper;
+use crate::identity::IdentityStore;
 
 /// The number of changed keys that are retained for tablets that request the changes since an index.
-const REMEMBERED: usize = 65_536;
+const MAX_RETAINED_KEYS: usize = 65_536;
 
 /// The applied state, shared with readers.
 pub struct Store {
     inner: RwLock<Applied>,
     applied: watch::Sender<u64>,
-    changes: Mutex<Changes>,
+    changes: Mutex<ChangeHistory>,
     digest: Mutex<Digest>,
 }
 
 /// The keys that changed at each recent index.
 #[derive(Default)]
-pub struct Changes {
+pub struct ChangeHistory {
     at: VecDeque<(u64, Vec<Key>)>,
     keys: usize,
     /// The history is complete for all indexes after this one.
@@ -55,9 +55,9 @@ pub struct Changes {
 impl Store {
     pub(crate) fn new(applied: Applied) -> Self {
         let index = applied.last.map_or(0, |l| l.index);
-        let changes = Changes { from: index, ..Changes::default() };
+        let changes = ChangeHistory { from: index, ..ChangeHistory::default() };
         Self {
-            digest: Mutex::new(Digest::of(&applied.state, index)),
+            digest: Mutex::new(Digest::from_state(&applied.state, index)),
             inner: RwLock::new(applied),
             applied: watch::Sender::new(index),
             changes: Mutex::new(changes),
@@ -106,12 +106,12 @@ impl Store {
         if index > self.applied() { None } else { self.digest.lock().at(index) }
     }
 
-    fn whole(&self) -> Applied {
+    fn clone_applied(&self) -> Applied {
         self.inner.read().clone()
     }
 }
 
-impl Changes {
+impl ChangeHistory {
     /// Returns the distinct keys that changed after `index`, or `None` if the history does not reach back that far.
     #[must_use]
     pub fn since(&self, index: u64) -> Option<Vec<Key>> {
@@ -127,7 +127,7 @@ impl Changes {
     }
 
     /// Records the keys that the entry at `index` changed.
-    pub fn note(&mut self, index: u64, keys: &Changed) {
+    pub fn record(&mut self, index: u64, keys: &Changed) {
         let keys: Vec<Key> =
             keys.iter().filter(|k| !matches!(k, Key::Meta | Key::Session(_))).cloned().collect();
         if keys.is_empty() {
@@ -135,7 +135,7 @@ impl Changes {
         }
         self.keys += keys.len();
         self.at.push_back((index, keys));
-        while self.keys > REMEMBERED {
+        while self.keys > MAX_RETAINED_KEYS {
             let Some((index, keys)) = self.at.pop_front() else { break };
             self.keys -= keys.len();
             self.from = index;
@@ -153,8 +153,8 @@ impl Changes {
 pub struct Machine {
     store: Arc<Store>,
     snapshots: Snapshots,
-    copy: Arc<Copy>,
-    owner: Keeper,
+    copy: Arc<CopyWriter>,
+    owner: IdentityStore,
 }
 
 /// The reason why the state cannot be captured or replaced.
@@ -187,8 +187,8 @@ pub enum MachineError {
 pub struct WeakMachine {
     store: Arc<Store>,
     snapshots: WeakSnapshots,
-    copy: Arc<Copy>,
-    owner: Keeper,
+    copy: Arc<CopyWriter>,
+    owner: IdentityStore,
 }
 
 impl WeakMachine {
@@ -221,10 +221,10 @@ impl Machine {
         dir: &Path,
         (snapshots, found): (Snapshots, Option<(SnapshotMeta, Image)>),
         log: &LogStore,
-        owner: Keeper,
+        owner: IdentityStore,
         keep: Arc<dyn std::any::Any + Send + Sync>,
     ) -> Result<Self, StartError> {
-        let ends = log.ends();
+        let ends = log.bounds();
         let in_snapshot = found.as_ref().and_then(|(meta, _)| meta.last_log_id);
         let upper = ends.last.max(in_snapshot);
         let fit = |last: Option<LogId>| {
@@ -239,7 +239,7 @@ impl Machine {
         };
         let (stored, copied) = applied::open(dir, fit)?;
         let reaches = copied.as_ref().and_then(|c| c.last).max(in_snapshot);
-        if reaches < ends.purged && !snapshots.lost_one() && log.take_back_purge() {
+        if reaches < ends.purged && !snapshots.had_corrupt_snapshot() && log.undo_purge() {
             tracing::warn!(
                 "the installation of a snapshot was interrupted: continuing with the log as it was before"
             );
@@ -250,7 +250,7 @@ impl Machine {
         let start = match (copied, found) {
             (Some(copied), _) => copied,
             (None, Some((meta, image))) => {
-                let corrupt = |what| StartError::Damaged { dir: dir.to_owned(), what };
+                let corrupt = |what| StartError::Corrupt { dir: dir.to_owned(), what };
                 let state = image
                     .state()
                     .map_err(|e| corrupt(format!("its snapshot does not decode ({e})")))?;
@@ -265,18 +265,18 @@ impl Machine {
         if ends.pristine && start.last.is_some() {
             let what =
                 "it has a state, but its log is empty: votes that it gave may be forgotten".into();
-            return Err(StartError::Damaged { dir: dir.to_owned(), what });
+            return Err(StartError::Corrupt { dir: dir.to_owned(), what });
         }
         if start.last < ends.purged {
             let what =
                 "neither its snapshot nor its applied state reach to the first entry of its log"
                     .into();
-            return Err(StartError::Damaged { dir: dir.to_owned(), what });
+            return Err(StartError::Corrupt { dir: dir.to_owned(), what });
         }
         let store = Arc::new(Store::new(start));
         let full_state = {
             let store = store.clone();
-            Arc::new(move || store.whole())
+            Arc::new(move || store.clone_applied())
         };
         let copy = Arc::new(applied::start(stored, dir, full_state, fresh, keep)?);
         Ok(Self { store, snapshots, copy, owner })
@@ -288,7 +288,7 @@ impl Machine {
     }
 
     /// Returns the writer of the sled copy, so that it can be closed.
-    pub fn copy(&self) -> Arc<Copy> {
+    pub fn copy(&self) -> Arc<CopyWriter> {
         self.copy.clone()
     }
 
@@ -324,14 +324,14 @@ impl Machine {
         {
             let mut changes = self.store.changes.lock();
             for (index, changed) in &by_index {
-                changes.note(*index, changed);
+                changes.record(*index, changed);
             }
         }
         drop(inner);
         if let Some(last) = delta.last {
             self.store.applied.send_replace(last.index);
         }
-        self.copy.note(delta);
+        self.copy.enqueue(delta);
         Ok(replies)
     }
 
@@ -340,7 +340,7 @@ impl Machine {
     /// # Errors
     /// Fails if the state cannot be encoded.
     pub fn capture(&self) -> Result<(SnapshotMeta, Image), CodecError> {
-        let Applied { state, last, membership } = self.store.whole();
+        let Applied { state, last, membership } = self.store.clone_applied();
         let image = Image::encode(&state)?;
         let at = last.map_or_else(
             || "0".into(),
@@ -374,7 +374,7 @@ impl Machine {
     ) -> Result<(), MachineError> {
         let mut state = (*image.state()?).clone();
         let from = meta.last_log_id.map_or(0, |id| id.index);
-        self.owner.raise(state.level)?;
+        self.owner.raise_level(state.level)?;
         self.snapshots.store(meta, image)?;
         if self.snapshots.meta().is_some_and(|now| now.last_log_id > meta.last_log_id) {
             return Err(MachineError::Superseded);
@@ -388,11 +388,11 @@ impl Machine {
             for (index, batch) in log.batches(from + 1, last)? {
                 state.apply(index, &batch);
             }
-            *self.store.digest.lock() = Digest::of(&state, last);
+            *self.store.digest.lock() = Digest::from_state(&state, last);
             self.store.changes.lock().forget(last);
             inner.state = state;
         }
-        self.copy.note_all();
+        self.copy.request_rewrite();
         Ok(())
     }
 
@@ -402,7 +402,7 @@ impl Machine {
         };
         let image = &image.read(meta).map_err(|e| write_error(AnyError::new(&e)))?;
         let state = image.state().map_err(|e| write_error(AnyError::error(e)))?;
-        self.owner.raise(state.level).map_err(|e| write_error(AnyError::new(&e)))?;
+        self.owner.raise_level(state.level).map_err(|e| write_error(AnyError::new(&e)))?;
         failpoint::pass(|| Some("raft.install.received".into()));
         self.snapshots.store(meta, image).map_err(|e| write_error(AnyError::new(&e)))?;
         failpoint::pass(|| Some("raft.install.stored".into()));
@@ -415,10 +415,10 @@ impl Machine {
                 membership: meta.last_membership.clone(),
             };
             self.store.changes.lock().forget(index);
-            *self.store.digest.lock() = Digest::of(&inner.state, index);
+            *self.store.digest.lock() = Digest::from_state(&inner.state, index);
         }
         self.store.applied.send_replace(index);
-        self.copy.note_all();
+        self.copy.request_rewrite();
         failpoint::pass(|| Some("raft.install.done".into()));
         Ok(())
     }
@@ -458,7 +458,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
         let mut raised = None;
         for entry in &mut entries {
             if let EntryPayload::Normal(payload) = &mut entry.payload {
-                let entry_level = payload.look();
+                let entry_level = payload.decode_raised_level();
                 let wrong = |e| StorageIOError::apply(entry.log_id, AnyError::error(e));
                 raised = raised.max(entry_level.map_err(wrong)?);
             }
@@ -467,7 +467,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
             let owner = self.owner.clone();
             blocking(move || {
                 let wrong = |e| StorageIOError::write_state_machine(AnyError::new(&e));
-                Ok(owner.raise(level).map_err(wrong)?)
+                Ok(owner.raise_level(level).map_err(wrong)?)
             })
             .await?;
         }

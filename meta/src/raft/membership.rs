@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use tonic::Status;
 
 use super::addresses::Addresses;
-use super::node::{Member, RaftNode};
+use super::node::{RaftNode, RunningMember};
 use super::types::{Membership, Metrics, Peer};
 
 /// The leader of the group, as far as this nameserver knows.
@@ -41,7 +41,7 @@ impl RaftNode {
             // An endpoint whose directory was replaced appears under its old and its new ID. Prefer the voter, and
             // otherwise the newer ID.
             for (id, peer) in m.nodes() {
-                let known = by_endpoint.entry(self.addresses().of(peer)).or_default();
+                let known = by_endpoint.entry(self.addresses().endpoint_of(peer)).or_default();
                 *known = (*known).max((voters.contains(id), NodeId(*id)));
             }
         });
@@ -53,7 +53,7 @@ impl RaftNode {
     /// Returns the software version of each nameserver by endpoint, or an empty string if it has not reported one.
     pub fn versions(&self) -> BTreeMap<String, String> {
         let version = |(_, peer): (&u64, &Peer)| {
-            (self.addresses().of(peer), self.addresses().version_of(&peer.dir_uuid))
+            (self.addresses().endpoint_of(peer), self.addresses().version_of(&peer.dir_uuid))
         };
         self.with_membership(|m| m.nodes().map(version).collect()).unwrap_or_default()
     }
@@ -87,22 +87,30 @@ impl RaftNode {
         let metrics = metrics.borrow();
         let id = metrics.current_leader.filter(|id| *id != member.id)?;
         let peer = metrics.membership_config.membership().get_node(&id)?;
-        Some((self.addresses().of(peer), self.speaker(member.id).to(id, &peer.dir_uuid)))
+        Some((
+            self.addresses().endpoint_of(peer),
+            self.sender_identity(member.id).to(id, &peer.dir_uuid),
+        ))
     }
 
     /// Returns the address of every other member and the identity for calls to it.
-    pub(super) fn others(&self) -> Vec<(String, pb::Identity)> {
+    pub(super) fn peers(&self) -> Vec<(String, pb::Identity)> {
         let Some(me) = self.member() else { return Vec::new() };
-        let speaker = self.speaker(me.id);
+        let speaker = self.sender_identity(me.id);
         let all = self.with_membership(|m| {
             let others = m.nodes().filter(|(id, _)| **id != me.id);
-            others.map(|(id, p)| (self.addresses().of(p), speaker.to(*id, &p.dir_uuid))).collect()
+            others
+                .map(|(id, p)| (self.addresses().endpoint_of(p), speaker.to(*id, &p.dir_uuid)))
+                .collect()
         });
         all.unwrap_or_default()
     }
 
     /// Validates the identity of an incoming call, and returns the local member.
-    pub(super) fn check(&self, from: Option<&pb::Identity>) -> Result<&Member, Status> {
+    pub(super) fn check_caller(
+        &self,
+        from: Option<&pb::Identity>,
+    ) -> Result<&RunningMember, Status> {
         let from = from.ok_or_else(|| Status::invalid_argument("a call without an identity"))?;
         let reject = |text: String| Err(Status::permission_denied(text));
         if from.cluster != self.cluster() {
@@ -135,7 +143,7 @@ impl RaftNode {
 }
 
 /// Publishes each change of leadership until openraft stops.
-pub(super) async fn tell_leadership(
+pub(super) async fn publish_leadership(
     mut metrics: watch::Receiver<Metrics>,
     leadership: watch::Sender<Leadership>,
     addresses: Addresses,
@@ -150,7 +158,7 @@ pub(super) async fn tell_leadership(
                 && m.running_state.is_ok();
             let leader = leader
                 .filter(|_| here || m.current_leader != Some(m.id))
-                .map(|peer| addresses.of(peer));
+                .map(|peer| addresses.endpoint_of(peer));
             Leadership { leader, here, term: m.current_term }
         };
         leadership.send_if_modified(|old| {

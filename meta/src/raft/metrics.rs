@@ -8,9 +8,9 @@ use stela_common::metrics::MetricsText;
 use super::node::RaftNode;
 
 /// A leader that has had no quorum acknowledgement for this long is reported as cut off.
-const SILENT: u64 = 5000;
+const CUT_OFF_TIMEOUT_MS: u64 = 5000;
 /// A leader that has had no quorum acknowledgement for this long may have lost its majority.
-const SOON: u64 = 1000;
+const QUORUM_ACK_TIMEOUT_MS: u64 = 1000;
 
 impl RaftNode {
     /// Returns the authentication and authorization layer of this nameserver.
@@ -26,7 +26,7 @@ impl RaftNode {
         let metrics = member.raft.metrics();
         let now = metrics.borrow();
         now.state == ServerState::Leader
-            && now.millis_since_quorum_ack.is_some_and(|silent| silent >= SILENT)
+            && now.millis_since_quorum_ack.is_some_and(|silent| silent >= CUT_OFF_TIMEOUT_MS)
     }
 
     /// Returns whether this nameserver follows a leader, or leads and is acknowledged by a quorum. It returns `false`
@@ -37,7 +37,9 @@ impl RaftNode {
         let metrics = member.raft.metrics();
         let now = metrics.borrow();
         match now.state {
-            ServerState::Leader => now.millis_since_quorum_ack.is_none_or(|silent| silent < SOON),
+            ServerState::Leader => {
+                now.millis_since_quorum_ack.is_none_or(|silent| silent < QUORUM_ACK_TIMEOUT_MS)
+            }
             _ => now.current_leader.is_some(),
         }
     }
@@ -48,7 +50,8 @@ impl RaftNode {
         let now = member.raft.metrics().borrow().clone();
         // Only the leader tracks quorum acknowledgements.
         let silent = now.millis_since_quorum_ack.filter(|_| now.state == ServerState::Leader);
-        let leads = now.state == ServerState::Leader && silent.is_none_or(|silent| silent < SILENT);
+        let leads = now.state == ServerState::Leader
+            && silent.is_none_or(|silent| silent < CUT_OFF_TIMEOUT_MS);
         let (voters, nodes) = {
             let membership = now.membership_config.membership();
             (membership.voter_ids().count(), membership.nodes().count())

@@ -36,24 +36,24 @@ use super::addresses::Addresses;
 use super::channels::{Channels, Lane};
 use super::codec;
 use super::error::ReadError;
-use super::levels::{Levels, Said};
+use super::levels::{LevelReport, PeerLevels};
 use super::machine::Store;
 use super::types::{Peer, Snapshot, StorageError, TypeConfig, Vote};
 
 /// The delay before retrying an unreachable member.
-const BACKOFF: Duration = Duration::from_millis(200);
+const UNREACHABLE_BACKOFF: Duration = Duration::from_millis(200);
 /// A snapshot transfer is aborted if the receiver accepts no data for this long.
-const STANDS_STILL: Duration = Duration::from_secs(10);
+const SNAPSHOT_STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the receiver may take to install a fully transferred snapshot. Keep-alives detect a dead receiver sooner.
-const INSTALLS: Duration = Duration::from_secs(600);
+const SNAPSHOT_INSTALL_TIMEOUT: Duration = Duration::from_secs(600);
 /// The size of a snapshot chunk.
-const CHUNK: usize = 256 << 10;
+const CHUNK_BYTES: usize = 256 << 10;
 
 type RpcError = RPCError<u64, Peer, RaftError<u64>>;
 
 /// The identity of the sender of a call.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Speaker {
+pub struct SenderIdentity {
     /// The cluster's name.
     pub cluster: String,
     /// The sender's node ID.
@@ -62,7 +62,7 @@ pub struct Speaker {
     pub dir_uuid: String,
 }
 
-impl Speaker {
+impl SenderIdentity {
     /// Builds the identity header for a call to the given member.
     #[must_use]
     pub fn to(&self, node: u64, dir_uuid: &str) -> pb::Identity {
@@ -79,10 +79,10 @@ impl Speaker {
 /// Creates the per-member clients for openraft.
 #[derive(Clone)]
 pub struct Network {
-    speaker: Arc<Speaker>,
+    sender: Arc<SenderIdentity>,
     channels: Channels,
     addresses: Addresses,
-    levels: Levels,
+    levels: PeerLevels,
     store: Arc<Store>,
 }
 
@@ -90,38 +90,38 @@ impl Network {
     /// Creates the network for a sender. The members' format level reports are recorded in `levels`.
     #[must_use]
     pub fn new(
-        sender: Speaker,
+        sender: SenderIdentity,
         channels: Channels,
         addresses: Addresses,
-        levels: Levels,
+        levels: PeerLevels,
         store: Arc<Store>,
     ) -> Self {
-        Self { speaker: Arc::new(sender), channels, addresses, levels, store }
+        Self { sender: Arc::new(sender), channels, addresses, levels, store }
     }
 }
 
 impl RaftNetworkFactory<TypeConfig> for Network {
-    type Network = Line;
+    type Network = PeerClient;
 
-    async fn new_client(&mut self, target: u64, node: &Peer) -> Line {
-        Line { network: self.clone(), target, peer: node.clone() }
+    async fn new_client(&mut self, target: u64, node: &Peer) -> PeerClient {
+        PeerClient { network: self.clone(), target, peer: node.clone() }
     }
 }
 
 /// The client for one member.
-pub struct Line {
+pub struct PeerClient {
     network: Network,
     target: u64,
     peer: Peer,
 }
 
-impl Line {
+impl PeerClient {
     fn identity(&self) -> pb::Identity {
-        self.network.speaker.to(self.target, &self.peer.dir_uuid)
+        self.network.sender.to(self.target, &self.peer.dir_uuid)
     }
 
     fn client(&self, lane: Lane) -> Result<RaftClient<Channel>, Status> {
-        self.network.channels.client(&self.network.addresses.of(&self.peer), lane)
+        self.network.channels.client(&self.network.addresses.endpoint_of(&self.peer), lane)
     }
 
     fn request<T>(message: T, option: &RPCOption) -> Request<T> {
@@ -131,24 +131,28 @@ impl Line {
     }
 }
 
-fn is_away(status: &Status) -> bool {
+fn is_unreachable(status: &Status) -> bool {
     matches!(
         status.code(),
         Code::Unavailable | Code::PermissionDenied | Code::InvalidArgument | Code::Unimplemented
     )
 }
 
-fn failed(status: &Status) -> RpcError {
-    if is_away(status) { Unreachable::new(status).into() } else { NetworkError::new(status).into() }
+fn to_rpc_error(status: &Status) -> RpcError {
+    if is_unreachable(status) {
+        Unreachable::new(status).into()
+    } else {
+        NetworkError::new(status).into()
+    }
 }
 
-impl RaftNetwork<TypeConfig> for Line {
+impl RaftNetwork<TypeConfig> for PeerClient {
     async fn append_entries(
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<u64>, RpcError> {
-        let mut client = self.client(Lane::Talk).map_err(|e| failed(&e))?;
+        let mut client = self.client(Lane::Control).map_err(|e| to_rpc_error(&e))?;
         let entries = rpc.entries.len() as u64;
         let level = self.network.store.read(|state| state.level);
         let message = codec::append(self.identity(), &rpc, level);
@@ -156,14 +160,15 @@ impl RaftNetwork<TypeConfig> for Line {
             Ok(reply) => {
                 let reply = reply.get_ref();
                 let known = Level::of_message(reply.level);
-                self.network.levels.heard(self.target, Said { known, holds: reply.holds });
-                codec::append_reply_of(reply).map_err(|e| Unreachable::new(&Status::from(e)).into())
+                self.network.levels.record(self.target, LevelReport { known, holds: reply.holds });
+                codec::decode_append_reply(reply)
+                    .map_err(|e| Unreachable::new(&Status::from(e)).into())
             }
             // The message exceeds the receiver's size limit, so make openraft send fewer entries (O19).
             Err(status) if status.code() == Code::OutOfRange && entries > 1 => {
                 Err(PayloadTooLarge::new_entries_hint(entries / 2).into())
             }
-            Err(status) => Err(failed(&status)),
+            Err(status) => Err(to_rpc_error(&status)),
         }
     }
 
@@ -172,10 +177,12 @@ impl RaftNetwork<TypeConfig> for Line {
         rpc: VoteRequest<u64>,
         option: RPCOption,
     ) -> Result<VoteResponse<u64>, RpcError> {
-        let mut client = self.client(Lane::Talk).map_err(|e| failed(&e))?;
+        let mut client = self.client(Lane::Control).map_err(|e| to_rpc_error(&e))?;
         let message = codec::vote_request(self.identity(), &rpc);
-        let reply = client.vote(Self::request(message, &option)).await.map_err(|e| failed(&e))?;
-        codec::vote_reply_of(reply.get_ref()).map_err(|e| Unreachable::new(&Status::from(e)).into())
+        let reply =
+            client.vote(Self::request(message, &option)).await.map_err(|e| to_rpc_error(&e))?;
+        codec::decode_vote_reply(reply.get_ref())
+            .map_err(|e| Unreachable::new(&Status::from(e)).into())
     }
 
     async fn full_snapshot(
@@ -186,7 +193,7 @@ impl RaftNetwork<TypeConfig> for Line {
         _: RPCOption,
     ) -> Result<SnapshotResponse<u64>, StreamingError<TypeConfig, Fatal<u64>>> {
         let to_streaming_error = |status: &Status| -> StreamingError<TypeConfig, Fatal<u64>> {
-            if is_away(status) {
+            if is_unreachable(status) {
                 Unreachable::new(status).into()
             } else {
                 NetworkError::new(status).into()
@@ -209,25 +216,25 @@ impl RaftNetwork<TypeConfig> for Line {
                 ReadError::Replaced { .. } => NetworkError::new(&error).into(),
                 _ => StorageError::from(StorageIOError::read_snapshot(None, &error)).into(),
             }),
-            () = stands_still(progress, STANDS_STILL, INSTALLS) => {
+            () = wait_for_stall(progress, SNAPSHOT_STALL_TIMEOUT, SNAPSHOT_INSTALL_TIMEOUT) => {
                 Err(to_streaming_error(&Status::deadline_exceeded("the snapshot transfer stalled")))
             }
             reply = sent => {
                 let reply = reply.map_err(|e| to_streaming_error(&e))?.into_inner();
                 let vote = reply.vote.ok_or_else(|| to_streaming_error(&Status::internal("an answer without a vote")))?;
-                Ok(SnapshotResponse::new(codec::vote_of(&vote)))
+                Ok(SnapshotResponse::new(codec::decode_vote(&vote)))
             }
         }
     }
 
     fn backoff(&self) -> Backoff {
-        Backoff::new(std::iter::repeat(BACKOFF))
+        Backoff::new(std::iter::repeat(UNREACHABLE_BACKOFF))
     }
 }
 
 /// Completes when there has been no progress for `stall_timeout`. Once `progress` is closed, everything has been sent,
 /// and the function completes after `install_timeout`.
-async fn stands_still(
+async fn wait_for_stall(
     mut progress: watch::Receiver<()>,
     stall_timeout: Duration,
     install_timeout: Duration,
@@ -262,8 +269,8 @@ fn messages(
 
 /// Splits a snapshot into checksummed chunks without copying the bytes.
 pub(super) fn chunks(bytes: Bytes) -> impl Iterator<Item = pb::SnapshotChunk> + Send + 'static {
-    (0..bytes.len()).step_by(CHUNK).map(move |at| {
-        let data = bytes.slice(at..bytes.len().min(at + CHUNK));
+    (0..bytes.len()).step_by(CHUNK_BYTES).map(move |at| {
+        let data = bytes.slice(at..bytes.len().min(at + CHUNK_BYTES));
         pb::SnapshotChunk { crc: crc32c::crc32c(&data), data, ..Default::default() }
     })
 }
@@ -279,8 +286,9 @@ mod tests {
     use crate::raft::applied::Applied;
 
     #[test]
-    fn chunks_are_the_whole_with_a_checksum_each() {
-        let bytes: Bytes = (0..CHUNK * 2 + 5).map(|n| (n % 251) as u8).collect::<Vec<_>>().into();
+    fn chunks_cover_snapshot_and_have_checksums() {
+        let bytes: Bytes =
+            (0..CHUNK_BYTES * 2 + 5).map(|n| (n % 251) as u8).collect::<Vec<_>>().into();
         let parts: Vec<_> = chunks(bytes.clone()).collect();
         assert_eq!(parts.len(), 3);
         assert!(parts.iter().all(|p| crc32c::crc32c(&p.data) == p.crc));
@@ -289,10 +297,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_snapshot_has_time_as_long_as_it_moves() {
+    async fn transfer_does_not_time_out_while_progressing() {
         let still = Duration::from_secs(1);
         let (moves, moved) = watch::channel(());
-        let waits = tokio::spawn(stands_still(moved, still, Duration::MAX));
+        let waits = tokio::spawn(wait_for_stall(moved, still, Duration::MAX));
         let begun = std::time::Instant::now();
         while begun.elapsed() < still * 2 {
             moves.send(()).expect("it was given up while it moved");
@@ -302,25 +310,25 @@ mod tests {
         // The receiver has the entire snapshot.
         let (moves, moved) = watch::channel(());
         drop(moves);
-        let waits = stands_still(moved, Duration::ZERO, Duration::MAX);
+        let waits = wait_for_stall(moved, Duration::ZERO, Duration::MAX);
         assert!(timeout(still / 10, waits).await.is_err());
     }
 
     /// The file does not exist, so reading it fails. That must not happen while no server is listening.
     #[tokio::test]
-    async fn a_snapshot_is_read_only_for_somebody_who_is_there() {
+    async fn snapshot_is_read_only_for_reachable_peer() {
         let dir = tempfile::tempdir().unwrap();
         let (snapshots, _) = Snapshots::open(Disk::real(), dir.path()).unwrap();
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let endpoint = listener.local_addr().unwrap().to_string();
         drop(listener);
-        let speaker = Speaker { cluster: "c".into(), node: 1, dir_uuid: "u".into() };
+        let speaker = SenderIdentity { cluster: "c".into(), node: 1, dir_uuid: "u".into() };
         let store = Arc::new(Store::new(Applied::default()));
         let raft = RaftConfig::default();
         let (channels, addresses) = (Channels::new(&raft), Addresses::default());
-        let network = Network::new(speaker, channels, addresses, Levels::new(&raft), store);
+        let network = Network::new(speaker, channels, addresses, PeerLevels::new(&raft), store);
         let peer = Peer { endpoint: endpoint.clone(), dir_uuid: "v".into() };
-        let mut line = Line { network, target: 2, peer };
+        let mut line = PeerClient { network, target: 2, peer };
         let mut send = async || {
             let image = Box::new(snapshots.lazy_image());
             let snapshot = Snapshot { meta: SnapshotMeta::default(), snapshot: image };

@@ -3,7 +3,7 @@
 //!
 //! **Invariants**
 //! * openraft runs under a single node ID, which is first written to the directory's identity file (O13).
-//! * If openraft stops, the process exits (O15); see [`RaftNode::died`].
+//! * If openraft stops, the process exits (O15); see [`RaftNode::wait_for_fatal_error`].
 //! * openraft owns the state machine. When openraft stops, the log therefore learns that no further snapshot will be
 //!   stored.
 //! * A restarted process does not resume its earlier leadership, and knows no leader until it receives a message from
@@ -28,21 +28,21 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::addresses::{self, Addresses};
-use super::applied::Copy;
+use super::applied::CopyWriter;
 use super::channels::Channels;
 use super::coalesce::Coalesce;
 use super::committed::Committed;
 use super::compare;
 use super::distance;
-use super::diverged::Rival;
+use super::diverged::DivergedLeader;
 use super::error::{NotLeading, ProposeError};
 use super::learners::Admission;
-use super::levels::{Levels, Said};
+use super::levels::{LevelReport, PeerLevels};
 use super::log::LogStore;
 use super::machine::{Machine, MachineError, Store, WeakMachine};
 use super::membership;
 use super::membership::Leadership;
-use super::network::{Network, Speaker};
+use super::network::{Network, SenderIdentity};
 use super::propose::{Limits, Proposer};
 use super::retain;
 use super::slow_sync;
@@ -52,27 +52,27 @@ use super::voters;
 use super::witnesses::{self, Witnesses};
 use crate::config::{Config, RaftConfig};
 use crate::error::StartError;
-use crate::identity::Keeper;
+use crate::identity::IdentityStore;
 
 /// The local node of the nameservers' Raft group.
 pub struct RaftNode {
     config: Config,
     dir_uuid: String,
-    owner: Keeper,
-    levels: Levels,
+    owner: IdentityStore,
+    levels: PeerLevels,
     /// Held while the format level is raised, and while an operator's hold is stored.
-    pub(super) deciding: tokio::sync::Mutex<()>,
+    pub(super) level_change_lock: tokio::sync::Mutex<()>,
     /// The reason why the format level cannot be raised.
-    level_waits: Mutex<String>,
+    level_blockers: Mutex<String>,
     /// Whether the leader's messages carry a format level. Those of the first released version do not.
-    leader_names: AtomicBool,
+    leader_sends_level: AtomicBool,
     /// Whether the local state differs from that of the other members.
-    wrong: AtomicBool,
+    state_mismatch: AtomicBool,
     /// Set if the group's active format level is not supported by this version.
-    unknown: SetOnce<Level>,
+    unsupported_level: SetOnce<Level>,
     log: LogStore,
     store: Arc<Store>,
-    copy: Arc<Copy>,
+    copy: Arc<CopyWriter>,
     running: WeakMachine,
     /// The state machine, until it is handed to openraft.
     machine: Mutex<Option<Machine>>,
@@ -85,9 +85,9 @@ pub struct RaftNode {
     /// Set if the group has removed this member.
     removed: SetOnce<()>,
     /// Set if the leader's log has diverged from this directory.
-    rival: SetOnce<Rival>,
+    diverged_leader: SetOnce<DivergedLeader>,
     witnesses: Witnesses,
-    member: SetOnce<Member>,
+    member: SetOnce<RunningMember>,
     leadership: watch::Sender<Leadership>,
     waiting: watch::Sender<Option<String>>,
     pub(super) admission: Admission,
@@ -95,12 +95,12 @@ pub struct RaftNode {
 }
 
 /// The running openraft instance and the tasks that depend on it.
-pub(super) struct Member {
+pub(super) struct RunningMember {
     pub(super) id: u64,
     pub(super) raft: Raft,
     proposer: Proposer,
-    confirms: Coalesce<Result<u64, NotLeading>>,
-    asks: Coalesce<Option<u64>>,
+    confirm_rounds: Coalesce<Result<u64, NotLeading>>,
+    read_index_rounds: Coalesce<Option<u64>>,
 }
 
 impl RaftNode {
@@ -110,7 +110,7 @@ impl RaftNode {
     /// Fails if the directory cannot be opened, has a newer format, or is corrupt; see [`StartError`].
     pub fn open(
         config: &Config,
-        owner: Keeper,
+        owner: IdentityStore,
         keep: Arc<dyn Any + Send + Sync>,
         stop: CancellationToken,
         on_fatal: impl Fn(io::Error) + Send + Sync + 'static,
@@ -128,12 +128,12 @@ impl RaftNode {
             config: config.clone(),
             dir_uuid: owner.get().dir_uuid,
             owner,
-            levels: Levels::new(&config.raft),
-            deciding: tokio::sync::Mutex::default(),
-            level_waits: Mutex::default(),
-            leader_names: AtomicBool::new(true),
-            wrong: AtomicBool::new(false),
-            unknown: SetOnce::new(),
+            levels: PeerLevels::new(&config.raft),
+            level_change_lock: tokio::sync::Mutex::default(),
+            level_blockers: Mutex::default(),
+            leader_sends_level: AtomicBool::new(true),
+            state_mismatch: AtomicBool::new(false),
+            unsupported_level: SetOnce::new(),
             log,
             store: machine.store(),
             copy: machine.copy(),
@@ -144,7 +144,7 @@ impl RaftNode {
             addresses: Addresses::default(),
             replaced: SetOnce::new(),
             removed: SetOnce::new(),
-            rival: SetOnce::new(),
+            diverged_leader: SetOnce::new(),
             witnesses: Witnesses::default(),
             member: SetOnce::new(),
             leadership: watch::Sender::default(),
@@ -158,12 +158,12 @@ impl RaftNode {
     /// it has a node ID.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.log.ends().pristine
+        self.log.bounds().pristine
     }
 
     /// Reloads the directory UUID, after an empty directory was given a new identity.
     #[must_use]
-    pub fn renamed(self) -> Self {
+    pub fn with_reloaded_identity(self) -> Self {
         Self { dir_uuid: self.owner.get().dir_uuid, ..self }
     }
 
@@ -176,9 +176,9 @@ impl RaftNode {
         let settings = openraft::Config { enable_elect: false, ..settings(&self.config) };
         let settings = settings.validate().map_err(|e| raft_error(e.to_string()))?;
         self.addresses.learn(&self.dir_uuid, self.endpoint());
-        self.addresses.runs(&self.dir_uuid, &version::with_commit());
+        self.addresses.record_version(&self.dir_uuid, &version::with_commit());
         let network = Network::new(
-            self.speaker(id),
+            self.sender_identity(id),
             self.channels.clone(),
             self.addresses.clone(),
             self.levels.clone(),
@@ -199,7 +199,7 @@ impl RaftNode {
                 let node = node.upgrade();
                 async move {
                     match node {
-                        Some(node) => node.ask_index().await,
+                        Some(node) => node.request_read_index().await,
                         None => None,
                     }
                 }
@@ -209,14 +209,24 @@ impl RaftNode {
             Proposer::start(raft.clone(), Limits::for_segments(self.config.raft.segment_bytes));
         tokio::spawn(retain::run(raft.clone(), self.log.clone(), self.config.raft.segment_bytes));
         let metrics = raft.metrics();
-        if self.member.set(Member { id, raft, proposer, confirms, asks }).is_err() {
+        if self
+            .member
+            .set(RunningMember {
+                id,
+                raft,
+                proposer,
+                confirm_rounds: confirms,
+                read_index_rounds: asks,
+            })
+            .is_err()
+        {
             return Err(raft_error("it was started twice".into()));
         }
         self.waiting.send_replace(None);
         tokio::spawn(compare::run(Arc::downgrade(self)));
         tokio::spawn(distance::run(Arc::downgrade(self)));
         let (leadership, addresses) = (self.leadership.clone(), self.addresses.clone());
-        tokio::spawn(membership::tell_leadership(metrics, leadership, addresses));
+        tokio::spawn(membership::publish_leadership(metrics, leadership, addresses));
         tokio::spawn(addresses::run(Arc::downgrade(self)));
         tokio::spawn(voters::run(Arc::downgrade(self)));
         tokio::spawn(witnesses::run(Arc::downgrade(self)));
@@ -236,18 +246,18 @@ impl RaftNode {
     }
 
     /// Waits until openraft stops or this node must exit, and returns the reason.
-    pub async fn died(&self) -> StartError {
+    pub async fn wait_for_fatal_error(&self) -> StartError {
         let rival = tokio::select! {
-            rival = self.rival.wait() => rival,
-            why = self.ended() => return why,
+            rival = self.diverged_leader.wait() => rival,
+            why = self.wait_until_stopped() => return why,
         };
-        self.diverged(rival).await
+        self.divergence_error(rival).await
     }
 
-    async fn ended(&self) -> StartError {
+    async fn wait_until_stopped(&self) -> StartError {
         let mut metrics = self.member.wait().await.raft.metrics();
         let ended = tokio::select! {
-            level = self.unknown.wait() => return StartError::TooOld { level: *level },
+            level = self.unsupported_level.wait() => return StartError::TooOld { level: *level },
             _ = self.removed.wait() => {
                 return StartError::Removed { dir: self.config.dir.clone() };
             }
@@ -281,7 +291,7 @@ impl RaftNode {
         }
     }
 
-    pub(super) fn member(&self) -> Option<&Member> {
+    pub(super) fn member(&self) -> Option<&RunningMember> {
         self.member.get()
     }
 
@@ -312,8 +322,8 @@ impl RaftNode {
     }
 
     /// Makes this process exit, because the group has committed different entries than this directory.
-    pub(super) fn set_rival(&self, leader: Rival) {
-        let _ = self.rival.set(leader); // may already be set
+    pub(super) fn set_diverged(&self, leader: DivergedLeader) {
+        let _ = self.diverged_leader.set(leader); // may already be set
     }
 
     pub(super) fn witnesses(&self) -> &Witnesses {
@@ -329,13 +339,13 @@ impl RaftNode {
     }
 
     /// Returns whether the local state differs from that of the other members.
-    pub(super) fn is_wrong(&self) -> bool {
-        self.wrong.load(Ordering::Acquire)
+    pub(super) fn has_state_mismatch(&self) -> bool {
+        self.state_mismatch.load(Ordering::Acquire)
     }
 
     /// Sets whether the local state differs, and returns the previous value.
-    pub(super) fn set_wrong(&self, differs: bool) -> bool {
-        self.wrong.swap(differs, Ordering::AcqRel)
+    pub(super) fn set_state_mismatch(&self, differs: bool) -> bool {
+        self.state_mismatch.swap(differs, Ordering::AcqRel)
     }
 
     /// See [`Machine::capture`].
@@ -353,47 +363,48 @@ impl RaftNode {
     }
 
     /// Returns the identity store of the directory.
-    pub(crate) fn owner(&self) -> &Keeper {
+    pub(crate) fn owner(&self) -> &IdentityStore {
         &self.owner
     }
 
     /// Returns this nameserver's format level report.
-    pub(super) fn said(&self) -> Said {
-        Said { known: Level::KNOWN, holds: self.hold().holds }
+    pub(super) fn level_report(&self) -> LevelReport {
+        LevelReport { known: Level::KNOWN, holds: self.hold().holds }
     }
 
     /// Returns whether the member has recently responded to this nameserver. Only meaningful on the leader.
-    pub(super) fn answers(&self, id: u64) -> bool {
-        self.levels.of(id).is_some()
+    pub(super) fn is_responsive(&self, id: u64) -> bool {
+        self.levels.report_of(id).is_some()
     }
 
     /// Returns each nameserver's format level report, or `None` for one that does not respond. Only the leader collects
     /// reports.
     #[must_use]
-    pub fn levels(&self) -> Vec<(String, Option<Said>)> {
+    pub fn levels(&self) -> Vec<(String, Option<LevelReport>)> {
         let own = self.node();
-        let said =
-            |id: NodeId| if Some(id) == own { Some(self.said()) } else { self.levels.of(id.0) };
+        let said = |id: NodeId| {
+            if Some(id) == own { Some(self.level_report()) } else { self.levels.report_of(id.0) }
+        };
         self.members().into_iter().map(|(id, endpoint)| (endpoint, said(id))).collect()
     }
 
     /// Stores the reason why the format level cannot be raised, for the errors of requests that need a higher level.
-    pub fn set_level_waits(&self, reason: String) {
-        *self.level_waits.lock() = reason;
+    pub fn set_level_blockers(&self, reason: String) {
+        *self.level_blockers.lock() = reason;
     }
 
     /// Returns whether the leader's messages carry a format level.
     pub(super) fn leader_names_level(&self) -> bool {
-        self.leader_names.load(Ordering::Relaxed)
+        self.leader_sends_level.load(Ordering::Relaxed)
     }
 
     /// Records the active format level sent by the leader, and returns whether this version supports it. If not, the
     /// process exits.
-    pub(super) fn knows(&self, reported_level: u32) -> bool {
-        self.leader_names.store(reported_level != 0, Ordering::Relaxed);
+    pub(super) fn accept_leader_level(&self, reported_level: u32) -> bool {
+        self.leader_sends_level.store(reported_level != 0, Ordering::Relaxed);
         let level = Level::of_message(reported_level);
         if level > Level::KNOWN {
-            let _ = self.unknown.set(level); // may already be set
+            let _ = self.unsupported_level.set(level); // may already be set
         }
         level <= Level::KNOWN
     }
@@ -414,7 +425,7 @@ impl RaftNode {
         let needed = proposals.iter().map(|p| p.command.level()).max().unwrap_or_default();
         let level = self.store().read(|state| state.level);
         if needed > level {
-            let waits = self.level_waits.lock().clone();
+            let waits = self.level_blockers.lock().clone();
             return Err(ProposeError::Level(format!(
                 "this needs format level {needed}, and {level} is in force: {waits}"
             )));
@@ -431,15 +442,17 @@ impl RaftNode {
     /// # Errors
     /// Fails if this nameserver is not the leader, or no quorum responded in two attempts.
     pub async fn confirm(&self) -> Result<u64, NotLeading> {
-        match self.member().filter(|_| !self.is_wrong()) {
-            Some(member) => member.confirms.join().await.unwrap_or(Err(NotLeading { hint: None })),
+        match self.member().filter(|_| !self.has_state_mismatch()) {
+            Some(member) => {
+                member.confirm_rounds.join().await.unwrap_or(Err(NotLeading { hint: None }))
+            }
             None => Err(NotLeading { hint: None }),
         }
     }
 
     /// Fetches a read index from the leader. Concurrent calls share one request.
     pub(super) async fn index_from_leader(&self) -> Option<u64> {
-        self.member()?.asks.join().await?
+        self.member()?.read_index_rounds.join().await?
     }
 
     /// Returns the applied state of this nameserver.
@@ -499,8 +512,12 @@ impl RaftNode {
         self.stop.clone()
     }
 
-    pub(super) fn speaker(&self, node: u64) -> Speaker {
-        Speaker { cluster: self.config.cluster.clone(), node, dir_uuid: self.dir_uuid.clone() }
+    pub(super) fn sender_identity(&self, node: u64) -> SenderIdentity {
+        SenderIdentity {
+            cluster: self.config.cluster.clone(),
+            node,
+            dir_uuid: self.dir_uuid.clone(),
+        }
     }
 }
 
@@ -524,4 +541,4 @@ pub(super) fn settings(config: &Config) -> openraft::Config {
 }
 
 /// The timeout for requests that a healthy openraft instance completes promptly.
-pub(super) const SOON: Duration = Duration::from_secs(2);
+pub(super) const SHORT_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);

@@ -19,13 +19,13 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 
 use super::committed::Committed;
-use super::error::{COMMAND, ProposeError};
+use super::error::{MAX_COMMAND_BYTES, ProposeError};
 use super::types::{Payload, Raft};
 
 /// The maximum number of entries in flight.
-const SLOTS: usize = 2;
+const MAX_IN_FLIGHT_ENTRIES: usize = 2;
 /// The maximum number of queued calls.
-const QUEUE: usize = 4096;
+const QUEUE_CAPACITY: usize = 4096;
 
 type Outcome = Result<Committed<Vec<Reply>>, ProposeError>;
 
@@ -43,7 +43,10 @@ impl Limits {
     #[must_use]
     pub fn for_segments(bytes: u64) -> Self {
         let segment = usize::try_from(bytes).unwrap_or(usize::MAX);
-        Self { call: (4 * COMMAND).min(segment / 4), entry: COMMAND.min(segment / 4) }
+        Self {
+            call: (4 * MAX_COMMAND_BYTES).min(segment / 4),
+            entry: MAX_COMMAND_BYTES.min(segment / 4),
+        }
     }
 }
 
@@ -58,7 +61,7 @@ struct Call {
     bytes: usize,
     deadline: Instant,
     ticket: Arc<Ticket>,
-    answer: oneshot::Sender<Outcome>,
+    reply_tx: oneshot::Sender<Outcome>,
 }
 
 /// Decides atomically whether a call's commands are withdrawn by the caller or taken into an entry.
@@ -68,14 +71,14 @@ struct Ticket(AtomicU8);
 impl Ticket {
     const WAITING: u8 = 0;
     const TAKEN: u8 = 1;
-    const LEFT: u8 = 2;
+    const WITHDRAWN: u8 = 2;
 
     fn take(&self) -> bool {
         self.set(Self::TAKEN)
     }
 
-    fn leave(&self) -> bool {
-        self.set(Self::LEFT)
+    fn withdraw(&self) -> bool {
+        self.set(Self::WITHDRAWN)
     }
 
     fn set(&self, to: u8) -> bool {
@@ -87,7 +90,7 @@ impl Proposer {
     /// Spawns the task that proposes the queued commands.
     #[must_use]
     pub fn start(raft: Raft, limits: Limits) -> Self {
-        let (queue, calls) = mpsc::channel(QUEUE);
+        let (queue, calls) = mpsc::channel(QUEUE_CAPACITY);
         tokio::spawn(run(raft, calls, limits));
         Self { queue, limits }
     }
@@ -102,7 +105,7 @@ impl Proposer {
             let size = rmp_serde::to_vec_named(proposal)
                 .map_err(|e| ProposeError::Unsent(e.to_string()))?
                 .len();
-            if size > COMMAND.min(self.limits.call) {
+            if size > MAX_COMMAND_BYTES.min(self.limits.call) {
                 return Err(ProposeError::TooLarge { bytes: size });
             }
             bytes += size;
@@ -112,7 +115,7 @@ impl Proposer {
         }
         let (answer, outcome) = oneshot::channel();
         let ticket = Arc::new(Ticket::default());
-        let call = Call { proposals, bytes, deadline, ticket: ticket.clone(), answer };
+        let call = Call { proposals, bytes, deadline, ticket: ticket.clone(), reply_tx: answer };
         match timeout_at(deadline, self.queue.send(call)).await {
             Ok(Ok(())) => {}
             Ok(Err(_)) => return Err(stopping()),
@@ -120,8 +123,8 @@ impl Proposer {
         }
         match timeout_at(deadline, outcome).await {
             Ok(Ok(outcome)) => outcome,
-            Ok(Err(_)) if ticket.leave() => Err(stopping()),
-            Err(_) if ticket.leave() => {
+            Ok(Err(_)) if ticket.withdraw() => Err(stopping()),
+            Err(_) if ticket.withdraw() => {
                 Err(ProposeError::Unsent("earlier commands are not answered".into()))
             }
             _ => Err(ProposeError::Unknown),
@@ -134,7 +137,7 @@ fn stopping() -> ProposeError {
 }
 
 async fn run(raft: Raft, mut calls: mpsc::Receiver<Call>, limits: Limits) {
-    let slots = Arc::new(Semaphore::new(SLOTS));
+    let slots = Arc::new(Semaphore::new(MAX_IN_FLIGHT_ENTRIES));
     let mut held = None;
     loop {
         let first = match held.take() {
@@ -172,12 +175,12 @@ async fn write(raft: Raft, mut calls: Vec<Call>, slot: OwnedSemaphorePermit) {
     let outcome = match Payload::encode(Batch { commands }) {
         Err(e) => Err(ProposeError::Unsent(e.to_string())),
         Ok(mut payload) => {
-            let logged = payload.mark();
+            let logged = payload.logged_flag();
             let deadline = calls.iter().map(|c| c.deadline).max().unwrap_or_else(Instant::now);
             match timeout_at(deadline, raft.client_write(payload)).await {
                 Ok(Ok(done)) => Ok(Committed { reply: done.data, index: done.log_id.index }),
                 Err(_) => Err(ProposeError::Unknown),
-                Ok(Err(_)) if logged.is() => Err(ProposeError::Unknown),
+                Ok(Err(_)) if logged.is_set() => Err(ProposeError::Unknown),
                 Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(to)))) => {
                     Err(ProposeError::NotLeading { hint: to.leader_node.map(|peer| peer.endpoint) })
                 }
@@ -191,12 +194,12 @@ async fn write(raft: Raft, mut calls: Vec<Call>, slot: OwnedSemaphorePermit) {
             let mut replies = replies.into_iter();
             for (call, count) in calls.into_iter().zip(counts) {
                 let reply = replies.by_ref().take(count).collect();
-                let _ = call.answer.send(Ok(Committed { reply, index }));
+                let _ = call.reply_tx.send(Ok(Committed { reply, index }));
             }
         }
         Err(e) => {
             for call in calls {
-                let _ = call.answer.send(Err(e.clone())); // the caller may have timed out
+                let _ = call.reply_tx.send(Err(e.clone())); // the caller may have timed out
             }
         }
     }

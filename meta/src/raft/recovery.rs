@@ -36,14 +36,14 @@ use super::{snapshot, stored};
 use crate::config::RaftConfig;
 use crate::error::StartError;
 use crate::hold::Hold;
-use crate::identity::{Identity, Keeper};
+use crate::identity::{Identity, IdentityStore};
 
 /// An upper bound on the number of entries that the lost nameservers wrote after the survivor's last entry.
-const ENTRIES: u64 = 1 << 30;
+const MAX_LOST_ENTRIES: u64 = 1 << 30;
 
 /// A summary of the metadata of a surviving or restored nameserver.
 #[derive(Clone, Debug)]
-pub struct Left {
+pub struct RecoverySummary {
     /// The address of the nameserver.
     pub endpoint: String,
     /// The addresses of the other members.
@@ -74,13 +74,13 @@ struct Opened {
     last: LogId,
 }
 
-fn refuse(dir: &Path, what: &str) -> StartError {
+fn path_error(dir: &Path, what: &str) -> StartError {
     StartError::Config(format!("{}: {what}", dir.display()))
 }
 
-fn stores(dir: &Path, identity: &Identity) -> Result<(LogStore, Machine), StartError> {
+fn open_storage(dir: &Path, identity: &Identity) -> Result<(LogStore, Machine), StartError> {
     let lock = Arc::new(fs::lock_dir(dir)?);
-    let owner = Keeper::new(Disk::real(), dir.to_owned(), identity.clone());
+    let owner = IdentityStore::new(Disk::real(), dir.to_owned(), identity.clone());
     let segment = RaftConfig::default().segment_bytes;
     let fatal = |error| tracing::error!(%error, "a sync of the log failed");
     stored::open(Disk::real(), dir, segment, owner, lock, fatal)
@@ -89,15 +89,15 @@ fn stores(dir: &Path, identity: &Identity) -> Result<(LogStore, Machine), StartE
 /// Opens the directory, and applies every entry in its log.
 async fn open(dir: &Path) -> Result<Opened, StartError> {
     let member = Identity::read(dir)?.filter(|identity| identity.node != 0);
-    let identity = member.ok_or_else(|| refuse(dir, "it is not the directory of a member"))?;
-    let (mut log, mut machine) = stores(dir, &identity)?;
-    let storage = |e: StorageError| refuse(dir, &e.to_string());
+    let identity = member.ok_or_else(|| path_error(dir, "it is not the directory of a member"))?;
+    let (mut log, mut machine) = open_storage(dir, &identity)?;
+    let storage = |e: StorageError| path_error(dir, &e.to_string());
     let (applied, _) = machine.applied_state().await.map_err(storage)?;
     let from = applied.map_or(0, |id| id.index + 1);
     let entries = log.try_get_log_entries(from..).await.map_err(storage)?;
     machine.apply(entries).await.map_err(storage)?;
     let (last, _) = machine.applied_state().await.map_err(storage)?;
-    let last = last.ok_or_else(|| refuse(dir, "it has no entry"))?;
+    let last = last.ok_or_else(|| path_error(dir, "it has no entry"))?;
     Ok(Opened { identity, log, machine, last })
 }
 
@@ -112,17 +112,17 @@ impl Opened {
 ///
 /// # Errors
 /// Fails if the directory is corrupt or does not belong to a member.
-pub fn look(dir: &Path) -> BoxFuture<'_, Result<Left, StartError>> {
-    Box::pin(left(dir))
+pub fn inspect_directory(dir: &Path) -> BoxFuture<'_, Result<RecoverySummary, StartError>> {
+    Box::pin(summarize(dir))
 }
 
-async fn left(dir: &Path) -> Result<Left, StartError> {
+async fn summarize(dir: &Path) -> Result<RecoverySummary, StartError> {
     let opened = open(dir).await?;
     let own = opened.identity.dir_uuid.clone();
     let store = opened.machine.store();
     let others = store.membership();
     let others = others.nodes().filter(|(_, peer)| peer.dir_uuid != own);
-    let summary = store.read(|state| Left {
+    let summary = store.read(|state| RecoverySummary {
         endpoint: opened.identity.endpoint.clone(),
         others: others.map(|(_, peer)| peer.endpoint.clone()).collect(),
         cluster: state.cluster.clone(),
@@ -141,25 +141,33 @@ async fn left(dir: &Path) -> Result<Left, StartError> {
 /// Fails if the directory does not belong to a member or a disk write fails. The nameserver then keeps its previous
 /// state.
 pub fn recover(dir: &Path) -> BoxFuture<'_, Result<(), StartError>> {
-    Box::pin(leave_others(dir))
+    Box::pin(recover_directory(dir))
 }
 
-async fn leave_others(dir: &Path) -> Result<(), StartError> {
+async fn recover_directory(dir: &Path) -> Result<(), StartError> {
     let mut opened = open(dir).await?;
     let state = opened.machine.store().read(Clone::clone);
     if state.level < Level(2) {
-        return Err(refuse(dir, "it has format level 1, which cannot be recovered"));
+        return Err(path_error(dir, "it has format level 1, which cannot be recovered"));
     }
-    let storage = |e: StorageError| refuse(dir, &e.to_string());
+    let storage = |e: StorageError| path_error(dir, &e.to_string());
     let voted = opened.log.read_vote().await.map_err(storage)?;
     let term = voted.map_or(0, |vote| vote.leader_id.term).max(opened.last.leader_id.term);
     let last = LogId::new(CommittedLeaderId::new(term, opened.identity.node), opened.last.index);
-    go_on_alone(dir, &opened.identity, &mut opened.log, &mut opened.machine, last, state).await?;
+    start_single_member_group(
+        dir,
+        &opened.identity,
+        &mut opened.log,
+        &mut opened.machine,
+        last,
+        state,
+    )
+    .await?;
     opened.close().map_err(StartError::io(dir))
 }
 
 /// Starts a single-member group from `state`, which the old group had at entry `last`.
-async fn go_on_alone(
+async fn start_single_member_group(
     dir: &Path,
     identity: &Identity,
     log: &mut LogStore,
@@ -167,20 +175,21 @@ async fn go_on_alone(
     last: LogId,
     state: State,
 ) -> Result<(), StartError> {
-    let storage = |e: StorageError| refuse(dir, &e.to_string());
+    let storage = |e: StorageError| path_error(dir, &e.to_string());
     let Identity { node, endpoint, dir_uuid, .. } = identity.clone();
     let now = wall_ms();
     // Terms are seeded with the time in seconds (O21), so this term is later than those of the old group and of any
     // group recovered from another directory.
     let term = match now / 1000 {
         time if time > last.leader_id.term => time,
-        _ => last.leader_id.term + ENTRIES,
+        _ => last.leader_id.term + MAX_LOST_ENTRIES,
     };
     log.save_vote(&Vote::new(term, node)).await.map_err(storage)?;
 
     // A group commits less than one entry per millisecond and starts less than one epoch per second, so the current
     // time exceeds all earlier values.
-    let id = LogId::new(CommittedLeaderId::new(term, node), (last.index + ENTRIES).max(now));
+    let id =
+        LogId::new(CommittedLeaderId::new(term, node), (last.index + MAX_LOST_ENTRIES).max(now));
     let peer = BTreeMap::from([(node, Peer { endpoint, dir_uuid })]);
     let members = Membership::new(vec![BTreeSet::from([node])], peer);
     let meta = SnapshotMeta {
@@ -189,13 +198,13 @@ async fn go_on_alone(
         snapshot_id: format!("recovered-{}", id.index),
     };
     let mut state = state.recovered(id.index, now);
-    begin_epochs(&mut state, now / 1000);
-    let image = Image::encode(&state).map_err(|e| refuse(dir, &e.to_string()))?;
+    raise_epochs(&mut state, now / 1000);
+    let image = Image::encode(&state).map_err(|e| path_error(dir, &e.to_string()))?;
     machine.install_snapshot(&meta, Box::new(image)).await.map_err(storage)
 }
 
 /// Raises all epochs to at least `min_epoch`.
-fn begin_epochs(state: &mut State, min_epoch: u64) {
+fn raise_epochs(state: &mut State, min_epoch: u64) {
     state.controller.epoch = state.controller.epoch.max(min_epoch);
     for partition in state.partitions.values_mut() {
         partition.epoch = partition.epoch.max(Epoch(min_epoch));
@@ -230,24 +239,28 @@ pub fn save(store: &Store, passwords: bool) -> Result<Bytes, CodecError> {
 /// # Errors
 /// Fails if the file is corrupt, the directory is not empty, or a disk write fails. A partially created directory is
 /// removed.
-pub fn begin_again<'a>(
+pub fn restore_directory<'a>(
     file: &'a Path,
     dir: &'a Path,
     endpoint: &'a str,
-) -> BoxFuture<'a, Result<Left, StartError>> {
-    Box::pin(begin(file, dir, endpoint))
+) -> BoxFuture<'a, Result<RecoverySummary, StartError>> {
+    Box::pin(restore_from_file(file, dir, endpoint))
 }
 
-async fn begin(file: &Path, dir: &Path, endpoint: &str) -> Result<Left, StartError> {
+async fn restore_from_file(
+    file: &Path,
+    dir: &Path,
+    endpoint: &str,
+) -> Result<RecoverySummary, StartError> {
     let config_error = |what: &dyn std::fmt::Display| StartError::Config(format!("{what}"));
     let (meta, image) = snapshot::read(file).map_err(|e| config_error(&e))?;
-    let state = image.state().map_err(|e| refuse(file, &e.to_string()))?;
+    let state = image.state().map_err(|e| path_error(file, &e.to_string()))?;
     if state.level < Level(2) {
-        return Err(refuse(file, "it has format level 1, from which no group can begin"));
+        return Err(path_error(file, "it has format level 1, from which no group can begin"));
     }
     stela_types::endpoint::check(endpoint).map_err(|e| config_error(&e))?;
     if fs::exists(dir) && !fs::read_dir(dir).map_err(StartError::io(dir))?.is_empty() {
-        return Err(refuse(dir, "it is not empty: name a new directory"));
+        return Err(path_error(dir, "it is not empty: name a new directory"));
     }
     let disk = Disk::real();
     let made = async {
@@ -262,11 +275,12 @@ async fn begin(file: &Path, dir: &Path, endpoint: &str) -> Result<Left, StartErr
             hold: Hold::default(),
         };
         identity.write(&disk, dir)?;
-        let (mut log, mut machine) = stores(dir, &identity)?;
-        let last = meta.last_log_id.ok_or_else(|| refuse(file, "it has no entry"))?;
-        go_on_alone(dir, &identity, &mut log, &mut machine, last, (*state).clone()).await?;
+        let (mut log, mut machine) = open_storage(dir, &identity)?;
+        let last = meta.last_log_id.ok_or_else(|| path_error(file, "it has no entry"))?;
+        start_single_member_group(dir, &identity, &mut log, &mut machine, last, (*state).clone())
+            .await?;
         Opened { identity, log, machine, last }.close().map_err(StartError::io(dir))?;
-        Ok(Left {
+        Ok(RecoverySummary {
             endpoint: endpoint.to_owned(),
             others: Vec::new(),
             cluster: state.cluster.clone(),

@@ -11,16 +11,16 @@ use super::log::LogStore;
 use super::types::{LogId, Raft};
 
 /// The size limit of the log.
-const SEGMENTS: u64 = 8;
-const PAUSE: Duration = Duration::from_millis(500);
+const MAX_SEGMENTS: u64 = 8;
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Enforces the size limit until openraft stops.
 pub(super) async fn run(raft: Raft, log: LogStore, segment_bytes: u64) {
-    let bound = segment_bytes.saturating_mul(SEGMENTS);
+    let bound = segment_bytes.saturating_mul(MAX_SEGMENTS);
     let mut metrics = raft.metrics();
     loop {
         tokio::select! {
-            () = tokio::time::sleep(PAUSE) => {}
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
             _ = metrics.wait_for(|m| m.running_state.is_err()) => return,
         }
         if log.bytes() <= bound {

@@ -19,20 +19,20 @@ use tokio::time::{Instant, timeout};
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::channels::MESSAGE;
+use super::channels::MAX_MESSAGE_BYTES;
 use super::codec;
 use super::committed::Committed;
-use super::error::{DEADLINE, ProposeError};
+use super::error::{ProposeError, REQUEST_TIMEOUT};
 use super::network::chunks;
 use super::node::RaftNode;
 use super::types::CodecError;
 use super::types::{Image, Snapshot};
 
 /// The maximum size of a snapshot accepted from another nameserver.
-const SNAPSHOT: usize = 1 << 30;
+const MAX_SNAPSHOT_BYTES: usize = 1 << 30;
 
 /// How long a request waits for an entry to be applied locally. A healthy member lags by less than this.
-const APPLIES: Duration = Duration::from_secs(1);
+const APPLY_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The implementation of the Raft gRPC service.
 pub struct Service {
@@ -43,8 +43,8 @@ pub struct Service {
 #[must_use]
 pub fn server(node: Arc<RaftNode>) -> RaftServer<impl Raft> {
     RaftServer::new(Service { node })
-        .max_decoding_message_size(MESSAGE)
-        .max_encoding_message_size(MESSAGE)
+        .max_decoding_message_size(MAX_MESSAGE_BYTES)
+        .max_encoding_message_size(MAX_MESSAGE_BYTES)
 }
 
 #[tonic::async_trait]
@@ -54,14 +54,14 @@ impl Raft for Service {
         request: Request<pb::AppendRequest>,
     ) -> Result<Response<pb::AppendReply>, Status> {
         let request = request.into_inner();
-        let member = self.node.check(request.from.as_ref())?;
+        let member = self.node.check_caller(request.from.as_ref())?;
         let sender = sender(request.from.as_ref())?;
-        if !self.node.knows(request.level) {
+        if !self.node.accept_leader_level(request.level) {
             let text = format!("format level {} is not known here", request.level);
             return Err(Status::failed_precondition(text));
         }
         let dir_uuid = request.from.as_ref().map(|f| f.dir_uuid.clone()).unwrap_or_default();
-        let append = codec::append_of(request, sender)?;
+        let append = codec::decode_append(request, sender)?;
         self.node.check_entries(&append)?;
         let committed = append.leader_commit;
         let reply = member
@@ -70,9 +70,9 @@ impl Raft for Service {
             .await
             .map_err(|e| Status::unavailable(e.to_string()))?;
         if !matches!(reply, AppendEntriesResponse::HigherVote(_)) {
-            self.node.heard_leader(&dir_uuid, committed);
+            self.node.record_leader_message(&dir_uuid, committed);
         }
-        Ok(Response::new(codec::append_reply(&reply, self.node.said())))
+        Ok(Response::new(codec::append_reply(&reply, self.node.level_report())))
     }
 
     async fn vote(
@@ -80,9 +80,9 @@ impl Raft for Service {
         request: Request<pb::VoteRequest>,
     ) -> Result<Response<pb::VoteReply>, Status> {
         let request = request.into_inner();
-        let member = self.node.check(request.from.as_ref())?;
-        let vote = codec::vote_request_of(&request, sender(request.from.as_ref())?)?;
-        let reply = match self.node.refuse_vote(&vote) {
+        let member = self.node.check_caller(request.from.as_ref())?;
+        let vote = codec::decode_vote_request(&request, sender(request.from.as_ref())?)?;
+        let reply = match self.node.vote_rejection(&vote) {
             Some(refused) => refused,
             None => member.raft.vote(vote).await.map_err(|e| Status::unavailable(e.to_string()))?,
         };
@@ -95,12 +95,13 @@ impl Raft for Service {
     ) -> Result<Response<pb::SnapshotReply>, Status> {
         let mut chunks = request.into_inner();
         let head = chunks.message().await?.ok_or(Malformed("snapshot"))?;
-        let member = self.node.check(head.from.as_ref())?;
-        let vote = codec::vote_of(head.vote.as_ref().ok_or(Malformed("snapshot.vote"))?);
+        let member = self.node.check_caller(head.from.as_ref())?;
+        let vote = codec::decode_vote(head.vote.as_ref().ok_or(Malformed("snapshot.vote"))?);
         if !vote.committed || vote.leader_id.node_id != sender(head.from.as_ref())? {
             return Err(Malformed("snapshot.vote").into());
         }
-        let meta = codec::snapshot_meta_of(head.meta.as_ref().ok_or(Malformed("snapshot.meta"))?)?;
+        let meta =
+            codec::decode_snapshot_meta(head.meta.as_ref().ok_or(Malformed("snapshot.meta"))?)?;
         self.node.check_snapshot(vote.leader_id, meta.last_log_id)?;
         let image = receive(&mut chunks).await?;
         let snapshot = Snapshot { meta, snapshot: Box::new(image) };
@@ -124,10 +125,10 @@ impl Raft for Service {
         request: Request<pb::ForwardRequest>,
     ) -> Result<Response<pb::ForwardReply>, Status> {
         let request = request.into_inner();
-        self.node.check(request.from.as_ref())?;
+        self.node.check_caller(request.from.as_ref())?;
         let proposal: Proposal =
             rmp_serde::from_slice(&request.command).map_err(|_| Malformed("forward.command"))?;
-        let reply = match self.node.propose_one(proposal, Instant::now() + DEADLINE).await {
+        let reply = match self.node.propose_one(proposal, Instant::now() + REQUEST_TIMEOUT).await {
             Ok(Committed { reply, index }) => pb::ForwardReply {
                 status: wire::ok(),
                 reply: rmp_serde::to_vec_named(&reply)
@@ -155,7 +156,7 @@ impl Raft for Service {
         &self,
         request: Request<pb::ReadIndexRequest>,
     ) -> Result<Response<pb::ReadIndexReply>, Status> {
-        self.node.check(request.get_ref().from.as_ref())?;
+        self.node.check_caller(request.get_ref().from.as_ref())?;
         Ok(Response::new(match self.node.confirm().await {
             Ok(index) => pb::ReadIndexReply { index, ..Default::default() },
             Err(e) => pb::ReadIndexReply {
@@ -170,7 +171,7 @@ impl Raft for Service {
         &self,
         request: Request<pb::CurrentVoteRequest>,
     ) -> Result<Response<pb::CurrentVoteReply>, Status> {
-        self.node.check(request.get_ref().from.as_ref())?;
+        self.node.check_caller(request.get_ref().from.as_ref())?;
         Ok(Response::new(pb::CurrentVoteReply {
             vote: self.node.log().vote().as_ref().map(codec::vote),
         }))
@@ -181,8 +182,8 @@ impl Raft for Service {
         request: Request<pb::ReachRequest>,
     ) -> Result<Response<pb::ReachReply>, Status> {
         let request = request.into_inner();
-        self.node.check(request.from.as_ref())?;
-        let reached = self.node.reaches(&request.tablets).await;
+        self.node.check_caller(request.from.as_ref())?;
+        let reached = self.node.can_reach_any(&request.tablets).await;
         Ok(Response::new(pb::ReachReply { reached }))
     }
 
@@ -190,7 +191,7 @@ impl Raft for Service {
         &self,
         request: Request<pb::LeadRequest>,
     ) -> Result<Response<pb::LeadReply>, Status> {
-        self.node.check(request.get_ref().from.as_ref())?;
+        self.node.check_caller(request.get_ref().from.as_ref())?;
         Ok(Response::new(pb::LeadReply { leads: self.node.take_lead().await }))
     }
 
@@ -199,7 +200,7 @@ impl Raft for Service {
         request: Request<pb::HoldRequest>,
     ) -> Result<Response<pb::HoldReply>, Status> {
         let request = request.into_inner();
-        self.node.check(request.from.as_ref())?;
+        self.node.check_caller(request.from.as_ref())?;
         let received = request.held.ok_or(Malformed("hold.held"))?;
         let known = self
             .node
@@ -213,10 +214,10 @@ impl Raft for Service {
         &self,
         request: Request<pb::DigestRequest>,
     ) -> Result<Response<pb::DigestReply>, Status> {
-        self.node.check(request.get_ref().from.as_ref())?;
+        self.node.check_caller(request.get_ref().from.as_ref())?;
         let index = request.get_ref().index;
-        self.applied(index).await;
-        let sum = self.node.store().digest_at(index).filter(|_| !self.node.is_wrong());
+        self.wait_until_applied(index).await;
+        let sum = self.node.store().digest_at(index).filter(|_| !self.node.has_state_mismatch());
         let reply = pb::DigestReply { known: sum.is_some(), sum: sum.unwrap_or_default() };
         Ok(Response::new(reply))
     }
@@ -225,8 +226,8 @@ impl Raft for Service {
         &self,
         request: Request<pb::StateRequest>,
     ) -> Result<Response<BoxStream<pb::SnapshotChunk>>, Status> {
-        self.node.check(request.get_ref().from.as_ref())?;
-        self.applied(request.get_ref().index).await;
+        self.node.check_caller(request.get_ref().from.as_ref())?;
+        self.wait_until_applied(request.get_ref().index).await;
         let node = self.node.clone();
         let captured = tokio::task::spawn_blocking(move || node.capture_state()).await;
         let (meta, image) = captured
@@ -241,10 +242,10 @@ impl Raft for Service {
 
 impl Service {
     /// Waits briefly for the entry at `index` to be applied locally.
-    async fn applied(&self, index: u64) {
+    async fn wait_until_applied(&self, index: u64) {
         let mut applied = self.node.store().watch();
         // In either case the caller checks the applied index next.
-        let _ = timeout(APPLIES, applied.wait_for(|at| *at >= index)).await;
+        let _ = timeout(APPLY_WAIT_TIMEOUT, applied.wait_for(|at| *at >= index)).await;
     }
 }
 
@@ -260,7 +261,7 @@ pub(super) async fn receive(chunks: &mut Streaming<pb::SnapshotChunk>) -> Result
         if crc32c::crc32c(&chunk.data) != chunk.crc {
             return Err(Malformed("snapshot.crc").into());
         }
-        if bytes.len() + chunk.data.len() > SNAPSHOT {
+        if bytes.len() + chunk.data.len() > MAX_SNAPSHOT_BYTES {
             return Err(Malformed("snapshot.data").into());
         }
         bytes.extend_from_slice(&chunk.data);

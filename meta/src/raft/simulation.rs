@@ -16,7 +16,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
 use super::types::Peer;
-use super::voters::{Change, Member, after, with_returned};
+use super::voters::{MemberStatus, MembershipChange, voters_after, voters_after_rejoin};
 
 /// A nameserver's machine.
 #[derive(Clone, Debug)]
@@ -100,7 +100,7 @@ impl Group {
     }
 
     /// Returns the members that have all committed entries.
-    fn whole(&self) -> BTreeSet<u64> {
+    fn up_to_date(&self) -> BTreeSet<u64> {
         let whole = |id: &u64| {
             self.machine_of(*id).is_some_and(|at| self.machines[at].disk.entries >= self.committed)
         };
@@ -135,19 +135,19 @@ impl Group {
     }
 
     /// Returns the members as the leader sees them, each at the current address of its directory.
-    fn seen(&self) -> Vec<Member> {
+    fn seen(&self) -> Vec<MemberStatus> {
         let leader = self.running().intersection(&self.voters).next().copied();
         let member = |(id, peer): (&u64, &Peer)| {
             let at = self.machine_of(*id).filter(|at| self.machines[*at].up);
             let lacks = |at: usize| (self.committed - self.machines[at].disk.entries) as u64;
-            Member {
+            MemberStatus {
                 id: *id,
                 endpoint: at
                     .map_or_else(|| peer.endpoint.clone(), |at| self.machines[at].endpoint.clone()),
                 voter: self.voters.contains(id),
                 leader: leader == Some(*id),
-                answers: at.is_some(),
-                behind: at.map(lacks),
+                responsive: at.is_some(),
+                lag: at.map(lacks),
             }
         };
         self.members.iter().map(member).collect()
@@ -183,14 +183,14 @@ impl Group {
                 None => {}
             }
         }
-        if let Some(voters) = with_returned(&self.seen()) {
+        if let Some(voters) = voters_after_rejoin(&self.seen()) {
             self.change(voters);
         }
     }
 
     /// Returns whether a majority of the voters would still have all entries without that disk.
     fn may_lose(&self, at: usize) -> bool {
-        let mut whole = self.whole();
+        let mut whole = self.up_to_date();
         whole.retain(|id| self.machine_of(*id) != Some(at));
         Self::is_majority(&self.voters, &whole)
     }
@@ -215,10 +215,10 @@ impl Group {
                         self.add_machine();
                         return;
                     }
-                    1 => Change::Remove(endpoint),
-                    _ => Change::Promote(endpoint),
+                    1 => MembershipChange::Remove(endpoint),
+                    _ => MembershipChange::Promote(endpoint),
                 };
-                if let Ok(voters) = after(&self.seen(), &change) {
+                if let Ok(voters) = voters_after(&self.seen(), &change) {
                     self.change(voters);
                 }
             }
@@ -227,7 +227,7 @@ impl Group {
 }
 
 #[test]
-fn whatever_comes_goes_and_moves_what_was_committed_is_on_a_majority() {
+fn committed_entries_stay_on_majority_through_membership_changes() {
     for seed in 0..2_000 {
         let mut group = Group::new(seed);
         for step in 0..200 {
@@ -236,7 +236,7 @@ fn whatever_comes_goes_and_moves_what_was_committed_is_on_a_majority() {
             } else {
                 group.fault()
             }
-            let whole = group.whole();
+            let whole = group.up_to_date();
             assert!(
                 Group::is_majority(&group.voters, &whole),
                 "seed {seed}, step {step}: {whole:?} of {:?} have all entries",
@@ -246,12 +246,13 @@ fn whatever_comes_goes_and_moves_what_was_committed_is_on_a_majority() {
         group.machines.iter_mut().for_each(|machine| machine.up = true);
         (0..10).for_each(|_| group.lead());
         // An operator removes any voter that lost both its disk and its address.
-        while let Some(gone) = group.seen().iter().find(|m| m.voter && !m.answers) {
-            let voters = after(&group.seen(), &Change::Remove(gone.id.to_string()));
+        while let Some(gone) = group.seen().iter().find(|m| m.voter && !m.responsive) {
+            let voters =
+                voters_after(&group.seen(), &MembershipChange::Remove(gone.id.to_string()));
             group.change(voters.unwrap_or_else(|why| panic!("seed {seed}: {gone:?}: {why}")));
             group.lead();
         }
-        let back = |m: &Member| !m.voter || m.behind == Some(0);
+        let back = |m: &MemberStatus| !m.voter || m.lag == Some(0);
         assert!(group.seen().iter().all(back), "seed {seed}: {:?}", group.seen());
     }
 }

@@ -37,7 +37,7 @@ pub(super) async fn run(
         let (started, mut slow_entry) = (Instant::now(), None);
         while timeout(interval, is_appending.changed()).await.is_err() {
             let Some(node) = node.upgrade() else { return };
-            slow_entry = node.log().ends().last;
+            slow_entry = node.log().bounds().last;
             node.postpone_election(interval * 3);
             if !followers_are_faster && started.elapsed() < HUNG_DISK_TIMEOUT {
                 tokio::spawn(async move { timeout(interval, node.send_heartbeats()).await });
@@ -70,8 +70,9 @@ impl RaftNode {
         let membership = member.raft.metrics().borrow().membership_config.clone();
         let others = membership.nodes().filter(|(id, _)| **id != member.id);
         join_all(others.map(|(id, peer)| async move {
-            let mut client = self.channels().client(&self.addresses().of(peer), Lane::Talk).ok()?;
-            let from = self.speaker(member.id).to(*id, &peer.dir_uuid);
+            let mut client =
+                self.channels().client(&self.addresses().endpoint_of(peer), Lane::Control).ok()?;
+            let from = self.sender_identity(member.id).to(*id, &peer.dir_uuid);
             client.append_entries(codec::append(from, heartbeat, level)).await.ok()
         }))
         .await;

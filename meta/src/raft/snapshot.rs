@@ -30,7 +30,7 @@ use crate::error::StartError;
 
 const MAGIC: &[u8; 8] = b"STELASNP";
 const FORMAT: u32 = 1;
-const HEADER: usize = 8 + 4 + 4 + 8 + 4 + 4;
+const HEADER_BYTES: usize = 8 + 4 + 4 + 8 + 4 + 4;
 /// The name of the snapshot file.
 const FILE: &str = "snapshot";
 
@@ -110,7 +110,7 @@ impl Snapshots {
 
     /// Returns whether a corrupt snapshot was ever renamed in this directory.
     #[must_use]
-    pub fn lost_one(&self) -> bool {
+    pub fn had_corrupt_snapshot(&self) -> bool {
         let aside = |path: PathBuf| {
             path.file_name().is_some_and(|n| n.to_string_lossy().starts_with("snapshot.bad"))
         };
@@ -172,7 +172,7 @@ impl Snapshots {
 ///
 /// # Errors
 /// The format is newer, or the file cannot be read.
-pub fn refuse_newer(dir: &Path) -> Result<(), StartError> {
+pub fn check_snapshot_format(dir: &Path) -> Result<(), StartError> {
     let path = dir.join(FILE);
     match read(&path) {
         Err(ReadError::Newer { path, found }) => {
@@ -203,7 +203,7 @@ pub fn move_aside(disk: &Disk, path: &Path) -> Result<PathBuf, StartError> {
 
 pub(super) fn encode(meta: &SnapshotMeta, body: &Bytes) -> Bytes {
     let meta = codec::snapshot_meta(meta).encode_to_vec();
-    let mut out = BytesMut::with_capacity(HEADER + meta.len() + body.len());
+    let mut out = BytesMut::with_capacity(HEADER_BYTES + meta.len() + body.len());
     out.put_slice(MAGIC);
     out.put_u32_le(FORMAT);
     out.put_u32_le(u32::try_from(meta.len()).unwrap_or(u32::MAX));
@@ -217,13 +217,13 @@ pub(super) fn encode(meta: &SnapshotMeta, body: &Bytes) -> Bytes {
 }
 
 pub(super) fn read(path: &Path) -> Result<(SnapshotMeta, Image), ReadError> {
-    let corrupt = |what| ReadError::Damaged { path: path.to_owned(), what };
+    let corrupt = |what| ReadError::Corrupt { path: path.to_owned(), what };
     let bytes = fs::read(path).map_err(|source| ReadError::Io { path: path.to_owned(), source })?;
     let mut bytes = Bytes::from(bytes);
-    if bytes.len() < HEADER || &bytes[..8] != MAGIC {
+    if bytes.len() < HEADER_BYTES || &bytes[..8] != MAGIC {
         return Err(corrupt("it does not begin like a snapshot"));
     }
-    let header = bytes.split_to(HEADER);
+    let header = bytes.split_to(HEADER_BYTES);
     let mut fields = &header[8..];
     let found = fields.get_u32_le();
     if found > FORMAT {
@@ -231,7 +231,7 @@ pub(super) fn read(path: &Path) -> Result<(SnapshotMeta, Image), ReadError> {
     }
     let (meta_len, body_len, crc) =
         (fields.get_u32_le() as usize, fields.get_u64_le(), fields.get_u32_le());
-    if fields.get_u32_le() != crc32c::crc32c(&header[..HEADER - 4]) {
+    if fields.get_u32_le() != crc32c::crc32c(&header[..HEADER_BYTES - 4]) {
         return Err(corrupt("checksum of the header"));
     }
     if bytes.len() as u64 != (meta_len as u64).saturating_add(body_len)
@@ -240,7 +240,7 @@ pub(super) fn read(path: &Path) -> Result<(SnapshotMeta, Image), ReadError> {
         return Err(corrupt("length or checksum"));
     }
     let meta = pb::SnapshotMeta::decode(bytes.split_to(meta_len)).map_err(|_| corrupt("meta"))?;
-    let meta = codec::snapshot_meta_of(&meta).map_err(|_| corrupt("meta"))?;
+    let meta = codec::decode_snapshot_meta(&meta).map_err(|_| corrupt("meta"))?;
     Ok((meta, Image::from(bytes)))
 }
 
@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn it_never_goes_back_and_a_damaged_one_is_moved_aside() {
+    fn older_snapshot_is_ignored_and_corrupt_one_is_renamed() {
         let dir = tempfile::tempdir().unwrap();
         let (s, found) = Snapshots::open(Disk::real(), dir.path()).unwrap();
         assert!(found.is_none() && s.meta().is_none());

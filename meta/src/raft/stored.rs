@@ -11,7 +11,7 @@ use super::log::LogStore;
 use super::machine::Machine;
 use super::snapshot::{self, Snapshots};
 use crate::error::StartError;
-use crate::identity::Keeper;
+use crate::identity::IdentityStore;
 
 /// The directory of the log.
 pub const LOG: &str = "log";
@@ -25,11 +25,11 @@ pub fn open(
     disk: Disk,
     dir: &Path,
     segment_bytes: u64,
-    owner: Keeper,
+    owner: IdentityStore,
     keep: Arc<dyn Any + Send + Sync>,
     on_fatal: impl Fn(io::Error) + Send + Sync + 'static,
 ) -> Result<(LogStore, Machine), StartError> {
-    snapshot::refuse_newer(dir)?;
+    snapshot::check_snapshot_format(dir)?;
     let snapshots = Snapshots::open(disk.clone(), dir)?;
     let covered = snapshots.0.covered();
     let log = LogStore::open(disk, &dir.join(LOG), segment_bytes, covered, keep.clone(), on_fatal)?;

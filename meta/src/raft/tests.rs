@@ -25,7 +25,7 @@ use super::types::{
 use crate::config::Config;
 use crate::error::StartError;
 use crate::group::Group;
-use crate::identity::{Identity, Keeper};
+use crate::identity::{Identity, IdentityStore};
 use crate::run::run_with;
 
 const SEGMENT: u64 = 64 << 10;
@@ -43,10 +43,10 @@ pub(super) fn open_log(dir: &Path) -> Result<LogStore, StartError> {
     Ok(log)
 }
 
-pub(super) fn owner(dir: &Path) -> Keeper {
+pub(super) fn owner(dir: &Path) -> IdentityStore {
     let list = vec!["a:1".to_owned()];
-    let identity = Identity::draw(&Config::new("a:1".into(), list, dir.into(), "c".into()));
-    Keeper::new(Disk::real(), dir.into(), identity)
+    let identity = Identity::generate(&Config::new("a:1".into(), list, dir.into(), "c".into()));
+    IdentityStore::new(Disk::real(), dir.into(), identity)
 }
 
 fn open(dir: &Path) -> Result<(LogStore, Machine), StartError> {
@@ -67,7 +67,7 @@ impl StoreBuilder<TypeConfig, LogStore, Machine, TempDir> for Builder {
 }
 
 #[test]
-fn the_librarys_own_suite_passes() {
+fn openraft_storage_suite_passes() {
     Suite::test_all(Builder).unwrap();
 }
 
@@ -98,7 +98,7 @@ async fn votes_entries_truncations_and_purges_survive_a_restart() {
     let vote = Vote::new_committed(3, 2);
     let kept: Vec<Entry> = {
         let mut log = open_log(dir.path()).unwrap();
-        assert!(log.ends().pristine);
+        assert!(log.bounds().pristine);
         log.save_vote(&Vote::new(2, 1)).await.unwrap();
         log.blocking_append([first_entry()]).await.unwrap();
         log.blocking_append(entries(1, 1..10)).await.unwrap();
@@ -123,7 +123,7 @@ async fn votes_entries_truncations_and_purges_survive_a_restart() {
         (Some(log_id(1, 1, 4)), Some(log_id(3, 1, 11)))
     );
     assert_eq!(log.id_at(9), Some(log_id(3, 1, 9)));
-    assert!(!log.ends().pristine);
+    assert!(!log.bounds().pristine);
 }
 
 #[tokio::test]
@@ -143,12 +143,12 @@ async fn a_vote_outlives_the_segment_that_it_was_written_to() {
     }
     let mut log = open_log(dir.path()).unwrap();
     assert_eq!(log.read_vote().await.unwrap(), Some(Vote::new(7, 3)));
-    assert_eq!(log.ends().purged, Some(log_id(7, 1, 189)));
+    assert_eq!(log.bounds().purged, Some(log_id(7, 1, 189)));
     assert_eq!(all(&mut log).await.len(), 10);
 }
 
 #[tokio::test]
-async fn a_purge_beyond_the_end_begins_anew_behind_it() {
+async fn log_continues_after_purge_beyond_its_end() {
     let dir = tempfile::tempdir().unwrap();
     {
         let mut log = open_log(dir.path()).unwrap();
@@ -158,13 +158,13 @@ async fn a_purge_beyond_the_end_begins_anew_behind_it() {
         log.blocking_append(entries(2, 101..104)).await.unwrap();
     }
     let mut log = open_log(dir.path()).unwrap();
-    assert_eq!(log.ends().last, Some(log_id(2, 1, 103)));
+    assert_eq!(log.bounds().last, Some(log_id(2, 1, 103)));
     assert_eq!(all(&mut log).await, entries(2, 101..104));
 }
 
 /// If the shorter purge replaced the longer one, the log could not be reopened.
 #[tokio::test]
-async fn a_purge_that_is_owed_is_not_replaced_by_a_shorter_one() {
+async fn pending_purge_is_not_replaced_by_shorter_one() {
     let dir = tempfile::tempdir().unwrap();
     let covered = watch::Sender::new(None);
     {
@@ -179,7 +179,7 @@ async fn a_purge_that_is_owed_is_not_replaced_by_a_shorter_one() {
         log.blocking_append(entries(2, 11..13)).await.unwrap();
     }
     let mut log = open_log(dir.path()).unwrap();
-    assert_eq!(log.ends().purged, Some(log_id(2, 1, 10)));
+    assert_eq!(log.bounds().purged, Some(log_id(2, 1, 10)));
     assert_eq!(all(&mut log).await, entries(2, 11..13));
 }
 
@@ -194,7 +194,7 @@ async fn filled(dir: &Path, to: u64) -> (LogStore, Machine) {
     (log, machine)
 }
 
-fn names(machine: &Machine) -> usize {
+fn database_count(machine: &Machine) -> usize {
     machine.store().read(|state| state.databases.len())
 }
 
@@ -203,13 +203,13 @@ async fn last(machine: &mut Machine) -> Option<LogId> {
 }
 
 #[tokio::test]
-async fn the_state_is_there_after_a_clean_stop_and_after_none() {
+async fn state_survives_clean_and_unclean_stop() {
     let dir = tempfile::tempdir().unwrap();
     let (log, machine) = filled(dir.path(), 20).await;
     machine.copy().close();
     drop((log, machine));
     let (mut log, mut machine) = open(dir.path()).unwrap();
-    assert_eq!((last(&mut machine).await, names(&machine)), (Some(log_id(1, 1, 20)), 20));
+    assert_eq!((last(&mut machine).await, database_count(&machine)), (Some(log_id(1, 1, 20)), 20));
     let membership = machine.applied_state().await.unwrap().1;
     assert_eq!(*membership.log_id(), Some(log_id(0, 0, 0)));
     log.blocking_append(entries(1, 21..31)).await.unwrap();
@@ -218,13 +218,13 @@ async fn the_state_is_there_after_a_clean_stop_and_after_none() {
     drop((log, machine));
     let (mut log, mut machine) = open(dir.path()).unwrap();
     let behind = last(&mut machine).await.unwrap().index;
-    assert!((20..=30).contains(&behind) && names(&machine) as u64 == behind);
+    assert!((20..=30).contains(&behind) && database_count(&machine) as u64 == behind);
     machine.apply(log.try_get_log_entries(behind + 1..31).await.unwrap()).await.unwrap();
-    assert_eq!(names(&machine), 30);
+    assert_eq!(database_count(&machine), 30);
 }
 
 #[tokio::test]
-async fn without_its_copy_the_state_comes_from_the_snapshot() {
+async fn state_is_rebuilt_from_snapshot_without_sled_copy() {
     let dir = tempfile::tempdir().unwrap();
     let (log, mut machine) = filled(dir.path(), 20).await;
     let snapshot = machine.build_snapshot().await.unwrap();
@@ -233,17 +233,17 @@ async fn without_its_copy_the_state_comes_from_the_snapshot() {
     drop((log, machine));
     fs::remove_dir_all(dir.path().join("applied")).unwrap();
     let (mut log, mut machine) = open(dir.path()).unwrap();
-    assert_eq!((last(&mut machine).await, names(&machine)), (Some(log_id(1, 1, 20)), 20));
+    assert_eq!((last(&mut machine).await, database_count(&machine)), (Some(log_id(1, 1, 20)), 20));
     assert_eq!(all(&mut log).await.len(), 21);
     machine.copy().close();
     drop((log, machine));
     // The repaired state is on disk, too.
     let (_log, mut machine) = open(dir.path()).unwrap();
-    assert_eq!((last(&mut machine).await, names(&machine)), (Some(log_id(1, 1, 20)), 20));
+    assert_eq!((last(&mut machine).await, database_count(&machine)), (Some(log_id(1, 1, 20)), 20));
 }
 
 #[tokio::test]
-async fn a_copy_that_is_ahead_of_the_log_or_of_another_one_is_not_used() {
+async fn copy_ahead_of_log_or_from_another_log_is_discarded() {
     let dir = tempfile::tempdir().unwrap();
     let (log, machine) = filled(dir.path(), 20).await;
     machine.copy().close();
@@ -255,10 +255,10 @@ async fn a_copy_that_is_ahead_of_the_log_or_of_another_one_is_not_used() {
         log.blocking_append(entries(1, 1..11)).await.unwrap();
     }
     let (mut log, mut machine) = open(dir.path()).unwrap();
-    assert_eq!((last(&mut machine).await, names(&machine)), (None, 0));
+    assert_eq!((last(&mut machine).await, database_count(&machine)), (None, 0));
     assert!(fs::exists(dir.path().join("applied.bad-1")));
     machine.apply(all(&mut log).await).await.unwrap();
-    assert_eq!(names(&machine), 10);
+    assert_eq!(database_count(&machine), 10);
     machine.copy().close();
     drop((log, machine));
     fs::remove_dir_all(dir.path().join("log")).unwrap();
@@ -272,7 +272,7 @@ async fn a_copy_that_is_ahead_of_the_log_or_of_another_one_is_not_used() {
 }
 
 #[tokio::test]
-async fn what_reaches_to_the_first_entry_of_the_log_is_needed() {
+async fn open_fails_if_state_does_not_reach_log_start() {
     let dir = tempfile::tempdir().unwrap();
     let (log, machine) = filled(dir.path(), 20).await;
     machine.copy().close();
@@ -284,23 +284,23 @@ async fn what_reaches_to_the_first_entry_of_the_log_is_needed() {
 }
 
 #[tokio::test]
-async fn an_installed_snapshot_is_the_state_and_stays_it() {
+async fn installed_snapshot_survives_restart() {
     let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (_log, mut machine) = filled(from.path(), 20).await;
     let snapshot = machine.build_snapshot().await.unwrap();
     {
         let (_log, mut other) = filled(to.path(), 5).await;
         other.install_snapshot(&snapshot.meta, snapshot.snapshot).await.unwrap();
-        assert_eq!(names(&other), 20);
+        assert_eq!(database_count(&other), 20);
         assert_eq!(other.store().changed_since(5), None, "what changed is not known any more");
     }
     let (_log, mut other) = open(to.path()).unwrap();
-    assert_eq!((last(&mut other).await, names(&other)), (Some(log_id(1, 1, 20)), 20));
+    assert_eq!((last(&mut other).await, database_count(&other)), (Some(log_id(1, 1, 20)), 20));
 }
 
 /// From level 2 on, the first released version must reject the directory and any snapshot that it is sent.
 #[tokio::test]
-async fn a_directory_is_marked_before_anything_of_a_higher_level_is_in_it() {
+async fn directory_is_marked_before_storing_higher_level() {
     let dir = tempfile::tempdir().unwrap();
     let (mut log, mut machine) = filled(dir.path(), 5).await;
     let first = machine.build_snapshot().await.unwrap().snapshot;
@@ -325,7 +325,7 @@ async fn a_directory_is_marked_before_anything_of_a_higher_level_is_in_it() {
 
 /// openraft requests the purge without waiting for the preceding snapshot installation.
 #[tokio::test]
-async fn entries_go_only_when_a_snapshot_on_disk_stands_for_them() {
+async fn purge_waits_for_covering_snapshot() {
     let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (_log, mut machine) = filled(from.path(), 20).await;
     let snapshot = machine.build_snapshot().await.unwrap();
@@ -333,14 +333,14 @@ async fn entries_go_only_when_a_snapshot_on_disk_stands_for_them() {
 
     let (mut log, other) = filled(to.path(), 5).await;
     log.purge(log_id(1, 1, 20)).await.unwrap();
-    assert_eq!(log.ends().purged, None, "the snapshot is not there yet");
+    assert_eq!(log.bounds().purged, None, "the snapshot is not there yet");
     {
         let mut appending = std::pin::pin!(log.blocking_append(next.clone()));
         assert!(futures::poll!(&mut appending).is_pending(), "nothing comes behind the hole");
         other.clone().install_snapshot(&snapshot.meta, snapshot.snapshot.clone()).await.unwrap();
         appending.await.unwrap();
     }
-    assert_eq!(log.ends().purged, Some(log_id(1, 1, 20)));
+    assert_eq!(log.bounds().purged, Some(log_id(1, 1, 20)));
     assert_eq!(all(&mut log).await, next);
 
     // The installation fails, because the state machine is dropped before it stores the snapshot.
@@ -358,7 +358,7 @@ async fn entries_go_only_when_a_snapshot_on_disk_stands_for_them() {
 /// The process exited between the installation and the purge. The log either ends before the snapshot or has entries
 /// that another leader has replaced.
 #[tokio::test]
-async fn a_log_that_ends_before_the_snapshot_begins_anew_behind_it() {
+async fn log_ending_before_snapshot_restarts_after_it() {
     let from = tempfile::tempdir().unwrap();
     let (mut log, mut machine) = filled(from.path(), 20).await;
     log.blocking_append(entries(2, 21..31)).await.unwrap();
@@ -372,9 +372,9 @@ async fn a_log_that_ends_before_the_snapshot_begins_anew_behind_it() {
             other.install_snapshot(&snapshot.meta, snapshot.snapshot.clone()).await.unwrap();
         }
         let (mut log, mut other) = open(to.path()).unwrap();
-        assert_eq!(log.ends().purged, Some(log_id(2, 1, 30)));
+        assert_eq!(log.bounds().purged, Some(log_id(2, 1, 30)));
         assert_eq!(all(&mut log).await, [], "with entries up to {had}");
-        assert_eq!((last(&mut other).await, names(&other)), (Some(log_id(2, 1, 30)), 30));
+        assert_eq!((last(&mut other).await, database_count(&other)), (Some(log_id(2, 1, 30)), 30));
         log.blocking_append(entries(2, 31..33)).await.unwrap();
         drop((log, other));
         let (mut log, _other) = open(to.path()).unwrap();
@@ -384,7 +384,7 @@ async fn a_log_that_ends_before_the_snapshot_begins_anew_behind_it() {
 
 /// The first released version wrote the purge before the snapshot was on disk, and was killed between the two.
 #[tokio::test]
-async fn a_purge_that_came_too_early_is_taken_back() {
+async fn premature_purge_is_undone() {
     let dir = tempfile::tempdir().unwrap();
     let (log, machine) = filled(dir.path(), 5).await;
     machine.copy().close();
@@ -392,9 +392,9 @@ async fn a_purge_that_came_too_early_is_taken_back() {
     open_log(dir.path()).unwrap().purge(log_id(2, 1, 100)).await.unwrap();
     for last in 5..8 {
         let (mut log, machine) = open(dir.path()).unwrap();
-        assert_eq!(log.ends().last, Some(log_id(1, 1, last)));
+        assert_eq!(log.bounds().last, Some(log_id(1, 1, last)));
         assert_eq!(all(&mut log).await.len() as u64, last + 1);
-        assert_eq!(names(&machine), 5);
+        assert_eq!(database_count(&machine), 5);
         log.blocking_append([entry(1, last + 1, "more")]).await.unwrap();
         machine.copy().close();
     }
@@ -411,7 +411,7 @@ async fn a_purge_that_came_too_early_is_taken_back() {
 
 /// If openraft stops on its own, the process exits (O15).
 #[tokio::test]
-async fn a_dead_core_ends_the_nameserver_with_an_error() {
+async fn nameserver_exits_with_error_when_raft_core_stops() {
     let dir = tempfile::tempdir().unwrap();
     let [a, b]: [u8; 2] = rand::random();
     let endpoint = format!("127.{}.{}.1:7001", a.clamp(1, 254), b);

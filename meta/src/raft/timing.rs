@@ -29,16 +29,16 @@ use crate::config::Config;
 
 /// The role of the sender of a received message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Heard {
+enum SenderRole {
     Leader,
     Candidate,
 }
 
 /// Records what members 2 and 3 receive, and grants every request.
 #[derive(Clone)]
-struct Yes(u64, UnboundedSender<(u64, Heard, Instant)>);
+struct AcceptingNetwork(u64, UnboundedSender<(u64, SenderRole, Instant)>);
 
-impl RaftNetworkFactory<TypeConfig> for Yes {
+impl RaftNetworkFactory<TypeConfig> for AcceptingNetwork {
     type Network = Self;
 
     async fn new_client(&mut self, target: u64, _: &Peer) -> Self {
@@ -48,13 +48,13 @@ impl RaftNetworkFactory<TypeConfig> for Yes {
 
 type Failed = RPCError<u64, Peer, RaftError<u64>>;
 
-impl RaftNetwork<TypeConfig> for Yes {
+impl RaftNetwork<TypeConfig> for AcceptingNetwork {
     async fn append_entries(
         &mut self,
         _: AppendEntriesRequest<TypeConfig>,
         _: RPCOption,
     ) -> Result<AppendEntriesResponse<u64>, Failed> {
-        let _ = self.1.send((self.0, Heard::Leader, Instant::now()));
+        let _ = self.1.send((self.0, SenderRole::Leader, Instant::now()));
         Ok(AppendEntriesResponse::Success)
     }
 
@@ -63,7 +63,7 @@ impl RaftNetwork<TypeConfig> for Yes {
         rpc: VoteRequest<u64>,
         _: RPCOption,
     ) -> Result<VoteResponse<u64>, Failed> {
-        let _ = self.1.send((self.0, Heard::Candidate, Instant::now()));
+        let _ = self.1.send((self.0, SenderRole::Candidate, Instant::now()));
         Ok(VoteResponse::new(rpc.vote, rpc.last_log_id, true))
     }
 
@@ -80,7 +80,7 @@ impl RaftNetwork<TypeConfig> for Yes {
 
 struct Member {
     raft: Raft,
-    heard: UnboundedReceiver<(u64, Heard, Instant)>,
+    heard: UnboundedReceiver<(u64, SenderRole, Instant)>,
     log: LogStore,
     /// Keeps a blocking task running, which prevents Tokio from advancing the clock while a thread syncs the log.
     _clock_guard: std::sync::mpsc::Sender<()>,
@@ -105,12 +105,13 @@ impl Member {
             Machine::open(dir.path(), snapshots, &log, owner(dir.path()), Arc::new(())).unwrap();
         let (tell, heard) = unbounded_channel();
         let settings = Arc::new(settings(&config).validate().unwrap());
-        let raft = Raft::new(1, settings, Yes(0, tell), log.clone(), machine).await.unwrap();
+        let raft =
+            Raft::new(1, settings, AcceptingNetwork(0, tell), log.clone(), machine).await.unwrap();
         Self { raft, heard, log, _clock_guard: clock_guard, _dir: dir }
     }
 
     /// Advances the clock by milliseconds until the member sends a message.
-    async fn next_message(&mut self) -> (u64, Heard, Instant) {
+    async fn next_message(&mut self) -> (u64, SenderRole, Instant) {
         for _ in 0..10_000 {
             // A message passes through several tasks and syncs, none of which takes any simulated time.
             for _ in 0..16 {
@@ -131,12 +132,12 @@ impl Member {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_is_heard_every_150_ms() {
+async fn leader_sends_heartbeat_every_150_ms() {
     let mut leader = Member::start().await;
     leader.raft.initialize(Member::members()).await.unwrap();
     let mut beat = async || {
         loop {
-            if let (2, Heard::Leader, at) = leader.next_message().await {
+            if let (2, SenderRole::Leader, at) = leader.next_message().await {
                 break at;
             }
         }
@@ -167,7 +168,7 @@ async fn silence_before_an_election() -> Duration {
     let sent = Instant::now();
     follower.raft.append_entries(heartbeat).await.unwrap();
     let (_, heard, at) = follower.next_message().await;
-    assert_eq!(heard, Heard::Candidate);
+    assert_eq!(heard, SenderRole::Candidate);
     at - sent
 }
 

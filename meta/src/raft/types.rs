@@ -86,7 +86,7 @@ pub struct Logged(Arc<AtomicBool>);
 impl Logged {
     /// Returns whether the payload has been logged.
     #[must_use]
-    pub fn is(&self) -> bool {
+    pub fn is_set(&self) -> bool {
         self.0.load(Ordering::Acquire)
     }
 }
@@ -117,7 +117,7 @@ impl Payload {
     }
 
     /// Returns a flag that is set when the batch is written to the log.
-    pub fn mark(&mut self) -> Logged {
+    pub fn logged_flag(&mut self) -> Logged {
         self.logged.get_or_insert_default().clone()
     }
 
@@ -138,7 +138,7 @@ impl Payload {
     ///
     /// # Errors
     /// Fails if the bytes are not a valid batch.
-    pub fn look(&mut self) -> Result<Option<Level>, CodecError> {
+    pub fn decode_raised_level(&mut self) -> Result<Option<Level>, CodecError> {
         let batch = self.batch()?;
         let raised = batch.commands.iter().filter_map(|proposal| match proposal.command {
             Command::SetLevel { level } => Some(level),
@@ -240,14 +240,14 @@ impl Image {
 }
 
 /// The first byte of a state that is stored with its level: the MessagePack marker of a two-element array.
-const LEVELED: u8 = 0x92;
+const LEVEL_PAIR_MARKER: u8 = 0x92;
 
 fn decode_state(mut bytes: &[u8]) -> Result<State, CodecError> {
     let check = |level: Level| match level <= Level::KNOWN {
         true => Ok(()),
         false => Err(CodecError::UnknownLevel(level)),
     };
-    if let [LEVELED, rest @ ..] = bytes {
+    if let [LEVEL_PAIR_MARKER, rest @ ..] = bytes {
         bytes = rest;
         check(rmp_serde::from_read(&mut bytes)?)?;
     }
@@ -270,7 +270,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_state_of_an_unknown_level_is_refused_in_either_form() {
+    fn unknown_level_is_rejected_in_both_encodings() {
         let newer = State { level: Level(Level::KNOWN.0 + 1), ..State::default() };
         let alone = rmp_serde::to_vec_named(&newer).unwrap();
         let leveled = Image::encode(&newer).unwrap().bytes;

@@ -17,25 +17,25 @@ use stela_types::code::{Code, Refusal};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::channels::Lane;
-use super::error::{DEADLINE, NotLeading};
+use super::error::{NotLeading, REQUEST_TIMEOUT};
 use super::node::RaftNode;
 use super::types::{Peer, Raft};
 
 /// The interval at which the leader checks for members that have caught up.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A learner that lags by at most this many entries counts as caught up, because it is about to receive them.
-const CLOSE: u64 = 100;
+const MAX_CAUGHT_UP_LAG: u64 = 100;
 /// The timeout of a leadership transfer.
-const HANDS_OVER: Duration = Duration::from_secs(4);
+const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long a leader waits for the other voters to respond. This is shorter than the one second after which clients
 /// retry.
-const HEARS: Duration = Duration::from_millis(800);
+const VOTER_RESPONSE_TIMEOUT: Duration = Duration::from_millis(800);
 /// The delay between attempts to be elected. The others reject votes until the leader's lease expires.
-const AGAIN: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The status of a Raft member, as the leader sees it.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Member {
+pub struct MemberStatus {
     /// The node ID.
     pub id: u64,
     /// The current address.
@@ -45,20 +45,20 @@ pub struct Member {
     /// Whether the member is the leader.
     pub leader: bool,
     /// Whether the member responds to the leader.
-    pub answers: bool,
+    pub responsive: bool,
     /// The replication lag in entries, or `None` if unknown.
-    pub behind: Option<u64>,
+    pub lag: Option<u64>,
 }
 
-impl Member {
+impl MemberStatus {
     fn has_caught_up(&self) -> bool {
-        self.answers && self.behind.is_some_and(|behind| behind <= CLOSE)
+        self.responsive && self.lag.is_some_and(|behind| behind <= MAX_CAUGHT_UP_LAG)
     }
 }
 
 /// A membership change that an operator requests.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Change {
+pub enum MembershipChange {
     /// Promotes the learner at this address to a voter.
     Promote(String),
     /// Removes the nameserver at this address from the group.
@@ -72,7 +72,7 @@ pub enum Change {
     },
 }
 
-impl Change {
+impl MembershipChange {
     /// Returns the member that the change removes, if any.
     fn removes(&self) -> Option<&str> {
         match self {
@@ -106,7 +106,10 @@ pub(super) enum ChangeError {
 }
 
 /// Returns the learner at `endpoint`, if it has caught up.
-fn learner<'a>(members: &'a [Member], endpoint: &str) -> Result<&'a Member, ChangeError> {
+fn learner<'a>(
+    members: &'a [MemberStatus],
+    endpoint: &str,
+) -> Result<&'a MemberStatus, ChangeError> {
     let at = || members.iter().filter(|m| m.endpoint == endpoint);
     let Some(learner) = at().find(|m| !m.voter) else {
         return Err(match at().next() {
@@ -114,9 +117,9 @@ fn learner<'a>(members: &'a [Member], endpoint: &str) -> Result<&'a Member, Chan
             None => ChangeError::UnknownLearner(endpoint.to_owned()),
         });
     };
-    match learner.behind {
+    match learner.lag {
         _ if learner.has_caught_up() => Ok(learner),
-        _ if !learner.answers => Err(ChangeError::Unreachable(endpoint.to_owned())),
+        _ if !learner.responsive => Err(ChangeError::Unreachable(endpoint.to_owned())),
         Some(entries) => Err(ChangeError::Lagging { endpoint: endpoint.to_owned(), entries }),
         None => Err(ChangeError::LagUnknown(endpoint.to_owned())),
     }
@@ -124,30 +127,34 @@ fn learner<'a>(members: &'a [Member], endpoint: &str) -> Result<&'a Member, Chan
 
 /// Resolves an address or node ID given by an operator. If a responsive member has taken over the address of an
 /// unresponsive one, the unresponsive one is selected.
-fn named(members: &[Member], name: &str) -> BTreeSet<u64> {
+fn resolve_members(members: &[MemberStatus], name: &str) -> BTreeSet<u64> {
     let named = members.iter().filter(|m| m.endpoint == name || m.id.to_string() == name);
-    let (responsive, gone): (Vec<&Member>, Vec<&Member>) = named.partition(|m| m.answers);
+    let (responsive, gone): (Vec<&MemberStatus>, Vec<&MemberStatus>) =
+        named.partition(|m| m.responsive);
     let meant = if gone.is_empty() { responsive } else { gone };
     meant.into_iter().map(|m| m.id).collect()
 }
 
 /// Validates a change and returns the resulting voters.
-pub(super) fn after(members: &[Member], change: &Change) -> Result<BTreeSet<u64>, ChangeError> {
+pub(super) fn voters_after(
+    members: &[MemberStatus],
+    change: &MembershipChange,
+) -> Result<BTreeSet<u64>, ChangeError> {
     let mut voters: BTreeSet<u64> = members.iter().filter(|m| m.voter).map(|m| m.id).collect();
     match change {
-        Change::Promote(new) | Change::Replace { new, .. } => {
+        MembershipChange::Promote(new) | MembershipChange::Replace { new, .. } => {
             voters.insert(learner(members, new)?.id);
         }
-        Change::Remove(_) => {}
+        MembershipChange::Remove(_) => {}
     }
     if let Some(old) = change.removes() {
-        let gone = named(members, old);
+        let gone = resolve_members(members, old);
         if gone.is_empty() {
             return Err(ChangeError::UnknownMember(old.to_owned()));
         }
         voters.retain(|id| !gone.contains(id));
     }
-    let reachable = members.iter().filter(|m| m.answers && voters.contains(&m.id)).count();
+    let reachable = members.iter().filter(|m| m.responsive && voters.contains(&m.id)).count();
     if reachable * 2 <= voters.len() {
         return Err(ChangeError::NoQuorum { voters: voters.len(), reachable });
     }
@@ -156,9 +163,10 @@ pub(super) fn after(members: &[Member], change: &Change) -> Result<BTreeSet<u64>
 
 /// Returns the voters after replacing an unresponsive voter with a caught-up learner at the same address, if there is
 /// such a pair.
-pub(super) fn with_returned(members: &[Member]) -> Option<BTreeSet<u64>> {
+pub(super) fn voters_after_rejoin(members: &[MemberStatus]) -> Option<BTreeSet<u64>> {
     let returned = members.iter().filter(|m| !m.voter && m.has_caught_up()).find_map(|new| {
-        let old = members.iter().find(|m| m.voter && !m.answers && m.endpoint == new.endpoint)?;
+        let old =
+            members.iter().find(|m| m.voter && !m.responsive && m.endpoint == new.endpoint)?;
         Some((old.id, new.id))
     });
     let (old, new) = returned?;
@@ -171,11 +179,11 @@ pub(super) fn with_returned(members: &[Member]) -> Option<BTreeSet<u64>> {
 pub(super) async fn run(node: Weak<RaftNode>) {
     let Some(mut leadership) = node.upgrade().map(|node| node.leadership()) else { return };
     while leadership.wait_for(|l| l.here).await.is_ok() {
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
         let Some(node) = node.upgrade().filter(|node| !node.is_stopping()) else { return };
-        let voters = match node.unfinished() {
+        let voters = match node.unfinished_change() {
             Some(voters) => Some(voters),
-            None => with_returned(&node.seen_members()),
+            None => voters_after_rejoin(&node.member_statuses()),
         };
         let Some((voters, _alone)) = voters.zip(node.admission.begin()) else { continue };
         match node.set_voters(voters.clone()).await {
@@ -187,7 +195,7 @@ pub(super) async fn run(node: Weak<RaftNode>) {
 
 impl RaftNode {
     /// Returns the status of all members. The result is accurate only on the leader.
-    pub(crate) fn seen_members(&self) -> Vec<Member> {
+    pub(crate) fn member_statuses(&self) -> Vec<MemberStatus> {
         let Some(me) = self.member() else { return Vec::new() };
         let metrics = me.raft.metrics().borrow().clone();
         let last = metrics.last_log_index.unwrap_or(0);
@@ -196,13 +204,13 @@ impl RaftNode {
         let member = |(id, peer): (&u64, &Peer)| {
             let own = *id == me.id;
             let matched = metrics.replication.as_ref().and_then(|all| *all.get(id)?);
-            Member {
+            MemberStatus {
                 id: *id,
-                endpoint: self.addresses().of(peer),
+                endpoint: self.addresses().endpoint_of(peer),
                 voter: voters.contains(id),
                 leader: metrics.current_leader == Some(*id),
-                answers: own || self.answers(*id),
-                behind: if own { Some(0) } else { matched.map(|at| last.saturating_sub(at.index)) },
+                responsive: own || self.is_responsive(*id),
+                lag: if own { Some(0) } else { matched.map(|at| last.saturating_sub(at.index)) },
             }
         };
         membership.nodes().map(member).collect()
@@ -210,22 +218,22 @@ impl RaftNode {
 
     /// Returns the status of all members once the active membership is committed. An operator who sees that a new
     /// member is a voter can then safely stop another one.
-    pub async fn committed_members(&self) -> Result<Vec<Member>, NotLeading> {
+    pub async fn committed_members(&self) -> Result<Vec<MemberStatus>, NotLeading> {
         self.linearizable().await?;
-        let members = self.seen_members();
+        let members = self.member_statuses();
         let membership_index = self.member().and_then(|me| {
             let metrics = me.raft.metrics();
             metrics.borrow().membership_config.log_id().map(|id| id.index)
         });
         let mut applied = self.store().watch();
-        match timeout(DEADLINE, applied.wait_for(|at| Some(*at) >= membership_index)).await {
+        match timeout(REQUEST_TIMEOUT, applied.wait_for(|at| Some(*at) >= membership_index)).await {
             Ok(Ok(_)) => Ok(members),
             _ => Err(NotLeading { hint: None }),
         }
     }
 
     /// Returns the target voters of a joint configuration that an earlier leader left unfinished.
-    fn unfinished(&self) -> Option<BTreeSet<u64>> {
+    fn unfinished_change(&self) -> Option<BTreeSet<u64>> {
         self.with_membership(|m| {
             let steps = m.get_joint_config();
             steps.last().filter(|_| steps.len() > 1).cloned()
@@ -235,16 +243,17 @@ impl RaftNode {
 
     /// Returns the status of all members after giving the voters time to respond, because a newly elected leader has
     /// not heard from all of them yet.
-    async fn settled_members(&self) -> Vec<Member> {
+    async fn settled_members(&self) -> Vec<MemberStatus> {
         let started_at = Instant::now();
         loop {
-            let members = self.seen_members();
-            let is_silent = |m: &Member| m.voter && !(m.answers && m.behind.is_some());
-            let late = started_at.elapsed() >= self.channels().stretched(HEARS);
+            let members = self.member_statuses();
+            let is_silent = |m: &MemberStatus| m.voter && !(m.responsive && m.lag.is_some());
+            let late =
+                started_at.elapsed() >= self.channels().scale_timeout(VOTER_RESPONSE_TIMEOUT);
             if late || !members.iter().any(is_silent) {
                 return members;
             }
-            sleep(AGAIN).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
@@ -252,12 +261,12 @@ impl RaftNode {
     ///
     /// # Errors
     /// Fails if the change is invalid or unsafe, or is not committed in time.
-    pub async fn change_members(&self, change: &Change) -> Result<(), Refusal> {
+    pub async fn change_members(&self, change: &MembershipChange) -> Result<(), Refusal> {
         let rejected = |text: String| Refusal::new(Code::InvalidParameter, text);
         let members = self.settled_members().await;
-        let voters = after(&members, change).map_err(|e| rejected(e.to_string()))?;
+        let voters = voters_after(&members, change).map_err(|e| rejected(e.to_string()))?;
         let leads = members.iter().find(|m| m.leader).ok_or(Code::NotLeader)?;
-        let gone = change.removes().map(|old| named(&members, old)).unwrap_or_default();
+        let gone = change.removes().map(|old| resolve_members(&members, old)).unwrap_or_default();
         if gone.contains(&leads.id) {
             // The next leader removes this one.
             self.hand_over_among(&members, None).await?;
@@ -284,7 +293,7 @@ impl RaftNode {
 
     async fn change(&self, change: ChangeMembers<u64, Peer>) -> Result<(), Refusal> {
         let member = self.member().ok_or(Code::NotLeader)?;
-        match timeout(DEADLINE, member.raft.change_membership(change, false)).await {
+        match timeout(REQUEST_TIMEOUT, member.raft.change_membership(change, false)).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(error)) => Err(Refusal::new(Code::InvalidParameter, error.to_string())),
             Err(_) => Err(Code::SetFailed.into()),
@@ -299,12 +308,16 @@ impl RaftNode {
         self.hand_over_among(&self.settled_members().await, to).await
     }
 
-    async fn hand_over_among(&self, members: &[Member], to: Option<&str>) -> Result<(), Refusal> {
+    async fn hand_over_among(
+        &self,
+        members: &[MemberStatus],
+        to: Option<&str>,
+    ) -> Result<(), Refusal> {
         let rejected = |text: String| Refusal::new(Code::InvalidParameter, text);
         let others = members.iter().filter(|m| m.voter && !m.leader && m.has_caught_up());
         let next = others
             .filter(|m| to.is_none_or(|to| to == m.endpoint))
-            .min_by_key(|m| (m.behind, m.id))
+            .min_by_key(|m| (m.lag, m.id))
             .ok_or_else(|| {
                 rejected(match to {
                     Some(to) if members.iter().any(|m| m.leader && m.endpoint == to) => {
@@ -315,17 +328,18 @@ impl RaftNode {
                 })
             })?;
         let member = self.member().ok_or(Code::NotLeader)?;
-        let peers = self.others();
+        let peers = self.peers();
         let (endpoint, identity) = peers
             .into_iter()
             .find(|(_, identity)| identity.to == next.id)
             .ok_or(Code::NotLeader)?;
-        let heartbeat_pause = Quiet::new(&member.raft);
+        let heartbeat_pause = HeartbeatPause::new(&member.raft);
         let request = async {
-            let mut client = self.channels().client(&endpoint, Lane::Talk)?;
+            let mut client = self.channels().client(&endpoint, Lane::Control)?;
             client.lead(pb::LeadRequest { from: Some(identity) }).await
         };
-        let took = timeout(self.channels().stretched(HANDS_OVER), request).await;
+        let took =
+            timeout(self.channels().scale_timeout(LEADERSHIP_TRANSFER_TIMEOUT), request).await;
         drop(heartbeat_pause);
         match took {
             Ok(Ok(reply)) if reply.get_ref().leads => Ok(()),
@@ -337,9 +351,9 @@ impl RaftNode {
     /// Stands for election repeatedly until this nameserver is the leader or the transfer times out. Returns whether it
     /// is the leader.
     pub(super) async fn take_lead(&self) -> bool {
-        let deadline = Instant::now() + self.channels().stretched(HANDS_OVER);
+        let deadline = Instant::now() + self.channels().scale_timeout(LEADERSHIP_TRANSFER_TIMEOUT);
         // Votes that arrive after the next attempt has started are ignored, so the delay must cover a round trip.
-        let retry_delay = self.channels().stretched(AGAIN);
+        let retry_delay = self.channels().scale_timeout(RETRY_DELAY);
         let Some(member) = self.member() else { return false };
         let mut leadership = self.leadership();
         while Instant::now() < deadline {
@@ -356,16 +370,16 @@ impl RaftNode {
 
 /// A guard that suspends the leader's heartbeats, so that its lease expires and the others can vote. Heartbeats resume
 /// on drop, even if the caller was cancelled, because without them this nameserver could never lead again.
-struct Quiet<'a>(&'a Raft);
+struct HeartbeatPause<'a>(&'a Raft);
 
-impl<'a> Quiet<'a> {
+impl<'a> HeartbeatPause<'a> {
     fn new(raft: &'a Raft) -> Self {
         raft.runtime_config().heartbeat(false);
         Self(raft)
     }
 }
 
-impl Drop for Quiet<'_> {
+impl Drop for HeartbeatPause<'_> {
     fn drop(&mut self) {
         self.0.runtime_config().heartbeat(true);
     }
@@ -375,12 +389,12 @@ impl Drop for Quiet<'_> {
 mod tests {
     use super::*;
 
-    fn member(id: u64, voter: bool) -> Member {
+    fn member(id: u64, voter: bool) -> MemberStatus {
         let endpoint = format!("{id}:1");
-        Member { id, endpoint, voter, leader: id == 1, answers: true, behind: Some(0) }
+        MemberStatus { id, endpoint, voter, leader: id == 1, responsive: true, lag: Some(0) }
     }
 
-    fn three() -> Vec<Member> {
+    fn three() -> Vec<MemberStatus> {
         (1..=3).map(|id| member(id, true)).collect()
     }
 
@@ -389,56 +403,70 @@ mod tests {
     }
 
     #[test]
-    fn a_learner_gets_a_vote_when_it_has_caught_up() {
+    fn learner_is_promoted_once_caught_up() {
         let mut members = three();
-        let promote = Change::Promote("4:1".into());
-        assert!(after(&members, &promote).unwrap_err().to_string().contains("start one there"));
-        members.push(Member { behind: Some(5000), ..member(4, false) });
-        assert!(after(&members, &promote).unwrap_err().to_string().contains("lacks 5000 entries"));
-        members[3].behind = Some(7);
-        assert_eq!(after(&members, &promote), Ok(set([1, 2, 3, 4])));
+        let promote = MembershipChange::Promote("4:1".into());
         assert!(
-            after(&members, &Change::Promote("2:1".into()))
+            voters_after(&members, &promote).unwrap_err().to_string().contains("start one there")
+        );
+        members.push(MemberStatus { lag: Some(5000), ..member(4, false) });
+        assert!(
+            voters_after(&members, &promote)
+                .unwrap_err()
+                .to_string()
+                .contains("lacks 5000 entries")
+        );
+        members[3].lag = Some(7);
+        assert_eq!(voters_after(&members, &promote), Ok(set([1, 2, 3, 4])));
+        assert!(
+            voters_after(&members, &MembershipChange::Promote("2:1".into()))
                 .unwrap_err()
                 .to_string()
                 .contains("already")
         );
-        let replace = Change::Replace { old: "3:1".into(), new: "4:1".into() };
-        assert_eq!(after(&members, &replace), Ok(set([1, 2, 4])));
+        let replace = MembershipChange::Replace { old: "3:1".into(), new: "4:1".into() };
+        assert_eq!(voters_after(&members, &replace), Ok(set([1, 2, 4])));
     }
 
     #[test]
-    fn what_would_leave_no_majority_is_refused() {
+    fn change_without_reachable_majority_is_rejected() {
         let mut members = three();
-        let remove = |endpoint: &str| Change::Remove(endpoint.into());
-        assert_eq!(after(&members, &remove("3:1")), Ok(set([1, 2])));
+        let remove = |endpoint: &str| MembershipChange::Remove(endpoint.into());
+        assert_eq!(voters_after(&members, &remove("3:1")), Ok(set([1, 2])));
         assert!(
-            after(&members, &remove("9:1"))
+            voters_after(&members, &remove("9:1"))
                 .unwrap_err()
                 .to_string()
                 .contains("no nameserver is known")
         );
-        members[1].answers = false;
+        members[1].responsive = false;
         assert!(
-            after(&members, &remove("3:1")).unwrap_err().to_string().contains("not a majority")
+            voters_after(&members, &remove("3:1"))
+                .unwrap_err()
+                .to_string()
+                .contains("not a majority")
         );
-        assert_eq!(after(&members, &remove("2:1")), Ok(set([1, 3])), "the one that is gone");
-        assert!(after(&three()[..1], &remove("1:1")).is_err(), "the last one");
+        assert_eq!(voters_after(&members, &remove("2:1")), Ok(set([1, 3])), "the one that is gone");
+        assert!(voters_after(&three()[..1], &remove("1:1")).is_err(), "the last one");
         members[2].endpoint = "2:1".into();
-        assert_eq!(after(&members, &remove("2:1")), Ok(set([1, 3])), "its address has another one");
-        assert_eq!(after(&members, &remove("2")), Ok(set([1, 3])));
+        assert_eq!(
+            voters_after(&members, &remove("2:1")),
+            Ok(set([1, 3])),
+            "its address has another one"
+        );
+        assert_eq!(voters_after(&members, &remove("2")), Ok(set([1, 3])));
     }
 
     #[test]
-    fn one_that_comes_back_empty_takes_its_old_place() {
+    fn wiped_nameserver_replaces_its_old_voter() {
         let mut members = three();
-        members.push(Member { endpoint: "3:1".into(), ..member(9, false) });
-        assert_eq!(with_returned(&members), None, "the old one answers, somewhere");
-        members[2].answers = false;
-        assert_eq!(with_returned(&members), Some(set([1, 2, 9])));
-        members[3].behind = None;
-        assert_eq!(with_returned(&members), None);
+        members.push(MemberStatus { endpoint: "3:1".into(), ..member(9, false) });
+        assert_eq!(voters_after_rejoin(&members), None, "the old one answers, somewhere");
+        members[2].responsive = false;
+        assert_eq!(voters_after_rejoin(&members), Some(set([1, 2, 9])));
+        members[3].lag = None;
+        assert_eq!(voters_after_rejoin(&members), None);
         members[3] = member(9, false);
-        assert_eq!(with_returned(&members), None, "a further one waits for an operator");
+        assert_eq!(voters_after_rejoin(&members), None, "a further one waits for an operator");
     }
 }

@@ -28,17 +28,17 @@ use crate::group::Committed;
 use crate::group::Group;
 
 /// How long to wait for a server to confirm that it accepts this nameserver as a peer.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+const PEER_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long to wait for a nearby nameserver to report whether authentication is enabled.
-pub(crate) const ANSWER: Duration = Duration::from_millis(500);
+pub(crate) const AUTH_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 /// How often a nameserver confirms that its access policy is up to date.
-const CONFIRM: Duration = Duration::from_secs(2);
+const POLICY_CONFIRM_INTERVAL: Duration = Duration::from_secs(2);
 /// The retry delay until the access policy has been confirmed for the first time.
-const SOON: Duration = Duration::from_millis(50);
+const FIRST_CONFIRM_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Keeps this nameserver's guard in sync with the access policy in the metadata, until the Raft group shuts down.
-pub(crate) async fn teach(group: Group, guard: Arc<Guard>) {
+pub(crate) async fn sync_access_policy(group: Group, guard: Arc<Guard>) {
     let store = group.store();
     let mut applied = store.watch();
     let mut last = None;
@@ -56,7 +56,7 @@ pub(crate) async fn teach(group: Group, guard: Arc<Guard>) {
             last = Some(value);
         }
         store.read(|state| guard.set_cluster_id(state.cluster_id()));
-        send_secret(&store.read(older_may_be_here));
+        configure_secret_sending(&store.read(may_have_legacy_peers));
         tokio::select! {
             changed = applied.changed() => if changed.is_err() { return },
             now = &mut confirmed => {
@@ -64,7 +64,7 @@ pub(crate) async fn teach(group: Group, guard: Arc<Guard>) {
                     guard.policy_freshness.confirm();
                     last = None;
                 }
-                let pause = if guard.policy_freshness.is_confirmed() { CONFIRM } else { SOON };
+                let pause = if guard.policy_freshness.is_confirmed() { POLICY_CONFIRM_INTERVAL } else { FIRST_CONFIRM_RETRY_DELAY };
                 confirmed = Box::pin(self::confirmed(group.clone(), pause));
             }
         }
@@ -79,12 +79,12 @@ async fn confirmed(group: Group, pause: Duration) -> bool {
 
 /// Returns whether the cluster may contain older servers, which authenticate each other by sending the secret itself.
 /// Returns `None` for a new cluster, where this is not known yet.
-fn older_may_be_here(state: &State) -> Option<bool> {
+fn may_have_legacy_peers(state: &State) -> Option<bool> {
     let is_new = state.tables.is_empty() && !state.access().on;
     (state.level >= PROOFS || !is_new).then_some(state.level < PROOFS)
 }
 
-fn send_secret(older: &Option<bool>) {
+fn configure_secret_sending(older: &Option<bool>) {
     let security = secure::Security::process_default();
     match older {
         Some(true) => security.set_secret_recipients(SendsSecret::ToAll),
@@ -94,7 +94,7 @@ fn send_secret(older: &Option<bool>) {
 }
 
 /// Returns whether most of the nameservers that respond report that authentication is disabled.
-pub(crate) async fn others_are_open(others: Vec<String>, timeout: Duration) -> bool {
+pub(crate) async fn peers_have_auth_disabled(others: Vec<String>, timeout: Duration) -> bool {
     let probes = others.iter().map(|endpoint| async move {
         let address = address(endpoint)?.connect_timeout(timeout);
         let channel = secure::Security::process_default().anonymous().connect(&address).await;
@@ -120,7 +120,7 @@ fn address(endpoint: &str) -> Option<Endpoint> {
     Endpoint::from_shared(format!("http://{endpoint}")).ok()
 }
 
-fn refused<T>(text: impl Into<String>) -> Result<T, Refusal> {
+fn invalid_parameter<T>(text: impl Into<String>) -> Result<T, Refusal> {
     Err(Refusal::new(Code::InvalidParameter, text))
 }
 
@@ -140,7 +140,7 @@ enum PeerCheckError {
 }
 
 /// Checks that a server accepts this nameserver as a peer. Returns whether the connection is encrypted.
-async fn knows_us(endpoint: &str, is_tablet: bool) -> Result<bool, PeerCheckError> {
+async fn check_peer(endpoint: &str, is_tablet: bool) -> Result<bool, PeerCheckError> {
     let ask = async {
         let address = address(endpoint).ok_or(PeerCheckError::InvalidEndpoint)?;
         let channel = secure::connect(&address).await.map_err(|_| PeerCheckError::Unreachable)?;
@@ -165,7 +165,7 @@ async fn knows_us(endpoint: &str, is_tablet: bool) -> Result<bool, PeerCheckErro
             None => Err(PeerCheckError::VersionTooOld),
         }
     };
-    tokio::time::timeout(ANSWER_TIMEOUT, ask).await.unwrap_or(Err(PeerCheckError::Unreachable))
+    tokio::time::timeout(PEER_CHECK_TIMEOUT, ask).await.unwrap_or(Err(PeerCheckError::Unreachable))
 }
 
 impl NameserverService {
@@ -190,16 +190,16 @@ impl NameserverService {
     pub(super) async fn set_access(&self, request: pb::SetAccessRequest) -> pb::WriteReply {
         let pb::SetAccessRequest { on, tls, request, users } = request;
         if !users.is_empty() {
-            let imported = self.bring(&users).await;
+            let imported = self.import_users(&users).await;
             if imported.is_err() || (on, tls) == (None, None) {
-                return super::nameserver::written(imported);
+                return super::nameserver::write_reply(imported);
             }
         }
         let mut encrypted = false;
         if on == Some(true) || tls == Some(true) {
-            match self.all_know_each_other().await {
+            match self.check_all_peers().await {
                 Ok(all) => encrypted = all,
-                Err(refusal) => return super::nameserver::written(Err(refusal)),
+                Err(refusal) => return super::nameserver::write_reply(Err(refusal)),
             }
         }
         let change = AccessChange::Switch { on, tls };
@@ -216,16 +216,17 @@ impl NameserverService {
     }
 
     /// Imports the users of a backup, given as JSON.
-    async fn bring(&self, access: &str) -> Result<Committed, Refusal> {
-        let access: Access = serde_json::from_str(access)
-            .or_else(|e| refused(format!("the users of the backup cannot be read: {e}")))?;
+    async fn import_users(&self, access: &str) -> Result<Committed, Refusal> {
+        let access: Access = serde_json::from_str(access).or_else(|e| {
+            invalid_parameter(format!("the users of the backup cannot be read: {e}"))
+        })?;
         let change = AccessChange::Bring { users: access.users };
         let reply = self.write(Command::ChangeAccess(change), None).await;
         wire::outcome(reply.status.as_ref()).map(|()| Committed::done(reply.index))
     }
 
     /// Fails if enabling authentication would lock out a server of the cluster. Returns whether all servers use TLS.
-    async fn all_know_each_other(&self) -> Result<bool, Refusal> {
+    async fn check_all_peers(&self) -> Result<bool, Refusal> {
         let tablets = self.read(|state| {
             let online = state.tablets.values().filter(|tablet| tablet.healthy);
             online.map(|tablet| tablet.endpoint.clone()).collect::<Vec<_>>()
@@ -233,7 +234,7 @@ impl NameserverService {
         let tablets = tablets.await?.into_iter().map(|endpoint| (endpoint, true));
         let members = self.group().members().into_iter().map(|(_, endpoint)| (endpoint, false));
         let checks = members.chain(tablets).map(|(endpoint, is_tablet)| async move {
-            let known = knows_us(&endpoint, is_tablet).await;
+            let known = check_peer(&endpoint, is_tablet).await;
             known.map_err(|why| format!("{endpoint}: {why}"))
         });
         let mut encrypted = true;
@@ -247,7 +248,7 @@ impl NameserverService {
         if errors.is_empty() {
             return Ok(encrypted);
         }
-        refused(format!(
+        invalid_parameter(format!(
             "first start every server with the same --peer_secrets, or with --tls_cert and --tls_ca; {}",
             errors.join("; ")
         ))
@@ -262,19 +263,21 @@ impl NameserverService {
             Some(password) if !password.is_empty() => {
                 if password.chars().count() < self.min_password {
                     let least = self.min_password;
-                    return refused(format!("a password must have at least {least} characters"));
+                    return invalid_parameter(format!(
+                        "a password must have at least {least} characters"
+                    ));
                 }
                 // Hashing is slow, so it runs on a blocking thread.
                 let hash = tokio::task::spawn_blocking(move || hash_password(&password)).await;
-                let hash = hash.or_else(|e| refused(e.to_string()))?;
-                Some(hash.or_else(|e| refused(e.to_string()))?)
+                let hash = hash.or_else(|e| invalid_parameter(e.to_string()))?;
+                Some(hash.or_else(|e| invalid_parameter(e.to_string()))?)
             }
             other => other,
         };
         let role = |(db, role): (String, String)| match Role::named(&role) {
             _ if role.is_empty() => Ok((db, None)),
             Some(role) => Ok((db, Some(role))),
-            None => refused(format!(
+            None => invalid_parameter(format!(
                 "'{role}' is not a role: it must be reader, writer, operator or admin"
             )),
         };

@@ -11,20 +11,20 @@ use stela_meta_state::state::State;
 use stela_proto::nameserver as pb;
 use stela_types::code::{Code, Refusal};
 
-use super::nameserver::{NameserverService, written};
-use crate::control::PULSE;
+use super::nameserver::{NameserverService, write_reply};
+use crate::control::TICK_INTERVAL;
 
 /// How long to wait for a newly elected leader to start serving.
-const SERVES: Duration = Duration::from_secs(3);
+const LEADER_SERVING_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl NameserverService {
     /// Proposes a command that removes or holds replicas, or rejects it with the reason why a replica is still needed.
-    pub(super) async fn take_copies(
+    pub(super) async fn propose_replica_removal(
         &self,
         order: Order,
         request: Option<pb::RequestId>,
     ) -> pb::WriteReply {
-        let deadline = Instant::now() + SERVES;
+        let deadline = Instant::now() + LEADER_SERVING_TIMEOUT;
         // A retry of an applied request skips the check, so that it gets the same reply.
         let answered = |state: &State| {
             let known = request.and_then(|r| Some((state.sessions.get(&r.client)?.seq, r.seq)));
@@ -32,15 +32,15 @@ impl NameserverService {
         };
         loop {
             if let Err(refusal) = self.group().linearizable().await {
-                return written(Err(refusal.into()));
+                return write_reply(Err(refusal.into()));
             }
-            let needed = self.control().look(|volatile, state| {
-                if answered(state) { None } else { volatile.needed(state, &order) }
+            let needed = self.control().read_state(|volatile, state| {
+                if answered(state) { None } else { volatile.removal_blocker(state, &order) }
             });
             match needed {
                 None => return self.write(Command::Order(order), request).await,
-                Some(_) if Instant::now() < deadline => tokio::time::sleep(PULSE).await,
-                Some(why) => return written(Err(Refusal::new(Code::CreateOpFailed, why))),
+                Some(_) if Instant::now() < deadline => tokio::time::sleep(TICK_INTERVAL).await,
+                Some(why) => return write_reply(Err(Refusal::new(Code::CreateOpFailed, why))),
             }
         }
     }

@@ -17,12 +17,12 @@ const FORWARDED: &str = "stela-forwarded";
 /// The leader's longest deadline (that of an unclean election) plus a margin.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(30);
 /// The size limit of a reply, which may list many tables.
-const REPLY: usize = 64 << 20;
+const MAX_REPLY_BYTES: usize = 64 << 20;
 
 /// Forwards requests to other nameservers.
-pub(super) struct Forward(Channels);
+pub(super) struct Forwarder(Channels);
 
-impl Forward {
+impl Forwarder {
     pub(super) fn new(group: &Group) -> Self {
         Self(group.channels().clone())
     }
@@ -33,7 +33,7 @@ impl Forward {
     }
 
     /// Sends a request to the nameserver at `to`, marked as forwarded.
-    pub(super) async fn ask<T, R, A>(
+    pub(super) async fn send_to<T, R, A>(
         &self,
         to: &str,
         request: T,
@@ -44,7 +44,7 @@ impl Forward {
     {
         let channel = self.0.channel(to, Lane::Requests);
         let channel = channel.map_err(|e| Refusal::new(Code::NotLeader, e.message()))?;
-        let client = NameserverClient::new(channel).max_decoding_message_size(REPLY);
+        let client = NameserverClient::new(channel).max_decoding_message_size(MAX_REPLY_BYTES);
         let mut request = Request::new(request);
         request.metadata_mut().insert(FORWARDED, tonic::metadata::MetadataValue::from_static("1"));
         request.set_timeout(FORWARD_TIMEOUT);

@@ -19,20 +19,20 @@ use stela_types::ids::{Incarnation, PartitionId, PartitionKey, TabletId, Version
 use stela_types::level::Level;
 use stela_types::wire;
 
-use super::nameserver::{NameserverService, written};
-use crate::control::PULSE;
-use crate::control::by_hand::{Old, Turn};
+use super::nameserver::{NameserverService, write_reply};
+use crate::control::TICK_INTERVAL;
+use crate::control::by_hand::{ManualElectionGuard, OldLeaderState};
 use crate::control::volatile_state::VolatileState;
 
 /// How long an unclean election waits for the old leader to surrender or for its lease to expire. No lease lasts
 /// longer.
-const LEASE_ENDS: Duration = Duration::from_secs(25);
+const LEASE_EXPIRY_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// The format level from which a running leader can be replaced and tablets report diverged replicas.
-const REPLACES: Level = Level(3);
+const REPLACE_LEADER_LEVEL: Level = Level(3);
 
 /// Looks up a partition by database, table name and partition id.
-fn find<'a>(
+fn find_partition<'a>(
     state: &'a State,
     db: &str,
     name: &str,
@@ -46,7 +46,7 @@ fn find<'a>(
     Ok((key, partition))
 }
 
-fn tablet(state: &State, endpoint: &str) -> Result<(TabletId, Incarnation), Refusal> {
+fn find_tablet(state: &State, endpoint: &str) -> Result<(TabletId, Incarnation), Refusal> {
     let (id, tablet) = state.tablet(endpoint).ok_or_else(|| {
         Refusal::new(Code::EndpointNotFound, format!("no tablet is known at {endpoint}"))
     })?;
@@ -66,7 +66,7 @@ impl NameserverService {
     /// Lists the job `id`, or all jobs if `id` is 0, with the number of remaining steps.
     pub(super) async fn jobs(&self, id: u64) -> Result<pb::ShowJobsReply, Refusal> {
         self.group().linearizable().await?;
-        Ok(self.control().look(|volatile, state| {
+        Ok(self.control().read_state(|volatile, state| {
             let selected = state.jobs.iter().filter(|(at, _)| id == 0 || at.0 == id);
             let rows = selected.map(|(id, job)| pb::JobRow {
                 id: id.0,
@@ -95,8 +95,8 @@ impl NameserverService {
         request: &pb::CandidatesRequest,
     ) -> Result<pb::CandidatesReply, Refusal> {
         self.group().linearizable().await?;
-        self.control().look(|volatile, state| {
-            let (key, partition) = find(state, &request.db, &request.name, request.pid)?;
+        self.control().read_state(|volatile, state| {
+            let (key, partition) = find_partition(state, &request.db, &request.name, request.pid)?;
             let endpoint = |id: TabletId| {
                 state.tablets.get(&id).map(|t| t.endpoint.clone()).unwrap_or_default()
             };
@@ -123,7 +123,7 @@ impl NameserverService {
                 epoch: partition.epoch.0,
                 version: partition.version.0,
                 leader: endpoint(partition.leader),
-                waits: volatile.obstacle(key).unwrap_or_default().into(),
+                waits: volatile.leaderless_reason(key).unwrap_or_default().into(),
                 rows: rows.collect(),
             })
         })
@@ -145,14 +145,18 @@ impl NameserverService {
             level: census.level.0,
             next: Level::KNOWN.0,
             rows: rows.collect(),
-            waits: if census.level < Level::KNOWN { census.waits() } else { String::new() },
+            waits: if census.level < Level::KNOWN {
+                census.describe_blockers()
+            } else {
+                String::new()
+            },
         })
     }
 
     /// Checks that `undrop` would not expose a partially restored table. If the table was being restored when the
     /// metadata was recovered, some rows may be missing. The restore is known to have finished if a replica has taken
     /// part in a later epoch.
-    pub(super) async fn may_undrop(&self, order: &Order) -> Result<(), Refusal> {
+    pub(super) async fn check_undrop(&self, order: &Order) -> Result<(), Refusal> {
         let Order::Undrop { table, .. } = order else { return Ok(()) };
         let doubted = |state: &State| {
             let found = state.dropped(table).filter(|found| state.may_be_restored(found))?;
@@ -174,29 +178,32 @@ impl NameserverService {
         &self,
         request: pb::ElectRequest,
     ) -> Result<pb::WriteReply, Refusal> {
-        let deadline = Instant::now() + LEASE_ENDS;
+        let deadline = Instant::now() + LEASE_EXPIRY_TIMEOUT;
         let control = self.control();
-        let key = control
-            .look(|_, state| find(state, &request.db, &request.name, request.pid).map(|f| f.0))?;
-        let _turn = Turn::begin(control, key)?;
+        let key = control.read_state(|_, state| {
+            find_partition(state, &request.db, &request.name, request.pid).map(|f| f.0)
+        })?;
+        let _turn = ManualElectionGuard::begin(control, key)?;
         loop {
             self.group().linearizable().await?;
-            match control.note(|volatile, state| unclean(volatile, state, &request))? {
-                Next::Elect(elect) => {
+            match control.update_volatile(|volatile, state| {
+                unclean_election_step(volatile, state, &request)
+            })? {
+                ElectionStep::Elect(elect) => {
                     return Ok(self.write(Command::Elect(elect), request.request).await);
                 }
-                Next::Wait(why) if Instant::now() >= deadline => {
+                ElectionStep::Wait(why) if Instant::now() >= deadline => {
                     let text = format!("{why}; nothing was changed, try again");
                     return Err(Refusal::new(Code::Busy, text));
                 }
-                Next::Wait(_) => tokio::time::sleep(PULSE).await,
+                ElectionStep::Wait(_) => tokio::time::sleep(TICK_INTERVAL).await,
             }
         }
     }
 }
 
 /// The next step of an unclean election.
-enum Next {
+enum ElectionStep {
     /// The election can be proposed.
     Elect(Elect),
     /// The old leader may still be serving, for the given reason.
@@ -204,16 +211,16 @@ enum Next {
 }
 
 /// Returns the next step of the requested unclean election.
-fn unclean(
+fn unclean_election_step(
     volatile: &mut VolatileState,
     state: &State,
     request: &pb::ElectRequest,
-) -> Result<Next, Refusal> {
-    let (key, partition) = find(state, &request.db, &request.name, request.pid)?;
-    let (leader, incarnation) = tablet(state, &request.endpoint)?;
+) -> Result<ElectionStep, Refusal> {
+    let (key, partition) = find_partition(state, &request.db, &request.name, request.pid)?;
+    let (leader, incarnation) = find_tablet(state, &request.endpoint)?;
     let report = volatile.report_of(state, key, leader).copied().unwrap_or_default();
     // Older tablets do not distinguish a corrupt replica from a diverged one.
-    let reports_divergence = volatile.level_of(leader, incarnation) >= Some(REPLACES);
+    let reports_divergence = volatile.level_of(leader, incarnation) >= Some(REPLACE_LEADER_LEVEL);
     if reports_divergence && report.quarantined && !report.loading {
         let text = format!(
             "the replica on {} is corrupt, or its disk rejects writes: it cannot lead",
@@ -224,22 +231,24 @@ fn unclean(
     let old = (partition.leader, partition.leader_incarnation);
     let mut surrendered = None;
     if state.is_leader_running(partition) {
-        let is_over = is_over(volatile, state, key, partition);
-        may_replace(state, partition, report, is_over)?;
+        let is_over = has_stepped_down(volatile, state, key, partition);
+        check_replaceable(state, partition, report, is_over)?;
         if !is_over {
-            volatile.by_hand().step(key, Old::Surrenders(old.0, partition.epoch))?;
-            return Ok(Next::Wait("the old leader has not surrendered: stop its tablet"));
+            volatile
+                .manual_elections_mut()
+                .step(key, OldLeaderState::Surrenders(old.0, partition.epoch))?;
+            return Ok(ElectionStep::Wait("the old leader has not surrendered: stop its tablet"));
         }
         surrendered = Some(old.0);
     } else {
         let succeeded = state.tablets.get(&old.0).is_none_or(|t| t.incarnation != old.1);
         // A leader that is silent may still hold a lease.
-        if !succeeded && !volatile.detector.seen_as(old.0, old.1, Millis::now()).silent {
-            return Ok(Next::Wait("the old leader may still hold a lease"));
+        if !succeeded && !volatile.detector.liveness_of(old.0, old.1, Millis::now()).silent {
+            return Ok(ElectionStep::Wait("the old leader may still hold a lease"));
         }
     }
-    volatile.by_hand().step(key, Old::Replaced(old.0))?;
-    Ok(Next::Elect(Elect {
+    volatile.manual_elections_mut().step(key, OldLeaderState::Replaced(old.0))?;
+    Ok(ElectionStep::Elect(Elect {
         key,
         expected: Version(request.version),
         leader,
@@ -252,7 +261,7 @@ fn unclean(
 
 /// Returns whether a leader whose tablet is running has stopped serving in this epoch: it has surrendered, or its
 /// replication core was rebuilt (R1).
-fn is_over(
+fn has_stepped_down(
     volatile: &VolatileState,
     state: &State,
     key: PartitionKey,
@@ -266,7 +275,7 @@ fn is_over(
 
 /// Checks that a leader whose tablet is running may be replaced. This requires that it lacks entries of the chosen
 /// replica or has stopped leading. In every other case, a replica can take over without loss.
-fn may_replace(
+fn check_replaceable(
     state: &State,
     partition: &Partition,
     chosen: Report,
@@ -282,16 +291,16 @@ fn may_replace(
         Some(able) if !chosen.set_aside => {
             refused(format!("{} can lead without any loss: use changeleader", state.endpoint(able)))
         }
-        _ if state.level < REPLACES => refused(format!(
-            "the leader is running: stop its tablet, or raise the format level to {REPLACES} first"
+        _ if state.level < REPLACE_LEADER_LEVEL => refused(format!(
+            "the leader is running: stop its tablet, or raise the format level to {REPLACE_LEADER_LEVEL} first"
         )),
         _ => Ok(()),
     }
 }
 
 /// Converts an error that occurred before a write was proposed into a write reply.
-pub(super) fn answered(outcome: Result<pb::WriteReply, Refusal>) -> pb::WriteReply {
-    outcome.unwrap_or_else(|refusal| written(Err(refusal)))
+pub(super) fn reply_or_error(outcome: Result<pb::WriteReply, Refusal>) -> pb::WriteReply {
+    outcome.unwrap_or_else(|refusal| write_reply(Err(refusal)))
 }
 
 #[cfg(test)]
@@ -312,21 +321,27 @@ mod tests {
         state.tablets.get_mut(&old).unwrap().healthy = false;
         let timing = Timing::new(0, 200);
         let mut volatile = VolatileState::new(timing, Millis(0));
-        volatile.detector.opened(old, Incarnation(1), StreamId(1), Millis(0));
+        volatile.detector.on_stream_opened(old, Incarnation(1), StreamId(1), Millis(0));
         let lease = |volatile: &VolatileState, tablet: TabletId| {
             volatile.lease(&state, tablet, Incarnation(tablet.0.into()), Millis(0))
         };
         let endpoint = state.endpoint(next);
         let request = pb::ElectRequest { name: "t".into(), endpoint, ..Default::default() };
-        assert!(unclean(&mut volatile, &state, &request).is_err(), "nobody has ordered it");
-        volatile.by_hand().begin(KEY);
+        assert!(
+            unclean_election_step(&mut volatile, &state, &request).is_err(),
+            "nobody has ordered it"
+        );
+        volatile.manual_elections_mut().begin(KEY);
         assert!(lease(&volatile, old).is_some());
-        assert!(matches!(unclean(&mut volatile, &state, &request), Ok(Next::Elect(_))));
+        assert!(matches!(
+            unclean_election_step(&mut volatile, &state, &request),
+            Ok(ElectionStep::Elect(_))
+        ));
         assert_eq!(lease(&volatile, old), None);
         assert!(lease(&volatile, next).is_some());
         volatile.allow_leases();
         assert_eq!(lease(&volatile, old), None, "a pass of the planner does not end that");
-        volatile.by_hand().end(KEY);
+        volatile.manual_elections_mut().end(KEY);
         assert!(lease(&volatile, old).is_some());
     }
 }

@@ -5,19 +5,19 @@ use stela_proto::nameserver::change_members_request::Change as Asked;
 use stela_types::code::Refusal;
 use stela_types::wire;
 
-use super::nameserver::{NameserverService, written};
+use super::nameserver::{NameserverService, write_reply};
 use crate::group::Committed;
-use crate::raft::voters::{Change, Member};
+use crate::raft::voters::{MemberStatus, MembershipChange};
 
 impl NameserverService {
     pub(super) async fn members(&self) -> Result<pb::MembersReply, Refusal> {
-        let row = |m: Member| pb::MemberRow {
+        let row = |m: MemberStatus| pb::MemberRow {
             id: m.id,
             endpoint: m.endpoint,
             voter: m.voter,
             leader: m.leader,
-            answers: m.answers,
-            behind: m.behind,
+            answers: m.responsive,
+            behind: m.lag,
         };
         let members = self.group().committed_members().await?.into_iter().map(row).collect();
         Ok(pb::MembersReply { status: wire::ok(), members })
@@ -27,14 +27,14 @@ impl NameserverService {
         let (group, asked) = (self.group(), request.change());
         let pb::ChangeMembersRequest { endpoint, instead_of, .. } = request;
         let change = match asked {
-            Asked::Promote => Change::Promote(endpoint),
-            Asked::Remove => Change::Remove(endpoint),
-            Asked::Replace => Change::Replace { old: instead_of, new: endpoint },
+            Asked::Promote => MembershipChange::Promote(endpoint),
+            Asked::Remove => MembershipChange::Remove(endpoint),
+            Asked::Replace => MembershipChange::Replace { old: instead_of, new: endpoint },
             Asked::Lead => {
                 let to = (!endpoint.is_empty()).then_some(endpoint.as_str());
-                return written(group.hand_over(to).await.map(|()| Committed::done(0)));
+                return write_reply(group.hand_over(to).await.map(|()| Committed::done(0)));
             }
         };
-        written(group.change_members(&change).await.map(|()| Committed::done(0)))
+        write_reply(group.change_members(&change).await.map(|()| Committed::done(0)))
     }
 }

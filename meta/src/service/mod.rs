@@ -21,26 +21,26 @@ use stela_proto::heartbeat::registry_server::RegistryServer;
 use stela_proto::nameserver::nameserver_server::NameserverServer;
 use stela_types::schema::limits;
 
-pub(crate) use self::access::{ANSWER, others_are_open, teach};
+pub(crate) use self::access::{AUTH_PROBE_TIMEOUT, peers_have_auth_disabled, sync_access_policy};
 pub use self::nameserver::NameserverService;
 pub use self::registry::RegistryService;
 use crate::control::Control;
 use crate::group::Group;
 
 /// The size limit of a client message. A table definition is much smaller.
-const FROM_CLIENTS: usize = limits::REQUEST;
+const MAX_CLIENT_MESSAGE_BYTES: usize = limits::REQUEST;
 /// The size limit of a tablet message. It fits an inventory of more than 100,000 replicas.
-const FROM_TABLETS: usize = 64 << 20;
+const MAX_TABLET_MESSAGE_BYTES: usize = 64 << 20;
 
 /// Returns the gRPC server for client requests.
 #[must_use]
 pub fn nameserver(service: Arc<NameserverService>) -> NameserverServer<NameserverService> {
-    NameserverServer::from_arc(service).max_decoding_message_size(FROM_CLIENTS)
+    NameserverServer::from_arc(service).max_decoding_message_size(MAX_CLIENT_MESSAGE_BYTES)
 }
 
 /// Returns the gRPC server for tablet requests.
 #[must_use]
 pub fn registry(group: Group, control: Arc<Control>) -> RegistryServer<RegistryService> {
     RegistryServer::new(RegistryService::new(group, control))
-        .max_decoding_message_size(FROM_TABLETS)
+        .max_decoding_message_size(MAX_TABLET_MESSAGE_BYTES)
 }

@@ -30,8 +30,8 @@ use stela_types::schema::{Hidden, Table, check_name};
 use stela_types::wire::{self, Member};
 use tonic::{Request, Response, Status};
 
-use super::forward::Forward;
-use super::orders::Ordered;
+use super::forward::Forwarder;
+use super::orders::IntoOrder;
 use super::{manual, orders, show};
 use crate::control::failpoints::{self, When};
 use crate::control::{Control, backups};
@@ -40,10 +40,10 @@ use crate::group::Group;
 use crate::raft::recovery;
 
 /// Internal databases that OpenMLDB's tools refer to. They can be used, but are never listed.
-const INTERNAL: [&str; 3] = ["__INTERNAL_DB", "__PRE_AGG_DB", "INFORMATION_SCHEMA"];
+const INTERNAL_DATABASES: [&str; 3] = ["__INTERNAL_DB", "__PRE_AGG_DB", "INFORMATION_SCHEMA"];
 
 /// The size of the chunks in which saved metadata is streamed.
-const PART: usize = 1 << 20;
+const METADATA_CHUNK_BYTES: usize = 1 << 20;
 
 /// Implements the RPCs that map directly to an operator command.
 macro_rules! orders {
@@ -65,14 +65,14 @@ macro_rules! orders {
                     Ok(Response::new(match order {
                         Ok(order) if plan::may_remove_replicas(&order) => {
                             let ask = |mut there: Peer, r| async move { there.$name(r).await };
-                            match self.controller(request, ask).await {
-                                Ok(Asked::Here(_)) => self.take_copies(order, id).await,
-                                Ok(Asked::There(reply)) => reply,
-                                Err(refusal) => written(Err(refusal)),
+                            match self.route_to_controller(request, ask).await {
+                                Ok(Routed::Local(_)) => self.propose_replica_removal(order, id).await,
+                                Ok(Routed::Forwarded(reply)) => reply,
+                                Err(refusal) => write_reply(Err(refusal)),
                             }
                         }
                         Ok(order) => self.write(Command::Order(order), id).await,
-                        Err(refusal) => written(Err(refusal)),
+                        Err(refusal) => write_reply(Err(refusal)),
                     }))
                 })
             }
@@ -84,14 +84,14 @@ macro_rules! orders {
 pub struct NameserverService {
     group: Group,
     control: Arc<Control>,
-    forward: Forward,
+    forward: Forwarder,
     /// The minimum length of a new password, in characters.
     pub(super) min_password: usize,
 }
 
 impl NameserverService {
     pub(crate) fn new(group: Group, control: Arc<Control>, min_password: usize) -> Self {
-        let forward = Forward::new(&group);
+        let forward = Forwarder::new(&group);
         Self { group, control, forward, min_password }
     }
 
@@ -119,7 +119,7 @@ impl NameserverService {
         let steps = failpoints::pass(&self.group, [&command], When::Before);
         let outcome = self.group.propose(command, request).await.map_err(Refusal::from);
         failpoints::pass_again(&steps, When::After);
-        written(outcome.and_then(|Committed { reply, index }| match reply.refusal() {
+        write_reply(outcome.and_then(|Committed { reply, index }| match reply.refusal() {
             Some(refusal) => Err(refusal),
             None => Ok(Committed { reply, index }),
         }))
@@ -127,7 +127,7 @@ impl NameserverService {
 
     /// Checks that an index can be added. Existing rows are indexed by their column values, which are unknown without a
     /// schema. A schemaless table must therefore be empty.
-    async fn may_add_index(
+    async fn check_add_index(
         &self,
         table: Option<pb::TableName>,
         index: &str,
@@ -176,14 +176,14 @@ impl NameserverService {
         if let Err(what) = table.check() {
             let refusal =
                 Refusal::new(Code::InvalidParameter, format!("check TableMeta failed! {what}"));
-            return Ok(Response::new(written(Err(refusal))));
+            return Ok(Response::new(write_reply(Err(refusal))));
         }
         let place = |state: &State| {
             placement::place(state, table.partition_num, table.replica_num).unwrap_or_default()
         };
         let placement = match self.read(place).await {
             Ok(placement) => placement,
-            Err(refusal) => return Ok(Response::new(written(Err(refusal)))),
+            Err(refusal) => return Ok(Response::new(write_reply(Err(refusal)))),
         };
         Ok(Response::new(self.write(Command::CreateTable { table, placement }, request).await))
     }
@@ -191,7 +191,7 @@ impl NameserverService {
     async fn tablets(&self) -> Result<pb::ShowTabletReply, Refusal> {
         self.group.linearizable().await?;
         let now = wall_ms();
-        Ok(self.control.look(|volatile, state| {
+        Ok(self.control.read_state(|volatile, state| {
             let mut replicas: BTreeMap<TabletId, u32> = BTreeMap::new();
             for replica in state.partitions.values().flat_map(|p| &p.replicas) {
                 *replicas.entry(replica.tablet).or_default() += 1;
@@ -204,11 +204,14 @@ impl NameserverService {
                     healthy: t.healthy,
                     age_ms: now.saturating_sub(t.since),
                     id: id.0,
-                    known_index: volatile.known(*id),
+                    known_index: volatile.applied_index_of(*id),
                     sdk_endpoint: t.sdk_endpoint.clone(),
                     leaving: t.leaving,
                     replicas: replicas.get(id).copied().unwrap_or(0),
-                    unreachable: volatile.reachability.why(*id, t.incarnation).unwrap_or_default(),
+                    unreachable: volatile
+                        .reachability
+                        .failure_reason(*id, t.incarnation)
+                        .unwrap_or_default(),
                     version: volatile.version_of(*id, t.incarnation).to_owned(),
                 })
                 .collect();
@@ -222,12 +225,12 @@ impl NameserverService {
         request: Request<pb::ShowTableRequest>,
     ) -> Result<pb::ShowTableReply, Refusal> {
         let ask = |mut there: Peer, r| async move { there.show_table(r).await };
-        let request = match self.controller(request, ask).await? {
-            Asked::Here(request) => request,
-            Asked::There(reply) => return Ok(reply),
+        let request = match self.route_to_controller(request, ask).await? {
+            Routed::Local(request) => request,
+            Routed::Forwarded(reply) => return Ok(reply),
         };
         self.group.linearizable().await?;
-        Ok(self.control.look(|volatile, state| {
+        Ok(self.control.read_state(|volatile, state| {
             let (tables, more) = show::tables(volatile, state, &request, Millis::now());
             let (index, level) = (state.applied, state.level.0);
             let cluster_id = state.cluster_id().to_owned();
@@ -240,40 +243,42 @@ impl NameserverService {
         request: Request<pb::ShowOpStatusRequest>,
     ) -> Result<pb::ShowOpStatusReply, Refusal> {
         let ask = |mut there: Peer, r| async move { there.show_op_status(r).await };
-        let request = match self.controller(request, ask).await? {
-            Asked::Here(request) => request,
-            Asked::There(reply) => return Ok(reply),
+        let request = match self.route_to_controller(request, ask).await? {
+            Routed::Local(request) => request,
+            Routed::Forwarded(reply) => return Ok(reply),
         };
         self.group.linearizable().await?;
-        let ops = self.control.look(|volatile, state| show::ops(volatile, state, &request));
+        let ops = self.control.read_state(|volatile, state| show::ops(volatile, state, &request));
         Ok(pb::ShowOpStatusReply { status: wire::ok(), ops })
     }
 
     /// Forwards the request if another nameserver is the active controller, because only the controller has the
     /// tablets' reports.
-    async fn controller<T, R, A>(
+    async fn route_to_controller<T, R, A>(
         &self,
         request: Request<T>,
         ask: impl FnOnce(Peer, Request<T>) -> A,
-    ) -> Result<Asked<T, R>, Refusal>
+    ) -> Result<Routed<T, R>, Refusal>
     where
         A: Future<Output = Result<Response<R>, Status>>,
     {
-        let forwarded = Forward::is_forwarded(&request);
+        let forwarded = Forwarder::is_forwarded(&request);
         let request = request.into_inner();
-        match self.elsewhere().await? {
-            None => Ok(Asked::Here(request)),
+        match self.remote_controller().await? {
+            None => Ok(Routed::Local(request)),
             Some(_) if forwarded => Err(Code::NotLeader.into()),
-            Some(leader) => Ok(Asked::There(self.forward.ask(&leader, request, ask).await?)),
+            Some(leader) => {
+                Ok(Routed::Forwarded(self.forward.send_to(&leader, request, ask).await?))
+            }
         }
     }
 
     /// Returns the address of the active controller, or `None` if this nameserver is the controller. Waits until there
     /// is a controller.
-    async fn elsewhere(&self) -> Result<Option<String>, Refusal> {
+    async fn remote_controller(&self) -> Result<Option<String>, Refusal> {
         let mut leadership = self.group.leadership();
         let known = leadership.wait_for(|l| l.here || l.leader.is_some());
-        match tokio::time::timeout(crate::group::DEADLINE, known).await {
+        match tokio::time::timeout(crate::group::REQUEST_TIMEOUT, known).await {
             Ok(Ok(known)) if known.here => Ok(None),
             Ok(Ok(known)) => Ok(known.leader.clone()),
             _ => Err(Code::NotLeader.into()),
@@ -285,14 +290,14 @@ impl NameserverService {
 type Peer = NameserverClient<Channel>;
 
 /// The result of routing a request to the active controller.
-enum Asked<T, R> {
+enum Routed<T, R> {
     /// This nameserver is the controller and must handle the request.
-    Here(T),
+    Local(T),
     /// The request was forwarded, and this is the controller's reply.
-    There(R),
+    Forwarded(R),
 }
 
-pub(super) fn written(outcome: Result<Committed, Refusal>) -> pb::WriteReply {
+pub(super) fn write_reply(outcome: Result<Committed, Refusal>) -> pb::WriteReply {
     match outcome {
         Ok(Committed { reply, index }) => {
             let tid = if let Reply::Created(tid) = reply { tid.0 } else { 0 };
@@ -306,7 +311,7 @@ pub(super) fn written(outcome: Result<Committed, Refusal>) -> pb::WriteReply {
 /// Rejects a database name that is reserved or invalid.
 fn check_database(name: &str) -> Result<(), Refusal> {
     let invalid = |text| Err(Refusal::new(Code::InvalidParameter, text));
-    if INTERNAL.contains(&name) {
+    if INTERNAL_DATABASES.contains(&name) {
         return Err(Code::DatabaseExists.into());
     }
     if name == ALL {
@@ -323,7 +328,7 @@ fn is_admin(caller: Option<&Caller>) -> bool {
 }
 
 /// Returns the reply of a read, or on error an empty reply with the error status.
-fn told<T: Default>(
+fn read_response<T: Default>(
     outcome: Result<T, Refusal>,
     status: impl FnOnce(&mut T) -> &mut Option<stela_proto::common::Status>,
 ) -> Response<T> {
@@ -365,12 +370,12 @@ impl Nameserver for NameserverService {
         request: Request<pb::ShowTabletRequest>,
     ) -> Result<Response<pb::ShowTabletReply>, Status> {
         let ask = |mut there: Peer, r| async move { there.show_tablet(r).await };
-        let tablets = match self.controller(request, ask).await {
-            Ok(Asked::Here(_)) => self.tablets().await,
-            Ok(Asked::There(reply)) => Ok(reply),
+        let tablets = match self.route_to_controller(request, ask).await {
+            Ok(Routed::Local(_)) => self.tablets().await,
+            Ok(Routed::Forwarded(reply)) => Ok(reply),
             Err(refusal) => Err(refusal),
         };
-        Ok(told(tablets, |r| &mut r.status))
+        Ok(read_response(tablets, |r| &mut r.status))
     }
 
     async fn show_table(
@@ -384,14 +389,14 @@ impl Nameserver for NameserverService {
             reply.tables.retain(|row| may_read(caller.as_ref(), &db(row)));
             reply
         });
-        Ok(told(shown, |r| &mut r.status))
+        Ok(read_response(shown, |r| &mut r.status))
     }
 
     async fn show_op_status(
         &self,
         request: Request<pb::ShowOpStatusRequest>,
     ) -> Result<Response<pb::ShowOpStatusReply>, Status> {
-        Ok(told(self.ops(request).await, |r| &mut r.status))
+        Ok(read_response(self.ops(request).await, |r| &mut r.status))
     }
 
     async fn conf_get(
@@ -435,7 +440,7 @@ impl Nameserver for NameserverService {
                 }
             })
         };
-        Ok(told(rows, |r| &mut r.status))
+        Ok(read_response(rows, |r| &mut r.status))
     }
 
     async fn conf_set(
@@ -446,7 +451,7 @@ impl Nameserver for NameserverService {
         let caller = request.extensions().get::<Caller>().cloned();
         let pb::ConfSetRequest { key, mut value, request } = request.into_inner();
         if key == BACKUP_SCHEDULE {
-            value = backups::set_by(&value, is_admin(caller.as_ref()));
+            value = backups::with_admin_flag(&value, is_admin(caller.as_ref()));
         }
         Ok(Response::new(self.write(Command::SetConfig { key, value, by }, request).await))
     }
@@ -457,11 +462,12 @@ impl Nameserver for NameserverService {
     ) -> Result<Response<pb::ShowDbReply>, Status> {
         let caller = request.extensions().get::<Caller>();
         let names = self.read(|state| {
-            let names = state.databases.keys().filter(|name| !INTERNAL.contains(&name.as_str()));
+            let names =
+                state.databases.keys().filter(|name| !INTERNAL_DATABASES.contains(&name.as_str()));
             let names = names.filter(|name| may_read(caller, name));
             pb::ShowDbReply { status: wire::ok(), names: names.cloned().collect() }
         });
-        Ok(told(names.await, |r| &mut r.status))
+        Ok(read_response(names.await, |r| &mut r.status))
     }
 
     async fn create_db(
@@ -470,7 +476,7 @@ impl Nameserver for NameserverService {
     ) -> Result<Response<pb::WriteReply>, Status> {
         let pb::DbRequest { name, request } = request.into_inner();
         if let Err(refusal) = check_database(&name) {
-            return Ok(Response::new(written(Err(refusal))));
+            return Ok(Response::new(write_reply(Err(refusal))));
         }
         Ok(Response::new(self.write(Command::CreateDatabase { name }, request).await))
     }
@@ -489,14 +495,15 @@ impl Nameserver for NameserverService {
     ) -> Result<Response<pb::WriteReply>, Status> {
         let name = request.into_inner().name;
         let known = self.read(|state| {
-            let there = INTERNAL.contains(&name.as_str()) || state.databases.contains_key(&name);
+            let there =
+                INTERNAL_DATABASES.contains(&name.as_str()) || state.databases.contains_key(&name);
             if there {
                 Ok(Committed::done(state.applied))
             } else {
                 Err(Refusal::from(Code::DatabaseNotFound))
             }
         });
-        Ok(Response::new(written(known.await.and_then(|known| known))))
+        Ok(Response::new(write_reply(known.await.and_then(|known| known))))
     }
 
     async fn create_table(
@@ -513,7 +520,7 @@ impl Nameserver for NameserverService {
         let request = request.into_inner();
         let db = request.table.as_ref().map_or("", |table| &table.db);
         if let Err(refusal) = if db.is_empty() { Ok(()) } else { check_database(db) } {
-            return Ok(Response::new(written(Err(refusal))));
+            return Ok(Response::new(write_reply(Err(refusal))));
         }
         self.create(request, Some(Hidden::Restoring(wall_ms()))).await
     }
@@ -548,27 +555,27 @@ impl Nameserver for NameserverService {
         request: Request<pb::SetTableRequest>,
     ) -> Result<Response<pb::WriteReply>, Status> {
         let changed = self.change_options(request.into_inner()).await;
-        Ok(Response::new(manual::answered(changed)))
+        Ok(Response::new(manual::reply_or_error(changed)))
     }
 
     orders! {
-        change_leader(ChangeLeaderRequest) = Ordered::order;
+        change_leader(ChangeLeaderRequest) = IntoOrder::order;
         add_replica(ReplicasRequest) = orders::add_replica;
         del_replica(ReplicasRequest) = orders::del_replica;
-        migrate(MigrateRequest) = Ordered::order;
+        migrate(MigrateRequest) = IntoOrder::order;
         offline_endpoint(EndpointRequest) = |r| Ok(orders::offline(r));
         recover_endpoint(EndpointRequest) = |r| Ok(orders::recover(r));
-        recover_table(ReplicaRequest) = Ordered::order;
-        update_table_alive(AliveRequest) = Ordered::order;
-        set_table_partition(SetTablePartitionRequest) = Ordered::order;
-        make_snapshot(PartitionRequest) = Ordered::order;
-        cancel_op(OpRequest) = Ordered::order;
-        delete_op(DeleteOpRequest) = Ordered::order;
-        set_sdk_endpoint(SetSdkEndpointRequest) = Ordered::order;
+        recover_table(ReplicaRequest) = IntoOrder::order;
+        update_table_alive(AliveRequest) = IntoOrder::order;
+        set_table_partition(SetTablePartitionRequest) = IntoOrder::order;
+        make_snapshot(PartitionRequest) = IntoOrder::order;
+        cancel_op(OpRequest) = IntoOrder::order;
+        delete_op(DeleteOpRequest) = IntoOrder::order;
+        set_sdk_endpoint(SetSdkEndpointRequest) = IntoOrder::order;
         forget_tablet(EndpointRequest) = |r: pb::EndpointRequest| Ok(Order::Forget { endpoint: r.endpoint });
-        adopt_table(AdoptTableRequest) = Ordered::order;
-        start_job(StartJobRequest) = Ordered::order;
-        cancel_job(JobRequest) = Ordered::order;
+        adopt_table(AdoptTableRequest) = IntoOrder::order;
+        start_job(StartJobRequest) = IntoOrder::order;
+        cancel_job(JobRequest) = IntoOrder::order;
     }
 
     async fn undrop(
@@ -578,12 +585,12 @@ impl Nameserver for NameserverService {
         let request = request.into_inner();
         let id = request.request;
         let order = match request.order() {
-            Ok(order) => self.may_undrop(&order).await.map(|()| order),
+            Ok(order) => self.check_undrop(&order).await.map(|()| order),
             Err(refusal) => Err(refusal),
         };
         Ok(Response::new(match order {
             Ok(order) => self.write(Command::Order(order), id).await,
-            Err(refusal) => written(Err(refusal)),
+            Err(refusal) => write_reply(Err(refusal)),
         }))
     }
 
@@ -593,14 +600,14 @@ impl Nameserver for NameserverService {
     ) -> Result<Response<pb::WriteReply>, Status> {
         let request = request.into_inner();
         if let Some(pb::alter_table_request::Change::AddIndex(index)) = &request.change
-            && let Err(refusal) = self.may_add_index(request.table.clone(), &index.name).await
+            && let Err(refusal) = self.check_add_index(request.table.clone(), &index.name).await
         {
-            return Ok(Response::new(written(Err(refusal))));
+            return Ok(Response::new(write_reply(Err(refusal))));
         }
         let id = request.request;
         Ok(Response::new(match request.order() {
             Ok(order) => self.write(Command::Order(order), id).await,
-            Err(refusal) => written(Err(refusal)),
+            Err(refusal) => write_reply(Err(refusal)),
         }))
     }
 
@@ -626,11 +633,11 @@ impl Nameserver for NameserverService {
             Ok((data, access)) => {
                 let part = |at| pb::MetadataPart {
                     status: wire::ok(),
-                    data: data.slice(at..data.len().min(at + PART)),
+                    data: data.slice(at..data.len().min(at + METADATA_CHUNK_BYTES)),
                     access: if at == 0 { access.clone() } else { String::new() },
                     without_passwords: !passwords,
                 };
-                (0..data.len()).step_by(PART).map(part).collect()
+                (0..data.len()).step_by(METADATA_CHUNK_BYTES).map(part).collect()
             }
             Err(refusal) => {
                 let status = wire::refused(&refusal);
@@ -645,12 +652,12 @@ impl Nameserver for NameserverService {
         request: Request<pb::JobRequest>,
     ) -> Result<Response<pb::ShowJobsReply>, Status> {
         let ask = |mut there: Peer, r| async move { there.show_jobs(r).await };
-        let jobs = match self.controller(request, ask).await {
-            Ok(Asked::Here(request)) => self.jobs(request.id).await,
-            Ok(Asked::There(reply)) => Ok(reply),
+        let jobs = match self.route_to_controller(request, ask).await {
+            Ok(Routed::Local(request)) => self.jobs(request.id).await,
+            Ok(Routed::Forwarded(reply)) => Ok(reply),
             Err(refusal) => Err(refusal),
         };
-        Ok(told(jobs, |r| &mut r.status))
+        Ok(read_response(jobs, |r| &mut r.status))
     }
 
     async fn show_level(
@@ -658,12 +665,12 @@ impl Nameserver for NameserverService {
         request: Request<pb::ShowLevelRequest>,
     ) -> Result<Response<pb::ShowLevelReply>, Status> {
         let ask = |mut there: Peer, r| async move { there.show_level(r).await };
-        let level = match self.controller(request, ask).await {
-            Ok(Asked::Here(_)) => self.level().await,
-            Ok(Asked::There(reply)) => Ok(reply),
+        let level = match self.route_to_controller(request, ask).await {
+            Ok(Routed::Local(_)) => self.level().await,
+            Ok(Routed::Forwarded(reply)) => Ok(reply),
             Err(refusal) => Err(refusal),
         };
-        Ok(told(level, |r| &mut r.status))
+        Ok(read_response(level, |r| &mut r.status))
     }
 
     async fn raise_level(
@@ -671,12 +678,12 @@ impl Nameserver for NameserverService {
         request: Request<pb::RaiseLevelRequest>,
     ) -> Result<Response<pb::WriteReply>, Status> {
         let ask = |mut there: Peer, r| async move { there.raise_level(r).await };
-        let raised = match self.controller(request, ask).await {
-            Ok(Asked::Here(_)) => Ok(written(self.control.raise_level().await)),
-            Ok(Asked::There(reply)) => Ok(reply),
+        let raised = match self.route_to_controller(request, ask).await {
+            Ok(Routed::Local(_)) => Ok(write_reply(self.control.raise_level().await)),
+            Ok(Routed::Forwarded(reply)) => Ok(reply),
             Err(refusal) => Err(refusal),
         };
-        Ok(Response::new(manual::answered(raised)))
+        Ok(Response::new(manual::reply_or_error(raised)))
     }
 
     async fn hold_level(
@@ -685,7 +692,7 @@ impl Nameserver for NameserverService {
     ) -> Result<Response<pb::WriteReply>, Status> {
         let held = self.group.hold_level(request.into_inner().hold).await;
         let held = held.map_err(|why| Refusal::new(Code::WriteDataFailed, why.to_string()));
-        let reply = written(held.map(|()| Committed::done(0)));
+        let reply = write_reply(held.map(|()| Committed::done(0)));
         Ok(Response::new(pb::WriteReply { spreads: true, ..reply }))
     }
 
@@ -694,12 +701,12 @@ impl Nameserver for NameserverService {
         request: Request<pb::MembersRequest>,
     ) -> Result<Response<pb::MembersReply>, Status> {
         let ask = |mut there: Peer, r| async move { there.members(r).await };
-        let members = match self.controller(request, ask).await {
-            Ok(Asked::Here(_)) => self.members().await,
-            Ok(Asked::There(reply)) => Ok(reply),
+        let members = match self.route_to_controller(request, ask).await {
+            Ok(Routed::Local(_)) => self.members().await,
+            Ok(Routed::Forwarded(reply)) => Ok(reply),
             Err(refusal) => Err(refusal),
         };
-        Ok(told(members, |r| &mut r.status))
+        Ok(read_response(members, |r| &mut r.status))
     }
 
     async fn change_members(
@@ -707,12 +714,12 @@ impl Nameserver for NameserverService {
         request: Request<pb::ChangeMembersRequest>,
     ) -> Result<Response<pb::WriteReply>, Status> {
         let ask = |mut there: Peer, r| async move { there.change_members(r).await };
-        let changed = match self.controller(request, ask).await {
-            Ok(Asked::Here(request)) => Ok(self.change(request).await),
-            Ok(Asked::There(reply)) => Ok(reply),
+        let changed = match self.route_to_controller(request, ask).await {
+            Ok(Routed::Local(request)) => Ok(self.change(request).await),
+            Ok(Routed::Forwarded(reply)) => Ok(reply),
             Err(refusal) => Err(refusal),
         };
-        Ok(Response::new(manual::answered(changed)))
+        Ok(Response::new(manual::reply_or_error(changed)))
     }
 
     async fn candidates(
@@ -720,12 +727,12 @@ impl Nameserver for NameserverService {
         request: Request<pb::CandidatesRequest>,
     ) -> Result<Response<pb::CandidatesReply>, Status> {
         let ask = |mut there: Peer, r| async move { there.candidates(r).await };
-        let known = match self.controller(request, ask).await {
-            Ok(Asked::Here(request)) => self.candidates_of(&request).await,
-            Ok(Asked::There(reply)) => Ok(reply),
+        let known = match self.route_to_controller(request, ask).await {
+            Ok(Routed::Local(request)) => self.candidates_of(&request).await,
+            Ok(Routed::Forwarded(reply)) => Ok(reply),
             Err(refusal) => Err(refusal),
         };
-        Ok(told(known, |r| &mut r.status))
+        Ok(read_response(known, |r| &mut r.status))
     }
 
     async fn elect(
@@ -733,19 +740,19 @@ impl Nameserver for NameserverService {
         request: Request<pb::ElectRequest>,
     ) -> Result<Response<pb::WriteReply>, Status> {
         let ask = |mut there: Peer, r| async move { there.elect(r).await };
-        let elected = match self.controller(request, ask).await {
-            Ok(Asked::Here(request)) => self.elect_unclean(request).await,
-            Ok(Asked::There(reply)) => Ok(reply),
+        let elected = match self.route_to_controller(request, ask).await {
+            Ok(Routed::Local(request)) => self.elect_unclean(request).await,
+            Ok(Routed::Forwarded(reply)) => Ok(reply),
             Err(refusal) => Err(refusal),
         };
-        Ok(Response::new(manual::answered(elected)))
+        Ok(Response::new(manual::reply_or_error(elected)))
     }
 
     async fn show_access(
         &self,
         _: Request<pb::ShowAccessRequest>,
     ) -> Result<Response<pb::ShowAccessReply>, Status> {
-        Ok(told(self.access().await, |r| &mut r.status))
+        Ok(read_response(self.access().await, |r| &mut r.status))
     }
 
     async fn set_access(
@@ -759,6 +766,6 @@ impl Nameserver for NameserverService {
         &self,
         request: Request<pb::ChangeUserRequest>,
     ) -> Result<Response<pb::ChangeUserReply>, Status> {
-        Ok(told(Self::change_user(self, request.into_inner()).await, |r| &mut r.status))
+        Ok(read_response(Self::change_user(self, request.into_inner()).await, |r| &mut r.status))
     }
 }

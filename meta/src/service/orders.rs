@@ -10,7 +10,7 @@ use stela_types::schema::{Column, Index, Table, Ttl};
 use stela_types::wire::{Malformed, ttl_of};
 
 /// A request that carries an operator command.
-pub(super) trait Ordered {
+pub(super) trait IntoOrder {
     /// Converts the request to its order.
     fn order(self) -> Result<Order, Refusal>;
 }
@@ -36,14 +36,14 @@ pub(super) fn del_replica(r: pb::ReplicasRequest) -> Result<Order, Refusal> {
     Ok(Order::DelReplica { table: table(r.table)?, pids: pids(r.pids)?, endpoint: r.endpoint })
 }
 
-impl Ordered for pb::MigrateRequest {
+impl IntoOrder for pb::MigrateRequest {
     fn order(self) -> Result<Order, Refusal> {
         let (table, pids) = (table(self.table)?, pids(self.pids)?);
         Ok(Order::Migrate { from: self.from, table, pids, to: self.to })
     }
 }
 
-impl Ordered for pb::ChangeLeaderRequest {
+impl IntoOrder for pb::ChangeLeaderRequest {
     fn order(self) -> Result<Order, Refusal> {
         let candidate = match self.endpoint {
             endpoint if !endpoint.is_empty() => Candidate::Endpoint(endpoint),
@@ -65,21 +65,21 @@ pub(super) fn recover(r: pb::EndpointRequest) -> Order {
     Order::RecoverEndpoint { endpoint, need_restore, concurrency }
 }
 
-impl Ordered for pb::ReplicaRequest {
+impl IntoOrder for pb::ReplicaRequest {
     fn order(self) -> Result<Order, Refusal> {
         let (table, pid, endpoint) = (table(self.table)?, self.pid, self.endpoint);
         Ok(Order::RecoverTable { table, pid, endpoint })
     }
 }
 
-impl Ordered for pb::AliveRequest {
+impl IntoOrder for pb::AliveRequest {
     fn order(self) -> Result<Order, Refusal> {
         let pb::AliveRequest { pid, endpoint, alive, .. } = self;
         Ok(Order::SetAlive { table: table(self.table)?, pid, endpoint, alive })
     }
 }
 
-impl Ordered for pb::SetTablePartitionRequest {
+impl IntoOrder for pb::SetTablePartitionRequest {
     fn order(self) -> Result<Order, Refusal> {
         let row =
             |r: pb::ReplicaState| Row { endpoint: r.endpoint, leader: r.leader, alive: r.alive };
@@ -88,25 +88,25 @@ impl Ordered for pb::SetTablePartitionRequest {
     }
 }
 
-impl Ordered for pb::PartitionRequest {
+impl IntoOrder for pb::PartitionRequest {
     fn order(self) -> Result<Order, Refusal> {
         Ok(Order::MakeSnapshot { table: table(self.table)?, pid: self.pid })
     }
 }
 
-impl Ordered for pb::SetSdkEndpointRequest {
+impl IntoOrder for pb::SetSdkEndpointRequest {
     fn order(self) -> Result<Order, Refusal> {
         Ok(Order::SetSdkEndpoint { server: self.server, endpoint: self.endpoint })
     }
 }
 
-impl Ordered for pb::OpRequest {
+impl IntoOrder for pb::OpRequest {
     fn order(self) -> Result<Order, Refusal> {
         Ok(Order::CancelOp(OpId(self.id)))
     }
 }
 
-impl Ordered for pb::DeleteOpRequest {
+impl IntoOrder for pb::DeleteOpRequest {
     fn order(self) -> Result<Order, Refusal> {
         let status = match self.status.to_ascii_lowercase().as_str() {
             "" => return Ok(Order::DeleteOps(Which::Id(OpId(self.id)))),
@@ -119,7 +119,7 @@ impl Ordered for pb::DeleteOpRequest {
     }
 }
 
-impl Ordered for pb::AlterTableRequest {
+impl IntoOrder for pb::AlterTableRequest {
     fn order(self) -> Result<Order, Refusal> {
         use pb::alter_table_request::Change;
         let change = match self.change.ok_or(Malformed("change"))? {
@@ -135,7 +135,7 @@ impl Ordered for pb::AlterTableRequest {
     }
 }
 
-impl Ordered for pb::StartJobRequest {
+impl IntoOrder for pb::StartJobRequest {
     fn order(self) -> Result<Order, Refusal> {
         let kind = JobKind::parse(&self.kind).ok_or(Malformed("kind"))?;
         let (endpoints, allow_single_replica) = (self.endpoints, self.allow_single_replica);
@@ -143,7 +143,7 @@ impl Ordered for pb::StartJobRequest {
     }
 }
 
-impl Ordered for pb::AdoptTableRequest {
+impl IntoOrder for pb::AdoptTableRequest {
     fn order(self) -> Result<Order, Refusal> {
         let table = Table::try_from(&self.table.ok_or(Malformed("table"))?)?;
         let adopted = |p: pb::AdoptedPartition| AdoptedReplicas {
@@ -154,13 +154,13 @@ impl Ordered for pb::AdoptTableRequest {
     }
 }
 
-impl Ordered for pb::UndropRequest {
+impl IntoOrder for pb::UndropRequest {
     fn order(self) -> Result<Order, Refusal> {
         Ok(Order::Undrop { table: table(self.table)?, name: self.name })
     }
 }
 
-impl Ordered for pb::JobRequest {
+impl IntoOrder for pb::JobRequest {
     fn order(self) -> Result<Order, Refusal> {
         Ok(Order::CancelJob(JobId(self.id)))
     }

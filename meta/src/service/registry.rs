@@ -41,8 +41,12 @@ impl RegistryService {
     }
 
     async fn admit(&self, request: pb::RegisterRequest) -> Result<(TabletId, u64), Refusal> {
-        self.control.same_cluster(&request.cluster)?;
-        self.group.tablet_has(request.known_term, request.known_index, &request.endpoint);
+        self.control.check_cluster_name(&request.cluster)?;
+        self.group.record_tablet_witness(
+            request.known_term,
+            request.known_index,
+            &request.endpoint,
+        );
         if self.control.active().borrow().is_none() {
             return Err(Code::NotLeader.into());
         }
@@ -60,14 +64,14 @@ impl RegistryService {
         if known < level {
             return Err(Refusal::new(
                 Code::InvalidParameter,
-                heartbeat_stream::too_old(level, known),
+                heartbeat_stream::too_old_message(level, known),
             ));
         }
         let key = |i: &pb::Inventory| PartitionKey::new(i.tid, i.pid);
         let starts: Vec<Incarnation> = request.starts.iter().map(|run| Incarnation(*run)).collect();
         let run = starts.last().copied().unwrap_or_default();
         let (endpoint, dir_uuid) = (&request.endpoint, &request.dir_uuid);
-        if let Some(there) = self.control.living(endpoint, dir_uuid, run).await {
+        if let Some(there) = self.control.find_conflicting_process(endpoint, dir_uuid, run).await {
             let text = format!(
                 "another process answers at {there} as this tablet: stop that one first; if this directory is a copy, start with an empty one and another --endpoint"
             );
@@ -99,7 +103,7 @@ impl RegistryService {
     }
 
     /// Returns the tablets that the proposal would remove, according to the local state.
-    fn removed(&self, change: &ChangeInSync) -> Vec<TabletId> {
+    fn removed_members(&self, change: &ChangeInSync) -> Vec<TabletId> {
         let stay: BTreeSet<TabletId> = change.in_sync.iter().map(|m| m.tablet).collect();
         self.group.store().read(|state| {
             let partition = state.partitions.get(&change.key);
@@ -142,8 +146,12 @@ impl Registry for RegistryService {
         &self,
         request: Request<Streaming<pb::HeartbeatUp>>,
     ) -> Result<Response<tonic::codegen::BoxStream<pb::HeartbeatDown>>, Status> {
-        let (service, stream) = mpsc::channel(heartbeat_stream::UNREAD);
-        tokio::spawn(heartbeat_stream::attend(self.control.clone(), request.into_inner(), service));
+        let (service, stream) = mpsc::channel(heartbeat_stream::SEND_QUEUE_CAPACITY);
+        tokio::spawn(heartbeat_stream::serve_stream(
+            self.control.clone(),
+            request.into_inner(),
+            service,
+        ));
         Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
     }
 
@@ -158,7 +166,7 @@ impl Registry for RegistryService {
             hint: self.leader(),
             msg: refusal.text.clone(),
         };
-        if let Err(refusal) = self.control.same_cluster(&request.cluster) {
+        if let Err(refusal) = self.control.check_cluster_name(&request.cluster) {
             return Ok(Response::new(unknown(&refusal)));
         }
         let change = ChangeInSync {
@@ -169,9 +177,9 @@ impl Registry for RegistryService {
             by: TabletId(request.tablet),
             by_incarnation: Incarnation(request.incarnation),
         };
-        let removed = self.removed(&change);
+        let removed = self.removed_members(&change);
         if !removed.is_empty() {
-            self.control.settle(&removed).await;
+            self.control.probe_before_removal(&removed).await;
         }
         let change = Command::ChangeInSync(change);
         let steps = failpoints::pass(&self.group, [&change], When::Before);

@@ -15,7 +15,7 @@ use stela_types::schema::{Hidden, Table};
 use crate::control::volatile_state::VolatileState;
 
 /// A page of a paginated reply ends with the table that reaches this size.
-const PART: usize = 1 << 20;
+const PAGE_BYTES: usize = 1 << 20;
 
 /// Returns the requested tables, sorted by name, and whether another page follows. A request with a name selects that
 /// table of the database. A request without a name selects all tables of the database and all tables that belong to no
@@ -40,15 +40,15 @@ pub(super) fn tables(
         shown && named && (everywhere || t.db == request.db)
     };
     let mut tables: Vec<&Table> = state.tables.values().filter(is_selected).collect();
-    tables.sort_by(|a, b| place(&a.db, &a.name).cmp(&place(&b.db, &b.name)));
+    tables.sort_by(|a, b| sort_key(&a.db, &a.name).cmp(&sort_key(&b.db, &b.name)));
     let Some(after) = &request.after else {
         return (tables.into_iter().map(|t| table(volatile, state, t, now)).collect(), false);
     };
-    let after = place(&after.db, &after.name);
-    let rest = &tables[tables.partition_point(|t| place(&t.db, &t.name) <= after)..];
+    let after = sort_key(&after.db, &after.name);
+    let rest = &tables[tables.partition_point(|t| sort_key(&t.db, &t.name) <= after)..];
     let (mut rows, mut bytes) = (Vec::new(), 0);
     for next in rest {
-        if bytes >= PART {
+        if bytes >= PAGE_BYTES {
             return (rows, true);
         }
         let row = table(volatile, state, next, now);
@@ -69,7 +69,7 @@ pub(super) fn ops(
             && (request.name.is_empty() || op.name == request.name)
             && request.pid.is_none_or(|pid| op.key.pid.0 == pid)
     });
-    let waits = |op: &Op| volatile.obstacle(op.key).filter(|_| !op.status.is_final());
+    let waits = |op: &Op| volatile.leaderless_reason(op.key).filter(|_| !op.status.is_final());
     let row = |(id, op): (&OpId, &Op)| pb::OpRow {
         id: id.0,
         r#type: op.kind.word().to_owned(),
@@ -86,7 +86,7 @@ pub(super) fn ops(
 }
 
 /// Returns the sort key of a table. Tables without a database come first, then tables are sorted by name.
-fn place<'a>(db: &'a str, name: &'a str) -> (bool, &'a str, &'a str) {
+fn sort_key<'a>(db: &'a str, name: &'a str) -> (bool, &'a str, &'a str) {
     (!db.is_empty(), name, db)
 }
 
@@ -119,7 +119,7 @@ fn partition(
             .collect(),
         serving: leader.is_some_and(|r| r.serving && r.epoch == partition.epoch)
             && volatile.is_alive(state, partition.leader, now),
-        waits: volatile.obstacle(key).unwrap_or_default().into(),
+        waits: volatile.leaderless_reason(key).unwrap_or_default().into(),
     }
 }
 
@@ -229,7 +229,8 @@ mod tests {
     }
 
     #[test]
-    fn figures_are_those_of_the_registered_run_and_serving_takes_this_epoch_and_a_live_stream() {
+    fn stats_need_the_registered_incarnation_and_serving_needs_the_current_epoch_and_a_live_stream()
+    {
         let (mut state, [a, _]) = state();
         let mut volatile = VolatileState::new(TIMING, Millis(0));
         let key = PartitionKey::new(1, 0);
@@ -245,7 +246,7 @@ mod tests {
         };
         volatile.report(&state, a, [(key, report), (PartitionKey::new(9, 0), report)]);
         assert!(!shown(&volatile, &state).serving, "it is not heard");
-        volatile.detector.opened(a, Incarnation(1), StreamId(1), Millis(0));
+        volatile.detector.on_stream_opened(a, Incarnation(1), StreamId(1), Millis(0));
         let row = shown(&volatile, &state);
         assert!(row.serving);
         let first = &row.replicas[0];
@@ -282,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn many_tables_come_in_several_replies_to_who_asks_so_and_whole_from_the_first_version() {
+    fn table_list_is_paginated_on_request_and_unpaginated_for_the_first_release() {
         let (mut state, t) = state();
         for n in 0..50 {
             create(&mut state, if n % 2 == 0 { "" } else { "db" }, &format!("t{n}"), &t);
@@ -305,7 +306,7 @@ mod tests {
         let mut replies = 0;
         while after.is_some() {
             let part = ask(after);
-            assert!(part.encoded_len() < 2 * PART);
+            assert!(part.encoded_len() < 2 * PAGE_BYTES);
             after = wire::add_tables(&mut all, part);
             replies += 1;
         }

@@ -8,52 +8,53 @@ use crate::nodes::until;
 
 /// Starts two tablets that support format level 3, with a table replicated on both. Also returns the index of the
 /// leading tablet.
-fn two(auto_failover: bool) -> (Cluster, usize) {
+fn start_two_tablets(auto_failover: bool) -> (Cluster, usize) {
     let mut cluster = Cluster::start(1, 2);
     cluster.tablets.iter_mut().for_each(|tablet| tablet.restart_as(3));
     let level = |cluster: &Cluster| {
-        let replies = cluster.ask(cluster.client.admin().show_level());
+        let replies = cluster.block_on(cluster.client.admin().show_level());
         replies.into_iter().find_map(|(_, answer)| answer.ok()).map_or(0, |answer| answer.level)
     };
     until("level 3 is active", || level(&cluster) == 3);
     let auto = if auto_failover { "true" } else { "false" };
-    cluster.ask(cluster.client.admin().conf_set("auto_failover", auto)).unwrap();
+    cluster.block_on(cluster.client.admin().conf_set("auto_failover", auto)).unwrap();
     cluster.create("t", 1, 2);
-    let leader = cluster.leader_of(&cluster.shown("t")[0]);
+    let leader = cluster.leader_of(&cluster.show_partitions("t")[0]);
     (cluster, leader)
 }
 
-fn set_aside(cluster: &Cluster, tablet: usize) {
+fn mark_diverged(cluster: &Cluster, tablet: usize) {
     let mut known = cluster.tablets[tablet].known.lock();
     known.set_aside = known.views.keys().copied().collect();
     drop(known);
     until("the replica is reported as diverged", || {
-        cluster.shown("t")[0].replicas.iter().any(|replica| replica.set_aside)
+        cluster.show_partitions("t")[0].replicas.iter().any(|replica| replica.set_aside)
     });
 }
 
 /// A single command replaces a running leader with a diverged replica. The leader surrenders first, and no other
 /// election happens in between (R16).
 #[test]
-fn a_copy_that_was_set_aside_is_elected_in_place_of_a_leader_that_runs() {
-    let (cluster, leader) = two(false);
+fn operator_replaces_a_running_leader_with_a_diverged_replica() {
+    let (cluster, leader) = start_two_tablets(false);
     let chosen = cluster.tablets[1 - leader].endpoint.clone();
     assert_eq!(cluster.shrink_to_itself(leader).verdict(), pb::Verdict::Applied);
     let elect = || {
-        let version = cluster.ask(cluster.client.admin().candidates("db", "t", 0)).unwrap().version;
-        cluster.ask(cluster.client.admin().elect("db", "t", 0, &chosen, version))
+        let version =
+            cluster.block_on(cluster.client.admin().candidates("db", "t", 0)).unwrap().version;
+        cluster.block_on(cluster.client.admin().elect("db", "t", 0, &chosen, version))
     };
     let refused = elect().unwrap_err();
     assert!(refused.text.contains("use changeleader, which loses nothing"), "{refused}");
-    set_aside(&cluster, 1 - leader);
+    mark_diverged(&cluster, 1 - leader);
     elect().unwrap();
-    until("the new leader serves", || cluster.shown("t")[0].serving);
-    let row = cluster.shown("t").remove(0);
+    until("the new leader serves", || cluster.show_partitions("t")[0].serving);
+    let row = cluster.show_partitions("t").remove(0);
     assert_eq!((cluster.leader_of(&row), row.epoch), (1 - leader, 2));
     let known = cluster.tablets[leader].known.lock();
     assert_eq!(known.surrendered.values().collect::<Vec<_>>(), [&1]);
     assert!(
-        cluster.healthy(&cluster.tablets[leader].endpoint),
+        cluster.is_healthy(&cluster.tablets[leader].endpoint),
         "the old leader's tablet must stay healthy"
     );
 }
@@ -61,12 +62,12 @@ fn a_copy_that_was_set_aside_is_elected_in_place_of_a_leader_that_runs() {
 /// A diverged member of the in-sync set has every acknowledged write, so it is elected when its leader tries to remove
 /// it (R20b).
 #[test]
-fn a_member_that_was_set_aside_is_elected_when_its_leader_removes_it() {
-    let (cluster, leader) = two(true);
-    set_aside(&cluster, 1 - leader);
+fn diverged_in_sync_replica_is_elected_when_its_leader_removes_it() {
+    let (cluster, leader) = start_two_tablets(true);
+    mark_diverged(&cluster, 1 - leader);
     assert_eq!(cluster.shrink_to_itself(leader).verdict(), pb::Verdict::Rejected);
     until("the diverged replica leads", || {
-        let row = cluster.shown("t").remove(0);
+        let row = cluster.show_partitions("t").remove(0);
         row.serving && cluster.leader_of(&row) == 1 - leader
     });
 }

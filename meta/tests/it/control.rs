@@ -18,21 +18,21 @@ use tokio::task::JoinHandle;
 use tokio_stream::StreamExt;
 use tokio_util::sync::CancellationToken;
 
-use crate::nodes::{Nodes, SOON, until};
+use crate::nodes::{Nodes, WAIT_TIMEOUT, until};
 
 /// The default lease. It is short enough that a silent tablet is soon declared dead, but longer than the pauses of a
 /// busy machine.
-pub const LEASE: u64 = 1500;
+pub const LEASE_MS: u64 = 1500;
 
 /// A lease so long that anything that waits for it to expire fails the test.
-const LONG_LEASE: u64 = 20_000;
+const LONG_LEASE_MS: u64 = 20_000;
 
 /// A complete nameserver on its own runtime.
 pub struct Nameserver {
     pub endpoint: String,
     runtime: tokio::runtime::Runtime,
     stop: CancellationToken,
-    ended: JoinHandle<Result<(), StartError>>,
+    server_task: JoinHandle<Result<(), StartError>>,
 }
 
 impl Nameserver {
@@ -45,7 +45,7 @@ impl Nameserver {
             .build()
             .unwrap();
         let stop = CancellationToken::new();
-        let deadline = Instant::now() + SOON;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         let running = {
             let (config, stop) = (config.clone(), stop.clone());
             async move {
@@ -60,7 +60,7 @@ impl Nameserver {
             }
         };
         let ended = runtime.spawn(running);
-        Self { endpoint: config.endpoint.clone(), runtime, stop, ended }
+        Self { endpoint: config.endpoint.clone(), runtime, stop, server_task: ended }
     }
 
     pub fn kill(self) {
@@ -71,7 +71,9 @@ impl Nameserver {
     /// streams.
     pub fn stop(self) {
         self.stop.cancel();
-        let ended = self.runtime.block_on(async { tokio::time::timeout(SOON, self.ended).await });
+        let ended = self
+            .runtime
+            .block_on(async { tokio::time::timeout(WAIT_TIMEOUT, self.server_task).await });
         ended.expect("the nameserver did not stop").unwrap().unwrap();
         self.runtime.shutdown_background();
     }
@@ -89,7 +91,7 @@ pub struct Cluster {
 
 impl Cluster {
     pub fn start(nameservers: usize, tablets: usize) -> Self {
-        Self::with_lease(LEASE, nameservers, tablets)
+        Self::with_lease(LEASE_MS, nameservers, tablets)
     }
 
     /// Starts a cluster whose leases last `lease_ms`.
@@ -99,7 +101,7 @@ impl Cluster {
             (config.lease_ms, config.heartbeat_ms) = (lease_ms, 100);
             // The fake tablets support only the first format level. Without a hold, a new cluster would raise its level
             // before they register.
-            let held = Identity { hold: Hold::UNDATED, ..Identity::draw(config) };
+            let held = Identity { hold: Hold::UNDATED, ..Identity::generate(config) };
             std::fs::create_dir_all(&config.dir).unwrap();
             held.write(&fs::Disk::real(), &config.dir).unwrap();
         }
@@ -107,7 +109,7 @@ impl Cluster {
         let list: Vec<String> = nameservers.iter().map(|n| n.endpoint.clone()).collect();
         let tablets: Vec<FakeTablet> = (0..tablets).map(|_| FakeTablet::start(&list)).collect();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        let deadline = Instant::now() + SOON;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         let client = loop {
             match runtime.block_on(Client::connect(Options::new(list.clone()))) {
                 Ok(client) => break client,
@@ -119,51 +121,53 @@ impl Cluster {
             this.tablets.iter().all(|t| !t.known.lock().leases.is_empty())
         });
         until("the level hold is released", || {
-            let released = this.ask(this.client.admin().hold_level(false));
+            let released = this.block_on(this.client.admin().hold_level(false));
             released.iter().all(|(_, answer)| answer.is_ok())
         });
         this
     }
 
     /// Runs a future to completion on the client's runtime.
-    pub fn ask<F: Future>(&self, call: F) -> F::Output {
+    pub fn block_on<F: Future>(&self, call: F) -> F::Output {
         self.runtime.block_on(call)
     }
 
     /// Creates a table in database `db`, and the database if necessary. Returns the table ID once every partition is
     /// served.
     pub fn create(&self, name: &str, partitions: u32, replicas: u32) -> u32 {
-        self.create_as(&table(name, partitions, replicas))
+        self.create_table(&table(name, partitions, replicas))
     }
 
-    pub fn create_as(&self, table: &Table) -> u32 {
+    pub fn create_table(&self, table: &Table) -> u32 {
         let admin = self.client.admin();
-        if !self.ask(admin.show_db()).unwrap().names.contains(&"db".into()) {
-            self.ask(admin.create_db("db")).unwrap();
+        if !self.block_on(admin.show_db()).unwrap().names.contains(&"db".into()) {
+            self.block_on(admin.create_db("db")).unwrap();
         }
-        let reply = self.ask(admin.create(table)).unwrap();
-        until("all partitions are served", || self.shown(&table.name).iter().all(|p| p.serving));
+        let reply = self.block_on(admin.create(table)).unwrap();
+        until("all partitions are served", || {
+            self.show_partitions(&table.name).iter().all(|p| p.serving)
+        });
         reply.tid
     }
 
-    pub fn shown(&self, name: &str) -> Vec<PartitionRow> {
-        let shown = self.ask(self.client.admin().show_table("db", name, false)).unwrap();
+    pub fn show_partitions(&self, name: &str) -> Vec<PartitionRow> {
+        let shown = self.block_on(self.client.admin().show_table("db", name, false)).unwrap();
         shown.tables.into_iter().flat_map(|t| t.partitions).collect()
     }
 
     fn ops(&self) -> Vec<(String, u32)> {
-        let shown = self.ask(self.client.admin().show_op_status("db", "", None)).unwrap();
+        let shown = self.block_on(self.client.admin().show_op_status("db", "", None)).unwrap();
         shown.ops.into_iter().map(|op| (op.r#type.clone(), op.pid())).collect()
     }
 
-    pub fn healthy(&self, endpoint: &str) -> bool {
-        let shown = self.ask(self.client.admin().show_tablet()).unwrap();
+    pub fn is_healthy(&self, endpoint: &str) -> bool {
+        let shown = self.block_on(self.client.admin().show_tablet()).unwrap();
         shown.tablets.iter().any(|t| t.endpoint == endpoint && t.healthy)
     }
 
     /// Opens a heartbeat stream, sends `first`, and returns the first response.
-    pub fn beat(&self, first: pb::HeartbeatUp) -> pb::HeartbeatDown {
-        self.ask(async {
+    pub fn send_heartbeat(&self, first: pb::HeartbeatUp) -> pb::HeartbeatDown {
+        self.block_on(async {
             let mut client = connect(&self.nameservers[0].endpoint).await.unwrap();
             let requests = tokio_stream::once(first).chain(tokio_stream::pending());
             let mut responses = client.heartbeat(requests).await.unwrap().into_inner();
@@ -186,7 +190,7 @@ impl Cluster {
             tablet: tablet.id(),
             incarnation: tablet.run,
         };
-        self.ask(async {
+        self.block_on(async {
             let mut client = connect(&self.nameservers[0].endpoint).await.unwrap();
             client.change_in_sync(request).await.unwrap().into_inner()
         })
@@ -204,12 +208,12 @@ pub fn table(name: &str, partitions: u32, replicas: u32) -> Table {
     Table { db: "db".into(), ..Table::new(name, partitions, replicas) }
 }
 
-fn cells(row: &ReplicaRow) -> (bool, bool, bool) {
+fn status_flags(row: &ReplicaRow) -> (bool, bool, bool) {
     (row.leader, row.alive, row.in_sync)
 }
 
 #[test]
-fn tablets_are_told_what_they_hold_and_get_leases_that_echo_their_heartbeats() {
+fn tablets_receive_assignments_and_leases_that_echo_their_heartbeats() {
     let cluster = Cluster::start(1, 3);
     let tid = cluster.create("t", 6, 2);
     for tablet in &cluster.tablets {
@@ -223,17 +227,17 @@ fn tablets_are_told_what_they_hold_and_get_leases_that_echo_their_heartbeats() {
     }
     let before = cluster.tablets[0].known.lock().leases.len();
     until("the lease is renewed", || cluster.tablets[0].known.lock().leases.len() > before + 3);
-    let rows = cluster.shown("t");
+    let rows = cluster.show_partitions("t");
     assert!(rows.iter().flat_map(|p| &p.replicas).all(|r| r.known && r.alive && r.in_sync));
-    let shown = cluster.ask(cluster.client.admin().show_tablet()).unwrap().tablets;
+    let shown = cluster.block_on(cluster.client.admin().show_tablet()).unwrap().tablets;
     assert!(shown.iter().all(|tablet| tablet.version == "1.2+a"), "{shown:?}");
 }
 
 #[test]
 fn a_killed_leader_is_replaced_by_the_fast_path() {
-    let mut cluster = Cluster::with_lease(LONG_LEASE, 1, 3);
+    let mut cluster = Cluster::with_lease(LONG_LEASE_MS, 1, 3);
     cluster.create("t", 9, 3);
-    let victim = cluster.leader_of(&cluster.shown("t")[0]);
+    let victim = cluster.leader_of(&cluster.show_partitions("t")[0]);
     let endpoint = cluster.tablets[victim].endpoint.clone();
     let led = cluster.tablets[victim].leads();
     let killed = Instant::now();
@@ -245,18 +249,18 @@ fn a_killed_leader_is_replaced_by_the_fast_path() {
     let took = killed.elapsed();
     println!("{led} partitions have a leader again after {took:?}");
     assert!(
-        took < Duration::from_millis(LONG_LEASE),
+        took < Duration::from_millis(LONG_LEASE_MS),
         "{took:?}: failover must not wait for the lease to expire"
     );
-    assert!(!cluster.healthy(&endpoint));
-    until("the others serve", || cluster.shown("t").iter().all(|p| p.serving));
-    for row in cluster.shown("t") {
+    assert!(!cluster.is_healthy(&endpoint));
+    until("the others serve", || cluster.show_partitions("t").iter().all(|p| p.serving));
+    for row in cluster.show_partitions("t") {
         let former = row.replicas.iter().find(|r| r.endpoint == endpoint).unwrap();
         if row.epoch > 1 {
-            assert_eq!(cells(former), (true, false, false), "shown as leader/no");
+            assert_eq!(status_flags(former), (true, false, false), "shown as leader/no");
         } else {
             assert_eq!(
-                cells(former),
+                status_flags(former),
                 (false, false, true),
                 "only the leader removes a follower from the in-sync set"
             );
@@ -272,24 +276,24 @@ fn a_killed_leader_is_replaced_by_the_fast_path() {
     // The tablet restarts as a new incarnation and receives its current role.
     cluster.tablets[victim].restart();
     until("the tablet is healthy and has its assignments", || {
-        cluster.healthy(&endpoint) && cluster.tablets[victim].known.lock().views.len() == 9
+        cluster.is_healthy(&endpoint) && cluster.tablets[victim].known.lock().views.len() == 9
     });
     assert_eq!(cluster.tablets[victim].leads(), 0);
 }
 
 #[test]
-fn silence_is_judged_when_the_lease_and_a_tenth_are_over() {
+fn silent_tablet_goes_offline_after_its_lease_plus_a_tenth() {
     let cluster = Cluster::start(1, 2);
     cluster.create("t", 1, 2);
-    let silent = cluster.leader_of(&cluster.shown("t")[0]);
+    let silent = cluster.leader_of(&cluster.show_partitions("t")[0]);
     let since = Instant::now();
     cluster.tablets[silent].known.lock().mute = true;
     until("the other tablet leads", || cluster.tablets[1 - silent].leads() == 1);
-    assert!(since.elapsed() >= Duration::from_millis(LEASE), "{:?}", since.elapsed());
-    assert!(!cluster.healthy(&cluster.tablets[silent].endpoint));
+    assert!(since.elapsed() >= Duration::from_millis(LEASE_MS), "{:?}", since.elapsed());
+    assert!(!cluster.is_healthy(&cluster.tablets[silent].endpoint));
     // When heartbeats resume, the same incarnation comes back online and learns that it was replaced.
     cluster.tablets[silent].known.lock().mute = false;
-    until("the tablet is healthy", || cluster.healthy(&cluster.tablets[silent].endpoint));
+    until("the tablet is healthy", || cluster.is_healthy(&cluster.tablets[silent].endpoint));
     until("the tablet has stepped down", || cluster.tablets[silent].leads() == 0);
 }
 
@@ -299,22 +303,22 @@ fn a_sole_replica_leads_in_a_new_epoch_when_its_tablet_is_back() {
     cluster.create("t", 2, 1);
     let endpoint = cluster.tablets[0].endpoint.clone();
     cluster.tablets[0].kill();
-    until("the tablet is offline", || !cluster.healthy(&endpoint));
+    until("the tablet is offline", || !cluster.is_healthy(&endpoint));
     assert!(
         cluster
-            .shown("t")
+            .show_partitions("t")
             .iter()
-            .all(|p| !p.serving && cells(&p.replicas[0]) == (true, false, true))
+            .all(|p| !p.serving && status_flags(&p.replicas[0]) == (true, false, true))
     );
     cluster.tablets[0].restart();
     until("the tablet serves in epoch 2", || {
-        cluster.shown("t").iter().all(|p| p.serving && p.epoch == 2)
+        cluster.show_partitions("t").iter().all(|p| p.serving && p.epoch == 2)
     });
     // The tablet also gets a new epoch if it restarts before its failure is detected.
     cluster.tablets[0].kill();
     cluster.tablets[0].restart();
     until("the tablet serves in epoch 3", || {
-        cluster.shown("t").iter().all(|p| p.serving && p.epoch == 3)
+        cluster.show_partitions("t").iter().all(|p| p.serving && p.epoch == 3)
     });
 }
 
@@ -322,7 +326,7 @@ fn a_sole_replica_leads_in_a_new_epoch_when_its_tablet_is_back() {
 fn the_replica_with_the_longest_log_is_preferred() {
     let mut cluster = Cluster::start(1, 3);
     let tid = cluster.create("t", 1, 3);
-    let row = cluster.shown("t").remove(0);
+    let row = cluster.show_partitions("t").remove(0);
     let leader = cluster.leader_of(&row);
     let longest =
         cluster.tablets.iter().position(|t| t.endpoint == row.replicas[2].endpoint).unwrap();
@@ -331,42 +335,44 @@ fn the_replica_with_the_longest_log_is_preferred() {
         tablet.known.lock().offsets.insert((tid, 0), (offset, 1));
     }
     until("all offsets are reported", || {
-        cluster.shown("t")[0].replicas.iter().map(|r| r.offset).sum::<u64>() == 31
+        cluster.show_partitions("t")[0].replicas.iter().map(|r| r.offset).sum::<u64>() == 31
     });
     cluster.tablets[leader].kill();
     until("the replica with the longest log leads", || cluster.tablets[longest].leads() == 1);
 }
 
 #[test]
-fn with_auto_failover_off_nobody_is_elected_until_it_is_on_again() {
+fn no_leader_is_elected_while_auto_failover_is_off() {
     let mut cluster = Cluster::start(1, 3);
     cluster.create("t", 1, 3);
     let admin = cluster.client.admin();
-    cluster.ask(admin.conf_set("auto_failover", "false")).unwrap();
-    let leader = cluster.leader_of(&cluster.shown("t")[0]);
+    cluster.block_on(admin.conf_set("auto_failover", "false")).unwrap();
+    let leader = cluster.leader_of(&cluster.show_partitions("t")[0]);
     let endpoint = cluster.tablets[leader].endpoint.clone();
     cluster.tablets[leader].kill();
-    until("the tablet is offline", || !cluster.healthy(&endpoint));
+    until("the tablet is offline", || !cluster.is_healthy(&endpoint));
     cluster.tablets[leader].restart();
     until("the tablet is back online", || {
-        cluster.healthy(&endpoint) && !cluster.tablets[leader].known.lock().views.is_empty()
+        cluster.is_healthy(&endpoint) && !cluster.tablets[leader].known.lock().views.is_empty()
     });
-    let row = cluster.shown("t").remove(0);
+    let row = cluster.show_partitions("t").remove(0);
     assert_eq!((row.epoch, row.serving), (1, false));
     assert!(
         row.replicas.iter().all(|r| r.alive == (r.endpoint != endpoint)),
         "the restarted replica is held: {row:?}"
     );
-    cluster.ask(admin.conf_set("auto_failover", "true")).unwrap();
-    until("a leader is elected", || cluster.shown("t").iter().all(|p| p.epoch == 2 && p.serving));
+    cluster.block_on(admin.conf_set("auto_failover", "true")).unwrap();
+    until("a leader is elected", || {
+        cluster.show_partitions("t").iter().all(|p| p.epoch == 2 && p.serving)
+    });
 }
 
 #[test]
-fn a_drop_is_carried_out_and_confirmed() {
+fn table_drop_is_executed_and_confirmed() {
     let cluster = Cluster::start(1, 2);
     let tid = cluster.create("t", 2, 2);
     let kept = cluster.create("kept", 1, 2);
-    cluster.ask(cluster.client.admin().drop_table("db", "t")).unwrap();
+    cluster.block_on(cluster.client.admin().drop_table("db", "t")).unwrap();
     until("all tablets have received the drop", || {
         cluster.tablets.iter().all(|t| t.known.lock().dropped.contains(&tid))
     });
@@ -381,36 +387,36 @@ fn a_drop_is_carried_out_and_confirmed() {
         ..Default::default()
     };
     until("the drop is no longer pending", || {
-        let response = cluster.beat(first.clone());
+        let response = cluster.send_heartbeat(first.clone());
         response.drops.is_empty() && response.views.len() == 1
     });
 }
 
 #[test]
-fn a_leader_shrinks_to_itself_at_once_when_the_other_one_has_died() {
-    let mut cluster = Cluster::with_lease(LONG_LEASE, 1, 2);
+fn leader_removes_a_dead_follower_without_waiting_for_its_lease() {
+    let mut cluster = Cluster::with_lease(LONG_LEASE_MS, 1, 2);
     cluster.create("t", 1, 2);
-    let leader = cluster.leader_of(&cluster.shown("t")[0]);
+    let leader = cluster.leader_of(&cluster.show_partitions("t")[0]);
     cluster.tablets[1 - leader].kill();
     let killed = Instant::now();
     let reply = cluster.shrink_to_itself(leader);
     assert_eq!(reply.verdict(), pb::Verdict::Applied, "{}", reply.msg);
-    assert!(killed.elapsed() < Duration::from_millis(LONG_LEASE), "{:?}", killed.elapsed());
+    assert!(killed.elapsed() < Duration::from_millis(LONG_LEASE_MS), "{:?}", killed.elapsed());
     assert_eq!(cluster.ops(), [("kOfflineReplicaOP".to_owned(), 0)]);
 }
 
 #[test]
-fn a_leader_that_removes_one_who_is_well_is_replaced_by_it() {
+fn leader_that_removes_its_only_healthy_follower_is_replaced_by_it() {
     let cluster = Cluster::start(1, 2);
     cluster.create("t", 1, 2);
-    let leader = cluster.leader_of(&cluster.shown("t")[0]);
+    let leader = cluster.leader_of(&cluster.show_partitions("t")[0]);
     let reply = cluster.shrink_to_itself(leader);
     assert_eq!(reply.verdict(), pb::Verdict::Rejected, "{}", reply.msg);
     until("the follower leads", || cluster.tablets[1 - leader].leads() == 1);
 }
 
 #[test]
-fn what_clients_get_wrong_is_told_in_the_documented_words() {
+fn invalid_requests_return_the_documented_errors() {
     let cluster = Cluster::start(1, 2);
     cluster.create("t", 1, 2);
     let admin = cluster.client.admin();
@@ -421,56 +427,56 @@ fn what_clients_get_wrong_is_told_in_the_documented_words() {
     };
     let expect = |code, text: &str| (code, text.to_owned());
     assert_eq!(
-        error_of(cluster.ask(admin.create_db("db"))),
+        error_of(cluster.block_on(admin.create_db("db"))),
         expect(Code::DatabaseExists, "database already exists")
     );
     assert_eq!(
-        error_of(cluster.ask(admin.drop_db("db"))),
+        error_of(cluster.block_on(admin.drop_db("db"))),
         expect(Code::DatabaseNotEmpty, "database not empty")
     );
     assert_eq!(
-        error_of(cluster.ask(admin.use_db("nowhere"))),
+        error_of(cluster.block_on(admin.use_db("nowhere"))),
         expect(Code::DatabaseNotFound, "database not found")
     );
     assert_eq!(
-        error_of(cluster.ask(admin.drop_table("db", "u"))),
+        error_of(cluster.block_on(admin.drop_table("db", "u"))),
         expect(Code::TableNotFound, "table does not exist!")
     );
     assert_eq!(
-        error_of(cluster.ask(admin.conf_set("auto_failover", "off"))),
+        error_of(cluster.block_on(admin.conf_set("auto_failover", "off"))),
         expect(Code::InvalidParameter, "invalid parameter")
     );
     assert_eq!(
-        error_of(cluster.ask(admin.create(&table("t", 1, 1)))),
+        error_of(cluster.block_on(admin.create(&table("t", 1, 1)))),
         expect(Code::TableExists, "table already exists")
     );
     assert_eq!(
-        error_of(cluster.ask(admin.create(&table("u", 1, 3)))),
+        error_of(cluster.block_on(admin.create(&table("u", 1, 3)))),
         expect(Code::TooFewTablets, "healthy endpoint num is less than replica num")
     );
-    let (code, text) = error_of(cluster.ask(admin.create(&table("u", 0, 1))));
+    let (code, text) = error_of(cluster.block_on(admin.create(&table("u", 0, 1))));
     assert!(
         code == Code::InvalidParameter && text.starts_with("check TableMeta failed! "),
         "{text}"
     );
     let stray = Table { db: "nowhere".into(), ..table("u", 1, 1) };
     assert_eq!(
-        error_of(cluster.ask(admin.create(&stray))),
+        error_of(cluster.block_on(admin.create(&stray))),
         expect(Code::DatabaseNotFound, "database not found")
     );
-    let unknown = cluster.ask(admin.conf_get("other")).unwrap_err();
+    let unknown = cluster.block_on(admin.conf_get("other")).unwrap_err();
     assert_eq!(unknown.text, "cannot found key other");
-    let rows = cluster.ask(admin.conf_get("")).unwrap().rows;
+    let rows = cluster.block_on(admin.conf_get("")).unwrap().rows;
     assert_eq!(
         rows.iter().map(|r| (r.key.as_str(), r.value.as_str())).collect::<Vec<_>>(),
         [("auto_failover", "true")]
     );
-    assert!(cluster.ask(admin.use_db("INFORMATION_SCHEMA")).is_ok());
-    assert_eq!(cluster.ask(admin.show_db()).unwrap().names, ["db"]);
+    assert!(cluster.block_on(admin.use_db("INFORMATION_SCHEMA")).is_ok());
+    assert_eq!(cluster.block_on(admin.show_db()).unwrap().names, ["db"]);
 }
 
 #[test]
-fn a_tablet_of_another_cluster_is_told_so_and_a_stranger_has_to_register() {
+fn foreign_and_unregistered_tablets_are_rejected() {
     let cluster = Cluster::start(1, 1);
     let code = |status: Option<stela_proto::common::Status>| status.map(|s| s.code);
     let disk = Disk {
@@ -480,7 +486,7 @@ fn a_tablet_of_another_cluster_is_told_so_and_a_stranger_has_to_register() {
         boot_id: "b".into(),
     };
     let request = pb::RegisterRequest { cluster: "other".into(), ..registration(&disk, 5) };
-    let registered = cluster.ask(async {
+    let registered = cluster.block_on(async {
         let mut client = connect(&cluster.nameservers[0].endpoint).await.unwrap();
         client.register(request).await.unwrap().into_inner()
     });
@@ -491,16 +497,16 @@ fn a_tablet_of_another_cluster_is_told_so_and_a_stranger_has_to_register() {
         incarnation: 5,
         ..Default::default()
     };
-    assert_eq!(code(cluster.beat(beat("other")).status), Some(Code::WrongCluster as i32));
-    assert_eq!(code(cluster.beat(beat("test")).status), Some(Code::StaleEpoch as i32));
+    assert_eq!(code(cluster.send_heartbeat(beat("other")).status), Some(Code::WrongCluster as i32));
+    assert_eq!(code(cluster.send_heartbeat(beat("test")).status), Some(Code::StaleEpoch as i32));
 }
 
 #[test]
-fn when_the_leading_nameserver_ends_the_next_one_takes_over_and_nobody_is_suspected() {
+fn nameserver_failover_marks_no_tablet_offline() {
     let mut cluster = Cluster::start(3, 3);
     cluster.create("t", 3, 3);
     for killed in [true, false] {
-        let leader = cluster.ask(cluster.client.leader()).unwrap();
+        let leader = cluster.block_on(cluster.client.leader()).unwrap();
         let controller = cluster.tablets[0].known.lock().controller;
         let at = cluster.nameservers.iter().position(|n| n.endpoint == leader).unwrap();
         if killed {
@@ -520,14 +526,19 @@ fn when_the_leading_nameserver_ends_the_next_one_takes_over_and_nobody_is_suspec
             });
         }
         assert!(cluster.tablets.iter().all(|t| t.known.lock().controller > controller));
-        until("all partitions are served again", || cluster.shown("t").iter().all(|p| p.serving));
+        until("all partitions are served again", || {
+            cluster.show_partitions("t").iter().all(|p| p.serving)
+        });
         // Wait slightly longer than the new leader's grace period.
         let since = Instant::now();
-        let grace = Duration::from_millis(LEASE + LEASE / 5);
+        let grace = Duration::from_millis(LEASE_MS + LEASE_MS / 5);
         until("the grace period is over", || since.elapsed() > grace);
-        assert!(cluster.tablets.iter().all(|t| cluster.healthy(&t.endpoint)));
-        assert!(cluster.shown("t").iter().all(|p| p.epoch == 1), "no leader was replaced");
+        assert!(cluster.tablets.iter().all(|t| cluster.is_healthy(&t.endpoint)));
+        assert!(
+            cluster.show_partitions("t").iter().all(|p| p.epoch == 1),
+            "no leader was replaced"
+        );
         assert_eq!(cluster.ops(), []);
     }
-    assert!(cluster.ask(cluster.client.admin().create_db("later")).is_ok());
+    assert!(cluster.block_on(cluster.client.admin().create_db("later")).is_ok());
 }

@@ -4,18 +4,19 @@
 use std::sync::Arc;
 
 use stela_common::fs::Disk;
-use stela_meta::identity::{Identity, Keeper};
+use stela_meta::identity::{Identity, IdentityStore};
 use stela_meta::raft::snapshot::Snapshots;
 use stela_meta::raft::stored;
 use stela_meta::raft::types::Image;
 
-use crate::nodes::{Nodes, create, small, until};
+use crate::nodes::{Nodes, create_database, small_limits, until};
 
 /// Removes database `name` from the stored state of a stopped nameserver, as if it had never been created.
-fn forget(nodes: &Nodes, n: usize, name: &str) {
+fn remove_stored_database(nodes: &Nodes, n: usize, name: &str) {
     let dir = nodes.dir(n);
-    let owner = Keeper::new(Disk::real(), dir.clone(), Identity::read(&dir).unwrap().unwrap());
-    let (segment, fatal) = (small().segment_bytes, |e| panic!("{e}"));
+    let owner =
+        IdentityStore::new(Disk::real(), dir.clone(), Identity::read(&dir).unwrap().unwrap());
+    let (segment, fatal) = (small_limits().segment_bytes, |e| panic!("{e}"));
     let opened = stored::open(Disk::real(), &dir, segment, owner, Arc::new(()), fatal);
     let (log, machine) = opened.unwrap();
     let (meta, image) = machine.capture().unwrap();
@@ -31,16 +32,16 @@ fn forget(nodes: &Nodes, n: usize, name: &str) {
 
 /// The majority's state wins, whichever member has diverged and whether or not it is the leader.
 #[test]
-fn it_takes_over_the_state_of_the_others_and_keeps_it() {
+fn diverged_nameserver_adopts_and_persists_the_majority_state() {
     for diverged in 0..3 {
-        let mut nodes = Nodes::ready(3, small());
+        let mut nodes = Nodes::ready(3, small_limits());
         for name in ["one", "two", "three"] {
-            nodes.node(0).propose(create(name)).unwrap();
+            nodes.node(0).propose(create_database(name)).unwrap();
         }
         let all = ["one", "three", "two"];
         assert_eq!(nodes.node(diverged).databases(), all); // waits until the entries are applied
         (0..3).for_each(|n| nodes.stop(n));
-        forget(&nodes, diverged, "two");
+        remove_stored_database(&nodes, diverged, "two");
         nodes.start_all();
         let has_all = |nodes: &Nodes, n: usize| {
             let names = nodes

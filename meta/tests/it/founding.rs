@@ -7,17 +7,17 @@ use stela_meta::{Config, RaftConfig};
 use stela_meta_state::command::Reply;
 use stela_types::ids::NodeId;
 
-use crate::nodes::{Nodes, create, until};
+use crate::nodes::{Nodes, create_database, until};
 
 #[test]
-fn a_group_of_one_serves_at_once_and_survives_a_kill_and_a_stop() {
+fn single_member_group_serves_immediately_and_survives_restarts() {
     let mut nodes = Nodes::ready(1, RaftConfig::default());
-    assert_eq!(nodes.node(0).propose(create("a")).unwrap().reply, Reply::Done);
+    assert_eq!(nodes.node(0).propose(create_database("a")).unwrap().reply, Reply::Done);
     assert_eq!(nodes.node(0).group.store().read(|s| s.cluster.clone()), "test");
     nodes.kill(0);
     nodes.start_all();
     assert_eq!(nodes.node(0).databases(), ["a"]);
-    assert_eq!(nodes.node(0).propose(create("b")).unwrap().reply, Reply::Done);
+    assert_eq!(nodes.node(0).propose(create_database("b")).unwrap().reply, Reply::Done);
     nodes.stop(0);
     // Once a directory belongs to a Raft group, `--bootstrap` makes no difference.
     nodes.configs[0].bootstrap = false;
@@ -26,7 +26,7 @@ fn a_group_of_one_serves_at_once_and_survives_a_kill_and_a_stop() {
 }
 
 #[test]
-fn three_found_a_group_in_any_order_and_until_the_last_one_says_for_whom_they_wait() {
+fn members_bootstrap_in_any_order_and_report_the_missing_one() {
     let mut nodes = Nodes::new(3, RaftConfig::default());
     nodes.start(2);
     nodes.start(0);
@@ -47,7 +47,7 @@ fn three_found_a_group_in_any_order_and_until_the_last_one_says_for_whom_they_wa
 }
 
 #[test]
-fn a_killed_founder_leaves_its_directory_empty_or_a_member() {
+fn kill_during_bootstrap_leaves_an_empty_directory_or_a_member() {
     let mut nodes = Nodes::new(3, RaftConfig::default());
     // The first nameserver in the list bootstraps the group. Kill it repeatedly, at different stages.
     for delay in [0, 20, 40, 60, 80, 120] {
@@ -64,7 +64,7 @@ fn a_killed_founder_leaves_its_directory_empty_or_a_member() {
     }
     nodes.start_all();
     let leader = nodes.leader();
-    assert_eq!(nodes.node(leader).propose(create("a")).unwrap().reply, Reply::Done);
+    assert_eq!(nodes.node(leader).propose(create_database("a")).unwrap().reply, Reply::Done);
     for n in 0..3 {
         assert_eq!(nodes.node(n).group.node(), Some(NodeId(n as u64 + 1)));
         assert_eq!(nodes.node(n).databases(), ["a"]);
@@ -72,7 +72,7 @@ fn a_killed_founder_leaves_its_directory_empty_or_a_member() {
 }
 
 #[test]
-fn another_list_is_named_and_waited_for_until_it_is_corrected() {
+fn mismatched_nameserver_list_is_reported_and_blocks_bootstrap() {
     let mut nodes = Nodes::new(3, RaftConfig::default());
     let list = nodes.configs[2].nameservers.clone();
     nodes.configs[2].nameservers = vec![list[0].clone(), list[2].clone()];
@@ -102,9 +102,9 @@ fn without_bootstrap_an_empty_directory_waits() {
 }
 
 #[test]
-fn a_newcomer_outside_the_first_list_is_a_learner_too() {
+fn nameserver_outside_the_initial_list_joins_as_a_learner() {
     let mut nodes = Nodes::ready(1, RaftConfig::default());
-    assert_eq!(nodes.node(0).propose(create("a")).unwrap().reply, Reply::Done);
+    assert_eq!(nodes.node(0).propose(create_database("a")).unwrap().reply, Reply::Done);
     let endpoint = nodes.configs[0].endpoint.replace(":7001", ":7009");
     let config = Config {
         endpoint: endpoint.clone(),
@@ -118,5 +118,5 @@ fn a_newcomer_outside_the_first_list_is_a_learner_too() {
     assert_eq!(nodes.node(1).databases(), ["a"]);
     // The learner is not needed for a quorum.
     nodes.kill(1);
-    assert_eq!(nodes.node(0).propose(create("b")).unwrap().reply, Reply::Done);
+    assert_eq!(nodes.node(0).propose(create_database("b")).unwrap().reply, Reply::Done);
 }

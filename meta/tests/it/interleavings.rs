@@ -8,14 +8,14 @@ use std::time::{Duration, Instant};
 use stela_proto::heartbeat as pb;
 use stela_test_support::member::Known;
 
-use crate::control::{Cluster, LEASE};
+use crate::control::{Cluster, LEASE_MS};
 use crate::nodes::until;
 
 /// Starts three nameservers and a tablet, then kills all nameservers but the leader. Returns `None` if leadership
 /// changed before the others were killed.
-fn alone() -> Option<Cluster> {
+fn leader_without_quorum() -> Option<Cluster> {
     let mut cluster = Cluster::start(3, 1);
-    let leader = cluster.ask(cluster.client.leader()).unwrap();
+    let leader = cluster.block_on(cluster.client.leader()).unwrap();
     for other in cluster.nameservers.extract_if(.., |n| n.endpoint != leader) {
         other.kill();
     }
@@ -31,7 +31,8 @@ fn alone() -> Option<Cluster> {
 /// (H2).
 #[test]
 fn h2_a_nameserver_without_a_quorum_grants_no_lease() {
-    let cluster = (0..5).find_map(|_| alone()).expect("leadership changed in every attempt");
+    let cluster =
+        (0..5).find_map(|_| leader_without_quorum()).expect("leadership changed in every attempt");
     let known = &cluster.tablets[0].known;
     let sent = known.lock().sent;
     until("the tablet has sent more heartbeats", || known.lock().sent > sent + 20);
@@ -48,16 +49,17 @@ fn h2_a_nameserver_without_a_quorum_grants_no_lease() {
 fn h31_an_unclean_election_waits_for_the_lease_of_the_old_leader() {
     let mut cluster = Cluster::start(1, 2);
     cluster.create("t", 1, 2);
-    let row = cluster.shown("t").remove(0);
+    let row = cluster.show_partitions("t").remove(0);
     let leader = cluster.leader_of(&row);
     let endpoint = cluster.tablets[1 - leader].endpoint.clone();
     cluster.tablets[1 - leader].kill();
     assert_eq!(cluster.shrink_to_itself(leader).verdict(), pb::Verdict::Applied);
     cluster.tablets[1 - leader].restart();
-    until("the follower is back online", || cluster.healthy(&endpoint));
+    until("the follower is back online", || cluster.is_healthy(&endpoint));
     let elect = |cluster: &Cluster| {
-        let version = cluster.ask(cluster.client.admin().candidates("db", "t", 0)).unwrap().version;
-        cluster.ask(cluster.client.admin().elect("db", "t", 0, &endpoint, version))
+        let version =
+            cluster.block_on(cluster.client.admin().candidates("db", "t", 0)).unwrap().version;
+        cluster.block_on(cluster.client.admin().elect("db", "t", 0, &endpoint, version))
     };
     let refused = elect(&cluster).unwrap_err();
     assert!(refused.text.contains("the leader is running"), "{refused}");
@@ -65,8 +67,8 @@ fn h31_an_unclean_election_waits_for_the_lease_of_the_old_leader() {
     cluster.tablets[leader].kill();
     // Heartbeats sent before the kill may arrive late, so the old leader may go offline more than once.
     until("the old leader is offline and the follower is elected", || elect(&cluster).is_ok());
-    assert!(killed.elapsed() >= Duration::from_millis(LEASE), "{:?}", killed.elapsed());
-    let row = cluster.shown("t").remove(0);
+    assert!(killed.elapsed() >= Duration::from_millis(LEASE_MS), "{:?}", killed.elapsed());
+    let row = cluster.show_partitions("t").remove(0);
     assert_eq!(cluster.leader_of(&row), 1 - leader);
     assert_eq!(row.replicas.iter().filter(|r| r.in_sync).count(), 1);
 }

@@ -5,9 +5,9 @@ use std::path::Path;
 use stela_meta::RaftConfig;
 use stela_meta_state::command::{Command, Reply};
 
-use crate::nodes::{Nodes, create, small, start, until};
+use crate::nodes::{Nodes, create_database, small_limits, start, until};
 
-fn bytes_in(dir: &Path) -> u64 {
+fn dir_size(dir: &Path) -> u64 {
     // A file may be renamed or removed during the listing.
     std::fs::read_dir(dir).unwrap().filter_map(|e| e.ok()?.metadata().ok()).map(|m| m.len()).sum()
 }
@@ -19,14 +19,14 @@ fn overwrite(bytes: usize) -> Command {
 
 #[test]
 fn the_log_stays_bounded_under_continuous_writes() {
-    let nodes = Nodes::ready(1, small());
+    let nodes = Nodes::ready(1, small_limits());
     let log = nodes.dir(0).join("log");
     let (mut largest, mut written) = (0, 0);
     // Write 4 MiB in 1,000 entries. Without purging, they would fill 16 segments of 256 KiB.
     for _ in 0..1000 {
         assert_eq!(nodes.node(0).propose(overwrite(4 << 10)).unwrap().reply, Reply::Done);
         written += 4 << 10;
-        largest = largest.max(bytes_in(&log));
+        largest = largest.max(dir_size(&log));
     }
     println!("{written} bytes written, the log had at most {largest}");
     // The bound covers 100 entries between snapshots, 50 retained before the snapshot and a purge batch of 50, rounded
@@ -37,24 +37,25 @@ fn the_log_stays_bounded_under_continuous_writes() {
 
 #[test]
 fn the_log_stays_bounded_when_few_entries_are_large() {
-    let raft = stela_meta::RaftConfig { snapshot_every: 100_000, keep_entries: 100_000, ..small() };
+    let raft =
+        stela_meta::RaftConfig { snapshot_every: 100_000, keep_entries: 100_000, ..small_limits() };
     let nodes = Nodes::ready(1, raft);
     let log = nodes.dir(0).join("log");
     for _ in 0..200 {
         assert_eq!(nodes.node(0).propose(overwrite(32 << 10)).unwrap().reply, Reply::Done);
     }
-    until("the log is within its bound", || bytes_in(&log) <= 9 * (256 << 10));
+    until("the log is within its bound", || dir_size(&log) <= 9 * (256 << 10));
 }
 
 #[test]
-fn a_follower_that_was_away_for_long_takes_a_snapshot() {
-    let mut nodes = Nodes::ready(3, small());
+fn lagging_follower_installs_a_snapshot() {
+    let mut nodes = Nodes::ready(3, small_limits());
     let leader = nodes.leader();
     let lagging = (leader + 1) % 3;
     nodes.kill(lagging);
     for n in 0..500 {
         assert_eq!(
-            nodes.node(leader).propose(create(format!("d{n:03}"))).unwrap().reply,
+            nodes.node(leader).propose(create_database(format!("d{n:03}"))).unwrap().reply,
             Reply::Done
         );
     }
@@ -66,15 +67,15 @@ fn a_follower_that_was_away_for_long_takes_a_snapshot() {
 }
 
 #[test]
-fn the_applied_state_is_made_again_when_it_is_removed_damaged_or_of_another_time() {
-    let mut nodes = Nodes::ready(1, small());
+fn applied_state_is_rebuilt_when_missing_corrupt_or_stale() {
+    let mut nodes = Nodes::ready(1, small_limits());
     let applied = nodes.dir(0).join("applied");
     let mut count = 0;
     let mut fill = |nodes: &Nodes, n: usize| {
         for _ in 0..n {
             count += 1;
             assert_eq!(
-                nodes.node(0).propose(create(format!("d{count:04}"))).unwrap().reply,
+                nodes.node(0).propose(create_database(format!("d{count:04}"))).unwrap().reply,
                 Reply::Done
             );
         }
@@ -108,9 +109,9 @@ fn the_applied_state_is_made_again_when_it_is_removed_damaged_or_of_another_time
 }
 
 #[test]
-fn a_log_that_was_lost_is_not_taken_for_an_empty_directory() {
+fn lost_log_is_not_mistaken_for_an_empty_directory() {
     let mut nodes = Nodes::ready(1, RaftConfig::default());
-    assert_eq!(nodes.node(0).propose(create("a")).unwrap().reply, Reply::Done);
+    assert_eq!(nodes.node(0).propose(create_database("a")).unwrap().reply, Reply::Done);
     nodes.stop(0);
     std::fs::rename(nodes.dir(0).join("log"), nodes.path("log")).unwrap();
     let refused = start(&nodes.configs[0]).err().expect("the start must fail").to_string();

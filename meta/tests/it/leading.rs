@@ -8,16 +8,16 @@ use stela_meta::Committed;
 use stela_meta::{ProposeError, RaftConfig};
 use stela_meta_state::command::{Command, Reply};
 
-use crate::nodes::{Nodes, create, until};
+use crate::nodes::{Nodes, create_database, until};
 
 #[test]
-fn whoever_is_asked_a_command_is_applied_and_seen_everywhere() {
+fn command_proposed_at_any_member_is_visible_at_all() {
     let nodes = Nodes::ready(3, RaftConfig::default());
     let mut expected = Vec::new();
     let mut last = 0;
     for n in 0..9 {
         let Committed { reply, index } =
-            nodes.node(n % 3).propose(create(format!("d{n}"))).unwrap();
+            nodes.node(n % 3).propose(create_database(format!("d{n}"))).unwrap();
         assert_eq!(reply, Reply::Done);
         assert!(index > last);
         last = index;
@@ -27,7 +27,8 @@ fn whoever_is_asked_a_command_is_applied_and_seen_everywhere() {
     let leader = nodes.leader();
     let follower = nodes.node((leader + 1) % 3);
     assert!(follower.run(follower.group.confirm()).is_err(), "a follower confirmed its leadership");
-    let refused = follower.run(follower.group.propose_batch(vec![create("x")])).unwrap_err();
+    let refused =
+        follower.run(follower.group.propose_batch(vec![create_database("x")])).unwrap_err();
     assert_eq!(
         refused,
         ProposeError::NotLeading { hint: Some(nodes.configs[leader].endpoint.clone()) }
@@ -39,13 +40,13 @@ fn concurrent_commands_share_entries_and_a_batch_stays_in_one() {
     let nodes = Nodes::ready(1, RaftConfig::default());
     let node = nodes.node(0);
     let commands: Vec<_> =
-        (0..300).map(|n| node.group.propose(create(format!("c{n}")), None)).collect();
+        (0..300).map(|n| node.group.propose(create_database(format!("c{n}")), None)).collect();
     let done = node.run(futures::future::join_all(commands));
     let indexes: std::collections::BTreeSet<u64> =
         done.iter().map(|d| d.as_ref().unwrap().index).collect();
     assert!(done.iter().all(|d| d.as_ref().unwrap().reply == Reply::Done));
     assert!(indexes.len() < 100, "{} entries for 300 concurrent commands", indexes.len());
-    let batch = (0..50).map(|n| create(format!("b{}", n % 49))).collect();
+    let batch = (0..50).map(|n| create_database(format!("b{}", n % 49))).collect();
     let Committed { reply: replies, .. } = node.run(node.group.propose_batch(batch)).unwrap();
     assert!(replies[..49].iter().all(|r| *r == Reply::Done));
     assert!(replies[49].refusal().is_some(), "the second b0 was not rejected");
@@ -72,8 +73,10 @@ fn writes_resume_after_the_leader_is_killed_and_each_request_is_applied_once() {
                 let mut seq = first;
                 while !stop.load(Ordering::Relaxed) {
                     let request = stela_meta_state::command::RequestId { client: 77, seq };
-                    let Committed { reply, .. } =
-                        group.propose(create(format!("r{seq}")), Some(request)).await.unwrap();
+                    let Committed { reply, .. } = group
+                        .propose(create_database(format!("r{seq}")), Some(request))
+                        .await
+                        .unwrap();
                     assert_eq!(reply, Reply::Done, "request {seq}");
                     seq += 1;
                 }
@@ -103,20 +106,20 @@ fn writes_resume_after_the_leader_is_killed_and_each_request_is_applied_once() {
 }
 
 #[test]
-fn a_request_that_is_repeated_is_applied_once_also_at_another_leader() {
+fn retried_request_is_applied_once_across_a_leader_change() {
     let mut nodes = Nodes::ready(3, RaftConfig::default());
     let leader = nodes.leader();
-    let first = nodes.node(leader).propose_as(create("a"), 5, 1).unwrap();
+    let first = nodes.node(leader).propose_as(create_database("a"), 5, 1).unwrap();
     assert_eq!(first.reply, Reply::Done);
     nodes.kill(leader);
-    let again = nodes.node((leader + 1) % 3).propose_as(create("a"), 5, 1).unwrap();
+    let again = nodes.node((leader + 1) % 3).propose_as(create_database("a"), 5, 1).unwrap();
     assert_eq!(again.reply, Reply::Done);
-    let other = nodes.node((leader + 2) % 3).propose_as(create("a"), 6, 1).unwrap();
+    let other = nodes.node((leader + 2) % 3).propose_as(create_database("a"), 6, 1).unwrap();
     assert!(other.reply.refusal().is_some(), "another request for the same name was not rejected");
 }
 
 #[test]
-fn without_a_quorum_nothing_is_promised_and_with_one_all_goes_on() {
+fn proposals_fail_without_a_quorum_and_resume_with_one() {
     let mut nodes = Nodes::ready(3, RaftConfig::default());
     let leader = nodes.leader();
     let (one, two) = ((leader + 1) % 3, (leader + 2) % 3);
@@ -128,21 +131,25 @@ fn without_a_quorum_nothing_is_promised_and_with_one_all_goes_on() {
         "leadership was confirmed without a quorum"
     );
     assert!(started.elapsed() < Duration::from_secs(10), "failing took {:?}", started.elapsed());
-    assert_eq!(nodes.node(leader).propose(create("a")), Err(ProposeError::Unknown));
+    assert_eq!(nodes.node(leader).propose(create_database("a")), Err(ProposeError::Unknown));
     nodes.start_all();
     // The proposal with the unknown outcome may have been applied, so only a new one is certain to succeed.
-    assert_eq!(nodes.node(one).propose(create("b")).unwrap().reply, Reply::Done);
+    assert_eq!(nodes.node(one).propose(create_database("b")).unwrap().reply, Reply::Done);
     assert!(nodes.node(two).databases().contains(&"b".to_owned()));
 }
 
 #[test]
-fn all_are_killed_and_started_again() {
+fn state_survives_killing_all_members() {
     let mut nodes = Nodes::ready(3, RaftConfig::default());
     let mut expected = Vec::new();
     for round in 0..3 {
         for n in 0..20 {
             assert_eq!(
-                nodes.node(n % 3).propose(create(format!("{round}-{n:02}"))).unwrap().reply,
+                nodes
+                    .node(n % 3)
+                    .propose(create_database(format!("{round}-{n:02}")))
+                    .unwrap()
+                    .reply,
                 Reply::Done
             );
             expected.push(format!("{round}-{n:02}"));
@@ -177,7 +184,7 @@ fn a_restarted_leader_reads_nothing_older_than_what_was_acknowledged() {
 }
 
 #[test]
-fn a_stopped_leader_is_replaced_and_everybody_is_told() {
+fn stopped_leader_is_replaced_and_watchers_are_notified() {
     let mut nodes = Nodes::ready(3, RaftConfig::default());
     let leader = nodes.leader();
     let mut leadership_watch = nodes.node((leader + 1) % 3).group.leadership();
@@ -187,5 +194,8 @@ fn a_stopped_leader_is_replaced_and_everybody_is_told() {
         let endpoint = leadership_watch.borrow().leader.clone();
         endpoint.is_some_and(|e| e != nodes.configs[leader].endpoint)
     });
-    assert_eq!(nodes.node((leader + 2) % 3).propose(create("a")).unwrap().reply, Reply::Done);
+    assert_eq!(
+        nodes.node((leader + 2) % 3).propose(create_database("a")).unwrap().reply,
+        Reply::Done
+    );
 }

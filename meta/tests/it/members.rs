@@ -3,15 +3,15 @@
 use std::time::Duration;
 
 use stela_meta::raft::recovery;
-use stela_meta::raft::voters::Change;
+use stela_meta::raft::voters::MembershipChange;
 use stela_meta::{Config, RaftConfig, StartError};
 use stela_meta_state::command::Command;
 use stela_types::level::Level;
 
-use crate::nodes::{Nodes, create, start, until};
+use crate::nodes::{Nodes, create_database, start, until};
 
 /// Long enough that another nameserver would be elected if the leader sent no heartbeats.
-const KEEPS: Duration = Duration::from_secs(2);
+const STABLE_LEADERSHIP_PERIOD: Duration = Duration::from_secs(2);
 
 impl Nodes {
     /// Moves a stopped nameserver to another port, and updates the nameserver lists of the `informed` members. Returns
@@ -54,7 +54,7 @@ impl Nodes {
     }
 
     /// Requests a membership change at the leader, and retries until it succeeds.
-    fn change(&self, change: &Change) {
+    fn change_membership(&self, change: &MembershipChange) {
         until(&format!("{change:?}"), || {
             let leader = self.node(self.leader());
             leader.run(leader.group.change_members(change)).is_ok()
@@ -63,11 +63,11 @@ impl Nodes {
 }
 
 #[test]
-fn a_wiped_directory_is_another_member_and_takes_the_old_place() {
+fn wiped_nameserver_joins_as_a_new_member_and_replaces_the_old_one() {
     let mut nodes = Nodes::ready(3, RaftConfig::default());
     let leader = nodes.leader();
     let wiped = (leader + 1) % 3;
-    nodes.node(leader).propose(create("a")).unwrap();
+    nodes.node(leader).propose(create_database("a")).unwrap();
     let old = nodes.node(wiped).group.node().unwrap();
     nodes.stop(wiped);
     std::fs::rename(nodes.dir(wiped), nodes.path("wiped")).unwrap();
@@ -81,21 +81,21 @@ fn a_wiped_directory_is_another_member_and_takes_the_old_place() {
     // The new member is now needed for a quorum.
     nodes.kill(leader);
     assert_eq!(nodes.node(wiped).databases(), ["a"]);
-    assert!(nodes.node(nodes.leader()).propose(create("b")).is_ok());
+    assert!(nodes.node(nodes.leader()).propose(create_database("b")).is_ok());
     nodes.start_all();
     // The old directory no longer belongs to a member.
     nodes.stop(wiped);
     std::fs::rename(nodes.dir(wiped), nodes.path("new")).unwrap();
     std::fs::rename(nodes.path("wiped"), nodes.dir(wiped)).unwrap();
     nodes.start(wiped);
-    let error = nodes.running[wiped].take().unwrap().ended();
+    let error = nodes.running[wiped].take().unwrap().wait_for_failure();
     assert!(matches!(error, StartError::Removed { .. }), "{error}");
 }
 
 #[test]
-fn a_group_finds_itself_when_all_addresses_have_changed() {
+fn group_recovers_when_all_addresses_have_changed() {
     let mut nodes = Nodes::ready(3, RaftConfig::default());
-    nodes.node(0).propose(create("a")).unwrap();
+    nodes.node(0).propose(create_database("a")).unwrap();
     (0..3).for_each(|n| nodes.stop(n));
     let moved = [0, 1, 2].map(|n| nodes.move_to(n, 7101 + n as u16, &[0, 1, 2]));
     nodes.start_all();
@@ -109,14 +109,14 @@ fn a_group_finds_itself_when_all_addresses_have_changed() {
 }
 
 #[test]
-fn one_that_moves_alone_is_found_by_those_whose_lists_are_old() {
+fn moved_member_is_found_by_members_with_outdated_lists() {
     let mut nodes = Nodes::ready(3, RaftConfig::default());
     let leader = nodes.leader();
     let moving = (leader + 1) % 3;
     nodes.stop(moving);
     let moved = nodes.move_to(moving, 7109, &[moving]);
     nodes.start_all();
-    assert!(nodes.node(moving).propose(create("a")).is_ok());
+    assert!(nodes.node(moving).propose(create_database("a")).is_ok());
     until("the leader has stored the address", || nodes.voters().contains(&moved));
     // Without the third member, the moved one is needed for a quorum.
     nodes.kill((leader + 2) % 3);
@@ -124,7 +124,7 @@ fn one_that_moves_alone_is_found_by_those_whose_lists_are_old() {
 }
 
 #[test]
-fn a_copy_of_a_directory_is_refused_while_the_original_runs() {
+fn copied_directory_is_rejected_while_the_original_runs() {
     let mut nodes = Nodes::ready(1, RaftConfig::default());
     nodes.stop(0);
     crate::keeping::copy_dir(&nodes.dir(0), &nodes.path("copy"));
@@ -141,18 +141,18 @@ fn a_copy_of_a_directory_is_refused_while_the_original_runs() {
 }
 
 #[test]
-fn one_becomes_three_and_one_again() {
+fn group_grows_to_three_members_and_shrinks_to_one() {
     let mut nodes = Nodes::ready(1, RaftConfig::default());
     let first = nodes.configs[0].endpoint.clone();
-    nodes.node(0).propose(create("a")).unwrap();
+    nodes.node(0).propose(create_database("a")).unwrap();
     for port in [7002, 7003] {
         let n = nodes.add(port);
-        nodes.change(&Change::Promote(nodes.configs[n].endpoint.clone()));
+        nodes.change_membership(&MembershipChange::Promote(nodes.configs[n].endpoint.clone()));
     }
     assert_eq!(nodes.voters().len(), 3);
     // The new members have a quorum without the first one.
     nodes.kill(0);
-    assert!(nodes.node(nodes.leader()).propose(create("b")).is_ok());
+    assert!(nodes.node(nodes.leader()).propose(create_database("b")).is_ok());
     nodes.start_all();
     let next = nodes.configs[1].endpoint.clone();
     if nodes.leader() != 1 {
@@ -161,11 +161,11 @@ fn one_becomes_three_and_one_again() {
     }
     assert_eq!(nodes.leader(), 1);
     // Remove the leader itself and one other member.
-    nodes.change(&Change::Remove(next));
-    nodes.change(&Change::Remove(nodes.configs[2].endpoint.clone()));
+    nodes.change_membership(&MembershipChange::Remove(next));
+    nodes.change_membership(&MembershipChange::Remove(nodes.configs[2].endpoint.clone()));
     until("one member is left", || nodes.node(0).group.members().len() == 1);
     for n in [1, 2] {
-        let error = nodes.running[n].take().unwrap().ended();
+        let error = nodes.running[n].take().unwrap().wait_for_failure();
         assert!(matches!(error, StartError::Removed { .. }), "{error}");
     }
     assert_eq!(nodes.voters(), [first]);
@@ -174,7 +174,7 @@ fn one_becomes_three_and_one_again() {
 
 /// `stela cluster transfer-leader` may exit at any time, and the server then drops its request.
 #[test]
-fn one_whose_request_to_hand_over_was_dropped_can_still_lead() {
+fn member_can_still_lead_after_a_cancelled_leadership_transfer() {
     let nodes = Nodes::ready(3, RaftConfig::default());
     let first = nodes.leader();
     let node = nodes.node(first);
@@ -193,22 +193,23 @@ fn one_whose_request_to_hand_over_was_dropped_can_still_lead() {
         }
         let mut leadership = node.group.leadership();
         leadership.mark_unchanged();
-        let changed = async { tokio::time::timeout(KEEPS, leadership.changed()).await };
+        let changed =
+            async { tokio::time::timeout(STABLE_LEADERSHIP_PERIOD, leadership.changed()).await };
         node.leadership().here && node.run(changed).is_err()
     });
 }
 
 #[test]
-fn one_that_is_left_goes_on_alone_with_what_it_has() {
+fn sole_survivor_recovers_with_its_own_state() {
     let mut nodes = Nodes::ready(3, RaftConfig::default());
-    nodes.node(0).propose(create("a")).unwrap();
+    nodes.node(0).propose(create_database("a")).unwrap();
     until("the survivor has the entry", || nodes.node(2).databases() == ["a"]);
     (0..3).for_each(|n| nodes.kill(n));
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let dir = nodes.dir(2);
     let mut survivor = None;
     until("the survivor's directory is unlocked", || {
-        survivor = runtime.block_on(recovery::look(&dir)).ok();
+        survivor = runtime.block_on(recovery::inspect_directory(&dir)).ok();
         survivor.is_some()
     });
     assert_eq!(survivor.unwrap().others.len(), 2);
@@ -228,10 +229,10 @@ fn one_that_is_left_goes_on_alone_with_what_it_has() {
     nodes.node(2).await_ready();
     assert_eq!(nodes.node(2).databases(), ["a"]);
     assert_eq!(nodes.node(2).group.members().len(), 1);
-    assert!(nodes.node(2).propose(create("b")).is_ok());
+    assert!(nodes.node(2).propose(create_database("b")).is_ok());
     // A member of the old Raft group returns after the recovery.
     nodes.start(0);
-    let error = nodes.running[0].take().unwrap().ended();
+    let error = nodes.running[0].take().unwrap().wait_for_failure();
     assert!(matches!(error, StartError::Removed { .. }), "{error}");
     nodes.stop(2);
     nodes.start(2);

@@ -18,13 +18,13 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 /// The maximum time that a test waits for an expected event.
-pub const SOON: Duration = Duration::from_secs(30);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A running nameserver.
 pub struct Node {
     runtime: Runtime,
     stop: CancellationToken,
-    ended: JoinHandle<Result<(), StartError>>,
+    server_task: JoinHandle<Result<(), StartError>>,
     ready: Receiver<()>,
     pub group: Group,
 }
@@ -37,7 +37,7 @@ pub struct Nodes {
 }
 
 /// Returns a configuration with small limits, so that segments roll over and snapshots are taken.
-pub fn small() -> RaftConfig {
+pub fn small_limits() -> RaftConfig {
     RaftConfig {
         segment_bytes: 256 << 10,
         snapshot_every: 100,
@@ -62,7 +62,7 @@ pub fn start(config: &Config) -> Result<Node, StartError> {
         })
     };
     match group.recv() {
-        Ok(group) => Ok(Node { runtime, stop, ended, ready, group }),
+        Ok(group) => Ok(Node { runtime, stop, server_task: ended, ready, group }),
         Err(_) => Err(runtime.block_on(&mut ended).unwrap().unwrap_err()),
     }
 }
@@ -77,7 +77,7 @@ impl Node {
     }
 
     pub fn await_ready(&self) {
-        self.ready.recv_timeout(SOON).expect("the nameserver did not become ready in time");
+        self.ready.recv_timeout(WAIT_TIMEOUT).expect("the nameserver did not become ready in time");
     }
 
     pub fn leadership(&self) -> Leadership {
@@ -95,7 +95,7 @@ impl Node {
         client: u64,
         seq: u64,
     ) -> Result<Committed, ProposeError> {
-        let deadline = Instant::now() + SOON;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
             let request = Some(RequestId { client, seq });
             match self.run(self.group.propose(command.clone(), request)) {
@@ -122,11 +122,11 @@ impl Node {
     }
 
     /// Waits until the nameserver exits on its own, and returns its error.
-    pub fn ended(self) -> StartError {
-        let Self { runtime, ended, group, .. } = self;
+    pub fn wait_for_failure(self) -> StartError {
+        let Self { runtime, server_task: ended, group, .. } = self;
         drop(group);
         runtime
-            .block_on(async { tokio::time::timeout(SOON, ended).await })
+            .block_on(async { tokio::time::timeout(WAIT_TIMEOUT, ended).await })
             .unwrap()
             .unwrap()
             .unwrap_err()
@@ -134,7 +134,7 @@ impl Node {
 
     /// Shuts down gracefully, as on SIGTERM, and waits for the exit.
     pub fn stop(self) -> Result<(), StartError> {
-        let Self { runtime, stop, ended, group, .. } = self;
+        let Self { runtime, stop, server_task: ended, group, .. } = self;
         drop(group);
         stop.cancel();
         runtime.block_on(ended).unwrap()
@@ -176,7 +176,7 @@ impl Nodes {
     /// Starts nameserver `n`. Retries while its directory or port is in use, because a nameserver that was just killed
     /// holds them briefly.
     pub fn start(&mut self, n: usize) {
-        let deadline = Instant::now() + SOON;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         let node = loop {
             match start(&self.configs[n]) {
                 Err(StartError::Lock(_) | StartError::Listen { .. })
@@ -233,6 +233,6 @@ impl Drop for Nodes {
 }
 
 /// Returns the command that creates a database.
-pub fn create(name: impl Into<String>) -> Command {
+pub fn create_database(name: impl Into<String>) -> Command {
     Command::CreateDatabase { name: name.into() }
 }

@@ -9,15 +9,15 @@ use stela_proto::raft as pb;
 use stela_proto::raft::raft_client::RaftClient;
 use tonic::Code;
 
-use crate::nodes::{Nodes, create, start, until};
+use crate::nodes::{Nodes, create_database, start, until};
 
 /// Returns the contents of all files under `dir`, except the lock file.
-fn content(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+fn read_tree(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut all = BTreeMap::new();
     for entry in std::fs::read_dir(dir).into_iter().flatten() {
         let path = entry.unwrap().path();
         if path.is_dir() {
-            all.extend(content(&path));
+            all.extend(read_tree(&path));
         } else if path.file_name().is_some_and(|n| n != "LOCK") {
             all.insert(path.clone(), std::fs::read(&path).unwrap());
         }
@@ -27,7 +27,7 @@ fn content(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 
 /// Returns whether a running log has both of its spare segments, the empty one and the filled one. After that, it
 /// creates no more files.
-fn is_prepared(log: &Path) -> bool {
+fn has_spare_segments(log: &Path) -> bool {
     let lengths_of = |extension: &str| -> Vec<u64> {
         let files = std::fs::read_dir(log).unwrap().map(|entry| entry.unwrap());
         let files = files.filter(|f| f.path().extension().is_some_and(|e| e == extension));
@@ -38,14 +38,14 @@ fn is_prepared(log: &Path) -> bool {
 }
 
 /// Asserts that the start fails with `cause` and changes nothing in the directory.
-fn refused(config: &Config, cause: &[&str]) {
-    let before = (config.dir.exists(), content(&config.dir));
-    told(config, cause);
-    assert!((config.dir.exists(), content(&config.dir)) == before, "something changed on disk");
+fn assert_start_fails_unchanged(config: &Config, cause: &[&str]) {
+    let before = (config.dir.exists(), read_tree(&config.dir));
+    assert_start_fails(config, cause);
+    assert!((config.dir.exists(), read_tree(&config.dir)) == before, "something changed on disk");
 }
 
 /// Asserts that the start fails quickly, with a one-line error that contains every string in `cause`.
-fn told(config: &Config, cause: &[&str]) {
+fn assert_start_fails(config: &Config, cause: &[&str]) {
     let started = Instant::now();
     let text = start(config).err().expect("the start must fail").to_string();
     assert!(
@@ -60,15 +60,18 @@ fn told(config: &Config, cause: &[&str]) {
 }
 
 #[test]
-fn wrong_settings_ports_clusters_and_directories() {
+fn invalid_settings_ports_clusters_and_directories_are_rejected() {
     let mut nodes = Nodes::ready(1, RaftConfig::default());
     let good = nodes.configs[0].clone();
     let fresh = |name: &str| Config { dir: nodes.path(name), ..good.clone() };
     let ours = good.endpoint.clone();
     let free = ours.replace(":7001", ":7002");
 
-    refused(&Config { endpoint: free.clone(), ..fresh("a") }, &[&free, "--nameservers"]);
-    refused(&fresh("b"), &[&ours, "--endpoint"]); // the port is in use
+    assert_start_fails_unchanged(
+        &Config { endpoint: free.clone(), ..fresh("a") },
+        &[&free, "--nameservers"],
+    );
+    assert_start_fails_unchanged(&fresh("b"), &[&ours, "--endpoint"]); // the port is in use
     let list = vec![ours.clone(), free.clone()];
     let other = Config {
         endpoint: free.clone(),
@@ -76,14 +79,14 @@ fn wrong_settings_ports_clusters_and_directories() {
         cluster: "other".into(),
         ..fresh("c")
     };
-    refused(&other, &[&ours, "'test'", "'other'", "--cluster"]);
-    until("its log has spare segments", || is_prepared(&good.dir.join("log")));
+    assert_start_fails_unchanged(&other, &[&ours, "'test'", "'other'", "--cluster"]);
+    until("its log has spare segments", || has_spare_segments(&good.dir.join("log")));
     let locked = Config { endpoint: free.clone(), nameservers: list.clone(), ..good.clone() };
     // The running nameserver keeps writing to its log, so compare only the file names and the identity file.
-    let files = || content(&good.dir).into_keys().collect::<Vec<_>>();
+    let files = || read_tree(&good.dir).into_keys().collect::<Vec<_>>();
     let identity = good.dir.join("NAMESERVER");
     let before = (files(), std::fs::read(&identity).unwrap());
-    told(&locked, &[&ours, "runs with the same data"]);
+    assert_start_fails(&locked, &[&ours, "runs with the same data"]);
     assert_eq!((files(), std::fs::read(&identity).unwrap()), before);
     let in_file = nodes.path("file");
     std::fs::write(&in_file, "x").unwrap();
@@ -93,33 +96,33 @@ fn wrong_settings_ports_clusters_and_directories() {
         dir: in_file.join("d"),
         ..good.clone()
     };
-    refused(&unwritable, &["file", "not writable"]);
+    assert_start_fails_unchanged(&unwritable, &["file", "not writable"]);
 
     let node = nodes.node(0);
-    node.propose(create("a")).unwrap();
+    node.propose(create_database("a")).unwrap();
     nodes.stop(0);
-    refused(
+    assert_start_fails_unchanged(
         &Config { cluster: "other".into(), ..good.clone() },
         &["belongs to cluster 'test'", "--cluster"],
     );
     let held = stela_common::fs::lock_dir(&good.dir).unwrap();
-    refused(&good, &["locked by process"]);
+    assert_start_fails_unchanged(&good, &["locked by process"]);
     drop(held);
     let text = std::fs::read_to_string(&identity).unwrap();
     std::fs::write(&identity, text.replace("nameserver 1", "nameserver 9")).unwrap();
-    refused(&good, &["NAMESERVER", "format 9"]);
+    assert_start_fails_unchanged(&good, &["NAMESERVER", "format 9"]);
     std::fs::write(&identity, text.replace("node 1", "node 2")).unwrap();
-    refused(&good, &["NAMESERVER is damaged"]);
+    assert_start_fails_unchanged(&good, &["NAMESERVER is damaged"]);
     std::fs::write(&identity, &text).unwrap();
     std::fs::write(good.dir.join("TABLET"), "{}").unwrap();
-    refused(&good, &["belongs to a tablet", "--role"]);
+    assert_start_fails_unchanged(&good, &["belongs to a tablet", "--role"]);
     std::fs::remove_file(good.dir.join("TABLET")).unwrap();
     nodes.start_all();
     assert_eq!(nodes.node(0).databases(), ["a"]);
 }
 
 #[test]
-fn a_peer_that_is_not_the_one_it_should_be_or_talks_nonsense_is_refused() {
+fn peer_with_wrong_identity_or_malformed_request_is_rejected() {
     let nodes = Nodes::ready(2, RaftConfig::default());
     let endpoint = nodes.configs[0].endpoint.clone();
     let uuid = |n: usize| nodes.node(0).run(introduce(nodes.configs[n].endpoint.clone())).dir_uuid;
@@ -165,7 +168,7 @@ fn a_peer_that_is_not_the_one_it_should_be_or_talks_nonsense_is_refused() {
     // there is a leader.
     assert_eq!(request_vote(Some(good.clone()), 2), Ok(false));
     assert_eq!(nodes.node(0).leadership().term, term);
-    nodes.node(1).propose(create("a")).unwrap();
+    nodes.node(1).propose(create_database("a")).unwrap();
 }
 
 async fn introduce(endpoint: String) -> pb::IntroduceReply {

@@ -13,7 +13,7 @@ use stela_types::level::Level;
 
 use crate::control::{Cluster, Nameserver};
 use crate::keeping::copy_dir;
-use crate::nodes::{Nodes, create, until};
+use crate::nodes::{Nodes, create_database, until};
 
 /// Replaces a directory with a disk snapshot of it.
 fn restore(image: &Path, dir: &Path) {
@@ -33,7 +33,7 @@ impl Cluster {
     }
 
     /// Stops nameserver `n`, copies its directory, and restarts it. Returns the path of the copy.
-    fn image(&mut self, n: usize) -> PathBuf {
+    fn take_disk_snapshot(&mut self, n: usize) -> PathBuf {
         let image = self.nodes.path(&format!("image{}", rand::random::<u32>()));
         self.stop(n);
         copy_dir(&self.nodes.dir(n), &image);
@@ -61,11 +61,11 @@ impl Cluster {
 /// One nameserver is down while tables are created, and then all stop. A second one restarts from an old disk snapshot,
 /// so only a tablet knows that these two lack entries.
 #[test]
-fn two_without_the_last_tables_wait_for_the_third_because_a_tablet_knows_of_them() {
+fn stale_majority_waits_for_the_third_member_if_a_tablet_knows_newer_entries() {
     let mut cluster = Cluster::start(3, 1);
     cluster.create("t0", 1, 1);
     let (old, lagging, up_to_date) = (0, 1, 2);
-    let image = cluster.image(old);
+    let image = cluster.take_disk_snapshot(old);
     until("the nameserver is ready", || cluster.readiness(old).contains(" 200 "));
     cluster.stop(lagging);
     for name in ["t1", "t2", "t3"] {
@@ -87,29 +87,29 @@ fn two_without_the_last_tables_wait_for_the_third_because_a_tablet_knows_of_them
     }
     cluster.start_again(up_to_date);
     until("the third nameserver leads", || {
-        cluster.ask(cluster.client.leader()).is_ok_and(|l| l == third)
+        cluster.block_on(cluster.client.leader()).is_ok_and(|l| l == third)
     });
-    assert!(["t0", "t1", "t2", "t3"].iter().all(|name| cluster.shown(name).len() == 1));
+    assert!(["t0", "t1", "t2", "t3"].iter().all(|name| cluster.show_partitions(name).len() == 1));
     for n in [old, lagging] {
         until("the nameserver has caught up", || cluster.readiness(n).contains(" 200 "));
     }
 }
 
 #[test]
-fn an_operator_goes_on_with_an_image_whatever_tablets_know() {
+fn operator_recovers_from_a_disk_snapshot_although_tablets_know_newer_entries() {
     let mut cluster = Cluster::start(1, 1);
     cluster.tablets[0].restart_as(Level::KNOWN.0);
     let level = |cluster: &Cluster| {
-        let replies = cluster.ask(cluster.client.admin().show_level());
+        let replies = cluster.block_on(cluster.client.admin().show_level());
         replies.into_iter().find_map(|(_, answer)| answer.ok()).map(|reply| reply.level)
     };
     until("the level is raised", || level(&cluster) == Some(Level::KNOWN.0));
     cluster.create("t0", 1, 1);
-    let image = cluster.image(0);
+    let image = cluster.take_disk_snapshot(0);
     let tablet = cluster.tablets[0].endpoint.clone();
-    until("the tablet is back", || cluster.healthy(&tablet));
+    until("the tablet is back", || cluster.is_healthy(&tablet));
     cluster.create("t1", 1, 1);
-    let up_to_date = cluster.image(0);
+    let up_to_date = cluster.take_disk_snapshot(0);
     cluster.stop(0);
     restore(&image, &cluster.nodes.dir(0));
     cluster.start_again(0);
@@ -123,19 +123,19 @@ fn an_operator_goes_on_with_an_image_whatever_tablets_know() {
         let before = cluster.tablets[0].known.lock().controller;
         // Controller epochs start at the time in seconds, and no operator recovers a cluster twice within a second.
         until("the clock has passed the controller epoch", || wall_ms() / 1000 > before);
-        cluster.ask(recovery::recover(&cluster.nodes.dir(0))).unwrap();
+        cluster.block_on(recovery::recover(&cluster.nodes.dir(0))).unwrap();
         cluster.start_again(0);
         cluster.tablets[0].restart_as(Level::KNOWN.0);
         until("the tablet has a lease", || !cluster.tablets[0].known.lock().leases.is_empty());
         let controller = cluster.tablets[0].known.lock().controller;
         assert!(controller > before, "tablets would still obey the previous controller");
-        assert_eq!(cluster.shown("t0").len(), 1);
-        assert_eq!(cluster.shown("t1").len(), tables - 1);
+        assert_eq!(cluster.show_partitions("t0").len(), 1);
+        assert_eq!(cluster.show_partitions("t1").len(), tables - 1);
     }
 }
 
 #[test]
-fn one_that_was_restored_catches_up_from_a_leader_that_did_not_stop() {
+fn restored_member_catches_up_from_a_running_leader() {
     let mut nodes = Nodes::ready(3, RaftConfig::default());
     let leader = nodes.leader();
     let old = (leader + 1) % 3;
@@ -143,7 +143,7 @@ fn one_that_was_restored_catches_up_from_a_leader_that_did_not_stop() {
     copy_dir(&nodes.dir(old), &nodes.path("image"));
     nodes.start_all();
     for name in ["a", "b", "c"] {
-        nodes.node(old).propose(create(name)).unwrap();
+        nodes.node(old).propose(create_database(name)).unwrap();
     }
     nodes.stop(old);
     restore(&nodes.path("image"), &nodes.dir(old));
@@ -152,23 +152,23 @@ fn one_that_was_restored_catches_up_from_a_leader_that_did_not_stop() {
     assert_eq!(nodes.leader(), leader, "the restored member must not cause an election");
     nodes.kill(leader);
     assert_eq!(nodes.node(old).databases(), ["a", "b", "c"]);
-    assert!(nodes.node(old).propose(create("d")).is_ok());
+    assert!(nodes.node(old).propose(create_database("d")).is_ok());
 }
 
 /// Without tablets, nothing reveals that two nameservers lack entries. The third one then finds that its Raft group has
 /// continued without it.
 #[test]
-fn one_whose_group_has_gone_on_says_what_both_have_and_either_can_be_kept() {
+fn diverged_member_reports_both_histories_and_either_can_be_kept() {
     let mut nodes = Nodes::ready(3, RaftConfig::default());
     let (old, lagging, up_to_date) = (0, 1, 2);
     nodes.node(0).propose(Command::SetLevel { level: Level::KNOWN }).unwrap();
-    nodes.node(0).propose(create("before")).unwrap();
+    nodes.node(0).propose(create_database("before")).unwrap();
     nodes.stop(old);
     copy_dir(&nodes.dir(old), &nodes.path("image"));
     nodes.start_all();
     nodes.stop(lagging);
     for n in 0..20 {
-        nodes.node(up_to_date).propose(create(format!("only{n}"))).unwrap();
+        nodes.node(up_to_date).propose(create_database(format!("only{n}"))).unwrap();
     }
     until("the entries are applied", || nodes.node(up_to_date).databases().len() == 21);
     nodes.stop(old);
@@ -177,11 +177,11 @@ fn one_whose_group_has_gone_on_says_what_both_have_and_either_can_be_kept() {
     restore(&nodes.path("image"), &nodes.dir(old));
     nodes.start(old);
     nodes.start(lagging);
-    assert!(nodes.node(old).propose(create("after")).is_ok());
+    assert!(nodes.node(old).propose(create_database("after")).is_ok());
     assert!(nodes.node(old).leadership().term > stopped, "a term that was used before (O21)");
     for _ in 0..2 {
         nodes.start(up_to_date);
-        let error = nodes.running[up_to_date].take().unwrap().ended();
+        let error = nodes.running[up_to_date].take().unwrap().wait_for_failure();
         assert!(matches!(error, StartError::Diverged { .. }), "{error}");
         let (text, dir) = (error.to_string(), nodes.dir(up_to_date));
         let command = format!("stela cluster recover {} --accept-loss", dir.display());

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use stela_common::fs::{Disk, Recorder};
 use stela_meta::RaftConfig;
 
-use crate::nodes::{Nodes, create, until};
+use crate::nodes::{Nodes, create_database, until};
 
 /// The duration of a slow sync. An election starts at most 0.9 s after the last heartbeat.
 const SLOW_SYNC: Duration = Duration::from_millis(1300);
@@ -29,7 +29,8 @@ fn slow_syncs_cause_no_election_and_do_not_delay_the_confirmation_of_leadership(
     let term = node.leadership().term;
     disks.iter().for_each(|disk| disk.slow(true));
     let group = node.group.clone();
-    let proposal = node.handle().spawn(async move { group.propose(create("shop"), None).await });
+    let proposal =
+        node.handle().spawn(async move { group.propose(create_database("shop"), None).await });
 
     // The leader syncs first, and then the followers do.
     let mut confirmations = Vec::new();
@@ -53,7 +54,10 @@ fn a_leader_whose_disk_hangs_is_replaced() {
     let leader = nodes.leader();
     disks[leader].slow(true);
     let group = nodes.node(leader).group.clone();
-    nodes.node(leader).handle().spawn(async move { group.propose(create("shop"), None).await });
+    nodes
+        .node(leader)
+        .handle()
+        .spawn(async move { group.propose(create_database("shop"), None).await });
     until("another member leads", || {
         (0..3).any(|n| n != leader && nodes.node(n).leadership().here)
     });

@@ -7,10 +7,10 @@ use crate::nodes::until;
 
 /// The number of tables. In the format of the first version, their assignments take 12 MB, which is more than the fake
 /// tablets accept.
-const TABLES: usize = 24;
+const TABLE_COUNT: usize = 24;
 
 /// Returns a table with a 60 KB schema and 8 partitions.
-fn wide(name: &str) -> Table {
+fn wide_table(name: &str) -> Table {
     let column =
         |n| Column { name: format!("{n:0>96}"), kind: ColumnType::Varchar, not_null: false };
     let mut table = table(name, 8, 1);
@@ -20,29 +20,30 @@ fn wide(name: &str) -> Table {
 }
 
 #[test]
-fn who_cannot_take_what_it_holds_is_not_shown_as_healthy_and_who_knows_parts_can() {
+fn oversized_assignments_take_an_old_tablet_offline_and_are_split_for_a_new_one() {
     let mut cluster = Cluster::start(1, 1);
-    for n in 0..TABLES {
-        cluster.create_as(&wide(&format!("t{n}")));
+    for n in 0..TABLE_COUNT {
+        cluster.create_table(&wide_table(&format!("t{n}")));
     }
     let endpoint = cluster.tablets[0].endpoint.clone();
     // So far, each table was sent in a message of its own.
-    assert!(cluster.healthy(&endpoint) && cluster.tablets[0].known.lock().parts == 0);
+    assert!(cluster.is_healthy(&endpoint) && cluster.tablets[0].known.lock().parts == 0);
 
     cluster.tablets[0].kill();
     cluster.tablets[0].restart();
     until("the tablet has registered", || {
-        cluster.tablets[0].id() != 0 && cluster.healthy(&endpoint)
+        cluster.tablets[0].id() != 0 && cluster.is_healthy(&endpoint)
     });
-    until("the tablet is offline although it sends heartbeats", || !cluster.healthy(&endpoint));
+    until("the tablet is offline although it sends heartbeats", || !cluster.is_healthy(&endpoint));
     assert!(cluster.tablets[0].known.lock().views.is_empty());
 
     cluster.tablets[0].restart_as(2);
     until("all partitions are served", || {
-        (0..TABLES).all(|n| cluster.shown(&format!("t{n}")).iter().all(|p| p.serving))
+        (0..TABLE_COUNT)
+            .all(|n| cluster.show_partitions(&format!("t{n}")).iter().all(|p| p.serving))
     });
-    assert!(cluster.healthy(&endpoint));
+    assert!(cluster.is_healthy(&endpoint));
     let known = cluster.tablets[0].known.lock();
-    assert_eq!(known.views.len(), TABLES * 8);
+    assert_eq!(known.views.len(), TABLE_COUNT * 8);
     assert!(known.largest < 2 << 20 && known.parts > 0, "{} bytes", known.largest);
 }

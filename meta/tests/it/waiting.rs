@@ -17,7 +17,7 @@ use crate::nodes::{Nodes, until};
 
 /// A controller that receives no heartbeats asks the other nameservers whether they can reach the tablets (R19).
 #[test]
-fn r19_another_nameserver_says_whether_it_reaches_a_tablet() {
+fn r19_another_nameserver_reports_whether_it_reaches_a_tablet() {
     let nodes = Nodes::ready(3, RaftConfig::default());
     let mut tablet =
         FakeTablet::start(&nodes.configs.iter().map(|c| c.endpoint.clone()).collect::<Vec<_>>());
@@ -51,50 +51,50 @@ fn r19_another_nameserver_says_whether_it_reaches_a_tablet() {
 
 /// A single nameserver has no peer to ask whether a tablet is reachable (R19).
 #[test]
-fn r19_a_nameserver_alone_is_told_nothing() {
+fn r19_single_nameserver_gets_no_reachability_report() {
     let nodes = Nodes::ready(1, RaftConfig::default());
     let alone = nodes.node(0);
     assert_eq!(alone.run(alone.group.reached_by_another(&[TabletId(1)].into())), None);
 }
 
 #[test]
-fn a_partition_that_nobody_leads_says_whom_it_waits_for() {
+fn leaderless_partition_reports_the_replicas_it_waits_for() {
     let mut cluster = Cluster::start(1, 2);
     cluster.create("t", 1, 2);
-    assert_eq!(cluster.shown("t")[0].waits, "");
+    assert_eq!(cluster.show_partitions("t")[0].waits, "");
     cluster.tablets.iter_mut().for_each(FakeTablet::kill);
-    let waits = |cluster: &Cluster| cluster.shown("t")[0].waits.clone();
+    let waits = |cluster: &Cluster| cluster.show_partitions("t")[0].waits.clone();
     // The partition waits for both replicas, or only for the second if that one was elected between the two kills.
     until("the partition waits for all eligible replicas", || {
-        let row = cluster.shown("t").remove(0);
+        let row = cluster.show_partitions("t").remove(0);
         let mut may_lead = row.replicas.iter().filter(|r| r.in_sync);
         row.waits.starts_with("waits for ") && may_lead.all(|r| row.waits.contains(&r.endpoint))
     });
-    let shown = cluster.ask(cluster.client.admin().candidates("db", "t", 0)).unwrap();
+    let shown = cluster.block_on(cluster.client.admin().candidates("db", "t", 0)).unwrap();
     assert_eq!(shown.waits, waits(&cluster));
     cluster.tablets.iter_mut().for_each(FakeTablet::restart);
-    until("the partition is served again", || cluster.shown("t")[0].serving);
+    until("the partition is served again", || cluster.show_partitions("t")[0].serving);
     assert_eq!(waits(&cluster), "");
 }
 
 /// After all replicas lose power, the election waits for all of them, so that the longest log wins (H17).
 #[test]
-fn h17_after_a_power_cut_of_all_the_longest_of_those_that_are_back_leads() {
+fn h17_election_after_total_power_loss_waits_for_all_replicas() {
     let mut cluster = Cluster::start(1, 3);
     let options = Options { sync: Sync::Interval(100), ..Options::default() };
-    cluster.create_as(&Table { options, ..table("t", 1, 3) });
+    cluster.create_table(&Table { options, ..table("t", 1, 3) });
     // The tablets are killed one by one, so disable failover. A replica elected in between would be alone in the
     // in-sync set and would not wait for the others.
     let admin = cluster.client.admin();
-    cluster.ask(admin.conf_set("auto_failover", "false")).unwrap();
+    cluster.block_on(admin.conf_set("auto_failover", "false")).unwrap();
     cluster.tablets.iter_mut().for_each(FakeTablet::kill);
-    until("all are offline", || cluster.tablets.iter().all(|t| !cluster.healthy(&t.endpoint)));
-    cluster.ask(admin.conf_set("auto_failover", "true")).unwrap();
+    until("all are offline", || cluster.tablets.iter().all(|t| !cluster.is_healthy(&t.endpoint)));
+    cluster.block_on(admin.conf_set("auto_failover", "true")).unwrap();
     for tablet in &mut cluster.tablets[..2] {
         tablet.restart_after_power_cut();
     }
     let last = cluster.tablets[2].endpoint.clone();
-    let row = |cluster: &Cluster| cluster.shown("t").remove(0);
+    let row = |cluster: &Cluster| cluster.show_partitions("t").remove(0);
     until("the partition waits for the third tablet", || {
         row(&cluster).waits == format!("waits for {last}")
     });
@@ -102,24 +102,24 @@ fn h17_after_a_power_cut_of_all_the_longest_of_those_that_are_back_leads() {
     cluster.tablets[2].restart_after_power_cut();
     until("the partition is served", || row(&cluster).serving);
     assert_eq!(row(&cluster).replicas.iter().filter(|r| r.in_sync).count(), 1);
-    let ops = cluster.ask(cluster.client.admin().show_op_status("db", "", None)).unwrap().ops;
+    let ops = cluster.block_on(cluster.client.admin().show_op_status("db", "", None)).unwrap().ops;
     let reason = &ops.last().unwrap().why;
     assert!(reason.starts_with("tail may be lost: ") && reason.contains(&last), "{reason}");
 }
 
 /// A stuck replica with the longest log must not be elected over and over (H16).
 #[test]
-fn h16_a_leader_that_does_not_come_to_serve_is_replaced() {
+fn h16_leader_that_never_starts_serving_is_replaced() {
     let mut cluster = Cluster::start(1, 3);
     let tid = cluster.create("t", 1, 3);
-    let leader = cluster.leader_of(&cluster.shown("t")[0]);
+    let leader = cluster.leader_of(&cluster.show_partitions("t")[0]);
     let [stuck, working] = [1, 2].map(|n| (leader + n) % 3);
     {
         let mut known = cluster.tablets[stuck].known.lock();
         known.stuck = true;
         known.offsets.insert((tid, 0), (100, 1));
     }
-    let shown = |cluster: &Cluster| cluster.shown("t").remove(0);
+    let shown = |cluster: &Cluster| cluster.show_partitions("t").remove(0);
     until("the stuck replica reports the longest log", || {
         shown(&cluster).replicas.iter().any(|r| r.offset == 100)
     });
@@ -138,12 +138,12 @@ fn r45_a_replica_is_not_removed_while_its_leader_does_not_serve() {
     let cluster = Cluster::start(3, 2);
     let tid = cluster.create("t", 1, 2);
     let admin = cluster.client.admin();
-    cluster.ask(admin.conf_set("auto_failover", "false")).unwrap();
-    let row = cluster.shown("t").remove(0);
+    cluster.block_on(admin.conf_set("auto_failover", "false")).unwrap();
+    let row = cluster.show_partitions("t").remove(0);
     let leader = cluster.leader_of(&row);
     let follower = cluster.tablets[1 - leader].endpoint.clone();
     cluster.tablets[leader].known.lock().stuck = true;
-    until("the leader stops serving", || !cluster.shown("t")[0].serving);
+    until("the leader stops serving", || !cluster.show_partitions("t")[0].serving);
     let delete = async |endpoint: &str| {
         let mut nameserver_client =
             NameserverClient::connect(format!("http://{endpoint}")).await.unwrap();
@@ -157,15 +157,15 @@ fn r45_a_replica_is_not_removed_while_its_leader_does_not_serve() {
         nameserver_client.del_replica(request).await.unwrap().into_inner().status.unwrap()
     };
     for nameserver in &cluster.nameservers {
-        let refused = cluster.ask(delete(&nameserver.endpoint));
+        let refused = cluster.block_on(delete(&nameserver.endpoint));
         assert!(refused.msg.contains("does not serve yet"), "{refused:?}");
     }
-    assert_eq!(cluster.shown("t")[0].replicas.len(), 2);
+    assert_eq!(cluster.show_partitions("t")[0].replicas.len(), 2);
     cluster.tablets[leader].known.lock().stuck = false;
-    assert_eq!(cluster.ask(delete(&cluster.nameservers[0].endpoint)).msg, "ok");
-    assert_eq!(cluster.shown("t")[0].replicas.len(), 1);
+    assert_eq!(cluster.block_on(delete(&cluster.nameservers[0].endpoint)).msg, "ok");
+    assert_eq!(cluster.show_partitions("t")[0].replicas.len(), 1);
     // A retry of the request gets the original response, whatever the leader's state is now.
     cluster.tablets[leader].known.lock().stuck = true;
-    until("the leader stops serving", || !cluster.shown("t")[0].serving);
-    assert_eq!(cluster.ask(delete(&cluster.nameservers[2].endpoint)).msg, "ok");
+    until("the leader stops serving", || !cluster.show_partitions("t")[0].serving);
+    assert_eq!(cluster.block_on(delete(&cluster.nameservers[2].endpoint)).msg, "ok");
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use stela_common::clock::Millis;
 use stela_meta::control::failure_detector::StreamId;
-use stela_meta::control::updates::{self, News};
+use stela_meta::control::updates::{self, TabletUpdate};
 use stela_types::ids::{Epoch, Incarnation, PartitionKey, TableId, TabletId};
 use stela_types::level::Level;
 use stela_types::schema::Table;
@@ -46,7 +46,7 @@ impl Nameserver {
     pub fn hang_up(&mut self, stream_id: u64, context: &mut Context) {
         let Some(stream) = self.sessions.get_mut(&stream_id) else { return };
         stream.open = false;
-        self.volatile.detector.closed(id_of(stream.tablet.0), StreamId(stream_id));
+        self.volatile.detector.on_stream_closed(id_of(stream.tablet.0), StreamId(stream_id));
         if context.random.chance(700) {
             let delay = context.latency();
             context.after(
@@ -60,7 +60,7 @@ impl Nameserver {
     pub fn lose_sight(&mut self, node: usize) {
         for (stream_id, stream) in self.sessions.iter_mut().filter(|(_, s)| s.tablet.0 == node) {
             stream.open = false;
-            self.volatile.detector.closed(id_of(node), StreamId(*stream_id));
+            self.volatile.detector.on_stream_closed(id_of(node), StreamId(*stream_id));
         }
     }
 
@@ -69,7 +69,7 @@ impl Nameserver {
         let now = self.local(context);
         self.lose_sight(node);
         if let Some(tablet) = self.state.tablets.get(&id_of(node)) {
-            self.volatile.detector.refused(id_of(node), tablet.incarnation, now);
+            self.volatile.detector.on_probe_refused(id_of(node), tablet.incarnation, now);
         }
     }
 
@@ -88,11 +88,14 @@ impl Nameserver {
         let first = stream.told.is_none();
         if first {
             stream.told =
-                Some(updates::Told::new(id_of(node), heartbeat.known_index, Level::KNOWN));
+                Some(updates::UpdateTracker::new(id_of(node), heartbeat.known_index, Level::KNOWN));
         }
         let opened =
             if first { self.volatile.open(&self.state, id, &heartbeat, now) } else { Ok(()) };
-        if opened.and_then(|()| self.volatile.hear(&self.state, id, &heartbeat, now)).is_err() {
+        if opened
+            .and_then(|()| self.volatile.handle_heartbeat(&self.state, id, &heartbeat, now))
+            .is_err()
+        {
             // Another incarnation has registered in the meantime.
             return self.hang_up(stream_id, context);
         }
@@ -147,10 +150,10 @@ impl Nameserver {
 
     /// Takes the changes that the tablet has not been sent yet. Returns `None` if the stream is closed or has not
     /// delivered a heartbeat yet.
-    fn news(&mut self, stream_id: u64) -> Option<News> {
+    fn news(&mut self, stream_id: u64) -> Option<TabletUpdate> {
         let stream = self.sessions.get_mut(&stream_id).filter(|s| s.open)?;
         let tracker = stream.told.as_mut()?;
-        let news = tracker.news(&self.state, self.changes.since(tracker.upto()));
+        let news = tracker.next_update(&self.state, self.changes.since(tracker.upto()));
         assert!(!news.more, "the updates of a simulated cluster must fit into one message");
         Some(news)
     }
@@ -158,7 +161,7 @@ impl Nameserver {
     fn send(
         &mut self,
         stream_id: u64,
-        news: News,
+        news: TabletUpdate,
         lease: Option<(Millis, Duration)>,
         context: &mut Context,
     ) {
@@ -166,7 +169,7 @@ impl Nameserver {
         let Some(stream) = self.sessions.get_mut(&stream_id) else { return };
         let (node, tablet) = (stream.tablet.0, stream.id());
         if !news.is_empty() {
-            self.volatile.detector.told(tablet, stream.incarnation, news.index, now);
+            self.volatile.detector.on_update_sent(tablet, stream.incarnation, news.index, now);
         }
         let tables = news.tables.iter().map(|table| {
             let table = Table::try_from(table).expect("a definition that a tablet can read");
@@ -209,10 +212,10 @@ impl Nameserver {
         let now = self.local(context);
         let Some(stream) = self.sessions.remove(&stream_id) else { return };
         let tablet = id_of(stream.tablet.0);
-        if self.volatile.detector.closed(tablet, StreamId(stream_id)) && port_closed {
+        if self.volatile.detector.on_stream_closed(tablet, StreamId(stream_id)) && port_closed {
             // The tablet's port is closed or belongs to another incarnation, which starts an election immediately
             // (R18).
-            self.volatile.detector.refused(tablet, stream.incarnation, now);
+            self.volatile.detector.on_probe_refused(tablet, stream.incarnation, now);
         }
     }
 }

@@ -2,7 +2,7 @@
 //! controller. Proposals may be delayed, lost, applied twice or never answered.
 //!
 //! The active controller runs production code from `stela-meta`. [`VolatileState`] processes heartbeats, detects
-//! failures, plans and grants leases, and [`updates::Told`] selects the updates for each tablet. The streams, the
+//! failures, plans and grants leases, and [`updates::UpdateTracker`] selects the updates for each tablet. The streams, the
 //! linearizable read before each lease (R17) and the Raft replication of proposals are simulated.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,7 +12,7 @@ use stela_common::clock::{Millis, ms};
 use stela_meta::control::failure_detector::Timing;
 use stela_meta::control::updates;
 use stela_meta::control::volatile_state::VolatileState;
-use stela_meta::raft::machine::Changes;
+use stela_meta::raft::machine::ChangeHistory;
 use stela_meta_state::command::{Batch, ChangeInSync, Command, Register, Reply};
 use stela_meta_state::mutations::Mutations;
 use stela_meta_state::object::Changed;
@@ -113,7 +113,7 @@ pub struct Session {
     /// The messages in flight to the tablet.
     pub down: Pipe<Told>,
     /// Tracks which updates the tablet has been sent. `None` until the first heartbeat arrives.
-    pub told: Option<updates::Told>,
+    pub told: Option<updates::UpdateTracker>,
     /// Whether the controller still has the stream open.
     pub open: bool,
 }
@@ -155,7 +155,7 @@ pub struct Nameserver {
     /// The time until which each election that follows a surrender is delayed.
     pub(super) handing: BTreeMap<PartitionKey, Moment>,
     /// The Raft index at which each object last changed.
-    pub(super) changes: Changes,
+    pub(super) changes: ChangeHistory,
     /// The number of tables that were created.
     pub(super) made: u32,
     /// For each node, the last message that contained partition views, with the generation of the process that it was
@@ -190,7 +190,7 @@ impl Nameserver {
             stands_until: 0,
             passing: None,
             handing: BTreeMap::new(),
-            changes: Changes::default(),
+            changes: ChangeHistory::default(),
             made: 0,
             last_told: BTreeMap::new(),
             spoiled: BTreeSet::new(),
@@ -252,7 +252,7 @@ impl Nameserver {
             MetaEvent::Ended(stream_id, port_closed) => self.ended(stream_id, port_closed, context),
             MetaEvent::Probed(tablet, incarnation, started_at, gone) => {
                 if gone {
-                    self.volatile.detector.refused(tablet, incarnation, started_at);
+                    self.volatile.detector.on_probe_refused(tablet, incarnation, started_at);
                 }
             }
         }

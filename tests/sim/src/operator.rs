@@ -145,7 +145,7 @@ impl Nameserver {
         let superseded =
             self.state.tablets.get(&leader).is_some_and(|t| t.incarnation != incarnation);
         superseded
-            || self.volatile.detector.seen_as(leader, incarnation, self.local(context)).silent
+            || self.volatile.detector.liveness_of(leader, incarnation, self.local(context)).silent
     }
 
     /// Returns the intact replica with the longest reported log. Occasionally returns a random intact replica instead,

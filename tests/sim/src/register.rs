@@ -29,7 +29,7 @@ impl Nameserver {
         let index = self.state.applied + 1;
         let mut changed = Changed::new();
         let replies = (self.law.apply)(&mut self.state, index, &batch, &mut changed);
-        self.changes.note(index, &changed);
+        self.changes.record(index, &changed);
         if let Some(before) = before {
             let outcome =
                 check::state(&self.state).and_then(|()| check::step(&before, &self.state));

@@ -10,19 +10,19 @@ use crate::raft::codec;
 use crate::raft::types::{LogId, StoredMembership};
 
 pub(super) const META: &[u8] = b"m";
-const PIECE: usize = 3 << 10;
+const CHUNK_BYTES: usize = 3 << 10;
 
 /// The hash and chunk count of each stored object, and the sum of the hashes.
 #[derive(Default)]
-pub struct Sums {
+pub struct ObjectHashes {
     pub(super) objects: HashMap<Vec<u8>, (u64, u16)>,
     pub(super) sum: u64,
 }
 
-impl Sums {
+impl ObjectHashes {
     /// Records the stored value of an object, or its deletion if `value` is `None`. Returns the previous chunk count.
     pub(super) fn set(&mut self, key: &[u8], value: Option<&[u8]>) -> u16 {
-        let new = value.map(|value| (hash_of(key, value), pieces(value)));
+        let new = value.map(|value| (hash_of(key, value), chunk_count(value)));
         let old = match new {
             Some(new) => self.objects.insert(key.to_owned(), new),
             None => self.objects.remove(key),
@@ -33,22 +33,22 @@ impl Sums {
     }
 }
 
-pub(super) fn pieces(value: &[u8]) -> u16 {
-    u16::try_from(value.len().div_ceil(PIECE).max(1)).unwrap_or(u16::MAX)
+pub(super) fn chunk_count(value: &[u8]) -> u16 {
+    u16::try_from(value.len().div_ceil(CHUNK_BYTES).max(1)).unwrap_or(u16::MAX)
 }
 
-pub(super) fn piece_key(key: &[u8], chunk_index: u16) -> Vec<u8> {
+pub(super) fn chunk_key(key: &[u8], chunk_index: u16) -> Vec<u8> {
     [b"o", key, &chunk_index.to_be_bytes()].concat()
 }
 
 /// Adds the chunks of an object to the batch, and returns their number.
 pub(super) fn put(batch: &mut sled::Batch, key: &[u8], value: &[u8]) -> u16 {
-    let count = pieces(value);
-    let mut chunks = value.chunks(PIECE);
+    let count = chunk_count(value);
+    let mut chunks = value.chunks(CHUNK_BYTES);
     for chunk_index in 0..count {
         let chunk = chunks.next().unwrap_or_default();
         let head: &[u8] = if chunk_index == 0 { &count.to_le_bytes() } else { &[] };
-        batch.insert(piece_key(key, chunk_index), [head, chunk].concat());
+        batch.insert(chunk_key(key, chunk_index), [head, chunk].concat());
     }
     count
 }
@@ -82,6 +82,6 @@ pub(super) fn decode_meta(
 ) -> Result<(Option<LogId>, StoredMembership, u64), CopyError> {
     let meta = pb::SnapshotMeta::decode(bytes)?;
     let hash = u64::from_str_radix(&meta.id, 16)?;
-    let meta = codec::snapshot_meta_of(&meta)?;
+    let meta = codec::decode_snapshot_meta(&meta)?;
     Ok((meta.last_log_id, meta.last_membership, hash))
 }

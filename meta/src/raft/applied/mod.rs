@@ -28,15 +28,15 @@ mod write;
 use stela_meta_state::object::{Key, Object};
 use stela_meta_state::state::State;
 
-use self::format::Sums;
+use self::format::ObjectHashes;
 pub(super) use self::format::hash_of;
 pub use self::open::{Fit, open};
-pub use self::write::{Copy, Whole, start};
+pub use self::write::{CopyWriter, StateProvider, start};
 use super::types::{LogId, StoredMembership};
 
 const DIR: &str = "applied";
 /// A marker file in an abandoned copy, which contains the reason.
-const FAILED: &str = "failed";
+const FAILURE_MARKER_FILE: &str = "failed";
 
 /// The state together with its last applied entry and membership.
 #[derive(Clone, Debug, Default)]
@@ -60,7 +60,7 @@ pub struct Delta {
 }
 
 /// An open sled database that holds the copy.
-pub struct Stored {
+pub struct OpenCopy {
     db: sled::Db,
-    sums: Sums,
+    sums: ObjectHashes,
 }

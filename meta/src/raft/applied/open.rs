@@ -8,14 +8,14 @@ use stela_common::fs::{self, Disk, SyncReason};
 use stela_meta_state::object::{Key, Object};
 
 use super::error::CopyError;
-use super::format::{META, Sums, decode_meta};
-use super::{Applied, DIR, FAILED, Stored};
+use super::format::{META, ObjectHashes, decode_meta};
+use super::{Applied, DIR, FAILURE_MARKER_FILE, OpenCopy};
 use crate::error::StartError;
 use crate::raft::snapshot::move_aside;
 use crate::raft::types::LogId;
 
 /// How long to wait for a database that was dropped in this process to release its lock.
-const LETS_GO: Duration = Duration::from_secs(10);
+const LOCK_RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The relation of a copy's applied entry to the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -36,9 +36,9 @@ pub enum Fit {
 pub fn open(
     dir: &Path,
     fit: impl Fn(Option<LogId>) -> Fit,
-) -> Result<(Stored, Option<Applied>), StartError> {
+) -> Result<(OpenCopy, Option<Applied>), StartError> {
     let path = dir.join(DIR);
-    remove_aside(dir, 1);
+    remove_discarded_copies(dir, 1);
     if fs::exists(&path) {
         let found = catch_unwind(AssertUnwindSafe(|| open_existing(&path)))
             .unwrap_or(Err(CopyError::OpenPanicked))
@@ -55,7 +55,7 @@ pub fn open(
         match found {
             Ok(found) => return Ok(found),
             Err(reason) => {
-                remove_aside(dir, 0);
+                remove_discarded_copies(dir, 0);
                 let aside = move_aside(&Disk::real(), &path)?;
                 tracing::warn!(reason = reason.to_string(), aside = %aside.display(), "rebuilding the applied state from snapshot and log");
             }
@@ -64,11 +64,11 @@ pub fn open(
     create(dir, &path)?;
     let db = sled_open(&path)
         .map_err(|e| StartError::io(&path)(std::io::Error::other(e.to_string())))?;
-    Ok((Stored { db, sums: Sums::default() }, None))
+    Ok((OpenCopy { db, sums: ObjectHashes::default() }, None))
 }
 
 /// Deletes renamed copies except the last `keep`, so that the cause can still be examined.
-fn remove_aside(dir: &Path, keep: usize) {
+fn remove_discarded_copies(dir: &Path, keep: usize) {
     let prefix = format!("{DIR}.bad-");
     let number = |path: &PathBuf| -> Option<u32> {
         path.file_name()?.to_str()?.strip_prefix(&prefix)?.parse().ok()
@@ -87,7 +87,7 @@ fn remove_aside(dir: &Path, keep: usize) {
 /// thread exits. No other process can hold it, because the directory is locked.
 pub(super) fn sled_open(path: &Path) -> sled::Result<sled::Db> {
     let config = sled::Config::new().path(path).flush_every_ms(None).cache_capacity(16 << 20);
-    let deadline = Instant::now() + LETS_GO;
+    let deadline = Instant::now() + LOCK_RELEASE_TIMEOUT;
     loop {
         match config.open() {
             Err(sled::Error::Io(e))
@@ -129,8 +129,8 @@ fn sync_all(dir: &Path) -> std::io::Result<()> {
     fs::sync_dir(dir)
 }
 
-fn open_existing(path: &Path) -> Result<(Stored, Option<Applied>), CopyError> {
-    if let Ok(why) = fs::read_to_string(path.join(FAILED)) {
+fn open_existing(path: &Path) -> Result<(OpenCopy, Option<Applied>), CopyError> {
+    if let Ok(why) = fs::read_to_string(path.join(FAILURE_MARKER_FILE)) {
         return Err(CopyError::Abandoned { reason: why });
     }
     for file in fs::read_dir(path)? {
@@ -145,14 +145,14 @@ fn open_existing(path: &Path) -> Result<(Stored, Option<Applied>), CopyError> {
     let db = sled_open(path)?;
     let Some(meta) = db.get(META)? else {
         return if db.is_empty() {
-            Ok((Stored { db, sums: Sums::default() }, None))
+            Ok((OpenCopy { db, sums: ObjectHashes::default() }, None))
         } else {
             Err(CopyError::MissingMeta)
         };
     };
     let (last, membership, hash) = decode_meta(&meta)?;
     let mut applied = Applied { last, membership, ..Applied::default() };
-    let mut sums = Sums::default();
+    let mut sums = ObjectHashes::default();
     let mut value = Vec::new();
     let mut chunks_left = 0u16;
     for item in db.scan_prefix(b"o") {
@@ -178,5 +178,5 @@ fn open_existing(path: &Path) -> Result<(Stored, Option<Applied>), CopyError> {
     if chunks_left != 0 || sums.sum != hash {
         return Err(CopyError::HashMismatch);
     }
-    Ok((Stored { db, sums }, Some(applied)))
+    Ok((OpenCopy { db, sums }, Some(applied)))
 }

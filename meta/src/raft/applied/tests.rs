@@ -12,12 +12,12 @@ use stela_types::ids::Version;
 
 use super::format::{META, encode_meta, put};
 use super::open::sled_open;
-use super::write::QUEUE;
+use super::write::QUEUE_CAPACITY;
 use super::*;
 
 /// On a busy machine, a newly created database may still hold its lock after it has been renamed.
 #[test]
-fn a_database_that_is_still_being_closed_is_waited_for() {
+fn open_waits_for_closing_database() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("db");
     let held = sled_open(&path).unwrap();
@@ -46,7 +46,7 @@ fn state(cluster: &str, applied: u64) -> Applied {
     all
 }
 
-fn writer(dir: &Path, stored: Stored, fresh: bool, all: &Applied) -> Copy {
+fn writer(dir: &Path, stored: OpenCopy, fresh: bool, all: &Applied) -> CopyWriter {
     let all = all.clone();
     start(stored, dir, Arc::new(move || all.clone()), fresh, Arc::new(())).unwrap()
 }
@@ -58,7 +58,7 @@ fn names(dir: &Path) -> Vec<String> {
 
 /// An older version lacks the controller field, and therefore encodes the same object differently.
 #[test]
-fn what_an_older_version_wrote_is_used_and_written_on() {
+fn copy_from_older_version_is_read_and_updated() {
     #[derive(serde::Serialize)]
     struct OlderMeta {
         cluster: String,
@@ -86,7 +86,7 @@ fn what_an_older_version_wrote_is_used_and_written_on() {
     let copy = writer(dir.path(), stored, false, &found);
     let next = state("newer", 6);
     let objects = next.state.keys().map(|key| (key.clone(), next.state.get(&key))).collect();
-    copy.note(Delta { last: next.last, membership: StoredMembership::default(), objects });
+    copy.enqueue(Delta { last: next.last, membership: StoredMembership::default(), objects });
     copy.close();
     let (_, found) = open(dir.path(), |_| Fit::Fits).unwrap();
     assert_eq!(found.unwrap().state, next.state);
@@ -94,7 +94,7 @@ fn what_an_older_version_wrote_is_used_and_written_on() {
 }
 
 #[test]
-fn an_older_copy_is_written_again_and_of_the_damaged_ones_the_last_is_kept() {
+fn stale_copy_is_rewritten_and_last_discarded_copy_is_kept() {
     let dir = tempfile::tempdir().unwrap();
     // Files of the first released version.
     for n in [1, 2, 10] {
@@ -122,7 +122,7 @@ fn an_older_copy_is_written_again_and_of_the_damaged_ones_the_last_is_kept() {
 
 /// Simulates a flush that hangs forever, as happens after a panic in a sled thread.
 #[test]
-fn a_writer_that_never_answers_is_left_behind_and_its_copy_made_again() {
+fn hung_writer_is_abandoned_and_copy_is_rebuilt() {
     let dir = tempfile::tempdir().unwrap();
     let (stored, _) = open(dir.path(), |_| Fit::Fits).unwrap();
     let (hang, hanging) = sync_channel::<()>(0);
@@ -132,14 +132,14 @@ fn a_writer_that_never_answers_is_left_behind_and_its_copy_made_again() {
         Applied::default()
     };
     let copy = start(stored, dir.path(), Arc::new(all), true, Arc::new(())).unwrap();
-    for index in 0..2 * QUEUE as u64 {
+    for index in 0..2 * QUEUE_CAPACITY as u64 {
         let (membership, objects) = (StoredMembership::default(), Vec::new());
-        copy.note(Delta { last: entry(index), membership, objects });
+        copy.enqueue(Delta { last: entry(index), membership, objects });
     }
     let begun = Instant::now();
     copy.close_within(Duration::from_millis(100));
     assert!(begun.elapsed() < Duration::from_secs(5));
-    assert!(fs::exists(dir.path().join(DIR).join(FAILED)));
+    assert!(fs::exists(dir.path().join(DIR).join(FAILURE_MARKER_FILE)));
     drop(hang);
     let (_, found) = open(dir.path(), |_| Fit::Fits).unwrap();
     assert!(found.is_none() && names(dir.path()).contains(&"applied.bad-1".to_owned()));

@@ -17,24 +17,24 @@ use stela_common::fs::{self, Disk, SyncReason};
 use stela_meta_state::object::{Key, Object};
 
 use super::error::CopyError;
-use super::format::{META, Sums, encode_meta, piece_key, put};
-use super::{Applied, DIR, Delta, FAILED, Stored};
+use super::format::{META, ObjectHashes, chunk_key, encode_meta, put};
+use super::{Applied, DIR, Delta, FAILURE_MARKER_FILE, OpenCopy};
 use crate::error::StartError;
 use crate::raft::types::{LogId, StoredMembership};
 
 /// A sled call that takes longer than this is assumed to hang forever.
-const STUCK: Duration = Duration::from_secs(30);
+const HANG_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a clean shutdown waits for the writer.
-const CLOSES: Duration = Duration::from_secs(10);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum number of queued deltas. If the queue overflows, the copy is later rewritten from the full state.
-pub(super) const QUEUE: usize = 1024;
+pub(super) const QUEUE_CAPACITY: usize = 1024;
 /// Changes are batched for this long before they are written and flushed, so that a frequently changed object is
 /// written only once.
-const FLUSH: Duration = Duration::from_millis(500);
+const FLUSH_INTERVAL: Duration = Duration::from_millis(500);
 /// The number of pending objects above which a batch is written early.
-const GATHERED: usize = 16_384;
+const MAX_PENDING_OBJECTS: usize = 16_384;
 /// The wakeup interval when there is nothing to flush.
-const IDLE: Duration = Duration::from_secs(3600);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
 
 enum Job {
     Delta(Delta),
@@ -47,14 +47,14 @@ enum Job {
 struct Health {
     dir: PathBuf,
     /// The start time of the sled call in progress.
-    calling: Mutex<Option<Instant>>,
+    call_started: Mutex<Option<Instant>>,
     failed: AtomicBool,
 }
 
 impl Health {
     fn has_failed(&self) -> bool {
         if !self.failed.load(Ordering::Acquire)
-            && self.calling.lock().is_some_and(|since| since.elapsed() > STUCK)
+            && self.call_started.lock().is_some_and(|since| since.elapsed() > HANG_TIMEOUT)
         {
             self.fail("sled does not answer");
         }
@@ -70,43 +70,43 @@ impl Health {
             why,
             "the copy of the applied state is abandoned: nothing depends on it, and it is rebuilt at the next start"
         );
-        if let Err(error) = fs::write(self.dir.join(FAILED), why) {
+        if let Err(error) = fs::write(self.dir.join(FAILURE_MARKER_FILE), why) {
             tracing::warn!(%error, "the next start may use the abandoned copy");
         }
     }
 }
 
 /// A handle to the thread that writes the copy.
-pub struct Copy {
+pub struct CopyWriter {
     jobs: SyncSender<Job>,
-    behind: Arc<AtomicBool>,
+    needs_rewrite: Arc<AtomicBool>,
     health: Arc<Health>,
     thread: Mutex<Option<std::thread::JoinHandle<()>>>,
 }
 
 /// A callback that returns the full state when the copy must be rewritten.
-pub type Whole = Arc<dyn Fn() -> Applied + Send + Sync>;
+pub type StateProvider = Arc<dyn Fn() -> Applied + Send + Sync>;
 
-impl Copy {
+impl CopyWriter {
     /// Queues the changes of an apply. Never blocks.
-    pub fn note(&self, delta: Delta) {
-        if self.behind.load(Ordering::Acquire) || self.health.has_failed() {
+    pub fn enqueue(&self, delta: Delta) {
+        if self.needs_rewrite.load(Ordering::Acquire) || self.health.has_failed() {
             return; // a full rewrite is pending, or the copy is abandoned
         }
         if let Err(TrySendError::Full(_)) = self.jobs.try_send(Job::Delta(delta)) {
-            self.behind.store(true, Ordering::Release);
+            self.needs_rewrite.store(true, Ordering::Release);
         }
     }
 
     /// Requests a full rewrite after the entire state was replaced.
-    pub fn note_all(&self) {
-        self.behind.store(true, Ordering::Release);
+    pub fn request_rewrite(&self) {
+        self.needs_rewrite.store(true, Ordering::Release);
         let _ = self.jobs.try_send(Job::All); // if the queue is full, the writer will see the flag
     }
 
     /// Writes and flushes the queued changes, then stops the writer. A hung writer is left running.
     pub fn close(&self) {
-        self.close_within(CLOSES);
+        self.close_within(CLOSE_TIMEOUT);
     }
 
     pub(super) fn close_within(&self, timeout: Duration) {
@@ -133,23 +133,23 @@ impl Copy {
 /// Starts the writer thread. If `fresh` is set, the full state is written first. `keep` holds the directory lock for as
 /// long as the writer runs.
 pub fn start(
-    stored: Stored,
+    stored: OpenCopy,
     dir: &Path,
-    full_state: Whole,
+    full_state: StateProvider,
     fresh: bool,
     keep: Arc<dyn std::any::Any + Send + Sync>,
-) -> Result<Copy, StartError> {
-    let (jobs, queue) = sync_channel(QUEUE);
+) -> Result<CopyWriter, StartError> {
+    let (jobs, queue) = sync_channel(QUEUE_CAPACITY);
     let needs_rewrite = Arc::new(AtomicBool::new(fresh));
     let (calling, failed) = (Mutex::default(), AtomicBool::new(false));
-    let health = Arc::new(Health { dir: dir.join(DIR), calling, failed });
+    let health = Arc::new(Health { dir: dir.join(DIR), call_started: calling, failed });
     let mut writer = Writer {
         db: Some(stored.db),
         sums: stored.sums,
         upto: None,
-        gathered: None,
-        whole: full_state,
-        behind: needs_rewrite.clone(),
+        pending: None,
+        full_state,
+        needs_rewrite: needs_rewrite.clone(),
         health: health.clone(),
     };
     let run = move || {
@@ -161,25 +161,25 @@ pub fn start(
         .name("applied".into())
         .spawn(run)
         .map_err(StartError::io(dir))?;
-    Ok(Copy { jobs, behind: needs_rewrite, health, thread: Mutex::new(Some(thread)) })
+    Ok(CopyWriter { jobs, needs_rewrite, health, thread: Mutex::new(Some(thread)) })
 }
 
 /// The merged changes of several applies.
 #[derive(Default)]
-struct Gathered {
+struct PendingChanges {
     membership: StoredMembership,
     objects: BTreeMap<Key, Option<Object>>,
 }
 
 struct Writer {
     db: Option<sled::Db>,
-    sums: Sums,
+    sums: ObjectHashes,
     /// The last entry whose changes are written or pending. Older deltas in the queue are obsolete.
     upto: Option<LogId>,
     /// The changes that are not written yet.
-    gathered: Option<Gathered>,
-    whole: Whole,
-    behind: Arc<AtomicBool>,
+    pending: Option<PendingChanges>,
+    full_state: StateProvider,
+    needs_rewrite: Arc<AtomicBool>,
     health: Arc<Health>,
 }
 
@@ -188,7 +188,7 @@ impl Writer {
         // The deadline for writing and flushing the pending changes.
         let mut flush_at: Option<Instant> = None;
         loop {
-            if self.behind.load(Ordering::Acquire) {
+            if self.needs_rewrite.load(Ordering::Acquire) {
                 // The queued deltas are older than the state that is about to be copied.
                 let mut closing = None;
                 while let Ok(job) = queue.try_recv() {
@@ -197,9 +197,9 @@ impl Writer {
                         break;
                     }
                 }
-                self.behind.store(false, Ordering::Release);
-                self.gathered = None;
-                let all = (self.whole)();
+                self.needs_rewrite.store(false, Ordering::Release);
+                self.pending = None;
+                let all = (self.full_state)();
                 self.attempt(|w| w.write_all(&all));
                 self.attempt(Self::flush);
                 if let Some(done) = closing {
@@ -208,8 +208,9 @@ impl Writer {
                     return;
                 }
             }
-            let wait = flush_at
-                .map_or(IDLE, |flush_at| flush_at.saturating_duration_since(Instant::now()));
+            let wait = flush_at.map_or(IDLE_TIMEOUT, |flush_at| {
+                flush_at.saturating_duration_since(Instant::now())
+            });
             if wait.is_zero() {
                 flush_at = None;
                 self.attempt(Self::write);
@@ -218,8 +219,8 @@ impl Writer {
             }
             match queue.recv_timeout(wait) {
                 Ok(Job::Delta(delta)) => {
-                    self.gather(delta);
-                    flush_at.get_or_insert_with(|| Instant::now() + FLUSH);
+                    self.merge_delta(delta);
+                    flush_at.get_or_insert_with(|| Instant::now() + FLUSH_INTERVAL);
                 }
                 Ok(Job::All) | Err(RecvTimeoutError::Timeout) => {}
                 Ok(Job::Close(done)) => {
@@ -239,9 +240,9 @@ impl Writer {
         if self.db.is_none() {
             return;
         }
-        *self.health.calling.lock() = Some(Instant::now());
+        *self.health.call_started.lock() = Some(Instant::now());
         let done = catch_unwind(AssertUnwindSafe(|| operation(self)));
-        *self.health.calling.lock() = None;
+        *self.health.call_started.lock() = None;
         if let Err(error) = done.unwrap_or(Err(CopyError::WritePanicked)) {
             self.health.fail(&error.to_string());
         }
@@ -251,22 +252,24 @@ impl Writer {
         }
     }
 
-    fn gather(&mut self, delta: Delta) {
+    fn merge_delta(&mut self, delta: Delta) {
         if delta.last <= self.upto {
             return; // already included by a rewrite from a later state
         }
         self.upto = delta.last;
-        let pending = self.gathered.get_or_insert_default();
+        let pending = self.pending.get_or_insert_default();
         pending.membership = delta.membership;
         pending.objects.extend(delta.objects);
-        if pending.objects.len() > GATHERED {
+        if pending.objects.len() > MAX_PENDING_OBJECTS {
             self.attempt(Self::write);
         }
     }
 
     /// Writes the pending changes.
     fn write(&mut self) -> Result<(), CopyError> {
-        let Some(Gathered { membership, objects }) = self.gathered.take() else { return Ok(()) };
+        let Some(PendingChanges { membership, objects }) = self.pending.take() else {
+            return Ok(());
+        };
         let mut batch = sled::Batch::default();
         for (key, object) in objects {
             let key = rmp_serde::to_vec(&key)?;
@@ -297,7 +300,7 @@ impl Writer {
     fn put(&mut self, batch: &mut sled::Batch, key: &[u8], value: Option<&[u8]>) {
         let count = value.map_or(0, |value| put(batch, key, value));
         for chunk_index in count..self.sums.set(key, value) {
-            batch.remove(piece_key(key, chunk_index));
+            batch.remove(chunk_key(key, chunk_index));
         }
     }
 

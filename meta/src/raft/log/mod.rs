@@ -53,7 +53,7 @@ use tail::Tail;
 const PARTITION: PartitionKey =
     PartitionKey { tid: stela_types::ids::TableId(0), pid: stela_types::ids::PartitionId(0) };
 /// The maximum size of the entries returned by one limited read, which become one message to a follower.
-const READ: usize = 512 << 10;
+const MAX_READ_BYTES: usize = 512 << 10;
 
 /// The reason why the commands of a range of log entries cannot be read.
 #[derive(Debug, thiserror::Error)]
@@ -82,11 +82,11 @@ pub struct LogStore {
 
 struct Inner {
     log: Log,
-    batch: usize,
+    max_batch_bytes: usize,
     tail: Mutex<Tail>,
     covered: Covered,
     /// A purge that is waiting for the snapshot that covers it.
-    owed: Mutex<Option<LogId>>,
+    pending_purge: Mutex<Option<LogId>>,
     /// Whether openraft is waiting for an append to be synced.
     is_appending: watch::Sender<bool>,
     /// The directory lock, which is dropped after the log.
@@ -95,7 +95,7 @@ struct Inner {
 
 /// The bounds of the log.
 #[derive(Clone, Copy, Debug)]
-pub struct Ends {
+pub struct LogBounds {
     /// The last entry that was purged.
     pub purged: Option<LogId>,
     /// The last entry, or the last purged one if the log is empty.
@@ -121,7 +121,7 @@ impl LogStore {
         let options = Options { segment_bytes, ..Options::default() };
         let (log, recovery) =
             Log::open(disk, dir, options, on_fatal).map_err(|e| StartError::Log(e.to_string()))?;
-        let corrupt = |what: String| StartError::Damaged { dir: dir.to_owned(), what };
+        let corrupt = |what: String| StartError::Corrupt { dir: dir.to_owned(), what };
         let mut tail = Tail::default();
         if let Some(blob) = &recovery.checkpoint {
             tail.restore(blob).map_err(|e| corrupt(e.to_string()))?;
@@ -154,7 +154,7 @@ impl LogStore {
             // The hint may be ahead of the entries on this disk, so cap it at the last entry.
             tail.committed = Some(committed.min(tail.last().unwrap_or(committed)));
         }
-        tail.noted = tail.committed;
+        tail.written_commit = tail.committed;
         log.set_checkpoint(tail.checkpoint());
         let batch = usize::try_from(segment_bytes / 2).unwrap_or(usize::MAX);
         let ends_before = |snapshot: &LogId| !tail.is_pristine() && tail.last() < Some(*snapshot);
@@ -163,10 +163,10 @@ impl LogStore {
         let opened = Self {
             inner: Arc::new(Inner {
                 log,
-                batch,
+                max_batch_bytes: batch,
                 tail,
                 covered,
-                owed,
+                pending_purge: owed,
                 is_appending: watch::Sender::new(false),
                 _keep: keep,
             }),
@@ -207,16 +207,16 @@ impl LogStore {
 
     /// Returns the bounds of the log.
     #[must_use]
-    pub fn ends(&self) -> Ends {
+    pub fn bounds(&self) -> LogBounds {
         let tail = self.inner.tail.lock();
-        Ends { purged: tail.purged, last: tail.last(), pristine: tail.is_pristine() }
+        LogBounds { purged: tail.purged, last: tail.last(), pristine: tail.is_pristine() }
     }
 
     /// Undoes a purge that no snapshot covers, if the purged entries still exist. Returns whether it was undone.
     #[must_use]
-    pub fn take_back_purge(&self) -> bool {
+    pub fn undo_purge(&self) -> bool {
         let mut tail = self.inner.tail.lock();
-        let taken_back = tail.take_back_purge();
+        let taken_back = tail.undo_purge();
         self.inner.log.set_checkpoint(tail.checkpoint());
         taken_back
     }
@@ -304,10 +304,10 @@ impl LogStore {
     ///
     /// # Errors
     /// Fails on a disk error, or if the snapshot store was closed before storing that snapshot.
-    async fn settle(&self) -> io::Result<()> {
-        let Some(upto) = *self.inner.owed.lock() else { return Ok(()) };
+    async fn finish_pending_purge(&self) -> io::Result<()> {
+        let Some(upto) = *self.inner.pending_purge.lock() else { return Ok(()) };
         let mut covered = self.inner.covered.clone();
-        covered.wait_for(|snapshot| reaches(snapshot, &upto)).await.map_err(|_| {
+        covered.wait_for(|snapshot| snapshot_covers(snapshot, &upto)).await.map_err(|_| {
             io::Error::other(format!("the snapshot up to entry {} was not stored", upto.index))
         })?;
         failpoint::pass(|| Some("raft.purge.covered".into()));
@@ -315,9 +315,9 @@ impl LogStore {
         failpoint::pass(|| Some("raft.purge.written".into()));
         self.synced().await?;
         failpoint::pass(|| Some("raft.purge.synced".into()));
-        self.give_back()?;
+        self.delete_purged_segments()?;
         failpoint::pass(|| Some("raft.purge.done".into()));
-        *self.inner.owed.lock() = None;
+        *self.inner.pending_purge.lock() = None;
         Ok(())
     }
 
@@ -335,7 +335,7 @@ impl LogStore {
     }
 
     /// Deletes the segments that contain only purged entries. The purge record must already be synced.
-    fn give_back(&self) -> io::Result<()> {
+    fn delete_purged_segments(&self) -> io::Result<()> {
         let keep = self.inner.tail.lock().entries.front().map(|s| s.at);
         self.inner.log.purge(keep.unwrap_or_else(|| self.inner.log.end()))
     }
@@ -347,8 +347,8 @@ impl LogStore {
                 payload.set_logged();
             }
         }
-        let note = (tail.committed != tail.noted).then(|| {
-            tail.noted = tail.committed;
+        let note = (tail.committed != tail.written_commit).then(|| {
+            tail.written_commit = tail.committed;
             pb::SnapshotMeta {
                 last: tail.committed.as_ref().map(codec::log_id),
                 ..Default::default()
@@ -374,7 +374,7 @@ impl LogStore {
                 .iter()
                 .take_while(|(_, b)| {
                     size += b.len() + 64;
-                    size <= self.inner.batch
+                    size <= self.inner.max_batch_bytes
                 })
                 .count()
                 .max(1);
@@ -413,7 +413,7 @@ impl LogStore {
             ))
         };
         let record = self.inner.log.read(slot.at).map_err(|e| read_error(e.to_string()))?;
-        let entry = codec::entry_from(Bytes::copy_from_slice(record.body()))
+        let entry = codec::entry_from_bytes(Bytes::copy_from_slice(record.body()))
             .map_err(|e| read_error(e.to_string()))?;
         if entry.log_id != slot.id {
             return Err(read_error(format!(
@@ -468,7 +468,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
         start: u64,
         end: u64,
     ) -> Result<Vec<Entry>, StorageError> {
-        self.entries(start, end, READ)
+        self.entries(start, end, MAX_READ_BYTES)
     }
 }
 
@@ -476,7 +476,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, StorageError> {
-        let ends = self.ends();
+        let ends = self.bounds();
         Ok(LogState { last_purged_log_id: ends.purged, last_log_id: ends.last })
     }
 
@@ -521,7 +521,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I::IntoIter: OptionalSend,
     {
         let entries: Vec<Entry> = entries.into_iter().collect();
-        self.settle().await.map_err(|e| StorageIOError::write_logs(&e))?;
+        self.finish_pending_purge().await.map_err(|e| StorageIOError::write_logs(&e))?;
         self.append_entries(entries).map_err(|e| StorageIOError::write_logs(&e))?;
         // The core awaits the callback inline (O1), so another task would not make this faster.
         self.inner.is_appending.send_replace(true);
@@ -532,7 +532,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn truncate(&mut self, since: LogId) -> Result<(), StorageError> {
-        self.settle().await.map_err(|e| StorageIOError::write_logs(&e))?;
+        self.finish_pending_purge().await.map_err(|e| StorageIOError::write_logs(&e))?;
         self.write(Kind::Truncate, since.index, since.leader_id.term, &[])
             .map_err(|e| StorageIOError::write_logs(&e))?;
         self.inner.tail.lock().truncate(since.index);
@@ -543,7 +543,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     /// core task keep responding to the leader.
     async fn purge(&mut self, upto: LogId) -> Result<(), StorageError> {
         let purge_upto = {
-            let mut purge_upto = self.inner.owed.lock();
+            let mut purge_upto = self.inner.pending_purge.lock();
             // The purge for an installed snapshot may still be pending, and it reaches further than one for a local
             // snapshot.
             let furthest = purge_upto.filter(|pending| pending.index > upto.index).unwrap_or(upto);
@@ -551,13 +551,13 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             furthest
         };
         failpoint::pass(|| Some("raft.purge.owed".into()));
-        if reaches(&self.inner.covered.borrow(), &purge_upto) {
-            self.settle().await.map_err(|e| StorageIOError::write_logs(&e))?;
+        if snapshot_covers(&self.inner.covered.borrow(), &purge_upto) {
+            self.finish_pending_purge().await.map_err(|e| StorageIOError::write_logs(&e))?;
         }
         Ok(())
     }
 }
 
-fn reaches(snapshot: &Option<LogId>, upto: &LogId) -> bool {
+fn snapshot_covers(snapshot: &Option<LogId>, upto: &LogId) -> bool {
     snapshot.is_some_and(|snapshot| snapshot.index >= upto.index)
 }

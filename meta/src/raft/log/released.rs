@@ -46,7 +46,7 @@ async fn write(level: u32) -> String {
     text + &golden::line("checkpoint", &log.inner.tail.lock().checkpoint())
 }
 
-fn picture(tail: &Tail) -> (Option<Vote>, Option<LogId>, Option<LogId>, Vec<LogId>) {
+fn summarize(tail: &Tail) -> (Option<Vote>, Option<LogId>, Option<LogId>, Vec<LogId>) {
     let entries = tail.entries.iter().map(|slot| slot.id).collect();
     (tail.vote, tail.purged, tail.committed, entries)
 }
@@ -69,8 +69,8 @@ async fn the_log_of_a_release() {
         }
         let vote = Some(Vote::new_committed(2, 1));
         let (purged, committed) = (Some(log_id(2, 1, 1)), Some(log_id(2, 1, 2)));
-        assert_eq!(picture(&restored), (vote, purged, committed, vec![]));
+        assert_eq!(summarize(&restored), (vote, purged, committed, vec![]));
         let entries = vec![log_id(2, 1, 2), log_id(3, 1, 3)];
-        assert_eq!(picture(&replayed), (vote, purged, committed, entries));
+        assert_eq!(summarize(&replayed), (vote, purged, committed, entries));
     }
 }

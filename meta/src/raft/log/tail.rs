@@ -19,7 +19,7 @@ use super::super::types::{Entry, LogId, Vote};
 use super::PARTITION;
 
 /// The capacity of the cache of decoded entries, measured by their encoded size.
-const CACHE: usize = 4 << 20;
+const CACHE_BYTES: usize = 4 << 20;
 
 /// The reason why the log's index cannot be rebuilt from its checkpoint and records.
 #[derive(Debug, thiserror::Error)]
@@ -39,17 +39,17 @@ pub(super) enum ReplayError {
 pub(super) struct Tail {
     pub(super) entries: VecDeque<Slot>,
     /// The total encoded size of the cached entries.
-    cached: usize,
+    cached_bytes: usize,
     /// The position in `entries` of the first cached entry.
     cached_from: usize,
     pub(super) vote: Option<Vote>,
     pub(super) purged: Option<LogId>,
     pub(super) committed: Option<LogId>,
     /// The commit index last written to the log.
-    pub(super) noted: Option<LogId>,
+    pub(super) written_commit: Option<LogId>,
     /// The entries and purge point from before a purge beyond the last entry. They are kept until another entry
     /// follows, so that the purge can be undone.
-    early: Option<(VecDeque<Slot>, Option<LogId>)>,
+    before_purge: Option<(VecDeque<Slot>, Option<LogId>)>,
 }
 
 /// The index slot of one entry.
@@ -80,10 +80,10 @@ impl Tail {
     }
 
     pub(super) fn push(&mut self, id: LogId, at: Position, entry: Option<(Entry, usize)>) {
-        self.cached += entry.as_ref().map_or(0, |e| e.1);
+        self.cached_bytes += entry.as_ref().map_or(0, |e| e.1);
         self.entries.push_back(Slot { id, at, entry });
-        while self.cached > CACHE && self.cached_from + 1 < self.entries.len() {
-            self.cached -= self.entries[self.cached_from].entry.take().map_or(0, |e| e.1);
+        while self.cached_bytes > CACHE_BYTES && self.cached_from + 1 < self.entries.len() {
+            self.cached_bytes -= self.entries[self.cached_from].entry.take().map_or(0, |e| e.1);
             self.cached_from += 1;
         }
     }
@@ -92,7 +92,7 @@ impl Tail {
     pub(super) fn truncate(&mut self, index: u64) {
         while self.entries.back().is_some_and(|s| s.id.index >= index) {
             if let Some(slot) = self.entries.pop_back() {
-                self.cached -= slot.entry.map_or(0, |e| e.1);
+                self.cached_bytes -= slot.entry.map_or(0, |e| e.1);
             }
         }
         self.cached_from = self.cached_from.min(self.entries.len());
@@ -106,7 +106,7 @@ impl Tail {
         }
         while self.entries.front().is_some_and(|s| s.id.index <= id.index) {
             if let Some(slot) = self.entries.pop_front() {
-                self.cached -= slot.entry.map_or(0, |e| e.1);
+                self.cached_bytes -= slot.entry.map_or(0, |e| e.1);
             }
             self.cached_from = self.cached_from.saturating_sub(1);
         }
@@ -117,8 +117,8 @@ impl Tail {
 
     /// Undoes a purge beyond the last entry. The first released version wrote such purges before the covering snapshot
     /// was stored.
-    pub(super) fn take_back_purge(&mut self) -> bool {
-        let Some((entries, purged)) = self.early.take() else { return false };
+    pub(super) fn undo_purge(&mut self) -> bool {
+        let Some((entries, purged)) = self.before_purge.take() else { return false };
         (self.entries, self.purged) = (entries, purged);
         true
     }
@@ -140,18 +140,18 @@ impl Tail {
 
     pub(super) fn restore(&mut self, blob: &[u8]) -> Result<(), ReplayError> {
         let chunk = pb::SnapshotChunk::decode(blob)?;
-        self.vote = chunk.vote.as_ref().map(codec::vote_of);
-        self.purged = chunk.meta.and_then(|m| m.last).as_ref().map(codec::log_id_of);
+        self.vote = chunk.vote.as_ref().map(codec::decode_vote);
+        self.purged = chunk.meta.and_then(|m| m.last).as_ref().map(codec::decode_log_id);
         let committed = pb::SnapshotMeta::decode(chunk.data)?;
-        self.committed = committed.last.as_ref().map(codec::log_id_of);
+        self.committed = committed.last.as_ref().map(codec::decode_log_id);
         Ok(())
     }
 
     /// Undoes the last purge if it covers `index`. A later record about a purged entry shows that the purge had been
     /// undone.
-    fn touch(&mut self, index: u64) {
+    fn undo_purge_covering(&mut self, index: u64) {
         if self.purged.is_some_and(|purged| index <= purged.index) {
-            self.take_back_purge();
+            self.undo_purge();
         }
     }
 
@@ -164,15 +164,15 @@ impl Tail {
         match record.kind {
             Kind::Entry => {
                 // Only the id is kept: entries are decoded when they are read.
-                let entry = codec::entry_from(Bytes::copy_from_slice(record.body))
+                let entry = codec::entry_from_bytes(Bytes::copy_from_slice(record.body))
                     .map_err(|_| unreadable("an entry"))?;
                 let id = entry.log_id;
-                self.touch(id.index);
+                self.undo_purge_covering(id.index);
                 self.truncate(id.index);
                 if self.purged.is_some_and(|p| id.index <= p.index) {
                     return Ok(());
                 }
-                self.early = None;
+                self.before_purge = None;
                 if let Some(last) = self.entries.back().map(|s| s.id)
                     && id.index != last.index + 1
                 {
@@ -182,26 +182,27 @@ impl Tail {
             }
             Kind::Vote => {
                 let vote = pb::Vote::decode(record.body).map_err(|_| unreadable("a vote"))?;
-                let vote = codec::vote_of(&vote);
+                let vote = codec::decode_vote(&vote);
                 if self.vote.is_none_or(|v| v <= vote) {
                     self.vote = Some(vote);
                 }
             }
             Kind::Truncate => {
-                self.touch(record.offset.0);
+                self.undo_purge_covering(record.offset.0);
                 self.truncate(record.offset.0);
             }
             Kind::Purge => {
                 let id = pb::LogId::decode(record.body).map_err(|_| unreadable("a purge"))?;
-                let id = codec::log_id_of(&id);
+                let id = codec::decode_log_id(&id);
                 let beyond = self.entries.back().is_some_and(|last| last.id.index < id.index);
-                self.early = beyond.then(|| (std::mem::take(&mut self.entries), self.purged));
+                self.before_purge =
+                    beyond.then(|| (std::mem::take(&mut self.entries), self.purged));
                 self.purge(id);
             }
             Kind::Note => {
                 let note =
                     pb::SnapshotMeta::decode(record.body).map_err(|_| unreadable("a note"))?;
-                self.committed = self.committed.max(note.last.as_ref().map(codec::log_id_of));
+                self.committed = self.committed.max(note.last.as_ref().map(codec::decode_log_id));
             }
             Kind::EpochStart | Kind::Ends | Kind::Installed => {}
         }

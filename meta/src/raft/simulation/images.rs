@@ -11,7 +11,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
 use crate::raft::types::{LogId, Peer};
-use crate::raft::witnesses::{Known, Situation};
+use crate::raft::witnesses::{ElectionContext, WitnessEvidence};
 
 /// The time between two steps.
 const STEP: Duration = Duration::from_millis(100);
@@ -20,7 +20,7 @@ const ROUND: usize = 3;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Rule {
-    Right,
+    AllChecks,
     /// Only Raft's own rules.
     NoWitnesses,
     /// Tablets are not used as witnesses.
@@ -49,7 +49,7 @@ struct Server {
     images: Vec<Disk>,
     up: bool,
     started: usize,
-    known: Known,
+    known: WitnessEvidence,
 }
 
 struct Group {
@@ -60,7 +60,7 @@ struct Group {
     leader: Option<usize>,
     committed: Vec<Entry>,
     /// The term and index of the latest decision that the tablets have received.
-    told: (u64, u64),
+    tablet_position: (u64, u64),
 }
 
 fn name(at: usize) -> String {
@@ -73,7 +73,7 @@ impl Group {
         let count = if random.random_bool(0.8) { 3 } else { 5 };
         let servers = (0..count).map(|_| Server { up: true, ..Server::default() }).collect();
         let (leader, committed) = (None, Vec::new());
-        Self { random, rule, step: 0, servers, leader, committed, told: (0, 0) }
+        Self { random, rule, step: 0, servers, leader, committed, tablet_position: (0, 0) }
     }
 
     fn up(&self) -> Vec<usize> {
@@ -103,25 +103,27 @@ impl Group {
         }
         if self.is_majority(have.len()) {
             self.committed = log;
-            self.told = (term, index);
+            self.tablet_position = (term, index);
             for at in have {
-                self.servers[at].known.led(&name(leader), self.committed.last().map(|e| e.0));
+                self.servers[at]
+                    .known
+                    .record_leader(&name(leader), self.committed.last().map(|e| e.0));
             }
         }
     }
 
     /// Lets every nameserver poll the others, and the tablets search for a leader.
-    fn ask(&mut self) {
+    fn exchange_claims(&mut self) {
         let up = self.up();
         let last: Vec<Option<LogId>> = self.servers.iter().map(|s| s.disk.last()).collect();
         for at in &up {
             let known = &mut self.servers[*at].known;
             for other in up.iter().filter(|other| *other != at) {
-                known.has(&name(*other), None, last[*other]);
+                known.record_peer(&name(*other), None, last[*other]);
             }
-            known.answer(up.iter().map(|at| name(*at)).collect(), false);
+            known.record_round(up.iter().map(|at| name(*at)).collect(), false);
             if (at + self.step).is_multiple_of(ROUND) && self.rule != Rule::NoTablets {
-                known.tablet_has(self.told.0, self.told.1, "tablet");
+                known.record_tablet(self.tablet_position.0, self.tablet_position.1, "tablet");
             }
         }
     }
@@ -130,10 +132,10 @@ impl Group {
     fn agrees(&self, at: usize, last: Option<LogId>) -> bool {
         let server = &self.servers[at];
         let others = (0..self.servers.len()).filter(|other| *other != at);
-        let now = Situation {
-            age: STEP * u32::try_from(self.step - server.started).unwrap(),
+        let now = ElectionContext {
+            uptime: STEP * u32::try_from(self.step - server.started).unwrap(),
             voters: others.map(|o| Peer { endpoint: name(o), dir_uuid: name(o) }).collect(),
-            tablets: self.rule != Rule::NoTablets,
+            has_tablets: self.rule != Rule::NoTablets,
         };
         self.rule == Rule::NoWitnesses || server.known.objection(last, &now).is_none()
     }
@@ -162,7 +164,7 @@ impl Group {
             return true;
         }
         self.leader = Some(at);
-        self.servers[at].known.led(&name(at), None);
+        self.servers[at].known.record_leader(&name(at), None);
         self.servers[at].disk.log.starts_with(&self.committed)
     }
 
@@ -174,7 +176,8 @@ impl Group {
     fn start(&mut self, at: usize) {
         let server = &mut self.servers[at];
         if !server.up {
-            (server.up, server.started, server.known) = (true, self.step, Known::default());
+            (server.up, server.started, server.known) =
+                (true, self.step, WitnessEvidence::default());
         }
     }
 
@@ -199,7 +202,7 @@ impl Group {
     }
 
     /// Runs one step. Returns `false` if a leader was elected without all committed entries.
-    fn go_on(&mut self) -> bool {
+    fn run_step(&mut self) -> bool {
         self.step += 1;
         match self.leader {
             Some(leader) => {
@@ -207,7 +210,7 @@ impl Group {
                 true
             }
             None => {
-                self.ask();
+                self.exchange_claims();
                 self.elect()
             }
         }
@@ -219,7 +222,7 @@ impl Group {
             if self.random.random_bool(0.15) {
                 self.fault();
             }
-            if !self.go_on() {
+            if !self.run_step() {
                 return Err(self.step);
             }
         }
@@ -228,15 +231,15 @@ impl Group {
 }
 
 #[test]
-fn nobody_is_elected_who_lacks_what_was_committed_whatever_images_return() {
+fn leader_has_all_committed_entries_despite_stale_disks() {
     let mut back = 0;
     for seed in 0..1_000 {
-        let mut group = Group::new(seed, Rule::Right);
+        let mut group = Group::new(seed, Rule::AllChecks);
         assert_eq!(group.run(), Ok(()), "seed {seed}");
         (0..group.servers.len()).for_each(|at| group.start(at));
         let whole = |server: &Server| server.disk.log.starts_with(&group.committed);
         let whole = group.servers.iter().any(whole);
-        (0..200).for_each(|_| assert!(group.go_on(), "seed {seed}"));
+        (0..200).for_each(|_| assert!(group.run_step(), "seed {seed}"));
         assert_eq!(group.leader.is_some(), whole, "seed {seed}");
         back += usize::from(whole);
     }
@@ -244,7 +247,7 @@ fn nobody_is_elected_who_lacks_what_was_committed_whatever_images_return() {
 }
 
 #[test]
-fn without_the_witnesses_somebody_is() {
+fn stale_leader_is_elected_without_witnesses() {
     for rule in [Rule::NoWitnesses, Rule::NoTablets] {
         let found = (0..1_000).find(|seed| Group::new(*seed, rule).run().is_err());
         assert!(found.is_some(), "{rule:?}");

@@ -97,7 +97,7 @@ async fn look(left: &Path, moment: Option<&Moment>, committed: &[Entry]) -> Resu
     let identity = match Identity::read(left)? {
         Some(identity) => identity,
         None => {
-            let identity = Identity::draw(&config);
+            let identity = Identity::generate(&config);
             identity.write(&Disk::real(), left)?;
             identity
         }
@@ -107,11 +107,11 @@ async fn look(left: &Path, moment: Option<&Moment>, committed: &[Entry]) -> Resu
     ensure!(!moment.member || identity.node == NODE, "its number is {}", identity.node);
     let next = {
         let (mut log, mut machine) = story::open(Disk::real(), left, false)?;
-        ensure!(log.ends().pristine || identity.node == NODE, "it has a log, but no number");
+        ensure!(log.bounds().pristine || identity.node == NODE, "it has a log, but no number");
         story::begin(&mut log, &mut machine).await.context("the library does not begin")?;
         let vote = log.read_vote().await?;
         ensure!(vote >= moment.vote, "its vote went back to {vote:?} from {:?}", moment.vote);
-        let ends = log.ends();
+        let ends = log.bounds();
         let behind = ends.purged.map_or(0, |id| id.index + 1);
         for id in &moment.log {
             let there = id.index < behind || log.id_at(id.index) == Some(*id);
@@ -136,7 +136,7 @@ async fn look(left: &Path, moment: Option<&Moment>, committed: &[Entry]) -> Resu
         next.log_id
     };
     let (log, machine) = story::open(Disk::real(), left, false).context("the second start")?;
-    ensure!(log.ends().last == Some(next), "what it appended is gone: {:?}", log.ends());
+    ensure!(log.bounds().last == Some(next), "what it appended is gone: {:?}", log.bounds());
     machine.copy().close();
     Ok(())
 }

@@ -18,7 +18,7 @@ use rand::RngExt as _;
 use rand::rngs::StdRng;
 use stela_common::fs::{Disk, Recorder};
 use stela_meta::Config;
-use stela_meta::identity::{Identity, Keeper};
+use stela_meta::identity::{Identity, IdentityStore};
 use stela_meta::raft::log::LogStore;
 use stela_meta::raft::machine::Machine;
 use stela_meta::raft::snapshot::Snapshots;
@@ -68,7 +68,7 @@ pub fn open(disk: Disk, dir: &Path, hasty: bool) -> Result<(LogStore, Machine)> 
     let covered = if hasty { told.subscribe() } else { snapshots.0.covered() };
     let list = vec!["a:1".to_owned()];
     let config = Config::new("a:1".into(), list, dir.to_owned(), "c".into());
-    let owner = Keeper::new(disk.clone(), dir.to_owned(), Identity::draw(&config));
+    let owner = IdentityStore::new(disk.clone(), dir.to_owned(), Identity::generate(&config));
     let log = LogStore::open(disk, &dir.join("log"), SEGMENT, covered, Arc::new(()), |_| {})?;
     told.send_replace(Some(id(u64::MAX, u64::MAX)));
     let machine = Machine::open(dir, snapshots, &log, owner, Arc::new(()))?;
@@ -123,7 +123,7 @@ impl Member {
     /// Initializes a new directory as a Raft member, with the same steps as the real nameserver.
     pub async fn bootstrap(config: Config, recorder: Arc<Recorder>, hasty: bool) -> Result<Self> {
         let disk = Disk::recording(recorder.clone());
-        let mut identity = Identity::draw(&config);
+        let mut identity = Identity::generate(&config);
         identity.write(&disk, &config.dir)?;
         let (log, machine) = open(disk.clone(), &config.dir, hasty)?;
         identity.node = NODE;
@@ -199,7 +199,7 @@ impl Member {
         let snapshot = self.machine.build_snapshot().await?;
         let last = snapshot.meta.last_log_id.context("a snapshot of nothing")?;
         let upto = last.index.saturating_sub(keep);
-        let purged = self.log.ends().purged.map_or(0, |id| id.index);
+        let purged = self.log.bounds().purged.map_or(0, |id| id.index);
         if upto > purged {
             self.log.purge(others.committed[usize::try_from(upto)?].log_id).await?;
         }

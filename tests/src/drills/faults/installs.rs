@@ -179,7 +179,7 @@ impl Bench {
         for at in self.cluster.of(Role::Nameserver) {
             opened.push(stopped::open(&self.cluster.servers[at].dir)?);
         }
-        let ends = opened.iter().filter_map(|(log, _)| log.ends().last);
+        let ends = opened.iter().filter_map(|(log, _)| log.bounds().last);
         let last = ends.min().context("a log is empty")?;
         let mut states = Vec::new();
         for (log, machine) in &mut opened {

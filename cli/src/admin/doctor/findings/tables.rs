@@ -16,7 +16,7 @@ pub(super) fn distance(facts: &Facts, found: &mut Findings) -> bool {
         let figures = figures.as_ref().ok()?;
         let ms = |name| figures.get(name).map(|seconds| (seconds * 1000.0).round() as u64);
         let round_trip = ms("stela_raft_round_trip_seconds")?;
-        let needs = RaftConfig::needed_for(round_trip);
+        let needs = RaftConfig::required_deadline_ms(round_trip);
         (needs > ms("stela_raft_deadline_seconds")?).then(|| (round_trip, endpoint.clone()))
     });
     let (times, endpoints): (Vec<u64>, Vec<String>) = far.unzip();
@@ -26,7 +26,7 @@ pub(super) fn distance(facts: &Facts, found: &mut Findings) -> bool {
         Level::Bad,
         format!("nameservers are {ms} ms away from each other: {}", named(&endpoints)),
         "Messages between them may time out, which prevents the leader from committing changes.",
-        format!("check what delays the network, or {}", RaftConfig::cure_for(ms)),
+        format!("check what delays the network, or {}", RaftConfig::round_trip_remedy(ms)),
     );
     true
 }
