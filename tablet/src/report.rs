@@ -88,7 +88,7 @@ impl Shard {
                 offset: last.0,
                 commit: commit.0,
                 commit_epoch: p.entries.epochs.epoch_at(commit).0,
-                unproven: !p.core.proven(),
+                unproven: !p.core.has_caught_up(),
                 record_cnt: p.store.records(),
                 key_cnt: p.store.keys(),
                 loading: p.loading().is_some(),

@@ -296,7 +296,7 @@ fn admit(section: &mut Section<'_>, request: Request, caller: Caller) {
         Ok(body) => body,
         Err(refusal) => return refuse(caller, &refusal, epoch),
     };
-    let level = p.core.level(request.asked());
+    let level = p.core.ack_level(request.asked());
     let waiter = Waiter { caller, repeatable: id.session != 0, level, since };
     let verdict = p.dedup.look(id.session, id.seq, request.again());
     match verdict {

@@ -11,14 +11,14 @@ use crate::mutations::Mutations;
 
 /// A proposed in-sync set whose outcome is unknown (R7).
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Proposed {
+pub(crate) enum ProposedSet {
     /// A replica is added.
     Addition(Vec<Member>),
     /// A replica is removed, or marked as untrusted because it lost entries that it had acknowledged.
     Removal(Vec<Member>),
 }
 
-impl Proposed {
+impl ProposedSet {
     /// The proposed set.
     pub(crate) fn in_sync(&self) -> &[Member] {
         match self {
@@ -38,12 +38,12 @@ impl CommitSet {
     pub(crate) fn new<V: Mutations>(
         me: TabletId,
         decided: &[Member],
-        proposed: Option<&Proposed>,
+        proposed: Option<&ProposedSet>,
     ) -> Self {
         let sets: [&[Member]; 2] = match proposed {
             None => [decided, &[]],
-            Some(Proposed::Removal(set)) if V::ACK_BEFORE_REMOVAL => [set, &[]],
-            Some(Proposed::Addition(_)) if V::FORGET_CANDIDATE => [decided, &[]],
+            Some(ProposedSet::Removal(set)) if V::ACK_BEFORE_REMOVAL => [set, &[]],
+            Some(ProposedSet::Addition(_)) if V::FORGET_CANDIDATE => [decided, &[]],
             Some(open) => [decided, open.in_sync()],
         };
         let mut others: Vec<Member> = Vec::with_capacity(decided.len() + 1);
@@ -96,29 +96,29 @@ mod tests {
         tablets.iter().map(member).collect()
     }
 
-    fn others<V: Mutations>(decided: &[u32], proposed: Option<Proposed>) -> Vec<u32> {
+    fn others<V: Mutations>(decided: &[u32], proposed: Option<ProposedSet>) -> Vec<u32> {
         let set = CommitSet::new::<V>(TabletId(1), &members(decided), proposed.as_ref());
         assert_eq!(set.is_alone(), set.others().is_empty());
         set.others().iter().map(|m| m.tablet.0).collect()
     }
 
     #[test]
-    fn counts_whoever_is_or_may_come_to_be_in_the_set() {
+    fn includes_decided_and_proposed_members() {
         assert_eq!(others::<NoMutations>(&[1, 2], None), [2]);
         assert_eq!(
-            others::<NoMutations>(&[1, 2, 3], Some(Proposed::Removal(members(&[1, 3])))),
+            others::<NoMutations>(&[1, 2, 3], Some(ProposedSet::Removal(members(&[1, 3])))),
             [2, 3]
         );
         assert_eq!(
-            others::<NoMutations>(&[1, 2], Some(Proposed::Addition(members(&[1, 2, 3])))),
+            others::<NoMutations>(&[1, 2], Some(ProposedSet::Addition(members(&[1, 2, 3])))),
             [2, 3]
         );
         assert_eq!(others::<NoMutations>(&[1], None), [] as [u32; 0]);
     }
 
     #[test]
-    fn planted_mistakes_count_too_few() {
-        assert_eq!(others::<B1>(&[1, 2, 3], Some(Proposed::Removal(members(&[1, 3])))), [3]);
-        assert_eq!(others::<B5a>(&[1, 2], Some(Proposed::Addition(members(&[1, 2, 3])))), [2]);
+    fn mutations_omit_members() {
+        assert_eq!(others::<B1>(&[1, 2, 3], Some(ProposedSet::Removal(members(&[1, 3])))), [3]);
+        assert_eq!(others::<B5a>(&[1, 2], Some(ProposedSet::Addition(members(&[1, 2, 3])))), [2]);
     }
 }

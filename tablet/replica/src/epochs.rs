@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn tells_the_epoch_of_each_entry() {
+    fn epoch_at_returns_the_epoch_of_each_entry() {
         let epochs = epochs_of(&[1, 1, 3, 3, 3, 7]);
         let found: Vec<u64> = (0..=7).map(|n| epochs.epoch_at(Offset(n)).0).collect();
         assert_eq!(found, [0, 1, 1, 3, 3, 3, 7, 7]);
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn forgets_what_is_cut() {
+    fn truncation_removes_later_epochs() {
         let mut epochs = epochs_of(&[1, 1, 3, 3, 7]);
         epochs.truncate(Offset(4));
         assert_eq!(epochs, epochs_of(&[1, 1, 3, 3]));
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn finds_where_two_logs_part() {
+    fn common_point_finds_the_divergence() {
         let leader = epochs_of(&[1, 1, 2, 2, 4]);
         let common = |log: &[u64]| leader.common_point(Offset(5), &epochs_of(log), last(log)).0;
         assert_eq!(common(&[1, 1, 2, 2, 4]), 5, "equal");

@@ -1,7 +1,7 @@
 //! Tracks what a replica has written to its log, and how much of that is on disk.
 //!
 //! Invariants: offsets have no gaps. Write numbers are never reused within a process. An entry counts as synced only
-//! when its write, or a later one, is reported as synced. [`Journal::settled`] is false until the latest epoch record
+//! when its write, or a later one, is reported as synced. [`Journal::is_settled`] is false until the latest epoch record
 //! and truncation are synced (R2, R4), regardless of the table's `sync` option.
 
 use std::collections::VecDeque;
@@ -22,9 +22,9 @@ pub(crate) struct Journal {
     /// The number of the latest write.
     written: Write,
     /// The latest write that is known to be synced.
-    done: Write,
+    synced_write: Write,
     /// The write of the latest epoch record or truncation.
-    awaited: Write,
+    control_write: Write,
     synced: Offset,
     /// The writes that are not known to be synced, each with the offset of its last entry.
     unsynced: VecDeque<(Write, Offset)>,
@@ -38,7 +38,16 @@ impl Journal {
             Write(0) => (last, VecDeque::new()),
             written => (Offset(0), VecDeque::from([(written, last)])),
         };
-        Self { epoch, epochs, last, written, done: Write(0), awaited: written, synced, unsynced }
+        Self {
+            epoch,
+            epochs,
+            last,
+            written,
+            synced_write: Write(0),
+            control_write: written,
+            synced,
+            unsynced,
+        }
     }
 
     /// The highest epoch that is stored, or is being stored.
@@ -57,7 +66,7 @@ impl Journal {
     }
 
     /// Returns the last offset that is as durable as the table's `sync` option requires: synced, or merely written.
-    pub(crate) fn stable<V: Mutations>(&self, sync: Sync) -> Offset {
+    pub(crate) fn durable_offset<V: Mutations>(&self, sync: Sync) -> Offset {
         match sync {
             Sync::Commit if !V::ACK_BEFORE_SYNC => self.synced,
             _ => self.last,
@@ -65,22 +74,22 @@ impl Journal {
     }
 
     /// Whether the epoch and the last truncation are on disk, so that messages may be sent in that epoch.
-    pub(crate) fn settled(&self) -> bool {
-        self.done >= self.awaited
+    pub(crate) fn is_settled(&self) -> bool {
+        self.synced_write >= self.control_write
     }
 
     /// Enters an epoch. Returns the write number of its record.
     pub(crate) fn store_epoch(&mut self, epoch: Epoch) -> Write {
         self.epoch = self.epoch.max(epoch);
-        self.awaited = self.number();
-        self.awaited
+        self.control_write = self.next_write();
+        self.control_write
     }
 
     /// Truncates the entries after `to`. Returns the write number of the truncation record.
     pub(crate) fn truncate(&mut self, to: Offset) -> Write {
-        self.forget(to);
-        self.awaited = self.number();
-        self.awaited
+        self.discard_after(to);
+        self.control_write = self.next_write();
+        self.control_write
     }
 
     /// Adds the next entry, in a write of its own.
@@ -94,7 +103,7 @@ impl Journal {
             self.last = self.last.next();
             self.epochs.appended(epoch, self.last);
         }
-        let write = self.number();
+        let write = self.next_write();
         self.unsynced.push_back((write, self.last));
         write
     }
@@ -104,20 +113,20 @@ impl Journal {
         debug_assert_eq!(offset, self.last, "writes are revoked from the end");
         if offset == self.last && self.unsynced.back().is_some_and(|(w, _)| *w == write) {
             self.unsynced.pop_back();
-            self.forget(Offset(offset.0.saturating_sub(1)));
+            self.discard_after(Offset(offset.0.saturating_sub(1)));
         }
     }
 
     /// Records that all writes up to `write` are synced.
-    pub(crate) fn synced(&mut self, write: Write) {
-        self.done = self.done.max(write);
+    pub(crate) fn mark_synced(&mut self, write: Write) {
+        self.synced_write = self.synced_write.max(write);
         while let Some((_, offset)) = self.unsynced.front().filter(|(w, _)| *w <= write) {
             self.synced = self.synced.max(*offset);
             self.unsynced.pop_front();
         }
     }
 
-    fn forget(&mut self, to: Offset) {
+    fn discard_after(&mut self, to: Offset) {
         self.last = self.last.min(to);
         self.epochs.truncate(self.last);
         self.synced = self.synced.min(self.last);
@@ -132,7 +141,7 @@ impl Journal {
         self.written
     }
 
-    fn number(&mut self) -> Write {
+    fn next_write(&mut self) -> Write {
         self.written = Write(self.written.0 + 1);
         self.written
     }
@@ -156,39 +165,39 @@ mod tests {
 
     fn stable(journal: &Journal) -> (u64, u64) {
         (
-            journal.stable::<NoMutations>(Sync::Commit).0,
-            journal.stable::<NoMutations>(Sync::Interval(10)).0,
+            journal.durable_offset::<NoMutations>(Sync::Commit).0,
+            journal.durable_offset::<NoMutations>(Sync::Interval(10)).0,
         )
     }
 
     #[test]
-    fn what_is_written_is_stable_when_it_is_synced() {
+    fn entries_are_durable_once_synced() {
         let mut j = journal(0);
         assert_eq!(stable(&j), (3, 3));
         let first = j.append(Epoch(1));
         let second = j.append_all([Epoch(2), Epoch(2)].into_iter());
         assert_eq!(stable(&j), (3, 6));
         assert_eq!(j.epochs().epoch_at(Offset(5)), Epoch(2));
-        j.synced(first);
+        j.mark_synced(first);
         assert_eq!(stable(&j), (4, 6));
-        j.synced(second);
+        j.mark_synced(second);
         assert_eq!(stable(&j), (6, 6));
     }
 
     #[test]
-    fn a_cut_waits_for_its_own_record_and_what_was_cut_is_never_stable() {
+    fn truncation_waits_for_its_sync_and_removed_entries_are_never_durable() {
         let mut j = journal(0);
         let cut = j.append_all([Epoch(1), Epoch(1)].into_iter());
         let truncate = j.truncate(Offset(4));
         let after = j.append(Epoch(2));
-        assert!(!j.settled());
-        j.synced(cut);
+        assert!(!j.is_settled());
+        j.mark_synced(cut);
         assert_eq!(stable(&j), (4, 5));
-        assert!(!j.settled());
-        j.synced(truncate);
-        assert!(j.settled());
+        assert!(!j.is_settled());
+        j.mark_synced(truncate);
+        assert!(j.is_settled());
         assert_eq!(stable(&j), (4, 5));
-        j.synced(after);
+        j.mark_synced(after);
         assert_eq!(stable(&j), (5, 5));
     }
 
@@ -201,22 +210,22 @@ mod tests {
         assert_eq!((j.last(), j.epochs().last()), (Offset(3), Some((Epoch(1), Offset(1)))));
         let third = j.append(Epoch(2));
         assert!(third > second, "numbers are not used again");
-        j.synced(third);
+        j.mark_synced(third);
         assert_eq!(stable(&j), (4, 4));
     }
 
     /// When a core is rebuilt after a failed write, the previous core's writes may not be synced yet.
     #[test]
-    fn numbers_go_on_behind_those_of_a_predecessor() {
+    fn write_numbers_continue_after_a_core_restart() {
         let mut j = journal(7);
         assert_eq!(stable(&j), (0, 3));
-        assert!(!j.settled());
+        assert!(!j.is_settled());
         let next = j.store_epoch(Epoch(2));
         assert_eq!(next, Write(8));
-        j.synced(Write(7));
+        j.mark_synced(Write(7));
         assert_eq!(stable(&j), (3, 3));
-        assert!(!j.settled());
-        j.synced(next);
-        assert!(j.settled());
+        assert!(!j.is_settled());
+        j.mark_synced(next);
+        assert!(j.is_settled());
     }
 }

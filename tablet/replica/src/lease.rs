@@ -20,19 +20,19 @@ use crate::message::{Conn, Timing};
 /// The permits that this tablet has received from followers.
 #[derive(Clone, Debug, Default)]
 pub struct Permits {
-    asked: BTreeMap<Conn, Millis>,
+    requested: BTreeMap<Conn, Millis>,
     /// When each follower last reported that a large message is still arriving.
     receiving: BTreeMap<Conn, Millis>,
     /// The time of the last tick.
-    ticked: Millis,
+    last_tick: Millis,
     /// The time since which ticks have been regular.
-    regular: Millis,
+    regular_since: Millis,
 }
 
 impl Permits {
     /// Records a permit that was requested at `requested_at`, by this tablet's clock.
     pub fn granted(&mut self, conn: Conn, requested_at: Millis) {
-        let known = self.asked.entry(conn).or_default();
+        let known = self.requested.entry(conn).or_default();
         *known = requested_at.max(*known);
     }
 
@@ -50,40 +50,40 @@ impl Permits {
 
     /// Records a tick. A long gap between ticks means that this process was paused.
     pub fn tick(&mut self, now: Millis, timing: &Timing) {
-        if now.since(self.ticked) > timing.replica_lag / 2 {
-            self.regular = now;
+        if now.since(self.last_tick) > timing.replica_lag / 2 {
+            self.regular_since = now;
         }
-        self.ticked = now;
+        self.last_tick = now;
     }
 
     /// Returns the time since which ticks have been regular. Before that, this process could not receive permits.
     #[must_use]
-    pub fn regular(&self) -> Millis {
-        self.regular
+    pub fn running_since(&self) -> Millis {
+        self.regular_since
     }
 
     /// Returns whether any of these connections lacks a recent permit, so that its follower may be unresponsive.
-    pub fn is_any_old(&self, mut conns: impl Iterator<Item = Conn>, timing: &Timing) -> bool {
-        let old = |asked| self.ticked.since(asked) >= timing.replica_lag / 4;
-        conns.any(|conn| self.asked(conn).is_none_or(old))
+    pub fn is_any_stale(&self, mut conns: impl Iterator<Item = Conn>, timing: &Timing) -> bool {
+        let old = |asked| self.last_tick.since(asked) >= timing.replica_lag / 4;
+        conns.any(|conn| self.requested_at(conn).is_none_or(old))
     }
 
     /// Forgets the permits of a closed connection.
-    pub fn dropped(&mut self, conn: Conn) {
-        self.asked.remove(&conn);
+    pub fn remove_connection(&mut self, conn: Conn) {
+        self.requested.remove(&conn);
         self.receiving.remove(&conn);
     }
 
     /// Returns when the latest permit on `conn` was requested.
     #[must_use]
-    pub fn asked(&self, conn: Conn) -> Option<Millis> {
-        self.asked.get(&conn).copied()
+    pub fn requested_at(&self, conn: Conn) -> Option<Millis> {
+        self.requested.get(&conn).copied()
     }
 
     /// Returns whether the permit on `conn` is still valid, given that permits last for `length`.
     #[must_use]
     pub fn holds(&self, conn: Conn, now: Millis, length: Duration) -> bool {
-        self.asked(conn).is_some_and(|asked| now < asked.plus(length))
+        self.requested_at(conn).is_some_and(|asked| now < asked.plus(length))
     }
 }
 
@@ -129,29 +129,29 @@ impl Grants {
 /// latest grant cannot be used instead: tablets that lead different partitions keep granting each other permits, so it
 /// would never expire.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Given {
+pub(crate) struct PastGrants {
     /// An upper bound for the time of any grant that is not recorded individually.
     before: Millis,
-    to: Vec<(TabletId, Millis)>,
+    by_leader: Vec<(TabletId, Millis)>,
 }
 
-impl Given {
+impl PastGrants {
     /// Creates a record that assumes unknown grants until `before`.
     pub(crate) fn since(before: Millis) -> Self {
-        Self { before, to: Vec::new() }
+        Self { before, by_leader: Vec::new() }
     }
 
     /// Records the last grant to a leader that this replica no longer follows.
     pub(crate) fn left(&mut self, leader: TabletId, last_grant: Millis) {
-        match self.to.iter_mut().find(|(tablet, _)| *tablet == leader) {
+        match self.by_leader.iter_mut().find(|(tablet, _)| *tablet == leader) {
             Some((_, known)) => *known = last_grant.max(*known),
-            None => self.to.push((leader, last_grant)),
+            None => self.by_leader.push((leader, last_grant)),
         }
     }
 
     /// Returns the time of the last grant, ignoring a leader that has surrendered (R12).
     pub(crate) fn last(&self, surrendered: Option<TabletId>) -> Millis {
-        let to = self.to.iter().filter(|(tablet, _)| Some(*tablet) != surrendered);
+        let to = self.by_leader.iter().filter(|(tablet, _)| Some(*tablet) != surrendered);
         to.map(|(_, at)| *at).fold(self.before, Millis::max)
     }
 }
@@ -163,18 +163,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_surrender_frees_from_the_wait_for_one_leader_only() {
-        let mut given = Given::since(Millis(10));
+    fn surrender_excludes_only_that_leaders_grants() {
+        let mut given = PastGrants::since(Millis(10));
         given.left(TabletId(2), Millis(50));
         given.left(TabletId(3), Millis(40));
         given.left(TabletId(2), Millis(45));
         assert_eq!(given.last(None), Millis(50));
         assert_eq!(given.last(Some(TabletId(2))), Millis(40));
-        assert_eq!(Given::since(Millis(10)).last(Some(TabletId(2))), Millis(10));
+        assert_eq!(PastGrants::since(Millis(10)).last(Some(TabletId(2))), Millis(10));
     }
 
     #[test]
-    fn a_permit_counts_from_when_it_was_asked_for_and_ends_with_its_connection() {
+    fn permit_runs_from_its_request_and_ends_with_its_connection() {
         let mut permits = Permits::default();
         assert!(!permits.holds(Conn(1), Millis(0), ms(300)));
         permits.granted(Conn(1), Millis(1000));
@@ -182,12 +182,12 @@ mod tests {
         assert!(permits.holds(Conn(1), Millis(1299), ms(300)));
         assert!(!permits.holds(Conn(1), Millis(1300), ms(300)));
         assert!(!permits.holds(Conn(2), Millis(1000), ms(300)));
-        permits.dropped(Conn(1));
+        permits.remove_connection(Conn(1));
         assert!(!permits.holds(Conn(1), Millis(1000), ms(300)));
     }
 
     #[test]
-    fn after_a_start_everybody_may_hold_a_grant_of_the_run_before() {
+    fn process_start_counts_as_a_grant_to_every_peer() {
         let mut grants = Grants::new(Millis(5000));
         assert_eq!(grants.last(TabletId(2)), Millis(5000));
         grants.grant(TabletId(2), Millis(5100));

@@ -94,10 +94,10 @@ pub struct Stored {
     /// The entries up to this offset are in the snapshot and cannot be truncated. It lies between `floor` and `commit`.
     pub snapshot: Offset,
     /// Whether the replica is corrupt (R30). It must then neither lead nor acknowledge, and is rebuilt from the leader.
-    pub damaged: bool,
+    pub corrupt: bool,
     /// The last epoch whose leader lacked entries that are committed here. Through that epoch, the replica must not
     /// lead, acknowledge or be replaced.
-    pub contradicted: Option<Epoch>,
+    pub diverged_in: Option<Epoch>,
     /// The previous core's last successful write if the core is rebuilt at run time, or 0 at process start. Write
     /// numbers continue from it, and unless it is 0, no entry counts as synced until a sync is reported.
     pub written: Write,

@@ -16,43 +16,43 @@ use stela_types::ids::{Offset, PartitionKey, TabletId};
 use crate::message::Timing;
 
 /// Each sample replaces this fraction (1/n) of the moving average.
-const WEIGHT: u32 = 8;
+const SMOOTHING_DIVISOR: u32 = 8;
 /// A follower is no longer considered slow after this many `slow_for` periods without a sample.
-const FORGET: u32 = 2;
+const EXPIRY_PERIODS: u32 = 2;
 /// A slow follower takes more than this many times as long as the others.
-const SLOWER: u32 = 3;
+const SLOWDOWN_FACTOR: u32 = 3;
 
 /// The write latencies of a tablet's followers.
 #[derive(Clone, Debug, Default)]
-pub struct Paces {
-    of: BTreeMap<TabletId, Pace>,
+pub struct FollowerLatencies {
+    by_tablet: BTreeMap<TabletId, FollowerLatency>,
 }
 
 #[derive(Clone, Debug, Default)]
-struct Pace {
+struct FollowerLatency {
     /// The entry that is being timed, and the start of the measurement.
     timed: Option<(PartitionKey, Offset, Millis)>,
     /// The network round-trip time.
     round_trip: Duration,
     /// The moving average of the delay, multiplied by `SMOOTHING_DIVISOR`.
-    waits: Duration,
+    scaled_delay: Duration,
     /// The time since which the average has exceeded the limit.
     slow: Option<Millis>,
     /// The time of the last sample.
     measured: Millis,
 }
 
-impl Paces {
+impl FollowerLatencies {
     /// Records the round-trip time of a message that needs no disk write. The estimate tracks the recent minimum.
-    pub fn answered(&mut self, tablet: TabletId, sample: Duration) {
-        let pace = self.of.entry(tablet).or_default();
+    pub fn record_round_trip(&mut self, tablet: TabletId, sample: Duration) {
+        let pace = self.by_tablet.entry(tablet).or_default();
         let known = pace.round_trip;
         pace.round_trip = sample.min(known + known / 16 + ms(1));
     }
 
     /// Starts timing an entry that the leader has synced. The follower has acknowledged up to `acked`, and `in_sync` is
     /// whether writes wait for it.
-    pub(crate) fn stored(
+    pub(crate) fn start_timing(
         &mut self,
         tablet: TabletId,
         (key, offset): (PartitionKey, Offset),
@@ -60,12 +60,12 @@ impl Paces {
         now: Millis,
         timing: &Timing,
     ) {
-        let timed = self.of.get(&tablet).and_then(|pace| pace.timed);
+        let timed = self.by_tablet.get(&tablet).and_then(|pace| pace.timed);
         if timed.is_some_and(|(_, _, since)| now.since(since) < timing.replica_lag) {
             return;
         }
-        let usual = self.usual(tablet);
-        let pace = self.of.entry(tablet).or_default();
+        let usual = self.typical_delay(tablet);
+        let pace = self.by_tablet.entry(tablet).or_default();
         // The previous entry is still unacknowledged after `replica_lag`, so record the delay so far.
         if let Some((.., since)) = timed.filter(|(at, to, _)| *at == key && *to > acked) {
             let waited = now.since(since).saturating_sub(pace.round_trip);
@@ -77,7 +77,10 @@ impl Paces {
         } else {
             pace.timed = Some((key, offset, now));
         }
-        if in_sync && pace.waits > (WEIGHT * timing.slow_follower).max(SLOWER * usual) {
+        if in_sync
+            && pace.scaled_delay
+                > (SMOOTHING_DIVISOR * timing.slow_follower).max(SLOWDOWN_FACTOR * usual)
+        {
             pace.slow.get_or_insert(now);
         }
     }
@@ -90,32 +93,32 @@ impl Paces {
         now: Millis,
         timing: &Timing,
     ) {
-        let timed = self.of.get(&tablet).and_then(|pace| pace.timed);
+        let timed = self.by_tablet.get(&tablet).and_then(|pace| pace.timed);
         let Some((.., since)) = timed.filter(|(at, to, _)| *at == key && *to <= offset) else {
             return;
         };
-        let usual = self.usual(tablet);
-        let pace = self.of.entry(tablet).or_default();
+        let usual = self.typical_delay(tablet);
+        let pace = self.by_tablet.entry(tablet).or_default();
         pace.timed = None;
         let waited = now.since(since).saturating_sub(pace.round_trip);
         pace.measure(waited, usual, now, timing);
     }
 
     /// Returns the lower median of the other followers' scaled delays.
-    fn usual(&self, tablet: TabletId) -> Duration {
-        let others = self.of.iter().filter(|(other, _)| **other != tablet);
-        let mut waits: Vec<Duration> = others.map(|(_, pace)| pace.waits).collect();
+    fn typical_delay(&self, tablet: TabletId) -> Duration {
+        let others = self.by_tablet.iter().filter(|(other, _)| **other != tablet);
+        let mut waits: Vec<Duration> = others.map(|(_, pace)| pace.scaled_delay).collect();
         waits.sort_unstable();
         waits.get(waits.len().saturating_sub(1) / 2).copied().unwrap_or_default()
     }
 
     /// Forgets a follower whose connection has closed, because its next incarnation may have another disk.
-    pub fn dropped(&mut self, tablet: TabletId) {
-        self.of.remove(&tablet);
+    pub fn remove_follower(&mut self, tablet: TabletId) {
+        self.by_tablet.remove(&tablet);
     }
 
     /// Returns whether the follower has been slow for long enough to be removed from the in-sync sets.
-    pub(crate) fn should_go(&self, tablet: TabletId, now: Millis, timing: &Timing) -> bool {
+    pub(crate) fn should_remove(&self, tablet: TabletId, now: Millis, timing: &Timing) -> bool {
         let slow = self.slow_since(tablet, now, timing);
         !timing.slow_follower.is_zero()
             && slow.is_some_and(|since| now.since(since) >= timing.slow_for)
@@ -123,31 +126,36 @@ impl Paces {
 
     /// Returns the followers that have been slow for long enough to be removed.
     pub fn too_slow(&self, now: Millis, timing: &Timing) -> impl Iterator<Item = TabletId> {
-        self.of.keys().copied().filter(move |tablet| self.should_go(*tablet, now, timing))
+        self.by_tablet
+            .keys()
+            .copied()
+            .filter(move |tablet| self.should_remove(*tablet, now, timing))
     }
 
     /// Returns whether the follower is not known to be slow.
-    pub(crate) fn is_well(&self, tablet: TabletId, now: Millis, timing: &Timing) -> bool {
+    pub(crate) fn is_fast(&self, tablet: TabletId, now: Millis, timing: &Timing) -> bool {
         timing.slow_follower.is_zero() || self.slow_since(tablet, now, timing).is_none()
     }
 
     fn slow_since(&self, tablet: TabletId, now: Millis, timing: &Timing) -> Option<Millis> {
-        let pace = self.of.get(&tablet)?;
-        pace.slow.filter(|_| now.since(pace.measured) < FORGET * timing.slow_for)
+        let pace = self.by_tablet.get(&tablet)?;
+        pace.slow.filter(|_| now.since(pace.measured) < EXPIRY_PERIODS * timing.slow_for)
     }
 
     /// Returns the slow followers with their average write delay.
     pub fn slow(&self, now: Millis, timing: &Timing) -> impl Iterator<Item = (TabletId, Duration)> {
-        let slow = self.of.iter().filter(move |(t, _)| !self.is_well(**t, now, timing));
-        slow.map(|(tablet, pace)| (*tablet, pace.waits / WEIGHT))
+        let slow = self.by_tablet.iter().filter(move |(t, _)| !self.is_fast(**t, now, timing));
+        slow.map(|(tablet, pace)| (*tablet, pace.scaled_delay / SMOOTHING_DIVISOR))
     }
 }
 
-impl Pace {
+impl FollowerLatency {
     fn measure(&mut self, waited: Duration, usual: Duration, now: Millis, timing: &Timing) {
-        self.waits = self.waits - self.waits / WEIGHT + waited;
+        self.scaled_delay = self.scaled_delay - self.scaled_delay / SMOOTHING_DIVISOR + waited;
         self.measured = now;
-        if self.waits < (WEIGHT * timing.slow_follower / 2).max(SLOWER * usual / 2) {
+        if self.scaled_delay
+            < (SMOOTHING_DIVISOR * timing.slow_follower / 2).max(SLOWDOWN_FACTOR * usual / 2)
+        {
             self.slow = None;
         }
     }
@@ -165,12 +173,18 @@ mod tests {
     }
 
     /// Simulates writes for `length` ms, each of which the follower delays by `waits` ms. Returns the end time.
-    fn write(paces: &mut Paces, from: Millis, length: u64, waits: u64, counts: bool) -> Millis {
+    fn write(
+        paces: &mut FollowerLatencies,
+        from: Millis,
+        length: u64,
+        waits: u64,
+        counts: bool,
+    ) -> Millis {
         let (mut now, mut offset) = (from, from.0);
         while now.since(from) < ms(length) {
             offset += 1;
             let entry = (key(), Offset(offset));
-            paces.stored(TABLET, entry, (Offset(offset - 1), counts), now, &TIMING);
+            paces.start_timing(TABLET, entry, (Offset(offset - 1), counts), now, &TIMING);
             now = now.plus(ms(waits.max(1)));
             paces.acked(TABLET, entry, now, &TIMING);
         }
@@ -178,75 +192,75 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_keeps_writes_waiting_goes_after_a_while_and_is_well_when_it_is_fast_again() {
-        let mut paces = Paces::default();
+    fn slow_member_is_removed_after_a_delay_and_recovers() {
+        let mut paces = FollowerLatencies::default();
         let now = write(&mut paces, Millis(1000), 3000, 100, true);
-        assert!(!paces.should_go(TABLET, now, &TIMING) && !paces.is_well(TABLET, now, &TIMING));
+        assert!(!paces.should_remove(TABLET, now, &TIMING) && !paces.is_fast(TABLET, now, &TIMING));
         let now = write(&mut paces, now, 4000, 100, true);
-        assert!(paces.should_go(TABLET, now, &TIMING));
+        assert!(paces.should_remove(TABLET, now, &TIMING));
         let [(TABLET, waits)] = paces.slow(now, &TIMING).collect::<Vec<_>>()[..] else {
             panic!("{paces:?}");
         };
         assert!((ms(95)..=ms(100)).contains(&waits), "{waits:?}");
         let now = write(&mut paces, now, 100, 2, false);
-        assert!(paces.is_well(TABLET, now, &TIMING) && !paces.should_go(TABLET, now, &TIMING));
+        assert!(paces.is_fast(TABLET, now, &TIMING) && !paces.should_remove(TABLET, now, &TIMING));
     }
 
     #[test]
-    fn a_distant_one_or_one_that_catches_up_is_not_slow() {
-        let mut paces = Paces::default();
-        (0..200).for_each(|_| paces.answered(TABLET, ms(80)));
+    fn distant_or_catching_up_follower_is_not_slow() {
+        let mut paces = FollowerLatencies::default();
+        (0..200).for_each(|_| paces.record_round_trip(TABLET, ms(80)));
         let now = write(&mut paces, Millis(1000), 9000, 100, true);
-        assert!(paces.is_well(TABLET, now, &TIMING));
-        let mut paces = Paces::default();
+        assert!(paces.is_fast(TABLET, now, &TIMING));
+        let mut paces = FollowerLatencies::default();
         let now = write(&mut paces, Millis(1000), 9000, 100, false);
-        assert!(paces.is_well(TABLET, now, &TIMING));
+        assert!(paces.is_fast(TABLET, now, &TIMING));
     }
 
     #[test]
-    fn none_is_slow_where_all_take_as_long() {
-        let (mut paces, mut now) = (Paces::default(), Millis(1000));
+    fn equally_slow_followers_are_not_marked() {
+        let (mut paces, mut now) = (FollowerLatencies::default(), Millis(1000));
         for offset in 1..100 {
             let entry = (key(), Offset(offset));
             for tablet in [TabletId(3), TABLET] {
-                paces.stored(tablet, entry, (Offset(offset - 1), true), now, &TIMING);
+                paces.start_timing(tablet, entry, (Offset(offset - 1), true), now, &TIMING);
             }
             now = now.plus(ms(90));
             paces.acked(TabletId(3), entry, now, &TIMING);
             now = now.plus(ms(30));
             paces.acked(TABLET, entry, now, &TIMING);
         }
-        assert!(paces.is_well(TABLET, now, &TIMING) && paces.is_well(TabletId(3), now, &TIMING));
+        assert!(paces.is_fast(TABLET, now, &TIMING) && paces.is_fast(TabletId(3), now, &TIMING));
     }
 
     #[test]
     fn a_sync_of_several_seconds_is_noticed() {
-        let mut paces = Paces::default();
+        let mut paces = FollowerLatencies::default();
         let mut now = Millis(1000);
         for offset in 1..200 {
             let entry = (key(), Offset(offset));
-            paces.stored(TABLET, entry, (Offset(0), true), now, &TIMING);
+            paces.start_timing(TABLET, entry, (Offset(0), true), now, &TIMING);
             now = now.plus(ms(100));
         }
-        assert!(paces.should_go(TABLET, now, &TIMING));
+        assert!(paces.should_remove(TABLET, now, &TIMING));
     }
 
     #[test]
-    fn what_is_not_measured_is_forgotten() {
-        let mut paces = Paces::default();
+    fn slow_mark_expires_without_samples() {
+        let mut paces = FollowerLatencies::default();
         let now = write(&mut paces, Millis(1000), 9000, 100, true);
-        assert!(!paces.is_well(TABLET, now.plus(ms(9_000)), &TIMING));
-        assert!(paces.is_well(TABLET, now.plus(ms(10_000)), &TIMING));
-        paces.dropped(TABLET);
-        assert!(paces.is_well(TABLET, now, &TIMING));
+        assert!(!paces.is_fast(TABLET, now.plus(ms(9_000)), &TIMING));
+        assert!(paces.is_fast(TABLET, now.plus(ms(10_000)), &TIMING));
+        paces.remove_follower(TABLET);
+        assert!(paces.is_fast(TABLET, now, &TIMING));
     }
 
     /// Without a timeout, such an entry would be timed forever.
     #[test]
     fn an_entry_that_is_never_acknowledged_does_not_end_the_measurements() {
-        let mut paces = Paces::default();
-        paces.stored(TABLET, (key(), Offset(9)), (Offset(1), true), Millis(10), &TIMING);
+        let mut paces = FollowerLatencies::default();
+        paces.start_timing(TABLET, (key(), Offset(9)), (Offset(1), true), Millis(10), &TIMING);
         let now = write(&mut paces, Millis(2000), 9000, 100, true);
-        assert!(paces.should_go(TABLET, now, &TIMING));
+        assert!(paces.should_remove(TABLET, now, &TIMING));
     }
 }

@@ -13,7 +13,7 @@ use crate::message::Conn;
 
 /// A completed join handshake: the follower has described its log and received the common point (R4).
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Joining {
+pub(crate) struct Handshake {
     /// The nonce of the follower's `Hello`.
     pub(crate) nonce: u64,
     /// The last offset acknowledged since the handshake.
@@ -30,9 +30,9 @@ pub(crate) struct Link {
     /// The time at which the connection was opened.
     pub(crate) since: Millis,
     /// The time at which `Lead` was last sent.
-    pub(crate) told: Option<Millis>,
+    pub(crate) lead_sent_at: Option<Millis>,
     /// The current handshake, if the follower has joined.
-    pub(crate) joining: Option<Joining>,
+    pub(crate) handshake: Option<Handshake>,
     /// Whether the follower has sent `Left`, after which its messages in this epoch are ignored.
     pub(crate) left: bool,
 }
@@ -45,13 +45,13 @@ pub(crate) struct FollowerProgress {
     /// The current connection.
     pub(crate) link: Option<Link>,
     /// The time at which the connection closed, while there is none.
-    pub(crate) broken: Option<Millis>,
+    pub(crate) disconnected_at: Option<Millis>,
     /// The highest offset that the follower acknowledged in this epoch, as a member or a candidate.
-    pub(crate) floor: Offset,
+    pub(crate) highest_acked: Offset,
     /// Whether the follower rejoined without entries that it had acknowledged (R6).
     pub(crate) untrusted: bool,
     /// The time of the follower's last removal from the in-sync set.
-    pub(crate) removed: Option<Millis>,
+    pub(crate) removed_at: Option<Millis>,
     /// An offset that the follower lacks, and the time since which it has lacked it.
     behind: Option<(Offset, Millis)>,
 }
@@ -62,10 +62,10 @@ impl FollowerProgress {
         Self {
             tablet,
             link: None,
-            broken: None,
-            floor: Offset(0),
+            disconnected_at: None,
+            highest_acked: Offset(0),
             untrusted: false,
-            removed: None,
+            removed_at: None,
             behind: Some((last, now)),
         }
     }
@@ -77,38 +77,44 @@ impl FollowerProgress {
 
     /// Records a new connection, on which the follower must rejoin.
     pub(crate) fn connected(&mut self, conn: Conn, incarnation: Incarnation, now: Millis) {
-        self.link =
-            Some(Link { conn, incarnation, since: now, told: None, joining: None, left: false });
-        self.broken = None;
+        self.link = Some(Link {
+            conn,
+            incarnation,
+            since: now,
+            lead_sent_at: None,
+            handshake: None,
+            left: false,
+        });
+        self.disconnected_at = None;
     }
 
     /// Records that the connection has closed.
     pub(crate) fn disconnected(&mut self, last: Offset, now: Millis) {
         self.link = None;
-        self.broken = Some(now);
+        self.disconnected_at = Some(now);
         self.behind.get_or_insert((last, now));
     }
 
     /// Returns the last offset acknowledged in the current handshake.
     pub(crate) fn acked(&self) -> Option<Offset> {
-        self.link.filter(|l| !l.left)?.joining?.acked
+        self.link.filter(|l| !l.left)?.handshake?.acked
     }
 
     /// Returns the acknowledged offset that counts toward the commit offset, if the follower is trusted and is the
     /// incarnation that `member` names.
-    pub(crate) fn counted(&self, member: &Member) -> Option<Offset> {
+    pub(crate) fn counted_offset(&self, member: &Member) -> Option<Offset> {
         let same_incarnation = self.link.is_some_and(|l| l.incarnation == member.incarnation);
         self.acked().filter(|_| same_incarnation && !self.untrusted)
     }
 
     /// Returns the connection on which `incarnation` has joined in this epoch.
-    pub(crate) fn follows(&self, incarnation: Incarnation) -> Option<Conn> {
+    pub(crate) fn joined_connection(&self, incarnation: Incarnation) -> Option<Conn> {
         let link = self.link.filter(|l| !l.left && l.incarnation == incarnation)?;
-        link.joining.map(|_| link.conn)
+        link.handshake.map(|_| link.conn)
     }
 
     /// Updates the lag tracking. `counted` is the follower's offset, and `last` is the end of the leader's log.
-    pub(crate) fn observe(&mut self, counted: Option<Offset>, last: Offset, now: Millis) {
+    pub(crate) fn update_lag(&mut self, counted: Option<Offset>, last: Offset, now: Millis) {
         match (counted, self.behind) {
             (Some(acked), _) if acked >= last => self.behind = None,
             (Some(acked), Some((mark, _))) if acked >= mark => self.behind = Some((last, now)),
@@ -123,8 +129,8 @@ impl FollowerProgress {
     }
 
     /// Clears the state that only applies to members of the commit set.
-    pub(crate) fn outside(&mut self) {
-        self.floor = Offset(0);
+    pub(crate) fn reset_membership(&mut self) {
+        self.highest_acked = Offset(0);
         self.untrusted = false;
     }
 }
@@ -136,7 +142,8 @@ mod tests {
     fn joined(acked: u64) -> FollowerProgress {
         let mut p = FollowerProgress::new(TabletId(2), Offset(0), Millis(0));
         p.connected(Conn(1), Incarnation(7), Millis(0));
-        p.link.as_mut().unwrap().joining = Some(Joining { nonce: 1, acked: Some(Offset(acked)) });
+        p.link.as_mut().unwrap().handshake =
+            Some(Handshake { nonce: 1, acked: Some(Offset(acked)) });
         p
     }
 
@@ -145,39 +152,39 @@ mod tests {
     }
 
     #[test]
-    fn counts_as_the_run_that_the_set_names_and_no_longer_when_it_left() {
+    fn only_the_named_incarnation_counts_until_it_leaves() {
         let mut p = joined(5);
-        assert_eq!(p.counted(&member(7)), Some(Offset(5)));
-        assert_eq!(p.counted(&member(8)), None);
-        assert_eq!(p.follows(Incarnation(7)), Some(Conn(1)));
+        assert_eq!(p.counted_offset(&member(7)), Some(Offset(5)));
+        assert_eq!(p.counted_offset(&member(8)), None);
+        assert_eq!(p.joined_connection(Incarnation(7)), Some(Conn(1)));
         p.link.as_mut().unwrap().left = true;
-        assert_eq!(p.counted(&member(7)), None);
-        assert_eq!(p.follows(Incarnation(7)), None);
+        assert_eq!(p.counted_offset(&member(7)), None);
+        assert_eq!(p.joined_connection(Incarnation(7)), None);
     }
 
     #[test]
     fn a_new_connection_starts_from_nothing() {
         let mut p = joined(5);
         p.disconnected(Offset(5), Millis(10));
-        assert_eq!((p.acked(), p.broken), (None, Some(Millis(10))));
+        assert_eq!((p.acked(), p.disconnected_at), (None, Some(Millis(10))));
         p.connected(Conn(2), Incarnation(7), Millis(20));
-        assert_eq!((p.acked(), p.broken), (None, None));
+        assert_eq!((p.acked(), p.disconnected_at), (None, None));
         assert_eq!(p.behind_since(), Some(Millis(0)));
     }
 
     #[test]
-    fn is_behind_since_it_lacks_what_was_there_then() {
+    fn lag_is_measured_from_the_oldest_missing_entry() {
         let mut p = joined(0);
-        p.observe(Some(Offset(5)), Offset(5), Millis(10));
+        p.update_lag(Some(Offset(5)), Offset(5), Millis(10));
         assert_eq!(p.behind_since(), None);
-        p.observe(Some(Offset(5)), Offset(8), Millis(20));
-        p.observe(Some(Offset(7)), Offset(9), Millis(30));
+        p.update_lag(Some(Offset(5)), Offset(8), Millis(20));
+        p.update_lag(Some(Offset(7)), Offset(9), Millis(30));
         assert_eq!(p.behind_since(), Some(Millis(20)), "it still lacks 8");
-        p.observe(Some(Offset(8)), Offset(9), Millis(40));
+        p.update_lag(Some(Offset(8)), Offset(9), Millis(40));
         assert_eq!(p.behind_since(), Some(Millis(40)), "it has 8 and lacks 9");
-        p.observe(None, Offset(9), Millis(50));
+        p.update_lag(None, Offset(9), Millis(50));
         assert_eq!(p.behind_since(), Some(Millis(40)));
-        p.observe(Some(Offset(9)), Offset(9), Millis(60));
+        p.update_lag(Some(Offset(9)), Offset(9), Millis(60));
         assert_eq!(p.behind_since(), None);
     }
 }

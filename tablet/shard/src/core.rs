@@ -4,7 +4,7 @@
 use stela_replica::core::{Admitted, Env, Replica};
 use stela_replica::message::{Input, Output, Refusal};
 use stela_replica::mutations::Mutations;
-use stela_replica::pace::Paces;
+use stela_replica::pace::FollowerLatencies;
 use stela_types::clock::Millis;
 use stela_types::ids::{Epoch, Incarnation, Offset, TabletId};
 use stela_types::schema::Ack;
@@ -37,11 +37,11 @@ macro_rules! core {
 
 core! {
     asks {
-        fn level(asked: Option<Ack>) -> Ack;
-        fn stored(now: Millis) -> Option<Offset>;
+        fn ack_level(asked: Option<Ack>) -> Ack;
+        fn leader_ack_offset(now: Millis) -> Option<Offset>;
         fn may_wait(now: Millis) -> Result<(), Refusal>;
         fn may_acknowledge(now: Millis) -> Result<(), Refusal>;
-        fn time_followers(paces: &mut Paces, now: Millis);
+        fn time_followers(paces: &mut FollowerLatencies, now: Millis);
         fn may_read(since: Millis, now: Millis, env: &Env<'_>) -> Result<(), Refusal>;
         fn leads() -> bool;
         fn serving() -> bool;

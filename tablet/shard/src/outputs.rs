@@ -158,7 +158,7 @@ pub(crate) fn acknowledge_early<H: Host>(host: &mut H) {
     for key in std::mem::take(&mut host.shard().early) {
         let shard = host.shard();
         let Some(p) = shard.partitions.get_mut(&key) else { continue };
-        let stored = p.core.stored(now).map(|to| to.min(p.applied));
+        let stored = p.core.leader_ack_offset(now).map(|to| to.min(p.applied));
         let done = stored.map(|to| p.waiting.take_early(to)).unwrap_or_default();
         if p.waiting.any_early() {
             shard.early.insert(key);

@@ -6,7 +6,7 @@ use std::ops::Bound;
 use stela_replica::core::Env;
 use stela_replica::lease::{Grants, Permits};
 use stela_replica::message::{Conn, Write};
-use stela_replica::pace::Paces;
+use stela_replica::pace::FollowerLatencies;
 use stela_types::clock::Millis;
 use stela_types::ids::{Epoch, Incarnation, Offset, PartitionKey, TabletId, Version};
 use stela_types::position::Position;
@@ -70,7 +70,7 @@ pub struct Shard<R: Replica> {
     /// The read permits granted to leaders (R11).
     pub grants: Grants,
     /// The write latencies of the followers (R7b).
-    pub paces: Paces,
+    pub paces: FollowerLatencies,
     /// Streams to followers.
     pub outgoing: BTreeMap<Conn, Outgoing<R::ToFollower>>,
     /// Streams from leaders.
@@ -99,7 +99,7 @@ impl<R: Replica> Shard<R> {
             partitions: BTreeMap::new(),
             permits: Permits::default(),
             grants: Grants::new(now),
-            paces: Paces::default(),
+            paces: FollowerLatencies::default(),
             outgoing: BTreeMap::new(),
             incoming: BTreeMap::new(),
             proposals: BTreeMap::new(),

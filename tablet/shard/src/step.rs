@@ -103,7 +103,7 @@ pub fn tick<H: Host>(host: &mut H, every: Duration) {
         }
     }
     let shard = host.shard();
-    if !shard.permits.is_any_old(shard.outgoing.keys().copied(), &timing) {
+    if !shard.permits.is_any_stale(shard.outgoing.keys().copied(), &timing) {
         return;
     }
     let parts = (timing.replica_lag / 4).as_millis() / every.as_millis().max(1);

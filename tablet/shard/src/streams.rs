@@ -39,8 +39,8 @@ pub fn disconnected<H: Host>(
     let shard = host.shard();
     let outgoing = shard.outgoing.remove(&conn)?;
     let peer = outgoing.peer;
-    shard.permits.dropped(conn);
-    shard.paces.dropped(peer);
+    shard.permits.remove_connection(conn);
+    shard.paces.remove_follower(peer);
     step_all(host, |p| has_replica_on(p, peer), || Input::Disconnected(conn));
     Some(outgoing)
 }
@@ -96,7 +96,7 @@ pub fn hear_follower<H: Host>(
     if granted != 0 {
         let requested_at = Millis(granted);
         let shard = host.shard();
-        shard.paces.answered(peer, now.since(requested_at));
+        shard.paces.record_round_trip(peer, now.since(requested_at));
         shard.permits.granted(conn, requested_at);
     }
 }

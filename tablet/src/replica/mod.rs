@@ -136,7 +136,7 @@ impl LocalReplica {
             epochs: loaded.epochs.clone(),
             last: loaded.last,
             commit: loaded.commit,
-            damaged: loaded.damage.is_some(),
+            corrupt: loaded.damage.is_some(),
             ..Stored::default()
         };
         Self {
@@ -328,8 +328,8 @@ impl LocalReplica {
             // With `ack=leader`, more may be applied than is committed (R34). A snapshot is always fully committed
             // (R28).
             commit: self.applied.min(self.core.commit()).max(self.store.base()),
-            damaged: !self.health.is_whole(),
-            contradicted: self.health.aside_until(),
+            corrupt: !self.health.is_whole(),
+            diverged_in: self.health.aside_until(),
             floor: self.entries.below(),
             snapshot: self.store.base(),
             written,

@@ -88,7 +88,7 @@ impl Acting<'_> {
         }
         let table_ack = replica.options.ack;
         let waiter =
-            Waiter { request, id, level: replica.core.level(requested_ack), table: table_ack };
+            Waiter { request, id, level: replica.core.ack_level(requested_ack), table: table_ack };
         let known = replica.dedup.look(id.session, id.seq, true);
         match writes::admit(
             self,

@@ -433,7 +433,7 @@ impl Copy {
     ) -> Self {
         let log = disk.written(identity.key);
         let corrupt = disk.is_damaged(identity.key);
-        let stored = Stored { damaged: corrupt, ..log.stored() };
+        let stored = Stored { corrupt, ..log.stored() };
         let commit = stored.commit;
         let corruption = corrupt.then(|| "its entries in the log are corrupt".to_owned());
         let state = Standing::new(make(identity.clone(), stored, now), corruption);
@@ -474,8 +474,8 @@ impl Copy {
     ) {
         let stored = Stored {
             commit: self.applied.min(self.core.commit()),
-            damaged: !self.health.is_whole(),
-            contradicted: self.health.aside_until(),
+            corrupt: !self.health.is_whole(),
+            diverged_in: self.health.aside_until(),
             written,
             ..disk.written(identity.key).stored()
         };

@@ -5,9 +5,9 @@ use stela_types::ids::{Epoch, Offset};
 use stela_types::wire::View;
 
 use crate::journal::Journal;
-use crate::lease::{Given, Grants, Permits};
+use crate::lease::{Grants, PastGrants, Permits};
 use crate::message::{Identity, Output, Stored};
-use crate::pace::Paces;
+use crate::pace::FollowerLatencies;
 
 /// The state that all replicas of a tablet share.
 #[derive(Clone, Copy, Debug)]
@@ -17,19 +17,19 @@ pub struct Env<'a> {
     /// The read permits that the tablet has granted as a follower (R11).
     pub grants: &'a Grants,
     /// The write latencies of the tablet's followers (R7b).
-    pub paces: &'a Paces,
+    pub paces: &'a FollowerLatencies,
 }
 
 /// The time and the shared state of a step.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct At<'a> {
+pub(super) struct StepContext<'a> {
     pub(super) now: Millis,
     pub(super) env: &'a Env<'a>,
 }
 
 /// The state that a replica has in either role.
 #[derive(Clone, Debug)]
-pub(super) struct Base {
+pub(super) struct CommonState {
     pub(super) me: Identity,
     pub(super) log: Journal,
     /// The last known decision of the meta group; its version never decreases (R7).
@@ -39,36 +39,37 @@ pub(super) struct Base {
     /// When the tablet's lease from the nameserver ends (R17).
     pub(super) lease_until: Millis,
     /// The read permits that this replica has granted to former leaders (R11).
-    pub(super) given: Given,
+    pub(super) past_grants: PastGrants,
     /// The entries up to this offset exist only in the snapshot, not in the log.
     pub(super) floor: Offset,
     /// The entries up to this offset are in the snapshot and cannot be truncated.
     pub(super) snapshot: Offset,
     /// Whether the replica is corrupt (R30). A corrupt replica neither leads nor acknowledges, and is rebuilt from the
     /// leader.
-    pub(super) damaged: bool,
+    pub(super) corrupt: bool,
     /// The epoch whose leader lacked entries that are committed here. The replica does not take part in that epoch.
-    pub(super) contradicted: Option<Epoch>,
+    pub(super) diverged_in: Option<Epoch>,
     /// Whether the replica has caught up with a leader's commit offset, or has been the leader, since it started.
-    pub(super) proven: bool,
+    pub(super) caught_up: bool,
     nonce: u64,
 }
 
-impl Base {
+impl CommonState {
     pub(super) fn new(me: Identity, stored: Stored, now: Millis) -> Self {
         // A replica without a stored epoch has never joined a leader, so it has granted no permits.
-        let given = if stored.epoch == Epoch(0) { Given::default() } else { Given::since(now) };
+        let given =
+            if stored.epoch == Epoch(0) { PastGrants::default() } else { PastGrants::since(now) };
         Self {
             me,
             view: None,
             commit: stored.commit.max(stored.snapshot).min(stored.last),
             lease_until: Millis::default(),
-            given,
+            past_grants: given,
             floor: stored.floor,
             snapshot: stored.snapshot.max(stored.floor),
-            damaged: stored.damaged,
-            contradicted: stored.contradicted,
-            proven: false,
+            corrupt: stored.corrupt,
+            diverged_in: stored.diverged_in,
+            caught_up: false,
             // A rebuilt core gets new connections, but its nonces must still differ from those of the previous core.
             nonce: now.0,
             log: Journal::new(stored),
@@ -87,12 +88,12 @@ impl Base {
     }
 
     /// Whether the tablet's lease from the nameserver is valid.
-    pub(super) fn leased(&self, now: Millis) -> bool {
+    pub(super) fn has_lease(&self, now: Millis) -> bool {
         now < self.lease_until
     }
 
     /// Returns a fresh nonce to identify a join handshake (R4).
-    pub(super) fn nonce(&mut self) -> u64 {
+    pub(super) fn next_nonce(&mut self) -> u64 {
         self.nonce += 1;
         self.nonce
     }
@@ -105,8 +106,8 @@ impl Base {
     }
 
     /// Advances the commit offset to `to`, or to the end of the local log if that is shorter.
-    pub(super) fn committed(&mut self, to: Offset, out: &mut Vec<Output>) {
-        self.proven |= to <= self.log.last();
+    pub(super) fn advance_commit(&mut self, to: Offset, out: &mut Vec<Output>) {
+        self.caught_up |= to <= self.log.last();
         let to = to.min(self.log.last());
         if to > self.commit {
             self.commit = to;
@@ -115,22 +116,22 @@ impl Base {
     }
 
     /// Returns whether the replica is corrupt or diverged, and therefore must neither serve reads nor lead.
-    pub(super) fn quarantined(&self) -> bool {
-        self.damaged || self.contradicted.is_some()
+    pub(super) fn is_quarantined(&self) -> bool {
+        self.corrupt || self.diverged_in.is_some()
     }
 
     /// Marks the replica as diverged. The leader's log conflicts with entries that are committed here, so one of the
     /// two has lost data.
-    pub(super) fn contradict(&mut self, reason: String, out: &mut Vec<Output>) {
-        self.contradicted = Some(self.log.epoch());
+    pub(super) fn mark_diverged(&mut self, reason: String, out: &mut Vec<Output>) {
+        self.diverged_in = Some(self.log.epoch());
         out.push(Output::Quarantined(reason));
     }
 
     /// Clears the diverged mark once a later epoch is known, because the new leader may have the missing entries or may
     /// be this replica.
-    pub(super) fn reconsider(&mut self, epoch: Epoch, out: &mut Vec<Output>) {
-        if self.contradicted.is_some_and(|contradicted| contradicted < epoch) {
-            self.contradicted = None;
+    pub(super) fn clear_divergence_before(&mut self, epoch: Epoch, out: &mut Vec<Output>) {
+        if self.diverged_in.is_some_and(|contradicted| contradicted < epoch) {
+            self.diverged_in = None;
             out.push(Output::TakesPart);
         }
     }

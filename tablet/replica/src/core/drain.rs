@@ -7,7 +7,7 @@
 use stela_types::clock::Millis;
 use stela_types::ids::Epoch;
 
-use super::base::{At, Base};
+use super::base::{CommonState, StepContext};
 use super::leader::Leader;
 use crate::message::Output;
 use crate::mutations::Mutations;
@@ -24,15 +24,15 @@ pub(super) enum Drain {
 }
 
 impl Leader {
-    pub(super) fn drain<V: Mutations>(
+    pub(super) fn start_drain<V: Mutations>(
         &mut self,
         epoch: Epoch,
         deadline: Millis,
-        base: &mut Base,
-        ctx: At<'_>,
+        base: &mut CommonState,
+        ctx: StepContext<'_>,
         out: &mut Vec<Output>,
     ) {
-        if epoch == base.log.epoch() && ctx.now < deadline && !self.surrendered() {
+        if epoch == base.log.epoch() && ctx.now < deadline && !self.has_surrendered() {
             self.drain = Drain::Until(deadline);
             self.advance::<V>(base, ctx, out);
         }
@@ -40,9 +40,9 @@ impl Leader {
 
     /// Surrenders if a drain is in progress and all entries are committed. Cancels the drain if its deadline has
     /// passed.
-    pub(super) fn surrender<V: Mutations>(
+    pub(super) fn try_surrender<V: Mutations>(
         &mut self,
-        base: &Base,
+        base: &CommonState,
         now: Millis,
         out: &mut Vec<Output>,
     ) {
@@ -55,7 +55,7 @@ impl Leader {
         }
     }
 
-    pub(super) fn surrendered(&self) -> bool {
+    pub(super) fn has_surrendered(&self) -> bool {
         self.drain == Drain::Surrendered
     }
 }

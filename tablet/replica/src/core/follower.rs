@@ -24,17 +24,17 @@
 
 use stela_types::ids::{Epoch, Incarnation, Offset, TabletId};
 
-use super::base::{At, Base};
+use super::base::{CommonState, StepContext};
 use crate::message::{Conn, Output, ToFollower, ToLeader};
 use crate::mutations::Mutations;
 
 /// The stage of a join handshake.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Stage {
+enum JoinStage {
     /// The epoch is being stored.
     Storing,
     /// `Hello` has been sent, and the reply is outstanding.
-    Asked,
+    HelloSent,
     /// The leader has replied that the follower needs a snapshot.
     Fetching,
     /// The log matches the leader's. The value is the last acknowledged offset.
@@ -43,16 +43,16 @@ enum Stage {
 
 /// A join handshake with the leader on one connection.
 #[derive(Clone, Copy, Debug)]
-struct Joining {
+struct JoinHandshake {
     conn: Conn,
     nonce: u64,
-    stage: Stage,
+    stage: JoinStage,
 }
 
-impl Joining {
+impl JoinHandshake {
     /// Returns whether a reply with `nonce` is the first reply to this handshake (R4).
-    fn asked(&self, nonce: u64) -> bool {
-        (self.nonce, self.stage) == (nonce, Stage::Asked)
+    fn awaits_reply(&self, nonce: u64) -> bool {
+        (self.nonce, self.stage) == (nonce, JoinStage::HelloSent)
     }
 }
 
@@ -61,13 +61,13 @@ impl Joining {
 pub(super) struct Follower {
     /// The leader, known from its own messages.
     leader: Option<(TabletId, Incarnation)>,
-    joining: Option<Joining>,
+    handshake: Option<JoinHandshake>,
     /// The connections on which `Hello` was sent in this epoch. The leader relies on permits from these connections.
     greeted: Vec<Conn>,
     /// The highest offset acknowledged in this epoch.
     acked: Offset,
     /// Whether the log diverges from the leader's inside the snapshot, which cannot be truncated.
-    overtaken: bool,
+    snapshot_conflicts: bool,
 }
 
 /// The sender of a message, and its connection.
@@ -92,7 +92,7 @@ impl Follower {
 
     /// Returns whether the follower is waiting for a snapshot.
     pub(super) fn awaits_snapshot(&self) -> bool {
-        self.joining.is_some_and(|j| j.stage == Stage::Fetching)
+        self.handshake.is_some_and(|j| j.stage == JoinStage::Fetching)
     }
 
     /// Leaves the current epoch because a higher one is known. The old leader must be notified before it gets another
@@ -100,69 +100,77 @@ impl Follower {
     pub(super) fn leave(
         &mut self,
         epoch: Epoch,
-        base: &mut Base,
-        ctx: At<'_>,
+        base: &mut CommonState,
+        ctx: StepContext<'_>,
         out: &mut Vec<Output>,
     ) {
-        self.note_grants(base, ctx);
+        self.record_grants(base, ctx);
         out.extend(
             self.greeted.drain(..).map(|conn| Output::SendLeader(conn, ToLeader::Left { epoch })),
         );
-        self.joining = None;
+        self.handshake = None;
     }
 
     /// Handles a closed connection, and records the permits that the leader may still hold. A handshake on that
     /// connection moves to another one on which `Hello` was sent, because the leader may have nothing to send that
     /// would trigger a new handshake.
-    pub(super) fn disconnected(
+    pub(super) fn on_disconnected(
         &mut self,
         conn: Conn,
-        base: &mut Base,
-        ctx: At<'_>,
+        base: &mut CommonState,
+        ctx: StepContext<'_>,
         out: &mut Vec<Output>,
     ) {
         if self.greeted.contains(&conn) {
-            self.note_grants(base, ctx);
+            self.record_grants(base, ctx);
             self.greeted.retain(|c| *c != conn);
         }
-        if self.joining.is_some_and(|j| j.conn == conn) {
-            self.joining = None;
+        if self.handshake.is_some_and(|j| j.conn == conn) {
+            self.handshake = None;
             if let Some(other) = self.greeted.last() {
-                self.join(*other, base, out);
+                self.start_handshake(*other, base, out);
             }
         }
     }
 
     /// Records the last permit granted to the leader. A permit covers this partition only on connections on which
     /// `Hello` was sent.
-    fn note_grants(&self, base: &mut Base, ctx: At<'_>) {
+    fn record_grants(&self, base: &mut CommonState, ctx: StepContext<'_>) {
         if let Some((peer, _)) = self.leader.filter(|_| !self.greeted.is_empty()) {
-            base.given.left(peer, ctx.env.grants.last(peer));
+            base.past_grants.left(peer, ctx.env.grants.last(peer));
         }
     }
 
     /// Sends the messages that were waiting for a log sync.
-    pub(super) fn synced<V: Mutations>(&mut self, base: &mut Base, out: &mut Vec<Output>) {
-        match self.joining {
-            Some(Joining { stage: Stage::Storing, conn, .. }) if base.log.settled() => {
-                self.greet(conn, base, out)
+    pub(super) fn on_synced<V: Mutations>(
+        &mut self,
+        base: &mut CommonState,
+        out: &mut Vec<Output>,
+    ) {
+        match self.handshake {
+            Some(JoinHandshake { stage: JoinStage::Storing, conn, .. })
+                if base.log.is_settled() =>
+            {
+                self.send_hello(conn, base, out)
             }
-            Some(Joining { stage: Stage::Joined(_), .. }) => self.acknowledge::<V>(base, out),
+            Some(JoinHandshake { stage: JoinStage::Joined(_), .. }) => {
+                self.acknowledge::<V>(base, out)
+            }
             _ => {}
         }
     }
 
     /// Handles `Lead` by starting a handshake on its connection. `epoch` must not be below any known epoch.
-    pub(super) fn lead<V: Mutations>(
+    pub(super) fn on_lead<V: Mutations>(
         &mut self,
         sender: Sender,
         epoch: Epoch,
-        base: &mut Base,
-        ctx: At<'_>,
+        base: &mut CommonState,
+        ctx: StepContext<'_>,
         out: &mut Vec<Output>,
     ) {
-        base.reconsider(epoch, out);
-        if base.contradicted.is_some() {
+        base.clear_divergence_before(epoch, out);
+        if base.diverged_in.is_some() {
             return;
         }
         let leader = (sender.peer, sender.incarnation);
@@ -175,26 +183,26 @@ impl Follower {
             return;
         }
         self.leader = Some(leader);
-        self.join(sender.conn, base, out);
+        self.start_handshake(sender.conn, base, out);
     }
 
     /// Starts a new handshake on `conn`.
-    fn join(&mut self, conn: Conn, base: &mut Base, out: &mut Vec<Output>) {
-        if base.log.settled() {
-            self.greet(conn, base, out);
+    fn start_handshake(&mut self, conn: Conn, base: &mut CommonState, out: &mut Vec<Output>) {
+        if base.log.is_settled() {
+            self.send_hello(conn, base, out);
         } else {
-            self.joining = Some(Joining { conn, nonce: 0, stage: Stage::Storing });
+            self.handshake = Some(JoinHandshake { conn, nonce: 0, stage: JoinStage::Storing });
         }
     }
 
-    fn greet(&mut self, conn: Conn, base: &mut Base, out: &mut Vec<Output>) {
-        let nonce = base.nonce();
-        self.joining = Some(Joining { conn, nonce, stage: Stage::Asked });
+    fn send_hello(&mut self, conn: Conn, base: &mut CommonState, out: &mut Vec<Output>) {
+        let nonce = base.next_nonce();
+        self.handshake = Some(JoinHandshake { conn, nonce, stage: JoinStage::HelloSent });
         if !self.greeted.contains(&conn) {
             self.greeted.push(conn);
         }
         let (epoch, history, last) = (base.log.epoch(), base.log.epochs().clone(), base.log.last());
-        let rebuild = base.damaged || self.overtaken;
+        let rebuild = base.corrupt || self.snapshot_conflicts;
         out.push(Output::SendLeader(
             conn,
             ToLeader::Hello { epoch, nonce, history, last, rebuild },
@@ -206,10 +214,10 @@ impl Follower {
         &mut self,
         sender: Sender,
         message: ToFollower,
-        base: &mut Base,
+        base: &mut CommonState,
         out: &mut Vec<Output>,
     ) {
-        if base.contradicted.is_some() {
+        if base.diverged_in.is_some() {
             return;
         }
         if let ToFollower::Records { entries, commit, .. } = &message
@@ -220,36 +228,38 @@ impl Follower {
         if self.leader != Some((sender.peer, sender.incarnation)) {
             return;
         }
-        let Some(joining) = self.joining else {
+        let Some(joining) = self.handshake else {
             // The joined connection has closed, so start a handshake on this one.
-            return self.join(sender.conn, base, out);
+            return self.start_handshake(sender.conn, base, out);
         };
         if joining.conn != sender.conn {
             return;
         }
         match message {
             ToFollower::CommonPoint { nonce, offset, unclean, .. } => {
-                let expected = joining.asked(nonce) && !base.damaged && !self.overtaken;
-                if expected || (V::REPEAT_TRUNCATE && joining.stage != Stage::Storing) {
-                    self.cut::<V>(joining, offset, unclean, base, out);
+                let expected =
+                    joining.awaits_reply(nonce) && !base.corrupt && !self.snapshot_conflicts;
+                if expected || (V::REPEAT_TRUNCATE && joining.stage != JoinStage::Storing) {
+                    self.truncate_divergent_tail::<V>(joining, offset, unclean, base, out);
                 }
             }
             ToFollower::NeedSnapshot { nonce, common, offset, unclean, .. } => {
-                if joining.asked(nonce) && !self.contradicted_by(common, unclean, base, out) {
-                    self.joining = Some(Joining { stage: Stage::Fetching, ..joining });
+                if joining.awaits_reply(nonce) && !self.check_divergence(common, unclean, base, out)
+                {
+                    self.handshake = Some(JoinHandshake { stage: JoinStage::Fetching, ..joining });
                     let Sender { peer, incarnation, .. } = sender;
                     out.push(Output::FetchSnapshot { peer, incarnation, common, offset });
                 }
             }
             // Records of the previous handshake may still arrive between `Hello` and its reply.
             ToFollower::Records { prev, entries, commit, .. } => {
-                if matches!(joining.stage, Stage::Joined(_)) {
+                if matches!(joining.stage, JoinStage::Joined(_)) {
                     self.append::<V>(joining.conn, prev, &entries, commit, base, out);
                 }
             }
             ToFollower::Commit { commit, .. } => {
-                if matches!(joining.stage, Stage::Joined(_)) {
-                    base.committed(commit, out);
+                if matches!(joining.stage, JoinStage::Joined(_)) {
+                    base.advance_commit(commit, out);
                 }
             }
             ToFollower::Lead { .. } => {}
@@ -258,12 +268,12 @@ impl Follower {
 
     /// Truncates the log after `common_offset`, the last entry shared with the leader. If that would remove committed
     /// entries, the replica is marked as diverged instead, unless the election was unclean (R4).
-    fn cut<V: Mutations>(
+    fn truncate_divergent_tail<V: Mutations>(
         &mut self,
-        handshake: Joining,
+        handshake: JoinHandshake,
         common_offset: Offset,
         unclean: bool,
-        base: &mut Base,
+        base: &mut CommonState,
         out: &mut Vec<Output>,
     ) {
         let last = base.log.last();
@@ -272,40 +282,40 @@ impl Follower {
             return;
         }
         if common_offset < last {
-            if !V::REPEAT_TRUNCATE && self.contradicted_by(common_offset, unclean, base, out) {
+            if !V::REPEAT_TRUNCATE && self.check_divergence(common_offset, unclean, base, out) {
                 return;
             }
             if common_offset < base.snapshot {
                 // Request a snapshot. The data is discarded once the leader confirms that the in-sync set does not rely
                 // on it.
-                self.overtaken = true;
-                return self.greet(handshake.conn, base, out);
+                self.snapshot_conflicts = true;
+                return self.send_hello(handshake.conn, base, out);
             }
             let write = base.log.truncate(common_offset);
             out.push(Output::Truncate { write, to: common_offset });
             // Only an unclean election can roll back committed entries (R16).
             base.commit = base.commit.min(common_offset);
         }
-        self.joining = Some(Joining { stage: Stage::Joined(None), ..handshake });
+        self.handshake = Some(JoinHandshake { stage: JoinStage::Joined(None), ..handshake });
         self.acknowledge::<V>(base, out);
     }
 
     /// Marks the replica as diverged and returns `true` if an entry after `common_offset` is acknowledged or committed
     /// (R4). Either this replica or the leader has then lost data, so the replica is neither truncated nor rebuilt.
-    fn contradicted_by(
+    fn check_divergence(
         &mut self,
         to: Offset,
         unclean: bool,
-        base: &mut Base,
+        base: &mut CommonState,
         out: &mut Vec<Output>,
     ) -> bool {
         let floor = if unclean { self.acked } else { self.acked.max(base.commit) };
         if to >= floor {
             return false;
         }
-        self.joining = None;
+        self.handshake = None;
         let epoch = base.log.epoch();
-        base.contradict(
+        base.mark_diverged(
             format!(
                 "the leader of epoch {epoch} has this copy's entries up to {to} only, but those up to {floor} are \
                  committed or acknowledged"
@@ -322,13 +332,13 @@ impl Follower {
         prev: (Offset, Epoch),
         entries: &[(Offset, Epoch)],
         commit: Offset,
-        base: &mut Base,
+        base: &mut CommonState,
         out: &mut Vec<Output>,
     ) {
-        let Some(present) = present(base, prev, entries) else {
+        let Some(present) = count_present_entries(base, prev, entries) else {
             // There is a gap, or the leader's log differs from the one that was joined. Repeat the handshake, so that
             // the leader ships from the common point.
-            return self.greet(conn, base, out);
+            return self.send_hello(conn, base, out);
         };
         self.append_from::<V>(present, entries, commit, base, out);
     }
@@ -338,7 +348,7 @@ impl Follower {
         from: usize,
         entries: &[(Offset, Epoch)],
         commit: Offset,
-        base: &mut Base,
+        base: &mut CommonState,
         out: &mut Vec<Output>,
     ) {
         if from < entries.len() {
@@ -346,7 +356,7 @@ impl Follower {
             out.push(Output::Append { write, from, to: entries.len() });
         }
         self.acknowledge::<V>(base, out);
-        base.committed(commit, out);
+        base.advance_commit(commit, out);
     }
 
     /// Appends records whose offsets continue this log, without checking their epochs (mutation B3).
@@ -354,7 +364,7 @@ impl Follower {
         &mut self,
         entries: &[(Offset, Epoch)],
         commit: Offset,
-        base: &mut Base,
+        base: &mut CommonState,
         out: &mut Vec<Output>,
     ) {
         let next = base.log.last().next();
@@ -364,13 +374,14 @@ impl Follower {
     }
 
     /// Acknowledges the durable end of the log if it has changed, once the epoch and any truncation are synced.
-    fn acknowledge<V: Mutations>(&mut self, base: &Base, out: &mut Vec<Output>) {
-        let Some(Joining { conn, nonce, stage: Stage::Joined(last_ack) }) = &mut self.joining
+    fn acknowledge<V: Mutations>(&mut self, base: &CommonState, out: &mut Vec<Output>) {
+        let Some(JoinHandshake { conn, nonce, stage: JoinStage::Joined(last_ack) }) =
+            &mut self.handshake
         else {
             return;
         };
-        let offset = base.log.stable::<V>(base.me.options.sync);
-        if *last_ack == Some(offset) || !(base.log.settled() || V::ACK_BEFORE_SYNC) {
+        let offset = base.log.durable_offset::<V>(base.me.options.sync);
+        if *last_ack == Some(offset) || !(base.log.is_settled() || V::ACK_BEFORE_SYNC) {
             return;
         }
         *last_ack = Some(offset);
@@ -381,7 +392,11 @@ impl Follower {
 }
 
 /// Returns how many of `entries` are already in this log, or `None` if they do not continue it.
-fn present(base: &Base, prev: (Offset, Epoch), entries: &[(Offset, Epoch)]) -> Option<usize> {
+fn count_present_entries(
+    base: &CommonState,
+    prev: (Offset, Epoch),
+    entries: &[(Offset, Epoch)],
+) -> Option<usize> {
     let (epochs, last) = (base.log.epochs(), base.log.last());
     if prev.0 > last || epochs.epoch_at(prev.0) != prev.1 {
         return None;

@@ -9,20 +9,20 @@ use std::time::Duration;
 use stela_types::clock::Millis;
 use stela_types::ids::{Epoch, Incarnation, Offset, TabletId};
 
-use super::base::{At, Base};
+use super::base::{CommonState, StepContext};
 use super::drain::Drain;
-use super::members::{Open, has_copy};
+use super::members::{PendingProposal, hosts_replica};
 use crate::commit::CommitSet;
 use crate::epochs::Epochs;
 use crate::message::{Conn, FollowerStatus, Output, ToFollower, ToLeader};
 use crate::mutations::Mutations;
-use crate::progress::{FollowerProgress, Joining, Link};
+use crate::progress::{FollowerProgress, Handshake, Link};
 
 /// The state of a leader since its election.
 #[derive(Clone, Debug)]
 pub(super) struct Leader {
     /// The end of the log at the election. The commit set must confirm this offset before the leader serves (R10).
-    pub(super) start: Offset,
+    pub(super) barrier_offset: Offset,
     /// The time at which the permits that this replica granted to earlier leaders have expired. It neither reads nor
     /// acknowledges before then (R11).
     pub(super) wait_until: Millis,
@@ -33,11 +33,11 @@ pub(super) struct Leader {
     /// The other replicas, by tablet.
     pub(super) followers: Vec<FollowerProgress>,
     /// The replicas whose acknowledgements are needed.
-    pub(super) set: CommitSet,
+    pub(super) commit_set: CommitSet,
     /// The proposal whose outcome is unknown.
-    pub(super) open: Option<Open>,
+    pub(super) pending_proposal: Option<PendingProposal>,
     /// A rejected proposal, and the earliest time at which it may be retried.
-    pub(super) rejected: Option<(Open, Millis)>,
+    pub(super) rejected: Option<(PendingProposal, Millis)>,
     /// Whether a follower knows of a higher epoch, so that no proposal in this epoch can succeed.
     pub(super) superseded: bool,
     /// The state of a planned change of leader (R12).
@@ -45,63 +45,67 @@ pub(super) struct Leader {
     /// The last write that was acknowledged to its caller.
     pub(super) acknowledged: Offset,
     /// The time at which the commit offset last advanced, or a write started waiting for it.
-    pub(super) moved: Millis,
+    pub(super) last_progress: Millis,
     /// Whether the waiting writes were failed with an unknown outcome since the commit offset last advanced (R9).
-    pub(super) failed: bool,
+    pub(super) waiters_failed: bool,
     /// Whether the leader had no work in progress after the last tick and has had no input since.
-    pub(super) rests: bool,
+    pub(super) quiescent: bool,
     /// The time since which this process has had regular ticks. Before that it was paused and could not receive
     /// messages.
-    pub(super) awake: Millis,
+    pub(super) running_since: Millis,
 }
 
 impl Leader {
     /// Creates a newly elected leader. Its view must be set, and its epoch is about to be stored.
-    pub(super) fn new<V: Mutations>(base: &Base, ctx: At<'_>) -> Self {
+    pub(super) fn new<V: Mutations>(base: &CommonState, ctx: StepContext<'_>) -> Self {
         let start = base.log.last();
         let surrendered = base.view.as_ref().and_then(|v| v.surrendered);
-        let granted = base.given.last(surrendered).max(ctx.env.grants.start());
+        let granted = base.past_grants.last(surrendered).max(ctx.env.grants.start());
         let wait =
             if V::SKIP_GRANT_WAIT { Duration::ZERO } else { base.me.timing.read_lease_grantor };
         let mut leader = Self {
-            start,
+            barrier_offset: start,
             wait_until: granted.plus(wait),
             announced: false,
             serving: false,
             followers: Vec::new(),
-            set: CommitSet::default(),
-            open: None,
+            commit_set: CommitSet::default(),
+            pending_proposal: None,
             rejected: None,
             superseded: false,
             drain: Drain::Off,
             acknowledged: Offset(0),
-            moved: ctx.now,
-            failed: false,
-            rests: false,
-            awake: ctx.now,
+            last_progress: ctx.now,
+            waiters_failed: false,
+            quiescent: false,
+            running_since: ctx.now,
         };
         leader.update_followers::<V>(base, ctx.now);
         leader
     }
 
     /// Updates followers and commit set from the last decision and the pending proposal.
-    pub(super) fn update_followers<V: Mutations>(&mut self, base: &Base, now: Millis) {
+    pub(super) fn update_followers<V: Mutations>(&mut self, base: &CommonState, now: Millis) {
         let Some(view) = &base.view else { return };
         let me = base.me.tablet;
-        self.followers.retain(|f| has_copy(f.tablet, view));
+        self.followers.retain(|f| hosts_replica(f.tablet, view));
         for tablet in view.replicas.iter().copied().chain(view.in_sync.iter().map(|m| m.tablet)) {
             if tablet != me && self.follower(tablet).is_none() {
                 self.followers.push(FollowerProgress::new(tablet, base.log.last(), now));
             }
         }
         self.followers.sort_by_key(|f| f.tablet);
-        let former = std::mem::take(&mut self.set);
-        self.set = CommitSet::new::<V>(me, &view.in_sync, self.open.as_ref().map(|o| &o.proposed));
+        let former = std::mem::take(&mut self.commit_set);
+        self.commit_set = CommitSet::new::<V>(
+            me,
+            &view.in_sync,
+            self.pending_proposal.as_ref().map(|o| &o.proposed),
+        );
         for follower in &mut self.followers {
-            if self.set.member(follower.tablet).is_none() {
-                follower.outside();
+            if self.commit_set.member(follower.tablet).is_none() {
+                follower.reset_membership();
                 if former.member(follower.tablet).is_some() {
-                    follower.removed = Some(now);
+                    follower.removed_at = Some(now);
                 }
             }
         }
@@ -116,17 +120,17 @@ impl Leader {
         self.followers.iter().map(|f| FollowerStatus {
             tablet: f.tablet,
             acked: f.acked().unwrap_or_default(),
-            in_sync: self.set.member(f.tablet).is_some(),
+            in_sync: self.commit_set.member(f.tablet).is_some(),
         })
     }
 
     /// Returns the status of each follower that has sent an acknowledgement in this epoch.
-    pub(super) fn joined(&self) -> impl Iterator<Item = FollowerStatus> + '_ {
+    pub(super) fn joined_followers(&self) -> impl Iterator<Item = FollowerStatus> + '_ {
         let joined = self.followers.iter().filter_map(|f| Some((f.tablet, f.acked()?)));
         joined.map(|(tablet, acked)| FollowerStatus {
             tablet,
             acked,
-            in_sync: self.set.member(tablet).is_some(),
+            in_sync: self.commit_set.member(tablet).is_some(),
         })
     }
 
@@ -136,7 +140,7 @@ impl Leader {
     }
 
     /// Takes over the connections from this tablet's previous epoch as leader. The followers must rejoin.
-    pub(super) fn take_over(&mut self, links: Vec<(TabletId, Link)>) {
+    pub(super) fn adopt_links(&mut self, links: Vec<(TabletId, Link)>) {
         for (tablet, link) in links {
             if let Some(follower) = self.followers.iter_mut().find(|f| f.tablet == tablet) {
                 follower.connected(link.conn, link.incarnation, link.since);
@@ -145,29 +149,29 @@ impl Leader {
     }
 
     /// Handles a new connection to a follower.
-    pub(super) fn connected(
+    pub(super) fn on_connected(
         &mut self,
         conn: Conn,
         peer: TabletId,
         incarnation: Incarnation,
-        base: &Base,
-        ctx: At<'_>,
+        base: &CommonState,
+        ctx: StepContext<'_>,
         out: &mut Vec<Output>,
     ) {
         if let Some(follower) = self.followers.iter_mut().find(|f| f.tablet == peer) {
             follower.connected(conn, incarnation, ctx.now);
             if self.announced {
-                tell(follower, base.log.epoch(), ctx.now, out);
+                send_lead(follower, base.log.epoch(), ctx.now, out);
             }
         }
     }
 
     /// Handles a closed connection. If the follower is in the in-sync set, its removal is proposed (H39).
-    pub(super) fn disconnected<V: Mutations>(
+    pub(super) fn on_disconnected<V: Mutations>(
         &mut self,
         conn: Conn,
-        base: &mut Base,
-        ctx: At<'_>,
+        base: &mut CommonState,
+        ctx: StepContext<'_>,
         out: &mut Vec<Output>,
     ) {
         let last = base.log.last();
@@ -178,16 +182,16 @@ impl Leader {
     }
 
     /// Handles a log sync. The first sync covers the epoch record, after which messages may be sent (R2).
-    pub(super) fn synced<V: Mutations>(
+    pub(super) fn on_synced<V: Mutations>(
         &mut self,
-        base: &mut Base,
-        ctx: At<'_>,
+        base: &mut CommonState,
+        ctx: StepContext<'_>,
         out: &mut Vec<Output>,
     ) {
-        if !self.announced && base.log.settled() {
+        if !self.announced && base.log.is_settled() {
             self.announced = true;
             for follower in &mut self.followers {
-                tell(follower, base.log.epoch(), ctx.now, out);
+                send_lead(follower, base.log.epoch(), ctx.now, out);
             }
             self.propose_membership::<V>(base, ctx, out);
         }
@@ -199,8 +203,8 @@ impl Leader {
         &mut self,
         conn: Conn,
         message: ToLeader,
-        base: &mut Base,
-        ctx: At<'_>,
+        base: &mut CommonState,
+        ctx: StepContext<'_>,
         out: &mut Vec<Output>,
     ) {
         let own_epoch = base.log.epoch();
@@ -210,13 +214,13 @@ impl Leader {
         }
         match message {
             ToLeader::Hello { epoch, nonce, history, last, rebuild } if epoch == own_epoch => {
-                self.join(index, nonce, (&history, last), rebuild, base, out);
+                self.on_hello(index, nonce, (&history, last), rebuild, base, out);
                 self.propose_membership::<V>(base, ctx, out);
             }
             ToLeader::Ack { epoch, nonce, offset }
                 if epoch == own_epoch || (V::OLD_ACKS && epoch < own_epoch) =>
             {
-                if self.acked(index, (epoch < own_epoch, nonce), offset, base, ctx.now) {
+                if self.on_ack(index, (epoch < own_epoch, nonce), offset, base, ctx.now) {
                     self.advance::<V>(base, ctx, out);
                     if self.has_candidates(base) {
                         self.propose_membership::<V>(base, ctx, out);
@@ -226,7 +230,7 @@ impl Leader {
             ToLeader::Left { epoch } if epoch > own_epoch => {
                 if let Some(link) = &mut self.followers[index].link {
                     link.left = true;
-                    link.joining = None;
+                    link.handshake = None;
                     self.superseded = true;
                     out.push(Output::StopShip(conn));
                 }
@@ -238,30 +242,30 @@ impl Leader {
 
     /// Handles a follower's `Hello`: replies with the last offset that both logs share, and ships the entries after it
     /// (R4).
-    fn join(
+    fn on_hello(
         &mut self,
         index: usize,
         nonce: u64,
         (history, last): (&Epochs, Offset),
         rebuild: bool,
-        base: &Base,
+        base: &CommonState,
         out: &mut Vec<Output>,
     ) {
         let follower = &mut self.followers[index];
-        let in_commit_set = self.set.member(follower.tablet).is_some();
+        let in_commit_set = self.commit_set.member(follower.tablet).is_some();
         if !in_commit_set {
-            follower.outside();
+            follower.reset_membership();
         }
         let Some(link) = follower.link.as_mut().filter(|l| !l.left) else { return };
         let offset = base.log.epochs().common_point(base.log.last(), history, last);
         // A follower that lacks entries which it acknowledged has lost data, and no longer counts (R6).
-        follower.untrusted |= offset < follower.floor;
+        follower.untrusted |= offset < follower.highest_acked;
         let (conn, epoch) = (link.conn, base.log.epoch());
         // An unclean election after the follower's last entry may roll back entries that it knows as committed (R16).
         let known = history.last().map_or(Epoch(0), |(epoch, _)| epoch);
         let unclean = base.view.as_ref().is_some_and(|v| v.last_unclean > known);
         if rebuild || offset < base.floor {
-            link.joining = None;
+            link.handshake = None;
             out.push(Output::StopShip(conn));
             if in_commit_set {
                 // A possible member of the in-sync set is electable, so it must keep its data until it has been
@@ -274,7 +278,7 @@ impl Leader {
             }
             return;
         }
-        link.joining = Some(Joining { nonce, acked: None });
+        link.handshake = Some(Handshake { nonce, acked: None });
         out.push(Output::SendFollower(
             conn,
             ToFollower::CommonPoint { epoch, nonce, offset, unclean },
@@ -288,20 +292,20 @@ impl Leader {
     }
 
     /// Records that a follower's log matches up to `offset`. Returns whether this is progress.
-    fn acked(
+    fn on_ack(
         &mut self,
         index: usize,
         (old, nonce): (bool, u64),
         offset: Offset,
-        base: &Base,
+        base: &CommonState,
         now: Millis,
     ) -> bool {
         let last = base.log.last();
         let follower = &mut self.followers[index];
         let Some(link) = follower.link.as_mut().filter(|l| !l.left) else { return false };
-        let joining = match &mut link.joining {
+        let joining = match &mut link.handshake {
             // Mutation B9.
-            joining if old => joining.get_or_insert(Joining { nonce: 0, acked: None }),
+            joining if old => joining.get_or_insert(Handshake { nonce: 0, acked: None }),
             Some(joining) if joining.nonce == nonce => joining,
             _ => return false,
         };
@@ -310,38 +314,43 @@ impl Leader {
             return false;
         }
         joining.acked = Some(offset);
-        follower.floor = follower.floor.max(offset);
-        let counted = match self.set.member(follower.tablet) {
-            Some(member) => follower.counted(member),
+        follower.highest_acked = follower.highest_acked.max(offset);
+        let counted = match self.commit_set.member(follower.tablet) {
+            Some(member) => follower.counted_offset(member),
             None => Some(offset),
         };
-        follower.observe(counted, last, now);
+        follower.update_lag(counted, last, now);
         true
     }
 
     /// Handles the deletion of the start of the log. Followers that still need the deleted entries rejoin, and learn
     /// that they need a snapshot (H37).
-    pub(super) fn floor_moved(&mut self, base: &Base, ctx: At<'_>, out: &mut Vec<Output>) {
+    pub(super) fn on_floor_moved(
+        &mut self,
+        base: &CommonState,
+        ctx: StepContext<'_>,
+        out: &mut Vec<Output>,
+    ) {
         for follower in &mut self.followers {
-            let joining = follower.link.and_then(|link| link.joining);
+            let joining = follower.link.and_then(|link| link.handshake);
             if joining.is_some_and(|j| j.acked.is_none_or(|acked| acked < base.floor)) {
-                follower.join_again(base.log.epoch(), ctx.now, out);
+                follower.restart_handshake(base.log.epoch(), ctx.now, out);
             }
         }
     }
 
     /// Resends `Lead` to followers that have not responded to it, because it was sent on a superseded connection or
     /// their core has been rebuilt.
-    pub(super) fn tell_again(&mut self, base: &Base, now: Millis, out: &mut Vec<Output>) {
+    pub(super) fn resend_lead(&mut self, base: &CommonState, now: Millis, out: &mut Vec<Output>) {
         let resend_interval = base.me.timing.propose_again;
         for follower in &mut self.followers {
             let silent = follower.link.is_some_and(|l| {
                 !l.left
-                    && l.joining.is_none_or(|j| j.acked.is_none())
-                    && l.told.is_some_and(|told| now.since(told) >= resend_interval)
+                    && l.handshake.is_none_or(|j| j.acked.is_none())
+                    && l.lead_sent_at.is_some_and(|told| now.since(told) >= resend_interval)
             });
             if silent {
-                tell(follower, base.log.epoch(), now, out);
+                send_lead(follower, base.log.epoch(), now, out);
             }
         }
     }
@@ -349,19 +358,19 @@ impl Leader {
 
 impl FollowerProgress {
     /// Restarts the handshake of a follower that has joined or is joining.
-    pub(super) fn join_again(&mut self, epoch: Epoch, now: Millis, out: &mut Vec<Output>) {
-        if let Some(link) = self.link.as_mut().filter(|link| link.joining.is_some()) {
-            link.joining = None;
+    pub(super) fn restart_handshake(&mut self, epoch: Epoch, now: Millis, out: &mut Vec<Output>) {
+        if let Some(link) = self.link.as_mut().filter(|link| link.handshake.is_some()) {
+            link.handshake = None;
             out.push(Output::StopShip(link.conn));
-            tell(self, epoch, now, out);
+            send_lead(self, epoch, now, out);
         }
     }
 }
 
 /// Announces this replica as the leader of `epoch`.
-fn tell(follower: &mut FollowerProgress, epoch: Epoch, now: Millis, out: &mut Vec<Output>) {
+fn send_lead(follower: &mut FollowerProgress, epoch: Epoch, now: Millis, out: &mut Vec<Output>) {
     if let Some(link) = &mut follower.link {
-        link.told = Some(now);
+        link.lead_sent_at = Some(now);
         out.push(Output::SendFollower(link.conn, ToFollower::Lead { epoch }));
     }
 }

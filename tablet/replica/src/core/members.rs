@@ -26,28 +26,28 @@ use stela_types::clock::Millis;
 use stela_types::ids::{TabletId, Version};
 use stela_types::wire::{Member, View};
 
-use super::base::{At, Base};
+use super::base::{CommonState, StepContext};
 use super::leader::Leader;
-use crate::commit::Proposed;
+use crate::commit::ProposedSet;
 use crate::message::Output;
 use crate::mutations::Mutations;
 use crate::progress::FollowerProgress;
 
 /// A proposal whose outcome is unknown.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Open {
+pub(super) struct PendingProposal {
     expected: Version,
     /// The proposed set.
-    pub(super) proposed: Proposed,
-    sent: Millis,
+    pub(super) proposed: ProposedSet,
+    sent_at: Millis,
 }
 
-impl Open {
-    fn is(&self, expected: Version, in_sync: &[Member]) -> bool {
+impl PendingProposal {
+    fn proposes(&self, expected: Version, in_sync: &[Member]) -> bool {
         self.expected == expected && self.proposed.in_sync() == in_sync
     }
 
-    fn send(&self, base: &Base, out: &mut Vec<Output>) {
+    fn send(&self, base: &CommonState, out: &mut Vec<Output>) {
         let (epoch, in_sync) = (base.log.epoch(), self.proposed.in_sync().to_vec());
         out.push(Output::Propose { epoch, expected: self.expected, in_sync });
     }
@@ -57,40 +57,43 @@ impl Leader {
     /// Handles a tick: updates follower lag, resends unanswered messages, and proposes membership changes.
     pub(super) fn tick<V: Mutations>(
         &mut self,
-        base: &mut Base,
-        ctx: At<'_>,
+        base: &mut CommonState,
+        ctx: StepContext<'_>,
         out: &mut Vec<Output>,
     ) {
         let now = ctx.now;
         let last = base.log.last();
         for follower in &mut self.followers {
-            let counted = match self.set.member(follower.tablet) {
-                Some(member) => follower.counted(member),
+            let counted = match self.commit_set.member(follower.tablet) {
+                Some(member) => follower.counted_offset(member),
                 None => follower.acked(),
             };
-            follower.observe(counted, last, now);
+            follower.update_lag(counted, last, now);
         }
         self.advance::<V>(base, ctx, out);
         if self.announced && !self.superseded {
-            self.tell_again(base, now, out);
-            self.repeat(base, now, out);
+            self.resend_lead(base, now, out);
+            self.resend_proposal(base, now, out);
         }
         self.propose_membership::<V>(base, ctx, out);
         self.fail_waiting(base, now, out);
     }
 
     /// Handles a new view in this epoch, which settles any proposal for an earlier version.
-    pub(super) fn decided<V: Mutations>(
+    pub(super) fn on_view_changed<V: Mutations>(
         &mut self,
-        base: &mut Base,
-        ctx: At<'_>,
+        base: &mut CommonState,
+        ctx: StepContext<'_>,
         out: &mut Vec<Output>,
     ) {
-        self.open = None;
+        self.pending_proposal = None;
         self.rejected = None;
         if let Some(view) = &base.view {
-            let gone =
-                self.followers.iter().filter(|f| !has_copy(f.tablet, view)).filter_map(|f| f.link);
+            let gone = self
+                .followers
+                .iter()
+                .filter(|f| !hosts_replica(f.tablet, view))
+                .filter_map(|f| f.link);
             out.extend(gone.map(|link| Output::StopShip(link.conn)));
             // A replica outside the set may have been deleted and recreated while this leader missed views. Its earlier
             // acknowledgements then mean nothing, so it must rejoin (R8).
@@ -99,41 +102,47 @@ impl Leader {
                     && view.in_sync.iter().all(|m| m.tablet != f.tablet)
             };
             for follower in self.followers.iter_mut().filter(outside).filter(|_| !V::KEEP_JOINED) {
-                follower.join_again(base.log.epoch(), ctx.now, out);
+                follower.restart_handshake(base.log.epoch(), ctx.now, out);
             }
         }
-        self.rearranged::<V>(base, ctx, out);
+        self.on_membership_changed::<V>(base, ctx, out);
     }
 
     /// Handles the reply to a proposal. An accepted proposal takes effect only when its view arrives.
-    pub(super) fn verdict<V: Mutations>(
+    pub(super) fn on_verdict<V: Mutations>(
         &mut self,
         expected: Version,
         in_sync: &[Member],
         applied: bool,
-        base: &mut Base,
-        ctx: At<'_>,
+        base: &mut CommonState,
+        ctx: StepContext<'_>,
         out: &mut Vec<Output>,
     ) {
-        if applied || !self.open.as_ref().is_some_and(|o| o.is(expected, in_sync)) {
+        if applied || !self.pending_proposal.as_ref().is_some_and(|o| o.proposes(expected, in_sync))
+        {
             return;
         }
         let until = ctx.now.plus(base.me.timing.propose_again);
-        self.rejected = self.open.take().map(|open| (open, until));
-        self.rearranged::<V>(base, ctx, out);
+        self.rejected = self.pending_proposal.take().map(|open| (open, until));
+        self.on_membership_changed::<V>(base, ctx, out);
     }
 
-    fn rearranged<V: Mutations>(&mut self, base: &mut Base, ctx: At<'_>, out: &mut Vec<Output>) {
+    fn on_membership_changed<V: Mutations>(
+        &mut self,
+        base: &mut CommonState,
+        ctx: StepContext<'_>,
+        out: &mut Vec<Output>,
+    ) {
         self.update_followers::<V>(base, ctx.now);
         self.advance::<V>(base, ctx, out);
         self.propose_membership::<V>(base, ctx, out);
     }
 
-    fn repeat(&mut self, base: &Base, now: Millis, out: &mut Vec<Output>) {
-        if let Some(open) = &mut self.open
-            && now.since(open.sent) >= base.me.timing.propose_again
+    fn resend_proposal(&mut self, base: &CommonState, now: Millis, out: &mut Vec<Output>) {
+        if let Some(open) = &mut self.pending_proposal
+            && now.since(open.sent_at) >= base.me.timing.propose_again
         {
-            open.sent = now;
+            open.sent_at = now;
             open.send(base, out);
         }
     }
@@ -141,23 +150,27 @@ impl Leader {
     /// Proposes a change of the set if one is needed and none is pending.
     pub(super) fn propose_membership<V: Mutations>(
         &mut self,
-        base: &mut Base,
-        ctx: At<'_>,
+        base: &mut CommonState,
+        ctx: StepContext<'_>,
         out: &mut Vec<Output>,
     ) {
-        if !self.announced || self.superseded || self.surrendered() || self.open.is_some() {
+        if !self.announced
+            || self.superseded
+            || self.has_surrendered()
+            || self.pending_proposal.is_some()
+        {
             return;
         }
         let Some(view) = &base.view else { return };
         let proposed = self
-            .distrust(view, ctx)
-            .or_else(|| self.removal(view, base, ctx))
-            .or_else(|| self.relief(view, base, ctx))
-            .or_else(|| self.addition::<V>(view, base, ctx));
+            .mark_untrusted_proposal(view, ctx)
+            .or_else(|| self.removal_proposal(view, base, ctx))
+            .or_else(|| self.slow_removal_proposal(view, base, ctx))
+            .or_else(|| self.addition_proposal::<V>(view, base, ctx));
         let Some(proposed) = proposed else { return };
-        let open = Open { expected: view.version, proposed, sent: ctx.now };
+        let open = PendingProposal { expected: view.version, proposed, sent_at: ctx.now };
         open.send(base, out);
-        self.open = Some(open);
+        self.pending_proposal = Some(open);
         self.update_followers::<V>(base, ctx.now);
         // Only mutation B1 can commit here, by not waiting for the member being removed. Otherwise a proposal never
         // shrinks the commit set.
@@ -165,21 +178,27 @@ impl Leader {
     }
 
     /// Returns a proposal that marks the members that lost acknowledged entries as untrusted (R6).
-    fn distrust(&self, view: &View, ctx: At<'_>) -> Option<Proposed> {
+    fn mark_untrusted_proposal(&self, view: &View, ctx: StepContext<'_>) -> Option<ProposedSet> {
         let lost = |m: &Member| self.follower(m.tablet).is_some_and(|f| f.untrusted);
         if view.in_sync.iter().all(|m| m.untrusted || !lost(m)) {
             return None;
         }
         let marked = |m: &Member| Member { untrusted: m.untrusted || lost(m), ..*m };
-        let set = Proposed::Removal(view.in_sync.iter().map(marked).collect());
+        let set = ProposedSet::Removal(view.in_sync.iter().map(marked).collect());
         Some(set).filter(|p| !self.was_rejected(view.version, p, ctx.now))
     }
 
     /// Returns a proposal without the members that must be removed (R7).
-    fn removal(&self, view: &View, base: &Base, ctx: At<'_>) -> Option<Proposed> {
+    fn removal_proposal(
+        &self,
+        view: &View,
+        base: &CommonState,
+        ctx: StepContext<'_>,
+    ) -> Option<ProposedSet> {
         let me = base.me.tablet;
-        let stays =
-            |m: &Member, broken_for| m.tablet == me || !self.should_go(m, broken_for, base, ctx);
+        let stays = |m: &Member, broken_for| {
+            m.tablet == me || !self.should_remove(m, broken_for, base, ctx)
+        };
         let others_stay = view.in_sync.iter().any(|m| m.tablet != me && stays(m, Duration::ZERO));
         let stays = |m: &Member, broken_for| {
             stays(m, broken_for) || (!others_stay && self.is_receiving(m, base, ctx))
@@ -190,28 +209,41 @@ impl Leader {
             return None;
         }
         let in_sync = view.in_sync.iter().filter(|m| stays(m, broken_for)).copied().collect();
-        Some(Proposed::Removal(in_sync)).filter(|p| !self.was_rejected(view.version, p, ctx.now))
+        Some(ProposedSet::Removal(in_sync)).filter(|p| !self.was_rejected(view.version, p, ctx.now))
     }
 
     /// Returns a proposal without the slow members, if enough members remain.
-    fn relief(&self, view: &View, base: &Base, ctx: At<'_>) -> Option<Proposed> {
+    fn slow_removal_proposal(
+        &self,
+        view: &View,
+        base: &CommonState,
+        ctx: StepContext<'_>,
+    ) -> Option<ProposedSet> {
         let (me, timing) = (base.me.tablet, &base.me.timing);
         let slow =
-            |m: &Member| m.tablet != me && ctx.env.paces.should_go(m.tablet, ctx.now, timing);
+            |m: &Member| m.tablet != me && ctx.env.paces.should_remove(m.tablet, ctx.now, timing);
         if !self.serving || !view.in_sync.iter().any(slow) {
             return None;
         }
         let in_sync: Vec<Member> = view.in_sync.iter().filter(|m| !slow(m)).copied().collect();
-        let enough = are_enough(in_sync.len(), view, base);
-        Some(Proposed::Removal(in_sync))
+        let enough = is_sufficient_set(in_sync.len(), view, base);
+        Some(ProposedSet::Removal(in_sync))
             .filter(|p| enough && !self.was_rejected(view.version, p, ctx.now))
     }
 
-    fn should_go(&self, member: &Member, broken_for: Duration, base: &Base, ctx: At<'_>) -> bool {
+    fn should_remove(
+        &self,
+        member: &Member,
+        broken_for: Duration,
+        base: &CommonState,
+        ctx: StepContext<'_>,
+    ) -> bool {
         let Some(follower) = self.follower(member.tablet) else { return false };
         let lag = base.me.timing.replica_lag;
-        let broken = follower.broken.is_some_and(|since| ctx.now.since(since) >= broken_for);
-        let behind = follower.behind_since().is_some_and(|since| self.over(since, lag, ctx.now));
+        let broken =
+            follower.disconnected_at.is_some_and(|since| ctx.now.since(since) >= broken_for);
+        let behind =
+            follower.behind_since().is_some_and(|since| self.has_elapsed(since, lag, ctx.now));
         member.untrusted
             || follower.untrusted
             || broken
@@ -220,7 +252,7 @@ impl Leader {
     }
 
     /// Whether a trusted member has recently reported progress on a large message.
-    fn is_receiving(&self, member: &Member, base: &Base, ctx: At<'_>) -> bool {
+    fn is_receiving(&self, member: &Member, base: &CommonState, ctx: StepContext<'_>) -> bool {
         let follower = self.follower(member.tablet).filter(|f| !f.untrusted && !member.untrusted);
         let reported = follower.and_then(|f| ctx.env.permits.receiving(f.link?.conn));
         reported.is_some_and(|reported| ctx.now.since(reported) < base.me.timing.replica_lag)
@@ -228,81 +260,87 @@ impl Leader {
 
     /// Returns whether the follower has granted no permit that was requested within `lag`. A hung follower blocks reads
     /// until it is removed.
-    fn is_silent(&self, follower: &FollowerProgress, lag: Duration, ctx: At<'_>) -> bool {
+    fn is_silent(&self, follower: &FollowerProgress, lag: Duration, ctx: StepContext<'_>) -> bool {
         follower.link.is_some_and(|link| {
-            let last_permit = ctx.env.permits.asked(link.conn).unwrap_or_default();
-            self.over(last_permit.max(link.since), lag, ctx.now)
+            let last_permit = ctx.env.permits.requested_at(link.conn).unwrap_or_default();
+            self.has_elapsed(last_permit.max(link.since), lag, ctx.now)
         })
     }
 
-    fn over(&self, since: Millis, lag: Duration, now: Millis) -> bool {
-        now.since(since.max(self.awake)) >= lag
+    fn has_elapsed(&self, since: Millis, lag: Duration, now: Millis) -> bool {
+        now.since(since.max(self.running_since)) >= lag
     }
 
     /// Returns a proposal that adds one replica that has caught up (R8).
-    fn addition<V: Mutations>(&self, view: &View, base: &Base, ctx: At<'_>) -> Option<Proposed> {
+    fn addition_proposal<V: Mutations>(
+        &self,
+        view: &View,
+        base: &CommonState,
+        ctx: StepContext<'_>,
+    ) -> Option<ProposedSet> {
         if !self.serving && !V::ADD_BEFORE_BARRIER {
             return None;
         }
-        let candidates = self.followers.iter().filter_map(|f| self.candidate(f, view, base, ctx));
+        let candidates =
+            self.followers.iter().filter_map(|f| self.eligible_member(f, view, base, ctx));
         let sets = candidates.map(|member| {
             let set = view.in_sync.iter().copied().chain([member]).collect();
-            Proposed::Addition(set)
+            ProposedSet::Addition(set)
         });
         let mut sets = sets.filter(|p| !self.was_rejected(view.version, p, ctx.now));
         sets.next()
     }
 
-    fn candidate(
+    fn eligible_member(
         &self,
         follower: &FollowerProgress,
         view: &View,
-        base: &Base,
-        ctx: At<'_>,
+        base: &CommonState,
+        ctx: StepContext<'_>,
     ) -> Option<Member> {
         let (tablet, link, timing) = (follower.tablet, follower.link?, &base.me.timing);
         let caught_up = follower.acked()? >= base.commit;
-        let settled = follower.removed.is_none_or(|t| ctx.now.since(t) >= timing.replica_lag);
+        let settled = follower.removed_at.is_none_or(|t| ctx.now.since(t) >= timing.replica_lag);
         let responsive = ctx.env.permits.holds(link.conn, ctx.now, timing.read_lease);
         let behind = follower
             .behind_since()
-            .is_some_and(|since| self.over(since, timing.replica_lag, ctx.now));
+            .is_some_and(|since| self.has_elapsed(since, timing.replica_lag, ctx.now));
         // A new replica is added even if it is slow, because operations wait for it.
-        let fast = follower.removed.is_none()
-            || ctx.env.paces.is_well(tablet, ctx.now, timing)
-            || !are_enough(view.in_sync.len(), view, base);
+        let fast = follower.removed_at.is_none()
+            || ctx.env.paces.is_fast(tablet, ctx.now, timing)
+            || !is_sufficient_set(view.in_sync.len(), view, base);
         let eligible =
-            may_come(tablet, view) && caught_up && settled && responsive && !behind && fast;
+            may_be_added(tablet, view) && caught_up && settled && responsive && !behind && fast;
         eligible.then_some(Member { tablet, incarnation: link.incarnation, untrusted: false })
     }
 
     /// Whether a connected replica may be added to the set.
-    pub(super) fn has_candidates(&self, base: &Base) -> bool {
+    pub(super) fn has_candidates(&self, base: &CommonState) -> bool {
         base.view.as_ref().is_some_and(|view| {
-            self.followers.iter().any(|f| f.acked().is_some() && may_come(f.tablet, view))
+            self.followers.iter().any(|f| f.acked().is_some() && may_be_added(f.tablet, view))
         })
     }
 
-    fn was_rejected(&self, version: Version, proposed: &Proposed, now: Millis) -> bool {
+    fn was_rejected(&self, version: Version, proposed: &ProposedSet, now: Millis) -> bool {
         let rejected = self.rejected.as_ref().filter(|(_, until)| now < *until);
-        rejected.is_some_and(|(open, _)| open.is(version, proposed.in_sync()))
+        rejected.is_some_and(|(open, _)| open.proposes(version, proposed.in_sync()))
     }
 }
 
 /// Returns whether the tablet hosts a replica of the partition or is still in the in-sync set.
-pub(super) fn has_copy(tablet: TabletId, view: &View) -> bool {
+pub(super) fn hosts_replica(tablet: TabletId, view: &View) -> bool {
     view.replicas.contains(&tablet) || view.in_sync.iter().any(|m| m.tablet == tablet)
 }
 
 /// Returns whether `members` replicas form a majority and satisfy `min_insync`, so that writes need not wait for a slow
 /// replica.
-fn are_enough(members: usize, view: &View, base: &Base) -> bool {
+fn is_sufficient_set(members: usize, view: &View, base: &CommonState) -> bool {
     let min_insync = usize::try_from(base.me.options.min_insync).unwrap_or(usize::MAX);
     2 * members > view.replicas.len() && members >= min_insync
 }
 
 /// Returns whether the tablet hosts a replica that is neither in the in-sync set nor held.
-fn may_come(tablet: TabletId, view: &View) -> bool {
+fn may_be_added(tablet: TabletId, view: &View) -> bool {
     view.replicas.contains(&tablet)
         && !view.held.contains(&tablet)
         && view.in_sync.iter().all(|m| m.tablet != tablet)

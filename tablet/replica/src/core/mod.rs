@@ -34,14 +34,14 @@ use stela_types::ids::{Epoch, Incarnation, Offset, TabletId};
 use stela_types::schema::Ack;
 use stela_types::wire::View;
 
-use self::base::{At, Base};
+use self::base::{CommonState, StepContext};
 use self::follower::{Follower, Sender};
 use self::leader::Leader;
 use crate::message::{
     FollowerStatus, Identity, Input, Output, Refusal, Stored, ToFollower, ToLeader, Write,
 };
 use crate::mutations::{Mutations, NoMutations};
-use crate::pace::Paces;
+use crate::pace::FollowerLatencies;
 
 /// A client write that has been assigned an offset in the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -65,7 +65,7 @@ enum Role {
 /// The replica of one partition.
 #[derive(Clone, Debug)]
 pub struct Replica<V: Mutations = NoMutations> {
-    base: Base,
+    base: CommonState,
     role: Role,
     variant: PhantomData<V>,
 }
@@ -75,7 +75,7 @@ impl<V: Mutations> Replica<V> {
     #[must_use]
     pub fn new(me: Identity, stored: Stored, now: Millis) -> Self {
         Self {
-            base: Base::new(me, stored, now),
+            base: CommonState::new(me, stored, now),
             role: Role::Follower(Follower::default()),
             variant: PhantomData,
         }
@@ -83,38 +83,40 @@ impl<V: Mutations> Replica<V> {
 
     /// Handles an input and appends the resulting outputs to `out`.
     pub fn step(&mut self, now: Millis, env: &Env<'_>, input: Input, out: &mut Vec<Output>) {
-        let ctx = At { now, env };
+        let ctx = StepContext { now, env };
         if let Role::Leader(leader) = &mut self.role {
-            leader.awake = leader.awake.max(env.permits.regular());
+            leader.running_since = leader.running_since.max(env.permits.running_since());
             // A lease extension creates no work for a quiescent leader.
-            leader.rests &= matches!(input, Input::Tick | Input::MetaLease(_));
+            leader.quiescent &= matches!(input, Input::Tick | Input::MetaLease(_));
         }
         match input {
             Input::View(view) => self.view_changed(view, ctx, out),
             Input::Options(options) => {
                 self.base.me.options = options;
                 match &mut self.role {
-                    Role::Follower(follower) => follower.synced::<V>(&mut self.base, out),
+                    Role::Follower(follower) => follower.on_synced::<V>(&mut self.base, out),
                     Role::Leader(leader) => leader.advance::<V>(&mut self.base, ctx, out),
                 }
             }
             Input::MetaLease(until) => {
                 self.base.lease_until = self.base.lease_until.max(until);
                 if let Role::Leader(leader) = &mut self.role {
-                    leader.leased::<V>(&mut self.base, ctx, out);
+                    leader.on_lease_renewed::<V>(&mut self.base, ctx, out);
                 }
             }
             Input::Connected { conn, peer, incarnation } => {
                 if let Role::Leader(leader) = &mut self.role {
-                    leader.connected(conn, peer, incarnation, &self.base, ctx, out);
+                    leader.on_connected(conn, peer, incarnation, &self.base, ctx, out);
                 }
             }
             Input::Disconnected(conn) => match &mut self.role {
-                Role::Follower(follower) => follower.disconnected(conn, &mut self.base, ctx, out),
-                Role::Leader(leader) => leader.disconnected::<V>(conn, &mut self.base, ctx, out),
+                Role::Follower(follower) => {
+                    follower.on_disconnected(conn, &mut self.base, ctx, out)
+                }
+                Role::Leader(leader) => leader.on_disconnected::<V>(conn, &mut self.base, ctx, out),
             },
             Input::FromLeader { conn, peer, incarnation, message } => {
-                self.hear_leader(Sender { conn, peer, incarnation }, message, ctx, out);
+                self.on_leader_message(Sender { conn, peer, incarnation }, message, ctx, out);
             }
             Input::FromFollower { conn, message } => {
                 if let Role::Leader(leader) = &mut self.role {
@@ -122,10 +124,10 @@ impl<V: Mutations> Replica<V> {
                 }
             }
             Input::Synced(write) => {
-                self.base.log.synced(write);
+                self.base.log.mark_synced(write);
                 match &mut self.role {
-                    Role::Follower(follower) => follower.synced::<V>(&mut self.base, out),
-                    Role::Leader(leader) => leader.synced::<V>(&mut self.base, ctx, out),
+                    Role::Follower(follower) => follower.on_synced::<V>(&mut self.base, out),
+                    Role::Leader(leader) => leader.on_synced::<V>(&mut self.base, ctx, out),
                 }
             }
             Input::Snapshot(to) => self.base.snapshot = self.base.snapshot.max(to),
@@ -133,70 +135,70 @@ impl<V: Mutations> Replica<V> {
                 self.base.floor = self.base.floor.max(to);
                 self.base.snapshot = self.base.snapshot.max(to);
                 if let Role::Leader(leader) = &mut self.role {
-                    leader.floor_moved(&self.base, ctx, out);
+                    leader.on_floor_moved(&self.base, ctx, out);
                 }
             }
             Input::Verdict { expected, in_sync, applied } => {
                 if let Role::Leader(leader) = &mut self.role {
-                    leader.verdict::<V>(expected, &in_sync, applied, &mut self.base, ctx, out);
+                    leader.on_verdict::<V>(expected, &in_sync, applied, &mut self.base, ctx, out);
                 }
             }
             Input::Drain { epoch, deadline } => {
                 if let Role::Leader(leader) = &mut self.role {
-                    leader.drain::<V>(epoch, deadline, &mut self.base, ctx, out);
+                    leader.start_drain::<V>(epoch, deadline, &mut self.base, ctx, out);
                 }
             }
             Input::Tick => {
                 if let Role::Leader(leader) = &mut self.role {
                     leader.tick::<V>(&mut self.base, ctx, out);
-                    leader.rests = leader.has_nothing_under_way(&self.base);
+                    leader.quiescent = leader.is_quiescent(&self.base);
                 }
             }
         }
     }
 
     /// Handles a decision of the meta group. Older decisions, from a nameserver that lags behind, are ignored (R7).
-    fn view_changed(&mut self, view: View, ctx: At<'_>, out: &mut Vec<Output>) {
+    fn view_changed(&mut self, view: View, ctx: StepContext<'_>, out: &mut Vec<Output>) {
         let base = &mut self.base;
         if base.view.as_ref().is_some_and(|known| view.version <= known.version) {
             return;
         }
         let epoch = view.epoch;
-        let elected =
-            Base::is_elected(&view, &base.me) || (V::RESUME_EPOCH && view.leader == base.me.tablet);
+        let elected = CommonState::is_elected(&view, &base.me)
+            || (V::RESUME_EPOCH && view.leader == base.me.tablet);
         let known = base.known_epoch();
         base.view = Some(view);
-        base.reconsider(epoch, out);
+        base.clear_divergence_before(epoch, out);
         let stored = base.log.epoch();
         if let Role::Leader(leader) = &mut self.role
             && epoch <= stored
         {
-            return leader.decided::<V>(base, ctx, out);
+            return leader.on_view_changed::<V>(base, ctx, out);
         }
         let fresh = epoch > stored || (V::RESUME_EPOCH && epoch == stored);
-        if elected && fresh && !base.quarantined() {
-            self.activate(epoch, ctx, out);
+        if elected && fresh && !base.is_quarantined() {
+            self.become_leader(epoch, ctx, out);
         } else if epoch > known {
-            self.leave(epoch, ctx, out);
+            self.leave_epoch(epoch, ctx, out);
         }
     }
 
     /// Becomes the leader in `epoch`. The leader serves only after it has stored the epoch and passed its barrier (R2,
     /// R10).
-    fn activate(&mut self, epoch: Epoch, ctx: At<'_>, out: &mut Vec<Output>) {
+    fn become_leader(&mut self, epoch: Epoch, ctx: StepContext<'_>, out: &mut Vec<Output>) {
         let former = match &mut self.role {
             Role::Follower(_) => None,
             Role::Leader(leader) => Some(leader.links()),
         };
-        self.leave(epoch, ctx, out);
+        self.leave_epoch(epoch, ctx, out);
         self.base.store_epoch(epoch, true, out);
         let mut leader = Leader::new::<V>(&self.base, ctx);
-        leader.take_over(former.unwrap_or_default());
+        leader.adopt_links(former.unwrap_or_default());
         self.role = Role::Leader(Box::new(leader));
     }
 
     /// Ends the current role because a higher epoch is known.
-    fn leave(&mut self, epoch: Epoch, ctx: At<'_>, out: &mut Vec<Output>) {
+    fn leave_epoch(&mut self, epoch: Epoch, ctx: StepContext<'_>, out: &mut Vec<Output>) {
         match &mut self.role {
             Role::Follower(follower) => follower.leave(epoch, &mut self.base, ctx, out),
             Role::Leader(_) => {
@@ -206,11 +208,11 @@ impl<V: Mutations> Replica<V> {
         }
     }
 
-    fn hear_leader(
+    fn on_leader_message(
         &mut self,
         sender: Sender,
         message: ToFollower,
-        ctx: At<'_>,
+        ctx: StepContext<'_>,
         out: &mut Vec<Output>,
     ) {
         let (stored, known) = (self.base.log.epoch(), self.base.known_epoch());
@@ -230,10 +232,10 @@ impl<V: Mutations> Replica<V> {
                 return;
             }
             if epoch > stored && matches!(self.role, Role::Leader(_)) {
-                self.leave(epoch, ctx, out);
+                self.leave_epoch(epoch, ctx, out);
             }
             if let Role::Follower(follower) = &mut self.role {
-                follower.lead::<V>(sender, epoch, &mut self.base, ctx, out);
+                follower.on_lead::<V>(sender, epoch, &mut self.base, ctx, out);
             }
         } else if let Role::Follower(follower) = &mut self.role {
             // Ignore messages of an epoch that this replica has left or never joined (R3).
@@ -256,7 +258,7 @@ impl<V: Mutations> Replica<V> {
 
     /// Returns the acknowledgement level of a write: the requested level, or else the table's default (R34).
     #[must_use]
-    pub fn level(&self, requested: Option<Ack>) -> Ack {
+    pub fn ack_level(&self, requested: Option<Ack>) -> Ack {
         let table = self.base.me.options.ack;
         if V::WEAKER_LEVEL && table == Ack::Leader { table } else { requested.unwrap_or(table) }
     }
@@ -269,10 +271,10 @@ impl<V: Mutations> Replica<V> {
     /// no effect, so the client can safely retry it.
     pub fn admit(&mut self, level: Ack, now: Millis) -> Result<Admitted, Refusal> {
         match &mut self.role {
-            _ if self.base.quarantined() => Err(Refusal::Quarantined),
+            _ if self.base.is_quarantined() => Err(Refusal::Quarantined),
             Role::Follower(_) => Err(Refusal::NotLeader),
             Role::Leader(leader) => {
-                leader.rests = false;
+                leader.quiescent = false;
                 leader.admit(level, &mut self.base, now)
             }
         }
@@ -281,9 +283,11 @@ impl<V: Mutations> Replica<V> {
     /// Returns the last offset that may be acknowledged with `ack=leader` (R34), or `None` if the replica is not a
     /// serving leader with a lease.
     #[must_use]
-    pub fn stored(&self, now: Millis) -> Option<Offset> {
+    pub fn leader_ack_offset(&self, now: Millis) -> Option<Offset> {
         match &self.role {
-            Role::Leader(leader) if !self.base.quarantined() => leader.stored::<V>(&self.base, now),
+            Role::Leader(leader) if !self.base.is_quarantined() => {
+                leader.leader_ack_offset::<V>(&self.base, now)
+            }
             _ => None,
         }
     }
@@ -304,19 +308,21 @@ impl<V: Mutations> Replica<V> {
     /// Fails if the read could be stale. [`Refusal::LeaseExpired`] and [`Refusal::NotServing`] are usually transient.
     pub fn may_read(&self, since: Millis, now: Millis, env: &Env<'_>) -> Result<(), Refusal> {
         match &self.role {
-            _ if self.base.quarantined() => Err(Refusal::Quarantined),
+            _ if self.base.is_quarantined() => Err(Refusal::Quarantined),
             Role::Follower(_) => Err(Refusal::NotLeader),
-            Role::Leader(leader) => leader.may_read::<V>(&self.base, since, At { now, env }),
+            Role::Leader(leader) => {
+                leader.may_read::<V>(&self.base, since, StepContext { now, env })
+            }
         }
     }
 
     /// Starts measuring how long the followers take to store the entries that the leader has just synced.
-    pub fn time_followers(&self, paces: &mut Paces, now: Millis) {
+    pub fn time_followers(&self, paces: &mut FollowerLatencies, now: Millis) {
         let Role::Leader(leader) = &self.role else { return };
         let (base, me) = (&self.base, &self.base.me);
-        let entry = (me.key, base.log.stable::<V>(me.options.sync));
-        for FollowerStatus { tablet, acked, in_sync: counts } in leader.joined() {
-            paces.stored(tablet, entry, (acked, counts), now, &me.timing);
+        let entry = (me.key, base.log.durable_offset::<V>(me.options.sync));
+        for FollowerStatus { tablet, acked, in_sync: counts } in leader.joined_followers() {
+            paces.start_timing(tablet, entry, (acked, counts), now, &me.timing);
         }
     }
 
@@ -327,7 +333,7 @@ impl<V: Mutations> Replica<V> {
     /// lease.
     pub fn may_wait(&self, now: Millis) -> Result<(), Refusal> {
         match &self.role {
-            _ if self.base.quarantined() => Err(Refusal::Quarantined),
+            _ if self.base.is_quarantined() => Err(Refusal::Quarantined),
             Role::Follower(_) => Err(Refusal::NotLeader),
             Role::Leader(leader) => leader.may_wait(&self.base, now),
         }
@@ -339,7 +345,7 @@ impl<V: Mutations> Replica<V> {
     /// Fails if the replica is not a serving leader, lacks a required lease, or too few replicas are in sync.
     pub fn may_acknowledge(&self, now: Millis) -> Result<(), Refusal> {
         match &self.role {
-            _ if self.base.quarantined() => Err(Refusal::Quarantined),
+            _ if self.base.is_quarantined() => Err(Refusal::Quarantined),
             Role::Follower(_) => Err(Refusal::NotLeader),
             Role::Leader(leader) => leader.may_acknowledge(&self.base, now),
         }
@@ -367,7 +373,7 @@ impl<V: Mutations> Replica<V> {
     /// Returns the epoch in which the leader has surrendered (R12), until it enters a higher epoch.
     #[must_use]
     pub fn surrendered(&self) -> Option<Epoch> {
-        matches!(&self.role, Role::Leader(leader) if leader.surrendered())
+        matches!(&self.role, Role::Leader(leader) if leader.has_surrendered())
             .then(|| self.base.log.epoch())
     }
 
@@ -386,7 +392,7 @@ impl<V: Mutations> Replica<V> {
     pub fn wants_tick(&self, silent: bool) -> bool {
         match &self.role {
             Role::Follower(_) => false,
-            Role::Leader(leader) => (silent || !leader.rests) && !leader.idle(&self.base),
+            Role::Leader(leader) => (silent || !leader.quiescent) && !leader.idle(&self.base),
         }
     }
 
@@ -394,7 +400,7 @@ impl<V: Mutations> Replica<V> {
     /// the caller must also pass [`Input::MetaLease`].
     pub fn extend_lease(&mut self, until: Millis) -> bool {
         self.base.lease_until = self.base.lease_until.max(until);
-        matches!(&self.role, Role::Leader(leader) if !leader.rests)
+        matches!(&self.role, Role::Leader(leader) if !leader.quiescent)
     }
 
     /// Returns whether the replica is waiting for a snapshot that may replace its data. This ends when it learns of a
@@ -426,8 +432,8 @@ impl<V: Mutations> Replica<V> {
     /// Returns whether the replica has caught up with a leader's commit offset, or has been the leader, since it
     /// started. Until then its data may come from a stale disk.
     #[must_use]
-    pub fn proven(&self) -> bool {
-        self.base.proven
+    pub fn has_caught_up(&self) -> bool {
+        self.base.caught_up
     }
 
     /// Returns the offset of the last entry.
@@ -463,8 +469,8 @@ impl<V: Mutations> Replica<V> {
     /// Returns the epoch in which this replica has diverged, because that epoch's leader lacks entries that are
     /// committed here. The replica does not take part in that epoch.
     #[must_use]
-    pub fn contradicted(&self) -> Option<Epoch> {
-        self.base.contradicted
+    pub fn diverged_epoch(&self) -> Option<Epoch> {
+        self.base.diverged_in
     }
 
     /// Returns each follower's last acknowledged offset in this epoch, and whether it is in the commit set. The result

@@ -16,7 +16,7 @@ use stela_types::ids::Offset;
 use stela_types::schema::{Ack, Read};
 
 use super::Admitted;
-use super::base::{At, Base};
+use super::base::{CommonState, StepContext};
 use super::drain::Drain;
 use super::leader::Leader;
 use crate::message::{Output, Refusal, ToFollower};
@@ -24,20 +24,22 @@ use crate::mutations::Mutations;
 
 impl Leader {
     pub(super) fn serving(&self) -> bool {
-        self.serving && !self.surrendered()
+        self.serving && !self.has_surrendered()
     }
 
     /// Returns whether the leader's own log is durable, and its barrier only waits for confirmations (R10) or for
     /// permits to expire (R11).
-    pub(super) fn waits_for_others<V: Mutations>(&self, base: &Base) -> bool {
-        self.announced && !self.serving && base.log.stable::<V>(base.me.options.sync) >= self.start
+    pub(super) fn waits_for_others<V: Mutations>(&self, base: &CommonState) -> bool {
+        self.announced
+            && !self.serving
+            && base.log.durable_offset::<V>(base.me.options.sync) >= self.barrier_offset
     }
 
     /// Returns whether the leader has no pending work and no followers to monitor, neither members nor candidates.
-    pub(super) fn idle(&self, base: &Base) -> bool {
+    pub(super) fn idle(&self, base: &CommonState) -> bool {
         self.serving()
-            && self.set.is_alone()
-            && self.open.is_none()
+            && self.commit_set.is_alone()
+            && self.pending_proposal.is_none()
             && self.drain == Drain::Off
             && self.acknowledged == base.log.last()
             && self.followers.iter().all(|f| f.link.is_none())
@@ -45,14 +47,14 @@ impl Leader {
 
     /// Returns whether no work is in progress: every follower is either a member that has all entries, or a
     /// disconnected non-member. The leader then only needs to detect unresponsive followers.
-    pub(super) fn has_nothing_under_way(&self, base: &Base) -> bool {
+    pub(super) fn is_quiescent(&self, base: &CommonState) -> bool {
         let last = base.log.last();
         self.serving()
-            && self.open.is_none()
+            && self.pending_proposal.is_none()
             && self.rejected.is_none()
             && self.drain == Drain::Off
             && self.acknowledged == last
-            && self.followers.iter().all(|follower| match self.set.member(follower.tablet) {
+            && self.followers.iter().all(|follower| match self.commit_set.member(follower.tablet) {
                 Some(_) => follower.acked() == Some(last),
                 None => follower.link.is_none(),
             })
@@ -61,25 +63,26 @@ impl Leader {
     /// Passes the barrier, advances the commit offset and acknowledges writes, as far as the current state allows.
     pub(super) fn advance<V: Mutations>(
         &mut self,
-        base: &mut Base,
-        ctx: At<'_>,
+        base: &mut CommonState,
+        ctx: StepContext<'_>,
         out: &mut Vec<Output>,
     ) {
-        if !self.announced || self.surrendered() {
+        if !self.announced || self.has_surrendered() {
             return;
         }
-        let own = base.log.stable::<V>(base.me.options.sync);
-        let reached = self.reached(own);
+        let own = base.log.durable_offset::<V>(base.me.options.sync);
+        let reached = self.replicated_offset(own);
         if !self.serving {
             let skips_barrier = V::SERVE_LOG_END || V::SERVE_OLD_COMMIT;
-            let passed = reached.is_some_and(|r| r >= self.start) && ctx.now >= self.wait_until;
+            let passed =
+                reached.is_some_and(|r| r >= self.barrier_offset) && ctx.now >= self.wait_until;
             if !passed && !skips_barrier {
                 return;
             }
             self.serving = true;
-            out.push(Output::Serving { epoch: base.log.epoch(), start: self.start });
+            out.push(Output::Serving { epoch: base.log.epoch(), start: self.barrier_offset });
             if !V::SERVE_OLD_COMMIT {
-                self.commit(self.start, base, ctx.now, out);
+                self.commit(self.barrier_offset, base, ctx.now, out);
             }
         }
         if let Some(reached) = reached
@@ -91,38 +94,38 @@ impl Leader {
             self.acknowledged = base.commit;
             out.push(Output::Acknowledged(base.commit));
         }
-        self.surrender::<V>(base, ctx.now, out);
+        self.try_surrender::<V>(base, ctx.now, out);
     }
 
     /// Handles a renewal of the tablet's lease from the nameserver.
-    pub(super) fn leased<V: Mutations>(
+    pub(super) fn on_lease_renewed<V: Mutations>(
         &mut self,
-        base: &mut Base,
-        ctx: At<'_>,
+        base: &mut CommonState,
+        ctx: StepContext<'_>,
         out: &mut Vec<Output>,
     ) {
-        self.failed = self.failed && !base.leased(ctx.now);
+        self.waiters_failed = self.waiters_failed && !base.has_lease(ctx.now);
         self.advance::<V>(base, ctx, out);
     }
 
     /// Returns the last offset that the entire commit set has, or `None` if a member has confirmed nothing in this
     /// epoch.
-    fn reached(&self, own: Offset) -> Option<Offset> {
-        self.set.others().iter().try_fold(own, |least, member| {
-            let acked = self.follower(member.tablet)?.counted(member)?;
+    fn replicated_offset(&self, own: Offset) -> Option<Offset> {
+        self.commit_set.others().iter().try_fold(own, |least, member| {
+            let acked = self.follower(member.tablet)?.counted_offset(member)?;
             Some(least.min(acked))
         })
     }
 
-    fn commit(&mut self, to: Offset, base: &mut Base, now: Millis, out: &mut Vec<Output>) {
+    fn commit(&mut self, to: Offset, base: &mut CommonState, now: Millis, out: &mut Vec<Output>) {
         if to <= base.commit {
             return;
         }
-        base.committed(to, out);
-        self.moved = now;
-        self.failed = false;
+        base.advance_commit(to, out);
+        self.last_progress = now;
+        self.waiters_failed = false;
         let (epoch, commit) = (base.log.epoch(), base.commit);
-        let joined = self.followers.iter().filter_map(|f| f.link).filter(|l| l.joining.is_some());
+        let joined = self.followers.iter().filter_map(|f| f.link).filter(|l| l.handshake.is_some());
         out.extend(
             joined.map(|l| Output::SendFollower(l.conn, ToFollower::Commit { epoch, commit })),
         );
@@ -130,16 +133,16 @@ impl Leader {
 
     /// A leader that is alone needs the lease to commit, because another leader may have been elected without its
     /// knowledge (R9, R16).
-    fn may_commit(&self, base: &Base, now: Millis) -> bool {
-        !self.set.is_alone() || base.leased(now)
+    fn may_commit(&self, base: &CommonState, now: Millis) -> bool {
+        !self.commit_set.is_alone() || base.has_lease(now)
     }
 
     /// Rejects waiting for an earlier write if that write may never commit (R9, R36). This cannot be known before the
     /// barrier.
-    pub(super) fn may_wait(&self, base: &Base, now: Millis) -> Result<(), Refusal> {
+    pub(super) fn may_wait(&self, base: &CommonState, now: Millis) -> Result<(), Refusal> {
         if self.serving() && !enough_in_sync(base) {
             Err(Refusal::NotEnoughInSync)
-        } else if self.serving() && self.stalled(base, now) {
+        } else if self.serving() && self.is_stalled(base, now) {
             Err(Refusal::LeaseExpired)
         } else {
             Ok(())
@@ -147,7 +150,7 @@ impl Leader {
     }
 
     /// Whether a committed write may be acknowledged (R9, R36).
-    pub(super) fn may_acknowledge(&self, base: &Base, now: Millis) -> Result<(), Refusal> {
+    pub(super) fn may_acknowledge(&self, base: &CommonState, now: Millis) -> Result<(), Refusal> {
         if !self.serving() {
             Err(Refusal::NotServing)
         } else if !self.may_commit(base, now) {
@@ -163,7 +166,7 @@ impl Leader {
     pub(super) fn admit(
         &mut self,
         level: Ack,
-        base: &mut Base,
+        base: &mut CommonState,
         now: Millis,
     ) -> Result<Admitted, Refusal> {
         if !self.serving || self.drain != Drain::Off {
@@ -172,11 +175,11 @@ impl Leader {
         if !enough_in_sync(base) {
             return Err(Refusal::NotEnoughInSync);
         }
-        if self.stalled(base, now) || (level == Ack::Leader && !base.leased(now)) {
+        if self.is_stalled(base, now) || (level == Ack::Leader && !base.has_lease(now)) {
             return Err(Refusal::LeaseExpired);
         }
         if base.commit == base.log.last() {
-            self.moved = now;
+            self.last_progress = now;
         }
         let epoch = base.log.epoch();
         let write = base.log.append(epoch);
@@ -185,20 +188,25 @@ impl Leader {
 
     /// Returns the last offset that may be acknowledged with `ack=leader` (R34). The entry must be as durable as the
     /// table's `sync` option requires, and the leader must be serving with a valid lease.
-    pub(super) fn stored<V: Mutations>(&self, base: &Base, now: Millis) -> Option<Offset> {
-        (self.serving() && base.leased(now)).then(|| base.log.stable::<V>(base.me.options.sync))
+    pub(super) fn leader_ack_offset<V: Mutations>(
+        &self,
+        base: &CommonState,
+        now: Millis,
+    ) -> Option<Offset> {
+        (self.serving() && base.has_lease(now))
+            .then(|| base.log.durable_offset::<V>(base.me.options.sync))
     }
 
     /// Whether there is no lease, and writes have waited too long for the commit offset (R9).
-    fn stalled(&self, base: &Base, now: Millis) -> bool {
-        let since = now.since(self.moved.max(self.awake));
-        !base.leased(now) && base.commit < base.log.last() && since >= base.me.timing.replica_lag
+    fn is_stalled(&self, base: &CommonState, now: Millis) -> bool {
+        let since = now.since(self.last_progress.max(self.running_since));
+        !base.has_lease(now) && base.commit < base.log.last() && since >= base.me.timing.replica_lag
     }
 
     /// Fails the writes that have waited too long without a lease, once per stall.
-    pub(super) fn fail_waiting(&mut self, base: &Base, now: Millis, out: &mut Vec<Output>) {
-        if self.serving() && !self.failed && self.stalled(base, now) {
-            self.failed = true;
+    pub(super) fn fail_waiting(&mut self, base: &CommonState, now: Millis, out: &mut Vec<Output>) {
+        if self.serving() && !self.waiters_failed && self.is_stalled(base, now) {
+            self.waiters_failed = true;
             out.push(Output::FailWaiting);
         }
     }
@@ -206,9 +214,9 @@ impl Leader {
     /// Whether a read may be answered (R11).
     pub(super) fn may_read<V: Mutations>(
         &self,
-        base: &Base,
+        base: &CommonState,
         since: Millis,
-        ctx: At<'_>,
+        ctx: StepContext<'_>,
     ) -> Result<(), Refusal> {
         if !self.serving() {
             return Err(Refusal::NotServing);
@@ -218,22 +226,22 @@ impl Leader {
         }
         if base.me.options.ack == Ack::Leader {
             // The leader has every acknowledged write, whatever the followers have (R34).
-            return if base.leased(ctx.now) { Ok(()) } else { Err(Refusal::LeaseExpired) };
+            return if base.has_lease(ctx.now) { Ok(()) } else { Err(Refusal::LeaseExpired) };
         }
         let permitted = |conn| match base.me.options.read {
             Read::Permit => ctx.env.permits.holds(conn, ctx.now, base.me.timing.read_lease),
             // This check does not depend on clock rates, only on the order of this replica's own steps (R38).
-            Read::Confirm => ctx.env.permits.asked(conn).is_some_and(|asked| asked > since),
+            Read::Confirm => ctx.env.permits.requested_at(conn).is_some_and(|asked| asked > since),
         };
-        let all = self.set.others().iter().all(|member| {
+        let all = self.commit_set.others().iter().all(|member| {
             let follower = self.follower(member.tablet);
-            follower.and_then(|f| f.follows(member.incarnation)).is_some_and(permitted)
+            follower.and_then(|f| f.joined_connection(member.incarnation)).is_some_and(permitted)
         });
         if all && self.may_commit(base, ctx.now) { Ok(()) } else { Err(Refusal::LeaseExpired) }
     }
 }
 
-fn enough_in_sync(base: &Base) -> bool {
+fn enough_in_sync(base: &CommonState) -> bool {
     let members = base.view.as_ref().map_or(0, |v| v.in_sync.len());
     members >= usize::try_from(base.me.options.min_insync).unwrap_or(usize::MAX)
 }

@@ -4,8 +4,8 @@ use super::*;
 
 #[test]
 fn a_write_is_committed_when_the_leader_and_all_members_have_it_on_disk() {
-    let mut b = Bench::new(stored(1, &[]));
-    b.leading(5, 2, &[1, 2, 3]);
+    let mut b = Harness::new(stored(1, &[]));
+    b.elect(5, 2, &[1, 2, 3]);
     let first = b.admit().unwrap();
     let second = b.admit().unwrap();
     assert_eq!((first.offset, second.offset), (Offset(1), Offset(2)));
@@ -25,19 +25,20 @@ fn a_write_is_committed_when_the_leader_and_all_members_have_it_on_disk() {
 }
 
 #[test]
-fn interval_tables_commit_what_is_written() {
-    let mut b =
-        Bench::<NoMutations>::of(stored(1, &[]), |me| me.options.sync = Sync::Interval(100));
-    b.leading(5, 2, &[1, 2]);
+fn interval_sync_commits_unsynced_writes() {
+    let mut b = Harness::<NoMutations>::with_identity(stored(1, &[]), |me| {
+        me.options.sync = Sync::Interval(100)
+    });
+    b.elect(5, 2, &[1, 2]);
     b.admit().unwrap();
     assert_eq!(acknowledged(&b.ack(2, 2, 1, 1)), Some(1));
 }
 
 /// A write that the log rejected leaves no trace.
 #[test]
-fn revoked_writes_are_given_again() {
-    let mut b = Bench::new(stored(1, &[1]));
-    b.leading(5, 2, &[1, 2]);
+fn offsets_of_revoked_writes_are_reused() {
+    let mut b = Harness::new(stored(1, &[1]));
+    b.elect(5, 2, &[1, 2]);
     let (first, second) = (b.admit().unwrap(), b.admit().unwrap());
     b.replica.revoke(second);
     b.replica.revoke(first);
@@ -49,22 +50,22 @@ fn revoked_writes_are_given_again() {
 /// R6, R7 (H5): a member counts until its removal is committed; then the writes that waited for it are acknowledged.
 #[test]
 fn a_member_counts_until_its_removal_is_committed() {
-    let mut b = Bench::new(stored(1, &[]));
-    b.leading(5, 2, &[1, 2, 3]);
+    let mut b = Harness::new(stored(1, &[]));
+    b.elect(5, 2, &[1, 2, 3]);
     b.write();
     b.ack(2, 2, 1, 1);
     let out = b.disconnect(3);
     assert_eq!(proposed(&out), [vec![1, 2]]);
     assert_eq!(acknowledged(&out), None);
-    assert_eq!(acknowledged(&b.pass_heard(400, &[2])), None);
+    assert_eq!(acknowledged(&b.elapse_with_permits(400, &[2])), None);
     assert_eq!(acknowledged(&b.decide(view(6, 2, ME, &[1, 2]))), Some(1));
 }
 
 /// A candidate is in the commit set as soon as its addition is proposed (R8).
 #[test]
 fn a_candidate_counts_from_when_it_is_proposed() {
-    let mut b = Bench::new(stored(1, &[]));
-    b.leading(5, 2, &[1, 2]);
+    let mut b = Harness::new(stored(1, &[]));
+    b.elect(5, 2, &[1, 2]);
     b.connect(3);
     b.permit(3);
     b.hello(3, 2, 1, &[]);
@@ -76,9 +77,9 @@ fn a_candidate_counts_from_when_it_is_proposed() {
 
 /// A restarted member counts only once it has joined and the in-sync set names its new incarnation (R8).
 #[test]
-fn a_member_counts_as_the_run_that_the_set_names() {
-    let mut b = Bench::new(stored(1, &[]));
-    b.leading(5, 2, &[1, 2]);
+fn only_the_incarnation_in_the_set_counts() {
+    let mut b = Harness::new(stored(1, &[]));
+    b.elect(5, 2, &[1, 2]);
     let restarted = Incarnation(201);
     b.step(Input::Connected { conn: conn(2), peer: TabletId(2), incarnation: restarted });
     b.hello(2, 2, 2, &[]);
@@ -92,9 +93,9 @@ fn a_member_counts_as_the_run_that_the_set_names() {
 /// R6: a member that joins without entries that it had acknowledged does not count, is marked (R20b), and must be
 /// removed.
 #[test]
-fn a_member_that_lost_what_it_acknowledged_does_not_count() {
-    let mut b = Bench::new(stored(1, &[]));
-    b.leading(5, 2, &[1, 2, 3]);
+fn member_that_lost_acknowledged_entries_is_untrusted() {
+    let mut b = Harness::new(stored(1, &[]));
+    b.elect(5, 2, &[1, 2, 3]);
     b.write();
     b.ack(2, 2, 1, 1);
     let out = b.hello(2, 2, 2, &[]);
@@ -112,14 +113,14 @@ fn a_member_that_lost_what_it_acknowledged_does_not_count() {
     // The mark disappears with the removal.
     b.hello(2, 2, 3, &[2]);
     b.ack(2, 2, 3, 1);
-    assert_eq!(proposed(&b.pass_heard(1050, &[2, 3])), [vec![1, 3, 2]]);
+    assert_eq!(proposed(&b.elapse_with_permits(1050, &[2, 3])), [vec![1, 3, 2]]);
 }
 
 /// R9: a leader that is alone needs a lease.
 #[test]
-fn alone_it_acknowledges_and_reads_only_with_a_lease() {
-    let mut b = Bench::new(stored(1, &[1]));
-    assert!(serves(&b.leading(5, 2, &[1])));
+fn lone_leader_needs_a_lease_to_acknowledge_and_read() {
+    let mut b = Harness::new(stored(1, &[1]));
+    assert!(serves(&b.elect(5, 2, &[1])));
     assert_eq!(b.replica.commit(), Offset(1));
     assert_eq!(b.may_read(), Err(Refusal::LeaseExpired));
     assert_eq!(b.replica.may_acknowledge(b.now), Err(Refusal::LeaseExpired));
@@ -134,9 +135,9 @@ fn alone_it_acknowledges_and_reads_only_with_a_lease() {
 
 /// A leader with responsive followers continues without a lease (R9).
 #[test]
-fn with_followers_it_goes_on_without_a_lease() {
-    let mut b = Bench::new(stored(1, &[]));
-    b.leading(5, 2, &[1, 2]);
+fn leader_with_followers_needs_no_lease() {
+    let mut b = Harness::new(stored(1, &[]));
+    b.elect(5, 2, &[1, 2]);
     b.write();
     assert_eq!(acknowledged(&b.ack(2, 2, 1, 1)), Some(1));
     assert_eq!(b.may_read(), Ok(()));
@@ -144,18 +145,21 @@ fn with_followers_it_goes_on_without_a_lease() {
 
 /// Without a lease or progress, waiting writes fail once and new ones are rejected (R9).
 #[test]
-fn without_lease_and_progress_it_refuses_and_fails_who_waits() {
-    let mut b = Bench::new(stored(1, &[]));
-    b.leading(5, 2, &[1, 2]);
+fn stalled_leader_without_lease_fails_writes() {
+    let mut b = Harness::new(stored(1, &[]));
+    b.elect(5, 2, &[1, 2]);
     b.write();
-    assert!(!b.pass_heard(950, &[2]).contains(&Output::FailWaiting));
+    assert!(!b.elapse_with_permits(950, &[2]).contains(&Output::FailWaiting));
     assert!(b.admit().is_ok());
-    let out = b.pass_heard(500, &[2]);
+    let out = b.elapse_with_permits(500, &[2]);
     assert_eq!(out.iter().filter(|o| **o == Output::FailWaiting).count(), 1, "{out:?}");
     assert_eq!(b.admit(), Err(Refusal::LeaseExpired));
     b.lease(100);
     assert!(b.admit().is_ok());
-    assert!(b.pass_heard(150, &[2]).contains(&Output::FailWaiting), "the lease came and went");
+    assert!(
+        b.elapse_with_permits(150, &[2]).contains(&Output::FailWaiting),
+        "the lease came and went"
+    );
     b.sync();
     assert_eq!(acknowledged(&b.ack(2, 2, 1, 3)), Some(3));
     assert!(b.admit().is_ok());
@@ -164,8 +168,9 @@ fn without_lease_and_progress_it_refuses_and_fails_who_waits() {
 /// `min_insync` is checked when a write is admitted, and again when it is acknowledged (R36).
 #[test]
 fn min_insync_is_tested_at_admission_and_at_acknowledgement() {
-    let mut b = Bench::<NoMutations>::of(stored(1, &[]), |me| me.options.min_insync = 2);
-    b.leading(5, 2, &[1, 2]);
+    let mut b =
+        Harness::<NoMutations>::with_identity(stored(1, &[]), |me| me.options.min_insync = 2);
+    b.elect(5, 2, &[1, 2]);
     b.lease(5000);
     b.write();
     b.disconnect(2);

@@ -2,14 +2,14 @@
 
 use super::*;
 
-fn drain(b: &mut Bench<impl Mutations>, ms: u64) -> Vec<Output> {
+fn drain(b: &mut Harness<impl Mutations>, ms: u64) -> Vec<Output> {
     b.step(Input::Drain { epoch: Epoch(2), deadline: b.now.plus(Duration::from_millis(ms)) })
 }
 
 #[test]
 fn admits_nothing_more_and_surrenders_when_the_tail_is_committed() {
-    let mut b = Bench::new(stored(1, &[]));
-    b.leading(5, 2, &[1, 2]);
+    let mut b = Harness::new(stored(1, &[]));
+    b.elect(5, 2, &[1, 2]);
     b.write();
     assert_eq!(drain(&mut b, 1000), []);
     assert_eq!(b.admit(), Err(Refusal::NotServing));
@@ -19,7 +19,7 @@ fn admits_nothing_more_and_surrenders_when_the_tail_is_committed() {
     assert!(out.ends_with(&tail), "{out:?}");
     assert!(!b.replica.serving());
     // This holds for any later input.
-    b.pass_heard(3000, &[2]);
+    b.elapse_with_permits(3000, &[2]);
     b.lease(5000);
     assert_eq!(b.may_read(), Err(Refusal::NotServing));
     assert_eq!(b.replica.may_acknowledge(b.now), Err(Refusal::NotServing));
@@ -28,12 +28,12 @@ fn admits_nothing_more_and_surrenders_when_the_tail_is_committed() {
 }
 
 #[test]
-fn goes_on_when_the_deadline_passes_before_the_surrender() {
-    let mut b = Bench::new(stored(1, &[]));
-    b.leading(5, 2, &[1, 2]);
+fn leader_resumes_when_the_drain_deadline_passes() {
+    let mut b = Harness::new(stored(1, &[]));
+    b.elect(5, 2, &[1, 2]);
     b.write();
     drain(&mut b, 200);
-    b.pass_heard(200, &[2]);
+    b.elapse_with_permits(200, &[2]);
     assert!(b.admit().is_ok());
     let out = b.ack(2, 2, 1, 1);
     assert_eq!(acknowledged(&out), Some(1));
@@ -41,17 +41,17 @@ fn goes_on_when_the_deadline_passes_before_the_surrender() {
 }
 
 #[test]
-fn a_drain_of_another_epoch_or_of_the_past_is_none() {
-    let mut b = Bench::new(stored(1, &[]));
-    b.leading(5, 2, &[1, 2]);
+fn stale_or_expired_drain_is_ignored() {
+    let mut b = Harness::new(stored(1, &[]));
+    b.elect(5, 2, &[1, 2]);
     assert_eq!(b.step(Input::Drain { epoch: Epoch(1), deadline: b.now.plus(ms(1000)) }), []);
     assert_eq!(b.step(Input::Drain { epoch: Epoch(2), deadline: b.now }), []);
     assert!(b.admit().is_ok());
 }
 
 #[test]
-fn an_idle_leader_surrenders_at_once() {
-    let mut b = Bench::new(stored(1, &[]));
-    b.leading(5, 2, &[1, 2]);
+fn idle_leader_surrenders_immediately() {
+    let mut b = Harness::new(stored(1, &[]));
+    b.elect(5, 2, &[1, 2]);
     assert_eq!(drain(&mut b, 1000), [Output::Surrendered(Epoch(2))]);
 }

@@ -2,19 +2,19 @@
 
 use super::*;
 
-fn leader(in_sync: &[u32]) -> Bench {
-    let mut b = Bench::new(stored(1, &[1]));
-    b.leading(5, 2, in_sync);
+fn leader(in_sync: &[u32]) -> Harness {
+    let mut b = Harness::new(stored(1, &[1]));
+    b.elect(5, 2, in_sync);
     b
 }
 
-fn verdict(b: &mut Bench, version: u64, in_sync: &[u32], applied: bool) -> Vec<Output> {
+fn verdict(b: &mut Harness, version: u64, in_sync: &[u32], applied: bool) -> Vec<Output> {
     b.step(Input::Verdict { expected: Version(version), in_sync: members(in_sync), applied })
 }
 
 /// The proposal is immediate, and names the version that it replaces (H39).
 #[test]
-fn a_member_whose_connection_breaks_is_proposed_for_removal_at_once() {
+fn disconnected_member_is_proposed_for_removal_immediately() {
     let mut b = leader(&[1, 2, 3]);
     let propose =
         Output::Propose { epoch: Epoch(2), expected: Version(5), in_sync: members(&[1, 2]) };
@@ -23,23 +23,23 @@ fn a_member_whose_connection_breaks_is_proposed_for_removal_at_once() {
 
 /// The last other member has two attempts to reconnect first.
 #[test]
-fn the_last_other_member_is_removed_when_it_stays_away() {
+fn last_follower_is_removed_if_it_does_not_reconnect() {
     let mut b = leader(&[1, 2]);
     assert_eq!(b.disconnect(2), []);
-    assert_eq!(b.pass(50), []);
+    assert_eq!(b.elapse(50), []);
     b.connect(2);
-    assert_eq!(proposed(&b.pass_heard(200, &[2])), [] as [Vec<u32>; 0]);
+    assert_eq!(proposed(&b.elapse_with_permits(200, &[2])), [] as [Vec<u32>; 0]);
     b.disconnect(2);
-    assert_eq!(proposed(&b.pass(100)), [vec![1]]);
+    assert_eq!(proposed(&b.elapse(100)), [vec![1]]);
 }
 
 #[test]
-fn a_member_that_never_came_is_removed_after_the_lag() {
-    let mut b = Bench::new(stored(1, &[1]));
+fn member_that_never_connects_is_removed_after_the_lag() {
+    let mut b = Harness::new(stored(1, &[1]));
     b.decide(view(5, 2, ME, &[1, 2]));
     b.sync();
-    assert_eq!(b.pass(950), []);
-    assert_eq!(proposed(&b.pass(50)), [vec![1]]);
+    assert_eq!(b.elapse(950), []);
+    assert_eq!(proposed(&b.elapse(50)), [vec![1]]);
 }
 
 /// A follower is behind if it lacks an entry for too long, not if it lacks the latest one.
@@ -50,41 +50,45 @@ fn a_member_that_lags_is_removed_after_the_lag() {
         b.write();
         b.ack(2, 2, 1, offset);
         b.ack(3, 2, 1, offset - 1);
-        assert_eq!(proposed(&b.pass_heard(50, &[2, 3])), [] as [Vec<u32>; 0]);
+        assert_eq!(proposed(&b.elapse_with_permits(50, &[2, 3])), [] as [Vec<u32>; 0]);
     }
     b.ack(3, 2, 1, 39);
-    b.pass_heard(100, &[2, 3]);
+    b.elapse_with_permits(100, &[2, 3]);
     b.write();
     b.ack(2, 2, 1, 40);
-    assert_eq!(proposed(&b.pass_heard(1000, &[2, 3])), [] as [Vec<u32>; 0]);
-    assert_eq!(proposed(&b.pass_heard(100, &[2, 3])), [vec![1, 2]]);
+    assert_eq!(proposed(&b.elapse_with_permits(1000, &[2, 3])), [] as [Vec<u32>; 0]);
+    assert_eq!(proposed(&b.elapse_with_permits(100, &[2, 3])), [vec![1, 2]]);
 }
 
 /// A hung follower stalls reads: it is removed even if nothing is written.
 #[test]
-fn a_member_that_is_silent_is_removed_after_the_lag_and_comes_back_when_it_is_heard() {
+fn unresponsive_member_is_removed_and_added_when_it_responds() {
     let mut b = leader(&[1, 2, 3]);
     assert!(!b.replica.idle(), "it watches");
-    assert_eq!(b.pass_heard(950, &[2]), []);
-    assert_eq!(proposed(&b.pass_heard(50, &[2])), [vec![1, 2]]);
+    assert_eq!(b.elapse_with_permits(950, &[2]), []);
+    assert_eq!(proposed(&b.elapse_with_permits(50, &[2])), [vec![1, 2]]);
     b.decide(view(6, 2, ME, &[1, 2]));
-    let hung = proposed(&b.pass_heard(2000, &[2]));
+    let hung = proposed(&b.elapse_with_permits(2000, &[2]));
     assert_eq!(hung, [] as [Vec<u32>; 0], "whatever it acknowledged before");
     b.hello(3, 2, 2, &[1]);
     b.ack(3, 2, 2, 1);
-    assert_eq!(proposed(&b.pass_heard(50, &[2, 3])), [vec![1, 2, 3]]);
+    assert_eq!(proposed(&b.elapse_with_permits(50, &[2, 3])), [vec![1, 2, 3]]);
 }
 
 #[test]
 fn members_that_receive_a_large_message_stay_unless_another_one_keeps_up() {
-    let receive = |b: &mut Bench, heard: &[u32]| {
+    let receive = |b: &mut Harness, heard: &[u32]| {
         b.permits.note_receiving(conn(3), b.now);
-        proposed(&b.pass_heard(250, heard))
+        proposed(&b.elapse_with_permits(250, heard))
     };
     let mut last = leader(&[1, 3]);
     last.write();
     assert!((0..40).all(|_| receive(&mut last, &[]).is_empty()));
-    assert_eq!(proposed(&last.pass_heard(1000, &[])), [vec![1]], "the transfer has stalled");
+    assert_eq!(
+        proposed(&last.elapse_with_permits(1000, &[])),
+        [vec![1]],
+        "the transfer has stalled"
+    );
 
     let mut spare = leader(&[1, 2, 3]);
     assert_eq!((0..4).flat_map(|_| receive(&mut spare, &[2])).collect::<Vec<_>>(), [vec![1, 2]]);
@@ -92,9 +96,9 @@ fn members_that_receive_a_large_message_stay_unless_another_one_keeps_up() {
 
 /// Thousands of idle partitions must cost almost nothing.
 #[test]
-fn a_leader_at_rest_needs_ticks_only_while_a_follower_may_be_silent() {
+fn quiescent_leader_needs_ticks_only_if_a_follower_may_be_unresponsive() {
     let mut b = leader(&[1, 2, 3]);
-    assert_eq!(b.pass_heard(100, &[2, 3]), []);
+    assert_eq!(b.elapse_with_permits(100, &[2, 3]), []);
     assert!(!b.replica.wants_tick(false) && b.replica.wants_tick(true));
     b.write();
     assert!(b.replica.wants_tick(false), "followers may fall behind");
@@ -102,31 +106,31 @@ fn a_leader_at_rest_needs_ticks_only_while_a_follower_may_be_silent() {
 
 /// A tablet's quiescent leaders cost no more while another tablet is down.
 #[test]
-fn a_leader_rests_while_a_replica_is_away_and_not_in_the_set() {
+fn leader_is_quiescent_while_a_non_member_is_down() {
     let mut b = leader(&[1, 2, 3]);
     b.step(Input::Disconnected(conn(3)));
-    assert_eq!(b.pass_heard(100, &[2]), []);
+    assert_eq!(b.elapse_with_permits(100, &[2]), []);
     assert!(b.replica.wants_tick(false), "its removal is proposed");
     b.decide(view(6, 2, ME, &[1, 2]));
-    assert_eq!(b.pass_heard(100, &[2]), []);
+    assert_eq!(b.elapse_with_permits(100, &[2]), []);
     assert!(!b.replica.wants_tick(false));
 }
 
 /// This holds however long the leader has been quiescent.
 #[test]
-fn a_member_that_falls_silent_after_a_rest_is_removed_after_the_lag() {
+fn quiescent_leader_removes_an_unresponsive_member() {
     let mut b = leader(&[1, 2, 3]);
-    assert_eq!(b.pass_heard(100, &[2, 3]), []);
+    assert_eq!(b.elapse_with_permits(100, &[2, 3]), []);
     let timing = Timing::default();
     for _ in 0..1000 {
         b.now = b.now.plus(ms(25));
         [2, 3].into_iter().for_each(|f| b.permit(f));
         b.permits.tick(b.now, &timing);
-        assert!(!b.permits.is_any_old([conn(2), conn(3)].into_iter(), &timing));
+        assert!(!b.permits.is_any_stale([conn(2), conn(3)].into_iter(), &timing));
     }
-    assert_eq!(b.pass_heard(950, &[2]), []);
-    assert!(b.permits.is_any_old([conn(2), conn(3)].into_iter(), &timing));
-    assert_eq!(proposed(&b.pass_heard(50, &[2])), [vec![1, 2]]);
+    assert_eq!(b.elapse_with_permits(950, &[2]), []);
+    assert!(b.permits.is_any_stale([conn(2), conn(3)].into_iter(), &timing));
+    assert_eq!(proposed(&b.elapse_with_permits(50, &[2])), [vec![1, 2]]);
 }
 
 /// Time in which this process did not run does not count.
@@ -135,13 +139,13 @@ fn a_pause_of_the_leader_itself_removes_nobody() {
     let mut b = leader(&[1, 2, 3]);
     b.now = b.now.plus(ms(5000));
     assert_eq!(b.step(Input::Tick), []);
-    assert_eq!(b.pass(900), []);
-    assert_eq!(proposed(&b.pass(100)), [vec![1]]);
+    assert_eq!(b.elapse(900), []);
+    assert_eq!(proposed(&b.elapse(100)), [vec![1]]);
 }
 
 /// The meta group has marked the member as untrusted (R14).
 #[test]
-fn an_untrusted_member_is_removed_at_once() {
+fn untrusted_member_is_removed_immediately() {
     let mut b = leader(&[1, 2, 3]);
     let mut decided = view(6, 2, ME, &[1, 2, 3]);
     decided.in_sync[2].untrusted = true;
@@ -150,28 +154,28 @@ fn an_untrusted_member_is_removed_at_once() {
 
 /// R7: there is one proposal at a time, unchanged until the version changes. A timeout changes nothing.
 #[test]
-fn a_proposal_is_repeated_unchanged() {
+fn proposal_is_resent_unchanged() {
     let mut b = leader(&[1, 2, 3]);
     let first = b.disconnect(3);
     assert_eq!(b.disconnect(2), [], "one at a time");
-    assert_eq!(b.pass(450), []);
-    assert_eq!(b.pass(50), first);
-    assert_eq!(b.pass(500), first);
+    assert_eq!(b.elapse(450), []);
+    assert_eq!(b.elapse(50), first);
+    assert_eq!(b.elapse(500), first);
     assert_eq!(verdict(&mut b, 5, &[1, 2], true), [], "its view is to come");
     assert_eq!(proposed(&b.decide(view(6, 2, ME, &[1, 2]))), [vec![1]]);
 }
 
 /// A rejection ends the proposal that it answers, and no other.
 #[test]
-fn a_rejection_is_heeded_for_a_while() {
+fn rejected_proposal_is_retried_after_a_delay() {
     let mut b = leader(&[1, 2, 3]);
     let first = b.disconnect(3);
     assert_eq!(verdict(&mut b, 4, &[1, 2], false), []);
     assert_eq!(verdict(&mut b, 5, &[1, 3], false), []);
-    assert_eq!(b.pass_heard(500, &[2]), first, "still open, and repeated");
+    assert_eq!(b.elapse_with_permits(500, &[2]), first, "still open, and repeated");
     assert_eq!(verdict(&mut b, 5, &[1, 2], false), []);
-    assert_eq!(b.pass_heard(450, &[2]), []);
-    assert_eq!(b.pass_heard(50, &[2]), first);
+    assert_eq!(b.elapse_with_permits(450, &[2]), []);
+    assert_eq!(b.elapse_with_permits(50, &[2]), first);
 }
 
 /// H5: after an answer to an earlier proposal, a candidate that may be in the set by now must still count.
@@ -195,7 +199,7 @@ fn a_late_rejection_of_another_set_does_not_close_an_addition() {
 /// A follower is added only after the barrier, if it has all committed entries, is reachable and is not held. The
 /// proposal names the incarnation that joined (R8).
 #[test]
-fn a_follower_is_added_when_it_has_what_is_committed() {
+fn follower_is_added_once_it_reaches_the_commit_offset() {
     let mut b = leader(&[1, 2]);
     b.write();
     b.ack(2, 2, 1, 2);
@@ -225,12 +229,12 @@ fn a_follower_is_added_when_it_has_what_is_committed() {
 /// A leader that misses views does not see that a replica was deleted and recreated. The new replica is empty, although
 /// the connection is the same (R8).
 #[test]
-fn a_new_copy_is_not_added_for_what_the_former_one_had() {
+fn recreated_replica_does_not_inherit_acknowledgements() {
     let mut b = leader(&[1, 2, 3]);
     let out = b.decide(view(9, 2, ME, &[1, 2]));
-    assert!(out.contains(&said_to_follower(3, ToFollower::Lead { epoch: Epoch(2) })), "{out:?}");
+    assert!(out.contains(&sent_to_follower(3, ToFollower::Lead { epoch: Epoch(2) })), "{out:?}");
     assert_eq!(b.ack(3, 2, 1, 1), [], "it comes from the former one");
-    assert_eq!(proposed(&b.pass_heard(3000, &[2, 3])), [] as [Vec<u32>; 0]);
+    assert_eq!(proposed(&b.elapse_with_permits(3000, &[2, 3])), [] as [Vec<u32>; 0]);
     let out = b.hello(3, 2, 2, &[]);
     let from = Offset(1);
     assert!(
@@ -243,7 +247,7 @@ fn a_new_copy_is_not_added_for_what_the_former_one_had() {
 
 #[test]
 fn nobody_is_added_before_the_barrier() {
-    let mut b = Bench::new(stored(1, &[1]));
+    let mut b = Harness::new(stored(1, &[1]));
     b.decide(view(5, 2, ME, &[1, 2]));
     b.sync();
     b.connect(2);
@@ -257,15 +261,15 @@ fn nobody_is_added_before_the_barrier() {
 
 /// A connection that breaks repeatedly must not cost the meta group a command each time.
 #[test]
-fn who_was_removed_comes_back_after_a_while() {
+fn removed_member_is_added_again_after_a_delay() {
     let mut b = leader(&[1, 2, 3]);
     b.disconnect(3);
     b.decide(view(6, 2, ME, &[1, 2]));
     b.connect(3);
     b.hello(3, 2, 2, &[1]);
     b.ack(3, 2, 2, 1);
-    assert_eq!(proposed(&b.pass_heard(950, &[2, 3])), [] as [Vec<u32>; 0]);
-    assert_eq!(proposed(&b.pass_heard(50, &[2, 3])), [vec![1, 2, 3]]);
+    assert_eq!(proposed(&b.elapse_with_permits(950, &[2, 3])), [] as [Vec<u32>; 0]);
+    assert_eq!(proposed(&b.elapse_with_permits(50, &[2, 3])), [vec![1, 2, 3]]);
 }
 
 /// If a follower knows of a higher epoch, no proposal in this one can succeed.
@@ -274,12 +278,12 @@ fn a_leader_that_is_superseded_proposes_nothing() {
     let mut b = leader(&[1, 2, 3]);
     b.left(3, 3);
     assert_eq!(b.disconnect(2), []);
-    assert_eq!(b.pass(3000), [] as [Output; 0]);
+    assert_eq!(b.elapse(3000), [] as [Output; 0]);
 }
 
 /// Nothing is shipped to a replica that was removed from the partition.
 #[test]
-fn a_replica_that_is_gone_is_left_alone() {
+fn shipping_to_a_deleted_replica_stops() {
     let mut b = leader(&[1, 2]);
     b.connect(3);
     b.hello(3, 2, 1, &[1]);
@@ -310,12 +314,12 @@ fn a_slow_member_leaves_while_a_majority_stays_and_returns_when_it_is_fast() {
     let mut b = leader(&[1, 2, 3]);
     let mut out = Vec::new();
     // Follower 3 takes 100 ms for each write, and follower 2 responds immediately.
-    let mut writes = |b: &mut Bench, count: u64, slow: u64, nonce: u64| {
+    let mut writes = |b: &mut Harness, count: u64, slow: u64, nonce: u64| {
         for _ in 0..count {
             let (key, last) = (PartitionKey::new(1, 0), b.write_next());
             out.extend(b.ack(2, 2, 1, last.0));
             b.replica.time_followers(&mut b.paces, b.now);
-            out.extend(b.pass_heard(slow, &[2, 3]));
+            out.extend(b.elapse_with_permits(slow, &[2, 3]));
             b.paces.acked(TabletId(3), (key, last), b.now, &Timing::default());
             out.extend(b.ack(3, 2, nonce, last.0));
         }

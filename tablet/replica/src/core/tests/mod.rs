@@ -26,7 +26,7 @@ use crate::message::{
     Conn, Identity, Input, Output, Refusal, Stored, Timing, ToFollower, ToLeader, Write,
 };
 use crate::mutations::{Mutations, NoMutations};
-use crate::pace::Paces;
+use crate::pace::FollowerLatencies;
 
 /// The tablet under test.
 const ME: u32 = 1;
@@ -36,7 +36,7 @@ const START: u64 = 1_000;
 const LATER: u64 = 10_000;
 
 /// Returns the incarnation of a tablet.
-fn run(tablet: u32) -> Incarnation {
+fn incarnation_of(tablet: u32) -> Incarnation {
     Incarnation(u64::from(tablet) * 100)
 }
 
@@ -46,7 +46,7 @@ fn conn(tablet: u32) -> Conn {
 }
 
 fn member(tablet: u32) -> Member {
-    Member { tablet: TabletId(tablet), incarnation: run(tablet), untrusted: false }
+    Member { tablet: TabletId(tablet), incarnation: incarnation_of(tablet), untrusted: false }
 }
 
 fn members(tablets: &[u32]) -> Vec<Member> {
@@ -60,7 +60,7 @@ fn view(version: u64, epoch: u64, leader: u32, in_sync: &[u32]) -> View {
         epoch: Epoch(epoch),
         version: Version(version),
         leader: TabletId(leader),
-        leader_incarnation: run(leader),
+        leader_incarnation: incarnation_of(leader),
         in_sync: members(in_sync),
         replicas: vec![TabletId(1), TabletId(2), TabletId(3)],
         last_unclean: Epoch(0),
@@ -85,26 +85,26 @@ fn stored(epoch: u64, epochs: &[u64]) -> Stored {
 }
 
 /// One replica with its environment and a simulated clock.
-struct Bench<V: Mutations = NoMutations> {
+struct Harness<V: Mutations = NoMutations> {
     replica: Replica<V>,
     permits: Permits,
     grants: Grants,
-    paces: Paces,
+    paces: FollowerLatencies,
     now: Millis,
 }
 
-impl Bench {
+impl Harness {
     fn new(stored: Stored) -> Self {
-        Self::of(stored, |_| {})
+        Self::with_identity(stored, |_| {})
     }
 }
 
-impl<V: Mutations> Bench<V> {
-    fn of(stored: Stored, change: impl FnOnce(&mut Identity)) -> Self {
+impl<V: Mutations> Harness<V> {
+    fn with_identity(stored: Stored, change: impl FnOnce(&mut Identity)) -> Self {
         let mut me = Identity {
             key: PartitionKey::new(1, 0),
             tablet: TabletId(ME),
-            incarnation: run(ME),
+            incarnation: incarnation_of(ME),
             options: Options::default(),
             timing: Timing::default(),
         };
@@ -115,7 +115,7 @@ impl<V: Mutations> Bench<V> {
             replica: Replica::new(me, stored, Millis(START)),
             permits,
             grants: Grants::new(Millis(START)),
-            paces: Paces::default(),
+            paces: FollowerLatencies::default(),
             now: Millis(LATER),
         }
     }
@@ -132,7 +132,7 @@ impl<V: Mutations> Bench<V> {
     }
 
     /// Advances the clock with a tick every 50 ms, and returns all outputs.
-    fn pass(&mut self, length: u64) -> Vec<Output> {
+    fn elapse(&mut self, length: u64) -> Vec<Output> {
         let mut out = Vec::new();
         let until = self.now.plus(ms(length));
         while self.now < until {
@@ -143,13 +143,13 @@ impl<V: Mutations> Bench<V> {
     }
 
     /// Advances the clock while `followers` keep granting permits.
-    fn pass_heard(&mut self, length: u64, followers: &[u32]) -> Vec<Output> {
+    fn elapse_with_permits(&mut self, length: u64, followers: &[u32]) -> Vec<Output> {
         let mut out = Vec::new();
         let until = self.now.plus(ms(length));
         while self.now < until {
             followers.iter().for_each(|f| self.permit(*f));
             let left = until.since(self.now).min(ms(50));
-            out.extend(self.pass(left.as_millis() as u64));
+            out.extend(self.elapse(left.as_millis() as u64));
         }
         out
     }
@@ -180,7 +180,11 @@ impl<V: Mutations> Bench<V> {
     }
 
     fn connect_on(&mut self, peer: u32, conn: Conn) -> Vec<Output> {
-        self.step(Input::Connected { conn, peer: TabletId(peer), incarnation: run(peer) })
+        self.step(Input::Connected {
+            conn,
+            peer: TabletId(peer),
+            incarnation: incarnation_of(peer),
+        })
     }
 
     fn disconnect(&mut self, peer: u32) -> Vec<Output> {
@@ -190,50 +194,58 @@ impl<V: Mutations> Bench<V> {
     /// A follower sends a Hello with its log.
     fn hello(&mut self, follower: u32, epoch: u64, nonce: u64, epochs: &[u64]) -> Vec<Output> {
         let (history, last) = log(epochs);
-        self.answer(
+        self.receive_from_follower(
             follower,
             ToLeader::Hello { epoch: Epoch(epoch), nonce, history, last, rebuild: false },
         )
     }
 
     fn ack(&mut self, follower: u32, epoch: u64, nonce: u64, offset: u64) -> Vec<Output> {
-        self.answer(follower, ToLeader::Ack { epoch: Epoch(epoch), nonce, offset: Offset(offset) })
+        self.receive_from_follower(
+            follower,
+            ToLeader::Ack { epoch: Epoch(epoch), nonce, offset: Offset(offset) },
+        )
     }
 
     fn left(&mut self, follower: u32, epoch: u64) -> Vec<Output> {
-        self.answer(follower, ToLeader::Left { epoch: Epoch(epoch) })
+        self.receive_from_follower(follower, ToLeader::Left { epoch: Epoch(epoch) })
     }
 
-    fn answer(&mut self, follower: u32, message: ToLeader) -> Vec<Output> {
+    fn receive_from_follower(&mut self, follower: u32, message: ToLeader) -> Vec<Output> {
         self.step(Input::FromFollower { conn: conn(follower), message })
     }
 
     /// Delivers a message from a leader.
-    fn say(&mut self, leader: u32, message: ToFollower) -> Vec<Output> {
-        self.say_on(leader, conn(leader), message)
+    fn receive_from_leader(&mut self, leader: u32, message: ToFollower) -> Vec<Output> {
+        self.receive_from_leader_on(leader, conn(leader), message)
     }
 
-    fn say_on(&mut self, leader: u32, conn: Conn, message: ToFollower) -> Vec<Output> {
+    fn receive_from_leader_on(
+        &mut self,
+        leader: u32,
+        conn: Conn,
+        message: ToFollower,
+    ) -> Vec<Output> {
         self.step(Input::FromLeader {
             conn,
             peer: TabletId(leader),
-            incarnation: run(leader),
+            incarnation: incarnation_of(leader),
             message,
         })
     }
 
     fn lead(&mut self, leader: u32, epoch: u64) -> Vec<Output> {
-        self.say(leader, ToFollower::Lead { epoch: Epoch(epoch) })
+        self.receive_from_leader(leader, ToFollower::Lead { epoch: Epoch(epoch) })
     }
 
-    fn point(&mut self, leader: u32, epoch: u64, nonce: u64, offset: u64) -> Vec<Output> {
+    fn common_point(&mut self, leader: u32, epoch: u64, nonce: u64, offset: u64) -> Vec<Output> {
         let message = ToFollower::CommonPoint {
             epoch: Epoch(epoch),
             nonce,
             offset: Offset(offset),
             unclean: false,
         };
-        self.say(leader, message)
+        self.receive_from_leader(leader, message)
     }
 
     /// Delivers the records after the entry `prev`, given by their epochs.
@@ -249,7 +261,7 @@ impl<V: Mutations> Bench<V> {
         let prev = (Offset(prev.0), Epoch(prev.1));
         let message =
             ToFollower::Records { epoch: Epoch(epoch), prev, entries, commit: Offset(commit) };
-        self.say(leader, message)
+        self.receive_from_leader(leader, message)
     }
 
     fn admit(&mut self) -> Result<Admitted, Refusal> {
@@ -269,14 +281,14 @@ impl<V: Mutations> Bench<V> {
     fn follow(&mut self, leader: u32, epoch: u64, common: u64) -> u64 {
         self.lead(leader, epoch);
         let nonce = nonce_of(&self.sync()).or_else(|| nonce_of(&self.lead(leader, epoch))).unwrap();
-        self.point(leader, epoch, nonce, common);
+        self.common_point(leader, epoch, nonce, common);
         self.sync();
         nonce
     }
 
     /// Becomes the leader in `epoch` with a synced log. The followers in `in_sync` join with nonce 1 and have all
     /// entries.
-    fn leading(&mut self, version: u64, epoch: u64, in_sync: &[u32]) -> Vec<Output> {
+    fn elect(&mut self, version: u64, epoch: u64, in_sync: &[u32]) -> Vec<Output> {
         let mut out = self.decide(view(version, epoch, ME, in_sync));
         out.extend(self.sync());
         let last = self.replica.last();
@@ -290,7 +302,7 @@ impl<V: Mutations> Bench<V> {
                 last,
                 rebuild: false,
             };
-            out.extend(self.answer(follower, hello));
+            out.extend(self.receive_from_follower(follower, hello));
             out.extend(self.ack(follower, epoch, 1, last.0));
             self.permit(follower);
         }
@@ -340,18 +352,18 @@ fn serves(out: &[Output]) -> bool {
     out.iter().any(|o| matches!(o, Output::Serving { .. }))
 }
 
-fn said_to_leader(leader: u32, message: ToLeader) -> Output {
+fn sent_to_leader(leader: u32, message: ToLeader) -> Output {
     Output::SendLeader(conn(leader), message)
 }
 
-fn said_to_follower(follower: u32, message: ToFollower) -> Output {
+fn sent_to_follower(follower: u32, message: ToFollower) -> Output {
     Output::SendFollower(conn(follower), message)
 }
 
 fn ack_of(leader: u32, epoch: u64, nonce: u64, offset: u64) -> Output {
-    said_to_leader(leader, ToLeader::Ack { epoch: Epoch(epoch), nonce, offset: Offset(offset) })
+    sent_to_leader(leader, ToLeader::Ack { epoch: Epoch(epoch), nonce, offset: Offset(offset) })
 }
 
 fn commit_of(follower: u32, epoch: u64, commit: u64) -> Output {
-    said_to_follower(follower, ToFollower::Commit { epoch: Epoch(epoch), commit: Offset(commit) })
+    sent_to_follower(follower, ToFollower::Commit { epoch: Epoch(epoch), commit: Offset(commit) })
 }

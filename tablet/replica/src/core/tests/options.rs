@@ -2,47 +2,47 @@
 
 use super::*;
 
-fn with(options: Options) -> Bench {
-    Bench::of(stored(1, &[]), |me| me.options = options)
+fn with(options: Options) -> Harness {
+    Harness::with_identity(stored(1, &[]), |me| me.options = options)
 }
 
 /// H29: the leader acknowledges alone, but only while it has a lease.
 #[test]
 fn r34_the_leader_alone_acknowledges_what_it_has_synced_while_its_lease_holds() {
     let mut b = with(Options { ack: Ack::Leader, ..Options::default() });
-    b.leading(5, 2, &[1, 2]);
+    b.elect(5, 2, &[1, 2]);
     assert_eq!(b.replica.admit(Ack::Leader, b.now), Err(Refusal::LeaseExpired));
-    assert_eq!(b.replica.stored(b.now), None);
+    assert_eq!(b.replica.leader_ack_offset(b.now), None);
     b.lease(2000);
     let admitted = b.replica.admit(Ack::Leader, b.now).unwrap();
-    assert_eq!(b.replica.stored(b.now), Some(Offset(0)), "it is not synced");
+    assert_eq!(b.replica.leader_ack_offset(b.now), Some(Offset(0)), "it is not synced");
     b.step(Input::Synced(admitted.write));
-    assert_eq!(b.replica.stored(b.now), Some(Offset(1)));
+    assert_eq!(b.replica.leader_ack_offset(b.now), Some(Offset(1)));
     assert_eq!(b.replica.commit(), Offset(0), "nobody else has it");
     // Reads need the lease, but no permit.
-    b.pass(400);
+    b.elapse(400);
     assert_eq!(b.may_read(), Ok(()));
-    b.pass(2000);
-    assert_eq!(b.replica.stored(b.now), None);
+    b.elapse(2000);
+    assert_eq!(b.replica.leader_ack_offset(b.now), None);
     assert_eq!(b.may_read(), Err(Refusal::LeaseExpired));
 }
 
 #[test]
-fn r34_who_does_not_serve_acknowledges_nothing() {
+fn r34_only_a_serving_leader_acknowledges() {
     let mut b = with(Options { ack: Ack::Leader, ..Options::default() });
     b.lease(2000);
-    assert_eq!(b.replica.stored(b.now), None, "a follower");
+    assert_eq!(b.replica.leader_ack_offset(b.now), None, "a follower");
     b.decide(view(5, 2, ME, &[1, 2]));
     b.sync();
     b.lease(2000);
-    assert_eq!(b.replica.stored(b.now), None, "before the barrier (R10)");
+    assert_eq!(b.replica.leader_ack_offset(b.now), None, "before the barrier (R10)");
 }
 
 /// H28: when the options of a table change, they also apply to waiting writes.
 #[test]
-fn options_hold_from_when_they_are_told() {
+fn new_options_apply_to_waiting_writes() {
     let mut b = with(Options::default());
-    b.leading(5, 2, &[1, 2]);
+    b.elect(5, 2, &[1, 2]);
     let admitted = b.admit().unwrap();
     b.ack(2, 2, 1, 1);
     assert_eq!(b.replica.commit(), Offset(0), "not synced here");
@@ -55,7 +55,7 @@ fn options_hold_from_when_they_are_told() {
 }
 
 #[test]
-fn a_follower_acknowledges_what_the_new_options_call_stored() {
+fn follower_acknowledges_under_the_new_sync_option() {
     let mut b = with(Options::default());
     b.decide(view(5, 2, 2, &[1, 2]));
     let nonce = b.follow(2, 2, 0);

@@ -5,9 +5,9 @@ use stela_types::schema::{Options, Read};
 use super::*;
 
 /// A leader with two followers in its set, all of which permit reads.
-fn leader() -> Bench {
-    let mut b = Bench::new(stored(1, &[1]));
-    b.leading(5, 2, &[1, 2, 3]);
+fn leader() -> Harness {
+    let mut b = Harness::new(stored(1, &[1]));
+    b.elect(5, 2, &[1, 2, 3]);
     assert_eq!(b.may_read(), Ok(()));
     b
 }
@@ -26,7 +26,7 @@ fn reads_while_every_member_permits() {
 
 /// R38: a permit that was requested before the read arrived does not count, no matter how recent it is.
 #[test]
-fn r38_a_read_that_is_to_be_confirmed_needs_permits_asked_for_after_it_came() {
+fn r38_confirmed_read_needs_permits_requested_after_its_arrival() {
     let mut b = leader();
     b.step(Input::Options(Options { read: Read::Confirm, ..Options::default() }));
     b.permit(2);
@@ -45,7 +45,7 @@ fn r38_a_read_that_is_to_be_confirmed_needs_permits_asked_for_after_it_came() {
 }
 
 #[test]
-fn a_permit_of_a_connection_that_was_not_joined_is_none() {
+fn permit_on_an_unjoined_connection_does_not_count() {
     let mut b = leader();
     b.connect_on(2, Conn(22));
     b.permits.granted(Conn(22), b.now);
@@ -59,7 +59,7 @@ fn a_permit_of_a_connection_that_was_not_joined_is_none() {
 /// A follower that has left still grants permits for other partitions. They no longer count for this one, and neither
 /// does a late `Hello`.
 #[test]
-fn who_has_left_permits_nothing() {
+fn permits_of_a_follower_that_left_do_not_count() {
     let mut b = leader();
     assert_eq!(b.left(2, 3), [Output::StopShip(conn(2))]);
     b.permit(2);
@@ -71,7 +71,7 @@ fn who_has_left_permits_nothing() {
 
 /// A follower's message about a former epoch does not concern this one.
 #[test]
-fn a_late_word_of_an_earlier_epoch_is_not_heard() {
+fn stale_left_message_is_ignored() {
     let mut b = leader();
     assert_eq!(b.left(2, 2), []);
     assert_eq!(b.may_read(), Ok(()));
@@ -79,9 +79,9 @@ fn a_late_word_of_an_earlier_epoch_is_not_heard() {
 
 /// Every replica that may be in the in-sync set by now must permit, including those being added or removed.
 #[test]
-fn who_is_proposed_must_permit_too() {
-    let mut b = Bench::new(stored(1, &[1]));
-    b.leading(5, 2, &[1, 2]);
+fn reads_need_permits_from_proposed_members() {
+    let mut b = Harness::new(stored(1, &[1]));
+    b.elect(5, 2, &[1, 2]);
     b.connect(3);
     b.permit(3);
     b.hello(3, 2, 1, &[1]);
@@ -100,22 +100,22 @@ fn who_is_proposed_must_permit_too() {
 
 /// A follower that learns of a higher epoch notifies the leader on every connection that the leader may rely on.
 #[test]
-fn a_follower_says_that_it_leaves_on_every_connection_that_it_greeted() {
-    let mut b = Bench::new(stored(1, &[1]));
+fn follower_sends_left_on_every_joined_connection() {
+    let mut b = Harness::new(stored(1, &[1]));
     b.follow(2, 2, 1);
-    b.say_on(2, Conn(22), ToFollower::Lead { epoch: Epoch(2) });
+    b.receive_from_leader_on(2, Conn(22), ToFollower::Lead { epoch: Epoch(2) });
     let left = ToLeader::Left { epoch: Epoch(3) };
     let out = b.decide(view(9, 3, 3, &[1, 3]));
-    assert_eq!(out, [said_to_leader(2, left.clone()), Output::SendLeader(Conn(22), left)]);
+    assert_eq!(out, [sent_to_leader(2, left.clone()), Output::SendLeader(Conn(22), left)]);
     assert_eq!(b.decide(view(10, 4, 3, &[1, 3])), [], "it was told already");
 }
 
 /// The follower also sends `Left` if it learns of the higher epoch from the new leader.
 #[test]
 fn a_follower_leaves_for_the_leader_of_a_higher_epoch() {
-    let mut b = Bench::new(stored(1, &[1]));
+    let mut b = Harness::new(stored(1, &[1]));
     b.follow(2, 2, 1);
     let out = b.lead(3, 3);
-    assert_eq!(out[0], said_to_leader(2, ToLeader::Left { epoch: Epoch(3) }));
+    assert_eq!(out[0], sent_to_leader(2, ToLeader::Left { epoch: Epoch(3) }));
     assert!(matches!(out[1], Output::StoreEpoch { .. }));
 }

@@ -33,8 +33,8 @@ planted! {
     B15: WEAKER_LEVEL,
 }
 
-fn bench<V: Mutations>(stored: Stored) -> Bench<V> {
-    Bench::of(stored, |_| {})
+fn bench<V: Mutations>(stored: Stored) -> Harness<V> {
+    Harness::with_identity(stored, |_| {})
 }
 
 /// Runs a scenario with the correct replica and with a mutation, and checks both results.
@@ -50,7 +50,7 @@ macro_rules! shows {
 
 fn acknowledged_while_a_removal_is_open<V: Mutations>() -> Option<u64> {
     let mut b = bench::<V>(stored(1, &[]));
-    b.leading(5, 2, &[1, 2, 3]);
+    b.elect(5, 2, &[1, 2, 3]);
     b.write();
     b.ack(2, 2, 1, 1);
     acknowledged(&b.disconnect(3))
@@ -83,7 +83,7 @@ shows!(b4b_serves_its_old_commit, B4b, serves_unconfirmed, None, Some((true, Off
 
 fn acknowledged_while_an_addition_is_open<V: Mutations>() -> Option<u64> {
     let mut b = bench::<V>(stored(1, &[]));
-    b.leading(5, 2, &[1, 2]);
+    b.elect(5, 2, &[1, 2]);
     b.connect(3);
     b.permit(3);
     b.hello(3, 2, 1, &[]);
@@ -124,7 +124,7 @@ fn last_after_a_repeated_cut<V: Mutations>() -> Offset {
     let nonce = b.follow(2, 2, 1);
     b.records(2, 2, (1, 1), &[2], 0);
     b.sync();
-    b.point(2, 2, nonce, 1);
+    b.common_point(2, 2, nonce, 1);
     b.replica.last()
 }
 shows!(b7_obeys_a_repeated_order, B7, last_after_a_repeated_cut, Offset(2), Offset(1));
@@ -133,13 +133,13 @@ fn serves_while_its_permits_hold<V: Mutations>() -> bool {
     let mut b = bench::<V>(stored(1, &[1]));
     b.follow(2, 2, 1);
     b.grants.grant(TabletId(2), b.now);
-    serves(&b.leading(9, 3, &[1]))
+    serves(&b.elect(9, 3, &[1]))
 }
 shows!(b8_does_not_wait, B8, serves_while_its_permits_hold, false, true);
 
 fn serves_by_an_old_acknowledgement<V: Mutations>() -> bool {
     let mut b = bench::<V>(stored(1, &[1]));
-    b.leading(5, 2, &[1, 2]);
+    b.elect(5, 2, &[1, 2]);
     b.decide(view(6, 3, 2, &[1, 2]));
     b.decide(view(7, 4, ME, &[1, 2]));
     b.connect(2);
@@ -148,37 +148,37 @@ fn serves_by_an_old_acknowledgement<V: Mutations>() -> bool {
 }
 shows!(b9_counts_an_old_acknowledgement, B9, serves_by_an_old_acknowledgement, false, true);
 
-fn said_before_the_sync<V: Mutations>() -> (bool, Option<u64>) {
+fn acknowledged_before_the_sync<V: Mutations>() -> (bool, Option<u64>) {
     let mut b = bench::<V>(stored(1, &[1]));
     b.lead(2, 2);
     let nonce = nonce_of(&b.synced(1)).unwrap();
-    b.point(2, 2, nonce, 1);
+    b.common_point(2, 2, nonce, 1);
     let follower = b.records(2, 2, (1, 1), &[2], 0).contains(&ack_of(2, 2, nonce, 2));
     let mut b = bench::<V>(stored(1, &[]));
-    b.leading(5, 2, &[1, 2]);
+    b.elect(5, 2, &[1, 2]);
     b.admit().unwrap();
     (follower, acknowledged(&b.ack(2, 2, 1, 1)))
 }
 shows!(
     b11_acknowledges_what_is_not_synced,
     B11,
-    said_before_the_sync,
+    acknowledged_before_the_sync,
     (false, None),
     (true, Some(1))
 );
 
 fn reads_after_its_surrender<V: Mutations>() -> bool {
     let mut b = bench::<V>(stored(1, &[]));
-    b.leading(5, 2, &[1, 2]);
+    b.elect(5, 2, &[1, 2]);
     b.step(Input::Drain { epoch: Epoch(2), deadline: b.now.plus(ms(1000)) });
-    b.pass_heard(1100, &[2]);
+    b.elapse_with_permits(1100, &[2]);
     b.may_read().is_ok()
 }
 shows!(b12_resumes_after_its_surrender, B12, reads_after_its_surrender, false, true);
 
 fn reads_without_permits<V: Mutations>() -> bool {
     let mut b = bench::<V>(stored(1, &[]));
-    b.leading(5, 2, &[1, 2]);
+    b.elect(5, 2, &[1, 2]);
     b.now = b.now.plus(ms(1000));
     b.may_read().is_ok()
 }
@@ -187,7 +187,7 @@ shows!(b13_reads_without_permits, B13, reads_without_permits, false, true);
 fn levels_where_the_leader_is_enough<V: Mutations>() -> [Ack; 3] {
     let mut b = bench::<V>(stored(1, &[]));
     b.step(Input::Options(Options { ack: Ack::Leader, ..Options::default() }));
-    [None, Some(Ack::Leader), Some(Ack::All)].map(|asked| b.replica.level(asked))
+    [None, Some(Ack::Leader), Some(Ack::All)].map(|asked| b.replica.ack_level(asked))
 }
 shows!(
     b15_what_a_write_asks_for_counts_less_than_its_table,

@@ -8,19 +8,19 @@ fn store(write: u64, epoch: u64, first: u64, leads: bool) -> Output {
 
 /// No message is sent in an epoch before the epoch is synced (R1, R2).
 #[test]
-fn a_leader_speaks_when_its_epoch_is_synced() {
-    let mut b = Bench::new(stored(1, &[1, 1]));
+fn leader_announces_itself_after_its_epoch_is_synced() {
+    let mut b = Harness::new(stored(1, &[1, 1]));
     assert_eq!(b.decide(view(5, 2, ME, &[1, 2])), [store(1, 2, 3, true)]);
     assert!(b.replica.leads() && !b.replica.serving());
     assert_eq!(b.connect(2), []);
-    assert_eq!(b.synced(1), [said_to_follower(2, ToFollower::Lead { epoch: Epoch(2) })]);
-    assert_eq!(b.connect(3), [said_to_follower(3, ToFollower::Lead { epoch: Epoch(2) })]);
+    assert_eq!(b.synced(1), [sent_to_follower(2, ToFollower::Lead { epoch: Epoch(2) })]);
+    assert_eq!(b.connect(3), [sent_to_follower(3, ToFollower::Lead { epoch: Epoch(2) })]);
 }
 
 /// A follower also waits for the sync, but replies immediately in an epoch that it has already stored (R2, R4).
 #[test]
 fn a_follower_answers_when_the_epoch_is_synced() {
-    let mut b = Bench::new(stored(1, &[1, 1]));
+    let mut b = Harness::new(stored(1, &[1, 1]));
     assert_eq!(b.lead(2, 2), [store(1, 2, 3, false)]);
     assert_eq!(b.lead(2, 2), [], "told again before the disk is done");
     let (history, last) = log(&[1, 1]);
@@ -33,8 +33,8 @@ fn a_follower_answers_when_the_epoch_is_synced() {
     };
     let out = b.synced(1);
     let nonce = nonce_of(&out).unwrap();
-    assert_eq!(out, [said_to_leader(2, hello(nonce))]);
-    let out = b.say_on(2, Conn(22), ToFollower::Lead { epoch: Epoch(2) });
+    assert_eq!(out, [sent_to_leader(2, hello(nonce))]);
+    let out = b.receive_from_leader_on(2, Conn(22), ToFollower::Lead { epoch: Epoch(2) });
     assert_eq!(
         out,
         [Output::SendLeader(Conn(22), hello(nonce + 1))],
@@ -44,8 +44,8 @@ fn a_follower_answers_when_the_epoch_is_synced() {
 
 /// Leadership belongs to one incarnation, so a restarted tablet needs a new epoch (R1, H3).
 #[test]
-fn a_restarted_leader_does_not_go_on() {
-    let mut b = Bench::new(stored(5, &[5]));
+fn restarted_leader_needs_a_new_epoch() {
+    let mut b = Harness::new(stored(5, &[5]));
     let mut former = view(9, 5, ME, &[1, 2]);
     former.leader_incarnation = Incarnation(7);
     assert_eq!(b.decide(former.clone()), []);
@@ -53,7 +53,7 @@ fn a_restarted_leader_does_not_go_on() {
     assert_eq!(b.replica.leader(), None, "it would be this tablet, and is not");
     // These views are late or duplicates: the epoch is already stored, or the view names an earlier incarnation.
     former.version = Version(10);
-    former.leader_incarnation = run(ME);
+    former.leader_incarnation = incarnation_of(ME);
     assert_eq!(b.decide(former), []);
     let mut other = view(11, 6, ME, &[1, 2]);
     other.leader_incarnation = Incarnation(7);
@@ -64,48 +64,48 @@ fn a_restarted_leader_does_not_go_on() {
 
 /// R7: an older decision, from a nameserver that lags behind, changes nothing.
 #[test]
-fn versions_never_go_back() {
-    let mut b = Bench::new(stored(1, &[1]));
+fn stale_view_is_ignored() {
+    let mut b = Harness::new(stored(1, &[1]));
     b.decide(view(5, 3, 2, &[2, 1]));
     assert_eq!(b.decide(view(4, 2, ME, &[1, 2])), []);
     assert_eq!(b.replica.view().map(|v| v.version), Some(Version(5)));
-    assert_eq!(b.replica.leader(), Some((TabletId(2), run(2))));
+    assert_eq!(b.replica.leader(), Some((TabletId(2), incarnation_of(2))));
 }
 
 #[test]
 fn a_leader_steps_down_for_a_higher_epoch_from_the_nameserver_or_from_its_leader() {
-    let mut b = Bench::new(stored(1, &[1]));
-    b.leading(5, 2, &[1, 2]);
+    let mut b = Harness::new(stored(1, &[1]));
+    b.elect(5, 2, &[1, 2]);
     assert_eq!(b.decide(view(6, 3, 2, &[1, 2])), [Output::SteppedDown]);
     assert!(!b.replica.leads());
     assert_eq!(b.admit(), Err(Refusal::NotLeader));
 
-    let mut b = Bench::new(stored(1, &[1]));
-    b.leading(5, 2, &[1, 2]);
+    let mut b = Harness::new(stored(1, &[1]));
+    b.elect(5, 2, &[1, 2]);
     assert_eq!(b.lead(2, 3), [Output::SteppedDown, store(2, 3, 2, false)]);
-    assert_eq!(b.replica.leader(), Some((TabletId(2), run(2))));
+    assert_eq!(b.replica.leader(), Some((TabletId(2), incarnation_of(2))));
 }
 
 /// The connections stay, but the followers must join again.
 #[test]
-fn a_leader_that_is_elected_again_joins_its_followers_anew() {
-    let mut b = Bench::new(stored(1, &[1]));
-    b.leading(5, 2, &[1, 2]);
+fn reelected_leader_restarts_its_handshakes() {
+    let mut b = Harness::new(stored(1, &[1]));
+    b.elect(5, 2, &[1, 2]);
     assert_eq!(b.decide(view(6, 3, ME, &[1, 2])), [Output::SteppedDown, store(2, 3, 2, true)]);
-    assert_eq!(b.sync(), [said_to_follower(2, ToFollower::Lead { epoch: Epoch(3) })]);
+    assert_eq!(b.sync(), [sent_to_follower(2, ToFollower::Lead { epoch: Epoch(3) })]);
     assert_eq!(b.ack(2, 2, 1, 1), [], "of the epoch before");
     assert!(!b.replica.serving());
 }
 
 /// The leader of an old epoch gets `Left` and is not followed (R3).
 #[test]
-fn a_leader_of_an_epoch_that_is_over_is_told_so() {
-    let mut b = Bench::new(stored(3, &[1, 3]));
-    assert_eq!(b.lead(2, 2), [said_to_leader(2, ToLeader::Left { epoch: Epoch(3) })]);
+fn stale_leader_is_sent_left() {
+    let mut b = Harness::new(stored(3, &[1, 3]));
+    assert_eq!(b.lead(2, 2), [sent_to_leader(2, ToLeader::Left { epoch: Epoch(3) })]);
     b.decide(view(9, 4, 3, &[1, 3]));
     assert_eq!(
         b.lead(2, 3),
-        [said_to_leader(2, ToLeader::Left { epoch: Epoch(4) })],
+        [sent_to_leader(2, ToLeader::Left { epoch: Epoch(4) })],
         "known, and not yet stored"
     );
     assert_eq!(b.records(2, 3, (2, 3), &[3], 0), []);
@@ -115,18 +115,18 @@ fn a_leader_of_an_epoch_that_is_over_is_told_so() {
 /// R1: each epoch has one leader: the one that the meta group named, or that sent the first message.
 #[test]
 fn another_leader_of_the_same_epoch_is_not_followed() {
-    let mut b = Bench::new(stored(1, &[1]));
+    let mut b = Harness::new(stored(1, &[1]));
     b.decide(view(5, 2, 2, &[1, 2]));
     assert_eq!(b.lead(3, 2), []);
-    let mut b = Bench::new(stored(1, &[1]));
+    let mut b = Harness::new(stored(1, &[1]));
     b.follow(2, 2, 1);
     assert_eq!(b.lead(3, 2), []);
 }
 
 /// A corrupt replica does not lead (R30).
 #[test]
-fn a_damaged_copy_takes_no_part() {
-    let mut b = Bench::new(Stored { damaged: true, ..stored(1, &[1]) });
+fn corrupt_replica_does_not_lead() {
+    let mut b = Harness::new(Stored { corrupt: true, ..stored(1, &[1]) });
     assert_eq!(b.decide(view(5, 3, ME, &[1, 2])), []);
     assert!(!b.replica.leads());
     assert_eq!(b.admit(), Err(Refusal::Quarantined));
