@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use stela_common::clock::Millis;
 use stela_replica::message::Input;
-use stela_shard::batch::show_at_once;
+use stela_shard::batch::apply_if_leader_ack;
 use stela_shard::outputs::commit;
-use stela_shard::restart::{decide, suspend};
+use stela_shard::restart::{apply_view, suspend};
 use stela_shard::step::step;
 use stela_types::ids::{Offset, PartitionKey, TableId};
 use stela_types::schema::Table;
@@ -124,7 +124,7 @@ fn set_apart(node: &Node, views: Vec<(Arc<Table>, View)>) -> Vec<(Arc<Table>, Vi
         let why = "it is of another table that had this number before; it is kept, and not served";
         node.act(key, |section| {
             let known = section.shard.partitions.get_mut(&key);
-            if known.is_some_and(|p| p.health.set_aside_for_good(why)) {
+            if known.is_some_and(|p| p.health.mark_permanently_diverged(why)) {
                 tracing::error!(%key, %why, "replica is set aside");
                 suspend(section, key, Duration::ZERO);
                 node.report.notify_one();
@@ -192,7 +192,7 @@ fn define(section: &mut Section<'_>, key: PartitionKey, table: &Arc<Table>) {
     step(section, key, Input::Options(table.options), &[]);
     // An entry may have waited for the definition of its index.
     committed.into_iter().for_each(|to| commit(section, key, to));
-    show_at_once(section, key);
+    apply_if_leader_ack(section, key);
     section.shard.touch(key);
 }
 
@@ -228,7 +228,7 @@ fn take(node: &Arc<Node>, section: &mut Section<'_>, (table, view): (Arc<Table>,
     } else {
         return false;
     }
-    decide(section, view)
+    apply_view(section, view)
 }
 
 /// Drops the replicas of a table if its creation index matches the order, because a later table may reuse the ID (R20).

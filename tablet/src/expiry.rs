@@ -10,7 +10,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use stela_shard::batch::Work;
+use stela_shard::batch::PendingWork;
 use stela_types::ids::{Offset, PartitionKey};
 
 use crate::config::Format;
@@ -104,7 +104,7 @@ fn remove(
     mode: By,
     p: &mut LocalReplica,
     key: PartitionKey,
-    work: &mut Work<LocalReplica>,
+    work: &mut PendingWork<LocalReplica>,
     parts: &[Part],
     now: u64,
 ) {

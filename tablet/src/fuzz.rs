@@ -197,7 +197,7 @@ impl Place {
             last_epoch: Epoch(1),
             epoch: Epoch(1),
             epochs: [(Epoch(1), Offset(1))].into_iter().collect(),
-            dedup: stela_shard::dedup::Remembered::nothing(Offset(2)),
+            dedup: stela_shard::dedup::DedupSnapshot::empty_at(Offset(2)),
             ..Default::default()
         };
         self.saved(&store, Format::Summed, header);

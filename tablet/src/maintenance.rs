@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use chrono::Timelike as _;
 use stela_common::clock::{Millis, process_time};
-use stela_shard::restart::resume_due;
+use stela_shard::restart::resume_expired;
 use stela_shard::step;
 use stela_types::ids::{Offset, PartitionKey, TableId, TabletId};
 use tokio::task::JoinHandle;
@@ -63,7 +63,7 @@ pub async fn tick(node: Arc<Node>) {
             slow_now.extend(section.shard.paces.slow(now, &node.config.timing));
             step::tick(section, TICK);
             if check_replicas {
-                resume_due(section);
+                resume_expired(section);
                 expiry::remove_surplus(section);
             }
             if retry_purges {

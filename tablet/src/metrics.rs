@@ -46,7 +46,7 @@ impl Sums {
             for p in shard.partitions.values() {
                 let state = if p.loading().is_some() {
                     "loading"
-                } else if !p.health.is_whole() {
+                } else if !p.health.is_intact() {
                     "damaged"
                 } else if p.health.quarantine().is_some() {
                     "set_aside"

@@ -31,7 +31,7 @@ use crate::store::entry::{
     self, Content, Entry, Expected, Malformed, Terms, When, Which, Writer, admitted_at,
 };
 use crate::store::list::Point;
-use stela_shard::dedup::{Dedup, Remembered};
+use stela_shard::dedup::{Dedup, DedupSnapshot};
 
 const FILE: &str = "tablet.txt";
 const NOW: u64 = 1_700_000_000_000;
@@ -356,14 +356,14 @@ fn the_files_beside_the_log() {
 }
 
 /// Returns the deduplication state of a partition at offset 9.
-pub(crate) fn requests(level: u32) -> Remembered {
+pub(crate) fn requests(level: u32) -> DedupSnapshot {
     let mut dedup = Dedup::default();
     if level >= 2 {
         dedup.appended(Offset(8), u64::MAX, 0);
     }
     dedup.appended(Offset(9), 5, 1);
     dedup.committed(Offset(9));
-    dedup.remembered()
+    dedup.to_snapshot()
 }
 
 /// Format, header and keys with their rows.

@@ -225,7 +225,7 @@ pub fn compare(node: &Node, request: &pb::CompareRequest) -> Result<pb::CompareR
     let Some(p) = replica.filter(|p| p.store.table().created_index == request.created_index) else {
         return refuse(format!("partition {key} is not here"));
     };
-    if !p.health.is_whole() {
+    if !p.health.is_intact() {
         return refuse(format!("the leader's replica of partition {key} is damaged"));
     }
     if !p.core.serving() || p.health.is_suspended() {

@@ -78,7 +78,7 @@ impl Shard {
                 .map(|(_, start)| start.0);
             // With `ack=leader`, more may be applied than is committed (R34).
             let committed = p.applied.min(p.core.commit()).max(p.store.base());
-            let commit = if p.health.is_whole() { committed } else { Offset(0) };
+            let commit = if p.health.is_intact() { committed } else { Offset(0) };
             let report = pb::ReplicaReport {
                 tid: key.tid.0,
                 pid: key.pid.0,

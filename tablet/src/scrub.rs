@@ -132,7 +132,7 @@ async fn of_copy(
         .shard(key)
         .partitions
         .get(&key)
-        .filter(|p| p.health.is_whole())
+        .filter(|p| p.health.is_intact())
         .map(|p| (p.store.snapshot().cloned(), p.store.base().next(), p.applied, p.rebuilt));
     let Some((snapshot, mut next, last, rebuilt)) = seen else { return ControlFlow::Continue(()) };
     if let Some(snapshot) = snapshot {
@@ -212,7 +212,7 @@ fn damaged(
     is_affected: impl Fn(&LocalReplica) -> bool,
 ) {
     node.act(key, |section| {
-        let here = |p: &&LocalReplica| p.health.is_whole() && is_affected(p);
+        let here = |p: &&LocalReplica| p.health.is_intact() && is_affected(p);
         if section.shard.partitions.get(&key).filter(here).is_some() {
             quarantine(section, key, format!("found by the scrub: {why}"));
         }

@@ -13,8 +13,8 @@ use parking_lot::Mutex;
 use stela_common::clock::Millis;
 use stela_proto::tablet as pb;
 use stela_replica::message;
-use stela_shard::batch::{Record, Work};
-use stela_shard::dedup::Verdict;
+use stela_shard::batch::{PendingWork, Record};
+use stela_shard::dedup::RequestStatus;
 use stela_shard::replica::RequestId;
 use stela_shard::writes::{self, Admission};
 use stela_types::code::{Code, Refusal};
@@ -298,19 +298,19 @@ fn admit(section: &mut Section<'_>, request: Request, caller: Caller) {
     };
     let level = p.core.ack_level(request.asked());
     let waiter = Waiter { caller, repeatable: id.session != 0, level, since };
-    let verdict = p.dedup.look(id.session, id.seq, request.again());
+    let verdict = p.dedup.lookup(id.session, id.seq, request.again());
     match verdict {
-        Verdict::New if matches!(&request, Request::Delete(delete) if delete.probe) => {
+        RequestStatus::New if matches!(&request, Request::Delete(delete) if delete.probe) => {
             return refuse(waiter.caller, &Code::KeyNotFound.into(), epoch);
         }
-        Verdict::New if known < version => {
+        RequestStatus::New if known < version => {
             return refuse(waiter.caller, &Code::StaleTable.into(), epoch);
         }
         // Deletions are admitted: they free memory.
-        Verdict::New if node.short.load(Ordering::Relaxed) && request.put().is_some() => {
+        RequestStatus::New if node.short.load(Ordering::Relaxed) && request.put().is_some() => {
             return refuse(waiter.caller, &Code::DiskFull.into(), epoch);
         }
-        Verdict::New if node.full.load(Ordering::Relaxed) && request.put().is_some() => {
+        RequestStatus::New if node.full.load(Ordering::Relaxed) && request.put().is_some() => {
             return refuse(waiter.caller, &Code::MemoryFull.into(), epoch);
         }
         _ => {}
@@ -385,7 +385,7 @@ pub fn empty_deleted(section: &mut Section<'_>) {
 pub fn write_own(
     p: &mut LocalReplica,
     key: PartitionKey,
-    work: &mut Work<LocalReplica>,
+    work: &mut PendingWork<LocalReplica>,
     body: Bytes,
 ) {
     let level = p.store.table().options.ack;

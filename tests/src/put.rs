@@ -9,7 +9,7 @@ use bytes::{Bytes, BytesMut};
 use stela_common::log::{self, BatchRecord, Log, Position};
 use stela_proto::replication as pb;
 use stela_replica::message::ToLeader;
-use stela_shard::outbox::{FollowerBox, LeaderBox};
+use stela_shard::outbox::{FollowerOutbox, LeaderOutbox};
 use stela_shard::{frame, wire};
 use stela_types::ids::{Epoch, Offset};
 use stela_types::level::Level;
@@ -62,10 +62,10 @@ fn replicate(leader: &Log, follower: &Log, at: &[Position]) -> Result<usize> {
         records: records.freeze(),
         ..Default::default()
     });
-    let message = FollowerBox::default().into_message(runs.collect(), Level::KNOWN);
+    let message = FollowerOutbox::default().into_message(runs.collect(), Level::KNOWN);
     let arrived: pb::ToFollower = carried(&message)?;
 
-    let (mut raw_records, mut acks) = (Vec::<Bytes>::new(), LeaderBox::default());
+    let (mut raw_records, mut acks) = (Vec::<Bytes>::new(), LeaderOutbox::default());
     for run in &arrived.runs {
         for record in log::parse(&run.records) {
             let record = record?;

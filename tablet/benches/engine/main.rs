@@ -87,7 +87,7 @@ fn save(log: &Log, store: &Store, pid: u32, dir: &Path, offset: Offset) {
         last_epoch: Epoch(1),
         epoch: Epoch(1),
         epochs: [(Epoch(1), Offset(1))].into_iter().collect(),
-        dedup: dedup.remembered(),
+        dedup: dedup.to_snapshot(),
         replay_from: log.end(),
         ..Default::default()
     };

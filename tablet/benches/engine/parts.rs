@@ -129,7 +129,7 @@ impl Parts {
         costs.check += start.elapsed();
         let start = Instant::now();
         for (pid, request) in requests {
-            std::hint::black_box(self.dedups[*pid].look(9, request.seq, false));
+            std::hint::black_box(self.dedups[*pid].lookup(9, request.seq, false));
             self.dedups[*pid].appended(Offset(request.seq), 9, request.seq);
             self.dedups[*pid].committed(Offset(request.seq));
         }

@@ -9,10 +9,10 @@ use stela_types::ids::{Epoch, Offset, PartitionKey};
 use stela_types::schema::Ack;
 
 use super::core::Core as _;
-use super::host::{Host, Unanswered};
-use super::outputs::{commit, turn_away};
+use super::host::{Host, WriteFailure};
+use super::outputs::{commit, fail_all_waiters};
 use super::replica::{Queue as _, Received as _, Replica, RequestId};
-use super::restart::pause;
+use super::restart::suspend_after_write_failure;
 use super::shard::Unsynced;
 
 /// A record to be written.
@@ -56,18 +56,18 @@ pub enum Record<R: Replica> {
 }
 
 /// The work that a critical section has accumulated: records to write, and outputs to execute once they are in the log.
-pub struct Work<R: Replica> {
+pub struct PendingWork<R: Replica> {
     pub(crate) records: Vec<(PartitionKey, Record<R>)>,
-    pub(crate) later: VecDeque<(PartitionKey, Output)>,
+    pub(crate) deferred: VecDeque<(PartitionKey, Output)>,
 }
 
-impl<R: Replica> Default for Work<R> {
+impl<R: Replica> Default for PendingWork<R> {
     fn default() -> Self {
-        Self { records: Vec::new(), later: VecDeque::new() }
+        Self { records: Vec::new(), deferred: VecDeque::new() }
     }
 }
 
-impl<R: Replica> Work<R> {
+impl<R: Replica> PendingWork<R> {
     /// Adds a record of a partition.
     pub fn write(&mut self, key: PartitionKey, record: Record<R>) {
         self.records.push((key, record));
@@ -81,16 +81,16 @@ pub fn flush<H: Host>(host: &mut H) {
         match host.append(records.as_slice()) {
             Ok(appended) => {
                 for (at, (key, record)) in appended.positions.into_iter().zip(records.by_ref()) {
-                    written(host, key, record, at, appended.end);
+                    on_record_written(host, key, record, at, appended.end);
                 }
             }
             // Later records may depend on the failed one, so they fail too.
-            Err(e) => return not_written(host, records.collect(), &e),
+            Err(e) => return on_append_failed(host, records.collect(), &e),
         }
     }
 }
 
-fn written<H: Host>(
+fn on_record_written<H: Host>(
     host: &mut H,
     key: PartitionKey,
     record: Record<H::Replica>,
@@ -106,10 +106,10 @@ fn written<H: Host>(
             let shard = host.shard();
             shard.wake(key);
             shard.wait(key, admitted.offset, waiter);
-            show_at_once(host, key);
+            apply_if_leader_ack(host, key);
             if host.shard().is_suspended(key) {
                 // An entry could not be applied. The earlier waiters were failed then, so fail this one too.
-                turn_away(host, key, Unanswered::NotLeading);
+                fail_all_waiters(host, key, WriteFailure::NotLeading);
             }
             for outgoing in host.shard().outgoing.values_mut() {
                 if outgoing.ships.contains_key(&key) {
@@ -125,12 +125,12 @@ fn written<H: Host>(
                 p.appended(entry.offset(), entry.epoch(), at);
                 p.dedup.appended(entry.offset(), session, seq);
             }
-            show_at_once(host, key);
+            apply_if_leader_ack(host, key);
             write
         }
         Record::Epoch { epoch, write, .. } => {
             if let Some(p) = replica {
-                p.acts_in(epoch);
+                p.entered_epoch(epoch);
             }
             write
         }
@@ -142,7 +142,7 @@ fn written<H: Host>(
     };
     let shard = host.shard();
     if let Some(p) = shard.partitions.get_mut(&key) {
-        p.health.writes_again();
+        p.health.reset_backoff();
     }
     match shard.unsynced.back_mut() {
         Some(last) if (last.key, last.end) == (key, end) => last.write = write,
@@ -151,7 +151,7 @@ fn written<H: Host>(
 }
 
 /// Rolls back a record that the log rejected, and all records after it.
-fn not_written<H: Host>(
+fn on_append_failed<H: Host>(
     host: &mut H,
     records: Vec<(PartitionKey, Record<H::Replica>)>,
     error: &AppendError,
@@ -167,7 +167,7 @@ fn not_written<H: Host>(
                     // Retries of this write may have arrived in the same batch.
                     waiters.extend(p.waiting.remove(admitted.offset));
                 }
-                host.refuse(key, waiters, Unanswered::NotWritten(error));
+                host.fail_waiters(key, waiters, WriteFailure::NotWritten(error));
             }
             Record::Received { .. } | Record::Epoch { .. } | Record::Truncate { .. } => {
                 failed.insert(key);
@@ -177,12 +177,12 @@ fn not_written<H: Host>(
         }
     }
     for key in failed {
-        pause(host, key);
+        suspend_after_write_failure(host, key);
     }
 }
 
 /// Makes new entries visible immediately if the table has `ack=leader` (R34).
-pub fn show_at_once<H: Host>(host: &mut H, key: PartitionKey) {
+pub fn apply_if_leader_ack<H: Host>(host: &mut H, key: PartitionKey) {
     let Some(p) = host.shard().partitions.get(&key) else { return };
     if p.options().ack == Ack::Leader {
         let last = p.last();

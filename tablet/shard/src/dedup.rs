@@ -1,9 +1,9 @@
 //! Deduplicates retried writes by their request IDs (R32). The state is determined by the partition's log alone.
 //!
 //! **Invariants**
-//! * For each session, the last [`WINDOW`] sequence numbers are remembered with their offsets. For each partition, the
-//!   [`SESSIONS`] sessions that appended most recently are remembered. Recency is log order, never time.
-//! * Sequence number 0 marks a single-request session. These are remembered separately, for the last [`ONCE`] entries.
+//! * For each session, the last [`SEQUENCE_WINDOW`] sequence numbers are remembered with their offsets. For each partition, the
+//!   [`MAX_SESSIONS`] sessions that appended most recently are remembered. Recency is log order, never time.
+//! * Sequence number 0 marks a single-request session. These are remembered separately, for the last [`SINGLE_REQUEST_WINDOW`] entries.
 //! * Truncation reverts every effect of the removed entries, including evictions. The undo information is dropped on
 //!   commit, because committed entries are never truncated.
 //! * The same log therefore yields the same state on a leader, on a follower, and after a restart.
@@ -17,16 +17,16 @@ use serde::{Deserialize, Serialize};
 use stela_types::ids::Offset;
 
 /// The number of sequence numbers that are remembered per session.
-pub const WINDOW: u64 = 64;
+pub const SEQUENCE_WINDOW: u64 = 64;
 /// The number of sessions that are remembered per partition.
-pub const SESSIONS: usize = 256;
+pub const MAX_SESSIONS: usize = 256;
 
 /// The number of log entries for which a single-request session is remembered.
-pub const ONCE: u64 = 1 << 16;
+pub const SINGLE_REQUEST_WINDOW: u64 = 1 << 16;
 
 /// The result of looking up a request ID.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Verdict {
+pub enum RequestStatus {
     /// The request has not been seen, and should be applied.
     New,
     /// The request may have been applied and then evicted, so it must not be applied.
@@ -40,7 +40,7 @@ pub enum Verdict {
 /// The request ids of one partition.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Dedup {
-    sessions: HashMap<u64, Session, BuildHasherDefault<Mixed>>,
+    sessions: HashMap<u64, Session, BuildHasherDefault<SessionHasher>>,
     /// The sessions, keyed by the offset of their last entry.
     order: BTreeMap<Offset, u64>,
     /// The undo records of uncommitted entries, in log order.
@@ -48,19 +48,19 @@ pub struct Dedup {
     /// The number of evicted sessions.
     forgotten: u64,
     committed: Offset,
-    once: Once,
+    single_requests: SingleRequests,
 }
 
 /// The single-request sessions, each with the offset of its entry.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-struct Once {
-    known: HashMap<u64, Offset, BuildHasherDefault<Mixed>>,
+struct SingleRequests {
+    offsets: HashMap<u64, Offset, BuildHasherDefault<SessionHasher>>,
     order: VecDeque<(Offset, u64)>,
 }
 
-impl Once {
+impl SingleRequests {
     fn appended(&mut self, at: Offset, session: u64) {
-        self.known.insert(session, at);
+        self.offsets.insert(session, at);
         self.order.push_back((at, session));
     }
 
@@ -72,7 +72,7 @@ impl Once {
     }
 
     fn committed(&mut self, to: Offset) {
-        let old = |(at, _): &(Offset, u64)| at.0 + ONCE <= to.0;
+        let old = |(at, _): &(Offset, u64)| at.0 + SINGLE_REQUEST_WINDOW <= to.0;
         while let Some((at, session)) = self.order.front().copied().filter(old) {
             self.order.pop_front();
             self.forget(at, session);
@@ -80,18 +80,18 @@ impl Once {
     }
 
     fn forget(&mut self, at: Offset, session: u64) {
-        if self.known.get(&session) == Some(&at) {
-            self.known.remove(&session);
+        if self.offsets.get(&session) == Some(&at) {
+            self.offsets.remove(&session);
         }
     }
 }
 
 /// A fast hasher for session IDs, which clients choose at random. Deliberate collisions have a bounded cost, because
-/// [`SESSIONS`] and [`ONCE`] limit the size of the maps.
+/// [`MAX_SESSIONS`] and [`SINGLE_REQUEST_WINDOW`] limit the size of the maps.
 #[derive(Default)]
-struct Mixed(u64);
+struct SessionHasher(u64);
 
-impl Hasher for Mixed {
+impl Hasher for SessionHasher {
     fn finish(&self) -> u64 {
         self.0
     }
@@ -108,7 +108,7 @@ impl Hasher for Mixed {
 
 /// The deduplication state at a committed offset, as stored in a snapshot.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Remembered {
+pub struct DedupSnapshot {
     /// The sessions, ordered by session ID.
     sessions: BTreeMap<u64, Session>,
     /// The number of evicted sessions.
@@ -161,10 +161,10 @@ impl Session {
     }
 }
 
-impl Remembered {
+impl DedupSnapshot {
     /// Returns a state that remembers no requests up to `committed`.
     #[must_use]
-    pub fn nothing(committed: Offset) -> Self {
+    pub fn empty_at(committed: Offset) -> Self {
         Self { committed, ..Self::default() }
     }
 
@@ -178,7 +178,7 @@ impl Remembered {
         let is_valid = |s: &Session| {
             s.since <= s.last && s.last <= at && s.seen.iter().is_sorted_by(|a, b| a < b)
         };
-        if self.committed != at || self.sessions.len() > SESSIONS {
+        if self.committed != at || self.sessions.len() > MAX_SESSIONS {
             return Err("the request ids are not those of the last entry");
         }
         if !lasts.is_sorted_by(|a, b| a < b) || !self.sessions.values().all(is_valid) {
@@ -192,12 +192,15 @@ impl Remembered {
     }
 }
 
-impl From<&Remembered> for Dedup {
-    fn from(remembered: &Remembered) -> Self {
-        let Remembered { sessions, forgotten, committed, once } = remembered;
+impl From<&DedupSnapshot> for Dedup {
+    fn from(remembered: &DedupSnapshot) -> Self {
+        let DedupSnapshot { sessions, forgotten, committed, once } = remembered;
         let known = once.iter().map(|(at, session)| (*session, *at)).collect();
         Self {
-            once: Once { known, order: once.iter().copied().collect() },
+            single_requests: SingleRequests {
+                offsets: known,
+                order: once.iter().copied().collect(),
+            },
             sessions: sessions.clone().into_iter().collect(),
             order: sessions.iter().map(|(session, known)| (known.last, *session)).collect(),
             undo: VecDeque::new(),
@@ -210,41 +213,41 @@ impl From<&Remembered> for Dedup {
 impl Dedup {
     /// Returns the state to store in a snapshot. All appended entries must be committed.
     #[must_use]
-    pub fn remembered(&self) -> Remembered {
+    pub fn to_snapshot(&self) -> DedupSnapshot {
         debug_assert!(self.undo.is_empty(), "all is committed");
-        Remembered {
+        DedupSnapshot {
             sessions: self.sessions.iter().map(|(s, known)| (*s, known.clone())).collect(),
             forgotten: self.forgotten,
             committed: self.committed,
-            once: self.once.order.iter().copied().collect(),
+            once: self.single_requests.order.iter().copied().collect(),
         }
     }
 
     /// Looks up a request. `is_retry` is whether the client may have sent it before. Session 0 disables deduplication,
     /// so its requests are always new.
     #[must_use]
-    pub fn look(&self, session: u64, seq: u64, is_retry: bool) -> Verdict {
+    pub fn lookup(&self, session: u64, seq: u64, is_retry: bool) -> RequestStatus {
         if session == 0 {
-            return Verdict::New;
+            return RequestStatus::New;
         }
         if seq == 0 {
-            return match self.once.known.get(&session) {
-                None => Verdict::New,
-                Some(at) if *at <= self.committed => Verdict::Committed(*at),
-                Some(at) => Verdict::Pending(*at),
+            return match self.single_requests.offsets.get(&session) {
+                None => RequestStatus::New,
+                Some(at) if *at <= self.committed => RequestStatus::Committed(*at),
+                Some(at) => RequestStatus::Pending(*at),
             };
         }
         let Some(known) = self.sessions.get(&session) else {
             let new = seq == 1 && !(is_retry && self.forgotten > 0);
-            return if new { Verdict::New } else { Verdict::Unknown };
+            return if new { RequestStatus::New } else { RequestStatus::Unknown };
         };
-        if seq.saturating_add(WINDOW) <= known.highest {
-            return Verdict::Unknown;
+        if seq.saturating_add(SEQUENCE_WINDOW) <= known.highest {
+            return RequestStatus::Unknown;
         }
         match known.find(seq) {
-            None => Verdict::New,
-            Some(at) if at <= self.committed => Verdict::Committed(at),
-            Some(at) => Verdict::Pending(at),
+            None => RequestStatus::New,
+            Some(at) if at <= self.committed => RequestStatus::Committed(at),
+            Some(at) => RequestStatus::Pending(at),
         }
     }
 
@@ -254,11 +257,14 @@ impl Dedup {
             return;
         }
         if seq == 0 {
-            return self.once.appended(at, session);
+            return self.single_requests.appended(at, session);
         }
         let known = self.sessions.get(&session).map(|s| (s.last, s.highest));
-        let evicted =
-            if known.is_none() && self.sessions.len() >= SESSIONS { self.evict() } else { None };
+        let evicted = if known.is_none() && self.sessions.len() >= MAX_SESSIONS {
+            self.evict()
+        } else {
+            None
+        };
         if let Some((last, _)) = known {
             self.order.remove(&last);
         }
@@ -305,13 +311,13 @@ impl Dedup {
             }
         }
         self.committed = self.committed.min(to);
-        self.once.truncated(to);
+        self.single_requests.truncated(to);
     }
 
     /// Marks the entries up to `to` as committed, and drops their undo records.
     pub fn committed(&mut self, to: Offset) {
         self.committed = self.committed.max(to);
-        self.once.committed(to);
+        self.single_requests.committed(to);
         while self.undo.front().is_some_and(|u| u.at <= to) {
             let Some(undo) = self.undo.pop_front() else { break };
             // Skip a session that was evicted and recreated since this entry.
@@ -320,7 +326,11 @@ impl Dedup {
                 continue;
             };
             let highest = undo.before.map_or(undo.seq, |(_, highest)| highest.max(undo.seq));
-            while known.seen.front().is_some_and(|(seq, _)| seq.saturating_add(WINDOW) <= highest) {
+            while known
+                .seen
+                .front()
+                .is_some_and(|(seq, _)| seq.saturating_add(SEQUENCE_WINDOW) <= highest)
+            {
                 known.seen.pop_front();
             }
         }
@@ -354,7 +364,7 @@ mod tests {
             for (i, (session, seq)) in
                 self.log.iter().enumerate().filter(|(_, (s, n))| *s != 0 && *n != 0)
             {
-                if !known.contains_key(session) && known.len() == SESSIONS {
+                if !known.contains_key(session) && known.len() == MAX_SESSIONS {
                     forgotten = true;
                     let oldest =
                         known.iter().min_by_key(|(_, (last, _))| *last).map(|(s, _)| *s).unwrap();
@@ -367,47 +377,47 @@ mod tests {
             Sessions { known, forgotten }
         }
 
-        fn look(&self, sessions: &Sessions, session: u64, seq: u64, again: bool) -> Verdict {
+        fn look(&self, sessions: &Sessions, session: u64, seq: u64, again: bool) -> RequestStatus {
             let verdict = |at: usize| match at {
-                at if at <= self.committed => Verdict::Committed(Offset(at as u64)),
-                at => Verdict::Pending(Offset(at as u64)),
+                at if at <= self.committed => RequestStatus::Committed(Offset(at as u64)),
+                at => RequestStatus::Pending(Offset(at as u64)),
             };
             if session == 0 {
-                return Verdict::New;
+                return RequestStatus::New;
             }
             if seq == 0 {
                 let found = self.log.iter().rposition(|entry| *entry == (session, 0));
-                return found.map_or(Verdict::New, |at| verdict(at + 1));
+                return found.map_or(RequestStatus::New, |at| verdict(at + 1));
             }
             let Some((_, seqs)) = sessions.known.get(&session) else {
                 let new = seq == 1 && !(again && sessions.forgotten);
-                return if new { Verdict::New } else { Verdict::Unknown };
+                return if new { RequestStatus::New } else { RequestStatus::Unknown };
             };
-            if seq + WINDOW <= *seqs.last_key_value().unwrap().0 {
-                return Verdict::Unknown;
+            if seq + SEQUENCE_WINDOW <= *seqs.last_key_value().unwrap().0 {
+                return RequestStatus::Unknown;
             }
             match seqs.get(&seq) {
-                None => Verdict::New,
+                None => RequestStatus::New,
                 Some(at) => verdict(*at),
             }
         }
     }
 
     #[derive(Clone, Debug)]
-    enum Do {
+    enum Operation {
         Append(u64, u64),
         Many(u64, u64),
         Truncate(usize),
         Commit(usize),
     }
 
-    fn steps() -> impl Strategy<Value = Vec<Do>> {
+    fn steps() -> impl Strategy<Value = Vec<Operation>> {
         let step = prop_oneof![
-            12 => (0u64..4, prop_oneof![9 => 1u64..200, 1 => Just(0)]).prop_map(|(session, seq)| Do::Append(session, seq)),
+            12 => (0u64..4, prop_oneof![9 => 1u64..200, 1 => Just(0)]).prop_map(|(session, seq)| Operation::Append(session, seq)),
             // Many other sessions, so that some are forgotten.
-            2 => (100u64..500, 1u64..150).prop_map(|(from, count)| Do::Many(from, count)),
-            3 => (0usize..120).prop_map(Do::Truncate),
-            3 => (0usize..200).prop_map(Do::Commit),
+            2 => (100u64..500, 1u64..150).prop_map(|(from, count)| Operation::Many(from, count)),
+            3 => (0usize..120).prop_map(Operation::Truncate),
+            3 => (0usize..200).prop_map(Operation::Commit),
         ];
         prop::collection::vec(step, 0..40)
     }
@@ -423,20 +433,20 @@ mod tests {
             };
             for step in steps {
                 match step {
-                    Do::Append(session, seq) => {
-                        if dedup.look(session, seq, false) == Verdict::New {
+                    Operation::Append(session, seq) => {
+                        if dedup.lookup(session, seq, false) == RequestStatus::New {
                             append(&mut dedup, &mut naive, session, seq);
                         }
                     }
-                    Do::Many(from, count) => {
+                    Operation::Many(from, count) => {
                         (from..from + count).for_each(|session| append(&mut dedup, &mut naive, session, 1));
                     }
-                    Do::Truncate(back) => {
+                    Operation::Truncate(back) => {
                         let to = (naive.log.len() - back.min(naive.log.len())).max(naive.committed);
                         naive.log.truncate(to);
                         dedup.truncated(Offset(to as u64));
                     }
-                    Do::Commit(ahead) => {
+                    Operation::Commit(ahead) => {
                         naive.committed = (naive.committed + ahead).min(naive.log.len());
                         dedup.committed(Offset(naive.committed as u64));
                     }
@@ -444,7 +454,7 @@ mod tests {
                 let sessions = naive.sessions();
                 for (session, seq) in asked.iter().copied().chain([(120, 1), (300, 1), (300, 2)]) {
                     for again in [false, true] {
-                        let (found, expected) = (dedup.look(session, seq, again), naive.look(&sessions, session, seq, again));
+                        let (found, expected) = (dedup.lookup(session, seq, again), naive.look(&sessions, session, seq, again));
                         prop_assert_eq!(found, expected, "{} {} {}", session, seq, again);
                     }
                 }
@@ -456,7 +466,7 @@ mod tests {
             }
             replayed.committed(Offset(naive.committed as u64));
             for (session, seq) in &asked {
-                prop_assert_eq!(replayed.look(*session, *seq, true), dedup.look(*session, *seq, true));
+                prop_assert_eq!(replayed.lookup(*session, *seq, true), dedup.lookup(*session, *seq, true));
             }
             // Replaying the remainder of the log after a snapshot also gives the same state.
             let mut early = Dedup::default();
@@ -465,15 +475,15 @@ mod tests {
                 early.appended(Offset(i as u64 + 1), *session, *seq);
             }
             early.committed(Offset(naive.committed as u64));
-            let kept = serde_json::to_vec(&early.remembered()).unwrap();
-            let kept: Remembered = serde_json::from_slice(&kept).unwrap();
+            let kept = serde_json::to_vec(&early.to_snapshot()).unwrap();
+            let kept: DedupSnapshot = serde_json::from_slice(&kept).unwrap();
             prop_assert_eq!(kept.check(Offset(naive.committed as u64)), Ok(()));
             let mut later = Dedup::from(&kept);
             for (i, (session, seq)) in behind.iter().enumerate() {
                 later.appended(Offset((before.len() + i) as u64 + 1), *session, *seq);
             }
             for (session, seq) in asked {
-                prop_assert_eq!(later.look(session, seq, true), dedup.look(session, seq, true));
+                prop_assert_eq!(later.lookup(session, seq, true), dedup.lookup(session, seq, true));
             }
         }
     }
@@ -481,49 +491,56 @@ mod tests {
     #[test]
     fn a_session_is_known_from_its_first_number_on() {
         let mut dedup = Dedup::default();
-        assert_eq!(dedup.look(5, 2, false), Verdict::Unknown);
-        assert_eq!(dedup.look(5, 1, false), Verdict::New);
+        assert_eq!(dedup.lookup(5, 2, false), RequestStatus::Unknown);
+        assert_eq!(dedup.lookup(5, 1, false), RequestStatus::New);
         dedup.appended(Offset(1), 5, 1);
-        assert_eq!(dedup.look(5, 1, false), Verdict::Pending(Offset(1)));
-        assert_eq!(dedup.look(5, 2, false), Verdict::New);
+        assert_eq!(dedup.lookup(5, 1, false), RequestStatus::Pending(Offset(1)));
+        assert_eq!(dedup.lookup(5, 2, false), RequestStatus::New);
         dedup.committed(Offset(1));
-        assert_eq!(dedup.look(5, 1, false), Verdict::Committed(Offset(1)));
-        assert_eq!(dedup.look(0, 1, false), Verdict::New);
+        assert_eq!(dedup.lookup(5, 1, false), RequestStatus::Committed(Offset(1)));
+        assert_eq!(dedup.lookup(0, 1, false), RequestStatus::New);
     }
 
     #[test]
-    fn a_repeated_first_request_of_a_forgotten_session_is_not_applied_again() {
+    fn retried_first_request_of_an_evicted_session_is_not_applied_again() {
         let mut dedup = Dedup::default();
         dedup.appended(Offset(1), 7, 1);
-        for n in 2..=1 + SESSIONS as u64 {
+        for n in 2..=1 + MAX_SESSIONS as u64 {
             assert_eq!(
-                dedup.look(9, 1, true),
-                Verdict::New,
+                dedup.lookup(9, 1, true),
+                RequestStatus::New,
                 "nothing was forgotten: it never came"
             );
             dedup.appended(Offset(n), 1000 + n, 1);
         }
-        assert_eq!(dedup.look(7, 1, true), Verdict::Unknown);
-        assert_eq!(dedup.look(9, 1, false), Verdict::New, "a new session says that it is new");
-        dedup.truncated(Offset(SESSIONS as u64));
-        assert_eq!(dedup.look(7, 1, true), Verdict::Pending(Offset(1)));
+        assert_eq!(dedup.lookup(7, 1, true), RequestStatus::Unknown);
+        assert_eq!(
+            dedup.lookup(9, 1, false),
+            RequestStatus::New,
+            "a new session says that it is new"
+        );
+        dedup.truncated(Offset(MAX_SESSIONS as u64));
+        assert_eq!(dedup.lookup(7, 1, true), RequestStatus::Pending(Offset(1)));
     }
 
     #[test]
-    fn a_single_request_is_remembered_for_as_many_entries() {
+    fn single_request_expires_after_its_window() {
         let mut dedup = Dedup::default();
         dedup.appended(Offset(1), 7, 0);
         dedup.appended(Offset(2), 8, 0);
-        dedup.committed(Offset(ONCE));
-        assert_eq!(dedup.look(7, 0, false), Verdict::Committed(Offset(1)));
-        dedup.committed(Offset(ONCE + 1));
-        assert_eq!(dedup.look(7, 0, true), Verdict::New);
-        assert_eq!(dedup.look(8, 0, true), Verdict::Committed(Offset(2)));
-        assert_eq!((dedup.once.known.len(), dedup.once.order.len()), (1, 1));
+        dedup.committed(Offset(SINGLE_REQUEST_WINDOW));
+        assert_eq!(dedup.lookup(7, 0, false), RequestStatus::Committed(Offset(1)));
+        dedup.committed(Offset(SINGLE_REQUEST_WINDOW + 1));
+        assert_eq!(dedup.lookup(7, 0, true), RequestStatus::New);
+        assert_eq!(dedup.lookup(8, 0, true), RequestStatus::Committed(Offset(2)));
+        assert_eq!(
+            (dedup.single_requests.offsets.len(), dedup.single_requests.order.len()),
+            (1, 1)
+        );
     }
 
     #[test]
-    fn what_is_committed_takes_no_more_room_than_the_window() {
+    fn committed_state_is_bounded_by_the_window() {
         let mut dedup = Dedup::default();
         for n in 1..=1000 {
             dedup.appended(Offset(n), 1 + n % 3, 1 + n / 3);
@@ -534,7 +551,7 @@ mod tests {
             dedup.committed(Offset(n));
         }
         assert!(dedup.undo.is_empty());
-        assert_eq!((dedup.sessions.len(), dedup.order.len()), (SESSIONS, SESSIONS));
+        assert_eq!((dedup.sessions.len(), dedup.order.len()), (MAX_SESSIONS, MAX_SESSIONS));
         assert!(dedup.sessions.values().all(|s| s.seen.len() <= 64));
     }
 }

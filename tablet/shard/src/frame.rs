@@ -4,9 +4,9 @@
 use bytes::{Buf as _, BufMut as _, BytesMut};
 use prost::Message;
 
-const HEAD: usize = 5;
+const HEADER_BYTES: usize = 5;
 /// The frame kind of an uncompressed message.
-const MESSAGE: u8 = 0;
+const MESSAGE_KIND: u8 = 0;
 
 /// A framing error, after which the stream cannot be read further.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -22,8 +22,8 @@ pub enum Error {
 /// Appends a framed message to the send buffer.
 pub fn put(message: &impl Message, to: &mut BytesMut) {
     let length = message.encoded_len();
-    to.reserve(HEAD + length);
-    to.put_u8(MESSAGE);
+    to.reserve(HEADER_BYTES + length);
+    to.put_u8(MESSAGE_KIND);
     to.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
     let encoded = message.encode(to);
     debug_assert!(encoded.is_ok(), "the buffer grows as needed");
@@ -34,7 +34,7 @@ pub fn put(message: &impl Message, to: &mut BytesMut) {
 /// # Errors
 /// Fails if the frame is malformed or longer than `max_len`. The stream is unusable afterwards.
 pub fn take<M: Message + Default>(from: &mut BytesMut, max_len: usize) -> Result<Option<M>, Error> {
-    let Some((head, rest)) = from.split_first_chunk::<HEAD>() else { return Ok(None) };
+    let Some((head, rest)) = from.split_first_chunk::<HEADER_BYTES>() else { return Ok(None) };
     let [kind, length @ ..] = *head;
     let length = u32::from_be_bytes(length) as usize;
     if length > max_len {
@@ -43,10 +43,10 @@ pub fn take<M: Message + Default>(from: &mut BytesMut, max_len: usize) -> Result
     if rest.len() < length {
         return Ok(None);
     }
-    if kind != MESSAGE {
+    if kind != MESSAGE_KIND {
         return Err(Error::Malformed(format!("unknown frame kind {kind}")));
     }
-    from.advance(HEAD);
+    from.advance(HEADER_BYTES);
     let message = M::decode(from.split_to(length).freeze());
     message.map(Some).map_err(|e| Error::Malformed(e.to_string()))
 }
@@ -57,7 +57,7 @@ mod tests {
 
     use super::*;
 
-    const LONGEST: usize = 100;
+    const MAX_LEN: usize = 100;
 
     fn acks(pid: u32) -> ToLeader {
         ToLeader {
@@ -67,14 +67,14 @@ mod tests {
     }
 
     #[test]
-    fn messages_arrive_however_the_network_cuts_them() {
+    fn messages_are_reassembled_from_any_fragmentation() {
         let mut sent = BytesMut::new();
         (0..3).for_each(|pid| put(&acks(pid), &mut sent));
         for piece in 1..sent.len() {
             let (mut arrived, mut heard) = (BytesMut::new(), Vec::new());
             for bytes in sent.chunks(piece) {
                 arrived.extend_from_slice(bytes);
-                while let Some(message) = take::<ToLeader>(&mut arrived, LONGEST).unwrap() {
+                while let Some(message) = take::<ToLeader>(&mut arrived, MAX_LEN).unwrap() {
                     heard.push(message);
                 }
             }
@@ -83,11 +83,11 @@ mod tests {
     }
 
     #[test]
-    fn what_no_tablet_sends_is_refused_at_once() {
-        let refused = |bytes: &[u8]| take::<ToLeader>(&mut bytes.into(), LONGEST).unwrap_err();
-        assert_eq!(refused(&[MESSAGE, 0, 0, 0, 101]), Error::TooLong(101));
+    fn invalid_frames_are_rejected_immediately() {
+        let refused = |bytes: &[u8]| take::<ToLeader>(&mut bytes.into(), MAX_LEN).unwrap_err();
+        assert_eq!(refused(&[MESSAGE_KIND, 0, 0, 0, 101]), Error::TooLong(101));
         assert!(matches!(refused(b"GET / HTTP/1.1"), Error::TooLong(_)));
         assert!(matches!(refused(&[1, 0, 0, 0, 0]), Error::Malformed(_)));
-        assert!(matches!(refused(&[MESSAGE, 0, 0, 0, 1, 0xff]), Error::Malformed(_)));
+        assert!(matches!(refused(&[MESSAGE_KIND, 0, 0, 0, 1, 0xff]), Error::Malformed(_)));
     }
 }

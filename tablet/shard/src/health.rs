@@ -15,13 +15,14 @@ use stela_types::ids::Epoch;
 use stela_types::wire::View;
 
 /// The initial and the maximum suspension after a failed write.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(10));
+const SUSPENSION_BACKOFF: (Duration, Duration) =
+    (Duration::from_millis(500), Duration::from_secs(10));
 
 /// The health of one replica.
 #[derive(Debug)]
 pub struct Health {
-    damage: Option<String>,
-    aside: Option<Aside>,
+    corruption: Option<String>,
+    divergence: Option<Divergence>,
     suspended: Option<Suspended>,
     /// The length of the suspension after the next failed write.
     pause: Duration,
@@ -29,8 +30,8 @@ pub struct Health {
 
 /// The reason and the extent of a divergence.
 #[derive(Debug)]
-struct Aside {
-    why: String,
+struct Divergence {
+    reason: String,
     /// The epoch to which the divergence applies, or `None` if it is permanent.
     epoch: Option<Epoch>,
 }
@@ -46,65 +47,65 @@ impl Health {
     /// Creates the health of a replica. `corruption` is the reason if it is corrupt.
     #[must_use]
     pub fn new(corruption: Option<String>) -> Self {
-        Self { damage: corruption, aside: None, suspended: None, pause: PAUSE.0 }
+        Self { corruption, divergence: None, suspended: None, pause: SUSPENSION_BACKOFF.0 }
     }
 
     /// Returns whether no corruption is known. An intact replica may still be diverged.
     #[must_use]
-    pub fn is_whole(&self) -> bool {
-        self.damage.is_none()
+    pub fn is_intact(&self) -> bool {
+        self.corruption.is_none()
     }
 
     /// Returns the reason why the replica is corrupt, if it is.
     #[must_use]
-    pub fn damage(&self) -> Option<&str> {
-        self.damage.as_deref()
+    pub fn corruption(&self) -> Option<&str> {
+        self.corruption.as_deref()
     }
 
     /// Returns the reason why the replica is corrupt or diverged, and therefore neither serves reads nor leads.
     #[must_use]
     pub fn quarantine(&self) -> Option<&str> {
-        self.damage().or(self.aside.as_ref().map(|aside| aside.why.as_str()))
+        self.corruption().or(self.divergence.as_ref().map(|aside| aside.reason.as_str()))
     }
 
     /// Marks the replica as corrupt.
-    pub fn set_damage(&mut self, reason: String) {
-        self.damage = Some(reason);
+    pub fn mark_corrupt(&mut self, reason: String) {
+        self.corruption = Some(reason);
     }
 
     /// Clears corruption and temporary divergence after a snapshot has replaced the data.
     pub fn replaced(&mut self) {
-        self.damage = None;
-        self.take_part();
+        self.corruption = None;
+        self.clear_divergence();
     }
 
     /// Marks the replica as diverged, because the leader of `epoch` lacks entries that are committed here.
-    pub fn set_aside(&mut self, epoch: Epoch, reason: String) {
-        self.aside = Some(Aside { why: reason, epoch: Some(epoch) });
+    pub fn mark_diverged(&mut self, epoch: Epoch, reason: String) {
+        self.divergence = Some(Divergence { reason, epoch: Some(epoch) });
     }
 
     /// Marks the replica as permanently diverged, because its data belongs to another table. Returns `false` if it
     /// already was.
-    pub fn set_aside_for_good(&mut self, reason: &str) -> bool {
-        let before = self.aside.replace(Aside { why: reason.into(), epoch: None });
+    pub fn mark_permanently_diverged(&mut self, reason: &str) -> bool {
+        let before = self.divergence.replace(Divergence { reason: reason.into(), epoch: None });
         before.is_none_or(|aside| aside.epoch.is_some())
     }
 
     /// Clears a temporary divergence when a new epoch starts, because the new leader's log may match.
-    pub fn take_part(&mut self) {
-        self.aside.take_if(|aside| aside.epoch.is_some());
+    pub fn clear_divergence(&mut self) {
+        self.divergence.take_if(|aside| aside.epoch.is_some());
     }
 
     /// Returns whether the replica is intact, and diverged because its leader lacks entries that are committed here.
     #[must_use]
     pub fn has_more_than_leader(&self) -> bool {
-        self.is_whole() && self.aside.as_ref().is_some_and(|aside| aside.epoch.is_some())
+        self.is_intact() && self.divergence.as_ref().is_some_and(|aside| aside.epoch.is_some())
     }
 
     /// Returns the last epoch in which the replica is diverged.
     #[must_use]
-    pub fn aside_until(&self) -> Option<Epoch> {
-        self.aside.as_ref().map(|aside| aside.epoch.unwrap_or(Epoch(u64::MAX)))
+    pub fn diverged_until(&self) -> Option<Epoch> {
+        self.divergence.as_ref().map(|aside| aside.epoch.unwrap_or(Epoch(u64::MAX)))
     }
 
     /// Returns whether the core is stopped.
@@ -126,7 +127,7 @@ impl Health {
     }
 
     /// Stores a view that arrives during a suspension.
-    pub fn decided(&mut self, view: View) {
+    pub fn defer_view(&mut self, view: View) {
         if let Some(suspended) = &mut self.suspended
             && suspended.view.as_ref().is_none_or(|v| v.version <= view.version)
         {
@@ -148,12 +149,12 @@ impl Health {
     /// Returns how long to suspend the replica after a failed write. The time doubles with each failure, because a full
     /// disk rarely recovers quickly and each attempt costs the leader a handshake.
     pub fn next_pause(&mut self) -> Duration {
-        let next = (self.pause * 2).min(PAUSE.1);
+        let next = (self.pause * 2).min(SUSPENSION_BACKOFF.1);
         std::mem::replace(&mut self.pause, next)
     }
 
     /// Resets the backoff after a successful write.
-    pub fn writes_again(&mut self) {
-        self.pause = PAUSE.0;
+    pub fn reset_backoff(&mut self) {
+        self.pause = SUSPENSION_BACKOFF.0;
     }
 }

@@ -1,6 +1,6 @@
 //! The environment that runs a shard: the tablet, with its log, store and network, or the simulation.
 //!
-//! A host value represents one critical section. It gives access to the shard and to the [`Work`] accumulated so far,
+//! A host value represents one critical section. It gives access to the shard and to the [`PendingWork`] accumulated so far,
 //! which [`finish`](super::step::finish) executes at the end of the section.
 
 use stela_replica::message::{Conn, Output, Timing, Write};
@@ -8,22 +8,22 @@ use stela_storage::log::{AppendError, Appended, Position};
 use stela_types::clock::Millis;
 use stela_types::ids::{Offset, PartitionKey};
 
-use super::batch::{Record, Work};
-use super::replica::{Replica, Unapplied};
+use super::batch::{PendingWork, Record};
+use super::replica::{ApplyError, Replica};
 use super::shard::{Incoming, Shard};
 
 /// The reason why the tail of a log cannot be truncated.
 #[derive(Debug)]
-pub enum Uncut {
+pub enum TruncateError {
     /// The failure is transient, and the truncation may be retried.
-    NotNow,
+    Transient,
     /// The replica is corrupt and must be rebuilt.
-    Never(String),
+    Corrupt(String),
 }
 
 /// The reason why a write is not acknowledged. Its outcome is unknown, except for `NotWritten`.
 #[derive(Clone, Copy, Debug)]
-pub enum Unanswered<'a> {
+pub enum WriteFailure<'a> {
     /// The log rejected the write.
     NotWritten(&'a AppendError),
     /// The replica is no longer the leader, or is suspended.
@@ -41,7 +41,7 @@ pub trait Host {
     fn shard(&mut self) -> &mut Shard<Self::Replica>;
 
     /// Returns the work accumulated in this section.
-    fn work(&mut self) -> &mut Work<Self::Replica>;
+    fn work(&mut self) -> &mut PendingWork<Self::Replica>;
 
     /// Returns the current time by the tablet's clock.
     fn now(&self) -> Millis;
@@ -65,7 +65,7 @@ pub trait Host {
     ///
     /// # Errors
     /// Fails if they cannot be saved, in which case they must not be truncated.
-    fn save_tail(&mut self, key: PartitionKey, to: Offset) -> Result<(), Uncut>;
+    fn save_tail(&mut self, key: PartitionKey, to: Offset) -> Result<(), TruncateError>;
 
     /// Called when the record at `at` has truncated the entries after `to`.
     fn truncated(&mut self, key: PartitionKey, to: Offset, at: Position);
@@ -78,22 +78,27 @@ pub trait Host {
     ///
     /// # Errors
     /// Fails if an entry cannot be applied.
-    fn apply(&mut self, key: PartitionKey) -> Result<(), Unapplied>;
+    fn apply(&mut self, key: PartitionKey) -> Result<(), ApplyError>;
 
     /// Acknowledges writes.
     fn acknowledge(&mut self, key: PartitionKey, done: Vec<(Offset, Vec<Waiter<Self>>)>);
 
     /// Fails the callers of writes that this replica will not acknowledge. `waiters` may be empty.
-    fn refuse(&mut self, key: PartitionKey, waiters: Vec<Waiter<Self>>, why: Unanswered<'_>);
+    fn fail_waiters(
+        &mut self,
+        key: PartitionKey,
+        waiters: Vec<Waiter<Self>>,
+        why: WriteFailure<'_>,
+    );
 
     /// Called before a core's output is executed, for the host's own side effects.
-    fn performs(&mut self, key: PartitionKey, output: &Output);
+    fn on_output(&mut self, key: PartitionKey, output: &Output);
 
     /// Called when the reported state of a replica has changed.
     fn changed(&mut self, key: PartitionKey);
 
     /// Called when a replica is found to be corrupt.
-    fn damaged(&mut self, key: PartitionKey, why: &str);
+    fn on_corruption(&mut self, key: PartitionKey, why: &str);
 
     /// Rebuilds a replica's core from its log. If `written` is not 0, it is the last write that may still be unsynced.
     /// Returns `false` if the replica must stay suspended.

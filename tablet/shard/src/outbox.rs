@@ -12,11 +12,11 @@ use super::wire::starts;
 
 /// Limits the `Hello`s in one message to about a megabyte. A partition has up to 64 epochs, a tablet has thousands of
 /// partitions, and all of them rejoin when a leader returns.
-const EPOCHS: usize = 65_536;
+const MAX_EPOCHS_PER_MESSAGE: usize = 65_536;
 
 /// The next message to a follower tablet.
 #[derive(Default, Debug)]
-pub struct FollowerBox {
+pub struct FollowerOutbox {
     /// The stream's first message.
     pub open: Option<pb::Open>,
     leads: BTreeMap<PartitionKey, pb::Lead>,
@@ -31,7 +31,7 @@ pub struct FollowerBox {
     pub asked_at: u64,
 }
 
-impl FollowerBox {
+impl FollowerOutbox {
     /// Whether there is nothing to send.
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -46,7 +46,7 @@ impl FollowerBox {
 
     /// Takes the contents of one message, including the commit offsets. Later commit offsets are held back as before.
     #[must_use]
-    pub fn cut(&mut self) -> Self {
+    pub fn take_batch(&mut self) -> Self {
         let wait = std::mem::take(&mut self.commits_wait);
         std::mem::replace(self, Self { commits_wait: wait, ..Self::default() })
     }
@@ -121,7 +121,7 @@ impl FollowerBox {
 
 /// The next message to a leader tablet.
 #[derive(Default, Debug)]
-pub struct LeaderBox {
+pub struct LeaderOutbox {
     /// The first reply on the stream.
     pub open: Option<pb::Open>,
     hellos: BTreeMap<PartitionKey, pb::Hello>,
@@ -132,7 +132,7 @@ pub struct LeaderBox {
     pub granted: u64,
 }
 
-impl LeaderBox {
+impl LeaderOutbox {
     /// Whether there is nothing to send.
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -146,11 +146,11 @@ impl LeaderBox {
     /// Takes the contents of one message. `Hello`s beyond the size limit stay for the next one. Every `Left` is
     /// included, so the grant may be too (R11).
     #[must_use]
-    pub fn cut(&mut self) -> Self {
+    pub fn take_batch(&mut self) -> Self {
         let mut epochs = 0;
         let too_many = self.hellos.iter().find(|(_, hello)| {
             epochs += hello.history.len() + 2;
-            epochs > EPOCHS
+            epochs > MAX_EPOCHS_PER_MESSAGE
         });
         let later = match too_many.map(|(key, _)| *key) {
             Some(key) => self.hellos.split_off(&key),
@@ -197,14 +197,14 @@ impl LeaderBox {
 
 /// How far a partition has been shipped over a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Ship {
+pub struct ShipCursor {
     /// The next offset to ship.
     pub next: Offset,
     /// The offset and epoch of the preceding entry (R5).
     pub prev: (Offset, Epoch),
 }
 
-impl Ship {
+impl ShipCursor {
     /// Returns the header of a run of entries that starts at the cursor, and advances the cursor past `last`, the run's
     /// last entry.
     pub fn run<C: Core>(
@@ -237,14 +237,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_commit_offset_waits_for_something_to_go_with_and_is_never_left_behind() {
+    fn commit_offset_is_piggybacked_and_never_dropped() {
         let key = PartitionKey::new(7, 1);
-        let mut queue = FollowerBox { commits_wait: true, ..FollowerBox::default() };
+        let mut queue = FollowerOutbox { commits_wait: true, ..FollowerOutbox::default() };
         let commits = |at| ToFollower::Commit { epoch: Epoch(1), commit: Offset(at) };
         queue.message(key, 3, commits(5));
         assert!(queue.is_empty(), "it waits");
         queue.dirty(key);
-        let mut taken = queue.cut();
+        let mut taken = queue.take_batch();
         // The records may have been shipped already.
         taken.dirty.clear();
         assert!(!taken.is_empty(), "it goes alone then");
@@ -256,11 +256,11 @@ mod tests {
     }
 
     #[test]
-    fn hellos_of_many_partitions_go_in_several_messages_and_the_rest_at_once() {
+    fn only_hellos_are_split_across_messages() {
         const MANY: u32 = 12_000;
         let mut history = Epochs::default();
         (1..=64).for_each(|n| history.push(Epoch(n << 20), Offset(n << 40)));
-        let mut gathered = LeaderBox { granted: 9, ..LeaderBox::default() };
+        let mut gathered = LeaderOutbox { granted: 9, ..LeaderOutbox::default() };
         for pid in 0..MANY {
             let hello = ToLeader::Hello {
                 epoch: Epoch(64 << 20),
@@ -274,7 +274,7 @@ mod tests {
         }
         let mut said = Vec::new();
         while !gathered.is_empty() {
-            said.push(gathered.cut().into_message());
+            said.push(gathered.take_batch().into_message());
         }
         let (first, others) = said.split_first().unwrap();
         assert_eq!((first.lefts.len(), first.granted), (MANY as usize, 9));

@@ -6,14 +6,14 @@ use stela_types::ids::{Offset, PartitionKey};
 
 use super::batch::{Record, flush};
 use super::core::Core as _;
-use super::host::{Host, Received, Unanswered, Uncut};
-use super::outbox::Ship;
+use super::host::{Host, Received, TruncateError, WriteFailure};
+use super::outbox::ShipCursor;
 use super::replica::{Queue as _, Replica as _};
-use super::restart::{pause, quarantine};
+use super::restart::{quarantine, suspend_after_write_failure};
 use super::shard::Proposal;
 
 /// Adds the records of an output to the batch, or defers the output until the batch is written.
-pub(crate) fn gather<H: Host>(
+pub(crate) fn enqueue_output<H: Host>(
     host: &mut H,
     key: PartitionKey,
     output: Output,
@@ -32,24 +32,24 @@ pub(crate) fn gather<H: Host>(
             // The entries must be in the log, and saved, before they are truncated (R4).
             flush(host);
             if !host.shard().is_suspended(key) {
-                cut(host, key, to, write);
+                save_and_truncate(host, key, to, write);
             }
         }
-        other => host.work().later.push_back((key, other)),
+        other => host.work().deferred.push_back((key, other)),
     }
 }
 
-fn cut<H: Host>(host: &mut H, key: PartitionKey, to: Offset, write: Write) {
+fn save_and_truncate<H: Host>(host: &mut H, key: PartitionKey, to: Offset, write: Write) {
     match host.save_tail(key, to) {
         Ok(()) => host.work().write(key, Record::Truncate { to, write }),
-        Err(Uncut::NotNow) => pause(host, key),
-        Err(Uncut::Never(why)) => quarantine(host, key, why),
+        Err(TruncateError::Transient) => suspend_after_write_failure(host, key),
+        Err(TruncateError::Corrupt(why)) => quarantine(host, key, why),
     }
 }
 
 /// Executes a deferred output. All earlier records must be in the log.
-pub(crate) fn perform<H: Host>(host: &mut H, key: PartitionKey, output: Output) {
-    host.performs(key, &output);
+pub(crate) fn execute_output<H: Host>(host: &mut H, key: PartitionKey, output: Output) {
+    host.on_output(key, &output);
     let shard = host.shard();
     let replica = shard.partitions.get_mut(&key);
     match output {
@@ -64,14 +64,14 @@ pub(crate) fn perform<H: Host>(host: &mut H, key: PartitionKey, output: Output) 
         Output::SendLeader(conn, message) => {
             if let Some(i) = shard.incoming.get_mut(&conn) {
                 if let Some(p) = replica {
-                    p.said(conn, &message);
+                    p.record_sent(conn, &message);
                 }
                 i.queue.fill(|b| b.message(key, message));
             }
         }
         Output::Ship { conn, from, prev } => {
             if let Some(o) = shard.outgoing.get_mut(&conn) {
-                o.ships.insert(key, Ship { next: from, prev });
+                o.ships.insert(key, ShipCursor { next: from, prev });
                 o.queue.fill(|b| b.dirty(key));
             }
         }
@@ -86,30 +86,30 @@ pub(crate) fn perform<H: Host>(host: &mut H, key: PartitionKey, output: Output) 
         Output::Committed(to) => commit(host, key, to),
         Output::Acknowledged(to) => {
             if let Some(p) = replica {
-                p.acknowledges(to);
+                p.release_writes(to);
             }
             acknowledge(host, key);
         }
         Output::Serving { epoch, start } => {
             if let Some(p) = replica {
-                p.joins(epoch);
+                p.mark_joined(epoch);
                 p.served = Some((epoch, start));
             }
         }
         Output::SteppedDown => {
-            turn_away(host, key, Unanswered::NotLeading);
+            fail_all_waiters(host, key, WriteFailure::NotLeading);
             host.shard().stop_shipping(key);
         }
-        Output::FailWaiting => turn_away(host, key, Unanswered::NoLease),
+        Output::FailWaiting => fail_all_waiters(host, key, WriteFailure::NoLease),
         Output::Quarantined(why) => {
             if let Some(p) = replica {
                 let epoch = p.core.epoch();
-                p.health.set_aside(epoch, why);
+                p.health.mark_diverged(epoch, why);
             }
         }
         Output::TakesPart => {
             if let Some(p) = replica {
-                p.health.take_part();
+                p.health.clear_divergence();
             }
         }
         // The host handles these outputs.
@@ -122,10 +122,10 @@ pub(crate) fn perform<H: Host>(host: &mut H, key: PartitionKey, output: Output) 
 /// Applies the entries up to `to`, on leaders and followers alike, and acknowledges them. Work that takes too long for
 /// one critical section continues in later ones.
 pub fn commit<H: Host>(host: &mut H, key: PartitionKey, to: Offset) {
-    let Some(p) = host.shard().partitions.get_mut(&key).filter(|p| p.health.is_whole()) else {
+    let Some(p) = host.shard().partitions.get_mut(&key).filter(|p| p.health.is_intact()) else {
         return;
     };
-    p.commits(to);
+    p.advance_committed(to);
     if p.is_loading() {
         return;
     }
@@ -170,8 +170,8 @@ pub(crate) fn acknowledge_early<H: Host>(host: &mut H) {
 }
 
 /// Fails all callers that wait for a write on this replica.
-pub fn turn_away<H: Host>(host: &mut H, key: PartitionKey, failure: Unanswered<'_>) {
+pub fn fail_all_waiters<H: Host>(host: &mut H, key: PartitionKey, failure: WriteFailure<'_>) {
     let Some(p) = host.shard().partitions.get_mut(&key) else { return };
     let waiters = p.waiting.take().collect();
-    host.refuse(key, waiters, failure);
+    host.fail_waiters(key, waiters, failure);
 }

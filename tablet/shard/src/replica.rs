@@ -11,11 +11,11 @@ use stela_types::schema::Options;
 use super::core::Core;
 use super::dedup::Dedup;
 use super::health::Health;
-use super::outbox::{FollowerBox, LeaderBox};
-use super::waiting::{Waiter, Waiting};
+use super::outbox::{FollowerOutbox, LeaderOutbox};
+use super::waiting::{WaitList, Waiter};
 
 /// The maximum backlog of unapplied committed entries. Beyond it, applying no longer yields to other work.
-const MOST_BEHIND: u64 = 1 << 20;
+const MAX_APPLY_BACKLOG: u64 = 1 << 20;
 
 /// A position in a partition's history, as readers see it.
 ///
@@ -54,8 +54,8 @@ pub trait Queue<B> {
     fn fill(&mut self, add: impl FnOnce(&mut B));
 }
 
-/// The host-specific part of a replica, which extends [`Standing`].
-pub trait Replica: DerefMut<Target = Standing<Self::Core, Self::Waiter>> {
+/// The host-specific part of a replica, which extends [`ReplicaState`].
+pub trait Replica: DerefMut<Target = ReplicaState<Self::Core, Self::Waiter>> {
     /// The replication state machine.
     type Core: Core;
     /// A caller that waits for a write.
@@ -65,9 +65,9 @@ pub trait Replica: DerefMut<Target = Standing<Self::Core, Self::Waiter>> {
     /// The content of a new entry.
     type Body;
     /// The queue of messages to a follower.
-    type ToFollower: Queue<FollowerBox>;
+    type ToFollower: Queue<FollowerOutbox>;
     /// The queue of messages to a leader.
-    type ToLeader: Queue<LeaderBox>;
+    type ToLeader: Queue<LeaderOutbox>;
 
     /// Returns the offset of the last entry in the log.
     fn last(&self) -> Offset;
@@ -82,7 +82,7 @@ pub trait Replica: DerefMut<Target = Standing<Self::Core, Self::Waiter>> {
     fn appended(&mut self, offset: Offset, epoch: Epoch, at: Position);
 
     /// Called when the record that starts `epoch` has been appended.
-    fn acts_in(&mut self, epoch: Epoch);
+    fn entered_epoch(&mut self, epoch: Epoch);
 
     /// Returns whether the store is loading, during which nothing is applied.
     fn is_loading(&self) -> bool {
@@ -92,8 +92,8 @@ pub trait Replica: DerefMut<Target = Standing<Self::Core, Self::Waiter>> {
     /// Returns whether committed entries are ready to be applied.
     fn is_behind(&self) -> bool {
         self.applied < self.committed
-            && self.waits != self.applied.next()
-            && self.health.is_whole()
+            && self.blocked_at != self.applied.next()
+            && self.health.is_intact()
             && !self.is_loading()
     }
 }
@@ -113,13 +113,13 @@ pub enum Applied {
 
 /// Why a committed entry cannot be applied.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum Unapplied {
+pub enum ApplyError {
     /// This replica is corrupt. Another replica may have an intact copy of the entry and the data that it depends on.
     #[error("{0}")]
-    Here(String),
+    LocalCorruption(String),
     /// The entry is invalid on every replica, so a rebuild would not help.
     #[error("every replica refuses it: {0}")]
-    Everywhere(String),
+    InvalidEntry(String),
 }
 
 /// The host-independent state of a replica.
@@ -127,7 +127,7 @@ pub enum Unapplied {
 /// **Invariants**
 /// * The store contains exactly the entries up to `applied` (R28).
 /// * A core whose write failed is invalid: the replica is suspended until the core is rebuilt from the log.
-pub struct Standing<C, W> {
+pub struct ReplicaState<C, W> {
     /// The replication state machine.
     pub core: C,
     /// The offset of the last entry that is visible to reads.
@@ -137,7 +137,7 @@ pub struct Standing<C, W> {
     /// Whether the replica is corrupt, diverged or suspended.
     pub health: Health,
     /// The callers that wait for a write.
-    pub waiting: Waiting<W>,
+    pub waiting: WaitList<W>,
     /// Whether the replica has had input since its core was last quiescent, and therefore gets every tick.
     pub awake: bool,
     /// The last epoch in which the replica joined the leader or served as leader.
@@ -150,14 +150,14 @@ pub struct Standing<C, W> {
     /// replica (R11).
     greeted: BTreeSet<Conn>,
     /// The entry that cannot be applied until a nameserver sends the definition of its index.
-    waits: Offset,
+    blocked_at: Offset,
     /// The last entry that should be applied.
     committed: Offset,
     /// The last write that may be acknowledged when it is applied.
     acknowledged: Offset,
 }
 
-impl<C: Core, W: Waiter> Standing<C, W> {
+impl<C: Core, W: Waiter> ReplicaState<C, W> {
     /// Creates the state of a replica with no applied entries.
     #[must_use]
     pub fn new(core: C, corruption: Option<String>) -> Self {
@@ -166,20 +166,20 @@ impl<C: Core, W: Waiter> Standing<C, W> {
             applied: Offset(0),
             dedup: Dedup::default(),
             health: Health::new(corruption),
-            waiting: Waiting::default(),
+            waiting: WaitList::default(),
             awake: false,
             joined: Epoch(0),
             uncleans: 0,
             served: None,
             greeted: BTreeSet::new(),
-            waits: Offset(0),
+            blocked_at: Offset(0),
             committed: Offset(0),
             acknowledged: Offset(0),
         }
     }
 
     /// Raises the offset up to which entries should be applied.
-    pub fn commits(&mut self, to: Offset) {
+    pub fn advance_committed(&mut self, to: Offset) {
         self.committed = self.committed.max(to);
     }
 
@@ -194,23 +194,24 @@ impl<C: Core, W: Waiter> Standing<C, W> {
     pub fn apply(
         &mut self,
         out_of_time: impl Fn() -> bool,
-        mut apply: impl FnMut(Offset) -> Result<Applied, Unapplied>,
-    ) -> Result<Option<Offset>, Unapplied> {
+        mut apply: impl FnMut(Offset) -> Result<Applied, ApplyError>,
+    ) -> Result<Option<Offset>, ApplyError> {
         let mut newly_blocked = None;
         while self.applied < self.committed {
             let next = self.applied.next();
             let applied = apply(next)?;
-            let out_of_time = out_of_time() && self.committed.0 - self.applied.0 < MOST_BEHIND;
+            let out_of_time =
+                out_of_time() && self.committed.0 - self.applied.0 < MAX_APPLY_BACKLOG;
             match applied {
                 Applied::Done | Applied::Existed => {}
                 Applied::Partly if out_of_time => break,
                 Applied::Partly => continue,
                 Applied::NotYet if self.core.leads() => {
                     let why = "it names an index that the table does not have";
-                    return Err(Unapplied::Everywhere(why.into()));
+                    return Err(ApplyError::InvalidEntry(why.into()));
                 }
                 Applied::NotYet => {
-                    let before = std::mem::replace(&mut self.waits, next);
+                    let before = std::mem::replace(&mut self.blocked_at, next);
                     newly_blocked = (before != next).then_some(next);
                     break;
                 }
@@ -226,7 +227,7 @@ impl<C: Core, W: Waiter> Standing<C, W> {
 
     /// Returns whether a leader has applied everything that earlier leaders may have acknowledged.
     #[must_use]
-    pub fn shows_all(&self) -> bool {
+    pub fn has_applied_inherited_entries(&self) -> bool {
         self.served.is_none_or(|(_, start)| self.applied >= start)
     }
 
@@ -241,7 +242,7 @@ impl<C: Core, W: Waiter> Standing<C, W> {
     }
 
     /// Allows the writes up to `to` to be acknowledged as soon as they are applied.
-    pub(crate) fn acknowledges(&mut self, to: Offset) {
+    pub(crate) fn release_writes(&mut self, to: Offset) {
         self.acknowledged = to;
     }
 
@@ -258,16 +259,16 @@ impl<C: Core, W: Waiter> Standing<C, W> {
     }
 
     /// Records a message that was sent to the leader on `conn`.
-    pub(crate) fn said(&mut self, conn: Conn, message: &ToLeader) {
+    pub(crate) fn record_sent(&mut self, conn: Conn, message: &ToLeader) {
         match message {
             ToLeader::Hello { .. } => _ = self.greeted.insert(conn),
             ToLeader::Left { .. } => _ = self.greeted.remove(&conn),
-            ToLeader::Ack { epoch, .. } => self.joins(*epoch),
+            ToLeader::Ack { epoch, .. } => self.mark_joined(*epoch),
         }
     }
 
     /// Records that the replica has joined the leader of `epoch`, or serves as that leader.
-    pub(crate) fn joins(&mut self, epoch: Epoch) {
+    pub(crate) fn mark_joined(&mut self, epoch: Epoch) {
         self.joined = epoch;
         self.count_uncleans();
     }

@@ -7,12 +7,12 @@ use stela_types::ids::{PartitionKey, TabletId};
 use stela_types::wire::View;
 
 use super::core::Core as _;
-use super::host::{Host, Unanswered};
-use super::outputs::turn_away;
+use super::host::{Host, WriteFailure};
+use super::outputs::fail_all_waiters;
 use super::step::step;
 
 /// Suspends a replica after a write that its core depends on has failed. The delay gives a full disk time to recover.
-pub fn pause<H: Host>(host: &mut H, key: PartitionKey) {
+pub fn suspend_after_write_failure<H: Host>(host: &mut H, key: PartitionKey) {
     let pause =
         host.shard().partitions.get_mut(&key).map_or(Duration::ZERO, |p| p.health.next_pause());
     suspend(host, key, pause);
@@ -20,17 +20,17 @@ pub fn pause<H: Host>(host: &mut H, key: PartitionKey) {
 
 /// Quarantines a corrupt replica. Its core is rebuilt in a state in which it neither serves reads nor leads (R30).
 pub fn quarantine<H: Host>(host: &mut H, key: PartitionKey, reason: String) {
-    host.damaged(key, &reason);
+    host.on_corruption(key, &reason);
     let Some(p) = host.shard().partitions.get_mut(&key) else { return };
-    p.health.set_damage(reason);
+    p.health.mark_corrupt(reason);
     suspend(host, key, Duration::ZERO);
 }
 
 /// Suspends a replica for `length`, after which its core is rebuilt. Its deferred outputs are discarded.
 pub fn suspend<H: Host>(host: &mut H, key: PartitionKey, length: Duration) {
     let until = host.now().plus(length);
-    turn_away(host, key, Unanswered::NotLeading);
-    host.work().later.retain(|(k, _)| *k != key);
+    fail_all_waiters(host, key, WriteFailure::NotLeading);
+    host.work().deferred.retain(|(k, _)| *k != key);
     let shard = host.shard();
     let Some(p) = shard.partitions.get_mut(&key) else { return };
     let view = p.core.view().cloned();
@@ -42,7 +42,7 @@ pub fn suspend<H: Host>(host: &mut H, key: PartitionKey, length: Duration) {
 }
 
 /// Resumes the replicas whose suspension has expired.
-pub fn resume_due<H: Host>(host: &mut H) {
+pub fn resume_expired<H: Host>(host: &mut H) {
     let now = host.now();
     let shard = host.shard();
     let partitions = &shard.partitions;
@@ -76,19 +76,19 @@ pub fn resume<H: Host>(host: &mut H, key: PartitionKey) {
     }
     host.changed(key);
     if let Some(view) = view {
-        decide(host, view);
+        apply_view(host, view);
     }
 }
 
 /// Passes a view from the meta group to its replica. Returns whether the replica has become the leader.
-pub fn decide<H: Host>(host: &mut H, view: View) -> bool {
+pub fn apply_view<H: Host>(host: &mut H, view: View) -> bool {
     let key = view.key;
-    let (led, before) = leads(host, key);
+    let (led, before) = leadership(host, key);
     step(host, key, Input::View(view), &[]);
     if let Some(p) = host.shard().partitions.get_mut(&key) {
         p.count_uncleans();
     }
-    let (leads, followers) = leads(host, key);
+    let (leads, followers) = leadership(host, key);
     if !leads {
         return false;
     }
@@ -105,7 +105,7 @@ pub fn decide<H: Host>(host: &mut H, view: View) -> bool {
 }
 
 /// Returns whether the replica is the leader, and the tablets that host its partition.
-fn leads<H: Host>(host: &mut H, key: PartitionKey) -> (bool, Vec<TabletId>) {
+fn leadership<H: Host>(host: &mut H, key: PartitionKey) -> (bool, Vec<TabletId>) {
     let Some(p) = host.shard().partitions.get(&key) else { return (false, Vec::new()) };
     (p.core.leads(), p.core.view().map_or(Vec::new(), |view| view.replicas.clone()))
 }

@@ -13,7 +13,7 @@ use stela_types::position::Position;
 use stela_types::wire::Member;
 
 use super::core::Core as _;
-use super::outbox::Ship;
+use super::outbox::ShipCursor;
 use super::replica::Replica;
 
 /// A proposal for the meta group (R7).
@@ -36,7 +36,7 @@ pub struct Outgoing<Q> {
     /// The outbox of the stream.
     pub queue: Q,
     /// The partitions that are shipped on this stream, with their cursors.
-    pub ships: BTreeMap<PartitionKey, Ship>,
+    pub ships: BTreeMap<PartitionKey, ShipCursor>,
 }
 
 /// A stream from a leader.
@@ -149,7 +149,7 @@ impl<R: Replica> Shard<R> {
     }
 
     /// Returns the next slice of the replicas in round-robin order, so that `parts` calls cover all of them.
-    pub fn next_part(&mut self, parts: usize) -> Vec<PartitionKey> {
+    pub fn next_tick_slice(&mut self, parts: usize) -> Vec<PartitionKey> {
         let some = self.partitions.len().div_ceil(parts);
         let from = self.ticked.map_or(Bound::Unbounded, Bound::Excluded);
         let part = self.partitions.range((from, Bound::Unbounded)).take(some);

@@ -12,7 +12,7 @@ use stela_types::position::Position;
 use super::batch::flush;
 use super::core::Core as _;
 use super::host::{Host, Received};
-use super::outputs::{acknowledge_early, gather, perform};
+use super::outputs::{acknowledge_early, enqueue_output, execute_output};
 use super::shard::Shard;
 
 /// Passes an input to the core of one replica. `frame` holds the entries that arrived with it.
@@ -23,7 +23,7 @@ pub fn step<H: Host>(host: &mut H, key: PartitionKey, input: Input, frame: &[Rec
     if p.health.is_suspended() {
         // The core will be rebuilt and its connections will rejoin, so only views need to be kept.
         if let Input::View(view) = input {
-            p.health.decided(view);
+            p.health.defer_view(view);
         }
         return;
     }
@@ -38,7 +38,7 @@ pub fn step<H: Host>(host: &mut H, key: PartitionKey, input: Input, frame: &[Rec
         host.changed(key);
     }
     for output in outputs {
-        gather(host, key, output, frame);
+        enqueue_output(host, key, output, frame);
         // A write has failed, so discard the remaining outputs.
         if host.shard().is_suspended(key) {
             break;
@@ -62,8 +62,8 @@ pub fn step_all<H: Host>(
 pub fn finish<H: Host>(host: &mut H) {
     loop {
         flush(host);
-        let Some((key, output)) = host.work().later.pop_front() else { break };
-        perform(host, key, output);
+        let Some((key, output)) = host.work().deferred.pop_front() else { break };
+        execute_output(host, key, output);
     }
     acknowledge_early(host);
 }
@@ -107,7 +107,7 @@ pub fn tick<H: Host>(host: &mut H, every: Duration) {
         return;
     }
     let parts = (timing.replica_lag / 4).as_millis() / every.as_millis().max(1);
-    for key in shard.next_part(usize::try_from(parts).unwrap_or(1).max(1)) {
+    for key in shard.next_tick_slice(usize::try_from(parts).unwrap_or(1).max(1)) {
         let replica = host.shard().partitions.get(&key);
         if replica.is_some_and(|p| !p.awake && p.core.wants_tick(true)) {
             step(host, key, Input::Tick, &[]);

@@ -9,7 +9,7 @@ use super::host::{Host, Received};
 use super::replica::Replica;
 use super::shard::Outgoing;
 use super::step::{step, step_all};
-use super::wire::Heard;
+use super::wire::LeaderMessage;
 
 /// Returns whether `peer` hosts a replica of the same partition.
 fn has_replica_on<R: Replica>(p: &R, peer: TabletId) -> bool {
@@ -46,7 +46,7 @@ pub fn disconnected<H: Host>(
 }
 
 /// Removes a closed stream from a leader, and notifies the replicas.
-pub fn left_by_leader<H: Host>(host: &mut H, conn: Conn, peer: TabletId) {
+pub fn leader_disconnected<H: Host>(host: &mut H, conn: Conn, peer: TabletId) {
     let shard = host.shard();
     let incoming = shard.incoming.remove(&conn);
     shard.partitions.values_mut().for_each(|p| p.disconnected(conn));
@@ -57,12 +57,12 @@ pub fn left_by_leader<H: Host>(host: &mut H, conn: Conn, peer: TabletId) {
 }
 
 /// Handles a leader's messages, each with the entries that arrived with it.
-pub fn hear_leader<H: Host>(
+pub fn handle_leader_messages<H: Host>(
     host: &mut H,
     conn: Conn,
-    messages: impl IntoIterator<Item = (Heard, Vec<Received<H>>)>,
+    messages: impl IntoIterator<Item = (LeaderMessage, Vec<Received<H>>)>,
 ) {
-    for (Heard { key, created_index, message }, entries) in messages {
+    for (LeaderMessage { key, created_index, message }, entries) in messages {
         let shard = host.shard();
         // One of the replicas may have closed the stream.
         let Some(incoming) = shard.incoming.get(&conn) else { return };
@@ -79,7 +79,7 @@ pub fn hear_leader<H: Host>(
 
 /// Handles a follower's messages. `granted` is the request timestamp of the permit that it grants, or 0 if there is
 /// none.
-pub fn hear_follower<H: Host>(
+pub fn handle_follower_messages<H: Host>(
     host: &mut H,
     conn: Conn,
     messages: impl IntoIterator<Item = (PartitionKey, ToLeader)>,

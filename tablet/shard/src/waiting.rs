@@ -15,15 +15,15 @@ pub trait Waiter {
 ///
 /// **Invariant**: each offset is in the log, or is being written in the current critical section.
 #[derive(Debug)]
-pub struct Waiting<W>(BTreeMap<Offset, Vec<W>>);
+pub struct WaitList<W>(BTreeMap<Offset, Vec<W>>);
 
-impl<W> Default for Waiting<W> {
+impl<W> Default for WaitList<W> {
     fn default() -> Self {
         Self(BTreeMap::new())
     }
 }
 
-impl<W: Waiter> Waiting<W> {
+impl<W: Waiter> WaitList<W> {
     /// Returns the number of writes that have waiters.
     #[must_use]
     pub fn len(&self) -> usize {
@@ -96,8 +96,8 @@ mod tests {
     }
 
     #[test]
-    fn those_who_wait_are_answered_in_order_and_once() {
-        let mut waiting = Waiting::default();
+    fn waiters_are_returned_once_in_offset_order() {
+        let mut waiting = WaitList::default();
         for (offset, level, caller) in
             [(2, Ack::All, 1), (1, Ack::Leader, 2), (2, Ack::Leader, 3), (3, Ack::All, 4)]
         {

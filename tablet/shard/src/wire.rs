@@ -1,7 +1,7 @@
 //! Converts between the protobuf messages that tablets exchange and the messages of the cores.
 //!
 //! **Invariant**: a frame batches the messages of several replicas. A follower must process them in this order:
-//! [`before_records`], the records, [`behind_records`], so that a replica knows its leader before it gets records. A
+//! [`before_records`], the records, [`after_records`], so that a replica knows its leader before it gets records. A
 //! leader must use the order of [`from_follower`], so that `Left` precedes a later `Hello`.
 
 use stela_proto::replication as pb;
@@ -40,7 +40,7 @@ pub fn history(starts: &[pb::EpochStart]) -> Option<Epochs> {
 
 /// A leader's message about a partition.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Heard {
+pub struct LeaderMessage {
     /// The partition.
     pub key: PartitionKey,
     /// The table's creation index, if the message is only valid for that instance of the table.
@@ -49,18 +49,18 @@ pub struct Heard {
     pub message: ToFollower,
 }
 
-impl Heard {
+impl LeaderMessage {
     fn new(tid: u32, pid: u32, message: ToFollower) -> Self {
         Self { key: key(tid, pid), created_index: None, message }
     }
 }
 
 /// Returns the messages of a leader's frame that must be processed before its records.
-pub fn before_records(frame: &pb::ToFollower) -> impl Iterator<Item = Heard> + '_ {
+pub fn before_records(frame: &pb::ToFollower) -> impl Iterator<Item = LeaderMessage> + '_ {
     let leads = frame.leads.iter().map(|lead| {
         let message = ToFollower::Lead { epoch: Epoch(lead.epoch) };
         let created_index = Some(lead.created_index);
-        Heard { created_index, ..Heard::new(lead.tid, lead.pid, message) }
+        LeaderMessage { created_index, ..LeaderMessage::new(lead.tid, lead.pid, message) }
     });
     let points = frame.common_points.iter().map(|point| {
         let message = ToFollower::CommonPoint {
@@ -69,7 +69,7 @@ pub fn before_records(frame: &pb::ToFollower) -> impl Iterator<Item = Heard> + '
             offset: Offset(point.offset),
             unclean: point.unclean,
         };
-        Heard::new(point.tid, point.pid, message)
+        LeaderMessage::new(point.tid, point.pid, message)
     });
     let needs = frame.need_snapshots.iter().map(|need| {
         let message = ToFollower::NeedSnapshot {
@@ -79,29 +79,29 @@ pub fn before_records(frame: &pb::ToFollower) -> impl Iterator<Item = Heard> + '
             offset: Offset(need.offset),
             unclean: need.unclean,
         };
-        Heard::new(need.tid, need.pid, message)
+        LeaderMessage::new(need.tid, need.pid, message)
     });
     leads.chain(points).chain(needs)
 }
 
 /// Builds the message for a run of records. `entries` holds the offset and epoch of each record.
 #[must_use]
-pub fn records(run: &pb::Run, entries: Vec<(Offset, Epoch)>) -> Heard {
+pub fn records(run: &pb::Run, entries: Vec<(Offset, Epoch)>) -> LeaderMessage {
     let message = ToFollower::Records {
         epoch: Epoch(run.epoch),
         prev: (Offset(run.prev_offset), Epoch(run.prev_epoch)),
         entries,
         commit: Offset(run.commit),
     };
-    Heard::new(run.tid, run.pid, message)
+    LeaderMessage::new(run.tid, run.pid, message)
 }
 
 /// Returns the messages of a leader's frame that must be processed after its records.
-pub fn behind_records(frame: &pb::ToFollower) -> impl Iterator<Item = Heard> + '_ {
+pub fn after_records(frame: &pb::ToFollower) -> impl Iterator<Item = LeaderMessage> + '_ {
     frame.commits.iter().map(|commit| {
         let message =
             ToFollower::Commit { epoch: Epoch(commit.epoch), commit: Offset(commit.commit) };
-        Heard::new(commit.tid, commit.pid, message)
+        LeaderMessage::new(commit.tid, commit.pid, message)
     })
 }
 
@@ -134,11 +134,11 @@ pub fn from_follower(message: &pb::ToLeader) -> Option<Vec<(PartitionKey, ToLead
 mod tests {
     use stela_types::level::Level;
 
-    use super::super::outbox::{FollowerBox, LeaderBox};
+    use super::super::outbox::{FollowerOutbox, LeaderOutbox};
     use super::*;
 
     #[test]
-    fn what_was_said_is_heard() {
+    fn messages_round_trip() {
         let (at, epoch, nonce) = (key(7, 1), Epoch(3), 9);
         let offset = Offset(5);
         let all = [
@@ -146,7 +146,7 @@ mod tests {
             ToFollower::CommonPoint { epoch, nonce, offset, unclean: true },
             ToFollower::Commit { epoch, commit: offset },
         ];
-        let mut gathered = FollowerBox::default();
+        let mut gathered = FollowerOutbox::default();
         // A message that a later one supersedes is not sent.
         let common = Offset(2);
         let need = ToFollower::NeedSnapshot { epoch, nonce: 8, common, offset, unclean: false };
@@ -154,10 +154,12 @@ mod tests {
             gathered.message(at, 4, message);
         }
         let frame = gathered.into_message(Vec::new(), Level::FIRST);
-        let heard: Vec<Heard> = before_records(&frame).chain(behind_records(&frame)).collect();
+        let heard: Vec<LeaderMessage> =
+            before_records(&frame).chain(after_records(&frame)).collect();
         let created = [Some(4), None, None];
         let want = all.into_iter().zip(created);
-        let want = want.map(|(message, created_index)| Heard { key: at, created_index, message });
+        let want =
+            want.map(|(message, created_index)| LeaderMessage { key: at, created_index, message });
         assert!(heard.into_iter().eq(want));
 
         let mut history = Epochs::default();
@@ -165,7 +167,7 @@ mod tests {
         history.push(epoch, offset);
         let hello = ToLeader::Hello { epoch, nonce, history, last: offset, rebuild: true };
         let all = [ToLeader::Left { epoch }, hello, ToLeader::Ack { epoch, nonce, offset }];
-        let mut gathered = LeaderBox::default();
+        let mut gathered = LeaderOutbox::default();
         all.iter().for_each(|message| gathered.message(at, message.clone()));
         let mut message = gathered.into_message();
         assert_eq!(from_follower(&message), Some(all.map(|message| (at, message)).to_vec()));

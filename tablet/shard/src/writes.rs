@@ -6,13 +6,13 @@ use stela_types::schema::Ack;
 
 use super::batch::Record;
 use super::core::Core as _;
-use super::dedup::Verdict;
+use super::dedup::RequestStatus;
 use super::host::{self, Host};
 use super::replica::{Replica, RequestId};
 use super::waiting::Waiter as _;
 
 /// The maximum number of callers that wait for one write, counting retries.
-const REPEATED: usize = 64;
+const MAX_WAITERS_PER_WRITE: usize = 64;
 
 /// The outcome of admitting a write. The waiter is returned if it must be answered immediately.
 #[derive(PartialEq, Eq, Debug)]
@@ -34,7 +34,7 @@ pub enum Admission<W> {
 pub fn admit<H: Host>(
     host: &mut H,
     key: PartitionKey,
-    (id, known): (RequestId, Verdict),
+    (id, known): (RequestId, RequestStatus),
     body: <H::Replica as Replica>::Body,
     waiter: host::Waiter<H>,
 ) -> Admission<host::Waiter<H>> {
@@ -47,16 +47,16 @@ pub fn admit<H: Host>(
         // With `ack=leader` the original write is already visible, but this caller needs it on all replicas (R34). A
         // leader that is not serving yet rejects the retry instead, because it may not know whether the original's
         // condition was met.
-        Verdict::Committed(offset)
+        RequestStatus::Committed(offset)
             if waiter.level() == Ack::All && offset > p.core.commit() && p.core.serving() =>
         {
-            Verdict::Pending(offset)
+            RequestStatus::Pending(offset)
         }
         known => known,
     };
     match known {
-        Verdict::Unknown => Admission::Unknown(waiter),
-        Verdict::New => match p.core.admit(waiter.level(), now) {
+        RequestStatus::Unknown => Admission::Unknown(waiter),
+        RequestStatus::New => match p.core.admit(waiter.level(), now) {
             Ok(admitted) => {
                 p.dedup.appended(admitted.offset, id.session, id.seq);
                 host.work().write(key, Record::New { admitted, body, waiter });
@@ -64,15 +64,15 @@ pub fn admit<H: Host>(
             }
             Err(refusal) => Admission::Refused(refusal, waiter),
         },
-        Verdict::Pending(offset) => match p.core.may_wait(now) {
-            Ok(()) if p.waiting.count(offset) >= REPEATED => Admission::Busy(waiter),
+        RequestStatus::Pending(offset) => match p.core.may_wait(now) {
+            Ok(()) if p.waiting.count(offset) >= MAX_WAITERS_PER_WRITE => Admission::Busy(waiter),
             Ok(()) => {
                 shard.wait(key, offset, waiter);
                 Admission::Waits
             }
             Err(refusal) => Admission::Refused(refusal, waiter),
         },
-        Verdict::Committed(offset) => match p.core.may_acknowledge(now) {
+        RequestStatus::Committed(offset) => match p.core.may_acknowledge(now) {
             Ok(()) => Admission::Done(offset, waiter),
             Err(refusal) => Admission::Refused(refusal, waiter),
         },

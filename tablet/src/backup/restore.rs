@@ -36,7 +36,7 @@ use crate::snapshot::Header;
 use crate::snapshot::write::copy;
 use crate::store::entry::{admitted_at, anonymous};
 use crate::store::traverse::Pages;
-use stela_shard::dedup::Remembered;
+use stela_shard::dedup::DedupSnapshot;
 
 /// The epoch of all restored entries. The first leader gets a higher epoch.
 const RESTORED: Epoch = Epoch(1);
@@ -158,7 +158,7 @@ async fn install(
             last_epoch: RESTORED,
             epoch: RESTORED,
             epochs: [(RESTORED, Offset(1))].into_iter().collect(),
-            dedup: Remembered::nothing(old.offset),
+            dedup: DedupSnapshot::empty_at(old.offset),
             replay_from: Default::default(),
             uncleans: 0,
             ..old

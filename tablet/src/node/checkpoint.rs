@@ -25,7 +25,7 @@ impl Node {
             }
         }
         let is_intact =
-            |p: &LocalReplica| p.health.is_whole() && p.loading().is_none() && !p.entries.released;
+            |p: &LocalReplica| p.health.is_intact() && p.loading().is_none() && !p.entries.released;
         let partitions = || shards.iter().flat_map(|shard| &shard.partitions);
         if shards.iter().any(|s| !s.orphans.is_empty()) || !partitions().all(|(_, p)| is_intact(p))
         {
@@ -45,7 +45,7 @@ impl Node {
                     last: p.last(),
                     applied: p.applied,
                     commit: p.applied.min(p.core.commit()),
-                    dedup: dedup.remembered(),
+                    dedup: dedup.to_snapshot(),
                     places: p.entries.places.clone(),
                     tail: p.entries.behind(p.applied),
                     grown: p.store.grown(),

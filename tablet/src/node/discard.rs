@@ -74,7 +74,7 @@ impl Node {
         let keep = {
             let shard = self.shard(key);
             match shard.partitions.get(&key) {
-                Some(p) if !p.health.is_whole() || p.loading().is_some() => return Ok(()),
+                Some(p) if !p.health.is_intact() || p.loading().is_some() => return Ok(()),
                 Some(p) => Some(p.store.snapshot().map(|s| s.path().to_owned())),
                 None if shard.orphans.contains_key(&key) => return Ok(()),
                 None => {

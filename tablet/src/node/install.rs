@@ -174,7 +174,7 @@ impl Node {
                     return Ok(None);
                 }
                 let common = common.unwrap_or_else(|| p.applied.min(p.core.commit()));
-                let leader_log = match p.health.is_whole() {
+                let leader_log = match p.health.is_intact() {
                     true => Elsewhere { common, ..Elsewhere::default() },
                     // A corrupt replica does not know which of its entries are readable.
                     false => Elsewhere { common, epochs: new.epochs.clone(), last: new.offset },

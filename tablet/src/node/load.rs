@@ -101,7 +101,7 @@ impl Node {
             let Some(p) = section.shard.partitions.get_mut(&key).filter(|p| is_same_load(p)) else {
                 return;
             };
-            let was_intact = p.health.is_whole();
+            let was_intact = p.health.is_intact();
             p.loaded(ready);
             if let Some(why) = p.health.quarantine().filter(|_| was_intact) {
                 tracing::error!(%key, %why, "replica is quarantined");

@@ -43,7 +43,7 @@ use stela_common::clock::Millis;
 use stela_common::log::Log;
 use stela_common::metrics::Histogram;
 use stela_replica::message::{Conn, Identity, Write};
-use stela_shard::batch::Work;
+use stela_shard::batch::PendingWork;
 use stela_shard::outputs::commit;
 use stela_shard::replica::RequestId;
 use stela_shard::restart::suspend;
@@ -362,7 +362,7 @@ impl Node {
         let mut guard = self.shard_at(at);
         guard.begun = Instant::now();
         guard.until = guard.begun + SECTION;
-        let mut section = Section { node: self, shard: &mut guard, work: Work::default() };
+        let mut section = Section { node: self, shard: &mut guard, work: PendingWork::default() };
         let result = f(&mut section);
         finish(&mut section);
         for key in section.shard.void.clone() {

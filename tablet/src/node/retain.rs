@@ -79,7 +79,7 @@ impl Node {
     /// allows.
     pub(crate) async fn snapshot_all(self: &Arc<Self>) {
         let changed = |p: &LocalReplica| {
-            p.health.is_whole() && !p.snapshots.paused && p.applied > p.store.base()
+            p.health.is_intact() && !p.snapshots.paused && p.applied > p.store.base()
         };
         let mut keys = Vec::new();
         for shard in self.shards() {
@@ -105,7 +105,7 @@ impl Node {
             let entries = p.applied.0.saturating_sub(p.store.base().0);
             let below = p.store.snapshot().map_or(0, |s| s.bytes());
             let many = policy.every != 0 && entries >= policy.every;
-            p.health.is_whole()
+            p.health.is_intact()
                 && !p.snapshots.paused
                 && p.snapshots.may_fit(free, p.store.records())
                 && (many || (may_rewrite && p.store.grown() > policy.grown.max(below)))
@@ -125,7 +125,7 @@ impl Node {
         let free = self.free();
         let may_fit = {
             let shard = self.shard(key);
-            let intact = shard.partitions.get(&key).filter(|p| p.health.is_whole());
+            let intact = shard.partitions.get(&key).filter(|p| p.health.is_intact());
             intact.map(|p| p.snapshots.may_fit(free, p.store.records()))
         };
         if let Some(may_fit) = may_fit {

@@ -7,10 +7,10 @@ use stela_common::log::{
     AppendError, Appended, BatchRecord, Kind, NewRecord, Position, RECORD_HEADER,
 };
 use stela_replica::message::{Conn, Output, Timing, Write};
-use stela_shard::batch::{Record, Work};
-use stela_shard::host::{Host, Unanswered, Uncut};
+use stela_shard::batch::{PendingWork, Record};
+use stela_shard::host::{Host, TruncateError, WriteFailure};
 use stela_shard::replica::RequestId;
-use stela_shard::replica::{Queue, Unapplied};
+use stela_shard::replica::{ApplyError, Queue};
 use stela_shard::shard as common;
 use stela_types::code::Code;
 use stela_types::ids::{Epoch, Offset, PartitionKey};
@@ -34,7 +34,7 @@ pub struct Section<'a> {
     /// The shard, whose lock is held.
     pub shard: &'a mut Shard,
     /// The records and outputs collected so far.
-    pub work: Work<LocalReplica>,
+    pub work: PendingWork<LocalReplica>,
 }
 
 impl<T: Gather> Queue<T> for BatchQueue<T> {
@@ -151,7 +151,7 @@ impl Host for Section<'_> {
         self.shard
     }
 
-    fn work(&mut self) -> &mut Work<LocalReplica> {
+    fn work(&mut self) -> &mut PendingWork<LocalReplica> {
         &mut self.work
     }
 
@@ -192,23 +192,23 @@ impl Host for Section<'_> {
         appended
     }
 
-    fn save_tail(&mut self, key: PartitionKey, to: Offset) -> Result<(), Uncut> {
+    fn save_tail(&mut self, key: PartitionKey, to: Offset) -> Result<(), TruncateError> {
         if let Some(p) = self.shard.partitions.get(&key) {
             let base = p.store.base();
             if to < base {
                 // Only an unclean election can require truncating into the snapshot (R16).
-                return Err(Uncut::Never(format!(
+                return Err(TruncateError::Corrupt(format!(
                     "its leader has entries up to {to} only, and its snapshot those up to {base}: it must be rebuilt"
                 )));
             }
             if p.snapshots.forbids_cut(to) {
                 tracing::warn!(%key, %to, "cannot truncate entries of a running snapshot; will retry");
-                return Err(Uncut::NotNow);
+                return Err(TruncateError::Transient);
             }
         }
         let saved = self.save(key, to).map_err(|error| {
             tracing::error!(%key, %error, "cannot save a divergent tail; the log was not truncated");
-            Uncut::NotNow
+            TruncateError::Transient
         })?;
         Kept::Upto(saved).check(self.shard, key);
         Ok(())
@@ -228,7 +228,7 @@ impl Host for Section<'_> {
         }
     }
 
-    fn apply(&mut self, key: PartitionKey) -> Result<(), Unapplied> {
+    fn apply(&mut self, key: PartitionKey) -> Result<(), ApplyError> {
         let until = self.shard.until;
         let replica = self.shard.partitions.get_mut(&key);
         replica.map_or(Ok(()), |p| p.apply(&self.node.log, key, until))
@@ -252,13 +252,13 @@ impl Host for Section<'_> {
         }
     }
 
-    fn refuse(&mut self, key: PartitionKey, waiters: Vec<Waiter>, why: Unanswered<'_>) {
+    fn fail_waiters(&mut self, key: PartitionKey, waiters: Vec<Waiter>, why: WriteFailure<'_>) {
         let Some(p) = self.shard.partitions.get(&key) else { return };
         let epoch = p.core.epoch();
         match why {
-            Unanswered::NotWritten(error) => not_written(waiters, error),
-            Unanswered::NoLease => refuse(waiters, &Code::LeaseExpired.into(), "", epoch),
-            Unanswered::NotLeading => {
+            WriteFailure::NotWritten(error) => not_written(waiters, error),
+            WriteFailure::NoLease => refuse(waiters, &Code::LeaseExpired.into(), "", epoch),
+            WriteFailure::NotLeading => {
                 let leader = self.node.leader_hint(self.shard, key);
                 refuse(waiters, &Code::TableIsFollower.into(), &leader, epoch);
                 p.wake_waiting();
@@ -266,7 +266,7 @@ impl Host for Section<'_> {
         }
     }
 
-    fn performs(&mut self, key: PartitionKey, output: &Output) {
+    fn on_output(&mut self, key: PartitionKey, output: &Output) {
         let (node, shard) = (self.node, &mut *self.shard);
         match output {
             Output::Ship { conn, .. } => {
@@ -310,7 +310,7 @@ impl Host for Section<'_> {
         self.shard.touch(key);
     }
 
-    fn damaged(&mut self, key: PartitionKey, why: &str) {
+    fn on_corruption(&mut self, key: PartitionKey, why: &str) {
         if self.shard.partitions.contains_key(&key) {
             tracing::error!(%key, %why, "replica is quarantined");
             self.node.report.notify_one();

@@ -60,7 +60,7 @@ impl Node {
             if let Some(loading) = p.and_then(|p| p.loading()) {
                 return Err(io::Error::other(loading.refusal().text));
             }
-            let intact = p.filter(|p| p.health.is_whole()).map(|p| Whole {
+            let intact = p.filter(|p| p.health.is_intact()).map(|p| Whole {
                 last: p.last(),
                 epochs: p.entries.epochs.clone(),
                 places: p.entries.places.clone(),

@@ -11,7 +11,7 @@ use parking_lot::{Mutex, MutexGuard};
 use stela_common::clock::Millis;
 use stela_common::log::Position;
 use stela_common::metrics::Histogram;
-use stela_shard::outbox::{FollowerBox, LeaderBox};
+use stela_shard::outbox::{FollowerOutbox, LeaderOutbox};
 use stela_shard::shard as common;
 use stela_types::ids::{Offset, PartitionKey, TableId};
 use tokio::sync::Notify;
@@ -29,9 +29,9 @@ pub fn shard_of(key: PartitionKey, shards: usize) -> usize {
 }
 
 /// A stream to a follower.
-pub type Outgoing = common::Outgoing<BatchQueue<FollowerBox>>;
+pub type Outgoing = common::Outgoing<BatchQueue<FollowerOutbox>>;
 /// A stream from a leader. All shards add to its next message.
-pub type Incoming = common::Incoming<BatchQueue<LeaderBox>>;
+pub type Incoming = common::Incoming<BatchQueue<LeaderOutbox>>;
 
 /// The state of a shard.
 pub struct Shard {

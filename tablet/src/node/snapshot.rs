@@ -168,7 +168,7 @@ impl Node {
         let mut shard = self.shard(key);
         let uncleans = |p: &LocalReplica| p.core.view().map_or(0, |v| v.uncleans);
         let p = shard.partitions.get_mut(&key).ok_or(Refusal::from(Code::TableNotFound))?;
-        if !p.health.is_whole() && !allow_corrupt {
+        if !p.health.is_intact() && !allow_corrupt {
             return Err(Refusal::from(Code::Quarantined).into());
         }
         if let Some(loading) = p.loading() {
@@ -208,7 +208,7 @@ impl Node {
                 dedup: Default::default(),
                 replay_from,
                 uncleans: uncleans(p),
-                damaged: p.health.damage().map(Into::into),
+                damaged: p.health.corruption().map(Into::into),
                 values_end: 0,
                 indexes: Vec::new(),
             },
@@ -259,7 +259,7 @@ impl Node {
             _ => error,
         })?;
         drop(store);
-        let header = Header { dedup: dedup.remembered(), ..plan.header.clone() };
+        let header = Header { dedup: dedup.to_snapshot(), ..plan.header.clone() };
         writer.finish(header.clone())?;
         let mut snapshot = Snapshot::open(disk, temp_path)?;
         snapshot.read_back(disk)?;
@@ -343,7 +343,7 @@ fn current<'a>(
     plan: &Plan,
 ) -> Result<&'a mut LocalReplica, Unmade> {
     let p = shard.partitions.get_mut(&key).ok_or(Refusal::from(Code::TableNotFound))?;
-    if p.rebuilt != plan.rebuilt || p.health.is_whole() == plan.header.damaged.is_some() {
+    if p.rebuilt != plan.rebuilt || p.health.is_intact() == plan.header.damaged.is_some() {
         return Err(Unmade::GivenUp("entries were rolled back, or the replica became corrupt"));
     }
     Ok(p)

@@ -22,7 +22,7 @@ use crate::store::places::Places;
 use crate::store::recover::{Loaded, Loading};
 use crate::store::replay::{ReplayError, Source};
 use stela_shard::dedup::Dedup;
-use stela_shard::replica::Unapplied;
+use stela_shard::replica::ApplyError;
 
 /// The replicas of a group take turns reading this much of the log, so that it stays cached.
 const WINDOW: u64 = 1 << 20;
@@ -223,7 +223,7 @@ enum LoadError {
     #[error(transparent)]
     MalformedEntry(#[from] Malformed),
     #[error(transparent)]
-    Apply(Unapplied),
+    Apply(ApplyError),
     #[error(transparent)]
     Replay(#[from] ReplayError),
 }

@@ -1,6 +1,6 @@
 //! A local replica: its replication core, its store, and their connection to the log.
 //!
-//! [`Standing`] holds the state used by the shard's replication logic. [`entries`] locates entries in the log,
+//! [`ReplicaState`] holds the state used by the shard's replication logic. [`entries`] locates entries in the log,
 //! [`snapshots`] tracks the running snapshot, [`loading`] builds the store at startup, and [`refused`] remembers
 //! conditional puts that stored nothing.
 //!
@@ -22,8 +22,8 @@ use stela_proto::heartbeat::ReplicaReport;
 use stela_proto::tablet as pb;
 use stela_replica::core::Replica;
 use stela_replica::message::{Identity, Stored, Write};
-use stela_shard::outbox::{FollowerBox, LeaderBox};
-use stela_shard::replica::{Applied, Standing, Unapplied};
+use stela_shard::outbox::{FollowerOutbox, LeaderOutbox};
+use stela_shard::replica::{Applied, ApplyError, ReplicaState};
 use stela_types::ids::{Epoch, Offset, PartitionKey, TabletId};
 use stela_types::schema::{Options, Table};
 use stela_types::wire::View;
@@ -42,7 +42,7 @@ use crate::store::recover::Loaded;
 
 /// One replica on this tablet.
 pub struct LocalReplica {
-    standing: Standing<Replica, Waiter>,
+    standing: ReplicaState<Replica, Waiter>,
     /// The readable rows.
     pub store: Store,
     /// The positions and epochs of the replica's entries in the log.
@@ -65,7 +65,7 @@ pub struct LocalReplica {
 }
 
 impl Deref for LocalReplica {
-    type Target = Standing<Replica, Waiter>;
+    type Target = ReplicaState<Replica, Waiter>;
 
     fn deref(&self) -> &Self::Target {
         &self.standing
@@ -83,8 +83,8 @@ impl stela_shard::replica::Replica for LocalReplica {
     type Waiter = Waiter;
     type Received = Received;
     type Body = Bytes;
-    type ToFollower = BatchQueue<FollowerBox>;
-    type ToLeader = BatchQueue<LeaderBox>;
+    type ToFollower = BatchQueue<FollowerOutbox>;
+    type ToLeader = BatchQueue<LeaderOutbox>;
 
     fn last(&self) -> Offset {
         self.entries.last()
@@ -103,7 +103,7 @@ impl stela_shard::replica::Replica for LocalReplica {
         self.entries.appended(offset, Recent { at, epoch }, self.store.base(), applied);
     }
 
-    fn acts_in(&mut self, epoch: Epoch) {
+    fn entered_epoch(&mut self, epoch: Epoch) {
         self.entries.epoch = self.entries.epoch.max(epoch);
     }
 
@@ -140,7 +140,7 @@ impl LocalReplica {
             ..Stored::default()
         };
         Self {
-            standing: Standing::new(Replica::new(identity, stored, now), loaded.damage.take()),
+            standing: ReplicaState::new(Replica::new(identity, stored, now), loaded.damage.take()),
             store: Store::new(table),
             entries: Entries::new(&mut loaded),
             refused: Refused::default(),
@@ -190,23 +190,30 @@ impl LocalReplica {
         (self.store, self.dedup, self.applied) = (store, dedup, applied);
         self.refused.begin(applied);
         self.loading = None;
-        if self.health.is_whole()
+        if self.health.is_intact()
             && let Some(why) = wrong
         {
-            self.health.set_damage(why);
+            self.health.mark_corrupt(why);
         }
     }
 
-    /// Makes the committed entries readable. Stops soon after `until`; see [`Standing::apply`].
+    /// Makes the committed entries readable. Stops soon after `until`; see [`ReplicaState::apply`].
     ///
     /// # Errors
     /// Fails if an entry cannot be read or applied. The replica cannot advance past it.
-    pub fn apply(&mut self, log: &Log, key: PartitionKey, until: Instant) -> Result<(), Unapplied> {
+    pub fn apply(
+        &mut self,
+        log: &Log,
+        key: PartitionKey,
+        until: Instant,
+    ) -> Result<(), ApplyError> {
         let Self { standing, store, entries, refused, .. } = self;
         let late = || Instant::now() >= until;
         let waits = standing.apply(late, |next| {
-            let at = entries.place(log, key, next).map_err(|e| Unapplied::Here(e.to_string()))?;
-            let record = log.read(at).map_err(|e| Unapplied::Here(e.to_string()))?;
+            let at = entries
+                .place(log, key, next)
+                .map_err(|e| ApplyError::LocalCorruption(e.to_string()))?;
+            let record = log.read(at).map_err(|e| ApplyError::LocalCorruption(e.to_string()))?;
             let applied = store.apply_step(log, at, record.body());
             match &applied {
                 Ok(Applied::Existed) => refused.add(next),
@@ -214,7 +221,7 @@ impl LocalReplica {
                 // A checksum failure means local corruption, so other replicas still have the entry intact.
                 Ok(Applied::NotYet) | Err(_) => {
                     if let Some(Err(e)) = log::parse(record.raw()).next() {
-                        return Err(Unapplied::Here(e.to_string()));
+                        return Err(ApplyError::LocalCorruption(e.to_string()));
                     }
                 }
             }
@@ -308,7 +315,7 @@ impl LocalReplica {
     /// Returns the position from which the log is needed to reload this replica, or `None` if it needs no log.
     #[must_use]
     pub fn needs(&self) -> Option<Position> {
-        let intact = self.health.is_whole() && !self.entries.is_installed();
+        let intact = self.health.is_intact() && !self.entries.is_installed();
         let idle = intact && self.last() == self.store.base();
         (!self.entries.released && !idle).then_some(self.entries.replay_from())
     }
@@ -328,8 +335,8 @@ impl LocalReplica {
             // With `ack=leader`, more may be applied than is committed (R34). A snapshot is always fully committed
             // (R28).
             commit: self.applied.min(self.core.commit()).max(self.store.base()),
-            corrupt: !self.health.is_whole(),
-            diverged_in: self.health.aside_until(),
+            corrupt: !self.health.is_intact(),
+            diverged_in: self.health.diverged_until(),
             floor: self.entries.below(),
             snapshot: self.store.base(),
             written,

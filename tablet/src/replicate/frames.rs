@@ -14,7 +14,7 @@ use futures::Stream;
 use stela_common::log::{self, Log, Position, RecordRef};
 use stela_proto::replication as pb;
 use stela_replica::message::Conn;
-use stela_shard::outbox::FollowerBox;
+use stela_shard::outbox::FollowerOutbox;
 use stela_shard::restart::quarantine;
 use stela_types::ids::PartitionKey;
 
@@ -30,14 +30,14 @@ pub struct Frames {
     node: Weak<Node>,
     conn: Conn,
     /// The pending messages of each shard.
-    takers: Vec<Taker<FollowerBox>>,
+    takers: Vec<Taker<FollowerOutbox>>,
     /// The shard that is polled first. It rotates for fairness, because a message has limited capacity.
     first: usize,
 }
 
 impl Frames {
     /// Creates the message stream of a connection, with one queue per shard.
-    pub fn new(node: &Arc<Node>, conn: Conn, queues: &[BatchQueue<FollowerBox>]) -> Self {
+    pub fn new(node: &Arc<Node>, conn: Conn, queues: &[BatchQueue<FollowerOutbox>]) -> Self {
         let takers = queues.iter().map(BatchQueue::stream).collect();
         Self { node: Arc::downgrade(node), conn, takers, first: 0 }
     }
@@ -50,7 +50,7 @@ impl Stream for Frames {
         let this = &mut *self;
         loop {
             let Some(node) = this.node.upgrade() else { return Poll::Ready(None) };
-            let (mut batch, mut found) = (FollowerBox::default(), Vec::new());
+            let (mut batch, mut found) = (FollowerOutbox::default(), Vec::new());
             let (mut capacity_left, mut idle) = (FRAME, true);
             let shards = this.takers.len();
             this.first = (this.first + 1) % shards;

@@ -16,7 +16,7 @@ pub use send::keep_peers;
 
 use std::time::Duration;
 
-use stela_shard::outbox::{FollowerBox, LeaderBox};
+use stela_shard::outbox::{FollowerOutbox, LeaderOutbox};
 
 use crate::batch_queue::Gather;
 
@@ -28,22 +28,22 @@ pub const FRAME: usize = 1 << 20;
 /// grants.
 const SILENCE: Duration = Duration::from_secs(4);
 
-impl Gather for FollowerBox {
+impl Gather for FollowerOutbox {
     fn is_empty(&self) -> bool {
         self.is_empty()
     }
 
     fn cut(&mut self) -> Self {
-        self.cut()
+        self.take_batch()
     }
 }
 
-impl Gather for LeaderBox {
+impl Gather for LeaderOutbox {
     fn is_empty(&self) -> bool {
         self.is_empty()
     }
 
     fn cut(&mut self) -> Self {
-        self.cut()
+        self.take_batch()
     }
 }

@@ -12,9 +12,9 @@ use stela_common::log::{self, Kind};
 use stela_common::logging::RateLimit;
 use stela_proto::replication as pb;
 use stela_replica::message::Conn;
-use stela_shard::outbox::LeaderBox;
+use stela_shard::outbox::LeaderOutbox;
 use stela_shard::replica::RequestId;
-use stela_shard::streams::{hear_leader, left_by_leader};
+use stela_shard::streams::{handle_leader_messages, leader_disconnected};
 use stela_shard::wire::{self, key};
 use stela_types::ids::{Incarnation, PartitionKey, TabletId};
 use stela_types::level::Level;
@@ -36,7 +36,7 @@ pub async fn serve(
     node: Arc<Node>,
     frames: Streaming<pb::ToFollower>,
 ) -> Result<impl Stream<Item = Result<pb::ToLeader, Status>> + Send + 'static, Status> {
-    let queue = BatchQueue::<LeaderBox>::default();
+    let queue = BatchQueue::<LeaderOutbox>::default();
     let answers = queue.stream().map(|b| Ok(b.into_message()));
     let following = Following::begin(node, frames, queue).await?;
     tokio::spawn(following.keep());
@@ -48,8 +48,8 @@ pub async fn serve_links(node: Arc<Node>, mut links: mpsc::UnboundedReceiver<lis
     while let Some(link) = links.recv().await {
         let (node, guard) = (node.clone(), node.config.guard.clone());
         let follow = async move |wire| {
-            let queue = BatchQueue::<LeaderBox>::default();
-            let answers = queue.stream().map(LeaderBox::into_message);
+            let queue = BatchQueue::<LeaderOutbox>::default();
+            let answers = queue.stream().map(LeaderOutbox::into_message);
             match Following::begin(node, Link::new(wire, answers), queue).await {
                 Ok(following) => following.keep().await,
                 Err(error) => {
@@ -76,7 +76,7 @@ impl<Frames: Stream<Item = Result<pb::ToFollower, Status>> + Unpin> Following<Fr
     async fn begin(
         node: Arc<Node>,
         mut frames: Frames,
-        queue: BatchQueue<LeaderBox>,
+        queue: BatchQueue<LeaderOutbox>,
     ) -> Result<Self, Status> {
         let first = timeout(SILENCE, frames.next()).await.ok().flatten().transpose()?;
         let first = first.ok_or_else(|| Status::invalid_argument("missing handshake"))?;
@@ -158,7 +158,7 @@ struct Open {
 
 impl Drop for Open {
     fn drop(&mut self) {
-        self.node.act_on_all(|section| left_by_leader(section, self.conn, self.peer));
+        self.node.act_on_all(|section| leader_disconnected(section, self.conn, self.peer));
     }
 }
 
@@ -222,12 +222,12 @@ fn take(
     let heard = wire::before_records(&frame)
         .map(plain)
         .chain(runs)
-        .chain(wire::behind_records(&frame).map(plain))
+        .chain(wire::after_records(&frame).map(plain))
         .map(|(heard, records)| (heard.key, (heard, records)));
     for (at, heard) in node.by_shard(heard).into_iter().enumerate() {
         if !heard.is_empty() {
             let heard = heard.into_iter().map(|(_, heard)| heard);
-            node.act_at(at, |section| hear_leader(section, conn, heard));
+            node.act_at(at, |section| handle_leader_messages(section, conn, heard));
         }
     }
     if frame.asked_at != 0 {

@@ -10,8 +10,8 @@ use stela_common::clock::Millis;
 use stela_proto::replication::replication_client::ReplicationClient;
 use stela_proto::replication::{self as pb};
 use stela_replica::message::Conn;
-use stela_shard::outbox::FollowerBox;
-use stela_shard::streams::{connected, disconnected, hear_follower};
+use stela_shard::outbox::FollowerOutbox;
+use stela_shard::streams::{connected, disconnected, handle_follower_messages};
 use stela_shard::wire;
 use stela_types::ids::TabletId;
 use stela_types::level::Level;
@@ -135,7 +135,7 @@ async fn replicate(
     link: Option<Wire>,
 ) -> Result<(), Status> {
     let conn = node.conn();
-    let queues: Vec<BatchQueue<FollowerBox>> =
+    let queues: Vec<BatchQueue<FollowerOutbox>> =
         (0..node.shard_count()).map(|_| BatchQueue::default()).collect();
     // Messages that belong to no partition use the first shard's queue.
     queues[0].fill(|b| {
@@ -181,7 +181,7 @@ struct Leading<'a> {
     peer: TabletId,
     address: &'a Address,
     conn: Conn,
-    queues: &'a [BatchQueue<FollowerBox>],
+    queues: &'a [BatchQueue<FollowerOutbox>],
 }
 
 impl Leading<'_> {
@@ -265,7 +265,7 @@ fn take(node: &Node, conn: Conn, message: pb::ToLeader) -> Result<(), Status> {
             continue;
         }
         node.act_at(at, |section| {
-            hear_follower(section, conn, inputs, message.granted);
+            handle_follower_messages(section, conn, inputs, message.granted);
             if message.granted != 0 {
                 section.shard.permitted.notify_waiters();
             }

@@ -238,7 +238,10 @@ fn look<R: Read>(node: &Node, request: &R, since: Millis) -> Look<R> {
         {
             // The leader has all data that still exists. Writes acknowledged with `ack=leader` may have been lost
             // (R34).
-            if p.core.leads() && p.shows_all() && permitted(&shard, p, since).is_ok() {
+            if p.core.leads()
+                && p.has_applied_inherited_entries()
+                && permitted(&shard, p, since).is_ok()
+            {
                 return find(p, Some(p.core.epoch()));
             }
             return Look::Park(
@@ -259,7 +262,7 @@ fn look<R: Read>(node: &Node, request: &R, since: Millis) -> Look<R> {
     if !p.core.leads() {
         return Look::Answer(R::reply(Err(Code::TableIsFollower.into()), about(p, true)));
     }
-    if !p.shows_all() {
+    if !p.has_applied_inherited_entries() {
         // Entries that earlier leaders acknowledged must be visible first.
         let parked = p.parked.clone().notified_owned();
         return Look::Park(parked, Code::NotServing.into(), about(p, false));
@@ -292,7 +295,7 @@ fn confirm<R: Read>(
             let refusal = quarantined(&why);
             // Quarantine the corrupt replica (R30), unless it has been replaced in the meantime.
             node.act(key, |section| {
-                let here = |p: &&LocalReplica| p.rebuilt == found.rebuilt && p.health.is_whole();
+                let here = |p: &&LocalReplica| p.rebuilt == found.rebuilt && p.health.is_intact();
                 if section.shard.partitions.get(&key).filter(here).is_some() {
                     quarantine(section, key, why);
                 }

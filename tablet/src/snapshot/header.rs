@@ -7,7 +7,7 @@ use stela_types::ids::{Epoch, Offset, PartitionKey};
 
 use super::keys::Section;
 use crate::checksummed_file::HEAD;
-use stela_shard::dedup::Remembered;
+use stela_shard::dedup::DedupSnapshot;
 
 /// The state of a replica at an offset, except its rows.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -28,7 +28,7 @@ pub struct Header {
     #[serde(with = "starts")]
     pub epochs: Epochs,
     /// The request ids that are remembered at `offset` (R32).
-    pub dedup: Remembered,
+    pub dedup: DedupSnapshot,
     /// The replay position in the log of the tablet that made the snapshot. Earlier records of the partition are
     /// obsolete (R26).
     pub replay_from: Position,

@@ -49,7 +49,7 @@ fn header() -> Header {
         last_epoch: Epoch(4),
         epoch: Epoch(6),
         epochs: [(Epoch(2), Offset(1)), (Epoch(4), Offset(8))].into_iter().collect(),
-        dedup: dedup.remembered(),
+        dedup: dedup.to_snapshot(),
         replay_from: Position(1 << 40),
         uncleans: 1,
         ..Default::default()

@@ -12,7 +12,7 @@ use super::entry::{Content, Entry, When};
 use super::index::{Gathered, Index};
 use super::list::Point;
 use super::values::PLAIN;
-use super::{Applied, Store, Unapplied};
+use super::{Applied, ApplyError, Store};
 
 /// The number of rows per batch, chosen so that a batch fits into the CPU cache.
 const AT_ONCE: usize = 1 << 15;
@@ -39,7 +39,7 @@ impl Store {
         bulk: &mut Bulk,
         at: Position,
         entry: &Entry<'_>,
-    ) -> Result<(), Unapplied> {
+    ) -> Result<(), ApplyError> {
         match entry.content() {
             Content::Rows(rows) if rows.when() == When::Always && rows.terms().is_none() => {
                 self.grown += (RECORD_HEADER + entry.bytes()) as u64;

@@ -33,7 +33,7 @@ use crate::snapshot::Snapshot;
 use crate::snapshot::files::{self, FoundSnapshots};
 use crate::snapshot::header::starts;
 use crate::snapshot::keys::{Keys, Section};
-use stela_shard::dedup::Remembered;
+use stela_shard::dedup::DedupSnapshot;
 
 const MAGIC: [u8; 8] = *b"STELACKP";
 const FORMAT: u32 = 1;
@@ -107,7 +107,7 @@ pub(crate) struct Replica {
     pub(crate) applied: Offset,
     pub(crate) commit: Offset,
     /// The request ids at `applied`.
-    pub(crate) dedup: Remembered,
+    pub(crate) dedup: DedupSnapshot,
     pub(crate) places: Places,
     /// The entries after `applied`.
     pub(crate) tail: Vec<Loading>,

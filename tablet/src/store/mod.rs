@@ -55,7 +55,7 @@ use index::Index;
 use list::{List, Point};
 use stela_common::log::{Log, Position, RECORD_HEADER};
 use stela_proto::tablet as pb;
-use stela_shard::replica::{Applied, Unapplied};
+use stela_shard::replica::{Applied, ApplyError};
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::Offset;
 use stela_types::level::Level;
@@ -228,7 +228,7 @@ impl Store {
     /// # Errors
     /// Fails if the body is malformed or data that it depends on cannot be read. The replica cannot proceed past such
     /// an entry.
-    pub fn apply(&mut self, log: &Log, at: Position, body: &[u8]) -> Result<Applied, Unapplied> {
+    pub fn apply(&mut self, log: &Log, at: Position, body: &[u8]) -> Result<Applied, ApplyError> {
         loop {
             match self.apply_step(log, at, body)? {
                 Applied::Partly => {}
@@ -246,8 +246,8 @@ impl Store {
         log: &Log,
         at: Position,
         body: &[u8],
-    ) -> Result<Applied, Unapplied> {
-        let entry = Entry::parse(body).map_err(|e| Unapplied::Everywhere(e.to_string()))?;
+    ) -> Result<Applied, ApplyError> {
+        let entry = Entry::parse(body).map_err(|e| ApplyError::InvalidEntry(e.to_string()))?;
         if self.knows(&entry) { self.apply_entry(log, at, &entry) } else { Ok(Applied::NotYet) }
     }
 
@@ -270,7 +270,7 @@ impl Store {
         log: &Log,
         at: Position,
         entry: &Entry<'_>,
-    ) -> Result<Applied, Unapplied> {
+    ) -> Result<Applied, ApplyError> {
         let applied = match entry.content() {
             Content::Rows(rows) => {
                 let EntryProgress { parts, stored, .. } = std::mem::take(&mut self.progress);

@@ -8,7 +8,7 @@ use super::entry::{Entry, Malformed};
 use super::places::{self, Places, Unreadable};
 use super::{Applied, Store};
 use stela_shard::dedup::Dedup;
-use stela_shard::replica::Unapplied;
+use stela_shard::replica::ApplyError;
 
 /// The number of bytes that are read from the log at a time.
 const BUDGET: usize = 1 << 20;
@@ -47,7 +47,7 @@ pub enum ReplayError {
         /// The offset of the entry.
         offset: Offset,
         /// The error of the store.
-        cause: Unapplied,
+        cause: ApplyError,
     },
     /// An entry refers to an index that the table definition does not have.
     #[error("entry {offset}: it refers to an index that is not in the table definition")]

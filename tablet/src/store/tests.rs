@@ -23,7 +23,7 @@ use super::*;
 use crate::replica::loading::{Pending, Ready, make};
 use crate::snapshot::Header;
 use crate::snapshot::write::Writer;
-use stela_shard::dedup::{Dedup, Verdict};
+use stela_shard::dedup::{Dedup, RequestStatus};
 
 const KEY: PartitionKey = PartitionKey { tid: TableId(7), pid: stela_types::ids::PartitionId(1) };
 
@@ -389,10 +389,10 @@ fn replay_finds_what_is_in_force() {
     assert_eq!(places, scene.entries.iter().map(|e| e.1).collect::<Vec<_>>());
     let ready = scene.ready();
     assert_eq!((ready.applied, ready.tail.len(), ready.wrong), (Offset(2), 1, None));
-    assert_eq!(ready.dedup.look(5, 1, false), Verdict::Committed(Offset(1)));
-    assert_eq!(ready.dedup.look(5, 2, false), Verdict::Committed(Offset(2)));
-    assert_eq!(ready.dedup.look(5, 3, false), Verdict::New);
-    assert_eq!(ready.dedup.look(6, 1, false), Verdict::Pending(Offset(3)));
+    assert_eq!(ready.dedup.lookup(5, 1, false), RequestStatus::Committed(Offset(1)));
+    assert_eq!(ready.dedup.lookup(5, 2, false), RequestStatus::Committed(Offset(2)));
+    assert_eq!(ready.dedup.lookup(5, 3, false), RequestStatus::New);
+    assert_eq!(ready.dedup.lookup(6, 1, false), RequestStatus::Pending(Offset(3)));
 }
 
 #[test]
@@ -466,7 +466,7 @@ fn through(format: Format, scene: &Scene, store: &Store) -> (tempfile::TempDir, 
         last_epoch: Epoch(1),
         epoch: Epoch(1),
         epochs: [(Epoch(1), Offset(1))].into_iter().collect(),
-        dedup: dedup.remembered(),
+        dedup: dedup.to_snapshot(),
         replay_from: scene.log.end(),
         ..Default::default()
     };

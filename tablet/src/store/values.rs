@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use stela_common::log::{Log, Position, SegmentRef, checksum, prefetch};
-use stela_shard::replica::Unapplied;
+use stela_shard::replica::ApplyError;
 
 use super::list::Point;
 use crate::snapshot::Snapshot;
@@ -33,9 +33,9 @@ pub struct Damaged {
     why: &'static str,
 }
 
-impl From<Damaged> for Unapplied {
+impl From<Damaged> for ApplyError {
     fn from(error: Damaged) -> Self {
-        Self::Here(error.to_string())
+        Self::LocalCorruption(error.to_string())
     }
 }
 

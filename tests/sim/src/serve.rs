@@ -52,7 +52,7 @@ impl Acting<'_> {
             // A leader has all surviving entries, so it may answer anyway. The client may have seen an `ack=leader`
             // write that has since been lost (R34).
             let env = self.process.shard.env();
-            let is_current_leader = replica.core.leads() && replica.shows_all();
+            let is_current_leader = replica.core.leads() && replica.has_applied_inherited_entries();
             if !(is_current_leader && replica.core.may_read(self.now, self.now, &env).is_ok()) {
                 return self.answer(request, Outcome::Refused(hint));
             }
@@ -89,7 +89,7 @@ impl Acting<'_> {
         let table_ack = replica.options.ack;
         let waiter =
             Waiter { request, id, level: replica.core.ack_level(requested_ack), table: table_ack };
-        let known = replica.dedup.look(id.session, id.seq, true);
+        let known = replica.dedup.lookup(id.session, id.seq, true);
         match writes::admit(
             self,
             key,
@@ -125,8 +125,9 @@ impl Acting<'_> {
         };
         let env = shard.env();
         let permitted = replica.core.may_read(start.at, self.now, &env);
-        match permitted.and_then(|()| replica.shows_all().then_some(()).ok_or(Refusal::NotServing))
-        {
+        match permitted.and_then(|()| {
+            replica.has_applied_inherited_entries().then_some(()).ok_or(Refusal::NotServing)
+        }) {
             Ok(()) => {
                 let (node, applied, epoch) = (self.at, replica.applied, replica.core.epoch());
                 let visible = replica.visible_position();

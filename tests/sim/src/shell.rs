@@ -4,12 +4,12 @@
 use stela_common::clock::{Millis, ms};
 use stela_common::log::{AppendError, Appended, Position};
 use stela_replica::message::{Conn, Input, Output, Timing, ToFollower, ToLeader, Write};
-use stela_shard::batch::{self, Work};
-use stela_shard::host::{Host, Unanswered, Uncut};
+use stela_shard::batch::{self, PendingWork};
+use stela_shard::host::{Host, TruncateError, WriteFailure};
 use stela_shard::outputs::commit;
 use stela_shard::replica::ReadPosition;
-use stela_shard::replica::{Applied, Unapplied};
-use stela_shard::restart::{quarantine, resume_due};
+use stela_shard::replica::{Applied, ApplyError};
+use stela_shard::restart::{quarantine, resume_expired};
 use stela_shard::shard::{Incoming, Shard};
 use stela_shard::step::{self, step};
 use stela_types::ids::{Offset, PartitionKey};
@@ -37,7 +37,7 @@ pub struct Acting<'a> {
     pub(super) life: u64,
     pub(super) now: Millis,
     pub(super) slow_ms: u64,
-    work: Work<Copy>,
+    work: PendingWork<Copy>,
 }
 
 impl Machine {
@@ -59,7 +59,7 @@ impl Machine {
             life: self.life,
             now,
             slow_ms: self.slow_ms,
-            work: Work::default(),
+            work: PendingWork::default(),
         };
         let result = f(&mut section);
         step::finish(&mut section);
@@ -80,7 +80,7 @@ impl Host for Acting<'_> {
         &mut self.process.shard
     }
 
-    fn work(&mut self) -> &mut Work<Copy> {
+    fn work(&mut self) -> &mut PendingWork<Copy> {
         &mut self.work
     }
 
@@ -135,7 +135,7 @@ impl Host for Acting<'_> {
         Ok(Appended { positions: vec![end; count], end })
     }
 
-    fn save_tail(&mut self, key: PartitionKey, to: Offset) -> Result<(), Uncut> {
+    fn save_tail(&mut self, key: PartitionKey, to: Offset) -> Result<(), TruncateError> {
         self.disk.save(key, to);
         let exposed = self.process.shard.partitions.get(&key).map_or(Offset(0), |c| c.agreed);
         let log = self.disk.written(key);
@@ -156,7 +156,7 @@ impl Host for Acting<'_> {
 
     fn purged(&mut self, _: PartitionKey, _: Position) {}
 
-    fn apply(&mut self, key: PartitionKey) -> Result<(), Unapplied> {
+    fn apply(&mut self, key: PartitionKey) -> Result<(), ApplyError> {
         // Occasionally the entries cannot all be applied within one critical section.
         let late = self.context.random.chance(20);
         let Some(replica) = self.process.shard.partitions.get_mut(&key) else { return Ok(()) };
@@ -197,17 +197,17 @@ impl Host for Acting<'_> {
         }
     }
 
-    fn refuse(&mut self, key: PartitionKey, waiters: Vec<Waiter>, reason: Unanswered<'_>) {
+    fn fail_waiters(&mut self, key: PartitionKey, waiters: Vec<Waiter>, reason: WriteFailure<'_>) {
         let hint = match reason {
-            Unanswered::NotWritten(_) => None,
-            Unanswered::NotLeading | Unanswered::NoLease => self.process.leader_hint(key),
+            WriteFailure::NotWritten(_) => None,
+            WriteFailure::NotLeading | WriteFailure::NoLease => self.process.leader_hint(key),
         };
         for waiter in waiters {
             self.answer(waiter.request, Outcome::Refused(hint));
         }
     }
 
-    fn performs(&mut self, key: PartitionKey, output: &Output) {
+    fn on_output(&mut self, key: PartitionKey, output: &Output) {
         trace!(self.context, "{}: {key}: {output:?}", self.at);
         let point = match output {
             Output::SendFollower(_, ToFollower::Lead { .. }) => Point::Leads,
@@ -272,7 +272,7 @@ impl Host for Acting<'_> {
         }
     }
 
-    fn damaged(&mut self, key: PartitionKey, reason: &str) {
+    fn on_corruption(&mut self, key: PartitionKey, reason: &str) {
         trace!(self.context, "{}: {key} is quarantined: {reason}", self.at);
         self.soon(Doing::Beat);
     }
@@ -290,7 +290,7 @@ impl Host for Acting<'_> {
         true
     }
 
-    fn close(&mut self, conn: Conn, _: Incoming<Outbox<stela_shard::outbox::LeaderBox>>) {
+    fn close(&mut self, conn: Conn, _: Incoming<Outbox<stela_shard::outbox::LeaderOutbox>>) {
         self.context.break_link(conn, false);
     }
 }
@@ -370,7 +370,7 @@ impl Acting<'_> {
             Doing::Tick => {
                 let interval_ms = self.context.pace.tick;
                 step::tick(self, ms(interval_ms));
-                resume_due(self);
+                resume_expired(self);
                 self.context
                     .after(interval_ms * MS, Event::Tablet(self.at, self.life, Doing::Tick));
             }

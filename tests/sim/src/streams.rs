@@ -4,10 +4,12 @@ use std::collections::BTreeMap;
 
 use stela_proto::replication as pb;
 use stela_replica::message::{Conn, ToFollower, ToLeader};
-use stela_shard::outbox::LeaderBox;
+use stela_shard::outbox::LeaderOutbox;
 use stela_shard::shard::{Incoming, Outgoing};
 use stela_shard::step::finish;
-use stela_shard::streams::{connected, disconnected, hear_follower, hear_leader, left_by_leader};
+use stela_shard::streams::{
+    connected, disconnected, handle_follower_messages, handle_leader_messages, leader_disconnected,
+};
 use stela_shard::wire;
 use stela_types::ids::Incarnation;
 use stela_types::level::Level;
@@ -45,7 +47,7 @@ impl Acting<'_> {
 
     /// Accepts a stream from a leader.
     pub fn accept(&mut self, conn: Conn, peer: usize, incarnation: Incarnation) {
-        let mut queue = Outbox::<LeaderBox>::default();
+        let mut queue = Outbox::<LeaderOutbox>::default();
         let open = pb::Open { incarnation: self.process.incarnation.0, ..Default::default() };
         queue.next.open = Some(open);
         let incoming = Incoming { peer: id_of(peer), incarnation, queue };
@@ -92,7 +94,7 @@ impl Acting<'_> {
         let shard = &mut self.process.shard;
         let Some(outgoing) = shard.outgoing.get_mut(&conn) else { return };
         outgoing.queue.sending = false;
-        let mut batch = outgoing.queue.next.cut();
+        let mut batch = outgoing.queue.next.take_batch();
         let (mut runs, mut records) = (Vec::new(), Vec::new());
         for key in std::mem::take(&mut batch.dirty) {
             let ship = outgoing.ships.get_mut(&key);
@@ -118,7 +120,7 @@ impl Acting<'_> {
         let Some(incoming) = self.process.shard.incoming.get_mut(&conn) else { return };
         incoming.queue.sending = false;
         // Anything that does not fit is sent with the next message.
-        let batch = incoming.queue.next.cut();
+        let batch = incoming.queue.next.take_batch();
         if !batch.is_empty() {
             self.context.send_up(conn, batch.into_message());
         }
@@ -131,7 +133,7 @@ impl Acting<'_> {
             Parcel::Message(frame) => frame,
             Parcel::End => {
                 self.context.reached(Point::Disconnected, self.at);
-                return left_by_leader(self, conn, peer);
+                return leader_disconnected(self, conn, peer);
             }
         };
         let runs = frame.runs.iter().zip(records).map(|(run, records)| {
@@ -145,7 +147,7 @@ impl Acting<'_> {
         let received = wire::before_records(&frame)
             .map(without_records)
             .chain(runs)
-            .chain(wire::behind_records(&frame).map(without_records))
+            .chain(wire::after_records(&frame).map(without_records))
             .collect::<Vec<_>>();
         for (received, _) in &received {
             let point = match received.message {
@@ -158,7 +160,7 @@ impl Acting<'_> {
             };
             self.context.reached(point, self.at);
         }
-        hear_leader(self, conn, received);
+        handle_leader_messages(self, conn, received);
         if frame.asked_at != 0 {
             // The cores must run before the permit is granted, so that a core that has left its epoch sends `Left` no
             // later than the grant (R11).
@@ -212,7 +214,7 @@ impl Acting<'_> {
         if !message.acks.is_empty() {
             self.let_commits_wait(conn, true);
         }
-        hear_follower(self, conn, messages, message.granted);
+        handle_follower_messages(self, conn, messages, message.granted);
         if message.granted != 0 {
             self.context.reached(Point::HearsGrant, self.at);
             if !self.process.parked.is_empty() {

@@ -13,9 +13,9 @@ use stela_replica::message::{Identity, Stored, Write};
 use stela_replica::mutations::Mutations;
 use stela_shard::core::Core;
 use stela_shard::dedup::Dedup;
-use stela_shard::outbox::{FollowerBox, LeaderBox};
+use stela_shard::outbox::{FollowerOutbox, LeaderOutbox};
 use stela_shard::replica::RequestId;
-use stela_shard::replica::{Queue, Received, Replica, Standing};
+use stela_shard::replica::{Queue, Received, Replica, ReplicaState};
 use stela_shard::shard::Shard;
 use stela_types::ids::{Epoch, Incarnation, Offset, PartitionKey, TableId, TabletId};
 use stela_types::schema::{Ack, Options};
@@ -92,7 +92,7 @@ impl Received for Sent {
 
 /// A replica of one partition within a tablet process.
 pub struct Copy {
-    standing: Standing<Box<dyn Core>, Waiter>,
+    standing: ReplicaState<Box<dyn Core>, Waiter>,
     /// The offset of the last entry in the replica's log.
     pub last: Offset,
     /// The table's options.
@@ -102,7 +102,7 @@ pub struct Copy {
 }
 
 impl Deref for Copy {
-    type Target = Standing<Box<dyn Core>, Waiter>;
+    type Target = ReplicaState<Box<dyn Core>, Waiter>;
 
     fn deref(&self) -> &Self::Target {
         &self.standing
@@ -120,8 +120,8 @@ impl Replica for Copy {
     type Waiter = Waiter;
     type Received = Sent;
     type Body = Id;
-    type ToFollower = Outbox<FollowerBox>;
-    type ToLeader = Outbox<LeaderBox>;
+    type ToFollower = Outbox<FollowerOutbox>;
+    type ToLeader = Outbox<LeaderOutbox>;
 
     fn last(&self) -> Offset {
         self.last
@@ -139,7 +139,7 @@ impl Replica for Copy {
         self.last = offset;
     }
 
-    fn acts_in(&mut self, _: Epoch) {}
+    fn entered_epoch(&mut self, _: Epoch) {}
 }
 
 /// Builds a replica core from the state recovered from its log. The core is boxed so that the simulation is compiled
@@ -436,7 +436,7 @@ impl Copy {
         let stored = Stored { corrupt, ..log.stored() };
         let commit = stored.commit;
         let corruption = corrupt.then(|| "its entries in the log are corrupt".to_owned());
-        let state = Standing::new(make(identity.clone(), stored, now), corruption);
+        let state = ReplicaState::new(make(identity.clone(), stored, now), corruption);
         let mut replica = Self { standing: state, last: log.last(), options, agreed: commit };
         replica.fill(
             disk,
@@ -474,8 +474,8 @@ impl Copy {
     ) {
         let stored = Stored {
             commit: self.applied.min(self.core.commit()),
-            corrupt: !self.health.is_whole(),
-            diverged_in: self.health.aside_until(),
+            corrupt: !self.health.is_intact(),
+            diverged_in: self.health.diverged_until(),
             written,
             ..disk.written(identity.key).stored()
         };

@@ -5,10 +5,10 @@ use std::time::Duration;
 use stela_common::clock::ms;
 use stela_common::log::Position;
 use stela_replica::message::{Input, Write};
-use stela_shard::batch::{flush, show_at_once};
-use stela_shard::host::Unanswered;
-use stela_shard::outputs::turn_away;
-use stela_shard::restart::{decide, resume, suspend};
+use stela_shard::batch::{apply_if_leader_ack, flush};
+use stela_shard::host::WriteFailure;
+use stela_shard::outputs::fail_all_waiters;
+use stela_shard::restart::{apply_view, resume, suspend};
 use stela_shard::shard::Unsynced;
 use stela_shard::step::{renew, step};
 use stela_types::ids::{Offset, PartitionKey, TableId};
@@ -98,7 +98,7 @@ impl Acting<'_> {
             place_of(view.leader),
             view.in_sync.iter().map(|m| (place_of(m.tablet), m.untrusted)).collect::<Vec<_>>()
         );
-        if decide(self, view) {
+        if apply_view(self, view) {
             self.soon(Doing::Beat);
         }
     }
@@ -118,7 +118,7 @@ impl Acting<'_> {
         {
             replica.options = options;
             step(self, key, Input::Options(options), &[]);
-            show_at_once(self, key);
+            apply_if_leader_ack(self, key);
         }
     }
 
@@ -177,7 +177,7 @@ impl Acting<'_> {
         let records: Vec<_> = keys.iter().map(|key| Record::Purge(*key)).collect();
         let end = self.disk.append(&records)?;
         for key in keys {
-            turn_away(self, *key, Unanswered::NotLeading);
+            fail_all_waiters(self, *key, WriteFailure::NotLeading);
             self.process.shard.partitions.remove(key);
             self.context.oracle.deleted(*key, (self.at, self.process.incarnation));
             self.process.shard.proposals.remove(key);

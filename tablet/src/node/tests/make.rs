@@ -7,7 +7,7 @@ use super::*;
 use crate::store::entry::Writer;
 use crate::store::tests::with_times;
 use crate::write::write_own;
-use stela_shard::dedup::{Dedup, Verdict};
+use stela_shard::dedup::{Dedup, RequestStatus};
 
 const KEYS: [&str; 4] = ["k0", "k1", "k2", "k3"];
 
@@ -51,8 +51,12 @@ async fn a_start_from_a_snapshot_is_a_start_from_the_log() {
         assert_eq!(base(&running.node), 205);
         running.lead(KEY, epoch).await;
         assert_eq!(seen(&running.node, KEY, &KEYS), before);
-        let verdict = running.node.shard(KEY).partitions[&KEY].dedup.look(5, 1, false);
-        assert_eq!(verdict, Verdict::Committed(Offset(103)), "R32: from the snapshot's header");
+        let verdict = running.node.shard(KEY).partitions[&KEY].dedup.lookup(5, 1, false);
+        assert_eq!(
+            verdict,
+            RequestStatus::Committed(Offset(103)),
+            "R32: from the snapshot's header"
+        );
         assert_eq!(running.request(KEY, (5, 1), vec![row("k1", 500, b"once")]).await, 103);
         running.stop().await;
     }
@@ -232,9 +236,9 @@ async fn a_cut_below_the_commit_offset_makes_the_request_ids_anew() {
     let p = shard.partitions.get_mut(&KEY).unwrap();
     p.truncated(&node.log, KEY, Offset(2), node.log.end());
     assert_eq!((p.applied, p.last(), p.health.quarantine()), (Offset(2), Offset(2), None));
-    assert_eq!(p.dedup.look(5, 1, false), Verdict::Committed(Offset(1)));
-    assert_eq!(p.dedup.look(5, 2, false), Verdict::Committed(Offset(2)));
-    assert_eq!(p.dedup.look(5, 3, false), Verdict::New);
+    assert_eq!(p.dedup.lookup(5, 1, false), RequestStatus::Committed(Offset(1)));
+    assert_eq!(p.dedup.lookup(5, 2, false), RequestStatus::Committed(Offset(2)));
+    assert_eq!(p.dedup.lookup(5, 3, false), RequestStatus::New);
     assert_eq!(p.store.stored(0, b"k0"), Ok(2));
 }
 
@@ -259,7 +263,7 @@ async fn after_a_cut_below_the_commit_offset_a_large_store_is_loaded_again() {
     running.lead(KEY, 2).await;
     let seen = seen(node, KEY, &["many", "kept", "void"]);
     assert_eq!((seen.rows.len(), seen.applied, seen.quarantine), (1001, Offset(2), None));
-    assert_eq!(node.shard(KEY).partitions[&KEY].dedup.look(5, 3, false), Verdict::New);
+    assert_eq!(node.shard(KEY).partitions[&KEY].dedup.lookup(5, 3, false), RequestStatus::New);
 }
 
 #[tokio::test]
@@ -370,8 +374,11 @@ async fn what_is_not_committed_is_in_no_snapshot() {
         let mut shard = node.shard(KEY);
         let p = shard.partitions.get_mut(&KEY).unwrap();
         let snapshot = p.store.snapshot().unwrap().header().clone();
-        assert_eq!(Dedup::from(&snapshot.dedup).look(5, 1, true), Verdict::Committed(Offset(1)));
-        assert_eq!(Dedup::from(&snapshot.dedup).look(5, 2, true), Verdict::New);
+        assert_eq!(
+            Dedup::from(&snapshot.dedup).lookup(5, 1, true),
+            RequestStatus::Committed(Offset(1))
+        );
+        assert_eq!(Dedup::from(&snapshot.dedup).lookup(5, 2, true), RequestStatus::New);
         // Uncommitted entries can still be truncated.
         p.truncated(&node.log, KEY, Offset(2), node.log.end());
         assert_eq!(p.health.quarantine(), None);

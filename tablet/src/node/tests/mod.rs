@@ -212,9 +212,9 @@ fn all_of(node: &Node, keys: &[&str]) -> Seen {
         let mut shard = node.shard(KEY);
         let p = shard.partitions.get_mut(&KEY).unwrap();
         let last = p.last();
-        if p.health.is_whole() {
+        if p.health.is_intact() {
             let long = Instant::now() + Duration::from_secs(3600);
-            p.commits(last);
+            p.advance_committed(last);
             p.apply(&node.log, KEY, long).unwrap();
         }
     }
@@ -259,7 +259,7 @@ async fn every_replica_has_its_turn_in_as_many_parts_as_there_are() {
             for _ in 0..3 {
                 let mut seen = Vec::new();
                 while seen.len() < all.len() {
-                    let part = shard.next_part(8);
+                    let part = shard.next_tick_slice(8);
                     assert!(!part.is_empty() && part.len() <= all.len().div_ceil(8));
                     seen.extend(part);
                 }
