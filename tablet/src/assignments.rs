@@ -19,34 +19,34 @@ use stela_types::ids::{Offset, PartitionKey, TableId};
 use stela_types::schema::Table;
 use stela_types::wire::{Member, View};
 
-use crate::disk::Held;
-use crate::node::{CONFIRM, Kept, Node, Section, discard};
+use crate::disk::HostedTable;
+use crate::node::{DROP_CONFIRM_HEARTBEATS, DeletionProof, Node, Section, discard_replica};
 use crate::removal;
-use crate::told::{DrainOrder, DropOrder, Told};
+use crate::told::{DrainOrder, DropOrder, NameserverUpdate};
 
 /// Upper limit on how long a drain order can stop a leader from admitting writes.
-const LONGEST_DRAIN: Duration = Duration::from_secs(10);
+const MAX_DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How many partitions are changed in one critical section.
-const AT_ONCE: usize = 32;
+const PARTITIONS_PER_SECTION: usize = 32;
 
 /// Applies the nameserver's decisions in order: addresses, table definitions, new replicas, views and drops.
 ///
 /// # Errors
 /// Fails if a new replica cannot be persisted. None of the decisions takes effect then, and they must be requested
 /// again.
-pub fn apply(node: &Arc<Node>, update: Told) -> std::io::Result<()> {
+pub fn apply(node: &Arc<Node>, update: NameserverUpdate) -> std::io::Result<()> {
     // Hold the lock until the written files take effect. Otherwise a concurrent table removal could delete them.
     let files = node.table_files.lock();
-    let views = set_apart(node, update.views);
-    let held = to_remember(node, &update.tables, &views);
+    let views = filter_applicable_views(node, update.views);
+    let held = tables_to_persist(node, &update.tables, &views);
     let untrusted_keys = views.iter().map(|(_, view)| view).filter(|view| {
         view.in_sync.iter().any(|member| member.tablet == node.tablet() && member.untrusted)
     });
     let untrusted_keys: Vec<PartitionKey> = untrusted_keys.map(|view| view.key).collect();
     for held in held.values() {
         node.files.set_table(held)?;
-        node.progressed();
+        node.record_progress();
     }
     node.control().tables.extend(held);
     let (mut activated, mut moved) = (false, !views.is_empty());
@@ -57,14 +57,14 @@ pub fn apply(node: &Arc<Node>, update: Told) -> std::io::Result<()> {
         }
     }
     for table in update.tables {
-        redefine(node, &table);
+        update_table_definition(node, &table);
     }
     let views = node.by_shard(views.into_iter().map(|(table, view)| (view.key, (table, view))));
     for (at, mut views) in views.into_iter().enumerate() {
         while !views.is_empty() {
-            node.act_at(at, |section| {
-                for (_, view) in views.drain(..views.len().min(AT_ONCE)) {
-                    activated |= take(node, section, view);
+            node.with_section_at(at, |section| {
+                for (_, view) in views.drain(..views.len().min(PARTITIONS_PER_SECTION)) {
+                    activated |= apply_partition_view(node, section, view);
                 }
             });
         }
@@ -73,10 +73,10 @@ pub fn apply(node: &Arc<Node>, update: Told) -> std::io::Result<()> {
     for DropOrder { tid, created_index: created } in update.drops {
         drop_table(node, tid, created);
     }
-    update.removals.into_iter().for_each(|removal| removal::ordered(node, removal));
+    update.removals.into_iter().for_each(|removal| removal::handle_removal_order(node, removal));
     for DrainOrder { key, epoch, timeout } in update.drains {
-        let deadline = Millis::now().plus(timeout.min(LONGEST_DRAIN));
-        node.act(key, |section| step(section, key, Input::Drain { epoch, deadline }, &[]));
+        let deadline = Millis::now().plus(timeout.min(MAX_DRAIN_TIMEOUT));
+        node.with_section(key, |section| step(section, key, Input::Drain { epoch, deadline }, &[]));
     }
     drop(files);
     if moved {
@@ -106,7 +106,7 @@ fn warn_of_missing_copies(node: &Node, untrusted_keys: &[PartitionKey]) {
 /// Returns the views that can be applied. A view is skipped if the local replica belongs to a different or unknown
 /// creation of the table, which happens when the catalog was lost and the table ID was reused (H26). Such a replica is
 /// kept but not served.
-fn set_apart(node: &Node, views: Vec<(Arc<Table>, View)>) -> Vec<(Arc<Table>, View)> {
+fn filter_applicable_views(node: &Node, views: Vec<(Arc<Table>, View)>) -> Vec<(Arc<Table>, View)> {
     let (ours, others) = views.into_iter().partition::<Vec<_>, _>(|(table, view)| {
         let created = |created| created == table.created_index;
         let held = node.control().tables.get(&table.tid).map(|held| held.table.created_index);
@@ -122,7 +122,7 @@ fn set_apart(node: &Node, views: Vec<(Arc<Table>, View)>) -> Vec<(Arc<Table>, Vi
     for key in others.iter().map(|(_, view)| view.key) {
         // The leader of the new table has no data that could replace this replica.
         let why = "it is of another table that had this number before; it is kept, and not served";
-        node.act(key, |section| {
+        node.with_section(key, |section| {
             let known = section.shard.partitions.get_mut(&key);
             if known.is_some_and(|p| p.health.mark_permanently_diverged(why)) {
                 tracing::error!(%key, %why, "replica is set aside");
@@ -138,18 +138,18 @@ fn set_apart(node: &Node, views: Vec<(Arc<Table>, View)>) -> Vec<(Arc<Table>, Vi
 
 /// Returns the table records that must be persisted, with their current definitions and local partitions. The caller
 /// writes one file per table, outside the shard and control locks, before any change takes effect.
-fn to_remember(
+fn tables_to_persist(
     node: &Node,
     tables: &[Arc<Table>],
     views: &[(Arc<Table>, View)],
-) -> BTreeMap<TableId, Held> {
+) -> BTreeMap<TableId, HostedTable> {
     let control = node.control();
-    let mut changed: BTreeMap<TableId, Held> = BTreeMap::new();
+    let mut changed: BTreeMap<TableId, HostedTable> = BTreeMap::new();
     for table in tables {
         let known = control.tables.get(&table.tid);
         let known = known.filter(|h| h.table.created_index == table.created_index);
         if let Some(held) = known.filter(|h| h.table != **table) {
-            let held = Held { table: (**table).clone(), pids: held.pids.clone() };
+            let held = HostedTable { table: (**table).clone(), pids: held.pids.clone() };
             changed.insert(table.tid, held);
         }
     }
@@ -160,7 +160,8 @@ fn to_remember(
             continue;
         }
         let pids = known.map(|h| h.pids.clone()).unwrap_or_default();
-        let held = changed.entry(tid).or_insert_with(|| Held { table: (**table).clone(), pids });
+        let held =
+            changed.entry(tid).or_insert_with(|| HostedTable { table: (**table).clone(), pids });
         if held.table != **table {
             held.table = (**table).clone();
         }
@@ -170,19 +171,19 @@ fn to_remember(
 }
 
 /// Updates the table definition of all local replicas.
-fn redefine(node: &Node, table: &Arc<Table>) {
+fn update_table_definition(node: &Node, table: &Arc<Table>) {
     for at in 0..node.shard_count() {
-        let here = node.shard_at(at).of_table(table.tid);
-        for batch in here.chunks(AT_ONCE) {
-            node.act_at(at, |section| {
-                batch.iter().for_each(|key| define(section, *key, table));
+        let here = node.shard_at(at).keys_of_table(table.tid);
+        for batch in here.chunks(PARTITIONS_PER_SECTION) {
+            node.with_section_at(at, |section| {
+                batch.iter().for_each(|key| update_replica_definition(section, *key, table));
             });
         }
     }
 }
 
 /// Updates the definition of a table for one replica.
-fn define(section: &mut Section<'_>, key: PartitionKey, table: &Arc<Table>) {
+fn update_replica_definition(section: &mut Section<'_>, key: PartitionKey, table: &Arc<Table>) {
     let same = |known: &Table| known.created_index == table.created_index && known != &**table;
     let known = section.shard.partitions.get_mut(&key);
     let Some(p) = known.filter(|p| same(p.store.table())) else { return };
@@ -193,11 +194,15 @@ fn define(section: &mut Section<'_>, key: PartitionKey, table: &Arc<Table>) {
     // An entry may have waited for the definition of its index.
     committed.into_iter().for_each(|to| commit(section, key, to));
     apply_if_leader_ack(section, key);
-    section.shard.touch(key);
+    section.shard.mark_report_changed(key);
 }
 
 /// Applies the view of one partition. Returns whether this tablet becomes its leader.
-fn take(node: &Arc<Node>, section: &mut Section<'_>, (table, view): (Arc<Table>, View)) -> bool {
+fn apply_partition_view(
+    node: &Arc<Node>,
+    section: &mut Section<'_>,
+    (table, view): (Arc<Table>, View),
+) -> bool {
     let key = view.key;
     let shard = &mut *section.shard;
     let is_untrusted_self = |m: &Member| m.tablet == node.tablet() && m.untrusted;
@@ -214,17 +219,17 @@ fn take(node: &Arc<Node>, section: &mut Section<'_>, (table, view): (Arc<Table>,
             // The nameserver needs this replica's log end again: if it is only now adopting the table, it has discarded
             // earlier reports.
             p.reported.last = None;
-            shard.touch(key);
+            shard.mark_report_changed(key);
         }
-        define(section, key, &table);
+        update_replica_definition(section, key, &table);
     } else if view.replicas.contains(&node.tablet()) {
         let loaded = shard.orphans.remove(&key).unwrap_or_default();
         tracing::info!(%key, offset = %loaded.last, "replica is created");
-        if let Some(pending) = node.host(shard, key, table, loaded) {
+        if let Some(pending) = node.add_replica(shard, key, table, loaded) {
             let node = node.clone();
             std::thread::spawn(move || node.load(vec![pending]));
         }
-        shard.touch(key);
+        shard.mark_report_changed(key);
     } else {
         return false;
     }
@@ -242,7 +247,7 @@ fn drop_table(node: &Node, tid: TableId, created: u64) {
         }
         // The dropped table was never on this tablet; the local data belongs to another table (H26).
         Some(Ordering::Less) => {
-            node.control().dropped.insert(tid, CONFIRM);
+            node.control().dropped.insert(tid, DROP_CONFIRM_HEARTBEATS);
             return;
         }
         _ => {}
@@ -251,10 +256,10 @@ fn drop_table(node: &Node, tid: TableId, created: u64) {
         return;
     }
     for at in 0..node.shard_count() {
-        let here = node.shard_at(at).of_table(tid);
-        for batch in here.chunks(AT_ONCE) {
-            node.act_at(at, |section| {
-                batch.iter().for_each(|key| discard(section, *key, Kept::Dropped));
+        let here = node.shard_at(at).keys_of_table(tid);
+        for batch in here.chunks(PARTITIONS_PER_SECTION) {
+            node.with_section_at(at, |section| {
+                batch.iter().for_each(|key| discard_replica(section, *key, DeletionProof::Dropped));
             });
         }
     }

@@ -13,28 +13,28 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 /// A message that is built up incrementally and sent as one batch.
-pub trait Gather: Default + Send + 'static {
+pub trait Batchable: Default + Send + 'static {
     /// Whether there is nothing to send.
     fn is_empty(&self) -> bool;
 
     /// Removes and returns the next message. The default takes everything; implementations may limit the size.
-    fn cut(&mut self) -> Self {
+    fn take_batch(&mut self) -> Self {
         std::mem::take(self)
     }
 }
 
-struct Gathered<T> {
-    gathered: T,
+struct QueueState<T> {
+    pending: T,
     waker: Option<Waker>,
     closed: bool,
     /// Whether the receiver has been dropped.
-    gone: bool,
+    receiver_dropped: bool,
 }
 
 struct Shared<T> {
-    state: Mutex<Gathered<T>>,
+    state: Mutex<QueueState<T>>,
     /// Notified when the receiving end is dropped.
-    gone: Notify,
+    on_receiver_drop: Notify,
 }
 
 /// The sending end. Cheap to clone.
@@ -46,28 +46,28 @@ impl<T> Clone for BatchQueue<T> {
     }
 }
 
-impl<T: Gather> Default for BatchQueue<T> {
+impl<T: Batchable> Default for BatchQueue<T> {
     fn default() -> Self {
-        let state = Mutex::new(Gathered {
-            gathered: T::default(),
+        let state = Mutex::new(QueueState {
+            pending: T::default(),
             waker: None,
             closed: false,
-            gone: false,
+            receiver_dropped: false,
         });
-        Self(Arc::new(Shared { state, gone: Notify::new() }))
+        Self(Arc::new(Shared { state, on_receiver_drop: Notify::new() }))
     }
 }
 
-impl<T: Gather> BatchQueue<T> {
+impl<T: Batchable> BatchQueue<T> {
     /// Adds to the next message. Does nothing if the queue is closed.
     pub fn fill(&self, add: impl FnOnce(&mut T)) {
         let waker = {
             let mut shared = self.0.state.lock();
-            if shared.gone || shared.closed {
+            if shared.receiver_dropped || shared.closed {
                 return;
             }
-            add(&mut shared.gathered);
-            if shared.gathered.is_empty() { None } else { shared.waker.take() }
+            add(&mut shared.pending);
+            if shared.pending.is_empty() { None } else { shared.waker.take() }
         };
         if let Some(waker) = waker {
             waker.wake();
@@ -88,36 +88,36 @@ impl<T: Gather> BatchQueue<T> {
 
     /// Waits until the receiver is dropped.
     pub async fn abandoned(&self) {
-        let gone = self.0.gone.notified();
-        if !self.0.state.lock().gone {
+        let gone = self.0.on_receiver_drop.notified();
+        if !self.0.state.lock().receiver_dropped {
             gone.await;
         }
     }
 
     /// Returns the receiving end.
     #[must_use]
-    pub fn stream(&self) -> Taker<T> {
-        Taker(self.0.clone())
+    pub fn stream(&self) -> BatchReceiver<T> {
+        BatchReceiver(self.0.clone())
     }
 }
 
 /// The receiving end: a stream of messages.
-pub struct Taker<T: Gather>(Arc<Shared<T>>);
+pub struct BatchReceiver<T: Batchable>(Arc<Shared<T>>);
 
-impl<T: Gather> Drop for Taker<T> {
+impl<T: Batchable> Drop for BatchReceiver<T> {
     fn drop(&mut self) {
         let mut state = self.0.state.lock();
-        (state.gone, state.gathered) = (true, T::default());
+        (state.receiver_dropped, state.pending) = (true, T::default());
         drop(state);
-        self.0.gone.notify_waiters();
+        self.0.on_receiver_drop.notify_waiters();
     }
 }
 
-impl<T: Gather> Taker<T> {
+impl<T: Batchable> BatchReceiver<T> {
     /// Returns whether a message is pending or the queue is closed. If not, the task is woken when that changes.
     pub fn is_ready(&self, cx: &Context<'_>) -> bool {
         let mut shared = self.0.state.lock();
-        let ready = shared.closed || !shared.gathered.is_empty();
+        let ready = shared.closed || !shared.pending.is_empty();
         if !ready {
             shared.waker = Some(cx.waker().clone());
         }
@@ -125,13 +125,13 @@ impl<T: Gather> Taker<T> {
     }
 }
 
-impl<T: Gather> Stream for Taker<T> {
+impl<T: Batchable> Stream for BatchReceiver<T> {
     type Item = T;
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<T>> {
         let mut shared = self.0.state.lock();
-        if !shared.gathered.is_empty() {
-            return Poll::Ready(Some(shared.gathered.cut()));
+        if !shared.pending.is_empty() {
+            return Poll::Ready(Some(shared.pending.take_batch()));
         }
         if shared.closed {
             return Poll::Ready(None);
@@ -147,14 +147,14 @@ mod tests {
 
     use super::*;
 
-    impl Gather for Vec<u32> {
+    impl Batchable for Vec<u32> {
         fn is_empty(&self) -> bool {
             Vec::is_empty(self)
         }
     }
 
     #[test]
-    fn takes_all_that_gathered_and_ends_when_closed() {
+    fn yields_pending_items_as_one_batch_and_ends_when_closed() {
         let queue = BatchQueue::<Vec<u32>>::default();
         let mut stream = queue.stream();
         assert!(stream.next().now_or_never().is_none());

@@ -11,7 +11,7 @@ use stela_types::schema::Ack;
 use stela_types::wire;
 use tokio::sync::oneshot;
 
-use crate::batch_queue::{BatchQueue, Gather};
+use crate::batch_queue::{BatchQueue, Batchable};
 
 /// Replies queued for the stream of one session.
 #[derive(Default)]
@@ -35,12 +35,12 @@ impl Answers {
     }
 }
 
-impl Gather for Answers {
+impl Batchable for Answers {
     fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    fn cut(&mut self) -> Self {
+    fn take_batch(&mut self) -> Self {
         let next = self.1.as_ref().map(|charge| charge.account().charge(0).in_transfer(true));
         std::mem::replace(self, Self(pb::SessionAnswer::default(), next))
     }
@@ -72,16 +72,16 @@ pub struct Waiter {
     /// The caller.
     pub caller: Caller,
     /// Whether the write has a request ID, which makes it safe to retry.
-    pub repeatable: bool,
+    pub retryable: bool,
     /// The acknowledgement level that the write requires.
     pub level: Ack,
     /// When the write was admitted.
-    pub since: Instant,
+    pub admitted_at: Instant,
 }
 
 /// Builds the reply to a rejected write.
 #[must_use]
-pub fn refusal_of_write(refusal: &Refusal, leader: &str, epoch: Epoch) -> pb::PutReply {
+pub fn rejected_write_reply(refusal: &Refusal, leader: &str, epoch: Epoch) -> pb::PutReply {
     pb::PutReply {
         status: wire::refused(refusal),
         leader: leader.into(),
@@ -98,20 +98,20 @@ impl stela_shard::waiting::Waiter for Waiter {
 
 /// Fails writes whose outcome is unknown. A write with a request ID gets `refusal` and can be retried; the others get
 /// `UnknownOutcome`.
-pub fn refuse(
+pub fn fail_waiters(
     waiters: impl IntoIterator<Item = Waiter>,
     refusal: &Refusal,
     leader: &str,
     epoch: Epoch,
 ) {
     for waiter in waiters {
-        let refusal = if waiter.repeatable { refusal.clone() } else { Code::UnknownOutcome.into() };
-        waiter.caller.answer(&refusal_of_write(&refusal, leader, epoch));
+        let refusal = if waiter.retryable { refusal.clone() } else { Code::UnknownOutcome.into() };
+        waiter.caller.answer(&rejected_write_reply(&refusal, leader, epoch));
     }
 }
 
 /// Fails writes that could not be appended to the log.
-pub fn not_written(waiters: Vec<Waiter>, error: &AppendError) {
+pub fn fail_unwritten(waiters: Vec<Waiter>, error: &AppendError) {
     let code = match error {
         AppendError::TooLarge { .. } => Code::TooLarge,
         e if e.is_full() => Code::DiskFull,
@@ -123,13 +123,13 @@ pub fn not_written(waiters: Vec<Waiter>, error: &AppendError) {
     };
     let refusal = Refusal::new(code, format!("{}: {error}", code.text()));
     for waiter in waiters {
-        waiter.caller.answer(&refusal_of_write(&refusal, "", Epoch(0)));
+        waiter.caller.answer(&rejected_write_reply(&refusal, "", Epoch(0)));
     }
 }
 
 /// Returns a copy of the reply that marks a conditional write as skipped because its condition was not met.
 #[must_use]
-pub fn existed(answer: &pb::PutReply) -> pb::PutReply {
+pub fn condition_unmet_reply(answer: &pb::PutReply) -> pb::PutReply {
     let mut answer = pb::PutReply { existed: true, ..answer.clone() };
     if let Some(status) = &mut answer.status {
         status.msg = wire::EXISTED.into(); // for clients of earlier versions

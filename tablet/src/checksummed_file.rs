@@ -21,20 +21,20 @@ use stela_common::fs::{Disk, File, SyncReason};
 use stela_common::log::Map;
 
 /// Size of the preamble before the body.
-pub const HEAD: usize = 16;
-pub(crate) const FOOT: usize = 40;
+pub const PREAMBLE_BYTES: usize = 16;
+pub(crate) const FILE_FOOTER_BYTES: usize = 40;
 /// Number of bytes covered by each checksum.
-pub const CHUNK: usize = 64 << 10;
-/// Number of bytes written to the file at a time; a multiple of [`CHUNK`].
-const BUFFER: usize = 1 << 20;
+pub const CHECKSUM_CHUNK_BYTES: usize = 64 << 10;
+/// Number of bytes written to the file at a time; a multiple of [`CHECKSUM_CHUNK_BYTES`].
+const WRITE_BUFFER_BYTES: usize = 1 << 20;
 
 /// A description of the corruption in a file, including its position.
-pub struct Wrong(pub String);
+pub struct FileCorruption(pub String);
 
-impl Wrong {
+impl FileCorruption {
     /// Returns the error message for a mapped file, noting if the cause is a disk read error.
     #[must_use]
-    pub fn of(self, map: &Map) -> String {
+    pub fn into_message(self, map: &Map) -> String {
         match map.unreadable() {
             Some(_) => format!("{}: the disk cannot read it", self.0),
             None => self.0,
@@ -42,8 +42,8 @@ impl Wrong {
     }
 }
 
-fn wrong<T>(what: impl Into<String>) -> Result<T, Wrong> {
-    Err(Wrong(what.into()))
+fn corruption<T>(what: impl Into<String>) -> Result<T, FileCorruption> {
+    Err(FileCorruption(what.into()))
 }
 
 /// A file that is being written.
@@ -53,7 +53,7 @@ pub struct Writer {
     file: File,
     buffer: Vec<u8>,
     /// The file offset at which the buffer will be written.
-    at: u64,
+    file_offset: u64,
     sums: Vec<u8>,
 }
 
@@ -63,18 +63,18 @@ impl Writer {
     /// # Errors
     /// Fails if the file cannot be created.
     pub fn create(disk: &Disk, path: &Path, magic: [u8; 8], version: u32) -> io::Result<Self> {
-        let mut buffer = Vec::with_capacity(BUFFER + BUFFER / 4);
+        let mut buffer = Vec::with_capacity(WRITE_BUFFER_BYTES + WRITE_BUFFER_BYTES / 4);
         buffer.extend(magic);
         buffer.extend(version.to_le_bytes());
-        buffer.resize(HEAD, 0);
+        buffer.resize(PREAMBLE_BYTES, 0);
         let file = disk.create_new(path)?;
-        Ok(Self { magic, version, file, buffer, at: 0, sums: Vec::new() })
+        Ok(Self { magic, version, file, buffer, file_offset: 0, sums: Vec::new() })
     }
 
     /// The position of the next byte.
     #[must_use]
     pub fn position(&self) -> u64 {
-        self.at + self.buffer.len() as u64
+        self.file_offset + self.buffer.len() as u64
     }
 
     /// Appends bytes.
@@ -86,32 +86,32 @@ impl Writer {
     ///
     /// # Errors
     /// Fails on an I/O error.
-    pub fn sized(&mut self, bytes: &[u8]) -> io::Result<()> {
+    pub fn append_length_prefixed(&mut self, bytes: &[u8]) -> io::Result<()> {
         let len = u32::try_from(bytes.len()).map_err(io::Error::other)?;
         self.extend(&len.to_le_bytes());
         self.extend(bytes);
-        self.spill()
+        self.flush_if_full()
     }
 
     /// Writes the complete chunks in the buffer to the file if the buffer is full.
     ///
     /// # Errors
     /// Fails on an I/O error.
-    pub fn spill(&mut self) -> io::Result<()> {
-        if self.buffer.len() < BUFFER {
+    pub fn flush_if_full(&mut self) -> io::Result<()> {
+        if self.buffer.len() < WRITE_BUFFER_BYTES {
             return Ok(());
         }
-        self.put(self.buffer.len() / CHUNK * CHUNK)
+        self.write_buffered(self.buffer.len() / CHECKSUM_CHUNK_BYTES * CHECKSUM_CHUNK_BYTES)
     }
 
     /// Writes the first `len` bytes of the buffer and records their checksums.
-    fn put(&mut self, len: usize) -> io::Result<()> {
-        self.file.write_paced(&self.buffer[..len], self.at)?;
-        for chunk in self.buffer[..len].chunks(CHUNK) {
+    fn write_buffered(&mut self, len: usize) -> io::Result<()> {
+        self.file.write_paced(&self.buffer[..len], self.file_offset)?;
+        for chunk in self.buffer[..len].chunks(CHECKSUM_CHUNK_BYTES) {
             self.sums.extend(crc32c::crc32c(chunk).to_le_bytes());
         }
         self.buffer.drain(..len);
-        self.at += len as u64;
+        self.file_offset += len as u64;
         Ok(())
     }
 
@@ -122,22 +122,22 @@ impl Writer {
     pub fn finish(mut self, header: &impl serde::Serialize) -> io::Result<()> {
         let header_at = self.position();
         serde_json::to_writer(&mut self.buffer, header)?;
-        self.put(self.buffer.len())?;
-        let mut foot = [0; FOOT];
+        self.write_buffered(self.buffer.len())?;
+        let mut foot = [0; FILE_FOOTER_BYTES];
         foot[..8].copy_from_slice(&self.magic);
         foot[8..12].copy_from_slice(&self.version.to_le_bytes());
         foot[16..24].copy_from_slice(&header_at.to_le_bytes());
-        foot[24..32].copy_from_slice(&self.at.to_le_bytes());
+        foot[24..32].copy_from_slice(&self.file_offset.to_le_bytes());
         foot[32..36].copy_from_slice(&crc32c::crc32c(&self.sums).to_le_bytes());
         let crc = foot_crc(&foot);
         foot[12..16].copy_from_slice(&crc.to_le_bytes());
-        self.file.write_at(&[&self.sums[..], &foot].concat(), self.at)?;
+        self.file.write_at(&[&self.sums[..], &foot].concat(), self.file_offset)?;
         self.file.sync(SyncReason::Replace)
     }
 }
 
 /// A verified file.
-pub struct Checked<'a> {
+pub struct VerifiedFile<'a> {
     /// The format version.
     pub version: u32,
     /// The JSON header.
@@ -150,47 +150,52 @@ pub struct Checked<'a> {
 ///
 /// # Errors
 /// Returns the first corruption found.
-pub fn check(file: &[u8], magic: [u8; 8], newest: u32) -> Result<Checked<'_>, Wrong> {
-    let truncated = || Wrong(format!("it ends after {} bytes", file.len()));
-    let (body, foot) = file.split_last_chunk::<FOOT>().ok_or_else(truncated)?;
+pub fn check(file: &[u8], magic: [u8; 8], newest: u32) -> Result<VerifiedFile<'_>, FileCorruption> {
+    let truncated = || FileCorruption(format!("it ends after {} bytes", file.len()));
+    let (body, foot) = file.split_last_chunk::<FILE_FOOTER_BYTES>().ok_or_else(truncated)?;
     let version = u32_at(foot, 8).ok_or_else(truncated)?;
     if foot[..8] != magic || u32_at(foot, 12) != Some(foot_crc(foot)) {
-        return wrong(format!("no foot at byte {}", body.len()));
+        return corruption(format!("no foot at byte {}", body.len()));
     }
     if version > newest {
-        return wrong(format!("it has format {version}, newer than {newest}"));
+        return corruption(format!("it has format {version}, newer than {newest}"));
     }
     let at =
         |at: usize| u64_at(foot, at).and_then(|at| usize::try_from(at).ok()).ok_or_else(truncated);
     let (header_at, sums_at) = (at(16)?, at(24)?);
     let (sealed, sums) = body
         .split_at_checked(sums_at)
-        .ok_or_else(|| Wrong("the footer does not match the file size".into()))?;
+        .ok_or_else(|| FileCorruption("the footer does not match the file size".into()))?;
     let Some(sums_crc) =
-        u32_at(foot, 32).filter(|_| sums.len() == sealed.len().div_ceil(CHUNK) * 4)
+        u32_at(foot, 32).filter(|_| sums.len() == sealed.len().div_ceil(CHECKSUM_CHUNK_BYTES) * 4)
     else {
-        return wrong(format!("it has {} bytes of checksums at byte {sums_at}", sums.len()));
+        return corruption(format!("it has {} bytes of checksums at byte {sums_at}", sums.len()));
     };
     if crc32c::crc32c(sums) != sums_crc {
-        return wrong(format!("the checksums at byte {sums_at} are damaged"));
+        return corruption(format!("the checksums at byte {sums_at} are damaged"));
     }
-    for ((n, chunk), sum) in (0..).zip(sealed.chunks(CHUNK)).zip(sums.as_chunks().0) {
+    for ((n, chunk), sum) in (0..).zip(sealed.chunks(CHECKSUM_CHUNK_BYTES)).zip(sums.as_chunks().0)
+    {
         if crc32c::crc32c(chunk) != u32::from_le_bytes(*sum) {
-            return wrong(format!("{} bytes at byte {} are damaged", chunk.len(), n * CHUNK));
+            return corruption(format!(
+                "{} bytes at byte {} are damaged",
+                chunk.len(),
+                n * CHECKSUM_CHUNK_BYTES
+            ));
         }
     }
     if sealed.get(..12) != file.get(body.len()..body.len() + 12) {
-        return wrong("the preamble does not match the footer");
+        return corruption("the preamble does not match the footer");
     }
     let header = sealed.get(header_at..).unwrap_or_default();
-    Ok(Checked { version, header, header_at })
+    Ok(VerifiedFile { version, header, header_at })
 }
 
 /// Extracts the header from `tail`, the bytes of a file from `header_at` to its end. Returns `None` if the footer does
 /// not match.
 #[must_use]
 pub fn header(tail: &[u8], header_at: u64) -> Option<&[u8]> {
-    let foot = tail.last_chunk::<FOOT>()?;
+    let foot = tail.last_chunk::<FILE_FOOTER_BYTES>()?;
     if u32_at(foot, 12) != Some(foot_crc(foot)) || u64_at(foot, 16) != Some(header_at) {
         return None;
     }
@@ -200,7 +205,8 @@ pub fn header(tail: &[u8], header_at: u64) -> Option<&[u8]> {
 /// Returns the number of checksummed chunks in a verified file.
 #[must_use]
 pub fn chunks(file: &[u8]) -> usize {
-    parts(file).map_or(0, |(sealed, _)| sealed.len().div_ceil(CHUNK))
+    split_data_and_checksums(file)
+        .map_or(0, |(sealed, _)| sealed.len().div_ceil(CHECKSUM_CHUNK_BYTES))
 }
 
 /// Re-verifies a range of chunks of an already verified file and returns their bytes. If the range includes the last
@@ -208,13 +214,20 @@ pub fn chunks(file: &[u8]) -> usize {
 ///
 /// # Errors
 /// Returns the first corrupt chunk.
-pub fn verified(file: &[u8], chunks: Range<usize>) -> Result<&[u8], Wrong> {
-    let (sealed, sums) = parts(file).unwrap_or_default();
-    let (from, to) = (chunks.start * CHUNK, (chunks.end * CHUNK).min(sealed.len()));
-    for (n, chunk) in (chunks.start..).zip(sealed[from..to].chunks(CHUNK)) {
+pub fn verified(file: &[u8], chunks: Range<usize>) -> Result<&[u8], FileCorruption> {
+    let (sealed, sums) = split_data_and_checksums(file).unwrap_or_default();
+    let (from, to) = (
+        chunks.start * CHECKSUM_CHUNK_BYTES,
+        (chunks.end * CHECKSUM_CHUNK_BYTES).min(sealed.len()),
+    );
+    for (n, chunk) in (chunks.start..).zip(sealed[from..to].chunks(CHECKSUM_CHUNK_BYTES)) {
         let sum = sums.as_chunks().0.get(n).map(|sum| u32::from_le_bytes(*sum));
         if sum != Some(crc32c::crc32c(chunk)) {
-            return wrong(format!("{} bytes at byte {} are damaged", chunk.len(), n * CHUNK));
+            return corruption(format!(
+                "{} bytes at byte {} are damaged",
+                chunk.len(),
+                n * CHECKSUM_CHUNK_BYTES
+            ));
         }
     }
     Ok(if to == sealed.len() { &file[from..] } else { &file[from..to] })
@@ -230,27 +243,30 @@ pub fn verify_on_disk(file: &File, map: &[u8], chunks: Range<usize>) -> io::Resu
         let text = format!("{len} bytes at byte {at} are damaged");
         Err(io::Error::new(io::ErrorKind::InvalidData, text))
     };
-    let (sealed, sums) = parts(map).unwrap_or_default();
-    let (from, to) = (chunks.start * CHUNK, (chunks.end * CHUNK).min(sealed.len()));
+    let (sealed, sums) = split_data_and_checksums(map).unwrap_or_default();
+    let (from, to) = (
+        chunks.start * CHECKSUM_CHUNK_BYTES,
+        (chunks.end * CHECKSUM_CHUNK_BYTES).min(sealed.len()),
+    );
     let trailer = if to == sealed.len() { &map[to..] } else { &[] };
     let read = file.read_from_disk(from as u64..(to + trailer.len()) as u64)?;
     let (read, read_trailer) = read.split_at(to - from);
-    for (n, chunk) in (chunks.start..).zip(read.chunks(CHUNK)) {
+    for (n, chunk) in (chunks.start..).zip(read.chunks(CHECKSUM_CHUNK_BYTES)) {
         let sum = sums.as_chunks().0.get(n).map(|sum| u32::from_le_bytes(*sum));
         if sum != Some(crc32c::crc32c(chunk)) {
-            return damaged(chunk.len(), n * CHUNK);
+            return damaged(chunk.len(), n * CHECKSUM_CHUNK_BYTES);
         }
     }
     if read_trailer == trailer { Ok(()) } else { damaged(trailer.len(), to) }
 }
 
 /// Splits a file into its checksummed data and the checksums.
-fn parts(file: &[u8]) -> Option<(&[u8], &[u8])> {
-    let (body, foot) = file.split_last_chunk::<FOOT>()?;
+fn split_data_and_checksums(file: &[u8]) -> Option<(&[u8], &[u8])> {
+    let (body, foot) = file.split_last_chunk::<FILE_FOOTER_BYTES>()?;
     body.split_at_checked(usize::try_from(u64_at(foot, 24)?).ok()?)
 }
 
-pub(crate) fn foot_crc(foot: &[u8; FOOT]) -> u32 {
+pub(crate) fn foot_crc(foot: &[u8; FILE_FOOTER_BYTES]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&foot[..12]), &foot[16..])
 }
 

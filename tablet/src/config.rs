@@ -66,13 +66,13 @@ pub enum Format {
 pub struct Snapshots {
     /// A snapshot is made when the entries since the last snapshot are larger than both that snapshot and this many
     /// bytes.
-    pub grown: u64,
+    pub min_growth_bytes: u64,
     /// A snapshot is made after this many entries; 0 disables this trigger.
-    pub every: u64,
+    pub entry_threshold: u64,
     /// The local hour at which every changed replica is snapshotted daily; 24 disables it.
     pub hour: u32,
     /// How often the tablet checks whether a snapshot is needed.
-    pub look: Duration,
+    pub check_interval: Duration,
 }
 
 impl Config {
@@ -103,10 +103,10 @@ impl Config {
             transfer_bytes_s: 64 << 20,
             timing: Timing::default(),
             snapshots: Snapshots {
-                grown: 64 << 20,
-                every: 0,
+                min_growth_bytes: 64 << 20,
+                entry_threshold: 0,
                 hour: 24,
-                look: Duration::from_secs(1),
+                check_interval: Duration::from_secs(1),
             },
             log_keep: 1 << 30,
             guard: Arc::default(),

@@ -19,86 +19,96 @@ use tokio::task::JoinHandle;
 
 use crate::assignments;
 use crate::disk::Fences;
-use crate::error::{Ended, Outcast};
+use crate::error::{HeartbeatEnd, JoinError};
 use crate::level::RaiseError;
 use crate::node::Node;
-use crate::told::Told;
+use crate::told::NameserverUpdate;
 
 /// The nameserver splits large messages into parts of about 1 MiB, so this also bounds memory.
-const WAITING: usize = 32;
+const MAX_QUEUED_MESSAGES: usize = 32;
 
 /// The format level from which nameservers see a tablet's progress on a message. Below it, a tablet that spends longer
-/// than [`SILENT`] on one message is considered silent, so its leases must expire.
-const PROGRESS: Level = Level(3);
-const SILENT: Duration = Duration::from_secs(8);
+/// than [`SILENCE_TIMEOUT`] on one message is considered silent, so its leases must expire.
+const PROGRESS_REPORT_LEVEL: Level = Level(3);
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The messages of one heartbeat stream that have not been applied yet.
 #[derive(Default)]
-pub(crate) struct Decisions {
-    waiting: VecDeque<(pb::HeartbeatDown, Told)>,
+pub(crate) struct DecisionQueue {
+    waiting: VecDeque<(pb::HeartbeatDown, NameserverUpdate)>,
     /// The message being applied: the tables and partitions it affects, its task, and its start time.
-    under_way: Option<(Vec<Named>, UnderWay, Instant)>,
+    in_progress: Option<(Vec<AffectedTarget>, ApplyTask, Instant)>,
 }
 
 /// A task that applies a message and then returns it.
-type UnderWay = JoinHandle<Result<pb::HeartbeatDown, Ended>>;
+type ApplyTask = JoinHandle<Result<pb::HeartbeatDown, HeartbeatEnd>>;
 
 /// A table, or one of its partitions, that a message affects.
-type Named = (TableId, Option<PartitionKey>);
+type AffectedTarget = (TableId, Option<PartitionKey>);
 
-fn named(told: &Told) -> Vec<Named> {
+fn affected_targets(told: &NameserverUpdate) -> Vec<AffectedTarget> {
     let views = told.views.iter().map(|(_, view)| view.key);
     let keys = views.chain(told.removals.iter().map(|removal| removal.key));
     let tables = told.drops.iter().map(|order| (order.tid, None));
     keys.map(|key| (key.tid, Some(key))).chain(tables).collect()
 }
 
-impl Decisions {
+impl DecisionQueue {
     /// Returns whether the queue can accept another message.
-    pub(crate) fn has_room(&self) -> bool {
-        self.waiting.len() < WAITING
+    pub(crate) fn has_capacity(&self) -> bool {
+        self.waiting.len() < MAX_QUEUED_MESSAGES
     }
 
     /// Queues a message together with its validated content.
-    pub(crate) fn add(&mut self, node: &Arc<Node>, down: pb::HeartbeatDown, update: Told) {
-        let until = lease(&down).filter(|_| !down.more && is_current(node, &down));
+    pub(crate) fn add(
+        &mut self,
+        node: &Arc<Node>,
+        down: pb::HeartbeatDown,
+        update: NameserverUpdate,
+    ) {
+        let until = lease_expiry(&down).filter(|_| !down.more && is_current(node, &down));
         // A lease supersedes the previous one, so lease-only messages do not pile up while the disk is busy.
-        if self.waiting.back().is_some_and(|(before, _)| is_bare(before) && is_bare(&down)) {
+        if self
+            .waiting
+            .back()
+            .is_some_and(|(before, _)| is_lease_only(before) && is_lease_only(&down))
+        {
             self.waiting.pop_back();
         }
         self.waiting.push_back((down, update));
         if let Some(until) = until {
-            self.renew_others(node, until);
+            self.renew_unaffected(node, until);
         }
-        self.go_on(node);
+        self.start_next(node);
     }
 
     /// Extends the lease of the partitions that no pending message affects. Does nothing if no changes are pending,
     /// because applying the last message then renews all partitions.
-    fn renew_others(&self, node: &Node, until: Millis) {
-        let silent = |(_, _, began): &(_, _, Instant)| began.elapsed() > SILENT;
-        if node.level() < PROGRESS && self.under_way.as_ref().is_some_and(silent) {
+    fn renew_unaffected(&self, node: &Node, until: Millis) {
+        let silent = |(_, _, began): &(_, _, Instant)| began.elapsed() > SILENCE_TIMEOUT;
+        if node.level() < PROGRESS_REPORT_LEVEL && self.in_progress.as_ref().is_some_and(silent) {
             return;
         }
-        let waiting = self.waiting.iter().flat_map(|(_, told)| named(told));
-        let under_way = self.under_way.iter().flat_map(|(names, ..)| names.iter().copied());
-        let mut names: Vec<Named> = waiting.chain(under_way).collect();
-        if names.is_empty() && self.under_way.is_none() {
+        let waiting = self.waiting.iter().flat_map(|(_, told)| affected_targets(told));
+        let under_way = self.in_progress.iter().flat_map(|(names, ..)| names.iter().copied());
+        let mut names: Vec<AffectedTarget> = waiting.chain(under_way).collect();
+        if names.is_empty() && self.in_progress.is_none() {
             return;
         }
         names.sort_unstable();
-        let has = |name: Named| names.binary_search(&name).is_ok();
+        let has = |name: AffectedTarget| names.binary_search(&name).is_ok();
         renew(node, until, |key| !has((key.tid, None)) && !has((key.tid, Some(key))));
     }
 
-    fn go_on(&mut self, node: &Arc<Node>) {
-        if self.under_way.is_none()
+    fn start_next(&mut self, node: &Arc<Node>) {
+        if self.in_progress.is_none()
             && let Some((down, told)) = self.waiting.pop_front()
         {
-            let (names, node) = (named(&told), node.clone());
-            let carried_out =
-                tokio::task::spawn_blocking(move || carry_out(&node, &down, told).map(|()| down));
-            self.under_way = Some((names, carried_out, Instant::now()));
+            let (names, node) = (affected_targets(&told), node.clone());
+            let carried_out = tokio::task::spawn_blocking(move || {
+                apply_message(&node, &down, told).map(|()| down)
+            });
+            self.in_progress = Some((names, carried_out, Instant::now()));
         }
     }
 
@@ -107,29 +117,32 @@ impl Decisions {
     /// # Errors
     /// Fails if the message could not be applied. The stream must then be closed, because later messages must not be
     /// applied.
-    pub(crate) async fn next(&mut self, node: &Arc<Node>) -> Result<pb::HeartbeatDown, Ended> {
-        let Some((_, under_way, _)) = &mut self.under_way else {
+    pub(crate) async fn next(
+        &mut self,
+        node: &Arc<Node>,
+    ) -> Result<pb::HeartbeatDown, HeartbeatEnd> {
+        let Some((_, under_way, _)) = &mut self.in_progress else {
             return std::future::pending().await;
         };
         let ended = under_way.await;
-        self.under_way = None;
+        self.in_progress = None;
         let done = match ended {
             Ok(ended) => ended?,
             // The task panicked, which exits the process, or the tablet is stopping.
-            Err(_) => return Err(Ended::Elsewhere(String::new())),
+            Err(_) => return Err(HeartbeatEnd::Reconnect(String::new())),
         };
-        node.is_informed(self.waiting.is_empty() && !done.more, done.lease_ms);
-        self.go_on(node);
+        node.set_decisions_applied(self.waiting.is_empty() && !done.more, done.lease_ms);
+        self.start_next(node);
         Ok(done)
     }
 
     /// Discards the queued messages after the stream has closed, and waits for the one being applied.
-    pub(crate) async fn end(&mut self, node: &Node) {
-        if !self.waiting.is_empty() || self.under_way.is_some() {
-            node.is_informed(false, 0);
+    pub(crate) async fn discard_and_wait(&mut self, node: &Node) {
+        if !self.waiting.is_empty() || self.in_progress.is_some() {
+            node.set_decisions_applied(false, 0);
         }
         self.waiting.clear();
-        if let Some((_, under_way, _)) = self.under_way.take() {
+        if let Some((_, under_way, _)) = self.in_progress.take() {
             // The nameserver resends whatever was not applied.
             let _ = under_way.await;
         }
@@ -137,7 +150,7 @@ impl Decisions {
 }
 
 /// Returns whether a message carries no changes, so that any later message supersedes it.
-fn is_bare(down: &pb::HeartbeatDown) -> bool {
+fn is_lease_only(down: &pb::HeartbeatDown) -> bool {
     let pb::HeartbeatDown {
         views, drops, tablets, drains, more, tables, nameservers, access, ..
     } = down;
@@ -146,7 +159,7 @@ fn is_bare(down: &pb::HeartbeatDown) -> bool {
 }
 
 /// Returns the expiry time of the lease that a message grants, if any.
-fn lease(down: &pb::HeartbeatDown) -> Option<Millis> {
+fn lease_expiry(down: &pb::HeartbeatDown) -> Option<Millis> {
     (down.lease_sent != 0).then(|| Millis(down.lease_sent).plus(ms(down.lease_ms.into())))
 }
 
@@ -157,7 +170,7 @@ fn is_current(node: &Node, down: &pb::HeartbeatDown) -> bool {
 
 /// Extends the lease of the partitions selected by `which`.
 pub(crate) fn renew(node: &Node, until: Millis, which: impl Fn(PartitionKey) -> bool) {
-    node.act_on_all(|section| stela_shard::step::renew(section, until, &which));
+    node.with_each_section(|section| stela_shard::step::renew(section, until, &which));
 }
 
 /// Updates the fences, making them durable before they take effect. Only one thread calls this at a time: either the
@@ -174,37 +187,41 @@ pub(crate) fn set_fences(node: &Node, change: impl FnOnce(&mut Fences)) -> std::
         stored => stored?,
     }
     node.control().fences = fences;
-    node.progressed();
+    node.record_progress();
     Ok(())
 }
 
 /// Stores the cluster ID of the nameserver that has registered this tablet.
-fn learn_cluster_id(node: &Node, id: &str) -> Result<(), Ended> {
+fn learn_cluster_id(node: &Node, id: &str) -> Result<(), HeartbeatEnd> {
     let known = node.config.guard.cluster_id();
     if known == id {
         return Ok(());
     }
     set_fences(node, |fences| id.clone_into(&mut fences.cluster_id)).map_err(|error| {
         tracing::error!(%error, "cannot store the cluster ID");
-        Ended::Elsewhere(String::new())
+        HeartbeatEnd::Reconnect(String::new())
     })?;
     if !known.is_empty() {
         // The clients inside this process are pinned to the old ID.
         let text =
             "the metadata was restored from a file without the cluster ID: start the tablet again";
-        return Err(Ended::Outcast(Outcast::Refused(text.into())));
+        return Err(HeartbeatEnd::Rejected(JoinError::Refused(text.into())));
     }
     node.config.guard.set_cluster_id(id);
     Ok(())
 }
 
 /// Applies a nameserver message: first the fences (R20), then the changes, then the lease (R17).
-fn carry_out(node: &Arc<Node>, down: &pb::HeartbeatDown, update: Told) -> Result<(), Ended> {
+fn apply_message(
+    node: &Arc<Node>,
+    down: &pb::HeartbeatDown,
+    update: NameserverUpdate,
+) -> Result<(), HeartbeatEnd> {
     node.raise_level(Level::of_message(down.level)).map_err(|e| match e {
-        RaiseError::Unknown(_) => Ended::Outcast(Outcast::Refused(e.to_string())),
+        RaiseError::Unknown(_) => HeartbeatEnd::Rejected(JoinError::Refused(e.to_string())),
         RaiseError::Disk { .. } => {
             tracing::error!(error = %e, "rejected a nameserver message");
-            Ended::Elsewhere(String::new())
+            HeartbeatEnd::Reconnect(String::new())
         }
     })?;
     let has_orders = !(down.tables.is_empty() && down.views.is_empty() && down.drops.is_empty());
@@ -216,7 +233,7 @@ fn carry_out(node: &Arc<Node>, down: &pb::HeartbeatDown, update: Told) -> Result
                 index = down.index,
                 "rejected a message from a former nameserver leader"
             );
-            return Err(Ended::Elsewhere(String::new()));
+            return Err(HeartbeatEnd::Reconnect(String::new()));
         }
         if down.controller_epoch > fences.controller || (has_orders && down.index > fences.decision)
         {
@@ -226,7 +243,7 @@ fn carry_out(node: &Arc<Node>, down: &pb::HeartbeatDown, update: Told) -> Result
             })
             .map_err(|e| {
                 tracing::error!(error = %e, "cannot store the fences; the order was not applied");
-                Ended::Elsewhere(String::new())
+                HeartbeatEnd::Reconnect(String::new())
             })?;
         }
     }
@@ -260,7 +277,7 @@ fn carry_out(node: &Arc<Node>, down: &pb::HeartbeatDown, update: Told) -> Result
     }
     assignments::apply(node, update).map_err(|e| {
         tracing::error!(error = %e, "cannot apply the nameserver's decisions");
-        Ended::Elsewhere(String::new())
+        HeartbeatEnd::Reconnect(String::new())
     })?;
     if down.more {
         return Ok(());
@@ -271,10 +288,10 @@ fn carry_out(node: &Arc<Node>, down: &pb::HeartbeatDown, update: Told) -> Result
             (control.known_index, control.known_term) = (down.index, down.term);
         }
         if down.lease_sent != 0 {
-            control.confirmed();
+            control.count_confirmation();
         }
     }
-    if let Some(until) = lease(down).filter(|until| node.extend_lease(*until)) {
+    if let Some(until) = lease_expiry(down).filter(|until| node.extend_lease(*until)) {
         renew(node, until, |_| true);
     }
     Ok(())

@@ -30,7 +30,7 @@ use stela_types::ids::{Epoch, Incarnation, Offset, PartitionId, PartitionKey, Ta
 use stela_types::level::Level;
 use stela_types::schema::Table;
 
-use crate::lost::{Name, Tail};
+use crate::lost::{TailFile, TailFileName};
 
 /// The owner of a directory.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -76,7 +76,7 @@ pub struct Fences {
 
 /// A table that has partitions on this tablet.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Held {
+pub struct HostedTable {
     /// The table.
     pub table: Table,
     /// The table's partitions on this tablet.
@@ -135,7 +135,7 @@ impl Files {
     ///
     /// # Errors
     /// The directory cannot be read.
-    pub fn foreign(&self) -> io::Result<Option<PathBuf>> {
+    pub fn find_foreign_entry(&self) -> io::Result<Option<PathBuf>> {
         let found = match fs::read_dir(&self.dir) {
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
             found => found?,
@@ -192,7 +192,7 @@ impl Files {
     ///
     /// # Errors
     /// Fails on an I/O error, or if the directory has no identity.
-    pub fn move_to(&self, endpoint: &str) -> io::Result<()> {
+    pub fn set_endpoint(&self, endpoint: &str) -> io::Result<()> {
         self.change_identity(|identity| endpoint.clone_into(&mut identity.endpoint))
     }
 
@@ -227,12 +227,12 @@ impl Files {
     ///
     /// # Errors
     /// The directory or a file cannot be read.
-    pub fn tables(&self) -> io::Result<BTreeMap<TableId, Held>> {
+    pub fn tables(&self) -> io::Result<BTreeMap<TableId, HostedTable>> {
         let mut tables = BTreeMap::new();
         for path in fs::read_dir(self.dir.join("tables"))? {
             let name = path.file_name().and_then(|n| n.to_str()).unwrap_or_default();
             let Ok(tid) = name.parse() else { continue };
-            if let Some(held) = self.load::<Held>(&path)? {
+            if let Some(held) = self.load::<HostedTable>(&path)? {
                 tables.insert(TableId(tid), held);
             }
         }
@@ -243,7 +243,7 @@ impl Files {
     ///
     /// # Errors
     /// Fails on an I/O error.
-    pub fn set_table(&self, held: &Held) -> io::Result<()> {
+    pub fn set_table(&self, held: &HostedTable) -> io::Result<()> {
         self.store(&self.dir.join("tables").join(held.table.tid.to_string()), held)
     }
 
@@ -274,12 +274,12 @@ impl Files {
         let dir = self.lost_and_found();
         fs::create_dir_all(&self.disk, &dir)?;
         // An interrupted attempt may already have saved identical content.
-        let free = |name: &Name| match fs::read(dir.join(name.to_string())) {
+        let free = |name: &TailFileName| match fs::read(dir.join(name.to_string())) {
             Ok(there) => there == raw,
             Err(e) => e.kind() == io::ErrorKind::NotFound,
         };
         let name = (0..u32::MAX)
-            .map(|again| Name { key, epoch, first: from, last: to, again })
+            .map(|again| TailFileName { key, epoch, first: from, last: to, suffix: again })
             .find(free)
             .ok_or_else(|| io::Error::other("lost+found has too many files of this name"))?;
         let path = dir.join(name.to_string());
@@ -291,7 +291,7 @@ impl Files {
     ///
     /// # Errors
     /// Fails if the file does not exist or cannot be removed.
-    pub fn remove_tail(&self, name: Name) -> io::Result<()> {
+    pub fn remove_tail(&self, name: TailFileName) -> io::Result<()> {
         self.disk.remove_file(&self.lost_and_found().join(name.to_string()))
     }
 
@@ -299,13 +299,13 @@ impl Files {
     ///
     /// # Errors
     /// The directory cannot be read.
-    pub fn tails(&self) -> io::Result<Vec<Name>> {
+    pub fn tails(&self) -> io::Result<Vec<TailFileName>> {
         let paths = match fs::read_dir(self.lost_and_found()) {
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
             paths => paths?,
         };
-        let name = |path: PathBuf| Name::parse(path.file_name()?.to_str()?);
-        let mut names: Vec<Name> = paths.into_iter().filter_map(name).collect();
+        let name = |path: PathBuf| TailFileName::parse(path.file_name()?.to_str()?);
+        let mut names: Vec<TailFileName> = paths.into_iter().filter_map(name).collect();
         names.sort_unstable();
         Ok(names)
     }
@@ -314,8 +314,8 @@ impl Files {
     ///
     /// # Errors
     /// Fails if the file does not exist or cannot be read.
-    pub fn tail(&self, name: Name) -> io::Result<Tail> {
-        Tail::open(&self.disk, &self.lost_and_found(), name)
+    pub fn tail(&self, name: TailFileName) -> io::Result<TailFile> {
+        TailFile::open(&self.disk, &self.lost_and_found(), name)
     }
 
     fn load<T: for<'a> Deserialize<'a>>(&self, path: &Path) -> io::Result<Option<T>> {
@@ -336,7 +336,7 @@ impl Files {
         let mut object = serde_json::to_value(value).map_err(io::Error::other)?;
         let sum = sum(&object).map_err(io::Error::other)?;
         if let Some(fields) = object.as_object_mut() {
-            fields.insert(SUM.into(), sum.into());
+            fields.insert(CHECKSUM_FIELD.into(), sum.into());
         }
         let bytes = serde_json::to_vec_pretty(&object).map_err(io::Error::other)?;
         fs::replace(&self.disk, path, &bytes)
@@ -344,7 +344,7 @@ impl Files {
 }
 
 /// The JSON field that holds the checksum of all other fields.
-const SUM: &str = "crc32c";
+const CHECKSUM_FIELD: &str = "crc32c";
 
 fn sum(object: &serde_json::Value) -> serde_json::Result<String> {
     Ok(format!("{:08x}", crc32c::crc32c(&serde_json::to_vec(object)?)))
@@ -364,7 +364,7 @@ enum ParseError {
 /// Parses a file and verifies its checksum: JSON alone would not detect a changed digit.
 fn parse<T: for<'a> Deserialize<'a>>(bytes: &[u8]) -> Result<T, ParseError> {
     let mut object: serde_json::Value = serde_json::from_slice(bytes)?;
-    let stored = object.as_object_mut().and_then(|fields| fields.remove(SUM));
+    let stored = object.as_object_mut().and_then(|fields| fields.remove(CHECKSUM_FIELD));
     let stored = stored.ok_or(ParseError::MissingChecksum)?;
     if stored.as_str() != Some(&sum(&object)?) {
         return Err(ParseError::ChecksumMismatch);
@@ -379,7 +379,7 @@ mod tests {
     /// Regression test from drill `stall`: two streams raised the format level concurrently, and one of them was
     /// closed.
     #[test]
-    fn two_that_change_the_identity_at_once_both_succeed() {
+    fn concurrent_identity_changes_all_succeed() {
         let dir = tempfile::tempdir().unwrap();
         let files = Files::new(Disk::real(), dir.path().to_owned());
         let identity = Identity {
@@ -395,7 +395,7 @@ mod tests {
                 scope.spawn(move || {
                     for _ in 0..20 {
                         files.raise(Level(2 + n)).unwrap();
-                        files.move_to(&format!("a:{n}")).unwrap();
+                        files.set_endpoint(&format!("a:{n}")).unwrap();
                     }
                 });
             }
@@ -412,7 +412,7 @@ mod tests {
 
     /// Regression test from drill `disk-corruption`, seed 2: the tablet started with fences in which a bit was flipped.
     #[test]
-    fn d13_no_flipped_bit_makes_other_fences() {
+    fn d13_every_bit_flip_in_fences_is_detected() {
         let dir = tempfile::tempdir().unwrap();
         let files = Files::new(Disk::real(), dir.path().to_owned());
         files.set_fences(&fences()).unwrap();

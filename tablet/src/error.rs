@@ -57,7 +57,7 @@ pub enum StartError {
     Log(#[from] log::OpenError),
     /// The nameservers rejected the tablet.
     #[error("{0}")]
-    Outcast(#[from] Outcast),
+    Outcast(#[from] JoinError),
     /// The gRPC server exited.
     #[error("the server at {endpoint} ended: {why}")]
     Serve {
@@ -70,7 +70,7 @@ pub enum StartError {
 
 /// The reason why a tablet cannot join its cluster.
 #[derive(Clone, Debug, thiserror::Error)]
-pub enum Outcast {
+pub enum JoinError {
     /// The nameservers belong to another cluster.
     #[error("{0}")]
     WrongCluster(String),
@@ -80,16 +80,16 @@ pub enum Outcast {
 }
 
 /// The reason why a heartbeat stream closed.
-pub(crate) enum Ended {
+pub(crate) enum HeartbeatEnd {
     /// Reconnect to the given nameserver, or to the next one if the endpoint is empty.
-    Elsewhere(String),
+    Reconnect(String),
     /// The nameserver does not know this incarnation, so the tablet must register again.
-    Unknown,
-    Outcast(Outcast),
+    UnknownIncarnation,
+    Rejected(JoinError),
 }
 
-impl From<tonic::Status> for Ended {
+impl From<tonic::Status> for HeartbeatEnd {
     fn from(_: tonic::Status) -> Self {
-        Self::Elsewhere(String::new())
+        Self::Reconnect(String::new())
     }
 }

@@ -16,32 +16,32 @@ use stela_types::ids::{Offset, PartitionKey};
 use crate::config::Format;
 use crate::node::{Node, Section};
 use crate::replica::LocalReplica;
-use crate::store::entry::{Part, Writer};
-use crate::store::{EXPIRY, ExpiryCursor};
-use crate::write::write_own;
+use crate::store::entry::{ExpiryRange, Writer};
+use crate::store::{ExpiryCursor, LOGGED_EXPIRY_LEVEL};
+use crate::write::write_internal_entry;
 
 /// The pause between scans is at least this multiple of the scan time, which bounds the CPU share of expiry.
-const SHARE: u32 = 20;
+const SCAN_PAUSE_FACTOR: u32 = 20;
 
 /// Selects which replica decides that rows have expired.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum By {
+enum ExpiryMode {
     /// The leader, for all replicas.
     Leader,
     /// Each replica decides independently.
-    Itself,
+    Local,
 }
 
-fn by(node: &Node) -> By {
-    if node.level() >= EXPIRY && node.config.data_format != Format::Plain {
-        By::Leader
+fn expiry_mode(node: &Node) -> ExpiryMode {
+    if node.level() >= LOGGED_EXPIRY_LEVEL && node.config.data_format != Format::Plain {
+        ExpiryMode::Leader
     } else {
-        By::Itself
+        ExpiryMode::Local
     }
 }
 
 /// Periodically scans for expired rows until the node stops.
-pub async fn look_regularly(node: Arc<Node>) {
+pub async fn run_expiry_scans(node: Arc<Node>) {
     let mut pause = node.config.sweep;
     loop {
         tokio::select! {
@@ -53,47 +53,47 @@ pub async fn look_regularly(node: Arc<Node>) {
             let mut from = Some(ExpiryCursor::default());
             while let Some(at) = from {
                 let began = Instant::now();
-                from = node.act(key, |section| look(section, key, at));
+                from = node.with_section(key, |section| scan_for_expired(section, key, at));
                 took += began.elapsed();
                 tokio::task::yield_now().await;
             }
         }
-        pause = node.config.sweep.max(took * SHARE);
+        pause = node.config.sweep.max(took * SCAN_PAUSE_FACTOR);
     }
 }
 
 /// Scans one range of a replica and expires its rows. Returns the cursor to resume from, or `None` when the scan is
 /// over.
-pub(crate) fn look(
+pub(crate) fn scan_for_expired(
     section: &mut Section<'_>,
     key: PartitionKey,
     at: ExpiryCursor,
 ) -> Option<ExpiryCursor> {
     let Section { node, shard, work } = section;
-    let mode = by(node);
+    let mode = expiry_mode(node);
     let p = shard.partitions.get_mut(&key)?;
     // Do not start a new scan until the expiry entries of the previous scan have been applied.
-    if mode == By::Leader
-        && !(p.core.serving() && (at != ExpiryCursor::default() || has_applied(p)))
+    if mode == ExpiryMode::Leader
+        && !(p.core.serving() && (at != ExpiryCursor::default() || has_applied_own_entries(p)))
     {
         return None;
     }
     let now = node.time.now();
-    let (part, next) = p.store.expired(at, now);
+    let (part, next) = p.store.find_expired(at, now);
     remove(mode, p, key, work, part.as_slice(), now);
     next
 }
 
-fn has_applied(p: &LocalReplica) -> bool {
-    p.own == Offset(0) || p.own <= p.applied
+fn has_applied_own_entries(p: &LocalReplica) -> bool {
+    p.last_own_entry == Offset(0) || p.last_own_entry <= p.applied
 }
 
 /// Trims keys that have far more rows than their TTL retains, without waiting for the next scan.
 pub fn remove_surplus(section: &mut Section<'_>) {
     let Section { node, shard, work } = section;
-    let mode = by(node);
+    let mode = expiry_mode(node);
     for (key, p) in &mut shard.partitions {
-        let parts = p.store.crowded();
+        let parts = p.store.take_overfull_keys();
         if !parts.is_empty() {
             remove(mode, p, *key, work, &parts, node.time.now());
         }
@@ -101,23 +101,23 @@ pub fn remove_surplus(section: &mut Section<'_>) {
 }
 
 fn remove(
-    mode: By,
+    mode: ExpiryMode,
     p: &mut LocalReplica,
     key: PartitionKey,
     work: &mut PendingWork<LocalReplica>,
-    parts: &[Part],
+    parts: &[ExpiryRange],
     now: u64,
 ) {
     if parts.is_empty() || p.health.is_suspended() {
         return;
     }
     match mode {
-        By::Itself => parts.iter().for_each(|part| p.store.expire(part, now)),
-        By::Leader if p.core.serving() => {
+        ExpiryMode::Local => parts.iter().for_each(|part| p.store.expire(part, now)),
+        ExpiryMode::Leader if p.core.serving() => {
             let mut writer = Writer::expiry(now);
-            parts.iter().for_each(|part| writer.expired(part));
-            write_own(p, key, work, writer.finish());
+            parts.iter().for_each(|part| writer.expiry_range(part));
+            write_internal_entry(p, key, work, writer.finish());
         }
-        By::Leader => {}
+        ExpiryMode::Leader => {}
     }
 }

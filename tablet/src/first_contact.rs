@@ -18,12 +18,12 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::{Endpoint, Server};
 
 use crate::config::Config;
-use crate::error::{Outcast, StartError};
+use crate::error::{JoinError, StartError};
 use crate::heartbeat;
 
 /// During a normal start, connections simply wait until the tablet serves. After this delay, health probes are answered
 /// in the meantime.
-const ANSWERS_AFTER: Duration = Duration::from_secs(3);
+const PROBE_SERVER_DELAY: Duration = Duration::from_secs(3);
 
 /// Waits until a nameserver confirms the cluster name. Returns `false` if the tablet is stopped first.
 pub(crate) async fn await_cluster(
@@ -33,8 +33,8 @@ pub(crate) async fn await_cluster(
 ) -> Result<bool, StartError> {
     let ask = async {
         let mut warned = Millis::default();
-        while let Some(why) = refused_by(config).await? {
-            if Millis::now().since(warned) > heartbeat::WARNS_AGAIN {
+        while let Some(why) = probe_nameservers(config).await? {
+            if Millis::now().since(warned) > heartbeat::WARNING_INTERVAL {
                 warned = Millis::now();
                 let nameservers = config.nameservers.join(",");
                 tracing::warn!(nameservers, why, "waits for a nameserver");
@@ -55,7 +55,7 @@ pub(crate) async fn await_cluster(
 /// Answers probes as live but not ready, so that a supervisor does not keep restarting the tablet. Dropping the future
 /// closes its connections.
 async fn answer_probes(config: &Config, listener: &TcpListener) -> io::Result<Infallible> {
-    sleep(ANSWERS_AFTER).await;
+    sleep(PROBE_SERVER_DELAY).await;
     let listener = TcpListener::from_std(listener.as_fd().try_clone_to_owned()?.into())?;
     let probes = Router::new()
         .route("/livez", get(async || http::readiness(Ok(()))))
@@ -68,10 +68,11 @@ async fn answer_probes(config: &Config, listener: &TcpListener) -> io::Result<In
 
 /// Checks the cluster name with the nameservers. Returns `None` if one confirms it, or otherwise the reason why none
 /// answered.
-pub(crate) async fn refused_by(config: &Config) -> Result<Option<String>, StartError> {
-    let names =
-        futures::future::join_all(config.nameservers.iter().map(|endpoint| cluster_of(endpoint)))
-            .await;
+pub(crate) async fn probe_nameservers(config: &Config) -> Result<Option<String>, StartError> {
+    let names = futures::future::join_all(
+        config.nameservers.iter().map(|endpoint| fetch_cluster_name(endpoint)),
+    )
+    .await;
     let mut why = String::new();
     let mut answered = false;
     for (endpoint, found) in config.nameservers.iter().zip(names) {
@@ -87,7 +88,7 @@ pub(crate) async fn refused_by(config: &Config) -> Result<Option<String>, StartE
                 "nameserver {endpoint} is of cluster {found}, not {}; give --cluster={found} or other --nameservers",
                 config.cluster
             );
-            return Err(Outcast::WrongCluster(text).into());
+            return Err(JoinError::WrongCluster(text).into());
         }
         answered = true;
     }
@@ -109,7 +110,7 @@ enum LookupError {
     NoCluster,
 }
 
-async fn cluster_of(endpoint: &str) -> Result<String, LookupError> {
+async fn fetch_cluster_name(endpoint: &str) -> Result<String, LookupError> {
     let address = Endpoint::from_shared(format!("http://{endpoint}"))?;
     let address = address.connect_timeout(Duration::from_millis(300));
     let channel = secure::connect(&address).await.map_err(|_| LookupError::Unreachable)?;

@@ -15,23 +15,23 @@ use stela_types::ids::{Epoch, Offset, PartitionKey};
 use stela_types::level::Level;
 use stela_types::schema::{Column, ColumnType, Index, Table, Ttl, TtlKind};
 
-use crate::checksummed_file::{self, HEAD};
+use crate::checksummed_file::{self, PREAMBLE_BYTES};
 use crate::config::Format;
 use crate::disk::{Fences, Files, Identity};
-use crate::lost::{Ended, Name, Tail};
+use crate::lost::{TailFile, TailFileName, TailReadOutcome};
 use crate::snapshot::{Header, Snapshot, write};
 use crate::store::Store;
-use crate::store::checkpoint::{self, Replica};
-use crate::store::entry::{self, Content, Entry, Expected, Terms, When, Writer};
+use crate::store::checkpoint::{self, ReplicaCheckpoint};
+use crate::store::entry::{self, Content, Entry, Expected, PutCondition, ReplaceTerms, Writer};
 use crate::store::places::read_entries;
-use crate::store::traverse::Pages;
+use crate::store::traverse::PageRequest;
 use stela_shard::dedup::Dedup;
 use stela_shard::replica::Applied;
 
 const KEY: PartitionKey = PartitionKey::new(5, 7);
 
 /// A scratch directory and log shared by the fuzz targets.
-pub struct Place {
+pub struct FuzzHarness {
     dir: PathBuf,
     log: Log,
     table: Arc<Table>,
@@ -40,7 +40,7 @@ pub struct Place {
 /// The rows of an index: key, time and value.
 type Rows = Vec<(bytes::Bytes, u64, bytes::Bytes)>;
 
-impl Place {
+impl FuzzHarness {
     /// Uses an empty directory.
     ///
     /// # Panics
@@ -76,11 +76,11 @@ impl Place {
         let raw = self.path("2_9.snap");
         fs::write(&raw, input).expect("files can be written");
         let _ = Snapshot::open(&Disk::real(), &raw);
-        let Some((repair, [keys, rows], mut header, body)) = parts(input) else { return };
-        let end = (HEAD + body.len()) as u64;
+        let Some((repair, [keys, rows], mut header, body)) = split_input(input) else { return };
+        let end = (PREAMBLE_BYTES + body.len()) as u64;
         if let Some(header) = header.as_object_mut().filter(|_| repair & 1 == 1) {
             let values = header.get("values_end").and_then(Value::as_u64).unwrap_or_default();
-            let from = values.clamp(HEAD as u64, end);
+            let from = values.clamp(PREAMBLE_BYTES as u64, end);
             header.insert("values_end".into(), from.into());
             let section = serde_json::json!({"from": from, "to": end, "keys": keys, "rows": rows});
             header.insert("indexes".into(), [section].into_iter().collect());
@@ -97,7 +97,7 @@ impl Place {
         let all = snapshot.verified(0..snapshot.chunks()).expect("it is as it was written");
         let copy = self.path("3_9.snap");
         let copied =
-            write::copy(&Disk::real(), &copy, snapshot.body(), &mut &*all, |header| header);
+            write::copy(&Disk::real(), &copy, snapshot.body_end(), &mut &*all, |header| header);
         if (1..=2).contains(&version) {
             copied.expect("a snapshot can be copied");
             let copy = Snapshot::open(&Disk::real(), &copy).expect("a copy is a snapshot");
@@ -107,7 +107,7 @@ impl Place {
         let _ = Dedup::from(&header.dedup);
         let Ok(store) = Store::load(self.table.clone(), Arc::new(snapshot)) else { return };
         let format = if format == 1 { Format::Plain } else { Format::Summed };
-        self.saved(&store, format, header);
+        self.assert_snapshot_round_trip(&store, format, header);
     }
 
     /// Restores the indexes of a checkpoint, which is written by `checkpoint::write`.
@@ -118,16 +118,19 @@ impl Place {
     /// Panics if the checkpoint's content triggers a bug.
     pub fn checkpoint(&self, input: &[u8]) {
         fs::write(self.dir.join("index.checkpoint"), input).expect("files can be written");
-        let _ = checkpoint::look(&Disk::real(), &self.dir);
-        let Some((repair, [keys, rows], mut replicas, body)) = parts(input) else { return };
-        let end = (HEAD + body.len()) as u64;
+        let _ = checkpoint::inspect(&Disk::real(), &self.dir);
+        let Some((repair, [keys, rows], mut replicas, body)) = split_input(input) else { return };
+        let end = (PREAMBLE_BYTES + body.len()) as u64;
         if let Some(first) = replicas.get_mut(0).filter(|_| repair & 1 == 1) {
-            let section = serde_json::json!({"from": HEAD, "to": end, "keys": keys, "rows": rows});
+            let section =
+                serde_json::json!({"from": PREAMBLE_BYTES, "to": end, "keys": keys, "rows": rows});
             if let Some(first) = first.as_object_mut() {
                 first.insert("indexes".into(), [section].into_iter().collect());
             }
         }
-        let Ok(replicas) = serde_json::from_value::<Vec<Replica>>(replicas) else { return };
+        let Ok(replicas) = serde_json::from_value::<Vec<ReplicaCheckpoint>>(replicas) else {
+            return;
+        };
         let mut recovery = Recovery { clean: true, ..Recovery::default() };
         for r in &replicas {
             let (offset, epoch) = (r.last, r.epochs.epoch_at(r.last));
@@ -146,9 +149,9 @@ impl Place {
         for (key, loaded) in restored.unwrap_or_default() {
             let (first, last) = (Offset(1), loaded.last);
             let _ = read_entries(&self.log, &loaded.places, key, first, last, 1000);
-            let _ = (loaded.needs(), loaded.counts_from());
+            let _ = (loaded.retain_from(), loaded.replay_start());
             let Some(saved) = &loaded.saved else { continue };
-            if let Ok(store) = Store::thaw(self.table.clone(), None, saved) {
+            if let Ok(store) = Store::from_checkpoint(self.table.clone(), None, saved) {
                 let _ = self.rows(&store);
             }
         }
@@ -159,9 +162,9 @@ impl Place {
     /// # Panics
     /// Panics if the entry does not survive re-encoding, or the store differs from its snapshot.
     pub fn entry(&self, body: &[u8]) {
-        let (_, _) = (entry::admitted_at(body), entry::anonymous(body));
+        let (_, _) = (entry::admitted_at(body), entry::without_request_id(body));
         let Ok(entry) = Entry::parse(body) else { return };
-        let again = written(&entry, body);
+        let again = reencode(&entry, body);
         let read = Entry::parse(&again).expect("what was written is an entry");
         // Expiry entries are written by the leader and belong to no session.
         if !matches!(entry.content(), Content::Expiry(_)) {
@@ -173,7 +176,7 @@ impl Place {
                 let row = |row: entry::Row<'_>| {
                     let dimensions: Vec<_> =
                         row.dimensions.map(|d| (d.index, d.ts, d.key.to_vec())).collect();
-                    (dimensions, row.value.to_vec(), row.ttl, row.summed)
+                    (dimensions, row.value.to_vec(), row.ttl, row.checksummed)
                 };
                 assert!(a.map(row).eq(b.map(row)));
             }
@@ -186,7 +189,8 @@ impl Place {
         // Apply the entry twice, so that the second time runs against the state left by the first.
         for _ in 0..2 {
             let at = self.append(&again);
-            let (known, applied) = (store.knows(&read), store.apply(&self.log, at, &again));
+            let (known, applied) =
+                (store.knows_indexes_of(&read), store.apply(&self.log, at, &again));
             assert!(applied.is_ok_and(|applied| known || applied == Applied::NotYet));
         }
         let header = Header {
@@ -200,7 +204,7 @@ impl Place {
             dedup: stela_shard::dedup::DedupSnapshot::empty_at(Offset(2)),
             ..Default::default()
         };
-        self.saved(&store, Format::Summed, header);
+        self.assert_snapshot_round_trip(&store, Format::Summed, header);
         let _ = self.log.purge(self.log.end());
     }
 
@@ -218,7 +222,7 @@ impl Place {
         store.apply(&self.log, self.append(&body), &body).expect("it is an entry");
         let (mut cursor, mut rows) = (cursor.to_vec(), 0);
         loop {
-            let pages = Pages {
+            let pages = PageRequest {
                 limit: usize::from(flags >> 4),
                 cursor: &cursor,
                 skip_key: flags & 1 != 0,
@@ -295,7 +299,7 @@ impl Place {
             assert_eq!(files.identity().expect("it was written"), Some(identity));
         }
         let Ok(text) = std::str::from_utf8(input) else { return };
-        if let Some(name) = Name::parse(text) {
+        if let Some(name) = TailFileName::parse(text) {
             assert_eq!(name.to_string(), text);
         }
     }
@@ -305,7 +309,13 @@ impl Place {
     /// # Panics
     /// Panics if reading stops early, or if a second read counts different entries.
     pub fn tail(&self, input: &[u8]) {
-        let name = Name { key: KEY, epoch: Epoch(1), first: Offset(1), last: Offset(3), again: 0 };
+        let name = TailFileName {
+            key: KEY,
+            epoch: Epoch(1),
+            first: Offset(1),
+            last: Offset(3),
+            suffix: 0,
+        };
         let mut records = Vec::new();
         // Each entry is prefixed with its length.
         let (mut rest, mut offset) = (input, 0);
@@ -319,10 +329,10 @@ impl Place {
         let _ = self.log.purge(self.log.end());
         for bytes in [input, &records] {
             fs::write(self.dir.join(name.to_string()), bytes).expect("files can be written");
-            let tail = Tail::open(&Disk::real(), &self.dir, name).expect("it was written");
+            let tail = TailFile::open(&Disk::real(), &self.dir, name).expect("it was written");
             let (count, ended) = tail.count();
             assert_eq!((count, &ended), (tail.count().0, &tail.count().1));
-            assert!(!matches!(ended, Ended::More(_)), "all of it is read");
+            assert!(!matches!(ended, TailReadOutcome::More(_)), "all of it is read");
         }
     }
 
@@ -332,7 +342,7 @@ impl Place {
     }
 
     /// Saves a store as a snapshot, reloads it, and asserts that the rows are unchanged.
-    fn saved(&self, store: &Store, format: Format, header: Header) {
+    fn assert_snapshot_round_trip(&self, store: &Store, format: Format, header: Header) {
         let Some(rows) = self.rows(store) else { return };
         let path = self.path("4_9.snap");
         let mut to =
@@ -350,7 +360,7 @@ impl Place {
         for index in 0..self.table.indexes.len() {
             let (mut rows, mut cursor) = (Rows::new(), bytes::Bytes::new());
             loop {
-                let pages = Pages { cursor: &cursor, ..Pages::default() };
+                let pages = PageRequest { cursor: &cursor, ..PageRequest::default() };
                 let index = u32::try_from(index).ok()?;
                 let page = store.find_page(&self.log, index, pages, 0).expect("the index exists");
                 let page = page.read().ok()?;
@@ -379,31 +389,33 @@ fn record<'a>(offset: u64, body: &'a [&'a [u8]]) -> NewRecord<'a> {
 }
 
 /// Splits fuzz input into repair flags, key and row counts, header and body.
-fn parts(input: &[u8]) -> Option<(u8, [u8; 2], Value, &[u8])> {
+fn split_input(input: &[u8]) -> Option<(u8, [u8; 2], Value, &[u8])> {
     let ([repair, keys, rows, low, high], rest) = input.split_first_chunk()?;
     let (header, body) = rest.split_at_checked(u16::from_le_bytes([*low, *high]).into())?;
     Some((*repair, [*keys, *rows], serde_json::from_slice(header).ok()?, body))
 }
 
 /// Re-encodes a parsed entry.
-fn written(entry: &Entry<'_>, body: &[u8]) -> bytes::Bytes {
+fn reencode(entry: &Entry<'_>, body: &[u8]) -> bytes::Bytes {
     let (session, seq) = (entry.session(), entry.seq());
     let now = entry::admitted_at(body);
     let mut to = match entry.content() {
         Content::Rows(mut rows) => match rows.when() {
             when if rows.terms().is_some() => {
-                let ttls: Vec<_> = rows.terms().into_iter().flat_map(Terms::ttls).collect();
+                let ttls: Vec<_> = rows.terms().into_iter().flat_map(ReplaceTerms::ttls).collect();
                 Writer::replacing(session, seq, 0, now, &when, ttls.into_iter())
             }
-            When::Absent(now) => Writer::put_if_absent(session, seq, 0, now),
-            When::Newest(now, expected) => {
+            PutCondition::Absent(now) => Writer::put_if_absent(session, seq, 0, now),
+            PutCondition::Newest(now, expected) => {
                 let expected: Expected = expected;
                 Writer::put_if_newest(session, seq, 0, now, &expected)
             }
-            When::Always if rows.any(|row| !row.summed) => Writer::plain_put(session, seq, 0),
-            When::Always if body[0] == 1 => Writer::plain_put(session, seq, 0),
-            When::Always if now > 0 => Writer::put_at(session, seq, 0, now),
-            When::Always => Writer::put(session, seq, 0),
+            PutCondition::Always if rows.any(|row| !row.checksummed) => {
+                Writer::plain_put(session, seq, 0)
+            }
+            PutCondition::Always if body[0] == 1 => Writer::plain_put(session, seq, 0),
+            PutCondition::Always if now > 0 => Writer::put_at(session, seq, 0, now),
+            PutCondition::Always => Writer::put(session, seq, 0),
         },
         Content::Deletes(_) if body[0] == 2 => Writer::plain_delete(session, seq),
         Content::Deletes(deletes) => Writer::delete(session, seq, now, deletes.everywhere),
@@ -426,7 +438,7 @@ fn written(entry: &Entry<'_>, body: &[u8]) -> bytes::Bytes {
                 to.deletion(index, delete.which, &delete.ttl);
             }
         }
-        Content::Expiry(expiry) => expiry.for_each(|part| to.expired(&part)),
+        Content::Expiry(expiry) => expiry.for_each(|part| to.expiry_range(&part)),
     }
     to.finish()
 }

@@ -32,45 +32,45 @@ use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Endpoint;
 
-use crate::decisions::{Decisions, set_fences};
-use crate::error::{Ended, Outcast};
+use crate::decisions::{DecisionQueue, set_fences};
+use crate::error::{HeartbeatEnd, JoinError};
 use crate::node::Node;
 use crate::report;
-use crate::told::Definitions;
+use crate::told::TableDefinitionCache;
 
-const CONNECT: Duration = Duration::from_millis(400);
-const SILENCE: Duration = Duration::from_secs(1);
-const AGAIN: Duration = Duration::from_millis(50);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(400);
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(1);
+const RECONNECT_DELAY: Duration = Duration::from_millis(50);
 /// The shortest time between two reports outside the regular heartbeats.
-const REPORT: Duration = Duration::from_millis(10);
+const MIN_REPORT_INTERVAL: Duration = Duration::from_millis(10);
 /// The interval at which a warning about a persistent condition is repeated.
-pub(crate) const WARNS_AGAIN: Duration = Duration::from_secs(2);
+pub(crate) const WARNING_INTERVAL: Duration = Duration::from_secs(2);
 /// If a sync takes longer than this, the disk is considered hung (R23).
-const HANGS: Duration = Duration::from_secs(2);
+const DISK_HANG_THRESHOLD: Duration = Duration::from_secs(2);
 /// The first format level at which the fences can record orders from an earlier cluster.
-const FOREIGN: Level = Level(3);
-const MAX_MESSAGE: usize = 64 << 20;
+const FOREIGN_FENCE_LEVEL: Level = Level(3);
+const MAX_MESSAGE_BYTES: usize = 64 << 20;
 /// After a start, there is one proposal for each partition that this tablet leads. They are limited because requests
 /// that time out on a busy nameserver are reset, and too many resets close the connection, including its heartbeat
 /// stream.
-const PROPOSALS: usize = 128;
+const MAX_PROPOSALS_IN_FLIGHT: usize = 128;
 
 /// A client of the nameserver that this tablet believes to be the leader.
-type Leader = RegistryClient<Channel>;
+type LeaderClient = RegistryClient<Channel>;
 
 /// Registers the tablet and sends heartbeats until the node stops or is rejected. `ready` becomes true once the tablet
 /// is registered and has received its list of replicas.
 ///
 /// # Errors
 /// The cluster does not accept this tablet.
-pub async fn run(node: Arc<Node>, ready: watch::Sender<bool>) -> Result<(), Outcast> {
+pub async fn run(node: Arc<Node>, ready: watch::Sender<bool>) -> Result<(), JoinError> {
     let leader = watch::Sender::new(None);
     let proposer = tokio::spawn(propose(node.clone(), leader.subscribe()));
     let mut registered = false;
     let mut hint = String::new();
     let mut nameserver_index = 0;
     let mut warned = Millis::default();
-    let mut decisions = Decisions::default();
+    let mut decisions = DecisionQueue::default();
     let outcome = loop {
         if node.stop.is_cancelled() {
             break Ok(());
@@ -84,14 +84,14 @@ pub async fn run(node: Arc<Node>, ready: watch::Sender<bool>) -> Result<(), Outc
         };
         let ended = tokio::select! {
             () = node.stop.cancelled() => break Ok(()),
-            ended = attend(&node, &endpoint, &mut registered, &mut decisions, &leader, &ready) => ended,
+            ended = run_session(&node, &endpoint, &mut registered, &mut decisions, &leader, &ready) => ended,
         };
-        decisions.end(&node).await;
+        decisions.discard_and_wait(&node).await;
         leader.send_replace(None);
         match ended {
-            Ended::Outcast(why) => break Err(why),
-            Ended::Elsewhere(to) => hint = to,
-            Ended::Unknown => {
+            HeartbeatEnd::Rejected(why) => break Err(why),
+            HeartbeatEnd::Reconnect(to) => hint = to,
+            HeartbeatEnd::UnknownIncarnation => {
                 tracing::warn!(
                     nameserver = endpoint,
                     "the nameserver does not know this incarnation of the tablet; registering again"
@@ -100,63 +100,70 @@ pub async fn run(node: Arc<Node>, ready: watch::Sender<bool>) -> Result<(), Outc
                 hint = endpoint;
             }
         }
-        if Millis::now().since(warned) > WARNS_AGAIN && !*ready.borrow() {
+        if Millis::now().since(warned) > WARNING_INTERVAL && !*ready.borrow() {
             warned = Millis::now();
             tracing::warn!(
                 nameservers = node.nameservers().join(","),
                 "waits for a leading nameserver"
             );
         }
-        tokio::time::sleep(AGAIN).await;
+        tokio::time::sleep(RECONNECT_DELAY).await;
     };
     proposer.abort();
     // Wait for the running decision, which may be writing to the directory that is closed next.
-    decisions.end(&node).await;
+    decisions.discard_and_wait(&node).await;
     outcome
 }
 
 async fn connect(endpoint: &str) -> Option<RegistryClient<Channel>> {
     let address = Endpoint::from_shared(format!("http://{endpoint}"))
         .ok()?
-        .connect_timeout(CONNECT)
+        .connect_timeout(CONNECT_TIMEOUT)
         .tcp_nodelay(true)
         .http2_keep_alive_interval(Duration::from_secs(2))
         .keep_alive_timeout(Duration::from_secs(2));
     let channel = secure::connect(&address).await.ok()?;
     Some(
         RegistryClient::new(channel)
-            .max_decoding_message_size(MAX_MESSAGE)
-            .max_encoding_message_size(MAX_MESSAGE),
+            .max_decoding_message_size(MAX_MESSAGE_BYTES)
+            .max_encoding_message_size(MAX_MESSAGE_BYTES),
     )
 }
 
 /// Registers with one nameserver if necessary, and exchanges heartbeats for as long as it is the leader.
-async fn attend(
+async fn run_session(
     node: &Arc<Node>,
     endpoint: &str,
     registered: &mut bool,
-    decisions: &mut Decisions,
-    leader: &watch::Sender<Option<Leader>>,
+    decisions: &mut DecisionQueue,
+    leader: &watch::Sender<Option<LeaderClient>>,
     ready: &watch::Sender<bool>,
-) -> Ended {
-    let Some(mut client) = connect(endpoint).await else { return Ended::Elsewhere(String::new()) };
+) -> HeartbeatEnd {
+    let Some(mut client) = connect(endpoint).await else {
+        return HeartbeatEnd::Reconnect(String::new());
+    };
     if !*registered {
         match register(node, &mut client).await {
             Ok(()) => *registered = true,
             Err(ended) => return ended,
         }
     }
-    match beat(node, &mut client, decisions, leader, ready).await {
-        Ok(()) => Ended::Elsewhere(String::new()),
+    match exchange_heartbeats(node, &mut client, decisions, leader, ready).await {
+        Ok(()) => HeartbeatEnd::Reconnect(String::new()),
         Err(ended) => ended,
     }
 }
 
 /// Registers this incarnation (R14). The list of incarnations is synced before it is sent. Afterwards it is reduced to
 /// the current one and synced again before anything is served.
-async fn register(node: &Arc<Node>, client: &mut RegistryClient<Channel>) -> Result<(), Ended> {
+async fn register(
+    node: &Arc<Node>,
+    client: &mut RegistryClient<Channel>,
+) -> Result<(), HeartbeatEnd> {
     let disk = |e: std::io::Error| {
-        Ended::Outcast(Outcast::Refused(format!("cannot write the directory's fences: {e}")))
+        HeartbeatEnd::Rejected(JoinError::Refused(format!(
+            "cannot write the directory's fences: {e}"
+        )))
     };
     set_fences(node, |fences| {
         if fences.starts.last() != Some(&node.incarnation) {
@@ -188,22 +195,23 @@ async fn register(node: &Arc<Node>, client: &mut RegistryClient<Channel>) -> Res
         }
     };
     let mut request = tonic::Request::new(request);
-    request.set_timeout(SILENCE * 2);
+    request.set_timeout(SILENCE_TIMEOUT * 2);
     let reply = client.register(request).await?.into_inner();
     match wire::outcome(reply.status.as_ref()) {
         Ok(()) => {}
         Err(r) if r.code == Code::WrongCluster => {
-            return Err(Ended::Outcast(Outcast::WrongCluster(r.text)));
+            return Err(HeartbeatEnd::Rejected(JoinError::WrongCluster(r.text)));
         }
         // A stale registration means that a newer incarnation has replaced this one, which must not rejoin (R14).
         Err(r) if matches!(r.code, Code::InvalidParameter | Code::StaleEpoch) => {
-            return Err(Ended::Outcast(Outcast::Refused(r.text)));
+            return Err(HeartbeatEnd::Rejected(JoinError::Refused(r.text)));
         }
-        Err(_) => return Err(Ended::Elsewhere(reply.leader)),
+        Err(_) => return Err(HeartbeatEnd::Reconnect(reply.leader)),
     }
     // The Raft group recorded this registration at `reply.index`. If the tablet knows a later index, that decision came
     // from an earlier cluster. The term is learned again from the next message.
-    let is_foreign = reply.index != 0 && reply.index < decided && node.level() >= FOREIGN;
+    let is_foreign =
+        reply.index != 0 && reply.index < decided && node.level() >= FOREIGN_FENCE_LEVEL;
     node.control().known_term = 0;
     set_fences(node, |fences| {
         if is_foreign {
@@ -216,62 +224,62 @@ async fn register(node: &Arc<Node>, client: &mut RegistryClient<Channel>) -> Res
     .map_err(disk)?;
     let (known, tablet) = (node.tablet(), TabletId(reply.tablet));
     if known == TabletId(0) {
-        node.adopt(tablet);
+        node.set_tablet_id(tablet);
     } else if known != tablet {
         // The replicas have acted under the old ID, so only a new incarnation can adopt a different one.
         let text = format!("the tablet ID changed from {known} to {tablet}: restart the tablet");
-        return Err(Ended::Outcast(Outcast::Refused(text)));
+        return Err(HeartbeatEnd::Rejected(JoinError::Refused(text)));
     }
     tracing::info!(tablet = reply.tablet, incarnation = node.incarnation.0, "registered");
     Ok(())
 }
 
-async fn beat(
+async fn exchange_heartbeats(
     node: &Arc<Node>,
     client: &mut RegistryClient<Channel>,
-    decisions: &mut Decisions,
-    leader: &watch::Sender<Option<Leader>>,
+    decisions: &mut DecisionQueue,
+    leader: &watch::Sender<Option<LeaderClient>>,
     ready: &watch::Sender<bool>,
-) -> Result<(), Ended> {
+) -> Result<(), HeartbeatEnd> {
     let (up, requests) = mpsc::channel(4);
     node.shards().for_each(|mut shard| shard.forget_reports());
-    say(node, &up);
+    send_heartbeat(node, &up);
     let mut answers =
-        tokio::time::timeout(SILENCE, client.heartbeat(ReceiverStream::new(requests)))
+        tokio::time::timeout(SILENCE_TIMEOUT, client.heartbeat(ReceiverStream::new(requests)))
             .await
-            .map_err(|_| Ended::Elsewhere(String::new()))??
+            .map_err(|_| HeartbeatEnd::Reconnect(String::new()))??
             .into_inner();
     // A separate task sends the heartbeats, so that this loop cannot delay them.
     let mut beats = tokio::task::JoinSet::new();
-    beats.spawn(say_regularly(node.clone(), up.clone()));
+    beats.spawn(send_heartbeats(node.clone(), up.clone()));
     let mut timer = tokio::time::interval(node.config.heartbeat);
     timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut last_received = tokio::time::Instant::now();
     let mut next_report_at = tokio::time::Instant::now();
-    let mut definitions = Definitions::default();
-    let mut first = Some(Row::default());
+    let mut definitions = TableDefinitionCache::default();
+    let mut first = Some(InitialSyncStats::default());
     loop {
         tokio::select! {
             () = node.stop.cancelled() => return Ok(()),
             _ = timer.tick() => {
-                if !decisions.has_room() {
+                if !decisions.has_capacity() {
                     // The stream is not being read while the queue is full, so this does not count as silence.
                     last_received = tokio::time::Instant::now();
-                } else if last_received.elapsed() > SILENCE {
+                } else if last_received.elapsed() > SILENCE_TIMEOUT {
                     return Ok(());
                 }
             }
-            () = due(node, next_report_at) => {
-                say(node, &up);
-                next_report_at = tokio::time::Instant::now() + REPORT;
+            () = wait_for_report(node, next_report_at) => {
+                send_heartbeat(node, &up);
+                next_report_at = tokio::time::Instant::now() + MIN_REPORT_INTERVAL;
             }
-            answer = answers.next(), if decisions.has_room() => {
+            answer = answers.next(), if decisions.has_capacity() => {
                 let Some(down) = answer else { return Ok(()) };
-                let down = down.inspect_err(complain)?;
+                let down = down.inspect_err(log_oversized_message)?;
                 check(&down)?;
-                let update = definitions.read(&down).map_err(|e| {
+                let update = definitions.decode_update(&down).map_err(|e| {
                     tracing::error!(error = %e, "the nameserver's message is invalid");
-                    Ended::Elsewhere(String::new())
+                    HeartbeatEnd::Reconnect(String::new())
                 })?;
                 decisions.add(node, down, update);
                 last_received = tokio::time::Instant::now();
@@ -281,7 +289,7 @@ async fn beat(
                 if let Some(row) = &mut first {
                     row.add(&down);
                 }
-                if !down.more && let Some(Row { partitions, messages, largest }) = first.take() {
+                if !down.more && let Some(InitialSyncStats { partitions, messages, largest }) = first.take() {
                     tracing::info!(partitions, messages, largest, "received the list of its replicas");
                 }
                 leader.send_if_modified(|l| l.is_none() && { *l = Some(client.clone()); true });
@@ -291,25 +299,25 @@ async fn beat(
     }
 }
 
-async fn say_regularly(node: Arc<Node>, up: mpsc::Sender<pb::HeartbeatUp>) {
+async fn send_heartbeats(node: Arc<Node>, up: mpsc::Sender<pb::HeartbeatUp>) {
     let mut timer = tokio::time::interval(node.config.heartbeat);
     timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         timer.tick().await;
-        say(&node, &up);
+        send_heartbeat(&node, &up);
     }
 }
 
 /// Statistics of the first messages of a stream, which carry the full state.
 #[derive(Default)]
-struct Row {
+struct InitialSyncStats {
     partitions: usize,
     messages: usize,
     /// The size of the largest message, in bytes.
     largest: usize,
 }
 
-impl Row {
+impl InitialSyncStats {
     fn add(&mut self, down: &pb::HeartbeatDown) {
         self.partitions += down.views.len();
         self.messages += 1;
@@ -318,7 +326,7 @@ impl Row {
 }
 
 /// Logs an error if a message exceeded the size limit, because reconnecting will not fix that.
-fn complain(status: &tonic::Status) {
+fn log_oversized_message(status: &tonic::Status) {
     if status.code() == tonic::Code::OutOfRange {
         tracing::error!(
             error = status.message(),
@@ -328,7 +336,7 @@ fn complain(status: &tonic::Status) {
 }
 
 /// Waits until there is something to report and `not_before` has passed.
-async fn due(node: &Node, not_before: tokio::time::Instant) {
+async fn wait_for_report(node: &Node, not_before: tokio::time::Instant) {
     // A notification during this wait is kept for the next call.
     tokio::time::sleep_until(not_before).await;
     node.report.notified().await;
@@ -336,9 +344,9 @@ async fn due(node: &Node, not_before: tokio::time::Instant) {
 
 /// Sends a heartbeat unless the channel is full. A full channel means that the nameserver is not reading: nothing is
 /// marked as reported, and the timeout closes the stream.
-fn say(node: &Node, up: &mpsc::Sender<pb::HeartbeatUp>) {
+fn send_heartbeat(node: &Node, up: &mpsc::Sender<pb::HeartbeatUp>) {
     if let Ok(permit) = up.try_reserve() {
-        permit.send(message(node));
+        permit.send(build_heartbeat(node));
     }
 }
 
@@ -346,21 +354,23 @@ fn say(node: &Node, up: &mpsc::Sender<pb::HeartbeatUp>) {
 ///
 /// # Errors
 /// Fails if the nameserver is not the leader, does not know this incarnation, or belongs to another cluster.
-fn check(down: &pb::HeartbeatDown) -> Result<(), Ended> {
+fn check(down: &pb::HeartbeatDown) -> Result<(), HeartbeatEnd> {
     let Some(status) = &down.status else { return Ok(()) };
     match Code::from_number(status.code) {
         Some(Code::Ok) => Ok(()),
-        Some(Code::WrongCluster) => Err(Ended::Outcast(Outcast::WrongCluster(status.msg.clone()))),
+        Some(Code::WrongCluster) => {
+            Err(HeartbeatEnd::Rejected(JoinError::WrongCluster(status.msg.clone())))
+        }
         // The nameserver knows a different incarnation, or none.
-        Some(Code::StaleEpoch) => Err(Ended::Unknown),
-        _ => Err(Ended::Elsewhere(down.hint.clone())),
+        Some(Code::StaleEpoch) => Err(HeartbeatEnd::UnknownIncarnation),
+        _ => Err(HeartbeatEnd::Reconnect(down.hint.clone())),
     }
 }
 
-fn message(node: &Node) -> pb::HeartbeatUp {
+fn build_heartbeat(node: &Node) -> pb::HeartbeatUp {
     // Read the index before the reports, so that they reflect every decision up to it.
     let known_index = node.control().known_index;
-    let reports = report::changed(node);
+    let reports = report::take_changed_reports(node);
     let (now, mut slow) = (Millis::now(), BTreeSet::new());
     for shard in node.shards() {
         slow.extend(shard.paces.too_slow(now, &node.config.timing).map(|tablet| tablet.0));
@@ -383,10 +393,10 @@ fn message(node: &Node) -> pb::HeartbeatUp {
                 removal: removal.order_index,
             })
             .collect(),
-        ask_lease: !hangs(node),
+        ask_lease: !check_disk_hung(node),
         level: Level::KNOWN.0,
         wall: wall_ms(),
-        short: node.tight.load(Ordering::Relaxed),
+        short: node.near_resource_limit.load(Ordering::Relaxed),
         version: version::with_commit(),
         log_synced: node.log.synced().0,
         progress: node.progress(),
@@ -399,13 +409,13 @@ fn message(node: &Node) -> pb::HeartbeatUp {
 
 /// Checks whether the disk is hung, and logs changes. A tablet that cannot sync its log requests no lease, so that
 /// other replicas take over (R23).
-fn hangs(node: &Node) -> bool {
+fn check_disk_hung(node: &Node) -> bool {
     let since = node.log.syncing_since();
-    let hangs = since.is_some_and(|since| Millis::now().since(since) > HANGS);
-    if node.hangs.swap(hangs, Ordering::Relaxed) != hangs {
+    let hangs = since.is_some_and(|since| Millis::now().since(since) > DISK_HANG_THRESHOLD);
+    if node.disk_hung.swap(hangs, Ordering::Relaxed) != hangs {
         if hangs {
             tracing::error!(
-                "the disk has not finished a sync for {HANGS:?}: not requesting a lease; check the disk"
+                "the disk has not finished a sync for {DISK_HANG_THRESHOLD:?}: not requesting a lease; check the disk"
             );
         } else {
             tracing::info!("log syncs have resumed");
@@ -416,13 +426,13 @@ fn hangs(node: &Node) -> bool {
 
 /// Sends the cores' in-sync set proposals to the nameserver (R7). Without a definite answer, a core gets no input and
 /// retries its proposal.
-async fn propose(node: Arc<Node>, mut leader: watch::Receiver<Option<Leader>>) {
+async fn propose(node: Arc<Node>, mut leader: watch::Receiver<Option<LeaderClient>>) {
     let mut sent = tokio::task::JoinSet::new();
     loop {
         let current = leader.borrow_and_update().clone();
         if let Some(current) = current {
             for mut shard in node.shards() {
-                while sent.len() < PROPOSALS
+                while sent.len() < MAX_PROPOSALS_IN_FLIGHT
                     && let Some((key, proposal)) = shard.proposals.pop_first()
                 {
                     sent.spawn(send_proposal(node.clone(), current.clone(), key, proposal));
@@ -444,7 +454,12 @@ async fn propose(node: Arc<Node>, mut leader: watch::Receiver<Option<Leader>>) {
     }
 }
 
-async fn send_proposal(node: Arc<Node>, mut leader: Leader, key: PartitionKey, proposal: Proposal) {
+async fn send_proposal(
+    node: Arc<Node>,
+    mut leader: LeaderClient,
+    key: PartitionKey,
+    proposal: Proposal,
+) {
     let mut request = tonic::Request::new(pb::ChangeInSyncRequest {
         cluster: node.config.cluster.clone(),
         tid: key.tid.0,
@@ -455,14 +470,14 @@ async fn send_proposal(node: Arc<Node>, mut leader: Leader, key: PartitionKey, p
         tablet: node.tablet().0,
         incarnation: node.incarnation.0,
     });
-    request.set_timeout(SILENCE);
+    request.set_timeout(SILENCE_TIMEOUT);
     let Ok(reply) = leader.change_in_sync(request).await else { return };
     let applied = match reply.into_inner().verdict() {
         pb::Verdict::Applied => true,
         pb::Verdict::Rejected => false,
         pb::Verdict::Unknown => return,
     };
-    node.act(key, |section| {
+    node.with_section(key, |section| {
         let input =
             Input::Verdict { expected: proposal.expected, in_sync: proposal.in_sync, applied };
         step(section, key, input, &[]);
@@ -471,6 +486,6 @@ async fn send_proposal(node: Arc<Node>, mut leader: Leader, key: PartitionKey, p
 
 /// Generates a random, nonzero ID that distinguishes this process from all other incarnations (R14).
 #[must_use]
-pub fn draw_incarnation() -> Incarnation {
+pub fn generate_incarnation() -> Incarnation {
     Incarnation(rand::random::<u64>().max(1))
 }

@@ -26,14 +26,14 @@ pub fn router(service: Service) -> ApiRouter {
         .route(Route::ToolLoadTable, load_table)
         .route(Route::Health, health)
         .route(Route::Liveness, async || http::readiness(Ok(())))
-        .route(Route::Readiness, is_ready)
+        .route(Route::Readiness, readiness_probe)
         .route(Route::Metrics, metrics)
         .with_state(service)
 }
 
 /// The JSON body of a `LoadTable` request.
 #[derive(Deserialize)]
-struct Asked {
+struct LoadTableBody {
     table_meta: Meta,
 }
 
@@ -44,14 +44,14 @@ struct Meta {
     pid: u32,
 }
 
-impl From<Asked> for pb::LoadTableRequest {
-    fn from(Asked { table_meta: Meta { name, tid, pid } }: Asked) -> Self {
+impl From<LoadTableBody> for pb::LoadTableRequest {
+    fn from(LoadTableBody { table_meta: Meta { name, tid, pid } }: LoadTableBody) -> Self {
         Self { tid, pid, name, leader: false }
     }
 }
 
 async fn load_table(State(service): State<Service>, request: Request) -> Response {
-    let body: Asked = match http::read(request).await {
+    let body: LoadTableBody = match http::read(request).await {
         Ok(body) => body,
         Err(why) => return rejected(why),
     };
@@ -82,7 +82,7 @@ async fn metrics(State(service): State<Service>, headers: HeaderMap) -> Response
 }
 
 /// Answers the readiness probe of load balancers and supervisors.
-async fn is_ready(State(service): State<Service>) -> Response {
+async fn readiness_probe(State(service): State<Service>) -> Response {
     let known = service.identity(tonic::Request::new(pb::IdentityRequest {})).await;
     let registered = known.is_ok_and(|known| known.into_inner().tablet != 0);
     http::readiness(registered.then_some(()).ok_or("the nameservers do not know this tablet yet"))
@@ -95,9 +95,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_tool_s_request_and_others() {
-        let asked =
-            |text: &str| http::parse::<Asked>(text.as_bytes()).map(pb::LoadTableRequest::from);
+    fn parses_load_table_body_and_rejects_malformed_ones() {
+        let asked = |text: &str| {
+            http::parse::<LoadTableBody>(text.as_bytes()).map(pb::LoadTableRequest::from)
+        };
         let text = r#"{"table_meta": {"name": "t1", "tid": 6, "pid": 0, "ttl": 0, "seg_cnt": 8, "storage_mode": "kMemory"}}"#;
         let want = pb::LoadTableRequest { tid: 6, pid: 0, name: "t1".into(), leader: false };
         assert_eq!(asked(text), Ok(want));

@@ -13,7 +13,7 @@ use stela_common::log::{self, Position};
 use stela_types::ids::{Offset, PartitionKey};
 
 use crate::disk::Files;
-use crate::lost::Ended;
+use crate::lost::TailReadOutcome;
 use crate::snapshot::Snapshot;
 use crate::snapshot::files as snapshots;
 use crate::store::checkpoint;
@@ -41,9 +41,9 @@ struct Inspector {
     /// Where the log begins, if it could be read.
     log_start: Position,
     /// The offset of each partition's first entry in the log.
-    begins: BTreeMap<PartitionKey, Offset>,
+    first_offsets: BTreeMap<PartitionKey, Offset>,
     /// The partitions that have records in the log.
-    known: BTreeSet<PartitionKey>,
+    partitions_in_log: BTreeSet<PartitionKey>,
 }
 
 /// Inspects the directory of a tablet. The order of the items is always the same.
@@ -78,13 +78,13 @@ pub fn inspect_on(disk: Disk, dir: &Path) -> io::Result<Vec<Item>> {
         dir: dir.to_owned(),
         items: Vec::new(),
         log_start: Position(0),
-        begins: BTreeMap::new(),
-        known: BTreeSet::new(),
+        first_offsets: BTreeMap::new(),
+        partitions_in_log: BTreeSet::new(),
     };
-    inspector.state();
-    inspector.log();
-    inspector.snapshots()?;
-    inspector.set_aside()?;
+    inspector.inspect_state_files();
+    inspector.inspect_log();
+    inspector.inspect_snapshots()?;
+    inspector.inspect_tails_and_incoming()?;
     Ok(inspector.items)
 }
 
@@ -114,7 +114,7 @@ impl Inspector {
         self.items.push(Item { kind, bytes: length(&path), path, detail, damage });
     }
 
-    fn state(&mut self) {
+    fn inspect_state_files(&mut self) {
         let identity = self.files.identity().and_then(|identity| {
             let identity = identity.ok_or_else(|| io::Error::other("it is missing"))?;
             let (cluster, endpoint) = (identity.cluster, identity.endpoint);
@@ -126,7 +126,7 @@ impl Inspector {
             format!("{} runs known, orders up to {}, {stop}", f.starts.len(), f.decision)
         });
         self.add("fences", self.dir.join("fences"), fences);
-        if let Some((path, description)) = checkpoint::look(&self.disk, &self.dir) {
+        if let Some((path, description)) = checkpoint::inspect(&self.disk, &self.dir) {
             self.add("checkpoint", path, description);
         }
         let tables = self.dir.join("tables");
@@ -143,16 +143,16 @@ impl Inspector {
         }
     }
 
-    fn log(&mut self) {
+    fn inspect_log(&mut self) {
         let dir = self.files.log_dir();
         let found = match log::inspect(&self.disk, &dir) {
             Ok(found) => found,
             Err(error) => return self.add("log", dir, Err(io::Error::other(error.to_string()))),
         };
         self.log_start = found.start;
-        self.begins = found.begins;
+        self.first_offsets = found.begins;
         let entries = found.ends.iter().filter(|(_, end)| end.offset > Offset(0));
-        self.known = entries.map(|(key, _)| *key).collect();
+        self.partitions_in_log = entries.map(|(key, _)| *key).collect();
         let torn = found.torn.map_or(String::new(), |torn| {
             format!(", a tail of {} bytes that was never synced", torn.bytes)
         });
@@ -182,7 +182,7 @@ impl Inspector {
         }
     }
 
-    fn snapshots(&mut self) -> io::Result<()> {
+    fn inspect_snapshots(&mut self) -> io::Result<()> {
         for (key, paths) in snapshots::list(&self.files.snapshots())? {
             let mut newest = None;
             for path in paths {
@@ -192,10 +192,10 @@ impl Inspector {
                 }
                 let outcome = Snapshot::open(&self.disk, &path);
                 if let Ok(snapshot) = &outcome {
-                    self.known.remove(&key);
+                    self.partitions_in_log.remove(&key);
                     newest = newest.max(Some(snapshot.header().replay_from));
                 }
-                self.add("snapshot", path, outcome.and_then(|s| said(&s, key)));
+                self.add("snapshot", path, outcome.and_then(|s| describe_snapshot(&s, key)));
             }
             if let Some(from) = newest.filter(|from| *from < self.log_start) {
                 let start = self.log_start;
@@ -205,8 +205,8 @@ impl Inspector {
             }
         }
         // A partition without a snapshot needs its entire log.
-        for key in std::mem::take(&mut self.known) {
-            let text = match self.begins.get(&key) {
+        for key in std::mem::take(&mut self.partitions_in_log) {
+            let text = match self.first_offsets.get(&key) {
                 Some(Offset(1)) => continue,
                 Some(first) => format!(
                     "partition {key} has no snapshot, and the log has it from entry {first} on only"
@@ -218,15 +218,17 @@ impl Inspector {
         Ok(())
     }
 
-    fn set_aside(&mut self) -> io::Result<()> {
+    fn inspect_tails_and_incoming(&mut self) -> io::Result<()> {
         for name in self.files.tails()? {
             let path = self.files.lost_and_found().join(name.to_string());
             let outcome = self.files.tail(name).and_then(|tail| {
                 let (count, ended) = tail.count();
                 let (entries, rows) = (count.entries, count.rows);
                 match ended {
-                    Ended::Whole | Ended::More(_) => Ok(format!("{entries} entries, {rows} rows")),
-                    Ended::Damaged(why) => Err(io::Error::other(why)),
+                    TailReadOutcome::Whole | TailReadOutcome::More(_) => {
+                        Ok(format!("{entries} entries, {rows} rows"))
+                    }
+                    TailReadOutcome::Damaged(why) => Err(io::Error::other(why)),
                 }
             });
             self.add("tail", path, outcome);
@@ -241,7 +243,7 @@ impl Inspector {
     }
 }
 
-fn said(snapshot: &Snapshot, key: PartitionKey) -> io::Result<String> {
+fn describe_snapshot(snapshot: &Snapshot, key: PartitionKey) -> io::Result<String> {
     let header = snapshot.header();
     if header.key != key {
         return Err(io::Error::other(format!("it is of partition {}", header.key)));

@@ -45,7 +45,7 @@ pub(crate) async fn run(node: Arc<Node>) {
         if lease.is_zero()
             || now >= until
             || is_renewed
-            || !nobody_leads(&node.nameservers(), pause).await
+            || !is_quorum_lost(&node.nameservers(), pause).await
         {
             continue;
         }
@@ -56,16 +56,16 @@ pub(crate) async fn run(node: Arc<Node>) {
 }
 
 /// Returns whether the nameservers certainly have no quorum.
-async fn nobody_leads(nameservers: &[String], probe_timeout: Duration) -> bool {
+async fn is_quorum_lost(nameservers: &[String], probe_timeout: Duration) -> bool {
     let probes = nameservers.iter().map(async |endpoint| {
         timeout(probe_timeout, has_no_majority(endpoint)).await.unwrap_or(false)
     });
     let without = join_all(probes).await.into_iter().filter(|without| *without).count();
-    is_no_majority(nameservers.len(), without)
+    is_majority_impossible(nameservers.len(), without)
 }
 
 /// Returns whether a majority is impossible when `without` of `all` nameservers are known not to be part of one.
-fn is_no_majority(all: usize, without: usize) -> bool {
+fn is_majority_impossible(all: usize, without: usize) -> bool {
     (all - without) * 2 <= all && all > 0
 }
 
@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_majority_may_be_there_unless_enough_are_known_to_have_none() {
+    fn majority_is_impossible_only_if_enough_nameservers_are_excluded() {
         for (all, without, expected) in [
             (1, 0, false),
             (1, 1, true),
@@ -97,7 +97,7 @@ mod tests {
             (5, 3, true),
             (0, 0, false),
         ] {
-            assert_eq!(is_no_majority(all, without), expected, "{without} of {all}");
+            assert_eq!(is_majority_impossible(all, without), expected, "{without} of {all}");
         }
     }
 
@@ -106,8 +106,8 @@ mod tests {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let silent = listener.local_addr().unwrap().to_string();
         let probe_timeout = Duration::from_millis(100);
-        assert!(!nobody_leads(std::slice::from_ref(&silent), probe_timeout).await);
+        assert!(!is_quorum_lost(std::slice::from_ref(&silent), probe_timeout).await);
         drop(listener);
-        assert!(nobody_leads(&[silent], probe_timeout).await, "the port is closed");
+        assert!(is_quorum_lost(&[silent], probe_timeout).await, "the port is closed");
     }
 }

@@ -34,14 +34,14 @@ pub enum RaiseError {
 
 /// The format level with which the directory is marked.
 #[derive(Debug)]
-pub struct Marked(AtomicU32);
+pub struct DirectoryLevel(AtomicU32);
 
-impl Marked {
+impl DirectoryLevel {
     /// Reads the level from the directory.
     ///
     /// # Errors
     /// Fails if the identity file cannot be read.
-    pub fn of(files: &Files) -> io::Result<Self> {
+    pub fn from_files(files: &Files) -> io::Result<Self> {
         let format = files.identity()?.map_or(Level::FIRST.0, |identity| identity.format);
         Ok(Self(AtomicU32::new(format)))
     }

@@ -7,7 +7,7 @@
 //! offsets
 //! ```
 //!
-//! **Invariants**: a [`Name`] cannot refer to a file outside the directory. Files are read in chunks, so their size
+//! **Invariants**: a [`TailFileName`] cannot refer to a file outside the directory. Files are read in chunks, so their size
 //! does not matter. No input causes a panic. Reading blocks on the disk, so it must not run on a thread that serves
 //! requests.
 
@@ -19,15 +19,15 @@ use stela_common::fs::{Disk, File};
 use stela_common::log::{self, Kind};
 use stela_types::ids::{Epoch, Offset, PartitionKey};
 
-use crate::store::entry::{Content, Entry, Which};
+use crate::store::entry::{Content, Entry, RowSelector};
 
-const PIECE: usize = 1 << 20;
+const READ_CHUNK_BYTES: usize = 1 << 20;
 /// An upper bound on the size of a record. Requests are limited to less than this.
-const LONGEST: usize = 32 << 20;
+const MAX_RECORD_BYTES: usize = 32 << 20;
 
 /// The name of a file in `lost+found`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct Name {
+pub struct TailFileName {
     /// The partition.
     pub key: PartitionKey,
     /// The replica's epoch when it truncated the tail, or the epoch of the last entry.
@@ -37,17 +37,17 @@ pub struct Name {
     /// The last entry's offset.
     pub last: Offset,
     /// A suffix that distinguishes files whose names are otherwise equal; 0 for the first.
-    pub again: u32,
+    pub suffix: u32,
 }
 
-impl fmt::Display for Name {
+impl fmt::Display for TailFileName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}_{}_{}-{}", self.key, self.epoch, self.first, self.last)?;
-        if self.again > 0 { write!(f, ".{}", self.again) } else { Ok(()) }
+        if self.suffix > 0 { write!(f, ".{}", self.suffix) } else { Ok(()) }
     }
 }
 
-impl Name {
+impl TailFileName {
     /// Parses a file name. Returns `None` if Stela did not create the file. A valid name contains only digits and
     /// separators.
     #[must_use]
@@ -62,7 +62,7 @@ impl Name {
         let epoch = Epoch(parts.next()?.parse().ok()?);
         let (first, last) = parts.next()?.split_once('-')?;
         let (first, last) = (Offset(first.parse().ok()?), Offset(last.parse().ok()?));
-        let name = Self { key, epoch, first, last, again };
+        let name = Self { key, epoch, first, last, suffix: again };
         // Accept only the canonical spelling: no signs, leading zeros or trailing text.
         (name.to_string() == text).then_some(name)
     }
@@ -70,7 +70,7 @@ impl Name {
 
 /// The outcome of reading a chunk of a file.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Ended {
+pub enum TailReadOutcome {
     /// More entries follow at this byte offset.
     More(u64),
     /// The file was read to its end.
@@ -80,16 +80,16 @@ pub enum Ended {
 }
 
 /// The reason why a record cannot be returned.
-enum Fault {
+enum RecordFault {
     /// The record is corrupt, or extends beyond the chunk that was read.
-    Unread(String),
+    Unparsable(String),
     /// The record is intact, but is not a valid entry of this partition.
     Foreign(String),
 }
 
 /// An open file of `lost+found`.
-pub struct Tail {
-    name: Name,
+pub struct TailFile {
+    name: TailFileName,
     file: File,
     len: u64,
 }
@@ -97,12 +97,12 @@ pub struct Tail {
 /// The offset and epoch of an entry, and the entry.
 pub type LostEntry<'a> = (Offset, Epoch, Entry<'a>);
 
-impl Tail {
+impl TailFile {
     /// Opens the file with that name in `dir`.
     ///
     /// # Errors
     /// Fails if the file does not exist or cannot be read.
-    pub fn open(disk: &Disk, dir: &Path, name: Name) -> io::Result<Self> {
+    pub fn open(disk: &Disk, dir: &Path, name: TailFileName) -> io::Result<Self> {
         let file = disk.open(&dir.join(name.to_string()))?;
         let len = file.len()?;
         Ok(Self { name, file, len })
@@ -116,46 +116,46 @@ impl Tail {
 
     /// Returns when the file was saved, in Unix milliseconds, or 0 if unknown.
     #[must_use]
-    pub fn saved(&self) -> u64 {
+    pub fn saved_at_ms(&self) -> u64 {
         self.file.modified_ms().unwrap_or(0)
     }
 
     /// Calls `visit` for about 1 MiB of entries, starting at byte offset `at`.
-    pub fn read(&self, at: u64, mut visit: impl FnMut(LostEntry<'_>)) -> Ended {
+    pub fn read(&self, at: u64, mut visit: impl FnMut(LostEntry<'_>)) -> TailReadOutcome {
         let mut last = None;
-        let mut found = self.piece(at, PIECE, &mut last, &mut visit);
-        if let Ok((0, Some(Fault::Unread(_)))) = found {
+        let mut found = self.read_chunk(at, READ_CHUNK_BYTES, &mut last, &mut visit);
+        if let Ok((0, Some(RecordFault::Unparsable(_)))) = found {
             // The first record is either larger than a chunk or corrupt.
-            found = self.piece(at, LONGEST, &mut last, &mut visit);
+            found = self.read_chunk(at, MAX_RECORD_BYTES, &mut last, &mut visit);
         }
         let (done, fault) = match found {
             Ok(found) => found,
-            Err(e) => return Ended::Damaged(e.to_string()),
+            Err(e) => return TailReadOutcome::Damaged(e.to_string()),
         };
         let end = at + done as u64;
         match fault {
             // The record may merely cross the end of the chunk.
-            Some(Fault::Unread(_)) if done > 0 => Ended::More(end),
-            Some(Fault::Unread(why) | Fault::Foreign(why)) => {
-                Ended::Damaged(format!("at byte {end}: {why}"))
+            Some(RecordFault::Unparsable(_)) if done > 0 => TailReadOutcome::More(end),
+            Some(RecordFault::Unparsable(why) | RecordFault::Foreign(why)) => {
+                TailReadOutcome::Damaged(format!("at byte {end}: {why}"))
             }
-            None if end < self.len => Ended::More(end),
+            None if end < self.len => TailReadOutcome::More(end),
             None if last.is_some_and(|offset| offset != self.name.last) || self.len == 0 => {
-                Ended::Damaged(format!("it ends before entry {}", self.name.last))
+                TailReadOutcome::Damaged(format!("it ends before entry {}", self.name.last))
             }
-            None => Ended::Whole,
+            None => TailReadOutcome::Whole,
         }
     }
 
     /// Visits the records of one chunk up to the first unusable one. Returns the bytes consumed and that record's
     /// fault, if any.
-    fn piece(
+    fn read_chunk(
         &self,
         at: u64,
         max_bytes: usize,
         last: &mut Option<Offset>,
         visit: &mut impl FnMut(LostEntry<'_>),
-    ) -> io::Result<(usize, Option<Fault>)> {
+    ) -> io::Result<(usize, Option<RecordFault>)> {
         let left = self.len.saturating_sub(at);
         let mut bytes = vec![0; usize::try_from(left).unwrap_or(usize::MAX).min(max_bytes)];
         self.file.read_at(&mut bytes, at)?;
@@ -163,19 +163,19 @@ impl Tail {
         for record in log::parse(&bytes) {
             let record = match record {
                 Ok(record) => record,
-                Err(e) => return Ok((done, Some(Fault::Unread(e.to_string())))),
+                Err(e) => return Ok((done, Some(RecordFault::Unparsable(e.to_string())))),
             };
             if record.kind != Kind::Entry || record.partition != self.name.key {
                 let why = "a record that does not belong there".to_owned();
-                return Ok((done, Some(Fault::Foreign(why))));
+                return Ok((done, Some(RecordFault::Foreign(why))));
             }
             match Entry::parse(record.body) {
                 Ok(entry) => visit((record.offset, record.epoch, entry)),
-                Err(e) => return Ok((done, Some(Fault::Foreign(e.to_string())))),
+                Err(e) => return Ok((done, Some(RecordFault::Foreign(e.to_string())))),
             }
             *last = Some(record.offset);
             done += record.raw.len();
-            if done >= PIECE {
+            if done >= READ_CHUNK_BYTES {
                 break;
             }
         }
@@ -184,8 +184,8 @@ impl Tail {
 
     /// Counts the entries, rows and deleted keys that can be read, and returns how reading ended.
     #[must_use]
-    pub fn count(&self) -> (Count, Ended) {
-        let mut count = Count::default();
+    pub fn count(&self) -> (TailCounts, TailReadOutcome) {
+        let mut count = TailCounts::default();
         let mut at = 0;
         loop {
             let ended = self.read(at, |(_, _, entry)| {
@@ -194,13 +194,13 @@ impl Tail {
                     Content::Rows(rows) => count.rows += rows.count() as u64,
                     Content::Deletes(deletes) => {
                         count.deletes +=
-                            deletes.filter(|d| d.which != Which::Nothing).count() as u64;
+                            deletes.filter(|d| d.which != RowSelector::Nothing).count() as u64;
                     }
                     Content::Expiry(_) => {}
                 }
             });
             match ended {
-                Ended::More(next) => at = next,
+                TailReadOutcome::More(next) => at = next,
                 ended => return (count, ended),
             }
         }
@@ -209,7 +209,7 @@ impl Tail {
 
 /// Totals of the content of a saved tail.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub struct Count {
+pub struct TailCounts {
     /// The number of entries.
     pub entries: u64,
     /// The number of rows in these entries.
@@ -229,7 +229,7 @@ mod tests {
     use super::*;
     use crate::store::entry::Writer;
 
-    const NAME: Name = Name {
+    const NAME: TailFileName = TailFileName {
         key: PartitionKey {
             tid: stela_types::ids::TableId(7),
             pid: stela_types::ids::PartitionId(1),
@@ -237,7 +237,7 @@ mod tests {
         epoch: Epoch(3),
         first: Offset(11),
         last: Offset(14),
-        again: 0,
+        suffix: 0,
     };
 
     fn entry(seq: u64, value: &[u8]) -> bytes::Bytes {
@@ -280,8 +280,8 @@ mod tests {
 
     impl Saved {
         /// The offsets and the lengths of values, page after page, and how reading ended.
-        fn read(&self) -> (Vec<(u64, usize)>, usize, Ended) {
-            let tail = Tail::open(&Disk::real(), self.0.path(), NAME).unwrap();
+        fn read(&self) -> (Vec<(u64, usize)>, usize, TailReadOutcome) {
+            let tail = TailFile::open(&Disk::real(), self.0.path(), NAME).unwrap();
             let (mut found, mut pages, mut at) = (Vec::new(), 0, 0);
             loop {
                 pages += 1;
@@ -290,8 +290,8 @@ mod tests {
                     found.push((offset.0, rows.next().unwrap().value.len()));
                 });
                 match ended {
-                    Ended::More(next) if next > at => at = next,
-                    Ended::More(next) => panic!("{next} is not behind {at}"),
+                    TailReadOutcome::More(next) if next > at => at = next,
+                    TailReadOutcome::More(next) => panic!("{next} is not behind {at}"),
                     ended => return (found, pages, ended),
                 }
             }
@@ -299,9 +299,9 @@ mod tests {
     }
 
     #[test]
-    fn only_what_stela_writes_is_a_name() {
-        assert_eq!(Name::parse("7_1_3_11-14"), Some(NAME));
-        assert_eq!(Name::parse("7_1_3_11-14.2"), Some(Name { again: 2, ..NAME }));
+    fn parses_only_canonical_names() {
+        assert_eq!(TailFileName::parse("7_1_3_11-14"), Some(NAME));
+        assert_eq!(TailFileName::parse("7_1_3_11-14.2"), Some(TailFileName { suffix: 2, ..NAME }));
         for text in [
             "",
             "..",
@@ -318,7 +318,7 @@ mod tests {
             "7_4294967296_3_11-14",
             "7_1_3_11-14\0",
         ] {
-            assert_eq!(Name::parse(text), None, "{text:?}");
+            assert_eq!(TailFileName::parse(text), None, "{text:?}");
         }
     }
 
@@ -327,16 +327,16 @@ mod tests {
         let bodies = [100, 9 << 20, 600 << 10, 600 << 10].map(|len| entry(1, &vec![7; len]));
         let (found, pages, ended) = save(&records(1, &bodies)).read();
         assert_eq!(found, [(11, 100), (12, 9 << 20), (13, 600 << 10), (14, 600 << 10)]);
-        assert_eq!((pages, ended), (4, Ended::Whole));
+        assert_eq!((pages, ended), (4, TailReadOutcome::Whole));
     }
 
     #[test]
-    fn what_can_be_read_is_shown_and_the_damage_said() {
+    fn returns_readable_entries_and_reports_corruption() {
         let bodies: Vec<_> = (1..=4).map(|seq| entry(seq, b"value")).collect();
         let raw = records(1, &bodies);
         let one = raw.len() / 4;
         let (found, _, ended) = save(&raw).read();
-        assert_eq!((found.len(), ended), (4, Ended::Whole));
+        assert_eq!((found.len(), ended), (4, TailReadOutcome::Whole));
 
         let rotten = |at: usize| {
             let mut raw = raw.clone();
@@ -346,28 +346,31 @@ mod tests {
         let offsets = |found: Vec<(u64, usize)>| found.into_iter().map(|f| f.0).collect::<Vec<_>>();
         let (found, _, ended) = rotten(2 * one + 50);
         assert_eq!(offsets(found), [11, 12]);
-        assert!(matches!(&ended, Ended::Damaged(why) if why.contains("checksum")), "{ended:?}");
+        assert!(
+            matches!(&ended, TailReadOutcome::Damaged(why) if why.contains("checksum")),
+            "{ended:?}"
+        );
         // A length that leads beyond the end of the file.
         let (found, _, ended) = rotten(3);
-        assert!(found.is_empty() && matches!(ended, Ended::Damaged(_)), "{ended:?}");
+        assert!(found.is_empty() && matches!(ended, TailReadOutcome::Damaged(_)), "{ended:?}");
 
         // Truncate at a record boundary, and within a record.
         let (found, _, ended) = save(&raw[..3 * one]).read();
         assert_eq!(offsets(found), [11, 12, 13]);
-        assert_eq!(ended, Ended::Damaged("it ends before entry 14".into()));
+        assert_eq!(ended, TailReadOutcome::Damaged("it ends before entry 14".into()));
         let (found, _, ended) = save(&raw[..3 * one + 9]).read();
-        assert!(found.len() == 3 && matches!(ended, Ended::Damaged(_)), "{ended:?}");
+        assert!(found.len() == 3 && matches!(ended, TailReadOutcome::Damaged(_)), "{ended:?}");
         let (found, _, ended) = save(&[]).read();
-        assert!(found.is_empty() && matches!(ended, Ended::Damaged(_)), "{ended:?}");
+        assert!(found.is_empty() && matches!(ended, TailReadOutcome::Damaged(_)), "{ended:?}");
 
         // Complete records of another partition, and records that are not entries.
         for foreign in [records(2, &bodies), records(1, &[bytes::Bytes::from_static(b"?")])] {
             let (found, _, ended) = save(&foreign).read();
-            assert!(found.is_empty() && matches!(ended, Ended::Damaged(_)), "{ended:?}");
+            assert!(found.is_empty() && matches!(ended, TailReadOutcome::Damaged(_)), "{ended:?}");
         }
         // The entries of a corrupt replica may have gaps, and may have been overwritten by later ones.
         let moved = [&raw[..2 * one], &raw[..one], &raw[3 * one..]].concat();
-        assert_eq!(save(&moved).read().2, Ended::Whole);
+        assert_eq!(save(&moved).read().2, TailReadOutcome::Whole);
     }
 
     #[test]
@@ -380,26 +383,26 @@ mod tests {
             .collect();
         assert_eq!(paths.len(), 3);
         fs::write(dir.path().join("lost+found/notes.txt"), "of a person").unwrap();
-        let again = |again| Name { again, ..NAME };
+        let again = |again| TailFileName { suffix: again, ..NAME };
         assert_eq!(files.tails().unwrap(), [again(0), again(1), again(2)]);
     }
 
     proptest! {
         #[test]
-        fn no_bytes_and_no_place_panic(raw in prop::collection::vec(any::<u8>(), 0..200), at in 0u64..300) {
+        fn arbitrary_bytes_and_offsets_never_panic(raw in prop::collection::vec(any::<u8>(), 0..200), at in 0u64..300) {
             let saved = save(&raw);
-            let tail = Tail::open(&Disk::real(), saved.0.path(), NAME).unwrap();
+            let tail = TailFile::open(&Disk::real(), saved.0.path(), NAME).unwrap();
             let mut shown = 0;
             tail.read(at, |_| shown += 1);
             prop_assert_eq!(shown, 0);
             let (count, ended) = tail.count();
-            prop_assert_eq!(count, Count::default());
-            prop_assert!(matches!(ended, Ended::Damaged(_)));
+            prop_assert_eq!(count, TailCounts::default());
+            prop_assert!(matches!(ended, TailReadOutcome::Damaged(_)));
         }
 
         #[test]
-        fn no_text_is_a_name_beside_its_own(text in "[0-9_.+/-]{0,20}") {
-            if let Some(name) = Name::parse(&text) {
+        fn parsed_name_round_trips(text in "[0-9_.+/-]{0,20}") {
+            if let Some(name) = TailFileName::parse(&text) {
                 prop_assert_eq!(name.to_string(), text);
             }
         }

@@ -14,24 +14,24 @@ use stela_types::ids::{Offset, PartitionKey, TableId, TabletId};
 use tokio::task::JoinHandle;
 
 use crate::expiry;
-use crate::node::{CONFIRM, Node, RemovalConfirmation, purge_again};
+use crate::node::{DROP_CONFIRM_HEARTBEATS, Node, RemovalConfirmation, retry_pending_purges};
 use crate::snapshot::files as snapshots;
 use crate::write;
 
 /// How often waiting cores receive a tick.
-const TICK: Duration = Duration::from_millis(25);
+const TICK_INTERVAL: Duration = Duration::from_millis(25);
 /// How often all replicas are checked.
-const LOOK: Duration = Duration::from_millis(200);
+const REPLICA_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// The window over which CPU load is measured.
-const LOAD: Duration = Duration::from_secs(10);
+const LOAD_WINDOW: Duration = Duration::from_secs(10);
 /// The delay before a purge that failed with a disk error is retried.
-const PURGE_AGAIN: Duration = Duration::from_secs(1);
+const PURGE_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The delay before an automatic snapshot that made no progress is retried, since it is likely to fail again.
-const SNAPSHOT_AGAIN: Duration = Duration::from_secs(60);
+const SNAPSHOT_RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// Ticks until the node stops.
 pub async fn tick(node: Arc<Node>) {
-    let mut timer = tokio::time::interval(TICK);
+    let mut timer = tokio::time::interval(TICK_INTERVAL);
     timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let (mut purged, mut last_check) = (Millis::default(), Millis::default());
     let (mut confirming, mut slow): (Option<JoinHandle<()>>, _) = (None, BTreeMap::new());
@@ -42,11 +42,11 @@ pub async fn tick(node: Arc<Node>) {
             due = timer.tick() => node.delays.lock().add(due.elapsed()),
         }
         let now = Millis::now();
-        let retry_purges = now.since(purged) > PURGE_AGAIN;
+        let retry_purges = now.since(purged) > PURGE_RETRY_DELAY;
         if retry_purges {
             purged = now;
         }
-        if now.since(measured) >= LOAD {
+        if now.since(measured) >= LOAD_WINDOW {
             let (time, capacity) =
                 (process_time(), now.since(measured) * node.config.threads as u32);
             let load = 100.0 * time.saturating_sub(used).as_secs_f64() / capacity.as_secs_f64();
@@ -54,38 +54,38 @@ pub async fn tick(node: Arc<Node>) {
             node.load.store(load.min(100.0) as u32 + 1, Ordering::Relaxed);
             (used, measured) = (time, now);
         }
-        let check_replicas = now.since(last_check) >= LOOK;
+        let check_replicas = now.since(last_check) >= REPLICA_CHECK_INTERVAL;
         if check_replicas {
             last_check = now;
         }
         let mut slow_now = BTreeMap::new();
-        node.act_on_all(|section| {
+        node.with_each_section(|section| {
             slow_now.extend(section.shard.paces.slow(now, &node.config.timing));
-            step::tick(section, TICK);
+            step::tick(section, TICK_INTERVAL);
             if check_replicas {
                 resume_expired(section);
                 expiry::remove_surplus(section);
             }
             if retry_purges {
-                purge_again(section);
-                write::empty_deleted(section);
+                retry_pending_purges(section);
+                write::clear_dropped_indexes(section);
             }
         });
-        tell_slow(&node, &mut slow, slow_now);
+        log_slow_followers(&node, &mut slow, slow_now);
         let dropping = || {
             let control = node.control();
             !(control.dropping.is_empty() && control.removing.is_empty())
         };
         if confirming.as_ref().is_none_or(JoinHandle::is_finished) && dropping() {
             let node = node.clone();
-            confirming = Some(tokio::task::spawn_blocking(move || confirm(&node)));
+            confirming = Some(tokio::task::spawn_blocking(move || confirm_drops(&node)));
         }
-        report(&node);
+        report_if_idle(&node);
     }
 }
 
 /// Logs the followers that have started or stopped delaying writes.
-fn tell_slow(
+fn log_slow_followers(
     node: &Node,
     known: &mut BTreeMap<TabletId, Duration>,
     now: BTreeMap<TabletId, Duration>,
@@ -110,8 +110,8 @@ fn tell_slow(
 
 /// Confirms the drops whose purges are synced, so that the tables and replicas cannot reappear after a crash. Their
 /// files are removed first, so this must run on a thread that may block.
-fn confirm(node: &Node) {
-    let (tables, replicas) = node.purged();
+fn confirm_drops(node: &Node) {
+    let (tables, replicas) = node.durably_purged();
     if tables.is_empty() && replicas.is_empty() {
         return;
     }
@@ -149,7 +149,7 @@ fn confirm_table(node: &Node, tid: TableId) {
     let mut control = node.control();
     control.tables.remove(&tid);
     control.dropping.remove(&tid);
-    control.dropped.insert(tid, CONFIRM);
+    control.dropped.insert(tid, DROP_CONFIRM_HEARTBEATS);
     node.report.notify_one();
 }
 
@@ -179,16 +179,17 @@ fn confirm_replicas(node: &Node, replicas: &[(PartitionKey, u64)]) {
     }
     for (key, removal) in replicas {
         control.removing.remove(key);
-        control
-            .removed
-            .insert(*key, RemovalConfirmation { order_index: *removal, heartbeats_left: CONFIRM });
+        control.removed.insert(
+            *key,
+            RemovalConfirmation { order_index: *removal, heartbeats_left: DROP_CONFIRM_HEARTBEATS },
+        );
     }
     node.report.notify_one();
 }
 
 /// Triggers an immediate report if changes are pending and nothing has changed for a tick. Otherwise they go with the
 /// next heartbeat: a busy tablet's statistics are stale on arrival anyway, but the final values should arrive promptly.
-fn report(node: &Arc<Node>) {
+fn report_if_idle(node: &Arc<Node>) {
     let (mut quiet, mut has_unreported) = (true, false);
     for mut shard in node.shards() {
         quiet &= !std::mem::take(&mut shard.changed);
@@ -200,41 +201,42 @@ fn report(node: &Arc<Node>) {
 }
 
 /// A task that runs once a day, in a certain hour.
-struct Daily {
+struct DailySchedule {
     hour: u32,
     /// The day of the last run.
-    done: Option<chrono::NaiveDate>,
+    last_run: Option<chrono::NaiveDate>,
 }
 
-impl Daily {
-    fn is_due(&mut self, now: chrono::NaiveDateTime) -> bool {
-        now.hour() == self.hour && self.done.replace(now.date()) != Some(now.date())
+impl DailySchedule {
+    fn claim_run(&mut self, now: chrono::NaiveDateTime) -> bool {
+        now.hour() == self.hour && self.last_run.replace(now.date()) != Some(now.date())
     }
 }
 
 /// Periodically makes the snapshots that are needed and deletes obsolete log segments, until the node stops.
-pub async fn keep_short(node: Arc<Node>) {
+pub async fn run_log_compaction(node: Arc<Node>) {
     let mut tried: BTreeMap<PartitionKey, (Offset, Millis)> = BTreeMap::new();
-    let mut daily = Daily { hour: node.config.snapshots.hour, done: None };
+    let mut daily = DailySchedule { hour: node.config.snapshots.hour, last_run: None };
     loop {
         tokio::select! {
             () = node.stop.cancelled() => return,
-            () = tokio::time::sleep(node.config.snapshots.look) => {}
+            () = tokio::time::sleep(node.config.snapshots.check_interval) => {}
         }
-        if daily.is_due(stela_query::zones::local_now().naive_local()) {
+        if daily.claim_run(stela_query::zones::local_now().naive_local()) {
             node.snapshot_all().await;
         }
         let mut may_try = |key: PartitionKey| {
             let base = node.shard(key).partitions.get(&key).map_or(Offset(0), |p| p.store.base());
             let now = Millis::now();
             let before = tried.insert(key, (base, now));
-            let again = before.is_none_or(|(was, at)| was < base || now.since(at) > SNAPSHOT_AGAIN);
+            let again =
+                before.is_none_or(|(was, at)| was < base || now.since(at) > SNAPSHOT_RETRY_DELAY);
             if let Some(before) = before.filter(|_| !again) {
                 tried.insert(key, before);
             }
             again
         };
-        node.keep_short(&mut may_try).await;
+        node.compact_log(&mut may_try).await;
         tried.retain(|key, _| {
             let shard = node.shard(*key);
             shard.partitions.contains_key(key) || shard.orphans.contains_key(key)
@@ -249,15 +251,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn once_a_day_in_its_hour_whenever_it_is_looked() {
-        let mut daily = Daily { hour: 23, done: None };
+    fn daily_schedule_fires_once_per_day_in_its_hour() {
+        let mut daily = DailySchedule { hour: 23, last_run: None };
         let at = |day, hour, minute| {
             NaiveDate::from_ymd_opt(2026, 3, day).unwrap().and_hms_opt(hour, minute, 0).unwrap()
         };
         let times = [(1, 22, 59), (1, 23, 0), (1, 23, 1), (2, 0, 0), (2, 23, 59), (3, 23, 0)];
-        let due = times.map(|(day, hour, minute)| daily.is_due(at(day, hour, minute)));
+        let due = times.map(|(day, hour, minute)| daily.claim_run(at(day, hour, minute)));
         assert_eq!(due, [false, true, false, false, true, true]);
-        let mut never = Daily { hour: 24, done: None };
-        assert!((0..24).all(|hour| !never.is_due(at(1, hour, 0))));
+        let mut never = DailySchedule { hour: 24, last_run: None };
+        assert!((0..24).all(|hour| !never.claim_run(at(1, hour, 0))));
     }
 }

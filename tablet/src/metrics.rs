@@ -9,11 +9,11 @@ use stela_common::fs;
 use stela_common::metrics::{Histogram, Labels, MetricsText};
 
 use crate::node::Node;
-use crate::read_latency::NAMES;
+use crate::read_latency::READ_KIND_NAMES;
 
 /// Values aggregated over all replicas.
 #[derive(Default)]
-struct Sums {
+struct ReplicaTotals {
     replicas: BTreeMap<&'static str, u64>,
     under_replicated: u64,
     lag: u64,
@@ -28,15 +28,15 @@ struct Sums {
     slow: BTreeMap<String, Duration>,
 }
 
-impl Sums {
-    fn of(node: &Node) -> Self {
+impl ReplicaTotals {
+    fn collect_from(node: &Node) -> Self {
         let mut sums = Self::default();
         for state in ["leading", "following", "loading", "damaged", "set_aside", "suspended"] {
             sums.replicas.insert(state, 0);
         }
         for shard in node.shards() {
-            sums.waits.merge(&shard.waits);
-            sums.holds.merge(&shard.holds);
+            sums.waits.merge(&shard.lock_waits);
+            sums.holds.merge(&shard.lock_holds);
             sums.writes.merge(&shard.writes);
             for (follower, waits) in shard.paces.slow(Millis::now(), &node.config.timing) {
                 let endpoint = node.addresses.read().get(&follower).map(|a| a.endpoint.clone());
@@ -78,8 +78,9 @@ impl Node {
     /// Appends the tablet's metrics to `text`.
     pub fn metrics(&self, text: &mut MetricsText) {
         text.add_server_metrics("tablet", &self.config.guard);
-        let sums = Sums::of(self);
-        let reads = NAMES.into_iter().zip(self.reads.0.iter().map(|kind| kind.lock().clone()));
+        let sums = ReplicaTotals::collect_from(self);
+        let reads =
+            READ_KIND_NAMES.into_iter().zip(self.reads.0.iter().map(|kind| kind.lock().clone()));
         let calls = reads.chain([("write", sums.writes)]);
         let help = "How long calls for rows took, by kind; writes until they are acknowledged.";
         text.histograms("stela_tablet_call_seconds", help, "kind", calls);
@@ -140,12 +141,12 @@ impl Node {
             (
                 "refuses_for_memory",
                 "1 while puts are refused for lack of memory.",
-                flag(&self.full),
+                flag(&self.memory_full),
             ),
             (
                 "refuses_for_disk",
                 "1 while puts are refused for lack of disk space.",
-                flag(&self.short),
+                flag(&self.disk_low),
             ),
             (
                 "transfers",

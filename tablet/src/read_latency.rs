@@ -16,23 +16,23 @@ pub enum ReadKind {
     Aggregate,
 }
 
-pub(crate) const KINDS: usize = 6;
+pub(crate) const READ_KIND_COUNT: usize = 6;
 
-pub(crate) const NAMES: [&str; KINDS] =
+pub(crate) const READ_KIND_NAMES: [&str; READ_KIND_COUNT] =
     ["get", "scan", "count", "traverse", "changes", "aggregate"];
 
 /// Read latency histograms. Each kind has its own lock, because reads are short and contention would matter.
 #[derive(Default)]
-pub struct Reads(pub(crate) [Mutex<Histogram>; KINDS]);
+pub struct ReadLatencies(pub(crate) [Mutex<Histogram>; READ_KIND_COUNT]);
 
-impl Reads {
+impl ReadLatencies {
     /// Records `times` reads that each lasted `took`.
     pub(crate) fn add(&self, kind: ReadKind, took: Duration, times: u32) {
         self.0[kind as usize].lock().add_many(took, times);
     }
 
     /// Records `counts[kind]` reads of each kind that each lasted `took`.
-    pub(crate) fn add_all(&self, counts: [u32; KINDS], took: Duration) {
+    pub(crate) fn add_all(&self, counts: [u32; READ_KIND_COUNT], took: Duration) {
         for (kind, count) in self.0.iter().zip(counts).filter(|(_, count)| *count > 0) {
             kind.lock().add_many(took, count);
         }

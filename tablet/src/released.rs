@@ -22,15 +22,16 @@ use stela_types::schema::{
 use tempfile::tempdir;
 
 use crate::config::Format;
-use crate::disk::{Fences, Files, Held, Identity};
-use crate::lost::Name;
+use crate::disk::{Fences, Files, HostedTable, Identity};
+use crate::lost::TailFileName;
 use crate::snapshot::write::Writer as SnapshotWriter;
 use crate::snapshot::{Header, Snapshot};
 use crate::store::Store;
 use crate::store::entry::{
-    self, Content, Entry, Expected, Malformed, Terms, When, Which, Writer, admitted_at,
+    self, Content, Entry, Expected, Malformed, PutCondition, ReplaceTerms, RowSelector, Writer,
+    admitted_at,
 };
-use crate::store::list::Point;
+use crate::store::list::RowPointer;
 use stela_shard::dedup::{Dedup, DedupSnapshot};
 
 const FILE: &str = "tablet.txt";
@@ -43,16 +44,16 @@ enum Body {
     Put { summed: bool, now: u64, rows: Vec<Row> },
     PutIfAbsent { rows: Vec<Row> },
     PutIfNewest { expected: Expected, rows: Vec<Row> },
-    Replace { when: When, rows: Vec<Row> },
+    Replace { when: PutCondition, rows: Vec<Row> },
     PlainDelete { parts: Vec<Part> },
     Delete { everywhere: bool, parts: Vec<Part> },
-    Expiry { parts: Vec<entry::Part> },
+    Expiry { parts: Vec<entry::ExpiryRange> },
 }
 
 /// A row's dimensions and value.
 type Row = (Vec<(usize, u64, Vec<u8>)>, Vec<u8>);
 /// An index, and the rows to delete from it.
-type Part = (usize, Which<'static>);
+type Part = (usize, RowSelector<'static>);
 
 fn write(body: &Body) -> Vec<u8> {
     let (session, seq) = (u64::MAX - 1, 300);
@@ -87,7 +88,7 @@ fn write(body: &Body) -> Vec<u8> {
         Body::PlainDelete { parts } | Body::Delete { parts, .. } => {
             parts.iter().for_each(|(index, which)| to.deletion(*index as u16, *which, &TTL.into()));
         }
-        Body::Expiry { parts } => parts.iter().for_each(|part| to.expired(part)),
+        Body::Expiry { parts } => parts.iter().for_each(|part| to.expiry_range(part)),
     }
     to.finish().to_vec()
 }
@@ -102,7 +103,7 @@ fn read(bytes: &[u8]) -> Result<Body, Malformed> {
     Ok(match entry.content() {
         Content::Rows(found) if found.terms().is_some() => {
             let ttls: Vec<Ttl> =
-                found.terms().into_iter().flat_map(Terms::ttls).map(|it| it.ttl).collect();
+                found.terms().into_iter().flat_map(ReplaceTerms::ttls).map(|it| it.ttl).collect();
             assert_eq!((admitted_at(bytes), ttls), (NOW, vec![TTL; 4]));
             let row = |row: crate::store::entry::Row<'_>| {
                 let dimension =
@@ -114,20 +115,20 @@ fn read(bytes: &[u8]) -> Result<Body, Malformed> {
         Content::Rows(found) => {
             let (mut summed, when) = (true, found.when());
             let row = |row: crate::store::entry::Row<'_>| {
-                summed &= row.summed;
-                assert_eq!(row.ttl, (when != When::Always).then_some(TTL.into()));
+                summed &= row.checksummed;
+                assert_eq!(row.ttl, (when != PutCondition::Always).then_some(TTL.into()));
                 let dimension =
                     |d: crate::store::entry::Dimension<'_>| (d.index, d.ts, d.key.to_vec());
                 (row.dimensions.map(dimension).collect(), row.value.to_vec())
             };
             let rows = found.map(row).collect();
             match when {
-                When::Always => Body::Put { summed, now: admitted_at(bytes), rows },
-                When::Absent(now) => {
+                PutCondition::Always => Body::Put { summed, now: admitted_at(bytes), rows },
+                PutCondition::Absent(now) => {
                     assert_eq!(now, NOW);
                     Body::PutIfAbsent { rows }
                 }
-                When::Newest(now, expected) => {
+                PutCondition::Newest(now, expected) => {
                     assert_eq!(now, NOW);
                     Body::PutIfNewest { expected, rows }
                 }
@@ -162,19 +163,19 @@ fn entries() {
     let rows = || {
         vec![(vec![card.clone(), both.clone()], b"value".to_vec()), (vec![card.clone()], vec![])]
     };
-    let times = |key, oldest| Which::Times { key, newest: NOW, oldest };
+    let times = |key, oldest| RowSelector::Times { key, newest: NOW, oldest };
     let ways = vec![
-        ("", Which::Key(b"c1")),
+        ("", RowSelector::Key(b"c1")),
         ("", times(Some(b"c1"), Some(5))),
         ("open", times(Some(b"c1"), None)),
         ("everyone", times(None, Some(5))),
-        ("everything", Which::ALL),
-        ("", Which::Row { key: b"c1", ts: Some(NOW), hash: 1 << 60 }),
-        ("any", Which::Row { key: b"c1", ts: None, hash: 1 << 60 }),
-        ("", Which::Nothing),
+        ("everything", RowSelector::ALL),
+        ("", RowSelector::Row { key: b"c1", ts: Some(NOW), hash: 1 << 60 }),
+        ("any", RowSelector::Row { key: b"c1", ts: None, hash: 1 << 60 }),
+        ("", RowSelector::Nothing),
     ];
     let row = Expected::Row { ts: NOW, hash: 1 << 60 };
-    let part = |index, keys| entry::Part { index, keys, ttl: TTL.into() };
+    let part = |index, keys| entry::ExpiryRange { index, keys, ttl: TTL.into() };
     let all = |level| {
         vec![
             ("", Body::Put { summed: true, now: if level >= 2 { NOW } else { 0 }, rows: rows() }),
@@ -182,22 +183,30 @@ fn entries() {
             ("", Body::PutIfAbsent { rows: rows() }),
             ("", Body::PutIfNewest { expected: row, rows: rows() }),
             ("none", Body::PutIfNewest { expected: Expected::Nothing, rows: rows() }),
-            ("", Body::PlainDelete { parts: vec![(0, Which::Key(b"c1")), (3, Which::Key(b"c2"))] }),
+            (
+                "",
+                Body::PlainDelete {
+                    parts: vec![(0, RowSelector::Key(b"c1")), (3, RowSelector::Key(b"c2"))],
+                },
+            ),
             (
                 "",
                 Body::Delete {
                     everywhere: true,
-                    parts: vec![(0, Which::Key(b"c1")), (3, Which::ALL)],
+                    parts: vec![(0, RowSelector::Key(b"c1")), (3, RowSelector::ALL)],
                 },
             ),
-            ("", Body::Replace { when: When::Always, rows: rows() }),
-            ("absent", Body::Replace { when: When::Absent(NOW), rows: rows() }),
-            ("none", Body::Replace { when: When::Newest(NOW, Expected::Nothing), rows: rows() }),
-            ("newest", Body::Replace { when: When::Newest(NOW, row), rows: rows() }),
+            ("", Body::Replace { when: PutCondition::Always, rows: rows() }),
+            ("absent", Body::Replace { when: PutCondition::Absent(NOW), rows: rows() }),
+            (
+                "none",
+                Body::Replace { when: PutCondition::Newest(NOW, Expected::Nothing), rows: rows() },
+            ),
+            ("newest", Body::Replace { when: PutCondition::Newest(NOW, row), rows: rows() }),
             ("", Body::Expiry { parts: vec![part(0, 0..=u64::MAX), part(3, 5..=1 << 60)] }),
         ]
     };
-    let which = variants!(Which { 1: Key Times Row; 2: Nothing; });
+    let which = variants!(RowSelector = Which { 1: Key Times Row; 2: Nothing; });
     let bodies = variants!(Body { 1: Put PutIfAbsent PlainDelete Delete; 2: Expiry PutIfNewest; 3: Replace; });
     let delete = |(name, which)| {
         (format!("Delete.{name}"), Body::Delete { everywhere: false, parts: vec![(3, which)] })
@@ -338,20 +347,22 @@ fn the_files_beside_the_log() {
         encrypted: level >= 2,
     };
     file("fences", fences, Files::set_fences, Files::fences);
-    let held = |level| Held { table: table(level), pids: BTreeSet::from([0.into(), 7.into()]) };
+    let held =
+        |level| HostedTable { table: table(level), pids: BTreeSet::from([0.into(), 7.into()]) };
     file("tables/5", held, Files::set_table, |files| {
         Ok(files.tables()?.remove(&TableId(5)).unwrap())
     });
 
-    let name = |again| Name {
+    let name = |again| TailFileName {
         key: PartitionKey::new(5, 7),
         epoch: Epoch(4),
         first: Offset(9),
         last: Offset(1 << 33),
-        again,
+        suffix: again,
     };
     let names = |_| vec![("first".into(), name(0)), ("again".into(), name(2))];
-    let parse = |bytes: &[u8]| Name::parse(std::str::from_utf8(bytes).unwrap()).ok_or("no name");
+    let parse =
+        |bytes: &[u8]| TailFileName::parse(std::str::from_utf8(bytes).unwrap()).ok_or("no name");
     alike(FILE, "lost+found", names, |name| name.to_string().into_bytes(), parse);
 }
 
@@ -396,9 +407,11 @@ fn snapshots_of_partitions() {
         let mut to = SnapshotWriter::create(&Disk::real(), &path, format).unwrap();
         let mut points = Vec::new();
         for (_, rows) in keys {
-            let place =
-                |(ts, value): &(u64, Vec<u8>)| Point { ts: *ts, place: to.value(value).unwrap() };
-            points.push(rows.iter().map(place).collect::<Vec<Point>>());
+            let place = |(ts, value): &(u64, Vec<u8>)| RowPointer {
+                ts: *ts,
+                place: to.value(value).unwrap(),
+            };
+            points.push(rows.iter().map(place).collect::<Vec<RowPointer>>());
         }
         to.index();
         for ((key, _), points) in keys.iter().zip(points) {
@@ -413,7 +426,7 @@ fn snapshots_of_partitions() {
         fs::write(&path, bytes).unwrap();
         let snapshot = Snapshot::open(&Disk::real(), &path)?;
         let value = |place| {
-            let at = snapshot.from(place).unwrap();
+            let at = snapshot.values_from(place).unwrap();
             let (len, rest) = at.split_first_chunk().unwrap();
             let skip = if snapshot.format() == 1 { 0 } else { 4 };
             rest[skip..][..u32::from_le_bytes(*len) as usize].to_vec()

@@ -22,17 +22,17 @@ use stela_types::ids::{Offset, PartitionKey};
 use tonic::transport::Endpoint;
 use tonic::{Code, Status};
 
-use crate::node::{Elsewhere, Kept, Node, discard};
-use crate::told::Removal;
+use crate::node::{DeletionProof, Node, PeerLog, discard_replica};
+use crate::told::RemovalOrder;
 
-const CONNECT: Duration = Duration::from_millis(500);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// The timeout for the leader's reply.
-const ANSWER: Duration = Duration::from_secs(2);
+const COMPARE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The delay before a blocked deletion is retried.
-const AGAIN: Duration = Duration::from_millis(500);
-const AT_ONCE: usize = 8;
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+const MAX_CONCURRENT_REMOVALS: usize = 8;
 /// How often the reason for a blocked deletion is logged.
-const SAYS: Duration = Duration::from_secs(60);
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The reason why a removed replica cannot be deleted yet.
 #[derive(Debug, thiserror::Error)]
@@ -54,7 +54,7 @@ enum RemovalError {
 /// Handles an order to delete a replica. The order always refers to the local replica, because the partition gets no
 /// new one here before the deletion is confirmed, and the fences reject stale orders. The order is resent when the
 /// leader changes.
-pub fn ordered(node: &Node, removal: Removal) {
+pub fn handle_removal_order(node: &Node, removal: RemovalOrder) {
     let key = removal.key;
     {
         let mut control = node.control();
@@ -65,11 +65,11 @@ pub fn ordered(node: &Node, removal: Removal) {
         }
         control.removed.remove(&key);
     }
-    let is_deferred = node.act(key, |section| {
+    let is_deferred = node.with_section(key, |section| {
         match section.shard.last(key) {
             None => return false,
             Some(Offset(0)) => {
-                discard(section, key, Kept::Upto(Offset(0)));
+                discard_replica(section, key, DeletionProof::PreservedUpTo(Offset(0)));
                 return false;
             }
             Some(_) => {}
@@ -90,16 +90,16 @@ pub fn ordered(node: &Node, removal: Removal) {
 pub async fn run(node: Arc<Node>) {
     let mut last_warned: BTreeMap<PartitionKey, Millis> = BTreeMap::new();
     loop {
-        let leaving: Vec<Removal> =
+        let leaving: Vec<RemovalOrder> =
             node.shards().flat_map(|s| s.leaving.values().copied().collect::<Vec<_>>()).collect();
         last_warned.retain(|key, _| leaving.iter().any(|removal| removal.key == *key));
         let idle = leaving.is_empty();
         let tried = futures::stream::iter(leaving)
             .map(|removal| {
                 let node = node.clone();
-                async move { (removal.key, settle(&node, removal).await) }
+                async move { (removal.key, save_and_delete(&node, removal).await) }
             })
-            .buffer_unordered(AT_ONCE)
+            .buffer_unordered(MAX_CONCURRENT_REMOVALS)
             .collect::<Vec<_>>();
         let tried = tokio::select! {
             () = node.stop.cancelled() => return,
@@ -107,7 +107,7 @@ pub async fn run(node: Arc<Node>) {
         };
         for (key, why) in tried.into_iter().filter_map(|(key, done)| Some((key, done.err()?))) {
             let now = Millis::now();
-            if last_warned.get(&key).is_none_or(|at| now.since(*at) > SAYS) {
+            if last_warned.get(&key).is_none_or(|at| now.since(*at) > WARNING_INTERVAL) {
                 last_warned.insert(key, now);
                 tracing::warn!(%key, why = why.to_string(), "cannot delete a removed replica yet; will retry");
             }
@@ -115,25 +115,26 @@ pub async fn run(node: Arc<Node>) {
         tokio::select! {
             () = node.stop.cancelled() => return,
             () = node.leaving.notified() => {}
-            () = tokio::time::sleep(AGAIN), if !idle => {}
+            () = tokio::time::sleep(RETRY_DELAY), if !idle => {}
         }
     }
 }
 
 /// Asks the leader which entries it has, saves the rest, and deletes the replica.
-async fn settle(node: &Arc<Node>, removal: Removal) -> Result<(), RemovalError> {
+async fn save_and_delete(node: &Arc<Node>, removal: RemovalOrder) -> Result<(), RemovalError> {
     let key = removal.key;
-    let leader_log = elsewhere(node, removal).await?;
+    let leader_log = fetch_leader_log(node, removal).await?;
     let _snapshot_lock = node.snapshots.lock().await;
     let saving = node.clone();
-    let saved = tokio::task::spawn_blocking(move || saving.set_aside(key, &leader_log)).await;
+    let saved =
+        tokio::task::spawn_blocking(move || saving.save_divergent_data(key, &leader_log)).await;
     let saved = saved??;
-    let gone = node.act(key, |section| {
+    let gone = node.with_section(key, |section| {
         let shard = &section.shard;
         // The replica may have been added back, or the order may name a different leader by now.
         let leaves = shard.leaving.get(&key) == Some(&removal) && shard.last(key) == Some(saved);
         if leaves {
-            discard(section, key, Kept::Upto(saved));
+            discard_replica(section, key, DeletionProof::PreservedUpTo(saved));
         }
         leaves
     });
@@ -144,13 +145,13 @@ async fn settle(node: &Arc<Node>, removal: Removal) -> Result<(), RemovalError> 
 }
 
 /// Fetches a summary of the leader's log, whose entries need not be saved.
-async fn elsewhere(node: &Node, removal: Removal) -> Result<Elsewhere, RemovalError> {
+async fn fetch_leader_log(node: &Node, removal: RemovalOrder) -> Result<PeerLog, RemovalError> {
     let key = removal.key;
     let (last, joined) = {
         let shard = node.shard(key);
         let Some(p) = shard.partitions.get(&key) else {
             // The table of an orphan is unknown, so the leader cannot be asked.
-            return Ok(Elsewhere::default());
+            return Ok(PeerLog::default());
         };
         let present = removal.leader.is_some() && p.core.epoch() == removal.epoch;
         (p.last(), p.core.has_joined() && present)
@@ -164,13 +165,13 @@ async fn elsewhere(node: &Node, removal: Removal) -> Result<Elsewhere, RemovalEr
     let mut why = RemovalError::NoLeader;
     let mut leader_is_old_version = false;
     for endpoint in candidates {
-        match ask(node, &endpoint, removal, last).await {
+        match request_comparison(node, &endpoint, removal, last).await {
             Ok(reply) if reply.epoch < removal.epoch.0 => {
                 why = RemovalError::StaleLeader { endpoint };
             }
             Ok(reply) => {
                 let epochs = history(&reply.history).ok_or(RemovalError::InvalidReply)?;
-                return Ok(Elsewhere { epochs, last: Offset(reply.last), ..Elsewhere::default() });
+                return Ok(PeerLog { epochs, last: Offset(reply.last), ..PeerLog::default() });
             }
             Err(status) => {
                 leader_is_old_version |= status.code() == Code::Unimplemented;
@@ -184,18 +185,19 @@ async fn elsewhere(node: &Node, removal: Removal) -> Result<Elsewhere, RemovalEr
     // A leader of an earlier version does not support the comparison, but it has the entire log of any follower that
     // joined it.
     let common = if joined { last } else { Offset(0) };
-    Ok(Elsewhere { common, ..Elsewhere::default() })
+    Ok(PeerLog { common, ..PeerLog::default() })
 }
 
-async fn ask(
+async fn request_comparison(
     node: &Node,
     endpoint: &str,
-    removal: Removal,
+    removal: RemovalOrder,
     last: Offset,
 ) -> Result<pb::CompareReply, Status> {
     let unavailable = |e: tonic::transport::Error| Status::unavailable(e.to_string());
     let address = Endpoint::from_shared(format!("http://{endpoint}")).map_err(unavailable)?;
-    let channel = secure::connect(&address.connect_timeout(CONNECT)).await.map_err(unavailable)?;
+    let channel =
+        secure::connect(&address.connect_timeout(CONNECT_TIMEOUT)).await.map_err(unavailable)?;
     let mut request = tonic::Request::new(pb::CompareRequest {
         cluster: node.config.cluster.clone(),
         tid: removal.key.tid.0,
@@ -203,7 +205,7 @@ async fn ask(
         created_index: removal.created,
         last: last.0,
     });
-    request.set_timeout(ANSWER);
+    request.set_timeout(COMPARE_TIMEOUT);
     Ok(ReplicationClient::new(channel.for_cluster(&node.config.guard.cluster_id()))
         .compare(request)
         .await?

@@ -6,7 +6,7 @@ use stela_types::ids::{Offset, PartitionKey};
 use crate::node::{Node, Shard};
 
 /// The maximum number of reports, of about 60 bytes each, in one heartbeat. The rest go with later heartbeats.
-const REPORTS: usize = 16_384;
+const MAX_REPORTS_PER_HEARTBEAT: usize = 16_384;
 
 /// Lists the replicas on disk, for registration.
 #[must_use]
@@ -16,10 +16,10 @@ pub fn inventory(node: &Node) -> Vec<pb::Inventory> {
 
 /// Takes the reports that have changed, up to the limit of one heartbeat.
 #[must_use]
-pub fn changed(node: &Node) -> Vec<pb::ReplicaReport> {
+pub fn take_changed_reports(node: &Node) -> Vec<pb::ReplicaReport> {
     let mut reports = Vec::new();
     for mut shard in node.shards() {
-        reports.extend(shard.reports(REPORTS - reports.len()));
+        reports.extend(shard.take_reports(MAX_REPORTS_PER_HEARTBEAT - reports.len()));
     }
     reports
 }
@@ -56,12 +56,12 @@ impl Shard {
             if let Some(p) = self.partitions.get_mut(&key) {
                 p.reported.last = None;
             }
-            self.touch(key);
+            self.mark_report_changed(key);
         }
     }
 
     /// Takes up to `limit` changed reports.
-    fn reports(&mut self, limit: usize) -> Vec<pb::ReplicaReport> {
+    fn take_reports(&mut self, limit: usize) -> Vec<pb::ReplicaReport> {
         let mut reports = Vec::new();
         let later = self.unreported.split_off(self.unreported.len().min(limit));
         for key in std::mem::replace(&mut self.unreported, later) {

@@ -21,26 +21,26 @@ use stela_types::code::{Code, Refusal};
 
 use crate::node::Node;
 
-const LOOK: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Returns the default index memory limit in bytes: half of what the process may use. The other half is for the page
 /// cache and for a running snapshot, which needs a second copy of its partition's index.
 #[must_use]
 pub fn default_max_memory() -> u64 {
-    available() / 2
+    available_memory() / 2
 }
 
 /// Returns the bytes that this process may use: the machine's memory, or its smallest cgroup limit.
-fn available() -> u64 {
+fn available_memory() -> u64 {
     let read = |path: &Path| fs::read_to_string(path).ok();
-    let total = read(Path::new("/proc/meminfo")).and_then(|info| total(&info));
+    let total = read(Path::new("/proc/meminfo")).and_then(|info| parse_mem_total(&info));
     let own = read(Path::new("/proc/self/cgroup")).unwrap_or_default();
-    let limits = limit_files(&own).into_iter().filter_map(|path| limit(&read(&path)?));
+    let limits = limit_files(&own).into_iter().filter_map(|path| parse_limit(&read(&path)?));
     limits.chain(total).min().unwrap_or(u64::MAX)
 }
 
 /// Parses `MemTotal` from `/proc/meminfo`, in bytes.
-fn total(info: &str) -> Option<u64> {
+fn parse_mem_total(info: &str) -> Option<u64> {
     let line = info.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
     let kib: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
     Some(kib << 10)
@@ -70,20 +70,20 @@ fn limit_files(own: &str) -> Vec<PathBuf> {
 }
 
 /// Parses a cgroup limit file. Returns `None` if there is no limit.
-fn limit(text: &str) -> Option<u64> {
+fn parse_limit(text: &str) -> Option<u64> {
     text.trim().parse().ok()
 }
 
 /// Checks the limits until the node stops.
 pub async fn watch(node: Arc<Node>) {
-    let most = most(&node);
+    let most = index_memory_limit(&node);
     tracing::info!(bytes = most, "max_memory_mb: the memory that the indexes may take");
-    let available = available();
+    let available = available_memory();
     loop {
-        let (indexes, files) = used(&node);
+        let (indexes, files) = index_and_file_bytes(&node);
         let free = fs::free_bytes(node.files.log_dir()).map_or(u64::MAX, |space| space.available);
         let (short, reserve) = (free < node.config.disk_reserve, node.config.disk_reserve);
-        if node.short.swap(short, Ordering::Relaxed) != short {
+        if node.disk_low.swap(short, Ordering::Relaxed) != short {
             tracing::warn!(
                 free,
                 reserve,
@@ -92,7 +92,7 @@ pub async fn watch(node: Arc<Node>) {
             );
         }
         let full = indexes > most;
-        if node.full.swap(full, Ordering::Relaxed) != full {
+        if node.memory_full.swap(full, Ordering::Relaxed) != full {
             tracing::warn!(
                 indexes,
                 most,
@@ -100,18 +100,18 @@ pub async fn watch(node: Arc<Node>) {
                 "index memory crossed max_memory_mb; puts are rejected while full=true"
             );
         }
-        let tight = is_tight(&node, indexes, free);
-        node.tight.store(tight, Ordering::Relaxed);
-        node.cold.store(indexes + files > available / 2, Ordering::Relaxed);
+        let tight = is_near_limit(&node, indexes, free);
+        node.near_resource_limit.store(tight, Ordering::Relaxed);
+        node.exceeds_page_cache.store(indexes + files > available / 2, Ordering::Relaxed);
         tokio::select! {
             () = node.stop.cancelled() => return,
-            () = tokio::time::sleep(LOOK) => {}
+            () = tokio::time::sleep(CHECK_INTERVAL) => {}
         }
     }
 }
 
 /// Returns the index memory limit in bytes.
-fn most(node: &Node) -> u64 {
+fn index_memory_limit(node: &Node) -> u64 {
     match node.config.max_memory {
         0 => u64::MAX,
         most => most,
@@ -119,7 +119,7 @@ fn most(node: &Node) -> u64 {
 }
 
 /// Returns the total size of all indexes, and of their data files.
-fn used(node: &Node) -> (u64, u64) {
+fn index_and_file_bytes(node: &Node) -> (u64, u64) {
     let (mut indexes, mut files) = (0, 0);
     for shard in node.shards() {
         for p in shard.partitions.values() {
@@ -131,8 +131,8 @@ fn used(node: &Node) -> (u64, u64) {
 }
 
 /// Returns whether the given index memory or free disk space is close to its limit.
-fn is_tight(node: &Node, indexes: u64, free: u64) -> bool {
-    let (reserve, most) = (node.config.disk_reserve, most(node));
+fn is_near_limit(node: &Node, indexes: u64, free: u64) -> bool {
+    let (reserve, most) = (node.config.disk_reserve, index_memory_limit(node));
     free < reserve.saturating_add(reserve / 4) || indexes > most - most / 10
 }
 
@@ -140,10 +140,12 @@ fn is_tight(node: &Node, indexes: u64, free: u64) -> bool {
 ///
 /// # Errors
 /// Returns `DiskFull` if either resource is insufficient.
-pub fn room(node: &Node, memory: u64, disk: u64) -> Result<(), Refusal> {
+pub fn check_capacity(node: &Node, memory: u64, disk: u64) -> Result<(), Refusal> {
     let free = fs::free_bytes(node.files.log_dir()).unwrap_or_default().available;
-    let fits = memory < available() / 2 && disk < free;
-    if fits && !is_tight(node, used(node).0.saturating_add(memory), free - disk) {
+    let fits = memory < available_memory() / 2 && disk < free;
+    if fits
+        && !is_near_limit(node, index_and_file_bytes(node).0.saturating_add(memory), free - disk)
+    {
         return Ok(());
     }
     let at = &node.config.endpoint;
@@ -157,13 +159,13 @@ mod tests {
 
     #[test]
     fn the_memory_of_the_machine_is_read() {
-        assert_eq!(total("MemFree: 1 kB\nMemTotal:       24 kB\n"), Some(24 << 10));
-        assert_eq!(total("MemTotal: much"), None);
-        assert!(available() > 1 << 20);
+        assert_eq!(parse_mem_total("MemFree: 1 kB\nMemTotal:       24 kB\n"), Some(24 << 10));
+        assert_eq!(parse_mem_total("MemTotal: much"), None);
+        assert!(available_memory() > 1 << 20);
     }
 
     #[test]
-    fn every_group_above_may_have_a_limit() {
+    fn limit_files_include_ancestor_cgroups() {
         let files = |own| {
             let files = limit_files(own).into_iter().map(|path| path.display().to_string());
             files.collect::<Vec<_>>()
@@ -177,6 +179,9 @@ mod tests {
         assert_eq!(files("0::/b/c\n"), expected);
         assert_eq!(files("5:hugetlb,memory:/\n").len(), 1);
         assert!(files("nonsense\n\n").is_empty());
-        assert_eq!((limit("4096\n"), limit("max\n"), limit("")), (Some(4096), None, None));
+        assert_eq!(
+            (parse_limit("4096\n"), parse_limit("max\n"), parse_limit("")),
+            (Some(4096), None, None)
+        );
     }
 }

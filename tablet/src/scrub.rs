@@ -19,18 +19,18 @@ use stela_common::log;
 use stela_shard::restart::quarantine;
 use stela_types::ids::{Offset, PartitionKey};
 
-use crate::checksummed_file::CHUNK;
-use crate::node::{Locked, Node};
+use crate::checksummed_file::CHECKSUM_CHUNK_BYTES;
+use crate::node::{LockedShard, Node};
 use crate::replica::LocalReplica;
-use crate::snapshot::AT_ONCE;
-use crate::store::places::{self, Unreadable};
+use crate::snapshot::CHUNKS_PER_READ;
+use crate::store::places::{self, LookupError};
 
 /// About how many bytes are read between two pauses.
-const STEP: usize = 1 << 20;
+const STEP_BYTES: usize = 1 << 20;
 
 /// The result of one pass.
 #[derive(Default)]
-struct Pass {
+struct PassStats {
     bytes: u64,
     damaged: u64,
 }
@@ -40,17 +40,17 @@ pub async fn scrub(node: Arc<Node>) {
     let time = node.config.scrub;
     loop {
         let started = tokio::time::Instant::now();
-        let sizes = |shard: Locked<'_>| -> Vec<u64> {
+        let sizes = |shard: LockedShard<'_>| -> Vec<u64> {
             shard.partitions.values().map(|p| p.store.disk()).collect()
         };
         let log = node.log.size().bytes;
         let pause = pause(time, node.shards().flat_map(sizes).chain([log]));
-        let mut pass = Pass::default();
-        if of_log(&node, pause, &mut pass).await.is_break() {
+        let mut pass = PassStats::default();
+        if scrub_log(&node, pause, &mut pass).await.is_break() {
             return;
         }
         for key in node.keys() {
-            if of_copy(&node, key, pause, &mut pass).await.is_break() {
+            if scrub_replica(&node, key, pause, &mut pass).await.is_break() {
                 return;
             }
         }
@@ -73,7 +73,7 @@ pub async fn scrub(node: Arc<Node>) {
 /// Returns the pause between steps that spreads replicas of the given sizes over `time`. Each replica takes at least
 /// two steps.
 fn pause(time: Duration, sizes: impl Iterator<Item = u64>) -> Duration {
-    let steps: u64 = sizes.map(|bytes| bytes / STEP as u64 + 2).sum();
+    let steps: u64 = sizes.map(|bytes| bytes / STEP_BYTES as u64 + 2).sum();
     time / u32::try_from(steps.max(1)).unwrap_or(u32::MAX)
 }
 
@@ -99,11 +99,11 @@ async fn step<R: Send + 'static>(
 }
 
 /// Verifies the log by reading it from disk.
-async fn of_log(node: &Arc<Node>, pause: Duration, pass: &mut Pass) -> ControlFlow<()> {
+async fn scrub_log(node: &Arc<Node>, pause: Duration, pass: &mut PassStats) -> ControlFlow<()> {
     let (mut next, end) = (node.log.start(), node.log.synced());
     while next < end {
         let log = node.log.clone();
-        let read = match step(node, pause, move || log.verify(next, STEP as u64)).await? {
+        let read = match step(node, pause, move || log.verify(next, STEP_BYTES as u64)).await? {
             Ok(Some(read)) => read,
             Ok(None) => break,
             Err(error) => {
@@ -116,29 +116,29 @@ async fn of_log(node: &Arc<Node>, pause: Duration, pass: &mut Pass) -> ControlFl
             pass.damaged += 1;
             let why = format!("the disk has lost the record at {at} of the log");
             // Records before the replica's replay position are never read again.
-            damaged(node, key, why, |p| p.needs().is_some_and(|from| from <= at));
+            quarantine_if_affected(node, key, why, |p| {
+                p.needs_log_from().is_some_and(|from| from <= at)
+            });
         }
     }
     ControlFlow::Continue(())
 }
 
-async fn of_copy(
+async fn scrub_replica(
     node: &Arc<Node>,
     key: PartitionKey,
     pause: Duration,
-    pass: &mut Pass,
+    pass: &mut PassStats,
 ) -> ControlFlow<()> {
-    let seen = node
-        .shard(key)
-        .partitions
-        .get(&key)
-        .filter(|p| p.health.is_intact())
-        .map(|p| (p.store.snapshot().cloned(), p.store.base().next(), p.applied, p.rebuilt));
+    let seen =
+        node.shard(key).partitions.get(&key).filter(|p| p.health.is_intact()).map(|p| {
+            (p.store.snapshot().cloned(), p.store.base().next(), p.applied, p.rebuild_count)
+        });
     let Some((snapshot, mut next, last, rebuilt)) = seen else { return ControlFlow::Continue(()) };
     if let Some(snapshot) = snapshot {
-        for chunks in (0..snapshot.chunks()).step_by(AT_ONCE) {
+        for chunks in (0..snapshot.chunks()).step_by(CHUNKS_PER_READ) {
             let (read, disk) = (snapshot.clone(), node.files.disk().clone());
-            let to = snapshot.chunks().min(chunks + AT_ONCE);
+            let to = snapshot.chunks().min(chunks + CHUNKS_PER_READ);
             let verify = move || read.verify_on_disk(&disk, chunks..to);
             if let Err(error) = step(node, pause, verify).await? {
                 if !matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::NotFound) {
@@ -147,23 +147,25 @@ async fn of_copy(
                 }
                 pass.damaged += 1;
                 let why = error.to_string();
-                damaged(node, key, why, |p| {
+                quarantine_if_affected(node, key, why, |p| {
                     p.store.snapshot().is_some_and(|now| Arc::ptr_eq(now, &snapshot))
                 });
                 return ControlFlow::Continue(());
             }
-            pass.bytes += ((to - chunks) * CHUNK) as u64;
+            pass.bytes += ((to - chunks) * CHECKSUM_CHUNK_BYTES) as u64;
         }
     }
     while next <= last {
         let reader = node.clone();
-        match step(node, pause, move || entries(&reader, key, next, last)).await? {
+        match step(node, pause, move || verify_entries(&reader, key, next, last)).await? {
             Ok((read, bytes)) => (next, pass.bytes) = (read.next(), pass.bytes + bytes),
             Err(None) => break,
             Err(Some((at, why))) => {
                 pass.damaged += 1;
                 // Entries that a newer snapshot covers by now are never read again.
-                damaged(node, key, why, |p| p.rebuilt == rebuilt && at > p.store.base());
+                quarantine_if_affected(node, key, why, |p| {
+                    p.rebuild_count == rebuilt && at > p.store.base()
+                });
                 break;
             }
         }
@@ -173,7 +175,7 @@ async fn of_copy(
 
 /// Verifies one step of entries starting at `from`. Returns the last offset and the bytes read, or `Err(None)` if the
 /// replica or these entries are gone.
-fn entries(
+fn verify_entries(
     node: &Node,
     key: PartitionKey,
     from: Offset,
@@ -181,9 +183,9 @@ fn entries(
 ) -> Result<(Offset, u64), Option<(Offset, String)>> {
     let places =
         node.shard(key).partitions.get(&key).map(|p| p.entries.places.clone()).ok_or(None)?;
-    let found = match places::read_entries(&node.log, &places, key, from, to, STEP) {
+    let found = match places::read_entries(&node.log, &places, key, from, to, STEP_BYTES) {
         Ok(found) => found,
-        Err(Unreadable::Gone(_)) => return Err(None),
+        Err(LookupError::Gone(_)) => return Err(None),
         Err(error) => return Err(Some((from, error.to_string()))),
     };
     let (mut last, mut bytes) = (from, 0);
@@ -205,13 +207,13 @@ fn entries(
 }
 
 /// Quarantines the replica if `is_affected` confirms that the corruption concerns its current state.
-fn damaged(
+fn quarantine_if_affected(
     node: &Node,
     key: PartitionKey,
     why: String,
     is_affected: impl Fn(&LocalReplica) -> bool,
 ) {
-    node.act(key, |section| {
+    node.with_section(key, |section| {
         let here = |p: &&LocalReplica| p.health.is_intact() && is_affected(p);
         if section.shard.partitions.get(&key).filter(here).is_some() {
             quarantine(section, key, format!("found by the scrub: {why}"));

@@ -30,18 +30,18 @@ use tonic::transport::Server;
 
 use crate::config::Config;
 use crate::disk::{Files, Identity};
-use crate::error::{Outcast, StartError};
+use crate::error::{JoinError, StartError};
 use crate::expiry;
-use crate::first_contact::{await_cluster, refused_by};
+use crate::first_contact::{await_cluster, probe_nameservers};
 use crate::heartbeat;
 use crate::http;
 use crate::leaderless;
-use crate::level::Marked;
+use crate::level::DirectoryLevel;
 use crate::maintenance;
 use crate::node::{Control, Node};
 use crate::rebuild;
 use crate::removal;
-use crate::replica::loading::{Pending, in_parallel};
+use crate::replica::loading::{PendingLoad, in_parallel};
 use crate::replicate;
 use crate::resource_limits;
 use crate::scrub;
@@ -66,7 +66,7 @@ pub fn run<'a>(
 /// The future of a running tablet. It is boxed so that the tablet is compiled once in this crate, rather than in every
 /// crate that starts one.
 pub type Running<'a> = BoxFuture<'a, Result<(), StartError>>;
-type Ready<'a> = Box<dyn FnOnce(SocketAddr) + Send + 'a>;
+type ReadyCallback<'a> = Box<dyn FnOnce(SocketAddr) + Send + 'a>;
 
 /// Runs a tablet on the given disk, which tests use to record operations and inject faults.
 ///
@@ -81,7 +81,12 @@ pub fn run_on<'a>(
     run_boxed(disk, config, stop, Box::new(ready))
 }
 
-fn run_boxed(disk: Disk, config: Config, stop: CancellationToken, ready: Ready<'_>) -> Running<'_> {
+fn run_boxed(
+    disk: Disk,
+    config: Config,
+    stop: CancellationToken,
+    ready: ReadyCallback<'_>,
+) -> Running<'_> {
     Box::pin(run_all(disk, config, stop, ready))
 }
 
@@ -89,7 +94,7 @@ async fn run_all(
     disk: Disk,
     config: Config,
     stop: CancellationToken,
-    ready: Ready<'_>,
+    ready: ReadyCallback<'_>,
 ) -> Result<(), StartError> {
     let listen_error = |source| StartError::Listen { endpoint: config.listen().to_owned(), source };
     let listener = tokio::select! {
@@ -117,8 +122,8 @@ async fn run_all(
     // Lock an existing directory now. A new one is locked only after a nameserver of the cluster has answered.
     let early = if fs::exists(config.dir.join("LOCK")) { Some(lock()?) } else { None };
     if identity.is_some() {
-        refused_by(&config).await?;
-    } else if let Some(found) = files.foreign().map_err(|e| directory(e.to_string()))? {
+        probe_nameservers(&config).await?;
+    } else if let Some(found) = files.find_foreign_entry().map_err(|e| directory(e.to_string()))? {
         let found = found.display();
         return Err(directory(format!(
             "it is not empty and not a tablet's (it has {found}); give an empty one, or correct --db_root_path"
@@ -143,7 +148,7 @@ async fn run_all(
         };
         files.create(&identity).map_err(|e| directory(e.to_string()))?;
     } else {
-        files.move_to(&config.endpoint).map_err(|e| directory(e.to_string()))?;
+        files.set_endpoint(&config.endpoint).map_err(|e| directory(e.to_string()))?;
     }
 
     let endpoint = config.endpoint.clone();
@@ -161,8 +166,8 @@ async fn run_all(
     let closing = tokio::task::spawn_blocking(move || close(&node));
     let _ = closing.await;
     outcome.map_err(|e| match e {
-        Ended::Outcast(why) => why.into(),
-        Ended::Serve(why) => StartError::Serve { endpoint, why },
+        ServeError::Outcast(why) => why.into(),
+        ServeError::Serve(why) => StartError::Serve { endpoint, why },
     })
 }
 
@@ -189,9 +194,9 @@ pub(crate) fn close(node: &Node) {
 }
 
 /// The first format level at which a tablet may change its address.
-const MOVES: Level = Level(2);
+const ADDRESS_CHANGE_LEVEL: Level = Level(2);
 /// The first format level at which a tablet records where its log ended (R14).
-const LOG_END: Level = Level(3);
+const LOG_END_FENCE_LEVEL: Level = Level(3);
 
 fn check_identity(config: &Config, identity: Option<&Identity>) -> Result<(), StartError> {
     let Some(identity) = identity else { return Ok(()) };
@@ -199,7 +204,8 @@ fn check_identity(config: &Config, identity: Option<&Identity>) -> Result<(), St
         return Err(StartError::Newer { dir: config.dir.clone(), found: identity.format });
     }
     // Before level 2 the nameservers know a tablet by its address only.
-    let may_move = identity.format >= MOVES.0 || identity.endpoint == config.endpoint;
+    let may_move =
+        identity.format >= ADDRESS_CHANGE_LEVEL.0 || identity.endpoint == config.endpoint;
     if identity.cluster != config.cluster || !may_move {
         return Err(StartError::Foreign {
             dir: config.dir.clone(),
@@ -216,7 +222,7 @@ pub(crate) fn open(
     disk: Disk,
     files: Files,
     stop: CancellationToken,
-) -> Result<(Arc<Node>, Vec<Pending>), StartError> {
+) -> Result<(Arc<Node>, Vec<PendingLoad>), StartError> {
     let directory =
         |e: io::Error| StartError::Directory { dir: config.dir.clone(), why: e.to_string() };
     let options = log::Options { segment_bytes: config.segment_bytes, ..Default::default() };
@@ -234,11 +240,11 @@ pub(crate) fn open(
         |key: PartitionKey| tables.get(&key.tid).is_some_and(|held| held.pids.contains(&key.pid));
     let restored = checkpoint::restore(files.disk(), files.dir(), is_here, &log, &recovery, &found);
     let mut loaded = restored.unwrap_or_else(|| recover::replay(&log, &recovery, &found));
-    let marked = Marked::of(&files).map_err(directory)?;
+    let marked = DirectoryLevel::from_files(&files).map_err(directory)?;
     let stored = files.fences().map_err(directory)?;
     let mut fences = stored.clone();
     fences.unclean |= !recovery.clean;
-    if fences.log_end.is_start() && marked.level() >= LOG_END {
+    if fences.log_end.is_start() && marked.level() >= LOG_END_FENCE_LEVEL {
         fences.log_end = recovery.end;
     }
     if fences != stored {
@@ -246,8 +252,15 @@ pub(crate) fn open(
     }
     config.guard.set_cluster_id(&fences.cluster_id);
     let control = Control::new(tables, fences);
-    let node =
-        Node::new(config.clone(), heartbeat::draw_incarnation(), files, log, stop, control, marked);
+    let node = Node::new(
+        config.clone(),
+        heartbeat::generate_incarnation(),
+        files,
+        log,
+        stop,
+        control,
+        marked,
+    );
     let here: Vec<_> = node
         .control()
         .tables
@@ -258,7 +271,7 @@ pub(crate) fn open(
     for (table, pids) in here {
         for key in pids.into_iter().map(|pid| PartitionKey { tid: table.tid, pid }) {
             let found = loaded.remove(&key).unwrap_or_default();
-            pending.extend(node.host(&mut node.shard(key), key, table.clone(), found));
+            pending.extend(node.add_replica(&mut node.shard(key), key, table.clone(), found));
         }
     }
     let orphans = loaded.into_iter().filter(|(_, l)| !l.purged);
@@ -267,7 +280,7 @@ pub(crate) fn open(
         node.shard(key).orphans.insert(key, orphan);
     }
     // Intact replicas do not need the extra snapshots that a crash left behind.
-    node.keys().into_iter().for_each(|key| node.retire(key));
+    node.keys().into_iter().for_each(|key| node.remove_obsolete_snapshots(key));
     Ok((node, pending))
 }
 
@@ -280,8 +293,8 @@ fn open_snapshots(files: &Files) -> io::Result<BTreeMap<PartitionKey, FoundSnaps
     Ok(in_parallel(listed, open).into_iter().collect())
 }
 
-enum Ended {
-    Outcast(Outcast),
+enum ServeError {
+    Outcast(JoinError),
     Serve(String),
 }
 
@@ -289,8 +302,8 @@ async fn serve(
     node: &Arc<Node>,
     listener: TcpListener,
     address: SocketAddr,
-    ready: Ready<'_>,
-) -> Result<(), Ended> {
+    ready: ReadyCallback<'_>,
+) -> Result<(), ServeError> {
     let inbox = Arc::new(Inbox::new(node.shard_count()));
     let service = Service::new(node.clone(), inbox.clone());
     let mut routes = Routes::builder();
@@ -324,17 +337,17 @@ async fn serve(
     let mut tasks = tokio::task::JoinSet::new();
     for at in 0..node.shard_count() {
         tasks.spawn(write::drain(node.clone(), inbox.clone(), at));
-        tasks.spawn(tell_synced(node.clone(), at));
-        tasks.spawn(node.clone().catch_up(at));
+        tasks.spawn(forward_sync_notifications(node.clone(), at));
+        tasks.spawn(node.clone().run_deferred_work(at));
     }
-    tasks.spawn(replicate::keep_peers(node.clone()));
+    tasks.spawn(replicate::maintain_follower_streams(node.clone()));
     tasks.spawn(replicate::serve_links(node.clone(), opened));
     tasks.spawn(maintenance::tick(node.clone()));
     tasks.spawn(leaderless::run(node.clone()));
-    tasks.spawn(expiry::look_regularly(node.clone()));
+    tasks.spawn(expiry::run_expiry_scans(node.clone()));
     tasks.spawn(rebuild::run(node.clone()));
     tasks.spawn(removal::run(node.clone()));
-    tasks.spawn(maintenance::keep_short(node.clone()));
+    tasks.spawn(maintenance::run_log_compaction(node.clone()));
     tasks.spawn(resource_limits::watch(node.clone()));
     if !node.config.scrub.is_zero() {
         tasks.spawn(scrub::scrub(node.clone()));
@@ -348,10 +361,10 @@ async fn serve(
         tokio::select! {
             // Do not wait for clients to close their streams; acknowledged writes are already in the log.
             () = node.stop.cancelled() => break Ok(()),
-            ended = &mut server => break ended.map_err(|e| Ended::Serve(e.to_string())),
+            ended = &mut server => break ended.map_err(|e| ServeError::Serve(e.to_string())),
             ended = &mut heartbeat => match ended {
-                Ok(ended) => break ended.map_err(Ended::Outcast),
-                Err(why) => break Err(Ended::Serve(format!("heartbeats cannot be sent: {why}"))),
+                Ok(ended) => break ended.map_err(ServeError::Outcast),
+                Err(why) => break Err(ServeError::Serve(format!("heartbeats cannot be sent: {why}"))),
             },
             Ok(()) = is_registered.changed(), if ready.is_some() => {
                 if let Some(ready) = ready.take() {
@@ -363,7 +376,7 @@ async fn serve(
                     break Ok(());
                 }
                 // These tasks never exit on their own, and the tablet must not run without any of them.
-                break Err(Ended::Serve(format!("a task of the tablet ended: {ended:?}")));
+                break Err(ServeError::Serve(format!("a task of the tablet ended: {ended:?}")));
             }
         }
     };
@@ -395,11 +408,11 @@ async fn on_own_thread<T: Send + 'static>(
 
 /// Notifies the cores of a shard about completed syncs. The sync thread does not do this itself, because it would block
 /// on the shard lock.
-pub(crate) async fn tell_synced(node: Arc<Node>, at: usize) {
+pub(crate) async fn forward_sync_notifications(node: Arc<Node>, at: usize) {
     let mut end = node.log.watch_synced();
     loop {
         let to = *end.borrow_and_update();
-        node.act_at(at, |section| synced(section, to));
+        node.with_section_at(at, |section| synced(section, to));
         tokio::select! {
             () = node.stop.cancelled() => return,
             changed = end.changed() => if changed.is_err() { return },

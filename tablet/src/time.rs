@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_counts_on_from_what_the_nameserver_sent() {
+    fn advances_from_the_time_sent_by_the_nameserver() {
         let time = ClusterTime::default();
         assert!(wall_ms().abs_diff(time.now()) < 60_000, "its own, as long as it knows no other");
         time.learn(0);

@@ -39,7 +39,7 @@ pub struct DrainOrder {
 
 /// The validated content of a message.
 #[derive(Default)]
-pub struct Told {
+pub struct NameserverUpdate {
     /// Table definitions, which apply to all local replicas of each table.
     pub tables: Vec<Arc<Table>>,
     /// Partitions with their tables.
@@ -47,7 +47,7 @@ pub struct Told {
     /// Dropped tables.
     pub drops: Vec<DropOrder>,
     /// Single replicas to remove from this tablet.
-    pub removals: Vec<Removal>,
+    pub removals: Vec<RemovalOrder>,
     /// The addresses of tablets.
     pub addresses: Vec<(TabletId, Address)>,
     /// Partitions whose leader must surrender (R12).
@@ -56,7 +56,7 @@ pub struct Told {
 
 /// An order to delete the local replica of one partition, after its removal from the replica set (R20).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Removal {
+pub struct RemovalOrder {
     /// The partition.
     pub key: PartitionKey,
     /// The Raft index at which the table was created.
@@ -71,15 +71,18 @@ pub struct Removal {
 
 /// The table definitions received on one stream.
 #[derive(Default)]
-pub struct Definitions(BTreeMap<TableId, Arc<Table>>);
+pub struct TableDefinitionCache(BTreeMap<TableId, Arc<Table>>);
 
-impl Definitions {
+impl TableDefinitionCache {
     /// Validates and decodes a message, caching its table definitions.
     ///
     /// # Errors
     /// Fails if a field is missing or out of range, or if a partition's table definition has not been received.
-    pub fn read(&mut self, down: &pb::HeartbeatDown) -> Result<Told, Malformed> {
-        let mut update = Told::default();
+    pub fn decode_update(
+        &mut self,
+        down: &pb::HeartbeatDown,
+    ) -> Result<NameserverUpdate, Malformed> {
+        let mut update = NameserverUpdate::default();
         for table in &down.tables {
             let table = Arc::new(Table::try_from(table)?);
             self.0.insert(table.tid, table.clone());
@@ -90,7 +93,7 @@ impl Definitions {
             let partition: View =
                 view.partition.as_ref().ok_or(Malformed("view.partition"))?.try_into()?;
             let table = match &view.table {
-                Some(table) => repeated(&mut last, table)?,
+                Some(table) => decode_shared_table(&mut last, table)?,
                 None => self.0.get(&partition.key.tid).cloned(),
             };
             let table = table.filter(|t| t.tid == partition.key.tid);
@@ -104,7 +107,7 @@ impl Definitions {
                         .drops
                         .push(DropOrder { tid: TableId(d.tid), created_index: d.created_index });
                 }
-                Some(pid) => update.removals.push(Removal {
+                Some(pid) => update.removals.push(RemovalOrder {
                     key: PartitionKey::new(d.tid, pid),
                     created: d.created_index,
                     index: d.removal,
@@ -129,7 +132,7 @@ impl Definitions {
 }
 
 /// Decodes the definition sent with a partition, reusing the previous one if it is equal.
-fn repeated<'a>(
+fn decode_shared_table<'a>(
     last: &mut Option<(&'a common::Table, Arc<Table>)>,
     table: &'a common::Table,
 ) -> Result<Option<Arc<Table>>, Malformed> {
@@ -172,32 +175,37 @@ mod tests {
     }
 
     #[test]
-    fn a_definition_holds_for_the_partitions_that_follow_on_the_stream() {
-        let mut stream = Definitions::default();
+    fn definition_applies_to_later_partitions_on_the_stream() {
+        let mut stream = TableDefinitionCache::default();
         let first = pb::HeartbeatDown {
             tables: vec![table(7, "t")],
             views: vec![view(7, 0, None)],
             ..Default::default()
         };
         let second = pb::HeartbeatDown { views: vec![view(7, 1, None)], ..Default::default() };
-        let first = stream.read(&first).unwrap();
-        let told = stream.read(&second).unwrap();
+        let first = stream.decode_update(&first).unwrap();
+        let told = stream.decode_update(&second).unwrap();
         assert!(told.tables.is_empty());
         assert!(Arc::ptr_eq(&told.views[0].0, &first.tables[0]), "it is there once");
         // Definitions from another stream, or of a dropped table, are not used.
-        let what = |read: Result<Told, Malformed>| read.err().map(|e| e.0);
-        assert_eq!(what(Definitions::default().read(&second)), Some("view.table"));
+        let what = |read: Result<NameserverUpdate, Malformed>| read.err().map(|e| e.0);
+        assert_eq!(
+            what(TableDefinitionCache::default().decode_update(&second)),
+            Some("view.table")
+        );
         let dropped = pb::Dropped { tid: 7, created_index: 1, ..Default::default() };
-        stream.read(&pb::HeartbeatDown { drops: vec![dropped], ..Default::default() }).unwrap();
-        assert_eq!(what(stream.read(&second)), Some("view.table"));
+        stream
+            .decode_update(&pb::HeartbeatDown { drops: vec![dropped], ..Default::default() })
+            .unwrap();
+        assert_eq!(what(stream.decode_update(&second)), Some("view.table"));
     }
 
     #[test]
-    fn a_nameserver_of_the_first_version_repeats_the_definition_and_it_is_kept_once() {
+    fn repeated_definitions_share_one_allocation() {
         let with = |tid, pid, name| view(tid, pid, Some(table(tid, name)));
         let views = vec![with(7, 0, "t"), with(7, 1, "t"), with(8, 0, "u")];
         let down = pb::HeartbeatDown { views, ..Default::default() };
-        let told = Definitions::default().read(&down).unwrap();
+        let told = TableDefinitionCache::default().decode_update(&down).unwrap();
         let names: Vec<_> = told.views.iter().map(|(t, v)| (t.name.as_str(), v.key)).collect();
         let key = PartitionKey::new;
         assert_eq!(names, [("t", key(7, 0)), ("t", key(7, 1)), ("u", key(8, 0))]);
@@ -205,6 +213,6 @@ mod tests {
         // The definition is not that of the partition's table.
         let wrong = vec![view(7, 0, Some(table(8, "u")))];
         let down = pb::HeartbeatDown { views: wrong, ..Default::default() };
-        assert!(Definitions::default().read(&down).is_err());
+        assert!(TableDefinitionCache::default().decode_update(&down).is_err());
     }
 }

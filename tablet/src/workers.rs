@@ -11,16 +11,16 @@ use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 /// The workers' niceness. On a busy machine they still get a tenth of a core.
-const NICER_BY: i32 = 10;
+const WORKER_NICENESS: i32 = 10;
 
 /// How long after a write further writes are expected.
-const WRITES_EXPECTED: Duration = Duration::from_millis(50);
+const WRITE_ACTIVITY_WINDOW: Duration = Duration::from_millis(50);
 /// While there are writes, work is followed by a pause this many times as long, up to a limit.
 const PAUSE_FACTOR: u32 = 8;
-const LONGEST_PAUSE: Duration = Duration::from_millis(5);
+const MAX_PAUSE: Duration = Duration::from_millis(5);
 
 /// One permit per core.
-static TURNS: LazyLock<Semaphore> =
+static WORKER_PERMITS: LazyLock<Semaphore> =
     LazyLock::new(|| Semaphore::new(std::thread::available_parallelism().map_or(1, usize::from)));
 
 /// A runtime used only for its blocking pool, whose threads start on demand and exit when idle.
@@ -28,21 +28,21 @@ static POOL: LazyLock<Option<Runtime>> = LazyLock::new(|| {
     let lower = || {
         // Only Linux has per-thread priorities. Elsewhere the read runs at normal priority.
         if cfg!(target_os = "linux") {
-            let _ = rustix::process::nice(NICER_BY);
+            let _ = rustix::process::nice(WORKER_NICENESS);
         }
     };
     Builder::new_current_thread().thread_name("questions").on_thread_start(lower).build().ok()
 });
 
 /// A permit to use a worker thread. Rows are located only after acquiring it, so that queued reads hold no rows.
-pub(crate) struct Turn {
+pub(crate) struct WorkerPermit {
     _permit: Option<SemaphorePermit<'static>>,
 }
 
-impl Turn {
+impl WorkerPermit {
     /// Waits for a permit. Permits are granted in FIFO order.
-    pub(crate) async fn next() -> Self {
-        Self { _permit: TURNS.acquire().await.ok() }
+    pub(crate) async fn acquire() -> Self {
+        Self { _permit: WORKER_PERMITS.acquire().await.ok() }
     }
 
     /// Runs `work` on a worker. The permit is held until it finishes, even if the caller stops waiting.
@@ -62,7 +62,7 @@ impl Turn {
 pub(crate) fn with_pause<T>(work: impl FnOnce() -> T) -> T {
     let started = Instant::now();
     let done = work();
-    std::thread::sleep((started.elapsed() * PAUSE_FACTOR).min(LONGEST_PAUSE));
+    std::thread::sleep((started.elapsed() * PAUSE_FACTOR).min(MAX_PAUSE));
     done
 }
 
@@ -75,7 +75,7 @@ impl RecentWrites {
     pub(crate) fn are_expected(&self, end: Position, now: Instant) -> bool {
         let mut seen = self.0.lock();
         seen.take_if(|(known, _)| *known != end);
-        now.duration_since(seen.get_or_insert((end, now)).1) < WRITES_EXPECTED
+        now.duration_since(seen.get_or_insert((end, now)).1) < WRITE_ACTIVITY_WINDOW
     }
 }
 

@@ -24,22 +24,22 @@ use stela_types::route;
 use stela_types::schema::{Ack, Table};
 use tokio::sync::{Notify, oneshot};
 
-use crate::callers::{Caller, Waiter, existed, refusal_of_write};
+use crate::callers::{Caller, Waiter, condition_unmet_reply, rejected_write_reply};
 use crate::config::Format;
 use crate::node::{Node, Section, shard_of};
 use crate::replica::LocalReplica;
 use crate::store::entry::{Content, Entry, Expected, hash};
-use crate::store::{CONDITION, ONCE};
+use crate::store::{CONDITIONAL_PUT_LEVEL, SINGLE_REQUEST_LEVEL};
 
 /// The limit on a shard's writes waiting for admission, and on a partition's writes waiting for acknowledgement.
-pub(crate) const WAITING: usize = 65_536;
+pub(crate) const MAX_WAITING_WRITES: usize = 65_536;
 /// The limit on the total size of writes waiting for admission.
-pub(crate) const WAITING_BYTES: usize = 64 << 20;
+pub(crate) const MAX_INBOX_BYTES: usize = 64 << 20;
 /// The size of one batch, which is smaller than a log segment.
 const BATCH_BYTES: usize = 4 << 20;
 
 /// The first format level at which a deletion can carry a standalone request ID.
-const DELETE_ONCE: Level = Level(4);
+const DELETE_ONCE_LEVEL: Level = Level(4);
 
 /// A write request from a client.
 pub enum Request {
@@ -123,7 +123,7 @@ impl Request {
     }
 
     /// Returns whether the client may have sent this request before.
-    fn again(&self) -> bool {
+    fn is_retry(&self) -> bool {
         match self {
             Self::Put(r) | Self::PutIfNewest(r, _) => r.again,
             Self::Delete(r) => r.again,
@@ -131,7 +131,7 @@ impl Request {
     }
 
     /// Returns the acknowledgement level that the request asks for, or `None` for the table's default.
-    fn asked(&self) -> Option<Ack> {
+    fn requested_ack(&self) -> Option<Ack> {
         let asked = match self {
             Self::Put(r) | Self::PutIfNewest(r, _) => r.ack(),
             Self::Delete(r) => r.ack(),
@@ -156,14 +156,14 @@ impl Request {
 
 /// The queued writes of one shard.
 #[derive(Default)]
-struct Waiting {
+struct ShardQueue {
     requests: Mutex<Vec<(Request, Caller)>>,
     arrived: Notify,
 }
 
 /// The queue of writes that are waiting for admission.
 pub struct Inbox {
-    shards: Vec<Waiting>,
+    shards: Vec<ShardQueue>,
     /// The total size of the queued writes.
     bytes: AtomicUsize,
 }
@@ -172,7 +172,7 @@ impl Inbox {
     /// Creates an inbox with one queue per shard.
     #[must_use]
     pub fn new(shards: usize) -> Self {
-        let shards = (0..shards).map(|_| Waiting::default()).collect();
+        let shards = (0..shards).map(|_| ShardQueue::default()).collect();
         Self { shards, bytes: AtomicUsize::new(0) }
     }
 
@@ -181,9 +181,9 @@ impl Inbox {
         let (bytes, waiting) =
             (request.bytes(), &self.shards[shard_of(request.key(), self.shards.len())]);
         let mut requests = waiting.requests.lock();
-        if requests.len() >= WAITING || !self.has_room(bytes) {
+        if requests.len() >= MAX_WAITING_WRITES || !self.try_reserve_bytes(bytes) {
             drop(requests);
-            caller.answer(&refusal_of_write(&Code::Busy.into(), "", Epoch(0)));
+            caller.answer(&rejected_write_reply(&Code::Busy.into(), "", Epoch(0)));
             return;
         }
         requests.push((request, caller));
@@ -192,8 +192,8 @@ impl Inbox {
     }
 
     /// Reserves `bytes` of the inbox's capacity. Returns `false` if they do not fit.
-    fn has_room(&self, bytes: usize) -> bool {
-        let with = |waiting: usize| Some(waiting + bytes).filter(|all| *all <= WAITING_BYTES);
+    fn try_reserve_bytes(&self, bytes: usize) -> bool {
+        let with = |waiting: usize| Some(waiting + bytes).filter(|all| *all <= MAX_INBOX_BYTES);
         self.bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, with).is_ok()
     }
 
@@ -216,7 +216,7 @@ pub async fn drain(node: Arc<Node>, inbox: Arc<Inbox>, at: usize) {
         tokio::task::yield_now().await;
         let mut requests = inbox.take(at).into_iter().peekable();
         while requests.peek().is_some() {
-            node.act_at(at, |section| {
+            node.with_section_at(at, |section| {
                 let mut bytes = 0;
                 while bytes < BATCH_BYTES {
                     let Some((request, caller)) = requests.next() else { break };
@@ -231,7 +231,7 @@ pub async fn drain(node: Arc<Node>, inbox: Arc<Inbox>, at: usize) {
 
 fn admit(section: &mut Section<'_>, request: Request, caller: Caller) {
     let (node, shard) = (section.node, &mut *section.shard);
-    let since = shard.begun;
+    let since = shard.section_start;
     let (target, key) = (request.target(), request.key());
     // The leader hint is only needed if the caller has the wrong tablet or epoch.
     let is_target_leader =
@@ -241,12 +241,12 @@ fn admit(section: &mut Section<'_>, request: Request, caller: Caller) {
         _ => node.leader_hint(shard, key),
     };
     let id = request.id();
-    let Some(p) = shard.partitions.get_mut(&key).filter(|p| p.is_shown()) else {
-        return caller.answer(&refusal_of_write(&Code::TableNotFound.into(), "", Epoch(0)));
+    let Some(p) = shard.partitions.get_mut(&key).filter(|p| p.is_table_visible()) else {
+        return caller.answer(&rejected_write_reply(&Code::TableNotFound.into(), "", Epoch(0)));
     };
     let refuse = |caller: Caller, refusal: &Refusal, epoch: Epoch| {
-        let leader = if leads_elsewhere(refusal.code) { hint.as_str() } else { "" };
-        caller.answer(&refusal_of_write(refusal, leader, epoch));
+        let leader = if needs_leader_hint(refusal.code) { hint.as_str() } else { "" };
+        caller.answer(&rejected_write_reply(refusal, leader, epoch));
     };
     let epoch = p.core.epoch();
     if let Some(loading) = p.loading() {
@@ -258,7 +258,7 @@ fn admit(section: &mut Section<'_>, request: Request, caller: Caller) {
     if !p.core.leads() {
         return refuse(caller, &Code::TableIsFollower.into(), epoch);
     }
-    if p.waiting.len() >= WAITING {
+    if p.waiting.len() >= MAX_WAITING_WRITES {
         return refuse(caller, &Code::Busy.into(), epoch);
     }
     if target.epoch != 0 && target.epoch != epoch.0 {
@@ -271,22 +271,26 @@ fn admit(section: &mut Section<'_>, request: Request, caller: Caller) {
     }
     if let Request::Put(r) = &request
         && r.filling
-        && !r.rows.iter().all(|row| is_filled_by(p.store.table(), row))
+        && !r.rows.iter().all(|row| targets_only_filling_index(p.store.table(), row))
     {
         let text = "the index is not being filled any more";
         return refuse(caller, &Refusal::new(Code::AddIndexFailed, text), epoch);
     }
-    if request.put().is_some_and(|put| put.once) && node.level() < ONCE {
+    if request.put().is_some_and(|put| put.once) && node.level() < SINGLE_REQUEST_LEVEL {
         return refuse(caller, &level_too_low(node.level()), epoch);
     }
-    if matches!(&request, Request::Delete(delete) if delete.once) && node.level() < DELETE_ONCE {
+    if matches!(&request, Request::Delete(delete) if delete.once)
+        && node.level() < DELETE_ONCE_LEVEL
+    {
         // The client learned of the new format level before this tablet did.
         return refuse(caller, &Code::NotServing.into(), epoch);
     }
     let format = node.config.data_format;
     let checked = request.check_keys(p.store.table()).and_then(|()| match &request {
         Request::Put(r) => p.store.put(r, None, format, node.time.now(), node.level()),
-        Request::PutIfNewest(..) if node.level() < CONDITION => Err(level_too_low(node.level())),
+        Request::PutIfNewest(..) if node.level() < CONDITIONAL_PUT_LEVEL => {
+            Err(level_too_low(node.level()))
+        }
         Request::PutIfNewest(r, expected) => {
             p.store.put(r, Some(expected), format, node.time.now(), node.level())
         }
@@ -296,9 +300,9 @@ fn admit(section: &mut Section<'_>, request: Request, caller: Caller) {
         Ok(body) => body,
         Err(refusal) => return refuse(caller, &refusal, epoch),
     };
-    let level = p.core.ack_level(request.asked());
-    let waiter = Waiter { caller, repeatable: id.session != 0, level, since };
-    let verdict = p.dedup.lookup(id.session, id.seq, request.again());
+    let level = p.core.ack_level(request.requested_ack());
+    let waiter = Waiter { caller, retryable: id.session != 0, level, admitted_at: since };
+    let verdict = p.dedup.lookup(id.session, id.seq, request.is_retry());
     match verdict {
         RequestStatus::New if matches!(&request, Request::Delete(delete) if delete.probe) => {
             return refuse(waiter.caller, &Code::KeyNotFound.into(), epoch);
@@ -307,10 +311,12 @@ fn admit(section: &mut Section<'_>, request: Request, caller: Caller) {
             return refuse(waiter.caller, &Code::StaleTable.into(), epoch);
         }
         // Deletions are admitted: they free memory.
-        RequestStatus::New if node.short.load(Ordering::Relaxed) && request.put().is_some() => {
+        RequestStatus::New if node.disk_low.load(Ordering::Relaxed) && request.put().is_some() => {
             return refuse(waiter.caller, &Code::DiskFull.into(), epoch);
         }
-        RequestStatus::New if node.full.load(Ordering::Relaxed) && request.put().is_some() => {
+        RequestStatus::New
+            if node.memory_full.load(Ordering::Relaxed) && request.put().is_some() =>
+        {
             return refuse(waiter.caller, &Code::MemoryFull.into(), epoch);
         }
         _ => {}
@@ -325,13 +331,13 @@ fn admit(section: &mut Section<'_>, request: Request, caller: Caller) {
         Admission::Done(offset, waiter) => {
             let Some(p) = section.shard.partitions.get(&key) else { return };
             // If the outcome of the condition has been forgotten, the stored row may still prove that it was met.
-            let ignored = p.refused.look(offset).or_else(|| {
+            let ignored = p.skipped_puts.was_skipped(offset).or_else(|| {
                 let sure = !matches!(request, Request::PutIfNewest(..));
                 (sure || has_stored(node, p, key, offset)).then_some(false)
             });
-            let answer = pb::PutReply { offset: offset.0, ..p.answer() };
+            let answer = pb::PutReply { offset: offset.0, ..p.ack_reply() };
             match ignored {
-                Some(true) => waiter.caller.answer(&existed(&answer)),
+                Some(true) => waiter.caller.answer(&condition_unmet_reply(&answer)),
                 Some(false) => waiter.caller.answer(&answer),
                 None => refuse(waiter.caller, &Code::UnknownOutcome.into(), epoch),
             }
@@ -341,14 +347,14 @@ fn admit(section: &mut Section<'_>, request: Request, caller: Caller) {
 
 /// Returns whether the entry at `offset` stored its first row, and that row still exists.
 fn has_stored(node: &Node, p: &LocalReplica, key: PartitionKey, offset: Offset) -> bool {
-    let at = p.entries.place(&node.log, key, offset).ok();
+    let at = p.entries.position_of(&node.log, key, offset).ok();
     let Some(record) = at.and_then(|at| node.log.read(at).ok()) else { return false };
     let Ok(Content::Rows(mut rows)) = Entry::parse(record.body()).map(|entry| entry.content())
     else {
         return false;
     };
     let row = rows.next().and_then(|row| Some((row, row.dimensions.clone().next()?)));
-    row.is_some_and(|(row, first)| p.store.has_from(record.position(), &first, &row))
+    row.is_some_and(|(row, first)| p.store.contains_row_of_record(record.position(), &first, &row))
 }
 
 fn level_too_low(level: Level) -> Refusal {
@@ -359,30 +365,30 @@ fn level_too_low(level: Level) -> Refusal {
 }
 
 /// Whether a row goes into the index that is being filled, and into no other.
-fn is_filled_by(table: &Table, row: &pb::Row) -> bool {
+fn targets_only_filling_index(table: &Table, row: &pb::Row) -> bool {
     let filling = table.filling().map(|(at, _)| at);
     row.dimensions.iter().all(|d| Some(d.index as usize) == filling)
 }
 
 /// Removes the rows of dropped indexes in the partitions that this tablet leads. The removal is a log entry, because
 /// earlier deletions depend on these rows, on every replica and on every replay.
-pub fn empty_deleted(section: &mut Section<'_>) {
+pub fn clear_dropped_indexes(section: &mut Section<'_>) {
     let Section { node, shard, work } = section;
     // Earlier versions cannot read such an entry, so the rows are kept.
     if node.config.data_format == Format::Plain {
         return;
     }
     for (key, p) in &mut shard.partitions {
-        if !p.core.serving() || p.health.is_suspended() || p.own > p.applied {
+        if !p.core.serving() || p.health.is_suspended() || p.last_own_entry > p.applied {
             continue;
         }
-        let Some(body) = p.store.emptying(node.time.now()) else { continue };
-        write_own(p, *key, work, body);
+        let Some(body) = p.store.purge_deleted_indexes_entry(node.time.now()) else { continue };
+        write_internal_entry(p, *key, work, body);
     }
 }
 
 /// Writes an entry that the leader generates itself, without a client request.
-pub fn write_own(
+pub fn write_internal_entry(
     p: &mut LocalReplica,
     key: PartitionKey,
     work: &mut PendingWork<LocalReplica>,
@@ -390,15 +396,15 @@ pub fn write_own(
 ) {
     let level = p.store.table().options.ack;
     if let Ok(admitted) = p.core.admit(level, Millis::now()) {
-        p.own = admitted.offset;
+        p.last_own_entry = admitted.offset;
         p.dedup.appended(admitted.offset, 0, 0);
         let caller = Caller::Unary(oneshot::channel().0);
-        let waiter = Waiter { caller, repeatable: false, level, since: Instant::now() };
+        let waiter = Waiter { caller, retryable: false, level, admitted_at: Instant::now() };
         work.write(key, Record::New { admitted, body, waiter });
     }
 }
 
-fn leads_elsewhere(code: Code) -> bool {
+fn needs_leader_hint(code: Code) -> bool {
     matches!(code, Code::TableIsFollower | Code::StaleEpoch)
 }
 

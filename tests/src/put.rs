@@ -14,7 +14,7 @@ use stela_shard::{frame, wire};
 use stela_types::ids::{Epoch, Offset};
 use stela_types::level::Level;
 
-use self::parts::{Costs, PARTITIONS, Parts, Shape, open, table};
+use self::parts::{PARTITIONS, Partitions, PutCosts, Shape, open, table};
 
 #[path = "../../tablet/benches/engine/parts.rs"]
 #[allow(dead_code, clippy::unwrap_used)]
@@ -32,11 +32,11 @@ pub fn run(puts: u64) -> Result<()> {
     let dir = tempfile::tempdir()?;
     let (leader, _) = open(&dir.path().join("leader"));
     let (follower, _) = open(&dir.path().join("follower"));
-    let (table, mut parts, mut costs) = (table(), Parts::new(), Costs::default());
+    let (table, mut parts, mut costs) = (table(), Partitions::new(), PutCosts::default());
     let shape = Shape { keys: 100, per_key: puts.div_ceil(100) };
     for first in (0..puts).step_by(BATCH as usize) {
         let rows = first..puts.min(first + BATCH);
-        let requests: Vec<_> = rows.map(|n| parts.request(shape.row(&table, n))).collect();
+        let requests: Vec<_> = rows.map(|n| parts.next_request(shape.row(&table, n))).collect();
         let positions = parts.put(&leader, &requests, &mut costs);
         let acked = replicate(&leader, &follower, &positions)?;
         ensure!(acked == requests.len(), "{acked} of {} puts are acknowledged", requests.len());

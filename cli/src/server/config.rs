@@ -160,8 +160,8 @@ pub(super) fn tablet(flags: &Flags) -> Result<stela_tablet::Config, FlagError> {
     config.timing.slow_follower = Duration::from_millis(flags.number("slow_follower_ms"));
     config.transfer_bytes_s = flags.number("snapshot_transfer_mb_s").saturating_mul(1 << 20);
     let bytes = |name: &str| Ok::<_, FlagError>(positive(name)?.saturating_mul(1 << 20));
-    config.snapshots.grown = bytes("snapshot_min_log_mb")?;
-    config.snapshots.every = flags.number("snapshot_every");
+    config.snapshots.min_growth_bytes = bytes("snapshot_min_log_mb")?;
+    config.snapshots.entry_threshold = flags.number("snapshot_every");
     config.log_keep = bytes("log_keep_mb")?;
     config.data_format = match flags.number("data_format") {
         1 => stela_tablet::config::Format::Plain,

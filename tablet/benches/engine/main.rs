@@ -17,12 +17,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use parts::{PARTITIONS, Shape, VALUE, fill, key_of, open, table};
+use parts::{PARTITIONS, ROW_BYTES, Shape, fill, open, partition_key, table};
 use stela_common::fs::Disk;
 use stela_common::log::Log;
 use stela_shard::dedup::Dedup;
 use stela_tablet::config::Format;
-use stela_tablet::replica::loading::{self, Pending};
+use stela_tablet::replica::loading::{self, PendingLoad};
 use stela_tablet::snapshot::files::FoundSnapshots;
 use stela_tablet::snapshot::write::Writer;
 use stela_tablet::snapshot::{Header, Snapshot};
@@ -32,19 +32,19 @@ use stela_tablet::store::recover::replay;
 use stela_types::ids::{Epoch, Offset, PartitionKey};
 use stela_types::route::partition_of;
 
-fn ns(total: Duration, count: u64) -> f64 {
+fn nanos_per_op(total: Duration, count: u64) -> f64 {
     total.as_nanos() as f64 / count as f64
 }
 
 /// Maps `n` to a pseudo-random number that is the same in every run.
-fn scattered(n: u64) -> u64 {
+fn scramble(n: u64) -> u64 {
     n.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 20
 }
 
 /// Measures point reads and 100-row scans of random keys.
-fn reads(log: &Log, stores: &[Store], shape: Shape) {
+fn bench_reads(log: &Log, stores: &[Store], shape: Shape) {
     let count = 1_000_000.min(shape.rows());
-    let key = |n: u64| format!("key-{:012}", scattered(n) % shape.keys);
+    let key = |n: u64| format!("key-{:012}", scramble(n) % shape.keys);
     let store = |key: &str| {
         let pid = partition_of(key.as_bytes(), PARTITIONS);
         &stores[pid.0 as usize]
@@ -67,13 +67,13 @@ fn reads(log: &Log, stores: &[Store], shape: Shape) {
     let scan = start.elapsed();
     println!(
         "get latest {:.0} ns; scan 100 {:.1} us, {:.0} ns per row",
-        ns(get, count),
-        ns(scan, scans) / 1000.0,
-        ns(scan, rows as u64),
+        nanos_per_op(get, count),
+        nanos_per_op(scan, scans) / 1000.0,
+        nanos_per_op(scan, rows as u64),
     );
 }
 
-fn save(log: &Log, store: &Store, pid: u32, dir: &Path, offset: Offset) {
+fn write_snapshot(log: &Log, store: &Store, pid: u32, dir: &Path, offset: Offset) {
     let path = dir.join(format!("{pid}.snap"));
     let mut writer = Writer::create(&Disk::real(), &path, Format::Summed).unwrap();
     store.save(log, &mut writer, &|| true).unwrap();
@@ -81,7 +81,7 @@ fn save(log: &Log, store: &Store, pid: u32, dir: &Path, offset: Offset) {
     dedup.committed(offset);
     let header = Header {
         id: 1,
-        key: key_of(pid),
+        key: partition_key(pid),
         created_index: 3,
         offset,
         last_epoch: Epoch(1),
@@ -95,7 +95,7 @@ fn save(log: &Log, store: &Store, pid: u32, dir: &Path, offset: Offset) {
 }
 
 /// Applies `work` to the items on all cores. The results are in no particular order.
-fn parallel<T: Send, R: Send>(items: Vec<T>, work: impl Fn(T) -> R + Sync) -> Vec<R> {
+fn parallel_map<T: Send, R: Send>(items: Vec<T>, work: impl Fn(T) -> R + Sync) -> Vec<R> {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let queue = std::sync::Mutex::new(items);
     let work = &work;
@@ -120,19 +120,19 @@ fn parallel<T: Send, R: Send>(items: Vec<T>, work: impl Fn(T) -> R + Sync) -> Ve
 }
 
 /// Measures recovery time, first from snapshots and then from the log alone.
-fn restart(log: Log, dir: &Path, stores: Vec<Store>, rows: u64) {
+fn bench_restart(log: Log, dir: &Path, stores: Vec<Store>, rows: u64) {
     let snapshot_dir = dir.join("snapshots");
     stela_common::fs::create_dir_all(&Disk::real(), &snapshot_dir).unwrap();
     let start = Instant::now();
-    parallel((0u32..).zip(&stores).collect(), |(pid, store)| {
-        save(&log, store, pid, &snapshot_dir, Offset(store.records()));
+    parallel_map((0u32..).zip(&stores).collect(), |(pid, store)| {
+        write_snapshot(&log, store, pid, &snapshot_dir, Offset(store.records()));
     });
     println!("snapshots written in {:.2?}", start.elapsed());
     drop(stores);
     log.close().unwrap();
 
     let start = Instant::now();
-    let found: u64 = parallel((0..PARTITIONS).collect(), |pid| {
+    let found: u64 = parallel_map((0..PARTITIONS).collect(), |pid| {
         let snapshot =
             Snapshot::open(&Disk::real(), &snapshot_dir.join(format!("{pid}.snap"))).unwrap();
         Store::load(table(), Arc::new(snapshot)).unwrap().records()
@@ -147,17 +147,17 @@ fn restart(log: Log, dir: &Path, stores: Vec<Store>, rows: u64) {
     let opened = start.elapsed();
     let loaded = replay(&log, &recovery, &BTreeMap::<PartitionKey, FoundSnapshots>::new());
     let walked = start.elapsed();
-    let mut pending: Vec<Pending> = loaded
+    let mut pending: Vec<PendingLoad> = loaded
         .into_iter()
         .map(|(key, mut loaded)| {
             loaded.commit = loaded.last;
-            Pending::new(key, table(), &mut loaded)
+            PendingLoad::new(key, table(), &mut loaded)
         })
         .collect();
     let half = pending.split_off(PARTITIONS as usize / 2);
-    let ready = parallel(vec![pending, half], |batch| {
+    let ready = parallel_map(vec![pending, half], |batch| {
         let mut built = Vec::new();
-        loading::make(batch, &log, || true, |_, _, ready| built.push(ready));
+        loading::load_group(batch, &log, || true, |_, _, ready| built.push(ready));
         built
     });
     let elapsed = start.elapsed();
@@ -175,7 +175,7 @@ fn main() {
     let records: u64 = number.unwrap_or(1_000_000);
     let shape = Shape { keys: (records / 100).max(1), per_key: 100.min(records) };
     println!(
-        "{} rows of {VALUE} bytes, {} keys, {PARTITIONS} partitions",
+        "{} rows of {ROW_BYTES} bytes, {} keys, {PARTITIONS} partitions",
         shape.rows(),
         shape.keys
     );
@@ -186,18 +186,18 @@ fn main() {
     let rows = shape.rows();
     println!(
         "put {:.0} ns of CPU: check {:.0}, request ids {:.0}, append {:.0}, index {:.0} ({:.1?} in all)",
-        ns(costs.check + costs.dedup + costs.append + costs.apply, rows),
-        ns(costs.check, rows),
-        ns(costs.dedup, rows),
-        ns(costs.append, rows),
-        ns(costs.apply, rows),
+        nanos_per_op(costs.check + costs.dedup + costs.append + costs.apply, rows),
+        nanos_per_op(costs.check, rows),
+        nanos_per_op(costs.dedup, rows),
+        nanos_per_op(costs.append, rows),
+        nanos_per_op(costs.apply, rows),
         start.elapsed(),
     );
-    reads(&log, &stores, shape);
+    bench_reads(&log, &stores, shape);
     threads::compare(shape);
     println!(
         "index: {:.1} B per row by its own account",
         stores.iter().map(Store::memory).sum::<u64>() as f64 / rows as f64
     );
-    restart(log, dir.path(), stores, rows);
+    bench_restart(log, dir.path(), stores, rows);
 }

@@ -18,13 +18,13 @@ use stela_types::row::{Value, encode};
 use stela_types::schema::{Column, ColumnType, Index, Table};
 
 pub(crate) const PARTITIONS: u32 = 8;
-pub(crate) const VALUE: usize = 100;
+pub(crate) const ROW_BYTES: usize = 100;
 /// The maximum delay of a sync, as in a table with `sync=interval`.
-const SYNC: Duration = Duration::from_millis(10);
+const MAX_SYNC_DELAY: Duration = Duration::from_millis(10);
 /// The number of records per append that is typical of a busy tablet.
-pub(crate) const BATCH: usize = 64;
+pub(crate) const BATCH_RECORDS: usize = 64;
 
-pub(crate) fn key_of(pid: u32) -> PartitionKey {
+pub(crate) fn partition_key(pid: u32) -> PartitionKey {
     PartitionKey::new(7, pid)
 }
 
@@ -60,7 +60,7 @@ impl Shape {
     /// Returns the `n`th row in timestamp order.
     pub(crate) fn row(self, table: &Table, n: u64) -> pb::Row {
         let (key, ts) = (format!("key-{:012}", n % self.keys), 1 + n / self.keys);
-        let text = "v".repeat(VALUE - 40);
+        let text = "v".repeat(ROW_BYTES - 40);
         #[allow(clippy::cast_possible_wrap)]
         let values =
             [Value::Varchar(key.clone()), Value::Timestamp(ts as i64), Value::Varchar(text)];
@@ -77,7 +77,7 @@ pub(crate) fn open(dir: &Path) -> (Log, Recovery) {
 
 /// The total time spent in each phase of a put.
 #[derive(Default)]
-pub(crate) struct Costs {
+pub(crate) struct PutCosts {
     pub(crate) check: Duration,
     pub(crate) dedup: Duration,
     pub(crate) append: Duration,
@@ -85,14 +85,14 @@ pub(crate) struct Costs {
 }
 
 /// The state of the table's partitions, indexed by partition id.
-pub(crate) struct Parts {
+pub(crate) struct Partitions {
     pub(crate) stores: Vec<Store>,
     pub(crate) dedups: Vec<Dedup>,
     /// The last offset of each partition.
     pub(crate) offsets: Vec<u64>,
 }
 
-impl Parts {
+impl Partitions {
     pub(crate) fn new() -> Self {
         let table = table();
         Self {
@@ -103,7 +103,7 @@ impl Parts {
     }
 
     /// Builds the next put request for the partition that owns `row`. Returns the partition id and the request.
-    pub(crate) fn request(&mut self, row: pb::Row) -> (usize, pb::PutRequest) {
+    pub(crate) fn next_request(&mut self, row: pb::Row) -> (usize, pb::PutRequest) {
         let pid = partition_of(&row.dimensions[0].key, PARTITIONS).0;
         let seq = self.offsets[pid as usize] + 1;
         self.offsets[pid as usize] = seq;
@@ -117,7 +117,7 @@ impl Parts {
         &mut self,
         log: &Log,
         requests: &[(usize, pb::PutRequest)],
-        costs: &mut Costs,
+        costs: &mut PutCosts,
     ) -> Vec<Position> {
         let start = Instant::now();
         let bodies: Vec<Bytes> = requests
@@ -142,7 +142,7 @@ impl Parts {
             .map(|((pid, request), body)| {
                 BatchRecord::New(NewRecord {
                     kind: Kind::Entry,
-                    partition: key_of(u32::try_from(*pid).unwrap()),
+                    partition: partition_key(u32::try_from(*pid).unwrap()),
                     offset: Offset(request.seq),
                     epoch: Epoch(1),
                     commit_lag: 0,
@@ -150,7 +150,8 @@ impl Parts {
                 })
             })
             .collect();
-        let positions: Vec<Position> = log.append_within(&records, SYNC).unwrap().positions;
+        let positions: Vec<Position> =
+            log.append_within(&records, MAX_SYNC_DELAY).unwrap().positions;
         costs.append += start.elapsed();
         let start = Instant::now();
         for (((pid, _), body), at) in requests.iter().zip(&bodies).zip(&positions) {
@@ -162,12 +163,13 @@ impl Parts {
 }
 
 /// Writes all rows of `shape` to new partitions in `log`.
-pub(crate) fn fill(log: &Log, shape: Shape) -> (Vec<Store>, Costs) {
-    let (table, mut partitions, mut costs) = (table(), Parts::new(), Costs::default());
+pub(crate) fn fill(log: &Log, shape: Shape) -> (Vec<Store>, PutCosts) {
+    let (table, mut partitions, mut costs) = (table(), Partitions::new(), PutCosts::default());
     let mut n = 0;
     while n < shape.rows() {
-        let to = shape.rows().min(n + BATCH as u64);
-        let requests: Vec<_> = (n..to).map(|n| partitions.request(shape.row(&table, n))).collect();
+        let to = shape.rows().min(n + BATCH_RECORDS as u64);
+        let requests: Vec<_> =
+            (n..to).map(|n| partitions.next_request(shape.row(&table, n))).collect();
         partitions.put(log, &requests, &mut costs);
         n = to;
     }

@@ -11,11 +11,11 @@ use stela_proto::tablet as pb;
 use stela_tablet::store::query::Get;
 use stela_types::route::partition_of;
 
-use super::parts::{BATCH, Costs, PARTITIONS, Parts, Shape, open, table};
-use super::scattered;
+use super::parts::{BATCH_RECORDS, PARTITIONS, Partitions, PutCosts, Shape, open, table};
+use super::scramble;
 
 /// The maximum number of rows. It is capped because all requests are built before the measurement starts.
-const ROWS: u64 = 1_000_000;
+const MAX_ROWS: u64 = 1_000_000;
 /// The number of runs per configuration. The best run counts, since the machine may be busy with other work.
 const RUNS: usize = 3;
 
@@ -25,54 +25,55 @@ struct Rates {
     put: f64,
     get: f64,
     /// The fraction of put time during which a thread holds the log's append lock.
-    alone: f64,
+    lock_share: f64,
 }
 
 impl Rates {
     fn best(self, other: Self) -> Self {
-        let share = if other.put > self.put { other.alone } else { self.alone };
-        Self { put: self.put.max(other.put), get: self.get.max(other.get), alone: share }
+        let share = if other.put > self.put { other.lock_share } else { self.lock_share };
+        Self { put: self.put.max(other.put), get: self.get.max(other.get), lock_share: share }
     }
 }
 
 /// The state that the threads share.
 #[derive(Clone, Copy, PartialEq)]
-enum Common {
+enum Sharing {
     Log,
     Nothing,
 }
 
 /// The workload of one thread.
-struct Work {
+struct Workload {
     log: Log,
-    parts: Parts,
+    partitions: Partitions,
     requests: Vec<(usize, pb::PutRequest)>,
     keys: Vec<String>,
 }
 
 /// Distributes the rows over the threads by partition.
-fn work(dir: &Path, shape: Shape, threads: u32, sharing: Common) -> Vec<Work> {
+fn build_workloads(dir: &Path, shape: Shape, threads: u32, sharing: Sharing) -> Vec<Workload> {
     let (table, of) = (table(), |key: &[u8]| partition_of(key, PARTITIONS).0 % threads);
     let shared = open(&dir.join("log")).0;
     let log = |thread: u32| match sharing {
-        Common::Log => shared.clone(),
-        Common::Nothing => open(&dir.join(thread.to_string())).0,
+        Sharing::Log => shared.clone(),
+        Sharing::Nothing => open(&dir.join(thread.to_string())).0,
     };
-    let new = |n| Work { log: log(n), parts: Parts::new(), requests: vec![], keys: vec![] };
-    let mut work: Vec<Work> = (0..threads).map(new).collect();
-    for n in 0..shape.rows().min(ROWS) {
+    let new =
+        |n| Workload { log: log(n), partitions: Partitions::new(), requests: vec![], keys: vec![] };
+    let mut work: Vec<Workload> = (0..threads).map(new).collect();
+    for n in 0..shape.rows().min(MAX_ROWS) {
         let row = shape.row(&table, n);
         let workload = &mut work[of(&row.dimensions[0].key) as usize];
-        let request = workload.parts.request(row);
+        let request = workload.partitions.next_request(row);
         workload.requests.push(request);
-        let key = format!("key-{:012}", scattered(n) % shape.keys);
+        let key = format!("key-{:012}", scramble(n) % shape.keys);
         work[of(key.as_bytes()) as usize].keys.push(key);
     }
     work
 }
 
 /// Runs `each` on all workloads concurrently, one thread per workload, and returns the elapsed time.
-fn at_once(work: &mut [Work], each: impl Fn(&mut Work) + Sync) -> Duration {
+fn run_concurrently(work: &mut [Workload], each: impl Fn(&mut Workload) + Sync) -> Duration {
     let (start, each) = (&Barrier::new(work.len() + 1), &each);
     let mut started_at = Instant::now();
     std::thread::scope(|scope| {
@@ -88,32 +89,32 @@ fn at_once(work: &mut [Work], each: impl Fn(&mut Work) + Sync) -> Duration {
     started_at.elapsed()
 }
 
-fn get(work: &Work) {
+fn read_keys(work: &Workload) {
     for key in &work.keys {
-        let store = &work.parts.stores[partition_of(key.as_bytes(), PARTITIONS).0 as usize];
+        let store = &work.partitions.stores[partition_of(key.as_bytes(), PARTITIONS).0 as usize];
         let found = store.find(&work.log, 0, key.as_bytes(), &Get::at(0), 0).unwrap();
         std::hint::black_box(found.read().unwrap());
     }
 }
 
-fn run(shape: Shape, threads: u32, sharing: Common) -> Rates {
+fn run(shape: Shape, threads: u32, sharing: Sharing) -> Rates {
     let dir = tempfile::tempdir().unwrap();
-    let mut work = work(dir.path(), shape, threads, sharing);
-    let rows = shape.rows().min(ROWS) as f64;
-    let put_time = at_once(&mut work, |workload| {
-        for requests in workload.requests.chunks(BATCH) {
-            workload.parts.put(&workload.log, requests, &mut Costs::default());
+    let mut work = build_workloads(dir.path(), shape, threads, sharing);
+    let rows = shape.rows().min(MAX_ROWS) as f64;
+    let put_time = run_concurrently(&mut work, |workload| {
+        for requests in workload.requests.chunks(BATCH_RECORDS) {
+            workload.partitions.put(&workload.log, requests, &mut PutCosts::default());
         }
     });
     let appending = work[0].log.append_lock_time();
     while work.iter().any(|workload| workload.log.synced() < workload.log.end()) {
         std::thread::sleep(Duration::from_millis(1));
     }
-    let get_time = at_once(&mut work, |workload| get(workload));
+    let get_time = run_concurrently(&mut work, |workload| read_keys(workload));
     Rates {
         put: rows / put_time.as_secs_f64(),
         get: rows / get_time.as_secs_f64(),
-        alone: appending.as_secs_f64() / put_time.as_secs_f64() / f64::from(threads),
+        lock_share: appending.as_secs_f64() / put_time.as_secs_f64() / f64::from(threads),
     }
 }
 
@@ -121,9 +122,9 @@ fn run(shape: Shape, threads: u32, sharing: Common) -> Rates {
 pub(crate) fn compare(shape: Shape) {
     let (mut one, mut two, mut unshared) = (Rates::default(), Rates::default(), Rates::default());
     for _ in 0..RUNS {
-        one = one.best(run(shape, 1, Common::Log));
-        two = two.best(run(shape, 2, Common::Log));
-        unshared = unshared.best(run(shape, 2, Common::Nothing));
+        one = one.best(run(shape, 1, Sharing::Log));
+        two = two.best(run(shape, 2, Sharing::Log));
+        unshared = unshared.best(run(shape, 2, Sharing::Nothing));
     }
     for (rates, label) in [(two, "2 threads"), (unshared, "2 threads that share nothing")] {
         println!(
@@ -134,7 +135,7 @@ pub(crate) fn compare(shape: Shape) {
     }
     println!(
         "of the time of a put, {:.1} % are in the lock of the log: at most {:.0} threads can put at a time",
-        two.alone * 100.0,
-        1.0 / two.alone,
+        two.lock_share * 100.0,
+        1.0 / two.lock_share,
     );
 }

@@ -25,33 +25,33 @@ pub(crate) use self::save::serve as save;
 use crate::node::Node;
 
 /// The interval at which progress is reported.
-const REPORT: Duration = Duration::from_millis(500);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Removes the temporary files of restores that were interrupted by a shutdown or crash.
-pub(crate) fn tidy(node: &Node) -> std::io::Result<()> {
+pub(crate) fn remove_restore_leftovers(node: &Node) -> std::io::Result<()> {
     let dir = node.files.incoming_dir();
     let all = if fs::exists(&dir) { fs::read_dir(&dir)? } else { Vec::new() };
     let left = all.iter().filter(|path| path.extension().is_some_and(|end| end == "restored"));
     left.into_iter().try_for_each(|path| fs::remove(node.files.disk(), path))
 }
 
-fn refusal(error: &Error) -> Refusal {
+fn backup_failed(error: &Error) -> Refusal {
     Refusal::new(Code::BackupFailed, error.to_string())
 }
 
-fn unreadable(why: impl std::fmt::Display) -> Refusal {
+fn unreadable_error(why: impl std::fmt::Display) -> Refusal {
     Refusal::new(Code::Quarantined, format!("{}: {why}", Code::Quarantined.text()))
 }
 
 /// Opens a backup location. Settings that the request omits come from the tablet's environment.
-fn open(place: pb::BackupPlace) -> Result<BackupLocation, Refusal> {
+fn open_location(place: pb::BackupPlace) -> Result<BackupLocation, Refusal> {
     let settings = Settings(place.settings.into_iter().collect());
     let opened = BackupLocation::open(&place.url, settings.or_environment(&place.url));
-    Ok(opened.map_err(|e| refusal(&e))?.with_known_reachable(place.answered))
+    Ok(opened.map_err(|e| backup_failed(&e))?.with_known_reachable(place.answered))
 }
 
 /// Runs a long task and streams its progress in bytes read. The task is cancelled when the client disconnects.
-fn reported<R, W>(
+fn run_with_progress<R, W>(
     node: Arc<Node>,
     work: impl FnOnce(Arc<Node>, Arc<AtomicU64>) -> W,
     progress: fn(u64) -> R,
@@ -71,7 +71,7 @@ where
                 () = send.closed() => return,
                 () = node.stop.cancelled() => break failed(&Code::NotServing.into()),
                 ended = &mut work => break ended.unwrap_or_else(|refusal| failed(&refusal)),
-                () = tokio::time::sleep(REPORT) => {
+                () = tokio::time::sleep(PROGRESS_INTERVAL) => {
                     // A slow client skips a progress report.
                     let _ = send.try_send(Ok(progress(done.load(Ordering::Relaxed))));
                 }

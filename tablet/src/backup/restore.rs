@@ -27,28 +27,28 @@ use stela_types::schema::Hidden;
 use stela_types::wire;
 use tonic::Status;
 
-use super::{open, refusal, reported, unreadable};
+use super::{backup_failed, open_location, run_with_progress, unreadable_error};
 use crate::node::Node;
-use crate::node::restored::Filling;
+use crate::node::restored::LogRestore;
 use crate::replica::LocalReplica;
 use crate::resource_limits;
 use crate::snapshot::Header;
 use crate::snapshot::write::copy;
-use crate::store::entry::{admitted_at, anonymous};
-use crate::store::traverse::Pages;
+use crate::store::entry::{admitted_at, without_request_id};
+use crate::store::traverse::PageRequest;
 use stela_shard::dedup::DedupSnapshot;
 
 /// The epoch of all restored entries. The first leader gets a higher epoch.
-const RESTORED: Epoch = Epoch(1);
+const RESTORE_EPOCH: Epoch = Epoch(1);
 /// Approximate size of each batch of appended entries.
-const BLOCK: usize = 4 << 20;
-const LONGEST: usize = 64 << 20;
+const APPEND_BATCH_BYTES: usize = 4 << 20;
+const MAX_RECORD_BYTES: usize = 64 << 20;
 
 pub(crate) fn serve(
     node: Arc<Node>,
     request: pb::RestoreRequest,
 ) -> BoxStream<'static, Result<pb::RestoreReply, Status>> {
-    reported(
+    run_with_progress(
         node,
         |node, done| restore(node, request, done),
         |done| pb::RestoreReply { status: wire::ok(), done, ..Default::default() },
@@ -62,29 +62,29 @@ async fn restore(
     done: Arc<AtomicU64>,
 ) -> Result<pb::RestoreReply, Refusal> {
     let key = PartitionKey::new(request.tid, request.pid);
-    let place = open(request.place.unwrap_or_default())?;
+    let place = open_location(request.place.unwrap_or_default())?;
     let pieces = request.pieces.into_iter().map(BackupChunk::from);
     let (rows, logs): (Vec<BackupChunk>, Vec<BackupChunk>) = pieces.partition(|piece| piece.rows);
     if request.rehearsal {
         // The rows need disk space twice: in the snapshot and in the log.
         let bytes: u64 = rows.iter().chain(&logs).map(|piece| piece.content).sum();
-        resource_limits::room(&node, request.memory, bytes.saturating_mul(2))?;
+        resource_limits::check_capacity(&node, request.memory, bytes.saturating_mul(2))?;
     }
     for piece in rows {
-        if piece.last > last(&node, key, request.created_index)?.0 {
+        if piece.last > restorable_last_offset(&node, key, request.created_index)?.0 {
             install(&node, key, request.created_index, &place, &piece).await?;
         }
         done.fetch_add(piece.content, Ordering::Relaxed);
     }
-    last(&node, key, request.created_index)?;
-    let filling = Filling::begin(&node, key, waits)?;
+    restorable_last_offset(&node, key, request.created_index)?;
+    let filling = LogRestore::begin(&node, key, is_awaiting_restore)?;
     for piece in logs {
-        if piece.last > last(&node, key, request.created_index)?.0 {
-            entries(&filling, &place, &piece, request.until, done.clone()).await?;
+        if piece.last > restorable_last_offset(&node, key, request.created_index)?.0 {
+            append_log_chunk(&filling, &place, &piece, request.until, done.clone()).await?;
         }
     }
-    filling.end().await?;
-    last(&node, key, request.created_index)?;
+    filling.finish().await?;
+    restorable_last_offset(&node, key, request.created_index)?;
     if request.rehearsal {
         read_back(&node, key).await?;
     }
@@ -110,31 +110,35 @@ async fn read_back(node: &Arc<Node>, key: PartitionKey) -> Result<(), Refusal> {
                 let p = shard.partitions.get(&key).ok_or(Code::TableNotFound)?;
                 let Some(index) = p.store.table().first_index() else { return Ok(()) };
                 let index = u32::try_from(index).unwrap_or(u32::MAX);
-                let pages = Pages { cursor: &cursor, ..Pages::default() };
+                let pages = PageRequest { cursor: &cursor, ..PageRequest::default() };
                 p.store.find_page(&node.log, index, pages, 0)?
             };
-            match found.read().map_err(unreadable)?.next {
+            match found.read().map_err(unreadable_error)?.next {
                 Some(next) => cursor = next,
                 None => return Ok(()),
             }
         }
     });
-    read.await.unwrap_or_else(|e| Err(unreadable(e)))
+    read.await.unwrap_or_else(|e| Err(unreadable_error(e)))
 }
 
 /// Returns the last offset of the replica, or an error if the replica is not being restored.
-fn last(node: &Node, key: PartitionKey, created_index: u64) -> Result<Offset, Refusal> {
+fn restorable_last_offset(
+    node: &Node,
+    key: PartitionKey,
+    created_index: u64,
+) -> Result<Offset, Refusal> {
     let shard = node.shard(key);
     let p = shard.partitions.get(&key).ok_or(Code::TableNotFound)?;
     let table = p.store.table();
-    if table.created_index != created_index || !waits(p) {
+    if table.created_index != created_index || !is_awaiting_restore(p) {
         let text = "this table is not being restored: nothing was changed";
         return Err(Refusal::new(Code::InvalidParameter, text));
     }
     Ok(p.last())
 }
 
-fn waits(p: &LocalReplica) -> bool {
+fn is_awaiting_restore(p: &LocalReplica) -> bool {
     matches!(p.store.table().hidden, Some(Hidden::Restoring(_))) && !p.core.leads()
 }
 
@@ -155,9 +159,9 @@ async fn install(
             id: rand::random(),
             key,
             created_index,
-            last_epoch: RESTORED,
-            epoch: RESTORED,
-            epochs: [(RESTORED, Offset(1))].into_iter().collect(),
+            last_epoch: RESTORE_EPOCH,
+            epoch: RESTORE_EPOCH,
+            epochs: [(RESTORE_EPOCH, Offset(1))].into_iter().collect(),
             dedup: DedupSnapshot::empty_at(old.offset),
             replay_from: Default::default(),
             uncleans: 0,
@@ -165,8 +169,8 @@ async fn install(
         })
     });
     let installed = match received.await {
-        Ok(()) => node.install_restored(key, path.clone(), waits).await.map(drop),
-        Err(e) => Err(refusal(&e)),
+        Ok(()) => node.install_restored(key, path.clone(), is_awaiting_restore).await.map(drop),
+        Err(e) => Err(backup_failed(&e)),
     };
     if installed.is_err() && fs::exists(&path) {
         // Best effort: what stays in that directory is removed at the next start.
@@ -176,8 +180,8 @@ async fn install(
 }
 
 /// Appends the entries of one log chunk, up to the timestamp `until` (0 means all).
-async fn entries(
-    filling: &Arc<Filling>,
+async fn append_log_chunk(
+    filling: &Arc<LogRestore>,
     place: &BackupLocation,
     piece: &BackupChunk,
     until: u64,
@@ -188,10 +192,10 @@ async fn entries(
         let mut batch: Vec<(Offset, Bytes)> = Vec::new();
         let mut bytes = 0;
         let append = |batch: &mut Vec<(Offset, Bytes)>| {
-            let appended = to.append(RESTORED, &std::mem::take(batch));
+            let appended = to.append(RESTORE_EPOCH, &std::mem::take(batch));
             appended.map_err(|refusal| io::Error::other(Error::Rejected(refusal.text)))
         };
-        while let Some(raw) = record(from)? {
+        while let Some(raw) = read_raw_record(from)? {
             let damaged = || {
                 io::Error::new(
                     io::ErrorKind::InvalidData,
@@ -206,8 +210,8 @@ async fn entries(
                 break;
             }
             bytes += raw.len();
-            batch.push((record.offset, anonymous(record.body)));
-            if bytes >= BLOCK {
+            batch.push((record.offset, without_request_id(record.body)));
+            if bytes >= APPEND_BATCH_BYTES {
                 done.fetch_add(bytes as u64, Ordering::Relaxed);
                 append(&mut batch)?;
                 bytes = 0;
@@ -215,11 +219,11 @@ async fn entries(
         }
         append(&mut batch)
     });
-    appended.await.map_err(|e| refusal(&e))
+    appended.await.map_err(|e| backup_failed(&e))
 }
 
 /// Reads the next raw record. Returns `None` at the end of the input.
-fn record(from: &mut dyn Read) -> io::Result<Option<Vec<u8>>> {
+fn read_raw_record(from: &mut dyn Read) -> io::Result<Option<Vec<u8>>> {
     let mut head = [0; 4];
     let mut read = 0;
     while read < head.len() {
@@ -230,7 +234,7 @@ fn record(from: &mut dyn Read) -> io::Result<Option<Vec<u8>>> {
         }
     }
     let len = u32::from_le_bytes(head) as usize;
-    if !(head.len()..=LONGEST).contains(&len) {
+    if !(head.len()..=MAX_RECORD_BYTES).contains(&len) {
         return Err(io::Error::new(
             io::ErrorKind::InvalidData,
             "a log record in the backup has an invalid length",

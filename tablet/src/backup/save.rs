@@ -24,27 +24,27 @@ use stela_types::wire;
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::{open, refusal, reported, unreadable};
+use super::{backup_failed, open_location, run_with_progress, unreadable_error};
 use crate::node::Node;
 use crate::pins::Pin;
-use crate::service::how_far;
-use crate::snapshot::{AT_ONCE, Snapshot};
+use crate::service::leader_read_position;
+use crate::snapshot::{CHUNKS_PER_READ, Snapshot};
 use crate::store::entry::admitted_at;
-use crate::store::places::{self, Places};
-use crate::transfer::Pace;
+use crate::store::places::{self, OffsetIndex};
+use crate::transfer::ByteRateLimiter;
 
 /// Approximate amount of log that is read and compressed at a time, chosen to fit into a CPU cache.
-const BLOCK: usize = 1 << 20;
+const READ_BATCH_BYTES: usize = 1 << 20;
 /// Maximum size of the entries in one backup chunk.
-const LOG: u64 = 64 << 30;
+const MAX_LOG_CHUNK_BYTES: u64 = 64 << 30;
 /// How far this tablet's clock may lag behind the backup's end time.
-const CLOCKS: Duration = Duration::from_secs(10);
+const MAX_CLOCK_LAG: Duration = Duration::from_secs(10);
 
 pub(crate) fn serve(
     node: Arc<Node>,
     request: pb::BackupRequest,
 ) -> BoxStream<'static, Result<pb::BackupReply, Status>> {
-    reported(
+    run_with_progress(
         node,
         |node, done| save(node, request, done),
         |done| pb::BackupReply { status: wire::ok(), done, ..Default::default() },
@@ -53,23 +53,23 @@ pub(crate) fn serve(
 }
 
 /// The data that a partition backup must write.
-struct Plan {
+struct BackupPlan {
     snapshot: Option<Arc<Snapshot>>,
     /// Entries up to this offset are already in the backup location or in the snapshot.
     after: Offset,
     /// Whether the backup starts over, which makes earlier chunks obsolete.
-    anew: bool,
+    starts_over: bool,
     /// Keeps the log from being deleted while it is read.
     _pin: Option<Pin>,
 }
 
 /// A running backup of one partition.
-struct Saving {
+struct PartitionBackupTask {
     node: Arc<Node>,
     key: PartitionKey,
     place: BackupLocation,
     folder: String,
-    pace: Pace,
+    pace: ByteRateLimiter,
     done: Arc<AtomicU64>,
 }
 
@@ -82,9 +82,9 @@ async fn save(
     let key = PartitionKey::new(target.tid, target.pid);
     let requested = request.place.clone().unwrap_or_default();
     let (folder, secret) = (requested.folder.clone(), requested.secret.clone());
-    let place = open(requested)?;
+    let place = open_location(requested)?;
     // The secret proves that the caller can read the location, and that both sides see the same location.
-    match BackupLease::read(&place, &folder).await.map_err(|e| refusal(&e))? {
+    match BackupLease::read(&place, &folder).await.map_err(|e| backup_failed(&e))? {
         Some(begun) if begun.secret == secret && !secret.is_empty() => {}
         _ => {
             let text = format!(
@@ -96,16 +96,24 @@ async fn save(
         }
     }
     await_time(&node, request.until).await?;
-    let ReadPosition { offset: to, unclean_elections: uncleans } = how_far(&node, target).await?;
-    let saving = Saving { node, key, place, folder, pace: Pace::new(request.bytes_s), done };
+    let ReadPosition { offset: to, unclean_elections: uncleans } =
+        leader_read_position(&node, target).await?;
+    let saving = PartitionBackupTask {
+        node,
+        key,
+        place,
+        folder,
+        pace: ByteRateLimiter::new(request.bytes_s),
+        done,
+    };
     let plan = saving.plan(&request, to, uncleans)?;
     let mut pieces = Vec::new();
     if let Some(snapshot) = &plan.snapshot {
-        pieces.push(saving.rows(snapshot).await?);
+        pieces.push(saving.write_snapshot_chunk(snapshot).await?);
     }
     let mut last = pieces.iter().map(|p| Offset(p.last)).fold(plan.after, Offset::max);
     let mut next = plan.after.next();
-    while let Some(log) = saving.log(next, to, request.until).await? {
+    while let Some(log) = saving.write_log_chunk(next, to, request.until).await? {
         (last, next) = (last.max(Offset(log.last)), Offset(log.last).next());
         pieces.push(log);
     }
@@ -114,7 +122,7 @@ async fn save(
         done: saving.done.load(Ordering::Relaxed),
         finished: true,
         pieces: pieces.iter().map(Into::into).collect(),
-        anew: plan.anew,
+        anew: plan.starts_over,
         last: last.0,
         last_epoch: saving.epoch_at(last)?.0,
         uncleans,
@@ -126,7 +134,7 @@ async fn save(
 
 /// Waits until the cluster time has passed `until`, so that entries admitted later are outside the backup.
 async fn await_time(node: &Node, until: u64) -> Result<(), Refusal> {
-    let deadline = Instant::now() + CLOCKS;
+    let deadline = Instant::now() + MAX_CLOCK_LAG;
     while node.time.now() <= until {
         if Instant::now() > deadline {
             let text =
@@ -138,13 +146,13 @@ async fn await_time(node: &Node, until: u64) -> Result<(), Refusal> {
     Ok(())
 }
 
-impl Saving {
+impl PartitionBackupTask {
     fn plan(
         &self,
         request: &pb::BackupRequest,
         to: Offset,
         uncleans: u64,
-    ) -> Result<Plan, Refusal> {
+    ) -> Result<BackupPlan, Refusal> {
         loop {
             let (plan, first) = {
                 let shard = self.node.shard(self.key);
@@ -165,15 +173,15 @@ impl Saving {
                     None if is_incremental => (after, false),
                     None => (Offset(0), true),
                 };
-                let first =
-                    (after < to).then(|| p.entries.place(&self.node.log, self.key, after.next()));
-                let first = first.transpose().map_err(unreadable)?;
-                (Plan { snapshot, after, anew, _pin: None }, first)
+                let first = (after < to)
+                    .then(|| p.entries.position_of(&self.node.log, self.key, after.next()));
+                let first = first.transpose().map_err(unreadable_error)?;
+                (BackupPlan { snapshot, after, starts_over: anew, _pin: None }, first)
             };
             let Some(first) = first else { return Ok(plan) };
             let pin = self.node.pin(first);
             if self.node.log.start() <= first {
-                return Ok(Plan { _pin: Some(pin), ..plan });
+                return Ok(BackupPlan { _pin: Some(pin), ..plan });
             }
         }
     }
@@ -198,19 +206,24 @@ impl Saving {
 
     /// Starts a chunk of about `expected` bytes. The name is random, so it cannot collide with an abandoned attempt
     /// that is still running.
-    async fn begin(&self, last: Offset, kind: &str, expected: u64) -> Result<ChunkWriter, Refusal> {
+    async fn start_chunk(
+        &self,
+        last: Offset,
+        kind: &str,
+        expected: u64,
+    ) -> Result<ChunkWriter, Refusal> {
         let path =
             format!("{}/{}_{last}_{:08x}.{kind}.zst", self.folder, self.key, rand::random::<u32>());
-        ChunkWriter::create(&self.place, path, expected).await.map_err(|e| refusal(&e))
+        ChunkWriter::create(&self.place, path, expected).await.map_err(|e| backup_failed(&e))
     }
 
-    async fn took(&self, bytes: u64) {
+    async fn record_and_throttle(&self, bytes: u64) {
         self.done.fetch_add(bytes, Ordering::Relaxed);
         self.pace.take(usize::try_from(bytes).unwrap_or(usize::MAX)).await;
     }
 
     /// Returns an upper bound on the timestamps of all entries. Entries of a dropped table predate the drop.
-    fn newest(&self) -> u64 {
+    fn max_entry_time(&self) -> u64 {
         let now = self.node.time.now();
         let shard = self.node.shard(self.key);
         let hidden = shard.partitions.get(&self.key).and_then(|p| p.store.table().hidden);
@@ -221,12 +234,12 @@ impl Saving {
     }
 
     /// Writes the active snapshot as one chunk.
-    async fn rows(&self, snapshot: &Arc<Snapshot>) -> Result<BackupChunk, Refusal> {
+    async fn write_snapshot_chunk(&self, snapshot: &Arc<Snapshot>) -> Result<BackupChunk, Refusal> {
         let last = snapshot.header().offset;
-        let until = self.newest();
-        let mut writer = self.begin(last, "snapshot", snapshot.bytes()).await?;
+        let until = self.max_entry_time();
+        let mut writer = self.start_chunk(last, "snapshot", snapshot.bytes()).await?;
         let chunks = snapshot.chunks();
-        let step = AT_ONCE * 4;
+        let step = CHUNKS_PER_READ * 4;
         for from in (0..chunks).step_by(step) {
             let (snapshot, to) = (snapshot.clone(), chunks.min(from + step));
             let before = writer.uncompressed_len();
@@ -236,16 +249,16 @@ impl Saving {
                     Ok(())
                 })
                 .await
-                .map_err(failed)?;
-            self.took(writer.uncompressed_len() - before).await;
+                .map_err(save_error)?;
+            self.record_and_throttle(writer.uncompressed_len() - before).await;
         }
-        let piece = writer.finish().await.map_err(failed)?;
-        Ok(BackupChunk { rows: true, last: last.0, until, body: snapshot.body(), ..piece })
+        let piece = writer.finish().await.map_err(save_error)?;
+        Ok(BackupChunk { rows: true, last: last.0, until, body: snapshot.body_end(), ..piece })
     }
 
     /// Writes the entries in `from..=to` that were admitted by `until`, or as many as fit into one chunk. Returns
     /// `None` if there are none.
-    async fn log(
+    async fn write_log_chunk(
         &self,
         from: Offset,
         to: Offset,
@@ -255,57 +268,59 @@ impl Saving {
             let shard = self.node.shard(self.key);
             let p = shard.partitions.get(&self.key).ok_or(Code::TableNotFound)?;
             let (node, places) = (self.node.clone(), p.entries.places.clone());
-            Arc::new(Committed { node, key: self.key, places, to, until })
+            Arc::new(CommittedEntryReader { node, key: self.key, places, to, until })
         };
         let reader = entries.clone();
         let first = tokio::task::spawn_blocking(move || reader.read(from, 0)).await;
-        let first = first.unwrap_or_else(|e| Err(io::Error::other(e))).map_err(unreadable)?;
+        let first = first.unwrap_or_else(|e| Err(io::Error::other(e))).map_err(unreadable_error)?;
         let Some(first) = first.first() else { return Ok(None) };
         let mut piece = BackupChunk {
             first: from.0,
             since: admitted_at(first.body()),
             ..BackupChunk::default()
         };
-        let mut writer = self.begin(to, "log", LOG).await?;
+        let mut writer = self.start_chunk(to, "log", MAX_LOG_CHUNK_BYTES).await?;
         let mut next = from;
-        while next <= to && writer.uncompressed_len() < LOG {
+        while next <= to && writer.uncompressed_len() < MAX_LOG_CHUNK_BYTES {
             let entries = entries.clone();
             let write = move |out: &mut Vec<u8>| {
-                let batch = entries.read(next, BLOCK)?;
+                let batch = entries.read(next, READ_BATCH_BYTES)?;
                 batch.iter().for_each(|record| out.extend_from_slice(record.raw()));
                 let newest = batch.iter().map(|record| admitted_at(record.body())).max();
                 Ok(batch.last().map(|last| (last.offset(), newest.unwrap_or_default())))
             };
             let before = writer.uncompressed_len();
-            let Some((last, newest)) = writer.write(write).await.map_err(failed)? else { break };
+            let Some((last, newest)) = writer.write(write).await.map_err(save_error)? else {
+                break;
+            };
             (piece.last, piece.until, next) = (last.0, piece.until.max(newest), last.next());
-            self.took(writer.uncompressed_len() - before).await;
+            self.record_and_throttle(writer.uncompressed_len() - before).await;
         }
-        let written = writer.finish().await.map_err(failed)?;
+        let written = writer.finish().await.map_err(save_error)?;
         let BackupChunk { first, last, since, until, .. } = piece;
         Ok(Some(BackupChunk { first, last, since, until, ..written }))
     }
 }
 
 /// Converts a failure to read local data, or an error of the backup location, into an RPC error.
-fn failed(error: Error) -> Refusal {
+fn save_error(error: Error) -> Refusal {
     match error {
-        Error::Corrupt(why) => unreadable(why),
-        error => refusal(&error),
+        Error::Corrupt(why) => unreadable_error(why),
+        error => backup_failed(&error),
     }
 }
 
 /// A reader of a partition's committed entries up to an offset. The positions stay valid because the log is pinned.
-struct Committed {
+struct CommittedEntryReader {
     node: Arc<Node>,
     key: PartitionKey,
-    places: Places,
+    places: OffsetIndex,
     to: Offset,
     /// Entries admitted after this timestamp are skipped; 0 disables the limit.
     until: u64,
 }
 
-impl Committed {
+impl CommittedEntryReader {
     /// Reads and verifies up to `bytes` of entries, but at least one. The result is empty if no entries remain or the
     /// next one is too new. May block on the disk.
     fn read(&self, from: Offset, bytes: usize) -> io::Result<Vec<RecordRef>> {

@@ -1,41 +1,41 @@
 //! Limits the write amplification caused by snapshots.
 //!
 //! A snapshot contains all live rows of its partition, however few have changed, so snapshots must become rarer as the
-//! data grows. On average, at most [`REWRITTEN`] bytes of snapshots are written per byte appended to the log. In
+//! data grows. On average, at most [`SNAPSHOT_BYTES_PER_LOG_BYTE`] bytes of snapshots are written per byte appended to the log. In
 //! return, the log grows to about the size of the snapshots.
 
 use stela_common::log::Position;
 
 /// Snapshot bytes allowed per byte appended to the log.
-pub(super) const REWRITTEN: u64 = 2;
+pub(super) const SNAPSHOT_BYTES_PER_LOG_BYTE: u64 = 2;
 
 /// A token bucket of bytes that may be written for snapshots, refilled by appends to the log.
 #[derive(Debug)]
-pub(crate) struct Budget {
+pub(crate) struct SnapshotBudget {
     /// The log position up to which appends have been credited.
     end: Position,
     /// The remaining bytes, which can be negative after a large snapshot.
-    left: i128,
-    most: i128,
+    balance: i128,
+    capacity: i128,
 }
 
-impl Budget {
+impl SnapshotBudget {
     /// Creates a full budget. The balance never exceeds `capacity`, however long no snapshot is made.
     pub(super) fn new(end: Position, capacity: u64) -> Self {
-        Self { end, left: capacity.into(), most: capacity.into() }
+        Self { end, balance: capacity.into(), capacity: capacity.into() }
     }
 
     /// Credits the log up to `end`, and returns whether another snapshot may be made.
     pub(super) fn allows(&mut self, end: Position) -> bool {
-        let appended = end.0.saturating_sub(self.end.0).saturating_mul(REWRITTEN);
+        let appended = end.0.saturating_sub(self.end.0).saturating_mul(SNAPSHOT_BYTES_PER_LOG_BYTE);
         self.end = self.end.max(end);
-        self.left = (self.left + i128::from(appended)).min(self.most);
-        self.left >= 0
+        self.balance = (self.balance + i128::from(appended)).min(self.capacity);
+        self.balance >= 0
     }
 
     /// Deducts the size of a written snapshot.
     pub(super) fn spend(&mut self, bytes: u64) {
-        self.left -= i128::from(bytes);
+        self.balance -= i128::from(bytes);
     }
 }
 
@@ -48,7 +48,7 @@ mod tests {
     fn the_share_of_snapshots_does_not_grow_with_the_data() {
         const STEP: u64 = 1 << 20;
         let (mut end, mut written) = (Position(0), 0);
-        let mut budget = Budget::new(end, 64 * STEP);
+        let mut budget = SnapshotBudget::new(end, 64 * STEP);
         for size in 1..10_000 {
             end.0 += STEP;
             while budget.allows(end) {
@@ -57,14 +57,17 @@ mod tests {
                 budget.spend(bytes);
                 written += bytes;
             }
-            let allowed = REWRITTEN * end.0 + 64 * STEP + size * STEP / 24;
-            assert!(written <= allowed && written + size * STEP >= REWRITTEN * end.0, "{size}");
+            let allowed = SNAPSHOT_BYTES_PER_LOG_BYTE * end.0 + 64 * STEP + size * STEP / 24;
+            assert!(
+                written <= allowed && written + size * STEP >= SNAPSHOT_BYTES_PER_LOG_BYTE * end.0,
+                "{size}"
+            );
         }
     }
 
     #[test]
-    fn a_long_pause_allows_no_more_than_the_start() {
-        let mut budget = Budget::new(Position(0), 100);
+    fn balance_is_capped_at_capacity() {
+        let mut budget = SnapshotBudget::new(Position(0), 100);
         assert!(budget.allows(Position(1 << 40)));
         budget.spend(101);
         assert!(!budget.allows(Position(1 << 40)));

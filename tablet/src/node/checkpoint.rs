@@ -7,7 +7,7 @@ use stela_shard::replica::Replica as _;
 
 use super::Node;
 use crate::replica::LocalReplica;
-use crate::store::checkpoint::{self, Replica};
+use crate::store::checkpoint::{self, ReplicaCheckpoint};
 
 impl Node {
     /// Writes the checkpoint after the log has been closed, and returns its row count. Returns `None` without writing
@@ -35,7 +35,7 @@ impl Node {
             let replica = |(key, p): (&_, &LocalReplica)| {
                 let mut dedup = p.dedup.clone();
                 dedup.truncated(p.applied);
-                Ok(Replica {
+                Ok(ReplicaCheckpoint {
                     key: *key,
                     snapshot: p.store.snapshot().map(|s| s.header().id),
                     replay_from: p.entries.replay_from(),
@@ -47,9 +47,9 @@ impl Node {
                     commit: p.applied.min(p.core.commit()),
                     dedup: dedup.to_snapshot(),
                     places: p.entries.places.clone(),
-                    tail: p.entries.behind(p.applied),
-                    grown: p.store.grown(),
-                    indexes: p.store.freeze(to)?,
+                    tail: p.entries.entries_after(p.applied),
+                    grown: p.store.bytes_since_snapshot(),
+                    indexes: p.store.write_checkpoint(to)?,
                 })
             };
             partitions().map(replica).collect()

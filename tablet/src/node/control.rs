@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use stela_types::ids::{Incarnation, PartitionKey, TableId};
 
 use super::Node;
-use crate::disk::{Fences, Held};
+use crate::disk::{Fences, HostedTable};
 
 /// The number of answered heartbeats that repeat the confirmation of a drop, enough for the nameserver leader to have
 /// received it.
-pub(crate) const CONFIRM: u32 = 100;
+pub(crate) const DROP_CONFIRM_HEARTBEATS: u32 = 100;
 
 /// The address of a tablet.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -33,7 +33,7 @@ pub struct RemovalConfirmation {
 #[derive(Default)]
 pub struct Control {
     /// The tables that have replicas here.
-    pub tables: BTreeMap<TableId, Held>,
+    pub tables: BTreeMap<TableId, HostedTable>,
     /// The fences against orders of former controllers (R20).
     pub fences: Fences,
     /// The Raft index up to which the meta group's decisions are known.
@@ -53,12 +53,12 @@ pub struct Control {
 impl Control {
     /// Creates the state from the stored tables and fences.
     #[must_use]
-    pub fn new(tables: BTreeMap<TableId, Held>, fences: Fences) -> Self {
+    pub fn new(tables: BTreeMap<TableId, HostedTable>, fences: Fences) -> Self {
         Self { tables, fences, ..Self::default() }
     }
 
     /// Counts an answered heartbeat, and forgets the confirmations that have been sent often enough.
-    pub fn confirmed(&mut self) {
+    pub fn count_confirmation(&mut self) {
         let again = |left: &mut u32| {
             *left = left.saturating_sub(1);
             *left > 0
@@ -72,7 +72,7 @@ impl Node {
     /// Returns the dropped tables and replicas whose purge records are synced, so that they cannot reappear after a
     /// crash. Each replica is paired with the Raft index of its removal.
     #[must_use]
-    pub(crate) fn purged(&self) -> (BTreeSet<TableId>, Vec<(PartitionKey, u64)>) {
+    pub(crate) fn durably_purged(&self) -> (BTreeSet<TableId>, Vec<(PartitionKey, u64)>) {
         // Read this first: once a table is in `dropping`, all its replicas are in their shards' `purging`.
         let (mut tables, mut replicas) = {
             let control = self.control();

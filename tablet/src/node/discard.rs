@@ -1,7 +1,7 @@
 //! The only path by which partition data is deleted: replicas, log tails and snapshots.
 //!
 //! **Invariant**: deleted data exists elsewhere, unless a user dropped the table. Callers ensure this, and
-//! [`Kept::check`] asserts it even in production: the process exits rather than delete what may be the only copy. (The
+//! [`DeletionProof::check`] asserts it even in production: the process exits rather than delete what may be the only copy. (The
 //! log itself is only trimmed where snapshots cover its entries; see [`retain`](super::retain).)
 
 use std::io;
@@ -12,25 +12,25 @@ use stela_types::code::Code;
 use stela_types::ids::{Offset, PartitionKey};
 
 use super::{Node, Section, Shard};
-use crate::callers::refuse;
+use crate::callers::fail_waiters;
 use crate::reaper;
 use crate::snapshot::files;
 
 /// The evidence that a replica's data may be deleted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Kept {
+pub(crate) enum DeletionProof {
     /// A user dropped the table, so nothing has to be preserved.
     Dropped,
     /// All entries up to this offset are on the leader or in `lost+found`.
-    Upto(Offset),
+    PreservedUpTo(Offset),
 }
 
-impl Kept {
+impl DeletionProof {
     /// Panics if deleting the replica would lose entries.
     pub(super) fn check(self, shard: &Shard, key: PartitionKey) {
         let last = shard.last(key).unwrap_or_default();
         assert!(
-            matches!(self, Self::Dropped) || matches!(self, Self::Upto(to) if last <= to),
+            matches!(self, Self::Dropped) || matches!(self, Self::PreservedUpTo(to) if last <= to),
             "partition {key} was to be deleted up to entry {last}, and is kept elsewhere only as {self:?}: nothing was deleted"
         );
     }
@@ -38,14 +38,14 @@ impl Kept {
 
 /// Deletes a replica: stops serving it and writes a purge record that invalidates its log records. Its snapshots are
 /// removed once that record is synced.
-pub(crate) fn discard(section: &mut Section<'_>, key: PartitionKey, proof: Kept) {
+pub(crate) fn discard_replica(section: &mut Section<'_>, key: PartitionKey, proof: DeletionProof) {
     let shard = &mut *section.shard;
     proof.check(shard, key);
     shard.leaving.remove(&key);
     shard.proposals.remove(&key);
     reaper::free(shard.orphans.remove(&key));
     if let Some(mut p) = shard.partitions.remove(&key) {
-        refuse(p.waiting.take(), &Code::TableNotFound.into(), "", p.core.epoch());
+        fail_waiters(p.waiting.take(), &Code::TableNotFound.into(), "", p.core.epoch());
         p.wake_waiting();
         reaper::free(p);
     }
@@ -56,7 +56,7 @@ pub(crate) fn discard(section: &mut Section<'_>, key: PartitionKey, proof: Kept)
 }
 
 /// Retries the purge records that could not be appended earlier.
-pub(crate) fn purge_again(section: &mut Section<'_>) {
+pub(crate) fn retry_pending_purges(section: &mut Section<'_>) {
     let left = section.shard.purging.iter().filter(|(_, end)| end.is_none());
     left.for_each(|(key, _)| section.work.write(*key, Record::Purge));
 }
@@ -95,13 +95,13 @@ impl Node {
             fs::remove_dir_all(&dir)?;
             return disk.sync_dir(&self.files.snapshots(), SyncReason::Replace);
         };
-        let others = files::others(&dir, keep.as_deref())?;
+        let others = files::list_except(&dir, keep.as_deref())?;
         others.iter().try_for_each(|path| disk.remove_file(path))?;
         if others.is_empty() { Ok(()) } else { disk.sync_dir(&dir, SyncReason::Replace) }
     }
 
     /// Removes obsolete snapshots, logging any failure.
-    pub(crate) fn retire(&self, key: PartitionKey) {
+    pub(crate) fn remove_obsolete_snapshots(&self, key: PartitionKey) {
         if let Err(error) = self.remove_snapshots(key) {
             tracing::warn!(%key, %error, "cannot remove an obsolete snapshot; will retry after the next snapshot");
         }

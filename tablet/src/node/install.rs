@@ -21,26 +21,26 @@ use stela_types::ids::{Offset, PartitionKey};
 use stela_types::schema::Table;
 
 use super::Node;
-use super::set_aside::Elsewhere;
-use super::snapshot::Unmade;
+use super::set_aside::PeerLog;
+use super::snapshot::SnapshotError;
 use crate::replica::LocalReplica;
 use crate::snapshot::{Header, Snapshot, files};
 use crate::store::Store;
 
 /// The suspension lasts until the installation has ended.
-const UNTIL_DONE: Duration = Duration::MAX;
+const SUSPEND_INDEFINITELY: Duration = Duration::MAX;
 /// How long to wait for the replica to accept the snapshot. A core that is rejoining its leader briefly does not expect
 /// one.
-const ASKED: Duration = Duration::from_secs(3);
-const AGAIN: Duration = Duration::from_millis(10);
+const ACCEPT_TIMEOUT: Duration = Duration::from_secs(3);
+const ACCEPT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Ends the suspension of a replica when the installation finishes or fails.
-struct Suspended<'a> {
+struct SuspensionGuard<'a> {
     node: &'a Node,
     key: PartitionKey,
 }
 
-impl Drop for Suspended<'_> {
+impl Drop for SuspensionGuard<'_> {
     fn drop(&mut self) {
         let mut shard = self.node.shard(self.key);
         if let Some(p) = shard.partitions.get_mut(&self.key) {
@@ -66,7 +66,7 @@ impl Node {
         common: Option<Offset>,
         may_replace: fn(&LocalReplica) -> bool,
     ) -> Result<Offset, Refusal> {
-        self.install_one(key, file, common, may_replace, true).await
+        self.install_exclusively(key, file, common, may_replace, true).await
     }
 
     /// Installs a snapshot from a backup into an empty replica. No data is replaced and the backup still exists, so the
@@ -80,10 +80,10 @@ impl Node {
         file: PathBuf,
         may_replace: fn(&LocalReplica) -> bool,
     ) -> Result<Offset, Refusal> {
-        self.install_one(key, file, Some(Offset(0)), may_replace, false).await
+        self.install_exclusively(key, file, Some(Offset(0)), may_replace, false).await
     }
 
-    async fn install_one(
+    async fn install_exclusively(
         self: &Arc<Self>,
         key: PartitionKey,
         file: PathBuf,
@@ -95,7 +95,7 @@ impl Node {
         let node = self.clone();
         let install = move || node.install(key, &file, common, may_replace, read_back);
         let done = tokio::task::spawn_blocking(install).await;
-        let done = done.unwrap_or_else(|e| Err(Unmade::Unreadable(e.to_string())));
+        let done = done.unwrap_or_else(|e| Err(SnapshotError::Unreadable(e.to_string())));
         done.inspect_err(
             |e| tracing::warn!(%key, error = %e, "cannot install the leader's snapshot"),
         )
@@ -109,10 +109,10 @@ impl Node {
         common: Option<Offset>,
         may_replace: fn(&LocalReplica) -> bool,
         read_back: bool,
-    ) -> Result<Offset, Unmade> {
+    ) -> Result<Offset, SnapshotError> {
         let disk = self.files.disk();
         let mut snapshot = Snapshot::open(disk, file)?;
-        let table = self.fits(key, &snapshot)?;
+        let table = self.validate_snapshot(key, &snapshot)?;
         let dir = self.files.snapshots_of(key);
         fs::create_dir_all(disk, &dir)?;
         let path = files::installed(&dir, snapshot.header().id);
@@ -121,16 +121,16 @@ impl Node {
             snapshot.read_back(disk).inspect_err(|_| _ = fs::remove(disk, file))?;
         }
         files::publish(disk, file, &path)?;
-        snapshot.renamed(path.clone());
+        snapshot.set_path(path.clone());
         let snapshot = Arc::new(snapshot);
         let mut store = Store::load(table, snapshot.clone()).inspect_err(|_| {
             // Best effort: the file is inactive, and is removed when the next snapshot becomes active.
             let _ = fs::remove(disk, &path);
         })?;
 
-        let _suspended = Suspended { node: self, key };
-        let given_up = self.give_up_copy(key, snapshot.header(), common, may_replace);
-        let noted = given_up.and_then(|()| self.note_installed(key, &snapshot));
+        let _suspended = SuspensionGuard { node: self, key };
+        let given_up = self.suspend_and_save_divergent(key, snapshot.header(), common, may_replace);
+        let noted = given_up.and_then(|()| self.append_installed_record(key, &snapshot));
         let (at, end) = noted.inspect_err(|_| {
             // Best effort, as above; it can still be installed later.
             let _ = files::publish(disk, &path, file);
@@ -142,29 +142,29 @@ impl Node {
                 return Err(Refusal::from(Code::TableNotFound).into());
             };
             store.set_table(p.store.table().clone());
-            let before = p.installed(store, &snapshot, at);
-            shard.touch(key);
+            let before = p.replace_with_snapshot(store, &snapshot, at);
+            shard.mark_report_changed(key);
             before
         };
         drop(before);
         self.report.notify_one();
         let offset = snapshot.header().offset;
         tracing::info!(%key, %offset, "a leader's snapshot is installed");
-        self.retire(key);
+        self.remove_obsolete_snapshots(key);
         Ok(offset)
     }
 
     /// Waits until the replica may be replaced, suspends it, and saves its entries after the common point.
-    fn give_up_copy(
+    fn suspend_and_save_divergent(
         &self,
         key: PartitionKey,
         new: &Header,
         common: Option<Offset>,
         may_replace: fn(&LocalReplica) -> bool,
-    ) -> Result<(), Unmade> {
-        let until = Millis::now().plus(ASKED);
+    ) -> Result<(), SnapshotError> {
+        let until = Millis::now().plus(ACCEPT_TIMEOUT);
         let leader_log = loop {
-            let leader_log = self.act(key, |section| {
+            let leader_log = self.with_section(key, |section| {
                 let replica = section.shard.partitions.get(&key);
                 let p = replica.ok_or(Refusal::from(Code::TableNotFound))?;
                 if p.core.leads() && !p.health.is_suspended() {
@@ -175,27 +175,31 @@ impl Node {
                 }
                 let common = common.unwrap_or_else(|| p.applied.min(p.core.commit()));
                 let leader_log = match p.health.is_intact() {
-                    true => Elsewhere { common, ..Elsewhere::default() },
+                    true => PeerLog { common, ..PeerLog::default() },
                     // A corrupt replica does not know which of its entries are readable.
-                    false => Elsewhere { common, epochs: new.epochs.clone(), last: new.offset },
+                    false => PeerLog { common, epochs: new.epochs.clone(), last: new.offset },
                 };
-                suspend(section, key, UNTIL_DONE);
+                suspend(section, key, SUSPEND_INDEFINITELY);
                 Ok(Some(leader_log))
             })?;
             if let Some(leader_log) = leader_log {
                 break leader_log;
             }
             if Millis::now() > until || self.stop.is_cancelled() {
-                return Err(Unmade::GivenUp("the replica is not expecting a snapshot"));
+                return Err(SnapshotError::Aborted("the replica is not expecting a snapshot"));
             }
-            std::thread::sleep(AGAIN);
+            std::thread::sleep(ACCEPT_POLL_INTERVAL);
         };
-        self.set_aside(key, &leader_log)?;
+        self.save_divergent_data(key, &leader_log)?;
         Ok(())
     }
 
     /// Checks that the snapshot belongs to this partition and table, and returns the table.
-    fn fits(&self, key: PartitionKey, snapshot: &Snapshot) -> Result<Arc<Table>, Unmade> {
+    fn validate_snapshot(
+        &self,
+        key: PartitionKey,
+        snapshot: &Snapshot,
+    ) -> Result<Arc<Table>, SnapshotError> {
         let shard = self.shard(key);
         let p = shard.partitions.get(&key).ok_or(Refusal::from(Code::TableNotFound))?;
         let (header, table) = (snapshot.header(), p.store.table());
@@ -206,7 +210,7 @@ impl Node {
             return Err(snapshot.invalid("it is of another creation of the table").into());
         }
         if header.indexes.len() > table.indexes.len() {
-            return Err(Unmade::GivenUp("this replica does not know yet of an index in it"));
+            return Err(SnapshotError::Aborted("this replica does not know yet of an index in it"));
         }
         if let Some(why) = &header.damaged {
             return Err(snapshot.invalid(&format!("its copy was damaged: {why}")).into());
@@ -215,11 +219,11 @@ impl Node {
     }
 
     /// Appends the `Installed` record that activates the snapshot. Returns its start and end positions.
-    fn note_installed(
+    fn append_installed_record(
         &self,
         key: PartitionKey,
         snapshot: &Snapshot,
-    ) -> Result<(Position, Position), Unmade> {
+    ) -> Result<(Position, Position), SnapshotError> {
         let header = snapshot.header();
         let record = NewRecord {
             kind: Kind::Installed,
@@ -235,19 +239,19 @@ impl Node {
             return Err(Refusal::from(Code::TableNotFound).into());
         }
         let appended = self.log.append(&[record]).map_err(|e| match e {
-            AppendError::Io(e) => Unmade::Disk(e),
-            e => Unmade::Unreadable(e.to_string()),
+            AppendError::Io(e) => SnapshotError::Disk(e),
+            e => SnapshotError::Unreadable(e.to_string()),
         })?;
         let at = appended.positions.first().copied().unwrap_or_default();
         Ok((at, appended.end))
     }
 
-    fn await_synced(&self, end: Position) -> Result<(), Unmade> {
+    fn await_synced(&self, end: Position) -> Result<(), SnapshotError> {
         let mut synced = self.log.watch_synced();
         let runtime = tokio::runtime::Handle::current();
         match runtime.block_on(synced.wait_for(|to| *to >= end)) {
             Ok(_) => Ok(()),
-            Err(_) => Err(Unmade::GivenUp("the log has ended")),
+            Err(_) => Err(SnapshotError::Aborted("the log has ended")),
         }
     }
 }

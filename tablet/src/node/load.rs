@@ -16,26 +16,33 @@ use stela_types::schema::Table;
 
 use super::{Node, Shard};
 use crate::replica::LocalReplica;
-use crate::replica::loading::{LoadingProgress, Pending, Ready, in_parallel, make, side_by_side};
-use crate::store::recover::Loaded;
+use crate::replica::loading::{
+    LoadedStore, LoadingProgress, PendingLoad, in_parallel, load_group, split_into_groups,
+};
+use crate::store::recover::RecoveredReplica;
 
 impl Node {
     /// Adds a replica recovered from the log. A small replica is loaded immediately; otherwise returns the work to pass
     /// to [`load`](Self::load).
-    pub(crate) fn host(
+    pub(crate) fn add_replica(
         &self,
         shard: &mut Shard,
         key: PartitionKey,
         table: Arc<Table>,
-        mut loaded: Loaded,
-    ) -> Option<Pending> {
+        mut loaded: RecoveredReplica,
+    ) -> Option<PendingLoad> {
         let now = Millis::now();
         let identity = self.identity(key, &table);
-        loaded.replay_from = loaded.counts_from();
-        let pending = Pending::new(key, table.clone(), &mut loaded);
+        loaded.replay_from = loaded.replay_start();
+        let pending = PendingLoad::new(key, table.clone(), &mut loaded);
         let mut partition = LocalReplica::new(identity.clone(), table, loaded, now);
         let later = if pending.is_small() {
-            make(vec![pending], &self.log, || true, |_, _, ready| partition.loaded(ready));
+            load_group(
+                vec![pending],
+                &self.log,
+                || true,
+                |_, _, ready| partition.install_loaded_store(ready),
+            );
             partition.restart(identity, Write(0), now);
             None
         } else {
@@ -51,15 +58,15 @@ impl Node {
     }
 
     /// Loads replicas on one thread per core. Returns early if the node stops.
-    pub(crate) fn load(self: &Arc<Self>, mut pending: Vec<Pending>) {
-        pending.sort_by_key(Pending::size);
+    pub(crate) fn load(self: &Arc<Self>, mut pending: Vec<PendingLoad>) {
+        pending.sort_by_key(PendingLoad::size);
         let started = std::time::Instant::now();
-        let (count, rows) = (pending.len(), pending.iter().map(Pending::size).sum::<u64>());
-        let keys: Vec<_> = pending.iter().map(Pending::key).collect();
+        let (count, rows) = (pending.len(), pending.iter().map(PendingLoad::size).sum::<u64>());
+        let keys: Vec<_> = pending.iter().map(PendingLoad::key).collect();
         let should_continue = || !self.stop.is_cancelled();
-        in_parallel(side_by_side(pending), |some| {
-            make(some, &self.log, should_continue, |key, progress, ready| {
-                self.loaded(key, progress, ready)
+        in_parallel(split_into_groups(pending), |some| {
+            load_group(some, &self.log, should_continue, |key, progress, ready| {
+                self.finish_loading(key, progress, ready)
             });
         });
         if self.stop.is_cancelled() {
@@ -68,7 +75,7 @@ impl Node {
         self.discard_checkpoint();
         // If a snapshot is being made, obsolete files are left for the next snapshot to remove.
         if let Ok(_one) = self.snapshots.try_lock() {
-            keys.into_iter().for_each(|key| self.retire(key));
+            keys.into_iter().for_each(|key| self.remove_obsolete_snapshots(key));
         }
         if count > 0 {
             tracing::info!(
@@ -81,28 +88,33 @@ impl Node {
     }
 
     /// Rebuilds the store of a replica whose applied entries were truncated.
-    pub(super) fn refill(&self, key: PartitionKey) {
+    pub(super) fn rebuild_store(&self, key: PartitionKey) {
         let found = {
             let shard = self.shard(key);
             let p = shard.partitions.get(&key);
-            p.and_then(|p| Some((p.void(), p.loading()?.clone())))
+            p.and_then(|p| Some((p.rebuild_plan(), p.loading()?.clone())))
         };
         let Some((void, progress)) = found else { return };
         let ready = void.fill(&self.log, key, &|| !self.stop.is_cancelled());
         if !self.stop.is_cancelled() {
-            self.loaded(key, &progress, ready);
+            self.finish_loading(key, &progress, ready);
         }
     }
 
     /// Installs a loaded store and resumes the replica, unless it was dropped in the meantime.
-    fn loaded(&self, key: PartitionKey, progress: &Arc<LoadingProgress>, ready: Ready) {
+    fn finish_loading(
+        &self,
+        key: PartitionKey,
+        progress: &Arc<LoadingProgress>,
+        ready: LoadedStore,
+    ) {
         let is_same_load = |p: &LocalReplica| p.loading().is_some_and(|l| Arc::ptr_eq(l, progress));
-        self.act(key, |section| {
+        self.with_section(key, |section| {
             let Some(p) = section.shard.partitions.get_mut(&key).filter(|p| is_same_load(p)) else {
                 return;
             };
             let was_intact = p.health.is_intact();
-            p.loaded(ready);
+            p.install_loaded_store(ready);
             if let Some(why) = p.health.quarantine().filter(|_| was_intact) {
                 tracing::error!(%key, %why, "replica is quarantined");
             }

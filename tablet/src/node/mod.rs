@@ -55,23 +55,23 @@ use tokio_util::sync::CancellationToken;
 
 use crate::config::Config;
 use crate::disk::Files;
-use crate::level::{Marked, RaiseError};
+use crate::level::{DirectoryLevel, RaiseError};
 use crate::pins::Pins;
-use crate::read_latency::Reads;
+use crate::read_latency::ReadLatencies;
 use crate::time::ClusterTime;
 use crate::transfer::Transfers;
 use crate::workers::RecentWrites;
 
-use budget::Budget;
-pub(crate) use control::CONFIRM;
+use budget::SnapshotBudget;
+pub(crate) use control::DROP_CONFIRM_HEARTBEATS;
 pub use control::{Address, Control, RemovalConfirmation};
-pub(crate) use discard::{Kept, discard, purge_again};
+pub(crate) use discard::{DeletionProof, discard_replica, retry_pending_purges};
 pub use section::Section;
-pub(crate) use set_aside::Elsewhere;
-pub use shard::{Incoming, Locked, Outgoing, Shard, shard_of};
+pub(crate) use set_aside::PeerLog;
+pub use shard::{Incoming, LockedShard, Outgoing, Shard, shard_of};
 
 /// How long one critical section may apply entries. The rest is deferred, so that other threads can take the lock.
-const SECTION: Duration = Duration::from_millis(1);
+const SECTION_TIME_LIMIT: Duration = Duration::from_millis(1);
 
 /// The shared state of a running tablet.
 pub struct Node {
@@ -86,7 +86,7 @@ pub struct Node {
     /// How late periodic tasks run.
     pub delays: Mutex<Histogram>,
     /// How long reads took, by their kind.
-    pub reads: Reads,
+    pub reads: ReadLatencies,
     /// Tracks recent writes, so that long reads can yield to them.
     pub(crate) recent_writes: RecentWrites,
     /// Stops the tablet.
@@ -108,15 +108,15 @@ pub struct Node {
     /// Held while table files and their in-memory records are changed. It must be taken before all other locks.
     pub table_files: Mutex<()>,
     /// Whether a log sync is hung (R23).
-    pub(crate) hangs: AtomicBool,
+    pub(crate) disk_hung: AtomicBool,
     /// Whether the data files exceed the memory available for the page cache.
-    pub(crate) cold: AtomicBool,
+    pub(crate) exceeds_page_cache: AtomicBool,
     /// Whether the indexes exceed their memory limit.
-    pub(crate) full: AtomicBool,
+    pub(crate) memory_full: AtomicBool,
     /// Whether free disk space is below the reserve.
-    pub(crate) short: AtomicBool,
+    pub(crate) disk_low: AtomicBool,
     /// Whether memory or disk space is nearly exhausted, in which case dropped tables are no longer retained.
-    pub(crate) tight: AtomicBool,
+    pub(crate) near_resource_limit: AtomicBool,
     /// The CPU utilization of the tablet's threads in percent, plus 1; 0 until it has been measured.
     pub(crate) load: AtomicU32,
     /// Snapshots that are sent to and received from other tablets.
@@ -127,11 +127,11 @@ pub struct Node {
     pins: Pins,
     shards: Vec<Mutex<Shard>>,
     /// One per shard, notified when a critical section has deferred work.
-    behind: Vec<Notify>,
+    deferred_work: Vec<Notify>,
     control: Mutex<Control>,
-    marked: Marked,
+    directory_level: DirectoryLevel,
     /// The write budget for automatic snapshots.
-    budget: Mutex<Budget>,
+    budget: Mutex<SnapshotBudget>,
     conns: AtomicU64,
     /// The tablet's id; 0 until it is registered.
     tablet: AtomicU32,
@@ -140,14 +140,14 @@ pub struct Node {
     /// The length of the last lease in milliseconds, or 0 before the first.
     lease_length: AtomicU64,
     /// Whether all received decisions have been applied. The tablet may extend its own lease only then (R17b).
-    informed: AtomicBool,
+    decisions_applied: AtomicBool,
     /// The number of files written while applying nameserver decisions.
     progress: AtomicU64,
 }
 
 /// A record of a received frame.
 #[derive(Clone, Debug)]
-pub struct Received {
+pub struct ReceivedRecord {
     /// The encoded record.
     pub raw: Bytes,
     /// The entry's offset.
@@ -181,7 +181,7 @@ impl Node {
         log: Log,
         stop: CancellationToken,
         control: Control,
-        marked: Marked,
+        marked: DirectoryLevel,
     ) -> Arc<Self> {
         let now = Millis::now();
         Arc::new(Self {
@@ -195,29 +195,29 @@ impl Node {
             report: Notify::new(),
             peers: Notify::new(),
             delays: Mutex::default(),
-            reads: Reads::default(),
+            reads: ReadLatencies::default(),
             recent_writes: RecentWrites::default(),
             addresses: RwLock::default(),
             known_nameservers: RwLock::default(),
             table_files: Mutex::new(()),
-            hangs: AtomicBool::new(false),
-            cold: AtomicBool::new(false),
-            full: AtomicBool::new(false),
-            short: AtomicBool::new(false),
-            tight: AtomicBool::new(false),
+            disk_hung: AtomicBool::new(false),
+            exceeds_page_cache: AtomicBool::new(false),
+            memory_full: AtomicBool::new(false),
+            disk_low: AtomicBool::new(false),
+            near_resource_limit: AtomicBool::new(false),
             load: AtomicU32::new(0),
             snapshots: tokio::sync::Mutex::new(()),
             pins: Pins::default(),
             shards: (0..config.threads.max(1)).map(|_| Mutex::new(Shard::new(now))).collect(),
-            behind: (0..config.threads.max(1)).map(|_| Notify::new()).collect(),
+            deferred_work: (0..config.threads.max(1)).map(|_| Notify::new()).collect(),
             control: Mutex::new(control),
-            marked,
-            budget: Mutex::new(Budget::new(log.end(), config.log_keep)),
+            directory_level: marked,
+            budget: Mutex::new(SnapshotBudget::new(log.end(), config.log_keep)),
             conns: AtomicU64::new(1),
             tablet: AtomicU32::new(0),
             lease_until: AtomicU64::new(0),
             lease_length: AtomicU64::new(0),
-            informed: AtomicBool::new(false),
+            decisions_applied: AtomicBool::new(false),
             progress: AtomicU64::new(0),
             log,
             config,
@@ -225,14 +225,14 @@ impl Node {
     }
 
     /// Allocates an ID for a new connection.
-    pub fn conn(&self) -> Conn {
+    pub fn next_conn_id(&self) -> Conn {
         Conn(self.conns.fetch_add(1, Ordering::Relaxed))
     }
 
     /// The format level of this tablet.
     #[must_use]
     pub fn level(&self) -> Level {
-        self.marked.level()
+        self.directory_level.level()
     }
 
     /// Adopts a format level that another server reports as active.
@@ -241,7 +241,7 @@ impl Node {
     /// Fails if this version does not know the level, or on an I/O error. The message that carried the level must then
     /// not be applied.
     pub fn raise_level(&self, level: Level) -> Result<(), RaiseError> {
-        self.marked.raise(&self.files, level)
+        self.directory_level.raise(&self.files, level)
     }
 
     /// The tablet's id; 0 until it is registered.
@@ -251,7 +251,7 @@ impl Node {
     }
 
     /// Stores the tablet ID assigned at registration and restarts the replicas' cores with it.
-    pub(crate) fn adopt(&self, tablet: TabletId) {
+    pub(crate) fn set_tablet_id(&self, tablet: TabletId) {
         self.tablet.store(tablet.0, Ordering::Release);
         for mut shard in self.shards() {
             for (key, p) in &mut shard.partitions {
@@ -269,16 +269,16 @@ impl Node {
 
     /// Returns the length of the last lease, or zero if the tablet must not extend it.
     pub(crate) fn lease_length(&self) -> Duration {
-        let informed = self.informed.load(Ordering::Acquire);
+        let informed = self.decisions_applied.load(Ordering::Acquire);
         Duration::from_millis(if informed { self.lease_length.load(Ordering::Acquire) } else { 0 })
     }
 
     /// Records whether all received decisions have been applied, and the lease length unless it is 0.
-    pub(crate) fn is_informed(&self, informed: bool, lease_ms: u32) {
+    pub(crate) fn set_decisions_applied(&self, informed: bool, lease_ms: u32) {
         if lease_ms != 0 {
             self.lease_length.store(lease_ms.into(), Ordering::Release);
         }
-        self.informed.store(informed, Ordering::Release);
+        self.decisions_applied.store(informed, Ordering::Release);
     }
 
     /// Extends the lease. Returns `false` if it already lasts until `until`.
@@ -287,7 +287,7 @@ impl Node {
     }
 
     /// Counts a file written while applying nameserver decisions.
-    pub(crate) fn progressed(&self) {
+    pub(crate) fn record_progress(&self) {
         self.progress.fetch_add(1, Ordering::Relaxed);
     }
 
@@ -324,18 +324,18 @@ impl Node {
     }
 
     /// Locks the shard of a partition, for reads or for changes that do not involve a replication core.
-    pub fn shard(&self, key: PartitionKey) -> Locked<'_> {
-        Locked::new(&self.shards[self.shard_of(key)])
+    pub fn shard(&self, key: PartitionKey) -> LockedShard<'_> {
+        LockedShard::new(&self.shards[self.shard_of(key)])
     }
 
     /// Locks one shard.
-    pub fn shard_at(&self, at: usize) -> Locked<'_> {
-        Locked::new(&self.shards[at])
+    pub fn shard_at(&self, at: usize) -> LockedShard<'_> {
+        LockedShard::new(&self.shards[at])
     }
 
     /// Locks each shard in turn.
-    pub fn shards(&self) -> impl Iterator<Item = Locked<'_>> {
-        self.shards.iter().map(Locked::new)
+    pub fn shards(&self) -> impl Iterator<Item = LockedShard<'_>> {
+        self.shards.iter().map(LockedShard::new)
     }
 
     /// The database of a table that has a replica here.
@@ -353,62 +353,62 @@ impl Node {
     }
 
     /// Runs `f` in a critical section of the shard that owns `key`.
-    pub fn act<R>(&self, key: PartitionKey, f: impl FnOnce(&mut Section<'_>) -> R) -> R {
-        self.act_at(self.shard_of(key), f)
+    pub fn with_section<R>(&self, key: PartitionKey, f: impl FnOnce(&mut Section<'_>) -> R) -> R {
+        self.with_section_at(self.shard_of(key), f)
     }
 
     /// Runs `f` in a critical section of the shard with index `at`.
-    pub fn act_at<R>(&self, at: usize, f: impl FnOnce(&mut Section<'_>) -> R) -> R {
+    pub fn with_section_at<R>(&self, at: usize, f: impl FnOnce(&mut Section<'_>) -> R) -> R {
         let mut guard = self.shard_at(at);
-        guard.begun = Instant::now();
-        guard.until = guard.begun + SECTION;
+        guard.section_start = Instant::now();
+        guard.section_deadline = guard.section_start + SECTION_TIME_LIMIT;
         let mut section = Section { node: self, shard: &mut guard, work: PendingWork::default() };
         let result = f(&mut section);
         finish(&mut section);
-        for key in section.shard.void.clone() {
+        for key in section.shard.needs_rebuild.clone() {
             // Its core is rebuilt when the store is filled.
             if !section.shard.is_suspended(key) {
                 suspend(&mut section, key, Duration::MAX);
             }
         }
-        if !guard.behind.is_empty() || !guard.void.is_empty() {
-            self.behind[at].notify_one();
+        if !guard.behind.is_empty() || !guard.needs_rebuild.is_empty() {
+            self.deferred_work[at].notify_one();
         }
         result
     }
 
     /// Performs the work that a shard's critical sections have deferred, until the node stops.
-    pub(crate) async fn catch_up(self: Arc<Self>, at: usize) {
+    pub(crate) async fn run_deferred_work(self: Arc<Self>, at: usize) {
         loop {
             tokio::select! {
                 () = self.stop.cancelled() => return,
-                () = self.behind[at].notified() => {}
+                () = self.deferred_work[at].notified() => {}
             }
             let (behind, void) = {
                 let mut shard = self.shard_at(at);
-                (std::mem::take(&mut shard.behind), std::mem::take(&mut shard.void))
+                (std::mem::take(&mut shard.behind), std::mem::take(&mut shard.needs_rebuild))
             };
             for key in void {
                 let node = self.clone();
-                tokio::task::spawn_blocking(move || node.refill(key));
+                tokio::task::spawn_blocking(move || node.rebuild_store(key));
             }
             for key in behind {
-                let left = self.act_at(at, |section| {
+                let left = self.with_section_at(at, |section| {
                     commit(section, key, Offset(0));
-                    section.shard.touch(key);
+                    section.shard.mark_report_changed(key);
                     section.shard.behind.contains(&key)
                 });
                 if left {
                     // Sleep so that long-running work holds the lock at most half of the time.
-                    tokio::time::sleep(SECTION).await;
+                    tokio::time::sleep(SECTION_TIME_LIMIT).await;
                 }
             }
         }
     }
 
     /// Runs `f` in a critical section of each shard in turn.
-    pub fn act_on_all(&self, mut f: impl FnMut(&mut Section<'_>)) {
-        (0..self.shards.len()).for_each(|at| self.act_at(at, &mut f));
+    pub fn with_each_section(&self, mut f: impl FnMut(&mut Section<'_>)) {
+        (0..self.shards.len()).for_each(|at| self.with_section_at(at, &mut f));
     }
 
     /// The identity of a replica's core.

@@ -16,10 +16,10 @@ use crate::replica::LocalReplica;
 use crate::replica::loading::LoadingProgress;
 
 /// Appending blocks while more than this much of the log is unsynced.
-const UNSYNCED: u64 = 32 << 20;
+const MAX_UNSYNCED_BYTES: u64 = 32 << 20;
 
 /// A running restore of one replica's log. The replica counts as loading until this is finished or dropped.
-pub(crate) struct Filling {
+pub(crate) struct LogRestore {
     node: Arc<Node>,
     key: PartitionKey,
     /// Identifies this attempt, by pointer equality.
@@ -28,7 +28,7 @@ pub(crate) struct Filling {
     end: Mutex<Position>,
 }
 
-impl Filling {
+impl LogRestore {
     /// Starts the restore and suspends the replica, if `may_restore` allows it.
     ///
     /// # Errors
@@ -39,13 +39,13 @@ impl Filling {
         may_restore: fn(&LocalReplica) -> bool,
     ) -> Result<Arc<Self>, Refusal> {
         let progress = Arc::new(LoadingProgress::new(1));
-        node.act(key, |section| {
+        node.with_section(key, |section| {
             let p = section.shard.partitions.get(&key).ok_or(Code::TableNotFound)?;
             if let Some(loading) = p.loading() {
                 return Err(loading.refusal());
             }
             if !may_restore(p) {
-                return Err(gone());
+                return Err(not_restoring_error());
             }
             suspend(section, key, Duration::MAX);
             if let Some(p) = section.shard.partitions.get_mut(&key) {
@@ -68,8 +68,8 @@ impl Filling {
             // Every record of a partition is appended under its shard's lock.
             let mut shard = node.shard(key);
             let p = shard.partitions.get_mut(&key).ok_or(Code::TableNotFound)?;
-            if !self.goes_on(p) {
-                return Err(gone());
+            if !self.is_current_attempt(p) {
+                return Err(not_restoring_error());
             }
             let have = p.last();
             let new: Vec<_> = entries.iter().filter(|(offset, _)| *offset > have).collect();
@@ -93,28 +93,28 @@ impl Filling {
                     body,
                 })
                 .collect();
-            let appended = node.log.append(&records).map_err(|e| refused(&e))?;
+            let appended = node.log.append(&records).map_err(|e| append_error(&e))?;
             for ((offset, _), at) in new.iter().zip(appended.positions) {
                 // The store is built from all entries at the end.
                 p.appended(*offset, epoch, at);
                 p.applied = *offset;
             }
-            shard.touch(key);
+            shard.mark_report_changed(key);
             appended.end
         };
         *self.end.lock() = end;
         let runtime = tokio::runtime::Handle::current();
-        runtime.block_on(self.synced(Position(end.0.saturating_sub(UNSYNCED))))
+        runtime.block_on(self.wait_synced(Position(end.0.saturating_sub(MAX_UNSYNCED_BYTES))))
     }
 
     /// Waits until the log is synced up to `end`.
-    async fn synced(&self, end: Position) -> Result<(), Refusal> {
+    async fn wait_synced(&self, end: Position) -> Result<(), Refusal> {
         let mut synced = self.node.log.watch_synced();
         let waited = synced.wait_for(|to| *to >= end).await.map(drop);
         waited.map_err(|_| Refusal::new(Code::NotServing, "the log has ended"))
     }
 
-    fn goes_on(&self, p: &LocalReplica) -> bool {
+    fn is_current_attempt(&self, p: &LocalReplica) -> bool {
         p.loading().is_some_and(|progress| Arc::ptr_eq(progress, &self.progress))
     }
 
@@ -122,16 +122,16 @@ impl Filling {
     ///
     /// # Errors
     /// Fails if the entries cannot be read.
-    pub(crate) async fn end(&self) -> Result<(), Refusal> {
+    pub(crate) async fn finish(&self) -> Result<(), Refusal> {
         let (node, key, end) = (self.node.clone(), self.key, *self.end.lock());
-        self.synced(end).await?;
+        self.wait_synced(end).await?;
         if !self.close() {
-            return Err(gone());
+            return Err(not_restoring_error());
         }
         let filled = tokio::task::spawn_blocking(move || {
-            node.refill(key);
+            node.rebuild_store(key);
             let shard = node.shard(key);
-            let p = shard.partitions.get(&key).ok_or_else(gone)?;
+            let p = shard.partitions.get(&key).ok_or_else(not_restoring_error)?;
             match p.health.quarantine() {
                 Some(why) => Err(Refusal::new(Code::Quarantined, why.to_owned())),
                 None => Ok(()),
@@ -143,26 +143,26 @@ impl Filling {
     /// Prevents further appends. Returns `false` if the attempt had already ended.
     fn close(&self) -> bool {
         let mut shard = self.node.shard(self.key);
-        let p = shard.partitions.get_mut(&self.key).filter(|p| self.goes_on(p));
+        let p = shard.partitions.get_mut(&self.key).filter(|p| self.is_current_attempt(p));
         p.map(|p| p.begin_loading(Arc::new(LoadingProgress::new(1)))).is_some()
     }
 }
 
-impl Drop for Filling {
+impl Drop for LogRestore {
     fn drop(&mut self) {
         // The attempt was abandoned. A later one resumes after the entries appended so far.
         if self.close() {
             let (node, key) = (self.node.clone(), self.key);
-            std::thread::spawn(move || node.refill(key));
+            std::thread::spawn(move || node.rebuild_store(key));
         }
     }
 }
 
-fn gone() -> Refusal {
+fn not_restoring_error() -> Refusal {
     Refusal::new(Code::InvalidParameter, "the table is not being restored any more")
 }
 
-fn refused(error: &AppendError) -> Refusal {
+fn append_error(error: &AppendError) -> Refusal {
     let code = if error.is_full() { Code::DiskFull } else { Code::WriteDataFailed };
     Refusal::new(code, format!("{}: {error}", code.text()))
 }

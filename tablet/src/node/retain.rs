@@ -19,13 +19,13 @@ use stela_replica::message::Input;
 use stela_shard::step::step;
 
 use super::Node;
-use super::set_aside::PIECE;
-use super::snapshot::Unmade;
+use super::set_aside::SAVED_FILE_BYTES;
+use super::snapshot::SnapshotError;
 use crate::pins::Pin;
 use crate::replica::LocalReplica;
 
 /// A batch of records that is saved as one file.
-struct Gathered {
+struct RecordBatch {
     first: Offset,
     last: Offset,
     epoch: Epoch,
@@ -42,23 +42,25 @@ impl Node {
 
     /// Makes the snapshots that are needed and trims the log. `may_try` decides whether a partition is attempted. Waits
     /// for running snapshots.
-    pub(crate) async fn keep_short(
+    pub(crate) async fn compact_log(
         self: &Arc<Self>,
         may_try: &mut impl FnMut(PartitionKey) -> bool,
     ) {
-        for key in self.due() {
+        for key in self.snapshot_candidates() {
             if may_try(key) {
                 // The cause of a failure has been logged.
                 let _ = self.make_snapshot(key).await;
             }
         }
-        let mut pinning: Vec<_> =
-            self.shards().flat_map(|shard| shard.needs().collect::<Vec<_>>()).collect();
+        let mut pinning: Vec<_> = self
+            .shards()
+            .flat_map(|shard| shard.needed_log_positions().collect::<Vec<_>>())
+            .collect();
         pinning.sort_by_key(|(_, at)| *at);
         let mut pinning = pinning.into_iter();
         loop {
             let node = self.clone();
-            let given = tokio::task::spawn_blocking(move || node.give_back()).await;
+            let given = tokio::task::spawn_blocking(move || node.trim_log()).await;
             if let Ok(Err(error)) = given {
                 tracing::warn!(%error, "cannot trim the log");
                 return;
@@ -66,11 +68,13 @@ impl Node {
             // Entries in the last segment do not make the log longer.
             let last = self.log.end().0 / self.segment_length();
             let next = pinning.next().filter(|(_, at)| at.0 / self.segment_length() < last);
-            let Some((key, _)) = next.filter(|_| self.log_is_long() && self.may_rewrite()) else {
+            let Some((key, _)) =
+                next.filter(|_| self.is_log_over_limit() && self.budget_allows_snapshot())
+            else {
                 return;
             };
             if may_try(key) {
-                self.shorten(key).await;
+                self.unpin_log(key).await;
             }
         }
     }
@@ -84,12 +88,13 @@ impl Node {
         let mut keys = Vec::new();
         for shard in self.shards() {
             let changed = shard.partitions.iter().filter(|(_, p)| changed(p));
-            let share = |p: &LocalReplica| p.store.grown() * 1000 / p.store.disk().max(1);
+            let share =
+                |p: &LocalReplica| p.store.bytes_since_snapshot() * 1000 / p.store.disk().max(1);
             keys.extend(changed.map(|(key, p)| (share(p), *key)));
         }
         keys.sort_unstable_by(|a, b| b.cmp(a));
         for (_, key) in keys {
-            if !self.may_rewrite() {
+            if !self.budget_allows_snapshot() {
                 return;
             }
             // The cause of a failure has been logged; the next one is tried.
@@ -98,22 +103,24 @@ impl Node {
     }
 
     /// Returns the replicas that need a snapshot, ordered by descending growth.
-    fn due(&self) -> Vec<PartitionKey> {
+    fn snapshot_candidates(&self) -> Vec<PartitionKey> {
         let policy = self.config.snapshots;
-        let (may_rewrite, free) = (self.may_rewrite(), self.free());
+        let (may_rewrite, free) = (self.budget_allows_snapshot(), self.free_disk_bytes());
         let is_due = |p: &LocalReplica| {
             let entries = p.applied.0.saturating_sub(p.store.base().0);
             let below = p.store.snapshot().map_or(0, |s| s.bytes());
-            let many = policy.every != 0 && entries >= policy.every;
+            let many = policy.entry_threshold != 0 && entries >= policy.entry_threshold;
             p.health.is_intact()
                 && !p.snapshots.paused
                 && p.snapshots.may_fit(free, p.store.records())
-                && (many || (may_rewrite && p.store.grown() > policy.grown.max(below)))
+                && (many
+                    || (may_rewrite
+                        && p.store.bytes_since_snapshot() > policy.min_growth_bytes.max(below)))
         };
         let mut due = Vec::new();
         for shard in self.shards() {
             let some = shard.partitions.iter().filter(|(_, p)| is_due(p));
-            due.extend(some.map(|(key, p)| (p.store.grown(), *key)));
+            due.extend(some.map(|(key, p)| (p.store.bytes_since_snapshot(), *key)));
         }
         due.sort_unstable_by(|a, b| b.cmp(a));
         due.into_iter().map(|(_, key)| key).collect()
@@ -121,8 +128,8 @@ impl Node {
 
     /// Frees the log that a replica retains, by snapshotting it or, if it is corrupt or orphaned, by moving its records
     /// to separate files.
-    async fn shorten(self: &Arc<Self>, key: PartitionKey) {
-        let free = self.free();
+    async fn unpin_log(self: &Arc<Self>, key: PartitionKey) {
+        let free = self.free_disk_bytes();
         let may_fit = {
             let shard = self.shard(key);
             let intact = shard.partitions.get(&key).filter(|p| p.health.is_intact());
@@ -137,7 +144,7 @@ impl Node {
         }
         let _snapshot_lock = self.snapshots.lock().await;
         let node = self.clone();
-        let moved = tokio::task::spawn_blocking(move || node.release(key)).await;
+        let moved = tokio::task::spawn_blocking(move || node.evacuate_corrupt_replica(key)).await;
         match moved {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
@@ -151,13 +158,15 @@ impl Node {
 
     /// Moves the records of a corrupt replica out of the log. Readable data goes into a snapshot that is marked as
     /// corrupt, and the remaining records are copied unchanged to `lost+found`.
-    fn release(&self, key: PartitionKey) -> Result<(), Unmade> {
+    fn evacuate_corrupt_replica(&self, key: PartitionKey) -> Result<(), SnapshotError> {
         let here = self.shard(key).partitions.contains_key(&key);
-        let base = if here { self.make(key, true)? } else { Offset(0) };
-        let Some(from) = self.shard(key).needs().find(|(k, _)| *k == key).map(|(_, at)| at) else {
+        let base = if here { self.make_snapshot_blocking(key, true)? } else { Offset(0) };
+        let Some(from) =
+            self.shard(key).needed_log_positions().find(|(k, _)| *k == key).map(|(_, at)| at)
+        else {
             return Ok(());
         };
-        self.move_out(key, from, |offset, _| offset > base)?;
+        self.save_matching_entries(key, from, |offset, _| offset > base)?;
         let mut shard = self.shard(key);
         if let Some(p) = shard.partitions.get_mut(&key) {
             p.entries.released = true;
@@ -169,17 +178,17 @@ impl Node {
     }
 
     /// Copies the entries of a partition that match `should_save` from the log to `lost+found`, and syncs them.
-    pub(super) fn move_out(
+    pub(super) fn save_matching_entries(
         &self,
         key: PartitionKey,
         from: Position,
         should_save: impl Fn(Offset, Epoch) -> bool,
     ) -> io::Result<()> {
         let mut walk = self.log.walk(from.max(self.log.start()));
-        let mut batch: Option<Gathered> = None;
+        let mut batch: Option<RecordBatch> = None;
         loop {
             let record = walk.next();
-            let full = batch.as_ref().is_some_and(|g| g.raw.len() >= PIECE);
+            let full = batch.as_ref().is_some_and(|g| g.raw.len() >= SAVED_FILE_BYTES);
             if let Some(g) = batch.take_if(|_| record.is_none() || full) {
                 self.save_records(key, g.epoch, (g.first, g.last), &g.raw)?;
             }
@@ -187,7 +196,7 @@ impl Node {
             if (record.partition, record.kind) == (key, Kind::Entry)
                 && should_save(record.offset, record.epoch)
             {
-                let g = batch.get_or_insert_with(|| Gathered {
+                let g = batch.get_or_insert_with(|| RecordBatch {
                     first: record.offset,
                     last: record.offset,
                     epoch: record.epoch,
@@ -200,24 +209,24 @@ impl Node {
     }
 
     /// Returns whether the log exceeds its target size.
-    fn log_is_long(&self) -> bool {
+    fn is_log_over_limit(&self) -> bool {
         let segments = self.log.size().segments as u64;
         segments > 2 && segments * self.segment_length() > self.log_keep()
     }
 
     /// Returns the target size of the log, which is 0 while disk space is low.
     fn log_keep(&self) -> u64 {
-        if self.is_short() { 0 } else { self.config.log_keep }
+        if self.is_disk_low() { 0 } else { self.config.log_keep }
     }
 
     /// Returns whether free disk space is below the reserve.
-    fn is_short(&self) -> bool {
-        self.short.load(Ordering::Relaxed)
+    fn is_disk_low(&self) -> bool {
+        self.disk_low.load(Ordering::Relaxed)
     }
 
     /// Returns whether the budget allows an optional snapshot now.
-    fn may_rewrite(&self) -> bool {
-        self.is_short() || self.budget.lock().allows(self.log.end())
+    fn budget_allows_snapshot(&self) -> bool {
+        self.is_disk_low() || self.budget.lock().allows(self.log.end())
     }
 
     fn segment_length(&self) -> u64 {
@@ -226,8 +235,8 @@ impl Node {
     }
 
     /// Deletes the log segments that are no longer needed.
-    fn give_back(&self) -> io::Result<()> {
-        let long = self.log_is_long();
+    fn trim_log(&self) -> io::Result<()> {
+        let long = self.is_log_over_limit();
         // Hold the lock until the deletion is done, so that a caller that pins a position can tell from the log's start
         // whether it was too late.
         let pins = self.pins.lock();
@@ -236,7 +245,7 @@ impl Node {
         let mut oldest_needed =
             pins.values().fold(recent, |oldest_needed, pinned| oldest_needed.min(*pinned));
         for shard in self.shards() {
-            let needed = shard.needs().map(|(_, at)| at);
+            let needed = shard.needed_log_positions().map(|(_, at)| at);
             let followers = shard.shipped_from().filter(|_| !long);
             oldest_needed = needed.chain(followers).fold(oldest_needed, Ord::min);
         }
@@ -249,15 +258,19 @@ impl Node {
         for mut shard in self.shards() {
             shard.partitions.values_mut().for_each(|p| p.trim(upto));
         }
-        self.tell_floors();
+        self.notify_log_floors();
         self.log.purge(upto)
     }
 
     /// Tells the cores where their logs now start, so that followers that need deleted entries rejoin (R29).
-    fn tell_floors(&self) {
-        self.act_on_all(|section| {
-            let floors: Vec<_> =
-                section.shard.partitions.iter().map(|(k, p)| (*k, p.entries.below())).collect();
+    fn notify_log_floors(&self) {
+        self.with_each_section(|section| {
+            let floors: Vec<_> = section
+                .shard
+                .partitions
+                .iter()
+                .map(|(k, p)| (*k, p.entries.last_trimmed()))
+                .collect();
             for (key, below) in floors {
                 step(section, key, Input::Floor(below), &[]);
             }

@@ -16,16 +16,16 @@ use stela_types::code::Code;
 use stela_types::ids::{Epoch, Offset, PartitionKey};
 use stela_types::schema::Sync;
 
-use super::discard::Kept;
-use super::{Incoming, Node, Received, Shard};
-use crate::batch_queue::{BatchQueue, Gather};
-use crate::callers::{Waiter, existed, not_written, refuse};
+use super::discard::DeletionProof;
+use super::{Incoming, Node, ReceivedRecord, Shard};
+use crate::batch_queue::{BatchQueue, Batchable};
+use crate::callers::{Waiter, condition_unmet_reply, fail_unwritten, fail_waiters};
 use crate::replica::LocalReplica;
 use crate::store::places;
-use crate::transfer::Want;
+use crate::transfer::SnapshotRequest;
 
 /// Maximum size of one append, unless a single record is larger.
-const APPEND: usize = 8 << 20;
+const MAX_APPEND_BYTES: usize = 8 << 20;
 
 /// A critical section.
 pub struct Section<'a> {
@@ -37,13 +37,13 @@ pub struct Section<'a> {
     pub work: PendingWork<LocalReplica>,
 }
 
-impl<T: Gather> Queue<T> for BatchQueue<T> {
+impl<T: Batchable> Queue<T> for BatchQueue<T> {
     fn fill(&mut self, add: impl FnOnce(&mut T)) {
         Self::fill(self, add);
     }
 }
 
-impl stela_shard::replica::Received for Received {
+impl stela_shard::replica::Received for ReceivedRecord {
     fn offset(&self) -> Offset {
         self.offset
     }
@@ -57,9 +57,9 @@ impl stela_shard::replica::Received for Received {
     }
 }
 
-type Unwritten = (PartitionKey, Record<LocalReplica>);
+type PendingRecord = (PartitionKey, Record<LocalReplica>);
 
-fn len(record: &Record<LocalReplica>) -> usize {
+fn record_len(record: &Record<LocalReplica>) -> usize {
     match record {
         Record::New { body, .. } => RECORD_HEADER + body.len(),
         Record::Received { entry, .. } => entry.raw.len(),
@@ -69,12 +69,12 @@ fn len(record: &Record<LocalReplica>) -> usize {
 
 impl Section<'_> {
     /// Returns the longest prefix of `records` that fits into one append, and at least one record.
-    fn batch<'r>(&self, records: &'r [Unwritten]) -> &'r [Unwritten] {
+    fn batch<'r>(&self, records: &'r [PendingRecord]) -> &'r [PendingRecord] {
         // Stay well below the size of a segment.
-        let max_bytes = APPEND.min(self.node.config.segment_bytes as usize / 4);
+        let max_bytes = MAX_APPEND_BYTES.min(self.node.config.segment_bytes as usize / 4);
         let mut bytes = 0;
         let fit = records.iter().take_while(|(_, record)| {
-            bytes += len(record);
+            bytes += record_len(record);
             bytes <= max_bytes
         });
         &records[..fit.count().max(1)]
@@ -82,7 +82,7 @@ impl Section<'_> {
 
     /// Returns how long the sync of these records may be delayed: the shortest `sync=interval` of their tables. Records
     /// other than entries are synced immediately.
-    fn patience(&self, records: &[Unwritten]) -> Duration {
+    fn max_sync_delay(&self, records: &[PendingRecord]) -> Duration {
         let mut min_ms = u32::MAX;
         let mut known: Option<(PartitionKey, u32)> = None;
         for (key, record) in records {
@@ -105,7 +105,11 @@ impl Section<'_> {
     }
 
     /// Converts a record into the log's input format, with `body` as its content.
-    fn piece<'r>(&self, (key, record): &'r Unwritten, body: &'r [&'r [u8]]) -> BatchRecord<'r> {
+    fn to_log_record<'r>(
+        &self,
+        (key, record): &'r PendingRecord,
+        body: &'r [&'r [u8]],
+    ) -> BatchRecord<'r> {
         let new = |kind, offset, epoch, commit_lag| {
             BatchRecord::New(NewRecord { kind, partition: *key, offset, epoch, commit_lag, body })
         };
@@ -128,7 +132,7 @@ impl Section<'_> {
 
     /// Saves the entries after `to` in `lost+found`. Returns the last saved offset, or `to` if there was nothing to
     /// save.
-    fn save(&self, key: PartitionKey, to: Offset) -> std::io::Result<Offset> {
+    fn save_entries_after(&self, key: PartitionKey, to: Offset) -> std::io::Result<Offset> {
         let Some(p) = self.shard.partitions.get(&key) else { return Ok(to) };
         let last = p.last();
         if last <= to {
@@ -167,7 +171,7 @@ impl Host for Section<'_> {
         self.node.lease_until()
     }
 
-    fn append(&mut self, records: &[Unwritten]) -> Result<Appended, AppendError> {
+    fn append(&mut self, records: &[PendingRecord]) -> Result<Appended, AppendError> {
         let records = self.batch(records);
         let bodies: Vec<[&[u8]; 1]> = records
             .iter()
@@ -177,14 +181,15 @@ impl Host for Section<'_> {
                 Record::Received { .. } | Record::Truncate { .. } | Record::Purge => [&[][..]],
             })
             .collect();
-        let pieces = records.iter().zip(&bodies).map(|(record, body)| self.piece(record, body));
+        let pieces =
+            records.iter().zip(&bodies).map(|(record, body)| self.to_log_record(record, body));
         let pieces: Vec<BatchRecord<'_>> = pieces.collect();
-        let appended = self.node.log.append_within(&pieces, self.patience(records));
+        let appended = self.node.log.append_within(&pieces, self.max_sync_delay(records));
         match &appended {
-            Ok(_) if std::mem::take(&mut self.shard.refused) => {
+            Ok(_) if std::mem::take(&mut self.shard.append_failing) => {
                 tracing::info!("log appends succeed again");
             }
-            Err(error) if !std::mem::replace(&mut self.shard.refused, true) => {
+            Err(error) if !std::mem::replace(&mut self.shard.append_failing, true) => {
                 tracing::error!(%error, "cannot append to the log");
             }
             _ => {}
@@ -201,16 +206,16 @@ impl Host for Section<'_> {
                     "its leader has entries up to {to} only, and its snapshot those up to {base}: it must be rebuilt"
                 )));
             }
-            if p.snapshots.forbids_cut(to) {
+            if p.snapshots.forbids_truncation(to) {
                 tracing::warn!(%key, %to, "cannot truncate entries of a running snapshot; will retry");
                 return Err(TruncateError::Transient);
             }
         }
-        let saved = self.save(key, to).map_err(|error| {
+        let saved = self.save_entries_after(key, to).map_err(|error| {
             tracing::error!(%key, %error, "cannot save a divergent tail; the log was not truncated");
             TruncateError::Transient
         })?;
-        Kept::Upto(saved).check(self.shard, key);
+        DeletionProof::PreservedUpTo(saved).check(self.shard, key);
         Ok(())
     }
 
@@ -218,7 +223,7 @@ impl Host for Section<'_> {
         let Some(p) = self.shard.partitions.get_mut(&key) else { return };
         p.truncated(&self.node.log, key, to, at);
         if p.loading().is_some() {
-            self.shard.void.insert(key);
+            self.shard.needs_rebuild.insert(key);
         }
     }
 
@@ -229,7 +234,7 @@ impl Host for Section<'_> {
     }
 
     fn apply(&mut self, key: PartitionKey) -> Result<(), ApplyError> {
-        let until = self.shard.until;
+        let until = self.shard.section_deadline;
         let replica = self.shard.partitions.get_mut(&key);
         replica.map_or(Ok(()), |p| p.apply(&self.node.log, key, until))
     }
@@ -237,16 +242,16 @@ impl Host for Section<'_> {
     fn acknowledge(&mut self, key: PartitionKey, done: Vec<(Offset, Vec<Waiter>)>) {
         let Shard { common, writes, .. } = &mut *self.shard;
         let Some(p) = common.partitions.get(&key) else { return };
-        let (mut answer, now) = (p.answer(), Instant::now());
+        let (mut answer, now) = (p.ack_reply(), Instant::now());
         for (offset, waiters) in done {
             answer.offset = offset.0;
-            let Some(ignored) = p.refused.look(offset) else {
-                refuse(waiters, &Code::UnknownOutcome.into(), "", p.core.epoch());
+            let Some(ignored) = p.skipped_puts.was_skipped(offset) else {
+                fail_waiters(waiters, &Code::UnknownOutcome.into(), "", p.core.epoch());
                 continue;
             };
-            let existed = ignored.then(|| existed(&answer));
+            let existed = ignored.then(|| condition_unmet_reply(&answer));
             for waiter in waiters {
-                writes.add(now.saturating_duration_since(waiter.since));
+                writes.add(now.saturating_duration_since(waiter.admitted_at));
                 waiter.caller.answer(existed.as_ref().unwrap_or(&answer));
             }
         }
@@ -256,11 +261,11 @@ impl Host for Section<'_> {
         let Some(p) = self.shard.partitions.get(&key) else { return };
         let epoch = p.core.epoch();
         match why {
-            WriteFailure::NotWritten(error) => not_written(waiters, error),
-            WriteFailure::NoLease => refuse(waiters, &Code::LeaseExpired.into(), "", epoch),
+            WriteFailure::NotWritten(error) => fail_unwritten(waiters, error),
+            WriteFailure::NoLease => fail_waiters(waiters, &Code::LeaseExpired.into(), "", epoch),
             WriteFailure::NotLeading => {
                 let leader = self.node.leader_hint(self.shard, key);
-                refuse(waiters, &Code::TableIsFollower.into(), &leader, epoch);
+                fail_waiters(waiters, &Code::TableIsFollower.into(), &leader, epoch);
                 p.wake_waiting();
             }
         }
@@ -271,14 +276,14 @@ impl Host for Section<'_> {
         match output {
             Output::Ship { conn, .. } => {
                 if let Some(outgoing) = shard.outgoing.get(conn) {
-                    node.transfers.joined(key, outgoing.peer);
+                    node.transfers.on_follower_joined(key, outgoing.peer);
                 }
                 return;
             }
             Output::FetchSnapshot { peer, incarnation, common, offset } => {
                 let (peer, incarnation) = (*peer, *incarnation);
-                let want = Want { peer, incarnation, common: *common, offset: *offset };
-                return node.transfers.want(key, want);
+                let want = SnapshotRequest { peer, incarnation, common: *common, offset: *offset };
+                return node.transfers.request_snapshot(key, want);
             }
             Output::Propose { .. } => return node.propose.notify_one(),
             Output::Serving { epoch, start } => {
@@ -307,7 +312,7 @@ impl Host for Section<'_> {
     }
 
     fn changed(&mut self, key: PartitionKey) {
-        self.shard.touch(key);
+        self.shard.mark_report_changed(key);
     }
 
     fn on_corruption(&mut self, key: PartitionKey, why: &str) {

@@ -14,14 +14,14 @@ use stela_types::ids::{Epoch, Offset, PartitionKey};
 
 use super::Node;
 use crate::snapshot::{Snapshot, files};
-use crate::store::places::{Places, read_entries};
+use crate::store::places::{OffsetIndex, read_entries};
 
 /// Approximate size of one file of saved records.
-pub(super) const PIECE: usize = 16 << 20;
+pub(super) const SAVED_FILE_BYTES: usize = 16 << 20;
 
 /// A summary of the entries that another replica has.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Elsewhere {
+pub(crate) struct PeerLog {
     /// The other replica has all local entries up to this offset.
     pub common: Offset,
     /// The epoch history of the other replica's log.
@@ -30,7 +30,7 @@ pub(crate) struct Elsewhere {
     pub last: Offset,
 }
 
-impl Elsewhere {
+impl PeerLog {
     /// Returns whether the other replica has an entry. Equal offset and epoch imply equal logs up to that entry.
     fn has(&self, offset: Offset, epoch: Epoch) -> bool {
         let same = || offset <= self.last && self.epochs.epoch_at(offset) == epoch;
@@ -39,10 +39,10 @@ impl Elsewhere {
 }
 
 /// The state of an intact replica, captured under the shard lock.
-struct Whole {
+struct IntactReplica {
     last: Offset,
     epochs: Epochs,
-    places: Places,
+    places: OffsetIndex,
     snapshot: Option<Arc<Snapshot>>,
 }
 
@@ -52,7 +52,11 @@ impl Node {
     ///
     /// # Errors
     /// Fails on an I/O error or if the disk is full; the replica must then be kept. A retry saves nothing twice.
-    pub(crate) fn set_aside(&self, key: PartitionKey, peer: &Elsewhere) -> io::Result<Offset> {
+    pub(crate) fn save_divergent_data(
+        &self,
+        key: PartitionKey,
+        peer: &PeerLog,
+    ) -> io::Result<Offset> {
         let _pin = self.pin(self.log.start());
         let (last, intact) = {
             let shard = self.shard(key);
@@ -60,7 +64,7 @@ impl Node {
             if let Some(loading) = p.and_then(|p| p.loading()) {
                 return Err(io::Error::other(loading.refusal().text));
             }
-            let intact = p.filter(|p| p.health.is_intact()).map(|p| Whole {
+            let intact = p.filter(|p| p.health.is_intact()).map(|p| IntactReplica {
                 last: p.last(),
                 epochs: p.entries.epochs.clone(),
                 places: p.entries.places.clone(),
@@ -72,17 +76,22 @@ impl Node {
             Some(copy) => match self.save_entries(key, &copy, peer) {
                 Err(error) if error.kind() == io::ErrorKind::InvalidData => {
                     tracing::error!(%key, %error, "cannot read the replica being discarded; saving all of its remaining data");
-                    self.save_remains(key, peer)?;
+                    self.save_corrupt_replica(key, peer)?;
                 }
                 saved => saved?,
             },
-            None => self.save_remains(key, peer)?,
+            None => self.save_corrupt_replica(key, peer)?,
         }
         Ok(last)
     }
 
     /// Saves the entries of an intact replica after the last one that both replicas share.
-    fn save_entries(&self, key: PartitionKey, copy: &Whole, peer: &Elsewhere) -> io::Result<()> {
+    fn save_entries(
+        &self,
+        key: PartitionKey,
+        copy: &IntactReplica,
+        peer: &PeerLog,
+    ) -> io::Result<()> {
         let common = copy.epochs.common_point(copy.last, &peer.epochs, peer.last);
         let first = common.max(peer.common).next();
         if first > copy.last {
@@ -95,7 +104,8 @@ impl Node {
         let mut next = first.max(readable);
         while next <= copy.last {
             let damaged = |e| io::Error::new(io::ErrorKind::InvalidData, e);
-            let found = read_entries(&self.log, &copy.places, key, next, copy.last, PIECE);
+            let found =
+                read_entries(&self.log, &copy.places, key, next, copy.last, SAVED_FILE_BYTES);
             let found = found.map_err(damaged)?;
             let Some(end) = found.last() else { break };
             let raw: Vec<u8> = found.iter().flat_map(|r| r.raw().iter().copied()).collect();
@@ -106,9 +116,11 @@ impl Node {
     }
 
     /// Saves all records and snapshots of a corrupt replica, except those that the other replica has.
-    fn save_remains(&self, key: PartitionKey, peer: &Elsewhere) -> io::Result<()> {
-        self.move_out(key, self.log.start(), |offset, epoch| !peer.has(offset, epoch))?;
-        for path in files::others(&self.files.snapshots_of(key), None)? {
+    fn save_corrupt_replica(&self, key: PartitionKey, peer: &PeerLog) -> io::Result<()> {
+        self.save_matching_entries(key, self.log.start(), |offset, epoch| {
+            !peer.has(offset, epoch)
+        })?;
+        for path in files::list_except(&self.files.snapshots_of(key), None)? {
             let unfinished = path.extension().is_some_and(|extension| extension == "tmp");
             // An unreadable snapshot may hold entries that exist nowhere else.
             let known = Snapshot::open(self.files.disk(), &path)
@@ -129,7 +141,7 @@ impl Node {
         raw: &[u8],
     ) -> io::Result<()> {
         // Leave a quarter of the disk reserve for other files. Puts are rejected well before this point.
-        if self.free() < self.config.disk_reserve / 4 + raw.len() as u64 {
+        if self.free_disk_bytes() < self.config.disk_reserve / 4 + raw.len() as u64 {
             let text =
                 "lost+found has no room for entries that only this copy has: free disk space";
             return Err(io::Error::new(io::ErrorKind::StorageFull, text));

@@ -18,8 +18,8 @@ use tokio::sync::Notify;
 
 use crate::batch_queue::BatchQueue;
 use crate::replica::LocalReplica;
-use crate::store::recover::Loaded;
-use crate::told::Removal;
+use crate::store::recover::RecoveredReplica;
+use crate::told::RemovalOrder;
 
 /// Returns the index of the shard that owns a partition.
 #[must_use]
@@ -38,7 +38,7 @@ pub struct Shard {
     /// The state used by the replication logic in `stela_shard`.
     pub(super) common: common::Shard<LocalReplica>,
     /// Replicas of unknown tables. They are kept and reported, but never served (R37).
-    pub orphans: BTreeMap<PartitionKey, Loaded>,
+    pub orphans: BTreeMap<PartitionKey, RecoveredReplica>,
     /// Replicas with changes that have not been reported to the nameserver.
     pub unreported: Vec<PartitionKey>,
     /// Notified when a follower grants a read permit, for which reads may be waiting (R11).
@@ -46,23 +46,23 @@ pub struct Shard {
     /// Whether any replica's report has changed since the last tick.
     pub changed: bool,
     /// Replicas that will be deleted once the entries that their leader lacks are saved in `lost+found`.
-    pub leaving: BTreeMap<PartitionKey, Removal>,
+    pub leaving: BTreeMap<PartitionKey, RemovalOrder>,
     /// Dropped replicas, each with the end position of its purge record, or `None` if that has not been appended yet.
     pub purging: BTreeMap<PartitionKey, Option<Position>>,
     /// Replicas whose store must be rebuilt.
-    pub(crate) void: BTreeSet<PartitionKey>,
+    pub(crate) needs_rebuild: BTreeSet<PartitionKey>,
     /// Time spent waiting for this shard's lock.
-    pub(crate) waits: Histogram,
+    pub(crate) lock_waits: Histogram,
     /// Time spent holding this shard's lock.
-    pub(crate) holds: Histogram,
+    pub(crate) lock_holds: Histogram,
     /// Write latency from admission to acknowledgement.
     pub(crate) writes: Histogram,
     /// When the current critical section should end.
-    pub(super) until: Instant,
+    pub(super) section_deadline: Instant,
     /// When the current critical section started.
-    pub(crate) begun: Instant,
+    pub(crate) section_start: Instant,
     /// Whether the last append to the log failed.
-    pub(super) refused: bool,
+    pub(super) append_failing: bool,
 }
 
 impl Deref for Shard {
@@ -80,12 +80,12 @@ impl DerefMut for Shard {
 }
 
 /// A guard of a shard's lock that records wait and hold times.
-pub struct Locked<'a> {
+pub struct LockedShard<'a> {
     shard: MutexGuard<'a, Shard>,
     since: Instant,
 }
 
-impl<'a> Locked<'a> {
+impl<'a> LockedShard<'a> {
     pub(super) fn new(shard: &'a Mutex<Shard>) -> Self {
         if let Some(shard) = shard.try_lock() {
             return Self { shard, since: Instant::now() };
@@ -93,12 +93,12 @@ impl<'a> Locked<'a> {
         let wait_start = Instant::now();
         let mut shard = shard.lock();
         let since = Instant::now();
-        shard.waits.add(since - wait_start);
+        shard.lock_waits.add(since - wait_start);
         Self { shard, since }
     }
 }
 
-impl Deref for Locked<'_> {
+impl Deref for LockedShard<'_> {
     type Target = Shard;
 
     fn deref(&self) -> &Shard {
@@ -106,16 +106,16 @@ impl Deref for Locked<'_> {
     }
 }
 
-impl DerefMut for Locked<'_> {
+impl DerefMut for LockedShard<'_> {
     fn deref_mut(&mut self) -> &mut Shard {
         &mut self.shard
     }
 }
 
-impl Drop for Locked<'_> {
+impl Drop for LockedShard<'_> {
     fn drop(&mut self) {
         let held = self.since.elapsed();
-        self.shard.holds.add(held);
+        self.shard.lock_holds.add(held);
     }
 }
 
@@ -131,13 +131,13 @@ impl Shard {
             changed: false,
             leaving: BTreeMap::new(),
             purging: BTreeMap::new(),
-            void: BTreeSet::new(),
-            waits: Histogram::default(),
-            holds: Histogram::default(),
+            needs_rebuild: BTreeSet::new(),
+            lock_waits: Histogram::default(),
+            lock_holds: Histogram::default(),
             writes: Histogram::default(),
-            until: Instant::now(),
-            begun: Instant::now(),
-            refused: false,
+            section_deadline: Instant::now(),
+            section_start: Instant::now(),
+            append_failing: false,
         }
     }
 
@@ -150,14 +150,14 @@ impl Shard {
 
     /// Returns the keys of a table's replicas and orphans.
     #[must_use]
-    pub fn of_table(&self, tid: TableId) -> Vec<PartitionKey> {
+    pub fn keys_of_table(&self, tid: TableId) -> Vec<PartitionKey> {
         let table = PartitionKey::all_of(tid);
         let replicas = self.partitions.range(table.clone()).map(|(key, _)| *key);
         replicas.chain(self.orphans.range(table).map(|(key, _)| *key)).collect()
     }
 
     /// Marks a replica's report as changed.
-    pub fn touch(&mut self, key: PartitionKey) {
+    pub fn mark_report_changed(&mut self, key: PartitionKey) {
         self.changed = true;
         if let Some(p) = self.common.partitions.get_mut(&key)
             && !std::mem::replace(&mut p.reported.changed, true)
@@ -167,9 +167,11 @@ impl Shard {
     }
 
     /// Returns the position from which each replica needs the log.
-    pub(super) fn needs(&self) -> impl Iterator<Item = (PartitionKey, Position)> + '_ {
-        let here = self.partitions.iter().filter_map(|(key, p)| Some((*key, p.needs()?)));
-        let orphans = self.orphans.iter().filter_map(|(key, l)| Some((*key, l.needs()?)));
+    pub(super) fn needed_log_positions(
+        &self,
+    ) -> impl Iterator<Item = (PartitionKey, Position)> + '_ {
+        let here = self.partitions.iter().filter_map(|(key, p)| Some((*key, p.needs_log_from()?)));
+        let orphans = self.orphans.iter().filter_map(|(key, l)| Some((*key, l.retain_from()?)));
         here.chain(orphans)
     }
 

@@ -26,18 +26,18 @@ use stela_replica::message::Input;
 use stela_shard::replica::Applied;
 use stela_shard::step::step;
 
-use super::{Node, SECTION, Shard};
+use super::{Node, SECTION_TIME_LIMIT, Shard};
 use crate::replica::LocalReplica;
 use crate::snapshot::write::Writer;
 use crate::snapshot::{Header, Snapshot, files};
 use crate::store::Store;
-use crate::store::places::Places;
-use crate::store::replay::Source;
+use crate::store::places::OffsetIndex;
+use crate::store::replay::ReplaySource;
 use stela_shard::dedup::Dedup;
 
 /// The reason why a snapshot could not be made or installed.
 #[derive(Debug, thiserror::Error)]
-pub enum Unmade {
+pub enum SnapshotError {
     /// The partition is missing, corrupt, or otherwise not in a state to be snapshotted.
     #[error(transparent)]
     Refused(#[from] Refusal),
@@ -49,14 +49,14 @@ pub enum Unmade {
     Unreadable(String),
     /// The tablet is stopping, or the partition changed in a way that invalidates the snapshot.
     #[error("aborted: {0}")]
-    GivenUp(&'static str),
+    Aborted(&'static str),
 }
 
-impl From<Unmade> for Refusal {
-    fn from(error: Unmade) -> Self {
+impl From<SnapshotError> for Refusal {
+    fn from(error: SnapshotError) -> Self {
         match error {
-            Unmade::Refused(refusal) => refusal,
-            Unmade::Disk(e) if e.kind() == io::ErrorKind::StorageFull => {
+            SnapshotError::Refused(refusal) => refusal,
+            SnapshotError::Disk(e) if e.kind() == io::ErrorKind::StorageFull => {
                 Self::new(Code::DiskFull, format!("no snapshot was made: {e}"))
             }
             other => Self::new(Code::WriteDataFailed, format!("no snapshot was made: {other}")),
@@ -65,11 +65,11 @@ impl From<Unmade> for Refusal {
 }
 
 /// The inputs of a snapshot, captured under the shard lock.
-struct Plan {
+struct SnapshotPlan {
     header: Header,
     table: Arc<Table>,
-    below: Option<Arc<Snapshot>>,
-    places: Places,
+    previous: Option<Arc<Snapshot>>,
+    places: OffsetIndex,
     rebuilt: u64,
     /// Whether expiry is enabled for the store.
     expires: bool,
@@ -78,12 +78,12 @@ struct Plan {
 }
 
 /// Marks the snapshot as no longer running when dropped.
-struct Making<'a> {
+struct RunningSnapshotGuard<'a> {
     node: &'a Node,
     key: PartitionKey,
 }
 
-impl Drop for Making<'_> {
+impl Drop for RunningSnapshotGuard<'_> {
     fn drop(&mut self) {
         if let Some(p) = self.node.shard(self.key).partitions.get_mut(&self.key) {
             p.snapshots.end(false);
@@ -99,32 +99,37 @@ impl Node {
     pub async fn make_snapshot(self: &Arc<Self>, key: PartitionKey) -> Result<Offset, Refusal> {
         let _snapshot_lock = self.snapshots.lock().await;
         let node = self.clone();
-        let made = tokio::task::spawn_blocking(move || node.make(key, false)).await;
-        let made = made.unwrap_or_else(|e| Err(Unmade::Unreadable(e.to_string())));
+        let made =
+            tokio::task::spawn_blocking(move || node.make_snapshot_blocking(key, false)).await;
+        let made = made.unwrap_or_else(|e| Err(SnapshotError::Unreadable(e.to_string())));
         made.inspect_err(|e| tracing::warn!(%key, error = %e, "no snapshot was made"))
             .map_err(Into::into)
     }
 
     /// Makes a snapshot on the current thread. A corrupt replica gets a snapshot of its readable data only if
     /// `allow_corrupt` is set.
-    pub(super) fn make(&self, key: PartitionKey, allow_corrupt: bool) -> Result<Offset, Unmade> {
-        let Some(plan) = self.plan(key, allow_corrupt)? else { return Ok(Offset(0)) };
-        let running_guard = Making { node: self, key };
+    pub(super) fn make_snapshot_blocking(
+        &self,
+        key: PartitionKey,
+        allow_corrupt: bool,
+    ) -> Result<Offset, SnapshotError> {
+        let Some(plan) = self.plan_snapshot(key, allow_corrupt)? else { return Ok(Offset(0)) };
+        let running_guard = RunningSnapshotGuard { node: self, key };
         let (offset, began) = (plan.header.offset, std::time::Instant::now());
         let path = files::local(&self.files.snapshots_of(key), plan.header.replay_from, offset);
-        let temp_path = files::aside(&path);
+        let temp_path = files::temp_path_for(&path);
         let made = self
             .write_snapshot(key, &plan, &temp_path, &path)
-            .and_then(|snapshot| self.switch(key, &plan, snapshot));
+            .and_then(|snapshot| self.swap_in_snapshot(key, &plan, snapshot));
         if let Err(why) = made {
-            if matches!(&why, Unmade::Disk(e) if e.kind() == io::ErrorKind::StorageFull)
+            if matches!(&why, SnapshotError::Disk(e) if e.kind() == io::ErrorKind::StorageFull)
                 && let Some(p) = self.shard(key).partitions.get_mut(&key)
             {
                 p.snapshots.did_not_fit(plan.free, p.store.records());
             }
             // Best effort: the next start removes it too.
             let _ = self.files.disk().remove_file(&temp_path);
-            let before = plan.below.as_ref().map(|s| s.path());
+            let before = plan.previous.as_ref().map(|s| s.path());
             if before != Some(path.as_path())
                 && fs::exists(&path)
                 && let Err(error) = fs::remove(self.files.disk(), &path)
@@ -139,32 +144,40 @@ impl Node {
             return Err(why);
         }
         // From now on the core, rather than the node, protects the snapshot's entries from truncation.
-        self.act(key, |section| step(section, key, Input::Snapshot(offset), &[]));
-        self.retire(key);
+        self.with_section(key, |section| step(section, key, Input::Snapshot(offset), &[]));
+        self.remove_obsolete_snapshots(key);
         tracing::info!(%key, %offset, ms = began.elapsed().as_millis(), "a snapshot was made");
         Ok(offset)
     }
 
-    fn go_on(&self) -> Result<(), Unmade> {
-        if self.stop.is_cancelled() { Err(Unmade::GivenUp("the tablet stops")) } else { Ok(()) }
+    fn check_not_stopping(&self) -> Result<(), SnapshotError> {
+        if self.stop.is_cancelled() {
+            Err(SnapshotError::Aborted("the tablet stops"))
+        } else {
+            Ok(())
+        }
     }
 
     /// Returns a function that reports how many more bytes a snapshot started now may write. A snapshot must not use
     /// the disk reserve, which would make puts fail. If they already fail, it may use most of the reserve, because it
     /// can shorten the log.
-    fn room(&self) -> impl Fn() -> u64 + '_ {
+    fn snapshot_space_left(&self) -> impl Fn() -> u64 + '_ {
         let reserve = self.config.disk_reserve;
-        let kept = if self.free() < reserve { reserve / 4 } else { reserve };
-        move || self.free().saturating_sub(kept)
+        let kept = if self.free_disk_bytes() < reserve { reserve / 4 } else { reserve };
+        move || self.free_disk_bytes().saturating_sub(kept)
     }
 
     /// Returns the free disk space in bytes.
-    pub(super) fn free(&self) -> u64 {
+    pub(super) fn free_disk_bytes(&self) -> u64 {
         fs::free_bytes(self.files.dir()).map_or(u64::MAX, |space| space.available)
     }
 
-    fn plan(&self, key: PartitionKey, allow_corrupt: bool) -> Result<Option<Plan>, Unmade> {
-        let free = self.free();
+    fn plan_snapshot(
+        &self,
+        key: PartitionKey,
+        allow_corrupt: bool,
+    ) -> Result<Option<SnapshotPlan>, SnapshotError> {
+        let free = self.free_disk_bytes();
         let mut shard = self.shard(key);
         let uncleans = |p: &LocalReplica| p.core.view().map_or(0, |v| v.uncleans);
         let p = shard.partitions.get_mut(&key).ok_or(Refusal::from(Code::TableNotFound))?;
@@ -186,8 +199,8 @@ impl Node {
         }
         let replay_from = if p.last() > offset {
             p.entries
-                .place(&self.log, key, offset.next())
-                .map_err(|e| Unmade::Unreadable(e.to_string()))?
+                .position_of(&self.log, key, offset.next())
+                .map_err(|e| SnapshotError::Unreadable(e.to_string()))?
         } else {
             // The partition's entries are appended under this lock, so the log has no later ones.
             self.log.end()
@@ -196,7 +209,7 @@ impl Node {
         epochs.truncate(offset);
         let table = p.store.table().clone();
         p.snapshots.begin(offset);
-        Ok(Some(Plan {
+        Ok(Some(SnapshotPlan {
             header: Header {
                 id: rand::random(),
                 key,
@@ -213,9 +226,9 @@ impl Node {
                 indexes: Vec::new(),
             },
             table,
-            below: p.store.snapshot().cloned(),
+            previous: p.store.snapshot().cloned(),
             places: p.entries.places.clone(),
-            rebuilt: p.rebuilt,
+            rebuilt: p.rebuild_count,
             expires: p.store.expires(),
             free,
         }))
@@ -225,14 +238,14 @@ impl Node {
     fn write_snapshot(
         &self,
         key: PartitionKey,
-        plan: &Plan,
+        plan: &SnapshotPlan,
         temp_path: &Path,
         path: &Path,
-    ) -> Result<Arc<Snapshot>, Unmade> {
-        let space_left = self.room();
-        let go_on = || self.go_on().is_ok() && space_left() > 0;
+    ) -> Result<Arc<Snapshot>, SnapshotError> {
+        let space_left = self.snapshot_space_left();
+        let go_on = || self.check_not_stopping().is_ok() && space_left() > 0;
         let disk = self.files.disk();
-        let (mut store, mut dedup) = match &plan.below {
+        let (mut store, mut dedup) = match &plan.previous {
             Some(below) => {
                 // Data that was corrupted since it was opened must not get a new checksum.
                 below.verify()?;
@@ -242,12 +255,12 @@ impl Node {
             None => (Store::new(plan.table.clone()), Dedup::default()),
         };
         store.set_expires(plan.expires);
-        let source = Source { log: &self.log, places: &plan.places, key };
+        let source = ReplaySource { log: &self.log, places: &plan.places, key };
         let (from, to) = (store.base().next(), plan.header.offset);
         source
             .replay(from, to, &mut store, Some(&mut dedup), &go_on)
-            .map_err(|e| Unmade::Unreadable(e.to_string()))?;
-        self.go_on()?;
+            .map_err(|e| SnapshotError::Unreadable(e.to_string()))?;
+        self.check_not_stopping()?;
 
         fs::create_dir_all(disk, self.files.snapshots_of(key))?;
         if fs::exists(temp_path) {
@@ -267,45 +280,45 @@ impl Node {
         if (found.id, found.offset, &found.dedup) != (header.id, header.offset, &header.dedup) {
             return Err(snapshot.invalid("its header is not the one that was written").into());
         }
-        self.go_on()?;
+        self.check_not_stopping()?;
         self.budget.lock().spend(snapshot.bytes());
         files::publish(disk, temp_path, path)?;
-        snapshot.renamed(path.to_owned());
+        snapshot.set_path(path.to_owned());
         Ok(Arc::new(snapshot))
     }
 
     /// Replaces the live store with one built from the new snapshot and the entries since.
-    fn switch(
+    fn swap_in_snapshot(
         &self,
         key: PartitionKey,
-        plan: &Plan,
+        plan: &SnapshotPlan,
         snapshot: Arc<Snapshot>,
-    ) -> Result<(), Unmade> {
+    ) -> Result<(), SnapshotError> {
         let replay_from = snapshot.header().replay_from;
         let mut store = Store::load(plan.table.clone(), snapshot)?;
         let mut have = store.base();
         loop {
             let (places, to) = {
                 let mut shard = self.shard(key);
-                let p = current(&mut shard, key, plan)?;
+                let p = unchanged_replica(&mut shard, key, plan)?;
                 // The live table definition has every index that the applied entries refer to.
                 store.set_table(p.store.table().clone());
                 // Apply the last entries under the lock, unless that takes too long.
-                let until = Instant::now() + SECTION;
+                let until = Instant::now() + SECTION_TIME_LIMIT;
                 while have < p.applied && Instant::now() < until {
                     let next = have.next();
                     let at = p
                         .entries
-                        .place(&self.log, key, next)
-                        .map_err(|e| Unmade::Unreadable(e.to_string()))?;
+                        .position_of(&self.log, key, next)
+                        .map_err(|e| SnapshotError::Unreadable(e.to_string()))?;
                     let record = self.log.read(at).map_err(io::Error::other)?;
                     let applied = store.apply_step(&self.log, at, record.body());
-                    match applied.map_err(|e| Unmade::Unreadable(e.to_string()))? {
+                    match applied.map_err(|e| SnapshotError::Unreadable(e.to_string()))? {
                         Applied::Done | Applied::Existed => have = next,
                         Applied::Partly => {}
                         Applied::NotYet => {
                             let why = "an entry names an index that is not there";
-                            return Err(Unmade::GivenUp(why));
+                            return Err(SnapshotError::Aborted(why));
                         }
                     }
                 }
@@ -314,37 +327,39 @@ impl Node {
                     let replay_from = match p.last() >= first {
                         true => p
                             .entries
-                            .place(&self.log, key, first)
-                            .map_err(|e| Unmade::Unreadable(e.to_string()))?,
+                            .position_of(&self.log, key, first)
+                            .map_err(|e| SnapshotError::Unreadable(e.to_string()))?,
                         false => replay_from,
                     };
-                    let before = p.switch(store, replay_from);
-                    shard.touch(key);
+                    let before = p.swap_store(store, replay_from);
+                    shard.mark_report_changed(key);
                     drop(shard);
                     drop(before);
                     return Ok(());
                 }
                 (p.entries.places.clone(), p.applied)
             };
-            let source = Source { log: &self.log, places: &places, key };
-            let go_on = || self.go_on().is_ok();
+            let source = ReplaySource { log: &self.log, places: &places, key };
+            let go_on = || self.check_not_stopping().is_ok();
             have = source
                 .replay(have.next(), to, &mut store, None, &go_on)
-                .map_err(|e| Unmade::Unreadable(e.to_string()))?;
-            self.go_on()?;
+                .map_err(|e| SnapshotError::Unreadable(e.to_string()))?;
+            self.check_not_stopping()?;
         }
     }
 }
 
 /// Returns the replica, unless it was rebuilt or its health changed since the plan was made.
-fn current<'a>(
+fn unchanged_replica<'a>(
     shard: &'a mut Shard,
     key: PartitionKey,
-    plan: &Plan,
-) -> Result<&'a mut LocalReplica, Unmade> {
+    plan: &SnapshotPlan,
+) -> Result<&'a mut LocalReplica, SnapshotError> {
     let p = shard.partitions.get_mut(&key).ok_or(Refusal::from(Code::TableNotFound))?;
-    if p.rebuilt != plan.rebuilt || p.health.is_intact() == plan.header.damaged.is_some() {
-        return Err(Unmade::GivenUp("entries were rolled back, or the replica became corrupt"));
+    if p.rebuild_count != plan.rebuilt || p.health.is_intact() == plan.header.damaged.is_some() {
+        return Err(SnapshotError::Aborted(
+            "entries were rolled back, or the replica became corrupt",
+        ));
     }
     Ok(p)
 }

@@ -23,4 +23,4 @@ mod send;
 pub use receive::run;
 pub use send::serve;
 
-const CHUNK: usize = 1 << 20;
+const MAX_CHUNK_BYTES: usize = 1 << 20;

@@ -15,12 +15,12 @@ use stela_common::fs::{self, Disk, File, SyncReason};
 use stela_types::ids::PartitionKey;
 
 /// The file is synced after this many bytes, so that the final sync is short.
-const DIRTY: u64 = 16 << 20;
+const MAX_UNSYNCED_BYTES: u64 = 16 << 20;
 /// The free disk space that a snapshot must leave for the log.
-const RESERVE: u64 = 256 << 20;
+const LOG_RESERVE_BYTES: u64 = 256 << 20;
 
 /// A partially received snapshot file.
-pub(super) struct Part {
+pub(super) struct PartialSnapshot {
     path: PathBuf,
     file: File,
     id: u64,
@@ -43,7 +43,7 @@ fn parse(path: &Path) -> Option<(PartitionKey, u64, u64, u64)> {
     words.next().is_none().then_some((key, created, id, total))
 }
 
-impl Part {
+impl PartialSnapshot {
     /// Opens the partial file of a partition, if there is one. Stale files of the partition are removed.
     pub(super) fn find(
         disk: &Disk,
@@ -82,11 +82,11 @@ impl Part {
         fs::create_dir_all(disk, dir)?;
         remove(disk, dir, |of| of == key)?;
         let free = fs::free_bytes(dir)?.available;
-        if total.saturating_add(RESERVE) > free {
+        if total.saturating_add(LOG_RESERVE_BYTES) > free {
             return Err(io::Error::new(
                 io::ErrorKind::StorageFull,
                 format!(
-                    "it has {total} bytes, and of the {free} bytes that are free {RESERVE} are kept for the log: make room"
+                    "it has {total} bytes, and of the {free} bytes that are free {LOG_RESERVE_BYTES} are kept for the log: make room"
                 ),
             ));
         }
@@ -108,7 +108,7 @@ impl Part {
         self.len
     }
 
-    pub(super) fn is_whole(&self) -> bool {
+    pub(super) fn is_complete(&self) -> bool {
         self.len == self.total
     }
 
@@ -122,7 +122,7 @@ impl Part {
         }
         self.file.write_at(bytes, self.len)?;
         self.len += bytes.len() as u64;
-        if self.len - self.synced >= DIRTY {
+        if self.len - self.synced >= MAX_UNSYNCED_BYTES {
             self.sync()?;
         }
         Ok(())
@@ -165,35 +165,36 @@ mod tests {
     const KEY: PartitionKey = PartitionKey::new(7, 1);
 
     #[test]
-    fn goes_on_where_it_ended_and_only_for_the_same_creation() {
+    fn resumes_only_for_the_same_creation() {
         let home = tempfile::tempdir().unwrap();
         let (disk, dir) = (Disk::real(), home.path().join("incoming"));
-        assert!(Part::find(&disk, &dir, KEY, 3).unwrap().is_none());
-        let mut part = Part::begin(&disk, &dir, KEY, 3, (0xab, 6)).unwrap();
+        assert!(PartialSnapshot::find(&disk, &dir, KEY, 3).unwrap().is_none());
+        let mut part = PartialSnapshot::begin(&disk, &dir, KEY, 3, (0xab, 6)).unwrap();
         part.append(b"snap").unwrap();
         drop(part);
         let other = PartitionKey::new(7, 11);
-        drop(Part::begin(&disk, &dir, other, 3, (1, 6)).unwrap());
+        drop(PartialSnapshot::begin(&disk, &dir, other, 3, (1, 6)).unwrap());
 
-        let mut part = Part::find(&disk, &dir, KEY, 3).unwrap().unwrap();
+        let mut part = PartialSnapshot::find(&disk, &dir, KEY, 3).unwrap().unwrap();
         assert_eq!((part.id(), part.total(), part.len()), (0xab, 6, 4));
         part.append(b"s!").unwrap();
-        assert!(part.is_whole());
+        assert!(part.is_complete());
         assert_eq!(part.append(b"?").unwrap_err().kind(), io::ErrorKind::InvalidData);
         assert_eq!(fs::read(part.finish().unwrap()).unwrap(), b"snaps!");
 
-        drop(Part::begin(&disk, &dir, KEY, 3, (2, 9)).unwrap());
+        drop(PartialSnapshot::begin(&disk, &dir, KEY, 3, (2, 9)).unwrap());
         assert_eq!(fs::read_dir(&dir).unwrap().len(), 2, "in place of the one before");
-        assert!(Part::find(&disk, &dir, KEY, 4).unwrap().is_none(), "another creation");
-        assert!(Part::find(&disk, &dir, KEY, 3).unwrap().is_none(), "and so it is gone");
-        assert!(Part::find(&disk, &dir, other, 3).unwrap().is_some());
+        assert!(PartialSnapshot::find(&disk, &dir, KEY, 4).unwrap().is_none(), "another creation");
+        assert!(PartialSnapshot::find(&disk, &dir, KEY, 3).unwrap().is_none(), "and so it is gone");
+        assert!(PartialSnapshot::find(&disk, &dir, other, 3).unwrap().is_some());
     }
 
     #[test]
-    fn what_does_not_fit_is_not_begun() {
+    fn snapshot_larger_than_free_space_is_rejected() {
         let home = tempfile::tempdir().unwrap();
         let dir = home.path().join("incoming");
-        let error = Part::begin(&Disk::real(), &dir, KEY, 3, (1, u64::MAX)).err().unwrap();
+        let error =
+            PartialSnapshot::begin(&Disk::real(), &dir, KEY, 3, (1, u64::MAX)).err().unwrap();
         assert_eq!(error.kind(), io::ErrorKind::StorageFull);
         assert!(error.to_string().contains("make room"), "{error}");
         assert!(fs::read_dir(&dir).unwrap().is_empty());

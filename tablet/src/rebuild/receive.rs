@@ -14,26 +14,26 @@ use stela_types::ids::PartitionKey;
 use tonic::Streaming;
 use tonic::transport::Endpoint;
 
-use super::CHUNK;
-use super::part::{self, Part};
+use super::MAX_CHUNK_BYTES;
+use super::part::{self, PartialSnapshot};
 use super::send::blocking;
 use crate::node::{Address, Node};
 use crate::replica::LocalReplica;
 use crate::snapshot::{Header, Snapshot};
-use crate::transfer::{AT_ONCE, TransferProgress, Want};
+use crate::transfer::{MAX_CONCURRENT_TRANSFERS, SnapshotRequest, TransferProgress};
 
-const CONNECT: Duration = Duration::from_millis(500);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// How often to check that transfers, and the data retained for followers, are still needed.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A leader with less free disk space than this many segments retains no log for transfers.
-const FULL: u64 = 4;
+const MIN_FREE_SEGMENTS: u64 = 4;
 
 /// The reason why a rebuild attempt failed.
 #[derive(Debug, thiserror::Error)]
-enum Failed {
+enum RebuildError {
     /// A transient failure of the connection or the leader.
     #[error("{0}")]
-    Away(String),
+    Transient(String),
     /// The replica no longer needs a snapshot.
     #[error("it is no longer wanted")]
     Unwanted,
@@ -42,18 +42,18 @@ enum Failed {
     Refused(String),
 }
 
-impl From<tonic::Status> for Failed {
+impl From<tonic::Status> for RebuildError {
     fn from(status: tonic::Status) -> Self {
         match status.code() {
             tonic::Code::FailedPrecondition | tonic::Code::InvalidArgument => {
                 Self::Refused(status.message().into())
             }
-            _ => Self::Away(status.message().into()),
+            _ => Self::Transient(status.message().into()),
         }
     }
 }
 
-impl From<io::Error> for Failed {
+impl From<io::Error> for RebuildError {
     fn from(error: io::Error) -> Self {
         Self::Refused(error.to_string())
     }
@@ -61,29 +61,29 @@ impl From<io::Error> for Failed {
 
 /// Fetches the snapshots that replicas need, and releases data retained too long for followers, until the node stops.
 pub async fn run(node: Arc<Node>) {
-    forget_strangers(&node);
-    if let Err(e) = crate::backup::tidy(&node) {
+    remove_stale_partial_files(&node);
+    if let Err(e) = crate::backup::remove_restore_leftovers(&node) {
         tracing::warn!(error = %e, "cannot remove the files of an interrupted restore");
     }
     loop {
-        while let Some((key, want)) = begin(&node) {
-            tokio::spawn(attempt(node.clone(), key, want));
+        while let Some((key, want)) = start_next_transfer(&node) {
+            tokio::spawn(run_attempt(node.clone(), key, want));
         }
         tokio::select! {
             () = node.stop.cancelled() => return,
             () = node.transfers.wake.notified() => {}
-            () = tokio::time::sleep(LOOK) => {}
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
         }
-        tidy(&node);
+        release_stale_sources(&node);
     }
 }
 
-fn begin(node: &Node) -> Option<(PartitionKey, Want)> {
-    node.transfers.jobs.lock().begin(AT_ONCE, Millis::now())
+fn start_next_transfer(node: &Node) -> Option<(PartitionKey, SnapshotRequest)> {
+    node.transfers.jobs.lock().begin(MAX_CONCURRENT_TRANSFERS, Millis::now())
 }
 
 /// Removes the partial files of partitions that are no longer on this tablet.
-fn forget_strangers(node: &Node) {
+fn remove_stale_partial_files(node: &Node) {
     let known = node.keys();
     let removed =
         part::remove(node.files.disk(), &node.files.incoming_dir(), |key| !known.contains(&key));
@@ -92,38 +92,38 @@ fn forget_strangers(node: &Node) {
     }
 }
 
-fn tidy(node: &Node) {
-    let segments = FULL * node.config.segment_bytes;
+fn release_stale_sources(node: &Node) {
+    let segments = MIN_FREE_SEGMENTS * node.config.segment_bytes;
     let full = stela_common::fs::free_bytes(node.files.log_dir())
         .is_ok_and(|space| space.available < segments);
-    let tidied = node.transfers.sources.lock().tidy(node.log.end(), full, Millis::now());
-    drop(tidied.over);
+    let tidied = node.transfers.sources.lock().release_stale(node.log.end(), full, Millis::now());
+    drop(tidied.released_pins);
     for (key, peer) in tidied.outrun {
         tracing::warn!(%key, %peer, full, "the log grows faster than a follower fetches its snapshot: it is no longer kept for that follower");
     }
 }
 
-async fn attempt(node: Arc<Node>, key: PartitionKey, want: Want) {
+async fn run_attempt(node: Arc<Node>, key: PartitionKey, want: SnapshotRequest) {
     let outcome = tokio::select! {
         () = node.stop.cancelled() => return,
         outcome = rebuild(&node, key, want) => outcome,
     };
     if !node.shard(key).partitions.contains_key(&key) {
-        forget_strangers(&node);
+        remove_stale_partial_files(&node);
     }
     let peer = want.peer;
     let mut jobs = node.transfers.jobs.lock();
     match outcome {
         Ok(()) => jobs.done(key),
-        Err(Failed::Unwanted) => {
+        Err(RebuildError::Unwanted) => {
             tracing::info!(%key, "a snapshot is no longer wanted");
             jobs.done(key);
         }
-        Err(Failed::Away(why)) => {
+        Err(RebuildError::Transient(why)) => {
             let again_ms = jobs.failed(key, Millis::now()).as_millis();
             tracing::info!(%key, %peer, why, again_ms, "snapshot transfer failed; will retry");
         }
-        Err(Failed::Refused(why)) => {
+        Err(RebuildError::Refused(why)) => {
             let again_ms = jobs.failed(key, Millis::now()).as_millis();
             tracing::error!(
                 %key, %peer, why, again_ms,
@@ -136,15 +136,19 @@ async fn attempt(node: Arc<Node>, key: PartitionKey, want: Want) {
 }
 
 /// Fetches and installs the leader's snapshot. The replica then rejoins at the snapshot's last offset.
-async fn rebuild(node: &Arc<Node>, key: PartitionKey, want: Want) -> Result<(), Failed> {
+async fn rebuild(
+    node: &Arc<Node>,
+    key: PartitionKey,
+    want: SnapshotRequest,
+) -> Result<(), RebuildError> {
     let (created, address) = {
         let shard = node.shard(key);
-        let p = shard.partitions.get(&key).ok_or(Failed::Unwanted)?;
+        let p = shard.partitions.get(&key).ok_or(RebuildError::Unwanted)?;
         (p.store.table().created_index, node.addresses.read().get(&want.peer).cloned())
     };
     let address = address
         .filter(|a| a.incarnation == want.incarnation)
-        .ok_or_else(|| Failed::Away("the leader's address is not known yet".into()))?;
+        .ok_or_else(|| RebuildError::Transient("the leader's address is not known yet".into()))?;
     let path = fetch(node, key, created, want, &address).await?;
     let (disk, opened) = (node.files.disk().clone(), path.clone());
     let checked = blocking(move || {
@@ -164,15 +168,20 @@ async fn rebuild(node: &Arc<Node>, key: PartitionKey, want: Want) -> Result<(), 
     let awaits = |p: &LocalReplica| !p.health.is_suspended() && p.core.awaits_snapshot();
     let installed = node.install_snapshot(key, path.clone(), Some(want.common), awaits).await;
     installed.map_err(|why| match stela_common::fs::exists(&path) {
-        true => Failed::Away(why.text),
-        false => Failed::Refused(why.text),
+        true => RebuildError::Transient(why.text),
+        false => RebuildError::Refused(why.text),
     })?;
     tracing::info!(%key, peer = %want.peer, id = format!("{id:016x}"), %offset, "the copy here was replaced by a snapshot of the leader");
     Ok(())
 }
 
 /// Checks that this is the requested snapshot (R37).
-fn check(header: &Header, key: PartitionKey, created: u64, want: Want) -> io::Result<()> {
+fn check(
+    header: &Header,
+    key: PartitionKey,
+    created: u64,
+    want: SnapshotRequest,
+) -> io::Result<()> {
     let invalid = |why: String| Err(io::Error::new(io::ErrorKind::InvalidData, why));
     if header.key != key {
         return invalid(format!("the leader's snapshot is of partition {}", header.key));
@@ -200,60 +209,69 @@ async fn fetch(
     node: &Arc<Node>,
     key: PartitionKey,
     created: u64,
-    want: Want,
+    want: SnapshotRequest,
     address: &Address,
-) -> Result<PathBuf, Failed> {
+) -> Result<PathBuf, RebuildError> {
     let (disk, dir) = (node.files.disk().clone(), node.files.incoming_dir());
     let (find_disk, find_dir) = (disk.clone(), dir.clone());
-    let mut part = blocking(move || Part::find(&find_disk, &find_dir, key, created)).await?;
-    if let Some(complete) = part.take_if(|p| p.is_whole()) {
+    let mut part =
+        blocking(move || PartialSnapshot::find(&find_disk, &find_dir, key, created)).await?;
+    if let Some(complete) = part.take_if(|p| p.is_complete()) {
         // An earlier request fetched this file. Its entries are committed, so it may still be usable.
         return Ok(blocking(move || complete.finish()).await?);
     }
-    let mut chunks = ask(node, key, created, want, address, part.as_ref()).await?;
-    while let Some(chunk) = next(node, key, &mut chunks).await? {
+    let mut chunks = request_snapshot(node, key, created, want, address, part.as_ref()).await?;
+    while let Some(chunk) = next_chunk(node, key, &mut chunks).await? {
         let resumes = part.as_ref().is_some_and(|p| {
             (p.id(), p.total(), p.len()) == (chunk.snapshot_id, chunk.total, chunk.offset)
         });
         let so_far = part.take_if(|_| resumes);
         if so_far.is_none() && chunk.offset != 0 {
-            return Err(Failed::Refused("the leader sent a chunk at an unexpected offset".into()));
+            return Err(RebuildError::Refused(
+                "the leader sent a chunk at an unexpected offset".into(),
+            ));
         }
-        if chunk.data.len() > CHUNK || crc32c::crc32c(&chunk.data) != chunk.crc32c {
-            return Err(Failed::Away("received a corrupt snapshot chunk".into()));
+        if chunk.data.len() > MAX_CHUNK_BYTES || crc32c::crc32c(&chunk.data) != chunk.crc32c {
+            return Err(RebuildError::Transient("received a corrupt snapshot chunk".into()));
         }
         let (disk, dir) = (disk.clone(), dir.clone());
         let appended = blocking(move || {
             let mut part = match so_far {
                 Some(part) => part,
-                None => Part::begin(&disk, &dir, key, created, (chunk.snapshot_id, chunk.total))?,
+                None => PartialSnapshot::begin(
+                    &disk,
+                    &dir,
+                    key,
+                    created,
+                    (chunk.snapshot_id, chunk.total),
+                )?,
             };
             part.append(&chunk.data)?;
             Ok(part)
         });
         let appended = appended.await?;
         let progress = TransferProgress { done: appended.len(), total: appended.total() };
-        node.transfers.jobs.lock().advanced(key, progress);
+        node.transfers.jobs.lock().record_progress(key, progress);
         part = Some(appended);
     }
     match part {
-        Some(part) if part.is_whole() => Ok(blocking(move || part.finish()).await?),
-        _ => Err(Failed::Away("the stream ended before the file was complete".into())),
+        Some(part) if part.is_complete() => Ok(blocking(move || part.finish()).await?),
+        _ => Err(RebuildError::Transient("the stream ended before the file was complete".into())),
     }
 }
 
-async fn ask(
+async fn request_snapshot(
     node: &Node,
     key: PartitionKey,
     created_index: u64,
-    want: Want,
+    want: SnapshotRequest,
     address: &Address,
-    part: Option<&Part>,
-) -> Result<Streaming<pb::FetchChunk>, Failed> {
-    let transient = |e: tonic::transport::Error| Failed::Away(e.to_string());
+    part: Option<&PartialSnapshot>,
+) -> Result<Streaming<pb::FetchChunk>, RebuildError> {
+    let transient = |e: tonic::transport::Error| RebuildError::Transient(e.to_string());
     let address = Endpoint::from_shared(format!("http://{}", address.endpoint))
         .map_err(transient)?
-        .connect_timeout(CONNECT)
+        .connect_timeout(CONNECT_TIMEOUT)
         .tcp_nodelay(true)
         .http2_keep_alive_interval(Duration::from_secs(2))
         .keep_alive_timeout(Duration::from_secs(2))
@@ -268,8 +286,8 @@ async fn ask(
         incarnation: node.incarnation.0,
         to_tablet: want.peer.0,
         to_incarnation: want.incarnation.0,
-        snapshot_id: part.map_or(0, Part::id),
-        offset: part.map_or(0, Part::len),
+        snapshot_id: part.map_or(0, PartialSnapshot::id),
+        offset: part.map_or(0, PartialSnapshot::len),
     };
     tracing::info!(%key, peer = %want.peer, from = request.offset, "fetches a snapshot");
     let mut client = ReplicationClient::new(channel);
@@ -278,11 +296,11 @@ async fn ask(
     Ok(answered?.into_inner())
 }
 
-async fn next(
+async fn next_chunk(
     node: &Node,
     key: PartitionKey,
     chunks: &mut Streaming<pb::FetchChunk>,
-) -> Result<Option<pb::FetchChunk>, Failed> {
+) -> Result<Option<pb::FetchChunk>, RebuildError> {
     Ok(while_wanted(node, key, chunks.message()).await??)
 }
 
@@ -290,15 +308,15 @@ async fn while_wanted<T>(
     node: &Node,
     key: PartitionKey,
     work: impl Future<Output = T>,
-) -> Result<T, Failed> {
+) -> Result<T, RebuildError> {
     let mut work = std::pin::pin!(work);
     loop {
         if !node.transfers.jobs.lock().is_wanted(key, Millis::now()) {
-            return Err(Failed::Unwanted);
+            return Err(RebuildError::Unwanted);
         }
         tokio::select! {
             done = &mut work => return Ok(done),
-            () = tokio::time::sleep(LOOK) => {}
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
         }
     }
 }

@@ -13,11 +13,11 @@ use stela_types::ids::{Offset, PartitionKey, TabletId};
 use tokio::sync::OwnedSemaphorePermit;
 use tonic::Status;
 
-use super::CHUNK;
+use super::MAX_CHUNK_BYTES;
 use crate::node::Node;
 use crate::pins::Pin;
 use crate::snapshot::Snapshot;
-use crate::transfer::{AT_ONCE, Source};
+use crate::transfer::{MAX_CONCURRENT_TRANSFERS, SnapshotSource};
 
 /// Streams the requested snapshot, starting at the byte offset that the follower already has.
 ///
@@ -31,7 +31,7 @@ pub async fn serve(
     check(&node, &request)?;
     let permit = node.transfers.sending.clone().try_acquire_owned().map_err(|_| {
         Status::resource_exhausted(format!(
-            "{AT_ONCE} snapshot transfers are already running: retry later"
+            "{MAX_CONCURRENT_TRANSFERS} snapshot transfers are already running: retry later"
         ))
     })?;
     let key = PartitionKey::new(request.tid, request.pid);
@@ -39,11 +39,11 @@ pub async fn serve(
     let known = node.transfers.sources.lock().find(key, peer, request.snapshot_id, Millis::now());
     let (source, from) = match known {
         Some(source) => (source, request.offset),
-        None => begin(&node, &request, key, peer).await?,
+        None => start_transfer(&node, &request, key, peer).await?,
     };
     tracing::info!(%key, %peer, from, bytes = source.total, "sends a snapshot");
-    let sending = Sending { node, key, peer, source, next: from, _turn: permit };
-    Ok(futures::stream::try_unfold(sending, Sending::chunk))
+    let sending = OutgoingTransfer { node, key, peer, source, next: from, _permit: permit };
+    Ok(futures::stream::try_unfold(sending, OutgoingTransfer::chunk))
 }
 
 /// Checks that the request is meant for this incarnation (R3), and for this creation of a partition that it leads
@@ -78,15 +78,15 @@ fn check(node: &Node, request: &pb::FetchRequest) -> Result<(), Status> {
 
 /// Starts a transfer of the newest snapshot, and retains the subsequent log for it (R29). Returns the source and the
 /// byte offset to start from.
-async fn begin(
+async fn start_transfer(
     node: &Arc<Node>,
     request: &pb::FetchRequest,
     key: PartitionKey,
     peer: TabletId,
-) -> Result<(Source, u64), Status> {
+) -> Result<(SnapshotSource, u64), Status> {
     let failed = |e: io::Error| Status::unavailable(e.to_string());
     loop {
-        let (snapshot, pin) = newest(node, key).await?;
+        let (snapshot, pin) = newest_usable_snapshot(node, key).await?;
         let (disk, of) = (node.files.disk().clone(), snapshot.clone());
         let opened = blocking(move || {
             // Detect corruption before the transfer starts.
@@ -98,14 +98,14 @@ async fn begin(
             Err(e) if e.kind() == io::ErrorKind::NotFound => continue,
             Err(e) if e.kind() == io::ErrorKind::InvalidData => {
                 let why = format!("its snapshot is corrupt: {e}");
-                node.act(key, |section| quarantine(section, key, why));
+                node.with_section(key, |section| quarantine(section, key, why));
                 return Err(failed(e));
             }
             Err(e) => return Err(failed(e)),
         };
         let resumes = snapshot.header().id == request.snapshot_id;
         let from = if resumes { request.offset } else { 0 };
-        let source = Source { id: snapshot.header().id, total: snapshot.bytes(), file };
+        let source = SnapshotSource { id: snapshot.header().id, total: snapshot.bytes(), file };
         let (end, now) = (node.log.end(), Millis::now());
         let retained_until_caught_up =
             node.transfers.sources.lock().begin(key, peer, source.clone(), pin, end, now);
@@ -121,13 +121,17 @@ async fn begin(
 
 /// Returns the newest snapshot from which the log continues, and a pin that retains that log. Makes a snapshot if
 /// necessary.
-async fn newest(node: &Arc<Node>, key: PartitionKey) -> Result<(Arc<Snapshot>, Pin), Status> {
+async fn newest_usable_snapshot(
+    node: &Arc<Node>,
+    key: PartitionKey,
+) -> Result<(Arc<Snapshot>, Pin), Status> {
     let usable = || {
         let (snapshot, log_from) = {
             let shard = node.shard(key);
             let p = shard.partitions.get(&key)?;
-            let snapshot = p.store.snapshot().filter(|s| s.header().offset >= p.entries.below())?;
-            (snapshot.clone(), p.needs().unwrap_or_else(|| node.log.end()))
+            let snapshot =
+                p.store.snapshot().filter(|s| s.header().offset >= p.entries.last_trimmed())?;
+            (snapshot.clone(), p.needs_log_from().unwrap_or_else(|| node.log.end()))
         };
         let pin = node.pin(log_from);
         // The log may have been trimmed just before it was pinned.
@@ -150,25 +154,25 @@ async fn newest(node: &Arc<Node>, key: PartitionKey) -> Result<(Arc<Snapshot>, P
 }
 
 /// The state of one outgoing transfer.
-struct Sending {
+struct OutgoingTransfer {
     node: Arc<Node>,
     key: PartitionKey,
     peer: TabletId,
-    source: Source,
+    source: SnapshotSource,
     next: u64,
-    _turn: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
-impl Sending {
+impl OutgoingTransfer {
     async fn chunk(mut self) -> Result<Option<(pb::FetchChunk, Self)>, Status> {
         let (snapshot_id, total, offset) = (self.source.id, self.source.total, self.next);
         let left = total.saturating_sub(offset);
-        let len = usize::try_from(left).unwrap_or(CHUNK).min(CHUNK);
+        let len = usize::try_from(left).unwrap_or(MAX_CHUNK_BYTES).min(MAX_CHUNK_BYTES);
         if len == 0 {
             return Ok(None);
         }
         self.node.transfers.pace.take(len).await;
-        self.node.transfers.sources.lock().used(self.key, self.peer, Millis::now());
+        self.node.transfers.sources.lock().mark_used(self.key, self.peer, Millis::now());
         let file = self.source.file.clone();
         let read = blocking(move || {
             let mut data = vec![0; len];

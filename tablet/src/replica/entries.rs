@@ -9,18 +9,18 @@ use stela_replica::epochs::Epochs;
 use stela_types::ids::{Epoch, Offset, PartitionKey};
 
 use crate::snapshot::Header;
-use crate::store::places::{self, Places, Unreadable};
-use crate::store::recover::{Loaded, Loading};
+use crate::store::places::{self, LookupError, OffsetIndex};
+use crate::store::recover::{EntryLocation, RecoveredReplica};
 
 /// The number of entries kept in `recent` even after they are applied, for followers that lag slightly.
-const RECENT: usize = 256;
+const RECENT_ENTRY_COUNT: usize = 256;
 
 /// The reason why an entry of a replica cannot be read from the log.
 #[derive(Debug, thiserror::Error)]
 pub enum EntryReadError {
     /// The search through the sparse offset index failed.
     #[error(transparent)]
-    Lookup(#[from] Unreadable),
+    Lookup(#[from] LookupError),
     /// The record at a known position cannot be read.
     #[error(transparent)]
     Log(#[from] ReadError),
@@ -31,7 +31,7 @@ pub enum EntryReadError {
 
 /// The log position and epoch of an entry.
 #[derive(Clone, Copy, Debug)]
-pub struct Recent {
+pub struct RecentEntry {
     /// The position in the log.
     pub at: Position,
     /// The epoch in which the entry was written.
@@ -39,9 +39,9 @@ pub struct Recent {
 }
 
 /// An index of one replica's entries in the log.
-pub struct Entries {
+pub struct ReplicaLog {
     /// A sparse map from offset to log position.
-    pub places: Places,
+    pub places: OffsetIndex,
     /// Epochs of the entries in the log, as written (the core's may be ahead while a write fails).
     pub epochs: Epochs,
     /// The highest epoch in the log.
@@ -50,17 +50,17 @@ pub struct Entries {
     /// separate files (R29).
     pub released: bool,
     /// The offset of the first recent entry, and the positions of all entries from there to the end.
-    recent: (Offset, VecDeque<Recent>),
+    recent: (Offset, VecDeque<RecentEntry>),
     /// The position from which the log is replayed when the replica is reloaded (R26).
     replay_from: Position,
     /// Whether the record at `replay_from` is the snapshot's `Installed` record, which must be retained.
     installed: bool,
 }
 
-impl Entries {
+impl ReplicaLog {
     /// Creates the index from the state recovered from the log.
     #[must_use]
-    pub fn new(loaded: &mut Loaded) -> Self {
+    pub fn new(loaded: &mut RecoveredReplica) -> Self {
         Self {
             places: std::mem::take(&mut loaded.places),
             epochs: loaded.epochs.clone(),
@@ -80,18 +80,18 @@ impl Entries {
 
     /// Returns the position and epoch of an entry near the end of the log.
     #[must_use]
-    pub fn recent(&self, offset: Offset) -> Option<Recent> {
+    pub fn recent(&self, offset: Offset) -> Option<RecentEntry> {
         let at = offset.0.checked_sub(self.recent.0.0)?;
         self.recent.1.get(usize::try_from(at).ok()?).copied()
     }
 
     /// Sets the positions of the last entries after loading.
-    pub fn set_recent(&mut self, tail: VecDeque<Recent>) {
+    pub fn set_recent(&mut self, tail: VecDeque<RecentEntry>) {
         self.recent = (Offset(self.last().0 + 1 - tail.len() as u64), tail);
     }
 
     /// Records an appended entry. `base` is the last offset in the snapshot, and `applied` the last applied offset.
-    pub fn appended(&mut self, offset: Offset, new: Recent, base: Offset, applied: Offset) {
+    pub fn appended(&mut self, offset: Offset, new: RecentEntry, base: Offset, applied: Offset) {
         debug_assert_eq!(offset, self.last().next());
         if offset == base.next() && !self.installed {
             self.replay_from = new.at;
@@ -100,7 +100,7 @@ impl Entries {
         self.places.push(offset, new.at);
         self.epochs.appended(new.epoch, offset);
         self.epoch = self.epoch.max(new.epoch);
-        while self.recent.1.len() > RECENT && self.recent.0 <= applied {
+        while self.recent.1.len() > RECENT_ENTRY_COUNT && self.recent.0 <= applied {
             self.recent.1.pop_front();
             self.recent.0 = self.recent.0.next();
         }
@@ -119,7 +119,7 @@ impl Entries {
     }
 
     /// Records that a local snapshot is active, so that records before `replay_from` are no longer needed.
-    pub fn covered(&mut self, replay_from: Position) {
+    pub fn mark_snapshotted(&mut self, replay_from: Position) {
         (self.replay_from, self.installed) = (replay_from, false);
     }
 
@@ -127,7 +127,7 @@ impl Entries {
     pub fn installed(&mut self, header: &Header, at: Position) {
         self.epochs = header.epochs.clone();
         self.epoch = self.epoch.max(header.last_epoch);
-        self.places = Places::default();
+        self.places = OffsetIndex::default();
         self.recent = (header.offset.next(), VecDeque::new());
         (self.replay_from, self.installed, self.released) = (at, true, false);
     }
@@ -146,10 +146,10 @@ impl Entries {
 
     /// Returns the entries after `offset`, which must not be below the last applied offset.
     #[must_use]
-    pub fn behind(&self, offset: Offset) -> Vec<Loading> {
+    pub fn entries_after(&self, offset: Offset) -> Vec<EntryLocation> {
         let all = (self.recent.0.0..).map(Offset).zip(&self.recent.1);
         let later = all.filter(|(o, _)| *o > offset);
-        later.map(|(offset, r)| Loading { offset, epoch: r.epoch, at: r.at }).collect()
+        later.map(|(offset, r)| EntryLocation { offset, epoch: r.epoch, at: r.at }).collect()
     }
 
     /// Returns the first offset that is still in the log. A follower that needs an earlier entry needs a snapshot.
@@ -160,7 +160,7 @@ impl Entries {
 
     /// Returns the last offset that is no longer in the log.
     #[must_use]
-    pub fn below(&self) -> Offset {
+    pub fn last_trimmed(&self) -> Offset {
         Offset(self.floor().0.saturating_sub(1))
     }
 
@@ -182,7 +182,7 @@ impl Entries {
     ///
     /// # Errors
     /// Fails if the entry is missing or cannot be read.
-    pub fn place(
+    pub fn position_of(
         &self,
         log: &Log,
         key: PartitionKey,

@@ -11,27 +11,27 @@ use stela_types::code::{Code, Refusal};
 use stela_types::ids::{Offset, PartitionKey};
 use stela_types::schema::{Ack, Table};
 
-use super::entries::Recent;
+use super::entries::RecentEntry;
 use crate::snapshot::Snapshot;
 use crate::store::Store;
-use crate::store::bulk::Bulk;
-use crate::store::checkpoint::Saved;
+use crate::store::bulk::InsertBatch;
+use crate::store::checkpoint::SavedIndexes;
 use crate::store::entry::{Entry, Malformed};
 use crate::store::image::InvalidIndex;
-use crate::store::places::Places;
-use crate::store::recover::{Loaded, Loading};
-use crate::store::replay::{ReplayError, Source};
+use crate::store::places::OffsetIndex;
+use crate::store::recover::{EntryLocation, RecoveredReplica};
+use crate::store::replay::{ReplayError, ReplaySource};
 use stela_shard::dedup::Dedup;
 use stela_shard::replica::ApplyError;
 
 /// The replicas of a group take turns reading this much of the log, so that it stays cached.
-const WINDOW: u64 = 1 << 20;
+const LOG_WINDOW_BYTES: u64 = 1 << 20;
 /// The maximum number of replicas that one thread loads together.
-const SIDE_BY_SIDE: usize = 8;
+const MAX_GROUP_SIZE: usize = 8;
 /// How many entries ahead to prefetch. A partition's entries are too far apart for the CPU to predict.
-const AHEAD: usize = 8;
+const PREFETCH_DISTANCE: usize = 8;
 /// A replica with at most this many rows and entries is loaded synchronously.
-const SMALL: u64 = 256;
+const MAX_SYNC_LOAD_ITEMS: u64 = 256;
 
 /// The loading progress of one replica, counted in rows and entries.
 #[derive(Debug, Default)]
@@ -50,7 +50,7 @@ impl LoadingProgress {
     /// Returns whether the replica is small enough to load synchronously.
     #[must_use]
     pub fn is_small(&self) -> bool {
-        self.total <= SMALL
+        self.total <= MAX_SYNC_LOAD_ITEMS
     }
 
     /// Returns the progress in percent, capped at 99 while loading continues.
@@ -73,7 +73,7 @@ impl LoadingProgress {
 }
 
 /// The result of loading a replica: its store, and the entries that are not yet known to be committed.
-pub struct Ready {
+pub struct LoadedStore {
     /// The store that can be read.
     pub store: Store,
     /// The request IDs used for deduplication.
@@ -81,29 +81,29 @@ pub struct Ready {
     /// The last entry in the store.
     pub applied: Offset,
     /// The entries after `applied`.
-    pub tail: VecDeque<Recent>,
+    pub tail: VecDeque<RecentEntry>,
     /// The reason why the replica is corrupt, if loading failed.
-    pub wrong: Option<String>,
+    pub corruption: Option<String>,
 }
 
 /// A replica to load.
-pub struct Pending {
+pub struct PendingLoad {
     key: PartitionKey,
     table: Arc<Table>,
     snapshot: Option<Arc<Snapshot>>,
-    entries: Vec<Loading>,
+    entries: Vec<EntryLocation>,
     dedup: Dedup,
     /// The index checkpoint from the last clean shutdown, if there is one.
-    saved: Option<Saved>,
+    saved: Option<SavedIndexes>,
     /// How many of the entries are known to be committed.
     committed: usize,
     progress: Arc<LoadingProgress>,
 }
 
-impl Pending {
+impl PendingLoad {
     /// Takes the snapshot and the entries of a partition out of `loaded`.
     #[must_use]
-    pub fn new(key: PartitionKey, table: Arc<Table>, loaded: &mut Loaded) -> Self {
+    pub fn new(key: PartitionKey, table: Arc<Table>, loaded: &mut RecoveredReplica) -> Self {
         // With `ack=leader`, entries are visible as soon as they are written (R34).
         let commit = match table.options.ack {
             Ack::All => loaded.commit,
@@ -163,28 +163,33 @@ impl Pending {
 }
 
 /// The inputs for rebuilding the store of a replica whose applied entries were truncated.
-pub struct Void {
+pub struct StoreRebuild {
     /// The table.
     pub table: Arc<Table>,
     /// The active snapshot, if any.
     pub snapshot: Option<Arc<Snapshot>>,
     /// The log positions of the entries.
-    pub places: Places,
+    pub places: OffsetIndex,
     /// The last entry to apply.
     pub to: Offset,
     /// The entries after `to`.
-    pub tail: Vec<Loading>,
+    pub tail: Vec<EntryLocation>,
 }
 
-impl Void {
+impl StoreRebuild {
     /// Builds the store from the snapshot and the log. Stops early if `should_continue` returns false.
     #[must_use]
-    pub fn fill(self, log: &Log, key: PartitionKey, should_continue: &dyn Fn() -> bool) -> Ready {
-        let tail = self.tail.iter().map(|e| Recent { at: e.at, epoch: e.epoch }).collect();
+    pub fn fill(
+        self,
+        log: &Log,
+        key: PartitionKey,
+        should_continue: &dyn Fn() -> bool,
+    ) -> LoadedStore {
+        let tail = self.tail.iter().map(|e| RecentEntry { at: e.at, epoch: e.epoch }).collect();
         let mut dedup: Dedup =
             self.snapshot.as_ref().map(|s| (&s.header().dedup).into()).unwrap_or_default();
-        let filled = load(&self.table, self.snapshot, None).and_then(|mut store| {
-            let source = Source { log, places: &self.places, key };
+        let filled = load_base_store(&self.table, self.snapshot, None).and_then(|mut store| {
+            let source = ReplaySource { log, places: &self.places, key };
             source.replay(
                 store.base().next(),
                 self.to,
@@ -203,7 +208,7 @@ impl Void {
             Ok(store) => (store, None),
             Err(why) => (Store::new(self.table), Some(why.to_string())),
         };
-        Ready { store, dedup, applied: self.to, tail, wrong: corruption }
+        LoadedStore { store, dedup, applied: self.to, tail, corruption }
     }
 }
 
@@ -229,68 +234,58 @@ enum LoadError {
 }
 
 /// A replica that is being loaded.
-struct Making {
+struct ReplicaLoader {
     key: PartitionKey,
     progress: Arc<LoadingProgress>,
     store: Store,
     dedup: Dedup,
-    wrong: Option<String>,
-    bulk: Bulk,
+    corruption: Option<String>,
+    bulk: InsertBatch,
     /// The last offset in the snapshot or checkpoint.
     base: Offset,
-    entries: Vec<Loading>,
+    entries: Vec<EntryLocation>,
     committed: usize,
     /// How many of the entries are in the store.
     done: usize,
 }
 
-impl Making {
-    fn new(pending: Pending) -> Self {
-        let Pending { key, table, snapshot, saved, entries, dedup, committed, progress } = pending;
+impl ReplicaLoader {
+    fn new(pending: PendingLoad) -> Self {
+        let PendingLoad { key, table, snapshot, saved, entries, dedup, committed, progress } =
+            pending;
         let base = snapshot.as_ref().map_or(Offset(0), |s| s.header().offset);
-        let base = saved.as_ref().map_or(base, Saved::applied);
-        let (store, corruption) = match load(&table, snapshot, saved.as_ref()) {
+        let base = saved.as_ref().map_or(base, SavedIndexes::applied);
+        let (store, corruption) = match load_base_store(&table, snapshot, saved.as_ref()) {
             Ok(store) => (store, None),
             Err(why) => (Store::new(table), Some(why.to_string())),
         };
         progress.add(progress.total - committed as u64);
-        let bulk = Bulk::default();
-        Self {
-            key,
-            progress,
-            store,
-            dedup,
-            wrong: corruption,
-            bulk,
-            base,
-            entries,
-            committed,
-            done: 0,
-        }
+        let bulk = InsertBatch::default();
+        Self { key, progress, store, dedup, corruption, bulk, base, entries, committed, done: 0 }
     }
 
     /// Returns the position of the next entry to load, or `None` if loading has finished or failed.
     fn next(&self) -> Option<Position> {
         let left = self.entries[..self.committed].get(self.done);
-        left.filter(|_| self.wrong.is_none()).map(|entry| entry.at)
+        left.filter(|_| self.corruption.is_none()).map(|entry| entry.at)
     }
 
     /// Loads the entries before a position.
     fn advance(&mut self, reader: &mut Reader<'_>, until: Position) {
         let (log, from) = (reader.log, self.done);
         for (at, entry) in (from..).zip(&self.entries[from..self.committed]) {
-            if let Some(ahead) = self.entries.get(at + AHEAD) {
-                reader.fetch(ahead);
+            if let Some(ahead) = self.entries.get(at + PREFETCH_DISTANCE) {
+                reader.prefetch(ahead);
             }
-            if entry.at >= until || self.wrong.is_some() {
+            if entry.at >= until || self.corruption.is_some() {
                 break;
             }
             let gathered = reader.read(entry).and_then(|body| {
-                if !self.store.knows(&body) {
+                if !self.store.knows_indexes_of(&body) {
                     return Ok(false);
                 }
                 self.dedup.appended(entry.offset, body.session(), body.seq());
-                let gathered = self.store.gather(log, &mut self.bulk, entry.at, &body);
+                let gathered = self.store.apply_batched(log, &mut self.bulk, entry.at, &body);
                 gathered.map(|()| true).map_err(LoadError::Apply)
             });
             match gathered {
@@ -300,7 +295,9 @@ impl Making {
                     self.committed = self.done;
                     break;
                 }
-                Err(e) => self.wrong = Some(format!("entry {} cannot be read: {e}", entry.offset)),
+                Err(e) => {
+                    self.corruption = Some(format!("entry {} cannot be read: {e}", entry.offset))
+                }
             }
         }
         self.dedup.committed(self.applied());
@@ -311,51 +308,57 @@ impl Making {
         Offset(self.base.0 + self.done as u64)
     }
 
-    fn finish(mut self, reader: &mut Reader<'_>) -> Ready {
-        self.store.bring_in(&mut self.bulk);
+    fn finish(mut self, reader: &mut Reader<'_>) -> LoadedStore {
+        self.store.flush_batch(&mut self.bulk);
         let tail = &self.entries[self.done..];
         for entry in tail {
             match reader.read(entry) {
                 Ok(body) => self.dedup.appended(entry.offset, body.session(), body.seq()),
                 Err(e) => {
                     let why = format!("entry {} cannot be read: {e}", entry.offset);
-                    self.wrong.get_or_insert(why);
+                    self.corruption.get_or_insert(why);
                     break;
                 }
             }
         }
-        let tail = tail.iter().map(|e| Recent { at: e.at, epoch: e.epoch }).collect();
+        let tail = tail.iter().map(|e| RecentEntry { at: e.at, epoch: e.epoch }).collect();
         let applied = self.applied();
-        Ready { store: self.store, dedup: self.dedup, applied, tail, wrong: self.wrong }
+        LoadedStore {
+            store: self.store,
+            dedup: self.dedup,
+            applied,
+            tail,
+            corruption: self.corruption,
+        }
     }
 }
 
 /// Loads a group of replicas in one pass over the log, so that adjacent entries are read together. Calls `done` for
 /// each loaded replica, and stops early if `should_continue` returns false.
-pub fn make(
-    pending: Vec<Pending>,
+pub fn load_group(
+    pending: Vec<PendingLoad>,
     log: &Log,
     should_continue: impl Fn() -> bool,
-    mut done: impl FnMut(PartitionKey, &Arc<LoadingProgress>, Ready),
+    mut done: impl FnMut(PartitionKey, &Arc<LoadingProgress>, LoadedStore),
 ) {
     let mut reader = Reader { log, segment: None };
-    let mut loaders: Vec<Making> = Vec::new();
+    let mut loaders: Vec<ReplicaLoader> = Vec::new();
     for pending in pending {
         if !should_continue() {
             return;
         }
-        loaders.push(Making::new(pending));
+        loaders.push(ReplicaLoader::new(pending));
         while loaders.last().is_some_and(|last| last.next().is_none()) {
             let Some(last) = loaders.pop() else { break };
             done(last.key, &last.progress.clone(), last.finish(&mut reader));
         }
     }
-    while let Some(next) = loaders.iter().filter_map(Making::next).min() {
+    while let Some(next) = loaders.iter().filter_map(ReplicaLoader::next).min() {
         for one in &mut loaders {
             if !should_continue() {
                 return;
             }
-            one.advance(&mut reader, Position(next.0 + WINDOW));
+            one.advance(&mut reader, Position(next.0 + LOG_WINDOW_BYTES));
         }
         for one in loaders.extract_if(.., |one| one.next().is_none()) {
             done(one.key, &one.progress.clone(), one.finish(&mut reader));
@@ -371,13 +374,13 @@ struct Reader<'a> {
 
 impl Reader<'_> {
     /// Prefetches an entry that will be read soon.
-    fn fetch(&self, entry: &Loading) {
+    fn prefetch(&self, entry: &EntryLocation) {
         if let Some(segment) = &self.segment {
             segment.fetch(entry.at);
         }
     }
 
-    fn read(&mut self, entry: &Loading) -> Result<Entry<'_>, LoadError> {
+    fn read(&mut self, entry: &EntryLocation) -> Result<Entry<'_>, LoadError> {
         if self.segment.as_ref().is_none_or(|s| s.from(entry.at).is_none()) {
             self.segment = Some(self.log.hold(entry.at)?);
         }
@@ -387,10 +390,10 @@ impl Reader<'_> {
     }
 }
 
-fn load(
+fn load_base_store(
     table: &Arc<Table>,
     snapshot: Option<Arc<Snapshot>>,
-    saved: Option<&Saved>,
+    saved: Option<&SavedIndexes>,
 ) -> Result<Store, LoadError> {
     if let Some(snapshot) = &snapshot
         && ![0, table.created_index].contains(&snapshot.header().created_index)
@@ -398,16 +401,16 @@ fn load(
         return Err(LoadError::ForeignSnapshot(snapshot.path().to_owned()));
     }
     match (saved, snapshot) {
-        (Some(saved), snapshot) => Ok(Store::thaw(table.clone(), snapshot, saved)?),
+        (Some(saved), snapshot) => Ok(Store::from_checkpoint(table.clone(), snapshot, saved)?),
         (None, Some(snapshot)) => Ok(Store::load(table.clone(), snapshot)?),
         (None, None) => Ok(Store::new(table.clone())),
     }
 }
 
 /// Splits the replicas into groups, aiming for at least one group per core.
-pub(crate) fn side_by_side(mut pending: Vec<Pending>) -> Vec<Vec<Pending>> {
+pub(crate) fn split_into_groups(mut pending: Vec<PendingLoad>) -> Vec<Vec<PendingLoad>> {
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
-    let size = pending.len().div_ceil(threads).clamp(1, SIDE_BY_SIDE);
+    let size = pending.len().div_ceil(threads).clamp(1, MAX_GROUP_SIZE);
     let mut groups = Vec::new();
     while !pending.is_empty() {
         groups.push(pending.drain(..size.min(pending.len())).collect());

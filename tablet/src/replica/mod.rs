@@ -1,7 +1,7 @@
 //! A local replica: its replication core, its store, and their connection to the log.
 //!
 //! [`ReplicaState`] holds the state used by the shard's replication logic. [`entries`] locates entries in the log,
-//! [`snapshots`] tracks the running snapshot, [`loading`] builds the store at startup, and [`refused`] remembers
+//! [`snapshots`] tracks the running snapshot, [`loading`] builds the store at startup, and [`skipped_puts`] remembers
 //! conditional puts that stored nothing.
 //!
 //! **Invariant**: while a replica is loading, its store is empty and must not be mistaken for its data.
@@ -29,16 +29,16 @@ use stela_types::schema::{Options, Table};
 use stela_types::wire::View;
 use tokio::sync::Notify;
 
-use self::entries::{Entries, Recent};
-use self::loading::{LoadingProgress, Ready, Void};
-use self::refused::Refused;
-use self::snapshots::Snapshots;
+use self::entries::{RecentEntry, ReplicaLog};
+use self::loading::{LoadedStore, LoadingProgress, StoreRebuild};
+use self::refused::SkippedPuts;
+use self::snapshots::SnapshotState;
 use crate::batch_queue::BatchQueue;
 use crate::callers::Waiter;
-use crate::node::Received;
+use crate::node::ReceivedRecord;
 use crate::snapshot::Snapshot;
 use crate::store::Store;
-use crate::store::recover::Loaded;
+use crate::store::recover::RecoveredReplica;
 
 /// One replica on this tablet.
 pub struct LocalReplica {
@@ -46,21 +46,21 @@ pub struct LocalReplica {
     /// The readable rows.
     pub store: Store,
     /// The positions and epochs of the replica's entries in the log.
-    pub entries: Entries,
+    pub entries: ReplicaLog,
     /// Conditional puts that stored nothing.
-    pub refused: Refused,
+    pub skipped_puts: SkippedPuts,
     /// The state of snapshot creation.
-    pub snapshots: Snapshots,
+    pub snapshots: SnapshotState,
     /// The state last reported to the nameserver.
-    pub reported: Reported,
+    pub reported: ReportState,
     /// Wakes reads that wait for a permit.
     pub parked: Arc<Notify>,
     /// Wakes requests that wait for the next rows.
     pub watched: Arc<Notify>,
     /// How often applied entries have been rolled back or replaced.
-    pub rebuilt: u64,
+    pub rebuild_count: u64,
     /// The last entry that the leader wrote on its own initiative, to free memory.
-    pub own: Offset,
+    pub last_own_entry: Offset,
     loading: Option<Arc<LoadingProgress>>,
 }
 
@@ -81,7 +81,7 @@ impl DerefMut for LocalReplica {
 impl stela_shard::replica::Replica for LocalReplica {
     type Core = Replica;
     type Waiter = Waiter;
-    type Received = Received;
+    type Received = ReceivedRecord;
     type Body = Bytes;
     type ToFollower = BatchQueue<FollowerOutbox>;
     type ToLeader = BatchQueue<LeaderOutbox>;
@@ -100,7 +100,7 @@ impl stela_shard::replica::Replica for LocalReplica {
 
     fn appended(&mut self, offset: Offset, epoch: Epoch, at: Position) {
         let applied = self.applied;
-        self.entries.appended(offset, Recent { at, epoch }, self.store.base(), applied);
+        self.entries.appended(offset, RecentEntry { at, epoch }, self.store.base(), applied);
     }
 
     fn entered_epoch(&mut self, epoch: Epoch) {
@@ -114,7 +114,7 @@ impl stela_shard::replica::Replica for LocalReplica {
 
 /// The reporting state of a replica.
 #[derive(Default)]
-pub struct Reported {
+pub struct ReportState {
     /// The last report sent to the nameserver.
     pub last: Option<ReplicaReport>,
     /// Whether the replica has changed since that report.
@@ -124,13 +124,18 @@ pub struct Reported {
 impl LocalReplica {
     /// Returns whether the table is visible to users.
     #[must_use]
-    pub fn is_shown(&self) -> bool {
+    pub fn is_table_visible(&self) -> bool {
         self.store.table().hidden.is_none()
     }
 
     /// Creates a replica, with an empty store, from the state recovered from the log.
     #[must_use]
-    pub fn new(identity: Identity, table: Arc<Table>, mut loaded: Loaded, now: Millis) -> Self {
+    pub fn new(
+        identity: Identity,
+        table: Arc<Table>,
+        mut loaded: RecoveredReplica,
+        now: Millis,
+    ) -> Self {
         let stored = Stored {
             epoch: loaded.epoch,
             epochs: loaded.epochs.clone(),
@@ -142,14 +147,14 @@ impl LocalReplica {
         Self {
             standing: ReplicaState::new(Replica::new(identity, stored, now), loaded.damage.take()),
             store: Store::new(table),
-            entries: Entries::new(&mut loaded),
-            refused: Refused::default(),
-            snapshots: Snapshots::default(),
-            reported: Reported::default(),
+            entries: ReplicaLog::new(&mut loaded),
+            skipped_puts: SkippedPuts::default(),
+            snapshots: SnapshotState::default(),
+            reported: ReportState::default(),
             parked: Arc::new(Notify::new()),
             watched: Arc::new(Notify::new()),
-            rebuilt: 0,
-            own: Offset(0),
+            rebuild_count: 0,
+            last_own_entry: Offset(0),
             loading: None,
         }
     }
@@ -174,21 +179,21 @@ impl LocalReplica {
     /// Returns whether the replica has no entries and is outside the in-sync set. Other replicas may then have rows, so
     /// it must not be served as an empty partition (promise 5).
     #[must_use]
-    pub fn awaits_copy(&self, tablet: TabletId) -> bool {
+    pub fn awaits_initial_sync(&self, tablet: TabletId) -> bool {
         let in_sync = |view: &View| view.in_sync.iter().any(|m| m.tablet == tablet && !m.untrusted);
         self.last() == Offset(0) && !self.core.leads() && !self.core.view().is_some_and(in_sync)
     }
 
     /// Installs a loaded store, which becomes readable. Later entries wait until the leader commits them.
-    pub fn loaded(&mut self, ready: Ready) {
-        let Ready { mut store, dedup, applied, tail, wrong } = ready;
+    pub fn install_loaded_store(&mut self, ready: LoadedStore) {
+        let LoadedStore { mut store, dedup, applied, tail, corruption: wrong } = ready;
         store.set_expires(self.store.expires());
         if store.table() != self.store.table() {
             store.set_table(self.store.table().clone());
         }
         self.entries.set_recent(tail);
         (self.store, self.dedup, self.applied) = (store, dedup, applied);
-        self.refused.begin(applied);
+        self.skipped_puts.reset(applied);
         self.loading = None;
         if self.health.is_intact()
             && let Some(why) = wrong
@@ -207,11 +212,11 @@ impl LocalReplica {
         key: PartitionKey,
         until: Instant,
     ) -> Result<(), ApplyError> {
-        let Self { standing, store, entries, refused, .. } = self;
+        let Self { standing, store, entries, skipped_puts: refused, .. } = self;
         let late = || Instant::now() >= until;
         let waits = standing.apply(late, |next| {
             let at = entries
-                .place(log, key, next)
+                .position_of(log, key, next)
                 .map_err(|e| ApplyError::LocalCorruption(e.to_string()))?;
             let record = log.read(at).map_err(|e| ApplyError::LocalCorruption(e.to_string()))?;
             let applied = store.apply_step(log, at, record.body());
@@ -251,25 +256,25 @@ impl LocalReplica {
     pub fn truncated(&mut self, log: &Log, key: PartitionKey, to: Offset, record_at: Position) {
         self.entries.truncated(to, record_at);
         self.standing.truncated(to);
-        self.own = self.own.min(to);
+        self.last_own_entry = self.last_own_entry.min(to);
         // The next entry may be partially applied.
         if to < self.applied || (to == self.applied && self.store.is_partly_applied()) {
-            self.refill(log, key, to);
+            self.rebuild_after_truncation(log, key, to);
         }
     }
 
     /// Rebuilds the store and the request IDs after applied entries were truncated, since neither can be rolled back
     /// entry by entry (R32). This happens after an unclean election (R16) and with `ack=leader` (R34). A large replica
-    /// is marked as loading instead, and is rebuilt later by [`Void::fill`].
-    fn refill(&mut self, log: &Log, key: PartitionKey, to: Offset) {
+    /// is marked as loading instead, and is rebuilt later by [`StoreRebuild::fill`].
+    fn rebuild_after_truncation(&mut self, log: &Log, key: PartitionKey, to: Offset) {
         self.applied = to;
-        self.refused.begin(to);
-        self.rebuilt += 1;
+        self.skipped_puts.reset(to);
+        self.rebuild_count += 1;
         let progress =
             LoadingProgress::new(self.store.records() + to.0 - self.store.base().0.min(to.0));
         if progress.is_small() {
-            let ready = self.void().fill(log, key, &|| true);
-            self.loaded(ready);
+            let ready = self.rebuild_plan().fill(log, key, &|| true);
+            self.install_loaded_store(ready);
         } else {
             self.begin_loading(Arc::new(progress));
         }
@@ -277,44 +282,49 @@ impl LocalReplica {
 
     /// Returns the inputs needed to rebuild the store.
     #[must_use]
-    pub fn void(&self) -> Void {
-        Void {
+    pub fn rebuild_plan(&self) -> StoreRebuild {
+        StoreRebuild {
             table: self.store.table().clone(),
             snapshot: self.store.snapshot().cloned(),
             places: self.entries.places.clone(),
             to: self.applied,
-            tail: self.entries.behind(self.applied),
+            tail: self.entries.entries_after(self.applied),
         }
     }
 
     /// Replaces the store with one built from a local snapshot and the entries up to `applied`. Returns the old store,
     /// which is slow to drop and should be dropped without holding a lock.
     #[must_use]
-    pub fn switch(&mut self, mut store: Store, replay_from: Position) -> Store {
+    pub fn swap_store(&mut self, mut store: Store, replay_from: Position) -> Store {
         debug_assert!(store.base() <= self.applied);
         store.set_expires(self.store.expires());
-        self.entries.covered(replay_from);
+        self.entries.mark_snapshotted(replay_from);
         std::mem::replace(&mut self.store, store)
     }
 
     /// Replaces the replica's state with a leader's snapshot and the store built from it. `at` is the position of the
     /// `Installed` record. Returns the old store.
     #[must_use]
-    pub fn installed(&mut self, mut store: Store, snapshot: &Snapshot, at: Position) -> Store {
+    pub fn replace_with_snapshot(
+        &mut self,
+        mut store: Store,
+        snapshot: &Snapshot,
+        at: Position,
+    ) -> Store {
         let header = snapshot.header();
         store.set_expires(self.store.expires());
-        self.rebuilt += 1;
+        self.rebuild_count += 1;
         self.dedup = (&header.dedup).into();
         self.entries.installed(header, at);
         self.applied = header.offset;
-        self.refused.begin(header.offset);
+        self.skipped_puts.reset(header.offset);
         self.health.replaced();
         std::mem::replace(&mut self.store, store)
     }
 
     /// Returns the position from which the log is needed to reload this replica, or `None` if it needs no log.
     #[must_use]
-    pub fn needs(&self) -> Option<Position> {
+    pub fn needs_log_from(&self) -> Option<Position> {
         let intact = self.health.is_intact() && !self.entries.is_installed();
         let idle = intact && self.last() == self.store.base();
         (!self.entries.released && !idle).then_some(self.entries.replay_from())
@@ -337,7 +347,7 @@ impl LocalReplica {
             commit: self.applied.min(self.core.commit()).max(self.store.base()),
             corrupt: !self.health.is_intact(),
             diverged_in: self.health.diverged_until(),
-            floor: self.entries.below(),
+            floor: self.entries.last_trimmed(),
             snapshot: self.store.base(),
             written,
         };
@@ -346,7 +356,7 @@ impl LocalReplica {
 
     /// Builds the reply to an acknowledged write, without the offset.
     #[must_use]
-    pub fn answer(&self) -> pb::PutReply {
+    pub fn ack_reply(&self) -> pb::PutReply {
         pb::PutReply {
             status: stela_types::wire::ok(),
             epoch: self.core.epoch().0,

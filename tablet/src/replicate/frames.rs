@@ -18,32 +18,32 @@ use stela_shard::outbox::FollowerOutbox;
 use stela_shard::restart::quarantine;
 use stela_types::ids::PartitionKey;
 
-use super::FRAME;
-use crate::batch_queue::{BatchQueue, Taker};
+use super::MAX_FRAME_BYTES;
+use crate::batch_queue::{BatchQueue, BatchReceiver};
 use crate::node::Node;
 use crate::replica::LocalReplica;
 use crate::replica::entries::EntryReadError;
 
 /// The outgoing messages of a stream. Each message is built, and its records are read, only when the transport polls
 /// for it.
-pub struct Frames {
+pub struct FrameStream {
     node: Weak<Node>,
     conn: Conn,
     /// The pending messages of each shard.
-    takers: Vec<Taker<FollowerOutbox>>,
+    receivers: Vec<BatchReceiver<FollowerOutbox>>,
     /// The shard that is polled first. It rotates for fairness, because a message has limited capacity.
     first: usize,
 }
 
-impl Frames {
+impl FrameStream {
     /// Creates the message stream of a connection, with one queue per shard.
     pub fn new(node: &Arc<Node>, conn: Conn, queues: &[BatchQueue<FollowerOutbox>]) -> Self {
         let takers = queues.iter().map(BatchQueue::stream).collect();
-        Self { node: Arc::downgrade(node), conn, takers, first: 0 }
+        Self { node: Arc::downgrade(node), conn, receivers: takers, first: 0 }
     }
 }
 
-impl Stream for Frames {
+impl Stream for FrameStream {
     type Item = pb::ToFollower;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<pb::ToFollower>> {
@@ -51,11 +51,11 @@ impl Stream for Frames {
         loop {
             let Some(node) = this.node.upgrade() else { return Poll::Ready(None) };
             let (mut batch, mut found) = (FollowerOutbox::default(), Vec::new());
-            let (mut capacity_left, mut idle) = (FRAME, true);
-            let shards = this.takers.len();
+            let (mut capacity_left, mut idle) = (MAX_FRAME_BYTES, true);
+            let shards = this.receivers.len();
             this.first = (this.first + 1) % shards;
             for at in (this.first..this.first + shards).map(|at| at % shards) {
-                let receiver = &mut this.takers[at];
+                let receiver = &mut this.receivers[at];
                 if !receiver.is_ready(cx) {
                     continue;
                 }
@@ -66,13 +66,19 @@ impl Stream for Frames {
                 let Poll::Ready(some) = Pin::new(receiver).poll_next(cx) else { continue };
                 let Some(mut some) = some else { return Poll::Ready(None) };
                 let dirty = std::mem::take(&mut some.dirty);
-                found.extend(due(&node.log, &mut shard, this.conn, dirty, &mut capacity_left));
+                found.extend(collect_pending_runs(
+                    &node.log,
+                    &mut shard,
+                    this.conn,
+                    dirty,
+                    &mut capacity_left,
+                ));
                 batch.add(some);
             }
             if idle {
                 return Poll::Pending;
             }
-            let runs = runs(&node, found);
+            let runs = encode_runs(&node, found);
             if !runs.is_empty() || !batch.is_empty() {
                 return Poll::Ready(Some(batch.into_message(runs, node.level())));
             }
@@ -92,7 +98,7 @@ enum ShipError {
 }
 
 /// The records to send for one partition, and the run that will carry them.
-struct Due {
+struct PendingRun {
     key: PartitionKey,
     run: pb::Run,
     records: Result<Vec<RecordRef>, EntryReadError>,
@@ -100,13 +106,13 @@ struct Due {
 
 /// Collects the records to send on a connection, up to about `capacity_left` bytes. Partitions with more to send stay
 /// dirty.
-fn due(
+fn collect_pending_runs(
     log: &Log,
     shard: &mut stela_shard::shard::Shard<LocalReplica>,
     conn: Conn,
     dirty: BTreeSet<PartitionKey>,
     capacity_left: &mut usize,
-) -> Vec<Due> {
+) -> Vec<PendingRun> {
     let Some(outgoing) = shard.outgoing.get_mut(&conn) else { return Vec::new() };
     let (mut found, mut left) = (Vec::new(), Vec::new());
     for key in dirty {
@@ -127,7 +133,7 @@ fn due(
         if !sent.is_empty() && ship.next <= p.last() {
             left.push(key);
         }
-        found.push(Due { key, run, records });
+        found.push(PendingRun { key, run, records });
     }
     if !left.is_empty() {
         outgoing.queue.fill(|b| b.dirty.extend(left));
@@ -137,13 +143,13 @@ fn due(
 
 /// Verifies the records and copies them into wire messages. This runs without a lock, so that a lagging follower delays
 /// no other.
-fn runs(node: &Node, pending: Vec<Due>) -> Vec<pb::Run> {
+fn encode_runs(node: &Node, pending: Vec<PendingRun>) -> Vec<pb::Run> {
     let mut runs = Vec::with_capacity(pending.len());
-    for Due { key, run, records } in pending {
+    for PendingRun { key, run, records } in pending {
         let copied = records.map_err(ShipError::Read).and_then(|records| {
             let mut raw = Vec::with_capacity(records.iter().map(|r| r.raw().len()).sum());
             for record in &records {
-                whole(record)?;
+                verify_record(record)?;
                 raw.extend_from_slice(record.raw());
             }
             Ok(raw)
@@ -154,7 +160,7 @@ fn runs(node: &Node, pending: Vec<Due>) -> Vec<pb::Run> {
             // A retry would hit the same corruption, so this replica is quarantined and another one has to lead.
             Err(e) => {
                 let why = format!("entries needed by a follower cannot be read: {e}");
-                node.act(key, |section| quarantine(section, key, why));
+                node.with_section(key, |section| quarantine(section, key, why));
             }
         }
     }
@@ -163,7 +169,7 @@ fn runs(node: &Node, pending: Vec<Due>) -> Vec<pb::Run> {
 
 /// Verifies a record before it is sent. It may have been corrupted since it was written or the log was opened, and
 /// every follower would reject it.
-fn whole(record: &RecordRef) -> Result<(), ShipError> {
+fn verify_record(record: &RecordRef) -> Result<(), ShipError> {
     match log::parse(record.raw()).next() {
         Some(Ok(_)) => Ok(()),
         Some(Err(e)) => Err(ShipError::Corrupt { at: record.position(), cause: e }),

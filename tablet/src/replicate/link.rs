@@ -17,10 +17,10 @@ use tokio::time::Instant;
 use tokio_util::io::poll_read_buf;
 use tonic::Status;
 
-use super::{FRAME, MAX_MESSAGE};
+use super::{MAX_FRAME_BYTES, MAX_PEER_MESSAGE_BYTES};
 
 /// The minimum free space in the read buffer. After receiving this much, the link also sends its pending messages.
-const ROOM: usize = 64 << 10;
+const READ_BUFFER_BYTES: usize = 64 << 10;
 
 /// While a message takes longer than this to arrive, both sides get an empty message at this interval. Their timeouts
 /// therefore measure progress in bytes rather than in complete messages.
@@ -31,11 +31,11 @@ pub struct Link<Io, Out, In> {
     io: Io,
     out: Out,
     /// Whether `out` has ended. The link closes once everything has been sent.
-    is_over: bool,
-    arrived: BytesMut,
+    out_finished: bool,
+    read_buffer: BytesMut,
     /// The bytes received since this side last tried to send.
     unanswered: usize,
-    leaving: BytesMut,
+    write_buffer: BytesMut,
     is_flushed: bool,
     /// When the partially received message started, or when its progress was last reported.
     partial_since: Option<Instant>,
@@ -47,10 +47,10 @@ impl<Io, Out, In> Link<Io, Out, In> {
         Self {
             io,
             out,
-            is_over: false,
-            arrived: BytesMut::new(),
+            out_finished: false,
+            read_buffer: BytesMut::new(),
             unanswered: 0,
-            leaving: BytesMut::new(),
+            write_buffer: BytesMut::new(),
             is_flushed: true,
             partial_since: None,
             _in: PhantomData,
@@ -67,34 +67,34 @@ where
     /// Sends the pending messages. Returns `Ready` when the link is finished.
     fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<std::io::Result<()>> {
         loop {
-            while !self.is_over && self.leaving.len() < FRAME {
+            while !self.out_finished && self.write_buffer.len() < MAX_FRAME_BYTES {
                 match Pin::new(&mut self.out).poll_next(cx) {
-                    Poll::Ready(Some(message)) => frame::put(&message, &mut self.leaving),
-                    Poll::Ready(None) => self.is_over = true,
+                    Poll::Ready(Some(message)) => frame::put(&message, &mut self.write_buffer),
+                    Poll::Ready(None) => self.out_finished = true,
                     Poll::Pending => break,
                 }
             }
-            if self.leaving.is_empty() {
+            if self.write_buffer.is_empty() {
                 if !self.is_flushed {
                     ready!(Pin::new(&mut self.io).poll_flush(cx))?;
                     self.is_flushed = true;
                 }
-                return if self.is_over { Poll::Ready(Ok(())) } else { Poll::Pending };
+                return if self.out_finished { Poll::Ready(Ok(())) } else { Poll::Pending };
             }
-            let sent = ready!(Pin::new(&mut self.io).poll_write(cx, &self.leaving))?;
+            let sent = ready!(Pin::new(&mut self.io).poll_write(cx, &self.write_buffer))?;
             if sent == 0 {
                 return Poll::Ready(Err(std::io::ErrorKind::WriteZero.into()));
             }
-            self.leaving.advance(sent);
+            self.write_buffer.advance(sent);
             self.is_flushed = false;
         }
     }
 
     /// Polls for the next message. Returns `None` if the peer closed the connection.
-    fn poll_arrived(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<In, Status>>> {
+    fn poll_receive(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<In, Status>>> {
         let mut has_read = false;
         loop {
-            let message = frame::take(&mut self.arrived, MAX_MESSAGE);
+            let message = frame::take(&mut self.read_buffer, MAX_PEER_MESSAGE_BYTES);
             if let Some(message) = message.map_err(|e| Status::aborted(e.to_string())).transpose() {
                 self.partial_since = None;
                 return Poll::Ready(Some(message));
@@ -104,13 +104,13 @@ where
                     >= PROGRESS_INTERVAL
             {
                 self.partial_since = Some(Instant::now());
-                if self.leaving.is_empty() {
-                    frame::put(&Out::Item::default(), &mut self.leaving);
+                if self.write_buffer.is_empty() {
+                    frame::put(&Out::Item::default(), &mut self.write_buffer);
                 }
                 return Poll::Ready(Some(Ok(In::default())));
             }
-            self.arrived.reserve(ROOM);
-            let read = ready!(poll_read_buf(Pin::new(&mut self.io), cx, &mut self.arrived))?;
+            self.read_buffer.reserve(READ_BUFFER_BYTES);
+            let read = ready!(poll_read_buf(Pin::new(&mut self.io), cx, &mut self.read_buffer))?;
             if read == 0 {
                 return Poll::Ready(None);
             }
@@ -131,15 +131,15 @@ where
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = self.get_mut();
         // A peer that sends continuously must not starve the replies to it.
-        let must_send = this.unanswered >= ROOM;
-        if !must_send && let Poll::Ready(arrived) = this.poll_arrived(cx) {
+        let must_send = this.unanswered >= READ_BUFFER_BYTES;
+        if !must_send && let Poll::Ready(arrived) = this.poll_receive(cx) {
             return Poll::Ready(arrived);
         }
         this.unanswered = 0;
         if this.poll_send(cx)?.is_ready() {
             return Poll::Ready(None);
         }
-        if must_send { this.poll_arrived(cx) } else { Poll::Pending }
+        if must_send { this.poll_receive(cx) } else { Poll::Pending }
     }
 }
 
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn both_sides_hear_everything_in_order() {
+    async fn both_sides_receive_all_messages_in_order() {
         const MANY: u64 = 20_000;
         let (one, other) = duplex(1000);
         let leader =
@@ -192,12 +192,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_never_stops_sending_gets_an_answer() {
+    async fn continuous_sender_still_gets_replies() {
         let (mut peer, own) = duplex(1000);
         // Zeros are empty messages.
         let io = tokio::io::join(tokio::io::repeat(0), own);
         let mut link = ToLeaders::new(io, stream::iter([granted(7)]).chain(stream::pending()));
-        for _ in 0..FRAME {
+        for _ in 0..MAX_FRAME_BYTES {
             assert_eq!(link.next().await.unwrap().unwrap(), ToFollower::default());
         }
         let mut answer = [0; 7];
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn it_ends_with_what_this_side_has_to_say_with_the_connection_and_with_nonsense() {
+    async fn link_ends_on_output_end_disconnect_or_garbage() {
         let (one, other) = duplex(1000);
         let mut leader = ToFollowers::new(one, stream::iter([asked(7)]));
         assert!(leader.next().await.is_none());

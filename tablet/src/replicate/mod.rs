@@ -12,38 +12,38 @@ mod receive;
 mod send;
 
 pub use receive::{serve, serve_links};
-pub use send::keep_peers;
+pub use send::maintain_follower_streams;
 
 use std::time::Duration;
 
 use stela_shard::outbox::{FollowerOutbox, LeaderOutbox};
 
-use crate::batch_queue::Gather;
+use crate::batch_queue::Batchable;
 
 /// The maximum size of a message between tablets. A batch of records is much smaller.
-pub const MAX_MESSAGE: usize = 64 << 20;
+pub const MAX_PEER_MESSAGE_BYTES: usize = 64 << 20;
 /// The maximum size of the records in one message. The rest is sent with the next message.
-pub const FRAME: usize = 1 << 20;
+pub const MAX_FRAME_BYTES: usize = 1 << 20;
 /// A stream that is silent for this long is closed. A healthy stream constantly carries read permit requests and
 /// grants.
-const SILENCE: Duration = Duration::from_secs(4);
+const STREAM_IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 
-impl Gather for FollowerOutbox {
+impl Batchable for FollowerOutbox {
     fn is_empty(&self) -> bool {
         self.is_empty()
     }
 
-    fn cut(&mut self) -> Self {
+    fn take_batch(&mut self) -> Self {
         self.take_batch()
     }
 }
 
-impl Gather for LeaderOutbox {
+impl Batchable for LeaderOutbox {
     fn is_empty(&self) -> bool {
         self.is_empty()
     }
 
-    fn cut(&mut self) -> Self {
+    fn take_batch(&mut self) -> Self {
         self.take_batch()
     }
 }

@@ -22,10 +22,10 @@ use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use tonic::{Status, Streaming};
 
-use super::SILENCE;
+use super::STREAM_IDLE_TIMEOUT;
 use super::link::Link;
 use crate::batch_queue::BatchQueue;
-use crate::node::{Incoming, Node, Received};
+use crate::node::{Incoming, Node, ReceivedRecord};
 use crate::store::entry::Entry;
 
 /// Serves a gRPC stream opened by a leader of an older version.
@@ -38,8 +38,8 @@ pub async fn serve(
 ) -> Result<impl Stream<Item = Result<pb::ToLeader, Status>> + Send + 'static, Status> {
     let queue = BatchQueue::<LeaderOutbox>::default();
     let answers = queue.stream().map(|b| Ok(b.into_message()));
-    let following = Following::begin(node, frames, queue).await?;
-    tokio::spawn(following.keep());
+    let following = FollowerStream::accept(node, frames, queue).await?;
+    tokio::spawn(following.run());
     Ok(answers)
 }
 
@@ -50,8 +50,8 @@ pub async fn serve_links(node: Arc<Node>, mut links: mpsc::UnboundedReceiver<lis
         let follow = async move |wire| {
             let queue = BatchQueue::<LeaderOutbox>::default();
             let answers = queue.stream().map(LeaderOutbox::into_message);
-            match Following::begin(node, Link::new(wire, answers), queue).await {
-                Ok(following) => following.keep().await,
+            match FollowerStream::accept(node, Link::new(wire, answers), queue).await {
+                Ok(following) => following.run().await,
                 Err(error) => {
                     static MESSAGES: RateLimit = RateLimit::new();
                     if let Some(suppressed) = MESSAGES.allow() {
@@ -65,20 +65,20 @@ pub async fn serve_links(node: Arc<Node>, mut links: mpsc::UnboundedReceiver<lis
 }
 
 /// A stream from a leader.
-struct Following<Frames> {
-    open: Open,
+struct FollowerStream<Frames> {
+    open: ConnectionGuard,
     frames: Frames,
     first: pb::ToFollower,
 }
 
-impl<Frames: Stream<Item = Result<pb::ToFollower, Status>> + Unpin> Following<Frames> {
+impl<Frames: Stream<Item = Result<pb::ToFollower, Status>> + Unpin> FollowerStream<Frames> {
     /// Performs the handshake and registers the stream. `queue` carries the replies to the leader.
-    async fn begin(
+    async fn accept(
         node: Arc<Node>,
         mut frames: Frames,
         queue: BatchQueue<LeaderOutbox>,
     ) -> Result<Self, Status> {
-        let first = timeout(SILENCE, frames.next()).await.ok().flatten().transpose()?;
+        let first = timeout(STREAM_IDLE_TIMEOUT, frames.next()).await.ok().flatten().transpose()?;
         let first = first.ok_or_else(|| Status::invalid_argument("missing handshake"))?;
         let open =
             first.open.as_ref().ok_or_else(|| Status::invalid_argument("missing handshake"))?;
@@ -91,7 +91,7 @@ impl<Frames: Stream<Item = Result<pb::ToFollower, Status>> + Unpin> Following<Fr
             return Err(Status::failed_precondition("meant for another tablet or incarnation"));
         }
         let (peer, incarnation) = (TabletId(open.tablet), Incarnation(open.incarnation));
-        let conn = node.conn();
+        let conn = node.next_conn_id();
         queue.fill(|b| {
             b.open = Some(pb::Open {
                 cluster: cluster.clone(),
@@ -103,14 +103,14 @@ impl<Frames: Stream<Item = Result<pb::ToFollower, Status>> + Unpin> Following<Fr
         });
         let incoming = Incoming { peer, incarnation, queue };
         node.shards().for_each(|mut shard| drop(shard.incoming.insert(conn, incoming.clone())));
-        Ok(Self { open: Open { node, conn, peer }, frames, first })
+        Ok(Self { open: ConnectionGuard { node, conn, peer }, frames, first })
     }
 
     /// Handles the leader's messages until the stream ends.
-    async fn keep(mut self) {
-        let Open { node, conn, peer } = &self.open;
+    async fn run(mut self) {
+        let ConnectionGuard { node, conn, peer } = &self.open;
         let (mut logged_corrupt, mut next) = (BTreeSet::new(), self.first);
-        let mut idle_timer = interval(SILENCE / 4);
+        let mut idle_timer = interval(STREAM_IDLE_TIMEOUT / 4);
         idle_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut stop = std::pin::pin!(node.stop.cancelled());
         loop {
@@ -118,7 +118,7 @@ impl<Frames: Stream<Item = Result<pb::ToFollower, Status>> + Unpin> Following<Fr
                 tracing::error!(%peer, error = %e, "the stream is closed");
                 return;
             }
-            if let Err(e) = take(node, *conn, *peer, next, &mut logged_corrupt) {
+            if let Err(e) = handle_frame(node, *conn, *peer, next, &mut logged_corrupt) {
                 tracing::warn!(%peer, error = %e, "malformed frame: the stream is closed");
                 return;
             }
@@ -137,8 +137,8 @@ impl<Frames: Stream<Item = Result<pb::ToFollower, Status>> + Unpin> Following<Fr
                         None => return,
                     },
                     _ = idle_timer.tick() => {
-                        quiet += SILENCE / 4;
-                        if quiet > SILENCE {
+                        quiet += STREAM_IDLE_TIMEOUT / 4;
+                        if quiet > STREAM_IDLE_TIMEOUT {
                             tracing::debug!(%peer, "a leader is silent: its stream is closed");
                             return;
                         }
@@ -150,40 +150,42 @@ impl<Frames: Stream<Item = Result<pb::ToFollower, Status>> + Unpin> Following<Fr
 }
 
 /// Unregisters a connection when its task ends for any reason.
-struct Open {
+struct ConnectionGuard {
     node: Arc<Node>,
     conn: Conn,
     peer: TabletId,
 }
 
-impl Drop for Open {
+impl Drop for ConnectionGuard {
     fn drop(&mut self) {
-        self.node.act_on_all(|section| leader_disconnected(section, self.conn, self.peer));
+        self.node.with_each_section(|section| leader_disconnected(section, self.conn, self.peer));
     }
 }
 
 /// The reason why a run of records is rejected.
 #[derive(Debug, thiserror::Error)]
-enum Bad {
+enum InvalidRun {
     /// The run was corrupted in transit or in the leader's log. Only its partition is affected (R5).
     #[error(transparent)]
-    Rotten(log::Malformed),
+    Corrupt(log::Malformed),
     /// No correct leader would send this run, so the whole stream is untrustworthy.
     #[error(transparent)]
     Foreign(log::Malformed),
 }
 
 /// Parses and checks the records of a run (R25).
-fn records(run: &pb::Run) -> Result<Vec<Received>, Bad> {
+fn parse_run(run: &pb::Run) -> Result<Vec<ReceivedRecord>, InvalidRun> {
     let mut received = Vec::new();
     for record in log::parse(&run.records) {
-        let record = record.map_err(Bad::Rotten)?;
+        let record = record.map_err(InvalidRun::Corrupt)?;
         if record.kind != Kind::Entry || record.partition != key(run.tid, run.pid) {
-            return Err(Bad::Foreign(log::Malformed("a record of another kind or partition")));
+            return Err(InvalidRun::Foreign(log::Malformed(
+                "a record of another kind or partition",
+            )));
         }
         let entry = Entry::parse(record.body)
-            .map_err(|_| Bad::Rotten(log::Malformed("malformed entry: its body")))?;
-        received.push(Received {
+            .map_err(|_| InvalidRun::Corrupt(log::Malformed("malformed entry: its body")))?;
+        received.push(ReceivedRecord {
             raw: run.records.slice_ref(record.raw),
             offset: record.offset,
             epoch: record.epoch,
@@ -193,25 +195,25 @@ fn records(run: &pb::Run) -> Result<Vec<Received>, Bad> {
     Ok(received)
 }
 
-fn take(
+fn handle_frame(
     node: &Node,
     conn: Conn,
     peer: TabletId,
     frame: pb::ToFollower,
     logged_corrupt: &mut BTreeSet<PartitionKey>,
 ) -> Result<(), log::Malformed> {
-    let mut runs: Vec<(&pb::Run, Vec<Received>)> = Vec::new();
+    let mut runs: Vec<(&pb::Run, Vec<ReceivedRecord>)> = Vec::new();
     for run in &frame.runs {
         let key = key(run.tid, run.pid);
-        match records(run) {
+        match parse_run(run) {
             Ok(received) => runs.push((run, received)),
             // Drop the run and continue with the others (R5). It will be resent, so log it only once per stream.
-            Err(Bad::Rotten(e)) => {
+            Err(InvalidRun::Corrupt(e)) => {
                 if logged_corrupt.insert(key) {
                     tracing::error!(%key, %peer, error = %e, "rejected corrupt records from a leader");
                 }
             }
-            Err(Bad::Foreign(e)) => return Err(e),
+            Err(InvalidRun::Foreign(e)) => return Err(e),
         }
     }
     let runs = runs.into_iter().map(|(run, records)| {
@@ -227,7 +229,7 @@ fn take(
     for (at, heard) in node.by_shard(heard).into_iter().enumerate() {
         if !heard.is_empty() {
             let heard = heard.into_iter().map(|(_, heard)| heard);
-            node.act_at(at, |section| handle_leader_messages(section, conn, heard));
+            node.with_section_at(at, |section| handle_leader_messages(section, conn, heard));
         }
     }
     if frame.asked_at != 0 {
@@ -249,7 +251,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn damaged_records_are_told_from_foreign_ones() {
+    fn corrupt_records_are_distinguished_from_foreign_ones() {
         let dir = tempfile::tempdir().unwrap();
         let options = log::Options { segment_bytes: 256 << 10, spares: 0, mark_idle: false };
         let disk = stela_common::fs::Disk::real();
@@ -274,13 +276,19 @@ mod tests {
         };
         let body = crate::store::entry::Writer::put(0, 0, 0).finish();
         let good = raw(Kind::Entry, &body);
-        assert_eq!(records(&run(1, good.clone())).unwrap().len(), 1);
-        assert!(matches!(records(&run(2, good.clone())), Err(Bad::Foreign(_))));
-        assert!(matches!(records(&run(1, raw(Kind::Truncate, b""))), Err(Bad::Foreign(_))));
+        assert_eq!(parse_run(&run(1, good.clone())).unwrap().len(), 1);
+        assert!(matches!(parse_run(&run(2, good.clone())), Err(InvalidRun::Foreign(_))));
+        assert!(matches!(
+            parse_run(&run(1, raw(Kind::Truncate, b""))),
+            Err(InvalidRun::Foreign(_))
+        ));
         let mut rotten = good.clone();
         *rotten.last_mut().unwrap() ^= 1;
-        assert!(matches!(records(&run(1, rotten)), Err(Bad::Rotten(_))));
-        assert!(matches!(records(&run(1, good[..good.len() - 1].to_vec())), Err(Bad::Rotten(_))));
-        assert!(matches!(records(&run(1, raw(Kind::Entry, b"?"))), Err(Bad::Rotten(_))));
+        assert!(matches!(parse_run(&run(1, rotten)), Err(InvalidRun::Corrupt(_))));
+        assert!(matches!(
+            parse_run(&run(1, good[..good.len() - 1].to_vec())),
+            Err(InvalidRun::Corrupt(_))
+        ));
+        assert!(matches!(parse_run(&run(1, raw(Kind::Entry, b"?"))), Err(InvalidRun::Corrupt(_))));
     }
 }

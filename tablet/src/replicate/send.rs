@@ -20,29 +20,31 @@ use tokio_stream::StreamExt;
 use tonic::Status;
 use tonic::transport::Endpoint;
 
-use super::frames::Frames;
+use super::frames::FrameStream;
 use super::link::Link;
-use super::{MAX_MESSAGE, SILENCE};
+use super::{MAX_PEER_MESSAGE_BYTES, STREAM_IDLE_TIMEOUT};
 use crate::batch_queue::BatchQueue;
 use crate::node::{Address, Node, Outgoing};
 
-const CONNECT: Duration = Duration::from_millis(500);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// The timeout for opening a link, including mutual authentication.
-const BEGIN: Duration = Duration::from_secs(1);
-const AGAIN: Duration = Duration::from_millis(50);
+const LINK_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1);
+const RECONNECT_DELAY: Duration = Duration::from_millis(50);
 /// How long a commit offset may wait to be piggybacked on records.
-const RIDE: Duration = Duration::from_millis(5);
+const COMMIT_PIGGYBACK_DELAY: Duration = Duration::from_millis(5);
 /// The first format level at which tablets replicate over links.
-const LINKS: Level = Level(3);
+const LINK_LEVEL: Level = Level(3);
 
 /// Maintains a stream to every tablet that follows a partition led by this one, until the node stops.
-pub async fn keep_peers(node: Arc<Node>) {
+pub async fn maintain_follower_streams(node: Arc<Node>) {
     let mut tasks: BTreeMap<TabletId, tokio::task::JoinHandle<()>> = BTreeMap::new();
     loop {
         let wanted = followers_wanted(&node);
         tasks.retain(|_, t| !t.is_finished());
         for peer in wanted {
-            tasks.entry(peer).or_insert_with(|| tokio::spawn(keep_peer(node.clone(), peer)));
+            tasks
+                .entry(peer)
+                .or_insert_with(|| tokio::spawn(maintain_follower_stream(node.clone(), peer)));
         }
         tokio::select! {
             () = node.stop.cancelled() => break,
@@ -64,33 +66,33 @@ fn followers_wanted(node: &Node) -> BTreeSet<TabletId> {
     wanted
 }
 
-async fn keep_peer(node: Arc<Node>, peer: TabletId) {
+async fn maintain_follower_stream(node: Arc<Node>, peer: TabletId) {
     loop {
         if !followers_wanted(&node).contains(&peer) {
             return;
         }
         let address = node.addresses.read().get(&peer).cloned();
         if let Some(address) = address
-            && let Err(e) = stream(&node, peer, &address).await
+            && let Err(e) = run_stream(&node, peer, &address).await
         {
             tracing::debug!(%peer, endpoint = %address.endpoint, error = %e, "stream to a follower ended");
         }
         tokio::select! {
             () = node.stop.cancelled() => return,
-            () = tokio::time::sleep(AGAIN) => {}
+            () = tokio::time::sleep(RECONNECT_DELAY) => {}
         }
     }
 }
 
 /// Unregisters a connection when its task ends for any reason.
-struct Open<'a> {
+struct ConnectionGuard<'a> {
     node: &'a Node,
     conn: Conn,
 }
 
-impl Drop for Open<'_> {
+impl Drop for ConnectionGuard<'_> {
     fn drop(&mut self) {
-        self.node.act_on_all(|section| {
+        self.node.with_each_section(|section| {
             if let Some(outgoing) = disconnected(section, self.conn) {
                 outgoing.queue.close();
             }
@@ -99,15 +101,15 @@ impl Drop for Open<'_> {
 }
 
 /// Opens a stream to a follower and runs it until it breaks.
-async fn stream(node: &Arc<Node>, peer: TabletId, address: &Address) -> Result<(), Status> {
-    let wire = if node.level() >= LINKS {
+async fn run_stream(node: &Arc<Node>, peer: TabletId, address: &Address) -> Result<(), Status> {
+    let wire = if node.level() >= LINK_LEVEL {
         open_link(address).await?
     } else {
         // The gRPC stream continues until the link is open. A gap of 100 ms would cause a failover (R20b).
         let link_after_raise = async {
             loop {
-                sleep(AGAIN).await;
-                if node.level() >= LINKS
+                sleep(RECONNECT_DELAY).await;
+                if node.level() >= LINK_LEVEL
                     && let Ok(wire) = open_link(address).await
                 {
                     break wire;
@@ -123,7 +125,9 @@ async fn stream(node: &Arc<Node>, peer: TabletId, address: &Address) -> Result<(
 }
 
 async fn open_link(address: &Address) -> Result<Wire, Status> {
-    let wire = timeout(BEGIN, Security::process_default().open_link(&address.endpoint)).await;
+    let wire =
+        timeout(LINK_HANDSHAKE_TIMEOUT, Security::process_default().open_link(&address.endpoint))
+            .await;
     Ok(wire.map_err(|_| Status::unavailable("it does not answer"))??)
 }
 
@@ -134,7 +138,7 @@ async fn replicate(
     address: &Address,
     link: Option<Wire>,
 ) -> Result<(), Status> {
-    let conn = node.conn();
+    let conn = node.next_conn_id();
     let queues: Vec<BatchQueue<FollowerOutbox>> =
         (0..node.shard_count()).map(|_| BatchQueue::default()).collect();
     // Messages that belong to no partition use the first shard's queue.
@@ -147,12 +151,12 @@ async fn replicate(
             to_incarnation: address.incarnation.0,
         });
     });
-    let frames = Frames::new(node, conn, &queues);
-    let stream = Leading { node, peer, address, conn, queues: &queues };
+    let frames = FrameStream::new(node, conn, &queues);
+    let stream = LeaderStream { node, peer, address, conn, queues: &queues };
     match link {
-        Some(wire) => stream.keep(Link::new(wire, frames)).await,
+        Some(wire) => stream.run(Link::new(wire, frames)).await,
         None => {
-            stream.keep(client(&address.endpoint).await?.stream(frames).await?.into_inner()).await
+            stream.run(client(&address.endpoint).await?.stream(frames).await?.into_inner()).await
         }
     }
 }
@@ -161,22 +165,22 @@ async fn replicate(
 async fn client(endpoint: &str) -> Result<ReplicationClient<secure::Channel>, Status> {
     let endpoint = Endpoint::from_shared(format!("http://{endpoint}"))
         .map_err(|e| Status::invalid_argument(e.to_string()))?
-        .connect_timeout(CONNECT)
+        .connect_timeout(CONNECT_TIMEOUT)
         .tcp_nodelay(true)
         .initial_stream_window_size(4 << 20)
         .initial_connection_window_size(8 << 20)
-        .http2_keep_alive_interval(SILENCE / 2)
-        .keep_alive_timeout(SILENCE / 2)
+        .http2_keep_alive_interval(STREAM_IDLE_TIMEOUT / 2)
+        .keep_alive_timeout(STREAM_IDLE_TIMEOUT / 2)
         .keep_alive_while_idle(true);
     let channel = secure::connect(&endpoint).await;
     let channel = channel.map_err(|e| Status::unavailable(e.to_string()))?;
     Ok(ReplicationClient::new(channel)
-        .max_decoding_message_size(MAX_MESSAGE)
-        .max_encoding_message_size(MAX_MESSAGE))
+        .max_decoding_message_size(MAX_PEER_MESSAGE_BYTES)
+        .max_encoding_message_size(MAX_PEER_MESSAGE_BYTES))
 }
 
 /// A stream to a follower.
-struct Leading<'a> {
+struct LeaderStream<'a> {
     node: &'a Arc<Node>,
     peer: TabletId,
     address: &'a Address,
@@ -184,14 +188,14 @@ struct Leading<'a> {
     queues: &'a [BatchQueue<FollowerOutbox>],
 }
 
-impl Leading<'_> {
+impl LeaderStream<'_> {
     /// Registers the stream and handles the follower's replies until it ends.
-    async fn keep(
+    async fn run(
         &self,
         mut answers: impl Stream<Item = Result<pb::ToLeader, Status>> + Unpin,
     ) -> Result<(), Status> {
         let Self { node, conn, .. } = *self;
-        let first = timeout(SILENCE, answers.next()).await;
+        let first = timeout(STREAM_IDLE_TIMEOUT, answers.next()).await;
         let first = first.map_err(|_| Status::deadline_exceeded("it does not answer"))?;
         let first = first.ok_or_else(|| {
             Status::unavailable("the follower closed the stream before the handshake")
@@ -200,19 +204,19 @@ impl Leading<'_> {
         if (open.tablet, open.incarnation) != (self.peer.0, self.address.incarnation.0) {
             return Err(Status::failed_precondition("a different tablet or incarnation answered"));
         }
-        let _open = Open { node, conn };
+        let _open = ConnectionGuard { node, conn };
         for (at, queue) in self.queues.iter().enumerate() {
             let (queue, ships) = (queue.clone(), BTreeMap::new());
             let (peer, incarnation) = (self.peer, self.address.incarnation);
             let outgoing = Outgoing { peer, incarnation, queue, ships };
-            node.act_at(at, |section| connected(section, conn, outgoing));
+            node.with_section_at(at, |section| connected(section, conn, outgoing));
         }
 
         let mut keep_alive = tokio::time::interval(node.config.keep_alive);
         keep_alive.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         // Count idle time in ticks, so that a process that was suspended first reads what arrived in the meantime.
         let (mut quiet, mut commits_wait) = (Duration::ZERO, false);
-        let mut piggyback_timer = std::pin::pin!(sleep(RIDE));
+        let mut piggyback_timer = std::pin::pin!(sleep(COMMIT_PIGGYBACK_DELAY));
         let mut stop = std::pin::pin!(node.stop.cancelled());
         loop {
             tokio::select! {
@@ -221,24 +225,24 @@ impl Leading<'_> {
                 () = &mut stop => return Ok(()),
                 _ = keep_alive.tick() => {
                     quiet += node.config.keep_alive;
-                    if quiet > SILENCE {
+                    if quiet > STREAM_IDLE_TIMEOUT {
                         return Err(Status::deadline_exceeded("the follower stopped responding"));
                     }
                     self.queues[0].fill(|b| b.asked_at = Millis::now().0);
                 }
                 () = &mut piggyback_timer, if commits_wait => {
                     commits_wait = false;
-                    self.let_commits_wait(false);
+                    self.set_defer_commits(false);
                 }
                 answer = answers.next() => {
                     let Some(answer) = answer.transpose()? else { return Ok(()) };
                     quiet = Duration::ZERO;
                     if !commits_wait && !answer.acks.is_empty() {
                         commits_wait = true;
-                        piggyback_timer.as_mut().reset(Instant::now() + RIDE);
-                        self.let_commits_wait(true);
+                        piggyback_timer.as_mut().reset(Instant::now() + COMMIT_PIGGYBACK_DELAY);
+                        self.set_defer_commits(true);
                     }
-                    take(node, conn, answer)?;
+                    handle_follower_message(node, conn, answer)?;
                 }
             }
         }
@@ -246,16 +250,16 @@ impl Leading<'_> {
 
     /// Sets whether commit offsets wait for records. An acknowledgement advances the commit offset, and under load more
     /// records follow immediately, so the offset can be sent with them.
-    fn let_commits_wait(&self, wait: bool) {
+    fn set_defer_commits(&self, wait: bool) {
         self.queues.iter().for_each(|queue| queue.fill(|b| b.commits_wait = wait));
     }
 }
 
 /// Handles a follower's message.
-fn take(node: &Node, conn: Conn, message: pb::ToLeader) -> Result<(), Status> {
+fn handle_follower_message(node: &Node, conn: Conn, message: pb::ToLeader) -> Result<(), Status> {
     // An empty message reports that a large one is still arriving.
     if message == pb::ToLeader::default() {
-        node.act_on_all(|section| section.shard.permits.note_receiving(conn, Millis::now()));
+        node.with_each_section(|section| section.shard.permits.note_receiving(conn, Millis::now()));
         return Ok(());
     }
     let inputs = wire::from_follower(&message);
@@ -264,7 +268,7 @@ fn take(node: &Node, conn: Conn, message: pb::ToLeader) -> Result<(), Status> {
         if inputs.is_empty() && message.granted == 0 {
             continue;
         }
-        node.act_at(at, |section| {
+        node.with_section_at(at, |section| {
             handle_follower_messages(section, conn, inputs, message.granted);
             if message.granted != 0 {
                 section.shard.permitted.notify_waiters();

@@ -23,30 +23,30 @@ use stela_types::wire;
 use tokio::sync::futures::OwnedNotified;
 use tokio::time::Instant;
 
-use super::read::{self, About, InSession, Read, key_of, split};
+use super::read::{self, Read, ReplyMetadata, SessionRead, key_of, split_outcome};
 use crate::node::Node;
 use crate::read_latency::ReadKind;
 use crate::replica::LocalReplica;
-use crate::store::entry::{Content, Entry, Row, When};
-use crate::store::values::Damaged;
+use crate::store::entry::{Content, Entry, PutCondition, Row};
+use crate::store::values::CorruptValue;
 
-const LONGEST: Duration = Duration::from_secs(10);
+const MAX_WATCH_WAIT: Duration = Duration::from_secs(10);
 /// Approximate amount of log that is read at a time under the shard lock.
-const BYTES: usize = 256 << 10;
-const KEYS: usize = 10_000;
+const READ_BATCH_BYTES: usize = 256 << 10;
+const MAX_WATCHED_KEYS: usize = 10_000;
 
 /// Serves a watch request, waiting for a row if none has been written since the client's offset.
-pub(super) async fn served(
+pub(super) async fn serve_changes(
     node: &Arc<Node>,
     mut request: pb::ChangesRequest,
     account: &Account,
 ) -> pb::ChangesReply {
-    let wait = Duration::from_millis(request.wait_ms.into()).min(LONGEST);
+    let wait = Duration::from_millis(request.wait_ms.into()).min(MAX_WATCH_WAIT);
     let deadline = Instant::now() + wait;
     loop {
         // Subscribe before reading, so that no row is missed.
         let next = next_rows(node, key_of(request.target()));
-        let reply = read::served(node, &request, Millis::now(), account).await;
+        let reply = read::serve_read(node, &request, Millis::now(), account).await;
         let (Ok(()), Some(after)) = (wire::outcome(reply.status.as_ref()), request.after) else {
             return reply;
         };
@@ -81,24 +81,28 @@ pub(super) struct FoundChanges {
 }
 
 /// Returns a row's key and timestamp in `index`, if the row is in that index and its key is watched.
-fn place<'a>(row: &Row<'a>, index: usize, keys: &HashSet<Bytes>) -> Option<(&'a [u8], u64)> {
+fn watched_key_and_ts<'a>(
+    row: &Row<'a>,
+    index: usize,
+    keys: &HashSet<Bytes>,
+) -> Option<(&'a [u8], u64)> {
     let dimension = row.dimensions.clone().find(|d| d.index == index)?;
     (keys.is_empty() || keys.contains(dimension.key)).then_some((dimension.key, dimension.ts))
 }
 
 /// Returns the positions of a put's rows whose condition was not met. If the replica no longer knows the outcome, a row
 /// that was stored and later deleted also counts as skipped.
-fn refused(node: &Node, p: &LocalReplica, record: &RecordRef) -> Result<Vec<usize>, Refusal> {
+fn skipped_rows(node: &Node, p: &LocalReplica, record: &RecordRef) -> Result<Vec<usize>, Refusal> {
     let damaged = |e: &dyn Display| Refusal::new(Code::Quarantined, e.to_string());
     let entry = Entry::parse(record.body()).map_err(|e| damaged(&e))?;
     let Content::Rows(rows) = entry.content() else { return Ok(Vec::new()) };
-    if rows.when() == When::Always {
+    if rows.when() == PutCondition::Always {
         return Ok(Vec::new());
     }
-    match p.refused.look(record.offset()) {
+    match p.skipped_puts.was_skipped(record.offset()) {
         Some(true) => return Ok((0..rows.count()).collect()),
         // A put-if-newest stores all of its rows or none.
-        Some(false) if matches!(rows.when(), When::Newest(..)) => return Ok(Vec::new()),
+        Some(false) if matches!(rows.when(), PutCondition::Newest(..)) => return Ok(Vec::new()),
         _ => {}
     }
     let mut refused = Vec::new();
@@ -126,9 +130,10 @@ impl Read for pb::ChangesRequest {
 
     fn find(&self, node: &Node, p: &LocalReplica) -> Result<FoundChanges, Refusal> {
         p.store.check_index(self.index)?;
-        if self.keys.len() > KEYS {
-            let text =
-                format!("at most {KEYS} keys can be watched at a time: watch the whole table");
+        if self.keys.len() > MAX_WATCHED_KEYS {
+            let text = format!(
+                "at most {MAX_WATCHED_KEYS} keys can be watched at a time: watch the whole table"
+            );
             return Err(Refusal::new(Code::TooLarge, text));
         }
         let keys = &self.keys;
@@ -148,26 +153,27 @@ impl Read for pb::ChangesRequest {
         if after == last {
             return Ok(found);
         }
-        let records = p.entries.read(&node.log, key_of(self.target()), after.next(), BYTES);
+        let records =
+            p.entries.read(&node.log, key_of(self.target()), after.next(), READ_BATCH_BYTES);
         for record in records.map_err(|e| Refusal::new(Code::Quarantined, e.to_string()))? {
             if record.offset() > last {
                 break;
             }
             found.offset = record.offset();
-            let refused = refused(node, p, &record)?;
+            let refused = skipped_rows(node, p, &record)?;
             found.records.push((record, refused));
         }
         Ok(found)
     }
 
-    fn read(found: FoundChanges) -> Result<pb::ChangesReply, Damaged> {
+    fn read(found: FoundChanges) -> Result<pb::ChangesReply, CorruptValue> {
         let mut rows = Vec::new();
         for (record, refused) in &found.records {
             let Ok(Content::Rows(stored)) = Entry::parse(record.body()).map(|e| e.content()) else {
                 continue;
             };
             for (at, row) in stored.enumerate() {
-                if let Some((key, ts)) = place(&row, found.index, &found.keys)
+                if let Some((key, ts)) = watched_key_and_ts(&row, found.index, &found.keys)
                     && refused.binary_search(&at).is_err()
                     && found.filter.as_ref().is_none_or(|filter| filter.passes(row.value))
                 {
@@ -188,13 +194,13 @@ impl Read for pb::ChangesRequest {
         Ok(pb::ChangesReply { rows, offset, uncleans, ..Default::default() })
     }
 
-    fn reply(outcome: Result<pb::ChangesReply, Refusal>, about: About) -> pb::ChangesReply {
-        let (reply, status) = split(outcome);
+    fn reply(outcome: Result<pb::ChangesReply, Refusal>, about: ReplyMetadata) -> pb::ChangesReply {
+        let (reply, status) = split_outcome(outcome);
         pb::ChangesReply { status, leader: about.leader, epoch: about.epoch.0, ..reply }
     }
 }
 
-impl InSession for pb::ChangesRequest {
+impl SessionRead for pb::ChangesRequest {
     fn answer(id: u64, reply: pb::ChangesReply, to: &mut pb::SessionAnswer) {
         to.push(&pb::Answer { id, kind: Some(answer::Kind::Changes(reply)) });
     }

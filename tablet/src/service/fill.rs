@@ -29,11 +29,11 @@ use crate::node::Node;
 /// How long a write is retried before the whole call fails and has to be retried.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Approximate size of one put request.
-const REQUEST: usize = 4 << 20;
+const REQUEST_BYTES: usize = 4 << 20;
 /// Approximate size of a row apart from its value.
-const ROW: usize = 64;
+const ROW_OVERHEAD_BYTES: usize = 64;
 /// How often to check whether the admitted entries have been applied.
-const LOOK: Duration = Duration::from_millis(5);
+const APPLY_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Backfills the index added in the given table version, for one partition that this tablet leads.
 ///
@@ -42,10 +42,10 @@ const LOOK: Duration = Duration::from_millis(5);
 /// retried.
 pub(super) async fn fill(node: &Arc<Node>, request: pb::FillIndexRequest) -> Result<(), Refusal> {
     let key = PartitionKey::new(request.tid, request.pid);
-    let (table, epoch, last) = begin(node, key, request.table_version)?;
+    let (table, epoch, last) = start_backfill(node, key, request.table_version)?;
     let Some((index, _)) = table.filling() else { return Ok(()) };
     while applied(node, key, epoch)? < last {
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(APPLY_POLL_INTERVAL).await;
     }
     let client = Client::connect(Options {
         cluster: Some(node.config.cluster.clone()),
@@ -57,7 +57,7 @@ pub(super) async fn fill(node: &Arc<Node>, request: pb::FillIndexRequest) -> Res
     if handle.table().version() != table.version() {
         return Err(Code::StaleTable.into());
     }
-    let from = source(&table, index);
+    let from = source_index(&table, index);
     let mut page = pb::TraverseRequest {
         target: Some(pb::Target { tid: request.tid, pid: request.pid, epoch: epoch.0 }),
         index: u32::try_from(from).unwrap_or_default(),
@@ -66,17 +66,18 @@ pub(super) async fn fill(node: &Arc<Node>, request: pb::FillIndexRequest) -> Res
     let mut rows: Vec<pb::TraverseRow> = Vec::new();
     let (mut filled, mut omitted) = (0, 0);
     loop {
-        let reply = read::served(node, &page, Millis::now(), &Account::default()).await;
+        let reply = read::serve_read(node, &page, Millis::now(), &Account::default()).await;
         wire::outcome(reply.status.as_ref())?;
         rows.extend(reply.rows);
         // Older inserts of the last key and time may be on the next page, and come first.
-        let together = if reply.finished { rows.len() } else { complete(&rows) };
+        let together = if reply.finished { rows.len() } else { complete_prefix_len(&rows) };
         let stored = rows.drain(..together).rev();
-        let stored = stored.map(|r| placed(&table, index, r)).collect::<Result<Vec<_>, _>>()?;
+        let stored =
+            stored.map(|r| row_for_index(&table, index, r)).collect::<Result<Vec<_>, _>>()?;
         let stored: Vec<Row> = stored.into_iter().flatten().collect();
         filled += stored.len();
         omitted += together - stored.len();
-        for rows in some_at_a_time(stored) {
+        for rows in split_into_requests(stored) {
             client.fill(&handle, rows).await.map_err(|e| match e {
                 WriteError::Refused(refusal) => refusal,
                 unknown => Refusal::new(Code::UnknownOutcome, unknown.to_string()),
@@ -94,7 +95,7 @@ pub(super) async fn fill(node: &Arc<Node>, request: pb::FillIndexRequest) -> Res
 }
 
 /// Checks leadership and table version. Returns the table, the epoch and the last admitted offset.
-fn begin(
+fn start_backfill(
     node: &Node,
     key: PartitionKey,
     version: u32,
@@ -123,29 +124,29 @@ fn applied(node: &Node, key: PartitionKey, epoch: Epoch) -> Result<Offset, Refus
 /// Chooses the index to read rows from. An index with a timestamp column is filled from the first index. One without is
 /// filled from another such index, which has the request times. That always exists: if all indexes have a timestamp
 /// column, a new index inherits the first one's.
-fn source(table: &Table, index: usize) -> usize {
+fn source_index(table: &Table, index: usize) -> usize {
     let timed = table.indexes[index].ts.is_some();
     let mut others = table.live_indexes().filter(|(at, _)| *at != index);
     others.find(|(_, i)| timed || i.ts.is_none()).map_or(0, |(at, _)| at)
 }
 
 /// Returns the number of leading rows that cannot have rows of the same key and timestamp on the next page.
-fn complete(rows: &[pb::TraverseRow]) -> usize {
+fn complete_prefix_len(rows: &[pb::TraverseRow]) -> usize {
     let Some(last) = rows.last() else { return 0 };
     let open = rows.iter().rev().take_while(|r| (r.ts, &r.key) == (last.ts, &last.key)).count();
     rows.len() - open
 }
 
 /// Splits the rows into requests of limited size.
-fn some_at_a_time(rows: Vec<Row>) -> Vec<Vec<Row>> {
+fn split_into_requests(rows: Vec<Row>) -> Vec<Vec<Row>> {
     let mut requests: Vec<Vec<Row>> = Vec::new();
     let mut bytes = 0;
     for row in rows {
-        bytes += row.value.len() + ROW;
+        bytes += row.value.len() + ROW_OVERHEAD_BYTES;
         match requests.last_mut() {
-            Some(request) if bytes <= REQUEST => request.push(row),
+            Some(request) if bytes <= REQUEST_BYTES => request.push(row),
             _ => {
-                bytes = row.value.len() + ROW;
+                bytes = row.value.len() + ROW_OVERHEAD_BYTES;
                 requests.push(vec![row]);
             }
         }
@@ -154,7 +155,11 @@ fn some_at_a_time(rows: Vec<Row>) -> Vec<Vec<Row>> {
 }
 
 /// Builds a row that goes into the new index only. Returns `None` if it has no valid key or timestamp for that index.
-fn placed(table: &Table, index: usize, row: pb::TraverseRow) -> Result<Option<Row>, Refusal> {
+fn row_for_index(
+    table: &Table,
+    index: usize,
+    row: pb::TraverseRow,
+) -> Result<Option<Row>, Refusal> {
     let unreadable = |e: row::RowError| Refusal::new(Code::AddIndexFailed, e.to_string());
     let values = row::decode(&table.columns, &row.value).map_err(unreadable)?;
     let definition = &table.indexes[index];

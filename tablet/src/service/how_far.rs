@@ -8,21 +8,24 @@ use stela_proto::tablet as pb;
 use stela_shard::replica::ReadPosition;
 use stela_types::code::Refusal;
 
-use super::read::{self, About, Read};
+use super::read::{self, Read, ReplyMetadata};
 use crate::node::Node;
 use crate::read_latency::ReadKind;
 use crate::replica::LocalReplica;
-use crate::store::values::Damaged;
+use crate::store::values::CorruptValue;
 
 /// A request for the read position. It may refer to a dropped table.
-struct HowFar(pb::Target);
+struct ReadPositionRequest(pb::Target);
 
 /// Returns the last visible offset, and the number of unclean elections so far.
-pub(crate) async fn how_far(node: &Arc<Node>, target: pb::Target) -> Result<ReadPosition, Refusal> {
-    read::served(node, &HowFar(target), Millis::now(), &Account::default()).await
+pub(crate) async fn leader_read_position(
+    node: &Arc<Node>,
+    target: pb::Target,
+) -> Result<ReadPosition, Refusal> {
+    read::serve_read(node, &ReadPositionRequest(target), Millis::now(), &Account::default()).await
 }
 
-impl Read for HowFar {
+impl Read for ReadPositionRequest {
     const KIND: ReadKind = ReadKind::Changes;
     type Reply = Result<ReadPosition, Refusal>;
     type Found = ReadPosition;
@@ -35,11 +38,11 @@ impl Read for HowFar {
         Ok(p.visible_position())
     }
 
-    fn read(found: ReadPosition) -> Result<Self::Reply, Damaged> {
+    fn read(found: ReadPosition) -> Result<Self::Reply, CorruptValue> {
         Ok(Ok(found))
     }
 
-    fn reply(outcome: Result<Self::Reply, Refusal>, _: About) -> Self::Reply {
+    fn reply(outcome: Result<Self::Reply, Refusal>, _: ReplyMetadata) -> Self::Reply {
         outcome.and_then(|reply| reply)
     }
 

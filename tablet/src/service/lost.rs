@@ -7,11 +7,11 @@ use stela_types::code::{Code, Refusal};
 use stela_types::wire;
 
 use crate::disk::Files;
-use crate::lost::{Count, Ended, LostEntry, Name};
-use crate::store::entry::{Content, Which};
+use crate::lost::{LostEntry, TailCounts, TailFileName, TailReadOutcome};
+use crate::store::entry::{Content, RowSelector};
 
 /// The page size of a listing. It is small because each file is read completely to count its entries.
-const FILES: usize = 100;
+const MAX_FILES_PER_REPLY: usize = 100;
 
 /// Lists the saved tails, optionally filtered by table or partition.
 pub(super) fn list(files: &Files, request: &pb::LostListRequest) -> pb::LostListReply {
@@ -21,7 +21,7 @@ pub(super) fn list(files: &Files, request: &pb::LostListRequest) -> pb::LostList
     };
     let after = match request.after.as_str() {
         "" => None,
-        text => match named(text) {
+        text => match parse_name(text) {
             Ok(name) => Some(name),
             Err(refusal) => return refuse(&refusal),
         },
@@ -33,24 +33,28 @@ pub(super) fn list(files: &Files, request: &pb::LostListRequest) -> pb::LostList
             return refuse(&Refusal::new(Code::InvalidParameter, text));
         }
     };
-    let wanted = |name: &Name| {
+    let wanted = |name: &TailFileName| {
         Some(*name) > after
             && request.tid.is_none_or(|t| t == name.key.tid.0)
             && request.pid.is_none_or(|p| p == name.key.pid.0)
     };
-    let names: Vec<Name> = names.into_iter().filter(wanted).collect();
-    let finished = names.len() <= FILES;
-    let files = names.into_iter().take(FILES).map(|name| file(files, name)).collect();
+    let names: Vec<TailFileName> = names.into_iter().filter(wanted).collect();
+    let finished = names.len() <= MAX_FILES_PER_REPLY;
+    let files = names
+        .into_iter()
+        .take(MAX_FILES_PER_REPLY)
+        .map(|name| describe_file(files, name))
+        .collect();
     pb::LostListReply { status: wire::ok(), files, finished }
 }
 
-fn file(files: &Files, name: Name) -> pb::LostFile {
+fn describe_file(files: &Files, name: TailFileName) -> pb::LostFile {
     let (bytes, saved, count, ended) = match files.tail(name) {
         Ok(tail) => {
             let (count, ended) = tail.count();
-            (tail.bytes(), tail.saved(), count, ended)
+            (tail.bytes(), tail.saved_at_ms(), count, ended)
         }
-        Err(e) => (0, 0, Count::default(), Ended::Damaged(e.to_string())),
+        Err(e) => (0, 0, TailCounts::default(), TailReadOutcome::Damaged(e.to_string())),
     };
     pb::LostFile {
         name: name.to_string(),
@@ -64,15 +68,15 @@ fn file(files: &Files, name: Name) -> pb::LostFile {
         deletes: count.deletes,
         bytes,
         saved,
-        damage: if let Ended::Damaged(why) = ended { why } else { String::new() },
+        damage: if let TailReadOutcome::Damaged(why) = ended { why } else { String::new() },
     }
 }
 
 /// Reads one page of entries from a tail.
 pub(super) fn read(files: &Files, request: &pb::LostReadRequest) -> pb::LostReadReply {
-    let opened = named(&request.name).and_then(|name| {
+    let opened = parse_name(&request.name).and_then(|name| {
         files.tail(name).map_err(|e| match e.kind() {
-            io::ErrorKind::NotFound => absent(&request.name),
+            io::ErrorKind::NotFound => not_found_error(&request.name),
             _ => Refusal::new(Code::InvalidParameter, format!("cannot read {name}: {e}")),
         })
     });
@@ -86,18 +90,18 @@ pub(super) fn read(files: &Files, request: &pb::LostReadRequest) -> pb::LostRead
     let mut entries = Vec::new();
     let ended = tail.read(request.at, |found| entries.push(entry(found)));
     let (next, damage) = match ended {
-        Ended::More(next) => (next, String::new()),
-        Ended::Whole => (0, String::new()),
-        Ended::Damaged(why) => (0, why),
+        TailReadOutcome::More(next) => (next, String::new()),
+        TailReadOutcome::Whole => (0, String::new()),
+        TailReadOutcome::Damaged(why) => (0, why),
     };
     pb::LostReadReply { status: wire::ok(), entries, next, damage }
 }
 
 /// Deletes a tail at an operator's request.
 pub(super) fn remove(files: &Files, request: &pb::LostRemoveRequest) -> pb::ReplicaReply {
-    let removed = named(&request.name).and_then(|name| {
+    let removed = parse_name(&request.name).and_then(|name| {
         files.remove_tail(name).map_err(|e| match e.kind() {
-            io::ErrorKind::NotFound => absent(&request.name),
+            io::ErrorKind::NotFound => not_found_error(&request.name),
             _ => Refusal::new(Code::InvalidParameter, format!("cannot delete {name}: {e}")),
         })
     });
@@ -105,11 +109,11 @@ pub(super) fn remove(files: &Files, request: &pb::LostRemoveRequest) -> pb::Repl
     pb::ReplicaReply { status }
 }
 
-fn named(text: &str) -> Result<Name, Refusal> {
-    Name::parse(text).ok_or_else(|| absent(text))
+fn parse_name(text: &str) -> Result<TailFileName, Refusal> {
+    TailFileName::parse(text).ok_or_else(|| not_found_error(text))
 }
 
-fn absent(name: &str) -> Refusal {
+fn not_found_error(name: &str) -> Refusal {
     Refusal::new(Code::InvalidParameter, format!("there is no {name:?} in lost+found"))
 }
 
@@ -131,10 +135,10 @@ fn entry((offset, epoch, entry): LostEntry<'_>) -> pb::LostEntry {
         })),
         Content::Deletes(found) => deletes.extend(found.filter_map(|delete| {
             let (newest, oldest) = match delete.which {
-                Which::Nothing => return None,
-                Which::Key(_) => (None, None),
-                Which::Times { newest, oldest, .. } => (Some(newest), oldest),
-                Which::Row { ts, .. } => (ts, ts.and_then(|ts| ts.checked_sub(1))),
+                RowSelector::Nothing => return None,
+                RowSelector::Key(_) => (None, None),
+                RowSelector::Times { newest, oldest, .. } => (Some(newest), oldest),
+                RowSelector::Row { ts, .. } => (ts, ts.and_then(|ts| ts.checked_sub(1))),
             };
             let key = delete.which.key().unwrap_or_default().to_vec().into();
             Some(pb::LostDelete { index: index(delete.index), key, newest, oldest })

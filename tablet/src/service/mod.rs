@@ -32,10 +32,10 @@ use stela_types::schema::limits;
 use tokio::sync::{Semaphore, oneshot};
 use tonic::{Request, Response, Status, Streaming};
 
-pub(crate) use self::how_far::how_far;
-use self::read::{About, Read};
+pub(crate) use self::how_far::leader_read_position;
+use self::read::{Read, ReplyMetadata};
 use crate::backup;
-use crate::callers::{Caller, refusal_of_write};
+use crate::callers::{Caller, rejected_write_reply};
 use crate::disk::Files;
 use crate::node::Node;
 use crate::rebuild;
@@ -44,18 +44,18 @@ use crate::replicate;
 use crate::write::{self, Inbox};
 
 /// The maximum size of a client message: one request plus others batched with it.
-const MAX_REQUEST: usize = limits::REQUEST + (5 << 20);
-const MAX_ANSWER: usize = 64 << 20;
+const MAX_REQUEST_BYTES: usize = limits::REQUEST + (5 << 20);
+const MAX_REPLY_BYTES: usize = 64 << 20;
 /// An estimate of a page of saved entries, in bytes.
 const LOST_REPLY_BYTES: usize = 4 << 20;
 /// The maximum number of unary reads that may wait for a read permit.
-pub(crate) const PARKED: usize = 4096;
+pub(crate) const MAX_PARKED_READS: usize = 4096;
 
 /// The maximum number of requests waiting for new rows. It applies to unary calls, and separately to each session.
-const WATCHING: usize = 16_384;
+const MAX_WATCHERS: usize = 16_384;
 
 /// Checks that the caller has `role` for the target table. Requests for unknown tables pass, and are rejected later.
-fn may(
+fn authorize_table(
     node: &Node,
     caller: Option<&guard::Caller>,
     target: pb::Target,
@@ -74,17 +74,17 @@ fn account(extensions: &tonic::Extensions) -> Account {
 }
 
 /// Waits for new rows, and checks again that the caller may read them when they arrive.
-async fn new_rows(
+async fn watch_rows(
     node: &Arc<Node>,
     caller: Option<&guard::Caller>,
     request: pb::ChangesRequest,
     account: &Account,
 ) -> pb::ChangesReply {
     let target = request.target();
-    let reply = changes::served(node, request, account).await;
-    match may(node, caller, target, Role::Reader) {
+    let reply = changes::serve_changes(node, request, account).await;
+    match authorize_table(node, caller, target, Role::Reader) {
         Ok(()) => reply,
-        Err(refusal) => pb::ChangesRequest::reply(Err(refusal), About::default()),
+        Err(refusal) => pb::ChangesRequest::reply(Err(refusal), ReplyMetadata::default()),
     }
 }
 
@@ -102,23 +102,23 @@ impl Service {
     #[must_use]
     pub fn new(node: Arc<Node>, inbox: Arc<Inbox>) -> Self {
         let semaphore = |permits| Arc::new(Semaphore::new(permits));
-        Self { node, inbox, parked: semaphore(PARKED), watching: semaphore(WATCHING) }
+        Self { node, inbox, parked: semaphore(MAX_PARKED_READS), watching: semaphore(MAX_WATCHERS) }
     }
 
     /// The service for clients.
     #[must_use]
     pub fn tablet(&self) -> TabletServer<Self> {
         TabletServer::new(self.clone())
-            .max_decoding_message_size(MAX_REQUEST)
-            .max_encoding_message_size(MAX_ANSWER)
+            .max_decoding_message_size(MAX_REQUEST_BYTES)
+            .max_encoding_message_size(MAX_REPLY_BYTES)
     }
 
     /// The service for other tablets.
     #[must_use]
     pub fn replication(&self) -> ReplicationServer<Self> {
         ReplicationServer::new(self.clone())
-            .max_decoding_message_size(replicate::MAX_MESSAGE)
-            .max_encoding_message_size(replicate::MAX_MESSAGE)
+            .max_decoding_message_size(replicate::MAX_PEER_MESSAGE_BYTES)
+            .max_encoding_message_size(replicate::MAX_PEER_MESSAGE_BYTES)
     }
 
     /// Appends the tablet's metrics to `text`.
@@ -140,17 +140,18 @@ impl Service {
 
     async fn read<R: Read>(&self, request: Request<R>) -> Result<Response<R::Reply>, Status> {
         let caller = request.extensions().get();
-        let authorized = may(&self.node, caller, request.get_ref().target(), Role::Reader);
+        let authorized =
+            authorize_table(&self.node, caller, request.get_ref().target(), Role::Reader);
         if let Err(refusal) = authorized {
-            return Ok(Response::new(R::reply(Err(refusal), About::default())));
+            return Ok(Response::new(R::reply(Err(refusal), ReplyMetadata::default())));
         }
         let account = account(request.extensions());
         let (request, since, started) = (request.into_inner(), Millis::now(), Instant::now());
-        let reply = match read::at_once(&self.node, &request, since, &account) {
+        let reply = match read::try_serve_read(&self.node, &request, since, &account) {
             Some(reply) => reply,
             None => match self.parked.try_acquire_many(request.weight()) {
-                Ok(_permit) => read::served(&self.node, &request, since, &account).await,
-                Err(_) => R::reply(Err(Code::Busy.into()), About::default()),
+                Ok(_permit) => read::serve_read(&self.node, &request, since, &account).await,
+                Err(_) => R::reply(Err(Code::Busy.into()), ReplyMetadata::default()),
             },
         };
         self.node.reads.add(R::KIND, started.elapsed(), 1);
@@ -163,8 +164,10 @@ impl Service {
     ) -> Result<Response<pb::PutReply>, Status> {
         let (_, extensions, message) = request.into_parts();
         let message = message.into();
-        if let Err(refusal) = may(&self.node, extensions.get(), message.target(), Role::Writer) {
-            return Ok(Response::new(refusal_of_write(&refusal, "", Epoch(0))));
+        if let Err(refusal) =
+            authorize_table(&self.node, extensions.get(), message.target(), Role::Writer)
+        {
+            return Ok(Response::new(rejected_write_reply(&refusal, "", Epoch(0))));
         }
         let request = message;
         let (sender, receiver) = oneshot::channel();
@@ -290,15 +293,15 @@ impl Tablet for Service {
     ) -> Result<Response<pb::ChangesReply>, Status> {
         let (_, extensions, request) = request.into_parts();
         let (caller, target) = (extensions.get(), request.target());
-        if let Err(refusal) = may(&self.node, caller, target, Role::Reader) {
-            let reply = pb::ChangesRequest::reply(Err(refusal), About::default());
+        if let Err(refusal) = authorize_table(&self.node, caller, target, Role::Reader) {
+            let reply = pb::ChangesRequest::reply(Err(refusal), ReplyMetadata::default());
             return Ok(Response::new(reply));
         }
         let Ok(_permit) = self.watching.try_acquire() else {
-            let reply = pb::ChangesRequest::reply(Err(Code::Busy.into()), About::default());
+            let reply = pb::ChangesRequest::reply(Err(Code::Busy.into()), ReplyMetadata::default());
             return Ok(Response::new(reply));
         };
-        Ok(Response::new(new_rows(&self.node, caller, request, &account(&extensions)).await))
+        Ok(Response::new(watch_rows(&self.node, caller, request, &account(&extensions)).await))
     }
 
     async fn backup(

@@ -23,19 +23,19 @@ use tokio::sync::futures::OwnedNotified;
 use crate::node::{Node, Shard};
 use crate::read_latency::ReadKind;
 use crate::replica::LocalReplica;
-use crate::store::values::Damaged;
-use crate::workers::Turn;
+use crate::store::values::CorruptValue;
+use crate::workers::WorkerPermit;
 use crate::write::code_of;
 
 /// How long a read waits for a read permit, or for the leader to start serving.
-const PARKED: Duration = Duration::from_secs(1);
+const PERMIT_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A query of at most this many rows neither queues behind long ones nor runs at their low priority.
 const SHORT_QUERY_ROWS: usize = 256;
 
 /// The replica state that accompanies a reply.
 #[derive(Default)]
-pub(super) struct About {
+pub(super) struct ReplyMetadata {
     pub(super) leader: String,
     pub(super) epoch: Epoch,
     pub(super) commit: Offset,
@@ -56,12 +56,12 @@ pub(super) trait Read {
 
     fn target(&self) -> pb::Target;
     fn find(&self, node: &Node, partition: &LocalReplica) -> Result<Self::Found, Refusal>;
-    fn read(found: Self::Found) -> Result<Self::Reply, Damaged>;
-    fn reply(outcome: Result<Self::Reply, Refusal>, metadata: About) -> Self::Reply;
+    fn read(found: Self::Found) -> Result<Self::Reply, CorruptValue>;
+    fn reply(outcome: Result<Self::Reply, Refusal>, metadata: ReplyMetadata) -> Self::Reply;
 
     /// Returns `Some` if any replica may serve the read, with the minimum position that the replica must have applied:
     /// the number of unclean elections known to the client, and an offset (0 for no minimum) (R35).
-    fn at_any(&self) -> Option<(u64, Offset)> {
+    fn follower_read_bound(&self) -> Option<(u64, Offset)> {
         None
     }
 
@@ -88,47 +88,52 @@ pub(super) trait Read {
 }
 
 /// A read that can be sent within a session.
-pub(super) trait InSession: Read {
+pub(super) trait SessionRead: Read {
     /// Adds the reply to the answers of a session.
     fn answer(id: u64, reply: Self::Reply, to: &mut pb::SessionAnswer);
 }
 
 /// Returns the target replica, if its table is visible to this request.
-fn seen<'a, R: Read>(request: &R, shard: &'a Shard, key: PartitionKey) -> Option<&'a LocalReplica> {
+fn visible_replica<'a, R: Read>(
+    request: &R,
+    shard: &'a Shard,
+    key: PartitionKey,
+) -> Option<&'a LocalReplica> {
     let p = shard.partitions.get(&key)?;
     let dropped = || matches!(p.store.table().hidden, Some(schema::Hidden::Dropped(_)));
-    (p.is_shown() || (request.sees_dropped() && dropped())).then_some(p)
+    (p.is_table_visible() || (request.sees_dropped() && dropped())).then_some(p)
 }
 
-enum Look<R: Read> {
+enum ReadStep<R: Read> {
     Answer(R::Reply),
     /// Wait for a notification. No change after the check is missed.
-    Park(OwnedNotified, Refusal, About),
+    Park(OwnedNotified, Refusal, ReplyMetadata),
     /// Read the values without the lock. The epoch is set if only the leader of that epoch may answer.
-    Read(R::Found, Option<Epoch>, About),
+    Read(R::Found, Option<Epoch>, ReplyMetadata),
 }
 
 /// Serves a read that arrived at `since`, waiting for a read permit if necessary. The reply is built only while the
 /// account has capacity, and the caller must charge it before its next `await`.
-pub(super) async fn served<R: Read>(
+pub(super) async fn serve_read<R: Read>(
     node: &Arc<Node>,
     request: &R,
     since: Millis,
     account: &Account,
 ) -> R::Reply {
-    let deadline = tokio::time::Instant::now() + PARKED;
+    let deadline = tokio::time::Instant::now() + PERMIT_WAIT_TIMEOUT;
     loop {
         if let Err(busy) = account.admit().await {
-            return R::reply(Err(busy), About::default());
+            return R::reply(Err(busy), ReplyMetadata::default());
         }
-        let mut worker = if needs_worker(node, request) { Some(Turn::next().await) } else { None };
+        let mut worker =
+            if needs_worker(node, request) { Some(WorkerPermit::acquire().await) } else { None };
         if worker.is_some() && !account.has_capacity(0) {
             continue;
         }
-        let mut step = look(node, request, since);
-        if let Look::Read(found, epoch, about) = step {
+        let mut step = locate_rows(node, request, since);
+        if let ReadStep::Read(found, epoch, about) = step {
             // Many reads can be on other threads at a time, so they are charged in advance.
-            let is_deferred = request.is_long() || node.cold.load(Ordering::Relaxed);
+            let is_deferred = request.is_long() || node.exceeds_page_cache.load(Ordering::Relaxed);
             let _estimate = is_deferred.then(|| account.charge(R::REPLY_BYTES));
             let work = move || R::read(found);
             let read = match worker.take() {
@@ -137,13 +142,13 @@ pub(super) async fn served<R: Read>(
                 None => Ok(work()),
             };
             let read = read.unwrap_or_else(|e| std::panic::resume_unwind(e.into_panic()));
-            step = confirm::<R>(node, request, since, read, epoch, about);
+            step = confirm_read::<R>(node, request, since, read, epoch, about);
         }
         drop(worker);
         let (parked, refusal, about) = match step {
-            Look::Answer(reply) => return reply,
-            Look::Park(parked, refusal, about) => (parked, refusal, about),
-            Look::Read(..) => continue,
+            ReadStep::Answer(reply) => return reply,
+            ReadStep::Park(parked, refusal, about) => (parked, refusal, about),
+            ReadStep::Read(..) => continue,
         };
         // Changes caused only by the passing of time send no notification, so check again soon.
         let recheck_at = (tokio::time::Instant::now() + Duration::from_millis(20)).min(deadline);
@@ -162,7 +167,7 @@ fn needs_worker<R: Read>(node: &Node, request: &R) -> bool {
 }
 
 /// Serves a read that arrived at `since` immediately. Returns `None` if it would have to wait.
-pub(super) fn at_once<R: Read>(
+pub(super) fn try_serve_read<R: Read>(
     node: &Node,
     request: &R,
     since: Millis,
@@ -171,16 +176,16 @@ pub(super) fn at_once<R: Read>(
     if request.is_long() || !account.has_capacity(0) {
         return None;
     }
-    let mut step = look(node, request, since);
-    if let Look::Read(found, epoch, about) = step {
-        if node.cold.load(Ordering::Relaxed) {
+    let mut step = locate_rows(node, request, since);
+    if let ReadStep::Read(found, epoch, about) = step {
+        if node.exceeds_page_cache.load(Ordering::Relaxed) {
             return None;
         }
-        step = confirm::<R>(node, request, since, R::read(found), epoch, about);
+        step = confirm_read::<R>(node, request, since, R::read(found), epoch, about);
     }
     match step {
-        Look::Answer(reply) => Some(reply),
-        Look::Park(..) | Look::Read(..) => None,
+        ReadStep::Answer(reply) => Some(reply),
+        ReadStep::Park(..) | ReadStep::Read(..) => None,
     }
 }
 
@@ -188,50 +193,62 @@ pub(super) fn key_of(target: pb::Target) -> PartitionKey {
     PartitionKey::new(target.tid, target.pid)
 }
 
-fn about(node: &Node, shard: &Shard, p: &LocalReplica, key: PartitionKey, hint: bool) -> About {
-    About {
+fn reply_metadata(
+    node: &Node,
+    shard: &Shard,
+    p: &LocalReplica,
+    key: PartitionKey,
+    hint: bool,
+) -> ReplyMetadata {
+    ReplyMetadata {
         leader: if hint { node.leader_hint(shard, key) } else { String::new() },
         epoch: p.core.epoch(),
         commit: p.applied,
-        rebuilt: p.rebuilt,
+        rebuilt: p.rebuild_count,
     }
 }
 
-fn look<R: Read>(node: &Node, request: &R, since: Millis) -> Look<R> {
+fn locate_rows<R: Read>(node: &Node, request: &R, since: Millis) -> ReadStep<R> {
     let target = request.target();
     let key = key_of(target);
     let shard = node.shard(key);
-    let about = |p: &LocalReplica, hint: bool| about(node, &shard, p, key, hint);
-    let Some(p) = seen(request, &shard, key) else {
-        return Look::Answer(R::reply(Err(Code::TableNotFound.into()), About::default()));
+    let about = |p: &LocalReplica, hint: bool| reply_metadata(node, &shard, p, key, hint);
+    let Some(p) = visible_replica(request, &shard, key) else {
+        return ReadStep::Answer(R::reply(
+            Err(Code::TableNotFound.into()),
+            ReplyMetadata::default(),
+        ));
     };
     if let Some(why) = p.health.quarantine() {
-        return Look::Answer(R::reply(Err(quarantined(why)), about(p, true)));
+        return ReadStep::Answer(R::reply(Err(quarantined(why)), about(p, true)));
     }
     if let Some(loading) = p.loading() {
         let parked = p.parked.clone().notified_owned();
-        return Look::Park(parked, loading.refusal(), about(p, true));
+        return ReadStep::Park(parked, loading.refusal(), about(p, true));
     }
     let find = |p: &LocalReplica, epoch: Option<Epoch>| match request.find(node, p) {
-        Ok(found) => Look::Read(found, epoch, about(p, false)),
+        Ok(found) => ReadStep::Read(found, epoch, about(p, false)),
         // This replica may not know yet that the index exists or has been backfilled.
         Err(refusal)
             if matches!(refusal.code, Code::IndexNotFound | Code::IndexFilling)
                 && !p.core.leads() =>
         {
-            Look::Answer(R::reply(Err(Code::Behind.into()), about(p, true)))
+            ReadStep::Answer(R::reply(Err(Code::Behind.into()), about(p, true)))
         }
-        Err(refusal) => Look::Answer(R::reply(Err(refusal), about(p, false))),
+        Err(refusal) => ReadStep::Answer(R::reply(Err(refusal), about(p, false))),
     };
-    if let Some((uncleans, offset)) = request.at_any() {
-        if p.awaits_copy(node.tablet()) {
-            return Look::Answer(R::reply(Err(Code::TableLoading.into()), about(p, true)));
+    if let Some((uncleans, offset)) = request.follower_read_bound() {
+        if p.awaits_initial_sync(node.tablet()) {
+            return ReadStep::Answer(R::reply(Err(Code::TableLoading.into()), about(p, true)));
         }
         let known = p.core.view().map_or(0, |v| v.uncleans);
         if offset > Offset(0) && uncleans < known {
             // The client may have read entries that an unclean election has lost (R16).
             let text = format!("{}: leaders were elected uncleanly since", Code::Behind.text());
-            return Look::Answer(R::reply(Err(Refusal::new(Code::Behind, text)), about(p, true)));
+            return ReadStep::Answer(R::reply(
+                Err(Refusal::new(Code::Behind, text)),
+                about(p, true),
+            ));
         }
         if offset > Offset(0)
             && p.visible_position() < (ReadPosition { unclean_elections: uncleans, offset })
@@ -240,11 +257,11 @@ fn look<R: Read>(node: &Node, request: &R, since: Millis) -> Look<R> {
             // (R34).
             if p.core.leads()
                 && p.has_applied_inherited_entries()
-                && permitted(&shard, p, since).is_ok()
+                && check_read_permit(&shard, p, since).is_ok()
             {
                 return find(p, Some(p.core.epoch()));
             }
-            return Look::Park(
+            return ReadStep::Park(
                 p.parked.clone().notified_owned(),
                 Code::Behind.into(),
                 about(p, true),
@@ -253,40 +270,40 @@ fn look<R: Read>(node: &Node, request: &R, since: Millis) -> Look<R> {
         return find(p, None);
     }
     if p.health.is_suspended() {
-        return Look::Park(
+        return ReadStep::Park(
             p.parked.clone().notified_owned(),
             Code::NotServing.into(),
             about(p, false),
         );
     }
     if !p.core.leads() {
-        return Look::Answer(R::reply(Err(Code::TableIsFollower.into()), about(p, true)));
+        return ReadStep::Answer(R::reply(Err(Code::TableIsFollower.into()), about(p, true)));
     }
     if !p.has_applied_inherited_entries() {
         // Entries that earlier leaders acknowledged must be visible first.
         let parked = p.parked.clone().notified_owned();
-        return Look::Park(parked, Code::NotServing.into(), about(p, false));
+        return ReadStep::Park(parked, Code::NotServing.into(), about(p, false));
     }
     if target.epoch != 0 && target.epoch != p.core.epoch().0 {
-        return Look::Answer(R::reply(Err(Code::StaleEpoch.into()), about(p, true)));
+        return ReadStep::Answer(R::reply(Err(Code::StaleEpoch.into()), about(p, true)));
     }
     // Only the permit check after the read is decisive (R11). This early check avoids wasted work.
-    match permitted(&shard, p, since) {
+    match check_read_permit(&shard, p, since) {
         // Errors such as an unknown key are answers, too, and need the permit.
         Ok(()) => find(p, Some(p.core.epoch())),
-        Err(refusal) => unpermitted(&shard, p, refusal, about(p, true)),
+        Err(refusal) => handle_missing_permit(&shard, p, refusal, about(p, true)),
     }
 }
 
 /// Checks, after the values have been read, whether the result may be returned.
-fn confirm<R: Read>(
+fn confirm_read<R: Read>(
     node: &Node,
     request: &R,
     since: Millis,
-    read: Result<R::Reply, Damaged>,
+    read: Result<R::Reply, CorruptValue>,
     epoch: Option<Epoch>,
-    found: About,
-) -> Look<R> {
+    found: ReplyMetadata,
+) -> ReadStep<R> {
     let key = key_of(request.target());
     let result = match read {
         Ok(reply) => reply,
@@ -294,36 +311,40 @@ fn confirm<R: Read>(
             let why = damaged.to_string();
             let refusal = quarantined(&why);
             // Quarantine the corrupt replica (R30), unless it has been replaced in the meantime.
-            node.act(key, |section| {
-                let here = |p: &&LocalReplica| p.rebuilt == found.rebuilt && p.health.is_intact();
+            node.with_section(key, |section| {
+                let here =
+                    |p: &&LocalReplica| p.rebuild_count == found.rebuilt && p.health.is_intact();
                 if section.shard.partitions.get(&key).filter(here).is_some() {
                     quarantine(section, key, why);
                 }
             });
-            return Look::Answer(R::reply(Err(refusal), found));
+            return ReadStep::Answer(R::reply(Err(refusal), found));
         }
     };
-    let Some(epoch) = epoch else { return Look::Answer(R::reply(Ok(result), found)) };
+    let Some(epoch) = epoch else { return ReadStep::Answer(R::reply(Ok(result), found)) };
     let shard = node.shard(key);
-    let Some(p) = seen(request, &shard, key) else {
-        return Look::Answer(R::reply(Err(Code::TableNotFound.into()), About::default()));
+    let Some(p) = visible_replica(request, &shard, key) else {
+        return ReadStep::Answer(R::reply(
+            Err(Code::TableNotFound.into()),
+            ReplyMetadata::default(),
+        ));
     };
-    let about = |hint| about(node, &shard, p, key, hint);
+    let about = |hint| reply_metadata(node, &shard, p, key, hint);
     if !p.core.leads() || p.core.epoch() != epoch {
-        return Look::Answer(R::reply(Err(Code::TableIsFollower.into()), about(true)));
+        return ReadStep::Answer(R::reply(Err(Code::TableIsFollower.into()), about(true)));
     }
-    match permitted(&shard, p, since) {
-        Ok(()) => Look::Answer(R::reply(Ok(result), found)),
-        Err(refusal) => unpermitted(&shard, p, refusal, about(true)),
+    match check_read_permit(&shard, p, since) {
+        Ok(()) => ReadStep::Answer(R::reply(Ok(result), found)),
+        Err(refusal) => handle_missing_permit(&shard, p, refusal, about(true)),
     }
 }
 
-fn unpermitted<R: Read>(
+fn handle_missing_permit<R: Read>(
     shard: &Shard,
     p: &LocalReplica,
     refusal: message::Refusal,
-    about: About,
-) -> Look<R> {
+    about: ReplyMetadata,
+) -> ReadStep<R> {
     match refusal {
         message::Refusal::LeaseExpired | message::Refusal::NotServing => {
             // A serving leader waits for a permit; otherwise the read waits for the leader to serve.
@@ -331,11 +352,15 @@ fn unpermitted<R: Read>(
                 if refusal == message::Refusal::NotServing { &p.parked } else { &shard.permitted };
             let parked = notify.clone().notified_owned();
             if p.store.table().options.read == schema::Read::Confirm {
-                ask(shard, p);
+                request_permits(shard, p);
             }
-            Look::Park(parked, code_of(refusal).into(), About { leader: String::new(), ..about })
+            ReadStep::Park(
+                parked,
+                code_of(refusal).into(),
+                ReplyMetadata { leader: String::new(), ..about },
+            )
         }
-        refusal => Look::Answer(R::reply(Err(code_of(refusal).into()), about)),
+        refusal => ReadStep::Answer(R::reply(Err(code_of(refusal).into()), about)),
     }
 }
 
@@ -343,12 +368,16 @@ fn quarantined(why: &str) -> Refusal {
     Refusal::new(Code::Quarantined, format!("{}: {why}", Code::Quarantined.text()))
 }
 
-fn permitted(shard: &Shard, p: &LocalReplica, since: Millis) -> Result<(), message::Refusal> {
+fn check_read_permit(
+    shard: &Shard,
+    p: &LocalReplica,
+    since: Millis,
+) -> Result<(), message::Refusal> {
     p.core.may_read(since, Millis::now(), &shard.env())
 }
 
 /// Requests a read permit from all followers (R38). One request serves all reads that arrived before it.
-fn ask(shard: &Shard, p: &LocalReplica) {
+fn request_permits(shard: &Shard, p: &LocalReplica) {
     let replicas = p.core.view().map_or(&[][..], |view| &view.replicas);
     for outgoing in shard.outgoing.values().filter(|o| replicas.contains(&o.peer)) {
         outgoing.queue.fill(|b| b.asked_at = Millis::now().0);
@@ -368,7 +397,7 @@ pub(super) fn check_key(
     route::check(key, target.pid, table.partition_num)
 }
 
-pub(super) fn split<R: Default>(
+pub(super) fn split_outcome<R: Default>(
     outcome: Result<R, Refusal>,
 ) -> (R, Option<stela_proto::common::Status>) {
     match outcome {

@@ -9,20 +9,20 @@ use stela_types::code::Refusal;
 use stela_types::ids::Offset;
 use stela_types::wire::{self, Malformed};
 
-use super::read::{About, InSession, Read, check_key, split};
+use super::read::{Read, ReplyMetadata, SessionRead, check_key, split_outcome};
 use crate::node::Node;
 use crate::read_latency::ReadKind;
 use crate::replica::LocalReplica;
-use crate::store::aggregate::{Asked, FoundForQuestion};
-use crate::store::query::{Filter, FoundRows, Get, Match, Range, Rest};
-use crate::store::traverse::{FoundPage, PageRow, Pages};
-use crate::store::values::Damaged;
+use crate::store::aggregate::{QueryPage, QueryRange};
+use crate::store::query::{CountFilter, FoundRows, Get, Match, Range, ScanRemainder};
+use crate::store::traverse::{FoundPage, PageRequest, PageRow};
+use crate::store::values::CorruptValue;
 use crate::workers::with_pause;
 
 /// The maximum size of a scan reply. The client fetches the rest with further requests.
 const SCAN_BYTES: usize = 4 << 20;
 
-fn at_any(from: i32, at_least: u64, uncleans: u64) -> Option<(u64, Offset)> {
+fn follower_bound(from: i32, at_least: u64, uncleans: u64) -> Option<(u64, Offset)> {
     (from == pb::ReadFrom::Any as i32).then_some((uncleans, Offset(at_least)))
 }
 
@@ -36,13 +36,13 @@ impl Read for pb::GetRequest {
         self.target.unwrap_or_default()
     }
 
-    fn at_any(&self) -> Option<(u64, Offset)> {
-        at_any(self.from, self.at_least, self.at_least_uncleans)
+    fn follower_read_bound(&self) -> Option<(u64, Offset)> {
+        follower_bound(self.from, self.at_least, self.at_least_uncleans)
     }
 
     fn find(&self, node: &Node, p: &LocalReplica) -> Result<FoundRows, Refusal> {
         check_key(p, self.target(), self.index, &self.key)?;
-        let kind = |kind, default| kind_of(kind).map(|kind| kind.unwrap_or(default));
+        let kind = |kind, default| decode_time_match(kind).map(|kind| kind.unwrap_or(default));
         let get = Get {
             ts: self.ts,
             kind: kind(self.r#type, Match::Eq)?,
@@ -52,13 +52,13 @@ impl Read for pb::GetRequest {
         p.store.find(&node.log, self.index, &self.key, &get, node.time.now())
     }
 
-    fn read(found: FoundRows) -> Result<pb::GetReply, Damaged> {
+    fn read(found: FoundRows) -> Result<pb::GetReply, CorruptValue> {
         let (ts, value) = found.read()?.rows.pop().unwrap_or_default();
         Ok(pb::GetReply { ts, value, ..Default::default() })
     }
 
-    fn reply(outcome: Result<pb::GetReply, Refusal>, metadata: About) -> pb::GetReply {
-        let (reply, status) = split(outcome);
+    fn reply(outcome: Result<pb::GetReply, Refusal>, metadata: ReplyMetadata) -> pb::GetReply {
+        let (reply, status) = split_outcome(outcome);
         pb::GetReply {
             status,
             leader: metadata.leader,
@@ -69,7 +69,7 @@ impl Read for pb::GetRequest {
     }
 }
 
-impl InSession for pb::GetRequest {
+impl SessionRead for pb::GetRequest {
     fn answer(id: u64, reply: pb::GetReply, to: &mut pb::SessionAnswer) {
         to.push(&pb::Answer { id, kind: Some(answer::Kind::Get(reply)) });
     }
@@ -77,13 +77,13 @@ impl InSession for pb::GetRequest {
 
 /// The reply to a scan. Its rows are encoded from where they are stored.
 #[derive(Default)]
-pub(super) struct Scanned {
+pub(super) struct EncodedScanReply {
     reply: pb::ScanReply,
     rows: pb::EncodedRows,
 }
 
-impl From<Scanned> for pb::ScanReply {
-    fn from(Scanned { mut reply, rows }: Scanned) -> Self {
+impl From<EncodedScanReply> for pb::ScanReply {
+    fn from(EncodedScanReply { mut reply, rows }: EncodedScanReply) -> Self {
         let decoded = rows.decode_into(&mut reply);
         debug_assert!(decoded.is_ok(), "the rows were encoded here");
         reply
@@ -92,7 +92,7 @@ impl From<Scanned> for pb::ScanReply {
 
 impl Read for pb::ScanRequest {
     const KIND: ReadKind = ReadKind::Scan;
-    type Reply = Scanned;
+    type Reply = EncodedScanReply;
     /// The rows found, and an optional filter with the maximum number of matches (0 for no limit).
     type Found = (FoundRows, Option<(RowFilter, u32)>);
 
@@ -100,8 +100,8 @@ impl Read for pb::ScanRequest {
         self.target.unwrap_or_default()
     }
 
-    fn at_any(&self) -> Option<(u64, Offset)> {
-        at_any(self.from, self.at_least, self.at_least_uncleans)
+    fn follower_read_bound(&self) -> Option<(u64, Offset)> {
+        follower_bound(self.from, self.at_least, self.at_least_uncleans)
     }
 
     fn is_long(&self) -> bool {
@@ -135,15 +135,15 @@ impl Read for pb::ScanRequest {
         Ok((found, filter.map(|filter| (filter, self.limit))))
     }
 
-    fn read((found, filter): Self::Found) -> Result<Scanned, Damaged> {
+    fn read((found, filter): Self::Found) -> Result<EncodedScanReply, CorruptValue> {
         let (oldest_first, mut last_examined) = (found.oldest_first(), None::<pb::Examined>);
         let (mut rows, mut passed) = (pb::EncodedRows::default(), 0);
-        let Rest { finished, left } = match filter {
+        let ScanRemainder { finished, left } = match filter {
             None => {
-                rows = pb::EncodedRows::with_capacity_for(found.len(), found.fetch());
-                found.see(|ts, value| rows.push(ts, value))?
+                rows = pb::EncodedRows::with_capacity_for(found.len(), found.prefetch());
+                found.visit(|ts, value| rows.push(ts, value))?
             }
-            Some((filter, limit)) => found.see_while(|ts, value| {
+            Some((filter, limit)) => found.visit_while(|ts, value| {
                 let before = last_examined.filter(|last| last.ts == ts).map_or(0, |last| last.same);
                 last_examined = Some(pb::Examined { ts, same: before + 1 });
                 if filter.passes(value) {
@@ -156,19 +156,22 @@ impl Read for pb::ScanRequest {
         let left = u32::try_from(left).ok();
         let reply =
             pb::ScanReply { finished, left, oldest_first, last_examined, ..Default::default() };
-        Ok(Scanned { reply, rows })
+        Ok(EncodedScanReply { reply, rows })
     }
 
-    fn reply(outcome: Result<Scanned, Refusal>, metadata: About) -> Scanned {
-        let (Scanned { reply, rows }, status) = split(outcome);
+    fn reply(
+        outcome: Result<EncodedScanReply, Refusal>,
+        metadata: ReplyMetadata,
+    ) -> EncodedScanReply {
+        let (EncodedScanReply { reply, rows }, status) = split_outcome(outcome);
         let (epoch, commit) = (metadata.epoch.0, metadata.commit.0);
         let reply = pb::ScanReply { status, leader: metadata.leader, epoch, commit, ..reply };
-        Scanned { reply, rows }
+        EncodedScanReply { reply, rows }
     }
 }
 
-impl InSession for pb::ScanRequest {
-    fn answer(id: u64, reply: Scanned, to: &mut pb::SessionAnswer) {
+impl SessionRead for pb::ScanRequest {
+    fn answer(id: u64, reply: EncodedScanReply, to: &mut pb::SessionAnswer) {
         to.push_scan(id, &reply.reply, &reply.rows);
     }
 }
@@ -183,14 +186,14 @@ impl Read for pb::CountRequest {
         self.target.unwrap_or_default()
     }
 
-    fn at_any(&self) -> Option<(u64, Offset)> {
-        at_any(self.from, self.at_least, self.at_least_uncleans)
+    fn follower_read_bound(&self) -> Option<(u64, Offset)> {
+        follower_bound(self.from, self.at_least, self.at_least_uncleans)
     }
 
     fn find(&self, node: &Node, p: &LocalReplica) -> Result<u64, Refusal> {
         check_key(p, self.target(), self.index, &self.key)?;
-        let kind = |kind, default| kind_of(kind).map(|kind| kind.unwrap_or(default));
-        let filter = Filter {
+        let kind = |kind, default| decode_time_match(kind).map(|kind| kind.unwrap_or(default));
+        let filter = CountFilter {
             newest: self.st,
             newest_kind: match kind(self.st_type, Match::Le)? {
                 Match::Eq => Match::Le,
@@ -204,17 +207,17 @@ impl Read for pb::CountRequest {
         p.store.count(self.index, &self.key, filter, node.time.now())
     }
 
-    fn read(count: u64) -> Result<pb::CountReply, Damaged> {
+    fn read(count: u64) -> Result<pb::CountReply, CorruptValue> {
         Ok(pb::CountReply { count, ..Default::default() })
     }
 
-    fn reply(outcome: Result<pb::CountReply, Refusal>, metadata: About) -> pb::CountReply {
-        let (reply, status) = split(outcome);
+    fn reply(outcome: Result<pb::CountReply, Refusal>, metadata: ReplyMetadata) -> pb::CountReply {
+        let (reply, status) = split_outcome(outcome);
         pb::CountReply { status, leader: metadata.leader, epoch: metadata.epoch.0, ..reply }
     }
 }
 
-impl InSession for pb::CountRequest {
+impl SessionRead for pb::CountRequest {
     fn answer(id: u64, reply: pb::CountReply, to: &mut pb::SessionAnswer) {
         to.push(&pb::Answer { id, kind: Some(answer::Kind::Count(reply)) });
     }
@@ -230,7 +233,7 @@ impl Read for pb::TraverseRequest {
     }
 
     fn find(&self, node: &Node, p: &LocalReplica) -> Result<Self::Found, Refusal> {
-        let pages = Pages {
+        let pages = PageRequest {
             limit: self.limit as usize,
             cursor: &self.cursor,
             skip_key: self.skip_key,
@@ -241,7 +244,7 @@ impl Read for pb::TraverseRequest {
         Ok((p.store.find_page(&node.log, self.index, pages, node.time.now())?, filter))
     }
 
-    fn read((found, filter): Self::Found) -> Result<pb::TraverseReply, Damaged> {
+    fn read((found, filter): Self::Found) -> Result<pb::TraverseReply, CorruptValue> {
         let mut page = found.read()?;
         if let Some(filter) = filter {
             page.rows.retain(|row| filter.passes(&row.value));
@@ -255,8 +258,11 @@ impl Read for pb::TraverseRequest {
         })
     }
 
-    fn reply(outcome: Result<pb::TraverseReply, Refusal>, metadata: About) -> pb::TraverseReply {
-        let (reply, status) = split(outcome);
+    fn reply(
+        outcome: Result<pb::TraverseReply, Refusal>,
+        metadata: ReplyMetadata,
+    ) -> pb::TraverseReply {
+        let (reply, status) = split_outcome(outcome);
         pb::TraverseReply {
             status,
             leader: metadata.leader,
@@ -267,7 +273,7 @@ impl Read for pb::TraverseRequest {
     }
 }
 
-impl InSession for pb::TraverseRequest {
+impl SessionRead for pb::TraverseRequest {
     fn answer(id: u64, reply: pb::TraverseReply, to: &mut pb::SessionAnswer) {
         to.push(&pb::Answer { id, kind: Some(answer::Kind::Traverse(reply)) });
     }
@@ -277,14 +283,14 @@ impl Read for pb::AggregateRequest {
     const KIND: ReadKind = ReadKind::Aggregate;
     type Reply = pb::AggregateReply;
     /// The rows found, and whether to pause afterwards, so that a full-table query does not keep every core busy.
-    type Found = (FoundForQuestion, bool);
+    type Found = (QueryPage, bool);
 
     fn target(&self) -> pb::Target {
         self.target.unwrap_or_default()
     }
 
-    fn at_any(&self) -> Option<(u64, Offset)> {
-        at_any(self.from, self.at_least, self.at_least_uncleans)
+    fn follower_read_bound(&self) -> Option<(u64, Offset)> {
+        follower_bound(self.from, self.at_least, self.at_least_uncleans)
     }
 
     fn is_long(&self) -> bool {
@@ -299,29 +305,32 @@ impl Read for pb::AggregateRequest {
         if let Some(key) = &self.key {
             check_key(p, self.target(), self.index, key)?;
         }
-        p.store.knows_columns(self.columns)?;
+        p.store.check_column_count(self.columns)?;
         let question = self.question.as_ref().ok_or(Malformed("question"))?;
-        let asked = Asked {
+        let asked = QueryRange {
             key: self.key.as_deref(),
             start: self.start,
             end: self.end,
-            beside_writes: node.recent_writes.are_expected(node.log.end(), Instant::now()),
+            concurrent_writes: node.recent_writes.are_expected(node.log.end(), Instant::now()),
             cursor: &self.cursor,
         };
         let found =
-            p.store.find_for_question(&node.log, self.index, question, asked, node.time.now())?;
-        Ok((found, asked.beside_writes && asked.key.is_none()))
+            p.store.find_query_page(&node.log, self.index, question, asked, node.time.now())?;
+        Ok((found, asked.concurrent_writes && asked.key.is_none()))
     }
 
-    fn read((found, pauses): Self::Found) -> Result<pb::AggregateReply, Damaged> {
+    fn read((found, pauses): Self::Found) -> Result<pb::AggregateReply, CorruptValue> {
         let refused =
             |refusal| pb::AggregateReply { status: wire::refused(&refusal), ..Default::default() };
-        let answer = if pauses { with_pause(|| found.answer()) } else { found.answer() };
+        let answer = if pauses { with_pause(|| found.aggregate()) } else { found.aggregate() };
         Ok(answer?.unwrap_or_else(refused))
     }
 
-    fn reply(outcome: Result<pb::AggregateReply, Refusal>, metadata: About) -> pb::AggregateReply {
-        let (reply, status) = split(outcome);
+    fn reply(
+        outcome: Result<pb::AggregateReply, Refusal>,
+        metadata: ReplyMetadata,
+    ) -> pb::AggregateReply {
+        let (reply, status) = split_outcome(outcome);
         pb::AggregateReply {
             // Keep an error that the query raised for a row.
             status: reply.status.or(status),
@@ -333,14 +342,14 @@ impl Read for pb::AggregateRequest {
     }
 }
 
-impl InSession for pb::AggregateRequest {
+impl SessionRead for pb::AggregateRequest {
     fn answer(id: u64, reply: pb::AggregateReply, to: &mut pb::SessionAnswer) {
         to.push(&pb::Answer { id, kind: Some(answer::Kind::Aggregate(reply)) });
     }
 }
 
 /// Decodes a timestamp comparison. Returns `None` if the request leaves it at the default.
-fn kind_of(kind: i32) -> Result<Option<Match>, Refusal> {
+fn decode_time_match(kind: i32) -> Result<Option<Match>, Refusal> {
     Ok(match pb::TimeMatch::try_from(kind) {
         Ok(pb::TimeMatch::Default) => None,
         Ok(pb::TimeMatch::Eq) => Some(Match::Eq),

@@ -16,12 +16,12 @@ use stela_types::ids::Epoch;
 use tokio::sync::{Semaphore, oneshot};
 use tonic::{Status, Streaming};
 
-use super::read::{self, About, InSession, Read as _};
-use super::{WATCHING, new_rows};
+use super::read::{self, Read as _, ReplyMetadata, SessionRead};
+use super::{MAX_WATCHERS, watch_rows};
 use crate::batch_queue::BatchQueue;
-use crate::callers::{Answers, Caller, refusal_of_write};
+use crate::callers::{Answers, Caller, rejected_write_reply};
 use crate::node::Node;
-use crate::read_latency::{KINDS, ReadKind};
+use crate::read_latency::{READ_KIND_COUNT, ReadKind};
 use crate::write::{Inbox, Request};
 
 /// The memory that a waiting read takes besides its request.
@@ -31,7 +31,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(400);
 /// Less traffic than this per interval may be just pings.
 const MIN_PROGRESS_BYTES: u64 = 512;
 /// The maximum number of reads per session that may wait for a read permit.
-const PARKED: usize = 1024;
+const MAX_PARKED_SESSION_READS: usize = 1024;
 
 /// Serves one session until the client or the node ends it.
 pub(super) fn serve(
@@ -49,8 +49,8 @@ pub(super) fn serve(
     let last = futures::stream::once(ended).filter_map(async |why| why.ok().map(Err));
     let answers = queue.stream().map(|a| Ok(a.0)).chain(last);
     tokio::spawn(async move {
-        let parked = Arc::new(Semaphore::new(PARKED));
-        let watching = Arc::new(Semaphore::new(WATCHING));
+        let parked = Arc::new(Semaphore::new(MAX_PARKED_SESSION_READS));
+        let watching = Arc::new(Semaphore::new(MAX_WATCHERS));
         let caller = rights.as_ref().map(SessionAuthorizer::caller);
         let mut revoked = std::pin::pin!(async {
             match &caller {
@@ -84,7 +84,7 @@ pub(super) fn serve(
             has_frame = true;
             match frame {
                 Ok(Some(frame)) => {
-                    let (started, mut counts) = (Instant::now(), [0; KINDS]);
+                    let (started, mut counts) = (Instant::now(), [0; READ_KIND_COUNT]);
 
                     for call in frame.calls {
                         // A client that does not read its replies is disconnected.
@@ -92,11 +92,12 @@ pub(super) fn serve(
                             let _ = end.send(Status::unavailable(busy.text));
                             return queue.close();
                         }
-                        let refused =
-                            rights.as_mut().and_then(|r| may(&node, r, started, &call).err());
+                        let refused = rights
+                            .as_mut()
+                            .and_then(|r| authorize_call(&node, r, started, &call).err());
                         match refused {
                             None => {
-                                let reads = Reads {
+                                let reads = SessionReadContext {
                                     node: &node,
                                     queue: &queue,
                                     parked: &parked,
@@ -107,7 +108,7 @@ pub(super) fn serve(
                                 let read = serve_call(reads, &inbox, caller.as_ref(), call);
                                 read.into_iter().for_each(|kind| counts[kind as usize] += 1);
                             }
-                            Some(refusal) => refuse(&queue, call, refusal),
+                            Some(refusal) => reject_call(&queue, call, refusal),
                         }
                     }
                     // These reads are too short to time individually, so record the average.
@@ -131,7 +132,7 @@ pub(super) fn serve(
 }
 
 /// Checks that the client has the role that a call requires for its table.
-fn may(
+fn authorize_call(
     node: &Node,
     rights: &mut SessionAuthorizer,
     now: Instant,
@@ -155,9 +156,9 @@ fn may(
     rights.authorize(role, tid, now, || node.database_of(tid))
 }
 
-fn refuse(queue: &BatchQueue<Answers>, call: pb::Call, refusal: Refusal) {
-    fn read<R: InSession>(queue: &BatchQueue<Answers>, id: u64, refusal: Refusal) {
-        answer_read::<R>(queue, id, R::reply(Err(refusal), About::default()));
+fn reject_call(queue: &BatchQueue<Answers>, call: pb::Call, refusal: Refusal) {
+    fn read<R: SessionRead>(queue: &BatchQueue<Answers>, id: u64, refusal: Refusal) {
+        answer_read::<R>(queue, id, R::reply(Err(refusal), ReplyMetadata::default()));
     }
     let id = call.id;
     match call.kind {
@@ -168,19 +169,23 @@ fn refuse(queue: &BatchQueue<Answers>, call: pb::Call, refusal: Refusal) {
         Some(call::Kind::Changes(_)) => read::<pb::ChangesRequest>(queue, id, refusal),
         Some(call::Kind::Aggregate(_)) => read::<pb::AggregateRequest>(queue, id, refusal),
         Some(call::Kind::Put(_) | call::Kind::PutIfNewest(_) | call::Kind::Delete(_)) | None => {
-            Caller::Session(queue.clone(), id).answer(&refusal_of_write(&refusal, "", Epoch(0)));
+            Caller::Session(queue.clone(), id).answer(&rejected_write_reply(
+                &refusal,
+                "",
+                Epoch(0),
+            ));
         }
     }
 }
 
 /// Dispatches one call. Returns the read kind if it was a read that was answered immediately.
 fn serve_call(
-    reads: Reads<'_>,
+    reads: SessionReadContext<'_>,
     inbox: &Inbox,
     caller: Option<&guard::Caller>,
     call: pb::Call,
 ) -> Option<ReadKind> {
-    let Reads { queue, id, .. } = reads;
+    let SessionReadContext { queue, id, .. } = reads;
     match call.kind {
         Some(call::Kind::Put(r)) => {
             inbox.offer(Request::Put(r), Caller::Session(queue.clone(), id))
@@ -197,7 +202,7 @@ fn serve_call(
         Some(call::Kind::Traverse(r)) => return reads.serve(r),
         Some(call::Kind::Aggregate(r)) => return reads.serve(r),
         Some(call::Kind::Changes(r)) => reads.wait_for_rows(caller.cloned(), r),
-        None => Caller::Session(queue.clone(), id).answer(&refusal_of_write(
+        None => Caller::Session(queue.clone(), id).answer(&rejected_write_reply(
             &Code::Malformed.into(),
             "",
             Epoch(0),
@@ -207,7 +212,7 @@ fn serve_call(
 }
 
 /// The context for serving one read of a session.
-struct Reads<'a> {
+struct SessionReadContext<'a> {
     node: &'a Arc<Node>,
     queue: &'a BatchQueue<Answers>,
     parked: &'a Arc<Semaphore>,
@@ -216,20 +221,20 @@ struct Reads<'a> {
     id: u64,
 }
 
-impl Reads<'_> {
+impl SessionReadContext<'_> {
     /// Serves a read immediately and returns its kind, or spawns a task for it if it has to wait.
     fn serve<R>(self, request: R) -> Option<ReadKind>
     where
-        R: InSession + Message + Send + Sync + 'static,
+        R: SessionRead + Message + Send + Sync + 'static,
         R::Reply: Send,
     {
         let (id, since) = (self.id, Millis::now());
-        if let Some(reply) = read::at_once(self.node, &request, since, self.account) {
+        if let Some(reply) = read::try_serve_read(self.node, &request, since, self.account) {
             answer_read::<R>(self.queue, id, reply);
             return Some(R::KIND);
         }
         let Ok(permit) = self.parked.clone().try_acquire_many_owned(request.weight()) else {
-            let reply = R::reply(Err(Code::Busy.into()), About::default());
+            let reply = R::reply(Err(Code::Busy.into()), ReplyMetadata::default());
             answer_read::<R>(self.queue, id, reply);
             return None;
         };
@@ -239,7 +244,7 @@ impl Reads<'_> {
             tokio::select! {
                 biased;
                 () = queue.abandoned() => {}
-                reply = read::served(&node, &request, since, charge.account()) => {
+                reply = read::serve_read(&node, &request, since, charge.account()) => {
                     node.reads.add(R::KIND, started.elapsed(), 1);
                     answer_read::<R>(&queue, id, reply);
                 }
@@ -253,7 +258,7 @@ impl Reads<'_> {
     fn wait_for_rows(self, caller: Option<guard::Caller>, request: pb::ChangesRequest) {
         let id = self.id;
         let Ok(permit) = self.watching.clone().try_acquire_owned() else {
-            let reply = pb::ChangesRequest::reply(Err(Code::Busy.into()), About::default());
+            let reply = pb::ChangesRequest::reply(Err(Code::Busy.into()), ReplyMetadata::default());
             return answer_read::<pb::ChangesRequest>(self.queue, id, reply);
         };
         let (node, queue) = (self.node.clone(), self.queue.clone());
@@ -262,13 +267,13 @@ impl Reads<'_> {
             tokio::select! {
                 biased;
                 () = queue.abandoned() => {}
-                reply = new_rows(&node, caller.as_ref(), request, charge.account()) => answer_read::<pb::ChangesRequest>(&queue, id, reply),
+                reply = watch_rows(&node, caller.as_ref(), request, charge.account()) => answer_read::<pb::ChangesRequest>(&queue, id, reply),
             }
             drop(permit);
         });
     }
 }
 
-fn answer_read<R: InSession>(queue: &BatchQueue<Answers>, id: u64, reply: R::Reply) {
+fn answer_read<R: SessionRead>(queue: &BatchQueue<Answers>, id: u64, reply: R::Reply) {
     queue.fill(|answers| answers.add(|to| R::answer(id, reply, to)));
 }

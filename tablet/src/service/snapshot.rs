@@ -15,8 +15,8 @@ use super::replica::{find, reply};
 use crate::node::Node;
 
 /// The default and maximum time to wait for a follower.
-const WAIT: Duration = Duration::from_secs(20);
-const LOOK: Duration = Duration::from_millis(20);
+const MAX_FOLLOWER_WAIT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 pub(super) async fn make(
     node: &Arc<Node>,
@@ -50,11 +50,12 @@ pub(super) fn recover(node: &Node, request: pb::ReplicaRequest) -> pb::ReplicaRe
 /// snapshots automatically.
 pub(super) async fn send(node: &Node, request: pb::SendSnapshotRequest) -> pb::ReplicaReply {
     let requested = Duration::from_millis(request.wait_ms.into());
-    let wait = if requested.is_zero() { WAIT } else { requested.min(WAIT) };
+    let wait =
+        if requested.is_zero() { MAX_FOLLOWER_WAIT } else { requested.min(MAX_FOLLOWER_WAIT) };
     let deadline = Instant::now() + wait;
     let key = PartitionKey::new(request.tid, request.pid);
     reply(loop {
-        let standing = standing(node, key, &request.endpoint);
+        let standing = follower_progress(node, key, &request.endpoint);
         let (has, wanted) = match standing {
             Ok(standing) => standing,
             Err(refusal) => break Err(refusal),
@@ -71,13 +72,17 @@ pub(super) async fn send(node: &Node, request: pb::SendSnapshotRequest) -> pb::R
         }
         tokio::select! {
             () = node.stop.cancelled() => break Err(Code::NotServing.into()),
-            () = tokio::time::sleep(LOOK) => {}
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
         }
     })
 }
 
 /// Returns the last offset that a follower has acknowledged, and the last offset in the leader's snapshot.
-fn standing(node: &Node, key: PartitionKey, endpoint: &str) -> Result<(Offset, Offset), Refusal> {
+fn follower_progress(
+    node: &Node,
+    key: PartitionKey,
+    endpoint: &str,
+) -> Result<(Offset, Offset), Refusal> {
     let at = |(id, address): (&TabletId, &crate::node::Address)| {
         (address.endpoint == endpoint).then_some(*id)
     };

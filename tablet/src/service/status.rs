@@ -19,7 +19,7 @@ pub(super) fn tables(node: &Node, request: &pb::GetTableStatusRequest) -> pb::Ge
     let mut rows = Vec::new();
     for shard in node.shards() {
         let wanted = shard.partitions.iter().filter(|(key, _)| wanted(key));
-        let wanted = wanted.filter(|(_, p)| request.tid.is_some() || p.is_shown());
+        let wanted = wanted.filter(|(_, p)| request.tid.is_some() || p.is_table_visible());
         rows.extend(wanted.map(|(key, p)| row(node, *key, p)));
     }
     rows.sort_unstable_by_key(|row| (row.tid, row.pid));
@@ -34,7 +34,7 @@ fn row(node: &Node, key: PartitionKey, p: &LocalReplica) -> pb::TableStatusRow {
         pid: key.pid.0,
         offset: p.last().0,
         leading: p.core.leads(),
-        state: state(p, rebuild.is_some() || gets_copy(node, p)).into(),
+        state: state(p, rebuild.is_some() || is_initial_sync_pending(node, p)).into(),
         enable_expire: p.store.expires(),
         memory: p.store.memory(),
         key_cnt: p.store.keys(),
@@ -43,7 +43,7 @@ fn row(node: &Node, key: PartitionKey, p: &LocalReplica) -> pb::TableStatusRow {
         epoch: p.core.epoch().0,
         record_cnt: p.store.records(),
         serving: p.core.serving(),
-        loaded: loaded(p, rebuild.as_ref()),
+        loaded: load_percent(p, rebuild.as_ref()),
         rebuilding: rebuild.is_some(),
         rebuilt_bytes: rebuild.as_ref().map_or(0, |r| r.done),
         rebuild_bytes: rebuild.map_or(0, |r| r.total),
@@ -53,16 +53,16 @@ fn row(node: &Node, key: PartitionKey, p: &LocalReplica) -> pb::TableStatusRow {
 
 /// Returns whether the replica's initial data is on its way. That requires a running leader: an operator who manually
 /// loads an empty replica must not wait for data that will never come.
-fn gets_copy(node: &Node, p: &LocalReplica) -> bool {
+fn is_initial_sync_pending(node: &Node, p: &LocalReplica) -> bool {
     let is_led = p.core.view().is_some_and(|view| {
         let leader = node.addresses.read().get(&view.leader).map(|address| address.incarnation);
         leader == Some(view.leader_incarnation)
     });
-    is_led && p.awaits_copy(node.tablet())
+    is_led && p.awaits_initial_sync(node.tablet())
 }
 
 /// Returns the progress of loading or rebuilding in percent, or 0 if neither is running or the progress is unknown.
-fn loaded(p: &LocalReplica, rebuild: Option<&TransferProgress>) -> u64 {
+fn load_percent(p: &LocalReplica, rebuild: Option<&TransferProgress>) -> u64 {
     match (rebuild, p.loading()) {
         (Some(rebuild), _) => (rebuild.done * 100).checked_div(rebuild.total).unwrap_or(0),
         (None, Some(loading)) => loading.percent(),

@@ -37,7 +37,7 @@ pub fn installed(dir: &Path, id: u64) -> PathBuf {
 
 /// Returns the temporary path under which a file is written.
 #[must_use]
-pub fn aside(path: &Path) -> PathBuf {
+pub fn temp_path_for(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(".tmp");
     name.into()
@@ -79,7 +79,7 @@ pub struct FoundSnapshots {
     /// The leaders' snapshots, by id.
     pub installed: BTreeMap<u64, Result<Arc<Snapshot>, OpenError>>,
     /// The error of the newest local snapshot, if it could not be used.
-    pub wrong: Option<String>,
+    pub local_error: Option<String>,
 }
 
 /// Lists the snapshot files of each partition, sorted by name.
@@ -117,7 +117,7 @@ impl FoundSnapshots {
                 }
                 Err(why) => {
                     tracing::error!(%key, %why, "a snapshot cannot be used");
-                    found.wrong.get_or_insert_with(|| why.to_string());
+                    found.local_error.get_or_insert_with(|| why.to_string());
                 }
             }
         }
@@ -140,7 +140,7 @@ fn open(disk: &Disk, key: PartitionKey, path: &Path) -> Result<Arc<Snapshot>, Op
 }
 
 /// Returns whether the path names a finished or temporary snapshot file.
-fn is_ours(path: &Path) -> bool {
+fn is_snapshot_file(path: &Path) -> bool {
     let name = path.file_name().and_then(|n| n.to_str()).unwrap_or_default();
     let name = name.strip_suffix(".tmp").unwrap_or(name);
     name.rsplit_once('.').is_some_and(|(_, extension)| [LOCAL, INSTALLED].contains(&extension))
@@ -150,11 +150,11 @@ fn is_ours(path: &Path) -> bool {
 ///
 /// # Errors
 /// The directory cannot be read.
-pub fn others(dir: &Path, keep: Option<&Path>) -> io::Result<Vec<PathBuf>> {
+pub fn list_except(dir: &Path, keep: Option<&Path>) -> io::Result<Vec<PathBuf>> {
     if !fs::exists(dir) {
         return Ok(Vec::new());
     }
     let mut paths = fs::read_dir(dir)?;
-    paths.retain(|path| is_ours(path) && Some(path.as_path()) != keep);
+    paths.retain(|path| is_snapshot_file(path) && Some(path.as_path()) != keep);
     Ok(paths)
 }

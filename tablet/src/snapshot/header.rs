@@ -6,7 +6,7 @@ use stela_replica::epochs::Epochs;
 use stela_types::ids::{Epoch, Offset, PartitionKey};
 
 use super::keys::Section;
-use crate::checksummed_file::HEAD;
+use crate::checksummed_file::PREAMBLE_BYTES;
 use stela_shard::dedup::DedupSnapshot;
 
 /// The state of a replica at an offset, except its rows.
@@ -48,7 +48,7 @@ impl Header {
     /// Checks that the header is consistent and matches the file's layout.
     pub(super) fn check(&self, header_at: u64) -> Result<(), &'static str> {
         let mut end = self.values_end;
-        if end < HEAD as u64 {
+        if end < PREAMBLE_BYTES as u64 {
             return Err("the values end before they begin");
         }
         for section in &self.indexes {

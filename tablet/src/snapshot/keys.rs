@@ -13,7 +13,7 @@ use crate::checksummed_file::{Writer, span, u64_at};
 
 /// One row in an index.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Point {
+pub struct RowPointer {
     /// The row's timestamp.
     pub ts: u64,
     /// The location of the row's value.
@@ -50,15 +50,15 @@ impl Section {
         to: &mut Writer,
         key: &[u8],
         count: usize,
-        rows: impl Iterator<Item = Point>,
+        rows: impl Iterator<Item = RowPointer>,
     ) -> io::Result<()> {
-        to.sized(key)?;
+        to.append_length_prefixed(key)?;
         let count = u32::try_from(count).map_err(io::Error::other)?;
         to.extend(&count.to_le_bytes());
-        for Point { ts, place } in rows {
+        for RowPointer { ts, place } in rows {
             to.extend(&ts.to_le_bytes());
             to.extend(&place.to_le_bytes());
-            to.spill()?;
+            to.flush_if_full()?;
         }
         self.to = to.position();
         self.keys += 1;
@@ -113,11 +113,13 @@ impl<'a> Rows<'a> {
     }
 
     /// The rows, newest first.
-    pub fn iter(&self) -> impl DoubleEndedIterator<Item = Point> + ExactSizeIterator + use<'a> {
+    pub fn iter(
+        &self,
+    ) -> impl DoubleEndedIterator<Item = RowPointer> + ExactSizeIterator + use<'a> {
         self.0.iter().map(|row| {
             let (ts, place) = row.split_at(8);
             let number = |bytes| u64_at(bytes, 0).unwrap_or_default();
-            Point { ts: number(ts), place: number(place) }
+            RowPointer { ts: number(ts), place: number(place) }
         })
     }
 }

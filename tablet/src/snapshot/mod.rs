@@ -8,7 +8,7 @@
 //! ```
 //!
 //! Its header is a [`Header`]. In version 1, values have no checksum of their own and keys are sorted bytewise. Since
-//! version 2, keys are in the order of [`Index::from`](crate::store::index::Index::from), in which they are also
+//! version 2, keys are in the order of [`Index::values_from`](crate::store::index::Index::values_from), in which they are also
 //! loaded. **Invariants**
 //! * A value is stored once, no matter how many keys refer to it; loading an index reads no value.
 //! * [`Snapshot::open`] verifies every checksum, so later reads need no further checks. No input makes it panic.
@@ -35,7 +35,9 @@ use stela_common::log::Map;
 pub use header::Header;
 use keys::Keys;
 
-use crate::checksummed_file::{self, CHUNK, Checked, HEAD, Wrong};
+use crate::checksummed_file::{
+    self, CHECKSUM_CHUNK_BYTES, FileCorruption, PREAMBLE_BYTES, VerifiedFile,
+};
 
 const MAGIC: [u8; 8] = *b"STELASNP";
 /// The format that this version writes, and the newest that it reads.
@@ -43,7 +45,7 @@ const FORMAT: u32 = 2;
 /// The first format: values without checksums of their own, keys in the order of their bytes.
 pub const PLAIN: u32 = 1;
 /// The number of checksum chunks that are read from disk at a time (1 MiB).
-pub const AT_ONCE: usize = (1 << 20) / CHUNK;
+pub const CHUNKS_PER_READ: usize = (1 << 20) / CHECKSUM_CHUNK_BYTES;
 
 /// An open snapshot: mapped, with every checksum verified.
 pub struct Snapshot {
@@ -63,7 +65,7 @@ impl Snapshot {
         let map = disk.open(path).and_then(|file| Map::new(&file)).map_err(named)?;
         map.sequential(true);
         let (header, format) =
-            check(map.all()).map_err(|corruption| invalid(path, &corruption.of(&map)))?;
+            check(map.all()).map_err(|corruption| invalid(path, &corruption.into_message(&map)))?;
         map.sequential(false);
         Ok(Self { path: path.to_owned(), map, header, format })
     }
@@ -76,7 +78,7 @@ impl Snapshot {
     pub fn verify(&self) -> io::Result<()> {
         check(self.map.all())
             .map(drop)
-            .map_err(|corruption| self.invalid(&corruption.of(&self.map)))
+            .map_err(|corruption| self.invalid(&corruption.into_message(&self.map)))
     }
 
     /// Returns the number of checksummed chunks.
@@ -103,12 +105,12 @@ impl Snapshot {
     /// Returns `InvalidData` with the file name and the position of the corruption.
     pub fn verified(&self, chunks: Range<usize>) -> io::Result<&[u8]> {
         checksummed_file::verified(self.map.all(), chunks)
-            .map_err(|corruption| self.invalid(&corruption.of(&self.map)))
+            .map_err(|corruption| self.invalid(&corruption.into_message(&self.map)))
     }
 
     /// Returns the file offset at which the values and indexes end and the header starts.
     #[must_use]
-    pub fn body(&self) -> u64 {
+    pub fn body_end(&self) -> u64 {
         self.header.indexes.last().map_or(self.header.values_end, |section| section.to)
     }
 
@@ -118,8 +120,10 @@ impl Snapshot {
     /// See [`verify_on_disk`](Self::verify_on_disk).
     pub fn read_back(&self, disk: &Disk) -> io::Result<()> {
         let chunks = self.chunks();
-        let mut steps = (0..chunks).step_by(AT_ONCE);
-        steps.try_for_each(|from| self.verify_on_disk(disk, from..chunks.min(from + AT_ONCE)))
+        let mut steps = (0..chunks).step_by(CHUNKS_PER_READ);
+        steps.try_for_each(|from| {
+            self.verify_on_disk(disk, from..chunks.min(from + CHUNKS_PER_READ))
+        })
     }
 
     /// The header.
@@ -135,7 +139,7 @@ impl Snapshot {
     }
 
     /// Updates the path after the file has been renamed.
-    pub(crate) fn renamed(&mut self, path: PathBuf) {
+    pub(crate) fn set_path(&mut self, path: PathBuf) {
         self.path = path;
     }
 
@@ -153,16 +157,16 @@ impl Snapshot {
 
     /// Returns the value section from file offset `place` onwards.
     #[must_use]
-    pub fn from(&self, place: u64) -> Option<&[u8]> {
+    pub fn values_from(&self, place: u64) -> Option<&[u8]> {
         let at = usize::try_from(place).ok()?;
-        let values = self.map.get(HEAD..usize::try_from(self.header.values_end).ok()?)?;
-        values.get(at.checked_sub(HEAD)?..)
+        let values = self.map.get(PREAMBLE_BYTES..usize::try_from(self.header.values_end).ok()?)?;
+        values.get(at.checked_sub(PREAMBLE_BYTES)?..)
     }
 
     /// Returns the file offset and the bytes of the entire value section.
     #[must_use]
-    pub fn whole(&self) -> Option<(u64, &[u8])> {
-        Some((HEAD as u64, self.from(HEAD as u64)?))
+    pub fn value_section(&self) -> Option<(u64, &[u8])> {
+        Some((PREAMBLE_BYTES as u64, self.values_from(PREAMBLE_BYTES as u64)?))
     }
 
     /// Returns whether a disk error occurred in this range of the mapping. Call this after reading the bytes.
@@ -199,10 +203,10 @@ fn invalid(path: &Path, what: &str) -> io::Error {
 }
 
 /// Verifies an entire file, and returns its header and format version.
-fn check(file: &[u8]) -> Result<(Header, u32), Wrong> {
-    let Checked { version, header, header_at } = checksummed_file::check(file, MAGIC, FORMAT)?;
+fn check(file: &[u8]) -> Result<(Header, u32), FileCorruption> {
+    let VerifiedFile { version, header, header_at } = checksummed_file::check(file, MAGIC, FORMAT)?;
     let invalid_header =
-        |e: &dyn std::fmt::Display| Wrong(format!("the header at byte {header_at}: {e}"));
+        |e: &dyn std::fmt::Display| FileCorruption(format!("the header at byte {header_at}: {e}"));
     let header: Header = serde_json::from_slice(header).map_err(|e| invalid_header(&e))?;
     header.check(header_at as u64).map_err(|e| invalid_header(&e))?;
     Ok((header, version))

@@ -7,21 +7,21 @@ use stela_types::ids::{Epoch, Offset, PartitionKey};
 use super::keys::Section;
 use super::write::Writer;
 use super::*;
-use crate::checksummed_file::{CHUNK, FOOT, foot_crc};
-use crate::store::list::Point;
-use crate::store::values::{IN_SNAPSHOT, checked};
+use crate::checksummed_file::{CHECKSUM_CHUNK_BYTES, FILE_FOOTER_BYTES, foot_crc};
+use crate::store::list::RowPointer;
+use crate::store::values::{IN_SNAPSHOT, verified_value};
 use stela_shard::dedup::Dedup;
 
 type Index = Vec<(Vec<u8>, Vec<(u64, usize)>)>;
 
 /// The content of a snapshot: values, and indexes with their rows.
 #[derive(Clone, Debug)]
-struct Made {
+struct SnapshotContent {
     values: Vec<Vec<u8>>,
     indexes: Vec<Index>,
 }
 
-fn made() -> impl Strategy<Value = Made> {
+fn made() -> impl Strategy<Value = SnapshotContent> {
     let values = prop::collection::vec(prop::collection::vec(any::<u8>(), 0..3000), 1..60);
     let rows = prop::collection::vec((any::<u64>(), any::<prop::sample::Index>()), 1..6);
     let keys = prop::collection::btree_map(prop::collection::vec(any::<u8>(), 0..40), rows, 0..40);
@@ -33,7 +33,7 @@ fn made() -> impl Strategy<Value = Made> {
             keys.into_iter().map(|(key, r)| (key, rows(r))).collect()
         };
         let indexes = indexes.into_iter().map(index).collect();
-        Made { values, indexes }
+        SnapshotContent { values, indexes }
     })
 }
 
@@ -56,13 +56,13 @@ fn header() -> Header {
     }
 }
 
-fn write(made: &Made, path: &Path) -> Vec<u64> {
+fn write(made: &SnapshotContent, path: &Path) -> Vec<u64> {
     let mut writer = Writer::create(&Disk::real(), path, crate::config::Format::Summed).unwrap();
     let places: Vec<u64> = made.values.iter().map(|v| writer.value(v).unwrap()).collect();
     for index in &made.indexes {
         writer.index();
         for (key, rows) in index {
-            let rows = rows.iter().map(|(ts, at)| Point { ts: *ts, place: places[*at] });
+            let rows = rows.iter().map(|(ts, at)| RowPointer { ts: *ts, place: places[*at] });
             writer.key(key, rows.len(), rows).unwrap();
         }
     }
@@ -77,7 +77,7 @@ fn path() -> (tempfile::TempDir, PathBuf) {
 }
 
 /// The error when these bytes are opened as a snapshot.
-fn refused(path: &Path, bytes: &[u8]) -> String {
+fn open_error(path: &Path, bytes: &[u8]) -> String {
     stela_common::fs::write(path, bytes).unwrap();
     let refused = Snapshot::open(&Disk::real(), path).unwrap_err();
     assert_eq!(refused.kind(), io::ErrorKind::InvalidData);
@@ -88,13 +88,13 @@ fn refused(path: &Path, bytes: &[u8]) -> String {
 
 /// Returns the value at a file offset.
 fn value(snapshot: &Snapshot, place: u64) -> Option<&[u8]> {
-    checked(snapshot.from(place), place | IN_SNAPSHOT).ok()
+    verified_value(snapshot.values_from(place), place | IN_SNAPSHOT).ok()
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
     #[test]
-    fn what_is_written_comes_back(made in made()) {
+    fn snapshot_round_trips(made in made()) {
         let (_dir, path) = path();
         let places = write(&made, &path);
         let snapshot = Snapshot::open(&Disk::real(), &path).unwrap();
@@ -117,7 +117,7 @@ proptest! {
 
     /// Flips bits, zeroes pages and truncates the file at arbitrary positions.
     #[test]
-    fn what_is_damaged_is_refused_with_its_place(
+    fn corruption_is_rejected_with_its_position(
         made in made(), at in any::<prop::sample::Index>(), bit in 0u8..8, more in prop::collection::vec(any::<u8>(), 1..50),
     ) {
         let (_dir, path) = path();
@@ -135,28 +135,28 @@ proptest! {
         let lost = open.read_back(&Disk::real()).unwrap_err();
         prop_assert_eq!(lost.kind(), io::ErrorKind::InvalidData);
         prop_assert!(lost.to_string().contains("1_9.snap: "), "{}", lost);
-        let text = refused(&path, &flipped);
+        let text = open_error(&path, &flipped);
         prop_assert!(text.contains("byte") || text.contains("format"), "{}", text);
-        refused(&path, &good[..at]);
+        open_error(&path, &good[..at]);
         let mut zeroed = good.clone();
         let page = at / 4096 * 4096;
         let end = (page + 4096).min(good.len());
         zeroed[page..end].fill(0);
         if zeroed != good {
-            refused(&path, &zeroed);
+            open_error(&path, &zeroed);
         }
-        refused(&path, &[&good[..], &more].concat());
-        refused(&path, &more);
+        open_error(&path, &[&good[..], &more].concat());
+        open_error(&path, &more);
         // A range in the middle is missing or duplicated.
-        refused(&path, &[&good[..at], &good[(at + 1).min(good.len())..]].concat());
+        open_error(&path, &[&good[..at], &good[(at + 1).min(good.len())..]].concat());
         if at > 0 {
-            refused(&path, &[&good[..at], &good[at / 2..]].concat());
+            open_error(&path, &[&good[..at], &good[at / 2..]].concat());
         }
     }
 
     /// Invalid content with valid checksums does not make it panic.
     #[test]
-    fn sealed_nonsense_does_not_panic(
+    fn garbage_with_valid_checksums_does_not_panic(
         body in prop::collection::vec(any::<u8>(), 0..600), values_end in 0u64..700, sections in prop::collection::vec((0u64..700, 0u64..700, any::<u8>(), any::<u8>()), 0..4),
     ) {
         let (_dir, path) = path();
@@ -176,7 +176,7 @@ proptest! {
                 let _ = value(&snapshot, place);
             }
             let _ = value(&snapshot, u64::MAX);
-            let table = crate::store::tests::plain();
+            let table = crate::store::tests::schemaless_table();
             let _ = crate::store::Store::load(std::sync::Arc::new(table), std::sync::Arc::new(snapshot));
         }
     }
@@ -192,8 +192,9 @@ fn seal_as(format: u32, body: &[u8], header: &Header) -> Vec<u8> {
     let header_at = file.len() as u64;
     file.extend(serde_json::to_vec(header).unwrap());
     let sums_at = file.len() as u64;
-    let sums: Vec<u8> = file.chunks(CHUNK).flat_map(|c| crc32c::crc32c(c).to_le_bytes()).collect();
-    let mut foot = [0; FOOT];
+    let sums: Vec<u8> =
+        file.chunks(CHECKSUM_CHUNK_BYTES).flat_map(|c| crc32c::crc32c(c).to_le_bytes()).collect();
+    let mut foot = [0; FILE_FOOTER_BYTES];
     foot[..8].copy_from_slice(&MAGIC);
     foot[8..12].copy_from_slice(&format.to_le_bytes());
     foot[16..24].copy_from_slice(&header_at.to_le_bytes());
@@ -207,21 +208,21 @@ fn seal_as(format: u32, body: &[u8], header: &Header) -> Vec<u8> {
 /// Returns the error for a valid header with one field changed.
 fn refused_header(change: impl FnOnce(&mut serde_json::Value)) -> String {
     let (_dir, path) = path();
-    let good = Header { values_end: HEAD as u64, ..header() };
+    let good = Header { values_end: PREAMBLE_BYTES as u64, ..header() };
     let mut json = serde_json::to_value(&good).unwrap();
     change(&mut json);
     let bytes = seal(&[], &good);
-    let at = bytes.len() - FOOT - 4 - serde_json::to_vec(&good).unwrap().len();
+    let at = bytes.len() - FILE_FOOTER_BYTES - 4 - serde_json::to_vec(&good).unwrap().len();
     let mut file = bytes[..at].to_vec();
     file.extend(serde_json::to_vec(&json).unwrap());
     let sums_at = file.len() as u64;
     let sum = crc32c::crc32c(&file).to_le_bytes();
-    let mut foot: [u8; FOOT] = *bytes.last_chunk().unwrap();
+    let mut foot: [u8; FILE_FOOTER_BYTES] = *bytes.last_chunk().unwrap();
     foot[24..32].copy_from_slice(&sums_at.to_le_bytes());
     foot[32..36].copy_from_slice(&crc32c::crc32c(&sum).to_le_bytes());
     let crc = foot_crc(&foot);
     foot[12..16].copy_from_slice(&crc.to_le_bytes());
-    refused(&path, &[file, sum.to_vec(), foot.to_vec()].concat())
+    open_error(&path, &[file, sum.to_vec(), foot.to_vec()].concat())
 }
 
 #[test]
@@ -245,10 +246,10 @@ fn a_header_that_contradicts_itself_is_refused() {
 }
 
 #[test]
-fn a_newer_format_is_told_as_such() {
+fn newer_format_is_reported() {
     let (_dir, path) = path();
-    let file = seal_as(FORMAT + 1, &[], &Header { values_end: HEAD as u64, ..header() });
-    let text = refused(&path, &file);
+    let file = seal_as(FORMAT + 1, &[], &Header { values_end: PREAMBLE_BYTES as u64, ..header() });
+    let text = open_error(&path, &file);
     assert!(
         text.ends_with(&format!("it has format {}, newer than {FORMAT}", FORMAT + 1)),
         "{text}"
@@ -269,24 +270,24 @@ fn the_first_format_is_read() {
     let keys: Vec<String> = (0..100).map(|n| format!("k{n:03}")).collect();
     let mut places = Vec::new();
     for key in &keys {
-        places.push((HEAD + body.len()) as u64);
+        places.push((PREAMBLE_BYTES + body.len()) as u64);
         sized(&mut body, format!("value of {key}").as_bytes());
     }
-    let values_end = (HEAD + body.len()) as u64;
+    let values_end = (PREAMBLE_BYTES + body.len()) as u64;
     for (key, place) in keys.iter().zip(&places) {
         sized(&mut body, key.as_bytes());
         body.extend(1u32.to_le_bytes());
         body.extend(7u64.to_le_bytes());
         body.extend(place.to_le_bytes());
     }
-    let to = (HEAD + body.len()) as u64;
+    let to = (PREAMBLE_BYTES + body.len()) as u64;
     let indexes = vec![Section { from: values_end, to, keys: 100, rows: 100 }];
     let file = seal_as(1, &body, &Header { values_end, indexes, ..header() });
     stela_common::fs::write(&path, &file).unwrap();
     let snapshot = std::sync::Arc::new(Snapshot::open(&Disk::real(), &path).unwrap());
-    let table = std::sync::Arc::new(crate::store::tests::plain());
+    let table = std::sync::Arc::new(crate::store::tests::schemaless_table());
     let store = Store::load(table, snapshot).unwrap();
-    let log = crate::store::tests::an_empty_log();
+    let log = crate::store::tests::empty_log();
     for key in &keys {
         let range = Range { bytes: 1000, ..Range::default() };
         let rows = store.scan(&log.0, 0, key.as_bytes(), range, 0).unwrap().rows;
@@ -295,20 +296,20 @@ fn the_first_format_is_read() {
 }
 
 #[test]
-fn the_newest_that_checks_out_is_found() {
+fn newest_intact_snapshot_is_chosen() {
     let dir = tempfile::tempdir().unwrap();
     let key = PartitionKey::new(7, 1);
     let of = dir.path().join(key.to_string());
     let disk = Disk::real();
     stela_common::fs::create_dir_all(&disk, &of).unwrap();
-    let made = Made { values: vec![vec![1]], indexes: vec![] };
+    let made = SnapshotContent { values: vec![vec![1]], indexes: vec![] };
     let local = |at| files::local(&of, Position(at), Offset(9));
     for at in [7, 1 << 30, 1 << 50] {
         write(&made, &local(at));
     }
     write(&made, &files::installed(&of, 0xab));
     write(&made, &of.join("other"));
-    stela_common::fs::write(files::aside(&local(u64::MAX)), b"half").unwrap();
+    stela_common::fs::write(files::temp_path_for(&local(u64::MAX)), b"half").unwrap();
     stela_common::fs::write(files::installed(&of, 0xcd), b"").unwrap();
     let find = || {
         let listed = files::list(dir.path()).unwrap();
@@ -317,7 +318,7 @@ fn the_newest_that_checks_out_is_found() {
     };
     let found = find();
     assert_eq!(found.local.as_ref().unwrap().path(), local(1 << 50));
-    assert!(found.wrong.is_none() && found.installed[&0xab].is_ok());
+    assert!(found.local_error.is_none() && found.installed[&0xab].is_ok());
     assert!(
         found.installed[&0xcd]
             .as_ref()
@@ -327,12 +328,12 @@ fn the_newest_that_checks_out_is_found() {
     stela_common::fs::write(local(1 << 50), &cut[1..]).unwrap();
     let found = find();
     assert_eq!(found.local.as_ref().unwrap().path(), local(1 << 30));
-    assert!(found.wrong.unwrap().contains("is not a whole snapshot"));
+    assert!(found.local_error.unwrap().contains("is not a whole snapshot"));
     // Files with other names are ignored.
-    let others = files::others(&of, Some(&local(7))).unwrap();
+    let others = files::list_except(&of, Some(&local(7))).unwrap();
     assert!(
         others.len() == 5 && !others.contains(&local(7)) && !others.contains(&of.join("other"))
     );
     let other = files::FoundSnapshots::open(&disk, PartitionKey::new(7, 2), &[local(7)]);
-    assert!(other.local.is_none() && other.wrong.unwrap().ends_with("is of partition 7_1"));
+    assert!(other.local.is_none() && other.local_error.unwrap().ends_with("is of partition 7_1"));
 }

@@ -6,12 +6,12 @@ use std::path::Path;
 use stela_common::fs::Disk;
 
 use super::header::Header;
-use super::keys::{Point, Section};
+use super::keys::{RowPointer, Section};
 use super::{FORMAT, MAGIC, PLAIN};
-use crate::checksummed_file::{self, HEAD};
+use crate::checksummed_file::{self, PREAMBLE_BYTES};
 use crate::config::Format;
 
-const COPIED: usize = 1 << 20;
+const COPY_BLOCK_BYTES: usize = 1 << 20;
 
 /// Copies the snapshot read from `from` to a new, synced file, transforming its header with `header`. `body` is the
 /// offset at which the source's header starts.
@@ -26,20 +26,21 @@ pub fn copy(
     header: impl FnOnce(Header) -> Header,
 ) -> io::Result<()> {
     let foreign = |what: &str| io::Error::new(io::ErrorKind::InvalidData, what);
-    let mut head = [0; HEAD];
+    let mut head = [0; PREAMBLE_BYTES];
     from.read_exact(&mut head)?;
     let version = head[8..12].try_into().map(u32::from_le_bytes).unwrap_or_default();
     if head[..8] != MAGIC || !(PLAIN..=FORMAT).contains(&version) {
         return Err(foreign("the data is not a snapshot in a format that this version supports"));
     }
     let mut file = checksummed_file::Writer::create(disk, path, MAGIC, version)?;
-    let mut left = body.checked_sub(HEAD as u64).ok_or_else(|| foreign("it has no body"))?;
-    let mut block = vec![0; COPIED];
+    let mut left =
+        body.checked_sub(PREAMBLE_BYTES as u64).ok_or_else(|| foreign("it has no body"))?;
+    let mut block = vec![0; COPY_BLOCK_BYTES];
     while left > 0 {
-        let len = usize::try_from(left).unwrap_or(COPIED).min(COPIED);
+        let len = usize::try_from(left).unwrap_or(COPY_BLOCK_BYTES).min(COPY_BLOCK_BYTES);
         from.read_exact(&mut block[..len])?;
         file.extend(&block[..len]);
-        file.spill()?;
+        file.flush_if_full()?;
         left -= len as u64;
     }
     let mut tail = Vec::new();
@@ -88,7 +89,7 @@ impl Writer {
             self.file.extend(&stela_common::log::checksum(value).to_le_bytes());
         }
         self.file.extend(value);
-        self.file.spill()?;
+        self.file.flush_if_full()?;
         Ok(place)
     }
 
@@ -107,7 +108,7 @@ impl Writer {
         &mut self,
         key: &[u8],
         count: usize,
-        rows: impl Iterator<Item = Point>,
+        rows: impl Iterator<Item = RowPointer>,
     ) -> io::Result<()> {
         match self.indexes.last_mut() {
             Some(section) => section.key(&mut self.file, key, count, rows),

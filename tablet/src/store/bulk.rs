@@ -8,60 +8,62 @@
 
 use stela_common::log::{Log, Position, RECORD_HEADER};
 
-use super::entry::{Content, Entry, When};
-use super::index::{Gathered, Index};
-use super::list::Point;
-use super::values::PLAIN;
+use super::entry::{Content, Entry, PutCondition};
+use super::index::{Index, PendingRow};
+use super::list::RowPointer;
+use super::values::NO_CHECKSUM;
 use super::{Applied, ApplyError, Store};
 
 /// The number of rows per batch, chosen so that a batch fits into the CPU cache.
-const AT_ONCE: usize = 1 << 15;
+const BATCH_ROWS: usize = 1 << 15;
 /// Rows are grouped by the first bits of their hash.
 const GROUP_BITS: u32 = 12;
 
 /// Collected rows, by index.
 #[derive(Default)]
-pub struct Bulk {
-    rows: Vec<Vec<Gathered>>,
+pub struct InsertBatch {
+    rows: Vec<Vec<PendingRow>>,
     count: usize,
     order: Vec<u32>,
 }
 
 impl Store {
     /// Applies an entry whose indexes the store [knows](Self::knows), and whose record is at `at` in the log. Its rows
-    /// may only reach the indexes with the next [`bring_in`](Self::bring_in).
+    /// may only reach the indexes with the next [`flush_batch`](Self::flush_batch).
     ///
     /// # Errors
     /// Fails for the same reasons as [`apply`](Self::apply).
-    pub fn gather(
+    pub fn apply_batched(
         &mut self,
         log: &Log,
-        bulk: &mut Bulk,
+        bulk: &mut InsertBatch,
         at: Position,
         entry: &Entry<'_>,
     ) -> Result<(), ApplyError> {
         match entry.content() {
-            Content::Rows(rows) if rows.when() == When::Always && rows.terms().is_none() => {
-                self.grown += (RECORD_HEADER + entry.bytes()) as u64;
+            Content::Rows(rows)
+                if rows.when() == PutCondition::Always && rows.terms().is_none() =>
+            {
+                self.bytes_since_snapshot += (RECORD_HEADER + entry.bytes()) as u64;
                 for row in rows {
-                    let at = at.0 + (RECORD_HEADER + row.place) as u64;
-                    let place = if row.summed { at } else { at | PLAIN };
+                    let at = at.0 + (RECORD_HEADER + row.value_offset) as u64;
+                    let place = if row.checksummed { at } else { at | NO_CHECKSUM };
                     for dimension in row.dimensions {
                         if bulk.rows.len() <= dimension.index {
                             bulk.rows.resize_with(dimension.index + 1, Vec::new);
                         }
-                        let point = Point { ts: dimension.ts, place };
-                        bulk.rows[dimension.index].push(Gathered::new(dimension.key, point));
+                        let point = RowPointer { ts: dimension.ts, place };
+                        bulk.rows[dimension.index].push(PendingRow::new(dimension.key, point));
                         bulk.count += 1;
                     }
                 }
-                if bulk.count >= AT_ONCE {
-                    self.bring_in(bulk);
+                if bulk.count >= BATCH_ROWS {
+                    self.flush_batch(bulk);
                 }
                 Ok(())
             }
             _ => {
-                self.bring_in(bulk);
+                self.flush_batch(bulk);
                 while self.apply_entry(log, at, entry)? == Applied::Partly {}
                 Ok(())
             }
@@ -69,11 +71,11 @@ impl Store {
     }
 
     /// Inserts the collected rows into the indexes.
-    pub fn bring_in(&mut self, bulk: &mut Bulk) {
+    pub fn flush_batch(&mut self, bulk: &mut InsertBatch) {
         for (at, rows) in bulk.rows.iter_mut().enumerate() {
             if let Some(index) = self.indexes.get_mut(at) {
-                order(rows, &mut bulk.order);
-                bring(index, rows, &bulk.order);
+                sort_by_hash_prefix(rows, &mut bulk.order);
+                insert_in_order(index, rows, &bulk.order);
             }
             rows.clear();
         }
@@ -81,15 +83,15 @@ impl Store {
     }
 }
 
-fn bring(index: &mut Index, rows: &[Gathered], order: &[u32]) {
+fn insert_in_order(index: &mut Index, rows: &[PendingRow], order: &[u32]) {
     for at in order {
-        index.insert_gathered(&rows[*at as usize]);
+        index.insert_pending(&rows[*at as usize]);
     }
 }
 
 /// Computes the insertion order with a counting sort: by hash prefix, and within a prefix in log order.
-fn order(rows: &[Gathered], order: &mut Vec<u32>) {
-    let group = |row: &Gathered| (row.hash() >> (u64::BITS - GROUP_BITS)) as usize;
+fn sort_by_hash_prefix(rows: &[PendingRow], order: &mut Vec<u32>) {
+    let group = |row: &PendingRow| (row.hash() >> (u64::BITS - GROUP_BITS)) as usize;
     let mut starts = vec![0u32; (1 << GROUP_BITS) + 1];
     for row in rows {
         starts[group(row) + 1] += 1;

@@ -9,7 +9,7 @@ use stela_types::row::{self, Value};
 use stela_types::schema::{Index, Table, limits};
 use stela_types::wire::Malformed;
 
-use super::entry::{Expected, When, Which, Writer, hash};
+use super::entry::{Expected, PutCondition, RowSelector, Writer, hash};
 use crate::config::Format;
 
 /// Validates and encodes a put that is admitted at the wall-clock time `now` (ms).
@@ -32,7 +32,7 @@ pub fn put(
         return Err(Malformed("rows").into());
     }
     check_id(request.session, request.seq, request.once)?;
-    let size = size(request)?;
+    let size = checked_request_size(request)?;
     let target = request.target.unwrap_or_default();
     let failed = |reason: &dyn std::fmt::Display| {
         Refusal::new(Code::PutFailed, format!("{}.{}: {reason}", target.tid, target.pid))
@@ -42,9 +42,9 @@ pub fn put(
     let mut writer = match (format, request.if_absent, expected) {
         (Format::Summed, ..) if replaces => {
             let when = match (expected, request.if_absent) {
-                (Some(row), _) => When::Newest(now, *row),
-                (None, true) => When::Absent(now),
-                (None, false) => When::Always,
+                (Some(row), _) => PutCondition::Newest(now, *row),
+                (None, true) => PutCondition::Absent(now),
+                (None, false) => PutCondition::Always,
             };
             let ttls = table.indexes.iter().map(Index::retention);
             Writer::replacing(session, seq, size, now, &when, ttls)
@@ -54,23 +54,23 @@ pub fn put(
         (Format::Summed, false, None) => Writer::put(session, seq, size),
         (Format::Summed, true, None) => Writer::put_if_absent(session, seq, size, now),
         (Format::Plain, false, None) => Writer::plain_put(session, seq, size),
-        (Format::Plain, ..) => return Err(needs_newest()),
+        (Format::Plain, ..) => return Err(old_data_format_error()),
     };
     for (at, row) in request.rows.iter().enumerate() {
         if row.value.len() > limits::VALUE {
             return Err(too_large("a value", row.value.len(), limits::VALUE));
         }
         let values = if table.has_schema() {
-            values(table, &row.value).map_err(|e| failed(&e))?
+            decode_row(table, &row.value).map_err(|e| failed(&e))?
         } else {
             Vec::new()
         };
         let mut seen = [false; limits::INDEXES];
         let all = match replaces {
-            true => Cow::Owned(complete(table, row, &values)),
+            true => Cow::Owned(complete_dimensions(table, row, &values)),
             false => Cow::Borrowed(&row.dimensions[..]),
         };
-        let dimensions = || all.iter().filter(|d| !deleted(table, d));
+        let dimensions = || all.iter().filter(|d| !is_for_deleted_index(table, d));
         let count = u16::try_from(dimensions().count());
         let count = count.map_err(|_| Refusal::from(Code::InvalidDimension))?;
         let Some(first) = dimensions().next() else {
@@ -85,7 +85,7 @@ pub fn put(
             let mut others = table.live_indexes().filter(|(at, _)| !has_key(*at));
             if let Some((_, index)) = others.find(|(_, index)| table.needs_escapes(index, &values))
             {
-                return Err(without_escapes(index));
+                return Err(missing_escapes_error(index));
             }
         }
         let ttl = table.indexes.get(first.index as usize).map(Index::retention).unwrap_or_default();
@@ -100,7 +100,9 @@ pub fn put(
             check_escapes(table, dimension, &values)?;
             let ts = match times.get(usize::from(index)).copied().flatten() {
                 None => row.time,
-                Some(column) => time(values.get(column)).map_err(|reason| failed(&reason))?,
+                Some(column) => {
+                    timestamp_of(values.get(column)).map_err(|reason| failed(&reason))?
+                }
             };
             if let Some(Expected::Row { ts: newest, .. }) = expected
                 && ts < *newest
@@ -130,8 +132,8 @@ pub fn delete(
     ttls: bool,
 ) -> Result<Bytes, Refusal> {
     check_id(request.session, request.seq, request.once)?;
-    let keys = request.dimensions.iter().map(|d| d.key.len() + OVERHEAD);
-    let rows = request.rows.iter().map(|r| r.key.len() + r.value.len() + OVERHEAD);
+    let keys = request.dimensions.iter().map(|d| d.key.len() + ITEM_OVERHEAD_BYTES);
+    let rows = request.rows.iter().map(|r| r.key.len() + r.value.len() + ITEM_OVERHEAD_BYTES);
     let size: usize = keys.chain(rows).sum();
     if size > limits::REQUEST {
         return Err(too_large("a request", size, limits::REQUEST));
@@ -153,23 +155,23 @@ pub fn delete(
         Format::Plain if times.is_none() && request.rows.is_empty() => {
             Writer::plain_delete(session, seq)
         }
-        Format::Plain => return Err(needs_newest()),
+        Format::Plain => return Err(old_data_format_error()),
     };
     let ttl = |index: u16| {
         table.indexes.get(usize::from(index)).map(Index::retention).unwrap_or_default()
     };
     for dimension in &request.dimensions {
         let index = check_dimension(table, dimension)?;
-        if deleted(table, dimension) {
+        if is_for_deleted_index(table, dimension) {
             return Err(Code::IndexNotFound.into());
         }
         table.indexes[usize::from(index)].check_key(&dimension.key)?;
-        writer.deletion(index, which(Some(&dimension.key), times), &ttl(index));
+        writer.deletion(index, row_selector(Some(&dimension.key), times), &ttl(index));
     }
     for row in &request.rows {
         let dimension = pb::Dimension { index: row.index, key: row.key.clone() };
         let index = check_dimension(table, &dimension)?;
-        if !deleted(table, &dimension) {
+        if !is_for_deleted_index(table, &dimension) {
             if table.indexes[usize::from(index)].may_have_escapes(&row.key) {
                 check_escapes(
                     table,
@@ -177,7 +179,7 @@ pub fn delete(
                     &row::decode(&table.columns, &row.value).unwrap_or_default(),
                 )?;
             }
-            let row = Which::Row { key: &row.key, ts: row.ts, hash: hash(&row.value) };
+            let row = RowSelector::Row { key: &row.key, ts: row.ts, hash: hash(&row.value) };
             writer.deletion(index, row, &ttl(index));
         }
     }
@@ -191,7 +193,7 @@ pub fn delete(
             if definition.ts.as_ref() == column
                 && let Ok(index) = u16::try_from(at)
             {
-                writer.deletion(index, which(None, times), &definition.retention());
+                writer.deletion(index, row_selector(None, times), &definition.retention());
                 named += 1;
             }
         }
@@ -201,7 +203,7 @@ pub fn delete(
     }
     if ttls && everywhere && format == Format::Summed && table.has_schema() {
         for (at, definition) in (0..).zip(&table.indexes) {
-            writer.deletion(at, Which::Nothing, &definition.retention());
+            writer.deletion(at, RowSelector::Nothing, &definition.retention());
         }
     }
     Ok(writer.finish())
@@ -219,13 +221,13 @@ fn check_escapes(
             if index.may_have_escapes(&dimension.key)
                 && table.key(index, values) != dimension.key =>
         {
-            Err(without_escapes(index))
+            Err(missing_escapes_error(index))
         }
         _ => Ok(()),
     }
 }
 
-fn without_escapes(index: &Index) -> Refusal {
+fn missing_escapes_error(index: &Index) -> Refusal {
     let text = format!(
         r"index {} needs escapes for '|', '\' or a text '-' in a key of this row, which the client does not write: upgrade the client",
         index.name
@@ -235,7 +237,7 @@ fn without_escapes(index: &Index) -> Refusal {
 
 /// Completes a row's keys for all indexes, if the table has only one partition. A client may send the key for a
 /// backfilling index in a separate put, and the row could be replaced in between.
-fn complete(table: &Table, row: &pb::Row, values: &[Value]) -> Vec<pb::Dimension> {
+fn complete_dimensions(table: &Table, row: &pb::Row, values: &[Value]) -> Vec<pb::Dimension> {
     let mut all = row.dimensions.clone();
     let named = |at: u32| row.dimensions.iter().any(|d| d.index == at);
     if table.partition_num == 1 && table.has_schema() && named(0) {
@@ -249,32 +251,33 @@ fn complete(table: &Table, row: &pb::Row, values: &[Value]) -> Vec<pb::Dimension
     all
 }
 
-fn needs_newest() -> Refusal {
+fn old_data_format_error() -> Refusal {
     Refusal::new(Code::InvalidParameter, "not while tablets run with --data_format=1")
 }
 
-fn which(key: Option<&[u8]>, times: Option<(u64, Option<u64>)>) -> Which<'_> {
+fn row_selector(key: Option<&[u8]>, times: Option<(u64, Option<u64>)>) -> RowSelector<'_> {
     match (key, times) {
-        (Some(key), None | Some((u64::MAX, None))) => Which::Key(key),
+        (Some(key), None | Some((u64::MAX, None))) => RowSelector::Key(key),
         (key, times) => {
             let (newest, oldest) = times.unwrap_or((u64::MAX, None));
-            Which::Times { key, newest, oldest }
+            RowSelector::Times { key, newest, oldest }
         }
     }
 }
 
 /// The approximate size of a row or dimension, excluding its content.
-const OVERHEAD: usize = 16;
+const ITEM_OVERHEAD_BYTES: usize = 16;
 
-fn size(request: &pb::PutRequest) -> Result<usize, Refusal> {
+fn checked_request_size(request: &pb::PutRequest) -> Result<usize, Refusal> {
     let row = |r: &pb::Row| {
-        r.value.len() + r.dimensions.iter().map(|d| d.key.len() + OVERHEAD).sum::<usize>()
+        r.value.len()
+            + r.dimensions.iter().map(|d| d.key.len() + ITEM_OVERHEAD_BYTES).sum::<usize>()
     };
     let size = request.rows.iter().map(row).sum();
     if size > limits::REQUEST {
         return Err(too_large("a request", size, limits::REQUEST));
     }
-    Ok(size + request.rows.len() * OVERHEAD)
+    Ok(size + request.rows.len() * ITEM_OVERHEAD_BYTES)
 }
 
 /// Validates a request ID. Sequence numbers start at 1, except in a single-request session, which uses 0 (R32).
@@ -291,7 +294,7 @@ fn too_large(what: &str, len: usize, limit: usize) -> Refusal {
 }
 
 /// Returns whether a dimension belongs to a deleted index. Clients with an outdated schema still send these.
-fn deleted(table: &Table, dimension: &pb::Dimension) -> bool {
+fn is_for_deleted_index(table: &Table, dimension: &pb::Dimension) -> bool {
     table.indexes.get(dimension.index as usize).is_some_and(|i| i.deleted)
 }
 
@@ -307,7 +310,7 @@ fn check_dimension(table: &Table, dimension: &pb::Dimension) -> Result<u16, Refu
     }
 }
 
-fn values(table: &Table, value: &[u8]) -> Result<Vec<Value>, row::RowError> {
+fn decode_row(table: &Table, value: &[u8]) -> Result<Vec<Value>, row::RowError> {
     let values = row::decode(&table.columns, value)?;
     let null = table.columns.iter().zip(&values).find(|(c, v)| c.not_null && **v == Value::Null);
     match null {
@@ -316,7 +319,7 @@ fn values(table: &Table, value: &[u8]) -> Result<Vec<Value>, row::RowError> {
     }
 }
 
-fn time(value: Option<&Value>) -> Result<u64, &'static str> {
+fn timestamp_of(value: Option<&Value>) -> Result<u64, &'static str> {
     match value {
         Some(Value::BigInt(ts) | Value::Timestamp(ts)) => {
             u64::try_from(*ts).map_err(|_| "ts is negative")
@@ -329,7 +332,7 @@ fn time(value: Option<&Value>) -> Result<u64, &'static str> {
 mod tests {
     use super::*;
     use crate::store::entry::{Content, Entry};
-    use crate::store::tests::{plain, with_times};
+    use crate::store::tests::{schemaless_table, table_with_ts_index};
 
     fn dimension(index: u32, key: &'static [u8]) -> pb::Dimension {
         pb::Dimension { index, key: Bytes::from_static(key) }
@@ -341,7 +344,7 @@ mod tests {
         pb::PutRequest { target, rows, ..Default::default() }
     }
 
-    fn refused(table: &Table, request: &pb::PutRequest) -> (Code, String) {
+    fn rejection(table: &Table, request: &pb::PutRequest) -> (Code, String) {
         let times: Vec<_> =
             table.indexes.iter().map(|i| i.ts.as_ref().and_then(|c| table.column(c))).collect();
         let refusal = put(table, &times, request, None, Format::Summed, 0, false).unwrap_err();
@@ -349,47 +352,47 @@ mod tests {
     }
 
     #[test]
-    fn bad_requests_get_the_code_and_text_of_the_reference() {
-        let table = plain();
+    fn invalid_requests_get_openmldb_codes_and_messages() {
+        let table = schemaless_table();
         let invalid = (Code::InvalidDimension, "invalid dimension parameter".to_owned());
-        assert_eq!(refused(&table, &request(vec![], "v")), invalid);
-        assert_eq!(refused(&table, &request(vec![dimension(1, b"k")], "v")), invalid);
-        assert_eq!(refused(&table, &request(vec![dimension(u32::MAX, b"k")], "v")), invalid);
-        assert_eq!(refused(&table, &request(vec![dimension(0, b"")], "v")), invalid);
+        assert_eq!(rejection(&table, &request(vec![], "v")), invalid);
+        assert_eq!(rejection(&table, &request(vec![dimension(1, b"k")], "v")), invalid);
+        assert_eq!(rejection(&table, &request(vec![dimension(u32::MAX, b"k")], "v")), invalid);
+        assert_eq!(rejection(&table, &request(vec![dimension(0, b"")], "v")), invalid);
         assert_eq!(
-            refused(&table, &request(vec![dimension(0, b"k"), dimension(0, b"l")], "v")),
+            rejection(&table, &request(vec![dimension(0, b"k"), dimension(0, b"l")], "v")),
             invalid
         );
         let mut none = request(vec![], "v");
         none.rows.clear();
-        assert_eq!(refused(&table, &none).0, Code::Malformed);
+        assert_eq!(rejection(&table, &none).0, Code::Malformed);
         let mut unnumbered = request(vec![dimension(0, b"k")], "v");
         unnumbered.session = 3;
-        assert_eq!(refused(&table, &unnumbered).0, Code::Malformed);
+        assert_eq!(rejection(&table, &unnumbered).0, Code::Malformed);
     }
 
     #[test]
-    fn what_is_too_large_is_said_with_the_limit() {
-        let table = plain();
+    fn size_errors_state_the_limit() {
+        let table = schemaless_table();
         let large = request(vec![dimension(0, b"k")], vec![0; limits::VALUE + 1]);
         assert_eq!(
-            refused(&table, &large),
+            rejection(&table, &large),
             (Code::TooLarge, "a value of 8388609 bytes is too large: at most 8388608".into())
         );
         let mut key = request(vec![dimension(0, b"k")], "v");
         key.rows[0].dimensions[0].key = vec![1; limits::KEY + 1].into();
-        assert_eq!(refused(&table, &key).0, Code::TooLarge);
+        assert_eq!(rejection(&table, &key).0, Code::TooLarge);
         let mut many = request(vec![dimension(0, b"k")], vec![0; limits::VALUE]);
         many.rows.push(many.rows[0].clone());
         assert_eq!(
-            refused(&table, &many).1,
+            rejection(&table, &many).1,
             "a request of 16777250 bytes is too large: at most 15728640"
         );
     }
 
     #[test]
     fn each_dimension_has_the_time_of_its_index() {
-        let table = with_times();
+        let table = table_with_ts_index();
         let times: Vec<_> =
             table.indexes.iter().map(|i| i.ts.as_ref().and_then(|c| table.column(c))).collect();
         let row = |ts| row::encode(&table.columns, &[Value::Varchar("a".into()), ts]).unwrap();
@@ -404,21 +407,21 @@ mod tests {
         let dimensions = || vec![dimension(1, b"b")];
         let failed = |reason: &str| (Code::PutFailed, format!("7.1: {reason}"));
         assert_eq!(
-            refused(&table, &request(dimensions(), row(Value::BigInt(-1)))),
+            rejection(&table, &request(dimensions(), row(Value::BigInt(-1)))),
             failed("ts is negative")
         );
         assert_eq!(
-            refused(&table, &request(dimensions(), row(Value::Null))),
+            rejection(&table, &request(dimensions(), row(Value::Null))),
             failed("get ts failed")
         );
-        assert_eq!(refused(&table, &request(dimensions(), "x")), failed("invalid value"));
+        assert_eq!(rejection(&table, &request(dimensions(), "x")), failed("invalid value"));
         let nameless = row::encode(&[], &[]).unwrap();
-        assert_eq!(refused(&table, &request(dimensions(), nameless)), failed("invalid value"));
+        assert_eq!(rejection(&table, &request(dimensions(), nameless)), failed("invalid value"));
     }
 
     #[test]
-    fn a_key_for_a_deleted_index_is_passed_over() {
-        let mut table = with_times();
+    fn key_for_a_deleted_index_is_skipped() {
+        let mut table = table_with_ts_index();
         table.indexes[1].deleted = true;
         let times: Vec<_> = table.indexes.iter().map(|_| None).collect();
         let row = || row::encode(&table.columns, &[Value::Varchar("a".into()), Value::Null]);
@@ -437,7 +440,7 @@ mod tests {
             panic!("not a put")
         };
         assert_eq!(rows.count(), 0);
-        assert_eq!(refused(&table, &request(vec![], row().unwrap())).0, Code::InvalidDimension);
+        assert_eq!(rejection(&table, &request(vec![], row().unwrap())).0, Code::InvalidDimension);
         let dimensions = vec![dimension(1, b"b")];
         let gone = pb::DeleteRequest { dimensions, ..Default::default() };
         assert_eq!(
@@ -448,7 +451,7 @@ mod tests {
 
     #[test]
     fn a_row_may_have_fewer_columns_than_the_table_or_more() {
-        let mut table = with_times();
+        let mut table = table_with_ts_index();
         let values = [Value::Varchar("a".into()), Value::BigInt(7)];
         let row = row::encode(&table.columns, &values).unwrap();
         let before = request(vec![dimension(0, b"a")], row);
@@ -464,7 +467,7 @@ mod tests {
         let wide = row::encode(&table.columns, &wide).unwrap();
         assert!(
             put(
-                &with_times(),
+                &table_with_ts_index(),
                 &times,
                 &request(vec![dimension(0, b"a")], wide),
                 None,

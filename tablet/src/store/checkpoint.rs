@@ -26,9 +26,9 @@ use stela_common::log::{Log, Map, Position, Recovery};
 use stela_replica::epochs::Epochs;
 use stela_types::ids::{Epoch, Offset, PartitionKey};
 
-use super::places::Places;
-use super::recover::{Loaded, Loading};
-use crate::checksummed_file::{self, Checked, HEAD, Writer};
+use super::places::OffsetIndex;
+use super::recover::{EntryLocation, RecoveredReplica};
+use crate::checksummed_file::{self, PREAMBLE_BYTES, VerifiedFile, Writer};
 use crate::snapshot::Snapshot;
 use crate::snapshot::files::{self, FoundSnapshots};
 use crate::snapshot::header::starts;
@@ -37,7 +37,7 @@ use stela_shard::dedup::DedupSnapshot;
 
 const MAGIC: [u8; 8] = *b"STELACKP";
 const FORMAT: u32 = 1;
-const NAME: &str = "index.checkpoint";
+const FILE_NAME: &str = "index.checkpoint";
 
 /// The reason why the checkpoint cannot be used, so that the replicas are loaded from the log.
 #[derive(Debug, thiserror::Error)]
@@ -87,12 +87,12 @@ struct Header {
     log: String,
     /// The end of the log.
     end: Position,
-    replicas: Vec<Replica>,
+    replicas: Vec<ReplicaCheckpoint>,
 }
 
 /// The saved state of one replica.
 #[derive(PartialEq, Debug, Serialize, Deserialize)]
-pub(crate) struct Replica {
+pub(crate) struct ReplicaCheckpoint {
     pub(crate) key: PartitionKey,
     /// The id of the snapshot with the rows that are not in the log.
     pub(crate) snapshot: Option<u64>,
@@ -108,9 +108,9 @@ pub(crate) struct Replica {
     pub(crate) commit: Offset,
     /// The request ids at `applied`.
     pub(crate) dedup: DedupSnapshot,
-    pub(crate) places: Places,
+    pub(crate) places: OffsetIndex,
     /// The entries after `applied`.
-    pub(crate) tail: Vec<Loading>,
+    pub(crate) tail: Vec<EntryLocation>,
     /// The size of the entries applied since the snapshot.
     pub(crate) grown: u64,
     pub(crate) indexes: Vec<Section>,
@@ -118,18 +118,18 @@ pub(crate) struct Replica {
 
 /// The indexes of one replica in a checkpoint.
 #[derive(Clone)]
-pub struct Saved {
-    file: Arc<File>,
+pub struct SavedIndexes {
+    file: Arc<CheckpointFile>,
     at: usize,
 }
 
-struct File {
+struct CheckpointFile {
     map: Map,
     header: Header,
 }
 
-impl Saved {
-    fn replica(&self) -> &Replica {
+impl SavedIndexes {
+    fn replica(&self) -> &ReplicaCheckpoint {
         &self.file.header.replicas[self.at]
     }
 
@@ -141,7 +141,7 @@ impl Saved {
 
     /// Returns the size of the entries that are in the indexes but not in the snapshot.
     #[must_use]
-    pub fn grown(&self) -> u64 {
+    pub fn bytes_since_snapshot(&self) -> u64 {
         self.replica().grown
     }
 
@@ -158,14 +158,14 @@ impl Saved {
     }
 }
 
-impl std::fmt::Debug for Saved {
+impl std::fmt::Debug for SavedIndexes {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "Saved({}, up to {})", self.replica().key, self.applied())
     }
 }
 
 fn path(dir: &Path) -> PathBuf {
-    dir.join(NAME)
+    dir.join(FILE_NAME)
 }
 
 /// Writes the checkpoint under a temporary name and renames it. `replicas` writes the indexes and returns the state of
@@ -177,10 +177,10 @@ pub(crate) fn write(
     disk: &Disk,
     dir: &Path,
     log: &Log,
-    replicas: impl FnOnce(&mut Writer) -> io::Result<Vec<Replica>>,
+    replicas: impl FnOnce(&mut Writer) -> io::Result<Vec<ReplicaCheckpoint>>,
 ) -> io::Result<u64> {
     let path = path(dir);
-    let aside = files::aside(&path);
+    let aside = files::temp_path_for(&path);
     if fs::exists(&aside) {
         disk.remove_file(&aside)?;
     }
@@ -218,7 +218,7 @@ pub(crate) fn restore(
     log: &Log,
     recovery: &Recovery,
     found: &BTreeMap<PartitionKey, FoundSnapshots>,
-) -> Option<BTreeMap<PartitionKey, Loaded>> {
+) -> Option<BTreeMap<PartitionKey, RecoveredReplica>> {
     let path = path(dir);
     if !fs::exists(&path) || !recovery.clean || !recovery.corruption.is_empty() {
         return None;
@@ -226,7 +226,7 @@ pub(crate) fn restore(
     let restored = open(disk, &path).and_then(|file| {
         match file.header.replicas.iter().find(|r| !has_table(r.key)) {
             Some(orphan) => Err(CheckpointError::UnknownTable(orphan.key)),
-            None => file.loaded(log, recovery, found),
+            None => file.load_replicas(log, recovery, found),
         }
     });
     restored
@@ -237,7 +237,7 @@ pub(crate) fn restore(
 }
 
 /// Returns the path and a description of the checkpoint in a tablet's directory, if there is one.
-pub(crate) fn look(disk: &Disk, dir: &Path) -> Option<(PathBuf, io::Result<String>)> {
+pub(crate) fn inspect(disk: &Disk, dir: &Path) -> Option<(PathBuf, io::Result<String>)> {
     let path = path(dir);
     fs::exists(&path).then(|| {
         let description = open(disk, &path).map_err(io::Error::other).map(|file| {
@@ -252,29 +252,29 @@ pub(crate) fn look(disk: &Disk, dir: &Path) -> Option<(PathBuf, io::Result<Strin
     })
 }
 
-fn open(disk: &Disk, path: &Path) -> Result<Arc<File>, CheckpointError> {
+fn open(disk: &Disk, path: &Path) -> Result<Arc<CheckpointFile>, CheckpointError> {
     let map = disk.open(path).and_then(|file| Map::new(&file))?;
-    let Checked { header, header_at, .. } = checksummed_file::check(map.all(), MAGIC, FORMAT)
-        .map_err(|wrong| CheckpointError::Corrupt(wrong.of(&map)))?;
+    let VerifiedFile { header, header_at, .. } = checksummed_file::check(map.all(), MAGIC, FORMAT)
+        .map_err(|wrong| CheckpointError::Corrupt(wrong.into_message(&map)))?;
     let header: Header = serde_json::from_slice(header)?;
     let sections = header.replicas.iter().flat_map(|r| &r.indexes);
     let end = sections
         .into_iter()
-        .try_fold(HEAD as u64, |end, section| section.check(end))
+        .try_fold(PREAMBLE_BYTES as u64, |end, section| section.check(end))
         .map_err(CheckpointError::InvalidSection)?;
     if end != header_at as u64 {
         return Err(CheckpointError::LengthMismatch);
     }
-    Ok(Arc::new(File { map, header }))
+    Ok(Arc::new(CheckpointFile { map, header }))
 }
 
-impl File {
-    fn loaded(
+impl CheckpointFile {
+    fn load_replicas(
         self: Arc<Self>,
         log: &Log,
         recovery: &Recovery,
         found: &BTreeMap<PartitionKey, FoundSnapshots>,
-    ) -> Result<BTreeMap<PartitionKey, Loaded>, CheckpointError> {
+    ) -> Result<BTreeMap<PartitionKey, RecoveredReplica>, CheckpointError> {
         let end = self.header.end;
         let same = self.header.log == log.id().to_string() && end <= log.end();
         if !same || log.walk(end).next().is_some() {
@@ -289,11 +289,11 @@ impl File {
         }
         (0..self.header.replicas.len())
             .map(|at| {
-                let saved = Saved { file: self.clone(), at };
+                let saved = SavedIndexes { file: self.clone(), at };
                 let key = saved.replica().key;
                 let loaded = saved
                     .clone()
-                    .loaded(log, recovery, found.get(&key))
+                    .load_replica(log, recovery, found.get(&key))
                     .map_err(|cause| CheckpointError::Replica { key, cause })?;
                 Ok((key, loaded))
             })
@@ -301,13 +301,13 @@ impl File {
     }
 }
 
-impl Saved {
-    fn loaded(
+impl SavedIndexes {
+    fn load_replica(
         self,
         log: &Log,
         recovery: &Recovery,
         found: Option<&FoundSnapshots>,
-    ) -> Result<Loaded, ReplicaError> {
+    ) -> Result<RecoveredReplica, ReplicaError> {
         let r = self.replica();
         r.dedup.check(r.applied).map_err(ReplicaError::InvalidRequestIds)?;
         if r.last.0 != r.applied.0 + r.tail.len() as u64 || r.commit > r.last {
@@ -319,7 +319,8 @@ impl Saved {
             }
         }
         let end = recovery.ends.get(&r.key).copied().unwrap_or_default();
-        let snapshot = r.snapshot.map(|id| named(found, id).ok_or(ReplicaError::MissingSnapshot));
+        let snapshot =
+            r.snapshot.map(|id| find_snapshot(found, id).ok_or(ReplicaError::MissingSnapshot));
         let snapshot = snapshot.transpose()?;
         let base = snapshot.as_ref().map_or(Offset(0), |s| s.header().offset);
         if r.last > base && r.replay_from < log.start() {
@@ -331,7 +332,7 @@ impl Saved {
         {
             return Err(ReplicaError::EndMismatch);
         }
-        let mut loaded = Loaded::default();
+        let mut loaded = RecoveredReplica::default();
         (loaded.snapshot, loaded.replay_from, loaded.installed) =
             (snapshot, r.replay_from, r.installed);
         (loaded.epoch, loaded.epochs) = (r.epoch, r.epochs.clone());
@@ -344,7 +345,7 @@ impl Saved {
 }
 
 /// Returns the local or installed snapshot with this ID.
-fn named(found: Option<&FoundSnapshots>, id: u64) -> Option<Arc<Snapshot>> {
+fn find_snapshot(found: Option<&FoundSnapshots>, id: u64) -> Option<Arc<Snapshot>> {
     let found = found?;
     let installed = || found.installed.get(&id)?.as_ref().ok();
     found.local.as_ref().filter(|s| s.header().id == id).or_else(installed).cloned()
@@ -356,14 +357,14 @@ mod tests {
 
     use super::*;
     use crate::released::requests;
-    use crate::store::list::Point;
+    use crate::store::list::RowPointer;
 
     /// Nothing depends on the file, but after a downgrade the old version should start as fast as before.
     #[test]
     fn the_checkpoint_of_a_release() {
         let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join(NAME);
-        let replica = |level| Replica {
+        let path = dir.path().join(FILE_NAME);
+        let replica = |level| ReplicaCheckpoint {
             key: PartitionKey::new(5, 7),
             snapshot: Some(u64::MAX - 1),
             replay_from: Position(70_000),
@@ -375,7 +376,7 @@ mod tests {
             commit: Offset(9),
             dedup: requests(level),
             places: serde_json::from_str("[[9,70000]]").unwrap(),
-            tail: vec![Loading { offset: Offset(10), epoch: Epoch(4), at: Position(70_100) }],
+            tail: vec![EntryLocation { offset: Offset(10), epoch: Epoch(4), at: Position(70_100) }],
             grown: 300,
             indexes: Vec::new(),
         };
@@ -387,7 +388,7 @@ mod tests {
             let _ = Disk::real().remove_file(&path);
             let mut to = Writer::create(&Disk::real(), &path, MAGIC, FORMAT).unwrap();
             let mut section = Section::begin(&to);
-            let row = Point { ts: 17, place: 70_050 };
+            let row = RowPointer { ts: 17, place: 70_050 };
             section.key(&mut to, b"c1", 1, [row].into_iter()).unwrap();
             // The bytes do not depend on whether the sample was written or read.
             let mut header: Header =

@@ -7,29 +7,30 @@ use stela_types::time_unit::Retention;
 
 use super::Store;
 use super::entry::{self, Dimension, Expected, Row, Rows};
-use super::list::{List, Point};
-use super::values::{Damaged, IN_SNAPSHOT};
+use super::list::{List, RowPointer};
+use super::values::{CorruptValue, IN_SNAPSHOT};
 
 impl Store {
     /// Returns whether the newest row of a put's first key is the expected one at the wall-clock time `now`.
     ///
     /// # Errors
     /// Fails if the value of that row cannot be read.
-    pub(super) fn has_newest(
+    pub(super) fn newest_row_matches(
         &mut self,
         log: &Log,
         mut rows: Rows<'_>,
         expected: &Expected,
         now: u64,
-    ) -> Result<bool, Damaged> {
+    ) -> Result<bool, CorruptValue> {
         let Some(row) = rows.next() else { return Ok(true) };
         let Some(first) = row.dimensions.clone().next() else { return Ok(true) };
-        let has_live_rows = self.settle(first.index, first.key, &row.ttl.unwrap_or_default(), now);
+        let has_live_rows =
+            self.expire_key(first.index, first.key, &row.ttl.unwrap_or_default(), now);
         let newest = self.indexes[first.index].get(first.key).filter(|_| has_live_rows);
         match (newest.map(List::newest), expected) {
             (None, Expected::Nothing) => Ok(true),
             (Some(newest), Expected::Row { ts, hash }) if newest.ts == *ts => {
-                self.see(log, newest, |value| entry::hash(value) == *hash)
+                self.with_value(log, newest, |value| entry::hash(value) == *hash)
             }
             _ => Ok(false),
         }
@@ -39,30 +40,30 @@ impl Store {
     ///
     /// # Errors
     /// Fails if a value that must be compared cannot be read.
-    pub(super) fn is_there(
+    pub(super) fn contains_live_row(
         &mut self,
         log: &Log,
         dimension: &Dimension<'_>,
         value: &[u8],
         ttl: &Retention,
         now: u64,
-    ) -> Result<bool, Damaged> {
-        Ok(self.settle(dimension.index, dimension.key, ttl, now)
-            && self.has(log, dimension, value)?)
+    ) -> Result<bool, CorruptValue> {
+        Ok(self.expire_key(dimension.index, dimension.key, ttl, now)
+            && self.contains_row(log, dimension, value)?)
     }
 
     /// Returns whether a row with this key, timestamp and value is stored, even if it has expired.
     ///
     /// # Errors
     /// Fails if a value that must be compared cannot be read.
-    pub(super) fn has(
+    pub(super) fn contains_row(
         &self,
         log: &Log,
         dimension: &Dimension<'_>,
         value: &[u8],
-    ) -> Result<bool, Damaged> {
-        for point in self.at(dimension) {
-            if self.see(log, point, |stored| stored == value)? {
+    ) -> Result<bool, CorruptValue> {
+        for point in self.rows_at(dimension) {
+            if self.with_value(log, point, |stored| stored == value)? {
                 return Ok(true);
             }
         }
@@ -79,27 +80,33 @@ impl Store {
         record: Position,
         dimension: &Dimension<'_>,
         row: &Row<'_>,
-    ) -> Result<bool, Damaged> {
+    ) -> Result<bool, CorruptValue> {
         // A row in the snapshot has lost its log position, so compare its value instead.
-        let in_snapshot = || self.at(dimension).iter().any(|point| point.place & IN_SNAPSHOT != 0);
-        Ok(self.has_from(record, dimension, row)
-            || (in_snapshot() && self.has(log, dimension, row.value)?))
+        let in_snapshot =
+            || self.rows_at(dimension).iter().any(|point| point.place & IN_SNAPSHOT != 0);
+        Ok(self.contains_row_of_record(record, dimension, row)
+            || (in_snapshot() && self.contains_row(log, dimension, row.value)?))
     }
 
     /// Returns whether an index entry still points to this row of the log record at `record`.
     #[must_use]
-    pub fn has_from(&self, record: Position, dimension: &Dimension<'_>, row: &Row<'_>) -> bool {
-        let place = record.0 + (RECORD_HEADER + row.place) as u64;
-        self.at(dimension).iter().any(|point| point.place == place)
+    pub fn contains_row_of_record(
+        &self,
+        record: Position,
+        dimension: &Dimension<'_>,
+        row: &Row<'_>,
+    ) -> bool {
+        let place = record.0 + (RECORD_HEADER + row.value_offset) as u64;
+        self.rows_at(dimension).iter().any(|point| point.place == place)
     }
 
     /// Returns the rows with the key and timestamp of `dimension`.
-    pub(super) fn at(&self, dimension: &Dimension<'_>) -> Vec<Point> {
+    pub(super) fn rows_at(&self, dimension: &Dimension<'_>) -> Vec<RowPointer> {
         let index = self.indexes.get(dimension.index);
         let Some(list) = index.and_then(|index| index.get(dimension.key)) else {
             return Vec::new();
         };
         let first = list.newer_than(dimension.ts);
-        list.from(first).take_while(|point| point.ts == dimension.ts).collect()
+        list.iter_from(first).take_while(|point| point.ts == dimension.ts).collect()
     }
 }

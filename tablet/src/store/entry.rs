@@ -25,7 +25,7 @@
 //!   replica removes the same rows.
 //! * A value keeps its checksum from the leader that admitted it to the client that reads it.
 //! * [`Entry::parse`] validates every length once, so reading the result cannot fail. No input causes a panic.
-//! * An index entry needs only the position of a value's length field ([`Row::place`]) to read the value.
+//! * An index entry needs only the position of a value's length field ([`Row::value_offset`]) to read the value.
 
 mod replacing;
 
@@ -36,7 +36,7 @@ use stela_types::route::murmur64;
 use stela_types::schema::{TimeUnit, Ttl, TtlKind, limits};
 use stela_types::time_unit::Retention;
 
-pub use self::replacing::Terms;
+pub use self::replacing::ReplaceTerms;
 
 const PLAIN_PUT: u8 = 1;
 const PLAIN_DELETE: u8 = 2;
@@ -47,15 +47,15 @@ const EXPIRY: u8 = 6;
 const PUT_IF_NEWEST: u8 = 7;
 const PUT_AT: u8 = 8;
 const REPLACING: u8 = 9;
-const HEAD: usize = 1 + 8 + 8 + 4;
+const HEADER_BYTES: usize = 1 + 8 + 8 + 4;
 
-const KEY: u8 = 0;
-const TIMES: u8 = 1;
-const ALL_TIMES: u8 = 2;
-const ROW: u8 = 3;
-const NOTHING: u8 = 4;
+const SELECT_KEY: u8 = 0;
+const SELECT_TIMES: u8 = 1;
+const SELECT_ALL_TIMES: u8 = 2;
+const SELECT_ROW: u8 = 3;
+const SELECT_NOTHING: u8 = 4;
 /// Encodes an absent timestamp. No timestamp column can have this value.
-const NONE: u64 = u64::MAX;
+const NO_TIMESTAMP: u64 = u64::MAX;
 
 /// The size of the length and checksum that precede a value.
 pub const VALUE_HEADER: usize = 8;
@@ -147,7 +147,7 @@ impl Writer {
     }
 
     fn new(kind: u8, session: u64, seq: u64, capacity: usize) -> Self {
-        let mut bytes = Vec::with_capacity(HEAD + capacity);
+        let mut bytes = Vec::with_capacity(HEADER_BYTES + capacity);
         bytes.push(kind);
         bytes.extend(session.to_le_bytes());
         bytes.extend(seq.to_le_bytes());
@@ -165,11 +165,11 @@ impl Writer {
         self.bytes.extend(dimensions.to_le_bytes());
     }
 
-    /// Adds a dimension. A key is at most [`limits::KEY`] long.
+    /// Adds a dimension. A key is at most [`limits::SELECT_KEY`] long.
     pub fn dimension(&mut self, index: u16, ts: u64, key: &[u8]) {
         self.bytes.extend(index.to_le_bytes());
         self.bytes.extend(ts.to_le_bytes());
-        self.sized(key);
+        self.length_prefixed(key);
     }
 
     /// Adds the value of the row.
@@ -182,33 +182,35 @@ impl Writer {
     }
 
     /// Adds a selection of rows to delete. The format of earlier versions always deletes the entire key.
-    pub fn deletion(&mut self, index: u16, which: Which<'_>, ttl: &Retention) {
+    pub fn deletion(&mut self, index: u16, which: RowSelector<'_>, ttl: &Retention) {
         self.count += 1;
         let (what, key, a, b) = match which {
-            Which::Key(key) => (KEY, key, 0, 0),
-            Which::Times { key: Some(key), newest, oldest } => {
-                (TIMES, key, newest, oldest.unwrap_or(NONE))
+            RowSelector::Key(key) => (SELECT_KEY, key, 0, 0),
+            RowSelector::Times { key: Some(key), newest, oldest } => {
+                (SELECT_TIMES, key, newest, oldest.unwrap_or(NO_TIMESTAMP))
             }
-            Which::Times { key: None, newest, oldest } => {
-                (ALL_TIMES, &b""[..], newest, oldest.unwrap_or(NONE))
+            RowSelector::Times { key: None, newest, oldest } => {
+                (SELECT_ALL_TIMES, &b""[..], newest, oldest.unwrap_or(NO_TIMESTAMP))
             }
-            Which::Row { key, ts, hash } => (ROW, key, ts.unwrap_or(NONE), hash),
-            Which::Nothing => (NOTHING, &b""[..], 0, 0),
+            RowSelector::Row { key, ts, hash } => {
+                (SELECT_ROW, key, ts.unwrap_or(NO_TIMESTAMP), hash)
+            }
+            RowSelector::Nothing => (SELECT_NOTHING, &b""[..], 0, 0),
         };
         if self.kind == PLAIN_DELETE {
             self.bytes.extend(index.to_le_bytes());
-            return self.sized(key);
+            return self.length_prefixed(key);
         }
         self.bytes.push(what);
         self.bytes.extend(index.to_le_bytes());
-        self.sized(key);
+        self.length_prefixed(key);
         self.bytes.extend(a.to_le_bytes());
         self.bytes.extend(b.to_le_bytes());
         self.ttl(ttl);
     }
 
     /// Adds a key range from which expired rows are removed.
-    pub fn expired(&mut self, part: &Part) {
+    pub fn expiry_range(&mut self, part: &ExpiryRange) {
         self.count += 1;
         self.bytes.extend(part.index.to_le_bytes());
         self.bytes.extend(part.keys.start().to_le_bytes());
@@ -235,7 +237,7 @@ impl Writer {
         self.bytes.extend(ttl.lat.to_le_bytes());
     }
 
-    fn sized(&mut self, bytes: &[u8]) {
+    fn length_prefixed(&mut self, bytes: &[u8]) {
         self.length(bytes);
         self.bytes.extend_from_slice(bytes);
     }
@@ -248,7 +250,7 @@ impl Writer {
     /// Returns the encoded body.
     #[must_use]
     pub fn finish(mut self) -> Bytes {
-        self.bytes[HEAD - 4..HEAD].copy_from_slice(&self.count.to_le_bytes());
+        self.bytes[HEADER_BYTES - 4..HEADER_BYTES].copy_from_slice(&self.count.to_le_bytes());
         self.bytes.into()
     }
 }
@@ -256,7 +258,7 @@ impl Writer {
 /// Returns the wall-clock time (ms) at which the leader admitted an entry, or 0 if the entry does not record it.
 #[must_use]
 pub fn admitted_at(body: &[u8]) -> u64 {
-    let time = body.get(HEAD..).and_then(|rest| rest.first_chunk());
+    let time = body.get(HEADER_BYTES..).and_then(|rest| rest.first_chunk());
     match (body.first(), time) {
         (Some(kind), Some(time)) if is_timed(*kind) => u64::from_le_bytes(*time),
         _ => 0,
@@ -269,7 +271,7 @@ fn is_timed(kind: u8) -> bool {
 
 /// Returns a copy of the entry without its request ID.
 #[must_use]
-pub fn anonymous(body: &[u8]) -> Bytes {
+pub fn without_request_id(body: &[u8]) -> Bytes {
     let mut body = body.to_vec();
     if let Some(id) = body.get_mut(1..17) {
         id.fill(0);
@@ -308,7 +310,7 @@ pub struct Expiry<'a> {
 
 /// A key range of an index from which expired rows are removed.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Part {
+pub struct ExpiryRange {
     /// The index.
     pub index: u16,
     /// The range of key hashes.
@@ -321,14 +323,14 @@ pub struct Part {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Rows<'a> {
     cursor: Cursor<'a>,
-    summed: bool,
-    when: When,
-    terms: Option<Terms<'a>>,
+    checksummed: bool,
+    when: PutCondition,
+    terms: Option<ReplaceTerms<'a>>,
 }
 
 /// The condition under which a put stores its rows. The `u64` is the wall-clock time of admission, in milliseconds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum When {
+pub enum PutCondition {
     /// All rows are stored unconditionally.
     Always,
     /// Each row is stored if it is absent.
@@ -368,14 +370,14 @@ pub struct Delete<'a> {
     /// The index.
     pub index: usize,
     /// The rows to delete.
-    pub which: Which<'a>,
+    pub which: RowSelector<'a>,
     /// The index's TTL as the leader knew it. Expired rows are not matched.
     pub ttl: Retention,
 }
 
 /// The rows of an index that a deletion selects.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Which<'a> {
+pub enum RowSelector<'a> {
     /// All rows of a key.
     Key(&'a [u8]),
     /// The rows in a time range.
@@ -400,7 +402,7 @@ pub enum Which<'a> {
     Nothing,
 }
 
-impl<'a> Which<'a> {
+impl<'a> RowSelector<'a> {
     /// All rows of all keys.
     pub const ALL: Self = Self::Times { key: None, newest: u64::MAX, oldest: None };
 
@@ -433,9 +435,9 @@ pub struct Row<'a> {
     /// The encoded value.
     pub value: &'a [u8],
     /// The byte offset of the value's length field within the body.
-    pub place: usize,
+    pub value_offset: usize,
     /// Whether the checksum of the value follows the length.
-    pub summed: bool,
+    pub checksummed: bool,
     /// The TTL of the first dimension's index, if the put is conditional or replaces rows.
     pub ttl: Option<Retention>,
 }
@@ -457,22 +459,22 @@ impl<'a> Entry<'a> {
     /// # Errors
     /// Fails if the bytes are malformed or have a kind that this version does not know.
     pub fn parse(body: &'a [u8]) -> Result<Self, Malformed> {
-        let mut cursor = Cursor { body, at: 0, left: 0 };
+        let mut cursor = Cursor { body, at: 0, remaining: 0 };
         let truncated = Malformed("shorter than it says");
         let [kind] = cursor.array().ok_or(truncated)?;
         let session = cursor.u64().ok_or(truncated)?;
         let seq = cursor.u64().ok_or(truncated)?;
-        cursor.left = cursor.u32().ok_or(truncated)?;
+        cursor.remaining = cursor.u32().ok_or(truncated)?;
         let plain = matches!(kind, PLAIN_PUT | PLAIN_DELETE);
         let content = match kind {
-            PUT | PLAIN_PUT => Content::Rows(Rows::new(cursor, !plain, When::Always)),
+            PUT | PLAIN_PUT => Content::Rows(Rows::new(cursor, !plain, PutCondition::Always)),
             PUT_AT => {
                 cursor.u64().ok_or(truncated)?;
-                Content::Rows(Rows::new(cursor, true, When::Always))
+                Content::Rows(Rows::new(cursor, true, PutCondition::Always))
             }
             PUT_IF_ABSENT => {
                 let now = cursor.u64().ok_or(truncated)?;
-                Content::Rows(Rows::new(cursor, true, When::Absent(now)))
+                Content::Rows(Rows::new(cursor, true, PutCondition::Absent(now)))
             }
             PUT_IF_NEWEST => {
                 let now = cursor.u64().ok_or(truncated)?;
@@ -482,7 +484,7 @@ impl<'a> Entry<'a> {
                     0 => Expected::Nothing,
                     _ => Expected::Row { ts, hash },
                 };
-                Content::Rows(Rows::new(cursor, true, When::Newest(now, expected)))
+                Content::Rows(Rows::new(cursor, true, PutCondition::Newest(now, expected)))
             }
             REPLACING => Content::Rows(replacing::parse(cursor).ok_or(truncated)?),
             DELETE | PLAIN_DELETE => {
@@ -523,7 +525,7 @@ impl<'a> Entry<'a> {
                 expiry.cursor
             }
         };
-        if count != cursor.left {
+        if count != cursor.remaining {
             return Err(truncated);
         }
         if indexes > limits::INDEXES {
@@ -567,13 +569,13 @@ impl<'a> Entry<'a> {
 }
 
 impl<'a> Rows<'a> {
-    fn new(cursor: Cursor<'a>, summed: bool, when: When) -> Self {
-        Self { cursor, summed, when, terms: None }
+    fn new(cursor: Cursor<'a>, summed: bool, when: PutCondition) -> Self {
+        Self { cursor, checksummed: summed, when, terms: None }
     }
 
     /// Returns the condition under which the rows are stored.
     #[must_use]
-    pub fn when(&self) -> When {
+    pub fn when(&self) -> PutCondition {
         self.when
     }
 }
@@ -583,16 +585,16 @@ impl<'a> Iterator for Rows<'a> {
 
     fn next(&mut self) -> Option<Row<'a>> {
         let mut cursor = self.cursor.item()?;
-        let has_ttl = self.terms.is_none() && self.when != When::Always;
+        let has_ttl = self.terms.is_none() && self.when != PutCondition::Always;
         let mut ttl = if has_ttl { Some(cursor.ttl()?) } else { None };
         let count = cursor.u16()?;
-        let dimensions = Cursor { left: count.into(), ..cursor };
-        for _ in 0..dimensions.left {
+        let dimensions = Cursor { remaining: count.into(), ..cursor };
+        for _ in 0..dimensions.remaining {
             cursor.dimension()?;
         }
         let place = cursor.at;
         let len = cursor.u32()? as usize;
-        if self.summed {
+        if self.checksummed {
             cursor.u32()?;
         }
         let value = cursor.take(len)?;
@@ -601,7 +603,7 @@ impl<'a> Iterator for Rows<'a> {
         if let Some(terms) = &self.terms {
             ttl = dimensions.clone().next().and_then(|first| terms.ttls().nth(first.index));
         }
-        Some(Row { dimensions, value, place, summed: self.summed, ttl })
+        Some(Row { dimensions, value, value_offset: place, checksummed: self.checksummed, ttl })
     }
 }
 
@@ -617,13 +619,13 @@ impl<'a> Iterator for Dimensions<'a> {
 }
 
 impl Iterator for Expiry<'_> {
-    type Item = Part;
+    type Item = ExpiryRange;
 
-    fn next(&mut self) -> Option<Part> {
+    fn next(&mut self) -> Option<ExpiryRange> {
         let mut cursor = self.cursor.item()?;
         let index = cursor.u16()?;
         let (from, to) = (cursor.u64()?, cursor.u64()?);
-        let part = Part { index, keys: from..=to, ttl: cursor.ttl()? };
+        let part = ExpiryRange { index, keys: from..=to, ttl: cursor.ttl()? };
         self.cursor = cursor;
         Some(part)
     }
@@ -634,21 +636,21 @@ impl<'a> Iterator for Deletes<'a> {
 
     fn next(&mut self) -> Option<Delete<'a>> {
         let mut cursor = self.cursor.item()?;
-        let [what] = if self.plain { [KEY] } else { cursor.array()? };
+        let [what] = if self.plain { [SELECT_KEY] } else { cursor.array()? };
         let index = usize::from(cursor.u16()?);
-        let key = cursor.sized()?;
+        let key = cursor.length_prefixed()?;
         let (mut a, mut b, mut ttl) = (0, 0, Retention::default());
         if !self.plain {
             (a, b) = (cursor.u64()?, cursor.u64()?);
             ttl = cursor.ttl()?;
         }
-        let oldest = (b != NONE).then_some(b);
+        let oldest = (b != NO_TIMESTAMP).then_some(b);
         let which = match what {
-            KEY => Which::Key(key),
-            TIMES => Which::Times { key: Some(key), newest: a, oldest },
-            ALL_TIMES => Which::Times { key: None, newest: a, oldest },
-            ROW => Which::Row { key, ts: (a != NONE).then_some(a), hash: b },
-            NOTHING => Which::Nothing,
+            SELECT_KEY => RowSelector::Key(key),
+            SELECT_TIMES => RowSelector::Times { key: Some(key), newest: a, oldest },
+            SELECT_ALL_TIMES => RowSelector::Times { key: None, newest: a, oldest },
+            SELECT_ROW => RowSelector::Row { key, ts: (a != NO_TIMESTAMP).then_some(a), hash: b },
+            SELECT_NOTHING => RowSelector::Nothing,
             _ => return None,
         };
         self.cursor = cursor;
@@ -661,13 +663,13 @@ impl<'a> Iterator for Deletes<'a> {
 struct Cursor<'a> {
     body: &'a [u8],
     at: usize,
-    left: u32,
+    remaining: u32,
 }
 
 impl<'a> Cursor<'a> {
     /// Returns a copy of the cursor for reading the next item, or `None` if no items remain.
     fn item(&self) -> Option<Self> {
-        Some(Self { left: self.left.checked_sub(1)?, ..*self })
+        Some(Self { remaining: self.remaining.checked_sub(1)?, ..*self })
     }
 
     fn take(&mut self, len: usize) -> Option<&'a [u8]> {
@@ -693,7 +695,7 @@ impl<'a> Cursor<'a> {
         self.array().map(u64::from_le_bytes)
     }
 
-    fn sized(&mut self) -> Option<&'a [u8]> {
+    fn length_prefixed(&mut self) -> Option<&'a [u8]> {
         let len = self.u32()? as usize;
         self.take(len)
     }
@@ -720,7 +722,7 @@ impl<'a> Cursor<'a> {
     fn dimension(&mut self) -> Option<Dimension<'a>> {
         let index = usize::from(self.u16()?);
         let ts = self.u64()?;
-        Some(Dimension { index, ts, key: self.sized()? })
+        Some(Dimension { index, ts, key: self.length_prefixed()? })
     }
 }
 
@@ -756,10 +758,12 @@ mod tests {
         assert_eq!((entry.session(), entry.seq()), (7, 9));
         let Content::Rows(rows) = entry.content() else { panic!("not a put") };
         rows.map(|row| {
-            let len =
-                u32::from_le_bytes(body[row.place..row.place + 4].try_into().unwrap()) as usize;
-            assert_eq!(row.value, &body[row.place + VALUE_HEADER..][..len]);
-            let crc = body[row.place + 4..row.place + VALUE_HEADER].try_into().unwrap();
+            let len = u32::from_le_bytes(
+                body[row.value_offset..row.value_offset + 4].try_into().unwrap(),
+            ) as usize;
+            assert_eq!(row.value, &body[row.value_offset + VALUE_HEADER..][..len]);
+            let crc =
+                body[row.value_offset + 4..row.value_offset + VALUE_HEADER].try_into().unwrap();
             assert_eq!(u32::from_le_bytes(crc), crc32c::crc32c(row.value));
             let dimensions =
                 row.dimensions.map(|d| (u16::try_from(d.index).unwrap(), d.ts, d.key.to_vec()));
@@ -769,7 +773,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_tell_when_they_were_admitted() {
+    fn entries_record_their_admission_time() {
         let row = |mut writer: Writer| {
             writer.row(0, &Ttl::default().into());
             writer.value(b"v");
@@ -793,7 +797,7 @@ mod tests {
     }
 
     #[test]
-    fn an_index_that_no_table_can_have_is_no_entry() {
+    fn index_number_above_the_limit_is_rejected() {
         let most = u16::try_from(limits::INDEXES).unwrap();
         let named = |index| write(&vec![(vec![(0, 1, vec![1]), (index, 1, vec![1])], vec![])]);
         assert_eq!(Entry::parse(&named(most - 1)).unwrap().indexes(), limits::INDEXES);
@@ -802,12 +806,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn rows_come_back(rows in rows()) {
+        fn rows_round_trip(rows in rows()) {
             prop_assert_eq!(read(&write(&rows)), rows);
         }
 
         #[test]
-        fn a_cut_or_longer_body_is_refused(rows in rows(), cut in any::<prop::sample::Index>()) {
+        fn truncated_or_extended_body_is_rejected(rows in rows(), cut in any::<prop::sample::Index>()) {
             let body = write(&rows);
             prop_assert!(Entry::parse(&body[..cut.index(body.len())]).is_err());
             prop_assert!(Entry::parse(&[&body[..], b"x"].concat()).is_err());
@@ -828,18 +832,18 @@ mod tests {
     }
 
     #[test]
-    fn deletions_come_back() {
+    fn deletions_round_trip() {
         let mut writer = Writer::delete(1, 2, 99, true);
         let ttl = Retention {
             ttl: Ttl { kind: TtlKind::AbsOrLat, abs: 7, lat: 8 },
             unit: TimeUnit::Seconds,
         };
         let some = [
-            (0, Which::Key(b"a"), Retention::default()),
-            (3, Which::Times { key: Some(b""), newest: 9, oldest: Some(4) }, ttl),
-            (2, Which::Times { key: None, newest: u64::MAX, oldest: None }, ttl),
-            (1, Which::Row { key: b"b", ts: Some(5), hash: hash(b"value") }, ttl),
-            (4, Which::Nothing, ttl),
+            (0, RowSelector::Key(b"a"), Retention::default()),
+            (3, RowSelector::Times { key: Some(b""), newest: 9, oldest: Some(4) }, ttl),
+            (2, RowSelector::Times { key: None, newest: u64::MAX, oldest: None }, ttl),
+            (1, RowSelector::Row { key: b"b", ts: Some(5), hash: hash(b"value") }, ttl),
+            (4, RowSelector::Nothing, ttl),
         ];
         some.iter().for_each(|(index, which, ttl)| writer.deletion(*index, *which, ttl));
         let body = writer.finish();
@@ -867,7 +871,7 @@ mod tests {
         };
         let row = rows.next().unwrap();
         assert_eq!(
-            (row.value, row.summed, &put[row.place..]),
+            (row.value, row.checksummed, &put[row.value_offset..]),
             (&b"v"[..], false, &[1, 0, 0, 0, b'v'][..])
         );
         let delete = [&[2][..], &[0; 16], &1u32.to_le_bytes(), &[3, 0, 1, 0, 0, 0, b'k']].concat();
@@ -875,11 +879,14 @@ mod tests {
             panic!("not a deletion")
         };
         let found = deletes.next().unwrap();
-        assert_eq!((found.index, found.which, deletes.everywhere), (3, Which::Key(b"k"), false));
+        assert_eq!(
+            (found.index, found.which, deletes.everywhere),
+            (3, RowSelector::Key(b"k"), false)
+        );
     }
 
     #[test]
-    fn another_kind_is_told_as_such() {
+    fn unknown_kind_is_reported() {
         let mut body = write(&vec![]).to_vec();
         body[0] = 10;
         assert_eq!(

@@ -13,10 +13,10 @@ use stela_common::log::Log;
 use stela_types::schema::Table;
 
 use super::Store;
-use super::checkpoint::Saved;
+use super::checkpoint::SavedIndexes;
 use super::index::Index;
-use super::list::{List, Point};
-use super::values::{IN_SNAPSHOT, PLAIN, Values};
+use super::list::{List, RowPointer};
+use super::values::{IN_SNAPSHOT, NO_CHECKSUM, ValueFiles};
 use crate::checksummed_file;
 use crate::config::Format;
 use crate::snapshot::Snapshot;
@@ -24,7 +24,7 @@ use crate::snapshot::keys::{Keys, Section};
 use crate::snapshot::write::Writer;
 
 /// The number of keys written between two checks for cancellation.
-const STRIDE: usize = 256;
+const KEYS_PER_CANCEL_CHECK: usize = 256;
 
 /// An index in the checkpoint that cannot be loaded.
 #[derive(Debug, thiserror::Error)]
@@ -44,40 +44,42 @@ impl Store {
         let mut store = Self::new(table);
         let header = snapshot.header();
         let plain = snapshot.format() == crate::snapshot::PLAIN;
-        let flags = if plain { IN_SNAPSHOT | PLAIN } else { IN_SNAPSHOT };
-        let ordered = |a: &[u8], b: &[u8]| if plain { a < b } else { Index::before(a, b) };
+        let flags = if plain { IN_SNAPSHOT | NO_CHECKSUM } else { IN_SNAPSHOT };
+        let ordered = |a: &[u8], b: &[u8]| if plain { a < b } else { Index::key_precedes(a, b) };
         let place = |place| (place < header.values_end).then_some(place | flags);
         for (at, section) in header.indexes.iter().enumerate() {
             store
-                .fill(at, snapshot.keys(at), section.rows, ordered, place)
+                .load_index(at, snapshot.keys(at), section.rows, ordered, place)
                 .map_err(|what| snapshot.invalid(&format!("{what} (index {at})")))?;
         }
         store.snapshot = Some(snapshot);
         Ok(store)
     }
 
-    /// Loads the store from checkpointed indexes (see [`freeze`](Self::freeze)) and the snapshot that they refer to.
+    /// Loads the store from checkpointed indexes (see [`write_checkpoint`](Self::write_checkpoint)) and the snapshot that they refer to.
     ///
     /// # Errors
     /// Fails if the saved indexes are inconsistent.
-    pub fn thaw(
+    pub fn from_checkpoint(
         table: Arc<Table>,
         snapshot: Option<Arc<Snapshot>>,
-        saved: &Saved,
+        saved: &SavedIndexes,
     ) -> Result<Self, InvalidIndex> {
-        let mut store = Self { snapshot, grown: saved.grown(), ..Self::new(table) };
+        let mut store = Self {
+            snapshot,
+            bytes_since_snapshot: saved.bytes_since_snapshot(),
+            ..Self::new(table)
+        };
         for (at, (keys, rows)) in saved.indexes().enumerate() {
-            store.fill(at, keys, rows, Index::before, Some).map_err(|what| InvalidIndex {
-                what,
-                index: at,
-                checkpoint: format!("{saved:?}"),
+            store.load_index(at, keys, rows, Index::key_precedes, Some).map_err(|what| {
+                InvalidIndex { what, index: at, checkpoint: format!("{saved:?}") }
             })?;
         }
         Ok(store)
     }
 
     /// Loads one index from the keys of a file.
-    fn fill(
+    fn load_index(
         &mut self,
         at: usize,
         keys: Keys<'_>,
@@ -95,7 +97,8 @@ impl Store {
             if rows.iter().any(|row| place(row.place).is_none()) {
                 return Err("a row is beyond the values");
             }
-            let rows = rows.iter().map(|p| Point { place: place(p.place).unwrap_or(p.place), ..p });
+            let rows =
+                rows.iter().map(|p| RowPointer { place: place(p.place).unwrap_or(p.place), ..p });
             index.load(key, List::ordered(rows).ok_or("rows are not in order")?);
         }
         if index.rows() != rows {
@@ -108,11 +111,11 @@ impl Store {
     ///
     /// # Errors
     /// Fails on an I/O error.
-    pub fn freeze(&self, to: &mut checksummed_file::Writer) -> io::Result<Vec<Section>> {
+    pub fn write_checkpoint(&self, to: &mut checksummed_file::Writer) -> io::Result<Vec<Section>> {
         let section = |index: &Index| {
             let mut section = Section::begin(to);
-            for (key, list) in index.from(b"") {
-                section.key(to, key, list.len(), list.from(0))?;
+            for (key, list) in index.iter_from(b"") {
+                section.key(to, key, list.len(), list.iter_from(0))?;
             }
             Ok(section)
         };
@@ -133,7 +136,7 @@ impl Store {
             .indexes
             .iter()
             .map(|index| {
-                let mut keys: Vec<_> = index.from(b"").collect();
+                let mut keys: Vec<_> = index.iter_from(b"").collect();
                 if to.format() == Format::Plain {
                     keys.sort_unstable_by_key(|k| k.0);
                 }
@@ -142,19 +145,19 @@ impl Store {
             .collect();
         let places = || {
             let keys = indexes.iter().flatten();
-            keys.flat_map(|(_, list)| list.from(0).map(|point| point.place))
+            keys.flat_map(|(_, list)| list.iter_from(0).map(|point| point.place))
         };
-        let values = Values::new(log, self.snapshot.as_ref(), places());
-        let mut moved = Moved::new(places());
+        let values = ValueFiles::new(log, self.snapshot.as_ref(), places());
+        let mut moved = Relocations::new(places());
         for (at, keys) in indexes.iter().flat_map(|keys| keys.iter().enumerate()) {
-            if at.is_multiple_of(STRIDE) && !keep_going() {
+            if at.is_multiple_of(KEYS_PER_CANCEL_CHECK) && !keep_going() {
                 return Err(io::ErrorKind::Interrupted.into());
             }
             let (_, list) = keys;
-            for point in list.from(0) {
-                moved.value(point.place, || {
+            for point in list.iter_from(0) {
+                moved.write_once(point.place, || {
                     values
-                        .see(point.place, |value| to.value(value))
+                        .with_value(point.place, |value| to.value(value))
                         .map_err(io::Error::other)
                         .and_then(|written| written)
                 })?;
@@ -164,7 +167,8 @@ impl Store {
         for keys in &indexes {
             to.index();
             for (key, list) in keys {
-                let rows = list.from(0).map(|p| Point { ts: p.ts, place: found(p.place) });
+                let rows =
+                    list.iter_from(0).map(|p| RowPointer { ts: p.ts, place: found(p.place) });
                 to.key(key, list.len(), rows)?;
             }
         }
@@ -173,14 +177,14 @@ impl Store {
 }
 
 /// Maps the old positions of values to their positions in the new snapshot.
-struct Moved {
+struct Relocations {
     /// The old positions, ascending. This is empty if no two rows share a value, in which case `to` is in write order.
     from: Vec<u64>,
     /// The new positions, with 0 for a value that has not been written yet.
     to: Vec<u64>,
 }
 
-impl Moved {
+impl Relocations {
     fn new(places: impl Iterator<Item = u64>) -> Self {
         let mut from: Vec<u64> = places.collect();
         from.sort_unstable();
@@ -193,7 +197,7 @@ impl Moved {
     }
 
     /// Writes the value at the old position `from`, unless it has been written already.
-    fn value(&mut self, from: u64, write: impl FnOnce() -> io::Result<u64>) -> io::Result<()> {
+    fn write_once(&mut self, from: u64, write: impl FnOnce() -> io::Result<u64>) -> io::Result<()> {
         match self.from.binary_search(&from) {
             Ok(at) if self.to[at] != 0 => {}
             Ok(at) => self.to[at] = write()?,

@@ -16,21 +16,21 @@ use smallvec::SmallVec;
 use stela_types::route::murmur64;
 use stela_types::time_unit::Retention;
 
-use super::list::{List, Point};
+use super::list::{List, RowPointer};
 use super::ttl;
 use crate::reaper;
 
 /// The maximum number of keys in a bucket.
-const BUCKET: usize = 128;
+const BUCKET_CAPACITY: usize = 128;
 /// The maximum number of hash bits that the directory uses. Keys that share more bits must have been chosen to collide,
 /// and stay in one oversized bucket.
-const DEPTH: u32 = 28;
+const MAX_DEPTH: u32 = 28;
 /// The number of surplus rows that a key may accumulate, so that it is not trimmed on every insert.
-const SLACK: usize = 8;
+const SURPLUS_ROWS: usize = 8;
 /// Allocations above this size are freed in the background.
-const LARGE: usize = 1 << 20;
+const BACKGROUND_FREE_BYTES: usize = 1 << 20;
 /// A list of up to this many rows is trimmed as soon as one row has expired.
-const SHORT: usize = 256;
+const SHORT_LIST_ROWS: usize = 256;
 /// The hash seed, which is part of the snapshot and cursor formats. It differs from the partitioning seed, which would
 /// leave some buckets empty.
 const SEED: u64 = 0x5e11_a5ed;
@@ -53,7 +53,7 @@ pub struct Index {
 
 impl Drop for Index {
     fn drop(&mut self) {
-        if self.heap > LARGE {
+        if self.heap > BACKGROUND_FREE_BYTES {
             reaper::free(std::mem::take(&mut self.buckets));
         }
     }
@@ -75,16 +75,16 @@ struct Slot {
 
 /// A row that is waiting for a batched insert.
 #[derive(Debug)]
-pub struct Gathered {
+pub struct PendingRow {
     hash: u64,
     key: Key,
-    point: Point,
+    point: RowPointer,
 }
 
-impl Gathered {
+impl PendingRow {
     /// Creates a pending row and hashes its key.
     #[must_use]
-    pub fn new(key: &[u8], point: Point) -> Self {
+    pub fn new(key: &[u8], point: RowPointer) -> Self {
         Self { hash: hash(key), key: Key::from_slice(key), point }
     }
 
@@ -180,7 +180,7 @@ impl Index {
 
     /// Returns the bucket of a hash for modification. Its arrays are subtracted from `heap`, so the caller must add
     /// them back.
-    fn open(&mut self, hash: u64) -> Option<&mut Bucket> {
+    fn open_bucket(&mut self, hash: u64) -> Option<&mut Bucket> {
         let at = self.entry(hash);
         let at = *self.directory.get(at)?;
         let bucket = self.buckets.get_mut(at as usize)?;
@@ -189,20 +189,20 @@ impl Index {
     }
 
     /// Inserts a row of a batch.
-    pub fn insert_gathered(&mut self, row: &Gathered) {
+    pub fn insert_pending(&mut self, row: &PendingRow) {
         self.insert_hashed(row.hash, &row.key, row.point);
     }
 
     /// Inserts a row. Returns the key's hash if the key now has clearly more than `row_limit` rows, and should be
     /// trimmed before the next periodic sweep.
-    pub fn insert(&mut self, key: &[u8], point: Point, row_limit: usize) -> Option<u64> {
+    pub fn insert(&mut self, key: &[u8], point: RowPointer, row_limit: usize) -> Option<u64> {
         let hash = hash(key);
         let rows = self.insert_hashed(hash, key, point);
-        (rows == row_limit.saturating_add(row_limit / 8 + SLACK)).then_some(hash)
+        (rows == row_limit.saturating_add(row_limit / 8 + SURPLUS_ROWS)).then_some(hash)
     }
 
     /// Inserts a row and returns the key's new row count.
-    fn insert_hashed(&mut self, hash: u64, key: &[u8], point: Point) -> usize {
+    fn insert_hashed(&mut self, hash: u64, key: &[u8], point: RowPointer) -> usize {
         self.rows += 1;
         let Some(at) = self.bucket(hash).and_then(|b| b.find(tag(hash), key)) else {
             self.add(hash, Slot { key: Key::from_slice(key), list: List::new(point) });
@@ -228,7 +228,10 @@ impl Index {
             self.buckets.push(Bucket::default());
             self.directory.push(0);
         }
-        while self.bucket(hash).is_some_and(|b| b.slots.len() >= BUCKET && b.depth < DEPTH) {
+        while self
+            .bucket(hash)
+            .is_some_and(|b| b.slots.len() >= BUCKET_CAPACITY && b.depth < MAX_DEPTH)
+        {
             self.split(hash);
         }
         self.keys += 1;
@@ -242,7 +245,7 @@ impl Index {
     /// Splits the bucket of a hash in two.
     fn split(&mut self, hash: u64) {
         let new = self.buckets.len() as u32;
-        let Some(bucket) = self.open(hash) else { return };
+        let Some(bucket) = self.open_bucket(hash) else { return };
         bucket.depth += 1;
         let depth = bucket.depth;
         let one = |key: &[u8]| self::hash(key) >> (u64::BITS - depth) & 1 == 1;
@@ -304,7 +307,7 @@ impl Index {
             (slot.heap(), slot.list.len())
         } else {
             let slot = bucket.remove(at);
-            if slot.heap() > LARGE {
+            if slot.heap() > BACKGROUND_FREE_BYTES {
                 reaper::free(slot);
             }
             self.keys -= 1;
@@ -320,7 +323,7 @@ impl Index {
 
     /// Iterates over the keys and their rows in key order, starting at `key` or its successor. An empty `key` starts at
     /// the first key.
-    pub fn from(&self, key: &[u8]) -> impl Iterator<Item = (&[u8], &List)> {
+    pub fn iter_from(&self, key: &[u8]) -> impl Iterator<Item = (&[u8], &List)> {
         let first = if key.is_empty() { 0 } else { hash(key) };
         let key = key.to_vec();
         let mut entry = self.entry(first);
@@ -338,7 +341,7 @@ impl Index {
 
     /// Returns whether `one` precedes `other` in key order.
     #[must_use]
-    pub fn before(one: &[u8], other: &[u8]) -> bool {
+    pub fn key_precedes(one: &[u8], other: &[u8]) -> bool {
         (hash(one), one) < (hash(other), other)
     }
 
@@ -372,7 +375,7 @@ impl Index {
     /// Scans `count` buckets for expired rows, starting at the hash `from`. Returns the hash range of the buckets that
     /// have some, and the hash at which to continue, which is `None` at the end.
     #[must_use]
-    pub fn expired(
+    pub fn find_expired(
         &self,
         from: u64,
         count: usize,
@@ -385,7 +388,8 @@ impl Index {
             else {
                 return (found, None);
             };
-            if self.buckets[bucket].slots.iter().any(|s| removable(&s.list, ttl, now).is_some()) {
+            if self.buckets[bucket].slots.iter().any(|s| rows_to_keep(&s.list, ttl, now).is_some())
+            {
                 found = Some(found.map_or(at, |found: RangeInclusive<u64>| *found.start())..=last);
             }
             next = last.checked_add(1);
@@ -402,7 +406,7 @@ impl Index {
         {
             let mut at = 0;
             while let Some(slot) = self.buckets.get(bucket).and_then(|b| b.slots.get(at)) {
-                let live = removable(&slot.list, ttl, now);
+                let live = rows_to_keep(&slot.list, ttl, now);
                 let live = live.filter(|_| keys.contains(&hash(&slot.key)));
                 let left = live.is_none_or(|live| {
                     self.edit(bucket, at, |list| live > 0 && list.keep(live) > 0)
@@ -416,9 +420,9 @@ impl Index {
 
 /// Returns the number of rows that remain after removing the expired ones, or `None` if too few have expired to justify
 /// a copy.
-fn removable(list: &List, ttl: &Retention, now: u64) -> Option<usize> {
-    let (live, len) = (ttl::live(list, ttl, now), list.len());
-    let few = len > SHORT && live > 0 && len - live <= live / 8;
+fn rows_to_keep(list: &List, ttl: &Retention, now: u64) -> Option<usize> {
+    let (live, len) = (ttl::count_live_rows(list, ttl, now), list.len());
+    let few = len > SHORT_LIST_ROWS && live > 0 && len - live <= live / 8;
     (live < len && !few).then_some(live)
 }
 
@@ -434,19 +438,19 @@ mod tests {
     const ALL: usize = usize::MAX;
 
     #[derive(Clone, Debug)]
-    enum Do {
+    enum Operation {
         Insert(u16, u64),
         Remove(u16),
         Take(u16, usize, usize),
         Sweep(u64),
     }
 
-    fn steps(keys: u16) -> impl Strategy<Value = Vec<Do>> {
+    fn steps(keys: u16) -> impl Strategy<Value = Vec<Operation>> {
         let step = prop_oneof![
-            20 => (0..keys, 0u64..30).prop_map(|(k, ts)| Do::Insert(k, ts)),
-            2 => (0..keys).prop_map(Do::Remove),
-            2 => (0..keys, 0usize..4, 0usize..9).prop_map(|(k, from, to)| Do::Take(k, from, to)),
-            1 => (0u64..30).prop_map(Do::Sweep),
+            20 => (0..keys, 0u64..30).prop_map(|(k, ts)| Operation::Insert(k, ts)),
+            2 => (0..keys).prop_map(Operation::Remove),
+            2 => (0..keys, 0usize..4, 0usize..9).prop_map(|(k, from, to)| Operation::Take(k, from, to)),
+            1 => (0u64..30).prop_map(Operation::Sweep),
         ];
         prop::collection::vec(step, 0..400)
     }
@@ -457,8 +461,8 @@ mod tests {
     }
 
     /// Newest first; with equal times the newest insert first.
-    fn ordered(points: &[Point]) -> Vec<Point> {
-        let mut points: Vec<Point> = points.iter().rev().copied().collect();
+    fn ordered(points: &[RowPointer]) -> Vec<RowPointer> {
+        let mut points: Vec<RowPointer> = points.iter().rev().copied().collect();
         points.sort_by_key(|p| std::cmp::Reverse(p.ts));
         points
     }
@@ -466,11 +470,11 @@ mod tests {
     fn sweep(index: &mut Index, ttl: &Retention, now: u64) {
         let mut from = Some(0);
         while let Some(at) = from {
-            let (found, next) = index.expired(at, 1, ttl, now);
+            let (found, next) = index.find_expired(at, 1, ttl, now);
             found.into_iter().for_each(|keys| index.expire(&keys, ttl, now));
             from = next;
         }
-        assert_eq!(index.expired(0, ALL, ttl, now), (None, None));
+        assert_eq!(index.find_expired(0, ALL, ttl, now), (None, None));
     }
 
     fn check(index: &Index) {
@@ -486,10 +490,10 @@ mod tests {
         for (at, bucket) in (0u32..).zip(buckets) {
             let led = index.directory.iter().filter(|to| **to == at).count();
             assert_eq!(led, 1 << (index.depth - bucket.depth));
-            assert!(bucket.slots.len() <= BUCKET);
+            assert!(bucket.slots.len() <= BUCKET_CAPACITY);
         }
-        let keys: Vec<&[u8]> = index.from(b"").map(|(key, _)| key).collect();
-        assert!(keys.windows(2).all(|pair| Index::before(pair[0], pair[1])));
+        let keys: Vec<&[u8]> = index.iter_from(b"").map(|(key, _)| key).collect();
+        assert!(keys.windows(2).all(|pair| Index::key_precedes(pair[0], pair[1])));
         assert_eq!(keys.len() as u64, index.keys);
     }
 
@@ -499,19 +503,19 @@ mod tests {
         fn agrees_with_a_map_of_lists(steps in prop_oneof![steps(12), steps(2000)], lat in 1u64..6) {
             let ttl = Retention::from(Ttl { kind: TtlKind::Latest, abs: 0, lat });
             let mut index = Index::default();
-            let mut naive: BTreeMap<Vec<u8>, Vec<Point>> = BTreeMap::new();
+            let mut naive: BTreeMap<Vec<u8>, Vec<RowPointer>> = BTreeMap::new();
             let mut swept = false;
             for (place, step) in (0u64..).zip(steps) {
                 match step {
-                    Do::Insert(number, ts) => {
-                        index.insert(&key(number), Point { ts, place }, ALL);
-                        naive.entry(key(number)).or_default().push(Point { ts, place });
+                    Operation::Insert(number, ts) => {
+                        index.insert(&key(number), RowPointer { ts, place }, ALL);
+                        naive.entry(key(number)).or_default().push(RowPointer { ts, place });
                     }
-                    Do::Remove(number) => {
+                    Operation::Remove(number) => {
                         index.remove(&key(number));
                         naive.remove(&key(number));
                     }
-                    Do::Take(number, from, to) if !swept => {
+                    Operation::Take(number, from, to) if !swept => {
                         index.change(&key(number), |list| list.remove(from..to));
                         let points = naive.entry(key(number)).or_default();
                         let mut kept = ordered(points);
@@ -520,9 +524,9 @@ mod tests {
                         points.retain(|p| kept.contains(p));
                         naive.retain(|_, points| !points.is_empty());
                     }
-                    Do::Take(..) => {}
+                    Operation::Take(..) => {}
                     // The sweep may leave expired rows, but must keep all others.
-                    Do::Sweep(now) => {
+                    Operation::Sweep(now) => {
                         sweep(&mut index, &ttl, now);
                         swept = true;
                     }
@@ -531,7 +535,7 @@ mod tests {
             for (key, points) in &naive {
                 let list = index.get(key).unwrap();
                 let expected = ordered(points);
-                let kept: Vec<Point> = list.from(0).collect();
+                let kept: Vec<RowPointer> = list.iter_from(0).collect();
                 let live = if swept { expected.len().min(usize::try_from(lat).unwrap()) } else { expected.len() };
                 prop_assert!(kept.len() >= live);
                 prop_assert_eq!(&kept[..live], &expected[..live]);
@@ -542,26 +546,26 @@ mod tests {
     }
 
     #[test]
-    fn ten_thousand_keys_are_gone_through_in_one_order_whatever_came_before() {
+    fn key_order_is_independent_of_history() {
         let key = |i: u32| format!("key-{:06}", i * 7919 % 10_007).into_bytes();
         let mut index = Index::default();
         for i in 0..10_000 {
-            index.insert(&key(i), Point { ts: 1, place: i.into() }, ALL);
+            index.insert(&key(i), RowPointer { ts: 1, place: i.into() }, ALL);
         }
         check(&index);
         assert!(index.buckets.len() > 80);
         // Another index, which had other keys in between.
         let mut other = Index::default();
         for i in (0..10_000u32).rev() {
-            other.insert(&i.to_le_bytes(), Point { ts: 1, place: 1 }, ALL);
-            other.insert(&key(i), Point { ts: 1, place: i.into() }, ALL);
+            other.insert(&i.to_le_bytes(), RowPointer { ts: 1, place: 1 }, ALL);
+            other.insert(&key(i), RowPointer { ts: 1, place: i.into() }, ALL);
         }
         (0..10_000u32).for_each(|i| other.remove(&i.to_le_bytes()));
         check(&other);
-        let order: Vec<&[u8]> = index.from(b"").map(|(key, _)| key).collect();
-        assert!(other.from(b"").map(|(key, _)| key).eq(order.iter().copied()));
+        let order: Vec<&[u8]> = index.iter_from(b"").map(|(key, _)| key).collect();
+        assert!(other.iter_from(b"").map(|(key, _)| key).eq(order.iter().copied()));
         for at in [0, 1, 4999, 9999] {
-            assert!(index.from(order[at]).map(|(key, _)| key).eq(order[at..].iter().copied()));
+            assert!(index.iter_from(order[at]).map(|(key, _)| key).eq(order[at..].iter().copied()));
         }
         (0..10_000).for_each(|i| other.remove(&key(i)));
         assert_eq!((other.keys(), other.rows(), other.heap()), (0, 0, 0));
@@ -585,7 +589,7 @@ mod tests {
                 let mut index = Index::default();
                 for ts in 0..per_key {
                     for name in &names {
-                        index.insert(name.as_bytes(), Point { ts, place: ts }, ALL);
+                        index.insert(name.as_bytes(), RowPointer { ts, place: ts }, ALL);
                     }
                 }
                 let bytes = index.heap() as f64 / index.rows() as f64;
@@ -595,15 +599,15 @@ mod tests {
     }
 
     #[test]
-    fn expired_rows_go_from_the_keys_that_are_named_and_no_others() {
+    fn expiry_affects_only_its_hash_range() {
         let ttl = Retention::from(Ttl { kind: TtlKind::Latest, abs: 0, lat: 2 });
         let mut index = Index::default();
         for ts in 0..3 {
             for key in 0..3000u32 {
-                index.insert(&key.to_le_bytes(), Point { ts, place: ts }, ALL);
+                index.insert(&key.to_le_bytes(), RowPointer { ts, place: ts }, ALL);
             }
         }
-        let order: Vec<Vec<u8>> = index.from(b"").map(|(key, _)| key.to_vec()).collect();
+        let order: Vec<Vec<u8>> = index.iter_from(b"").map(|(key, _)| key.to_vec()).collect();
         let keys = hash(&order[1000])..=hash(&order[1999]);
         index.expire(&keys, &ttl, 0);
         let kept: Vec<usize> = order.iter().map(|key| index.get(key).unwrap().len()).collect();
@@ -616,7 +620,7 @@ mod tests {
     fn a_long_list_is_copied_only_when_an_eighth_of_it_has_expired() {
         let mut index = Index::default();
         for ts in 0..1000 {
-            index.insert(b"k", Point { ts, place: ts }, ALL);
+            index.insert(b"k", RowPointer { ts, place: ts }, ALL);
         }
         for (lat, rows) in [(900, 1000), (880, 880)] {
             let ttl = Retention::from(Ttl { kind: TtlKind::Latest, abs: 0, lat });
@@ -626,12 +630,12 @@ mod tests {
     }
 
     #[test]
-    fn a_sweep_of_expired_keys_gives_the_memory_back() {
+    fn sweep_frees_the_memory_of_expired_keys() {
         let ttl = Retention::from(Ttl { kind: TtlKind::Absolute, abs: 1, lat: 0 });
         let mut index = Index::default();
         for key in 0..1000u32 {
-            index.insert(&key.to_le_bytes(), Point { ts: 1000, place: 1 }, ALL);
-            index.insert(&key.to_le_bytes(), Point { ts: 500_000, place: 2 }, ALL);
+            index.insert(&key.to_le_bytes(), RowPointer { ts: 1000, place: 1 }, ALL);
+            index.insert(&key.to_le_bytes(), RowPointer { ts: 500_000, place: 2 }, ALL);
         }
         sweep(&mut index, &ttl, 100_000);
         assert_eq!(index.rows(), 1000);

@@ -9,19 +9,19 @@
 use std::ops::Range;
 
 use super::tree::Tree;
-pub use crate::snapshot::keys::Point;
+pub use crate::snapshot::keys::RowPointer;
 
 /// The rows of one key. A list is never empty.
 #[derive(Debug)]
 pub struct List {
-    newest: Point,
+    newest: RowPointer,
     older: Tree,
 }
 
 impl List {
     /// Creates a list with one row.
     #[must_use]
-    pub fn new(point: Point) -> Self {
+    pub fn new(point: RowPointer) -> Self {
         Self { newest: point, older: Tree::default() }
     }
 
@@ -29,12 +29,12 @@ impl List {
     /// of order.
     #[must_use]
     pub fn ordered(
-        mut rows: impl DoubleEndedIterator<Item = Point> + ExactSizeIterator,
+        mut rows: impl DoubleEndedIterator<Item = RowPointer> + ExactSizeIterator,
     ) -> Option<Self> {
         let newest = rows.next()?;
         let mut points = Vec::with_capacity(rows.len());
         points.extend(rows.rev());
-        let last = points.last().map_or(0, |p: &Point| p.ts);
+        let last = points.last().map_or(0, |p: &RowPointer| p.ts);
         if last > newest.ts || !points.is_sorted_by_key(|p| p.ts) {
             return None;
         }
@@ -42,7 +42,7 @@ impl List {
     }
 
     /// Adds a row.
-    pub fn insert(&mut self, point: Point) {
+    pub fn insert(&mut self, point: RowPointer) {
         let older = if point.ts >= self.newest.ts {
             std::mem::replace(&mut self.newest, point)
         } else {
@@ -60,7 +60,7 @@ impl List {
 
     /// The newest row.
     #[must_use]
-    pub fn newest(&self) -> Point {
+    pub fn newest(&self) -> RowPointer {
         self.newest
     }
 
@@ -70,7 +70,7 @@ impl List {
         if self.newest.ts <= ts {
             return 0;
         }
-        1 + self.older.len() - self.older.not_newer(ts)
+        1 + self.older.len() - self.older.count_up_to(ts)
     }
 
     /// Returns the number of rows with a timestamp of at least `ts`.
@@ -80,7 +80,7 @@ impl List {
     }
 
     /// Iterates from `position` to the oldest row.
-    pub fn from(&self, position: usize) -> impl Iterator<Item = Point> + '_ {
+    pub fn iter_from(&self, position: usize) -> impl Iterator<Item = RowPointer> + '_ {
         let newest = (position == 0).then_some(self.newest);
         let skip = position.saturating_sub(1);
         newest.into_iter().chain(self.older.descend(self.older.len().saturating_sub(skip)))
@@ -113,7 +113,7 @@ impl List {
     /// Returns the heap usage in bytes.
     #[must_use]
     pub fn heap(&self) -> usize {
-        self.older.heap()
+        self.older.heap_bytes()
     }
 }
 
@@ -125,10 +125,10 @@ mod tests {
 
     /// The reference model: a stable sort by descending timestamp, with the latest insert first.
     #[derive(Default)]
-    struct Naive(Vec<Point>);
+    struct Naive(Vec<RowPointer>);
 
     impl Naive {
-        fn insert(&mut self, point: Point) {
+        fn insert(&mut self, point: RowPointer) {
             let at = self.0.iter().position(|p| p.ts <= point.ts).unwrap_or(self.0.len());
             self.0.insert(at, point);
         }
@@ -137,8 +137,8 @@ mod tests {
     fn check(list: &List, naive: &Naive, at: usize, ts: u64) {
         assert_eq!(list.len(), naive.0.len());
         assert_eq!(list.newest(), naive.0[0]);
-        assert_eq!(list.from(0).collect::<Vec<_>>(), naive.0);
-        assert_eq!(list.from(at).collect::<Vec<_>>(), naive.0[at.min(naive.0.len())..]);
+        assert_eq!(list.iter_from(0).collect::<Vec<_>>(), naive.0);
+        assert_eq!(list.iter_from(at).collect::<Vec<_>>(), naive.0[at.min(naive.0.len())..]);
         assert_eq!(list.newer_than(ts), naive.0.iter().filter(|p| p.ts > ts).count());
     }
 
@@ -146,7 +146,7 @@ mod tests {
         let mut naive = Naive::default();
         let mut list = None;
         for (place, ts) in (0u64..).zip(times) {
-            let point = Point { ts, place };
+            let point = RowPointer { ts, place };
             naive.insert(point);
             match &mut list {
                 None => list = Some(List::new(point)),
@@ -179,7 +179,7 @@ mod tests {
             // Insert a long ascending sequence, followed by some random timestamps.
             let (mut list, mut naive) = inserted((0..3000).map(|i| i * span / 3000));
             for (place, ts) in (10_000..).zip(times) {
-                let point = Point { ts: ts * span / 400, place };
+                let point = RowPointer { ts: ts * span / 400, place };
                 list.insert(point);
                 naive.insert(point);
             }
@@ -187,7 +187,7 @@ mod tests {
             list.keep(keep);
             naive.0.truncate(keep.max(1));
             check(&list, &naive, at, span / 2);
-            let point = Point { ts: span / 3, place: 1 };
+            let point = RowPointer { ts: span / 3, place: 1 };
             list.insert(point);
             naive.insert(point);
             check(&list, &naive, 0, span / 3);
@@ -195,25 +195,26 @@ mod tests {
     }
 
     #[test]
-    fn a_list_is_made_of_its_rows() {
+    fn list_is_rebuilt_from_ordered_rows() {
         for count in [1, 2, 50, 5000] {
             let (list, mut naive) = inserted((0..count).map(|i| i * 7 % 100));
-            let mut again = List::ordered(list.from(0).collect::<Vec<_>>().into_iter()).unwrap();
+            let mut again =
+                List::ordered(list.iter_from(0).collect::<Vec<_>>().into_iter()).unwrap();
             check(&again, &naive, 3, 50);
             assert!(again.heap() <= list.heap());
-            let point = Point { ts: 51, place: 1 };
+            let point = RowPointer { ts: 51, place: 1 };
             again.insert(point);
             naive.insert(point);
             check(&again, &naive, 0, 50);
         }
-        let point = |ts| Point { ts, place: 0 };
+        let point = |ts| RowPointer { ts, place: 0 };
         assert!(List::ordered([].into_iter()).is_none());
         assert!(List::ordered([point(1), point(2)].into_iter()).is_none());
         assert!(List::ordered([point(9), point(1), point(2)].into_iter()).is_none());
     }
 
     #[test]
-    fn rows_are_taken_out_by_position() {
+    fn rows_are_removed_by_position() {
         for count in [2u64, 5, 40, 2000] {
             for (from, to) in
                 [(0, 1), (0, 2), (1, 2), (1, 3), (3, 3), (0, 30), (7, 1990), (0, 4000)]

@@ -9,7 +9,7 @@
 //! * Reads skip expired rows, so the periodic sweep only frees memory and a TTL change takes effect immediately. While
 //!   expiry is disabled ([`Store::set_expires`]), rows neither expire nor are removed.
 //! * A deleted index keeps its number but cannot be read. Its rows stay until a log entry removes them
-//!   ([`emptying`](Store::emptying)), because deletions that used the index must find the same rows on every replica
+//!   ([`purge_deleted_indexes_entry`](Store::purge_deleted_indexes_entry)), because deletions that used the index must find the same rows on every replica
 //!   and on every replay. An added index is empty until it is backfilled.
 //! * Entries that refer to a new index may arrive before its definition. The replica applies neither these nor any
 //!   later entries until it has the definition ([`Applied::NotYet`]), because skipped rows would be lost permanently.
@@ -50,9 +50,9 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use entry::{Content, Entry, Expected, Part, When, Which};
+use entry::{Content, Entry, Expected, ExpiryRange, PutCondition, RowSelector};
 use index::Index;
-use list::{List, Point};
+use list::{List, RowPointer};
 use stela_common::log::{Log, Position, RECORD_HEADER};
 use stela_proto::tablet as pb;
 use stela_shard::replica::{Applied, ApplyError};
@@ -61,7 +61,7 @@ use stela_types::ids::Offset;
 use stela_types::level::Level;
 use stela_types::schema::{Table, Ttl, TtlKind};
 use stela_types::time_unit::Retention;
-use values::PLAIN;
+use values::NO_CHECKSUM;
 
 use crate::config::Format;
 use crate::snapshot::Snapshot;
@@ -80,18 +80,18 @@ pub struct ExpiryCursor {
 pub struct Store {
     table: Arc<Table>,
     /// The timestamp column of each index.
-    times: Vec<Option<usize>>,
+    ts_columns: Vec<Option<usize>>,
     indexes: Vec<Index>,
     /// The snapshot with the entries that precede those applied from the log.
     snapshot: Option<Arc<Snapshot>>,
     /// The size of the entries applied since the snapshot.
-    grown: u64,
+    bytes_since_snapshot: u64,
     /// Whether rows expire.
     expires: bool,
     /// For each index, the number of rows per key that its TTL retains.
-    most: Vec<usize>,
+    row_limits: Vec<usize>,
     /// The keys that exceed their row limit and should be trimmed soon, as `(index, key hash)`.
-    crowded: Vec<(usize, u64)>,
+    overfull_keys: Vec<(usize, u64)>,
     /// The progress of a partly applied entry.
     progress: EntryProgress,
 }
@@ -100,7 +100,7 @@ pub struct Store {
 #[derive(Debug, Default)]
 struct EntryProgress {
     /// The number of finished rows of a put, or items of a deletion.
-    parts: usize,
+    items: usize,
     /// Whether any of these rows was stored.
     stored: bool,
     /// The last finished key of the current deletion item.
@@ -115,13 +115,13 @@ impl Store {
     pub fn new(table: Arc<Table>) -> Self {
         let mut store = Self {
             table: table.clone(),
-            times: Vec::new(),
+            ts_columns: Vec::new(),
             indexes: Vec::new(),
             snapshot: None,
-            grown: 0,
+            bytes_since_snapshot: 0,
             expires: true,
-            most: Vec::new(),
-            crowded: Vec::new(),
+            row_limits: Vec::new(),
+            overfull_keys: Vec::new(),
             progress: EntryProgress::default(),
         };
         store.set_table(table);
@@ -136,22 +136,22 @@ impl Store {
 
     /// Updates the table definition. Columns and indexes can only be appended, and a deleted index keeps its number.
     pub fn set_table(&mut self, table: Arc<Table>) {
-        self.times =
+        self.ts_columns =
             table.indexes.iter().map(|i| i.ts.as_ref().and_then(|ts| table.column(ts))).collect();
         self.indexes.resize_with(table.indexes.len(), Index::default);
         self.table = table;
-        self.limit();
+        self.update_row_limits();
     }
 
     /// Recomputes the row limits, above which a key is trimmed without waiting for the periodic sweep.
-    fn limit(&mut self) {
+    fn update_row_limits(&mut self) {
         let row_limit = |ttl: &Ttl| match ttl.kind {
             TtlKind::Latest | TtlKind::AbsOrLat if ttl.lat != 0 && self.expires => {
                 usize::try_from(ttl.lat).unwrap_or(usize::MAX)
             }
             _ => usize::MAX,
         };
-        self.most = self.table.indexes.iter().map(|i| row_limit(&i.ttl)).collect();
+        self.row_limits = self.table.indexes.iter().map(|i| row_limit(&i.ttl)).collect();
     }
 
     /// Whether rows expire.
@@ -163,11 +163,11 @@ impl Store {
     /// Switches expiry on or off.
     pub fn set_expires(&mut self, expires: bool) {
         self.expires = expires;
-        self.limit();
+        self.update_row_limits();
     }
 
     /// Returns the table definition whose TTLs go into new entries. It has no TTLs while expiry is disabled.
-    fn decides(&self) -> Cow<'_, Table> {
+    fn effective_table(&self) -> Cow<'_, Table> {
         if self.expires {
             return Cow::Borrowed(&self.table);
         }
@@ -188,8 +188,8 @@ impl Store {
         now: u64,
         level: Level,
     ) -> Result<Bytes, Refusal> {
-        let timed = level >= TIMED;
-        check::put(&self.decides(), &self.times, request, expected, format, now, timed)
+        let timed = level >= TIMED_ENTRIES_LEVEL;
+        check::put(&self.effective_table(), &self.ts_columns, request, expected, format, now, timed)
     }
 
     /// Validates a deletion and returns its encoded entry.
@@ -207,19 +207,19 @@ impl Store {
         if self.table.filling().is_some() {
             return Err(Code::IndexFilling.into());
         }
-        check::delete(&self.decides(), request, format, now, level >= EXPIRY)
+        check::delete(&self.effective_table(), request, format, now, level >= LOGGED_EXPIRY_LEVEL)
     }
 
     /// Returns an entry with the wall-clock time `now` (ms) that removes the rows of deleted indexes, or `None` if they
     /// are all empty.
     #[must_use]
-    pub fn emptying(&self, now: u64) -> Option<Bytes> {
+    pub fn purge_deleted_indexes_entry(&self, now: u64) -> Option<Bytes> {
         let indexes = self.indexes.iter().zip(&self.table.indexes);
         let left = (0..).zip(indexes).filter(|(_, (index, d))| d.deleted && index.rows() > 0);
         let mut left = left.map(|(at, _)| at).peekable();
         left.peek()?;
         let mut writer = entry::Writer::delete(0, 0, now, false);
-        left.for_each(|at| writer.deletion(at, Which::ALL, &Retention::default()));
+        left.for_each(|at| writer.deletion(at, RowSelector::ALL, &Retention::default()));
         Some(writer.finish())
     }
 
@@ -248,19 +248,23 @@ impl Store {
         body: &[u8],
     ) -> Result<Applied, ApplyError> {
         let entry = Entry::parse(body).map_err(|e| ApplyError::InvalidEntry(e.to_string()))?;
-        if self.knows(&entry) { self.apply_entry(log, at, &entry) } else { Ok(Applied::NotYet) }
+        if self.knows_indexes_of(&entry) {
+            self.apply_entry(log, at, &entry)
+        } else {
+            Ok(Applied::NotYet)
+        }
     }
 
     /// Returns whether an entry is only partly applied.
     #[must_use]
     pub fn is_partly_applied(&self) -> bool {
-        let EntryProgress { parts, key, rows, .. } = &self.progress;
+        let EntryProgress { items: parts, key, rows, .. } = &self.progress;
         *parts > 0 || *rows > 0 || key.is_some()
     }
 
     /// Returns whether this replica knows every index that `entry` refers to.
     #[must_use]
-    pub fn knows(&self, entry: &Entry<'_>) -> bool {
+    pub fn knows_indexes_of(&self, entry: &Entry<'_>) -> bool {
         entry.indexes() <= self.indexes.len()
     }
 
@@ -273,47 +277,48 @@ impl Store {
     ) -> Result<Applied, ApplyError> {
         let applied = match entry.content() {
             Content::Rows(rows) => {
-                let EntryProgress { parts, stored, .. } = std::mem::take(&mut self.progress);
+                let EntryProgress { items: parts, stored, .. } = std::mem::take(&mut self.progress);
                 // The condition is evaluated only once, before the first step.
-                if let When::Newest(now, expected) = rows.when()
+                if let PutCondition::Newest(now, expected) = rows.when()
                     && parts == 0
-                    && !self.has_newest(log, rows, &expected, now)?
+                    && !self.newest_row_matches(log, rows, &expected, now)?
                 {
                     return Ok(Applied::Existed);
                 }
                 let terms = rows.terms();
-                let most = if terms.is_some() { REPLACED } else { ROWS };
-                let mut stored = stored || !matches!(rows.when(), When::Absent(_));
+                let most = if terms.is_some() { REPLACING_ROWS_PER_STEP } else { ROWS_PER_STEP };
+                let mut stored = stored || !matches!(rows.when(), PutCondition::Absent(_));
                 for (done, row) in rows.skip(parts).enumerate() {
                     if done == most {
                         let parts = parts + done;
-                        self.progress = EntryProgress { parts, stored, ..EntryProgress::default() };
+                        self.progress =
+                            EntryProgress { items: parts, stored, ..EntryProgress::default() };
                         return Ok(Applied::Partly);
                     }
-                    if let (When::Absent(now), Some(ttl)) = (rows.when(), row.ttl)
+                    if let (PutCondition::Absent(now), Some(ttl)) = (rows.when(), row.ttl)
                         && let Some(first) = row.dimensions.clone().next()
-                        && self.is_there(log, &first, row.value, &ttl, now)?
+                        && self.contains_live_row(log, &first, row.value, &ttl, now)?
                     {
                         continue;
                     }
                     if let Some(terms) = terms
-                        && !self.make_place(log, &row, terms)?
+                        && !self.remove_replaced_rows(log, &row, terms)?
                     {
                         continue;
                     }
                     stored = true;
-                    let at = at.0 + (RECORD_HEADER + row.place) as u64;
-                    let place = if row.summed { at } else { at | PLAIN };
+                    let at = at.0 + (RECORD_HEADER + row.value_offset) as u64;
+                    let place = if row.checksummed { at } else { at | NO_CHECKSUM };
                     for dimension in row.dimensions {
-                        let most = self.most.get(dimension.index).copied();
+                        let most = self.row_limits.get(dimension.index).copied();
                         if let (Some(index), Some(most)) =
                             (self.indexes.get_mut(dimension.index), most)
                         {
-                            let point = Point { ts: dimension.ts, place };
+                            let point = RowPointer { ts: dimension.ts, place };
                             if let Some(hash) = index.insert(dimension.key, point, most)
-                                && self.crowded.len() < CROWDED
+                                && self.overfull_keys.len() < MAX_OVERFULL_KEYS
                             {
-                                self.crowded.push((dimension.index, hash));
+                                self.overfull_keys.push((dimension.index, hash));
                             }
                         }
                     }
@@ -329,14 +334,18 @@ impl Store {
                 Applied::Done
             }
         };
-        self.grown += (RECORD_HEADER + entry.bytes()) as u64;
+        self.bytes_since_snapshot += (RECORD_HEADER + entry.bytes()) as u64;
         Ok(applied)
     }
 
     /// Scans a few buckets, starting at `cursor`, for rows that have expired at the wall-clock time `now` (ms). Returns
     /// the key range that has such rows, if any, and the cursor at which to continue.
     #[must_use]
-    pub fn expired(&self, cursor: ExpiryCursor, now: u64) -> (Option<Part>, Option<ExpiryCursor>) {
+    pub fn find_expired(
+        &self,
+        cursor: ExpiryCursor,
+        now: u64,
+    ) -> (Option<ExpiryRange>, Option<ExpiryCursor>) {
         let ExpiryCursor { index: at, key_hash: hash } = cursor;
         let next_index = ExpiryCursor { index: at + 1, key_hash: 0 };
         let Some((definition, index)) = self.table.indexes.get(at).zip(self.indexes.get(at)) else {
@@ -346,23 +355,24 @@ impl Store {
         if !self.expires || (definition.ttl.abs == 0 && definition.ttl.lat == 0) {
             return (None, Some(next_index));
         }
-        let (keys, next) = index.expired(hash, AT_ONCE, &ttl, now);
-        let part = keys.and_then(|keys| Some(Part { index: u16::try_from(at).ok()?, keys, ttl }));
+        let (keys, next) = index.find_expired(hash, EXPIRY_BUCKETS_PER_STEP, &ttl, now);
+        let part =
+            keys.and_then(|keys| Some(ExpiryRange { index: u16::try_from(at).ok()?, keys, ttl }));
         (part, Some(next.map_or(next_index, |key_hash| ExpiryCursor { index: at, key_hash })))
     }
 
     /// Removes and returns the keys that have exceeded their row limit since the last call.
-    pub fn crowded(&mut self) -> Vec<Part> {
-        let crowded = std::mem::take(&mut self.crowded);
+    pub fn take_overfull_keys(&mut self) -> Vec<ExpiryRange> {
+        let crowded = std::mem::take(&mut self.overfull_keys);
         let part = |(at, hash): (usize, u64)| {
             let ttl = self.table.indexes.get(at)?.retention();
-            Some(Part { index: u16::try_from(at).ok()?, keys: hash..=hash, ttl })
+            Some(ExpiryRange { index: u16::try_from(at).ok()?, keys: hash..=hash, ttl })
         };
         crowded.into_iter().filter(|_| self.expires).filter_map(part).collect()
     }
 
     /// Removes the rows in a key range that have expired at the wall-clock time `now` (ms).
-    pub fn expire(&mut self, part: &Part, now: u64) {
+    pub fn expire(&mut self, part: &ExpiryRange, now: u64) {
         if let Some(index) = self.indexes.get_mut(usize::from(part.index)) {
             index.expire(&part.keys, &part.ttl, now);
         }
@@ -402,19 +412,19 @@ impl Store {
 
     /// Returns the size of the entries applied since the snapshot.
     #[must_use]
-    pub fn grown(&self) -> u64 {
-        self.grown
+    pub fn bytes_since_snapshot(&self) -> u64 {
+        self.bytes_since_snapshot
     }
 
     /// Returns the size of the snapshot plus the entries applied since.
     #[must_use]
     pub fn disk(&self) -> u64 {
-        self.grown + self.snapshot.as_ref().map_or(0, |s| s.bytes())
+        self.bytes_since_snapshot + self.snapshot.as_ref().map_or(0, |s| s.bytes())
     }
 
     /// Returns the number of unexpired rows in a list. These are always the newest ones.
-    fn live(&self, list: &List, ttl: Retention, now: u64) -> usize {
-        if self.expires { ttl::live(list, &ttl, now) } else { list.len() }
+    fn live_rows(&self, list: &List, ttl: Retention, now: u64) -> usize {
+        if self.expires { ttl::count_live_rows(list, &ttl, now) } else { list.len() }
     }
 
     fn has_expired(&self, ttl: Retention, ts: u64, position: u64, now: u64) -> bool {
@@ -443,23 +453,23 @@ impl Store {
 }
 
 /// The format level from which log entries determine which rows expire.
-pub const EXPIRY: Level = Level(2);
+pub const LOGGED_EXPIRY_LEVEL: Level = Level(2);
 /// The format level from which every entry records its admission time.
-pub const TIMED: Level = Level(2);
+pub const TIMED_ENTRIES_LEVEL: Level = Level(2);
 /// The format level from which a put can use a single-request session.
-pub const ONCE: Level = Level(2);
+pub const SINGLE_REQUEST_LEVEL: Level = Level(2);
 /// The format level from which a put can be conditional on the newest row.
-pub const CONDITION: Level = Level(2);
+pub const CONDITIONAL_PUT_LEVEL: Level = Level(2);
 /// The maximum number of rows of a put that are applied in one step.
-const ROWS: usize = 2048;
+const ROWS_PER_STEP: usize = 2048;
 /// The maximum number of rows per step if they replace earlier rows.
-const REPLACED: usize = 256;
+const REPLACING_ROWS_PER_STEP: usize = 256;
 /// The number of buckets that one step scans for expired rows.
-const AT_ONCE: usize = 32;
+const EXPIRY_BUCKETS_PER_STEP: usize = 32;
 /// The maximum number of overfull keys that are tracked. The periodic sweep finds the others.
-const CROWDED: usize = 1024;
+const MAX_OVERFULL_KEYS: usize = 1024;
 /// The approximate size of a row in a reply, excluding its value.
-const ROW: usize = 16;
+const ROW_OVERHEAD_BYTES: usize = 16;
 
 #[cfg(test)]
 pub(crate) mod tests;

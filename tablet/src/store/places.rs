@@ -13,15 +13,15 @@ use stela_common::log::{Kind, Log, Position, ReadError, RecordRef};
 use stela_types::ids::{Offset, PartitionKey};
 
 /// The approximate distance between two marks.
-const SPARSE: u64 = 32 << 10;
+const MARK_INTERVAL_BYTES: u64 = 32 << 10;
 
 /// The sparse offset index of one partition.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Places(Vec<(Offset, Position)>);
+pub struct OffsetIndex(Vec<(Offset, Position)>);
 
 /// The reason why entries could not be read from the log.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum Unreadable {
+pub enum LookupError {
     /// The entry has been deleted from the log, or never existed.
     #[error("the log does not have entry {0} any more")]
     Gone(Offset),
@@ -33,14 +33,15 @@ pub enum Unreadable {
     Read(#[from] ReadError),
 }
 
-impl Places {
+impl OffsetIndex {
     /// Records the position of a newly appended entry.
     pub fn push(&mut self, offset: Offset, at: Position) {
         match self.0.last_mut() {
             // A truncation sets its mark before the next entry arrives. Move the mark forward to skip the records of
             // other partitions in between.
             Some((last, place)) if *last == offset => *place = (*place).max(at),
-            Some((last, place)) if *last > offset || at.0.saturating_sub(place.0) < SPARSE => {}
+            Some((last, place))
+                if *last > offset || at.0.saturating_sub(place.0) < MARK_INTERVAL_BYTES => {}
             _ => self.0.push((offset, at)),
         }
     }
@@ -87,20 +88,20 @@ impl Places {
 /// Fails if the log no longer has the entries or cannot be read.
 pub fn read_entries(
     log: &Log,
-    offset_index: &Places,
+    offset_index: &OffsetIndex,
     key: PartitionKey,
     from: Offset,
     to: Offset,
     budget: usize,
-) -> Result<Vec<RecordRef>, Unreadable> {
+) -> Result<Vec<RecordRef>, LookupError> {
     let mut found = Vec::new();
     let (mut next, mut bytes) = (from, 0);
     'marks: while next <= to {
-        let (place, until) = offset_index.find(next).ok_or(Unreadable::Gone(next))?;
+        let (place, until) = offset_index.find(next).ok_or(LookupError::Gone(next))?;
         let mut walk = log.walk(place);
         loop {
             let at = walk.position();
-            let Some(record) = walk.next() else { return Err(Unreadable::Missing(next)) };
+            let Some(record) = walk.next() else { return Err(LookupError::Missing(next)) };
             if record.partition != key || record.kind != Kind::Entry || record.offset != next {
                 continue;
             }
@@ -126,8 +127,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_truncation_s_mark_moves_to_the_entry_that_comes() {
-        let mut places = Places::default();
+    fn truncation_mark_moves_to_the_next_entry() {
+        let mut places = OffsetIndex::default();
         places.push(Offset(1), Position(100));
         places.push(Offset(2), Position(200));
         places.truncate(Offset(1), Position(300));

@@ -5,12 +5,12 @@ use bytes::Bytes;
 use stela_common::log::Log;
 use stela_types::code::{Code, Refusal};
 
-use super::list::{List, Point};
-use super::values::{Damaged, Values};
-use super::{ROW, Store};
+use super::list::{List, RowPointer};
+use super::values::{CorruptValue, ValueFiles};
+use super::{ROW_OVERHEAD_BYTES, Store};
 
 /// The maximum number of rows located while the lock is held. A scan may exceed it to finish the rows of one timestamp.
-const AT_ONCE: usize = 16_384;
+const MAX_ROWS_PER_SCAN: usize = 16_384;
 
 /// The comparison between a row's timestamp and the requested one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -74,7 +74,7 @@ pub struct Range {
 
 /// Selects the rows of a key to count.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Filter {
+pub struct CountFilter {
     /// The newest timestamp. 0 means no upper bound.
     pub newest: u64,
     /// The comparison with `newest`: [`Match::Le`] or [`Match::Lt`]. [`Match::Eq`] is treated as [`Match::Le`].
@@ -98,7 +98,7 @@ pub struct Scanned {
 
 /// The part of a range that a scan has not returned.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Rest {
+pub struct ScanRemainder {
     /// Whether there are no more rows.
     pub finished: bool,
     /// The number of remaining rows with the same timestamp as the last returned row.
@@ -108,12 +108,12 @@ pub struct Rest {
 /// Rows whose values must still be read.
 #[derive(Debug)]
 pub struct FoundRows {
-    points: Vec<Point>,
+    points: Vec<RowPointer>,
     /// The remainder of the range after `points`.
-    rest: Rest,
+    rest: ScanRemainder,
     oldest_first: bool,
     bytes: usize,
-    values: Values,
+    values: ValueFiles,
 }
 
 impl FoundRows {
@@ -122,9 +122,9 @@ impl FoundRows {
     ///
     /// # Errors
     /// Fails if a value is corrupt.
-    pub fn read(self) -> Result<Scanned, Damaged> {
+    pub fn read(self) -> Result<Scanned, CorruptValue> {
         let mut rows = Vec::with_capacity(self.points.len());
-        let rest = self.see(|ts, value| rows.push((ts, Bytes::copy_from_slice(value))))?;
+        let rest = self.visit(|ts, value| rows.push((ts, Bytes::copy_from_slice(value))))?;
         Ok(Scanned { rows, finished: rest.finished })
     }
 
@@ -133,8 +133,8 @@ impl FoundRows {
     ///
     /// # Errors
     /// Fails if a value is corrupt. The caller must then discard the rows that it has received.
-    pub fn see(self, mut row: impl FnMut(u64, &[u8])) -> Result<Rest, Damaged> {
-        self.see_while(|ts, value| {
+    pub fn visit(self, mut row: impl FnMut(u64, &[u8])) -> Result<ScanRemainder, CorruptValue> {
+        self.visit_while(|ts, value| {
             row(ts, value);
             true
         })
@@ -144,7 +144,10 @@ impl FoundRows {
     ///
     /// # Errors
     /// Fails if a value is corrupt.
-    pub fn see_while(self, mut row: impl FnMut(u64, &[u8]) -> bool) -> Result<Rest, Damaged> {
+    pub fn visit_while(
+        self,
+        mut row: impl FnMut(u64, &[u8]) -> bool,
+    ) -> Result<ScanRemainder, CorruptValue> {
         let (mut bytes, mut last, mut wanted) = (0, None, true);
         let mut values = self.values.reader();
         for (at, point) in self.points.iter().enumerate() {
@@ -155,10 +158,10 @@ impl FoundRows {
                 let same = self.points[at..].iter().take_while(|p| last == Some(p.ts)).count();
                 let to_end = at + same == self.points.len();
                 let left = same + if to_end && same > 0 { self.rest.left } else { 0 };
-                return Ok(Rest { finished: false, left });
+                return Ok(ScanRemainder { finished: false, left });
             }
-            bytes += ROW
-                + values.see(point.place, |value| {
+            bytes += ROW_OVERHEAD_BYTES
+                + values.with_value(point.place, |value| {
                     wanted = row(point.ts, value);
                     value.len()
                 })?;
@@ -170,12 +173,12 @@ impl FoundRows {
     /// Prefetches the values into the CPU cache, and returns their approximate size. They are scattered across the
     /// files, so requesting them together avoids a serial cache miss for each one.
     #[must_use]
-    pub fn fetch(&self) -> usize {
+    pub fn prefetch(&self) -> usize {
         let mut values = self.values.reader();
         for point in &self.points {
-            values.fetch(point.place);
+            values.prefetch_head(point.place);
         }
-        let lens = self.points.iter().map(|p| values.fetch_rest(p.place));
+        let lens = self.points.iter().map(|p| values.prefetch_rest(p.place));
         lens.sum::<usize>().min(self.bytes)
     }
 
@@ -199,30 +202,39 @@ impl FoundRows {
 }
 
 /// The remainder of a range that was returned completely.
-const WHOLE: Rest = Rest { finished: true, left: 0 };
+const NO_REMAINDER: ScanRemainder = ScanRemainder { finished: true, left: 0 };
 
 fn invalid(text: &str) -> Refusal {
     Refusal::new(Code::InvalidParameter, text)
 }
 
-const KIND: &str = "st/et sub key type is invalid";
-const ARGS: &str = "invalid args";
+const INVALID_MATCH_KIND: &str = "st/et sub key type is invalid";
+const INVALID_ARGS: &str = "invalid args";
 
 /// Returns the oldest unexpired rows of a key in `[oldest, newest]`, in ascending order.
-fn oldest(list: &List, live: usize, range: &Range) -> Result<(Vec<Point>, Rest), Refusal> {
+fn find_oldest_first(
+    list: &List,
+    live: usize,
+    range: &Range,
+) -> Result<(Vec<RowPointer>, ScanRemainder), Refusal> {
     if range.distinct || range.at_least != 0 {
-        return Err(invalid(ARGS));
+        return Err(invalid(INVALID_ARGS));
     }
     let from = if range.newest == 0 { 0 } else { list.newer_than(range.newest) };
     let to = list.not_older_than(range.oldest).min(live);
     // `skip` only applies to rows with the oldest timestamp.
     let of_oldest = to.saturating_sub(list.newer_than(range.oldest));
     let to = to - of_oldest.min(range.skip as usize);
-    let limit = if range.limit == 0 { AT_ONCE } else { AT_ONCE.min(range.limit as usize) };
+    let limit = if range.limit == 0 {
+        MAX_ROWS_PER_SCAN
+    } else {
+        MAX_ROWS_PER_SCAN.min(range.limit as usize)
+    };
     let begin = to.saturating_sub(limit).max(from);
-    let mut points: Vec<Point> = list.from(begin).take(to.saturating_sub(begin)).collect();
+    let mut points: Vec<RowPointer> =
+        list.iter_from(begin).take(to.saturating_sub(begin)).collect();
     points.reverse();
-    Ok((points, Rest { finished: begin <= from, left: 0 }))
+    Ok((points, ScanRemainder { finished: begin <= from, left: 0 }))
 }
 
 impl Store {
@@ -241,11 +253,11 @@ impl Store {
         let (index, ttl) = self.index(index)?;
         let Get { ts, kind, oldest, oldest_kind } = *get;
         if matches!(oldest_kind, Match::Le | Match::Lt) {
-            return Err(invalid(KIND));
+            return Err(invalid(INVALID_MATCH_KIND));
         }
         let one = kind == Match::Eq && oldest_kind == Match::Eq;
         if ts != 0 && (ts < oldest || (one && ts != oldest)) {
-            return Err(invalid(ARGS));
+            return Err(invalid(INVALID_ARGS));
         }
         let list = index.get(key).ok_or(Code::KeyNotFound)?;
         let position = match kind {
@@ -268,12 +280,12 @@ impl Store {
             Match::Ge | Match::Le | Match::Lt => found >= oldest,
         };
         let point = list
-            .from(position)
+            .iter_from(position)
             .next()
             .filter(|p| matches(p.ts) && bound(p.ts))
             .filter(|p| !self.has_expired(ttl, p.ts, position as u64, now))
             .ok_or(Code::KeyNotFound)?;
-        Ok(self.found(log, vec![point], WHOLE, usize::MAX))
+        Ok(self.found(log, vec![point], NO_REMAINDER, usize::MAX))
     }
 
     /// Finds the rows of a key in `(oldest, newest]`, newest first.
@@ -293,22 +305,22 @@ impl Store {
             return Err(Code::StartBeforeEnd.into());
         }
         if range.limit != 0 && range.at_least > range.limit {
-            return Err(invalid(ARGS));
+            return Err(invalid(INVALID_ARGS));
         }
         let Some(list) = index.get(key) else {
-            let found = self.found(log, Vec::new(), WHOLE, range.bytes);
+            let found = self.found(log, Vec::new(), NO_REMAINDER, range.bytes);
             return Ok(FoundRows { oldest_first: range.oldest_first, ..found });
         };
         if range.oldest_first {
-            let live = self.live(list, ttl, now);
-            let (points, rest) = oldest(list, live, &range)?;
+            let live = self.live_rows(list, ttl, now);
+            let (points, rest) = find_oldest_first(list, live, &range)?;
             let found = self.found(log, points, rest, range.bytes);
             return Ok(FoundRows { oldest_first: true, ..found });
         }
         let (limit, at_least) = (range.limit as usize, range.at_least as usize);
         let start = if range.newest == 0 { 0 } else { list.newer_than(range.newest) };
-        let live = self.live(list, ttl, now);
-        let capacity = if limit == 0 { live } else { live.min(limit) }.min(AT_ONCE);
+        let live = self.live_rows(list, ttl, now);
+        let capacity = if limit == 0 { live } else { live.min(limit) }.min(MAX_ROWS_PER_SCAN);
         let (mut points, mut finished) = (Vec::with_capacity(capacity), true);
         let (mut last, mut passed) = (None, start);
         let mut skip = match range.left {
@@ -319,7 +331,7 @@ impl Store {
             }
             _ => range.skip as usize,
         };
-        for point in list.from(start).take(live.saturating_sub(start)) {
+        for point in list.iter_from(start).take(live.saturating_sub(start)) {
             if point.ts <= range.oldest && points.len() >= at_least {
                 // A client that wants rows with timestamp 0 sets `at_least` to its limit.
                 finished = range.oldest != 0 || limit == 0 || at_least != limit;
@@ -329,7 +341,8 @@ impl Store {
             if range.distinct && same_timestamp {
                 continue;
             }
-            let full = points.len() >= AT_ONCE && (!same_timestamp || points.len() >= AT_ONCE * 4);
+            let full = points.len() >= MAX_ROWS_PER_SCAN
+                && (!same_timestamp || points.len() >= MAX_ROWS_PER_SCAN * 4);
             if (limit != 0 && points.len() >= limit) || full {
                 finished = false;
                 break;
@@ -343,12 +356,18 @@ impl Store {
             points.push(point);
         }
         let left = last.map_or(0, |last| list.not_older_than(last).saturating_sub(passed));
-        Ok(self.found(log, points, Rest { finished, left }, range.bytes))
+        Ok(self.found(log, points, ScanRemainder { finished, left }, range.bytes))
     }
 
-    fn found(&self, log: &Log, points: Vec<Point>, rest: Rest, bytes: usize) -> FoundRows {
+    fn found(
+        &self,
+        log: &Log,
+        points: Vec<RowPointer>,
+        rest: ScanRemainder,
+        bytes: usize,
+    ) -> FoundRows {
         let places = points.iter().map(|p| p.place);
-        let values = Values::new(log, self.snapshot.as_ref(), places);
+        let values = ValueFiles::new(log, self.snapshot.as_ref(), places);
         FoundRows { points, rest, oldest_first: false, bytes, values }
     }
 
@@ -361,7 +380,7 @@ impl Store {
         &self,
         index: u32,
         key: &[u8],
-        filter: Option<&Filter>,
+        filter: Option<&CountFilter>,
         now: u64,
     ) -> Result<u64, Refusal> {
         let (index, ttl) = self.index(index)?;
@@ -370,10 +389,10 @@ impl Store {
         if matches!(filter.newest_kind, Match::Gt | Match::Ge)
             || !matches!(filter.oldest_kind, Match::Gt | Match::Ge)
         {
-            return Err(invalid(KIND));
+            return Err(invalid(INVALID_MATCH_KIND));
         }
         if filter.newest != 0 && filter.newest < filter.oldest {
-            return Err(invalid(ARGS));
+            return Err(invalid(INVALID_ARGS));
         }
         let Some(list) = list else { return Ok(0) };
         let from = match (filter.newest, filter.newest_kind) {
@@ -386,12 +405,12 @@ impl Store {
             (oldest, Match::Ge) => list.newer_than(oldest - 1),
             (oldest, _) => list.newer_than(oldest),
         };
-        let to = to.min(self.live(list, ttl, now));
+        let to = to.min(self.live_rows(list, ttl, now));
         if !filter.distinct {
             return Ok(to.saturating_sub(from) as u64);
         }
         let mut last = None;
-        let times = list.from(from).take(to.saturating_sub(from));
+        let times = list.iter_from(from).take(to.saturating_sub(from));
         Ok(times.filter(|p| last.replace(p.ts) != Some(p.ts)).count() as u64)
     }
 }

@@ -16,15 +16,15 @@ use stela_common::log::{End, Kind, Log, Position, Record, Recovery};
 use stela_replica::epochs::Epochs;
 use stela_types::ids::{Epoch, Offset, PartitionKey};
 
-use super::checkpoint::Saved;
-use super::places::Places;
+use super::checkpoint::SavedIndexes;
+use super::places::OffsetIndex;
 use crate::snapshot::Snapshot;
 use crate::snapshot::files::FoundSnapshots;
 use stela_shard::dedup::Dedup;
 
 /// The location of a live log entry, which no later record has invalidated.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Loading {
+pub struct EntryLocation {
     /// The offset of the entry.
     pub offset: Offset,
     /// The epoch of the entry.
@@ -35,7 +35,7 @@ pub struct Loading {
 
 /// The state of one partition, recovered from its snapshot and the log.
 #[derive(Clone, Debug, Default)]
-pub struct Loaded {
+pub struct RecoveredReplica {
     /// The snapshot, which contains the earlier entries.
     pub snapshot: Option<Arc<Snapshot>>,
     /// The position at which replay starts. Earlier records of the partition are obsolete (R26).
@@ -55,21 +55,21 @@ pub struct Loaded {
     /// The request IDs for deduplication, as of the snapshot or the saved indexes (R32).
     pub dedup: Dedup,
     /// The log positions of the entries, including entries in the snapshot that are still in the log.
-    pub places: Places,
+    pub places: OffsetIndex,
     /// The entries after the snapshot.
-    pub entries: Vec<Loading>,
+    pub entries: Vec<EntryLocation>,
     /// The indexes saved at a clean shutdown, which cover the entries between the snapshot and `entries`.
-    pub saved: Option<Saved>,
+    pub saved: Option<SavedIndexes>,
     /// Whether the partition was dropped.
     pub purged: bool,
     /// Whether the partition's records may be deleted from the log.
     pub released: bool,
     /// The error of an unusable local snapshot. It is ignored if the log still has all entries.
-    wrong: Option<String>,
+    snapshot_error: Option<String>,
     /// The offset after which entries are missing. A later record that invalidates them clears the gap.
-    gap: Option<Offset>,
+    gap_after: Option<Offset>,
     /// The offset of the last entry in `places` that precedes `replay_from`.
-    dead: Option<Offset>,
+    last_obsolete: Option<Offset>,
 }
 
 /// Replays the log on top of the snapshots in `found`, and returns the state of each partition.
@@ -78,13 +78,15 @@ pub fn replay(
     log: &Log,
     recovery: &Recovery,
     found: &BTreeMap<PartitionKey, FoundSnapshots>,
-) -> BTreeMap<PartitionKey, Loaded> {
-    let mut loaded: BTreeMap<PartitionKey, Loaded> =
-        found.iter().map(|(key, found)| (*key, Loaded::begin(found))).collect();
+) -> BTreeMap<PartitionKey, RecoveredReplica> {
+    let mut loaded: BTreeMap<PartitionKey, RecoveredReplica> = found
+        .iter()
+        .map(|(key, found)| (*key, RecoveredReplica::from_local_snapshot(found)))
+        .collect();
     let mut walk = log.walk(log.start());
     while let Some((at, record)) = walk.next_at() {
         if !matches!(record.kind, Kind::Ends | Kind::Vote | Kind::Note) {
-            loaded.entry(record.partition).or_default().take(at, &record, found);
+            loaded.entry(record.partition).or_default().replay_record(at, &record, found);
         }
     }
     for key in recovery.ends.keys() {
@@ -101,18 +103,18 @@ pub fn replay(
             let partition = loaded.entry(*key).or_default();
             // Corruption is harmless if the snapshot covers that part of the log.
             if end > partition.replay_from {
-                partition.damaged("its entries in the log are damaged");
+                partition.mark_corrupt("its entries in the log are damaged");
             }
         }
     }
     loaded
 }
 
-impl Loaded {
+impl RecoveredReplica {
     /// Returns the position from which the log must be retained to recover this replica again, or `None` if the log is
     /// not needed.
     #[must_use]
-    pub fn needs(&self) -> Option<Position> {
+    pub fn retain_from(&self) -> Option<Position> {
         if self.released {
             return None;
         }
@@ -124,7 +126,7 @@ impl Loaded {
 
     /// Returns the position at which the next recovery starts to replay. Earlier records are not needed.
     #[must_use]
-    pub fn counts_from(&self) -> Position {
+    pub fn replay_start(&self) -> Position {
         let first = self.entries.first().filter(|_| !self.installed && self.saved.is_none());
         first.map_or(self.replay_from, |first| first.at)
     }
@@ -134,20 +136,20 @@ impl Loaded {
     pub fn release(&mut self) {
         self.released = true;
         self.entries.clear();
-        (self.last, self.commit) = (self.base(), self.base());
+        (self.last, self.commit) = (self.snapshot_offset(), self.snapshot_offset());
         self.epochs.truncate(self.last);
-        self.damaged("its entries were moved to lost+found");
+        self.mark_corrupt("its entries were moved to lost+found");
     }
 
-    fn begin(found: &FoundSnapshots) -> Self {
-        match (&found.local, &found.wrong) {
-            (Some(snapshot), _) => Self::of(snapshot, snapshot.header().replay_from),
-            (None, error) => Self { wrong: error.clone(), ..Self::default() },
+    fn from_local_snapshot(found: &FoundSnapshots) -> Self {
+        match (&found.local, &found.local_error) {
+            (Some(snapshot), _) => Self::from_snapshot(snapshot, snapshot.header().replay_from),
+            (None, error) => Self { snapshot_error: error.clone(), ..Self::default() },
         }
     }
 
     /// Returns the state that a snapshot records.
-    fn of(snapshot: &Arc<Snapshot>, replay_from: Position) -> Self {
+    fn from_snapshot(snapshot: &Arc<Snapshot>, replay_from: Position) -> Self {
         let header = snapshot.header();
         Self {
             replay_from,
@@ -162,57 +164,57 @@ impl Loaded {
         }
     }
 
-    fn damaged(&mut self, reason: impl Into<String>) {
+    fn mark_corrupt(&mut self, reason: impl Into<String>) {
         self.damage.get_or_insert_with(|| reason.into());
     }
 
-    fn base(&self) -> Offset {
+    fn snapshot_offset(&self) -> Offset {
         self.snapshot.as_ref().map_or(Offset(0), |s| s.header().offset)
     }
 
-    fn take(
+    fn replay_record(
         &mut self,
         at: Position,
         record: &Record<'_>,
         found: &BTreeMap<PartitionKey, FoundSnapshots>,
     ) {
         if at < self.replay_from {
-            return self.pass(at, record);
+            return self.index_obsolete_record(at, record);
         }
-        self.cross();
+        self.enter_live_records();
         if record.kind != Kind::Purge {
             self.purged = false;
         }
         match record.kind {
-            Kind::Entry => self.entry(at, record),
+            Kind::Entry => self.append_entry(at, record),
             Kind::EpochStart => self.epoch = self.epoch.max(record.epoch),
             Kind::Truncate => self.truncate(record.offset, at),
             Kind::Purge if record.offset == Offset(0) || record.offset >= self.last => {
                 *self = Self { purged: true, ..Self::default() };
             }
             // This version never writes a partial purge. The replica must not claim entries that it cannot read.
-            Kind::Purge => self.damaged("a part of it was purged by another version"),
+            Kind::Purge => self.mark_corrupt("a part of it was purged by another version"),
             Kind::Installed => self.install(at, record, found.get(&record.partition)),
             Kind::Ends | Kind::Vote | Kind::Note => {}
         }
     }
 
     /// Handles a record before `replay_from`, for which only the positions of entries are recorded.
-    fn pass(&mut self, at: Position, record: &Record<'_>) {
+    fn index_obsolete_record(&mut self, at: Position, record: &Record<'_>) {
         match record.kind {
             Kind::Entry => {
-                if self.dead.map(Offset::next) != Some(record.offset) {
-                    self.places = Places::default();
+                if self.last_obsolete.map(Offset::next) != Some(record.offset) {
+                    self.places = OffsetIndex::default();
                 }
                 self.places.push(record.offset, at);
-                self.dead = Some(record.offset);
+                self.last_obsolete = Some(record.offset);
             }
-            Kind::Truncate if self.dead.is_some_and(|last| record.offset < last) => {
+            Kind::Truncate if self.last_obsolete.is_some_and(|last| record.offset < last) => {
                 self.places.truncate(record.offset, at);
-                self.dead = Some(record.offset);
+                self.last_obsolete = Some(record.offset);
             }
             Kind::Purge | Kind::Installed => {
-                (self.places, self.dead) = (Places::default(), None);
+                (self.places, self.last_obsolete) = (OffsetIndex::default(), None);
             }
             Kind::Truncate | Kind::EpochStart | Kind::Ends | Kind::Vote | Kind::Note => {}
         }
@@ -220,18 +222,18 @@ impl Loaded {
 
     /// Marks the transition from obsolete to live records. The positions of obsolete entries are kept only if they are
     /// contiguous with the live ones.
-    fn cross(&mut self) {
-        if self.dead.take().is_some_and(|last| last != self.last) {
-            self.places = Places::default();
+    fn enter_live_records(&mut self) {
+        if self.last_obsolete.take().is_some_and(|last| last != self.last) {
+            self.places = OffsetIndex::default();
         }
     }
 
-    fn entry(&mut self, at: Position, record: &Record<'_>) {
-        if self.gap.is_some() {
+    fn append_entry(&mut self, at: Position, record: &Record<'_>) {
+        if self.gap_after.is_some() {
             return;
         }
         if record.offset != self.last.next() {
-            self.gap = Some(self.last);
+            self.gap_after = Some(self.last);
             return;
         }
         self.last = record.offset;
@@ -240,22 +242,22 @@ impl Loaded {
             self.epochs.push(record.epoch, record.offset);
         }
         self.places.push(record.offset, at);
-        self.entries.push(Loading { offset: record.offset, epoch: record.epoch, at });
+        self.entries.push(EntryLocation { offset: record.offset, epoch: record.epoch, at });
         let committed = Offset(record.offset.0.saturating_sub(u64::from(record.commit_lag)));
         self.commit = self.commit.max(committed);
     }
 
     fn truncate(&mut self, to: Offset, at: Position) {
-        if self.gap.is_some_and(|gap| to > gap) || to > self.last {
+        if self.gap_after.is_some_and(|gap| to > gap) || to > self.last {
             // Some of the entries that the truncation keeps are missing.
-            self.gap.get_or_insert(self.last);
+            self.gap_after.get_or_insert(self.last);
             return;
         }
-        self.gap = None;
-        if to < self.base() {
-            return self.damaged(format!(
+        self.gap_after = None;
+        if to < self.snapshot_offset() {
+            return self.mark_corrupt(format!(
                 "entries above {to} were cut, but its snapshot has them up to {}",
-                self.base()
+                self.snapshot_offset()
             ));
         }
         self.last = to;
@@ -272,29 +274,29 @@ impl Loaded {
         let file = id.and_then(|id| found?.installed.get(&id));
         *self = match file {
             Some(Ok(snapshot)) if snapshot.header().offset == record.offset => {
-                Self { installed: true, ..Self::of(snapshot, at) }
+                Self { installed: true, ..Self::from_snapshot(snapshot, at) }
             }
-            Some(Ok(_)) => Self::without("the snapshot that it got is another one"),
-            Some(Err(error)) => Self::without(&error.to_string()),
-            None => Self::without("the snapshot that it got is not there any more"),
+            Some(Ok(_)) => Self::corrupt("the snapshot that it got is another one"),
+            Some(Err(error)) => Self::corrupt(&error.to_string()),
+            None => Self::corrupt("the snapshot that it got is not there any more"),
         };
         // The replica keeps its own epoch. The epochs in which the sender of the snapshot acted do not count.
         self.epoch = epoch.max(record.epoch);
     }
 
-    fn without(reason: &str) -> Self {
+    fn corrupt(reason: &str) -> Self {
         Self { damage: Some(reason.to_owned()), ..Self::default() }
     }
 
     fn finish(&mut self, end: Option<&End>) {
-        self.cross();
+        self.enter_live_records();
         if self.purged {
             return;
         }
-        let snapshot_error = self.wrong.take();
-        if let Some(gap) = self.gap {
+        let snapshot_error = self.snapshot_error.take();
+        if let Some(gap) = self.gap_after {
             let missing = || format!("the log does not have its entries behind {gap}");
-            self.damaged(snapshot_error.clone().unwrap_or_else(missing));
+            self.mark_corrupt(snapshot_error.clone().unwrap_or_else(missing));
         }
         let (last, epoch) = (self.last, self.epochs.epoch_at(self.last));
         match end {
@@ -305,11 +307,11 @@ impl Loaded {
                         "it ends with entry {last} of epoch {epoch}, but had entry {} of epoch {}",
                         end.offset, end.epoch
                     );
-                    self.damaged(snapshot_error.unwrap_or(missing));
+                    self.mark_corrupt(snapshot_error.unwrap_or(missing));
                 }
             }
             None if self.snapshot.is_some() || snapshot_error.is_some() => {
-                self.damaged("its log does not know of it");
+                self.mark_corrupt("its log does not know of it");
             }
             None => {}
         }

@@ -18,26 +18,28 @@ use stela_types::row;
 use stela_types::time_unit::Retention;
 
 use super::Store;
-use super::delete::take;
-use super::entry::{Dimension, Row, Terms};
-use super::values::Damaged;
+use super::delete::remove_row;
+use super::entry::{Dimension, ReplaceTerms, Row};
+use super::values::CorruptValue;
 
 /// The index whose key and timestamp identify a row.
-const FIRST: usize = 0;
+const IDENTITY_INDEX: usize = 0;
 
 impl Store {
     /// Removes the rows that `row` replaces. Returns whether `row` should be stored.
     ///
     /// # Errors
     /// Fails if a value cannot be read.
-    pub(super) fn make_place(
+    pub(super) fn remove_replaced_rows(
         &mut self,
         log: &Log,
         row: &Row<'_>,
-        terms: Terms<'_>,
-    ) -> Result<bool, Damaged> {
-        let Some(first) = first(row) else { return self.make_place_beside(log, row) };
-        let earlier = self.at(&first);
+        terms: ReplaceTerms<'_>,
+    ) -> Result<bool, CorruptValue> {
+        let Some(first) = identity_dimension(row) else {
+            return self.remove_copies_of_row(log, row);
+        };
+        let earlier = self.rows_at(&first);
         if earlier.is_empty() {
             return Ok(true);
         }
@@ -45,24 +47,26 @@ impl Store {
             // An index that the leader did not know when it wrote the entry has no rows.
             let mut ttls: Vec<Retention> = terms.ttls().collect();
             ttls.resize(self.indexes.len(), Retention::default());
-            self.delete_elsewhere(log, FIRST, &earlier, &ttls, terms.now)?;
+            self.delete_from_other_indexes(log, IDENTITY_INDEX, &earlier, &ttls, terms.now)?;
         }
-        earlier.into_iter().for_each(|point| take(&mut self.indexes[FIRST], first.key, point));
+        earlier
+            .into_iter()
+            .for_each(|point| remove_row(&mut self.indexes[IDENTITY_INDEX], first.key, point));
         Ok(true)
     }
 
     /// Handles a row that arrives without its key for the first index. Such a row can replace only a copy of itself.
-    fn make_place_beside(&mut self, log: &Log, row: &Row<'_>) -> Result<bool, Damaged> {
-        let Some(identity_key) = self.known_by(row.value) else { return Ok(true) };
+    fn remove_copies_of_row(&mut self, log: &Log, row: &Row<'_>) -> Result<bool, CorruptValue> {
+        let Some(identity_key) = self.identity_key_of(row.value) else { return Ok(true) };
         let Some(any) = row.dimensions.clone().next() else { return Ok(false) };
-        let first = Dimension { index: FIRST, ts: any.ts, key: &identity_key };
-        if !self.has(log, &first, row.value)? {
+        let first = Dimension { index: IDENTITY_INDEX, ts: any.ts, key: &identity_key };
+        if !self.contains_row(log, &first, row.value)? {
             return Ok(false);
         }
         for dimension in row.dimensions {
-            for point in self.at(&dimension) {
-                if self.see(log, point, |value| value == row.value)? {
-                    take(&mut self.indexes[dimension.index], dimension.key, point);
+            for point in self.rows_at(&dimension) {
+                if self.with_value(log, point, |value| value == row.value)? {
+                    remove_row(&mut self.indexes[dimension.index], dimension.key, point);
                 }
             }
         }
@@ -70,13 +74,13 @@ impl Store {
     }
 
     /// Returns the key of a row in the first index, or `None` if `value` is not a valid row.
-    fn known_by(&self, value: &[u8]) -> Option<Bytes> {
+    fn identity_key_of(&self, value: &[u8]) -> Option<Bytes> {
         let values = row::decode(&self.table.columns, value).ok()?;
-        Some(self.table.key(self.table.indexes.get(FIRST)?, &values))
+        Some(self.table.key(self.table.indexes.get(IDENTITY_INDEX)?, &values))
     }
 }
 
 /// Returns the key and timestamp that identify a row, if the put includes them.
-fn first<'a>(row: &Row<'a>) -> Option<Dimension<'a>> {
-    row.dimensions.clone().find(|dimension| dimension.index == FIRST)
+fn identity_dimension<'a>(row: &Row<'a>) -> Option<Dimension<'a>> {
+    row.dimensions.clone().find(|dimension| dimension.index == IDENTITY_INDEX)
 }

@@ -5,20 +5,20 @@ use stela_common::log::{self, Log};
 use stela_types::ids::{Offset, PartitionKey};
 
 use super::entry::{Entry, Malformed};
-use super::places::{self, Places, Unreadable};
+use super::places::{self, LookupError, OffsetIndex};
 use super::{Applied, Store};
 use stela_shard::dedup::Dedup;
 use stela_shard::replica::ApplyError;
 
 /// The number of bytes that are read from the log at a time.
-const BUDGET: usize = 1 << 20;
+const READ_BATCH_BYTES: usize = 1 << 20;
 
 /// The reason why committed entries cannot be reapplied.
 #[derive(Debug, thiserror::Error)]
 pub enum ReplayError {
     /// The entries cannot be read from the log.
     #[error(transparent)]
-    Read(#[from] Unreadable),
+    Read(#[from] LookupError),
     /// A log record failed verification.
     #[error("entry {offset}: {cause}")]
     CorruptRecord {
@@ -59,16 +59,16 @@ pub enum ReplayError {
 
 /// The entries of one partition in the log.
 #[derive(Clone, Copy)]
-pub struct Source<'a> {
+pub struct ReplaySource<'a> {
     /// The log that contains the entries.
     pub log: &'a Log,
     /// The positions of the entries.
-    pub places: &'a Places,
+    pub places: &'a OffsetIndex,
     /// The partition.
     pub key: PartitionKey,
 }
 
-impl Source<'_> {
+impl ReplaySource<'_> {
     /// Verifies and applies the entries `from..=to`, and records their request IDs in `dedup`. Stops early if
     /// `should_continue` returns false. Returns the offset of the last applied entry.
     ///
@@ -84,7 +84,8 @@ impl Source<'_> {
     ) -> Result<Offset, ReplayError> {
         let mut next = from;
         while next <= to && should_continue() {
-            let records = places::read_entries(self.log, self.places, self.key, next, to, BUDGET)?;
+            let records =
+                places::read_entries(self.log, self.places, self.key, next, to, READ_BATCH_BYTES)?;
             for record in records {
                 let offset = next;
                 match log::parse(record.raw()).next() {

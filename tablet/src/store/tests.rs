@@ -14,13 +14,13 @@ use stela_types::ids::{Epoch, Offset, PartitionKey, TableId};
 use stela_types::row::{self, Value};
 use stela_types::schema::{self, Column, ColumnType, TtlKind};
 
-use super::entry::Which;
-use super::places::{Unreadable, read_entries};
-use super::query::{Filter, Get, Match, Range, Rest, Scanned};
-use super::recover::{Loaded, replay};
-use super::traverse::{Page, Pages};
+use super::entry::RowSelector;
+use super::places::{LookupError, read_entries};
+use super::query::{CountFilter, Get, Match, Range, ScanRemainder, Scanned};
+use super::recover::{RecoveredReplica, replay};
+use super::traverse::{Page, PageRequest};
 use super::*;
-use crate::replica::loading::{Pending, Ready, make};
+use crate::replica::loading::{LoadedStore, PendingLoad, load_group};
 use crate::snapshot::Header;
 use crate::snapshot::write::Writer;
 use stela_shard::dedup::{Dedup, RequestStatus};
@@ -28,12 +28,12 @@ use stela_shard::dedup::{Dedup, RequestStatus};
 const KEY: PartitionKey = PartitionKey { tid: TableId(7), pid: stela_types::ids::PartitionId(1) };
 
 /// Returns a schemaless table with one index.
-pub(crate) fn plain() -> Table {
+pub(crate) fn schemaless_table() -> Table {
     Table { tid: TableId(7), db: "db".into(), created_index: 3, ..Table::new("t", 2, 1) }
 }
 
 /// Returns a table with two indexes, the second of which has a timestamp column.
-pub(crate) fn with_times() -> Table {
+pub(crate) fn table_with_ts_index() -> Table {
     let column = |name: &str, kind, not_null| Column { name: name.into(), kind, not_null };
     let index = |name: &str, ts: Option<&str>| schema::Index {
         ts: ts.map(Into::into),
@@ -45,7 +45,7 @@ pub(crate) fn with_times() -> Table {
             column("t", ColumnType::BigInt, false),
         ],
         indexes: vec![index("plain", None), index("timed", Some("t"))],
-        ..plain()
+        ..schemaless_table()
     }
 }
 
@@ -58,22 +58,22 @@ fn open_with(dir: &std::path::Path, segment_bytes: u64) -> (Log, Recovery) {
     Log::open(Disk::real(), dir, options, |e| panic!("{e}")).unwrap()
 }
 
-pub(crate) fn an_empty_log() -> (Log, tempfile::TempDir) {
+pub(crate) fn empty_log() -> (Log, tempfile::TempDir) {
     let dir = tempfile::tempdir().unwrap();
     (open(dir.path()).0, dir)
 }
 
 /// A log, and a model of the live entries of one partition in it.
-struct Scene {
+struct LogFixture {
     log: Log,
     dir: tempfile::TempDir,
     entries: Vec<(Epoch, u64, Bytes)>,
     session: (u64, u64),
 }
 
-impl Scene {
+impl LogFixture {
     fn new() -> Self {
-        let (log, dir) = an_empty_log();
+        let (log, dir) = empty_log();
         Self { log, dir, entries: vec![], session: (0, 0) }
     }
 
@@ -116,16 +116,16 @@ impl Scene {
         self.record(Kind::Entry, PartitionKey::new(9, 9), 1, 1, 0, &vec![7; bytes]);
     }
 
-    fn loaded(&self) -> Loaded {
+    fn loaded(&self) -> RecoveredReplica {
         replay(&self.log, &Recovery::default(), &BTreeMap::new()).remove(&KEY).unwrap_or_default()
     }
 
     /// Loads the store in the same way as at startup.
-    fn ready(&self) -> Ready {
+    fn ready(&self) -> LoadedStore {
         let mut loaded = self.loaded();
-        let pending = vec![Pending::new(KEY, Arc::new(plain()), &mut loaded)];
+        let pending = vec![PendingLoad::new(KEY, Arc::new(schemaless_table()), &mut loaded)];
         let mut made = None;
-        make(pending, &self.log, || true, |_, _, ready| made = Some(ready));
+        load_group(pending, &self.log, || true, |_, _, ready| made = Some(ready));
         made.unwrap()
     }
 
@@ -172,7 +172,7 @@ impl Store {
         cursor: &[u8],
         now: u64,
     ) -> Result<Page, Refusal> {
-        let pages = Pages { limit, cursor, ..Pages::default() };
+        let pages = PageRequest { limit, cursor, ..PageRequest::default() };
         self.find_page(log, index, pages, now).map(|found| found.read().unwrap())
     }
 
@@ -183,7 +183,7 @@ impl Store {
 
     /// Counts the rows of a key that have not expired.
     fn visible(&self, index: u32, key: &[u8], now: u64) -> Result<u64, Refusal> {
-        let all = Filter {
+        let all = CountFilter {
             newest: 0,
             newest_kind: Match::Le,
             oldest: 0,
@@ -198,7 +198,7 @@ impl Store {
 pub(crate) fn remove_expired(store: &mut Store, now: u64) {
     let mut from = Some(super::ExpiryCursor::default());
     while let Some(at) = from {
-        let (part, next) = store.expired(at, now);
+        let (part, next) = store.find_expired(at, now);
         part.iter().for_each(|part| store.expire(part, now));
         from = next;
     }
@@ -224,13 +224,13 @@ fn get(store: &Store, log: &Log, key: &str, ts: u64) -> Result<(u64, String), Co
 }
 
 #[test]
-fn rows_are_read_newest_first_in_the_range_that_is_asked_for() {
-    let mut scene = Scene::new();
+fn rows_in_a_range_are_read_newest_first() {
+    let mut scene = LogFixture::new();
     for ts in [3, 1, 5, 2, 4] {
         scene.put(1, 0, "k", ts, &format!("v{ts}"));
     }
     scene.put(1, 0, "k", 4, "again");
-    let store = scene.store(plain());
+    let store = scene.store(schemaless_table());
     let row = |ts: u64| (ts, format!("v{ts}"));
     let all = vec![row(5), (4, "again".into()), row(4), row(3), row(2), row(1)];
     assert_eq!(scan(&store, &scene.log, "k", 0, 0, 0), (all.clone(), true));
@@ -258,12 +258,12 @@ fn rows_are_read_newest_first_in_the_range_that_is_asked_for() {
 }
 
 #[test]
-fn a_scan_cut_by_size_goes_on_below_its_last_time() {
-    let mut scene = Scene::new();
+fn size_limited_scan_resumes_below_its_last_timestamp() {
+    let mut scene = LogFixture::new();
     for i in 0..300u64 {
         scene.put(1, 0, "k", 1 + i / 3, &"x".repeat(100));
     }
-    let store = scene.store(plain());
+    let store = scene.store(schemaless_table());
     let (mut st, mut seen) = (0, 0);
     loop {
         let range = Range { newest: st, bytes: 2000, ..Range::default() };
@@ -283,16 +283,16 @@ fn a_scan_cut_by_size_goes_on_below_its_last_time() {
 }
 
 #[test]
-fn pages_go_on_behind_their_last_row_whatever_arrives() {
-    let mut scene = Scene::new();
+fn pages_resume_after_their_last_row_despite_inserts() {
+    let mut scene = LogFixture::new();
     for (ts, value) in [(4, "a"), (5, "b"), (5, "c"), (5, "d"), (5, "e"), (6, "f")] {
         scene.put(1, 0, "k", ts, value);
     }
-    let page = |scene: &Scene, range: Range| {
-        let (store, mut rows) = (scene.store(plain()), String::new());
+    let page = |scene: &LogFixture, range: Range| {
+        let (store, mut rows) = (scene.store(schemaless_table()), String::new());
         let found = store.find_range(&scene.log, 0, b"k", range, 0).unwrap();
         let add = |_, value: &[u8]| rows += std::str::from_utf8(value).unwrap();
-        let Rest { finished, left } = found.see(add).unwrap();
+        let ScanRemainder { finished, left } = found.visit(add).unwrap();
         (rows, finished, left)
     };
     let two = |bytes| Range { limit: 2, bytes, ..Range::default() };
@@ -317,25 +317,25 @@ fn pages_go_on_behind_their_last_row_whatever_arrives() {
 
 #[test]
 fn a_deleted_key_is_gone_until_it_is_written_again() {
-    let mut scene = Scene::new();
+    let mut scene = LogFixture::new();
     scene.put(1, 0, "k", 1, "a");
     scene.put(1, 0, "l", 1, "b");
     let mut writer = entry::Writer::delete(0, 0, 0, true);
-    writer.deletion(0, Which::Key(b"k"), &Ttl::default().into());
+    writer.deletion(0, RowSelector::Key(b"k"), &Ttl::default().into());
     scene.entry(1, 0, writer.finish());
     scene.put(1, 0, "k", 2, "c");
-    let store = scene.store(plain());
+    let store = scene.store(schemaless_table());
     assert_eq!(scan(&store, &scene.log, "k", 0, 0, 0), (vec![(2, "c".into())], true));
     assert_eq!(get(&store, &scene.log, "l", 0), Ok((1, "b".into())));
 }
 
 #[test]
-fn expired_rows_are_not_seen_and_a_changed_ttl_holds_at_once() {
-    let mut scene = Scene::new();
+fn expired_rows_are_hidden_and_ttl_changes_apply_immediately() {
+    let mut scene = LogFixture::new();
     for minute in 1..=10u64 {
         scene.put(1, 0, "k", minute * 60_000, "v");
     }
-    let mut table = plain();
+    let mut table = schemaless_table();
     let mut store = scene.store(table.clone());
     let now = 11 * 60_000;
     let mut live = |kind, abs, lat| {
@@ -363,8 +363,8 @@ fn expired_rows_are_not_seen_and_a_changed_ttl_holds_at_once() {
 }
 
 #[test]
-fn replay_finds_what_is_in_force() {
-    let mut scene = Scene::new();
+fn recovery_keeps_only_live_entries() {
+    let mut scene = LogFixture::new();
     scene.record(Kind::EpochStart, KEY, 1, 2, 0, &[1]);
     scene.session = (5, 1);
     scene.put(2, 1, "k", 1, "a");
@@ -388,7 +388,7 @@ fn replay_finds_what_is_in_force() {
     let places: Vec<u64> = loaded.entries.iter().map(|e| e.at.0).collect();
     assert_eq!(places, scene.entries.iter().map(|e| e.1).collect::<Vec<_>>());
     let ready = scene.ready();
-    assert_eq!((ready.applied, ready.tail.len(), ready.wrong), (Offset(2), 1, None));
+    assert_eq!((ready.applied, ready.tail.len(), ready.corruption), (Offset(2), 1, None));
     assert_eq!(ready.dedup.lookup(5, 1, false), RequestStatus::Committed(Offset(1)));
     assert_eq!(ready.dedup.lookup(5, 2, false), RequestStatus::Committed(Offset(2)));
     assert_eq!(ready.dedup.lookup(5, 3, false), RequestStatus::New);
@@ -396,8 +396,8 @@ fn replay_finds_what_is_in_force() {
 }
 
 #[test]
-fn a_purged_partition_is_gone_and_may_begin_anew() {
-    let mut scene = Scene::new();
+fn purged_partition_is_empty_and_can_be_recreated() {
+    let mut scene = LogFixture::new();
     scene.put(1, 0, "k", 1, "a");
     scene.record(Kind::Purge, KEY, 0, 0, 0, &[]);
     let loaded = scene.loaded();
@@ -410,22 +410,22 @@ fn a_purged_partition_is_gone_and_may_begin_anew() {
 }
 
 #[test]
-fn a_gap_is_damage_and_what_is_before_it_stays() {
-    let mut scene = Scene::new();
+fn gap_marks_the_replica_corrupt_and_keeps_earlier_entries() {
+    let mut scene = LogFixture::new();
     scene.put(1, 0, "k", 1, "a");
     let body = scene.entries[0].2.clone();
     scene.record(Kind::Entry, KEY, 3, 1, 0, &body);
     let loaded = scene.loaded();
     assert_eq!((loaded.last, loaded.damage.is_some()), (Offset(1), true));
-    let scene = Scene::new();
+    let scene = LogFixture::new();
     scene.record(Kind::Entry, KEY, 1, 1, 0, b"no entry");
     let ready = scene.ready();
-    assert_eq!((ready.applied, ready.wrong.is_some()), (Offset(0), true));
+    assert_eq!((ready.applied, ready.corruption.is_some()), (Offset(0), true));
 }
 
 #[test]
 fn the_log_is_the_same_after_a_restart() {
-    let mut scene = Scene::new();
+    let mut scene = LogFixture::new();
     for i in 0..500 {
         scene.put(1, 0, &format!("k{}", i % 7), i, &"v".repeat(100));
     }
@@ -440,17 +440,21 @@ fn the_log_is_the_same_after_a_restart() {
         (before.entries, before.places, before.epochs)
     );
     assert_eq!((after.dedup, after.damage), (before.dedup, None));
-    let store = scene.store(plain());
+    let store = scene.store(schemaless_table());
     // 493 is the largest timestamp that is 3 modulo 7.
     assert_eq!(scan(&store, &log, "k3", 0, 0, 1), (vec![(493, "v".repeat(100))], false));
 }
 
 /// Writes a snapshot of a store, and loads a new store from it.
-fn through_a_snapshot(scene: &Scene, store: &Store) -> (tempfile::TempDir, Store) {
-    through(Format::Summed, scene, store)
+fn snapshot_round_trip(scene: &LogFixture, store: &Store) -> (tempfile::TempDir, Store) {
+    snapshot_round_trip_as(Format::Summed, scene, store)
 }
 
-fn through(format: Format, scene: &Scene, store: &Store) -> (tempfile::TempDir, Store) {
+fn snapshot_round_trip_as(
+    format: Format,
+    scene: &LogFixture,
+    store: &Store,
+) -> (tempfile::TempDir, Store) {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("a");
     let mut writer = Writer::create(&Disk::real(), &path, format).unwrap();
@@ -477,8 +481,8 @@ fn through(format: Format, scene: &Scene, store: &Store) -> (tempfile::TempDir, 
 }
 
 #[test]
-fn a_value_stands_once_in_a_snapshot_whatever_number_of_keys_name_it() {
-    let mut scene = Scene::new();
+fn snapshot_stores_a_shared_value_once() {
+    let mut scene = LogFixture::new();
     let mut writer = entry::Writer::put(0, 0, 0);
     writer.row(4, &Ttl::default().into());
     for (index, key) in [(0, "a"), (0, "b"), (1, "a"), (1, "a")] {
@@ -487,7 +491,7 @@ fn a_value_stands_once_in_a_snapshot_whatever_number_of_keys_name_it() {
     writer.value(&[b'v'; 10_000]);
     scene.entry(1, 0, writer.finish());
     scene.put(1, 0, "a", 9, "other");
-    let (_dir, loaded) = through_a_snapshot(&scene, &scene.store(with_times()));
+    let (_dir, loaded) = snapshot_round_trip(&scene, &scene.store(table_with_ts_index()));
     let bytes = loaded.snapshot().unwrap().bytes();
     assert!((10_000..12_000).contains(&bytes), "{bytes}");
     let rows = |index, key: &[u8]| {
@@ -504,13 +508,13 @@ fn a_value_stands_once_in_a_snapshot_whatever_number_of_keys_name_it() {
 /// Returns the entry with which a leader removes the expired rows of the first index.
 fn expiry(ttl: Ttl, now: u64) -> Bytes {
     let mut writer = entry::Writer::expiry(now);
-    writer.expired(&Part { index: 0, keys: 0..=u64::MAX, ttl: ttl.into() });
+    writer.expiry_range(&ExpiryRange { index: 0, keys: 0..=u64::MAX, ttl: ttl.into() });
     writer.finish()
 }
 
 #[test]
-fn expired_rows_are_removed_by_the_log_alone_and_alike_everywhere() {
-    let mut scene = Scene::new();
+fn expiry_depends_only_on_the_log() {
+    let mut scene = LogFixture::new();
     let absolute = Ttl { kind: TtlKind::Absolute, abs: 3, lat: 0 };
     let latest = Ttl { kind: TtlKind::Latest, abs: 0, lat: 2 };
     for minute in 1..=10 {
@@ -520,8 +524,8 @@ fn expired_rows_are_removed_by_the_log_alone_and_alike_everywhere() {
     scene.entry(1, 0, expiry(absolute, 10 * 60_000));
     // This row is older than the removed ones, but stays because it is written after the expiry entry.
     scene.put(1, 0, "k", 30_000, "late");
-    let store_with_ttl = |scene: &Scene, ttl: Ttl| {
-        let mut table = plain();
+    let store_with_ttl = |scene: &LogFixture, ttl: Ttl| {
+        let mut table = schemaless_table();
         table.indexes[0].ttl = ttl;
         scene.store(table)
     };
@@ -530,7 +534,7 @@ fn expired_rows_are_removed_by_the_log_alone_and_alike_everywhere() {
     for ttl in [Ttl::default(), absolute, latest] {
         let store = store_with_ttl(&scene, ttl);
         assert_eq!(rows(&store), (Ok(4), Ok(1), 7), "{ttl:?}");
-        let (_dir, loaded) = through_a_snapshot(&scene, &store);
+        let (_dir, loaded) = snapshot_round_trip(&scene, &store);
         assert_eq!(rows(&loaded), (Ok(4), Ok(1), 7), "{ttl:?}");
     }
     scene.entry(1, 0, expiry(latest, 0));
@@ -540,26 +544,26 @@ fn expired_rows_are_removed_by_the_log_alone_and_alike_everywhere() {
 }
 
 #[test]
-fn a_hot_key_is_named_once_when_it_has_many_more_rows_than_it_keeps() {
-    let mut scene = Scene::new();
-    let mut table = plain();
+fn overfull_key_is_reported_once() {
+    let mut scene = LogFixture::new();
+    let mut table = schemaless_table();
     table.indexes[0].ttl = Ttl { kind: TtlKind::Latest, abs: 0, lat: 10 };
     for ts in 1..=100 {
         scene.put(1, 0, "hot", ts, "v");
         scene.put(1, 0, &format!("k{ts}"), ts, "v");
     }
     let mut store = scene.store(table);
-    let crowded = store.crowded();
-    assert_eq!((crowded.len(), store.crowded().len()), (1, 0));
+    let crowded = store.take_overfull_keys();
+    assert_eq!((crowded.len(), store.take_overfull_keys().len()), (1, 0));
     store.expire(&crowded[0], 0);
     assert_eq!((store.stored(0, b"hot"), store.records()), (Ok(10), 110));
 }
 
 #[test]
-fn a_snapshot_is_given_up_when_the_tablet_stops() {
-    let mut scene = Scene::new();
+fn snapshot_is_cancelled_when_the_tablet_stops() {
+    let mut scene = LogFixture::new();
     scene.put(1, 0, "k", 1, "v");
-    let store = scene.store(plain());
+    let store = scene.store(schemaless_table());
     let path = scene.dir.path().join("a");
     let mut writer = Writer::create(&Disk::real(), &path, Format::Summed).unwrap();
     let error = store.save(&scene.log, &mut writer, &|| false).unwrap_err();
@@ -567,17 +571,17 @@ fn a_snapshot_is_given_up_when_the_tablet_stops() {
 }
 
 #[derive(Clone, Debug)]
-enum Do {
+enum LogOperation {
     Append(usize),
     Truncate(usize),
     Noise(usize),
 }
 
-fn history() -> impl Strategy<Value = Vec<Do>> {
+fn history() -> impl Strategy<Value = Vec<LogOperation>> {
     let step = prop_oneof![
-        6 => (1usize..4000).prop_map(Do::Append),
-        2 => (0usize..12).prop_map(Do::Truncate),
-        2 => (1usize..40_000).prop_map(Do::Noise),
+        6 => (1usize..4000).prop_map(LogOperation::Append),
+        2 => (0usize..12).prop_map(LogOperation::Truncate),
+        2 => (1usize..40_000).prop_map(LogOperation::Noise),
     ];
     prop::collection::vec(step, 1..40)
 }
@@ -587,21 +591,21 @@ proptest! {
     /// Entries are found by offset, and a truncated entry is never returned (R26, R27).
     #[test]
     fn entries_are_found_by_their_offset(steps in history(), asked in prop::collection::vec((1u64..40, 1u64..40, 1usize..9000), 8)) {
-        let mut scene = Scene::new();
-        let (mut places, mut epoch) = (places::Places::default(), 1);
+        let mut scene = LogFixture::new();
+        let (mut places, mut epoch) = (places::OffsetIndex::default(), 1);
         for (n, step) in (0u64..).zip(steps) {
             match step {
-                Do::Append(bytes) => {
+                LogOperation::Append(bytes) => {
                     let at = scene.put(epoch, 0, "k", n, &"x".repeat(bytes));
                     places.push(Offset(scene.entries.len() as u64), at);
                 }
-                Do::Truncate(back) => {
+                LogOperation::Truncate(back) => {
                     let to = scene.entries.len() - back.min(scene.entries.len());
                     let cut = scene.truncate(to, epoch);
                     places.truncate(Offset(to as u64), cut);
                     epoch += 1;
                 }
-                Do::Noise(bytes) => scene.noise(bytes),
+                LogOperation::Noise(bytes) => scene.noise(bytes),
             }
         }
         prop_assert_eq!(&scene.loaded().places, &places);
@@ -610,7 +614,7 @@ proptest! {
             let to = from + count - 1;
             let found = read_entries(&scene.log, &places, KEY, Offset(from), Offset(to), budget);
             if from > last {
-                prop_assert!(matches!(found, Err(Unreadable::Missing(_) | Unreadable::Gone(_))));
+                prop_assert!(matches!(found, Err(LookupError::Missing(_) | LookupError::Gone(_))));
                 continue;
             }
             // If more entries are requested than exist, all existing ones are returned unless the byte budget runs out
@@ -631,14 +635,14 @@ proptest! {
 
     /// The store matches a naive model of the log, for timestamps in any order.
     #[test]
-    fn rows_are_what_the_log_says(rows in prop::collection::vec((0u8..4, 0u64..6, any::<u8>(), 0u8..12), 1..80)) {
-        let mut scene = Scene::new();
+    fn rows_match_a_naive_model_of_the_log(rows in prop::collection::vec((0u8..4, 0u64..6, any::<u8>(), 0u8..12), 1..80)) {
+        let mut scene = LogFixture::new();
         let mut naive: BTreeMap<String, Vec<(u64, String)>> = BTreeMap::new();
         for (key, ts, value, deletes) in rows {
             let (key, ts, value) = (format!("k{key}"), ts + 1, format!("v{value}"));
             if deletes == 0 {
                 let mut writer = entry::Writer::delete(0, 0, 0, true);
-                writer.deletion(0, Which::Key(key.as_bytes()), &Ttl::default().into());
+                writer.deletion(0, RowSelector::Key(key.as_bytes()), &Ttl::default().into());
                 scene.entry(1, 0, writer.finish());
                 naive.remove(&key);
             } else {
@@ -646,11 +650,11 @@ proptest! {
                 naive.entry(key).or_default().insert(0, (ts, value));
             }
         }
-        let store = scene.store(plain());
-        let (_dir, loaded) = through_a_snapshot(&scene, &store);
+        let store = scene.store(schemaless_table());
+        let (_dir, loaded) = snapshot_round_trip(&scene, &store);
         // The rows also survive a second snapshot, which is taken from the loaded store.
-        let (_dir, again) = through_a_snapshot(&scene, &loaded);
-        let (_dir, plain) = through(Format::Plain, &scene, &again);
+        let (_dir, again) = snapshot_round_trip(&scene, &loaded);
+        let (_dir, plain) = snapshot_round_trip_as(Format::Plain, &scene, &again);
         for key in ["k0", "k1", "k2", "k3"] {
             let mut expected = naive.remove(key).unwrap_or_default();
             expected.sort_by_key(|(ts, _)| std::cmp::Reverse(*ts));
@@ -674,7 +678,7 @@ fn pages(
     let (mut rows, mut cursor) = (Vec::new(), Bytes::new());
     loop {
         let page = store.traverse(log, 0, limit, &cursor, now).unwrap();
-        assert!(page.rows.len() <= if limit == 0 { traverse::ROWS } else { limit });
+        assert!(page.rows.len() <= if limit == 0 { traverse::MAX_PAGE_ROWS } else { limit });
         assert!(page.next.is_none() || !page.rows.is_empty());
         rows.extend(page.rows.iter().map(|row| (text(&row.key), row.ts, text(&row.value))));
         let Some(next) = page.next else { return rows };
@@ -684,12 +688,12 @@ fn pages(
 }
 
 #[test]
-fn every_row_is_met_once_however_long_the_pages_are() {
-    let mut scene = Scene::new();
+fn traversal_returns_each_row_once_for_any_page_size() {
+    let mut scene = LogFixture::new();
     for n in 0..60u64 {
         scene.put(1, 0, &format!("k{}", n % 13), n % 4 + 1, &format!("v{n}"));
     }
-    let mut store = scene.store(plain());
+    let mut store = scene.store(schemaless_table());
     let all = pages(&mut store, &scene.log, 0, 0, |_| {});
     let mut each: Vec<_> = all.iter().map(|(_, _, value)| value.clone()).collect();
     each.sort();
@@ -705,12 +709,12 @@ fn every_row_is_met_once_however_long_the_pages_are() {
 }
 
 #[test]
-fn rows_that_come_and_go_meanwhile_neither_double_nor_hide_others() {
-    let mut scene = Scene::new();
+fn inserts_during_a_traversal_cause_no_duplicates_or_omissions() {
+    let mut scene = LogFixture::new();
     for n in 0..30u64 {
         scene.put(1, 0, &format!("k{}", n % 3), 5, &format!("v{n}"));
     }
-    let mut store = scene.store(plain());
+    let mut store = scene.store(schemaless_table());
     let mut later = Vec::new();
     for n in 0..60u64 {
         scene.put(1, 0, &format!("k{}", n % 7), 5 + n % 2, &format!("new{n}"));
@@ -730,12 +734,12 @@ fn rows_that_come_and_go_meanwhile_neither_double_nor_hide_others() {
 }
 
 #[test]
-fn a_page_is_bounded_and_shows_nothing_that_has_expired() {
-    let mut scene = Scene::new();
+fn page_is_bounded_and_omits_expired_rows() {
+    let mut scene = LogFixture::new();
     for minute in 1..=10u64 {
         scene.put(1, 0, &format!("k{minute}"), minute * 60_000, "v");
     }
-    let mut table = plain();
+    let mut table = schemaless_table();
     table.indexes[0].ttl = Ttl { kind: TtlKind::Absolute, abs: 3, lat: 0 };
     let mut store = scene.store(table);
     let now = 10 * 60_000;
@@ -752,20 +756,20 @@ fn a_page_is_bounded_and_shows_nothing_that_has_expired() {
     remove_expired(&mut store, now);
     assert_eq!(store.records(), 3);
 
-    let mut scene = Scene::new();
+    let mut scene = LogFixture::new();
     for ts in 1..=30 {
         scene.put(1, 0, "k", ts, &"x".repeat(100 << 10));
     }
-    let page = scene.store(plain()).traverse(&scene.log, 0, 0, b"", 0).unwrap();
+    let page = scene.store(schemaless_table()).traverse(&scene.log, 0, 0, b"", 0).unwrap();
     assert_eq!((page.rows.len(), page.next.is_some()), (11, true));
-    let store = scene.store(plain());
+    let store = scene.store(schemaless_table());
     assert_eq!(store.traverse(&scene.log, 1, 0, b"", 0).unwrap_err().code, Code::IndexNotFound);
     assert_eq!(store.traverse(&scene.log, 0, 0, b"x", 0).unwrap_err().code, Code::Malformed);
 }
 
 #[test]
-fn a_deleted_index_is_emptied_by_an_entry_and_keeps_its_place() {
-    let mut scene = Scene::new();
+fn deleted_index_is_purged_by_an_entry_and_keeps_its_number() {
+    let mut scene = LogFixture::new();
     let two = |ts: u64| {
         let mut writer = entry::Writer::put(0, 0, 0);
         writer.row(2, &Ttl::default().into());
@@ -775,9 +779,9 @@ fn a_deleted_index_is_emptied_by_an_entry_and_keeps_its_place() {
         writer.finish()
     };
     scene.entry(1, 0, two(1));
-    let mut table = with_times();
+    let mut table = table_with_ts_index();
     let mut store = scene.store(table.clone());
-    assert_eq!(store.emptying(0), None);
+    assert_eq!(store.purge_deleted_indexes_entry(0), None);
     let memory = store.memory();
     table.indexes[0].deleted = true;
     store.set_table(Arc::new(table.clone()));
@@ -789,13 +793,16 @@ fn a_deleted_index_is_emptied_by_an_entry_and_keeps_its_place() {
     store.apply(&scene.log, at, &two(2)).unwrap();
     assert_eq!((row_counts(&store), store.records()), ((gone.clone(), Ok(2)), 2));
     assert!(store.memory() >= memory);
-    let emptying = store.emptying(0).unwrap();
+    let emptying = store.purge_deleted_indexes_entry(0).unwrap();
     let at = scene.entry(1, 0, emptying.clone());
     store.apply(&scene.log, at, &emptying).unwrap();
     assert!(store.memory() < memory, "the memory of the index must be freed");
-    assert_eq!((row_counts(&store), store.emptying(0)), ((gone.clone(), Ok(2)), None));
-    let (_dir, mut loaded) = through_a_snapshot(&scene, &store);
-    assert_eq!((row_counts(&loaded), loaded.emptying(0)), ((gone, Ok(2)), None));
+    assert_eq!(
+        (row_counts(&store), store.purge_deleted_indexes_entry(0)),
+        ((gone.clone(), Ok(2)), None)
+    );
+    let (_dir, mut loaded) = snapshot_round_trip(&scene, &store);
+    assert_eq!((row_counts(&loaded), loaded.purge_deleted_indexes_entry(0)), ((gone, Ok(2)), None));
 
     // Add an index and a column.
     let index = schema::Index { name: "third".into(), deleted: false, ..table.indexes[0].clone() };
@@ -807,8 +814,8 @@ fn a_deleted_index_is_emptied_by_an_entry_and_keeps_its_place() {
 
 /// Regression test: a replica skipped the rows that arrived before it knew the definition of their index.
 #[test]
-fn an_entry_waits_until_the_replica_is_told_of_its_index() {
-    let mut scene = Scene::new();
+fn entry_waits_for_the_definition_of_its_index() {
+    let mut scene = LogFixture::new();
     scene.put(1, 0, "a", 1, "v");
     let mut writer = entry::Writer::put(0, 0, 0);
     writer.row(2, &Ttl::default().into());
@@ -818,27 +825,27 @@ fn an_entry_waits_until_the_replica_is_told_of_its_index() {
     let at = scene.entry(1, 0, writer.finish());
     scene.put(1, 0, "a", 3, "v");
     let mut writer = entry::Writer::delete(0, 0, 0, true);
-    writer.deletion(1, Which::Key(b"b"), &Ttl::default().into());
+    writer.deletion(1, RowSelector::Key(b"b"), &Ttl::default().into());
     let deletion = scene.entry(1, 0, writer.finish());
 
     let body = |at: usize| scene.entries[at].2.clone();
-    let mut store = Store::new(Arc::new(plain()));
+    let mut store = Store::new(Arc::new(schemaless_table()));
     for (entry, at) in [(1, at), (3, deletion)] {
         assert_eq!(store.apply(&scene.log, at, &body(entry)), Ok(Applied::NotYet));
     }
-    assert_eq!((store.records(), store.grown()), (0, 0));
+    assert_eq!((store.records(), store.bytes_since_snapshot()), (0, 0));
     // Loading at startup also stops before such an entry, and keeps the entries after it.
     let mut ready = scene.ready();
-    assert_eq!((ready.applied, ready.tail.len(), ready.wrong), (Offset(1), 3, None));
+    assert_eq!((ready.applied, ready.tail.len(), ready.corruption), (Offset(1), 3, None));
     assert_eq!(ready.store.stored(0, b"a"), Ok(1));
-    ready.store.set_table(Arc::new(with_times()));
+    ready.store.set_table(Arc::new(table_with_ts_index()));
     assert_eq!(ready.store.apply(&scene.log, at, &body(1)), Ok(Applied::Done));
     assert_eq!(ready.store.stored(1, b"b"), Ok(1));
 
-    let (_dir, reloaded) = through_a_snapshot(&scene, &ready.store);
+    let (_dir, reloaded) = snapshot_round_trip(&scene, &ready.store);
     let snapshot = reloaded.snapshot().unwrap().clone();
     assert!(
-        Store::load(Arc::new(plain()), snapshot).is_err(),
+        Store::load(Arc::new(schemaless_table()), snapshot).is_err(),
         "a snapshot must not be loaded partially"
     );
 }
@@ -846,7 +853,7 @@ fn an_entry_waits_until_the_replica_is_told_of_its_index() {
 /// Regression test: backfilled rows stayed in an added index when they were deleted through another index. A row has
 /// the same value position in all indexes only if a single put wrote it.
 #[test]
-fn a_row_that_was_brought_into_an_index_goes_with_the_others() {
+fn backfilled_row_is_deleted_from_all_indexes() {
     let named = |column: &str| schema::Index::new(column, &[column]);
     let by_time = |column: &str| schema::Index { ts: Some("t".into()), ..named(column) };
     // The second index is the added one. Each index is tested with and without a timestamp column.
@@ -856,7 +863,7 @@ fn a_row_that_was_brought_into_an_index_goes_with_the_others() {
         (named("a"), by_time("b")),
         (named("a"), named("b")),
     ] {
-        let mut table = with_times();
+        let mut table = table_with_ts_index();
         table.columns.push(Column { name: "b".into(), ..table.columns[0].clone() });
         let request_time = first.ts.is_none() && added.ts.is_none();
         table.indexes = vec![
@@ -864,7 +871,7 @@ fn a_row_that_was_brought_into_an_index_goes_with_the_others() {
             schema::Index { added: schema::Added { version: 1, filling: false }, ..added },
         ];
         for by in 0..2 {
-            let mut scene = Scene::new();
+            let mut scene = LogFixture::new();
             let mut put = |index: u16, key: &str, ts: u64, value: &[u8]| {
                 let mut writer = entry::Writer::put(0, 0, 0);
                 writer.row(1, &Ttl::default().into());
@@ -884,7 +891,7 @@ fn a_row_that_was_brought_into_an_index_goes_with_the_others() {
             }
             let mut writer = entry::Writer::delete(0, 0, 0, true);
             let key: &[u8] = if by == 0 { b"a" } else { b"b" };
-            writer.deletion(by, Which::Key(key), &Ttl::default().into());
+            writer.deletion(by, RowSelector::Key(key), &Ttl::default().into());
             scene.entry(1, 0, writer.finish());
             let store = scene.store(table.clone());
             let left = (store.stored(0, b"a"), store.stored(1, b"b"), store.stored(1, b"c"));
@@ -897,9 +904,9 @@ fn a_row_that_was_brought_into_an_index_goes_with_the_others() {
 /// Regression test: after an index was deleted, replay skipped the deletions that had used it, so the rows reappeared
 /// in the other indexes.
 #[test]
-fn what_was_deleted_by_an_index_that_is_deleted_later_does_not_come_back() {
-    let mut table = with_times();
-    let mut scene = Scene::new();
+fn deletion_is_replayed_after_its_index_is_deleted() {
+    let mut table = table_with_ts_index();
+    let mut scene = LogFixture::new();
     let value = row::encode(&table.columns, &[Value::Varchar("a".into()), Value::BigInt(5)]);
     let mut writer = entry::Writer::put(0, 0, 0);
     writer.row(2, &Ttl::default().into());
@@ -907,9 +914,9 @@ fn what_was_deleted_by_an_index_that_is_deleted_later_does_not_come_back() {
     writer.dimension(1, 5, b"a");
     writer.value(&value.unwrap());
     scene.entry(1, 0, writer.finish());
-    let (_dir, before) = through_a_snapshot(&scene, &scene.store(table.clone()));
+    let (_dir, before) = snapshot_round_trip(&scene, &scene.store(table.clone()));
     let mut writer = entry::Writer::delete(0, 0, 0, true);
-    writer.deletion(1, Which::Key(b"a"), &Ttl::default().into());
+    writer.deletion(1, RowSelector::Key(b"a"), &Ttl::default().into());
     let deletion = writer.finish();
     let at = scene.entry(1, 0, deletion.clone());
     table.indexes[1].deleted = true;
@@ -924,20 +931,20 @@ fn what_was_deleted_by_an_index_that_is_deleted_later_does_not_come_back() {
 /// Batched inserts, interleaved with deletions and put-if-absent entries, give the same result as applying the entries
 /// one by one.
 #[test]
-fn many_rows_at_a_time_are_the_same_as_one_after_the_other() {
+fn batched_inserts_match_sequential_inserts() {
     use rand::rngs::StdRng;
     use rand::{RngExt as _, SeedableRng as _};
     let seed = rand::random();
     println!("seed {seed}");
     let mut random = StdRng::seed_from_u64(seed);
-    let mut scene = Scene::new();
+    let mut scene = LogFixture::new();
     for n in 0..5000u64 {
         let key = format!("k{}", random.random_range(0..40));
         let ts = random.random_range(0..30);
         match random.random_range(0..50) {
             0 => {
                 let mut writer = entry::Writer::delete(0, 0, 0, false);
-                writer.deletion(0, entry::Which::Key(key.as_bytes()), &Ttl::default().into());
+                writer.deletion(0, entry::RowSelector::Key(key.as_bytes()), &Ttl::default().into());
                 scene.entry(1, 0, writer.finish());
             }
             1 => {
@@ -950,8 +957,8 @@ fn many_rows_at_a_time_are_the_same_as_one_after_the_other() {
             _ => _ = scene.put(1, 0, &key, ts, &(n % 9).to_string()),
         }
     }
-    let (ready, one_by_one) = (scene.ready(), scene.store(plain()));
-    assert_eq!((ready.applied, ready.wrong), (Offset(5000), None));
+    let (ready, one_by_one) = (scene.ready(), scene.store(schemaless_table()));
+    assert_eq!((ready.applied, ready.corruption), (Offset(5000), None));
     for key in (0..40).map(|k| format!("k{k}")) {
         let rows = |store: &Store| {
             let all = Range { bytes: usize::MAX / 8, ..Range::default() };
@@ -960,5 +967,5 @@ fn many_rows_at_a_time_are_the_same_as_one_after_the_other() {
         assert_eq!(rows(&ready.store), rows(&one_by_one), "{key}");
     }
     assert_eq!(ready.store.memory() / 1000, one_by_one.memory() / 1000);
-    assert_eq!(ready.store.grown(), one_by_one.grown());
+    assert_eq!(ready.store.bytes_since_snapshot(), one_by_one.bytes_since_snapshot());
 }

@@ -1,6 +1,6 @@
 //! Reads all rows of one index, page by page.
 //!
-//! Keys are returned in the order of [`Index::from`](super::index::Index::from), and the rows of each key newest first.
+//! Keys are returned in the order of [`Index::iter_from`](super::index::Index::iter_from), and the rows of each key newest first.
 //! This order is the same on every replica, and does not change when rows are added or removed. A client that reads all
 //! pages therefore gets each row that existed throughout exactly once, even if the leader changes between pages.
 //!
@@ -14,25 +14,25 @@ use stela_common::log::Log;
 use stela_types::code::Refusal;
 use stela_types::wire::Malformed;
 
-use super::list::{List, Point};
-use super::values::{Damaged, Values};
-use super::{ROW, Store};
+use super::list::{List, RowPointer};
+use super::values::{CorruptValue, ValueFiles};
+use super::{ROW_OVERHEAD_BYTES, Store};
 
 /// The maximum number of rows in a page.
-pub const ROWS: usize = 1000;
+pub const MAX_PAGE_ROWS: usize = 1000;
 /// The maximum number of keys examined for one page. It bounds the work when many keys have only expired rows.
-pub(super) const VISITS: usize = 16_384;
+pub(super) const MAX_KEYS_PER_PAGE: usize = 16_384;
 /// The approximate maximum size of a page.
-const BYTES: usize = 1 << 20;
+const MAX_PAGE_BYTES: usize = 1 << 20;
 /// The first byte of a cursor. Cursors of earlier versions start with a different byte.
-const VERSION: u8 = 0x82;
-const HEAD: usize = 1 + 8 + 4;
+const CURSOR_VERSION: u8 = 0x82;
+const CURSOR_HEADER_BYTES: usize = 1 + 8 + 4;
 /// The cursor position that denotes the newest row of a key.
-const NEWEST: (u64, u32) = (u64::MAX, u32::MAX);
+const NEWEST_ROW: (u64, u32) = (u64::MAX, u32::MAX);
 
 /// The parameters of a request for one page.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Pages<'a> {
+pub struct PageRequest<'a> {
     /// The maximum number of rows in the page, or 0 for as many as fit.
     pub limit: usize,
     /// The cursor at which the page starts. An empty cursor starts at the first row.
@@ -68,10 +68,10 @@ pub struct Page {
 /// The rows of a page whose values have not been read yet.
 #[derive(Debug)]
 pub struct FoundPage {
-    rows: Vec<(Bytes, Point)>,
+    rows: Vec<(Bytes, RowPointer)>,
     /// The cursor of the first row after `rows`.
     next: Option<Cursor>,
-    values: Values,
+    values: ValueFiles,
 }
 
 /// The position at which a page starts.
@@ -85,7 +85,7 @@ pub(super) struct Cursor {
 impl Cursor {
     /// Returns the cursor of the first row of a key.
     pub(super) fn first(key: &[u8]) -> Self {
-        Self { key: Bytes::copy_from_slice(key), at: NEWEST }
+        Self { key: Bytes::copy_from_slice(key), at: NEWEST_ROW }
     }
 
     /// Parses a cursor from a client. An empty cursor denotes the first row of the index.
@@ -93,17 +93,18 @@ impl Cursor {
         if bytes.is_empty() {
             return Ok(Self::first(&[]));
         }
-        let (head, key) = bytes.split_first_chunk::<HEAD>().ok_or(Malformed("cursor"))?;
-        let [VERSION, at @ ..] = head else { return Err(Malformed("cursor")) };
+        let (head, key) =
+            bytes.split_first_chunk::<CURSOR_HEADER_BYTES>().ok_or(Malformed("cursor"))?;
+        let [CURSOR_VERSION, at @ ..] = head else { return Err(Malformed("cursor")) };
         let (ts, left) = at.split_first_chunk().ok_or(Malformed("cursor"))?;
         let left = left.try_into().map_err(|_| Malformed("cursor"))?;
         let at = (u64::from_le_bytes(*ts), u32::from_le_bytes(left));
         Ok(Self { key: Bytes::copy_from_slice(key), at })
     }
 
-    pub(super) fn bytes(&self) -> Bytes {
-        let mut bytes = Vec::with_capacity(HEAD + self.key.len());
-        bytes.push(VERSION);
+    pub(super) fn encode(&self) -> Bytes {
+        let mut bytes = Vec::with_capacity(CURSOR_HEADER_BYTES + self.key.len());
+        bytes.push(CURSOR_VERSION);
         bytes.extend(self.at.0.to_le_bytes());
         bytes.extend(self.at.1.to_le_bytes());
         bytes.extend_from_slice(&self.key);
@@ -111,14 +112,18 @@ impl Cursor {
     }
 
     /// Returns the cursor of the row at `position` in `list`, whose timestamp is `ts`.
-    pub(super) fn of(key: &Bytes, list: &List, position: usize, ts: u64) -> Self {
+    pub(super) fn for_row(key: &Bytes, list: &List, position: usize, ts: u64) -> Self {
         let same = list.not_older_than(ts).saturating_sub(position);
         Self { key: key.clone(), at: (ts, u32::try_from(same).unwrap_or(u32::MAX)) }
     }
 
     /// Returns a cursor that resumes at rows which were found but not returned. `found` of these rows have this key and
     /// timestamp, and `next` is the cursor after all found rows.
-    pub(super) fn before(key: &Bytes, (ts, found): (u64, usize), next: Option<&Self>) -> Self {
+    pub(super) fn for_unread_rows(
+        key: &Bytes,
+        (ts, found): (u64, usize),
+        next: Option<&Self>,
+    ) -> Self {
         let after_next =
             next.filter(|next| next.key == *key && next.at.0 == ts).map_or(0, |n| n.at.1);
         let found = u32::try_from(found).unwrap_or(u32::MAX);
@@ -142,24 +147,28 @@ impl Store {
         &self,
         log: &Log,
         index: u32,
-        request: Pages<'_>,
+        request: PageRequest<'_>,
         now: u64,
     ) -> Result<FoundPage, Refusal> {
         let (index, ttl) = self.index(index)?;
         let cursor = Cursor::parse(request.cursor)?;
-        let limit = if (1..=ROWS).contains(&request.limit) { request.limit } else { ROWS };
+        let limit = if (1..=MAX_PAGE_ROWS).contains(&request.limit) {
+            request.limit
+        } else {
+            MAX_PAGE_ROWS
+        };
         let (mut rows, mut next) = (Vec::new(), None);
-        for (visit, (key, list)) in index.from(&cursor.key).enumerate() {
+        for (visit, (key, list)) in index.iter_from(&cursor.key).enumerate() {
             let first = *key == *cursor.key;
             if first && request.skip_key {
                 continue;
             }
             let key = Bytes::copy_from_slice(key);
-            if visit == VISITS {
+            if visit == MAX_KEYS_PER_PAGE {
                 next = Some(Cursor::first(&key));
                 break;
             }
-            let live = self.live(list, ttl, now);
+            let live = self.live_rows(list, ttl, now);
             if request.newest {
                 if live > 0 && rows.len() >= limit {
                     next = Some(Cursor::first(&key));
@@ -170,14 +179,14 @@ impl Store {
             }
             let start = if first { cursor.position(list) } else { 0 };
             // The rows before `start` were in an earlier page.
-            let mut last = (start > 0).then(|| list.from(start - 1).next()).flatten();
-            for (position, point) in (start..live).zip(list.from(start)) {
+            let mut last = (start > 0).then(|| list.iter_from(start - 1).next()).flatten();
+            for (position, point) in (start..live).zip(list.iter_from(start)) {
                 let is_duplicate = last.replace(point).is_some_and(|last| last.ts == point.ts);
                 if request.distinct && is_duplicate {
                     continue;
                 }
                 if rows.len() >= limit {
-                    next = Some(Cursor::of(&key, list, position, point.ts));
+                    next = Some(Cursor::for_row(&key, list, position, point.ts));
                     break;
                 }
                 rows.push((key.clone(), point));
@@ -186,7 +195,8 @@ impl Store {
                 break;
             }
         }
-        let values = Values::new(log, self.snapshot.as_ref(), rows.iter().map(|(_, p)| p.place));
+        let values =
+            ValueFiles::new(log, self.snapshot.as_ref(), rows.iter().map(|(_, p)| p.place));
         Ok(FoundPage { rows, next, values })
     }
 }
@@ -196,21 +206,22 @@ impl FoundPage {
     ///
     /// # Errors
     /// Fails if a value is corrupt.
-    pub fn read(mut self) -> Result<Page, Damaged> {
+    pub fn read(mut self) -> Result<Page, CorruptValue> {
         let mut page = Page::default();
         let mut bytes = 0;
         for (at, (key, point)) in self.rows.iter().enumerate() {
-            if bytes >= BYTES {
-                let same = |(k, p): &&(Bytes, Point)| k == key && p.ts == point.ts;
+            if bytes >= MAX_PAGE_BYTES {
+                let same = |(k, p): &&(Bytes, RowPointer)| k == key && p.ts == point.ts;
                 let unread = self.rows[at..].iter().take_while(same).count();
-                self.next = Some(Cursor::before(key, (point.ts, unread), self.next.as_ref()));
+                self.next =
+                    Some(Cursor::for_unread_rows(key, (point.ts, unread), self.next.as_ref()));
                 break;
             }
             let value = self.values.value(*point)?;
-            bytes += key.len() + value.len() + ROW;
+            bytes += key.len() + value.len() + ROW_OVERHEAD_BYTES;
             page.rows.push(PageRow { key: key.clone(), ts: point.ts, value });
         }
-        page.next = self.next.as_ref().map(Cursor::bytes);
+        page.next = self.next.as_ref().map(Cursor::encode);
         Ok(page)
     }
 
@@ -232,17 +243,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cursor_from_outside_is_judged() {
+    fn cursor_is_validated_and_stable_under_inserts() {
         assert_eq!(Cursor::parse(&[]), Ok(Cursor::first(&[])));
-        for bad in [&[VERSION; 12][..], &[3; 13], &[255; 40]] {
+        for bad in [&[CURSOR_VERSION; 12][..], &[3; 13], &[255; 40]] {
             assert_eq!(Cursor::parse(bad), Err(Malformed("cursor")));
         }
-        let point = |ts| Point { ts, place: 0 };
+        let point = |ts| RowPointer { ts, place: 0 };
         let rows = [9, 7, 7, 7, 1].map(point);
         let mut list = List::ordered(rows.into_iter()).unwrap();
         // The cursor is at the second of three rows with timestamp 7. Two rows remain, however many are inserted before
         // them.
-        let bytes = Cursor::of(&Bytes::from_static(b"key"), &list, 2, 7).bytes();
+        let bytes = Cursor::for_row(&Bytes::from_static(b"key"), &list, 2, 7).encode();
         let cursor = Cursor::parse(&bytes).unwrap();
         assert_eq!((&cursor.key[..], cursor.at), (&b"key"[..], (7, 2)));
         assert_eq!(cursor.position(&list), 2);

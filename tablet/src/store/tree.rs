@@ -14,18 +14,18 @@
 
 use std::ops::Range;
 
-use super::list::Point;
+use super::list::RowPointer;
 
 /// The maximum number of points in a leaf.
-const LEAF: usize = 512;
+const LEAF_CAPACITY: usize = 512;
 /// The maximum number of children of a node.
-const FAN: usize = 64;
+const MAX_CHILDREN: usize = 64;
 
 /// A tree of points.
 #[derive(Debug)]
 pub enum Tree {
     /// All points in one array.
-    Leaf(Vec<Point>),
+    Leaf(Vec<RowPointer>),
     /// Points in several subtrees.
     Node(Box<Node>),
 }
@@ -34,14 +34,14 @@ pub enum Tree {
 #[derive(Debug)]
 pub struct Node {
     len: usize,
-    heap: usize,
+    heap_bytes: usize,
     children: Vec<Child>,
 }
 
 #[derive(Debug)]
 struct Child {
     /// A lower bound of the timestamps in the subtree.
-    first: u64,
+    min_ts: u64,
     tree: Tree,
 }
 
@@ -52,14 +52,14 @@ impl Default for Tree {
 }
 
 /// Reserves space for one more point. A full leaf array grows by a quarter.
-fn grow(points: &mut Vec<Point>) {
+fn grow(points: &mut Vec<RowPointer>) {
     if points.len() == points.capacity() {
-        points.reserve_exact((points.len() / 4).max(2).min(LEAF - points.len()));
+        points.reserve_exact((points.len() / 4).max(2).min(LEAF_CAPACITY - points.len()));
     }
 }
 
 /// Returns the index at which to insert a point with timestamp `ts`, which is after all points that are not newer.
-fn slot(points: &[Point], ts: u64) -> usize {
+fn insertion_index(points: &[RowPointer], ts: u64) -> usize {
     // New points are usually the newest.
     match points.last() {
         Some(last) if last.ts > ts => points.partition_point(|p| p.ts <= ts),
@@ -70,34 +70,36 @@ fn slot(points: &[Point], ts: u64) -> usize {
 impl Tree {
     /// Builds a tree from sorted points, without spare capacity.
     #[must_use]
-    pub fn new(mut points: Vec<Point>) -> Self {
-        if points.len() <= LEAF {
+    pub fn new(mut points: Vec<RowPointer>) -> Self {
+        if points.len() <= LEAF_CAPACITY {
             points.shrink_to_fit();
             return Self::Leaf(points);
         }
-        let mut level: Vec<Self> = points.chunks(LEAF).map(|c| Self::Leaf(c.to_vec())).collect();
+        let mut level: Vec<Self> =
+            points.chunks(LEAF_CAPACITY).map(|c| Self::Leaf(c.to_vec())).collect();
         while level.len() > 1 {
             let mut rest = level.into_iter();
             level = std::iter::from_fn(|| {
-                let children: Vec<Self> = rest.by_ref().take(FAN).collect();
-                (!children.is_empty()).then(|| Self::over(children))
+                let children: Vec<Self> = rest.by_ref().take(MAX_CHILDREN).collect();
+                (!children.is_empty()).then(|| Self::from_children(children))
             })
             .collect();
         }
         level.pop().unwrap_or_default()
     }
 
-    fn over(trees: Vec<Self>) -> Self {
-        let children = trees.into_iter().map(|tree| Child { first: tree.first(), tree }).collect();
-        let mut node = Node { len: 0, heap: 0, children };
-        node.measure();
+    fn from_children(trees: Vec<Self>) -> Self {
+        let children =
+            trees.into_iter().map(|tree| Child { min_ts: tree.min_ts(), tree }).collect();
+        let mut node = Node { len: 0, heap_bytes: 0, children };
+        node.recompute_sizes();
         Self::Node(Box::new(node))
     }
 
-    fn first(&self) -> u64 {
+    fn min_ts(&self) -> u64 {
         match self {
             Self::Leaf(points) => points.first().map_or(0, |p| p.ts),
-            Self::Node(node) => node.children.first().map_or(0, |c| c.first),
+            Self::Node(node) => node.children.first().map_or(0, |c| c.min_ts),
         }
     }
 
@@ -118,39 +120,43 @@ impl Tree {
 
     /// Returns the heap memory that the tree uses, in bytes.
     #[must_use]
-    pub fn heap(&self) -> usize {
+    pub fn heap_bytes(&self) -> usize {
         match self {
-            Self::Leaf(points) => points.capacity() * size_of::<Point>(),
-            Self::Node(node) => node.heap,
+            Self::Leaf(points) => points.capacity() * size_of::<RowPointer>(),
+            Self::Node(node) => node.heap_bytes,
         }
     }
 
     /// Inserts a point after all points that are not newer.
-    pub fn insert(&mut self, point: Point) {
-        if let Some(right) = self.put(point) {
+    pub fn insert(&mut self, point: RowPointer) {
+        if let Some(right) = self.insert_or_split(point) {
             let left = std::mem::take(self);
-            *self = Self::over(vec![left, right]);
+            *self = Self::from_children(vec![left, right]);
         }
     }
 
     /// Inserts a point. If the leaf or node overflows, splits it and returns the new right sibling.
-    fn put(&mut self, point: Point) -> Option<Self> {
+    fn insert_or_split(&mut self, point: RowPointer) -> Option<Self> {
         let points = match self {
             Self::Leaf(points) => points,
-            Self::Node(node) => return node.put(point),
+            Self::Node(node) => return node.insert_or_split(point),
         };
-        let at = slot(points, point.ts);
-        if points.len() < LEAF {
+        let at = insertion_index(points, point.ts);
+        if points.len() < LEAF_CAPACITY {
             grow(points);
             points.insert(at, point);
             return None;
         }
-        if at == LEAF {
+        if at == LEAF_CAPACITY {
             return Some(Self::Leaf(vec![point]));
         }
-        let mut right = points.split_off(LEAF / 2);
+        let mut right = points.split_off(LEAF_CAPACITY / 2);
         points.shrink_to_fit();
-        let (half, at) = if at <= LEAF / 2 { (points, at) } else { (&mut right, at - LEAF / 2) };
+        let (half, at) = if at <= LEAF_CAPACITY / 2 {
+            (points, at)
+        } else {
+            (&mut right, at - LEAF_CAPACITY / 2)
+        };
         grow(half);
         half.insert(at, point);
         Some(Self::Leaf(right))
@@ -158,26 +164,26 @@ impl Tree {
 
     /// Returns the number of points with a timestamp of at most `ts`.
     #[must_use]
-    pub fn not_newer(&self, ts: u64) -> usize {
+    pub fn count_up_to(&self, ts: u64) -> usize {
         match self {
-            Self::Leaf(points) => slot(points, ts),
+            Self::Leaf(points) => insertion_index(points, ts),
             Self::Node(node) => {
-                let at = node.child(ts);
+                let at = node.child_index(ts);
                 let before: usize = node.children[..at].iter().map(|c| c.tree.len()).sum();
-                before + node.children.get(at).map_or(0, |c| c.tree.not_newer(ts))
+                before + node.children.get(at).map_or(0, |c| c.tree.count_up_to(ts))
             }
         }
     }
 
     /// Returns the leaf that contains the point with this rank (0 is the oldest), and the point's index in that leaf.
-    fn leaf(&self, mut rank: usize) -> (&[Point], usize) {
+    fn find_leaf(&self, mut rank: usize) -> (&[RowPointer], usize) {
         match self {
             Self::Leaf(points) => (points, rank),
             Self::Node(node) => {
                 for child in &node.children {
                     let len = child.tree.len();
                     if rank < len {
-                        return child.tree.leaf(rank);
+                        return child.tree.find_leaf(rank);
                     }
                     rank -= len;
                 }
@@ -188,12 +194,12 @@ impl Tree {
 
     /// Iterates over the `count` oldest points, newest first.
     #[must_use]
-    pub fn descend(&self, count: usize) -> Descend<'_> {
-        Descend { tree: self, leaf: [].iter(), left: count.min(self.len()) }
+    pub fn descend(&self, count: usize) -> DescendingIter<'_> {
+        DescendingIter { tree: self, leaf: [].iter(), remaining: count.min(self.len()) }
     }
 
     /// Removes the newest point.
-    pub fn pop(&mut self) -> Option<Point> {
+    pub fn pop(&mut self) -> Option<RowPointer> {
         let last = self.descend(self.len()).next();
         let len = self.len();
         self.remove(len.saturating_sub(1)..len);
@@ -228,7 +234,7 @@ impl Tree {
                 }
                 node.children.retain(|c| !c.tree.is_empty());
                 node.children.shrink_to_fit();
-                node.measure();
+                node.recompute_sizes();
                 if node.children.len() <= 1 {
                     *self = node.children.pop().map(|c| c.tree).unwrap_or_default();
                 }
@@ -238,63 +244,65 @@ impl Tree {
 }
 
 impl Node {
-    fn measure(&mut self) {
+    fn recompute_sizes(&mut self) {
         self.len = self.children.iter().map(|c| c.tree.len()).sum();
-        let children_bytes: usize = self.children.iter().map(|c| c.tree.heap()).sum();
-        self.heap =
+        let children_bytes: usize = self.children.iter().map(|c| c.tree.heap_bytes()).sum();
+        self.heap_bytes =
             children_bytes + self.children.capacity() * size_of::<Child>() + size_of::<Self>();
     }
 
     /// Returns the index of the child for a point with timestamp `ts`, which is the last child whose lower bound is not
     /// newer.
-    fn child(&self, ts: u64) -> usize {
-        self.children.partition_point(|c| c.first <= ts).saturating_sub(1)
+    fn child_index(&self, ts: u64) -> usize {
+        self.children.partition_point(|c| c.min_ts <= ts).saturating_sub(1)
     }
 
-    fn put(&mut self, point: Point) -> Option<Tree> {
-        let at = self.child(point.ts);
+    fn insert_or_split(&mut self, point: RowPointer) -> Option<Tree> {
+        let at = self.child_index(point.ts);
         let child = self.children.get_mut(at)?;
-        let before = child.tree.heap();
-        let right = child.tree.put(point);
-        child.first = child.first.min(point.ts);
+        let before = child.tree.heap_bytes();
+        let right = child.tree.insert_or_split(point);
+        child.min_ts = child.min_ts.min(point.ts);
         self.len += 1;
-        self.heap = self.heap + child.tree.heap() - before;
+        self.heap_bytes = self.heap_bytes + child.tree.heap_bytes() - before;
         let tree = right?;
-        self.children.insert(at + 1, Child { first: tree.first(), tree });
+        self.children.insert(at + 1, Child { min_ts: tree.min_ts(), tree });
         let mut sibling = None;
-        if self.children.len() > FAN {
+        if self.children.len() > MAX_CHILDREN {
             // New points are usually the newest, so a split at the end leaves the left node full.
-            let split_at = if at + 2 == self.children.len() { FAN } else { FAN / 2 };
-            let mut back = Self { len: 0, heap: 0, children: self.children.split_off(split_at) };
-            back.measure();
+            let split_at =
+                if at + 2 == self.children.len() { MAX_CHILDREN } else { MAX_CHILDREN / 2 };
+            let mut back =
+                Self { len: 0, heap_bytes: 0, children: self.children.split_off(split_at) };
+            back.recompute_sizes();
             self.children.shrink_to_fit();
             sibling = Some(Tree::Node(Box::new(back)));
         }
-        self.measure();
+        self.recompute_sizes();
         sibling
     }
 }
 
 /// An iterator over the points below a rank, newest first.
-pub struct Descend<'a> {
+pub struct DescendingIter<'a> {
     tree: &'a Tree,
-    leaf: std::slice::Iter<'a, Point>,
+    leaf: std::slice::Iter<'a, RowPointer>,
     /// The number of points before those in `leaf`.
-    left: usize,
+    remaining: usize,
 }
 
-impl Iterator for Descend<'_> {
-    type Item = Point;
+impl Iterator for DescendingIter<'_> {
+    type Item = RowPointer;
 
     #[inline]
-    fn next(&mut self) -> Option<Point> {
+    fn next(&mut self) -> Option<RowPointer> {
         loop {
             if let Some(point) = self.leaf.next_back() {
                 return Some(*point);
             }
-            let (points, at) = self.tree.leaf(self.left.checked_sub(1)?);
+            let (points, at) = self.tree.find_leaf(self.remaining.checked_sub(1)?);
             let points = points.get(..=at)?;
-            self.left -= points.len();
+            self.remaining -= points.len();
             self.leaf = points.iter();
         }
     }
@@ -304,8 +312,8 @@ impl Iterator for Descend<'_> {
 mod tests {
     use super::*;
 
-    fn points(tree: &Tree) -> Vec<Point> {
-        let mut points: Vec<Point> = tree.descend(usize::MAX).collect();
+    fn points(tree: &Tree) -> Vec<RowPointer> {
+        let mut points: Vec<RowPointer> = tree.descend(usize::MAX).collect();
         points.reverse();
         points
     }
@@ -314,23 +322,23 @@ mod tests {
     fn check(tree: &Tree, root: bool) -> usize {
         match tree {
             Tree::Leaf(points) => {
-                assert!(points.len() <= LEAF && points.capacity() <= LEAF);
+                assert!(points.len() <= LEAF_CAPACITY && points.capacity() <= LEAF_CAPACITY);
                 assert!(root || !points.is_empty());
                 1
             }
             Tree::Node(node) => {
-                assert!(node.children.len() <= FAN && node.children.len() > 1);
+                assert!(node.children.len() <= MAX_CHILDREN && node.children.len() > 1);
                 for pair in node.children.windows(2) {
                     let last = pair[0].tree.descend(usize::MAX).next().unwrap();
-                    assert!(last.ts <= pair[1].first);
+                    assert!(last.ts <= pair[1].min_ts);
                 }
                 for child in &node.children {
-                    assert!(points(&child.tree).iter().all(|p| p.ts >= child.first));
+                    assert!(points(&child.tree).iter().all(|p| p.ts >= child.min_ts));
                 }
-                let (len, heap) = (node.len, node.heap);
-                let mut again = Node { len: 0, heap: 0, children: Vec::new() };
-                again.measure();
-                let children_bytes: usize = node.children.iter().map(|c| c.tree.heap()).sum();
+                let (len, heap) = (node.len, node.heap_bytes);
+                let mut again = Node { len: 0, heap_bytes: 0, children: Vec::new() };
+                again.recompute_sizes();
+                let children_bytes: usize = node.children.iter().map(|c| c.tree.heap_bytes()).sum();
                 let own = node.children.capacity() * size_of::<Child>() + size_of::<Node>();
                 assert_eq!(heap, children_bytes + own);
                 assert_eq!(len, node.children.iter().map(|c| c.tree.len()).sum::<usize>());
@@ -351,15 +359,15 @@ mod tests {
             let mut tree = Tree::default();
             let mut naive = Vec::new();
             for (place, ts) in (0u64..).zip(&times) {
-                tree.insert(Point { ts: *ts, place });
-                naive.push(Point { ts: *ts, place });
+                tree.insert(RowPointer { ts: *ts, place });
+                naive.push(RowPointer { ts: *ts, place });
             }
             naive.sort_by_key(|p| p.ts);
             assert!(points(&tree) == naive);
             assert!(check(&tree, true) <= 4);
             assert!(points(&Tree::new(naive.clone())) == naive);
             for ts in [0, 3, 99, count / 2, count, u64::MAX] {
-                assert_eq!(tree.not_newer(ts), naive.partition_point(|p| p.ts <= ts));
+                assert_eq!(tree.count_up_to(ts), naive.partition_point(|p| p.ts <= ts));
             }
             for (from, to) in [(0, 1000), (500, 70_000), (3, 4), (0, 25_000), (0, 100_000)] {
                 let to = to.min(naive.len());
@@ -374,7 +382,7 @@ mod tests {
                     naive.push(point);
                 }
             }
-            assert_eq!((tree.len(), tree.heap(), tree.pop()), (0, 0, None));
+            assert_eq!((tree.len(), tree.heap_bytes(), tree.pop()), (0, 0, None));
         }
     }
 }

@@ -9,7 +9,7 @@ use super::list::List;
 
 /// Returns the number of rows at the newest end of `list` that have not expired at wall-clock time `now` (ms).
 #[must_use]
-pub fn live(list: &List, retention: &Retention, now: u64) -> usize {
+pub fn count_live_rows(list: &List, retention: &Retention, now: u64) -> usize {
     let ttl = &retention.ttl;
     let by_age = || retention.cutoff(now).map_or(list.len(), |cutoff| list.newer_than(cutoff));
     let by_count = || match ttl.lat {
@@ -30,22 +30,22 @@ mod tests {
     use stela_types::schema::Ttl;
 
     use super::*;
-    use crate::store::list::Point;
+    use crate::store::list::RowPointer;
 
     proptest! {
         #[test]
         fn agrees_with_the_definition_row_by_row(
             minutes in prop::collection::vec(0u64..12, 1..30), abs in 0u64..8, lat in 0u64..8, now in 0u64..14,
         ) {
-            let mut list = List::new(Point { ts: minutes[0] * 60_000, place: 0 });
+            let mut list = List::new(RowPointer { ts: minutes[0] * 60_000, place: 0 });
             for minute in &minutes[1..] {
-                list.insert(Point { ts: minute * 60_000, place: 0 });
+                list.insert(RowPointer { ts: minute * 60_000, place: 0 });
             }
             for kind in [TtlKind::Absolute, TtlKind::Latest, TtlKind::AbsAndLat, TtlKind::AbsOrLat] {
                 let (ttl, now) = (Retention::from(Ttl { kind, abs, lat }), now * 60_000);
                 let expired: Vec<bool> =
-                    (0u64..).zip(list.from(0)).map(|(position, p)| ttl.expired(p.ts, position, now)).collect();
-                let live = live(&list, &ttl, now);
+                    (0u64..).zip(list.iter_from(0)).map(|(position, p)| ttl.expired(p.ts, position, now)).collect();
+                let live = count_live_rows(&list, &ttl, now);
                 prop_assert!(expired[..live].iter().all(|e| !e), "{ttl:?} at {now}: {expired:?}, {live}");
                 prop_assert!(expired[live..].iter().all(|e| *e), "{ttl:?} at {now}: {expired:?}, {live}");
             }
@@ -53,9 +53,15 @@ mod tests {
     }
 
     #[test]
-    fn the_boundaries_are_expired() {
-        let list = List::new(Point { ts: 60_000, place: 0 });
+    fn row_expires_exactly_at_the_age_limit() {
+        let list = List::new(RowPointer { ts: 60_000, place: 0 });
         let absolute = Retention::from(Ttl { kind: TtlKind::Absolute, abs: 1, lat: 0 });
-        assert_eq!((live(&list, &absolute, 119_999), live(&list, &absolute, 120_000)), (1, 0));
+        assert_eq!(
+            (
+                count_live_rows(&list, &absolute, 119_999),
+                count_live_rows(&list, &absolute, 120_000)
+            ),
+            (1, 0)
+        );
     }
 }

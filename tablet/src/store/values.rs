@@ -16,50 +16,50 @@ use bytes::Bytes;
 use stela_common::log::{Log, Position, SegmentRef, checksum, prefetch};
 use stela_shard::replica::ApplyError;
 
-use super::list::Point;
+use super::list::RowPointer;
 use crate::snapshot::Snapshot;
 
 /// The location flag for a value in the snapshot. Log positions are never this large.
 pub const IN_SNAPSHOT: u64 = 1 << 63;
 /// The location flag for a value without its own checksum, as written by earlier versions.
-pub const PLAIN: u64 = 1 << 62;
+pub const NO_CHECKSUM: u64 = 1 << 62;
 
 /// A value that cannot be read or fails checksum verification.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("the value at {at} of the {file} {why}")]
-pub struct Damaged {
+pub struct CorruptValue {
     file: &'static str,
     at: u64,
     why: &'static str,
 }
 
-impl From<Damaged> for ApplyError {
-    fn from(error: Damaged) -> Self {
+impl From<CorruptValue> for ApplyError {
+    fn from(error: CorruptValue) -> Self {
         Self::LocalCorruption(error.to_string())
     }
 }
 
 /// The maximum size of a value's header, which consists of its length and checksum.
-const HEAD: usize = 8;
+const MAX_HEADER_BYTES: usize = 8;
 /// The number of bytes that are prefetched before the length of a value is known.
-const FIRST: usize = 128;
+const PREFETCH_BYTES: usize = 128;
 /// The number of bytes that are prefetched per value when rows are read in batches.
-const FIRST_OF_MANY: usize = 64;
+const BATCH_PREFETCH_BYTES: usize = 64;
 /// The number of rows by which prefetching runs ahead of a batched read.
-const AHEAD: usize = 32;
+const PREFETCH_DISTANCE_ROWS: usize = 32;
 /// The maximum number of rows in a batch. A batch is verified before any of its rows is used.
-const SOME_ROWS: usize = 128;
+const MAX_BATCH_ROWS: usize = 128;
 /// The approximate maximum size of the values in a batch.
-const SOME_BYTES: usize = 16 << 10;
+const MAX_BATCH_BYTES: usize = 16 << 10;
 
 /// The pinned files from which values are read.
 #[derive(Clone, Debug, Default)]
-pub struct Values {
+pub struct ValueFiles {
     snapshot: Option<Arc<Snapshot>>,
     segments: Vec<SegmentRef>,
 }
 
-impl Values {
+impl ValueFiles {
     /// Pins the files that contain the values at `places`.
     #[must_use]
     pub fn new(
@@ -91,14 +91,16 @@ impl Values {
     #[inline(never)]
     fn span(&self, place: u64) -> Span<'_> {
         let contents = if place & IN_SNAPSHOT != 0 {
-            self.snapshot.as_ref().and_then(|snapshot| snapshot.whole())
+            self.snapshot.as_ref().and_then(|snapshot| snapshot.value_section())
         } else {
             let contents =
                 self.segment(position(place)).and_then(|(segment, _)| segment.intact_bytes());
             contents.map(|(first, bytes)| (first.0, bytes))
         };
         match contents {
-            Some((first, bytes)) => Span { first: first | place & (IN_SNAPSHOT | PLAIN), bytes },
+            Some((first, bytes)) => {
+                Span { first: first | place & (IN_SNAPSHOT | NO_CHECKSUM), bytes }
+            }
             None => Span::default(),
         }
     }
@@ -126,9 +128,9 @@ impl Values {
 
     /// Returns the bytes from `place` to the end of its file.
     #[inline(always)]
-    fn bytes(&self, place: u64) -> Option<&[u8]> {
+    fn bytes_from(&self, place: u64) -> Option<&[u8]> {
         if place & IN_SNAPSHOT != 0 {
-            self.snapshot.as_ref().and_then(|s| s.from(position(place).0))
+            self.snapshot.as_ref().and_then(|s| s.values_from(position(place).0))
         } else {
             self.segment(position(place)).map(|(_, bytes)| bytes)
         }
@@ -138,27 +140,31 @@ impl Values {
     ///
     /// # Errors
     /// Fails if the value is corrupt.
-    pub fn see<R>(&self, place: u64, see: impl FnOnce(&[u8]) -> R) -> Result<R, Damaged> {
-        self.see_at(self.bytes(place), place, see)
+    pub fn with_value<R>(
+        &self,
+        place: u64,
+        see: impl FnOnce(&[u8]) -> R,
+    ) -> Result<R, CorruptValue> {
+        self.with_value_in(self.bytes_from(place), place, see)
     }
 
     #[inline(always)]
-    fn see_at<R>(
+    fn with_value_in<R>(
         &self,
         bytes: Option<&[u8]>,
         place: u64,
         see: impl FnOnce(&[u8]) -> R,
-    ) -> Result<R, Damaged> {
-        let value = checked(bytes, place)?;
+    ) -> Result<R, CorruptValue> {
+        let value = verified_value(bytes, place)?;
         let result = see(value);
-        self.was_readable(place, value).map(|()| result)
+        self.check_readable(place, value).map(|()| result)
     }
 
     /// Checks that the disk could read a value that has no checksum. Call this after the value has been accessed.
     #[inline(always)]
-    fn was_readable(&self, place: u64, value: &[u8]) -> Result<(), Damaged> {
-        if place & PLAIN != 0 && self.is_unreadable(place, size_of::<u32>() + value.len()) {
-            return Err(damaged(place, "cannot be read from disk"));
+    fn check_readable(&self, place: u64, value: &[u8]) -> Result<(), CorruptValue> {
+        if place & NO_CHECKSUM != 0 && self.is_unreadable(place, size_of::<u32>() + value.len()) {
+            return Err(corrupt_value(place, "cannot be read from disk"));
         }
         Ok(())
     }
@@ -167,8 +173,8 @@ impl Values {
     ///
     /// # Errors
     /// Fails if the value is corrupt.
-    pub fn value(&self, point: Point) -> Result<Bytes, Damaged> {
-        self.see(point.place, Bytes::copy_from_slice)
+    pub fn value(&self, point: RowPointer) -> Result<Bytes, CorruptValue> {
+        self.with_value(point.place, Bytes::copy_from_slice)
     }
 }
 
@@ -182,15 +188,17 @@ struct Span<'a> {
 impl<'a> Span<'a> {
     /// Returns the bytes from `place` onwards, or `None` if `place` is outside the span.
     #[inline(always)]
-    fn from(self, place: u64) -> Option<&'a [u8]> {
+    fn bytes_from(self, place: u64) -> Option<&'a [u8]> {
         let at = usize::try_from(place.wrapping_sub(self.first)).ok()?;
         self.bytes.get(at..).filter(|rest| !rest.is_empty())
     }
 
     /// Prefetches the first bytes at `place`, if it is inside the span.
     #[inline(always)]
-    fn fetch(self, place: u64) {
-        if let Some(first) = self.from(place).and_then(<[u8]>::first_chunk::<FIRST_OF_MANY>) {
+    fn prefetch_head(self, place: u64) {
+        if let Some(first) =
+            self.bytes_from(place).and_then(<[u8]>::first_chunk::<BATCH_PREFETCH_BYTES>)
+        {
             prefetch(first);
         }
     }
@@ -198,37 +206,42 @@ impl<'a> Span<'a> {
 
 /// Reads values sequentially. It caches the file of the last value, which usually contains the next one too.
 pub struct ValueReader<'a> {
-    values: &'a Values,
+    values: &'a ValueFiles,
     last: Span<'a>,
 }
 
 impl<'a> ValueReader<'a> {
     /// Returns the bytes from `place` to the end of its file.
     #[inline(always)]
-    fn bytes(&mut self, place: u64) -> Option<&'a [u8]> {
-        if let Some(bytes) = self.last.from(place) {
+    fn bytes_from(&mut self, place: u64) -> Option<&'a [u8]> {
+        if let Some(bytes) = self.last.bytes_from(place) {
             return Some(bytes);
         }
         self.last = self.values.span(place);
-        self.values.bytes(place)
+        self.values.bytes_from(place)
     }
 
     /// Prefetches the first bytes at `place`.
     #[inline(always)]
-    pub fn fetch(&mut self, place: u64) {
-        if let Some(first) = self.bytes(place).and_then(<[u8]>::first_chunk::<FIRST>) {
+    pub fn prefetch_head(&mut self, place: u64) {
+        if let Some(first) = self.bytes_from(place).and_then(<[u8]>::first_chunk::<PREFETCH_BYTES>)
+        {
             prefetch(first);
         }
     }
 
-    /// Prefetches the part of a value that [`fetch`](Self::fetch) did not cover. For a long value it stops early,
+    /// Prefetches the part of a value that [`prefetch_head`](Self::prefetch_head) did not cover. For a long value it stops early,
     /// because the CPU detects the sequential access and continues automatically. Returns the unverified length of the
     /// value, or 0 if it cannot be read.
     #[inline]
-    pub fn fetch_rest(&mut self, place: u64) -> usize {
-        let Some(bytes) = self.bytes(place) else { return 0 };
+    pub fn prefetch_rest(&mut self, place: u64) -> usize {
+        let Some(bytes) = self.bytes_from(place) else { return 0 };
         let len = bytes.first_chunk().map_or(0, |len| u32::from_le_bytes(*len) as usize);
-        prefetch(bytes.get(FIRST..(HEAD + len).min(FIRST * 4)).unwrap_or_default());
+        prefetch(
+            bytes
+                .get(PREFETCH_BYTES..(MAX_HEADER_BYTES + len).min(PREFETCH_BYTES * 4))
+                .unwrap_or_default(),
+        );
         len
     }
 
@@ -237,8 +250,12 @@ impl<'a> ValueReader<'a> {
     /// # Errors
     /// Fails if the value is corrupt.
     #[inline(always)]
-    pub fn see<R>(&mut self, place: u64, see: impl FnOnce(&[u8]) -> R) -> Result<R, Damaged> {
-        self.values.see_at(self.bytes(place), place, see)
+    pub fn with_value<R>(
+        &mut self,
+        place: u64,
+        see: impl FnOnce(&[u8]) -> R,
+    ) -> Result<R, CorruptValue> {
+        self.values.with_value_in(self.bytes_from(place), place, see)
     }
 
     /// Passes the timestamps and values of the first rows in `points` to the callback. The batch has at least one row,
@@ -247,49 +264,49 @@ impl<'a> ValueReader<'a> {
     /// # Errors
     /// Fails if a value is corrupt.
     #[inline(never)]
-    pub fn see_some<R>(
+    pub fn with_batch<R>(
         &mut self,
-        points: &[Point],
+        points: &[RowPointer],
         see: impl FnOnce(&[(u64, &[u8])]) -> R,
-    ) -> Result<R, Damaged> {
-        let (mut rows, mut count, mut bytes) = ([(0, &[][..]); SOME_ROWS], 0, 0);
+    ) -> Result<R, CorruptValue> {
+        let (mut rows, mut count, mut bytes) = ([(0, &[][..]); MAX_BATCH_ROWS], 0, 0);
         // A local copy of the reader can stay in registers.
         let mut reader = ValueReader { values: self.values, last: self.last };
-        while count < SOME_ROWS.min(points.len()) && bytes < SOME_BYTES {
-            if let Some(upcoming) = points.get(count + AHEAD) {
-                reader.last.fetch(upcoming.place);
+        while count < MAX_BATCH_ROWS.min(points.len()) && bytes < MAX_BATCH_BYTES {
+            if let Some(upcoming) = points.get(count + PREFETCH_DISTANCE_ROWS) {
+                reader.last.prefetch_head(upcoming.place);
             }
-            let Point { ts, place } = points[count];
-            let value = checked(reader.bytes(place), place)?;
+            let RowPointer { ts, place } = points[count];
+            let value = verified_value(reader.bytes_from(place), place)?;
             rows[count] = (ts, value);
             (count, bytes) = (count + 1, bytes + value.len());
         }
         self.last = reader.last;
         let result = see(&rows[..count]);
         for (point, (_, value)) in points.iter().zip(&rows[..count]) {
-            self.values.was_readable(point.place, value)?;
+            self.values.check_readable(point.place, value)?;
         }
         Ok(result)
     }
 }
 
 fn position(place: u64) -> Position {
-    Position(place & !(IN_SNAPSHOT | PLAIN))
+    Position(place & !(IN_SNAPSHOT | NO_CHECKSUM))
 }
 
 #[cold]
-fn damaged(place: u64, why: &'static str) -> Damaged {
+fn corrupt_value(place: u64, why: &'static str) -> CorruptValue {
     let file = if place & IN_SNAPSHOT != 0 { "snapshot" } else { "log" };
-    Damaged { file, at: position(place).0, why }
+    CorruptValue { file, at: position(place).0, why }
 }
 
 /// Returns the value at the start of `bytes`, after verifying its checksum if it has one.
 #[inline(always)]
-pub(crate) fn checked(bytes: Option<&[u8]>, place: u64) -> Result<&[u8], Damaged> {
-    let missing = || damaged(place, "is missing or truncated");
+pub(crate) fn verified_value(bytes: Option<&[u8]>, place: u64) -> Result<&[u8], CorruptValue> {
+    let missing = || corrupt_value(place, "is missing or truncated");
     let (len, rest) = bytes.and_then(<[u8]>::split_first_chunk).ok_or_else(missing)?;
     let len = u32::from_le_bytes(*len) as usize;
-    if place & PLAIN != 0 {
+    if place & NO_CHECKSUM != 0 {
         return rest.get(..len).ok_or_else(missing);
     }
     let (crc, rest) = rest.split_first_chunk().ok_or_else(missing)?;
@@ -297,7 +314,7 @@ pub(crate) fn checked(bytes: Option<&[u8]>, place: u64) -> Result<&[u8], Damaged
     if checksum(value) == u32::from_le_bytes(*crc) {
         Ok(value)
     } else {
-        Err(damaged(place, "has a checksum mismatch"))
+        Err(corrupt_value(place, "has a checksum mismatch"))
     }
 }
 
@@ -306,20 +323,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_flipped_bit_anywhere_is_noticed() {
+    fn any_flipped_bit_is_detected() {
         let mut bytes = 5u32.to_le_bytes().to_vec();
         bytes.extend(crc32c::crc32c(b"value").to_le_bytes());
         bytes.extend(b"value and more");
-        assert_eq!(checked(Some(&bytes), 7), Ok(&b"value"[..]));
+        assert_eq!(verified_value(Some(&bytes), 7), Ok(&b"value"[..]));
         for bit in 0..13 * 8 {
             let mut other = bytes.clone();
             other[bit / 8] ^= 1 << (bit % 8);
-            assert!(checked(Some(&other), 7).is_err(), "bit {bit}");
+            assert!(verified_value(Some(&other), 7).is_err(), "bit {bit}");
         }
-        assert!(checked(Some(&bytes[..12]), 7).is_err());
+        assert!(verified_value(Some(&bytes[..12]), 7).is_err());
         assert!(
-            checked(None, 7 | IN_SNAPSHOT).unwrap_err().to_string().contains("7 of the snapshot")
+            verified_value(None, 7 | IN_SNAPSHOT)
+                .unwrap_err()
+                .to_string()
+                .contains("7 of the snapshot")
         );
-        assert_eq!(checked(Some(b"\x01\0\0\0xy"), 7 | PLAIN), Ok(&b"x"[..]));
+        assert_eq!(verified_value(Some(b"\x01\0\0\0xy"), 7 | NO_CHECKSUM), Ok(&b"x"[..]));
     }
 }

@@ -10,13 +10,13 @@ use stela_common::clock::Millis;
 use stela_types::ids::{Incarnation, Offset, PartitionKey, TabletId};
 
 /// The initial and the maximum backoff after a failed attempt.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(30));
+const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(30));
 /// A request that was not repeated for this long is obsolete.
-const STALE: Duration = Duration::from_secs(10);
+const REQUEST_EXPIRY: Duration = Duration::from_secs(10);
 
 /// A core's request for a snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Want {
+pub struct SnapshotRequest {
     /// The leader.
     pub peer: TabletId,
     /// The leader's incarnation.
@@ -37,34 +37,34 @@ pub struct TransferProgress {
 }
 
 /// The transfer of one partition.
-struct Job {
-    want: Want,
-    asked: Millis,
+struct FetchJob {
+    want: SnapshotRequest,
+    requested_at: Millis,
     /// Whether an attempt is running.
     running: bool,
     /// Whether the snapshot was requested again since the last attempt started.
-    due: bool,
+    pending: bool,
     not_before: Millis,
-    pause: Duration,
+    backoff: Duration,
     progress: TransferProgress,
 }
 
 /// The transfers by partition.
 #[derive(Default)]
-pub(crate) struct Jobs(BTreeMap<PartitionKey, Job>);
+pub(crate) struct FetchJobs(BTreeMap<PartitionKey, FetchJob>);
 
-impl Jobs {
-    pub(crate) fn want(&mut self, key: PartitionKey, want: Want, now: Millis) {
-        let job = self.0.entry(key).or_insert(Job {
+impl FetchJobs {
+    pub(crate) fn want(&mut self, key: PartitionKey, want: SnapshotRequest, now: Millis) {
+        let job = self.0.entry(key).or_insert(FetchJob {
             want,
-            asked: now,
+            requested_at: now,
             running: false,
-            due: true,
+            pending: true,
             not_before: now,
-            pause: PAUSE.0,
+            backoff: RETRY_BACKOFF.0,
             progress: TransferProgress::default(),
         });
-        (job.want, job.asked, job.due) = (want, now, true);
+        (job.want, job.requested_at, job.pending) = (want, now, true);
     }
 
     /// Starts the next eligible attempt, unless `max_running` are already running.
@@ -72,28 +72,28 @@ impl Jobs {
         &mut self,
         max_running: usize,
         now: Millis,
-    ) -> Option<(PartitionKey, Want)> {
+    ) -> Option<(PartitionKey, SnapshotRequest)> {
         if self.0.values().filter(|j| j.running).count() >= max_running {
             return None;
         }
-        let is_eligible = |job: &Job| job.due && !job.running && job.not_before <= now;
+        let is_eligible = |job: &FetchJob| job.pending && !job.running && job.not_before <= now;
         // The job that failed most recently goes last.
         let jobs = self.0.iter_mut().filter(|(_, job)| is_eligible(job));
         let (key, job) = jobs.min_by_key(|(_, job)| job.not_before)?;
-        (job.running, job.due) = (true, false);
+        (job.running, job.pending) = (true, false);
         Some((*key, job.want))
     }
 
     /// Returns whether the snapshot has been requested recently.
     pub(crate) fn is_wanted(&self, key: PartitionKey, now: Millis) -> bool {
-        self.0.get(&key).is_some_and(|job| now.since(job.asked) < STALE)
+        self.0.get(&key).is_some_and(|job| now.since(job.requested_at) < REQUEST_EXPIRY)
     }
 
     /// Records a transfer's progress, and resets the backoff if it has advanced.
-    pub(crate) fn advanced(&mut self, key: PartitionKey, progress: TransferProgress) {
+    pub(crate) fn record_progress(&mut self, key: PartitionKey, progress: TransferProgress) {
         if let Some(job) = self.0.get_mut(&key) {
             if progress.done > job.progress.done && job.progress.total == progress.total {
-                job.pause = PAUSE.0;
+                job.backoff = RETRY_BACKOFF.0;
             }
             job.progress = progress;
         }
@@ -102,10 +102,10 @@ impl Jobs {
     /// Records a failed attempt, and returns the backoff until the next one.
     pub(crate) fn failed(&mut self, key: PartitionKey, now: Millis) -> Duration {
         let Some(job) = self.0.get_mut(&key) else { return Duration::ZERO };
-        let pause = job.pause;
+        let pause = job.backoff;
         job.running = false;
         job.not_before = now.plus(pause);
-        job.pause = (pause * 2).min(PAUSE.1);
+        job.backoff = (pause * 2).min(RETRY_BACKOFF.1);
         pause
     }
 
@@ -131,14 +131,14 @@ mod tests {
 
     const KEY: PartitionKey = PartitionKey::new(7, 0);
 
-    fn want(offset: u64) -> Want {
+    fn want(offset: u64) -> SnapshotRequest {
         let (peer, incarnation) = (TabletId(1), Incarnation(9));
-        Want { peer, incarnation, common: Offset(0), offset: Offset(offset) }
+        SnapshotRequest { peer, incarnation, common: Offset(0), offset: Offset(offset) }
     }
 
     #[test]
-    fn an_attempt_follows_when_it_is_asked_for_again_and_the_pause_is_over() {
-        let mut jobs = Jobs::default();
+    fn retry_needs_a_new_request_and_elapsed_backoff() {
+        let mut jobs = FetchJobs::default();
         jobs.want(KEY, want(1), Millis(0));
         assert_eq!(jobs.begin(2, Millis(0)), Some((KEY, want(1))));
         jobs.want(KEY, want(2), Millis(10));
@@ -150,8 +150,8 @@ mod tests {
         assert_eq!(jobs.begin(2, Millis(9000)), None, "nobody has asked since");
         jobs.want(KEY, want(3), Millis(9000));
         jobs.begin(2, Millis(9000)).unwrap();
-        jobs.advanced(KEY, TransferProgress { done: 0, total: 9 });
-        jobs.advanced(KEY, TransferProgress { done: 4, total: 9 });
+        jobs.record_progress(KEY, TransferProgress { done: 0, total: 9 });
+        jobs.record_progress(KEY, TransferProgress { done: 4, total: 9 });
         assert_eq!(jobs.progress(KEY), Some(TransferProgress { done: 4, total: 9 }));
         assert_eq!(jobs.failed(KEY, Millis(9100)), ms(500), "it got on");
         assert_eq!(jobs.progress(KEY), None);
@@ -159,8 +159,8 @@ mod tests {
     }
 
     #[test]
-    fn no_more_at_once_than_is_said_and_the_least_unlucky_first() {
-        let mut jobs = Jobs::default();
+    fn limits_concurrency_and_schedules_failed_jobs_last() {
+        let mut jobs = FetchJobs::default();
         let key = |pid| PartitionKey::new(7, pid);
         (0..3).for_each(|pid| jobs.want(key(pid), want(1), Millis(0)));
         jobs.begin(2, Millis(0)).unwrap();

@@ -9,26 +9,26 @@ mod source;
 
 use std::sync::Arc;
 
-pub use job::{TransferProgress, Want};
+pub use job::{SnapshotRequest, TransferProgress};
 use parking_lot::Mutex;
 use stela_common::clock::Millis;
 use stela_types::ids::{PartitionKey, TabletId};
 use tokio::sync::{Notify, Semaphore};
 
-use self::job::Jobs;
-pub(crate) use self::pace::Pace;
-pub(crate) use self::source::Source;
-use self::source::Sources;
+use self::job::FetchJobs;
+pub(crate) use self::pace::ByteRateLimiter;
+pub(crate) use self::source::SnapshotSource;
+use self::source::SnapshotSources;
 
 /// The limit in each direction. More concurrent transfers would only make each one slower.
-pub(crate) const AT_ONCE: usize = 2;
+pub(crate) const MAX_CONCURRENT_TRANSFERS: usize = 2;
 
 /// All transfers of a tablet. Their locks are taken after the node's, never before.
 pub struct Transfers {
-    pub(crate) pace: Pace,
+    pub(crate) pace: ByteRateLimiter,
     pub(crate) sending: Arc<Semaphore>,
-    pub(crate) sources: Mutex<Sources>,
-    pub(crate) jobs: Mutex<Jobs>,
+    pub(crate) sources: Mutex<SnapshotSources>,
+    pub(crate) jobs: Mutex<FetchJobs>,
     /// Notified when a transfer may be ready to start.
     pub(crate) wake: Notify,
 }
@@ -38,8 +38,8 @@ impl Transfers {
     #[must_use]
     pub fn new(bytes_s: u64) -> Self {
         Self {
-            pace: Pace::new(bytes_s),
-            sending: Arc::new(Semaphore::new(AT_ONCE)),
+            pace: ByteRateLimiter::new(bytes_s),
+            sending: Arc::new(Semaphore::new(MAX_CONCURRENT_TRANSFERS)),
             sources: Mutex::default(),
             jobs: Mutex::default(),
             wake: Notify::new(),
@@ -47,7 +47,7 @@ impl Transfers {
     }
 
     /// Records a core's request for a snapshot.
-    pub fn want(&self, key: PartitionKey, want: Want) {
+    pub fn request_snapshot(&self, key: PartitionKey, want: SnapshotRequest) {
         self.jobs.lock().want(key, want, Millis::now());
         self.wake.notify_one();
     }
@@ -65,7 +65,7 @@ impl Transfers {
     }
 
     /// Releases the data retained for a follower that has joined and now replicates from the leader's log.
-    pub fn joined(&self, key: PartitionKey, peer: TabletId) {
+    pub fn on_follower_joined(&self, key: PartitionKey, peer: TabletId) {
         self.sources.lock().joined(key, peer);
     }
 }

@@ -6,16 +6,16 @@ use parking_lot::Mutex;
 use stela_common::clock::Millis;
 
 /// Limits the bytes that are sent per second.
-pub(crate) struct Pace {
+pub(crate) struct ByteRateLimiter {
     /// The limit in bytes per second; 0 disables it.
     per_second: u64,
     /// The time, in microseconds, by which all admitted bytes will have been sent.
-    free: Mutex<u64>,
+    next_free_us: Mutex<u64>,
 }
 
-impl Pace {
+impl ByteRateLimiter {
     pub(crate) fn new(per_second: u64) -> Self {
-        Self { per_second, free: Mutex::new(0) }
+        Self { per_second, next_free_us: Mutex::new(0) }
     }
 
     /// Waits until `bytes` may be sent.
@@ -33,7 +33,7 @@ impl Pace {
             return Duration::ZERO;
         };
         let now = now.0.saturating_mul(1000);
-        let mut free = self.free.lock();
+        let mut free = self.next_free_us.lock();
         let begins = now.max(*free);
         *free = begins.saturating_add(takes);
         Duration::from_micros(begins - now)
@@ -45,14 +45,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_go_one_after_the_other() {
-        let pace = Pace::new(1_000_000);
+    fn reservations_queue_up_without_bursts() {
+        let pace = ByteRateLimiter::new(1_000_000);
         let at = |ms, bytes| pace.reserve(bytes, Millis(ms)).as_millis();
         assert_eq!(at(1000, 100_000), 0);
         assert_eq!(at(1000, 50_000), 100, "behind what goes already");
         assert_eq!(at(1100, 1), 50);
         assert_eq!(at(9000, 100_000), 0, "it was idle");
         assert_eq!(at(9000, 1), 100, "and saved nothing up");
-        assert_eq!(Pace::new(0).reserve(u64::MAX, Millis(5)), Duration::ZERO);
+        assert_eq!(ByteRateLimiter::new(0).reserve(u64::MAX, Millis(5)), Duration::ZERO);
     }
 }

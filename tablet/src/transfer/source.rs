@@ -17,11 +17,11 @@ use stela_types::ids::{PartitionKey, TabletId};
 use crate::pins::Pin;
 
 /// How long data is retained for a follower that has stopped fetching.
-pub(crate) const KEPT: Duration = Duration::from_secs(60);
+pub(crate) const SOURCE_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A snapshot that is being sent to one follower. The open file stays readable after it is unlinked.
 #[derive(Clone)]
-pub(crate) struct Source {
+pub(crate) struct SnapshotSource {
     /// The id of the snapshot.
     pub(crate) id: u64,
     /// The length of the file.
@@ -29,40 +29,40 @@ pub(crate) struct Source {
     pub(crate) file: Arc<File>,
 }
 
-struct Kept<P> {
-    source: Source,
+struct RetainedSource<P> {
+    source: SnapshotSource,
     pin: Option<P>,
     /// Whether the log is retained however much it grows.
-    patient: bool,
+    unbounded: bool,
     /// The end of the log when the transfer began.
-    began: Position,
-    used: Millis,
+    log_end_at_start: Position,
+    last_used: Millis,
 }
 
 /// The snapshots and log pins retained for followers.
-pub(crate) struct Sources<P = Pin> {
-    kept: BTreeMap<(PartitionKey, TabletId), Kept<P>>,
+pub(crate) struct SnapshotSources<P = Pin> {
+    kept: BTreeMap<(PartitionKey, TabletId), RetainedSource<P>>,
     /// Followers whose log pin was released early. Their next transfer retains the log until it finishes.
     outrun: BTreeSet<(PartitionKey, TabletId)>,
     /// Pins to be dropped when no lock is held.
-    over: Vec<P>,
+    released_pins: Vec<P>,
 }
 
-/// The result of [`Sources::tidy`].
-pub(crate) struct Tidied<P> {
+/// The result of [`SnapshotSources::release_stale`].
+pub(crate) struct ReleasedSources<P> {
     /// Transfers that continue although their log is no longer retained.
     pub(crate) outrun: Vec<(PartitionKey, TabletId)>,
     /// Pins to be dropped when no lock is held.
-    pub(crate) over: Vec<P>,
+    pub(crate) released_pins: Vec<P>,
 }
 
-impl<P> Default for Sources<P> {
+impl<P> Default for SnapshotSources<P> {
     fn default() -> Self {
-        Self { kept: BTreeMap::new(), outrun: BTreeSet::new(), over: Vec::new() }
+        Self { kept: BTreeMap::new(), outrun: BTreeSet::new(), released_pins: Vec::new() }
     }
 }
 
-impl<P> Sources<P> {
+impl<P> SnapshotSources<P> {
     /// Returns the snapshot with the given ID, if it is retained for this follower.
     pub(crate) fn find(
         &mut self,
@@ -70,12 +70,12 @@ impl<P> Sources<P> {
         peer: TabletId,
         id: u64,
         now: Millis,
-    ) -> Option<Source> {
+    ) -> Option<SnapshotSource> {
         let kept = self.kept.get_mut(&(key, peer))?;
         if kept.source.id != id {
             return None;
         }
-        kept.used = now;
+        kept.last_used = now;
         Some(kept.source.clone())
     }
 
@@ -84,52 +84,58 @@ impl<P> Sources<P> {
         &mut self,
         key: PartitionKey,
         peer: TabletId,
-        source: Source,
+        source: SnapshotSource,
         pin: P,
         began: Position,
         now: Millis,
     ) -> bool {
         let unbounded = self.outrun.contains(&(key, peer));
         let pin = Some(pin);
-        let before = self
-            .kept
-            .insert((key, peer), Kept { source, pin, patient: unbounded, began, used: now });
-        self.over.extend(before.and_then(|kept| kept.pin));
+        let before = self.kept.insert(
+            (key, peer),
+            RetainedSource { source, pin, unbounded, log_end_at_start: began, last_used: now },
+        );
+        self.released_pins.extend(before.and_then(|kept| kept.pin));
         unbounded
     }
 
     /// Records that the follower is still fetching.
-    pub(crate) fn used(&mut self, key: PartitionKey, peer: TabletId, now: Millis) {
+    pub(crate) fn mark_used(&mut self, key: PartitionKey, peer: TabletId, now: Millis) {
         if let Some(kept) = self.kept.get_mut(&(key, peer)) {
-            kept.used = now;
+            kept.last_used = now;
         }
     }
 
     pub(crate) fn joined(&mut self, key: PartitionKey, peer: TabletId) {
         let kept = self.kept.remove(&(key, peer));
-        self.over.extend(kept.and_then(|kept| kept.pin));
+        self.released_pins.extend(kept.and_then(|kept| kept.pin));
         self.outrun.remove(&(key, peer));
     }
 
     /// Releases idle sources, and log pins that have exceeded their limit.
-    pub(crate) fn tidy(&mut self, end: Position, disk_is_full: bool, now: Millis) -> Tidied<P> {
-        let mut released_pins = std::mem::take(&mut self.over);
+    pub(crate) fn release_stale(
+        &mut self,
+        end: Position,
+        disk_is_full: bool,
+        now: Millis,
+    ) -> ReleasedSources<P> {
+        let mut released_pins = std::mem::take(&mut self.released_pins);
         self.kept.retain(|_, kept| {
-            let stays = now.since(kept.used) < KEPT;
+            let stays = now.since(kept.last_used) < SOURCE_IDLE_TIMEOUT;
             released_pins.extend(kept.pin.take_if(|_| !stays));
             stays
         });
         let mut outrun = Vec::new();
         for (which, kept) in &mut self.kept {
-            let written = end.0.saturating_sub(kept.began.0);
-            let too_much = !kept.patient && written > kept.source.total * 2;
+            let written = end.0.saturating_sub(kept.log_end_at_start.0);
+            let too_much = !kept.unbounded && written > kept.source.total * 2;
             if let Some(pin) = kept.pin.take_if(|_| too_much || disk_is_full) {
                 released_pins.push(pin);
                 self.outrun.insert(*which);
                 outrun.push(*which);
             }
         }
-        Tidied { outrun, over: released_pins }
+        ReleasedSources { outrun, released_pins }
     }
 }
 
@@ -139,26 +145,26 @@ mod tests {
 
     use super::*;
 
-    const KEPT_MS: u64 = KEPT.as_millis() as u64;
+    const KEPT_MS: u64 = SOURCE_IDLE_TIMEOUT.as_millis() as u64;
 
     const KEY: PartitionKey = PartitionKey::new(7, 0);
     const PEER: TabletId = TabletId(2);
 
-    struct Bench {
-        sources: Sources<Arc<()>>,
-        source: Source,
+    struct Fixture {
+        sources: SnapshotSources<Arc<()>>,
+        source: SnapshotSource,
         pin: Arc<()>,
         _home: tempfile::TempDir,
     }
 
-    impl Bench {
+    impl Fixture {
         /// A transfer of 100 bytes that begins when the log ends at 1000.
         fn begun() -> Self {
             let home = tempfile::tempdir().unwrap();
             let file = Disk::real().create_new(&home.path().join("snapshot")).unwrap();
-            let source = Source { id: 9, total: 100, file: Arc::new(file) };
+            let source = SnapshotSource { id: 9, total: 100, file: Arc::new(file) };
             let pin = Arc::new(());
-            let mut b = Self { sources: Sources::default(), source, pin, _home: home };
+            let mut b = Self { sources: SnapshotSources::default(), source, pin, _home: home };
             assert!(!b.begin(1000, 0));
             b
         }
@@ -169,28 +175,28 @@ mod tests {
         }
 
         fn tidy(&mut self, end: u64, full: bool, now: u64) -> usize {
-            self.sources.tidy(Position(end), full, Millis(now)).outrun.len()
+            self.sources.release_stale(Position(end), full, Millis(now)).outrun.len()
         }
 
         fn pinned(&self) -> bool {
             Arc::strong_count(&self.pin) > 1
         }
 
-        fn goes_on(&mut self, id: u64) -> bool {
+        fn can_resume(&mut self, id: u64) -> bool {
             self.sources.find(KEY, PEER, id, Millis(0)).is_some()
         }
     }
 
     /// H22: the log is kept until the second attempt ends.
     #[test]
-    fn the_log_is_kept_for_twice_the_size_and_then_for_as_long_as_it_takes() {
-        let mut b = Bench::begun();
+    fn log_retention_is_bounded_only_on_the_first_attempt() {
+        let mut b = Fixture::begun();
         assert_eq!(b.tidy(1200, false, 1), 0);
         assert!(b.pinned());
         assert_eq!(b.tidy(1201, false, 2), 1);
         assert!(!b.pinned());
         assert_eq!(b.tidy(9000, false, 3), 0, "said once");
-        assert!(b.goes_on(9), "the file is sent to its end");
+        assert!(b.can_resume(9), "the file is sent to its end");
 
         assert!(b.begin(9000, 4), "it is waited for");
         assert_eq!(b.tidy(99_000, false, 5), 0);
@@ -203,21 +209,21 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_kept_for_who_has_joined_or_stays_away() {
-        let mut b = Bench::begun();
-        assert!(b.goes_on(9) && !b.goes_on(8));
+    fn sources_are_released_after_join_or_idle_timeout() {
+        let mut b = Fixture::begun();
+        assert!(b.can_resume(9) && !b.can_resume(8));
         b.sources.joined(KEY, PEER);
-        assert!(!b.goes_on(9));
+        assert!(!b.can_resume(9));
         b.tidy(1000, false, 1);
         assert!(!b.pinned());
 
         b.begin(1000, 0);
         b.tidy(1000, false, KEPT_MS - 1);
         assert!(b.pinned());
-        b.sources.used(KEY, PEER, Millis(KEPT_MS - 1));
+        b.sources.mark_used(KEY, PEER, Millis(KEPT_MS - 1));
         b.tidy(1000, false, KEPT_MS + 1);
         assert!(b.pinned());
         b.tidy(1000, false, 2 * KEPT_MS);
-        assert!(!b.pinned() && !b.goes_on(9));
+        assert!(!b.pinned() && !b.can_resume(9));
     }
 }

@@ -20,7 +20,7 @@ use crate::nameserver::{CLUSTER, FakeNameserver};
 pub const TID: u32 = 7;
 
 /// A request to pause a tablet. The tablet confirms the pause on the sender, then blocks on the receiver.
-type Pause = (std::sync::mpsc::Sender<()>, std::sync::mpsc::Receiver<()>);
+type PauseRequest = (std::sync::mpsc::Sender<()>, std::sync::mpsc::Receiver<()>);
 
 /// Returns the protobuf definition of the schemaless test table.
 pub fn table(partitions: u32, replicas: u32) -> stela_proto::common::Table {
@@ -32,13 +32,13 @@ pub fn plain_table(partitions: u32, replicas: u32) -> Table {
 }
 
 /// The address and data directory of a tablet, which persist across its restarts.
-pub struct Home {
+pub struct TabletHome {
     dir: tempfile::TempDir,
     pub endpoint: String,
     pub nameserver: String,
 }
 
-impl Home {
+impl TabletHome {
     pub fn new(nameserver: &FakeNameserver) -> Self {
         let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
         let dir = tempfile::tempdir().unwrap();
@@ -59,28 +59,28 @@ impl Home {
     }
 
     /// Starts a tablet with this address and directory, and waits until it is ready.
-    pub async fn start(&self) -> Running {
+    pub async fn start(&self) -> RunningTablet {
         self.start_on(Disk::real()).await
     }
 
     /// Like `start`, but on the given disk.
-    pub async fn start_on(&self, disk: Disk) -> Running {
-        self.start_as(disk, self.config()).await
+    pub async fn start_on(&self, disk: Disk) -> RunningTablet {
+        self.start_and_wait(disk, self.config()).await
     }
 
     /// Like `start`, but with the given configuration.
-    pub async fn start_with(&self, config: Config) -> Running {
-        self.start_as(Disk::real(), config).await
+    pub async fn start_with(&self, config: Config) -> RunningTablet {
+        self.start_and_wait(Disk::real(), config).await
     }
 
-    async fn start_as(&self, disk: Disk, config: Config) -> Running {
+    async fn start_and_wait(&self, disk: Disk, config: Config) -> RunningTablet {
         let deadline = Instant::now() + Duration::from_secs(20);
         loop {
             let (running, ready) = self.launch(disk.clone(), config.clone());
             if ready.await.is_ok() {
                 return running;
             }
-            let outcome = running.ended().await;
+            let outcome = running.wait_for_exit().await;
             // The previous tablet may not have released the port yet.
             assert!(
                 matches!(outcome, Err(StartError::Listen { .. })) && Instant::now() < deadline,
@@ -91,12 +91,12 @@ impl Home {
     }
 
     /// Starts a tablet without waiting for it. The returned receiver is notified when the tablet is ready.
-    pub fn launch(&self, disk: Disk, config: Config) -> (Running, oneshot::Receiver<()>) {
+    pub fn launch(&self, disk: Disk, config: Config) -> (RunningTablet, oneshot::Receiver<()>) {
         let (ready, is_ready) = oneshot::channel();
         let (outcome_sender, outcome) = oneshot::channel();
         let (stop, kill) = (CancellationToken::new(), CancellationToken::new());
         let (stopped, killed) = (stop.clone(), kill.clone());
-        let (pause, mut paused) = mpsc::unbounded_channel::<Pause>();
+        let (pause, mut paused) = mpsc::unbounded_channel::<PauseRequest>();
         // Each tablet gets its own runtime to simulate a process: dropping the runtime aborts all of its tasks without
         // warning.
         let thread = std::thread::spawn(move || {
@@ -122,7 +122,7 @@ impl Home {
             }
         });
         let endpoint = self.endpoint.clone();
-        (Running { endpoint, stop, kill, pause, thread: Some(thread), outcome }, is_ready)
+        (RunningTablet { endpoint, stop, kill, pause, thread: Some(thread), outcome }, is_ready)
     }
 
     pub fn lost_and_found(&self) -> Vec<PathBuf> {
@@ -135,24 +135,24 @@ pub fn files(dir: &Path) -> Vec<PathBuf> {
 }
 
 /// A running tablet. Dropping it kills the tablet.
-pub struct Running {
+pub struct RunningTablet {
     pub endpoint: String,
     stop: CancellationToken,
     kill: CancellationToken,
-    pause: mpsc::UnboundedSender<Pause>,
+    pause: mpsc::UnboundedSender<PauseRequest>,
     thread: Option<std::thread::JoinHandle<()>>,
     outcome: oneshot::Receiver<Result<(), StartError>>,
 }
 
-impl Running {
+impl RunningTablet {
     /// Shuts the tablet down cleanly.
     pub async fn stop(self) {
         self.stop.cancel();
-        self.ended().await.unwrap();
+        self.wait_for_exit().await.unwrap();
     }
 
     /// Waits for the tablet to exit and returns its result.
-    pub async fn ended(mut self) -> Result<(), StartError> {
+    pub async fn wait_for_exit(mut self) -> Result<(), StartError> {
         let outcome = tokio::time::timeout(Duration::from_secs(20), &mut self.outcome)
             .await
             .expect("the tablet should exit")
@@ -187,7 +187,7 @@ impl Running {
     }
 }
 
-impl Drop for Running {
+impl Drop for RunningTablet {
     fn drop(&mut self) {
         self.kill.cancel();
     }
@@ -202,7 +202,7 @@ pub fn target(pid: u32) -> Option<pb::Target> {
 }
 
 /// Returns a key that is routed to partition `pid`.
-pub fn key_in(pid: u32, partitions: u32) -> String {
+pub fn key_in_partition(pid: u32, partitions: u32) -> String {
     let own = |key: &String| partition_of(key.as_bytes(), partitions).0 == pid;
     (0..).map(|n| format!("key{n}")).find(own).unwrap()
 }
@@ -221,7 +221,7 @@ pub fn put(rows: Vec<pb::Row>, (session, seq): (u64, u64)) -> pb::PutRequest {
 }
 
 /// Returns the code and message of a status. Success is `(0, "ok")`.
-pub fn said(status: &Option<stela_proto::common::Status>) -> (i32, &str) {
+pub fn code_and_text(status: &Option<stela_proto::common::Status>) -> (i32, &str) {
     status.as_ref().map_or((-1, ""), |s| (s.code, s.msg.as_str()))
 }
 
@@ -237,7 +237,7 @@ impl Client {
         let deadline = Instant::now() + Duration::from_secs(20);
         loop {
             let reply = self.put(put(vec![row(key, time, value)], (0, 0))).await;
-            if said(&reply.status) == OK {
+            if code_and_text(&reply.status) == OK {
                 return reply;
             }
             assert!(Instant::now() < deadline, "{reply:?}");
@@ -277,7 +277,7 @@ impl Client {
     /// Returns all rows of a key as (timestamp, value) pairs.
     pub async fn rows(&mut self, key: &str, from: pb::ReadFrom) -> Vec<(u64, String)> {
         let reply = self.scan(key, 0, 0, 0, from).await;
-        assert_eq!(said(&reply.status), OK, "{key}");
+        assert_eq!(code_and_text(&reply.status), OK, "{key}");
         reply.rows.iter().map(|r| (r.ts, String::from_utf8(r.value.to_vec()).unwrap())).collect()
     }
 
@@ -292,7 +292,7 @@ impl Client {
             ..Default::default()
         };
         let reply = self.0.count(request).await.unwrap().into_inner();
-        assert_eq!(said(&reply.status), OK);
+        assert_eq!(code_and_text(&reply.status), OK);
         reply.count
     }
 
@@ -322,22 +322,22 @@ impl Session {
         Self { calls, answers: client.0.session(frames).await.unwrap().into_inner() }
     }
 
-    pub async fn say(&mut self, calls: Vec<pb::Call>) {
+    pub async fn send_calls(&mut self, calls: Vec<pb::Call>) {
         self.calls.send(calls.into()).await.unwrap();
     }
 
     /// Sends the calls in one frame and returns their answers in call order.
-    pub async fn ask(&mut self, calls: Vec<pb::call::Kind>) -> Vec<pb::answer::Kind> {
+    pub async fn call_all(&mut self, calls: Vec<pb::call::Kind>) -> Vec<pb::answer::Kind> {
         let count = calls.len();
         let calls =
             (0u64..).zip(calls).map(|(id, kind)| pb::Call { id, kind: Some(kind) }).collect();
-        self.say(calls).await;
-        let mut answers = self.hear(count).await;
+        self.send_calls(calls).await;
+        let mut answers = self.receive_answers(count).await;
         answers.sort_by_key(|a| a.id);
         answers.into_iter().map(|a| a.kind.unwrap()).collect()
     }
 
-    pub async fn hear(&mut self, count: usize) -> Vec<pb::Answer> {
+    pub async fn receive_answers(&mut self, count: usize) -> Vec<pb::Answer> {
         let mut answers = Vec::new();
         while answers.len() < count {
             let answer = tokio::time::timeout(Duration::from_secs(20), self.answers.message())

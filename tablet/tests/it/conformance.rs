@@ -19,15 +19,15 @@ use stela_types::schema::{Column, ColumnType, Index, Sync, Ttl, TtlKind};
 use crate::cluster::*;
 use crate::image::{Cut, Image};
 use crate::nameserver::FakeNameserver;
-use crate::one::leading_with;
+use crate::one::start_leader_with;
 
 /// Starts a tablet that leads the table's only partition. The TTL sweep is postponed, so that it does not remove
 /// expired rows while a test counts them.
-async fn leading(table: Described) -> (FakeNameserver, Home, Running, Client) {
-    leading_with(table, |config| config.sweep = Duration::from_secs(3600)).await
+async fn start_leader(table: Described) -> (FakeNameserver, TabletHome, RunningTablet, Client) {
+    start_leader_with(table, |config| config.sweep = Duration::from_secs(3600)).await
 }
 
-fn with_ttl(kind: TtlKind, abs: u64, lat: u64) -> Described {
+fn table_with_ttl(kind: TtlKind, abs: u64, lat: u64) -> Described {
     let mut table = plain_table(1, 1);
     table.indexes[0].ttl = Ttl { kind, abs, lat };
     (&table).into()
@@ -43,7 +43,7 @@ fn columns() -> Vec<Column> {
 }
 
 /// Returns a table with two indexes: `a` uses the timestamp of the request, and `b` uses column `t`.
-fn with_two() -> Described {
+fn two_index_table() -> Described {
     let mut table = plain_table(1, 1);
     table.columns = columns();
     let b = Index { ts: Some("t".into()), ..Index::new("b", &["b"]) };
@@ -51,7 +51,7 @@ fn with_two() -> Described {
     (&table).into()
 }
 
-fn of_two(time: u64, a: &str, b: &str, t: i64) -> pb::Row {
+fn two_index_row(time: u64, a: &str, b: &str, t: i64) -> pb::Row {
     let values = [Value::Varchar(a.into()), Value::Varchar(b.into()), Value::BigInt(t)];
     let value = encode(&columns(), &values).unwrap().into();
     let dimension = |index, key: &str| pb::Dimension { index, key: key.to_owned().into() };
@@ -62,41 +62,41 @@ fn scan(key: &str, st: u64, et: u64) -> pb::ScanRequest {
     pb::ScanRequest { target: target(0), key: bytes(key), st, et, ..Default::default() }
 }
 
-async fn times(client: &mut Client, request: pb::ScanRequest) -> Vec<u64> {
+async fn scan_timestamps(client: &mut Client, request: pb::ScanRequest) -> Vec<u64> {
     let reply = client.0.scan(request).await.unwrap().into_inner();
-    assert_eq!(said(&reply.status), OK);
+    assert_eq!(code_and_text(&reply.status), OK);
     reply.rows.iter().map(|r| r.ts).collect()
 }
 
 #[tokio::test]
-async fn c1_rows_come_newest_first_in_the_range_that_is_asked_for() {
-    let (_nameserver, _home, _running, mut client) = leading(table(1, 1)).await;
+async fn c1_scan_returns_requested_range_newest_first() {
+    let (_nameserver, _home, _running, mut client) = start_leader(table(1, 1)).await;
     let rows = [4, 9, 1, 7, 10, 2, 8, 3, 6, 5].map(|ts| row("k", ts, "v"));
-    assert_eq!(said(&client.put(put(rows.to_vec(), (0, 0))).await.status), OK);
-    assert!(times(&mut client, scan("k", 0, 0)).await.into_iter().eq((1..=10).rev()));
-    assert_eq!(times(&mut client, scan("k", 5, 0)).await, [5, 4, 3, 2, 1]);
-    assert_eq!(times(&mut client, scan("k", 5, 3)).await, [5, 4]);
+    assert_eq!(code_and_text(&client.put(put(rows.to_vec(), (0, 0))).await.status), OK);
+    assert!(scan_timestamps(&mut client, scan("k", 0, 0)).await.into_iter().eq((1..=10).rev()));
+    assert_eq!(scan_timestamps(&mut client, scan("k", 5, 0)).await, [5, 4, 3, 2, 1]);
+    assert_eq!(scan_timestamps(&mut client, scan("k", 5, 3)).await, [5, 4]);
     let two = client.scan("k", 0, 0, 2, ReadFrom::Leader).await;
     assert_eq!((two.rows.len(), two.finished), (2, false));
     let backwards = client.scan("k", 2, 5, 0, ReadFrom::Leader).await;
-    assert_eq!(said(&backwards.status), (117, "starttime less than endtime"));
+    assert_eq!(code_and_text(&backwards.status), (117, "starttime less than endtime"));
     // `min_rows` extends the result to three rows, although the range contains only two.
     let more = pb::ScanRequest { min_rows: 3, ..scan("k", 5, 3) };
-    assert_eq!(times(&mut client, more).await, [5, 4, 3]);
+    assert_eq!(scan_timestamps(&mut client, more).await, [5, 4, 3]);
     let none = pb::ScanRequest { min_rows: 3, limit: 2, ..scan("k", 5, 3) };
-    assert_eq!(said(&client.0.scan(none).await.unwrap().into_inner().status).0, 307);
+    assert_eq!(code_and_text(&client.0.scan(none).await.unwrap().into_inner().status).0, 307);
 }
 
 #[tokio::test]
-async fn c2_rows_of_one_time_stay_newest_insert_first_also_after_a_restart() {
-    let (nameserver, home, running, mut client) = leading(table(1, 1)).await;
+async fn c2_equal_timestamps_are_ordered_newest_insert_first_across_restart() {
+    let (nameserver, home, running, mut client) = start_leader(table(1, 1)).await;
     for value in ["a", "b"] {
         client.put(put(vec![row("k", 5, value)], (0, 0))).await;
     }
     let rows = [(5, "b".to_owned()), (5, "a".into())];
     assert_eq!(client.rows("k", ReadFrom::Leader).await, rows);
     let distinct = pb::ScanRequest { distinct: true, ..scan("k", 0, 0) };
-    assert_eq!(times(&mut client, distinct).await, [5]);
+    assert_eq!(scan_timestamps(&mut client, distinct).await, [5]);
     assert_eq!(client.get("k", 5).await.value, "b");
     // The second one-row page starts at the same timestamp and skips the row that was already returned.
     let second = pb::ScanRequest { limit: 1, skip: 1, ..scan("k", 5, 0) };
@@ -111,8 +111,8 @@ async fn c2_rows_of_one_time_stay_newest_insert_first_also_after_a_restart() {
 }
 
 #[tokio::test]
-async fn c3_a_row_is_found_by_its_time_or_by_its_neighbours() {
-    let (_nameserver, _home, _running, mut client) = leading(table(1, 1)).await;
+async fn c3_get_matches_exact_or_relative_timestamp() {
+    let (_nameserver, _home, _running, mut client) = start_leader(table(1, 1)).await;
     let rows = [10, 20, 30].map(|ts| row("k", ts, &ts.to_string()));
     client.put(put(rows.to_vec(), (0, 0))).await;
     let mut found = async |ts, kind: TimeMatch, et, et_kind: TimeMatch| {
@@ -126,7 +126,7 @@ async fn c3_a_row_is_found_by_its_time_or_by_its_neighbours() {
             ..Default::default()
         };
         let reply = client.0.get(request).await.unwrap().into_inner();
-        let (code, text) = said(&reply.status);
+        let (code, text) = code_and_text(&reply.status);
         if code == 0 { Ok(reply.ts) } else { Err((code, text.to_owned())) }
     };
     use TimeMatch::{Default as Usual, Eq, Ge, Gt, Le, Lt};
@@ -149,11 +149,11 @@ async fn c3_a_row_is_found_by_its_time_or_by_its_neighbours() {
     let unknown =
         pb::GetRequest { target: target(0), key: bytes("k"), index: 1, ..Default::default() };
     let unknown = client.0.get(unknown).await.unwrap().into_inner();
-    assert_eq!(said(&unknown.status), (108, "idx name not found"));
+    assert_eq!(code_and_text(&unknown.status), (108, "idx name not found"));
 }
 
 #[tokio::test]
-async fn c4_each_kind_of_time_to_live_hides_what_it_says() {
+async fn c4_each_ttl_kind_hides_expired_rows() {
     let minute = 60_000;
     let now = stela_common::clock::wall_ms();
     // The rows are 1 to 6 minutes old.
@@ -170,30 +170,31 @@ async fn c4_each_kind_of_time_to_live_hides_what_it_says() {
         (TtlKind::AbsOrLat, 5, 3, 3),
         (TtlKind::AbsOrLat, 0, 3, 3),
     ] {
-        let (_nameserver, _home, running, mut client) = leading(with_ttl(kind, abs, lat)).await;
+        let (_nameserver, _home, running, mut client) =
+            start_leader(table_with_ttl(kind, abs, lat)).await;
         client.put(put(rows.iter().rev().cloned().collect(), (0, 0))).await;
         let case = format!("{kind:?} {abs} {lat}");
         assert_eq!(client.rows("k", ReadFrom::Leader).await.len(), visible, "{case}");
         let oldest = now - (visible as u64) * minute - 5000;
-        assert_eq!(said(&client.get("k", oldest).await.status), OK, "{case}");
+        assert_eq!(code_and_text(&client.get("k", oldest).await.status), OK, "{case}");
         if visible < 6 {
             let expired = client.get("k", oldest - minute).await;
-            assert_eq!(said(&expired.status), (109, "key not found"), "{case}");
+            assert_eq!(code_and_text(&expired.status), (109, "key not found"), "{case}");
         }
         running.stop().await;
     }
 }
 
 #[tokio::test]
-async fn c5_a_row_is_in_all_indexes_or_in_none() {
-    let (_nameserver, _home, _running, mut client) = leading(with_two()).await;
-    let mut bad = of_two(1, "x", "y", 1);
+async fn c5_row_is_in_all_indexes_or_none() {
+    let (_nameserver, _home, _running, mut client) = start_leader(two_index_table()).await;
+    let mut bad = two_index_row(1, "x", "y", 1);
     bad.dimensions[1].index = 9;
-    let both = vec![of_two(1, "x", "y", 1), bad];
+    let both = vec![two_index_row(1, "x", "y", 1), bad];
     let refused = client.put(put(both, (0, 0))).await;
-    assert_eq!(said(&refused.status), (115, "invalid dimension parameter"));
-    let negative = client.put(put(vec![of_two(1, "x", "y", -1)], (0, 0))).await;
-    assert_eq!(said(&negative.status), (116, "7.0: ts is negative"));
+    assert_eq!(code_and_text(&refused.status), (115, "invalid dimension parameter"));
+    let negative = client.put(put(vec![two_index_row(1, "x", "y", -1)], (0, 0))).await;
+    assert_eq!(code_and_text(&negative.status), (116, "7.0: ts is negative"));
     let mut count = async |index, key: &str| {
         let request =
             pb::CountRequest { target: target(0), key: bytes(key), index, ..Default::default() };
@@ -201,10 +202,14 @@ async fn c5_a_row_is_in_all_indexes_or_in_none() {
     };
     assert_eq!((count(0, "x").await, count(1, "y").await), (0, 0));
     let mut client = _running.client().await;
-    let rows = vec![of_two(1, "x", "y", 1), of_two(2, "x", "z", 2), of_two(3, "w", "y", 3)];
+    let rows = vec![
+        two_index_row(1, "x", "y", 1),
+        two_index_row(2, "x", "z", 2),
+        two_index_row(3, "w", "y", 3),
+    ];
     client.put(put(rows, (0, 0))).await;
     // Deleting rows through one index also removes them from the other.
-    assert_eq!(said(&client.delete("x").await.status), OK);
+    assert_eq!(code_and_text(&client.delete("x").await.status), OK);
     assert_eq!((count(0, "x").await, count(1, "y").await, count(1, "z").await), (0, 1, 0));
     // Range deletes: for one key, for all keys without touching the other index, and for all keys by timestamp column.
     let ranged = |dimensions, ts, end_ts, ts_name: &str, only_there| pb::DeleteRequest {
@@ -216,7 +221,8 @@ async fn c5_a_row_is_in_all_indexes_or_in_none() {
         only_there,
         ..Default::default()
     };
-    let rows = (1..=9).map(|n| of_two(n, "k", "l", i64::try_from(n).unwrap() * 10)).collect();
+    let rows =
+        (1..=9).map(|n| two_index_row(n, "k", "l", i64::try_from(n).unwrap() * 10)).collect();
     client.put(put(rows, (0, 0))).await;
     let key = vec![pb::Dimension { index: 1, key: bytes("l") }];
     client.0.delete(ranged(key, 50, Some(20), "", false)).await.unwrap();
@@ -226,32 +232,32 @@ async fn c5_a_row_is_in_all_indexes_or_in_none() {
     client.0.delete(ranged(vec![], 1000, None, "t", false)).await.unwrap();
     assert_eq!((count(0, "k").await, count(1, "l").await, count(0, "w").await), (0, 0, 0));
     let unknown = client.0.delete(ranged(vec![], 1, None, "none", false)).await.unwrap();
-    assert_eq!(said(&unknown.into_inner().status), (137, "ts name not found"));
+    assert_eq!(code_and_text(&unknown.into_inner().status), (137, "ts name not found"));
     let backwards = client.0.delete(ranged(vec![], 1, Some(2), "", false)).await.unwrap();
-    assert_eq!(said(&backwards.into_inner().status).0, 161);
+    assert_eq!(code_and_text(&backwards.into_inner().status).0, 161);
     let nothing = pb::DeleteRequest { target: target(0), ..Default::default() };
     let nothing = client.0.delete(nothing).await.unwrap().into_inner();
-    assert_eq!(said(&nothing.status), (161, "invalid args"));
+    assert_eq!(code_and_text(&nothing.status), (161, "invalid args"));
 }
 
 #[tokio::test]
-async fn c5_what_is_there_is_not_put_again_if_it_is_to_be_absent() {
-    let (_nameserver, _home, _running, mut client) = leading(table(1, 1)).await;
+async fn c5_put_if_absent_ignores_existing_row() {
+    let (_nameserver, _home, _running, mut client) = start_leader(table(1, 1)).await;
     let absent = |value: &str, time| pb::PutRequest {
         if_absent: true,
         ..put(vec![row("k", time, value)], (0, 0))
     };
-    assert_eq!(said(&client.put(absent("a", 1)).await.status), OK);
-    assert_eq!(said(&client.put(absent("a", 1)).await.status), (0, "exists but ignore"));
+    assert_eq!(code_and_text(&client.put(absent("a", 1)).await.status), OK);
+    assert_eq!(code_and_text(&client.put(absent("a", 1)).await.status), (0, "exists but ignore"));
     assert_eq!(client.count("k").await, 1);
-    assert_eq!(said(&client.put(absent("b", 1)).await.status), OK);
-    assert_eq!(said(&client.put(absent("a", 2)).await.status), OK);
+    assert_eq!(code_and_text(&client.put(absent("b", 1)).await.status), OK);
+    assert_eq!(code_and_text(&client.put(absent("a", 2)).await.status), OK);
     assert_eq!(client.count("k").await, 3);
     // Of many concurrent puts of the same row, exactly one is stored.
     let mut session = Session::open(&mut client).await;
     let many = (0..20).map(|_| call::Kind::Put(absent("new", 9))).collect();
     let texts: Vec<String> = session
-        .ask(many)
+        .call_all(many)
         .await
         .into_iter()
         .map(|answer| match answer {
@@ -264,9 +270,9 @@ async fn c5_what_is_there_is_not_put_again_if_it_is_to_be_absent() {
 }
 
 #[tokio::test]
-async fn c6_a_count_tells_what_is_stored_from_what_can_be_seen() {
+async fn c6_count_distinguishes_stored_from_visible_rows() {
     let (_nameserver, _home, _running, mut client) =
-        leading(with_ttl(TtlKind::AbsOrLat, 0, 3)).await;
+        start_leader(table_with_ttl(TtlKind::AbsOrLat, 0, 3)).await;
     let rows = [1, 2, 3, 4, 4, 5].map(|ts| row("k", ts, "v"));
     client.put(put(rows.to_vec(), (0, 0))).await;
     let mut count = async |filter_expired, st, et, distinct| {
@@ -290,21 +296,21 @@ async fn c6_a_count_tells_what_is_stored_from_what_can_be_seen() {
 }
 
 #[tokio::test]
-async fn c7_pages_show_every_row_once_while_others_come_and_go() {
-    let (_nameserver, _home, running, mut client) = leading(table(1, 1)).await;
+async fn c7_traverse_returns_each_row_once_during_concurrent_writes() {
+    let (_nameserver, _home, running, mut client) = start_leader(table(1, 1)).await;
     let mut session = Session::open(&mut client).await;
     let puts = (0..1000u64).map(|n| {
         let rows = (0..1 + n % 3).map(|copy| row(&format!("key{n}"), 5, &format!("v{n}.{copy}")));
         call::Kind::Put(put(rows.collect(), (0, 0)))
     });
-    session.ask(puts.collect()).await;
+    session.call_all(puts.collect()).await;
     let mut other = running.client().await;
     let (mut seen, mut cursor, mut page) = (Vec::new(), Bytes::new(), 0u64);
     loop {
         let request =
             pb::TraverseRequest { target: target(0), limit: 7, cursor, ..Default::default() };
         let reply = client.0.traverse(request).await.unwrap().into_inner();
-        assert!(said(&reply.status) == OK && reply.rows.len() <= 7);
+        assert!(code_and_text(&reply.status) == OK && reply.rows.len() <= 7);
         seen.extend(reply.rows.into_iter().map(|r| String::from_utf8(r.value.to_vec()).unwrap()));
         if reply.finished {
             break;
@@ -323,7 +329,7 @@ async fn c7_pages_show_every_row_once_while_others_come_and_go() {
 }
 
 /// Flips one bit of the first occurrence of `needle` in each file of `dir`. Returns whether any file contained it.
-fn flip(dir: &std::path::Path, needle: &[u8]) -> bool {
+fn flip_bit(dir: &std::path::Path, needle: &[u8]) -> bool {
     let mut flipped = false;
     for path in files(dir) {
         let bytes = stela_common::fs::read(&path).unwrap();
@@ -337,47 +343,47 @@ fn flip(dir: &std::path::Path, needle: &[u8]) -> bool {
 }
 
 #[tokio::test]
-async fn c11_a_value_that_rots_is_never_shown_and_the_copy_is_kept_apart() {
-    let (nameserver, home, _running, mut client) = leading(table(1, 1)).await;
+async fn c11_corrupt_value_is_never_returned_and_replica_is_quarantined() {
+    let (nameserver, home, _running, mut client) = start_leader(table(1, 1)).await;
     client.store("k", 1, "a value that gets damaged").await;
     client.store("l", 1, "another one").await;
     assert_eq!(client.get("k", 0).await.value, "a value that gets damaged");
-    assert!(flip(&home.path().join("log"), b"a value that gets damaged"));
+    assert!(flip_bit(&home.path().join("log"), b"a value that gets damaged"));
     let reply = client.get("k", 0).await;
-    let (code, text) = said(&reply.status);
+    let (code, text) = code_and_text(&reply.status);
     assert!(reply.value.is_empty() && code == 176, "{code} {text}");
     assert!(text.contains("checksum") && text.contains("of the log"), "{text}");
     until("the replica is reported as quarantined", || nameserver.report(1, TID, 0).quarantined)
         .await;
-    assert_ne!(said(&client.get("l", 0).await.status), OK);
-    assert_ne!(said(&client.put(put(vec![row("l", 2, "v")], (0, 0))).await.status), OK);
+    assert_ne!(code_and_text(&client.get("l", 0).await.status), OK);
+    assert_ne!(code_and_text(&client.put(put(vec![row("l", 2, "v")], (0, 0))).await.status), OK);
 }
 
-async fn expire(client: &mut Client, on: bool) {
+async fn set_expiry(client: &mut Client, on: bool) {
     let reply = client.0.set_expire(pb::SetExpireRequest { tid: TID, pid: 0, on }).await;
-    assert_eq!(said(&reply.unwrap().into_inner().status), OK);
+    assert_eq!(code_and_text(&reply.unwrap().into_inner().status), OK);
 }
 
 #[tokio::test]
-async fn c15_the_figures_of_a_partition_are_right() {
+async fn c15_partition_statistics_are_accurate() {
     let sweep_often = |config: &mut Config| config.sweep = Duration::from_millis(200);
     let (_nameserver, _home, running, mut client) =
-        leading_with(with_ttl(TtlKind::Absolute, 1, 0), sweep_often).await;
+        start_leader_with(table_with_ttl(TtlKind::Absolute, 1, 0), sweep_often).await;
     let now = stela_common::clock::wall_ms();
     // This tablet sweeps frequently, so disable expiry until all rows have been written and counted.
-    expire(&mut client, false).await;
+    set_expiry(&mut client, false).await;
     let mut session = Session::open(&mut client).await;
     let old = (0..3000u64)
         .map(|n| call::Kind::Put(put(vec![row(&format!("old{n}"), now - 120_000, "v")], (0, 0))));
-    session.ask(old.collect()).await;
+    session.call_all(old.collect()).await;
     let new = (0..3000u64).map(|n| {
         let rows = vec![row(&format!("new{}", n % 1000), now + 1_000_000 + n, "v")];
         call::Kind::Put(put(rows, (0, 0)))
     });
-    session.ask(new.collect()).await;
+    session.call_all(new.collect()).await;
     let before = client.status().await;
     assert_eq!((before.record_cnt, before.key_cnt), (6000, 4000));
-    expire(&mut client, true).await;
+    set_expiry(&mut client, true).await;
     let deadline = tokio::time::Instant::now() + std::time::Duration::from_secs(30);
     while client.status().await.record_cnt != 3000 {
         assert!(tokio::time::Instant::now() < deadline, "{:?}", client.status().await);
@@ -391,11 +397,11 @@ async fn c15_the_figures_of_a_partition_are_right() {
 }
 
 /// Writes rows until a put is rejected, and asserts that the error has the given code and message.
-async fn refused_with(client: &mut Client, code: i32, text: &str) {
+async fn put_until_rejected(client: &mut Client, code: i32, text: &str) {
     let deadline = tokio::time::Instant::now() + std::time::Duration::from_secs(30);
     loop {
         let reply = client.put(put(vec![row("more", 1, "v")], (0, 0))).await;
-        match said(&reply.status) {
+        match code_and_text(&reply.status) {
             OK => assert!(tokio::time::Instant::now() < deadline, "puts are still accepted"),
             refused => return assert_eq!(refused, (code, text)),
         }
@@ -404,8 +410,8 @@ async fn refused_with(client: &mut Client, code: i32, text: &str) {
 }
 
 #[tokio::test]
-async fn c13_without_room_on_the_disk_puts_are_refused_and_reads_go_on() {
-    let (nameserver, home, running, mut client) = leading(table(1, 1)).await;
+async fn c13_full_disk_rejects_puts_but_serves_reads() {
+    let (nameserver, home, running, mut client) = start_leader(table(1, 1)).await;
     client.store("k", 1, "v").await;
     running.stop().await;
 
@@ -414,10 +420,14 @@ async fn c13_without_room_on_the_disk_puts_are_refused_and_reads_go_on() {
     nameserver.elect(TID, 1, &[1]);
     until("the leader serves", || nameserver.report(1, TID, 0).serving).await;
     let mut client = running.client().await;
-    refused_with(&mut client, 175, "disk is full: the partition is read-only until space is back")
-        .await;
+    put_until_rejected(
+        &mut client,
+        175,
+        "disk is full: the partition is read-only until space is back",
+    )
+    .await;
     assert_eq!(client.get("k", 0).await.value, "v");
-    assert_eq!(said(&client.delete("k").await.status), OK);
+    assert_eq!(code_and_text(&client.delete("k").await.status), OK);
     running.stop().await;
 
     let running = home.start().await;
@@ -426,27 +436,27 @@ async fn c13_without_room_on_the_disk_puts_are_refused_and_reads_go_on() {
 }
 
 #[tokio::test]
-async fn c13_without_memory_puts_are_refused_until_rows_are_deleted() {
+async fn c13_memory_limit_rejects_puts_until_rows_are_deleted() {
     let (_nameserver, _home, _running, mut client) =
-        leading_with(table(1, 1), |config| config.max_memory = 100_000).await;
+        start_leader_with(table(1, 1), |config| config.max_memory = 100_000).await;
     client.store("hot", 1, "v").await;
     let mut session = Session::open(&mut client).await;
     for batch in 0..10u64 {
         let puts = (0..1000)
             .map(|n| call::Kind::Put(put(vec![row("hot", batch * 1000 + n, "v")], (0, 0))));
-        session.ask(puts.collect()).await;
+        session.call_all(puts.collect()).await;
     }
-    refused_with(&mut client, 160, "exceed max memory").await;
-    assert_eq!(said(&client.get("hot", 0).await.status), OK);
-    assert_eq!(said(&client.delete("hot").await.status), OK);
+    put_until_rejected(&mut client, 160, "exceed max memory").await;
+    assert_eq!(code_and_text(&client.get("hot", 0).await.status), OK);
+    assert_eq!(code_and_text(&client.delete("hot").await.status), OK);
     client.store("hot", 1, "there is room again").await;
 }
 
 #[tokio::test]
-async fn c11_what_nobody_reads_is_found_when_it_rots() {
+async fn c11_scrub_detects_corruption_in_unread_data() {
     for snapshot in [false, true] {
         let often = |config: &mut Config| config.scrub = Duration::from_millis(300);
-        let (nameserver, home, running, mut client) = leading_with(table(1, 1), often).await;
+        let (nameserver, home, running, mut client) = start_leader_with(table(1, 1), often).await;
         client.store("k", 1, "a value that nobody reads").await;
         let mut dir = home.path().join("log");
         if snapshot {
@@ -454,7 +464,7 @@ async fn c11_what_nobody_reads_is_found_when_it_rots() {
             client.0.make_snapshot(request).await.unwrap();
             dir = home.path().join("snapshots").join(format!("{TID}_0"));
         }
-        assert!(flip(&dir, b"a value that nobody reads"));
+        assert!(flip_bit(&dir, b"a value that nobody reads"));
         until("the scrub quarantines the replica", || nameserver.report(1, TID, 0).quarantined)
             .await;
         running.stop().await;
@@ -462,12 +472,12 @@ async fn c11_what_nobody_reads_is_found_when_it_rots() {
 }
 
 #[tokio::test]
-async fn c8_who_follows_loads_has_nothing_or_makes_a_snapshot_says_so() {
+async fn c8_errors_identify_follower_missing_snapshotting_and_loading_replicas() {
     let recorder = Arc::new(Recorder::new().without_physical_sync());
     let nameserver = FakeNameserver::start().await;
-    let home = Home::new(&nameserver);
+    let home = TabletHome::new(&nameserver);
     let running = home.start_on(Disk::recording(recorder.clone())).await;
-    let follower_home = Home::new(&nameserver);
+    let follower_home = TabletHome::new(&nameserver);
     let following = follower_home.start().await;
     nameserver.create(table(1, 2), &[1, 2]);
     nameserver.elect(TID, 1, &[1]);
@@ -477,18 +487,18 @@ async fn c8_who_follows_loads_has_nothing_or_makes_a_snapshot_says_so() {
     let refused = loop {
         let reply = follower.put(put(vec![row("k", 1, "v")], (0, 0))).await;
         // Retry until the follower has learned about the table.
-        if said(&reply.status).0 != 100 || std::time::Instant::now() > deadline {
+        if code_and_text(&reply.status).0 != 100 || std::time::Instant::now() > deadline {
             break reply;
         }
     };
-    assert_eq!(said(&refused.status), (103, "table is follower"));
+    assert_eq!(code_and_text(&refused.status), (103, "table is follower"));
     let mut client = running.client().await;
     let mut missing = put(vec![row("k", 1, "v")], (0, 0));
     missing.target = Some(pb::Target { tid: 99, pid: 0, epoch: 0 });
-    assert_eq!(said(&client.put(missing).await.status), (100, "table does not exist"));
+    assert_eq!(code_and_text(&client.put(missing).await.status), (100, "table does not exist"));
     let get = pb::GetRequest { target: target(7), key: bytes("k"), ..Default::default() };
     let none = client.0.get(get).await.unwrap().into_inner();
-    assert_eq!(said(&none.status), (100, "table does not exist"));
+    assert_eq!(code_and_text(&none.status), (100, "table does not exist"));
 
     following.kill().await;
     client.store("first", 1, "v").await;
@@ -513,16 +523,16 @@ async fn c8_who_follows_loads_has_nothing_or_makes_a_snapshot_says_so() {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
     let dropped = client.0.drop_replica(replica).await.unwrap().into_inner();
-    assert_eq!(said(&dropped.status), (106, "table status is kMakingSnapshot"));
+    assert_eq!(code_and_text(&dropped.status), (106, "table status is kMakingSnapshot"));
     drop(resume);
-    assert_eq!(said(&making.await.unwrap().unwrap().into_inner().status), OK);
+    assert_eq!(code_and_text(&making.await.unwrap().unwrap().into_inner().status), OK);
 
     // After a restart, the tablet replays 400,000 rows from the log. Until they are loaded, writes are rejected with
     // "table is loading" and reads wait.
     let mut session = Session::open(&mut client).await;
     for batch in 0..400u64 {
         let rows = (0..1000).map(|n| row(&format!("key{n}"), batch, "v")).collect();
-        session.ask(vec![call::Kind::Put(put(rows, (0, 0)))]).await;
+        session.call_all(vec![call::Kind::Put(put(rows, (0, 0)))]).await;
     }
     running.kill().await;
     let mut seen = false;
@@ -531,8 +541,8 @@ async fn c8_who_follows_loads_has_nothing_or_makes_a_snapshot_says_so() {
         ready.await.unwrap();
         let mut client = running.client().await;
         let early = client.put(put(vec![row("k", 1, "v")], (0, 0))).await;
-        if said(&early.status).0 == 104 {
-            assert!(said(&early.status).1.starts_with("table is loading: "));
+        if code_and_text(&early.status).0 == 104 {
+            assert!(code_and_text(&early.status).1.starts_with("table is loading: "));
             let state = client.status().await;
             assert!(["kTableLoading", "kTableNormal"].contains(&state.state.as_str()));
             nameserver.elect(TID, 1, &[1]);
@@ -548,10 +558,10 @@ async fn c8_who_follows_loads_has_nothing_or_makes_a_snapshot_says_so() {
 
 /// Writes rows sequentially, then simulates power loss at random points. For each point, calls `check` with a
 /// description, the number of rows acknowledged by then, and the timestamps of the recovered rows.
-async fn power_cuts(sync: Sync, mut check: impl FnMut(&str, u64, &[u64])) {
+async fn simulate_power_losses(sync: Sync, mut check: impl FnMut(&str, u64, &[u64])) {
     const ROWS: u64 = 60;
     let nameserver = FakeNameserver::start().await;
-    let home = Home::new(&nameserver);
+    let home = TabletHome::new(&nameserver);
     let recorder = Arc::new(Recorder::new().without_physical_sync());
     let running = home.start_on(Disk::recording(recorder.clone())).await;
     let mut definition = plain_table(1, 1);
@@ -595,7 +605,7 @@ async fn power_cuts(sync: Sync, mut check: impl FnMut(&str, u64, &[u64])) {
             nameserver.elect(TID, 1, &[1]);
             until("the leader serves", || nameserver.report(1, TID, 0).serving).await;
             let mut client = running.client().await;
-            let mut found = times(&mut client, scan("k", 0, 0)).await;
+            let mut found = scan_timestamps(&mut client, scan("k", 0, 0)).await;
             found.reverse();
             let acked_rows = acknowledged.iter().filter(|after| **after <= step + 1).count() as u64;
             check(&format!("{cut:?} after step {step}, {op:?}"), acked_rows, &found);
@@ -605,12 +615,12 @@ async fn power_cuts(sync: Sync, mut check: impl FnMut(&str, u64, &[u64])) {
 }
 
 #[tokio::test]
-async fn c10_a_power_cut_loses_nothing_with_sync_commit_and_else_the_last_rows_only() {
+async fn c10_power_loss_keeps_acked_rows_with_sync_commit_and_a_prefix_otherwise() {
     let no_gap = |at: &str, found: &[u64]| {
         let contiguous = (1..).zip(found).all(|(n, found)| n == *found);
         assert!(contiguous, "{at}: a row in the middle is lost: {found:?}");
     };
-    power_cuts(Sync::Commit, |at, acked, found| {
+    simulate_power_losses(Sync::Commit, |at, acked, found| {
         no_gap(at, found);
         assert!(
             found.len() as u64 >= acked,
@@ -618,5 +628,5 @@ async fn c10_a_power_cut_loses_nothing_with_sync_commit_and_else_the_last_rows_o
         );
     })
     .await;
-    power_cuts(Sync::Interval(60_000), |at, _, found| no_gap(at, found)).await;
+    simulate_power_losses(Sync::Interval(60_000), |at, _, found| no_gap(at, found)).await;
 }

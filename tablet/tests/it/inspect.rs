@@ -11,23 +11,24 @@ use stela_tablet::inspect::{Item, inspect, inspect_on};
 
 use crate::cluster::*;
 use crate::nameserver::FakeNameserver;
-use crate::one::{leading, leading_with};
+use crate::one::{start_leader, start_leader_with};
 
 #[allow(clippy::disallowed_methods)] // deliberately bypasses the tablet's file layer
-fn flip(path: &Path, at: u64) {
+fn flip_bit(path: &Path, at: u64) {
     let file = std::fs::OpenOptions::new().read(true).write(true).open(path).unwrap();
     let mut byte = [0];
     file.read_exact_at(&mut byte, at).unwrap();
     file.write_all_at(&[byte[0] ^ 1], at).unwrap();
 }
 
-fn damaged(items: &[Item]) -> Vec<(&'static str, String)> {
+fn corrupt_items(items: &[Item]) -> Vec<(&'static str, String)> {
     items.iter().filter_map(|i| Some((i.kind, i.damage.clone()?))).collect()
 }
 
 /// Writes 200 rows to a tablet and stops it. Also returns the paths of its log segments.
-async fn stopped() -> (FakeNameserver, Home, Vec<PathBuf>) {
-    let (nameserver, home, running, mut client) = leading_with(table(1, 1), short).await;
+async fn stopped_tablet() -> (FakeNameserver, TabletHome, Vec<PathBuf>) {
+    let (nameserver, home, running, mut client) =
+        start_leader_with(table(1, 1), use_small_segments).await;
     for n in 0..200 {
         client.store("k", n, &"v".repeat(5000)).await;
     }
@@ -38,26 +39,26 @@ async fn stopped() -> (FakeNameserver, Home, Vec<PathBuf>) {
     (nameserver, home, segments)
 }
 
-fn short(config: &mut Config) {
+fn use_small_segments(config: &mut Config) {
     config.segment_bytes = 256 << 10;
 }
 
 #[tokio::test]
-async fn every_file_is_listed_and_whatever_rots_in_it_is_told() {
-    let (_nameserver, home, running, mut client) = leading().await;
+async fn inspect_lists_every_file_and_reports_corruption() {
+    let (_nameserver, home, running, mut client) = start_leader().await;
     for n in 0..200 {
         client.store(&format!("k{n}"), 1, "a value").await;
     }
     let request = pb::MakeSnapshotRequest { tid: TID, pid: 0 };
     let made = client.0.make_snapshot(request).await.unwrap().into_inner();
-    assert_eq!(said(&made.status), OK);
+    assert_eq!(code_and_text(&made.status), OK);
     client.store("later", 1, "a value").await;
     let busy = inspect(&home.path()).unwrap_err().to_string();
     assert!(busy.contains("is locked by"), "{busy}");
     running.stop().await;
 
     let items = inspect(&home.path()).unwrap();
-    assert_eq!(damaged(&items), [], "{items:?}");
+    assert_eq!(corrupt_items(&items), [], "{items:?}");
     let item_of = |kind: &str| {
         items.iter().find(|i| i.kind == kind).unwrap_or_else(|| panic!("{kind}: {items:?}"))
     };
@@ -76,25 +77,25 @@ async fn every_file_is_listed_and_whatever_rots_in_it_is_told() {
     ] {
         let item = item_of(kind);
         assert!(item.bytes > at, "{item:?}");
-        flip(&item.path, at);
+        flip_bit(&item.path, at);
         let found = inspect(&home.path()).unwrap();
-        let reported = damaged(&found);
+        let reported = corrupt_items(&found);
         let kind = if kind == "segment" { "log" } else { kind };
         assert!(
             reported.iter().any(|(k, reason)| *k == kind && !reason.is_empty()),
             "{kind}: {reported:?}"
         );
-        flip(&item.path, at);
+        flip_bit(&item.path, at);
     }
-    assert_eq!(damaged(&inspect(&home.path()).unwrap()), []);
+    assert_eq!(corrupt_items(&inspect(&home.path()).unwrap()), []);
     let nothing = inspect(&home.path().join("tables")).unwrap_err().to_string();
     assert!(nothing.contains("has no tablet in it"), "{nothing}");
 }
 
 /// Simulates an unreadable sector by truncating a memory-mapped file, which raises the same signal.
 #[tokio::test]
-async fn a_sector_that_the_disk_cannot_read_is_told_and_ends_no_process() {
-    let (nameserver, home, segments) = stopped().await;
+async fn unreadable_sector_is_reported_without_crashing() {
+    let (nameserver, home, segments) = stopped_tablet().await;
     let (file, next) = (segments[1].clone(), segments[2].clone());
     let bytes = read(&file).unwrap();
     let recorder = Arc::new(Recorder::new());
@@ -126,18 +127,18 @@ async fn a_sector_that_the_disk_cannot_read_is_told_and_ends_no_process() {
 
 /// A tablet that starts with a missing segment serves none of the affected data, and reports the reason.
 #[tokio::test]
-async fn a_directory_that_lacks_a_segment_or_is_another_tablet_s_is_refused_with_the_reason() {
-    let (nameserver, home, segments) = stopped().await;
+async fn missing_segment_or_foreign_directory_is_rejected_with_reason() {
+    let (nameserver, home, segments) = stopped_tablet().await;
     let mut config = home.config();
-    short(&mut config);
-    assert_eq!(damaged(&inspect(&home.path()).unwrap()), []);
+    use_small_segments(&mut config);
+    assert_eq!(corrupt_items(&inspect(&home.path()).unwrap()), []);
 
     for missing in [segments[0].clone(), segments[1].clone()] {
         let kept = home.path().join("kept");
         let bytes = stela_common::fs::read(&missing).unwrap();
         stela_common::fs::write(&kept, &bytes).unwrap();
         stela_common::fs::Disk::real().remove_file(&missing).unwrap();
-        let reported = damaged(&inspect(&home.path()).unwrap());
+        let reported = corrupt_items(&inspect(&home.path()).unwrap());
         assert!(
             reported.iter().any(|(kind, reason)| *kind == "log" && reason.contains("7_0")),
             "{reported:?}"
@@ -146,7 +147,7 @@ async fn a_directory_that_lacks_a_segment_or_is_another_tablet_s_is_refused_with
         nameserver.elect(TID, 1, &[1]);
         let mut client = running.client().await;
         let get = client.get("k", 199).await;
-        assert_eq!(said(&get.status).0, 176, "{get:?}");
+        assert_eq!(code_and_text(&get.status).0, 176, "{get:?}");
         until("the replica is reported as quarantined", || {
             nameserver.report(1, TID, 0).quarantined
         })
@@ -155,9 +156,9 @@ async fn a_directory_that_lacks_a_segment_or_is_another_tablet_s_is_refused_with
         stela_common::fs::write(&missing, &bytes).unwrap();
     }
     // Start a tablet with a different address on the same directory.
-    let other = Home::new(&nameserver);
+    let other = TabletHome::new(&nameserver);
     let config = Config { dir: home.path(), ..other.config() };
     let (running, _) = other.launch(stela_common::fs::Disk::real(), config);
-    let refused = running.ended().await.unwrap_err().to_string();
+    let refused = running.wait_for_exit().await.unwrap_err().to_string();
     assert!(refused.contains("belongs to tablet") && refused.contains(&home.endpoint), "{refused}");
 }

@@ -13,35 +13,35 @@ use stela_types::schema::{Index, Ttl, TtlKind};
 
 use crate::cluster::*;
 use crate::nameserver::FakeNameserver;
-use crate::two::{is_whole, pair, pair_of};
+use crate::two::{is_fully_replicated, start_pair, start_pair_for};
 
 /// Makes the first tablet truncate a divergent entry. As leader, it appends a write that is neither replicated nor
 /// acknowledged, and then crashes. The second tablet becomes leader and writes a different entry at that offset.
 /// Finally, the first tablet returns as a follower.
-async fn cut(
+async fn diverge_and_truncate(
     nameserver: &FakeNameserver,
-    homes: &[Home; 2],
-    [first, second]: [Running; 2],
-) -> [Running; 2] {
+    homes: &[TabletHome; 2],
+    [first, second]: [RunningTablet; 2],
+) -> [RunningTablet; 2] {
     let mut leader = first.client().await;
     leader.store("k", 1, "both").await;
-    until("both replicas have the data", || is_whole(nameserver, 1, 2)).await;
-    nameserver.state.lock().deaf = true;
+    until("both replicas have the data", || is_fully_replicated(nameserver, 1, 2)).await;
+    nameserver.state.lock().ignore_proposals = true;
     second.kill().await;
-    unacknowledged(&first, row("k", 2, "cut")).await;
+    append_unacknowledged(&first, row("k", 2, "cut")).await;
     first.kill().await;
-    nameserver.state.lock().deaf = false;
+    nameserver.state.lock().ignore_proposals = false;
     let second = homes[1].start().await;
     nameserver.elect(TID, 2, &[2]);
     second.client().await.store("k", 3, "kept").await;
     let first = homes[0].start().await;
-    until("the partition is fully replicated", || is_whole(nameserver, 2, 1)).await;
+    until("the partition is fully replicated", || is_fully_replicated(nameserver, 2, 1)).await;
     [first, second]
 }
 
 /// Appends a write to the leader's log without getting it acknowledged. The leader's follower must be down and
 /// impossible to remove from the in-sync set.
-async fn unacknowledged(leader: &Running, row: pb::Row) {
+async fn append_unacknowledged(leader: &RunningTablet, row: pb::Row) {
     let (mut writer, mut observer) = (leader.client().await, leader.client().await);
     let before = observer.status().await.offset;
     tokio::spawn(async move { writer.0.put(put(vec![row], (0, 0))).await });
@@ -53,16 +53,16 @@ async fn unacknowledged(leader: &Running, row: pb::Row) {
 /// The first tablet's log contains an entry, the record that truncates it, and the entry that replaces it. A follower
 /// that replicates this log from the start must receive only the live entries (H9).
 #[tokio::test]
-async fn h9_what_was_cut_out_of_a_log_is_shipped_to_nobody() {
-    let (nameserver, homes, running) = pair().await;
-    let [first, second] = cut(&nameserver, &homes, running).await;
+async fn h9_truncated_entries_are_never_replicated() {
+    let (nameserver, homes, running) = start_pair().await;
+    let [first, second] = diverge_and_truncate(&nameserver, &homes, running).await;
     second.kill().await;
     stela_common::fs::remove_dir_all(homes[1].path()).unwrap();
     nameserver.elect(TID, 1, &[1]);
     let mut leader = first.client().await;
     leader.store("k", 4, "later").await;
     let second = homes[1].start().await;
-    until("the new replica catches up", || is_whole(&nameserver, 1, 2)).await;
+    until("the new replica catches up", || is_fully_replicated(&nameserver, 1, 2)).await;
     let rows = [(4, "later".to_owned()), (3, "kept".into()), (1, "both".into())];
     assert_eq!(second.client().await.rows("k", pb::ReadFrom::Any).await, rows);
     assert_eq!(leader.rows("k", pb::ReadFrom::Leader).await, rows);
@@ -73,7 +73,7 @@ async fn h9_what_was_cut_out_of_a_log_is_shipped_to_nobody() {
 }
 
 /// Returns a table that keeps only the latest row of each key.
-fn latest() -> Table {
+fn latest_only_table() -> Table {
     let ttl = Ttl { kind: TtlKind::Latest, lat: 1, ..Ttl::default() };
     let index = Index { ttl, ..Index::new("key", &[]) };
     Table { indexes: vec![(&index).into()], ..table(1, 2) }
@@ -82,27 +82,27 @@ fn latest() -> Table {
 /// An uncommitted entry must not evict another row or be included in a snapshot. After it is truncated, the row that it
 /// would have replaced is still present (H12).
 #[tokio::test]
-async fn h12_what_is_not_committed_evicts_nothing_and_is_in_no_snapshot() {
-    let (nameserver, homes, [first, second]) = pair_of(latest()).await;
+async fn h12_uncommitted_entry_neither_evicts_rows_nor_enters_snapshot() {
+    let (nameserver, homes, [first, second]) = start_pair_for(latest_only_table()).await;
     let mut leader = first.client().await;
     leader.store("k", 1, "acknowledged").await;
-    until("both replicas have the data", || is_whole(&nameserver, 1, 2)).await;
-    nameserver.state.lock().deaf = true;
+    until("both replicas have the data", || is_fully_replicated(&nameserver, 1, 2)).await;
+    nameserver.state.lock().ignore_proposals = true;
     second.kill().await;
-    unacknowledged(&first, row("k", 2, "not acknowledged")).await;
+    append_unacknowledged(&first, row("k", 2, "not acknowledged")).await;
     let request = pb::MakeSnapshotRequest { tid: TID, pid: 0 };
     let made = leader.0.make_snapshot(request).await.unwrap().into_inner();
-    assert_eq!((said(&made.status), made.offset), (OK, 1));
+    assert_eq!((code_and_text(&made.status), made.offset), (OK, 1));
     let rows = [(1, "acknowledged".to_owned())];
     assert_eq!(leader.rows("k", pb::ReadFrom::Any).await, rows);
     first.kill().await;
 
-    nameserver.state.lock().deaf = false;
+    nameserver.state.lock().ignore_proposals = false;
     let second = homes[1].start().await;
     nameserver.elect(TID, 2, &[2]);
     let first = homes[0].start().await;
     until("the old leader is in sync without the uncommitted entry", || {
-        is_whole(&nameserver, 2, 1) && nameserver.report(1, TID, 0).offset == 1
+        is_fully_replicated(&nameserver, 2, 1) && nameserver.report(1, TID, 0).offset == 1
     })
     .await;
     for tablet in [&first, &second] {
@@ -113,8 +113,8 @@ async fn h12_what_is_not_committed_evicts_nothing_and_is_in_no_snapshot() {
 /// A catalog that is new or restored from a backup may not know the replicas on a tablet. The tablet must keep and
 /// report them (H26).
 #[tokio::test]
-async fn h26_a_copy_that_the_catalog_does_not_know_is_kept_and_reported() {
-    let (nameserver, homes, [first, second]) = pair().await;
+async fn h26_replica_unknown_to_catalog_is_kept_and_reported() {
+    let (nameserver, homes, [first, second]) = start_pair().await;
     first.client().await.store("k", 1, "v").await;
     second.kill().await;
     first.stop().await;
@@ -124,18 +124,18 @@ async fn h26_a_copy_that_the_catalog_does_not_know_is_kept_and_reported() {
     });
     for stop_cleanly in [true, false] {
         let first = homes[0].start().await;
-        assert_eq!(kept(&nameserver), [1]);
+        assert_eq!(registered_offsets(&nameserver), [1]);
         if stop_cleanly { first.stop().await } else { first.kill().await }
     }
 }
 
 /// A replica must not follow the leader of a different table with the same id, whichever table is newer (H26).
 #[tokio::test]
-async fn h26_the_leader_of_another_table_of_that_number_is_not_followed() {
+async fn h26_replica_ignores_leader_of_other_table_with_same_id() {
     use stela_proto::replication as rp;
     use stela_proto::replication::replication_client::ReplicationClient;
 
-    let (nameserver, _homes, [_first, second]) = pair().await;
+    let (nameserver, _homes, [_first, second]) = start_pair().await;
     let (created, [leader, follower]) = {
         let state = nameserver.state.lock();
         let run = |tablet| state.tablets[&tablet].incarnation;
@@ -170,10 +170,10 @@ async fn h26_the_leader_of_another_table_of_that_number_is_not_followed() {
 /// The catalog reuses a table id. The old table's rows must be kept, but must not appear in the new table, even if the
 /// old table's definition is lost (H26).
 #[tokio::test]
-async fn h26_a_number_that_is_given_out_again_is_another_table() {
+async fn h26_reused_table_id_does_not_expose_old_rows() {
     for lose_definition in [false, true] {
         let nameserver = FakeNameserver::start().await;
-        let home = Home::new(&nameserver);
+        let home = TabletHome::new(&nameserver);
         let running = home.start().await;
         nameserver.create(table(1, 1), &[1]);
         nameserver.elect(TID, 1, &[1]);
@@ -188,56 +188,58 @@ async fn h26_a_number_that_is_given_out_again_is_another_table() {
         let running = home.start().await;
         // The old table was never dropped; the catalog was lost.
         nameserver.create(table(1, 1), &[1]);
-        nameserver.create(Table { tid: OTHER, ..table(1, 1) }, &[1]);
+        nameserver.create(Table { tid: OTHER_TID, ..table(1, 1) }, &[1]);
         for _ in 0..5 {
-            told(&nameserver).await;
+            advance_epochs(&nameserver).await;
         }
         // The old replica is quarantined or, if its definition is lost, not visible at all.
         let expected = if lose_definition { Code::TableNotFound } else { Code::Quarantined } as i32;
-        refuses(&running, expected).await;
+        assert_rejects_requests(&running, expected).await;
         // After a restart, the replica still rejects requests and still has its data.
         running.kill().await;
         let running = home.start().await;
-        told(&nameserver).await;
-        refuses(&running, expected).await;
-        assert_eq!(kept(&nameserver), [1]);
+        advance_epochs(&nameserver).await;
+        assert_rejects_requests(&running, expected).await;
+        assert_eq!(registered_offsets(&nameserver), [1]);
         if !lose_definition {
             // Dropping the new table must not delete the old table's replica.
             nameserver.drop_table(TID);
-            until("the drop is confirmed", || nameserver.state.lock().confirmed.contains(&TID))
-                .await;
+            until("the drop is confirmed", || {
+                nameserver.state.lock().confirmed_drops.contains(&TID)
+            })
+            .await;
             running.kill().await;
             let _running = home.start().await;
-            assert_eq!(kept(&nameserver), [1]);
+            assert_eq!(registered_offsets(&nameserver), [1]);
         }
     }
 }
 
 /// The id of a second table, which shows when the tablet has processed an update.
-const OTHER: u32 = 8;
+const OTHER_TID: u32 = 8;
 
 /// Starts a new epoch for both tables and waits until the tablet has received it.
-async fn told(nameserver: &FakeNameserver) {
-    nameserver.change(|s| s.reports.remove(&(1, OTHER, 0)));
+async fn advance_epochs(nameserver: &FakeNameserver) {
+    nameserver.change(|s| s.reports.remove(&(1, OTHER_TID, 0)));
     nameserver.elect(TID, 1, &[1]);
-    nameserver.elect(OTHER, 1, &[1]);
-    until("the other table is served", || nameserver.report(1, OTHER, 0).serving).await;
+    nameserver.elect(OTHER_TID, 1, &[1]);
+    until("the other table is served", || nameserver.report(1, OTHER_TID, 0).serving).await;
 }
 
 /// Waits until the tablet rejects reads with `code`, then asserts that it also rejects writes.
-async fn refuses(running: &Running, code: i32) {
+async fn assert_rejects_requests(running: &RunningTablet, code: i32) {
     let mut client = running.client().await;
     let deadline = std::time::Instant::now() + Duration::from_secs(20);
-    while said(&client.get("k", 0).await.status).0 != code {
+    while code_and_text(&client.get("k", 0).await.status).0 != code {
         assert!(std::time::Instant::now() < deadline, "{:?}", client.get("k", 0).await);
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     let refused = client.put(put(vec![row("k", 2, "w")], (0, 0))).await;
-    assert_ne!(said(&refused.status), OK);
+    assert_ne!(code_and_text(&refused.status), OK);
 }
 
 /// Returns the last offset of each replica of the test table that tablet 1 reported in its latest registration.
-fn kept(nameserver: &FakeNameserver) -> Vec<u64> {
+fn registered_offsets(nameserver: &FakeNameserver) -> Vec<u64> {
     let state = nameserver.state.lock();
     let inventory = &state.tablets[&1].registrations.last().unwrap().inventory;
     inventory.iter().filter(|i| i.tid == TID).map(|i| i.last_offset).collect()
@@ -246,8 +248,8 @@ fn kept(nameserver: &FakeNameserver) -> Vec<u64> {
 /// Read-your-writes at a follower: given the token of a write, the follower either waits until that write is visible or
 /// rejects the read (H33, R35).
 #[tokio::test]
-async fn h33_a_follower_shows_what_a_reader_wrote_or_refuses() {
-    let (nameserver, _homes, [first, second]) = pair().await;
+async fn h33_follower_provides_read_your_writes_or_rejects() {
+    let (nameserver, _homes, [first, second]) = start_pair().await;
     let (mut leader, mut follower) = (first.client().await, second.client().await);
     let read = |at_least, at_least_uncleans| pb::GetRequest {
         target: target(0),
@@ -261,11 +263,11 @@ async fn h33_a_follower_shows_what_a_reader_wrote_or_refuses() {
         let written = leader.store("k", n, &format!("v{n}")).await;
         let got =
             follower.0.get(read(written.offset, written.uncleans)).await.unwrap().into_inner();
-        assert_eq!((said(&got.status), got.ts), (OK, n));
+        assert_eq!((code_and_text(&got.status), got.ts), (OK, n));
     }
     let refused = follower.0.get(read(101, 0)).await.unwrap().into_inner();
     assert_eq!(
-        said(&refused.status).0,
+        code_and_text(&refused.status).0,
         Code::Behind as i32,
         "this offset was never written: {refused:?}"
     );
@@ -276,10 +278,10 @@ async fn h33_a_follower_shows_what_a_reader_wrote_or_refuses() {
         (*changed, partition.version, partition.uncleans) = (index, index, 1);
     });
     let mut refused = follower.0.get(read(100, 0)).await.unwrap().into_inner();
-    while said(&refused.status) == OK {
+    while code_and_text(&refused.status) == OK {
         tokio::time::sleep(Duration::from_millis(5)).await;
         refused = follower.0.get(read(100, 0)).await.unwrap().into_inner();
     }
-    assert_eq!(said(&refused.status).0, Code::Behind as i32, "{refused:?}");
-    assert!(said(&refused.status).1.contains("uncleanly"), "{refused:?}");
+    assert_eq!(code_and_text(&refused.status).0, Code::Behind as i32, "{refused:?}");
+    assert!(code_and_text(&refused.status).1.contains("uncleanly"), "{refused:?}");
 }

@@ -41,19 +41,19 @@ fn definition(partitions: u32, first: &str) -> Table {
     Table { columns, indexes, ..plain_table(partitions, 1) }
 }
 
-struct Scene {
+struct Fixture {
     table: std::sync::Arc<TableHandle>,
     client: Program,
     tablet: Client,
     /// The servers, which keep running for the lifetime of the fixture.
-    running: (FakeNameserver, Home, Running, Nameserver),
+    running: (FakeNameserver, TabletHome, RunningTablet, Nameserver),
 }
 
 /// Starts a tablet that leads all partitions of the table, and connects a client to it.
-async fn scene(definition: &Table) -> Scene {
+async fn start_fixture(definition: &Table) -> Fixture {
     let tablets = FakeNameserver::start().await;
     tablets.change(|state| state.level = 3);
-    let home = Home::new(&tablets);
+    let home = TabletHome::new(&tablets);
     let running = home.start().await;
     tablets.create(definition.into(), &[1]);
     tablets.elect(TID, 1, &[1]);
@@ -66,7 +66,7 @@ async fn scene(definition: &Table) -> Scene {
     let client = Program::connect(clients.endpoint.as_str()).await.unwrap();
     let table = client.table("db", "t").await.unwrap();
     let tablet = running.client().await;
-    Scene { table, client, tablet, running: (tablets, home, running, clients) }
+    Fixture { table, client, tablet, running: (tablets, home, running, clients) }
 }
 
 fn reading(site: Option<&str>, sensor: Option<&str>, note: &str, at: u64) -> Reading {
@@ -78,8 +78,8 @@ fn notes(rows: &[Reading]) -> Vec<&str> {
 }
 
 #[tokio::test]
-async fn rows_of_other_columns_are_not_found_by_a_key_of_several() {
-    let Scene { table, running: _running, .. } = scene(&definition(3, "old")).await;
+async fn composite_key_reads_exclude_rows_with_colliding_key() {
+    let Fixture { table, running: _running, .. } = start_fixture(&definition(3, "old")).await;
     let mut rows = vec![
         reading(Some("a|b"), Some("c"), "first", 1),
         reading(Some("a|b"), Some("c"), "second", 5),
@@ -151,8 +151,8 @@ async fn rows_of_other_columns_are_not_found_by_a_key_of_several() {
 }
 
 #[tokio::test]
-async fn a_key_is_found_by_the_text_that_its_columns_give() {
-    let Scene { table, running: _running, .. } = scene(&definition(1, "new site")).await;
+async fn key_lookup_distinguishes_dash_from_null() {
+    let Fixture { table, running: _running, .. } = start_fixture(&definition(1, "new site")).await;
     let rows = [reading(Some("-"), None, "dash", 1), reading(None, None, "null", 2)];
     table.put_all(&rows).await.unwrap();
     let (index, key) = table.key_by(&[("site", "-")]).unwrap();
@@ -164,8 +164,9 @@ async fn a_key_is_found_by_the_text_that_its_columns_give() {
 }
 
 #[tokio::test]
-async fn a_deletion_by_several_columns_leaves_the_rows_of_others() {
-    let Scene { table, client, running: _running, .. } = scene(&definition(3, "old")).await;
+async fn composite_key_delete_keeps_rows_with_colliding_key() {
+    let Fixture { table, client, running: _running, .. } =
+        start_fixture(&definition(3, "old")).await;
     for by in INDEXES {
         let rows = [
             reading(Some("a|b"), Some("c"), "old", 1),
@@ -198,8 +199,8 @@ async fn a_deletion_by_several_columns_leaves_the_rows_of_others() {
 }
 
 #[tokio::test]
-async fn a_watch_of_several_columns_reports_no_others() {
-    let Scene { table, running: _running, .. } = scene(&definition(1, "old")).await;
+async fn composite_key_watch_skips_rows_with_colliding_key() {
+    let Fixture { table, running: _running, .. } = start_fixture(&definition(1, "old")).await;
     let watch = || table.watch::<Reading>().key(("a|b", "c"));
     let mut both = [watch().index("old").await.unwrap(), watch().index("new").await.unwrap()];
     let other = |at| reading(Some("a"), Some("b|c"), "other", at);
@@ -217,13 +218,13 @@ async fn a_watch_of_several_columns_reports_no_others() {
 }
 
 #[tokio::test]
-async fn a_row_is_only_compared_with_those_of_its_columns() {
+async fn put_if_newest_compares_only_rows_with_same_key_columns() {
     let ours = |at| reading(Some("a|b"), Some("c"), "ours", at);
     for (first, escaped) in [("new", true), ("old", false)] {
-        let Scene { table, running: _running, .. } = scene(&definition(1, first)).await;
+        let Fixture { table, running: _running, .. } = start_fixture(&definition(1, first)).await;
         // The tablet may not have learned the format level yet.
         let other = reading(Some("a"), Some("b|c"), "other", 5);
-        until_known(&table, &other).await;
+        put_first_row(&table, &other).await;
         let stored = table.put_if_newest(None, &ours(6)).await;
         match stored {
             Ok(stored) => assert!(stored && escaped),
@@ -241,7 +242,7 @@ async fn a_row_is_only_compared_with_those_of_its_columns() {
 }
 
 /// Stores the first row of a key, retrying until the tablet's format level allows conditional puts.
-async fn until_known(table: &TableHandle, row: &Reading) {
+async fn put_first_row(table: &TableHandle, row: &Reading) {
     loop {
         match table.put_if_newest(None, row).await {
             Err(WriteError::Refused(e)) if e.code == Code::LevelTooLow => {
@@ -254,9 +255,9 @@ async fn until_known(table: &TableHandle, row: &Reading) {
 
 /// Released clients join the key columns without escaping them.
 #[tokio::test]
-async fn a_client_without_escapes_is_told_what_it_lacks() {
+async fn unescaped_keys_are_rejected_with_remedy() {
     let definition = definition(1, "old");
-    let Scene { table, client, mut tablet, running: _running } = scene(&definition).await;
+    let Fixture { table, client, mut tablet, running: _running } = start_fixture(&definition).await;
     let value = |site: &str, sensor: &str| {
         let [site, sensor, note] = [site, sensor, "n"].map(|text| Value::Varchar(text.into()));
         encode(&definition.columns, &[site, sensor, note, Value::BigInt(1)]).unwrap()
@@ -270,7 +271,7 @@ async fn a_client_without_escapes_is_told_what_it_lacks() {
         let dimensions = indexes.iter().map(dimension).collect();
         let row = pb::Row { time: 1, dimensions, value: value(site, sensor).into() };
         let reply = tablet.put(crate::cluster::put(vec![row], (0, 0))).await;
-        let (code, text) = said(&reply.status);
+        let (code, text) = code_and_text(&reply.status);
         (code, text.to_owned())
     };
     assert_eq!(put("a", "b-c", &[0, 1, 2, 3]).await.0, 0);
@@ -305,5 +306,5 @@ async fn a_client_without_escapes_is_told_what_it_lacks() {
     }];
     let delete = pb::DeleteRequest { target: target(0), rows, ..Default::default() };
     let reply = tablet.0.delete(delete).await.unwrap().into_inner();
-    assert_eq!(said(&reply.status).0, refused.code as i32);
+    assert_eq!(code_and_text(&reply.status).0, refused.code as i32);
 }

@@ -7,17 +7,17 @@ use stela_types::schema::Ack;
 
 use crate::cluster::*;
 use crate::nameserver::FakeNameserver;
-use crate::two::{is_whole, pair, pair_of};
+use crate::two::{is_fully_replicated, start_pair, start_pair_for};
 
 /// Returns a table whose leader acknowledges without waiting for followers, unless a write requests a higher ack level.
-fn leader_alone() -> stela_proto::common::Table {
+fn leader_ack_table() -> stela_proto::common::Table {
     let mut table = plain_table(1, 2);
     table.options.ack = Ack::Leader;
     (&table).into()
 }
 
 /// Builds a read that any replica may serve and that carries the token of the given write.
-fn after(write: &pb::PutReply) -> pb::GetRequest {
+fn read_after(write: &pb::PutReply) -> pb::GetRequest {
     pb::GetRequest {
         target: target(0),
         key: bytes("k"),
@@ -33,22 +33,23 @@ fn after(write: &pb::PutReply) -> pb::GetRequest {
 async fn store_on_both(nameserver: &FakeNameserver, leader: &mut Client) {
     let stored = leader.store("k", 1, "v").await;
     let has_it = || nameserver.report(2, TID, 0).commit == stored.offset;
-    until("both replicas have the data", || has_it() && is_whole(nameserver, 1, 2)).await;
+    until("both replicas have the data", || has_it() && is_fully_replicated(nameserver, 1, 2))
+        .await;
 }
 
 /// The first attempt is readable immediately. Its retry requests `ack=all`, so it is acknowledged only when every
 /// in-sync replica has the write.
 #[tokio::test]
-async fn r34_a_repetition_that_asks_for_all_is_not_acknowledged_by_the_leader_alone() {
-    let (nameserver, _homes, [first, second]) = pair_of(leader_alone()).await;
+async fn r34_retry_with_ack_all_waits_for_in_sync_replicas() {
+    let (nameserver, _homes, [first, second]) = start_pair_for(leader_ack_table()).await;
     let mut leader = first.client().await;
     store_on_both(&nameserver, &mut leader).await;
     let _paused = second.pause();
     let write = put(vec![row("k", 2, "w")], (5, 1));
-    assert_eq!(said(&leader.put(write.clone()).await.status), OK);
-    assert_eq!(said(&leader.get("k", 2).await.status), OK);
+    assert_eq!(code_and_text(&leader.put(write.clone()).await.status), OK);
+    assert_eq!(code_and_text(&leader.get("k", 2).await.status), OK);
     let retry = pb::PutRequest { again: true, ack: pb::AckLevel::All.into(), ..write };
-    assert_eq!(said(&leader.put(retry).await.status), OK);
+    assert_eq!(code_and_text(&leader.put(retry).await.status), OK);
     assert_eq!(
         nameserver.in_sync(TID, 0),
         [1],
@@ -59,8 +60,8 @@ async fn r34_a_repetition_that_asks_for_all_is_not_acknowledged_by_the_leader_al
 /// A write that only the leader acknowledged is lost in a failover. A read with its token still gets a reply from the
 /// new leader.
 #[tokio::test]
-async fn r35_the_token_of_a_lost_write_does_not_keep_a_reader_waiting_for_ever() {
-    let (nameserver, homes, [first, second]) = pair_of(leader_alone()).await;
+async fn r35_token_of_lost_write_does_not_block_reader() {
+    let (nameserver, homes, [first, second]) = start_pair_for(leader_ack_table()).await;
     let mut leader = first.client().await;
     store_on_both(&nameserver, &mut leader).await;
     second.kill().await;
@@ -71,15 +72,15 @@ async fn r35_the_token_of_a_lost_write_does_not_keep_a_reader_waiting_for_ever()
     nameserver.elect(TID, 2, &[2]);
     let mut next = second.client().await;
     assert!(next.store("other", 1, "v").await.offset < lost.offset);
-    let got = next.0.get(after(&lost)).await.unwrap().into_inner();
-    assert_eq!((said(&got.status), got.ts), (OK, 1));
+    let got = next.0.get(read_after(&lost)).await.unwrap().into_inner();
+    assert_eq!((code_and_text(&got.status), got.ts), (OK, 1));
 }
 
 /// The old leader has more entries than the uncleanly elected leader, but has not joined it yet. Its entries differ
 /// from those that the reader has seen, so it must reject the read despite its higher offset.
 #[tokio::test]
-async fn r35_a_copy_that_has_not_joined_a_leader_of_an_unclean_election_is_behind_its_writes() {
-    let (nameserver, homes, [first, second]) = pair().await;
+async fn r35_replica_rejects_token_until_it_joins_uncleanly_elected_leader() {
+    let (nameserver, homes, [first, second]) = start_pair().await;
     let mut leader = first.client().await;
     store_on_both(&nameserver, &mut leader).await;
     second.kill().await;
@@ -94,10 +95,10 @@ async fn r35_a_copy_that_has_not_joined_a_leader_of_an_unclean_election_is_behin
     let paused = second.pause();
     let first = homes[0].start().await;
     let mut reader = first.client().await;
-    let behind = reader.0.get(after(&written)).await.unwrap().into_inner();
-    assert_eq!(said(&behind.status).0, Code::Behind as i32, "{behind:?}");
+    let behind = reader.0.get(read_after(&written)).await.unwrap().into_inner();
+    assert_eq!(code_and_text(&behind.status).0, Code::Behind as i32, "{behind:?}");
     drop(paused);
     until("the old leader rejoins", || nameserver.report(1, TID, 0).offset == written.offset).await;
-    let got = reader.0.get(after(&written)).await.unwrap().into_inner();
-    assert_eq!((said(&got.status), got.ts), (OK, 100));
+    let got = reader.0.get(read_after(&written)).await.unwrap().into_inner();
+    assert_eq!((code_and_text(&got.status), got.ts), (OK, 100));
 }

@@ -7,9 +7,9 @@ use crate::cluster::*;
 use crate::nameserver::FakeNameserver;
 
 #[tokio::test]
-async fn a_tail_that_was_cut_can_be_listed_and_read() {
+async fn truncated_tail_can_be_listed_and_read() {
     let nameserver = FakeNameserver::start().await;
-    let homes = [Home::new(&nameserver), Home::new(&nameserver)];
+    let homes = [TabletHome::new(&nameserver), TabletHome::new(&nameserver)];
     let first = homes[0].start().await;
     let second = homes[1].start().await;
     nameserver.create(table(1, 2), &[1, 2]);
@@ -18,7 +18,7 @@ async fn a_tail_that_was_cut_can_be_listed_and_read() {
     let mut leader = first.client().await;
     leader.store("k", 1, "both").await;
     // From now on the leader cannot commit: its follower is down and cannot be removed from the in-sync set.
-    nameserver.state.lock().deaf = true;
+    nameserver.state.lock().ignore_proposals = true;
     second.kill().await;
     let mut observer = first.client().await;
     let two_rows = put(vec![row("k", 2, "lost"), row("l", 3, "too")], (5, 1));
@@ -41,7 +41,7 @@ async fn a_tail_that_was_cut_can_be_listed_and_read() {
     }
     first.kill().await;
     assert!(!pending_put.await.unwrap() && !pending_delete.await.unwrap());
-    nameserver.state.lock().deaf = false;
+    nameserver.state.lock().ignore_proposals = false;
     let second = homes[1].start().await;
     nameserver.elect(TID, 2, &[2]);
     let mut leader = second.client().await;
@@ -52,7 +52,7 @@ async fn a_tail_that_was_cut_can_be_listed_and_read() {
     let mut client = first.client().await.0;
     let list = pb::LostListRequest { tid: Some(TID), ..Default::default() };
     let listed = client.lost_list(list.clone()).await.unwrap().into_inner();
-    assert_eq!(said(&listed.status), OK);
+    assert_eq!(code_and_text(&listed.status), OK);
     assert!(listed.finished);
     let [file] = &listed.files[..] else { panic!("{listed:?}") };
     assert_eq!((file.tid, file.pid, file.first, file.last), (TID, 0, 2, 3));
@@ -66,7 +66,7 @@ async fn a_tail_that_was_cut_can_be_listed_and_read() {
 
     let read = pb::LostReadRequest { name: file.name.clone(), at: 0 };
     let reply = client.lost_read(read).await.unwrap().into_inner();
-    assert_eq!((said(&reply.status), reply.next, reply.damage.as_str()), (OK, 0, ""));
+    assert_eq!((code_and_text(&reply.status), reply.next, reply.damage.as_str()), (OK, 0, ""));
     let [put, delete] = &reply.entries[..] else { panic!("{reply:?}") };
     assert_eq!((put.offset, put.epoch, put.session, put.seq), (2, 1, 5, 1));
     let rows: Vec<_> = put
@@ -82,8 +82,8 @@ async fn a_tail_that_was_cut_can_be_listed_and_read() {
     for name in ["", "../TABLET", "/etc/passwd", "7_0_1_2-4"] {
         let read = pb::LostReadRequest { name: name.into(), at: 0 };
         let refused = client.lost_read(read).await.unwrap().into_inner();
-        assert_eq!(said(&refused.status).0, Code::InvalidParameter as i32, "{name}");
-        assert!(said(&refused.status).1.contains("lost+found"), "{name}");
+        assert_eq!(code_and_text(&refused.status).0, Code::InvalidParameter as i32, "{name}");
+        assert!(code_and_text(&refused.status).1.contains("lost+found"), "{name}");
     }
     // A file is deleted on request, and a second request fails.
     let copy = homes[0].path().join("lost+found").join(format!("{}.1", file.name));
@@ -91,7 +91,7 @@ async fn a_tail_that_was_cut_can_be_listed_and_read() {
     for expected in [OK.0, Code::InvalidParameter as i32] {
         let remove = pb::LostRemoveRequest { name: format!("{}.1", file.name) };
         let reply = client.lost_remove(remove).await.unwrap().into_inner();
-        assert_eq!(said(&reply.status).0, expected);
+        assert_eq!(code_and_text(&reply.status).0, expected);
     }
     assert!(!stela_common::fs::exists(&copy));
     // The listing reports a corrupt file.

@@ -41,44 +41,44 @@ pub struct State {
     pub drops: BTreeMap<u32, (u64, u64)>,
     pub reports: BTreeMap<(u32, u32, u32), pb::ReplicaReport>,
     /// The ids of the dropped tables whose deletion a tablet has confirmed.
-    pub confirmed: Vec<u32>,
+    pub confirmed_drops: Vec<u32>,
     /// The removed replicas by tablet, table and partition, each with the index of the removal and the index of the
     /// table's creation.
     pub removals: BTreeMap<(u32, u32, u32), (u64, u64)>,
     /// The removed replicas whose data the tablet has completely deleted.
     pub removed: BTreeSet<(u32, u32, u32)>,
     /// The index up to which each tablet has applied all decisions.
-    pub known: BTreeMap<u32, u64>,
+    pub known_indexes: BTreeMap<u32, u64>,
     /// The duration of granted leases. If it is 0, no leases are granted.
     pub lease_ms: u32,
     /// If set, in-sync set proposals have no effect and are answered with an unknown outcome.
-    pub deaf: bool,
+    pub ignore_proposals: bool,
     /// The tablets that receive leases but no metadata updates.
-    pub unheard: BTreeSet<u32>,
+    pub withhold_updates_from: BTreeSet<u32>,
     /// The incarnations whose next heartbeat is rejected, once, as if they were not registered.
-    pub forgotten: Vec<u64>,
+    pub forgotten_incarnations: Vec<u64>,
     /// The active format level.
     pub level: u32,
     /// The format in which updates are sent.
-    pub tells: Tells,
+    pub update_format: UpdateFormat,
     /// The Raft term that each tablet last reported.
     pub terms: BTreeMap<u32, u64>,
     /// The known index that the tablet reported at the start of each heartbeat stream.
-    pub streams: Vec<u64>,
+    pub stream_start_indexes: Vec<u64>,
 }
 
 /// The format in which partition assignments are sent to a tablet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum Tells {
+pub enum UpdateFormat {
     /// The format of the first version: one message, in which each partition carries its table definition.
     #[default]
-    Whole,
+    SingleMessage,
     /// One message per partition, with the table definition sent separately, ahead of the partition.
-    Parts,
+    Split,
     /// Like the split format, but only the first message is sent.
-    FirstPart,
+    FirstMessageOnly,
     /// Like the split format, but the table definitions are omitted.
-    Undefined,
+    WithoutTables,
 }
 
 #[derive(Clone)]
@@ -135,15 +135,15 @@ impl FakeNameserver {
 
     /// Starts a new epoch for every partition of the table, with the given leader and in-sync set.
     pub fn elect(&self, tid: u32, leader: u32, in_sync: &[u32]) {
-        self.elect_as(tid, leader, in_sync, false);
+        self.start_epoch(tid, leader, in_sync, false);
     }
 
     /// Simulates an unclean election, in which an operator makes `leader` lead although writes may be lost (R16).
     pub fn elect_unclean(&self, tid: u32, leader: u32) {
-        self.elect_as(tid, leader, &[leader], true);
+        self.start_epoch(tid, leader, &[leader], true);
     }
 
-    fn elect_as(&self, tid: u32, leader: u32, in_sync: &[u32], unclean: bool) {
+    fn start_epoch(&self, tid: u32, leader: u32, in_sync: &[u32], unclean: bool) {
         self.change(|s| {
             let index = s.index;
             let incarnation_of = |id: &u32| s.tablets[id].incarnation;
@@ -168,7 +168,7 @@ impl FakeNameserver {
     }
 
     /// Removes all of the tablet's replicas of the table.
-    pub fn remove(&self, tablet: u32, tid: u32) {
+    pub fn remove_replicas(&self, tablet: u32, tid: u32) {
         self.change(|s| {
             let (index, created) = (s.index, s.tables[&tid].created_index);
             for ((_, pid), (changed, p)) in s.partitions.iter_mut().filter(|((t, _), _)| *t == tid)
@@ -198,14 +198,14 @@ impl FakeNameserver {
         self.state.lock().partitions[&(tid, pid)].1.in_sync.iter().map(|m| m.tablet).collect()
     }
 
-    pub fn runs(&self, tablet: u32) -> usize {
+    pub fn registration_count(&self, tablet: u32) -> usize {
         self.state.lock().tablets.get(&tablet).map_or(0, |t| t.registrations.len())
     }
 }
 
 impl State {
     /// Returns the changes after index `known` that concern the tablet.
-    fn news(&self, tablet: u32, known: u64) -> pb::HeartbeatDown {
+    fn update_since(&self, tablet: u32, known: u64) -> pb::HeartbeatDown {
         let assigned = self
             .partitions
             .values()
@@ -255,8 +255,10 @@ impl State {
     }
 
     /// Splits an update into messages according to the configured format.
-    fn tell(&self, down: pb::HeartbeatDown) -> Vec<pb::HeartbeatDown> {
-        if self.tells == Tells::Whole || down.status.as_ref().is_some_and(|s| s.code != 0) {
+    fn split_update(&self, down: pb::HeartbeatDown) -> Vec<pb::HeartbeatDown> {
+        if self.update_format == UpdateFormat::SingleMessage
+            || down.status.as_ref().is_some_and(|s| s.code != 0)
+        {
             return vec![down];
         }
         let part = |down: &pb::HeartbeatDown| pb::HeartbeatDown {
@@ -268,12 +270,13 @@ impl State {
         };
         let mut parts = Vec::new();
         for view in &down.views {
-            let tables = view.table.clone().filter(|_| self.tells != Tells::Undefined);
+            let tables =
+                view.table.clone().filter(|_| self.update_format != UpdateFormat::WithoutTables);
             let views = vec![pb::PartitionView { table: None, ..view.clone() }];
             let tables = tables.into_iter().collect();
             parts.push(pb::HeartbeatDown { tables, views, ..part(&down) });
         }
-        if self.tells == Tells::FirstPart {
+        if self.update_format == UpdateFormat::FirstMessageOnly {
             parts.truncate(1);
         } else {
             parts.push(pb::HeartbeatDown { views: Vec::new(), ..down });
@@ -281,9 +284,10 @@ impl State {
         parts
     }
 
-    fn hear(&mut self, up: &pb::HeartbeatUp) -> Result<(), Refusal> {
-        if let Some(at) = self.forgotten.iter().position(|run| *run == up.incarnation) {
-            self.forgotten.remove(at);
+    fn record_heartbeat(&mut self, up: &pb::HeartbeatUp) -> Result<(), Refusal> {
+        if let Some(at) = self.forgotten_incarnations.iter().position(|run| *run == up.incarnation)
+        {
+            self.forgotten_incarnations.remove(at);
             return Err(Code::StaleEpoch.into());
         }
         if self.tablets.get(&up.tablet).is_none_or(|t| t.incarnation != up.incarnation) {
@@ -292,9 +296,9 @@ impl State {
         for report in &up.reports {
             self.reports.insert((up.tablet, report.tid, report.pid), *report);
         }
-        self.confirmed.extend(&up.dropped);
+        self.confirmed_drops.extend(&up.dropped);
         self.removed.extend(up.removed.iter().map(|r| (up.tablet, r.tid, r.pid)));
-        self.known.insert(up.tablet, up.known_index);
+        self.known_indexes.insert(up.tablet, up.known_index);
         self.terms.insert(up.tablet, up.known_term);
         Ok(())
     }
@@ -350,10 +354,11 @@ impl Registry for FakeNameserver {
         let mut known: Option<(u32, u64)> = None;
         let answers = inputs.flat_map(move |input| {
             let answer = fake.answer(input, &mut known);
-            let messages = answer.map(|down| fake.state.lock().tell(down)).unwrap_or_default();
+            let messages =
+                answer.map(|down| fake.state.lock().split_update(down)).unwrap_or_default();
             futures::stream::iter(messages.into_iter().map(Ok))
         });
-        Ok(Response::new(until_dismissed(answers).boxed()))
+        Ok(Response::new(until_rejected(answers).boxed()))
     }
 
     async fn change_in_sync(
@@ -361,7 +366,7 @@ impl Registry for FakeNameserver {
         request: Request<pb::ChangeInSyncRequest>,
     ) -> Result<Response<pb::ChangeInSyncReply>, Status> {
         let request = request.into_inner();
-        if self.state.lock().deaf {
+        if self.state.lock().ignore_proposals {
             return Ok(Response::new(pb::ChangeInSyncReply::default()));
         }
         let verdict = self.change(|s| {
@@ -391,14 +396,14 @@ impl FakeNameserver {
         let (mut lease, first) = (None, known.is_none());
         match input {
             Some(Ok(up)) => {
-                if let Err(refusal) = state.hear(&up) {
+                if let Err(refusal) = state.record_heartbeat(&up) {
                     return Some(pb::HeartbeatDown {
                         status: wire::refused(&refusal),
                         ..Default::default()
                     });
                 }
                 if known.is_none() {
-                    state.streams.push(up.known_index);
+                    state.stream_start_indexes.push(up.known_index);
                 }
                 known.get_or_insert((up.tablet, up.known_index));
                 lease = (state.lease_ms > 0).then_some(up.sent);
@@ -407,8 +412,8 @@ impl FakeNameserver {
             None => {}
         }
         let (tablet, sent_index) = known.as_mut()?;
-        let mut update = state.news(*tablet, *sent_index);
-        if state.unheard.contains(tablet) {
+        let mut update = state.update_since(*tablet, *sent_index);
+        if state.withhold_updates_from.contains(tablet) {
             update =
                 pb::HeartbeatDown { index: *sent_index, views: vec![], drops: vec![], ..update };
         }
@@ -424,7 +429,7 @@ impl FakeNameserver {
 }
 
 /// Ends the stream after the first reply with an error status.
-fn until_dismissed(
+fn until_rejected(
     answers: impl Stream<Item = Result<pb::HeartbeatDown, Status>>,
 ) -> impl Stream<Item = Result<pb::HeartbeatDown, Status>> {
     answers.scan(false, |ended, answer| {

@@ -15,38 +15,48 @@ use crate::cluster::*;
 use crate::nameserver::FakeNameserver;
 
 /// Returns a configuration with short log retention, and frequent snapshots so that segments can be deleted.
-fn forgetful(home: &Home) -> Config {
+fn short_log_config(home: &TabletHome) -> Config {
     let interval = Duration::from_millis(20);
     Config {
         segment_bytes: 256 << 10,
         log_keep: 512 << 10,
-        snapshots: Snapshots { grown: u64::MAX, every: 100, hour: 24, look: interval },
+        snapshots: Snapshots {
+            min_growth_bytes: u64::MAX,
+            entry_threshold: 100,
+            hour: 24,
+            check_interval: interval,
+        },
         ..home.config()
     }
 }
 
 /// Returns a configuration that never creates snapshots, so any snapshot on the tablet came from its leader.
-fn follower(home: &Home) -> Config {
+fn follower_config(home: &TabletHome) -> Config {
     let interval = Duration::from_millis(20);
     Config {
-        snapshots: Snapshots { grown: u64::MAX, every: 0, hour: 24, look: interval },
-        ..forgetful(home)
+        snapshots: Snapshots {
+            min_growth_bytes: u64::MAX,
+            entry_threshold: 0,
+            hour: 24,
+            check_interval: interval,
+        },
+        ..short_log_config(home)
     }
 }
 
 /// Starts two tablets, with the first as leader.
-async fn pair() -> (FakeNameserver, [Home; 2], [Running; 2]) {
+async fn start_pair() -> (FakeNameserver, [TabletHome; 2], [RunningTablet; 2]) {
     let nameserver = FakeNameserver::start().await;
-    let homes = [Home::new(&nameserver), Home::new(&nameserver)];
-    let first = homes[0].start_with(forgetful(&homes[0])).await;
-    let second = homes[1].start_with(follower(&homes[1])).await;
+    let homes = [TabletHome::new(&nameserver), TabletHome::new(&nameserver)];
+    let first = homes[0].start_with(short_log_config(&homes[0])).await;
+    let second = homes[1].start_with(follower_config(&homes[1])).await;
     nameserver.create(table(1, 2), &[1, 2]);
     nameserver.elect(TID, 1, &[1, 2]);
     until("the leader serves", || nameserver.report(1, TID, 0).serving).await;
     (nameserver, homes, [first, second])
 }
 
-fn is_whole(nameserver: &FakeNameserver) -> bool {
+fn is_fully_replicated(nameserver: &FakeNameserver) -> bool {
     let (l, f) = (nameserver.report(1, TID, 0), nameserver.report(2, TID, 0));
     let mut in_sync = nameserver.in_sync(TID, 0);
     in_sync.sort_unstable();
@@ -59,7 +69,12 @@ fn is_whole(nameserver: &FakeNameserver) -> bool {
 
 /// Writes until the leader has deleted its oldest log segment, which the follower needs. Returns the next unused
 /// timestamp.
-async fn outrun(home: &Home, leader: &mut Client, from: u64, value: &str) -> u64 {
+async fn write_past_retention(
+    home: &TabletHome,
+    leader: &mut Client,
+    from: u64,
+    value: &str,
+) -> u64 {
     let first = fs::read_dir(home.path().join("log")).unwrap().into_iter().min().unwrap();
     let mut n = from;
     while fs::exists(&first) {
@@ -69,29 +84,29 @@ async fn outrun(home: &Home, leader: &mut Client, from: u64, value: &str) -> u64
     n
 }
 
-fn incoming(home: &Home) -> Vec<PathBuf> {
+fn incoming_files(home: &TabletHome) -> Vec<PathBuf> {
     files(&home.path().join("incoming"))
 }
 
-fn installed(home: &Home) -> usize {
+fn installed_snapshot_count(home: &TabletHome) -> usize {
     let found = files(&home.path().join("snapshots").join(format!("{TID}_0")));
     found.iter().filter(|p| p.extension().is_some_and(|e| e == "installed")).count()
 }
 
-async fn same_rows(leader: &mut Client, second: &Running) {
+async fn assert_same_rows(leader: &mut Client, second: &RunningTablet) {
     let rows = leader.rows("k", pb::ReadFrom::Leader).await;
     let mut follower = second.client().await;
     assert_eq!(follower.rows("k", pb::ReadFrom::Any).await, rows);
 }
 
 #[tokio::test]
-async fn a_follower_that_is_too_far_behind_catches_up_while_the_leader_is_written_to() {
-    let (nameserver, homes, [first, second]) = pair().await;
+async fn lagging_follower_catches_up_from_snapshot_during_writes() {
+    let (nameserver, homes, [first, second]) = start_pair().await;
     let mut leader = first.client().await;
     leader.store("k", 1, "before").await;
-    until("both replicas have the data", || is_whole(&nameserver)).await;
+    until("both replicas have the data", || is_fully_replicated(&nameserver)).await;
     second.kill().await;
-    let n = outrun(&homes[0], &mut leader, 2, &"x".repeat(4000)).await;
+    let n = write_past_retention(&homes[0], &mut leader, 2, &"x".repeat(4000)).await;
 
     let mut writer = first.client().await;
     let (stop, mut stopped) = tokio::sync::oneshot::channel::<()>();
@@ -102,20 +117,24 @@ async fn a_follower_that_is_too_far_behind_catches_up_while_the_leader_is_writte
             n += 1;
         }
     });
-    let second = homes[1].start_with(follower(&homes[1])).await;
+    let second = homes[1].start_with(follower_config(&homes[1])).await;
     until("the follower is in sync again", || nameserver.in_sync(TID, 0).len() == 2).await;
-    assert_eq!(installed(&homes[1]), 1, "the follower must catch up from a snapshot");
+    assert_eq!(
+        installed_snapshot_count(&homes[1]),
+        1,
+        "the follower must catch up from a snapshot"
+    );
     stop.send(()).unwrap();
     writing.await.unwrap();
-    until("the follower catches up", || is_whole(&nameserver)).await;
-    same_rows(&mut leader, &second).await;
+    until("the follower catches up", || is_fully_replicated(&nameserver)).await;
+    assert_same_rows(&mut leader, &second).await;
     assert!(homes[1].lost_and_found().is_empty(), "no entries may be discarded");
-    assert!(incoming(&homes[1]).is_empty());
+    assert!(incoming_files(&homes[1]).is_empty());
 
     // The rebuilt replica survives a restart and can become leader.
     second.kill().await;
-    let second = homes[1].start_with(follower(&homes[1])).await;
-    until("the restarted follower catches up", || is_whole(&nameserver)).await;
+    let second = homes[1].start_with(follower_config(&homes[1])).await;
+    until("the restarted follower catches up", || is_fully_replicated(&nameserver)).await;
     first.kill().await;
     nameserver.elect(TID, 2, &[2]);
     let mut leader = second.client().await;
@@ -123,7 +142,7 @@ async fn a_follower_that_is_too_far_behind_catches_up_while_the_leader_is_writte
 }
 
 /// Waits until the tablet reports that it has received `at_least` bytes of a snapshot, and returns the reported count.
-async fn arrived(client: &mut Client, at_least: u64) -> u64 {
+async fn wait_for_received_bytes(client: &mut Client, at_least: u64) -> u64 {
     let deadline = std::time::Instant::now() + Duration::from_secs(20);
     loop {
         let row = client.status().await;
@@ -138,11 +157,11 @@ async fn arrived(client: &mut Client, at_least: u64) -> u64 {
 
 /// Bytes that were already received are not sent again, whether the follower or the leader crashes.
 #[tokio::test]
-async fn a_transfer_that_is_interrupted_goes_on_where_it_ended() {
+async fn interrupted_snapshot_transfer_resumes() {
     const MIB: u64 = 1 << 20;
-    let (nameserver, homes, [first, second]) = pair().await;
+    let (nameserver, homes, [first, second]) = start_pair().await;
     // Throttle the transfer to about three chunks per second.
-    let slow = || Config { transfer_bytes_s: 3 * MIB, ..forgetful(&homes[0]) };
+    let slow = || Config { transfer_bytes_s: 3 * MIB, ..short_log_config(&homes[0]) };
     first.stop().await;
     let first = homes[0].start_with(slow()).await;
     nameserver.elect(TID, 1, &[1, 2]);
@@ -153,34 +172,34 @@ async fn a_transfer_that_is_interrupted_goes_on_where_it_ended() {
     for n in 2..=2000 {
         leader.store("k", n, &format!("{n:05}").repeat(1000)).await;
     }
-    let second = homes[1].start_with(follower(&homes[1])).await;
-    let so_far = arrived(&mut second.client().await, 2 * MIB).await;
+    let second = homes[1].start_with(follower_config(&homes[1])).await;
+    let so_far = wait_for_received_bytes(&mut second.client().await, 2 * MIB).await;
     second.kill().await;
 
-    let second = homes[1].start_with(follower(&homes[1])).await;
+    let second = homes[1].start_with(follower_config(&homes[1])).await;
     let mut follower = second.client().await;
     assert!(
-        arrived(&mut follower, 1).await >= so_far,
+        wait_for_received_bytes(&mut follower, 1).await >= so_far,
         "the transfer must resume after a follower restart"
     );
-    let so_far = arrived(&mut follower, so_far + MIB).await;
+    let so_far = wait_for_received_bytes(&mut follower, so_far + MIB).await;
     first.kill().await;
     let first = homes[0].start_with(slow()).await;
     nameserver.elect(TID, 1, &[1]);
     until("the leader serves", || nameserver.report(1, TID, 0).serving).await;
     assert!(
-        arrived(&mut follower, 1).await >= so_far,
+        wait_for_received_bytes(&mut follower, 1).await >= so_far,
         "the transfer must resume after a leader restart"
     );
     first.stop().await;
-    let first = homes[0].start_with(forgetful(&homes[0])).await;
+    let first = homes[0].start_with(short_log_config(&homes[0])).await;
     nameserver.elect(TID, 1, &[1]);
-    until("the follower is in sync again", || is_whole(&nameserver)).await;
-    same_rows(&mut first.client().await, &second).await;
+    until("the follower is in sync again", || is_fully_replicated(&nameserver)).await;
+    assert_same_rows(&mut first.client().await, &second).await;
 }
 
 /// Corrupts one byte of `value` in the log of a stopped tablet.
-fn corrupt(home: &Home, value: &[u8]) {
+fn corrupt(home: &TabletHome, value: &[u8]) {
     let (path, at) = files(&home.path().join("log"))
         .into_iter()
         .find_map(|path| {
@@ -193,34 +212,34 @@ fn corrupt(home: &Home, value: &[u8]) {
 }
 
 #[tokio::test]
-async fn a_damaged_copy_is_rebuilt_by_itself() {
-    let (nameserver, homes, [first, second]) = pair().await;
+async fn corrupt_replica_is_rebuilt_automatically() {
+    let (nameserver, homes, [first, second]) = start_pair().await;
     let mut leader = first.client().await;
     leader.store("k", 1, "a value that is damaged").await;
     for n in 2..50 {
         leader.store("k", n, "v").await;
     }
-    until("both replicas have the data", || is_whole(&nameserver)).await;
+    until("both replicas have the data", || is_fully_replicated(&nameserver)).await;
     second.stop().await;
     corrupt(&homes[1], b"a value that is damaged");
-    let second = homes[1].start_with(follower(&homes[1])).await;
+    let second = homes[1].start_with(follower_config(&homes[1])).await;
     until("the corrupt replica leaves the in-sync set", || nameserver.in_sync(TID, 0) == [1]).await;
-    until("the follower is in sync again", || is_whole(&nameserver)).await;
-    same_rows(&mut leader, &second).await;
-    assert_eq!(installed(&homes[1]), 1);
+    until("the follower is in sync again", || is_fully_replicated(&nameserver)).await;
+    assert_same_rows(&mut leader, &second).await;
+    assert_eq!(installed_snapshot_count(&homes[1]), 1);
     // The old corruption has no effect after the rebuild, even across a restart.
     leader.store("k", 100, "after").await;
     second.stop().await;
-    let second = homes[1].start_with(follower(&homes[1])).await;
-    until("the partition is fully replicated", || is_whole(&nameserver)).await;
-    same_rows(&mut leader, &second).await;
-    assert_eq!(installed(&homes[1]), 1, "no second snapshot should be needed");
+    let second = homes[1].start_with(follower_config(&homes[1])).await;
+    until("the partition is fully replicated", || is_fully_replicated(&nameserver)).await;
+    assert_same_rows(&mut leader, &second).await;
+    assert_eq!(installed_snapshot_count(&homes[1]), 1, "no second snapshot should be needed");
 }
 
 /// The follower rejects an intact snapshot of another table, and keeps its own data until the right snapshot arrives.
 #[tokio::test]
-async fn a_snapshot_of_another_table_is_refused() {
-    let (nameserver, homes, [first, second]) = pair().await;
+async fn snapshot_of_another_table_is_rejected() {
+    let (nameserver, homes, [first, second]) = start_pair().await;
     let other = stela_proto::common::Table { tid: TID + 1, name: "u".into(), ..table(1, 1) };
     nameserver.create(other, &[1]);
     nameserver.elect(TID + 1, 1, &[1]);
@@ -230,14 +249,14 @@ async fn a_snapshot_of_another_table_is_refused() {
     for n in 1..=150 {
         let foreign = put(vec![row("k", n, "foreign")], (0, 0));
         let foreign = pb::PutRequest { target, ..foreign };
-        assert_eq!(said(&leader.put(foreign).await.status), OK);
+        assert_eq!(code_and_text(&leader.put(foreign).await.status), OK);
     }
     // Write two rows, because a restarted tablet does not know that its last entry was committed.
     leader.store("k", 1, "before").await;
     leader.store("k", 2, "before").await;
-    until("both replicas have the data", || is_whole(&nameserver)).await;
+    until("both replicas have the data", || is_fully_replicated(&nameserver)).await;
     second.stop().await;
-    outrun(&homes[0], &mut leader, 3, &"x".repeat(4000)).await;
+    write_past_retention(&homes[0], &mut leader, 3, &"x".repeat(4000)).await;
 
     let foreign = || files(&homes[0].path().join("snapshots").join(format!("{}_0", TID + 1)));
     until("there is a snapshot of the other table", || !foreign().is_empty()).await;
@@ -248,20 +267,20 @@ async fn a_snapshot_of_another_table_is_refused() {
     let planted = dir.join(format!("{TID}_0_{created}_{:016x}_{}.part", 77, bytes.len()));
     fs::write(&planted, &bytes).unwrap();
 
-    let second = homes[1].start_with(follower(&homes[1])).await;
+    let second = homes[1].start_with(follower_config(&homes[1])).await;
     until("the foreign snapshot is discarded", || !fs::exists(&planted)).await;
     let mut follower = second.client().await;
     let rows = follower.rows("k", pb::ReadFrom::Any).await;
     assert!(rows.iter().all(|(_, v)| v != "foreign") && rows.iter().any(|(_, v)| v == "before"));
-    until("the follower is in sync again", || is_whole(&nameserver)).await;
-    same_rows(&mut leader, &second).await;
+    until("the follower is in sync again", || is_fully_replicated(&nameserver)).await;
+    assert_same_rows(&mut leader, &second).await;
 }
 
 /// A tablet sends a snapshot only while it leads, and only to a follower of the same table in the same cluster. A table
 /// with the same id but a different creation index does not count.
 #[tokio::test]
-async fn a_snapshot_is_given_to_followers_of_this_very_table_only() {
-    let (nameserver, _homes, [first, _second]) = pair().await;
+async fn snapshot_is_sent_only_to_followers_of_the_same_table() {
+    let (nameserver, _homes, [first, _second]) = start_pair().await;
     let mut leader = first.client().await;
     leader.store("k", 1, "v").await;
     let (created, incarnations) = {

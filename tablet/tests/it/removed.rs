@@ -5,19 +5,19 @@ use stela_proto::tablet as pb;
 
 use crate::cluster::*;
 use crate::nameserver::FakeNameserver;
-use crate::two::{is_whole, pair};
+use crate::two::{is_fully_replicated, start_pair};
 
 /// Makes the two replicas diverge, and returns the second tablet. The first tablet stores rows while the second is
 /// down, and then crashes. The second is elected without those rows and stores a row of its own.
-async fn part(
+async fn diverge_replicas(
     nameserver: &FakeNameserver,
-    homes: &[Home; 2],
-    [first, second]: [Running; 2],
+    homes: &[TabletHome; 2],
+    [first, second]: [RunningTablet; 2],
     snapshot: bool,
-) -> Running {
+) -> RunningTablet {
     let mut leader = first.client().await;
     leader.store("k", 1, "both").await;
-    until("both replicas have the data", || is_whole(nameserver, 1, 2)).await;
+    until("both replicas have the data", || is_fully_replicated(nameserver, 1, 2)).await;
     second.kill().await;
     for n in 2..=4 {
         leader.store("k", n, "alone").await;
@@ -45,12 +45,12 @@ fn inventory(nameserver: &FakeNameserver, tablet: u32) -> Vec<u64> {
 }
 
 #[tokio::test]
-async fn r44_rows_that_only_a_removed_copy_has_are_set_aside() {
+async fn r44_rows_unique_to_removed_replica_are_saved() {
     for snapshot in [false, true] {
-        let (nameserver, homes, running) = pair().await;
-        let _leader = part(&nameserver, &homes, running, snapshot).await;
+        let (nameserver, homes, running) = start_pair().await;
+        let _leader = diverge_replicas(&nameserver, &homes, running, snapshot).await;
         // The first tablet returns after its replica has been removed.
-        nameserver.remove(1, TID);
+        nameserver.remove_replicas(1, TID);
         let first = homes[0].start().await;
         until("the removed replica is deleted", || is_removed(&nameserver, 1)).await;
         let mut client = first.client().await.0;
@@ -65,23 +65,23 @@ async fn r44_rows_that_only_a_removed_copy_has_are_set_aside() {
 }
 
 #[tokio::test]
-async fn r44_a_follower_that_is_removed_leaves_nothing_behind_and_waits_for_a_leader() {
-    let (nameserver, homes, [first, second]) = pair().await;
+async fn r44_removed_follower_is_deleted_only_once_a_leader_serves() {
+    let (nameserver, homes, [first, second]) = start_pair().await;
     let mut leader = first.client().await;
     for n in 1..=20 {
         leader.store("k", n, "v").await;
     }
-    until("the partition is fully replicated", || is_whole(&nameserver, 1, 2)).await;
+    until("the partition is fully replicated", || is_fully_replicated(&nameserver, 1, 2)).await;
     // While no leader is serving, the removed replica must be kept, because it may hold the only copy of the data.
     first.kill().await;
-    nameserver.remove(2, TID);
+    nameserver.remove_replicas(2, TID);
     let removal_index = nameserver.state.lock().index;
     until("the tablet learns of the removal", || {
-        nameserver.state.lock().known[&2] >= removal_index
+        nameserver.state.lock().known_indexes[&2] >= removal_index
     })
     .await;
     let refused = second.client().await.get("k", 0).await;
-    assert_ne!(said(&refused.status), OK, "a removed replica must not serve reads");
+    assert_ne!(code_and_text(&refused.status), OK, "a removed replica must not serve reads");
     second.kill().await;
     let second = homes[1].start().await;
     assert_eq!(inventory(&nameserver, 2), [20]);
@@ -96,15 +96,15 @@ async fn r44_a_follower_that_is_removed_leaves_nothing_behind_and_waits_for_a_le
 
 /// Simulates restoring the metadata to a point in time before the replica was removed.
 #[tokio::test]
-async fn a_copy_that_is_a_replica_again_before_it_is_deleted_stays() {
-    let (nameserver, _homes, [first, second]) = pair().await;
+async fn replica_reassigned_before_deletion_is_kept() {
+    let (nameserver, _homes, [first, second]) = start_pair().await;
     first.client().await.store("k", 1, "v").await;
-    until("both replicas have the data", || is_whole(&nameserver, 1, 2)).await;
+    until("both replicas have the data", || is_fully_replicated(&nameserver, 1, 2)).await;
     first.kill().await;
-    nameserver.remove(2, TID);
+    nameserver.remove_replicas(2, TID);
     let removal_index = nameserver.state.lock().index;
     until("the tablet learns of the removal", || {
-        nameserver.state.lock().known[&2] >= removal_index
+        nameserver.state.lock().known_indexes[&2] >= removal_index
     })
     .await;
     nameserver.change(|s| {

@@ -9,13 +9,13 @@ use stela_types::code::Code;
 use crate::cluster::*;
 use crate::nameserver::FakeNameserver;
 
-fn copy(from: &Path, to: &Path) {
+fn copy_dir(from: &Path, to: &Path) {
     fs::create_dir_all(&Disk::real(), to).unwrap();
     for path in files(from) {
         let to = to.join(path.file_name().unwrap());
         match fs::read(&path) {
             Ok(bytes) => fs::write(&to, bytes).unwrap(),
-            Err(_) => copy(&path, &to),
+            Err(_) => copy_dir(&path, &to),
         }
     }
 }
@@ -24,9 +24,9 @@ fn copy(from: &Path, to: &Path) {
 /// then elects one of those while the first is still leading. The new leader serves all rows immediately, and both
 /// other replicas join it.
 #[tokio::test]
-async fn a_copy_that_was_set_aside_serves_when_it_is_elected_and_the_others_join_it() {
+async fn elected_diverged_replica_serves_and_others_join_it() {
     let nameserver = FakeNameserver::start().await;
-    let homes = [(); 3].map(|()| Home::new(&nameserver));
+    let homes = [(); 3].map(|()| TabletHome::new(&nameserver));
     let first = homes[0].start().await;
     let others = [homes[1].start().await, homes[2].start().await];
     nameserver.create(table(1, 3), &[1, 2, 3]);
@@ -34,7 +34,7 @@ async fn a_copy_that_was_set_aside_serves_when_it_is_elected_and_the_others_join
     first.client().await.store("k", 1, "old").await;
     first.stop().await;
     let stale_dir = homes[0].path().with_extension("image");
-    copy(&homes[0].path(), &stale_dir);
+    copy_dir(&homes[0].path(), &stale_dir);
 
     let first = homes[0].start().await;
     nameserver.elect(TID, 1, &[1, 2, 3]);
@@ -58,7 +58,7 @@ async fn a_copy_that_was_set_aside_serves_when_it_is_elected_and_the_others_join
     assert_eq!((report_of(2).offset, report_of(2).commit, report_of(2).last_epoch), (3, 3, 2));
     let mut chosen = others[0].client().await;
     let refused = chosen.get("k", 0).await;
-    assert_eq!(said(&refused.status).0, Code::Quarantined as i32);
+    assert_eq!(code_and_text(&refused.status).0, Code::Quarantined as i32);
 
     nameserver.elect_unclean(TID, 2);
     until("the leader serves", || nameserver.report(2, TID, 0).serving).await;

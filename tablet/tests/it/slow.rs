@@ -11,25 +11,25 @@ use crate::cluster::*;
 use crate::nameserver::FakeNameserver;
 
 /// The lease duration, which is short so that a missed renewal shows quickly.
-const LEASE: u32 = 1500;
+const LEASE_MS: u32 = 1500;
 
 /// A disk hook that, while stuck, blocks the syncs of atomic file replacements. Log syncs are not affected.
 #[derive(Default)]
-struct Files {
+struct SyncBlocker {
     stuck: Mutex<bool>,
-    free: Condvar,
+    released: Condvar,
     /// The number of blocked syncs.
     waiting: Mutex<usize>,
 }
 
-impl Files {
-    fn stick(&self, stuck: bool) {
+impl SyncBlocker {
+    fn set_stuck(&self, stuck: bool) {
         *self.stuck.lock() = stuck;
-        self.free.notify_all();
+        self.released.notify_all();
     }
 }
 
-impl Hook for Files {
+impl Hook for SyncBlocker {
     fn handle(&self) -> Handle {
         Handle(0)
     }
@@ -46,7 +46,7 @@ impl Hook for Files {
     ) -> io::Result<()> {
         if why == SyncReason::Replace {
             *self.waiting.lock() += 1;
-            self.free.wait_while(&mut self.stuck.lock(), |stuck| *stuck);
+            self.released.wait_while(&mut self.stuck.lock(), |stuck| *stuck);
             *self.waiting.lock() -= 1;
         }
         run()
@@ -54,11 +54,11 @@ impl Hook for Files {
 }
 
 /// Starts a leader with a short lease and stores one row.
-async fn leading() -> (FakeNameserver, Arc<Files>, Home, Running, Client) {
+async fn start_leader() -> (FakeNameserver, Arc<SyncBlocker>, TabletHome, RunningTablet, Client) {
     let nameserver = FakeNameserver::start().await;
-    nameserver.state.lock().lease_ms = LEASE;
-    let home = Home::new(&nameserver);
-    let blocker = Arc::new(Files::default());
+    nameserver.state.lock().lease_ms = LEASE_MS;
+    let home = TabletHome::new(&nameserver);
+    let blocker = Arc::new(SyncBlocker::default());
     let running = home.start_on(Disk::with_hook(blocker.clone())).await;
     nameserver.create(table(1, 1), &[1]);
     nameserver.elect(TID, 1, &[1]);
@@ -68,34 +68,34 @@ async fn leading() -> (FakeNameserver, Arc<Files>, Home, Running, Client) {
 }
 
 #[tokio::test]
-async fn leases_and_reports_go_on_while_the_files_of_a_new_table_are_synced() {
-    const NEW: u32 = 8;
-    let (nameserver, blocker, _home, _running, mut client) = leading().await;
+async fn leases_and_reports_continue_while_new_table_files_sync() {
+    const NEW_TID: u32 = 8;
+    let (nameserver, blocker, _home, _running, mut client) = start_leader().await;
 
-    blocker.stick(true);
-    nameserver.create(stela_proto::common::Table { tid: NEW, ..table(1, 1) }, &[1]);
-    nameserver.elect(NEW, 1, &[1]);
+    blocker.set_stuck(true);
+    nameserver.create(stela_proto::common::Table { tid: NEW_TID, ..table(1, 1) }, &[1]);
+    nameserver.elect(NEW_TID, 1, &[1]);
     until("a sync is blocked", || *blocker.waiting.lock() > 0).await;
     // A leader without followers acknowledges only while it has a lease (R9).
-    let end = Instant::now() + Duration::from_millis(u64::from(LEASE) * 2);
+    let end = Instant::now() + Duration::from_millis(u64::from(LEASE_MS) * 2);
     let mut last = 1;
     while Instant::now() < end {
         last += 1;
         let stored = client.put(put(vec![row("k", last, "v")], (0, 0))).await;
-        assert_eq!(said(&stored.status), OK, "after {last} rows");
+        assert_eq!(code_and_text(&stored.status), OK, "after {last} rows");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     until("the tablet reports the new rows", || nameserver.report(1, TID, 0).offset == last).await;
-    assert_eq!(nameserver.report(1, NEW, 0).epoch, 0, "the new table should still be blocked");
-    blocker.stick(false);
-    until("the new table is served", || nameserver.report(1, NEW, 0).serving).await;
+    assert_eq!(nameserver.report(1, NEW_TID, 0).epoch, 0, "the new table should still be blocked");
+    blocker.set_stuck(false);
+    until("the new table is served", || nameserver.report(1, NEW_TID, 0).serving).await;
 }
 
 /// A lease does not cover a partition for which the tablet has not yet applied a decision (R17).
 #[tokio::test]
-async fn a_leader_that_is_replaced_gets_no_lease_while_the_disk_keeps_the_news_from_it() {
-    let (nameserver, blocker, _home, _running, mut client) = leading().await;
-    blocker.stick(true);
+async fn replaced_leader_gets_no_lease_while_slow_disk_delays_decision() {
+    let (nameserver, blocker, _home, _running, mut client) = start_leader().await;
+    blocker.set_stuck(true);
     nameserver.change(|s| {
         let index = s.index;
         let (changed, partition) = s.partitions.get_mut(&(TID, 0)).unwrap();
@@ -105,7 +105,7 @@ async fn a_leader_that_is_replaced_gets_no_lease_while_the_disk_keeps_the_news_f
     until("a sync is blocked", || *blocker.waiting.lock() > 0).await;
     let deadline = Instant::now() + Duration::from_secs(20);
     let mut ts = 1;
-    while said(&client.put(put(vec![row("k", ts, "v")], (0, 0))).await.status) == OK {
+    while code_and_text(&client.put(put(vec![row("k", ts, "v")], (0, 0))).await.status) == OK {
         assert!(
             Instant::now() < deadline,
             "the old leader still acknowledges writes after being replaced"
@@ -113,5 +113,5 @@ async fn a_leader_that_is_replaced_gets_no_lease_while_the_disk_keeps_the_news_f
         ts += 1;
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    blocker.stick(false);
+    blocker.set_stuck(false);
 }

@@ -4,23 +4,23 @@ use stela_common::fs::Disk;
 use tokio::sync::oneshot::error::TryRecvError;
 
 use crate::cluster::*;
-use crate::nameserver::{FakeNameserver, Tells};
+use crate::nameserver::{FakeNameserver, UpdateFormat};
 
 const PARTITIONS: u32 = 4;
 
 /// Runs a tablet that leads all partitions of a table, and then stops it.
-async fn held() -> (FakeNameserver, Home) {
+async fn stopped_leader() -> (FakeNameserver, TabletHome) {
     let nameserver = FakeNameserver::start().await;
-    let home = Home::new(&nameserver);
+    let home = TabletHome::new(&nameserver);
     let running = home.start().await;
     nameserver.create(table(PARTITIONS, 1), &[1]);
-    lead(&nameserver).await;
+    elect_and_wait(&nameserver).await;
     running.stop().await;
     (nameserver, home)
 }
 
 /// Elects the tablet for all partitions and waits until it serves them.
-async fn lead(nameserver: &FakeNameserver) {
+async fn elect_and_wait(nameserver: &FakeNameserver) {
     nameserver.elect(TID, 1, &[1]);
     let epoch = nameserver.state.lock().partitions[&(TID, 0)].1.epoch;
     let serves = |pid| {
@@ -32,31 +32,31 @@ async fn lead(nameserver: &FakeNameserver) {
 
 /// Starts a tablet against a nameserver that sends incomplete assignments. Asserts that the tablet keeps reconnecting,
 /// and becomes ready only once it receives complete assignments.
-async fn is_ready_when_it_was_told_all(initial_format: Tells) {
-    let (nameserver, home) = held().await;
+async fn assert_ready_only_after_complete_update(initial_format: UpdateFormat) {
+    let (nameserver, home) = stopped_leader().await;
     let before = nameserver.change(|s| {
-        s.tells = initial_format;
-        s.streams.len()
+        s.update_format = initial_format;
+        s.stream_start_indexes.len()
     });
     let (running, mut ready) = home.launch(Disk::real(), home.config());
     until("the tablet reconnects repeatedly", || {
-        nameserver.state.lock().streams.len() >= before + 3
+        nameserver.state.lock().stream_start_indexes.len() >= before + 3
     })
     .await;
     assert_eq!(ready.try_recv(), Err(TryRecvError::Empty));
-    assert!(nameserver.state.lock().streams[before..].iter().all(|known| *known == 0));
-    nameserver.change(|s| s.tells = Tells::Parts);
+    assert!(nameserver.state.lock().stream_start_indexes[before..].iter().all(|known| *known == 0));
+    nameserver.change(|s| s.update_format = UpdateFormat::Split);
     ready.await.unwrap();
-    lead(&nameserver).await;
+    elect_and_wait(&nameserver).await;
     running.stop().await;
 }
 
 #[tokio::test]
-async fn a_stream_that_breaks_between_two_parts_leaves_nothing_known() {
-    is_ready_when_it_was_told_all(Tells::FirstPart).await;
+async fn interrupted_update_does_not_advance_known_index() {
+    assert_ready_only_after_complete_update(UpdateFormat::FirstMessageOnly).await;
 }
 
 #[tokio::test]
-async fn a_partition_whose_table_was_not_told_ends_the_stream_and_not_the_tablet() {
-    is_ready_when_it_was_told_all(Tells::Undefined).await;
+async fn partition_without_table_definition_closes_stream_but_not_tablet() {
+    assert_ready_only_after_complete_update(UpdateFormat::WithoutTables).await;
 }

@@ -12,24 +12,24 @@ use crate::nameserver::FakeNameserver;
 
 /// Starts two tablets that each hold a replica of the test table's only partition. Tablet 1 leads, and both are in
 /// sync.
-pub async fn pair() -> (FakeNameserver, [Home; 2], [Running; 2]) {
-    pair_of(table(1, 2)).await
+pub async fn start_pair() -> (FakeNameserver, [TabletHome; 2], [RunningTablet; 2]) {
+    start_pair_for(table(1, 2)).await
 }
 
 /// Starts a leader and a follower for the given table.
-pub async fn pair_of(
+pub async fn start_pair_for(
     table: stela_proto::common::Table,
-) -> (FakeNameserver, [Home; 2], [Running; 2]) {
-    pair_with(table, |_| {}).await
+) -> (FakeNameserver, [TabletHome; 2], [RunningTablet; 2]) {
+    start_pair_with(table, |_| {}).await
 }
 
 /// Starts a leader and a follower for the given table, after `configure` has adjusted the leader's configuration.
-async fn pair_with(
+async fn start_pair_with(
     table: stela_proto::common::Table,
     configure: impl FnOnce(&mut stela_tablet::Config),
-) -> (FakeNameserver, [Home; 2], [Running; 2]) {
+) -> (FakeNameserver, [TabletHome; 2], [RunningTablet; 2]) {
     let nameserver = FakeNameserver::start().await;
-    let homes = [Home::new(&nameserver), Home::new(&nameserver)];
+    let homes = [TabletHome::new(&nameserver), TabletHome::new(&nameserver)];
     let mut config = homes[0].config();
     configure(&mut config);
     let first = homes[0].start_with(config).await;
@@ -41,7 +41,7 @@ async fn pair_with(
 }
 
 /// Returns whether the leader is serving, and both replicas are in sync and have committed its entire log.
-pub fn is_whole(nameserver: &FakeNameserver, leader: u32, follower: u32) -> bool {
+pub fn is_fully_replicated(nameserver: &FakeNameserver, leader: u32, follower: u32) -> bool {
     let (l, f) = (nameserver.report(leader, TID, 0), nameserver.report(follower, TID, 0));
     let mut in_sync = nameserver.in_sync(TID, 0);
     in_sync.sort_unstable();
@@ -52,14 +52,14 @@ pub fn is_whole(nameserver: &FakeNameserver, leader: u32, follower: u32) -> bool
 }
 
 #[tokio::test]
-async fn an_acknowledged_row_is_on_both() {
-    let (nameserver, _homes, [first, second]) = pair().await;
+async fn acknowledged_row_is_on_both_replicas() {
+    let (nameserver, _homes, [first, second]) = start_pair().await;
     let (mut leader, mut follower) = (first.client().await, second.client().await);
     for n in 1..=200 {
         assert_eq!(leader.store("k", n, &format!("v{n}")).await.offset, n);
     }
     until("the follower commits all entries", || {
-        is_whole(&nameserver, 1, 2) && nameserver.report(2, TID, 0).commit == 200
+        is_fully_replicated(&nameserver, 1, 2) && nameserver.report(2, TID, 0).commit == 200
     })
     .await;
     let rows = leader.rows("k", pb::ReadFrom::Leader).await;
@@ -69,11 +69,11 @@ async fn an_acknowledged_row_is_on_both() {
     // The follower rejects the request and returns the leader's address.
     let refused = follower.put(put(vec![row("k", 1, "v")], (0, 0))).await;
     assert_eq!(
-        (said(&refused.status), refused.leader),
+        (code_and_text(&refused.status), refused.leader),
         ((103, "table is follower"), first.endpoint.clone())
     );
     let refused = follower.get("k", 0).await;
-    assert_eq!((said(&refused.status).0, refused.leader), (103, first.endpoint.clone()));
+    assert_eq!((code_and_text(&refused.status).0, refused.leader), (103, first.endpoint.clone()));
     let followers = leader
         .0
         .get_follower(pb::GetFollowerRequest { tid: TID, pid: 0 })
@@ -88,8 +88,8 @@ async fn an_acknowledged_row_is_on_both() {
 }
 
 #[tokio::test]
-async fn a_snapshot_counts_as_sent_when_the_follower_has_it() {
-    let (nameserver, _homes, [first, second]) = pair().await;
+async fn send_snapshot_succeeds_only_when_follower_has_the_entries() {
+    let (nameserver, _homes, [first, second]) = start_pair().await;
     let mut leader = first.client().await;
     for n in 1..=20 {
         leader.store("k", n, "v").await;
@@ -101,7 +101,7 @@ async fn a_snapshot_counts_as_sent_when_the_follower_has_it() {
     let endpoint = second.endpoint.clone();
     let send = pb::SendSnapshotRequest { tid: TID, pid: 0, endpoint, wait_ms: 0 };
     let sent = leader.0.send_snapshot(send.clone()).await.unwrap().into_inner();
-    assert_eq!(said(&sent.status), OK);
+    assert_eq!(code_and_text(&sent.status), OK);
     // Sending fails if the follower is down and lacks entries of the snapshot.
     second.kill().await;
     leader.store("k", 21, "v").await;
@@ -111,14 +111,14 @@ async fn a_snapshot_counts_as_sent_when_the_follower_has_it() {
     leader.0.pause_snapshot(replica).await.unwrap();
     let soon = pb::SendSnapshotRequest { wait_ms: 100, ..send };
     let late = leader.0.send_snapshot(soon).await.unwrap().into_inner();
-    let (code, text) = said(&late.status);
+    let (code, text) = code_and_text(&late.status);
     assert_eq!(code, Code::Behind as i32);
     assert!(text.contains("the snapshot holds them up to 21"), "{text}");
 }
 
 #[tokio::test]
-async fn a_follower_that_was_away_catches_up() {
-    let (nameserver, homes, [first, second]) = pair().await;
+async fn restarted_follower_catches_up() {
+    let (nameserver, homes, [first, second]) = start_pair().await;
     let mut leader = first.client().await;
     leader.store("k", 1, "before").await;
     second.kill().await;
@@ -128,7 +128,7 @@ async fn a_follower_that_was_away_catches_up() {
     }
     assert_eq!(nameserver.in_sync(TID, 0), [1]);
     let second = homes[1].start().await;
-    until("the follower is in sync again", || is_whole(&nameserver, 1, 2)).await;
+    until("the follower is in sync again", || is_fully_replicated(&nameserver, 1, 2)).await;
     let mut follower = second.client().await;
     assert_eq!(
         follower.rows("k", pb::ReadFrom::Any).await,
@@ -140,12 +140,12 @@ async fn a_follower_that_was_away_catches_up() {
 /// A follower can receive entries for a new index before it learns about that index. It must wait before applying them,
 /// or their rows would be missing from the index permanently.
 #[tokio::test]
-async fn a_follower_that_hears_late_of_an_index_has_its_rows() {
-    let (nameserver, homes, [first, second]) = pair().await;
+async fn follower_that_learns_of_index_late_still_indexes_its_rows() {
+    let (nameserver, homes, [first, second]) = start_pair().await;
     let mut leader = first.client().await;
     leader.store("k", 1, "v1").await;
     nameserver.change(|s| {
-        s.unheard.insert(2);
+        s.withhold_updates_from.insert(2);
         let index = s.index;
         let table = s.tables.get_mut(&TID).unwrap();
         let mut added = table.indexes[0].clone();
@@ -158,10 +158,10 @@ async fn a_follower_that_hears_late_of_an_index_has_its_rows() {
         row.dimensions.push(pb::Dimension { index: 1, key: "other".into() });
         let rows = pb::PutRequest { table_version: 1, ..put(vec![row], (9, n - 1)) };
         let mut reply = leader.put(rows.clone()).await;
-        while said(&reply.status).0 == Code::NotServing as i32 {
+        while code_and_text(&reply.status).0 == Code::NotServing as i32 {
             reply = leader.put(rows.clone()).await;
         }
-        assert_eq!((said(&reply.status), reply.offset), (OK, n));
+        assert_eq!((code_and_text(&reply.status), reply.offset), (OK, n));
     }
     let offset_and_commit = |s: pb::TableStatusRow| (s.offset, s.commit);
     let mut follower = second.client().await;
@@ -190,14 +190,17 @@ async fn a_follower_that_hears_late_of_an_index_has_its_rows() {
     };
     // Only the leader can say for certain that an index does not exist.
     let refused = scan(&mut follower, 1, "other").await;
-    assert_eq!(said(&refused.status).0, Code::Behind as i32);
-    assert_eq!(said(&scan(&mut leader, 2, "other").await.status).0, Code::IndexNotFound as i32);
+    assert_eq!(code_and_text(&refused.status).0, Code::Behind as i32);
+    assert_eq!(
+        code_and_text(&scan(&mut leader, 2, "other").await.status).0,
+        Code::IndexNotFound as i32
+    );
 
-    nameserver.change(|s| s.unheard.clear());
+    nameserver.change(|s| s.withhold_updates_from.clear());
     until("the follower commits all entries", || nameserver.report(2, TID, 0).commit == 3).await;
     let timestamps = async |client: &mut Client, index, key: &'static str| {
         let reply = scan(client, index, key).await;
-        assert_eq!(said(&reply.status), OK);
+        assert_eq!(code_and_text(&reply.status), OK);
         reply.rows.iter().map(|r| r.ts).collect::<Vec<_>>()
     };
     assert_eq!(timestamps(&mut follower, 0, "k").await, [3, 2, 1]);
@@ -214,22 +217,22 @@ async fn a_follower_that_hears_late_of_an_index_has_its_rows() {
 }
 
 #[tokio::test]
-async fn the_follower_leads_when_the_leader_is_gone() {
-    let (nameserver, homes, [first, second]) = pair().await;
+async fn follower_takes_over_after_leader_crash() {
+    let (nameserver, homes, [first, second]) = start_pair().await;
     let mut leader = first.client().await;
     for n in 1..=100 {
         leader.store("k", n, &format!("v{n}")).await;
     }
     let id = (9, 1);
-    assert_eq!(said(&leader.put(put(vec![row("k", 500, "once")], id)).await.status), OK);
+    assert_eq!(code_and_text(&leader.put(put(vec![row("k", 500, "once")], id)).await.status), OK);
     first.kill().await;
     nameserver.elect(TID, 2, &[2]);
     let mut leader = second.client().await;
     // The new leader recognizes a retry of a write that the old leader accepted (H13).
     let mut retry = leader.put(put(vec![row("k", 500, "once")], id)).await;
-    while said(&retry.status) != OK {
+    while code_and_text(&retry.status) != OK {
         assert!(
-            matches!(said(&retry.status).0, c if c == Code::NotServing as i32 || c == 103),
+            matches!(code_and_text(&retry.status).0, c if c == Code::NotServing as i32 || c == 103),
             "{retry:?}"
         );
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -239,7 +242,7 @@ async fn the_follower_leads_when_the_leader_is_gone() {
     assert_eq!(leader.count("k").await, 101);
     leader.store("k", 600, "after").await;
     let first = homes[0].start().await;
-    until("the partition is fully replicated", || is_whole(&nameserver, 2, 1)).await;
+    until("the partition is fully replicated", || is_fully_replicated(&nameserver, 2, 1)).await;
     let mut follower = first.client().await;
     assert_eq!(
         follower.rows("k", pb::ReadFrom::Any).await,
@@ -248,13 +251,13 @@ async fn the_follower_leads_when_the_leader_is_gone() {
 }
 
 #[tokio::test]
-async fn a_divergent_tail_goes_to_lost_and_found() {
-    let (nameserver, homes, [first, second]) = pair().await;
+async fn divergent_tail_is_saved_to_lost_and_found() {
+    let (nameserver, homes, [first, second]) = start_pair().await;
     let mut leader = first.client().await;
     leader.store("k", 1, "both").await;
-    until("both replicas have the data", || is_whole(&nameserver, 1, 2)).await;
+    until("both replicas have the data", || is_fully_replicated(&nameserver, 1, 2)).await;
     // The leader cannot remove its follower from the in-sync set, so its next write is never acknowledged.
-    nameserver.state.lock().deaf = true;
+    nameserver.state.lock().ignore_proposals = true;
     second.kill().await;
     let mut writer = first.client().await;
     let tail =
@@ -265,13 +268,13 @@ async fn a_divergent_tail_goes_to_lost_and_found() {
     first.kill().await;
     assert!(tail.await.unwrap().is_err(), "the write must not be acknowledged");
 
-    nameserver.state.lock().deaf = false;
+    nameserver.state.lock().ignore_proposals = false;
     let second = homes[1].start().await;
     nameserver.elect(TID, 2, &[2]);
     let mut leader = second.client().await;
     leader.store("k", 3, "kept").await;
     let first = homes[0].start().await;
-    until("the partition is fully replicated", || is_whole(&nameserver, 2, 1)).await;
+    until("the partition is fully replicated", || is_fully_replicated(&nameserver, 2, 1)).await;
     let rows = vec![(3, "kept".to_owned()), (1, "both".into())];
     let mut follower = first.client().await;
     assert_eq!(leader.rows("k", pb::ReadFrom::Leader).await, rows);
@@ -293,12 +296,12 @@ async fn a_divergent_tail_goes_to_lost_and_found() {
     leader.store("k", 4, "x").await;
     assert_eq!(leader.rows("k", pb::ReadFrom::Leader).await[1..], rows);
     let retry = leader.put(put(vec![row("k", 2, "lost")], (5, 1))).await;
-    assert_eq!((said(&retry.status), retry.offset), (OK, 4));
+    assert_eq!((code_and_text(&retry.status), retry.offset), (OK, 4));
 }
 
 #[tokio::test]
-async fn a_paused_follower_stops_reads_and_not_for_ever() {
-    let (nameserver, _homes, [first, second]) = pair().await;
+async fn dead_follower_blocks_reads_only_until_it_is_removed() {
+    let (nameserver, _homes, [first, second]) = start_pair().await;
     let mut leader = first.client().await;
     leader.store("k", 1, "v").await;
     assert_eq!(leader.get("k", 0).await.value, "v");
@@ -307,12 +310,13 @@ async fn a_paused_follower_stops_reads_and_not_for_ever() {
     // served at that point.
     let reply = leader.get("k", 0).await;
     assert!(
-        said(&reply.status) == OK || said(&reply.status).0 == Code::LeaseExpired as i32,
+        code_and_text(&reply.status) == OK
+            || code_and_text(&reply.status).0 == Code::LeaseExpired as i32,
         "{reply:?}"
     );
     until("the follower leaves the in-sync set", || nameserver.in_sync(TID, 0) == [1]).await;
     let mut reply = leader.get("k", 0).await;
-    while said(&reply.status) != OK {
+    while code_and_text(&reply.status) != OK {
         tokio::time::sleep(Duration::from_millis(5)).await;
         reply = leader.get("k", 0).await;
     }
@@ -320,7 +324,7 @@ async fn a_paused_follower_stops_reads_and_not_for_ever() {
 }
 
 /// Makes all file writes fail as they would on a full disk.
-fn fill(recorder: &Recorder) {
+fn simulate_full_disk(recorder: &Recorder) {
     recorder.inject(|op| {
         matches!(op, Op::Write { .. }).then(|| std::io::ErrorKind::StorageFull.into())
     });
@@ -329,12 +333,12 @@ fn fill(recorder: &Recorder) {
 /// With `read=confirm`, reads do not rely on clocks: the leader requests new permits from its followers for each batch
 /// of reads (R38).
 #[tokio::test]
-async fn r38_a_table_that_confirms_its_reads_asks_the_followers_each_time() {
+async fn r38_confirmed_reads_contact_followers_every_time() {
     let table = stela_proto::common::Table { read_confirm: true, ..table(1, 2) };
     // Keep the follower in the in-sync set, because the leader would correctly serve the read without it. By default,
     // removing a follower takes as long as a read waits.
     let (_nameserver, _homes, [first, second]) =
-        pair_with(table, |config| config.timing.replica_lag = Duration::from_secs(60)).await;
+        start_pair_with(table, |config| config.timing.replica_lag = Duration::from_secs(60)).await;
     let mut leader = first.client().await;
     leader.store("k", 1, "v").await;
     for _ in 0..20 {
@@ -343,25 +347,25 @@ async fn r38_a_table_that_confirms_its_reads_asks_the_followers_each_time() {
     // The leader holds recent permits, but they do not count, and the paused follower grants no new one.
     let paused = second.pause();
     let refused = leader.get("k", 0).await;
-    assert_eq!(said(&refused.status).0, Code::LeaseExpired as i32, "{refused:?}");
+    assert_eq!(code_and_text(&refused.status).0, Code::LeaseExpired as i32, "{refused:?}");
     drop(paused);
     assert_eq!(leader.rows("k", pb::ReadFrom::Leader).await.len(), 1);
 }
 
 #[tokio::test]
-async fn a_full_disk_makes_a_leader_read_only_until_space_is_back() {
-    let (nameserver, homes, [first, second]) = pair().await;
+async fn full_disk_makes_leader_read_only_until_space_is_freed() {
+    let (nameserver, homes, [first, second]) = start_pair().await;
     first.stop().await;
     let recorder = Arc::new(Recorder::new());
     let first = homes[0].start_on(Disk::recording(recorder.clone())).await;
     nameserver.elect(TID, 1, &[1, 2]);
     let mut leader = first.client().await;
     leader.store("k", 1, "v").await;
-    fill(&recorder);
+    simulate_full_disk(&recorder);
     let full = leader.put(put(vec![row("k", 2, "w")], (4, 1))).await;
-    assert_eq!(said(&full.status).0, Code::DiskFull as i32, "{full:?}");
+    assert_eq!(code_and_text(&full.status).0, Code::DiskFull as i32, "{full:?}");
     assert!(
-        said(&full.status)
+        code_and_text(&full.status)
             .1
             .starts_with("disk is full: the partition is read-only until space is back"),
         "{full:?}"
@@ -370,24 +374,24 @@ async fn a_full_disk_makes_a_leader_read_only_until_space_is_back() {
     // The rejected write was not applied, so its request id can be used again.
     recorder.heal();
     let stored = leader.put(put(vec![row("k", 2, "w")], (4, 1))).await;
-    assert_eq!((said(&stored.status), stored.offset), (OK, 2));
+    assert_eq!((code_and_text(&stored.status), stored.offset), (OK, 2));
     until("the partition is fully replicated", || {
-        is_whole(&nameserver, 1, 2) && nameserver.report(2, TID, 0).commit == 2
+        is_fully_replicated(&nameserver, 1, 2) && nameserver.report(2, TID, 0).commit == 2
     })
     .await;
     drop(second);
 }
 
 #[tokio::test]
-async fn a_follower_whose_disk_was_full_catches_up() {
-    let (nameserver, homes, [first, second]) = pair().await;
+async fn follower_catches_up_after_full_disk() {
+    let (nameserver, homes, [first, second]) = start_pair().await;
     second.stop().await;
     let recorder = Arc::new(Recorder::new());
     let second = homes[1].start_on(Disk::recording(recorder.clone())).await;
     let mut leader = first.client().await;
     leader.store("k", 1, "v").await;
-    until("both replicas have the data", || is_whole(&nameserver, 1, 2)).await;
-    fill(&recorder);
+    until("both replicas have the data", || is_fully_replicated(&nameserver, 1, 2)).await;
+    simulate_full_disk(&recorder);
     // The follower cannot keep up and leaves the in-sync set.
     for n in 2..=20 {
         leader.store("k", n, &format!("v{n}")).await;
@@ -395,7 +399,7 @@ async fn a_follower_whose_disk_was_full_catches_up() {
     assert_eq!(nameserver.in_sync(TID, 0), [1]);
     recorder.heal();
     until("the follower catches up", || {
-        is_whole(&nameserver, 1, 2) && nameserver.report(2, TID, 0).commit == 20
+        is_fully_replicated(&nameserver, 1, 2) && nameserver.report(2, TID, 0).commit == 20
     })
     .await;
     let mut follower = second.client().await;
@@ -411,9 +415,9 @@ async fn a_follower_whose_disk_was_full_catches_up() {
 }
 
 #[tokio::test]
-async fn an_activation_that_the_disk_refused_is_tried_again() {
+async fn leader_activation_is_retried_after_disk_error() {
     let nameserver = FakeNameserver::start().await;
-    let home = Home::new(&nameserver);
+    let home = TabletHome::new(&nameserver);
     let recorder = Arc::new(Recorder::new());
     let running = home.start_on(Disk::recording(recorder.clone())).await;
     nameserver.create(table(1, 1), &[1]);
@@ -436,7 +440,7 @@ async fn an_activation_that_the_disk_refused_is_tried_again() {
 }
 
 /// Corrupts one byte of `value` in the log of a running tablet, as a faulty disk might.
-fn corrupt(home: &Home, value: &[u8]) {
+fn corrupt(home: &TabletHome, value: &[u8]) {
     let (path, at) = files(&home.path().join("log"))
         .into_iter()
         .find_map(|path| {
@@ -449,16 +453,16 @@ fn corrupt(home: &Home, value: &[u8]) {
 }
 
 #[tokio::test]
-async fn a_rotten_record_is_shipped_to_nobody_and_stops_no_other_partition() {
+async fn corrupt_record_is_not_replicated_and_blocks_no_other_partition() {
     let nameserver = FakeNameserver::start().await;
-    let homes = [Home::new(&nameserver), Home::new(&nameserver)];
+    let homes = [TabletHome::new(&nameserver), TabletHome::new(&nameserver)];
     let (first, second) = (homes[0].start().await, homes[1].start().await);
     nameserver.create(table(2, 2), &[1, 2]);
     nameserver.elect(TID, 1, &[1, 2]);
     until("the leader serves", || (0..2).all(|pid| nameserver.report(1, TID, pid).serving)).await;
     second.kill().await;
     let mut leader = first.client().await;
-    let [key, other] = [0, 1].map(|pid| key_in(pid, 2));
+    let [key, other] = [0, 1].map(|pid| key_in_partition(pid, 2));
     leader.store(&key, 1, "a value that is damaged").await;
     until("the follower leaves both in-sync sets", || {
         (0..2).all(|pid| nameserver.in_sync(TID, pid) == [1])
@@ -466,7 +470,7 @@ async fn a_rotten_record_is_shipped_to_nobody_and_stops_no_other_partition() {
     })
     .await;
     let other = pb::PutRequest { target: target(1), ..put(vec![row(&other, 1, "v")], (0, 0)) };
-    assert_eq!(said(&leader.put(other).await.status), OK);
+    assert_eq!(code_and_text(&leader.put(other).await.status), OK);
 
     corrupt(&homes[0], b"a value that is damaged");
     let _second = homes[1].start().await;
@@ -480,5 +484,5 @@ async fn a_rotten_record_is_shipped_to_nobody_and_stops_no_other_partition() {
     })
     .await;
     assert_eq!(nameserver.report(2, TID, 0).offset, 0);
-    assert_eq!(said(&leader.get(&key, 0).await.status).0, Code::Quarantined as i32);
+    assert_eq!(code_and_text(&leader.get(&key, 0).await.status).0, Code::Quarantined as i32);
 }

@@ -9,7 +9,7 @@ use crate::cluster::*;
 use crate::nameserver::FakeNameserver;
 
 /// Sends a GET request on a keep-alive connection and returns the status code of the response.
-async fn status(connection: &mut TcpStream, path: &str) -> String {
+async fn http_status(connection: &mut TcpStream, path: &str) -> String {
     let request = format!("GET {path} HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n");
     connection.write_all(request.as_bytes()).await.unwrap();
     let mut response = Vec::new();
@@ -28,9 +28,9 @@ async fn relay(listener: TcpListener, to: String) {
 }
 
 #[tokio::test]
-async fn it_lives_and_is_not_ready_until_one_answers() {
+async fn tablet_is_live_but_not_ready_until_nameserver_responds() {
     let nameserver = FakeNameserver::start().await;
-    let home = Home::new(&nameserver);
+    let home = TabletHome::new(&nameserver);
     // This port refuses connections until the socket starts listening.
     let late = TcpSocket::new_v4().unwrap();
     late.bind("127.0.0.1:0".parse().unwrap()).unwrap();
@@ -38,8 +38,8 @@ async fn it_lives_and_is_not_ready_until_one_answers() {
     let (tablet, ready) = home.launch(Disk::real(), Config { nameservers, ..home.config() });
     until("the tablet listens", || std::net::TcpStream::connect(&home.endpoint).is_ok()).await;
     let mut probe = TcpStream::connect(&home.endpoint).await.unwrap();
-    assert_eq!(status(&mut probe, "/livez").await, "200");
-    assert_eq!(status(&mut probe, "/readyz").await, "503");
+    assert_eq!(http_status(&mut probe, "/livez").await, "200");
+    assert_eq!(http_status(&mut probe, "/readyz").await, "503");
     assert!(!home.path().join("LOCK").exists());
 
     tokio::spawn(relay(late.listen(16).unwrap(), nameserver.endpoint.clone()));
@@ -50,6 +50,6 @@ async fn it_lives_and_is_not_ready_until_one_answers() {
         "the startup connection must be closed, since it would never report ready"
     );
     let mut probe = TcpStream::connect(&home.endpoint).await.unwrap();
-    assert_eq!(status(&mut probe, "/readyz").await, "200");
+    assert_eq!(http_status(&mut probe, "/readyz").await, "200");
     tablet.stop().await;
 }

@@ -8,14 +8,14 @@ use stela_types::code::Code;
 
 use crate::cluster::*;
 use crate::nameserver::FakeNameserver;
-use crate::one::{again, leading};
+use crate::one::{restart_leader, start_leader};
 
 fn if_newest(newest: Option<(u64, &str)>, new: pb::Row, id: (u64, u64)) -> pb::PutIfNewestRequest {
     let newest = newest.map(|(ts, value)| pb::ScanRow { ts, value: bytes(value) });
     pb::PutIfNewestRequest { put: Some(put(vec![new], id)), newest }
 }
 
-async fn compare(client: &mut Client, request: pb::PutIfNewestRequest) -> (i32, String) {
+async fn conditional_put(client: &mut Client, request: pb::PutIfNewestRequest) -> (i32, String) {
     let reply = client.0.put_if_newest(request).await.unwrap().into_inner();
     let status = reply.status.unwrap();
     (status.code, status.msg)
@@ -28,27 +28,33 @@ async fn changes(client: &mut Client, request: pb::ChangesRequest) -> pb::Change
 
 /// Returns the value of each row in the reply, with its offset relative to `since`.
 fn new_rows_since(since: u64, reply: &pb::ChangesReply) -> Vec<(u64, String)> {
-    assert_eq!(said(&reply.status), OK);
+    assert_eq!(code_and_text(&reply.status), OK);
     let row = |r: &pb::NewRow| (r.offset - since, String::from_utf8(r.value.to_vec()).unwrap());
     reply.rows.iter().map(row).collect()
 }
 
 #[tokio::test]
-async fn a_row_is_replaced_by_one_of_those_that_have_read_it() {
-    let (nameserver, home, running, mut client) = leading().await;
-    let refused = compare(&mut client, if_newest(None, row("k", 1, "a"), (0, 0))).await;
+async fn only_one_concurrent_put_if_newest_succeeds() {
+    let (nameserver, home, running, mut client) = start_leader().await;
+    let refused = conditional_put(&mut client, if_newest(None, row("k", 1, "a"), (0, 0))).await;
     assert_eq!(refused.0, Code::LevelTooLow as i32, "{}", refused.1);
-    raise(&nameserver, &mut client).await;
+    raise_format_level(&nameserver, &mut client).await;
     let stored = (0, "ok".to_owned());
     let ignored = (0, "exists but ignore".to_owned());
     assert_eq!(
-        compare(&mut client, if_newest(Some((1, "a")), row("k", 1, "b"), (0, 0))).await,
+        conditional_put(&mut client, if_newest(Some((1, "a")), row("k", 1, "b"), (0, 0))).await,
         ignored
     );
-    assert_eq!(compare(&mut client, if_newest(None, row("k", 1, "a"), (0, 0))).await, stored);
-    assert_eq!(compare(&mut client, if_newest(None, row("k", 2, "b"), (0, 0))).await, ignored);
     assert_eq!(
-        compare(&mut client, if_newest(Some((1, "b")), row("k", 2, "b"), (0, 0))).await,
+        conditional_put(&mut client, if_newest(None, row("k", 1, "a"), (0, 0))).await,
+        stored
+    );
+    assert_eq!(
+        conditional_put(&mut client, if_newest(None, row("k", 2, "b"), (0, 0))).await,
+        ignored
+    );
+    assert_eq!(
+        conditional_put(&mut client, if_newest(Some((1, "b")), row("k", 2, "b"), (0, 0))).await,
         ignored
     );
 
@@ -57,9 +63,10 @@ async fn a_row_is_replaced_by_one_of_those_that_have_read_it() {
     let all = (0..50).map(|n| {
         call::Kind::PutIfNewest(if_newest(Some((1, "a")), row("k", 2, &format!("v{n}")), (0, 0)))
     });
-    let answers = session.ask(all.collect()).await;
-    let first =
-        answers.iter().filter(|a| matches!(a, answer::Kind::Put(r) if said(&r.status) == OK));
+    let answers = session.call_all(all.collect()).await;
+    let first = answers
+        .iter()
+        .filter(|a| matches!(a, answer::Kind::Put(r) if code_and_text(&r.status) == OK));
     assert_eq!((first.count(), client.count("k").await), (1, 2));
 
     // A retry gets the outcome of the original request, if that outcome is still known.
@@ -67,19 +74,22 @@ async fn a_row_is_replaced_by_one_of_those_that_have_read_it() {
     let newest = Some((newest.ts, std::str::from_utf8(&newest.value).unwrap().to_owned()));
     let newest = newest.as_ref().map(|(ts, value)| (*ts, value.as_str()));
     let request = if_newest(newest, row("k", 3, "c"), (5, 1));
-    assert_eq!(compare(&mut client, request.clone()).await, stored);
-    assert_eq!(compare(&mut client, request).await, stored);
+    assert_eq!(conditional_put(&mut client, request.clone()).await, stored);
+    assert_eq!(conditional_put(&mut client, request).await, stored);
     let refused = if_newest(newest, row("k", 4, "d"), (5, 2));
-    assert_eq!(compare(&mut client, refused.clone()).await, ignored);
-    assert_eq!(compare(&mut client, refused.clone()).await, ignored);
+    assert_eq!(conditional_put(&mut client, refused.clone()).await, ignored);
+    assert_eq!(conditional_put(&mut client, refused.clone()).await, ignored);
     let older = if_newest(Some((3, "c")), row("k", 2, "e"), (0, 0));
-    assert_eq!(compare(&mut client, older).await.0, Code::InvalidParameter as i32);
+    assert_eq!(conditional_put(&mut client, older).await.0, Code::InvalidParameter as i32);
 
     // Replaying the log yields the same outcomes.
     running.kill().await;
-    let (running, mut client) = again(&nameserver, &home).await;
-    assert_eq!(compare(&mut client, if_newest(newest, row("k", 3, "c"), (5, 1))).await, stored);
-    let retried = compare(&mut client, refused).await;
+    let (running, mut client) = restart_leader(&nameserver, &home).await;
+    assert_eq!(
+        conditional_put(&mut client, if_newest(newest, row("k", 3, "c"), (5, 1))).await,
+        stored
+    );
+    let retried = conditional_put(&mut client, refused).await;
     assert!(retried == ignored || retried.0 == Code::UnknownOutcome as i32, "{retried:?}");
     let rows = client.rows("k", pb::ReadFrom::Leader).await;
     assert_eq!((rows.len(), &rows[0]), (3, &(3, "c".to_owned())));
@@ -87,10 +97,12 @@ async fn a_row_is_replaced_by_one_of_those_that_have_read_it() {
 }
 
 /// Raises the cluster to the format level that allows conditional puts, and waits until the tablet has learned it.
-async fn raise(nameserver: &FakeNameserver, client: &mut Client) {
+async fn raise_format_level(nameserver: &FakeNameserver, client: &mut Client) {
     nameserver.change(|state| state.level = 2);
     let deadline = Instant::now() + Duration::from_secs(20);
-    while compare(client, if_newest(Some((9, "x")), row("none", 9, "x"), (0, 0))).await.0 != 0 {
+    while conditional_put(client, if_newest(Some((9, "x")), row("none", 9, "x"), (0, 0))).await.0
+        != 0
+    {
         assert!(Instant::now() < deadline, "the tablet did not learn the format level");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
@@ -98,8 +110,8 @@ async fn raise(nameserver: &FakeNameserver, client: &mut Client) {
 
 #[tokio::test]
 async fn new_rows_are_reported_once_and_in_order() {
-    let (nameserver, home, running, mut client) = leading().await;
-    raise(&nameserver, &mut client).await;
+    let (nameserver, home, running, mut client) = start_leader().await;
+    raise_format_level(&nameserver, &mut client).await;
     client.put(put(vec![row("k", 1, "before")], (0, 0))).await;
     let present = changes(&mut client, pb::ChangesRequest::default()).await;
     let since = present.offset;
@@ -128,7 +140,7 @@ async fn new_rows_are_reported_once_and_in_order() {
         |value| pb::PutRequest { if_absent: true, ..put(vec![row("k", 2, value)], (0, 0)) };
     client.put(absent("a")).await;
     client.put(absent("c")).await;
-    compare(&mut client, if_newest(None, row("k", 9, "no"), (0, 0))).await;
+    conditional_put(&mut client, if_newest(None, row("k", 9, "no"), (0, 0))).await;
     client.delete("l").await;
     client.put(put(vec![row("l", 3, "d")], (0, 0))).await;
     let all = changes(&mut client, resume_after(&first)).await;
@@ -138,26 +150,32 @@ async fn new_rows_are_reported_once_and_in_order() {
 
     // The rows are still reported after a restart. Then a snapshot covers the entire log.
     running.kill().await;
-    let (running, mut client) = again(&nameserver, &home).await;
+    let (running, mut client) = restart_leader(&nameserver, &home).await;
     assert_eq!(new_rows(&changes(&mut client, resume_after(&first)).await), new_rows(&all));
     client.0.make_snapshot(pb::MakeSnapshotRequest { tid: TID, pid: 0 }).await.unwrap();
     let after = changes(&mut client, resume_after(&first)).await;
-    if said(&after.status).0 != Code::HistoryGone as i32 {
+    if code_and_text(&after.status).0 != Code::HistoryGone as i32 {
         // After the snapshot, the ignored duplicate put is reported as if it had been stored.
         let duplicate = (2, "a".to_owned());
         assert_eq!(new_rows(&after), [vec![duplicate], new_rows(&all)].concat());
     }
 
     let ahead = pb::ChangesRequest { after: Some(99), ..Default::default() };
-    assert_eq!(said(&changes(&mut client, ahead).await.status).0, Code::HistoryGone as i32);
+    assert_eq!(
+        code_and_text(&changes(&mut client, ahead).await.status).0,
+        Code::HistoryGone as i32
+    );
     let unknown = pb::ChangesRequest { index: 3, ..Default::default() };
-    assert_eq!(said(&changes(&mut client, unknown).await.status).0, Code::IndexNotFound as i32);
+    assert_eq!(
+        code_and_text(&changes(&mut client, unknown).await.status).0,
+        Code::IndexNotFound as i32
+    );
     running.stop().await;
 }
 
 #[tokio::test]
-async fn the_newest_row_of_every_key_comes_in_pages() {
-    let (_nameserver, _home, _running, mut client) = leading().await;
+async fn traverse_pages_through_newest_row_of_each_key() {
+    let (_nameserver, _home, _running, mut client) = start_leader().await;
     for time in 1..=3 {
         let rows = (0..25).map(|n| row(&format!("k{n}"), time, &format!("v{time}")));
         client.put(put(rows.collect(), (0, 0))).await;

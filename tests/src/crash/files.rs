@@ -11,7 +11,7 @@ use anyhow::{Context as _, Result};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use stela_common::fs::{self, Disk, Op, Recorder};
-use stela_tablet::disk::{Fences, Files, Held, Identity};
+use stela_tablet::disk::{Fences, Files, HostedTable, Identity};
 use stela_types::ids::{Incarnation, PartitionId, TableId};
 use stela_types::schema::Table;
 
@@ -89,7 +89,7 @@ fn replace(files: &Files, number: Number) -> Result<()> {
         created_index: number,
         ..Table::new("table", 1, 1)
     };
-    files.set_table(&Held { table, pids: BTreeSet::from([PartitionId(0)]) })?;
+    files.set_table(&HostedTable { table, pids: BTreeSet::from([PartitionId(0)]) })?;
     Ok(())
 }
 

@@ -6,7 +6,7 @@ use stela_common::fs::{Op, Recorder, Skip};
 use stela_types::schema::{Options, Replace};
 
 use super::image::{Cut, Image};
-use super::install::{behind, foreign};
+use super::install::{diverged_follower, leader_snapshot};
 use super::*;
 use crate::disk::Fences;
 
@@ -44,7 +44,12 @@ impl Disks {
 }
 
 /// Opens the tablet after a power cut between any two steps, with each way to lose unsynced data.
-fn every_cut(dir: &Path, ops: &[Op], from: usize, check: impl Fn(&Path, &Node, &str)) -> usize {
+fn check_every_crash_point(
+    dir: &Path,
+    ops: &[Op],
+    from: usize,
+    check: impl Fn(&Path, &Node, &str),
+) -> usize {
     let mut random = StdRng::seed_from_u64(7);
     let mut disks = Disks::new(dir);
     let mut tried = 0;
@@ -75,19 +80,19 @@ async fn a_power_cut_while_a_snapshot_is_made_loses_nothing() {
         run.put("k", n, &[n as u8; 4000]).await;
     }
     run.node.make_snapshot(KEY).await.unwrap();
-    run.node.keep_short(&mut |_| true).await;
+    run.node.compact_log(&mut |_| true).await;
     for n in 40..80 {
         run.put("k", n, &[n as u8; 4000]).await;
     }
-    let before = seen(&run.node, KEY, &["k"]);
+    let before = observe(&run.node, KEY, &["k"]);
     let from = recorder.len();
     run.node.make_snapshot(KEY).await.unwrap();
     let start = run.node.log.start();
-    run.node.keep_short(&mut |_| true).await;
+    run.node.compact_log(&mut |_| true).await;
     assert!(run.node.log.start() > start, "the log is given back");
-    let tried = every_cut(dir.path(), &recorder.ops(), from, |dir, node, at| {
+    let tried = check_every_crash_point(dir.path(), &recorder.ops(), from, |dir, node, at| {
         assert_eq!(snapshots(dir).len(), 1, "a start removes all others: {at}");
-        let after = all_of(node, &["k"]);
+        let after = observe_all(node, &["k"]);
         assert_eq!((&after.rows, after.last), (&before.rows, before.last), "{at}");
         assert_eq!(after.quarantine, None, "{at}");
     });
@@ -100,24 +105,24 @@ async fn a_power_cut_while_a_snapshot_is_installed_leaves_the_old_copy_or_the_ne
     let recorder = Arc::new(Recorder::new().without_physical_sync());
     let disk = Disk::recording(recorder.clone());
     let run = Running::on(disk.clone(), dir.path());
-    behind(&run, 7).await;
+    diverged_follower(&run, 7).await;
     run.node.make_snapshot(KEY).await.unwrap();
     run.lead(KEY, 3).await;
     run.put("k", 8, b"own 8").await;
-    run.told(KEY, 4, TabletId(2), plain());
+    run.assign(KEY, 4, TabletId(2), schemaless_table());
     until("it follows", || !run.node.shard(KEY).partitions[&KEY].core.leads()).await;
-    let old = seen(&run.node, KEY, &["k"]);
+    let old = observe(&run.node, KEY, &["k"]);
     // In the same directory: each has a disk image of its own.
     let plain_file = dir.path().join("plain");
-    let new = foreign(&plain_file, 20, |_| {}).await;
+    let new = leader_snapshot(&plain_file, 20, |_| {}).await;
     let file = dir.path().join("snapshots").join(KEY.to_string()).join("incoming");
     stela_common::fs::replace(&disk, &file, stela_common::fs::read(&plain_file).unwrap()).unwrap();
     let from = recorder.len();
     run.node.install_snapshot(KEY, file, Some(Offset(3)), |_| true).await.unwrap();
     let (mut was, mut is) = (0, 0);
     let counts = std::cell::RefCell::new((&mut was, &mut is));
-    every_cut(dir.path(), &recorder.ops(), from, |dir, node, at| {
-        let after = all_of(node, &["k"]);
+    check_every_crash_point(dir.path(), &recorder.ops(), from, |dir, node, at| {
+        let after = observe_all(node, &["k"]);
         assert_eq!(after.quarantine, None, "{at}");
         let mut counts = counts.borrow_mut();
         if after.last == old.last {
@@ -135,7 +140,7 @@ async fn a_power_cut_while_a_snapshot_is_installed_leaves_the_old_copy_or_the_ne
 }
 
 /// A recorded run of a busy tablet: its disk operations, and the step at which each row was acknowledged.
-struct Busy {
+struct BusyRun {
     dir: tempfile::TempDir,
     ops: Vec<Op>,
     acknowledged: Vec<(usize, &'static str, u64)>,
@@ -143,12 +148,12 @@ struct Busy {
 
 const KEYS: [&str; 3] = ["a", "b", "c"];
 
-impl Busy {
+impl BusyRun {
     /// Puts, snapshots of both kinds, deletion of old log segments, replaced files, a clean stop and a start.
     /// Where rows replace each other, some are put again.
     async fn record(seed: u64, skip: Option<Skip>, replace: Replace) -> Self {
         let options = Options { replace, ..Options::default() };
-        let table = || Table { options, ..plain() };
+        let table = || Table { options, ..schemaless_table() };
         let mut random = StdRng::seed_from_u64(seed);
         let dir = tempfile::tempdir().unwrap();
         let recorder = Arc::new(Recorder::new().skip(skip).without_physical_sync());
@@ -176,7 +181,7 @@ impl Busy {
             acknowledged.push((recorder.len(), key, ts));
             match random.random_range(0..20) {
                 0 => drop(run.node.make_snapshot(KEY).await.unwrap()),
-                1 => run.node.keep_short(&mut |_| true).await,
+                1 => run.node.compact_log(&mut |_| true).await,
                 2 => {
                     let fences = Fences { decision: ts, ..run.node.files.fences().unwrap() };
                     run.node.files.set_fences(&fences).unwrap();
@@ -229,11 +234,11 @@ fn missing<'a>(
         }
         Err(e) => return Some(format!("it does not open: {e}")),
     };
-    node.adopt(ME);
+    node.set_tablet_id(ME);
     if !node.shard(KEY).partitions.contains_key(&KEY) {
         return Some("the partition is gone".into());
     }
-    let found = all_of(&node, &KEYS);
+    let found = observe_all(&node, &KEYS);
     if let Some(why) = found.quarantine {
         return Some(why);
     }
@@ -254,7 +259,7 @@ async fn a_power_cut_at_any_step_of_a_busy_tablet_loses_nothing_that_was_acknowl
     let seed = number("STELA_SEED").unwrap_or_else(rand::random);
     let states = usize::try_from(number("STELA_STATES").unwrap_or(300)).unwrap();
     println!("seed {seed}, {states} states");
-    let run = Busy::record(seed, None, Replace::Nothing).await;
+    let run = BusyRun::record(seed, None, Replace::Nothing).await;
     let mut random = StdRng::seed_from_u64(seed);
     let lost = run.lost(states, &mut random);
     println!("{} steps, {} of {states} states lost something", run.ops.len(), lost.len());
@@ -262,7 +267,7 @@ async fn a_power_cut_at_any_step_of_a_busy_tablet_loses_nothing_that_was_acknowl
 
     // The test must detect a tablet that skips a sync.
     for skip in [Skip::Commit, Skip::Replace] {
-        let run = Busy::record(seed, Some(skip), Replace::Nothing).await;
+        let run = BusyRun::record(seed, Some(skip), Replace::Nothing).await;
         assert!(!run.lost(states, &mut random).is_empty(), "{skip:?} is not noticed");
     }
 }
@@ -271,7 +276,7 @@ async fn a_power_cut_at_any_step_of_a_busy_tablet_loses_nothing_that_was_acknowl
 async fn a_power_cut_neither_loses_nor_doubles_a_row_that_was_replaced() {
     let seed = rand::random();
     println!("seed {seed}");
-    let run = Busy::record(seed, None, Replace::Time).await;
+    let run = BusyRun::record(seed, None, Replace::Time).await;
     let lost = run.lost(300, &mut StdRng::seed_from_u64(seed));
     assert!(lost.is_empty(), "{:#?}", &lost[..lost.len().min(5)]);
 }

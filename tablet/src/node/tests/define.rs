@@ -3,16 +3,19 @@
 use super::*;
 
 #[tokio::test]
-async fn another_definition_reaches_all_replicas_and_the_disk_and_no_other_creation() {
+async fn new_definition_is_applied_and_persisted_only_for_the_same_creation() {
     let dir = tempfile::tempdir().unwrap();
     let run = Running::on(Disk::real(), dir.path());
     let other = PartitionKey { pid: PartitionId(2), ..KEY };
     run.lead(KEY, 1).await;
     run.lead(other, 1).await;
-    let mut table = plain();
+    let mut table = schemaless_table();
     table.options.min_insync = 2;
     let define = |table: &Table| {
-        let told = Told { tables: vec![Arc::new(table.clone())], ..Told::default() };
+        let told = NameserverUpdate {
+            tables: vec![Arc::new(table.clone())],
+            ..NameserverUpdate::default()
+        };
         assignments::apply(&run.node, told).unwrap();
         let least = |key| run.node.shard(key).partitions[&key].store.table().options.min_insync;
         let known = [KEY, other].map(least);

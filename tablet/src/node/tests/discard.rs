@@ -13,19 +13,21 @@ fn saved(dir: &Path) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn a_copy_that_is_not_saved_is_not_deleted() {
+async fn replica_with_unsaved_entries_is_not_deleted() {
     let dir = tempfile::tempdir().unwrap();
     let run = Running::on(Disk::real(), dir.path());
     run.lead(KEY, 1).await;
     for n in 1..=3 {
         run.put("k", n, b"v").await;
     }
-    let before = seen(&run.node, KEY, &["k"]);
+    let before = observe(&run.node, KEY, &["k"]);
     let delete = |upto| {
-        run.node.act(KEY, |section| super::discard(section, KEY, Kept::Upto(Offset(upto))));
+        run.node.with_section(KEY, |section| {
+            super::discard_replica(section, KEY, DeletionProof::PreservedUpTo(Offset(upto)))
+        });
     };
     assert!(catch_unwind(AssertUnwindSafe(|| delete(2))).is_err(), "entry 3 would be lost");
-    assert_eq!(seen(&run.node, KEY, &["k"]), before);
+    assert_eq!(observe(&run.node, KEY, &["k"]), before);
     delete(3);
     assert!(!run.node.shard(KEY).partitions.contains_key(&KEY));
 }
@@ -40,22 +42,22 @@ async fn with_short_log(dir: &Path) -> Running {
         run.put("k", n, &[1; 8000]).await;
     }
     run.node.make_snapshot(KEY).await.unwrap();
-    run.node.keep_short(&mut |_| true).await;
+    run.node.compact_log(&mut |_| true).await;
     run.put("k", 41, b"v").await;
     assert!(run.node.shard(KEY).partitions[&KEY].entries.floor() > Offset(2));
     run
 }
 
-fn leader(epoch: u64, last: u64) -> Elsewhere {
+fn leader(epoch: u64, last: u64) -> PeerLog {
     let epochs = [(Epoch(epoch), Offset(1))].into_iter().collect();
-    Elsewhere { epochs, last: Offset(last), ..Elsewhere::default() }
+    PeerLog { epochs, last: Offset(last), ..PeerLog::default() }
 }
 
 #[tokio::test]
-async fn what_the_leader_does_not_have_is_saved_once_however_often_it_is_tried() {
+async fn saving_divergent_data_is_idempotent() {
     let dir = tempfile::tempdir().unwrap();
     let run = with_short_log(dir.path()).await;
-    let set_aside = |there: &Elsewhere| run.node.set_aside(KEY, there);
+    let set_aside = |there: &PeerLog| run.node.save_divergent_data(KEY, there);
     assert_eq!(set_aside(&leader(1, 50)).unwrap(), Offset(41));
     assert_eq!(saved(dir.path()), [""; 0], "the leader has all");
     for _ in 0..2 {
@@ -72,21 +74,21 @@ async fn what_the_leader_does_not_have_is_saved_once_however_often_it_is_tried()
         assert!(names.iter().any(|name| name.ends_with("_40.snap")), "{names:?}");
     }
     // The replica is unchanged.
-    assert_eq!(seen(&run.node, KEY, &["k"]).rows.len(), 41);
+    assert_eq!(observe(&run.node, KEY, &["k"]).rows.len(), 41);
     assert_eq!(snapshots(dir.path()).len(), 1);
 }
 
 #[tokio::test]
-async fn of_a_copy_that_is_not_whole_all_is_saved_that_may_be_nowhere_else() {
+async fn corrupt_replica_saves_everything_the_leader_may_lack() {
     let dir = tempfile::tempdir().unwrap();
     let run = with_short_log(dir.path()).await;
-    run.node.act(KEY, |section| quarantine(section, KEY, "for a test".into()));
-    run.node.set_aside(KEY, &leader(1, 40)).unwrap();
+    run.node.with_section(KEY, |section| quarantine(section, KEY, "for a test".into()));
+    run.node.save_divergent_data(KEY, &leader(1, 40)).unwrap();
     assert_eq!(saved(dir.path()), ["7_1_1_41-41"]);
-    run.node.set_aside(KEY, &leader(1, 39)).unwrap();
+    run.node.save_divergent_data(KEY, &leader(1, 39)).unwrap();
     let names = saved(dir.path());
     assert!(names.len() == 3 && names.iter().any(|name| name.ends_with(".snap")), "{names:?}");
     // A corrupt replica keeps its snapshots, because one may have data that another lacks.
-    run.node.retire(KEY);
+    run.node.remove_obsolete_snapshots(KEY);
     assert_eq!(snapshots(dir.path()).len(), 1);
 }

@@ -10,7 +10,7 @@ use crate::disk::Identity;
 use crate::expiry;
 
 fn latest(rows: u64) -> Table {
-    let mut table = plain();
+    let mut table = schemaless_table();
     table.indexes[0].ttl = Ttl { kind: TtlKind::Latest, abs: 0, lat: rows };
     table
 }
@@ -32,7 +32,7 @@ async fn removed(level: Level, dir: &Path) -> (Running, Offset) {
     for ts in 1..=10 {
         running.put("k", ts, b"v").await;
     }
-    tokio::spawn(expiry::look_regularly(running.node.clone()));
+    tokio::spawn(expiry::run_expiry_scans(running.node.clone()));
     until("expired rows are removed", || records(&running.node) == 3).await;
     let last = running.node.shard(KEY).partitions[&KEY].last();
     (running, last)
@@ -50,12 +50,12 @@ async fn the_leader_removes_expired_rows_through_the_log() {
     running.kill().await;
     // A replica that reads the log has the same rows, whatever time to live it knows.
     let node = open_on(Disk::real(), config(dir.path()));
-    node.shard(KEY).partitions.get_mut(&KEY).unwrap().store.set_table(Arc::new(plain()));
-    assert_eq!(all_of(&node, &["k"]).rows.len(), 3);
+    node.shard(KEY).partitions.get_mut(&KEY).unwrap().store.set_table(Arc::new(schemaless_table()));
+    assert_eq!(observe_all(&node, &["k"]).rows.len(), 3);
 }
 
 #[tokio::test]
-async fn before_the_level_is_in_force_each_replica_removes_its_own() {
+async fn replicas_expire_rows_locally_below_format_level_2() {
     let dir = tempfile::tempdir().unwrap();
     let (_running, last) = removed(Level::FIRST, dir.path()).await;
     assert_eq!(last, Offset(10), "the first release could not read such an entry");
@@ -65,11 +65,11 @@ async fn before_the_level_is_in_force_each_replica_removes_its_own() {
 async fn a_follower_keeps_what_its_leader_has_not_removed() {
     let dir = tempfile::tempdir().unwrap();
     let (running, _) = removed(Level(2), dir.path()).await;
-    running.told(KEY, 2, TabletId(2), latest(1));
+    running.assign(KEY, 2, TabletId(2), latest(1));
     until("it follows", || !running.node.shard(KEY).partitions[&KEY].core.leads()).await;
     for _ in 0..3 {
-        running.node.act(KEY, |section| {
-            assert_eq!(expiry::look(section, KEY, Default::default()), None);
+        running.node.with_section(KEY, |section| {
+            assert_eq!(expiry::scan_for_expired(section, KEY, Default::default()), None);
             expiry::remove_surplus(section);
         });
     }

@@ -10,10 +10,14 @@ use crate::told::DropOrder;
 const LEADER: TabletId = TabletId(2);
 
 /// Writes a leader's snapshot file to `to`, and returns its content.
-pub(super) async fn foreign(to: &Path, puts: u64, change: impl FnOnce(&mut Table)) -> Seen {
+pub(super) async fn leader_snapshot(
+    to: &Path,
+    puts: u64,
+    change: impl FnOnce(&mut Table),
+) -> ObservedState {
     let dir = tempfile::tempdir().unwrap();
     let run = Running::on(Disk::real(), dir.path());
-    let mut table = plain();
+    let mut table = schemaless_table();
     change(&mut table);
     run.lead_table(KEY, 1, table).await;
     for n in 1..=puts {
@@ -22,16 +26,16 @@ pub(super) async fn foreign(to: &Path, puts: u64, change: impl FnOnce(&mut Table
     run.node.make_snapshot(KEY).await.unwrap();
     let file = snapshots(dir.path()).pop().unwrap();
     stela_common::fs::write(to, stela_common::fs::read(file).unwrap()).unwrap();
-    seen(&run.node, KEY, &["k"])
+    observe(&run.node, KEY, &["k"])
 }
 
 /// Turns the tablet into a follower that has entries of its own.
-pub(super) async fn behind(running: &Running, puts: u64) {
+pub(super) async fn diverged_follower(running: &Running, puts: u64) {
     running.lead(KEY, 1).await;
     for n in 1..=puts {
         running.put("k", n, format!("own {n}").as_bytes()).await;
     }
-    running.told(KEY, 2, LEADER, plain());
+    running.assign(KEY, 2, LEADER, schemaless_table());
     until("it follows", || !running.node.shard(KEY).partitions[&KEY].core.leads()).await;
 }
 
@@ -41,18 +45,18 @@ fn lost_and_found(dir: &Path) -> Vec<PathBuf> {
 }
 
 #[tokio::test]
-async fn a_leader_s_snapshot_takes_the_place_of_what_was_here() {
+async fn leader_snapshot_replaces_local_data() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("incoming");
-    let leader = foreign(&file, 20, |_| {}).await;
+    let leader = leader_snapshot(&file, 20, |_| {}).await;
     let run = Running::on(Disk::real(), dir.path());
-    behind(&run, 7).await;
+    diverged_follower(&run, 7).await;
     run.node.make_snapshot(KEY).await.unwrap();
     let installed = run.node.install_snapshot(KEY, file.clone(), Some(Offset(3)), |_| true).await;
     assert_eq!(installed, Ok(Offset(20)));
     assert!(!stela_common::fs::exists(&file), "it is the tablet's own now");
-    let expected = Seen { applied: Offset(20), ..leader };
-    assert_eq!(seen(&run.node, KEY, &["k"]), expected);
+    let expected = ObservedState { applied: Offset(20), ..leader };
+    assert_eq!(observe(&run.node, KEY, &["k"]), expected);
     // Entries that the leader lacks are saved.
     assert_eq!(lost_and_found(dir.path()).len(), 1);
     assert_eq!(snapshots(dir.path()).len(), 1);
@@ -65,7 +69,7 @@ async fn a_leader_s_snapshot_takes_the_place_of_what_was_here() {
     run.kill().await;
 
     let run = Running::on(Disk::real(), dir.path());
-    assert_eq!(seen(&run.node, KEY, &["k"]), expected);
+    assert_eq!(observe(&run.node, KEY, &["k"]), expected);
     // It continues from there, also with a snapshot of its own.
     run.lead(KEY, 3).await;
     assert_eq!(run.request(KEY, (5, 20), vec![row("k", 20, b"again")]).await, 20, "R32");
@@ -73,46 +77,46 @@ async fn a_leader_s_snapshot_takes_the_place_of_what_was_here() {
     run.node.make_snapshot(KEY).await.unwrap();
     let names: Vec<_> = snapshots(dir.path());
     assert!(names.len() == 1 && names[0].extension().unwrap() == "snap", "{names:?}");
-    let before = seen(&run.node, KEY, &["k"]);
+    let before = observe(&run.node, KEY, &["k"]);
     run.kill().await;
     let node = open_on(Disk::real(), config(dir.path()));
-    assert_eq!(seen(&node, KEY, &["k"]), before);
+    assert_eq!(observe(&node, KEY, &["k"]), before);
 }
 
 #[tokio::test]
-async fn a_damaged_copy_is_whole_again_with_a_leader_s_snapshot() {
+async fn leader_snapshot_repairs_corrupt_replica() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("incoming");
-    let leader = foreign(&file, 20, |_| {}).await;
+    let leader = leader_snapshot(&file, 20, |_| {}).await;
     let run = Running::on(Disk::real(), dir.path());
-    behind(&run, 7).await;
-    run.node.act(KEY, |section| quarantine(section, KEY, "for a test".into()));
+    diverged_follower(&run, 7).await;
+    run.node.with_section(KEY, |section| quarantine(section, KEY, "for a test".into()));
     run.node.install_snapshot(KEY, file, None, |_| true).await.unwrap();
-    let expected = Seen { applied: Offset(20), ..leader };
-    assert_eq!(seen(&run.node, KEY, &["k"]), expected);
+    let expected = ObservedState { applied: Offset(20), ..leader };
+    assert_eq!(observe(&run.node, KEY, &["k"]), expected);
     run.kill().await;
     let node = open_on(Disk::real(), config(dir.path()));
-    assert_eq!(seen(&node, KEY, &["k"]), expected);
+    assert_eq!(observe(&node, KEY, &["k"]), expected);
 }
 
 #[tokio::test]
-async fn a_snapshot_that_does_not_fit_is_refused_and_the_copy_stays() {
+async fn invalid_snapshot_is_rejected_and_replica_is_kept() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("incoming");
     let run = Running::on(Disk::real(), dir.path());
-    behind(&run, 7).await;
-    let before = seen(&run.node, KEY, &["k"]);
+    diverged_follower(&run, 7).await;
+    let before = observe(&run.node, KEY, &["k"]);
     let refused = |file: &Path| {
         let (node, file) = (run.node.clone(), file.to_owned());
         async move { node.install_snapshot(KEY, file, None, |_| true).await.unwrap_err().text }
     };
-    foreign(&file, 3, |table| table.created_index += 1).await;
+    leader_snapshot(&file, 3, |table| table.created_index += 1).await;
     assert!(refused(&file).await.ends_with("it is of another creation of the table"));
-    foreign(&file, 3, |_| {}).await;
+    leader_snapshot(&file, 3, |_| {}).await;
     let other =
         run.node.install_snapshot(PartitionKey::new(7, 0), file.clone(), None, |_| true).await;
     assert_eq!(other.unwrap_err().code, Code::TableNotFound);
-    run.told(PartitionKey::new(7, 0), 2, LEADER, plain());
+    run.assign(PartitionKey::new(7, 0), 2, LEADER, schemaless_table());
     let other =
         run.node.install_snapshot(PartitionKey::new(7, 0), file.clone(), None, |_| true).await;
     assert!(other.unwrap_err().text.ends_with("it is of partition 7_1"));
@@ -121,7 +125,7 @@ async fn a_snapshot_that_does_not_fit_is_refused_and_the_copy_stays() {
     assert!(refused(&file).await.contains("is not a whole snapshot"));
     stela_common::fs::remove_file(&file).unwrap();
     assert!(refused(&file).await.contains("incoming"));
-    assert_eq!(seen(&run.node, KEY, &["k"]), before);
+    assert_eq!(observe(&run.node, KEY, &["k"]), before);
     // A leader has nothing to fetch.
     stela_common::fs::write(&file, &good).unwrap();
     run.lead(KEY, 3).await;
@@ -132,36 +136,36 @@ async fn a_snapshot_that_does_not_fit_is_refused_and_the_copy_stays() {
 
 /// Rows of an index that the replica does not know would be lost permanently, so the installation has to wait.
 #[tokio::test]
-async fn a_snapshot_waits_until_the_replica_is_told_of_its_indexes() {
+async fn snapshot_with_unknown_index_waits_for_definition() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("incoming");
     let two = |table: &mut Table| {
         let added = stela_types::schema::Index { name: "b".into(), ..table.indexes[0].clone() };
         table.indexes.push(added);
     };
-    foreign(&file, 20, two).await;
+    leader_snapshot(&file, 20, two).await;
     let run = Running::on(Disk::real(), dir.path());
-    behind(&run, 7).await;
-    let before = seen(&run.node, KEY, &["k"]);
+    diverged_follower(&run, 7).await;
+    let before = observe(&run.node, KEY, &["k"]);
     let install =
         async || run.node.install_snapshot(KEY, file.clone(), Some(Offset(3)), |_| true).await;
     let why = install().await.unwrap_err().text;
     assert!(why.contains("does not know yet of an index"), "{why}");
     assert!(stela_common::fs::exists(&file), "it is tried again with the same file");
-    assert_eq!(seen(&run.node, KEY, &["k"]), before);
-    let mut table = plain();
+    assert_eq!(observe(&run.node, KEY, &["k"]), before);
+    let mut table = schemaless_table();
     two(&mut table);
-    run.told(KEY, 2, LEADER, table);
+    run.assign(KEY, 2, LEADER, table);
     assert_eq!(install().await, Ok(Offset(20)));
 }
 
 #[tokio::test]
-async fn an_installed_snapshot_that_is_missing_is_damage() {
+async fn missing_installed_snapshot_is_corruption() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("incoming");
-    foreign(&file, 20, |_| {}).await;
+    leader_snapshot(&file, 20, |_| {}).await;
     let run = Running::on(Disk::real(), dir.path());
-    behind(&run, 7).await;
+    diverged_follower(&run, 7).await;
     run.node.install_snapshot(KEY, file, None, |_| true).await.unwrap();
     run.stop().await;
     let file = snapshots(dir.path()).pop().unwrap();
@@ -170,7 +174,7 @@ async fn an_installed_snapshot_that_is_missing_is_damage() {
     let why = || {
         let node = open_on(Disk::real(), config(dir.path()));
         node.log.close().unwrap();
-        seen(&node, KEY, &[]).quarantine.unwrap()
+        observe(&node, KEY, &[]).quarantine.unwrap()
     };
     assert!(why().contains("is not a whole snapshot"));
     stela_common::fs::remove_file(&file).unwrap();
@@ -184,8 +188,10 @@ async fn a_dropped_table_leaves_no_snapshot() {
     run.lead(KEY, 1).await;
     run.put("k", 1, b"v").await;
     run.node.make_snapshot(KEY).await.unwrap();
-    let told =
-        Told { drops: vec![DropOrder { tid: KEY.tid, created_index: 3 }], ..Told::default() };
+    let told = NameserverUpdate {
+        drops: vec![DropOrder { tid: KEY.tid, created_index: 3 }],
+        ..NameserverUpdate::default()
+    };
     assignments::apply(&run.node, told).unwrap();
     until("it is confirmed", || run.node.control().dropped.contains_key(&KEY.tid)).await;
     assert_eq!(
@@ -205,9 +211,9 @@ async fn a_snapshot_does_not_take_effect_before_the_log_says_so_durably() {
     let dir = tempfile::tempdir().unwrap();
     let recorder = Arc::new(stela_common::fs::Recorder::new());
     let file = dir.path().join("incoming");
-    foreign(&file, 20, |_| {}).await;
+    leader_snapshot(&file, 20, |_| {}).await;
     let run = Running::on(Disk::recording(recorder.clone()), dir.path());
-    behind(&run, 7).await;
+    diverged_follower(&run, 7).await;
     run.node.make_snapshot(KEY).await.unwrap();
     let files = snapshots(dir.path());
     recorder.slow(true);
@@ -227,15 +233,16 @@ async fn a_snapshot_does_not_take_effect_before_the_log_says_so_durably() {
 
 /// H26: the leader of a new table does not rebuild the replica that is kept of an older table with the same number.
 #[tokio::test]
-async fn a_copy_that_was_set_apart_is_not_rebuilt() {
+async fn replica_of_an_older_table_is_not_rebuilt() {
     use stela_replica::message::ToFollower;
 
     let dir = tempfile::tempdir().unwrap();
     let run = Running::on(Disk::real(), dir.path());
     run.lead(KEY, 1).await;
     run.put("k", 1, b"kept").await;
-    let another = Table { created_index: plain().created_index + 1, ..plain() };
-    run.told(KEY, 2, LEADER, another);
+    let another =
+        Table { created_index: schemaless_table().created_index + 1, ..schemaless_table() };
+    run.assign(KEY, 2, LEADER, another);
     until("it stands apart", || {
         let shard = run.node.shard(KEY);
         let p = &shard.partitions[&KEY];
@@ -245,7 +252,7 @@ async fn a_copy_that_was_set_apart_is_not_rebuilt() {
     let (conn, peer, incarnation) = (Conn(77), LEADER, Incarnation(9));
     let message = ToFollower::Lead { epoch: Epoch(5) };
     let lead = Input::FromLeader { conn, peer, incarnation, message };
-    run.node.act(KEY, |section| step(section, KEY, lead, &[]));
+    run.node.with_section(KEY, |section| step(section, KEY, lead, &[]));
     // It does not even store the epoch to ask for a snapshot.
     assert_eq!(run.node.shard(KEY).partitions[&KEY].core.epoch(), Epoch(1));
 }

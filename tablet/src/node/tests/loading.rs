@@ -7,14 +7,14 @@ use stela_types::code::Code;
 use tonic::Request as Call;
 
 use super::*;
-use crate::replica::loading::Pending;
+use crate::replica::loading::PendingLoad;
 use crate::service::Service;
 use crate::told::DropOrder;
 
 const ROWS: u64 = 600;
 
 /// Restarts a tablet that has rows, without loading its replica.
-async fn waiting(dir: &Path) -> (Running, Vec<Pending>) {
+async fn waiting(dir: &Path) -> (Running, Vec<PendingLoad>) {
     let run = Running::on(Disk::real(), dir);
     run.lead(KEY, 1).await;
     for ts in 1..=ROWS {
@@ -24,7 +24,7 @@ async fn waiting(dir: &Path) -> (Running, Vec<Pending>) {
     let files = Files::new(Disk::real(), dir.to_owned());
     let (node, pending) =
         start::open(config(dir), Disk::real(), files, CancellationToken::new()).unwrap();
-    node.adopt(ME);
+    node.set_tablet_id(ME);
     assert_eq!(pending.len(), 1, "it is not loaded at once");
     (Running::new(node), pending)
 }
@@ -39,7 +39,7 @@ fn target() -> Option<pb::Target> {
 
 async fn put(run: &Running) -> pb::PutReply {
     let rows = vec![row("k", ROWS + 1, b"v")];
-    run.say(Request::Put(pb::PutRequest { target: target(), rows, ..Default::default() })).await
+    run.submit(Request::Put(pb::PutRequest { target: target(), rows, ..Default::default() })).await
 }
 
 #[tokio::test]
@@ -58,9 +58,9 @@ async fn until_it_is_loaded_nobody_takes_it_for_empty_and_nobody_elects_it() {
     assert!(!inventory[0].damaged);
 
     // A nameserver with stale information can still elect the replica, which then leads once it is loaded.
-    run.told(KEY, 2, ME, plain());
+    run.assign(KEY, 2, ME, schemaless_table());
     run.node.shard(KEY).forget_reports();
-    let report = report::changed(&run.node).pop().unwrap();
+    let report = report::take_changed_reports(&run.node).pop().unwrap();
     assert!(report.quarantined && report.loading && !report.serving && !report.leading);
     assert_eq!(code(&put(&run).await.status), Some(Code::TableLoading));
     let make = pb::MakeSnapshotRequest { tid: KEY.tid.0, pid: KEY.pid.0 };
@@ -79,34 +79,34 @@ async fn until_it_is_loaded_nobody_takes_it_for_empty_and_nobody_elects_it() {
 
     run.node.load(pending);
     until("it leads", || run.node.shard(KEY).partitions[&KEY].core.serving()).await;
-    assert_eq!(seen(&run.node, KEY, &["k"]).rows.len() as u64, ROWS);
+    assert_eq!(observe(&run.node, KEY, &["k"]).rows.len() as u64, ROWS);
     assert_eq!(state().await.state, "kTableNormal");
-    let report = report::changed(&run.node).pop().unwrap();
+    let report = report::take_changed_reports(&run.node).pop().unwrap();
     assert!(!report.quarantined && !report.loading && report.serving);
     assert_eq!(put(&run).await.offset, ROWS + 1);
 }
 
 #[tokio::test]
-async fn what_changes_meanwhile_holds_when_it_is_loaded() {
+async fn definition_change_during_loading_is_kept() {
     let dir = tempfile::tempdir().unwrap();
     let (run, pending) = waiting(dir.path()).await;
-    let mut changed = plain();
+    let mut changed = schemaless_table();
     changed.indexes[0].ttl = Ttl { lat: 3, ..Ttl::default() };
     changed.indexes[0].ttl.kind = stela_types::schema::TtlKind::Latest;
-    run.told(KEY, 2, ME, changed);
+    run.assign(KEY, 2, ME, changed);
     run.node.load(pending);
     until("it leads", || run.node.shard(KEY).partitions[&KEY].core.serving()).await;
-    assert_eq!(seen(&run.node, KEY, &["k"]).rows.len(), 3);
+    assert_eq!(observe(&run.node, KEY, &["k"]).rows.len(), 3);
 }
 
 /// Tables with `ack=leader` make log entries visible immediately, but not while the replica is loading.
 #[tokio::test]
-async fn a_table_that_shows_all_at_once_does_not_so_while_it_is_loaded() {
+async fn leader_ack_table_applies_nothing_while_loading() {
     let dir = tempfile::tempdir().unwrap();
     let (run, pending) = waiting(dir.path()).await;
-    let mut changed = plain();
+    let mut changed = schemaless_table();
     changed.options.ack = stela_types::schema::Ack::Leader;
-    run.told(KEY, 2, ME, changed);
+    run.assign(KEY, 2, ME, changed);
     let held = |run: &Running| {
         let shard = run.node.shard(KEY);
         let p = &shard.partitions[&KEY];
@@ -118,13 +118,16 @@ async fn a_table_that_shows_all_at_once_does_not_so_while_it_is_loaded() {
 }
 
 #[tokio::test]
-async fn what_is_dropped_while_it_is_loaded_does_not_come_back() {
+async fn table_dropped_during_loading_stays_dropped() {
     let dir = tempfile::tempdir().unwrap();
     let (run, pending) = waiting(dir.path()).await;
-    let created = plain().created_index;
+    let created = schemaless_table().created_index;
     assignments::apply(
         &run.node,
-        Told { drops: vec![DropOrder { tid: KEY.tid, created_index: created }], ..Told::default() },
+        NameserverUpdate {
+            drops: vec![DropOrder { tid: KEY.tid, created_index: created }],
+            ..NameserverUpdate::default()
+        },
     )
     .unwrap();
     run.node.load(pending);

@@ -5,8 +5,8 @@ use stela_types::schema::TtlKind;
 
 use super::*;
 use crate::store::entry::Writer;
-use crate::store::tests::with_times;
-use crate::write::write_own;
+use crate::store::tests::table_with_ts_index;
+use crate::write::write_internal_entry;
 use stela_shard::dedup::{Dedup, RequestStatus};
 
 const KEYS: [&str; 4] = ["k0", "k1", "k2", "k3"];
@@ -27,30 +27,30 @@ fn base(node: &Node) -> u64 {
 }
 
 #[tokio::test]
-async fn a_start_from_a_snapshot_is_a_start_from_the_log() {
+async fn restart_from_snapshot_equals_restart_from_log() {
     let dir = tempfile::tempdir().unwrap();
     let running = Running::on(Disk::real(), dir.path());
     running.lead(KEY, 1).await;
     assert_eq!(running.node.make_snapshot(KEY).await, Ok(Offset(0)), "nothing was written yet");
     fill(&running, 0, 100).await;
     assert_eq!(running.request(KEY, (5, 1), vec![row("k1", 500, b"once")]).await, 103);
-    let before = seen(&running.node, KEY, &KEYS);
+    let before = observe(&running.node, KEY, &KEYS);
     assert_eq!(running.node.make_snapshot(KEY).await, Ok(Offset(103)));
-    assert_eq!(seen(&running.node, KEY, &KEYS), before);
+    assert_eq!(observe(&running.node, KEY, &KEYS), before);
     assert_eq!(base(&running.node), 103);
     // Write after the snapshot, then make a second one.
     fill(&running, 100, 200).await;
     assert_eq!(running.node.make_snapshot(KEY).await, Ok(Offset(205)));
     assert_eq!(snapshots(dir.path()).len(), 1, "the one before is gone");
     fill(&running, 200, 230).await;
-    let before = seen(&running.node, KEY, &KEYS);
+    let before = observe(&running.node, KEY, &KEYS);
     running.kill().await;
 
     for epoch in 2..5 {
         let running = Running::on(Disk::real(), dir.path());
         assert_eq!(base(&running.node), 205);
         running.lead(KEY, epoch).await;
-        assert_eq!(seen(&running.node, KEY, &KEYS), before);
+        assert_eq!(observe(&running.node, KEY, &KEYS), before);
         let verdict = running.node.shard(KEY).partitions[&KEY].dedup.lookup(5, 1, false);
         assert_eq!(
             verdict,
@@ -80,7 +80,7 @@ async fn a_partition_is_written_and_read_while_its_snapshot_is_made() {
                 }
                 () = fill(&running, n, n + 1) => n += 1,
             }
-            let rows = seen(&running.node, KEY, &KEYS).rows;
+            let rows = observe(&running.node, KEY, &KEYS).rows;
             let last = sum(format!("v{}", n - 1).as_bytes());
             assert!(rows.iter().any(|r| r.2 == last), "{n}");
         }
@@ -88,16 +88,16 @@ async fn a_partition_is_written_and_read_while_its_snapshot_is_made() {
     }
     // The last call may have been cancelled, but this write is certainly ordered after it.
     running.put("k0", 1, b"last").await;
-    let before = seen(&running.node, KEY, &KEYS);
+    let before = observe(&running.node, KEY, &KEYS);
     running.kill().await;
     let node = open_on(Disk::real(), config(dir.path()));
-    assert_eq!(all_of(&node, &KEYS), before);
+    assert_eq!(observe_all(&node, &KEYS), before);
 }
 
 #[tokio::test]
 async fn a_partition_with_two_indexes_comes_back_from_its_snapshot() {
     let dir = tempfile::tempdir().unwrap();
-    let table = crate::store::tests::with_times();
+    let table = crate::store::tests::table_with_ts_index();
     let running = Running::on(Disk::real(), dir.path());
     running.lead_table(KEY, 1, table.clone()).await;
     let schema = &table.columns;
@@ -127,36 +127,42 @@ async fn a_partition_with_two_indexes_comes_back_from_its_snapshot() {
 }
 
 #[tokio::test]
-async fn what_was_removed_as_expired_is_not_in_a_snapshot_and_a_longer_time_to_live_does_not_bring_it_back()
- {
+async fn expired_rows_stay_removed_after_snapshot_and_longer_ttl() {
     let dir = tempfile::tempdir().unwrap();
-    let mut table = plain();
+    let mut table = schemaless_table();
     table.indexes[0].ttl = Ttl { kind: TtlKind::Latest, abs: 0, lat: 3 };
     let running = Running::on(Disk::real(), dir.path());
     running.lead_table(KEY, 1, table).await;
     for n in 1..=10 {
         running.put("k0", n, &[b'x'; 1000]).await;
     }
-    running.node.act(KEY, |section| {
+    running.node.with_section(KEY, |section| {
         let p = section.shard.partitions.get_mut(&KEY).unwrap();
         let mut writer = Writer::expiry(0);
-        writer.expired(&p.store.expired(Default::default(), 0).0.unwrap());
-        write_own(p, KEY, &mut section.work, writer.finish());
+        writer.expiry_range(&p.store.find_expired(Default::default(), 0).0.unwrap());
+        write_internal_entry(p, KEY, &mut section.work, writer.finish());
     });
     until("expired rows are removed", || {
         running.node.shard(KEY).partitions[&KEY].store.records() == 3
     })
     .await;
     running.node.make_snapshot(KEY).await.unwrap();
-    running.node.shard(KEY).partitions.get_mut(&KEY).unwrap().store.set_table(Arc::new(plain()));
-    assert_eq!(seen(&running.node, KEY, &KEYS).rows.len(), 3);
+    running
+        .node
+        .shard(KEY)
+        .partitions
+        .get_mut(&KEY)
+        .unwrap()
+        .store
+        .set_table(Arc::new(schemaless_table()));
+    assert_eq!(observe(&running.node, KEY, &KEYS).rows.len(), 3);
     let bytes = running.node.shard(KEY).partitions[&KEY].store.disk();
     assert!((3000..5000).contains(&bytes), "{bytes}");
 }
 
 /// Promise 5: an unloaded partition is never served as an empty one.
 #[tokio::test]
-async fn a_snapshot_that_does_not_check_out_is_no_empty_partition() {
+async fn corrupt_snapshot_is_not_served_as_empty() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = config(dir.path());
     let run = Running::new(open_on(Disk::real(), config.clone()));
@@ -167,7 +173,7 @@ async fn a_snapshot_that_does_not_check_out_is_no_empty_partition() {
     }
     run.node.make_snapshot(KEY).await.unwrap();
     fill(&run, 100, 110).await;
-    let before = seen(&run.node, KEY, &KEYS);
+    let before = observe(&run.node, KEY, &KEYS);
     run.stop().await;
     let file = snapshots(dir.path()).pop().unwrap();
     let good = stela_common::fs::read(&file).unwrap();
@@ -176,19 +182,19 @@ async fn a_snapshot_that_does_not_check_out_is_no_empty_partition() {
     stela_common::fs::write(&file, &bad).unwrap();
     // The log still has all entries.
     let node = open_on(Disk::real(), config.clone());
-    assert_eq!(all_of(&node, &KEYS), before);
+    assert_eq!(observe_all(&node, &KEYS), before);
     drop(node);
 
     stela_common::fs::write(&file, &good).unwrap();
     config.log_keep = 1;
     let run = Running::new(open_on(Disk::real(), config.clone()));
     let start = run.node.log.start();
-    run.node.keep_short(&mut |_| false).await;
+    run.node.compact_log(&mut |_| false).await;
     assert!(run.node.log.start() > start);
     run.stop().await;
     let quarantined = || {
         let node = open_on(Disk::real(), config.clone());
-        let why = seen(&node, KEY, &[]).quarantine.unwrap();
+        let why = observe(&node, KEY, &[]).quarantine.unwrap();
         let may_wait = node.shard(KEY).partitions[&KEY].core.may_wait(Millis::now());
         assert_eq!(may_wait, Err(stela_replica::message::Refusal::Quarantined));
         why
@@ -200,7 +206,7 @@ async fn a_snapshot_that_does_not_check_out_is_no_empty_partition() {
     assert!(quarantined().starts_with("the log does not have its entries behind 0"));
     stela_common::fs::write(&file, &good).unwrap();
     let node = open_on(Disk::real(), config.clone());
-    assert_eq!(all_of(&node, &KEYS), before);
+    assert_eq!(observe_all(&node, &KEYS), before);
 }
 
 #[tokio::test]
@@ -217,13 +223,13 @@ async fn a_snapshot_of_another_creation_is_not_taken() {
     files.set_table(&held).unwrap();
     let node = open_on(Disk::real(), config(dir.path()));
     assert!(
-        seen(&node, KEY, &[]).quarantine.unwrap().ends_with("of another creation of the table")
+        observe(&node, KEY, &[]).quarantine.unwrap().ends_with("of another creation of the table")
     );
 }
 
 /// An unclean election that rolls back committed entries also rolls back their request IDs (R32).
 #[tokio::test]
-async fn a_cut_below_the_commit_offset_makes_the_request_ids_anew() {
+async fn truncation_below_commit_offset_rebuilds_request_ids() {
     let dir = tempfile::tempdir().unwrap();
     let running = Running::on(Disk::real(), dir.path());
     running.lead(KEY, 1).await;
@@ -244,7 +250,7 @@ async fn a_cut_below_the_commit_offset_makes_the_request_ids_anew() {
 
 /// A large store is rebuilt without holding its shard's lock.
 #[tokio::test]
-async fn after_a_cut_below_the_commit_offset_a_large_store_is_loaded_again() {
+async fn truncation_below_commit_offset_reloads_large_store() {
     let dir = tempfile::tempdir().unwrap();
     let running = Running::on(Disk::real(), dir.path());
     running.lead(KEY, 1).await;
@@ -253,15 +259,15 @@ async fn after_a_cut_below_the_commit_offset_a_large_store_is_loaded_again() {
     running.request(KEY, (5, 2), vec![row("kept", 1, b"b")]).await;
     running.request(KEY, (5, 3), vec![row("void", 1, b"c")]).await;
     let node = &running.node;
-    node.act(KEY, |section| {
+    node.with_section(KEY, |section| {
         let p = section.shard.partitions.get_mut(&KEY).unwrap();
         p.truncated(&node.log, KEY, Offset(2), node.log.end());
         assert!(p.loading().is_some(), "it is not done here");
-        section.shard.void.insert(KEY);
+        section.shard.needs_rebuild.insert(KEY);
     });
     until("it is loaded", || node.shard(KEY).partitions[&KEY].loading().is_none()).await;
     running.lead(KEY, 2).await;
-    let seen = seen(node, KEY, &["many", "kept", "void"]);
+    let seen = observe(node, KEY, &["many", "kept", "void"]);
     assert_eq!((seen.rows.len(), seen.applied, seen.quarantine), (1001, Offset(2), None));
     assert_eq!(node.shard(KEY).partitions[&KEY].dedup.lookup(5, 3, false), RequestStatus::New);
 }
@@ -275,7 +281,7 @@ async fn an_error_of_the_disk_leaves_everything_as_it_was() {
     fill(&running, 0, 60).await;
     running.node.make_snapshot(KEY).await.unwrap();
     fill(&running, 60, 100).await;
-    let (before, files) = (seen(&running.node, KEY, &KEYS), snapshots(dir.path()));
+    let (before, files) = (observe(&running.node, KEY, &KEYS), snapshots(dir.path()));
     let mut failed = 0;
     // Each disk operation fails once.
     for nth in 0.. {
@@ -301,7 +307,7 @@ async fn an_error_of_the_disk_leaves_everything_as_it_was() {
         });
         let made = running.node.make_snapshot(KEY).await;
         recorder.heal();
-        assert_eq!(seen(&running.node, KEY, &KEYS), before);
+        assert_eq!(observe(&running.node, KEY, &KEYS), before);
         if base(&running.node) > 60 + 2 {
             break;
         }
@@ -316,7 +322,7 @@ async fn an_error_of_the_disk_leaves_everything_as_it_was() {
 
 /// Corruption in the log affects only the partitions that need the corrupt entries (R30).
 #[tokio::test]
-async fn damage_before_a_snapshot_s_position_is_no_damage_of_its_partition() {
+async fn log_corruption_covered_by_snapshot_is_harmless() {
     let dir = tempfile::tempdir().unwrap();
     let running = Running::on(Disk::real(), dir.path());
     running.lead(KEY, 1).await;
@@ -328,7 +334,7 @@ async fn damage_before_a_snapshot_s_position_is_no_damage_of_its_partition() {
     running.put("k0", 2, b"behind the snapshot").await;
     running.request(other, (0, 0), vec![row("k0", 2, b"whole")]).await;
     running.lead(other, 2).await;
-    let rows = seen(&running.node, KEY, &KEYS).rows;
+    let rows = observe(&running.node, KEY, &KEYS).rows;
     running.kill().await;
     let segment = dir.path().join("log/0000000000000001.seg");
     let good = stela_common::fs::read(&segment).unwrap();
@@ -338,7 +344,7 @@ async fn damage_before_a_snapshot_s_position_is_no_damage_of_its_partition() {
         bytes[at] ^= 1;
         stela_common::fs::write(&segment, &bytes).unwrap();
         let node = open_on(Disk::real(), config(dir.path()));
-        (all_of(&node, &KEYS), seen(&node, other, &[]).quarantine.is_some())
+        (observe_all(&node, &KEYS), observe(&node, other, &[]).quarantine.is_some())
     };
     let (mine, others) = with_damage(b"in the snapshot");
     assert!(mine.quarantine.is_none() && mine.rows == rows && others, "{mine:?}");
@@ -350,9 +356,9 @@ async fn damage_before_a_snapshot_s_position_is_no_damage_of_its_partition() {
 
 /// With `ack=leader`, readers see uncommitted entries, but a snapshot must not contain them (H12, R28).
 #[tokio::test]
-async fn what_is_not_committed_is_in_no_snapshot() {
+async fn snapshot_excludes_uncommitted_entries() {
     let dir = tempfile::tempdir().unwrap();
-    let mut table = plain();
+    let mut table = schemaless_table();
     table.options.ack = stela_types::schema::Ack::Leader;
     let running = Running::on(Disk::real(), dir.path());
     running.lead_table(KEY, 1, table.clone()).await;
@@ -362,13 +368,13 @@ async fn what_is_not_committed_is_in_no_snapshot() {
     })
     .await;
     // Another member counts now, and is not connected.
-    running.told_in_sync(KEY, (1, 2), &[ME, TabletId(2)], table);
+    running.assign_in_sync(KEY, (1, 2), &[ME, TabletId(2)], table);
     running.request(KEY, (5, 2), vec![row("k0", 2, b"not committed")]).await;
     running.request(KEY, (5, 3), vec![row("k0", 3, b"not committed")]).await;
-    let before = seen(&running.node, KEY, &KEYS);
+    let before = observe(&running.node, KEY, &KEYS);
     assert_eq!((before.rows.len(), before.applied), (3, Offset(3)));
     assert_eq!(running.node.make_snapshot(KEY).await, Ok(Offset(1)));
-    assert_eq!(seen(&running.node, KEY, &KEYS), before);
+    assert_eq!(observe(&running.node, KEY, &KEYS), before);
     let node = &running.node;
     {
         let mut shard = node.shard(KEY);
@@ -383,15 +389,15 @@ async fn what_is_not_committed_is_in_no_snapshot() {
         p.truncated(&node.log, KEY, Offset(2), node.log.end());
         assert_eq!(p.health.quarantine(), None);
     }
-    assert_eq!(seen(node, KEY, &KEYS).rows, before.rows[1..]);
+    assert_eq!(observe(node, KEY, &KEYS).rows, before.rows[1..]);
 }
 
 /// Rows deleted through an index stay deleted after that index is dropped, also in snapshots and after a restart.
 #[tokio::test]
-async fn a_deletion_by_an_index_that_is_deleted_holds() {
+async fn deletion_through_dropped_index_persists() {
     let dir = tempfile::tempdir().unwrap();
     let run = Running::on(Disk::real(), dir.path());
-    let mut table = with_times();
+    let mut table = table_with_ts_index();
     run.lead_table(KEY, 1, table.clone()).await;
     for n in 0..10 {
         let values = [Value::Varchar(format!("a{}", n % 2)), Value::BigInt(n)];
@@ -405,13 +411,17 @@ async fn a_deletion_by_an_index_that_is_deleted_holds() {
         dimensions: vec![pb::Dimension { index: 1, key: "a1".into() }],
         ..Default::default()
     };
-    assert_eq!(run.say(Request::Delete(delete)).await.status.unwrap().code, 0);
+    assert_eq!(run.submit(Request::Delete(delete)).await.status.unwrap().code, 0);
     table.indexes[1].deleted = true;
-    run.told(KEY, 1, ME, table);
+    run.assign(KEY, 1, ME, table);
     let left = |node: &Node| {
         let shard = node.shard(KEY);
         let store = &shard.partitions[&KEY].store;
-        (store.stored(0, b"a0").unwrap(), store.stored(0, b"a1").unwrap(), store.emptying(0))
+        (
+            store.stored(0, b"a0").unwrap(),
+            store.stored(0, b"a1").unwrap(),
+            store.purge_deleted_indexes_entry(0),
+        )
     };
     until("its rows are gone", || left(&run.node) == (5, 0, None)).await;
     run.node.make_snapshot(KEY).await.unwrap();
@@ -423,10 +433,10 @@ async fn a_deletion_by_an_index_that_is_deleted_holds() {
 
 /// Regression test: a stale backfill request ran after deletions were allowed again, and resurrected deleted rows.
 #[tokio::test]
-async fn an_index_is_filled_only_while_it_is_being_filled() {
+async fn backfill_put_is_rejected_unless_index_is_filling() {
     let dir = tempfile::tempdir().unwrap();
     let run = Running::on(Disk::real(), dir.path());
-    let mut table = with_times();
+    let mut table = table_with_ts_index();
     table.indexes[1].added = stela_types::schema::Added { version: 1, filling: true };
     run.lead_table(KEY, 1, table.clone()).await;
     let values = [Value::Varchar("a".into()), Value::BigInt(5)];
@@ -441,11 +451,11 @@ async fn an_index_is_filled_only_while_it_is_being_filled() {
             filling: true,
             ..Default::default()
         };
-        run.say(Request::Put(put)).await.status.unwrap().code
+        run.submit(Request::Put(put)).await.status.unwrap().code
     };
     let refused = stela_types::code::Code::AddIndexFailed as i32;
     assert_eq!((put(1).await, put(0).await), (0, refused));
     table.indexes[1].added.filling = false;
-    run.told(KEY, 1, ME, table.clone());
+    run.assign(KEY, 1, ME, table.clone());
     assert_eq!(put(1).await, refused);
 }

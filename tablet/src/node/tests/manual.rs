@@ -12,7 +12,7 @@ const OK: (i32, &str) = (0, "ok");
 const ONE: pb::ReplicaRequest = pb::ReplicaRequest { tid: 7, pid: 1 };
 const OTHER: pb::ReplicaRequest = pb::ReplicaRequest { tid: 7, pid: 0 };
 
-fn said(status: &Option<Status>) -> (i32, String) {
+fn code_and_message(status: &Option<Status>) -> (i32, String) {
     status.as_ref().map_or((-1, String::new()), |s| (s.code, s.msg.clone()))
 }
 
@@ -21,17 +21,17 @@ fn is(code: i32, text: &str) -> (i32, String) {
 }
 
 /// A client that returns the status code and message of each command.
-struct Desk(Service);
+struct AdminClient(Service);
 
 macro_rules! ask {
     ($($name:ident($request:ident);)*) => {
-        impl Desk {
+        impl AdminClient {
             fn of(run: &Running) -> Self {
                 Self(Service::new(run.node.clone(), run.inbox.clone()))
             }
 
             $(async fn $name(&self, request: pb::$request) -> (i32, String) {
-                said(&self.0.$name(Call::new(request)).await.unwrap().into_inner().status)
+                code_and_message(&self.0.$name(Call::new(request)).await.unwrap().into_inner().status)
             })*
 
             async fn state(&self) -> pb::TableStatusRow {
@@ -64,10 +64,10 @@ fn send(endpoint: &str) -> pb::SendSnapshotRequest {
 }
 
 #[tokio::test]
-async fn a_copy_that_is_here_is_loaded_and_no_other_one() {
+async fn load_table_accepts_only_existing_replicas() {
     let dir = tempfile::tempdir().unwrap();
     let run = Running::on(Disk::real(), dir.path());
-    let desk = Desk::of(&run);
+    let desk = AdminClient::of(&run);
     assert_eq!(desk.load_table(load(1, "t")).await, is(138, "fail to get table db root path"));
     let unknown = pb::TableSchemaRequest { tid: 7, pid: 1 };
     assert_eq!(desk.table_schema(unknown).await, is(100, "table does not exist"));
@@ -83,7 +83,7 @@ async fn a_copy_that_is_here_is_loaded_and_no_other_one() {
     );
     assert_eq!(desk.load_table(load(0, "t")).await.0, 138);
     let schema = desk.0.table_schema(Call::new(unknown)).await.unwrap().into_inner();
-    let stored = Table { partition_num: 0, ..plain() };
+    let stored = Table { partition_num: 0, ..schemaless_table() };
     assert_eq!(Table::try_from(&schema.table.unwrap()), Ok(stored));
     assert_eq!(
         desk.drop_replica(ONE).await,
@@ -91,7 +91,7 @@ async fn a_copy_that_is_here_is_loaded_and_no_other_one() {
     );
     assert_eq!(desk.drop_replica(OTHER).await.0, 0);
 
-    run.node.act(KEY, |section| quarantine(section, KEY, "a test says so".into()));
+    run.node.with_section(KEY, |section| quarantine(section, KEY, "a test says so".into()));
     assert_eq!(
         desk.load_table(load(1, "t")).await,
         is(176, "replica is quarantined: its copy cannot be proven whole: a test says so")
@@ -103,8 +103,8 @@ async fn a_copy_that_is_here_is_loaded_and_no_other_one() {
 async fn a_copy_that_the_catalog_does_not_know_is_kept() {
     let dir = tempfile::tempdir().unwrap();
     let run = Running::on(Disk::real(), dir.path());
-    run.node.shard(KEY).orphans.insert(KEY, crate::store::recover::Loaded::default());
-    let desk = Desk::of(&run);
+    run.node.shard(KEY).orphans.insert(KEY, crate::store::recover::RecoveredReplica::default());
+    let desk = AdminClient::of(&run);
     let (code, text) = desk.load_table(load(1, "t")).await;
     assert_eq!(code, 100);
     assert!(text.contains("the catalog does not know the table"), "{text}");
@@ -118,9 +118,9 @@ async fn a_copy_that_the_catalog_does_not_know_is_kept() {
 async fn no_snapshot_is_made_while_they_are_paused() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = config(dir.path());
-    config.snapshots.every = 5;
+    config.snapshots.entry_threshold = 5;
     let run = Running::new(open_on(Disk::real(), config));
-    let desk = Desk::of(&run);
+    let desk = AdminClient::of(&run);
     assert_eq!(desk.pause_snapshot(ONE).await, is(100, "table does not exist"));
     assert_eq!(desk.recover_snapshot(ONE).await, is(100, "table does not exist"));
     run.lead(KEY, 1).await;
@@ -136,13 +136,13 @@ async fn no_snapshot_is_made_while_they_are_paused() {
         desk.make_snapshot(make).await,
         is(105, "snapshots of the table are paused: use recoversnapshot")
     );
-    run.node.keep_short(&mut |_| true).await;
+    run.node.compact_log(&mut |_| true).await;
     assert!(snapshots(dir.path()).is_empty());
     for _ in 0..2 {
         assert_eq!(desk.recover_snapshot(ONE).await, is(OK.0, OK.1));
         assert_eq!(desk.state().await.state, "kTableNormal");
     }
-    run.node.keep_short(&mut |_| true).await;
+    run.node.compact_log(&mut |_| true).await;
     assert_eq!(snapshots(dir.path()).len(), 1);
 
     run.node.shard(KEY).partitions.get_mut(&KEY).unwrap().snapshots.begin(Offset(0));
@@ -154,11 +154,11 @@ async fn no_snapshot_is_made_while_they_are_paused() {
 async fn a_snapshot_is_sent_to_a_follower_when_it_has_all_of_it() {
     let dir = tempfile::tempdir().unwrap();
     let run = Running::on(Disk::real(), dir.path());
-    let desk = Desk::of(&run);
+    let desk = AdminClient::of(&run);
     assert_eq!(desk.send_snapshot(send("b:1")).await, is(100, "table does not exist"));
     let there = Address { endpoint: "b:1".into(), incarnation: Incarnation(9) };
     run.node.addresses.write().insert(TabletId(2), there);
-    run.told_in_sync(KEY, (1, 1), &[TabletId(2)], plain());
+    run.assign_in_sync(KEY, (1, 1), &[TabletId(2)], schemaless_table());
     assert_eq!(desk.send_snapshot(send("b:1")).await, is(103, "table is follower"));
     run.lead(KEY, 2).await;
     assert_eq!(desk.send_snapshot(send("b:1")).await, is(107, "snapshot is not paused"));
@@ -176,16 +176,16 @@ async fn a_snapshot_is_sent_to_a_follower_when_it_has_all_of_it() {
 async fn expired_rows_come_back_while_expiry_is_off() {
     let dir = tempfile::tempdir().unwrap();
     let run = Running::on(Disk::real(), dir.path());
-    let desk = Desk::of(&run);
+    let desk = AdminClient::of(&run);
     let expire = |on| pb::SetExpireRequest { tid: 7, pid: 1, on };
     assert_eq!(desk.set_expire(expire(false)).await, is(100, "table does not exist"));
-    let mut table = plain();
+    let mut table = schemaless_table();
     table.indexes[0].ttl = Ttl { kind: TtlKind::AbsOrLat, abs: 0, lat: 2 };
     run.lead_table(KEY, 1, table).await;
     for ts in 1..=5 {
         run.put("k", ts, b"v").await;
     }
-    let rows = || seen(&run.node, KEY, &["k"]).rows.len();
+    let rows = || observe(&run.node, KEY, &["k"]).rows.len();
     let state = desk.state().await;
     assert_eq!((rows(), state.enable_expire, state.ttl.as_str()), (2, true, "0min||2"));
     assert_eq!(desk.set_expire(expire(false)).await, is(OK.0, OK.1));
@@ -201,18 +201,21 @@ async fn expired_rows_come_back_while_expiry_is_off() {
 async fn only_the_leader_is_traversed() {
     let dir = tempfile::tempdir().unwrap();
     let run = Running::on(Disk::real(), dir.path());
-    let desk = Desk::of(&run);
+    let desk = AdminClient::of(&run);
     let target = Some(pb::Target { tid: 7, pid: 1, epoch: 0 });
     let page = pb::TraverseRequest { target, limit: 2, ..Default::default() };
     assert_eq!(desk.traverse(page.clone()).await, is(100, "table does not exist"));
-    run.told_in_sync(KEY, (1, 1), &[TabletId(2)], plain());
+    run.assign_in_sync(KEY, (1, 1), &[TabletId(2)], schemaless_table());
     assert_eq!(desk.traverse(page.clone()).await, is(103, "table is follower"));
     run.lead(KEY, 2).await;
     for ts in 1..=3 {
         run.put("k", ts, b"v").await;
     }
     let first = desk.0.traverse(Call::new(page.clone())).await.unwrap().into_inner();
-    assert_eq!((said(&first.status), first.rows.len(), first.finished), (is(0, "ok"), 2, false));
+    assert_eq!(
+        (code_and_message(&first.status), first.rows.len(), first.finished),
+        (is(0, "ok"), 2, false)
+    );
     let next = pb::TraverseRequest { cursor: first.cursor, ..page.clone() };
     let last = desk.0.traverse(Call::new(next)).await.unwrap().into_inner();
     assert_eq!((last.rows[0].ts, last.rows.len(), last.finished), (1, 1, true));

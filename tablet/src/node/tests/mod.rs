@@ -41,8 +41,8 @@ use crate::replica::LocalReplica;
 use crate::report;
 use crate::start;
 use crate::store::query::Range;
-use crate::store::tests::plain;
-use crate::told::Told;
+use crate::store::tests::schemaless_table;
+use crate::told::NameserverUpdate;
 use crate::write::{self, Inbox, Request};
 
 const KEY: PartitionKey = PartitionKey { tid: TableId(7), pid: PartitionId(1) };
@@ -53,7 +53,7 @@ fn config(dir: &Path) -> Config {
     config.segment_bytes = 64 << 10;
     config.log_keep = 8 << 20;
     // Periodic tasks do not interfere.
-    config.snapshots.look = Duration::from_secs(3600);
+    config.snapshots.check_interval = Duration::from_secs(3600);
     config
 }
 
@@ -63,7 +63,7 @@ fn open_on(disk: Disk, config: Config) -> Arc<Node> {
     stela_common::fs::create_dir_all(&disk, config.dir.join("tables")).unwrap();
     let (node, pending) = start::open(config, disk, files, CancellationToken::new()).unwrap();
     node.load(pending);
-    node.adopt(ME);
+    node.set_tablet_id(ME);
     node
 }
 
@@ -89,8 +89,8 @@ impl Running {
         let inbox = Arc::new(Inbox::new(node.shard_count()));
         for at in 0..node.shard_count() {
             tokio::spawn(write::drain(node.clone(), inbox.clone(), at));
-            tokio::spawn(start::tell_synced(node.clone(), at));
-            tokio::spawn(node.clone().catch_up(at));
+            tokio::spawn(start::forward_sync_notifications(node.clone(), at));
+            tokio::spawn(node.clone().run_deferred_work(at));
         }
         tokio::spawn(maintenance::tick(node.clone()));
         Self { node, inbox }
@@ -101,12 +101,12 @@ impl Running {
     }
 
     /// Applies a view in which `leader` leads a partition of `table`.
-    fn told(&self, key: PartitionKey, epoch: u64, leader: TabletId, table: Table) {
-        self.told_in_sync(key, (epoch, epoch), &[leader], table);
+    fn assign(&self, key: PartitionKey, epoch: u64, leader: TabletId, table: Table) {
+        self.assign_in_sync(key, (epoch, epoch), &[leader], table);
     }
 
     /// Applies a view with the given version and in-sync set, whose first member is the leader.
-    fn told_in_sync(
+    fn assign_in_sync(
         &self,
         key: PartitionKey,
         (epoch, version): (u64, u64),
@@ -135,21 +135,24 @@ impl Running {
             surrendered: None,
             held: vec![],
         };
-        let told = Told { views: vec![(Arc::new(table), view)], ..Told::default() };
+        let told = NameserverUpdate {
+            views: vec![(Arc::new(table), view)],
+            ..NameserverUpdate::default()
+        };
         assignments::apply(&self.node, told).unwrap();
     }
 
     async fn lead(&self, key: PartitionKey, epoch: u64) {
-        self.lead_table(key, epoch, plain()).await;
+        self.lead_table(key, epoch, schemaless_table()).await;
     }
 
     async fn lead_table(&self, key: PartitionKey, epoch: u64, table: Table) {
-        self.told(key, epoch, ME, table);
+        self.assign(key, epoch, ME, table);
         let serves = |p: &LocalReplica| p.core.serving() && !p.is_behind();
         until("it serves", || serves(&self.node.shard(key).partitions[&key])).await;
     }
 
-    async fn say(&self, request: Request) -> pb::PutReply {
+    async fn submit(&self, request: Request) -> pb::PutReply {
         let (sender, receiver) = oneshot::channel();
         self.inbox.offer(request, Caller::Unary(sender));
         receiver.await.unwrap()
@@ -158,7 +161,7 @@ impl Running {
     async fn request(&self, key: PartitionKey, id: (u64, u64), rows: Vec<pb::Row>) -> u64 {
         let target = Some(pb::Target { tid: key.tid.0, pid: key.pid.0, epoch: 0 });
         let put = pb::PutRequest { target, session: id.0, seq: id.1, rows, ..Default::default() };
-        let reply = self.say(Request::Put(put)).await;
+        let reply = self.submit(Request::Put(put)).await;
         assert_eq!(reply.status.unwrap().code, 0);
         reply.offset
     }
@@ -172,7 +175,7 @@ impl Running {
         let dimensions =
             vec![pb::Dimension { index: 0, key: Bytes::copy_from_slice(key.as_bytes()) }];
         let delete = pb::DeleteRequest { target, dimensions, ..Default::default() };
-        assert_eq!(self.say(Request::Delete(delete)).await.status.unwrap().code, 0);
+        assert_eq!(self.submit(Request::Delete(delete)).await.status.unwrap().code, 0);
     }
 
     /// Simulates a crash, and waits until no task uses the node.
@@ -193,7 +196,7 @@ impl Running {
 
 /// The readable rows and the state of a partition.
 #[derive(Clone, PartialEq, Eq, Debug)]
-struct Seen {
+struct ObservedState {
     /// Each row's key, timestamp, and value length and checksum.
     rows: Vec<(String, u64, (usize, u32))>,
     last: Offset,
@@ -207,7 +210,7 @@ fn sum(value: &[u8]) -> (usize, u32) {
 }
 
 /// Applies the entire log and returns the state. After a start, a replica does not know how much is committed.
-fn all_of(node: &Node, keys: &[&str]) -> Seen {
+fn observe_all(node: &Node, keys: &[&str]) -> ObservedState {
     {
         let mut shard = node.shard(KEY);
         let p = shard.partitions.get_mut(&KEY).unwrap();
@@ -218,10 +221,10 @@ fn all_of(node: &Node, keys: &[&str]) -> Seen {
             p.apply(&node.log, KEY, long).unwrap();
         }
     }
-    seen(node, KEY, keys)
+    observe(node, KEY, keys)
 }
 
-fn seen(node: &Node, key: PartitionKey, keys: &[&str]) -> Seen {
+fn observe(node: &Node, key: PartitionKey, keys: &[&str]) -> ObservedState {
     let shard = node.shard(key);
     let p = &shard.partitions[&key];
     let range = Range { bytes: usize::MAX / 8, ..Range::default() };
@@ -229,7 +232,7 @@ fn seen(node: &Node, key: PartitionKey, keys: &[&str]) -> Seen {
         let rows = p.store.scan(&node.log, 0, key.as_bytes(), range, 0).unwrap().rows;
         rows.into_iter().map(|(ts, value)| ((*key).to_owned(), ts, sum(&value)))
     });
-    Seen {
+    ObservedState {
         rows: rows.collect(),
         last: p.last(),
         applied: p.applied,
@@ -245,14 +248,14 @@ fn snapshots(dir: &Path) -> Vec<PathBuf> {
 }
 
 #[tokio::test]
-async fn every_replica_has_its_turn_in_as_many_parts_as_there_are() {
+async fn round_robin_batches_visit_every_replica() {
     let dir = tempfile::tempdir().unwrap();
     let running = Running::on(Disk::real(), dir.path());
     running.node.stop.cancel();
     for replicas in [0, 1, 2, 7, 8, 9, 23] {
         while running.node.keys().len() < replicas {
             let pid = PartitionId(u32::try_from(running.node.keys().len()).unwrap());
-            running.told(PartitionKey { pid, ..KEY }, 1, ME, plain());
+            running.assign(PartitionKey { pid, ..KEY }, 1, ME, schemaless_table());
         }
         for mut shard in running.node.shards() {
             let all: Vec<_> = shard.partitions.keys().copied().collect();

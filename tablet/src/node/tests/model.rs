@@ -9,10 +9,10 @@ use stela_types::row::{Value, encode};
 use stela_types::schema::{Column, ColumnType, Index, Options, Replace, TtlKind};
 
 use super::*;
-use crate::store::query::{Filter, Get, Match};
+use crate::store::query::{CountFilter, Get, Match};
 use crate::store::tests::remove_expired;
+use crate::store::traverse::PageRequest;
 use crate::store::traverse::PageRow;
-use crate::store::traverse::Pages;
 
 /// Some of these keys collide if they are joined without escaping.
 const KEYS: [&str; 12] =
@@ -21,7 +21,7 @@ const TIMES: u64 = 40;
 /// The number of rows per key that the third index keeps.
 const LATEST: usize = 5;
 /// The maximum number of concurrent requests.
-const AT_ONCE: usize = 64;
+const MAX_CONCURRENT_REQUESTS: usize = 64;
 
 /// The indexes: `a`, with the time of the request; `b`, with the time in `t`; both, with only the newest few rows. Where
 /// rows replace each other, all have the time of the request.
@@ -46,8 +46,8 @@ fn table(replace: Replace) -> Table {
     ];
     let options = Options { replace, ..Options::default() };
     // Rows that replace others have all of their entries here.
-    let partition_num = if replace.is_nothing() { plain().partition_num } else { 1 };
-    Table { columns, indexes, options, partition_num, ..plain() }
+    let partition_num = if replace.is_nothing() { schemaless_table().partition_num } else { 1 };
+    Table { columns, indexes, options, partition_num, ..schemaless_table() }
 }
 
 /// The keys of a row that begins with these values.
@@ -64,7 +64,7 @@ struct Row {
     keys: [(String, u64); 3],
     value: Bytes,
     /// Whether the row still exists in each index.
-    there: [bool; 3],
+    present: [bool; 3],
 }
 
 /// The rows in the order of their insertion.
@@ -78,7 +78,7 @@ struct Model {
 impl Model {
     /// The rows of a key, newest first; with equal times the newest insert first.
     fn rows(&self, index: usize, key: &str) -> Vec<&Row> {
-        let of_key = |r: &&Row| r.there[index] && r.keys[index].0 == key;
+        let of_key = |r: &&Row| r.present[index] && r.keys[index].0 == key;
         let mut rows: Vec<&Row> = self.rows.iter().rev().filter(of_key).collect();
         rows.sort_by_key(|r| std::cmp::Reverse(r.keys[index].1));
         rows
@@ -87,13 +87,13 @@ impl Model {
     fn put(&mut self, keys: [(String, u64); 3], value: Bytes) {
         let key = keys[2].0.clone();
         if self.replace == Replace::Time {
-            self.rows.retain(|row| !row.there[0] || row.keys[0] != keys[0]);
+            self.rows.retain(|row| !row.present[0] || row.keys[0] != keys[0]);
         }
         self.made += 1;
-        self.rows.push(Row { id: self.made, keys, value, there: [true; 3] });
+        self.rows.push(Row { id: self.made, keys, value, present: [true; 3] });
         let over: Vec<usize> = self.rows(2, &key).iter().skip(LATEST).map(|r| r.id).collect();
         for row in self.rows.iter_mut().filter(|r| over.contains(&r.id)) {
-            row.there[2] = false;
+            row.present[2] = false;
         }
     }
 
@@ -112,22 +112,22 @@ impl Model {
     ) {
         for row in &mut self.rows {
             let (of, ts) = &row.keys[index];
-            let hit = row.there[index]
+            let hit = row.present[index]
                 && key.is_none_or(|key| key == of)
                 && *ts <= newest
                 && oldest.is_none_or(|oldest| *ts > oldest);
             if hit {
-                row.there[index] = false;
+                row.present[index] = false;
                 if everywhere {
-                    row.there = [false; 3];
+                    row.present = [false; 3];
                 }
             }
         }
-        self.rows.retain(|r| r.there.contains(&true));
+        self.rows.retain(|r| r.present.contains(&true));
     }
 }
 
-struct Scene {
+struct Scenario {
     rng: StdRng,
     dir: tempfile::TempDir,
     running: Running,
@@ -141,7 +141,7 @@ fn target() -> Option<pb::Target> {
     Some(pb::Target { tid: KEY.tid.0, pid: KEY.pid.0, epoch: 0 })
 }
 
-impl Scene {
+impl Scenario {
     fn key(&mut self) -> String {
         KEYS[self.rng.random_range(0..KEYS.len())].to_owned()
     }
@@ -245,7 +245,7 @@ impl Scene {
             requests.extend(request);
         }
         let running = &self.running;
-        let replies = requests.into_iter().map(|request| running.say(request));
+        let replies = requests.into_iter().map(|request| running.submit(request));
         for reply in futures::future::join_all(replies).await {
             assert_eq!(reply.status.unwrap().code, 0);
         }
@@ -317,7 +317,7 @@ impl Scene {
         assert_eq!(found.rows, expected, "{key} {range:?}");
         self.rows_read += found.rows.len() as u64;
 
-        let filter = Filter {
+        let filter = CountFilter {
             newest: st,
             newest_kind: Match::Le,
             oldest: et,
@@ -341,7 +341,7 @@ impl Scene {
             let (mut seen, mut cursor) =
                 (BTreeMap::<String, Vec<(u64, Bytes)>>::new(), Bytes::new());
             loop {
-                let pages = Pages { limit: 97, cursor: &cursor, ..Pages::default() };
+                let pages = PageRequest { limit: 97, cursor: &cursor, ..PageRequest::default() };
                 let page = store.find_page(log, at, pages, 0).unwrap().read().unwrap();
                 for PageRow { key, ts, value } in page.rows {
                     let key = String::from_utf8(key.to_vec()).unwrap();
@@ -356,7 +356,7 @@ impl Scene {
                 .model
                 .rows
                 .iter()
-                .filter(|r| r.there[index])
+                .filter(|r| r.present[index])
                 .map(|r| &r.keys[index].0)
                 .collect();
             assert!(seen.keys().eq(keys.iter().copied()), "keys of index {index}");
@@ -406,10 +406,10 @@ async fn agrees(replace: Replace, steps: u64) {
     running.lead_table(KEY, 1, table(replace)).await;
     let rng = StdRng::seed_from_u64(seed);
     let model = Model { replace, ..Model::default() };
-    let mut scene = Scene { rng, dir, running, model, epoch: 1, made: 0, rows_read: 0 };
+    let mut scene = Scenario { rng, dir, running, model, epoch: 1, made: 0, rows_read: 0 };
     let (mut done, mut restarts, mut snapshots) = (0, 0, 0);
     while done < steps || restarts == 0 || snapshots == 0 {
-        let most = scene.rng.random_range(1..=AT_ONCE);
+        let most = scene.rng.random_range(1..=MAX_CONCURRENT_REQUESTS);
         scene.write(most).await;
         done += most as u64;
         for _ in 0..most {

@@ -9,8 +9,8 @@ use futures::stream::{FuturesUnordered, StreamExt as _};
 use stela_proto::tablet::tablet_server::Tablet as _;
 
 use super::*;
-use crate::service::{PARKED, Service};
-use crate::write::{WAITING, WAITING_BYTES};
+use crate::service::{MAX_PARKED_READS, Service};
+use crate::write::{MAX_INBOX_BYTES, MAX_WAITING_WRITES};
 
 fn put(key: &str, value: Bytes) -> Request {
     let target = Some(pb::Target { tid: KEY.tid.0, pid: KEY.pid.0, epoch: 0 });
@@ -33,20 +33,20 @@ async fn a_write_below_min_insync_is_refused_and_leaves_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let run = Running::on(Disk::real(), dir.path());
     let options = Options { min_insync: 2, ..Options::default() };
-    run.lead_table(KEY, 1, Table { options, ..plain() }).await;
-    let refused = run.say(put("k", Bytes::from_static(b"v"))).await;
+    run.lead_table(KEY, 1, Table { options, ..schemaless_table() }).await;
+    let refused = run.submit(put("k", Bytes::from_static(b"v"))).await;
     assert_eq!(code(&refused), Some(Code::NotEnoughInSync), "{refused:?}");
-    let seen = seen(&run.node, KEY, &["k"]);
+    let seen = observe(&run.node, KEY, &["k"]);
     assert_eq!((seen.rows, seen.last), (vec![], Offset(0)));
 }
 
 /// A leader that cannot serve reads for a long time does not queue an unbounded number of them.
 #[tokio::test]
-async fn more_reads_than_may_wait_are_answered_busy_at_once() {
+async fn reads_beyond_the_queue_limit_get_busy() {
     let dir = tempfile::tempdir().unwrap();
     let run = Running::on(Disk::real(), dir.path());
     // The other member never connects: this one leads, and does not serve.
-    run.told_in_sync(KEY, (1, 1), &[ME, TabletId(2)], plain());
+    run.assign_in_sync(KEY, (1, 1), &[ME, TabletId(2)], schemaless_table());
     until("it leads", || run.node.shard(KEY).partitions[&KEY].core.leads()).await;
     let service = Service::new(run.node.clone(), run.inbox.clone());
     let get = || {
@@ -55,7 +55,7 @@ async fn more_reads_than_may_wait_are_answered_busy_at_once() {
         let service = service.clone();
         async move { service.get(tonic::Request::new(request)).await }
     };
-    let mut waiting: FuturesUnordered<_> = (0..PARKED).map(|_| get()).collect();
+    let mut waiting: FuturesUnordered<_> = (0..MAX_PARKED_READS).map(|_| get()).collect();
     assert!(waiting.next().now_or_never().is_none(), "all of them wait");
     let reply = get().now_or_never().expect("it does not wait").unwrap().into_inner();
     let said = reply.status.and_then(|s| Code::from_number(s.code));
@@ -64,11 +64,11 @@ async fn more_reads_than_may_wait_are_answered_busy_at_once() {
 
 /// The inbox is limited in bytes. Nothing drains it in this test.
 #[tokio::test]
-async fn a_full_inbox_answers_busy_at_once() {
+async fn full_inbox_answers_busy_immediately() {
     let inbox = Inbox::new(2);
     let value = Bytes::from(vec![7; limits::VALUE]);
     let mut taken = Vec::new();
-    while (taken.len() + 1) * value.len() < WAITING_BYTES {
+    while (taken.len() + 1) * value.len() < MAX_INBOX_BYTES {
         let mut answer = offer(&inbox, put("k", value.clone()));
         assert!(answer.try_recv().is_err(), "it waits");
         taken.push(answer);
@@ -81,7 +81,7 @@ async fn a_full_inbox_answers_busy_at_once() {
 
 /// While the disk hangs, waiting callers do not fill the memory.
 #[tokio::test]
-async fn a_partition_on_which_too_many_wait_answers_busy_and_goes_on() {
+async fn partition_with_too_many_waiters_answers_busy_and_recovers() {
     let dir = tempfile::tempdir().unwrap();
     let recorder = Arc::new(Recorder::new());
     // All of it goes into one segment, so no append waits for the disk.
@@ -90,18 +90,18 @@ async fn a_partition_on_which_too_many_wait_answers_busy_and_goes_on() {
     run.lead(KEY, 1).await;
     recorder.slow(true);
     let mut answers = Vec::new();
-    while run.node.shard(KEY).partitions[&KEY].waiting.len() < WAITING {
-        assert!(answers.len() < 2 * WAITING, "it does not even admit them");
+    while run.node.shard(KEY).partitions[&KEY].waiting.len() < MAX_WAITING_WRITES {
+        assert!(answers.len() < 2 * MAX_WAITING_WRITES, "it does not even admit them");
         answers.extend((0..1000).map(|_| offer(&run.inbox, put("k", Bytes::from_static(b"v")))));
         tokio::task::yield_now().await;
     }
-    let refused = run.say(put("k", Bytes::from_static(b"v"))).await;
+    let refused = run.submit(put("k", Bytes::from_static(b"v"))).await;
     assert_eq!(code(&refused), Some(Code::Busy));
     recorder.slow(false);
     for answer in answers {
         assert!(matches!(code(&answer.await.unwrap()), Some(Code::Ok | Code::Busy)));
     }
-    assert!(run.put("k", 2, b"room again").await > WAITING as u64);
+    assert!(run.put("k", 2, b"room again").await > MAX_WAITING_WRITES as u64);
 }
 
 /// The leader may have rows that this replica has not received yet (promise 5).
@@ -118,23 +118,28 @@ async fn a_replica_that_waits_for_its_first_copy_is_not_read_as_an_empty_one() {
         let reply = service.count(tonic::Request::new(count.clone())).await.unwrap().into_inner();
         Code::from_number(reply.status.unwrap().code)
     };
-    running.told_in_sync(KEY, (1, 1), &[TabletId(2)], plain());
+    running.assign_in_sync(KEY, (1, 1), &[TabletId(2)], schemaless_table());
     assert_eq!(code().await, Some(Code::TableLoading));
     // A member of the in-sync set has all rows, so here the partition really is empty.
-    running.told_in_sync(KEY, (1, 2), &[TabletId(2), ME], plain());
+    running.assign_in_sync(KEY, (1, 2), &[TabletId(2), ME], schemaless_table());
     assert_eq!(code().await, Some(Code::Ok));
 }
 
 /// Earlier rows stay readable for inspection, and the reason states that no other replica can help.
 #[tokio::test]
-async fn an_entry_that_every_replica_refuses_is_told_from_a_damaged_one() {
+async fn unappliable_entry_is_distinguished_from_corruption() {
     let dir = tempfile::tempdir().unwrap();
     let run = Running::on(Disk::real(), dir.path());
     run.lead(KEY, 1).await;
     run.put("k", 1, b"v").await;
-    run.node.act(KEY, |section| {
+    run.node.with_section(KEY, |section| {
         let p = section.shard.partitions.get_mut(&KEY).unwrap();
-        write::write_own(p, KEY, &mut section.work, Bytes::from_static(b"of a later version"));
+        write::write_internal_entry(
+            p,
+            KEY,
+            &mut section.work,
+            Bytes::from_static(b"of a later version"),
+        );
     });
     until("it is set aside", || run.node.shard(KEY).partitions[&KEY].health.quarantine().is_some())
         .await;
@@ -142,5 +147,5 @@ async fn an_entry_that_every_replica_refuses_is_told_from_a_damaged_one() {
     let why = shard.partitions[&KEY].health.quarantine().unwrap();
     assert!(why.starts_with("committed entry 2 cannot be applied: every replica refuses"), "{why}");
     drop(shard);
-    assert_eq!(seen(&run.node, KEY, &["k"]).rows.len(), 1);
+    assert_eq!(observe(&run.node, KEY, &["k"]).rows.len(), 1);
 }

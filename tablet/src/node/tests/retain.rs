@@ -7,7 +7,7 @@ const OTHER: PartitionKey = PartitionKey { tid: TableId(7), pid: PartitionId(0) 
 fn short(dir: &Path) -> Config {
     let mut config = config(dir);
     config.log_keep = 512 << 10;
-    config.snapshots.grown = 128 << 10;
+    config.snapshots.min_growth_bytes = 128 << 10;
     config
 }
 
@@ -23,13 +23,13 @@ async fn write(running: &Running, kib: u64, seed: u64) {
 }
 
 async fn keep_short(running: &Running) {
-    running.node.keep_short(&mut |_| true).await;
+    running.node.compact_log(&mut |_| true).await;
 }
 
 /// The log may be as long as the snapshots together, and `log_keep` in any case.
 fn assert_short(running: &Running) {
     let node = &running.node;
-    let snapshots = |shard: Locked<'_>| -> u64 {
+    let snapshots = |shard: LockedShard<'_>| -> u64 {
         let snapshots = shard.partitions.values().filter_map(|p| p.store.snapshot());
         snapshots.map(|snapshot| snapshot.bytes()).sum()
     };
@@ -39,7 +39,7 @@ fn assert_short(running: &Running) {
 }
 
 #[tokio::test]
-async fn the_log_is_given_back_behind_snapshots() {
+async fn log_is_trimmed_after_snapshots() {
     let dir = tempfile::tempdir().unwrap();
     let run = running(dir.path());
     run.lead(KEY, 1).await;
@@ -55,11 +55,11 @@ async fn the_log_is_given_back_behind_snapshots() {
     {
         let shard = run.node.shard(KEY);
         let p = &shard.partitions[&KEY];
-        let first = p.entries.place(&run.node.log, KEY, floor).unwrap();
+        let first = p.entries.position_of(&run.node.log, KEY, floor).unwrap();
         assert!(first >= run.node.log.start());
-        assert!(p.entries.place(&run.node.log, KEY, Offset(floor.0 - 1)).is_err());
+        assert!(p.entries.position_of(&run.node.log, KEY, Offset(floor.0 - 1)).is_err());
     }
-    let before = seen(&run.node, KEY, &["k0", "k7"]);
+    let before = observe(&run.node, KEY, &["k0", "k7"]);
     assert_eq!(before.rows.len(), 120);
     run.kill().await;
     let run = running(dir.path());
@@ -67,7 +67,7 @@ async fn the_log_is_given_back_behind_snapshots() {
     let again = run.node.shard(KEY).partitions[&KEY].entries.floor();
     assert!(again <= Offset(floor.0 + 8), "{again} {floor}");
     run.lead(KEY, 2).await;
-    assert_eq!(seen(&run.node, KEY, &["k0", "k7"]), before);
+    assert_eq!(observe(&run.node, KEY, &["k0", "k7"]), before);
 }
 
 /// An idle partition must not keep the shared log from being trimmed (H23).
@@ -87,11 +87,11 @@ async fn a_partition_that_writes_rarely_or_never_does_not_pin_the_log() {
         keep_short(&run).await;
     }
     assert_short(&run);
-    let rare = seen(&run.node, OTHER, &["rare"]);
+    let rare = observe(&run.node, OTHER, &["rare"]);
     assert_eq!(rare.rows.len(), 1);
     run.stop().await;
     let run = running(dir.path());
-    assert_eq!(seen(&run.node, OTHER, &["rare"]), rare);
+    assert_eq!(observe(&run.node, OTHER, &["rare"]), rare);
     let epoch = |key| run.node.shard(key).partitions[&key].entries.epoch;
     assert_eq!((epoch(never), epoch(OTHER)), (Epoch(9), Epoch(1)));
     assert_eq!(run.node.shard(never).partitions[&never].health.quarantine(), None);
@@ -107,7 +107,7 @@ async fn a_partition_that_writes_rarely_or_never_does_not_pin_the_log() {
 /// The data of a corrupt replica is preserved as a snapshot and as records, and the replica stays marked as corrupt
 /// (H23, R29).
 #[tokio::test]
-async fn a_damaged_copy_does_not_pin_the_log_for_ever() {
+async fn corrupt_replica_does_not_pin_the_log() {
     let dir = tempfile::tempdir().unwrap();
     let run = running(dir.path());
     run.lead(KEY, 1).await;
@@ -115,26 +115,26 @@ async fn a_damaged_copy_does_not_pin_the_log_for_ever() {
     for n in 1..=5 {
         run.request(OTHER, (0, 0), vec![row("rare", n, b"one")]).await;
     }
-    run.node.act(OTHER, |section| quarantine(section, OTHER, "for a test".into()));
+    run.node.with_section(OTHER, |section| quarantine(section, OTHER, "for a test".into()));
     for round in 0..4 {
         write(&run, 800, round * 1000).await;
         keep_short(&run).await;
     }
     assert_short(&run);
-    assert_eq!(seen(&run.node, OTHER, &["rare"]).rows.len(), 5);
+    assert_eq!(observe(&run.node, OTHER, &["rare"]).rows.len(), 5);
     run.stop().await;
     let run = running(dir.path());
-    let after = seen(&run.node, OTHER, &["rare"]);
+    let after = observe(&run.node, OTHER, &["rare"]);
     assert_eq!((after.rows.len(), after.last), (5, Offset(5)));
     assert_eq!(after.quarantine.as_deref(), Some("for a test"));
 }
 
 /// The data of an orphaned replica is preserved (R37).
 #[tokio::test]
-async fn a_copy_without_a_table_does_not_pin_the_log_for_ever() {
+async fn orphaned_replica_does_not_pin_the_log() {
     let dir = tempfile::tempdir().unwrap();
     let run = running(dir.path());
-    let foreign = Table { tid: TableId(8), ..plain() };
+    let foreign = Table { tid: TableId(8), ..schemaless_table() };
     let orphan = PartitionKey::new(8, 0);
     run.lead_table(orphan, 1, foreign).await;
     for n in 1..=5 {
@@ -179,7 +179,7 @@ async fn a_pin_keeps_the_log_until_it_goes() {
 async fn snapshots_are_made_when_they_are_due() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = config(dir.path());
-    config.snapshots.every = 10;
+    config.snapshots.entry_threshold = 10;
     let run = Running::new(open_on(Disk::real(), config));
     run.lead(KEY, 1).await;
     let base = || run.node.shard(KEY).partitions[&KEY].store.base();
@@ -191,19 +191,19 @@ async fn snapshots_are_made_when_they_are_due() {
     run.put("k", 10, b"v").await;
     keep_short(&run).await;
     assert_eq!(base(), Offset(10));
-    run.node.keep_short(&mut |_| panic!("nothing is due")).await;
+    run.node.compact_log(&mut |_| panic!("nothing is due")).await;
 }
 
 /// Trimming the log in the middle of already truncated entries is not corruption.
 #[tokio::test]
-async fn void_entries_of_which_a_part_is_gone_are_no_damage() {
+async fn partly_trimmed_truncated_entries_are_not_corruption() {
     let dir = tempfile::tempdir().unwrap();
     let run = running(dir.path());
     run.lead(KEY, 1).await;
     run.put("k", 1, b"kept").await;
     run.node.make_snapshot(KEY).await.unwrap();
     write(&run, 300, 10).await;
-    run.node.act(KEY, |section| {
+    run.node.with_section(KEY, |section| {
         let node = &run.node;
         let append = |kind, offset| {
             let record = stela_common::log::NewRecord {
@@ -234,6 +234,6 @@ async fn void_entries_of_which_a_part_is_gone_are_no_damage() {
     assert!(run.node.log.start() > voided);
     run.kill().await;
     let node = open_on(Disk::real(), config);
-    let after = seen(&node, KEY, &["k"]);
+    let after = observe(&node, KEY, &["k"]);
     assert_eq!((after.last, after.quarantine), (Offset(1), None));
 }

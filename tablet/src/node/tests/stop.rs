@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::disk::{Fences, Identity};
-use crate::replica::loading::Pending;
-use crate::store::places::Places;
+use crate::replica::loading::PendingLoad;
+use crate::store::places::OffsetIndex;
 use stela_shard::dedup::Dedup;
 
 const KEYS: [&str; 3] = ["a", "b", "c"];
@@ -13,7 +13,7 @@ fn file(dir: &Path) -> PathBuf {
 }
 
 /// Creates a stopped tablet with a snapshot, later rows, a deletion and uncommitted entries.
-async fn stopped(dir: &Path) -> Seen {
+async fn stopped(dir: &Path) -> ObservedState {
     let run = Running::on(Disk::real(), dir);
     run.lead(KEY, 1).await;
     for n in 1..=700 {
@@ -24,14 +24,14 @@ async fn stopped(dir: &Path) -> Seen {
     }
     run.delete("b").await;
     // The other member never connects: entries stay uncommitted from now on.
-    run.told_in_sync(KEY, (1, 2), &[ME, TabletId(2)], plain());
+    run.assign_in_sync(KEY, (1, 2), &[ME, TabletId(2)], schemaless_table());
     let target = Some(pb::Target { tid: KEY.tid.0, pid: KEY.pid.0, epoch: 0 });
     let rows = vec![row("a", 9999, b"not committed")];
     let (sender, _receiver) = oneshot::channel();
     let put = pb::PutRequest { target, session: 5, seq: 701, rows, ..Default::default() };
     run.inbox.offer(Request::Put(put), Caller::Unary(sender));
     until("it is in the log", || run.node.shard(KEY).partitions[&KEY].last() == Offset(702)).await;
-    let seen = seen(&run.node, KEY, &KEYS);
+    let seen = observe(&run.node, KEY, &KEYS);
     assert_eq!((seen.last, seen.applied), (Offset(702), Offset(701)));
     run.stop().await;
     seen
@@ -40,25 +40,25 @@ async fn stopped(dir: &Path) -> Seen {
 /// The state of a replica.
 #[derive(PartialEq, Debug)]
 struct State {
-    seen: Seen,
+    seen: ObservedState,
     replay_from: Position,
     epoch: Epoch,
     dedup: Dedup,
-    places: Places,
+    places: OffsetIndex,
     grown: u64,
 }
 
 /// Starts a tablet. Returns whether it used the checkpoint, and its state; with `all`, as if everything in the log were
 /// committed.
-fn found(dir: &Path, all: bool) -> (bool, State) {
+fn start_and_observe(dir: &Path, all: bool) -> (bool, State) {
     let files = Files::new(Disk::real(), dir.to_owned());
     let (node, pending) =
         start::open(config(dir), Disk::real(), files, CancellationToken::new()).unwrap();
-    let taken = pending.iter().any(Pending::is_saved);
+    let taken = pending.iter().any(PendingLoad::is_saved);
     node.load(pending);
     assert!(!stela_common::fs::exists(file(dir)), "it has done what it is for");
-    node.adopt(ME);
-    let seen = if all { all_of(&node, &KEYS) } else { seen(&node, KEY, &KEYS) };
+    node.set_tablet_id(ME);
+    let seen = if all { observe_all(&node, &KEYS) } else { observe(&node, KEY, &KEYS) };
     let shard = node.shard(KEY);
     let p = &shard.partitions[&KEY];
     let state = State {
@@ -67,7 +67,7 @@ fn found(dir: &Path, all: bool) -> (bool, State) {
         epoch: p.entries.epoch,
         dedup: p.dedup.clone(),
         places: p.entries.places.clone(),
-        grown: p.store.grown(),
+        grown: p.store.bytes_since_snapshot(),
     };
     (taken, state)
 }
@@ -77,42 +77,42 @@ async fn the_next_start_reads_no_entry_and_finds_the_same() {
     let dir = tempfile::tempdir().unwrap();
     let before = stopped(dir.path()).await;
     let (copy, without) = (copy_of(dir.path()), copy_of(dir.path()));
-    let (taken, state) = found(copy.path(), false);
+    let (taken, state) = start_and_observe(copy.path(), false);
     assert!(taken);
     assert_eq!(state.seen, before);
     // Loaded from the log: it is not known how much of it is committed.
     Disk::real().remove_file(&file(without.path())).unwrap();
-    let (taken, from_log) = found(without.path(), true);
+    let (taken, from_log) = start_and_observe(without.path(), true);
     assert!(!taken);
-    let (taken, state) = found(dir.path(), true);
+    let (taken, state) = start_and_observe(dir.path(), true);
     assert!(taken);
     assert_eq!(state, from_log);
 }
 
 /// Corruption of any byte neither fails the start nor changes its result.
 #[tokio::test]
-async fn a_checkpoint_that_rots_does_not_count() {
+async fn corrupt_checkpoint_is_ignored() {
     let dir = tempfile::tempdir().unwrap();
     stopped(dir.path()).await;
     let whole = stela_common::fs::read(file(dir.path())).unwrap();
-    let (_, want) = found(copy_of(dir.path()).path(), true);
+    let (_, want) = start_and_observe(copy_of(dir.path()).path(), true);
     for at in (0..whole.len()).step_by(whole.len() / 13).chain([8, whole.len() - 1]) {
         let rotten = copy_of(dir.path());
         let mut bytes = whole.clone();
         bytes[at] ^= 0x10;
         stela_common::fs::write(file(rotten.path()), &bytes).unwrap();
-        let (taken, state) = found(rotten.path(), true);
+        let (taken, state) = start_and_observe(rotten.path(), true);
         assert!(!taken, "byte {at}");
         assert_eq!(state, want, "byte {at}");
     }
     let short = copy_of(dir.path());
     stela_common::fs::write(file(short.path()), &whole[..whole.len() / 2]).unwrap();
-    assert_eq!(found(short.path(), true), (false, want));
+    assert_eq!(start_and_observe(short.path(), true), (false, want));
 }
 
 /// A start that was killed has left the checkpoint, and the log has continued.
 #[tokio::test]
-async fn a_checkpoint_of_an_earlier_stop_does_not_count() {
+async fn stale_checkpoint_is_ignored() {
     let dir = tempfile::tempdir().unwrap();
     stopped(dir.path()).await;
     let old = stela_common::fs::read(file(dir.path())).unwrap();
@@ -122,27 +122,27 @@ async fn a_checkpoint_of_an_earlier_stop_does_not_count() {
     run.stop().await;
     let newer = copy_of(dir.path());
     stela_common::fs::write(file(dir.path()), &old).unwrap();
-    let (taken, state) = found(dir.path(), true);
+    let (taken, state) = start_and_observe(dir.path(), true);
     assert!(!taken);
-    assert_eq!(found(newer.path(), true), (true, state));
+    assert_eq!(start_and_observe(newer.path(), true), (true, state));
 
     // A checkpoint of another tablet is not used either.
     let other = tempfile::tempdir().unwrap();
     stopped(other.path()).await;
     stela_common::fs::write(file(other.path()), &old).unwrap();
-    assert!(!found(other.path(), true).0);
+    assert!(!start_and_observe(other.path(), true).0);
 }
 
 /// Without a closed log its last records may not be on disk.
 #[tokio::test]
-async fn a_crash_leaves_none() {
+async fn crash_leaves_no_checkpoint() {
     let dir = tempfile::tempdir().unwrap();
     stopped(dir.path()).await;
     let run = Running::on(Disk::real(), dir.path());
     run.lead(KEY, 2).await;
     run.kill().await;
     assert!(!stela_common::fs::exists(file(dir.path())));
-    assert!(!found(dir.path(), true).0);
+    assert!(!start_and_observe(dir.path(), true).0);
 }
 
 /// A copy of a directory that is not being written.
@@ -167,7 +167,7 @@ fn copy_of(dir: &Path) -> tempfile::TempDir {
 /// Every start appends to the log, so a stale disk would otherwise look current after a few starts without a nameserver
 /// (R14b).
 #[test]
-fn what_counts_is_the_log_at_the_first_start_since_the_last_registered_run() {
+fn fences_keep_log_end_of_first_unregistered_start() {
     let dir = tempfile::tempdir().unwrap();
     let files = Files::new(Disk::real(), dir.path().to_owned());
     let identity = Identity {

@@ -11,21 +11,21 @@
 
 use stela_types::time_unit::Retention;
 
-use super::{Cursor, Expected, REPLACING, Rows, When, Writer};
+use super::{Cursor, Expected, PutCondition, REPLACING, Rows, Writer};
 
 /// The time and the TTL of each index that apply when replaced rows are removed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Terms<'a> {
+pub struct ReplaceTerms<'a> {
     /// The wall-clock time of admission, in milliseconds.
     pub now: u64,
     ttls: Cursor<'a>,
 }
 
-impl<'a> Terms<'a> {
+impl<'a> ReplaceTerms<'a> {
     /// Returns the TTLs in index order.
     pub fn ttls(self) -> impl Iterator<Item = Retention> + use<'a> {
         let mut cursor = self.ttls;
-        (0..self.ttls.left).map_while(move |_| cursor.ttl())
+        (0..self.ttls.remaining).map_while(move |_| cursor.ttl())
     }
 }
 
@@ -38,15 +38,15 @@ impl Writer {
         seq: u64,
         bytes: usize,
         now: u64,
-        when: &When,
+        when: &PutCondition,
         ttls: impl ExactSizeIterator<Item = Retention>,
     ) -> Self {
         let mut writer = Self::new(REPLACING, session, seq, bytes);
         let (when, ts, hash) = match *when {
-            When::Always => (0, 0, 0),
-            When::Absent(_) => (1, 0, 0),
-            When::Newest(_, Expected::Nothing) => (2, 0, 0),
-            When::Newest(_, Expected::Row { ts, hash }) => (3, ts, hash),
+            PutCondition::Always => (0, 0, 0),
+            PutCondition::Absent(_) => (1, 0, 0),
+            PutCondition::Newest(_, Expected::Nothing) => (2, 0, 0),
+            PutCondition::Newest(_, Expected::Row { ts, hash }) => (3, ts, hash),
         };
         writer.bytes.extend(now.to_le_bytes());
         writer.bytes.push(when);
@@ -65,24 +65,24 @@ pub(super) fn parse(mut cursor: Cursor<'_>) -> Option<Rows<'_>> {
     let [when] = cursor.array()?;
     let (ts, hash) = (cursor.u64()?, cursor.u64()?);
     let when = match when {
-        0 => When::Always,
-        1 => When::Absent(now),
-        2 => When::Newest(now, Expected::Nothing),
-        3 => When::Newest(now, Expected::Row { ts, hash }),
+        0 => PutCondition::Always,
+        1 => PutCondition::Absent(now),
+        2 => PutCondition::Newest(now, Expected::Nothing),
+        3 => PutCondition::Newest(now, Expected::Row { ts, hash }),
         _ => return None,
     };
     let count = cursor.u16()?;
-    let ttls = Cursor { left: count.into(), ..cursor };
+    let ttls = Cursor { remaining: count.into(), ..cursor };
     for _ in 0..count {
         cursor.ttl()?;
     }
-    Some(Rows { cursor, summed: true, when, terms: Some(Terms { now, ttls }) })
+    Some(Rows { cursor, checksummed: true, when, terms: Some(ReplaceTerms { now, ttls }) })
 }
 
 impl<'a> Rows<'a> {
     /// Returns the terms for removing replaced rows, or `None` if this put replaces none.
     #[must_use]
-    pub fn terms(&self) -> Option<Terms<'a>> {
+    pub fn terms(&self) -> Option<ReplaceTerms<'a>> {
         self.terms
     }
 }
@@ -95,17 +95,17 @@ mod tests {
     use crate::store::entry::{Content, Entry, Malformed, admitted_at};
 
     #[test]
-    fn rows_and_terms_come_back() {
+    fn rows_and_terms_round_trip() {
         let ttl = |lat| Retention {
             ttl: Ttl { kind: TtlKind::Latest, abs: 0, lat },
             unit: TimeUnit::Nanoseconds,
         };
         let row = Expected::Row { ts: 5, hash: 6 };
         for when in [
-            When::Always,
-            When::Absent(77),
-            When::Newest(77, Expected::Nothing),
-            When::Newest(77, row),
+            PutCondition::Always,
+            PutCondition::Absent(77),
+            PutCondition::Newest(77, Expected::Nothing),
+            PutCondition::Newest(77, row),
         ] {
             let ttls = [ttl(3), ttl(9)];
             let mut writer = Writer::replacing(7, 9, 0, 77, &when, ttls.into_iter());

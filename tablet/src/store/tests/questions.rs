@@ -3,10 +3,10 @@
 use stela_query::{Aggregate, Function, Query, QueryResult, TimeBuckets};
 
 use super::*;
-use crate::store::aggregate::Asked;
+use crate::store::aggregate::QueryRange;
 
 /// Runs a query to completion. Returns the row count of each bucket and the number of requests.
-fn ask(store: &Store, log: &Log, key: Option<&[u8]>) -> (Vec<(u64, i64)>, usize) {
+fn run_query(store: &Store, log: &Log, key: Option<&[u8]>) -> (Vec<(u64, i64)>, usize) {
     let columns = store.table().columns.clone();
     let rows = Aggregate { function: Function::Count, column: None };
     let min = Aggregate { function: Function::Min, column: Some(0) };
@@ -15,9 +15,9 @@ fn ask(store: &Store, log: &Log, key: Option<&[u8]>) -> (Vec<(u64, i64)>, usize)
     let (mut answer, mut cursor, mut requests) =
         (QueryResult::new(&query, &columns), Bytes::new(), 0);
     loop {
-        let range = Asked { key, cursor: &cursor, ..Asked::default() };
-        let found = store.find_for_question(log, 0, &(&query).into(), range, 0).unwrap();
-        let reply = found.answer().unwrap().unwrap();
+        let range = QueryRange { key, cursor: &cursor, ..QueryRange::default() };
+        let found = store.find_query_page(log, 0, &(&query).into(), range, 0).unwrap();
+        let reply = found.aggregate().unwrap().unwrap();
         assert!(reply.buckets.len() < 50, "a reply is bounded");
         answer.merge(query.decode_partials(&reply.buckets, &columns).unwrap()).unwrap();
         requests += 1;
@@ -34,18 +34,18 @@ fn ask(store: &Store, log: &Log, key: Option<&[u8]>) -> (Vec<(u64, i64)>, usize)
 }
 
 #[test]
-fn a_question_goes_on_among_rows_of_one_time() {
-    let mut scene = Scene::new();
+fn query_resumes_among_rows_with_equal_timestamps() {
+    let mut scene = LogFixture::new();
     let text = "x".repeat(100 << 10);
     for n in 0..180u64 {
         let values = [Value::Varchar(text.clone()), Value::Null];
         let mut writer = entry::Writer::put(0, 0, 0);
         writer.row(1, &Ttl::default().into());
         writer.dimension(0, 1 + n / 3, if n < 150 { b"a" } else { b"b" });
-        writer.value(&row::encode(&with_times().columns, &values).unwrap());
+        writer.value(&row::encode(&table_with_ts_index().columns, &values).unwrap());
         scene.entry(1, 0, writer.finish());
     }
-    let store = scene.store(with_times());
+    let store = scene.store(table_with_ts_index());
     let between = |key, start, end| store.rows_between(0, key, start, end);
     assert_eq!(
         [
@@ -58,20 +58,20 @@ fn a_question_goes_on_among_rows_of_one_time() {
     );
     let times =
         |times: std::ops::RangeInclusive<u64>| times.map(|time| (time, 3)).collect::<Vec<_>>();
-    assert_eq!(ask(&store, &scene.log, Some(b"a")), (times(1..=50), 2));
-    assert_eq!(ask(&store, &scene.log, Some(b"b")), (times(51..=60), 1));
-    assert_eq!(ask(&store, &scene.log, Some(b"c")), (Vec::new(), 1));
-    assert_eq!(ask(&store, &scene.log, None).0, times(1..=60));
+    assert_eq!(run_query(&store, &scene.log, Some(b"a")), (times(1..=50), 2));
+    assert_eq!(run_query(&store, &scene.log, Some(b"b")), (times(51..=60), 1));
+    assert_eq!(run_query(&store, &scene.log, Some(b"c")), (Vec::new(), 1));
+    assert_eq!(run_query(&store, &scene.log, None).0, times(1..=60));
 }
 
 /// If a request ended among rows with equal timestamps, a deletion between two requests could cause a row to be counted
 /// twice.
 #[test]
-fn a_request_ends_between_two_times_unless_very_many_rows_have_one() {
+fn request_ends_at_a_timestamp_boundary_if_possible() {
     let requests = |rows: usize, bytes: usize| {
-        let mut scene = Scene::new();
+        let mut scene = LogFixture::new();
         let values = [Value::Varchar("x".repeat(bytes)), Value::Null];
-        let value = row::encode(&with_times().columns, &values).unwrap();
+        let value = row::encode(&table_with_ts_index().columns, &values).unwrap();
         for n in 0..rows {
             let mut writer = entry::Writer::put(0, 0, 0);
             writer.row(1, &Ttl::default().into());
@@ -79,7 +79,7 @@ fn a_request_ends_between_two_times_unless_very_many_rows_have_one() {
             writer.value(&value);
             scene.entry(1, 0, writer.finish());
         }
-        let store = scene.store(with_times());
+        let store = scene.store(table_with_ts_index());
         let columns = &store.table().columns;
         let all = Aggregate { function: Function::Count, column: Some(0) };
         let query =
@@ -87,9 +87,10 @@ fn a_request_ends_between_two_times_unless_very_many_rows_have_one() {
                 .unwrap();
         let (mut counts, mut cursor) = (Vec::new(), Bytes::new());
         while counts.is_empty() || !cursor.is_empty() {
-            let range = Asked { cursor: &cursor, beside_writes: true, ..Asked::default() };
-            let found = store.find_for_question(&scene.log, 0, &(&query).into(), range, 0);
-            let reply = found.unwrap().answer().unwrap().unwrap();
+            let range =
+                QueryRange { cursor: &cursor, concurrent_writes: true, ..QueryRange::default() };
+            let found = store.find_query_page(&scene.log, 0, &(&query).into(), range, 0);
+            let reply = found.unwrap().aggregate().unwrap().unwrap();
             counts.push(reply.buckets[0].parts[0].count);
             cursor = reply.cursor;
         }
@@ -101,8 +102,8 @@ fn a_request_ends_between_two_times_unless_very_many_rows_have_one() {
 }
 
 #[test]
-fn a_replica_that_has_not_heard_of_a_column_lets_the_client_try_again() {
-    let store = Scene::new().store(with_times());
+fn filter_on_a_column_not_yet_known_is_retryable() {
+    let store = LogFixture::new().store(table_with_ts_index());
     let comparison = stela_proto::tablet::Comparison::Null.into();
     let code = |column| {
         let condition =

@@ -25,7 +25,7 @@ fn readings(latest: u64, added: bool) -> Table {
         indexes,
         partition_num: 1,
         options: schema::Options { replace: Replace::Time, ..schema::Options::default() },
-        ..plain()
+        ..schemaless_table()
     }
 }
 
@@ -46,17 +46,17 @@ fn reading(
 }
 
 struct Readings {
-    scene: Scene,
+    scene: LogFixture,
     table: Table,
     store: Store,
 }
 
 impl Readings {
     fn new(table: Table) -> Self {
-        Self { scene: Scene::new(), store: Store::new(Arc::new(table.clone())), table }
+        Self { scene: LogFixture::new(), store: Store::new(Arc::new(table.clone())), table }
     }
 
-    fn say(&mut self, request: &pb::PutRequest) -> Applied {
+    fn apply_put(&mut self, request: &pb::PutRequest) -> Applied {
         let body = self.store.put(request, None, Format::Summed, 0, Level::KNOWN).unwrap();
         let at = self.scene.entry(1, 0, body.clone());
         self.store.apply(&self.scene.log, at, &body).unwrap()
@@ -65,7 +65,7 @@ impl Readings {
     fn put(&mut self, rows: &[((&str, &str, i64), u64)]) -> Applied {
         let row = |(row, time): &(_, u64)| reading(&self.table, *row, *time, &[0, 1]);
         let rows = rows.iter().map(row).collect();
-        self.say(&pb::PutRequest { rows, ..Default::default() })
+        self.apply_put(&pb::PutRequest { rows, ..Default::default() })
     }
 
     /// Returns the timestamp and number of each row of a key, newest first.
@@ -80,12 +80,17 @@ impl Readings {
     }
 
     /// Asserts that a store rebuilt from the log alone has the same rows.
-    fn same_from_the_log(&self) {
+    fn assert_replay_matches(&self) {
         let again = self.scene.store(self.table.clone());
         let mut loaded = self.scene.loaded();
-        let pending = vec![Pending::new(KEY, Arc::new(self.table.clone()), &mut loaded)];
+        let pending = vec![PendingLoad::new(KEY, Arc::new(self.table.clone()), &mut loaded)];
         let mut made = None;
-        make(pending, &self.scene.log, || true, |_, _, ready: Ready| made = Some(ready.store));
+        load_group(
+            pending,
+            &self.scene.log,
+            || true,
+            |_, _, ready: LoadedStore| made = Some(ready.store),
+        );
         let others = [again, made.unwrap()];
         for at in 0..u32::try_from(self.table.indexes.len()).unwrap() {
             if self.store.check_index(at).is_err() {
@@ -98,7 +103,7 @@ impl Readings {
 }
 
 #[test]
-fn a_corrected_reading_is_there_once() {
+fn corrected_reading_replaces_the_original() {
     let mut readings = Readings::new(readings(0, false));
     readings.put(&[(("a", "Rome", 1), 5), (("b", "Rome", 2), 5), (("a", "Rome", 3), 6)]);
     // The reading of another sensor with the same city and timestamp is kept.
@@ -118,11 +123,11 @@ fn a_corrected_reading_is_there_once() {
     assert_eq!(readings.rows(1, "Rome"), [(6, 3), (5, 2)]);
     assert_eq!(readings.rows(1, "Oslo"), [(5, 8), (5, 7)]);
     assert_eq!((readings.store.records(), readings.store.keys()), (4, 3));
-    readings.same_from_the_log();
+    readings.assert_replay_matches();
 }
 
 #[test]
-fn a_row_that_goes_to_another_key_brings_no_expired_one_back() {
+fn moving_a_row_to_another_key_does_not_resurrect_expired_rows() {
     let mut readings = Readings::new(readings(2, false));
     for ts in 1..=4 {
         readings.put(&[(("a", "Rome", 0), ts)]);
@@ -130,7 +135,7 @@ fn a_row_that_goes_to_another_key_brings_no_expired_one_back() {
     readings.put(&[(("a", "Oslo", 1), 4)]);
     assert_eq!(readings.rows(1, "Rome"), [(3, 0)]);
     assert_eq!(readings.rows(0, "a"), [(4, 1), (3, 0), (2, 0), (1, 0)]);
-    readings.same_from_the_log();
+    readings.assert_replay_matches();
 }
 
 #[test]
@@ -145,11 +150,11 @@ fn many_rows_are_replaced_step_by_step() {
     assert_eq!(readings.store.apply(&readings.scene.log, at, &body), Ok(Applied::Done));
     assert_eq!(readings.rows(1, "Rome").len(), 500);
     assert_eq!(readings.rows(0, "a")[..2], [(500, 999), (499, 998)]);
-    readings.same_from_the_log();
+    readings.assert_replay_matches();
 }
 
 #[test]
-fn conditions_are_about_the_row_that_is_there() {
+fn conditional_puts_check_the_current_row() {
     let mut readings = Readings::new(readings(0, false));
     let table = readings.table.clone();
     let row = |n| reading(&table, ("a", "Rome", n), 5, &[0, 1]);
@@ -166,15 +171,15 @@ fn conditions_are_about_the_row_that_is_there() {
     }
     // An identical row is not stored again, but a row with a different value replaces the existing one.
     let absent = |n| pb::PutRequest { rows: vec![row(n)], if_absent: true, ..Default::default() };
-    assert_eq!(readings.say(&absent(6)), Applied::Existed);
-    assert_eq!(readings.say(&absent(7)), Applied::Done);
+    assert_eq!(readings.apply_put(&absent(6)), Applied::Existed);
+    assert_eq!(readings.apply_put(&absent(7)), Applied::Done);
     assert_eq!(readings.rows(1, "Rome"), [(5, 7)]);
-    readings.same_from_the_log();
+    readings.assert_replay_matches();
 }
 
 /// The backfill reads a row, and the row is replaced before the backfill writes it to the new index.
 #[test]
-fn a_replaced_row_does_not_come_back_through_an_added_index() {
+fn backfill_does_not_resurrect_a_replaced_row() {
     let mut readings = Readings::new(readings(0, true));
     let table = readings.table.clone();
     let filled = |n, filling| pb::PutRequest {
@@ -185,16 +190,16 @@ fn a_replaced_row_does_not_come_back_through_an_added_index() {
     };
     // Some clients send the key for the new index separately, and it may arrive first. The leader adds that key to the
     // put with the other keys.
-    assert_eq!(readings.say(&filled(1, false)), Applied::Existed);
+    assert_eq!(readings.apply_put(&filled(1, false)), Applied::Existed);
     readings.put(&[(("a", "Rome", 1), 5)]);
-    assert_eq!(readings.say(&filled(1, true)), Applied::Existed);
+    assert_eq!(readings.apply_put(&filled(1, true)), Applied::Existed);
     readings.put(&[(("a", "Rome", 2), 5)]);
     for filling in [true, false] {
-        assert_eq!(readings.say(&filled(1, filling)), Applied::Existed);
-        assert_eq!(readings.say(&filled(2, filling)), Applied::Existed);
+        assert_eq!(readings.apply_put(&filled(1, filling)), Applied::Existed);
+        assert_eq!(readings.apply_put(&filled(2, filling)), Applied::Existed);
     }
     readings.table.indexes[2].added.filling = false;
     readings.store.set_table(Arc::new(readings.table.clone()));
     assert_eq!((readings.rows(2, "1"), readings.rows(2, "2")), (vec![], vec![(5, 2)]));
-    readings.same_from_the_log();
+    readings.assert_replay_matches();
 }

@@ -3,13 +3,13 @@
 use super::*;
 
 const ROWS_PER_KEY: u64 = 5000;
-const OTHERS: u64 = 7;
+const SECOND_INDEX_KEYS: u64 = 7;
 
 /// Returns a log whose segments are big enough for large entries.
-fn large() -> Scene {
+fn large_log() -> LogFixture {
     let dir = tempfile::tempdir().unwrap();
     let (log, _) = open_with(dir.path(), 4 << 20);
-    Scene { log, dir, entries: vec![], session: (0, 0) }
+    LogFixture { log, dir, entries: vec![], session: (0, 0) }
 }
 
 /// Returns a table with an index on each of its two columns.
@@ -20,7 +20,7 @@ fn by_two_columns() -> Table {
     Table {
         columns: vec![column("a"), column("b")],
         indexes: vec![index("a"), index("b")],
-        ..plain()
+        ..schemaless_table()
     }
 }
 
@@ -35,8 +35,8 @@ fn row(table: &Table, a: &str, b: &str, time: u64) -> pb::Row {
 }
 
 /// Applies an entry and returns the number of steps that it took. Calls `inspect` after each step.
-fn steps(
-    scene: &Scene,
+fn apply_in_steps(
+    scene: &LogFixture,
     store: &mut Store,
     body: &Bytes,
     at: Position,
@@ -53,25 +53,28 @@ fn steps(
 }
 
 /// Appends one large put with the rows of two keys, and returns a store that has applied it.
-fn filled(scene: &mut Scene, table: &Table) -> Store {
+fn populated_store(scene: &mut LogFixture, table: &Table) -> Store {
     let mut store = Store::new(Arc::new(table.clone()));
     let row = |n: u64| {
-        let (a, b) = (if n.is_multiple_of(2) { "even" } else { "odd" }, format!("b{}", n % OTHERS));
+        let (a, b) = (
+            if n.is_multiple_of(2) { "even" } else { "odd" },
+            format!("b{}", n % SECOND_INDEX_KEYS),
+        );
         row(table, a, &b, 1 + n)
     };
     let rows = (0..2 * ROWS_PER_KEY).map(row).collect();
     let request = pb::PutRequest { rows, ..Default::default() };
     let body = store.put(&request, None, Format::Summed, 0, Level::FIRST).unwrap();
     let at = scene.entry(1, 0, body.clone());
-    assert!(steps(scene, &mut store, &body, at, |_| ()) > 1);
+    assert!(apply_in_steps(scene, &mut store, &body, at, |_| ()) > 1);
     for key in ["even", "odd"] {
         assert_eq!(store.stored(0, key.as_bytes()), Ok(ROWS_PER_KEY));
     }
     store
 }
 
-fn by_b(store: &Store) -> u64 {
-    (0..OTHERS).map(|b| store.stored(1, format!("b{b}").as_bytes()).unwrap_or(0)).sum()
+fn rows_in_second_index(store: &Store) -> u64 {
+    (0..SECOND_INDEX_KEYS).map(|b| store.stored(1, format!("b{b}").as_bytes()).unwrap_or(0)).sum()
 }
 
 fn deletion(store: &Store, request: pb::DeleteRequest) -> Bytes {
@@ -80,8 +83,8 @@ fn deletion(store: &Store, request: pb::DeleteRequest) -> Bytes {
 
 #[test]
 fn a_key_with_many_rows_is_deleted_from_all_indexes_step_by_step() {
-    let (mut scene, table) = (large(), by_two_columns());
-    let mut store = filled(&mut scene, &table);
+    let (mut scene, table) = (large_log(), by_two_columns());
+    let mut store = populated_store(&mut scene, &table);
     let even = pb::Dimension { index: 0, key: Bytes::from_static(b"even") };
     let body = deletion(&store, pb::DeleteRequest { dimensions: vec![even], ..Default::default() });
     let at = scene.entry(1, 0, body.clone());
@@ -91,18 +94,21 @@ fn a_key_with_many_rows_is_deleted_from_all_indexes_step_by_step() {
     };
     // Apply one step, and then restart the entry from the beginning.
     assert_eq!(store.apply_step(&scene.log, at, &body), Ok(Applied::Partly));
-    assert!(store.is_partly_applied() && by_b(&store) < 2 * ROWS_PER_KEY);
+    assert!(store.is_partly_applied() && rows_in_second_index(&store) < 2 * ROWS_PER_KEY);
     store.progress = EntryProgress::default();
-    assert!(steps(&scene, &mut store, &body, at, all_or_none) > 1);
+    assert!(apply_in_steps(&scene, &mut store, &body, at, all_or_none) > 1);
     assert!(!store.is_partly_applied());
     assert_eq!(store.stored(0, b"even").unwrap_or(0), 0);
-    assert_eq!((store.stored(0, b"odd"), by_b(&store)), (Ok(ROWS_PER_KEY), ROWS_PER_KEY));
+    assert_eq!(
+        (store.stored(0, b"odd"), rows_in_second_index(&store)),
+        (Ok(ROWS_PER_KEY), ROWS_PER_KEY)
+    );
 }
 
 /// Regression test: the deletion scanned all rows with the same timestamp for each row that it deleted.
 #[test]
-fn rows_with_one_time_are_deleted_one_by_one_without_reading_all_for_each() {
-    let (mut scene, table) = (large(), by_two_columns());
+fn deleting_rows_with_equal_timestamps_is_not_quadratic() {
+    let (mut scene, table) = (large_log(), by_two_columns());
     let mut store = Store::new(Arc::new(table.clone()));
     const ROWS: u64 = 10_000;
     let rows: Vec<pb::Row> = (0..ROWS).map(|n| row(&table, "a", &format!("b{n}"), 1)).collect();
@@ -120,14 +126,14 @@ fn rows_with_one_time_are_deleted_one_by_one_without_reading_all_for_each() {
     let body = deletion(&store, pb::DeleteRequest { rows: named, ..Default::default() });
     let at = scene.entry(1, 0, body.clone());
     let started = std::time::Instant::now();
-    steps(&scene, &mut store, &body, at, |_| ());
+    apply_in_steps(&scene, &mut store, &body, at, |_| ());
     assert!(started.elapsed() < std::time::Duration::from_secs(5), "{:?}", started.elapsed());
     assert_eq!((store.stored(0, b"a"), store.stored(1, b"b0")), (Ok(1), Ok(1)));
 }
 
 #[test]
 fn a_range_of_time_is_deleted_from_many_keys_step_by_step() {
-    let (mut scene, table) = (large(), by_two_columns());
+    let (mut scene, table) = (large_log(), by_two_columns());
     let mut store = Store::new(Arc::new(table.clone()));
     const KEYS: u64 = 3000;
     let row = |n: u64| row(&table, &format!("a{}", n % KEYS), "b", 1 + n / KEYS);
@@ -139,7 +145,7 @@ fn a_range_of_time_is_deleted_from_many_keys_step_by_step() {
     let newer = pb::DeleteRequest { ts: Some(2), end_ts: Some(1), ..Default::default() };
     let body = deletion(&store, newer);
     let at = scene.entry(1, 0, body.clone());
-    assert!(steps(&scene, &mut store, &body, at, |_| ()) > 1);
+    assert!(apply_in_steps(&scene, &mut store, &body, at, |_| ()) > 1);
     assert_eq!((store.keys(), store.records(), store.stored(1, b"b")), (KEYS, KEYS, Ok(KEYS)));
     let old = store.find_range(&scene.log, 0, b"a17", Range::default(), 0);
     let times: Vec<u64> = old.unwrap().read().unwrap().rows.iter().map(|(ts, _)| *ts).collect();
