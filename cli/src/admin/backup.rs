@@ -22,7 +22,7 @@ use stela_types::code::Code;
 
 use super::{Cluster, agree, block_on, refused};
 use crate::print::{Answer, Cell, Style, Table, write};
-use stela_files::import::time::zones::{Wall, local_wall};
+use stela_files::import::time::zones::{ResolvedTime, resolve_in_system_zone};
 
 /// The minimum interval between progress messages.
 const SHOW: Duration = Duration::from_secs(2);
@@ -496,10 +496,11 @@ fn moment(text: &str) -> Result<u64> {
         ["%Y-%m-%d %H:%M:%S%.f", "%Y-%m-%dT%H:%M:%S%.f", "%Y-%m-%d %H:%M", "%Y-%m-%dT%H:%M"]
             .iter()
             .find_map(|format| NaiveDateTime::parse_from_str(text, format).ok());
-    let local = match local.map(|local| local_wall(local.and_utc().timestamp_millis())) {
+    let local = match local.map(|local| resolve_in_system_zone(local.and_utc().timestamp_millis()))
+    {
         None => None,
-        Some(Wall::Once(time)) => Some(time),
-        Some(Wall::Twice(one, other)) => {
+        Some(ResolvedTime::Unique(time)) => Some(time),
+        Some(ResolvedTime::Repeated(one, other)) => {
             let [first, second] =
                 [one, other].map(|time| stela_query::zones::local_time(time).unwrap_or_default());
             bail!(
@@ -508,7 +509,7 @@ fn moment(text: &str) -> Result<u64> {
                 second.to_rfc3339()
             )
         }
-        Some(Wall::Never) => {
+        Some(ResolvedTime::Skipped) => {
             bail!(
                 "'{text}' does not exist because the clocks were changed: add a zone, as in 2026-12-19T18:30:00Z"
             )

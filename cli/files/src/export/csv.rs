@@ -6,8 +6,8 @@ use std::io::{self, BufWriter, Write};
 use stela_types::row::Value;
 use stela_types::schema::ColumnType;
 
-use super::{Column, Field, Kind, Rows};
-use crate::import::time::exact;
+use super::{Column, ColumnKind, Field, RowWriter};
+use crate::import::time::format_exact;
 
 pub(super) struct Csv<W: Write> {
     out: BufWriter<W>,
@@ -19,16 +19,16 @@ pub(super) struct Csv<W: Write> {
 }
 
 /// The marker for null in a key column.
-const NONE: &[u8] = br"\N";
+const NULL_KEY: &[u8] = br"\N";
 
 /// Adds `.0` to a float that is an integer. Programs that infer types from the first rows would otherwise round the column.
-fn with_point(number: String) -> String {
+fn with_decimal_point(number: String) -> String {
     if number.bytes().all(|b| b.is_ascii_digit() || b == b'-') { number + ".0" } else { number }
 }
 
 /// Prefixes an apostrophe to a string that a spreadsheet would evaluate as a formula. Signed numbers are left
 /// unchanged.
-fn shown(text: Vec<u8>) -> Vec<u8> {
+fn escape_formula(text: Vec<u8>) -> Vec<u8> {
     let is_formula = text.first().is_some_and(|first| b"=+-@\t\r".contains(first));
     let is_number = || std::str::from_utf8(&text).is_ok_and(|text| text.parse::<f64>().is_ok());
     if is_formula && !is_number() { [b"'", &text[..]].concat() } else { text }
@@ -43,12 +43,15 @@ impl<W: Write> Csv<W> {
         for_spreadsheet: bool,
     ) -> io::Result<Self> {
         for (key, column) in keys.iter_mut().zip(columns) {
-            *key &= column.kind == Kind::Value(ColumnType::Varchar);
+            *key &= column.kind == ColumnKind::Value(ColumnType::Varchar);
         }
         let out = BufWriter::with_capacity(1 << 16, out);
         let mut csv = Self { out, keys, for_spreadsheet, null: None };
-        csv.line(
-            columns.iter().map(|c| Some(csv.text(c.name.as_bytes().to_vec()))).collect::<Vec<_>>(),
+        csv.write_line(
+            columns
+                .iter()
+                .map(|c| Some(csv.escape(c.name.as_bytes().to_vec())))
+                .collect::<Vec<_>>(),
         )?;
         Ok(csv)
     }
@@ -57,12 +60,12 @@ impl<W: Write> Csv<W> {
         Self { null: null.map(Into::into), ..self }
     }
 
-    fn text(&self, text: Vec<u8>) -> Vec<u8> {
-        if self.for_spreadsheet { shown(text) } else { text }
+    fn escape(&self, text: Vec<u8>) -> Vec<u8> {
+        if self.for_spreadsheet { escape_formula(text) } else { text }
     }
 
     /// Writes one line, with `None` for null fields.
-    fn line(&mut self, fields: Vec<Option<Vec<u8>>>) -> io::Result<()> {
+    fn write_line(&mut self, fields: Vec<Option<Vec<u8>>>) -> io::Result<()> {
         for (at, field) in fields.into_iter().enumerate() {
             if at > 0 {
                 self.out.write_all(b",")?;
@@ -71,7 +74,7 @@ impl<W: Write> Csv<W> {
                 if let Some(null) = &self.null {
                     self.out.write_all(null)?;
                 } else if self.keys.get(at) == Some(&true) {
-                    self.out.write_all(NONE)?;
+                    self.out.write_all(NULL_KEY)?;
                 }
                 continue;
             };
@@ -79,7 +82,7 @@ impl<W: Write> Csv<W> {
             let blank = |b: Option<&u8>| b.is_none_or(u8::is_ascii_whitespace);
             // An unquoted `#` in the first line would start a comment.
             let is_ambiguous =
-                field == NONE || self.null.as_ref() == Some(field) || field.starts_with(b"#");
+                field == NULL_KEY || self.null.as_ref() == Some(field) || field.starts_with(b"#");
             if !is_ambiguous
                 && !field.iter().any(special)
                 && !blank(field.first())
@@ -101,20 +104,20 @@ impl<W: Write> Csv<W> {
     }
 }
 
-impl<W: Write> Rows for Csv<W> {
-    fn row(&mut self, row: Vec<Field>) -> io::Result<()> {
+impl<W: Write> RowWriter for Csv<W> {
+    fn write_row(&mut self, row: Vec<Field>) -> io::Result<()> {
         let fields = row.into_iter().map(|field| match field {
             Field::Value(Value::Null) => None,
-            Field::Value(Value::Varchar(text)) => Some(self.text(text.into())),
-            Field::Value(Value::Timestamp(ms)) => Some(exact(ms).into_bytes()),
+            Field::Value(Value::Varchar(text)) => Some(self.escape(text.into())),
+            Field::Value(Value::Timestamp(ms)) => Some(format_exact(ms).into_bytes()),
             Field::Value(value @ (Value::Float(_) | Value::Double(_))) => {
-                Some(with_point(value.text()).into_bytes())
+                Some(with_decimal_point(value.text()).into_bytes())
             }
             Field::Value(value) => Some(value.text().into_bytes()),
-            Field::Bytes(bytes) => Some(self.text(bytes.to_vec())),
+            Field::Bytes(bytes) => Some(self.escape(bytes.to_vec())),
         });
         let fields = fields.collect();
-        self.line(fields)
+        self.write_line(fields)
     }
 
     fn finish(mut self: Box<Self>) -> io::Result<()> {
@@ -127,17 +130,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_special_is_quoted() {
+    fn special_characters_are_quoted() {
         let mut out = Vec::new();
         let column =
-            |name: &str| Column { name: name.into(), kind: Kind::Value(ColumnType::Varchar) };
+            |name: &str| Column { name: name.into(), kind: ColumnKind::Value(ColumnType::Varchar) };
         let mut csv =
             Csv::new(&mut out, &[column("a"), column("b,c")], vec![true, false], false).unwrap();
         let text = |text: &str| Field::Value(Value::Varchar(text.into()));
-        csv.row(vec![text("x y"), text("say \"no\"")]).unwrap();
-        csv.row(vec![Field::Value(Value::Null), text("")]).unwrap();
-        csv.row(vec![Field::Value(Value::Double(0.5)), text(" two\nlines")]).unwrap();
-        csv.row(vec![text("#1"), text(r"\N")]).unwrap();
+        csv.write_row(vec![text("x y"), text("say \"no\"")]).unwrap();
+        csv.write_row(vec![Field::Value(Value::Null), text("")]).unwrap();
+        csv.write_row(vec![Field::Value(Value::Double(0.5)), text(" two\nlines")]).unwrap();
+        csv.write_row(vec![text("#1"), text(r"\N")]).unwrap();
         Box::new(csv).finish().unwrap();
         let expected =
             "a,\"b,c\"\nx y,\"say \"\"no\"\"\"\n\\N,\"\"\n0.5,\" two\nlines\"\n\"#1\",\"\\N\"\n";
@@ -145,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_spreadsheet_calculates_nothing() {
+    fn spreadsheet_formulas_are_escaped() {
         for (text, written) in [
             ("=cmd|' /C calc'!A0", "'=cmd|' /C calc'!A0"),
             ("@SUM(A1)", "'@SUM(A1)"),
@@ -154,14 +157,14 @@ mod tests {
             ("a=b", "a=b"),
             ("", ""),
         ] {
-            assert_eq!(shown(text.into()), written.as_bytes(), "{text}");
+            assert_eq!(escape_formula(text.into()), written.as_bytes(), "{text}");
         }
     }
 
     #[test]
     fn floats_never_look_like_integers() {
-        let written =
-            [0.0, -3.0, 2.5, 1e17, f64::NAN].map(|number| with_point(Value::Double(number).text()));
+        let written = [0.0, -3.0, 2.5, 1e17, f64::NAN]
+            .map(|number| with_decimal_point(Value::Double(number).text()));
         assert_eq!(written, ["0.0", "-3.0", "2.5", "100000000000000000.0", "NaN"]);
     }
 
@@ -169,7 +172,7 @@ mod tests {
     fn a_chosen_null_differs_from_the_same_string() {
         let mut out = Vec::new();
         let mut csv = Csv::new(&mut out, &[], vec![], false).unwrap().with_null(Some("null"));
-        csv.line(vec![None, Some(b"null".into()), Some(vec![])]).unwrap();
+        csv.write_line(vec![None, Some(b"null".into()), Some(vec![])]).unwrap();
         drop(csv);
         assert_eq!(out, b"\nnull,\"null\",\"\"\n");
     }

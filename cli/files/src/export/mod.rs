@@ -25,13 +25,13 @@ use stela_types::schema::{ColumnType, Table};
 
 use self::csv::Csv;
 use self::parquet::Parquet;
-use crate::import::time::{column_name, exact};
+use crate::import::time::{column_name, format_exact};
 use stela_terminal::of_table::OfTable;
 use stela_terminal::print::Cell;
 
 /// The number of rows fetched per request.
-const PAGE: u32 = 1000;
-const SHOW: Duration = Duration::from_secs(2);
+const PAGE_ROWS: u32 = 1000;
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The arguments of `stela export`.
 #[derive(clap::Args, Clone, Debug)]
@@ -62,25 +62,25 @@ pub struct Args {
 
 /// Where the timestamp of a row goes in the file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Time {
+enum TimeColumn {
     /// One of the table's own columns holds the timestamp.
     Own,
     /// The file gets an extra column for the timestamp.
     Added,
     /// The timestamp is omitted unless a table column holds it.
-    LeftOut,
+    Omitted,
 }
 
 /// A column of the file.
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct Column {
     name: String,
-    kind: Kind,
+    kind: ColumnKind,
 }
 
 /// The type of a column in the file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Kind {
+enum ColumnKind {
     Value(ColumnType),
     /// Arbitrary bytes: the key or value of a table without a schema.
     Bytes,
@@ -94,8 +94,8 @@ enum Field {
 }
 
 /// Writes rows in one file format.
-trait Rows {
-    fn row(&mut self, row: Vec<Field>) -> io::Result<()>;
+trait RowWriter {
+    fn write_row(&mut self, row: Vec<Field>) -> io::Result<()>;
 
     /// Completes the file.
     fn finish(self: Box<Self>) -> io::Result<()>;
@@ -104,25 +104,29 @@ trait Rows {
 /// Returns the columns of the file. `row_time` names the extra timestamp column, if there is one.
 fn columns(table: &Table, row_time: Option<&str>) -> Vec<Column> {
     let column = |name: &str, kind| Column { name: name.to_owned(), kind };
-    let time = |name| column(name, Kind::Value(ColumnType::Timestamp));
+    let time = |name| column(name, ColumnKind::Value(ColumnType::Timestamp));
     if !table.has_schema() {
-        return vec![column("key", Kind::Bytes), time("time"), column("value", Kind::Bytes)];
+        return vec![
+            column("key", ColumnKind::Bytes),
+            time("time"),
+            column("value", ColumnKind::Bytes),
+        ];
     }
-    let own = table.columns.iter().map(|c| column(&c.name, Kind::Value(c.kind)));
+    let own = table.columns.iter().map(|c| column(&c.name, ColumnKind::Value(c.kind)));
     own.chain(row_time.map(time)).collect()
 }
 
 /// Returns the name of the extra timestamp column, or `None` if the table's own columns are expected to hold the
 /// timestamps.
-fn row_time(table: &Table) -> Option<String> {
+fn extra_time_column(table: &Table) -> Option<String> {
     let timed = table.first_index().is_some_and(|at| table.indexes[at].ts.is_some());
     (table.has_schema() && !timed).then(|| column_name(table, false))
 }
 
 /// Decodes a row into fields. Returns `None` if its timestamp would be lost because its time column is null.
-fn fields(
+fn decode_fields(
     table: &Table,
-    times: Time,
+    times: TimeColumn,
     (key, ts, value): (Bytes, u64, Bytes),
 ) -> Result<Option<Vec<Field>>> {
     let time = || Field::Value(Value::Timestamp(ts.cast_signed()));
@@ -132,10 +136,10 @@ fn fields(
     let mut values = row::decode(&table.columns, &value)?;
     values.resize(table.columns.len(), Value::Null);
     let index = table.first_index().map(|at| &table.indexes[at]);
-    if times == Time::Own && index.is_some_and(|index| table.time(index, &values).is_none()) {
+    if times == TimeColumn::Own && index.is_some_and(|index| table.time(index, &values).is_none()) {
         return Ok(None);
     }
-    let added = (times == Time::Added).then(time);
+    let added = (times == TimeColumn::Added).then(time);
     Ok(Some(values.into_iter().map(Field::Value).chain(added).collect()))
 }
 
@@ -159,23 +163,25 @@ async fn export(args: &Args) -> Result<ExitCode> {
     let table = Table::try_from(table)?;
 
     let (mut row_time, mut ambiguous_column) =
-        (row_time(&table).filter(|_| !args.without_time), None);
+        (extra_time_column(&table).filter(|_| !args.without_time), None);
     let (written, file) = loop {
         let mut file = Target::create(&args.to)?;
         let columns = columns(&table, row_time.as_deref());
-        let rows = file.rows(&table, &columns, args.for_spreadsheet, args.null.as_deref())?;
-        let mut rows = Watched { rows, table: &table, unclear: &mut ambiguous_column };
+        let rows =
+            file.open_writer(&table, &columns, args.for_spreadsheet, args.null.as_deref())?;
+        let mut rows =
+            CheckedWriter { rows, table: &table, ambiguous_column: &mut ambiguous_column };
         let times = match &row_time {
-            Some(_) => Time::Added,
-            None if args.without_time => Time::LeftOut,
-            None => Time::Own,
+            Some(_) => TimeColumn::Added,
+            None if args.without_time => TimeColumn::Omitted,
+            None => TimeColumn::Own,
         };
         match write_all(&client, &handle, &table, times, &mut rows).await? {
             Some(written) => {
                 rows.rows.finish()?;
                 break (written, file);
             }
-            None if file.aside.is_none() => bail!(
+            None if file.temp_path.is_none() => bail!(
                 "a row has no time in its time column: export to a file, so that a timestamp column can be added"
             ),
             // Start over with an extra timestamp column.
@@ -196,28 +202,28 @@ async fn export(args: &Args) -> Result<ExitCode> {
 
 /// Wraps a row writer and detects ambiguous timestamps. Numbers are written unchanged, even those that `stela import`
 /// would not recognize as milliseconds since 1970.
-struct Watched<'a> {
-    rows: Box<dyn Rows>,
+struct CheckedWriter<'a> {
+    rows: Box<dyn RowWriter>,
     table: &'a Table,
     /// The first index time column in which an ambiguous number was seen.
-    unclear: &'a mut Option<String>,
+    ambiguous_column: &'a mut Option<String>,
 }
 
-impl Watched<'_> {
-    fn row(&mut self, row: Vec<Field>) -> io::Result<()> {
-        if self.unclear.is_none() {
-            *self.unclear = unclear(self.table, &row);
+impl CheckedWriter<'_> {
+    fn write_row(&mut self, row: Vec<Field>) -> io::Result<()> {
+        if self.ambiguous_column.is_none() {
+            *self.ambiguous_column = find_ambiguous_time(self.table, &row);
         }
-        self.rows.row(row)
+        self.rows.write_row(row)
     }
 }
 
 /// Returns the first index time column whose number in `row` would not be imported as milliseconds.
-fn unclear(table: &Table, row: &[Field]) -> Option<String> {
+fn find_ambiguous_time(table: &Table, row: &[Field]) -> Option<String> {
     let undeclared = table.live_indexes().filter(|(_, index)| index.time_unit.is_none());
     let mut times = undeclared.filter_map(|(_, index)| index.ts.as_ref());
     let is_ambiguous = |name: &&String| match table.column(name).and_then(|at| row.get(at)) {
-        Some(Field::Value(Value::BigInt(ms))) => exact(*ms) != ms.to_string(),
+        Some(Field::Value(Value::BigInt(ms))) => format_exact(*ms) != ms.to_string(),
         _ => false,
     };
     times.find(is_ambiguous).cloned()
@@ -228,8 +234,8 @@ async fn write_all(
     client: &Client,
     handle: &TableHandle,
     table: &Table,
-    times: Time,
-    writer: &mut Watched<'_>,
+    times: TimeColumn,
+    writer: &mut CheckedWriter<'_>,
 ) -> Result<Option<u64>> {
     let (mut written, mut last_progress) = (0u64, Instant::now());
     for pid in 0..table.partition_num {
@@ -237,18 +243,19 @@ async fn write_all(
         // Rows with the same key and timestamp, newest first.
         let mut duplicates: Vec<(Bytes, u64, Bytes)> = Vec::new();
         loop {
-            let page = client.traverse(handle, pid, handle.first_index(), PAGE, cursor).await;
+            let page = client.traverse(handle, pid, handle.first_index(), PAGE_ROWS, cursor).await;
             let page = page.map_err(|e| anyhow!("partition {pid} cannot be read: {}", e.text))?;
             for row in page.rows {
                 if duplicates.first().is_some_and(|first| (&first.0, first.1) != (&row.0, row.1)) {
-                    let Some(rows) = write(table, times, &mut duplicates, writer)? else {
+                    let Some(rows) = write_duplicates(table, times, &mut duplicates, writer)?
+                    else {
                         return Ok(None);
                     };
                     written += rows;
                 }
                 duplicates.push(row);
             }
-            if last_progress.elapsed() >= SHOW {
+            if last_progress.elapsed() >= PROGRESS_INTERVAL {
                 last_progress = Instant::now();
                 stela_terminal::tell(&format!(
                     "{written} rows, {pid} of {} partitions",
@@ -260,24 +267,26 @@ async fn write_all(
                 None => break,
             }
         }
-        let Some(rows) = write(table, times, &mut duplicates, writer)? else { return Ok(None) };
+        let Some(rows) = write_duplicates(table, times, &mut duplicates, writer)? else {
+            return Ok(None);
+        };
         written += rows;
     }
     Ok(Some(written))
 }
 
 /// Writes rows that share a key and timestamp, oldest first. Returns their count, or `None` if a timestamp would be
-/// lost (see [`fields`]).
-fn write(
+/// lost (see [`decode_fields`]).
+fn write_duplicates(
     table: &Table,
-    times: Time,
+    times: TimeColumn,
     duplicates: &mut Vec<(Bytes, u64, Bytes)>,
-    writer: &mut Watched<'_>,
+    writer: &mut CheckedWriter<'_>,
 ) -> Result<Option<u64>> {
     let number = duplicates.len() as u64;
     for row in duplicates.drain(..).rev() {
-        let Some(fields) = fields(table, times, row)? else { return Ok(None) };
-        writer.row(fields)?;
+        let Some(fields) = decode_fields(table, times, row)? else { return Ok(None) };
+        writer.write_row(fields)?;
     }
     Ok(Some(number))
 }
@@ -286,32 +295,32 @@ fn write(
 struct Target {
     path: PathBuf,
     /// The temporary file, or `None` for standard output.
-    aside: Option<PathBuf>,
+    temp_path: Option<PathBuf>,
 }
 
 impl Target {
     fn create(path: &Path) -> Result<Self> {
         if path == Path::new("-") {
-            return Ok(Self { path: path.to_owned(), aside: None });
+            return Ok(Self { path: path.to_owned(), temp_path: None });
         }
         if fs::exists(path) {
             bail!("{} exists already: name another file", path.display());
         }
         let mut temp_path = path.as_os_str().to_owned();
         temp_path.push(".part");
-        Ok(Self { path: path.to_owned(), aside: Some(temp_path.into()) })
+        Ok(Self { path: path.to_owned(), temp_path: Some(temp_path.into()) })
     }
 
-    fn rows(
+    fn open_writer(
         &mut self,
         table: &Table,
         columns: &[Column],
         for_spreadsheet: bool,
         null: Option<&str>,
-    ) -> Result<Box<dyn Rows>> {
+    ) -> Result<Box<dyn RowWriter>> {
         let is_key = |c: &Column| table.live_indexes().any(|(_, i)| i.columns.contains(&c.name));
         let keys = columns.iter().map(is_key).collect();
-        let Some(temp_path) = &self.aside else {
+        let Some(temp_path) = &self.temp_path else {
             return Ok(Box::new(
                 Csv::new(io::stdout(), columns, keys, for_spreadsheet)?.with_null(null),
             ));
@@ -344,7 +353,7 @@ impl Target {
 
     /// Syncs the complete file and renames it to its final name. Returns its size, or `None` for standard output.
     fn publish(mut self) -> Result<Option<u64>> {
-        let Some(temp_path) = self.aside.take() else { return Ok(None) };
+        let Some(temp_path) = self.temp_path.take() else { return Ok(None) };
         let disk = fs::Disk::real();
         let file = disk.open_write(&temp_path)?;
         file.sync(fs::SyncReason::Replace)?;
@@ -355,7 +364,7 @@ impl Target {
 
 impl Drop for Target {
     fn drop(&mut self) {
-        if let Some(temp_path) = self.aside.take().filter(|temp_path| fs::exists(temp_path)) {
+        if let Some(temp_path) = self.temp_path.take().filter(|temp_path| fs::exists(temp_path)) {
             // The export did not finish, so remove the partial file.
             let _ = fs::remove_file(temp_path);
         }
@@ -381,9 +390,9 @@ mod tests {
     }
 
     #[test]
-    fn a_row_has_its_time_in_some_column() {
+    fn row_timestamp_is_always_exported_in_a_column() {
         let names = |table: &Table| {
-            let time = row_time(table);
+            let time = extra_time_column(table);
             columns(table, time.as_deref()).into_iter().map(|c| c.name).collect::<Vec<_>>()
         };
         assert_eq!(names(&Table::new("t", 1, 1)), ["key", "time", "value"]);
@@ -398,19 +407,22 @@ mod tests {
         let row = || ("x".into(), 7, bytes.clone());
         let [first, second] = values.map(Field::Value);
         let time = Field::Value(Value::Timestamp(7));
-        let found = fields(&table(&timed, None), Time::Added, row()).unwrap();
+        let found = decode_fields(&table(&timed, None), TimeColumn::Added, row()).unwrap();
         assert_eq!(found, Some(vec![first, second, time]));
-        assert_eq!(fields(&table(&timed, Some("at")), Time::Own, row()).unwrap(), None);
-        let left = fields(&table(&timed, None), Time::LeftOut, row()).unwrap();
+        assert_eq!(
+            decode_fields(&table(&timed, Some("at")), TimeColumn::Own, row()).unwrap(),
+            None
+        );
+        let left = decode_fields(&table(&timed, None), TimeColumn::Omitted, row()).unwrap();
         assert_eq!(left.map(|fields| fields.len()), Some(timed.len()));
     }
 
     #[test]
-    fn a_number_that_looks_like_another_time_is_told() {
+    fn ambiguous_time_number_is_reported() {
         let table = table(&[("a", ColumnType::Varchar), ("at", ColumnType::BigInt)], Some("at"));
         let reported = |ms| {
             let row = [Value::Varchar("x".into()), Value::BigInt(ms)].map(Field::Value);
-            unclear(&table, &row)
+            find_ambiguous_time(&table, &row)
         };
         assert_eq!(reported(1_709_212_455), Some("at".into()), "it may be seconds");
         assert_eq!(reported(1_709_212_455_000), None);

@@ -14,40 +14,40 @@ use parquet::schema::types::Type;
 use stela_types::row::Value;
 use stela_types::schema::ColumnType;
 
-use super::{Column, Field, Kind, Rows};
+use super::{Column, ColumnKind, Field, RowWriter};
 
 /// The maximum number of rows in a row group.
-const GROUP: usize = 50_000;
+const MAX_GROUP_ROWS: usize = 50_000;
 /// The amount of buffered data at which a row group is written.
-const BYTES: usize = 64 << 20;
+const MAX_GROUP_BYTES: usize = 64 << 20;
 
 pub(super) struct Parquet {
-    to: SerializedFileWriter<File>,
-    kinds: Vec<Kind>,
+    writer: SerializedFileWriter<File>,
+    kinds: Vec<ColumnKind>,
     rows: Vec<Vec<Field>>,
     bytes: usize,
 }
 
-fn physical(kind: Kind) -> (Physical, ConvertedType) {
+fn parquet_type(kind: ColumnKind) -> (Physical, ConvertedType) {
     use ColumnType as C;
     match kind {
-        Kind::Bytes => (Physical::BYTE_ARRAY, ConvertedType::NONE),
-        Kind::Value(C::Bool) => (Physical::BOOLEAN, ConvertedType::NONE),
-        Kind::Value(C::SmallInt) => (Physical::INT32, ConvertedType::INT_16),
-        Kind::Value(C::Int) => (Physical::INT32, ConvertedType::NONE),
-        Kind::Value(C::BigInt) => (Physical::INT64, ConvertedType::NONE),
-        Kind::Value(C::Float) => (Physical::FLOAT, ConvertedType::NONE),
-        Kind::Value(C::Double) => (Physical::DOUBLE, ConvertedType::NONE),
-        Kind::Value(C::Varchar) => (Physical::BYTE_ARRAY, ConvertedType::UTF8),
-        Kind::Value(C::Date) => (Physical::INT32, ConvertedType::DATE),
-        Kind::Value(C::Timestamp) => (Physical::INT64, ConvertedType::TIMESTAMP_MILLIS),
+        ColumnKind::Bytes => (Physical::BYTE_ARRAY, ConvertedType::NONE),
+        ColumnKind::Value(C::Bool) => (Physical::BOOLEAN, ConvertedType::NONE),
+        ColumnKind::Value(C::SmallInt) => (Physical::INT32, ConvertedType::INT_16),
+        ColumnKind::Value(C::Int) => (Physical::INT32, ConvertedType::NONE),
+        ColumnKind::Value(C::BigInt) => (Physical::INT64, ConvertedType::NONE),
+        ColumnKind::Value(C::Float) => (Physical::FLOAT, ConvertedType::NONE),
+        ColumnKind::Value(C::Double) => (Physical::DOUBLE, ConvertedType::NONE),
+        ColumnKind::Value(C::Varchar) => (Physical::BYTE_ARRAY, ConvertedType::UTF8),
+        ColumnKind::Value(C::Date) => (Physical::INT32, ConvertedType::DATE),
+        ColumnKind::Value(C::Timestamp) => (Physical::INT64, ConvertedType::TIMESTAMP_MILLIS),
     }
 }
 
 impl Parquet {
     pub(super) fn new(file: File, columns: &[Column]) -> io::Result<Self> {
         let column = |column: &Column| {
-            let (physical, converted) = physical(column.kind);
+            let (physical, converted) = parquet_type(column.kind);
             let built = Type::primitive_type_builder(&column.name, physical);
             let built = built.with_repetition(Repetition::OPTIONAL).with_converted_type(converted);
             built.build().map(Arc::new)
@@ -60,26 +60,26 @@ impl Parquet {
         let properties = Arc::new(WriterProperties::builder().set_compression(compression).build());
         let to = SerializedFileWriter::new(file, schema, properties).map_err(io::Error::other)?;
         let kinds = columns.iter().map(|c| c.kind).collect();
-        Ok(Self { to, kinds, rows: Vec::new(), bytes: 0 })
+        Ok(Self { writer: to, kinds, rows: Vec::new(), bytes: 0 })
     }
 
-    fn write(&mut self) -> io::Result<()> {
+    fn flush_row_group(&mut self) -> io::Result<()> {
         let rows = std::mem::take(&mut self.rows);
         self.bytes = 0;
         if rows.is_empty() {
             return Ok(());
         }
-        let mut group = self.to.next_row_group().map_err(io::Error::other)?;
+        let mut group = self.writer.next_row_group().map_err(io::Error::other)?;
         for (at, kind) in self.kinds.iter().enumerate() {
             let fields = rows.iter().map(|row| row.get(at));
-            column(&mut group, *kind, fields).map_err(io::Error::other)?;
+            write_column(&mut group, *kind, fields).map_err(io::Error::other)?;
         }
         group.close().map(drop).map_err(io::Error::other)
     }
 }
 
-impl Rows for Parquet {
-    fn row(&mut self, row: Vec<Field>) -> io::Result<()> {
+impl RowWriter for Parquet {
+    fn write_row(&mut self, row: Vec<Field>) -> io::Result<()> {
         self.bytes += row
             .iter()
             .map(|field| match field {
@@ -89,23 +89,27 @@ impl Rows for Parquet {
             })
             .sum::<usize>();
         self.rows.push(row);
-        if self.rows.len() >= GROUP || self.bytes >= BYTES { self.write() } else { Ok(()) }
+        if self.rows.len() >= MAX_GROUP_ROWS || self.bytes >= MAX_GROUP_BYTES {
+            self.flush_row_group()
+        } else {
+            Ok(())
+        }
     }
 
     fn finish(mut self: Box<Self>) -> io::Result<()> {
-        self.write()?;
-        self.to.close().map(drop).map_err(io::Error::other)
+        self.flush_row_group()?;
+        self.writer.close().map(drop).map_err(io::Error::other)
     }
 }
 
-type Written = parquet::errors::Result<()>;
+type WriteResult = parquet::errors::Result<()>;
 
 /// Writes one column of a row group. A field whose type differs from its column's is written as null.
-fn column<'a>(
+fn write_column<'a>(
     group: &mut SerializedRowGroupWriter<'_, File>,
-    kind: Kind,
+    kind: ColumnKind,
     fields: impl Iterator<Item = Option<&'a Field>>,
-) -> Written {
+) -> WriteResult {
     macro_rules! typed {
         ($type:ty, $($pattern:pat => $value:expr),+) => {
             write::<$type>(group, fields.map(|field| match field {
@@ -115,7 +119,7 @@ fn column<'a>(
         };
     }
     use Field::Value as V;
-    match physical(kind).0 {
+    match parquet_type(kind).0 {
         Physical::BOOLEAN => typed!(BoolType, V(Value::Bool(v)) => *v),
         Physical::INT32 => typed!(
             Int32Type,
@@ -136,7 +140,7 @@ fn column<'a>(
 fn write<T: DataType>(
     group: &mut SerializedRowGroupWriter<'_, File>,
     fields: impl Iterator<Item = Option<T::T>>,
-) -> Written {
+) -> WriteResult {
     let fields: Vec<Option<T::T>> = fields.collect();
     let definition_levels: Vec<i16> =
         fields.iter().map(|field| i16::from(field.is_some())).collect();
@@ -155,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_type_comes_back() {
+    fn every_type_round_trips() {
         use ColumnType as C;
         let values = [
             (C::Bool, Value::Bool(true), "true"),
@@ -168,12 +172,12 @@ mod tests {
             (C::Date, Value::Date(19_782), "2024-02-29"),
             (C::Timestamp, Value::Timestamp(1_709_212_455_678), "2024-02-29 13:14:15.678 +00:00"),
         ];
-        let column = |(at, kind)| Column { name: format!("c{at}"), kind: Kind::Value(kind) };
+        let column = |(at, kind)| Column { name: format!("c{at}"), kind: ColumnKind::Value(kind) };
         let columns: Vec<Column> = values.iter().map(|v| v.0).enumerate().map(column).collect();
         let file = tempfile::tempfile().unwrap();
         let mut rows = Box::new(Parquet::new(file.try_clone().unwrap(), &columns).unwrap());
-        rows.row(values.iter().map(|v| Field::Value(v.1.clone())).collect()).unwrap();
-        rows.row(values.iter().map(|_| Field::Value(Value::Null)).collect()).unwrap();
+        rows.write_row(values.iter().map(|v| Field::Value(v.1.clone())).collect()).unwrap();
+        rows.write_row(values.iter().map(|_| Field::Value(Value::Null)).collect()).unwrap();
         rows.finish().unwrap();
         let read = SerializedFileReader::new(file).unwrap();
         let rows: Vec<Vec<String>> = read

@@ -11,14 +11,14 @@ use stela_client::{Row, TableHandle, WriteError};
 use stela_common::clock::wall_ms;
 use tokio::sync::mpsc;
 
-use super::mapping::{InvalidRow, Mapping, Placed};
+use super::mapping::{InvalidRow, MappedRow, Mapping};
 use super::record::{InvalidRecord, NextRecord, Record};
 use super::source::Source;
 
 /// The size in bytes at which a batch is sent, whatever its number of rows.
-const BYTES: usize = 1 << 20;
+const MAX_BATCH_BYTES: usize = 1 << 20;
 /// The number of batches that may wait to be sent.
-const WAITING: usize = 4;
+const MAX_QUEUED_BATCHES: usize = 4;
 
 /// Rows that are sent together, each with its line number.
 #[derive(Debug, Default)]
@@ -31,7 +31,7 @@ pub(super) struct Batch {
     pub(super) short: u64,
     /// Whether the first row has the same key and timestamp as the last row of the previous batch. Such rows must be
     /// written in order.
-    pub(super) follows: bool,
+    pub(super) continues_previous: bool,
 }
 
 impl Batch {
@@ -53,7 +53,7 @@ pub(super) struct LineRange {
 
 /// The outcome of a batch.
 #[derive(Default)]
-pub(super) struct Done {
+pub(super) struct BatchOutcome {
     /// The number of stored rows.
     pub(super) stored: u64,
     /// The rows that the table rejected, as line number and reason.
@@ -64,12 +64,12 @@ pub(super) struct Done {
 
 /// A message from the reader thread.
 #[derive(Debug)]
-pub(super) enum Read {
+pub(super) enum ReadEvent {
     Batch(Batch),
     /// A record that is not a valid row.
     Bad {
         line: u64,
-        why: String,
+        reason: String,
     },
     /// Reading stopped at an invalid row because of `--strict`.
     Stopped,
@@ -78,7 +78,7 @@ pub(super) enum Read {
 }
 
 /// A source of records, with the mapping that converts them to rows.
-pub(super) struct Rows {
+pub(super) struct RowReader {
     pub(super) source: Source,
     pub(super) mapping: Mapping,
     /// The line at which reading stops, if the file has a trailer.
@@ -87,7 +87,7 @@ pub(super) struct Rows {
     pub(super) encoding: Option<&'static encoding_rs::Encoding>,
 }
 
-impl Rows {
+impl RowReader {
     /// Reads the next record. Returns `None` at the end of the rows.
     pub(super) fn next(&mut self, record: &mut Record) -> io::Result<Option<NextRecord>> {
         let Some((line, found)) = self.source.next(record)? else { return Ok(None) };
@@ -106,27 +106,27 @@ impl Rows {
 
 /// Controls how rows are batched.
 #[derive(Clone, Copy)]
-pub(super) struct Gather {
+pub(super) struct BatchOptions {
     /// The maximum number of rows in a batch.
-    pub(super) most: usize,
+    pub(super) max_rows: usize,
     /// Whether a bad row stops the import.
     pub(super) strict: bool,
 }
 
 /// Starts the reader thread and returns the channel of its events.
-pub(super) fn read(
-    rows: Rows,
+pub(super) fn spawn_reader(
+    rows: RowReader,
     table: Arc<TableHandle>,
-    options: Gather,
-) -> Result<mpsc::Receiver<Read>> {
-    let (sender, receiver) = mpsc::channel(WAITING);
+    options: BatchOptions,
+) -> Result<mpsc::Receiver<ReadEvent>> {
+    let (sender, receiver) = mpsc::channel(MAX_QUEUED_BATCHES);
     let run = move || {
         let mut rows = rows;
         let mapping = rows.mapping.clone();
         let row = |record: &Record| mapping.row(&table, record, wall_ms());
         let next = |record: &mut Record| rows.next(record);
         // A send fails only if the receiver is gone, in which case the result is not needed.
-        let _ = gathered(next, row, options, |read| sender.blocking_send(read));
+        let _ = read_batches(next, row, options, |read| sender.blocking_send(read));
     };
     std::thread::Builder::new()
         .name("stela-import".into())
@@ -136,11 +136,11 @@ pub(super) fn read(
 }
 
 /// Converts the records from `next` to rows and passes them to `send` in batches.
-fn gathered<E>(
+fn read_batches<E>(
     mut next: impl FnMut(&mut Record) -> io::Result<Option<NextRecord>>,
-    row: impl Fn(&Record) -> Result<Placed, InvalidRow>,
-    Gather { most, strict }: Gather,
-    mut send: impl FnMut(Read) -> Result<(), E>,
+    row: impl Fn(&Record) -> Result<MappedRow, InvalidRow>,
+    BatchOptions { max_rows: most, strict }: BatchOptions,
+    mut send: impl FnMut(ReadEvent) -> Result<(), E>,
 ) -> Result<(), E> {
     let (mut batch, mut bytes, mut record) = (Batch::default(), 0, Record::default());
     // The key and timestamp of the previous row.
@@ -149,12 +149,12 @@ fn gathered<E>(
         let (line, found) = match next(&mut record) {
             Ok(Some(found)) => found,
             Ok(None) => break None,
-            Err(error) => break Some(Read::Failed(error.to_string())),
+            Err(error) => break Some(ReadEvent::Failed(error.to_string())),
         };
         match found.map_err(InvalidRow::from).and_then(|()| row(&record)) {
-            Ok(Placed { row, time, expired, short }) => {
+            Ok(MappedRow { row, time, expired, short }) => {
                 let key_and_time = row.dimensions.first().map(|(_, key)| (key.clone(), time));
-                batch.follows |= batch.rows.is_empty() && key_and_time == last;
+                batch.continues_previous |= batch.rows.is_empty() && key_and_time == last;
                 last = key_and_time;
                 bytes += row.value.len()
                     + row.dimensions.iter().map(|(_, key)| key.len()).sum::<usize>();
@@ -164,19 +164,19 @@ fn gathered<E>(
                 batch.rows.push(row);
             }
             Err(error) => {
-                send(Read::Bad { line, why: error.to_string() })?;
+                send(ReadEvent::Bad { line, reason: error.to_string() })?;
                 if strict {
-                    break Some(Read::Stopped);
+                    break Some(ReadEvent::Stopped);
                 }
             }
         }
-        if batch.rows.len() >= most || bytes >= BYTES {
-            send(Read::Batch(std::mem::take(&mut batch)))?;
+        if batch.rows.len() >= most || bytes >= MAX_BATCH_BYTES {
+            send(ReadEvent::Batch(std::mem::take(&mut batch)))?;
             bytes = 0;
         }
     };
     if !batch.rows.is_empty() {
-        send(Read::Batch(batch))?;
+        send(ReadEvent::Batch(batch))?;
     }
     end.map_or(Ok(()), send)
 }
@@ -196,27 +196,29 @@ mod tests {
             let dimensions = vec![(0, b"k".to_vec().into())];
             let time = u64::from(value[0]);
             let row = Row { time, dimensions, value: value.into() };
-            Ok(Placed { row, time, expired: false, short: false })
+            Ok(MappedRow { row, time, expired: false, short: false })
         };
         let mut source = text(csv);
         let mut events = Vec::new();
         let send = |read| {
             events.push(match read {
-                Read::Batch(batch) if batch.follows => format!("follows: {:?}", batch.lines),
-                Read::Batch(batch) => format!("{:?}", batch.lines),
-                Read::Bad { line, .. } => format!("bad {line}"),
-                Read::Stopped => "stopped".into(),
-                Read::Failed(why) => why,
+                ReadEvent::Batch(batch) if batch.continues_previous => {
+                    format!("follows: {:?}", batch.lines)
+                }
+                ReadEvent::Batch(batch) => format!("{:?}", batch.lines),
+                ReadEvent::Bad { line, .. } => format!("bad {line}"),
+                ReadEvent::Stopped => "stopped".into(),
+                ReadEvent::Failed(why) => why,
             });
             Ok::<(), ()>(())
         };
-        gathered(|record| source.next(record), row, Gather { most: max_rows, strict }, send)
+        read_batches(|record| source.next(record), row, BatchOptions { max_rows, strict }, send)
             .unwrap();
         events
     }
 
     #[test]
-    fn rows_are_gathered_and_bad_ones_told() {
+    fn rows_are_batched_and_bad_rows_reported() {
         assert_eq!(gather("a\nb\nx\nc\n\nd\n", 2, false), ["[1, 2]", "bad 3", "[4, 6]"]);
         assert_eq!(gather("", 2, false), [""; 0]);
     }
@@ -234,7 +236,7 @@ mod tests {
 
     #[test]
     fn a_batch_is_bounded_in_bytes() {
-        let big = "v".repeat(BYTES / 2);
+        let big = "v".repeat(MAX_BATCH_BYTES / 2);
         let events = gather(&format!("{big}\n{big}\n{big}\n"), 100, false);
         assert_eq!(events, ["[1, 2]", "follows: [3]"]);
     }

@@ -24,7 +24,7 @@ impl Columns {
     }
 
     /// Takes the column names from a header, ignoring a leading `#`.
-    pub(super) fn of_header(header: &Record) -> Self {
+    pub(super) fn from_header(header: &Record) -> Self {
         let mut names = header.texts();
         if let Some(first) = names.first_mut() {
             *first = first.trim_start_matches('#').trim_start().to_owned();
@@ -42,14 +42,14 @@ impl Columns {
     }
 
     /// Whether the columns have names.
-    pub(super) fn named(&self) -> bool {
+    pub(super) fn has_names(&self) -> bool {
         !self.names.is_empty()
     }
 
     /// Formats the column names for messages.
     pub(super) fn list(&self) -> String {
         let names = self.names.join(", ");
-        if self.named() {
+        if self.has_names() {
             stela_terminal::print::quoted(&names, 400)
         } else {
             format!("columns 1 to {}", self.width)
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn a_column_that_is_not_there_is_refused_with_those_that_are() {
+    fn unknown_column_error_lists_existing_columns() {
         let columns = columns(&["a", "b", "b"]);
         for bad in ["c", "0", "4", ""] {
             let message = columns.find("key", bad).unwrap_err().to_string();

@@ -7,8 +7,8 @@
 
 use std::io;
 
-use super::lines::{LONGEST, Lines};
-use super::record::{InvalidRecord, Kind, NextRecord, Record};
+use super::lines::{Lines, MAX_LINE_BYTES};
+use super::record::{FieldKind, InvalidRecord, NextRecord, Record};
 use stela_terminal::print;
 
 /// The field separator.
@@ -16,16 +16,16 @@ use stela_terminal::print;
 pub(super) struct Delimiter {
     pub(super) byte: u8,
     /// Whether consecutive separators count as one, as in space-aligned columns.
-    pub(super) runs: bool,
+    pub(super) merges_runs: bool,
 }
 
 impl Delimiter {
     pub(super) const fn byte(byte: u8) -> Self {
-        Self { byte, runs: false }
+        Self { byte, merges_runs: false }
     }
 
     /// Any run of spaces.
-    pub(super) const BLANKS: Self = Self { byte: b' ', runs: true };
+    pub(super) const BLANKS: Self = Self { byte: b' ', merges_runs: true };
 
     /// Returns the name of the separator for messages.
     pub(super) fn name(self) -> String {
@@ -43,37 +43,37 @@ pub(super) struct Csv {
     delimiter: Delimiter,
     /// A quote opened before this line is known to stay unclosed. Remembering this means that each line is searched for
     /// a closing quote only once.
-    open_until: u64,
+    unclosed_before_line: u64,
 }
 
 impl Csv {
     pub(super) fn new(lines: Lines, delimiter: Delimiter) -> Self {
-        Self { lines, delimiter, open_until: 0 }
+        Self { lines, delimiter, unclosed_before_line: 0 }
     }
 
     /// Whether fields are separated by runs of spaces, which makes empty fields undetectable.
     pub(super) fn hides_empty_fields(&self) -> bool {
-        self.delimiter.runs
+        self.delimiter.merges_runs
     }
 
     /// Whether the last record was an unterminated line at the end of the input.
-    pub(super) fn is_cut(&self) -> bool {
-        self.lines.is_cut()
+    pub(super) fn is_truncated(&self) -> bool {
+        self.lines.is_truncated()
     }
 
     /// Reads the next record. Returns the number of its first line and whether it is valid.
     pub(super) fn next(&mut self, record: &mut Record) -> io::Result<Option<NextRecord>> {
         loop {
             let number = self.lines.number();
-            let Some(line) = self.lines.get(0)? else { return Ok(None) };
+            let Some(line) = self.lines.peek_line(0)? else { return Ok(None) };
             if split(line, self.delimiter, record) {
-                self.lines.take(1)?;
+                self.lines.skip_lines(1)?;
                 if record.is_blank() {
                     continue;
                 }
                 return Ok(Some((number, Ok(()))));
             }
-            let count = self.closed()?;
+            let count = self.find_record_end()?;
             let text = self.lines.joined(count.unwrap_or(1));
             let found = if count.is_some() {
                 split(text, self.delimiter, record);
@@ -82,28 +82,28 @@ impl Csv {
                 let excerpt = print::quoted(&String::from_utf8_lossy(text), print::QUOTED);
                 Err(InvalidRecord::UnclosedQuote { excerpt })
             };
-            self.lines.take(count.unwrap_or(1) as u64)?;
+            self.lines.skip_lines(count.unwrap_or(1) as u64)?;
             return Ok(Some((number, found)));
         }
     }
 
     /// Returns the number of lines in a record whose first line ends inside a quoted field, or `None` if the quote is
     /// never closed.
-    fn closed(&mut self) -> io::Result<Option<usize>> {
+    fn find_record_end(&mut self) -> io::Result<Option<usize>> {
         let mut count = 1;
-        if self.lines.number() < self.open_until {
+        if self.lines.number() < self.unclosed_before_line {
             return Ok(None);
         }
-        while self.lines.ahead() <= LONGEST {
-            let Some(line) = self.lines.get(count)? else { break };
+        while self.lines.lookahead_bytes() <= MAX_LINE_BYTES {
+            let Some(line) = self.lines.peek_line(count)? else { break };
             count += 1;
-            match goes_on(line, self.delimiter) {
+            match scan_continuation(line, self.delimiter) {
                 Quote::Open => {}
                 Quote::Closed => return Ok(Some(count)),
-                Quote::Astray => break,
+                Quote::Misplaced => break,
             }
         }
-        self.open_until = self.lines.number() + count as u64 - 1;
+        self.unclosed_before_line = self.lines.number() + count as u64 - 1;
         Ok(None)
     }
 }
@@ -114,11 +114,11 @@ enum Quote {
     Open,
     Closed,
     /// The line has a misplaced quote, so the field cannot have started on an earlier line.
-    Astray,
+    Misplaced,
 }
 
 /// Scans a line that starts inside a quoted field.
-fn goes_on(line: &[u8], delimiter: Delimiter) -> Quote {
+fn scan_continuation(line: &[u8], delimiter: Delimiter) -> Quote {
     let mut rest = line;
     loop {
         let Some(at) = find(b'"', rest) else { return Quote::Open };
@@ -127,13 +127,13 @@ fn goes_on(line: &[u8], delimiter: Delimiter) -> Quote {
             rest = more;
             continue;
         }
-        return match after_blanks(rest, delimiter) {
+        return match skip_spaces(rest, delimiter) {
             [] => Quote::Closed,
             [next, rest @ ..] if *next == delimiter.byte => {
                 let closed = split(rest, delimiter, &mut Record::default());
                 if closed { Quote::Closed } else { Quote::Open }
             }
-            _ => Quote::Astray,
+            _ => Quote::Misplaced,
         };
     }
 }
@@ -141,24 +141,29 @@ fn goes_on(line: &[u8], delimiter: Delimiter) -> Quote {
 /// Splits `text` into fields. Returns `false` if it ends inside a quoted field.
 fn split(text: &[u8], delimiter: Delimiter, record: &mut Record) -> bool {
     record.clear();
-    let mut rest = if delimiter.runs { text.trim_ascii() } else { text };
+    let mut rest = if delimiter.merges_runs { text.trim_ascii() } else { text };
     let mut open = false;
     loop {
-        let Some(end) = field(rest, delimiter, record, &mut open) else { return false };
+        let Some(end) = parse_field(rest, delimiter, record, &mut open) else { return false };
         let Some((_, more)) = rest.split_at(end).1.split_first() else { return true };
-        rest = if delimiter.runs { more.trim_ascii_start() } else { more };
+        rest = if delimiter.merges_runs { more.trim_ascii_start() } else { more };
     }
 }
 
 /// Appends the first field of `text` to the record and returns its end offset, or `None` if it has an unclosed quote.
-/// See [`closing`] for `open`.
-fn field(text: &[u8], delimiter: Delimiter, record: &mut Record, open: &mut bool) -> Option<usize> {
+/// See [`find_closing_quote`] for `open`.
+fn parse_field(
+    text: &[u8],
+    delimiter: Delimiter,
+    record: &mut Record,
+    open: &mut bool,
+) -> Option<usize> {
     let end = find(delimiter.byte, text).unwrap_or(text.len());
-    let inner = after_blanks(text, delimiter);
+    let inner = skip_spaces(text, delimiter);
     if let Some(quoted) = inner.strip_prefix(b"\"") {
-        if let Some(length) = closing(quoted, delimiter, open) {
+        if let Some(length) = find_closing_quote(quoted, delimiter, open) {
             unquote(&quoted[..length], record);
-            let rest = after_blanks(&quoted[length + 1..], delimiter);
+            let rest = skip_spaces(&quoted[length + 1..], delimiter);
             return Some(text.len() - rest.len());
         }
         let quotes = text[..end].iter().filter(|c| **c == b'"').count();
@@ -166,7 +171,7 @@ fn field(text: &[u8], delimiter: Delimiter, record: &mut Record, open: &mut bool
             return None;
         }
     }
-    record.push(&text[..end], Kind::Plain);
+    record.push(&text[..end], FieldKind::Plain);
     Some(end)
 }
 
@@ -176,7 +181,7 @@ fn field(text: &[u8], delimiter: Delimiter, record: &mut Record, open: &mut bool
 /// `open` is set once an earlier field of the text was found to be unclosed. That search has already seen all later
 /// quotes, so only the quotes at the start of this field can close it. This keeps parsing linear, however many quotes
 /// the text has.
-fn closing(text: &[u8], delimiter: Delimiter, open: &mut bool) -> Option<usize> {
+fn find_closing_quote(text: &[u8], delimiter: Delimiter, open: &mut bool) -> Option<usize> {
     let mut at = 0;
     loop {
         if *open && text.get(at) != Some(&b'"') {
@@ -190,7 +195,7 @@ fn closing(text: &[u8], delimiter: Delimiter, open: &mut bool) -> Option<usize> 
         let rest = &text[at + 1..];
         if rest.first() == Some(&b'"') {
             at += 2;
-        } else if after_blanks(rest, delimiter).first().is_none_or(|c| *c == delimiter.byte) {
+        } else if skip_spaces(rest, delimiter).first().is_none_or(|c| *c == delimiter.byte) {
             return Some(at);
         } else {
             at += 1;
@@ -201,15 +206,15 @@ fn closing(text: &[u8], delimiter: Delimiter, open: &mut bool) -> Option<usize> 
 /// Appends a field to the record, replacing each doubled quote with a single one.
 fn unquote(mut text: &[u8], record: &mut Record) {
     while let Some(at) = find(b'"', text) {
-        record.add(&text[..=at]);
+        record.append(&text[..=at]);
         text = &text[at + 1..];
         text = text.strip_prefix(b"\"").unwrap_or(text);
     }
-    record.push(text, Kind::Exact);
+    record.push(text, FieldKind::Exact);
 }
 
 /// Skips the spaces that are allowed next to a quote.
-fn after_blanks(text: &[u8], delimiter: Delimiter) -> &[u8] {
+fn skip_spaces(text: &[u8], delimiter: Delimiter) -> &[u8] {
     let blanks = text.iter().take_while(|c| **c == b' ' && delimiter.byte != b' ').count();
     &text[blanks..]
 }
@@ -279,7 +284,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_quote_that_is_not_closed_costs_its_own_line_only() {
+    fn unclosed_quote_invalidates_only_its_own_line() {
         let (b, c) = (row(3, &["b", "2"]), row(4, &["c", "3"]));
         assert_eq!(
             all(text("k,v\na,\"5 inch\nb,2\nc,3\n")),
@@ -304,7 +309,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn many_open_quotes_take_no_longer_than_their_lines() {
+    fn many_unclosed_quotes_parse_in_linear_time() {
         for line in ["k,\"5 inch\n", "k\",\"5 inch\n"] {
             let found = all(text(&line.repeat(200_000)));
             assert!(found.len() == 200_000 && found.iter().all(|(_, fields)| fields.is_empty()));
@@ -313,7 +318,7 @@ pub(super) mod tests {
 
     /// Guards against searching to the end of the line for every quote.
     #[test]
-    fn many_quotes_in_a_line_take_no_longer_than_it() {
+    fn many_quotes_in_a_line_parse_in_linear_time() {
         for fields in ["\"a\"b,", " \"a,"] {
             let found = all(text(&fields.repeat(200_000)));
             assert_eq!(found[0].1.len(), 200_001, "{fields}");
@@ -322,12 +327,12 @@ pub(super) mod tests {
 
     /// Checks exhaustively on short lines that state carried over from earlier fields does not change later ones.
     #[test]
-    fn a_line_is_split_as_if_each_field_was_searched_for_itself() {
+    fn split_matches_parsing_each_field_independently() {
         let (letters, comma) = (b"\", a", Delimiter::byte(b','));
         let alone = |mut rest: &[u8]| {
             let mut record = Record::default();
             loop {
-                let Some(end) = field(rest, comma, &mut record, &mut false) else {
+                let Some(end) = parse_field(rest, comma, &mut record, &mut false) else {
                     return (false, record);
                 };
                 let Some((_, more)) = rest[end..].split_first() else { return (true, record) };
@@ -344,7 +349,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn columns_that_are_aligned_with_blanks() {
+    fn space_aligned_columns_are_split() {
         let rows = "  1958   3  315.70 \n\"New York\"  4 5\n\n";
         assert_eq!(
             all(separated(rows, Delimiter::BLANKS)),

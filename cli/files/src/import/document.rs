@@ -12,11 +12,11 @@ use super::json::Fields;
 use super::record::{NextRecord, Record};
 
 /// The number of parsed rows that may wait in the channel.
-const WAITING: usize = 64;
+const MAX_QUEUED_ROWS: usize = 64;
 
 /// The location of the rows in a document.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum Place {
+pub(super) enum RowLocation {
     /// The document is a sequence of objects, and each is a row.
     Top,
     /// The rows are in the array at this `jq` path, such as `.data`. The root is `.`.
@@ -34,13 +34,13 @@ pub(super) struct Document {
 impl Document {
     pub(super) fn new(
         text: Box<dyn Read + Send>,
-        location: Place,
+        location: RowLocation,
         columns: &[String],
     ) -> io::Result<Self> {
-        let (send, rows) = sync_channel(WAITING);
+        let (send, rows) = sync_channel(MAX_QUEUED_ROWS);
         let run = move || {
             let mut take = |path: &str, row: Box<RawValue>| match &location {
-                Place::List(list) if path != list => true,
+                RowLocation::List(list) if path != list => true,
                 // If the receiver is gone, the remaining rows are not needed.
                 _ => send.send(Ok(row)).is_ok(),
             };
@@ -64,11 +64,11 @@ impl Document {
 /// Calls `take` with each row of a document until it returns `false`.
 pub(super) fn rows(
     text: Box<dyn Read + Send>,
-    location: &Place,
+    location: &RowLocation,
     take: &mut dyn FnMut(&str, Box<RawValue>) -> bool,
 ) -> io::Result<()> {
     let text = BufReader::with_capacity(256 << 10, text);
-    if *location == Place::Top {
+    if *location == RowLocation::Top {
         for row in serde_json::Deserializer::from_reader(text).into_iter() {
             if !take("", row?) {
                 break;
@@ -77,8 +77,8 @@ pub(super) fn rows(
         return Ok(());
     }
     let mut from = serde_json::Deserializer::from_reader(text);
-    let mut seen = Lists { take, other: None };
-    Part { path: String::new(), seen: &mut seen }.deserialize(&mut from)?;
+    let mut seen = ElementCallbacks { take, other: None };
+    NodeVisitor { path: String::new(), callbacks: &mut seen }.deserialize(&mut from)?;
     Ok(from.end()?)
 }
 
@@ -95,7 +95,7 @@ pub(super) struct Contents {
 ///
 /// # Errors
 /// Fails if the text is not JSON or is truncated. `contents` keeps what was found before the error.
-pub(super) fn look(
+pub(super) fn scan_arrays(
     text: Box<dyn Read + Send>,
     contents: &mut Contents,
     row: &mut dyn FnMut(&str, &RawValue),
@@ -110,13 +110,13 @@ pub(super) fn look(
         }
         true
     };
-    let mut seen = Lists {
+    let mut seen = ElementCallbacks {
         take: &mut take,
         other: Some(&mut |path, is_list| {
             other.get_or_insert_with(|| (path.to_owned(), is_list));
         }),
     };
-    Part { path: String::new(), seen: &mut seen }.deserialize(&mut from)?;
+    NodeVisitor { path: String::new(), callbacks: &mut seen }.deserialize(&mut from)?;
     Ok(from.end()?)
 }
 
@@ -128,29 +128,29 @@ pub(super) fn is_sequence(head: &[u8]) -> bool {
 }
 
 /// A callback that receives the path of an array with a non-object element, and whether that element is an array.
-type Other<'a> = dyn FnMut(&str, bool) + 'a;
+type NonObjectCallback<'a> = dyn FnMut(&str, bool) + 'a;
 
 /// The callbacks for the array elements of a document.
-struct Lists<'a> {
+struct ElementCallbacks<'a> {
     take: &'a mut dyn FnMut(&str, Box<RawValue>) -> bool,
     /// Receives non-object elements. If `None`, they are passed to `take` and become bad rows.
-    other: Option<&'a mut Other<'a>>,
+    other: Option<&'a mut NonObjectCallback<'a>>,
 }
 
 /// Visits the value at `path` in a document.
-struct Part<'a, 'b> {
+struct NodeVisitor<'a, 'b> {
     path: String,
-    seen: &'a mut Lists<'b>,
+    callbacks: &'a mut ElementCallbacks<'b>,
 }
 
-impl<'de> DeserializeSeed<'de> for Part<'_, '_> {
+impl<'de> DeserializeSeed<'de> for NodeVisitor<'_, '_> {
     type Value = ();
     fn deserialize<D: Deserializer<'de>>(self, from: D) -> Result<(), D::Error> {
         from.deserialize_any(self)
     }
 }
 
-impl<'de> Visitor<'de> for Part<'_, '_> {
+impl<'de> Visitor<'de> for NodeVisitor<'_, '_> {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -167,7 +167,7 @@ impl<'de> Visitor<'de> for Part<'_, '_> {
                     format!("{}[{name:?}]", if self.path.is_empty() { "." } else { &self.path })
                 }
             };
-            map.next_value_seed(Part { path, seen: &mut *self.seen })?;
+            map.next_value_seed(NodeVisitor { path, callbacks: &mut *self.callbacks })?;
         }
         Ok(())
     }
@@ -175,10 +175,10 @@ impl<'de> Visitor<'de> for Part<'_, '_> {
     fn visit_seq<S: SeqAccess<'de>>(self, mut list: S) -> Result<(), S::Error> {
         let path = if self.path.is_empty() { "." } else { &self.path };
         while let Some(element) = list.next_element::<Box<RawValue>>()? {
-            let other = self.seen.other.as_mut().filter(|_| !element.get().starts_with('{'));
+            let other = self.callbacks.other.as_mut().filter(|_| !element.get().starts_with('{'));
             if let Some(other) = other {
                 other(path, element.get().starts_with('['));
-            } else if !(self.seen.take)(path, element) {
+            } else if !(self.callbacks.take)(path, element) {
                 return Err(serde::de::Error::custom("the rest is not needed"));
             }
         }
@@ -206,7 +206,7 @@ impl<'de> Visitor<'de> for Part<'_, '_> {
 }
 
 /// Suggests a `jq` command that extracts rows from a document that has no array of objects.
-pub(super) fn cure(contents: &Contents, file: &str) -> String {
+pub(super) fn suggest_jq_command(contents: &Contents, file: &str) -> String {
     let rest = format!("{file} | stela import ... -");
     match &contents.other {
         Some((list, true)) => format!("jq -r '{list}[] | @csv' {rest}"),
@@ -224,17 +224,18 @@ pub(super) fn cure(contents: &Contents, file: &str) -> String {
 mod tests {
     use super::*;
 
-    fn of(text: &str) -> Box<dyn Read + Send> {
+    fn reader(text: &str) -> Box<dyn Read + Send> {
         Box::new(io::Cursor::new(text.as_bytes().to_vec()))
     }
 
     fn contents(text: &str) -> io::Result<Contents> {
         let mut contents = Contents::default();
-        look(of(text), &mut contents, &mut |_, _| {}).map(|()| contents)
+        scan_arrays(reader(text), &mut contents, &mut |_, _| {}).map(|()| contents)
     }
 
-    fn rows(text: &str, location: Place) -> Vec<String> {
-        let mut document = Document::new(of(text), location, &["t".into(), "v".into()]).unwrap();
+    fn rows(text: &str, location: RowLocation) -> Vec<String> {
+        let mut document =
+            Document::new(reader(text), location, &["t".into(), "v".into()]).unwrap();
         let (mut record, mut rows) = (Record::default(), vec![]);
         loop {
             match document.next(&mut record) {
@@ -256,11 +257,11 @@ mod tests {
         let text = "{\"meta\":{\"n\":2,\"x\":null},\"data\":[\n{\"t\":1,\"v\":[{\"a\":1}]},\n{\"v\":\"x\",\"t\":2}],\"ok\":true}";
         let found = contents(text).unwrap();
         assert_eq!(found.lists, [(".data".to_owned(), 2)]);
-        assert_eq!(rows(text, Place::List(".data".into())), ["1 1|[{\"a\":1}]", "2 2|x"]);
-        assert_eq!(rows("[{\"t\":1},{\"t\":2}]", Place::List(".".into())), ["1 1|", "2 2|"]);
-        let mixed = rows("[{\"t\":1},7,{\"t\":2}]", Place::List(".".into()));
+        assert_eq!(rows(text, RowLocation::List(".data".into())), ["1 1|[{\"a\":1}]", "2 2|x"]);
+        assert_eq!(rows("[{\"t\":1},{\"t\":2}]", RowLocation::List(".".into())), ["1 1|", "2 2|"]);
+        let mixed = rows("[{\"t\":1},7,{\"t\":2}]", RowLocation::List(".".into()));
         assert!(mixed.len() == 3 && mixed[1].starts_with("not a JSON object"), "{mixed:?}");
-        let broken = rows("[{\"t\":1},{\"t\":", Place::List(".".into()));
+        let broken = rows("[{\"t\":1},{\"t\":", RowLocation::List(".".into()));
         assert!(broken[0] == "1 1|" && broken[1].starts_with("cannot read"), "{broken:?}");
     }
 
@@ -268,12 +269,12 @@ mod tests {
     fn objects_may_follow_each_other() {
         let text = "{\n \"t\": 1\n}\n{\n \"t\": 2\n}\n";
         assert!(is_sequence(text.as_bytes()) && !is_sequence(b"{\"data\":[{},{}]}"));
-        assert_eq!(rows(text, Place::Top), ["1 1|", "2 2|"]);
+        assert_eq!(rows(text, RowLocation::Top), ["1 1|", "2 2|"]);
     }
 
     #[test]
-    fn what_has_no_rows_is_told_with_the_command_that_makes_them() {
-        let suggestion = |text| cure(&contents(text).unwrap(), "x.json");
+    fn document_without_rows_gets_a_jq_suggestion() {
+        let suggestion = |text| suggest_jq_command(&contents(text).unwrap(), "x.json");
         let columns = suggestion("{\"hourly\":{\"time\":[1,2],\"celsius\":[3,4]}}");
         assert!(columns.contains("jq -c '.hourly | range(.time | length) as $i"), "{columns}");
         assert!(

@@ -10,12 +10,12 @@ use stela_test_support::{Act, Metadata, Nameserver, Tablet, table_row};
 use stela_types::schema::{Column, ColumnType, Index, Table};
 
 use super::csv::{Csv, Delimiter};
-use super::input::Text;
+use super::input::TextEncoding;
 use super::lines::Lines;
-use super::mapping::{Decimal, Numbers, Wanted};
+use super::mapping::{Decimal, MappingOptions, NumberFormat};
 use super::plan::{Flags, Plan};
 use super::record::Record;
-use super::time::{Reading, Unit};
+use super::time::{TimeParser, Unit};
 
 /// The tables into which files are imported: one without a schema, and one with a column of each type.
 pub struct Importer {
@@ -77,12 +77,12 @@ impl Importer {
         let format = [None, None, Some("day-first"), Some("month-first"), Some("%d.%m.%y %H:%M")];
         let encoding = encoding_rs::SHIFT_JIS;
         let flags = Flags {
-            wanted: Wanted {
+            mapping_options: MappingOptions {
                 key: column("1"),
                 key_value: None,
                 time: column("2"),
                 value: column("3"),
-                numbers: Numbers {
+                numbers: NumberFormat {
                     decimal: decimal[usize::from(shape >> 1 & 3)],
                     nulls: vec!["?".into()],
                 },
@@ -94,14 +94,21 @@ impl Importer {
             skip: (shape & 32 != 0).then_some(1),
             delimiter: [None, None, Some(Delimiter::BLANKS), Some(Delimiter::byte(b';'))]
                 [usize::from(shape >> 6)],
-            text: [Text::Unicode, Text::Binary, Text::Other(encoding)][usize::from(text % 3)],
-            times: Reading::given(unit[usize::from(times % 5)], format[usize::from(times / 5 % 5)])
-                .expect("the pattern is valid"),
+            text_encoding: [
+                TextEncoding::Unicode,
+                TextEncoding::Binary,
+                TextEncoding::Other(encoding),
+            ][usize::from(text % 3)],
+            times: TimeParser::from_flags(
+                unit[usize::from(times % 5)],
+                format[usize::from(times / 5 % 5)],
+            )
+            .expect("the pattern is valid"),
             zone: super::time::zones::parse("Europe/Vienna").ok().filter(|_| times & 128 != 0),
             strict: text & 128 != 0,
         };
         let Ok(plan) = Plan::new(Some(&path), table.schema(), &flags) else { return };
-        let _ = plan.unused();
+        let _ = plan.unused_columns();
         let Ok(mut rows) = plan.into_rows() else { return };
         let (mut record, mut last) = (Record::default(), 0);
         while let Ok(Some((line, found))) = rows.next(&mut record) {
@@ -156,15 +163,15 @@ pub fn time(text: &str) {
     let (first, rest) = text.split_once('\n').unwrap_or((text, "%Y-%m-%d"));
     for unit in [None, Some(Unit::Seconds), Some(Unit::Days), Some(Unit::Date), Some(Unit::Nanos)] {
         for format in [None, Some("day-first"), Some(rest)] {
-            if let Ok(Some(reading)) = Reading::given(unit, format) {
-                let _ = (reading.parse(first), reading.notable());
+            if let Ok(Some(reading)) = TimeParser::from_flags(unit, format) {
+                let _ = (reading.parse(first), reading.describe());
             }
         }
     }
-    let mut column = super::time::Column::default();
-    column.add(first);
-    column.add(rest);
-    if let Ok(reading) = column.reading() {
-        let _ = (reading.parse(first), column.doubtful());
+    let mut column = super::time::TimeColumnStats::default();
+    column.observe(first);
+    column.observe(rest);
+    if let Ok(reading) = column.infer_parser() {
+        let _ = (reading.parse(first), column.small_number_warning());
     }
 }

@@ -11,15 +11,15 @@ use stela_common::fs;
 use super::{lines, pipe};
 
 /// The size of the prefix that is inspected to detect the format.
-const HEAD: u64 = 1 << 20;
+const HEAD_BYTES: u64 = 1 << 20;
 /// The extensions of the files that are imported from a directory. Other files are reported and skipped.
-const ENDS: [&str; 9] =
+const DATA_EXTENSIONS: [&str; 9] =
     [".csv", ".tsv", ".tab", ".txt", ".dat", ".json", ".jsonl", ".ndjson", ".parquet"];
-const PACKED: [&str; 3] = [".gz", ".zst", ".zstd"];
+const COMPRESSED_EXTENSIONS: [&str; 3] = [".gz", ".zst", ".zstd"];
 
 /// The encoding of the input.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Text {
+pub(super) enum TextEncoding {
     /// UTF-8, or UTF-16 if detected.
     Unicode,
     /// UTF-8, without guessing UTF-16 from the content.
@@ -30,11 +30,11 @@ pub(super) enum Text {
 }
 
 /// Parses the name of an encoding.
-pub(super) fn encoding(name: &str) -> Result<Text> {
+pub(super) fn parse_encoding(name: &str) -> Result<TextEncoding> {
     match name {
-        "binary" => Ok(Text::Binary),
-        _ if Encoding::for_label(name.as_bytes()) == Some(UTF_8) => Ok(Text::Utf8),
-        _ => Encoding::for_label(name.as_bytes()).map(Text::Other).context(
+        "binary" => Ok(TextEncoding::Binary),
+        _ if Encoding::for_label(name.as_bytes()) == Some(UTF_8) => Ok(TextEncoding::Utf8),
+        _ => Encoding::for_label(name.as_bytes()).map(TextEncoding::Other).context(
             "unknown encoding: use for example windows-1252, iso-8859-2, shift_jis, or binary",
         ),
     }
@@ -50,7 +50,7 @@ pub(super) enum Input {
 
 impl Input {
     /// Opens a file or, without a path, standard input.
-    pub(super) fn open(path: Option<&Path>, encoding: Text) -> Result<Self> {
+    pub(super) fn open(path: Option<&Path>, encoding: TextEncoding) -> Result<Self> {
         let raw: Box<dyn Read + Send> = match path {
             None => {
                 if io::stdin().is_terminal() {
@@ -69,9 +69,10 @@ impl Input {
             }
         };
         let name = path.map_or_else(|| "standard input".into(), |path| path.display().to_string());
-        let (head, rest) =
-            pipe::begin(decoded(raw, encoding, &name)?, |head| missing(head).is_none())
-                .with_context(|| format!("cannot read {name}"))?;
+        let (head, rest) = pipe::read_head(decoded(raw, encoding, &name)?, |head| {
+            missing_head_bytes(head).is_none()
+        })
+        .with_context(|| format!("cannot read {name}"))?;
         Ok(Self::Stream { head, rest: Some(Box::new(rest)) })
     }
 
@@ -81,14 +82,14 @@ impl Input {
     }
 
     /// Returns the start of the decoded text. If more follows, it is truncated to the last complete line.
-    pub(super) fn head(&self, encoding: Text) -> Result<Vec<u8>> {
+    pub(super) fn head(&self, encoding: TextEncoding) -> Result<Vec<u8>> {
         let mut head = match self {
             Self::Stream { head, .. } => head.clone(),
             Self::File(path) => {
                 let mut head = Vec::new();
                 let name = path.display().to_string();
                 let mut from = decoded(Box::new(fs::open_read(path)?), encoding, &name)?;
-                while let Some(wanted) = missing(&head) {
+                while let Some(wanted) = missing_head_bytes(&head) {
                     let read = (&mut from).take(wanted).read_to_end(&mut head);
                     if read.with_context(|| format!("cannot read {name}"))? == 0 {
                         break;
@@ -97,7 +98,7 @@ impl Input {
                 head
             }
         };
-        if missing(&head).is_none()
+        if missing_head_bytes(&head).is_none()
             && let Some(end) = head.iter().rposition(|c| matches!(c, b'\n' | b'\r'))
         {
             head.truncate(end + 1);
@@ -107,7 +108,7 @@ impl Input {
 
     /// Returns a reader from the start of the text without consuming the input. For a stream, it covers only the
     /// buffered head.
-    pub(super) fn again(&self, encoding: Text) -> Result<Box<dyn Read + Send>> {
+    pub(super) fn reread(&self, encoding: TextEncoding) -> Result<Box<dyn Read + Send>> {
         match self {
             Self::File(path) => {
                 decoded(Box::new(fs::open_read(path)?), encoding, &path.display().to_string())
@@ -117,7 +118,7 @@ impl Input {
     }
 
     /// Returns a reader over the entire text. For a stream, this works only once.
-    pub(super) fn whole(&mut self, encoding: Text) -> Result<Box<dyn Read + Send>> {
+    pub(super) fn full_reader(&mut self, encoding: TextEncoding) -> Result<Box<dyn Read + Send>> {
         match self {
             Self::Stream { head, rest } => {
                 let (head, rest) = (
@@ -126,12 +127,12 @@ impl Input {
                 );
                 Ok(Box::new(io::Cursor::new(head).chain(rest)))
             }
-            Self::File(_) => self.again(encoding),
+            Self::File(_) => self.reread(encoding),
         }
     }
 
     /// Opens the raw file if it is Parquet.
-    pub(super) fn parquet(&self) -> Result<Option<std::fs::File>> {
+    pub(super) fn open_parquet(&self) -> Result<Option<std::fs::File>> {
         let Self::File(path) = self else { return Ok(None) };
         let mut file = fs::open_read(path)?;
         let mut magic = Vec::new();
@@ -142,19 +143,23 @@ impl Input {
 
 /// Returns how many more bytes to read into the head, if any. A long first line is read to its end, because the format
 /// is detected from it.
-fn missing(head: &[u8]) -> Option<u64> {
+fn missing_head_bytes(head: &[u8]) -> Option<u64> {
     let length = head.len() as u64;
-    if length < HEAD {
-        return Some(HEAD - length);
+    if length < HEAD_BYTES {
+        return Some(HEAD_BYTES - length);
     }
-    (head.len() < lines::LONGEST
+    (head.len() < lines::MAX_LINE_BYTES
         && memchr::memchr2(b'\n', b'\r', head.trim_ascii_start()).is_none())
-    .then_some(HEAD)
+    .then_some(HEAD_BYTES)
 }
 
 /// Wraps `raw` in a reader that decompresses it and converts it to UTF-8.
-fn decoded(raw: Box<dyn Read + Send>, text: Text, name: &str) -> Result<Box<dyn Read + Send>> {
-    let (magic, raw) = begin(raw).with_context(|| format!("cannot read {name}"))?;
+fn decoded(
+    raw: Box<dyn Read + Send>,
+    text: TextEncoding,
+    name: &str,
+) -> Result<Box<dyn Read + Send>> {
+    let (magic, raw) = peek_magic(raw).with_context(|| format!("cannot read {name}"))?;
     let plain: Box<dyn Read + Send> = match magic[..] {
         [0x1f, 0x8b, ..] => Box::new(flate2::read::MultiGzDecoder::new(raw)),
         [0x28, 0xb5, 0x2f, 0xfd] => Box::new(zstd::Decoder::new(raw)?),
@@ -170,14 +175,18 @@ fn decoded(raw: Box<dyn Read + Send>, text: Text, name: &str) -> Result<Box<dyn 
         }
         _ => raw,
     };
-    let (magic, plain) = begin(plain).with_context(|| format!("cannot read {name}"))?;
+    let (magic, plain) = peek_magic(plain).with_context(|| format!("cannot read {name}"))?;
     let encoding = match (text, &magic[..]) {
-        (Text::Binary, _) => return Ok(plain),
-        (Text::Other(encoding), _) => Some(encoding),
+        (TextEncoding::Binary, _) => return Ok(plain),
+        (TextEncoding::Other(encoding), _) => Some(encoding),
         // UTF-16 without a byte-order mark: every other byte of ASCII text is 0.
-        (Text::Unicode, [first, 0, third, 0]) if *first != 0 && *third != 0 => Some(UTF_16LE),
-        (Text::Unicode, [0, second, 0, fourth]) if *second != 0 && *fourth != 0 => Some(UTF_16BE),
-        (Text::Unicode | Text::Utf8, _) => None,
+        (TextEncoding::Unicode, [first, 0, third, 0]) if *first != 0 && *third != 0 => {
+            Some(UTF_16LE)
+        }
+        (TextEncoding::Unicode, [0, second, 0, fourth]) if *second != 0 && *fourth != 0 => {
+            Some(UTF_16BE)
+        }
+        (TextEncoding::Unicode | TextEncoding::Utf8, _) => None,
     };
     let decoder = DecodeReaderBytesBuilder::new()
         .encoding(encoding)
@@ -189,7 +198,7 @@ fn decoded(raw: Box<dyn Read + Send>, text: Text, name: &str) -> Result<Box<dyn 
 }
 
 /// Returns the first four bytes and a reader that still yields them.
-fn begin(mut from: Box<dyn Read + Send>) -> io::Result<(Vec<u8>, Box<dyn Read + Send>)> {
+fn peek_magic(mut from: Box<dyn Read + Send>) -> io::Result<(Vec<u8>, Box<dyn Read + Send>)> {
     let mut magic = Vec::new();
     (&mut from).take(4).read_to_end(&mut magic)?;
     Ok((magic.clone(), Box::new(io::Cursor::new(magic).chain(from))))
@@ -197,7 +206,7 @@ fn begin(mut from: Box<dyn Read + Send>) -> io::Result<(Vec<u8>, Box<dyn Read + 
 
 /// Expands the arguments into the files to import and the directory entries to skip. A directory expands to its files,
 /// sorted by name. `None` stands for standard input.
-pub(super) fn files(named: &[PathBuf]) -> Result<(Vec<Option<PathBuf>>, Vec<PathBuf>)> {
+pub(super) fn expand_paths(named: &[PathBuf]) -> Result<(Vec<Option<PathBuf>>, Vec<PathBuf>)> {
     if named.is_empty() {
         return Ok((vec![None], Vec::new()));
     }
@@ -220,7 +229,7 @@ pub(super) fn files(named: &[PathBuf]) -> Result<(Vec<Option<PathBuf>>, Vec<Path
                 bail!(
                     "{} has no file whose name ends with one of {}",
                     path.display(),
-                    ENDS.join(", ")
+                    DATA_EXTENSIONS.join(", ")
                 );
             }
         } else {
@@ -241,8 +250,8 @@ pub(super) fn stem(path: &Path) -> Option<String> {
         });
         end.map(|end| name[..name.len() - end.len()].to_owned())
     };
-    let unpacked = without(&name, &PACKED).unwrap_or(name);
-    without(&unpacked, &ENDS).filter(|stem| !stem.is_empty() && !stem.starts_with('.'))
+    let unpacked = without(&name, &COMPRESSED_EXTENSIONS).unwrap_or(name);
+    without(&unpacked, &DATA_EXTENSIONS).filter(|stem| !stem.is_empty() && !stem.starts_with('.'))
 }
 
 #[cfg(test)]
@@ -251,7 +260,7 @@ mod tests {
 
     use super::*;
 
-    fn read(bytes: &[u8], text: Text) -> Result<String> {
+    fn read(bytes: &[u8], text: TextEncoding) -> Result<String> {
         let mut out = String::new();
         decoded(Box::new(io::Cursor::new(bytes.to_vec())), text, "x")?.read_to_string(&mut out)?;
         Ok(out)
@@ -272,45 +281,49 @@ mod tests {
             wide(want, false),
             wide(want, true),
         ] {
-            assert_eq!(read(&bytes, Text::Unicode).unwrap(), want);
+            assert_eq!(read(&bytes, TextEncoding::Unicode).unwrap(), want);
         }
         let old = b"key,Z\xfcrich\n";
-        assert_eq!(read(old, encoding("latin1").unwrap()).unwrap(), want);
-        assert!(encoding("klingon").is_err());
+        assert_eq!(read(old, parse_encoding("latin1").unwrap()).unwrap(), want);
+        assert!(parse_encoding("klingon").is_err());
         let mut kept = Vec::new();
-        let from = decoded(Box::new(io::Cursor::new(old)), Text::Unicode, "x");
+        let from = decoded(Box::new(io::Cursor::new(old)), TextEncoding::Unicode, "x");
         from.unwrap().read_to_end(&mut kept).unwrap();
         assert_eq!(kept, old, "bytes of an unknown encoding are not replaced");
     }
 
     #[test]
-    fn compressed_files_are_unpacked_and_others_named() {
+    fn compressed_files_are_decoded_and_archives_rejected() {
         let mut gz = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
         gz.write_all("a,b\n".as_bytes()).unwrap();
         let gz = gz.finish().unwrap();
-        assert_eq!(read(&gz, Text::Unicode).unwrap(), "a,b\n");
-        assert_eq!(read(&gz.repeat(2), Text::Unicode).unwrap(), "a,b\na,b\n", "of several parts");
+        assert_eq!(read(&gz, TextEncoding::Unicode).unwrap(), "a,b\n");
+        assert_eq!(
+            read(&gz.repeat(2), TextEncoding::Unicode).unwrap(),
+            "a,b\na,b\n",
+            "of several parts"
+        );
         let zst = zstd::encode_all(&b"a,b\n"[..], 0).unwrap();
-        assert_eq!(read(&zst, Text::Unicode).unwrap(), "a,b\n");
-        let message = read(b"PK\x03\x04xxxx", Text::Unicode).unwrap_err().to_string();
+        assert_eq!(read(&zst, TextEncoding::Unicode).unwrap(), "a,b\n");
+        let message = read(b"PK\x03\x04xxxx", TextEncoding::Unicode).unwrap_err().to_string();
         assert!(message.contains("CSV"), "{message}");
     }
 
     #[test]
-    fn a_directory_stands_for_its_files() {
+    fn directory_expands_to_its_files() {
         let dir = tempfile::tempdir().unwrap();
         let path = |name: &str| dir.path().join(name);
         fs::create_dir_all(&fs::Disk::real(), path("north")).unwrap();
         for name in ["b.csv", "a.CSV.gz", "README.md", ".x.csv"] {
             fs::write(path(name), b"x").unwrap();
         }
-        let (found, others) = files(&[dir.path().to_owned(), "-".into()]).unwrap();
+        let (found, others) = expand_paths(&[dir.path().to_owned(), "-".into()]).unwrap();
         assert_eq!(found, [Some(path("a.CSV.gz")), Some(path("b.csv")), None]);
         assert_eq!(others, [path(".x.csv"), path("README.md"), path("north")]);
         assert_eq!(stem(&path("a.CSV.gz")).as_deref(), Some("a"));
         assert_eq!(stem(&path("10.4.2 north.tsv")).as_deref(), Some("10.4.2 north"));
-        assert_eq!(files(&[]).unwrap().0, [None]);
+        assert_eq!(expand_paths(&[]).unwrap().0, [None]);
         let empty = tempfile::tempdir().unwrap();
-        assert!(files(&[empty.path().to_owned()]).unwrap_err().to_string().contains(".csv"));
+        assert!(expand_paths(&[empty.path().to_owned()]).unwrap_err().to_string().contains(".csv"));
     }
 }

@@ -9,12 +9,12 @@ use serde::de::{Deserialize, Deserializer, MapAccess, Visitor};
 use serde_json::value::RawValue;
 
 use super::lines::Lines;
-use super::record::{InvalidRecord, Kind, NextRecord, Record};
+use super::record::{FieldKind, InvalidRecord, NextRecord, Record};
 
 /// The maximum number of column names that are collected.
-const COLUMNS: usize = 10_000;
+const MAX_COLUMNS: usize = 10_000;
 /// The maximum nesting depth at which object fields become columns.
-const DEPTH: usize = 8;
+const MAX_DEPTH: usize = 8;
 
 /// The fields of an object in order, with unparsed values.
 struct Object<'a>(Vec<(Cow<'a, str>, &'a RawValue)>);
@@ -46,7 +46,7 @@ struct Name<'a>(#[serde(borrow)] Cow<'a, str>);
 /// Converts objects to records, placing each field at the position of its column.
 pub(super) struct Fields {
     columns: BTreeMap<String, usize>,
-    values: Vec<Option<(Vec<u8>, Kind)>>,
+    values: Vec<Option<(Vec<u8>, FieldKind)>>,
 }
 
 impl Fields {
@@ -58,7 +58,7 @@ impl Fields {
     /// Reads an object into a record.
     pub(super) fn read(&mut self, object: &[u8], record: &mut Record) -> Result<(), InvalidRecord> {
         self.values.fill(None);
-        let found = each(object, "", DEPTH, &mut |name, value| {
+        let found = for_each_field(object, "", MAX_DEPTH, &mut |name, value| {
             if let (Some(at), Some((value, kind))) = (self.columns.get(name), value) {
                 self.values[*at] = Some((value.into_owned(), kind));
             }
@@ -67,7 +67,7 @@ impl Fields {
         for value in &self.values {
             match value {
                 Some((value, kind)) => record.push(value, *kind),
-                None => record.end(Kind::Null),
+                None => record.finish_field(FieldKind::Null),
             }
         }
         found
@@ -89,10 +89,10 @@ impl Json {
     pub(super) fn next(&mut self, record: &mut Record) -> io::Result<Option<NextRecord>> {
         loop {
             let number = self.lines.number();
-            let Some(line) = self.lines.get(0)? else { return Ok(None) };
+            let Some(line) = self.lines.peek_line(0)? else { return Ok(None) };
             let is_blank = line.trim_ascii().is_empty();
             let found = if is_blank { Ok(()) } else { self.fields.read(line, record) };
-            self.lines.take(1)?;
+            self.lines.skip_lines(1)?;
             if !is_blank {
                 return Ok(Some((number, found)));
             }
@@ -101,28 +101,30 @@ impl Json {
 }
 
 /// The text of a value and its kind.
-type Text<'a> = (Cow<'a, [u8]>, Kind);
+type ValueText<'a> = (Cow<'a, [u8]>, FieldKind);
 
 /// Calls `take` with the name and text of each field. The text is `None` for null.
-fn each(
+fn for_each_field(
     object: &[u8],
     prefix: &str,
     depth: usize,
-    take: &mut dyn FnMut(&str, Option<Text<'_>>),
+    take: &mut dyn FnMut(&str, Option<ValueText<'_>>),
 ) -> Result<(), InvalidRecord> {
     let invalid = |e: serde_json::Error| InvalidRecord::InvalidJson { reason: e.to_string() };
     for (name, value) in serde_json::from_slice::<Object<'_>>(object).map_err(invalid)?.0 {
         let name = if prefix.is_empty() { name } else { format!("{prefix}.{name}").into() };
         let text = value.get();
         match text.as_bytes().first() {
-            Some(b'{') if depth > 1 => each(text.as_bytes(), &name, depth - 1, take)?,
+            Some(b'{') if depth > 1 => for_each_field(text.as_bytes(), &name, depth - 1, take)?,
             Some(b'"') => {
                 let text: String = serde_json::from_str(text).map_err(invalid)?;
-                take(&name, Some((text.into_bytes().into(), Kind::Exact)));
+                take(&name, Some((text.into_bytes().into(), FieldKind::Exact)));
             }
             Some(b'n') => take(&name, None),
-            Some(b'-' | b'0'..=b'9') => take(&name, Some((text.as_bytes().into(), Kind::Number))),
-            _ => take(&name, Some((text.as_bytes().into(), Kind::Plain))),
+            Some(b'-' | b'0'..=b'9') => {
+                take(&name, Some((text.as_bytes().into(), FieldKind::Number)))
+            }
+            _ => take(&name, Some((text.as_bytes().into(), FieldKind::Plain))),
         }
     }
     Ok(())
@@ -138,23 +140,23 @@ pub(super) struct Names {
 impl Names {
     pub(super) fn add(&mut self, object: &[u8]) {
         // An invalid object is reported later, when it is read as a row.
-        let _ = each(object, "", DEPTH, &mut |name, _| {
-            if self.names.len() < COLUMNS && self.known.insert(name.to_owned()) {
+        let _ = for_each_field(object, "", MAX_DEPTH, &mut |name, _| {
+            if self.names.len() < MAX_COLUMNS && self.known.insert(name.to_owned()) {
                 self.names.push(name.to_owned());
             }
         });
     }
 
-    pub(super) fn all(self) -> Vec<String> {
+    pub(super) fn into_vec(self) -> Vec<String> {
         self.names
     }
 
     /// Collects the field names of all lines.
-    pub(super) fn of_lines(mut lines: Lines) -> io::Result<Self> {
+    pub(super) fn from_lines(mut lines: Lines) -> io::Result<Self> {
         let mut names = Self::default();
-        while let Some(line) = lines.get(0)? {
+        while let Some(line) = lines.peek_line(0)? {
             names.add(line);
-            lines.take(1)?;
+            lines.skip_lines(1)?;
         }
         Ok(names)
     }
@@ -171,7 +173,7 @@ mod tests {
     #[test]
     fn objects_become_records_whatever_the_order_of_their_fields() {
         let text = "{\"ts\":5,\"tags\":{\"host\":\"a\\n\\u00e9\"},\"v\":1.10}\n\n{\"v\":null,\"x\":[1, 2],\"ts\":12345678901234567890}\nnope\n{\"v\":true}";
-        let columns = Names::of_lines(lines(text)).unwrap().all();
+        let columns = Names::from_lines(lines(text)).unwrap().into_vec();
         assert_eq!(columns, ["ts", "tags.host", "v", "x"]);
         let (mut json, mut record) = (Json::new(lines(text), &columns), Record::default());
         let mut read = || {

@@ -44,13 +44,13 @@ use anyhow::{Context, Result, anyhow, bail};
 use stela_client::{Client, Options, TableHandle};
 use stela_types::code::Code;
 
-use self::batch::Gather;
+use self::batch::BatchOptions;
 use self::csv::Delimiter;
-use self::input::Text;
-use self::mapping::{Decimal, Numbers, Wanted};
+use self::input::TextEncoding;
+use self::mapping::{Decimal, MappingOptions, NumberFormat};
 use self::plan::{Flags, Plan};
 use self::report::Report;
-use self::time::{Reading, Unit};
+use self::time::{TimeParser, Unit};
 use stela_terminal::of_table::OfTable;
 
 /// How long a batch is retried before its outcome counts as unknown: longer than any failover.
@@ -106,11 +106,11 @@ pub struct Args {
     #[arg(long, value_name = "LINES")]
     skip: Option<u64>,
     /// The field separator: one character, \t or tab, or blanks for runs of spaces. If not given, it is detected
-    #[arg(long, value_name = "CHAR", default_value = ",", value_parser = delimiter)]
+    #[arg(long, value_name = "CHAR", default_value = ",", value_parser = parse_delimiter)]
     delimiter: Delimiter,
     /// The text encoding, such as windows-1252, or binary (default: UTF-8, or UTF-16 if detected)
-    #[arg(long, value_name = "NAME", value_parser = input::encoding)]
-    encoding: Option<Text>,
+    #[arg(long, value_name = "NAME", value_parser = input::parse_encoding)]
+    encoding: Option<TextEncoding>,
     /// The unit of numeric times (default: inferred from the column)
     #[arg(long, value_name = "UNIT")]
     time_unit: Option<Unit>,
@@ -147,7 +147,7 @@ pub struct Args {
     quiet: bool,
 }
 
-fn delimiter(text: &str) -> Result<Delimiter> {
+fn parse_delimiter(text: &str) -> Result<Delimiter> {
     match text.as_bytes() {
         br"\t" | b"tab" => Ok(Delimiter::byte(b'\t')),
         b"blanks" => Ok(Delimiter::BLANKS),
@@ -161,31 +161,31 @@ impl Args {
     /// Collects the flags that control parsing. `delimiter_given` is true if `--delimiter` was passed explicitly.
     fn flags(&self, delimiter_given: bool) -> Result<Flags> {
         let times = if self.raw_times {
-            Ok(Some(Reading::raw()))
+            Ok(Some(TimeParser::raw()))
         } else {
-            Reading::given(self.time_unit, self.time_format.as_deref())
+            TimeParser::from_flags(self.time_unit, self.time_format.as_deref())
         };
         let start = self.time_start.as_deref().map(|start| {
-            let timestamp = Reading::default().in_zone(self.time_zone).parse(start);
+            let timestamp = TimeParser::default().in_zone(self.time_zone).parse(start);
             timestamp.map_err(|e| anyhow!("--time-start: {e}"))
         });
         let start = start.transpose()?;
         Ok(Flags {
-            wanted: Wanted {
+            mapping_options: MappingOptions {
                 key: self.key.clone(),
                 key_value: self.key_value.clone(),
                 time: self.time.clone(),
                 value: self.value.clone(),
-                numbers: Numbers { decimal: self.decimal, nulls: self.null.clone() },
-                binary: self.encoding == Some(Text::Binary),
+                numbers: NumberFormat { decimal: self.decimal, nulls: self.null.clone() },
+                binary: self.encoding == Some(TextEncoding::Binary),
             },
             key_from_name: self.key_from_name,
             columns: self.columns.clone(),
             no_header: self.no_header,
             skip: self.skip,
             delimiter: delimiter_given.then_some(self.delimiter),
-            text: self.encoding.unwrap_or(Text::Unicode),
-            times: times?.map(|reading| reading.since(start)),
+            text_encoding: self.encoding.unwrap_or(TextEncoding::Unicode),
+            times: times?.map(|reading| reading.with_epoch(start)),
             zone: self.time_zone,
             strict: self.strict,
         })
@@ -199,7 +199,7 @@ impl Args {
 /// Fails if nothing could be imported. The message states the cause and the remedy.
 pub fn run(args: &Args, delimiter_given: bool) -> Result<ExitCode> {
     let flags = args.flags(delimiter_given)?;
-    let (files, skipped_files) = input::files(&args.file)?;
+    let (files, skipped_files) = input::expand_paths(&args.file)?;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -229,10 +229,10 @@ pub fn run(args: &Args, delimiter_given: bool) -> Result<ExitCode> {
         let several = plans.len() > 1;
         for plan in plans {
             if several {
-                report.file(&plan.name);
+                report.start_file(&plan.name);
             }
             plan.notes.iter().for_each(|note| report.note(note));
-            let mut unused = plan.unused();
+            let mut unused = plan.unused_columns();
             unused.retain(|name| !name.is_empty());
             if !unused.is_empty() {
                 report.note(&format!(
@@ -241,15 +241,15 @@ pub fn run(args: &Args, delimiter_given: bool) -> Result<ExitCode> {
                     unused.join(", ")
                 ));
             }
-            report.left_out(plan.totals.map_or(0, |totals| totals.records));
+            report.count_totals(plan.totals.map_or(0, |totals| totals.records));
             let rows = plan.into_rows()?;
-            let batching = Gather { most: args.batch as usize, strict: args.strict };
-            let batches = batch::read(rows, table.clone(), batching)?;
-            if !send::all(&client, &table, batches, &mut report).await? {
+            let batching = BatchOptions { max_rows: args.batch as usize, strict: args.strict };
+            let batches = batch::spawn_reader(rows, table.clone(), batching)?;
+            if !send::send_batches(&client, &table, batches, &mut report).await? {
                 break;
             }
         }
-        Ok(report.conclude()?)
+        Ok(report.finish()?)
     }))
 }
 

@@ -9,37 +9,37 @@ use std::time::{Duration, Instant};
 /// How long to wait for more data after the first complete line.
 const NEXT_BYTES_WAIT: Duration = Duration::from_secs(1);
 /// The size of one read.
-const PART: usize = 64 << 10;
-const WAITING: usize = 4;
+const CHUNK_BYTES: usize = 64 << 10;
+const MAX_QUEUED_CHUNKS: usize = 4;
 
 /// A reader that is fed by a background thread.
 pub(super) struct Pipe {
-    parts: Receiver<io::Result<Vec<u8>>>,
-    part: Cursor<Vec<u8>>,
+    chunks: Receiver<io::Result<Vec<u8>>>,
+    chunk: Cursor<Vec<u8>>,
 }
 
 impl Read for Pipe {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        if self.part.position() == self.part.get_ref().len() as u64 {
-            match self.parts.recv() {
-                Ok(part) => self.part = Cursor::new(part?),
+        if self.chunk.position() == self.chunk.get_ref().len() as u64 {
+            match self.chunks.recv() {
+                Ok(part) => self.chunk = Cursor::new(part?),
                 Err(_) => return Ok(0),
             }
         }
-        self.part.read(buffer)
+        self.chunk.read(buffer)
     }
 }
 
 /// Reads the start of an input until `is_enough` accepts it or the wait times out. Returns those bytes and a reader for
 /// the rest.
-pub(super) fn begin(
+pub(super) fn read_head(
     mut from: Box<dyn Read + Send>,
     is_enough: impl Fn(&[u8]) -> bool,
 ) -> io::Result<(Vec<u8>, Pipe)> {
-    let (send, chunks) = sync_channel(WAITING);
+    let (send, chunks) = sync_channel(MAX_QUEUED_CHUNKS);
     let read = move || {
         loop {
-            let mut chunk = vec![0; PART];
+            let mut chunk = vec![0; CHUNK_BYTES];
             let read = from.read(&mut chunk);
             if read.as_ref().is_err_and(|e| e.kind() == io::ErrorKind::Interrupted) {
                 continue;
@@ -69,7 +69,7 @@ pub(super) fn begin(
             deadline = Some(Instant::now() + NEXT_BYTES_WAIT);
         }
     }
-    Ok((head, Pipe { parts: chunks, part: Cursor::default() }))
+    Ok((head, Pipe { chunks, chunk: Cursor::default() }))
 }
 
 #[cfg(test)]
@@ -81,7 +81,8 @@ mod tests {
         let bytes: Vec<u8> = (0..1_000_000u32).flat_map(u32::to_le_bytes).collect();
         for wanted in [0, 100, 1 << 20, usize::MAX] {
             let (mut head, mut rest) =
-                begin(Box::new(Cursor::new(bytes.clone())), |head| head.len() >= wanted).unwrap();
+                read_head(Box::new(Cursor::new(bytes.clone())), |head| head.len() >= wanted)
+                    .unwrap();
             assert!(head.len() >= wanted.min(bytes.len()));
             rest.read_to_end(&mut head).unwrap();
             assert!(head == bytes);
@@ -92,7 +93,7 @@ mod tests {
     fn a_slow_pipe_is_not_waited_for() {
         let (reader, mut writer) = io::pipe().unwrap();
         io::Write::write_all(&mut writer, b"a,b\n1,2\n").unwrap();
-        let (head, mut rest) = begin(Box::new(reader), |_| false).unwrap();
+        let (head, mut rest) = read_head(Box::new(reader), |_| false).unwrap();
         assert_eq!(head, b"a,b\n1,2\n");
         io::Write::write_all(&mut writer, b"3,4\n").unwrap();
         drop(writer);

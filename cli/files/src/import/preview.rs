@@ -13,20 +13,20 @@ use super::time;
 use stela_terminal::print::{self, Answer, Cell, Part, Style, Table};
 
 /// The number of rows shown per file.
-const SHOWN: usize = 5;
+const PREVIEW_ROWS: usize = 5;
 /// The number of bad rows shown per file.
-const BAD: u64 = 5;
+const PREVIEW_BAD_ROWS: u64 = 5;
 
 /// Prints for each file what was detected, the column mapping, the first rows and the row counts.
 pub(super) fn show(plans: Vec<Plan>, table: &TableHandle) -> Result<ExitCode> {
     for plan in plans {
-        let answer = file(plan, table)?;
+        let answer = preview_file(plan, table)?;
         print::write(&mut std::io::stdout(), &answer, Style::whole(false))?;
     }
     Ok(ExitCode::SUCCESS)
 }
 
-fn file(plan: Plan, table: &TableHandle) -> Result<Answer> {
+fn preview_file(plan: Plan, table: &TableHandle) -> Result<Answer> {
     let left_out = plan.totals.map_or(0, |totals| totals.records);
     let mut parts = vec![Part::Line(plan.name.clone())];
     parts.extend(plan.notes.iter().map(|note| Part::Line(format!("  {note}"))));
@@ -59,13 +59,13 @@ fn file(plan: Plan, table: &TableHandle) -> Result<Answer> {
             }
             Err(error) => {
                 bad += 1;
-                if bad <= BAD {
+                if bad <= PREVIEW_BAD_ROWS {
                     parts.push(Part::Line(format!("line {line}: {error}")));
                 }
                 continue;
             }
         };
-        if preview.rows.len() < SHOWN {
+        if preview.rows.len() < PREVIEW_ROWS {
             let values = table.decode(&row.value).unwrap_or_default();
             let times = schema.live_indexes().next();
             let time = times.and_then(|(_, index)| schema.time(index, &values)).unwrap_or(row.time);

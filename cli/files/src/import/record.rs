@@ -28,7 +28,7 @@ pub(super) type NextRecord = (u64, Result<(), InvalidRecord>);
 
 /// How the bytes of a field are interpreted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(super) enum Kind {
+pub(super) enum FieldKind {
     /// Unquoted text. An empty field is null.
     #[default]
     Plain,
@@ -41,9 +41,9 @@ pub(super) enum Kind {
     /// A number in machine format, to which `--decimal` does not apply.
     Number,
     /// A UTC timestamp, as decimal milliseconds since 1970.
-    Moment,
+    Timestamp,
     /// A local timestamp in an unknown time zone, as decimal milliseconds since 1970.
-    Wall,
+    LocalTimestamp,
     /// A date, as the number of days since 1970.
     Day,
 }
@@ -52,7 +52,7 @@ pub(super) enum Kind {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Field<'a> {
     pub(super) bytes: &'a [u8],
-    pub(super) kind: Kind,
+    pub(super) kind: FieldKind,
 }
 
 impl Field<'_> {
@@ -67,7 +67,7 @@ impl Field<'_> {
 pub(super) struct Record {
     bytes: Vec<u8>,
     /// The end offset and kind of each field.
-    ends: Vec<(usize, Kind)>,
+    ends: Vec<(usize, FieldKind)>,
     /// Whether trailing fields were missing in the file.
     short: bool,
 }
@@ -88,19 +88,19 @@ impl Record {
     }
 
     /// Appends bytes to the current field.
-    pub(super) fn add(&mut self, bytes: &[u8]) {
+    pub(super) fn append(&mut self, bytes: &[u8]) {
         self.bytes.extend_from_slice(bytes);
     }
 
     /// Completes the current field.
-    pub(super) fn end(&mut self, kind: Kind) {
+    pub(super) fn finish_field(&mut self, kind: FieldKind) {
         self.ends.push((self.bytes.len(), kind));
     }
 
     /// Appends a complete field.
-    pub(super) fn push(&mut self, field: &[u8], kind: Kind) {
-        self.add(field);
-        self.end(kind);
+    pub(super) fn push(&mut self, field: &[u8], kind: FieldKind) {
+        self.append(field);
+        self.finish_field(kind);
     }
 
     pub(super) fn len(&self) -> usize {
@@ -110,7 +110,7 @@ impl Record {
     /// Returns the field at `at`, or null if the record is shorter.
     pub(super) fn field(&self, at: usize) -> Field<'_> {
         let Some((end, kind)) = self.ends.get(at) else {
-            return Field { bytes: &[], kind: Kind::Null };
+            return Field { bytes: &[], kind: FieldKind::Null };
         };
         let start = at.checked_sub(1).map_or(0, |before| self.ends[before].0);
         Field { bytes: &self.bytes[start..*end], kind: *kind }
@@ -143,7 +143,7 @@ impl Record {
 
 impl io::Write for Record {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.add(bytes);
+        self.append(bytes);
         Ok(bytes.len())
     }
 
@@ -155,7 +155,7 @@ impl io::Write for Record {
 impl<T: AsRef<[u8]>> FromIterator<T> for Record {
     fn from_iter<I: IntoIterator<Item = T>>(fields: I) -> Self {
         let mut record = Self::default();
-        fields.into_iter().for_each(|field| record.push(field.as_ref(), Kind::Plain));
+        fields.into_iter().for_each(|field| record.push(field.as_ref(), FieldKind::Plain));
         record
     }
 }

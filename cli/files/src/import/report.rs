@@ -6,18 +6,18 @@ use std::time::{Duration, Instant};
 
 use stela_client::WriteError;
 
-use super::batch::{Done, LineRange};
+use super::batch::{BatchOutcome, LineRange};
 use stela_terminal::print;
 
 /// The number of bad rows that are reported individually.
-const TOLD: u64 = 20;
+const MAX_REPORTED_BAD_ROWS: u64 = 20;
 /// The length limit of a report line, which may quote the file.
-const LONGEST: usize = 2000;
+const MAX_LINE_CHARS: usize = 2000;
 /// The interval between progress lines if standard error is not a terminal.
-const SPARSE: Duration = Duration::from_secs(5);
+const PROGRESS_LINE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The exit status if some records were not stored.
-const PARTLY: u8 = 3;
+const EXIT_PARTIAL: u8 = 3;
 
 /// How progress is shown.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -35,17 +35,17 @@ pub(super) struct Report<W = io::Stderr> {
     table: String,
     progress: ProgressLine,
     quiet: bool,
-    began: Instant,
-    said: Instant,
+    started: Instant,
+    last_output: Instant,
     /// Whether the cursor is on the live progress line.
     live: bool,
     /// The prefix of line numbers: the file name, if there are several files.
-    file: String,
+    file_prefix: String,
     stored: u64,
     bad: u64,
     expired: u64,
     /// The number of totals rows skipped at the ends of files.
-    left_out: u64,
+    skipped_totals: u64,
     /// The number of rows that lacked trailing fields.
     short: u64,
     /// Whether there was an error other than bad rows.
@@ -60,96 +60,96 @@ impl Report {
             (_, false, true) => ProgressLine::Lines,
         };
         let table = if db.is_empty() { table.to_owned() } else { format!("{db}.{table}") };
-        Self::on(io::stderr(), table, progress, quiet)
+        Self::with_writer(io::stderr(), table, progress, quiet)
     }
 
     /// Prints the summary to standard output and returns the exit status.
-    pub(super) fn conclude(mut self) -> io::Result<ExitCode> {
+    pub(super) fn finish(mut self) -> io::Result<ExitCode> {
         self.clear()?;
         if self.expired > 0 && !self.quiet {
-            let rows = counted(self.expired, "row");
-            self.say(&format!(
+            let rows = pluralize(self.expired, "row");
+            self.print_line(&format!(
                 "{rows} older than the table keeps its rows (ttl): they have expired and cannot be read"
             ))?;
         }
         writeln!(io::stdout(), "{}", self.summary())?;
-        Ok(match self.good() {
+        Ok(match self.is_success() {
             false => ExitCode::FAILURE,
-            true if self.bad + self.left_out > 0 => PARTLY.into(),
+            true if self.bad + self.skipped_totals > 0 => EXIT_PARTIAL.into(),
             true => ExitCode::SUCCESS,
         })
     }
 }
 
 impl<W: Write> Report<W> {
-    pub(super) fn on(out: W, table: String, progress: ProgressLine, quiet: bool) -> Self {
+    pub(super) fn with_writer(out: W, table: String, progress: ProgressLine, quiet: bool) -> Self {
         let now = Instant::now();
         Self {
             out,
             table,
             progress,
             quiet,
-            began: now,
-            said: now,
+            started: now,
+            last_output: now,
             live: false,
-            file: String::new(),
+            file_prefix: String::new(),
             stored: 0,
             bad: 0,
             expired: 0,
-            left_out: 0,
+            skipped_totals: 0,
             short: 0,
             failed: false,
         }
     }
 
     /// Sets the file name that prefixes the following messages.
-    pub(super) fn file(&mut self, name: &str) {
-        self.file = format!("{name}, ");
+    pub(super) fn start_file(&mut self, name: &str) {
+        self.file_prefix = format!("{name}, ");
     }
 
     /// Reports what was detected in a file.
     pub(super) fn note(&mut self, text: &str) {
         if !self.quiet {
             // The import continues if standard error is closed.
-            let _ = self.say(&format!("{}{text}", self.file));
+            let _ = self.print_line(&format!("{}{text}", self.file_prefix));
         }
     }
 
     /// Counts rows that have already expired.
-    pub(super) fn expired(&mut self, rows: u64) {
+    pub(super) fn count_expired(&mut self, rows: u64) {
         self.expired += rows;
     }
 
     /// Counts totals, which are not stored.
-    pub(super) fn left_out(&mut self, records: u64) {
-        self.left_out += records;
+    pub(super) fn count_totals(&mut self, records: u64) {
+        self.skipped_totals += records;
     }
 
     /// Counts rows whose missing trailing fields were imported as null.
-    pub(super) fn short(&mut self, rows: u64) {
+    pub(super) fn count_short(&mut self, rows: u64) {
         self.short += rows;
     }
 
     /// Reports a bad row.
-    pub(super) fn bad(&mut self, line: u64, reason: &str) -> io::Result<()> {
+    pub(super) fn bad_row(&mut self, line: u64, reason: &str) -> io::Result<()> {
         self.bad += 1;
-        if self.quiet || self.bad > TOLD + 1 {
+        if self.quiet || self.bad > MAX_REPORTED_BAD_ROWS + 1 {
             return Ok(());
         }
-        if self.bad == TOLD + 1 {
-            return self.say(&format!(
+        if self.bad == MAX_REPORTED_BAD_ROWS + 1 {
+            return self.print_line(&format!(
                 "{}line {line} is bad too; from here on bad rows are only counted",
-                self.file
+                self.file_prefix
             ));
         }
-        self.say(&format!("{}line {line}: {reason}", self.file))
+        self.print_line(&format!("{}line {line}: {reason}", self.file_prefix))
     }
 
     /// Reports the outcome of a batch. Returns `false` if reading must stop.
-    pub(super) fn done(&mut self, done: Done) -> io::Result<bool> {
+    pub(super) fn batch_finished(&mut self, done: BatchOutcome) -> io::Result<bool> {
         self.stored += done.stored;
         for (line, reason) in done.bad {
-            self.bad(line, &reason)?;
+            self.bad_row(line, &reason)?;
         }
         let Some((LineRange { first, last }, error)) = done.failed else { return Ok(true) };
         let lines =
@@ -162,7 +162,7 @@ impl<W: Write> Report<W> {
                 )
             }
         };
-        self.fail(&format!("{}{text}", self.file))
+        self.fail(&format!("{}{text}", self.file_prefix))
     }
 
     /// Records that reading stopped at a bad row. Always returns `false`.
@@ -183,18 +183,19 @@ impl<W: Write> Report<W> {
 
     /// Finishes a file after all its batches have completed. After a failure, reports that nothing after line `last` is
     /// stored, and returns `false` so that no further file is read.
-    pub(super) fn rest(&mut self, last: u64) -> io::Result<bool> {
+    pub(super) fn finish_file(&mut self, last: u64) -> io::Result<bool> {
         match (self.failed, last) {
             (false, _) => {}
-            (true, 0) => self.say(&format!("{}no row is stored", self.file))?,
-            (true, _) => self.say(&format!("{}nothing after line {last} is stored", self.file))?,
+            (true, 0) => self.print_line(&format!("{}no row is stored", self.file_prefix))?,
+            (true, _) => self
+                .print_line(&format!("{}nothing after line {last} is stored", self.file_prefix))?,
         }
         Ok(!self.failed)
     }
 
     fn fail(&mut self, text: &str) -> io::Result<bool> {
         self.failed = true;
-        self.say(text)?;
+        self.print_line(text)?;
         Ok(false)
     }
 
@@ -207,46 +208,50 @@ impl<W: Write> Report<W> {
                 write!(self.out, "\r\x1b[K{text}")?;
                 self.out.flush()
             }
-            ProgressLine::Lines if self.said.elapsed() >= SPARSE => self.say(&text),
+            ProgressLine::Lines if self.last_output.elapsed() >= PROGRESS_LINE_INTERVAL => {
+                self.print_line(&text)
+            }
             ProgressLine::Lines | ProgressLine::None => Ok(()),
         }
     }
 
     /// Whether the import succeeded: there was no failure, and not every row was bad.
-    pub(super) fn good(&self) -> bool {
+    pub(super) fn is_success(&self) -> bool {
         !self.failed && (self.bad == 0 || self.stored > 0)
     }
 
     /// Returns the summary line.
     pub(super) fn summary(&self) -> String {
-        let more =
-            [(self.left_out, "left out as totals"), (self.short, "without their last fields")];
+        let more = [
+            (self.skipped_totals, "left out as totals"),
+            (self.short, "without their last fields"),
+        ];
         let more = more.iter().filter(|(rows, _)| *rows > 0);
         let more: String = more.map(|(rows, what)| format!("{rows} {what}, ")).collect();
         format!(
             "{} stored in {}, {}, {more}{:.3} s, {} rows/s",
-            counted(self.stored, "row"),
+            pluralize(self.stored, "row"),
             self.table,
-            counted(self.bad, "bad row"),
-            self.began.elapsed().as_secs_f64(),
+            pluralize(self.bad, "bad row"),
+            self.started.elapsed().as_secs_f64(),
             self.rate()
         )
     }
 
     /// Returns the output so far.
     #[cfg(test)]
-    pub(super) fn said(&self) -> &W {
+    pub(super) fn output(&self) -> &W {
         &self.out
     }
 
     fn rate(&self) -> u64 {
-        (self.stored as f64 / self.began.elapsed().as_secs_f64().max(0.001)) as u64
+        (self.stored as f64 / self.started.elapsed().as_secs_f64().max(0.001)) as u64
     }
 
-    fn say(&mut self, text: &str) -> io::Result<()> {
+    fn print_line(&mut self, text: &str) -> io::Result<()> {
         self.clear()?;
-        self.said = Instant::now();
-        writeln!(self.out, "{}", print::quoted(text, LONGEST))
+        self.last_output = Instant::now();
+        writeln!(self.out, "{}", print::quoted(text, MAX_LINE_CHARS))
     }
 
     fn clear(&mut self) -> io::Result<()> {
@@ -254,7 +259,7 @@ impl<W: Write> Report<W> {
     }
 }
 
-fn counted(n: u64, thing: &str) -> String {
+fn pluralize(n: u64, thing: &str) -> String {
     format!("{n} {thing}{}", if n == 1 { "" } else { "s" })
 }
 
@@ -265,21 +270,21 @@ mod tests {
     use super::*;
 
     fn report(quiet: bool) -> Report<Vec<u8>> {
-        Report::on(Vec::new(), "d.t".into(), ProgressLine::None, quiet)
+        Report::with_writer(Vec::new(), "d.t".into(), ProgressLine::None, quiet)
     }
 
-    fn said(report: &Report<Vec<u8>>) -> Vec<String> {
+    fn output_lines(report: &Report<Vec<u8>>) -> Vec<String> {
         String::from_utf8(report.out.clone()).unwrap().lines().map(Into::into).collect()
     }
 
     #[test]
-    fn the_first_twenty_bad_rows_are_told_and_all_are_counted() {
+    fn first_twenty_bad_rows_are_reported_and_all_are_counted() {
         let mut report = report(false);
         report.stored = 1;
         for line in 1..=50 {
-            report.bad(line, "no").unwrap();
+            report.bad_row(line, "no").unwrap();
         }
-        let lines = said(&report);
+        let lines = output_lines(&report);
         assert_eq!(lines.len(), 21);
         assert_eq!((lines[0].as_str(), lines[19].as_str()), ("line 1: no", "line 20: no"));
         assert!(lines[20].contains("only counted"));
@@ -288,50 +293,52 @@ mod tests {
             "{}",
             report.summary()
         );
-        assert!(report.good());
-        (report.left_out, report.short) = (2, 3);
+        assert!(report.is_success());
+        (report.skipped_totals, report.short) = (2, 3);
         let summary = report.summary();
         assert!(summary.contains("50 bad rows, 2 left out as totals, 3 without"), "{summary}");
     }
 
     #[test]
-    fn quiet_only_counts_but_failures_are_told() {
+    fn quiet_mode_reports_only_failures() {
         let mut report = report(true);
-        report.bad(3, "no").unwrap();
+        report.bad_row(3, "no").unwrap();
         report.note("x");
-        assert!(said(&report).is_empty());
+        assert!(output_lines(&report).is_empty());
         let failed =
             Some((LineRange { first: 5, last: 9 }, WriteError::Unknown("no answer".into())));
-        assert!(!report.done(Done { stored: 0, bad: Vec::new(), failed }).unwrap());
-        assert!(said(&report)[0].starts_with("lines 5-9: it is not known"));
-        assert!(!report.good());
+        assert!(
+            !report.batch_finished(BatchOutcome { stored: 0, bad: Vec::new(), failed }).unwrap()
+        );
+        assert!(output_lines(&report)[0].starts_with("lines 5-9: it is not known"));
+        assert!(!report.is_success());
     }
 
     #[test]
-    fn a_refused_batch_says_that_nothing_is_stored() {
+    fn rejected_batch_is_reported_as_not_stored() {
         let mut report = report(false);
         let refusal = WriteError::Refused(Refusal::new(Code::DiskFull, "disk is full"));
         let more = report
-            .done(Done {
+            .batch_finished(BatchOutcome {
                 stored: 4,
                 bad: vec![(6, "no".into())],
                 failed: Some((LineRange { first: 7, last: 7 }, refusal)),
             })
             .unwrap();
         assert!(!more);
-        assert_eq!(said(&report), ["line 6: no", "line 7: not stored: disk is full"]);
+        assert_eq!(output_lines(&report), ["line 6: no", "line 7: not stored: disk is full"]);
         assert_eq!((report.stored, report.bad), (4, 1));
     }
 
     #[test]
     fn only_bad_rows_or_a_strict_stop_is_a_failure() {
         let mut all_bad = report(false);
-        all_bad.bad(1, "no").unwrap();
-        assert!(!all_bad.good());
+        all_bad.bad_row(1, "no").unwrap();
+        assert!(!all_bad.is_success());
         let mut strict = report(false);
         strict.stored = 5;
         strict.stopped();
-        assert!(!strict.good());
-        assert!(report(false).good());
+        assert!(!strict.is_success());
+        assert!(report(false).is_success());
     }
 }

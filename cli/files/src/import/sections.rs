@@ -5,11 +5,11 @@ use std::io;
 
 use super::columns::Columns;
 use super::csv::Csv;
-use super::record::{InvalidRecord, Kind, NextRecord, Record};
+use super::record::{FieldKind, InvalidRecord, NextRecord, Record};
 
 /// The columns that each record is expected to have.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Shape {
+pub(super) struct ExpectedColumns {
     /// The columns of the first header. They are unnamed if the file has no header.
     pub(super) columns: Columns,
     /// The columns that hold the row's timestamp. Every header must name them.
@@ -21,25 +21,34 @@ pub(super) struct Shape {
 /// Reads records and rearranges their fields into the column order of the first header.
 pub(super) struct Sections {
     csv: Csv,
-    shape: Shape,
+    expected: ExpectedColumns,
     /// The number of columns in the current header.
     width: usize,
     /// The position of each original column in the current header, or `None` before the second header.
-    places: Option<Vec<Option<usize>>>,
+    positions: Option<Vec<Option<usize>>>,
     /// The error for all rows under the current header, if it lacks an imported column.
-    lacks: Option<InvalidRecord>,
+    header_error: Option<InvalidRecord>,
     /// Whether a record had fewer fields than the header.
-    short: bool,
+    seen_short_record: bool,
     /// Whether a record has been read after the first header.
-    begun: bool,
-    read: Record,
+    seen_record: bool,
+    scratch: Record,
 }
 
 impl Sections {
-    pub(super) fn new(csv: Csv, shape: Shape) -> Self {
+    pub(super) fn new(csv: Csv, shape: ExpectedColumns) -> Self {
         let width = shape.columns.width();
         let read = Record::default();
-        Self { csv, shape, width, places: None, lacks: None, short: false, begun: false, read }
+        Self {
+            csv,
+            expected: shape,
+            width,
+            positions: None,
+            header_error: None,
+            seen_short_record: false,
+            seen_record: false,
+            scratch: read,
+        }
     }
 
     /// Reads the next record. Returns the number of its first line and whether it is valid.
@@ -50,11 +59,11 @@ impl Sections {
                 return Ok(Some((line, found)));
             }
             if self.is_header(record) {
-                self.turn(line, record);
+                self.switch_header(line, record);
                 continue;
             }
-            let is_first = !std::mem::replace(&mut self.begun, true);
-            if is_first && self.shape.columns.named() && has_formats(record) {
+            let is_first = !std::mem::replace(&mut self.seen_record, true);
+            if is_first && self.expected.columns.has_names() && is_rdb_format_line(record) {
                 continue;
             }
             return Ok(Some((line, self.check(record))));
@@ -62,7 +71,7 @@ impl Sections {
     }
 
     fn check(&mut self, record: &mut Record) -> Result<(), InvalidRecord> {
-        if let Some(error) = &self.lacks {
+        if let Some(error) = &self.header_error {
             return Err(error.clone());
         }
         // Tolerate trailing separators, which are common.
@@ -73,7 +82,7 @@ impl Sections {
             });
         }
         if record.len() < self.width {
-            if !self.short && self.csv.is_cut() {
+            if !self.seen_short_record && self.csv.is_truncated() {
                 return Err(InvalidRecord::Truncated {
                     actual: record.len(),
                     expected: self.width,
@@ -85,16 +94,16 @@ impl Sections {
                     expected: self.width,
                 });
             }
-            self.short = true;
+            self.seen_short_record = true;
         }
         let short = record.len() < self.width;
-        if let Some(positions) = &self.places {
-            std::mem::swap(record, &mut self.read);
+        if let Some(positions) = &self.positions {
+            std::mem::swap(record, &mut self.scratch);
             record.clear();
             for position in positions {
-                match position.map(|at| self.read.field(at)) {
+                match position.map(|at| self.scratch.field(at)) {
                     Some(field) => record.push(field.bytes, field.kind),
-                    None => record.end(Kind::Null),
+                    None => record.finish_field(FieldKind::Null),
                 }
             }
         }
@@ -105,9 +114,9 @@ impl Sections {
     /// Whether a record is a header: it names the time columns and at least two columns of the first header, and has no
     /// numeric field.
     fn is_header(&self, record: &Record) -> bool {
-        let Shape { columns, times, .. } = &self.shape;
-        let Some(first) = times.first().filter(|_| columns.named()) else { return false };
-        let position = match &self.places {
+        let ExpectedColumns { columns, times, .. } = &self.expected;
+        let Some(first) = times.first().filter(|_| columns.has_names()) else { return false };
+        let position = match &self.positions {
             Some(positions) => positions.get(*first).copied().flatten(),
             None => Some(*first),
         };
@@ -116,7 +125,7 @@ impl Sections {
         if time.first().is_some_and(u8::is_ascii_digit) {
             return false;
         }
-        let names = Columns::of_header(record);
+        let names = Columns::from_header(record);
         let has = |at: &usize| names.by_name(&columns.name(*at)).is_some();
         let known = (0..columns.width()).filter(has).count();
         times.iter().all(has)
@@ -125,23 +134,23 @@ impl Sections {
     }
 
     /// Switches to the columns of a new header.
-    fn turn(&mut self, line: u64, header: &Record) {
-        let names = Columns::of_header(header);
-        let all = 0..self.shape.columns.width();
+    fn switch_header(&mut self, line: u64, header: &Record) {
+        let names = Columns::from_header(header);
+        let all = 0..self.expected.columns.width();
         let positions: Vec<Option<usize>> =
-            all.map(|at| names.by_name(&self.shape.columns.name(at))).collect();
-        let missing = self.shape.used.iter().find(|at| positions[**at].is_none());
-        self.lacks = missing.map(|at| InvalidRecord::MissingColumn {
+            all.map(|at| names.by_name(&self.expected.columns.name(at))).collect();
+        let missing = self.expected.used.iter().find(|at| positions[**at].is_none());
+        self.header_error = missing.map(|at| InvalidRecord::MissingColumn {
             header_line: line,
-            column: self.shape.columns.name(*at),
+            column: self.expected.columns.name(*at),
         });
         self.width = names.width();
-        self.places = Some(positions);
+        self.positions = Some(positions);
     }
 }
 
 /// Whether a record lists column widths and types, such as `5s` and `14n`, as RDB files do after their header.
-fn has_formats(record: &Record) -> bool {
+fn is_rdb_format_line(record: &Record) -> bool {
     let is_format = |field: super::record::Field<'_>| match field.bytes.split_last() {
         Some((b's' | b'n' | b'd', width)) => {
             !width.is_empty() && width.iter().all(u8::is_ascii_digit)
@@ -159,8 +168,8 @@ mod tests {
     fn read(file: &str, times: &[usize], used: &[usize]) -> Vec<String> {
         let (mut csv, mut record) = (text(file), Record::default());
         csv.next(&mut record).unwrap();
-        let columns = Columns::of_header(&record);
-        let shape = Shape { columns, times: times.to_vec(), used: used.to_vec() };
+        let columns = Columns::from_header(&record);
+        let shape = ExpectedColumns { columns, times: times.to_vec(), used: used.to_vec() };
         let (mut sections, mut rows) = (Sections::new(csv, shape), vec![]);
         while let Some((line, found)) = sections.next(&mut record).unwrap() {
             let short = if record.is_short() { " (short)" } else { "" };
@@ -171,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn columns_may_change_their_places() {
+    fn later_header_may_reorder_columns() {
         let file = "time,a,b\n1,x,y\ntime,b,a\n2,y,x\ntime,a,b\n3,x,y\n";
         assert_eq!(read(file, &[0], &[0, 1, 2]), ["1|x|y", "2|x|y", "3|x|y"]);
         let file = "time,a,b\n1,x,y\ntime,b,a\n2,y\n";
@@ -183,18 +192,18 @@ mod tests {
     }
 
     #[test]
-    fn a_line_of_formats_belongs_to_the_header() {
+    fn rdb_format_line_is_skipped() {
         assert_eq!(read("time,a\n20d,14n\n1,x\n2,5s\n", &[0], &[0, 1]), ["1|x", "2|5s"]);
     }
 
     #[test]
-    fn a_text_that_is_a_name_does_not_make_a_header() {
+    fn value_equal_to_a_column_name_is_not_a_header() {
         let file = "time,note\n1,time\n,time\n";
         assert_eq!(read(file, &[0], &[0, 1]), ["1|time", "|time"]);
     }
 
     #[test]
-    fn fields_may_be_missing_at_the_end_unless_the_file_is_cut() {
+    fn trailing_fields_may_be_missing_unless_the_file_is_truncated() {
         let file = "time,a,b\n1,x,y\n2,x\n3\n4,x,y,\n5,x,y,z\n";
         let wide = "6 4 fields instead of 3";
         let rows = ["1|x|y", "2|x (short)", "3 (short)", "4|x|y|", wide];

@@ -12,21 +12,21 @@ use stela_types::code::Code;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
-use super::batch::{Batch, Done, LineRange, Read};
+use super::batch::{Batch, BatchOutcome, LineRange, ReadEvent};
 use super::report::Report;
 
-const AT_ONCE: usize = 16;
-const TICK: std::time::Duration = std::time::Duration::from_millis(200);
+const MAX_BATCHES_IN_FLIGHT: usize = 16;
+const PROGRESS_INTERVAL: std::time::Duration = std::time::Duration::from_millis(200);
 
 /// Sends all batches of an input and reports their outcomes. Returns `false` if no further input should be read.
-pub(super) async fn all<W: Write>(
+pub(super) async fn send_batches<W: Write>(
     client: &Client,
     table: &TableHandle,
-    mut batches: mpsc::Receiver<Read>,
+    mut batches: mpsc::Receiver<ReadEvent>,
     report: &mut Report<W>,
 ) -> Result<bool> {
     let mut interrupt = signal(SignalKind::interrupt()).context("cannot listen for signals")?;
-    let mut tick = tokio::time::interval(TICK);
+    let mut tick = tokio::time::interval(PROGRESS_INTERVAL);
     let mut in_flight = FuturesUnordered::new();
     let (mut more, mut last_sent_line) = (true, 0);
     // A batch that must wait until all earlier batches have completed.
@@ -34,52 +34,60 @@ pub(super) async fn all<W: Write>(
     while more || !in_flight.is_empty() || deferred.is_some() {
         if let Some(batch) = deferred.take_if(|_| in_flight.is_empty()) {
             last_sent_line = batch.range().last;
-            in_flight.push(Box::pin(send(client, table, batch)));
+            in_flight.push(Box::pin(send_batch(client, table, batch)));
         }
-        let may_read = more && deferred.is_none() && in_flight.len() < AT_ONCE;
+        let may_read = more && deferred.is_none() && in_flight.len() < MAX_BATCHES_IN_FLIGHT;
         tokio::select! {
-            Some(outcome) = in_flight.next() => if !report.done(outcome)? {
+            Some(outcome) = in_flight.next() => if !report.batch_finished(outcome)? {
                 (more, deferred) = (false, None);
             },
             read = batches.recv(), if may_read => match read {
-                Some(Read::Batch(batch)) => {
-                    report.expired(batch.expired);
-                    report.short(batch.short);
+                Some(ReadEvent::Batch(batch)) => {
+                    report.count_expired(batch.expired);
+                    report.count_short(batch.short);
                     // Order matters if a row duplicates or may replace one that is in flight.
-                    if batch.follows || !table.schema().options.replace.is_nothing() {
+                    if batch.continues_previous || !table.schema().options.replace.is_nothing() {
                         deferred = Some(batch);
                         continue;
                     }
                     last_sent_line = batch.range().last;
-                    in_flight.push(Box::pin(send(client, table, batch)));
+                    in_flight.push(Box::pin(send_batch(client, table, batch)));
                 }
-                Some(Read::Bad { line, why: reason }) => report.bad(line, &reason)?,
-                Some(Read::Stopped) => more = report.stopped(),
-                Some(Read::Failed(reason)) => more = report.unreadable(&reason)?,
+                Some(ReadEvent::Bad { line, reason }) => report.bad_row(line, &reason)?,
+                Some(ReadEvent::Stopped) => more = report.stopped(),
+                Some(ReadEvent::Failed(reason)) => more = report.unreadable(&reason)?,
                 None => more = false,
             },
             _ = tick.tick() => report.progress()?,
             _ = interrupt.recv(), if more => more = report.interrupted()?,
         }
     }
-    Ok(report.rest(last_sent_line)?)
+    Ok(report.finish_file(last_sent_line)?)
 }
 
-async fn send(client: &Client, table: &TableHandle, batch: Batch) -> Done {
+async fn send_batch(client: &Client, table: &TableHandle, batch: Batch) -> BatchOutcome {
     let range = batch.range();
     match client.put(table, batch.rows.clone()).await {
-        Ok(_) => Done { stored: batch.rows.len() as u64, ..Done::default() },
-        Err(error) if blames_a_row(&error) => one_by_one(client, table, batch).await,
-        Err(error) => Done { failed: Some((range, error)), ..Done::default() },
+        Ok(_) => BatchOutcome { stored: batch.rows.len() as u64, ..BatchOutcome::default() },
+        Err(error) if is_invalid_row_error(&error) => {
+            send_rows_individually(client, table, batch).await
+        }
+        Err(error) => BatchOutcome { failed: Some((range, error)), ..BatchOutcome::default() },
     }
 }
 
-async fn one_by_one(client: &Client, table: &TableHandle, batch: Batch) -> Done {
-    let (mut outcome, last) = (Done::default(), batch.range().last);
+async fn send_rows_individually(
+    client: &Client,
+    table: &TableHandle,
+    batch: Batch,
+) -> BatchOutcome {
+    let (mut outcome, last) = (BatchOutcome::default(), batch.range().last);
     for (line, row) in batch.lines.into_iter().zip::<Vec<Row>>(batch.rows) {
         match client.put(table, vec![row]).await {
             Ok(_) => outcome.stored += 1,
-            Err(error) if blames_a_row(&error) => outcome.bad.push((line, error.to_string())),
+            Err(error) if is_invalid_row_error(&error) => {
+                outcome.bad.push((line, error.to_string()))
+            }
             Err(error) => {
                 outcome.failed = Some((LineRange { first: line, last }, error));
                 break;
@@ -90,7 +98,7 @@ async fn one_by_one(client: &Client, table: &TableHandle, batch: Batch) -> Done 
 }
 
 /// Whether the request was rejected because of its content, so that nothing was stored.
-pub fn blames_a_row(error: &WriteError) -> bool {
+pub fn is_invalid_row_error(error: &WriteError) -> bool {
     let codes = [Code::PutFailed, Code::InvalidDimension, Code::TooLarge, Code::InvalidParameter];
     matches!(error, WriteError::Refused(refusal) if codes.contains(&refusal.code))
 }
@@ -100,9 +108,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_is_surely_not_stored_is_sent_again() {
-        assert!(blames_a_row(&WriteError::Refused(Code::InvalidDimension.into())));
-        assert!(!blames_a_row(&WriteError::Refused(Code::TableNotFound.into())));
-        assert!(!blames_a_row(&WriteError::Unknown("put failed".into())));
+    fn only_content_rejections_are_retried_row_by_row() {
+        assert!(is_invalid_row_error(&WriteError::Refused(Code::InvalidDimension.into())));
+        assert!(!is_invalid_row_error(&WriteError::Refused(Code::TableNotFound.into())));
+        assert!(!is_invalid_row_error(&WriteError::Unknown("put failed".into())));
     }
 }

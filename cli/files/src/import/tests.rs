@@ -11,11 +11,11 @@ use stela_types::code::Code;
 use stela_types::schema::Table;
 use stela_types::wire;
 
-use super::batch::Gather;
+use super::batch::BatchOptions;
 use super::csv::Delimiter;
 use super::plan::Plan;
 use super::report::{ProgressLine, Report};
-use super::{Args, batch, delimiter, send};
+use super::{Args, batch, parse_delimiter, send};
 
 /// The rows that were stored: key, time, value.
 type Stored = Arc<Mutex<Vec<(String, u64, String)>>>;
@@ -43,9 +43,9 @@ fn put(stored: &Stored, request: &pb::PutRequest) -> pb::PutReply {
 /// The outcome of an import.
 struct Import {
     stored: Vec<(String, u64, String)>,
-    said: Vec<String>,
+    messages: Vec<String>,
     summary: String,
-    good: bool,
+    succeeded: bool,
 }
 
 /// Imports `csv` into a table without a schema, in batches of at most `max_rows` rows.
@@ -73,14 +73,15 @@ fn import(csv: &str, max_rows: usize, strict: bool) -> Import {
         stela_common::fs::write(file.path(), csv).unwrap();
         let flags = parse(&["--nameservers=a:1", "--table=t"]).unwrap().flags(false).unwrap();
         let plan = Plan::new(Some(file.path()), table.schema(), &flags).unwrap();
-        let mut report = Report::on(Vec::new(), "db.t".into(), ProgressLine::None, false);
+        let mut report = Report::with_writer(Vec::new(), "db.t".into(), ProgressLine::None, false);
         let read = plan.into_rows().unwrap();
-        let batches = batch::read(read, table.clone(), Gather { most: max_rows, strict }).unwrap();
-        send::all(&client, &table, batches, &mut report).await.unwrap();
-        let messages = String::from_utf8_lossy(report.said()).lines().map(Into::into).collect();
+        let batches =
+            batch::spawn_reader(read, table.clone(), BatchOptions { max_rows, strict }).unwrap();
+        send::send_batches(&client, &table, batches, &mut report).await.unwrap();
+        let messages = String::from_utf8_lossy(report.output()).lines().map(Into::into).collect();
         let mut stored = rows.lock().clone();
         stored.sort();
-        Import { stored, said: messages, summary: report.summary(), good: report.good() }
+        Import { stored, messages, summary: report.summary(), succeeded: report.is_success() }
     })
 }
 
@@ -94,7 +95,7 @@ fn every_row_arrives_once() {
     let import = import(&format!("key,time,value\n{rows}"), 100, false);
     let want: Vec<_> = (1..=5000).map(|n| (format!("k{n:04}"), n, format!("v{n}"))).collect();
     assert!(import.stored == want, "{} rows", import.stored.len());
-    assert!(import.good && import.said.is_empty(), "{:?}", import.said);
+    assert!(import.succeeded && import.messages.is_empty(), "{:?}", import.messages);
     assert!(
         import.summary.starts_with("5000 rows stored in db.t, 0 bad rows, "),
         "{}",
@@ -103,14 +104,18 @@ fn every_row_arrives_once() {
 }
 
 #[test]
-fn the_row_that_a_tablet_refuses_is_told_and_those_beside_it_are_stored() {
+fn rejected_row_is_reported_and_the_rest_of_its_batch_stored() {
     let import = import("key,time,value\na,1,x\nb,soon,x\nc,3,bad\nd,4,x\n", 100, false);
     assert_eq!(import.stored, stored(&[("a", 1, "x"), ("d", 4, "x")]));
-    assert_eq!(import.said.len(), 2, "{:?}", import.said);
-    assert!(import.said[0].starts_with("line 3: 'soon' is not a valid time"), "{:?}", import.said);
-    assert_eq!(import.said[1], "line 4: put failed");
+    assert_eq!(import.messages.len(), 2, "{:?}", import.messages);
     assert!(
-        import.good && import.summary.contains("2 rows stored in db.t, 2 bad rows"),
+        import.messages[0].starts_with("line 3: 'soon' is not a valid time"),
+        "{:?}",
+        import.messages
+    );
+    assert_eq!(import.messages[1], "line 4: put failed");
+    assert!(
+        import.succeeded && import.summary.contains("2 rows stored in db.t, 2 bad rows"),
         "{}",
         import.summary
     );
@@ -120,38 +125,38 @@ fn the_row_that_a_tablet_refuses_is_told_and_those_beside_it_are_stored() {
 fn strict_stops_at_the_first_bad_row() {
     let import = import("key,time,value\na,1,x\nb,soon,x\nc,3,x\n", 1, true);
     assert_eq!(import.stored, stored(&[("a", 1, "x")]));
-    assert!(!import.good);
-    assert_eq!(import.said[1..], ["nothing after line 2 is stored"], "{:?}", import.said);
+    assert!(!import.succeeded);
+    assert_eq!(import.messages[1..], ["nothing after line 2 is stored"], "{:?}", import.messages);
 }
 
 #[test]
-fn a_batch_that_fails_is_told_by_its_lines_and_nothing_more_is_read() {
+fn failed_batch_is_reported_by_line_range_and_stops_reading() {
     let more: String = (0..100_000).map(|n| format!("z,{n},x\n")).collect();
     let import =
         import(&format!("key,time,value\na,1,x\nb,2,x\nc,3,full\nd,4,x\n{more}"), 2, false);
-    assert!(!import.good && import.said.contains(&"lines 4-5: not stored: disk is full: the partition is read-only until space is back".into()), "{:?}", import.said);
+    assert!(!import.succeeded && import.messages.contains(&"lines 4-5: not stored: disk is full: the partition is read-only until space is back".into()), "{:?}", import.messages);
     assert!(import.stored.len() < 50_000, "{}", import.stored.len());
 }
 
 #[test]
-fn what_is_not_known_is_not_called_stored() {
+fn unknown_outcome_is_not_counted_as_stored() {
     let import = import("key,time,value\na,1,x\nb,2,maybe\n", 1, false);
     assert!(
-        !import.good && import.said[0].starts_with("line 3: it is not known"),
+        !import.succeeded && import.messages[0].starts_with("line 3: it is not known"),
         "{:?}",
-        import.said
+        import.messages
     );
     assert!(import.summary.starts_with("1 row stored"), "{}", import.summary);
 }
 
 #[test]
 fn delimiters() {
-    assert_eq!(delimiter(";").unwrap(), Delimiter::byte(b';'));
-    assert_eq!(delimiter(r"\t").unwrap(), Delimiter::byte(b'\t'));
-    assert_eq!(delimiter("tab").unwrap(), Delimiter::byte(b'\t'));
-    assert_eq!(delimiter("blanks").unwrap(), Delimiter::BLANKS);
+    assert_eq!(parse_delimiter(";").unwrap(), Delimiter::byte(b';'));
+    assert_eq!(parse_delimiter(r"\t").unwrap(), Delimiter::byte(b'\t'));
+    assert_eq!(parse_delimiter("tab").unwrap(), Delimiter::byte(b'\t'));
+    assert_eq!(parse_delimiter("blanks").unwrap(), Delimiter::BLANKS);
     for bad in ["", ";;", "\"", "\n", "§"] {
-        assert!(delimiter(bad).is_err(), "{bad:?}");
+        assert!(parse_delimiter(bad).is_err(), "{bad:?}");
     }
 }
 
@@ -162,7 +167,7 @@ fn parse(args: &[&str]) -> Result<Args, clap::Error> {
 }
 
 #[test]
-fn the_flags_of_old_scripts_are_taken() {
+fn legacy_flags_are_accepted() {
     let args =
         parse(&["--zk_cluster=a:1,b:2", "--zk_root_path", "/x", "--table", "t", "-"]).unwrap();
     assert_eq!((args.of.at.nameservers.len(), args.of.at.cluster.as_deref()), (2, Some("/x")));

@@ -3,7 +3,7 @@
 use anyhow::Result;
 use stela_client::{Client, Row, TableHandle};
 
-use stela_files::import::send::blames_a_row;
+use stela_files::import::send::is_invalid_row_error;
 
 /// Stores rows, unless they were already stored with the same `id`. Returns the position and reason of each row that
 /// the table rejects.
@@ -18,14 +18,14 @@ pub(super) async fn put_once(
 ) -> Result<Vec<(usize, String)>> {
     match client.put_once(to, rows.clone(), id).await {
         Ok(_) => return Ok(vec![]),
-        Err(error) if blames_a_row(&error) => {}
+        Err(error) if is_invalid_row_error(&error) => {}
         Err(error) => return Err(error.into()),
     }
     let mut rejected = Vec::new();
     for (at, row) in rows.into_iter().enumerate() {
         match client.put_once(to, vec![row], format!("{id} {at}")).await {
             Ok(_) => {}
-            Err(error) if blames_a_row(&error) => rejected.push((at, error.to_string())),
+            Err(error) if is_invalid_row_error(&error) => rejected.push((at, error.to_string())),
             Err(error) => return Err(error.into()),
         }
     }

@@ -5,22 +5,26 @@ use stela_types::schema::{Column, ColumnType, Index, Table};
 
 use super::super::columns::Columns;
 use super::super::time;
-use super::{ColumnSource, Key, Moment, Parts, Wanted};
+use super::{ColumnSource, Key, MappingOptions, RowLayout, TimeSource};
 
 /// The sources in the file of everything that a table needs.
 pub(super) struct Located {
-    pub(super) parts: Parts,
-    pub(super) moments: Vec<Moment>,
+    pub(super) layout: RowLayout,
+    pub(super) time_sources: Vec<TimeSource>,
     /// The index of the time source of the row's timestamp, or the number of time sources if there is none.
-    pub(super) own: usize,
+    pub(super) row_time_index: usize,
 }
 
-fn moment(fields: Vec<usize>, is_day: bool) -> Moment {
-    Moment { fields, is_day, ..Moment::default() }
+fn time_source(fields: Vec<usize>, is_day: bool) -> TimeSource {
+    TimeSource { fields, is_day, ..TimeSource::default() }
 }
 
 /// Finds the key, time and value columns for a table without a schema.
-pub(super) fn plain(table: &Table, columns: &Columns, wanted: &Wanted) -> Result<Located> {
+pub(super) fn locate_plain(
+    table: &Table,
+    columns: &Columns,
+    wanted: &MappingOptions,
+) -> Result<Located> {
     let find = |flag: &str, wanted: Option<&str>| match (wanted, columns.by_name(flag)) {
         (Some(wanted), _) => columns.find_all(flag, wanted),
         (None, Some(at)) => Ok(vec![at]),
@@ -32,19 +36,27 @@ pub(super) fn plain(table: &Table, columns: &Columns, wanted: &Wanted) -> Result
         ),
     };
     let key = match &wanted.key_value {
-        Some(key) => Key::All(key.clone().into()),
+        Some(key) => Key::Constant(key.clone().into()),
         None => Key::Fields(find("key", wanted.key.as_deref())?),
     };
-    let time = moment(find("time", wanted.time.as_deref())?, false);
+    let time = time_source(find("time", wanted.time.as_deref())?, false);
     let value = match find("value", wanted.value.as_deref())?[..] {
         [value] => value,
         _ => bail!("--value: a table without a schema takes one column as the value"),
     };
-    Ok(Located { parts: Parts::Plain { key, value }, moments: vec![time], own: 0 })
+    Ok(Located {
+        layout: RowLayout::Plain { key, value },
+        time_sources: vec![time],
+        row_time_index: 0,
+    })
 }
 
 /// Finds the source of each column for a table with a schema.
-pub(super) fn schema(table: &Table, columns: &Columns, options: &Wanted) -> Result<Located> {
+pub(super) fn locate_schema(
+    table: &Table,
+    columns: &Columns,
+    options: &MappingOptions,
+) -> Result<Located> {
     let live = || table.live_indexes().map(|(_, index)| index);
     let Some(first) = live().next() else { bail!("table {} has no index", table.name) };
     let is_key = |name: &String| live().any(|index| index.columns.contains(name));
@@ -96,18 +108,18 @@ pub(super) fn schema(table: &Table, columns: &Columns, options: &Wanted) -> Resu
         };
         put(column, vec![columns.find("value", value)?]);
     }
-    let constant = constant(table, first, options)?;
+    let constant = constant_key_column(table, first, options)?;
     let missing: Vec<&str> = (0..)
         .zip(table.columns.iter().zip(&sources))
         .filter(|(at, (_, source))| source.is_none() && Some(*at) != constant)
         .map(|(_, (column, _))| &*column.name)
         .collect();
     ensure!(
-        columns.named() || missing.is_empty(),
+        columns.has_names() || missing.is_empty(),
         "without a header, name the {} columns of the file with --columns (table {} has {})",
         columns.width(),
         table.name,
-        list(table)
+        column_list(table)
     );
     ensure!(
         missing.is_empty(),
@@ -127,36 +139,44 @@ pub(super) fn schema(table: &Table, columns: &Columns, options: &Wanted) -> Resu
             }
             _ => {
                 let is_number = column.kind == ColumnType::BigInt;
-                let moment = moment(fields, column.kind == ColumnType::Date);
+                let moment = time_source(fields, column.kind == ColumnType::Date);
                 let unit = live()
                     .filter(|index| index.ts.as_ref() == Some(&column.name))
                     .find_map(|index| index.time_unit);
-                moments.push(Moment { is_number, unit: unit.unwrap_or_default(), ..moment });
-                ColumnSource::Moment(moments.len() - 1)
+                moments.push(TimeSource { is_number, unit: unit.unwrap_or_default(), ..moment });
+                ColumnSource::Time(moments.len() - 1)
             }
         }
     };
     let found = (0..).zip(table.columns.iter().cloned().zip(sources));
     let found = found.map(|(at, (column, fields))| match &options.key_value {
-        Some(key) if constant == Some(at) => (column, ColumnSource::All(key.clone())),
+        Some(key) if constant == Some(at) => (column, ColumnSource::Constant(key.clone())),
         _ => (column, source(at, fields.unwrap_or_default())),
     });
     let columns: Vec<(Column, ColumnSource)> = found.collect();
     let time = row_time_fields.map(|fields| {
-        moments.push(moment(fields, false));
+        moments.push(time_source(fields, false));
         moments.len() - 1
     });
     let first_index_time =
         first.ts.as_ref().and_then(|ts| match columns.get(table.column(ts)?)?.1 {
-            ColumnSource::Moment(moment) => Some(moment),
+            ColumnSource::Time(moment) => Some(moment),
             _ => None,
         });
     let own = first_index_time.or(time).unwrap_or(moments.len());
-    Ok(Located { parts: Parts::Schema { columns, time }, moments, own })
+    Ok(Located {
+        layout: RowLayout::Schema { columns, time },
+        time_sources: moments,
+        row_time_index: own,
+    })
 }
 
 /// Returns the table column that `--key-value` fills.
-fn constant(table: &Table, first: &Index, wanted: &Wanted) -> Result<Option<usize>> {
+fn constant_key_column(
+    table: &Table,
+    first: &Index,
+    wanted: &MappingOptions,
+) -> Result<Option<usize>> {
     let Some(key) = &wanted.key_value else { return Ok(None) };
     let [column] = first.columns.as_slice() else {
         bail!(
@@ -168,6 +188,6 @@ fn constant(table: &Table, first: &Index, wanted: &Wanted) -> Result<Option<usiz
     Ok(table.column(column))
 }
 
-fn list(table: &Table) -> String {
+fn column_list(table: &Table) -> String {
     table.columns.iter().map(|c| c.name.as_str()).collect::<Vec<_>>().join(", ")
 }

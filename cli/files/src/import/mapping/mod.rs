@@ -16,24 +16,24 @@ use stela_types::row::Value;
 use stela_types::schema::{Column, Index, Table, TimeUnit, limits};
 
 use super::columns::Columns;
-use super::record::{Field, Kind, Record};
-use super::time::{self, Reading, TimeError, Wall};
+use super::record::{Field, FieldKind, Record};
+use super::time::{self, ResolvedTime, TimeError, TimeParser};
 pub(super) use error::InvalidRow;
-use separators::Separators;
-use twice::Twice;
+use separators::SeparatorCheck;
+use twice::RepeatedTimes;
 pub use value::Decimal;
-pub(super) use value::Numbers;
+pub(super) use value::NumberFormat;
 
 /// The flags that select and interpret the file's columns.
 #[derive(Clone, Default, Debug)]
-pub(super) struct Wanted {
+pub(super) struct MappingOptions {
     pub(super) key: Option<String>,
     /// A constant key for all rows.
     pub(super) key_value: Option<String>,
     pub(super) time: Option<String>,
     pub(super) value: Option<String>,
     /// The number format and the null markers.
-    pub(super) numbers: Numbers,
+    pub(super) numbers: NumberFormat,
     /// Whether keys and values may be arbitrary bytes.
     pub(super) binary: bool,
 }
@@ -43,23 +43,23 @@ pub(super) struct Wanted {
 pub(super) struct Mapping {
     /// The number of columns in the file.
     width: usize,
-    parts: Parts,
-    moments: Vec<Moment>,
+    layout: RowLayout,
+    time_sources: Vec<TimeSource>,
     /// The index of the time source that supplies the row's timestamp, as opposed to a column value. It is out of range
     /// if there is none.
-    own: usize,
-    numbers: Numbers,
+    row_time_index: usize,
+    numbers: NumberFormat,
     /// For a table without a schema, the first value that is not a number in the `--decimal` format.
-    other: Option<String>,
+    non_numeric_value: Option<String>,
     binary: bool,
-    separators: Separators,
-    blanks: Blanks,
-    twice: Twice,
+    separators: SeparatorCheck,
+    padding: SeparatorPadding,
+    repeated_times: RepeatedTimes,
 }
 
 /// Whether every separator in the file is followed by a space. If so, that space is not part of the field.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-enum Blanks {
+enum SeparatorPadding {
     #[default]
     Unknown,
     Everywhere,
@@ -67,7 +67,7 @@ enum Blanks {
 }
 
 #[derive(Clone, Debug)]
-enum Parts {
+enum RowLayout {
     /// A table without a schema. The timestamp comes from the first time source.
     Plain { key: Key, value: usize },
     /// A table with a schema, and the source of each of its columns. `time` is the time source for indexes without a
@@ -80,7 +80,7 @@ enum Parts {
 enum Key {
     /// The listed fields, joined by `|` like a composite key.
     Fields(Vec<usize>),
-    All(Bytes),
+    Constant(Bytes),
 }
 
 /// The source of a column.
@@ -90,14 +90,14 @@ enum ColumnSource {
         at: usize,
         is_key: bool,
     },
-    Moment(usize),
+    Time(usize),
     /// The same text for all rows.
-    All(String),
+    Constant(String),
 }
 
 /// One or more fields that together form a time, and how to parse them.
 #[derive(Clone, Debug, Default)]
-struct Moment {
+struct TimeSource {
     fields: Vec<usize>,
     /// Whether the target is a date column, to which no time zone applies.
     is_day: bool,
@@ -111,18 +111,18 @@ struct Moment {
     /// read in milliseconds.
     is_truncated: bool,
     /// The statistics gathered by the survey, from which the format is inferred.
-    column: time::Column,
-    reading: Reading,
+    stats: time::TimeColumnStats,
+    parser: TimeParser,
     /// The parser to try on a value that the primary parser rejects.
-    or: Option<Reading>,
+    fallback: Option<TimeParser>,
 }
 
-impl Moment {
+impl TimeSource {
     /// Converts a time that was parsed from `text` to the unit of its column. An integer that is already in that unit
     /// keeps all its digits.
     fn in_unit(&self, ms: i64, text: &str) -> i64 {
         /// The unit of smaller integers cannot be inferred.
-        const LEAST_RECOGNIZED: i64 = 1_000_000_000;
+        const MIN_INFERABLE: i64 = 1_000_000_000;
         let (converted, tolerance) = match self.unit {
             TimeUnit::Milliseconds => return ms,
             TimeUnit::Seconds => (ms.div_euclid(1000), 1_u64),
@@ -130,8 +130,7 @@ impl Moment {
             TimeUnit::Nanoseconds => (ms.saturating_mul(1_000_000), 1_000_000),
         };
         let is_in_unit = |n: &i64| {
-            n.abs_diff(converted) < tolerance
-                || (!self.is_given && *n == ms && *n < LEAST_RECOGNIZED)
+            n.abs_diff(converted) < tolerance || (!self.is_given && *n == ms && *n < MIN_INFERABLE)
         };
         // The sub-millisecond digits of the time of day.
         let fraction = text
@@ -149,7 +148,7 @@ impl Moment {
     fn text<'a>(&self, record: &'a Record) -> Result<Cow<'a, str>, InvalidRow> {
         match self.fields[..] {
             [at] => Ok(match text(record.field(at), at)? {
-                Cow::Borrowed(text) => value::narrow(text),
+                Cow::Borrowed(text) => value::to_halfwidth(text),
                 owned => owned,
             }),
             _ => {
@@ -169,19 +168,27 @@ impl Moment {
     }
 
     /// Returns the time if the field is a typed date or timestamp rather than text.
-    fn typed(&self, record: &Record) -> Option<Wall> {
+    fn typed(&self, record: &Record) -> Option<ResolvedTime> {
         let [at] = self.fields[..] else { return None };
         let field = record.field(at);
         match field.kind {
-            Kind::Moment => field.number().map(Wall::Once),
-            Kind::Wall => field.number().map(|ms| self.reading.wall(ms)),
-            Kind::Day => field.number()?.checked_mul(time::DAY).map(Wall::Once),
-            Kind::Plain | Kind::Exact | Kind::Bytes | Kind::Null | Kind::Number => None,
+            FieldKind::Timestamp => field.number().map(ResolvedTime::Unique),
+            FieldKind::LocalTimestamp => field.number().map(|ms| self.parser.resolve_local(ms)),
+            FieldKind::Day => field.number()?.checked_mul(time::DAY_MS).map(ResolvedTime::Unique),
+            FieldKind::Plain
+            | FieldKind::Exact
+            | FieldKind::Bytes
+            | FieldKind::Null
+            | FieldKind::Number => None,
         }
     }
 
     /// Parses the time of a record. Returns `None` if it is null.
-    fn read(&self, record: &Record, numbers: &Numbers) -> Result<Option<Wall>, InvalidRow> {
+    fn read(
+        &self,
+        record: &Record,
+        numbers: &NumberFormat,
+    ) -> Result<Option<ResolvedTime>, InvalidRow> {
         if let Some(wall) = self.typed(record) {
             return Ok(Some(wall));
         }
@@ -190,16 +197,19 @@ impl Moment {
         if numbers.is_null(field, text.trim()) {
             return Ok(None);
         }
-        let read = self.reading.read(&text);
+        let read = self.parser.parse_local(&text);
         let try_fallback = |error| {
-            self.or.as_ref().and_then(|try_fallback| try_fallback.read(&text).ok()).ok_or(error)
+            self.fallback
+                .as_ref()
+                .and_then(|try_fallback| try_fallback.parse_local(&text).ok())
+                .ok_or(error)
         };
         Ok(Some(read.or_else(try_fallback)?))
     }
 }
 
 /// A converted row, with the facts that batching and the report need.
-pub(super) struct Placed {
+pub(super) struct MappedRow {
     pub(super) row: Row,
     /// The row's timestamp in the first index.
     pub(super) time: u64,
@@ -226,33 +236,53 @@ enum Content {
 
 impl Mapping {
     /// Finds a source in the file for everything that the table needs.
-    pub(super) fn new(table: &Table, columns: &Columns, options: &Wanted) -> anyhow::Result<Self> {
-        let find::Located { parts, moments, own } = if table.has_schema() {
-            find::schema(table, columns, options)?
-        } else {
-            find::plain(table, columns, options)?
-        };
+    pub(super) fn new(
+        table: &Table,
+        columns: &Columns,
+        options: &MappingOptions,
+    ) -> anyhow::Result<Self> {
+        let find::Located { layout: parts, time_sources: moments, row_time_index: own } =
+            if table.has_schema() {
+                find::locate_schema(table, columns, options)?
+            } else {
+                find::locate_plain(table, columns, options)?
+            };
         let (numbers, binary) = (options.numbers.clone(), options.binary);
-        let (other, separators, blanks, twice) =
-            (None, Separators::default(), Blanks::default(), Twice::default());
+        let (other, separators, blanks, twice) = (
+            None,
+            SeparatorCheck::default(),
+            SeparatorPadding::default(),
+            RepeatedTimes::default(),
+        );
         let width = columns.width();
-        Ok(Self { width, parts, moments, own, numbers, other, binary, separators, blanks, twice })
+        Ok(Self {
+            width,
+            layout: parts,
+            time_sources: moments,
+            row_time_index: own,
+            numbers,
+            non_numeric_value: other,
+            binary,
+            separators,
+            padding: blanks,
+            repeated_times: twice,
+        })
     }
 
     /// Returns what a file column maps to: `key`, `time`, `value` or a table column. Returns `None` if it is unused.
     pub(super) fn role(&self, at: usize) -> Option<String> {
-        let in_time_source = |moment: usize| self.moments[moment].fields.contains(&at);
-        match &self.parts {
-            Parts::Plain { key: Key::Fields(fields), .. } if fields.contains(&at) => {
+        let in_time_source = |moment: usize| self.time_sources[moment].fields.contains(&at);
+        match &self.layout {
+            RowLayout::Plain { key: Key::Fields(fields), .. } if fields.contains(&at) => {
                 Some("key".into())
             }
-            Parts::Plain { value, .. } if *value == at => Some("value".into()),
-            Parts::Plain { .. } => in_time_source(0).then(|| "time".into()),
-            Parts::Schema { columns, time } => {
+            RowLayout::Plain { value, .. } if *value == at => Some("value".into()),
+            RowLayout::Plain { .. } => in_time_source(0).then(|| "time".into()),
+            RowLayout::Schema { columns, time } => {
                 let from = |from: &ColumnSource| match from {
                     ColumnSource::Field { at: field, .. } => *field == at,
-                    ColumnSource::Moment(moment) => in_time_source(*moment),
-                    ColumnSource::All(_) => false,
+                    ColumnSource::Time(moment) => in_time_source(*moment),
+                    ColumnSource::Constant(_) => false,
                 };
                 let column = columns.iter().find(|(_, source)| from(source));
                 let time = || time.filter(|moment| in_time_source(*moment)).map(|_| "time".into());
@@ -263,20 +293,20 @@ impl Mapping {
 
     /// Returns the file columns that hold the row's timestamp.
     pub(super) fn time_fields(&self) -> &[usize] {
-        self.moments.get(self.own).map_or(&[], |moment| &moment.fields)
+        self.time_sources.get(self.row_time_index).map_or(&[], |moment| &moment.fields)
     }
 
     /// Returns the file columns that hold the row's key.
     fn key_fields(&self) -> Vec<usize> {
-        match &self.parts {
-            Parts::Plain { key: Key::Fields(fields), .. } => fields.clone(),
-            Parts::Plain { .. } => Vec::new(),
-            Parts::Schema { columns, .. } => {
+        match &self.layout {
+            RowLayout::Plain { key: Key::Fields(fields), .. } => fields.clone(),
+            RowLayout::Plain { .. } => Vec::new(),
+            RowLayout::Schema { columns, .. } => {
                 let key = columns.iter().filter_map(|(_, from)| match from {
                     ColumnSource::Field { at, is_key: true } => Some(*at),
-                    ColumnSource::Field { .. } | ColumnSource::Moment(_) | ColumnSource::All(_) => {
-                        None
-                    }
+                    ColumnSource::Field { .. }
+                    | ColumnSource::Time(_)
+                    | ColumnSource::Constant(_) => None,
                 });
                 key.collect()
             }
@@ -289,17 +319,20 @@ impl Mapping {
     }
 
     /// Learns from a record how the file formats times, numbers and separators.
-    pub(super) fn look(&mut self, record: &Record) {
-        if self.blanks != Blanks::NotEverywhere {
-            let plain = |field: &Field<'_>| field.kind == Kind::Plain && !field.bytes.is_empty();
+    pub(super) fn observe(&mut self, record: &Record) {
+        if self.padding != SeparatorPadding::NotEverywhere {
+            let plain =
+                |field: &Field<'_>| field.kind == FieldKind::Plain && !field.bytes.is_empty();
             for field in record.fields().skip(1).filter(plain) {
-                self.blanks = match field.bytes.first() {
-                    Some(b' ') if self.blanks != Blanks::NotEverywhere => Blanks::Everywhere,
-                    _ => Blanks::NotEverywhere,
+                self.padding = match field.bytes.first() {
+                    Some(b' ') if self.padding != SeparatorPadding::NotEverywhere => {
+                        SeparatorPadding::Everywhere
+                    }
+                    _ => SeparatorPadding::NotEverywhere,
                 };
             }
         }
-        for source in &mut self.moments {
+        for source in &mut self.time_sources {
             source.is_truncated |=
                 matches!(source.unit, TimeUnit::Microseconds | TimeUnit::Nanoseconds)
                     && source.typed(record).is_some();
@@ -307,44 +340,44 @@ impl Mapping {
                 && let Ok(text) = source.text(record)
                 && !text.trim().is_empty()
             {
-                source.column.add(&text);
+                source.stats.observe(&text);
             }
         }
-        match &self.parts {
-            Parts::Schema { columns, .. } => {
+        match &self.layout {
+            RowLayout::Schema { columns, .. } => {
                 for (column, from) in columns {
                     if let ColumnSource::Field { at, .. } = from {
-                        self.separators.look(&self.numbers, column, *at, record.field(*at));
+                        self.separators.observe(&self.numbers, column, *at, record.field(*at));
                     }
                 }
             }
-            Parts::Plain { value, .. } if self.other.is_none() => {
+            RowLayout::Plain { value, .. } if self.non_numeric_value.is_none() => {
                 let field = record.field(*value);
                 let text = text(field, *value).ok();
-                let decides = self.numbers.decimal.is_some() && field.kind != Kind::Number;
-                let other = text.filter(|text| decides && self.numbers.is_other(text));
-                self.other = other.map(Cow::into_owned);
+                let decides = self.numbers.decimal.is_some() && field.kind != FieldKind::Number;
+                let other = text.filter(|text| decides && self.numbers.is_number_lookalike(text));
+                self.non_numeric_value = other.map(Cow::into_owned);
             }
-            Parts::Plain { .. } => {}
+            RowLayout::Plain { .. } => {}
         }
     }
 
     /// Returns a message with the remedy if the number format is ambiguous.
-    pub(super) fn doubt(&self) -> Option<&str> {
-        self.separators.doubt.as_deref()
+    pub(super) fn number_ambiguity(&self) -> Option<&str> {
+        self.separators.ambiguity.as_deref()
     }
 
     /// Chooses the parser for each time column, and returns notes for the user. The flags apply to the row's timestamp;
     /// other columns may use a different format.
-    pub(super) fn settle(
+    pub(super) fn resolve_time_formats(
         &mut self,
-        given: Option<&Reading>,
+        given: Option<&TimeParser>,
         zone: Option<super::time::Tz>,
         columns: &Columns,
     ) -> anyhow::Result<Vec<String>> {
-        let (mut notes, own) = (Vec::new(), self.own);
-        let has_no_row_time = own >= self.moments.len();
-        for (at, source) in self.moments.iter_mut().enumerate() {
+        let (mut notes, own) = (Vec::new(), self.row_time_index);
+        let has_no_row_time = own >= self.time_sources.len();
+        for (at, source) in self.time_sources.iter_mut().enumerate() {
             let name =
                 source.fields.iter().map(|at| columns.name(*at)).collect::<Vec<_>>().join(", ");
             let header_zone =
@@ -369,7 +402,8 @@ impl Mapping {
                 ));
             }
             let zone = zone.or(header_zone).filter(|_| !source.is_day);
-            let (learned, doubtful) = (source.column.reading(), source.column.doubtful());
+            let (learned, doubtful) =
+                (source.stats.infer_parser(), source.stats.small_number_warning());
             let given = given.map(|given| given.clone().in_zone(zone));
             let flags_apply = at == own || has_no_row_time || source.is_number;
             if let Some(given) = &given
@@ -378,62 +412,66 @@ impl Mapping {
                     || learned.is_err()
                     || doubtful.is_some())
             {
-                (source.reading, source.is_given) = (given.clone(), true);
+                (source.parser, source.is_given) = (given.clone(), true);
                 continue;
             }
             let learned = learned.map_err(|e| anyhow::anyhow!("column {name}: {e}"))?;
-            (source.reading, source.or) = (learned.in_zone(zone), given);
-            let notable = source.reading.notable().or(doubtful);
+            (source.parser, source.fallback) = (learned.in_zone(zone), given);
+            let notable = source.parser.describe().or(doubtful);
             notes.extend(notable.map(|how| format!("the times of column {name} are {how}")));
         }
         notes.dedup();
-        if self.blanks == Blanks::Everywhere {
+        if self.padding == SeparatorPadding::Everywhere {
             notes.push("the space after each separator belongs to no field".into());
         }
-        if let Some(text) = &self.other {
+        if let Some(text) = &self.non_numeric_value {
             notes.push(format!("the values are text, and not numbers: '{text}'"));
         }
         Ok(notes)
     }
 
     /// Returns a hash of the record's key.
-    pub(super) fn key_number(&self, record: &Record) -> u64 {
+    pub(super) fn key_hash(&self, record: &Record) -> u64 {
         let mut hash = DefaultHasher::new();
         self.key_fields().iter().for_each(|at| record.get(*at).trim_ascii().hash(&mut hash));
         hash.finish()
     }
 
     /// Records the time of a row, so that local times repeated by a DST change can be resolved. Call it after the
-    /// formats are [resolved](Self::settle).
-    pub(super) fn count_twice(&mut self, record: &Record) {
-        let Some(own) = self.moments.get(self.own) else { return };
+    /// formats are [resolved](Self::resolve_time_formats).
+    pub(super) fn track_repeated_time(&mut self, record: &Record) {
+        let Some(own) = self.time_sources.get(self.row_time_index) else { return };
         match own.read(record, &self.numbers) {
-            Ok(Some(Wall::Once(ms))) => self.twice.pass(self.key_number(record), ms),
-            Ok(Some(Wall::Twice(ms, _))) => self.twice.add(self.key_number(record), ms),
+            Ok(Some(ResolvedTime::Unique(ms))) => {
+                self.repeated_times.observe(self.key_hash(record), ms)
+            }
+            Ok(Some(ResolvedTime::Repeated(ms, _))) => {
+                self.repeated_times.observe_repeated(self.key_hash(record), ms)
+            }
             _ => {}
         }
     }
 
     /// Returns the text of the row's timestamp, or `None` if the table takes no timestamp from the file.
-    pub(super) fn time<'a>(&self, record: &'a Record) -> Option<Cow<'a, str>> {
-        self.moments.get(self.own)?.text(record).ok()
+    pub(super) fn row_time_text<'a>(&self, record: &'a Record) -> Option<Cow<'a, str>> {
+        self.time_sources.get(self.row_time_index)?.text(record).ok()
     }
 
     /// Returns the value of time source `at` in milliseconds since 1970, or `None` if it is null.
-    fn ms(&self, at: usize, record: &Record) -> Result<Option<i64>, InvalidRow> {
-        let source = &self.moments[at];
+    fn time_ms(&self, at: usize, record: &Record) -> Result<Option<i64>, InvalidRow> {
+        let source = &self.time_sources[at];
         match source.read(record, &self.numbers)? {
             None => Ok(None),
-            Some(Wall::Once(ms)) => Ok(Some(ms)),
+            Some(ResolvedTime::Unique(ms)) => Ok(Some(ms)),
             Some(wall) => {
                 let chosen = match wall {
-                    Wall::Twice(one, other) if at == self.own => {
-                        self.twice.choose(self.key_number(record), (one, other))
+                    ResolvedTime::Repeated(one, other) if at == self.row_time_index => {
+                        self.repeated_times.choose(self.key_hash(record), (one, other))
                     }
                     _ => None,
                 };
                 let ambiguous =
-                    || source.reading.odd(&source.text(record).unwrap_or_default(), wall);
+                    || source.parser.dst_error(&source.text(record).unwrap_or_default(), wall);
                 Ok(Some(chosen.ok_or_else(ambiguous)?))
             }
         }
@@ -441,9 +479,9 @@ impl Mapping {
 
     /// Returns the timestamp of a row, which must be present and not before 1970.
     fn row_time(&self, at: usize, record: &Record) -> Result<u64, InvalidRow> {
-        let ms = self.ms(at, record)?.ok_or(TimeError::Empty)?;
+        let ms = self.time_ms(at, record)?.ok_or(TimeError::Empty)?;
         u64::try_from(ms).map_err(|_| {
-            let text = self.moments[at].text(record).unwrap_or_default();
+            let text = self.time_sources[at].text(record).unwrap_or_default();
             InvalidRow::NegativeTime { text: text.trim().into() }
         })
     }
@@ -457,11 +495,11 @@ impl Mapping {
         table: &TableHandle,
         record: &Record,
         now: u64,
-    ) -> Result<Placed, InvalidRow> {
+    ) -> Result<MappedRow, InvalidRow> {
         let schema = table.schema();
         let short = record.is_short() || record.len() < self.width;
         let mapped = match self.content(record)? {
-            Content::Plain { key, value, time } => Placed {
+            Content::Plain { key, value, time } => MappedRow {
                 row: table.plain(key, value, time),
                 time,
                 expired: schema.expired(&[], time, now),
@@ -480,23 +518,23 @@ impl Mapping {
                 let first_index_time = first.and_then(|index| schema.time(index, &values));
                 let expired = schema.expired(&values, time, now);
                 let row = table.row(&values, time)?;
-                Placed { row, time: first_index_time.unwrap_or(time), expired, short }
+                MappedRow { row, time: first_index_time.unwrap_or(time), expired, short }
             }
         };
-        check(schema, &mapped.row).map(|()| mapped)
+        check_limits(schema, &mapped.row).map(|()| mapped)
     }
 
     fn content(&self, record: &Record) -> Result<Content, InvalidRow> {
-        match &self.parts {
-            Parts::Plain { key, value } => Ok(Content::Plain {
+        match &self.layout {
+            RowLayout::Plain { key, value } => Ok(Content::Plain {
                 key: match key {
-                    Key::All(key) => key.clone(),
+                    Key::Constant(key) => key.clone(),
                     Key::Fields(fields) => self.key(record, fields)?,
                 },
                 value: self.value(record.field(*value), *value)?,
                 time: self.row_time(0, record)?,
             }),
-            Parts::Schema { columns, time } => {
+            RowLayout::Schema { columns, time } => {
                 let value =
                     |(column, from): &(Column, ColumnSource)| self.column(column, from, record);
                 let values = columns.iter().map(value).collect::<Result<_, _>>()?;
@@ -509,14 +547,14 @@ impl Mapping {
     fn key(&self, record: &Record, fields: &[usize]) -> Result<Bytes, InvalidRow> {
         if let [at] = fields {
             let field = record.field(*at);
-            if self.binary || field.kind == Kind::Bytes {
+            if self.binary || field.kind == FieldKind::Bytes {
                 return Ok(Bytes::copy_from_slice(field.bytes));
             }
         }
         let part = |at: &usize| {
             let field = record.field(*at);
             let text = text(field, *at)?;
-            let exact = field.kind == Kind::Exact && fields.len() == 1;
+            let exact = field.kind == FieldKind::Exact && fields.len() == 1;
             Ok(if exact { text.into_owned() } else { text.trim().to_owned() })
         };
         let texts: Result<Vec<String>, InvalidRow> = fields.iter().map(part).collect();
@@ -525,20 +563,22 @@ impl Mapping {
 
     /// Returns the value of a row of a table without a schema.
     fn value(&self, field: Field<'_>, at: usize) -> Result<Bytes, InvalidRow> {
-        if self.binary || field.kind == Kind::Bytes {
+        if self.binary || field.kind == FieldKind::Bytes {
             return Ok(Bytes::copy_from_slice(field.bytes));
         }
-        let is_text = field.kind != Kind::Number;
-        let convert = is_text && self.numbers.decimal.is_some() && self.other.is_none();
+        let is_text = field.kind != FieldKind::Number;
+        let convert = is_text && self.numbers.decimal.is_some() && self.non_numeric_value.is_none();
         let text = text(field, at)?;
-        let text = self.bare(field, at, &text);
-        let text = self.numbers.text(text, field.kind == Kind::Exact, convert);
+        let text = self.strip_padding(field, at, &text);
+        let text = self.numbers.untyped_value(text, field.kind == FieldKind::Exact, convert);
         Ok(Bytes::copy_from_slice(text.as_bytes()))
     }
 
     /// Strips the leading space from `text` if the file pads its separators.
-    fn bare<'a>(&self, field: Field<'_>, at: usize, text: &'a str) -> &'a str {
-        let is_spaced = self.blanks == Blanks::Everywhere && field.kind == Kind::Plain && at > 0;
+    fn strip_padding<'a>(&self, field: Field<'_>, at: usize, text: &'a str) -> &'a str {
+        let is_spaced = self.padding == SeparatorPadding::Everywhere
+            && field.kind == FieldKind::Plain
+            && at > 0;
         if is_spaced { text.trim_start() } else { text }
     }
 
@@ -549,8 +589,8 @@ impl Mapping {
         record: &Record,
     ) -> Result<Value, InvalidRow> {
         match from {
-            ColumnSource::All(text) => {
-                let field = Field { bytes: text.as_bytes(), kind: Kind::Exact };
+            ColumnSource::Constant(text) => {
+                let field = Field { bytes: text.as_bytes(), kind: FieldKind::Exact };
                 Ok(value::parse(column, field, text, true, &self.numbers)?)
             }
             ColumnSource::Field { at, is_key } => {
@@ -559,24 +599,28 @@ impl Mapping {
                 Ok(value::parse(
                     column,
                     field,
-                    self.bare(field, *at, &text),
+                    self.strip_padding(field, *at, &text),
                     *is_key,
                     &self.numbers,
                 )?)
             }
-            ColumnSource::Moment(at) => {
+            ColumnSource::Time(at) => {
                 let in_column = |error| InvalidRow::InColumn {
                     error: Box::new(error),
                     column: column.name.clone(),
                 };
-                match self.ms(*at, record).map_err(in_column)? {
+                match self.time_ms(*at, record).map_err(in_column)? {
                     None if column.not_null => {
                         Err(InvalidRow::NullTime { column: column.name.clone() })
                     }
                     None => Ok(Value::Null),
                     Some(ms) => {
-                        let text = self.moments[*at].text(record)?;
-                        Ok(value::moment(column, self.moments[*at].in_unit(ms, &text), &text)?)
+                        let text = self.time_sources[*at].text(record)?;
+                        Ok(value::time_value(
+                            column,
+                            self.time_sources[*at].in_unit(ms, &text),
+                            &text,
+                        )?)
                     }
                 }
             }
@@ -588,14 +632,20 @@ impl Mapping {
 fn text(field: Field<'_>, at: usize) -> Result<Cow<'_, str>, InvalidRow> {
     let time = || DateTime::from_timestamp_millis(field.number()?);
     let formatted = match field.kind {
-        Kind::Moment => time().map(|time| time.format("%Y-%m-%dT%H:%M:%S%.fZ").to_string()),
-        Kind::Wall => time().map(|time| time.format("%Y-%m-%dT%H:%M:%S%.f").to_string()),
-        Kind::Day => {
-            let ms = field.number().and_then(|days| days.checked_mul(time::DAY));
+        FieldKind::Timestamp => time().map(|time| time.format("%Y-%m-%dT%H:%M:%S%.fZ").to_string()),
+        FieldKind::LocalTimestamp => {
+            time().map(|time| time.format("%Y-%m-%dT%H:%M:%S%.f").to_string())
+        }
+        FieldKind::Day => {
+            let ms = field.number().and_then(|days| days.checked_mul(time::DAY_MS));
             let day = ms.and_then(DateTime::from_timestamp_millis);
             day.map(|day| day.format("%Y-%m-%d").to_string())
         }
-        Kind::Plain | Kind::Exact | Kind::Bytes | Kind::Null | Kind::Number => None,
+        FieldKind::Plain
+        | FieldKind::Exact
+        | FieldKind::Bytes
+        | FieldKind::Null
+        | FieldKind::Number => None,
     };
     if let Some(formatted) = formatted {
         return Ok(formatted.into());
@@ -606,7 +656,7 @@ fn text(field: Field<'_>, at: usize) -> Result<Cow<'_, str>, InvalidRow> {
 }
 
 /// Checks the size limits of a row on the client, so that a violation is reported with its line number.
-fn check(table: &Table, row: &Row) -> Result<(), InvalidRow> {
+fn check_limits(table: &Table, row: &Row) -> Result<(), InvalidRow> {
     if row.value.len() > limits::VALUE {
         return Err(InvalidRow::RowTooLarge { bytes: row.value.len() });
     }

@@ -5,39 +5,45 @@ use std::collections::BTreeMap;
 
 use stela_types::schema::Column;
 
-use super::super::record::{Field, Kind};
-use super::value::{Numbers, Point};
+use super::super::record::{Field, FieldKind};
+use super::value::{NumberFormat, PointEvidence};
 
 /// The evidence about separators in the numbers seen so far.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Separators {
+pub(super) struct SeparatorCheck {
     /// For each field, the first number that gave evidence about the meaning of a point.
-    first: BTreeMap<usize, (Point, String)>,
+    first: BTreeMap<usize, (PointEvidence, String)>,
     /// The first ambiguity found, as a message with the remedy.
-    pub(super) doubt: Option<String>,
+    pub(super) ambiguity: Option<String>,
 }
 
-impl Separators {
+impl SeparatorCheck {
     /// Examines the field at position `at`, which is imported into `column`.
-    pub(super) fn look(&mut self, numbers: &Numbers, column: &Column, at: usize, field: Field<'_>) {
-        if self.doubt.is_some() || field.kind == Kind::Number {
+    pub(super) fn observe(
+        &mut self,
+        numbers: &NumberFormat,
+        column: &Column,
+        at: usize,
+        field: Field<'_>,
+    ) {
+        if self.ambiguity.is_some() || field.kind == FieldKind::Number {
             return;
         }
         let Ok(text) = std::str::from_utf8(field.bytes).map(str::trim) else { return };
         let name = &column.name;
-        if numbers.asks(column, text) {
-            self.doubt = Some(format!(
+        if numbers.has_ambiguous_comma(column, text) {
+            self.ambiguity = Some(format!(
                 "'{text}' in column {name}: the comma is ambiguous; give --decimal comma or --decimal point"
             ));
         } else if let Some(point) =
-            numbers.point(column, text).filter(|_| !numbers.is_null(field, text))
+            numbers.point_evidence(column, text).filter(|_| !numbers.is_null(field, text))
         {
             let (known, first) = self.first.entry(at).or_insert_with(|| (point, text.into()));
             let remedy = match numbers.decimal {
                 None => "the point is ambiguous; give --decimal comma or --decimal point",
                 Some(_) => "with --decimal comma, a point must separate thousands in all of them",
             };
-            self.doubt = (*known != point)
+            self.ambiguity = (*known != point)
                 .then(|| format!("'{first}' and '{text}' in column {name}: {remedy}"));
         }
     }
@@ -51,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_point_that_other_numbers_contradict_is_asked_about() {
+    fn point_contradicted_by_other_numbers_is_ambiguous() {
         for (kind, decimal, texts, is_ambiguous) in [
             (Int, None, ["12.000", "850"], true),
             (Int, None, ["12.000", "850.000"], false),
@@ -63,16 +69,17 @@ mod tests {
             (Varchar, Some(Comma), ["48.2", "48.137"], false),
         ] {
             let column = Column { name: "v".into(), kind, not_null: false };
-            let (numbers, mut seen) = (Numbers { decimal, nulls: vec![] }, Separators::default());
+            let (numbers, mut seen) =
+                (NumberFormat { decimal, nulls: vec![] }, SeparatorCheck::default());
             for text in texts {
-                seen.look(
+                seen.observe(
                     &numbers,
                     &column,
                     0,
-                    Field { bytes: text.as_bytes(), kind: Kind::Plain },
+                    Field { bytes: text.as_bytes(), kind: FieldKind::Plain },
                 );
             }
-            assert_eq!(seen.doubt.is_some(), is_ambiguous, "{texts:?} with {decimal:?}");
+            assert_eq!(seen.ambiguity.is_some(), is_ambiguous, "{texts:?} with {decimal:?}");
         }
     }
 }

@@ -5,11 +5,11 @@ use std::cell::RefCell;
 use std::collections::HashMap;
 
 /// The limit on the number of tracked times, and on the number of tracked keys.
-const MOST: usize = 1 << 20;
+const MAX_TRACKED: usize = 1 << 20;
 
 /// The sort direction of one key's rows.
 #[derive(Clone, Copy, Debug)]
-struct Run {
+struct KeyOrder {
     last: i64,
     /// The number of rows that are later than their predecessor, minus the number that are earlier.
     ascents: i64,
@@ -17,28 +17,28 @@ struct Run {
 
 /// The rows of a file with a repeated local time, counted by key hash and time.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Twice {
+pub(super) struct RepeatedTimes {
     rows: HashMap<(u64, i64), u32>,
     /// How many of these rows have been resolved so far.
-    read: RefCell<HashMap<(u64, i64), u32>>,
-    runs: HashMap<u64, Run>,
+    resolved: RefCell<HashMap<(u64, i64), u32>>,
+    orders: HashMap<u64, KeyOrder>,
 }
 
-impl Twice {
+impl RepeatedTimes {
     /// Records a row with an unambiguous time.
-    pub(super) fn pass(&mut self, key: u64, ms: i64) {
-        if let Some(run) = self.runs.get_mut(&key) {
+    pub(super) fn observe(&mut self, key: u64, ms: i64) {
+        if let Some(run) = self.orders.get_mut(&key) {
             run.ascents += (ms - run.last).signum();
             run.last = ms;
-        } else if self.runs.len() < MOST {
-            self.runs.insert(key, Run { last: ms, ascents: 0 });
+        } else if self.orders.len() < MAX_TRACKED {
+            self.orders.insert(key, KeyOrder { last: ms, ascents: 0 });
         }
     }
 
     /// Records a row with a repeated local time.
-    pub(super) fn add(&mut self, key: u64, wall: i64) {
-        self.pass(key, wall);
-        if self.rows.len() < MOST {
+    pub(super) fn observe_repeated(&mut self, key: u64, wall: i64) {
+        self.observe(key, wall);
+        if self.rows.len() < MAX_TRACKED {
             *self.rows.entry((key, wall)).or_default() += 1;
         }
     }
@@ -49,10 +49,10 @@ impl Twice {
         if self.rows.get(&(key, one)) != Some(&2) {
             return None;
         }
-        let mut read = self.read.borrow_mut();
+        let mut read = self.resolved.borrow_mut();
         let count = read.entry((key, one)).or_default();
         *count += 1;
-        let descends = self.runs.get(&key).is_some_and(|run| run.ascents < 0);
+        let descends = self.orders.get(&key).is_some_and(|run| run.ascents < 0);
         Some(if (*count == 1) == descends { one.max(other) } else { one.min(other) })
     }
 }
@@ -63,19 +63,19 @@ mod tests {
 
     #[test]
     fn the_order_of_each_key_decides() {
-        let mut twice = Twice::default();
+        let mut twice = RepeatedTimes::default();
         // The keys follow each other, each with its newest row first.
         for key in [7, 8] {
-            twice.pass(key, 100);
-            [50, 50].into_iter().for_each(|wall| twice.add(key, wall));
-            twice.pass(key, 0);
+            twice.observe(key, 100);
+            [50, 50].into_iter().for_each(|wall| twice.observe_repeated(key, wall));
+            twice.observe(key, 0);
         }
-        twice.pass(9, 0);
-        [50, 50, 51].into_iter().for_each(|wall| twice.add(9, wall));
-        twice.pass(9, 100);
+        twice.observe(9, 0);
+        [50, 50, 51].into_iter().for_each(|wall| twice.observe_repeated(9, wall));
+        twice.observe(9, 100);
         // The file starts within the repeated hour.
-        [51, 50, 51, 50].into_iter().for_each(|wall| twice.add(6, wall));
-        twice.pass(6, 0);
+        [51, 50, 51, 50].into_iter().for_each(|wall| twice.observe_repeated(6, wall));
+        twice.observe(6, 0);
         for (key, want) in [(6, [60, 50]), (7, [60, 50]), (8, [60, 50]), (9, [50, 60])] {
             assert_eq!([(); 2].map(|()| twice.choose(key, (50, 60)).unwrap()), want);
         }

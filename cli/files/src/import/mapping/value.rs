@@ -5,11 +5,11 @@ use std::borrow::Cow;
 use stela_types::row::{RowError, Value};
 use stela_types::schema::{Column, ColumnType};
 
-use super::super::record::{Field, Kind};
+use super::super::record::{Field, FieldKind};
 use super::error::InvalidValue;
 use stela_terminal::print;
 
-const DAY: i64 = 86_400_000;
+const DAY_MS: i64 = 86_400_000;
 
 /// The decimal separator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -24,7 +24,7 @@ pub enum Decimal {
 
 /// The number format and the null markers of a file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(in crate::import) struct Numbers {
+pub(in crate::import) struct NumberFormat {
     /// The decimal separator. `None` means a point, with commas accepted as thousands separators only where they are
     /// unambiguous.
     pub(in crate::import) decimal: Option<Decimal>,
@@ -34,7 +34,7 @@ pub(in crate::import) struct Numbers {
 
 /// The evidence that a number gives about the points in its column.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Point {
+pub(super) enum PointEvidence {
     /// As in `1.000`: the point may be a decimal or a thousands separator.
     Ambiguous,
     /// The number contradicts the way in which an ambiguous one would be parsed.
@@ -42,19 +42,24 @@ pub(super) enum Point {
 }
 
 /// The null marker of database dumps.
-const NONE: &str = r"\N";
+const NULL_MARKER: &str = r"\N";
 
-impl Numbers {
+impl NumberFormat {
     /// Returns the value to store in a table without a schema. Spaces around a number are trimmed, and other text is
     /// unchanged. If `convert` is set, numbers are normalized according to `decimal`.
-    pub(super) fn text<'a>(&self, text: &'a str, is_exact: bool, convert: bool) -> Cow<'a, str> {
+    pub(super) fn untyped_value<'a>(
+        &self,
+        text: &'a str,
+        is_exact: bool,
+        convert: bool,
+    ) -> Cow<'a, str> {
         let trimmed = text.trim();
-        if self.is_mark(trimmed) {
+        if self.is_null_marker(trimmed) {
             return "".into();
         }
         let number = |text: &str| text.parse::<f64>().is_ok();
         if convert && trimmed.contains([',', '.']) && !is_address(trimmed) {
-            let plain = self.plain(trimmed, false);
+            let plain = self.normalize(trimmed, false);
             if number(&plain) {
                 return plain;
             }
@@ -65,16 +70,16 @@ impl Numbers {
 
     /// Whether `text` consists of digits and separators but is not a number in this format, such as an IP address, a
     /// version or a list.
-    pub(super) fn is_other(&self, text: &str) -> bool {
+    pub(super) fn is_number_lookalike(&self, text: &str) -> bool {
         let text = text.trim();
         let digits = text.bytes().all(|c| c.is_ascii_digit() || matches!(c, b',' | b'.'));
-        let plain = || self.plain(text, false).parse::<f64>().is_ok();
+        let plain = || self.normalize(text, false).parse::<f64>().is_ok();
         digits && !text.is_empty() && (is_address(text) || !plain())
     }
 
     /// Removes thousands separators and converts the decimal separator to a point. The `integer` argument is true for
     /// an integer column.
-    fn plain<'a>(&self, text: &'a str, integer: bool) -> Cow<'a, str> {
+    fn normalize<'a>(&self, text: &'a str, integer: bool) -> Cow<'a, str> {
         let (point, thousands) = match self.decimal {
             Some(Decimal::Comma) => (',', '.'),
             Some(Decimal::Point) => ('.', ','),
@@ -104,7 +109,7 @@ impl Numbers {
     }
 
     /// Whether the comma in `text` is ambiguous, so that `--decimal` is required.
-    pub(super) fn asks(&self, column: &Column, text: &str) -> bool {
+    pub(super) fn has_ambiguous_comma(&self, column: &Column, text: &str) -> bool {
         let decimal = matches!(column.kind, ColumnType::Float | ColumnType::Double);
         let digits = |part: &str| !part.is_empty() && part.bytes().all(|c| c.is_ascii_digit());
         let one_comma = || {
@@ -115,7 +120,7 @@ impl Numbers {
     }
 
     /// Returns the evidence that a number gives about the points in its column, if the flags leave their meaning open.
-    pub(super) fn point(&self, column: &Column, text: &str) -> Option<Point> {
+    pub(super) fn point_evidence(&self, column: &Column, text: &str) -> Option<PointEvidence> {
         let is_integer =
             matches!(column.kind, ColumnType::SmallInt | ColumnType::Int | ColumnType::BigInt);
         let is_real = matches!(column.kind, ColumnType::Float | ColumnType::Double);
@@ -127,20 +132,23 @@ impl Numbers {
         };
         text.parse::<f64>().ok().filter(|number| number.is_finite())?;
         let comma = Self { decimal: Some(Decimal::Comma), nulls: Vec::new() };
-        if text.contains('.') && comma.plain(text, is_integer) != text {
-            return Some(Point::Ambiguous);
+        if text.contains('.') && comma.normalize(text, is_integer) != text {
+            return Some(PointEvidence::Ambiguous);
         }
-        contradicts.then_some(Point::Contradicts)
+        contradicts.then_some(PointEvidence::Contradicts)
     }
 
     /// Whether `text` is one of the `--null` markers.
-    fn is_mark(&self, text: &str) -> bool {
+    fn is_null_marker(&self, text: &str) -> bool {
         self.nulls.iter().any(|null| null == text)
     }
 
     /// Whether the field is null, for a column of any type but string.
     pub(super) fn is_null(&self, field: Field<'_>, text: &str) -> bool {
-        field.kind == Kind::Null || text.is_empty() || text == NONE || self.is_mark(text)
+        field.kind == FieldKind::Null
+            || text.is_empty()
+            || text == NULL_MARKER
+            || self.is_null_marker(text)
     }
 }
 
@@ -156,20 +164,20 @@ pub(super) fn parse(
     field: Field<'_>,
     text: &str,
     is_key: bool,
-    numbers: &Numbers,
+    numbers: &NumberFormat,
 ) -> Result<Value, InvalidValue> {
-    let narrow = narrow(text);
+    let narrow = to_halfwidth(text);
     let trimmed = narrow.trim();
     let null = || match column.not_null {
         true => Err(RowError::Null(column.name.clone()).into()),
         false => Ok(Value::Null),
     };
     if column.kind == ColumnType::Varchar {
-        let is_plain = field.kind == Kind::Plain;
+        let is_plain = field.kind == FieldKind::Plain;
         let may_be_empty = is_key || column.not_null;
-        if field.kind == Kind::Null
-            || numbers.is_mark(trimmed)
-            || is_plain && (trimmed == NONE || text.is_empty() && !may_be_empty)
+        if field.kind == FieldKind::Null
+            || numbers.is_null_marker(trimmed)
+            || is_plain && (trimmed == NULL_MARKER || text.is_empty() && !may_be_empty)
         {
             return null();
         }
@@ -180,7 +188,7 @@ pub(super) fn parse(
         return null();
     }
     if column.kind == ColumnType::Bool {
-        return truth(trimmed).map(Value::Bool).ok_or_else(|| InvalidValue::InvalidBool {
+        return parse_bool(trimmed).map(Value::Bool).ok_or_else(|| InvalidValue::InvalidBool {
             excerpt: print::quoted(trimmed, 40),
             column: column.name.clone(),
         });
@@ -188,17 +196,18 @@ pub(super) fn parse(
     let parse = |text: &str| Value::parse(text, column);
     let is_integer =
         matches!(column.kind, ColumnType::SmallInt | ColumnType::Int | ColumnType::BigInt);
-    let signed = signed(trimmed);
+    let signed = normalize_sign(trimmed);
     let plain = match field.kind {
-        Kind::Number => signed,
-        _ => numbers.plain(&signed, is_integer),
+        FieldKind::Number => signed,
+        _ => numbers.normalize(&signed, is_integer),
     };
-    parse(&plain)
-        .or_else(|error| whole(column, &plain).ok_or_else(|| explain(error, trimmed, numbers)))
+    parse(&plain).or_else(|error| {
+        parse_zero_fraction(column, &plain).ok_or_else(|| explain(error, trimmed, numbers))
+    })
 }
 
 /// Converts full-width characters, as typed on East Asian keyboards, to ASCII.
-pub(in crate::import) fn narrow(text: &str) -> Cow<'_, str> {
+pub(in crate::import) fn to_halfwidth(text: &str) -> Cow<'_, str> {
     let wide = |c: char| ('\u{ff01}'..='\u{ff5e}').contains(&c) || c == '\u{3000}';
     if text.is_ascii() || !text.contains(wide) {
         return text.into();
@@ -212,7 +221,7 @@ pub(in crate::import) fn narrow(text: &str) -> Cow<'_, str> {
 }
 
 /// Parses the common spellings of true and false.
-fn truth(text: &str) -> Option<bool> {
+fn parse_bool(text: &str) -> Option<bool> {
     const YES: [&str; 11] =
         ["true", "t", "yes", "y", "on", "1", "1.0", "wahr", "vrai", "verdadero", "vero"];
     const NO: [&str; 11] =
@@ -223,7 +232,7 @@ fn truth(text: &str) -> Option<bool> {
 
 /// Normalizes a negative number to a leading ASCII minus. Accountants write `(5)`, some applications `5-`, and word
 /// processors use a Unicode minus or dash.
-fn signed(text: &str) -> Cow<'_, str> {
+fn normalize_sign(text: &str) -> Cow<'_, str> {
     let negative = text
         .strip_prefix(['\u{2212}', '\u{2013}'])
         .or_else(|| text.strip_suffix('-'))
@@ -233,12 +242,12 @@ fn signed(text: &str) -> Cow<'_, str> {
 }
 
 /// Parses an integer that was written with zero decimals, such as `5.0`.
-fn whole(column: &Column, text: &str) -> Option<Value> {
+fn parse_zero_fraction(column: &Column, text: &str) -> Option<Value> {
     let (whole, zeroes) = text.split_once('.')?;
     zeroes.bytes().all(|c| c == b'0').then(|| Value::parse(whole, column).ok()).flatten()
 }
 
-fn explain(error: RowError, text: &str, numbers: &Numbers) -> InvalidValue {
+fn explain(error: RowError, text: &str, numbers: &NumberFormat) -> InvalidValue {
     let RowError::Text { kind, column, .. } = error else { return error.into() };
     let decimal = matches!(kind, ColumnType::Float | ColumnType::Double);
     if decimal && numbers.decimal.is_none() && text.contains(',') {
@@ -251,13 +260,13 @@ fn explain(error: RowError, text: &str, numbers: &Numbers) -> InvalidValue {
 }
 
 /// Converts a time to a value of the column's type.
-pub(super) fn moment(column: &Column, ms: i64, text: &str) -> Result<Value, InvalidValue> {
+pub(super) fn time_value(column: &Column, ms: i64, text: &str) -> Result<Value, InvalidValue> {
     match column.kind {
-        ColumnType::Date if ms.rem_euclid(DAY) != 0 => Err(InvalidValue::DateWithTime {
+        ColumnType::Date if ms.rem_euclid(DAY_MS) != 0 => Err(InvalidValue::DateWithTime {
             excerpt: print::quoted(text.trim(), 40),
             column: column.name.clone(),
         }),
-        ColumnType::Date => match i32::try_from(ms.div_euclid(DAY)) {
+        ColumnType::Date => match i32::try_from(ms.div_euclid(DAY_MS)) {
             Ok(day) => Ok(Value::Date(day)),
             Err(_) => Err(InvalidValue::DateOutOfRange { column: column.name.clone() }),
         },
@@ -270,24 +279,26 @@ pub(super) fn moment(column: &Column, ms: i64, text: &str) -> Result<Value, Inva
 mod tests {
     use super::*;
 
-    fn read(kind: ColumnType, text: &str, numbers: &Numbers) -> Result<Value, InvalidValue> {
-        field(kind, text, Kind::Plain, numbers)
+    fn read(kind: ColumnType, text: &str, numbers: &NumberFormat) -> Result<Value, InvalidValue> {
+        field(kind, text, FieldKind::Plain, numbers)
     }
 
     fn field(
         kind: ColumnType,
         text: &str,
-        is: Kind,
-        numbers: &Numbers,
+        is: FieldKind,
+        numbers: &NumberFormat,
     ) -> Result<Value, InvalidValue> {
         let column = Column { name: "v".into(), kind, not_null: false };
         parse(&column, Field { bytes: text.as_bytes(), kind: is }, text, false, numbers)
     }
 
     #[test]
-    fn numbers_as_programs_and_spreadsheets_write_them() {
-        let (plain, comma) =
-            (Numbers::default(), Numbers { decimal: Some(Decimal::Comma), ..Numbers::default() });
+    fn common_number_formats_are_parsed() {
+        let (plain, comma) = (
+            NumberFormat::default(),
+            NumberFormat { decimal: Some(Decimal::Comma), ..NumberFormat::default() },
+        );
         assert_eq!(read(ColumnType::Double, " 21.5 ", &plain), Ok(Value::Double(21.5)));
         assert_eq!(read(ColumnType::Int, "5.0", &plain), Ok(Value::Int(5)));
         assert_eq!(read(ColumnType::Int, "\u{ff0d}\u{ff15}", &plain), Ok(Value::Int(-5)));
@@ -303,15 +314,15 @@ mod tests {
                 .to_string()
                 .contains("--decimal comma")
         );
-        let point = Numbers { decimal: Some(Decimal::Point), ..Numbers::default() };
+        let point = NumberFormat { decimal: Some(Decimal::Point), ..NumberFormat::default() };
         assert_eq!(read(ColumnType::Double, "1,234", &point), Ok(Value::Double(1234.0)));
         assert!(read(ColumnType::Double, "1,234", &plain).is_err(), "it may be 1.234");
         let column = Column { name: "v".into(), kind: ColumnType::Double, not_null: false };
         for (text, asks) in [("7,5", true), ("-1.234,5", true), ("1,234.5", false), ("a,b", false)]
         {
-            assert_eq!(plain.asks(&column, text), asks, "{text}");
+            assert_eq!(plain.has_ambiguous_comma(&column, text), asks, "{text}");
         }
-        assert!(!comma.asks(&column, "7,5"));
+        assert!(!comma.has_ambiguous_comma(&column, "7,5"));
         assert_eq!(read(ColumnType::Double, "1,234.5", &plain), Ok(Value::Double(1234.5)));
         assert_eq!(read(ColumnType::Int, "1,234", &plain), Ok(Value::Int(1234)));
         for text in ["0,125", "1234,567", "12,34", "1,e10", "1,+23", "1,2e3"] {
@@ -320,53 +331,55 @@ mod tests {
         for (text, number) in [("0.125", 0.125), ("1234.567", 1234.567)] {
             assert_eq!(read(ColumnType::Double, text, &comma), Ok(Value::Double(number)));
         }
-        let typed = field(ColumnType::Double, "1.234", Kind::Number, &comma);
+        let typed = field(ColumnType::Double, "1.234", FieldKind::Number, &comma);
         assert_eq!(typed, Ok(Value::Double(1.234)));
         assert_eq!(read(ColumnType::Double, "1e5", &comma), Ok(Value::Double(1e5)));
         assert!(
             read(ColumnType::Double, "?", &plain).unwrap_err().to_string().contains("--null '?'")
         );
-        let marked = Numbers { nulls: vec!["?".into()], ..Numbers::default() };
+        let marked = NumberFormat { nulls: vec!["?".into()], ..NumberFormat::default() };
         assert_eq!(read(ColumnType::Double, "?", &marked), Ok(Value::Null));
         assert_eq!(read(ColumnType::Double, "", &plain), Ok(Value::Null));
     }
 
     #[test]
     fn text_stays_text() {
-        let comma = Numbers { decimal: Some(Decimal::Comma), ..Numbers::default() };
+        let comma = NumberFormat { decimal: Some(Decimal::Comma), ..NumberFormat::default() };
         for text in [" a ", " 5 ", "null", "-", "1,5", "192.168.100.200", "3.141"] {
             let kept = Ok(Value::Varchar(text.into()));
             assert_eq!(read(ColumnType::Varchar, text, &comma), kept);
         }
-        let exact = |text| field(ColumnType::Varchar, text, Kind::Exact, &comma);
+        let exact = |text| field(ColumnType::Varchar, text, FieldKind::Exact, &comma);
         assert_eq!(exact(""), Ok(Value::Varchar("".into())));
         assert_eq!(exact(r"\N"), Ok(Value::Varchar(r"\N".into())));
         for text in ["", r"\N"] {
             assert_eq!(read(ColumnType::Varchar, text, &comma), Ok(Value::Null));
         }
-        let marked = Numbers { nulls: vec!["NA".into()], ..Numbers::default() };
+        let marked = NumberFormat { nulls: vec!["NA".into()], ..NumberFormat::default() };
         assert_eq!(read(ColumnType::Varchar, "NA", &marked), Ok(Value::Null));
     }
 
     #[test]
-    fn values_without_a_type() {
-        let plain = Numbers::default();
+    fn untyped_values_are_trimmed_and_normalized() {
+        let plain = NumberFormat::default();
         for (text, kept) in [("   44", "44"), (" a b ", " a b "), ("", ""), ("1,5", "1,5")] {
-            assert_eq!(plain.text(text, false, false), kept);
+            assert_eq!(plain.untyped_value(text, false, false), kept);
         }
-        assert_eq!(plain.text(" 5 ", true, false), " 5 ");
-        let comma = Numbers { decimal: Some(Decimal::Comma), ..Numbers::default() };
-        assert_eq!(comma.text(" 1,5", false, true), "1.5");
+        assert_eq!(plain.untyped_value(" 5 ", true, false), " 5 ");
+        let comma = NumberFormat { decimal: Some(Decimal::Comma), ..NumberFormat::default() };
+        assert_eq!(comma.untyped_value(" 1,5", false, true), "1.5");
         for text in ["a, b.", "192.168.100.200", "10.0.0.1"] {
-            assert_eq!(comma.text(text, false, true), text);
+            assert_eq!(comma.untyped_value(text, false, true), text);
         }
-        assert!(comma.is_other("10.0.0.1") && comma.is_other("192.168.100.200"));
-        assert!(!comma.is_other("1.234,5") && !comma.is_other("off"));
+        assert!(
+            comma.is_number_lookalike("10.0.0.1") && comma.is_number_lookalike("192.168.100.200")
+        );
+        assert!(!comma.is_number_lookalike("1.234,5") && !comma.is_number_lookalike("off"));
     }
 
     #[test]
-    fn yes_and_no() {
-        let read = |text| read(ColumnType::Bool, text, &Numbers::default());
+    fn common_boolean_spellings_are_parsed() {
+        let read = |text| read(ColumnType::Bool, text, &NumberFormat::default());
         for (yes, no) in
             [("t", "f"), ("Yes", "No"), ("TRUE", "FALSE"), ("1", "0"), ("WAHR", "FALSCH")]
         {
@@ -377,17 +390,20 @@ mod tests {
     }
 
     #[test]
-    fn times_of_every_kind_of_column() {
+    fn times_convert_to_each_column_type() {
         let read =
-            |kind, ms| moment(&Column { name: "at".into(), kind, not_null: false }, ms, "then");
-        assert_eq!(read(ColumnType::Timestamp, DAY), Ok(Value::Timestamp(DAY)));
-        assert_eq!(read(ColumnType::BigInt, DAY), Ok(Value::BigInt(DAY)));
-        assert_eq!(read(ColumnType::Date, -DAY), Ok(Value::Date(-1)));
+            |kind, ms| time_value(&Column { name: "at".into(), kind, not_null: false }, ms, "then");
+        assert_eq!(read(ColumnType::Timestamp, DAY_MS), Ok(Value::Timestamp(DAY_MS)));
+        assert_eq!(read(ColumnType::BigInt, DAY_MS), Ok(Value::BigInt(DAY_MS)));
+        assert_eq!(read(ColumnType::Date, -DAY_MS), Ok(Value::Date(-1)));
         assert!(
-            read(ColumnType::Date, DAY + 1).unwrap_err().to_string().contains("accepts only dates")
+            read(ColumnType::Date, DAY_MS + 1)
+                .unwrap_err()
+                .to_string()
+                .contains("accepts only dates")
         );
         assert!(
-            read(ColumnType::Date, i64::MAX / DAY * DAY)
+            read(ColumnType::Date, i64::MAX / DAY_MS * DAY_MS)
                 .unwrap_err()
                 .to_string()
                 .contains("out of range")

@@ -12,7 +12,7 @@ use parquet::record::Field;
 use parquet::record::reader::RowIter;
 use parquet::schema::types::{ColumnDescriptor, Type, TypePtr};
 
-use super::record::{Kind, Record};
+use super::record::{FieldKind, Record};
 
 /// Reads records from a Parquet file.
 pub(super) struct Parquet {
@@ -26,22 +26,22 @@ pub(super) struct Parquet {
 struct Column {
     name: String,
     /// The timestamp type, if this is a timestamp column.
-    time: Option<Time>,
+    time: Option<TimestampType>,
     /// The name of the column's type, if that type is unsupported.
-    odd: Option<String>,
+    unsupported_type: Option<String>,
 }
 
 /// The unit and zone of a Parquet timestamp.
 #[derive(Clone, Copy)]
-struct Time {
+struct TimestampType {
     /// The number of units in a millisecond.
-    in_ms: i64,
+    units_per_ms: i64,
     /// Whether the values are UTC rather than local time.
     utc: bool,
 }
 
-impl Time {
-    fn of(column: &Type) -> Option<Self> {
+impl TimestampType {
+    fn from_column(column: &Type) -> Option<Self> {
         if !column.is_primitive() {
             return None;
         }
@@ -53,21 +53,21 @@ impl Time {
                     TimeUnit::MICROS => 1000,
                     TimeUnit::NANOS => 1_000_000,
                 };
-                Some(Self { in_ms, utc: time.is_adjusted_to_u_t_c })
+                Some(Self { units_per_ms: in_ms, utc: time.is_adjusted_to_u_t_c })
             }
             _ => match info.converted_type() {
-                Converted::TIMESTAMP_MILLIS => Some(Self { in_ms: 1, utc: true }),
-                Converted::TIMESTAMP_MICROS => Some(Self { in_ms: 1000, utc: true }),
+                Converted::TIMESTAMP_MILLIS => Some(Self { units_per_ms: 1, utc: true }),
+                Converted::TIMESTAMP_MICROS => Some(Self { units_per_ms: 1000, utc: true }),
                 _ if column.get_physical_type() == Physical::INT96 => {
-                    Some(Self { in_ms: 1, utc: true })
+                    Some(Self { units_per_ms: 1, utc: true })
                 }
                 _ => None,
             },
         }
     }
 
-    fn kind(self) -> Kind {
-        if self.utc { Kind::Moment } else { Kind::Wall }
+    fn kind(self) -> FieldKind {
+        if self.utc { FieldKind::Timestamp } else { FieldKind::LocalTimestamp }
     }
 }
 
@@ -116,22 +116,22 @@ impl Parquet {
         let root = schema.root_schema();
         let column = |column: &TypePtr| Column {
             name: column.name().to_owned(),
-            time: Time::of(column),
-            odd: None,
+            time: TimestampType::from_column(column),
+            unsupported_type: None,
         };
         let mut columns: Vec<Column> = root.get_fields().iter().map(column).collect();
         for (at, leaf) in schema.columns().iter().enumerate().filter(|(_, leaf)| !is_readable(leaf))
         {
             columns[schema.get_column_root_idx(at)]
-                .odd
+                .unsupported_type
                 .get_or_insert_with(|| leaf.converted_type().to_string());
         }
         let is_read = |column: &Column| match wanted {
             Some(wanted) => wanted.contains(&column.name),
-            None => column.odd.is_none(),
+            None => column.unsupported_type.is_none(),
         };
-        if let Some(column) = columns.iter().find(|c| is_read(c) && c.odd.is_some()) {
-            let kind = column.odd.as_deref().unwrap_or_default();
+        if let Some(column) = columns.iter().find(|c| is_read(c) && c.unsupported_type.is_some()) {
+            let kind = column.unsupported_type.as_deref().unwrap_or_default();
             return Err(io::Error::other(format!(
                 "column {} cannot be read: its type is {kind}",
                 column.name
@@ -168,10 +168,10 @@ impl Parquet {
         for column in &self.columns {
             match fields.next_if(|(name, _)| **name == column.name) {
                 Some((_, field)) => {
-                    let kind = write(field, column.time, record)?;
-                    record.end(kind);
+                    let kind = write_field(field, column.time, record)?;
+                    record.finish_field(kind);
                 }
-                None => record.end(Kind::Null),
+                None => record.finish_field(FieldKind::Null),
             }
         }
         self.number += 1;
@@ -179,24 +179,29 @@ impl Parquet {
     }
 }
 
-fn write(field: &Field, time: Option<Time>, record: &mut Record) -> io::Result<Kind> {
+fn write_field(
+    field: &Field,
+    time: Option<TimestampType>,
+    record: &mut Record,
+) -> io::Result<FieldKind> {
     match (field, time) {
-        (Field::Null, _) => return Ok(Kind::Null),
+        (Field::Null, _) => return Ok(FieldKind::Null),
         (Field::TimestampMillis(ms), Some(time)) => {
             return write!(record, "{ms}").map(|()| time.kind());
         }
         (Field::TimestampMicros(number) | Field::Long(number), Some(time)) => {
-            return write!(record, "{}", number.div_euclid(time.in_ms)).map(|()| time.kind());
+            return write!(record, "{}", number.div_euclid(time.units_per_ms))
+                .map(|()| time.kind());
         }
-        (Field::Date(days), _) => return write!(record, "{days}").map(|()| Kind::Day),
-        (Field::Str(text), _) => record.add(text.as_bytes()),
+        (Field::Date(days), _) => return write!(record, "{days}").map(|()| FieldKind::Day),
+        (Field::Str(text), _) => record.append(text.as_bytes()),
         (Field::Bytes(bytes), _) => {
-            record.add(bytes.data());
-            return Ok(Kind::Bytes);
+            record.append(bytes.data());
+            return Ok(FieldKind::Bytes);
         }
         // The `Display` output of `Field` would lose digits.
-        (Field::Float(value), _) => return write!(record, "{value}").map(|()| Kind::Number),
-        (Field::Double(value), _) => return write!(record, "{value}").map(|()| Kind::Number),
+        (Field::Float(value), _) => return write!(record, "{value}").map(|()| FieldKind::Number),
+        (Field::Double(value), _) => return write!(record, "{value}").map(|()| FieldKind::Number),
         (
             other @ (Field::Bool(_)
             | Field::Group(_)
@@ -204,9 +209,9 @@ fn write(field: &Field, time: Option<Time>, record: &mut Record) -> io::Result<K
             | Field::MapInternal(_)),
             _,
         ) => nested::write_json(other, record)?,
-        (other, _) => return write!(record, "{other}").map(|()| Kind::Number),
+        (other, _) => return write!(record, "{other}").map(|()| FieldKind::Number),
     }
-    Ok(Kind::Exact)
+    Ok(FieldKind::Exact)
 }
 
 #[cfg(test)]
@@ -263,11 +268,17 @@ mod tests {
         assert_eq!(record.texts(), ["a", "1709212455000", "21.5", "", "-1"]);
         assert_eq!(
             kinds(&record),
-            [Kind::Exact, Kind::Moment, Kind::Number, Kind::Null, Kind::Wall]
+            [
+                FieldKind::Exact,
+                FieldKind::Timestamp,
+                FieldKind::Number,
+                FieldKind::Null,
+                FieldKind::LocalTimestamp
+            ]
         );
         assert_eq!(rows.next(&mut record).unwrap(), Some(2));
         assert_eq!(record.texts(), ["\u{e9}", "1709212455678", "", "", "31536000000"]);
-        assert_eq!(kinds(&record)[2], Kind::Null);
+        assert_eq!(kinds(&record)[2], FieldKind::Null);
         assert_eq!(rows.next(&mut record).unwrap(), None);
         let message = Parquet::open(file, Some(&["took".into()])).err().unwrap().to_string();
         assert!(

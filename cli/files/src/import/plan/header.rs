@@ -9,14 +9,14 @@ use stela_types::schema::Table;
 use super::super::columns::Columns;
 use super::super::mapping::Mapping;
 use super::super::record::Record;
-use super::super::time::{Column, Reading};
+use super::super::time::{TimeColumnStats, TimeParser};
 use super::Flags;
 
 /// The number of leading records that are searched for the header.
-const TITLES: usize = 20;
+const MAX_HEADER_CANDIDATES: usize = 20;
 
 /// A line number and the record on that line.
-pub(super) type Line = (u64, Record);
+pub(super) type NumberedRecord = (u64, Record);
 
 /// The result of header detection.
 pub(super) struct Header {
@@ -33,16 +33,16 @@ pub(super) struct Header {
 /// Searches for the header among the first records, most of which have `width` fields, and then in the comments above
 /// them.
 pub(super) fn find(
-    rows: &[Line],
+    rows: &[NumberedRecord],
     width: Option<usize>,
-    comments: &[Line],
+    comments: &[NumberedRecord],
     table: &Table,
     flags: &Flags,
 ) -> Result<Header> {
     // The error of the first record that names a table column, and the last error of any other record.
     let (mut named_error, mut last_error) = (None, None);
-    for row in rows.iter().take(TITLES).filter(|(_, row)| Some(row.len()) == width) {
-        match header(row, table, flags) {
+    for row in rows.iter().take(MAX_HEADER_CANDIDATES).filter(|(_, row)| Some(row.len()) == width) {
+        match interpret_record(row, table, flags) {
             Ok(found) if found.is_row => return Ok(with_short_rows(found, rows, flags)),
             Ok(found) => return Ok(found),
             // The header cannot come after the first row.
@@ -56,13 +56,13 @@ pub(super) fn find(
     }
     for comment in comments.iter().rev().filter(|(_, row)| Some(row.len()) == width) {
         let columns = Columns::new(comment.1.texts(), comment.1.len());
-        if let Ok(mapping) = Mapping::new(table, &columns, &flags.wanted) {
+        if let Ok(mapping) = Mapping::new(table, &columns, &flags.mapping_options) {
             let note = Some(format!("the comment in line {} is the header", comment.0));
             return Ok(Header { line: rows[0].0, is_row: true, columns, mapping, note });
         }
     }
     let first = &rows[0];
-    header(first, table, flags).map_err(|error| {
+    interpret_record(first, table, flags).map_err(|error| {
         if has_time(&first.1) && !flags.no_header && flags.columns.is_empty() {
             return error.context(
                 "the file seems to have no header: name its columns with --columns, or by their numbers",
@@ -74,9 +74,9 @@ pub(super) fn find(
 
 /// Moves the first row up if the rows before it merely lack trailing fields. Unlike titles, such rows have a time and
 /// share their key with a later row.
-fn with_short_rows(mut found: Header, rows: &[Line], flags: &Flags) -> Header {
+fn with_short_rows(mut found: Header, rows: &[NumberedRecord], flags: &Flags) -> Header {
     let (above, below) = rows.split_at(rows.partition_point(|(line, _)| *line < found.line));
-    let key = |record| found.mapping.key_number(record);
+    let key = |record| found.mapping.key_hash(record);
     let short = above.iter().rev().take_while(|(_, record)| {
         record.len() < found.columns.width()
             && has_time(record)
@@ -85,17 +85,17 @@ fn with_short_rows(mut found: Header, rows: &[Line], flags: &Flags) -> Header {
     });
     if let Some((line, _)) = short.last() {
         found.line = *line;
-        found.note = no_header(*line, flags);
+        found.note = no_header_note(*line, flags);
     }
     found
 }
 
-fn no_header(line: u64, flags: &Flags) -> Option<String> {
+fn no_header_note(line: u64, flags: &Flags) -> Option<String> {
     (!flags.no_header).then(|| format!("line {line} is a row: there is no header"))
 }
 
 /// Interprets a record as the header or as the first row.
-fn header((line, top): &Line, table: &Table, flags: &Flags) -> Result<Header> {
+fn interpret_record((line, top): &NumberedRecord, table: &Table, flags: &Flags) -> Result<Header> {
     let (line, given) = (*line, &flags.columns);
     ensure!(
         given.is_empty() || given.len() == top.len(),
@@ -105,7 +105,7 @@ fn header((line, top): &Line, table: &Table, flags: &Flags) -> Result<Header> {
     );
     let found = |names: Vec<String>| -> Result<_> {
         let columns = Columns::new(names, top.len());
-        let mapping = Mapping::new(table, &columns, &flags.wanted)?;
+        let mapping = Mapping::new(table, &columns, &flags.mapping_options)?;
         Ok((columns, mapping))
     };
     // Try without header names first, which works if `--columns` or column numbers identify all columns.
@@ -113,7 +113,7 @@ fn header((line, top): &Line, table: &Table, flags: &Flags) -> Result<Header> {
     let is_row = |mapping: &Mapping| flags.no_header || is_row(mapping, top, flags);
     match unnamed {
         Ok((columns, mapping)) if is_row(&mapping) => {
-            let note = no_header(line, flags);
+            let note = no_header_note(line, flags);
             Ok(Header { line, is_row: true, columns, mapping, note })
         }
         Ok((columns, mapping)) if !given.is_empty() => {
@@ -130,7 +130,7 @@ fn header((line, top): &Line, table: &Table, flags: &Flags) -> Result<Header> {
 
 /// Whether a record contains a time, which suggests that it is a row.
 fn has_time(record: &Record) -> bool {
-    record.texts().iter().any(|text| text.len() > 4 && Reading::default().parse(text).is_ok())
+    record.texts().iter().any(|text| text.len() > 4 && TimeParser::default().parse(text).is_ok())
 }
 
 /// Whether a record is a row rather than a header: its time field parses, or one of its mapped fields is a number.
@@ -139,11 +139,11 @@ fn is_row(mapping: &Mapping, top: &Record, flags: &Flags) -> bool {
         let text = String::from_utf8_lossy(top.get(at));
         mapping.role(at).is_some() && text.trim().parse::<f64>().is_ok()
     };
-    let Some(text) = mapping.time(top) else { return false };
-    let mut column = Column::default();
-    column.add(&text);
-    let learned = column.reading().unwrap_or_default();
+    let Some(text) = mapping.row_time_text(top) else { return false };
+    let mut column = TimeColumnStats::default();
+    column.observe(&text);
+    let learned = column.infer_parser().unwrap_or_default();
     let reading = flags.times.as_ref().unwrap_or(&learned);
     // A date with an ambiguous day and month order also counts as a time.
-    reading.parse(&text).is_ok() || column.reading().is_err() || (0..top.len()).any(is_number)
+    reading.parse(&text).is_ok() || column.infer_parser().is_err() || (0..top.len()).any(is_number)
 }

@@ -15,22 +15,22 @@ use stela_common::infinite::NonFiniteQuoter;
 use stela_types::schema::Table;
 
 use self::header::Header;
-use super::batch::Rows;
+use super::batch::RowReader;
 use super::columns::Columns;
 use super::csv::{Csv, Delimiter};
-use super::document::{Document, Place};
-use super::input::{self, Input, Text};
+use super::document::{Document, RowLocation};
+use super::input::{self, Input, TextEncoding};
 use super::json::Json;
 use super::lines::Lines;
-use super::mapping::{Mapping, Wanted};
+use super::mapping::{Mapping, MappingOptions};
 use super::parquet::Parquet;
 use super::record::Record;
-use super::sections::{Sections, Shape};
+use super::sections::{ExpectedColumns, Sections};
 use super::source::Source;
-use super::time::Reading;
+use super::time::TimeParser;
 
 /// The number of records from which the delimiter and header are detected.
-const SAMPLE: usize = 1000;
+const SAMPLE_RECORDS: usize = 1000;
 /// The delimiters that are detected. The first wins a tie; the comma is last because it may also be a decimal
 /// separator.
 const DELIMITERS: [u8; 4] = *b"\t;|,";
@@ -38,7 +38,7 @@ const DELIMITERS: [u8; 4] = *b"\t;|,";
 /// The flags that control how files are parsed.
 #[derive(Clone, Debug)]
 pub(super) struct Flags {
-    pub(super) wanted: Wanted,
+    pub(super) mapping_options: MappingOptions,
     /// Whether the file name is the key of its rows.
     pub(super) key_from_name: bool,
     /// Column names that replace those in the header.
@@ -47,8 +47,8 @@ pub(super) struct Flags {
     /// The number of lines to skip before the header.
     pub(super) skip: Option<u64>,
     pub(super) delimiter: Option<Delimiter>,
-    pub(super) text: Text,
-    pub(super) times: Option<Reading>,
+    pub(super) text_encoding: TextEncoding,
+    pub(super) times: Option<TimeParser>,
     /// The time zone for times without one.
     pub(super) zone: Option<super::time::Tz>,
     /// Whether every record must be a valid row.
@@ -66,7 +66,7 @@ pub(super) struct Plan {
     /// The totals and remarks at the end of the file, if any.
     pub(super) totals: Option<Totals>,
     input: Input,
-    text: Text,
+    text_encoding: TextEncoding,
     format: Format,
 }
 
@@ -84,7 +84,7 @@ enum Format {
     Json {
         end: u8,
     },
-    Document(Place),
+    Document(RowLocation),
     Parquet,
 }
 
@@ -97,7 +97,7 @@ pub(super) struct Totals {
 }
 
 /// The result of format detection, before the time formats are known.
-struct Formatted {
+struct DetectedFormat {
     format: Format,
     columns: Columns,
     mapping: Mapping,
@@ -116,87 +116,99 @@ impl Plan {
             let stem = path.and_then(|path| {
                 input::stem(path).or_else(|| Some(path.file_stem()?.to_string_lossy().into_owned()))
             });
-            flags.wanted.key_value = Some(stem.context("standard input has no name for the key")?);
+            flags.mapping_options.key_value =
+                Some(stem.context("standard input has no name for the key")?);
         }
-        let input = Input::open(path, flags.text)?;
-        let found = if let Some(file) = input.parquet()? {
+        let input = Input::open(path, flags.text_encoding)?;
+        let found = if let Some(file) = input.open_parquet()? {
             let rows = Parquet::open(file, None).with_context(|| format!("cannot read {name}"))?;
             let names = rows.columns();
             let columns = Columns::new(names.clone(), names.len());
-            let mapping = Mapping::new(table, &columns, &flags.wanted)?;
-            Formatted { format: Format::Parquet, columns, mapping, notes: Vec::new() }
+            let mapping = Mapping::new(table, &columns, &flags.mapping_options)?;
+            DetectedFormat { format: Format::Parquet, columns, mapping, notes: Vec::new() }
         } else {
-            of_text(&name, &input, table, &flags)?
+            detect_text_format(&name, &input, table, &flags)?
         };
-        let Formatted { format, columns, mapping, notes } = found;
-        let text = flags.text;
-        let mut plan = Self { name, columns, mapping, notes, totals: None, input, text, format };
+        let DetectedFormat { format, columns, mapping, notes } = found;
+        let text = flags.text_encoding;
+        let mut plan = Self {
+            name,
+            columns,
+            mapping,
+            notes,
+            totals: None,
+            input,
+            text_encoding: text,
+            format,
+        };
         plan.survey(&flags)?;
         Ok(plan)
     }
 
     /// Returns the names of the file columns that are not imported.
-    pub(super) fn unused(&self) -> Vec<String> {
+    pub(super) fn unused_columns(&self) -> Vec<String> {
         let unused = |at: &usize| self.mapping.role(*at).is_none();
         (0..self.columns.width()).filter(unused).map(|at| self.columns.name(at)).collect()
     }
 
     /// Returns the positions of the file columns that are imported.
-    fn used(&self) -> Vec<usize> {
+    fn used_columns(&self) -> Vec<usize> {
         (0..self.columns.width()).filter(|at| self.mapping.role(*at).is_some()).collect()
     }
 
     /// Opens the records for a scan that does not consume the input. For a stream, only the buffered head is scanned.
-    fn look(&self) -> Result<Source> {
+    fn scan_records(&self) -> Result<Source> {
         match self.format {
-            Format::Parquet => self.parquet(),
+            Format::Parquet => self.parquet_source(),
             Format::Csv { .. } | Format::Json { .. } | Format::Document(_) => {
-                self.source(self.input.again(self.text)?)
+                self.text_source(self.input.reread(self.text_encoding)?)
             }
         }
     }
 
     /// Opens all records, starting at the first row.
-    pub(super) fn rows(&mut self) -> Result<Source> {
+    pub(super) fn open_records(&mut self) -> Result<Source> {
         match self.format {
-            Format::Parquet => self.parquet(),
+            Format::Parquet => self.parquet_source(),
             Format::Csv { .. } | Format::Json { .. } | Format::Document(_) => {
-                let text = self.input.whole(self.text)?;
-                self.source(text)
+                let text = self.input.full_reader(self.text_encoding)?;
+                self.text_source(text)
             }
         }
     }
 
     /// Returns the reader of the rows to import.
-    pub(super) fn into_rows(mut self) -> Result<Rows> {
-        let encoding = match self.text {
-            Text::Other(encoding) => Some(encoding),
-            Text::Unicode | Text::Utf8 | Text::Binary => None,
+    pub(super) fn into_rows(mut self) -> Result<RowReader> {
+        let encoding = match self.text_encoding {
+            TextEncoding::Other(encoding) => Some(encoding),
+            TextEncoding::Unicode | TextEncoding::Utf8 | TextEncoding::Binary => None,
         };
         let end = self.totals.map(|totals| totals.first_line);
-        Ok(Rows { source: self.rows()?, mapping: self.mapping, end, encoding })
+        Ok(RowReader { source: self.open_records()?, mapping: self.mapping, end, encoding })
     }
 
-    fn parquet(&self) -> Result<Source> {
-        let file = self.input.parquet()?.with_context(|| format!("{} has changed", self.name))?;
-        let used: Vec<String> = self.used().iter().map(|at| self.columns.name(*at)).collect();
+    fn parquet_source(&self) -> Result<Source> {
+        let file =
+            self.input.open_parquet()?.with_context(|| format!("{} has changed", self.name))?;
+        let used: Vec<String> =
+            self.used_columns().iter().map(|at| self.columns.name(*at)).collect();
         let rows = Parquet::open(file, Some(&used));
         Ok(Source::Parquet(rows.with_context(|| format!("cannot read {}", self.name))?))
     }
 
-    fn source(&self, text: Box<dyn Read + Send>) -> Result<Source> {
+    fn text_source(&self, text: Box<dyn Read + Send>) -> Result<Source> {
         Ok(match &self.format {
             Format::Csv { end, delimiter, skip, header } => {
                 let mut lines = Lines::new(text, *end);
-                lines.take(*skip)?;
+                lines.skip_lines(*skip)?;
                 let mut csv = Csv::new(lines, *delimiter);
                 if *header {
                     csv.next(&mut Record::default())?;
                 }
-                let shape = Shape {
+                let shape = ExpectedColumns {
                     columns: self.columns.clone(),
                     times: self.mapping.time_fields().to_vec(),
-                    used: self.used(),
+                    used: self.used_columns(),
                 };
                 Source::Csv(Sections::new(csv, shape))
             }
@@ -213,35 +225,40 @@ impl Plan {
     }
 }
 
-fn of_text(name: &str, input: &Input, table: &Table, flags: &Flags) -> Result<Formatted> {
-    let head = input.head(flags.text)?;
+fn detect_text_format(
+    name: &str,
+    input: &Input,
+    table: &Table,
+    flags: &Flags,
+) -> Result<DetectedFormat> {
+    let head = input.head(flags.text_encoding)?;
     ensure!(
-        flags.text == Text::Binary || is_text(&head),
+        flags.text_encoding == TextEncoding::Binary || is_text(&head),
         "{name} is not text: give CSV, JSON Lines or Parquet"
     );
     let end = if head.contains(&b'\n') || !head.contains(&b'\r') { b'\n' } else { b'\r' };
-    if objects::are_there(&head, end) {
-        survey::check_lines(name, flags.text, &head)?;
+    if objects::looks_like_json(&head, end) {
+        survey::check_lines(name, flags.text_encoding, &head)?;
         return objects::find(name, input, &head, end, table, flags);
     }
     let lines = || Lines::new(Box::new(std::io::Cursor::new(head.clone())), end);
-    let comments = comments(lines(), flags)?;
+    let comments = count_leading_lines(lines(), flags)?;
     let sample = |delimiter| sample(lines(), delimiter, comments);
     let delimiter = match flags.delimiter {
         Some(delimiter) => delimiter,
-        None => recognize(sample)?,
+        None => detect_delimiter(sample)?,
     };
     let rows = sample(delimiter)?;
     let Some(first) = rows.first().map(|(line, _)| *line) else {
         bail!("{name} is empty: give a file with rows")
     };
-    let width = usual(&rows).map(|(width, _)| width).filter(|_| flags.skip.is_none());
+    let width = most_common_width(&rows).map(|(width, _)| width).filter(|_| flags.skip.is_none());
     let mut above = self::sample(lines(), delimiter, 0)?;
     above.retain(|(line, _)| *line <= comments && flags.skip.is_none());
     above.iter_mut().for_each(|(_, comment)| *comment = uncommented(comment));
     let found = header::find(&rows, width, &above, table, flags);
     let found = found.map_err(|error| {
-        objects::among(&head).map_or(error, |line| {
+        objects::first_non_json_line(&head).map_or(error, |line| {
             anyhow!("{name} has lines of JSON, and others such as line {line}: remove those")
         })
     });
@@ -257,19 +274,19 @@ fn of_text(name: &str, input: &Input, table: &Table, flags: &Flags) -> Result<Fo
     }
     notes.extend(note);
     let format = Format::Csv { end, delimiter, skip: line - 1, header: !is_row };
-    Ok(Formatted { format, columns, mapping, notes })
+    Ok(DetectedFormat { format, columns, mapping, notes })
 }
 
 /// Returns the number of lines before the header: the value of `--skip`, or else the leading comments.
-fn comments(mut lines: Lines, flags: &Flags) -> Result<u64> {
+fn count_leading_lines(mut lines: Lines, flags: &Flags) -> Result<u64> {
     if let Some(skip) = flags.skip {
         return Ok(skip);
     }
-    while lines.get(0)?.is_some_and(|line| line.starts_with(b"#")) {
-        lines.take(1)?;
+    while lines.peek_line(0)?.is_some_and(|line| line.starts_with(b"#")) {
+        lines.skip_lines(1)?;
     }
     // If there is nothing but comment lines, they are not skipped, because one may be the header.
-    Ok(if lines.get(0)?.is_none() { 0 } else { lines.number() - 1 })
+    Ok(if lines.peek_line(0)?.is_none() { 0 } else { lines.number() - 1 })
 }
 
 /// Whether `head` looks like text, meaning that it has few control characters.
@@ -289,9 +306,9 @@ fn uncommented(comment: &Record) -> Record {
 
 /// Returns the first records with their line numbers.
 fn sample(mut lines: Lines, delimiter: Delimiter, skip: u64) -> Result<Vec<(u64, Record)>> {
-    lines.take(skip)?;
+    lines.skip_lines(skip)?;
     let (mut csv, mut rows, mut record) = (Csv::new(lines, delimiter), vec![], Record::default());
-    while rows.len() < SAMPLE
+    while rows.len() < SAMPLE_RECORDS
         && let Some((line, found)) = csv.next(&mut record)?
     {
         rows.extend(found.is_ok().then(|| (line, record.clone())));
@@ -300,7 +317,7 @@ fn sample(mut lines: Lines, delimiter: Delimiter, skip: u64) -> Result<Vec<(u64,
 }
 
 /// Returns the most common field count above one, and the number of records that have it.
-fn usual(rows: &[(u64, Record)]) -> Option<(usize, usize)> {
+fn most_common_width(rows: &[(u64, Record)]) -> Option<(usize, usize)> {
     let mut counts = BTreeMap::new();
     for (_, row) in rows.iter().filter(|(_, row)| row.len() > 1) {
         *counts.entry(row.len()).or_insert(0) += 1;
@@ -309,16 +326,17 @@ fn usual(rows: &[(u64, Record)]) -> Option<(usize, usize)> {
 }
 
 /// Returns the delimiter with which the most records have the same number of fields.
-fn recognize(sample: impl Fn(Delimiter) -> Result<Vec<(u64, Record)>>) -> Result<Delimiter> {
+fn detect_delimiter(sample: impl Fn(Delimiter) -> Result<Vec<(u64, Record)>>) -> Result<Delimiter> {
     let mut best = (0, Delimiter::byte(b','));
     for delimiter in DELIMITERS.map(Delimiter::byte) {
-        let count = usual(&sample(delimiter)?).map_or(0, |(_, count)| count);
+        let count = most_common_width(&sample(delimiter)?).map_or(0, |(_, count)| count);
         if count > best.0 {
             best = (count, delimiter);
         }
     }
     let rows = sample(Delimiter::BLANKS)?;
-    let aligned = usual(&rows).filter(|(width, count)| *width > 2 && *count > rows.len() / 2);
+    let aligned =
+        most_common_width(&rows).filter(|(width, count)| *width > 2 && *count > rows.len() / 2);
     match aligned {
         Some((_, count)) if best.0 * 2 < count => Ok(Delimiter::BLANKS),
         _ => Ok(best.1),

@@ -5,22 +5,22 @@ use super::*;
 
 fn flags() -> Flags {
     Flags {
-        wanted: Wanted::default(),
+        mapping_options: MappingOptions::default(),
         key_from_name: false,
         columns: vec![],
         no_header: false,
         skip: None,
         delimiter: None,
-        text: Text::Unicode,
+        text_encoding: TextEncoding::Unicode,
         times: None,
         zone: None,
         strict: false,
     }
 }
 
-fn wanted(key: &str, time: &str, value: &str) -> Wanted {
+fn wanted(key: &str, time: &str, value: &str) -> MappingOptions {
     let [key, time, value] = [key, time, value].map(|name| Some(name.into()));
-    Wanted { key, time, value, ..Wanted::default() }
+    MappingOptions { key, time, value, ..MappingOptions::default() }
 }
 
 fn plan(text: impl AsRef<[u8]>, flags: &Flags) -> Result<Plan, String> {
@@ -39,7 +39,8 @@ fn plan(text: impl AsRef<[u8]>, flags: &Flags) -> Result<Plan, String> {
 /// Returns the line number and fields of each row.
 fn rows(text: impl AsRef<[u8]>, flags: &Flags) -> Vec<String> {
     let mut plan = plan(text, flags).unwrap();
-    let (mut source, mut record, mut rows) = (plan.rows().unwrap(), Record::default(), vec![]);
+    let (mut source, mut record, mut rows) =
+        (plan.open_records().unwrap(), Record::default(), vec![]);
     while let Some((line, found)) = source.next(&mut record).unwrap() {
         if plan.totals.is_none_or(|totals| line < totals.first_line) {
             rows.push(format!(
@@ -68,7 +69,7 @@ fn the_separator_is_recognized() {
 }
 
 #[test]
-fn what_is_above_and_below_the_rows_is_skipped_and_said() {
+fn titles_and_totals_are_skipped_and_reported() {
     let text = "Weather of Berlin\n\nkey,time,value\na,1,x\nb,2,y\nTotal,,2\n";
     assert_eq!(rows(text, &flags()), ["4 a|1|x", "5 b|2|y"]);
     let notes = plan(text, &flags()).unwrap().notes.join("\n");
@@ -81,8 +82,8 @@ fn what_is_above_and_below_the_rows_is_skipped_and_said() {
 }
 
 #[test]
-fn a_missing_header_costs_no_row() {
-    let by_number = Flags { wanted: wanted("1", "2", "3"), ..flags() };
+fn first_row_is_kept_without_a_header() {
+    let by_number = Flags { mapping_options: wanted("1", "2", "3"), ..flags() };
     assert_eq!(rows("a,1700000000000,x\nb,1700000000001,y\n", &by_number).len(), 2);
     assert_eq!(rows("k,t,v\nb,1700000000001,y\n", &by_number), ["2 b|1700000000001|y"]);
     let columns = ["key", "time", "value"].map(Into::into).to_vec();
@@ -93,26 +94,27 @@ fn a_missing_header_costs_no_row() {
 }
 
 #[test]
-fn numbers_are_places_where_there_is_no_header() {
-    let by_number = Flags { wanted: wanted("1", "3", "2"), ..flags() };
+fn columns_are_selected_by_number_without_a_header() {
+    let by_number = Flags { mapping_options: wanted("1", "3", "2"), ..flags() };
     let plan = plan("a|1|2024-01-01\nb|2|2024-01-02\n", &by_number).unwrap();
     let roles: Vec<_> = (0..3).map(|at| plan.mapping.role(at).unwrap()).collect();
     assert_eq!(roles, ["key", "value", "time"]);
     // A first row without a time is a row, too.
-    let by_number = Flags { wanted: wanted("1", "2", "3"), ..flags() };
+    let by_number = Flags { mapping_options: wanted("1", "2", "3"), ..flags() };
     assert_eq!(rows("S1,---,1.5\nS1,2024-01-02 10:00,2.5\n", &by_number).len(), 2);
 }
 
 #[test]
 fn a_comment_may_be_the_header() {
     let text = "#YY MM DD hh WSPD\n#yr mo dy hr m/s\n2024 07 28 12 5.0\n2024 07 28 13 6.0\n";
-    let wanted = Wanted { key_value: Some("41001".into()), ..wanted("", "#YY,MM,DD,hh", "WSPD") };
-    let flags = Flags { wanted, ..flags() };
+    let wanted =
+        MappingOptions { key_value: Some("41001".into()), ..wanted("", "#YY,MM,DD,hh", "WSPD") };
+    let flags = Flags { mapping_options: wanted, ..flags() };
     assert_eq!(rows(text, &flags), ["3 2024|07|28|12|5.0", "4 2024|07|28|13|6.0"]);
 }
 
 #[test]
-fn a_comma_that_can_be_read_in_two_ways_is_asked_for() {
+fn ambiguous_comma_requires_the_decimal_flag() {
     let column = |name: &str, kind| Column { name: name.into(), kind, not_null: false };
     let table = Table {
         columns: vec![column("k", ColumnType::Varchar), column("v", ColumnType::Double)],
@@ -121,7 +123,10 @@ fn a_comma_that_can_be_read_in_two_ways_is_asked_for() {
     };
     let file = tempfile::NamedTempFile::new().unwrap();
     fs::write(file.path(), "k;t;v\na;2024-01-01;1.234\nc;2024-01-01;7,5\n").unwrap();
-    let flags = Flags { wanted: Wanted { time: Some("t".into()), ..Wanted::default() }, ..flags() };
+    let flags = Flags {
+        mapping_options: MappingOptions { time: Some("t".into()), ..MappingOptions::default() },
+        ..flags()
+    };
     let message = Plan::new(Some(file.path()), &table, &flags).err().unwrap().to_string();
     assert!(
         message.contains("'7,5' in column v") && message.contains("--decimal comma"),
@@ -130,12 +135,12 @@ fn a_comma_that_can_be_read_in_two_ways_is_asked_for() {
 }
 
 #[test]
-fn a_separator_at_the_end_of_each_row_is_no_column() {
+fn trailing_separator_is_not_a_column() {
     assert_eq!(rows("key,time,value\na,1,x,\nb,2,y,\n", &flags()), ["2 a|1|x|", "3 b|2|y|"]);
 }
 
 #[test]
-fn times_that_can_be_read_in_two_ways_are_asked_for() {
+fn ambiguous_dates_require_a_time_format() {
     let message = plan("key,time,value\na,01/02/2024,x\n", &flags()).err().unwrap();
     assert!(
         message.contains("column time") && message.contains("--time-format day-first"),
@@ -146,7 +151,7 @@ fn times_that_can_be_read_in_two_ways_are_asked_for() {
 }
 
 #[test]
-fn an_unknown_encoding_is_asked_for() {
+fn invalid_utf8_requires_the_encoding_flag() {
     let message = plan(b"key,time,value\nZ\xfcrich,1,x\n", &flags()).err().unwrap();
     assert!(
         message.contains("line 2") && message.contains("Zürich") && message.contains("--encoding"),
@@ -166,7 +171,7 @@ fn an_unknown_encoding_is_asked_for() {
 }
 
 #[test]
-fn what_is_no_table_is_refused_shortly() {
+fn non_tabular_input_gets_a_short_error() {
     for (text, expected) in [
         (&[0; 200][..], "not text"),
         (&[7; 200], "not text"),
@@ -181,14 +186,14 @@ fn what_is_no_table_is_refused_shortly() {
 }
 
 #[test]
-fn lines_of_json() {
+fn json_lines_are_detected() {
     let text = "{\"time\":1,\"key\":\"a\",\"value\":{\"x\":2}}\n{\"key\":\"b\",\"time\":2}\n";
-    let flags = Flags { wanted: wanted("key", "time", "value.x"), ..flags() };
+    let flags = Flags { mapping_options: wanted("key", "time", "value.x"), ..flags() };
     assert_eq!(rows(text, &flags), ["1 1|a|2", "2 2|b|"]);
 }
 
 #[test]
-fn documents_of_json() {
+fn json_documents_are_detected() {
     let rows_of = |text: &str| rows(text, &flags());
     let want = ["1 a|1|x", "2 b|2|"];
     let (one, two) = (r#"{"key":"a","time":1,"value":"x"}"#, r#"{"key":"b","time":2}"#);
@@ -212,15 +217,15 @@ fn a_field_may_be_null_or_appear_late() {
 }
 
 #[test]
-fn rows_without_their_own_time_are_no_totals() {
+fn rows_with_a_key_but_no_time_are_not_totals() {
     let column = |name: &str, kind| Column { name: name.into(), kind, not_null: false };
     let table = Table {
         columns: vec![column("order", ColumnType::Varchar), column("shipped", ColumnType::Date)],
         indexes: vec![Index::new("order", &["order"])],
         ..Table::new("t", 1, 1)
     };
-    let wanted = Wanted { time: Some("placed".into()), ..Wanted::default() };
-    let flags = Flags { wanted, ..flags() };
+    let wanted = MappingOptions { time: Some("placed".into()), ..MappingOptions::default() };
+    let flags = Flags { mapping_options: wanted, ..flags() };
     let totals = |rows: &str| {
         let file = tempfile::NamedTempFile::new().unwrap();
         fs::write(file.path(), format!("order,placed,shipped\n{rows}")).unwrap();

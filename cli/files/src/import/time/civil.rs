@@ -4,11 +4,11 @@
 use chrono::{Datelike as _, NaiveDate, Weekday};
 
 use super::interval;
-use super::number::DAY;
+use super::number::DAY_MS;
 
-const HOUR: i64 = 3_600_000;
-const MINUTE: i64 = 60_000;
-const BETWEEN: &[char] = &[' ', '-', '/', '.', ',', '_'];
+const HOUR_MS: i64 = 3_600_000;
+const MINUTE_MS: i64 = 60_000;
+const DATE_SEPARATORS: &[char] = &[' ', '-', '/', '.', ',', '_'];
 const MONTHS: [&str; 12] = [
     "january",
     "february",
@@ -28,37 +28,37 @@ const WEEKDAYS: [&str; 7] =
 
 /// The order of day and month in a date such as `01/02/2024`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Order {
+pub(crate) enum DateOrder {
     DayFirst,
     MonthFirst,
 }
 
 /// The conventions of a column that cannot be determined from a single value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(super) struct Style {
-    pub(super) order: Option<Order>,
+pub(super) struct TimeStyle {
+    pub(super) order: Option<DateOrder>,
     /// Whether `13:00-14:00` is an interval rather than a time with an offset.
     pub(super) intervals: bool,
     /// Whether `13.25` after a date is decimal hours (13:15) rather than 13:25.
-    pub(super) hours: bool,
+    pub(super) decimal_hours: bool,
     /// Whether digits after a date are `HHMM`, so that `15` is 00:15 rather than 15:00.
-    pub(super) minutes: bool,
+    pub(super) compact_minutes: bool,
 }
 
 /// A parsed date and time, before its zone is applied.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Civil<'a> {
+pub(super) struct CivilTime<'a> {
     /// Milliseconds since 1970, as if the time were UTC.
     pub(super) local: i64,
     /// Whether the text included a time of day.
-    pub(super) clock: bool,
+    pub(super) has_time_of_day: bool,
     pub(super) zone: Zone<'a>,
 }
 
 /// The time zone stated in a value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Zone<'a> {
-    Nothing,
+    Unspecified,
     /// The offset from UTC in milliseconds, positive east of Greenwich.
     Offset(i64),
     Named(&'a str),
@@ -66,70 +66,74 @@ pub(super) enum Zone<'a> {
 
 /// The reason why a text cannot be parsed as a date.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum Wrong {
+pub(super) enum CivilError {
     /// The text is not a date, or the day or time of day does not exist.
-    Text,
+    Invalid,
     /// The date is valid in both orders. The fields are the day and month if the day comes first.
-    Order(u32, u32),
+    AmbiguousOrder(u32, u32),
     /// The text has only a time of day.
     NoDate,
     /// The year has only two digits.
     ShortYear,
     /// The suffix is not a valid time zone.
-    Zone(String),
+    InvalidZone(String),
 }
 
 /// Parses a date with an optional time of day and time zone. For an interval, returns its start.
-pub(super) fn parse(text: &str, style: Style) -> Result<Civil<'_>, Wrong> {
-    single(interval::beginning(text, style).unwrap_or(text), style)
+pub(super) fn parse(text: &str, style: TimeStyle) -> Result<CivilTime<'_>, CivilError> {
+    parse_single(interval::interval_start(text, style).unwrap_or(text), style)
 }
 
 /// Parses a date that is not an interval.
-pub(super) fn single(text: &str, style: Style) -> Result<Civil<'_>, Wrong> {
+pub(super) fn parse_single(text: &str, style: TimeStyle) -> Result<CivilTime<'_>, CivilError> {
     // `date` and C print the year last: `Thu Feb 29 13:14:15 UTC 2024`.
     let year_last = text.rsplit_once(' ').filter(|(rest, year)| {
         rest.contains(':') && year.len() == 4 && year.bytes().all(|c| c.is_ascii_digit())
     });
     if let Some((rest, year)) = year_last {
         let (date, clock) = split(rest)?;
-        let (day, _) = moment(&format!("{date} {year}"), style.order)?;
-        let (ms, zone) = time_of_day(clock, style)?;
-        return Ok(Civil { local: day + ms, clock: true, zone });
+        let (day, _) = parse_date(&format!("{date} {year}"), style.order)?;
+        let (ms, zone) = parse_time_of_day(clock, style)?;
+        return Ok(CivilTime { local: day + ms, has_time_of_day: true, zone });
     }
-    let at = |day: i64, ms| Ok(Civil { local: day + ms, clock: true, zone: Zone::Nothing });
-    if let Some((date, digits)) = clock_digits(text).filter(|_| style.minutes) {
-        let (day, _) = moment(date, style.order)?;
-        let number: u32 = digits.parse().map_err(|_| Wrong::Text)?;
-        return at(day, clock(number / 100, number % 100, 0)?);
+    let at = |day: i64, ms| {
+        Ok(CivilTime { local: day + ms, has_time_of_day: true, zone: Zone::Unspecified })
+    };
+    if let Some((date, digits)) = split_clock_digits(text).filter(|_| style.compact_minutes) {
+        let (day, _) = parse_date(date, style.order)?;
+        let number: u32 = digits.parse().map_err(|_| CivilError::Invalid)?;
+        return at(day, clock_ms(number / 100, number % 100, 0)?);
     }
-    if let Some((date, hour, decimals)) = decimal_hour(text)
-        && (style.hours || decimals.len() == 1)
-        && let Ok((day, _)) = moment(date, style.order)
+    if let Some((date, hour, decimals)) = split_decimal_hour(text)
+        && (style.decimal_hours || decimals.len() == 1)
+        && let Ok((day, _)) = parse_date(date, style.order)
     {
-        let number = |text: &str| text.parse().map_err(|_| Wrong::Text);
-        if !style.hours {
+        let number = |text: &str| text.parse().map_err(|_| CivilError::Invalid);
+        if !style.decimal_hours {
             // A spreadsheet has dropped the trailing zero of the minutes.
-            return at(day, clock(number(hour)?, number(decimals)? * 10, 0)?);
+            return at(day, clock_ms(number(hour)?, number(decimals)? * 10, 0)?);
         }
-        let hour: f64 = format!("{hour}.{decimals}").parse().map_err(|_| Wrong::Text)?;
-        let ms = (hour * HOUR as f64).round() as i64;
-        return at(day, Some(ms).filter(|ms| *ms <= DAY).ok_or(Wrong::Text)?);
+        let hour: f64 = format!("{hour}.{decimals}").parse().map_err(|_| CivilError::Invalid)?;
+        let ms = (hour * HOUR_MS as f64).round() as i64;
+        return at(day, Some(ms).filter(|ms| *ms <= DAY_MS).ok_or(CivilError::Invalid)?);
     }
     let (date, clock) = split(text)?;
-    let (day, has_clock) = match moment(date, style.order) {
-        Err(Wrong::Text) if clock.is_empty() => (part_of_year(date).ok_or(Wrong::Text)?, false),
+    let (day, has_clock) = match parse_date(date, style.order) {
+        Err(CivilError::Invalid) if clock.is_empty() => {
+            (parse_period(date).ok_or(CivilError::Invalid)?, false)
+        }
         read => read?,
     };
     if clock.is_empty() {
-        return Ok(Civil { local: day, clock: has_clock, zone: Zone::Nothing });
+        return Ok(CivilTime { local: day, has_time_of_day: has_clock, zone: Zone::Unspecified });
     }
-    let (ms, zone) = time_of_day(clock, style)?;
-    Ok(Civil { local: day + ms, clock: true, zone })
+    let (ms, zone) = parse_time_of_day(clock, style)?;
+    Ok(CivilTime { local: day + ms, has_time_of_day: true, zone })
 }
 
 /// Splits a text such as `2024-02-29 13.25` into the date, the hour, and the digits after the point, which are a
 /// fraction or minutes.
-pub(super) fn decimal_hour(text: &str) -> Option<(&str, &str, &str)> {
+pub(super) fn split_decimal_hour(text: &str) -> Option<(&str, &str, &str)> {
     let (date, hour) = text.rsplit_once(' ').filter(|_| !text.contains(':'))?;
     let date = date.trim_end();
     let (hour, decimals) = hour.split_once(['.', ',']).unwrap_or((hour, ""));
@@ -140,11 +144,11 @@ pub(super) fn decimal_hour(text: &str) -> Option<(&str, &str, &str)> {
 }
 
 /// Splits a text into a complete date and up to four trailing digits, which are `HHMM` or just the hour.
-pub(super) fn clock_digits(text: &str) -> Option<(&str, &str)> {
+pub(super) fn split_clock_digits(text: &str) -> Option<(&str, &str)> {
     let digits = |text: &str| text.bytes().all(|c| c.is_ascii_digit());
     let (date, clock) = text.rsplit_once([' ', 'T'])?;
     let date = date.trim_end();
-    let words = || date.split(BETWEEN).filter(|word| !word.is_empty());
+    let words = || date.split(DATE_SEPARATORS).filter(|word| !word.is_empty());
     let has_year = || words().any(|word| word.len() == 4 && digits(word));
     let is_date = date.len() == 8 && digits(date) || words().count() == 3 && has_year();
     (is_date && matches!(clock.len(), 1..=4) && digits(clock)).then_some((date, clock))
@@ -152,7 +156,7 @@ pub(super) fn clock_digits(text: &str) -> Option<(&str, &str)> {
 
 /// Parses a quarter, ISO week or ordinal date to its first day: `2024-Q1`, `Q1 2024`, `2024-W09`, `2024-W09-4`,
 /// `2024-060`.
-fn part_of_year(text: &str) -> Option<i64> {
+fn parse_period(text: &str) -> Option<i64> {
     let bare = text.replace(['-', ' ', '/'], "").to_ascii_uppercase();
     let number = |text: Option<&str>| text?.parse::<u32>().ok();
     let year = |text: Option<&str>| text.filter(|y| y.len() == 4)?.parse::<i32>().ok();
@@ -176,11 +180,11 @@ fn part_of_year(text: &str) -> Option<i64> {
             None
         }
     }?;
-    Some(i64::from(date.num_days_from_ce() - 719_163) * DAY)
+    Some(i64::from(date.num_days_from_ce() - 719_163) * DAY_MS)
 }
 
 /// Splits a text into date and time of day.
-fn split(text: &str) -> Result<(&str, &str), Wrong> {
+fn split(text: &str) -> Result<(&str, &str), CivilError> {
     let digits = |text: &str| text.bytes().take_while(u8::is_ascii_digit).count();
     let Some(colon) = text.find(':') else {
         // `20240229 131415` and `20240229T1314Z`.
@@ -192,17 +196,17 @@ fn split(text: &str) -> Result<(&str, &str), Wrong> {
     };
     let hour = text[..colon].bytes().rev().take_while(u8::is_ascii_digit).count();
     let (date, clock) = match hour {
-        0 => return Err(Wrong::Text),
+        0 => return Err(CivilError::Invalid),
         1 | 2 => text.split_at(colon - hour),
         // The format of web server logs: `29/Feb/2024:13:14:15`.
         _ => (&text[..colon], &text[colon + 1..]),
     };
     let date = date.trim_end_matches([' ', 'T', 't', ',', '_', '-']);
-    if date.is_empty() { Err(Wrong::NoDate) } else { Ok((date, clock)) }
+    if date.is_empty() { Err(CivilError::NoDate) } else { Ok((date, clock)) }
 }
 
 /// Returns the 0-based index of the English month or weekday name that `word` spells or abbreviates.
-fn named(names: &[&str], word: &str) -> Option<u32> {
+fn find_name(names: &[&str], word: &str) -> Option<u32> {
     let word = word.to_ascii_lowercase();
     let at = names.iter().position(|name| word.len() >= 3 && name.starts_with(&word))?;
     u32::try_from(at).ok()
@@ -210,16 +214,16 @@ fn named(names: &[&str], word: &str) -> Option<u32> {
 
 /// Parses a date to milliseconds since 1970. Numbers after the date are the hour, minute and second; the second result
 /// is whether there were any.
-fn moment(text: &str, order: Option<Order>) -> Result<(i64, bool), Wrong> {
+fn parse_date(text: &str, order: Option<DateOrder>) -> Result<(i64, bool), CivilError> {
     let mut numbers: Vec<(u32, usize)> = Vec::with_capacity(6);
     let mut month = None;
-    for word in text.split(BETWEEN).filter(|word| !word.is_empty()) {
+    for word in text.split(DATE_SEPARATORS).filter(|word| !word.is_empty()) {
         if word.bytes().all(|c| c.is_ascii_digit()) {
-            numbers.push((word.parse().map_err(|_| Wrong::Text)?, word.len()));
-        } else if let (None, Some(found)) = (month, named(&MONTHS, word)) {
+            numbers.push((word.parse().map_err(|_| CivilError::Invalid)?, word.len()));
+        } else if let (None, Some(found)) = (month, find_name(&MONTHS, word)) {
             month = Some((found + 1, numbers.len()));
-        } else if !(is_utc(word) || numbers.is_empty() && named(&WEEKDAYS, word).is_some()) {
-            return Err(Wrong::Text);
+        } else if !(is_utc(word) || numbers.is_empty() && find_name(&WEEKDAYS, word).is_some()) {
+            return Err(CivilError::Invalid);
         }
     }
     let (year, month, day, rest) = match (month, &numbers[..]) {
@@ -231,10 +235,10 @@ fn moment(text: &str, order: Option<Order>) -> Result<(i64, bool), Wrong> {
             (year, month, 1, &[][..])
         }
         (None, &[(first, 1..=2), (second, 1..=2), (year, 4), ref rest @ ..]) => {
-            let (day, month) = ordered(text, first, second, order)?;
+            let (day, month) = day_and_month(text, first, second, order)?;
             (year, month, day, rest)
         }
-        (None, &[(_, 1..=2), (_, 1..=2), (_, 2), ..]) => return Err(Wrong::ShortYear),
+        (None, &[(_, 1..=2), (_, 1..=2), (_, 2), ..]) => return Err(CivilError::ShortYear),
         (Some((month, _)), &[(year, 4)]) => (year, month, 1, &[][..]),
         (Some((month, _)), &[(year, 4), (day, 1..=2), ref rest @ ..])
         | (Some((month, _)), &[(day, 1..=2), (year, 4), ref rest @ ..]) => (year, month, day, rest),
@@ -242,65 +246,71 @@ fn moment(text: &str, order: Option<Order>) -> Result<(i64, bool), Wrong> {
         (Some((month, 1)), &[(day, 1..=2), (year, 2)]) => {
             (if year < 70 { 2000 + year } else { 1900 + year }, month, day, &[][..])
         }
-        _ => return Err(Wrong::Text),
+        _ => return Err(CivilError::Invalid),
     };
     let clock = match *rest {
         [] => 0,
-        [(hour, 1..=2)] => clock(hour, 0, 0)?,
-        [(hour, 1..=2), (minute, 1..=2)] => clock(hour, minute, 0)?,
-        [(hour, 1..=2), (minute, 1..=2), (second, 1..=2)] => clock(hour, minute, second)?,
-        _ => return Err(Wrong::Text),
+        [(hour, 1..=2)] => clock_ms(hour, 0, 0)?,
+        [(hour, 1..=2), (minute, 1..=2)] => clock_ms(hour, minute, 0)?,
+        [(hour, 1..=2), (minute, 1..=2), (second, 1..=2)] => clock_ms(hour, minute, second)?,
+        _ => return Err(CivilError::Invalid),
     };
     let date = i32::try_from(year).ok().filter(|year| *year > 0);
-    let date =
-        date.and_then(|year| NaiveDate::from_ymd_opt(year, month, day)).ok_or(Wrong::Text)?;
-    Ok((i64::from(date.num_days_from_ce() - 719_163) * DAY + clock, !rest.is_empty()))
+    let date = date
+        .and_then(|year| NaiveDate::from_ymd_opt(year, month, day))
+        .ok_or(CivilError::Invalid)?;
+    Ok((i64::from(date.num_days_from_ce() - 719_163) * DAY_MS + clock, !rest.is_empty()))
 }
 
 /// Returns the day and month of a date that has two small numbers before the year.
-fn ordered(text: &str, first: u32, second: u32, order: Option<Order>) -> Result<(u32, u32), Wrong> {
+fn day_and_month(
+    text: &str,
+    first: u32,
+    second: u32,
+    order: Option<DateOrder>,
+) -> Result<(u32, u32), CivilError> {
     // Dates written with dots have the day first.
     let dotted = text.contains('.') && !text.contains(['/', '-']);
     match (first, second) {
-        _ if order == Some(Order::DayFirst) => Ok((first, second)),
-        _ if order == Some(Order::MonthFirst) => Ok((second, first)),
+        _ if order == Some(DateOrder::DayFirst) => Ok((first, second)),
+        _ if order == Some(DateOrder::MonthFirst) => Ok((second, first)),
         (13.., _) => Ok((first, second)),
         (_, 13..) => Ok((second, first)),
         _ if dotted || first == second => Ok((first, second)),
-        _ => Err(Wrong::Order(first, second)),
+        _ => Err(CivilError::AmbiguousOrder(first, second)),
     }
 }
 
 /// Returns the order that a date implies, or `None` if both are possible or the text is not such a date.
-pub(super) fn order(text: &str) -> Option<Order> {
+pub(super) fn implied_order(text: &str) -> Option<DateOrder> {
     let (date, _) = split(text).ok()?;
-    let mut parts = date.split(BETWEEN).map(str::parse::<u32>);
+    let mut parts = date.split(DATE_SEPARATORS).map(str::parse::<u32>);
     match (parts.next()?.ok()?, parts.next()?.ok()?) {
-        (13..=31, 1..=12) => Some(Order::DayFirst),
-        (1..=12, 13..=31) => Some(Order::MonthFirst),
+        (13..=31, 1..=12) => Some(DateOrder::DayFirst),
+        (1..=12, 13..=31) => Some(DateOrder::MonthFirst),
         _ => None,
     }
 }
 
-fn clock(hour: u32, minute: u32, second: u32) -> Result<i64, Wrong> {
+fn clock_ms(hour: u32, minute: u32, second: u32) -> Result<i64, CivilError> {
     let end_of_day = hour == 24 && minute == 0 && second == 0;
     // 60 is a leap second.
     if (hour < 24 || end_of_day) && minute < 60 && second <= 60 {
-        Ok(i64::from(hour) * HOUR + i64::from(minute) * MINUTE + i64::from(second) * 1000)
+        Ok(i64::from(hour) * HOUR_MS + i64::from(minute) * MINUTE_MS + i64::from(second) * 1000)
     } else {
-        Err(Wrong::Text)
+        Err(CivilError::Invalid)
     }
 }
 
 /// Parses `13:14[:15[.678]]` or `1314[15]`, with optional `AM` or `PM` and time zone.
-fn time_of_day(text: &str, style: Style) -> Result<(i64, Zone<'_>), Wrong> {
+fn parse_time_of_day(text: &str, style: TimeStyle) -> Result<(i64, Zone<'_>), CivilError> {
     let end = text.find(|c: char| !(c.is_ascii_digit() || matches!(c, ':' | '.' | ',')));
     let (numbers, rest) = text.split_at(end.unwrap_or(text.len()));
     let (whole, fraction) = numbers.split_once(['.', ',']).unwrap_or((numbers, "0"));
-    let number = |text: &str| -> Result<u32, Wrong> {
+    let number = |text: &str| -> Result<u32, CivilError> {
         match text.len() {
-            1 | 2 => text.parse().map_err(|_| Wrong::Text),
-            _ => Err(Wrong::Text),
+            1 | 2 => text.parse().map_err(|_| CivilError::Invalid),
+            _ => Err(CivilError::Invalid),
         }
     };
     let parts: Vec<&str> = if whole.contains(':') {
@@ -316,25 +326,25 @@ fn time_of_day(text: &str, style: Style) -> Result<(i64, Zone<'_>), Wrong> {
         [hour, minute, second] if minute.len() == 2 && second.len() == 2 => {
             (number(hour)?, number(minute)?, number(second)?)
         }
-        _ => return Err(Wrong::Text),
+        _ => return Err(CivilError::Invalid),
     };
     if fraction.is_empty() || !fraction.bytes().all(|c| c.is_ascii_digit()) {
-        return Err(Wrong::Text);
+        return Err(CivilError::Invalid);
     }
     let ms = fraction.bytes().chain(*b"00").take(3).fold(0, |ms, c| ms * 10 + i64::from(c - b'0'));
     let mut rest = rest.trim();
     for (name, noon) in [("am", 0), ("pm", 12), ("a.m.", 0), ("p.m.", 12)] {
         if rest.get(..name.len()).is_some_and(|start| start.eq_ignore_ascii_case(name)) {
             if !(1..=12).contains(&hour) {
-                return Err(Wrong::Text);
+                return Err(CivilError::Invalid);
             }
             (hour, rest) = (hour % 12 + noon, rest[name.len()..].trim());
             break;
         }
     }
     let is_end = style.intervals && rest.starts_with('-') && rest.contains(':');
-    let zone = if is_end { Zone::Nothing } else { zone(rest)? };
-    Ok((clock(hour, minute, second)? + ms, zone))
+    let zone = if is_end { Zone::Unspecified } else { parse_zone(rest)? };
+    Ok((clock_ms(hour, minute, second)? + ms, zone))
 }
 
 fn is_utc(word: &str) -> bool {
@@ -342,9 +352,9 @@ fn is_utc(word: &str) -> bool {
 }
 
 /// Parses `Z`, `UTC`, `+01`, `+0100`, `+01:00`, `UTC+01:00`, or a zone name.
-fn zone(text: &str) -> Result<Zone<'_>, Wrong> {
+fn parse_zone(text: &str) -> Result<Zone<'_>, CivilError> {
     if text.is_empty() {
-        return Ok(Zone::Nothing);
+        return Ok(Zone::Unspecified);
     }
     if is_utc(text) {
         return Ok(Zone::Offset(0));
@@ -356,7 +366,7 @@ fn zone(text: &str) -> Result<Zone<'_>, Wrong> {
     {
         return Ok(Zone::Named(text));
     }
-    let unknown = || Wrong::Zone(text.into());
+    let unknown = || CivilError::InvalidZone(text.into());
     // Java adds the name of the zone: `+01:00[Europe/Berlin]`.
     let number = text.split_once('[').map_or(text, |(number, _)| number);
     let number = number.get(3..).filter(|_| is_utc(&number[..3])).unwrap_or(number);
@@ -371,9 +381,9 @@ fn zone(text: &str) -> Result<Zone<'_>, Wrong> {
     }
     let value: i64 = digits.parse().map_err(|_| unknown())?;
     match digits.len() {
-        2 if value < 24 => Ok(Zone::Offset(sign * value * HOUR)),
+        2 if value < 24 => Ok(Zone::Offset(sign * value * HOUR_MS)),
         4 if value < 2400 && value % 100 < 60 => {
-            Ok(Zone::Offset(sign * (value / 100 * HOUR + value % 100 * MINUTE)))
+            Ok(Zone::Offset(sign * (value / 100 * HOUR_MS + value % 100 * MINUTE_MS)))
         }
         _ => Err(unknown()),
     }
@@ -384,20 +394,20 @@ mod tests {
     use super::*;
 
     /// 2024-02-29 13:14:15 UTC
-    const MOMENT: i64 = 1_709_212_455_000;
+    const TIMESTAMP: i64 = 1_709_212_455_000;
 
     /// Parses a text without a zone name to UTC milliseconds.
-    fn parse(text: &str, order: Option<Order>) -> Result<i64, Wrong> {
-        let civil = super::parse(text, Style { order, ..Style::default() })?;
+    fn parse(text: &str, order: Option<DateOrder>) -> Result<i64, CivilError> {
+        let civil = super::parse(text, TimeStyle { order, ..TimeStyle::default() })?;
         match civil.zone {
-            Zone::Nothing => Ok(civil.local),
+            Zone::Unspecified => Ok(civil.local),
             Zone::Offset(ms) => Ok(civil.local - ms),
-            Zone::Named(name) => Err(Wrong::Zone(name.into())),
+            Zone::Named(name) => Err(CivilError::InvalidZone(name.into())),
         }
     }
 
     #[test]
-    fn every_way_to_write_a_moment() {
+    fn all_supported_formats_parse() {
         for text in [
             "2024-02-29 13:14:15",
             "2024-02-29T13:14:15",
@@ -428,15 +438,15 @@ mod tests {
             "29-FEB-24 13:14:15",
             "2024 2 29 13 14 15",
         ] {
-            assert_eq!(parse(text, None), Ok(MOMENT), "{text}");
+            assert_eq!(parse(text, None), Ok(TIMESTAMP), "{text}");
         }
-        let minute = Ok(MOMENT - 15_000);
+        let minute = Ok(TIMESTAMP - 15_000);
         for text in ["2024-02-29 13:14", "2024-02-29T13:14Z", "2/29/2024 1:14 PM", "20240229 1314"]
         {
             assert_eq!(parse(text, None), minute, "{text}");
         }
-        assert_eq!(parse("2024-02-29T13:14:15.6789Z", None), Ok(MOMENT + 678));
-        assert_eq!(parse("2024-02-29T13:14:15.5Z", None), Ok(MOMENT + 500));
+        assert_eq!(parse("2024-02-29T13:14:15.6789Z", None), Ok(TIMESTAMP + 678));
+        assert_eq!(parse("2024-02-29T13:14:15.5Z", None), Ok(TIMESTAMP + 500));
     }
 
     #[test]
@@ -447,11 +457,11 @@ mod tests {
         }
         assert_eq!(parse("2024-02-28 24:00", None), Ok(day));
         assert_eq!(parse("20240228 24", None), Ok(day));
-        assert_eq!(parse("20240229 1", None), Ok(day + HOUR));
-        assert_eq!(parse("2024-02-29 00:00 AM", None), Err(Wrong::Text));
+        assert_eq!(parse("20240229 1", None), Ok(day + HOUR_MS));
+        assert_eq!(parse("2024-02-29 00:00 AM", None), Err(CivilError::Invalid));
         assert_eq!(parse("2024-02-29 12:00 AM", None), Ok(day));
         for text in ["2024-02", "02/2024", "Feb 2024", "2024 February"] {
-            assert_eq!(parse(text, None), Ok(day - 28 * DAY), "{text}");
+            assert_eq!(parse(text, None), Ok(day - 28 * DAY_MS), "{text}");
         }
         for (text, days) in [
             ("2024-Q1", 59),
@@ -462,7 +472,7 @@ mod tests {
             ("2024-W09-4", 0),
             ("2024-060", 0),
         ] {
-            assert_eq!(parse(text, None), Ok(day - days * DAY), "{text}");
+            assert_eq!(parse(text, None), Ok(day - days * DAY_MS), "{text}");
         }
         for text in ["2024-Q5", "Q0 2024", "2024-W60", "2024-W09-8", "2024-W09-0", "2024-400"] {
             assert!(parse(text, None).is_err(), "{text}");
@@ -473,19 +483,22 @@ mod tests {
     fn day_or_month_first_is_not_guessed() {
         let (first_of_may, fifth_of_january) = (1_714_521_600_000, 1_704_412_800_000);
         for text in ["01/05/2024", "1-5-2024", "01/05/2024 00:00"] {
-            assert_eq!(parse(text, None), Err(Wrong::Order(1, 5)), "{text}");
-            assert_eq!(parse(text, Some(Order::DayFirst)), Ok(first_of_may));
-            assert_eq!(parse(text, Some(Order::MonthFirst)), Ok(fifth_of_january));
+            assert_eq!(parse(text, None), Err(CivilError::AmbiguousOrder(1, 5)), "{text}");
+            assert_eq!(parse(text, Some(DateOrder::DayFirst)), Ok(first_of_may));
+            assert_eq!(parse(text, Some(DateOrder::MonthFirst)), Ok(fifth_of_january));
         }
         assert_eq!(parse("01.05.2024", None), Ok(first_of_may));
-        assert_eq!(parse("13/05/2024", Some(Order::MonthFirst)), Err(Wrong::Text));
-        assert_eq!(order("13/05/2024 10:00"), Some(Order::DayFirst));
-        assert_eq!(order("05/13/2024"), Some(Order::MonthFirst));
-        assert_eq!((order("05/06/2024"), order("2024-05-13"), order("x")), (None, None, None));
+        assert_eq!(parse("13/05/2024", Some(DateOrder::MonthFirst)), Err(CivilError::Invalid));
+        assert_eq!(implied_order("13/05/2024 10:00"), Some(DateOrder::DayFirst));
+        assert_eq!(implied_order("05/13/2024"), Some(DateOrder::MonthFirst));
+        assert_eq!(
+            (implied_order("05/06/2024"), implied_order("2024-05-13"), implied_order("x")),
+            (None, None, None)
+        );
     }
 
     #[test]
-    fn what_is_no_moment_is_refused() {
+    fn invalid_times_are_rejected() {
         for text in [
             "x",
             "2023-02-29",
@@ -513,9 +526,9 @@ mod tests {
         ] {
             assert!(parse(text, None).is_err(), "{text}");
         }
-        assert_eq!(parse("13:14", None), Err(Wrong::NoDate));
-        assert_eq!(parse("24/02/29", None), Err(Wrong::ShortYear));
-        assert_eq!(parse("2024-02-29 13:14 CET", None), Err(Wrong::Zone("CET".into())));
-        assert_eq!(parse("2024-02-29 13:14:15+1", None), Err(Wrong::Zone("+1".into())));
+        assert_eq!(parse("13:14", None), Err(CivilError::NoDate));
+        assert_eq!(parse("24/02/29", None), Err(CivilError::ShortYear));
+        assert_eq!(parse("2024-02-29 13:14 CET", None), Err(CivilError::InvalidZone("CET".into())));
+        assert_eq!(parse("2024-02-29 13:14:15+1", None), Err(CivilError::InvalidZone("+1".into())));
     }
 }

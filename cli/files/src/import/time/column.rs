@@ -3,20 +3,20 @@
 use std::collections::BTreeSet;
 
 use super::error::AmbiguousFormat;
-use super::interval::Ends;
+use super::interval::IntervalStats;
 use super::number::{Number, Unit};
-use super::{Order, Reading, civil, short};
+use super::{DateOrder, TimeParser, civil, excerpt};
 
 /// Statistics about the time values of one column.
 #[derive(Clone, Debug, Default)]
-pub(in crate::import) struct Column {
-    numbers: Numbers,
+pub(in crate::import) struct TimeColumnStats {
+    numbers: NumberStats,
     day_first: u64,
     month_first: u64,
     /// The first date that is valid both day-first and month-first.
-    either: Option<String>,
-    ends: Ends,
-    hours: Hours,
+    ambiguous_date: Option<String>,
+    intervals: IntervalStats,
+    hours: HourStats,
     /// Whether any time of day is written as `HHMM`, without a separator.
     minutes: bool,
 }
@@ -25,7 +25,7 @@ const UNITS: [Unit; 4] = [Unit::Seconds, Unit::Millis, Unit::Micros, Unit::Nanos
 
 /// Statistics about the numeric values of a column.
 #[derive(Clone, Debug, Default)]
-struct Numbers {
+struct NumberStats {
     count: u64,
     /// The count of numbers that are neither full dates nor large enough to be a time after 1973 in any unit.
     small: u64,
@@ -50,11 +50,11 @@ struct Numbers {
     example: String,
 }
 
-impl Numbers {
+impl NumberStats {
     fn add(&mut self, text: &str, number: &Number<'_>) {
         let has_decimals = !number.fraction.is_empty();
         let is_date = !has_decimals && number.date().is_some();
-        let has_day = is_date && number.whole.len() >= 8;
+        let has_day = is_date && number.integer.len() >= 8;
         if self.count == 0 {
             self.months = Some(BTreeSet::new());
         }
@@ -80,7 +80,7 @@ impl Numbers {
         if has_decimals && self.decimals == 1 || self.example.is_empty() {
             text.clone_into(&mut self.example);
         }
-        let unit = number.whole.parse().map_or(Some(Unit::Nanos), Unit::of);
+        let unit = number.integer.parse().map_or(Some(Unit::Nanos), Unit::from_magnitude);
         match UNITS.iter().position(|known| Some(*known) == unit) {
             Some(at) => self.units[at] += 1,
             None => self.small += u64::from(!has_day),
@@ -96,17 +96,19 @@ impl Numbers {
     }
 
     /// Infers the unit, and whether all numbers must have its magnitude.
-    fn unit(&self) -> Result<(Unit, bool), AmbiguousFormat> {
+    fn infer_unit(&self) -> Result<(Unit, bool), AmbiguousFormat> {
         let all = |count: u64| self.count > 0 && count == self.count;
         if all(self.years) && self.decimals > 0 {
             if all(self.quarters) && self.count > 2 {
-                return Err(AmbiguousFormat::FractionOrQuarter { example: short(&self.example) });
+                return Err(AmbiguousFormat::FractionOrQuarter { example: excerpt(&self.example) });
             }
             let months = self.months.as_ref().filter(|_| all(self.decimals));
             return match months.map(BTreeSet::len) {
                 None | Some(0) => Ok((Unit::Years, false)),
                 Some(3..) => Ok((Unit::Date, false)),
-                Some(_) => Err(AmbiguousFormat::FractionOrMonth { example: short(&self.example) }),
+                Some(_) => {
+                    Err(AmbiguousFormat::FractionOrMonth { example: excerpt(&self.example) })
+                }
             };
         }
         // A single invalid date must not change how the others are interpreted.
@@ -118,7 +120,7 @@ impl Numbers {
         }
         let from_zero = self.ascending.is_some() && self.count > 2;
         if self.are_small() && (self.decimals > 0 || from_zero) {
-            return Err(AmbiguousFormat::UnknownEpoch { example: short(&self.example) });
+            return Err(AmbiguousFormat::UnknownEpoch { example: excerpt(&self.example) });
         }
         let dominant = (0..UNITS.len()).rev().max_by_key(|at| self.units[*at]);
         let dominant = dominant.filter(|at| self.units[*at] > 0);
@@ -129,15 +131,15 @@ impl Numbers {
 
 /// Statistics about hours with a point after a date, where `13.25` may mean 13:15 or 13:25.
 #[derive(Clone, Debug, Default)]
-struct Hours {
+struct HourStats {
     seen: BTreeSet<u8>,
     decimals: bool,
     example: String,
 }
 
-impl Hours {
+impl HourStats {
     fn add(&mut self, text: &str) {
-        let Some((.., decimals)) = civil::decimal_hour(text) else { return };
+        let Some((.., decimals)) = civil::split_decimal_hour(text) else { return };
         // Spreadsheets drop a trailing zero.
         let minutes = match decimals.len() {
             1 => decimals.parse().ok().map(|tens: u8| tens * 10),
@@ -156,47 +158,48 @@ impl Hours {
         }
     }
 
-    fn settle(&self) -> Result<bool, AmbiguousFormat> {
+    fn has_decimal_hours(&self) -> Result<bool, AmbiguousFormat> {
         let quarters = self.seen.iter().all(|minute| [0, 25, 50].contains(minute));
         if self.decimals || !quarters || self.example.is_empty() {
             return Ok(self.decimals);
         }
-        Err(AmbiguousFormat::FractionOrMinutes { example: short(&self.example) })
+        Err(AmbiguousFormat::FractionOrMinutes { example: excerpt(&self.example) })
     }
 }
 
-impl Column {
+impl TimeColumnStats {
     /// Records one value of the column.
-    pub(in crate::import) fn add(&mut self, text: &str) {
+    pub(in crate::import) fn observe(&mut self, text: &str) {
         let text = text.trim();
-        if let Some(number) = Number::read(text) {
+        if let Some(number) = Number::parse(text) {
             return self.numbers.add(text, &number);
         }
         if !text.contains(':') {
             self.hours.add(text);
-            self.minutes |= civil::clock_digits(text).is_some_and(|(_, clock)| clock.len() > 2);
+            self.minutes |=
+                civil::split_clock_digits(text).is_some_and(|(_, clock)| clock.len() > 2);
         } else if text.contains('-') {
-            self.ends.add(text);
+            self.intervals.add(text);
         }
         // Fast path: most dates start with the year, and so have no ambiguous order.
         if text.as_bytes().get(..4).is_some_and(|four| four.iter().all(u8::is_ascii_digit)) {
             return;
         }
-        match civil::order(text) {
-            Some(Order::DayFirst) => self.day_first += 1,
-            Some(Order::MonthFirst) => self.month_first += 1,
-            None if self.either.is_some() => {}
+        match civil::implied_order(text) {
+            Some(DateOrder::DayFirst) => self.day_first += 1,
+            Some(DateOrder::MonthFirst) => self.month_first += 1,
+            None if self.ambiguous_date.is_some() => {}
             None => {
-                let read = civil::parse(text, civil::Style::default());
-                if matches!(read, Err(civil::Wrong::Order(..))) {
-                    self.either = Some(text.to_owned());
+                let read = civil::parse(text, civil::TimeStyle::default());
+                if matches!(read, Err(civil::CivilError::AmbiguousOrder(..))) {
+                    self.ambiguous_date = Some(text.to_owned());
                 }
             }
         }
     }
 
     /// Returns a warning if the numbers are too small to be times after 1973 in any unit.
-    pub(in crate::import) fn doubtful(&self) -> Option<String> {
+    pub(in crate::import) fn small_number_warning(&self) -> Option<String> {
         let text = "small numbers, read as milliseconds since 1970 (--time-unit)";
         self.numbers.are_small().then(|| text.into())
     }
@@ -205,26 +208,31 @@ impl Column {
     ///
     /// # Errors
     /// Fails if more than one format fits. The message names the flag that selects one.
-    pub(in crate::import) fn reading(&self) -> Result<Reading, AmbiguousFormat> {
-        let order = match (&self.either, self.day_first, self.month_first) {
+    pub(in crate::import) fn infer_parser(&self) -> Result<TimeParser, AmbiguousFormat> {
+        let order = match (&self.ambiguous_date, self.day_first, self.month_first) {
             (None, ..) => None,
-            (Some(_), 1.., 0) => Some(Order::DayFirst),
-            (Some(_), 0, 1..) => Some(Order::MonthFirst),
+            (Some(_), 1.., 0) => Some(DateOrder::DayFirst),
+            (Some(_), 0, 1..) => Some(DateOrder::MonthFirst),
             (Some(text), 0, 0) => {
-                return Err(AmbiguousFormat::UnknownDateOrder { example: short(text) });
+                return Err(AmbiguousFormat::UnknownDateOrder { example: excerpt(text) });
             }
             (Some(text), ..) => {
-                return Err(AmbiguousFormat::MixedDateOrder { example: short(text) });
+                return Err(AmbiguousFormat::MixedDateOrder { example: excerpt(text) });
             }
         };
         let intervals = self
-            .ends
-            .settle()
-            .map_err(|text| AmbiguousFormat::IntervalOrOffset { example: short(text) })?;
-        let hours = self.hours.settle()?;
-        let style = civil::Style { order, intervals, hours, minutes: self.minutes };
-        let (unit, alike) = self.numbers.unit()?;
-        Ok(Reading { unit, alike, style, ..Reading::default() })
+            .intervals
+            .are_intervals()
+            .map_err(|text| AmbiguousFormat::IntervalOrOffset { example: excerpt(text) })?;
+        let hours = self.hours.has_decimal_hours()?;
+        let style = civil::TimeStyle {
+            order,
+            intervals,
+            decimal_hours: hours,
+            compact_minutes: self.minutes,
+        };
+        let (unit, alike) = self.numbers.infer_unit()?;
+        Ok(TimeParser { unit, check_magnitude: alike, style, ..TimeParser::default() })
     }
 }
 
@@ -232,10 +240,10 @@ impl Column {
 mod tests {
     use super::*;
 
-    fn column(texts: &[&str]) -> Result<Reading, AmbiguousFormat> {
-        let mut column = Column::default();
-        texts.iter().for_each(|text| column.add(text));
-        column.reading()
+    fn column(texts: &[&str]) -> Result<TimeParser, AmbiguousFormat> {
+        let mut column = TimeColumnStats::default();
+        texts.iter().for_each(|text| column.observe(text));
+        column.infer_parser()
     }
 
     fn unit(texts: &[&str]) -> Unit {
@@ -261,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn dates_of_digits_are_recognized_if_all_are() {
+    fn digit_only_dates_are_inferred() {
         for date in ["2026", "202607", "20260728", "2026072812", "202607281200", "20260728120000"] {
             assert_eq!(unit(&[date]), Unit::Date, "{date}");
         }
@@ -284,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn one_clear_date_decides_for_all() {
+    fn one_unambiguous_date_determines_the_order() {
         let first =
             |texts: &[&str]| column(texts).unwrap().parse("01/02/1970").unwrap() / 86_400_000;
         assert_eq!(first(&["01/02/2024", "13/02/2024"]), 31);
@@ -295,7 +303,7 @@ mod tests {
             "{message}"
         );
         assert!(column(&["01/02/2024", "13/02/2024", "02/13/2024"]).is_err());
-        assert_eq!(column(&["01.02.2024"]).unwrap(), Reading::default());
+        assert_eq!(column(&["01.02.2024"]).unwrap(), TimeParser::default());
     }
 
     #[test]
@@ -308,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn what_counts_from_an_unknown_moment_is_asked_for() {
+    fn unknown_epoch_requires_time_start() {
         for texts in [&["0.5", "1.0"][..], &["0", "10", "20"], &["12.25"]] {
             let message = column(texts).unwrap_err().to_string();
             assert!(message.contains("--time-start"), "{message}");
@@ -336,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn minutes_behind_the_hour() {
+    fn compact_hour_and_minute_is_inferred() {
         for date in ["20240229", "2024-02-29", "29.02.2024", "29 Feb 2024"] {
             let read = |clocks: &[&str], clock: &str| {
                 let texts: Vec<String> = clocks.iter().map(|c| format!("{date} {c}")).collect();

@@ -1,17 +1,17 @@
 //! Detects intervals such as `13:00 - 14:00`, whose start is used as the row's timestamp.
 
-use super::civil::{self, Order, Style, Wrong};
+use super::civil::{self, CivilError, DateOrder, TimeStyle};
 
 /// The separators between the start and the end of an interval.
-const BETWEEN: [&str; 8] =
+const INTERVAL_SEPARATORS: [&str; 8] =
     [" - ", " \u{2013} ", " \u{2014} ", "\u{2013}", " to ", " bis ", "..", "/"];
 
 /// The form of one endpoint of an interval.
 #[derive(PartialEq, Eq)]
-enum End {
+enum Endpoint {
     Day,
     /// A date with a time of day.
-    Moment,
+    DateTime,
     /// Only a time of day or an hour.
     Clock,
     /// An ISO 8601 duration such as `PT1H`.
@@ -19,33 +19,38 @@ enum End {
     Other,
 }
 
-fn end(text: &str, style: Style) -> End {
-    let read = |order| civil::single(text, Style { order: Some(order), ..style });
-    match read(Order::DayFirst).or_else(|_| read(Order::MonthFirst)) {
-        Ok(civil) if civil.clock => End::Moment,
-        Ok(_) => End::Day,
-        Err(Wrong::NoDate) => End::Clock,
+fn classify_endpoint(text: &str, style: TimeStyle) -> Endpoint {
+    let read = |order| civil::parse_single(text, TimeStyle { order: Some(order), ..style });
+    match read(DateOrder::DayFirst).or_else(|_| read(DateOrder::MonthFirst)) {
+        Ok(civil) if civil.has_time_of_day => Endpoint::DateTime,
+        Ok(_) => Endpoint::Day,
+        Err(CivilError::NoDate) => Endpoint::Clock,
         Err(_) if matches!(text.len(), 1 | 2) && text.bytes().all(|c| c.is_ascii_digit()) => {
-            End::Clock
+            Endpoint::Clock
         }
         Err(_) if text.starts_with('P') && text.ends_with(|c: char| c.is_ascii_uppercase()) => {
-            End::Length
+            Endpoint::Length
         }
-        Err(_) => End::Other,
+        Err(_) => Endpoint::Other,
     }
 }
 
 /// Returns the start of an interval, or `None` if `text` is not an interval.
-pub(super) fn beginning(text: &str, style: Style) -> Option<&str> {
-    BETWEEN.iter().find_map(|separator| {
+pub(super) fn interval_start(text: &str, style: TimeStyle) -> Option<&str> {
+    INTERVAL_SEPARATORS.iter().find_map(|separator| {
         let (first, last) = text.split_once(separator)?;
         if last.contains(separator) {
             return None; // a date
         }
         let (first, last) = (first.trim(), last.trim());
-        let fits = match end(first, style) {
-            End::Moment => matches!(end(last, style), End::Moment | End::Clock | End::Length),
-            End::Day => matches!(end(last, style), End::Day | End::Length),
+        let fits = match classify_endpoint(first, style) {
+            Endpoint::DateTime => matches!(
+                classify_endpoint(last, style),
+                Endpoint::DateTime | Endpoint::Clock | Endpoint::Length
+            ),
+            Endpoint::Day => {
+                matches!(classify_endpoint(last, style), Endpoint::Day | Endpoint::Length)
+            }
             _ => false,
         };
         fits.then_some(first)
@@ -55,7 +60,7 @@ pub(super) fn beginning(text: &str, style: Style) -> Option<&str> {
 /// Minutes since midnight.
 type Minutes = u32;
 
-fn clock(text: &str) -> Option<Minutes> {
+fn parse_clock(text: &str) -> Option<Minutes> {
     let (hour, minute) = text.split_once(':')?;
     let number = |text: &str| match text.len() {
         1 | 2 if text.bytes().all(|c| c.is_ascii_digit()) => text.parse::<u32>().ok(),
@@ -67,19 +72,20 @@ fn clock(text: &str) -> Option<Minutes> {
 
 /// Evidence about values such as `2024-02-29 01:00-02:00`, which may be intervals or times with an offset.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Ends {
+pub(super) struct IntervalStats {
     first: Option<(Minutes, Minutes, String)>,
     interval: bool,
     offset: bool,
 }
 
-impl Ends {
+impl IntervalStats {
     pub(super) fn add(&mut self, text: &str) {
         let Some((rest, last)) = text.rsplit_once('-') else { return };
-        let (Some(end), Some((date, first))) = (clock(last), rest.rsplit_once([' ', 'T'])) else {
+        let (Some(end), Some((date, first))) = (parse_clock(last), rest.rsplit_once([' ', 'T']))
+        else {
             return;
         };
-        let Some(begin) = clock(first) else { return };
+        let Some(begin) = parse_clock(first) else { return };
         // A `T` indicates ISO 8601 and hence an offset. No zone is more than 12 hours behind UTC, and all offsets are
         // multiples of 15 minutes.
         self.offset |= rest.as_bytes().get(date.len()) == Some(&b'T');
@@ -97,7 +103,7 @@ impl Ends {
     ///
     /// # Errors
     /// Returns an example value if both interpretations are possible.
-    pub(super) fn settle(&self) -> Result<bool, &str> {
+    pub(super) fn are_intervals(&self) -> Result<bool, &str> {
         match &self.first {
             Some((begin, end, text)) if !self.interval && !self.offset => {
                 // Without other evidence, only a span of up to an hour could be an interval.
@@ -114,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_interval_begins_with_its_first_end() {
+    fn interval_start_is_extracted() {
         for (text, first) in [
             ("29.02.2024 23:00 - 01.03.2024 00:00", "29.02.2024 23:00"),
             ("2024-03-01T12:00:00.0/2024-03-01T12:01:00.0", "2024-03-01T12:00:00.0"),
@@ -125,7 +131,7 @@ mod tests {
             ("2024-02-26 - 2024-03-03", "2024-02-26"),
             ("01/02/2024 00:00 - 01/02/2024 01:00", "01/02/2024 00:00"),
         ] {
-            assert_eq!(beginning(text, Style::default()), Some(first), "{text}");
+            assert_eq!(interval_start(text, TimeStyle::default()), Some(first), "{text}");
         }
         for text in [
             "2024-02-29 - 13:00",
@@ -137,16 +143,16 @@ mod tests {
             "Thu, 29 Feb 2024 13:14:15 GMT",
             "a - b",
         ] {
-            assert_eq!(beginning(text, Style::default()), None, "{text}");
+            assert_eq!(interval_start(text, TimeStyle::default()), None, "{text}");
         }
     }
 
     #[test]
     fn a_column_shows_whether_it_has_intervals_or_offsets() {
         let settle = |texts: &[&str]| {
-            let mut ends = Ends::default();
+            let mut ends = IntervalStats::default();
             texts.iter().for_each(|text| ends.add(text));
-            ends.settle().map_err(str::to_owned)
+            ends.are_intervals().map_err(str::to_owned)
         };
         let day = |clock: &str| format!("2024-02-29 {clock}");
         assert_eq!(settle(&[&day("13:00-14:00")]), Ok(true), "no zone has that offset");

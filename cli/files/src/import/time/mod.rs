@@ -1,7 +1,7 @@
 //! Parses dates and times in common formats. A time without an offset is in UTC, unless a zone is given.
 //!
 //! A single value can be ambiguous: `2026072812` is either an hour or a number of seconds, and `01/02/2024` is in
-//! January or February. A [`Column`] therefore observes all values of a column and infers one [`Reading`] for them.
+//! January or February. A [`TimeColumnStats`] therefore observes all values of a column and infers one [`TimeParser`] for them.
 
 mod civil;
 mod column;
@@ -15,25 +15,25 @@ use chrono::DateTime;
 
 use stela_types::schema::Table;
 
-pub(crate) use civil::Order;
-use civil::{Style, Zone};
-pub(super) use column::Column;
+pub(crate) use civil::DateOrder;
+use civil::{TimeStyle, Zone};
+pub(super) use column::TimeColumnStats;
 use error::InvalidPattern;
 pub(super) use error::TimeError;
-pub(super) use number::DAY;
+pub(super) use number::DAY_MS;
 use number::Number;
-pub(crate) use number::{Unit, exact};
+pub(crate) use number::{Unit, format_exact};
 use pattern::Pattern;
-pub(super) use zones::{Tz, Wall};
+pub(super) use zones::{ResolvedTime, Tz};
 
 /// Parses the time values of one column.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Reading {
+pub struct TimeParser {
     /// The unit of numeric times.
     unit: Unit,
     /// Whether all numbers must have the magnitude of `unit`.
-    alike: bool,
-    style: Style,
+    check_magnitude: bool,
+    style: TimeStyle,
     pattern: Option<Pattern>,
     /// The zone for times without one. `None` means UTC.
     zone: Option<Tz>,
@@ -43,22 +43,22 @@ pub struct Reading {
     pub(super) is_for_all_columns: bool,
 }
 
-impl Reading {
+impl TimeParser {
     /// Returns the parser that the flags specify, or `None` if the format must be inferred from the column.
     ///
     /// # Errors
     /// Fails if the pattern is invalid.
-    pub(super) fn given(
+    pub(super) fn from_flags(
         unit: Option<Unit>,
         format: Option<&str>,
     ) -> Result<Option<Self>, InvalidPattern> {
         let mut reading = Self { unit: unit.unwrap_or_default(), ..Self::default() };
-        reading.style.hours = unit == Some(Unit::Hours);
+        reading.style.decimal_hours = unit == Some(Unit::Hours);
         match format {
             None if unit.is_none() => return Ok(None),
             None | Some("offset") => {}
-            Some("day-first") => reading.style.order = Some(Order::DayFirst),
-            Some("month-first") => reading.style.order = Some(Order::MonthFirst),
+            Some("day-first") => reading.style.order = Some(DateOrder::DayFirst),
+            Some("month-first") => reading.style.order = Some(DateOrder::MonthFirst),
             Some("interval") => reading.style.intervals = true,
             Some(pattern) => reading.pattern = Some(Pattern::new(pattern)?),
         }
@@ -76,18 +76,18 @@ impl Reading {
     }
 
     /// Sets the epoch of numeric times.
-    pub(super) fn since(self, start: Option<i64>) -> Self {
+    pub(super) fn with_epoch(self, start: Option<i64>) -> Self {
         Self { start, ..self }
     }
 
     /// Describes the format for the user, unless it is obvious.
-    pub(super) fn notable(&self) -> Option<String> {
+    pub(super) fn describe(&self) -> Option<String> {
         let order = self.style.order.map(|order| match order {
-            Order::DayFirst => "dates with the day first",
-            Order::MonthFirst => "dates with the month first",
+            DateOrder::DayFirst => "dates with the day first",
+            DateOrder::MonthFirst => "dates with the month first",
         });
         let intervals = self.style.intervals.then_some("intervals, whose start is used");
-        let hours = self.style.hours.then_some("hours with decimals");
+        let hours = self.style.decimal_hours.then_some("hours with decimals");
         let unit = (self.unit != Unit::Millis).then(|| self.unit.name());
         let pattern = self.pattern.as_ref().map(|pattern| pattern.text().to_owned());
         pattern.or_else(|| order.or(intervals).or(hours).or(unit).map(Into::into))
@@ -98,9 +98,9 @@ impl Reading {
     /// # Errors
     /// Fails if the text is not a valid time, or is a local time that a DST change skips or repeats.
     pub(super) fn parse(&self, text: &str) -> Result<i64, TimeError> {
-        match self.read(text)? {
-            Wall::Once(ms) => Ok(ms),
-            wall => Err(self.odd(text, wall)),
+        match self.parse_local(text)? {
+            ResolvedTime::Unique(ms) => Ok(ms),
+            wall => Err(self.dst_error(text, wall)),
         }
     }
 
@@ -108,76 +108,81 @@ impl Reading {
     ///
     /// # Errors
     /// Fails if the text is not a valid time.
-    pub(super) fn read(&self, text: &str) -> Result<Wall, TimeError> {
+    pub(super) fn parse_local(&self, text: &str) -> Result<ResolvedTime, TimeError> {
         let text = text.trim();
         if text.is_empty() {
             return Err(TimeError::Empty);
         }
         let (local, zone) = if let Some(pattern) = &self.pattern {
-            pattern.read(text).ok_or_else(|| TimeError::PatternMismatch {
-                text: short(text),
+            pattern.parse(text).ok_or_else(|| TimeError::PatternMismatch {
+                text: excerpt(text),
                 pattern: pattern.text().into(),
             })?
-        } else if let Some(number) = Number::read(text) {
-            return self.number(text, &number).map(Wall::Once);
-        } else if let Some(ms) = written_exactly(text) {
-            return Ok(Wall::Once(ms));
+        } else if let Some(number) = Number::parse(text) {
+            return self.parse_number(text, &number).map(ResolvedTime::Unique);
+        } else if let Some(ms) = parse_exact(text) {
+            return Ok(ResolvedTime::Unique(ms));
         } else {
-            let civil = civil::parse(text, self.style).map_err(|error| explain(text, error))?;
+            let civil =
+                civil::parse(text, self.style).map_err(|error| to_time_error(text, error))?;
             (civil.local, civil.zone)
         };
         let wall = match zone {
-            Zone::Nothing => return Ok(self.wall(local)),
-            Zone::Offset(offset) => return Ok(Wall::Once(local - offset)),
-            Zone::Named(name) => zones::named(name, local, self.zone)
-                .ok_or_else(|| explain(text, civil::Wrong::Zone(name.into())))?,
+            Zone::Unspecified => return Ok(self.resolve_local(local)),
+            Zone::Offset(offset) => return Ok(ResolvedTime::Unique(local - offset)),
+            Zone::Named(name) => zones::resolve_named(name, local, self.zone)
+                .ok_or_else(|| to_time_error(text, civil::CivilError::InvalidZone(name.into())))?,
         };
         Ok(wall)
     }
 
     /// Resolves a local time, given as milliseconds since 1970 as if it were UTC, in the parser's zone.
-    pub(super) fn wall(&self, local: i64) -> Wall {
-        self.zone.map_or(Wall::Once(local), |zone| zones::wall(zone, local))
+    pub(super) fn resolve_local(&self, local: i64) -> ResolvedTime {
+        self.zone.map_or(ResolvedTime::Unique(local), |zone| zones::resolve_in_zone(zone, local))
     }
 
     /// Returns the error for a local time that does not exist or occurs twice.
-    pub(super) fn odd(&self, text: &str, wall: Wall) -> TimeError {
-        let (text, zone) = (short(text.trim()), self.zone.map_or("its zone", Tz::name));
-        if wall == Wall::Never {
+    pub(super) fn dst_error(&self, text: &str, wall: ResolvedTime) -> TimeError {
+        let (text, zone) = (excerpt(text.trim()), self.zone.map_or("its zone", Tz::name));
+        if wall == ResolvedTime::Skipped {
             TimeError::SkippedLocalTime { text, zone }
         } else {
             TimeError::RepeatedLocalTime { text, zone }
         }
     }
 
-    fn number(&self, text: &str, number: &Number<'_>) -> Result<i64, TimeError> {
+    fn parse_number(&self, text: &str, number: &Number<'_>) -> Result<i64, TimeError> {
         if number.rounded {
-            return Err(TimeError::Rounded { text: short(text) });
+            return Err(TimeError::Rounded { text: excerpt(text) });
         }
-        let value = number.whole.parse::<u64>().ok();
-        if self.alike && value.and_then(Unit::of) != Some(self.unit) {
-            return Err(TimeError::UnitMismatch { text: short(text), expected: self.unit });
+        let value = number.integer.parse::<u64>().ok();
+        if self.check_magnitude && value.and_then(Unit::from_magnitude) != Some(self.unit) {
+            return Err(TimeError::UnitMismatch { text: excerpt(text), expected: self.unit });
         }
-        number.ms(self.unit, self.start).ok_or_else(|| match self.unit {
-            Unit::Date => TimeError::InvalidCompactDate { text: short(text) },
-            Unit::Years => TimeError::InvalidYear { text: short(text) },
+        number.to_millis(self.unit, self.start).ok_or_else(|| match self.unit {
+            Unit::Date => TimeError::InvalidCompactDate { text: excerpt(text) },
+            Unit::Years => TimeError::InvalidYear { text: excerpt(text) },
             Unit::Seconds
             | Unit::Millis
             | Unit::Micros
             | Unit::Nanos
             | Unit::Days
-            | Unit::Hours => TimeError::TooLarge { text: short(text) },
+            | Unit::Hours => TimeError::TooLarge { text: excerpt(text) },
         })
     }
 }
 
 /// Whether `text` is a time, or could be one with the right flag. `given` is the parser that the flags specify.
-pub(super) fn may_be(text: &str, given: Option<&Reading>) -> bool {
-    use civil::Wrong::{Order, ShortYear};
-    let is_read = |reading: &Reading| reading.read(text).is_ok();
-    let is_ambiguous =
-        || matches!(civil::parse(text.trim(), Style::default()), Err(Order(..) | ShortYear));
-    given.is_some_and(is_read) || is_read(&Reading::default()) || is_ambiguous()
+pub(super) fn could_be_time(text: &str, given: Option<&TimeParser>) -> bool {
+    use civil::CivilError::{AmbiguousOrder, ShortYear};
+    let is_read = |reading: &TimeParser| reading.parse_local(text).is_ok();
+    let is_ambiguous = || {
+        matches!(
+            civil::parse(text.trim(), TimeStyle::default()),
+            Err(AmbiguousOrder(..) | ShortYear)
+        )
+    };
+    given.is_some_and(is_read) || is_read(&TimeParser::default()) || is_ambiguous()
 }
 
 /// Returns the name that `stela export` gives to the extra timestamp column. `timed` means that the table has its own
@@ -190,8 +195,8 @@ pub fn column_name(table: &Table, timed: bool) -> String {
     names.find(is_free).unwrap_or_default()
 }
 
-/// Parses the unambiguous form that `stela export` uses where plain digits could be misread; see [`exact`].
-fn written_exactly(text: &str) -> Option<i64> {
+/// Parses the unambiguous form that `stela export` uses where plain digits could be misread; see [`format_exact`].
+fn parse_exact(text: &str) -> Option<i64> {
     if let Some(ms) = text.strip_suffix("ms") {
         return ms.parse().ok();
     }
@@ -202,19 +207,23 @@ fn written_exactly(text: &str) -> Option<i64> {
     time.map(|time| time.timestamp_millis())
 }
 
-fn explain(text: &str, wrong: civil::Wrong) -> TimeError {
-    let text = short(text);
+fn to_time_error(text: &str, wrong: civil::CivilError) -> TimeError {
+    let text = excerpt(text);
     match wrong {
-        civil::Wrong::Text => TimeError::Invalid { text },
-        civil::Wrong::Order(day, month) => TimeError::AmbiguousOrder { text, day, month },
-        civil::Wrong::NoDate => TimeError::MissingDate { text },
-        civil::Wrong::ShortYear => TimeError::TwoDigitYear { text },
-        civil::Wrong::Zone(zone) => TimeError::UnknownZone { text, zone: short(&zone) },
+        civil::CivilError::Invalid => TimeError::Invalid { text },
+        civil::CivilError::AmbiguousOrder(day, month) => {
+            TimeError::AmbiguousOrder { text, day, month }
+        }
+        civil::CivilError::NoDate => TimeError::MissingDate { text },
+        civil::CivilError::ShortYear => TimeError::TwoDigitYear { text },
+        civil::CivilError::InvalidZone(zone) => {
+            TimeError::UnknownZone { text, zone: excerpt(&zone) }
+        }
     }
 }
 
 /// Shortens a value for a message and escapes its control characters.
-fn short(text: &str) -> String {
+fn excerpt(text: &str) -> String {
     stela_terminal::print::quoted(text, 40)
 }
 
@@ -230,61 +239,76 @@ mod tests {
     use super::*;
 
     /// 2024-02-29 13:14:15 UTC
-    const MOMENT: i64 = 1_709_212_455_000;
+    const TIMESTAMP: i64 = 1_709_212_455_000;
 
-    fn with(unit: Unit) -> Reading {
-        Reading { unit, ..Reading::default() }
+    fn with(unit: Unit) -> TimeParser {
+        TimeParser { unit, ..TimeParser::default() }
     }
 
     #[test]
     fn numbers_are_read_in_their_unit() {
-        assert_eq!(Reading::default().parse(" 1709212455000 "), Ok(MOMENT));
-        assert_eq!(with(Unit::Seconds).parse("1709212455"), Ok(MOMENT));
+        assert_eq!(TimeParser::default().parse(" 1709212455000 "), Ok(TIMESTAMP));
+        assert_eq!(with(Unit::Seconds).parse("1709212455"), Ok(TIMESTAMP));
         assert!(
-            Reading::default()
+            TimeParser::default()
                 .parse("99999999999999999999")
                 .unwrap_err()
                 .to_string()
                 .contains("too large")
         );
-        let logger = with(Unit::Seconds).since(Some(MOMENT));
-        assert_eq!(logger.parse("0.5"), Ok(MOMENT + 500));
+        let logger = with(Unit::Seconds).with_epoch(Some(TIMESTAMP));
+        assert_eq!(logger.parse("0.5"), Ok(TIMESTAMP + 500));
     }
 
     #[test]
-    fn what_is_written_exactly_is_read_again() {
-        for ms in
-            [0, 5, -5, 2024, 45_351, 1_709_212_455, MOMENT, -MOMENT, 1 << 50, i64::MAX, i64::MIN]
-        {
-            assert_eq!(Reading::default().parse(&exact(ms)), Ok(ms), "{}", exact(ms));
+    fn exact_format_round_trips() {
+        for ms in [
+            0,
+            5,
+            -5,
+            2024,
+            45_351,
+            1_709_212_455,
+            TIMESTAMP,
+            -TIMESTAMP,
+            1 << 50,
+            i64::MAX,
+            i64::MIN,
+        ] {
+            assert_eq!(
+                TimeParser::default().parse(&format_exact(ms)),
+                Ok(ms),
+                "{}",
+                format_exact(ms)
+            );
         }
     }
 
     #[test]
     fn zones() {
-        let vienna = Reading::default().in_zone(zones::parse("Europe/Vienna").ok());
-        assert_eq!(vienna.parse("2024-02-29 14:14:15"), Ok(MOMENT));
-        assert_eq!(vienna.parse("2024-02-29 13:14:15 UTC"), Ok(MOMENT));
-        assert_eq!(vienna.parse("1709212455000"), Ok(MOMENT));
+        let vienna = TimeParser::default().in_zone(zones::parse("Europe/Vienna").ok());
+        assert_eq!(vienna.parse("2024-02-29 14:14:15"), Ok(TIMESTAMP));
+        assert_eq!(vienna.parse("2024-02-29 13:14:15 UTC"), Ok(TIMESTAMP));
+        assert_eq!(vienna.parse("1709212455000"), Ok(TIMESTAMP));
         assert!(
             vienna.parse("2024-03-31 02:30").unwrap_err().to_string().contains("does not exist")
         );
         assert!(vienna.parse("2024-10-27 02:30").unwrap_err().to_string().contains("twice"));
-        assert_eq!(Reading::default().parse("2024-02-29 14:14:15 CET"), Ok(MOMENT));
-        assert_eq!(Reading::default().parse("2024-02-29 14:14:15 Europe/Vienna"), Ok(MOMENT));
+        assert_eq!(TimeParser::default().parse("2024-02-29 14:14:15 CET"), Ok(TIMESTAMP));
+        assert_eq!(TimeParser::default().parse("2024-02-29 14:14:15 Europe/Vienna"), Ok(TIMESTAMP));
     }
 
     #[test]
-    fn a_number_of_another_magnitude_is_told() {
-        let reading = Reading { alike: true, ..Reading::default() };
-        assert_eq!(reading.parse("1709212455000"), Ok(MOMENT));
+    fn number_of_another_magnitude_is_rejected() {
+        let reading = TimeParser { check_magnitude: true, ..TimeParser::default() };
+        assert_eq!(reading.parse("1709212455000"), Ok(TIMESTAMP));
         assert!(reading.parse("1709212455").unwrap_err().to_string().contains("--time-unit"));
-        assert_eq!(Reading::default().parse("1709212455"), Ok(1_709_212_455));
+        assert_eq!(TimeParser::default().parse("1709212455"), Ok(1_709_212_455));
     }
 
     #[test]
-    fn flags_decide() {
-        let given = |unit, format| Reading::given(unit, format).unwrap();
+    fn flags_select_the_format() {
+        let given = |unit, format| TimeParser::from_flags(unit, format).unwrap();
         assert_eq!(given(None, None), None);
         let day_first = given(None, Some("day-first")).unwrap();
         assert_eq!(day_first.parse("01/02/1970"), Ok(31 * 86_400_000));
@@ -300,13 +324,13 @@ mod tests {
             Ok(10_800_000)
         );
         for bad in ["%Q", "dd.mm.yyyy", ""] {
-            assert!(Reading::given(None, Some(bad)).is_err(), "{bad}");
+            assert!(TimeParser::from_flags(None, Some(bad)).is_err(), "{bad}");
         }
     }
 
     #[test]
-    fn what_is_no_time_is_told_with_the_cure() {
-        let error_of = |text: &str| Reading::default().parse(text).unwrap_err().to_string();
+    fn invalid_time_errors_state_the_remedy() {
+        let error_of = |text: &str| TimeParser::default().parse(text).unwrap_err().to_string();
         assert!(error_of("").contains("empty"));
         assert!(error_of("soon").contains("'soon' is not a valid time"));
         assert!(error_of("1.70921E+12").contains("spreadsheet"));
@@ -319,9 +343,9 @@ mod tests {
     }
 
     #[test]
-    fn what_is_formatted_is_parsed() {
+    fn formatted_time_round_trips() {
         for ms in [0, 1, 951_782_400_000, 1_709_212_455_678, 253_402_300_799_999] {
-            assert_eq!(Reading::default().parse(&format(ms)), Ok(ms as i64), "{}", format(ms));
+            assert_eq!(TimeParser::default().parse(&format(ms)), Ok(ms as i64), "{}", format(ms));
         }
         assert_eq!(format(1_709_212_455_678), "2024-02-29 13:14:15.678");
         assert_eq!(format(u64::MAX), u64::MAX.to_string());

@@ -37,7 +37,7 @@ pub enum Unit {
 
 impl Unit {
     /// Returns the unit in which `number` is a time from 1973 to 2103, or `None` if it is too small for any.
-    pub(super) fn of(number: u64) -> Option<Self> {
+    pub(super) fn from_magnitude(number: u64) -> Option<Self> {
         Some(match number {
             0..100_000_000 => return None,
             100_000_000..4_200_000_000 => Self::Seconds,
@@ -62,14 +62,14 @@ impl Unit {
 }
 
 /// The number of milliseconds in a day.
-pub(in crate::import) const DAY: i64 = 86_400_000;
+pub(in crate::import) const DAY_MS: i64 = 86_400_000;
 /// The spreadsheet serial number of 1970-01-01.
 const SERIAL_1970: i64 = 25_569;
 
 /// The digits of a decimal number, with any exponent already applied.
 pub(super) struct Number<'a> {
     pub(super) negative: bool,
-    pub(super) whole: Cow<'a, str>,
+    pub(super) integer: Cow<'a, str>,
     pub(super) fraction: Cow<'a, str>,
     /// Whether a spreadsheet wrote it in scientific notation and dropped most of its digits.
     pub(super) rounded: bool,
@@ -77,7 +77,7 @@ pub(super) struct Number<'a> {
 
 impl<'a> Number<'a> {
     /// Parses `text`, or returns `None` if it is not a number.
-    pub(super) fn read(text: &'a str) -> Option<Self> {
+    pub(super) fn parse(text: &'a str) -> Option<Self> {
         let (negative, value) = text.strip_prefix('-').map_or((false, text), |value| (true, value));
         if !value.starts_with(|c: char| c.is_ascii_digit()) {
             return None;
@@ -94,7 +94,7 @@ impl<'a> Number<'a> {
         }
         if digits.len() == value.len() {
             let (whole, fraction) = (whole.into(), fraction.into());
-            return Some(Self { negative, whole, fraction, rounded: false });
+            return Some(Self { negative, integer: whole, fraction, rounded: false });
         }
         let shift: usize = exponent.parse().ok().filter(|shift| *shift < 30)?;
         let mut all = format!("{whole}{fraction}");
@@ -102,18 +102,18 @@ impl<'a> Number<'a> {
         let rounded = exponent.starts_with('+') && known <= 6 && point > all.len();
         all.extend(std::iter::repeat_n('0', point.saturating_sub(all.len())));
         let fraction = all.split_off(point);
-        Some(Self { negative, whole: all.into(), fraction: fraction.into(), rounded })
+        Some(Self { negative, integer: all.into(), fraction: fraction.into(), rounded })
     }
 
     /// Whether the number could be a spreadsheet serial date from 1970 to 2100.
     pub(super) fn is_serial(&self) -> bool {
-        self.whole.parse::<i64>().is_ok_and(|days| (SERIAL_1970..73_051).contains(&days))
+        self.integer.parse::<i64>().is_ok_and(|days| (SERIAL_1970..73_051).contains(&days))
     }
 
     /// Whether the number could be a year.
     pub(super) fn is_year(&self) -> bool {
-        let year = self.whole.parse::<u32>().is_ok_and(|year| (1600..=2200).contains(&year));
-        year && !self.negative && self.whole.len() == 4
+        let year = self.integer.parse::<u32>().is_ok_and(|year| (1600..=2200).contains(&year));
+        year && !self.negative && self.integer.len() == 4
     }
 
     /// Returns the month if the decimals can denote one: `01` to `12`, or `1`, which is `10` without its trailing zero.
@@ -127,11 +127,11 @@ impl<'a> Number<'a> {
 
     /// Converts the number to milliseconds since 1970, counting from `start` if given. Returns `None` if it is too
     /// large or invalid for `unit`.
-    pub(super) fn ms(&self, unit: Unit, start: Option<i64>) -> Option<i64> {
+    pub(super) fn to_millis(&self, unit: Unit, start: Option<i64>) -> Option<i64> {
         if unit == Unit::Date {
             return self.date().filter(|_| !self.negative);
         }
-        let value: i64 = self.whole.parse().ok()?;
+        let value: i64 = self.integer.parse().ok()?;
         let fraction = || format!("0.{}", self.fraction).parse::<f64>().unwrap_or(0.0);
         let from_seconds = |scale: i64| {
             let ms = self.fraction.bytes().chain(*b"000").take(3);
@@ -146,8 +146,8 @@ impl<'a> Number<'a> {
             // Spreadsheets round to about a millisecond.
             Unit::Days => {
                 let first = if start.is_some() { 0 } else { SERIAL_1970 };
-                let ms = (fraction() * DAY as f64).round() as i64;
-                value.checked_sub(first)?.checked_mul(DAY)?.checked_add(ms)
+                let ms = (fraction() * DAY_MS as f64).round() as i64;
+                value.checked_sub(first)?.checked_mul(DAY_MS)?.checked_add(ms)
             }
             Unit::Years => {
                 let first = |year| Some(NaiveDate::from_yo_opt(year, 1)?.and_time(NaiveTime::MIN));
@@ -166,7 +166,7 @@ impl<'a> Number<'a> {
     /// Parses a digit-only date: `2024`, `202402`, `20240229`, `2024022913` and so on up to `20240229131415678`, or
     /// `2024.02`.
     pub(super) fn date(&self) -> Option<i64> {
-        let text = &*self.whole;
+        let text = &*self.integer;
         let part = |at: usize, default: u32| match text.get(at..at + 2) {
             None => Some(default),
             Some(two) => two.parse().ok(),
@@ -187,10 +187,10 @@ impl<'a> Number<'a> {
 
 /// Formats a time so that the import reads it back correctly, whatever else is in the column: as milliseconds since
 /// 1970, or as a date if that number would be ambiguous.
-pub(crate) fn exact(ms: i64) -> String {
+pub(crate) fn format_exact(ms: i64) -> String {
     let text = ms.to_string();
-    let is_clear = match Unit::of(ms.unsigned_abs()) {
-        Some(Unit::Millis) | None => Number::read(&text).is_some_and(|number| {
+    let is_clear = match Unit::from_magnitude(ms.unsigned_abs()) {
+        Some(Unit::Millis) | None => Number::parse(&text).is_some_and(|number| {
             ms != 0 && number.date().is_none() && !number.is_serial() && !number.is_year()
         }),
         Some(_) => false,
@@ -207,30 +207,30 @@ mod tests {
     use super::*;
 
     /// 2024-02-29 13:14:15 UTC
-    const MOMENT: i64 = 1_709_212_455_000;
+    const TIMESTAMP: i64 = 1_709_212_455_000;
 
     fn ms(text: &str, unit: Unit) -> Option<i64> {
-        Number::read(text)?.ms(unit, None)
+        Number::parse(text)?.to_millis(unit, None)
     }
 
     #[test]
     fn numbers_are_read_in_their_unit() {
         for (text, unit, want) in [
-            ("1709212455", Unit::Seconds, MOMENT),
-            ("1709212455.5", Unit::Seconds, MOMENT + 500),
-            ("1709212455,25", Unit::Seconds, MOMENT + 250),
-            ("1709212455000999", Unit::Micros, MOMENT),
-            ("1709212455000999999", Unit::Nanos, MOMENT),
-            ("20240229131415", Unit::Date, MOMENT),
-            ("20240229131415000", Unit::Date, MOMENT),
-            ("2024022913", Unit::Date, MOMENT - (14 * 60 + 15) * 1000),
+            ("1709212455", Unit::Seconds, TIMESTAMP),
+            ("1709212455.5", Unit::Seconds, TIMESTAMP + 500),
+            ("1709212455,25", Unit::Seconds, TIMESTAMP + 250),
+            ("1709212455000999", Unit::Micros, TIMESTAMP),
+            ("1709212455000999999", Unit::Nanos, TIMESTAMP),
+            ("20240229131415", Unit::Date, TIMESTAMP),
+            ("20240229131415000", Unit::Date, TIMESTAMP),
+            ("2024022913", Unit::Date, TIMESTAMP - (14 * 60 + 15) * 1000),
             ("1970", Unit::Date, 0),
-            ("1970.02", Unit::Date, 31 * DAY),
-            ("1970.1", Unit::Date, 273 * DAY),
-            ("45351.5515625", Unit::Days, MOMENT),
+            ("1970.02", Unit::Date, 31 * DAY_MS),
+            ("1970.1", Unit::Date, 273 * DAY_MS),
+            ("45351.5515625", Unit::Days, TIMESTAMP),
             ("25569", Unit::Days, 0),
-            ("1970.5", Unit::Years, 365 * DAY / 2),
-            ("1972.5", Unit::Years, (730 + 183) * DAY),
+            ("1970.5", Unit::Years, 365 * DAY_MS / 2),
+            ("1972.5", Unit::Years, (730 + 183) * DAY_MS),
             ("13.25", Unit::Hours, 13 * 3_600_000 + 900_000),
         ] {
             assert_eq!(ms(text, unit), Some(want), "{text}");
@@ -240,32 +240,35 @@ mod tests {
         }
         assert_eq!(ms("9223372036854775807", Unit::Seconds), None);
         assert_eq!(
-            Number::read("90.5").unwrap().ms(Unit::Seconds, Some(MOMENT)),
-            Some(MOMENT + 90_500)
+            Number::parse("90.5").unwrap().to_millis(Unit::Seconds, Some(TIMESTAMP)),
+            Some(TIMESTAMP + 90_500)
         );
-        assert_eq!(Number::read("2").unwrap().ms(Unit::Days, Some(0)), Some(2 * DAY));
+        assert_eq!(Number::parse("2").unwrap().to_millis(Unit::Days, Some(0)), Some(2 * DAY_MS));
     }
 
     #[test]
     fn an_exponent_moves_the_point() {
         for text in ["1.709212455E12", "1.709212455e+12", "1709212455e3", "17.09212455E11"] {
-            assert_eq!(ms(text, Unit::Millis), Some(MOMENT), "{text}");
-            assert!(!Number::read(text).unwrap().rounded, "{text}");
+            assert_eq!(ms(text, Unit::Millis), Some(TIMESTAMP), "{text}");
+            assert!(!Number::parse(text).unwrap().rounded, "{text}");
         }
-        assert_eq!(ms("1.7092124555E9", Unit::Seconds), Some(MOMENT + 500));
-        assert!(Number::read("1.70921E+12").unwrap().rounded);
-        assert!(!Number::read("1.7E12").unwrap().rounded, "Java leaves out zeros, and has no plus");
+        assert_eq!(ms("1.7092124555E9", Unit::Seconds), Some(TIMESTAMP + 500));
+        assert!(Number::parse("1.70921E+12").unwrap().rounded);
+        assert!(
+            !Number::parse("1.7E12").unwrap().rounded,
+            "Java leaves out zeros, and has no plus"
+        );
         for text in ["1E999999999", "1E-3", "E5", "1.2.3", "1,2", "", "-", "1e", "٣"] {
-            assert!(Number::read(text).is_none(), "{text}");
+            assert!(Number::parse(text).is_none(), "{text}");
         }
     }
 
     #[test]
-    fn what_could_be_another_time_is_written_as_a_date() {
-        assert_eq!(exact(MOMENT), "1709212455000");
-        assert_eq!(exact(5), "5");
-        assert_eq!(exact(1_709_212_455), "1970-01-20T18:46:52.455Z");
-        assert_eq!(exact(2024), "1970-01-01T00:00:02.024Z");
-        assert_eq!(exact(i64::MAX), "9223372036854775807ms");
+    fn ambiguous_number_is_formatted_as_a_date() {
+        assert_eq!(format_exact(TIMESTAMP), "1709212455000");
+        assert_eq!(format_exact(5), "5");
+        assert_eq!(format_exact(1_709_212_455), "1970-01-20T18:46:52.455Z");
+        assert_eq!(format_exact(2024), "1970-01-01T00:00:02.024Z");
+        assert_eq!(format_exact(i64::MAX), "9223372036854775807ms");
     }
 }

@@ -29,7 +29,7 @@ impl Pattern {
 
     /// Returns the time as milliseconds since 1970, as if it were UTC, together with its zone. Returns `None` if `text`
     /// does not match.
-    pub(super) fn read<'a>(&self, text: &'a str) -> Option<(i64, Zone<'a>)> {
+    pub(super) fn parse<'a>(&self, text: &'a str) -> Option<(i64, Zone<'a>)> {
         let (mut parts, mut rest, mut name) = (Parsed::new(), text, None);
         // `chrono` discards zone names, so they are extracted here.
         let is_name = |item: &Item<'_>| matches!(item, Item::Fixed(Fixed::TimezoneName));
@@ -65,7 +65,7 @@ impl Pattern {
             (Some(offset), _) => Zone::Offset(i64::from(offset) * 1000),
             (None, Some(utc)) if ["UTC", "GMT", "Z"].contains(&utc) => Zone::Offset(0),
             (None, Some(name)) => Zone::Named(name),
-            (None, None) => Zone::Nothing,
+            (None, None) => Zone::Unspecified,
         };
         Some((local, zone))
     }
@@ -76,8 +76,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn zones_and_parts_of_seconds_count() {
-        let read = |pattern, text| Pattern::new(pattern).unwrap().read(text);
+    fn zones_and_fractional_seconds_are_parsed() {
+        let read = |pattern, text| Pattern::new(pattern).unwrap().parse(text);
         let hour = 3_600_000;
         assert_eq!(read("%s%.f", "1.678"), Some((1678, Zone::Offset(0))));
         assert_eq!(
@@ -89,7 +89,7 @@ mod tests {
             read("%d/%m/%Y %H:%M %z", "01/01/1970 01:00 +0100"),
             Some((hour, Zone::Offset(hour)))
         );
-        assert_eq!(read("%Y-%m", "1970-01"), Some((0, Zone::Nothing)));
+        assert_eq!(read("%Y-%m", "1970-01"), Some((0, Zone::Unspecified)));
         assert_eq!(read("%Y-%m-%d", "1970-01-01 10:00"), None);
     }
 }

@@ -20,13 +20,13 @@ impl Tz {
 
 /// A local time resolved to milliseconds since 1970 in UTC.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Wall {
+pub enum ResolvedTime {
     /// The local time occurs once.
-    Once(i64),
+    Unique(i64),
     /// The local time occurs twice, because clocks go back.
-    Twice(i64, i64),
+    Repeated(i64, i64),
     /// The local time does not exist, because clocks go forward.
-    Never,
+    Skipped,
 }
 
 /// The name is neither a known time zone nor a fixed offset.
@@ -94,38 +94,38 @@ fn civil(local: i64) -> Option<NaiveDateTime> {
 }
 
 /// Resolves a local time in `zone`. `local` is in milliseconds since 1970, as if it were UTC.
-pub(super) fn wall(zone: Tz, local: i64) -> Wall {
-    wall_in(&zone.0.1, local)
+pub(super) fn resolve_in_zone(zone: Tz, local: i64) -> ResolvedTime {
+    resolve_with_rules(&zone.0.1, local)
 }
 
-/// Like [`wall`], but in the time zone of this machine.
-pub fn local_wall(local: i64) -> Wall {
-    wall_in(&zones::local(), local)
+/// Like [`resolve_in_zone`], but in the time zone of this machine.
+pub fn resolve_in_system_zone(local: i64) -> ResolvedTime {
+    resolve_with_rules(&zones::local(), local)
 }
 
-fn wall_in(zone: &TimeZone, local: i64) -> Wall {
+fn resolve_with_rules(zone: &TimeZone, local: i64) -> ResolvedTime {
     // A time outside the supported range is taken as UTC.
-    let Ok(time) = Timestamp::from_millisecond(local) else { return Wall::Once(local) };
+    let Ok(time) = Timestamp::from_millisecond(local) else { return ResolvedTime::Unique(local) };
     let utc = |offset: Offset| local - i64::from(offset.seconds()) * 1000;
     match zone.to_ambiguous_timestamp(Offset::UTC.to_datetime(time)).offset() {
-        AmbiguousOffset::Unambiguous { offset } => Wall::Once(utc(offset)),
-        AmbiguousOffset::Fold { before, after } => Wall::Twice(utc(before), utc(after)),
-        AmbiguousOffset::Gap { .. } => Wall::Never,
+        AmbiguousOffset::Unambiguous { offset } => ResolvedTime::Unique(utc(offset)),
+        AmbiguousOffset::Fold { before, after } => ResolvedTime::Repeated(utc(before), utc(after)),
+        AmbiguousOffset::Gap { .. } => ResolvedTime::Skipped,
     }
 }
 
 /// The offsets in milliseconds for each zone abbreviation.
-type Names = BTreeMap<String, BTreeSet<i64>>;
+type AbbreviationOffsets = BTreeMap<String, BTreeSet<i64>>;
 /// Caches the abbreviations by year and zone. `None` stands for all zones.
-type Known = BTreeMap<(i32, Option<&'static str>), Names>;
+type AbbreviationCache = BTreeMap<(i32, Option<&'static str>), AbbreviationOffsets>;
 
 /// Returns the offsets in milliseconds that an abbreviation such as `CEST` had in `year`, in `zone` or in all zones.
 fn offsets(name: &str, year: i32, zone: Option<Tz>) -> BTreeSet<i64> {
-    static KNOWN: OnceLock<Mutex<Known>> = OnceLock::new();
+    static KNOWN: OnceLock<Mutex<AbbreviationCache>> = OnceLock::new();
     let known = KNOWN.get_or_init(Mutex::default);
     let mut known = known.lock().unwrap_or_else(PoisonError::into_inner);
     let names = known.entry((year, zone.map(Tz::name))).or_insert_with(|| {
-        let mut names = Names::new();
+        let mut names = AbbreviationOffsets::new();
         let all: Vec<TimeZone> =
             zone.map_or_else(|| zones::all().collect(), |zone| vec![zone.0.1.clone()]);
         for (zone, month) in all.iter().flat_map(|zone| (1..=12).map(move |month| (zone, month))) {
@@ -145,14 +145,14 @@ fn offsets(name: &str, year: i32, zone: Option<Tz>) -> BTreeSet<i64> {
 }
 
 /// The US zone abbreviations of RFC 5322, with their offsets in hours. Some have other meanings elsewhere.
-const OF_MAIL: [(&str, i64); 6] =
+const RFC_5322_ZONES: [(&str, i64); 6] =
     [("EST", -5), ("EDT", -4), ("MST", -7), ("MDT", -6), ("PST", -8), ("PDT", -7)];
 
 /// Resolves a local time that is followed by an IANA zone name or an abbreviation. `zone` is the file's zone, if known.
 /// Returns `None` if the name is unknown or ambiguous.
-pub(super) fn named(name: &str, local: i64, zone: Option<Tz>) -> Option<Wall> {
+pub(super) fn resolve_named(name: &str, local: i64, zone: Option<Tz>) -> Option<ResolvedTime> {
     if name.contains('/') {
-        return parse(name).ok().map(|zone| wall(zone, local));
+        return parse(name).ok().map(|zone| resolve_in_zone(zone, local));
     }
     let year = civil(local)?.year();
     let only = |offsets: BTreeSet<i64>| match offsets.len() {
@@ -160,11 +160,11 @@ pub(super) fn named(name: &str, local: i64, zone: Option<Tz>) -> Option<Wall> {
         _ => None,
     };
     let in_file_zone = zone.and_then(|zone| only(offsets(name, year, Some(zone))));
-    let in_rfc = || OF_MAIL.iter().find(|(known, _)| known.eq_ignore_ascii_case(name));
+    let in_rfc = || RFC_5322_ZONES.iter().find(|(known, _)| known.eq_ignore_ascii_case(name));
     let offset = in_file_zone
         .or_else(|| in_rfc().map(|(_, hours)| hours * 3_600_000))
         .or_else(|| only(offsets(name, year, None)))?;
-    Some(Wall::Once(local - offset))
+    Some(ResolvedTime::Unique(local - offset))
 }
 
 #[cfg(test)]
@@ -180,20 +180,20 @@ mod tests {
     #[test]
     fn clocks_go_forward_and_back() {
         let vienna = parse("europe/vienna").unwrap();
-        let read = |text: &str| wall(vienna, local(text));
+        let read = |text: &str| resolve_in_zone(vienna, local(text));
         let winter = local("2024-02-29T13:00:00");
-        assert_eq!(read("2024-02-29T13:00:00"), Wall::Once(winter - HOUR));
-        assert_eq!(read("2024-07-01T13:00:00"), Wall::Once(local("2024-07-01T11:00:00")));
-        assert_eq!(read("2024-03-31T02:30:00"), Wall::Never);
+        assert_eq!(read("2024-02-29T13:00:00"), ResolvedTime::Unique(winter - HOUR));
+        assert_eq!(read("2024-07-01T13:00:00"), ResolvedTime::Unique(local("2024-07-01T11:00:00")));
+        assert_eq!(read("2024-03-31T02:30:00"), ResolvedTime::Skipped);
         let midnight = local("2024-10-27T00:30:00");
-        assert_eq!(read("2024-10-27T02:30:00"), Wall::Twice(midnight, midnight + HOUR));
+        assert_eq!(read("2024-10-27T02:30:00"), ResolvedTime::Repeated(midnight, midnight + HOUR));
         assert!(parse("Vienna").is_err());
     }
 
     #[test]
-    fn names_beside_a_time() {
+    fn zone_names_after_a_time_are_resolved() {
         let noon = local("2023-10-29T12:00:00");
-        let read = |name, zone| named(name, noon, zone);
+        let read = |name, zone| resolve_named(name, noon, zone);
         for (name, hours) in [
             ("CEST", 2),
             ("CET", 1),
@@ -202,13 +202,13 @@ mod tests {
             ("JST", 9),
             ("America/New_York", -4),
         ] {
-            assert_eq!(read(name, None), Some(Wall::Once(noon - hours * HOUR)), "{name}");
+            assert_eq!(read(name, None), Some(ResolvedTime::Unique(noon - hours * HOUR)), "{name}");
         }
         for name in ["CST", "IST", "XYZ", "", "Europe/Atlantis"] {
             assert_eq!(read(name, None), None, "{name}");
         }
         let shanghai = parse("Asia/Shanghai").ok();
-        assert_eq!(read("CST", shanghai), Some(Wall::Once(noon - 8 * HOUR)));
+        assert_eq!(read("CST", shanghai), Some(ResolvedTime::Unique(noon - 8 * HOUR)));
     }
 
     #[test]
