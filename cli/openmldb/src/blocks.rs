@@ -13,15 +13,15 @@ use bytes::Bytes;
 use crate::pack;
 
 /// The block size of uncompressed files.
-pub const BLOCK: usize = 4096;
+pub const PLAIN_BLOCK_BYTES: usize = 4096;
 /// The size of one read. It is small because each record keeps its entire chunk alive.
-const CHUNK: usize = 16 * BLOCK;
+const CHUNK_BYTES: usize = 16 * PLAIN_BLOCK_BYTES;
 
 /// The size limit of a reassembled record. OpenMLDB's servers accept no request this large.
-const LONGEST: usize = 256 << 20;
+const MAX_RECORD_BYTES: usize = 256 << 20;
 
 /// The type of a fragment that holds an entire record.
-pub const WHOLE: u8 = 1;
+pub const FULL: u8 = 1;
 /// The type of the first fragment of a record.
 pub const FIRST: u8 = 2;
 /// The type of a fragment between the first and the last one.
@@ -33,29 +33,29 @@ pub const END: u8 = 5;
 
 /// The block format of a file.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub enum Form {
+pub enum BlockFormat {
     /// Uncompressed blocks of [`BLOCK`] bytes.
     Plain,
     /// Compressed blocks of 1 MiB.
-    Packed,
+    Compressed,
 }
 
-impl Form {
-    pub(crate) fn of(name: &str) -> Self {
+impl BlockFormat {
+    pub(crate) fn from_file_name(name: &str) -> Self {
         if name.ends_with(".zlib") || name.ends_with(".snappy") {
-            Self::Packed
+            Self::Compressed
         } else {
             Self::Plain
         }
     }
 
     /// Returns the size of a block in bytes.
-    pub fn block(self) -> usize {
-        if self == Self::Plain { BLOCK } else { pack::BLOCK }
+    pub fn block_size(self) -> usize {
+        if self == Self::Plain { PLAIN_BLOCK_BYTES } else { pack::BLOCK_BYTES }
     }
 
     /// Returns the size of a fragment header in bytes.
-    pub fn header(self) -> usize {
+    pub fn header_size(self) -> usize {
         if self == Self::Plain { 7 } else { 9 }
     }
 }
@@ -72,36 +72,36 @@ enum ChunkError {
 }
 
 #[derive(Debug, PartialEq)]
-pub(crate) enum RecordOrDamage {
+pub(crate) enum RecordOrCorruption {
     Record(Bytes),
     /// A description of the corruption and its approximate position. Records may be lost there.
-    Damage(String),
+    Corruption(String),
 }
 
 /// How a file ended.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Ending {
     /// The writer closed the file with an end marker.
-    Mark,
+    EndMarker,
     /// The data ends at a record boundary, without an end marker.
     Open,
     /// The data ends in the middle of a record, as after an interrupted write.
     Torn,
 }
 
-pub(crate) struct Records<R = File> {
+pub(crate) struct RecordReader<R = File> {
     source: R,
     /// The number of source bytes not read yet.
-    left: u64,
-    form: Form,
+    remaining: u64,
+    form: BlockFormat,
     /// The buffered blocks. Only the last block of a file may be incomplete.
     chunk: Bytes,
     at: usize,
     /// The file offset of the chunk.
-    begins: u64,
-    next: u64,
+    chunk_offset: u64,
+    next_chunk_offset: u64,
     /// The fragments collected so far of a record that spans blocks.
-    joined: Option<Vec<u8>>,
+    partial_record: Option<Vec<u8>>,
     ending: Option<Ending>,
 }
 
@@ -115,20 +115,35 @@ enum Fragment {
     Torn,
 }
 
-impl Records {
+impl RecordReader {
     /// Reads from the block that contains offset `from` up to offset `len`.
-    pub(crate) fn open(path: &Path, form: Form, from: u64, len: u64) -> io::Result<Self> {
+    pub(crate) fn open(path: &Path, form: BlockFormat, from: u64, len: u64) -> io::Result<Self> {
         let mut file = File::open(path)?;
-        let from = if form == Form::Plain { from - from % BLOCK as u64 } else { from };
+        let from =
+            if form == BlockFormat::Plain { from - from % PLAIN_BLOCK_BYTES as u64 } else { from };
         file.seek(SeekFrom::Start(from))?;
-        Ok(Self { begins: from, next: from, ..Self::new(file, form, len.saturating_sub(from)) })
+        Ok(Self {
+            chunk_offset: from,
+            next_chunk_offset: from,
+            ..Self::new(file, form, len.saturating_sub(from))
+        })
     }
 }
 
-impl<R: Read> Records<R> {
-    pub(crate) fn new(source: R, form: Form, left: u64) -> Self {
+impl<R: Read> RecordReader<R> {
+    pub(crate) fn new(source: R, form: BlockFormat, left: u64) -> Self {
         let chunk = Bytes::new();
-        Self { source, left, form, chunk, at: 0, begins: 0, next: 0, joined: None, ending: None }
+        Self {
+            source,
+            remaining: left,
+            form,
+            chunk,
+            at: 0,
+            chunk_offset: 0,
+            next_chunk_offset: 0,
+            partial_record: None,
+            ending: None,
+        }
     }
 
     /// Returns how the file ended, or `None` if the end has not been reached.
@@ -137,45 +152,50 @@ impl<R: Read> Records<R> {
     }
 
     /// Whether more records follow the end marker. The remains of a torn record do not count.
-    pub(crate) fn goes_on(&mut self) -> bool {
-        if self.form == Form::Packed {
-            return self.left > 0;
+    pub(crate) fn has_records_after_end(&mut self) -> bool {
+        if self.form == BlockFormat::Compressed {
+            return self.remaining > 0;
         }
         // The marker may overwrite the start of a torn record, whose leftover data can end anywhere.
         let block_end = self.block_end().min(self.chunk.len());
-        if self.begins_within(self.at..block_end) {
+        if self.has_record_start_in(self.at..block_end) {
             return true;
         }
         self.at = block_end;
         while self.at < self.chunk.len() || self.fill().unwrap_or(false) {
             let block_end = self.block_end();
-            self.at = match self.fragment(self.at, block_end) {
-                Fragment::Good { kind: WHOLE | FIRST, .. } => return true,
-                Fragment::Good { end, .. } if block_end - end >= self.form.header() => end,
+            self.at = match self.parse_fragment(self.at, block_end) {
+                Fragment::Good { kind: FULL | FIRST, .. } => return true,
+                Fragment::Good { end, .. } if block_end - end >= self.form.header_size() => end,
                 _ => block_end,
             };
         }
         false
     }
 
-    fn damage(&mut self, what: &str) -> RecordOrDamage {
-        self.joined = None;
-        let offset_in_chunk = if self.form == Form::Plain { self.at as u64 } else { 0 };
-        RecordOrDamage::Damage(format!("{what} at byte {}", self.begins + offset_in_chunk))
+    fn corruption(&mut self, what: &str) -> RecordOrCorruption {
+        self.partial_record = None;
+        let offset_in_chunk = if self.form == BlockFormat::Plain { self.at as u64 } else { 0 };
+        RecordOrCorruption::Corruption(format!(
+            "{what} at byte {}",
+            self.chunk_offset + offset_in_chunk
+        ))
     }
 
     /// Returns the end offset of the current block, even if the data ends earlier.
     fn block_end(&self) -> usize {
-        self.at - self.at % self.form.block() + self.form.block()
+        self.at - self.at % self.form.block_size() + self.form.block_size()
     }
 
-    fn fragment(&self, at: usize, block_end: usize) -> Fragment {
-        let header = self.form.header();
+    fn parse_fragment(&self, at: usize, block_end: usize) -> Fragment {
+        let header = self.form.header_size();
         let Some(head) = self.chunk.get(at..at + header) else { return Fragment::Torn };
         let crc = u32::from_le_bytes([head[0], head[1], head[2], head[3]]);
         let len = match self.form {
-            Form::Plain => u16::from_le_bytes([head[4], head[5]]).into(),
-            Form::Packed => u32::from_le_bytes([head[4], head[5], head[6], head[7]]) as usize,
+            BlockFormat::Plain => u16::from_le_bytes([head[4], head[5]]).into(),
+            BlockFormat::Compressed => {
+                u32::from_le_bytes([head[4], head[5], head[6], head[7]]) as usize
+            }
         };
         if len > block_end - at - header {
             return Fragment::Bad("a length that is not valid");
@@ -192,38 +212,43 @@ impl<R: Read> Records<R> {
         }
     }
 
-    fn join(&mut self, kind: u8, begin: usize, end: usize) -> Option<RecordOrDamage> {
+    fn assemble(&mut self, kind: u8, begin: usize, end: usize) -> Option<RecordOrCorruption> {
         let data = &self.chunk[begin..end];
         match kind {
-            WHOLE | FIRST if self.joined.take().is_some_and(|before| !before.is_empty()) => {
-                self.at = begin - self.form.header();
-                Some(self.damage("a record without an end before the one"))
+            FULL | FIRST if self.partial_record.take().is_some_and(|before| !before.is_empty()) => {
+                self.at = begin - self.form.header_size();
+                Some(self.corruption("a record without an end before the one"))
             }
-            WHOLE => Some(RecordOrDamage::Record(self.chunk.slice(begin..end))),
+            FULL => Some(RecordOrCorruption::Record(self.chunk.slice(begin..end))),
             FIRST => {
-                self.joined = Some(data.to_vec());
+                self.partial_record = Some(data.to_vec());
                 None
             }
-            MIDDLE if self.joined.as_ref().is_some_and(|joined| joined.len() > LONGEST) => {
-                Some(self.damage("a record that is too long before the one"))
+            MIDDLE
+                if self
+                    .partial_record
+                    .as_ref()
+                    .is_some_and(|joined| joined.len() > MAX_RECORD_BYTES) =>
+            {
+                Some(self.corruption("a record that is too long before the one"))
             }
             MIDDLE => {
-                if let Some(joined) = &mut self.joined {
+                if let Some(joined) = &mut self.partial_record {
                     joined.extend_from_slice(data);
                 }
                 None
             }
             LAST => {
-                let mut joined = self.joined.take()?;
+                let mut joined = self.partial_record.take()?;
                 joined.extend_from_slice(data);
-                Some(RecordOrDamage::Record(joined.into()))
+                Some(RecordOrCorruption::Record(joined.into()))
             }
             END => {
-                self.ending = Some(Ending::Mark);
+                self.ending = Some(Ending::EndMarker);
                 None
             }
             _ => {
-                let damage = self.damage("an unknown type of record");
+                let damage = self.corruption("an unknown type of record");
                 self.at = self.block_end();
                 Some(damage)
             }
@@ -232,90 +257,90 @@ impl<R: Read> Records<R> {
 
     /// Whether the last fragment, which appears to extend past the end of the file, has a corrupt length instead. That
     /// is the case if its checksum matches the remaining data, or if other records follow.
-    fn only_looks_torn(&self) -> bool {
+    fn has_corrupt_length(&self) -> bool {
         let rest = &self.chunk[self.at..];
-        let header = self.form.header();
+        let header = self.form.header_size();
         rest.len() >= header
             && (masked(crc32c::crc32c(&rest[header - 1..])).to_le_bytes() == rest[..4]
-                || self.begins_within(self.at + 1..self.chunk.len()))
+                || self.has_record_start_in(self.at + 1..self.chunk.len()))
     }
 
     /// Whether a valid record starts anywhere in `range` of a block.
-    fn begins_within(&self, range: std::ops::Range<usize>) -> bool {
-        let header = self.form.header();
+    fn has_record_start_in(&self, range: std::ops::Range<usize>) -> bool {
+        let header = self.form.header_size();
         range.clone().any(|at| {
             let kind = self.chunk.get(at + header - 1);
-            matches!(kind, Some(&(WHOLE | FIRST)))
-                && matches!(self.fragment(at, range.end), Fragment::Good { end, .. } if end > at + header)
+            matches!(kind, Some(&(FULL | FIRST)))
+                && matches!(self.parse_fragment(at, range.end), Fragment::Good { end, .. } if end > at + header)
         })
     }
 
     /// Reads the next chunk. Returns `false` at the end of the file.
     fn fill(&mut self) -> Result<bool, ChunkError> {
-        (self.begins, self.at) = (self.next, 0);
+        (self.chunk_offset, self.at) = (self.next_chunk_offset, 0);
         self.chunk = Bytes::new();
         let read = match self.form {
-            Form::Plain => {
-                let want = self.left.min(CHUNK as u64);
+            BlockFormat::Plain => {
+                let want = self.remaining.min(CHUNK_BYTES as u64);
                 let mut chunk = Vec::with_capacity(want as usize);
                 (&mut self.source).take(want).read_to_end(&mut chunk).map(|_| {
                     let len = chunk.len() as u64;
                     (Ok(chunk), len)
                 })
             }
-            Form::Packed => pack::read(&mut self.source, self.left),
+            BlockFormat::Compressed => pack::read_pack(&mut self.source, self.remaining),
         };
         // After a read error, the rest of the file is abandoned, because the start of the next block is unknown.
         let (unpacked, len) =
             read.inspect_err(|_| self.ending = Some(Ending::Open)).map_err(|error| {
-                self.joined = None;
-                ChunkError::Unreadable { error, offset: self.begins }
+                self.partial_record = None;
+                ChunkError::Unreadable { error, offset: self.chunk_offset }
             })?;
-        self.left -= len;
-        self.next += len;
+        self.remaining -= len;
+        self.next_chunk_offset += len;
         self.chunk = unpacked
-            .inspect_err(|_| self.joined = None)
-            .map_err(|what| ChunkError::Corrupt { what, offset: self.begins })?
+            .inspect_err(|_| self.partial_record = None)
+            .map_err(|what| ChunkError::Corrupt { what, offset: self.chunk_offset })?
             .into();
         Ok(len > 0)
     }
 }
 
-impl<R: Read> Iterator for Records<R> {
-    type Item = RecordOrDamage;
+impl<R: Read> Iterator for RecordReader<R> {
+    type Item = RecordOrCorruption;
 
-    fn next(&mut self) -> Option<RecordOrDamage> {
+    fn next(&mut self) -> Option<RecordOrCorruption> {
         while self.ending.is_none() {
             if self.at >= self.chunk.len() {
                 match self.fill() {
                     Ok(true) => {}
-                    Ok(false) if self.joined.is_some() => self.ending = Some(Ending::Torn),
+                    Ok(false) if self.partial_record.is_some() => self.ending = Some(Ending::Torn),
                     Ok(false) => self.ending = Some(Ending::Open),
-                    Err(error) => return Some(RecordOrDamage::Damage(error.to_string())),
+                    Err(error) => return Some(RecordOrCorruption::Corruption(error.to_string())),
                 }
                 continue;
             }
             let block_end = self.block_end();
-            if block_end - self.at < self.form.header() {
+            if block_end - self.at < self.form.header_size() {
                 self.at = block_end;
                 continue;
             }
-            let begin = self.at + self.form.header();
-            match self.fragment(self.at, block_end) {
+            let begin = self.at + self.form.header_size();
+            match self.parse_fragment(self.at, block_end) {
                 Fragment::Good { kind, end } => {
                     self.at = end;
-                    if let Some(found) = self.join(kind, begin, end) {
+                    if let Some(found) = self.assemble(kind, begin, end) {
                         return Some(found);
                     }
                 }
                 Fragment::Bad(what) => {
-                    let damage = self.damage(what);
+                    let damage = self.corruption(what);
                     self.at = block_end;
                     return Some(damage);
                 }
                 Fragment::Torn => {
-                    let is_corrupt = self.only_looks_torn();
-                    let damage = self.damage("a wrong length");
+                    let is_corrupt = self.has_corrupt_length();
+                    let damage = self.corruption("a wrong length");
                     (self.at, self.ending) = (self.chunk.len(), Some(Ending::Torn));
                     if is_corrupt {
                         return Some(damage);

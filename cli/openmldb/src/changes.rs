@@ -9,7 +9,7 @@ use crate::entry::Entry;
 use crate::record::Record;
 use crate::row::RowError;
 use crate::rows::Row;
-use crate::shape::Shape;
+use crate::shape::RowDecoder;
 use crate::survey::Table;
 
 /// The effect of one log entry.
@@ -18,14 +18,14 @@ pub enum Change {
     /// A row is inserted.
     Put(Row),
     /// Rows that were inserted earlier are deleted.
-    Delete(Range),
+    Delete(DeleteRange),
     /// The entry affects only other indexes.
     Nothing,
 }
 
 /// The rows that a delete removes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Range {
+pub struct DeleteRange {
     /// The key in the first index, in OpenMLDB's encoding. `None` means all keys of the partition.
     pub key: Option<Bytes>,
     /// The inclusive upper bound on the time, if any.
@@ -35,19 +35,19 @@ pub struct Range {
 }
 
 /// Decodes the log entries of one table.
-pub struct Changes {
-    shape: Shape,
+pub struct ChangeDecoder {
+    shape: RowDecoder,
     plain: bool,
     /// The time column of the first index.
     time: Option<String>,
 }
 
-impl Changes {
+impl ChangeDecoder {
     /// Creates a decoder for the table's current columns and indexes.
     #[must_use]
     pub fn new(table: &Table) -> Self {
         let time = table.indexes.first().and_then(|index| index.time.clone());
-        Self { shape: Shape::new(table), plain: table.columns.is_empty(), time }
+        Self { shape: RowDecoder::new(table), plain: table.columns.is_empty(), time }
     }
 
     /// Returns the change that `entry` makes.
@@ -55,7 +55,7 @@ impl Changes {
     /// # Errors
     /// Fails if the entry puts a row that cannot be decoded. [`RowError::Version`] means that columns were added after
     /// the decoder was created.
-    pub fn of(&self, entry: &Entry) -> Result<Change, RowError> {
+    pub fn decode_entry(&self, entry: &Entry) -> Result<Change, RowError> {
         let bytes = Bytes::from(entry.encode_to_vec());
         let Some(record) = Record::parse(&bytes) else { return Err(RowError::Bytes) };
         let key = self.shape.key(&record);
@@ -69,7 +69,7 @@ impl Changes {
             return Ok(Change::Nothing);
         }
         let key = key.map(|key| bytes.slice_ref(key));
-        Ok(Change::Delete(Range { key, newest: entry.time, oldest: entry.after }))
+        Ok(Change::Delete(DeleteRange { key, newest: entry.time, oldest: entry.after }))
     }
 }
 
@@ -77,9 +77,9 @@ impl Changes {
 mod tests {
     use super::*;
     use crate::entry::{DELETE, Dimension};
-    use crate::schema::{Column, Index, Kind, Ttl};
+    use crate::schema::{Column, DataType, Index, Ttl};
 
-    fn changes() -> Changes {
+    fn changes() -> ChangeDecoder {
         let column = |name: &str, kind| Column { name: name.into(), kind, not_null: false };
         let index = |name: &str, time: Option<&str>| Index {
             name: name.into(),
@@ -88,11 +88,11 @@ mod tests {
             ttl: Ttl::default(),
             dropped: false,
         };
-        Changes::new(&Table {
+        ChangeDecoder::new(&Table {
             db: String::new(),
             name: "t".into(),
             tid: 1,
-            columns: vec![column("n", Kind::BigInt)],
+            columns: vec![column("n", DataType::BigInt)],
             first_columns: 1,
             versions: vec![],
             indexes: vec![index("first", Some("n")), index("second", None)],
@@ -122,20 +122,25 @@ mod tests {
     fn only_the_first_index_counts() {
         let row = |version| [&[1, version, 15, 0, 0, 0, 0xfe, 7][..], &[0; 7]].concat();
         let changes = changes();
-        let Ok(Change::Put(put)) = changes.of(&entry(None, &[1, 0], &row(1))) else { panic!() };
-        assert_eq!((put.log_index, put.put), (9, 50));
-        assert_eq!(changes.of(&entry(None, &[1], &row(1))), Ok(Change::Nothing));
-        assert_eq!(changes.of(&entry(None, &[0], &row(2))), Err(RowError::Version(2)));
-        let range = Range { key: Some("7".into()), newest: Some(50), oldest: None };
-        assert_eq!(changes.of(&entry(Some(DELETE), &[0], b"")), Ok(Change::Delete(range.clone())));
-        assert_eq!(changes.of(&entry(Some(DELETE), &[1], b"")), Ok(Change::Nothing));
+        let Ok(Change::Put(put)) = changes.decode_entry(&entry(None, &[1, 0], &row(1))) else {
+            panic!()
+        };
+        assert_eq!((put.log_index, put.inserted_at), (9, 50));
+        assert_eq!(changes.decode_entry(&entry(None, &[1], &row(1))), Ok(Change::Nothing));
+        assert_eq!(changes.decode_entry(&entry(None, &[0], &row(2))), Err(RowError::Version(2)));
+        let range = DeleteRange { key: Some("7".into()), newest: Some(50), oldest: None };
+        assert_eq!(
+            changes.decode_entry(&entry(Some(DELETE), &[0], b"")),
+            Ok(Change::Delete(range.clone()))
+        );
+        assert_eq!(changes.decode_entry(&entry(Some(DELETE), &[1], b"")), Ok(Change::Nothing));
         // A delete without a key applies to the indexes with its time column.
         let all = |column: Option<&str>| Entry {
             time_column: column.map(str::to_owned),
             ..entry(Some(DELETE), &[], b"")
         };
-        let all_keys = Range { key: None, ..range };
-        assert_eq!(changes.of(&all(Some("n"))), Ok(Change::Delete(all_keys)));
-        assert_eq!(changes.of(&all(None)), Ok(Change::Nothing));
+        let all_keys = DeleteRange { key: None, ..range };
+        assert_eq!(changes.decode_entry(&all(Some("n"))), Ok(Change::Delete(all_keys)));
+        assert_eq!(changes.decode_entry(&all(None)), Ok(Change::Nothing));
     }
 }

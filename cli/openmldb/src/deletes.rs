@@ -9,44 +9,50 @@ use std::hash::{DefaultHasher, Hasher};
 
 /// The number of deletes held in memory; more are applied in several passes. This many take 80 MB, and up to three
 /// times that while they are merged.
-pub(crate) const MOST: usize = 2 << 20;
+pub(crate) const MAX_DELETES: usize = 2 << 20;
 
 /// The latest delete of a key for an inclusive time range.
 #[derive(Clone, Copy, Debug, PartialEq)]
-struct Step {
-    key: Key,
+struct DeletedSpan {
+    key: KeyHash,
     from: u64,
     until: u64,
     log_index: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Key(u64, u32);
+struct KeyHash(u64, u32);
 
-impl Key {
+impl KeyHash {
     /// The key of deletes that apply to all keys.
     const ANY: Self = Self(0, 0);
 
-    fn of(key: &[u8]) -> Self {
+    fn from_key(key: &[u8]) -> Self {
         let mut hasher = DefaultHasher::new();
         hasher.write(key);
         Self(hasher.finish(), crc32c::crc32c(key))
     }
 }
 
-pub(crate) struct Deletes {
-    most: usize,
+pub(crate) struct DeleteSet {
+    capacity: usize,
     /// After merging, the spans are sorted by key and time, and those of one key do not overlap.
-    steps: Vec<Step>,
+    spans: Vec<DeletedSpan>,
     merged: usize,
     /// The start of each hash bucket in the spans.
-    begins: Vec<u32>,
-    any: bool,
+    bucket_starts: Vec<u32>,
+    has_keyless: bool,
 }
 
-impl Deletes {
+impl DeleteSet {
     pub(crate) fn new(capacity: usize) -> Self {
-        Self { most: capacity, steps: Vec::new(), merged: 0, begins: Vec::new(), any: false }
+        Self {
+            capacity,
+            spans: Vec::new(),
+            merged: 0,
+            bucket_starts: Vec::new(),
+            has_keyless: false,
+        }
     }
 
     /// Adds a delete of the times `from..=until`. A `key` of `None` means all keys.
@@ -59,63 +65,69 @@ impl Deletes {
         until: u64,
         log_index: u64,
     ) -> bool {
-        self.any |= key.is_none();
-        let key = key.map_or(Key::ANY, Key::of);
+        self.has_keyless |= key.is_none();
+        let key = key.map_or(KeyHash::ANY, KeyHash::from_key);
         if from <= until {
-            self.steps.push(Step { key, from, until, log_index });
+            self.spans.push(DeletedSpan { key, from, until, log_index });
         }
-        if self.steps.len() >= (2 * self.merged).max(1 << 16).min(self.most) {
+        if self.spans.len() >= (2 * self.merged).max(1 << 16).min(self.capacity) {
             self.merge();
         }
-        self.merged < self.most / 2
+        self.merged < self.capacity / 2
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.steps.is_empty()
+        self.spans.is_empty()
     }
 
-    /// Merges and indexes the deletes for [`hits`](Self::hits).
+    /// Merges and indexes the deletes for [`is_deleted`](Self::is_deleted).
     pub(crate) fn finish(&mut self) {
         self.merge();
-        let bits = self.steps.len().checked_ilog2().unwrap_or(0);
-        self.begins = vec![0; (1 << bits) + 1];
-        for step in &self.steps {
-            self.begins[bucket(step.key, bits) + 1] += 1;
+        let bits = self.spans.len().checked_ilog2().unwrap_or(0);
+        self.bucket_starts = vec![0; (1 << bits) + 1];
+        for step in &self.spans {
+            self.bucket_starts[bucket(step.key, bits) + 1] += 1;
         }
-        for at in 1..self.begins.len() {
-            self.begins[at] += self.begins[at - 1];
+        for at in 1..self.bucket_starts.len() {
+            self.bucket_starts[at] += self.bucket_starts[at - 1];
         }
     }
 
     /// Whether the row put by entry `log_index` was deleted by a later entry.
-    pub(crate) fn hits(&self, key: &[u8], time: impl FnOnce() -> u64, log_index: u64) -> bool {
+    pub(crate) fn is_deleted(
+        &self,
+        key: &[u8],
+        time: impl FnOnce() -> u64,
+        log_index: u64,
+    ) -> bool {
         if self.is_empty() {
             return false;
         }
         let time = time();
-        let hits = |key: Key| {
-            let bucket = bucket(key, (self.begins.len() - 1).ilog2());
-            let range = self.begins[bucket] as usize..self.begins[bucket + 1] as usize;
-            let steps = &self.steps[range];
+        let hits = |key: KeyHash| {
+            let bucket = bucket(key, (self.bucket_starts.len() - 1).ilog2());
+            let range =
+                self.bucket_starts[bucket] as usize..self.bucket_starts[bucket + 1] as usize;
+            let steps = &self.spans[range];
             let at = steps.partition_point(|step| (step.key, step.until) < (key, time));
             steps.get(at).is_some_and(|s| s.key == key && s.from <= time && s.log_index > log_index)
         };
-        hits(Key::of(key)) || self.any && hits(Key::ANY)
+        hits(KeyHash::from_key(key)) || self.has_keyless && hits(KeyHash::ANY)
     }
 
     fn merge(&mut self) {
-        self.steps.sort_unstable_by_key(|step| (step.key, step.from));
-        let mut merged: Vec<Step> = Vec::with_capacity(self.steps.len());
-        for steps in self.steps.chunk_by(|a, b| a.key == b.key) {
+        self.spans.sort_unstable_by_key(|step| (step.key, step.from));
+        let mut merged: Vec<DeletedSpan> = Vec::with_capacity(self.spans.len());
+        for steps in self.spans.chunk_by(|a, b| a.key == b.key) {
             merge_key(steps, &mut merged);
         }
         self.merged = merged.len();
-        self.steps = merged;
+        self.spans = merged;
     }
 }
 
 /// Appends the spans of one key to `merged` without overlaps. Where they overlap, the latest delete wins.
-fn merge_key(spans: &[Step], merged: &mut Vec<Step>) {
+fn merge_key(spans: &[DeletedSpan], merged: &mut Vec<DeletedSpan>) {
     let (key, mut at) = (spans[0].key, spans[0].from);
     let begin = merged.len();
     // The spans that have started, with the latest delete on top.
@@ -137,7 +149,7 @@ fn merge_key(spans: &[Step], merged: &mut Vec<Step>) {
         let until = next.map_or(until, |next| until.min(next - 1));
         match merged[begin..].last_mut() {
             Some(last) if last.log_index == log_index && last.until + 1 == at => last.until = until,
-            _ => merged.push(Step { key, from: at, until, log_index }),
+            _ => merged.push(DeletedSpan { key, from: at, until, log_index }),
         }
         let Some(next) = until.checked_add(1) else { return };
         at = next;
@@ -145,7 +157,7 @@ fn merge_key(spans: &[Step], merged: &mut Vec<Step>) {
 }
 
 /// Returns the top `bits` bits of the key hash.
-fn bucket(key: Key, bits: u32) -> usize {
+fn bucket(key: KeyHash, bits: u32) -> usize {
     (key.0 >> 1 >> (63 - bits)) as usize
 }
 
@@ -162,7 +174,7 @@ mod tests {
         fn merged_deletes_hit_what_each_of_them_hits(
             deletes in proptest::collection::vec((0u8..4, 0u64..20, 0u64..20), 0..60),
         ) {
-            let mut merged = Deletes::new(MOST);
+            let mut merged = DeleteSet::new(MAX_DELETES);
             for (at, &(key, from, until)) in deletes.iter().enumerate() {
                 let key = [key];
                 merged.add((key != [3]).then_some(&key), from, until, 10 * at as u64);
@@ -177,19 +189,21 @@ mod tests {
                 let hit = deletes.iter().enumerate().any(|(at, &(k, from, until))| {
                     (k == key || k == 3) && (from..=until).contains(&time) && 10 * at as u64 > put
                 });
-                prop_assert_eq!(merged.hits(&[key], || time, put), hit);
+                prop_assert_eq!(merged.is_deleted(&[key], || time, put), hit);
             }
         }
     }
 
     #[test]
-    fn many_deletes_of_one_key_take_little_room() {
-        let mut deletes = Deletes::new(MOST);
+    fn deletes_of_one_key_merge_into_one_span() {
+        let mut deletes = DeleteSet::new(MAX_DELETES);
         for at in 0..200_000 {
             assert!(deletes.add(Some(b"k"), 0, u64::MAX, at));
         }
         deletes.finish();
-        assert_eq!(deletes.steps.len(), 1);
-        assert!(deletes.hits(b"k", || 5, 199_998) && !deletes.hits(b"k", || 5, 199_999));
+        assert_eq!(deletes.spans.len(), 1);
+        assert!(
+            deletes.is_deleted(b"k", || 5, 199_998) && !deletes.is_deleted(b"k", || 5, 199_999)
+        );
     }
 }

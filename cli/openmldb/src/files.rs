@@ -7,13 +7,13 @@ use std::fs::{self, File};
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
-use crate::blocks::{BLOCK, Ending, Form, RecordOrDamage, Records};
-use crate::problem::{Lost, OddEnd, Problem};
+use crate::blocks::{BlockFormat, Ending, PLAIN_BLOCK_BYTES, RecordOrCorruption, RecordReader};
+use crate::problem::{IrregularTail, LostRange, Problem};
 use crate::record::Record;
 use crate::text::{Message, TextError};
 
 /// The size limit of a metadata file. It is enough for tables with thousands of columns and partitions.
-const LONGEST: u64 = 4 << 20;
+const MAX_TEXT_FILE_BYTES: u64 = 4 << 20;
 
 /// Distinguishes entries that have the same log index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,12 +33,12 @@ pub(crate) struct LogPosition {
 #[derive(Clone, Debug)]
 pub(crate) struct LogFile {
     pub(crate) path: PathBuf,
-    pub(crate) form: Form,
+    pub(crate) form: BlockFormat,
     pub(crate) len: u64,
 }
 
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Files {
+pub(crate) struct ReplicaFiles {
     pub(crate) pid: u32,
     pub(crate) dir: PathBuf,
     pub(crate) manifest: Option<Manifest>,
@@ -74,7 +74,7 @@ pub(crate) enum ManifestError {
 impl Manifest {
     /// Reads the file at `path`, or returns `None` if it does not exist.
     fn load(path: &Path) -> Result<Option<Self>, ManifestError> {
-        read(path)?.map(|text| Self::parse(&text)).transpose()
+        read_text_file(path)?.map(|text| Self::parse(&text)).transpose()
     }
 
     pub(crate) fn parse(text: &[u8]) -> Result<Self, ManifestError> {
@@ -95,20 +95,20 @@ impl Manifest {
 impl LogFile {
     fn find(path: PathBuf, name: &str) -> io::Result<Self> {
         let len = fs::metadata(&path)?.len();
-        Ok(Self { path, form: Form::of(name), len })
+        Ok(Self { path, form: BlockFormat::from_file_name(name), len })
     }
 
-    pub(crate) fn open(&self) -> io::Result<Records> {
-        Records::open(&self.path, self.form, 0, self.len)
+    pub(crate) fn open(&self) -> io::Result<RecordReader> {
+        RecordReader::open(&self.path, self.form, 0, self.len)
     }
 
     /// Returns the position of the last entry, reading only as much of the file's tail as necessary.
     fn last(&self) -> Option<LogPosition> {
-        let mut tail = 16 * BLOCK as u64;
+        let mut tail = 16 * PLAIN_BLOCK_BYTES as u64;
         loop {
             let from = self.len.saturating_sub(tail);
-            let records = Records::open(&self.path, self.form, from, self.len).ok()?;
-            let last = records.filter_map(entry).last();
+            let records = RecordReader::open(&self.path, self.form, from, self.len).ok()?;
+            let last = records.filter_map(position_of).last();
             if last.is_some() || from == 0 {
                 return last;
             }
@@ -119,17 +119,17 @@ impl LogFile {
     /// Returns the entry with this log index, searching from the end of the file.
     fn entry_at(&self, index: u64) -> Option<EntryId> {
         let identify = |found| {
-            let RecordOrDamage::Record(bytes) = found else { return None };
+            let RecordOrCorruption::Record(bytes) = found else { return None };
             let record = Record::parse(&bytes)?;
             Some((
                 record.log_index,
                 EntryId { term: record.term, fingerprint: record.fingerprint() },
             ))
         };
-        let mut tail = 16 * BLOCK as u64;
+        let mut tail = 16 * PLAIN_BLOCK_BYTES as u64;
         loop {
             let from = self.len.saturating_sub(tail);
-            let mut entries = Records::open(&self.path, self.form, from, self.len)
+            let mut entries = RecordReader::open(&self.path, self.form, from, self.len)
                 .ok()?
                 .filter_map(identify)
                 .peekable();
@@ -144,24 +144,24 @@ impl LogFile {
     }
 
     fn first(&self) -> Option<LogPosition> {
-        self.open().ok()?.find_map(entry)
+        self.open().ok()?.find_map(position_of)
     }
 }
 
-fn entry(found: RecordOrDamage) -> Option<LogPosition> {
-    let RecordOrDamage::Record(bytes) = found else { return None };
+fn position_of(found: RecordOrCorruption) -> Option<LogPosition> {
+    let RecordOrCorruption::Record(bytes) = found else { return None };
     Record::parse(&bytes)
         .map(|record| LogPosition { term: record.term, log_index: record.log_index })
 }
 
-impl Files {
+impl ReplicaFiles {
     pub(crate) fn find(dir: &Path, pid: u32) -> Self {
         let mut files = Self { pid, dir: dir.into(), ..Self::default() };
         let path = dir.join("snapshot/MANIFEST");
         match Manifest::load(&path) {
             Ok(manifest) => files.manifest = manifest,
             Err(error) => {
-                let (why, lost) = (error.to_string(), Lost { first: 1, last: None });
+                let (why, lost) = (error.to_string(), LostRange { first: 1, last: None });
                 files.problems.push(Problem::NoSnapshot { pid, file: path, why, lost });
             }
         }
@@ -170,7 +170,7 @@ impl Files {
             match LogFile::find(path.clone(), &manifest.name) {
                 Ok(snapshot) => files.snapshot = Some(snapshot),
                 Err(error) => {
-                    let lost = Lost::new(1, manifest.offset);
+                    let lost = LostRange::new(1, manifest.offset);
                     let why = error.to_string();
                     files.problems.push(Problem::NoSnapshot { pid, file: path, why, lost });
                 }
@@ -201,13 +201,14 @@ impl Files {
         if let Err(error) = listed
             && error.kind() != io::ErrorKind::NotFound
         {
-            let (why, lost) = (error.to_string(), Lost { first: self.offset() + 1, last: None });
+            let (why, lost) =
+                (error.to_string(), LostRange { first: self.snapshot_offset() + 1, last: None });
             self.problems.push(Problem::Log { pid: self.pid, file: dir, why, lost });
         }
     }
 
     /// Returns the log index of the last entry that the snapshot covers, or 0 without a snapshot.
-    pub(crate) fn offset(&self) -> u64 {
+    pub(crate) fn snapshot_offset(&self) -> u64 {
         self.manifest.as_ref().filter(|_| self.snapshot.is_some()).map_or(0, |m| m.offset)
     }
 
@@ -226,54 +227,58 @@ impl Files {
         let begins_before =
             |file: &&LogFile| file.first().is_some_and(|first| first.log_index <= index);
         let binlog = self.binlogs.iter().rev().find(begins_before);
-        let snapshot = self.snapshot.as_ref().filter(|_| index <= self.offset());
+        let snapshot = self.snapshot.as_ref().filter(|_| index <= self.snapshot_offset());
         binlog.into_iter().chain(snapshot).find_map(|file| file.entry_at(index))
     }
 
     /// Describes an irregular end of the binlog. A tablet that was killed or has just started leaves such an end, but
     /// so does an interrupted copy, and the files do not show which happened.
-    pub(crate) fn odd_end(&self) -> Option<OddEnd> {
+    pub(crate) fn irregular_tail(&self) -> Option<IrregularTail> {
         let Some(file) = self.binlogs.last() else {
             let dir = self.dir.join("binlog");
             // A tablet always creates the folder, so only copying can have dropped it, perhaps because it was empty.
             let (has_rows, exists) = (self.manifest.is_some(), dir.is_dir());
             let what = if exists { "has no files" } else { "is missing" };
             let (text, is_torn) = (format!("{} {what}", dir.display()), has_rows && !exists);
-            return (has_rows || !exists).then_some(OddEnd { text, is_torn });
+            return (has_rows || !exists).then_some(IrregularTail { text, is_torn });
         };
-        let from = file.len.saturating_sub(16 * BLOCK as u64);
-        let mut records = Records::open(&file.path, file.form, from, file.len).ok()?;
+        let from = file.len.saturating_sub(16 * PLAIN_BLOCK_BYTES as u64);
+        let mut records = RecordReader::open(&file.path, file.form, from, file.len).ok()?;
         records.by_ref().for_each(drop);
         let ending = records.ending()?;
         let what = match ending {
-            Ending::Mark => "is closed, and no later binlog follows",
+            Ending::EndMarker => "is closed, and no later binlog follows",
             Ending::Torn => "ends in the middle of an entry, which is left out",
-            Ending::Open if file.len == 0 && self.binlogs.len() == 1 && self.offset() > 0 => {
+            Ending::Open
+                if file.len == 0 && self.binlogs.len() == 1 && self.snapshot_offset() > 0 =>
+            {
                 "is empty"
             }
             Ending::Open => return None,
         };
         let text = format!("{} {what}", file.path.display());
-        Some(OddEnd { text, is_torn: matches!(ending, Ending::Torn) })
+        Some(IrregularTail { text, is_torn: matches!(ending, Ending::Torn) })
     }
 
     /// Checks for a gap between the snapshot and the binlog, which needs no full scan.
-    pub(crate) fn gap(&self) -> Option<Problem> {
+    pub(crate) fn find_gap(&self) -> Option<Problem> {
         let first = self.binlogs.iter().find_map(LogFile::first)?.log_index;
-        let offset = self.offset();
+        let offset = self.snapshot_offset();
         (first > offset + 1).then(|| Problem::Gap {
             pid: self.pid,
             dir: self.dir.clone(),
-            lost: Lost::new(offset + 1, first - 1),
+            lost: LostRange::new(offset + 1, first - 1),
         })
     }
 }
 
 /// Reads a metadata file, or returns `None` if it does not exist.
-pub(crate) fn read(path: &Path) -> io::Result<Option<Vec<u8>>> {
+pub(crate) fn read_text_file(path: &Path) -> io::Result<Option<Vec<u8>>> {
     let mut text = Vec::new();
-    match File::open(path).and_then(|file| file.take(LONGEST + 1).read_to_end(&mut text)) {
-        Ok(_) if text.len() as u64 > LONGEST => {
+    match File::open(path)
+        .and_then(|file| file.take(MAX_TEXT_FILE_BYTES + 1).read_to_end(&mut text))
+    {
+        Ok(_) if text.len() as u64 > MAX_TEXT_FILE_BYTES => {
             Err(io::Error::new(io::ErrorKind::FileTooLarge, "the file is too large"))
         }
         Ok(_) => Ok(Some(text)),

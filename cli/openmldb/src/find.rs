@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use crate::PartitionId;
 
 /// The maximum search depth below a path: cluster, tablet, data root, partition.
-const DEEPEST: usize = 3;
+const MAX_SEARCH_DEPTH: usize = 3;
 
 /// A directory that is skipped.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,13 +41,13 @@ pub(crate) struct FoundPartitions {
     pub(crate) skipped: Vec<Skipped>,
 }
 
-pub(crate) fn partitions(roots: &[PathBuf]) -> Result<FoundPartitions, SurveyError> {
+pub(crate) fn find_partitions(roots: &[PathBuf]) -> Result<FoundPartitions, SurveyError> {
     let mut found = FoundPartitions::default();
     let mut known = BTreeSet::new();
     for root in roots {
         let failed = |source| SurveyError::Io { path: root.clone(), source };
         let canonical = fs::canonicalize(root).map_err(failed)?;
-        match numbers(&canonical) {
+        match parse_partition_id(&canonical) {
             Some(id) => found.add(root.clone(), id, &mut known),
             None => {
                 fs::read_dir(&canonical).map_err(failed)?;
@@ -59,7 +59,7 @@ pub(crate) fn partitions(roots: &[PathBuf]) -> Result<FoundPartitions, SurveyErr
 }
 
 /// Parses a directory name of the form `TID_PID`.
-fn numbers(path: &Path) -> Option<PartitionId> {
+fn parse_partition_id(path: &Path) -> Option<PartitionId> {
     let (tid, pid) = path.file_name()?.to_str()?.split_once('_')?;
     let number =
         |text: &str| text.bytes().all(|b| b.is_ascii_digit()).then(|| text.parse().ok())?;
@@ -108,9 +108,9 @@ impl FoundPartitions {
                 self.skipped.push(Skipped { path, reason });
                 continue;
             }
-            match numbers(&path) {
+            match parse_partition_id(&path) {
                 Some(id) => self.add(path, id, known),
-                None if depth < DEEPEST => self.search(&path, depth + 1, known),
+                None if depth < MAX_SEARCH_DEPTH => self.search(&path, depth + 1, known),
                 None => {}
             }
         }

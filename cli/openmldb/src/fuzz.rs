@@ -6,15 +6,15 @@
 use bytes::Bytes;
 use prost::Message as _;
 
-use crate::blocks::{BLOCK, Form, RecordOrDamage, Records, masked};
-use crate::deletes::Deletes;
+use crate::blocks::{BlockFormat, PLAIN_BLOCK_BYTES, RecordOrCorruption, RecordReader, masked};
+use crate::deletes::DeleteSet;
 use crate::entry::{DELETE, Entry};
 use crate::files::Manifest;
-use crate::meta::Meta;
+use crate::meta::TableMeta;
 use crate::pack;
 use crate::record::Record;
-use crate::schema::{Column, Kind};
-use crate::shape::Shape;
+use crate::schema::{Column, DataType};
+use crate::shape::RowDecoder;
 
 /// Parses arbitrary bytes in the format that the first byte selects.
 ///
@@ -24,11 +24,11 @@ pub fn fuzz(data: &[u8]) {
     let Some((which, data)) = data.split_first() else { return };
     match which % 8 {
         0 => {
-            let _ = (Meta::parse(data), Manifest::parse(data));
+            let _ = (TableMeta::parse(data), Manifest::parse(data));
         }
-        1 => records(data, Form::Plain),
-        2 => records(data, Form::Packed),
-        3 => records(&summed(data), Form::Plain),
+        1 => records(data, BlockFormat::Plain),
+        2 => records(data, BlockFormat::Compressed),
+        3 => records(&with_checksums(data), BlockFormat::Plain),
         4 => packed(data),
         5 => entry(data),
         6 => rows(data, false),
@@ -36,25 +36,28 @@ pub fn fuzz(data: &[u8]) {
     }
 }
 
-fn records(data: &[u8], form: Form) {
-    let mut records = Records::new(data, form, data.len() as u64);
+fn records(data: &[u8], form: BlockFormat) {
+    let mut records = RecordReader::new(data, form, data.len() as u64);
     let read: usize = records
         .by_ref()
         .map(|found| match found {
-            RecordOrDamage::Record(record) => record.len(),
-            RecordOrDamage::Damage(_) => 0,
+            RecordOrCorruption::Record(record) => record.len(),
+            RecordOrCorruption::Corruption(_) => 0,
         })
         .sum();
     // A compressed file may expand to a thousand times its size.
-    assert!(form == Form::Packed || read <= data.len(), "records have more bytes than the file");
-    records.goes_on();
+    assert!(
+        form == BlockFormat::Compressed || read <= data.len(),
+        "records have more bytes than the file"
+    );
+    records.has_records_after_end();
 }
 
 /// Builds a file of fragments with valid checksums. In `data`, each fragment starts with its type and length.
-fn summed(mut data: &[u8]) -> Vec<u8> {
+fn with_checksums(mut data: &[u8]) -> Vec<u8> {
     let mut file = Vec::new();
     while let Some((&[kind, low, high], rest)) = data.split_first_chunk() {
-        let left = BLOCK - file.len() % BLOCK;
+        let left = PLAIN_BLOCK_BYTES - file.len() % PLAIN_BLOCK_BYTES;
         if left < 7 {
             file.resize(file.len() + left, 0);
             continue;
@@ -74,13 +77,13 @@ fn summed(mut data: &[u8]) -> Vec<u8> {
 /// Reads a snapshot of one compressed block that starts with the input.
 fn packed(data: &[u8]) {
     let mut block = data.to_vec();
-    block.resize(pack::BLOCK, 0);
+    block.resize(pack::BLOCK_BYTES, 0);
     let Ok(packed) = snap::raw::Encoder::new().compress_vec(&block) else { return };
-    let mut file = vec![0; pack::HEADER];
+    let mut file = vec![0; pack::HEADER_BYTES];
     file[..4].copy_from_slice(&(packed.len() as u32).to_le_bytes());
     file[4] = pack::SNAPPY;
     file.extend(packed);
-    records(&file, Form::Packed);
+    records(&file, BlockFormat::Compressed);
 }
 
 fn entry(data: &[u8]) {
@@ -91,7 +94,7 @@ fn entry(data: &[u8]) {
     assert_eq!((record.time, record.after), (entry.time, entry.after));
     assert_eq!(record.delete, entry.method == Some(DELETE));
     assert_eq!(record.time_column, entry.time_column.as_ref().map(String::as_bytes));
-    assert_eq!(record.first, first.map(|dimension| &dimension.key[..]));
+    assert_eq!(record.first_index_key, first.map(|dimension| &dimension.key[..]));
 }
 
 /// Decodes rows. The input is a column count, the column types, and then length-prefixed entries.
@@ -99,20 +102,20 @@ fn rows(data: &[u8], compressed: bool) {
     let Some((count, data)) = data.split_first() else { return };
     let (kinds, mut data) = data.split_at(data.len().min((count % 20).into()));
     let kind = |kind: &u8| match kind % 9 {
-        0 => Kind::Bool,
-        1 => Kind::SmallInt,
-        2 => Kind::Int,
-        3 => Kind::BigInt,
-        4 => Kind::Float,
-        5 => Kind::Double,
-        6 => Kind::Date,
-        7 => Kind::Timestamp,
-        _ => Kind::Text,
+        0 => DataType::Bool,
+        1 => DataType::SmallInt,
+        2 => DataType::Int,
+        3 => DataType::BigInt,
+        4 => DataType::Float,
+        5 => DataType::Double,
+        6 => DataType::Date,
+        7 => DataType::Timestamp,
+        _ => DataType::Text,
     };
     let column = |(at, byte)| Column { name: format!("c{at}"), kind: kind(byte), not_null: false };
     let columns: Vec<Column> = kinds.iter().enumerate().map(column).collect();
-    let shape = Shape::of_columns(columns, compressed);
-    let mut deletes = Deletes::new(1000);
+    let shape = RowDecoder::from_columns(columns, compressed);
+    let mut deletes = DeleteSet::new(1000);
     let mut found = Vec::new();
     while let Some((&[low, high], rest)) = data.split_first_chunk() {
         let (record, rest) = rest.split_at(rest.len().min(u16::from_le_bytes([low, high]).into()));
@@ -120,7 +123,7 @@ fn rows(data: &[u8], compressed: bool) {
         let bytes = Bytes::copy_from_slice(record);
         let Some(record) = Record::parse(&bytes) else { continue };
         if record.delete {
-            shape.delete(&record, &mut deletes);
+            shape.collect_delete(&record, &mut deletes);
         } else if let (Some(key), Ok(row)) = (shape.key(&record), shape.row(&bytes, &record)) {
             assert_eq!(row.values.len(), kinds.len());
             found.push((key.to_vec(), row));
@@ -128,7 +131,7 @@ fn rows(data: &[u8], compressed: bool) {
     }
     deletes.finish();
     for (key, row) in found {
-        deletes.hits(&key, || shape.time(&row), row.log_index);
+        deletes.is_deleted(&key, || shape.time(&row), row.log_index);
     }
 }
 
@@ -156,13 +159,14 @@ mod tests {
                 fuzz(&[&[which], &data[..cut]].concat());
             }
         }
-        let file = summed(&[1, 2, 0, 7, 8, 2, 1, 0, 9, 4, 1, 0, 10]);
-        let found: Vec<RecordOrDamage> = Records::new(&file[..], Form::Plain, 99).collect();
+        let file = with_checksums(&[1, 2, 0, 7, 8, 2, 1, 0, 9, 4, 1, 0, 10]);
+        let found: Vec<RecordOrCorruption> =
+            RecordReader::new(&file[..], BlockFormat::Plain, 99).collect();
         assert_eq!(
             found,
             [
-                RecordOrDamage::Record(Bytes::from_static(&[7, 8])),
-                RecordOrDamage::Record(Bytes::from_static(&[9, 10]))
+                RecordOrCorruption::Record(Bytes::from_static(&[7, 8])),
+                RecordOrCorruption::Record(Bytes::from_static(&[9, 10]))
             ]
         );
     }

@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use crate::find::Skipped;
-use crate::meta::{Meta, near};
-use crate::partition::{Part, part};
-use crate::replica::copy;
+use crate::meta::{TableMeta, is_near_match};
+use crate::partition::{FoundPartition, assemble_partition};
+use crate::replica::summarize_replica;
 use crate::table::Table;
 
 /// The directory of one replica of a partition.
@@ -18,17 +18,18 @@ pub(crate) struct FoundReplica {
     pub(crate) path: PathBuf,
     pub(crate) pid: u32,
     /// The content of its `table_meta.txt`, or `None` if that file cannot be read.
-    pub(crate) meta: Option<Meta>,
+    pub(crate) meta: Option<TableMeta>,
 }
 
 /// Separates tables that have the same id because they come from different clusters. Names that differ in a single
 /// letter are treated as corruption, not as different tables.
-pub(crate) fn separate(mut replicas: Vec<FoundReplica>) -> Vec<Vec<FoundReplica>> {
+pub(crate) fn group_by_table(mut replicas: Vec<FoundReplica>) -> Vec<Vec<FoundReplica>> {
     replicas.sort_by_key(|copy| copy.meta.is_none());
     let mut tables: Vec<Vec<FoundReplica>> = Vec::new();
     for copy in replicas {
-        let alike =
-            |one: &Meta, other: &Meta| near(&one.db, &other.db) && near(&one.name, &other.name);
+        let alike = |one: &TableMeta, other: &TableMeta| {
+            is_near_match(&one.db, &other.db) && is_near_match(&one.name, &other.name)
+        };
         let table = tables.iter_mut().find(|table| match (&table[0].meta, &copy.meta) {
             (Some(one), Some(other)) => alike(one, other),
             _ => true,
@@ -42,32 +43,35 @@ pub(crate) fn separate(mut replicas: Vec<FoundReplica>) -> Vec<Vec<FoundReplica>
 }
 
 /// Assembles a table from its replicas. Returns `None` if no replica has a readable definition.
-pub(crate) fn table(
+pub(crate) fn assemble_table(
     tid: u32,
     copies: &[FoundReplica],
     skipped: &mut Vec<Skipped>,
 ) -> Option<Table> {
     let mut parts = BTreeMap::new();
     for FoundReplica { path, pid, .. } in copies {
-        parts.entry(*pid).or_insert_with(Vec::new).push(copy(path, *pid));
+        parts.entry(*pid).or_insert_with(Vec::new).push(summarize_replica(path, *pid));
     }
-    let mut parts: BTreeMap<u32, Part> =
-        parts.into_iter().map(|(pid, copies)| (pid, part(pid, copies))).collect();
+    let mut parts: BTreeMap<u32, FoundPartition> =
+        parts.into_iter().map(|(pid, copies)| (pid, assemble_partition(pid, copies))).collect();
     let candidates = definitions(copies, &parts);
     // Prefer a definition without signs of corruption, then the newest, then the most common.
-    let &Said { path, meta, .. } = candidates.iter().rev().max_by_key(|candidates| {
-        let Said { meta, count, is_furthest, .. } = *candidates;
-        let size = (meta.columns.len(), meta.indexes.len());
-        (meta.doubts.is_empty(), meta.unsupported.is_none(), is_furthest, size, count)
-    })?;
+    let &SharedDefinition { path, meta, .. } =
+        candidates.iter().rev().max_by_key(|candidates| {
+            let SharedDefinition { meta, count, is_up_to_date: is_furthest, .. } = *candidates;
+            let size = (meta.columns.len(), meta.indexes.len());
+            (meta.corruption_signs.is_empty(), meta.unsupported.is_none(), is_furthest, size, count)
+        })?;
     let mut differences = Vec::new();
-    for Said { path: other, meta: found, count, is_furthest } in candidates {
+    for SharedDefinition { path: other, meta: found, count, is_up_to_date: is_furthest } in
+        candidates
+    {
         let other = other.join("table_meta.txt");
         let mut file = other.display().to_string();
         if count > 1 {
             file += &format!(" and {} others", count - 1);
         }
-        differences.extend(found.doubts.iter().map(|doubt| format!("{file}: {doubt}")));
+        differences.extend(found.corruption_signs.iter().map(|doubt| format!("{file}: {doubt}")));
         let Some(what) = difference(found, meta) else { continue };
         let what = format!("{what} than in {}", path.join("table_meta.txt").display());
         if !is_furthest && is_earlier(found, meta) {
@@ -97,7 +101,7 @@ pub(crate) fn table(
         ));
     }
     for pid in 0..meta.partitions {
-        parts.entry(pid).or_insert_with(|| part(pid, Vec::new()));
+        parts.entry(pid).or_insert_with(|| assemble_partition(pid, Vec::new()));
     }
     Some(Table {
         db: meta.db.clone(),
@@ -111,7 +115,7 @@ pub(crate) fn table(
         compressed: meta.compressed,
         partitions: if meta.partitions == 0 { count } else { meta.partitions },
         replicas: meta.replicas,
-        unsupported: meta.doubts.first().or(meta.unsupported.as_ref()).cloned(),
+        unsupported: meta.corruption_signs.first().or(meta.unsupported.as_ref()).cloned(),
         parts: parts.into_values().collect(),
         differences,
     })
@@ -119,41 +123,50 @@ pub(crate) fn table(
 
 /// A table definition that one or more replicas share.
 #[derive(Clone, Copy)]
-struct Said<'a> {
+struct SharedDefinition<'a> {
     /// The directory of the first replica with this definition.
     path: &'a Path,
-    meta: &'a Meta,
+    meta: &'a TableMeta,
     count: usize,
     /// Whether any of these replicas is the most up-to-date of its partition.
-    is_furthest: bool,
+    is_up_to_date: bool,
 }
 
-fn definitions<'a>(copies: &'a [FoundReplica], parts: &BTreeMap<u32, Part>) -> Vec<Said<'a>> {
-    let mut shared: Vec<Said<'a>> = Vec::new();
+fn definitions<'a>(
+    copies: &'a [FoundReplica],
+    parts: &BTreeMap<u32, FoundPartition>,
+) -> Vec<SharedDefinition<'a>> {
+    let mut shared: Vec<SharedDefinition<'a>> = Vec::new();
     for FoundReplica { path, pid, meta } in copies {
         let (Some(meta), Some(part)) = (meta, parts.get(pid)) else { continue };
-        let end = part.latest.map(|at| (part.copies[at].term, part.copies[at].last));
-        let is_furthest =
-            part.copies.iter().any(|copy| copy.dir == *path && Some((copy.term, copy.last)) == end);
-        let same = |m: &Meta| m.doubts == meta.doubts && difference(m, meta).is_none();
+        let end = part.latest.map(|at| (part.replicas[at].term, part.replicas[at].last));
+        let is_furthest = part
+            .replicas
+            .iter()
+            .any(|copy| copy.dir == *path && Some((copy.term, copy.last)) == end);
+        let same = |m: &TableMeta| {
+            m.corruption_signs == meta.corruption_signs && difference(m, meta).is_none()
+        };
         match shared.iter_mut().find(|other| same(other.meta)) {
             Some(other) => {
                 other.count += 1;
-                other.is_furthest |= is_furthest;
+                other.is_up_to_date |= is_furthest;
             }
-            None => shared.push(Said { path, meta, count: 1, is_furthest }),
+            None => {
+                shared.push(SharedDefinition { path, meta, count: 1, is_up_to_date: is_furthest })
+            }
         }
     }
     shared
 }
 
 /// Whether `one` can have evolved into `later` by adding columns, adding or dropping indexes, or changing TTLs.
-fn is_earlier(one: &Meta, later: &Meta) -> bool {
+fn is_earlier(one: &TableMeta, later: &TableMeta) -> bool {
     let keeps_indexes = one.indexes.len() <= later.indexes.len()
         && one.indexes.iter().zip(&later.indexes).all(|(one, later)| {
             (&one.name, &one.columns, &one.time) == (&later.name, &later.columns, &later.time)
         });
-    let changed = Meta {
+    let changed = TableMeta {
         columns: later.columns.clone(),
         versions: later.versions.clone(),
         indexes: later.indexes.clone(),
@@ -166,7 +179,7 @@ fn is_earlier(one: &Meta, later: &Meta) -> bool {
 }
 
 /// Describes the first difference between two definitions, if any.
-fn difference(one: &Meta, other: &Meta) -> Option<String> {
+fn difference(one: &TableMeta, other: &TableMeta) -> Option<String> {
     let what = if (&one.db, &one.name) != (&other.db, &other.name) {
         format!("another name, `{}.{}`,", one.db, one.name)
     } else if let Some((column, _)) = one.columns.iter().zip(&other.columns).find(|(a, b)| a != b) {

@@ -4,15 +4,15 @@
 //! `table_meta.txt`, and building an index appends entries with old terms. The entries themselves are therefore
 //! compared.
 
-use crate::files::Files;
-use crate::replica::Copy;
+use crate::files::ReplicaFiles;
+use crate::replica::ReplicaSummary;
 
 /// How far back the comparison searches for an entry that both replicas have.
 const MAX_UNKNOWN_ENTRIES: usize = 64;
 
 /// A replica that is not imported, although it differs from the one that is.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PassedOver {
+pub struct SkippedReplica {
     /// A message that names the replica and how it differs.
     pub text: String,
     /// Whether the replica has entries of its own that the cluster is not known to have discarded.
@@ -28,15 +28,21 @@ struct Comparison {
 }
 
 /// Returns the position of the latest replica in `among`. The first one wins a tie.
-pub(crate) fn latest(copies: &[Copy], among: impl Iterator<Item = usize>) -> Option<usize> {
+pub(crate) fn latest_replica(
+    copies: &[ReplicaSummary],
+    among: impl Iterator<Item = usize>,
+) -> Option<usize> {
     among.reduce(
         |best, at| if compare(&copies[best], &copies[at]).first_is_later { best } else { at },
     )
 }
 
 /// Describes the replicas whose logs end differently from the latest one.
-pub(crate) fn passed_over(copies: &[Copy], latest: &Copy) -> Vec<PassedOver> {
-    let describe = |other: &Copy| {
+pub(crate) fn skipped_replicas(
+    copies: &[ReplicaSummary],
+    latest: &ReplicaSummary,
+) -> Vec<SkippedReplica> {
+    let describe = |other: &ReplicaSummary| {
         let Comparison { diverges_at, is_ambiguous, .. } = compare(latest, other);
         let (pid, dir, read) = (other.pid, other.dir.display(), latest.dir.display());
         let how = match diverges_at {
@@ -53,7 +59,7 @@ pub(crate) fn passed_over(copies: &[Copy], latest: &Copy) -> Vec<PassedOver> {
                 other.last
             ),
         };
-        Some(PassedOver {
+        Some(SkippedReplica {
             text: format!("partition {pid}: {dir} is passed over: {how}"),
             is_ambiguous,
         })
@@ -61,8 +67,8 @@ pub(crate) fn passed_over(copies: &[Copy], latest: &Copy) -> Vec<PassedOver> {
     copies.iter().filter(|other| other.dir != latest.dir).filter_map(describe).collect()
 }
 
-fn compare(first: &Copy, second: &Copy) -> Comparison {
-    let files = [first, second].map(|copy| Files::find(&copy.dir, copy.pid));
+fn compare(first: &ReplicaSummary, second: &ReplicaSummary) -> Comparison {
+    let files = [first, second].map(|copy| ReplicaFiles::find(&copy.dir, copy.pid));
     let both = |index| files[0].entry_at(index).zip(files[1].entry_at(index));
     // An entry that only a snapshot covers counts as shared.
     let differs = |index| index > 0 && both(index).is_some_and(|(one, other)| one != other);
@@ -72,7 +78,7 @@ fn compare(first: &Copy, second: &Copy) -> Comparison {
     let Some(mut diverged) = comparable.filter(|index| differs(*index)) else {
         // A snapshot with a later term than the other replica's entries proves an election that the other replica
         // missed.
-        let has_later_snapshot = |one: usize, other: &Copy| {
+        let has_later_snapshot = |one: usize, other: &ReplicaSummary| {
             files[one].manifest.as_ref().is_some_and(|manifest| {
                 comparable < Some(manifest.offset)
                     && files[1 - one]
@@ -107,7 +113,7 @@ fn compare(first: &Copy, second: &Copy) -> Comparison {
     let before = files.iter().find_map(|files| files.entry_at(shared)).map(|entry| entry.term);
     // A new term indicates an election or a restart. The other replica then holds the unreplicated tail of the previous
     // leader.
-    let rank = |term: u64, copy: &Copy| (Some(term) != before, term, copy.last);
+    let rank = |term: u64, copy: &ReplicaSummary| (Some(term) != before, term, copy.last);
     let first_is_later = rank(terms[0], first) >= rank(terms[1], second);
     let (later, earlier, loser) =
         if first_is_later { (terms[0], terms[1], second) } else { (terms[1], terms[0], first) };

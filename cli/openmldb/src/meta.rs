@@ -6,11 +6,11 @@
 use std::io;
 use std::num::TryFromIntError;
 
-use crate::schema::{Column, Index, Kind, SchemaVersion, Ttl, TtlKind};
+use crate::schema::{Column, DataType, Index, SchemaVersion, Ttl, TtlKind};
 use crate::text::{Message, TextError};
 
 /// The field names that are used, and valid names that could be mistaken for corrupted ones.
-const KNOWN: [&str; 33] = [
+const KNOWN_FIELDS: [&str; 33] = [
     "tid",
     "pid",
     "db",
@@ -70,7 +70,7 @@ pub(crate) enum MetaError {
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Meta {
+pub(crate) struct TableMeta {
     pub(crate) tid: u32,
     pub(crate) pid: u32,
     pub(crate) db: String,
@@ -87,20 +87,20 @@ pub(crate) struct Meta {
     pub(crate) derived: bool,
     pub(crate) unsupported: Option<String>,
     /// Signs that the file is corrupt.
-    pub(crate) doubts: Vec<String>,
+    pub(crate) corruption_signs: Vec<String>,
 }
 
-impl Meta {
+impl TableMeta {
     pub(crate) fn parse(text: &[u8]) -> Result<Self, MetaError> {
         let message = Message::parse(text)?;
         let mut columns = Vec::new();
         for column in message.messages("column_desc") {
-            columns.push(column_of(column)?);
+            columns.push(parse_column(column)?);
         }
         let first_columns = columns.len();
         for column in message.messages("added_column_desc") {
             // Added columns are null in earlier rows, whatever their declaration says.
-            columns.push(Column { not_null: false, ..column_of(column)? });
+            columns.push(Column { not_null: false, ..parse_column(column)? });
         }
         let mut versions = Vec::new();
         for version in message.messages("schema_versions") {
@@ -111,10 +111,10 @@ impl Meta {
         }
         let (mut indexes, mut extra) = (Vec::new(), Vec::new());
         for key in message.messages("column_key") {
-            let index = index_of(key, &message)?;
+            let index = parse_index(key, &message)?;
             // In old releases, an index may have several time columns. The extra ones become indexes at the end, so
             // that the existing index numbers stay unchanged.
-            extra.extend(times_of(key).skip(1).map(|time| Index {
+            extra.extend(time_columns(key).skip(1).map(|time| Index {
                 name: format!("{}_{time}", index.name),
                 time: Some(time),
                 ..index.clone()
@@ -123,7 +123,7 @@ impl Meta {
         }
         indexes.append(&mut extra);
         if columns.is_empty() {
-            indexes.push(old_index(&message)?);
+            indexes.push(schemaless_index(&message)?);
         }
         let partitions: Vec<_> = message.messages("table_partition").collect();
         if columns.is_empty() && partitions.is_empty() {
@@ -154,14 +154,14 @@ impl Meta {
             replicas: replicas.unwrap_or(0).try_into().unwrap_or(u32::MAX),
             derived: message.number::<u32>("base_table_tid")? != 0,
             unsupported: None,
-            doubts: doubts(&message),
+            corruption_signs: find_corrupt_names(&message),
         };
-        meta.unsupported = meta.obstacle(&message);
+        meta.unsupported = meta.unsupported_reason(&message);
         Ok(meta)
     }
 
     /// Returns the reason why the table's rows cannot be read, if any.
-    fn obstacle(&self, message: &Message) -> Option<String> {
+    fn unsupported_reason(&self, message: &Message) -> Option<String> {
         if let Some(mode) = message.word("storage_mode").filter(|mode| *mode != "kMemory") {
             return Some(format!("it is kept on disk by RocksDB ({mode})"));
         }
@@ -175,7 +175,7 @@ impl Meta {
             return Some("its rows have the format of releases before 0.1.5".into());
         }
         for column in &self.columns {
-            if let Kind::Other(kind) = &column.kind {
+            if let DataType::Other(kind) = &column.kind {
                 return Some(format!("column `{}` has the type `{kind}`", column.name));
             }
         }
@@ -200,22 +200,22 @@ impl Meta {
     }
 }
 
-fn column_of(message: &Message) -> Result<Column, MetaError> {
+fn parse_column(message: &Message) -> Result<Column, MetaError> {
     let kind = message.word("data_type").map(str::to_owned);
     let kind = kind.or_else(|| message.text("type")).unwrap_or_else(|| "none".into());
     Ok(Column {
         name: message.text("name").ok_or(MetaError::UnnamedColumn)?,
         kind: match kind.as_str() {
-            "kBool" | "bool" => Kind::Bool,
-            "kSmallInt" | "int16" => Kind::SmallInt,
-            "kInt" | "int32" => Kind::Int,
-            "kBigInt" | "int64" => Kind::BigInt,
-            "kFloat" | "float" => Kind::Float,
-            "kDouble" | "double" => Kind::Double,
-            "kDate" | "date" => Kind::Date,
-            "kTimestamp" | "timestamp" => Kind::Timestamp,
-            "kVarchar" | "kString" | "string" => Kind::Text,
-            _ => Kind::Other(kind),
+            "kBool" | "bool" => DataType::Bool,
+            "kSmallInt" | "int16" => DataType::SmallInt,
+            "kInt" | "int32" => DataType::Int,
+            "kBigInt" | "int64" => DataType::BigInt,
+            "kFloat" | "float" => DataType::Float,
+            "kDouble" | "double" => DataType::Double,
+            "kDate" | "date" => DataType::Date,
+            "kTimestamp" | "timestamp" => DataType::Timestamp,
+            "kVarchar" | "kString" | "string" => DataType::Text,
+            _ => DataType::Other(kind),
         },
         not_null: match message.word("not_null") {
             None | Some("false") => false,
@@ -225,22 +225,22 @@ fn column_of(message: &Message) -> Result<Column, MetaError> {
     })
 }
 
-fn index_of(message: &Message, table: &Message) -> Result<Index, MetaError> {
+fn parse_index(message: &Message, table: &Message) -> Result<Index, MetaError> {
     let ttl = message.messages("ttl").last();
     Ok(Index {
         name: message.text("index_name").unwrap_or_default(),
         columns: message.texts("col_name").collect(),
-        time: times_of(message).next(),
-        ttl: ttl.map_or_else(|| ttl_of_table(table), ttl_of)?,
+        time: time_columns(message).next(),
+        ttl: ttl.map_or_else(|| parse_table_ttl(table), parse_ttl)?,
         dropped: message.number::<u32>("flag")? != 0,
     })
 }
 
-fn times_of(index: &Message) -> impl Iterator<Item = String> {
+fn time_columns(index: &Message) -> impl Iterator<Item = String> {
     index.texts("ts_name").filter(|name| !name.is_empty())
 }
 
-fn ttl_of(message: &Message) -> Result<Ttl, MetaError> {
+fn parse_ttl(message: &Message) -> Result<Ttl, MetaError> {
     Ok(Ttl {
         kind: ttl_kind(message)?,
         minutes: message.number("abs_ttl")?,
@@ -259,9 +259,9 @@ fn ttl_kind(message: &Message) -> Result<TtlKind, MetaError> {
 }
 
 /// Parses the table-level TTL of old releases.
-fn ttl_of_table(message: &Message) -> Result<Ttl, MetaError> {
+fn parse_table_ttl(message: &Message) -> Result<Ttl, MetaError> {
     if let Some(ttl) = message.messages("ttl_desc").last() {
-        return ttl_of(ttl);
+        return parse_ttl(ttl);
     }
     let (kind, limit) = (ttl_kind(message)?, message.number("ttl")?);
     let rows = if kind == TtlKind::Latest { limit } else { 0 };
@@ -269,23 +269,23 @@ fn ttl_of_table(message: &Message) -> Result<Ttl, MetaError> {
 }
 
 /// Returns the single index of a table without a schema.
-fn old_index(message: &Message) -> Result<Index, MetaError> {
-    let ttl = ttl_of_table(message)?;
+fn schemaless_index(message: &Message) -> Result<Index, MetaError> {
+    let ttl = parse_table_ttl(message)?;
     Ok(Index { name: "key".into(), columns: Vec::new(), time: None, ttl, dropped: false })
 }
 
 /// Whether two names have the same length and differ in at most one byte.
-pub(crate) fn near(one: &str, other: &str) -> bool {
+pub(crate) fn is_near_match(one: &str, other: &str) -> bool {
     one.len() == other.len() && one.bytes().zip(other.bytes()).filter(|(a, b)| a != b).count() <= 1
 }
 
 /// Reports field names that differ from a known one in a single byte.
-fn doubts(message: &Message) -> Vec<String> {
+fn find_corrupt_names(message: &Message) -> Vec<String> {
     let mut found = Vec::new();
     let mut messages = vec![message];
     while let Some(message) = messages.pop() {
-        for name in message.names().filter(|name| !KNOWN.contains(name)) {
-            if let Some(known) = KNOWN.iter().find(|known| near(known, name)) {
+        for name in message.names().filter(|name| !KNOWN_FIELDS.contains(name)) {
+            if let Some(known) = KNOWN_FIELDS.iter().find(|known| is_near_match(known, name)) {
                 found.push(format!("its table_meta.txt is corrupt: `{known}` became `{name}`"));
             }
         }

@@ -19,7 +19,7 @@ pub enum Problem {
         /// A description of the defect.
         why: String,
         /// The lost entries.
-        lost: Lost,
+        lost: LostRange,
     },
     /// The binlog starts after the end of the snapshot.
     #[error(
@@ -32,7 +32,7 @@ pub enum Problem {
         /// The replica's directory.
         dir: PathBuf,
         /// The lost entries.
-        lost: Lost,
+        lost: LostRange,
     },
     /// The binlog ends before the snapshot does.
     #[error(
@@ -60,7 +60,7 @@ pub enum Problem {
         /// A description of the defect.
         why: String,
         /// The range that contains the lost entries. A snapshot usually has only some of the entries in a range.
-        lost: Lost,
+        lost: LostRange,
     },
     /// The snapshot is missing. The binlog is read instead, as far back as it goes.
     #[error(
@@ -76,7 +76,7 @@ pub enum Problem {
         /// A description of the defect.
         why: String,
         /// The entries that the snapshot covered.
-        lost: Lost,
+        lost: LostRange,
     },
     /// `MANIFEST` does not match the snapshot. Rows are read from the binlog where that is safer.
     ///
@@ -103,7 +103,7 @@ pub enum Problem {
         /// The replica's directory.
         dir: PathBuf,
         /// The entries that put the rows. The range may also contain deletes and rows of other indexes.
-        lost: Lost,
+        lost: LostRange,
         /// The decoding error.
         why: RowError,
     },
@@ -117,13 +117,13 @@ pub enum Problem {
         /// The directory of the other replica.
         other: PathBuf,
         /// The entries that only the other replica has.
-        lost: Lost,
+        lost: LostRange,
     },
 }
 
 /// An irregular end of a binlog.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct OddEnd {
+pub struct IrregularTail {
     /// A description that names the file.
     pub text: String,
     /// Whether the last entry is incomplete, or a snapshot lacks its binlog folder. Otherwise, possibly nothing is
@@ -133,14 +133,14 @@ pub struct OddEnd {
 
 /// A range of lost log indexes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Lost {
+pub struct LostRange {
     /// The first lost log index.
     pub first: u64,
     /// The last lost log index, or `None` if it is unknown.
     pub last: Option<u64>,
 }
 
-impl Lost {
+impl LostRange {
     pub(crate) fn new(first: u64, last: u64) -> Self {
         Self { first, last: Some(last) }
     }
@@ -154,7 +154,7 @@ impl Lost {
     }
 }
 
-impl fmt::Display for Lost {
+impl fmt::Display for LostRange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let one = self.last.is_some_and(|last| last <= self.first);
         write!(f, "{} {} lost", self.entries(), if one { "is" } else { "are" })

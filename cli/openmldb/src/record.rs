@@ -21,7 +21,7 @@ pub(crate) struct Record<'a> {
     /// The time column to which a delete without a key applies.
     pub(crate) time_column: Option<&'a [u8]>,
     /// The key in the first index.
-    pub(crate) first: Option<&'a [u8]>,
+    pub(crate) first_index_key: Option<&'a [u8]>,
     /// Whether the entry has a key in any index.
     pub(crate) keyed: bool,
 }
@@ -36,7 +36,11 @@ impl<'a> Record<'a> {
         {
             hash.update(&number.to_le_bytes());
         }
-        hash.update(if self.delete { self.first.unwrap_or(self.key) } else { self.value });
+        hash.update(if self.delete {
+            self.first_index_key.unwrap_or(self.key)
+        } else {
+            self.value
+        });
         hash.finish().as_ref().first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes))
     }
 
@@ -45,20 +49,20 @@ impl<'a> Record<'a> {
         let mut record = Self::default();
         while !rest.is_empty() {
             match field(&mut rest)? {
-                (1, Part::Number(term)) => record.term = term,
-                (2, Part::Number(index)) => record.log_index = index,
-                (3, Part::Bytes(key)) => record.key = key,
-                (4, Part::Bytes(value)) => record.value = value,
-                (5, Part::Number(time)) => record.time = Some(time),
-                (6, Part::Bytes(dimension)) => {
+                (1, WireValue::Number(term)) => record.term = term,
+                (2, WireValue::Number(index)) => record.log_index = index,
+                (3, WireValue::Bytes(key)) => record.key = key,
+                (4, WireValue::Bytes(value)) => record.value = value,
+                (5, WireValue::Number(time)) => record.time = Some(time),
+                (6, WireValue::Bytes(dimension)) => {
                     record.keyed = true;
-                    if let (key, 0) = dimension_of(dimension)? {
-                        record.first = Some(key);
+                    if let (key, 0) = parse_dimension(dimension)? {
+                        record.first_index_key = Some(key);
                     }
                 }
-                (7, Part::Number(method)) => record.delete = method as u32 == DELETE,
-                (9, Part::Number(after)) => record.after = Some(after),
-                (10, Part::Bytes(column)) => record.time_column = Some(column),
+                (7, WireValue::Number(method)) => record.delete = method as u32 == DELETE,
+                (9, WireValue::Number(after)) => record.after = Some(after),
+                (10, WireValue::Bytes(column)) => record.time_column = Some(column),
                 (1..=7 | 9 | 10, _) => return None,
                 _ => {}
             }
@@ -70,7 +74,7 @@ impl<'a> Record<'a> {
 /// Reads only the log index, which is near the start of an entry. Returns `None` if the bytes are not an entry.
 pub(crate) fn log_index(mut rest: &[u8]) -> Option<u64> {
     loop {
-        if let (2, Part::Number(index)) = field(&mut rest)? {
+        if let (2, WireValue::Number(index)) = field(&mut rest)? {
             return (index > 0).then_some(index);
         }
     }
@@ -81,7 +85,7 @@ pub(crate) fn is_delete(mut rest: &[u8]) -> bool {
     let mut delete = false;
     while !rest.is_empty() {
         match field(&mut rest) {
-            Some((7, Part::Number(method))) => delete = method as u32 == DELETE,
+            Some((7, WireValue::Number(method))) => delete = method as u32 == DELETE,
             Some(_) => {}
             None => return false,
         }
@@ -90,12 +94,12 @@ pub(crate) fn is_delete(mut rest: &[u8]) -> bool {
 }
 
 /// Parses a dimension into its key and index number.
-fn dimension_of(mut rest: &[u8]) -> Option<(&[u8], u32)> {
+fn parse_dimension(mut rest: &[u8]) -> Option<(&[u8], u32)> {
     let (mut key, mut index) = (&[][..], 0);
     while !rest.is_empty() {
         match field(&mut rest)? {
-            (1, Part::Bytes(bytes)) => key = bytes,
-            (2, Part::Number(number)) => index = number as u32,
+            (1, WireValue::Bytes(bytes)) => key = bytes,
+            (2, WireValue::Number(number)) => index = number as u32,
             (1 | 2, _) => return None,
             _ => {}
         }
@@ -103,23 +107,23 @@ fn dimension_of(mut rest: &[u8]) -> Option<(&[u8], u32)> {
     Some((key, index))
 }
 
-enum Part<'a> {
+enum WireValue<'a> {
     Number(u64),
     Bytes(&'a [u8]),
     Fixed,
 }
 
 #[inline(always)]
-fn field<'a>(rest: &mut &'a [u8]) -> Option<(u64, Part<'a>)> {
+fn field<'a>(rest: &mut &'a [u8]) -> Option<(u64, WireValue<'a>)> {
     let tag = varint(rest)?;
     let part = match tag & 7 {
-        0 => Part::Number(varint(rest)?),
-        1 => take(rest, 8).map(|_| Part::Fixed)?,
+        0 => WireValue::Number(varint(rest)?),
+        1 => take(rest, 8).map(|_| WireValue::Fixed)?,
         2 => {
             let len = usize::try_from(varint(rest)?).ok()?;
-            Part::Bytes(take(rest, len)?)
+            WireValue::Bytes(take(rest, len)?)
         }
-        5 => take(rest, 4).map(|_| Part::Fixed)?,
+        5 => take(rest, 4).map(|_| WireValue::Fixed)?,
         _ => return None,
     };
     (tag >> 3 > 0).then_some((tag >> 3, part))
@@ -161,7 +165,7 @@ mod tests {
     use crate::entry::{Dimension, Entry};
 
     #[test]
-    fn it_agrees_with_the_whole_message() {
+    fn parser_agrees_with_prost() {
         let dimension = |key: &'static str, index| Dimension { key: key.into(), index };
         let entry = Entry {
             term: 3,
@@ -179,7 +183,10 @@ mod tests {
         assert_eq!((record.term, record.log_index, record.delete), (3, u64::MAX, true));
         assert_eq!((record.key, record.value), (&b"k"[..], &[7; 300][..]));
         assert_eq!((record.time, record.after), (entry.time, Some(0)));
-        assert_eq!((record.time_column, record.first), (Some(&b"at"[..]), Some(&b"a"[..])));
+        assert_eq!(
+            (record.time_column, record.first_index_key),
+            (Some(&b"at"[..]), Some(&b"a"[..]))
+        );
         assert!(record.keyed);
         assert_eq!((log_index(&bytes), is_delete(&bytes)), (Some(u64::MAX), true));
         assert!(!is_delete(&Entry { method: Some(1), ..entry }.encode_to_vec()));

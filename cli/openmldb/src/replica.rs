@@ -2,12 +2,12 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::files::{Files, LogPosition};
-use crate::problem::{OddEnd, Problem};
+use crate::files::{LogPosition, ReplicaFiles};
+use crate::problem::{IrregularTail, Problem};
 
 /// A replica of a partition on disk.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Copy {
+pub struct ReplicaSummary {
     /// The replica's directory.
     pub dir: PathBuf,
     /// The partition.
@@ -22,30 +22,30 @@ pub struct Copy {
     /// those found while reading.
     pub problems: Vec<Problem>,
     /// A sign that later entries may be missing, although a killed or restarted tablet leaves the same sign.
-    pub odd_end: Option<OddEnd>,
+    pub irregular_tail: Option<IrregularTail>,
 }
 
-impl Copy {
+impl ReplicaSummary {
     /// Returns the [fingerprint](crate::entry::Entry::fingerprint) of the last entry, unless a snapshot has dropped
     /// that entry.
     #[must_use]
     pub fn last_fingerprint(&self) -> Option<u64> {
-        Files::find(&self.dir, self.pid).entry_at(self.last).map(|entry| entry.fingerprint)
+        ReplicaFiles::find(&self.dir, self.pid).entry_at(self.last).map(|entry| entry.fingerprint)
     }
 }
 
-pub(crate) fn copy(dir: &Path, pid: u32) -> Copy {
-    let files = Files::find(dir, pid);
+pub(crate) fn summarize_replica(dir: &Path, pid: u32) -> ReplicaSummary {
+    let files = ReplicaFiles::find(dir, pid);
     let LogPosition { term, log_index: last } = files.last();
     let bytes = files.binlogs.iter().chain(&files.snapshot).map(|file| file.len).sum();
-    let gap = files.gap();
-    Copy {
+    let gap = files.find_gap();
+    ReplicaSummary {
         dir: dir.into(),
         pid,
         term,
         last,
         bytes,
-        odd_end: files.odd_end(),
+        irregular_tail: files.irregular_tail(),
         problems: files.problems.into_iter().chain(gap).collect(),
     }
 }

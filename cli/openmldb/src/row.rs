@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::schema::{Column, Kind};
+use crate::schema::{Column, DataType};
 
 /// A row.
 #[derive(Clone, Debug, PartialEq)]
@@ -11,7 +11,7 @@ pub struct Row {
     pub log_index: u64,
     /// The insertion time in milliseconds since 1970 UTC, by the client's clock. Releases up to 0.3 wrote 0 if an index
     /// had a time column.
-    pub put: u64,
+    pub inserted_at: u64,
     /// The key, in tables without columns.
     pub key: Bytes,
     /// The value, in tables without columns.
@@ -66,13 +66,13 @@ pub enum RowError {
     Compressed,
 }
 
-const FORMAT: u8 = 1;
-const HEADER: usize = 6;
+const FORMAT_VERSION: u8 = 1;
+const HEADER_BYTES: usize = 6;
 
 /// Returns the schema version with which a row was written.
 pub(crate) fn version(row: &[u8]) -> Result<u8, RowError> {
     match row {
-        [FORMAT, version, ..] => Ok(*version),
+        [FORMAT_VERSION, version, ..] => Ok(*version),
         _ => Err(RowError::Bytes),
     }
 }
@@ -83,13 +83,13 @@ pub(crate) fn decode(
     count: usize,
     row: &Bytes,
 ) -> Result<Vec<Value>, RowError> {
-    let size = row.get(2..HEADER).and_then(|b| b.try_into().ok()).map(u32::from_le_bytes);
+    let size = row.get(2..HEADER_BYTES).and_then(|b| b.try_into().ok()).map(u32::from_le_bytes);
     if size.map(|size| size as usize) != Some(row.len()) {
         return Err(RowError::Bytes);
     }
     let known = columns.get(..count).ok_or(RowError::Bytes)?;
-    let mut at = HEADER + count.div_ceil(8);
-    let nulls = row.get(HEADER..at).ok_or(RowError::Bytes)?;
+    let mut at = HEADER_BYTES + count.div_ceil(8);
+    let nulls = row.get(HEADER_BYTES..at).ok_or(RowError::Bytes)?;
     let null = |column: usize| nulls[column / 8] >> (column % 8) & 1 == 1;
     let mut values = Vec::with_capacity(columns.len());
     let mut texts = 0;
@@ -100,14 +100,14 @@ pub(crate) fn decode(
             bytes
         };
         let value = match column.kind {
-            Kind::Bool => Value::Bool(bytes(1)? != [0]),
-            Kind::SmallInt => Value::SmallInt(i16::from_le_bytes(array(bytes(2)?)?)),
-            Kind::Int => Value::Int(i32::from_le_bytes(array(bytes(4)?)?)),
-            Kind::BigInt => Value::BigInt(i64::from_le_bytes(array(bytes(8)?)?)),
-            Kind::Float => Value::Float(f32::from_le_bytes(array(bytes(4)?)?)),
-            Kind::Double => Value::Double(f64::from_le_bytes(array(bytes(8)?)?)),
-            Kind::Timestamp => Value::Timestamp(i64::from_le_bytes(array(bytes(8)?)?)),
-            Kind::Date => {
+            DataType::Bool => Value::Bool(bytes(1)? != [0]),
+            DataType::SmallInt => Value::SmallInt(i16::from_le_bytes(array(bytes(2)?)?)),
+            DataType::Int => Value::Int(i32::from_le_bytes(array(bytes(4)?)?)),
+            DataType::BigInt => Value::BigInt(i64::from_le_bytes(array(bytes(8)?)?)),
+            DataType::Float => Value::Float(f32::from_le_bytes(array(bytes(4)?)?)),
+            DataType::Double => Value::Double(f64::from_le_bytes(array(bytes(8)?)?)),
+            DataType::Timestamp => Value::Timestamp(i64::from_le_bytes(array(bytes(8)?)?)),
+            DataType::Date => {
                 let date = u32::from_le_bytes(array(bytes(4)?)?);
                 match days(date) {
                     _ if null(number) => Value::Null,
@@ -115,17 +115,17 @@ pub(crate) fn decode(
                     None => return Err(RowError::Date(column.name.clone())),
                 }
             }
-            Kind::Text => {
+            DataType::Text => {
                 texts += 1;
                 Value::Null
             }
-            Kind::Other(_) => return Err(RowError::Bytes),
+            DataType::Other(_) => return Err(RowError::Bytes),
         };
         values.push(if null(number) { Value::Null } else { value });
     }
     if texts > 0 {
-        let places = Places { row, at, width: width(row.len()), texts };
-        let numbers = known.iter().enumerate().filter(|(_, c)| c.kind == Kind::Text);
+        let places = StringOffsets { row, at, width: offset_width(row.len()), texts };
+        let numbers = known.iter().enumerate().filter(|(_, c)| c.kind == DataType::Text);
         for (text, (number, _)) in numbers.enumerate() {
             if !null(number) {
                 values[number] = Value::Text(places.text(text)?);
@@ -143,7 +143,7 @@ fn array<const N: usize>(bytes: &[u8]) -> Result<[u8; N], RowError> {
 }
 
 /// Returns the size in bytes of a string offset in a row of this size.
-pub fn width(row: usize) -> usize {
+pub fn offset_width(row: usize) -> usize {
     match row {
         0..=0xff => 1,
         0x100..=0xffff => 2,
@@ -153,15 +153,15 @@ pub fn width(row: usize) -> usize {
 }
 
 /// The table of string offsets in a row.
-struct Places<'a> {
+struct StringOffsets<'a> {
     row: &'a Bytes,
     at: usize,
     width: usize,
     texts: usize,
 }
 
-impl Places<'_> {
-    fn begin(&self, text: usize) -> Result<usize, RowError> {
+impl StringOffsets<'_> {
+    fn start_offset(&self, text: usize) -> Result<usize, RowError> {
         if text == self.texts {
             return Ok(self.row.len());
         }
@@ -178,7 +178,7 @@ impl Places<'_> {
     }
 
     fn text(&self, text: usize) -> Result<Bytes, RowError> {
-        let (begin, end) = (self.begin(text)?, self.begin(text + 1)?);
+        let (begin, end) = (self.start_offset(text)?, self.start_offset(text + 1)?);
         if begin < self.at + self.texts * self.width || begin > end || end > self.row.len() {
             return Err(RowError::Bytes);
         }

@@ -10,14 +10,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::deletes::{Deletes, MOST};
-use crate::files::Files;
-use crate::log::{Log, Place};
-pub use crate::problem::{Lost, Problem};
+use crate::deletes::{DeleteSet, MAX_DELETES};
+use crate::files::ReplicaFiles;
+use crate::log::{EntrySource, LogReader};
+pub use crate::problem::{LostRange, Problem};
 use crate::record::{self, Record};
-pub use crate::row::{Row, RowError, Value, width};
-use crate::shape::Shape;
-use crate::survey::{Copy, Table};
+pub use crate::row::{Row, RowError, Value, offset_width};
+use crate::shape::RowDecoder;
+use crate::survey::{ReplicaSummary, Table};
 
 /// The reason why a partition cannot be read at all.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -30,39 +30,39 @@ pub enum ReadError {
 
 /// An iterator over the rows of a partition, in insertion order.
 pub struct Rows {
-    log: Log,
-    shape: Arc<Shape>,
+    log: LogReader,
+    shape: Arc<RowDecoder>,
     /// The last entry that the snapshot covers.
     offset: u64,
-    deletes: Deletes,
+    deletes: DeleteSet,
     /// A bitmap of the puts that were deleted in earlier passes. Several passes are needed if there are very many
     /// deletes.
-    gone: Vec<u64>,
+    deleted_puts: Vec<u64>,
     puts: usize,
     /// Whether rows may legitimately be missing from the snapshot, because they expired or a delete without a key
     /// removed them from all indexes. Otherwise, missing rows prove that `MANIFEST` is wrong.
     trusts_snapshot: bool,
     /// Whether the wrong `MANIFEST` has been reported.
-    told: bool,
+    reported_manifest: bool,
     /// The current run of rows that failed to decode with the same error.
-    unread: Option<(Lost, RowError)>,
+    undecodable: Option<(LostRange, RowError)>,
     /// The items to return next.
-    held: VecDeque<Result<Row, Problem>>,
+    pending: VecDeque<Result<Row, Problem>>,
 }
 
 /// Returns the rows of a partition in insertion order.
 ///
 /// # Errors
 /// Returns [`ReadError::Unsupported`] if the table is unsupported.
-pub fn rows(table: &Table, replica: &Copy) -> Result<Rows, ReadError> {
+pub fn rows(table: &Table, replica: &ReplicaSummary) -> Result<Rows, ReadError> {
     match &table.unsupported {
         Some(why) => {
             Err(ReadError::Unsupported(format!("{}.{}", table.db, table.name), why.clone()))
         }
         None => {
-            let mut rows = open(table, &replica.dir, replica.pid, MOST);
+            let mut rows = open(table, &replica.dir, replica.pid, MAX_DELETES);
             let behind = replica.problems.iter().filter(|p| matches!(p, Problem::Behind { .. }));
-            rows.log.tell(behind.cloned());
+            rows.log.add_problems(behind.cloned());
             Ok(rows)
         }
     }
@@ -71,39 +71,39 @@ pub fn rows(table: &Table, replica: &Copy) -> Result<Rows, ReadError> {
 /// Reads the rows of the replica in `dir`, holding at most `max_deletes` deletes in memory. [`rows`] uses a default
 /// limit.
 pub fn open(table: &Table, dir: &Path, pid: u32, max_deletes: usize) -> Rows {
-    let files = Arc::new(Files::find(dir, pid));
-    let shape = Arc::new(Shape::new(table));
-    let (mut deletes, mut deleted_puts) = (Deletes::new(max_deletes), Vec::new());
-    let is_keyless = |(bytes, source): (Bytes, Place)| {
-        source == Place::Covered
+    let files = Arc::new(ReplicaFiles::find(dir, pid));
+    let shape = Arc::new(RowDecoder::new(table));
+    let (mut deletes, mut deleted_puts) = (DeleteSet::new(max_deletes), Vec::new());
+    let is_keyless = |(bytes, source): (Bytes, EntrySource)| {
+        source == EntrySource::Covered
             && record::is_delete(&bytes)
             && Record::parse(&bytes).is_some_and(|record| !record.keyed)
     };
-    let covered = Log::binlog(Arc::clone(&files)).flatten();
-    let mut covered = covered.take_while(|(_, source)| *source != Place::Binlog);
+    let covered = LogReader::binlog_only(Arc::clone(&files)).flatten();
+    let mut covered = covered.take_while(|(_, source)| *source != EntrySource::Binlog);
     let trusts = !shape.forever || covered.any(is_keyless);
-    for (bytes, _) in Log::binlog(Arc::clone(&files)).flatten() {
+    for (bytes, _) in LogReader::binlog_only(Arc::clone(&files)).flatten() {
         if !record::is_delete(&bytes) {
             continue;
         }
         let Some(record) = Record::parse(&bytes) else { continue };
-        if !shape.delete(&record, &mut deletes) {
-            let full = std::mem::replace(&mut deletes, Deletes::new(max_deletes));
+        if !shape.collect_delete(&record, &mut deletes) {
+            let full = std::mem::replace(&mut deletes, DeleteSet::new(max_deletes));
             let mut rows = Rows::new(&files, &shape, full, deleted_puts, trusts);
-            rows.mark();
-            deleted_puts = rows.gone;
+            rows.mark_deleted_puts();
+            deleted_puts = rows.deleted_puts;
         }
     }
     Rows::new(&files, &shape, deletes, deleted_puts, trusts)
 }
 
 /// Returns the entries of the live rows, which a new snapshot would contain.
-pub fn standing(table: &Table, dir: &Path, pid: u32) -> impl Iterator<Item = Bytes> {
-    let mut rows = open(table, dir, pid, MOST);
+pub fn live_entries(table: &Table, dir: &Path, pid: u32) -> impl Iterator<Item = Bytes> {
+    let mut rows = open(table, dir, pid, MAX_DELETES);
     std::iter::from_fn(move || {
         loop {
             if let Ok((bytes, source)) = rows.log.next()?
-                && let Fate::Stands(_) = rows.fate(&bytes, source)
+                && let EntryEffect::Live(_) = rows.classify(&bytes, source)
             {
                 return Some(bytes);
             }
@@ -114,97 +114,104 @@ pub fn standing(table: &Table, dir: &Path, pid: u32) -> impl Iterator<Item = Byt
 impl Rows {
     /// Returns whether the deletes exceeded the limit of [`open`], so that they were applied in several passes.
     pub fn needed_several_passes(&self) -> bool {
-        !self.gone.is_empty()
+        !self.deleted_puts.is_empty()
     }
 
     fn new(
-        files: &Arc<Files>,
-        shape: &Arc<Shape>,
-        mut deletes: Deletes,
+        files: &Arc<ReplicaFiles>,
+        shape: &Arc<RowDecoder>,
+        mut deletes: DeleteSet,
         deleted_puts: Vec<u64>,
         trusts_snapshot: bool,
     ) -> Self {
         deletes.finish();
-        let (log, shape, offset) = (Log::new(Arc::clone(files)), Arc::clone(shape), files.offset());
+        let (log, shape, offset) =
+            (LogReader::new(Arc::clone(files)), Arc::clone(shape), files.snapshot_offset());
         let (unread, held) = (None, VecDeque::new());
         Self {
             log,
             shape,
             offset,
             deletes,
-            gone: deleted_puts,
+            deleted_puts,
             puts: 0,
             trusts_snapshot,
-            told: false,
-            unread,
-            held,
+            reported_manifest: false,
+            undecodable: unread,
+            pending: held,
         }
     }
 
     /// Runs one pass that records which puts the current deletes remove.
-    fn mark(&mut self) {
+    fn mark_deleted_puts(&mut self) {
         while let Some(found) = self.log.next() {
             let Ok((bytes, source)) = found else { continue };
-            if let Fate::Gone = self.fate(&bytes, source) {
+            if let EntryEffect::Deleted = self.classify(&bytes, source) {
                 let put = self.puts - 1;
-                if self.gone.len() <= put / 64 {
-                    self.gone.resize(put / 64 + 1, 0);
+                if self.deleted_puts.len() <= put / 64 {
+                    self.deleted_puts.resize(put / 64 + 1, 0);
                 }
-                self.gone[put / 64] |= 1 << (put % 64);
+                self.deleted_puts[put / 64] |= 1 << (put % 64);
             }
         }
     }
 
     /// Records an undecodable row. A run of rows with the same error is reported once.
-    fn lost(&mut self, log_index: u64, error: RowError) {
-        match &mut self.unread {
+    fn note_undecodable(&mut self, log_index: u64, error: RowError) {
+        match &mut self.undecodable {
             Some((lost, reason)) if *reason == error => lost.last = Some(log_index),
             _ => {
-                self.tell_unread();
-                self.unread = Some((Lost::new(log_index, log_index), error));
+                self.report_undecodable();
+                self.undecodable = Some((LostRange::new(log_index, log_index), error));
             }
         }
     }
 
-    fn tell_unread(&mut self) {
-        let problem = self.unread.take().map(|(lost, why)| Err(self.log.rows_problem(lost, why)));
-        self.held.extend(problem);
+    fn report_undecodable(&mut self) {
+        let problem =
+            self.undecodable.take().map(|(lost, why)| Err(self.log.rows_problem(lost, why)));
+        self.pending.extend(problem);
     }
 
-    fn fate(&mut self, bytes: &Bytes, source: Place) -> Fate {
+    fn classify(&mut self, bytes: &Bytes, source: EntrySource) -> EntryEffect {
         let Some(record) = Record::parse(bytes) else {
             let log_index = record::log_index(bytes).unwrap_or(0);
-            return Fate::Lost(log_index, RowError::Entry);
+            return EntryEffect::Lost(log_index, RowError::Entry);
         };
         let Some(key) = self.shape.key(&record).filter(|_| !record.delete) else {
-            return Fate::Other;
+            return EntryEffect::Other;
         };
-        if source == Place::Covered && self.trusts_snapshot {
-            return Fate::Other;
+        if source == EntrySource::Covered && self.trusts_snapshot {
+            return EntryEffect::Other;
         }
         let put = self.puts;
         self.puts += 1;
-        if self.gone.get(put / 64).is_some_and(|bits| bits >> (put % 64) & 1 == 1) {
-            return Fate::Gone;
+        if self.deleted_puts.get(put / 64).is_some_and(|bits| bits >> (put % 64) & 1 == 1) {
+            return EntryEffect::Deleted;
         }
         let log_index = record.log_index;
         // The snapshot already reflects all deletes up to its offset, so only later ones apply.
-        let since = if source == Place::Snapshot { self.offset.max(log_index) } else { log_index };
+        let since =
+            if source == EntrySource::Snapshot { self.offset.max(log_index) } else { log_index };
         match self.shape.row(bytes, &record) {
-            Ok(row) if self.deletes.hits(key, || self.shape.time(&row), since) => Fate::Gone,
-            Ok(row) => Fate::Stands(row),
-            Err(_) if self.deletes.hits(key, || record.time.unwrap_or(0), since) => Fate::Gone,
-            Err(why) => Fate::Lost(log_index, why),
+            Ok(row) if self.deletes.is_deleted(key, || self.shape.time(&row), since) => {
+                EntryEffect::Deleted
+            }
+            Ok(row) => EntryEffect::Live(row),
+            Err(_) if self.deletes.is_deleted(key, || record.time.unwrap_or(0), since) => {
+                EntryEffect::Deleted
+            }
+            Err(why) => EntryEffect::Lost(log_index, why),
         }
     }
 }
 
 /// The effect of an entry on the rows.
-enum Fate {
+enum EntryEffect {
     /// The entry puts no row in the first index.
     Other,
-    Gone,
-    Stands(Row),
+    Deleted,
+    Live(Row),
     Lost(u64, RowError),
 }
 
@@ -213,24 +220,24 @@ impl Iterator for Rows {
 
     fn next(&mut self) -> Option<Self::Item> {
         loop {
-            if let Some(held) = self.held.pop_front() {
+            if let Some(held) = self.pending.pop_front() {
                 return Some(held);
             }
             let next = match self.log.next() {
-                Some(Ok((bytes, source))) => match self.fate(&bytes, source) {
-                    Fate::Other | Fate::Gone => continue,
-                    Fate::Lost(log_index, why) => {
-                        self.lost(log_index, why);
+                Some(Ok((bytes, source))) => match self.classify(&bytes, source) {
+                    EntryEffect::Other | EntryEffect::Deleted => continue,
+                    EntryEffect::Lost(log_index, why) => {
+                        self.note_undecodable(log_index, why);
                         continue;
                     }
-                    Fate::Stands(row) => {
-                        if source == Place::Covered && !self.told {
-                            self.told = true;
+                    EntryEffect::Live(row) => {
+                        if source == EntrySource::Covered && !self.reported_manifest {
+                            self.reported_manifest = true;
                             let why = format!(
                                 "that lacks entry {}, which was never deleted",
                                 row.log_index
                             );
-                            self.held.push_back(Err(self.log.wrong_offset(why)));
+                            self.pending.push_back(Err(self.log.offset_problem(why)));
                         }
                         Some(Ok(row))
                     }
@@ -238,11 +245,11 @@ impl Iterator for Rows {
                 Some(Err(problem)) => Some(Err(problem)),
                 None => None,
             };
-            if self.unread.is_none() && self.held.is_empty() {
+            if self.undecodable.is_none() && self.pending.is_empty() {
                 return next;
             }
-            self.tell_unread();
-            self.held.extend(next);
+            self.report_undecodable();
+            self.pending.extend(next);
         }
     }
 }

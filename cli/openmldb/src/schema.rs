@@ -6,7 +6,7 @@ pub struct Column {
     /// The name.
     pub name: String,
     /// The type.
-    pub kind: Kind,
+    pub kind: DataType,
     /// Whether the column is `NOT NULL`.
     pub not_null: bool,
 }
@@ -14,7 +14,7 @@ pub struct Column {
 /// The type of a column.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs)] // the variants are named after the SQL types
-pub enum Kind {
+pub enum DataType {
     Bool,
     SmallInt,
     Int,

@@ -2,13 +2,13 @@
 
 use bytes::Bytes;
 
-use crate::deletes::Deletes;
+use crate::deletes::DeleteSet;
 use crate::record::Record;
 use crate::row::{self, Row, RowError, Value};
 use crate::schema::Column;
 use crate::table::Table;
 
-pub(crate) struct Shape {
+pub(crate) struct RowDecoder {
     columns: Vec<Column>,
     /// The number of columns in each schema version.
     counts: Vec<Option<usize>>,
@@ -20,7 +20,7 @@ pub(crate) struct Shape {
     pub(crate) forever: bool,
 }
 
-impl Shape {
+impl RowDecoder {
     pub(crate) fn new(table: &Table) -> Self {
         let mut counts = vec![None; 256];
         counts[1] = Some(table.first_columns);
@@ -43,7 +43,7 @@ impl Shape {
 
     /// Creates a decoder for a table whose first index has no time column.
     #[cfg(any(test, feature = "fuzz"))]
-    pub(crate) fn of_columns(columns: Vec<Column>, compressed: bool) -> Self {
+    pub(crate) fn from_columns(columns: Vec<Column>, compressed: bool) -> Self {
         let counts = vec![Some(columns.len()); 256];
         Self { columns, counts, compressed, time: None, time_at: None, forever: true }
     }
@@ -51,11 +51,11 @@ impl Shape {
     /// Returns the key in the first index, or `None` if the entry is not in that index.
     pub(crate) fn key<'a>(&self, record: &Record<'a>) -> Option<&'a [u8]> {
         let is_schemaless = self.columns.is_empty() && !record.keyed;
-        if is_schemaless { Some(record.key) } else { record.first }
+        if is_schemaless { Some(record.key) } else { record.first_index_key }
     }
 
-    /// Adds a delete if it affects the first index. Returns `false` if the set is full; see [`Deletes::add`].
-    pub(crate) fn delete(&self, record: &Record<'_>, deletes: &mut Deletes) -> bool {
+    /// Adds a delete if it affects the first index. Returns `false` if the set is full; see [`DeleteSet::add`].
+    pub(crate) fn collect_delete(&self, record: &Record<'_>, deletes: &mut DeleteSet) -> bool {
         let from = record.after.map_or(Some(0), |after| after.checked_add(1));
         let (Some(from), until) = (from, record.time.unwrap_or(u64::MAX)) else { return true };
         let key = self.key(record);
@@ -73,16 +73,19 @@ impl Shape {
         match self.time_at.and_then(|at| row.values.get(at)) {
             Some(Value::BigInt(time) | Value::Timestamp(time)) => time.cast_unsigned(),
             Some(_) => 0,
-            None => row.put,
+            None => row.inserted_at,
         }
     }
 
     pub(crate) fn row(&self, bytes: &Bytes, record: &Record<'_>) -> Result<Row, RowError> {
-        let value =
-            if self.compressed { unpack(record.value)? } else { bytes.slice_ref(record.value) };
+        let value = if self.compressed {
+            decompress_snappy(record.value)?
+        } else {
+            bytes.slice_ref(record.value)
+        };
         let mut row = Row {
             log_index: record.log_index,
-            put: record.time.unwrap_or(0),
+            inserted_at: record.time.unwrap_or(0),
             key: Bytes::new(),
             value: Bytes::new(),
             values: Vec::new(),
@@ -99,7 +102,7 @@ impl Shape {
 }
 
 /// Decompresses Snappy data. The claimed size is checked first, since 3 bytes expand to at most 64.
-fn unpack(packed: &[u8]) -> Result<Bytes, RowError> {
+fn decompress_snappy(packed: &[u8]) -> Result<Bytes, RowError> {
     let len = snap::raw::decompress_len(packed).map_err(|_| RowError::Compressed)?;
     if len > packed.len().saturating_mul(32) {
         return Err(RowError::Compressed);

@@ -11,12 +11,12 @@ use crate::files;
 use crate::find::{self, FoundPartitions};
 pub use crate::find::{Skipped, SurveyError};
 use crate::gather;
-pub use crate::history::PassedOver;
-use crate::meta::{Meta, MetaError};
-pub use crate::partition::Part;
-pub use crate::problem::OddEnd;
-pub use crate::replica::Copy;
-pub use crate::schema::{Column, Index, Kind, SchemaVersion, Ttl, TtlKind};
+pub use crate::history::SkippedReplica;
+use crate::meta::{MetaError, TableMeta};
+pub use crate::partition::FoundPartition;
+pub use crate::problem::IrregularTail;
+pub use crate::replica::ReplicaSummary;
+pub use crate::schema::{Column, DataType, Index, SchemaVersion, Ttl, TtlKind};
 pub use crate::table::Table;
 
 /// The contents of the surveyed directories.
@@ -35,7 +35,7 @@ pub struct Survey {
 /// # Errors
 /// Returns [`SurveyError::Io`] if one of the paths cannot be read.
 pub fn survey(roots: &[PathBuf]) -> Result<Survey, SurveyError> {
-    let FoundPartitions { partitions, mut skipped } = find::partitions(roots)?;
+    let FoundPartitions { partitions, mut skipped } = find::find_partitions(roots)?;
     let mut tables: BTreeMap<u32, Vec<gather::FoundReplica>> = BTreeMap::new();
     for (path, PartitionId { tid, pid }) in partitions {
         let file = path.join("table_meta.txt");
@@ -61,8 +61,8 @@ pub fn survey(roots: &[PathBuf]) -> Result<Survey, SurveyError> {
     // Table ids only increase. If two tables have the same name, the older one was dropped while its tablet was down.
     let mut found = BTreeMap::new();
     for (tid, copies) in tables {
-        for copies in gather::separate(copies) {
-            let Some(table) = gather::table(tid, &copies, &mut skipped) else { continue };
+        for copies in gather::group_by_table(copies) {
+            let Some(table) = gather::assemble_table(tid, &copies, &mut skipped) else { continue };
             let Some(old) = found.insert((table.db.clone(), table.name.clone()), table) else {
                 continue;
             };
@@ -70,13 +70,13 @@ pub fn survey(roots: &[PathBuf]) -> Result<Survey, SurveyError> {
                 "table {} was dropped and created again as number {tid}; to read number {}, name only its directories",
                 old.name, old.tid
             );
-            let dirs = old.parts.into_iter().flat_map(|part| part.copies);
+            let dirs = old.parts.into_iter().flat_map(|part| part.replicas);
             skipped.extend(dirs.map(|copy| Skipped { path: copy.dir, reason: reason.clone() }));
         }
     }
     Ok(Survey { tables: found.into_values().collect(), skipped, undescribed })
 }
 
-fn read_meta(file: &Path) -> Result<Meta, MetaError> {
-    Meta::parse(&files::read(file)?.ok_or(MetaError::Missing)?)
+fn read_meta(file: &Path) -> Result<TableMeta, MetaError> {
+    TableMeta::parse(&files::read_text_file(file)?.ok_or(MetaError::Missing)?)
 }

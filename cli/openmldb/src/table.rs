@@ -1,6 +1,6 @@
 //! The definition of an OpenMLDB table, with the replicas of its partitions that were found on disk.
 
-use crate::partition::Part;
+use crate::partition::FoundPartition;
 use crate::schema::{Column, Index, SchemaVersion};
 
 /// A table, as described by the metadata of its replicas.
@@ -31,7 +31,7 @@ pub struct Table {
     /// The reason why the rows cannot be read, if the table is unsupported.
     pub unsupported: Option<String>,
     /// All partitions in order, including those without any replica.
-    pub parts: Vec<Part>,
+    pub parts: Vec<FoundPartition>,
     /// Contradictions between the replicas' `table_meta.txt` files, and signs of corruption in them. These files have
     /// no checksums.
     pub differences: Vec<String>,

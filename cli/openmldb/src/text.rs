@@ -4,7 +4,7 @@
 //! * Memory use is a small multiple of the input size, and nesting is bounded.
 
 /// The nesting limit. OpenMLDB's messages need a depth of 3.
-const DEEPEST: usize = 32;
+const MAX_DEPTH: usize = 32;
 
 /// An error in parsing a message or in reading one of its fields.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -126,7 +126,7 @@ impl Parser<'_> {
     }
 
     /// Skips whitespace and comments, and returns the next byte without consuming it.
-    fn next(&mut self) -> Option<u8> {
+    fn skip_to_token(&mut self) -> Option<u8> {
         while let Some(byte) = self.peek() {
             if byte == b'#' {
                 while self.peek().is_some_and(|b| b != b'\n') {
@@ -142,20 +142,20 @@ impl Parser<'_> {
     }
 
     /// Consumes `byte` if it comes next, and returns whether it did.
-    fn take(&mut self, byte: u8) -> bool {
-        let found = self.next() == Some(byte);
+    fn consume(&mut self, byte: u8) -> bool {
+        let found = self.skip_to_token() == Some(byte);
         self.at += usize::from(found);
         found
     }
 
     /// Parses fields up to the closing byte `end`, or to the end of the text.
     fn fields(&mut self, end: Option<u8>, depth: usize) -> Result<Message, SyntaxError> {
-        if depth > DEEPEST {
+        if depth > MAX_DEPTH {
             return Err(SyntaxError::TooDeep);
         }
         let mut fields = Vec::new();
         loop {
-            match self.next() {
+            match self.skip_to_token() {
                 None if end.is_none() => return Ok(Message(fields)),
                 None => return Err(SyntaxError::UnclosedMessage),
                 Some(byte) if Some(byte) == end => {
@@ -168,20 +168,20 @@ impl Parser<'_> {
                 }
                 Some(_) => {}
             }
-            let name = if self.take(b'[') {
+            let name = if self.consume(b'[') {
                 let name = self.word()?;
-                if !self.take(b']') {
+                if !self.consume(b']') {
                     return Err(SyntaxError::UnclosedExtension { name });
                 }
                 name
             } else {
                 self.word()?
             };
-            let colon = self.take(b':');
-            if self.take(b'[') {
-                while !self.take(b']') {
+            let colon = self.consume(b':');
+            if self.consume(b'[') {
+                while !self.consume(b']') {
                     fields.push((name.clone(), self.field(true, depth)?));
-                    self.take(b',');
+                    self.consume(b',');
                 }
             } else {
                 let field = self.field(colon, depth)?;
@@ -191,7 +191,7 @@ impl Parser<'_> {
     }
 
     fn field(&mut self, colon: bool, depth: usize) -> Result<Field, SyntaxError> {
-        match self.next() {
+        match self.skip_to_token() {
             Some(b'{') => {
                 self.at += 1;
                 self.fields(Some(b'}'), depth + 1).map(Field::Message)
@@ -203,7 +203,7 @@ impl Parser<'_> {
             _ if !colon => Err(SyntaxError::MissingColon),
             Some(b'"' | b'\'') => {
                 let mut text = Vec::new();
-                while let Some(quote @ (b'"' | b'\'')) = self.next() {
+                while let Some(quote @ (b'"' | b'\'')) = self.skip_to_token() {
                     self.at += 1;
                     self.quoted(quote, &mut text)?;
                 }
@@ -214,7 +214,7 @@ impl Parser<'_> {
     }
 
     fn word(&mut self) -> Result<String, SyntaxError> {
-        self.next();
+        self.skip_to_token();
         let from = self.at;
         let part = |b: u8| b.is_ascii_alphanumeric() || b"_.+-/".contains(&b);
         while self.peek().is_some_and(part) {
@@ -276,7 +276,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_ways_to_write_a_message_and_all_kinds_of_values() {
+    fn parses_all_message_and_value_syntaxes() {
         let text = br#"
             tid: 12, name: "ev" 'en' "ts"; # a comment: {
             part { pid: 0 } part: { pid: 1 } part < pid: 2 >
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_valid_is_an_error_that_names_the_line() {
+    fn syntax_error_names_the_line() {
         for (text, line) in [
             ("a: 1\nb", 2),
             ("a {\n\n", 3),

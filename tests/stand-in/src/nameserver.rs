@@ -11,7 +11,9 @@ use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 
 use stela_openmldb::push::server::{self, Failure, Service};
-use stela_openmldb::push::tables::{NAMESERVER, NOT_LEADER, SHOW_TABLE, Shown, TableInfo};
+use stela_openmldb::push::tables::{
+    NAMESERVER, NOT_LEADER, SHOW_TABLE, ShowTableResponse, TableInfo,
+};
 
 /// A nameserver on a free local port. It stops when it is dropped.
 pub struct Nameserver {
@@ -70,8 +72,10 @@ impl Service for Tables {
                 return Err(Failure::no_method(&method));
             }
             let reply = match tables {
-                Some(tables) => Shown { tables, code: 0, msg: "ok".into() },
-                None => Shown { code: NOT_LEADER, msg: "not leader".into(), tables: vec![] },
+                Some(tables) => ShowTableResponse { tables, code: 0, msg: "ok".into() },
+                None => {
+                    ShowTableResponse { code: NOT_LEADER, msg: "not leader".into(), tables: vec![] }
+                }
             };
             Ok(reply.encode_to_vec())
         }

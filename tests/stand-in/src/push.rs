@@ -9,7 +9,7 @@ use tokio::time::{sleep, timeout};
 use super::tablet::Shared;
 use stela_openmldb::PartitionId;
 use stela_openmldb::push::call::Channel;
-use stela_openmldb::push::messages::{APPEND_ENTRIES, AppendEntries, Appended, code};
+use stela_openmldb::push::messages::{APPEND_ENTRIES, AppendEntries, AppendEntriesResponse, code};
 
 /// The authentication data that a tablet sends when it connects.
 pub(crate) const TABLET: Bytes = Bytes::from_static(b"sdefault");
@@ -52,7 +52,7 @@ struct Sender {
 
 impl Sender {
     /// Retries the request until the replica accepts it.
-    async fn insist(&mut self, request: &AppendEntries) -> Appended {
+    async fn insist(&mut self, request: &AppendEntries) -> AppendEntriesResponse {
         loop {
             let ack_timeout = self.shared.options.patience;
             if let Ok(Some(response)) = timeout(ack_timeout, self.send(request)).await
@@ -64,7 +64,7 @@ impl Sender {
         }
     }
 
-    async fn send(&mut self, request: &AppendEntries) -> Option<Appended> {
+    async fn send(&mut self, request: &AppendEntries) -> Option<AppendEntriesResponse> {
         // The channel is reused only if the call gets a response.
         let mut channel = match self.channel.take() {
             Some(channel) => channel,

@@ -12,8 +12,9 @@ use super::tablet::Shared;
 use stela_openmldb::PartitionId;
 use stela_openmldb::push::call::{Channel, Error};
 use stela_openmldb::push::messages::{
-    CHECK_FILE, CheckFile, Done, GET_MANIFEST, Manifest, PAUSE_SNAPSHOT, Partition,
-    RECOVER_SNAPSHOT, SEND_DATA, SEND_SNAPSHOT, SERVICE, SendData, SendSnapshot, Shown, code,
+    CHECK_FILE, CheckFile, GET_MANIFEST, Manifest, ManifestResponse, PAUSE_SNAPSHOT, Partition,
+    RECOVER_SNAPSHOT, SEND_DATA, SEND_SNAPSHOT, SERVICE, SendData, SendSnapshot, StatusResponse,
+    code,
 };
 use stela_openmldb::push::server::Failure;
 
@@ -36,7 +37,7 @@ impl Shared {
             let partition =
                 partitions.get_mut(&PartitionId { tid, pid }).filter(|partition| partition.leads);
             let Some(partition) = partition else {
-                return Done { code: code::NOT_LEADER, msg: "table is follower".into() }
+                return StatusResponse { code: code::NOT_LEADER, msg: "table is follower".into() }
                     .encode_to_vec();
             };
             let code = match method {
@@ -49,7 +50,8 @@ impl Shared {
                         name: name.to_owned(),
                         count,
                     });
-                    return Shown { code: 0, msg: "ok".into(), manifest }.encode_to_vec();
+                    return ManifestResponse { code: 0, msg: "ok".into(), manifest }
+                        .encode_to_vec();
                 }
                 PAUSE_SNAPSHOT if partition.is_loading => code::NOT_NORMAL,
                 SEND_SNAPSHOT if !partition.paused => code::NOT_PAUSED,
@@ -66,7 +68,7 @@ impl Shared {
                     code::OK
                 }
             };
-            Done { code, msg: String::new() }.encode_to_vec()
+            StatusResponse { code, msg: String::new() }.encode_to_vec()
         }))
     }
 }
@@ -101,12 +103,12 @@ async fn send_file(to: &SendSnapshot, name: &str, bytes: &[u8]) -> Result<(), Er
         let block_size = u32::try_from(block.len()).unwrap_or(u32::MAX);
         let (file_name, dir_name) = (name.to_owned(), String::new());
         let data = SendData { tid, pid, file_name, block_id, block_size, dir_name };
-        done(channel.call_of(SERVICE, SEND_DATA, &data, block).await?)?;
+        done(channel.call_service(SERVICE, SEND_DATA, &data, block).await?)?;
     }
     let (file, size, dir_name) = (name.to_owned(), bytes.len() as u64, String::new());
     done(channel.call(CHECK_FILE, &CheckFile { tid, pid, file, size, dir_name }).await?)
 }
 
-fn done(Done { code, msg: text }: Done) -> Result<(), Error> {
+fn done(StatusResponse { code, msg: text }: StatusResponse) -> Result<(), Error> {
     if code == code::OK { Ok(()) } else { Err(Error::Other { code, text }) }
 }

@@ -19,8 +19,8 @@ use stela_openmldb::PartitionId;
 use stela_openmldb::entry::{DELETE, Dimension, Entry};
 use stela_openmldb::push::call::authentication;
 use stela_openmldb::push::messages::{
-    self, ADD_REPLICA, AppendEntries, DEL_REPLICA, Done, Follower, Followers, GET_FOLLOWERS,
-    GET_STATUS, code,
+    self, ADD_REPLICA, AppendEntries, DEL_REPLICA, Follower, Followers, GET_FOLLOWERS, GET_STATUS,
+    StatusResponse, code,
 };
 use stela_openmldb::push::server::{self, Failure, Service};
 
@@ -321,7 +321,7 @@ impl Service for Shared {
             GET_STATUS => Ok(self.statuses().encode_to_vec()),
             ADD_REPLICA | DEL_REPLICA => {
                 let (code, msg) = self.change(method == ADD_REPLICA, decoded);
-                Ok(Done { code, msg: msg.to_owned() }.encode_to_vec())
+                Ok(StatusResponse { code, msg: msg.to_owned() }.encode_to_vec())
             }
             GET_FOLLOWERS => {
                 Ok(self.followers(PartitionId::new(decoded.tid, decoded.pid)).encode_to_vec())

@@ -8,8 +8,8 @@ use stela_types::route::murmur64;
 use stela_types::row;
 
 /// The number of rows fetched per request.
-const PAGE: u32 = 1000;
-const AT_ONCE: usize = 8;
+const PAGE_ROWS: u32 = 1000;
+const MAX_CONCURRENT_PARTITIONS: usize = 8;
 
 /// A row count and an order-independent checksum.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -20,7 +20,7 @@ pub(super) struct Tally {
 
 /// Returns a row's contribution to the checksum, from its key and time in the first index and its value. The result is
 /// the same whether the row was stored before or after a column was added.
-pub(super) fn sum(table: &TableHandle, key: &[u8], time: u64, value: &[u8]) -> u64 {
+pub(super) fn row_checksum(table: &TableHandle, key: &[u8], time: u64, value: &[u8]) -> u64 {
     let schema = table.schema();
     let first = schema.first_columns();
     let shorter = (schema.columns.len() > first).then(|| {
@@ -34,7 +34,7 @@ pub(super) fn sum(table: &TableHandle, key: &[u8], time: u64, value: &[u8]) -> u
 
 /// Returns the row count of a table without fetching its rows, or `None` if the cluster's format level is too low for
 /// that.
-pub(super) async fn count(table: &TableHandle) -> Result<Option<u64>> {
+pub(super) async fn count_rows(table: &TableHandle) -> Result<Option<u64>> {
     #[derive(serde::Deserialize)]
     struct Counted {
         count: u64,
@@ -47,15 +47,15 @@ pub(super) async fn count(table: &TableHandle) -> Result<Option<u64>> {
 }
 
 /// Reads all stored rows of a table and returns their count and checksum.
-pub(super) async fn stored(client: &Client, table: &TableHandle) -> Result<Tally> {
+pub(super) async fn tally_stored(client: &Client, table: &TableHandle) -> Result<Tally> {
     let partitions = stream::iter(0..table.schema().partition_num).map(|pid| async move {
         let (mut tally, mut cursor) = (Tally::default(), Bytes::new());
         loop {
-            let page = client.traverse(table, pid, table.first_index(), PAGE, cursor).await;
+            let page = client.traverse(table, pid, table.first_index(), PAGE_ROWS, cursor).await;
             let page = page.map_err(|e| anyhow!("partition {pid} cannot be read: {}", e.text))?;
             for (key, time, value) in &page.rows {
                 tally.rows += 1;
-                tally.sum = tally.sum.wrapping_add(sum(table, key, *time, value));
+                tally.sum = tally.sum.wrapping_add(row_checksum(table, key, *time, value));
             }
             match page.next {
                 Some(next) => cursor = next,
@@ -66,5 +66,5 @@ pub(super) async fn stored(client: &Client, table: &TableHandle) -> Result<Tally
     let add = async |all: Tally, one: Tally| {
         Ok(Tally { rows: all.rows + one.rows, sum: all.sum.wrapping_add(one.sum) })
     };
-    partitions.buffer_unordered(AT_ONCE).try_fold(Tally::default(), add).await
+    partitions.buffer_unordered(MAX_CONCURRENT_PARTITIONS).try_fold(Tally::default(), add).await
 }

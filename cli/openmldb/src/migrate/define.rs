@@ -1,6 +1,6 @@
 //! Converts an OpenMLDB table definition to Stela's.
 
-use crate::survey::{self, Kind, TtlKind};
+use crate::survey::{self, DataType, TtlKind};
 use anyhow::{Context as _, Error, Result};
 use stela_types::schema::{self, Column, ColumnType, Index};
 
@@ -20,11 +20,12 @@ pub(super) fn define(table: &survey::Table, name: &str, replicas: u32) -> Result
     };
     let live = || table.indexes.iter().filter(|index| !index.dropped);
     if table.columns.is_empty() {
-        defined.indexes[0].ttl = live().next().map(|index| ttl(&index.ttl)).unwrap_or_default();
+        defined.indexes[0].ttl =
+            live().next().map(|index| convert_ttl(&index.ttl)).unwrap_or_default();
         return defined.check().map(|()| defined).map_err(Error::msg);
     }
     let column = |column: &survey::Column| {
-        let kind = kind(&column.kind).with_context(|| {
+        let kind = convert_type(&column.kind).with_context(|| {
             format!("column {} has a type that is not supported: {:?}", column.name, column.kind)
         })?;
         anyhow::Ok(Column { name: column.name.clone(), kind, not_null: column.not_null })
@@ -33,29 +34,29 @@ pub(super) fn define(table: &survey::Table, name: &str, replicas: u32) -> Result
     let index = |index: &survey::Index| Index {
         columns: index.columns.clone(),
         ts: index.time.clone(),
-        ttl: ttl(&index.ttl),
+        ttl: convert_ttl(&index.ttl),
         ..Index::new(&index.name, &[])
     };
     defined.indexes = live().map(index).collect();
     defined.check().map(|()| defined).map_err(Error::msg)
 }
 
-fn kind(kind: &Kind) -> Option<ColumnType> {
+fn convert_type(kind: &DataType) -> Option<ColumnType> {
     Some(match kind {
-        Kind::Bool => ColumnType::Bool,
-        Kind::SmallInt => ColumnType::SmallInt,
-        Kind::Int => ColumnType::Int,
-        Kind::BigInt => ColumnType::BigInt,
-        Kind::Float => ColumnType::Float,
-        Kind::Double => ColumnType::Double,
-        Kind::Date => ColumnType::Date,
-        Kind::Timestamp => ColumnType::Timestamp,
-        Kind::Text => ColumnType::Varchar,
-        Kind::Other(_) => return None,
+        DataType::Bool => ColumnType::Bool,
+        DataType::SmallInt => ColumnType::SmallInt,
+        DataType::Int => ColumnType::Int,
+        DataType::BigInt => ColumnType::BigInt,
+        DataType::Float => ColumnType::Float,
+        DataType::Double => ColumnType::Double,
+        DataType::Date => ColumnType::Date,
+        DataType::Timestamp => ColumnType::Timestamp,
+        DataType::Text => ColumnType::Varchar,
+        DataType::Other(_) => return None,
     })
 }
 
-fn ttl(ttl: &survey::Ttl) -> schema::Ttl {
+fn convert_ttl(ttl: &survey::Ttl) -> schema::Ttl {
     let kind = match ttl.kind {
         TtlKind::Absolute => schema::TtlKind::Absolute,
         TtlKind::Latest => schema::TtlKind::Latest,

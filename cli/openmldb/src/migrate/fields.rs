@@ -9,13 +9,13 @@ use serde_json::{Map, json};
 use stela_types::row;
 use stela_types::schema;
 
-use super::texts::{self, Other};
+use super::texts::{self, FallbackEncoding};
 
 /// The reason why a row of OpenMLDB cannot be stored in Stela.
 #[derive(Debug, PartialEq, thiserror::Error)]
 pub(super) enum InvalidRow {
-    #[error("column {column} is {}", texts::refusal(*encoding))]
-    Undecodable { column: String, encoding: Other },
+    #[error("column {column} is {}", texts::decode_error_text(*encoding))]
+    Undecodable { column: String, encoding: FallbackEncoding },
     #[error("column {column} is null or negative, and is the time of the first index")]
     MissingTime { column: String },
     #[error(transparent)]
@@ -26,10 +26,10 @@ pub(super) enum InvalidRow {
 ///
 /// # Errors
 /// Fails if a string cannot be decoded.
-pub(super) fn values(
+pub(super) fn convert_values(
     table: &Table,
     row: &Row,
-    fallback: Other,
+    fallback: FallbackEncoding,
 ) -> Result<Vec<row::Value>, InvalidRow> {
     let named = row.values.iter().zip(&table.columns);
     let value = |(value, column): (&Value, &crate::survey::Column)| {
@@ -43,7 +43,7 @@ pub(super) fn values(
             Value::Double(value) => row::Value::Double(*value),
             Value::Date(days) => row::Value::Date(*days),
             Value::Timestamp(ms) => row::Value::Timestamp(*ms),
-            Value::Text(text) => match texts::read(text, fallback) {
+            Value::Text(text) => match texts::decode_text(text, fallback) {
                 Some(text) => row::Value::Varchar(text.into_owned()),
                 None => {
                     return Err(InvalidRow::Undecodable {
@@ -71,7 +71,11 @@ pub(super) fn check_times(to: &schema::Table, values: &[row::Value]) -> Result<(
 }
 
 /// Converts a row to a JSON object with its insertion time and its columns.
-pub(super) fn json(table: &Table, row: &Row, fallback: Other) -> serde_json::Value {
+pub(super) fn row_to_json(
+    table: &Table,
+    row: &Row,
+    fallback: FallbackEncoding,
+) -> serde_json::Value {
     let mut fields = Map::new();
     if table.columns.is_empty() {
         fields.insert("key".into(), text(&row.key, fallback));
@@ -80,17 +84,17 @@ pub(super) fn json(table: &Table, row: &Row, fallback: Other) -> serde_json::Val
     for (value, column) in row.values.iter().zip(&table.columns) {
         fields.insert(column.name.clone(), field(value, fallback));
     }
-    json!({ "put": row.put, "row": fields })
+    json!({ "put": row.inserted_at, "row": fields })
 }
 
-fn text(bytes: &[u8], fallback: Other) -> serde_json::Value {
-    match texts::read(bytes, fallback) {
+fn text(bytes: &[u8], fallback: FallbackEncoding) -> serde_json::Value {
+    match texts::decode_text(bytes, fallback) {
         Some(text) => text.into(),
         None => json!({ "base64": STANDARD.encode(bytes) }),
     }
 }
 
-fn field(value: &Value, fallback: Other) -> serde_json::Value {
+fn field(value: &Value, fallback: FallbackEncoding) -> serde_json::Value {
     let number = |value: f64| match serde_json::Number::from_f64(value) {
         Some(number) => number.into(),
         None => value.to_string().into(),
@@ -122,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_row_without_a_time_in_the_first_index_is_refused() {
+    fn row_without_a_time_in_the_first_index_is_rejected() {
         let column = |name: &str, kind| Column { name: name.into(), kind, not_null: false };
         let timed = Index { ts: Some("at".into()), ..Index::new("second", &["name"]) };
         let mut table = schema::Table {

@@ -14,17 +14,17 @@ use stela_types::schema::{self, Ttl};
 use stela_types::wire;
 
 use super::compare::{self, Tally};
-use super::feed::{Fed, Feed};
-use super::marks::{Mark, Marks, State};
-use super::{PARTLY, Source, best, by_sql, define, name, problems};
+use super::feed::{PartitionImport, PartitionOutcome};
+use super::marks::{CheckpointStore, ImportCheckpoint, MigrationState};
+use super::{EXIT_PARTIAL, Source, best_replica, define, evident_problems, name, sql_export_hint};
 use stela_terminal::of_table::OfCluster;
 
 /// How long a batch is retried before the import fails. It is longer than any failover.
 pub(super) const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
-const AT_ONCE: usize = 4;
-const SHOW: Duration = Duration::from_secs(5);
+const MAX_CONCURRENT_PARTITIONS: usize = 4;
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// The number of problems per table that are reported individually.
-const TOLD: usize = 20;
+const MAX_REPORTED_PROBLEMS: usize = 20;
 
 /// The arguments of `stela openmldb import`.
 #[derive(clap::Args, Clone, Debug)]
@@ -59,7 +59,7 @@ pub struct Args {
 
 pub(super) fn run(args: Args) -> Result<ExitCode> {
     let (tables, may_lack_table) = args.source.tables()?;
-    tables.iter().for_each(super::tell_odd_ends);
+    tables.iter().for_each(super::warn_about_log_tails);
     ensure!(
         args.new_name.is_none() || tables.len() == 1,
         "--as names one table, and there are {}: choose it with --table",
@@ -71,7 +71,7 @@ pub(super) fn run(args: Args) -> Result<ExitCode> {
 
 async fn import(args: Args, tables: Vec<Table>, may_lack_table: bool) -> Result<ExitCode> {
     let client = Client::connect(Options { timeout: RETRY_TIMEOUT, ..args.at.options() }).await?;
-    let marks = Marks::open(&client).await?;
+    let marks = CheckpointStore::open(&client).await?;
     let (mut failed, mut is_partial) = (
         false,
         may_lack_table
@@ -82,13 +82,19 @@ async fn import(args: Args, tables: Vec<Table>, may_lack_table: bool) -> Result<
         if let Some(why) = &table.unsupported {
             stela_terminal::complain(&format!(
                 "{source_name} is left out: {why}: {}",
-                by_sql(&table)
+                sql_export_hint(&table)
             ));
             is_partial = true;
             continue;
         }
         let (args, client, marks) = (&args, &client, &marks);
-        let one = One { args, client, marks, table: Arc::new(table), then: State::Complete };
+        let one = TableImport {
+            args,
+            client,
+            marks,
+            table: Arc::new(table),
+            final_state: MigrationState::Complete,
+        };
         let done = match one.define().await {
             Ok(defined) => one.import(&defined).await,
             Err(error) => Err(error),
@@ -108,28 +114,28 @@ async fn import(args: Args, tables: Vec<Table>, may_lack_table: bool) -> Result<
             }
         }
     }
-    match marks.end().await {
+    match marks.drop_if_complete().await {
         Err(error) if !failed => return Err(error),
         _ => {} // the cause was already reported
     }
     Ok(match (failed, is_partial) {
         (true, _) => ExitCode::FAILURE,
-        (false, true) => PARTLY.into(),
+        (false, true) => EXIT_PARTIAL.into(),
         (false, false) => ExitCode::SUCCESS,
     })
 }
 
 /// The import of one table.
-pub(super) struct One<'a> {
+pub(super) struct TableImport<'a> {
     pub(super) args: &'a Args,
     pub(super) client: &'a Client,
-    pub(super) marks: &'a Marks,
+    pub(super) marks: &'a CheckpointStore,
     pub(super) table: Arc<Table>,
     /// The state that the table gets once all rows are stored.
-    pub(super) then: State,
+    pub(super) final_state: MigrationState,
 }
 
-impl One<'_> {
+impl TableImport<'_> {
     /// Returns the definition that the table will have in Stela.
     pub(super) async fn define(&self) -> Result<schema::Table> {
         let tablets = self.client.tablets().await?.iter().filter(|tablet| tablet.online).count();
@@ -148,7 +154,7 @@ impl One<'_> {
 
     /// Imports the table. Returns `true` if no rows were lost.
     pub(super) async fn import(&self, defined: &schema::Table) -> Result<bool> {
-        let (known, to) = (problems(&self.table), defined.full_name());
+        let (known, to) = (evident_problems(&self.table), defined.full_name());
         if let Some(first) = known.first().filter(|_| !self.args.skip_corrupt) {
             let more = match known.len() {
                 1 => String::new(),
@@ -156,22 +162,22 @@ impl One<'_> {
             };
             bail!("{first}{more}; --skip-corrupt imports the other rows");
         }
-        if self.state(defined).await? == Some(State::Complete) {
+        if self.state(defined).await? == Some(MigrationState::Complete) {
             let tid = self.client.table(&defined.db, &defined.name).await?.tid();
-            for copy in self.table.parts.iter().filter_map(best) {
-                let mark = self.marks.mark(tid, copy.pid).await?.unwrap_or_default();
+            for copy in self.table.parts.iter().filter_map(best_replica) {
+                let mark = self.marks.import_checkpoint(tid, copy.pid).await?.unwrap_or_default();
                 ensure!(
-                    mark.copy == Mark::name_of(&self.table, copy),
+                    mark.copy == ImportCheckpoint::replica_id(&self.table, copy),
                     "table {to} was imported from other files: drop it, or give another name with --as"
                 );
             }
             stela_terminal::say(&format!("{to}: it is complete already\n"));
             return Ok(known.is_empty());
         }
-        let handle = self.create(defined, State::Begun).await?;
+        let handle = self.create(defined, MigrationState::Begun).await?;
         let started = Instant::now();
-        let (read, refused, mut found) = self.feed(&handle).await?;
-        let stored = compare::stored(self.client, &handle).await?;
+        let (read, refused, mut found) = self.import_partitions(&handle).await?;
+        let stored = compare::tally_stored(self.client, &handle).await?;
         ensure!(
             stored == read,
             "{} rows were read and {} are stored, or they differ: drop table {to}, and import it again",
@@ -181,20 +187,20 @@ impl One<'_> {
         if !self.args.keep_expired {
             self.set_ttls(defined).await?;
         }
-        self.marks.set_state(&to, self.then).await?;
+        self.marks.set_state(&to, self.final_state).await?;
         found.retain(|problem| !known.contains(problem));
         let lost: Vec<&String> = known.iter().chain(&found).collect();
         lost.iter()
-            .take(TOLD)
+            .take(MAX_REPORTED_PROBLEMS)
             .for_each(|problem| stela_terminal::tell(&format!("{to}: {problem}")));
-        if lost.len() > TOLD {
-            stela_terminal::tell(&format!("{to}: {} more", lost.len() - TOLD));
+        if lost.len() > MAX_REPORTED_PROBLEMS {
+            stela_terminal::tell(&format!("{to}: {} more", lost.len() - MAX_REPORTED_PROBLEMS));
         }
         let state = match (lost.is_empty(), refused) {
             (true, 0) if super::is_ambiguous(&self.table) => {
                 "from one of several diverged copies".to_owned()
             }
-            (true, 0) if self.then == State::Follows => "from its files".to_owned(),
+            (true, 0) if self.final_state == MigrationState::Follows => "from its files".to_owned(),
             (true, 0) => "complete".to_owned(),
             (_, 0) => "what is left of it".to_owned(),
             (_, refused) => format!("and {refused} were not taken"),
@@ -210,7 +216,7 @@ impl One<'_> {
     }
 
     /// Returns the migration state of the table, or `None` if it does not exist or was not created by a migration.
-    pub(super) async fn state(&self, defined: &schema::Table) -> Result<Option<State>> {
+    pub(super) async fn state(&self, defined: &schema::Table) -> Result<Option<MigrationState>> {
         match self.client.table(&defined.db, &defined.name).await {
             Ok(_) => self.marks.state(&defined.full_name()).await,
             Err(e) if matches!(e.code, Code::TableNotFound | Code::DatabaseNotFound) => Ok(None),
@@ -222,7 +228,7 @@ impl One<'_> {
     pub(super) async fn create(
         &self,
         defined: &schema::Table,
-        as_state: State,
+        as_state: MigrationState,
     ) -> Result<Arc<TableHandle>> {
         let (db, to) = (&defined.db, defined.full_name());
         let state = self.marks.state(&to).await?;
@@ -246,40 +252,45 @@ impl One<'_> {
         }
         self.marks.set_state(&to, as_state).await?;
         self.client.admin().create(&without_ttl).await?;
-        super::tell_defaults(&self.table);
+        super::warn_about_defaults(&self.table);
         let handle = self.client.table(db, &defined.name).await?;
         self.marks.set_indexes(handle.tid(), defined).await?;
         Ok(handle)
     }
 
     /// Imports all partitions. Returns the tally of the accepted rows, the number of rejected rows, and the problems.
-    async fn feed(&self, to: &Arc<TableHandle>) -> Result<(Tally, u64, Vec<String>)> {
-        let copies: Vec<_> = self.table.parts.iter().filter_map(best).collect();
-        let feeds: Vec<Feed> = copies
+    async fn import_partitions(&self, to: &Arc<TableHandle>) -> Result<(Tally, u64, Vec<String>)> {
+        let copies: Vec<_> = self.table.parts.iter().filter_map(best_replica).collect();
+        let feeds: Vec<PartitionImport> = copies
             .iter()
-            .map(|copy| Feed {
+            .map(|copy| PartitionImport {
                 client: self.client.clone(),
-                to: to.clone(),
+                target: to.clone(),
                 marks: self.marks.clone(),
                 table: self.table.clone(),
-                copy: (*copy).clone(),
+                replica: (*copy).clone(),
                 encoding: self.args.source.wanted.encoding,
                 skip_corrupt: self.args.skip_corrupt,
                 reached: Arc::new(AtomicU64::new(0)),
             })
             .collect();
-        let all = stream::iter(&feeds).map(Feed::run).buffer_unordered(AT_ONCE);
-        let mut outcomes = std::pin::pin!(all.try_collect::<Vec<Fed>>());
-        let mut progress_timer = tokio::time::interval_at((Instant::now() + SHOW).into(), SHOW);
+        let all = stream::iter(&feeds)
+            .map(PartitionImport::run)
+            .buffer_unordered(MAX_CONCURRENT_PARTITIONS);
+        let mut outcomes = std::pin::pin!(all.try_collect::<Vec<PartitionOutcome>>());
+        let mut progress_timer = tokio::time::interval_at(
+            (Instant::now() + PROGRESS_INTERVAL).into(),
+            PROGRESS_INTERVAL,
+        );
         let started = Instant::now();
         let outcomes = loop {
             tokio::select! {
                 outcomes = &mut outcomes => break outcomes?,
-                _ = progress_timer.tick() => stela_terminal::tell(&progress(&feeds, started.elapsed())),
+                _ = progress_timer.tick() => stela_terminal::tell(&format_progress(&feeds, started.elapsed())),
             }
         };
         let (mut read, mut refused, mut lost) = (Tally::default(), 0, Vec::new());
-        for Fed { mark, problems } in outcomes {
+        for PartitionOutcome { mark, problems } in outcomes {
             read.rows += mark.read - mark.refused;
             read.sum = read.sum.wrapping_add(mark.sum);
             refused += mark.refused;
@@ -306,15 +317,16 @@ impl One<'_> {
 }
 
 /// Formats the progress, weighted by file size, with an estimate of the remaining time.
-fn progress(feeds: &[Feed], elapsed: Duration) -> String {
+fn format_progress(feeds: &[PartitionImport], elapsed: Duration) -> String {
     let (mut done, mut all) = (0.0, 0.0);
     for feed in feeds {
-        let size = feed.copy.bytes as f64;
-        done += size * feed.reached.load(Ordering::Relaxed) as f64 / feed.copy.last.max(1) as f64;
+        let size = feed.replica.bytes as f64;
+        done +=
+            size * feed.reached.load(Ordering::Relaxed) as f64 / feed.replica.last.max(1) as f64;
         all += size;
     }
     let fraction = (done / f64::max(all, 1.0)).clamp(0.0, 1.0);
-    let table = feeds.first().map(|feed| feed.to.schema().full_name()).unwrap_or_default();
+    let table = feeds.first().map(|feed| feed.target.schema().full_name()).unwrap_or_default();
     if fraction < 0.01 {
         return format!("{table}: starting");
     }

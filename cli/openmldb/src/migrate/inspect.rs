@@ -9,8 +9,11 @@ use crate::rows::{Row, Rows, Value, rows};
 use crate::survey::Table;
 use anyhow::{Result, ensure};
 
-use super::texts::{self, Other};
-use super::{PARTLY, Source, best, by_sql, fields, is_ambiguous, is_torn, name, problems};
+use super::texts::{self, FallbackEncoding};
+use super::{
+    EXIT_PARTIAL, Source, best_replica, evident_problems, fields, is_ambiguous, is_torn, name,
+    sql_export_hint,
+};
 use stela_terminal::print::{self, Answer, Cell, Part, Style, write};
 
 /// The arguments of `stela openmldb inspect`.
@@ -39,8 +42,8 @@ pub(super) fn run(args: &Args) -> Result<ExitCode> {
 
 fn inspect(args: &Args) -> Result<ExitCode> {
     let (tables, may_lack_table) = args.source.tables()?;
-    tables.iter().for_each(super::tell_odd_ends);
-    tables.iter().for_each(super::tell_defaults);
+    tables.iter().for_each(super::warn_about_log_tails);
+    tables.iter().for_each(super::warn_about_defaults);
     if args.rows {
         ensure!(tables.len() == 1, "--rows prints one table: name it with --table");
         return print_rows(&tables[0], args.source.wanted.encoding);
@@ -48,10 +51,10 @@ fn inspect(args: &Args) -> Result<ExitCode> {
     let mut listing = print::Table::new(&["table", "rows", "partitions", "copies", "state"]);
     let mut notes = Vec::new();
     for table in &tables {
-        let (count, mut found) = (count(table, args.source.wanted.encoding), Vec::new());
+        let (count, mut found) = (scan_table(table, args.source.wanted.encoding), Vec::new());
         let (rows, state) = match (&table.unsupported, count) {
             (Some(why), _) => {
-                found.push(format!("{why}: {}", by_sql(table)));
+                found.push(format!("{why}: {}", sql_export_hint(table)));
                 (None, "not supported")
             }
             (None, (rows, problems)) if problems.is_empty() && is_ambiguous(table) => {
@@ -66,8 +69,8 @@ fn inspect(args: &Args) -> Result<ExitCode> {
             }
         };
         notes.extend(found.iter().map(|text| format!("{}: {text}", name(table))));
-        let present = table.parts.iter().filter(|part| best(part).is_some()).count();
-        let copies: usize = table.parts.iter().map(|part| part.copies.len()).sum();
+        let present = table.parts.iter().filter(|part| best_replica(part).is_some()).count();
+        let copies: usize = table.parts.iter().map(|part| part.replicas.len()).sum();
         listing.push(vec![
             Cell::text(name(table)),
             Cell::known(rows),
@@ -82,19 +85,19 @@ fn inspect(args: &Args) -> Result<ExitCode> {
     let is_complete = notes.is_empty()
         && !may_lack_table
         && !tables.iter().any(|table| is_torn(table) || is_ambiguous(table));
-    Ok(if is_complete { ExitCode::SUCCESS } else { PARTLY.into() })
+    Ok(if is_complete { ExitCode::SUCCESS } else { EXIT_PARTIAL.into() })
 }
 
 /// Reads all rows of a table, and returns their number and the problems found.
-fn count(table: &Table, fallback: Other) -> (u64, Vec<String>) {
-    let mut found = problems(table);
+fn scan_table(table: &Table, fallback: FallbackEncoding) -> (u64, Vec<String>) {
+    let mut found = evident_problems(table);
     let (mut count, mut refused, mut first_error) = (0, 0, None);
-    for copy in table.parts.iter().filter_map(best) {
+    for copy in table.parts.iter().filter_map(best_replica) {
         for row in rows(table, copy).into_iter().flatten() {
             match row.map_err(|problem| problem.to_string()) {
                 Ok(row) => {
                     count += 1;
-                    if let Some(first) = unreadable(table, &row, fallback) {
+                    if let Some(first) = encoding_error(table, &row, fallback) {
                         refused += 1;
                         first_error.get_or_insert(first);
                     }
@@ -111,19 +114,19 @@ fn count(table: &Table, fallback: Other) -> (u64, Vec<String>) {
 }
 
 /// Returns the reason why an import would reject the row's strings, if any.
-fn unreadable(table: &Table, row: &Row, fallback: Other) -> Option<String> {
+fn encoding_error(table: &Table, row: &Row, fallback: FallbackEncoding) -> Option<String> {
     let mut columns = row.values.iter().zip(&table.columns);
     let (_, column) = columns.find(|(value, _)| match value {
-        Value::Text(text) => texts::read(text, fallback).is_none(),
+        Value::Text(text) => texts::decode_text(text, fallback).is_none(),
         _ => false,
     })?;
-    Some(format!("column {} is {}", column.name, texts::refusal(fallback)))
+    Some(format!("column {} is {}", column.name, texts::decode_error_text(fallback)))
 }
 
 /// Prints the rows of all partitions, merged by insertion time.
-fn print_rows(table: &Table, fallback: Other) -> Result<ExitCode> {
-    let mut found = problems(table);
-    let copies = table.parts.iter().filter_map(best);
+fn print_rows(table: &Table, fallback: FallbackEncoding) -> Result<ExitCode> {
+    let mut found = evident_problems(table);
+    let copies = table.parts.iter().filter_map(best_replica);
     let mut parts = copies.map(|copy| rows(table, copy)).collect::<Result<Vec<Rows>, _>>()?;
     let count = parts.len();
     let mut next = |at: usize| -> Option<Row> {
@@ -136,13 +139,14 @@ fn print_rows(table: &Table, fallback: Other) -> Result<ExitCode> {
         }
     };
     let mut first: Vec<Option<Row>> = (0..count).map(&mut next).collect();
-    let entry = |at: usize, row: &Option<Row>| row.as_ref().map(|row| Reverse((row.put, at)));
+    let entry =
+        |at: usize, row: &Option<Row>| row.as_ref().map(|row| Reverse((row.inserted_at, at)));
     let mut heap: BinaryHeap<_> =
         first.iter().enumerate().filter_map(|(at, row)| entry(at, row)).collect();
     let mut out = BufWriter::new(std::io::stdout());
     while let Some(Reverse((_, at))) = heap.pop() {
         if let Some(row) = first[at].take() {
-            writeln!(out, "{}", fields::json(table, &row, fallback))?;
+            writeln!(out, "{}", fields::row_to_json(table, &row, fallback))?;
         }
         first[at] = next(at);
         heap.extend(entry(at, &first[at]));
@@ -152,6 +156,6 @@ fn print_rows(table: &Table, fallback: Other) -> Result<ExitCode> {
     Ok(if found.is_empty() && !is_torn(table) && !is_ambiguous(table) {
         ExitCode::SUCCESS
     } else {
-        PARTLY.into()
+        EXIT_PARTIAL.into()
     })
 }

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use crate::survey::{Copy, Table};
+use crate::survey::{ReplicaSummary, Table};
 use anyhow::{Context as _, Result};
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
@@ -17,11 +17,11 @@ use stela_common::clock::wall_ms;
 use super::level;
 
 /// The checkpoint table. It is dropped when every table is complete.
-pub(super) const TABLE: &str = "openmldb_import";
+pub(super) const CHECKPOINT_TABLE: &str = "openmldb_import";
 
 /// The import progress of one OpenMLDB partition.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub(super) struct Mark {
+pub(super) struct ImportCheckpoint {
     /// Identifies the replica that is being read.
     pub(super) copy: String,
     /// The number of rows read.
@@ -35,16 +35,16 @@ pub(super) struct Mark {
     pub(super) fingerprint: Option<u64>,
 }
 
-impl Mark {
+impl ImportCheckpoint {
     /// Identifies a replica by the term and log index of its last entry, its table id and its size.
-    pub(super) fn name_of(table: &Table, copy: &Copy) -> String {
+    pub(super) fn replica_id(table: &Table, copy: &ReplicaSummary) -> String {
         format!("{} {} {} {}", copy.term, copy.last, table.tid, copy.bytes)
     }
 }
 
 /// The migration state of a table, stored under its name in Stela.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(super) enum State {
+pub(super) enum MigrationState {
     /// An import has started.
     Begun,
     /// New entries are replicated as OpenMLDB writes them.
@@ -54,36 +54,45 @@ pub(super) enum State {
 
 /// Reads and writes the checkpoint table.
 #[derive(Clone)]
-pub(super) struct Marks {
+pub(super) struct CheckpointStore {
     client: Client,
     table: Arc<TableHandle>,
 }
 
-impl Marks {
+impl CheckpointStore {
     /// # Errors
     /// Fails if the checkpoint table cannot be created, or the cluster's format level is too low.
     pub(super) async fn open(client: &Client) -> Result<Self> {
-        level::check(client).await?;
-        let table = NewTable::new(TABLE).ttl(Ttl::either(0, 1)).partitions(1).exist_ok();
-        client.create_table(table).await.with_context(|| format!("table {TABLE}"))?;
-        Ok(Self { client: client.clone(), table: client.table("", TABLE).await? })
+        level::check_format_level(client).await?;
+        let table = NewTable::new(CHECKPOINT_TABLE).ttl(Ttl::either(0, 1)).partitions(1).exist_ok();
+        client.create_table(table).await.with_context(|| format!("table {CHECKPOINT_TABLE}"))?;
+        Ok(Self { client: client.clone(), table: client.table("", CHECKPOINT_TABLE).await? })
     }
 
     /// Returns the state of a table, or `None` if its import has not started.
-    pub(super) async fn state(&self, table: &str) -> Result<Option<State>> {
+    pub(super) async fn state(&self, table: &str) -> Result<Option<MigrationState>> {
         self.get(&format!("table {table}")).await
     }
 
-    pub(super) async fn set_state(&self, table: &str, state: State) -> Result<()> {
+    pub(super) async fn set_state(&self, table: &str, state: MigrationState) -> Result<()> {
         self.set(&format!("table {table}"), &state).await
     }
 
     /// Returns the checkpoint of OpenMLDB partition `pid`, whose rows go to Stela table `tid`.
-    pub(super) async fn mark(&self, tid: u32, pid: u32) -> Result<Option<Mark>> {
+    pub(super) async fn import_checkpoint(
+        &self,
+        tid: u32,
+        pid: u32,
+    ) -> Result<Option<ImportCheckpoint>> {
         self.get(&format!("partition {tid} {pid}")).await
     }
 
-    pub(super) async fn set_mark(&self, tid: u32, pid: u32, mark: &Mark) -> Result<()> {
+    pub(super) async fn set_import_checkpoint(
+        &self,
+        tid: u32,
+        pid: u32,
+        mark: &ImportCheckpoint,
+    ) -> Result<()> {
         self.set(&format!("partition {tid} {pid}"), mark).await
     }
 
@@ -126,7 +135,10 @@ impl Marks {
         let read = |(time, value): (u64, bytes::Bytes)| {
             serde_json::from_slice(&value).map(|value| (time, value))
         };
-        found.map(read).transpose().with_context(|| format!("table {TABLE} has an invalid row"))
+        found
+            .map(read)
+            .transpose()
+            .with_context(|| format!("table {CHECKPOINT_TABLE} has an invalid row"))
     }
 
     /// Writes a value that becomes the newest, even if the previous one came from a machine whose clock is ahead.
@@ -143,8 +155,8 @@ impl Marks {
     }
 
     /// Whether the checkpoint table was dropped because the migration is complete.
-    pub(super) async fn are_gone(&self) -> bool {
-        self.client.table("", TABLE).await.is_err_and(|e| e.code == Code::TableNotFound)
+    pub(super) async fn is_dropped(&self) -> bool {
+        self.client.table("", CHECKPOINT_TABLE).await.is_err_and(|e| e.code == Code::TableNotFound)
     }
 
     /// Returns the names of the tables whose migration has started but is not complete.
@@ -156,7 +168,7 @@ impl Marks {
             for (key, ..) in &page.rows {
                 let table = str::from_utf8(key).ok().and_then(|key| key.strip_prefix("table "));
                 if let Some(table) = table
-                    && self.state(table).await? != Some(State::Complete)
+                    && self.state(table).await? != Some(MigrationState::Complete)
                 {
                     tables.insert(table.to_owned());
                 }
@@ -167,11 +179,11 @@ impl Marks {
     }
 
     /// Drops the checkpoint table if every table in it is complete.
-    pub(super) async fn end(&self) -> Result<()> {
+    pub(super) async fn drop_if_complete(&self) -> Result<()> {
         if !self.incomplete_tables().await?.is_empty() {
             return Ok(());
         }
-        match self.client.drop_table("", TABLE).await {
+        match self.client.drop_table("", CHECKPOINT_TABLE).await {
             Err(e) if e.code != Code::TableNotFound => Err(e.into()),
             _ => Ok(()),
         }

@@ -30,13 +30,13 @@ mod texts;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use crate::survey::{OddEnd, Part, Survey, Table, survey};
+use crate::survey::{FoundPartition, IrregularTail, Survey, Table, survey};
 use anyhow::{Result, bail, ensure};
 
 use self::define::name;
 
 /// The exit status if some data could not be read or stored.
-const PARTLY: u8 = 3;
+const EXIT_PARTIAL: u8 = 3;
 
 /// The subcommands of `stela openmldb`.
 #[derive(clap::Subcommand, Clone, Debug)]
@@ -60,12 +60,12 @@ struct Source {
     #[arg(value_name = "DIR", required = true)]
     dir: Vec<PathBuf>,
     #[command(flatten)]
-    wanted: Wanted,
+    wanted: TableSelection,
 }
 
 /// Selects the tables and the encoding of their strings.
 #[derive(clap::Args, Clone, Debug)]
-struct Wanted {
+struct TableSelection {
     /// Only the tables of this database
     #[arg(long, value_name = "NAME")]
     db: Option<String>,
@@ -73,18 +73,18 @@ struct Wanted {
     #[arg(long, value_name = "DB/TABLE")]
     table: Option<String>,
     /// The encoding of strings that are not UTF-8, for example gbk
-    #[arg(long, value_name = "NAME", value_parser = texts::encoding)]
+    #[arg(long, value_name = "NAME", value_parser = texts::parse_encoding)]
     encoding: Option<&'static encoding_rs::Encoding>,
 }
 
-impl Wanted {
+impl TableSelection {
     /// Whether the flags name a database or a table.
     fn is_restricted(&self) -> bool {
         self.db.is_some() || self.table.is_some()
     }
 
     /// Whether the table is selected.
-    fn has(&self, db: &str, name: &str) -> bool {
+    fn includes(&self, db: &str, name: &str) -> bool {
         self.db.as_ref().is_none_or(|wanted| wanted == db)
             && self.table.as_ref().is_none_or(|wanted| match wanted.split_once('/') {
                 Some(wanted) => wanted == (db, name),
@@ -113,24 +113,27 @@ impl Source {
             !tables.is_empty(),
             "there are no tables in these directories: name those of --db_root_path"
         );
-        tables.retain(|table| self.wanted.has(&table.db, &table.name));
+        tables.retain(|table| self.wanted.includes(&table.db, &table.name));
         if tables.is_empty() {
             let known: Vec<String> = survey(&self.dir)?.tables.iter().map(name).collect();
             bail!("there is no such table in these directories: they have {}", known.join(", "));
         }
-        tables.iter_mut().flat_map(|table| &mut table.parts).for_each(Part::avoid_damage);
+        tables
+            .iter_mut()
+            .flat_map(|table| &mut table.parts)
+            .for_each(FoundPartition::prefer_intact_replica);
         Ok((tables, !undescribed.is_empty() && self.wanted.table.is_none()))
     }
 }
 
 /// Warns about skipped replicas, and about logs whose last entries may be missing. `follow` needs no such warning,
 /// because it checks the last entries against the leaders.
-fn tell_odd_ends(table: &Table) {
-    for other in table.parts.iter().flat_map(|part| &part.passed_over) {
+fn warn_about_log_tails(table: &Table) {
+    for other in table.parts.iter().flat_map(|part| &part.skipped_replicas) {
         stela_terminal::tell(&format!("{}: {}", name(table), other.text));
     }
-    for copy in table.parts.iter().filter_map(best) {
-        let Some(OddEnd { text: what, .. }) = &copy.odd_end else { continue };
+    for copy in table.parts.iter().filter_map(best_replica) {
+        let Some(IrregularTail { text: what, .. }) = &copy.irregular_tail else { continue };
         stela_terminal::tell(&format!(
             "{}: partition {}: {what}. That is usual if the tablet ran, was killed or got no entries; \
              otherwise the copy lacks the entries after {}: copy it again",
@@ -142,7 +145,7 @@ fn tell_odd_ends(table: &Table) {
 }
 
 /// Warns that column defaults are not migrated, because Stela has none.
-fn tell_defaults(table: &Table) {
+fn warn_about_defaults(table: &Table) {
     if !table.defaults.is_empty() {
         let columns = table.defaults.join(", ");
         stela_terminal::tell(&format!(
@@ -154,19 +157,23 @@ fn tell_defaults(table: &Table) {
 
 /// Whether the tail of a log is torn. The replica still has everything that OpenMLDB itself would load from it.
 fn is_torn(table: &Table) -> bool {
-    table.parts.iter().filter_map(|part| best(part)?.odd_end.as_ref()).any(|end| end.is_torn)
+    table
+        .parts
+        .iter()
+        .filter_map(|part| best_replica(part)?.irregular_tail.as_ref())
+        .any(|end| end.is_torn)
 }
 
 /// Whether a skipped replica may have rows that the cluster has served.
 fn is_ambiguous(table: &Table) -> bool {
-    table.parts.iter().flat_map(|part| &part.passed_over).any(|other| other.is_ambiguous)
+    table.parts.iter().flat_map(|part| &part.skipped_replicas).any(|other| other.is_ambiguous)
 }
 
 /// Returns the problems of a table that are evident without reading its rows.
-fn problems(table: &Table) -> Vec<String> {
+fn evident_problems(table: &Table) -> Vec<String> {
     let mut found = table.differences.clone();
     for part in &table.parts {
-        match best(part) {
+        match best_replica(part) {
             Some(copy) => found.extend(copy.problems.iter().map(ToString::to_string)),
             None => found.push(format!(
                 "partition {}: it is in none of these directories: all its rows are lost",
@@ -177,12 +184,12 @@ fn problems(table: &Table) -> Vec<String> {
     found
 }
 
-fn best(part: &Part) -> Option<&crate::survey::Copy> {
-    part.copies.get(part.best?)
+fn best_replica(part: &FoundPartition) -> Option<&crate::survey::ReplicaSummary> {
+    part.replicas.get(part.best?)
 }
 
 /// Returns instructions for exporting a table that only OpenMLDB itself can read.
-fn by_sql(table: &Table) -> String {
+fn sql_export_hint(table: &Table) -> String {
     let prefix = if table.db.is_empty() { String::new() } else { format!("{}.", table.db) };
     format!(
         r#"export it in OpenMLDB with SET @@execute_mode='online'; SELECT * FROM {prefix}{0} INTO OUTFILE '/tmp/{0}.csv' OPTIONS(null_value='\\N', quote='"'); then create the table and use stela import --raw-times (docs/from-openmldb.md#disk-tables lists what changes)"#,

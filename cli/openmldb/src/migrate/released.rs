@@ -8,7 +8,7 @@ use serde::de::DeserializeOwned;
 use stela_golden::variants;
 use stela_golden::{alike, since};
 
-use super::marks::{Mark, State};
+use super::marks::{ImportCheckpoint, MigrationState};
 
 /// Compares the JSON of the samples of each level with the recorded JSON.
 pub(super) fn compare<T: Serialize + DeserializeOwned + PartialEq + Debug>(
@@ -21,7 +21,7 @@ pub(super) fn compare<T: Serialize + DeserializeOwned + PartialEq + Debug>(
 
 #[test]
 fn the_progress_of_an_import() {
-    let mark = Mark {
+    let mark = ImportCheckpoint {
         copy: "4 300 5 70000".into(),
         read: 300,
         refused: 2,
@@ -29,7 +29,8 @@ fn the_progress_of_an_import() {
         fingerprint: None,
     };
     compare("Mark", |_| vec![("full".into(), mark.clone())]);
-    let states = [State::Begun, State::Follows, State::Complete].map(|state| ("", state));
-    let variants = variants!(State { 3: Begun Follows Complete; });
+    let states = [MigrationState::Begun, MigrationState::Follows, MigrationState::Complete]
+        .map(|state| ("", state));
+    let variants = variants!(MigrationState = State { 3: Begun Follows Complete; });
     compare("State", |level| variants.named(level, states.to_vec()));
 }

@@ -12,14 +12,14 @@ use tokio::time::timeout;
 
 use super::frame;
 use super::messages::{
-    ADD_REPLICA, DEL_REPLICA, Done, Followers, GET_FOLLOWERS, GET_MANIFEST, GET_STATUS, Manifest,
-    Meta, PAUSE_SNAPSHOT, Partition, RECOVER_SNAPSHOT, Replica, Request, SEND_SNAPSHOT, SERVICE,
-    SendSnapshot, Shown, Status, Statuses, code,
+    ADD_REPLICA, DEL_REPLICA, Followers, GET_FOLLOWERS, GET_MANIFEST, GET_STATUS, Manifest,
+    ManifestResponse, PAUSE_SNAPSHOT, Partition, RECOVER_SNAPSHOT, Replica, Request, RpcMeta,
+    SEND_SNAPSHOT, SERVICE, SendSnapshot, Status, StatusResponse, Statuses, code,
 };
 use crate::PartitionId;
 
 /// The default timeout of a call.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+const DEFAULT_CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An error from a call to a tablet.
 #[derive(Debug, thiserror::Error)]
@@ -74,7 +74,7 @@ pub enum Error {
 pub struct Tablet {
     address: String,
     authentication: Bytes,
-    patience: Duration,
+    call_timeout: Duration,
 }
 
 impl Tablet {
@@ -84,7 +84,7 @@ impl Tablet {
         Self {
             address: address.into(),
             authentication: authentication("root", ""),
-            patience: ANSWER_TIMEOUT,
+            call_timeout: DEFAULT_CALL_TIMEOUT,
         }
     }
 
@@ -96,8 +96,8 @@ impl Tablet {
 
     /// Sets the timeout of each call.
     #[must_use]
-    pub fn patience(self, patience: Duration) -> Self {
-        Self { patience, ..self }
+    pub fn with_timeout(self, patience: Duration) -> Self {
+        Self { call_timeout: patience, ..self }
     }
 
     /// Asks the leader of a partition to send its log to `receiver` (`host:port`).
@@ -108,7 +108,7 @@ impl Tablet {
     /// # Errors
     /// Fails if the tablet is unreachable or rejects the request.
     pub async fn add_replica(&self, tid: u32, pid: u32, receiver: &str) -> Result<(), Error> {
-        self.ask(ADD_REPLICA, tid, pid, receiver).await
+        self.call_for_replica(ADD_REPLICA, tid, pid, receiver).await
     }
 
     /// Asks the leader of a partition to stop sending to `receiver`. This succeeds even if the receiver was not
@@ -117,27 +117,28 @@ impl Tablet {
     /// # Errors
     /// Fails if the tablet is unreachable or rejects the request, in which case it may keep sending.
     pub async fn del_replica(&self, tid: u32, pid: u32, receiver: &str) -> Result<(), Error> {
-        self.ask(DEL_REPLICA, tid, pid, receiver).await
+        self.call_for_replica(DEL_REPLICA, tid, pid, receiver).await
     }
 
     /// Returns the log offset and the followers of each of these partitions.
     ///
     /// # Errors
     /// Fails if the tablet does not respond. Partitions that it does not lead have an error of their own in the result.
-    pub async fn logs(
+    pub async fn log_states(
         &self,
         partitions: &[PartitionId],
     ) -> Result<Vec<Result<Followers, Error>>, Error> {
         let connecting = Channel::open(&self.address, self.authentication.clone());
-        let mut channel = timeout(self.patience, connecting).await.map_err(io::Error::from)??;
+        let mut channel =
+            timeout(self.call_timeout, connecting).await.map_err(io::Error::from)??;
         let mut found = Vec::with_capacity(partitions.len());
         for &PartitionId { tid, pid } in partitions {
             let request = Replica { tid, pid, endpoint: String::new() };
             let response = channel.call::<Followers>(GET_FOLLOWERS, &request);
-            let answer = timeout(self.patience, response).await.map_err(io::Error::from)??;
+            let answer = timeout(self.call_timeout, response).await.map_err(io::Error::from)??;
             found.push(match answer.code {
                 code::NO_FOLLOWER => Ok(answer),
-                code => error(code, answer.msg.clone()).map_or(Ok(answer), Err),
+                code => status_to_error(code, answer.msg.clone()).map_or(Ok(answer), Err),
             });
         }
         Ok(found)
@@ -148,7 +149,7 @@ impl Tablet {
     /// # Errors
     /// Fails if the tablet does not respond.
     pub async fn statuses(&self) -> Result<Vec<Status>, Error> {
-        match self.once::<Statuses>(GET_STATUS, &()).await {
+        match self.call_once::<Statuses>(GET_STATUS, &()).await {
             Ok(answer) => Ok(answer.partitions),
             Err(Error::Refused { .. }) => Ok(Vec::new()),
             Err(Error::Unreachable(e)) if e.kind() == io::ErrorKind::InvalidData => Ok(Vec::new()),
@@ -165,11 +166,15 @@ impl Tablet {
         partitions: &[PartitionId],
     ) -> Result<Vec<Option<Manifest>>, Error> {
         let connecting = Channel::open(&self.address, self.authentication.clone());
-        let mut channel = timeout(self.patience, connecting).await.map_err(io::Error::from)??;
+        let mut channel =
+            timeout(self.call_timeout, connecting).await.map_err(io::Error::from)??;
         let mut found = Vec::with_capacity(partitions.len());
         for &PartitionId { tid, pid } in partitions {
             let request = Partition { tid, pid };
-            let response = timeout(self.patience, channel.call::<Shown>(GET_MANIFEST, &request));
+            let response = timeout(
+                self.call_timeout,
+                channel.call::<ManifestResponse>(GET_MANIFEST, &request),
+            );
             found.push(match response.await.map_err(io::Error::from)? {
                 Ok(answer) => answer.manifest,
                 Err(Error::Refused { .. }) => None,
@@ -179,21 +184,27 @@ impl Tablet {
         Ok(found)
     }
 
-    async fn ask(&self, method: &str, tid: u32, pid: u32, receiver: &str) -> Result<(), Error> {
-        self.done(method, &Replica { tid, pid, endpoint: receiver.to_owned() }).await
+    async fn call_for_replica(
+        &self,
+        method: &str,
+        tid: u32,
+        pid: u32,
+        receiver: &str,
+    ) -> Result<(), Error> {
+        self.call_for_status(method, &Replica { tid, pid, endpoint: receiver.to_owned() }).await
     }
 
-    async fn done(&self, method: &str, request: &impl Message) -> Result<(), Error> {
-        let Done { code, msg: text } = self.once(method, request).await?;
-        error(code, text).map_or(Ok(()), Err)
+    async fn call_for_status(&self, method: &str, request: &impl Message) -> Result<(), Error> {
+        let StatusResponse { code, msg: text } = self.call_once(method, request).await?;
+        status_to_error(code, text).map_or(Ok(()), Err)
     }
 
-    async fn once<A: Message + Default>(
+    async fn call_once<A: Message + Default>(
         &self,
         method: &str,
         request: &impl Message,
     ) -> Result<A, Error> {
-        let answered = timeout(self.patience, async {
+        let answered = timeout(self.call_timeout, async {
             let mut channel = Channel::open(&self.address, self.authentication.clone()).await?;
             channel.call(method, request).await
         });
@@ -205,8 +216,9 @@ impl Tablet {
         &self,
         PartitionId { tid, pid }: PartitionId,
     ) -> Result<bool, Error> {
-        let response: Shown = self.once(GET_MANIFEST, &Partition { tid, pid }).await?;
-        match error(response.code, response.msg) {
+        let response: ManifestResponse =
+            self.call_once(GET_MANIFEST, &Partition { tid, pid }).await?;
+        match status_to_error(response.code, response.msg) {
             Some(error) => Err(error),
             None => Ok(response.manifest.is_some_and(|manifest| !manifest.name.is_empty())),
         }
@@ -217,7 +229,7 @@ impl Tablet {
         &self,
         PartitionId { tid, pid }: PartitionId,
     ) -> Result<(), Error> {
-        self.done(PAUSE_SNAPSHOT, &Partition { tid, pid }).await
+        self.call_for_status(PAUSE_SNAPSHOT, &Partition { tid, pid }).await
     }
 
     /// Asks the leader of a partition to resume making snapshots. This succeeds even if they were not paused.
@@ -228,7 +240,7 @@ impl Tablet {
         &self,
         PartitionId { tid, pid }: PartitionId,
     ) -> Result<(), Error> {
-        self.done(RECOVER_SNAPSHOT, &Partition { tid, pid }).await
+        self.call_for_status(RECOVER_SNAPSHOT, &Partition { tid, pid }).await
     }
 
     /// Asks the leader of a partition to send its snapshot. The transfer starts after the response.
@@ -238,12 +250,13 @@ impl Tablet {
         receiver: &str,
     ) -> Result<(), Error> {
         let endpoint = receiver.to_owned();
-        self.done(SEND_SNAPSHOT, &SendSnapshot { tid, pid, endpoint, remote_tid: tid }).await
+        self.call_for_status(SEND_SNAPSHOT, &SendSnapshot { tid, pid, endpoint, remote_tid: tid })
+            .await
     }
 }
 
 /// Converts a status code to an error, or to `None` for success.
-fn error(code: i32, text: String) -> Option<Error> {
+fn status_to_error(code: i32, text: String) -> Option<Error> {
     Some(match code {
         code::OK => return None,
         code::NO_TABLE => Error::NoTable,
@@ -265,7 +278,7 @@ pub fn authentication(user: &str, password: &str) -> Bytes {
 /// A connection for sequential calls. It must not be used after an error.
 pub struct Channel {
     stream: TcpStream,
-    arrived: BytesMut,
+    read_buffer: BytesMut,
     calls: i64,
     /// The credentials, until the first call has sent them.
     authentication: Option<Bytes>,
@@ -277,7 +290,7 @@ impl Channel {
         let stream = TcpStream::connect(address).await?;
         stream.set_nodelay(true)?;
         let authentication = Some(authentication);
-        Ok(Self { stream, arrived: BytesMut::new(), calls: 0, authentication })
+        Ok(Self { stream, read_buffer: BytesMut::new(), calls: 0, authentication })
     }
 
     /// Calls a method of the tablet service.
@@ -286,11 +299,11 @@ impl Channel {
         method: &str,
         request: &impl Message,
     ) -> Result<A, Error> {
-        self.call_of(SERVICE, method, request, &[]).await
+        self.call_service(SERVICE, method, request, &[]).await
     }
 
     /// Calls a method of the named service, with an attachment after the request.
-    pub async fn call_of<A: Message + Default>(
+    pub async fn call_service<A: Message + Default>(
         &mut self,
         service: &str,
         method: &str,
@@ -300,22 +313,24 @@ impl Channel {
         self.calls += 1;
         let called =
             Request { service_name: service.into(), method_name: method.into(), log_id: 0 };
-        let meta = Meta {
+        let meta = RpcMeta {
             request: Some(called),
             correlation_id: self.calls,
             authentication_data: self.authentication.take(),
             attachment_size: i32::try_from(attachment.len()).unwrap_or(i32::MAX),
-            ..Meta::default()
+            ..RpcMeta::default()
         };
         let mut sent = BytesMut::new();
-        frame::put(&meta, &[&request.encode_to_vec(), attachment].concat(), &mut sent);
+        frame::encode_frame(&meta, &[&request.encode_to_vec(), attachment].concat(), &mut sent);
         self.stream.write_all(&sent).await?;
         let bad = |reason: String| io::Error::new(io::ErrorKind::InvalidData, reason);
         let answer = loop {
-            if let Some(frame) = frame::take(&mut self.arrived).map_err(|e| bad(e.to_string()))? {
+            if let Some(frame) =
+                frame::decode_frame(&mut self.read_buffer).map_err(|e| bad(e.to_string()))?
+            {
                 break frame;
             }
-            if self.stream.read_buf(&mut self.arrived).await? == 0 {
+            if self.stream.read_buf(&mut self.read_buffer).await? == 0 {
                 return Err(Error::Closed);
             }
         };
@@ -335,7 +350,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_caller_is_described_as_by_the_client_library() {
+    fn authentication_matches_the_openmldb_client() {
         assert_eq!(
             authentication("root", ""),
             "uroot:1e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855"

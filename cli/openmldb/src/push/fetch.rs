@@ -1,6 +1,6 @@
 //! Fetches the snapshots of partitions from their leaders.
 //!
-//! **Invariant**: a leader's snapshots are paused while it sends one. Whatever happens, [`Fetch::end`] resumes them.
+//! **Invariant**: a leader's snapshots are paused while it sends one. Whatever happens, [`SnapshotFetcher::resume_all`] resumes them.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -11,25 +11,25 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::call::{Error, Tablet};
-use super::files::Files;
+use super::files::SnapshotReceiver;
 use crate::PartitionId;
 
 /// The delay before retrying a leader that is busy making a snapshot.
-const AGAIN: Duration = Duration::from_secs(1);
+const BUSY_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The request is retried if the leader sends nothing for this long.
-const SILENT: Duration = Duration::from_secs(15);
-const ASKED: usize = 8;
+const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
+const MAX_SEND_ATTEMPTS: usize = 8;
 
 /// Manages the snapshot transfers in progress.
 #[derive(Default)]
-pub struct Fetch {
+pub struct SnapshotFetcher {
     /// Receives the snapshot files.
-    pub files: Files,
+    pub files: SnapshotReceiver,
     /// The partitions whose snapshots are paused, with their leaders.
     paused: Mutex<BTreeMap<PartitionId, Tablet>>,
 }
 
-impl Fetch {
+impl SnapshotFetcher {
     /// Fetches the newest snapshot of a partition into an empty directory, in the layout of a tablet. `receiver`
     /// (`host:port`) is the address at which the leader reaches the [files](Self::files).
     ///
@@ -42,18 +42,18 @@ impl Fetch {
         receiver: &str,
         dir: &Path,
     ) -> Result<(), Error> {
-        self.files.expect(partition, dir)?;
+        self.files.expect_snapshot(partition, dir)?;
         self.paused.lock().insert(partition, leader.clone());
         while let Err(error) = leader.pause_snapshots(partition).await {
             if !matches!(error, Error::Busy) {
                 return Err(error);
             }
-            sleep(AGAIN).await;
+            sleep(BUSY_RETRY_DELAY).await;
         }
         // Wait for the file that is sent last. Without a snapshot, the binlogs have all entries.
         let last =
             if leader.has_snapshot(partition).await? { "MANIFEST" } else { "table_meta.txt" };
-        let sent = self.sent(partition, leader, receiver, last).await;
+        let sent = self.request_transfer(partition, leader, receiver, last).await;
         self.files.forget(partition);
         sent?;
         leader.resume_snapshots(partition).await?;
@@ -61,7 +61,7 @@ impl Fetch {
         Ok(())
     }
 
-    async fn sent(
+    async fn request_transfer(
         &self,
         partition: PartitionId,
         leader: &Tablet,
@@ -69,20 +69,20 @@ impl Fetch {
         last: &str,
     ) -> Result<(), Error> {
         let mut arrived = self.files.arrived.subscribe();
-        for _ in 0..ASKED {
+        for _ in 0..MAX_SEND_ATTEMPTS {
             match leader.send_snapshot(partition, receiver).await {
                 Ok(()) | Err(Error::Busy) => {}
                 Err(error) => return Err(error),
             }
             let mut last_activity = Instant::now();
-            while last_activity.elapsed() < SILENT {
-                if self.files.has(partition, last) {
+            while last_activity.elapsed() < IDLE_TIMEOUT {
+                if self.files.is_complete(partition, last) {
                     return Ok(());
                 }
                 if let Some(reason) = self.files.failure(partition) {
                     return Err(Error::NotStored(reason));
                 }
-                if let Ok(Ok(())) = timeout(SILENT, arrived.changed()).await {
+                if let Ok(Ok(())) = timeout(IDLE_TIMEOUT, arrived.changed()).await {
                     last_activity = Instant::now();
                 }
             }
@@ -91,7 +91,7 @@ impl Fetch {
     }
 
     /// Resumes snapshots on all paused leaders. Returns a message for each partition where that failed.
-    pub async fn end(&self) -> Vec<String> {
+    pub async fn resume_all(&self) -> Vec<String> {
         let paused = std::mem::take(&mut *self.paused.lock());
         let mut failures = Vec::new();
         for (partition, leader) in paused {

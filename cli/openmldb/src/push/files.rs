@@ -15,7 +15,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::messages::{CheckFile, Done, SendData, code};
+use super::messages::{CheckFile, SendData, StatusResponse, code};
 use crate::PartitionId;
 
 /// The reason why a block of a snapshot file is rejected.
@@ -51,34 +51,39 @@ impl TransferError {
 
 /// Receives the files of the expected snapshots.
 #[derive(Default)]
-pub struct Files {
-    expected: Mutex<HashMap<PartitionId, Arc<Mutex<Incoming>>>>,
+pub struct SnapshotReceiver {
+    expected: Mutex<HashMap<PartitionId, Arc<Mutex<IncomingSnapshot>>>>,
     /// Notified on every request from a leader.
     pub(super) arrived: watch::Sender<()>,
 }
 
 /// A snapshot being received into a directory with a tablet's layout.
-struct Incoming {
+struct IncomingSnapshot {
     dir: PathBuf,
     /// The files being transferred, with the number of the last block written.
-    begun: HashMap<String, (File, u64)>,
-    whole: HashSet<String>,
+    in_progress: HashMap<String, (File, u64)>,
+    complete: HashSet<String>,
     /// The error from the last failed write, if any.
     failure: Option<String>,
 }
 
-impl Files {
+impl SnapshotReceiver {
     /// Starts accepting the snapshot of a partition into an empty directory.
     ///
     /// # Errors
     /// Fails if the directory cannot be created.
-    pub(super) fn expect(&self, partition: PartitionId, dir: &Path) -> io::Result<()> {
+    pub(super) fn expect_snapshot(&self, partition: PartitionId, dir: &Path) -> io::Result<()> {
         fs::create_dir_all(dir.join("snapshot"))?;
         fs::create_dir_all(dir.join("binlog"))?;
         // The entries after the snapshot arrive by replication, so the binlog is empty.
         File::create(dir.join("binlog/00000000.log"))?;
         let (begun, whole) = (HashMap::new(), HashSet::new());
-        let incoming = Incoming { dir: dir.into(), begun, whole, failure: None };
+        let incoming = IncomingSnapshot {
+            dir: dir.into(),
+            in_progress: begun,
+            complete: whole,
+            failure: None,
+        };
         self.expected.lock().insert(partition, Arc::new(Mutex::new(incoming)));
         Ok(())
     }
@@ -88,8 +93,8 @@ impl Files {
     }
 
     /// Whether the named file has been received completely.
-    pub(super) fn has(&self, partition: PartitionId, name: &str) -> bool {
-        self.incoming(partition).is_some_and(|incoming| incoming.lock().whole.contains(name))
+    pub(super) fn is_complete(&self, partition: PartitionId, name: &str) -> bool {
+        self.incoming(partition).is_some_and(|incoming| incoming.lock().complete.contains(name))
     }
 
     /// Returns the error if a file of the partition could not be written.
@@ -97,11 +102,11 @@ impl Files {
         self.incoming(partition)?.lock().failure.clone()
     }
 
-    fn incoming(&self, partition: PartitionId) -> Option<Arc<Mutex<Incoming>>> {
+    fn incoming(&self, partition: PartitionId) -> Option<Arc<Mutex<IncomingSnapshot>>> {
         self.expected.lock().get(&partition).cloned()
     }
 
-    pub(super) fn data(&self, request: &SendData, bytes: &Bytes) -> Done {
+    pub(super) fn handle_data(&self, request: &SendData, bytes: &Bytes) -> StatusResponse {
         let answer = match self.incoming(PartitionId::new(request.tid, request.pid)) {
             None => Err(TransferError::UnexpectedPartition),
             Some(incoming) => incoming.lock().write(request, bytes),
@@ -109,7 +114,7 @@ impl Files {
         self.answer(answer)
     }
 
-    pub(super) fn check(&self, request: &CheckFile) -> Done {
+    pub(super) fn handle_check(&self, request: &CheckFile) -> StatusResponse {
         let answer = match self.incoming(PartitionId::new(request.tid, request.pid)) {
             None => Err(TransferError::UnexpectedPartition),
             Some(incoming) => incoming.lock().check(request),
@@ -117,16 +122,16 @@ impl Files {
         self.answer(answer)
     }
 
-    fn answer(&self, answer: Result<(), TransferError>) -> Done {
+    fn answer(&self, answer: Result<(), TransferError>) -> StatusResponse {
         self.arrived.send_replace(());
         match answer {
-            Ok(()) => Done { code: code::OK, msg: "ok".into() },
-            Err(error) => Done { code: error.code(), msg: error.to_string() },
+            Ok(()) => StatusResponse { code: code::OK, msg: "ok".into() },
+            Err(error) => StatusResponse { code: error.code(), msg: error.to_string() },
         }
     }
 }
 
-impl Incoming {
+impl IncomingSnapshot {
     /// Returns the local path for a file that the leader sends, rejecting names that could leave the directory.
     fn path(&self, name: &str, dir: &str) -> Result<PathBuf, TransferError> {
         let is_plain = !name.is_empty() && !name.starts_with('.') && !name.contains('/');
@@ -146,12 +151,12 @@ impl Incoming {
             error
         };
         if request.block_id == 0 {
-            self.whole.remove(&request.file_name);
+            self.complete.remove(&request.file_name);
             let file = File::create(&path).map_err(failed)?;
-            self.begun.insert(request.file_name.clone(), (file, 0));
+            self.in_progress.insert(request.file_name.clone(), (file, 0));
             return Ok(());
         }
-        let begun = self.begun.get_mut(&request.file_name);
+        let begun = self.in_progress.get_mut(&request.file_name);
         let (file, last) = begun.ok_or(TransferError::NotStarted)?;
         if request.block_id == *last {
             return Ok(()); // a retry after a lost response
@@ -170,8 +175,8 @@ impl Incoming {
         if length != request.size {
             return Err(TransferError::LengthMismatch { actual: length, expected: request.size });
         }
-        self.begun.remove(&request.file);
-        self.whole.insert(request.file.clone());
+        self.in_progress.remove(&request.file);
+        self.complete.insert(request.file.clone());
         Ok(())
     }
 }
@@ -180,54 +185,54 @@ impl Incoming {
 mod tests {
     use super::*;
 
-    const PLACE: PartitionId = PartitionId::new(7, 1);
+    const PARTITION: PartitionId = PartitionId::new(7, 1);
 
     fn data(file_name: &str, block_id: u64, bytes: &'static str) -> (SendData, Bytes) {
-        let PartitionId { tid, pid } = PLACE;
+        let PartitionId { tid, pid } = PARTITION;
         let (file_name, block_size) = (file_name.to_owned(), bytes.len() as u32);
         let dir_name = String::new();
         (SendData { tid, pid, file_name, block_id, block_size, dir_name }, bytes.into())
     }
 
     fn check(file: &str, size: u64) -> CheckFile {
-        let PartitionId { tid, pid } = PLACE;
+        let PartitionId { tid, pid } = PARTITION;
         CheckFile { tid, pid, file: file.into(), size, dir_name: String::new() }
     }
 
     #[test]
-    fn a_file_is_whole_when_it_is_as_long_as_the_leader_says() {
-        let (root, files) = (tempfile::tempdir().unwrap(), Files::default());
-        let send = |(request, bytes): (SendData, Bytes)| files.data(&request, &bytes).code;
+    fn file_is_complete_at_the_announced_length() {
+        let (root, files) = (tempfile::tempdir().unwrap(), SnapshotReceiver::default());
+        let send = |(request, bytes): (SendData, Bytes)| files.handle_data(&request, &bytes).code;
         assert_eq!(send(data("MANIFEST", 0, "")), code::NO_TABLE);
-        files.expect(PLACE, root.path()).unwrap();
+        files.expect_snapshot(PARTITION, root.path()).unwrap();
         assert_eq!(send(data("MANIFEST", 1, "ab")), code::NO_FILE);
         // After lost responses, the leader restarts the file and retries a block.
         for (block, bytes) in [(0, ""), (1, "ab"), (0, ""), (1, "ab"), (1, "ab"), (2, "c")] {
             assert_eq!(send(data("MANIFEST", block, bytes)), code::OK);
         }
         assert_eq!(send(data("MANIFEST", 4, "d")), code::OTHER_BLOCK);
-        assert_eq!(files.check(&check("MANIFEST", 4)).code, code::NO_FILE);
-        assert!(!files.has(PLACE, "MANIFEST"));
-        assert_eq!(files.check(&check("MANIFEST", 3)).code, code::OK);
-        assert!(files.has(PLACE, "MANIFEST"));
+        assert_eq!(files.handle_check(&check("MANIFEST", 4)).code, code::NO_FILE);
+        assert!(!files.is_complete(PARTITION, "MANIFEST"));
+        assert_eq!(files.handle_check(&check("MANIFEST", 3)).code, code::OK);
+        assert!(files.is_complete(PARTITION, "MANIFEST"));
         assert_eq!(fs::read(root.path().join("snapshot/MANIFEST")).unwrap(), b"abc");
-        assert_eq!(files.failure(PLACE), None);
+        assert_eq!(files.failure(PARTITION), None);
         fs::remove_dir_all(root.path().join("snapshot")).unwrap();
         assert_eq!(send(data("MANIFEST", 0, "")), code::NO_FILE);
-        assert!(files.failure(PLACE).unwrap().contains("snapshot/MANIFEST"));
+        assert!(files.failure(PARTITION).unwrap().contains("snapshot/MANIFEST"));
     }
 
     #[test]
-    fn nothing_is_written_elsewhere() {
-        let (root, files) = (tempfile::tempdir().unwrap(), Files::default());
-        files.expect(PLACE, &root.path().join("7_1")).unwrap();
+    fn paths_outside_the_directory_are_rejected() {
+        let (root, files) = (tempfile::tempdir().unwrap(), SnapshotReceiver::default());
+        files.expect_snapshot(PARTITION, &root.path().join("7_1")).unwrap();
         for name in ["", "..", "../a", "a/b", "/tmp/a", ".a"] {
             let (request, bytes) = data(name, 0, "");
-            assert_eq!(files.data(&request, &bytes).code, code::NO_FILE, "{name}");
+            assert_eq!(files.handle_data(&request, &bytes).code, code::NO_FILE, "{name}");
         }
         let (request, bytes) = data("a", 0, "");
         let on_disk = SendData { dir_name: "..".into(), ..request };
-        assert_eq!(files.data(&on_disk, &bytes).code, code::NO_FILE);
+        assert_eq!(files.handle_data(&on_disk, &bytes).code, code::NO_FILE);
         assert_eq!(fs::read_dir(root.path()).unwrap().count(), 1);
     }
 }

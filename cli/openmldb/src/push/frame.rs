@@ -1,25 +1,25 @@
 //! The framing of requests and responses in brpc's `baidu_std` protocol.
 //!
-//! A 12-byte header holds the length of the rest of the frame and the length of the [`Meta`] message. That message
+//! A 12-byte header holds the length of the rest of the frame and the length of the [`RpcMeta`] message. That message
 //! comes next, then the request or response, then the attachment.
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use prost::Message as _;
 
-use super::messages::Meta;
+use super::messages::RpcMeta;
 
-const HEAD: usize = 12;
+const HEADER_BYTES: usize = 12;
 const MAGIC: &[u8; 4] = b"PRPC";
 /// brpc's size limit for a frame, excluding the header.
-pub const LONGEST: usize = 64 << 20;
-/// The size limit of [`Meta`], which holds only a few names and numbers.
-const LONGEST_META: usize = 64 << 10;
+pub const MAX_FRAME_BYTES: usize = 64 << 20;
+/// The size limit of [`RpcMeta`], which holds only a few names and numbers.
+const MAX_META_BYTES: usize = 64 << 10;
 
 /// A request or a response.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Frame {
     /// The RPC metadata: the kind of frame and the call that it belongs to.
-    pub meta: Meta,
+    pub meta: RpcMeta,
     /// The encoded message.
     pub body: Bytes,
     /// Raw bytes that accompany the message.
@@ -41,10 +41,10 @@ pub enum BadFrame {
 }
 
 /// Appends a frame to the send buffer. Any attachment must be at the end of `body`.
-pub fn put(meta: &Meta, body: &[u8], to: &mut BytesMut) {
+pub fn encode_frame(meta: &RpcMeta, body: &[u8], to: &mut BytesMut) {
     let length = |bytes: usize| u32::try_from(bytes).unwrap_or(u32::MAX);
     let meta = meta.encode_to_vec();
-    to.reserve(HEAD + meta.len() + body.len());
+    to.reserve(HEADER_BYTES + meta.len() + body.len());
     to.put_slice(MAGIC);
     to.put_u32(length(meta.len() + body.len()));
     to.put_u32(length(meta.len()));
@@ -56,34 +56,34 @@ pub fn put(meta: &Meta, body: &[u8], to: &mut BytesMut) {
 ///
 /// # Errors
 /// Fails if the data is not a frame, or the frame is too long.
-pub fn length(from: &[u8]) -> Result<Option<usize>, BadFrame> {
+pub fn frame_length(from: &[u8]) -> Result<Option<usize>, BadFrame> {
     if from.iter().zip(MAGIC).any(|(is, expected)| is != expected) {
         return Err(BadFrame::Foreign);
     }
-    let Some([_, _, _, _, all @ .., _, _, _, _]) = from.first_chunk::<HEAD>() else {
+    let Some([_, _, _, _, all @ .., _, _, _, _]) = from.first_chunk::<HEADER_BYTES>() else {
         return Ok(None);
     };
     let all = u32::from_be_bytes(*all) as usize;
-    if all > LONGEST { Err(BadFrame::TooLong(all)) } else { Ok(Some(HEAD + all)) }
+    if all > MAX_FRAME_BYTES { Err(BadFrame::TooLong(all)) } else { Ok(Some(HEADER_BYTES + all)) }
 }
 
 /// Removes the next frame from the receive buffer, or returns `None` if it is incomplete.
 ///
 /// # Errors
 /// Fails if the data is not a valid frame. Nothing after it can be read.
-pub fn take(from: &mut BytesMut) -> Result<Option<Frame>, BadFrame> {
-    let Some(length) = length(from)? else { return Ok(None) };
+pub fn decode_frame(from: &mut BytesMut) -> Result<Option<Frame>, BadFrame> {
+    let Some(length) = frame_length(from)? else { return Ok(None) };
     if from.len() < length {
         return Ok(None);
     }
     let malformed = |reason: &str| BadFrame::Malformed(reason.to_owned());
     let mut rest = from.split_to(length).freeze();
-    rest.advance(HEAD - size_of::<u32>());
+    rest.advance(HEADER_BYTES - size_of::<u32>());
     let meta = rest.get_u32() as usize;
-    if meta > rest.len().min(LONGEST_META) {
+    if meta > rest.len().min(MAX_META_BYTES) {
         return Err(malformed("its metadata is too long"));
     }
-    let meta = Meta::decode(rest.split_to(meta)).map_err(|e| malformed(&e.to_string()))?;
+    let meta = RpcMeta::decode(rest.split_to(meta)).map_err(|e| malformed(&e.to_string()))?;
     let attachment = usize::try_from(meta.attachment_size).ok();
     let Some(body) = attachment.and_then(|size| rest.len().checked_sub(size)) else {
         return Err(malformed("its attachment is longer than the frame"));
@@ -96,22 +96,22 @@ pub fn take(from: &mut BytesMut) -> Result<Option<Frame>, BadFrame> {
 mod tests {
     use super::*;
 
-    fn frame(correlation_id: i64) -> (Meta, Vec<u8>) {
-        (Meta { correlation_id, ..Meta::default() }, vec![7; 5])
+    fn frame(correlation_id: i64) -> (RpcMeta, Vec<u8>) {
+        (RpcMeta { correlation_id, ..RpcMeta::default() }, vec![7; 5])
     }
 
     #[test]
-    fn frames_arrive_however_the_network_cuts_them() {
+    fn frames_decode_at_any_packet_boundary() {
         let mut sent = BytesMut::new();
         for id in 0..3 {
             let (meta, body) = frame(id);
-            put(&meta, &body, &mut sent);
+            encode_frame(&meta, &body, &mut sent);
         }
         for piece in 1..sent.len() {
             let (mut arrived, mut decoded) = (BytesMut::new(), Vec::new());
             for bytes in sent.chunks(piece) {
                 arrived.extend_from_slice(bytes);
-                while let Some(frame) = take(&mut arrived).unwrap() {
+                while let Some(frame) = decode_frame(&mut arrived).unwrap() {
                     decoded.push((frame.meta, frame.body.to_vec()));
                 }
             }
@@ -120,25 +120,25 @@ mod tests {
     }
 
     #[test]
-    fn an_attachment_is_no_part_of_the_message() {
+    fn attachment_is_separated_from_the_body() {
         let mut sent = BytesMut::new();
-        put(&Meta { attachment_size: 2, ..Meta::default() }, b"body++", &mut sent);
-        let frame = take(&mut sent).unwrap().unwrap();
+        encode_frame(&RpcMeta { attachment_size: 2, ..RpcMeta::default() }, b"body++", &mut sent);
+        let frame = decode_frame(&mut sent).unwrap().unwrap();
         assert_eq!((&frame.body[..], &frame.attachment[..]), (&b"body"[..], &b"++"[..]));
     }
 
     #[test]
-    fn what_no_tablet_sends_is_refused_at_once() {
-        let refused = |bytes: &[u8]| take(&mut bytes.into()).unwrap_err();
+    fn invalid_frames_are_rejected_immediately() {
+        let refused = |bytes: &[u8]| decode_frame(&mut bytes.into()).unwrap_err();
         assert_eq!(refused(b"GE"), BadFrame::Foreign);
         assert_eq!(refused(b"PRPX"), BadFrame::Foreign);
-        assert_eq!(refused(b"PRPC\x04\0\0\x01\0\0\0\0"), BadFrame::TooLong(LONGEST + 1));
+        assert_eq!(refused(b"PRPC\x04\0\0\x01\0\0\0\0"), BadFrame::TooLong(MAX_FRAME_BYTES + 1));
         // The metadata is longer than the frame, is not a valid message, or has an impossible attachment size.
         assert!(matches!(refused(b"PRPC\0\0\0\x01\0\0\0\x02\0"), BadFrame::Malformed(_)));
         assert!(matches!(refused(b"PRPC\0\0\0\x01\0\0\0\x01\xff"), BadFrame::Malformed(_)));
         for attachment_size in [-1, 3] {
             let mut sent = BytesMut::new();
-            put(&Meta { attachment_size, ..Meta::default() }, b"ab", &mut sent);
+            encode_frame(&RpcMeta { attachment_size, ..RpcMeta::default() }, b"ab", &mut sent);
             assert!(matches!(refused(&sent), BadFrame::Malformed(_)), "{attachment_size}");
         }
     }

@@ -8,28 +8,28 @@ use crate::entry::Entry;
 
 /// The name of the tablet service.
 pub const SERVICE: &str = "openmldb.api.TabletServer";
-/// A leader queries a replica's position or sends entries: [`AppendEntries`], answered by [`Appended`].
+/// A leader queries a replica's position or sends entries: [`AppendEntries`], answered by [`AppendEntriesResponse`].
 pub const APPEND_ENTRIES: &str = "AppendEntries";
-/// Asks a leader to send its log: [`Replica`], answered by [`Done`].
+/// Asks a leader to send its log: [`Replica`], answered by [`StatusResponse`].
 pub const ADD_REPLICA: &str = "AddReplica";
-/// Asks a leader to stop sending its log: [`Replica`], answered by [`Done`].
+/// Asks a leader to stop sending its log: [`Replica`], answered by [`StatusResponse`].
 pub const DEL_REPLICA: &str = "DelReplica";
 /// Asks a leader for its log offset and its followers: [`Replica`] without an address, answered by [`Followers`].
 pub const GET_FOLLOWERS: &str = "GetTableFollower";
 
-/// Asks a leader which snapshot it has: [`Partition`], answered by [`Shown`].
+/// Asks a leader which snapshot it has: [`Partition`], answered by [`ManifestResponse`].
 pub const GET_MANIFEST: &str = "GetManifest";
 /// Asks a tablet for the state of all its partitions: an empty message, answered by [`Statuses`].
 pub const GET_STATUS: &str = "GetTableStatus";
-/// Asks a leader to pause making snapshots: [`Partition`], answered by [`Done`].
+/// Asks a leader to pause making snapshots: [`Partition`], answered by [`StatusResponse`].
 pub const PAUSE_SNAPSHOT: &str = "PauseSnapshot";
-/// Asks a leader to resume making snapshots: [`Partition`], answered by [`Done`].
+/// Asks a leader to resume making snapshots: [`Partition`], answered by [`StatusResponse`].
 pub const RECOVER_SNAPSHOT: &str = "RecoverSnapshot";
-/// Asks a leader to send its snapshot: [`SendSnapshot`], answered by [`Done`] before the transfer starts.
+/// Asks a leader to send its snapshot: [`SendSnapshot`], answered by [`StatusResponse`] before the transfer starts.
 pub const SEND_SNAPSHOT: &str = "SendSnapshot";
-/// A leader sends one block of a file: [`SendData`], answered by [`Done`].
+/// A leader sends one block of a file: [`SendData`], answered by [`StatusResponse`].
 pub const SEND_DATA: &str = "SendData";
-/// A leader has finished sending a file: [`CheckFile`], answered by [`Done`].
+/// A leader has finished sending a file: [`CheckFile`], answered by [`StatusResponse`].
 pub const CHECK_FILE: &str = "CheckFile";
 
 /// The status codes in a tablet's responses.
@@ -62,7 +62,7 @@ pub mod code {
 
 /// brpc's metadata at the start of each frame.
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct Meta {
+pub struct RpcMeta {
     /// Present in requests.
     #[prost(message, optional, tag = "1")]
     pub request: Option<Request>,
@@ -130,7 +130,7 @@ pub struct AppendEntries {
 
 /// The response to [`AppendEntries`].
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct Appended {
+pub struct AppendEntriesResponse {
     /// The last log index that the replica has.
     #[prost(uint64, optional, tag = "1")]
     pub log_offset: Option<u64>,
@@ -158,7 +158,7 @@ pub struct Replica {
 
 /// The response to calls that return only a status.
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct Done {
+pub struct StatusResponse {
     /// One of [`code`].
     #[prost(int32, required, tag = "1")]
     pub code: i32,
@@ -208,7 +208,7 @@ pub struct Partition {
 
 /// The response to [`GET_MANIFEST`].
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct Shown {
+pub struct ManifestResponse {
     /// One of [`code`].
     #[prost(int32, tag = "1")]
     pub code: i32,

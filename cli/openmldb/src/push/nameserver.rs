@@ -6,9 +6,9 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 use super::call::{Channel, Error, Tablet, authentication};
-use super::tables::{NAMESERVER, NOT_LEADER, SHOW_TABLE, ShowTable, Shown, TableInfo};
+use super::tables::{NAMESERVER, NOT_LEADER, SHOW_TABLE, ShowTable, ShowTableResponse, TableInfo};
 
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// No nameserver returned the list of tables.
 #[derive(Debug, thiserror::Error)]
@@ -64,11 +64,13 @@ impl Nameservers {
     pub async fn tables(&self) -> Result<Vec<TableInfo>, NoLeaderError> {
         let mut failures = Vec::new();
         for address in self.addresses.iter().cloned() {
-            let answer = timeout(ANSWER_TIMEOUT, self.ask(&address)).await;
+            let answer = timeout(CALL_TIMEOUT, self.show_tables(&address)).await;
             failures.push(match answer {
-                Ok(Ok(Shown { code: 0, tables, .. })) => return Ok(tables),
-                Ok(Ok(Shown { code: NOT_LEADER, .. })) => NameserverError::NotLeader { address },
-                Ok(Ok(Shown { code, msg, .. })) => {
+                Ok(Ok(ShowTableResponse { code: 0, tables, .. })) => return Ok(tables),
+                Ok(Ok(ShowTableResponse { code: NOT_LEADER, .. })) => {
+                    NameserverError::NotLeader { address }
+                }
+                Ok(Ok(ShowTableResponse { code, msg, .. })) => {
                     NameserverError::Rejected { address, code, message: msg }
                 }
                 Ok(Err(error)) => NameserverError::Call { address, error },
@@ -78,21 +80,21 @@ impl Nameservers {
         Err(NoLeaderError { failures })
     }
 
-    async fn ask(&self, address: &str) -> Result<Shown, Error> {
+    async fn show_tables(&self, address: &str) -> Result<ShowTableResponse, Error> {
         let mut channel =
             Channel::open(address, authentication(&self.user, &self.password)).await?;
         let all = ShowTable { show_all: Some(true), ..ShowTable::default() };
-        channel.call_of(NAMESERVER, SHOW_TABLE, &all, &[]).await
+        channel.call_service(NAMESERVER, SHOW_TABLE, &all, &[]).await
     }
 
     /// Returns the local IP address from which a nameserver is reached.
     ///
     /// # Errors
     /// Fails if no nameserver is reachable.
-    pub async fn reached_from(&self) -> io::Result<std::net::IpAddr> {
+    pub async fn local_ip(&self) -> io::Result<std::net::IpAddr> {
         let mut last = io::Error::from(io::ErrorKind::NotFound);
         for address in &self.addresses {
-            match timeout(ANSWER_TIMEOUT, tokio::net::TcpStream::connect(address)).await {
+            match timeout(CALL_TIMEOUT, tokio::net::TcpStream::connect(address)).await {
                 Ok(Ok(stream)) => return Ok(stream.local_addr()?.ip()),
                 Ok(Err(error)) => last = error,
                 Err(late) => last = late.into(),

@@ -23,17 +23,18 @@ use prost::Message as _;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use tokio::net::TcpListener;
 
-use super::fetch::Fetch;
+use super::fetch::SnapshotFetcher;
 use super::messages::{
-    APPEND_ENTRIES, AppendEntries, Appended, CHECK_FILE, CheckFile, SEND_DATA, SendData, code,
+    APPEND_ENTRIES, AppendEntries, AppendEntriesResponse, CHECK_FILE, CheckFile, SEND_DATA,
+    SendData, code,
 };
 use super::server::{self, Failure, Service};
-use super::turns::{Turn, Turns};
+use super::turns::{CallQueues, QueueTicket};
 use crate::PartitionId;
 use crate::entry::Entry;
 
 /// The limit on the entries plus keys in one request. A typical request has 32 entries, each with one key per index.
-const PARTS: usize = 1 << 16;
+const MAX_NESTED_MESSAGES: usize = 1 << 16;
 
 /// The reason why the receiver rejects the entries of a request. `E` is the error of the [`Sink`].
 #[derive(Debug, thiserror::Error)]
@@ -83,9 +84,9 @@ pub trait Sink: Send + Sync + 'static {
     type Error: fmt::Display + Send;
 
     /// Returns the last stored log index of a partition, or `None` if the partition is not followed.
-    fn last(&self, tid: u32, pid: u32) -> impl Future<Output = Option<u64>> + Send;
+    fn last_stored(&self, tid: u32, pid: u32) -> impl Future<Output = Option<u64>> + Send;
 
-    /// Stores entries. They are in order and without gaps, and the first one follows the [last](Self::last).
+    /// Stores entries. They are in order and without gaps, and the first one follows the [last](Self::last_stored).
     ///
     /// # Errors
     /// On an error, nothing is acknowledged and the leader resends all entries. Some may have been stored anyway.
@@ -117,13 +118,13 @@ pub trait Sink: Send + Sync + 'static {
     }
 
     /// Returns the receiver of snapshots, or `None` if none are expected.
-    fn files(&self) -> Option<Arc<Fetch>> {
+    fn snapshot_fetcher(&self) -> Option<Arc<SnapshotFetcher>> {
         None
     }
 
     /// Called when a leader's entries were rejected. The leader retries every second, but after a gap it recovers only
     /// if the receiver is removed and added again.
-    fn refused(&self, _tid: u32, _pid: u32, _error: &AppendError<Self::Error>) {}
+    fn on_rejected(&self, _tid: u32, _pid: u32, _error: &AppendError<Self::Error>) {}
 }
 
 /// Serves leaders until `stop` completes. Entries that are being stored at that point are still stored and
@@ -136,20 +137,20 @@ pub async fn serve<S: Sink>(
     sink: Arc<S>,
     stop: impl Future<Output = ()>,
 ) -> io::Result<()> {
-    let receiver = Receiver { sink, turns: Arc::default(), terms: Mutex::default() };
+    let receiver = Receiver { sink, queues: Arc::default(), terms: Mutex::default() };
     server::serve(listener, Arc::new(receiver), stop).await
 }
 
 struct Receiver<S> {
     sink: Arc<S>,
-    turns: Arc<Turns>,
+    queues: Arc<CallQueues>,
     /// The highest term seen for each partition that is or was followed.
     terms: Mutex<HashMap<PartitionId, u64>>,
 }
 
 /// The partition fields of a request. Its entries are decoded only when it reaches the front of the queue.
 #[derive(Clone, PartialEq, prost::Message)]
-struct Address {
+struct PartitionFields {
     #[prost(uint32, tag = "6")]
     tid: u32,
     #[prost(uint32, tag = "7")]
@@ -157,9 +158,9 @@ struct Address {
 }
 
 /// A call that has been accepted and may be waiting in a queue.
-enum Begun {
-    Entries(PartitionId, Option<Turn>),
-    File(Arc<Fetch>),
+enum AcceptedCall {
+    Entries(PartitionId, Option<QueueTicket>),
+    File(Arc<SnapshotFetcher>),
 }
 
 impl<S: Sink> Service for Receiver<S> {
@@ -173,27 +174,37 @@ impl<S: Sink> Service for Receiver<S> {
         request: Bytes,
         attachment: Bytes,
     ) -> impl Future<Output = Result<Vec<u8>, Failure>> + Send + 'static {
-        let accepted = match (self.sink.files(), method.as_str()) {
+        let accepted = match (self.sink.snapshot_fetcher(), method.as_str()) {
             (_, APPEND_ENTRIES) => {
-                let address = Address::decode(request.clone());
-                address.map_err(|e| Failure::bad_request(&e)).map(|Address { tid, pid }| {
+                let address = PartitionFields::decode(request.clone());
+                address.map_err(|e| Failure::bad_request(&e)).map(|PartitionFields { tid, pid }| {
                     let partition = PartitionId { tid, pid };
-                    Begun::Entries(partition, self.turns.enter(partition))
+                    AcceptedCall::Entries(partition, self.queues.enqueue(partition))
                 })
             }
-            (Some(fetch), SEND_DATA | CHECK_FILE) => Ok(Begun::File(fetch)),
+            (Some(fetch), SEND_DATA | CHECK_FILE) => Ok(AcceptedCall::File(fetch)),
             _ => Err(Failure::no_method(&method)),
         };
         async move {
             let (id, ticket) = match accepted? {
-                Begun::Entries(id, ticket) => (id, ticket),
-                Begun::File(fetch) => return file(fetch, &method, request, attachment).await,
+                AcceptedCall::Entries(id, ticket) => (id, ticket),
+                AcceptedCall::File(fetch) => {
+                    return handle_file_call(fetch, &method, request, attachment).await;
+                }
             };
             let answer = match self.append(id, ticket, request).await? {
-                Ok(last) => Appended { log_offset: Some(last), code: code::OK, msg: "ok".into() },
+                Ok(last) => AppendEntriesResponse {
+                    log_offset: Some(last),
+                    code: code::OK,
+                    msg: "ok".into(),
+                },
                 Err(error) => {
-                    self.sink.refused(id.tid, id.pid, &error);
-                    Appended { log_offset: None, code: error.code(), msg: error.to_string() }
+                    self.sink.on_rejected(id.tid, id.pid, &error);
+                    AppendEntriesResponse {
+                        log_offset: None,
+                        code: error.code(),
+                        msg: error.to_string(),
+                    }
                 }
             };
             Ok(answer.encode_to_vec())
@@ -202,8 +213,8 @@ impl<S: Sink> Service for Receiver<S> {
 }
 
 /// Writes a block of a snapshot file, or checks a completed file.
-async fn file(
-    fetch: Arc<Fetch>,
+async fn handle_file_call(
+    fetch: Arc<SnapshotFetcher>,
     method: &str,
     request: Bytes,
     attachment: Bytes,
@@ -211,9 +222,9 @@ async fn file(
     let is_data = method == SEND_DATA;
     let done = tokio::task::spawn_blocking(move || {
         if is_data {
-            SendData::decode(request).map(|request| fetch.files.data(&request, &attachment))
+            SendData::decode(request).map(|request| fetch.files.handle_data(&request, &attachment))
         } else {
-            CheckFile::decode(request).map(|request| fetch.files.check(&request))
+            CheckFile::decode(request).map(|request| fetch.files.handle_check(&request))
         }
     });
     match done.await {
@@ -228,18 +239,19 @@ impl<S: Sink> Receiver<S> {
     async fn append(
         &self,
         partition @ PartitionId { tid, pid }: PartitionId,
-        ticket: Option<Turn>,
+        ticket: Option<QueueTicket>,
         request: Bytes,
     ) -> Result<Result<u64, AppendError<S::Error>>, Failure> {
         let refused = |error| Ok(Err(error));
         let Some(mut ticket) = ticket else {
             return refused(AppendError::QueueFull);
         };
-        ticket.comes().await;
-        let Some(last) = self.sink.last(tid, pid).await else {
+        ticket.wait_until_first().await;
+        let Some(last) = self.sink.last_stored(tid, pid).await else {
             return refused(AppendError::NotFollowed);
         };
-        if parts(&request, &[4, 6]).is_none_or(|parts| parts > PARTS) {
+        if count_nested_messages(&request, &[4, 6]).is_none_or(|parts| parts > MAX_NESTED_MESSAGES)
+        {
             return Err(Failure::bad_request(&"it has too many entries, or is malformed"));
         }
         let request = AppendEntries::decode(request).map_err(|e| Failure::bad_request(&e))?;
@@ -248,7 +260,7 @@ impl<S: Sink> Receiver<S> {
             self.terms.lock().insert(partition, term);
             return Ok(Ok(self.sink.attach(tid, pid, last)));
         }
-        if let Err(later) = self.heard(partition, term) {
+        if let Err(later) = self.observe_term(partition, term) {
             return refused(AppendError::StaleTerm { term, later });
         }
         let (mut entries, mut end) = (request.entries, last);
@@ -273,7 +285,7 @@ impl<S: Sink> Receiver<S> {
     }
 
     /// Records the term. Returns the known term as an error if that is higher.
-    fn heard(&self, partition: PartitionId, term: u64) -> Result<(), u64> {
+    fn observe_term(&self, partition: PartitionId, term: u64) -> Result<(), u64> {
         let mut terms = self.terms.lock();
         let known = terms.entry(partition).or_default();
         if term < *known {
@@ -286,7 +298,7 @@ impl<S: Sink> Receiver<S> {
 
 /// Counts the messages in field `fields[0]`, and recursively in the remaining fields within them. Returns `None` for
 /// malformed input. Empty messages take far more memory than wire bytes, so they are counted before decoding.
-fn parts(mut message: &[u8], fields: &[u32]) -> Option<usize> {
+fn count_nested_messages(mut message: &[u8], fields: &[u32]) -> Option<usize> {
     let Some((field, within)) = fields.split_first() else { return Some(0) };
     let mut found = 0;
     while !message.is_empty() {
@@ -294,7 +306,7 @@ fn parts(mut message: &[u8], fields: &[u32]) -> Option<usize> {
         if tag == *field && wire_type == WireType::LengthDelimited {
             let length = usize::try_from(decode_varint(&mut message).ok()?).ok()?;
             let (part, rest) = message.split_at_checked(length)?;
-            found += 1 + parts(part, within)?;
+            found += 1 + count_nested_messages(part, within)?;
             message = rest;
         } else {
             skip_field(wire_type, tag, &mut message, DecodeContext::default()).ok()?;

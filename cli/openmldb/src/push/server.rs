@@ -26,23 +26,23 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::frame::{self, Frame};
-use super::messages::{Meta, Request, Response, SERVICE};
+use super::messages::{Request, Response, RpcMeta, SERVICE};
 
 /// The connection limit. A tablet opens only a few.
-pub(crate) const CONNECTIONS: usize = 256;
+pub(crate) const MAX_CONNECTIONS: usize = 256;
 /// The limit on concurrent calls per connection. A tablet makes one call at a time for each partition.
-const CALLS: usize = 4096;
+const MAX_CALLS_PER_CONNECTION: usize = 4096;
 /// The memory budget for frames that are being received or processed.
-const MEMORY: usize = 4 * frame::LONGEST;
+const MEMORY_BUDGET_BYTES: usize = 4 * frame::MAX_FRAME_BYTES;
 /// The memory charged per call in addition to its frame.
-const CALL: usize = 4 << 10;
+const CALL_OVERHEAD_BYTES: usize = 4 << 10;
 /// How much of a frame must have arrived before memory is reserved for the rest.
-const PIECE: usize = 16 << 10;
+const INITIAL_READ_BYTES: usize = 16 << 10;
 /// The timeout for receiving the rest of a started frame, and for sending a response.
 pub(crate) const FRAME_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to wait for an evicted connection to close before evicting another one.
-const MAKES_ROOM: Duration = Duration::from_secs(1);
-const PAUSE: Duration = Duration::from_millis(100);
+const EVICTION_TIMEOUT: Duration = Duration::from_secs(1);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// An RPC service.
 pub trait Service: Send + Sync + 'static {
@@ -99,8 +99,8 @@ pub async fn serve<S: Service>(
     stop: impl Future<Output = ()>,
 ) -> io::Result<()> {
     let mut stop = pin!(stop);
-    let mut open = Open::default();
-    let memory = Arc::new(Semaphore::new(MEMORY));
+    let mut open = ConnectionSet::default();
+    let memory = Arc::new(Semaphore::new(MEMORY_BUDGET_BYTES));
     let ended = loop {
         let accepted = tokio::select! {
             () = &mut stop => break Ok(()),
@@ -111,80 +111,88 @@ pub async fn serve<S: Service>(
             Ok((stream, _)) => {
                 tokio::select! {
                     () = &mut stop => break Ok(()),
-                    () = open.make_room() => {}
+                    () = open.ensure_capacity() => {}
                 }
-                open.add(|state| connection(stream, service.clone(), memory.clone(), state));
+                open.add(|state| serve_connection(stream, service.clone(), memory.clone(), state));
             }
             // The socket is not listening.
             Err(e) if e.kind() == io::ErrorKind::InvalidInput => break Err(e),
             // The peer has aborted, or the system is short of resources.
-            Err(_) => sleep(PAUSE).await,
+            Err(_) => sleep(ACCEPT_RETRY_DELAY).await,
         }
     };
     drop(listener);
-    open.end().await;
+    open.shut_down().await;
     ended
 }
 
 /// The open connections.
 #[derive(Default)]
-struct Open {
+struct ConnectionSet {
     tasks: JoinSet<()>,
-    signs: Vec<(AbortHandle, Arc<Signs>)>,
+    states: Vec<(AbortHandle, Arc<ConnectionState>)>,
 }
 
 /// The state shared between a connection and the server.
-struct Signs {
+struct ConnectionState {
     /// The arrival time of the last frame.
-    heard: Mutex<Instant>,
+    last_frame: Mutex<Instant>,
     /// Tells the connection to stop reading.
     close: Notify,
 }
 
-impl Open {
-    fn add<F: Future<Output = ()> + Send + 'static>(&mut self, run: impl FnOnce(Arc<Signs>) -> F) {
-        let state = Arc::new(Signs { heard: Mutex::new(Instant::now()), close: Notify::new() });
-        self.signs.push((self.tasks.spawn(run(state.clone())), state));
+impl ConnectionSet {
+    fn add<F: Future<Output = ()> + Send + 'static>(
+        &mut self,
+        run: impl FnOnce(Arc<ConnectionState>) -> F,
+    ) {
+        let state = Arc::new(ConnectionState {
+            last_frame: Mutex::new(Instant::now()),
+            close: Notify::new(),
+        });
+        self.states.push((self.tasks.spawn(run(state.clone())), state));
     }
 
     /// Evicts the longest-idle connections until a new one fits.
-    async fn make_room(&mut self) {
+    async fn ensure_capacity(&mut self) {
         loop {
             while self.tasks.try_join_next().is_some() {}
-            self.signs.retain(|(task, _)| !task.is_finished());
-            if self.tasks.len() < CONNECTIONS {
+            self.states.retain(|(task, _)| !task.is_finished());
+            if self.tasks.len() < MAX_CONNECTIONS {
                 return;
             }
-            let idlest = self.signs.iter().enumerate().min_by_key(|(_, (_, s))| *s.heard.lock());
+            let idlest =
+                self.states.iter().enumerate().min_by_key(|(_, (_, s))| *s.last_frame.lock());
             if let Some(at) = idlest.map(|(at, _)| at) {
-                let (_, state) = self.signs.swap_remove(at);
+                let (_, state) = self.states.swap_remove(at);
                 state.close.notify_one();
             }
-            let _ = timeout(MAKES_ROOM, self.tasks.join_next()).await;
+            let _ = timeout(EVICTION_TIMEOUT, self.tasks.join_next()).await;
         }
     }
 
-    async fn end(mut self) {
-        self.signs.iter().for_each(|(_, state)| state.close.notify_one());
+    async fn shut_down(mut self) {
+        self.states.iter().for_each(|(_, state)| state.close.notify_one());
         while self.tasks.join_next().await.is_some() {}
     }
 }
 
-async fn connection<S: Service>(
+async fn serve_connection<S: Service>(
     stream: TcpStream,
     service: Arc<S>,
     memory: Arc<Semaphore>,
-    state: Arc<Signs>,
+    state: Arc<ConnectionState>,
 ) {
     let _ = stream.set_nodelay(true); // small answers would be delayed without it
     let (read, write) = stream.into_split();
-    let mut incoming = Incoming { read, arrived: BytesMut::with_capacity(PIECE), memory };
+    let mut incoming =
+        FrameReader { read, buffer: BytesMut::with_capacity(INITIAL_READ_BYTES), memory };
     let write = Arc::new(tokio::sync::Mutex::new(write));
     let mut calls = JoinSet::new();
     let read_loop = async {
         let mut admitted = false;
         while let Ok((frame, permit)) = incoming.next().await {
-            *state.heard.lock() = Instant::now();
+            *state.last_frame.lock() = Instant::now();
             let Frame { meta, body, attachment } = frame;
             let Some(request) = meta.request else { return };
             admitted = admitted || service.admits(meta.authentication_data.as_deref());
@@ -192,13 +200,13 @@ async fn connection<S: Service>(
                 return;
             }
             while calls.try_join_next().is_some() {}
-            if calls.len() >= CALLS {
+            if calls.len() >= MAX_CALLS_PER_CONNECTION {
                 calls.join_next().await;
             }
-            let answer = begin(&service, request, meta.compress_type, (body, attachment));
+            let answer = dispatch(&service, request, meta.compress_type, (body, attachment));
             let (write, state) = (write.clone(), state.clone());
             calls.spawn(async move {
-                let answer = encoded(meta.correlation_id, answer.await);
+                let answer = encode_response(meta.correlation_id, answer.await);
                 if !matches!(timeout(FRAME_TIMEOUT, send(&write, &answer)).await, Ok(Ok(()))) {
                     state.close.notify_one();
                 }
@@ -214,7 +222,7 @@ async fn connection<S: Service>(
 }
 
 /// Starts a call, if the request names this service and is not compressed.
-fn begin<S: Service>(
+fn dispatch<S: Service>(
     service: &Arc<S>,
     request: Request,
     compress_type: i32,
@@ -230,14 +238,14 @@ fn begin<S: Service>(
     async move { started?.await }
 }
 
-fn encoded(correlation_id: i64, answer: Result<Vec<u8>, Failure>) -> BytesMut {
+fn encode_response(correlation_id: i64, answer: Result<Vec<u8>, Failure>) -> BytesMut {
     let (response, body) = match answer {
         Ok(body) => (Response::default(), body),
         Err(Failure { code, text }) => (Response { error_code: code, error_text: text }, vec![]),
     };
-    let meta = Meta { response: Some(response), correlation_id, ..Meta::default() };
+    let meta = RpcMeta { response: Some(response), correlation_id, ..RpcMeta::default() };
     let mut encoded = BytesMut::new();
-    frame::put(&meta, &body, &mut encoded);
+    frame::encode_frame(&meta, &body, &mut encoded);
     encoded
 }
 
@@ -246,43 +254,44 @@ async fn send(write: &tokio::sync::Mutex<OwnedWriteHalf>, answer: &[u8]) -> io::
 }
 
 /// Reads the frames of one connection.
-struct Incoming {
+struct FrameReader {
     read: OwnedReadHalf,
-    arrived: BytesMut,
+    buffer: BytesMut,
     memory: Arc<Semaphore>,
 }
 
-impl Incoming {
+impl FrameReader {
     /// Returns the next frame, and the memory permit to hold until it is answered. An error closes the connection.
     async fn next(&mut self) -> io::Result<(Frame, OwnedSemaphorePermit)> {
         let bad = |e| io::Error::new(io::ErrorKind::InvalidData, e);
-        self.until(1).await?;
+        self.fill_to(1).await?;
         let length = timeout(FRAME_TIMEOUT, async {
             loop {
-                if let Some(length) = frame::length(&self.arrived).map_err(bad)? {
-                    self.until(length.min(PIECE)).await?;
+                if let Some(length) = frame::frame_length(&self.buffer).map_err(bad)? {
+                    self.fill_to(length.min(INITIAL_READ_BYTES)).await?;
                     return Ok::<_, io::Error>(length);
                 }
-                self.until(self.arrived.len() + 1).await?;
+                self.fill_to(self.buffer.len() + 1).await?;
             }
         });
         let length = length.await??;
-        let permit = u32::try_from(length + CALL).unwrap_or(u32::MAX);
+        let permit = u32::try_from(length + CALL_OVERHEAD_BYTES).unwrap_or(u32::MAX);
         let permit =
             self.memory.clone().acquire_many_owned(permit).await.map_err(io::Error::other)?;
-        timeout(FRAME_TIMEOUT, self.until(length)).await??;
-        let frame = frame::take(&mut self.arrived).map_err(bad)?;
+        timeout(FRAME_TIMEOUT, self.fill_to(length)).await??;
+        let frame = frame::decode_frame(&mut self.buffer).map_err(bad)?;
         // Start a new buffer, so that the frame's allocation is freed together with the frame.
-        let leftover = std::mem::replace(&mut self.arrived, BytesMut::with_capacity(PIECE));
-        self.arrived.extend_from_slice(&leftover);
+        let leftover =
+            std::mem::replace(&mut self.buffer, BytesMut::with_capacity(INITIAL_READ_BYTES));
+        self.buffer.extend_from_slice(&leftover);
         Ok((frame.ok_or(io::ErrorKind::UnexpectedEof)?, permit))
     }
 
     /// Reads until the buffer holds at least `length` bytes.
-    async fn until(&mut self, length: usize) -> io::Result<()> {
-        while let Some(missing) = length.checked_sub(self.arrived.len()).filter(|n| *n > 0) {
-            self.arrived.reserve(missing);
-            if self.read.read_buf(&mut self.arrived).await? == 0 {
+    async fn fill_to(&mut self, length: usize) -> io::Result<()> {
+        while let Some(missing) = length.checked_sub(self.buffer.len()).filter(|n| *n > 0) {
+            self.buffer.reserve(missing);
+            if self.read.read_buf(&mut self.buffer).await? == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
         }

@@ -1,18 +1,18 @@
 //! The messages in which a nameserver describes tables, and their conversion to table definitions.
 
 use crate::schema::SchemaVersion;
-use crate::schema::{Column, Index, Kind, Ttl, TtlKind};
+use crate::schema::{Column, DataType, Index, Ttl, TtlKind};
 use crate::survey::Table;
 
 /// The name of the nameserver service.
 pub const NAMESERVER: &str = "openmldb.nameserver.NameServer";
-/// Asks for tables: [`ShowTable`], answered by [`Shown`].
+/// Asks for tables: [`ShowTable`], answered by [`ShowTableResponse`].
 pub const SHOW_TABLE: &str = "ShowTable";
 /// The status code of a nameserver that is not the leader.
 pub const NOT_LEADER: i32 = 300;
 
 /// OpenMLDB's system databases.
-const SYSTEM: [&str; 3] = ["__INTERNAL_DB", "INFORMATION_SCHEMA", "__PRE_AGG_DB"];
+const SYSTEM_DATABASES: [&str; 3] = ["__INTERNAL_DB", "INFORMATION_SCHEMA", "__PRE_AGG_DB"];
 
 /// Selects the tables to list. Without a name, tables without a database are included.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -30,7 +30,7 @@ pub struct ShowTable {
 
 /// The response to [`ShowTable`].
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct Shown {
+pub struct ShowTableResponse {
     /// The tables.
     #[prost(message, repeated, tag = "1")]
     pub tables: Vec<TableInfo>,
@@ -184,8 +184,8 @@ pub struct TtlInfo {
 impl TableInfo {
     /// Whether this is a user table, rather than a system or derived table.
     #[must_use]
-    pub fn is_of_users(&self) -> bool {
-        self.base_table == 0 && !SYSTEM.contains(&self.db.as_str())
+    pub fn is_user_table(&self) -> bool {
+        self.base_table == 0 && !SYSTEM_DATABASES.contains(&self.db.as_str())
     }
 
     /// Converts the message to a table definition without replicas.
@@ -221,16 +221,16 @@ impl TableInfo {
             parts: vec![],
             differences: vec![],
         };
-        table.unsupported = self.obstacle(&table);
+        table.unsupported = self.unsupported_reason(&table);
         table
     }
 
     /// Returns the reason why the table's rows cannot be read, if any.
-    fn obstacle(&self, table: &Table) -> Option<String> {
+    fn unsupported_reason(&self, table: &Table) -> Option<String> {
         if self.storage_mode > 1 {
             return Some("it is kept on disk by RocksDB".into());
         }
-        let other = |column: &&Column| matches!(column.kind, Kind::Other(_));
+        let other = |column: &&Column| matches!(column.kind, DataType::Other(_));
         if let Some(column) = table.columns.iter().find(other) {
             return Some(format!("column `{}` has a type that is not supported", column.name));
         }
@@ -258,16 +258,16 @@ impl PartitionInfo {
 impl ColumnInfo {
     fn column(&self) -> Column {
         let kind = match self.kind {
-            Some(1) => Kind::Bool,
-            Some(2) => Kind::SmallInt,
-            Some(3) => Kind::Int,
-            Some(4) => Kind::BigInt,
-            Some(5) => Kind::Float,
-            Some(6) => Kind::Double,
-            Some(7) => Kind::Date,
-            Some(8) => Kind::Timestamp,
-            Some(13 | 14) => Kind::Text,
-            other => Kind::Other(other.map_or_else(|| "none".into(), |kind| kind.to_string())),
+            Some(1) => DataType::Bool,
+            Some(2) => DataType::SmallInt,
+            Some(3) => DataType::Int,
+            Some(4) => DataType::BigInt,
+            Some(5) => DataType::Float,
+            Some(6) => DataType::Double,
+            Some(7) => DataType::Date,
+            Some(8) => DataType::Timestamp,
+            Some(13 | 14) => DataType::Text,
+            other => DataType::Other(other.map_or_else(|| "none".into(), |kind| kind.to_string())),
         };
         Column { name: self.name.clone(), kind, not_null: self.not_null }
     }

@@ -15,64 +15,64 @@ use crate::PartitionId;
 
 /// The maximum number of queued calls per partition. A leader makes one call at a time, but abandons and retries slow
 /// ones.
-const MOST: usize = 4;
+const MAX_QUEUED_CALLS: usize = 4;
 
 /// A FIFO queue of calls for each partition.
 #[derive(Default)]
-pub(super) struct Turns(Mutex<HashMap<PartitionId, Line>>);
+pub(super) struct CallQueues(Mutex<HashMap<PartitionId, Queue>>);
 
 #[derive(Default)]
-struct Line {
+struct Queue {
     calls: usize,
     /// Completes when the most recently queued call has finished.
     last: Option<oneshot::Receiver<Infallible>>,
 }
 
-impl Turns {
+impl CallQueues {
     /// Enqueues a call, or returns `None` if the queue is full. The ticket must be held until the call has finished.
-    pub(super) fn enter(self: &Arc<Self>, partition: PartitionId) -> Option<Turn> {
+    pub(super) fn enqueue(self: &Arc<Self>, partition: PartitionId) -> Option<QueueTicket> {
         let mut queues = self.0.lock();
         let queue = queues.entry(partition).or_default();
-        if queue.calls == MOST {
+        if queue.calls == MAX_QUEUED_CALLS {
             return None;
         }
         queue.calls += 1;
         let (ends, ended) = oneshot::channel();
-        Some(Turn {
-            turns: self.clone(),
-            place: partition,
-            before: queue.last.replace(ended),
+        Some(QueueTicket {
+            queues: self.clone(),
+            partition,
+            predecessor: queue.last.replace(ended),
             _ends: ends,
         })
     }
 }
 
 /// A call's position in its queue. Dropping it lets the next call start.
-pub(super) struct Turn {
-    turns: Arc<Turns>,
-    place: PartitionId,
-    before: Option<oneshot::Receiver<Infallible>>,
+pub(super) struct QueueTicket {
+    queues: Arc<CallQueues>,
+    partition: PartitionId,
+    predecessor: Option<oneshot::Receiver<Infallible>>,
     _ends: oneshot::Sender<Infallible>,
 }
 
-impl Turn {
+impl QueueTicket {
     /// Waits until all earlier calls have finished.
-    pub(super) async fn comes(&mut self) {
-        if let Some(before) = &mut self.before {
+    pub(super) async fn wait_until_first(&mut self) {
+        if let Some(before) = &mut self.predecessor {
             // The sender never sends. It is dropped when its call has finished.
             let _ = before.await;
-            self.before = None;
+            self.predecessor = None;
         }
     }
 }
 
-impl Drop for Turn {
+impl Drop for QueueTicket {
     fn drop(&mut self) {
-        let mut queues = self.turns.0.lock();
-        if let Some(queue) = queues.get_mut(&self.place) {
+        let mut queues = self.queues.0.lock();
+        if let Some(queue) = queues.get_mut(&self.partition) {
             queue.calls -= 1;
             if queue.calls == 0 {
-                queues.remove(&self.place);
+                queues.remove(&self.partition);
             }
         }
     }
@@ -87,18 +87,18 @@ mod tests {
     use super::*;
 
     /// Whether the call is at the front of its queue.
-    async fn is_next(turn: &mut Turn) -> bool {
-        let mut comes = pin!(turn.comes());
+    async fn is_next(turn: &mut QueueTicket) -> bool {
+        let mut comes = pin!(turn.wait_until_first());
         poll_fn(|cx| Poll::Ready(comes.as_mut().poll(cx).is_ready())).await
     }
 
     #[tokio::test]
-    async fn each_partition_has_a_line_of_its_own() {
-        let turns = Arc::new(Turns::default());
-        let mut calls: Vec<Turn> =
-            (0..MOST).map(|_| turns.enter(PartitionId::new(1, 0)).unwrap()).collect();
-        assert!(turns.enter(PartitionId::new(1, 0)).is_none(), "the queue must be bounded");
-        assert!(is_next(&mut turns.enter(PartitionId::new(1, 1)).unwrap()).await);
+    async fn each_partition_has_its_own_queue() {
+        let turns = Arc::new(CallQueues::default());
+        let mut calls: Vec<QueueTicket> =
+            (0..MAX_QUEUED_CALLS).map(|_| turns.enqueue(PartitionId::new(1, 0)).unwrap()).collect();
+        assert!(turns.enqueue(PartitionId::new(1, 0)).is_none(), "the queue must be bounded");
+        assert!(is_next(&mut turns.enqueue(PartitionId::new(1, 1)).unwrap()).await);
         while !calls.is_empty() {
             for (at, call) in calls.iter_mut().enumerate() {
                 assert_eq!(is_next(call).await, at == 0);

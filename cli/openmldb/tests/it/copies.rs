@@ -48,12 +48,13 @@ fn choose_with_snapshot(logs: &[Log<'_>], snapshot: Option<(u64, u64)>) -> (usiz
     }
     let roots: Vec<_> = (0..logs.len()).map(|at| root.path().join(format!("tablet{at}"))).collect();
     let part = survey(&roots).unwrap().tables.remove(0).parts.remove(0);
-    let read = roots.iter().position(|root| part.copies[part.best.unwrap()].dir.starts_with(root));
-    (read.unwrap(), part.passed_over.iter().map(|other| other.is_ambiguous).collect())
+    let read =
+        roots.iter().position(|root| part.replicas[part.best.unwrap()].dir.starts_with(root));
+    (read.unwrap(), part.skipped_replicas.iter().map(|other| other.is_ambiguous).collect())
 }
 
 #[test]
-fn the_longer_of_two_copies_with_one_history_is_read_whatever_its_terms() {
+fn longer_replica_with_same_history_is_read_regardless_of_terms() {
     let (stale, restarted) =
         ([(2, 30, "a"), (7, 30, "b")], [(2, 30, "a"), (7, 30, "b"), (0, 20_000, "c")]);
     assert_eq!(choose(&[&stale, &restarted]), (1, vec![false]));

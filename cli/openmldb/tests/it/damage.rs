@@ -9,11 +9,11 @@ use stela_openmldb::rows::{Row, rows};
 use stela_openmldb::survey::{Survey, survey};
 use stela_stand_in::write::{Packing, Writer};
 
-use crate::written::{notes, row};
+use crate::written::{notes_table, row};
 
 /// Writes a partition with a snapshot, three binlogs and deletes.
-fn write(root: &Path, packing: Packing) {
-    let mut writer = Writer::new(root, &notes(), 0).unwrap();
+fn write_partition(root: &Path, packing: Packing) {
+    let mut writer = Writer::new(root, &notes_table(), 0).unwrap();
     for number in 0..60 {
         writer.put(1_700_000_000_000, &row(number)).unwrap();
         match number {
@@ -42,7 +42,7 @@ fn read(root: &Path) -> (Vec<Row>, Vec<String>) {
                 problems.push(format!("partition {} is missing", part.pid));
                 continue;
             };
-            match rows(table, &part.copies[best]) {
+            match rows(table, &part.replicas[best]) {
                 Ok(rows) => rows.for_each(|row| match row {
                     Ok(row) => found.push(row),
                     Err(problem) => problems.push(problem.to_string()),
@@ -54,11 +54,11 @@ fn read(root: &Path) -> (Vec<Row>, Vec<String>) {
     (found, problems)
 }
 
-fn files(dir: &Path) -> Vec<PathBuf> {
+fn list_files(dir: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
-        if path.is_dir() { found.extend(files(&path)) } else { found.push(path) }
+        if path.is_dir() { found.extend(list_files(&path)) } else { found.push(path) }
     }
     found.sort();
     found
@@ -75,7 +75,7 @@ struct Checker {
 impl Checker {
     fn new(packing: Packing) -> Self {
         let root = tempfile::tempdir().unwrap();
-        write(root.path(), packing);
+        write_partition(root.path(), packing);
         let (expected, problems) = read(root.path());
         assert_eq!((expected.len(), problems), (59, vec![]));
         let mut put: BTreeMap<u64, Row> =
@@ -106,7 +106,7 @@ impl Checker {
         }
     }
 
-    fn with(&self, file: &Path, bytes: &[u8], corruption: &str, may_be_silent: bool) {
+    fn check_with_content(&self, file: &Path, bytes: &[u8], corruption: &str, may_be_silent: bool) {
         let original = fs::read(file).unwrap();
         fs::write(file, bytes).unwrap();
         self.check(&format!("{}: {corruption}", file.display()), may_be_silent);
@@ -115,10 +115,10 @@ impl Checker {
 }
 
 #[test]
-fn a_changed_byte_is_told_if_it_costs_a_row() {
+fn corrupt_byte_is_reported_if_a_row_is_lost() {
     for packing in [Packing::None, Packing::Snappy] {
         let checker = Checker::new(packing);
-        for file in files(checker.root.path()) {
+        for file in list_files(checker.root.path()) {
             let original = fs::read(&file).unwrap();
             // Text files have no checksums, so every byte is tested.
             let text = file.extension().is_none_or(|extension| extension == "txt");
@@ -132,20 +132,20 @@ fn a_changed_byte_is_told_if_it_costs_a_row() {
             for (at, change) in positions.zip([1, 0x80, 0xff, 2, 8].into_iter().cycle()) {
                 let mut bytes = original.clone();
                 bytes[at] ^= change;
-                checker.with(&file, &bytes, &format!("byte {at} ^ {change}"), false);
+                checker.check_with_content(&file, &bytes, &format!("byte {at} ^ {change}"), false);
             }
         }
     }
 }
 
 #[test]
-fn a_file_that_is_cut_off_is_told_unless_it_is_the_end_of_the_log() {
+fn truncated_file_is_reported_unless_it_is_the_last_binlog() {
     let checker = Checker::new(Packing::None);
-    for file in files(checker.root.path()) {
+    for file in list_files(checker.root.path()) {
         let original = fs::read(&file).unwrap();
         let last = file.ends_with("binlog/00000002.log");
         for at in (0..original.len()).step_by(original.len() / 50 + 1) {
-            checker.with(&file, &original[..at], &format!("truncated at {at}"), last);
+            checker.check_with_content(&file, &original[..at], &format!("truncated at {at}"), last);
         }
         fs::remove_file(&file).unwrap();
         checker.check(&format!("{} is missing", file.display()), last);
@@ -154,10 +154,10 @@ fn a_file_that_is_cut_off_is_told_unless_it_is_the_end_of_the_log() {
 }
 
 #[test]
-fn zeros_and_end_marks_in_the_middle_are_told() {
-    const MARK: [u8; 7] = [0xf0, 0xb9, 0x1d, 0x31, 0, 0, 5];
+fn zeros_and_end_markers_inside_a_file_are_reported() {
+    const END_MARKER: [u8; 7] = [0xf0, 0xb9, 0x1d, 0x31, 0, 0, 5];
     let checker = Checker::new(Packing::None);
-    for file in files(checker.root.path()) {
+    for file in list_files(checker.root.path()) {
         if file.extension().is_none_or(|extension| extension == "txt") {
             continue;
         }
@@ -165,15 +165,20 @@ fn zeros_and_end_marks_in_the_middle_are_told() {
         let mut at = 0;
         while let Some(&[.., low, high, _]) = original[at..].first_chunk::<7>() {
             let mut bytes = original.clone();
-            bytes[at..at + 7].copy_from_slice(&MARK);
+            bytes[at..at + 7].copy_from_slice(&END_MARKER);
             // A marker in the last record looks like a torn write that was later overwritten by the marker, so it need
             // not be reported.
             let end = at + 7 + usize::from(u16::from_le_bytes([low, high]));
-            checker.with(&file, &bytes, &format!("an end marker at {at}"), end == original.len());
+            checker.check_with_content(
+                &file,
+                &bytes,
+                &format!("an end marker at {at}"),
+                end == original.len(),
+            );
             for len in [7, 100, 5000] {
                 let mut bytes = original.clone();
                 bytes[at..original.len().min(at + len)].fill(0);
-                checker.with(&file, &bytes, &format!("{len} zeros at {at}"), false);
+                checker.check_with_content(&file, &bytes, &format!("{len} zeros at {at}"), false);
             }
             at = if end % 4096 > 4089 { end.next_multiple_of(4096) } else { end };
         }
@@ -182,34 +187,35 @@ fn zeros_and_end_marks_in_the_middle_are_told() {
 }
 
 #[test]
-fn a_whole_copy_is_read_instead_of_one_that_is_damaged_in_the_middle() {
+fn intact_replica_is_preferred_to_a_corrupt_one() {
     let copies = [Checker::new(Packing::None), Checker::new(Packing::None)];
     let roots = copies.each_ref().map(|copy| copy.root.path().to_owned());
     for root in &roots {
-        let file = files(root).into_iter().find(|file| file.ends_with("202601020304.sdb")).unwrap();
+        let file =
+            list_files(root).into_iter().find(|file| file.ends_with("202601020304.sdb")).unwrap();
         let original = fs::read(&file).unwrap();
         fs::write(&file, &original[..100]).unwrap();
         let mut part = survey(&roots).unwrap().tables.remove(0).parts.remove(0);
-        part.avoid_damage();
-        assert!(!part.copies[part.best.unwrap()].dir.starts_with(root));
+        part.prefer_intact_replica();
+        assert!(!part.replicas[part.best.unwrap()].dir.starts_with(root));
         fs::write(&file, original).unwrap();
     }
 }
 
 #[test]
-fn signs_of_an_interrupted_copy_are_named() {
+fn signs_of_an_interrupted_file_copy_are_reported() {
     let Checker { root, .. } = Checker::new(Packing::None);
     let inspect = || survey(&[root.path().into()]).unwrap();
-    let copy = || inspect().tables.remove(0).parts.remove(0).copies.remove(0);
-    assert_eq!((copy().odd_end, inspect().undescribed), (None, vec![]));
+    let copy = || inspect().tables.remove(0).parts.remove(0).replicas.remove(0);
+    assert_eq!((copy().irregular_tail, inspect().undescribed), (None, vec![]));
     let last = copy().dir.join("binlog/00000002.log");
     let original = fs::read(&last).unwrap();
     fs::write(&last, &original[..original.len() - 3]).unwrap();
-    let torn = copy().odd_end.unwrap();
+    let torn = copy().irregular_tail.unwrap();
     assert!(torn.is_torn && torn.text.contains("in the middle of an entry"));
     fs::remove_file(last).unwrap();
-    let closed = copy().odd_end.unwrap();
+    let closed = copy().irregular_tail.unwrap();
     assert!(!closed.is_torn && closed.text.contains("no later binlog follows"));
     fs::remove_file(copy().dir.join("table_meta.txt")).unwrap();
-    assert_eq!(inspect().undescribed, [notes().tid]);
+    assert_eq!(inspect().undescribed, [notes_table().tid]);
 }

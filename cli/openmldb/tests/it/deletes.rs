@@ -2,12 +2,12 @@
 
 use stela_openmldb::entry::{DELETE, Dimension, Entry};
 use stela_openmldb::rows::{Value, open};
-use stela_openmldb::survey::{Column, Index, Kind, Ttl};
+use stela_openmldb::survey::{Column, DataType, Index, Ttl};
 use stela_stand_in::write::{Packing, Writer, table};
 
 #[test]
-fn more_deletes_than_are_kept_at_once_are_applied_in_several_runs() {
-    let columns = vec![Column { name: "k".into(), kind: Kind::Text, not_null: true }];
+fn deletes_beyond_the_memory_limit_are_applied_in_several_passes() {
+    let columns = vec![Column { name: "k".into(), kind: DataType::Text, not_null: true }];
     let (name, index_columns) = ("first".into(), vec!["k".into()]);
     let index =
         Index { name, columns: index_columns, time: None, ttl: Ttl::default(), dropped: false };
@@ -29,7 +29,7 @@ fn more_deletes_than_are_kept_at_once_are_applied_in_several_runs() {
     for max_deletes in [10, 600, 2 << 20] {
         let rows = open(&table, &root.path().join("1_0"), 0, max_deletes);
         assert_eq!(rows.needed_several_passes(), max_deletes <= 600);
-        let found = rows.map(|row| row.unwrap().put);
+        let found = rows.map(|row| row.unwrap().inserted_at);
         assert!(found.eq((0..3000).filter(|time| time % 3 != 0)), "{max_deletes}");
     }
 }

@@ -12,7 +12,7 @@ pub(crate) fn folder(name: &str) -> PathBuf {
 }
 
 /// Parses a file of expected rows into pairs of write time and columns.
-pub(crate) fn lines(folder: &Path, name: &str) -> Vec<(u64, Json)> {
+pub(crate) fn expected_rows(folder: &Path, name: &str) -> Vec<(u64, Json)> {
     let text = std::fs::read_to_string(folder.join(name)).unwrap();
     let lines = text.lines().map(|line| {
         let mut line: Json = serde_json::from_str(line).unwrap();
@@ -21,15 +21,15 @@ pub(crate) fn lines(folder: &Path, name: &str) -> Vec<(u64, Json)> {
     lines.collect()
 }
 
-pub(crate) fn find(folder: &Path) -> Survey {
+pub(crate) fn survey_folder(folder: &Path) -> Survey {
     survey(&[folder.into()]).unwrap()
 }
 
 /// Reads the best replica of each partition, and returns all rows and problems.
-pub(crate) fn read(table: &Table) -> (Vec<Row>, Vec<Problem>) {
+pub(crate) fn read_table(table: &Table) -> (Vec<Row>, Vec<Problem>) {
     let (mut found, mut problems) = (Vec::new(), Vec::new());
     for part in &table.parts {
-        let copy = &part.copies[part.best.expect("each partition has a copy")];
+        let copy = &part.replicas[part.best.expect("each partition has a copy")];
         for row in rows(table, copy).unwrap() {
             match row {
                 Ok(row) => found.push(row),
@@ -50,7 +50,7 @@ pub(crate) fn as_json(table: &Table, rows: &[Row]) -> Vec<(u64, Json)> {
         } else {
             Json::Object(columns.collect::<Map<_, _>>())
         };
-        (row.put, columns)
+        (row.inserted_at, columns)
     };
     rows.iter().map(row).collect()
 }

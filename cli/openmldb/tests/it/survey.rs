@@ -3,13 +3,13 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use stela_openmldb::rows::{Lost, Problem, ReadError, RowError, rows};
-use stela_openmldb::survey::{Kind, Survey, Ttl, TtlKind, survey};
+use stela_openmldb::rows::{LostRange, Problem, ReadError, RowError, rows};
+use stela_openmldb::survey::{DataType, Survey, Ttl, TtlKind, survey};
 
-use crate::expected::{as_json, find, folder, lines, read, sorted};
+use crate::expected::{as_json, expected_rows, folder, read_table, sorted, survey_folder};
 
 /// Copies a fixture folder to a temporary directory, so that a test can modify it.
-fn copy_of(name: &str) -> tempfile::TempDir {
+fn copy_fixture(name: &str) -> tempfile::TempDir {
     fn copy(from: &Path, to: &Path) {
         fs::create_dir_all(to).unwrap();
         for entry in fs::read_dir(from).unwrap() {
@@ -27,7 +27,7 @@ fn copy_of(name: &str) -> tempfile::TempDir {
     root
 }
 
-fn change(file: &Path, from: &str, to: &str) {
+fn replace_in_file(file: &Path, from: &str, to: &str) {
     let text = fs::read_to_string(file).unwrap();
     assert!(text.contains(from), "{text}");
     fs::write(file, text.replace(from, to)).unwrap();
@@ -35,16 +35,20 @@ fn change(file: &Path, from: &str, to: &str) {
 
 #[test]
 fn a_table_is_described_as_it_was_created() {
-    let Survey { tables, skipped, .. } = find(&folder("columns_added"));
+    let Survey { tables, skipped, .. } = survey_folder(&folder("columns_added"));
     let [table] = &tables[..] else { panic!("{tables:?}") };
     assert_eq!((table.db.as_str(), table.name.as_str(), table.tid), ("shop", "grown", 14));
     assert_eq!((table.partitions, table.replicas, table.first_columns), (2, 2, 8));
     let columns: Vec<_> =
         table.columns.iter().map(|c| (c.name.as_str(), c.kind.clone(), c.not_null)).collect();
-    assert_eq!(columns[0], ("id", Kind::Text, true));
+    assert_eq!(columns[0], ("id", DataType::Text, true));
     assert_eq!(
         columns[8..],
-        [("h", Kind::Text, false), ("i", Kind::SmallInt, false), ("j", Kind::Text, false)]
+        [
+            ("h", DataType::Text, false),
+            ("i", DataType::SmallInt, false),
+            ("j", DataType::Text, false)
+        ]
     );
     let first = &table.indexes[0];
     assert_eq!(
@@ -53,13 +57,13 @@ fn a_table_is_described_as_it_was_created() {
     );
     assert!(first.ttl.is_forever() && !first.dropped);
     assert_eq!(skipped, []);
-    let ttl = |name: &str| find(&folder(name)).tables[0].indexes[0].ttl;
+    let ttl = |name: &str| survey_folder(&folder(name)).tables[0].indexes[0].ttl;
     assert_eq!(ttl("ttl_latest"), Ttl { kind: TtlKind::Latest, minutes: 0, rows: 2 });
     assert_eq!(ttl("ttl_absolute"), Ttl { kind: TtlKind::Absolute, minutes: 60, rows: 0 });
 }
 
 #[test]
-fn any_directory_above_the_partitions_will_do_and_each_is_found_once() {
+fn partitions_are_found_once_from_any_ancestor_directory() {
     let all = folder("index_added_and_dropped");
     let paths =
         |names: &[&str]| -> Vec<PathBuf> { names.iter().map(|name| all.join(name)).collect() };
@@ -78,7 +82,7 @@ fn any_directory_above_the_partitions_will_do_and_each_is_found_once() {
     for roots in root_lists {
         let found = survey(&roots).unwrap();
         let [table] = &found.tables[..] else { panic!("{roots:?}: {found:?}") };
-        let copies: Vec<usize> = table.parts.iter().map(|part| part.copies.len()).collect();
+        let copies: Vec<usize> = table.parts.iter().map(|part| part.replicas.len()).collect();
         assert_eq!(copies, [1, 1, 1, 1], "{roots:?}");
         let recycled = found.skipped.iter().all(|skipped| skipped.path.ends_with("recycle"));
         assert!(recycled, "{:?}", found.skipped);
@@ -87,39 +91,39 @@ fn any_directory_above_the_partitions_will_do_and_each_is_found_once() {
 }
 
 #[test]
-fn the_copy_with_the_latest_entry_is_read() {
-    let found = find(&folder("events"));
+fn replica_with_the_latest_entry_is_read() {
+    let found = survey_folder(&folder("events"));
     let best: Vec<_> =
-        found.tables[0].parts.iter().map(|part| &part.copies[part.best.unwrap()]).collect();
+        found.tables[0].parts.iter().map(|part| &part.replicas[part.best.unwrap()]).collect();
     // The other replica of partition 0 ends at entry 93.
     assert!(best[0].dir.ends_with("tablet1/db/12_0") && best[0].last == 99, "{best:?}");
     assert_eq!((best[0].term, &best[0].problems[..]), (3, &[][..]));
 }
 
 #[test]
-fn a_damaged_copy_gives_way_to_a_whole_one_and_what_that_lacks_is_told() {
-    let root = copy_of("events");
+fn intact_replica_replaces_a_corrupt_one_and_its_lag_is_reported() {
+    let root = copy_fixture("events");
     fs::remove_file(root.path().join("tablet1/db/12_0/snapshot/202311142214.sdb")).unwrap();
     fs::remove_file(root.path().join("tablet1/db/12_1/snapshot/202311142214.sdb")).unwrap();
-    let found = find(root.path());
-    let (_, problems) = read(&found.tables[0]);
+    let found = survey_folder(root.path());
+    let (_, problems) = read_table(&found.tables[0]);
     let [problem @ Problem::Behind { pid: 0, lost, .. }] = &problems[..] else {
         panic!("{problems:?}")
     };
-    assert_eq!(*lost, Lost { first: 94, last: Some(99) });
+    assert_eq!(*lost, LostRange { first: 94, last: Some(99) });
     assert!(problem.to_string().contains("the entries 94 to 99 are lost"), "{problem}");
 }
 
 #[test]
-fn a_copy_that_was_made_while_a_snapshot_was_is_to_be_made_again() {
-    let root = copy_of("events");
+fn directory_copied_during_a_snapshot_must_be_copied_again() {
+    let root = copy_fixture("events");
     fs::remove_dir_all(root.path().join("tablet3")).unwrap();
     // The first binlog was removed after the new snapshot, and the copy has the old MANIFEST.
     let dir = root.path().join("tablet1/db/12_0");
-    change(&dir.join("snapshot/MANIFEST"), "offset: 58", "offset: 40");
+    replace_in_file(&dir.join("snapshot/MANIFEST"), "offset: 58", "offset: 40");
     fs::remove_file(dir.join("binlog/00000000.log")).unwrap();
-    let found = find(root.path());
-    let [problem @ Problem::Gap { lost, .. }] = &found.tables[0].parts[0].copies[0].problems[..]
+    let found = survey_folder(root.path());
+    let [problem @ Problem::Gap { lost, .. }] = &found.tables[0].parts[0].replicas[0].problems[..]
     else {
         panic!("{:?}", found.tables[0].parts[0])
     };
@@ -128,38 +132,38 @@ fn a_copy_that_was_made_while_a_snapshot_was_is_to_be_made_again() {
         problem.to_string().contains("copy it again: MANIFEST and the snapshot first"),
         "{problem}"
     );
-    assert!(read(&found.tables[0]).1.iter().any(|p| matches!(p, Problem::Gap { .. })));
+    assert!(read_table(&found.tables[0]).1.iter().any(|p| matches!(p, Problem::Gap { .. })));
 }
 
 #[test]
-fn partitions_without_a_copy_are_listed() {
-    let root = copy_of("delete_one_index");
+fn partitions_without_a_replica_are_listed() {
+    let root = copy_fixture("delete_one_index");
     fs::remove_dir_all(root.path().join("tablet1")).unwrap();
-    let found = find(root.path());
+    let found = survey_folder(root.path());
     let parts: Vec<_> =
-        found.tables[0].parts.iter().map(|p| (p.pid, p.copies.len(), p.best)).collect();
+        found.tables[0].parts.iter().map(|p| (p.pid, p.replicas.len(), p.best)).collect();
     assert_eq!(parts, [(0, 0, None), (1, 1, Some(0))]);
 }
 
 #[test]
-fn what_holds_no_rows_of_users_is_skipped() {
-    let root = copy_of("push");
+fn directories_without_user_rows_are_skipped() {
+    let root = copy_fixture("push");
     let meta = root.path().join("tablet1/db/27_0/table_meta.txt");
-    change(&meta, "base_table_tid: 0", "base_table_tid: 12");
-    let found = find(root.path());
+    replace_in_file(&meta, "base_table_tid: 0", "base_table_tid: 12");
+    let found = survey_folder(root.path());
     assert!(
         found.tables.is_empty() && found.skipped[0].reason.contains("aggregations"),
         "{found:?}"
     );
-    change(&meta, "base_table_tid: 12", "base_table_tid: 0");
-    change(&meta, "db: \"shop\"", "db: \"__INTERNAL_DB\"");
-    let found = find(root.path());
+    replace_in_file(&meta, "base_table_tid: 12", "base_table_tid: 0");
+    replace_in_file(&meta, "db: \"shop\"", "db: \"__INTERNAL_DB\"");
+    let found = survey_folder(root.path());
     assert!(
         found.tables.is_empty() && found.skipped[0].reason.contains("__INTERNAL_DB"),
         "{found:?}"
     );
     fs::write(&meta, "tid: {").unwrap();
-    let found = find(root.path());
+    let found = survey_folder(root.path());
     assert!(
         found.tables.is_empty() && found.skipped[0].path.ends_with("table_meta.txt"),
         "{found:?}"
@@ -167,7 +171,7 @@ fn what_holds_no_rows_of_users_is_skipped() {
 }
 
 #[test]
-fn tables_that_cannot_be_read_say_why() {
+fn unsupported_tables_report_the_reason() {
     for (from, to, expected_reason) in [
         ("kMemory", "kSSD", "it is kept on disk by RocksDB (kSSD)"),
         ("data_type: kString", "data_type: kArray", "column `k` has the type `kArray`"),
@@ -187,12 +191,12 @@ fn tables_that_cannot_be_read_say_why() {
             "its rows have the format of releases before 0.1.5",
         ),
     ] {
-        let root = copy_of("push");
-        change(&root.path().join("tablet1/db/27_0/table_meta.txt"), from, to);
-        let found = find(root.path());
+        let root = copy_fixture("push");
+        replace_in_file(&root.path().join("tablet1/db/27_0/table_meta.txt"), from, to);
+        let found = survey_folder(root.path());
         let table = &found.tables[0];
         assert_eq!(table.unsupported.as_deref(), Some(expected_reason));
-        let error = rows(table, &table.parts[0].copies[0]).err();
+        let error = rows(table, &table.parts[0].replicas[0]).err();
         assert!(
             matches!(error, Some(ReadError::Unsupported(_, reason)) if reason == expected_reason)
         );
@@ -200,14 +204,14 @@ fn tables_that_cannot_be_read_say_why() {
 }
 
 #[test]
-fn rows_of_an_unknown_version_are_told_together() {
-    let root = copy_of("columns_added");
+fn rows_of_an_unknown_schema_version_are_reported_together() {
+    let root = copy_fixture("columns_added");
     for dir in ["tablet1/db/14_0", "tablet1/db/14_1", "tablet2/db/14_0", "tablet2/db/14_1"] {
-        change(&root.path().join(dir).join("table_meta.txt"), "id: 4", "id: 5");
+        replace_in_file(&root.path().join(dir).join("table_meta.txt"), "id: 4", "id: 5");
     }
-    let found = find(root.path());
-    let (rows, problems) = read(&found.tables[0]);
-    let expected = lines(&folder("columns_added"), "expected.jsonl").len();
+    let found = survey_folder(root.path());
+    let (rows, problems) = read_table(&found.tables[0]);
+    let expected = expected_rows(&folder("columns_added"), "expected.jsonl").len();
     let newest = |p: &Problem| matches!(p, Problem::Rows { why: RowError::Version(4), .. });
     assert!(
         !problems.is_empty() && problems.len() <= 4 && problems.iter().all(newest),
@@ -217,32 +221,36 @@ fn rows_of_an_unknown_version_are_told_together() {
 }
 
 #[test]
-fn a_table_meta_that_differs_is_told_and_outvoted() {
-    let root = copy_of("columns_added");
-    change(&root.path().join("tablet1/db/14_0/table_meta.txt"), "name: \"a\"", "name: \"e\"");
-    let found = find(root.path());
+fn deviating_table_meta_is_reported_and_outvoted() {
+    let root = copy_fixture("columns_added");
+    replace_in_file(
+        &root.path().join("tablet1/db/14_0/table_meta.txt"),
+        "name: \"a\"",
+        "name: \"e\"",
+    );
+    let found = survey_folder(root.path());
     let [table] = &found.tables[..] else { panic!("{found:?}") };
     let [difference] = &table.differences[..] else { panic!("{:?}", table.differences) };
     assert!(
         difference.contains("14_0/table_meta.txt: another definition of column `e`"),
         "{difference}"
     );
-    let (rows, problems) = read(table);
+    let (rows, problems) = read_table(table);
     assert_eq!(problems, []);
-    let expected = lines(&folder("columns_added"), "expected.jsonl");
+    let expected = expected_rows(&folder("columns_added"), "expected.jsonl");
     assert_eq!(sorted(as_json(table, &rows)), sorted(expected));
 }
 
 #[test]
-fn tables_of_several_clusters_may_have_the_same_number() {
-    let (one, other) = (copy_of("push"), copy_of("push"));
-    change(
+fn tables_of_different_clusters_may_share_a_tid() {
+    let (one, other) = (copy_fixture("push"), copy_fixture("push"));
+    replace_in_file(
         &other.path().join("tablet1/db/27_0/table_meta.txt"),
         "db: \"shop\"",
         "db: \"elsewhere\"",
     );
     let found = survey(&[one.path().into(), other.path().into()]).unwrap();
     let names: Vec<_> =
-        found.tables.iter().map(|t| (t.db.as_str(), t.parts[0].copies.len())).collect();
+        found.tables.iter().map(|t| (t.db.as_str(), t.parts[0].replicas.len())).collect();
     assert_eq!(names, [("elsewhere", 1), ("shop", 1)]);
 }

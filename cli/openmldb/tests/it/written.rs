@@ -3,19 +3,19 @@
 use std::path::Path;
 
 use stela_openmldb::rows::Value;
-use stela_openmldb::survey::{Column, Index, Kind, Table, Ttl};
+use stela_openmldb::survey::{Column, DataType, Index, Table, Ttl};
 use stela_stand_in::write::{Packing, Writer, table};
 
-use crate::expected::{find, read};
+use crate::expected::{read_table, survey_folder};
 
 /// Returns a table with a key, a timestamp, a date and a string column.
-pub(crate) fn notes() -> Table {
+pub(crate) fn notes_table() -> Table {
     let column = |name: &str, kind| Column { name: name.into(), kind, not_null: false };
     let columns = vec![
-        column("key", Kind::Text),
-        column("at", Kind::Timestamp),
-        column("day", Kind::Date),
-        column("note", Kind::Text),
+        column("key", DataType::Text),
+        column("at", DataType::Timestamp),
+        column("day", DataType::Date),
+        column("note", DataType::Text),
     ];
     let index = |name: &str, column: &str, time: Option<&str>| Index {
         name: name.into(),
@@ -48,9 +48,9 @@ pub(crate) fn row(number: i32) -> Vec<Value> {
     ]
 }
 
-fn numbers(root: &Path) -> Vec<i32> {
-    let survey = find(root);
-    let (rows, problems) = read(&survey.tables[0]);
+fn read_row_numbers(root: &Path) -> Vec<i32> {
+    let survey = survey_folder(root);
+    let (rows, problems) = read_table(&survey.tables[0]);
     assert_eq!((problems, &survey.tables[0].differences[..]), (vec![], &[][..]));
     let number = |values: &[Value]| {
         let Value::Timestamp(at) = values[1] else { panic!("{values:?}") };
@@ -62,7 +62,7 @@ fn numbers(root: &Path) -> Vec<i32> {
 }
 
 fn write(root: &Path, rows: std::ops::Range<i32>, packing: Option<Packing>) -> Writer {
-    let mut writer = Writer::new(root, &notes(), 0).unwrap();
+    let mut writer = Writer::new(root, &notes_table(), 0).unwrap();
     let half = rows.len() as i32 / 2;
     for number in rows {
         writer.put(1_700_000_000_000, &row(number)).unwrap();
@@ -79,11 +79,11 @@ fn write(root: &Path, rows: std::ops::Range<i32>, packing: Option<Packing>) -> W
 }
 
 #[test]
-fn rows_come_in_their_order_from_binlogs_and_snapshots_of_all_kinds() {
+fn rows_are_read_in_order_from_binlogs_and_all_snapshot_formats() {
     for packing in [None, Some(Packing::None), Some(Packing::Zlib), Some(Packing::Snappy)] {
         let root = tempfile::tempdir().unwrap();
         write(root.path(), 0..15_000, packing).finish().unwrap();
         let expected = (0..15_000).filter(|number| number % 100 != 3 || *number > 7_500);
-        assert!(numbers(root.path()).into_iter().eq(expected), "{packing:?}");
+        assert!(read_row_numbers(root.path()).into_iter().eq(expected), "{packing:?}");
     }
 }

@@ -3,46 +3,46 @@
 use stela_openmldb::push::messages::{APPEND_ENTRIES, SERVICE, code};
 use tokio::io::AsyncWriteExt as _;
 
-use crate::support::{Caller, Receiver, push, soon};
+use crate::support::{Caller, Receiver, append_request, within_timeout};
 
 #[tokio::test]
-async fn a_wrong_call_gets_an_error_and_the_connection_goes_on() {
+async fn invalid_call_gets_an_error_and_the_connection_stays_open() {
     let receiver = Receiver::start().await;
     receiver.sink.follow(5, 0, vec![]);
     let mut caller = Caller::connect(&receiver).await;
     caller.send(1, SERVICE, "SendData", b"").await;
-    assert_eq!(caller.error().await, 1002);
+    assert_eq!(caller.error_code().await, 1002);
     caller.send(2, "openmldb.nameserver.NameServer", APPEND_ENTRIES, b"").await;
-    assert_eq!(caller.error().await, 1001);
+    assert_eq!(caller.error_code().await, 1001);
     caller.send(3, SERVICE, APPEND_ENTRIES, b"\xff").await;
-    assert_eq!(caller.error().await, 1003);
+    assert_eq!(caller.error_code().await, 1003);
     // Each empty entry takes two bytes on the wire, and a hundred times as much in memory.
     let many = [&b"\x30\x05\x38\0"[..], &b"\x22\0".repeat(1 << 20)].concat();
     caller.send(4, SERVICE, APPEND_ENTRIES, &many).await;
-    assert_eq!(caller.error().await, 1003);
-    caller.append(5, &push(5, 0, 1..=2)).await;
-    assert_eq!(caller.appended().await.1.log_offset, Some(2));
+    assert_eq!(caller.error_code().await, 1003);
+    caller.append(5, &append_request(5, 0, 1..=2)).await;
+    assert_eq!(caller.append_response().await.1.log_offset, Some(2));
 }
 
 #[tokio::test]
-async fn gaps_and_foreign_partitions_are_refused() {
+async fn gaps_and_unknown_partitions_are_rejected() {
     let receiver = Receiver::start().await;
     receiver.sink.follow(5, 0, vec![]);
     let mut caller = Caller::connect(&receiver).await;
-    caller.append(1, &push(5, 0, 2..=3)).await;
-    let mut torn = push(5, 0, 1..=4);
+    caller.append(1, &append_request(5, 0, 2..=3)).await;
+    let mut torn = append_request(5, 0, 1..=4);
     torn.entries.remove(2);
     caller.append(2, &torn).await;
-    caller.append(3, &push(5, 1, 1..=1)).await;
+    caller.append(3, &append_request(5, 1, 1..=1)).await;
     let mut codes = [0; 3];
     for _ in 0..3 {
-        let (number, answer) = caller.appended().await;
+        let (number, answer) = caller.append_response().await;
         assert_eq!(answer.log_offset, None);
         codes[usize::try_from(number).unwrap() - 1] = answer.code;
     }
     assert_eq!(codes, [code::NOT_APPENDED, code::NOT_APPENDED, code::NO_TABLE]);
     assert!(receiver.sink.log(5, 0).is_empty());
-    let mut refusals = receiver.sink.refusals.borrow().clone();
+    let mut refusals = receiver.sink.rejections.borrow().clone();
     refusals.sort();
     assert_eq!(
         refusals,
@@ -55,7 +55,7 @@ async fn gaps_and_foreign_partitions_are_refused() {
 }
 
 #[tokio::test]
-async fn whoever_sends_nonsense_loses_the_connection_and_others_do_not() {
+async fn malformed_frame_closes_only_its_own_connection() {
     let receiver = Receiver::start().await;
     receiver.sink.follow(5, 0, vec![]);
     let mut leader = Caller::connect(&receiver).await;
@@ -65,14 +65,14 @@ async fn whoever_sends_nonsense_loses_the_connection_and_others_do_not() {
         let mut caller = Caller::connect(&receiver).await;
         caller.stream.write_all(malformed).await.unwrap();
         assert_eq!(caller.frame().await, None);
-        leader.append(1, &push(5, 0, index..=index)).await;
-        assert_eq!(leader.appended().await.1.log_offset, Some(index));
+        leader.append(1, &append_request(5, 0, index..=index)).await;
+        assert_eq!(leader.append_response().await.1.log_offset, Some(index));
     }
 }
 
 /// Tokio's paused clock advances whenever all tasks are idle, so the timeout expires immediately.
 #[tokio::test(start_paused = true)]
-async fn half_a_frame_does_not_hold_its_connection_for_ever() {
+async fn incomplete_frame_times_out() {
     let receiver = Receiver::start().await;
     let mut caller = Caller::connect(&receiver).await;
     caller.stream.write_all(b"PRPC\0\0\x01\0").await.unwrap();
@@ -81,7 +81,7 @@ async fn half_a_frame_does_not_hold_its_connection_for_ever() {
 
 /// Tokio's paused clock lets the timeouts expire immediately.
 #[tokio::test(start_paused = true)]
-async fn announced_frames_hold_up_a_leader_for_a_while_at_most() {
+async fn incomplete_large_frames_delay_a_leader_only_until_they_time_out() {
     let receiver = Receiver::start().await;
     receiver.sink.follow(5, 0, vec![]);
     let mut leader = Caller::connect(&receiver).await;
@@ -93,30 +93,30 @@ async fn announced_frames_hold_up_a_leader_for_a_while_at_most() {
         caller.stream.write_all(&frame_prefix).await.unwrap();
         stalled_callers.push(caller);
     }
-    leader.append(1, &push(5, 0, 1..=32)).await;
-    assert_eq!(leader.appended().await.1.log_offset, Some(32));
+    leader.append(1, &append_request(5, 0, 1..=32)).await;
+    assert_eq!(leader.append_response().await.1.log_offset, Some(32));
     for mut caller in stalled_callers {
         assert_eq!(caller.frame().await, None);
     }
 }
 
 #[tokio::test]
-async fn the_connection_that_was_silent_for_longest_makes_room() {
+async fn longest_idle_connection_is_evicted_at_the_limit() {
     let receiver = Receiver::start().await;
     receiver.sink.follow(5, 0, vec![]);
     let mut leader = Caller::connect(&receiver).await;
-    leader.append(1, &push(5, 0, 1..=1)).await;
-    assert_eq!(leader.appended().await.0, 1);
+    leader.append(1, &append_request(5, 0, 1..=1)).await;
+    assert_eq!(leader.append_response().await.0, 1);
     let mut silent = Caller::connect(&receiver).await;
     let mut others = Vec::new();
     for number in 0..255 {
         others.push(Caller::connect(&receiver).await);
         if number == 253 {
-            leader.append(2, &push(5, 0, 2..=2)).await;
-            assert_eq!(leader.appended().await.0, 2);
+            leader.append(2, &append_request(5, 0, 2..=2)).await;
+            assert_eq!(leader.append_response().await.0, 2);
         }
     }
-    assert_eq!(soon(silent.frame()).await, None);
-    leader.append(3, &push(5, 0, 3..=3)).await;
-    assert_eq!(leader.appended().await.1.log_offset, Some(3));
+    assert_eq!(within_timeout(silent.frame()).await, None);
+    leader.append(3, &append_request(5, 0, 3..=3)).await;
+    assert_eq!(leader.append_response().await.1.log_offset, Some(3));
 }

@@ -7,11 +7,11 @@ use stela_openmldb::push::call::{self, Error};
 use stela_stand_in::{Options, Tablet};
 use tokio::net::{TcpListener, TcpSocket};
 
-use crate::delivery::impatient;
-use crate::support::soon;
+use crate::delivery::short_timeouts;
+use crate::support::within_timeout;
 
 /// Returns an address that refuses connections. The address stays reserved for as long as the socket is alive.
-fn nobody() -> (TcpSocket, String) {
+fn reserve_closed_port() -> (TcpSocket, String) {
     let socket = TcpSocket::new_v4().unwrap();
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let address = socket.local_addr().unwrap().to_string();
@@ -19,10 +19,12 @@ fn nobody() -> (TcpSocket, String) {
 }
 
 #[tokio::test]
-async fn known_codes_have_names() {
-    let (_socket, closed_address) = nobody();
-    let (leader, other) =
-        (Tablet::start(impatient()).await.unwrap(), Tablet::start(impatient()).await.unwrap());
+async fn known_status_codes_map_to_error_variants() {
+    let (_socket, closed_address) = reserve_closed_port();
+    let (leader, other) = (
+        Tablet::start(short_timeouts()).await.unwrap(),
+        Tablet::start(short_timeouts()).await.unwrap(),
+    );
     let tablet = call::Tablet::new(leader.address());
     let missing = tablet.add_replica(5, 0, &closed_address).await;
     assert!(matches!(missing, Err(Error::NoTable)), "{missing:?}");
@@ -41,10 +43,10 @@ async fn known_codes_have_names() {
 }
 
 #[tokio::test]
-async fn a_tablet_may_want_a_password() {
-    let (_socket, closed_address) = nobody();
+async fn tablet_may_require_a_password() {
+    let (_socket, closed_address) = reserve_closed_port();
     let login = Some(("anna".to_owned(), "secret".to_owned()));
-    let leader = Tablet::start(Options { login, ..impatient() }).await.unwrap();
+    let leader = Tablet::start(Options { login, ..short_timeouts() }).await.unwrap();
     leader.create(5, 0, 1);
     let tablet = call::Tablet::new(leader.address());
     for unauthenticated in [tablet.clone(), tablet.clone().login("anna", "Secret")] {
@@ -55,12 +57,12 @@ async fn a_tablet_may_want_a_password() {
 }
 
 #[tokio::test]
-async fn a_tablet_may_be_silent_or_gone() {
+async fn unresponsive_or_stopped_tablet_is_unreachable() {
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (_socket, closed_address) = nobody();
+    let (_socket, closed_address) = reserve_closed_port();
     let address = silent.local_addr().unwrap().to_string();
-    let tablet = call::Tablet::new(address).patience(Duration::from_millis(20));
-    let late = soon(tablet.add_replica(5, 0, &closed_address)).await;
+    let tablet = call::Tablet::new(address).with_timeout(Duration::from_millis(20));
+    let late = within_timeout(tablet.add_replica(5, 0, &closed_address)).await;
     assert!(matches!(&late, Err(Error::Unreachable(e)) if e.kind() == ErrorKind::TimedOut));
     let gone = call::Tablet::new(&closed_address).add_replica(5, 0, &closed_address).await;
     assert!(

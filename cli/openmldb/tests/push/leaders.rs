@@ -5,19 +5,20 @@ use stela_openmldb::push::call::{self, Error};
 use stela_openmldb::push::messages::code;
 use stela_stand_in::Tablet;
 
-use crate::delivery::{impatient, put};
-use crate::support::{Caller, Receiver, push, soon};
+use crate::delivery::{put, short_timeouts};
+use crate::support::{Caller, Receiver, append_request, within_timeout};
 
 #[tokio::test]
-async fn a_leader_keeps_its_log_until_the_receiver_has_it_or_is_taken_out() {
-    let (leader, receiver) = (Tablet::start(impatient()).await.unwrap(), Receiver::start().await);
+async fn leader_retains_its_log_until_the_receiver_catches_up_or_is_removed() {
+    let (leader, receiver) =
+        (Tablet::start(short_timeouts()).await.unwrap(), Receiver::start().await);
     let tablet = call::Tablet::new(leader.address());
     leader.create(5, 0, 1);
     put(&leader, 5, 0, 40);
     receiver.sink.follow(5, 0, vec![]);
     tablet.add_replica(5, 0, &receiver.address).await.unwrap();
-    soon(leader.caught_up(5, 0)).await;
-    receiver.sink.held.send_replace(Some(PartitionId::new(5, 0)));
+    within_timeout(leader.caught_up(5, 0)).await;
+    receiver.sink.blocked_partition.send_replace(Some(PartitionId::new(5, 0)));
     put(&leader, 5, 0, 10);
     assert_eq!(leader.trim(5, 0), 41);
     tablet.del_replica(5, 0, &receiver.address).await.unwrap();
@@ -26,15 +27,15 @@ async fn a_leader_keeps_its_log_until_the_receiver_has_it_or_is_taken_out() {
 }
 
 #[tokio::test]
-async fn a_receiver_goes_on_with_the_next_leader_and_refuses_the_old_one() {
-    let old = Tablet::start(impatient()).await.unwrap();
-    let new = Tablet::start(impatient()).await.unwrap();
+async fn receiver_follows_the_new_leader_and_rejects_the_old_one() {
+    let old = Tablet::start(short_timeouts()).await.unwrap();
+    let new = Tablet::start(short_timeouts()).await.unwrap();
     let receiver = Receiver::start().await;
     old.create(5, 0, 1);
     put(&old, 5, 0, 50);
     receiver.sink.follow(5, 0, vec![]);
     call::Tablet::new(old.address()).add_replica(5, 0, &receiver.address).await.unwrap();
-    soon(old.caught_up(5, 0)).await;
+    within_timeout(old.caught_up(5, 0)).await;
 
     let end = old.change_leader(&new, 5, 0, 4);
     assert_eq!(end, 46);
@@ -44,27 +45,28 @@ async fn a_receiver_goes_on_with_the_next_leader_and_refuses_the_old_one() {
     let again = call::Tablet::new(old.address()).add_replica(5, 0, &receiver.address).await;
     assert!(matches!(again, Err(Error::NotLeader)), "{again:?}");
     call::Tablet::new(new.address()).add_replica(5, 0, &receiver.address).await.unwrap();
-    soon(new.caught_up(5, 0)).await;
+    within_timeout(new.caught_up(5, 0)).await;
     assert_eq!(receiver.sink.log(5, 0), new.log(5, 0));
     assert_eq!(receiver.sink.log(5, 0).last().unwrap().term, 2);
 
     let mut stale_leader = Caller::connect(&receiver).await;
-    stale_leader.append(1, &push(5, 0, 67..=67)).await;
-    assert_eq!(stale_leader.appended().await.1.code, code::NOT_APPENDED);
+    stale_leader.append(1, &append_request(5, 0, 67..=67)).await;
+    assert_eq!(stale_leader.append_response().await.1.code, code::NOT_APPENDED);
     assert_eq!(receiver.sink.log(5, 0).len(), 66);
 }
 
 #[tokio::test]
-async fn after_its_restart_a_leader_has_to_be_asked_again() {
-    let (leader, receiver) = (Tablet::start(impatient()).await.unwrap(), Receiver::start().await);
+async fn receiver_must_be_added_again_after_a_leader_restart() {
+    let (leader, receiver) =
+        (Tablet::start(short_timeouts()).await.unwrap(), Receiver::start().await);
     let tablet = call::Tablet::new(leader.address());
     leader.create(5, 0, 1);
     receiver.sink.follow(5, 0, vec![]);
     tablet.add_replica(5, 0, &receiver.address).await.unwrap();
-    soon(leader.caught_up(5, 0)).await;
+    within_timeout(leader.caught_up(5, 0)).await;
     leader.restart();
     put(&leader, 5, 0, 5);
     tablet.add_replica(5, 0, &receiver.address).await.unwrap();
-    soon(leader.caught_up(5, 0)).await;
+    within_timeout(leader.caught_up(5, 0)).await;
     assert_eq!(receiver.sink.log(5, 0), leader.log(5, 0));
 }

@@ -4,13 +4,13 @@ use stela_openmldb::PartitionId;
 use stela_openmldb::push::call;
 use stela_openmldb::push::nameserver::Nameservers;
 use stela_openmldb::push::tables::{ColumnInfo, IndexInfo, PartitionInfo, ReplicaInfo, TableInfo};
-use stela_openmldb::survey::Kind;
+use stela_openmldb::survey::DataType;
 use stela_stand_in::{Nameserver, Tablet};
 
-use crate::delivery::impatient;
+use crate::delivery::short_timeouts;
 
 #[tokio::test]
-async fn the_nameserver_that_leads_is_found() {
+async fn leading_nameserver_is_found() {
     let (one, other) = (Nameserver::start().await.unwrap(), Nameserver::start().await.unwrap());
     let both = Nameservers::new(vec![one.address().into(), other.address().into()]);
     let error = both.tables().await.unwrap_err().to_string();
@@ -21,22 +21,22 @@ async fn the_nameserver_that_leads_is_found() {
 }
 
 #[tokio::test]
-async fn a_leader_tells_how_long_its_logs_are() {
-    let leader = Tablet::start(impatient()).await.unwrap();
+async fn leader_reports_its_log_offsets() {
+    let leader = Tablet::start(short_timeouts()).await.unwrap();
     leader.create(5, 0, 1);
     leader.put(5, 0, 1, &[(0, "k")], b"row");
     let tablet = call::Tablet::new(leader.address());
-    let logs = tablet.logs(&[PartitionId::new(5, 0), PartitionId::new(5, 1)]).await.unwrap();
+    let logs = tablet.log_states(&[PartitionId::new(5, 0), PartitionId::new(5, 1)]).await.unwrap();
     let log = logs[0].as_ref().unwrap();
     assert_eq!((log.offset, log.followers.len()), (1, 0));
     assert!(matches!(logs[1], Err(call::Error::NoTable)));
     tablet.add_replica(5, 0, "127.0.0.1:1").await.unwrap();
-    let logs = tablet.logs(&[PartitionId::new(5, 0)]).await.unwrap();
+    let logs = tablet.log_states(&[PartitionId::new(5, 0)]).await.unwrap();
     assert_eq!(logs[0].as_ref().unwrap().followers[0].endpoint, "127.0.0.1:1");
 }
 
 #[test]
-fn a_table_is_described_as_by_its_files() {
+fn table_info_converts_to_the_same_definition_as_table_files() {
     let column = |name: &str, kind| ColumnInfo { name: name.into(), kind, ..ColumnInfo::default() };
     let mut info = TableInfo {
         columns: vec![column("k", Some(14))],
@@ -45,17 +45,17 @@ fn a_table_is_described_as_by_its_files() {
         ..TableInfo::default()
     };
     let table = info.table();
-    assert_eq!((table.first_columns, &table.columns[1].kind), (1, &Kind::BigInt));
+    assert_eq!((table.first_columns, &table.columns[1].kind), (1, &DataType::BigInt));
     assert_eq!(table.unsupported, None);
     info.added_columns[0].kind = Some(15);
     assert!(info.table().unsupported.unwrap().contains("column `n`"));
-    assert!(info.is_of_users());
+    assert!(info.is_user_table());
     info.base_table = 3;
-    assert!(!info.is_of_users());
+    assert!(!info.is_user_table());
 }
 
 #[test]
-fn a_leader_that_is_down_does_not_lead() {
+fn dead_replica_is_not_reported_as_leader() {
     let replica = |endpoint: &str, is_leader, is_alive| ReplicaInfo {
         endpoint: endpoint.into(),
         is_leader,

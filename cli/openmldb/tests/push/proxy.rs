@@ -8,9 +8,9 @@ use tokio::sync::watch;
 #[derive(Clone, Copy, Debug)]
 pub enum Fault {
     /// The connection breaks after this many bytes from the leader.
-    Breaks(u64),
+    BreakAfter(u64),
     /// The receiver's responses are discarded.
-    LosesAnswers,
+    DropResponses,
 }
 
 /// Starts a proxy to `to` that injects `faults` into the first connections, one each. Returns the proxy's address and a
@@ -24,24 +24,25 @@ pub async fn proxy(to: String, faults: Vec<Fault>) -> (String, watch::Receiver<u
         loop {
             let (leader, _) = listener.accept().await.unwrap();
             count.send_modify(|count| *count += 1);
-            tokio::spawn(carry(leader, to.clone(), faults.next()));
+            tokio::spawn(forward(leader, to.clone(), faults.next()));
         }
     });
     (address, counted)
 }
 
-async fn carry(mut leader: TcpStream, to: String, fault: Option<Fault>) -> std::io::Result<()> {
+async fn forward(mut leader: TcpStream, to: String, fault: Option<Fault>) -> std::io::Result<()> {
     let mut receiver = TcpStream::connect(to).await?;
     let (mut from_leader, mut to_leader) = leader.split();
     let (mut from_receiver, mut to_receiver) = receiver.split();
-    let max_bytes = if let Some(Fault::Breaks(max_bytes)) = fault { max_bytes } else { u64::MAX };
+    let max_bytes =
+        if let Some(Fault::BreakAfter(max_bytes)) = fault { max_bytes } else { u64::MAX };
     let requests = async {
         copy(&mut (&mut from_leader).take(max_bytes), &mut to_receiver).await?;
         to_receiver.shutdown().await
     };
     let responses = async {
         match fault {
-            Some(Fault::LosesAnswers) => copy(&mut from_receiver, &mut sink()).await,
+            Some(Fault::DropResponses) => copy(&mut from_receiver, &mut sink()).await,
             _ => copy(&mut from_receiver, &mut to_leader).await,
         }
     };

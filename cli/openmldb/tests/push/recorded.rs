@@ -10,22 +10,22 @@ use stela_openmldb::push::frame;
 use stela_openmldb::push::messages::{APPEND_ENTRIES, AppendEntries, SERVICE};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-use crate::support::{Caller, Receiver, soon};
+use crate::support::{Caller, Receiver, within_timeout};
 
 /// The previous log index and the entry count of each call.
 const CALLS: [(u64, usize); 4] = [(0, 0), (0, 32), (32, 9), (41, 5)];
 
-fn bytes(call: usize, kind: &str) -> Vec<u8> {
+fn recorded_frame(call: usize, kind: &str) -> Vec<u8> {
     let file = format!("tests/push/frames/{:02}.{kind}", call + 1);
     std::fs::read(Path::new(env!("CARGO_MANIFEST_DIR")).join(file)).unwrap()
 }
 
 #[test]
-fn the_requests_are_read() {
+fn recorded_requests_are_decoded() {
     let mut index = 0;
     for (call, (pre_log_index, count)) in CALLS.into_iter().enumerate() {
-        let mut bytes = BytesMut::from(&bytes(call, "request")[..]);
-        let frame = frame::take(&mut bytes).unwrap().unwrap();
+        let mut bytes = BytesMut::from(&recorded_frame(call, "request")[..]);
+        let frame = frame::decode_frame(&mut bytes).unwrap().unwrap();
         assert!(bytes.is_empty() && frame.attachment.is_empty());
         let called = frame.meta.request.unwrap();
         assert_eq!((&*called.service_name, &*called.method_name), (SERVICE, APPEND_ENTRIES));
@@ -53,15 +53,15 @@ fn the_requests_are_read() {
 }
 
 #[tokio::test]
-async fn the_answers_are_the_same_to_the_byte() {
+async fn responses_match_the_recording_byte_for_byte() {
     let receiver = Receiver::start().await;
     receiver.sink.follow(27, 0, vec![]);
     let mut leader = Caller::connect(&receiver).await;
     for call in 0..CALLS.len() {
-        leader.stream.write_all(&bytes(call, "request")).await.unwrap();
-        let expected = bytes(call, "response");
+        leader.stream.write_all(&recorded_frame(call, "request")).await.unwrap();
+        let expected = recorded_frame(call, "response");
         let mut answer = vec![0; expected.len()];
-        soon(leader.stream.read_exact(&mut answer)).await.unwrap();
+        within_timeout(leader.stream.read_exact(&mut answer)).await.unwrap();
         assert_eq!(answer, expected, "call {call}");
     }
     assert_eq!(receiver.sink.log(27, 0).len(), 46);

@@ -10,7 +10,7 @@ use stela_openmldb::PartitionId;
 use stela_openmldb::entry::Entry;
 use stela_openmldb::push::frame::{self, Frame};
 use stela_openmldb::push::messages::{
-    APPEND_ENTRIES, AppendEntries, Appended, Meta, Request, SERVICE,
+    APPEND_ENTRIES, AppendEntries, AppendEntriesResponse, Request, RpcMeta, SERVICE,
 };
 use stela_openmldb::push::receiver::{AppendError, Sink, serve};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -19,25 +19,25 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 
 /// Awaits a future, and panics if it does not complete within 60 s.
-pub async fn soon<T>(future: impl Future<Output = T>) -> T {
+pub async fn within_timeout<T>(future: impl Future<Output = T>) -> T {
     tokio::time::timeout(Duration::from_secs(60), future).await.expect("timed out after 60 s")
 }
 
 /// An in-memory sink that holds the logs of the followed partitions.
 #[derive(Default)]
-pub struct Memory {
+pub struct MemorySink {
     logs: Mutex<BTreeMap<PartitionId, Vec<Entry>>>,
     /// The number of upcoming `store` calls that will fail.
-    pub fails: Mutex<u32>,
+    pub remaining_failures: Mutex<u32>,
     /// While a partition is set here, `store` blocks for it.
-    pub held: watch::Sender<Option<PartitionId>>,
+    pub blocked_partition: watch::Sender<Option<PartitionId>>,
     /// The partition of each `store` call, in order of arrival.
-    pub came: watch::Sender<Vec<PartitionId>>,
+    pub arrivals: watch::Sender<Vec<PartitionId>>,
     /// The errors with which leaders' requests were rejected.
-    pub refusals: watch::Sender<Vec<String>>,
+    pub rejections: watch::Sender<Vec<String>>,
 }
 
-impl Memory {
+impl MemorySink {
     pub fn follow(&self, tid: u32, pid: u32, initial_entries: Vec<Entry>) {
         self.logs.lock().unwrap().insert(PartitionId { tid, pid }, initial_entries);
     }
@@ -47,10 +47,10 @@ impl Memory {
     }
 }
 
-impl Sink for Memory {
+impl Sink for MemorySink {
     type Error = &'static str;
 
-    async fn last(&self, tid: u32, pid: u32) -> Option<u64> {
+    async fn last_stored(&self, tid: u32, pid: u32) -> Option<u64> {
         Some(self.logs.lock().unwrap().get(&PartitionId { tid, pid })?.len() as u64)
     }
 
@@ -61,10 +61,13 @@ impl Sink for Memory {
         _: u64,
         entries: Vec<Entry>,
     ) -> Result<(), Self::Error> {
-        self.came.send_modify(|arrivals| arrivals.push(PartitionId { tid, pid }));
-        let _ =
-            self.held.subscribe().wait_for(|held| *held != Some(PartitionId { tid, pid })).await;
-        let mut fails = self.fails.lock().unwrap();
+        self.arrivals.send_modify(|arrivals| arrivals.push(PartitionId { tid, pid }));
+        let _ = self
+            .blocked_partition
+            .subscribe()
+            .wait_for(|held| *held != Some(PartitionId { tid, pid }))
+            .await;
+        let mut fails = self.remaining_failures.lock().unwrap();
         let fail = *fails > 0;
         *fails = fails.saturating_sub(1);
         let mut logs = self.logs.lock().unwrap();
@@ -77,15 +80,15 @@ impl Sink for Memory {
         if fail { Err("the disk is full") } else { Ok(()) }
     }
 
-    fn refused(&self, _: u32, _: u32, error: &AppendError<Self::Error>) {
-        self.refusals.send_modify(|refusals| refusals.push(error.to_string()));
+    fn on_rejected(&self, _: u32, _: u32, error: &AppendError<Self::Error>) {
+        self.rejections.send_modify(|refusals| refusals.push(error.to_string()));
     }
 }
 
 /// A running receiver and its in-memory sink.
 pub struct Receiver {
     pub address: String,
-    pub sink: Arc<Memory>,
+    pub sink: Arc<MemorySink>,
     pub stop: oneshot::Sender<()>,
     pub server: JoinHandle<std::io::Result<()>>,
 }
@@ -94,7 +97,7 @@ impl Receiver {
     pub async fn start() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let (sink, (stop, stopped)) = (Arc::<Memory>::default(), oneshot::channel());
+        let (sink, (stop, stopped)) = (Arc::<MemorySink>::default(), oneshot::channel());
         let server = tokio::spawn(serve(listener, sink.clone(), async { drop(stopped.await) }));
         Self { address, sink, stop, server }
     }
@@ -103,13 +106,13 @@ impl Receiver {
 /// A raw brpc connection to a receiver.
 pub struct Caller {
     pub stream: TcpStream,
-    arrived: BytesMut,
+    read_buffer: BytesMut,
 }
 
 impl Caller {
     pub async fn connect(receiver: &Receiver) -> Self {
         let stream = TcpStream::connect(&receiver.address).await.unwrap();
-        Self { stream, arrived: BytesMut::new() }
+        Self { stream, read_buffer: BytesMut::new() }
     }
 
     /// Sends entries without waiting for the response.
@@ -121,18 +124,22 @@ impl Caller {
         let (service_name, method_name) = (service.to_owned(), method.to_owned());
         let request = Some(Request { service_name, method_name, log_id: 0 });
         let mut sent = BytesMut::new();
-        frame::put(&Meta { request, correlation_id, ..Meta::default() }, body, &mut sent);
+        frame::encode_frame(
+            &RpcMeta { request, correlation_id, ..RpcMeta::default() },
+            body,
+            &mut sent,
+        );
         self.stream.write_all(&sent).await.unwrap();
     }
 
     /// Returns the next response, or `None` if the connection is closed.
     pub async fn frame(&mut self) -> Option<Frame> {
-        soon(async {
+        within_timeout(async {
             loop {
-                if let Some(frame) = frame::take(&mut self.arrived).unwrap() {
+                if let Some(frame) = frame::decode_frame(&mut self.read_buffer).unwrap() {
                     return Some(frame);
                 }
-                if self.stream.read_buf(&mut self.arrived).await.unwrap_or(0) == 0 {
+                if self.stream.read_buf(&mut self.read_buffer).await.unwrap_or(0) == 0 {
                     return None;
                 }
             }
@@ -141,14 +148,14 @@ impl Caller {
     }
 
     /// Returns the correlation ID and the body of the next `AppendEntries` response.
-    pub async fn appended(&mut self) -> (i64, Appended) {
+    pub async fn append_response(&mut self) -> (i64, AppendEntriesResponse) {
         let frame = self.frame().await.expect("the connection is closed");
         assert_eq!(frame.meta.response.unwrap().error_code, 0);
-        (frame.meta.correlation_id, Appended::decode(frame.body).unwrap())
+        (frame.meta.correlation_id, AppendEntriesResponse::decode(frame.body).unwrap())
     }
 
     /// Returns the brpc error code of the next response.
-    pub async fn error(&mut self) -> i32 {
+    pub async fn error_code(&mut self) -> i32 {
         let frame = self.frame().await.expect("the connection is closed");
         frame.meta.response.unwrap().error_code
     }
@@ -160,7 +167,7 @@ pub fn entries(indexes: std::ops::RangeInclusive<u64>) -> Vec<Entry> {
 }
 
 /// Returns a request that appends empty entries with the given log indexes.
-pub fn push(tid: u32, pid: u32, indexes: std::ops::RangeInclusive<u64>) -> AppendEntries {
+pub fn append_request(tid: u32, pid: u32, indexes: std::ops::RangeInclusive<u64>) -> AppendEntries {
     let pre_log_index = indexes.start() - 1;
     AppendEntries { pre_log_index, entries: entries(indexes), tid, pid, term: 1 }
 }

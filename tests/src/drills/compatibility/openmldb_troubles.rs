@@ -13,7 +13,7 @@ use stela_client::secure::{Credentials, Security};
 use stela_client::{Client, Options, Value};
 use stela_common::fs;
 use stela_openmldb::rows::Value as Field;
-use stela_openmldb::survey::{Column, Index, Kind, Ttl};
+use stela_openmldb::survey::{Column, DataType, Index, Ttl};
 use stela_proto::nameserver::ChangeUserRequest;
 use stela_stand_in::write::{Writer, table};
 use tokio::process::{Child, Command};
@@ -64,7 +64,7 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
 /// Writes the files of a table whose first row contains a GBK string.
 fn write(dir: &std::path::Path) -> Result<()> {
     let column = |name: &str, kind| Column { name: name.into(), kind, not_null: false };
-    let columns = vec![column("number", Kind::BigInt), column("city", Kind::Text)];
+    let columns = vec![column("number", DataType::BigInt), column("city", DataType::Text)];
     let index = Index {
         name: "by_number".into(),
         columns: vec!["number".into()],

@@ -11,7 +11,7 @@ use anyhow::{Result, ensure};
 use stela_client::{ColumnType, NewTable};
 use stela_common::fs;
 use stela_openmldb::rows::Value;
-use stela_openmldb::survey::{Column, Index, Kind, Ttl};
+use stela_openmldb::survey::{Column, DataType, Index, Ttl};
 use stela_stand_in::write::{Writer, table};
 use stela_types::route::partition_of;
 use tokio::process::Command;
@@ -50,8 +50,9 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
 }
 
 fn write(dir: &Path, rows: u64) -> Result<()> {
-    let columns = [("card", Kind::Text), ("at", Kind::Timestamp), ("amount", Kind::Double)]
-        .map(|(name, kind)| Column { name: name.into(), kind, not_null: false });
+    let columns =
+        [("card", DataType::Text), ("at", DataType::Timestamp), ("amount", DataType::Double)]
+            .map(|(name, kind)| Column { name: name.into(), kind, not_null: false });
     let index = Index {
         name: "by_card".into(),
         columns: vec!["card".into()],

@@ -8,14 +8,16 @@ use flate2::Compression;
 use flate2::write::ZlibEncoder;
 
 use super::Packing;
-use stela_openmldb::blocks::{BLOCK, END, FIRST, Form, LAST, MIDDLE, WHOLE, masked};
+use stela_openmldb::blocks::{
+    BlockFormat, END, FIRST, FULL, LAST, MIDDLE, PLAIN_BLOCK_BYTES, masked,
+};
 use stela_openmldb::pack;
 
 /// Writes records, split into fragments that fit into fixed-size blocks.
 pub(super) struct LogWriter {
     out: BufWriter<File>,
     packing: Packing,
-    form: Form,
+    form: BlockFormat,
     /// The current block.
     block: Vec<u8>,
     /// The number of bytes of the block that are already written. Compressed blocks are only written in full.
@@ -24,23 +26,24 @@ pub(super) struct LogWriter {
 
 impl LogWriter {
     pub(super) fn new(path: &Path, compression: Packing) -> io::Result<Self> {
-        let form = if compression == Packing::None { Form::Plain } else { Form::Packed };
-        let out = BufWriter::with_capacity(64 * BLOCK, File::create(path)?);
+        let form =
+            if compression == Packing::None { BlockFormat::Plain } else { BlockFormat::Compressed };
+        let out = BufWriter::with_capacity(64 * PLAIN_BLOCK_BYTES, File::create(path)?);
         Ok(Self { out, packing: compression, form, block: Vec::new(), written: 0 })
     }
 
     pub(super) fn append(&mut self, mut rest: &[u8]) -> io::Result<()> {
         let mut is_continuation = false;
         loop {
-            let left = self.form.block() - self.block.len();
-            let Some(capacity) = left.checked_sub(self.form.header()) else {
+            let left = self.form.block_size() - self.block.len();
+            let Some(capacity) = left.checked_sub(self.form.header_size()) else {
                 self.end_block()?;
                 continue;
             };
             let (data, later) = rest.split_at(capacity.min(rest.len()));
             self.fragment(
                 match (is_continuation, later.is_empty()) {
-                    (false, true) => WHOLE,
+                    (false, true) => FULL,
                     (false, false) => FIRST,
                     (true, false) => MIDDLE,
                     (true, true) => LAST,
@@ -58,7 +61,7 @@ impl LogWriter {
         let start = self.block.len();
         self.block.extend([0; 4]);
         let len = (data.len() as u32).to_le_bytes();
-        self.block.extend(if self.form == Form::Plain { &len[..2] } else { &len[..] });
+        self.block.extend(if self.form == BlockFormat::Plain { &len[..2] } else { &len[..] });
         let checksum_start = self.block.len();
         self.block.push(kind);
         self.block.extend_from_slice(data);
@@ -67,8 +70,8 @@ impl LogWriter {
     }
 
     fn end_block(&mut self) -> io::Result<()> {
-        self.block.resize(self.form.block(), 0);
-        if self.form == Form::Plain {
+        self.block.resize(self.form.block_size(), 0);
+        if self.form == BlockFormat::Plain {
             self.out.write_all(&self.block[self.written..])?;
         } else {
             let (kind, compressed) = if self.packing == Packing::Zlib {
@@ -79,7 +82,7 @@ impl LogWriter {
                 let compressed = snap::raw::Encoder::new().compress_vec(&self.block);
                 (pack::SNAPPY, compressed.map_err(io::Error::other)?)
             };
-            let mut header = [0; pack::HEADER];
+            let mut header = [0; pack::HEADER_BYTES];
             header[..4].copy_from_slice(&(compressed.len() as u32).to_le_bytes());
             header[4] = kind;
             self.out.write_all(&header)?;
@@ -91,7 +94,7 @@ impl LogWriter {
     }
 
     pub(super) fn flush(&mut self) -> io::Result<()> {
-        if self.form == Form::Plain {
+        if self.form == BlockFormat::Plain {
             self.out.write_all(&self.block[self.written..])?;
             self.written = self.block.len();
         }
@@ -99,11 +102,11 @@ impl LogWriter {
     }
 
     pub(super) fn end(mut self) -> io::Result<()> {
-        if self.form.block() - self.block.len() < self.form.header() {
+        if self.form.block_size() - self.block.len() < self.form.header_size() {
             self.end_block()?;
         }
         self.fragment(END, &[]);
-        if self.form == Form::Packed {
+        if self.form == BlockFormat::Compressed {
             self.end_block()?;
         }
         self.flush()

@@ -149,7 +149,7 @@ impl Writer {
         fs::create_dir_all(&dir)?;
         let mut snapshot = LogWriter::new(&dir.join(format!("{name}.tmp")), compression)?;
         let mut count = 0;
-        for record in rows::standing(&self.table, &self.dir, self.pid) {
+        for record in rows::live_entries(&self.table, &self.dir, self.pid) {
             snapshot.append(&record)?;
             count += 1;
         }

@@ -3,7 +3,7 @@
 use std::fmt::Write;
 
 use stela_openmldb::survey::Table;
-use stela_openmldb::survey::{Kind, SchemaVersion, TtlKind};
+use stela_openmldb::survey::{DataType, SchemaVersion, TtlKind};
 
 /// Returns the table definition that a replica of a partition stores.
 pub(super) fn meta(table: &Table, pid: u32) -> String {
@@ -17,16 +17,16 @@ pub(super) fn meta(table: &Table, pid: u32) -> String {
     for (at, column) in table.columns.iter().enumerate() {
         let field = if at < table.first_columns { "column_desc" } else { "added_column_desc" };
         let kind = match &column.kind {
-            Kind::Bool => "kBool",
-            Kind::SmallInt => "kSmallInt",
-            Kind::Int => "kInt",
-            Kind::BigInt => "kBigInt",
-            Kind::Float => "kFloat",
-            Kind::Double => "kDouble",
-            Kind::Date => "kDate",
-            Kind::Timestamp => "kTimestamp",
-            Kind::Text => "kString",
-            Kind::Other(kind) => kind,
+            DataType::Bool => "kBool",
+            DataType::SmallInt => "kSmallInt",
+            DataType::Int => "kInt",
+            DataType::BigInt => "kBigInt",
+            DataType::Float => "kFloat",
+            DataType::Double => "kDouble",
+            DataType::Date => "kDate",
+            DataType::Timestamp => "kTimestamp",
+            DataType::Text => "kString",
+            DataType::Other(kind) => kind,
         };
         let (name, not_null) = (quoted(&column.name), column.not_null);
         text += &format!(

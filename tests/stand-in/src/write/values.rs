@@ -1,7 +1,7 @@
 //! Encodes rows and keys in OpenMLDB's format.
 
-use stela_openmldb::rows::{Value, width};
-use stela_openmldb::survey::{Column, Kind};
+use stela_openmldb::rows::{Value, offset_width};
+use stela_openmldb::survey::{Column, DataType};
 
 /// Returns the key of a row in the index over the columns `names`.
 pub(super) fn key(columns: &[Column], names: &[String], row: &[Value]) -> Vec<u8> {
@@ -39,11 +39,11 @@ pub(super) fn encode(columns: &[Column], values: &[Value]) -> Vec<u8> {
         }
         match value {
             Value::Null => match column.kind {
-                Kind::Bool => row.push(0),
-                Kind::SmallInt => row.extend([0; 2]),
-                Kind::Int | Kind::Float | Kind::Date => row.extend([0; 4]),
-                Kind::BigInt | Kind::Double | Kind::Timestamp => row.extend([0; 8]),
-                Kind::Text | Kind::Other(_) => strings.push(&[][..]),
+                DataType::Bool => row.push(0),
+                DataType::SmallInt => row.extend([0; 2]),
+                DataType::Int | DataType::Float | DataType::Date => row.extend([0; 4]),
+                DataType::BigInt | DataType::Double | DataType::Timestamp => row.extend([0; 8]),
+                DataType::Text | DataType::Other(_) => strings.push(&[][..]),
             },
             Value::Text(text) => strings.push(text),
             Value::Bool(v) => row.push((*v).into()),
@@ -57,7 +57,7 @@ pub(super) fn encode(columns: &[Column], values: &[Value]) -> Vec<u8> {
     }
     let length: usize = strings.iter().map(|text| text.len()).sum();
     let size = |width: usize| row.len() + strings.len() * width + length;
-    let bytes = (1..4).find(|&bytes| width(size(bytes)) == bytes).unwrap_or(4);
+    let bytes = (1..4).find(|&bytes| offset_width(size(bytes)) == bytes).unwrap_or(4);
     let (mut start, size) = (row.len() + strings.len() * bytes, size(bytes) as u32);
     for text in &strings {
         let offset = (start as u32).to_le_bytes();

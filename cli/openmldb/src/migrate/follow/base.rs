@@ -13,21 +13,21 @@ use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use stela_client::{Refusal, WriteError};
 use stela_common::fs;
 
-use super::super::import::One;
-use super::super::marks::State;
+use super::super::import::TableImport;
+use super::super::marks::MigrationState;
 use super::super::name;
-use super::round::Follow;
+use super::round::FollowSession;
 
-const AT_ONCE: usize = 4;
+const MAX_CONCURRENT_FETCHES: usize = 4;
 const FETCH_ATTEMPTS: u32 = 5;
 const FETCH_RETRY_DELAY: Duration = Duration::from_secs(1);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Imports the tables in the directories, except those that were imported before.
-pub(super) async fn import(follow: &mut Follow<'_>) -> Result<()> {
+pub(super) async fn import(follow: &mut FollowSession<'_>) -> Result<()> {
     let mut source = follow.args.source.clone();
     if let Some(dir) = follow.fetch.clone() {
-        follow.hold().await?;
+        follow.retain_source_logs().await?;
         if fetch(follow, &dir).await? {
             source.dir.push(dir);
         }
@@ -37,17 +37,26 @@ pub(super) async fn import(follow: &mut Follow<'_>) -> Result<()> {
     }
     // A table that is missing from these directories is detected later, when it is followed.
     let (tables, _) = source.tables()?;
-    follow.hold().await?;
+    follow.retain_source_logs().await?;
     for table in tables {
-        if table.unsupported.is_some() || follow.left_out.contains(&table.tid) {
+        if table.unsupported.is_some() || follow.skipped_tables.contains(&table.tid) {
             continue;
         }
         let (table_name, tid, partitions) = (name(&table), table.tid, table.partitions);
         let (args, client, marks) = (follow.args, follow.client, follow.marks);
-        let one = One { args, client, marks, table: Arc::new(table), then: State::Follows };
+        let one = TableImport {
+            args,
+            client,
+            marks,
+            table: Arc::new(table),
+            final_state: MigrationState::Follows,
+        };
         let imported = async {
             let defined = one.define().await?;
-            if !matches!(one.state(&defined).await?, Some(State::Follows | State::Complete)) {
+            if !matches!(
+                one.state(&defined).await?,
+                Some(MigrationState::Follows | MigrationState::Complete)
+            ) {
                 one.import(&defined).await?;
             }
             anyhow::Ok(())
@@ -60,7 +69,7 @@ pub(super) async fn import(follow: &mut Follow<'_>) -> Result<()> {
                 return Err(error.context(table_name));
             }
             Err(error) => {
-                follow.give_up(tid, &table_name, &format!("{error:#}")).await;
+                follow.abandon_table(tid, &table_name, &format!("{error:#}")).await;
                 continue;
             }
         }
@@ -75,31 +84,31 @@ pub(super) async fn import(follow: &mut Follow<'_>) -> Result<()> {
 
 /// Fetches the snapshots of all tables that are not imported yet, and returns whether there are any. Snapshots fetched
 /// before an interruption are kept, because their import may have started.
-async fn fetch(follow: &mut Follow<'_>, dir: &Path) -> Result<bool> {
+async fn fetch(follow: &mut FollowSession<'_>, dir: &Path) -> Result<bool> {
     let infos = follow.tables().await?;
     let mut found = false;
     for info in &infos {
-        let one = follow.one(info);
+        let one = follow.table_import(info);
         if !follow.will_follow(info).await? {
             continue;
         }
         let state = one.state(&one.define().await?).await?;
-        if matches!(state, Some(State::Follows | State::Complete)) {
+        if matches!(state, Some(MigrationState::Follows | MigrationState::Complete)) {
             continue;
         }
         let fetched = info.partitions.iter().map(async |partition| {
-            fetch_one(follow, info, partition, dir).await.with_context(|| {
+            fetch_partition(follow, info, partition, dir).await.with_context(|| {
                 format!("{}: partition {} cannot be fetched", name(&one.table), partition.pid)
             })
         });
-        stream::iter(fetched).buffer_unordered(AT_ONCE).try_collect::<()>().await?;
+        stream::iter(fetched).buffer_unordered(MAX_CONCURRENT_FETCHES).try_collect::<()>().await?;
         found = true;
     }
     Ok(found)
 }
 
-async fn fetch_one(
-    follow: &Follow<'_>,
+async fn fetch_partition(
+    follow: &FollowSession<'_>,
     info: &TableInfo,
     partition: &PartitionInfo,
     dir: &Path,

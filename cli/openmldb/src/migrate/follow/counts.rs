@@ -10,9 +10,9 @@ use anyhow::{Result, bail, ensure};
 use stela_client::TableHandle;
 
 use super::super::compare;
-use super::round::Follow;
-use super::target::Target;
-use super::verify::received;
+use super::round::FollowSession;
+use super::target::FollowedTable;
+use super::verify::expected_tally;
 
 /// How long the stored count may exceed OpenMLDB's. While applications write, the two can differ briefly.
 const SURPLUS_TIMEOUT: Duration = Duration::from_secs(3);
@@ -21,10 +21,10 @@ const TTL_TIMEOUT: Duration = Duration::from_secs(5);
 const TTL_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const REMEDY: &str = "it was probably truncated: drop the table in Stela, and begin again";
 
-impl Target {
+impl FollowedTable {
     /// Returns OpenMLDB's row count, if the stored log positions match its logs exactly.
     pub(super) fn source_rows(&self) -> Option<u64> {
-        self.parts.iter().map(|part| part.seen.lock().source_rows()).sum()
+        self.parts.iter().map(|part| part.status.lock().source_rows()).sum()
     }
 
     pub(super) fn first_ttl(&self) -> Ttl {
@@ -32,21 +32,21 @@ impl Target {
     }
 }
 
-impl Follow<'_> {
+impl FollowSession<'_> {
     /// Fails if OpenMLDB has removed rows without a log entry, and its TTL cannot be the cause.
-    pub(super) fn check_truncation(&mut self, target: &Target, now: Instant) -> Result<()> {
+    pub(super) fn check_truncation(&mut self, target: &FollowedTable, now: Instant) -> Result<()> {
         let ttl = target.first_ttl();
         for part in &target.parts {
-            let Some(entry) = part.seen.lock().emptied_at() else { continue };
+            let Some(entry) = part.status.lock().emptied_at() else { continue };
             let what =
                 format!("partition {} had no rows in OpenMLDB after entry {entry}", part.pid);
             ensure!(ttl.minutes > 0 && !ttl.is_forever(), "{what}: {REMEDY}");
-            self.tell_once(format!(
+            self.report_once(format!(
                 "{}: {what}: they have expired, or it was truncated; --finish compares the counts",
                 target.name()
             ));
         }
-        let stored = received(target).rows;
+        let stored = expected_tally(target).rows;
         let fewer = target.source_rows().filter(|rows| ttl.is_forever() && *rows < stored);
         let mut since = target.surplus_since.lock();
         *since = fewer.map(|_| since.unwrap_or(now));
@@ -61,13 +61,13 @@ impl Follow<'_> {
 
 /// Whether a partition was empty in OpenMLDB at some point, and the counts do not show that expiry was the cause. The
 /// table's TTL must already be applied.
-pub(super) async fn may_be_truncated(target: &Target, to: &TableHandle) -> Result<bool> {
-    if target.parts.iter().all(|part| part.seen.lock().emptied_at().is_none()) {
+pub(super) async fn may_be_truncated(target: &FollowedTable, to: &TableHandle) -> Result<bool> {
+    if target.parts.iter().all(|part| part.status.lock().emptied_at().is_none()) {
         return Ok(false);
     }
     let deadline = Instant::now() + TTL_TIMEOUT;
     while Instant::now() < deadline {
-        let unexpired = compare::count(to).await?;
+        let unexpired = compare::count_rows(to).await?;
         if unexpired.is_some_and(|rows| rows == 0 || Some(rows) == target.source_rows()) {
             return Ok(false);
         }
@@ -77,8 +77,8 @@ pub(super) async fn may_be_truncated(target: &Target, to: &TableHandle) -> Resul
 }
 
 /// Compares the row counts at the end of a migration, after the table's TTL is applied.
-pub(super) async fn compare_with_source(target: &Target, to: &TableHandle) -> Result<()> {
-    let (name, mut stored) = (target.name(), received(target).rows);
+pub(super) async fn compare_with_source(target: &FollowedTable, to: &TableHandle) -> Result<()> {
+    let (name, mut stored) = (target.name(), expected_tally(target).rows);
     let Some(rows) = target.source_rows() else {
         stela_terminal::tell(&format!(
             "{name}: OpenMLDB reports no count of rows, so only its offsets were compared"
@@ -87,12 +87,12 @@ pub(super) async fn compare_with_source(target: &Target, to: &TableHandle) -> Re
     };
     let deadline = Instant::now() + TTL_TIMEOUT;
     while rows < stored && !target.first_ttl().is_forever() && Instant::now() < deadline {
-        let Some(unexpired) = compare::count(to).await? else { return Ok(()) };
+        let Some(unexpired) = compare::count_rows(to).await? else { return Ok(()) };
         stored = unexpired;
         tokio::time::sleep(TTL_POLL_INTERVAL).await;
     }
     ensure!(rows >= stored, "OpenMLDB has {rows} rows, and {stored} are stored: {REMEDY}");
-    let entries: u64 = target.parts.iter().map(|part| part.seen.lock().progress.last).sum();
+    let entries: u64 = target.parts.iter().map(|part| part.status.lock().progress.last).sum();
     ensure!(
         rows <= entries,
         "OpenMLDB has {rows} rows, but its logs have only {entries} entries, so {} rows are missing: export the table with SQL instead",

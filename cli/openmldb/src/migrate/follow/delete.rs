@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::changes::Range;
+use crate::changes::DeleteRange;
 use anyhow::{Result, bail, ensure};
 use bytes::Bytes;
 use chrono::{Datelike as _, NaiveDate, TimeDelta};
@@ -11,23 +11,27 @@ use stela_types::route::partition_of;
 use stela_types::row::Value;
 use stela_types::schema::{ColumnType, Table};
 
-use super::super::compare::{Tally, sum};
-use super::super::texts::{self, Other};
+use super::super::compare::{Tally, row_checksum};
+use super::super::texts::{self, FallbackEncoding};
 
 /// OpenMLDB's markers for null and for the empty string in a key.
-const NULL: &str = "!N@U#L$L%";
-const EMPTY: &str = "!@#$%";
+const NULL_MARKER: &str = "!N@U#L$L%";
+const EMPTY_MARKER: &str = "!@#$%";
 /// The maximum number of ways in which a key may split into columns.
-const MOST: usize = 1000;
+const MAX_KEY_SPLITS: usize = 1000;
 /// The number of rows fetched per request.
-const PAGE: u32 = 1000;
+const PAGE_ROWS: u32 = 1000;
 
 /// Returns the Stela keys that correspond to the key of a delete. OpenMLDB joins columns with `|` without escaping, so
 /// one of its keys can map to several.
 ///
 /// # Errors
 /// Fails if the delete cannot be reproduced in Stela.
-pub(super) fn keys(schema: &Table, range: &Range, fallback: Other) -> Result<Vec<Bytes>> {
+pub(super) fn matching_keys(
+    schema: &Table,
+    range: &DeleteRange,
+    fallback: FallbackEncoding,
+) -> Result<Vec<Bytes>> {
     if range.newest == Some(0) {
         bail!("it deletes rows with the time 0: delete them in Stela, too");
     }
@@ -40,51 +44,53 @@ pub(super) fn keys(schema: &Table, range: &Range, fallback: Other) -> Result<Vec
         index.columns.iter().filter_map(|name| Some(schema.columns[schema.column(name)?].kind));
     let kinds: Vec<ColumnType> = kinds.collect();
     let mut found = Vec::new();
-    split(&kinds, key, fallback, &mut Vec::new(), &mut found);
-    if found.is_empty() && texts::read(key, fallback).is_none() {
-        bail!("its key is {}", texts::refusal(fallback));
+    split_key(&kinds, key, fallback, &mut Vec::new(), &mut found);
+    if found.is_empty() && texts::decode_text(key, fallback).is_none() {
+        bail!("its key is {}", texts::decode_error_text(fallback));
     }
-    if found.len() > MOST {
+    if found.len() > MAX_KEY_SPLITS {
         bail!("its key can be split into columns in too many ways");
     }
     Ok(found.iter().map(|texts| schema.key_of(index, texts).0).collect())
 }
 
 /// Collects every way to split `key` into columns of the given types.
-fn split(
+fn split_key(
     kinds: &[ColumnType],
     key: &[u8],
-    fallback: Other,
+    fallback: FallbackEncoding,
     prefix: &mut Vec<Option<String>>,
     found: &mut Vec<Vec<Option<String>>>,
 ) {
     let Some((kind, rest)) = kinds.split_first() else { return };
-    if found.len() > MOST {
+    if found.len() > MAX_KEY_SPLITS {
         return;
     }
     if rest.is_empty() {
-        if let Some(value) = texts::read(key, fallback).and_then(|text| value(*kind, &text)) {
+        if let Some(value) =
+            texts::decode_text(key, fallback).and_then(|text| parse_key_column(*kind, &text))
+        {
             found.push(prefix.iter().cloned().chain([value]).collect());
         }
         return;
     }
     for (at, _) in key.iter().enumerate().filter(|(_, byte)| **byte == b'|') {
-        let text = texts::read(&key[..at], fallback);
-        let Some(value) = text.and_then(|text| value(*kind, &text)) else { continue };
+        let text = texts::decode_text(&key[..at], fallback);
+        let Some(value) = text.and_then(|text| parse_key_column(*kind, &text)) else { continue };
         prefix.push(value);
-        split(rest, &key[at + 1..], fallback, prefix, found);
+        split_key(rest, &key[at + 1..], fallback, prefix, found);
         prefix.pop();
     }
 }
 
 /// Converts one column of an OpenMLDB key to its text in a Stela key. Returns `None` if it is not a valid value of the
 /// type, and `Some(None)` for null.
-fn value(kind: ColumnType, text: &str) -> Option<Option<String>> {
-    if text == NULL {
+fn parse_key_column(kind: ColumnType, text: &str) -> Option<Option<String>> {
+    if text == NULL_MARKER {
         return Some(None);
     }
     let text = match kind {
-        ColumnType::Varchar if text == EMPTY => String::new(),
+        ColumnType::Varchar if text == EMPTY_MARKER => String::new(),
         ColumnType::Varchar => text.to_owned(),
         ColumnType::Date => {
             let date: u32 = text.parse().ok()?;
@@ -109,20 +115,23 @@ fn value(kind: ColumnType, text: &str) -> Option<Option<String>> {
 pub(super) async fn keys_of_partition(
     client: &Client,
     table: &TableHandle,
-    range: &Range,
+    range: &DeleteRange,
     pid: u32,
 ) -> Result<Vec<Bytes>> {
     let (mut keys, partitions) = (BTreeSet::new(), table.schema().partition_num);
     for part in 0..partitions {
         let mut cursor = Bytes::new();
         loop {
-            let page = client.traverse(table, part, table.first_index(), PAGE, cursor).await?;
+            let page = client.traverse(table, part, table.first_index(), PAGE_ROWS, cursor).await?;
             for (key, time, value) in page.rows {
                 if range.newest.is_none_or(|newest| time <= newest)
                     && range.oldest.is_none_or(|oldest| time > oldest)
                     && !keys.contains(&key)
-                    && partition_of(&old_key(table.schema(), &table.decode(&value)?), partitions).0
-                        == pid
+                    && partition_of(
+                        &openmldb_key(table.schema(), &table.decode(&value)?),
+                        partitions,
+                    )
+                    .0 == pid
                 {
                     keys.insert(key);
                 }
@@ -137,13 +146,13 @@ pub(super) async fn keys_of_partition(
 }
 
 /// Returns the key that OpenMLDB uses for a row in the first index.
-fn old_key(schema: &Table, row: &[Value]) -> Vec<u8> {
+fn openmldb_key(schema: &Table, row: &[Value]) -> Vec<u8> {
     let index = schema.first_index().map(|at| &schema.indexes[at]);
     let columns = index.into_iter().flat_map(|index| &index.columns);
     let values = columns.filter_map(|name| row.get(schema.column(name)?));
     let text = |value: &Value| match value {
-        Value::Null => NULL.to_owned(),
-        Value::Varchar(text) if text.is_empty() => EMPTY.to_owned(),
+        Value::Null => NULL_MARKER.to_owned(),
+        Value::Varchar(text) if text.is_empty() => EMPTY_MARKER.to_owned(),
         Value::Date(days) => {
             let date = NaiveDate::default() + TimeDelta::days((*days).into());
             let year = u32::try_from(date.year() - 1900).unwrap_or(0);
@@ -155,22 +164,22 @@ fn old_key(schema: &Table, row: &[Value]) -> Vec<u8> {
 }
 
 /// Returns the count and checksum of the rows that a delete will remove.
-pub(super) async fn count(
+pub(super) async fn tally_rows(
     client: &Client,
     table: &TableHandle,
     keys: &[Bytes],
-    range: &Range,
+    range: &DeleteRange,
 ) -> Result<Tally> {
     let mut tally = Tally::default();
     for key in keys {
         let (newest, oldest) = (range.newest.unwrap_or(0), range.oldest.unwrap_or(0));
-        let mut times = Times { st: newest, et: oldest, limit: PAGE, ..Times::default() };
+        let mut times = Times { st: newest, et: oldest, limit: PAGE_ROWS, ..Times::default() };
         loop {
             let page =
                 client.scan(table, table.first_index(), key, times, ReadFrom::Leader).await?;
             for (time, value) in &page.rows {
                 tally.rows += 1;
-                tally.sum = tally.sum.wrapping_add(sum(table, key, *time, value));
+                tally.sum = tally.sum.wrapping_add(row_checksum(table, key, *time, value));
             }
             let Some((last, _)) = page.rows.last().filter(|_| !page.finished) else { break };
             ensure!(*last > 0, "there are too many rows with the time 0");
@@ -183,11 +192,11 @@ pub(super) async fn count(
 }
 
 /// Deletes the rows of `keys` in the time range.
-pub(super) async fn delete(
+pub(super) async fn delete_rows(
     client: &Client,
     table: &TableHandle,
     keys: &[Bytes],
-    range: &Range,
+    range: &DeleteRange,
 ) -> Result<()> {
     let which = Deletion { newest: range.newest, oldest: range.oldest, only_there: false };
     for key in keys {
@@ -219,13 +228,13 @@ mod tests {
 
     fn found(kinds: &[ColumnType], key: impl Into<Bytes>) -> Vec<String> {
         let schema = schema(kinds);
-        let range = Range { key: Some(key.into()), newest: None, oldest: None };
-        let keys = keys(&schema, &range, Some(encoding_rs::GBK)).unwrap();
+        let range = DeleteRange { key: Some(key.into()), newest: None, oldest: None };
+        let keys = matching_keys(&schema, &range, Some(encoding_rs::GBK)).unwrap();
         keys.iter().map(|key| String::from_utf8_lossy(key).into_owned()).collect()
     }
 
     #[test]
-    fn a_key_is_taken_apart_in_every_way() {
+    fn every_split_of_a_key_is_found() {
         use ColumnType::{BigInt, Date, Varchar};
         assert_eq!(found(&[Varchar], "a|b"), ["a|b"]);
         assert_eq!(found(&[Varchar], "!N@U#L$L%"), ["-"]);
@@ -248,6 +257,6 @@ mod tests {
             Value::Null,
             Value::Varchar(String::new()),
         ];
-        assert_eq!(old_key(&schema(&kinds), &row), b"a|b|8126749|!N@U#L$L%|!@#$%");
+        assert_eq!(openmldb_key(&schema(&kinds), &row), b"a|b|8126749|!N@U#L$L%|!@#$%");
     }
 }

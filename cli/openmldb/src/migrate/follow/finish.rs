@@ -6,39 +6,39 @@ use std::sync::atomic::Ordering;
 use anyhow::Result;
 
 use super::super::compare::{self, Tally};
-use super::super::import::One;
-use super::super::marks::State;
+use super::super::import::TableImport;
+use super::super::marks::MigrationState;
 use super::counts;
-use super::round::Follow;
-use super::target::Target;
-use super::verify::received;
+use super::round::FollowSession;
+use super::target::FollowedTable;
+use super::verify::expected_tally;
 
-impl Follow<'_> {
+impl FollowSession<'_> {
     /// Compares every table with what was received, and with OpenMLDB's offsets and counts. Returns `false` if new
     /// entries arrived meanwhile. Otherwise, all tables that match are marked complete. Applications are waiting during
     /// this step, so a table that was verified earlier is only counted.
     pub(super) async fn finish(&mut self) -> Result<bool> {
         let mut compared = Vec::new();
-        for (tid, target) in self.store.all() {
-            let Some(to) = target.to.get() else { continue };
-            let before = ends(&target);
+        for (tid, target) in self.store.followed_tables() {
+            let Some(to) = target.handle.get() else { continue };
+            let before = last_stored_indexes(&target);
             let counted = match target.is_verified.load(Ordering::Relaxed) {
-                true => compare::count(to).await?,
+                true => compare::count_rows(to).await?,
                 false => None,
             };
             let stored = match counted {
-                Some(rows) => Tally { rows, ..received(&target) },
-                None => compare::stored(self.client, to).await?,
+                Some(rows) => Tally { rows, ..expected_tally(&target) },
+                None => compare::tally_stored(self.client, to).await?,
             };
             compared.push((tid, target, stored, before));
         }
-        let all_stored = self.look().await?;
+        let all_stored = self.poll_round().await?;
         // A table may have appeared meanwhile.
         let is_compared =
-            |(tid, _): &(u32, Arc<Target>)| compared.iter().any(|(known, ..)| known == tid);
+            |(tid, _): &(u32, Arc<FollowedTable>)| compared.iter().any(|(known, ..)| known == tid);
         if !all_stored
-            || !self.store.all().iter().all(is_compared)
-            || compared.iter().any(|(_, target, _, before)| ends(target) != *before)
+            || !self.store.followed_tables().iter().all(is_compared)
+            || compared.iter().any(|(_, target, _, before)| last_stored_indexes(target) != *before)
         {
             return Ok(false);
         }
@@ -50,37 +50,43 @@ impl Follow<'_> {
         Ok(true)
     }
 
-    async fn complete(&mut self, tid: u32, target: &Arc<Target>, stored: Tally) -> Result<()> {
-        if !self.is_as_received(tid, target, stored).await {
+    async fn complete(
+        &mut self,
+        tid: u32,
+        target: &Arc<FollowedTable>,
+        stored: Tally,
+    ) -> Result<()> {
+        if !self.check_matches_received(tid, target, stored).await {
             return Ok(());
         }
-        let refused: u64 = target.parts.iter().map(|part| part.seen.lock().progress.refused).sum();
+        let refused: u64 =
+            target.parts.iter().map(|part| part.status.lock().progress.refused).sum();
         let to = target.name();
         let table = target.source.lock().table.clone();
         let (args, client, marks) = (self.args, self.client, self.marks);
-        let one = One { args, client, marks, table, then: State::Complete };
+        let one = TableImport { args, client, marks, table, final_state: MigrationState::Complete };
         // The indexes and TTLs may have changed since following started.
         one.set_ttls(&one.define().await?).await?;
-        if let Some(handle) = target.to.get()
+        if let Some(handle) = target.handle.get()
             && let Err(error) = counts::compare_with_source(target, handle).await
         {
-            self.give_up(tid, &to, &format!("{error:#}")).await;
+            self.abandon_table(tid, &to, &format!("{error:#}")).await;
             return Ok(());
         }
-        let may_be_truncated = match target.to.get() {
+        let may_be_truncated = match target.handle.get() {
             Some(handle) => counts::may_be_truncated(target, handle).await?,
             None => false,
         };
-        marks.set_state(&to, State::Complete).await?;
+        marks.set_state(&to, MigrationState::Complete).await?;
         let state = match refused {
             0 if may_be_truncated => {
-                self.status = self.status.max(super::super::PARTLY);
+                self.status = self.status.max(super::super::EXIT_PARTIAL);
                 "but OpenMLDB may have truncated some of them (compare with SELECT COUNT(*) there)"
                     .into()
             }
             0 => "complete".into(),
             _ => {
-                self.status = self.status.max(super::super::PARTLY);
+                self.status = self.status.max(super::super::EXIT_PARTIAL);
                 format!("but {refused} changes were left out")
             }
         };
@@ -93,6 +99,6 @@ impl Follow<'_> {
 }
 
 /// Returns the last stored log index of each partition.
-fn ends(target: &Target) -> Vec<u64> {
-    target.parts.iter().map(|part| part.seen.lock().progress.last).collect()
+fn last_stored_indexes(target: &FollowedTable) -> Vec<u64> {
+    target.parts.iter().map(|part| part.status.lock().progress.last).collect()
 }

@@ -9,21 +9,21 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
-use super::super::marks::Marks;
+use super::super::marks::CheckpointStore;
 
-const BEAT: Duration = Duration::from_secs(2);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 /// A holder without a heartbeat for this long is considered dead.
-const SILENT: Duration = Duration::from_secs(7);
+const LEASE_TIMEOUT: Duration = Duration::from_secs(7);
 /// The poll interval for requests and replies. It is short because applications cannot write while `--finish` waits.
-const POLL: Duration = Duration::from_millis(25);
+const REQUEST_POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// The keys in the checkpoint table.
-const FOLLOWER: &str = "follower";
-const REQUEST: &str = "request";
-const COMPARED: &str = "compared";
+const HOLDER_KEY: &str = "follower";
+const REQUEST_KEY: &str = "request";
+const COMPARE_REPLY_KEY: &str = "compared";
 
 /// The stored state of the most recent `follow` process.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Follower {
+pub(super) struct LeaseHolder {
     id: u64,
     beat: u64,
     /// The address at which the process listens.
@@ -34,7 +34,7 @@ pub(super) struct Follower {
 
 /// An instruction for the running `follow`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(super) enum Wish {
+pub(super) enum FollowCommand {
     /// Keep following.
     GoOn,
     /// Compare all rows. The reply echoes this request number.
@@ -48,36 +48,36 @@ pub(super) enum Wish {
 #[derive(Serialize, Deserialize)]
 struct Request {
     follower: u64,
-    wish: Wish,
+    wish: FollowCommand,
 }
 
 /// The output and exit status for the process that made a request.
 #[derive(Default, Serialize, Deserialize)]
-pub(super) struct Answer {
+pub(super) struct CommandReply {
     pub(super) text: String,
     pub(super) status: u8,
 }
 
 /// The exclusive right to follow. It is renewed in the background.
 pub(super) struct Lease {
-    marks: Marks,
-    follower: Follower,
-    pub(super) wish: watch::Receiver<Wish>,
-    beats: JoinHandle<()>,
+    marks: CheckpointStore,
+    follower: LeaseHolder,
+    pub(super) command: watch::Receiver<FollowCommand>,
+    heartbeat_task: JoinHandle<()>,
 }
 
 /// Returns the most recent holder, unless it exited cleanly.
-pub(super) async fn other(marks: &Marks) -> Result<Option<Follower>> {
-    let last = marks.newest::<Follower>(FOLLOWER).await?;
+pub(super) async fn current_holder(marks: &CheckpointStore) -> Result<Option<LeaseHolder>> {
+    let last = marks.newest::<LeaseHolder>(HOLDER_KEY).await?;
     Ok(last.map(|(_, last)| last).filter(|last| last.ended.is_none()))
 }
 
 /// Whether the holder is still running. Waits for a heartbeat for up to the lease timeout.
-pub(super) async fn runs(marks: &Marks, follower: &Follower) -> Result<bool> {
+pub(super) async fn is_alive(marks: &CheckpointStore, follower: &LeaseHolder) -> Result<bool> {
     let started = Instant::now();
-    while started.elapsed() < SILENT {
-        sleep(POLL).await;
-        if other(marks).await?.as_ref() != Some(follower) {
+    while started.elapsed() < LEASE_TIMEOUT {
+        sleep(REQUEST_POLL_INTERVAL).await;
+        if current_holder(marks).await?.as_ref() != Some(follower) {
             return Ok(true);
         }
     }
@@ -85,17 +85,23 @@ pub(super) async fn runs(marks: &Marks, follower: &Follower) -> Result<bool> {
 }
 
 /// Sends a command to the holder and waits for its completion. Returns `None` if the holder is no longer running.
-pub(super) async fn ask(marks: &Marks, follower: &Follower, wish: Wish) -> Result<Option<Answer>> {
-    marks.replace(REQUEST, &Request { follower: follower.id, wish }).await?;
-    let ended = |status| (wish == Wish::Finish).then(|| Answer { status, ..Answer::default() });
+pub(super) async fn send_command(
+    marks: &CheckpointStore,
+    follower: &LeaseHolder,
+    wish: FollowCommand,
+) -> Result<Option<CommandReply>> {
+    marks.replace(REQUEST_KEY, &Request { follower: follower.id, wish }).await?;
+    let ended = |status| {
+        (wish == FollowCommand::Finish).then(|| CommandReply { status, ..CommandReply::default() })
+    };
     let (mut last, mut last_heartbeat) = (follower.clone(), Instant::now());
-    while last_heartbeat.elapsed() < SILENT {
-        sleep(POLL).await;
-        let now = match marks.newest::<Follower>(FOLLOWER).await {
+    while last_heartbeat.elapsed() < LEASE_TIMEOUT {
+        sleep(REQUEST_POLL_INTERVAL).await;
+        let now = match marks.newest::<LeaseHolder>(HOLDER_KEY).await {
             Ok(Some((_, now))) => now,
             // The checkpoint table is dropped when everything is complete.
             Ok(None) => return Ok(ended(0)),
-            Err(_) if marks.are_gone().await => return Ok(ended(0)),
+            Err(_) if marks.is_dropped().await => return Ok(ended(0)),
             Err(error) => return Err(error),
         };
         if now.id != follower.id {
@@ -104,14 +110,14 @@ pub(super) async fn ask(marks: &Marks, follower: &Follower, wish: Wish) -> Resul
         if let Some(status) = now.ended {
             return Ok(ended(status));
         }
-        if let Wish::Compare(number) = wish {
-            let compared = marks.newest::<(u64, Answer)>(COMPARED).await?;
+        if let FollowCommand::Compare(number) = wish {
+            let compared = marks.newest::<(u64, CommandReply)>(COMPARE_REPLY_KEY).await?;
             if let Some((_, (_, answer))) =
                 compared.filter(|(_, (replied_to, _))| *replied_to == number)
             {
                 return Ok(Some(answer));
             }
-            let request = marks.newest::<Request>(REQUEST).await?;
+            let request = marks.newest::<Request>(REQUEST_KEY).await?;
             if request.is_some_and(|(_, request)| request.wish != wish) {
                 bail!("another command has sent a different request to the running follow");
             }
@@ -125,59 +131,65 @@ pub(super) async fn ask(marks: &Marks, follower: &Follower, wish: Wish) -> Resul
 
 impl Lease {
     /// Takes the lease. The caller must have checked that no other process holds it.
-    pub(super) async fn take(marks: &Marks, listen: String) -> Result<Self> {
-        let follower = Follower { id: rand::random(), beat: 0, listen, ended: None };
-        marks.replace(FOLLOWER, &follower).await?;
-        let (sender, wish) = watch::channel(Wish::GoOn);
+    pub(super) async fn acquire(marks: &CheckpointStore, listen: String) -> Result<Self> {
+        let follower = LeaseHolder { id: rand::random(), beat: 0, listen, ended: None };
+        marks.replace(HOLDER_KEY, &follower).await?;
+        let (sender, wish) = watch::channel(FollowCommand::GoOn);
         let (own, now) = (marks.clone(), follower.clone());
         let beats = tokio::spawn(async move {
             tokio::select! {
-                () = pass_on_wishes(&own, now.id, &sender) => {}
-                () = beat(&own, now.clone()) => {}
+                () = forward_commands(&own, now.id, &sender) => {}
+                () = send_heartbeats(&own, now.clone()) => {}
             }
-            sender.send_replace(Wish::GiveWay);
+            sender.send_replace(FollowCommand::GiveWay);
         });
-        Ok(Self { marks: marks.clone(), follower, wish, beats })
+        Ok(Self { marks: marks.clone(), follower, command: wish, heartbeat_task: beats })
     }
 
     /// Publishes the reply to the compare request with this number.
-    pub(super) async fn compared(&self, number: u64, answer: Answer) -> Result<()> {
-        self.marks.replace(COMPARED, &(number, answer)).await
+    pub(super) async fn reply_to_compare(&self, number: u64, answer: CommandReply) -> Result<()> {
+        self.marks.replace(COMPARE_REPLY_KEY, &(number, answer)).await
     }
 
     /// Releases the lease and records the exit `status`.
-    pub(super) async fn end(self, status: u8) -> Result<()> {
-        self.beats.abort();
-        if *self.wish.borrow() == Wish::GiveWay {
+    pub(super) async fn release_with_status(self, status: u8) -> Result<()> {
+        self.heartbeat_task.abort();
+        if *self.command.borrow() == FollowCommand::GiveWay {
             bail!("another stela openmldb follow has begun");
         }
-        let _ = self.beats.await;
-        let ended = Follower { ended: Some(status), ..self.follower };
-        self.marks.replace(FOLLOWER, &ended).await
+        let _ = self.heartbeat_task.await;
+        let ended = LeaseHolder { ended: Some(status), ..self.follower };
+        self.marks.replace(HOLDER_KEY, &ended).await
     }
 }
 
 /// Renews the lease until another process takes it over.
-async fn beat(marks: &Marks, mut now: Follower) {
+async fn send_heartbeats(marks: &CheckpointStore, mut now: LeaseHolder) {
     loop {
-        sleep(BEAT).await;
+        sleep(HEARTBEAT_INTERVAL).await;
         // If the cluster is unreachable, no other process can take the lease either.
-        let Ok(Some((time, last))) = marks.newest::<Follower>(FOLLOWER).await else { continue };
+        let Ok(Some((time, last))) = marks.newest::<LeaseHolder>(HOLDER_KEY).await else {
+            continue;
+        };
         if last.id != now.id {
             return;
         }
         now.beat += 1;
-        let _ = marks.set_at(FOLLOWER, &now, time + 1).await;
+        let _ = marks.set_at(HOLDER_KEY, &now, time + 1).await;
     }
 }
 
 /// Forwards the commands that other processes send to this holder. A finish command is final.
-async fn pass_on_wishes(marks: &Marks, follower: u64, sender: &watch::Sender<Wish>) {
+async fn forward_commands(
+    marks: &CheckpointStore,
+    follower: u64,
+    sender: &watch::Sender<FollowCommand>,
+) {
     loop {
-        sleep(POLL).await;
-        if let Ok(Some((_, request))) = marks.newest::<Request>(REQUEST).await
+        sleep(REQUEST_POLL_INTERVAL).await;
+        if let Ok(Some((_, request))) = marks.newest::<Request>(REQUEST_KEY).await
             && request.follower == follower
-            && ![request.wish, Wish::Finish].contains(&sender.borrow())
+            && ![request.wish, FollowCommand::Finish].contains(&sender.borrow())
         {
             sender.send_replace(request.wish);
         }
@@ -189,24 +201,31 @@ mod released {
     use serde_json::{from_value, to_value};
     use stela_golden::variants;
 
-    use super::{Answer, Follower, Request, Wish};
+    use super::{CommandReply, FollowCommand, LeaseHolder, Request};
     use crate::migrate::released::compare;
 
     #[test]
     fn the_lease_and_the_requests_to_its_holder() {
-        let follower = |ended| Follower { id: 7, beat: 9, listen: "10.0.0.1:9600".into(), ended };
+        let follower =
+            |ended| LeaseHolder { id: 7, beat: 9, listen: "10.0.0.1:9600".into(), ended };
         compare("Follower", |_| {
             vec![("running".into(), follower(None)), ("ended".into(), follower(Some(3)))]
         });
-        let wishes = [Wish::GoOn, Wish::Compare(5), Wish::Finish, Wish::GiveWay].map(|it| ("", it));
-        let variants = variants!(Wish { 3: GoOn Compare Finish GiveWay; });
+        let wishes = [
+            FollowCommand::GoOn,
+            FollowCommand::Compare(5),
+            FollowCommand::Finish,
+            FollowCommand::GiveWay,
+        ]
+        .map(|it| ("", it));
+        let variants = variants!(FollowCommand = Wish { 3: GoOn Compare Finish GiveWay; });
         compare("Wish", |level| variants.named(level, wishes.to_vec()));
         // These two types do not implement `PartialEq`, so their JSON values are compared.
-        let request = to_value(Request { follower: 7, wish: Wish::Finish }).unwrap();
+        let request = to_value(Request { follower: 7, wish: FollowCommand::Finish }).unwrap();
         compare("Request", |_| vec![("finish".into(), request.clone())]);
-        assert_eq!(from_value::<Request>(request).unwrap().wish, Wish::Finish);
-        let answer = to_value(Answer { text: "equal".into(), status: 3 }).unwrap();
+        assert_eq!(from_value::<Request>(request).unwrap().wish, FollowCommand::Finish);
+        let answer = to_value(CommandReply { text: "equal".into(), status: 3 }).unwrap();
         compare("Answer", |_| vec![("full".into(), answer.clone())]);
-        assert_eq!(from_value::<Answer>(answer).unwrap().status, 3);
+        assert_eq!(from_value::<CommandReply>(answer).unwrap().status, 3);
     }
 }

@@ -45,24 +45,24 @@ use tokio::net::TcpListener;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
-use self::lease::{Lease, Wish};
+use self::lease::{FollowCommand, Lease};
 pub(super) use self::release::{ReleaseArgs, run as release};
-use self::round::Follow;
-use self::target::Store;
+use self::round::FollowSession;
+use self::target::FollowSink;
 use super::import::{self, RETRY_TIMEOUT};
-use super::marks::Marks;
-use super::{Source, Wanted};
+use super::marks::CheckpointStore;
+use super::{Source, TableSelection};
 use stela_terminal::of_table::OfCluster;
 use stela_terminal::signals::Signals;
 
 /// The interval at which the nameserver and the leaders are polled.
-const LOOK: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The minimum delay between polls, even if one is requested earlier.
-const PAUSE: Duration = Duration::from_millis(300);
+const MIN_POLL_DELAY: Duration = Duration::from_millis(300);
 /// The poll interval while `--finish` waits for the last entries.
-const FINISHING: Duration = Duration::from_millis(25);
+const FINISH_POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// The interval between the progress lines of each table.
-const SHOW: Duration = Duration::from_secs(5);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The arguments of `stela openmldb follow`.
 #[derive(clap::Args, Clone, Debug)]
@@ -88,7 +88,7 @@ pub struct Args {
     #[command(flatten)]
     origin: origin::Origin,
     #[command(flatten)]
-    wanted: Wanted,
+    wanted: TableSelection,
     #[command(flatten)]
     at: OfCluster,
     /// The address at which OpenMLDB's tablets reach this command (default: the address that their nameserver sees, and
@@ -126,26 +126,30 @@ async fn follow(args: Args) -> Result<ExitCode> {
     let from = args.origin.nameservers()?;
     // If the source does not respond now, it is checked again in each round.
     if !args.compare
-        && let Ok(Ok(tables)) = timeout(LOOK, from.tables()).await
+        && let Ok(Ok(tables)) = timeout(POLL_INTERVAL, from.tables()).await
     {
         senders::check_addresses(&tables)?;
     }
     let client = Client::connect(Options { timeout: RETRY_TIMEOUT, ..args.at.options() }).await?;
-    let marks = Marks::open(&client).await?;
-    let other = lease::other(&marks).await?;
+    let marks = CheckpointStore::open(&client).await?;
+    let other = lease::current_holder(&marks).await?;
     if let Some(other) = &other {
         if args.finish || args.compare {
-            let request = if args.finish { Wish::Finish } else { Wish::Compare(rand::random()) };
-            if let Some(answer) = lease::ask(&marks, other, request).await? {
+            let request = if args.finish {
+                FollowCommand::Finish
+            } else {
+                FollowCommand::Compare(rand::random())
+            };
+            if let Some(answer) = lease::send_command(&marks, other, request).await? {
                 stela_terminal::say(&answer.text);
                 return Ok(answer.status.into());
             }
-        } else if lease::runs(&marks, other).await? {
+        } else if lease::is_alive(&marks, other).await? {
             bail!("another stela openmldb follow runs, and listens at {}", other.listen);
         }
     }
     if args.compare {
-        marks.end().await?;
+        marks.drop_if_complete().await?;
         bail!("no stela openmldb follow is running: start one without --compare");
     }
     let mut signals = Signals::listen()?;
@@ -157,18 +161,18 @@ async fn follow(args: Args) -> Result<ExitCode> {
     {
         release::release(&from, &previous_address, None).await;
     }
-    let lease = Lease::take(&marks, listen.clone()).await?;
+    let lease = Lease::acquire(&marks, listen.clone()).await?;
     let (stop, stopped) = oneshot::channel::<()>();
     let (targets, wake) = (RwLock::new(BTreeMap::new()), Notify::new());
     let encoding = args.wanted.encoding;
-    let store = Arc::new(Store {
+    let store = Arc::new(FollowSink {
         client: client.clone(),
         marks: marks.clone(),
         encoding,
         fetch: Arc::default(),
         targets,
         wake,
-        senders: senders::Senders::new(args.allow),
+        senders: senders::SenderAllowlist::new(args.allow),
     });
     let server = tokio::spawn(receiver::serve(listener, store.clone(), async {
         let _ = stopped.await;
@@ -182,7 +186,7 @@ async fn follow(args: Args) -> Result<ExitCode> {
         skip_corrupt: false,
         keep_expired: true,
     };
-    let mut follow = Follow {
+    let mut follow = FollowSession {
         args: &import,
         client: &client,
         marks: &marks,
@@ -191,14 +195,14 @@ async fn follow(args: Args) -> Result<ExitCode> {
         fetch: args.fetch,
         store: &store,
         seek_timeout: Duration::from_secs(args.seek_timeout),
-        told: HashSet::new(),
-        left_out: BTreeSet::new(),
+        reported: HashSet::new(),
+        skipped_tables: BTreeSet::new(),
         inherited: marks.incomplete_tables().await?,
         has_found_tables: false,
         status: 0,
     };
     let outcome = tokio::select! {
-        outcome = Box::pin(go_on(&mut follow, &lease, args.finish)) => outcome,
+        outcome = Box::pin(follow_loop(&mut follow, &lease, args.finish)) => outcome,
         caught = signals.next() => {
             stela_terminal::tell(&format!("{}: run the same command to resume", caught.name()));
             Ok(caught.status())
@@ -206,22 +210,24 @@ async fn follow(args: Args) -> Result<ExitCode> {
     };
     let _ = stop.send(());
     let _ = server.await;
-    for silent in store.fetch.end().await {
+    for silent in store.fetch.resume_all().await {
         stela_terminal::complain(&format!(
             "OpenMLDB may make no snapshots of partition {silent}: use recoversnapshot of its ns_client"
         ));
     }
-    let checkpointed = match *lease.wish.borrow() {
-        Wish::GiveWay => Ok(()), // the new process resumes from the last checkpoints
-        Wish::GoOn | Wish::Compare(_) | Wish::Finish => store.end().await,
+    let checkpointed = match *lease.command.borrow() {
+        FollowCommand::GiveWay => Ok(()), // the new process resumes from the last checkpoints
+        FollowCommand::GoOn | FollowCommand::Compare(_) | FollowCommand::Finish => {
+            store.flush_checkpoints().await
+        }
     };
     let is_released = release::release(&from, &listen, None).await;
-    let outcome =
-        outcome.map(|status| if status == 0 && !is_released { super::PARTLY } else { status });
-    let lease_released = lease.end(*outcome.as_ref().unwrap_or(&1)).await;
+    let outcome = outcome
+        .map(|status| if status == 0 && !is_released { super::EXIT_PARTIAL } else { status });
+    let lease_released = lease.release_with_status(*outcome.as_ref().unwrap_or(&1)).await;
     let status = outcome?;
     lease_released.and(checkpointed)?;
-    marks.end().await?;
+    marks.drop_if_complete().await?;
     Ok(status.into())
 }
 
@@ -240,7 +246,7 @@ async fn listen(
     let address = match &args.listen {
         Some(address) => address.clone(),
         None => {
-            let ip = from.reached_from().await.context("no nameserver of OpenMLDB answers")?;
+            let ip = from.local_ip().await.context("no nameserver of OpenMLDB answers")?;
             std::net::SocketAddr::new(ip, 0).to_string()
         }
     };
@@ -249,7 +255,7 @@ async fn listen(
     let advertised = match &args.advertise {
         Some(advertised) => advertised.clone(),
         None if bound.ip().is_unspecified() => {
-            let ip = from.reached_from().await.context("no nameserver of OpenMLDB answers")?;
+            let ip = from.local_ip().await.context("no nameserver of OpenMLDB answers")?;
             std::net::SocketAddr::new(ip, bound.port()).to_string()
         }
         None => format!(
@@ -263,21 +269,21 @@ async fn listen(
 
 /// Imports the base data, and then follows the logs until a finish is requested and everything is stored. Returns the
 /// exit status.
-async fn go_on(follow: &mut Follow<'_>, lease: &Lease, finish: bool) -> Result<u8> {
+async fn follow_loop(follow: &mut FollowSession<'_>, lease: &Lease, finish: bool) -> Result<u8> {
     base::import(follow).await?;
     let (mut last_progress, mut requests, mut answered) =
-        (Instant::now(), lease.wish.clone(), None);
+        (Instant::now(), lease.command.clone(), None);
     loop {
         // Read the request before polling, so that the poll sees everything written before the request.
         let request = *requests.borrow_and_update();
-        if request == Wish::GiveWay {
+        if request == FollowCommand::GiveWay {
             bail!("another stela openmldb follow has begun");
         }
-        let all_stored = follow.look().await?;
-        if follow.status != 0 && follow.store.all().is_empty() {
+        let all_stored = follow.poll_round().await?;
+        if follow.status != 0 && follow.store.followed_tables().is_empty() {
             return Ok(follow.status); // no table is left to follow
         }
-        let finishes = finish || request == Wish::Finish;
+        let finishes = finish || request == FollowCommand::Finish;
         match request {
             _ if finishes && !all_stored => {}
             _ if finishes
@@ -290,26 +296,28 @@ async fn go_on(follow: &mut Follow<'_>, lease: &Lease, finish: bool) -> Result<u
                 if follow.finish().await? {
                     return Ok(follow.status);
                 }
-                follow.tell_once("entries are still arriving: stop all writers to OpenMLDB".into());
+                follow
+                    .report_once("entries are still arriving: stop all writers to OpenMLDB".into());
             }
-            Wish::Compare(number) if answered.replace(number) != Some(number) => {
-                lease.compared(number, follow.verify_all().await).await?;
+            FollowCommand::Compare(number) if answered.replace(number) != Some(number) => {
+                lease.reply_to_compare(number, follow.verify_all().await).await?;
             }
-            Wish::GoOn | Wish::Compare(_) | Wish::Finish | Wish::GiveWay => {
-                follow.verify_new().await
-            }
+            FollowCommand::GoOn
+            | FollowCommand::Compare(_)
+            | FollowCommand::Finish
+            | FollowCommand::GiveWay => follow.verify_new().await,
         }
-        if last_progress.elapsed() > SHOW {
-            follow.show();
+        if last_progress.elapsed() > PROGRESS_INTERVAL {
+            follow.print_progress();
             last_progress = Instant::now();
         }
         let pause = async {
-            sleep(PAUSE).await;
-            let _ = timeout(LOOK, follow.store.wake.notified()).await;
+            sleep(MIN_POLL_DELAY).await;
+            let _ = timeout(POLL_INTERVAL, follow.store.wake.notified()).await;
         };
         tokio::select! {
             () = pause => {}
-            () = sleep(FINISHING), if finishes => {}
+            () = sleep(FINISH_POLL_INTERVAL), if finishes => {}
             Ok(()) = requests.changed() => {}
         }
     }

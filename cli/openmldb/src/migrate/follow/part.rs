@@ -1,14 +1,14 @@
 //! Applies the log entries of one OpenMLDB partition in order.
 //!
 //! Invariants:
-//! * Everything that the [`PartProgress`] records is stored, and nothing beyond it is acknowledged. While more entries
+//! * Everything that the [`PartitionProgress`] records is stored, and nothing beyond it is acknowledged. While more entries
 //!   are pending, its checkpoint may lag by one batch, as long as that batch can be retried.
 //! * Rows are stored in batches. Each batch has a request id and a checkpoint of its end, so a retry forms the same
 //!   batch and is stored only once.
 //! * A delete starts only after all earlier rows are stored, and is checkpointed before any later row is stored. A
 //!   retried delete therefore cannot remove a later row.
 
-use crate::changes::{Change, Range};
+use crate::changes::{Change, DeleteRange};
 use crate::entry::Entry;
 use anyhow::{Result, anyhow, bail};
 use parking_lot::Mutex;
@@ -18,39 +18,44 @@ use stela_common::clock::wall_ms;
 use crate::rows::RowError;
 
 use super::super::compare::Tally;
-use super::super::feed::{self, Given};
-use super::super::marks::Marks;
+use super::super::feed::{self, ConvertedRow};
+use super::super::marks::CheckpointStore;
 use super::super::put::put_once;
-use super::super::texts::Other;
+use super::super::texts::FallbackEncoding;
 use super::delete;
-use super::progress::{Deleting, Last, PartProgress};
-use super::seen::Seen;
-use super::source::Source;
+use super::progress::{BatchEnd, PartitionProgress, PendingDelete};
+use super::seen::PartitionStatus;
+use super::source::SourceTable;
 
 /// The state of a followed partition.
 #[derive(Default)]
-pub(super) struct Part {
+pub(super) struct FollowedPartition {
     pub(super) pid: u32,
     /// The timestamp of the last checkpoint, and the current progress.
-    marked: tokio::sync::Mutex<(u64, PartProgress)>,
+    checkpoint: tokio::sync::Mutex<(u64, PartitionProgress)>,
     /// Held shared while entries are stored, and exclusively while the rows are compared.
-    changing: tokio::sync::RwLock<()>,
-    pub(super) seen: Mutex<Seen>,
+    compare_lock: tokio::sync::RwLock<()>,
+    pub(super) status: Mutex<PartitionStatus>,
 }
 
-impl Part {
+impl FollowedPartition {
     pub(super) fn new(pid: u32) -> Self {
         Self { pid, ..Self::default() }
     }
 
     /// Loads the progress from the last checkpoint. `tid` is the table's id in OpenMLDB.
-    pub(super) async fn resume(&self, marks: &Marks, to: &TableHandle, tid: u32) -> Result<()> {
-        let found = marks.newest::<PartProgress>(&key(to, self.pid)).await?;
+    pub(super) async fn resume(
+        &self,
+        marks: &CheckpointStore,
+        to: &TableHandle,
+        tid: u32,
+    ) -> Result<()> {
+        let found = marks.newest::<PartitionProgress>(&progress_key(to, self.pid)).await?;
         let (time, mut progress) = match found {
             Some(found) => found,
-            None => match marks.mark(to.tid(), self.pid).await? {
+            None => match marks.import_checkpoint(to.tid(), self.pid).await? {
                 Some(mark) => {
-                    let after = PartProgress::after(&mark);
+                    let after = PartitionProgress::after_import(&mark);
                     (
                         0,
                         after.ok_or_else(|| {
@@ -58,7 +63,9 @@ impl Part {
                         })?,
                     )
                 }
-                None => (0, PartProgress { empty_at: Some(0), ..PartProgress::default() }),
+                None => {
+                    (0, PartitionProgress { empty_at: Some(0), ..PartitionProgress::default() })
+                }
             },
         };
         if progress.tid != 0 && progress.tid != tid {
@@ -68,73 +75,76 @@ impl Part {
         // If a snapshot's last entry is unknown, divergence is detected from the elections since it was fetched.
         let fetched_in = marks.fetched_in(tid, self.pid).await?;
         {
-            let mut seen = self.seen.lock();
+            let mut seen = self.status.lock();
             (seen.progress, seen.fetched_in) = (progress.clone(), fetched_in);
         }
-        *self.marked.lock().await = (time, progress);
+        *self.checkpoint.lock().await = (time, progress);
         Ok(())
     }
 
     /// Stores entries that follow the last stored one. On an error, the leader must resend them.
     pub(super) async fn store(
         &self,
-        to: Put<'_>,
-        source: &Source,
+        to: WriteContext<'_>,
+        source: &SourceTable,
         mut entries: Vec<Entry>,
     ) -> Result<()> {
         // Fail instead of waiting, because a waiting request could race with its own retry.
-        let Ok(_changing) = self.changing.try_read() else { bail!("its rows are being compared") };
-        let mut checkpoint = self.marked.lock().await;
-        self.seen.lock().admit_entries()?;
+        let Ok(_changing) = self.compare_lock.try_read() else {
+            bail!("its rows are being compared")
+        };
+        let mut checkpoint = self.checkpoint.lock().await;
+        self.status.lock().admit_entries()?;
         if let Some(batch) = checkpoint.1.batch {
             let Some(end) = entries.iter().position(|entry| entry.log_index == batch.last) else {
                 // Re-register the receiver, which makes the leader send as many entries as it can in one request.
-                self.seen.lock().again = true;
+                self.status.lock().needs_reregistration = true;
                 bail!("the entries up to {} must arrive in one request, as before", batch.last);
             };
             if batch.fingerprint.is_some_and(|stored| stored != entries[end].fingerprint()) {
-                self.seen.lock().replaced = Some(batch.last);
+                self.status.lock().replaced = Some(batch.last);
                 bail!("entry {} is not the one that was received before", batch.last);
             }
             let later = entries.split_off(end + 1);
-            self.take(to, source, &mut checkpoint, entries).await?;
+            self.apply_entries(to, source, &mut checkpoint, entries).await?;
             entries = later;
         }
-        self.take(to, source, &mut checkpoint, entries).await
+        self.apply_entries(to, source, &mut checkpoint, entries).await
     }
 
-    async fn take(
+    async fn apply_entries(
         &self,
-        to: Put<'_>,
-        source: &Source,
-        checkpoint: &mut (u64, PartProgress),
+        to: WriteContext<'_>,
+        source: &SourceTable,
+        checkpoint: &mut (u64, PartitionProgress),
         entries: Vec<Entry>,
     ) -> Result<()> {
         // `done` is the progress already stored, and `next` the progress once the pending rows are stored.
-        let mut done = PartProgress { batch: None, ..checkpoint.1.clone() };
+        let mut done = PartitionProgress { batch: None, ..checkpoint.1.clone() };
         let (mut next, mut rows) = (done.clone(), Vec::new());
         for entry in entries {
             let (index, term) = (entry.log_index, entry.term);
-            let at = Last { last: index, term, fingerprint: Some(entry.fingerprint()) };
-            match source.changes.of(&entry) {
+            let at = BatchEnd { last: index, term, fingerprint: Some(entry.fingerprint()) };
+            match source.changes.decode_entry(&entry) {
                 Ok(Change::Nothing) => {}
                 Ok(Change::Put(row)) => {
-                    next.put = next.put.max(row.put);
-                    match feed::give(&source.table, to.table, &row, to.encoding) {
+                    next.put = next.put.max(row.inserted_at);
+                    match feed::convert_row(&source.table, to.table, &row, to.encoding) {
                         Ok(converted) => rows.push((at, converted)),
-                        Err(error) => self.refuse(to, &mut next, index, &error.to_string()),
+                        Err(error) => self.skip_entry(to, &mut next, index, &error.to_string()),
                     }
                 }
                 Ok(Change::Delete(range)) => {
-                    self.put(to, checkpoint, (&done, &mut next), std::mem::take(&mut rows)).await?;
-                    self.delete((to, source), checkpoint, &mut next, index, &range).await?;
+                    self.store_batch(to, checkpoint, (&done, &mut next), std::mem::take(&mut rows))
+                        .await?;
+                    self.apply_delete((to, source), checkpoint, &mut next, index, &range).await?;
                 }
                 Err(RowError::Version(version)) => {
-                    self.put(to, checkpoint, (&done, &mut next), rows).await?;
-                    self.mark(to, checkpoint, &next).await?;
+                    self.store_batch(to, checkpoint, (&done, &mut next), rows).await?;
+                    self.write_checkpoint(to, checkpoint, &next).await?;
                     bail!("entry {index} has version {version} of the columns, which is new");
                 }
-                Err(error) => self.refuse(to, &mut next, index, &error.to_string()),
+                Err(error) => self.skip_entry(to, &mut next, index, &error.to_string()),
             }
             (next.last, next.term, next.fingerprint) = (index, term, at.fingerprint);
             if rows.is_empty() {
@@ -144,46 +154,46 @@ impl Part {
                 done = next.clone();
             }
         }
-        self.put(to, checkpoint, (&done, &mut next), rows).await?;
-        let more_follow = self.seen.lock().end().is_some_and(|end| end > next.last);
+        self.store_batch(to, checkpoint, (&done, &mut next), rows).await?;
+        let more_follow = self.status.lock().leader_offset().is_some_and(|end| end > next.last);
         if more_follow {
             // The checkpoint of the next batch will cover this progress.
-            self.is_at(checkpoint, next);
+            self.set_progress(checkpoint, next);
             return Ok(());
         }
-        self.mark(to, checkpoint, &next).await
+        self.write_checkpoint(to, checkpoint, &next).await
     }
 
     /// Blocks new entries while the guard is held. The leader retains them and resends them.
-    pub(super) async fn hold(&self) -> tokio::sync::RwLockWriteGuard<'_, ()> {
-        self.changing.write().await
+    pub(super) async fn pause_writes(&self) -> tokio::sync::RwLockWriteGuard<'_, ()> {
+        self.compare_lock.write().await
     }
 
     /// Writes a final checkpoint, because no further batch will follow.
-    pub(super) async fn end(&self, to: Put<'_>) -> Result<()> {
-        let mut checkpoint = self.marked.lock().await;
+    pub(super) async fn flush_checkpoint(&self, to: WriteContext<'_>) -> Result<()> {
+        let mut checkpoint = self.checkpoint.lock().await;
         let last = checkpoint.1.clone();
-        let known = to.marks.newest::<PartProgress>(&key(to.table, self.pid)).await?;
+        let known = to.marks.newest::<PartitionProgress>(&progress_key(to.table, self.pid)).await?;
         if known.is_some_and(|(_, known)| known != last) {
-            self.mark(to, &mut checkpoint, &last).await?;
+            self.write_checkpoint(to, &mut checkpoint, &last).await?;
         }
         Ok(())
     }
 
     /// Stores rows as one batch and adds them to `next`, which the caller checkpoints afterwards.
-    async fn put(
+    async fn store_batch(
         &self,
-        to: Put<'_>,
-        checkpoint: &mut (u64, PartProgress),
-        (done, next): (&PartProgress, &mut PartProgress),
-        rows: Vec<(Last, Given)>,
+        to: WriteContext<'_>,
+        checkpoint: &mut (u64, PartitionProgress),
+        (done, next): (&PartitionProgress, &mut PartitionProgress),
+        rows: Vec<(BatchEnd, ConvertedRow)>,
     ) -> Result<()> {
         let Some((end, _)) = rows.last() else { return Ok(()) };
         let end = match checkpoint.1.batch {
             Some(pending) if pending.last > done.last => pending,
             _ => {
-                let pending = PartProgress { batch: Some(*end), ..done.clone() };
-                self.mark(to, checkpoint, &pending).await?;
+                let pending = PartitionProgress { batch: Some(*end), ..done.clone() };
+                self.write_checkpoint(to, checkpoint, &pending).await?;
                 *end
             }
         };
@@ -196,32 +206,32 @@ impl Part {
         for (at, reason) in rejected {
             let (entry, sum) = entries[at];
             next.sum = next.sum.wrapping_sub(sum);
-            self.refuse(to, next, entry, &reason.to_string());
+            self.skip_entry(to, next, entry, &reason.to_string());
         }
         Ok(())
     }
 
     /// Applies a delete. All rows before the entry must already be stored.
-    async fn delete(
+    async fn apply_delete(
         &self,
-        (to, source): (Put<'_>, &Source),
-        checkpoint: &mut (u64, PartProgress),
-        next: &mut PartProgress,
+        (to, source): (WriteContext<'_>, &SourceTable),
+        checkpoint: &mut (u64, PartitionProgress),
+        next: &mut PartitionProgress,
         entry: u64,
-        range: &Range,
+        range: &DeleteRange,
     ) -> Result<()> {
-        let keys = match delete::keys(to.table.schema(), range, to.encoding) {
+        let keys = match delete::matching_keys(to.table.schema(), range, to.encoding) {
             Ok(_) if range.key.is_none() => {
-                if source.own_partitions || to.encoding.is_some() {
+                if source.has_partition_key || to.encoding.is_some() {
                     let why = "it deletes rows of all keys, and their partitions are not known: delete them in Stela, too";
-                    self.refuse(to, next, entry, why);
+                    self.skip_entry(to, next, entry, why);
                     return Ok(());
                 }
                 delete::keys_of_partition(to.client, to.table, range, self.pid).await?
             }
             Ok(keys) => keys,
             Err(why) => {
-                self.refuse(to, next, entry, &why.to_string());
+                self.skip_entry(to, next, entry, &why.to_string());
                 return Ok(());
             }
         };
@@ -229,23 +239,30 @@ impl Part {
         let deleting = match pending {
             Some(deleting) => deleting,
             None => {
-                let Tally { rows, sum } = delete::count(to.client, to.table, &keys, range).await?;
+                let Tally { rows, sum } =
+                    delete::tally_rows(to.client, to.table, &keys, range).await?;
                 if rows == 0 {
                     return Ok(());
                 }
-                Deleting { entry, rows, sum }
+                PendingDelete { entry, rows, sum }
             }
         };
         next.deleting = Some(deleting);
-        self.mark(to, checkpoint, next).await?;
-        delete::delete(to.client, to.table, &keys, range).await?;
+        self.write_checkpoint(to, checkpoint, next).await?;
+        delete::delete_rows(to.client, to.table, &keys, range).await?;
         next.deleting = None;
         next.rows = next.rows.saturating_sub(deleting.rows);
         next.sum = next.sum.wrapping_sub(deleting.sum);
         Ok(())
     }
 
-    fn refuse(&self, to: Put<'_>, next: &mut PartProgress, entry: u64, reason: &str) {
+    fn skip_entry(
+        &self,
+        to: WriteContext<'_>,
+        next: &mut PartitionProgress,
+        entry: u64,
+        reason: &str,
+    ) {
         next.refused += 1;
         let table = to.table.schema().full_name();
         stela_terminal::tell(&format!(
@@ -254,36 +271,36 @@ impl Part {
         ));
     }
 
-    async fn mark(
+    async fn write_checkpoint(
         &self,
-        to: Put<'_>,
-        checkpoint: &mut (u64, PartProgress),
-        next: &PartProgress,
+        to: WriteContext<'_>,
+        checkpoint: &mut (u64, PartitionProgress),
+        next: &PartitionProgress,
     ) -> Result<()> {
         // The clock may have been set back.
         let time = wall_ms().max(checkpoint.0 + 1);
-        to.marks.set_at(&key(to.table, self.pid), next, time).await?;
+        to.marks.set_at(&progress_key(to.table, self.pid), next, time).await?;
         checkpoint.0 = time;
-        self.is_at(checkpoint, next.clone());
+        self.set_progress(checkpoint, next.clone());
         Ok(())
     }
 
-    fn is_at(&self, checkpoint: &mut (u64, PartProgress), next: PartProgress) {
+    fn set_progress(&self, checkpoint: &mut (u64, PartitionProgress), next: PartitionProgress) {
         checkpoint.1 = next.clone();
-        self.seen.lock().progress = next;
+        self.status.lock().progress = next;
     }
 }
 
 /// The target table of a partition, and what is needed to write to it.
 #[derive(Clone, Copy)]
-pub(super) struct Put<'a> {
+pub(super) struct WriteContext<'a> {
     pub(super) client: &'a Client,
-    pub(super) marks: &'a Marks,
+    pub(super) marks: &'a CheckpointStore,
     pub(super) table: &'a TableHandle,
-    pub(super) encoding: Other,
+    pub(super) encoding: FallbackEncoding,
 }
 
 /// Returns the key of a partition's progress in the checkpoint table.
-fn key(to: &TableHandle, pid: u32) -> String {
+fn progress_key(to: &TableHandle, pid: u32) -> String {
     format!("follow {} {pid}", to.tid())
 }

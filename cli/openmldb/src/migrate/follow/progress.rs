@@ -2,11 +2,11 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::super::marks::Mark;
+use super::super::marks::ImportCheckpoint;
 
 /// The replication progress of one partition.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct PartProgress {
+pub(super) struct PartitionProgress {
     /// The table's id in OpenMLDB, or 0 if following has not started.
     pub(super) tid: u32,
     /// The log index of the last stored entry.
@@ -21,9 +21,9 @@ pub(super) struct PartProgress {
     /// The number of changes that the table rejected.
     pub(super) refused: u64,
     /// The last entry of a batch after `last` that was started and may have been stored.
-    pub(super) batch: Option<Last>,
+    pub(super) batch: Option<BatchEnd>,
     /// A delete that was started and may have been applied.
-    pub(super) deleting: Option<Deleting>,
+    pub(super) deleting: Option<PendingDelete>,
     /// The fingerprint of the last entry. It is unknown if a snapshot has dropped that entry.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) fingerprint: Option<u64>,
@@ -35,7 +35,7 @@ pub(super) struct PartProgress {
 
 /// Identifies the last entry of a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Last {
+pub(super) struct BatchEnd {
     pub(super) last: u64,
     pub(super) term: u64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -44,15 +44,15 @@ pub(super) struct Last {
 
 /// A delete in progress, with the count and checksum of the rows that it removes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Deleting {
+pub(super) struct PendingDelete {
     pub(super) entry: u64,
     pub(super) rows: u64,
     pub(super) sum: u64,
 }
 
-impl PartProgress {
+impl PartitionProgress {
     /// Returns the progress after an import of a replica's files, from which following continues.
-    pub(super) fn after(mark: &Mark) -> Option<Self> {
+    pub(super) fn after_import(mark: &ImportCheckpoint) -> Option<Self> {
         let mut numbers = mark.copy.split(' ').map(str::parse);
         let (term, last) = (numbers.next()?.ok()?, numbers.next()?.ok()?);
         let tid = u32::try_from(numbers.next()?.ok()?).ok()?;
@@ -71,7 +71,7 @@ impl PartProgress {
     }
 
     /// Returns the highest log index that is or may be stored.
-    pub(super) fn reach(&self) -> u64 {
+    pub(super) fn max_possibly_stored(&self) -> u64 {
         let pending =
             self.batch.map(|batch| batch.last).max(self.deleting.map(|deleting| deleting.entry));
         self.last.max(pending.unwrap_or(0))
@@ -84,7 +84,7 @@ mod tests {
 
     #[test]
     fn the_progress_of_a_release() {
-        let full = PartProgress {
+        let full = PartitionProgress {
             tid: 5,
             last: 300,
             term: 4,
@@ -92,20 +92,25 @@ mod tests {
             rows: 298,
             sum: u64::MAX,
             refused: 2,
-            batch: Some(Last { last: 310, term: 6, fingerprint: None }),
-            deleting: Some(Deleting { entry: 301, rows: 3, sum: 7 }),
-            ..PartProgress::default()
+            batch: Some(BatchEnd { last: 310, term: 6, fingerprint: None }),
+            deleting: Some(PendingDelete { entry: 301, rows: 3, sum: 7 }),
+            ..PartitionProgress::default()
         };
         crate::migrate::released::compare("PartProgress", |_| {
-            vec![("empty".into(), PartProgress::default()), ("full".into(), full.clone())]
+            vec![("empty".into(), PartitionProgress::default()), ("full".into(), full.clone())]
         });
     }
 
     #[test]
-    fn an_import_is_where_following_begins() {
-        let mark =
-            Mark { copy: "4 120 12 9000".into(), read: 100, refused: 2, sum: 7, fingerprint: None };
-        let after = PartProgress::after(&mark).unwrap();
+    fn following_starts_after_the_import() {
+        let mark = ImportCheckpoint {
+            copy: "4 120 12 9000".into(),
+            read: 100,
+            refused: 2,
+            sum: 7,
+            fingerprint: None,
+        };
+        let after = PartitionProgress::after_import(&mark).unwrap();
         assert_eq!((after.term, after.last, after.rows, after.sum), (4, 120, 98, 7));
         assert_eq!(after.tid, 12, "a table that was created again since the copy is noticed");
     }

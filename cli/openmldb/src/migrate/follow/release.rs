@@ -32,14 +32,14 @@ pub(crate) fn run(args: &ReleaseArgs) -> Result<ExitCode> {
     let is_released = runtime.block_on(async {
         let tables = from.tables().await;
         let tables = tables.map_err(|why| anyhow!("no nameserver of OpenMLDB answers: {why}"))?;
-        resume(&from, &tables, &args.listen).await;
+        resume_paused_snapshots(&from, &tables, &args.listen).await;
         anyhow::Ok(release(&from, &args.listen, None).await)
     })?;
     Ok(if is_released { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 /// Resumes snapshots on leaders that may have paused them to send one to the receiver.
-async fn resume(from: &Nameservers, tables: &[TableInfo], listen: &str) {
+async fn resume_paused_snapshots(from: &Nameservers, tables: &[TableInfo], listen: &str) {
     for table in tables {
         for partition in &table.partitions {
             let (Some(leader), id) =
@@ -48,12 +48,12 @@ async fn resume(from: &Nameservers, tables: &[TableInfo], listen: &str) {
                 continue;
             };
             let tablet = from.tablet(leader);
-            let logs = tablet.logs(&[id]).await.unwrap_or_default();
+            let logs = tablet.log_states(&[id]).await.unwrap_or_default();
             let followers = logs.iter().flatten().flat_map(|log| &log.followers);
             if followers.into_iter().any(|follower| follower.endpoint == listen)
                 && let Err(error) = tablet.resume_snapshots(id).await
             {
-                tell_left(listen, &format!("{leader}: {error}"));
+                warn_not_released(listen, &format!("{leader}: {error}"));
             }
         }
     }
@@ -65,7 +65,7 @@ pub(super) async fn release(from: &Nameservers, listen: &str, only: Option<u32>)
     let tables = match from.tables().await {
         Ok(tables) => tables,
         Err(why) => {
-            tell_left(listen, &format!("no nameserver answers: {why}"));
+            warn_not_released(listen, &format!("no nameserver answers: {why}"));
             return false;
         }
     };
@@ -90,7 +90,7 @@ pub(super) async fn release(from: &Nameservers, listen: &str, only: Option<u32>)
                 };
                 let Some(why) = failure else { continue };
                 if leads && unreleased.insert(endpoint) {
-                    tell_left(listen, &format!("{endpoint}: {why}"));
+                    warn_not_released(listen, &format!("{endpoint}: {why}"));
                 }
                 failed_tablets.insert(endpoint, why);
             }
@@ -99,7 +99,7 @@ pub(super) async fn release(from: &Nameservers, listen: &str, only: Option<u32>)
     unreleased.is_empty()
 }
 
-fn tell_left(listen: &str, reason: &str) {
+fn warn_not_released(listen: &str, reason: &str) {
     stela_terminal::complain(&format!(
         "OpenMLDB may keep logs for {listen}: {reason}; later use stela openmldb release --listen {listen}"
     ));

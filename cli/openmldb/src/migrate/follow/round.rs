@@ -18,35 +18,35 @@ use stela_client::{Client, Refusal};
 use stela_common::clock::wall_ms;
 
 use super::super::define::define;
-use super::super::import::{self, One};
-use super::super::marks::{Marks, State};
-use super::super::{PARTLY, name};
-use super::part::Part;
+use super::super::import::{self, TableImport};
+use super::super::marks::{CheckpointStore, MigrationState};
+use super::super::{EXIT_PARTIAL, name};
+use super::part::FollowedPartition;
 use super::release::release;
-use super::seen::Report;
+use super::seen::LeaderReport;
 use super::senders;
-use super::source::Source;
-use super::target::{Store, Target};
+use super::source::SourceTable;
+use super::target::{FollowSink, FollowedTable};
 
-const AT_ONCE: usize = 16;
+const MAX_CONCURRENT_TABLETS: usize = 16;
 
 /// The state of a running `follow` command.
-pub(super) struct Follow<'a> {
+pub(super) struct FollowSession<'a> {
     pub(super) args: &'a import::Args,
     pub(super) client: &'a Client,
-    pub(super) marks: &'a Marks,
+    pub(super) marks: &'a CheckpointStore,
     pub(super) from: &'a Nameservers,
     /// The address at which the leaders reach the receiver.
     pub(super) listen: &'a str,
     /// The directory for snapshots fetched from the leaders.
     pub(super) fetch: Option<PathBuf>,
-    pub(super) store: &'a Arc<Store>,
+    pub(super) store: &'a Arc<FollowSink>,
     /// How long a leader may take to find an entry that it may have deleted.
     pub(super) seek_timeout: Duration,
     /// The messages already printed, which are not repeated.
-    pub(super) told: HashSet<String>,
+    pub(super) reported: HashSet<String>,
     /// The OpenMLDB ids of the tables that are not followed.
-    pub(super) left_out: BTreeSet<u32>,
+    pub(super) skipped_tables: BTreeSet<u32>,
     /// The tables that earlier runs left incomplete, until they are checked against OpenMLDB's list.
     pub(super) inherited: BTreeSet<String>,
     /// Whether OpenMLDB has listed any selected table.
@@ -55,39 +55,39 @@ pub(super) struct Follow<'a> {
     pub(super) status: u8,
 }
 
-impl Follow<'_> {
+impl FollowSession<'_> {
     /// Runs one round. Returns whether the last entry of every leader is stored.
-    pub(super) async fn look(&mut self) -> Result<bool> {
+    pub(super) async fn poll_round(&mut self) -> Result<bool> {
         let infos = match self.tables().await {
             Ok(infos) => infos,
             Err(why) => {
-                self.tell_once(format!("no nameserver of OpenMLDB answers: {why}"));
+                self.report_once(format!("no nameserver of OpenMLDB answers: {why}"));
                 return Ok(false);
             }
         };
         senders::check_addresses(&infos)?;
         for info in &infos {
-            if self.left_out.contains(&info.tid) {
+            if self.skipped_tables.contains(&info.tid) {
                 continue;
             }
             let result = match self.store.target(info.tid) {
-                Some(target) => target.learn(self.marks, info).await,
-                None => self.begin(info).await,
+                Some(target) => target.sync_definition(self.marks, info).await,
+                None => self.start_following(info).await,
             };
             match result {
                 Ok(()) => {}
                 // An error from the Stela cluster may be temporary, so the next round retries.
                 Err(error) if error.chain().any(|cause| cause.is::<Refusal>()) => {
-                    self.tell_once(format!("{}: {error:#}", name(&info.table())));
+                    self.report_once(format!("{}: {error:#}", name(&info.table())));
                 }
                 Err(error) => {
-                    self.give_up(info.tid, &name(&info.table()), &format!("{error:#}")).await;
+                    self.abandon_table(info.tid, &name(&info.table()), &format!("{error:#}")).await;
                 }
             }
         }
         for table in std::mem::take(&mut self.inherited) {
             let (db, table_name) = table.split_once('/').unwrap_or(("", &table));
-            if self.args.source.wanted.has(db, table_name)
+            if self.args.source.wanted.includes(db, table_name)
                 && infos.iter().all(|info| name(&info.table()) != table)
                 && self.client.table(db, table_name).await.is_ok()
             {
@@ -95,49 +95,49 @@ impl Follow<'_> {
             }
         }
         if infos.is_empty() {
-            self.tell_once("there are no such tables in OpenMLDB yet".into());
+            self.report_once("there are no such tables in OpenMLDB yet".into());
         }
         self.has_found_tables |= !infos.is_empty();
-        for (tid, target) in self.store.all() {
+        for (tid, target) in self.store.followed_tables() {
             if !infos.iter().any(|info| info.tid == tid) {
                 self.report_dropped(&target.name());
                 self.store.targets.write().remove(&tid);
             }
         }
-        self.ask(&infos).await;
-        for (tid, target) in self.store.all() {
-            if !self.left_out.contains(&tid)
-                && let Err(error) = self.check(&target).await
+        self.poll_leaders(&infos).await;
+        for (tid, target) in self.store.followed_tables() {
+            if !self.skipped_tables.contains(&tid)
+                && let Err(error) = self.check_table(&target).await
             {
-                self.give_up(tid, &target.name(), &format!("{error:#}")).await;
+                self.abandon_table(tid, &target.name(), &format!("{error:#}")).await;
             }
         }
         let stored = |info: &TableInfo| {
-            self.left_out.contains(&info.tid)
+            self.skipped_tables.contains(&info.tid)
                 || self.store.target(info.tid).is_some_and(|target| {
-                    target.to.get().is_some()
-                        && target.parts.iter().all(|part| part.seen.lock().is_up_to_date())
+                    target.handle.get().is_some()
+                        && target.parts.iter().all(|part| part.status.lock().is_up_to_date())
                 })
         };
         Ok(infos.iter().all(stored))
     }
 
     fn report_dropped(&mut self, table: &str) {
-        self.tell_once(format!("{table}: it was dropped in OpenMLDB, and stays here"));
-        self.status = if self.status == 0 { PARTLY } else { self.status };
+        self.report_once(format!("{table}: it was dropped in OpenMLDB, and stays here"));
+        self.status = if self.status == 0 { EXIT_PARTIAL } else { self.status };
     }
 
     /// Returns the selected tables of OpenMLDB, and allows their tablets to connect.
     pub(super) async fn tables(&self) -> Result<Vec<TableInfo>, NoLeaderError> {
         let mut infos = self.from.tables().await?;
-        infos.retain(|info| self.wants(info));
+        infos.retain(|info| self.is_selected(info));
         self.store.senders.update(&infos).await;
         Ok(infos)
     }
 
     /// Registers the receiver before it can accept entries, so that the leaders retain the logs of the tables that will
     /// be followed.
-    pub(super) async fn hold(&self) -> Result<()> {
+    pub(super) async fn retain_source_logs(&self) -> Result<()> {
         for info in &self.tables().await.unwrap_or_default() {
             if self.will_follow(info).await? {
                 for partition in &info.partitions {
@@ -155,97 +155,100 @@ impl Follow<'_> {
         Ok(())
     }
 
-    /// Whether no known obstacle prevents following a table. [`begin`](Self::begin) reports the obstacles.
+    /// Whether no known obstacle prevents following a table. [`start_following`](Self::start_following) reports the obstacles.
     pub(super) async fn will_follow(&self, info: &TableInfo) -> Result<bool> {
         let table = info.table();
-        let is_wanted = table.unsupported.is_none() && !self.left_out.contains(&info.tid);
+        let is_wanted = table.unsupported.is_none() && !self.skipped_tables.contains(&info.tid);
         let Some(defined) = define(&table, &table.name, 1).ok().filter(|_| is_wanted) else {
             return Ok(false);
         };
-        Ok(match self.one(info).state(&defined).await? {
-            Some(state) => state != State::Complete,
+        Ok(match self.table_import(info).state(&defined).await? {
+            Some(state) => state != MigrationState::Complete,
             None => self.client.table(&defined.db, &defined.name).await.is_err(),
         })
     }
 
-    pub(super) fn wants(&self, info: &TableInfo) -> bool {
-        info.is_of_users() && self.args.source.wanted.has(&info.db, &info.name)
+    pub(super) fn is_selected(&self, info: &TableInfo) -> bool {
+        info.is_user_table() && self.args.source.wanted.includes(&info.db, &info.name)
     }
 
-    pub(super) fn tell_once(&mut self, text: String) {
-        if !self.told.contains(&text) {
+    pub(super) fn report_once(&mut self, text: String) {
+        if !self.reported.contains(&text) {
             stela_terminal::tell(&text);
-            self.told.insert(text);
+            self.reported.insert(text);
         }
     }
 
     /// Stops following a table after an error, and lets OpenMLDB discard its logs.
-    pub(super) async fn give_up(&mut self, tid: u32, name: &str, reason: &str) {
+    pub(super) async fn abandon_table(&mut self, tid: u32, name: &str, reason: &str) {
         stela_terminal::complain(&format!("{name}: {reason}"));
-        self.left_out.insert(tid);
+        self.skipped_tables.insert(tid);
         self.status = 1;
         self.store.targets.write().remove(&tid);
         release(self.from, self.listen, Some(tid)).await;
     }
 
-    pub(super) fn one(&self, info: &TableInfo) -> One<'_> {
+    pub(super) fn table_import(&self, info: &TableInfo) -> TableImport<'_> {
         let table = Arc::new(info.table());
         let (args, client, marks) = (self.args, self.client, self.marks);
-        One { args, client, marks, table, then: State::Follows }
+        TableImport { args, client, marks, table, final_state: MigrationState::Follows }
     }
 
     /// Starts or resumes following a table.
-    async fn begin(&mut self, info: &TableInfo) -> Result<()> {
+    async fn start_following(&mut self, info: &TableInfo) -> Result<()> {
         let table = info.table();
         if let Some(why) = &table.unsupported {
-            bail!("it is left out: {why}: {}", super::super::by_sql(&table));
+            bail!("it is left out: {why}: {}", super::super::sql_export_hint(&table));
         }
-        let defined = self.one(info).define().await?;
-        let to = match self.one(info).state(&defined).await? {
-            Some(State::Complete) => {
+        let defined = self.table_import(info).define().await?;
+        let to = match self.table_import(info).state(&defined).await? {
+            Some(MigrationState::Complete) => {
                 stela_terminal::tell(&format!("{}: it was already migrated", defined.full_name()));
-                self.left_out.insert(info.tid);
+                self.skipped_tables.insert(info.tid);
                 return Ok(());
             }
-            Some(State::Begun) => {
+            Some(MigrationState::Begun) => {
                 bail!("its import was interrupted: name the same directories again")
             }
-            Some(State::Follows) => Some(self.one(info).create(&defined, State::Follows).await?),
+            Some(MigrationState::Follows) => {
+                Some(self.table_import(info).create(&defined, MigrationState::Follows).await?)
+            }
             None if self.client.table(&defined.db, &defined.name).await.is_ok() => {
                 bail!("the table exists already in Stela: drop it there")
             }
             None => None,
         };
-        let parts: Vec<Part> = info.partitions.iter().map(|p| Part::new(p.pid)).collect();
+        let parts: Vec<FollowedPartition> =
+            info.partitions.iter().map(|p| FollowedPartition::new(p.pid)).collect();
         if let Some(to) = &to {
             for part in &parts {
                 part.resume(self.marks, to, info.tid).await?;
             }
         }
-        let target = Target {
+        let target = FollowedTable {
             defined,
-            source: Mutex::new(Source::new(info)),
-            to: to.map_or_else(OnceLock::new, OnceLock::from),
+            source: Mutex::new(SourceTable::new(info)),
+            handle: to.map_or_else(OnceLock::new, OnceLock::from),
             parts,
             is_verified: false.into(),
             surplus_since: Mutex::default(),
         };
-        target.learn(self.marks, info).await?;
+        target.sync_definition(self.marks, info).await?;
         self.store.targets.write().insert(info.tid, Arc::new(target));
         Ok(())
     }
 
     /// Polls all leaders for the state of their logs, and registers the receiver where it is missing.
-    async fn ask(&self, infos: &[TableInfo]) {
-        for (_, target) in self.store.all() {
+    async fn poll_leaders(&self, infos: &[TableInfo]) {
+        for (_, target) in self.store.followed_tables() {
             for part in &target.parts {
-                let mut seen = part.seen.lock();
-                seen.earlier_end = seen.end();
+                let mut seen = part.status.lock();
+                seen.previous_leader_offset = seen.leader_offset();
                 seen.report = None;
             }
         }
         let mut by_leader: BTreeMap<&str, Vec<PartitionId>> = BTreeMap::new();
-        for info in infos.iter().filter(|info| !self.left_out.contains(&info.tid)) {
+        for info in infos.iter().filter(|info| !self.skipped_tables.contains(&info.tid)) {
             for partition in &info.partitions {
                 if let Some(leader) = partition.leader() {
                     by_leader
@@ -255,16 +258,17 @@ impl Follow<'_> {
                 }
             }
         }
-        let polls = by_leader.iter().map(|(leader, partitions)| self.ask_one(leader, partitions));
-        stream::iter(polls).buffer_unordered(AT_ONCE).for_each(async |()| ()).await;
+        let polls =
+            by_leader.iter().map(|(leader, partitions)| self.poll_leader(leader, partitions));
+        stream::iter(polls).buffer_unordered(MAX_CONCURRENT_TABLETS).for_each(async |()| ()).await;
     }
 
-    async fn ask_one(&self, leader: &str, partitions: &[PartitionId]) {
+    async fn poll_leader(&self, leader: &str, partitions: &[PartitionId]) {
         let tablet = self.from.tablet(leader);
         let with_part = |PartitionId { tid, pid }: PartitionId| {
             let target = self.store.target(tid)?;
             let at = target.parts.iter().position(|part| part.pid == pid)?;
-            let reach = target.parts[at].seen.lock().progress.reach();
+            let reach = target.parts[at].status.lock().progress.max_possibly_stored();
             Some((target, at, reach))
         };
         let parts: Vec<_> = partitions.iter().copied().map(with_part).collect();
@@ -275,7 +279,7 @@ impl Follow<'_> {
             .into_iter()
             .map(|status| (PartitionId::new(status.tid, status.pid), status))
             .collect();
-        let logs = tablet.logs(partitions).await.unwrap_or_default();
+        let logs = tablet.log_states(partitions).await.unwrap_or_default();
         for (((&PartitionId { tid, pid }, log), snapshot), part) in
             partitions.iter().zip(logs).zip(snapshots).zip(parts)
         {
@@ -283,7 +287,7 @@ impl Follow<'_> {
             let (Some((target, at, reach)), Ok(log)) = (part, log) else { continue };
             let (part, status) = (&target.parts[at], statuses.get(&PartitionId { tid, pid }));
             let current = status.filter(|status| status.offset == log.offset);
-            let report = Report {
+            let report = LeaderReport {
                 offset: log.offset,
                 is_loading: status.map(|status| {
                     status.state.is_none_or(|state| state == 0 || state == LOADING)
@@ -301,9 +305,9 @@ impl Follow<'_> {
             };
             let is_added = report.acknowledged.is_some();
             let reregister = {
-                let mut seen = part.seen.lock();
-                seen.note(report, reach, Instant::now());
-                std::mem::take(&mut seen.again)
+                let mut seen = part.status.lock();
+                seen.record_report(report, reach, Instant::now());
+                std::mem::take(&mut seen.needs_reregistration)
             };
             if reregister && is_added {
                 let _ = tablet.del_replica(tid, pid, self.listen).await;
@@ -311,17 +315,17 @@ impl Follow<'_> {
             if reregister || !is_added {
                 match tablet.add_replica(tid, pid, self.listen).await {
                     Ok(()) | Err(Error::AlreadyAdded | Error::NotLeader | Error::NoTable) => {}
-                    Err(error) => part.seen.lock().refusal = Some(error.to_string()),
+                    Err(error) => part.status.lock().last_rejection = Some(error.to_string()),
                 }
             }
         }
     }
 
     /// Fails if a table can no longer be followed. Creates it in Stela once all of its logs are arriving.
-    async fn check(&mut self, target: &Target) -> Result<()> {
+    async fn check_table(&mut self, target: &FollowedTable) -> Result<()> {
         let (mut missing_logs, now) = (Vec::new(), Instant::now());
         for part in &target.parts {
-            let seen = part.seen.lock();
+            let seen = part.status.lock();
             if seen.dropped {
                 bail!("the table was dropped in Stela: run the same command to start over");
             }
@@ -338,7 +342,7 @@ impl Follow<'_> {
         }
         self.check_truncation(target, now)?;
         if !missing_logs.is_empty() {
-            let remedy = match target.to.get() {
+            let remedy = match target.handle.get() {
                 Some(_) => {
                     "wait longer with --seek-timeout, or drop the table in Stela, and begin again with --fetch, or with"
                 }
@@ -350,38 +354,43 @@ impl Follow<'_> {
                 missing_logs.join(", ")
             );
         }
-        let is_arriving = |part: &Part| {
-            let seen = part.seen.lock();
-            seen.came || seen.end() == Some(0)
+        let is_arriving = |part: &FollowedPartition| {
+            let seen = part.status.lock();
+            seen.has_received || seen.leader_offset() == Some(0)
         };
-        if target.to.get().is_none() && target.parts.iter().all(is_arriving) {
+        if target.handle.get().is_none() && target.parts.iter().all(is_arriving) {
             let source = target.source.lock().clone();
             let (args, client, marks) = (self.args, self.client, self.marks);
-            let one =
-                One { args, client, marks, table: source.table.clone(), then: State::Follows };
-            let to = one.create(&target.defined, State::Follows).await?;
+            let one = TableImport {
+                args,
+                client,
+                marks,
+                table: source.table.clone(),
+                final_state: MigrationState::Follows,
+            };
+            let to = one.create(&target.defined, MigrationState::Follows).await?;
             for part in &target.parts {
                 part.resume(self.marks, &to, source.table.tid).await?;
             }
-            target.to.set(to).map_err(|_| anyhow!("the table was created twice"))?;
+            target.handle.set(to).map_err(|_| anyhow!("the table was created twice"))?;
             stela_terminal::tell(&format!("{}: followed from its first entry on", target.name()));
         }
         Ok(())
     }
 
     /// Prints the replication lag of each table.
-    pub(super) fn show(&self) {
-        for (tid, target) in self.store.all() {
-            if self.left_out.contains(&tid) {
+    pub(super) fn print_progress(&self) {
+        for (tid, target) in self.store.followed_tables() {
+            if self.skipped_tables.contains(&tid) {
                 continue;
             }
             let (mut behind, mut put, mut waiting_for) = (0, u64::MAX, None);
             for part in &target.parts {
-                let seen = part.seen.lock();
+                let seen = part.status.lock();
                 waiting_for = waiting_for.or_else(|| {
-                    Some(format!("partition {}: {}", part.pid, seen.waits_for(Instant::now())?))
+                    Some(format!("partition {}: {}", part.pid, seen.wait_reason(Instant::now())?))
                 });
-                let missing = seen.end().unwrap_or(0).saturating_sub(seen.progress.last);
+                let missing = seen.leader_offset().unwrap_or(0).saturating_sub(seen.progress.last);
                 if missing > 0 {
                     put = put.min(seen.progress.put);
                 }

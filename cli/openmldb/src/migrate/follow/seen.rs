@@ -12,7 +12,7 @@ use crate::push::messages::Manifest;
 use crate::push::tables::Term;
 use anyhow::{Result, bail};
 
-use super::progress::PartProgress;
+use super::progress::PartitionProgress;
 
 /// How long a leader's log may be shorter than the stored one. A leader reports that it is serving slightly before it
 /// reports its offset.
@@ -22,11 +22,11 @@ const EMPTY_LOG_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait for entry 1, which a leader finds without seeking.
 const FIRST_ENTRY_TIMEOUT: Duration = Duration::from_secs(15);
 /// After this time without entries, the progress line names the entry that the leader is seeking.
-const SEEK_NOTICE: Duration = Duration::from_secs(3);
+const SEEK_NOTICE_DELAY: Duration = Duration::from_secs(3);
 
 /// A leader's report about one partition.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Report {
+pub(super) struct LeaderReport {
     /// The leader's last log index.
     pub(super) offset: u64,
     /// Whether the leader is loading the partition, or `None` if the tablet does not report its state.
@@ -40,20 +40,20 @@ pub(super) struct Report {
 
 /// The in-memory status of a followed partition, which can be read without waiting for a write.
 #[derive(Default)]
-pub(super) struct Seen {
-    pub(super) progress: PartProgress,
+pub(super) struct PartitionStatus {
+    pub(super) progress: PartitionProgress,
     /// The partition's terms, as reported by the nameserver.
     pub(super) terms: Vec<Term>,
     /// The newest term when the snapshot was fetched.
     pub(super) fetched_in: Option<u64>,
     /// The report of the current round, or `None` if the leader has not responded.
-    pub(super) report: Option<Report>,
+    pub(super) report: Option<LeaderReport>,
     /// The leader's last log index in the previous round.
-    pub(super) earlier_end: Option<u64>,
+    pub(super) previous_leader_offset: Option<u64>,
     /// Since when the leader has had entries to send but has sent none.
-    pub(super) silent: Option<Instant>,
+    pub(super) silent_since: Option<Instant>,
     /// Since when the leader's log has been shorter than the stored log.
-    short: Option<Instant>,
+    short_log_since: Option<Instant>,
     /// Since when the leader has reported offset 0 and no state.
     unclear_since: Option<Instant>,
     may_be_loading: bool,
@@ -62,20 +62,20 @@ pub(super) struct Seen {
     /// A stored log index at which the leader has a different entry.
     pub(super) replaced: Option<u64>,
     /// Whether any entries have arrived.
-    pub(super) came: bool,
+    pub(super) has_received: bool,
     /// Whether entries are being stored right now.
     pub(super) storing: bool,
     /// Whether the receiver must be removed from the leader and added again.
-    pub(super) again: bool,
+    pub(super) needs_reregistration: bool,
     /// Whether the table was dropped in Stela.
     pub(super) dropped: bool,
     /// The reason why the last entries were rejected.
-    pub(super) refusal: Option<String>,
+    pub(super) last_rejection: Option<String>,
 }
 
-impl Seen {
+impl PartitionStatus {
     /// Returns the leader's report, unless the leader is still loading.
-    fn serving(&self) -> Option<&Report> {
+    fn serving(&self) -> Option<&LeaderReport> {
         self.report.as_ref().filter(|report| {
             let had_entries =
                 self.progress.last > 0 || report.snapshot.as_ref().is_some_and(|it| it.offset > 0);
@@ -84,7 +84,7 @@ impl Seen {
     }
 
     /// Returns the leader's last log index, or `None` if it is unreachable or loading.
-    pub(super) fn end(&self) -> Option<u64> {
+    pub(super) fn leader_offset(&self) -> Option<u64> {
         self.serving().map(|report| report.offset)
     }
 
@@ -93,19 +93,21 @@ impl Seen {
     }
 
     /// Records a report. `reach` is the last entry that may have been stored before the leader was polled.
-    pub(super) fn note(&mut self, report: Report, reach: u64, now: Instant) {
+    pub(super) fn record_report(&mut self, report: LeaderReport, reach: u64, now: Instant) {
         self.is_verified &= report.acknowledged.is_some();
         // A receiver registered by a killed process is already past the entry that must be verified.
-        self.again |= self.needs_verification() && report.acknowledged >= Some(self.progress.last);
+        self.needs_reregistration |=
+            self.needs_verification() && report.acknowledged >= Some(self.progress.last);
         let is_unclear = report.offset == 0 && report.is_loading.is_none();
         self.unclear_since = is_unclear.then(|| self.unclear_since.unwrap_or(now));
         self.may_be_loading =
             self.unclear_since.is_some_and(|since| now - since <= EMPTY_LOG_TIMEOUT);
         self.report = Some(report);
-        let end = self.end();
-        self.short = end.filter(|end| *end < reach).map(|_| self.short.unwrap_or(now));
+        let end = self.leader_offset();
+        self.short_log_since =
+            end.filter(|end| *end < reach).map(|_| self.short_log_since.unwrap_or(now));
         let has_more = end.is_some_and(|end| end > self.progress.last || self.needs_verification());
-        self.silent = (has_more && !self.storing).then(|| self.silent.unwrap_or(now));
+        self.silent_since = (has_more && !self.storing).then(|| self.silent_since.unwrap_or(now));
     }
 
     /// Handles a leader adding the receiver. Returns the log index after which the leader must send.
@@ -120,7 +122,7 @@ impl Seen {
             self.replaced = Some(entry.log_index);
             bail!("entry {} is not the one that was received before", entry.log_index);
         }
-        (self.is_verified, self.silent, self.refusal) = (true, None, None);
+        (self.is_verified, self.silent_since, self.last_rejection) = (true, None, None);
         Ok(())
     }
 
@@ -130,7 +132,7 @@ impl Seen {
             bail!("the present leader does not have entry {entry}");
         }
         if self.needs_verification() {
-            self.again = true;
+            self.needs_reregistration = true;
             bail!("the leader has to send entry {} again", self.progress.last);
         }
         self.is_verified = true;
@@ -150,11 +152,11 @@ impl Seen {
     /// Whether the stored log equals the leader's log.
     pub(super) fn is_up_to_date(&self) -> bool {
         let last = self.progress.last;
-        let is_acknowledged = |report: &Report| {
+        let is_acknowledged = |report: &LeaderReport| {
             self.progress.fingerprint.is_none() || report.acknowledged >= Some(last)
         };
         self.serving().is_some_and(|report| report.offset == last && is_acknowledged(report))
-            && self.progress.reach() == last
+            && self.progress.max_possibly_stored() == last
             && !self.may_be_loading
             && !self.needs_verification()
             && self.replaced_entry().is_none()
@@ -167,9 +169,10 @@ impl Seen {
 
     /// Describes why the stored entries are not a prefix of the leader's log, if they are not.
     pub(super) fn divergence(&self, now: Instant) -> Option<String> {
-        let reach = self.progress.reach();
-        if let Some(end) =
-            self.end().filter(|_| self.short.is_some_and(|since| now - since > SHORT_LOG_TIMEOUT))
+        let reach = self.progress.max_possibly_stored();
+        if let Some(end) = self
+            .leader_offset()
+            .filter(|_| self.short_log_since.is_some_and(|since| now - since > SHORT_LOG_TIMEOUT))
         {
             return Some(format!(
                 "the entries {} to {reach} were stored, but the present leader of OpenMLDB does not have them",
@@ -186,7 +189,7 @@ impl Seen {
     /// `TRUNCATE`, or from the expiry of all rows.
     pub(super) fn emptied_at(&self) -> Option<u64> {
         let snapshot = self.report.as_ref()?.snapshot.as_ref().filter(|it| it.count == Some(0))?;
-        let PartProgress { last, rows, empty_at, .. } = self.progress;
+        let PartitionProgress { last, rows, empty_at, .. } = self.progress;
         (rows > 0 && snapshot.offset <= last && empty_at? < snapshot.offset)
             .then_some(snapshot.offset)
     }
@@ -199,17 +202,19 @@ impl Seen {
         let timeout =
             if needed == 1 { FIRST_ENTRY_TIMEOUT.min(seek_timeout) } else { seek_timeout };
         snapshot.is_none_or(|snapshot| needed <= snapshot.offset)
-            && self.refusal.is_none()
-            && self.silent.is_some_and(|since| now - since > timeout)
+            && self.last_rejection.is_none()
+            && self.silent_since.is_some_and(|since| now - since > timeout)
     }
 
     /// Describes what the partition is waiting for, if anything unusual.
-    pub(super) fn waits_for(&self, now: Instant) -> Option<String> {
-        match (&self.report, self.end(), self.silent) {
+    pub(super) fn wait_reason(&self, now: Instant) -> Option<String> {
+        match (&self.report, self.leader_offset(), self.silent_since) {
             (None, ..) => Some("its leader does not answer".into()),
             (_, None, _) => Some("its leader is loading it".into()),
-            _ if self.refusal.is_some() && !self.is_up_to_date() => self.refusal.clone(),
-            (.., Some(since)) if now - since > SEEK_NOTICE => {
+            _ if self.last_rejection.is_some() && !self.is_up_to_date() => {
+                self.last_rejection.clone()
+            }
+            (.., Some(since)) if now - since > SEEK_NOTICE_DELAY => {
                 let seconds = (now - since).as_secs();
                 Some(format!(
                     "its leader has been seeking entry {} in its binlog for {seconds} s",
@@ -232,23 +237,23 @@ mod tests {
     }
 
     /// A partition with 80 stored entries, whose leader has just added the receiver.
-    fn attached() -> Seen {
+    fn attached() -> PartitionStatus {
         let fingerprint = Some(entry("stored").fingerprint());
-        let progress = PartProgress {
+        let progress = PartitionProgress {
             last: 80,
             rows: 70,
             fingerprint,
             empty_at: Some(9),
-            ..PartProgress::default()
+            ..PartitionProgress::default()
         };
-        let mut seen = Seen { progress, ..Seen::default() };
+        let mut seen = PartitionStatus { progress, ..PartitionStatus::default() };
         assert_eq!(seen.attach(), 79);
         seen
     }
 
-    fn report(offset: u64, snapshot: u64) -> Report {
+    fn report(offset: u64, snapshot: u64) -> LeaderReport {
         let snapshot = Some(Manifest { offset: snapshot, ..Manifest::default() });
-        Report {
+        LeaderReport {
             offset,
             is_loading: Some(false),
             acknowledged: Some(offset.min(80)),
@@ -261,7 +266,7 @@ mod tests {
     fn a_log_of_the_same_length_counts_only_with_the_same_last_entry() {
         for (value, is_same) in [("stored", true), ("rewritten", false)] {
             let (mut seen, now) = (attached(), Instant::now());
-            seen.note(report(80, 0), 80, now);
+            seen.record_report(report(80, 0), 80, now);
             assert!(!seen.is_up_to_date() && seen.admit_entries().is_err());
             assert_eq!(seen.verify(&entry(value)).is_ok(), is_same);
             assert_eq!((seen.is_up_to_date(), seen.divergence(now).is_none()), (is_same, is_same));
@@ -272,10 +277,10 @@ mod tests {
     fn a_loading_leader_is_waited_for_and_a_shorter_log_is_an_error() {
         let (mut seen, now) = (attached(), Instant::now());
         for is_loading in [Some(true), None] {
-            seen.note(Report { is_loading, ..report(0, 0) }, 80, now);
-            assert_eq!((seen.end(), seen.divergence(now + MINUTE)), (None, None));
+            seen.record_report(LeaderReport { is_loading, ..report(0, 0) }, 80, now);
+            assert_eq!((seen.leader_offset(), seen.divergence(now + MINUTE)), (None, None));
         }
-        seen.note(report(77, 0), 80, now);
+        seen.record_report(report(77, 0), 80, now);
         assert_eq!(seen.divergence(now), None);
         assert!(seen.divergence(now + MINUTE).unwrap().contains("78 to 80"));
     }
@@ -284,7 +289,7 @@ mod tests {
     fn only_entries_before_the_snapshot_can_be_missing() {
         for (snapshot, is_missing) in [(60, false), (90, true)] {
             let (mut seen, now) = (attached(), Instant::now());
-            seen.note(report(100, snapshot), 80, now);
+            seen.record_report(report(100, snapshot), 80, now);
             assert!(!seen.is_log_missing(MINUTE, now + MINUTE / 2));
             assert_eq!(seen.is_log_missing(MINUTE, now + 100 * MINUTE), is_missing);
         }
@@ -295,16 +300,16 @@ mod tests {
         for (offset, emptied) in [(9, None), (50, Some(50)), (90, None)] {
             let mut seen = attached();
             let snapshot = Some(Manifest { offset, count: Some(0), name: "1.sdb".into() });
-            seen.note(Report { snapshot, ..report(100, 0) }, 80, Instant::now());
+            seen.record_report(LeaderReport { snapshot, ..report(100, 0) }, 80, Instant::now());
             assert_eq!(seen.emptied_at(), emptied);
         }
     }
 
     #[test]
     fn offset_0_without_a_state_counts_as_an_empty_log_only_after_a_while() {
-        let (mut seen, now) = (Seen::default(), Instant::now());
+        let (mut seen, now) = (PartitionStatus::default(), Instant::now());
         for (at, is_up_to_date) in [(now, false), (now + MINUTE, true)] {
-            seen.note(Report { is_loading: None, ..report(0, 0) }, 0, at);
+            seen.record_report(LeaderReport { is_loading: None, ..report(0, 0) }, 0, at);
             assert_eq!(seen.is_up_to_date(), is_up_to_date);
         }
     }

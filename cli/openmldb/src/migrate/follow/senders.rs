@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 /// The maximum number of rejected addresses that are reported.
 const MAX_REPORTED: usize = 20;
 
-pub(super) struct Senders {
+pub(super) struct SenderAllowlist {
     /// The addresses of `--allow`.
     allowed: Vec<IpAddr>,
     tablets: Mutex<BTreeSet<IpAddr>>,
@@ -34,7 +34,7 @@ pub(super) fn check_addresses(tables: &[TableInfo]) -> Result<()> {
     Ok(())
 }
 
-impl Senders {
+impl SenderAllowlist {
     pub(super) fn new(allowed: Vec<IpAddr>) -> Self {
         Self { allowed, tablets: Mutex::default(), reported: Mutex::default() }
     }
@@ -85,7 +85,7 @@ mod tests {
     #[tokio::test]
     async fn only_current_tablets_and_allowed_addresses_are_accepted() {
         let [old, new, gateway] = [5, 6, 7].map(|host| IpAddr::from([127, 9, 9, host]));
-        let senders = Senders::new(vec![gateway]);
+        let senders = SenderAllowlist::new(vec![gateway]);
         senders.update(&on("127.9.9.5:10921")).await;
         assert_eq!([old, new, gateway].map(|from| senders.accepts(from)), [true, false, true]);
         senders.update(&on("127.9.9.6:10921")).await;

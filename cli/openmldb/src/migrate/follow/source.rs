@@ -2,22 +2,23 @@
 
 use std::sync::Arc;
 
-use crate::changes::Changes;
+use crate::changes::ChangeDecoder;
 use crate::push::tables::TableInfo;
 use crate::survey::Table;
 
 /// The current OpenMLDB definition of a table, and the decoder for its entries.
-pub(super) struct Source {
+pub(super) struct SourceTable {
     pub(super) table: Arc<Table>,
-    pub(super) changes: Changes,
+    pub(super) changes: ChangeDecoder,
     /// Whether the table has a separate partition key, so that a row's partition cannot be derived from its key.
-    pub(super) own_partitions: bool,
+    pub(super) has_partition_key: bool,
 }
 
-impl Source {
+impl SourceTable {
     pub(super) fn new(info: &TableInfo) -> Arc<Self> {
         let table = info.table();
-        let (changes, own_partitions) = (Changes::new(&table), !info.partition_key.is_empty());
-        Arc::new(Self { table: Arc::new(table), changes, own_partitions })
+        let (changes, own_partitions) =
+            (ChangeDecoder::new(&table), !info.partition_key.is_empty());
+        Arc::new(Self { table: Arc::new(table), changes, has_partition_key: own_partitions })
     }
 }

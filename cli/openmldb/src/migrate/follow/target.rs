@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use crate::entry::Entry;
-use crate::push::fetch::Fetch;
+use crate::push::fetch::SnapshotFetcher;
 use crate::push::receiver::{AppendError, Sink};
 use crate::push::tables::TableInfo;
 use crate::survey::{Index, Table};
@@ -18,39 +18,43 @@ use stela_types::schema;
 use tokio::sync::Notify;
 
 use super::super::define;
-use super::super::marks::Marks;
-use super::super::texts::Other;
-use super::part::{Part, Put};
-use super::seen::Seen;
-use super::senders::Senders;
-use super::source::Source;
+use super::super::marks::CheckpointStore;
+use super::super::texts::FallbackEncoding;
+use super::part::{FollowedPartition, WriteContext};
+use super::seen::PartitionStatus;
+use super::senders::SenderAllowlist;
+use super::source::SourceTable;
 
 /// The state of a followed table.
-pub(super) struct Target {
+pub(super) struct FollowedTable {
     pub(super) defined: schema::Table,
-    pub(super) source: Mutex<Arc<Source>>,
+    pub(super) source: Mutex<Arc<SourceTable>>,
     /// The table in Stela. It is created once every leader has shown that it still has the entire log.
-    pub(super) to: OnceLock<Arc<TableHandle>>,
-    pub(super) parts: Vec<Part>,
+    pub(super) handle: OnceLock<Arc<TableHandle>>,
+    pub(super) parts: Vec<FollowedPartition>,
     /// Whether this process has compared all rows of the table.
     pub(super) is_verified: AtomicBool,
     /// Since when OpenMLDB has counted fewer rows than are stored.
     pub(super) surplus_since: Mutex<Option<Instant>>,
 }
 
-impl Target {
+impl FollowedTable {
     pub(super) fn name(&self) -> String {
         self.defined.full_name()
     }
 
     /// Applies the nameserver's current definition of the table, including added columns and added or dropped indexes.
-    pub(super) async fn learn(&self, marks: &Marks, info: &TableInfo) -> Result<()> {
+    pub(super) async fn sync_definition(
+        &self,
+        marks: &CheckpointStore,
+        info: &TableInfo,
+    ) -> Result<()> {
         for partition in &info.partitions {
             if let Some(part) = self.parts.iter().find(|part| part.pid == partition.pid) {
-                part.seen.lock().terms.clone_from(&partition.terms);
+                part.status.lock().terms.clone_from(&partition.terms);
             }
         }
-        let Some(to) = self.to.get() else { return Ok(()) };
+        let Some(to) = self.handle.get() else { return Ok(()) };
         let (table, known) = (info.table(), self.source.lock().table.clone());
         let is_extra =
             |index: &schema::Index| table.indexes.iter().all(|other| other.name != index.name);
@@ -62,14 +66,14 @@ impl Target {
         if table.columns != known.columns
             || table.versions != known.versions
             || table.indexes != known.indexes
-            || lacks(to.schema(), &table)
-            || outdated(to.schema(), &table, &imported).next().is_some()
+            || lacks_columns_or_indexes(to.schema(), &table)
+            || outdated_indexes(to.schema(), &table, &imported).next().is_some()
         {
             let wanted = define::define(&table, &self.defined.name, 1)?;
             self.drop_indexes(to, &table, &imported).await?;
             marks.set_indexes(to.tid(), &wanted).await?;
-            self.complete(to, &wanted).await?;
-            *self.source.lock() = Source::new(info);
+            self.extend_schema(to, &wanted).await?;
+            *self.source.lock() = SourceTable::new(info);
         }
         Ok(())
     }
@@ -82,7 +86,7 @@ impl Target {
         imported: &[String],
     ) -> Result<()> {
         to.refresh().await?;
-        for name in outdated(to.schema(), source, imported) {
+        for name in outdated_indexes(to.schema(), source, imported) {
             match to.drop_index(name).await {
                 Err(refusal) if refusal.code == Code::IndexIsNeeded => {
                     bail!(
@@ -100,7 +104,7 @@ impl Target {
     }
 
     /// Adds the missing columns and indexes. Some may already have been added before an interruption.
-    async fn complete(&self, to: &TableHandle, wanted: &schema::Table) -> Result<()> {
+    async fn extend_schema(&self, to: &TableHandle, wanted: &schema::Table) -> Result<()> {
         to.refresh().await?;
         for column in &wanted.columns {
             let name = &column.name;
@@ -129,7 +133,7 @@ impl Target {
 }
 
 /// Returns the Stela error code in an error chain, if there is one.
-fn code(error: &anyhow::Error) -> Option<Code> {
+fn cluster_error_code(error: &anyhow::Error) -> Option<Code> {
     error.chain().find_map(|cause| match cause.downcast_ref() {
         Some(WriteError::Refused(refusal)) => Some(refusal.code),
         Some(WriteError::Unknown(_)) => None,
@@ -138,7 +142,7 @@ fn code(error: &anyhow::Error) -> Option<Code> {
 }
 
 /// Whether columns or indexes were added in OpenMLDB while no `follow` was running.
-fn lacks(target: &schema::Table, source: &Table) -> bool {
+fn lacks_columns_or_indexes(target: &schema::Table, source: &Table) -> bool {
     let has = |name: &String| target.live_indexes().any(|(_, index)| index.name == *name);
     target.columns.len() < source.columns.len()
         || source.indexes.iter().any(|index| !index.dropped && !has(&index.name))
@@ -146,7 +150,7 @@ fn lacks(target: &schema::Table, source: &Table) -> bool {
 
 /// Returns the names of the indexes that OpenMLDB has dropped or redefined. Its nameserver does not list dropped
 /// indexes, so `imported` distinguishes them from indexes added in Stela, which are kept.
-fn outdated<'a>(
+fn outdated_indexes<'a>(
     target: &'a schema::Table,
     source: &'a Table,
     imported: &'a [String],
@@ -161,54 +165,59 @@ fn outdated<'a>(
 }
 
 /// Stores the received entries of all followed tables, which are keyed by their OpenMLDB ids.
-pub(super) struct Store {
+pub(super) struct FollowSink {
     pub(super) client: Client,
-    pub(super) marks: Marks,
-    pub(super) encoding: Other,
+    pub(super) marks: CheckpointStore,
+    pub(super) encoding: FallbackEncoding,
     /// The snapshot transfers in progress.
-    pub(super) fetch: Arc<Fetch>,
-    pub(super) targets: RwLock<BTreeMap<u32, Arc<Target>>>,
+    pub(super) fetch: Arc<SnapshotFetcher>,
+    pub(super) targets: RwLock<BTreeMap<u32, Arc<FollowedTable>>>,
     /// Wakes the polling loop when entries cannot be stored until it has run.
     pub(super) wake: Notify,
-    pub(super) senders: Senders,
+    pub(super) senders: SenderAllowlist,
 }
 
-impl Store {
-    pub(super) fn target(&self, tid: u32) -> Option<Arc<Target>> {
+impl FollowSink {
+    pub(super) fn target(&self, tid: u32) -> Option<Arc<FollowedTable>> {
         self.targets.read().get(&tid).cloned()
     }
 
-    fn with_seen<T>(&self, tid: u32, pid: u32, change: impl FnOnce(&mut Seen) -> T) -> Option<T> {
+    fn with_status<T>(
+        &self,
+        tid: u32,
+        pid: u32,
+        change: impl FnOnce(&mut PartitionStatus) -> T,
+    ) -> Option<T> {
         let target = self.target(tid)?;
         let part = target.parts.iter().find(|part| part.pid == pid)?;
-        Some(change(&mut part.seen.lock()))
+        Some(change(&mut part.status.lock()))
     }
 
     /// Writes a final checkpoint for every partition.
-    pub(super) async fn end(&self) -> Result<()> {
-        for (_, target) in self.all() {
-            let Some(table) = target.to.get() else { continue };
+    pub(super) async fn flush_checkpoints(&self) -> Result<()> {
+        for (_, target) in self.followed_tables() {
+            let Some(table) = target.handle.get() else { continue };
             for part in &target.parts {
-                part.end(self.put(table)).await?;
+                part.flush_checkpoint(self.write_context(table)).await?;
             }
         }
         Ok(())
     }
 
-    fn put<'a>(&'a self, table: &'a TableHandle) -> Put<'a> {
-        Put { client: &self.client, marks: &self.marks, table, encoding: self.encoding }
+    fn write_context<'a>(&'a self, table: &'a TableHandle) -> WriteContext<'a> {
+        WriteContext { client: &self.client, marks: &self.marks, table, encoding: self.encoding }
     }
 
-    pub(super) fn all(&self) -> Vec<(u32, Arc<Target>)> {
+    pub(super) fn followed_tables(&self) -> Vec<(u32, Arc<FollowedTable>)> {
         self.targets.read().iter().map(|(tid, target)| (*tid, target.clone())).collect()
     }
 }
 
-impl Sink for Store {
+impl Sink for FollowSink {
     type Error = anyhow::Error;
 
-    async fn last(&self, tid: u32, pid: u32) -> Option<u64> {
-        self.with_seen(tid, pid, |seen| seen.progress.last)
+    async fn last_stored(&self, tid: u32, pid: u32) -> Option<u64> {
+        self.with_status(tid, pid, |seen| seen.progress.last)
     }
 
     fn accepts(&self, from: IpAddr) -> bool {
@@ -216,11 +225,11 @@ impl Sink for Store {
     }
 
     fn attach(&self, tid: u32, pid: u32, last: u64) -> u64 {
-        self.with_seen(tid, pid, Seen::attach).unwrap_or(last)
+        self.with_status(tid, pid, PartitionStatus::attach).unwrap_or(last)
     }
 
     fn verify(&self, tid: u32, pid: u32, entry: &Entry) -> Result<()> {
-        let verified = self.with_seen(tid, pid, |seen| seen.verify(entry)).unwrap_or(Ok(()));
+        let verified = self.with_status(tid, pid, |seen| seen.verify(entry)).unwrap_or(Ok(()));
         self.wake.notify_one();
         verified
     }
@@ -229,47 +238,49 @@ impl Sink for Store {
         let target = self.target(tid).context("the table is not followed")?;
         let part = target.parts.iter().find(|part| part.pid == pid).context("no such partition")?;
         {
-            let mut seen = part.seen.lock();
-            (seen.came, seen.silent) = (true, None);
+            let mut seen = part.status.lock();
+            (seen.has_received, seen.silent_since) = (true, None);
         }
-        let Some(table) = target.to.get() else {
+        let Some(table) = target.handle.get() else {
             self.wake.notify_one();
             bail!("the table is not created yet");
         };
         let source = target.source.lock().clone();
-        part.seen.lock().storing = true;
-        let stored = Box::pin(part.store(self.put(table), &source, entries)).await;
+        part.status.lock().storing = true;
+        let stored = Box::pin(part.store(self.write_context(table), &source, entries)).await;
         {
-            let mut seen = part.seen.lock();
-            (seen.storing, seen.refusal) = (false, None);
+            let mut seen = part.status.lock();
+            (seen.storing, seen.last_rejection) = (false, None);
         }
         stored.inspect_err(|error| {
-            part.seen.lock().dropped = code(error) == Some(Code::TableNotFound);
+            part.status.lock().dropped = cluster_error_code(error) == Some(Code::TableNotFound);
             self.wake.notify_one();
         })
     }
 
-    fn files(&self) -> Option<Arc<Fetch>> {
+    fn snapshot_fetcher(&self) -> Option<Arc<SnapshotFetcher>> {
         Some(self.fetch.clone())
     }
 
-    fn refused(&self, tid: u32, pid: u32, error: &AppendError<Self::Error>) {
-        self.with_seen(tid, pid, |seen| {
-            seen.again |= matches!(error, AppendError::Gap { .. } | AppendError::StaleTerm { .. });
-            seen.refusal = Some(error.to_string());
+    fn on_rejected(&self, tid: u32, pid: u32, error: &AppendError<Self::Error>) {
+        self.with_status(tid, pid, |seen| {
+            seen.needs_reregistration |=
+                matches!(error, AppendError::Gap { .. } | AppendError::StaleTerm { .. });
+            seen.last_rejection = Some(error.to_string());
         });
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use crate::survey::{Column, Kind, Ttl};
+    use crate::survey::{Column, DataType, Ttl};
 
     use super::*;
 
     #[test]
     fn indexes_that_openmldb_has_dropped_or_redefined_are_outdated() {
-        let column = |name: &str| Column { name: name.into(), kind: Kind::Text, not_null: false };
+        let column =
+            |name: &str| Column { name: name.into(), kind: DataType::Text, not_null: false };
         let index = |(name, column, dropped): (&str, &str, bool)| {
             let (name, columns) = (name.into(), vec![column.into()]);
             Index { name, columns, time: None, ttl: Ttl::default(), dropped }
@@ -288,11 +299,11 @@ mod tests {
         let before =
             with(&[("i", "a", false), ("j", "b", false), ("k", "c", false), ("own", "d", false)]);
         let here = define::define(&before, "t", 1).unwrap();
-        assert_eq!(outdated(&here, &before, &[]).count(), 0);
+        assert_eq!(outdated_indexes(&here, &before, &[]).count(), 0);
         let later =
             with(&[("i", "a", false), ("j", "b", true), ("k", "c", true), ("k", "e", false)]);
-        assert_eq!(outdated(&here, &later, &[]).collect::<Vec<_>>(), ["j", "k"]);
+        assert_eq!(outdated_indexes(&here, &later, &[]).collect::<Vec<_>>(), ["j", "k"]);
         let (unlisted, imported) = (with(&[("i", "a", false)]), ["i", "j"].map(String::from));
-        assert_eq!(outdated(&here, &unlisted, &imported).collect::<Vec<_>>(), ["j"]);
+        assert_eq!(outdated_indexes(&here, &unlisted, &imported).collect::<Vec<_>>(), ["j"]);
     }
 }

@@ -6,39 +6,39 @@ use anyhow::{Result, bail, ensure};
 use futures::future::join_all;
 
 use super::super::compare::{self, Tally};
-use super::lease::Answer;
-use super::part::Part;
-use super::round::Follow;
-use super::target::Target;
+use super::lease::CommandReply;
+use super::part::FollowedPartition;
+use super::round::FollowSession;
+use super::target::FollowedTable;
 
-impl Follow<'_> {
+impl FollowSession<'_> {
     /// Compares each table that has caught up for the first time, so that `--finish` only has to count.
     pub(super) async fn verify_new(&mut self) {
-        let keeps_up = |part: &Part| {
-            let seen = part.seen.lock();
-            seen.end().is_some_and(|end| {
-                seen.earlier_end.unwrap_or(end) <= seen.progress.last
+        let keeps_up = |part: &FollowedPartition| {
+            let seen = part.status.lock();
+            seen.leader_offset().is_some_and(|end| {
+                seen.previous_leader_offset.unwrap_or(end) <= seen.progress.last
                     && seen.divergence(std::time::Instant::now()).is_none()
             })
         };
-        for (tid, target) in self.store.all() {
+        for (tid, target) in self.store.followed_tables() {
             if !target.is_verified.load(Ordering::Relaxed) && target.parts.iter().all(keeps_up) {
                 match self.verify(tid, &target).await {
                     Ok(line) => stela_terminal::say(&line),
-                    Err(_) if self.left_out.contains(&tid) => {}
-                    Err(error) => self.tell_once(format!("{}: {error:#}", target.name())),
+                    Err(_) if self.skipped_tables.contains(&tid) => {}
+                    Err(error) => self.report_once(format!("{}: {error:#}", target.name())),
                 }
             }
         }
     }
 
     /// Compares all tables up to their stored entries.
-    pub(super) async fn verify_all(&mut self) -> Answer {
-        let mut answer = Answer { text: String::new(), status: self.status };
+    pub(super) async fn verify_all(&mut self) -> CommandReply {
+        let mut answer = CommandReply { text: String::new(), status: self.status };
         if answer.status != 0 {
             answer.text += "something was left out: see the output of the running follow\n";
         }
-        for (tid, target) in self.store.all() {
+        for (tid, target) in self.store.followed_tables() {
             answer.text += &self.verify(tid, &target).await.unwrap_or_else(|error| {
                 answer.status = 1;
                 format!("{}: {error:#}\n", target.name())
@@ -48,16 +48,16 @@ impl Follow<'_> {
     }
 
     /// Compares one table and returns a result line. A table that differs is no longer followed.
-    async fn verify(&mut self, tid: u32, target: &Target) -> Result<String> {
-        let _held = join_all(target.parts.iter().map(Part::hold)).await;
-        let is_settled = |part: &Part| {
-            let progress = &part.seen.lock().progress;
+    async fn verify(&mut self, tid: u32, target: &FollowedTable) -> Result<String> {
+        let _held = join_all(target.parts.iter().map(FollowedPartition::pause_writes)).await;
+        let is_settled = |part: &FollowedPartition| {
+            let progress = &part.status.lock().progress;
             progress.batch.is_none() && progress.deleting.is_none()
         };
-        let to = target.to.get().filter(|_| target.parts.iter().all(is_settled));
+        let to = target.handle.get().filter(|_| target.parts.iter().all(is_settled));
         let Some(to) = to else { bail!("it cannot be compared yet: entries are being stored") };
-        let stored = compare::stored(self.client, to).await?;
-        let is_equal = self.is_as_received(tid, target, stored).await;
+        let stored = compare::tally_stored(self.client, to).await?;
+        let is_equal = self.check_matches_received(tid, target, stored).await;
         ensure!(is_equal, "its rows differ: drop the table in Stela, and begin again");
         if let Some(rows) = target
             .source_rows()
@@ -70,28 +70,28 @@ impl Follow<'_> {
     }
 
     /// Whether the stored rows match the received ones. If not, the table is abandoned.
-    pub(super) async fn is_as_received(
+    pub(super) async fn check_matches_received(
         &mut self,
         tid: u32,
-        target: &Target,
+        target: &FollowedTable,
         stored: Tally,
     ) -> bool {
-        let expected = received(target);
+        let expected = expected_tally(target);
         if stored != expected {
             let reason = format!(
                 "{} rows should be stored, and {} are, or they differ: drop the table in Stela, and begin again",
                 expected.rows, stored.rows
             );
-            self.give_up(tid, &target.name(), &reason).await;
+            self.abandon_table(tid, &target.name(), &reason).await;
         }
         stored == expected
     }
 }
 
 /// Returns the count and checksum of the rows that should be stored.
-pub(super) fn received(target: &Target) -> Tally {
+pub(super) fn expected_tally(target: &FollowedTable) -> Tally {
     target.parts.iter().fold(Tally::default(), |all, part| {
-        let progress = &part.seen.lock().progress;
+        let progress = &part.status.lock().progress;
         Tally { rows: all.rows + progress.rows, sum: all.sum.wrapping_add(progress.sum) }
     })
 }

@@ -17,7 +17,7 @@ use rand::{RngExt as _, SeedableRng as _};
 use rustix::process::{Pid, Signal, kill_process};
 use stela_client::{Client, Value};
 use stela_openmldb::rows::Value as Field;
-use stela_openmldb::survey::{Column, Index, Kind, Table, Ttl};
+use stela_openmldb::survey::{Column, DataType, Index, Table, Ttl};
 use stela_stand_in::write::{Packing, Writer, table};
 use tokio::process::{Child, Command};
 
@@ -117,7 +117,7 @@ fn signal(import: &Child, signal: Signal) -> Result<()> {
 /// Writes the OpenMLDB files, and returns the rows that an import must produce.
 fn write(dir: &std::path::Path, random: &mut StdRng) -> Result<Rows> {
     let column = |name: &str, kind| Column { name: name.into(), kind, not_null: false };
-    let columns = vec![column("name", Kind::Text), column("number", Kind::BigInt)];
+    let columns = vec![column("name", DataType::Text), column("number", DataType::BigInt)];
     let index = |name: &str, column: &str| Index {
         name: name.into(),
         columns: vec![column.into()],
