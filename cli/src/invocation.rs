@@ -13,7 +13,8 @@ use stela_openmldb::migrate as openmldb;
 
 use crate::flags::{self, Flags, Parsed, Role};
 use crate::{
-    COMMIT, USAGE, VERSION, admin, bench, credentials, demo, fail, ns, say, server, sql, tablet,
+    COMMIT, EXIT_USAGE, VERSION, admin, bench, credentials, demo, fail, ns, print_stdout, server,
+    sql, tablet,
 };
 
 /// A command of `stela`.
@@ -23,30 +24,30 @@ pub(crate) struct Command {
     /// The description for `stela --help` and for the command's own help.
     pub(crate) about: &'static str,
     /// How the command parses its arguments.
-    pub(crate) start: Start,
+    pub(crate) start: CommandKind,
 }
 
 /// How a command parses its arguments.
-pub(crate) enum Start {
+pub(crate) enum CommandKind {
     /// A role, which takes gflags-style flags.
     Role(Role),
     /// A subcommand that clap parses: the function that defines its arguments, and the one that runs it.
-    Own(fn(clap::Command) -> clap::Command, Run),
+    Clap(fn(clap::Command) -> clap::Command, RunFn),
 }
 
-type Run = fn(&mut ArgMatches) -> Result<anyhow::Result<ExitCode>, clap::Error>;
+type RunFn = fn(&mut ArgMatches) -> Result<anyhow::Result<ExitCode>, clap::Error>;
 
 const fn role(role: Role, about: &'static str) -> Command {
-    Command { name: role.command(), about, start: Start::Role(role) }
+    Command { name: role.command(), about, start: CommandKind::Role(role) }
 }
 
-const fn own(
+const fn clap_command(
     name: &'static str,
     about: &'static str,
     args: fn(clap::Command) -> clap::Command,
-    run: Run,
+    run: RunFn,
 ) -> Command {
-    Command { name, about, start: Start::Own(args, run) }
+    Command { name, about, start: CommandKind::Clap(args, run) }
 }
 
 /// Defines the arguments of a command that consists of subcommands.
@@ -60,26 +61,34 @@ fn read<A: FromArgMatches>(matches: &mut ArgMatches) -> Result<A, clap::Error> {
 
 /// All commands, in the order in which `stela --help` lists them.
 pub(crate) const COMMANDS: &[Command] = &[
-    own(
+    clap_command(
         "demo",
         "run a local cluster, kill a leader under load, and verify that no write is lost",
         demo::Args::augment_args,
         |m| Ok(demo::run(read(m)?)),
     ),
-    own(
+    clap_command(
         "bench",
         "benchmark a cluster: throughput, latency and CPU usage",
         bench::Args::augment_args,
         |m| Ok(bench::run(&read(m)?)),
     ),
-    own("import", "import files or standard input into a table", import::Args::augment_args, |m| {
-        let delimiter_given = m.value_source("delimiter") == Some(ValueSource::CommandLine);
-        Ok(import::run(&read(m)?, delimiter_given))
-    }),
-    own("export", "export all rows of a table to a file", export::Args::augment_args, |m| {
-        Ok(export::run(&read(m)?))
-    }),
-    own(
+    clap_command(
+        "import",
+        "import files or standard input into a table",
+        import::Args::augment_args,
+        |m| {
+            let delimiter_given = m.value_source("delimiter") == Some(ValueSource::CommandLine);
+            Ok(import::run(&read(m)?, delimiter_given))
+        },
+    ),
+    clap_command(
+        "export",
+        "export all rows of a table to a file",
+        export::Args::augment_args,
+        |m| Ok(export::run(&read(m)?)),
+    ),
+    clap_command(
         "openmldb",
         "tables of OpenMLDB: inspect its files, import them, follow a running cluster",
         group::<openmldb::Command>,
@@ -90,67 +99,67 @@ pub(crate) const COMMANDS: &[Command] = &[
     role(Role::NsClient, "commands for a cluster"),
     role(Role::Client, "commands for one tablet"),
     role(Role::SqlClient, "show table status, and nothing else"),
-    own(
+    clap_command(
         "cluster",
         "the nameservers, tablets and format level of the cluster",
         group::<admin::cluster::Command>,
         |m| Ok(admin::cluster::run(read(m)?)),
     ),
-    own(
+    clap_command(
         "doctor",
         "diagnose problems of the cluster and suggest remedies",
         admin::doctor::Args::augment_args,
         |m| Ok(admin::doctor::run(read(m)?)),
     ),
-    own(
+    clap_command(
         "access",
         "show or set whether authentication and TLS are required",
         group::<admin::access::Command>,
         |m| Ok(admin::access::run(read(m)?)),
     ),
-    own(
+    clap_command(
         "user",
         "users of the cluster: their roles, passwords and tokens",
         group::<admin::user::Command>,
         |m| Ok(admin::user::run(read(m)?)),
     ),
-    own(
+    clap_command(
         "cert",
         "create a certificate authority, and issue or revoke certificates",
         group::<admin::cert::Command>,
         |m| Ok(admin::cert::run(read(m)?)),
     ),
-    own(
+    clap_command(
         "table",
         "the options of a table: ack, sync, min_insync, read",
         group::<admin::table::Command>,
         |m| Ok(admin::table::run(read(m)?)),
     ),
-    own(
+    clap_command(
         "ops",
         "jobs over many partitions (recovery, scaling, upgrades), and unclean elections",
         group::<admin::ops::Command>,
         |m| Ok(admin::ops::run(read(m)?)),
     ),
-    own(
+    clap_command(
         "backup",
         "backups of the cluster: create, list, verify, delete",
         group::<admin::backup::Command>,
         |m| Ok(admin::backup::run(read(m)?)),
     ),
-    own(
+    clap_command(
         "restore",
         "restore tables from a backup, into this cluster or another one",
         admin::backup::Args::augment_args,
         |m| Ok(admin::backup::restore(read(m)?)),
     ),
-    own(
+    clap_command(
         "lost",
         "log tails that replicas saved to lost+found: list, show, insert, remove",
         group::<admin::lost::Command>,
         |m| Ok(admin::lost::run(read(m)?)),
     ),
-    own(
+    clap_command(
         "inspect",
         "list the contents of a tablet's directory and verify their checksums",
         admin::inspect::Args::augment_args,
@@ -161,39 +170,41 @@ pub(crate) const COMMANDS: &[Command] = &[
 /// Runs the command in `args`, whose first item is the name of the binary. Returns the exit status.
 pub fn main_with(args: impl Iterator<Item = OsString>) -> ExitCode {
     let mut args: Vec<OsString> = args.skip(1).collect();
-    credentials::hide();
+    credentials::redact_arguments();
     stela_common::version::set_commit(COMMIT);
     let Some(first) = args.first() else {
         // A closed standard error is ignored.
         let _ = std::io::stderr().write_all(flags::overview().as_bytes());
-        return ExitCode::from(USAGE);
+        return ExitCode::from(EXIT_USAGE);
     };
-    let own =
-        |name: &str| COMMANDS.iter().any(|c| c.name == name && matches!(c.start, Start::Own(..)));
+    let own = |name: &str| {
+        COMMANDS.iter().any(|c| c.name == name && matches!(c.start, CommandKind::Clap(..)))
+    };
     if first.to_str().is_some_and(own)
-        && let Err(error) = credentials::take(&mut args)
+        && let Err(error) = credentials::extract_and_apply(&mut args)
     {
-        return fail(&format!("{error:#}"), USAGE);
+        return fail(&format!("{error:#}"), EXIT_USAGE);
     }
-    let Some(first) = args.first() else { return ExitCode::from(USAGE) };
+    let Some(first) = args.first() else { return ExitCode::from(EXIT_USAGE) };
     // Clap subcommands get the raw arguments, because file names need not be UTF-8.
-    if let Some(status) = first.to_str().and_then(|name| run_own(name, &args)) {
+    if let Some(status) = first.to_str().and_then(|name| run_clap_command(name, &args)) {
         return status;
     }
     let text = |arg: OsString| arg.into_string().map_err(|arg| arg.to_string_lossy().into_owned());
     let args: Vec<String> = match args.into_iter().map(text).collect() {
         Ok(args) => args,
         // A lossy conversion would silently change a key or a value.
-        Err(arg) => return fail(&format!("the argument '{arg}' is not UTF-8"), USAGE),
+        Err(arg) => return fail(&format!("the argument '{arg}' is not UTF-8"), EXIT_USAGE),
     };
     let first = &args[0];
     match first.as_str() {
         "help" => help(args.get(1).map(String::as_str)),
         word => match Role::parse(word).filter(|_| !word.starts_with('-')) {
-            Some(role) => with_role(role, parsed(&args[1..]), USAGE),
-            None if !word.starts_with('-') => {
-                fail(&format!("unknown command '{word}'; stela --help lists the commands"), USAGE)
-            }
+            Some(role) => with_role(role, parsed(&args[1..]), EXIT_USAGE),
+            None if !word.starts_with('-') => fail(
+                &format!("unknown command '{word}'; stela --help lists the commands"),
+                EXIT_USAGE,
+            ),
             None => with_flags(parsed(&args)),
         },
     }
@@ -209,33 +220,35 @@ fn with_flags(parsed: Parsed) -> ExitCode {
     let roles = || Role::ALL.map(Role::word).join(", ");
     match Role::parse(word) {
         // Scripts expect the clients to exit with status 1 on invalid flags.
-        Some(role) => with_role(role, parsed, if role.is_client() { 1 } else { USAGE }),
-        None if parsed.flags.truth("version") => version(),
-        None if parsed.flags.truth("help") && word.is_empty() => help(None),
+        Some(role) => with_role(role, parsed, if role.is_client() { 1 } else { EXIT_USAGE }),
+        None if parsed.flags.boolean("version") => version(),
+        None if parsed.flags.boolean("help") && word.is_empty() => help(None),
         None => match (parsed.error, word) {
-            (Some(error), _) => fail(&error.to_string(), USAGE),
+            (Some(error), _) => fail(&error.to_string(), EXIT_USAGE),
             (None, "") => fail(
                 &format!(
                     "no --role is given: name one of {}, or use a command (stela --help)",
                     roles()
                 ),
-                USAGE,
+                EXIT_USAGE,
             ),
             (None, word @ "apiserver") => fail(
                 &format!("Invalid role: {word}; Stela has no server for SQL: use --role=ns_client"),
-                USAGE,
+                EXIT_USAGE,
             ),
-            (None, word) => fail(&format!("Invalid role: {word}; it is one of {}", roles()), USAGE),
+            (None, word) => {
+                fail(&format!("Invalid role: {word}; it is one of {}", roles()), EXIT_USAGE)
+            }
         },
     }
 }
 
 fn with_role(role: Role, parsed: Parsed, usage: u8) -> ExitCode {
     let Parsed { flags, error } = parsed;
-    if flags.truth("version") {
+    if flags.boolean("version") {
         return version();
     }
-    if flags.truth("help") {
+    if flags.boolean("help") {
         return help(Some(role.word()));
     }
     if let Some(error) = error {
@@ -269,33 +282,33 @@ fn start(role: Role, flags: &Flags, usage: u8) -> ExitCode {
 }
 
 fn version() -> ExitCode {
-    say(&format!("stela version {VERSION} ({})\n", details(COMMIT)));
+    print_stdout(&format!("stela version {VERSION} ({})\n", build_details(COMMIT)));
     ExitCode::SUCCESS
 }
 
 /// Returns the details that distinguish builds of the same version.
-fn details(commit: &str) -> String {
+fn build_details(commit: &str) -> String {
     let commit = if commit.is_empty() { String::new() } else { format!("commit {commit}, ") };
     format!("{commit}format level {}", Level::KNOWN)
 }
 
 fn help(about: Option<&str>) -> ExitCode {
     let Some(word) = about else {
-        say(&flags::overview());
+        print_stdout(&flags::overview());
         return ExitCode::SUCCESS;
     };
-    if let Some(status) = run_own(word, &[word.into(), "--help".into()]) {
+    if let Some(status) = run_clap_command(word, &[word.into(), "--help".into()]) {
         return status;
     }
     let Some(role) = Role::parse(word) else {
-        return fail(&format!("no help for '{word}'; stela --help lists the commands"), USAGE);
+        return fail(&format!("no help for '{word}'; stela --help lists the commands"), EXIT_USAGE);
     };
-    say(&flags::role_help(role));
+    print_stdout(&flags::role_help(role));
     ExitCode::SUCCESS
 }
 
 /// Builds the clap parser of a command.
-fn line(command: &Command, args: fn(clap::Command) -> clap::Command) -> clap::Command {
+fn build_parser(command: &Command, args: fn(clap::Command) -> clap::Command) -> clap::Command {
     let name = format!("stela {}", command.name);
     let (first, rest) = command.about.split_at(1);
     let line = args(clap::Command::new("stela"))
@@ -309,10 +322,10 @@ fn line(command: &Command, args: fn(clap::Command) -> clap::Command) -> clap::Co
 }
 
 /// Runs a clap subcommand. `args` starts with its name. Returns `None` if there is no such subcommand.
-fn run_own(name: &str, args: &[OsString]) -> Option<ExitCode> {
+fn run_clap_command(name: &str, args: &[OsString]) -> Option<ExitCode> {
     let command = COMMANDS.iter().find(|c| c.name == name)?;
-    let Start::Own(own, run) = command.start else { return None };
-    let mut line = line(command, own);
+    let CommandKind::Clap(own, run) = command.start else { return None };
+    let mut line = build_parser(command, own);
     let matches = line.try_get_matches_from_mut(args);
     let outcome = matches.and_then(|mut m| run(&mut m).map_err(|e| e.format(&mut line)));
     Some(match outcome {
@@ -329,7 +342,7 @@ fn run_own(name: &str, args: &[OsString]) -> Option<ExitCode> {
                 text.lines().map(str::trim).take_while(|line| !line.is_empty()).collect();
             let cause = cause.join(" ");
             let cause = cause.trim_start_matches("error: ");
-            fail(&format!("{cause}; stela {name} --help shows the usage"), USAGE)
+            fail(&format!("{cause}; stela {name} --help shows the usage"), EXIT_USAGE)
         }
     })
 }
@@ -354,10 +367,10 @@ mod tests {
     }
 
     #[test]
-    fn the_help_of_a_command_ends_with_its_own_words_and_how_to_log_in() {
+    fn help_includes_command_notes_and_login_flags() {
         let command = COMMANDS.iter().find(|command| command.name == "import").unwrap();
-        let Start::Own(args, _) = command.start else { panic!("it has flags") };
-        let help = line(command, args).render_help().to_string();
+        let CommandKind::Clap(args, _) = command.start else { panic!("it has flags") };
+        let help = build_parser(command, args).render_help().to_string();
         assert!(help.contains("--dry-run shows") && help.contains("--token_file"), "{help}");
     }
 
@@ -365,8 +378,8 @@ mod tests {
     fn sentences_of_the_help_fit_any_terminal() {
         let mut broken = Vec::new();
         for command in COMMANDS {
-            if let Start::Own(own, _) = command.start {
-                broken_sentences(&line(command, own), &mut broken);
+            if let CommandKind::Clap(own, _) = command.start {
+                broken_sentences(&build_parser(command, own), &mut broken);
             }
         }
         assert_eq!(broken, [""; 0]);
@@ -406,8 +419,8 @@ mod tests {
 
     fn parser_of(name: &str) -> clap::Command {
         let command = COMMANDS.iter().find(|command| command.name == name).unwrap();
-        let Start::Own(args, _) = command.start else { panic!("{name} is a role") };
-        line(command, args)
+        let CommandKind::Clap(args, _) = command.start else { panic!("{name} is a role") };
+        build_parser(command, args)
     }
 
     /// Returns the help text that a command line prints.
@@ -463,8 +476,8 @@ mod tests {
     fn every_command_of_a_release_is_taken() {
         let mut present = Vec::new();
         for command in COMMANDS {
-            let Start::Own(args, _) = command.start else { continue };
-            let mut line = line(command, args);
+            let CommandKind::Clap(args, _) = command.start else { continue };
+            let mut line = build_parser(command, args);
             line.build();
             facts(&format!("stela {}", command.name), &line, &mut present);
         }

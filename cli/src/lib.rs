@@ -31,7 +31,7 @@ mod tablet;
 
 use std::process::ExitCode;
 
-use stela_terminal::{complain, credentials, print, say, tell};
+use stela_terminal::{credentials, eprint_error, eprint_status, print, print_stdout};
 
 pub use invocation::main_with;
 pub use local::process;
@@ -44,10 +44,10 @@ pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 const COMMIT: &str = env!("STELA_COMMIT");
 
 /// The exit status for a usage error.
-const USAGE: u8 = 2;
+const EXIT_USAGE: u8 = 2;
 
 /// Reports an error in one line and returns the exit status.
 fn fail(text: &str, status: u8) -> ExitCode {
-    complain(text);
+    eprint_error(text);
     ExitCode::from(status)
 }

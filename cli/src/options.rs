@@ -17,22 +17,22 @@ pub(crate) fn help() -> String {
 }
 
 /// Returns whether the argument has the form `OPTION=VALUE` with a known option.
-pub(crate) fn is(word: &str) -> bool {
+pub(crate) fn is_option(word: &str) -> bool {
     word.split_once('=').is_some_and(|(name, _)| TableOption::named(name).is_some())
 }
 
 /// Parses the options of a new table.
-pub(crate) fn read_new(words: &[impl AsRef<str>]) -> Result<Options, OptionError> {
+pub(crate) fn parse_new(words: &[impl AsRef<str>]) -> Result<Options, OptionError> {
     Options::parse(words)
 }
 
 /// Parses changes to the options of an existing table.
-pub(crate) fn read(words: &[impl AsRef<str>]) -> Result<OptionChanges, OptionError> {
+pub(crate) fn parse_changes(words: &[impl AsRef<str>]) -> Result<OptionChanges, OptionError> {
     OptionChanges::parse(words)
 }
 
 /// Returns the name and value of each option to display, in the syntax that the parser accepts.
-pub(crate) fn words(options: &Options) -> Vec<(&'static str, String)> {
+pub(crate) fn name_value_pairs(options: &Options) -> Vec<(&'static str, String)> {
     let is_displayed = |option: &&TableOption| {
         option.is_displayed_at_default || option.value(options) != option.value(&Options::default())
     };
@@ -44,9 +44,9 @@ pub(crate) fn words(options: &Options) -> Vec<(&'static str, String)> {
 }
 
 /// Returns the table that `stela table show` prints.
-pub(crate) fn shown(options: &Options) -> Table {
+pub(crate) fn options_table(options: &Options) -> Table {
     let mut table = Table::new(&["option", "value"]);
-    for (name, value) in words(options) {
+    for (name, value) in name_value_pairs(options) {
         table.push(vec![
             Cell::text(name),
             value.parse::<u64>().map_or_else(|_| Cell::text(value.clone()), Cell::number),
@@ -62,8 +62,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_change_what_they_name() {
-        let words = read(&["sync=interval:100", "min_insync=2", "read=confirm"]).unwrap();
+    fn only_named_options_change() {
+        let words = parse_changes(&["sync=interval:100", "min_insync=2", "read=confirm"]).unwrap();
         let changed = words.apply(Options { ack: Ack::Leader, ..Options::default() });
         let sync = Sync::Interval(100);
         let wanted = Options {
@@ -74,14 +74,14 @@ mod tests {
             ..Options::default()
         };
         assert_eq!(changed, wanted);
-        assert_eq!(read(&[""; 0]).unwrap(), OptionChanges::default());
+        assert_eq!(parse_changes(&[""; 0]).unwrap(), OptionChanges::default());
     }
 
     #[test]
     fn a_new_table_can_replace_rows() {
-        let made = read_new(&["min_insync=2", "replace=time"]).unwrap();
+        let made = parse_new(&["min_insync=2", "replace=time"]).unwrap();
         assert_eq!(made, Options { min_insync: 2, replace: Replace::Time, ..Options::default() });
-        assert_eq!(read_new(&["replace=nothing"]), Ok(Options::default()));
+        assert_eq!(parse_new(&["replace=nothing"]), Ok(Options::default()));
         for (words, text) in [
             (
                 &["replace=key"][..],
@@ -90,13 +90,13 @@ mod tests {
             (&["replace=time", "replace=time"], "gives an option twice"),
             (&["replace=time", "x"], "ack=all|leader"),
         ] {
-            let error = read_new(words).unwrap_err().to_string();
+            let error = parse_new(words).unwrap_err().to_string();
             assert!(error.contains(text), "{words:?}: {error}");
         }
     }
 
     #[test]
-    fn what_is_wrong_is_named() {
+    fn errors_name_the_invalid_option() {
         for (word, text) in [
             ("ack=some", "'ack=some' is wrong: it takes ack=all or ack=leader"),
             ("sync=interval", "sync=commit or sync=interval:MS"),
@@ -109,10 +109,10 @@ mod tests {
             ("ttl=4", "ack=all|leader"),
             ("x", "ack=all|leader"),
         ] {
-            let error = read(&[word]).unwrap_err().to_string();
+            let error = parse_changes(&[word]).unwrap_err().to_string();
             assert!(error.contains(text), "{word}: {error}");
         }
-        let twice = read(&["ack=all", "ack=leader"]).unwrap_err().to_string();
+        let twice = parse_changes(&["ack=all", "ack=leader"]).unwrap_err().to_string();
         assert!(twice.contains("gives an option twice"), "{twice}");
     }
 }

@@ -2,10 +2,10 @@
 
 use stela_types::schema::{Index, Table as Definition, TtlKind};
 
-use crate::print::{Answer, Cell, Part, Table};
+use crate::print::{Answer, AnswerPart, Cell, Table};
 
 /// Formats the columns and the indexes as two tables. Deleted indexes are omitted.
-pub(crate) fn shown(table: &Definition) -> Answer {
+pub(crate) fn schema_answer(table: &Definition) -> Answer {
     let mut columns = Table::new(&["#", "Field", "Type", "Null", "Default"]);
     for (at, column) in (1u64..).zip(&table.columns) {
         let null = if column.not_null { "NO" } else { "YES" };
@@ -23,21 +23,21 @@ pub(crate) fn shown(table: &Definition) -> Answer {
         indexes.push(index_cells(at, index));
     }
     let lines = [
-        Part::Ruled(columns),
-        Part::Line(String::new()),
-        Part::Line("#ColumnKey".into()),
-        Part::Ruled(indexes),
+        AnswerPart::Ruled(columns),
+        AnswerPart::Line(String::new()),
+        AnswerPart::Line("#ColumnKey".into()),
+        AnswerPart::Ruled(indexes),
     ];
     Answer { parts: lines.into(), ..Answer::default() }
 }
 
 /// Formats the schema as `DESC` in OpenMLDB's SQL shell does.
-pub(crate) fn described(table: &Definition) -> Answer {
-    let mut answer = shown(table);
-    answer.parts.retain(|part| matches!(part, Part::Ruled(_)));
+pub(crate) fn desc_answer(table: &Definition) -> Answer {
+    let mut answer = schema_answer(table);
+    answer.parts.retain(|part| matches!(part, AnswerPart::Ruled(_)));
     let mut options = Table::new(&["compress_type", "storage_mode"]);
     options.push(vec![Cell::text("NoCompress"), Cell::text("Memory")]);
-    answer.parts.push(Part::Ruled(options));
+    answer.parts.push(AnswerPart::Ruled(options));
     answer
 }
 

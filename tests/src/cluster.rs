@@ -387,7 +387,7 @@ impl Cluster {
             if let Err(e) = self.await_ready(at).await {
                 // The server may be waiting for another one, so the state of all servers is reported.
                 let state = |s: &mut Server| {
-                    format!("{}: {:?}\n{}", s.endpoint, s.process.ended(), s.tail())
+                    format!("{}: {:?}\n{}", s.endpoint, s.process.exit_status(), s.tail())
                 };
                 let others = self.servers.iter_mut().map(state);
                 bail!("{e:#}\n{}", others.collect::<Vec<_>>().join("\n"));
@@ -487,7 +487,7 @@ impl Cluster {
         let deadline = Instant::now() + limit;
         let server = &mut self.servers[at];
         ensure!(server.pid().is_some(), "{} does not run", server.endpoint);
-        while server.process.ended().is_none() {
+        while server.process.exit_status().is_none() {
             if Instant::now() > deadline {
                 return Ok(false);
             }
@@ -562,7 +562,7 @@ impl Cluster {
     /// Fails if the state of the process cannot be read.
     pub fn reap(&mut self, at: usize) -> Result<bool> {
         let process = &mut self.servers[at].process;
-        let ended = process.ended().is_some();
+        let ended = process.exit_status().is_some();
         if ended {
             process.release();
         }

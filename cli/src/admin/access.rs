@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use anyhow::Result;
 use stela_types::code::Code;
 
-use super::{Cluster, block_on, refused};
+use super::{Cluster, block_on, with_prefix};
 use crate::print::{Answer, Cell, Table};
 
 /// The subcommands.
@@ -49,18 +49,19 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
         let client = cluster.connect().await?;
         if let Some((on, tls)) = change {
             let set = client.admin().set_access(on, tls).await;
-            set.map_err(refused("nothing has changed"))?;
+            set.map_err(with_prefix("nothing has changed"))?;
         }
         let now = match client.admin().show_access().await {
             Err(e) if e.code == Code::NotAllowed && change.is_some() => {
-                return cluster.answer(&Answer::done(format!("it is changed; now {}", e.text)));
+                return cluster
+                    .print_answer(&Answer::done(format!("it is changed; now {}", e.text)));
             }
-            now => now.map_err(refused("cannot show the access settings"))?,
+            now => now.map_err(with_prefix("cannot show the access settings"))?,
         };
         let mut table = Table::new(&["login", "tls", "users"]);
         let word = |on| Cell::text(if on { "required" } else { "not required" });
         let users = u64::try_from(now.users.len()).unwrap_or(u64::MAX);
         table.push(vec![word(now.on), word(now.tls), Cell::number(users)]);
-        cluster.answer(&Answer::table(table))
+        cluster.print_answer(&Answer::table(table))
     })
 }

@@ -20,12 +20,12 @@ use stela_client::Admin;
 use stela_meta::control::backups::Schedule;
 use stela_types::code::Code;
 
-use super::{Cluster, agree, block_on, refused};
+use super::{Cluster, block_on, confirm, with_prefix};
 use crate::print::{Answer, Cell, Style, Table, write};
 use stela_files::import::time::zones::{ResolvedTime, resolve_in_system_zone};
 
 /// The minimum interval between progress messages.
-const SHOW: Duration = Duration::from_secs(2);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The subcommands.
 #[derive(clap::Subcommand, Clone, Debug)]
@@ -65,7 +65,7 @@ Examples:
     #[command(after_help = "Example: stela backup list --from /mnt/backups")]
     List {
         #[command(flatten)]
-        place: PlaceArgs,
+        place: LocationArgs,
     },
     /// Show the tables of one backup
     #[command(after_help = "Example: stela backup show --from /mnt/backups")]
@@ -74,7 +74,7 @@ Examples:
         #[arg(default_value = "")]
         name: String,
         #[command(flatten)]
-        place: PlaceArgs,
+        place: LocationArgs,
     },
     /// Verify every checksum of a backup, or run a test restore
     #[command(after_help = "\
@@ -101,7 +101,7 @@ Examples:
         )]
         nameservers: Vec<String>,
         #[command(flatten)]
-        place: PlaceArgs,
+        place: LocationArgs,
     },
     /// Set or show the schedule on which the leading nameserver makes backups
     #[command(after_help = "\
@@ -116,13 +116,13 @@ Examples:
         #[arg(long, value_name = "PLACE", requires = "every")]
         to: Option<String>,
         /// The interval between backups, such as 30m, 1h or 1d
-        #[arg(long, value_name = "TIME", requires = "to", value_parser = period)]
+        #[arg(long, value_name = "TIME", requires = "to", value_parser = parse_period)]
         every: Option<u64>,
         /// The number of scheduled backups to keep; 0 keeps all. Manual backups are never deleted
         #[arg(long, value_name = "N", default_value_t = 0)]
         keep: usize,
         /// The interval between test restores of the newest backup (see verify --restore), such as 7d
-        #[arg(long, alias = "rehearse", value_name = "TIME", requires = "to", value_parser = period)]
+        #[arg(long, alias = "rehearse", value_name = "TIME", requires = "to", value_parser = parse_period)]
         test_restore: Option<u64>,
         /// Include the log, for point-in-time restores
         #[arg(long)]
@@ -149,13 +149,13 @@ Examples:
         #[arg(long)]
         yes: bool,
         #[command(flatten)]
-        place: PlaceArgs,
+        place: LocationArgs,
     },
 }
 
 /// The arguments that select an existing backup location and the output format.
 #[derive(clap::Args, Clone, Debug)]
-pub(crate) struct PlaceArgs {
+pub(crate) struct LocationArgs {
     /// A directory, or a URL of s3://, gs:// or az://
     #[arg(long, alias = "to", value_name = "PLACE")]
     from: String,
@@ -164,13 +164,13 @@ pub(crate) struct PlaceArgs {
     output: String,
 }
 
-impl PlaceArgs {
+impl LocationArgs {
     fn open(&self) -> Result<BackupLocation> {
         open(&self.from)
     }
 
     fn answer(&self, answer: &Answer) -> Result<ExitCode> {
-        write(&mut std::io::stdout(), answer, Style::whole(self.output == "json"))?;
+        write(&mut std::io::stdout(), answer, Style::untruncated(self.output == "json"))?;
         Ok(if answer.failed { ExitCode::FAILURE } else { ExitCode::SUCCESS })
     }
 }
@@ -223,7 +223,7 @@ fn open(location: &str) -> Result<BackupLocation> {
         true => location.to_owned(),
         false => absolute(location)?.to_str().context("the path is not UTF-8")?.to_owned(),
     };
-    let tell = |why: &str| crate::tell(&format!("{why}: trying again"));
+    let tell = |why: &str| crate::eprint_status(&format!("{why}: trying again"));
     Ok(BackupLocation::open(&location, Settings::from_environment(&location))?
         .with_outage_reporter(tell))
 }
@@ -262,10 +262,12 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
                 let wanted =
                     create::BackupOptions { db, table, full, log, bytes_s, ..Default::default() };
                 let (place, client) = (open(&to)?, cluster.connect().await?);
-                let reporter = Shown::new("backed up");
+                let reporter = ProgressReporter::new("backed up");
                 let backup =
                     create::create(&client, &place, &wanted, &|p| reporter.progress(p)).await?;
-                cluster.answer(&Answer::table(listed(&[BackupFolder::Complete(Box::new(backup))])))
+                cluster.print_answer(&Answer::table(backup_list_table(&[BackupFolder::Complete(
+                    Box::new(backup),
+                )])))
             }
             Command::Schedule { to, every, keep, log, test_restore, off, cluster } => {
                 let new = match (to, every) {
@@ -283,14 +285,14 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
             Command::List { place } => {
                 let all = keep::list(&place.open()?).await?;
                 let damaged = all.iter().any(|found| matches!(found, BackupFolder::Unreadable(..)));
-                place.answer(&Answer { failed: damaged, ..Answer::table(listed(&all)) })
+                place.answer(&Answer { failed: damaged, ..Answer::table(backup_list_table(&all)) })
             }
             Command::Show { name, place } => {
                 let backup = keep::find(&place.open()?, &name).await?;
                 place.answer(&Answer::table(tables(&backup)))
             }
             Command::Verify { name, restore: true, nameservers, place } => {
-                rehearse(&name, &place, nameservers).await
+                run_test_restore(&name, &place, nameservers).await
             }
             Command::Verify { name, place, .. } => verify(&name, &place).await,
             Command::Delete { names, keep, yes, place } => delete(names, keep, yes, &place).await,
@@ -299,7 +301,7 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
 }
 
 /// Parses a period such as `30m` into seconds.
-fn period(text: &str) -> Result<u64> {
+fn parse_period(text: &str) -> Result<u64> {
     let invalid = || anyhow::anyhow!("'{text}' is not a valid period: write it as 30m, 1h or 1d");
     let unit = match text.chars().last() {
         Some('m') => 60,
@@ -321,7 +323,7 @@ async fn setting(admin: &Admin, key: &str) -> Result<Option<String>> {
                 Code::NotAllowed | Code::RpcFailed | Code::NotLeader | Code::Busy
             ) =>
         {
-            Err(refused("cannot read the schedule")(e))
+            Err(with_prefix("cannot read the schedule")(e))
         }
         // The setting has never been set.
         Err(_) => Ok(None),
@@ -336,16 +338,16 @@ async fn schedule(new: Option<String>, cluster: &Cluster) -> Result<ExitCode> {
         admin
             .conf_set("backup_schedule", &new)
             .await
-            .map_err(refused("cannot set the schedule"))?;
+            .map_err(with_prefix("cannot set the schedule"))?;
     }
     let schedule = setting(&admin, "backup_schedule").await?;
     let Some(now) = schedule.and_then(|text| serde_json::from_str::<Schedule>(&text).ok()) else {
-        return cluster.answer(&Answer::done("no backups are scheduled"));
+        return cluster.print_answer(&Answer::done("no backups are scheduled"));
     };
     let ops = admin
         .show_op_status("", "", None)
         .await
-        .map_err(refused("cannot list the operations"))?
+        .map_err(with_prefix("cannot list the operations"))?
         .ops;
     let newest = ops.into_iter().filter(|op| op.r#type == "kBackupOP").max_by_key(|op| op.id);
     let newest = newest
@@ -360,18 +362,22 @@ async fn schedule(new: Option<String>, cluster: &Cluster) -> Result<ExitCode> {
         last.map_or_else(Cell::none, time),
         newest.map_or_else(Cell::none, Cell::text),
     ]);
-    cluster.answer(&Answer::table(table))
+    cluster.print_answer(&Answer::table(table))
 }
 
 /// Runs a test restore of a backup.
-async fn rehearse(name: &str, from: &PlaceArgs, nameservers: Vec<String>) -> Result<ExitCode> {
-    let client = Cluster::at(nameservers).connect().await?;
+async fn run_test_restore(
+    name: &str,
+    from: &LocationArgs,
+    nameservers: Vec<String>,
+) -> Result<ExitCode> {
+    let client = Cluster::with_nameservers(nameservers).connect().await?;
     let place = from.open()?;
     let backup = match name {
         "" => keep::newest(&client, &place).await?,
         name => keep::find(&place, name).await?,
     };
-    let reporter = Shown::new("restored for a test");
+    let reporter = ProgressReporter::new("restored for a test");
     let found =
         rehearse::verify_by_restoring(&client, &place, &backup, &|p| reporter.progress(p)).await?;
     from.answer(&Answer::done(format!(
@@ -383,10 +389,10 @@ async fn rehearse(name: &str, from: &PlaceArgs, nameservers: Vec<String>) -> Res
     )))
 }
 
-async fn verify(name: &str, from: &PlaceArgs) -> Result<ExitCode> {
+async fn verify(name: &str, from: &LocationArgs) -> Result<ExitCode> {
     let place = from.open()?;
     let backup = keep::find(&place, name).await?;
-    let (reporter, all) = (Shown::new("verified"), backup.chunks().count());
+    let (reporter, all) = (ProgressReporter::new("verified"), backup.chunks().count());
     let done = Mutex::new(BackupProgress { partitions: all, ..BackupProgress::default() });
     let read = |bytes| {
         let mut done = done.lock();
@@ -395,7 +401,7 @@ async fn verify(name: &str, from: &PlaceArgs) -> Result<ExitCode> {
         reporter.progress(*done);
     };
     let problems = keep::verify(&place, &backup, &read).await?;
-    problems.iter().for_each(|what| crate::complain(what));
+    problems.iter().for_each(|what| crate::eprint_error(what));
     if problems.is_empty() {
         let bytes = Cell::bytes(backup.bytes()).text;
         return from
@@ -413,7 +419,7 @@ async fn delete(
     names: Vec<String>,
     keep: Option<u32>,
     yes: bool,
-    from: &PlaceArgs,
+    from: &LocationArgs,
 ) -> Result<ExitCode> {
     let place = from.open()?;
     let names = match keep {
@@ -424,7 +430,7 @@ async fn delete(
         return from.answer(&Answer::done("there is nothing to delete"));
     }
     let question = format!("{} are to be deleted.", names.join(", "));
-    if !agree(&question, yes)? {
+    if !confirm(&question, yes)? {
         bail!("nothing was changed");
     }
     let freed = keep::delete(&place, &names).await?;
@@ -447,7 +453,7 @@ pub(crate) fn restore(args: Args) -> Result<ExitCode> {
     let Args { name, from, at, db, table, new_name, replicas, keep_expired, schedule, cluster } =
         args;
     let (db, table) = scope(db, table)?;
-    let at = at.as_deref().map(moment).transpose()?;
+    let at = at.as_deref().map(parse_timestamp).transpose()?;
     let (new_db, new_name) = match new_name {
         None => (None, None),
         Some(_) if db.is_none() => {
@@ -472,22 +478,22 @@ pub(crate) fn restore(args: Args) -> Result<ExitCode> {
     };
     block_on(async {
         let (place, client) = (open(&from)?, cluster.connect().await?);
-        let reporter = Shown::new("restored");
+        let reporter = ProgressReporter::new("restored");
         let restored =
             restore::restore(&client, &place, &wanted, &|p| reporter.progress(p)).await?;
-        restored.omissions.iter().chain(&restored.notes).for_each(|note| crate::complain(note));
+        restored.omissions.iter().chain(&restored.notes).for_each(|note| crate::eprint_error(note));
         let mut table = Table::new(&["database", "name", "state_of", "backup"]);
         for restore::TableName { db, name } in restored.tables {
             let backup = Cell::text(&restored.backup);
             table.push(vec![Cell::text(db), Cell::text(name), time(restored.time), backup]);
         }
         let failed = !restored.omissions.is_empty();
-        cluster.answer(&Answer { failed, ..Answer::table(table) })
+        cluster.print_answer(&Answer { failed, ..Answer::table(table) })
     })
 }
 
 /// Parses a point in time into milliseconds since the Unix epoch.
-fn moment(text: &str) -> Result<u64> {
+fn parse_timestamp(text: &str) -> Result<u64> {
     if text.len() > 11 && text.bytes().all(|b| b.is_ascii_digit()) {
         return Ok(text.parse()?);
     }
@@ -531,7 +537,7 @@ pub(super) fn time(ms: u64) -> Cell {
 }
 
 /// Formats the earliest time to which a point-in-time restore is possible.
-fn since(first: Option<u64>, backup: &Backup) -> Cell {
+fn earliest_restore_cell(first: Option<u64>, backup: &Backup) -> Cell {
     match first.filter(|first| *first < backup.time) {
         Some(0) => Cell { text: "the beginning".into(), json: 0.into() },
         Some(first) => time(first),
@@ -540,7 +546,7 @@ fn since(first: Option<u64>, backup: &Backup) -> Cell {
 }
 
 /// Returns the name of the backup's cluster, followed by its id if another cluster in the list has the same name.
-fn cluster(backup: &Backup, all: &[BackupFolder]) -> String {
+fn cluster_label(backup: &Backup, all: &[BackupFolder]) -> String {
     let is_other = |found: &BackupFolder| match found {
         BackupFolder::Complete(other) => other.cluster == backup.cluster && other.id != backup.id,
         BackupFolder::Unfinished(_) | BackupFolder::Unreadable(..) => false,
@@ -551,7 +557,7 @@ fn cluster(backup: &Backup, all: &[BackupFolder]) -> String {
     }
 }
 
-fn listed(all: &[BackupFolder]) -> Table {
+fn backup_list_table(all: &[BackupFolder]) -> Table {
     let columns = ["backup", "cluster", "of", "state_of", "any_since", "tables", "size", "status"];
     let mut table = Table::new(&columns);
     let status_only = |status: String| {
@@ -561,13 +567,13 @@ fn listed(all: &[BackupFolder]) -> Table {
     for found in all {
         let row = match found {
             BackupFolder::Complete(backup) => vec![
-                Cell::text(cluster(backup, all)),
+                Cell::text(cluster_label(backup, all)),
                 Cell::text(match backup.of.trim_start_matches('/') {
                     "" => "all",
                     of => of,
                 }),
                 time(backup.time),
-                since(Some(backup.since), backup),
+                earliest_restore_cell(Some(backup.since), backup),
                 Cell::number(backup.visible_tables().count() as u64),
                 Cell::bytes(backup.bytes()),
                 Cell::text("complete"),
@@ -595,29 +601,32 @@ fn tables(backup: &Backup) -> Table {
             Cell::number(it.table.partition_num),
             Cell::number(it.table.replica_num),
             Cell::bytes(bytes),
-            since(first, backup),
+            earliest_restore_cell(first, backup),
         ]);
     }
     table
 }
 
 /// Prints progress to standard error, at a limited rate.
-struct Shown {
-    what: &'static str,
+struct ProgressReporter {
+    action: &'static str,
     last: Mutex<Instant>,
 }
 
-impl Shown {
+impl ProgressReporter {
     fn new(what: &'static str) -> Self {
-        Self { what, last: Mutex::new(Instant::now()) }
+        Self { action: what, last: Mutex::new(Instant::now()) }
     }
 
     fn progress(&self, now: BackupProgress) {
         let mut last = self.last.lock();
-        if last.elapsed() >= SHOW {
+        if last.elapsed() >= PROGRESS_INTERVAL {
             *last = Instant::now();
             let bytes = Cell::bytes(now.bytes).text;
-            crate::tell(&format!("{} {} of {}, {bytes}", self.what, now.done, now.partitions));
+            crate::eprint_status(&format!(
+                "{} {} of {}, {bytes}",
+                self.action, now.done, now.partitions
+            ));
         }
     }
 }
@@ -627,27 +636,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn moments_as_people_write_them() {
-        assert_eq!(moment("1766200000123").unwrap(), 1_766_200_000_123);
-        assert_eq!(moment("2025-12-20T03:06:40Z").unwrap(), 1_766_200_000_000);
-        assert_eq!(moment("2025-12-20T04:06:40.5+01:00").unwrap(), 1_766_200_000_500);
+    fn parses_timestamps() {
+        assert_eq!(parse_timestamp("1766200000123").unwrap(), 1_766_200_000_123);
+        assert_eq!(parse_timestamp("2025-12-20T03:06:40Z").unwrap(), 1_766_200_000_000);
+        assert_eq!(parse_timestamp("2025-12-20T04:06:40.5+01:00").unwrap(), 1_766_200_000_500);
         use chrono::TimeZone as _;
         let local =
             chrono::Local.with_ymd_and_hms(2025, 12, 20, 3, 6, 0).unwrap().timestamp_millis();
         for text in ["2025-12-20 03:06", "2025-12-20T03:06", "2025-12-20 03:06:00"] {
-            assert_eq!(moment(text).unwrap().cast_signed(), local, "{text}");
+            assert_eq!(parse_timestamp(text).unwrap().cast_signed(), local, "{text}");
         }
         assert_eq!(time(1_766_200_000_123).text, "2025-12-20T03:06:40.123Z");
         for wrong in ["yesterday", "", "2025-13-01 00:00", "17662"] {
             assert!(
-                moment(wrong).unwrap_err().to_string().contains("is not a valid time"),
+                parse_timestamp(wrong).unwrap_err().to_string().contains("is not a valid time"),
                 "{wrong}"
             );
         }
     }
 
     #[test]
-    fn paths_as_the_shell_means_them() {
+    fn resolves_relative_paths() {
         let dir = tempfile::tempdir().unwrap();
         let (here, beside) = (dir.path().join("here"), dir.path().join("beside"));
         for new in [&here, &beside] {
@@ -662,15 +671,18 @@ mod tests {
     }
 
     #[test]
-    fn periods_as_people_write_them() {
-        assert_eq!(["30m", "1h", "2d"].map(|text| period(text).unwrap()), [1800, 3600, 172_800]);
+    fn parses_periods() {
+        assert_eq!(
+            ["30m", "1h", "2d"].map(|text| parse_period(text).unwrap()),
+            [1800, 3600, 172_800]
+        );
         for wrong in ["", "1", "h", "0h", "1.5h", "\u{e9}", "99999999999999999d"] {
-            assert!(period(wrong).is_err(), "{wrong}");
+            assert!(parse_period(wrong).is_err(), "{wrong}");
         }
     }
 
     #[test]
-    fn a_table_is_named_with_its_database_or_beside_it() {
+    fn database_comes_from_db_or_table_flag() {
         let of = |db: Option<&str>, table: Option<&str>| {
             scope(db.map(Into::into), table.map(Into::into)).ok()
         };

@@ -18,12 +18,12 @@ use x509_parser::pem::parse_x509_pem;
 use x509_parser::prelude::{CertificateRevocationList, FromDer as _};
 
 /// The default name of a cluster.
-const CLUSTER: &str = "openmldb";
+const DEFAULT_CLUSTER: &str = "openmldb";
 const CA: &str = "ca.pem";
 const CA_KEY: &str = "ca-key.pem";
 const CRL: &str = "crl.pem";
 /// The validity period of the CA certificate and the revocation list.
-const TEN_YEARS: i64 = 3650;
+const CA_VALIDITY_DAYS: i64 = 3650;
 
 /// The subcommands.
 #[derive(clap::Subcommand, Clone, Debug)]
@@ -32,7 +32,7 @@ pub(crate) enum Command {
     #[command(alias = "authority")]
     Ca {
         #[command(flatten)]
-        place: Place,
+        place: CertStore,
     },
     /// Issue a server certificate: NAME.pem and NAME-key.pem
     Server {
@@ -42,7 +42,7 @@ pub(crate) enum Command {
         #[arg(long, required = true, value_delimiter = ',', value_name = "HOST,...")]
         host: Vec<String>,
         #[command(flatten)]
-        place: Place,
+        place: CertStore,
         /// Validity in days
         #[arg(long, default_value_t = 365)]
         days: u16,
@@ -52,7 +52,7 @@ pub(crate) enum Command {
         /// The name of the user
         name: String,
         #[command(flatten)]
-        place: Place,
+        place: CertStore,
         /// Validity in days
         #[arg(long, default_value_t = 365)]
         days: u16,
@@ -63,18 +63,18 @@ pub(crate) enum Command {
         #[arg(required = true)]
         name: Vec<String>,
         #[command(flatten)]
-        place: Place,
+        place: CertStore,
     },
 }
 
 /// The directory of the certificate files and the cluster they belong to.
 #[derive(clap::Args, Clone, Debug)]
-pub(crate) struct Place {
+pub(crate) struct CertStore {
     /// The directory of the files
     #[arg(long, default_value = ".", value_name = "DIR")]
     dir: PathBuf,
     /// The name of the cluster
-    #[arg(long, default_value = CLUSTER, value_name = "NAME")]
+    #[arg(long, default_value = DEFAULT_CLUSTER, value_name = "NAME")]
     cluster: String,
 }
 
@@ -86,9 +86,9 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
     match command {
         Command::Ca { place } => {
             let key = new_key()?;
-            let certificate = authority(&place.cluster).self_signed(&key)?;
+            let certificate = ca_params(&place.cluster).self_signed(&key)?;
             place.write(CA, CA_KEY, &certificate.pem(), &key)?;
-            crate::say(&format!(
+            crate::print_stdout(&format!(
                 "{} goes to every server and client; keep {} where nobody else reads it\n",
                 place.dir.join(CA).display(),
                 place.dir.join(CA_KEY).display()
@@ -122,12 +122,12 @@ fn new_key() -> Result<KeyPair> {
     Ok(KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?)
 }
 
-fn authority(cluster: &str) -> CertificateParams {
+fn ca_params(cluster: &str) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, format!("Stela authority of {cluster}"));
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    valid(&mut params, TEN_YEARS);
+    set_validity(&mut params, CA_VALIDITY_DAYS);
     params
 }
 
@@ -138,7 +138,7 @@ fn day(time: DateTime<Utc>) -> (i32, u8, u8) {
     (day.year(), part(day.month()), part(day.day()))
 }
 
-fn valid(params: &mut CertificateParams, days: i64) {
+fn set_validity(params: &mut CertificateParams, days: i64) {
     let date = |after: i64| {
         let (year, month, day) = day(Utc::now() + TimeDelta::days(after));
         rcgen::date_time_ymd(year, month, day)
@@ -148,7 +148,7 @@ fn valid(params: &mut CertificateParams, days: i64) {
     params.not_after = date(days + 1);
 }
 
-impl Place {
+impl CertStore {
     fn sign(&self, name: &str, names: Vec<SanType>, days: u16) -> Result<()> {
         ensure!(!name.contains('/') && !name.is_empty(), "'{name}' cannot be the name of a file");
         let issuer = self.issuer()?;
@@ -158,13 +158,13 @@ impl Place {
         params.use_authority_key_identifier_extension = true;
         params.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-        valid(&mut params, i64::from(days));
+        set_validity(&mut params, i64::from(days));
         let own = new_key()?;
         let certificate = params.signed_by(&own, &issuer)?;
         let (file, own_file) = (format!("{name}.pem"), format!("{name}-key.pem"));
         self.write(&file, &own_file, &certificate.pem(), &own)?;
         let written = [file, own_file].map(|file| self.dir.join(file).display().to_string());
-        crate::say(&format!("{} and {}, valid for {days} days\n", written[0], written[1]));
+        crate::print_stdout(&format!("{} and {}, valid for {days} days\n", written[0], written[1]));
         Ok(())
     }
 
@@ -178,7 +178,7 @@ impl Place {
         };
         let key = KeyPair::from_pem(&read(CA_KEY)?)?;
         if !fs::exists(self.dir.join(CA)) {
-            return Ok(Issuer::new(authority(&self.cluster), key));
+            return Ok(Issuer::new(ca_params(&self.cluster), key));
         }
         let ca = read(CA)?;
         Issuer::from_ca_cert_pem(&ca, key)
@@ -221,7 +221,7 @@ impl Place {
         });
         let list = CertificateRevocationListParams {
             this_update: date(now),
-            next_update: date(now + TimeDelta::days(TEN_YEARS)),
+            next_update: date(now + TimeDelta::days(CA_VALIDITY_DAYS)),
             crl_number: now.timestamp().unsigned_abs().into(),
             issuing_distribution_point: None,
             revoked_certs: revoked.collect(),
@@ -230,7 +230,7 @@ impl Place {
         let text = list.signed_by(&issuer)?.pem()?;
         fs::replace(&fs::Disk::real(), &path, text.as_bytes())
             .with_context(|| format!("cannot write {}", path.display()))?;
-        crate::say(&format!(
+        crate::print_stdout(&format!(
             "{} has {} certificates: copy it to every server, which reads it again when --tls_crl names it\n",
             path.display(),
             numbers.len()

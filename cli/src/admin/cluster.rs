@@ -13,8 +13,8 @@ use stela_proto::nameserver::change_members_request::Change;
 use stela_proto::nameserver::{ShowLevelReply, WriteReply};
 use stela_types::code::{Code, Refusal};
 
-use super::{Cluster, block_on, members, metadata, recover, refused};
-use crate::print::{Answer, Cell, Part, Table};
+use super::{Cluster, block_on, members, metadata, recover, with_prefix};
+use crate::print::{Answer, AnswerPart, Cell, Table};
 
 /// The subcommands.
 #[derive(clap::Subcommand, Clone, Debug)]
@@ -199,17 +199,17 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
         let client = cluster.connect().await?;
         let admin = client.admin();
         if hold || release {
-            keep(&admin, hold).await?;
+            set_level_hold(&admin, hold).await?;
         } else if raise {
-            admin.raise_level().await.map_err(refused("the format level is not raised"))?;
+            admin.raise_level().await.map_err(with_prefix("the format level is not raised"))?;
         }
-        cluster.answer(&show(&client).await?)
+        cluster.print_answer(&show(&client).await?)
     })
 }
 
 /// Asks every nameserver to hold or release the format level. Nameservers forward the change to unreachable peers
 /// later. Older versions do not, so with them a release must reach every nameserver.
-async fn keep(admin: &Admin, hold: bool) -> Result<()> {
+async fn set_level_hold(admin: &Admin, hold: bool) -> Result<()> {
     let answers = admin.hold_level(hold).await;
     let (done, failed): (Vec<_>, Vec<_>) = answers.into_iter().partition(|(_, a)| a.is_ok());
     let describe_failure = |(endpoint, answer): &(String, Result<WriteReply, Refusal>)| match answer
@@ -242,7 +242,7 @@ async fn keep(admin: &Admin, hold: bool) -> Result<()> {
             "not reached: {}; the others will forward the release when it is reachable again",
             failures()
         );
-        crate::tell(&text);
+        crate::eprint_status(&text);
     }
     Ok(())
 }
@@ -250,7 +250,7 @@ async fn keep(admin: &Admin, hold: bool) -> Result<()> {
 async fn show(client: &Client) -> Result<Answer> {
     let answers = client.admin().show_level().await;
     if let Some((_, Ok(reply))) = answers.iter().find(|(_, answer)| answer.is_ok()) {
-        return Ok(shown(reply));
+        return Ok(level_answer(reply));
     }
     let old = |(endpoint, answer): &(String, Result<ShowLevelReply, Refusal>)| {
         let is_old = answer.as_ref().is_err_and(|refusal| refusal.code == Code::Malformed);
@@ -269,7 +269,7 @@ async fn show(client: &Client) -> Result<Answer> {
     bail!("no nameserver reports the format level: {}; try again", causes.join("; "))
 }
 
-fn shown(reply: &ShowLevelReply) -> Answer {
+fn level_answer(reply: &ShowLevelReply) -> Answer {
     let table = Table::new(&["role", "endpoint", "knows", "holds"]);
     let mut table = table.with_details(&["needed", "in_force"]);
     for row in &reply.rows {
@@ -277,7 +277,7 @@ fn shown(reply: &ShowLevelReply) -> Answer {
         table.push(vec![
             Cell::text(&row.role),
             Cell::text(&row.endpoint),
-            Cell::known(known),
+            Cell::optional_number(known),
             Cell::yes_no(row.holds),
             Cell::yes_no(row.needed),
             Cell::number(reply.level),
@@ -297,5 +297,5 @@ fn shown(reply: &ShowLevelReply) -> Answer {
             format!("format level {} is in force; {} waits: {waits}", reply.level, reply.next)
         }
     };
-    Answer { parts: vec![Part::Line(line), Part::Plain(table)], ..Answer::default() }
+    Answer { parts: vec![AnswerPart::Line(line), AnswerPart::Plain(table)], ..Answer::default() }
 }

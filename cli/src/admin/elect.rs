@@ -11,12 +11,12 @@ use anyhow::{Context as _, Result, bail};
 use stela_client::Client;
 use stela_proto::nameserver::{CandidateRow, CandidatesReply};
 
-use super::{Cluster, agree, block_on, refused};
-use crate::print::{Answer, Cell, Part, Table};
+use super::{Cluster, block_on, confirm, with_prefix};
+use crate::print::{Answer, AnswerPart, Cell, Table};
 
 /// How long to wait for the elected replica to start serving.
-const SERVES: Duration = Duration::from_secs(10);
-const LOOK: Duration = Duration::from_millis(50);
+const SERVING_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Runs the command.
 ///
@@ -32,44 +32,47 @@ pub(crate) fn run(
     block_on(async {
         let client = cluster.connect().await?;
         let admin = client.admin();
-        let (db, name) = super::table(&client, table).await?;
-        let candidates = admin.candidates(db, name, pid).await.map_err(refused(table))?;
+        let (db, name) = super::resolve_table(&client, table).await?;
+        let candidates = admin.candidates(db, name, pid).await.map_err(with_prefix(table))?;
         let chosen =
             candidates.rows.iter().find(|r| r.endpoint == endpoint).with_context(|| {
                 format!("{endpoint} has no replica of {table} {pid}; showtable lists the replicas")
             })?;
-        let mut parts = vec![Part::Plain(shown(&candidates))];
+        let mut parts = vec![AnswerPart::Plain(candidates_table(&candidates))];
         if !candidates.waits.is_empty() {
-            parts.push(Part::Line(format!("Nobody leads {table} {pid}: {}.", candidates.waits)));
+            parts.push(AnswerPart::Line(format!(
+                "Nobody leads {table} {pid}: {}.",
+                candidates.waits
+            )));
         }
-        parts.extend(set_aside(&candidates).map(Part::Line));
-        parts.push(Part::Line(losses(&candidates, chosen)));
+        parts.extend(describe_diverged(&candidates).map(AnswerPart::Line));
+        parts.push(AnswerPart::Line(describe_losses(&candidates, chosen)));
         let answer = Answer { parts, ..Answer::default() };
-        cluster.answer(&answer)?;
-        if !agree(&format!("{endpoint} is to lead {table} {pid}."), yes)? {
+        cluster.print_answer(&answer)?;
+        if !confirm(&format!("{endpoint} is to lead {table} {pid}."), yes)? {
             bail!("nothing was changed");
         }
         admin
             .elect(db, name, pid, endpoint, candidates.version)
             .await
-            .map_err(refused("the leader was not changed"))?;
-        serves(&client, (db, name, pid), endpoint, candidates.epoch).await?;
-        cluster.answer(&Answer::done(format!("{endpoint} leads {table} {pid}")))
+            .map_err(with_prefix("the leader was not changed"))?;
+        wait_until_serving(&client, (db, name, pid), endpoint, candidates.epoch).await?;
+        cluster.print_answer(&Answer::done(format!("{endpoint} leads {table} {pid}")))
     })
 }
 
 /// Waits until the elected replica serves.
-async fn serves(
+async fn wait_until_serving(
     client: &Client,
     (db, name, pid): (&str, &str, u32),
     endpoint: &str,
     previous_epoch: u64,
 ) -> Result<()> {
-    let deadline = Instant::now() + SERVES;
+    let deadline = Instant::now() + SERVING_TIMEOUT;
     loop {
         let shown = client.admin().show_table(db, name, false).await;
         let shown = shown
-            .map_err(refused("the replica was elected, but its state could not be checked"))?;
+            .map_err(with_prefix("the replica was elected, but its state could not be checked"))?;
         let partitions = shown.tables.into_iter().flat_map(|table| table.partitions);
         let Some(partition) = partitions.into_iter().find(|p| p.pid == pid) else {
             bail!("{endpoint} was elected, and the table was dropped since");
@@ -84,12 +87,12 @@ async fn serves(
             };
             bail!("{endpoint} was elected, and does not serve yet: {reason}");
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Describes the diverged replicas, if there are any.
-fn set_aside(known: &CandidatesReply) -> Option<String> {
+fn describe_diverged(known: &CandidatesReply) -> Option<String> {
     let aside = known.rows.iter().filter(|row| row.set_aside);
     let aside: Vec<&str> = aside.map(|row| row.endpoint.as_str()).collect();
     (!aside.is_empty()).then(|| {
@@ -101,7 +104,7 @@ fn set_aside(known: &CandidatesReply) -> Option<String> {
     })
 }
 
-fn shown(known: &CandidatesReply) -> Table {
+fn candidates_table(known: &CandidatesReply) -> Table {
     let mut table = Table::new(&[
         "endpoint",
         "healthy",
@@ -114,7 +117,7 @@ fn shown(known: &CandidatesReply) -> Table {
         "commit",
     ]);
     for row in &known.rows {
-        let figure = |n: u64| Cell::known(row.known.then_some(n));
+        let figure = |n: u64| Cell::optional_number(row.known.then_some(n));
         table.push(vec![
             Cell::text(&row.endpoint),
             Cell::yes_no(row.healthy),
@@ -131,7 +134,7 @@ fn shown(known: &CandidatesReply) -> Table {
 }
 
 /// Describes what electing `chosen` would lose.
-fn losses(known: &CandidatesReply, chosen: &CandidateRow) -> String {
+fn describe_losses(known: &CandidatesReply, chosen: &CandidateRow) -> String {
     if !chosen.known {
         return format!("The state of {} is unknown: everything may be lost.", chosen.endpoint);
     }
@@ -188,39 +191,41 @@ mod tests {
     }
 
     #[test]
-    fn the_losses_are_in_words() {
+    fn describes_losses() {
         let known =
             |rows: &[CandidateRow]| CandidatesReply { rows: rows.into(), ..Default::default() };
         let all = known(&[row("a", 5, 90), row("b", 4, 100), row("c", 0, 0)]);
-        let text = losses(&all, &all.rows[1]);
+        let text = describe_losses(&all, &all.rows[1]);
         assert!(text.starts_with("a has entries up to offset 90 of epoch 5"), "{text}");
         assert!(text.contains("above offset 90"), "{text}");
         assert!(text.ends_with(
             "The state of c is unknown, and any additional entries there will be lost."
         ));
-        assert!(losses(&all, &all.rows[2]).contains("everything may be lost"));
+        assert!(describe_losses(&all, &all.rows[2]).contains("everything may be lost"));
         let doubt = "it is on another disk".to_owned();
         let empty = CandidateRow { untrusted: true, doubt, ..row("a", 1, 0) };
-        let text = losses(&known(std::slice::from_ref(&empty)), &empty);
+        let text = describe_losses(&known(std::slice::from_ref(&empty)), &empty);
         assert!(text.contains("a has 0 entries") && text.contains("another disk"), "{text}");
         let back = CandidateRow { offset: 7, ..empty };
-        let text = losses(&known(std::slice::from_ref(&back)), &back);
+        let text = describe_losses(&known(std::slice::from_ref(&back)), &back);
         assert!(text.contains("If it has its old disk again, nothing is lost."), "{text}");
         let aside = |row| CandidateRow { set_aside: true, commit: 60, ..row };
         let rows = [row("a", 5, 30), aside(row("b", 4, 60)), aside(row("c", 4, 61))];
         let old = CandidatesReply { leader: "a".into(), ..known(&rows) };
-        let text = losses(&old, &old.rows[2]);
+        let text = describe_losses(&old, &old.rows[2]);
         assert!(
             text.starts_with("c has all entries up to offset 60 that are committed."),
             "{text}"
         );
         assert!(text.contains("What only a has will be kept in lost+found"), "{text}");
-        assert!(losses(&old, &old.rows[1]).starts_with("c has entries up to offset 61"));
+        assert!(describe_losses(&old, &old.rows[1]).starts_with("c has entries up to offset 61"));
         assert!(
-            set_aside(&old).unwrap().starts_with("Diverged replicas: b, c. The leader, a, lacks")
+            describe_diverged(&old)
+                .unwrap()
+                .starts_with("Diverged replicas: b, c. The leader, a, lacks")
         );
         let two = known(&[row("a", 5, 90), row("b", 4, 90)]);
-        assert_eq!(set_aside(&two), None);
-        assert_eq!(losses(&two, &two.rows[0]), "No replica is known to have more than a.");
+        assert_eq!(describe_diverged(&two), None);
+        assert_eq!(describe_losses(&two, &two.rows[0]), "No replica is known to have more than a.");
     }
 }

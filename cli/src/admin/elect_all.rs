@@ -10,11 +10,11 @@ use std::process::ExitCode;
 use anyhow::{Result, bail};
 use stela_proto::nameserver::{CandidateRow, CandidatesReply};
 
-use super::{Cluster, agree, block_on, refused};
-use crate::print::{Answer, Cell, Part, Table};
+use super::{Cluster, block_on, confirm, with_prefix};
+use crate::print::{Answer, AnswerPart, Cell, Table};
 
 /// A partition and its proposed leader.
-struct Choice {
+struct ProposedElection {
     db: String,
     table: String,
     pid: u32,
@@ -30,7 +30,8 @@ pub(crate) fn run(yes: bool, cluster: &Cluster) -> Result<ExitCode> {
     block_on(async {
         let client = cluster.connect().await?;
         let admin = client.admin();
-        let tables = admin.show_table("", "", true).await.map_err(refused("cannot list tables"))?;
+        let tables =
+            admin.show_table("", "", true).await.map_err(with_prefix("cannot list tables"))?;
         let mut shown = Table::new(&["table", "pid", "endpoint", "last_epoch", "offset"]);
         let (mut choices, mut others) = (Vec::new(), Vec::new());
         for row in tables.tables {
@@ -38,9 +39,9 @@ pub(crate) fn run(yes: bool, cluster: &Cluster) -> Result<ExitCode> {
             let (db, name) = (table.db, table.name);
             for pid in row.partitions.iter().filter(|p| !p.waits.is_empty()).map(|p| p.pid) {
                 let title = if db.is_empty() { name.clone() } else { format!("{db}/{name}") };
-                let known = admin.candidates(&db, &name, pid).await.map_err(refused(&title))?;
+                let known = admin.candidates(&db, &name, pid).await.map_err(with_prefix(&title))?;
                 let Some(longest) = longest(&known) else {
-                    others.push(Part::Line(format!(
+                    others.push(AnswerPart::Line(format!(
                         "{title} {pid} is left as it is: {}.",
                         known.waits
                     )));
@@ -55,25 +56,25 @@ pub(crate) fn run(yes: bool, cluster: &Cluster) -> Result<ExitCode> {
                 ]);
                 let (db, table) = (db.clone(), name.clone());
                 let (endpoint, version) = (longest.endpoint.clone(), known.version);
-                choices.push(Choice { db, table, pid, endpoint, version });
+                choices.push(ProposedElection { db, table, pid, endpoint, version });
             }
         }
         let mut parts = others;
         if choices.is_empty() {
-            parts.push(Part::Line("There is no partition to decide about.".into()));
-            return cluster.answer(&Answer { parts, ..Answer::default() });
+            parts.push(AnswerPart::Line("There is no partition to decide about.".into()));
+            return cluster.print_answer(&Answer { parts, ..Answer::default() });
         }
-        parts.insert(0, Part::Plain(shown));
-        cluster.answer(&Answer { parts, ..Answer::default() })?;
+        parts.insert(0, AnswerPart::Plain(shown));
+        cluster.print_answer(&Answer { parts, ..Answer::default() })?;
         let question = format!(
             "These {} replicas have the longest logs, and are to lead. What they lack is lost.",
             choices.len()
         );
-        if !agree(&question, yes)? {
+        if !confirm(&question, yes)? {
             bail!("nothing was changed");
         }
         let mut failed = Vec::new();
-        for Choice { db, table, pid, endpoint, version } in &choices {
+        for ProposedElection { db, table, pid, endpoint, version } in &choices {
             if let Err(refusal) = admin.elect(db, table, *pid, endpoint, *version).await {
                 failed.push(format!("{table} {pid}: {}", refusal.text));
             }
@@ -81,7 +82,10 @@ pub(crate) fn run(yes: bool, cluster: &Cluster) -> Result<ExitCode> {
         if !failed.is_empty() {
             bail!("{} leaders were not changed: {}", failed.len(), failed.join("; "));
         }
-        cluster.answer(&Answer::done(format!("{} partitions have a leader again", choices.len())))
+        cluster.print_answer(&Answer::done(format!(
+            "{} partitions have a leader again",
+            choices.len()
+        )))
     })
 }
 
@@ -101,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_longest_is_chosen_when_all_are_there_and_none_is_whole() {
+    fn picks_longest_log_if_all_are_reachable_and_none_is_complete() {
         let row = |endpoint: &str, last_epoch, offset| CandidateRow {
             endpoint: endpoint.into(),
             healthy: true,

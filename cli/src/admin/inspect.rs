@@ -5,12 +5,12 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 
-use crate::print::{Answer, Cell, Part, Style, Table, write};
+use crate::print::{Answer, AnswerPart, Cell, Style, Table, write};
 
 /// The exit status if corruption was found.
-const DAMAGED: u8 = 1;
+const EXIT_CORRUPT: u8 = 1;
 /// The exit status if the directory cannot be read.
-const UNREAD: u8 = 2;
+const EXIT_UNREADABLE: u8 = 2;
 
 /// The arguments.
 #[derive(clap::Args, Clone, Debug)]
@@ -36,7 +36,7 @@ pub(crate) struct Args {
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     let items = match stela_tablet::inspect::inspect(&args.dir) {
         Ok(items) => items,
-        Err(error) => return Ok(crate::fail(&error.to_string(), UNREAD)),
+        Err(error) => return Ok(crate::fail(&error.to_string(), EXIT_UNREADABLE)),
     };
     let mut shown = Table::new(&["kind", "path", "bytes", "state", "detail"]);
     let mut damaged = 0;
@@ -58,16 +58,16 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
             Cell::text(detail),
         ]);
     }
-    let answer = Answer { parts: vec![Part::Plain(shown)], ..Answer::default() };
-    let style = Style::whole(args.output == "json");
+    let answer = Answer { parts: vec![AnswerPart::Plain(shown)], ..Answer::default() };
+    let style = Style::untruncated(args.output == "json");
     write(&mut std::io::stdout(), &answer, style)?;
     Ok(match damaged {
         0 => ExitCode::SUCCESS,
         count => {
-            crate::complain(&format!(
+            crate::eprint_error(&format!(
                 "{count} of these are damaged: when the tablet starts, it rebuilds them from intact replicas on other tablets"
             ));
-            ExitCode::from(DAMAGED)
+            ExitCode::from(EXIT_CORRUPT)
         }
     })
 }

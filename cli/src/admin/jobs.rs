@@ -10,15 +10,15 @@ use anyhow::{Result, bail};
 use stela_client::Admin;
 use stela_proto::nameserver::JobRow;
 
-use super::{Cluster, block_on, refused};
+use super::{Cluster, block_on, with_prefix};
 use crate::print::{Answer, Cell, Table};
 
 /// The interval between progress requests.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The arguments of commands that start a job.
 #[derive(clap::Args, Clone, Debug)]
-pub(crate) struct Start {
+pub(crate) struct JobArgs {
     /// Show progress until the job finishes; the exit status reflects its result
     #[arg(long)]
     wait: bool,
@@ -31,17 +31,17 @@ pub(crate) fn start(
     kind: &str,
     endpoints: &[String],
     allow_single_replica: bool,
-    start: &Start,
+    start: &JobArgs,
 ) -> Result<ExitCode> {
     block_on(async {
         let client = start.cluster.connect().await?;
         let admin = client.admin();
         let started = admin.start_job(kind, endpoints, allow_single_replica).await;
-        let id = started.map_err(refused(&format!("{kind} was not started")))?.job;
+        let id = started.map_err(with_prefix(&format!("{kind} was not started")))?.job;
         if start.wait {
             return wait(&admin, id, &start.cluster).await;
         }
-        start.cluster.answer(&Answer::done(format!(
+        start.cluster.print_answer(&Answer::done(format!(
             "{kind} is job {id}; stela ops show {id} --wait shows its progress"
         )))
     })
@@ -55,11 +55,11 @@ pub(crate) fn show(id: u64, until_ended: bool, cluster: &Cluster) -> Result<Exit
         if until_ended {
             return wait(&admin, id, cluster).await;
         }
-        let jobs = admin.show_jobs(id).await.map_err(refused("jobs"))?.jobs;
+        let jobs = admin.show_jobs(id).await.map_err(with_prefix("jobs"))?.jobs;
         if jobs.is_empty() && id != 0 {
             bail!("there is no job {id}; stela ops list shows those that are remembered");
         }
-        cluster.answer(&Answer::table(table(&jobs)))
+        cluster.print_answer(&Answer::table(table(&jobs)))
     })
 }
 
@@ -67,15 +67,15 @@ pub(crate) fn show(id: u64, until_ended: bool, cluster: &Cluster) -> Result<Exit
 pub(crate) fn cancel(id: u64, cluster: &Cluster) -> Result<ExitCode> {
     block_on(async {
         let client = cluster.connect().await?;
-        client.admin().cancel_job(id).await.map_err(refused(&format!("job {id}")))?;
-        cluster.answer(&Answer::done(format!("job {id} ends")))
+        client.admin().cancel_job(id).await.map_err(with_prefix(&format!("job {id}")))?;
+        cluster.print_answer(&Answer::done(format!("job {id} ends")))
     })
 }
 
 async fn wait(admin: &Admin, id: u64, cluster: &Cluster) -> Result<ExitCode> {
     let mut last_progress = String::new();
     loop {
-        let jobs = admin.show_jobs(id).await.map_err(refused(&format!("job {id}")))?.jobs;
+        let jobs = admin.show_jobs(id).await.map_err(with_prefix(&format!("job {id}")))?.jobs;
         let Some(job) = jobs.first() else {
             bail!("there is no job {id}; stela ops list shows those that are remembered");
         };
@@ -86,16 +86,16 @@ async fn wait(admin: &Admin, id: u64, cluster: &Cluster) -> Result<ExitCode> {
                 (false, _) => answer,
             };
             for cause in &answer.causes {
-                crate::complain(cause);
+                crate::eprint_error(cause);
             }
-            return cluster.answer(&answer);
+            return cluster.print_answer(&answer);
         }
         let now = format!("{}: {} done, {} failed; {}", job.kind, job.done, job.failed, job.why);
         if now != last_progress {
-            crate::tell(&now);
+            crate::eprint_status(&now);
             last_progress = now;
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -113,7 +113,7 @@ fn table(jobs: &[JobRow]) -> Table {
         "why",
     ]);
     for job in jobs {
-        let moment = |at: u64| if at == 0 { Cell::none() } else { Cell::moment(at) };
+        let moment = |at: u64| if at == 0 { Cell::none() } else { Cell::timestamp(at) };
         table.push(vec![
             Cell::number(job.id),
             Cell::text(&job.kind),

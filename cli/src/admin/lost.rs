@@ -19,11 +19,11 @@ use stela_types::wire;
 use tonic::Code;
 use tonic::transport::Endpoint;
 
-use super::{Cluster, agree, block_on, refused};
+use super::{Cluster, block_on, confirm, with_prefix};
 use crate::print::{Answer, Cell, Table};
 
 /// The gRPC message size limit, which exceeds the size of any page.
-const MESSAGE: usize = 64 << 20;
+const MAX_MESSAGE_BYTES: usize = 64 << 20;
 
 /// The subcommands.
 #[derive(clap::Subcommand, Clone, Debug)]
@@ -91,7 +91,7 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
             Command::Show { endpoint, name, cluster } => {
                 let client = cluster.connect().await?;
                 let tail = Tail::read(&client, &endpoint, &name).await?;
-                cluster.answer(&tail.shown())
+                cluster.print_answer(&tail.rows_answer())
             }
             Command::Insert { endpoint, name, yes, cluster } => {
                 let client = cluster.connect().await?;
@@ -102,7 +102,7 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
                     tail.table.db(),
                     tail.table.name()
                 );
-                if !agree(&question, yes)? {
+                if !confirm(&question, yes)? {
                     bail!("nothing was changed");
                 }
                 let mut answer = tail.insert(&client).await?;
@@ -110,23 +110,24 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
                     "if nothing else of it is needed: stela lost remove {endpoint} {name} --nameservers {}",
                     cluster.nameservers.join(",")
                 );
-                answer.parts.push(crate::print::Part::Line(rest));
-                cluster.answer(&answer)
+                answer.parts.push(crate::print::AnswerPart::Line(rest));
+                cluster.print_answer(&answer)
             }
             Command::Remove { endpoint, name, yes, cluster } => {
                 // Verify that the address belongs to this cluster.
                 let client = cluster.connect().await?;
-                let tablets = client.admin().show_tablet().await.map_err(refused("no tablets"))?;
+                let tablets =
+                    client.admin().show_tablet().await.map_err(with_prefix("no tablets"))?;
                 if tablets.tablets.iter().all(|tablet| tablet.endpoint != endpoint) {
                     bail!(
                         "the cluster has no tablet {endpoint}; stela lost list shows which have files"
                     );
                 }
-                if !agree(&format!("{name} at {endpoint} is to be deleted for good."), yes)? {
+                if !confirm(&format!("{name} at {endpoint} is to be deleted for good."), yes)? {
                     bail!("nothing was changed");
                 }
                 remove(&endpoint, &name).await?;
-                cluster.answer(&Answer::done(format!("{name} is deleted")))
+                cluster.print_answer(&Answer::done(format!("{name} is deleted")))
             }
         }
     })
@@ -136,12 +137,13 @@ fn connect(endpoint: &str) -> Result<TabletClient<Channel>> {
     let address = Endpoint::from_shared(format!("http://{endpoint}"))
         .with_context(|| format!("'{endpoint}' is not host:port"))?;
     let address = address.connect_timeout(std::time::Duration::from_secs(2));
-    Ok(TabletClient::new(secure::connect_lazy(&address)).max_decoding_message_size(MESSAGE))
+    Ok(TabletClient::new(secure::connect_lazy(&address))
+        .max_decoding_message_size(MAX_MESSAGE_BYTES))
 }
 
 /// Returns the table definitions by id.
 async fn tables(client: &Client) -> Result<BTreeMap<u32, Definition>> {
-    let shown = client.admin().show_table("", "", true).await.map_err(refused("no tables"))?;
+    let shown = client.admin().show_table("", "", true).await.map_err(with_prefix("no tables"))?;
     let tables = shown.tables.iter().filter_map(|row| row.table.as_ref());
     tables.map(|t| Ok((t.tid, Definition::try_from(t)?))).collect()
 }
@@ -149,7 +151,7 @@ async fn tables(client: &Client) -> Result<BTreeMap<u32, Definition>> {
 async fn list(cluster: &Cluster) -> Result<ExitCode> {
     let client = cluster.connect().await?;
     let tables = tables(&client).await?;
-    let tablets = client.admin().show_tablet().await.map_err(refused("no tablets"))?.tablets;
+    let tablets = client.admin().show_tablet().await.map_err(with_prefix("no tablets"))?.tablets;
     let mut answer = Answer::default();
     let mut shown = Table::new(&[
         "endpoint", "name", "table", "pid", "epoch", "first", "last", "rows", "deletes", "bytes",
@@ -168,10 +170,10 @@ async fn list(cluster: &Cluster) -> Result<ExitCode> {
         }
     }
     for cause in &answer.causes {
-        crate::complain(cause);
+        crate::eprint_error(cause);
     }
-    answer.parts.push(crate::print::Part::Plain(shown));
-    cluster.answer(&answer)
+    answer.parts.push(crate::print::AnswerPart::Plain(shown));
+    cluster.print_answer(&answer)
 }
 
 async fn files(endpoint: &str) -> Result<Vec<LostFile>> {
@@ -214,7 +216,7 @@ fn row(endpoint: &str, tables: &BTreeMap<u32, Definition>, file: LostFile) -> Ve
         Cell::number(file.rows),
         Cell::number(file.deletes),
         Cell::bytes(file.bytes),
-        Cell::moment(file.saved / 1000),
+        Cell::timestamp(file.saved / 1000),
         Cell::text(file.damage),
     ]
 }
@@ -248,7 +250,7 @@ impl Tail {
         let table = known.get(&tid).with_context(|| {
             format!("table {tid} was dropped: its rows are only in the tablet's lost+found")
         })?;
-        let table = client.table(&table.db, &table.name).await.map_err(refused("the table"))?;
+        let table = client.table(&table.db, &table.name).await.map_err(with_prefix("the table"))?;
         Ok(Self { table, entries, damage })
     }
 
@@ -256,7 +258,7 @@ impl Tail {
         self.entries.iter().flat_map(|e| e.rows.iter().map(|row| (e.offset, row)))
     }
 
-    fn shown(&self) -> Answer {
+    fn rows_answer(&self) -> Answer {
         let mut shown = Table::new(&["offset", "index", "key", "ts", "value"]);
         for (offset, row) in self.rows() {
             for dimension in &row.dimensions {
@@ -270,7 +272,7 @@ impl Tail {
                 ]);
             }
         }
-        self.told(Answer::table(shown))
+        self.with_notes(Answer::table(shown))
     }
 
     fn value(&self, bytes: &[u8]) -> String {
@@ -283,15 +285,15 @@ impl Tail {
     }
 
     /// Appends notes about skipped deletes and unreadable entries to the answer.
-    fn told(&self, mut answer: Answer) -> Answer {
+    fn with_notes(&self, mut answer: Answer) -> Answer {
         let deletes: usize = self.entries.iter().map(|e| e.deletes.len()).sum();
         if deletes > 0 {
             let text = format!("{deletes} deletes in the file are not applied");
-            answer.parts.push(crate::print::Part::Line(text));
+            answer.parts.push(crate::print::AnswerPart::Line(text));
         }
         if !self.damage.is_empty() {
             let text = format!("the rest of the file is unreadable: {}", self.damage);
-            answer.parts.push(crate::print::Part::Line(text));
+            answer.parts.push(crate::print::AnswerPart::Line(text));
             answer.failed = true;
         }
         answer
@@ -313,7 +315,7 @@ impl Tail {
             let found = client
                 .get(table, first.index, key, first.ts, ReadFrom::Leader)
                 .await
-                .map_err(refused("the table cannot be read"))?;
+                .map_err(with_prefix("the table cannot be read"))?;
             if found.is_some_and(|(ts, value)| ts == first.ts && (replaces || value == row.value)) {
                 existing += 1;
                 continue;
@@ -325,7 +327,8 @@ impl Tail {
             })?;
             written += 1;
         }
-        Ok(self
-            .told(Answer::done(format!("{written} rows written, {existing} were there already"))))
+        Ok(self.with_notes(Answer::done(format!(
+            "{written} rows written, {existing} were there already"
+        ))))
     }
 }

@@ -10,17 +10,17 @@ use stela_proto::nameserver::ChangeMembersRequest;
 use stela_proto::nameserver::change_members_request::Change;
 use stela_types::code::{Code, Refusal};
 
-use super::{Cluster, block_on, refused};
+use super::{Cluster, block_on, with_prefix};
 use crate::print::{Answer, Cell, Table};
 
 /// The delay between attempts while a nameserver is catching up.
-const AGAIN: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Shows the nameservers.
 pub(crate) fn show(cluster: &Cluster) -> Result<ExitCode> {
     block_on(async {
         let client = cluster.connect().await?;
-        let members = client.admin().members().await.map_err(refused("no members"))?.members;
+        let members = client.admin().members().await.map_err(with_prefix("no members"))?.members;
         let mut table = Table::new(&["id", "endpoint", "role", "answers", "behind"]);
         for member in members {
             let role = match (member.leader, member.voter) {
@@ -33,10 +33,10 @@ pub(crate) fn show(cluster: &Cluster) -> Result<ExitCode> {
                 Cell::text(member.endpoint),
                 Cell::text(role),
                 Cell::yes_no(member.answers),
-                Cell::known(member.behind),
+                Cell::optional_number(member.behind),
             ]);
         }
-        cluster.answer(&Answer::table(table))
+        cluster.print_answer(&Answer::table(table))
     })
 }
 
@@ -64,12 +64,12 @@ pub(crate) fn change(
                 bail!("the nameservers are not changed: {}", refusal.text);
             }
             if last_error != refusal.text {
-                crate::tell(&format!("waits: {}", refusal.text));
+                crate::eprint_status(&format!("waits: {}", refusal.text));
                 last_error = refusal.text;
             }
-            tokio::time::sleep(AGAIN).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
-        cluster.answer(&Answer::done(describe(&admin, change, endpoint).await))
+        cluster.print_answer(&Answer::done(describe(&admin, change, endpoint).await))
     })
 }
 
@@ -100,7 +100,7 @@ pub(crate) fn forget(endpoint: &str, cluster: &Cluster) -> Result<ExitCode> {
     block_on(async {
         let client = cluster.connect().await?;
         let forgotten: Result<_, Refusal> = client.admin().forget_tablet(endpoint).await;
-        forgotten.map_err(refused("the tablet is not forgotten"))?;
-        cluster.answer(&Answer::done(format!("{endpoint} is forgotten")))
+        forgotten.map_err(with_prefix("the tablet is not forgotten"))?;
+        cluster.print_answer(&Answer::done(format!("{endpoint} is forgotten")))
     })
 }

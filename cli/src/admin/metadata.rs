@@ -19,26 +19,30 @@ use stela_types::schema::Table as Definition;
 use stela_types::wire;
 use tonic::transport::Endpoint;
 
-use super::{Cluster, agree, block_on, refused};
+use super::{Cluster, block_on, confirm, with_prefix};
 use crate::print::{Answer, Cell, Table};
 
 /// How long to wait for a running tablet to register with the new nameservers.
-const REGISTERED: Duration = Duration::from_secs(30);
+const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Saves the metadata to a file.
 pub(super) fn backup(to: &Path, cluster: &Cluster) -> Result<ExitCode> {
     block_on(async {
         let client = cluster.connect().await?;
-        let saved = client.admin().metadata().await.map_err(refused("no nameserver answers"))?;
+        let saved =
+            client.admin().metadata().await.map_err(with_prefix("no nameserver answers"))?;
         let failed = || format!("{} cannot be written", to.display());
         // The file contains password hashes, so only its owner may read it.
         rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
         fs::replace(&fs::Disk::real(), to, &saved.data).with_context(failed)?;
         if saved.without_passwords {
-            crate::complain("the file has no passwords and no tokens: only an admin can save them");
+            crate::eprint_error(
+                "the file has no passwords and no tokens: only an admin can save them",
+            );
         }
         let size = Cell::bytes(saved.data.len() as u64).text;
-        cluster.answer(&Answer::done(format!("saved the metadata to {} ({size})", to.display())))
+        cluster
+            .print_answer(&Answer::done(format!("saved the metadata to {} ({size})", to.display())))
     })
 }
 
@@ -46,7 +50,7 @@ pub(super) fn backup(to: &Path, cluster: &Cluster) -> Result<ExitCode> {
 pub(super) fn restore(file: &Path, dir: &Path, endpoint: &str) -> Result<ExitCode> {
     block_on(async {
         let restored = recovery::restore_directory(file, dir, endpoint).await?;
-        crate::say(&format!(
+        crate::print_stdout(&format!(
             "{} is the directory of nameserver {endpoint} of cluster {} (tables: {}, tablets: {}).\n\
              Start it with --nameservers={endpoint}, and all tablets with the same list. Then run stela cluster adopt, and add new nameservers with stela cluster add.\n",
             dir.display(),
@@ -55,7 +59,7 @@ pub(super) fn restore(file: &Path, dir: &Path, endpoint: &str) -> Result<ExitCod
             restored.tablets.len(),
         ));
         if restored.is_locked {
-            crate::complain(
+            crate::eprint_error(
                 "everybody has to log in, and no admin can: the file has no passwords. stela user with --peer_secrets adds one (docs/security.md)",
             );
         }
@@ -64,7 +68,7 @@ pub(super) fn restore(file: &Path, dir: &Path, endpoint: &str) -> Result<ExitCod
 }
 
 /// The replicas of one table that exist on tablets but are missing from the metadata.
-struct StrayCopies {
+struct OrphanedReplicas {
     table: Definition,
     /// Whether the table itself is in the metadata.
     known: bool,
@@ -81,14 +85,16 @@ pub(super) fn adopt(without: &[String], yes: bool, cluster: &Cluster) -> Result<
             "Replicas on tablets that are not listed will be lost. The tablets are {}. Are these all?",
             tablets.join(", ")
         );
-        if !agree(&question, yes)? {
-            crate::say("Nothing was changed.\n");
+        if !confirm(&question, yes)? {
+            crate::print_stdout("Nothing was changed.\n");
             return Ok(ExitCode::FAILURE);
         }
         let mut answer = Answer::default();
         let columns = ["database", "name", "tid", "partitions", "found copies", "adopted"];
         let mut shown = Table::new(&columns);
-        for (tid, StrayCopies { table, known, partitions }) in find(&client, &tablets).await? {
+        for (tid, OrphanedReplicas { table, known, partitions }) in
+            find_orphans(&client, &tablets).await?
+        {
             let copies: usize = partitions.values().map(|(_, endpoints)| endpoints.len()).sum();
             let all = (0..table.partition_num).map(|pid| {
                 let found = partitions.get(&pid).cloned();
@@ -120,7 +126,7 @@ pub(super) fn adopt(without: &[String], yes: bool, cluster: &Cluster) -> Result<
         } else {
             Answer::table(shown).parts
         };
-        cluster.answer(&answer)
+        cluster.print_answer(&answer)
     })
 }
 
@@ -128,7 +134,7 @@ pub(super) fn adopt(without: &[String], yes: bool, cluster: &Cluster) -> Result<
 async fn tablets(client: &Client, without: &[String]) -> Result<Vec<String>> {
     let started = Instant::now();
     loop {
-        let shown = client.admin().show_tablet().await.map_err(refused("no tablets"))?.tablets;
+        let shown = client.admin().show_tablet().await.map_err(with_prefix("no tablets"))?.tablets;
         if let Some(unknown) = without.iter().find(|e| shown.iter().all(|t| t.endpoint != **e)) {
             bail!("there is no tablet {unknown}: showtablet lists them");
         }
@@ -136,7 +142,7 @@ async fn tablets(client: &Client, without: &[String]) -> Result<Vec<String>> {
         let Some(offline) = asked.iter().find(|tablet| !tablet.healthy) else {
             return Ok(asked.iter().map(|tablet| tablet.endpoint.clone()).collect());
         };
-        if started.elapsed() > REGISTERED {
+        if started.elapsed() > REGISTRATION_TIMEOUT {
             let endpoint = &offline.endpoint;
             bail!(
                 "tablet {endpoint} is offline: start it, or add --without {endpoint} if it is lost"
@@ -147,11 +153,14 @@ async fn tablets(client: &Client, without: &[String]) -> Result<Vec<String>> {
 }
 
 /// Finds the tables that have orphaned replicas or are waiting for [`adopt`].
-async fn find(client: &Client, tablets: &[String]) -> Result<BTreeMap<u32, StrayCopies>> {
+async fn find_orphans(
+    client: &Client,
+    tablets: &[String],
+) -> Result<BTreeMap<u32, OrphanedReplicas>> {
     let admin = client.admin();
-    let mut known = admin.show_table("", "", true).await.map_err(refused("no tables"))?.tables;
-    known.extend(admin.show_dropped().await.map_err(refused("no tables"))?.tables);
-    let mut found: BTreeMap<u32, StrayCopies> = BTreeMap::new();
+    let mut known = admin.show_table("", "", true).await.map_err(with_prefix("no tables"))?.tables;
+    known.extend(admin.show_dropped().await.map_err(with_prefix("no tables"))?.tables);
+    let mut found: BTreeMap<u32, OrphanedReplicas> = BTreeMap::new();
     // The replicas that are listed in the metadata.
     let mut named: BTreeSet<(u32, u32, String)> = BTreeSet::new();
     for row in &known {
@@ -159,7 +168,7 @@ async fn find(client: &Client, tablets: &[String]) -> Result<BTreeMap<u32, Stray
         let waits = row.partitions.iter().any(|partition| !partition.serving);
         if waits {
             let (table, partitions) = (Definition::try_from(table)?, BTreeMap::new());
-            found.insert(table.tid.0, StrayCopies { table, known: true, partitions });
+            found.insert(table.tid.0, OrphanedReplicas { table, known: true, partitions });
         }
         for partition in &row.partitions {
             let replicas = partition.replicas.iter();
@@ -178,11 +187,11 @@ async fn find(client: &Client, tablets: &[String]) -> Result<BTreeMap<u32, Stray
             }
             let request = TableSchemaRequest { tid: row.tid, pid: row.pid };
             let schema = tablet.table_schema(request).await.with_context(failed)?.into_inner();
-            wire::outcome(schema.status.as_ref()).map_err(refused(endpoint))?;
+            wire::outcome(schema.status.as_ref()).map_err(with_prefix(endpoint))?;
             let table = schema.table.context("a tablet sends no definition")?;
             let table = Definition::try_from(&table)?;
             let created = table.created_index;
-            let new = StrayCopies { table, known: false, partitions: BTreeMap::new() };
+            let new = OrphanedReplicas { table, known: false, partitions: BTreeMap::new() };
             let table = found.entry(row.tid).or_insert(new);
             if table.table.created_index != created {
                 // This replica belongs to another table that had the same id.

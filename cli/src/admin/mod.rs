@@ -58,7 +58,7 @@ pub(crate) struct Cluster {
 
 impl Cluster {
     /// Returns the default arguments for these nameservers.
-    fn at(nameservers: Vec<String>) -> Self {
+    fn with_nameservers(nameservers: Vec<String>) -> Self {
         Self { nameservers, cluster: None, timeout: 30, output: "text".into() }
     }
 
@@ -70,8 +70,8 @@ impl Cluster {
     }
 
     /// Prints an answer and returns the exit status for it.
-    fn answer(&self, answer: &Answer) -> Result<ExitCode> {
-        let style = Style::whole(self.output == "json");
+    fn print_answer(&self, answer: &Answer) -> Result<ExitCode> {
+        let style = Style::untruncated(self.output == "json");
         write(&mut std::io::stdout(), answer, style)?;
         Ok(if answer.failed { ExitCode::FAILURE } else { ExitCode::SUCCESS })
     }
@@ -90,7 +90,7 @@ fn block_on(run: impl Future<Output = Result<ExitCode>>) -> Result<ExitCode> {
 
 /// Resolves `db.table` or `db/table` to a database and a table name. Without a separator, the database is empty. Names
 /// may contain dots, so each possible split is looked up in the cluster.
-async fn table<'a>(client: &Client, name: &'a str) -> Result<(&'a str, &'a str)> {
+async fn resolve_table<'a>(client: &Client, name: &'a str) -> Result<(&'a str, &'a str)> {
     if let Some(parts) = name.split_once('/') {
         return Ok(parts);
     }
@@ -116,12 +116,12 @@ async fn table<'a>(client: &Client, name: &'a str) -> Result<(&'a str, &'a str)>
     }
 }
 
-fn refused(what: &str) -> impl FnOnce(Refusal) -> anyhow::Error {
+fn with_prefix(what: &str) -> impl FnOnce(Refusal) -> anyhow::Error {
     move |refusal| anyhow!("{what}: {}", refusal.text)
 }
 
 /// Asks for confirmation, unless `--yes` was given. Fails if standard input is not a terminal.
-fn agree(question: &str, yes: bool) -> Result<bool> {
+fn confirm(question: &str, yes: bool) -> Result<bool> {
     if yes {
         return Ok(true);
     }

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 
-use super::jobs::{self, Start};
+use super::jobs::{self, JobArgs};
 use super::{Cluster, elect, elect_all};
 
 /// The subcommands.
@@ -15,11 +15,11 @@ pub(crate) enum Command {
 The one-click recovery of the operators' document. The auto_failover switch stays as it is.
 
 Example: stela ops recoverdata --wait --nameservers 10.0.0.1:6527")]
-    Recoverdata(Start),
+    Recoverdata(JobArgs),
     /// Spread replicas and leaders over all tablets, including new ones
     #[command(after_help = "\
 Example: stela ops scaleout --wait --nameservers 10.0.0.1:6527")]
-    Scaleout(Start),
+    Scaleout(JobArgs),
     /// Drain tablets, so that they can be shut down
     #[command(after_help = "\
 Example: stela ops scalein --endpoints 10.0.0.4:9527 --wait --nameservers 10.0.0.1:6527")]
@@ -28,7 +28,7 @@ Example: stela ops scalein --endpoints 10.0.0.4:9527 --wait --nameservers 10.0.0
         #[arg(long, value_name = "HOST:PORT,...", required = true, value_delimiter = ',')]
         endpoints: Vec<String>,
         #[command(flatten)]
-        start: Start,
+        start: JobArgs,
     },
     /// Move leadership away from a tablet before it is stopped
     #[command(after_help = "\
@@ -42,7 +42,7 @@ Example: stela ops pre-upgrade --endpoints 10.0.0.4:9527 --wait --nameservers 10
         #[arg(long, alias = "allow_single_replica")]
         allow_single_replica: bool,
         #[command(flatten)]
-        start: Start,
+        start: JobArgs,
     },
     /// Return leadership to a tablet after its pre-upgrade
     #[command(after_help = "\
@@ -52,7 +52,7 @@ Example: stela ops post-upgrade --endpoints 10.0.0.4:9527 --wait --nameservers 1
         #[arg(long, value_name = "HOST:PORT", required = true)]
         endpoints: String,
         #[command(flatten)]
-        start: Start,
+        start: JobArgs,
     },
     /// List the recorded jobs
     List {

@@ -9,25 +9,25 @@ use std::process::ExitCode;
 use anyhow::Result;
 use stela_meta::raft::recovery::{self, RecoverySummary};
 
-use super::{agree, block_on};
+use super::{block_on, confirm};
 
 pub(super) fn run(dir: &Path, accept_loss: bool, yes: bool) -> Result<ExitCode> {
     block_on(async {
         let survivor = recovery::inspect_directory(dir).await?;
-        crate::say(&describe(&survivor));
+        crate::print_stdout(&describe(&survivor));
         if !accept_loss {
-            crate::say(
+            crate::print_stdout(
                 "Nothing was changed. If the others are lost for good, repeat the command with --accept-loss.\n",
             );
             return Ok(ExitCode::FAILURE);
         }
-        if !agree("Give up the other nameservers and what only they had?", yes)? {
-            crate::say("Nothing was changed.\n");
+        if !confirm("Give up the other nameservers and what only they had?", yes)? {
+            crate::print_stdout("Nothing was changed.\n");
             return Ok(ExitCode::FAILURE);
         }
         recovery::recover(dir).await?;
         let endpoint = survivor.endpoint;
-        crate::say(&format!(
+        crate::print_stdout(&format!(
             "{endpoint} is the only nameserver now. Start it with --nameservers={endpoint}, and all tablets with the same list. Then run stela cluster adopt, start new nameservers with empty directories, and add them with stela cluster add.\n"
         ));
         Ok(ExitCode::SUCCESS)

@@ -6,7 +6,7 @@ use anyhow::{Result, bail};
 use stela_client::Client;
 use stela_types::schema::Options;
 
-use super::{Cluster, block_on, refused};
+use super::{Cluster, block_on, with_prefix};
 use crate::options;
 use crate::print::Answer;
 
@@ -41,26 +41,30 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
     block_on(async {
         match command {
             Command::Set { table, options, cluster } => {
-                let changes = options::read(&options)?;
+                let changes = options::parse_changes(&options)?;
                 let client = cluster.connect().await?;
-                let (db, name) = super::table(&client, &table).await?;
+                let (db, name) = super::resolve_table(&client, &table).await?;
                 client
                     .admin()
                     .change_options(db, name, &changes)
                     .await
-                    .map_err(refused(&format!("cannot change the options of {table}")))?;
-                cluster.answer(&Answer::table(options::shown(&look(&client, &table).await?)))
+                    .map_err(with_prefix(&format!("cannot change the options of {table}")))?;
+                cluster.print_answer(&Answer::table(options::options_table(
+                    &fetch_options(&client, &table).await?,
+                )))
             }
             Command::Show { table, cluster } => {
                 let client = cluster.connect().await?;
-                cluster.answer(&Answer::table(options::shown(&look(&client, &table).await?)))
+                cluster.print_answer(&Answer::table(options::options_table(
+                    &fetch_options(&client, &table).await?,
+                )))
             }
         }
     })
 }
 
-async fn look(client: &Client, table: &str) -> Result<Options> {
-    let (db, name) = super::table(client, table).await?;
+async fn fetch_options(client: &Client, table: &str) -> Result<Options> {
+    let (db, name) = super::resolve_table(client, table).await?;
     match client.table(db, name).await {
         Ok(table) => Ok(table.schema().options),
         Err(refusal) => bail!("{table}: {}; ns_client's showtable lists the tables", refusal.text),

@@ -12,10 +12,10 @@ use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 use stela_common::guard::ALL;
 use stela_proto::nameserver::{ChangeUserRequest, UserRow};
 
-use super::{Cluster, backup, block_on, refused};
+use super::{Cluster, backup, block_on, with_prefix};
 use crate::print::{Answer, Cell, Table};
 
-const ROLES: &str = "\
+const ROLES_HELP: &str = "\
 reader     reads rows
 writer     stores and deletes rows, too
 operator   creates, changes and drops tables, too; for all databases: operates the cluster
@@ -32,7 +32,7 @@ pub(crate) enum Command {
         cluster: Cluster,
     },
     /// Add a user; prompts for the password
-    #[command(after_help = ROLES)]
+    #[command(after_help = ROLES_HELP)]
     Add {
         /// The name
         name: String,
@@ -46,7 +46,7 @@ pub(crate) enum Command {
         cluster: Cluster,
     },
     /// Change roles or the password
-    #[command(after_help = ROLES)]
+    #[command(after_help = ROLES_HELP)]
     Set {
         /// The name
         name: String,
@@ -126,7 +126,8 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
     block_on(async {
         let client = cluster.connect().await?;
         let reply = client.admin().change_user(request.clone()).await;
-        let reply = reply.map_err(refused(&format!("user {} does not change", request.name)))?;
+        let reply =
+            reply.map_err(with_prefix(&format!("user {} does not change", request.name)))?;
         let done = if !reply.token.is_empty() {
             reply.token
         } else {
@@ -137,7 +138,7 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
             };
             format!("user {} is {done}", request.name)
         };
-        cluster.answer(&Answer::done(done))
+        cluster.print_answer(&Answer::done(done))
     })
 }
 
@@ -156,7 +157,8 @@ fn roles(given: &[String]) -> Result<HashMap<String, String>> {
 fn list(cluster: &Cluster) -> Result<ExitCode> {
     block_on(async {
         let client = cluster.connect().await?;
-        let shown = client.admin().show_access().await.map_err(refused("no users are shown"))?;
+        let shown =
+            client.admin().show_access().await.map_err(with_prefix("no users are shown"))?;
         let mut table = Table::new(&["user", "roles", "password", "tokens"]);
         for UserRow { name, roles, password, tokens } in shown.users {
             let mut roles: Vec<String> =
@@ -170,19 +172,19 @@ fn list(cluster: &Cluster) -> Result<ExitCode> {
             let text = |all: Vec<String>| Cell::text(all.join(", "));
             table.push(vec![Cell::text(name), text(roles), Cell::yes_no(password), text(tokens)]);
         }
-        cluster.answer(&Answer::table(table))
+        cluster.print_answer(&Answer::table(table))
     })
 }
 
 /// A shorter password causes a warning.
-const SHORT: usize = 12;
+const RECOMMENDED_PASSWORD_CHARS: usize = 12;
 
 /// Reads a new password.
 fn new_password(name: &str) -> Result<String> {
     let password = ask_password(name)?;
-    if password.chars().count() < SHORT {
-        crate::tell(&format!(
-            "the password of {name} has fewer than {SHORT} characters: it may be easy to guess"
+    if password.chars().count() < RECOMMENDED_PASSWORD_CHARS {
+        crate::eprint_status(&format!(
+            "the password of {name} has fewer than {RECOMMENDED_PASSWORD_CHARS} characters: it may be easy to guess"
         ));
     }
     Ok(password)
@@ -197,12 +199,12 @@ fn ask_password(name: &str) -> Result<String> {
         );
         return Ok(password);
     }
-    let first = hidden(&format!("New password of {name}: "))?;
+    let first = read_hidden(&format!("New password of {name}: "))?;
     ensure!(
         !first.is_empty(),
         "a password cannot be empty; --no-password makes a user without one"
     );
-    ensure!(first == hidden("The same again: ")?, "the two passwords differ: try again");
+    ensure!(first == read_hidden("The same again: ")?, "the two passwords differ: try again");
     Ok(first)
 }
 
@@ -213,7 +215,7 @@ fn line() -> Result<String> {
 }
 
 /// Prompts for a line with terminal echo disabled.
-fn hidden(prompt: &str) -> Result<String> {
+fn read_hidden(prompt: &str) -> Result<String> {
     let mut out = std::io::stderr();
     write!(out, "{prompt}").and_then(|()| out.flush())?;
     let terminal = std::io::stdin();

@@ -8,10 +8,10 @@ use stela_client::{Client, TableHandle};
 use stela_common::clock::{process_time, thread_time};
 
 /// The standard name of the metric.
-const NAME: &str = "process_cpu_seconds_total ";
+const CPU_METRIC: &str = "process_cpu_seconds_total ";
 
 /// Returns the total CPU time of these servers, or `None` if any of them does not report it.
-async fn of_servers(endpoints: &[String]) -> Option<Duration> {
+async fn servers_cpu_time(endpoints: &[String]) -> Option<Duration> {
     let mut total = Duration::ZERO;
     for endpoint in endpoints {
         total += read(&Security::process_default().get(endpoint, "/metrics").await.ok()?)?;
@@ -20,41 +20,41 @@ async fn of_servers(endpoints: &[String]) -> Option<Duration> {
 }
 
 fn read(metrics: &str) -> Option<Duration> {
-    let seconds = metrics.lines().find_map(|line| line.strip_prefix(NAME))?;
+    let seconds = metrics.lines().find_map(|line| line.strip_prefix(CPU_METRIC))?;
     Duration::try_from_secs_f64(seconds.trim().parse().ok()?).ok()
 }
 
 /// Returns the CPU time of a client's thread.
-async fn of_client(client: &Client) -> Duration {
+async fn client_cpu_time(client: &Client) -> Duration {
     let read = client.runtime().spawn(async { thread_time() });
     read.await.unwrap_or_default()
 }
 
 /// The CPU time used by the processes of a benchmark.
-pub(super) struct Used {
+pub(super) struct CpuUsage {
     /// The total of all tablets, or `None` if unknown.
     pub(super) tablets: Option<Duration>,
     /// The CPU time of this process.
-    pub(super) here: Duration,
+    pub(super) process: Duration,
     /// The CPU time of each client's thread.
     pub(super) clients: Vec<Duration>,
 }
 
-impl Used {
+impl CpuUsage {
     pub(super) async fn now(tablets: &[String], clients: &[(Client, Arc<TableHandle>)]) -> Self {
         let mut threads = Vec::new();
         for (client, _) in clients {
-            threads.push(of_client(client).await);
+            threads.push(client_cpu_time(client).await);
         }
-        let tablets = of_servers(tablets).await;
-        Self { tablets, here: process_time(), clients: threads }
+        let tablets = servers_cpu_time(tablets).await;
+        Self { tablets, process: process_time(), clients: threads }
     }
 
     pub(super) fn since(self, before: &Self) -> Self {
         let clients = self.clients.iter().zip(&before.clients);
         Self {
             tablets: self.tablets.zip(before.tablets).map(|(now, then)| now.saturating_sub(then)),
-            here: self.here.saturating_sub(before.here),
+            process: self.process.saturating_sub(before.process),
             clients: clients.map(|(now, then)| now.saturating_sub(*then)).collect(),
         }
     }

@@ -16,19 +16,19 @@ use stela_types::schema::{Options, Table};
 use tokio::task::JoinSet;
 
 use super::Args;
-use super::cpu::Used;
-use super::measure::Measured;
+use super::cpu::CpuUsage;
+use super::measure::LatencyRecorder;
 use super::report::Report;
 use super::target::Target;
 use super::workload::Workload;
-use crate::local::whole::{self, Goal};
+use crate::local::whole::{self, ReplicationGoal};
 
 /// The maximum CPU utilization of a client's thread. Above it, the client may have been the bottleneck.
-const SPARE: f64 = 0.95;
+const MAX_CLIENT_UTILIZATION: f64 = 0.95;
 /// How long to wait for the new table to be fully replicated.
-const WHOLE: Duration = Duration::from_secs(60);
+const REPLICATION_TIMEOUT: Duration = Duration::from_secs(60);
 /// The maximum number of rows per put while preloading.
-const CHUNK: u64 = 100;
+const PRELOAD_BATCH_ROWS: u64 = 100;
 
 /// The distribution from which keys are drawn.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
@@ -40,12 +40,12 @@ pub(super) enum Distribution {
 }
 
 /// Draws random keys from a distribution.
-struct Keys {
+struct KeySampler {
     count: u32,
     weights: Option<WeightedIndex<f64>>,
 }
 
-impl Keys {
+impl KeySampler {
     fn new(count: u32, distribution: Distribution) -> Result<Self> {
         let weights = match distribution {
             Distribution::Uniform => None,
@@ -69,9 +69,9 @@ fn key(number: u32) -> Bytes {
 }
 
 /// The parameters that all callers of a workload share.
-struct Job {
+struct LoadPlan {
     workload: Workload,
-    keys: Keys,
+    keys: KeySampler,
     value: Bytes,
     batch: u32,
     scan: u32,
@@ -84,7 +84,7 @@ struct Job {
     end: Instant,
 }
 
-impl Job {
+impl LoadPlan {
     /// Returns a batch of rows for one random key, with the current time.
     fn rows(&self, table: &TableHandle) -> Vec<Row> {
         let (key, now) = (key(self.keys.choose()), wall_ms());
@@ -92,7 +92,7 @@ impl Job {
     }
 
     /// Sends one request. `sent` is the number of requests that this caller has sent before.
-    async fn ask(
+    async fn send_request(
         &self,
         client: &Client,
         table: &TableHandle,
@@ -128,12 +128,12 @@ impl Job {
     }
 
     /// Sends requests until the measurement ends. With a fixed rate, the callers' start times are staggered.
-    async fn call(
+    async fn run_caller(
         &self,
         client: Client,
         table: Arc<TableHandle>,
         caller: u32,
-        measured: &Mutex<Measured>,
+        measured: &Mutex<LatencyRecorder>,
     ) {
         let phase = f64::from(caller) / f64::from(self.callers);
         let first = Instant::now() + self.interval.unwrap_or_default().mul_f64(phase);
@@ -153,14 +153,14 @@ impl Job {
                 if self.workload == Workload::Metadata && sent % 2 == 1 {
                     // The last request created a database, which must be dropped again.
                     if let Err(error) = write_metadata(&client, table.name(), caller, sent).await {
-                        measured.lock().failed(format!("{error:#}"));
+                        measured.lock().record_failure(format!("{error:#}"));
                     }
                 }
                 return;
             }
-            match self.ask(&client, &table, caller, sent).await {
-                Ok(()) => measured.lock().answered(start),
-                Err(error) => measured.lock().failed(format!("{error:#}")),
+            match self.send_request(&client, &table, caller, sent).await {
+                Ok(()) => measured.lock().record_success(start),
+                Err(error) => measured.lock().record_failure(format!("{error:#}")),
             }
         }
     }
@@ -190,7 +190,14 @@ pub(super) async fn prepare(
     live("creating a table")?;
     client.admin().create(&definition).await.context("cannot create a table")?;
     target.table = Some(name.clone());
-    whole::wait(&client, ("", &name), Goal::Whole, WHOLE, |missing| Ok(live(missing)?)).await?;
+    whole::wait(
+        &client,
+        ("", &name),
+        ReplicationGoal::FullyReplicated,
+        REPLICATION_TIMEOUT,
+        |missing| Ok(live(missing)?),
+    )
+    .await?;
 
     let table = client.table("", &name).await?;
     let read = args.workloads.iter().map(|workload| match workload {
@@ -199,7 +206,7 @@ pub(super) async fn prepare(
         Workload::Scan => args.scan,
     });
     let rows = read.max().unwrap_or(0).max(args.rows);
-    fill(&client, &table, args.keys, rows, &value(args), live).await
+    preload_rows(&client, &table, args.keys, rows, &value(args), live).await
 }
 
 fn value(args: &Args) -> Bytes {
@@ -214,9 +221,9 @@ pub(super) async fn measure(
     live: &mut impl FnMut(&str) -> std::io::Result<()>,
 ) -> Result<Report> {
     let (client, name) = (target.client().await?, target.table.as_deref().unwrap_or_default());
-    let before = healthy(&client, name).await?;
+    let before = healthy_partitions(&client, name).await?;
     let report = run(args, workload, target, value(args), &before, live).await?;
-    let after = healthy(&client, name).await?;
+    let after = healthy_partitions(&client, name).await?;
     let moved = before.iter().zip(&after).filter(|(a, b)| a.epoch != b.epoch).count();
     ensure!(
         moved == 0,
@@ -226,16 +233,18 @@ pub(super) async fn measure(
 }
 
 /// Returns the table's partitions, or an error unless all replicas are in sync.
-async fn healthy(client: &Client, name: &str) -> Result<Vec<PartitionRow>> {
+async fn healthy_partitions(client: &Client, name: &str) -> Result<Vec<PartitionRow>> {
     let partitions = whole::partitions(client, "", name).await?;
-    if let Some(missing) = partitions.iter().find_map(|p| whole::missing(p, Goal::InSync)) {
+    if let Some(missing) =
+        partitions.iter().find_map(|p| whole::missing(p, ReplicationGoal::InSync))
+    {
         bail!("the cluster is not healthy: {missing}");
     }
     Ok(partitions)
 }
 
 /// Preloads `rows` rows for each key.
-async fn fill(
+async fn preload_rows(
     client: &Client,
     table: &Arc<TableHandle>,
     keys: u32,
@@ -244,10 +253,10 @@ async fn fill(
     live: &mut impl FnMut(&str) -> std::io::Result<()>,
 ) -> Result<()> {
     let (all, now) = (u64::from(keys) * u64::from(rows), wall_ms());
-    let mut chunks = futures::stream::iter((0..all).step_by(CHUNK as usize))
+    let mut chunks = futures::stream::iter((0..all).step_by(PRELOAD_BATCH_ROWS as usize))
         .map(|from| {
             // Interleave the keys, as in time series that grow concurrently.
-            let rows = (from..all.min(from + CHUNK)).map(|n| {
+            let rows = (from..all.min(from + PRELOAD_BATCH_ROWS)).map(|n| {
                 let (row, number) = (n / u64::from(keys), (n % u64::from(keys)) as u32);
                 table.plain(key(number), value.clone(), now - u64::from(rows) + row)
             });
@@ -258,7 +267,7 @@ async fn fill(
     let mut stored = 0;
     while let Some(outcome) = chunks.next().await {
         outcome.context("cannot store the rows to be read")?;
-        stored = all.min(stored + CHUNK);
+        stored = all.min(stored + PRELOAD_BATCH_ROWS);
         live(&format!("storing rows: {stored} of {all}"))?;
     }
     Ok(())
@@ -286,9 +295,9 @@ async fn run(
     tablets.dedup();
 
     let begin = Instant::now() + args.warmup();
-    let job = Arc::new(Job {
+    let job = Arc::new(LoadPlan {
         workload,
-        keys: Keys::new(args.keys, args.distribution)?,
+        keys: KeySampler::new(args.keys, args.distribution)?,
         value,
         batch: args.batch,
         scan: args.scan,
@@ -298,9 +307,9 @@ async fn run(
         begin,
         end: begin + args.duration(),
     });
-    let measured: Vec<Arc<Mutex<Measured>>> = clients
+    let measured: Vec<Arc<Mutex<LatencyRecorder>>> = clients
         .iter()
-        .map(|_| Arc::new(Mutex::new(Measured::new(begin, args.duration()))))
+        .map(|_| Arc::new(Mutex::new(LatencyRecorder::new(begin, args.duration()))))
         .collect();
     let mut running = JoinSet::new();
     for caller in 0..callers {
@@ -308,31 +317,34 @@ async fn run(
         let (client, table) = clients[at].clone();
         let (job, measured) = (job.clone(), measured[at].clone());
         let runtime = client.runtime();
-        running.spawn_on(async move { job.call(client, table, caller, &measured).await }, &runtime);
+        running.spawn_on(
+            async move { job.run_caller(client, table, caller, &measured).await },
+            &runtime,
+        );
     }
 
     live("warming up")?;
     tokio::time::sleep_until(job.begin.into()).await;
     let since = Instant::now();
-    let used = Used::now(&tablets, &clients).await;
+    let used = CpuUsage::now(&tablets, &clients).await;
     while Instant::now() < job.end {
         let left = job.end.saturating_duration_since(Instant::now());
         live(&format!("measuring, {} s left", left.as_secs() + 1))?;
         tokio::time::sleep(left.min(Duration::from_millis(500))).await;
     }
-    let (used, time) = (Used::now(&tablets, &clients).await.since(&used), since.elapsed());
+    let (used, time) = (CpuUsage::now(&tablets, &clients).await.since(&used), since.elapsed());
     while let Some(ended) = running.join_next().await {
         ended.context("a caller failed")?;
     }
 
-    let mut all = Measured::new(begin, args.duration());
+    let mut all = LatencyRecorder::new(begin, args.duration());
     measured.iter().for_each(|one| all.add(&one.lock()));
     if let Some(first) = &all.first_error {
         bail!("{} requests failed; the first: {first}", all.failures);
     }
     ensure!(!all.total.is_empty(), "no request was answered in time: increase --duration");
     let busiest = used.clients.iter().max().copied().unwrap_or_default();
-    if busiest.as_secs_f64() > time.as_secs_f64() * SPARE {
+    if busiest.as_secs_f64() > time.as_secs_f64() * MAX_CLIENT_UTILIZATION {
         bail!(
             "the client was the bottleneck: its thread had no time to spare; give more --clients than {}",
             args.clients

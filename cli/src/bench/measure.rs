@@ -5,18 +5,18 @@ use std::time::{Duration, Instant};
 use hdrhistogram::Histogram;
 
 /// The upper bound of the histograms. Longer latencies are recorded as this value.
-const LONGEST: u64 = 100_000_000;
+const MAX_LATENCY_MICROS: u64 = 100_000_000;
 /// The number of time slices into which a measurement is divided for the chart.
-pub(super) const PARTS: usize = 100;
+pub(super) const TIME_SLICES: usize = 100;
 
 /// Latencies in microseconds, in total and over time.
-pub(super) struct Measured {
+pub(super) struct LatencyRecorder {
     begin: Instant,
-    part: Duration,
+    slice_duration: Duration,
     /// The latencies of all requests that started during the measurement.
     pub(super) total: Histogram<u64>,
     /// The same latencies, by time slice.
-    pub(super) parts: Vec<Histogram<u64>>,
+    pub(super) slices: Vec<Histogram<u64>>,
     /// The number of failed requests.
     pub(super) failures: u64,
     /// The error message of the first failed request.
@@ -24,29 +24,36 @@ pub(super) struct Measured {
 }
 
 fn histogram(digits: u8) -> Histogram<u64> {
-    Histogram::new_with_bounds(1, LONGEST, digits).expect("the bounds are valid")
+    Histogram::new_with_bounds(1, MAX_LATENCY_MICROS, digits).expect("the bounds are valid")
 }
 
-impl Measured {
+impl LatencyRecorder {
     /// Creates a recorder for a measurement that starts at `begin` and lasts `time`.
     pub(super) fn new(begin: Instant, time: Duration) -> Self {
-        let part = time / u32::try_from(PARTS).unwrap_or(1);
-        let parts = (0..PARTS).map(|_| histogram(2)).collect();
-        Self { begin, part, total: histogram(3), parts, failures: 0, first_error: None }
+        let part = time / u32::try_from(TIME_SLICES).unwrap_or(1);
+        let parts = (0..TIME_SLICES).map(|_| histogram(2)).collect();
+        Self {
+            begin,
+            slice_duration: part,
+            total: histogram(3),
+            slices: parts,
+            failures: 0,
+            first_error: None,
+        }
     }
 
     /// Records the completion of a request that was sent at `start`.
-    pub(super) fn answered(&mut self, start: Instant) {
+    pub(super) fn record_success(&mut self, start: Instant) {
         let Some(at) = start.checked_duration_since(self.begin) else { return };
-        let at = (at.as_nanos() / self.part.as_nanos().max(1)) as usize;
-        let Some(part) = self.parts.get_mut(at) else { return };
+        let at = (at.as_nanos() / self.slice_duration.as_nanos().max(1)) as usize;
+        let Some(part) = self.slices.get_mut(at) else { return };
         let latency = u64::try_from(start.elapsed().as_micros()).unwrap_or(u64::MAX).max(1);
         part.saturating_record(latency);
         self.total.saturating_record(latency);
     }
 
     /// Records a failed request.
-    pub(super) fn failed(&mut self, error: String) {
+    pub(super) fn record_failure(&mut self, error: String) {
         self.failures += 1;
         self.first_error.get_or_insert(error);
     }
@@ -55,7 +62,7 @@ impl Measured {
     pub(super) fn add(&mut self, other: &Self) {
         let added = self.total.add(&other.total);
         debug_assert!(added.is_ok(), "the bounds are the same");
-        for (part, other) in self.parts.iter_mut().zip(&other.parts) {
+        for (part, other) in self.slices.iter_mut().zip(&other.slices) {
             let added = part.add(other);
             debug_assert!(added.is_ok(), "the bounds are the same");
         }
@@ -65,7 +72,7 @@ impl Measured {
 
     /// Corrects for coordinated omission: adds the requests that callers would have sent while they waited for a slow
     /// response, one per median latency.
-    pub(super) fn correct(&mut self) {
+    pub(super) fn correct_omission(&mut self) {
         let interval = self.total.value_at_quantile(0.5);
         self.total = self.total.clone_correct(interval);
     }

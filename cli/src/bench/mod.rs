@@ -32,7 +32,7 @@ use crate::local::screen::Screen;
 use stela_terminal::signals::Signals;
 
 /// The maximum number of in-flight requests across all callers.
-const MOST_UNDER_WAY: u64 = 100_000;
+const MAX_IN_FLIGHT: u64 = 100_000;
 
 /// The arguments of `stela bench`.
 #[derive(clap::Args, Clone, Debug)]
@@ -123,10 +123,10 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     ensure!(args.clients <= args.callers, "--clients must be at most --callers");
     let in_flight = u64::from(args.callers) * u64::from(args.pipeline);
     ensure!(
-        in_flight <= MOST_UNDER_WAY,
-        "--callers times --pipeline must be at most {MOST_UNDER_WAY}, and is {in_flight}"
+        in_flight <= MAX_IN_FLIGHT,
+        "--callers times --pipeline must be at most {MAX_IN_FLIGHT}, and is {in_flight}"
     );
-    let options = crate::options::read_new(&args.options)?;
+    let options = crate::options::parse_new(&args.options)?;
     // One thread must be the parent of all servers, because the kernel kills them when the thread that started them
     // exits.
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -147,7 +147,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
                 if let Some(screen) = &mut screen {
                     screen.clear_live();
                 }
-                crate::complain(&format!("bench: {}", caught.name()));
+                crate::eprint_error(&format!("bench: {}", caught.name()));
                 target.close().await?;
                 return Ok(ExitCode::from(caught.status()));
             }
@@ -157,7 +157,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         }
         let closed = target.close().await;
         if let (Err(_), Err(error)) = (&ended, &closed) {
-            crate::complain(&format!("bench: {error:#}"));
+            crate::eprint_error(&format!("bench: {error:#}"));
         }
         ended.and(closed)?;
         Ok(ExitCode::SUCCESS)
@@ -188,7 +188,7 @@ async fn measure_all(
             .with_context(|| format!("no figure for {}", workload.word()))?;
         match screen {
             Some(screen) => screen.block(&report.text())?,
-            None => crate::say(&format!("{}\n", report.json())),
+            None => crate::print_stdout(&format!("{}\n", report.json())),
         }
         reports.push(report);
     }

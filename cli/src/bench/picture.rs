@@ -7,10 +7,10 @@ use super::report::Report;
 const WIDTH: f64 = 900.0;
 const HEIGHT: f64 = 300.0;
 /// The margins around a chart, for its title and labels.
-const LEFT: f64 = 70.0;
-const RIGHT: f64 = 90.0;
-const TOP: f64 = 40.0;
-const BOTTOM: f64 = 30.0;
+const MARGIN_LEFT: f64 = 70.0;
+const MARGIN_RIGHT: f64 = 90.0;
+const MARGIN_TOP: f64 = 40.0;
+const MARGIN_BOTTOM: f64 = 30.0;
 
 /// The lines of a chart: name, colour and quantile.
 const LINES: [(&str, &str, f64); 3] =
@@ -31,20 +31,22 @@ pub(super) fn draw(reports: &[Report]) -> String {
 
 /// Appends one chart. The latency axis is logarithmic, and its ends are rounded outwards to powers of ten.
 fn chart(svg: &mut String, top: f64, report: &Report) {
-    let filled = || report.parts.iter().filter(|part| !part.is_empty());
+    let filled = || report.slices.iter().filter(|part| !part.is_empty());
     let low = filled().map(|p| p.value_at_quantile(0.5)).min().unwrap_or(1).max(1).ilog10();
     let high = filled().map(|p| p.max()).max().unwrap_or(1).max(1).ilog10() + 1;
     let y = |us: f64| {
         let share = (us.max(1.0).log10() - f64::from(low)) / f64::from(high - low);
-        top + HEIGHT - BOTTOM - share * (HEIGHT - TOP - BOTTOM)
+        top + HEIGHT - MARGIN_BOTTOM - share * (HEIGHT - MARGIN_TOP - MARGIN_BOTTOM)
     };
     let x = |part: usize| {
-        LEFT + (part as f64 + 0.5) / report.parts.len() as f64 * (WIDTH - LEFT - RIGHT)
+        MARGIN_LEFT
+            + (part as f64 + 0.5) / report.slices.len() as f64
+                * (WIDTH - MARGIN_LEFT - MARGIN_RIGHT)
     };
     // Writing to a String cannot fail.
     let _ = writeln!(
         svg,
-        "<text x=\"{LEFT}\" y=\"{}\" font-size=\"14\">{}</text>",
+        "<text x=\"{MARGIN_LEFT}\" y=\"{}\" font-size=\"14\">{}</text>",
         top + 24.0,
         escaped(&report.title)
     );
@@ -52,14 +54,14 @@ fn chart(svg: &mut String, top: f64, report: &Report) {
         let (at, label) = (y(10f64.powi(power as i32)), 10f64.powi(power as i32 - 3));
         let _ = writeln!(
             svg,
-            "<path d=\"M{LEFT} {at:.1}H{:.1}\" stroke=\"#ddd\"/><text x=\"{:.1}\" y=\"{:.1}\" text-anchor=\"end\">{label} ms</text>",
-            WIDTH - RIGHT,
-            LEFT - 6.0,
+            "<path d=\"M{MARGIN_LEFT} {at:.1}H{:.1}\" stroke=\"#ddd\"/><text x=\"{:.1}\" y=\"{:.1}\" text-anchor=\"end\">{label} ms</text>",
+            WIDTH - MARGIN_RIGHT,
+            MARGIN_LEFT - 6.0,
             at + 4.0
         );
     }
     for (name, colour, quantile) in LINES {
-        let parts = report.parts.iter().enumerate().filter(|(_, part)| !part.is_empty());
+        let parts = report.slices.iter().enumerate().filter(|(_, part)| !part.is_empty());
         let points: Vec<(f64, f64)> =
             parts.map(|(at, part)| (x(at), y(part.value_at_quantile(quantile) as f64))).collect();
         let line: String = points.iter().map(|(x, y)| format!("{x:.1},{y:.1} ")).collect();
@@ -79,9 +81,9 @@ fn chart(svg: &mut String, top: f64, report: &Report) {
     }
     let _ = writeln!(
         svg,
-        "<text x=\"{LEFT}\" y=\"{:.1}\">0 s</text><text x=\"{:.1}\" y=\"{:.1}\" text-anchor=\"end\">{:.0} s</text>",
+        "<text x=\"{MARGIN_LEFT}\" y=\"{:.1}\">0 s</text><text x=\"{:.1}\" y=\"{:.1}\" text-anchor=\"end\">{:.0} s</text>",
         top + HEIGHT - 10.0,
-        WIDTH - RIGHT,
+        WIDTH - MARGIN_RIGHT,
         top + HEIGHT - 10.0,
         report.seconds()
     );

@@ -7,8 +7,8 @@ use hdrhistogram::Histogram;
 use serde_json::json;
 
 use super::Args;
-use super::cpu::Used;
-use super::measure::Measured;
+use super::cpu::CpuUsage;
+use super::measure::LatencyRecorder;
 use super::workload::Workload;
 use crate::local::screen::count;
 
@@ -27,24 +27,24 @@ pub(super) struct Report {
     /// The latencies in microseconds, corrected for coordinated omission.
     latency: Histogram<u64>,
     /// The uncorrected latencies of each time slice.
-    pub(super) parts: Vec<Histogram<u64>>,
+    pub(super) slices: Vec<Histogram<u64>>,
     /// The CPU time per request in microseconds, summed over all tablets.
-    tablets: Option<f64>,
-    client: f64,
+    tablet_cpu_us: Option<f64>,
+    client_cpu_us: f64,
 }
 
 impl Report {
     pub(super) fn new(
         args: &Args,
         workload: Workload,
-        mut measured: Measured,
-        used: &Used,
+        mut measured: LatencyRecorder,
+        used: &CpuUsage,
         time: Duration,
     ) -> Self {
         let requests = measured.total.len();
         // With a fixed rate, latencies already count from the scheduled send time.
         if args.rate.is_none() {
-            measured.correct();
+            measured.correct_omission();
         }
         let per_request = |time: Duration| time.as_secs_f64() * 1e6 / requests as f64;
         let rows = match workload {
@@ -74,18 +74,18 @@ impl Report {
             rows: requests * u64::from(rows),
             time: args.duration(),
             latency: measured.total,
-            parts: measured.parts,
-            tablets: used.tablets.map(per_request),
-            client: per_request(used.here),
+            slices: measured.slices,
+            tablet_cpu_us: used.tablets.map(per_request),
+            client_cpu_us: per_request(used.process),
         }
-        .over(time)
+        .scale_cpu_times(time)
     }
 
     /// Scales the CPU times to the measurement period, because they were sampled over the slightly longer `time`.
-    fn over(mut self, time: Duration) -> Self {
+    fn scale_cpu_times(mut self, time: Duration) -> Self {
         let share = self.time.as_secs_f64() / time.as_secs_f64().max(self.time.as_secs_f64());
-        self.tablets = self.tablets.map(|used| used * share);
-        self.client *= share;
+        self.tablet_cpu_us = self.tablet_cpu_us.map(|used| used * share);
+        self.client_cpu_us *= share;
         self
     }
 
@@ -115,7 +115,7 @@ impl Report {
         });
         let worst = milliseconds(self.latency.max());
         line("latency", format!("{}  worst {worst} ms", quantiles.join("  ")));
-        let tablets = match self.tablets {
+        let tablets = match self.tablet_cpu_us {
             // This workload involves only the nameservers.
             _ if self.workload == Workload::Metadata => String::new(),
             Some(us) => format!("{us:.1} us in the tablets, "),
@@ -123,7 +123,7 @@ impl Report {
         };
         line(
             "processor",
-            format!("{tablets}{:.1} us in the client, for each request", self.client),
+            format!("{tablets}{:.1} us in the client, for each request", self.client_cpu_us),
         );
         text
     }
@@ -142,8 +142,8 @@ impl Report {
             "requests_per_second": self.per_second(self.requests),
             "rows_per_second": self.per_second(self.rows),
             "latency_us": latency,
-            "tablet_cpu_us": self.tablets,
-            "client_cpu_us": self.client,
+            "tablet_cpu_us": self.tablet_cpu_us,
+            "client_cpu_us": self.client_cpu_us,
         })
     }
 }

@@ -9,7 +9,7 @@ use stela_types::level::Level;
 
 use super::Args;
 use crate::local::cluster::Cluster;
-use crate::local::home::Home;
+use crate::local::home::ClusterDir;
 use crate::local::server::Role;
 
 /// The request timeout, which is longer than any failover.
@@ -18,7 +18,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// The cluster, and the table that was created in it.
 pub(super) struct Target {
     nameservers: Vec<String>,
-    own: Option<Cluster>,
+    local_cluster: Option<Cluster>,
     /// The name of the table that must still be dropped.
     pub(super) table: Option<String>,
 }
@@ -27,16 +27,20 @@ impl Target {
     /// Chooses the cluster, without starting anything.
     pub(super) fn open(args: &Args) -> Result<Self> {
         if !args.nameservers.is_empty() {
-            return Ok(Self { nameservers: args.nameservers.clone(), own: None, table: None });
+            return Ok(Self {
+                nameservers: args.nameservers.clone(),
+                local_cluster: None,
+                table: None,
+            });
         }
-        let cluster = Cluster::plan(Home::prepare("bench", args.dir.as_deref())?, false)?;
+        let cluster = Cluster::plan(ClusterDir::prepare("bench", args.dir.as_deref())?, false)?;
         let nameservers = cluster.endpoints(Role::Nameserver);
-        Ok(Self { nameservers, own: Some(cluster), table: None })
+        Ok(Self { nameservers, local_cluster: Some(cluster), table: None })
     }
 
     /// Starts the cluster if it is a local one.
     pub(super) async fn start(&mut self, leaders_together: bool) -> Result<()> {
-        let Some(cluster) = &mut self.own else { return Ok(()) };
+        let Some(cluster) = &mut self.local_cluster else { return Ok(()) };
         cluster.launch_all(Role::Nameserver).await?;
         cluster.launch_all(Role::Tablet).await?;
         let client = self.client().await?;
@@ -86,7 +90,7 @@ impl Target {
 
     /// Removes everything that the benchmark created, even after a failure.
     pub(super) async fn close(&mut self) -> Result<()> {
-        if let Some(mut cluster) = self.own.take() {
+        if let Some(mut cluster) = self.local_cluster.take() {
             cluster.stop().await;
             return cluster.remove();
         }

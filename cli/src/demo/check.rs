@@ -10,11 +10,11 @@ use stela_types::row::Value;
 use super::ledger::{DataPoint, Ledger, Series};
 
 /// The number of series that are read concurrently.
-const AT_ONCE: usize = 16;
+const READ_CONCURRENCY: usize = 16;
 
 /// The replicas from which rows are read.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Place<'a> {
+pub(super) enum ReadSource<'a> {
     /// The leader of each partition. These reads are linearizable.
     Leaders,
     /// The replica on one tablet, which may lag.
@@ -23,20 +23,20 @@ pub(super) enum Place<'a> {
 
 /// The result of reading back.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
-pub(super) struct Finding {
+pub(super) struct ReadBackResult {
     /// The number of acknowledged rows that were checked.
     pub(super) rows: u64,
     /// Acknowledged rows that are missing or have another value.
     pub(super) lost: Vec<String>,
     /// Rows that are duplicated or were never written.
-    pub(super) foreign: Vec<String>,
+    pub(super) unexpected: Vec<String>,
 }
 
-impl Finding {
+impl ReadBackResult {
     pub(super) fn add(&mut self, other: Self) {
         self.rows += other.rows;
         self.lost.extend(other.lost);
-        self.foreign.extend(other.foreign);
+        self.unexpected.extend(other.unexpected);
     }
 }
 
@@ -45,16 +45,16 @@ pub(super) async fn read_back(
     client: &Client,
     table: &TableHandle,
     ledger: &Ledger,
-    source: Place<'_>,
-) -> Result<Finding> {
-    let fold = |mut all: Finding, one| async move {
+    source: ReadSource<'_>,
+) -> Result<ReadBackResult> {
+    let fold = |mut all: ReadBackResult, one| async move {
         all.add(one);
         Ok(all)
     };
     stream::iter(&ledger.series)
         .map(|(metric, series)| read_series(client, table, metric, series, source))
-        .buffer_unordered(AT_ONCE)
-        .try_fold(Finding::default(), fold)
+        .buffer_unordered(READ_CONCURRENCY)
+        .try_fold(ReadBackResult::default(), fold)
         .await
 }
 
@@ -63,25 +63,31 @@ async fn read_series(
     table: &TableHandle,
     metric: &str,
     series: &Series,
-    source: Place<'_>,
-) -> Result<Finding> {
+    source: ReadSource<'_>,
+) -> Result<ReadBackResult> {
     let found = scan(client, table, metric, source).await.with_context(|| match source {
-        Place::Leaders => format!("{metric} cannot be read from its leader"),
-        Place::Replica(endpoint) => format!("{metric} cannot be read from {endpoint}"),
+        ReadSource::Leaders => format!("{metric} cannot be read from its leader"),
+        ReadSource::Replica(endpoint) => format!("{metric} cannot be read from {endpoint}"),
     })?;
-    Ok(judge(metric, series, &found, source))
+    Ok(compare_series(metric, series, &found, source))
 }
 
-fn judge(metric: &str, series: &Series, found: &[DataPoint], source: Place<'_>) -> Finding {
+fn compare_series(
+    metric: &str,
+    series: &Series,
+    found: &[DataPoint],
+    source: ReadSource<'_>,
+) -> ReadBackResult {
     let source = match source {
-        Place::Leaders => "the leader",
-        Place::Replica(endpoint) => endpoint,
+        ReadSource::Leaders => "the leader",
+        ReadSource::Replica(endpoint) => endpoint,
     };
-    let mut finding = Finding { rows: series.acked.len() as u64, ..Finding::default() };
+    let mut finding =
+        ReadBackResult { rows: series.acked.len() as u64, ..ReadBackResult::default() };
     let mut stored: BTreeMap<u64, f64> = BTreeMap::new();
     for &DataPoint { time, value } in found.iter().filter(|point| point.time <= series.until) {
         if stored.insert(time, value).is_some() {
-            finding.foreign.push(format!("{metric} at {time}: there twice at {source}"));
+            finding.unexpected.push(format!("{metric} at {time}: there twice at {source}"));
         }
     }
     for DataPoint { time, value } in &series.acked {
@@ -97,12 +103,12 @@ fn judge(metric: &str, series: &Series, found: &[DataPoint], source: Place<'_>) 
     }
     for (time, value) in stored {
         let open = series
-            .open
+            .indeterminate
             .iter()
             .any(|point| point.time == time && point.value.to_bits() == value.to_bits());
         if !open {
             finding
-                .foreign
+                .unexpected
                 .push(format!("{metric} at {time}: {value} at {source} was never written"));
         }
     }
@@ -114,16 +120,16 @@ async fn scan(
     client: &Client,
     table: &TableHandle,
     metric: &str,
-    source: Place<'_>,
+    source: ReadSource<'_>,
 ) -> Result<Vec<DataPoint>> {
     let mut rows = Vec::new();
     let mut range = Range::default();
     loop {
         let scanned = match source {
-            Place::Leaders => {
+            ReadSource::Leaders => {
                 client.scan(table, 0, metric.as_bytes(), range, ReadFrom::Leader).await?
             }
-            Place::Replica(endpoint) => {
+            ReadSource::Replica(endpoint) => {
                 client.scan_at(endpoint, table, 0, metric.as_bytes(), range).await?
             }
         };
@@ -175,38 +181,38 @@ mod tests {
     fn series() -> Series {
         Series {
             acked: points(&[(1, 1.0), (2, 2.0), (5, 5.0)]),
-            open: points(&[(3, 3.0), (4, 4.0)]),
+            indeterminate: points(&[(3, 3.0), (4, 4.0)]),
             until: 5,
         }
     }
 
-    fn judged(found: &[(u64, f64)]) -> Finding {
-        judge("m", &series(), &points(found), Place::Replica("a:1"))
+    fn judged(found: &[(u64, f64)]) -> ReadBackResult {
+        compare_series("m", &series(), &points(found), ReadSource::Replica("a:1"))
     }
 
     #[test]
-    fn rows_that_may_be_there_may_also_not_be_there() {
+    fn rows_with_unknown_outcome_are_optional() {
         for found in [
             &[(5, 5.0), (2, 2.0), (1, 1.0)][..],
             &[(9, 9.0), (5, 5.0), (3, 3.0), (2, 2.0), (1, 1.0)],
         ] {
-            assert_eq!(judged(found), Finding { rows: 3, ..Finding::default() });
+            assert_eq!(judged(found), ReadBackResult { rows: 3, ..ReadBackResult::default() });
         }
     }
 
     #[test]
-    fn what_is_missing_or_differs_is_lost() {
+    fn missing_or_changed_rows_are_lost() {
         let finding = judged(&[(5, 5.5), (1, 1.0)]);
         assert_eq!(finding.lost, ["m at 2: not at a:1", "m at 5: 5.5 at a:1 and not 5"]);
-        assert!(finding.foreign.is_empty());
+        assert!(finding.unexpected.is_empty());
     }
 
     #[test]
-    fn what_is_there_twice_or_was_never_written_is_told() {
+    fn duplicate_and_unwritten_rows_are_reported() {
         let finding = judged(&[(5, 5.0), (5, 5.0), (4, 4.5), (2, 2.0), (1, 1.0), (0, 0.5)]);
         assert!(finding.lost.is_empty());
-        let report = finding.foreign.join("\n");
-        assert_eq!(finding.foreign.len(), 3, "{report}");
+        let report = finding.unexpected.join("\n");
+        assert_eq!(finding.unexpected.len(), 3, "{report}");
         assert!(
             report.contains("at 5: there twice")
                 && report.contains("at 4: 4.5")

@@ -12,7 +12,7 @@ use crate::local::screen::Screen;
 use crate::local::server::Role;
 
 /// The time limit for a command of `ns_client`.
-const ANSWER: Duration = Duration::from_secs(15);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Runs an `ns_client` command against the cluster, using this binary, and prints the command and its output.
 pub(super) async fn ns_client(screen: &mut Screen, cluster: &Cluster, words: &str) -> Result<()> {
@@ -24,9 +24,10 @@ pub(super) async fn ns_client(screen: &mut Screen, cluster: &Cluster, words: &st
         .arg(format!("--cmd={words}"))
         .stdin(Stdio::null())
         .kill_on_drop(true);
-    let output = tokio::time::timeout(ANSWER, command.output()).await.with_context(|| {
-        format!("ns_client does not answer {words} within {} s", ANSWER.as_secs())
-    })??;
+    let output =
+        tokio::time::timeout(COMMAND_TIMEOUT, command.output()).await.with_context(|| {
+            format!("ns_client does not answer {words} within {} s", COMMAND_TIMEOUT.as_secs())
+        })??;
     let text = String::from_utf8_lossy(&output.stdout);
     let answer: String = text
         .lines()
@@ -64,7 +65,7 @@ pub(super) fn how_to_connect(screen: &mut Screen, cluster: &Cluster) -> Result<(
          \x20 # stop it, and remove its data\n\
          \x20 kill {} && sleep 2 && {}\n",
         pids.join(" "),
-        cluster.home().removal(),
+        cluster.home().removal_command(),
     );
     screen.lines(&text)?;
     Ok(())

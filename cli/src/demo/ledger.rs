@@ -24,7 +24,7 @@ pub(super) struct Series {
     /// Acknowledged rows, which must exist.
     pub(super) acked: Vec<DataPoint>,
     /// Rows with an unknown outcome, which may exist.
-    pub(super) open: Vec<DataPoint>,
+    pub(super) indeterminate: Vec<DataPoint>,
     /// Every row up to this time is recorded.
     pub(super) until: u64,
 }
@@ -39,16 +39,16 @@ pub(super) struct Ledger {
     /// The number of acknowledged rows.
     pub(super) acked: u64,
     /// The number of rows with an unknown outcome.
-    pub(super) open: u64,
+    pub(super) indeterminate: u64,
     /// The errors of rows that were not acknowledged, and how often each occurred.
-    pub(super) troubles: BTreeMap<String, u64>,
+    pub(super) errors: BTreeMap<String, u64>,
 }
 
 /// The ledger that all writers share.
 #[derive(Clone, Default)]
-pub(super) struct Shared(Arc<Mutex<Ledger>>);
+pub(super) struct SharedLedger(Arc<Mutex<Ledger>>);
 
-impl Shared {
+impl SharedLedger {
     pub(super) fn lock(&self) -> MutexGuard<'_, Ledger> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -56,10 +56,10 @@ impl Shared {
 
 impl Ledger {
     /// Creates a ledger for a number of partitions.
-    pub(super) fn of(partitions: u32) -> Shared {
+    pub(super) fn new_shared(partitions: u32) -> SharedLedger {
         let ledger =
             Self { partitions: vec![Acks::default(); partitions as usize], ..Self::default() };
-        Shared(Arc::new(Mutex::new(ledger)))
+        SharedLedger(Arc::new(Mutex::new(ledger)))
     }
 
     pub(super) fn acknowledged(
@@ -74,22 +74,22 @@ impl Ledger {
         series.acked.push(row);
         self.acked += 1;
         if let Some(acks) = self.partitions.get_mut(pid as usize) {
-            acks.note(epoch, at);
+            acks.record_ack(epoch, at);
         }
     }
 
     pub(super) fn failed(&mut self, metric: &str, row: DataPoint, error: &WriteError) {
         let series = self.series(metric, row.time);
         if matches!(error, WriteError::Unknown(_)) {
-            series.open.push(row);
-            self.open += 1;
+            series.indeterminate.push(row);
+            self.indeterminate += 1;
         }
-        *self.troubles.entry(error.to_string()).or_default() += 1;
+        *self.errors.entry(error.to_string()).or_default() += 1;
     }
 
     /// Starts measuring pauses.
-    pub(super) fn measure(&mut self) {
-        self.partitions.iter_mut().for_each(Acks::measure);
+    pub(super) fn reset_pauses(&mut self) {
+        self.partitions.iter_mut().for_each(Acks::reset_pause);
     }
 
     /// The number of metrics per family. The family is the part of the name before the first dot.

@@ -14,17 +14,17 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use super::ledger::{DataPoint, Ledger, Shared};
+use super::ledger::{DataPoint, Ledger, SharedLedger};
 use super::metrics::Sample;
 use crate::local::screen::{Screen, count};
 
 /// The number of writers per partition.
-pub(super) const PER_PARTITION: u32 = 2;
+pub(super) const WRITERS_PER_PARTITION: u32 = 2;
 
 /// A running load.
 pub(super) struct Load {
-    pub(super) ledger: Shared,
-    pub(super) began: Instant,
+    pub(super) ledger: SharedLedger,
+    pub(super) started: Instant,
     stop: CancellationToken,
     writers: JoinSet<Result<()>>,
 }
@@ -33,7 +33,7 @@ pub(super) struct Load {
 struct Writer {
     client: Client,
     table: Arc<TableHandle>,
-    ledger: Shared,
+    ledger: SharedLedger,
     pid: u32,
     lane: u32,
 }
@@ -47,15 +47,15 @@ impl Load {
     ) -> Self {
         let partitions = table.schema().partition_num;
         let (ledger, stop, mut writers) =
-            (Ledger::of(partitions), CancellationToken::new(), JoinSet::new());
+            (Ledger::new_shared(partitions), CancellationToken::new(), JoinSet::new());
         for (pid, lane) in
-            (0..partitions).flat_map(|pid| (0..PER_PARTITION).map(move |lane| (pid, lane)))
+            (0..partitions).flat_map(|pid| (0..WRITERS_PER_PARTITION).map(move |lane| (pid, lane)))
         {
             let (client, table, ledger) = (client.clone(), table.clone(), ledger.clone());
             let writer = Writer { client, table, ledger, pid, lane };
             writers.spawn(writer.run(samples.clone(), stop.clone()));
         }
-        Self { ledger, began: Instant::now(), stop, writers }
+        Self { ledger, started: Instant::now(), stop, writers }
     }
 
     /// The number of acknowledged rows.
@@ -128,7 +128,7 @@ impl Writer {
     }
 
     fn owns(&self, metric: &str) -> bool {
-        let lane = murmur64(metric.as_bytes(), 1) % u64::from(PER_PARTITION);
+        let lane = murmur64(metric.as_bytes(), 1) % u64::from(WRITERS_PER_PARTITION);
         self.table.partition_of(metric.as_bytes()) == self.pid && lane == u64::from(self.lane)
     }
 }

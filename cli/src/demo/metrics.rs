@@ -19,11 +19,11 @@ pub(super) type Metric = (String, f64);
 type Parser = fn(&str, &mut Vec<Metric>);
 
 /// The sampling rate.
-pub(super) const PER_SECOND: u64 = 50;
+pub(super) const SAMPLES_PER_SECOND: u64 = 50;
 /// The unit of CPU times in `/proc`: 10 ms on every supported architecture (`USER_HZ`).
-const TICK: f64 = 0.01;
+const TICK_SECS: f64 = 0.01;
 /// The sector size in `/proc/diskstats`, which does not depend on the disk.
-const SECTOR: f64 = 512.0;
+const SECTOR_BYTES: f64 = 512.0;
 
 /// The values of all metrics at one point in time.
 #[derive(Debug)]
@@ -52,7 +52,7 @@ pub(super) fn sample(
                 sender.send_replace(Arc::new(Sample { at, values: read(&running) }));
             }
             std::thread::sleep(
-                Duration::from_millis(1000 / PER_SECOND).saturating_sub(started.elapsed()),
+                Duration::from_millis(1000 / SAMPLES_PER_SECOND).saturating_sub(started.elapsed()),
             );
         }
     };
@@ -94,7 +94,7 @@ fn cpu(text: &str, out: &mut Vec<Metric>) {
         if let Some(number) = word.strip_prefix("cpu") {
             let which = if number.is_empty() { "all" } else { number };
             for (state, ticks) in STATES.into_iter().zip(numbers(words)) {
-                out.push((format!("cpu.{which}.{state}_seconds"), ticks * TICK));
+                out.push((format!("cpu.{which}.{state}_seconds"), ticks * TICK_SECS));
             }
             continue;
         }
@@ -141,9 +141,9 @@ fn disk(text: &str, out: &mut Vec<Metric>) {
         }
         for (name, value) in [
             ("reads", n[0]),
-            ("read_bytes", n[2] * SECTOR),
+            ("read_bytes", n[2] * SECTOR_BYTES),
             ("writes", n[4]),
-            ("written_bytes", n[6] * SECTOR),
+            ("written_bytes", n[6] * SECTOR_BYTES),
             ("busy_seconds", n[9] / 1000.0),
         ] {
             out.push((format!("disk.{device}.{name}"), value));
@@ -186,7 +186,7 @@ fn process(name: &str, stat: &str, status: &str, out: &mut Vec<Metric>) {
         let n: Vec<f64> = rest.split_ascii_whitespace().map(|w| w.parse().unwrap_or(0.0)).collect();
         if n.len() > 17 {
             metric("page_faults", n[7] + n[9]);
-            metric("cpu_seconds", (n[11] + n[12]) * TICK);
+            metric("cpu_seconds", (n[11] + n[12]) * TICK_SECS);
             metric("threads", n[17]);
         }
     }
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_bytes_where_the_kernel_says_kb() {
+    fn memory_is_converted_from_kb_to_bytes() {
         let m = parsed(|out| {
             memory(
                 "MemFree:        23576008 kB\nActive(anon):  12 kB\nHugePages_Total:    3\nodd\n",
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn vmstat_is_taken_as_it_is() {
+    fn vmstat_values_are_unchanged() {
         let m = parsed(|out| vm("nr_free_pages 1417253\npgfault 12\nodd\n", out));
         assert_eq!(m, [("vm.nr_free_pages".into(), 1_417_253.0), ("vm.pgfault".into(), 12.0)]);
     }
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn samples_have_growing_times_and_end_when_nobody_listens() {
+    fn sample_times_increase_and_sampler_stops_without_receivers() {
         let (processes, receiver) = watch::channel(Processes::new());
         let mut samples = sample(receiver).unwrap();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();

@@ -31,9 +31,9 @@ use anyhow::{Context, Result};
 use self::outcome::Outcome;
 use crate::local::bound;
 use crate::local::cluster::Cluster;
-use crate::local::home::Home;
+use crate::local::home::ClusterDir;
 use crate::local::screen::Screen;
-use stela_terminal::signals::{Caught, Signals};
+use stela_terminal::signals::{CaughtSignal, Signals};
 
 /// The database that the demo creates.
 const DB: &str = "demo";
@@ -41,7 +41,7 @@ const DB: &str = "demo";
 const TABLE: &str = "metrics";
 
 /// The time limit of the whole demo.
-const LIMIT: Duration = Duration::from_secs(54);
+const DEMO_TIMEOUT: Duration = Duration::from_secs(54);
 
 /// The arguments of `stela demo`.
 #[derive(clap::Args, Clone, Debug)]
@@ -77,57 +77,63 @@ pub fn run(args: Args) -> Result<ExitCode> {
     runtime.block_on(Box::pin(perform(&args)))
 }
 
-enum Ended {
-    Told(Result<Outcome>),
-    Late,
-    Interrupted(Caught),
+enum DemoExit {
+    Finished(Result<Outcome>),
+    TimedOut,
+    Interrupted(CaughtSignal),
 }
 
 async fn perform(args: &Args) -> Result<ExitCode> {
     let mut signals = Signals::listen().context("cannot listen for signals")?;
-    let home = Home::prepare("demo", args.dir.as_deref())?;
+    let home = ClusterDir::prepare("demo", args.dir.as_deref())?;
     let mut cluster = Cluster::plan(home, args.keep)?;
     let mut screen = Screen::new();
     let ended = tokio::select! {
-        result = tokio::time::timeout(LIMIT, Box::pin(story::tell(&mut screen, &mut cluster))) => {
-            result.map_or(Ended::Late, Ended::Told)
+        result = tokio::time::timeout(DEMO_TIMEOUT, Box::pin(story::run_steps(&mut screen, &mut cluster))) => {
+            result.map_or(DemoExit::TimedOut, DemoExit::Finished)
         }
-        caught = signals.next() => Ended::Interrupted(caught),
+        caught = signals.next() => DemoExit::Interrupted(caught),
     };
     screen.clear_live();
     match ended {
-        Ended::Told(Ok(outcome)) if outcome.good() && args.keep => {
-            outcome.conclude(&mut screen)?;
+        DemoExit::Finished(Ok(outcome)) if outcome.is_success() && args.keep => {
+            outcome.print_summary(&mut screen)?;
             commands::how_to_connect(&mut screen, &cluster)?;
             cluster.release();
             Ok(ExitCode::SUCCESS)
         }
-        Ended::Told(Ok(outcome)) if outcome.good() => {
+        DemoExit::Finished(Ok(outcome)) if outcome.is_success() => {
             cluster.stop().await;
             cluster.remove()?;
-            outcome.conclude(&mut screen)?;
+            outcome.print_summary(&mut screen)?;
             Ok(ExitCode::SUCCESS)
         }
-        Ended::Told(Ok(outcome)) => {
+        DemoExit::Finished(Ok(outcome)) => {
             cluster.stop().await;
-            outcome.conclude(&mut screen)?;
-            eprint!("{}", cluster.where_the_logs_are());
+            outcome.print_summary(&mut screen)?;
+            eprint!("{}", cluster.log_paths_message());
             Ok(ExitCode::FAILURE)
         }
-        Ended::Told(Err(error)) if stela_terminal::nobody_reads(&error) => {
+        DemoExit::Finished(Err(error)) if stela_terminal::is_broken_pipe(&error) => {
             cluster.stop().await;
             cluster.remove()?;
             Ok(ExitCode::FAILURE)
         }
-        Ended::Told(Err(error)) => Ok(failed(&mut cluster, &format!("{error:#}")).await),
-        Ended::Late => {
-            let text = format!("not done after {} s; it was at: {}", LIMIT.as_secs(), screen.at());
-            Ok(failed(&mut cluster, &text).await)
+        DemoExit::Finished(Err(error)) => {
+            Ok(report_failure(&mut cluster, &format!("{error:#}")).await)
         }
-        Ended::Interrupted(caught) => {
+        DemoExit::TimedOut => {
+            let text = format!(
+                "not done after {} s; it was at: {}",
+                DEMO_TIMEOUT.as_secs(),
+                screen.activity()
+            );
+            Ok(report_failure(&mut cluster, &text).await)
+        }
+        DemoExit::Interrupted(caught) => {
             cluster.stop().await;
             cluster.remove()?;
-            crate::complain(&format!(
+            crate::eprint_error(&format!(
                 "demo: {}: the servers are stopped and their directory is removed",
                 caught.name()
             ));
@@ -137,9 +143,9 @@ async fn perform(args: &Args) -> Result<ExitCode> {
 }
 
 /// Stops the cluster, and prints the cause of the failure and the paths of the logs.
-async fn failed(cluster: &mut Cluster, cause: &str) -> ExitCode {
-    let exits = cluster.obituaries();
+async fn report_failure(cluster: &mut Cluster, cause: &str) -> ExitCode {
+    let exits = cluster.describe_exits();
     cluster.stop().await;
-    eprint!("stela: demo: {cause}\n{exits}{}", cluster.where_the_logs_are());
+    eprint!("stela: demo: {cause}\n{exits}{}", cluster.log_paths_message());
     ExitCode::FAILURE
 }

@@ -4,15 +4,15 @@ use std::collections::BTreeSet;
 use std::io;
 use std::time::Duration;
 
-use super::check::Finding;
-use crate::local::screen::{Screen, count, seconds, things};
+use super::check::ReadBackResult;
+use crate::local::screen::{Screen, count, pluralize, seconds};
 
 /// The result of a demo run.
 pub(super) struct Outcome {
     /// Acknowledged rows.
     pub(super) acked: u64,
     /// Rows with an unknown outcome.
-    pub(super) open: u64,
+    pub(super) indeterminate: u64,
     /// How long the writers ran.
     pub(super) load_time: Duration,
     /// The longest pause between acknowledged rows in a partition that the killed tablet led.
@@ -20,31 +20,31 @@ pub(super) struct Outcome {
     /// The number of partitions that the killed tablet led.
     pub(super) led: usize,
     /// The time from the tablet's restart until all replicas had recovered.
-    pub(super) whole: Duration,
+    pub(super) recovery_time: Duration,
     /// The combined result of reading back from the leaders and from each replica.
-    pub(super) finding: Finding,
+    pub(super) finding: ReadBackResult,
     /// The log lines in which a server reports a panic.
     pub(super) panics: Vec<String>,
 }
 
 impl Outcome {
     /// Returns whether rows were written, none was lost or unexpected, and no server panicked.
-    pub(super) fn good(&self) -> bool {
+    pub(super) fn is_success(&self) -> bool {
         self.acked > 0
             && self.finding.lost.is_empty()
-            && self.finding.foreign.is_empty()
+            && self.finding.unexpected.is_empty()
             && self.panics.is_empty()
     }
 
     /// Prints the summary.
-    pub(super) fn conclude(&self, screen: &mut Screen) -> io::Result<()> {
+    pub(super) fn print_summary(&self, screen: &mut Screen) -> io::Result<()> {
         screen.title("Result")?;
         let rate = self.acked as f64 / self.load_time.as_secs_f64().max(0.001);
-        let open = match self.open {
+        let open = match self.indeterminate {
             0 => String::new(),
             n => format!(
                 "; of {} it is not known, and each was found whole or not at all",
-                things(n, "row", "rows")
+                pluralize(n, "row", "rows")
             ),
         };
         screen.lines(&format!(
@@ -55,13 +55,13 @@ impl Outcome {
             count(self.acked),
             self.load_time.as_secs_f64(),
             seconds(self.gap),
-            things(self.led as u64, "partition", "partitions"),
-            seconds(self.whole),
-            things(self.finding.rows, "row", "rows"),
+            pluralize(self.led as u64, "partition", "partitions"),
+            seconds(self.recovery_time),
+            pluralize(self.finding.rows, "row", "rows"),
         ))?;
         for (what, lines) in [
             ("LOST", &self.finding.lost),
-            ("WRONG", &self.finding.foreign),
+            ("WRONG", &self.finding.unexpected),
             ("PANIC", &self.panics),
         ] {
             for line in lines.iter().take(10) {
@@ -86,41 +86,46 @@ impl Outcome {
 mod tests {
     use super::*;
 
-    fn outcome(finding: Finding) -> Outcome {
+    fn outcome(finding: ReadBackResult) -> Outcome {
         let (time, panics) = (Duration::from_secs(1), Vec::new());
         Outcome {
             acked: 5,
-            open: 0,
+            indeterminate: 0,
             load_time: time,
             gap: time,
             led: 2,
-            whole: time,
+            recovery_time: time,
             finding,
             panics,
         }
     }
 
     #[test]
-    fn only_a_run_that_lost_nothing_is_good() {
-        assert!(outcome(Finding::default()).good());
-        let nothing_written = Outcome { acked: 0, ..outcome(Finding::default()) };
-        assert!(!nothing_written.good());
-        let panicked =
-            Outcome { panics: vec!["tablet 1: panicked at".into()], ..outcome(Finding::default()) };
-        assert!(!panicked.good());
+    fn only_a_run_without_losses_succeeds() {
+        assert!(outcome(ReadBackResult::default()).is_success());
+        let nothing_written = Outcome { acked: 0, ..outcome(ReadBackResult::default()) };
+        assert!(!nothing_written.is_success());
+        let panicked = Outcome {
+            panics: vec!["tablet 1: panicked at".into()],
+            ..outcome(ReadBackResult::default())
+        };
+        assert!(!panicked.is_success());
         assert!(
-            !outcome(Finding { foreign: vec!["m at 1: there twice".into()], ..Finding::default() })
-                .good()
+            !outcome(ReadBackResult {
+                unexpected: vec!["m at 1: there twice".into()],
+                ..ReadBackResult::default()
+            })
+            .is_success()
         );
     }
 
     #[test]
-    fn a_row_that_several_places_lack_is_one_row() {
+    fn row_missing_on_several_replicas_counts_once() {
         let lost = ["m at 1: not at the leader", "m at 1: not at a:1", "m at 2: not at a:1"]
             .map(Into::into)
             .to_vec();
-        let outcome = outcome(Finding { lost, ..Finding::default() });
+        let outcome = outcome(ReadBackResult { lost, ..ReadBackResult::default() });
         assert_eq!(outcome.lost(), 2);
-        assert!(!outcome.good());
+        assert!(!outcome.is_success());
     }
 }

@@ -8,28 +8,28 @@ use anyhow::{Context, Result, ensure};
 use stela_client::{Client, TableHandle};
 use stela_types::schema::{Column, ColumnType, Index, Table};
 
-use super::check::{self, Finding, Place};
+use super::check::{self, ReadBackResult, ReadSource};
 use super::commands::ns_client;
-use super::load::{Load, PER_PARTITION};
-use super::metrics::{self, PER_SECOND};
+use super::load::{Load, WRITERS_PER_PARTITION};
+use super::metrics::{self, SAMPLES_PER_SECOND};
 use super::outcome::Outcome;
 use super::{DB, TABLE};
 use crate::local::cluster::Cluster;
-use crate::local::screen::{self, Screen, count, seconds, table, things};
+use crate::local::screen::{self, Screen, count, pluralize, seconds, table};
 use crate::local::server::Role;
-use crate::local::whole::{self, Goal};
+use crate::local::whole::{self, ReplicationGoal};
 use stela_files::import::time;
 
 const PARTITIONS: u32 = 4;
 const REPLICAS: u32 = 3;
 /// How long the load runs before the kill, and how long after it until the rows are read back.
-const BEFORE: Duration = Duration::from_secs(4);
-const AFTER: Duration = Duration::from_secs(2);
+const LOAD_BEFORE_KILL: Duration = Duration::from_secs(4);
+const LOAD_AFTER_KILL: Duration = Duration::from_secs(2);
 /// The time limits for writes to resume, and for all replicas to recover.
-const TAKE_OVER: Duration = Duration::from_secs(20);
-const HEAL: Duration = Duration::from_secs(25);
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(20);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(25);
 /// The metrics to display, if the machine has them.
-const SHOWN: [&str; 8] = [
+const DISPLAYED_METRICS: [&str; 8] = [
     "cpu.all.user_seconds",
     "memory.MemAvailable_bytes",
     "load.1m",
@@ -41,46 +41,52 @@ const SHOWN: [&str; 8] = [
 ];
 
 /// Runs the demo with a cluster that has not been started yet.
-pub(super) async fn tell(screen: &mut Screen, cluster: &mut Cluster) -> Result<Outcome> {
-    let (client, table) = begin(screen, cluster).await?;
+pub(super) async fn run_steps(screen: &mut Screen, cluster: &mut Cluster) -> Result<Outcome> {
+    let (client, table) = start_cluster(screen, cluster).await?;
     let samples = metrics::sample(cluster.processes())?;
     let mut load = Load::start(&client, &table, &samples);
-    fill(screen, cluster, &client, &table, &load).await?;
-    let (victim, led) = victim(&client, &load).await?;
+    write_metrics(screen, cluster, &client, &table, &load).await?;
+    let (victim, led) = pick_victim(&client, &load).await?;
     let at = cluster
         .find(&victim)
         .with_context(|| format!("{victim} leads, but is not one of the demo's tablets"))?;
     let gap = kill(screen, cluster, &client, &load, at, &led).await?;
     check_leaders(screen, &client, &table, &load).await?;
-    let (recovery_time, load_time) = come_back(screen, cluster, &client, &mut load, at).await?;
+    let (recovery_time, load_time) =
+        restart_tablet(screen, cluster, &client, &mut load, at).await?;
     let ledger = load.ledger.lock().clone();
-    let mut finding = Finding::default();
+    let mut finding = ReadBackResult::default();
     let tablets = cluster.endpoints(Role::Tablet);
-    for source in std::iter::once(Place::Leaders).chain(tablets.iter().map(|e| Place::Replica(e))) {
+    for source in
+        std::iter::once(ReadSource::Leaders).chain(tablets.iter().map(|e| ReadSource::Replica(e)))
+    {
         screen.live("reading every row back, from the leaders and from each replica")?;
         finding.add(check::read_back(&client, &table, &ledger, source).await?);
     }
     screen.step(&format!(
         "read back {} from the leaders and from each of {} replicas: {} lost",
-        things(ledger.acked, "row", "rows"),
+        pluralize(ledger.acked, "row", "rows"),
         tablets.len(),
         finding.lost.len()
     ))?;
-    let (acked, open, panics) = (ledger.acked, ledger.open, cluster.panics());
+    let (acked, open, panics) = (ledger.acked, ledger.indeterminate, cluster.panics());
     Ok(Outcome {
         acked,
-        open,
+        indeterminate: open,
         load_time,
         gap,
         led: led.len(),
-        whole: recovery_time,
+        recovery_time,
         finding,
         panics,
     })
 }
 
 /// Starts six processes and creates a table.
-async fn begin(screen: &mut Screen, cluster: &mut Cluster) -> Result<(Client, Arc<TableHandle>)> {
+async fn start_cluster(
+    screen: &mut Screen,
+    cluster: &mut Cluster,
+) -> Result<(Client, Arc<TableHandle>)> {
     screen.title("Three nameservers and three tablets, each a process of its own; no ZooKeeper")?;
     screen.step(&format!("data and logs in {}", cluster.home().path().display()))?;
     screen.live("starting the nameservers")?;
@@ -97,8 +103,14 @@ async fn begin(screen: &mut Screen, cluster: &mut Cluster) -> Result<(Client, Ar
     client.admin().create_db(DB).await?;
     client.admin().create(&definition()).await?;
     let table = client.table(DB, TABLE).await?;
-    whole::wait(&client, (DB, TABLE), Goal::Whole, HEAL, |missing| Ok(screen.live(missing)?))
-        .await?;
+    whole::wait(
+        &client,
+        (DB, TABLE),
+        ReplicationGoal::FullyReplicated,
+        RECOVERY_TIMEOUT,
+        |missing| Ok(screen.live(missing)?),
+    )
+    .await?;
     screen.step(&format!(
         "table {DB}.{TABLE}: metric string (key), ts timestamp (time), value double; {PARTITIONS} partitions, {REPLICAS} replicas of each"
     ))?;
@@ -121,22 +133,22 @@ fn definition() -> Table {
 }
 
 /// Writes real metrics and shows the rate of acknowledged rows.
-async fn fill(
+async fn write_metrics(
     screen: &mut Screen,
     cluster: &Cluster,
     client: &Client,
     table: &TableHandle,
     load: &Load,
 ) -> Result<()> {
-    let writers = PARTITIONS * PER_PARTITION;
+    let writers = PARTITIONS * WRITERS_PER_PARTITION;
     screen.title("This machine's own metrics, read live from /proc")?;
-    load.run_for(BEFORE, screen).await?;
+    load.run_for(LOAD_BEFORE_KILL, screen).await?;
     let (acked, series, families) = {
         let ledger = load.ledger.lock();
         (ledger.acked, ledger.series.len() as u64, ledger.families())
     };
-    ensure!(acked > 0, "no row was acknowledged: {:?}", load.ledger.lock().troubles);
-    let rate = acked as f64 / load.began.elapsed().as_secs_f64();
+    ensure!(acked > 0, "no row was acknowledged: {:?}", load.ledger.lock().errors);
+    let rate = acked as f64 / load.started.elapsed().as_secs_f64();
     screen.step(&format!(
         "{writers} writers, each row acknowledged by all replicas in sync, synced to disk: {} rows, {rate:.0}/s",
         count(acked)
@@ -144,13 +156,13 @@ async fn fill(
     let families: Vec<String> =
         families.into_iter().map(|(family, n)| format!("{family} {n}")).collect();
     screen.detail(&format!(
-        "{} metrics, sampled {PER_SECOND} times a second: {}",
+        "{} metrics, sampled {SAMPLES_PER_SECOND} times a second: {}",
         count(series),
         families.join(", ")
     ))?;
     screen.detail("the newest of some, read back from their leaders:")?;
     let mut rows = Vec::new();
-    for metric in SHOWN {
+    for metric in DISPLAYED_METRICS {
         if let Some(point) = check::newest(client, table, metric).await? {
             rows.push(vec![
                 metric.to_owned(),
@@ -164,7 +176,7 @@ async fn fill(
 }
 
 /// Picks the tablet that leads the most partitions. Ties go to the tablet whose partitions received the most rows.
-async fn victim(client: &Client, load: &Load) -> Result<(String, BTreeSet<u32>)> {
+async fn pick_victim(client: &Client, load: &Load) -> Result<(String, BTreeSet<u32>)> {
     let led = whole::leaders(&whole::partitions(client, DB, TABLE).await?);
     let ledger = load.ledger.lock();
     let rows = |pids: &BTreeSet<u32>| -> u64 {
@@ -189,7 +201,7 @@ async fn kill(
     led: &BTreeSet<u32>,
 ) -> Result<Duration> {
     screen.title("kill -9 of the tablet that leads most, while the writers go on")?;
-    load.ledger.lock().measure();
+    load.ledger.lock().reset_pauses();
     let (name, endpoint) = (cluster.servers[at].name(), cluster.servers[at].endpoint.clone());
     let killed = Instant::now();
     let pid = cluster.kill(at).with_context(|| format!("{name} has ended before it was killed"))?;
@@ -200,15 +212,19 @@ async fn kill(
     let has_failed_over = |load: &Load| {
         let ledger = load.ledger.lock();
         ledger.partitions.iter().zip(0u32..).all(|(acks, pid)| {
-            if led.contains(&pid) { acks.turn_since(killed).is_some() } else { acks.since(killed) }
+            if led.contains(&pid) {
+                acks.leader_change_since(killed).is_some()
+            } else {
+                acks.has_ack_since(killed)
+            }
         })
     };
     while !has_failed_over(load) {
         ensure!(
-            killed.elapsed() < TAKE_OVER,
+            killed.elapsed() < FAILOVER_TIMEOUT,
             "no writes in some partitions {} s after the kill: {:?}",
-            TAKE_OVER.as_secs(),
-            load.ledger.lock().troubles
+            FAILOVER_TIMEOUT.as_secs(),
+            load.ledger.lock().errors
         );
         screen
             .live(&format!("waiting for new leaders, {:.1} s", killed.elapsed().as_secs_f64()))?;
@@ -216,7 +232,7 @@ async fn kill(
     }
     // Partitions in which the tablet was a follower also pause, until the nameservers remove it from their in-sync
     // sets.
-    load.run_for(AFTER, screen).await?;
+    load.run_for(LOAD_AFTER_KILL, screen).await?;
     let leaders: BTreeMap<u32, String> =
         whole::leaders(&whole::partitions(client, DB, TABLE).await?)
             .into_iter()
@@ -224,7 +240,7 @@ async fn kill(
             .collect();
     let (mut gap, mut rows) = (Duration::ZERO, Vec::new());
     for (acks, pid) in load.ledger.lock().partitions.iter().zip(0u32..) {
-        let change = acks.turn_since(killed);
+        let change = acks.leader_change_since(killed);
         let pause = change.map_or(acks.longest_pause(), |change| change.gap());
         if led.contains(&pid) {
             gap = gap.max(pause);
@@ -257,7 +273,7 @@ async fn check_leaders(
 ) -> Result<()> {
     screen.live("reading back every acknowledged row")?;
     let ledger = load.ledger.lock().clone();
-    let finding = check::read_back(client, table, &ledger, Place::Leaders).await?;
+    let finding = check::read_back(client, table, &ledger, ReadSource::Leaders).await?;
     let lost = finding.lost.len();
     let detail =
         "each read back by key, time and value, from the leaders, with the tablet still down";
@@ -272,7 +288,7 @@ async fn check_leaders(
 }
 
 /// Restarts the tablet. Returns the time until all replicas had recovered, and how long the writers ran.
-async fn come_back(
+async fn restart_tablet(
     screen: &mut Screen,
     cluster: &mut Cluster,
     client: &Client,
@@ -288,16 +304,24 @@ async fn come_back(
         "started {name} again (process {pid}), ready after {}",
         seconds(restarted.elapsed())
     ))?;
-    whole::wait(client, (DB, TABLE), Goal::InSync, HEAL, |missing| Ok(screen.live(missing)?))
-        .await?;
+    whole::wait(client, (DB, TABLE), ReplicationGoal::InSync, RECOVERY_TIMEOUT, |missing| {
+        Ok(screen.live(missing)?)
+    })
+    .await?;
     screen.step(&format!(
         "in sync in every partition again, under load, {} after its start",
         seconds(restarted.elapsed())
     ))?;
     load.finish().await?;
-    let load_time = load.began.elapsed();
-    whole::wait(client, (DB, TABLE), Goal::Whole, HEAL, |missing| Ok(screen.live(missing)?))
-        .await?;
+    let load_time = load.started.elapsed();
+    whole::wait(
+        client,
+        (DB, TABLE),
+        ReplicationGoal::FullyReplicated,
+        RECOVERY_TIMEOUT,
+        |missing| Ok(screen.live(missing)?),
+    )
+    .await?;
     let recovery_time = restarted.elapsed();
     screen.step("whole: every replica alive, in sync, and at its leader's commit offset; nobody gave a command")?;
     Ok((recovery_time, load_time))

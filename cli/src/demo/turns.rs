@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 /// A change from one epoch to a later one, as a writer sees it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Turn {
+pub(super) struct LeaderChange {
     /// The old epoch.
     pub(super) from: u64,
     /// The new epoch.
@@ -18,7 +18,7 @@ pub(super) struct Turn {
     pub(super) first: Instant,
 }
 
-impl Turn {
+impl LeaderChange {
     pub(super) fn gap(&self) -> Duration {
         self.first.saturating_duration_since(self.last)
     }
@@ -33,12 +33,12 @@ pub(super) struct Acks {
     pub(super) epoch: u64,
     last: Option<Instant>,
     pause: Duration,
-    turns: Vec<Turn>,
+    leader_changes: Vec<LeaderChange>,
 }
 
 impl Acks {
     /// Records an acknowledgement from `epoch`.
-    pub(super) fn note(&mut self, epoch: u64, at: Instant) {
+    pub(super) fn record_ack(&mut self, epoch: u64, at: Instant) {
         self.rows += 1;
         let Some(last) = self.last else {
             (self.epoch, self.last) = (epoch, Some(at));
@@ -46,29 +46,29 @@ impl Acks {
         };
         self.pause = self.pause.max(at.saturating_duration_since(last));
         if epoch > self.epoch {
-            self.turns.push(Turn { from: self.epoch, to: epoch, last, first: at });
+            self.leader_changes.push(LeaderChange { from: self.epoch, to: epoch, last, first: at });
             self.epoch = epoch;
         }
         self.last = Some(at.max(last));
     }
 
     /// Starts measuring pauses.
-    pub(super) fn measure(&mut self) {
+    pub(super) fn reset_pause(&mut self) {
         self.pause = Duration::ZERO;
     }
 
-    /// The longest time between two acknowledgements of which the second arrived after [`measure`](Self::measure).
+    /// The longest time between two acknowledgements of which the second arrived after [`reset_pause`](Self::reset_pause).
     pub(super) fn longest_pause(&self) -> Duration {
         self.pause
     }
 
     /// Returns the first leader change that completed after `time`.
-    pub(super) fn turn_since(&self, time: Instant) -> Option<Turn> {
-        self.turns.iter().copied().find(|turn| turn.first > time)
+    pub(super) fn leader_change_since(&self, time: Instant) -> Option<LeaderChange> {
+        self.leader_changes.iter().copied().find(|turn| turn.first > time)
     }
 
     /// Returns whether an acknowledgement arrived after `time`.
-    pub(super) fn since(&self, time: Instant) -> bool {
+    pub(super) fn has_ack_since(&self, time: Instant) -> bool {
         self.last.is_some_and(|last| last > time)
     }
 }
@@ -82,52 +82,55 @@ mod tests {
     }
 
     #[test]
-    fn the_gap_is_from_the_last_of_the_old_epoch_to_the_first_of_the_new_one() {
+    fn gap_spans_last_old_ack_to_first_new_ack() {
         let (mut acks, t) = (Acks::default(), Instant::now());
         for ms in [0, 1, 2, 10] {
-            acks.note(3, at(t, ms));
+            acks.record_ack(3, at(t, ms));
         }
         let killed = at(t, 9);
         // Acknowledgements that were in flight when the leader died still count for the old epoch.
-        assert_eq!(acks.turn_since(killed), None);
-        assert!(acks.since(killed));
-        acks.note(4, at(t, 410));
-        acks.note(4, at(t, 411));
-        let turn = acks.turn_since(killed).unwrap();
+        assert_eq!(acks.leader_change_since(killed), None);
+        assert!(acks.has_ack_since(killed));
+        acks.record_ack(4, at(t, 410));
+        acks.record_ack(4, at(t, 411));
+        let turn = acks.leader_change_since(killed).unwrap();
         assert_eq!((turn.from, turn.to, turn.gap()), (3, 4, Duration::from_millis(400)));
         assert_eq!((acks.rows, acks.epoch), (6, 4));
     }
 
     #[test]
-    fn turns_before_the_moment_do_not_count() {
+    fn earlier_leader_changes_are_ignored() {
         let (mut acks, t) = (Acks::default(), Instant::now());
-        acks.note(1, at(t, 0));
-        acks.note(2, at(t, 5));
-        assert_eq!(acks.turn_since(at(t, 6)), None);
-        acks.note(5, at(t, 20));
-        assert_eq!(acks.turn_since(at(t, 6)).map(|turn| (turn.from, turn.to)), Some((2, 5)));
+        acks.record_ack(1, at(t, 0));
+        acks.record_ack(2, at(t, 5));
+        assert_eq!(acks.leader_change_since(at(t, 6)), None);
+        acks.record_ack(5, at(t, 20));
+        assert_eq!(
+            acks.leader_change_since(at(t, 6)).map(|turn| (turn.from, turn.to)),
+            Some((2, 5))
+        );
     }
 
     #[test]
-    fn pauses_are_measured_across_the_moment() {
+    fn pause_is_measured_across_a_reset() {
         let (mut acks, t) = (Acks::default(), Instant::now());
-        acks.note(1, at(t, 0));
-        acks.note(1, at(t, 500));
-        acks.measure();
+        acks.record_ack(1, at(t, 0));
+        acks.record_ack(1, at(t, 500));
+        acks.reset_pause();
         assert_eq!(acks.longest_pause(), Duration::ZERO);
-        acks.note(1, at(t, 530));
-        acks.note(1, at(t, 531));
+        acks.record_ack(1, at(t, 530));
+        acks.record_ack(1, at(t, 531));
         assert_eq!(acks.longest_pause(), Duration::from_millis(30));
     }
 
     #[test]
-    fn a_late_answer_of_an_older_epoch_is_no_turn_and_takes_no_time_back() {
+    fn late_ack_from_older_epoch_is_not_a_leader_change() {
         let (mut acks, t) = (Acks::default(), Instant::now());
-        acks.note(1, at(t, 0));
-        acks.note(2, at(t, 100));
-        acks.note(1, at(t, 99));
-        acks.note(2, at(t, 101));
-        assert_eq!(acks.turns.len(), 1);
+        acks.record_ack(1, at(t, 0));
+        acks.record_ack(2, at(t, 100));
+        acks.record_ack(1, at(t, 99));
+        acks.record_ack(2, at(t, 101));
+        assert_eq!(acks.leader_changes.len(), 1);
         assert_eq!(acks.epoch, 2);
         assert_eq!(acks.longest_pause(), Duration::from_millis(100));
     }

@@ -4,7 +4,7 @@
 use super::table::Kind;
 
 /// Booleans, which may be given without a value.
-const TRUTHS: &[&str] = &[
+const BOOLEAN_FLAGS: &[&str] = &[
     "auto_failover",
     "use_name",
     "enable_distsql",
@@ -22,7 +22,7 @@ const TRUTHS: &[&str] = &[
 ];
 
 /// Flags with any value.
-const TEXTS: &[&str] = &[
+const STRING_FLAGS: &[&str] = &[
     "host",
     "port",
     "data_dir",
@@ -141,11 +141,11 @@ const TEXTS: &[&str] = &[
 pub(super) fn find(name: &str) -> Option<(&'static str, Kind)> {
     let among =
         |names: &[&'static str], kind| names.iter().find(|n| **n == name).map(|n| (*n, kind));
-    among(TRUTHS, Kind::Truth).or_else(|| among(TEXTS, Kind::Text))
+    among(BOOLEAN_FLAGS, Kind::Truth).or_else(|| among(STRING_FLAGS, Kind::Text))
 }
 
 /// Returns the names of all OpenMLDB-only flags.
 #[cfg(test)]
 pub(super) fn names() -> impl Iterator<Item = &'static str> {
-    TRUTHS.iter().chain(TEXTS).copied()
+    BOOLEAN_FLAGS.iter().chain(STRING_FLAGS).copied()
 }

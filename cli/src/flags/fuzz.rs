@@ -25,7 +25,7 @@ pub fn flags(text: &str, dir: &Path) {
         flags.given.iter().map(|(name, value)| format!("--{name}={value}\n")).collect::<String>()
     };
     let parsed = read(text);
-    let _ = (parsed.flags.cluster().is_ok(), parsed.flags.foreign());
+    let _ = (parsed.flags.cluster().is_ok(), parsed.flags.openmldb_only());
     if parsed.error.is_none() {
         let text = written(&parsed.flags);
         let again = read(&text);

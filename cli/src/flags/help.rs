@@ -1,15 +1,15 @@
 //! The help, generated from the tables of flags and commands.
 
 use super::table::{FLAGS, Kind, Role};
-use crate::invocation::{COMMANDS, Command, Start};
+use crate::invocation::{COMMANDS, Command, CommandKind};
 
 /// Returns the text of `stela --help`.
 pub(crate) fn overview() -> String {
     let line = |command: &Command| match command.start {
-        Start::Role(role) => {
+        CommandKind::Role(role) => {
             format!("  {:12} {:37} (--role={})\n", command.name, command.about, role.word())
         }
-        Start::Own(..) => format!("  {:12} {}\n", command.name, command.about),
+        CommandKind::Clap(..) => format!("  {:12} {}\n", command.name, command.about),
     };
     let commands: String = COMMANDS.iter().map(line).collect();
     format!(

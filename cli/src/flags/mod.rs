@@ -47,8 +47,8 @@ impl Flags {
     }
 
     /// Returns the value of a flag as a boolean.
-    pub(crate) fn truth(&self, name: &str) -> bool {
-        table::truth(self.text(name)).unwrap_or(false)
+    pub(crate) fn boolean(&self, name: &str) -> bool {
+        table::parse_bool(self.text(name)).unwrap_or(false)
     }
 
     /// Returns the value of a flag as a list. Items are separated by commas and trimmed.
@@ -62,7 +62,7 @@ impl Flags {
     }
 
     /// Returns the names of the given flags that only OpenMLDB uses.
-    pub(crate) fn foreign(&self) -> Vec<&'static str> {
+    pub(crate) fn openmldb_only(&self) -> Vec<&'static str> {
         self.given.keys().filter(|name| foreign::find(name).is_some()).copied().collect()
     }
 

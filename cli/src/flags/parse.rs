@@ -11,9 +11,9 @@ use super::Flags;
 use super::table::{FLAGS, Kind, RENAMED_FLAGS};
 
 /// The maximum nesting depth of flag files.
-const DEEPEST: usize = 8;
+const MAX_FLAGFILE_DEPTH: usize = 8;
 /// The maximum total number of flag files, since each may include several others.
-const FILES: usize = 100;
+const MAX_FLAGFILES: usize = 100;
 
 /// An invalid flag, with the cause and the remedy in one line.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -45,13 +45,13 @@ pub(crate) fn parse(args: &[String], environment: impl Fn(&str) -> Option<String
             let variable = format!("STELA_{}", name.to_ascii_uppercase());
             if let Some(value) = environment(&variable).filter(|v| !v.is_empty()) {
                 let set = parser.flags.set(flag.name, flag.kind, &value);
-                parser.note(
+                parser.record_error(
                     set.map_err(|e| FlagError(format!("environment variable {variable}: {e}"))),
                 );
             }
         }
     }
-    parser.words(args, 0);
+    parser.parse_args(args, 0);
     Parsed { flags: parser.flags, error: parser.error }
 }
 
@@ -63,28 +63,30 @@ struct Parser {
 }
 
 impl Parser {
-    fn note(&mut self, result: Result<(), FlagError>) {
+    fn record_error(&mut self, result: Result<(), FlagError>) {
         if let Err(error) = result {
             self.error.get_or_insert(error);
         }
     }
 
-    fn words(&mut self, words: &[String], depth: usize) {
+    fn parse_args(&mut self, words: &[String], depth: usize) {
         let mut words = words.iter();
         while let Some(word) = words.next() {
             let result = match word.strip_prefix("--").or_else(|| word.strip_prefix('-')) {
                 Some("") if word == "--" && words.as_slice().is_empty() => Ok(()),
-                Some(flag) if !flag.is_empty() => self.one(flag, || words.next().cloned(), depth),
+                Some(flag) if !flag.is_empty() => {
+                    self.parse_flag(flag, || words.next().cloned(), depth)
+                }
                 _ => Err(FlagError(format!(
                     "unexpected argument '{word}': flags are written --name=value"
                 ))),
             };
-            self.note(result);
+            self.record_error(result);
         }
     }
 
     /// Parses one flag without its dashes. `next` returns the next argument.
-    fn one(
+    fn parse_flag(
         &mut self,
         text: &str,
         next: impl FnOnce() -> Option<String>,
@@ -116,21 +118,21 @@ impl Parser {
             return value
                 .split(',')
                 .filter(|p| !p.is_empty())
-                .try_for_each(|path| self.file(path, depth + 1));
+                .try_for_each(|path| self.parse_file(path, depth + 1));
         }
         self.flags.set(name, kind, &value)
     }
 
-    fn file(&mut self, path: &str, depth: usize) -> Result<(), FlagError> {
-        if depth > DEEPEST {
+    fn parse_file(&mut self, path: &str, depth: usize) -> Result<(), FlagError> {
+        if depth > MAX_FLAGFILE_DEPTH {
             return Err(FlagError(format!(
                 "--flagfile={path}: flag files include each other in a cycle"
             )));
         }
         self.files += 1;
-        if self.files > FILES {
+        if self.files > MAX_FLAGFILES {
             return Err(FlagError(format!(
-                "--flagfile={path}: more than {FILES} files are included"
+                "--flagfile={path}: more than {MAX_FLAGFILES} files are included"
             )));
         }
         let text = fs::read_to_string(Path::new(path)).map_err(|e| {
@@ -153,7 +155,7 @@ impl Parser {
                         _ => (flag, None),
                     };
                     let unused = std::cell::Cell::new(rest);
-                    let result = self.one(flag, || unused.take(), depth);
+                    let result = self.parse_flag(flag, || unused.take(), depth);
                     match (result, unused.take()) {
                         (Ok(()), Some(rest)) => {
                             Err(FlagError(format!("unexpected '{rest}'; write --name=value")))
@@ -165,7 +167,9 @@ impl Parser {
                     "'{line}' is not a flag; write --name=value, or # before a comment"
                 ))),
             };
-            self.note(result.map_err(|e| FlagError(format!("{path}, line {}: {e}", at + 1))));
+            self.record_error(
+                result.map_err(|e| FlagError(format!("{path}, line {}: {e}", at + 1))),
+            );
         }
         Ok(())
     }

@@ -67,7 +67,7 @@ pub(crate) enum Kind {
 }
 
 /// Parses a boolean.
-pub(super) fn truth(text: &str) -> Option<bool> {
+pub(super) fn parse_bool(text: &str) -> Option<bool> {
     match text.to_ascii_lowercase().as_str() {
         "true" | "t" | "yes" | "y" | "1" => Some(true),
         "false" | "f" | "no" | "n" | "0" => Some(false),
@@ -87,7 +87,7 @@ impl Kind {
             Self::Text => Ok(()),
             Self::Number if value.parse::<u64>().is_ok() => Ok(()),
             Self::Number => invalid("a non-negative integer"),
-            Self::Truth if truth(value).is_some() => Ok(()),
+            Self::Truth if parse_bool(value).is_some() => Ok(()),
             Self::Truth => invalid("true or false"),
             Self::Word(words) if words.contains(&value) => Ok(()),
             Self::Word(words) => invalid(&format!("one of {}", words.join(", "))),
@@ -114,9 +114,9 @@ const ALL: &[Role] = &Role::ALL;
 const SERVERS: &[Role] = &[Role::Nameserver, Role::Tablet];
 const CLIENTS: &[Role] = &[Role::NsClient, Role::Client, Role::SqlClient];
 /// The clients that discover the leading nameserver.
-const SEEKERS: &[Role] = &[Role::NsClient, Role::SqlClient];
+const CLUSTER_CLIENTS: &[Role] = &[Role::NsClient, Role::SqlClient];
 /// The roles that take a list of nameservers.
-const MEMBERS: &[Role] = &[Role::Nameserver, Role::Tablet, Role::NsClient, Role::SqlClient];
+const CLUSTER_ROLES: &[Role] = &[Role::Nameserver, Role::Tablet, Role::NsClient, Role::SqlClient];
 const NS_CLIENT: &[Role] = &[Role::NsClient];
 
 const fn flag(
@@ -171,24 +171,24 @@ pub(crate) const FLAGS: &[Flag] = &[
         "nameservers",
         Kind::Text,
         "",
-        MEMBERS,
+        CLUSTER_ROLES,
         "all nameservers of the cluster, as ip:port,ip:port,ip:port",
     ),
     flag(
         "zk_cluster",
         Kind::Text,
         "",
-        SEEKERS,
+        CLUSTER_CLIENTS,
         "OpenMLDB's name for --nameservers; servers ignore it",
     ),
     flag(
         "cluster",
         Kind::Text,
         "",
-        MEMBERS,
+        CLUSTER_ROLES,
         "the name of the cluster (default for servers: openmldb; for clients: the cluster that answers)",
     ),
-    flag("zk_root_path", Kind::Text, "", MEMBERS, "/x is the same as --cluster=x"),
+    flag("zk_root_path", Kind::Text, "", CLUSTER_ROLES, "/x is the same as --cluster=x"),
     flag(
         "db_root_path",
         Kind::Text,
@@ -467,7 +467,7 @@ pub(crate) const FLAGS: &[Flag] = &[
         "zk_session_timeout",
         Kind::Number,
         "2000",
-        SEEKERS,
+        CLUSTER_CLIENTS,
         "ms to wait for a leading nameserver at the start",
     ),
     flag(

@@ -17,7 +17,7 @@ fn error(args: &[&str]) -> String {
 }
 
 #[test]
-fn names_are_unique_and_defaults_are_values() {
+fn names_are_unique_and_defaults_are_valid() {
     for (at, flag) in FLAGS.iter().enumerate() {
         assert!(FLAGS[..at].iter().all(|f| f.name != flag.name), "{} is there twice", flag.name);
         assert!(foreign::find(flag.name).is_none(), "{}", flag.name);
@@ -27,7 +27,7 @@ fn names_are_unique_and_defaults_are_values() {
 }
 
 #[test]
-fn every_spelling() {
+fn accepts_every_flag_syntax() {
     for args in
         [&["--endpoint=a:1"][..], &["--endpoint", "a:1"], &["-endpoint=a:1"], &["-endpoint", "a:1"]]
     {
@@ -43,12 +43,12 @@ fn every_spelling() {
         (&["--interactive=no", "--bootstrap=t"], true),
         (&[], false),
     ] {
-        assert_eq!(flags(args).truth("bootstrap"), want, "{args:?}");
+        assert_eq!(flags(args).boolean("bootstrap"), want, "{args:?}");
     }
     assert_eq!(flags(&["--cmd=a=b c"]).text("cmd"), "a=b c");
     assert_eq!(flags(&["--cmd", "-x"]).text("cmd"), "-x");
     assert_eq!(flags(&["--database="]).text("database"), "");
-    assert!(flags(&["--strict-exit"]).truth("strict_exit"));
+    assert!(flags(&["--strict-exit"]).boolean("strict_exit"));
     assert_eq!(
         flags(&["--request_timeout_ms=5", "--request_timeout_ms=6"]).number("request_timeout_ms"),
         6
@@ -58,7 +58,7 @@ fn every_spelling() {
 }
 
 #[test]
-fn what_is_wrong_is_named() {
+fn errors_name_the_invalid_flag() {
     assert_eq!(error(&["--bogus=1"]), "unknown flag --bogus; --help lists the flags");
     assert_eq!(error(&["--endpiont=a:1"]), "unknown flag --endpiont; did you mean --endpoint?");
     assert_eq!(error(&["--nobogus"]), "unknown flag --nobogus; --help lists the flags");
@@ -81,14 +81,14 @@ fn what_is_wrong_is_named() {
 }
 
 #[test]
-fn the_rest_is_read_after_an_error_and_the_first_is_told() {
+fn parsing_continues_and_reports_the_first_error() {
     let parsed = parsed(&["--bogus", "--role=client", "--worse=1"]);
     assert_eq!(parsed.flags.text("role"), "client");
     assert!(parsed.error.unwrap().to_string().contains("--bogus"));
 }
 
 #[test]
-fn a_flag_file() {
+fn parses_flag_files() {
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name).display().to_string();
     let write = |name: &str, text: &str| {
@@ -108,8 +108,8 @@ fn a_flag_file() {
     assert_eq!(got.text("zk_root_path"), "/x y");
     assert_eq!(got.text("cmd"), "put t a b");
     assert_eq!(got.text("cluster"), "inner");
-    assert!(!got.truth("bootstrap"));
-    assert_eq!(got.foreign(), ["gc_pool_size"]);
+    assert!(!got.boolean("bootstrap"));
+    assert_eq!(got.openmldb_only(), ["gc_pool_size"]);
 
     write("bad", "--endpoint=a:1\n--bogus=1\n");
     let text = error(&[&format!("--flagfile={}", path("bad"))]);
@@ -141,7 +141,7 @@ fn the_environment_is_read_first() {
     };
     let got = parse(&["--layout=current".into()], environment).flags;
     assert_eq!(
-        (got.text("layout"), got.truth("strict_exit"), got.is_given("cluster")),
+        (got.text("layout"), got.boolean("strict_exit"), got.is_given("cluster")),
         ("current", true, false)
     );
     let wrong = parse(&[], |name| (name == "STELA_LAYOUT").then(|| "new".to_owned()));
@@ -155,7 +155,7 @@ fn the_environment_is_read_first() {
 }
 
 #[test]
-fn the_cluster_has_two_names() {
+fn cluster_name_comes_from_either_flag() {
     assert_eq!(flags(&[]).cluster(), Ok(None));
     assert_eq!(flags(&["--cluster=x"]).cluster(), Ok(Some("x")));
     assert_eq!(flags(&["--zk_root_path=/x"]).cluster(), Ok(Some("x")));

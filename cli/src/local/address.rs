@@ -5,12 +5,12 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 use anyhow::{Result, bail};
 
 /// The default ports of nameservers and tablets.
-pub(crate) const NAMESERVERS: [u16; 3] = [6527, 6528, 6529];
-pub(crate) const TABLETS: [u16; 3] = [9527, 9528, 9529];
+pub(crate) const NAMESERVER_PORTS: [u16; 3] = [6527, 6528, 6529];
+pub(crate) const TABLET_PORTS: [u16; 3] = [9527, 9528, 9529];
 
 /// Returns an address in 127.0.0.0/8 on which all these ports are free. With `prefer_localhost`, 127.0.0.1 is tried
 /// first, because users expect a cluster there.
-pub(crate) fn free(prefer_localhost: bool) -> Result<IpAddr> {
+pub(crate) fn find_free_address(prefer_localhost: bool) -> Result<IpAddr> {
     let localhost = IpAddr::V4(Ipv4Addr::LOCALHOST);
     if prefer_localhost && is_free(localhost).is_ok() {
         return Ok(localhost);
@@ -31,7 +31,7 @@ pub(crate) fn free(prefer_localhost: bool) -> Result<IpAddr> {
 }
 
 fn is_free(ip: IpAddr) -> std::io::Result<()> {
-    for port in NAMESERVERS.into_iter().chain(TABLETS) {
+    for port in NAMESERVER_PORTS.into_iter().chain(TABLET_PORTS) {
         TcpListener::bind(SocketAddr::new(ip, port))?;
     }
     Ok(())
@@ -42,10 +42,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_port_in_use_is_seen() {
-        let ip = free(false).unwrap();
-        let _taken = TcpListener::bind(SocketAddr::new(ip, TABLETS[2])).unwrap();
+    fn detects_port_in_use() {
+        let ip = find_free_address(false).unwrap();
+        let _taken = TcpListener::bind(SocketAddr::new(ip, TABLET_PORTS[2])).unwrap();
         assert!(is_free(ip).is_err());
-        assert!(free(true).is_ok());
+        assert!(find_free_address(true).is_ok());
     }
 }

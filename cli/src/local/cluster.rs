@@ -8,12 +8,12 @@ use stela_client::{Client, Options};
 use stela_common::fs;
 use tokio::sync::watch;
 
-use super::address::{self, NAMESERVERS, TABLETS};
-use super::home::Home;
+use super::address::{self, NAMESERVER_PORTS, TABLET_PORTS};
+use super::home::ClusterDir;
 use super::server::{Role, Server};
 
 /// The time after which a server that was asked to stop is killed.
-const STOP: Duration = Duration::from_secs(3);
+const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 /// The request timeout of the client: longer than any failover.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -31,7 +31,7 @@ pub(crate) type Processes = Vec<RunningProcess>;
 
 /// Three nameservers and three tablets.
 pub(crate) struct Cluster {
-    home: Home,
+    home: ClusterDir,
     program: PathBuf,
     bound: bool,
     /// The nameservers come first.
@@ -41,22 +41,22 @@ pub(crate) struct Cluster {
 
 impl Cluster {
     /// Chooses addresses and directories, without starting anything. With `keep`, the servers may outlive this process.
-    pub(crate) fn plan(home: Home, keep: bool) -> Result<Self> {
+    pub(crate) fn plan(home: ClusterDir, keep: bool) -> Result<Self> {
         let program = std::env::current_exe().context("cannot find this program's own file")?;
-        let ip = address::free(keep)?;
+        let ip = address::find_free_address(keep)?;
         let server =
             |role, at: usize, port| Server::new(role, at + 1, format!("{ip}:{port}"), home.path());
-        let nameservers = NAMESERVERS
+        let nameservers = NAMESERVER_PORTS
             .into_iter()
             .enumerate()
             .map(|(at, port)| server(Role::Nameserver, at, port));
         let tablets =
-            TABLETS.into_iter().enumerate().map(|(at, port)| server(Role::Tablet, at, port));
+            TABLET_PORTS.into_iter().enumerate().map(|(at, port)| server(Role::Tablet, at, port));
         let servers = nameservers.chain(tablets).collect();
         Ok(Self { home, program, bound: !keep, servers, processes: watch::Sender::new(Vec::new()) })
     }
 
-    pub(crate) fn home(&self) -> &Home {
+    pub(crate) fn home(&self) -> &ClusterDir {
         &self.home
     }
 
@@ -99,7 +99,7 @@ impl Cluster {
     pub(crate) fn launch(&mut self, at: usize) -> Result<()> {
         let nameservers = self.nameservers();
         self.servers[at].launch(&self.program, &nameservers, self.bound)?;
-        self.note_processes();
+        self.publish_processes();
         Ok(())
     }
 
@@ -119,7 +119,7 @@ impl Cluster {
     /// Kills a server with SIGKILL. Returns its process id.
     pub(crate) fn kill(&mut self, at: usize) -> Option<u32> {
         let pid = self.servers[at].kill();
-        self.note_processes();
+        self.publish_processes();
         pid
     }
 
@@ -133,8 +133,8 @@ impl Cluster {
     /// Stops all servers, with SIGTERM first.
     pub(crate) async fn stop(&mut self) {
         self.servers.iter().rev().for_each(Server::terminate);
-        let deadline = Instant::now() + STOP;
-        let runs = |s: &mut Server| s.pid().is_some() && s.ended().is_none();
+        let deadline = Instant::now() + STOP_TIMEOUT;
+        let runs = |s: &mut Server| s.pid().is_some() && s.exit_status().is_none();
         while Instant::now() < deadline && self.servers.iter_mut().any(runs) {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
@@ -154,10 +154,10 @@ impl Cluster {
     }
 
     /// Describes the servers that exited unexpectedly, with their last log lines. The result is empty if none did.
-    pub(crate) fn obituaries(&mut self) -> String {
+    pub(crate) fn describe_exits(&mut self) -> String {
         let mut text = String::new();
         for server in &mut self.servers {
-            if let Some(status) = server.ended() {
+            if let Some(status) = server.exit_status() {
                 text += &format!(
                     "{} exited with {status}; last output:\n{}",
                     server.name(),
@@ -174,13 +174,13 @@ impl Cluster {
     }
 
     /// Returns a message that lists the log files, for use after a failure.
-    pub(crate) fn where_the_logs_are(&self) -> String {
+    pub(crate) fn log_paths_message(&self) -> String {
         let logs = self.servers.iter().map(|s| &s.log).filter(|log| fs::exists(log));
         let logs: String = logs.map(|log| format!("  {}\n", log.display())).collect();
         format!("the servers' logs are kept, and their data beside them:\n{logs}")
     }
 
-    fn note_processes(&self) {
+    fn publish_processes(&self) {
         let running = |s: &Server| {
             Some(RunningProcess { name: format!("{}{}", s.role.word(), s.number), pid: s.pid()? })
         };

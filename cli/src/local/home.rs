@@ -10,12 +10,12 @@ use stela_common::fs::{self, Disk};
 
 /// The directory, and whether this process created it.
 #[derive(Debug)]
-pub(crate) struct Home {
+pub(crate) struct ClusterDir {
     path: PathBuf,
-    made: bool,
+    created: bool,
 }
 
-impl Home {
+impl ClusterDir {
     /// Creates a directory for a command, or uses the given one if it is empty.
     pub(crate) fn prepare(command: &str, given: Option<&Path>) -> Result<Self> {
         let name = || format!("stela-{command}-{:08x}", rand::random::<u32>());
@@ -35,7 +35,7 @@ impl Home {
             })?;
             ensure!(inside.is_empty(), "directory {} is not empty; {remedy}", path.display());
         }
-        Ok(Self { path, made: created })
+        Ok(Self { path, created })
     }
 
     pub(crate) fn path(&self) -> &Path {
@@ -43,15 +43,15 @@ impl Home {
     }
 
     /// Returns the shell command that removes the files.
-    pub(crate) fn removal(&self) -> String {
+    pub(crate) fn removal_command(&self) -> String {
         let path = quoted(&self.path.to_string_lossy());
-        if self.made { format!("rm -r {path}") } else { format!("rm -r {path}/*") }
+        if self.created { format!("rm -r {path}") } else { format!("rm -r {path}/*") }
     }
 
     /// Removes the files, and the directory if this process created it.
     pub(crate) fn remove(&self) -> Result<()> {
         let remove = || -> io::Result<()> {
-            if self.made {
+            if self.created {
                 return fs::remove_dir_all(&self.path);
             }
             for path in fs::read_dir(&self.path)? {
@@ -79,37 +79,37 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_there_is_never_touched_and_what_was_made_is_removed() {
+    fn removes_only_what_it_created() {
         let root = tempfile::tempdir().unwrap();
         let (new, old) = (root.path().join("a/b"), root.path().join("old"));
-        let home = Home::prepare("demo", Some(&new)).unwrap();
+        let home = ClusterDir::prepare("demo", Some(&new)).unwrap();
         fs::write(new.join("x.log"), b"x").unwrap();
         home.remove().unwrap();
         assert!(!fs::exists(&new));
 
         fs::create_dir_all(&Disk::real(), &old).unwrap();
-        let home = Home::prepare("demo", Some(&old)).unwrap();
+        let home = ClusterDir::prepare("demo", Some(&old)).unwrap();
         fs::write(old.join("x.log"), b"x").unwrap();
         fs::create_dir_all(&Disk::real(), old.join("tablet1/log")).unwrap();
-        let refused = Home::prepare("demo", Some(&old)).unwrap_err().to_string();
+        let refused = ClusterDir::prepare("demo", Some(&old)).unwrap_err().to_string();
         assert!(refused.contains("is not empty") && refused.contains("--dir"), "{refused}");
         home.remove().unwrap();
         assert!(fs::read_dir(&old).unwrap().is_empty());
     }
 
     #[test]
-    fn a_directory_that_cannot_be_made_is_named() {
+    fn error_names_the_unusable_directory() {
         let root = tempfile::tempdir().unwrap();
         let file = root.path().join("file");
         fs::write(&file, b"x").unwrap();
         for path in [file.join("x"), file.clone()] {
-            let refused = Home::prepare("demo", Some(&path)).unwrap_err().to_string();
+            let refused = ClusterDir::prepare("demo", Some(&path)).unwrap_err().to_string();
             assert!(refused.contains("file") && refused.contains("--dir"), "{refused}");
         }
     }
 
     #[test]
-    fn paths_with_blanks_and_quotes_are_one_word() {
+    fn paths_with_spaces_and_quotes_are_shell_quoted() {
         assert_eq!(quoted("/tmp/stela-demo-1"), "/tmp/stela-demo-1");
         assert_eq!(quoted("/tmp/my dir"), "'/tmp/my dir'");
         assert_eq!(quoted("it's"), r"'it'\''s'");

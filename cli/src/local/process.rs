@@ -67,7 +67,7 @@ impl Process {
     pub async fn ready(&mut self, limit: Duration) -> Result<()> {
         let deadline = Instant::now() + limit;
         while self.times_ready() <= self.ready_before {
-            if let Some(status) = self.ended() {
+            if let Some(status) = self.exit_status() {
                 bail!("exited with {status} before it was ready; last output:\n{}", self.tail());
             }
             if Instant::now() >= deadline {
@@ -85,7 +85,7 @@ impl Process {
     }
 
     /// Returns the exit status, if the process has exited on its own.
-    pub fn ended(&mut self) -> Option<ExitStatus> {
+    pub fn exit_status(&mut self) -> Option<ExitStatus> {
         self.child.as_mut()?.try_wait().ok().flatten()
     }
 

@@ -8,23 +8,23 @@ use std::io::{self, IsTerminal as _, Stdout, Write as _};
 use std::time::{Duration, Instant};
 
 /// The minimum interval between live lines if the output is not a terminal.
-const SPARSE: Duration = Duration::from_secs(5);
+const LIVE_LINE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Writes progress to standard output.
 pub(crate) struct Screen {
     out: Stdout,
-    began: Instant,
+    started: Instant,
     terminal: bool,
     /// Whether the cursor is in the live line.
     live: bool,
     /// The time of the last output.
-    said: Instant,
+    last_output: Instant,
     /// The current activity.
-    at: String,
+    activity: String,
     /// Whether a section has begun.
-    begun: bool,
+    has_sections: bool,
     /// Whether a blank line comes before the next output.
-    apart: bool,
+    needs_blank_line: bool,
 }
 
 impl Screen {
@@ -33,31 +33,31 @@ impl Screen {
         let terminal = out.is_terminal();
         Self {
             out,
-            began: now,
+            started: now,
             terminal,
             live: false,
-            said: now,
-            at: String::new(),
-            begun: false,
-            apart: false,
+            last_output: now,
+            activity: String::new(),
+            has_sections: false,
+            needs_blank_line: false,
         }
     }
 
     /// Returns the current activity: the last live line or step.
-    pub(crate) fn at(&self) -> &str {
-        &self.at
+    pub(crate) fn activity(&self) -> &str {
+        &self.activity
     }
 
     /// Begins a section.
     pub(crate) fn title(&mut self, text: &str) -> io::Result<()> {
-        self.apart |= std::mem::replace(&mut self.begun, true);
+        self.needs_blank_line |= std::mem::replace(&mut self.has_sections, true);
         self.print(&format!("{text}\n"))
     }
 
     /// Prints a completed step.
     pub(crate) fn step(&mut self, text: &str) -> io::Result<()> {
-        text.clone_into(&mut self.at);
-        let stamp = stamp(self.began.elapsed());
+        text.clone_into(&mut self.activity);
+        let stamp = stamp(self.started.elapsed());
         self.print(&format!("{stamp}  {text}\n"))
     }
 
@@ -75,16 +75,16 @@ impl Screen {
 
     /// Prints lines unchanged, with a blank line before and after.
     pub(crate) fn block(&mut self, lines: &str) -> io::Result<()> {
-        self.apart = true;
+        self.needs_blank_line = true;
         self.print(lines)?;
-        self.apart = true;
+        self.needs_blank_line = true;
         Ok(())
     }
 
     /// Shows the current activity.
     pub(crate) fn live(&mut self, text: &str) -> io::Result<()> {
-        text.clone_into(&mut self.at);
-        let line = format!("{}  {text}", stamp(self.began.elapsed()));
+        text.clone_into(&mut self.activity);
+        let line = format!("{}  {text}", stamp(self.started.elapsed()));
         if self.terminal {
             let width = rustix::termios::tcgetwinsize(&self.out)
                 .map_or(80, |size| usize::from(size.ws_col))
@@ -93,7 +93,7 @@ impl Screen {
             self.live = true;
             write!(self.out, "\r\x1b[K{line}")?;
             self.out.flush()
-        } else if self.said.elapsed() >= SPARSE {
+        } else if self.last_output.elapsed() >= LIVE_LINE_INTERVAL {
             self.print(&format!("{line}\n"))
         } else {
             Ok(())
@@ -111,8 +111,8 @@ impl Screen {
 
     fn print(&mut self, text: &str) -> io::Result<()> {
         self.clear_live();
-        self.said = Instant::now();
-        if std::mem::take(&mut self.apart) {
+        self.last_output = Instant::now();
+        if std::mem::take(&mut self.needs_blank_line) {
             self.out.write_all(b"\n")?;
         }
         self.out.write_all(text.as_bytes())?;
@@ -148,7 +148,7 @@ pub(crate) fn number(value: f64) -> String {
 }
 
 /// Formats a count with the singular or plural of a noun.
-pub(crate) fn things(n: u64, one: &str, many: &str) -> String {
+pub(crate) fn pluralize(n: u64, one: &str, many: &str) -> String {
     format!("{} {}", count(n), if n == 1 { one } else { many })
 }
 
@@ -195,7 +195,7 @@ mod tests {
             (number(23_303_471_104.0), number(0.5)),
             ("23,303,471,104".into(), "0.50".into())
         );
-        assert_eq!(things(1, "row", "rows"), "1 row");
+        assert_eq!(pluralize(1, "row", "rows"), "1 row");
     }
 
     #[test]

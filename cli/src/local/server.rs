@@ -8,13 +8,13 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use rustix::process::Signal;
 
-use super::address::TABLETS;
+use super::address::TABLET_PORTS;
 use super::bound;
 use super::process::Process;
 pub(crate) use super::process::Role;
 
 /// The time limit for a server to become ready.
-const START: Duration = Duration::from_secs(20);
+const START_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// One server.
 pub(crate) struct Server {
@@ -66,7 +66,7 @@ impl Server {
             // The tablets share this machine's CPU cores.
             Role::Tablet => {
                 let cores = std::thread::available_parallelism().map_or(1, usize::from);
-                let threads = (cores / TABLETS.len()).max(1);
+                let threads = (cores / TABLET_PORTS.len()).max(1);
                 arguments.push(format!("--threads={threads}").into());
             }
         }
@@ -76,7 +76,7 @@ impl Server {
     /// Waits until the server reports that it is ready.
     pub(crate) async fn ready(&mut self) -> Result<()> {
         let name = self.name();
-        self.process.ready(START).await.context(name)
+        self.process.ready(START_TIMEOUT).await.context(name)
     }
 
     /// Sends SIGTERM: the server stops cleanly.

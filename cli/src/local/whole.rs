@@ -10,11 +10,11 @@ use stela_proto::nameserver::{PartitionRow, ReplicaRow};
 
 /// The state to wait for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Goal {
+pub(crate) enum ReplicationGoal {
     /// Every replica is alive and in the in-sync set.
     InSync,
     /// In addition, every replica has its leader's commit offset. That is only possible without writers.
-    Whole,
+    FullyReplicated,
 }
 
 /// Returns the partitions of a table, as the nameservers report them.
@@ -53,7 +53,7 @@ pub(crate) fn leader(partition: &PartitionRow) -> Option<&ReplicaRow> {
 pub(crate) async fn wait(
     client: &Client,
     (db, table): (&str, &str),
-    goal: Goal,
+    goal: ReplicationGoal,
     limit: Duration,
     mut watch: impl FnMut(&str) -> Result<()>,
 ) -> Result<()> {
@@ -77,7 +77,7 @@ pub(crate) async fn wait(
 }
 
 /// Describes why a partition has not reached `goal`, or returns `None` if it has.
-pub(crate) fn missing(partition: &PartitionRow, goal: Goal) -> Option<String> {
+pub(crate) fn missing(partition: &PartitionRow, goal: ReplicationGoal) -> Option<String> {
     let pid = partition.pid;
     let Some(leader) =
         leader(partition).filter(|leader| partition.serving && leader.in_sync && leader.known)
@@ -90,7 +90,9 @@ pub(crate) fn missing(partition: &PartitionRow, goal: Goal) -> Option<String> {
             Some(format!("partition {pid}: the replica at {at} is not alive"))
         } else if !replica.in_sync {
             Some(format!("partition {pid}: the replica at {at} is catching up"))
-        } else if goal == Goal::Whole && (!replica.known || replica.commit != leader.commit) {
+        } else if goal == ReplicationGoal::FullyReplicated
+            && (!replica.known || replica.commit != leader.commit)
+        {
             Some(format!(
                 "partition {pid}: the replica at {at} has offset {} of {}",
                 replica.commit, leader.commit
@@ -123,28 +125,38 @@ mod tests {
     }
 
     #[test]
-    fn whole_is_everything_and_each_thing_that_is_missing_is_named() {
-        assert_eq!(missing(&partition(), Goal::Whole), None);
+    fn reports_each_unmet_condition() {
+        assert_eq!(missing(&partition(), ReplicationGoal::FullyReplicated), None);
         let lacks = |change: fn(&mut PartitionRow), goal| {
             let mut partition = partition();
             change(&mut partition);
             missing(&partition, goal)
         };
-        assert!(lacks(|p| p.serving = false, Goal::InSync).unwrap().contains("no leader"));
         assert!(
-            lacks(|p| p.replicas[0].alive = false, Goal::InSync).unwrap().contains("no leader")
+            lacks(|p| p.serving = false, ReplicationGoal::InSync).unwrap().contains("no leader")
         );
         assert!(
-            lacks(|p| p.replicas[1].alive = false, Goal::InSync).unwrap().contains("not alive")
+            lacks(|p| p.replicas[0].alive = false, ReplicationGoal::InSync)
+                .unwrap()
+                .contains("no leader")
         );
         assert!(
-            lacks(|p| p.replicas[1].in_sync = false, Goal::InSync)
+            lacks(|p| p.replicas[1].alive = false, ReplicationGoal::InSync)
+                .unwrap()
+                .contains("not alive")
+        );
+        assert!(
+            lacks(|p| p.replicas[1].in_sync = false, ReplicationGoal::InSync)
                 .unwrap()
                 .contains("b:1 is catching up")
         );
-        assert!(lacks(|p| p.replicas[1].commit = 6, Goal::Whole).unwrap().contains("6 of 7"));
-        assert!(lacks(|p| p.replicas[1].known = false, Goal::Whole).is_some());
-        assert_eq!(lacks(|p| p.replicas[1].commit = 6, Goal::InSync), None);
+        assert!(
+            lacks(|p| p.replicas[1].commit = 6, ReplicationGoal::FullyReplicated)
+                .unwrap()
+                .contains("6 of 7")
+        );
+        assert!(lacks(|p| p.replicas[1].known = false, ReplicationGoal::FullyReplicated).is_some());
+        assert_eq!(lacks(|p| p.replicas[1].commit = 6, ReplicationGoal::InSync), None);
     }
 
     #[test]

@@ -14,13 +14,13 @@ use crate::print::Answer;
 use crate::shell::unsigned;
 
 const TTL_USAGE: &str = "bad setttl format, eg settl t1 absolute 10 [index0]";
-const TTL_NUMBER: &str = "Invalid args ttl which should be uint64_t";
+const INVALID_TTL: &str = "Invalid args ttl which should be uint64_t";
 /// How long `addindex` waits for the backfill of the new index.
-const FILLED: Duration = Duration::from_secs(5);
-const LOOK: Duration = Duration::from_millis(20);
+const BACKFILL_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 pub(super) async fn setttl(session: &Session, args: &[&str]) -> Answer {
-    let (table, ttl, index) = match read_ttl(args) {
+    let (table, ttl, index) = match parse_ttl_args(args) {
         Ok(read) => read,
         Err(error) => return Answer::error(&error),
     };
@@ -50,9 +50,9 @@ fn unit_error(checked: Result<(), Refusal>) -> Option<Refusal> {
 }
 
 /// Parses the table name, the TTL and the index name. An empty index name means all indexes.
-fn read_ttl<'a>(args: &[&'a str]) -> Result<(&'a str, Ttl, &'a str)> {
+fn parse_ttl_args<'a>(args: &[&'a str]) -> Result<(&'a str, Ttl, &'a str)> {
     let [table, word, rest @ ..] = args else { bail!(TTL_USAGE) };
-    let number = |text: &str| unsigned(text).context(TTL_NUMBER);
+    let number = |text: &str| unsigned(text).context(INVALID_TTL);
     let kind = match *word {
         "absolute" => TtlKind::Absolute,
         "latest" => TtlKind::Latest,
@@ -74,7 +74,7 @@ fn read_ttl<'a>(args: &[&'a str]) -> Result<(&'a str, Ttl, &'a str)> {
 
 /// Returns the definition of a table, or a failure with the message `missing` if it does not exist.
 async fn definition(session: &Session, name: &str, missing: String) -> Result<Table, Answer> {
-    let tables = view::visible(session, name).await;
+    let tables = view::visible_tables(session, name).await;
     let tables =
         tables.map_err(|e| Answer::refused("failed to get table info. error msg: ", &e))?;
     let found = tables.into_iter().map(|(table, _)| table).find(|table| table.db == session.db());
@@ -155,7 +155,7 @@ pub(super) async fn addindex(session: &Session, args: &[&str]) -> Answer {
     if let Err(e) = admin.alter_table(session.table(table), change).await {
         return Answer::refused("failed to addindex. error msg: ", &e);
     }
-    let answer = filled(session, table).await;
+    let answer = wait_for_backfill(session, table).await;
     match omitted {
         Ok(0) => answer,
         Ok(rows) => {
@@ -170,8 +170,8 @@ pub(super) async fn addindex(session: &Session, args: &[&str]) -> Answer {
 
 /// Waits briefly for the backfill of a new index. A small table is done when this returns; otherwise the backfill
 /// continues in the background as `kAddIndexOP`.
-async fn filled(session: &Session, table: &str) -> Answer {
-    let deadline = Instant::now() + FILLED;
+async fn wait_for_backfill(session: &Session, table: &str) -> Answer {
+    let deadline = Instant::now() + BACKFILL_TIMEOUT;
     loop {
         match definition(session, table, "the table was dropped".into()).await {
             Ok(table) if table.filling().is_some() => {}
@@ -181,7 +181,7 @@ async fn filled(session: &Session, table: &str) -> Answer {
             let text = "the index is still being backfilled; see showopstatus";
             return Answer::done("addindex ok").because(text);
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -201,10 +201,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_to_live_from_words() {
+    fn parses_ttl_arguments() {
         let read = |line: &'static str| {
             let words: Vec<&str> = line.split(' ').collect();
-            read_ttl(&words)
+            parse_ttl_args(&words)
                 .map(|(table, ttl, index)| {
                     assert_eq!(table, "t");
                     (ttl.kind, ttl.abs, ttl.lat, index)
@@ -218,7 +218,7 @@ mod tests {
         for bad in ["t", "t absolute", "t absorlat 1"] {
             assert_eq!(read(bad), Err(TTL_USAGE.into()), "{bad}");
         }
-        assert_eq!(read("t latest x"), Err(TTL_NUMBER.into()));
+        assert_eq!(read("t latest x"), Err(INVALID_TTL.into()));
         assert!(read("t other 5").unwrap_err().starts_with("Set ttl failed!"));
     }
 }

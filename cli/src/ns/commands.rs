@@ -5,11 +5,11 @@ use super::{
     Session, alter, conf, create, data, database, later, manual, partition, servers, table, view,
 };
 use crate::print::Answer;
-use crate::shell::commands::Place::{self, Database, Endpoint, Free, Table};
-use crate::shell::commands::{self, Command, exit, now};
+use crate::shell::commands::ArgKind::{self, Database, Endpoint, Free, Table};
+use crate::shell::commands::{self, Command, exit, ready_answer};
 
-const KEY: Place = Place::Words(&["auto_failover", "auto_balance", "leaders_together"]);
-const TRUTH: Place = Place::Words(&["true", "false"]);
+const CONF_KEY: ArgKind = ArgKind::Words(&["auto_failover", "auto_balance", "leaders_together"]);
+const BOOLEAN: ArgKind = ArgKind::Words(&["true", "false"]);
 
 /// All commands, in the order in which `help` lists them.
 pub(super) const COMMANDS: &[Command<Session>] = &[
@@ -89,7 +89,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         "update conf",
         &["confset auto_failover true/false"],
         &["confset auto_failover true"],
-        &[KEY, TRUTH],
+        &[CONF_KEY, BOOLEAN],
         |s, args, _| Box::pin(conf::confset(s, args)),
     ),
     Command::new(
@@ -97,7 +97,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         "get conf",
         &["confget", "confget conf_name"],
         &["confget", "confget auto_failover"],
-        &[KEY],
+        &[CONF_KEY],
         |s, args, _| Box::pin(conf::confget(s, args)),
     ),
     Command::new(
@@ -168,7 +168,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &[],
         |s, _, _| Box::pin(table::showdropped(s)),
     ),
-    Command::new("exit", "exit client", &["exit"], &["exit"], &[], |_, _, _| now(exit())),
+    Command::new("exit", "exit client", &["exit"], &["exit"], &[], |_, _, _| ready_answer(exit())),
     Command::new(
         "get",
         "get only one record",
@@ -198,8 +198,8 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         "get cmd info",
         &["help [cmd]"],
         &["help", "help create"],
-        &[Place::Command],
-        |_, args, _| now(help(args)),
+        &[ArgKind::Command],
+        |_, args, _| ready_answer(help(args)),
     ),
     Command::new(
         "makesnapshot",
@@ -222,8 +222,8 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         "get cmd info",
         &["man [cmd]"],
         &["man", "man create"],
-        &[Place::Command],
-        |_, args, _| now(help(args)),
+        &[ArgKind::Command],
+        |_, args, _| ready_answer(help(args)),
     ),
     Command::new(
         "offlineendpoint",
@@ -249,7 +249,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &[Table],
         |s, args, _| Box::pin(data::put(s, args)),
     ),
-    Command::new("quit", "exit client", &["quit"], &["quit"], &[], |_, _, _| now(exit())),
+    Command::new("quit", "exit client", &["quit"], &["quit"], &[], |_, _, _| ready_answer(exit())),
     Command::new(
         "recovertable",
         "recover only one table partition",
@@ -263,7 +263,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         "recover all tables in endpoint when online",
         &["recoverendpoint endpoint [need_restore] [concurrency]"],
         &["recoverendpoint 127.0.0.1:9527", "recoverendpoint 127.0.0.1:9527 false 2"],
-        &[Endpoint, TRUTH],
+        &[Endpoint, BOOLEAN],
         |s, args, _| Box::pin(manual::recoverendpoint(s, args)),
     ),
     Command::new(
@@ -367,7 +367,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["addrepcluster zk_endpoints zk_path cluster_alias"],
         &["addrepcluster 10.1.1.1:2181,10.1.1.2:2181 /openmldb_cluster prod_dc01"],
         &[],
-        |_, args, _| now(later::addrepcluster(args)),
+        |_, args, _| ready_answer(later::addrepcluster(args)),
     ),
     Command::new(
         "showrepcluster",
@@ -375,7 +375,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["showrepcluster"],
         &["showrepcluster"],
         &[],
-        |_, _, _| now(later::showrepcluster()),
+        |_, _, _| ready_answer(later::showrepcluster()),
     ),
     Command::new(
         "removerepcluster",
@@ -383,7 +383,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["removerepcluster cluster_alias"],
         &["removerepcluster prod_dc01"],
         &[],
-        |_, args, ask| now(later::removerepcluster(args, ask)),
+        |_, args, ask| ready_answer(later::removerepcluster(args, ask)),
     ),
     Command::new(
         "switchmode",
@@ -391,7 +391,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["switchmode normal|leader"],
         &["switchmode normal", "switchmode leader"],
         &[],
-        |_, args, _| now(later::switchmode(args)),
+        |_, args, _| ready_answer(later::switchmode(args)),
     ),
     Command::new(
         "synctable",
@@ -399,7 +399,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["synctable table_name cluster_alias [pid]"],
         &["synctable test bj", "synctable test bj 0"],
         &[Table],
-        |_, args, _| now(later::synctable(args)),
+        |_, args, _| ready_answer(later::synctable(args)),
     ),
     Command::new(
         "deleteindex",
@@ -449,8 +449,12 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &[Database],
         |s, args, _| Box::pin(database::use_db(s, args)),
     ),
-    Command::unlisted("connectzk", |_, _, _| now(later::no_zookeeper("Fail to connect zk"))),
-    Command::unlisted("disconnectzk", |_, _, _| now(later::no_zookeeper("Fail to disconnect zk"))),
+    Command::unlisted("connectzk", |_, _, _| {
+        ready_answer(later::no_zookeeper("Fail to connect zk"))
+    }),
+    Command::unlisted("disconnectzk", |_, _, _| {
+        ready_answer(later::no_zookeeper("Fail to disconnect zk"))
+    }),
 ];
 
 /// Implements `help` and `man`.
@@ -470,11 +474,11 @@ fn help(args: &[&str]) -> Answer {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::print::Part;
+    use crate::print::AnswerPart;
 
     fn text(args: &[&str]) -> Vec<String> {
-        let line = |part: &Part| match part {
-            Part::Line(line) => line.clone(),
+        let line = |part: &AnswerPart| match part {
+            AnswerPart::Line(line) => line.clone(),
             _ => unreachable!(),
         };
         help(args).parts.iter().map(line).collect()
@@ -486,7 +490,7 @@ mod tests {
     }
 
     #[test]
-    fn all_commands_or_one() {
+    fn help_lists_all_commands_or_describes_one() {
         let all = text(&[]);
         assert_eq!(all.len(), COMMANDS.len() - 2, "without the two of ZooKeeper");
         assert!(all.contains(&"showtable - show table info".to_owned()));

@@ -3,16 +3,16 @@
 use stela_types::code::{Code, Refusal};
 
 use super::Session;
-use crate::complain;
+use crate::eprint_error;
 use crate::print::{Answer, Cell, Table};
-use crate::shell::Ask;
+use crate::shell::Confirm;
 
 /// OpenMLDB's internal databases. Tools select them, and must find them empty.
-const INTERNAL: [&str; 3] = ["__INTERNAL_DB", "__PRE_AGG_DB", "INFORMATION_SCHEMA"];
+const INTERNAL_DATABASES: [&str; 3] = ["__INTERNAL_DB", "__PRE_AGG_DB", "INFORMATION_SCHEMA"];
 
 /// Returns whether `name` is one of OpenMLDB's internal databases.
 pub(super) fn is_internal(name: &str) -> bool {
-    INTERNAL.contains(&name)
+    INTERNAL_DATABASES.contains(&name)
 }
 
 pub(super) async fn showdb(session: &Session) -> Answer {
@@ -42,9 +42,9 @@ pub(super) async fn select(session: &Session, name: &str) {
     match look_up(session, name).await {
         Ok(()) => {}
         Err(e) if e.code == Code::DatabaseNotFound => {
-            complain(&format!("there is no database {name}: showdb lists them"))
+            eprint_error(&format!("there is no database {name}: showdb lists them"))
         }
-        Err(e) => complain(&format!("cannot use database {name}: {}", e.text)),
+        Err(e) => eprint_error(&format!("cannot use database {name}: {}", e.text)),
     }
 }
 
@@ -74,11 +74,11 @@ pub(super) async fn createdb(session: &Session, args: &[&str]) -> Answer {
     }
 }
 
-pub(super) async fn dropdb(session: &Session, args: &[&str], ask: &mut dyn Ask) -> Answer {
+pub(super) async fn dropdb(session: &Session, args: &[&str], ask: &mut dyn Confirm) -> Answer {
     let [name] = args else {
         return Answer::failed("dropdb format error. eg: dropdb database_name");
     };
-    if !ask.yes(&format!("Dropdb will drop all tables in the database {name}? yes/no")) {
+    if !ask.confirm(&format!("Dropdb will drop all tables in the database {name}? yes/no")) {
         return Answer::failed(format!("'dropdb {name}' cmd is canceled!"));
     }
     match session.client.admin().drop_db(name).await {

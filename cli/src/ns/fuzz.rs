@@ -11,7 +11,7 @@ use tokio::runtime::Runtime;
 
 use super::{PreviewLimits, Session};
 use crate::print::{self, Layout, Style};
-use crate::shell::{Ask, Shell as _, Words};
+use crate::shell::{Confirm, Shell as _, Words};
 use stela_test_support::fake::{self, Fake};
 
 /// A client that executes commands against an in-memory cluster, which is reset for each input.
@@ -23,8 +23,8 @@ pub struct Commands {
 
 struct Yes;
 
-impl Ask for Yes {
-    fn yes(&mut self, _: &str) -> bool {
+impl Confirm for Yes {
+    fn confirm(&mut self, _: &str) -> bool {
         true
     }
 }
@@ -47,12 +47,12 @@ impl Commands {
         let session = Session {
             client,
             leader: "NS".into(),
-            by_list: true,
+            discovers_leader: true,
             db: Arc::default(),
             layout: Layout::Current,
             json: false,
             is_scripted: false,
-            preview: PreviewLimits { default: 100, most: 1000 },
+            preview: PreviewLimits { default: 100, max_rows: 1000 },
             tables: Mutex::default(),
         };
         Self { runtime, session, fake }
@@ -75,7 +75,7 @@ impl Commands {
             let words = Words::new(&line);
             let answer = self.runtime.block_on(Box::pin(self.session.command(&words, &mut Yes)));
             for json in [false, true] {
-                let style = Style { json, longest_cell: 256, screen: None };
+                let style = Style { json, max_cell_bytes: 256, screen: None };
                 print::write(&mut Vec::new(), &answer, style).expect("memory can be written");
             }
         }

@@ -2,7 +2,7 @@
 //! validates its arguments with OpenMLDB's messages, and then fails.
 
 use crate::print::Answer;
-use crate::shell::{Ask, unsigned};
+use crate::shell::{Confirm, unsigned};
 
 /// Rejects a command that needs a second cluster. Tools look for `error msg` to detect a failure.
 fn unsupported(failed: &str) -> Answer {
@@ -23,11 +23,11 @@ pub(super) fn showrepcluster() -> Answer {
     unsupported("Fail to show replica.")
 }
 
-pub(super) fn removerepcluster(args: &[&str], ask: &mut dyn Ask) -> Answer {
+pub(super) fn removerepcluster(args: &[&str], ask: &mut dyn Confirm) -> Answer {
     let Some(alias) = args.first() else {
         return Answer::failed("Bad format. eg removerepcluster dc2");
     };
-    if ask.yes(&format!("Drop replica {alias}? yes/no")) {
+    if ask.confirm(&format!("Drop replica {alias}? yes/no")) {
         unsupported("remove failed.")
     } else {
         Answer::failed(format!("'drop {alias}' cmd is canceled!"))

@@ -10,13 +10,13 @@ use super::Session;
 use crate::print::Answer;
 use crate::shell::{pid_group, unsigned};
 
-const PID: &str = "Invalid args. pid should be uint32_t";
+const INVALID_PID: &str = "Invalid args. pid should be uint32_t";
 
 /// The nameserver's reply to a write.
-type Said = Result<pb::WriteReply, Refusal>;
+type WriteResult = Result<pb::WriteReply, Refusal>;
 
 /// Builds the answer of a command whose message omits the cause if no server responded.
-fn quiet(result: Said, ok: &str, failed: &str) -> Answer {
+fn answer_quietly(result: WriteResult, ok: &str, failed: &str) -> Answer {
     match result {
         Ok(_) => Answer::done(ok),
         Err(refusal) => Answer::refused(failed, &refusal),
@@ -24,7 +24,7 @@ fn quiet(result: Said, ok: &str, failed: &str) -> Answer {
 }
 
 /// Builds the answer of a command whose message always includes the cause.
-fn told(result: Said, ok: &str, failed: &str) -> Answer {
+fn answer_with_cause(result: WriteResult, ok: &str, failed: &str) -> Answer {
     match result {
         Ok(_) => Answer::done(ok),
         Err(refusal) => Answer::failed(format!("{failed}{}", refusal.text)),
@@ -32,7 +32,7 @@ fn told(result: Said, ok: &str, failed: &str) -> Answer {
 }
 
 /// Builds the answer of a command whose message includes the error code and the cause.
-fn coded(result: Said, ok: &str, failed: &str) -> Answer {
+fn answer_with_code(result: WriteResult, ok: &str, failed: &str) -> Answer {
     match result {
         Ok(_) => Answer::done(ok),
         Err(Refusal { code, text }) => {
@@ -63,7 +63,7 @@ pub(super) async fn offlineendpoint(session: &Session, args: &[&str]) -> Answer 
         Some(Err(_)) => return Answer::failed("Invalid args. concurrency should be uint32_t"),
     };
     let result = session.client.admin().offline_endpoint(endpoint, concurrency).await;
-    quiet(result, "offline endpoint ok", "failed to offline endpoint. error msg: ")
+    answer_quietly(result, "offline endpoint ok", "failed to offline endpoint. error msg: ")
 }
 
 pub(super) async fn recoverendpoint(session: &Session, args: &[&str]) -> Answer {
@@ -81,24 +81,24 @@ pub(super) async fn recoverendpoint(session: &Session, args: &[&str]) -> Answer 
         Some(None) => return Answer::failed("Invalid args. concurrency should be uint32"),
     };
     let result = session.client.admin().recover_endpoint(endpoint, need_restore, concurrency).await;
-    quiet(result, "recover endpoint ok", "failed to recover endpoint. error msg: ")
+    answer_quietly(result, "recover endpoint ok", "failed to recover endpoint. error msg: ")
 }
 
 pub(super) async fn recovertable(session: &Session, args: &[&str]) -> Answer {
     let [table, pid, endpoint, ..] = args else { return bad_format() };
-    let Some(pid) = unsigned(pid) else { return Answer::failed(PID) };
+    let Some(pid) = unsigned(pid) else { return Answer::failed(INVALID_PID) };
     let result = session.client.admin().recover_table(session.table(table), pid, endpoint).await;
-    told(result, "recover table ok", "Fail to recover table. error msg:")
+    answer_with_cause(result, "recover table ok", "Fail to recover table. error msg:")
 }
 
 pub(super) async fn changeleader(session: &Session, args: &[&str]) -> Answer {
     let [table, pid, candidate @ ..] = args else { return bad_format() };
-    let Some(pid) = unsigned(pid) else { return Answer::failed(PID) };
+    let Some(pid) = unsigned(pid) else { return Answer::failed(INVALID_PID) };
     let candidate = candidate.first().map(|word| if *word == "auto" { "" } else { word });
     let admin = session.client.admin();
     let result = admin.change_leader_by_hand(&session.db(), table, pid, candidate).await;
     let ok = "change leader ok. If there are writing operations while changing a leader, it may cause data loss.";
-    told(result, ok, "failed to change leader. error msg: ")
+    answer_with_cause(result, ok, "failed to change leader. error msg: ")
 }
 
 pub(super) async fn migrate(session: &Session, args: &[&str]) -> Answer {
@@ -113,7 +113,7 @@ pub(super) async fn migrate(session: &Session, args: &[&str]) -> Answer {
         Err(error) => return Answer::error(&error),
     };
     let result = session.client.admin().migrate(from, session.table(table), pids, to).await;
-    told(result, "partition migrate ok", "failed to migrate partition. error msg: ")
+    answer_with_cause(result, "partition migrate ok", "failed to migrate partition. error msg: ")
 }
 
 pub(super) async fn addreplica(session: &Session, args: &[&str]) -> Answer {
@@ -122,7 +122,7 @@ pub(super) async fn addreplica(session: &Session, args: &[&str]) -> Answer {
         Err(answer) => return answer,
     };
     let result = session.client.admin().add_replica(session.table(table), pids, endpoint).await;
-    told(result, "AddReplica ok", "Fail to addreplica. error msg:")
+    answer_with_cause(result, "AddReplica ok", "Fail to addreplica. error msg:")
 }
 
 pub(super) async fn delreplica(session: &Session, args: &[&str]) -> Answer {
@@ -131,7 +131,7 @@ pub(super) async fn delreplica(session: &Session, args: &[&str]) -> Answer {
         Err(answer) => return answer,
     };
     let result = session.client.admin().del_replica(session.table(table), pids, endpoint).await;
-    told(result, "DelReplica ok", "Fail to delreplica. error msg:")
+    answer_with_cause(result, "DelReplica ok", "Fail to delreplica. error msg:")
 }
 
 fn replicas<'a>(args: &[&'a str]) -> Result<(&'a str, Vec<u32>, &'a str), Answer> {
@@ -150,19 +150,19 @@ pub(super) async fn updatetablealive(session: &Session, args: &[&str]) -> Answer
         "*" => None,
         pid => match unsigned(pid) {
             Some(pid) => Some(pid),
-            None => return Answer::failed(PID),
+            None => return Answer::failed(INVALID_PID),
         },
     };
     let admin = session.client.admin();
     let result = admin.update_table_alive(session.table(table), pid, endpoint, alive).await;
-    told(result, "update ok", "Fail to update table alive. error msg: ")
+    answer_with_cause(result, "update ok", "Fail to update table alive. error msg: ")
 }
 
 pub(super) async fn makesnapshot(session: &Session, args: &[&str]) -> Answer {
     let [table, pid, ..] = args else { return bad_format() };
-    let Some(pid) = unsigned(pid) else { return Answer::failed(PID) };
+    let Some(pid) = unsigned(pid) else { return Answer::failed(INVALID_PID) };
     let result = session.client.admin().make_snapshot(session.table(table), pid).await;
-    quiet(result, "MakeSnapshot ok", "Fail to makesnapshot. error msg:")
+    answer_quietly(result, "MakeSnapshot ok", "Fail to makesnapshot. error msg:")
 }
 
 pub(super) async fn cancelop(session: &Session, args: &[&str]) -> Answer {
@@ -173,7 +173,7 @@ pub(super) async fn cancelop(session: &Session, args: &[&str]) -> Answer {
         return Answer::failed("Invalid args. op_id should be uint64_t");
     };
     let result = session.client.admin().cancel_op(id).await;
-    coded(result, "Cancel op ok!", "Cancel op failed, error msg: ")
+    answer_with_code(result, "Cancel op ok!", "Cancel op failed, error msg: ")
 }
 
 pub(super) async fn deleteop(session: &Session, args: &[&str]) -> Answer {
@@ -188,5 +188,5 @@ pub(super) async fn deleteop(session: &Session, args: &[&str]) -> Answer {
         }
         _ => return Answer::failed("invalid args"),
     };
-    coded(result, "Delete op ok!", "Delete op failed, error msg: ")
+    answer_with_code(result, "Delete op ok!", "Delete op failed, error msg: ")
 }

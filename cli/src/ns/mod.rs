@@ -36,16 +36,17 @@ use self::commands::COMMANDS;
 use self::data::PreviewLimits;
 use crate::flags::Flags;
 use crate::print::{Answer, Layout};
-use crate::shell::{self, Ask, Names, Options, Shell, Words};
-use crate::{VERSION, complain, fail, say};
+use crate::shell::{self, CompletionSource, Confirm, Options, Shell, Words};
+use crate::{VERSION, eprint_error, fail, print_stdout};
 
 /// The timeout for a quick check of which nameserver is the leader.
-const GLANCE: Duration = Duration::from_millis(300);
+const LEADER_CHECK_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// The delay after which a command reports that it is waiting for a nameserver.
-const NOTICE: Duration = Duration::from_secs(1);
+const WAIT_NOTICE_DELAY: Duration = Duration::from_secs(1);
 /// The hint for a table that is not found because no database is selected.
-const NO_DATABASE: &str = "no database is selected: use NAME selects one, and showdb lists them";
+const NO_DATABASE_HINT: &str =
+    "no database is selected: use NAME selects one, and showdb lists them";
 
 /// The state that the commands share.
 struct Session {
@@ -53,7 +54,7 @@ struct Session {
     /// The endpoint in the prompt: the leading nameserver, or the endpoint that was given.
     leader: String,
     /// Whether the nameservers were given as a list.
-    by_list: bool,
+    discovers_leader: bool,
     /// The selected database, or an empty string. Completion reads it as well.
     db: Arc<Mutex<String>>,
     layout: Layout,
@@ -73,21 +74,25 @@ impl Session {
 }
 
 /// A connection to a cluster.
-pub(crate) struct Reached {
+pub(crate) struct ClusterConnection {
     /// The runtime for all commands.
     pub(crate) runtime: Runtime,
     /// The connected client.
     pub(crate) client: Client,
     /// The leading nameserver, or the endpoint that was given.
     leader: String,
-    by_list: bool,
+    discovers_leader: bool,
 }
 
 /// Connects to the cluster that the flags name. `usage` is the exit status for invalid flags.
 ///
 /// # Errors
 /// Returns the exit status, after printing the cause.
-pub(crate) fn reach(flags: &Flags, options: &Options, usage: u8) -> Result<Reached, ExitCode> {
+pub(crate) fn connect_cluster(
+    flags: &Flags,
+    options: &Options,
+    usage: u8,
+) -> Result<ClusterConnection, ExitCode> {
     let cluster = match flags.cluster() {
         Ok(cluster) => cluster.map(Into::into),
         Err(error) => return Err(fail(&error.to_string(), usage)),
@@ -99,7 +104,7 @@ pub(crate) fn reach(flags: &Flags, options: &Options, usage: u8) -> Result<Reach
         ));
     }
     if options.command.is_none() && !options.style.json {
-        say(&format!("Welcome to openmldb with version {VERSION}-stela\n"));
+        print_stdout(&format!("Welcome to openmldb with version {VERSION}-stela\n"));
     }
     let list =
         [flags.list("zk_cluster"), flags.list("nameservers")].into_iter().find(|l| !l.is_empty());
@@ -113,7 +118,7 @@ pub(crate) fn reach(flags: &Flags, options: &Options, usage: u8) -> Result<Reach
     let runtime = runtime.map_err(|e| fail(&format!("cannot start: {e}; see ulimit -n"), 1))?;
     let leader_timeout = Duration::from_millis(flags.number("zk_session_timeout"));
     let timeout = Duration::from_millis(flags.number("request_timeout_ms"));
-    let found = find(
+    let found = connect_to_leader(
         Cluster { cluster, timeout, ..Cluster::new(nameservers) },
         discovers_leader,
         leader_timeout,
@@ -122,29 +127,39 @@ pub(crate) fn reach(flags: &Flags, options: &Options, usage: u8) -> Result<Reach
     let failed =
         |error: StartFailure| shell::start_failed(options, error.summary, Some(&error.cause));
     let (client, leader) = found.map_err(failed)?;
-    Ok(Reached { runtime, client, leader, by_list: discovers_leader })
+    Ok(ClusterConnection { runtime, client, leader, discovers_leader })
 }
 
 /// Runs the client. `usage` is the exit status for invalid flags.
 pub(crate) fn main(flags: &Flags, usage: u8) -> ExitCode {
     let options = Options::new(flags);
-    let Reached { runtime, client, leader, by_list } = match reach(flags, &options, usage) {
-        Ok(reached) => reached,
-        Err(status) => return status,
-    };
+    let ClusterConnection { runtime, client, leader, discovers_leader: by_list } =
+        match connect_cluster(flags, &options, usage) {
+            Ok(reached) => reached,
+            Err(status) => return status,
+        };
     if by_list && !options.style.json {
-        say(&format!("ns leader: {leader}\n"));
+        print_stdout(&format!("ns leader: {leader}\n"));
     }
     let rows = |flag| u32::try_from(flags.number(flag)).unwrap_or(u32::MAX);
     let preview = PreviewLimits {
         default: rows("preview_default_limit"),
-        most: rows("preview_limit_max_num"),
+        max_rows: rows("preview_limit_max_num"),
     };
     let (db, layout, json) = (Arc::default(), options.layout, options.style.json);
     let tables = Mutex::default();
     let is_scripted = !std::io::stdin().is_terminal();
-    let mut session =
-        Session { client, leader, by_list, db, layout, json, is_scripted, preview, tables };
+    let mut session = Session {
+        client,
+        leader,
+        discovers_leader: by_list,
+        db,
+        layout,
+        json,
+        is_scripted,
+        preview,
+        tables,
+    };
     let database = flags.text("database");
     let at_a_prompt = options.command.is_none() && std::io::stdin().is_terminal();
     if !at_a_prompt && !database.is_empty() {
@@ -162,7 +177,7 @@ struct StartFailure {
 }
 
 /// Connects and finds the leading nameserver.
-async fn find(
+async fn connect_to_leader(
     cluster: Cluster,
     discovers_leader: bool,
     leader_timeout: Duration,
@@ -195,18 +210,18 @@ impl Shell for Session {
         format!("{} {}> ", self.leader, self.db.lock())
     }
 
-    async fn command(&mut self, words: &Words<'_>, ask: &mut dyn Ask) -> Answer {
+    async fn command(&mut self, words: &Words<'_>, ask: &mut dyn Confirm) -> Answer {
         let client = self.client.clone();
         let run = shell::commands::run(COMMANDS, self, words, ask);
         let notice = async {
-            tokio::time::sleep(NOTICE).await;
+            tokio::time::sleep(WAIT_NOTICE_DELAY).await;
             // The command may simply be slow, so check whether there is a leader.
-            match tokio::time::timeout(GLANCE, client.admin().cluster()).await {
+            match tokio::time::timeout(LEADER_CHECK_TIMEOUT, client.admin().cluster()).await {
                 Ok(Ok(reply)) if !reply.leader.is_empty() => {}
                 Ok(Ok(_)) => {
-                    complain("no nameserver leads: the command waits until a majority is up")
+                    eprint_error("no nameserver leads: the command waits until a majority is up")
                 }
-                _ => complain("no nameserver answers: the command waits for one"),
+                _ => eprint_error("no nameserver answers: the command waits for one"),
             }
             std::future::pending().await
         };
@@ -216,12 +231,12 @@ impl Shell for Session {
         }
     }
 
-    async fn between(&mut self) -> Option<String> {
-        if !self.by_list {
+    async fn notice_after_command(&mut self) -> Option<String> {
+        if !self.discovers_leader {
             return None;
         }
         let admin = self.client.admin();
-        let reply = tokio::time::timeout(GLANCE, admin.cluster()).await.ok()?.ok()?;
+        let reply = tokio::time::timeout(LEADER_CHECK_TIMEOUT, admin.cluster()).await.ok()?.ok()?;
         if reply.leader.is_empty() || reply.leader == self.leader {
             return None;
         }
@@ -229,7 +244,7 @@ impl Shell for Session {
         Some(format!("ns leader: {}", self.leader))
     }
 
-    fn names(&self) -> Box<dyn Names> {
-        Box::new(names::Cluster { client: self.client.clone(), db: self.db.clone() })
+    fn completions(&self) -> Box<dyn CompletionSource> {
+        Box::new(names::ClusterNames { client: self.client.clone(), db: self.db.clone() })
     }
 }

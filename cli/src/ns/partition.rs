@@ -18,7 +18,7 @@ pub(super) async fn gettablepartition(session: &Session, args: &[&str]) -> Answe
     let Some(pid) = unsigned::<u32>(pid) else {
         return Answer::failed("Invalid args. pid should be uint32_t");
     };
-    let tables = match view::visible(session, table).await {
+    let tables = match view::visible_tables(session, table).await {
         Ok(tables) => tables,
         Err(e) => return Answer::refused(FAILED, &e),
     };
@@ -29,14 +29,14 @@ pub(super) async fn gettablepartition(session: &Session, args: &[&str]) -> Answe
         return Answer::failed(format!("{FAILED}pid does not exist"));
     };
     let file = format!("./{table}_{pid}.txt");
-    match fs::write(&file, written(partition)) {
+    match fs::write(&file, format_partition(partition)) {
         Ok(()) => Answer::done("get table partition ok"),
         Err(e) => Answer::failed(format!("fail to open file{file}")).because(e.to_string()),
     }
 }
 
 /// Formats a partition in protobuf's text format.
-fn written(partition: &pb::PartitionRow) -> String {
+fn format_partition(partition: &pb::PartitionRow) -> String {
     let mut text = format!("pid: {}\n", partition.pid);
     for r in &partition.replicas {
         let _ = write!(
@@ -60,7 +60,7 @@ pub(super) async fn settablepartition(session: &Session, args: &[&str]) -> Answe
     let Some((pid, rows)) = text::parse(&read).as_ref().and_then(partition) else {
         return Answer::failed("table partition file format error");
     };
-    if let Some(error) = wrong(&rows) {
+    if let Some(error) = find_error(&rows) {
         return Answer::failed(error);
     }
     match session.client.admin().set_table_partition(session.table(table), pid, rows).await {
@@ -70,7 +70,7 @@ pub(super) async fn settablepartition(session: &Session, args: &[&str]) -> Answe
 }
 
 /// Returns the first error in the replica list of a file.
-fn wrong(rows: &[pb::ReplicaState]) -> Option<String> {
+fn find_error(rows: &[pb::ReplicaState]) -> Option<String> {
     for (at, row) in rows.iter().enumerate() {
         let same = |other: &&pb::ReplicaState| {
             other.endpoint == row.endpoint && other.leader == row.leader
@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_can_be_read() {
+    fn partition_file_round_trips() {
         let replica = |endpoint: &str, leader, alive| pb::ReplicaRow {
             endpoint: endpoint.into(),
             leader,
@@ -139,14 +139,14 @@ mod tests {
             replicas: vec![replica("a:1", true, true), replica("b:1", false, false)],
             ..Default::default()
         };
-        let (pid, rows) = partition(&text::parse(&written(&row)).unwrap()).unwrap();
+        let (pid, rows) = partition(&text::parse(&format_partition(&row)).unwrap()).unwrap();
         let rows: Vec<_> = rows.iter().map(|r| (r.endpoint.as_str(), r.leader, r.alive)).collect();
         assert_eq!((pid, rows), (3, vec![("a:1", true, true), ("b:1", false, false)]));
     }
 
     #[test]
-    fn wrong_files_are_told_in_the_words_of_the_command() {
-        let read = |text: &str| partition(&text::parse(text)?).map(|(_, rows)| wrong(&rows));
+    fn invalid_files_get_openmldb_messages() {
+        let read = |text: &str| partition(&text::parse(text)?).map(|(_, rows)| find_error(&rows));
         let one = |endpoint: &str, leader: bool| {
             format!("partition_meta {{ endpoint: \"{endpoint}\" is_leader: {leader} }} ")
         };

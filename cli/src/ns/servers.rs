@@ -11,7 +11,8 @@ pub(super) async fn showcatalogversion(session: &Session) -> Answer {
     tablets.sort_by(|a, b| a.endpoint.cmp(&b.endpoint));
     let mut table = Table::new(&["#", "endpoint", "version"]);
     for (at, tablet) in (1u64..).zip(tablets) {
-        let version = Cell::known((tablet.known_index != 0).then_some(tablet.known_index));
+        let version =
+            Cell::optional_number((tablet.known_index != 0).then_some(tablet.known_index));
         table.push(vec![Cell::number(at), Cell::text(tablet.endpoint), version]);
     }
     Answer::table(table)

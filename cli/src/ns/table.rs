@@ -6,11 +6,11 @@ use stela_types::code::Code;
 use super::{Session, view};
 use crate::print::{Answer, Cell, Table};
 use crate::schema;
-use crate::shell::Ask;
+use crate::shell::Confirm;
 
-pub(super) async fn drop(session: &Session, args: &[&str], ask: &mut dyn Ask) -> Answer {
+pub(super) async fn drop(session: &Session, args: &[&str], ask: &mut dyn Confirm) -> Answer {
     let [name] = args else { return Answer::failed("Bad format") };
-    if !ask.yes(&format!("Drop table {name}? yes/no")) {
+    if !ask.confirm(&format!("Drop table {name}? yes/no")) {
         return Answer::failed(format!("'drop {name}' cmd is canceled!"));
     }
     match session.client.admin().drop_table(&session.db(), name).await {
@@ -46,7 +46,7 @@ pub(super) async fn showdropped(session: &Session) -> Answer {
     tables.sort_by_key(|t| std::cmp::Reverse((t.dropped.max(t.restoring), t.tid)));
     let mut shown = Table::new(&["database", "name", "tid", "drop_time"]);
     for table in tables {
-        let dropped = Cell::moment(table.dropped.max(table.restoring) / 1000);
+        let dropped = Cell::timestamp(table.dropped.max(table.restoring) / 1000);
         let (db, name) = (Cell::text(table.db), Cell::text(table.name));
         shown.push(vec![db, name, Cell::number(table.tid), dropped]);
     }
@@ -57,9 +57,9 @@ pub(super) async fn showschema(session: &Session, args: &[&str]) -> Answer {
     let Some(name) = args.first() else {
         return Answer::failed("showschema format error. eg: showschema tablename");
     };
-    match view::visible(session, name).await {
+    match view::visible_tables(session, name).await {
         Ok(tables) => match tables.last() {
-            Some((table, _)) => schema::shown(table),
+            Some((table, _)) => schema::schema_answer(table),
             None => Answer::failed(format!("table {name} does not exist")),
         },
         Err(e) => Answer::refused("failed to showschema. error msg: ", &e),
@@ -70,7 +70,7 @@ pub(super) async fn info(session: &Session, args: &[&str]) -> Answer {
     let Some(name) = args.first() else {
         return Answer::failed("info format error. eg: info tablename");
     };
-    let tables = match view::visible(session, name).await {
+    let tables = match view::visible_tables(session, name).await {
         Ok(tables) => tables,
         Err(e) => return Answer::refused("failed to get table info. error msg: ", &e),
     };

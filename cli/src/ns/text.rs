@@ -14,7 +14,7 @@ pub(super) enum Value {
 }
 
 /// The maximum nesting depth of messages.
-const DEEPEST: usize = 16;
+const MAX_DEPTH: usize = 16;
 
 /// Parses a complete document. Returns `None` on a syntax error.
 pub(super) fn parse(text: &str) -> Option<Message> {
@@ -62,7 +62,7 @@ fn fields(rest: &mut &str, depth: usize) -> Option<Message> {
 fn value(rest: &mut &str, depth: usize) -> Option<Value> {
     for (open, close) in [('{', '}'), ('<', '>')] {
         if take(rest, open) {
-            if depth == DEEPEST {
+            if depth == MAX_DEPTH {
                 return None;
             }
             let message = fields(rest, depth + 1)?;
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_none() {
+    fn rejects_invalid_syntax() {
         for bad in [
             "name",
             "name \"t\"",

@@ -19,7 +19,7 @@ use crate::shell::unsigned;
 /// A nameserver that does not answer within this time counts as offline.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 /// The maximum number of partitions or operations that a note lists.
-const NAMED: usize = 5;
+const MAX_LISTED: usize = 5;
 
 pub(super) async fn showtablet(session: &Session) -> Answer {
     let mut tablets = match session.client.admin().show_tablet().await {
@@ -63,7 +63,7 @@ fn tablet_table(tablets: &[pb::TabletRow], layout: Layout) -> Table {
 }
 
 pub(super) async fn showns(session: &Session) -> Answer {
-    if !session.by_list {
+    if !session.discovers_leader {
         return Answer::failed("Show nameserver failed. zk_cluster is empty");
     }
     let reply = match session.client.admin().cluster().await {
@@ -110,7 +110,7 @@ async fn version(endpoint: &str) -> Option<String> {
 
 /// Returns the tables that are visible in the session, sorted by name: first those without a database, then those of
 /// the selected one.
-pub(super) async fn visible(
+pub(super) async fn visible_tables(
     session: &Session,
     name: &str,
 ) -> Result<Vec<(Definition, Vec<pb::PartitionRow>)>, Refusal> {
@@ -143,17 +143,17 @@ pub(super) async fn visible(
 }
 
 pub(super) async fn showtable(session: &Session, args: &[&str]) -> Answer {
-    match visible(session, args.first().copied().unwrap_or("")).await {
+    match visible_tables(session, args.first().copied().unwrap_or("")).await {
         Ok(tables) => {
             let shown = Answer::table(replica_table(&tables, session.layout));
-            leaderless(&tables).into_iter().fold(shown, Answer::because)
+            leaderless_notes(&tables).into_iter().fold(shown, Answer::because)
         }
         Err(e) => Answer::refused("failed to showtable. error msg: ", &e),
     }
 }
 
 /// Returns one note for each reason why partitions have no leader, listing the affected partitions.
-fn leaderless(tables: &[(Definition, Vec<pb::PartitionRow>)]) -> Vec<String> {
+fn leaderless_notes(tables: &[(Definition, Vec<pb::PartitionRow>)]) -> Vec<String> {
     let mut reasons: BTreeMap<&str, Vec<String>> = BTreeMap::new();
     for (table, partitions) in tables {
         for partition in partitions.iter().filter(|p| !p.waits.is_empty()) {
@@ -162,8 +162,8 @@ fn leaderless(tables: &[(Definition, Vec<pb::PartitionRow>)]) -> Vec<String> {
         }
     }
     let line = |(why, partitions): (&str, Vec<String>)| {
-        let more = partitions.len().saturating_sub(NAMED);
-        let named = partitions.iter().take(NAMED).cloned().collect::<Vec<_>>().join(", ");
+        let more = partitions.len().saturating_sub(MAX_LISTED);
+        let named = partitions.iter().take(MAX_LISTED).cloned().collect::<Vec<_>>().join(", ");
         let more = if more > 0 { format!(" and {more} more") } else { String::new() };
         format!("nobody leads {named}{more}: {why}")
     };
@@ -240,8 +240,8 @@ fn replica_cells(table: &Definition, replica: &pb::ReplicaRow, layout: Layout) -
     cells.push(Cell::yes_no(replica.alive));
     cells.extend(classic.then(|| Cell::text("kNoCompress")));
     cells.extend([
-        Cell::known(known(replica.offset)),
-        Cell::known(known(replica.record_cnt)),
+        Cell::optional_number(known(replica.offset)),
+        Cell::optional_number(known(replica.record_cnt)),
         known(replica.memory).map_or_else(Cell::none, Cell::bytes),
     ]);
     cells.extend((!classic).then(|| Cell::bytes(known(replica.disk).unwrap_or(0))));
@@ -260,7 +260,7 @@ pub(super) async fn showopstatus(session: &Session, args: &[&str]) -> Answer {
             reply.ops.sort_by_key(|op| op.id);
             let shown = Answer::table(op_table(&reply.ops, session.layout, wall_ms() / 1000));
             let waits = reply.ops.iter().filter(|op| op.end_time == 0 && !op.why.is_empty());
-            let waits = waits.take(NAMED);
+            let waits = waits.take(MAX_LISTED);
             waits.fold(shown, |shown, op| {
                 shown.because(format!(
                     "operation {}: nobody leads {} {}: {}",
@@ -292,7 +292,7 @@ fn op_table(ops: &[pb::OpRow], layout: Layout, now: u64) -> Table {
     columns.extend((layout == Layout::Current).then_some("for_replica_cluster"));
     let mut table = Table::new(&columns).with_details(&["why"]);
     for op in ops {
-        let moment = |at: u64| if at == 0 { Cell::none() } else { Cell::moment(at) };
+        let moment = |at: u64| if at == 0 { Cell::none() } else { Cell::timestamp(at) };
         let took = match (op.start_time, op.end_time) {
             (0, _) => Cell::none(),
             (start, 0) => Cell::seconds(now.saturating_sub(start)),
@@ -302,7 +302,7 @@ fn op_table(ops: &[pb::OpRow], layout: Layout, now: u64) -> Table {
             Cell::number(op.id),
             Cell::text(&op.r#type),
             Cell::text(&op.name),
-            Cell::known(op.pid.map(u64::from)),
+            Cell::optional_number(op.pid.map(u64::from)),
             Cell::text(&op.status),
             moment(op.start_time),
             took,
@@ -321,7 +321,7 @@ mod tests {
     use super::*;
 
     fn texts(table: &Table) -> Vec<Vec<&str>> {
-        let shown = table.shown().len();
+        let shown = table.text_columns().len();
         table.rows.iter().map(|r| r[..shown].iter().map(|c| c.text.as_str()).collect()).collect()
     }
 
@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn operations_running_and_over() {
+    fn formats_running_and_finished_operations() {
         let op = |id, start_time, end_time, cur_task: &str, pid| pb::OpRow {
             id,
             r#type: "kReAddReplicaOP".into(),

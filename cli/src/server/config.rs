@@ -13,16 +13,16 @@ use crate::credentials;
 use crate::flags::{FlagError, Flags};
 
 /// The default name of a cluster.
-const CLUSTER: &str = "openmldb";
+const DEFAULT_CLUSTER: &str = "openmldb";
 /// The default lease of a tablet.
-const LEASE: u64 = 2_000;
+const DEFAULT_LEASE_MS: u64 = 2_000;
 /// The longest accepted lease. Longer values are replaced by the default. OpenMLDB's flag files specify 60,000 or
 /// 300,000 ms for the sake of ZooKeeper sessions, but in Stela a tablet that is wrongly considered offline only causes
 /// a leader change.
-const LONGEST_LEASE: u64 = 10_000;
+const MAX_LEASE_MS: u64 = 10_000;
 
 /// The upper limit of `--threads`, which exceeds the core count of any machine.
-const THREADS: u64 = 1024;
+const MAX_THREADS: u64 = 1024;
 
 /// The log segment size of both servers, if the test harness has overridden the defaults.
 static LOG_SEGMENT_BYTES: OnceLock<u64> = OnceLock::new();
@@ -68,7 +68,7 @@ fn common(flags: &Flags) -> Result<Common, FlagError> {
     }
     listen.iter().try_for_each(|listen| endpoint::check_listen(listen)).map_err(invalid)?;
     let dir = PathBuf::from(required("db_root_path", "a directory of its own")?);
-    let cluster = flags.cluster()?.unwrap_or(CLUSTER).to_owned();
+    let cluster = flags.cluster()?.unwrap_or(DEFAULT_CLUSTER).to_owned();
     Ok(Common { endpoint, listen, nameservers, dir, cluster })
 }
 
@@ -77,7 +77,7 @@ pub(super) fn nameserver(flags: &Flags) -> Result<stela_meta::Config, FlagError>
     let Common { endpoint, listen, nameservers, dir, cluster } = common(flags)?;
     let mut config = stela_meta::Config::new(endpoint, nameservers, dir, cluster);
     config.listen = listen;
-    config.bootstrap = flags.truth("bootstrap");
+    config.bootstrap = flags.boolean("bootstrap");
     config.heartbeat_ms = flags.number("tablet_heartbeat_interval");
     config.lease_ms = lease(flags);
     let round_trip = flags.number("nameserver_round_trip_ms");
@@ -116,31 +116,31 @@ fn guard(flags: &Flags, cluster: &str) -> Result<Arc<Guard>, FlagError> {
 }
 
 /// Returns a warning if the server is reachable from other machines but cannot authenticate clients.
-pub(super) fn is_open(flags: &Flags) -> Option<String> {
+pub(super) fn insecure_warning(flags: &Flags) -> Option<String> {
     let at =
         [flags.text("listen"), flags.text("endpoint")].into_iter().find(|at| !at.is_empty())?;
     let host = at.rsplit_once(':').map_or(at, |(host, _)| host).trim_matches(['[', ']']);
     let local = host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
     let guarded = ["peer_secrets", "tls_ca"].iter().any(|name| flags.is_given(name));
-    (!local && !guarded && !flags.truth("insecure")).then(|| {
+    (!local && !guarded && !flags.boolean("insecure")).then(|| {
         format!("anyone who can reach {at} can read and change everything: see docs/security.md, or silence this with --insecure")
     })
 }
 
 /// Returns notes for the operator about flags that are ignored or overridden.
 pub(super) fn notes(flags: &Flags) -> Vec<String> {
-    let foreign = flags.foreign();
+    let foreign = flags.openmldb_only();
     let ignored = (!foreign.is_empty())
         .then(|| format!("ignoring flags that only OpenMLDB uses: {}", foreign.join(", ")));
     let requested = flags.number("tablet_heartbeat_timeout");
-    let shortened = (requested > LONGEST_LEASE)
-        .then(|| format!("--tablet_heartbeat_timeout={requested} is longer than {LONGEST_LEASE} ms; the lease is {LEASE} ms"));
+    let shortened = (requested > MAX_LEASE_MS)
+        .then(|| format!("--tablet_heartbeat_timeout={requested} is longer than {MAX_LEASE_MS} ms; the lease is {DEFAULT_LEASE_MS} ms"));
     ignored.into_iter().chain(shortened).collect()
 }
 
 fn lease(flags: &Flags) -> u64 {
     match flags.number("tablet_heartbeat_timeout") {
-        requested if requested > LONGEST_LEASE => LEASE,
+        requested if requested > MAX_LEASE_MS => DEFAULT_LEASE_MS,
         requested => requested,
     }
 }
@@ -180,7 +180,7 @@ pub(super) fn tablet(flags: &Flags) -> Result<stela_tablet::Config, FlagError> {
     };
     config.threads = match flags.number("threads") {
         0 => std::thread::available_parallelism().map_or(1, usize::from),
-        threads => usize::try_from(threads.min(THREADS)).unwrap_or(1),
+        threads => usize::try_from(threads.min(MAX_THREADS)).unwrap_or(1),
     };
     config.scrub = Duration::from_secs(flags.number("scrub_hours").saturating_mul(3600));
     config.disk_reserve = flags.number("disk_reserve_mb").saturating_mul(1 << 20);
@@ -208,7 +208,7 @@ mod tests {
         ["--endpoint=1.1.1.1:1", "--nameservers=1.1.1.1:1,1.1.1.2:1", "--db_root_path=/x"];
 
     #[test]
-    fn what_a_server_must_be_told() {
+    fn required_flags_are_checked() {
         for left_out in 0..3 {
             let rest: Vec<&str> =
                 ALL.iter().enumerate().filter(|(at, _)| *at != left_out).map(|(_, a)| *a).collect();
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn indexes_have_a_limit_unless_it_is_given_as_none() {
+    fn index_memory_is_limited_unless_set_to_zero() {
         let limit = |more: &[&str]| tablet(&flags(&[&ALL[..], more].concat())).unwrap().max_memory;
         assert!((1..u64::MAX / 2).contains(&limit(&[])));
         assert_eq!(limit(&["--max_memory_mb=0"]), 0);
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn the_cluster_and_the_lease() {
+    fn cluster_name_and_lease_settings() {
         let with = |more: &[&str]| nameserver(&flags(&[&ALL[..], more].concat())).unwrap();
         let config = with(&[]);
         assert_eq!(

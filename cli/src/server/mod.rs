@@ -29,30 +29,31 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, Layer as _, reload};
 
 pub use self::config::set_log_segment_bytes;
-use self::output::{Output, Rotation};
+use self::output::{LogOutput, Rotation};
 use crate::flags::{FlagError, Flags, Role};
-use crate::{USAGE, fail};
+use crate::{EXIT_USAGE, fail};
 
 /// The exit status after an error that a restart may resolve.
-const FAILED: u8 = 1;
+const EXIT_FAILURE: u8 = 1;
 /// The exit status after a panic.
-const PANICKED: i32 = 70;
+const EXIT_PANIC: i32 = 70;
 /// How long to wait for the runtime's threads after the server has stopped.
-const AFTERWARDS: Duration = Duration::from_secs(1);
+const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs a nameserver until it is stopped.
 pub(crate) fn nameserver(flags: &Flags) -> ExitCode {
     match config::nameserver(flags) {
         Ok(config) => run(Role::Nameserver, 1, flags, |stop| {
-            let ended = stela_meta::run(config, stop, |at| ready(Role::Nameserver, at, flags));
+            let ended =
+                stela_meta::run(config, stop, |at| announce_ready(Role::Nameserver, at, flags));
             // Restarting a nameserver that was removed from its Raft group is pointless.
             let status = |e: &StartError| match e {
-                StartError::Removed { .. } => USAGE,
-                _ => FAILED,
+                StartError::Removed { .. } => EXIT_USAGE,
+                _ => EXIT_FAILURE,
             };
             async move { ended.await.map_err(|e| ServerFailure { status: status(&e), error: e.into() }) }
         }),
-        Err(error) => fail(&error.to_string(), USAGE),
+        Err(error) => fail(&error.to_string(), EXIT_USAGE),
     }
 }
 
@@ -60,17 +61,20 @@ pub(crate) fn nameserver(flags: &Flags) -> ExitCode {
 pub(crate) fn tablet(flags: &Flags) -> ExitCode {
     match config::tablet(flags) {
         Ok(config) => run(Role::Tablet, config.threads, flags, |stop| {
-            let ended = stela_tablet::run(config, stop, |at| ready(Role::Tablet, at, flags));
-            async { ended.await.map_err(|e| ServerFailure { status: FAILED, error: e.into() }) }
+            let ended =
+                stela_tablet::run(config, stop, |at| announce_ready(Role::Tablet, at, flags));
+            async {
+                ended.await.map_err(|e| ServerFailure { status: EXIT_FAILURE, error: e.into() })
+            }
         }),
-        Err(error) => fail(&error.to_string(), USAGE),
+        Err(error) => fail(&error.to_string(), EXIT_USAGE),
     }
 }
 
 /// Prints that the server is ready, in one line that scripts wait for.
-fn ready(role: Role, at: SocketAddr, flags: &Flags) {
-    end_on_panic();
-    if let Some(warning) = config::is_open(flags) {
+fn announce_ready(role: Role, at: SocketAddr, flags: &Flags) {
+    exit_on_panic();
+    if let Some(warning) = config::insecure_warning(flags) {
         tracing::warn!("{warning}");
     }
     let mut out = std::io::stdout();
@@ -94,9 +98,9 @@ fn run<F>(
 where
     F: Future<Output = Result<(), ServerFailure>>,
 {
-    let output = match log(flags) {
+    let output = match init_logging(flags) {
         Ok(output) => output,
-        Err(error) => return fail(&error.to_string(), USAGE),
+        Err(error) => return fail(&error.to_string(), EXIT_USAGE),
     };
     // Metadata and rows must be readable by their owner only.
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
@@ -111,7 +115,7 @@ where
         return fail(&format!("cannot wait for signals: {e}"), 1);
     }
     let outcome = runtime.block_on(Box::pin(server(stop)));
-    runtime.shutdown_timeout(AFTERWARDS);
+    runtime.shutdown_timeout(RUNTIME_SHUTDOWN_TIMEOUT);
     match outcome {
         Ok(()) => {
             tracing::info!(role = role.word(), "stopped");
@@ -142,14 +146,14 @@ fn raise_open_files() {
 
 /// Makes any later panic exit the process. The hook is not installed earlier, because startup catches library panics
 /// while it opens data on disk. Threads that only maintain a nameserver's on-disk copy of the applied state are exempt.
-fn end_on_panic() {
+fn exit_on_panic() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
         let previous_hook = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |info| {
             previous_hook(info);
-            if !keeps_the_copy(std::thread::current().name()) {
-                std::process::exit(PANICKED);
+            if !is_state_copy_thread(std::thread::current().name()) {
+                std::process::exit(EXIT_PANIC);
             }
         }));
     });
@@ -157,11 +161,11 @@ fn end_on_panic() {
 
 /// Returns whether the thread writes the copy of the applied state, or belongs to sled (see sled issue 1211). A
 /// nameserver keeps working without that copy.
-fn keeps_the_copy(thread: Option<&str>) -> bool {
+fn is_state_copy_thread(thread: Option<&str>) -> bool {
     thread.is_some_and(|name| name == "applied" || name.starts_with("sled-io-"))
 }
 
-fn log(flags: &Flags) -> Result<Output, FlagError> {
+fn init_logging(flags: &Flags) -> Result<LogOutput, FlagError> {
     let wanted = flags.text("log");
     let filter = EnvFilter::try_new(wanted).map_err(|e| {
         FlagError::new(format!(
@@ -173,7 +177,7 @@ fn log(flags: &Flags) -> Result<Output, FlagError> {
         bytes: flags.number("log_file_mb").saturating_mul(1 << 20),
         files: flags.number("log_files"),
     };
-    let output = Output::open(path.map(Into::into), rotation).map_err(|e| {
+    let output = LogOutput::open(path.map(Into::into), rotation).map_err(|e| {
         let path = path.unwrap_or_default();
         FlagError::new(format!(
             "cannot write --log_file={path}: {e}; correct the path or its owner"
@@ -211,7 +215,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_threads_of_the_copy_may_panic() {
+    fn only_state_copy_threads_may_panic() {
         for (thread, may) in [
             (Some("applied"), true),
             (Some("sled-io-12"), true),
@@ -219,7 +223,7 @@ mod tests {
             (Some("tokio-runtime-worker"), false),
             (None, false),
         ] {
-            assert_eq!(keeps_the_copy(thread), may, "{thread:?}");
+            assert_eq!(is_state_copy_thread(thread), may, "{thread:?}");
         }
     }
 }

@@ -10,20 +10,20 @@ use std::time::Instant;
 use parking_lot::Mutex;
 use stela_common::fs;
 
-use super::repeats::Repeats;
+use super::repeats::LogDeduplicator;
 
 /// The destination of the log. Clones share it.
 ///
 /// Write errors are ignored, because a server must survive a full disk and the loss of the terminal or logger that it
 /// was started with. The logging library would report a write error on standard error, which can panic.
 #[derive(Clone)]
-pub(super) struct Output(Arc<Inner>);
+pub(super) struct LogOutput(Arc<Inner>);
 
 struct Inner {
     /// The log file, or `None` for standard error.
     path: Option<PathBuf>,
-    file: Mutex<Option<Opened>>,
-    repeats: Mutex<Repeats>,
+    file: Mutex<Option<OpenLogFile>>,
+    repeats: Mutex<LogDeduplicator>,
     rotation: Rotation,
 }
 
@@ -36,20 +36,20 @@ pub(super) struct Rotation {
     pub(super) files: u64,
 }
 
-struct Opened {
+struct OpenLogFile {
     file: File,
     bytes: u64,
 }
 
 /// Opens or creates a log file. A new file gets `mode`, so that it keeps the permissions of its predecessor.
-fn open(path: &Path, mode: Option<u32>) -> io::Result<Opened> {
+fn open(path: &Path, mode: Option<u32>) -> io::Result<OpenLogFile> {
     let is_new = !fs::exists(path);
     let file = fs::open_append(path)?;
     if let Some(mode) = mode.filter(|_| is_new) {
         fs::set_mode(path, mode);
     }
     let bytes = file.metadata()?.len();
-    Ok(Opened { file, bytes })
+    Ok(OpenLogFile { file, bytes })
 }
 
 fn mode(file: &File) -> Option<u32> {
@@ -57,7 +57,7 @@ fn mode(file: &File) -> Option<u32> {
 }
 
 /// Returns the path of a rotated file. `log.1` is the newest.
-fn older(path: &Path, number: u64) -> PathBuf {
+fn rotated_path(path: &Path, number: u64) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(format!(".{number}"));
     name.into()
@@ -65,15 +65,15 @@ fn older(path: &Path, number: u64) -> PathBuf {
 
 impl Rotation {
     /// Rotates the file if it has reached the size limit. If that fails, logging continues in the old file.
-    fn rotate(self, path: &Path, opened: &mut Opened) {
+    fn rotate(self, path: &Path, opened: &mut OpenLogFile) {
         if self.bytes == 0 || opened.bytes < self.bytes {
             return;
         }
-        for number in (1..self.files).rev().filter(|n| fs::exists(older(path, *n))) {
+        for number in (1..self.files).rev().filter(|n| fs::exists(rotated_path(path, *n))) {
             // A file that cannot be renamed is overwritten.
-            let _ = fs::rename(older(path, number), older(path, number + 1));
+            let _ = fs::rename(rotated_path(path, number), rotated_path(path, number + 1));
         }
-        let moved = fs::rename(path, older(path, 1));
+        let moved = fs::rename(path, rotated_path(path, 1));
         match moved.and_then(|()| open(path, mode(&opened.file))) {
             Ok(new) => *opened = new,
             // Retry after another `self.bytes` bytes.
@@ -82,7 +82,7 @@ impl Rotation {
     }
 }
 
-impl Output {
+impl LogOutput {
     /// Opens the file. Without a path the log goes to standard error.
     pub(super) fn open(path: Option<PathBuf>, rotation: Rotation) -> io::Result<Self> {
         let file = Mutex::new(path.as_deref().map(|path| open(path, None)).transpose()?);
@@ -109,11 +109,11 @@ impl Output {
     }
 }
 
-impl Write for Output {
+impl Write for LogOutput {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         // The tracing subscriber writes one line per call.
         let lines = match std::str::from_utf8(bytes) {
-            Ok(line) => self.0.repeats.lock().pass(line, Instant::now()).into_bytes(),
+            Ok(line) => self.0.repeats.lock().filter_line(line, Instant::now()).into_bytes(),
             Err(_) => bytes.to_vec(),
         };
         let mut file = self.0.file.lock();
@@ -138,10 +138,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rotated_file_is_left_behind() {
+    fn reopen_switches_to_a_new_file() {
         let dir = tempfile::tempdir().unwrap();
         let (path, old) = (dir.path().join("log"), dir.path().join("log.1"));
-        let mut output = Output::open(Some(path.clone()), Rotation::default()).unwrap();
+        let mut output = LogOutput::open(Some(path.clone()), Rotation::default()).unwrap();
         output.write_all(b"one\n").unwrap();
         fs::rename(&path, &old).unwrap();
         output.write_all(b"two\n").unwrap();
@@ -149,15 +149,15 @@ mod tests {
         output.write_all(b"three\n").unwrap();
         assert_eq!(fs::read_to_string(&old).unwrap(), "one\ntwo\n");
         assert_eq!(fs::read_to_string(&path).unwrap(), "three\n");
-        assert!(Output::open(Some(dir.path().join("no/such")), Rotation::default()).is_err());
+        assert!(LogOutput::open(Some(dir.path().join("no/such")), Rotation::default()).is_err());
     }
 
     #[test]
-    fn a_long_file_is_renamed_and_the_oldest_goes() {
+    fn rotation_keeps_only_the_newest_files() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("log");
         let rotation = Rotation { bytes: 8, files: 2 };
-        let mut output = Output::open(Some(path.clone()), rotation).unwrap();
+        let mut output = LogOutput::open(Some(path.clone()), rotation).unwrap();
         for line in ["1 first\n", "1 second\n", "1 third\n", "1 fourth\n"] {
             output.write_all(line.as_bytes()).unwrap();
         }

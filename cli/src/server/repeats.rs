@@ -8,73 +8,73 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::time::{Duration, Instant};
 
 /// How long duplicates of a line are suppressed.
-const APART: Duration = Duration::from_secs(10);
+const SUPPRESSION_WINDOW: Duration = Duration::from_secs(10);
 /// The maximum number of distinct lines that are tracked.
-const KNOWN: usize = 1_000;
+const MAX_TRACKED_LINES: usize = 1_000;
 
-struct Line {
+struct TrackedLine {
     since: Instant,
-    left_out: u64,
+    suppressed: u64,
     /// The original line, which is repeated in the summary.
     text: String,
 }
 
 /// Tracks the lines of the last 10 s in order to suppress duplicates.
 #[derive(Default)]
-pub(super) struct Repeats {
-    lines: HashMap<u64, Line>,
+pub(super) struct LogDeduplicator {
+    lines: HashMap<u64, TrackedLine>,
     hasher: RandomState,
     swept: Option<Instant>,
 }
 
 /// Returns a line without its timestamp.
-fn content(line: &str) -> &str {
+fn strip_timestamp(line: &str) -> &str {
     // {"timestamp":"...","level":...} or TIME LEVEL ...
     let begin = if line.starts_with('{') { line.find(',') } else { line.find(' ') };
     &line[begin.unwrap_or(0)..]
 }
 
-impl Repeats {
+impl LogDeduplicator {
     /// Returns the text to write for a line: any summaries that are ready, followed by the line itself unless it is
     /// suppressed.
-    pub(super) fn pass(&mut self, line: &str, now: Instant) -> String {
-        let mut out = self.counts(now);
-        let content = content(line);
+    pub(super) fn filter_line(&mut self, line: &str, now: Instant) -> String {
+        let mut out = self.flush_expired(now);
+        let content = strip_timestamp(line);
         if content.contains(" audit: ") || content.contains("\"target\":\"audit\"") {
             return out + line;
         }
         let key = self.hasher.hash_one(content);
         if let Some(known) = self.lines.get_mut(&key) {
-            known.left_out += 1;
+            known.suppressed += 1;
             return out;
         }
-        if self.lines.len() < KNOWN {
+        if self.lines.len() < MAX_TRACKED_LINES {
             let text = line.trim_end().to_owned();
-            self.lines.insert(key, Line { since: now, left_out: 0, text });
+            self.lines.insert(key, TrackedLine { since: now, suppressed: 0, text });
         }
         out += line;
         out
     }
 
     /// Stops tracking lines whose window has ended, and returns a summary for each that had duplicates.
-    fn counts(&mut self, now: Instant) -> String {
+    fn flush_expired(&mut self, now: Instant) -> String {
         // The sweep visits every tracked line, so it runs at most once a second.
-        if self.swept.is_some_and(|swept| now < swept + APART / 10) {
+        if self.swept.is_some_and(|swept| now < swept + SUPPRESSION_WINDOW / 10) {
             return String::new();
         }
         self.swept = Some(now);
-        let old = self.lines.extract_if(|_, line| now >= line.since + APART);
-        let counted = old.filter(|(_, line)| line.left_out > 0);
-        counted.map(|(_, line)| said(&line)).collect()
+        let old = self.lines.extract_if(|_, line| now >= line.since + SUPPRESSION_WINDOW);
+        let counted = old.filter(|(_, line)| line.suppressed > 0);
+        counted.map(|(_, line)| format_summary(&line)).collect()
     }
 }
 
 /// Formats the number of suppressed duplicates in the line's own format, text or JSON.
-fn said(line: &Line) -> String {
-    let seconds = APART.as_secs();
+fn format_summary(line: &TrackedLine) -> String {
+    let seconds = SUPPRESSION_WINDOW.as_secs();
     match line.text.strip_suffix('}').filter(|text| text.starts_with('{')) {
-        Some(json) => format!("{json},\"more_within_{seconds}_s\":{}}}\n", line.left_out),
-        None => format!("{} ({} more within {seconds} s)\n", line.text, line.left_out),
+        Some(json) => format!("{json},\"more_within_{seconds}_s\":{}}}\n", line.suppressed),
+        None => format!("{} ({} more within {seconds} s)\n", line.text, line.suppressed),
     }
 }
 
@@ -83,35 +83,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_same_line_comes_once_and_is_counted() {
-        let (mut repeats, started) = (Repeats::default(), Instant::now());
+    fn duplicate_lines_are_suppressed_and_counted() {
+        let (mut repeats, started) = (LogDeduplicator::default(), Instant::now());
         let at = |ms| started + Duration::from_millis(ms);
-        assert_eq!(repeats.pass("1:00 WARN the disk\n", at(0)), "1:00 WARN the disk\n");
+        assert_eq!(repeats.filter_line("1:00 WARN the disk\n", at(0)), "1:00 WARN the disk\n");
         for ms in 1..500 {
-            assert_eq!(repeats.pass("1:01 WARN the disk\n", at(ms)), "");
+            assert_eq!(repeats.filter_line("1:01 WARN the disk\n", at(ms)), "");
         }
-        assert_eq!(repeats.pass("1:02 WARN other\n", at(600)), "1:02 WARN other\n");
+        assert_eq!(repeats.filter_line("1:02 WARN other\n", at(600)), "1:02 WARN other\n");
         assert_eq!(
-            repeats.pass("1:11 WARN the disk\n", at(11_000)),
+            repeats.filter_line("1:11 WARN the disk\n", at(11_000)),
             "1:00 WARN the disk (499 more within 10 s)\n1:11 WARN the disk\n"
         );
         let json = |time| format!("{{\"timestamp\":\"{time}\",\"level\":\"WARN\"}}\n");
-        assert_eq!(repeats.pass(&json(1), at(11_100)), json(1));
-        assert_eq!(repeats.pass(&json(2), at(11_200)), "");
+        assert_eq!(repeats.filter_line(&json(1), at(11_100)), json(1));
+        assert_eq!(repeats.filter_line(&json(2), at(11_200)), "");
         let counted = "{\"timestamp\":\"1\",\"level\":\"WARN\",\"more_within_10_s\":1}\n";
-        assert_eq!(repeats.pass(&json(3), at(30_000)), format!("{counted}{}", json(3)));
+        assert_eq!(repeats.filter_line(&json(3), at(30_000)), format!("{counted}{}", json(3)));
         for _ in 0..2 {
             let audit = "1:00  INFO audit: user=\"ann\"\n";
-            assert_eq!(repeats.pass(audit, at(31_000)), audit);
+            assert_eq!(repeats.filter_line(audit, at(31_000)), audit);
         }
     }
 
     #[test]
-    fn a_flood_of_different_lines_is_not_remembered() {
-        let (mut repeats, now) = (Repeats::default(), Instant::now());
-        for n in 0..2 * KNOWN {
-            assert!(!repeats.pass(&format!("1:00 line {n}\n"), now).is_empty());
+    fn tracked_lines_are_bounded() {
+        let (mut repeats, now) = (LogDeduplicator::default(), Instant::now());
+        for n in 0..2 * MAX_TRACKED_LINES {
+            assert!(!repeats.filter_line(&format!("1:00 line {n}\n"), now).is_empty());
         }
-        assert_eq!(repeats.lines.len(), KNOWN);
+        assert_eq!(repeats.lines.len(), MAX_TRACKED_LINES);
     }
 }

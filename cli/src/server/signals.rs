@@ -5,15 +5,15 @@ use std::io::{self, IsTerminal as _};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
-use super::output::Output;
+use super::output::LogOutput;
 use crate::flags::Role;
 
 /// The exit status after the second signal.
-const IMPATIENT: i32 = 130;
+const EXIT_FORCED: i32 = 130;
 
 /// Installs the signal handlers. The first SIGTERM or SIGINT cancels `stop`, and the second exits the process. SIGHUP
 /// reopens the log.
-pub(super) fn watch(role: Role, stop: CancellationToken, log: Output) -> io::Result<()> {
+pub(super) fn watch(role: Role, stop: CancellationToken, log: LogOutput) -> io::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     // The handlers are installed before this returns, so that no signal is missed during startup.
     let (mut term, mut int, mut hangup) = {
@@ -35,7 +35,7 @@ pub(super) fn watch(role: Role, stop: CancellationToken, log: Output) -> io::Res
                     },
                 }
                 if std::mem::replace(&mut is_stopping, true) {
-                    std::process::exit(IMPATIENT);
+                    std::process::exit(EXIT_FORCED);
                 }
                 stop.cancel();
                 tracing::info!(role = role.word(), "stopping");

@@ -2,18 +2,19 @@
 
 use std::pin::Pin;
 
-use super::{Ask, Words};
-use crate::print::{Answer, Part};
+use super::{Confirm, Words};
+use crate::print::{Answer, AnswerPart};
 
 /// The future that a command handler returns.
-pub(crate) type Pending<'a> = Pin<Box<dyn Future<Output = Answer> + 'a>>;
+pub(crate) type CommandFuture<'a> = Pin<Box<dyn Future<Output = Answer> + 'a>>;
 
 /// Runs a command with the client's session and the arguments. It can ask for confirmation.
-pub(crate) type Handler<S> = for<'a> fn(&'a mut S, &'a [&'a str], &'a mut dyn Ask) -> Pending<'a>;
+pub(crate) type Handler<S> =
+    for<'a> fn(&'a mut S, &'a [&'a str], &'a mut dyn Confirm) -> CommandFuture<'a>;
 
 /// The kind of an argument, which determines how it is completed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Place {
+pub(crate) enum ArgKind {
     /// A table of the selected database.
     Table,
     /// A database.
@@ -35,7 +36,7 @@ pub(crate) struct Command<S> {
     about: Option<&'static str>,
     usage: &'static [&'static str],
     examples: &'static [&'static str],
-    places: &'static [Place],
+    arg_kinds: &'static [ArgKind],
     run: Handler<S>,
 }
 
@@ -47,20 +48,20 @@ impl<S> Command<S> {
         about: &'static str,
         usage: &'static [&'static str],
         examples: &'static [&'static str],
-        arg_kinds: &'static [Place],
+        arg_kinds: &'static [ArgKind],
         run: Handler<S>,
     ) -> Self {
-        Self { name, about: Some(about), usage, examples, places: arg_kinds, run }
+        Self { name, about: Some(about), usage, examples, arg_kinds, run }
     }
 
     /// Creates a command that `help` does not list.
     pub(crate) const fn unlisted(name: &'static str, run: Handler<S>) -> Self {
-        Self { name, about: None, usage: &[], examples: &[], places: &[], run }
+        Self { name, about: None, usage: &[], examples: &[], arg_kinds: &[], run }
     }
 }
 
 /// Wraps the answer of a synchronous command in a future.
-pub(crate) fn now<'a>(answer: Answer) -> Pending<'a> {
+pub(crate) fn ready_answer<'a>(answer: Answer) -> CommandFuture<'a> {
     Box::pin(std::future::ready(answer))
 }
 
@@ -74,7 +75,7 @@ pub(crate) async fn run<S>(
     commands: &[Command<S>],
     session: &mut S,
     words: &Words<'_>,
-    ask: &mut dyn Ask,
+    ask: &mut dyn Confirm,
 ) -> Answer {
     match commands.iter().find(|c| c.name == words.command()) {
         Some(command) => (command.run)(session, &words.args(), ask).await,
@@ -130,7 +131,7 @@ pub(crate) fn help<S>(
         }
         _ => usage_error.iter().map(|line| (*line).to_owned()).collect(),
     };
-    let parts = lines.into_iter().map(Part::Line).collect();
+    let parts = lines.into_iter().map(AnswerPart::Line).collect();
     Answer { parts, failed: args.len() > 1, ..Answer::default() }
 }
 
@@ -138,21 +139,21 @@ pub(crate) fn help<S>(
 pub(crate) fn complete<S>(
     commands: &[Command<S>],
     words: &[&str],
-    names: impl FnOnce(Place) -> Vec<String>,
+    names: impl FnOnce(ArgKind) -> Vec<String>,
 ) -> Vec<String> {
     let kind = match words {
-        [] => Place::Command,
+        [] => ArgKind::Command,
         [name, args @ ..] => {
             let command = commands.iter().find(|c| c.name == *name);
-            command.and_then(|c| c.places.get(args.len())).copied().unwrap_or(Place::Free)
+            command.and_then(|c| c.arg_kinds.get(args.len())).copied().unwrap_or(ArgKind::Free)
         }
     };
     match kind {
-        Place::Command => {
+        ArgKind::Command => {
             commands.iter().filter(|c| c.about.is_some()).map(|c| c.name.to_owned()).collect()
         }
-        Place::Words(words) => words.iter().map(|word| (*word).to_owned()).collect(),
-        Place::Free => Vec::new(),
+        ArgKind::Words(words) => words.iter().map(|word| (*word).to_owned()).collect(),
+        ArgKind::Free => Vec::new(),
         kind => names(kind),
     }
 }
@@ -183,7 +184,7 @@ mod tests {
 
     #[test]
     fn arguments_have_hints() {
-        let run: Handler<()> = |(), _, _| now(exit());
+        let run: Handler<()> = |(), _, _| ready_answer(exit());
         let usage = &["get name key ts", "get name key index ts"];
         let commands = [Command::new("get", "", usage, &["get t k 0"], &[], run)];
         let hint = |words: &[&str]| hint(&commands, words);

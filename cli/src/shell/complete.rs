@@ -10,9 +10,9 @@ use rustyline::{Context, Helper};
 use super::Words;
 
 /// A source of completions and hints for a command line.
-pub(crate) trait Names {
+pub(crate) trait CompletionSource {
     /// Returns all words that may follow `words`. If `words` is empty, these are the commands.
-    fn after(&self, words: &[&str]) -> Vec<String>;
+    fn next_words(&self, words: &[&str]) -> Vec<String>;
 
     /// Returns a usage hint for the arguments that follow `words`.
     fn hint(&self, _words: &[&str]) -> Option<String> {
@@ -22,11 +22,11 @@ pub(crate) trait Names {
 
 /// Completes the last word of a line.
 pub(super) struct Completer {
-    names: Box<dyn Names>,
+    names: Box<dyn CompletionSource>,
 }
 
 impl Completer {
-    pub(super) fn new(names: Box<dyn Names>) -> Self {
+    pub(super) fn new(names: Box<dyn CompletionSource>) -> Self {
         Self { names }
     }
 
@@ -35,7 +35,7 @@ impl Completer {
         let before = &line[..pos];
         let start = before.rfind(' ').map_or(0, |at| at + 1);
         let words: Vec<&str> = before[..start].split(' ').filter(|w| !w.is_empty()).collect();
-        let mut found = self.names.after(&words);
+        let mut found = self.names.next_words(&words);
         found.retain(|name| name.starts_with(&before[start..]));
         found.sort_unstable();
         found.dedup();
@@ -88,8 +88,8 @@ mod tests {
 
     struct Fixed;
 
-    impl Names for Fixed {
-        fn after(&self, words: &[&str]) -> Vec<String> {
+    impl CompletionSource for Fixed {
+        fn next_words(&self, words: &[&str]) -> Vec<String> {
             let names: &[&str] = match words {
                 [] => &["showtable", "showtablet", "use"],
                 ["use"] => &["db1", "db2", "other"],
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hint_stands_behind_a_complete_word() {
+    fn hint_appears_after_a_complete_word() {
         let completer = Completer::new(Box::new(Fixed));
         let history = rustyline::history::MemHistory::new();
         let hint = |line: &str, pos| Hinter::hint(&completer, line, pos, &Context::new(&history));

@@ -7,15 +7,15 @@ use rustyline::error::ReadlineError;
 use rustyline::history::FileHistory;
 use rustyline::{CompletionType, Config, Editor};
 
-use super::complete::{Completer, Names};
+use super::complete::{Completer, CompletionSource};
 
 /// The number of lines in the history.
-const HISTORY: usize = 1000;
+const MAX_HISTORY_LINES: usize = 1000;
 /// The history file in the home directory, and the environment variable that overrides it.
 const HISTORY_FILE: &str = ".stela_history";
 const HISTORY_VARIABLE: &str = "STELA_HISTFILE";
 /// Terminals that cannot move their cursor.
-const PLAIN: [&str; 3] = ["dumb", "cons25", "emacs"];
+const DUMB_TERMINALS: [&str; 3] = ["dumb", "cons25", "emacs"];
 
 /// The source of lines.
 pub(super) enum Input {
@@ -32,20 +32,20 @@ pub(super) enum Input {
 pub(super) enum Line {
     Text(String),
     /// Bytes that are not UTF-8. Replacing them would change a key or a value.
-    NotText,
+    InvalidUtf8,
     /// The line was cancelled with Ctrl-C.
-    Cleared,
+    Cancelled,
     End,
 }
 
 impl Input {
     /// Opens standard input.
-    pub(super) fn open(names: Box<dyn Names>) -> Self {
+    pub(super) fn open(names: Box<dyn CompletionSource>) -> Self {
         if !io::stdin().is_terminal() {
             return Self::Piped;
         }
-        let plain =
-            std::env::var("TERM").is_ok_and(|t| PLAIN.iter().any(|p| p.eq_ignore_ascii_case(&t)));
+        let plain = std::env::var("TERM")
+            .is_ok_and(|t| DUMB_TERMINALS.iter().any(|p| p.eq_ignore_ascii_case(&t)));
         match editor(names) {
             Ok(mut editor) if !plain => {
                 let history = history_file();
@@ -66,7 +66,7 @@ impl Input {
     pub(super) fn line(&mut self, prompt: &str) -> io::Result<Line> {
         match self {
             Self::Edited { editor, history } => {
-                let line = edited(editor, prompt)?;
+                let line = read_edited_line(editor, prompt)?;
                 if let Line::Text(text) = &line {
                     // The line is executed even if it cannot be saved to the history.
                     let added = editor.add_history_entry(text).unwrap_or(false);
@@ -88,7 +88,7 @@ impl Input {
     pub(super) fn token(&mut self) -> io::Result<Option<String>> {
         loop {
             let line = match self {
-                Self::Edited { editor, .. } => edited(editor, "")?,
+                Self::Edited { editor, .. } => read_edited_line(editor, "")?,
                 Self::Plain | Self::Piped => read_line(&mut io::stdin().lock())?,
             };
             let Line::Text(line) = line else { return Ok(None) };
@@ -99,9 +99,9 @@ impl Input {
     }
 }
 
-fn editor(names: Box<dyn Names>) -> rustyline::Result<Editor<Completer, FileHistory>> {
+fn editor(names: Box<dyn CompletionSource>) -> rustyline::Result<Editor<Completer, FileHistory>> {
     let config = Config::builder()
-        .max_history_size(HISTORY)?
+        .max_history_size(MAX_HISTORY_LINES)?
         .history_ignore_dups(true)?
         .completion_type(CompletionType::List)
         // Pasted lines are executed one by one, as if they were typed.
@@ -119,11 +119,11 @@ fn history_file() -> Option<PathBuf> {
     named.or_else(home).filter(|path| path.is_absolute())
 }
 
-fn edited(editor: &mut Editor<Completer, FileHistory>, prompt: &str) -> io::Result<Line> {
+fn read_edited_line(editor: &mut Editor<Completer, FileHistory>, prompt: &str) -> io::Result<Line> {
     match editor.readline(prompt) {
         Ok(line) => Ok(Line::Text(line)),
         Err(ReadlineError::Eof) => Ok(Line::End),
-        Err(ReadlineError::Interrupted) => Ok(Line::Cleared),
+        Err(ReadlineError::Interrupted) => Ok(Line::Cancelled),
         Err(ReadlineError::Io(e)) => Err(e),
         Err(e) => Err(io::Error::other(e)),
     }
@@ -135,7 +135,7 @@ fn read_line(from: &mut dyn BufRead) -> io::Result<Line> {
     if from.read_until(b'\n', &mut bytes)? == 0 {
         return Ok(Line::End);
     }
-    Ok(String::from_utf8(bytes).map_or(Line::NotText, Line::Text))
+    Ok(String::from_utf8(bytes).map_or(Line::InvalidUtf8, Line::Text))
 }
 
 #[cfg(test)]
@@ -146,7 +146,7 @@ mod tests {
     fn lines_until_the_end() {
         let mut from: &[u8] = b"one\n\n\xff\ntwo";
         let text = |text: &str| Line::Text(text.into());
-        for line in [text("one\n"), text("\n"), Line::NotText, text("two"), Line::End] {
+        for line in [text("one\n"), text("\n"), Line::InvalidUtf8, text("two"), Line::End] {
             assert_eq!(read_line(&mut from).unwrap(), line);
         }
     }

@@ -10,7 +10,7 @@ mod complete;
 mod input;
 mod words;
 
-pub(crate) use complete::Names;
+pub(crate) use complete::CompletionSource;
 pub(crate) use words::{Pairs, Words, pid_group, unsigned};
 
 use std::io::{self, Write};
@@ -21,9 +21,9 @@ use crate::print::{self, Answer, Layout, Screen, Style};
 use input::{Input, Line};
 
 /// Asks for confirmation before something is destroyed.
-pub(crate) trait Ask {
+pub(crate) trait Confirm {
     /// Prints the question and returns whether the answer was `yes`.
-    fn yes(&mut self, question: &str) -> bool;
+    fn confirm(&mut self, question: &str) -> bool;
 }
 
 /// A client with its commands.
@@ -35,10 +35,10 @@ pub(crate) trait Shell {
     fn prompt(&self) -> String;
 
     /// Runs one command.
-    async fn command(&mut self, words: &Words<'_>, ask: &mut dyn Ask) -> Answer;
+    async fn command(&mut self, words: &Words<'_>, ask: &mut dyn Confirm) -> Answer;
 
     /// Runs an unfinished multi-line command at the end of the input.
-    async fn finish(&mut self, _ask: &mut dyn Ask) -> Answer {
+    async fn finish(&mut self, _ask: &mut dyn Confirm) -> Answer {
         Answer::default()
     }
 
@@ -46,12 +46,12 @@ pub(crate) trait Shell {
     fn cancel(&mut self) {}
 
     /// Returns a message to print after a command at a prompt, if there is one.
-    async fn between(&mut self) -> Option<String> {
+    async fn notice_after_command(&mut self) -> Option<String> {
         None
     }
 
     /// Returns the source of tab completions.
-    fn names(&self) -> Box<dyn Names>;
+    fn completions(&self) -> Box<dyn CompletionSource>;
 }
 
 /// The options of a shell session.
@@ -72,7 +72,7 @@ pub(crate) struct Options {
 impl Options {
     /// Reads the options from the flags.
     pub(crate) fn new(flags: &Flags) -> Self {
-        let (interactive, json) = (flags.truth("interactive"), flags.text("output") == "json");
+        let (interactive, json) = (flags.boolean("interactive"), flags.text("output") == "json");
         // Tables are fitted to the terminal only in interactive sessions without an explicit layout.
         let fits = interactive && flags.text("layout") == "auto";
         let screen = Screen::of_stdout().map(|s| Screen { width: s.width.filter(|_| fits) });
@@ -91,8 +91,8 @@ impl Options {
             command,
             interactive,
             layout,
-            style: Style { json, longest_cell, screen },
-            strict: flags.truth("strict_exit"),
+            style: Style { json, max_cell_bytes: longest_cell, screen },
+            strict: flags.boolean("strict_exit"),
         }
     }
 
@@ -107,7 +107,7 @@ pub(crate) fn start_failed(options: &Options, text: &str, cause: Option<&str>) -
     let mut answer = Answer::failed(text);
     answer.causes.extend(cause.map(Into::into));
     // A closed standard output is ignored.
-    let _ = tell(&mut io::stdout(), &answer, options.style);
+    let _ = print_with_causes(&mut io::stdout(), &answer, options.style);
     options.status(true)
 }
 
@@ -117,7 +117,7 @@ pub(crate) fn run(
     options: &Options,
     runtime: &tokio::runtime::Runtime,
 ) -> ExitCode {
-    let mut session = Session { options, input: Input::open(shell.names()), failed: false };
+    let mut session = Session { options, input: Input::open(shell.completions()), failed: false };
     match session.run(shell, runtime) {
         Ok(()) => {}
         // The reader of the answers has closed the pipe.
@@ -136,26 +136,29 @@ struct Session<'a> {
 impl Session<'_> {
     fn run(&mut self, shell: &mut impl Shell, runtime: &tokio::runtime::Runtime) -> io::Result<()> {
         if let Some(line) = &self.options.command {
-            self.answer(shell, runtime, line)?;
+            self.run_line(shell, runtime, line)?;
             return self.finish(shell, runtime);
         }
         loop {
             match self.input.line(&shell.prompt())? {
-                Line::Text(line) if self.answer(shell, runtime, &line)? => return Ok(()),
+                Line::Text(line) if self.run_line(shell, runtime, &line)? => return Ok(()),
                 Line::Text(_) => {}
-                Line::NotText => {
+                Line::InvalidUtf8 => {
                     self.failed = true;
                     let answer = Answer::failed("the line is not UTF-8, and is not executed");
-                    tell(&mut io::stdout(), &answer, self.options.style)?;
+                    print_with_causes(&mut io::stdout(), &answer, self.options.style)?;
                 }
-                Line::Cleared => {
+                Line::Cancelled => {
                     shell.cancel();
                     continue;
                 }
                 Line::End => return self.finish(shell, runtime),
             }
-            let notice =
-                if self.input.is_terminal() { runtime.block_on(shell.between()) } else { None };
+            let notice = if self.input.is_terminal() {
+                runtime.block_on(shell.notice_after_command())
+            } else {
+                None
+            };
             if let Some(notice) = notice {
                 writeln!(io::stdout(), "{notice}")?;
             }
@@ -167,7 +170,7 @@ impl Session<'_> {
         shell: &mut impl Shell,
         runtime: &tokio::runtime::Runtime,
     ) -> io::Result<()> {
-        let mut prompter = Asker { ask: self.options.interactive, input: &mut self.input };
+        let mut prompter = Prompter { enabled: self.options.interactive, input: &mut self.input };
         let answer = runtime.block_on(Box::pin(shell.finish(&mut prompter)));
         self.print(&answer)
     }
@@ -178,12 +181,12 @@ impl Session<'_> {
         if *answer == Answer::default() {
             Ok(())
         } else {
-            tell(&mut io::stdout(), answer, self.options.style)
+            print_with_causes(&mut io::stdout(), answer, self.options.style)
         }
     }
 
     /// Runs the command on a line. Returns whether the session should end.
-    fn answer<S: Shell>(
+    fn run_line<S: Shell>(
         &mut self,
         shell: &mut S,
         runtime: &tokio::runtime::Runtime,
@@ -198,27 +201,27 @@ impl Session<'_> {
             return Ok(false);
         }
         let words = Words::new(line);
-        let mut prompter = Asker { ask: self.options.interactive, input: &mut self.input };
+        let mut prompter = Prompter { enabled: self.options.interactive, input: &mut self.input };
         let answer = runtime.block_on(Box::pin(shell.command(&words, &mut prompter)));
         self.print(&answer)?;
         Ok(answer.end)
     }
 }
 
-fn tell(out: &mut dyn Write, answer: &Answer, style: Style) -> io::Result<()> {
+fn print_with_causes(out: &mut dyn Write, answer: &Answer, style: Style) -> io::Result<()> {
     print::write(out, answer, style)?;
-    answer.causes.iter().for_each(|cause| crate::complain(cause));
+    answer.causes.iter().for_each(|cause| crate::eprint_error(cause));
     Ok(())
 }
 
-struct Asker<'a> {
-    ask: bool,
+struct Prompter<'a> {
+    enabled: bool,
     input: &'a mut Input,
 }
 
-impl Ask for Asker<'_> {
-    fn yes(&mut self, question: &str) -> bool {
-        if !self.ask {
+impl Confirm for Prompter<'_> {
+    fn confirm(&mut self, question: &str) -> bool {
+        if !self.enabled {
             return true;
         }
         let mut out = io::stdout();
@@ -239,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn people_get_the_document_and_scripts_what_they_parse() {
+    fn default_layout_depends_on_interactivity() {
         assert_eq!(options(&[]).layout, Layout::Classic);
         assert_eq!(options(&["--interactive=false"]).layout, Layout::Current);
         assert_eq!(options(&["--interactive=false", "--layout=classic"]).layout, Layout::Classic);
@@ -248,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn the_status_is_0_unless_strictness_is_asked_for() {
+    fn exit_status_is_0_without_strict_exit() {
         let status = |args: &[&str], failed| format!("{:?}", options(args).status(failed));
         let (good, bad) = (format!("{:?}", ExitCode::SUCCESS), format!("{:?}", ExitCode::FAILURE));
         assert_eq!(status(&[], true), good);

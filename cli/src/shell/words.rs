@@ -7,12 +7,12 @@ use std::str::FromStr;
 use anyhow::{Result, anyhow};
 
 /// The names of arguments whose value may be quoted: `key="New York"`.
-const NAMED: [&str; 8] =
+const QUOTABLE_ARGS: [&str; 8] =
     ["table_name", "key", "index_name", "ts", "st", "et", "limit", "filter_expired_data"];
 
 /// Returns further quotable argument names for the current command. In other commands such a word may be a value, whose
 /// quotes must be stored.
-fn also_named(before: &[Cow<'_, str>]) -> &'static [&'static str] {
+fn extra_quotable_args(before: &[Cow<'_, str>]) -> &'static [&'static str] {
     let by_name = before.get(1).is_some_and(|word| word.starts_with("table_name="));
     match before.first().map_or("", AsRef::as_ref) {
         "agg" => &["where", "--where"],
@@ -23,7 +23,7 @@ fn also_named(before: &[Cow<'_, str>]) -> &'static [&'static str] {
 }
 
 /// The maximum number of hex digits in a Unicode escape.
-const DIGITS: usize = 8;
+const MAX_ESCAPE_DIGITS: usize = 8;
 
 /// A command and its arguments, separated by spaces. A tab is not a separator.
 ///
@@ -40,9 +40,9 @@ impl<'a> Words<'a> {
     /// Splits a line into words.
     pub(crate) fn new(line: &'a str) -> Self {
         let (mut words, mut rest) = (Vec::<Cow<'a, str>>::new(), line.trim_start_matches(' '));
-        let mut open = Open::new();
+        let mut open = UnclosedQuotes::new();
         while !rest.is_empty() {
-            let names = also_named(&words);
+            let names = extra_quotable_args(&words);
             let (word, end) = word(rest, names, &mut open);
             words.push(word);
             rest = rest[end..].trim_start_matches(' ');
@@ -68,15 +68,15 @@ impl<'a> Words<'a> {
 
 /// The quote characters that have no closing quote in the rest of the line. Remembering them keeps parsing linear,
 /// however many there are.
-type Open = Vec<char>;
+type UnclosedQuotes = Vec<char>;
 
 /// Returns the first word of `text` and the offset of its end.
-fn word<'a>(text: &'a str, names: &[&str], open: &mut Open) -> (Cow<'a, str>, usize) {
+fn word<'a>(text: &'a str, names: &[&str], open: &mut UnclosedQuotes) -> (Cow<'a, str>, usize) {
     if let Some((word, end)) = quoted(text, open) {
         return (word.into(), end);
     }
     let named = |name: &&str| Some((name.len(), text.strip_prefix(name)?.strip_prefix('=')?));
-    if let Some((name, value)) = NAMED.iter().chain(names).find_map(named)
+    if let Some((name, value)) = QUOTABLE_ARGS.iter().chain(names).find_map(named)
         && let Some((value, end)) = quoted(value, open)
     {
         let name = &text[..name];
@@ -95,7 +95,7 @@ fn word<'a>(text: &'a str, names: &[&str], open: &mut Open) -> (Cow<'a, str>, us
 
 /// Parses a quoted word at the start of `text`, and returns its content and the offset of its end. The closing quote
 /// must be followed by a space or the end of the text.
-fn quoted(text: &str, open: &mut Open) -> Option<(String, usize)> {
+fn quoted(text: &str, open: &mut UnclosedQuotes) -> Option<(String, usize)> {
     let quote = text.chars().next().filter(|c| matches!(c, '"' | '\'') && !open.contains(c))?;
     let (mut content, mut at) = (String::new(), 1);
     loop {
@@ -131,7 +131,7 @@ fn escape(text: &str) -> Option<(char, usize)> {
         'x' => code(rest.get(1..3)?, 4),
         'u' => {
             let digits = rest.get(1..)?.strip_prefix('{')?;
-            let end = digits.bytes().take(DIGITS + 1).position(|c| c == b'}')?;
+            let end = digits.bytes().take(MAX_ESCAPE_DIGITS + 1).position(|c| c == b'}')?;
             code(&digits[..end], end + 4)
         }
         _ => None,
@@ -198,7 +198,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn blanks_separate_words() {
+    fn spaces_separate_words() {
         let words = Words::new(" showopstatus   t\t1  2 ");
         assert_eq!((words.command(), words.args()), ("showopstatus", vec!["t\t1", "2"]));
         assert_eq!(Words::new("").command(), "");
@@ -225,14 +225,14 @@ mod tests {
 
     /// Searching to the end of the line for each unclosed quote would take quadratic time.
     #[test]
-    fn many_open_quotes_take_no_longer_than_their_line() {
+    fn unclosed_quotes_parse_in_linear_time() {
         for word in ["\"a ", "'a ", "key=\"a ", "\"\\u{ "] {
             assert_eq!(Words::new(&word.repeat(100_000)).args().len(), 99_999, "{word}");
         }
     }
 
     #[test]
-    fn what_is_printed_escaped_can_be_typed_in_quotes() {
+    fn escaped_output_round_trips_in_quotes() {
         let text = "a b\n\u{1b}[2J\u{9b}\u{202e}\0é";
         let line = format!("get \"{}\"", crate::print::escaped(text));
         assert_eq!(Words::new(&line).args(), [text]);

@@ -47,7 +47,7 @@ pub(super) fn parse(cursor: &mut Cursor<'_>, name: &str) -> Result<NewTable> {
         cursor.expect('(')?;
         let words: Vec<String> =
             cursor.list(')', |cursor| new.option(cursor))?.into_iter().flatten().collect();
-        new.table.options = options::read_new(&words)?;
+        new.table.options = options::parse_new(&words)?;
     }
     Ok(new)
 }
@@ -159,7 +159,9 @@ impl NewTable {
                     "{name}='{value}' is ignored: Stela stores all tables in the same way, on disk"
                 ));
             }
-            _ if options::is(&format!("{name}=")) => return Ok(Some(format!("{name}={value}"))),
+            _ if options::is_option(&format!("{name}=")) => {
+                return Ok(Some(format!("{name}={value}")));
+            }
             _ => {
                 bail!(
                     "invalid option {name}='{value}': use PARTITIONNUM, REPLICANUM, STORAGE_MODE, COMPRESS_TYPE, DISTRIBUTION, or those of stela table set"
@@ -265,9 +267,10 @@ pub(super) fn format(table: &Table) -> String {
         .enumerate()
         .map(|(position, (_, index))| format_index(position, index));
     let elements: Vec<String> = columns.chain(indexes).collect();
-    let defaults = options::words(&Options::default());
-    let own =
-        options::words(&table.options).into_iter().filter(|option| !defaults.contains(option));
+    let defaults = options::name_value_pairs(&Options::default());
+    let own = options::name_value_pairs(&table.options)
+        .into_iter()
+        .filter(|option| !defaults.contains(option));
     let own: Vec<String> =
         own.map(|(name, value)| format!(", {}='{value}'", name.to_uppercase())).collect();
     format!(

@@ -9,8 +9,8 @@ use super::create::{self, NewTable};
 use super::statement::{Statement, TableName};
 use super::status::{like, status};
 use super::{Session, result_set};
-use crate::print::{Answer, Cell, Part, Table};
-use crate::shell::Ask;
+use crate::print::{Answer, AnswerPart, Cell, Table};
+use crate::shell::Confirm;
 
 const DEFAULT_REPLICAS: usize = 3;
 const JOB_COLUMNS: [&str; 14] = [
@@ -35,7 +35,7 @@ fn null() -> Cell {
 }
 
 /// Returns the answer to a DDL statement. An error with the `tolerated` code counts as success.
-fn changed<T>(result: Result<T, Refusal>, tolerated: Option<Code>) -> Result<Answer, Refusal> {
+fn ddl_answer<T>(result: Result<T, Refusal>, tolerated: Option<Code>) -> Result<Answer, Refusal> {
     match result {
         Err(e) if Some(e.code) != tolerated => Err(e),
         _ => Ok(Answer::done("SUCCEED")),
@@ -46,7 +46,7 @@ impl Session {
     pub(super) async fn execute(
         &mut self,
         statement: Statement,
-        ask: &mut dyn Ask,
+        ask: &mut dyn Confirm,
     ) -> Result<Answer, Refusal> {
         let admin = self.client.admin();
         let names = |column: &str, mut names: Vec<String>| {
@@ -76,7 +76,7 @@ impl Session {
             }),
             Statement::ShowCreateTable(name) => self.show_create(&name).await,
             Statement::Describe(name) => {
-                Ok(crate::schema::described(&self.definition(&name).await?))
+                Ok(crate::schema::desc_answer(&self.definition(&name).await?))
             }
             Statement::Use(name) => {
                 let found = admin.use_db(&name).await;
@@ -86,11 +86,12 @@ impl Session {
                 }
                 found.map(|_| Answer::done("SUCCEED: Database changed"))
             }
-            Statement::CreateDatabase { name, if_not_exists } => {
-                changed(admin.create_db(&name).await, if_not_exists.then_some(Code::DatabaseExists))
-            }
+            Statement::CreateDatabase { name, if_not_exists } => ddl_answer(
+                admin.create_db(&name).await,
+                if_not_exists.then_some(Code::DatabaseExists),
+            ),
             Statement::DropDatabase { name, if_exists } => {
-                changed(admin.drop_db(&name).await, if_exists.then_some(Code::DatabaseNotFound))
+                ddl_answer(admin.drop_db(&name).await, if_exists.then_some(Code::DatabaseNotFound))
             }
             Statement::CreateTable { name, table, if_not_exists } => {
                 let NewTable { mut table, notes } = *table;
@@ -99,17 +100,18 @@ impl Session {
                     let tablets = admin.cluster().await?.tablets as usize;
                     table.replica_num = tablets.clamp(1, DEFAULT_REPLICAS) as u32;
                 }
-                let answer = changed(
+                let answer = ddl_answer(
                     admin.create(&table).await,
                     if_not_exists.then_some(Code::TableExists),
                 )?;
                 Ok(notes.into_iter().fold(answer, Answer::because))
             }
             Statement::DropTable { name, if_exists } => {
-                if self.asks && !ask.yes(&format!("Drop table {}? yes/no", name.name)) {
+                if self.confirms_drops && !ask.confirm(&format!("Drop table {}? yes/no", name.name))
+                {
                     return Ok(Answer::failed(format!("'Drop {}' cmd is canceled!", name.name)));
                 }
-                changed(
+                ddl_answer(
                     admin.drop_table(self.db_of(&name), &name.name).await,
                     if_exists.then_some(Code::TableNotFound),
                 )
@@ -146,8 +148,11 @@ impl Session {
         for (at, line) in statement.lines().enumerate() {
             shown.push(vec![Cell::text(if at == 0 { &table.name } else { "" }), Cell::text(line)]);
         }
-        let parts =
-            vec![Part::Ruled(shown), Part::Line(String::new()), Part::Line("1 rows in set".into())];
+        let parts = vec![
+            AnswerPart::Ruled(shown),
+            AnswerPart::Line(String::new()),
+            AnswerPart::Line("1 rows in set".into()),
+        ];
         Ok(Answer { parts, ..Answer::default() })
     }
 

@@ -20,26 +20,27 @@ use stela_client::Client;
 use self::statement::UnsupportedStatement;
 use self::tokens::{Cursor, Token, UnexpectedEnd, tokenize};
 use crate::flags::Flags;
-use crate::ns::{self, Reached};
-use crate::print::{Answer, Cell, Part, Table};
-use crate::shell::{self, Ask, Names, Options, Shell, Words};
+use crate::ns::{self, ClusterConnection};
+use crate::print::{Answer, AnswerPart, Cell, Table};
+use crate::shell::{self, CompletionSource, Confirm, Options, Shell, Words};
 
 const MAX_STATEMENT_BYTES: usize = 1 << 20;
 
 /// Runs the client. `usage` is the exit status for invalid flags.
 pub(crate) fn main(flags: &Flags, usage: u8) -> ExitCode {
     let options = Options::new(flags);
-    let Reached { runtime, client, .. } = match ns::reach(flags, &options, usage) {
-        Ok(reached) => reached,
-        Err(status) => return status,
-    };
+    let ClusterConnection { runtime, client, .. } =
+        match ns::connect_cluster(flags, &options, usage) {
+            Ok(reached) => reached,
+            Err(status) => return status,
+        };
     let is_scripted = !std::io::stdin().is_terminal();
     let mut session = Session {
         client,
         db: flags.text("database").to_owned(),
         pending: String::new(),
         is_scripted,
-        asks: !is_scripted && options.command.is_none(),
+        confirms_drops: !is_scripted && options.command.is_none(),
         json: options.style.json,
     };
     shell::run(&mut session, &options, &runtime)
@@ -53,7 +54,7 @@ struct Session {
     pending: String,
     is_scripted: bool,
     /// Whether a drop needs confirmation. In a script, the prompt would consume the next statement.
-    asks: bool,
+    confirms_drops: bool,
     json: bool,
 }
 
@@ -73,7 +74,7 @@ fn is_incomplete(text: &str) -> bool {
 
 impl Session {
     /// Runs the pending statements, up to the first one that fails.
-    async fn run_pending(&mut self, ask: &mut dyn Ask) -> Answer {
+    async fn run_pending(&mut self, ask: &mut dyn Confirm) -> Answer {
         let Ok(tokens) = tokenize(&std::mem::take(&mut self.pending)) else {
             return Answer::failed("Error: syntax error: a quote or a comment is not closed");
         };
@@ -106,7 +107,7 @@ impl Shell for Session {
         if self.pending.is_empty() { format!("{}> ", self.db) } else { "-> ".into() }
     }
 
-    async fn command(&mut self, words: &Words<'_>, ask: &mut dyn Ask) -> Answer {
+    async fn command(&mut self, words: &Words<'_>, ask: &mut dyn Confirm) -> Answer {
         self.pending.extend([words.line(), "\n"]);
         if self.pending.len() > MAX_STATEMENT_BYTES {
             self.pending.clear();
@@ -126,7 +127,7 @@ impl Shell for Session {
         }
     }
 
-    async fn finish(&mut self, ask: &mut dyn Ask) -> Answer {
+    async fn finish(&mut self, ask: &mut dyn Confirm) -> Answer {
         self.run_pending(ask).await
     }
 
@@ -134,7 +135,7 @@ impl Shell for Session {
         self.pending.clear();
     }
 
-    fn names(&self) -> Box<dyn Names> {
+    fn completions(&self) -> Box<dyn CompletionSource> {
         Box::new(Keywords)
     }
 }
@@ -144,17 +145,17 @@ fn result_set(columns: &[&str], rows: impl IntoIterator<Item = Vec<Cell>>) -> An
     let mut table = Table::new(columns);
     let count = rows.into_iter().map(|row| table.push(row)).count();
     let parts = vec![
-        Part::Ruled(table),
-        Part::Line(String::new()),
-        Part::Line(format!("{count} rows in set")),
+        AnswerPart::Ruled(table),
+        AnswerPart::Line(String::new()),
+        AnswerPart::Line(format!("{count} rows in set")),
     ];
     Answer { parts, ..Answer::default() }
 }
 
 struct Keywords;
 
-impl Names for Keywords {
-    fn after(&self, words: &[&str]) -> Vec<String> {
+impl CompletionSource for Keywords {
+    fn next_words(&self, words: &[&str]) -> Vec<String> {
         let statements = "show table status like,show tables,show databases,show components,show jobs from nameserver,show create table,use,desc,create database,create table,drop database,drop table";
         let next = statements.split(',').filter_map(|statement| {
             let mut keywords = statement.split(' ');

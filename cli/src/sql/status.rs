@@ -103,7 +103,7 @@ mod tests {
     use stela_proto::common;
 
     use super::*;
-    use crate::print::{self, Part, Style};
+    use crate::print::{self, AnswerPart, Style};
 
     #[test]
     fn patterns() {
@@ -160,7 +160,7 @@ mod tests {
     /// Parses the output as the tool does: the rows after the first ruler, by position.
     fn rows(answer: &Answer) -> Vec<Vec<String>> {
         let mut out = Vec::new();
-        print::write(&mut out, answer, Style { json: false, longest_cell: 256, screen: None })
+        print::write(&mut out, answer, Style { json: false, max_cell_bytes: 256, screen: None })
             .unwrap();
         let text = String::from_utf8(out).unwrap();
         let lines = text.lines().map(str::trim_start).skip_while(|l| !l.starts_with("------"));
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn every_row_has_its_cells_whatever_is_wrong() {
+    fn cell_positions_are_stable_despite_warnings() {
         let tables = vec![
             table(1, "db1", "t1", true),
             table(2, "db2", "a", false),
@@ -188,11 +188,14 @@ mod tests {
         assert!(rows[2..5].iter().all(|r| r.len() == 13 && r[8] == "0"));
         assert_eq!(rows[5], ["4", "rows", "in", "set"]);
         let Answer { parts, .. } = status(tables, "db1");
-        assert_eq!(parts[1..], [Part::Line(String::new()), Part::Line("2 rows in set".into())]);
+        assert_eq!(
+            parts[1..],
+            [AnswerPart::Line(String::new()), AnswerPart::Line("2 rows in set".into())]
+        );
     }
 
     #[test]
-    fn nobody_serves_is_a_warning() {
+    fn unserved_partition_is_a_warning() {
         let mut row = table(1, "db", "t", false);
         row.partitions.truncate(1);
         row.partitions[0].serving = false;

@@ -3,7 +3,7 @@
 
 use super::{NO_ZOOKEEPER, Session, data, forward, load, snapshot, status, table};
 use crate::print::Answer;
-use crate::shell::commands::{self, Command, Place, exit, now};
+use crate::shell::commands::{self, ArgKind, Command, exit, ready_answer};
 
 /// All commands, in the order in which `help` lists them.
 pub(super) const COMMANDS: &[Command<Session>] = &[
@@ -58,7 +58,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
     Command::new("drop", "drop table", &["drop tid pid"], &["drop 1 0"], &[], |s, args, _| {
         Box::pin(load::drop(s, args))
     }),
-    Command::new("exit", "exit client", &["exit"], &["exit"], &[], |_, _, _| now(exit())),
+    Command::new("exit", "exit client", &["exit"], &["exit"], &[], |_, _, _| ready_answer(exit())),
     Command::new(
         "gettablestatus",
         "get table status",
@@ -80,8 +80,8 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         "get cmd info",
         &["help [cmd]"],
         &["help gettablestatus"],
-        &[Place::Command],
-        |_, args, _| now(help(args)),
+        &[ArgKind::Command],
+        |_, args, _| ready_answer(help(args)),
     ),
     Command::new(
         "loadtable",
@@ -96,8 +96,8 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         "get cmd info",
         &["man [cmd]"],
         &["man gettablestatus"],
-        &[Place::Command],
-        |_, args, _| now(help(args)),
+        &[ArgKind::Command],
+        |_, args, _| ready_answer(help(args)),
     ),
     Command::new(
         "makesnapshot",
@@ -115,7 +115,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &[],
         |s, args, _| Box::pin(snapshot::pausesnapshot(s, args)),
     ),
-    Command::new("quit", "exit client", &["quit"], &["quit"], &[], |_, _, _| now(exit())),
+    Command::new("quit", "exit client", &["quit"], &["quit"], &[], |_, _, _| ready_answer(exit())),
     Command::new(
         "recoversnapshot",
         "recover snapshot",
@@ -157,12 +157,12 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         |s, args, _| Box::pin(forward::setttl(s, args)),
     ),
     Command::unlisted("connectzk", |_, _, _| {
-        now(Answer::failed("Fail to connect zk").because(NO_ZOOKEEPER))
+        ready_answer(Answer::failed("Fail to connect zk").because(NO_ZOOKEEPER))
     }),
     Command::unlisted("disconnectzk", |_, _, _| {
-        now(Answer::failed("Fail to disconnect zk").because(NO_ZOOKEEPER))
+        ready_answer(Answer::failed("Fail to disconnect zk").because(NO_ZOOKEEPER))
     }),
-    Command::unlisted("preview", |_, _, _| now(Answer::failed("unsupport preview"))),
+    Command::unlisted("preview", |_, _, _| ready_answer(Answer::failed("unsupport preview"))),
 ];
 
 /// Implements `help` and `man`.
@@ -172,10 +172,10 @@ fn help(args: &[&str]) -> Answer {
 }
 
 /// Completes command names.
-pub(super) struct Names;
+pub(super) struct CommandNames;
 
-impl crate::shell::Names for Names {
-    fn after(&self, words: &[&str]) -> Vec<String> {
+impl crate::shell::CompletionSource for CommandNames {
+    fn next_words(&self, words: &[&str]) -> Vec<String> {
         commands::complete(COMMANDS, words, |_| Vec::new())
     }
 }

@@ -6,16 +6,16 @@ use bytes::Bytes;
 use stela_proto::tablet as pb;
 use stela_types::code::{Code, Refusal};
 
-use super::{Session, partition, table};
+use super::{Session, parse_partition, table};
 use crate::print::Answer;
 use crate::shell::Pairs;
 
 const COUNT_USAGE: &str = "count format error! eg. count tid pid key [col_name] [filter_expired_data] | count tid=xxx pid=xxx key=xxx index_name=xxx [filter_expired_data]";
-const FILTER: &str = "filter_expired_data parameter should be true or false";
+const INVALID_FILTER_FLAG: &str = "filter_expired_data parameter should be true or false";
 
 /// The arguments of `count`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Question<'a> {
+struct CountArgs<'a> {
     tid: &'a str,
     pid: &'a str,
     key: &'a str,
@@ -28,11 +28,11 @@ pub(super) async fn count(session: &Session, args: &[&str]) -> Answer {
         Ok(parsed) => parsed,
         Err(error) => return Answer::error(&error),
     };
-    let (tid, pid) = match partition(parsed.tid, parsed.pid) {
+    let (tid, pid) = match parse_partition(parsed.tid, parsed.pid) {
         Ok(both) => both,
         Err(text) => return Answer::failed(text),
     };
-    match counted(session, tid, pid, parsed).await {
+    match count_rows(session, tid, pid, parsed).await {
         Ok(count) => Answer::done(format!("count: {count}")),
         // The key belongs to another partition than the one the operator chose, so this one has no rows for it.
         Err(e) if e.code == Code::WrongPartition => Answer::done("count: 0"),
@@ -40,11 +40,11 @@ pub(super) async fn count(session: &Session, args: &[&str]) -> Answer {
     }
 }
 
-async fn counted(
+async fn count_rows(
     session: &Session,
     tid: u32,
     pid: u32,
-    args: Question<'_>,
+    args: CountArgs<'_>,
 ) -> Result<u64, Refusal> {
     let request = pb::CountRequest {
         target: Some(pb::Target { tid, pid, epoch: 0 }),
@@ -55,14 +55,14 @@ async fn counted(
         from: pb::ReadFrom::Any.into(),
         ..Default::default()
     };
-    Ok(session.ask(async |mut c| c.count(request).await).await?.count)
+    Ok(session.call_tablet(async |mut c| c.count(request).await).await?.count)
 }
 
-fn read<'a>(args: &[&'a str]) -> Result<Question<'a>> {
+fn read<'a>(args: &[&'a str]) -> Result<CountArgs<'a>> {
     let filter = |word: &str| match word {
         "true" => Ok(true),
         "false" => Ok(false),
-        _ => Err(anyhow!(FILTER)),
+        _ => Err(anyhow!(INVALID_FILTER_FLAG)),
     };
     if let Some(pairs) = Pairs::read(args, "tid") {
         let pairs = pairs.map_err(|()| anyhow!(COUNT_USAGE))?;
@@ -71,16 +71,18 @@ fn read<'a>(args: &[&'a str]) -> Result<Question<'a>> {
         };
         let (tid, pid, key) = (need("tid")?, need("pid")?, need("key")?);
         let filter = pairs.get("filter_expired_data").map_or(Ok(false), filter)?;
-        return Ok(Question { tid, pid, key, index: pairs.get("index_name"), filter });
+        return Ok(CountArgs { tid, pid, key, index: pairs.get("index_name"), filter });
     }
     match *args {
-        [tid, pid, key] => Ok(Question { tid, pid, key, index: None, filter: false }),
+        [tid, pid, key] => Ok(CountArgs { tid, pid, key, index: None, filter: false }),
         [tid, pid, key, word @ ("true" | "false")] => {
-            Ok(Question { tid, pid, key, index: None, filter: word == "true" })
+            Ok(CountArgs { tid, pid, key, index: None, filter: word == "true" })
         }
-        [tid, pid, key, index] => Ok(Question { tid, pid, key, index: Some(index), filter: false }),
+        [tid, pid, key, index] => {
+            Ok(CountArgs { tid, pid, key, index: Some(index), filter: false })
+        }
         [tid, pid, key, index, word] => {
-            Ok(Question { tid, pid, key, index: Some(index), filter: filter(word)? })
+            Ok(CountArgs { tid, pid, key, index: Some(index), filter: filter(word)? })
         }
         _ => Err(anyhow!(COUNT_USAGE)),
     }
@@ -88,18 +90,18 @@ fn read<'a>(args: &[&'a str]) -> Result<Question<'a>> {
 
 pub(super) async fn delete(session: &Session, args: &[&str]) -> Answer {
     let [tid, pid, key, rest @ ..] = args else { return Answer::failed("Bad delete format") };
-    let (tid, pid) = match partition(tid, pid) {
+    let (tid, pid) = match parse_partition(tid, pid) {
         Ok(both) => both,
         Err(text) => return Answer::failed(text),
     };
-    let deleted = match deleted(session, tid, pid, key, rest.first().copied()).await {
+    let deleted = match delete_rows(session, tid, pid, key, rest.first().copied()).await {
         Err(e) if e.code == Code::WrongPartition => Ok(()),
         deleted => deleted,
     };
-    super::line(deleted, "Delete ok", "Delete failed")
+    super::one_line_answer(deleted, "Delete ok", "Delete failed")
 }
 
-async fn deleted(
+async fn delete_rows(
     session: &Session,
     tid: u32,
     pid: u32,
@@ -115,7 +117,7 @@ async fn deleted(
         dimensions: vec![pb::Dimension { index, key }],
         ..Default::default()
     };
-    session.ask(async |mut c| c.delete(request).await).await.map(drop)
+    session.call_tablet(async |mut c| c.delete(request).await).await.map(drop)
 }
 
 /// Returns the number of the index with this name, or of the default index.
@@ -138,7 +140,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn questions_by_position_and_by_name() {
+    fn parses_positional_and_named_arguments() {
         let read = |line: &'static str| {
             read(&line.split(' ').skip(1).collect::<Vec<_>>())
                 .map(|q| (q.tid, q.pid, q.key, q.index, q.filter))
@@ -157,7 +159,7 @@ mod tests {
             Err("count format error: pid does not exist!".into())
         );
         assert_eq!(read("count tid=1 key"), Err(COUNT_USAGE.into()));
-        assert_eq!(read("count 1 2 k i maybe"), Err(FILTER.into()));
+        assert_eq!(read("count 1 2 k i maybe"), Err(INVALID_FILTER_FLAG.into()));
         for bad in ["count", "count 1 2", "count 1 2 k i true x"] {
             assert_eq!(read(bad), Err(COUNT_USAGE.into()));
         }

@@ -13,15 +13,15 @@ use stela_types::code::Refusal;
 use stela_types::schema::{Ttl, TtlKind};
 use stela_types::wire;
 
-use super::{Session, partition};
-use crate::print::{Answer, Part};
+use super::{Session, parse_partition};
+use crate::print::{Answer, AnswerPart};
 use crate::shell::unsigned;
 
 const SETTTL_USAGE: &str = "Bad setttl format, eg setttl tid pid type ttl [index_name]";
 
 pub(super) async fn changerole(session: &Session, args: &[&str]) -> Answer {
     let [tid, pid, role, rest @ ..] = args else { return Answer::failed("Bad changerole format") };
-    let (tid, pid) = match partition(tid, pid) {
+    let (tid, pid) = match parse_partition(tid, pid) {
         Ok(both) => both,
         Err(text) => return Answer::failed(text),
     };
@@ -82,7 +82,7 @@ async fn change_role(session: &Session, tid: u32, pid: u32, leads: bool) -> Answ
 
 pub(super) async fn addreplica(session: &Session, args: &[&str]) -> Answer {
     let [tid, pid, endpoint, ..] = args else { return Answer::failed("Bad addreplica format") };
-    match partition(tid, pid) {
+    match parse_partition(tid, pid) {
         Ok((tid, pid)) => add_replica(session, tid, pid, endpoint).await,
         Err(text) => Answer::failed(text),
     }
@@ -102,7 +102,7 @@ async fn add_replica(session: &Session, tid: u32, pid: u32, endpoint: &str) -> A
 
 pub(super) async fn delreplica(session: &Session, args: &[&str]) -> Answer {
     let [tid, pid, endpoint, ..] = args else { return Answer::failed("Bad delreplica format") };
-    match partition(tid, pid) {
+    match parse_partition(tid, pid) {
         Ok((tid, pid)) => del_replica(session, tid, pid, endpoint).await,
         Err(text) => Answer::failed(text),
     }
@@ -123,7 +123,7 @@ async fn del_replica(session: &Session, tid: u32, pid: u32, endpoint: &str) -> A
 pub(super) async fn setttl(session: &Session, args: &[&str]) -> Answer {
     let [tid, pid, rest @ ..] = args else { return Answer::failed(SETTTL_USAGE) };
     let read = match (unsigned(tid), unsigned::<u32>(pid)) {
-        (Some(tid), Some(_)) => ttl(rest).map(|(ttl, index)| (tid, ttl, index)),
+        (Some(tid), Some(_)) => parse_ttl(rest).map(|(ttl, index)| (tid, ttl, index)),
         _ if rest.len() < 2 => Err(SETTTL_USAGE),
         _ => Err("Invalid args tid and pid should be uint32_t"),
     };
@@ -135,7 +135,7 @@ pub(super) async fn setttl(session: &Session, args: &[&str]) -> Answer {
 
 /// Parses `absolute|latest n [index]` or `absandlat|absorlat n n [index]`. Any other type is an error, whereas OpenMLDB
 /// would expire every row.
-fn ttl<'a>(words: &[&'a str]) -> Result<(Ttl, Option<&'a str>), &'static str> {
+fn parse_ttl<'a>(words: &[&'a str]) -> Result<(Ttl, Option<&'a str>), &'static str> {
     let number = |text| unsigned(text).ok_or("Invalid args ttl which should be uint64_t");
     let (kind, abs, lat, index) = match *words {
         ["absolute", abs, ref rest @ ..] => (TtlKind::Absolute, number(abs)?, 0, rest),
@@ -168,10 +168,10 @@ async fn alter(session: &Session, tid: u32, change: Change, ok: &str, failed: &s
 pub(super) async fn deleteindex(session: &Session, args: &[&str]) -> Answer {
     let [tid, pid, index] = args else {
         let lines = ["Bad format", "usage: deleteindex tid pid index_name"];
-        let parts = lines.map(|line| Part::Line(line.into())).into();
+        let parts = lines.map(|line| AnswerPart::Line(line.into())).into();
         return Answer { parts, failed: true, ..Answer::default() };
     };
-    match partition(tid, pid) {
+    match parse_partition(tid, pid) {
         Ok((tid, _)) => delete_index(session, tid, index).await,
         Err(text) => Answer::failed(text),
     }
@@ -188,10 +188,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_to_live() {
+    fn parses_ttl_arguments() {
         let read = |text: &'static str| {
             let words: Vec<&str> = text.split(' ').collect();
-            ttl(&words).map(|(ttl, index)| (ttl.to_string(), index))
+            parse_ttl(&words).map(|(ttl, index)| (ttl.to_string(), index))
         };
         assert_eq!(read("absolute 10"), Ok(("10min".into(), None)));
         assert_eq!(read("latest 3 i"), Ok(("3".into(), Some("i"))));

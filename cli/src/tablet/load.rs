@@ -3,7 +3,7 @@
 use stela_proto::tablet as pb;
 use stela_types::code::Refusal;
 
-use super::{Session, line, partition};
+use super::{Session, one_line_answer, parse_partition};
 use crate::print::Answer;
 use crate::shell::unsigned;
 
@@ -15,7 +15,7 @@ pub(super) async fn loadtable(session: &Session, args: &[&str]) -> Answer {
         Ok(request) => request,
         Err(text) => return Answer::failed(text),
     };
-    match session.ask(async |mut c| c.load_table(request).await).await {
+    match session.call_tablet(async |mut c| c.load_table(request).await).await {
         Ok(_) => Answer::done("LoadTable ok"),
         Err(Refusal { code, text }) => {
             Answer::failed(format!("Fail to LoadTable: ReturnCode[{}]{text}", code as i32))
@@ -42,11 +42,11 @@ pub(super) async fn drop(session: &Session, args: &[&str]) -> Answer {
     let [tid, pid, ..] = args else {
         return Answer::failed("Bad drop command, you should input like 'drop tid pid' ");
     };
-    let (tid, pid) = match partition(tid, pid) {
+    let (tid, pid) = match parse_partition(tid, pid) {
         Ok(both) => both,
         Err(text) => return Answer::failed(text),
     };
     let request = pb::ReplicaRequest { tid, pid };
-    let dropped = session.ask(async |mut c| c.drop_replica(request).await).await;
-    line(dropped, "Drop table ok", "Fail to drop table")
+    let dropped = session.call_tablet(async |mut c| c.drop_replica(request).await).await;
+    one_line_answer(dropped, "Drop table ok", "Fail to drop table")
 }

@@ -29,11 +29,11 @@ use tonic::transport::Endpoint;
 use self::commands::COMMANDS;
 use crate::flags::Flags;
 use crate::print::{Answer, Layout};
-use crate::shell::{self, Ask, Names, Options, Shell, Words, unsigned};
-use crate::{VERSION, fail, say};
+use crate::shell::{self, CompletionSource, Confirm, Options, Shell, Words, unsigned};
+use crate::{VERSION, fail, print_stdout};
 
 /// The time limit for connecting to the tablet.
-const CONNECT: Duration = Duration::from_millis(1500);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
 
 const NO_ZOOKEEPER: &str =
     "there is no ZooKeeper: a tablet connects to its nameservers automatically";
@@ -56,13 +56,13 @@ impl Session {
         };
         let endpoint =
             Endpoint::from_shared(format!("http://{}", self.endpoint)).map_err(failed)?;
-        let endpoint = endpoint.connect_timeout(CONNECT).timeout(self.timeout);
+        let endpoint = endpoint.connect_timeout(CONNECT_TIMEOUT).timeout(self.timeout);
         let channel = secure::connect(&endpoint).await.map_err(failed)?;
         Ok(TabletClient::new(channel).max_decoding_message_size(64 << 20))
     }
 
     /// Sends one request to the tablet.
-    async fn ask<R: Reply>(
+    async fn call_tablet<R: Reply>(
         &self,
         call: impl AsyncFnOnce(TabletClient<Channel>) -> Result<tonic::Response<R>, tonic::Status>,
     ) -> Result<R, Refusal> {
@@ -71,7 +71,7 @@ impl Session {
         let reply = match call(client).await {
             Ok(reply) => reply.into_inner(),
             Err(status) if status.code() == tonic::Code::Unimplemented => {
-                return Err(rpc_failed(self.who_answers().await));
+                return Err(rpc_failed(self.explain_unimplemented().await));
             }
             Err(status) => return Err(rpc_failed(status.message().to_owned())),
         };
@@ -79,7 +79,7 @@ impl Session {
     }
 
     /// Explains why the server at the endpoint does not implement a tablet request.
-    async fn who_answers(&self) -> String {
+    async fn explain_unimplemented(&self) -> String {
         let endpoint = &self.endpoint;
         match Security::process_default().get(endpoint, "/health").await {
             Ok(health) if health.contains("\"role\":\"nameserver\"") => format!(
@@ -121,14 +121,14 @@ replies!(
 );
 
 /// Parses a table id and a partition id. The error is the message to print.
-fn partition(tid: &str, pid: &str) -> Result<(u32, u32), &'static str> {
+fn parse_partition(tid: &str, pid: &str) -> Result<(u32, u32), &'static str> {
     let tid = unsigned(tid).ok_or("Invalid args, tid should be uint32_t")?;
     let pid = unsigned(pid).ok_or("Invalid args, pid should be uint32_t")?;
     Ok((tid, pid))
 }
 
 /// Builds a one-line answer. The cause of a failure goes to standard error.
-fn line<R>(outcome: Result<R, Refusal>, done: &str, failed: &str) -> Answer {
+fn one_line_answer<R>(outcome: Result<R, Refusal>, done: &str, failed: &str) -> Answer {
     match outcome {
         Ok(_) => Answer::done(done),
         Err(e) => Answer::failed(failed).because(e.text),
@@ -149,7 +149,7 @@ pub(crate) fn main(flags: &Flags, usage: u8) -> ExitCode {
         return shell::start_failed(&options, "Start failed! not set endpoint", None);
     }
     if options.command.is_none() && options.interactive && !options.style.json {
-        say(&format!("Welcome to openmldb with version {VERSION}-stela\n"));
+        print_stdout(&format!("Welcome to openmldb with version {VERSION}-stela\n"));
     }
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
@@ -165,11 +165,11 @@ impl Shell for Session {
         format!("{}> ", self.endpoint)
     }
 
-    async fn command(&mut self, words: &Words<'_>, ask: &mut dyn Ask) -> Answer {
+    async fn command(&mut self, words: &Words<'_>, ask: &mut dyn Confirm) -> Answer {
         shell::commands::run(COMMANDS, self, words, ask).await
     }
 
-    fn names(&self) -> Box<dyn Names> {
-        Box::new(commands::Names)
+    fn completions(&self) -> Box<dyn CompletionSource> {
+        Box::new(commands::CommandNames)
     }
 }

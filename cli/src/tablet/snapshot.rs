@@ -2,45 +2,45 @@
 
 use stela_proto::tablet as pb;
 
-use super::{Session, line, partition};
+use super::{Session, one_line_answer, parse_partition};
 use crate::print::Answer;
 
 /// The tablet stops waiting this much earlier than the client, so that it can still report the follower's progress.
-const BEFORE: u64 = 1000;
+const REPLY_MARGIN_MS: u64 = 1000;
 
 pub(super) async fn makesnapshot(session: &Session, args: &[&str]) -> Answer {
-    let (tid, pid) = match named(args, "Bad MakeSnapshot format") {
+    let (tid, pid) = match partition_args(args, "Bad MakeSnapshot format") {
         Ok(both) => both,
         Err(text) => return Answer::failed(text),
     };
     let request = pb::MakeSnapshotRequest { tid, pid };
-    let made = session.ask(async |mut c| c.make_snapshot(request).await).await;
-    line(made, "MakeSnapshot ok", "Fail to MakeSnapshot")
+    let made = session.call_tablet(async |mut c| c.make_snapshot(request).await).await;
+    one_line_answer(made, "MakeSnapshot ok", "Fail to MakeSnapshot")
 }
 
 pub(super) async fn pausesnapshot(session: &Session, args: &[&str]) -> Answer {
-    let (tid, pid) = match named(args, "Bad PauseSnapshot format") {
+    let (tid, pid) = match partition_args(args, "Bad PauseSnapshot format") {
         Ok(both) => both,
         Err(text) => return Answer::failed(text),
     };
     let request = pb::ReplicaRequest { tid, pid };
-    let paused = session.ask(async |mut c| c.pause_snapshot(request).await).await;
-    line(paused, "PauseSnapshot ok", "Fail to PauseSnapshot")
+    let paused = session.call_tablet(async |mut c| c.pause_snapshot(request).await).await;
+    one_line_answer(paused, "PauseSnapshot ok", "Fail to PauseSnapshot")
 }
 
 pub(super) async fn recoversnapshot(session: &Session, args: &[&str]) -> Answer {
-    let (tid, pid) = match named(args, "Bad RecoverSnapshot format") {
+    let (tid, pid) = match partition_args(args, "Bad RecoverSnapshot format") {
         Ok(both) => both,
         Err(text) => return Answer::failed(text),
     };
     let request = pb::ReplicaRequest { tid, pid };
-    let recovered = session.ask(async |mut c| c.recover_snapshot(request).await).await;
-    line(recovered, "RecoverSnapshot ok", "Fail to RecoverSnapshot")
+    let recovered = session.call_tablet(async |mut c| c.recover_snapshot(request).await).await;
+    one_line_answer(recovered, "RecoverSnapshot ok", "Fail to RecoverSnapshot")
 }
 
 pub(super) async fn sendsnapshot(session: &Session, args: &[&str]) -> Answer {
     let usage = "Bad SendSnapshot format";
-    let (both, Some(endpoint)) = (named(args, usage), args.get(2)) else {
+    let (both, Some(endpoint)) = (partition_args(args, usage), args.get(2)) else {
         return Answer::failed(usage);
     };
     let (tid, pid) = match both {
@@ -48,14 +48,15 @@ pub(super) async fn sendsnapshot(session: &Session, args: &[&str]) -> Answer {
         Err(text) => return Answer::failed(text),
     };
     let timeout_ms = u64::try_from(session.timeout.as_millis()).unwrap_or(u64::MAX);
-    let wait_ms = u32::try_from(timeout_ms.saturating_sub(BEFORE).max(1)).unwrap_or(u32::MAX);
+    let wait_ms =
+        u32::try_from(timeout_ms.saturating_sub(REPLY_MARGIN_MS).max(1)).unwrap_or(u32::MAX);
     let request = pb::SendSnapshotRequest { tid, pid, endpoint: (*endpoint).into(), wait_ms };
-    let sent = session.ask(async |mut c| c.send_snapshot(request).await).await;
-    line(sent, "SendSnapshot ok", "Fail to SendSnapshot")
+    let sent = session.call_tablet(async |mut c| c.send_snapshot(request).await).await;
+    one_line_answer(sent, "SendSnapshot ok", "Fail to SendSnapshot")
 }
 
 /// Parses the first two arguments as a table id and a partition id.
-fn named(args: &[&str], usage: &'static str) -> Result<(u32, u32), &'static str> {
+fn partition_args(args: &[&str], usage: &'static str) -> Result<(u32, u32), &'static str> {
     let [tid, pid, ..] = args else { return Err(usage) };
-    partition(tid, pid)
+    parse_partition(tid, pid)
 }

@@ -2,13 +2,13 @@
 
 use stela_proto::tablet as pb;
 
-use super::{Session, partition};
+use super::{Session, parse_partition};
 use crate::print::{Answer, Cell, Layout, Table};
 
 pub(super) async fn gettablestatus(session: &Session, args: &[&str]) -> Answer {
     let one = match args {
         [] => None,
-        [tid, pid] => match partition(tid, pid) {
+        [tid, pid] => match parse_partition(tid, pid) {
             Ok(one) => Some(one),
             Err(text) => return Answer::failed(text),
         },
@@ -16,7 +16,7 @@ pub(super) async fn gettablestatus(session: &Session, args: &[&str]) -> Answer {
     };
     let request =
         pb::GetTableStatusRequest { tid: one.map(|(tid, _)| tid), pid: one.map(|(_, pid)| pid) };
-    match session.ask(async |mut c| c.get_table_status(request).await).await {
+    match session.call_tablet(async |mut c| c.get_table_status(request).await).await {
         Ok(reply) => Answer::table(status_table(reply.rows, session.layout)),
         Err(e) => Answer::failed(format!("gettablestatus failed, error msg: {}", e.text)),
     }
@@ -58,7 +58,7 @@ fn status_table(mut rows: Vec<pb::TableStatusRow>, layout: Layout) -> Table {
         // Stela has no skip lists.
         row.extend((layout == Layout::Current).then(|| Cell::number(0u64)));
         row.extend([r.record_cnt, r.key_cnt, r.mapped].map(Cell::number));
-        row.push(Cell::known(loading.then_some(r.loaded)));
+        row.push(Cell::optional_number(loading.then_some(r.loaded)));
         table.push(row);
     }
     table
@@ -66,12 +66,12 @@ fn status_table(mut rows: Vec<pb::TableStatusRow>, layout: Layout) -> Table {
 
 pub(super) async fn getfollower(session: &Session, args: &[&str]) -> Answer {
     let [tid, pid, ..] = args else { return Answer::failed("Bad get follower format") };
-    let (tid, pid) = match partition(tid, pid) {
+    let (tid, pid) = match parse_partition(tid, pid) {
         Ok(both) => both,
         Err(text) => return Answer::failed(text),
     };
     let request = pb::GetFollowerRequest { tid, pid };
-    match session.ask(async |mut c| c.get_follower(request).await).await {
+    match session.call_tablet(async |mut c| c.get_follower(request).await).await {
         Ok(reply) => Answer::table(follower_table(tid, pid, reply)),
         Err(e) => Answer::failed(format!("get failed, error msg: {}", e.text)),
     }

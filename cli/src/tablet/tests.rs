@@ -9,10 +9,10 @@ use super::*;
 use crate::print::{self, Style};
 use stela_test_support::fake::{self, Fake};
 
-struct Nobody;
+struct NeverConfirms;
 
-impl Ask for Nobody {
-    fn yes(&mut self, _: &str) -> bool {
+impl Confirm for NeverConfirms {
+    fn confirm(&mut self, _: &str) -> bool {
         unreachable!("this client never asks")
     }
 }
@@ -24,23 +24,23 @@ async fn session(layout: Layout) -> (Fake, Session) {
     (fake, session)
 }
 
-async fn say(session: &mut Session, line: &str) -> String {
-    told(session, line).await.0
+async fn stdout_of(session: &mut Session, line: &str) -> String {
+    run_command(session, line).await.0
 }
 
 /// Runs a command. Returns its standard output and the causes for standard error.
-async fn told(session: &mut Session, line: &str) -> (String, Vec<String>) {
-    let answer = session.command(&Words::new(line), &mut Nobody).await;
+async fn run_command(session: &mut Session, line: &str) -> (String, Vec<String>) {
+    let answer = session.command(&Words::new(line), &mut NeverConfirms).await;
     let mut out = Vec::new();
-    print::write(&mut out, &answer, Style { json: false, longest_cell: 256, screen: None })
+    print::write(&mut out, &answer, Style { json: false, max_cell_bytes: 256, screen: None })
         .unwrap();
     (String::from_utf8(out).unwrap(), answer.causes)
 }
 
 /// Runs each command and checks its one-line output and its causes.
-async fn each(session: &mut Session, script: &[(&str, &str, &str)]) {
+async fn check_each(session: &mut Session, script: &[(&str, &str, &str)]) {
     for (line, want, cause) in script {
-        let (text, causes) = told(session, line).await;
+        let (text, causes) = run_command(session, line).await;
         assert_eq!(text, format!("{want}\n"), "{line}");
         assert_eq!(causes.join("; "), *cause, "{line}");
     }
@@ -90,7 +90,7 @@ async fn table_status() {
     let (fake, mut session) = session(Layout::Current).await;
     fake.model.lock().status = vec![status(2, 0, false), status(1, 0, true)];
     assert_eq!(
-        say(&mut session, "gettablestatus").await,
+        stdout_of(&mut session, "gettablestatus").await,
         concat!(
             "  tid  pid  offset  mode            state         enable_expire  ttl   ttl_offset  memused  compress_type  skiplist_height\n",
             "----------------------------------------------------------------------------------------------------------------------------\n",
@@ -98,35 +98,35 @@ async fn table_status() {
             "  2    0    4       kTableFollower  kTableNormal  true           0min  0s          1.312 K  kNoCompress    0              \n",
         )
     );
-    assert_eq!(say(&mut session, "gettablestatus 2 0").await.lines().count(), 3);
-    assert_eq!(say(&mut session, "gettablestatus 9 9").await.lines().count(), 2);
-    assert_eq!(say(&mut session, "gettablestatus 1").await, "Bad gettablestatus format\n");
+    assert_eq!(stdout_of(&mut session, "gettablestatus 2 0").await.lines().count(), 3);
+    assert_eq!(stdout_of(&mut session, "gettablestatus 9 9").await.lines().count(), 2);
+    assert_eq!(stdout_of(&mut session, "gettablestatus 1").await, "Bad gettablestatus format\n");
     assert_eq!(
-        say(&mut session, "gettablestatus x 0").await,
+        stdout_of(&mut session, "gettablestatus x 0").await,
         "Invalid args, tid should be uint32_t\n"
     );
     assert_eq!(
-        say(&mut session, "gettablestatus 1 x").await,
+        stdout_of(&mut session, "gettablestatus 1 x").await,
         "Invalid args, pid should be uint32_t\n"
     );
     session.layout = Layout::Classic;
-    assert!(!say(&mut session, "gettablestatus  ").await.contains("skiplist_height"));
+    assert!(!stdout_of(&mut session, "gettablestatus  ").await.contains("skiplist_height"));
 }
 
 #[tokio::test]
 async fn followers() {
     let (fake, mut session) = session(Layout::Classic).await;
     assert_eq!(
-        say(&mut session, "getfollower 4 1").await,
+        stdout_of(&mut session, "getfollower 4 1").await,
         "get failed, error msg: has no follower\n"
     );
-    assert_eq!(say(&mut session, "getfollower 4").await, "Bad get follower format\n");
+    assert_eq!(stdout_of(&mut session, "getfollower 4").await, "Bad get follower format\n");
     let follower = |endpoint: &str, offset| pb::FollowerRow { endpoint: endpoint.into(), offset };
     fake.model.lock().followers =
         vec![follower("172.27.128.32:8541", 5_921_707), follower("172.27.128.31:8541", 5_920_714)];
     // Sample D10 of the reference.
     assert_eq!(
-        say(&mut session, "getfollower 4 1").await,
+        stdout_of(&mut session, "getfollower 4 1").await,
         concat!(
             "  #  tid  pid  leader_offset  follower            offset \n",
             "-----------------------------------------------------------\n",
@@ -137,30 +137,30 @@ async fn followers() {
 }
 
 #[tokio::test]
-async fn a_tablet_that_is_not_there() {
+async fn status_commands_report_connection_failure() {
     let (_, mut session) = session(Layout::Current).await;
     let closed = ClosedPort::reserve();
     session.endpoint.clone_from(&closed.endpoint);
     let cause = format!("error msg: Fail to connect {}: ", closed.endpoint);
-    let text = say(&mut session, "gettablestatus").await;
+    let text = stdout_of(&mut session, "gettablestatus").await;
     assert!(text.starts_with(&format!("gettablestatus failed, {cause}")), "{text}");
-    let text = say(&mut session, "getfollower 1 0").await;
+    let text = stdout_of(&mut session, "getfollower 1 0").await;
     assert!(text.starts_with(&format!("get failed, {cause}")), "{text}");
 }
 
 #[tokio::test]
-async fn the_rest() {
+async fn prompt_help_and_unsupported_commands() {
     let (_, mut session) = session(Layout::Current).await;
     assert_eq!(session.prompt(), format!("{}> ", session.endpoint));
-    assert_eq!(say(&mut session, "preview 1 0").await, "unsupport preview\n");
-    assert_eq!(say(&mut session, "screate").await, "unsupported cmd\n");
+    assert_eq!(stdout_of(&mut session, "preview 1 0").await, "unsupport preview\n");
+    assert_eq!(stdout_of(&mut session, "screate").await, "unsupported cmd\n");
     assert_eq!(
-        say(&mut session, "help getfollower").await,
+        stdout_of(&mut session, "help getfollower").await,
         "desc: get follower\nusage: getfollower tid pid\nex: getfollower 1 0\n"
     );
-    assert_eq!(say(&mut session, "man nothing").await, "unsupported cmd nothing\n");
-    assert!(say(&mut session, "help").await.contains("gettablestatus - get table status\n"));
-    assert_eq!(say(&mut session, "help a b").await.lines().count(), 4);
+    assert_eq!(stdout_of(&mut session, "man nothing").await, "unsupported cmd nothing\n");
+    assert!(stdout_of(&mut session, "help").await.contains("gettablestatus - get table status\n"));
+    assert_eq!(stdout_of(&mut session, "help a b").await.lines().count(), 4);
 }
 
 /// Sample D9 of the reference, with the columns that are not constant in Stela.
@@ -179,7 +179,7 @@ async fn table_status_in_every_state() {
         row(3, "kMakingSnapshot", true, "10"),
     ];
     assert_eq!(
-        say(&mut session, "gettablestatus").await,
+        stdout_of(&mut session, "gettablestatus").await,
         concat!(
             "  tid  pid  offset  mode          state            enable_expire  ttl       ttl_offset  memused  compress_type  skiplist_height\n",
             "---------------------------------------------------------------------------------------------------------------------------------\n",
@@ -191,10 +191,10 @@ async fn table_status_in_every_state() {
 }
 
 #[tokio::test]
-async fn commands_that_the_tablet_carries_out() {
+async fn commands_executed_by_the_tablet() {
     let (fake, mut session) = session(Layout::Current).await;
     tables(&fake);
-    each(
+    check_each(
         &mut session,
         &[
             ("loadtable t 1 0 144000 8", "LoadTable ok", ""),
@@ -249,11 +249,11 @@ async fn commands_that_the_tablet_carries_out() {
 }
 
 #[tokio::test]
-async fn what_the_tablet_refuses_in_the_words_of_each_command() {
+async fn tablet_errors_use_each_commands_wording() {
     let (fake, mut session) = session(Layout::Current).await;
     tables(&fake);
     fake.model.lock().refuse_manual = Some(Refusal::new(Code::Quarantined, "because"));
-    each(
+    check_each(
         &mut session,
         &[
             ("loadtable t 1 0 144000 8 true", "Fail to LoadTable: ReturnCode[176]because", ""),
@@ -279,7 +279,7 @@ async fn what_the_tablet_refuses_in_the_words_of_each_command() {
 }
 
 #[tokio::test]
-async fn arguments_are_checked_in_the_words_of_each_command() {
+async fn argument_errors_use_each_commands_wording() {
     let (_fake, mut session) = session(Layout::Current).await;
     const TID: &str = "Invalid args, tid should be uint32_t";
     const PID: &str = "Invalid args, pid should be uint32_t";
@@ -357,7 +357,7 @@ async fn arguments_are_checked_in_the_words_of_each_command() {
         ("preview 1 0", "unsupport preview"),
     ];
     for (line, want) in script {
-        each(&mut session, &[(line, want, "")]).await;
+        check_each(&mut session, &[(line, want, "")]).await;
     }
 }
 
@@ -366,7 +366,7 @@ async fn the_schema_without_deleted_indexes() {
     let (fake, mut session) = session(Layout::Current).await;
     tables(&fake);
     assert_eq!(
-        say(&mut session, "showschema 1 0").await,
+        stdout_of(&mut session, "showschema 1 0").await,
         concat!(
             " --- ------- --------- ------ --------- \n",
             "  #   Field   Type      Null   Default  \n",
@@ -384,12 +384,12 @@ async fn the_schema_without_deleted_indexes() {
             " --- ------ ------ ---- ------- --------------- ----------- \n",
         )
     );
-    assert_eq!(say(&mut session, "showschema 2 0").await, "No schema for table\n");
+    assert_eq!(stdout_of(&mut session, "showschema 2 0").await, "No schema for table\n");
 }
 
 /// If no server responds, only three commands include the cause in their messages.
 #[tokio::test]
-async fn a_tablet_that_does_not_answer() {
+async fn unreachable_tablet() {
     let (_, mut session) = session(Layout::Current).await;
     let closed = ClosedPort::reserve();
     session.endpoint.clone_from(&closed.endpoint);
@@ -406,7 +406,7 @@ async fn a_tablet_that_does_not_answer() {
         ("count 1 0 k", "Count failed. error msg: \n", false),
         ("delete 1 0 k", "Delete failed\n", false),
     ] {
-        let (text, causes) = told(&mut session, line).await;
+        let (text, causes) = run_command(&mut session, line).await;
         assert!(text.starts_with(want), "{line}: {text}");
         let apart = causes.iter().any(|c| c.starts_with(&cause));
         assert_eq!(apart, !place, "{line}: {causes:?}");
@@ -416,25 +416,28 @@ async fn a_tablet_that_does_not_answer() {
 #[test]
 fn the_table_of_commands_is_complete() {
     shell::commands::check(COMMANDS);
-    assert_eq!(commands::Names.after(&["help"]), commands::Names.after(&[]));
-    assert!(commands::Names.after(&[]).contains(&"getfollower".to_owned()));
-    assert!(commands::Names.after(&["drop"]).is_empty());
+    assert_eq!(
+        commands::CommandNames.next_words(&["help"]),
+        commands::CommandNames.next_words(&[])
+    );
+    assert!(commands::CommandNames.next_words(&[]).contains(&"getfollower".to_owned()));
+    assert!(commands::CommandNames.next_words(&["drop"]).is_empty());
 }
 
 #[tokio::test]
-async fn help_tells_of_all_or_of_one() {
+async fn help_lists_all_commands_or_describes_one() {
     let (_, mut session) = session(Layout::Current).await;
-    let all = say(&mut session, "help").await;
+    let all = stdout_of(&mut session, "help").await;
     assert!(all.contains("changerole - change role\n"), "{all}");
     assert_eq!(
-        say(&mut session, "help loadtable").await,
+        stdout_of(&mut session, "help loadtable").await,
         "desc: create table and load data\nusage: loadtable table_name tid pid ttl segment_cnt is_leader\nex: loadtable table1 1 0 144000 8 true\n"
     );
 }
 
 /// These commands are forwarded to the nameservers, whose endpoints the tablet provides.
 #[tokio::test]
-async fn what_the_nameservers_decide() {
+async fn commands_forwarded_to_the_nameservers() {
     let (fake, mut session) = session(Layout::Current).await;
     for (line, ok, failed) in [
         ("addreplica 1 0 127.0.0.1:9527", "AddReplica ok", "Fail to Add Replica"),
@@ -444,9 +447,9 @@ async fn what_the_nameservers_decide() {
         ("deleteindex 1 0 card", "delete index ok", "Fail to delete index. error msg: "),
     ] {
         fake.model.lock().refuse = None;
-        assert_eq!(say(&mut session, line).await, format!("{ok}\n"), "{line}");
+        assert_eq!(stdout_of(&mut session, line).await, format!("{ok}\n"), "{line}");
         fake.model.lock().refuse = Some(Code::TableNotFound.into());
-        assert_eq!(say(&mut session, line).await, format!("{failed}\n"), "{line}");
+        assert_eq!(stdout_of(&mut session, line).await, format!("{failed}\n"), "{line}");
     }
     for (line, failed) in [
         ("changerole 1 0 leader", "Fail to change leader"),
@@ -454,6 +457,6 @@ async fn what_the_nameservers_decide() {
     ] {
         fake.model.lock().refuse = None;
         // The nameserver does not know such a table.
-        assert_eq!(say(&mut session, line).await, format!("{failed}\n"), "{line}");
+        assert_eq!(stdout_of(&mut session, line).await, format!("{failed}\n"), "{line}");
     }
 }

@@ -11,7 +11,7 @@ use stela_common::fs;
 use stela_common::guard::{Guard, SecurityFiles};
 
 /// The credential flags of commands. Servers have additional ones.
-const NAMES: [&str; 9] = [
+const CREDENTIAL_FLAGS: [&str; 9] = [
     "user",
     "password",
     "password_file",
@@ -20,13 +20,13 @@ const NAMES: [&str; 9] = [
     "tls_ca",
     "tls_cert",
     "tls_key",
-    SECRETS,
+    PEER_SECRETS_FLAG,
 ];
 /// The flag for the servers' shared secrets. Anyone who can read them has full control of the cluster, and can reset a
 /// lost password.
-const SECRETS: &str = "peer_secrets";
+const PEER_SECRETS_FLAG: &str = "peer_secrets";
 /// The flags whose values are secret.
-const SECRET: [&str; 2] = ["password", "token"];
+const SENSITIVE_FLAGS: [&str; 2] = ["password", "token"];
 
 /// The description of these flags, which is appended to the help of each command.
 pub const HELP: &str = "\
@@ -90,7 +90,7 @@ fn read(get: &impl Fn(&str) -> String) -> Result<Credentials> {
         tls_cert,
         user: (!user.is_empty()).then_some((user, password)),
         token: Some(token).filter(|token| !token.is_empty()),
-        peer_secrets: path(get, SECRETS),
+        peer_secrets: path(get, PEER_SECRETS_FLAG),
     })
 }
 
@@ -103,7 +103,7 @@ pub fn guard(cluster: &str, get: impl Fn(&str) -> String) -> Result<Guard> {
         tls: certificate(&get)?,
         tls_ca: path(&get, "tls_ca"),
         tls_crl: path(&get, "tls_crl"),
-        peer_secrets: path(&get, SECRETS),
+        peer_secrets: path(&get, PEER_SECRETS_FLAG),
     };
     Guard::new(cluster, &files).map_err(anyhow::Error::msg)
 }
@@ -112,7 +112,7 @@ pub fn guard(cluster: &str, get: impl Fn(&str) -> String) -> Result<Guard> {
 ///
 /// # Errors
 /// Fails in the same cases as [`apply`], or if a flag has no value.
-pub fn take(args: &mut Vec<OsString>) -> Result<()> {
+pub fn extract_and_apply(args: &mut Vec<OsString>) -> Result<()> {
     let mut given: Vec<(&str, String)> = Vec::new();
     let mut at = 0;
     while at < args.len() {
@@ -128,7 +128,8 @@ pub fn take(args: &mut Vec<OsString>) -> Result<()> {
             None => (word, None),
         };
         let name = name.strip_prefix("--").map(|name| name.replace('-', "_"));
-        let Some(name) = name.and_then(|name| NAMES.into_iter().find(|known| **known == name))
+        let Some(name) =
+            name.and_then(|name| CREDENTIAL_FLAGS.into_iter().find(|known| **known == name))
         else {
             at += 1;
             continue;
@@ -145,7 +146,7 @@ pub fn take(args: &mut Vec<OsString>) -> Result<()> {
         let found = given.iter().rev().find(|(given, _)| *given == name);
         let variable = || std::env::var(format!("STELA_{}", name.to_ascii_uppercase()));
         // Environment variables that are meant for a server do not apply to commands.
-        let known = NAMES.contains(&name) && name != SECRETS;
+        let known = CREDENTIAL_FLAGS.contains(&name) && name != PEER_SECRETS_FLAG;
         found.map_or_else(
             || variable().ok().filter(|_| known).unwrap_or_default(),
             |(_, v)| v.clone(),
@@ -154,14 +155,14 @@ pub fn take(args: &mut Vec<OsString>) -> Result<()> {
 }
 
 /// Overwrites passwords and tokens in the process's arguments, which every user on this machine can read.
-pub fn hide() {
+pub fn redact_arguments() {
     let Ok(line) = fs::read("/proc/self/cmdline") else { return };
     let mut at = 0;
     let mut secret_follows = false;
     for word in line.split(|byte| *byte == 0) {
         let name = word.split(|byte| *byte == b'=').next().unwrap_or_default();
         let text = String::from_utf8_lossy(name).trim_start_matches('-').replace('-', "_");
-        let is_flag = name.starts_with(b"-") && SECRET.contains(&text.as_str());
+        let is_flag = name.starts_with(b"-") && SENSITIVE_FLAGS.contains(&text.as_str());
         let from = match (secret_follows, is_flag && word.len() > name.len()) {
             (true, _) => Some(0),
             (_, true) => Some(name.len() + 1),
@@ -198,19 +199,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn flags_are_taken_out_wherever_they_stand() {
+    fn flags_are_extracted_from_any_position() {
         let words = |text: &str| text.split(' ').map(OsString::from).collect::<Vec<_>>();
         let mut args = words("backup list --user=ann --from x --password pw --all -- --user=bob");
-        take(&mut args).unwrap();
+        extract_and_apply(&mut args).unwrap();
         assert_eq!(args, words("backup list --from x --all -- --user=bob"));
-        take(&mut words("x --password=pw")).unwrap();
+        extract_and_apply(&mut words("x --password=pw")).unwrap();
         for (wrong, why) in [
             ("x --tls-cert=a", "give --tls_key"),
             ("x --tls_cert=a --tls_key=b --endpoint=c:1", "give --tls_ca"),
             ("x --token_file=/nowhere/t", "/nowhere/t"),
             ("x --user", "needs a value"),
         ] {
-            let error = take(&mut words(wrong)).unwrap_err().to_string();
+            let error = extract_and_apply(&mut words(wrong)).unwrap_err().to_string();
             assert!(error.contains(why), "{wrong}: {error}");
         }
     }

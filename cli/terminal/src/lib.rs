@@ -9,17 +9,17 @@ pub mod signals;
 use std::io::Write as _;
 
 /// Prints an error to standard error. A closed standard error is ignored.
-pub fn complain(text: &str) {
+pub fn eprint_error(text: &str) {
     let _ = writeln!(std::io::stderr(), "stela: {}", print::escaped(&one_line(text)));
 }
 
 /// Prints a status line to standard error. A closed standard error is ignored.
-pub fn tell(text: &str) {
+pub fn eprint_status(text: &str) {
     let _ = writeln!(std::io::stderr(), "{}", print::escaped(text));
 }
 
 /// Prints text to standard output and flushes it. A closed standard output is ignored.
-pub fn say(text: &str) {
+pub fn print_stdout(text: &str) {
     let mut out = std::io::stdout();
     let _ = out.write_all(text.as_bytes()).and_then(|()| out.flush());
 }
@@ -31,7 +31,7 @@ pub fn one_line(text: &str) -> String {
 
 /// Returns whether the error is a broken pipe. The reader of the output is gone, so there is nothing to report, and the
 /// cluster is not at fault.
-pub fn nobody_reads(error: &anyhow::Error) -> bool {
+pub fn is_broken_pipe(error: &anyhow::Error) -> bool {
     error
         .downcast_ref::<std::io::Error>()
         .is_some_and(|e| e.kind() == std::io::ErrorKind::BrokenPipe)

@@ -4,7 +4,7 @@ use stela_client::Options;
 
 /// The arguments that select a cluster.
 #[derive(clap::Args, Clone, Debug)]
-pub struct OfCluster {
+pub struct ClusterSelector {
     /// The cluster's nameservers; one reachable address is enough
     #[arg(
         long,
@@ -21,10 +21,10 @@ pub struct OfCluster {
 
 /// The arguments that select a table and its cluster.
 #[derive(clap::Args, Clone, Debug)]
-pub struct OfTable {
+pub struct TableSelector {
     /// The cluster that has the table.
     #[command(flatten)]
-    pub at: OfCluster,
+    pub at: ClusterSelector,
     /// The table's database
     #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
     pub db: String,
@@ -33,7 +33,7 @@ pub struct OfTable {
     pub table: String,
 }
 
-impl OfCluster {
+impl ClusterSelector {
     /// Returns the client options for connecting to the cluster.
     pub fn options(&self) -> Options {
         let cluster = self.cluster.as_deref().map(|name| name.trim_start_matches('/').to_owned());
@@ -41,7 +41,7 @@ impl OfCluster {
     }
 }
 
-impl OfTable {
+impl TableSelector {
     /// Returns the client options for connecting to the cluster.
     pub fn options(&self) -> Options {
         self.at.options()

@@ -11,7 +11,7 @@ pub struct Signals {
 
 /// A signal that was received.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Caught {
+pub enum CaughtSignal {
     /// `SIGINT`, which Ctrl-C sends.
     Interrupt,
     /// `SIGTERM`.
@@ -20,7 +20,7 @@ pub enum Caught {
     Hangup,
 }
 
-impl Caught {
+impl CaughtSignal {
     /// Returns the description of the signal for messages.
     pub fn name(self) -> &'static str {
         match self {
@@ -52,11 +52,11 @@ impl Signals {
     }
 
     /// Waits for the next signal.
-    pub async fn next(&mut self) -> Caught {
+    pub async fn next(&mut self) -> CaughtSignal {
         tokio::select! {
-            _ = self.interrupt.recv() => Caught::Interrupt,
-            _ = self.terminate.recv() => Caught::Terminate,
-            _ = self.hangup.recv() => Caught::Hangup,
+            _ = self.interrupt.recv() => CaughtSignal::Interrupt,
+            _ = self.terminate.recv() => CaughtSignal::Terminate,
+            _ = self.hangup.recv() => CaughtSignal::Hangup,
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Tests of `ns_client` and `client` against a cluster of one nameserver and one tablet.
 
 use crate::process::{Outcome, Server, address, pipe, run};
-use crate::servers::{nameserver, tablet, words};
+use crate::servers::{as_strs, nameserver, tablet};
 
 pub struct Cluster {
     pub ip: String,
@@ -13,9 +13,9 @@ pub struct Cluster {
 
 pub fn cluster() -> Cluster {
     let (root, ip) = (tempfile::tempdir().unwrap(), address());
-    let mut ns = Server::start(&words(&nameserver(&ip, root.path())));
+    let mut ns = Server::start(&as_strs(&nameserver(&ip, root.path())));
     ns.line();
-    let mut tab = Server::start(&words(&tablet(&ip, root.path())));
+    let mut tab = Server::start(&as_strs(&tablet(&ip, root.path())));
     tab.line();
     Cluster { ip, _tablet: tab, nameserver: Some(ns), _root: root }
 }
@@ -25,12 +25,12 @@ impl Cluster {
         self.nameserver = None;
     }
 
-    fn list(&self) -> String {
+    fn cluster_flag(&self) -> String {
         format!("--zk_cluster={}:6527", self.ip)
     }
 
-    pub fn one(&self, command: &str, extra_args: &[&str]) -> Outcome {
-        let (list, command) = (self.list(), format!("--cmd={command}"));
+    pub fn run_command(&self, command: &str, extra_args: &[&str]) -> Outcome {
+        let (list, command) = (self.cluster_flag(), format!("--cmd={command}"));
         run(&[
             &[
                 "--role=ns_client",
@@ -51,12 +51,12 @@ fn cells(line: &str) -> Vec<&str> {
 }
 
 #[test]
-fn a_session_through_a_pipe_and_commands_one_by_one() {
+fn piped_session_and_single_commands() {
     let cluster = cluster();
     let leader = format!("ns leader: {}:6527", cluster.ip);
 
     let script = "createdb db\nuse db\n\n/a/path\ncreate t 0 2 1\nput t k 1 v1\nput t k 2 v2\nget t k 0\ncount t k\nshowtable\ndrop t\nno\nnonsense\nquit\nshowdb\n";
-    let piped = pipe(&["--role=ns_client", &cluster.list()], script);
+    let piped = pipe(&["--role=ns_client", &cluster.cluster_flag()], script);
     assert_eq!(piped.status, 0, "{piped:?}");
     let lines: Vec<&str> = piped.out.lines().collect();
     assert!(lines[0].starts_with("Welcome to openmldb with version "));
@@ -84,36 +84,40 @@ fn a_session_through_a_pipe_and_commands_one_by_one() {
     );
     assert!(!piped.out.contains("> "), "there is no prompt");
 
-    let shown = cluster.one("showtable t", &["--database=db"]);
+    let shown = cluster.run_command("showtable t", &["--database=db"]);
     let lines: Vec<&str> = shown.out.lines().collect();
     assert_eq!((shown.status, lines[0]), (0, leader.as_str()));
     assert_eq!(cells(lines[1])[5..7], ["is_alive", "offset"]);
-    let shown = cluster.one("showtablet", &["--layout=classic"]);
+    let shown = cluster.run_command("showtablet", &["--layout=classic"]);
     assert!(shown.out.contains("kTabletHealthy"), "{shown:?}");
-    let shown = cluster.one("showns", &["--output=json"]);
+    let shown = cluster.run_command("showns", &["--output=json"]);
     let nameserver = format!(
         "[{{\"endpoint\":\"{}:6527\",\"real_endpoint\":null,\"role\":\"leader\",\"version\":\"{}",
         cluster.ip,
         stela::VERSION
     );
     assert!(shown.out.starts_with(&nameserver), "{shown:?}");
-    let shown = cluster.one("showtablet", &["--output=json"]);
+    let shown = cluster.run_command("showtablet", &["--output=json"]);
     let version = format!("\"version\":\"{}", stela::VERSION);
     assert!(shown.out.contains(&version), "{shown:?}");
 
     // A failure prints a message. It changes the exit status only with `--strict-exit`.
-    let failed = cluster.one("drop nothing", &["--database=db"]);
+    let failed = cluster.run_command("drop nothing", &["--database=db"]);
     assert_eq!(
         (failed.status, failed.out.lines().nth(1)),
         (0, Some("failed to drop. error msg: table does not exist!")),
         "{failed:?}"
     );
-    assert_eq!(cluster.one("drop nothing", &["--strict-exit"]).status, 1);
+    assert_eq!(cluster.run_command("drop nothing", &["--strict-exit"]).status, 1);
     // A database that does not exist is silently ignored.
-    assert_eq!(cluster.one("showtable", &["--database=nowhere"]).out.lines().count(), 3);
+    assert_eq!(cluster.run_command("showtable", &["--database=nowhere"]).out.lines().count(), 3);
 
-    let other =
-        run(&["--role=ns_client", &cluster.list(), "--zk_root_path=/other", "--cmd=showdb"]);
+    let other = run(&[
+        "--role=ns_client",
+        &cluster.cluster_flag(),
+        "--zk_root_path=/other",
+        "--cmd=showdb",
+    ]);
     assert_eq!((other.status, other.out.as_str()), (0, "get children failed\n"), "{other:?}");
     assert!(other.err.contains("belongs to cluster 'openmldb', not 'other'"), "{other:?}");
 
@@ -134,7 +138,7 @@ fn a_session_through_a_pipe_and_commands_one_by_one() {
     ]);
     assert_eq!(none.out, "get failed, error msg: has no follower\n", "{none:?}");
 
-    let preview = cluster.one("preview t 1", &["--database=db"]);
+    let preview = cluster.run_command("preview t 1", &["--database=db"]);
     let lines: Vec<&str> = preview.out.lines().collect();
     assert_eq!((cells(lines[1]), cells(lines[3])[3]), (vec!["#", "key", "ts", "data"], "v2"));
     let pid = stela_types::route::partition_of(b"k", 2).to_string();
@@ -163,9 +167,10 @@ fn a_session_through_a_pipe_and_commands_one_by_one() {
 }
 
 #[test]
-fn each_line_of_a_pipe_is_answered_at_once() {
+fn each_piped_line_is_answered_immediately() {
     let cluster = cluster();
-    let mut client = Server::start(&["--role=ns_client", &cluster.list(), "--interactive=false"]);
+    let mut client =
+        Server::start(&["--role=ns_client", &cluster.cluster_flag(), "--interactive=false"]);
     assert!(client.line().starts_with("Welcome "));
     assert!(client.line().starts_with("ns leader: "));
     // Each line is sent only after the response to the previous one has arrived.
@@ -184,33 +189,33 @@ fn each_line_of_a_pipe_is_answered_at_once() {
 }
 
 #[test]
-fn a_terminal() {
+fn interactive_session_in_a_terminal() {
     let cluster = cluster();
-    let args = ["--role=ns_client", &cluster.list()];
+    let args = ["--role=ns_client", &cluster.cluster_flag()];
     let prompt = format!("{}:6527 > ", cluster.ip);
     for (term, typed, enter) in [("dumb", "showns", "\n"), ("xterm", "shown\t", "\r")] {
         let mut terminal = terminal::Terminal::start(&args, term);
-        terminal.until(&prompt);
+        terminal.read_until(&prompt);
         if enter == "\r" {
             terminal.send("get ");
-            terminal.until("table_name key ts");
+            terminal.read_until("table_name key ts");
             // Ctrl-C discards the line but keeps the session.
             terminal.send("\x03");
-            terminal.until(&prompt);
+            terminal.read_until(&prompt);
         }
         terminal.send(&format!("{typed}{enter}"));
         // The line editor redraws the prompt while keys are typed, so wait for the command's output first.
-        terminal.until("real_endpoint  role");
-        terminal.until(&prompt);
+        terminal.read_until("real_endpoint  role");
+        terminal.read_until(&prompt);
         terminal.send(&format!("createdb {term}{enter}"));
-        terminal.until(&format!("Create database {term} ok"));
+        terminal.read_until(&format!("Create database {term} ok"));
         terminal.send(&format!("use {term}{enter}"));
-        terminal.until(&format!("{}:6527 {term}> ", cluster.ip));
+        terminal.read_until(&format!("{}:6527 {term}> ", cluster.ip));
         terminal.send(&format!("create t 0 1 1{enter}drop t{enter}"));
-        terminal.until("Drop table t? yes/no");
+        terminal.read_until("Drop table t? yes/no");
         terminal.send(&format!("YES{enter}"));
-        terminal.until("drop ok");
-        terminal.until(&format!("{}:6527 {term}> ", cluster.ip));
+        terminal.read_until("drop ok");
+        terminal.read_until(&format!("{}:6527 {term}> ", cluster.ip));
         terminal.send("\x04");
         assert_eq!(terminal.status(), 0);
     }
@@ -228,12 +233,12 @@ mod terminal {
     use rustix::fs::{Mode, OFlags};
     use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 
-    use crate::process::{LONGEST_WAIT, stela};
+    use crate::process::{PROCESS_TIMEOUT, stela};
 
     pub struct Terminal {
         child: Child,
         master: std::fs::File,
-        seen: Receiver<Vec<u8>>,
+        output: Receiver<Vec<u8>>,
         text: String,
     }
 
@@ -267,7 +272,7 @@ mod terminal {
                     }
                 }
             });
-            Self { child, master, seen, text: String::new() }
+            Self { child, master, output: seen, text: String::new() }
         }
 
         pub fn send(&mut self, keys: &str) {
@@ -275,14 +280,14 @@ mod terminal {
         }
 
         /// Waits until `marker` is printed, and returns the output up to and including it.
-        pub fn until(&mut self, marker: &str) -> String {
-            let deadline = Instant::now() + LONGEST_WAIT;
+        pub fn read_until(&mut self, marker: &str) -> String {
+            let deadline = Instant::now() + PROCESS_TIMEOUT;
             loop {
                 if let Some(at) = self.text.find(marker) {
                     return self.text.drain(..at + marker.len()).collect();
                 }
                 let left = deadline.saturating_duration_since(Instant::now());
-                match self.seen.recv_timeout(left) {
+                match self.output.recv_timeout(left) {
                     Ok(bytes) => self.text.push_str(&String::from_utf8_lossy(&bytes)),
                     Err(e) => panic!("no '{marker}' ({e}) in: {}", self.text),
                 }
@@ -290,7 +295,7 @@ mod terminal {
         }
 
         pub fn status(&mut self) -> i32 {
-            let deadline = Instant::now() + LONGEST_WAIT;
+            let deadline = Instant::now() + PROCESS_TIMEOUT;
             loop {
                 if let Some(status) = self.child.try_wait().unwrap() {
                     return status.code().unwrap_or(-1);
@@ -313,7 +318,7 @@ mod terminal {
 #[test]
 fn rows_are_read_and_written_while_no_nameserver_answers() {
     let mut cluster = cluster();
-    let mut client = Server::start(&["--role=ns_client", &cluster.list()]);
+    let mut client = Server::start(&["--role=ns_client", &cluster.cluster_flag()]);
     client.line();
     client.line();
     for (command, expected) in [
@@ -347,7 +352,7 @@ fn a_row_that_is_deleted_by_one_index_is_gone_from_all() {
     for n in 0..20 {
         script += &format!("count t b{n} b\n");
     }
-    let outcome = pipe(&["--role=ns_client", &cluster.list()], &script);
+    let outcome = pipe(&["--role=ns_client", &cluster.cluster_flag()], &script);
     assert_eq!(outcome.out.matches("count: 1\n").count(), 20, "{}", outcome.out);
     assert_eq!(outcome.out.matches("delete ok\n").count(), 20, "{}", outcome.out);
 }

@@ -5,13 +5,13 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
-use crate::process::{LONGEST_WAIT, Server, address, run};
-use crate::servers::{nameserver, tablet, words};
+use crate::process::{PROCESS_TIMEOUT, Server, address, run};
+use crate::servers::{as_strs, nameserver, tablet};
 
 /// Sends bytes and reads until the server closes the connection. Returns an empty string if there was no response.
-fn raw(endpoint: &str, bytes: &[u8]) -> String {
+fn send_raw(endpoint: &str, bytes: &[u8]) -> String {
     let mut stream = TcpStream::connect(endpoint).unwrap();
-    stream.set_read_timeout(Some(LONGEST_WAIT)).unwrap();
+    stream.set_read_timeout(Some(PROCESS_TIMEOUT)).unwrap();
     // The server may respond and close the connection before it has received everything.
     let _ = stream.write_all(bytes);
     let mut answer = Vec::new();
@@ -21,9 +21,9 @@ fn raw(endpoint: &str, bytes: &[u8]) -> String {
 
 /// Sends bytes and returns the start of the response's status line. The connection is not closed first, as if more data
 /// could follow.
-fn begin(endpoint: &str, bytes: &[u8]) -> String {
+fn status_line_prefix(endpoint: &str, bytes: &[u8]) -> String {
     let mut stream = TcpStream::connect(endpoint).unwrap();
-    stream.set_read_timeout(Some(LONGEST_WAIT)).unwrap();
+    stream.set_read_timeout(Some(PROCESS_TIMEOUT)).unwrap();
     let _ = stream.write_all(bytes);
     let mut answer = [0; 13];
     stream.read_exact(&mut answer).unwrap();
@@ -31,13 +31,13 @@ fn begin(endpoint: &str, bytes: &[u8]) -> String {
 }
 
 /// Sends a request, and returns the status and the JSON body of the response.
-fn ask(endpoint: &str, method: &str, path: &str, body: &str) -> (u16, serde_json::Value) {
+fn send_json(endpoint: &str, method: &str, path: &str, body: &str) -> (u16, serde_json::Value) {
     let length = body.len();
     let request = format!(
         "{method} {path} HTTP/1.1\r\nHost: {endpoint}\r\nContent-type: application/json\r\n\
          Authorization: foo\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n{body}"
     );
-    let answer = raw(endpoint, request.as_bytes());
+    let answer = send_raw(endpoint, request.as_bytes());
     let (head, body) = answer.split_once("\r\n\r\n").unwrap_or_else(|| panic!("{answer:?}"));
     assert!(head.to_ascii_lowercase().contains("content-type: application/json"), "{head}");
     let status = head.split(' ').nth(1).and_then(|s| s.parse().ok()).unwrap();
@@ -45,11 +45,11 @@ fn ask(endpoint: &str, method: &str, path: &str, body: &str) -> (u16, serde_json
 }
 
 #[test]
-fn tools_post_json_to_the_ports_of_grpc() {
+fn grpc_ports_accept_json_requests() {
     let (root, ip) = (tempfile::tempdir().unwrap(), address());
-    let mut ns = Server::start(&words(&nameserver(&ip, root.path())));
+    let mut ns = Server::start(&as_strs(&nameserver(&ip, root.path())));
     ns.line();
-    let mut tab = Server::start(&words(&tablet(&ip, root.path())));
+    let mut tab = Server::start(&as_strs(&tablet(&ip, root.path())));
     tab.line();
     let (at_ns, at_tablet) = (format!("{ip}:6527"), format!("{ip}:9527"));
     let list = format!("--zk_cluster={at_ns}");
@@ -60,7 +60,7 @@ fn tools_post_json_to_the_ports_of_grpc() {
     command("createdb d");
     assert!(command("create t 0 2 1").ends_with("Create table ok\n"));
 
-    let show = |body: &str| ask(&at_ns, "POST", "/NameServer/ShowTable", body);
+    let show = |body: &str| send_json(&at_ns, "POST", "/NameServer/ShowTable", body);
     let (status, shown) = show(r#"{"db": "d", "name": "t"}"#);
     assert_eq!((status, &shown["code"], &shown["msg"]), (200, &0.into(), &"ok".into()), "{shown}");
     let table = &shown["table_info"][0];
@@ -72,7 +72,7 @@ fn tools_post_json_to_the_ports_of_grpc() {
     let (_, none) = show(r#"{"db": "d", "name": "no", "unknown": {"key": []}}"#);
     assert_eq!(none["table_info"].as_array().map(Vec::len), Some(0), "{none}");
 
-    let load = |body: &str| ask(&at_tablet, "POST", "/TabletServer/LoadTable", body);
+    let load = |body: &str| send_json(&at_tablet, "POST", "/TabletServer/LoadTable", body);
     let meta = |name: &str, pid: u32| {
         let tid = &table["tid"];
         format!(
@@ -80,7 +80,7 @@ fn tools_post_json_to_the_ports_of_grpc() {
         )
     };
     // The tablet learns of a new table shortly after the client that created it.
-    let deadline = Instant::now() + LONGEST_WAIT;
+    let deadline = Instant::now() + PROCESS_TIMEOUT;
     let (status, loaded) = loop {
         let (status, loaded) = load(&meta("t", 1));
         if loaded["code"] != 138 || Instant::now() > deadline {
@@ -97,23 +97,23 @@ fn tools_post_json_to_the_ports_of_grpc() {
         (&at_ns, "/NameServer/ShowTable", "nameserver"),
         (&at_tablet, "/TabletServer/LoadTable", "tablet"),
     ] {
-        let (status, health) = ask(endpoint, "GET", "/health", "");
+        let (status, health) = send_json(endpoint, "GET", "/health", "");
         assert_eq!((status, &health["status"], &health["role"]), (200, &"ok".into(), &role.into()));
         for bad in ["", "{", "[]", "{\"db\": 1, \"table_meta\": 1}", &"[".repeat(10_000)] {
-            let (status, error) = ask(endpoint, "POST", path, bad);
+            let (status, error) = send_json(endpoint, "POST", path, bad);
             let is_explained = error["msg"].as_str().is_some_and(|m| m.contains("not as expected"));
             assert!(status == 400 && error["code"] == 180 && is_explained, "{bad:.40}: {error}");
         }
-        assert_eq!(ask(endpoint, "GET", path, "").0, 405);
-        assert_eq!(ask(endpoint, "POST", "/health", "{}").0, 405);
-        assert_eq!(ask(endpoint, "POST", "/NameServer", "{}").0, 404);
-        assert_eq!(ask(endpoint, "GET", "/../%00%ff", "").0, 404);
+        assert_eq!(send_json(endpoint, "GET", path, "").0, 405);
+        assert_eq!(send_json(endpoint, "POST", "/health", "{}").0, 405);
+        assert_eq!(send_json(endpoint, "POST", "/NameServer", "{}").0, 404);
+        assert_eq!(send_json(endpoint, "GET", "/../%00%ff", "").0, 404);
         let long = format!("POST {path} HTTP/1.1\r\nHost: x\r\nContent-Length: 1048577\r\n\r\n");
-        assert_eq!(begin(endpoint, long.as_bytes()), "HTTP/1.1 413 ");
+        assert_eq!(status_line_prefix(endpoint, long.as_bytes()), "HTTP/1.1 413 ");
         let chunks =
             format!("POST {path} HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n");
         let chunks = chunks + &format!("10000\r\n{}\r\n", "x".repeat(0x10000)).repeat(17);
-        assert_eq!(begin(endpoint, chunks.as_bytes()), "HTTP/1.1 413 ");
+        assert_eq!(status_line_prefix(endpoint, chunks.as_bytes()), "HTTP/1.1 413 ");
         for junk in [
             &b"\x16\x03\x01\x02\x00\x01"[..],
             b"GET",
@@ -126,7 +126,7 @@ fn tools_post_json_to_the_ports_of_grpc() {
         // Send two requests on one connection.
         let one = "GET /health HTTP/1.1\r\nHost: x\r\n";
         let two = format!("{one}\r\n{one}Connection: close\r\n\r\n");
-        assert_eq!(raw(endpoint, two.as_bytes()).matches("\"status\":\"ok\"").count(), 2);
+        assert_eq!(send_raw(endpoint, two.as_bytes()).matches("\"status\":\"ok\"").count(), 2);
     }
 
     // gRPC still works on the same port, including its error for an unknown service.
@@ -145,11 +145,11 @@ fn tools_post_json_to_the_ports_of_grpc() {
 }
 
 #[test]
-fn one_statement_of_sql() {
+fn sql_client_runs_a_single_statement() {
     let (root, ip) = (tempfile::tempdir().unwrap(), address());
-    let mut ns = Server::start(&words(&nameserver(&ip, root.path())));
+    let mut ns = Server::start(&as_strs(&nameserver(&ip, root.path())));
     ns.line();
-    let mut tab = Server::start(&words(&tablet(&ip, root.path())));
+    let mut tab = Server::start(&as_strs(&tablet(&ip, root.path())));
     tab.line();
     let list = format!("--zk_cluster={ip}:6527");
     let ask = |role: &str, cmd: &str, extra_args: &[&str]| {
@@ -186,7 +186,7 @@ fn one_statement_of_sql() {
 #[test]
 fn a_client_that_sends_its_whole_body_first_gets_the_early_response() {
     let (root, ip) = (tempfile::tempdir().unwrap(), address());
-    let mut server = Server::start(&words(&nameserver(&ip, root.path())));
+    let mut server = Server::start(&as_strs(&nameserver(&ip, root.path())));
     server.line();
     let body = " ".repeat(24 << 20);
     for (path, status) in

@@ -3,14 +3,14 @@
 use stela_client::{Client, Code, Options};
 
 use crate::process::{Server, address, run};
-use crate::servers::{nameserver, tablet, words};
+use crate::servers::{as_strs, nameserver, tablet};
 use crate::settings::cluster::wait_until;
 use crate::settings::http::{Request, metric};
 
 /// Starts a nameserver and a tablet, with a table `t` that has one row.
 fn start(ip: &str, root: &std::path::Path, value: &str) -> [Server; 2] {
     let servers = [nameserver(ip, root), tablet(ip, root)].map(|flags| {
-        let mut server = Server::start(&words(&flags));
+        let mut server = Server::start(&as_strs(&flags));
         server.wait_for_line("ready");
         server
     });
@@ -41,7 +41,7 @@ fn clients_and_tablets_stay_out_of_a_new_cluster_at_the_same_addresses() {
     assert!(rows.contains("new"), "{rows}");
 
     drop(new_tablet);
-    let old_tablet = run(&words(&tablet(&ip, old.path())));
+    let old_tablet = run(&as_strs(&tablet(&ip, old.path())));
     assert_ne!(old_tablet.status, 0);
     assert!(old_tablet.err.contains("belongs to another cluster"), "{old_tablet:?}");
 }

@@ -11,7 +11,7 @@ use crate::clients::cluster;
 use crate::process::run;
 
 /// Formats a timestamp given in milliseconds since the Unix epoch.
-fn time(value: &Value) -> String {
+fn format_time(value: &Value) -> String {
     let time = DateTime::from_timestamp_millis(value.as_i64().unwrap()).unwrap();
     time.format("%Y-%m-%d %H:%M:%S%.f").to_string()
 }
@@ -21,7 +21,7 @@ fn rows(json: &str) -> Vec<String> {
     let rows: Vec<Map<String, Value>> = serde_json::from_str(json).unwrap();
     let cell = |(name, value): (&String, &Value)| match value {
         Value::String(text) => format!("{name} {text}"),
-        value if name == "ts" => format!("{name} {}", time(value)),
+        value if name == "ts" => format!("{name} {}", format_time(value)),
         value => format!("{name} {value}"),
     };
     let row = |row: &Map<String, Value>| {
@@ -33,18 +33,18 @@ fn rows(json: &str) -> Vec<String> {
 }
 
 #[test]
-fn files_as_people_have_them() {
+fn realistic_files_are_imported() {
     let cluster = cluster();
     let files = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/files/import");
     let shapes = fs::read_to_string(files.join("shapes.txt")).unwrap();
-    assert_eq!(cluster.one("createdb db", &[]).status, 0);
+    assert_eq!(cluster.run_command("createdb db", &[]).status, 0);
     let nameservers = format!("--nameservers={}:6527", cluster.ip);
     let mut count = 0;
     for shape in shapes.split("\n= ").skip(1) {
         let mut lines = shape.lines().filter(|line| !line.is_empty());
         let name = lines.next().unwrap().split(':').next().unwrap();
         let create = lines.next().unwrap();
-        let created = cluster.one(create, &["--database=db"]);
+        let created = cluster.run_command(create, &["--database=db"]);
         assert!(created.out.contains("Create table ok"), "{name}: {created:?}");
         // Run the command through a shell, so that quoting works as it does for users.
         let flags = lines.next().unwrap().strip_prefix("import").unwrap();
@@ -59,11 +59,11 @@ fn files_as_people_have_them() {
         let errors = String::from_utf8(output.stderr).unwrap();
         let summary = lines.next().unwrap().replace(" stored", " stored in db.t");
         assert!(report.starts_with(&format!("{summary},")), "{name}: {report}{errors}");
-        let shown = cluster.one("preview t 100", &["--database=db", "--output=json"]);
+        let shown = cluster.run_command("preview t 100", &["--database=db", "--output=json"]);
         let mut want: Vec<&str> = lines.collect();
         want.sort_unstable();
         assert_eq!(rows(&shown.out), want, "{name}: {errors}");
-        assert!(cluster.one("drop t", &["--database=db"]).out.contains("drop ok"));
+        assert!(cluster.run_command("drop t", &["--database=db"]).out.contains("drop ok"));
         count += 1;
     }
     assert!(count >= 40);

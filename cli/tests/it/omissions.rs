@@ -10,7 +10,7 @@ fn times(page: &Value) -> Vec<u64> {
 }
 
 #[test]
-fn a_page_token_never_widens_the_range_and_a_batch_never_replaces_itself() {
+fn page_token_never_widens_the_range_and_duplicates_in_a_batch_are_rejected() {
     let cluster = Cluster::start(1);
     cluster.http("POST", "/tables", r#"{"name": "t", "partitions": 1, "replace": "time"}"#);
     let rows: Vec<Value> =

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 
 /// The timeout for any wait on a process. It is generous: on an idle machine, each wait takes milliseconds.
-pub const LONGEST_WAIT: Duration = Duration::from_secs(30);
+pub const PROCESS_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns a command for the binary, isolated from environment variables that would change its behavior.
 pub fn stela(args: &[&str]) -> Command {
@@ -32,12 +32,12 @@ pub fn isolate(command: &mut Command) {
 
 /// Runs the binary until it exits.
 pub fn run(args: &[&str]) -> Outcome {
-    finish(stela(args).spawn().unwrap(), "")
+    wait_for_exit(stela(args).spawn().unwrap(), "")
 }
 
 /// Runs the binary until it exits, with `lines` as its standard input.
 pub fn pipe(args: &[&str], lines: &str) -> Outcome {
-    finish(stela(args).stdin(Stdio::piped()).spawn().unwrap(), lines)
+    wait_for_exit(stela(args).stdin(Stdio::piped()).spawn().unwrap(), lines)
 }
 
 /// The result of a process that has exited.
@@ -50,10 +50,10 @@ pub struct Outcome {
     /// Standard error.
     pub err: String,
     /// The running time.
-    pub took: Duration,
+    pub elapsed: Duration,
 }
 
-fn finish(mut child: Child, lines: &str) -> Outcome {
+fn wait_for_exit(mut child: Child, lines: &str) -> Outcome {
     let started = Instant::now();
     if let Some(mut input) = child.stdin.take() {
         input.write_all(lines.as_bytes()).unwrap();
@@ -62,7 +62,8 @@ fn finish(mut child: Child, lines: &str) -> Outcome {
     let (done, watched) = channel::<()>();
     // Kill a process that hangs, so that it fails its test instead of blocking the test run.
     let watchdog = thread::spawn(move || {
-        if watched.recv_timeout(LONGEST_WAIT) == Err(std::sync::mpsc::RecvTimeoutError::Timeout) {
+        if watched.recv_timeout(PROCESS_TIMEOUT) == Err(std::sync::mpsc::RecvTimeoutError::Timeout)
+        {
             signal(id, Signal::KILL);
         }
     });
@@ -73,7 +74,7 @@ fn finish(mut child: Child, lines: &str) -> Outcome {
         status: status.code().unwrap_or(-1),
         out: String::from_utf8(stdout).unwrap(),
         err: String::from_utf8(stderr).unwrap(),
-        took: started.elapsed(),
+        elapsed: started.elapsed(),
     }
 }
 
@@ -114,7 +115,7 @@ impl Server {
 
     /// Waits for the next line on standard output and returns it.
     pub fn line(&mut self) -> String {
-        match self.lines.recv_timeout(LONGEST_WAIT) {
+        match self.lines.recv_timeout(PROCESS_TIMEOUT) {
             Ok(line) => line,
             Err(e) => {
                 let _ = self.child.kill();
@@ -164,7 +165,7 @@ impl Server {
     /// Sends SIGTERM, and returns the exit status and the standard error output.
     pub fn stop(mut self) -> (i32, String) {
         signal(self.child.id(), Signal::TERM);
-        let deadline = Instant::now() + LONGEST_WAIT;
+        let deadline = Instant::now() + PROCESS_TIMEOUT;
         let status = loop {
             if let Some(status) = self.child.try_wait().unwrap() {
                 break status.code().unwrap_or(-1);
@@ -180,7 +181,7 @@ impl Server {
     }
 
     /// Closes the reading end of the process's standard error, so that its writes there fail.
-    pub fn unheard(&mut self) {
+    pub fn close_stderr(&mut self) {
         self.child.stderr = None;
     }
 }

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use crate::process::{LONGEST_WAIT, Server, address, run};
+use crate::process::{PROCESS_TIMEOUT, Server, address, run};
 
 /// Returns the arguments for the only nameserver of a cluster.
 pub fn nameserver(ip: &str, root: &Path) -> Vec<String> {
@@ -26,20 +26,20 @@ pub fn tablet(ip: &str, root: &Path) -> Vec<String> {
 }
 
 /// Borrows arguments as string slices.
-pub fn words(args: &[String]) -> Vec<&str> {
+pub fn as_strs(args: &[String]) -> Vec<&str> {
     args.iter().map(String::as_str).collect()
 }
 
 /// After its terminal is closed or its log reader exits, a server keeps running and still stops on request.
 #[test]
-fn servers_outlive_whoever_read_their_log() {
+fn servers_survive_a_closed_stderr() {
     let (root, ip) = (tempfile::tempdir().unwrap(), address());
-    let mut nameserver = Server::start(&words(&nameserver(&ip, root.path())));
+    let mut nameserver = Server::start(&as_strs(&nameserver(&ip, root.path())));
     nameserver.line();
-    let mut tablet = Server::start(&words(&tablet(&ip, root.path())));
+    let mut tablet = Server::start(&as_strs(&tablet(&ip, root.path())));
     tablet.line();
-    nameserver.unheard();
-    tablet.unheard();
+    nameserver.close_stderr();
+    tablet.close_stderr();
     let list = format!("--zk_cluster={ip}:6527");
     let run_command = |cmd: &str| {
         run(&["--role=ns_client", &list, "--interactive=false", "--database=d", cmd]).out
@@ -57,12 +57,12 @@ fn a_log_file_is_opened_again_after_it_was_rotated() {
     let (log, old) = (root.path().join("log"), root.path().join("log.1"));
     let flag = format!("--log_file={}", log.display());
     let mut nameserver = Server::start(
-        &[&words(&nameserver(&ip, root.path()))[..], &[&flag, "--log=info"]].concat(),
+        &[&as_strs(&nameserver(&ip, root.path()))[..], &[&flag, "--log=info"]].concat(),
     );
     nameserver.line();
     stela_common::fs::rename(&log, &old).unwrap();
     nameserver.hang_up();
-    let deadline = std::time::Instant::now() + LONGEST_WAIT;
+    let deadline = std::time::Instant::now() + PROCESS_TIMEOUT;
     while !log.exists() {
         assert!(std::time::Instant::now() < deadline, "no new file");
         std::thread::sleep(std::time::Duration::from_millis(5));
@@ -74,16 +74,16 @@ fn a_log_file_is_opened_again_after_it_was_rotated() {
 }
 
 #[test]
-fn a_server_says_when_it_is_ready_and_stops_when_it_is_told() {
+fn server_reports_readiness_and_stops_on_sigterm() {
     let (root, ip) = (tempfile::tempdir().unwrap(), address());
     let (ns, tab) = (nameserver(&ip, root.path()), tablet(&ip, root.path()));
-    let mut nameserver = Server::start(&words(&ns));
+    let mut nameserver = Server::start(&as_strs(&ns));
     assert_eq!(nameserver.line(), format!("stela nameserver ready at {ip}:6527"));
-    let mut tablet = Server::start(&words(&tab));
+    let mut tablet = Server::start(&as_strs(&tab));
     assert_eq!(tablet.line(), format!("stela tablet ready at {ip}:9527"));
 
     // A second nameserver fails because the port is in use.
-    let second = run(&words(&ns));
+    let second = run(&as_strs(&ns));
     assert!(second.status == 1 && second.err.contains("cannot listen"), "{second:?}");
 
     assert_eq!(tablet.stop().0, 0);
@@ -103,14 +103,14 @@ fn a_server_says_when_it_is_ready_and_stops_when_it_is_told() {
     assert_eq!((status, err.contains("panicked")), (0, false), "{err}");
 
     // A server of another cluster cannot use either directory.
-    let other_cluster = run(&[&words(&ns)[..], &["--cluster=other"]].concat());
+    let other_cluster = run(&[&as_strs(&ns)[..], &["--cluster=other"]].concat());
     assert!(
         other_cluster.status == 1
             && other_cluster.err.contains("belongs to")
             && other_cluster.err.lines().count() == 1,
         "{other_cluster:?}"
     );
-    let other_cluster = run(&[&words(&tab)[..], &["--cluster=other"]].concat());
+    let other_cluster = run(&[&as_strs(&tab)[..], &["--cluster=other"]].concat());
     assert!(
         other_cluster.status == 1 && other_cluster.err.contains("belongs to"),
         "{other_cluster:?}"

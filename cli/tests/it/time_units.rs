@@ -61,7 +61,7 @@ fn without_a_unit_only_calls_that_need_one_are_rejected() {
 }
 
 #[test]
-fn a_unit_is_declared_later_once_and_checks_integers() {
+fn unit_can_be_declared_later_only_once_and_validates_integer_bounds() {
     let cluster = Cluster::start(1);
     create(&cluster, "t", None, 0);
     cluster.http("POST", "/tables/t/rows", r#"[["a", 800000000], ["a", 800000100]]"#);

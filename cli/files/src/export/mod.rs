@@ -26,7 +26,7 @@ use stela_types::schema::{ColumnType, Table};
 use self::csv::Csv;
 use self::parquet::Parquet;
 use crate::import::time::{column_name, format_exact};
-use stela_terminal::of_table::OfTable;
+use stela_terminal::of_table::TableSelector;
 use stela_terminal::print::Cell;
 
 /// The number of rows fetched per request.
@@ -44,7 +44,7 @@ or row_time if the table has a column of that name.
 Example: stela export --table flow --to flow.parquet --nameservers 10.0.0.1:6527")]
 pub struct Args {
     #[command(flatten)]
-    of: OfTable,
+    of: TableSelector,
     /// The output file, or - for CSV on standard output
     #[arg(long, value_name = "FILE")]
     to: PathBuf,
@@ -189,13 +189,16 @@ async fn export(args: &Args) -> Result<ExitCode> {
         }
     };
     if let Some(column) = ambiguous_column {
-        stela_terminal::tell(&format!(
+        stela_terminal::eprint_status(&format!(
             "the time unit of column {column} is ambiguous: import it with --time-unit ms"
         ));
     }
     if let Some(bytes) = file.publish()? {
         let size = Cell::bytes(bytes).text;
-        stela_terminal::tell(&format!("{written} rows are in {} ({size})", args.to.display()));
+        stela_terminal::eprint_status(&format!(
+            "{written} rows are in {} ({size})",
+            args.to.display()
+        ));
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -257,7 +260,7 @@ async fn write_all(
             }
             if last_progress.elapsed() >= PROGRESS_INTERVAL {
                 last_progress = Instant::now();
-                stela_terminal::tell(&format!(
+                stela_terminal::eprint_status(&format!(
                     "{written} rows, {pid} of {} partitions",
                     table.partition_num
                 ));

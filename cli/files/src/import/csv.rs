@@ -79,7 +79,8 @@ impl Csv {
                 split(text, self.delimiter, record);
                 Ok(())
             } else {
-                let excerpt = print::quoted(&String::from_utf8_lossy(text), print::QUOTED);
+                let excerpt =
+                    print::quoted(&String::from_utf8_lossy(text), print::MAX_QUOTED_CHARS);
                 Err(InvalidRecord::UnclosedQuote { excerpt })
             };
             self.lines.skip_lines(count.unwrap_or(1) as u64)?;

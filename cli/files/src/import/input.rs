@@ -54,7 +54,7 @@ impl Input {
         let raw: Box<dyn Read + Send> = match path {
             None => {
                 if io::stdin().is_terminal() {
-                    stela_terminal::tell("reading rows from the terminal, up to Ctrl-D");
+                    stela_terminal::eprint_status("reading rows from the terminal, up to Ctrl-D");
                 }
                 Box::new(io::stdin())
             }

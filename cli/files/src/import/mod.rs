@@ -51,7 +51,7 @@ use self::mapping::{Decimal, MappingOptions, NumberFormat};
 use self::plan::{Flags, Plan};
 use self::report::Report;
 use self::time::{TimeParser, Unit};
-use stela_terminal::of_table::OfTable;
+use stela_terminal::of_table::TableSelector;
 
 /// How long a batch is retried before its outcome counts as unknown: longer than any failover.
 const BATCH_TIMEOUT: Duration = Duration::from_secs(30);
@@ -77,7 +77,7 @@ pub struct Args {
     #[arg(value_name = "FILE")]
     file: Vec<PathBuf>,
     #[command(flatten)]
-    of: OfTable,
+    of: TableSelector,
     /// Show how the first rows are read, and store nothing
     #[arg(long, short = 'n')]
     dry_run: bool,

@@ -10,7 +10,7 @@ use super::mapping::InvalidRow;
 use super::plan::Plan;
 use super::record::Record;
 use super::time;
-use stela_terminal::print::{self, Answer, Cell, Part, Style, Table};
+use stela_terminal::print::{self, Answer, AnswerPart, Cell, Style, Table};
 
 /// The number of rows shown per file.
 const PREVIEW_ROWS: usize = 5;
@@ -21,21 +21,21 @@ const PREVIEW_BAD_ROWS: u64 = 5;
 pub(super) fn show(plans: Vec<Plan>, table: &TableHandle) -> Result<ExitCode> {
     for plan in plans {
         let answer = preview_file(plan, table)?;
-        print::write(&mut std::io::stdout(), &answer, Style::whole(false))?;
+        print::write(&mut std::io::stdout(), &answer, Style::untruncated(false))?;
     }
     Ok(ExitCode::SUCCESS)
 }
 
 fn preview_file(plan: Plan, table: &TableHandle) -> Result<Answer> {
     let left_out = plan.totals.map_or(0, |totals| totals.records);
-    let mut parts = vec![Part::Line(plan.name.clone())];
-    parts.extend(plan.notes.iter().map(|note| Part::Line(format!("  {note}"))));
+    let mut parts = vec![AnswerPart::Line(plan.name.clone())];
+    parts.extend(plan.notes.iter().map(|note| AnswerPart::Line(format!("  {note}"))));
     let mut columns = Table::new(&["column of the file", "becomes"]);
     for at in 0..plan.columns.width() {
         let role = plan.mapping.role(at).unwrap_or_else(|| "(not used)".into());
         columns.push(vec![Cell::text(plan.columns.name(at)), Cell::text(role)]);
     }
-    parts.push(Part::Plain(columns));
+    parts.push(AnswerPart::Plain(columns));
 
     let schema = table.schema();
     let mut names = vec!["line", "key", "time"];
@@ -60,7 +60,7 @@ fn preview_file(plan: Plan, table: &TableHandle) -> Result<Answer> {
             Err(error) => {
                 bad += 1;
                 if bad <= PREVIEW_BAD_ROWS {
-                    parts.push(Part::Line(format!("line {line}: {error}")));
+                    parts.push(AnswerPart::Line(format!("line {line}: {error}")));
                 }
                 continue;
             }
@@ -83,7 +83,7 @@ fn preview_file(plan: Plan, table: &TableHandle) -> Result<Answer> {
             preview.push(cells);
         }
     }
-    parts.push(Part::Plain(preview));
+    parts.push(AnswerPart::Plain(preview));
     let expired = if expired > 0 {
         format!(", {expired} of them older than the table keeps")
     } else {
@@ -93,7 +93,8 @@ fn preview_file(plan: Plan, table: &TableHandle) -> Result<Answer> {
         0 => String::new(),
         records => format!(", {records} left out as totals"),
     };
-    parts
-        .push(Part::Line(format!("{rows} rows would be stored{expired}; {bad} are bad{left_out}")));
+    parts.push(AnswerPart::Line(format!(
+        "{rows} rows would be stored{expired}; {bad} are bad{left_out}"
+    )));
     Ok(Answer { parts, ..Answer::default() })
 }

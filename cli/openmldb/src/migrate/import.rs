@@ -17,7 +17,7 @@ use super::compare::{self, Tally};
 use super::feed::{PartitionImport, PartitionOutcome};
 use super::marks::{CheckpointStore, ImportCheckpoint, MigrationState};
 use super::{EXIT_PARTIAL, Source, best_replica, define, evident_problems, name, sql_export_hint};
-use stela_terminal::of_table::OfCluster;
+use stela_terminal::of_table::ClusterSelector;
 
 /// How long a batch is retried before the import fails. It is longer than any failover.
 pub(super) const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -42,7 +42,7 @@ pub struct Args {
     #[command(flatten)]
     pub(super) source: Source,
     #[command(flatten)]
-    pub(super) at: OfCluster,
+    pub(super) at: ClusterSelector,
     /// A new name for the table, if only one is imported
     #[arg(long = "as", value_name = "NAME")]
     pub(super) new_name: Option<String>,
@@ -80,7 +80,7 @@ async fn import(args: Args, tables: Vec<Table>, may_lack_table: bool) -> Result<
     for table in tables {
         let source_name = name(&table);
         if let Some(why) = &table.unsupported {
-            stela_terminal::complain(&format!(
+            stela_terminal::eprint_error(&format!(
                 "{source_name} is left out: {why}: {}",
                 sql_export_hint(&table)
             ));
@@ -109,7 +109,7 @@ async fn import(args: Args, tables: Vec<Table>, may_lack_table: bool) -> Result<
                 } else {
                     ""
                 };
-                stela_terminal::complain(&format!("{source_name}: {error:#}{remedy}"));
+                stela_terminal::eprint_error(&format!("{source_name}: {error:#}{remedy}"));
                 failed = true;
             }
         }
@@ -142,7 +142,7 @@ impl TableImport<'_> {
         let tablets = u32::try_from(tablets).unwrap_or(u32::MAX).max(1);
         let wanted = self.args.replicas.unwrap_or(self.table.replicas.max(1));
         if self.args.replicas.is_none() && wanted > tablets {
-            stela_terminal::tell(&format!(
+            stela_terminal::eprint_status(&format!(
                 "{}: it had {wanted} replicas, and gets {tablets}, since there are no more tablets",
                 name(&self.table)
             ));
@@ -171,7 +171,7 @@ impl TableImport<'_> {
                     "table {to} was imported from other files: drop it, or give another name with --as"
                 );
             }
-            stela_terminal::say(&format!("{to}: it is complete already\n"));
+            stela_terminal::print_stdout(&format!("{to}: it is complete already\n"));
             return Ok(known.is_empty());
         }
         let handle = self.create(defined, MigrationState::Begun).await?;
@@ -192,9 +192,12 @@ impl TableImport<'_> {
         let lost: Vec<&String> = known.iter().chain(&found).collect();
         lost.iter()
             .take(MAX_REPORTED_PROBLEMS)
-            .for_each(|problem| stela_terminal::tell(&format!("{to}: {problem}")));
+            .for_each(|problem| stela_terminal::eprint_status(&format!("{to}: {problem}")));
         if lost.len() > MAX_REPORTED_PROBLEMS {
-            stela_terminal::tell(&format!("{to}: {} more", lost.len() - MAX_REPORTED_PROBLEMS));
+            stela_terminal::eprint_status(&format!(
+                "{to}: {} more",
+                lost.len() - MAX_REPORTED_PROBLEMS
+            ));
         }
         let state = match (lost.is_empty(), refused) {
             (true, 0) if super::is_ambiguous(&self.table) => {
@@ -205,7 +208,7 @@ impl TableImport<'_> {
             (_, 0) => "what is left of it".to_owned(),
             (_, refused) => format!("and {refused} were not taken"),
         };
-        stela_terminal::say(&format!(
+        stela_terminal::print_stdout(&format!(
             "{to}: {} rows in {} partition{}, {state}: counted and compared, after {:.0?}\n",
             stored.rows,
             defined.partition_num,
@@ -286,7 +289,7 @@ impl TableImport<'_> {
         let outcomes = loop {
             tokio::select! {
                 outcomes = &mut outcomes => break outcomes?,
-                _ = progress_timer.tick() => stela_terminal::tell(&format_progress(&feeds, started.elapsed())),
+                _ = progress_timer.tick() => stela_terminal::eprint_status(&format_progress(&feeds, started.elapsed())),
             }
         };
         let (mut read, mut refused, mut lost) = (Tally::default(), 0, Vec::new());

@@ -14,7 +14,7 @@ use super::{
     EXIT_PARTIAL, Source, best_replica, evident_problems, fields, is_ambiguous, is_torn, name,
     sql_export_hint,
 };
-use stela_terminal::print::{self, Answer, Cell, Part, Style, write};
+use stela_terminal::print::{self, Answer, AnswerPart, Cell, Style, write};
 
 /// The arguments of `stela openmldb inspect`.
 #[derive(clap::Args, Clone, Debug)]
@@ -34,7 +34,7 @@ pub struct Args {
 }
 
 pub(super) fn run(args: &Args) -> Result<ExitCode> {
-    inspect(args).or_else(|error| match stela_terminal::nobody_reads(&error) {
+    inspect(args).or_else(|error| match stela_terminal::is_broken_pipe(&error) {
         true => Ok(ExitCode::SUCCESS),
         false => Err(error),
     })
@@ -73,15 +73,15 @@ fn inspect(args: &Args) -> Result<ExitCode> {
         let copies: usize = table.parts.iter().map(|part| part.replicas.len()).sum();
         listing.push(vec![
             Cell::text(name(table)),
-            Cell::known(rows),
+            Cell::optional_number(rows),
             Cell::text(format!("{present} of {}", table.partitions)),
             Cell::number(copies as u64),
             Cell::text(state),
         ]);
     }
-    let answer = Answer { parts: vec![Part::Plain(listing)], ..Answer::default() };
-    write(&mut std::io::stdout(), &answer, Style::whole(args.output == "json"))?;
-    notes.iter().for_each(|note| stela_terminal::tell(note));
+    let answer = Answer { parts: vec![AnswerPart::Plain(listing)], ..Answer::default() };
+    write(&mut std::io::stdout(), &answer, Style::untruncated(args.output == "json"))?;
+    notes.iter().for_each(|note| stela_terminal::eprint_status(note));
     let is_complete = notes.is_empty()
         && !may_lack_table
         && !tables.iter().any(|table| is_torn(table) || is_ambiguous(table));
@@ -152,7 +152,7 @@ fn print_rows(table: &Table, fallback: FallbackEncoding) -> Result<ExitCode> {
         heap.extend(entry(at, &first[at]));
     }
     out.flush()?;
-    found.iter().for_each(|problem| stela_terminal::tell(problem));
+    found.iter().for_each(|problem| stela_terminal::eprint_status(problem));
     Ok(if found.is_empty() && !is_torn(table) && !is_ambiguous(table) {
         ExitCode::SUCCESS
     } else {

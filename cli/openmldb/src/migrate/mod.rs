@@ -107,7 +107,7 @@ impl Source {
         }
         for (reason, count, path) in reasons {
             let more = if count > 1 { format!(" and {} more", count - 1) } else { String::new() };
-            stela_terminal::tell(&format!("left out: {}{more}: {reason}", path.display()));
+            stela_terminal::eprint_status(&format!("left out: {}{more}: {reason}", path.display()));
         }
         ensure!(
             !tables.is_empty(),
@@ -130,11 +130,11 @@ impl Source {
 /// because it checks the last entries against the leaders.
 fn warn_about_log_tails(table: &Table) {
     for other in table.parts.iter().flat_map(|part| &part.skipped_replicas) {
-        stela_terminal::tell(&format!("{}: {}", name(table), other.text));
+        stela_terminal::eprint_status(&format!("{}: {}", name(table), other.text));
     }
     for copy in table.parts.iter().filter_map(best_replica) {
         let Some(IrregularTail { text: what, .. }) = &copy.irregular_tail else { continue };
-        stela_terminal::tell(&format!(
+        stela_terminal::eprint_status(&format!(
             "{}: partition {}: {what}. That is usual if the tablet ran, was killed or got no entries; \
              otherwise the copy lacks the entries after {}: copy it again",
             name(table),
@@ -148,7 +148,7 @@ fn warn_about_log_tails(table: &Table) {
 fn warn_about_defaults(table: &Table) {
     if !table.defaults.is_empty() {
         let columns = table.defaults.join(", ");
-        stela_terminal::tell(&format!(
+        stela_terminal::eprint_status(&format!(
             "{}: the DEFAULT of {columns} is not migrated: existing rows keep their values, and applications must supply them from now on",
             name(table)
         ));

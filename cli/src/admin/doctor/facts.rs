@@ -9,20 +9,20 @@ use stela_client::secure::Security;
 use stela_common::clock::wall_ms;
 use stela_proto::nameserver as pb;
 
-use super::metrics::{Figures, slow_syncs};
+use super::metrics::{ServerMetrics, slow_syncs};
 use super::quoting::quoted;
 
 /// The delay before a disk that seems slow is sampled again.
-const AGAIN: Duration = Duration::from_secs(2);
+const RESAMPLE_DELAY: Duration = Duration::from_secs(2);
 
 /// Fetches the metrics of these servers.
-async fn figures(endpoints: Vec<String>) -> BTreeMap<String, anyhow::Result<Figures>> {
+async fn fetch_metrics(endpoints: Vec<String>) -> BTreeMap<String, anyhow::Result<ServerMetrics>> {
     let security = Security::process_default();
     let figures = join_all(endpoints.iter().map(|endpoint| async {
         let started = wall_ms();
         let text = security.get(endpoint, "/metrics").await;
         let middle = (started + wall_ms()) as f64 / 2000.0;
-        text.map(|text| Figures::parse(text, middle)).map_err(anyhow::Error::msg)
+        text.map(|text| ServerMetrics::parse(text, middle)).map_err(anyhow::Error::msg)
     }));
     let figures = figures.await;
     endpoints.into_iter().zip(figures).collect()
@@ -40,9 +40,9 @@ pub(super) struct Facts {
     /// The voting nameservers or, if they are unknown, those from the command line.
     pub(super) nameservers: Vec<String>,
     /// Metrics of the same servers from a few seconds earlier.
-    pub(super) earlier: BTreeMap<String, Figures>,
+    pub(super) earlier: BTreeMap<String, ServerMetrics>,
     /// The metrics of each server by address, or the error from fetching them.
-    pub(super) servers: BTreeMap<String, anyhow::Result<Figures>>,
+    pub(super) servers: BTreeMap<String, anyhow::Result<ServerMetrics>>,
     /// The requests to the leading nameserver that failed, each with its error.
     pub(super) missing: Vec<String>,
 }
@@ -54,7 +54,7 @@ impl Facts {
     /// # Errors
     /// Fails if the user is not authorized to read the cluster state. This is not a finding, because it says nothing
     /// about the cluster's health.
-    pub(super) async fn ask(
+    pub(super) async fn gather(
         client: &Client,
         given: &[String],
         before: Option<&Self>,
@@ -107,20 +107,20 @@ impl Facts {
         all.extend(facts.tablets.iter().filter(|t| t.healthy).map(|t| t.endpoint.clone()));
         all.sort();
         all.dedup();
-        facts.servers = figures(all).await;
+        facts.servers = fetch_metrics(all).await;
         if let Some(before) = before {
             let before = before.servers.iter();
             let known = before.filter_map(|(at, it)| Some((at.clone(), it.as_ref().ok()?.clone())));
             facts.earlier = known.collect();
         } else {
-            facts.look_again().await;
+            facts.resample_slow_disks().await;
         }
         Ok(facts)
     }
 
     /// Samples servers with slow disks a second time. Their counters are cumulative, so the slowness may be in the
     /// past.
-    async fn look_again(&mut self) {
+    async fn resample_slow_disks(&mut self) {
         let slow = self.servers.iter().filter_map(|(endpoint, figures)| {
             let figures =
                 figures.as_ref().ok().filter(|figures| slow_syncs(figures, None) > 0.0)?;
@@ -128,8 +128,8 @@ impl Facts {
         });
         self.earlier = slow.collect();
         if !self.earlier.is_empty() {
-            tokio::time::sleep(AGAIN).await;
-            self.servers.extend(figures(self.earlier.keys().cloned().collect()).await);
+            tokio::time::sleep(RESAMPLE_DELAY).await;
+            self.servers.extend(fetch_metrics(self.earlier.keys().cloned().collect()).await);
         }
     }
 

@@ -13,7 +13,7 @@ mod tables;
 mod tests;
 
 use super::facts::Facts;
-use super::metrics::{Figures, slow_syncs};
+use super::metrics::{ServerMetrics, slow_syncs};
 use super::quoting::quoted;
 use crate::print::age;
 
@@ -46,20 +46,20 @@ pub(super) struct Finding {
     /// The affected server, or empty if the finding is not about a single server.
     pub(super) server: String,
     pub(super) level: Level,
-    pub(super) what: String,
-    pub(super) means: String,
-    pub(super) cure: String,
+    pub(super) title: String,
+    pub(super) impact: String,
+    pub(super) remedy: String,
     /// Commands that apply the remedy. Words in capitals are placeholders.
     pub(super) commands: Vec<String>,
 }
 
 impl Finding {
-    fn at(&mut self, server: &str) -> &mut Self {
+    fn for_server(&mut self, server: &str) -> &mut Self {
         server.clone_into(&mut self.server);
         self
     }
 
-    fn run(&mut self, command: String) {
+    fn suggest(&mut self, command: String) {
         self.commands.push(command);
     }
 }
@@ -99,8 +99,8 @@ const ROWS: [&str; 31] = [
     "versions",
 ];
 /// The maximum number of names that a finding lists.
-const NAMED: usize = 5;
-const DAY: f64 = 86_400.0;
+const MAX_LISTED_NAMES: usize = 5;
+const SECS_PER_DAY: f64 = 86_400.0;
 
 #[derive(Default)]
 struct Findings(Vec<Finding>);
@@ -117,7 +117,15 @@ impl Findings {
         debug_assert!(ROWS.contains(&row), "{row} is not a row of the table");
         let (means, cure) = (means.to_owned(), cure.into());
         let (server, commands) = (String::new(), Vec::new());
-        self.0.push(Finding { row, server, level, what, means, cure, commands });
+        self.0.push(Finding {
+            row,
+            server,
+            level,
+            title: what,
+            impact: means,
+            remedy: cure,
+            commands,
+        });
         let last = self.0.len() - 1;
         &mut self.0[last]
     }
@@ -126,7 +134,7 @@ impl Findings {
 /// Returns all findings, the most severe first.
 pub(super) fn findings(facts: &Facts) -> Vec<Finding> {
     let mut found = Findings::default();
-    let are_far = tables::distance(facts, &mut found);
+    let are_far = tables::check_round_trips(facts, &mut found);
     tables::nameservers(facts, are_far, &mut found);
     tables::tablets(facts, &mut found);
     tables::partitions(facts, &mut found);
@@ -137,21 +145,21 @@ pub(super) fn findings(facts: &Facts) -> Vec<Finding> {
 }
 
 /// Returns the command that starts these servers.
-fn start<'a>(endpoints: impl IntoIterator<Item = &'a str>) -> String {
+fn start_command<'a>(endpoints: impl IntoIterator<Item = &'a str>) -> String {
     let endpoints: Vec<String> = endpoints.into_iter().map(quoted).collect();
     format!("deploy/start-all.sh {}", endpoints.join(" "))
 }
 
 /// Formats how many items have a problem, followed by the first few names.
-fn some(names: &[String], singular: &str, plural: &str, problem: &str) -> String {
+fn summarize(names: &[String], singular: &str, plural: &str, problem: &str) -> String {
     let subject = if names.len() == 1 { singular } else { plural };
-    format!("{} {subject} {problem}: {}", names.len(), named(names))
+    format!("{} {subject} {problem}: {}", names.len(), list_names(names))
 }
 
 /// Joins the first few names and appends the number of remaining ones.
-fn named(names: &[String]) -> String {
-    let first = names.iter().take(NAMED).cloned().collect::<Vec<_>>().join(", ");
-    match names.len().saturating_sub(NAMED) {
+fn list_names(names: &[String]) -> String {
+    let first = names.iter().take(MAX_LISTED_NAMES).cloned().collect::<Vec<_>>().join(", ");
+    match names.len().saturating_sub(MAX_LISTED_NAMES) {
         0 => first,
         rest => format!("{first} and {rest} more"),
     }

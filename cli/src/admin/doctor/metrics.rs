@@ -4,16 +4,16 @@ use std::collections::BTreeMap;
 
 /// The metrics of one server, parsed from `/metrics`.
 #[derive(Clone, Default, Debug)]
-pub(super) struct Figures {
+pub(super) struct ServerMetrics {
     /// The raw response.
     pub(super) text: String,
     /// The values, keyed by metric name including labels.
     pub(super) values: BTreeMap<String, f64>,
     /// How far the server's clock is ahead of the local one, in seconds.
-    pub(super) ahead: f64,
+    pub(super) clock_offset: f64,
 }
 
-impl Figures {
+impl ServerMetrics {
     /// Parses the Prometheus text format. `request_time` is the Unix time in seconds halfway through the request.
     pub(super) fn parse(text: String, request_time: f64) -> Self {
         let line = |line: &str| {
@@ -23,7 +23,7 @@ impl Figures {
         let lines = text.lines().filter(|line| !line.starts_with('#'));
         let values: BTreeMap<String, f64> = lines.filter_map(line).collect();
         let ahead = values.get("stela_clock_seconds").map_or(0.0, |clock| clock - request_time);
-        Self { text, values, ahead }
+        Self { text, values, clock_offset: ahead }
     }
 
     /// Returns the value of a series. Any labels must be part of `name`.
@@ -41,7 +41,7 @@ impl Figures {
 
 /// Returns the fraction of syncs that took longer than 0.1 s, since `earlier` if given, or else since the server
 /// started.
-pub(super) fn slow_syncs(metrics: &Figures, earlier: Option<&Figures>) -> f64 {
+pub(super) fn slow_syncs(metrics: &ServerMetrics, earlier: Option<&ServerMetrics>) -> f64 {
     let share = |name: &str| {
         let since = |name: &str| {
             let before = earlier.and_then(|metrics| metrics.get(name)).unwrap_or(0.0);

@@ -21,7 +21,7 @@ use super::{Cluster, block_on};
 use crate::print::{Answer, Cell, Table, escaped};
 
 /// The manual page that contains the table of findings.
-const PAGE: &str = "docs/operating.md";
+const MANUAL_PAGE: &str = "docs/operating.md";
 
 /// The arguments.
 #[derive(clap::Args, Clone, Debug)]
@@ -49,40 +49,40 @@ pub(crate) struct Args {
 
 /// The upper limit of the request timeout. A healthy cluster responds faster, and diagnosing a broken one should not
 /// take the full default timeout.
-const REQUEST_SECONDS: u64 = 5;
+const MAX_TIMEOUT_SECS: u64 = 5;
 
 /// Runs the command. The exit status is 1 if there is a problem.
 ///
 /// # Errors
 /// Fails if no nameserver responds or the archive cannot be written.
 pub(crate) fn run(mut args: Args) -> Result<ExitCode> {
-    args.cluster.timeout = args.cluster.timeout.min(REQUEST_SECONDS);
+    args.cluster.timeout = args.cluster.timeout.min(MAX_TIMEOUT_SECS);
     block_on(async {
         if args.watch || args.wait.is_some() {
             return watch::run(&args.cluster, args.wait).await;
         }
         let client = args.cluster.connect().await?;
-        let facts = Facts::ask(&client, &args.cluster.nameservers, None).await?;
+        let facts = Facts::gather(&client, &args.cluster.nameservers, None).await?;
         let found = findings(&facts);
         if let Some(path) = &args.bundle {
             bundle::write(path, &facts, &found)?;
-            crate::tell(&format!("wrote the support bundle to {}", path.display()));
+            crate::eprint_status(&format!("wrote the support bundle to {}", path.display()));
         }
         show(&args.cluster, &found, &facts)?;
-        Ok(if is_wrong(&found) { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+        Ok(if has_problems(&found) { ExitCode::FAILURE } else { ExitCode::SUCCESS })
     })
 }
 
-fn is_wrong(found: &[Finding]) -> bool {
+fn has_problems(found: &[Finding]) -> bool {
     found.iter().any(|finding| finding.level != Level::Note)
 }
 
 /// Prints the full report.
 fn show(cluster: &Cluster, found: &[Finding], facts: &Facts) -> Result<()> {
     if cluster.output == "json" {
-        cluster.answer(&Answer::table(table(found)))?;
+        cluster.print_answer(&Answer::table(table(found)))?;
     } else {
-        crate::say(&text(found, facts));
+        crate::print_stdout(&text(found, facts));
     }
     Ok(())
 }
@@ -90,7 +90,8 @@ fn show(cluster: &Cluster, found: &[Finding], facts: &Facts) -> Result<()> {
 fn table(found: &[Finding]) -> Table {
     let names = ["level", "finding", "meaning", "cure", "commands", "server", "row"];
     let mut table = Table::new(&names);
-    for Finding { row, server, level, what, means, cure, commands } in found {
+    for Finding { row, server, level, title: what, impact: means, remedy: cure, commands } in found
+    {
         let commands = commands.join("\n");
         let texts = [level.name(), what, means, cure, &commands, server, row];
         table.push(texts.into_iter().map(Cell::text).collect());
@@ -101,24 +102,24 @@ fn table(found: &[Finding]) -> Table {
 /// Formats the report as text.
 fn text(found: &[Finding], facts: &Facts) -> String {
     let mut text = match found.iter().filter(|finding| finding.level != Level::Note).count() {
-        0 => format!("{}\n", well(facts)),
+        0 => format!("{}\n", healthy_summary(facts)),
         1 => format!("1 finding at {} servers:\n", facts.servers.len()),
         more => format!("{more} findings at {} servers:\n", facts.servers.len()),
     };
-    found.iter().for_each(|finding| text += &format!("\n{}", told(finding)));
+    found.iter().for_each(|finding| text += &format!("\n{}", format_finding(finding)));
     text
 }
 
-fn well(facts: &Facts) -> String {
+fn healthy_summary(facts: &Facts) -> String {
     format!("All is well: {} servers, {} tables.", facts.servers.len(), facts.tables.len())
 }
 
 /// Formats one finding as text.
-fn told(finding: &Finding) -> String {
-    let Finding { row, level, what, means, cure, commands, .. } = finding;
+fn format_finding(finding: &Finding) -> String {
+    let Finding { row, level, title: what, impact: means, remedy: cure, commands, .. } = finding;
     // These strings can contain user-chosen names and server messages.
     let (what, cure) = (escaped(what), escaped(cure));
     let mut text = format!("{}: {what}\n  {means}\n  -> {cure}\n", level.name());
     commands.iter().for_each(|command| text += &format!("     {}\n", escaped(command)));
-    text + &format!("     ({PAGE}#{row})\n")
+    text + &format!("     ({MANUAL_PAGE}#{row})\n")
 }

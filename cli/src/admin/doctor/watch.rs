@@ -10,14 +10,14 @@ use stela_client::Client;
 
 use super::facts::Facts;
 use super::findings::{Finding, findings};
-use super::{is_wrong, show, told, well};
+use super::{format_finding, has_problems, healthy_summary, show};
 use crate::admin::Cluster;
 use crate::print::escaped;
 
-const EVERY: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Findings, keyed by manual row and server, so that a finding keeps its identity when only its numbers change.
-type Known = BTreeMap<(&'static str, String), Finding>;
+type FindingsByKey = BTreeMap<(&'static str, String), Finding>;
 
 /// Polls forever or, if `wait` is given, until the cluster is healthy or that many seconds have passed.
 ///
@@ -27,21 +27,24 @@ pub(super) async fn run(cluster: &Cluster, wait: Option<u64>) -> Result<ExitCode
     let started = Instant::now();
     let is_over = || wait.is_some_and(|s| started.elapsed() >= Duration::from_secs(s));
     let Some(client) = connect(cluster, is_over).await? else { return Ok(ExitCode::FAILURE) };
-    let (mut before, mut known): (Option<Facts>, Option<Known>) = (None, None);
+    let (mut before, mut known): (Option<Facts>, Option<FindingsByKey>) = (None, None);
     loop {
-        let facts = Facts::ask(&client, &cluster.nameservers, before.as_ref()).await?;
+        let facts = Facts::gather(&client, &cluster.nameservers, before.as_ref()).await?;
         let found = findings(&facts);
-        let is_healthy = !is_wrong(&found);
-        let now: Known = found.iter().map(|f| ((f.row, f.server.clone()), f.clone())).collect();
+        let is_healthy = !has_problems(&found);
+        let now: FindingsByKey =
+            found.iter().map(|f| ((f.row, f.server.clone()), f.clone())).collect();
         match &known {
             None => show(cluster, &found, &facts)?,
             Some(known) if changes(known, &now).is_empty() => {}
             Some(_) if cluster.output == "json" => show(cluster, &found, &facts)?,
             Some(known) => {
                 let time = stela_query::zones::local_now().format("%H:%M:%S");
-                changes(known, &now).iter().for_each(|text| crate::say(&format!("{time} {text}")));
+                changes(known, &now)
+                    .iter()
+                    .for_each(|text| crate::print_stdout(&format!("{time} {text}")));
                 if is_healthy {
-                    crate::say(&format!("{time} {}\n", well(&facts)));
+                    crate::print_stdout(&format!("{time} {}\n", healthy_summary(&facts)));
                 }
             }
         }
@@ -52,7 +55,7 @@ pub(super) async fn run(cluster: &Cluster, wait: Option<u64>) -> Result<ExitCode
             return Ok(ExitCode::FAILURE);
         }
         (before, known) = (Some(facts), Some(now));
-        tokio::time::sleep(EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -65,24 +68,24 @@ async fn connect(cluster: &Cluster, is_over: impl Fn() -> bool) -> Result<Option
             Err(e) => format!("{e:#}"),
         };
         if error != last {
-            crate::complain(&error);
+            crate::eprint_error(&error);
             last = error;
         }
         if is_over() {
             return Ok(None);
         }
-        tokio::time::sleep(EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Formats the findings that were resolved and those that are new.
-fn changes(before: &Known, now: &Known) -> Vec<String> {
+fn changes(before: &FindingsByKey, now: &FindingsByKey) -> Vec<String> {
     let ended = before.iter().filter(|(key, _)| !now.contains_key(*key));
-    let ended = ended.map(|(_, finding)| format!("ended: {}\n", escaped(&finding.what)));
+    let ended = ended.map(|(_, finding)| format!("ended: {}\n", escaped(&finding.title)));
     // A finding whose level or commands have changed is reported again.
     let is_same = |a: &Finding, b: &Finding| (a.level, &a.commands) == (b.level, &b.commands);
     let new = now.iter().filter(|(key, f)| !before.get(*key).is_some_and(|b| is_same(b, f)));
-    ended.chain(new.map(|(_, finding)| told(finding))).collect()
+    ended.chain(new.map(|(_, finding)| format_finding(finding))).collect()
 }
 
 #[cfg(test)]
@@ -91,21 +94,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_number_that_changes_is_no_news() {
+    fn changed_number_is_not_reported_again() {
         let offline = |server: &str, replicas: u32| {
             let finding = Finding {
                 row: "tablet-offline",
                 server: server.into(),
                 level: Level::Warning,
-                what: format!("tablet {server} is offline, with {replicas} replicas"),
-                means: "It is.".into(),
-                cure: "start it".into(),
+                title: format!("tablet {server} is offline, with {replicas} replicas"),
+                impact: "It is.".into(),
+                remedy: "start it".into(),
                 commands: Vec::new(),
             };
             (("tablet-offline", server.to_owned()), finding)
         };
-        let known =
-            |all: Vec<((&'static str, String), Finding)>| all.into_iter().collect::<Known>();
+        let known = |all: Vec<((&'static str, String), Finding)>| {
+            all.into_iter().collect::<FindingsByKey>()
+        };
         let before = known(vec![offline("a:1", 3)]);
         assert_eq!(changes(&before, &known(vec![offline("a:1", 2)])), [""; 0]);
         let said = changes(&before, &known(vec![offline("b:1", 2)]));

@@ -17,10 +17,10 @@ use stela_types::schema::{Column, ColumnType, Index, Replace, Table, Ttl, TtlKin
 use crate::ns::text::{self, Message, Value};
 
 /// OpenMLDB's defaults.
-const PARTITIONS: u32 = 8;
-const REPLICAS: u32 = 3;
+const DEFAULT_PARTITIONS: u32 = 8;
+const DEFAULT_REPLICAS: u32 = 3;
 /// The height limit of OpenMLDB's skip lists. Stela has no skip lists, but rejects the same files.
-const HEIGHT: u64 = 12;
+const MAX_SKIPLIST_HEIGHT: u64 = 12;
 
 pub(super) fn read(path: &str) -> Result<Table> {
     let text =
@@ -37,7 +37,8 @@ fn malformed() -> anyhow::Error {
 }
 
 fn build(message: &Message) -> Result<Table> {
-    let mut table = Table { indexes: vec![], ..Table::new("", PARTITIONS, REPLICAS) };
+    let mut table =
+        Table { indexes: vec![], ..Table::new("", DEFAULT_PARTITIONS, DEFAULT_REPLICAS) };
     // Older files have a single TTL for the whole table, with its limit as a plain number.
     let (mut table_ttl, mut limit, mut kind) = (None, None, TtlKind::Absolute);
     let mut own = Vec::new();
@@ -50,9 +51,11 @@ fn build(message: &Message) -> Result<Table> {
                 0 => {
                     bail!("Fail to create table. key_entry_max_height must be greater than 0");
                 }
-                height if height > HEIGHT => {
+                height if height > MAX_SKIPLIST_HEIGHT => {
                     let text = "is greater than the max heght";
-                    bail!("Fail to create table. key_entry_max_height {height} {text} {HEIGHT}");
+                    bail!(
+                        "Fail to create table. key_entry_max_height {height} {text} {MAX_SKIPLIST_HEIGHT}"
+                    );
                 }
                 _ => {}
             },
@@ -186,7 +189,7 @@ mod tests {
     const COLUMNS: &str = "name: 't' column_desc { name: 'card' data_type: kString } column_desc { name: 'at' data_type: kTimestamp not_null: true } column_desc { name: 'f' type: 'float' }";
 
     #[test]
-    fn a_whole_table() {
+    fn parses_a_complete_table() {
         let keys = "column_key { index_name: 'card' ts_name: 'at' ttl { ttl_type: kAbsAndLat abs_ttl: 10 lat_ttl: 2 } } partition_num: 4";
         let table = read_text(&format!("{COLUMNS} {keys}")).unwrap();
         assert_eq!((table.partition_num, table.replica_num, table.columns.len()), (4, 3, 3));
@@ -201,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn a_time_to_live_of_the_table_is_that_of_its_indexes() {
+    fn table_ttl_is_the_default_for_indexes() {
         let ttl = |text: &str| {
             read_text(&format!("name: 't' {text}")).unwrap().indexes[0].ttl.to_string()
         };
@@ -216,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_with_a_file() {
+    fn rejects_invalid_files() {
         for (more, text) in [
             ("colour: 3", "table meta file format error"),
             ("replace: key", "table meta file format error"),

@@ -13,13 +13,13 @@ use crate::print::Answer;
 use crate::shell::unsigned;
 
 const USAGE: &str = "create format error! ex: create table_meta_file | create name ttl partition_num replica_num [name:type:index ...]";
-const NUMBER: &str = "Invalid args. pid should be uint32_t";
+const INVALID_NUMBER: &str = "Invalid args. pid should be uint32_t";
 
 pub(super) async fn create(session: &Session, args: &[&str]) -> Answer {
     let table = match args {
         [path] => file::read(path),
         [name, ttl, partitions, replicas, columns @ ..] => {
-            from_words(name, ttl, partitions, replicas, columns)
+            table_from_args(name, ttl, partitions, replicas, columns)
         }
         _ => Err(anyhow!(USAGE)),
     };
@@ -33,15 +33,15 @@ pub(super) async fn create(session: &Session, args: &[&str]) -> Answer {
     }
 }
 
-fn from_words(
+fn table_from_args(
     name: &str,
     ttl: &str,
     partitions: &str,
     replicas: &str,
     columns: &[&str],
 ) -> Result<Table> {
-    let ttl = read_ttl(ttl)?;
-    let number = |text: &str| unsigned::<u32>(text).context(NUMBER);
+    let ttl = parse_ttl(ttl)?;
+    let number = |text: &str| unsigned::<u32>(text).context(INVALID_NUMBER);
     let (partitions, replicas) = (number(partitions)?, number(replicas)?);
     if partitions == 0 {
         bail!("partition_num should be large than zero");
@@ -49,16 +49,16 @@ fn from_words(
     if replicas == 0 {
         bail!("replica_num should be large than zero");
     }
-    let (columns, words) =
-        columns.split_at(columns.iter().position(|w| options::is(w)).unwrap_or(columns.len()));
-    let (columns, indexes) = read_columns(columns, ttl)?;
-    let options = options::read_new(words)?;
+    let (columns, words) = columns
+        .split_at(columns.iter().position(|w| options::is_option(w)).unwrap_or(columns.len()));
+    let (columns, indexes) = parse_columns(columns, ttl)?;
+    let options = options::parse_new(words)?;
     Ok(Table { options, columns, indexes, ..Table::new(name, partitions, replicas) })
 }
 
 /// Parses `10`, `absolute:10`, `latest:3`, `absandlat:10:3` or `absorlat:10:3`. OpenMLDB's enum names are accepted as
 /// well.
-pub(super) fn read_ttl(text: &str) -> Result<Ttl> {
+pub(super) fn parse_ttl(text: &str) -> Result<Ttl> {
     let (word, numbers) = match text.split_once(':') {
         Some((word, numbers)) => (word, numbers),
         None => ("absolute", text),
@@ -71,7 +71,7 @@ pub(super) fn read_ttl(text: &str) -> Result<Ttl> {
         _ => bail!("invalid ttl type"),
     };
     let numbers: Vec<u64> =
-        numbers.split(':').map(|n| unsigned(n).context(NUMBER)).collect::<Result<_>>()?;
+        numbers.split(':').map(|n| unsigned(n).context(INVALID_NUMBER)).collect::<Result<_>>()?;
     match (kind, &numbers[..]) {
         (TtlKind::Absolute, [abs]) => Ok(Ttl { kind, abs: *abs, lat: 0 }),
         (TtlKind::Latest, [lat]) => Ok(Ttl { kind, abs: 0, lat: *lat }),
@@ -83,7 +83,7 @@ pub(super) fn read_ttl(text: &str) -> Result<Ttl> {
 }
 
 /// Parses `name:type` and `name:type:index`. Each indexed column gets an index of the same name.
-fn read_columns(words: &[&str], ttl: Ttl) -> Result<(Vec<Column>, Vec<Index>)> {
+fn parse_columns(words: &[&str], ttl: Ttl) -> Result<(Vec<Column>, Vec<Index>)> {
     let (mut columns, mut indexes): (Vec<Column>, Vec<Index>) = (Vec::new(), Vec::new());
     let mut names = BTreeSet::new();
     for word in words {
@@ -120,11 +120,12 @@ mod tests {
 
     fn read(line: &str) -> Result<Table, String> {
         let words: Vec<&str> = line.split(' ').collect();
-        from_words(words[0], words[1], words[2], words[3], &words[4..]).map_err(|e| e.to_string())
+        table_from_args(words[0], words[1], words[2], words[3], &words[4..])
+            .map_err(|e| e.to_string())
     }
 
     #[test]
-    fn tables_from_words() {
+    fn parses_table_arguments() {
         let plain = read("t 10 8 3").unwrap();
         assert_eq!((plain.partition_num, plain.replica_num, plain.has_schema()), (8, 3, false));
         assert_eq!(plain.indexes[0].ttl, Ttl { kind: TtlKind::Absolute, abs: 10, lat: 0 });
@@ -142,11 +143,11 @@ mod tests {
     }
 
     #[test]
-    fn options_behind_the_columns() {
+    fn options_follow_the_columns() {
         let words = "ack=leader sync=interval:50 min_insync=2 read=confirm";
         let table = read(&format!("t 0 8 3 a:int:index {words}")).unwrap();
         let words: Vec<&str> = words.split(' ').collect();
-        let wanted = options::read(&words).unwrap().apply(Options::default());
+        let wanted = options::parse_changes(&words).unwrap().apply(Options::default());
         assert_eq!((table.options, table.columns.len()), (wanted, 1));
         let plain = read("t 0 8 3 sync=commit").unwrap();
         assert_eq!((plain.options, plain.has_schema()), (Options::default(), false));
@@ -157,13 +158,13 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_with_words() {
+    fn rejects_invalid_arguments() {
         for (line, text) in [
             ("t forever:1 1 1", "invalid ttl type"),
             ("t absandlat:1 1 1", "invalid ttl type"),
-            ("t x 1 1", NUMBER),
-            ("t 1 -1 1", NUMBER),
-            ("t 1 1 x", NUMBER),
+            ("t x 1 1", INVALID_NUMBER),
+            ("t 1 -1 1", INVALID_NUMBER),
+            ("t 1 1 x", INVALID_NUMBER),
             ("t 1 0 1", "partition_num should be large than zero"),
             ("t 1 1 0", "replica_num should be large than zero"),
             ("t 1 1 1 a", "create failed! schema format is illegal"),

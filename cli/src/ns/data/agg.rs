@@ -5,7 +5,7 @@ use stela_types::code::{Code, Refusal};
 use stela_types::row;
 
 use super::super::Session;
-use super::{cell, index_of, key_of, open};
+use super::{cell, index_of, open, stored_key};
 use crate::print::{Answer, Cell, Table};
 use crate::shell::unsigned;
 
@@ -19,7 +19,7 @@ struct Arguments<'a> {
     index: Option<&'a str>,
     start: Option<u64>,
     end: Option<u64>,
-    question: QueryText,
+    query: QueryText,
 }
 
 pub(crate) async fn agg(session: &Session, args: &[&str]) -> Answer {
@@ -29,13 +29,13 @@ pub(crate) async fn agg(session: &Session, args: &[&str]) -> Answer {
         Ok(table) => table,
         Err(answer) => return answer,
     };
-    match ask(session, &table, &args[1..]).await {
+    match run_query(session, &table, &args[1..]).await {
         Ok(table) => Answer::table(table),
         Err(e) => Answer::refused("failed to aggregate. error msg: ", &e),
     }
 }
 
-fn read<'a>(words: &[&'a str]) -> Result<Arguments<'a>, Refusal> {
+fn parse_args<'a>(words: &[&'a str]) -> Result<Arguments<'a>, Refusal> {
     let invalid = |text: String| Refusal::new(Code::InvalidParameter, text);
     let mut read = Arguments::default();
     for word in words {
@@ -53,17 +53,21 @@ fn read<'a>(words: &[&'a str]) -> Result<Arguments<'a>, Refusal> {
             "index_name" | "index" => read.index = Some(value),
             "start" => read.start = Some(time()?),
             "end" => read.end = Some(time()?),
-            name => read.question.set(name, value)?,
+            name => read.query.set(name, value)?,
         }
     }
     Ok(read)
 }
 
-async fn ask(session: &Session, table: &TableHandle, words: &[&str]) -> Result<Table, Refusal> {
-    let Arguments { keys, index, start, end, question: query } = read(words)?;
+async fn run_query(
+    session: &Session,
+    table: &TableHandle,
+    words: &[&str],
+) -> Result<Table, Refusal> {
+    let Arguments { keys, index, start, end, query } = parse_args(words)?;
     let mut stored = Vec::new();
     for key in &keys {
-        stored.push(key_of(session, table, index_of(table, index)?, key).await?);
+        stored.push(stored_key(session, table, index_of(table, index)?, key).await?);
     }
     let request =
         if keys.is_empty() { table.aggregate_all::<()>() } else { table.aggregate_keys(stored) };

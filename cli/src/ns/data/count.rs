@@ -4,15 +4,15 @@ use anyhow::{Result, anyhow};
 use stela_client::{CountRows, Filter, ReadFrom};
 
 use super::super::Session;
-use super::{index_of, key_of, nobody_leads, open, without_conditions};
+use super::{index_of, leaderless_partition, open, split_filters, stored_key};
 use crate::print::Answer;
 use crate::shell::Pairs;
 
 const USAGE: &str = "count format error | count table_name key [col_name] [filter_expired_data] | count table_name=xxx key=xxx index_name=xxx ts_name [filter_expired_data]";
-const FILTER: &str = "filter_expired_data parameter should be true or false";
+const INVALID_FILTER_FLAG: &str = "filter_expired_data parameter should be true or false";
 
 /// The arguments.
-struct Question<'a> {
+struct CountArgs<'a> {
     table: &'a str,
     key: &'a str,
     index: Option<&'a str>,
@@ -20,7 +20,7 @@ struct Question<'a> {
 }
 
 pub(crate) async fn count(session: &Session, args: &[&str]) -> Answer {
-    let (args, filters) = without_conditions(args);
+    let (args, filters) = split_filters(args);
     let request = match read(&args) {
         Ok(request) => request,
         Err(error) => return Answer::error(&error),
@@ -33,7 +33,7 @@ pub(crate) async fn count(session: &Session, args: &[&str]) -> Answer {
     let key = request.key.as_bytes();
     let count = async {
         let index = index_of(&table, request.index)?;
-        let key = key_of(session, &table, index, request.key).await?;
+        let key = stored_key(session, &table, index, request.key).await?;
         if !filters.is_empty() {
             let count = request.index.into_iter().fold(table.count(key), CountRows::index);
             return filters.into_iter().fold(count, CountRows::filter).await;
@@ -41,7 +41,7 @@ pub(crate) async fn count(session: &Session, args: &[&str]) -> Answer {
         let filter = request.filter.then(Filter::default);
         session.client.count(&table, index, &key, filter, ReadFrom::Leader).await
     };
-    match (count.await, nobody_leads(&table, key)) {
+    match (count.await, leaderless_partition(&table, key)) {
         (Ok(count), _) => Answer::done(format!("count: {count}")),
         (Err(e), Some(pid)) => {
             Answer::failed(format!("failed to count. cannot not found tablet client, pid is {pid}"))
@@ -51,11 +51,11 @@ pub(crate) async fn count(session: &Session, args: &[&str]) -> Answer {
     }
 }
 
-fn read<'a>(args: &[&'a str]) -> Result<Question<'a>> {
+fn read<'a>(args: &[&'a str]) -> Result<CountArgs<'a>> {
     let filter = |word: &str| match word {
         "true" => Ok(true),
         "false" => Ok(false),
-        _ => Err(anyhow!(FILTER)),
+        _ => Err(anyhow!(INVALID_FILTER_FLAG)),
     };
     if let Some(pairs) = Pairs::read(args, "table_name") {
         let pairs = pairs.map_err(|()| anyhow!(USAGE))?;
@@ -64,16 +64,16 @@ fn read<'a>(args: &[&'a str]) -> Result<Question<'a>> {
         };
         let (table, key) = (need("table_name")?, need("key")?);
         let filter = pairs.get("filter_expired_data").map_or(Ok(false), filter)?;
-        return Ok(Question { table, key, index: pairs.get("index_name"), filter });
+        return Ok(CountArgs { table, key, index: pairs.get("index_name"), filter });
     }
     match *args {
-        [table, key] => Ok(Question { table, key, index: None, filter: false }),
+        [table, key] => Ok(CountArgs { table, key, index: None, filter: false }),
         [table, key, word @ ("true" | "false")] => {
-            Ok(Question { table, key, index: None, filter: word == "true" })
+            Ok(CountArgs { table, key, index: None, filter: word == "true" })
         }
-        [table, key, index] => Ok(Question { table, key, index: Some(index), filter: false }),
+        [table, key, index] => Ok(CountArgs { table, key, index: Some(index), filter: false }),
         [table, key, index, word] => {
-            Ok(Question { table, key, index: Some(index), filter: filter(word)? })
+            Ok(CountArgs { table, key, index: Some(index), filter: filter(word)? })
         }
         [_, _, ..] => Err(anyhow!("count format error")),
         _ => Err(anyhow!(USAGE)),
@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn questions() {
+    fn parses_count_arguments() {
         let read = |line: &'static str| {
             read(&line.split(' ').skip(1).collect::<Vec<_>>())
                 .map(|q| (q.table, q.key, q.index, q.filter))
@@ -99,7 +99,7 @@ mod tests {
             read("count table_name=t filter_expired_data=true key=k"),
             Ok(("t", "k", None, true))
         );
-        assert_eq!(read("count t k i maybe"), Err(FILTER.into()));
+        assert_eq!(read("count t k i maybe"), Err(INVALID_FILTER_FLAG.into()));
         assert_eq!(read("count t k i true x"), Err("count format error".into()));
         assert_eq!(read("count t"), Err(USAGE.into()));
     }

@@ -3,11 +3,11 @@
 use stela_client::{Deletion, WriteError};
 
 use super::super::Session;
-use super::{index_of, key_of, nobody_leads, open};
+use super::{index_of, leaderless_partition, open, stored_key};
 use crate::print::Answer;
 
 pub(crate) async fn delete(session: &Session, args: &[&str]) -> Answer {
-    if let Some(refusal) = super::refuse_condition("delete", args) {
+    if let Some(refusal) = super::reject_filter("delete", args) {
         return refusal;
     }
     let [name, key, rest @ ..] = args else {
@@ -23,12 +23,12 @@ pub(crate) async fn delete(session: &Session, args: &[&str]) -> Answer {
         return Answer::failed(format!("idx_name {} does not exist", rest[0]));
     };
     let delete = async {
-        let key = key_of(session, &table, index, key).await.map_err(WriteError::Refused)?;
+        let key = stored_key(session, &table, index, key).await.map_err(WriteError::Refused)?;
         session.client.delete(&table, index, &key, Deletion::default()).await
     };
     match delete.await {
         Ok(_) => Answer::done("delete ok"),
-        Err(error) => match nobody_leads(&table, key.as_bytes()) {
+        Err(error) => match leaderless_partition(&table, key.as_bytes()) {
             Some(pid) => Answer::failed(format!(
                 "failed to delete. error msg: cannot find healthy endpoint. pid is {pid}"
             ))

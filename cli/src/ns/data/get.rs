@@ -5,14 +5,14 @@ use stela_client::{ReadFrom, TableHandle};
 use stela_types::code::{Code, Refusal};
 
 use super::super::Session;
-use super::{cells, column_names, index_of, key_of, open, read_failed, watched};
-use crate::print::{Answer, Cell, Part, Table};
+use super::{cells, column_names, index_of, open, read_failed, stored_key, watch_if_requested};
+use crate::print::{Answer, AnswerPart, Cell, Table};
 use crate::shell::{Pairs, unsigned};
 
 const USAGE: &str = "get format error. eg: get table_name key ts | get table_name key idx_name ts | get table_name=xxx key=xxx index_name=xxx ts=xxx";
 
 /// The arguments.
-struct Question<'a> {
+struct GetArgs<'a> {
     table: &'a str,
     key: &'a str,
     index: Option<&'a str>,
@@ -20,10 +20,10 @@ struct Question<'a> {
 }
 
 pub(crate) async fn get(session: &Session, args: &[&str]) -> Answer {
-    if let Some(answer) = watched(session, args).await {
+    if let Some(answer) = watch_if_requested(session, args).await {
         return answer;
     }
-    if let Some(refusal) = super::refuse_condition("get", args) {
+    if let Some(refusal) = super::reject_filter("get", args) {
         return refusal;
     }
     let request = match read(args) {
@@ -44,7 +44,7 @@ pub(crate) async fn get(session: &Session, args: &[&str]) -> Answer {
     };
     let find = async {
         let index = index_of(&table, request.index)?;
-        let key = key_of(session, &table, index, request.key).await?;
+        let key = stored_key(session, &table, index, request.key).await?;
         session.client.get(&table, index, &key, ts, ReadFrom::Leader).await
     };
     match find.await {
@@ -56,25 +56,25 @@ pub(crate) async fn get(session: &Session, args: &[&str]) -> Answer {
     }
 }
 
-fn read<'a>(args: &[&'a str]) -> Result<Question<'a>> {
+fn read<'a>(args: &[&'a str]) -> Result<GetArgs<'a>> {
     if let Some(pairs) = Pairs::read(args, "table_name") {
         let pairs = pairs.map_err(|()| anyhow!(USAGE))?;
         let need = |key: &str| {
             pairs.get(key).ok_or_else(|| anyhow!("get format error: {key} does not exist!"))
         };
         let (table, key, ts) = (need("table_name")?, need("key")?, need("ts")?);
-        return Ok(Question { table, key, index: pairs.get("index_name"), ts });
+        return Ok(GetArgs { table, key, index: pairs.get("index_name"), ts });
     }
     match *args {
-        [table, key, ts] => Ok(Question { table, key, index: None, ts }),
-        [table, key, index, ts, ..] => Ok(Question { table, key, index: Some(index), ts }),
+        [table, key, ts] => Ok(GetArgs { table, key, index: None, ts }),
+        [table, key, index, ts, ..] => Ok(GetArgs { table, key, index: Some(index), ts }),
         _ => Err(anyhow!(USAGE)),
     }
 }
 
 fn show(table: &TableHandle, ts: u64, value: &[u8]) -> Result<Answer, Refusal> {
     if !table.schema().has_schema() {
-        let value = Part::Value("value :", String::from_utf8_lossy(value).into_owned());
+        let value = AnswerPart::Value("value :", String::from_utf8_lossy(value).into_owned());
         return Ok(Answer { parts: vec![value], ..Answer::default() });
     }
     let columns: Vec<&str> = ["#", "ts"].into_iter().chain(column_names(table)).collect();
@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn questions_by_position_and_by_name() {
+    fn parses_positional_and_named_arguments() {
         let read = |line: &'static str| {
             read(&line.split(' ').skip(1).collect::<Vec<_>>())
                 .map(|q| (q.table, q.key, q.index, q.ts))

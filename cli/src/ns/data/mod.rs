@@ -26,11 +26,11 @@ use stela_client::{ReadFrom, TableHandle};
 use stela_types::code::{Code, Refusal};
 use stela_types::row::{RowError, Value};
 
-use super::{NO_DATABASE, Session};
+use super::{NO_DATABASE_HINT, Session};
 use crate::print::{Answer, Cell, Table};
 
 /// How long to wait for a nameserver before falling back to a cached table handle.
-const GLANCE: Duration = Duration::from_millis(50);
+const TABLE_REFRESH_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// Opens a table of the selected database. Error messages use `verb` for the command and `word` for the table, as it
 /// was typed. A cached table stays usable while no nameserver responds.
@@ -45,7 +45,7 @@ async fn open(
     let lookup = session.client.table(&id.0, name);
     let found = match cached {
         None => lookup.await,
-        Some(cached) => match tokio::time::timeout(GLANCE, lookup).await {
+        Some(cached) => match tokio::time::timeout(TABLE_REFRESH_TIMEOUT, lookup).await {
             Ok(Err(e)) if matches!(e.code, Code::RpcFailed | Code::NotLeader | Code::Busy) => {
                 Ok(cached)
             }
@@ -60,16 +60,16 @@ async fn open(
         }
         Err(e) if matches!(e.code, Code::TableNotFound | Code::DatabaseNotFound) => {
             let answer = Answer::failed(format!("{verb} failed! table {word} does not exist"));
-            Err(if id.0.is_empty() { answer.because(NO_DATABASE) } else { answer })
+            Err(if id.0.is_empty() { answer.because(NO_DATABASE_HINT) } else { answer })
         }
         Err(e) => Err(Answer::refused("failed to get table info. error msg: ", &e)),
     }
 }
 
 /// Runs `get` or `scan` as a watch. Returns `None` if `--watch` is not among the arguments.
-async fn watched(session: &Session, args: &[&str]) -> Option<Answer> {
-    let (args, filters) = without_conditions(args);
-    Some(match watch::Asked::read(&args)? {
+async fn watch_if_requested(session: &Session, args: &[&str]) -> Option<Answer> {
+    let (args, filters) = split_filters(args);
+    Some(match watch::WatchArgs::read(&args)? {
         Ok(asked) => watch::watch(session, asked, filters).await,
         Err(text) => Answer::failed(text),
     })
@@ -77,7 +77,7 @@ async fn watched(session: &Session, args: &[&str]) -> Option<Answer> {
 
 /// Splits the arguments into the ordinary ones and the `--where=..` filters. A bare `where=..` also counts as a filter
 /// in positions where it cannot be a table or a key.
-fn without_conditions<'a>(args: &[&'a str]) -> (Vec<&'a str>, Vec<&'a str>) {
+fn split_filters<'a>(args: &[&'a str]) -> (Vec<&'a str>, Vec<&'a str>) {
     let by_name = args.first().is_some_and(|word| word.starts_with("table_name="));
     let (mut others, mut filters) = (Vec::new(), Vec::new());
     let mut words = args.iter();
@@ -97,8 +97,8 @@ fn without_conditions<'a>(args: &[&'a str]) -> (Vec<&'a str>, Vec<&'a str>) {
 
 /// Returns an error if a command that does not support filters was given one. Such commands ignore unknown arguments,
 /// so the filter would be dropped silently.
-fn refuse_condition(command: &str, args: &[&str]) -> Option<Answer> {
-    let has_one = !without_conditions(args).1.is_empty();
+fn reject_filter(command: &str, args: &[&str]) -> Option<Answer> {
+    let has_one = !split_filters(args).1.is_empty();
     has_one.then(|| {
         Answer::failed(format!("{command} takes no condition: scan, count, agg and --watch do"))
     })
@@ -118,7 +118,7 @@ fn index_of(table: &TableHandle, name: Option<&str>) -> Result<u32, Refusal> {
 
 /// Converts a key argument to its stored form. Both null and the string `-` are displayed as `-`, so `-` means null if
 /// any row has a null key there, and the string otherwise.
-async fn key_of(
+async fn stored_key(
     session: &Session,
     table: &TableHandle,
     index: u32,
@@ -136,7 +136,7 @@ async fn key_of(
 }
 
 /// Returns the key's partition if it has no known leader, so that an error message can name it.
-fn nobody_leads(table: &TableHandle, key: &[u8]) -> Option<u32> {
+fn leaderless_partition(table: &TableHandle, key: &[u8]) -> Option<u32> {
     let pid = table.partition_of(key);
     table.leader(pid).is_none().then_some(pid)
 }
@@ -149,7 +149,7 @@ fn read_failed(
     prefix: &str,
     refusal: &Refusal,
 ) -> Answer {
-    match nobody_leads(table, key.as_bytes()) {
+    match leaderless_partition(table, key.as_bytes()) {
         Some(pid) => Answer::failed(format!(
             "failed to {verb}. error msg: cannot find healthy endpoint. pid is {pid}"
         ))
@@ -179,7 +179,7 @@ fn cell(value: Value) -> Cell {
 
 /// Formats rows with their keys and times as a table. If the table has a schema, the key is among its columns, and so
 /// is the time if an index uses a time column.
-fn shown<K: AsRef<[u8]>>(
+fn rows_answer<K: AsRef<[u8]>>(
     table: &TableHandle,
     rows: impl IntoIterator<Item = (K, u64, Bytes)>,
 ) -> Result<Answer, Refusal> {

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use stela_client::TableHandle;
 
 use super::super::Session;
-use super::{open, shown};
+use super::{open, rows_answer};
 use crate::print::Answer;
 use crate::shell::unsigned;
 
@@ -15,13 +15,13 @@ pub(crate) struct Limits {
     /// The default.
     pub(crate) default: u32,
     /// The maximum.
-    pub(crate) most: u32,
+    pub(crate) max_rows: u32,
 }
 
 type Rows = Vec<(Bytes, u64, Bytes)>;
 
 pub(crate) async fn preview(session: &Session, args: &[&str]) -> Answer {
-    if let Some(refusal) = super::refuse_condition("preview", args) {
+    if let Some(refusal) = super::reject_filter("preview", args) {
         return refusal;
     }
     let [name, rest @ ..] = args else {
@@ -35,8 +35,8 @@ pub(crate) async fn preview(session: &Session, args: &[&str]) -> Answer {
         Ok(table) => table,
         Err(answer) => return answer,
     };
-    match some(session, &table, limit).await {
-        Ok(rows) => shown(&table, rows)
+    match read_first_rows(session, &table, limit).await {
+        Ok(rows) => rows_answer(&table, rows)
             .unwrap_or_else(|e| Answer::failed("Fail to preview table").because(e.text)),
         Err(answer) => answer,
     }
@@ -46,15 +46,19 @@ fn limit(limits: Limits, word: Option<&str>) -> Result<u32> {
     let limit = word.map_or(Some(limits.default), unsigned);
     match limit.context("preview error. limit should be unsigned int")? {
         0 => Err(anyhow!("preview error. limit must be greater than zero")),
-        limit if limit > limits.most => {
-            Err(anyhow!("preview error. limit is greater than the max num {}", limits.most))
+        limit if limit > limits.max_rows => {
+            Err(anyhow!("preview error. limit is greater than the max num {}", limits.max_rows))
         }
         limit => Ok(limit),
     }
 }
 
 /// Reads up to `limit` rows, partition by partition.
-async fn some(session: &Session, table: &TableHandle, limit: u32) -> Result<Rows, Answer> {
+async fn read_first_rows(
+    session: &Session,
+    table: &TableHandle,
+    limit: u32,
+) -> Result<Rows, Answer> {
     let mut rows = Rows::new();
     for pid in 0..table.schema().partition_num {
         let mut cursor = Bytes::new();

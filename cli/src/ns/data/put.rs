@@ -6,13 +6,13 @@ use stela_common::clock::wall_ms;
 use stela_types::row::{RowError, Value};
 
 use super::super::Session;
-use super::{nobody_leads, open};
+use super::{leaderless_partition, open};
 use crate::print::Answer;
 use crate::shell::unsigned;
 
 const USAGE: &str =
     "put format error. eg: put table_name pk ts value | put table_name [ts] field1 field2 ...";
-const COUNT: &str = "put format error! input value does not match the schema";
+const SCHEMA_MISMATCH: &str = "put format error! input value does not match the schema";
 
 pub(crate) async fn put(session: &Session, args: &[&str]) -> Answer {
     let [name, values @ ..] = args else { return Answer::failed(USAGE) };
@@ -51,7 +51,7 @@ pub(crate) async fn put(session: &Session, args: &[&str]) -> Answer {
 fn without_schema(table: &TableHandle, values: &[&str]) -> Result<(Row, Vec<Value>), Answer> {
     let [key, time, value] = values else {
         // More than three words probably mean a value with spaces, whose end must not be dropped silently.
-        return Err(Answer::failed(if values.len() < 3 { USAGE } else { COUNT }));
+        return Err(Answer::failed(if values.len() < 3 { USAGE } else { SCHEMA_MISMATCH }));
     };
     let time = read_time(time)?;
     let (key, value) = [key, value].map(|text| Bytes::copy_from_slice(text.as_bytes())).into();
@@ -66,7 +66,7 @@ fn with_schema(table: &TableHandle, values: &[&str]) -> Result<(Row, Vec<Value>)
     };
     let columns = &table.schema().columns;
     if values.len() != columns.len() {
-        return Err(Answer::failed(COUNT));
+        return Err(Answer::failed(SCHEMA_MISMATCH));
     }
     let encode = |e: RowError| Answer::failed("Encode data error").because(e.to_string());
     let values: Vec<Value> = columns
@@ -85,7 +85,7 @@ fn read_time(text: &str) -> Result<u64, Answer> {
 
 fn failed(table: &TableHandle, key: &[u8], time: u64, cause: &str) -> Answer {
     let (tid, pid) = (table.tid(), table.partition_of(key));
-    let text = match nobody_leads(table, key) {
+    let text = match leaderless_partition(table, key) {
         Some(pid) => format!("put error. cannot find healthy endpoint. pid is {pid}"),
         None => {
             let endpoint = table.leader(pid).unwrap_or_default();

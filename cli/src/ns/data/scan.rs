@@ -6,7 +6,9 @@ use stela_client::{Range, ReadFrom, ScanRows, TableHandle};
 use stela_types::code::{Code, Refusal};
 
 use super::super::Session;
-use super::{index_of, key_of, open, read_failed, shown, watched, without_conditions};
+use super::{
+    index_of, open, read_failed, rows_answer, split_filters, stored_key, watch_if_requested,
+};
 use crate::print::Answer;
 use crate::shell::{Pairs, unsigned};
 
@@ -15,20 +17,20 @@ const USAGE_SCHEMA: &str =
     "scan format error. eg: scan table_name key col_name start_time end_time [limit]";
 
 /// The arguments, and the error message to use if one of their numbers is invalid.
-struct Question<'a> {
+struct ScanArgs<'a> {
     key: &'a str,
     index: Option<&'a str>,
     st: &'a str,
     et: &'a str,
     limit: Option<&'a str>,
-    wrong: &'static str,
+    number_error: &'static str,
 }
 
 pub(crate) async fn scan(session: &Session, args: &[&str]) -> Answer {
-    if let Some(answer) = watched(session, args).await {
+    if let Some(answer) = watch_if_requested(session, args).await {
         return answer;
     }
-    let (args, filters) = without_conditions(args);
+    let (args, filters) = split_filters(args);
     let args = &args[..];
     let pairs = match Pairs::read(args, "table_name").transpose() {
         Ok(pairs) => pairs,
@@ -53,9 +55,9 @@ pub(crate) async fn scan(session: &Session, args: &[&str]) -> Answer {
     let prefix = "Fail to scan table. error msg: ";
     let rows = async {
         let index = index_of(&table, request.index)?;
-        let key = key_of(session, &table, index, request.key).await?;
+        let key = stored_key(session, &table, index, request.key).await?;
         if filters.is_empty() {
-            return all(session, &table, index, &key, range).await;
+            return scan_all(session, &table, index, &key, range).await;
         }
         let scan = request.index.into_iter().fold(table.scan::<()>(key), ScanRows::index);
         let mut scan = filters.into_iter().fold(scan, ScanRows::filter).after(range.et);
@@ -68,59 +70,52 @@ pub(crate) async fn scan(session: &Session, args: &[&str]) -> Answer {
         scan.stored().await
     };
     let of_key = |(ts, value)| (request.key, ts, value);
-    match rows.await.and_then(|rows| shown(&table, rows.into_iter().map(of_key))) {
+    match rows.await.and_then(|rows| rows_answer(&table, rows.into_iter().map(of_key))) {
         Ok(answer) => answer,
         Err(e) => read_failed(&table, request.key, "scan", prefix, &e),
     }
 }
 
-fn by_name<'a>(pairs: &Pairs<'a>) -> Result<Question<'a>> {
+fn by_name<'a>(pairs: &Pairs<'a>) -> Result<ScanArgs<'a>> {
     let need = |key: &str| {
         pairs.get(key).ok_or_else(|| anyhow!("scan format error: {key} does not exist!"))
     };
-    Ok(Question {
+    Ok(ScanArgs {
         key: need("key")?,
         index: pairs.get("index_name"),
         st: need("st")?,
         et: need("et")?,
         limit: pairs.get("limit"),
-        wrong: "Invalid args. st and et should be uint64_t, limit and atleast should be uint32_t",
+        number_error: "Invalid args. st and et should be uint64_t, limit and atleast should be uint32_t",
     })
 }
 
-fn by_position<'a>(args: &[&'a str], schema: bool) -> Result<Question<'a>> {
+fn by_position<'a>(args: &[&'a str], schema: bool) -> Result<ScanArgs<'a>> {
     match *args {
         [_, key, index, st, et, ref rest @ ..] if schema => {
             let number_error =
                 "Invalid args. st and et should be uint64_t, limit should be uint32_t";
-            Ok(Question {
+            Ok(ScanArgs {
                 key,
                 index: Some(index),
                 st,
                 et,
                 limit: rest.first().copied(),
-                wrong: number_error,
+                number_error,
             })
         }
         _ if schema => Err(anyhow!(USAGE_SCHEMA)),
         [_, key, st, et, ref rest @ ..] => {
             let number_error =
                 "Invalid args. st and et shouldbe uint64_t, limit should be uint32_t";
-            Ok(Question {
-                key,
-                index: None,
-                st,
-                et,
-                limit: rest.first().copied(),
-                wrong: number_error,
-            })
+            Ok(ScanArgs { key, index: None, st, et, limit: rest.first().copied(), number_error })
         }
         _ => Err(anyhow!(USAGE)),
     }
 }
 
-fn range(q: &Question) -> Result<Range> {
-    let invalid = || anyhow!(q.wrong);
+fn range(q: &ScanArgs) -> Result<Range> {
+    let invalid = || anyhow!(q.number_error);
     let limit = q.limit.map_or(Some(0), unsigned).ok_or_else(invalid)?;
     Ok(Range {
         st: unsigned(q.st).ok_or_else(invalid)?,
@@ -133,7 +128,7 @@ fn range(q: &Question) -> Result<Range> {
 type Rows = Vec<(u64, Bytes)>;
 
 /// Reads all rows of a range, with as many requests as necessary.
-async fn all(
+async fn scan_all(
     session: &Session,
     table: &TableHandle,
     index: u32,
@@ -142,8 +137,10 @@ async fn all(
 ) -> Result<Rows, Refusal> {
     let mut rows = Rows::new();
     loop {
-        let page =
-            session.client.scan(table, index, key, next(range, &rows), ReadFrom::Leader).await?;
+        let page = session
+            .client
+            .scan(table, index, key, next_page_range(range, &rows), ReadFrom::Leader)
+            .await?;
         let before = rows.len();
         append(&mut rows, page.rows);
         let enough = range.limit != 0 && rows.len() >= range.limit as usize;
@@ -163,7 +160,7 @@ async fn all(
 
 /// Returns the range of the request that follows `rows`. It starts at the last timestamp again, because more rows may
 /// share it.
-fn next(range: Range, rows: &Rows) -> Range {
+fn next_page_range(range: Range, rows: &Rows) -> Range {
     let Some((last, _)) = rows.last() else { return range };
     let overlap = rows.iter().rev().take_while(|(ts, _)| ts == last).count();
     let limit = match range.limit {
@@ -197,20 +194,20 @@ mod tests {
     }
 
     #[test]
-    fn pages_join_without_a_gap_and_without_doubles() {
+    fn pages_join_without_gaps_or_duplicates() {
         let whole = of(0, 6);
         let mut rows = Rows::new();
-        assert_eq!(next(whole, &rows), whole);
+        assert_eq!(next_page_range(whole, &rows), whole);
         append(&mut rows, vec![row(9, "a"), row(7, "b"), row(7, "c")]);
         // The two rows at time 7 are read again, in addition to the three that are still missing.
-        assert_eq!(next(whole, &rows), of(7, 5));
+        assert_eq!(next_page_range(whole, &rows), of(7, 5));
         append(&mut rows, vec![row(7, "b"), row(7, "c"), row(7, "d"), row(5, "e")]);
         assert_eq!(rows, [row(9, "a"), row(7, "b"), row(7, "c"), row(7, "d"), row(5, "e")]);
-        assert_eq!(next(Range { limit: 0, ..whole }, &rows), of(5, 0));
+        assert_eq!(next_page_range(Range { limit: 0, ..whole }, &rows), of(5, 0));
     }
 
     #[test]
-    fn questions() {
+    fn parses_scan_arguments() {
         let read = |args: &[&'static str], schema| {
             by_position(args, schema).and_then(|q| range(&q)).map_err(|e| e.to_string())
         };

@@ -14,21 +14,21 @@ use super::super::Session;
 use super::{index_of, open};
 use crate::print::{Answer, escaped};
 use crate::shell::unsigned;
-use crate::{complain, say};
+use crate::{eprint_error, print_stdout};
 
 const USAGE: &str =
     "watch format error. eg: get table_name [key [index_name]] --watch [--after=token]";
 
 /// The arguments of a command with `--watch`. Timestamps among them are ignored.
 #[derive(PartialEq, Eq, Debug)]
-pub(super) struct Asked<'a> {
+pub(super) struct WatchArgs<'a> {
     table: &'a str,
     key: Option<&'a str>,
     index: Option<&'a str>,
     after: Option<&'a str>,
 }
 
-impl<'a> Asked<'a> {
+impl<'a> WatchArgs<'a> {
     /// Parses the arguments. Returns `None` if they do not include `--watch`.
     pub(super) fn read(args: &[&'a str]) -> Option<Result<Self, &'static str>> {
         let (mut watch, mut after, mut words) = (false, None, Vec::new());
@@ -52,20 +52,20 @@ impl<'a> Asked<'a> {
 
 /// A value, both as display text and as JSON.
 #[derive(PartialEq, Debug)]
-struct Text(String, Value);
+struct DisplayValue(String, Value);
 
-impl<'de> Deserialize<'de> for Text {
+impl<'de> Deserialize<'de> for DisplayValue {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
         struct Any;
         macro_rules! visits {
             ($($method:ident($of:ty)),*) => {
-                $(fn $method<E>(self, value: $of) -> Result<Text, E> {
-                    Ok(Text(value.to_string(), Value::from(value)))
+                $(fn $method<E>(self, value: $of) -> Result<DisplayValue, E> {
+                    Ok(DisplayValue(value.to_string(), Value::from(value)))
                 })*
             };
         }
         impl Visitor<'_> for Any {
-            type Value = Text;
+            type Value = DisplayValue;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("a value")
@@ -73,18 +73,18 @@ impl<'de> Deserialize<'de> for Text {
 
             visits!(visit_bool(bool), visit_i64(i64), visit_u64(u64), visit_str(&str));
 
-            fn visit_f64<E>(self, number: f64) -> Result<Text, E> {
+            fn visit_f64<E>(self, number: f64) -> Result<DisplayValue, E> {
                 let text = number.to_string();
                 // JSON cannot represent infinity or NaN as a number.
                 let json = if number.is_finite() { number.into() } else { text.clone().into() };
-                Ok(Text(text, json))
+                Ok(DisplayValue(text, json))
             }
 
-            fn visit_unit<E>(self) -> Result<Text, E> {
-                Ok(Text("-".into(), Value::Null))
+            fn visit_unit<E>(self) -> Result<DisplayValue, E> {
+                Ok(DisplayValue("-".into(), Value::Null))
             }
 
-            fn visit_bytes<E: serde::de::Error>(self, bytes: &[u8]) -> Result<Text, E> {
+            fn visit_bytes<E: serde::de::Error>(self, bytes: &[u8]) -> Result<DisplayValue, E> {
                 self.visit_str(&String::from_utf8_lossy(bytes))
             }
         }
@@ -93,12 +93,12 @@ impl<'de> Deserialize<'de> for Text {
 }
 
 /// Prints new rows until Ctrl-C, and then the token for resuming the watch.
-pub(super) async fn watch(session: &Session, request: Asked<'_>, filters: Vec<&str>) -> Answer {
+pub(super) async fn watch(session: &Session, request: WatchArgs<'_>, filters: Vec<&str>) -> Answer {
     let table = match open(session, "watch", request.table, request.table).await {
         Ok(table) => table,
         Err(answer) => return answer,
     };
-    let mut watch = filters.into_iter().fold(table.watch::<Vec<Text>>(), WatchRows::filter);
+    let mut watch = filters.into_iter().fold(table.watch::<Vec<DisplayValue>>(), WatchRows::filter);
     if let Some(key) = request.key {
         // As in the other commands, the key is given in its stored form. A `-` may mean null or that string, so both
         // are watched.
@@ -137,10 +137,10 @@ pub(super) async fn watch(session: &Session, request: Asked<'_>, filters: Vec<&s
             next = watch.next() => next,
         };
         match next {
-            Some(Ok(new)) if session.json => say(&object(&fields, &new.row)),
-            Some(Ok(new)) => line(new.row.iter().map(|Text(text, _)| text.as_str())),
+            Some(Ok(new)) if session.json => print_stdout(&object(&fields, &new.row)),
+            Some(Ok(new)) => line(new.row.iter().map(|DisplayValue(text, _)| text.as_str())),
             // The partition currently has no leader. Its rows will arrive later.
-            Some(Err(e)) => complain(&e.text),
+            Some(Err(e)) => eprint_error(&e.text),
             None => break Answer::failed("the watch has ended"),
         }
     };
@@ -150,12 +150,14 @@ pub(super) async fn watch(session: &Session, request: Asked<'_>, filters: Vec<&s
 
 fn line<'a>(texts: impl Iterator<Item = &'a str>) {
     let texts: Vec<_> = texts.map(escaped).collect();
-    say(&format!("{}\n", texts.join("  ")));
+    print_stdout(&format!("{}\n", texts.join("  ")));
 }
 
 /// Formats a row as one line of JSON, keeping the order of the fields.
-fn object(fields: &[&str], row: &[Text]) -> String {
-    let field = |(name, Text(_, json)): (&&str, &Text)| format!("{}:{json}", Value::from(*name));
+fn object(fields: &[&str], row: &[DisplayValue]) -> String {
+    let field = |(name, DisplayValue(_, json)): (&&str, &DisplayValue)| {
+        format!("{}:{json}", Value::from(*name))
+    };
     format!("{{{}}}\n", fields.iter().zip(row).map(field).collect::<Vec<_>>().join(","))
 }
 
@@ -185,12 +187,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_watch_is_a_read_with_a_flag() {
-        fn asked(line: &str) -> Option<Result<Asked<'_>, &'static str>> {
-            Asked::read(&line.split(' ').collect::<Vec<_>>())
+    fn parses_watch_arguments() {
+        fn asked(line: &str) -> Option<Result<WatchArgs<'_>, &'static str>> {
+            WatchArgs::read(&line.split(' ').collect::<Vec<_>>())
         }
         assert_eq!(asked("t1 key1 0"), None);
-        let of = |key, index, after| Some(Ok(Asked { table: "t1", key, index, after }));
+        let of = |key, index, after| Some(Ok(WatchArgs { table: "t1", key, index, after }));
         assert_eq!(asked("t1 --watch"), of(None, None, None));
         assert_eq!(asked("t1 key1 0 0 --watch"), of(Some("key1"), None, None));
         let line = "--watch t1 key1 card 0 --after=5_1.2.0.0";
@@ -201,7 +203,7 @@ mod tests {
     #[test]
     fn a_row_is_a_line_of_json() {
         let row = r#"["two  \"words\"", 7, -0.5, null, true]"#;
-        let row: Vec<Text> = serde_json::from_str(row).unwrap();
+        let row: Vec<DisplayValue> = serde_json::from_str(row).unwrap();
         let line = object(&["a b", "n", "x", "none", "yes"], &row);
         let expected = r#"{"a b":"two  \"words\"","n":7,"x":-0.5,"none":null,"yes":true}"#;
         assert_eq!(line, format!("{expected}\n"));

@@ -4,9 +4,9 @@ use super::*;
 
 #[tokio::test]
 async fn databases() {
-    let mut bench = bench(Layout::Current).await;
+    let mut bench = test_shell(Layout::Current).await;
     bench
-        .each(&[
+        .check_each(&[
             ("createdb", "createdb format error. eg: createdb database_name"),
             ("createdb db2", "Create database db2 ok"),
             ("createdb db1", "Create database db1 ok"),
@@ -16,22 +16,24 @@ async fn databases() {
         ])
         .await;
     assert_eq!(bench.session.prompt(), "NS db1> ");
-    bench.each(&[("use nowhere", "Use database failed. error msg: database not found")]).await;
+    bench
+        .check_each(&[("use nowhere", "Use database failed. error msg: database not found")])
+        .await;
     assert_eq!((bench.session.prompt(), bench.failed), ("NS db1> ".into(), true));
     bench
-        .each(&[
+        .check_each(&[
             ("use __INTERNAL_DB", "Use database: __INTERNAL_DB"),
             ("use", "Use default database"),
         ])
         .await;
     assert_eq!(bench.session.prompt(), "NS > ");
     bench.fake.model.lock().databases.push("__PRE_AGG_DB".into());
-    assert_eq!(bench.say("showdb").await, "  #  name\n-----------\n  1  db1 \n  2  db2 \n");
+    assert_eq!(bench.output_of("showdb").await, "  #  name\n-----------\n  1  db1 \n  2  db2 \n");
     bench.answers.yes = false;
-    bench.each(&[("dropdb db2", "'dropdb db2' cmd is canceled!")]).await;
+    bench.check_each(&[("dropdb db2", "'dropdb db2' cmd is canceled!")]).await;
     bench.answers.yes = true;
     bench
-        .each(&[
+        .check_each(&[
             ("dropdb", "dropdb format error. eg: dropdb database_name"),
             ("dropdb db2", "Drop database db2 ok"),
             ("use db1", "Use database: db1"),
@@ -44,9 +46,9 @@ async fn databases() {
 
 #[tokio::test]
 async fn tables_in_both_layouts() {
-    let mut bench = bench(Layout::Classic).await;
+    let mut bench = test_shell(Layout::Classic).await;
     bench
-        .each(&[
+        .check_each(&[
             ("createdb db", "Create database db ok"),
             ("use db", "Use database: db"),
             ("create flow latest:3 1 2", "Create table ok"),
@@ -106,11 +108,13 @@ async fn tables_in_both_layouts() {
     bench.fake.model.lock().tables[0].partitions.clear();
     assert!(bench.lines("showtable").await[2].starts_with("  flow  1    -    -"));
     bench.answers.yes = false;
-    bench.each(&[("drop", "Bad format"), ("drop flow", "'drop flow' cmd is canceled!")]).await;
+    bench
+        .check_each(&[("drop", "Bad format"), ("drop flow", "'drop flow' cmd is canceled!")])
+        .await;
     assert_eq!(bench.answers.asked, ["Drop table flow? yes/no"]);
     bench.answers.yes = true;
     bench
-        .each(&[
+        .check_each(&[
             ("drop flow", "drop ok"),
             ("drop flow", "failed to drop. error msg: table does not exist"),
         ])
@@ -119,28 +123,28 @@ async fn tables_in_both_layouts() {
 }
 
 #[tokio::test]
-async fn tables_of_no_database_come_first() {
-    let mut bench = bench(Layout::Current).await;
-    bench.say("create zero 0 1 1").await;
-    bench.say("createdb db").await;
-    bench.say("use db").await;
-    bench.say("create b 0 1 1").await;
-    bench.say("create a 0 1 1").await;
+async fn tables_without_a_database_are_listed_first() {
+    let mut bench = test_shell(Layout::Current).await;
+    bench.output_of("create zero 0 1 1").await;
+    bench.output_of("createdb db").await;
+    bench.output_of("use db").await;
+    bench.output_of("create b 0 1 1").await;
+    bench.output_of("create a 0 1 1").await;
     let names: Vec<String> = bench.lines("showtable").await[2..]
         .iter()
         .filter_map(|l| l.split_whitespace().next().map(Into::into))
         .collect();
     assert_eq!(names, ["zero", "a", "b"]);
-    bench.say("use").await;
+    bench.output_of("use").await;
     assert_eq!(bench.lines("showtable").await.len(), 3);
 }
 
 #[tokio::test]
-async fn a_schema() {
-    let mut bench = bench(Layout::Current).await;
-    bench.say("create t absandlat:60:5 1 1 card:string:index amount:double").await;
+async fn showschema_and_info() {
+    let mut bench = test_shell(Layout::Current).await;
+    bench.output_of("create t absandlat:60:5 1 1 card:string:index amount:double").await;
     assert_eq!(
-        bench.say("showschema t").await,
+        bench.output_of("showschema t").await,
         concat!(
             " --- -------- --------- ------ --------- \n",
             "  #   Field    Type      Null   Default  \n",
@@ -158,7 +162,7 @@ async fn a_schema() {
         )
     );
     bench
-        .each(&[
+        .check_each(&[
             ("showschema", "showschema format error. eg: showschema tablename"),
             ("showschema u", "table u does not exist"),
             ("info", "info format error. eg: info tablename"),
@@ -174,5 +178,5 @@ async fn a_schema() {
     assert_eq!(info[6], ["record_cnt", "4"]);
     assert_eq!(info[8], ["diskused", "9.128", "K"]);
     assert_eq!(info[9], ["partition_key", "-"]);
-    assert_eq!((bench.say("info u").await, bench.failed), (String::new(), true));
+    assert_eq!((bench.output_of("info u").await, bench.failed), (String::new(), true));
 }

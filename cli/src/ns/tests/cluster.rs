@@ -7,12 +7,12 @@ use super::*;
 const PID: &str = "Invalid args. pid should be uint32_t";
 
 #[tokio::test]
-async fn the_switch_and_the_commands_that_it_forbids() {
-    let mut bench = bench(Layout::Classic).await;
+async fn auto_failover_setting_and_manual_commands() {
+    let mut bench = test_shell(Layout::Classic).await;
     let shown = |value: &str| {
         format!("  key            value\n{}\n  auto_failover  {value:5}\n", "-".repeat(24))
     };
-    assert_eq!(bench.say("confget").await, shown("true"));
+    assert_eq!(bench.output_of("confget").await, shown("true"));
     let changed = "change leader ok. If there are writing operations while changing a leader, it may cause data loss.";
     let ttl = "Set ttl ok ! Note that, it will take effect after two garbage collection intervals (i.e. gc_interval).";
     for (line, ok, words) in [
@@ -38,15 +38,15 @@ async fn the_switch_and_the_commands_that_it_forbids() {
         ("setsdkendpoint e null", "setsdkendpoint ok", "setsdkendpoint failed. error msg: "),
     ] {
         bench.fake.model.lock().refuse = None;
-        bench.each(&[(line, ok)]).await;
+        bench.check_each(&[(line, ok)]).await;
         assert!(!bench.failed, "{line}");
         bench.fake.model.lock().refuse = Some(Code::AutoFailoverEnabled.into());
-        bench.each(&[(line, &format!("{words}auto_failover is enabled"))]).await;
+        bench.check_each(&[(line, &format!("{words}auto_failover is enabled"))]).await;
         assert!(bench.failed, "{line}");
     }
     bench.fake.model.lock().refuse = None;
     bench
-        .each(&[
+        .check_each(&[
             ("offlineendpoint", "Bad format"),
             ("confset", "Bad format"),
             ("confset auto_failover", "Bad format"),
@@ -116,19 +116,19 @@ async fn the_switch_and_the_commands_that_it_forbids() {
             ("SHOWTABLE", "unsupported cmd"),
         ])
         .await;
-    assert_eq!(bench.say("confget auto_failover").await, shown("false"));
+    assert_eq!(bench.output_of("confget auto_failover").await, shown("false"));
 }
 
 #[tokio::test]
 async fn nameservers_and_operations() {
-    let mut bench = bench(Layout::Current).await;
+    let mut bench = test_shell(Layout::Current).await;
     let lines = bench.lines("showns").await;
     assert_eq!(lines[2].split_whitespace().collect::<Vec<_>>(), ["NS", "-", "leader"]);
     assert!(lines[3].trim_start().starts_with("0.0.0.0:") && lines[3].contains("  -  "));
     assert!(lines[3].trim_end().ends_with("standby"), "only reachable voters are standbys");
     assert_eq!(lines.len(), 4, "{lines:?}");
-    bench.session.by_list = false;
-    bench.each(&[("showns", "Show nameserver failed. zk_cluster is empty")]).await;
+    bench.session.discovers_leader = false;
+    bench.check_each(&[("showns", "Show nameserver failed. zk_cluster is empty")]).await;
 
     let op = |id, name: &str, pid| stela_proto::nameserver::OpRow {
         id,
@@ -143,15 +143,15 @@ async fn nameservers_and_operations() {
     assert_eq!(ids(bench.lines("showopstatus").await), ["1", "2", "3"]);
     assert_eq!(ids(bench.lines("showopstatus t ").await), ["2", "3"]);
     assert_eq!(ids(bench.lines("showopstatus t 1").await), ["3"]);
-    bench.each(&[("showopstatus t x", "Invalid args. pid should be uint32_t")]).await;
+    bench.check_each(&[("showopstatus t x", "Invalid args. pid should be uint32_t")]).await;
 }
 
 #[tokio::test]
-async fn what_the_nameserver_refuses_is_told_in_the_words_of_each_command() {
-    let mut bench = bench(Layout::Current).await;
+async fn nameserver_errors_use_each_commands_wording() {
+    let mut bench = test_shell(Layout::Current).await;
     bench.fake.model.lock().refuse = Some(Refusal::new(Code::Malformed, "because"));
     bench
-        .each(&[
+        .check_each(&[
             ("showtablet", "Fail to show tablets. error msg: because"),
             ("showtable", "failed to showtable. error msg: because"),
             ("showopstatus", "Fail to show tablets. error msg: because"),
@@ -168,25 +168,25 @@ async fn what_the_nameserver_refuses_is_told_in_the_words_of_each_command() {
 }
 
 #[tokio::test]
-async fn a_nameserver_that_does_not_answer() {
-    let mut bench = bench(Layout::Current).await;
+async fn unreachable_nameserver() {
+    let mut bench = test_shell(Layout::Current).await;
     bench.fake.model.lock().refuse = Some(Refusal::new(Code::RpcFailed, "nobody is there"));
-    bench.each(&[("showtablet", "Fail to show tablets. error msg: ")]).await;
+    bench.check_each(&[("showtablet", "Fail to show tablets. error msg: ")]).await;
     assert!(bench.failed && bench.causes[0].contains("nobody is there"));
     bench
-        .each(&[("changeleader t 0", "failed to change leader. error msg: nobody is there")])
+        .check_each(&[("changeleader t 0", "failed to change leader. error msg: nobody is there")])
         .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn names_are_completed_from_the_cluster() {
-    let mut bench = bench(Layout::Current).await;
-    bench.say("createdb db1").await;
-    bench.say("use db1").await;
-    bench.say("create flow 0 1 1").await;
-    let names = bench.session.names();
+    let mut bench = test_shell(Layout::Current).await;
+    bench.output_of("createdb db1").await;
+    bench.output_of("use db1").await;
+    bench.output_of("create flow 0 1 1").await;
+    let names = bench.session.completions();
     let found = tokio::task::block_in_place(|| {
-        (names.after(&["use"]), names.after(&["drop"]), names.after(&["confset"]))
+        (names.next_words(&["use"]), names.next_words(&["drop"]), names.next_words(&["confset"]))
     });
     assert_eq!(
         found,
@@ -196,19 +196,19 @@ async fn names_are_completed_from_the_cluster() {
             vec!["auto_failover".into(), "auto_balance".into(), "leaders_together".into()]
         )
     );
-    assert!(names.after(&[]).contains(&"showtable".to_owned()));
-    assert!(names.after(&["drop", "flow"]).is_empty());
-    assert!(names.after(&["addreplica", "flow"]).is_empty(), "a partition is no table");
+    assert!(names.next_words(&[]).contains(&"showtable".to_owned()));
+    assert!(names.next_words(&["drop", "flow"]).is_empty());
+    assert!(names.next_words(&["addreplica", "flow"]).is_empty(), "a partition is no table");
 }
 
 #[tokio::test]
-async fn the_session_ends() {
-    let mut bench = bench(Layout::Current).await;
+async fn quit_ends_the_session() {
+    let mut bench = test_shell(Layout::Current).await;
     let answer = bench.session.command(&Words::new("quit"), &mut bench.answers).await;
     assert_eq!(answer, Answer { end: true, ..Answer::done("bye") });
     assert_eq!(
-        bench.session.between().await,
+        bench.session.notice_after_command().await,
         Some(format!("ns leader: {}", bench.fake.nameserver))
     );
-    assert_eq!(bench.session.between().await, None);
+    assert_eq!(bench.session.notice_after_command().await, None);
 }

@@ -10,29 +10,29 @@ use super::*;
 use crate::print::{self, Style};
 use stela_test_support::fake::{self, Fake};
 
-struct Answers {
+struct ScriptedConfirmation {
     yes: bool,
     asked: Vec<String>,
 }
 
-impl Ask for Answers {
-    fn yes(&mut self, question: &str) -> bool {
+impl Confirm for ScriptedConfirmation {
+    fn confirm(&mut self, question: &str) -> bool {
         self.asked.push(question.into());
         self.yes
     }
 }
 
-struct Bench {
+struct TestShell {
     fake: Fake,
     session: Session,
-    answers: Answers,
+    answers: ScriptedConfirmation,
     json: bool,
     /// The result of the last command.
     failed: bool,
     causes: Vec<String>,
 }
 
-async fn bench(layout: Layout) -> Bench {
+async fn test_shell(layout: Layout) -> TestShell {
     let fake = fake::start();
     let options = Cluster {
         cluster: None,
@@ -43,37 +43,41 @@ async fn bench(layout: Layout) -> Bench {
     let session = Session {
         client,
         leader: "NS".into(),
-        by_list: true,
+        discovers_leader: true,
         db: Arc::default(),
         layout,
         json: false,
         is_scripted: false,
-        preview: PreviewLimits { default: 100, most: 1000 },
+        preview: PreviewLimits { default: 100, max_rows: 1000 },
         tables: Mutex::default(),
     };
-    let answers = Answers { yes: true, asked: vec![] };
-    Bench { fake, session, answers, json: false, failed: false, causes: vec![] }
+    let answers = ScriptedConfirmation { yes: true, asked: vec![] };
+    TestShell { fake, session, answers, json: false, failed: false, causes: vec![] }
 }
 
-impl Bench {
-    async fn say(&mut self, line: &str) -> String {
+impl TestShell {
+    async fn output_of(&mut self, line: &str) -> String {
         let answer = self.session.command(&Words::new(line), &mut self.answers).await;
         let mut out = Vec::new();
-        print::write(&mut out, &answer, Style { json: self.json, longest_cell: 256, screen: None })
-            .unwrap();
+        print::write(
+            &mut out,
+            &answer,
+            Style { json: self.json, max_cell_bytes: 256, screen: None },
+        )
+        .unwrap();
         (self.failed, self.causes) = (answer.failed, answer.causes);
         self.fake.mask(&String::from_utf8(out).unwrap())
     }
 
     /// Runs a command and returns its output lines without trailing spaces.
     async fn lines(&mut self, line: &str) -> Vec<String> {
-        self.say(line).await.lines().map(|l| l.trim_end().to_owned()).collect()
+        self.output_of(line).await.lines().map(|l| l.trim_end().to_owned()).collect()
     }
 
     /// Runs each command and checks its one-line output.
-    async fn each(&mut self, script: &[(&str, &str)]) {
+    async fn check_each(&mut self, script: &[(&str, &str)]) {
         for (line, want) in script {
-            assert_eq!(self.say(line).await, format!("{want}\n"), "{line}");
+            assert_eq!(self.output_of(line).await, format!("{want}\n"), "{line}");
         }
     }
 }

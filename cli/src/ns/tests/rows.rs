@@ -6,11 +6,11 @@ use super::*;
 
 #[tokio::test]
 async fn rows_without_a_schema() {
-    let mut bench = bench(Layout::Current).await;
-    bench.say("create t 0 4 1").await;
+    let mut bench = test_shell(Layout::Current).await;
+    bench.output_of("create t 0 4 1").await;
     let scan_usage = "scan format error. eg: scan table_name pk start_time end_time [limit] | ";
     bench
-        .each(&[
+        .check_each(&[
             ("put t", "put format error. eg: put table_name pk ts value | put table_name [ts] field1 field2 ..."),
             ("put u k 1 v", "put failed! table u does not exist"),
             ("put t k x v", "Invalid args. ts x should be unsigned int"),
@@ -35,15 +35,15 @@ async fn rows_without_a_schema() {
             ("scan u k 0 0", "scan failed! table u does not exist"),
         ])
         .await;
-    assert!(bench.say("scan t k 0").await.starts_with(scan_usage));
+    assert!(bench.output_of("scan t k 0").await.starts_with(scan_usage));
     let want = "  #  key  ts  data\n--------------------\n  1  k    3   v3  \n  2  k    2   v2  \n";
     for line in ["scan t k 0 1", "scan t k 3 0 2", "scan table_name=t st=3 et=1 key=k limit=2"] {
-        assert_eq!(bench.say(line).await, want, "{line}");
+        assert_eq!(bench.output_of(line).await, want, "{line}");
     }
     bench.fake.model.lock().page = 2;
     assert_eq!(bench.lines("scan t k 0 0").await.len(), 5);
     bench
-        .each(&[
+        .check_each(&[
             (
                 "delete t",
                 "delete format error. eg: delete table_name key | deletetable_name key idx_name",
@@ -59,10 +59,10 @@ async fn rows_without_a_schema() {
 
 #[tokio::test]
 async fn rows_with_a_schema() {
-    let mut bench = bench(Layout::Current).await;
-    bench.say("create t 0 4 1 card:string:index mcc:int:index amount:double").await;
+    let mut bench = test_shell(Layout::Current).await;
+    bench.output_of("create t 0 4 1 card:string:index mcc:int:index amount:double").await;
     bench
-        .each(&[
+        .check_each(&[
             ("put t 7 c1 5", "put format error! input value does not match the schema"),
             ("put t 7 c1 five 1.5", "Encode data error"),
             ("put t 7 c1 5 1.5", "Put ok"),
@@ -77,32 +77,32 @@ async fn rows_with_a_schema() {
         .await;
     let want =
         "  #  ts  card  mcc  amount\n----------------------------\n  1  7   c1    5    1.5   \n";
-    assert_eq!(bench.say("get t c1 7").await, want);
-    assert_eq!(bench.say("get t 5 mcc 7").await, want);
+    assert_eq!(bench.output_of("get t c1 7").await, want);
+    assert_eq!(bench.output_of("get t 5 mcc 7").await, want);
     let want = "  #  ts  card  mcc  amount\n----------------------------\n  1  8   c1    5    -     \n  2  7   c1    5    1.5   \n";
-    assert_eq!(bench.say("scan t 5 mcc 0 0").await, want);
+    assert_eq!(bench.output_of("scan t 5 mcc 0 0").await, want);
     bench.json = true;
     assert_eq!(
-        bench.say("scan t 5 mcc 0 0 1").await,
+        bench.output_of("scan t 5 mcc 0 0 1").await,
         "[{\"#\":1,\"ts\":8,\"card\":\"c1\",\"mcc\":5,\"amount\":null}]\n"
     );
-    assert_eq!(bench.say("put t 9 c1 5 2").await, "{\"ok\":true,\"message\":\"Put ok\"}\n");
+    assert_eq!(bench.output_of("put t 9 c1 5 2").await, "{\"ok\":true,\"message\":\"Put ok\"}\n");
     assert_eq!(
-        bench.say("drop u").await,
+        bench.output_of("drop u").await,
         "{\"ok\":false,\"message\":\"failed to drop. error msg: table does not exist\"}\n"
     );
 }
 
 /// Both null and the string `-` are displayed as `-`, and released scripts use `-` to read either.
 #[tokio::test]
-async fn a_dash_is_null_or_else_that_text() {
-    let mut bench = bench(Layout::Current).await;
-    bench.say("create t 0 4 1 card:string:index mcc:int").await;
+async fn dash_means_null_if_present_and_the_string_otherwise() {
+    let mut bench = test_shell(Layout::Current).await;
+    bench.output_of("create t 0 4 1 card:string:index mcc:int").await;
     for table in &mut bench.fake.model.lock().tables {
         table.table.as_mut().unwrap().indexes.iter_mut().for_each(|index| index.escaped = true);
     }
     bench
-        .each(&[
+        .check_each(&[
             ("put t 7 - 1", "Put ok"),
             ("count t -", "count: 1"),
             ("put t 8 null 2", "Put ok"),
@@ -112,48 +112,48 @@ async fn a_dash_is_null_or_else_that_text() {
         ])
         .await;
     let want = "  #  ts  card  mcc\n--------------------\n  1  9   -     3  \n  2  8   -     2  \n";
-    assert_eq!(bench.say("scan t - card 0 0").await, want);
+    assert_eq!(bench.output_of("scan t - card 0 0").await, want);
     let want = "  #  ts  card  mcc\n--------------------\n  1  7   -     1  \n";
-    assert_eq!(bench.say("get t \\- 0").await, want);
-    bench.each(&[("delete t -", "delete ok"), ("count t -", "count: 1")]).await;
-    assert_eq!(bench.say("get t - 0").await, want);
+    assert_eq!(bench.output_of("get t \\- 0").await, want);
+    bench.check_each(&[("delete t -", "delete ok"), ("count t -", "count: 1")]).await;
+    assert_eq!(bench.output_of("get t - 0").await, want);
 }
 
 #[tokio::test]
-async fn a_time_column_takes_the_place_of_the_time() {
-    let mut bench = bench(Layout::Current).await;
+async fn time_column_replaces_the_time_argument() {
+    let mut bench = test_shell(Layout::Current).await;
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("meta");
     let meta = "name: 't' column_desc { name: 'k' data_type: kString } column_desc { name: 'at' data_type: kTimestamp }
         column_key { index_name: 'k' ts_name: 'at' } partition_num: 1 replica_num: 1";
     stela_common::fs::write(&path, meta.as_bytes()).unwrap();
     bench
-        .each(&[
+        .check_each(&[
             (&format!("create {}", path.display()), "Create table ok"),
             ("put t a 5", "Put ok"),
         ])
         .await;
     // The fake does not read the column. The answer has no separate column for the time.
-    assert_eq!(bench.say("scan t a k 0 0").await, "  #  k  at\n------------\n  1  a  5 \n");
+    assert_eq!(bench.output_of("scan t a k 0 0").await, "  #  k  at\n------------\n  1  a  5 \n");
 }
 
 #[tokio::test]
 async fn a_write_that_fails_names_its_partition_and_the_cause() {
-    let mut bench = bench(Layout::Current).await;
-    bench.say("create t 0 1 1").await;
+    let mut bench = test_shell(Layout::Current).await;
+    bench.output_of("create t 0 1 1").await;
     bench.fake.model.lock().refuse_put = Some(Code::DiskFull.into());
-    bench.each(&[("put t k 1 v", "put failed. tid 1 pid 0 endpoint TABLET ts 1 ")]).await;
+    bench.check_each(&[("put t k 1 v", "put failed. tid 1 pid 0 endpoint TABLET ts 1 ")]).await;
     assert!(bench.failed);
     assert_eq!(bench.causes, [Code::DiskFull.text()]);
 }
 
 #[tokio::test]
-async fn a_partition_that_nobody_leads() {
-    let mut bench = bench(Layout::Current).await;
-    bench.say("create t 0 1 1").await;
+async fn errors_name_the_leaderless_partition() {
+    let mut bench = test_shell(Layout::Current).await;
+    bench.output_of("create t 0 1 1").await;
     bench.fake.model.lock().tables[0].partitions[0].replicas[0].alive = false;
     bench
-        .each(&[
+        .check_each(&[
             ("put t k 1 v", "put error. cannot find healthy endpoint. pid is 0"),
             ("get t k 0", "failed to get. error msg: cannot find healthy endpoint. pid is 0"),
             ("scan t k 0 0", "failed to scan. error msg: cannot find healthy endpoint. pid is 0"),
@@ -166,10 +166,10 @@ async fn a_partition_that_nobody_leads() {
 
 #[tokio::test]
 async fn a_preview_goes_through_the_partitions_in_order() {
-    let mut bench = bench(Layout::Current).await;
-    bench.say("create t 0 4 1").await;
+    let mut bench = test_shell(Layout::Current).await;
+    bench.output_of("create t 0 4 1").await;
     bench
-        .each(&[
+        .check_each(&[
             ("preview", "preview format error. eg: preview table_name [limit]"),
             ("preview t x", "preview error. limit should be unsigned int"),
             ("preview t -1", "preview error. limit should be unsigned int"),
@@ -179,10 +179,10 @@ async fn a_preview_goes_through_the_partitions_in_order() {
         ])
         .await;
     let header = "  #  key  ts  data\n--------------------\n";
-    assert_eq!(bench.say("preview t").await, header);
+    assert_eq!(bench.output_of("preview t").await, header);
     for (n, key) in ["a", "b", "c", "d", "e"].into_iter().enumerate() {
-        bench.say(&format!("put t {key} {n} v{n}")).await;
-        bench.say(&format!("put t {key} 9 w{n}")).await;
+        bench.output_of(&format!("put t {key} {n} v{n}")).await;
+        bench.output_of(&format!("put t {key} 9 w{n}")).await;
     }
     let pid = |key: &str| stela_types::route::partition_of(key.as_bytes(), 4);
     let mut keys = ["a", "b", "c", "d", "e"];
@@ -199,16 +199,16 @@ async fn a_preview_goes_through_the_partitions_in_order() {
     }
     bench.fake.model.lock().refuse = Some(Code::InvalidParameter.into());
     assert_eq!(
-        bench.say("preview t").await,
+        bench.output_of("preview t").await,
         "failed to get table info. error msg: invalid parameter\n"
     );
 }
 
 #[tokio::test]
 async fn a_preview_of_a_table_with_a_schema_shows_its_columns() {
-    let mut bench = bench(Layout::Current).await;
-    bench.say("create t 0 1 1 card:string:index mcc:int:index").await;
-    bench.say("put t 7 c1 5").await;
+    let mut bench = test_shell(Layout::Current).await;
+    bench.output_of("create t 0 1 1 card:string:index mcc:int:index").await;
+    bench.output_of("put t 7 c1 5").await;
     // A column that was added later has no value in that row.
     let added = stela_proto::common::Column {
         name: "extra".into(),
@@ -219,17 +219,17 @@ async fn a_preview_of_a_table_with_a_schema_shows_its_columns() {
     let want =
         "  #  ts  card  mcc  extra\n---------------------------\n  1  7   c1    5    -    \n";
     for line in ["preview t", "preview t 1", "get t c1 0", "scan t c1 card 0 0"] {
-        assert_eq!(bench.say(line).await, want, "{line}");
+        assert_eq!(bench.output_of(line).await, want, "{line}");
     }
 }
 
 #[tokio::test]
 async fn a_deleted_index_is_not_found_and_gets_no_rows() {
-    let mut bench = bench(Layout::Current).await;
-    bench.say("create t 0 1 1 card:string:index mcc:int:index").await;
+    let mut bench = test_shell(Layout::Current).await;
+    bench.output_of("create t 0 1 1 card:string:index mcc:int:index").await;
     bench.fake.model.lock().tables[0].table.as_mut().unwrap().indexes[0].deleted = true;
     bench
-        .each(&[
+        .check_each(&[
             ("put t 7 c1 5", "Put ok"),
             ("get t c1 card 0", "Fail to get value! error msg: idx name not found"),
             ("scan t c1 card 0 0", "Fail to scan table. error msg: idx name not found"),
@@ -238,5 +238,5 @@ async fn a_deleted_index_is_not_found_and_gets_no_rows() {
             ("count t 5", "count: 1"),
         ])
         .await;
-    assert!(!bench.say("showschema t").await.contains(" card   card "));
+    assert!(!bench.output_of("showschema t").await.contains(" card   card "));
 }

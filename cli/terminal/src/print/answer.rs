@@ -6,7 +6,7 @@ use super::Table;
 
 /// A part of an answer.
 #[derive(Clone, PartialEq, Debug)]
-pub enum Part {
+pub enum AnswerPart {
     /// A line of text.
     Line(String),
     /// A label followed by user data.
@@ -21,7 +21,7 @@ pub enum Part {
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Answer {
     /// The parts for standard output, in order.
-    pub parts: Vec<Part>,
+    pub parts: Vec<AnswerPart>,
     /// Whether the command failed.
     pub failed: bool,
     /// Causes and notes for standard error, which the messages on standard output do not include.
@@ -33,7 +33,7 @@ pub struct Answer {
 impl Answer {
     /// Creates a successful one-line answer.
     pub fn done(line: impl Into<String>) -> Self {
-        Self { parts: vec![Part::Line(line.into())], ..Self::default() }
+        Self { parts: vec![AnswerPart::Line(line.into())], ..Self::default() }
     }
 
     /// Creates a failed one-line answer.
@@ -48,7 +48,7 @@ impl Answer {
 
     /// Creates a successful answer with one table.
     pub fn table(table: Table) -> Self {
-        Self { parts: vec![Part::Plain(table)], ..Self::default() }
+        Self { parts: vec![AnswerPart::Plain(table)], ..Self::default() }
     }
 
     /// Creates a failed answer that consists of `prefix` and the server's error message.
@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_no_server_said_goes_to_standard_error() {
+    fn transport_errors_go_to_standard_error() {
         let rejected = Answer::refused("failed to drop. error msg: ", &Code::TableNotFound.into());
         assert_eq!(rejected, Answer::failed("failed to drop. error msg: table does not exist"));
         let silent = Answer::refused(

@@ -44,7 +44,7 @@ impl Cell {
     }
 
     /// A number, or no value if it is unknown.
-    pub fn known(number: Option<u64>) -> Self {
+    pub fn optional_number(number: Option<u64>) -> Self {
         number.map_or_else(Self::none, Self::number)
     }
 
@@ -74,8 +74,8 @@ impl Cell {
     }
 
     /// A Unix time in seconds, displayed in the local time zone as `20180824163316`.
-    pub fn moment(seconds: u64) -> Self {
-        Self { text: units::moment(seconds), json: seconds.into() }
+    pub fn timestamp(seconds: u64) -> Self {
+        Self { text: units::local_timestamp(seconds), json: seconds.into() }
     }
 }
 
@@ -102,7 +102,7 @@ impl Table {
     }
 
     /// Returns the names of the columns that appear in the text output.
-    pub fn shown(&self) -> Vec<&str> {
+    pub fn text_columns(&self) -> Vec<&str> {
         let shown = self.columns.len() - self.details;
         self.columns[..shown].iter().map(String::as_str).collect()
     }

@@ -4,17 +4,17 @@ use std::borrow::Cow;
 use std::fmt::Write as _;
 
 /// The maximum number of characters of user data that a message quotes.
-pub const QUOTED: usize = 200;
+pub const MAX_QUOTED_CHARS: usize = 200;
 
 /// Returns whether a terminal would interpret the character, or reorder the text around it.
-fn acts(c: char) -> bool {
+fn needs_escaping(c: char) -> bool {
     c.is_control()
         || matches!(c, '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
 /// Returns the text with its control characters escaped: `\n`, `\x1b`, `\u{202e}`.
 pub fn escaped(text: &str) -> Cow<'_, str> {
-    if !text.contains(acts) {
+    if !text.contains(needs_escaping) {
         return text.into();
     }
     let mut shown = String::with_capacity(text.len() + 8);
@@ -24,8 +24,10 @@ pub fn escaped(text: &str) -> Cow<'_, str> {
             '\n' => shown.write_str(r"\n"),
             '\r' => shown.write_str(r"\r"),
             '\t' => shown.write_str(r"\t"),
-            c if acts(c) && u32::from(c) < 0x80 => write!(shown, r"\x{:02x}", u32::from(c)),
-            c if acts(c) => write!(shown, r"\u{{{:x}}}", u32::from(c)),
+            c if needs_escaping(c) && u32::from(c) < 0x80 => {
+                write!(shown, r"\x{:02x}", u32::from(c))
+            }
+            c if needs_escaping(c) => write!(shown, r"\u{{{:x}}}", u32::from(c)),
             c => shown.write_char(c),
         };
     }
@@ -45,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_terminal_would_act_on_is_shown() {
+    fn escapes_control_characters() {
         assert_eq!(escaped("Zürich \\ 5\" pipe"), "Zürich \\ 5\" pipe");
         assert_eq!(escaped("\u{1b}[2J\u{7}a\nb\r\t\0"), r"\x1b[2J\x07a\nb\r\t\x00");
         assert_eq!(escaped("\u{9b}31m\u{202e}abc"), r"\u{9b}31m\u{202e}abc");

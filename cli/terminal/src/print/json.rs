@@ -4,7 +4,7 @@
 
 use serde_json::Value;
 
-use super::{Answer, Part, Table};
+use super::{Answer, AnswerPart, Table};
 
 /// Formats an answer as lines of JSON.
 pub(super) fn answer(answer: &Answer) -> String {
@@ -12,8 +12,8 @@ pub(super) fn answer(answer: &Answer) -> String {
         .parts
         .iter()
         .filter_map(|part| match part {
-            Part::Plain(table) | Part::Ruled(table) => Some(table),
-            Part::Line(_) | Part::Value(..) => None,
+            AnswerPart::Plain(table) | AnswerPart::Ruled(table) => Some(table),
+            AnswerPart::Line(_) | AnswerPart::Value(..) => None,
         })
         .collect();
     if tables.is_empty() || answer.failed {
@@ -27,9 +27,9 @@ fn message(answer: &Answer) -> String {
         .parts
         .iter()
         .filter_map(|part| match part {
-            Part::Line(line) => Some(line.clone()),
-            Part::Value(label, value) => Some(format!("{label}{value}")),
-            Part::Plain(_) | Part::Ruled(_) => None,
+            AnswerPart::Line(line) => Some(line.clone()),
+            AnswerPart::Value(label, value) => Some(format!("{label}{value}")),
+            AnswerPart::Plain(_) | AnswerPart::Ruled(_) => None,
         })
         .collect();
     if lines.is_empty() && !answer.failed {

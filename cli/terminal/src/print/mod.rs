@@ -12,9 +12,9 @@ mod ruled;
 mod screen;
 mod units;
 
-pub use answer::{Answer, Part};
+pub use answer::{Answer, AnswerPart};
 pub use cell::{Cell, Table};
-pub use escape::{QUOTED, escaped, quoted};
+pub use escape::{MAX_QUOTED_CHARS, escaped, quoted};
 pub use units::age;
 
 use std::io::{self, IsTerminal as _, Write};
@@ -34,7 +34,7 @@ pub struct Style {
     /// Print tables as JSON.
     pub json: bool,
     /// The maximum length of a cell in a plain table, in bytes.
-    pub longest_cell: usize,
+    pub max_cell_bytes: usize,
     /// The terminal, or `None` if the output is a pipe or a file.
     pub screen: Option<Screen>,
 }
@@ -58,8 +58,8 @@ impl Screen {
 
 impl Style {
     /// Returns the style for standard output that does not truncate cells.
-    pub fn whole(json: bool) -> Self {
-        Self { json, longest_cell: usize::MAX, screen: Screen::of_stdout() }
+    pub fn untruncated(json: bool) -> Self {
+        Self { json, max_cell_bytes: usize::MAX, screen: Screen::of_stdout() }
     }
 }
 
@@ -75,23 +75,23 @@ fn text(answer: &Answer, style: Style) -> String {
     let width = style.screen.and_then(|screen| screen.width);
     for part in &answer.parts {
         match part {
-            Part::Line(line) => {
+            AnswerPart::Line(line) => {
                 // Messages may have several lines.
                 let lines = line.split('\n').map(escaped).collect::<Vec<_>>().join("\n");
                 text.push_str(if style.screen.is_some() { &lines } else { line });
                 text.push('\n');
             }
-            Part::Value(label, value) => {
+            AnswerPart::Value(label, value) => {
                 text.push_str(label);
                 // Scripts get the unescaped value.
                 text.push_str(&if style.screen.is_some() { escaped(value) } else { value.into() });
                 text.push('\n');
             }
-            Part::Plain(table) => text.push_str(&match width {
-                Some(width) => screen::table(table, style.longest_cell, width),
-                None => plain::table(table, style.longest_cell),
+            AnswerPart::Plain(table) => text.push_str(&match width {
+                Some(width) => screen::table(table, style.max_cell_bytes, width),
+                None => plain::table(table, style.max_cell_bytes),
             }),
-            Part::Ruled(table) => text.push_str(&ruled::table(table)),
+            AnswerPart::Ruled(table) => text.push_str(&ruled::table(table)),
         }
     }
     text
@@ -106,10 +106,10 @@ mod tests {
         let mut table = Table::new(&["#", "name"]);
         table.push(vec![Cell::number(1u64), Cell::text("demo_db")]);
         let answer = Answer {
-            parts: vec![Part::Line("ok".into()), Part::Plain(table)],
+            parts: vec![AnswerPart::Line("ok".into()), AnswerPart::Plain(table)],
             ..Answer::default()
         };
-        let style = Style { json: false, longest_cell: 256, screen: None };
+        let style = Style { json: false, max_cell_bytes: 256, screen: None };
         let mut out = Vec::new();
         write(&mut out, &answer, style).unwrap();
         // Sample D12 of the reference.

@@ -14,9 +14,9 @@ pub(super) struct Cells<'a> {
 impl<'a> Cells<'a> {
     /// Prepares the cells. An empty cell becomes `-`, and a cell longer than `longest` bytes is truncated.
     pub(super) fn new(table: &'a Table, longest: usize) -> Self {
-        let header = table.shown();
+        let header = table.text_columns();
         let row = |row: &'a Vec<super::Cell>| {
-            row.iter().take(header.len()).map(|cell| shown(&cell.text, longest)).collect()
+            row.iter().take(header.len()).map(|cell| format_cell(&cell.text, longest)).collect()
         };
         let rows = table.rows.iter().map(row).collect();
         Self { header, rows }
@@ -58,7 +58,7 @@ pub(super) fn text(cells: &Cells<'_>, measure: fn(&str) -> usize) -> String {
     text
 }
 
-fn shown(text: &str, longest: usize) -> Cow<'_, str> {
+fn format_cell(text: &str, longest: usize) -> Cow<'_, str> {
     if text.is_empty() {
         return "-".into();
     }
@@ -96,7 +96,7 @@ mod tests {
     }
 
     /// Asserts that a documented sample is reproduced exactly, except for the trailing spaces that it has lost.
-    fn same(sample: &str) {
+    fn assert_reproduces(sample: &str) {
         let text = table(&read(sample), 256);
         let stripped: String = text.lines().map(|l| format!("{}\n", l.trim_end())).collect();
         assert_eq!(stripped, sample);
@@ -108,45 +108,45 @@ mod tests {
 
     #[test]
     fn the_documented_samples_byte_for_byte() {
-        same(concat!(
+        assert_reproduces(concat!(
             "  endpoint            real_endpoint  state     age\n",
             "----------------------------------------------------\n",
             "  172.27.128.31:8541  -              kHealthy  3h\n",
             "  172.27.128.32:8541  -              kOffline  7m\n",
             "  172.27.128.33:8541  -              kHealthy  3h\n",
         ));
-        same(concat!(
+        assert_reproduces(concat!(
             "  endpoint            state           age\n",
             "-------------------------------------------\n",
             "  172.27.128.31:8541  kTabletHealthy  3h\n",
             "  172.27.128.32:8541  kTabletOffline  7m\n",
             "  172.27.128.33:8541  kTabletHealthy  3h\n",
         ));
-        same(concat!(
+        assert_reproduces(concat!(
             "  name           tid  pid  endpoint          role    is_alive  offset  record_cnt  memused  diskused\n",
             "------------------------------------------------------------------------------------------------------\n",
             "  aaa            22   0    172.24.4.55:9971  leader  yes       0       0           0.000    8.646 K\n",
             "  auto_VCeOIIKA  25   0    172.24.4.55:9971  leader  yes       8       4           498.000  9.128 K\n",
             "  t1             21   0    172.24.4.55:9971  leader  yes       1       1           301.000  9.353 K\n",
         ));
-        same(concat!(
+        assert_reproduces(concat!(
             "  name  tid  pid  endpoint            role      ttl   is_alive  compress_type  offset  record_cnt  memused\n",
             "------------------------------------------------------------------------------------------------------------\n",
             "  flow  4    0    172.27.128.32:8541  leader    0min  no        kNoCompress    0       0           0.000\n",
             "  flow  4    0    172.27.128.33:8541  follower  0min  yes       kNoCompress    0       0           0.000\n",
         ));
-        same(concat!(
+        assert_reproduces(concat!(
             "  key            value\n",
             "------------------------\n",
             "  auto_failover  false\n",
         ));
-        same(concat!(
+        assert_reproduces(concat!(
             "  #  tid  pid  leader_offset  follower            offset\n",
             "-----------------------------------------------------------\n",
             "  0  4    1    5923724        172.27.128.31:8541  5920714\n",
             "  1  4    1    5923724        172.27.128.32:8541  5921707\n",
         ));
-        same(concat!(
+        assert_reproduces(concat!(
             "  zk_endpoints                                           zk_path             alias   state            age\n",
             "-----------------------------------------------------------------------------------------------------------\n",
             "  172.24.4.27:62181,172.24.4.40:62181,172.24.4.55:62182  /openmldb_cluster   backup  kClusterHealthy  2d\n",
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_cell_is_cut_between_characters() {
+    fn long_cell_is_truncated_at_a_character_boundary() {
         let mut wide = Table::new(&["a"]);
         wide.push(vec![Cell::text("xxé")]);
         assert_eq!(table(&wide, 3), "  a \n------\n  xx\n");

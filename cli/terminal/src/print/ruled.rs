@@ -4,7 +4,7 @@ use super::Table;
 
 /// Formats a table with rulers.
 pub(super) fn table(table: &Table) -> String {
-    let header = table.shown();
+    let header = table.text_columns();
     let text = |row: &Vec<super::Cell>| {
         row.iter().map(|cell| super::escaped(&cell.text).into_owned()).collect::<Vec<_>>()
     };

@@ -59,7 +59,7 @@ fn screen_width(text: &str) -> usize {
 
 /// Formats each row as a block with one line per cell, and a separator between blocks.
 fn blocks(table: &Table) -> String {
-    let header = table.shown();
+    let header = table.text_columns();
     let longest = header.iter().map(|name| name.width()).max().unwrap_or(0);
     let mut text = String::new();
     for (at, row) in table.rows.iter().enumerate() {
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn columns_stand_below_each_other_in_every_script() {
+    fn columns_align_with_wide_characters() {
         let rows = sample(&[["東京", "x", "x", "x"], ["Zürich", "x", "x", "x"]]);
         let text = table(&rows, 256, 80);
         let ends: Vec<usize> = text.lines().map(|line| line.width()).collect();

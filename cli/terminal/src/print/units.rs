@@ -28,7 +28,7 @@ pub fn age(ms: u64) -> String {
 }
 
 /// Formats a Unix time in the local time zone.
-pub(super) fn moment(seconds: u64) -> String {
+pub(super) fn local_timestamp(seconds: u64) -> String {
     let time =
         i64::try_from(seconds).ok().and_then(|seconds| local_time(seconds.checked_mul(1000)?));
     time.map(|m| m.format("%Y%m%d%H%M%S").to_string()).unwrap_or_default()
@@ -64,8 +64,8 @@ mod tests {
     }
 
     #[test]
-    fn a_moment_is_fourteen_digits() {
-        let text = moment(1_535_099_596);
+    fn timestamp_has_fourteen_digits() {
+        let text = local_timestamp(1_535_099_596);
         assert_eq!((text.len(), &text[..6]), (14, "201808"));
         assert!(text.bytes().all(|b| b.is_ascii_digit()));
     }

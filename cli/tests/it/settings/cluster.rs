@@ -9,7 +9,7 @@ use tempfile::TempDir;
 
 use super::http::{Request, metric};
 use crate::process::{Outcome, Server, address, run};
-use crate::servers::{nameserver, words};
+use crate::servers::{as_strs, nameserver};
 
 /// The time after which a test gives up waiting. It is generous because the machine may be busy.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -46,7 +46,7 @@ impl Cluster {
     pub fn start(tablets: usize) -> Self {
         Self::start_with(tablets, |ip, root| {
             let flags = nameserver(ip, root);
-            Server::start(&[&words(&flags)[..], &["--tablet_heartbeat_timeout=10000"]].concat())
+            Server::start(&[&as_strs(&flags)[..], &["--tablet_heartbeat_timeout=10000"]].concat())
         })
     }
 

@@ -119,7 +119,7 @@ async fn fetch_partition(
         return Ok(());
     }
     let temp_dir = dir.join(format!("{}_{pid}.part", info.tid));
-    stela_terminal::tell(&format!(
+    stela_terminal::eprint_status(&format!(
         "{}: fetching the snapshot of partition {pid}",
         name(&info.table())
     ));
@@ -143,7 +143,7 @@ async fn fetch_partition(
                     if let Ok(fetched) = tokio::time::timeout(PROGRESS_INTERVAL, &mut fetch).await {
                         break fetched;
                     }
-                    stela_terminal::tell(&format!(
+                    stela_terminal::eprint_status(&format!(
                         "{}: waiting for the snapshot of partition {pid}: its leader is loading it, or is still sending",
                         name(&info.table())
                     ));

@@ -80,7 +80,7 @@ pub(super) async fn may_be_truncated(target: &FollowedTable, to: &TableHandle) -
 pub(super) async fn compare_with_source(target: &FollowedTable, to: &TableHandle) -> Result<()> {
     let (name, mut stored) = (target.name(), expected_tally(target).rows);
     let Some(rows) = target.source_rows() else {
-        stela_terminal::tell(&format!(
+        stela_terminal::eprint_status(&format!(
             "{name}: OpenMLDB reports no count of rows, so only its offsets were compared"
         ));
         return Ok(());
@@ -99,7 +99,7 @@ pub(super) async fn compare_with_source(target: &FollowedTable, to: &TableHandle
         rows - stored
     );
     if rows > stored {
-        stela_terminal::tell(&format!(
+        stela_terminal::eprint_status(&format!(
             "{name}: OpenMLDB counts {} rows more, since it counts deleted and expired rows until it collects them",
             rows - stored
         ));

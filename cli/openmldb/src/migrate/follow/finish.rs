@@ -90,7 +90,7 @@ impl FollowSession<'_> {
                 format!("but {refused} changes were left out")
             }
         };
-        stela_terminal::say(&format!(
+        stela_terminal::print_stdout(&format!(
             "{to}: {} rows, {state}: counted and compared\n",
             stored.rows
         ));

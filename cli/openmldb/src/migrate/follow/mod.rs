@@ -52,7 +52,7 @@ use self::target::FollowSink;
 use super::import::{self, RETRY_TIMEOUT};
 use super::marks::CheckpointStore;
 use super::{Source, TableSelection};
-use stela_terminal::of_table::OfCluster;
+use stela_terminal::of_table::ClusterSelector;
 use stela_terminal::signals::Signals;
 
 /// The interval at which the nameserver and the leaders are polled.
@@ -90,7 +90,7 @@ pub struct Args {
     #[command(flatten)]
     wanted: TableSelection,
     #[command(flatten)]
-    at: OfCluster,
+    at: ClusterSelector,
     /// The address at which OpenMLDB's tablets reach this command (default: the address that their nameserver sees, and
     /// a free port)
     #[arg(long, value_name = "HOST:PORT")]
@@ -141,7 +141,7 @@ async fn follow(args: Args) -> Result<ExitCode> {
                 FollowCommand::Compare(rand::random())
             };
             if let Some(answer) = lease::send_command(&marks, other, request).await? {
-                stela_terminal::say(&answer.text);
+                stela_terminal::print_stdout(&answer.text);
                 return Ok(answer.status.into());
             }
         } else if lease::is_alive(&marks, other).await? {
@@ -177,7 +177,7 @@ async fn follow(args: Args) -> Result<ExitCode> {
     let server = tokio::spawn(receiver::serve(listener, store.clone(), async {
         let _ = stopped.await;
     }));
-    stela_terminal::tell(&format!("receives the logs of OpenMLDB at {listen}"));
+    stela_terminal::eprint_status(&format!("receives the logs of OpenMLDB at {listen}"));
     let import = import::Args {
         source: Source { dir: args.dir, wanted: args.wanted },
         at: args.at,
@@ -204,14 +204,14 @@ async fn follow(args: Args) -> Result<ExitCode> {
     let outcome = tokio::select! {
         outcome = Box::pin(follow_loop(&mut follow, &lease, args.finish)) => outcome,
         caught = signals.next() => {
-            stela_terminal::tell(&format!("{}: run the same command to resume", caught.name()));
+            stela_terminal::eprint_status(&format!("{}: run the same command to resume", caught.name()));
             Ok(caught.status())
         }
     };
     let _ = stop.send(());
     let _ = server.await;
     for silent in store.fetch.resume_all().await {
-        stela_terminal::complain(&format!(
+        stela_terminal::eprint_error(&format!(
             "OpenMLDB may make no snapshots of partition {silent}: use recoversnapshot of its ns_client"
         ));
     }

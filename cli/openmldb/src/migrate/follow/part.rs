@@ -265,7 +265,7 @@ impl FollowedPartition {
     ) {
         next.refused += 1;
         let table = to.table.schema().full_name();
-        stela_terminal::tell(&format!(
+        stela_terminal::eprint_status(&format!(
             "{table}: partition {}: entry {entry} is left out: {reason}",
             self.pid
         ));

@@ -100,7 +100,7 @@ pub(super) async fn release(from: &Nameservers, listen: &str, only: Option<u32>)
 }
 
 fn warn_not_released(listen: &str, reason: &str) {
-    stela_terminal::complain(&format!(
+    stela_terminal::eprint_error(&format!(
         "OpenMLDB may keep logs for {listen}: {reason}; later use stela openmldb release --listen {listen}"
     ));
 }

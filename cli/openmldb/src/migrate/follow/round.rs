@@ -174,14 +174,14 @@ impl FollowSession<'_> {
 
     pub(super) fn report_once(&mut self, text: String) {
         if !self.reported.contains(&text) {
-            stela_terminal::tell(&text);
+            stela_terminal::eprint_status(&text);
             self.reported.insert(text);
         }
     }
 
     /// Stops following a table after an error, and lets OpenMLDB discard its logs.
     pub(super) async fn abandon_table(&mut self, tid: u32, name: &str, reason: &str) {
-        stela_terminal::complain(&format!("{name}: {reason}"));
+        stela_terminal::eprint_error(&format!("{name}: {reason}"));
         self.skipped_tables.insert(tid);
         self.status = 1;
         self.store.targets.write().remove(&tid);
@@ -203,7 +203,10 @@ impl FollowSession<'_> {
         let defined = self.table_import(info).define().await?;
         let to = match self.table_import(info).state(&defined).await? {
             Some(MigrationState::Complete) => {
-                stela_terminal::tell(&format!("{}: it was already migrated", defined.full_name()));
+                stela_terminal::eprint_status(&format!(
+                    "{}: it was already migrated",
+                    defined.full_name()
+                ));
                 self.skipped_tables.insert(info.tid);
                 return Ok(());
             }
@@ -373,7 +376,10 @@ impl FollowSession<'_> {
                 part.resume(self.marks, &to, source.table.tid).await?;
             }
             target.handle.set(to).map_err(|_| anyhow!("the table was created twice"))?;
-            stela_terminal::tell(&format!("{}: followed from its first entry on", target.name()));
+            stela_terminal::eprint_status(&format!(
+                "{}: followed from its first entry on",
+                target.name()
+            ));
         }
         Ok(())
     }
@@ -403,7 +409,7 @@ impl FollowSession<'_> {
             };
             let waiting_for =
                 waiting_for.map(|waiting_for| format!(": {waiting_for}")).unwrap_or_default();
-            stela_terminal::tell(&format!(
+            stela_terminal::eprint_status(&format!(
                 "{}: {behind} entries and {seconds} behind{waiting_for}",
                 target.name()
             ));

@@ -60,7 +60,7 @@ impl SenderAllowlist {
         }
         let mut reported = self.reported.lock();
         if !tablets.is_empty() && reported.len() < MAX_REPORTED && reported.insert(from) {
-            stela_terminal::tell(&format!(
+            stela_terminal::eprint_status(&format!(
                 "rejected a connection from {from}, which OpenMLDB's nameserver does not name as a tablet: if it is one behind NAT, give --allow {from}"
             ));
         }

@@ -95,7 +95,7 @@ impl FollowedTable {
                 }
                 dropped => dropped.with_context(|| format!("index {name}"))?,
             }
-            stela_terminal::tell(&format!(
+            stela_terminal::eprint_status(&format!(
                 "{}: index {name} is dropped, as in OpenMLDB",
                 self.name()
             ));
@@ -110,7 +110,7 @@ impl FollowedTable {
             let name = &column.name;
             if to.schema().column(name).is_none() {
                 to.add_column(name, column.kind).await.with_context(|| format!("column {name}"))?;
-                stela_terminal::tell(&format!(
+                stela_terminal::eprint_status(&format!(
                     "{}: column {name} is added, as in OpenMLDB",
                     self.name()
                 ));
@@ -122,7 +122,7 @@ impl FollowedTable {
                 let columns: Vec<&str> = index.columns.iter().map(String::as_str).collect();
                 let added = to.add_index(name, &columns, index.ts.as_deref()).await;
                 added.with_context(|| format!("index {name}"))?;
-                stela_terminal::tell(&format!(
+                stela_terminal::eprint_status(&format!(
                     "{}: index {name} is added, as in OpenMLDB",
                     self.name()
                 ));

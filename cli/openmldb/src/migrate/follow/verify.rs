@@ -24,7 +24,7 @@ impl FollowSession<'_> {
         for (tid, target) in self.store.followed_tables() {
             if !target.is_verified.load(Ordering::Relaxed) && target.parts.iter().all(keeps_up) {
                 match self.verify(tid, &target).await {
-                    Ok(line) => stela_terminal::say(&line),
+                    Ok(line) => stela_terminal::print_stdout(&line),
                     Err(_) if self.skipped_tables.contains(&tid) => {}
                     Err(error) => self.report_once(format!("{}: {error:#}", target.name())),
                 }

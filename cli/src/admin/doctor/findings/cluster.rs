@@ -2,31 +2,31 @@
 
 use stela_proto::nameserver::OpRow;
 
-use super::{DAY, Facts, Findings, Level, duration};
+use super::{Facts, Findings, Level, SECS_PER_DAY, duration};
 
 /// How long a test restore counts as recent.
-const PROVEN: f64 = 30.0 * DAY;
+const MAX_TEST_RESTORE_AGE_SECS: f64 = 30.0 * SECS_PER_DAY;
 
 /// Aggregates a metric over all servers. The nameservers share the same metadata, but one may lag.
-struct Figure<'a>(&'a Facts);
+struct ClusterMetrics<'a>(&'a Facts);
 
-impl Figure<'_> {
+impl ClusterMetrics<'_> {
     fn all(&self, name: &str) -> impl Iterator<Item = f64> {
         let figures = self.0.servers.values().filter_map(|figures| figures.as_ref().ok());
         figures.filter_map(move |figures| figures.get(name))
     }
 
-    fn most(&self, name: &str) -> Option<f64> {
+    fn max_value(&self, name: &str) -> Option<f64> {
         self.all(name).reduce(f64::max)
     }
 
-    fn least(&self, name: &str) -> Option<f64> {
+    fn min_value(&self, name: &str) -> Option<f64> {
         self.all(name).reduce(f64::min)
     }
 }
 
 pub(super) fn cluster(facts: &Facts, found: &mut Findings) {
-    let figure = Figure(facts);
+    let figure = ClusterMetrics(facts);
     if !facts.level_waits.is_empty() {
         found
             .add(
@@ -36,9 +36,9 @@ pub(super) fn cluster(facts: &Facts, found: &mut Findings) {
                 "Newer features wait until every server supports them. Until then there may be no backups, no changes of users, and no undrop: a dropped table is gone.",
                 "check which server blocks it, or whether it is held",
             )
-            .run(facts.command("cluster level"));
+            .suggest(facts.command("cluster level"));
     }
-    if figure.most("stela_auto_failover") == Some(0.0) {
+    if figure.max_value("stela_auto_failover") == Some(0.0) {
         found
             .add(
                 "auto-failover-off",
@@ -47,12 +47,12 @@ pub(super) fn cluster(facts: &Facts, found: &mut Findings) {
                 "If a tablet fails, its partitions stay without a leader until an operator intervenes.",
                 "turn it on when the manual work is done",
             )
-            .run(facts.ns_command("confset auto_failover true"));
+            .suggest(facts.ns_command("confset auto_failover true"));
     }
     backups(facts, &figure, found);
     failures(facts, found);
-    set_aside(facts, found);
-    if figure.most("stela_login_required") == Some(0.0) {
+    check_lost_files(facts, found);
+    if figure.max_value("stela_login_required") == Some(0.0) {
         found.add(
             "no-login",
             Level::Note,
@@ -86,12 +86,12 @@ fn failures(facts: &Facts, found: &mut Findings) {
         "None of them was retried successfully.",
         "retry those that are still needed (showopstatus lists them), then remove them from the list",
     );
-    finding.run(facts.ns_command("showopstatus"));
-    finding.run(facts.ns_command("deleteop failed"));
+    finding.suggest(facts.ns_command("showopstatus"));
+    finding.suggest(facts.ns_command("deleteop failed"));
 }
 
 /// Reports entries that replicas saved to lost+found before truncating them.
-fn set_aside(facts: &Facts, found: &mut Findings) {
+fn check_lost_files(facts: &Facts, found: &mut Findings) {
     let files = facts.servers.iter().filter_map(|(endpoint, figures)| {
         let files = figures.as_ref().ok()?.get("stela_tablet_lost_files").filter(|n| *n > 0.0)?;
         Some(format!("{files} at {endpoint}"))
@@ -115,19 +115,19 @@ fn set_aside(facts: &Facts, found: &mut Findings) {
         .add(
             "lost-found",
             level,
-            format!("files with entries in lost+found: {}", super::named(&files)),
+            format!("files with entries in lost+found: {}", super::list_names(&files)),
             means,
             "inspect them, reinsert the rows you need (stela lost insert), and remove the files (stela lost remove)",
         )
-        .run(facts.command("lost list"));
+        .suggest(facts.command("lost list"));
 }
 
 /// Checks that a recent, tested backup exists on separate storage.
-fn backups(facts: &Facts, figure: &Figure<'_>, found: &mut Findings) {
-    let newest = figure.least("stela_backup_newest_age_seconds");
-    let interval = figure.most("stela_backup_interval_seconds");
+fn backups(facts: &Facts, figure: &ClusterMetrics<'_>, found: &mut Findings) {
+    let newest = figure.min_value("stela_backup_newest_age_seconds");
+    let interval = figure.max_value("stela_backup_interval_seconds");
     let create = || facts.command("backup create --to PLACE");
-    match (interval, figure.least("stela_backup_age_seconds")) {
+    match (interval, figure.min_value("stela_backup_age_seconds")) {
         (Some(every), Some(age)) if every > 0.0 && age > 2.0 * every => {
             found
                 .add(
@@ -137,12 +137,12 @@ fn backups(facts: &Facts, figure: &Figure<'_>, found: &mut Findings) {
                     "The schedule requires more frequent backups.",
                     "check why the last one failed",
                 )
-                .run(facts.command("backup schedule"));
+                .suggest(facts.command("backup schedule"));
             return;
         }
         // Versions before format level 3 do not report which backups exist.
         (Some(_), _)
-            if figure.most("stela_format_level") >= Some(3.0) && !facts.tables.is_empty() =>
+            if figure.max_value("stela_format_level") >= Some(3.0) && !facts.tables.is_empty() =>
         {
             match newest {
                 None => found
@@ -153,8 +153,8 @@ fn backups(facts: &Facts, figure: &Figure<'_>, found: &mut Findings) {
                         "Data cannot be recovered after an accidental delete or the loss of all machines.",
                         "create a backup and schedule regular ones: stela backup schedule --help",
                     )
-                    .run(create()),
-                Some(age) if age > DAY => found
+                    .suggest(create()),
+                Some(age) if age > SECS_PER_DAY => found
                     .add(
                         "no-backup",
                         Level::Warning,
@@ -162,8 +162,8 @@ fn backups(facts: &Facts, figure: &Figure<'_>, found: &mut Findings) {
                         "Later writes are not backed up.",
                         "create a backup and schedule regular ones: stela backup schedule --help",
                     )
-                    .run(create()),
-                Some(_) if figure.most("stela_backup_elsewhere") == Some(0.0) => found
+                    .suggest(create()),
+                Some(_) if figure.max_value("stela_backup_elsewhere") == Some(0.0) => found
                     .add(
                         "backup-here",
                         Level::Warning,
@@ -171,7 +171,7 @@ fn backups(facts: &Facts, figure: &Figure<'_>, found: &mut Findings) {
                         "It would be lost together with them.",
                         "save to a bucket, or to a directory of another machine: docs/backup.md",
                     )
-                    .run(create()),
+                    .suggest(create()),
                 Some(_) => {}
             }
         }
@@ -186,8 +186,8 @@ fn backups(facts: &Facts, figure: &Figure<'_>, found: &mut Findings) {
         }
         _ => {}
     }
-    let proven = figure.least("stela_backup_proven_age_seconds");
-    if newest.is_some() && proven.is_none_or(|age| age > PROVEN) {
+    let proven = figure.min_value("stela_backup_proven_age_seconds");
+    if newest.is_some() && proven.is_none_or(|age| age > MAX_TEST_RESTORE_AGE_SECS) {
         found
             .add(
                 "backup-unproven",
@@ -196,6 +196,6 @@ fn backups(facts: &Facts, figure: &Figure<'_>, found: &mut Findings) {
                 "The backups may be incomplete.",
                 "stela backup verify --restore",
             )
-            .run(facts.command("backup verify --restore --from PLACE"));
+            .suggest(facts.command("backup verify --restore --from PLACE"));
     }
 }

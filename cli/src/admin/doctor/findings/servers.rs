@@ -2,18 +2,20 @@
 
 use std::collections::BTreeMap;
 
-use super::{DAY, Facts, Figures, Findings, Level, duration, named, quoted, slow_syncs};
+use super::{
+    Facts, Findings, Level, SECS_PER_DAY, ServerMetrics, duration, list_names, quoted, slow_syncs,
+};
 
 /// The largest clock offset that is not reported.
-const CLOCKS: f64 = 0.5;
+const MAX_CLOCK_SKEW_SECS: f64 = 0.5;
 /// A disk with a smaller fraction of free space is reported as nearly full.
-const FREE: f64 = 0.15;
+const MIN_FREE_FRACTION: f64 = 0.15;
 /// The limit of open files that a busy server needs.
-const FILES: f64 = 4096.0;
+const MIN_OPEN_FILES: f64 = 4096.0;
 /// An access policy that is older than this is reported as stale.
-const RULES: f64 = 60.0;
+const MAX_POLICY_AGE_SECS: f64 = 60.0;
 /// A certificate that expires within this time is reported.
-const CERTIFICATE: f64 = 30.0 * DAY;
+const CERT_EXPIRY_WARNING_SECS: f64 = 30.0 * SECS_PER_DAY;
 /// The prefix of the metric for how long writes wait for a slow follower. The follower's address comes next.
 const SLOW_FOLLOWER: &str = "stela_tablet_slow_follower_seconds{follower=\"";
 
@@ -23,11 +25,11 @@ pub(super) fn servers(facts: &Facts, found: &mut Findings) {
         match figures {
             Ok(figures) => {
                 let before = found.0.len();
-                space(endpoint, figures, found);
-                limits(endpoint, figures, found);
-                slowness(facts, endpoint, figures, found);
+                check_capacity(endpoint, figures, found);
+                check_environment(endpoint, figures, found);
+                check_disk_latency(facts, endpoint, figures, found);
                 for finding in &mut found.0[before..] {
-                    finding.at(endpoint);
+                    finding.for_server(endpoint);
                 }
             }
             // The version finding already lists this server.
@@ -41,15 +43,15 @@ pub(super) fn servers(facts: &Facts, found: &mut Findings) {
                         "This server cannot be checked any further.",
                         "check its log, and start it if it is not running",
                     )
-                    .at(endpoint);
+                    .for_server(endpoint);
             }
         }
     }
-    differing(&versions, found);
+    check_versions(&versions, found);
 }
 
 /// Checks disk space and memory.
-fn space(endpoint: &str, figures: &Figures, found: &mut Findings) {
+fn check_capacity(endpoint: &str, figures: &ServerMetrics, found: &mut Findings) {
     let get = |name: &str| figures.get(name).unwrap_or(0.0);
     for (role, means, cure) in [
         (
@@ -65,7 +67,7 @@ fn space(endpoint: &str, figures: &Figures, found: &mut Findings) {
     ] {
         let bytes = |what: &str| get(&format!("stela_{role}_disk_{what}"));
         let free = bytes("free_bytes") / bytes("bytes");
-        if free < FREE {
+        if free < MIN_FREE_FRACTION {
             let what =
                 format!("the disk of {endpoint} is nearly full: {:.0} % are free", free * 100.0);
             found.add("disk-nearly-full", Level::Warning, what, means, cure);
@@ -100,23 +102,23 @@ fn space(endpoint: &str, figures: &Figures, found: &mut Findings) {
                 "They are rebuilt from their leaders, if those are on other tablets.",
                 "check the disk if this persists, and restore any table that has no other replica: docs/backup.md",
             )
-            .run(format!("stela client --endpoint={} --cmd=gettablestatus", quoted(endpoint)));
+            .suggest(format!("stela client --endpoint={} --cmd=gettablestatus", quoted(endpoint)));
     }
 }
 
 /// Checks the clock, the open file limit, the age of the access policy, and the certificate.
-fn limits(endpoint: &str, figures: &Figures, found: &mut Findings) {
-    if figures.ahead.abs() > CLOCKS {
+fn check_environment(endpoint: &str, figures: &ServerMetrics, found: &mut Findings) {
+    if figures.clock_offset.abs() > MAX_CLOCK_SKEW_SECS {
         found.add(
             "clock",
             Level::Warning,
-            format!("the clock of {endpoint} is {:+.1} s off", figures.ahead),
+            format!("the clock of {endpoint} is {:+.1} s off", figures.clock_offset),
             "Compared with this machine. Rows may expire at a wrong time, and times in logs do not fit together.",
             "start chrony or systemd-timesyncd there, or here",
         );
     }
-    let files = figures.get("process_max_fds").unwrap_or(FILES);
-    if files < FILES {
+    let files = figures.get("process_max_fds").unwrap_or(MIN_OPEN_FILES);
+    if files < MIN_OPEN_FILES {
         found.add(
             "few-files",
             Level::Warning,
@@ -126,7 +128,7 @@ fn limits(endpoint: &str, figures: &Figures, found: &mut Findings) {
         );
     }
     if let Some(age) = figures.get("stela_rules_age_seconds")
-        && age > RULES
+        && age > MAX_POLICY_AGE_SECS
     {
         found.add(
             "old-rules",
@@ -137,7 +139,7 @@ fn limits(endpoint: &str, figures: &Figures, found: &mut Findings) {
         );
     }
     if let Some(left) = figures.get("stela_certificate_left_seconds")
-        && left < CERTIFICATE
+        && left < CERT_EXPIRY_WARNING_SECS
     {
         let (when, means) = match left > 0.0 {
             true => (format!("expires in {}", duration(left)), "Connections to it will then fail."),
@@ -145,7 +147,7 @@ fn limits(endpoint: &str, figures: &Figures, found: &mut Findings) {
         };
         found.add(
             "certificate",
-            if left <= DAY { Level::Bad } else { Level::Warning },
+            if left <= SECS_PER_DAY { Level::Bad } else { Level::Warning },
             format!("the certificate of {endpoint} {when}"),
             means,
             "replace it with a new one (stela cert server); no restart is needed",
@@ -154,7 +156,12 @@ fn limits(endpoint: &str, figures: &Figures, found: &mut Findings) {
 }
 
 /// Checks whether the server's disk delays writes.
-fn slowness(facts: &Facts, endpoint: &str, figures: &Figures, found: &mut Findings) {
+fn check_disk_latency(
+    facts: &Facts,
+    endpoint: &str,
+    figures: &ServerMetrics,
+    found: &mut Findings,
+) {
     let others = facts.servers.values().filter_map(|figures| figures.as_ref().ok());
     let waits = others.filter_map(|f| f.get(&format!("{SLOW_FOLLOWER}{endpoint}\"}}")));
     let waits = waits.fold(0.0, f64::max);
@@ -186,7 +193,7 @@ fn is_first_release(why: &anyhow::Error) -> bool {
 
 /// Groups the servers by version.
 fn versions(facts: &Facts) -> BTreeMap<String, Vec<String>> {
-    let version = |figures: &anyhow::Result<Figures>| match figures {
+    let version = |figures: &anyhow::Result<ServerMetrics>| match figures {
         Ok(figures) => {
             let version = figures.label("stela_info", "version")?;
             Some(match figures.label("stela_build_info", "commit") {
@@ -206,11 +213,11 @@ fn versions(facts: &Facts) -> BTreeMap<String, Vec<String>> {
     versions
 }
 
-fn differing(versions: &BTreeMap<String, Vec<String>>, found: &mut Findings) {
+fn check_versions(versions: &BTreeMap<String, Vec<String>>, found: &mut Findings) {
     if versions.len() < 2 {
         return;
     }
-    let names = versions.iter().map(|(version, at)| format!("{version} at {}", named(at)));
+    let names = versions.iter().map(|(version, at)| format!("{version} at {}", list_names(at)));
     let names = names.collect::<Vec<_>>().join("; ");
     found.add(
         "versions",

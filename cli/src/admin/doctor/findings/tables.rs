@@ -5,13 +5,13 @@ use std::collections::BTreeSet;
 use stela_meta::RaftConfig;
 use stela_proto::nameserver::{PartitionRow, ReplicaRow};
 
-use super::{Facts, Findings, Level, named, quoted, some, start};
+use super::{Facts, Findings, Level, list_names, quoted, start_command, summarize};
 
 /// A replica that lags by more entries than this is reported.
-const BEHIND: u64 = 10_000;
+const MAX_LAG_ENTRIES: u64 = 10_000;
 
 /// Reports nameservers whose round-trip time is too long for the Raft message deadline. Returns whether there are any.
-pub(super) fn distance(facts: &Facts, found: &mut Findings) -> bool {
+pub(super) fn check_round_trips(facts: &Facts, found: &mut Findings) -> bool {
     let far = facts.servers.iter().filter_map(|(endpoint, figures)| {
         let figures = figures.as_ref().ok()?;
         let ms = |name| figures.get(name).map(|seconds| (seconds * 1000.0).round() as u64);
@@ -24,7 +24,7 @@ pub(super) fn distance(facts: &Facts, found: &mut Findings) -> bool {
     found.add(
         "nameservers-apart",
         Level::Bad,
-        format!("nameservers are {ms} ms away from each other: {}", named(&endpoints)),
+        format!("nameservers are {ms} ms away from each other: {}", list_names(&endpoints)),
         "Messages between them may time out, which prevents the leader from committing changes.",
         format!("check what delays the network, or {}", RaftConfig::round_trip_remedy(ms)),
     );
@@ -43,8 +43,8 @@ pub(super) fn nameservers(facts: &Facts, are_far: bool, found: &mut Findings) {
                     "If a majority of the nameservers is gone, nothing fails over and no table can be changed.",
                     "start it; if its machine is gone: stela cluster replace OLD NEW",
                 )
-                .at(endpoint)
-                .run(start([endpoint.as_str()]));
+                .for_server(endpoint)
+                .suggest(start_command([endpoint.as_str()]));
         } else if !member.voter {
             found
                 .add(
@@ -54,8 +54,8 @@ pub(super) fn nameservers(facts: &Facts, are_far: bool, found: &mut Findings) {
                     "It is a learner and does not count towards the quorum.",
                     "give it a vote",
                 )
-                .at(endpoint)
-                .run(facts.command(&format!("cluster promote {}", quoted(endpoint))));
+                .for_server(endpoint)
+                .suggest(facts.command(&format!("cluster promote {}", quoted(endpoint))));
         }
     }
     let voters = facts.members.iter().filter(|member| member.voter).count();
@@ -68,7 +68,7 @@ pub(super) fn nameservers(facts: &Facts, are_far: bool, found: &mut Findings) {
                 "With fewer than three, the failure of one stops all changes and failovers.",
                 "start another one with an empty directory, and add it",
             )
-            .run(facts.command("cluster add ENDPOINT"));
+            .suggest(facts.command("cluster add ENDPOINT"));
     }
     for what in &facts.missing {
         let means = "The leading nameserver did not answer, or no nameserver leads.";
@@ -81,7 +81,7 @@ pub(super) fn nameservers(facts: &Facts, are_far: bool, found: &mut Findings) {
         let silent = silent.filter(|at| facts.servers.get(*at).is_some_and(Result::is_err));
         let silent: Vec<&str> = silent.collect();
         if !silent.is_empty() && !are_far {
-            finding.run(start(silent));
+            finding.suggest(start_command(silent));
         }
     }
 }
@@ -97,7 +97,7 @@ pub(super) fn tablets(facts: &Facts, found: &mut Findings) {
                 "It sends heartbeats, but neither clients nor other tablets reach it.",
                 "correct its --endpoint or --listen, or the firewall",
             );
-            finding.at(endpoint);
+            finding.for_server(endpoint);
         } else if !tablet.healthy {
             found
                 .add(
@@ -107,29 +107,29 @@ pub(super) fn tablets(facts: &Facts, found: &mut Findings) {
                     "Its partitions are served by others, with one replica less.",
                     "start it; if its machine is gone, its replicas are rebuilt on others after --replace_after",
                 )
-                .at(endpoint)
-                .run(start([endpoint.as_str()]));
+                .for_server(endpoint)
+                .suggest(start_command([endpoint.as_str()]));
         }
     }
 }
 
 /// Partitions, grouped by problem.
 #[derive(Default)]
-struct Troubled {
+struct PartitionProblems {
     leaderless: Vec<String>,
-    short: Vec<String>,
-    behind: Vec<String>,
-    aside: Vec<String>,
+    under_replicated: Vec<String>,
+    lagging: Vec<String>,
+    diverged: Vec<String>,
     /// The offline tablets that host replicas of the leaderless partitions.
-    wanted: BTreeSet<String>,
+    offline_tablets: BTreeSet<String>,
     /// The unreachable tablets that host replicas of the diverged partitions.
-    away: BTreeSet<String>,
+    unreachable_tablets: BTreeSet<String>,
     /// For each diverged partition, the `ops elect` arguments for its best candidate.
     elections: Vec<String>,
 }
 
 pub(super) fn partitions(facts: &Facts, found: &mut Findings) {
-    let mut problems = Troubled::default();
+    let mut problems = PartitionProblems::default();
     for row in &facts.tables {
         let table = row.table.clone().unwrap_or_default();
         let title = if table.db.is_empty() {
@@ -138,15 +138,23 @@ pub(super) fn partitions(facts: &Facts, found: &mut Findings) {
             format!("{}/{}", table.db, table.name)
         };
         for partition in &row.partitions {
-            judge(facts, &title, table.replica_num, partition, &mut problems);
+            classify_partition(facts, &title, table.replica_num, partition, &mut problems);
         }
     }
-    let Troubled { leaderless, short, behind, aside, wanted, away, elections } = problems;
+    let PartitionProblems {
+        leaderless,
+        under_replicated: short,
+        lagging: behind,
+        diverged: aside,
+        offline_tablets: wanted,
+        unreachable_tablets: away,
+        elections,
+    } = problems;
     if !leaderless.is_empty() {
         let finding = found.add(
             "partition-not-served",
             Level::Bad,
-            some(&leaderless, "partition is", "partitions are", "not served"),
+            summarize(&leaderless, "partition is", "partitions are", "not served"),
             "Their rows can be neither read nor written.",
             match wanted.is_empty() {
                 true => "wait some seconds: another replica is elected, or it turns out which tablet is down",
@@ -154,14 +162,14 @@ pub(super) fn partitions(facts: &Facts, found: &mut Findings) {
             },
         );
         if !wanted.is_empty() {
-            finding.run(start(wanted.iter().map(String::as_str)));
+            finding.suggest(start_command(wanted.iter().map(String::as_str)));
         }
     }
     if !aside.is_empty() {
         let finding = found.add(
             "copies-set-aside",
             Level::Bad,
-            some(&aside, "partition has", "partitions have", "diverged replicas"),
+            summarize(&aside, "partition has", "partitions have", "diverged replicas"),
             "Their leader lacks entries that these replicas know to be committed; its disk may be stale. The diverged replicas are intact, but serve no requests and are not rebuilt.",
             match away.is_empty() {
                 true => "let one of them lead: stela ops elect --unclean TABLE PARTITION ENDPOINT",
@@ -169,10 +177,10 @@ pub(super) fn partitions(facts: &Facts, found: &mut Findings) {
             },
         );
         if !away.is_empty() {
-            finding.run(start(away.iter().map(String::as_str)));
+            finding.suggest(start_command(away.iter().map(String::as_str)));
         }
         for election in elections {
-            finding.run(facts.command(&format!("ops elect --unclean {election}")));
+            finding.suggest(facts.command(&format!("ops elect --unclean {election}")));
         }
     }
     if !short.is_empty() {
@@ -186,31 +194,37 @@ pub(super) fn partitions(facts: &Facts, found: &mut Findings) {
         let finding = found.add(
             "replicas-missing",
             Level::Warning,
-            some(&short, "partition has", "partitions have", "too few replicas in sync"),
+            summarize(&short, "partition has", "partitions have", "too few replicas in sync"),
             "They are served. The next failure may stop them.",
             cure,
         );
         if !is_away && !is_slow {
-            finding.run(facts.command("ops recoverdata --wait"));
+            finding.suggest(facts.command("ops recoverdata --wait"));
         }
     }
     if !behind.is_empty() {
         found.add(
             "replica-behind",
             Level::Warning,
-            some(&behind, "partition has", "partitions have", "a replica that lags"),
+            summarize(&behind, "partition has", "partitions have", "a replica that lags"),
             "A replica lacks more than 10,000 entries.",
             "check the other findings for a slow disk or network, and run getfollower",
         );
     }
 }
 
-fn judge(facts: &Facts, title: &str, wanted: u32, p: &PartitionRow, problems: &mut Troubled) {
+fn classify_partition(
+    facts: &Facts,
+    title: &str,
+    wanted: u32,
+    p: &PartitionRow,
+    problems: &mut PartitionProblems,
+) {
     let name = format!("{title} {}", p.pid);
     let newest = p.replicas.iter().map(|r| r.offset).max().unwrap_or(0);
     if p.replicas.iter().any(|r| r.set_aside) {
-        let copies = p.replicas.iter().map(copy).collect::<Vec<_>>().join("; ");
-        problems.aside.push(format!("{name} ({copies})"));
+        let copies = p.replicas.iter().map(describe_replica).collect::<Vec<_>>().join("; ");
+        problems.diverged.push(format!("{name} ({copies})"));
         let able = p.replicas.iter().filter(|r| r.set_aside && r.known);
         let longest = able.max_by_key(|r| (r.last_epoch, r.offset));
         let away = p.replicas.iter().filter(|r| !r.known).map(|r| r.endpoint.clone());
@@ -221,26 +235,26 @@ fn judge(facts: &Facts, title: &str, wanted: u32, p: &PartitionRow, problems: &m
             problems.elections.extend(longest.map(elect));
         }
         // An unreachable replica may have a longer log.
-        problems.away.extend(away);
+        problems.unreachable_tablets.extend(away);
     } else if !p.serving {
         let is_offline = |endpoint: &String| {
             facts.tablets.iter().any(|tablet| tablet.endpoint == *endpoint && !tablet.healthy)
         };
         let replicas = p.replicas.iter().map(|r| r.endpoint.clone());
-        problems.wanted.extend(replicas.filter(is_offline));
+        problems.offline_tablets.extend(replicas.filter(is_offline));
         problems.leaderless.push(match p.waits.as_str() {
             "" => name,
             waits => format!("{name} ({waits})"),
         });
     } else if p.replicas.iter().filter(|r| r.in_sync).count() < wanted as usize {
-        problems.short.push(name);
-    } else if p.replicas.iter().any(|r| r.known && newest - r.offset > BEHIND) {
-        problems.behind.push(name);
+        problems.under_replicated.push(name);
+    } else if p.replicas.iter().any(|r| r.known && newest - r.offset > MAX_LAG_ENTRIES) {
+        problems.lagging.push(name);
     }
 }
 
 /// Describes a replica's role and log position.
-fn copy(replica: &ReplicaRow) -> String {
+fn describe_replica(replica: &ReplicaRow) -> String {
     let ReplicaRow { endpoint, last_epoch, offset, commit, .. } = replica;
     let role = match (replica.set_aside, replica.leader && replica.alive) {
         (true, _) => " diverged",

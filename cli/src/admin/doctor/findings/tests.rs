@@ -29,7 +29,7 @@ fn healthy() -> Facts {
         ..Default::default()
     };
     let table = Table { db: "d".into(), name: "t".into(), replica_num: 2, ..Table::default() };
-    let figures = |text: &str| Ok(Figures::parse(text.to_owned(), 100.0));
+    let figures = |text: &str| Ok(ServerMetrics::parse(text.to_owned(), 100.0));
     Facts {
         members: (1..=3).map(member).collect(),
         tablets: vec![TabletRow { endpoint: "t1:1".into(), healthy: true, ..Default::default() }],
@@ -40,17 +40,17 @@ fn healthy() -> Facts {
 }
 
 fn found(facts: &Facts) -> Vec<String> {
-    findings(facts).into_iter().map(|finding| finding.what).collect()
+    findings(facts).into_iter().map(|finding| finding.title).collect()
 }
 
 #[test]
-fn a_healthy_cluster_has_none_and_each_trouble_is_found() {
+fn reports_each_problem_and_none_when_healthy() {
     assert_eq!(found(&healthy()), [""; 0]);
     let text = |from: &str, to: &str| {
         let text = HEALTHY.replace(from, to);
         assert_ne!(text, HEALTHY, "{from}");
         let mut facts = healthy();
-        facts.servers.insert("t1:1".into(), Ok(Figures::parse(text, 100.0)));
+        facts.servers.insert("t1:1".into(), Ok(ServerMetrics::parse(text, 100.0)));
         found(&facts)
     };
     for (from, to, what) in [
@@ -89,13 +89,13 @@ fn a_healthy_cluster_has_none_and_each_trouble_is_found() {
     assert_eq!(found(&facts).len(), 4, "{:?}", found(&facts));
     let mut facts = healthy();
     let build = |commit| format!("{HEALTHY}stela_build_info{{commit=\"{commit}\"}} 1\n");
-    let figures = |text| Ok(Figures::parse(text, 100.0));
+    let figures = |text| Ok(ServerMetrics::parse(text, 100.0));
     facts.servers.insert("t2:1".into(), figures(build("a")));
     facts.servers.insert("t3:1".into(), figures(build("a")));
     facts.servers.insert("t4:1".into(), Err(anyhow::anyhow!("404 Not Found: ")));
     let [differ] = &findings(&facts)[..] else { panic!("{:?}", found(&facts)) };
     let versions = "1 (an earlier one) at t1:1; 1+a at t2:1, t3:1; the first release at t4:1";
-    assert_eq!(differ.what, format!("the servers run different versions: {versions}"));
+    assert_eq!(differ.title, format!("the servers run different versions: {versions}"));
     assert_eq!(differ.level, Level::Note);
     let mut facts = healthy();
     facts.tables[0].partitions[0].serving = false;
@@ -126,7 +126,7 @@ fn every_finding_has_its_row_in_the_manual() {
 }
 
 #[test]
-fn an_operation_that_was_repeated_with_success_is_no_finding() {
+fn successfully_retried_operation_is_not_reported() {
     let op = |id, status: &str, pid| OpRow {
         id,
         r#type: "kMigrateOP".into(),
@@ -159,12 +159,12 @@ fn commands_name_the_servers_and_the_cluster() {
 }
 
 #[test]
-fn a_disk_is_slow_as_long_as_it_is() {
+fn slow_syncs_are_counted_since_previous_sample() {
     let figures = |all: u32, fast: u32| {
         let text = format!(
             "stela_tablet_sync_seconds_count {all}\nstela_tablet_sync_seconds_bucket{{le=\"0.1\"}} {fast}\n"
         );
-        Figures::parse(text, 0.0)
+        ServerMetrics::parse(text, 0.0)
     };
     assert_eq!(slow_syncs(&figures(1000, 500), None), 0.5);
     assert_eq!(slow_syncs(&figures(1010, 910), Some(&figures(1000, 900))), 0.0);
@@ -174,7 +174,7 @@ fn a_disk_is_slow_as_long_as_it_is() {
 
 /// Table names are chosen by users, and operators paste the suggested commands into a shell.
 #[test]
-fn a_name_is_one_word_for_a_shell() {
+fn names_are_shell_quoted() {
     assert_eq!(quoted("db1/t.1"), "db1/t.1");
     assert_eq!(quoted("a;b$(c)'d"), "'a;b$(c)'\\''d'");
     let mut facts = healthy();

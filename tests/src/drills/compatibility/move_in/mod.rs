@@ -238,7 +238,7 @@ async fn troubles(cluster: &Cluster, seed: u64) -> Result<()> {
 async fn ended(follow: &mut Process, status: i32, message: &str) -> Result<()> {
     let started = Instant::now();
     let ended = loop {
-        match follow.ended() {
+        match follow.exit_status() {
             Some(ended) => break ended,
             None => ensure!(started.elapsed() < NOTICED, "follow did not exit:\n{}", follow.tail()),
         }

@@ -127,8 +127,8 @@ async fn migrate(cluster: &Cluster, seed: u64) -> Result<bool> {
         let interruption = random
             .random_ratio(1, 10)
             .then(|| if random.random_ratio(1, 3) { Signal::KILL } else { Signal::INT });
-        let interruption =
-            interruption.filter(|_| follow.ended().is_none() && is_receiving(&follow, launches));
+        let interruption = interruption
+            .filter(|_| follow.exit_status().is_none() && is_receiving(&follow, launches));
         if let Some(signal) = interruption {
             follow.signal(signal)?;
             let status = exit(&mut follow).await?;
@@ -148,7 +148,7 @@ async fn migrate(cluster: &Cluster, seed: u64) -> Result<bool> {
 
     // Two commands that start together would compete for the lease.
     let _ = timeout(EXIT_TIMEOUT, async {
-        while follow.ended().is_none() && !is_receiving(&follow, launches) {
+        while follow.exit_status().is_none() && !is_receiving(&follow, launches) {
             sleep(POLL_INTERVAL).await;
         }
     })
@@ -156,7 +156,7 @@ async fn migrate(cluster: &Cluster, seed: u64) -> Result<bool> {
     // Until the source has garbage-collected its deleted rows, they can hide truncated rows from the count.
     source.collect_garbage();
     let mut finish = Process::new(home.path().join("finish.log"));
-    let has_exited = follow.ended().is_some();
+    let has_exited = follow.exit_status().is_some();
     if !has_exited {
         finish.launch(command(&["--finish"])?)?;
     }
@@ -179,7 +179,7 @@ fn is_receiving(follow: &Process, launches: usize) -> bool {
 async fn exit(process: &mut Process) -> Result<ExitStatus> {
     let started = Instant::now();
     loop {
-        if let Some(status) = process.ended() {
+        if let Some(status) = process.exit_status() {
             process.release();
             return Ok(status);
         }
