@@ -48,7 +48,7 @@ create_exception!(
 
 /// Creates an exception of type `E` with a `code` attribute. Any thread can call this, because the Python object is
 /// created only when it is raised.
-fn numbered<E: PyTypeInfo + 'static>(text: String, code: Code) -> PyErr {
+fn exception_with_code<E: PyTypeInfo + 'static>(text: String, code: Code) -> PyErr {
     struct Arguments(fn(String) -> PyErr, String, Code);
     impl PyErrArguments for Arguments {
         fn arguments(self, py: Python<'_>) -> Py<PyAny> {
@@ -61,35 +61,35 @@ fn numbered<E: PyTypeInfo + 'static>(text: String, code: Code) -> PyErr {
     PyErr::new::<E, _>(Arguments(PyErr::new::<E, String>, text, code))
 }
 
-fn refused(refusal: Refusal) -> PyErr {
-    numbered::<Error>(refusal.text, refusal.code)
+fn request_error(refusal: Refusal) -> PyErr {
+    exception_with_code::<Error>(refusal.text, refusal.code)
 }
 
-fn not_written(error: WriteError) -> PyErr {
+fn write_error(error: WriteError) -> PyErr {
     let unknown = matches!(error, WriteError::Unknown(_));
     let Refusal { code, text } = error.refusal();
     if unknown {
-        numbered::<UnknownOutcomeError>(text, code)
+        exception_with_code::<UnknownOutcomeError>(text, code)
     } else {
-        numbered::<NotStoredError>(text, code)
+        exception_with_code::<NotStoredError>(text, code)
     }
 }
 
 /// Converts a write error, raising `RowError` if a row is invalid. `row` returns a row by its 0-based index.
-fn not_fitting<'py>(
+fn row_or_write_error<'py>(
     py: Python<'py>,
     error: WriteError,
     row: impl FnOnce(usize) -> Option<Bound<'py, PyAny>>,
 ) -> PyErr {
     let codes = [Code::InvalidParameter, Code::PutFailed, Code::InvalidDimension, Code::TooLarge];
-    let WriteError::Refused(Refusal { code, text }) = &error else { return not_written(error) };
+    let WriteError::Refused(Refusal { code, text }) = &error else { return write_error(error) };
     if !codes.contains(code) {
-        return not_written(error);
+        return write_error(error);
     }
     // If there are several rows, the message starts with the row number.
     let number = text.strip_prefix("row ").and_then(|rest| rest.split_once(':')?.0.parse().ok());
     let number: usize = number.unwrap_or(1);
-    let exception = numbered::<RowError>(text.clone(), *code);
+    let exception = exception_with_code::<RowError>(text.clone(), *code);
     let object = exception.value(py);
     // Setting an attribute on an exception cannot fail.
     let _ = object.setattr("number", number);
@@ -110,28 +110,28 @@ fn column_type(name: &str, kind: &str) -> PyResult<ColumnType> {
 #[pyclass(frozen)]
 struct Connection {
     client: Client,
-    life: Arc<Life>,
+    life: Arc<ConnectionState>,
 }
 
 impl Connection {
     fn client(&self) -> PyResult<Client> {
-        self.life.check()?;
+        self.life.check_usable()?;
         Ok(self.client.clone())
     }
 }
 
 /// The process that created a client, and whether the client has been closed. The client's tables share this state.
-struct Life {
-    process: u32,
+struct ConnectionState {
+    owner_pid: u32,
     is_closed: AtomicBool,
 }
 
-impl Life {
+impl ConnectionState {
     /// Fails if the client is closed or is used after a fork, which its threads do not survive.
-    fn check(&self) -> PyResult<()> {
+    fn check_usable(&self) -> PyResult<()> {
         let text = if self.is_closed.load(Ordering::Relaxed) {
             "this connection is closed: connect again"
-        } else if std::process::id() != self.process {
+        } else if std::process::id() != self.owner_pid {
             "this connection belongs to another process: connect after the fork"
         } else {
             return Ok(());
@@ -173,10 +173,11 @@ fn connect(
     let connect = async move {
         Client::connect_with(options, security)
             .await
-            .map_err(|e: ConnectError| numbered::<Error>(e.to_string(), Code::RpcFailed))
+            .map_err(|e: ConnectError| exception_with_code::<Error>(e.to_string(), Code::RpcFailed))
     };
     run(py, blocking, connect, |py, client| {
-        let state = Life { process: std::process::id(), is_closed: AtomicBool::new(false) };
+        let state =
+            ConnectionState { owner_pid: std::process::id(), is_closed: AtomicBool::new(false) };
         Ok(Py::new(py, Connection { client, life: Arc::new(state) })?.into_any())
     })
 }
@@ -247,7 +248,12 @@ impl Connection {
             table = table.replicas(replicas);
         }
         let client = self.client()?;
-        run(py, blocking, async move { client.create_table(table).await.map_err(refused) }, none)
+        run(
+            py,
+            blocking,
+            async move { client.create_table(table).await.map_err(request_error) },
+            none,
+        )
     }
 
     fn drop_table<'py>(
@@ -258,7 +264,12 @@ impl Connection {
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
         let client = self.client()?;
-        run(py, blocking, async move { client.drop_table(&db, &name).await.map_err(refused) }, none)
+        run(
+            py,
+            blocking,
+            async move { client.drop_table(&db, &name).await.map_err(request_error) },
+            none,
+        )
     }
 
     fn create_db<'py>(
@@ -268,7 +279,7 @@ impl Connection {
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
         let client = self.client()?;
-        run(py, blocking, async move { client.create_db(&name).await.map_err(refused) }, none)
+        run(py, blocking, async move { client.create_db(&name).await.map_err(request_error) }, none)
     }
 
     fn drop_db<'py>(
@@ -278,12 +289,12 @@ impl Connection {
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
         let client = self.client()?;
-        run(py, blocking, async move { client.drop_db(&name).await.map_err(refused) }, none)
+        run(py, blocking, async move { client.drop_db(&name).await.map_err(request_error) }, none)
     }
 
     fn databases<'py>(&self, py: Python<'py>, blocking: bool) -> PyResult<Bound<'py, PyAny>> {
         let client = self.client()?;
-        run(py, blocking, async move { client.databases().await.map_err(refused) }, object)
+        run(py, blocking, async move { client.databases().await.map_err(request_error) }, object)
     }
 
     /// Returns the names of the tables in a database.
@@ -295,7 +306,7 @@ impl Connection {
     ) -> PyResult<Bound<'py, PyAny>> {
         let client = self.client()?;
         let names = async move {
-            let tables = client.tables(&db).await.map_err(refused)?;
+            let tables = client.tables(&db).await.map_err(request_error)?;
             Ok(tables.into_iter().map(|table| table.definition.name).collect::<Vec<_>>())
         };
         run(py, blocking, names, object)
@@ -309,7 +320,7 @@ impl Connection {
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
         let (client, state) = (self.client()?, self.life.clone());
-        let open = async move { client.table(&db, &name).await.map_err(refused) };
+        let open = async move { client.table(&db, &name).await.map_err(request_error) };
         run(py, blocking, open, move |py, table| {
             Ok(Py::new(py, Table::new(py, Arc::clone(&table), state))?.into_any())
         })

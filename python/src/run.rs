@@ -18,10 +18,10 @@ use pyo3::prelude::*;
 use pyo3::sync::PyOnceLock;
 use tokio::task::AbortHandle;
 
-use crate::threads::threads;
+use crate::threads::process_runtime;
 
 /// How often a blocked caller checks for signals such as Ctrl-C.
-const SIGNALS: Duration = Duration::from_millis(100);
+const SIGNAL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Returns the result of `work` if `blocking` is set, and otherwise an awaitable. `convert` turns the result into a
 /// Python object.
@@ -42,13 +42,13 @@ pub(crate) fn run<'py, T: Send + 'static>(
         return WAIT.import(py, "stela._event_loop", "wait")?.call1((request,));
     }
     let (sender, mut receiver) = sync_channel(1);
-    let task = threads(py)?.spawn(async move {
+    let task = process_runtime(py)?.spawn(async move {
         // The receiver is gone if the caller was interrupted.
         let _ = sender.send(work.await);
     });
     loop {
         let waiting = &mut receiver;
-        match py.detach(move || waiting.recv_timeout(SIGNALS)) {
+        match py.detach(move || waiting.recv_timeout(SIGNAL_POLL_INTERVAL)) {
             Ok(result) => return Ok(convert(py, result?)?.into_bound(py)),
             Err(RecvTimeoutError::Timeout) => py.check_signals().inspect_err(|_| task.abort())?,
             Err(RecvTimeoutError::Disconnected) => return Err(no_result()),
@@ -77,8 +77,9 @@ impl Request {
     /// Starts the request. When it finishes, `id` is added to `completions`.
     fn start(&self, py: Python<'_>, completions: &Completions, id: u64) -> PyResult<()> {
         let work = self.work.lock().take().ok_or_else(no_result)?;
-        let (result, notice) = (self.result.clone(), Notice { queue: completions.0.clone(), id });
-        let task = threads(py)?.spawn(async move {
+        let (result, notice) =
+            (self.result.clone(), CompletionGuard { queue: completions.0.clone(), id });
+        let task = process_runtime(py)?.spawn(async move {
             let conversion = work.await;
             *result.lock() = Some(conversion);
             drop(notice);
@@ -131,12 +132,12 @@ impl Completions {
 }
 
 /// Reports a request as finished when it is dropped, so that a panic also wakes the caller.
-struct Notice {
+struct CompletionGuard {
     queue: Arc<Queue>,
     id: u64,
 }
 
-impl Drop for Notice {
+impl Drop for CompletionGuard {
     fn drop(&mut self) {
         let mut ids = self.queue.ids.lock();
         if ids.is_empty() {

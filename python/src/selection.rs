@@ -10,7 +10,7 @@ use super::value::{ReadRow, Value, key};
 /// A selection as Python passes it.
 #[derive(FromPyObject)]
 #[pyo3(from_item_all)]
-pub(crate) struct Which<'py> {
+pub(crate) struct SelectionArgs<'py> {
     key: Bound<'py, PyAny>,
     index: Option<String>,
     /// The inclusive lower bound.
@@ -48,8 +48,8 @@ pub(crate) enum Time {
 }
 
 impl Time {
-    pub(crate) fn of(time: Option<Bound<'_, PyAny>>) -> PyResult<Option<Self>> {
-        match time.map(|time| Value::of(&time)).transpose()? {
+    pub(crate) fn from_python(time: Option<Bound<'_, PyAny>>) -> PyResult<Option<Self>> {
+        match time.map(|time| Value::from_python(&time)).transpose()? {
             None | Some(Value::Null) => Ok(None),
             Some(Value::Int(time @ 0..)) => Ok(Some(Self::Stored(time.cast_unsigned()))),
             Some(Value::Instant(time)) if time.millis >= 0 => Ok(Some(Self::Instant(time))),
@@ -63,10 +63,10 @@ impl Time {
     }
 }
 
-impl Which<'_> {
+impl SelectionArgs<'_> {
     pub(crate) fn selection(self) -> PyResult<Selection<Time>> {
-        let (start, after) = (Time::of(self.start)?, Time::of(self.after)?);
-        let (end, until) = (Time::of(self.end)?, Time::of(self.until)?);
+        let (start, after) = (Time::from_python(self.start)?, Time::from_python(self.after)?);
+        let (end, until) = (Time::from_python(self.end)?, Time::from_python(self.until)?);
         if start.is_some() && after.is_some() || end.is_some() && until.is_some() {
             return Err(PyValueError::new_err("give start and end, or after and until"));
         }

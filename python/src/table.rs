@@ -16,60 +16,62 @@ use tokio::sync::{Mutex, mpsc};
 use tokio::time::timeout;
 
 use super::run::run;
-use super::selection::{Selection, Time, Which, restrict};
-use super::threads::threads;
+use super::selection::{Selection, SelectionArgs, Time, restrict};
+use super::threads::process_runtime;
 use super::time::{Instant, Rounding, parse_unit};
-use super::value::{Given, Kind, ReadRow, Value, key, within};
-use super::{Life, column_type, none, not_fitting, not_written, object, refused};
+use super::value::{FieldKind, InputRow, ReadRow, Value, key, with_context};
+use super::{
+    ConnectionState, column_type, none, object, request_error, row_or_write_error, write_error,
+};
 
 /// The maximum number of rows that an iterator receives at a time.
-const BATCH: usize = 1000;
-const AT_ONCE: usize = 16;
-const WAITING: usize = 2;
+const BATCH_ROWS: usize = 1000;
+const MAX_CONCURRENT_SCANS: usize = 16;
+const MAX_BUFFERED_BATCHES: usize = 2;
 /// After this time without a row, a watch reports that its token has moved past rows that its filter skipped.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The names and the kinds of the fields of a row.
-pub(crate) type Fields = Arc<Vec<(Py<PyString>, Kind)>>;
+pub(crate) type Fields = Arc<Vec<(Py<PyString>, FieldKind)>>;
 
 /// Returns the values of a row in field order. Columns added after the row was read are `None`. The last field may be
 /// the row's time, which is not a column.
 fn values<'a>(fields: &Fields, row: &'a ReadRow) -> impl Iterator<Item = Option<&'a Value>> {
     let added = fields.len().saturating_sub(row.0.len());
-    let timed = fields.last().is_some_and(|(_, kind)| *kind == Kind::RowTime);
+    let timed = fields.last().is_some_and(|(_, kind)| *kind == FieldKind::RowTime);
     let (columns, time) = row.0.split_at(row.0.len() - usize::from(timed && !row.0.is_empty()));
     let missing = std::iter::repeat_n(None, added);
     columns.iter().map(Some).chain(missing).chain(time.iter().map(Some))
 }
 
 /// A cache of a table's fields, which is rebuilt when a column is added.
-struct Names {
+struct FieldCache {
     table: Arc<TableHandle>,
-    known: StdMutex<Fields>,
+    cached: StdMutex<Fields>,
 }
 
-impl Names {
+impl FieldCache {
     fn new(py: Python<'_>, table: Arc<TableHandle>) -> Arc<Self> {
         let known = StdMutex::new(Self::read(py, &table));
-        Arc::new(Self { table, known })
+        Arc::new(Self { table, cached: known })
     }
 
     fn read(py: Python<'_>, table: &TableHandle) -> Fields {
         let schema = table.schema();
         let kind = |name: &str| match schema.column(name).map(|at| schema.columns[at].kind) {
-            Some(ColumnType::Timestamp) => Kind::Time,
-            Some(ColumnType::Date) => Kind::Day,
-            Some(_) => Kind::Plain,
-            None if name == "time" => Kind::RowTime,
-            None => Kind::Bytes,
+            Some(ColumnType::Timestamp) => FieldKind::Time,
+            Some(ColumnType::Date) => FieldKind::Day,
+            Some(_) => FieldKind::Plain,
+            None if name == "time" => FieldKind::RowTime,
+            None => FieldKind::Bytes,
         };
         let field = |name: &str| (PyString::new(py, name).unbind(), kind(name));
         Arc::new(table.fields().into_iter().map(field).collect())
     }
 
     /// Returns the current fields.
-    fn now(&self, py: Python<'_>) -> Fields {
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+    fn current(&self, py: Python<'_>) -> Fields {
+        let mut known = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
         if known.len() != self.table.fields().len() {
             *known = Self::read(py, &self.table);
         }
@@ -78,13 +80,16 @@ impl Names {
 }
 
 /// Returns the fields of an aggregate result with these columns.
-fn of_answer<'a>(py: Python<'_>, columns: impl Iterator<Item = (&'a str, ColumnType)>) -> Fields {
+fn result_fields<'a>(
+    py: Python<'_>,
+    columns: impl Iterator<Item = (&'a str, ColumnType)>,
+) -> Fields {
     let kind = |kind| match kind {
-        ColumnType::Timestamp => Kind::Time,
-        ColumnType::Date => Kind::Day,
-        _ => Kind::Plain,
+        ColumnType::Timestamp => FieldKind::Time,
+        ColumnType::Date => FieldKind::Day,
+        _ => FieldKind::Plain,
     };
-    let fields = columns.map(|(name, of)| (name, kind(of))).chain([("time", Kind::RowTime)]);
+    let fields = columns.map(|(name, of)| (name, kind(of))).chain([("time", FieldKind::RowTime)]);
     Arc::new(fields.map(|(name, kind)| (PyString::new(py, name).unbind(), kind)).collect())
 }
 
@@ -96,20 +101,24 @@ fn type_name(kind: ColumnType) -> String {
 #[pyclass(frozen)]
 pub(crate) struct Table {
     table: Arc<TableHandle>,
-    names: Arc<Names>,
-    life: Arc<Life>,
+    names: Arc<FieldCache>,
+    life: Arc<ConnectionState>,
     /// Whether the stored times were checked before an instant was written to a column without a declared unit.
     is_unit_checked: Arc<AtomicBool>,
 }
 
 impl Table {
-    pub(crate) fn new(py: Python<'_>, table: Arc<TableHandle>, state: Arc<Life>) -> Self {
-        let names = Names::new(py, Arc::clone(&table));
+    pub(crate) fn new(
+        py: Python<'_>,
+        table: Arc<TableHandle>,
+        state: Arc<ConnectionState>,
+    ) -> Self {
+        let names = FieldCache::new(py, Arc::clone(&table));
         Self { table, names, life: state, is_unit_checked: Arc::default() }
     }
 
-    fn open(&self) -> PyResult<Arc<TableHandle>> {
-        self.life.check()?;
+    fn checked_handle(&self) -> PyResult<Arc<TableHandle>> {
+        self.life.check_usable()?;
         Ok(self.table.clone())
     }
 }
@@ -117,7 +126,7 @@ impl Table {
 fn dict<'py>(py: Python<'py>, fields: &Fields, row: &ReadRow) -> PyResult<Bound<'py, PyDict>> {
     let dict = PyDict::new(py);
     for ((name, kind), value) in fields.iter().zip(values(fields, row)) {
-        dict.set_item(name, value.map(|value| value.object(py, *kind)).transpose()?)?;
+        dict.set_item(name, value.map(|value| value.to_python(py, *kind)).transpose()?)?;
     }
     Ok(dict)
 }
@@ -134,8 +143,8 @@ fn columns(py: Python<'_>, fields: &Fields, rows: &[ReadRow]) -> PyResult<Py<PyA
     for row in rows {
         for ((list, (_, kind)), value) in columns.iter().zip(fields.iter()).zip(values(fields, row))
         {
-            let kind = if *kind == Kind::Bytes { Kind::Bytes } else { Kind::Plain };
-            list.append(value.map(|value| value.object(py, kind)).transpose()?)?;
+            let kind = if *kind == FieldKind::Bytes { FieldKind::Bytes } else { FieldKind::Plain };
+            list.append(value.map(|value| value.to_python(py, kind)).transpose()?)?;
         }
     }
     let lists = PyDict::new(py);
@@ -166,7 +175,7 @@ impl Table {
             None if name == "time" => "timestamp".to_owned(),
             None => "bytes".to_owned(),
         };
-        let (fields, names) = (self.names.now(py), self.table.fields());
+        let (fields, names) = (self.names.current(py), self.table.fields());
         fields.iter().zip(names).map(|((name, _), text)| (name.clone_ref(py), kind(text))).collect()
     }
 
@@ -179,8 +188,8 @@ impl Table {
         once: Option<String>,
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let given = Given::all(rows)?;
-        self.send(py, given, if_absent, once, blocking)
+        let given = InputRow::all_from_python(rows)?;
+        self.put_rows(py, given, if_absent, once, blocking)
     }
 
     /// Stores rows that are given as columns. A column with a unit holds points in time.
@@ -200,17 +209,25 @@ impl Table {
             let unit = parse_unit(unit.as_deref())?;
             for (at, (row, value)) in given.iter_mut().zip(column.iter()).enumerate() {
                 let context = || format!("row {}: column {name}", at + 1);
-                let value = match (Value::of(&value).map_err(|e| within(py, &context(), &e))?, unit)
-                {
+                let value = match (
+                    Value::from_python(&value).map_err(|e| with_context(py, &context(), &e))?,
+                    unit,
+                ) {
                     (Value::Int(count), Some(unit)) => {
-                        Value::Instant(Instant::of_count(count, unit))
+                        Value::Instant(Instant::from_count(count, unit))
                     }
                     (value, _) => value,
                 };
                 row.push((name.clone(), value));
             }
         }
-        self.send(py, given.into_iter().map(Given::Named).collect(), if_absent, once, blocking)
+        self.put_rows(
+            py,
+            given.into_iter().map(InputRow::Named).collect(),
+            if_absent,
+            once,
+            blocking,
+        )
     }
 
     fn put_if_newest<'py>(
@@ -220,13 +237,13 @@ impl Table {
         row: &Bound<'py, PyAny>,
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let mut expected = expected.map(|row| Given::of(&row)).transpose()?;
+        let mut expected = expected.map(|row| InputRow::from_python(&row)).transpose()?;
         let (mut row, table, is_checked) =
-            (Given::of(row)?, self.open()?, self.is_unit_checked.clone());
+            (InputRow::from_python(row)?, self.checked_handle()?, self.is_unit_checked.clone());
         let put = async move {
             convert_instants(&table, expected.as_mut_slice(), &is_checked).await?;
             convert_instants(&table, std::slice::from_mut(&mut row), &is_checked).await?;
-            table.put_if_newest(expected.as_ref(), &row).await.map_err(not_written)
+            table.put_if_newest(expected.as_ref(), &row).await.map_err(write_error)
         };
         run(py, blocking, put, object)
     }
@@ -235,14 +252,15 @@ impl Table {
     fn get<'py>(
         &self,
         py: Python<'py>,
-        which: Which<'py>,
+        which: SelectionArgs<'py>,
         at: Option<Bound<'py, PyAny>>,
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let (selection, table, names) = (which.selection()?, self.open()?, self.names.clone());
-        let selection = Selection { at: Time::of(at)?, ..selection };
+        let (selection, table, names) =
+            (which.selection()?, self.checked_handle()?, self.names.clone());
+        let selection = Selection { at: Time::from_python(at)?, ..selection };
         let get = async move {
-            let selection = selection.resolve(&table).await.map_err(refused)?;
+            let selection = selection.resolve(&table).await.map_err(request_error)?;
             let mut get = table.get::<ReadRow>(selection.key);
             if let Some(index) = &selection.index {
                 get = get.index(index);
@@ -256,10 +274,10 @@ impl Table {
             if let Some(at) = selection.at {
                 get = get.at(at);
             }
-            get.await.map_err(refused)
+            get.await.map_err(request_error)
         };
         run(py, blocking, get, move |py, row| match row {
-            Some(row) => Ok(dict(py, &names.now(py), &row)?.into_any().unbind()),
+            Some(row) => Ok(dict(py, &names.current(py), &row)?.into_any().unbind()),
             None => Ok(py.None()),
         })
     }
@@ -271,10 +289,10 @@ impl Table {
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
         let keys = keys.try_iter()?.map(|one| key(&one?)).collect::<PyResult<Vec<_>>>()?;
-        let (table, names) = (self.open()?, self.names.clone());
-        let get = async move { table.get_all::<ReadRow>(keys).await.map_err(refused) };
+        let (table, names) = (self.checked_handle()?, self.names.clone());
+        let get = async move { table.get_all::<ReadRow>(keys).await.map_err(request_error) };
         run(py, blocking, get, move |py, rows| {
-            let (list, fields) = (PyList::empty(py), names.now(py));
+            let (list, fields) = (PyList::empty(py), names.current(py));
             for row in rows {
                 match row {
                     Some(row) => list.append(dict(py, &fields, &row)?)?,
@@ -289,19 +307,20 @@ impl Table {
     fn scan<'py>(
         &self,
         py: Python<'py>,
-        which: Which<'py>,
+        which: SelectionArgs<'py>,
         limit: Option<usize>,
         oldest_first: bool,
         as_columns: bool,
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let (selection, table, names) = (which.selection()?, self.open()?, self.names.clone());
+        let (selection, table, names) =
+            (which.selection()?, self.checked_handle()?, self.names.clone());
         let scan = async move {
-            let selection = selection.resolve(&table).await.map_err(refused)?;
-            selection.scan(&table, limit, oldest_first).await.map_err(refused)
+            let selection = selection.resolve(&table).await.map_err(request_error)?;
+            selection.scan(&table, limit, oldest_first).await.map_err(request_error)
         };
         run(py, blocking, scan, move |py, rows| {
-            let fields = names.now(py);
+            let fields = names.current(py);
             if as_columns { columns(py, &fields, &rows) } else { dicts(py, &fields, &rows) }
         })
     }
@@ -311,33 +330,33 @@ impl Table {
     fn aggregate<'py>(
         &self,
         py: Python<'py>,
-        which: Which<'py>,
+        which: SelectionArgs<'py>,
         keys: Option<Vec<Bound<'py, PyAny>>>,
         words: Vec<(String, String)>,
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let (selection, table) = (which.selection()?, self.open()?);
+        let (selection, table) = (which.selection()?, self.checked_handle()?);
         let keys =
             keys.map(|keys| keys.iter().map(key).collect::<PyResult<Vec<_>>>()).transpose()?;
         let mut text = QueryText::default();
-        words.iter().try_for_each(|(word, value)| text.set(word, value)).map_err(refused)?;
+        words.iter().try_for_each(|(word, value)| text.set(word, value)).map_err(request_error)?;
         let execute = async move {
             let unit = selection
                 .unit(&table, keys.as_deref().unwrap_or_default())
                 .await
-                .map_err(refused)?;
+                .map_err(request_error)?;
             let selection = selection.in_unit(unit);
             let query = match keys {
                 Some(keys) => table.aggregate_keys::<ReadRow>(keys),
                 None => table.aggregate_all(),
             };
-            restrict!(query, selection).with_query(text).with_columns().await.map_err(refused)
+            restrict!(query, selection).with_query(text).with_columns().await.map_err(request_error)
         };
         run(py, blocking, execute, |py, (table, rows)| {
             let columns = table.columns.iter().map(|column| (&*column.name, column.kind));
             let fields = columns.clone().chain([("time", ColumnType::Timestamp)]);
             let types: Vec<_> = fields.map(|(name, kind)| (name, type_name(kind))).collect();
-            let rows = dicts(py, &of_answer(py, columns), &rows)?;
+            let rows = dicts(py, &result_fields(py, columns), &rows)?;
             Ok((rows, types).into_pyobject(py)?.into_any().unbind())
         })
     }
@@ -345,14 +364,19 @@ impl Table {
     fn count<'py>(
         &self,
         py: Python<'py>,
-        which: Which<'py>,
+        which: SelectionArgs<'py>,
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let (selection, table) = (which.selection()?, self.open()?);
+        let (selection, table) = (which.selection()?, self.checked_handle()?);
         let count = async move {
-            let selection = selection.resolve(&table).await.map_err(refused)?;
+            let selection = selection.resolve(&table).await.map_err(request_error)?;
             let count = restrict!(table.count(selection.key), selection);
-            selection.condition.into_iter().fold(count, CountRows::filter).await.map_err(refused)
+            selection
+                .condition
+                .into_iter()
+                .fold(count, CountRows::filter)
+                .await
+                .map_err(request_error)
         };
         run(py, blocking, count, object)
     }
@@ -360,13 +384,13 @@ impl Table {
     fn delete<'py>(
         &self,
         py: Python<'py>,
-        which: Which<'py>,
+        which: SelectionArgs<'py>,
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let (selection, table) = (which.selection()?, self.open()?);
+        let (selection, table) = (which.selection()?, self.checked_handle()?);
         let delete = async move {
             let selection = selection.resolve(&table).await.map_err(not_sent)?;
-            restrict!(table.delete(selection.key), selection).await.map(drop).map_err(not_written)
+            restrict!(table.delete(selection.key), selection).await.map(drop).map_err(write_error)
         };
         run(py, blocking, delete, none)
     }
@@ -375,13 +399,14 @@ impl Table {
     fn scan_all<'py>(
         &self,
         py: Python<'py>,
-        whiches: Vec<Which<'py>>,
+        whiches: Vec<SelectionArgs<'py>>,
         limit: Option<usize>,
         oldest_first: bool,
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let selections = whiches.into_iter().map(Which::selection).collect::<PyResult<Vec<_>>>()?;
-        let (table, names) = (self.open()?, self.names.clone());
+        let selections =
+            whiches.into_iter().map(SelectionArgs::selection).collect::<PyResult<Vec<_>>>()?;
+        let (table, names) = (self.checked_handle()?, self.names.clone());
         let scan = async move {
             let each = selections
                 .into_iter()
@@ -392,10 +417,14 @@ impl Table {
                     .boxed()
                 })
                 .collect::<Vec<_>>();
-            stream::iter(each).buffered(AT_ONCE).try_collect::<Vec<_>>().await.map_err(refused)
+            stream::iter(each)
+                .buffered(MAX_CONCURRENT_SCANS)
+                .try_collect::<Vec<_>>()
+                .await
+                .map_err(request_error)
         };
         run(py, blocking, scan, move |py, keys| {
-            let (list, fields) = (PyList::empty(py), names.now(py));
+            let (list, fields) = (PyList::empty(py), names.current(py));
             keys.iter().try_for_each(|rows| list.append(dicts(py, &fields, rows)?))?;
             Ok(list.into_any().unbind())
         })
@@ -405,21 +434,21 @@ impl Table {
     fn stream(
         &self,
         py: Python<'_>,
-        which: Which<'_>,
+        which: SelectionArgs<'_>,
         limit: Option<usize>,
         oldest_first: bool,
     ) -> PyResult<Rows> {
-        let (selection, table) = (which.selection()?, self.open()?);
-        let (rows, ready) = mpsc::channel(WAITING);
-        threads(py)?.spawn(async move {
+        let (selection, table) = (which.selection()?, self.checked_handle()?);
+        let (rows, ready) = mpsc::channel(MAX_BUFFERED_BATCHES);
+        process_runtime(py)?.spawn(async move {
             match selection.resolve(&table).await {
                 Ok(selection) => {
-                    send(selection.scan(&table, limit, oldest_first).stream(), rows).await
+                    forward_rows(selection.scan(&table, limit, oldest_first).stream(), rows).await
                 }
-                Err(refusal) => send(stream::iter([Err(refusal)]).boxed(), rows).await,
+                Err(refusal) => forward_rows(stream::iter([Err(refusal)]).boxed(), rows).await,
             }
         });
-        Ok(Rows { ready: Ready::new(ready), names: self.names.clone(), as_columns: false })
+        Ok(Rows { ready: BatchReceiver::new(ready), names: self.names.clone(), as_columns: false })
     }
 
     fn add_column<'py>(
@@ -429,8 +458,8 @@ impl Table {
         kind: String,
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let (table, kind) = (self.open()?, column_type(&name, &kind)?);
-        let add = async move { table.add_column(&name, kind).await.map_err(refused) };
+        let (table, kind) = (self.checked_handle()?, column_type(&name, &kind)?);
+        let add = async move { table.add_column(&name, kind).await.map_err(request_error) };
         run(py, blocking, add, none)
     }
 
@@ -443,13 +472,13 @@ impl Table {
         time_unit: Option<&str>,
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let (table, time_unit) = (self.open()?, parse_unit(time_unit)?);
+        let (table, time_unit) = (self.checked_handle()?, parse_unit(time_unit)?);
         let add = async move {
             let columns: Vec<&str> = columns.iter().map(String::as_str).collect();
             table
                 .add_index_in_unit(&name, &columns, time.as_deref(), time_unit)
                 .await
-                .map_err(refused)
+                .map_err(request_error)
         };
         run(py, blocking, add, object)
     }
@@ -460,8 +489,8 @@ impl Table {
         name: String,
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let table = self.open()?;
-        run(py, blocking, async move { table.drop_index(&name).await.map_err(refused) }, none)
+        let table = self.checked_handle()?;
+        run(py, blocking, async move { table.drop_index(&name).await.map_err(request_error) }, none)
     }
 
     fn set_ttl<'py>(
@@ -471,8 +500,8 @@ impl Table {
         index: Option<String>,
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let (table, ttl) = (self.open()?, Ttl::either(limits.0, limits.1));
-        let set = async move { table.set_ttl(ttl, index.as_deref()).await.map_err(refused) };
+        let (table, ttl) = (self.checked_handle()?, Ttl::either(limits.0, limits.1));
+        let set = async move { table.set_ttl(ttl, index.as_deref()).await.map_err(request_error) };
         run(py, blocking, set, none)
     }
 
@@ -484,18 +513,18 @@ impl Table {
         condition: Option<String>,
         as_columns: bool,
     ) -> PyResult<Rows> {
-        let table = self.open()?;
-        let (rows, ready) = mpsc::channel(WAITING);
-        threads(py)?.spawn(async move {
+        let table = self.checked_handle()?;
+        let (rows, ready) = mpsc::channel(MAX_BUFFERED_BATCHES);
+        process_runtime(py)?.spawn(async move {
             let all = match (newest, condition) {
                 (true, None) => table.newest::<ReadRow>(),
                 (true, Some(condition)) => table.newest_where(condition),
                 (false, None) => table.rows(),
                 (false, Some(condition)) => table.rows_where(condition),
             };
-            send(all, rows).await;
+            forward_rows(all, rows).await;
         });
-        Ok(Rows { ready: Ready::new(ready), names: self.names.clone(), as_columns })
+        Ok(Rows { ready: BatchReceiver::new(ready), names: self.names.clone(), as_columns })
     }
 
     /// Returns an iterator over new rows.
@@ -509,11 +538,12 @@ impl Table {
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
         let keys = keys.iter().map(key).collect::<PyResult<Vec<_>>>()?;
-        let after = after.map(|token| token.parse::<WatchToken>()).transpose().map_err(refused)?;
-        let (table, names) = (self.open()?, self.names.clone());
-        let (rows, ready) = mpsc::channel(WAITING);
+        let after =
+            after.map(|token| token.parse::<WatchToken>()).transpose().map_err(request_error)?;
+        let (table, names) = (self.checked_handle()?, self.names.clone());
+        let (rows, ready) = mpsc::channel(MAX_BUFFERED_BATCHES);
         let (started_tx, started) = tokio::sync::oneshot::channel();
-        threads(py)?.spawn(async move {
+        process_runtime(py)?.spawn(async move {
             let gone = rows.clone();
             let watch = async {
                 let mut watch =
@@ -532,14 +562,14 @@ impl Table {
                     Err(e) => return drop(started_tx.send(Err(e))),
                 };
                 let _ = started_tx.send(Ok(watch.token().to_string()));
-                let (mut batches, mut ended) = (watch.ready_chunks(BATCH), None);
+                let (mut batches, mut ended) = (watch.ready_chunks(BATCH_ROWS), None);
                 let mut reported = batches.get_ref().token().clone();
                 loop {
                     let Ok(batch) = timeout(PROGRESS_INTERVAL, batches.next()).await else {
                         // Skip progress reports while the application is not reading, so that the watch keeps up with
                         // the log.
                         let token = batches.get_ref().token();
-                        if *token != reported && rows.capacity() == WAITING {
+                        if *token != reported && rows.capacity() == MAX_BUFFERED_BATCHES {
                             let _ = rows.try_send(vec![Ok((None, Some(token.to_string())))]);
                             reported = token.clone();
                         }
@@ -569,25 +599,25 @@ impl Table {
         });
         let started = async move {
             let closed = |_| Err(Refusal::from(stela_client::Code::RpcFailed));
-            started.await.unwrap_or_else(closed).map_err(refused)
+            started.await.unwrap_or_else(closed).map_err(request_error)
         };
         run(py, blocking, started, move |py, token| {
-            let rows = Rows { ready: Ready::new(ready), names, as_columns: false };
+            let rows = Rows { ready: BatchReceiver::new(ready), names, as_columns: false };
             Ok((rows, token).into_pyobject(py)?.into_any().unbind())
         })
     }
 }
 
 impl Table {
-    fn send<'py>(
+    fn put_rows<'py>(
         &self,
         py: Python<'py>,
-        mut given: Vec<Given>,
+        mut given: Vec<InputRow>,
         if_absent: bool,
         once: Option<String>,
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let (table, names) = (self.open()?, self.names.clone());
+        let (table, names) = (self.checked_handle()?, self.names.clone());
         let is_checked = self.is_unit_checked.clone();
         let put = async move {
             convert_instants(&table, &mut given, &is_checked).await?;
@@ -612,20 +642,22 @@ impl Table {
         };
         run(py, blocking, put, move |py, (stored, given)| match stored {
             Ok(_) => object(py, given.len()),
-            Err(e) => Err(not_fitting(py, e, |at| given.get(at)?.object(py, &names.now(py)).ok())),
+            Err(e) => Err(row_or_write_error(py, e, |at| {
+                given.get(at)?.to_python(py, &names.current(py)).ok()
+            })),
         })
     }
 }
 
 /// Converts the error of a write that failed before it was sent.
 fn not_sent(refusal: Refusal) -> PyErr {
-    not_written(WriteError::Refused(refusal))
+    write_error(WriteError::Refused(refusal))
 }
 
 /// Converts the instants in the time columns of rows to the units of these columns.
 async fn convert_instants(
     table: &TableHandle,
-    rows: &mut [Given],
+    rows: &mut [InputRow],
     is_checked: &AtomicBool,
 ) -> PyResult<()> {
     let schema = table.schema();
@@ -655,8 +687,8 @@ async fn convert_instants(
 }
 
 /// Sends rows to an iterator until the application drops it.
-async fn send(found: BoxStream<'_, Result<ReadRow, Refusal>>, rows: mpsc::Sender<Batch>) {
-    let mut batches = found.ready_chunks(BATCH);
+async fn forward_rows(found: BoxStream<'_, Result<ReadRow, Refusal>>, rows: mpsc::Sender<Batch>) {
+    let mut batches = found.ready_chunks(BATCH_ROWS);
     while let Some(batch) = batches.next().await {
         if rows.send(batch.into_iter().map(|row| Ok((Some(row?), None))).collect()).await.is_err() {
             return;
@@ -669,12 +701,12 @@ type Batch = Vec<Result<(Option<ReadRow>, Option<String>), Refusal>>;
 
 /// Receives batches of rows. Waiting and taking are separate steps, so that no batch is lost if the application cancels
 /// the wait.
-struct Ready {
+struct BatchReceiver {
     batches: Mutex<mpsc::Receiver<Batch>>,
     next: StdMutex<Option<Batch>>,
 }
 
-impl Ready {
+impl BatchReceiver {
     fn new(batches: mpsc::Receiver<Batch>) -> Arc<Self> {
         Arc::new(Self { batches: Mutex::new(batches), next: StdMutex::default() })
     }
@@ -697,8 +729,8 @@ impl Ready {
 /// An iterator over batches of rows.
 #[pyclass(frozen)]
 pub(crate) struct Rows {
-    ready: Arc<Ready>,
-    names: Arc<Names>,
+    ready: Arc<BatchReceiver>,
+    names: Arc<FieldCache>,
     as_columns: bool,
 }
 
@@ -713,13 +745,13 @@ impl Rows {
     /// Returns the rows that `wait` received: a list of `(row, token)` pairs, or a dict of columns.
     fn take(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
         let batch = self.ready.next().take().unwrap_or_default();
-        let fields = self.names.now(py);
+        let fields = self.names.current(py);
         if self.as_columns {
             let rows = batch
                 .into_iter()
                 .filter_map(|row| row.map(|(row, _)| row).transpose())
                 .collect::<Result<Vec<_>, _>>();
-            return columns(py, &fields, &rows.map_err(refused)?);
+            return columns(py, &fields, &rows.map_err(request_error)?);
         }
         let list = PyList::empty(py);
         for row in batch {
@@ -728,7 +760,7 @@ impl Rows {
                     list.append((row.map(|row| dict(py, &fields, &row)).transpose()?, token))?
                 }
                 // Return the error in place of a row, so that the rows before it are not lost.
-                Err(e) => list.append((py.None(), refused(e).into_value(py)))?,
+                Err(e) => list.append((py.None(), request_error(e).into_value(py)))?,
             }
         }
         Ok(list.into_any().unbind())

@@ -11,11 +11,11 @@ use tokio::runtime;
 
 /// The runtime and the id of the process that created it. A parent's runtime cannot be shut down in the child, so it is
 /// leaked.
-static MADE: Mutex<Option<(u32, &'static runtime::Runtime)>> = Mutex::new(None);
+static RUNTIME: Mutex<Option<(u32, &'static runtime::Runtime)>> = Mutex::new(None);
 
 /// Returns the runtime of this process, creating it if necessary.
-pub(crate) fn threads(_attached: Python<'_>) -> io::Result<&'static runtime::Runtime> {
-    let (mut current, process) = (MADE.lock(), std::process::id());
+pub(crate) fn process_runtime(_attached: Python<'_>) -> io::Result<&'static runtime::Runtime> {
+    let (mut current, process) = (RUNTIME.lock(), std::process::id());
     match *current {
         Some((owner, threads)) if owner == process => Ok(threads),
         _ => {

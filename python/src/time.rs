@@ -22,7 +22,7 @@ pub(crate) enum Rounding {
 
 impl Instant {
     #[allow(clippy::cast_possible_truncation)] // a datetime ends with the year 9999
-    pub(crate) fn of_datetime(time: &Bound<'_, PyDateTime>) -> PyResult<Self> {
+    pub(crate) fn from_datetime(time: &Bound<'_, PyDateTime>) -> PyResult<Self> {
         if time.getattr("tzinfo")?.is_none() {
             return Err(PyValueError::new_err(
                 "a datetime without a time zone is ambiguous: use datetime.now(timezone.utc), or .astimezone()",
@@ -38,7 +38,7 @@ impl Instant {
     }
 
     /// Converts a `numpy.datetime64`.
-    pub(crate) fn of_numpy(time: &Bound<'_, PyAny>) -> PyResult<Self> {
+    pub(crate) fn from_numpy(time: &Bound<'_, PyAny>) -> PyResult<Self> {
         let count =
             |time: Bound<'_, PyAny>| time.call_method1("astype", ("int64",))?.extract::<i64>();
         let in_millis = time.call_method1("astype", ("datetime64[ms]",))?;
@@ -47,7 +47,7 @@ impl Instant {
         Ok(Self { nanos: i128::from(millis) * 1_000_000 + i128::from(count(rest)?), millis })
     }
 
-    pub(crate) fn of_count(count: i64, unit: TimeUnit) -> Self {
+    pub(crate) fn from_count(count: i64, unit: TimeUnit) -> Self {
         let nanos = i128::from(count) * nanos_of(unit);
         Self { nanos, millis: saturate(nanos.div_euclid(1_000_000)) }
     }

@@ -30,7 +30,7 @@ pub(crate) enum Value {
 }
 
 /// A row passed by the application.
-pub(crate) enum Given {
+pub(crate) enum InputRow {
     /// A mapping from column names to values.
     Named(Vec<(String, Value)>),
     /// A sequence with a value for each column.
@@ -42,7 +42,7 @@ pub(crate) struct ReadRow(pub(crate) Vec<Value>);
 
 impl Value {
     /// Converts a Python object.
-    pub(crate) fn of(object: &Bound<'_, PyAny>) -> PyResult<Self> {
+    pub(crate) fn from_python(object: &Bound<'_, PyAny>) -> PyResult<Self> {
         if object.is_none() {
             return Ok(Self::Null);
         }
@@ -59,7 +59,7 @@ impl Value {
             return Ok(Self::Int(object.extract()?));
         }
         if let Ok(time) = object.cast::<PyDateTime>() {
-            return Instant::of_datetime(time).map(Self::Instant);
+            return Instant::from_datetime(time).map(Self::Instant);
         }
         if object.is_instance_of::<PyDate>() {
             return Ok(Self::Text(object.call_method0("isoformat")?.extract()?));
@@ -69,19 +69,19 @@ impl Value {
         }
         // Handle numpy scalars.
         if object.get_type().name()? == "datetime64" {
-            return Instant::of_numpy(object).map(Self::Instant);
+            return Instant::from_numpy(object).map(Self::Instant);
         }
         if let Ok(item) = object.call_method0("item")
             && !item.is_instance(&object.get_type())?
         {
-            return Self::of(&item);
+            return Self::from_python(&item);
         }
         let kind = object.get_type().name()?;
         Err(PyTypeError::new_err(format!("no column takes a value of type {kind}")))
     }
 
     /// Formats a value for use in a key. Returns `None` for null.
-    fn key(self) -> PyResult<Option<String>> {
+    fn into_key_text(self) -> PyResult<Option<String>> {
         match self {
             Self::Null => Ok(None),
             Self::Bool(yes) => Ok(Some(yes.to_string())),
@@ -95,17 +95,25 @@ impl Value {
     }
 
     /// Converts the value to a Python object, for a field of the given kind.
-    pub(crate) fn object<'py>(&self, py: Python<'py>, kind: Kind) -> PyResult<Bound<'py, PyAny>> {
+    pub(crate) fn to_python<'py>(
+        &self,
+        py: Python<'py>,
+        kind: FieldKind,
+    ) -> PyResult<Bound<'py, PyAny>> {
         Ok(match self {
             Self::Null => py.None().into_bound(py),
-            Self::Int(ms) if matches!(kind, Kind::Time | Kind::RowTime) => time(py, *ms)?,
-            Self::Text(text) if kind == Kind::Day => {
+            Self::Int(ms) if matches!(kind, FieldKind::Time | FieldKind::RowTime) => {
+                to_datetime(py, *ms)?
+            }
+            Self::Text(text) if kind == FieldKind::Day => {
                 py.get_type::<PyDate>().call_method1("fromisoformat", (text,))?
             }
-            Self::Text(text) if kind == Kind::Bytes => PyBytes::new(py, text.as_bytes()).into_any(),
+            Self::Text(text) if kind == FieldKind::Bytes => {
+                PyBytes::new(py, text.as_bytes()).into_any()
+            }
             Self::Bool(yes) => PyBool::new(py, *yes).to_owned().into_any(),
             Self::Int(number) => number.into_pyobject(py)?.into_any(),
-            Self::Instant(instant) => time(py, instant.millis)?,
+            Self::Instant(instant) => to_datetime(py, instant.millis)?,
             Self::Float(number) => PyFloat::new(py, *number).into_any(),
             Self::Text(text) => PyString::new(py, text).into_any(),
             Self::Bytes(bytes) => PyBytes::new(py, bytes).into_any(),
@@ -115,7 +123,7 @@ impl Value {
 
 /// Determines how a field is converted to Python.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Kind {
+pub(crate) enum FieldKind {
     /// A time in ms.
     Time,
     /// The time of a row, in ms, if it is not stored in a column.
@@ -129,7 +137,7 @@ pub(crate) enum Kind {
 }
 
 /// Returns a `datetime` in UTC, or an integer if the time is outside the range of `datetime`.
-fn time(py: Python<'_>, ms: i64) -> PyResult<Bound<'_, PyAny>> {
+fn to_datetime(py: Python<'_>, ms: i64) -> PyResult<Bound<'_, PyAny>> {
     let utc = PyTzInfo::utc(py)?;
     #[allow(clippy::cast_precision_loss)] // exact for all years that a datetime has
     match PyDateTime::from_timestamp(py, ms as f64 / 1000.0, Some(&utc)) {
@@ -138,9 +146,9 @@ fn time(py: Python<'_>, ms: i64) -> PyResult<Bound<'_, PyAny>> {
     }
 }
 
-impl Given {
+impl InputRow {
     /// Converts a mapping, a sequence, or an object with attributes, such as a dataclass.
-    pub(crate) fn of(row: &Bound<'_, PyAny>) -> PyResult<Self> {
+    pub(crate) fn from_python(row: &Bound<'_, PyAny>) -> PyResult<Self> {
         if let Ok(fields) = row.cast::<PyDict>() {
             return fields.iter().map(named).collect::<PyResult<_>>().map(Self::Named);
         }
@@ -152,7 +160,7 @@ impl Given {
         if let Ok(fields) = row.getattr("__dict__")
             && !row.is_instance_of::<PyString>()
         {
-            return Self::of(&fields);
+            return Self::from_python(&fields);
         }
         let values = row.try_iter().ok().filter(|_| !row.is_instance_of::<PyString>());
         let Some(values) = values else {
@@ -160,7 +168,7 @@ impl Given {
             let text = format!("a row must be a dict, a dataclass or a tuple, not {kind}");
             return Err(PyTypeError::new_err(text));
         };
-        values.map(|value| Value::of(&value?)).collect::<PyResult<_>>().map(Self::Listed)
+        values.map(|value| Value::from_python(&value?)).collect::<PyResult<_>>().map(Self::Listed)
     }
 
     /// Returns the value of the column with this name and position.
@@ -174,7 +182,7 @@ impl Given {
     }
 
     /// Converts the row to a dict, with times as datetimes.
-    pub(crate) fn object<'py>(
+    pub(crate) fn to_python<'py>(
         &self,
         py: Python<'py>,
         fields: &Fields,
@@ -186,13 +194,13 @@ impl Given {
             Self::Named(values) => {
                 for (name, value) in values {
                     let kind = fields.iter().find(|(field, _)| is_field(name, field));
-                    let kind = kind.map_or(Kind::Plain, |(_, kind)| *kind);
-                    dict.set_item(name, value.object(py, kind)?)?;
+                    let kind = kind.map_or(FieldKind::Plain, |(_, kind)| *kind);
+                    dict.set_item(name, value.to_python(py, kind)?)?;
                 }
             }
             Self::Listed(values) => {
                 for ((name, kind), value) in fields.iter().zip(values) {
-                    dict.set_item(name, value.object(py, *kind)?)?;
+                    dict.set_item(name, value.to_python(py, *kind)?)?;
                 }
             }
         }
@@ -200,14 +208,16 @@ impl Given {
     }
 
     /// Converts the rows of a request. If there are several, the error names the invalid row.
-    pub(crate) fn all(rows: &Bound<'_, PyAny>) -> PyResult<Vec<Self>> {
+    pub(crate) fn all_from_python(rows: &Bound<'_, PyAny>) -> PyResult<Vec<Self>> {
         let (mut rows, mut done) = (rows.try_iter()?, Vec::new());
         while let Some(row) = rows.next() {
             let row = row?;
-            match Self::of(&row) {
+            match Self::from_python(&row) {
                 Ok(row) => done.push(row),
                 Err(e) if done.is_empty() && rows.next().is_none() => return Err(e),
-                Err(e) => return Err(within(row.py(), &format!("row {}", done.len() + 1), &e)),
+                Err(e) => {
+                    return Err(with_context(row.py(), &format!("row {}", done.len() + 1), &e));
+                }
             }
         }
         Ok(done)
@@ -216,14 +226,14 @@ impl Given {
 
 fn named((name, value): (Bound<'_, PyAny>, Bound<'_, PyAny>)) -> PyResult<(String, Value)> {
     let name: String = name.extract()?;
-    match Value::of(&value) {
+    match Value::from_python(&value) {
         Ok(value) => Ok((name, value)),
-        Err(e) => Err(within(value.py(), &format!("column {name}"), &e)),
+        Err(e) => Err(with_context(value.py(), &format!("column {name}"), &e)),
     }
 }
 
 /// Prefixes an error's message with the row or column that it refers to.
-pub(crate) fn within(py: Python<'_>, context: &str, error: &PyErr) -> PyErr {
+pub(crate) fn with_context(py: Python<'_>, context: &str, error: &PyErr) -> PyErr {
     PyErr::from_type(error.get_type(py), format!("{context}: {}", error.value(py)))
 }
 
@@ -234,10 +244,10 @@ pub(crate) fn key(object: &Bound<'_, PyAny>) -> PyResult<GivenKey> {
         return Ok(bytes.as_bytes().given());
     }
     if let Ok(values) = object.cast::<pyo3::types::PyTuple>() {
-        let columns = values.iter().map(|value| Value::of(&value)?.key());
+        let columns = values.iter().map(|value| Value::from_python(&value)?.into_key_text());
         return Ok(columns.collect::<PyResult<Vec<_>>>()?.given());
     }
-    Ok(Value::of(object)?.key()?.given())
+    Ok(Value::from_python(object)?.into_key_text()?.given())
 }
 
 impl Serialize for Value {
@@ -254,7 +264,7 @@ impl Serialize for Value {
     }
 }
 
-impl Serialize for Given {
+impl Serialize for InputRow {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         match self {
             Self::Named(fields) => to.collect_map(fields.iter().map(|(name, value)| (name, value))),
