@@ -4,8 +4,8 @@ use std::time::Instant;
 
 use stela_sim::mistake::{self, Mistake};
 use stela_sim::profile::{self, Profile};
-use stela_sim::report::batch;
-use stela_sim::run::{hunt, run};
+use stela_sim::report::run_batch;
+use stela_sim::run::{find_detecting_seed, run};
 
 use crate::check::Outcome;
 
@@ -40,12 +40,12 @@ pub fn run_command(args: &Args) -> anyhow::Result<Outcome> {
     let mistake = args.mistake.as_deref().map(mistake_named).transpose()?;
     let forced =
         args.profile.as_deref().map(profile_named).transpose()?.or(mistake.map(|m| m.profile));
-    let choose = |seed| forced.unwrap_or_else(|| profile::of_seed(seed));
+    let choose = |seed| forced.unwrap_or_else(|| profile::for_seed(seed));
     let outcome = if args.trace {
         println!("seed {}, profile {}", args.seed, choose(args.seed).name);
         let result = run(args.seed, choose(args.seed), mistake, true);
-        println!("{}", result.broken.as_deref().unwrap_or("all promises were kept"));
-        pass(result.broken.is_some() == mistake.is_some())
+        println!("{}", result.violation.as_deref().unwrap_or("all promises were kept"));
+        pass(result.violation.is_some() == mistake.is_some())
     } else if args.mistakes || mistake.is_some() {
         let planted = mistake.map_or(mistake::ALL, std::slice::from_ref);
         let max_seeds = args.seeds.unwrap_or(5000);
@@ -54,13 +54,13 @@ pub fn run_command(args: &Args) -> anyhow::Result<Outcome> {
         println!("{detected} of {} deliberate mistakes detected", planted.len());
         pass(detected == planted.len())
     } else {
-        let report = batch(args.seed, args.seeds.unwrap_or(2000), None, choose);
+        let report = run_batch(args.seed, args.seeds.unwrap_or(2000), None, choose);
         println!("{report}");
-        let lacking = if forced.is_some() { Vec::new() } else { report.lacking() };
-        if report.broken.is_empty() && !lacking.is_empty() {
+        let lacking = if forced.is_some() { Vec::new() } else { report.coverage_gaps() };
+        if report.violations.is_empty() && !lacking.is_empty() {
             Outcome::Unknown
         } else {
-            pass(report.broken.is_empty())
+            pass(report.violations.is_empty())
         }
     };
     println!("{outcome}");
@@ -70,8 +70,8 @@ pub fn run_command(args: &Args) -> anyhow::Result<Outcome> {
 /// Searches for a seed that detects the mistake, prints the result, and returns whether one was found.
 fn is_noticed(mistake: &Mistake, first_seed: u64, seeds: u64) -> bool {
     let started = Instant::now();
-    let detected = hunt(mistake, first_seed, seeds);
-    print!("{:<4} {}: ", mistake.name, mistake.what);
+    let detected = find_detecting_seed(mistake, first_seed, seeds);
+    print!("{:<4} {}: ", mistake.name, mistake.description);
     match &detected {
         Some(broken) => println!("detected after {} runs: {broken}", broken.seed - first_seed + 1),
         None => println!("NOT detected in {seeds} runs ({:.1} s)", started.elapsed().as_secs_f64()),

@@ -10,19 +10,19 @@ use stela_types::schema::Ack;
 
 use super::clock::MS;
 use super::context::{Context, Event};
-use super::disk::Id;
+use super::disk::WriteId;
 use super::fault::Fault;
 use super::random::Random;
 
 /// An operation that a client requests.
 #[derive(Clone, Copy, Debug)]
-pub enum Ask {
+pub enum ClientOp {
     /// Writes a value with the given ack level, or with the table's level if `None`.
-    Put(Id, Option<Ack>),
+    Put(WriteId, Option<Ack>),
     /// Reads the whole partition from its leader.
     Get,
     /// Reads the whole partition from any replica, which must have reached the given position (R35).
-    Follow(ReadPosition),
+    FollowerRead(ReadPosition),
 }
 
 /// A request as it arrives at a tablet.
@@ -35,7 +35,7 @@ pub struct Request {
     /// The target partition.
     pub key: PartitionKey,
     /// The requested operation.
-    pub ask: Ask,
+    pub op: ClientOp,
 }
 
 /// The result of one attempt.
@@ -44,7 +44,7 @@ pub enum Outcome {
     /// The write was acknowledged at this position, or the read returned the entries up to it.
     Done(ReadPosition),
     /// The request was rejected. Carries a leader hint if the tablet knows the leader.
-    Refused(Option<usize>),
+    Rejected(Option<usize>),
     /// The write may already have been applied, but the leader no longer remembers the client's session.
     Unknown,
 }
@@ -62,23 +62,23 @@ pub struct Reply {
 #[derive(Clone, Copy, Debug)]
 pub enum ClientEvent {
     /// Sends the next request.
-    Go,
+    NextRequest,
     /// Resends the request to the leader that the reply to the given attempt named.
-    Follow(u64),
+    Redirect(u64),
     /// Retries the request at a random tablet, unless the given attempt has completed or been superseded.
-    Again(u64),
+    Retry(u64),
 }
 
 /// A simulated writer or reader, with at most one request in flight.
 pub struct Client {
-    at: usize,
-    writes: bool,
+    index: usize,
+    is_writer: bool,
     home: PartitionKey,
     key: PartitionKey,
     /// The id of the client's last write to each partition.
-    last: BTreeMap<PartitionKey, Id>,
+    last_writes: BTreeMap<PartitionKey, WriteId>,
     /// The operation in flight, if any.
-    pub asking: Option<Ask>,
+    pub in_flight: Option<ClientOp>,
     attempt: u64,
     target: usize,
     /// The highest position that the client has observed in each partition.
@@ -90,12 +90,12 @@ impl Client {
     pub fn new(index: usize, is_writer: bool, key: PartitionKey) -> Self {
         let (last, seen) = (BTreeMap::new(), BTreeMap::new());
         Self {
-            at: index,
-            writes: is_writer,
+            index,
+            is_writer,
             home: key,
             key,
-            last,
-            asking: None,
+            last_writes: last,
+            in_flight: None,
             attempt: 0,
             target: 0,
             seen,
@@ -103,23 +103,24 @@ impl Client {
     }
 
     /// Handles a timer event.
-    pub fn go_on(&mut self, event: ClientEvent, context: &mut Context) {
-        if self.asking.is_some() && !context.live.contains(&self.key) {
+    pub fn handle_event(&mut self, event: ClientEvent, context: &mut Context) {
+        if self.in_flight.is_some() && !context.live_partitions.contains(&self.key) {
             // The table was dropped, so the request is abandoned.
-            return self.done(context);
+            return self.finish_request(context);
         }
         match event {
-            ClientEvent::Go if self.asking.is_none() => {
+            ClientEvent::NextRequest if self.in_flight.is_none() => {
                 self.key = self.home;
                 if context.random.chance(150) {
-                    self.key = context.random.pick(&context.live).copied().unwrap_or(self.home);
+                    self.key =
+                        context.random.pick(&context.live_partitions).copied().unwrap_or(self.home);
                 }
-                let follower_read = context.random.chance(if self.writes { 100 } else { 350 });
-                self.asking = Some(if follower_read {
-                    Ask::Follow(self.seen.get(&self.key).copied().unwrap_or_default())
-                } else if self.writes {
-                    let new_session = || Id { session: context.number(), seq: 0 };
-                    let id = self.last.entry(self.key).or_insert_with(new_session);
+                let follower_read = context.random.chance(if self.is_writer { 100 } else { 350 });
+                self.in_flight = Some(if follower_read {
+                    ClientOp::FollowerRead(self.seen.get(&self.key).copied().unwrap_or_default())
+                } else if self.is_writer {
+                    let new_session = || WriteId { session: context.next_id(), seq: 0 };
+                    let id = self.last_writes.entry(self.key).or_insert_with(new_session);
                     id.seq += 1;
                     let id = *id;
                     let level = match context.random.below(1000) {
@@ -127,16 +128,18 @@ impl Client {
                         80..160 => Some(Ack::All),
                         _ => None,
                     };
-                    Ask::Put(id, level)
+                    ClientOp::Put(id, level)
                 } else {
-                    Ask::Get
+                    ClientOp::Get
                 });
                 self.send(context);
             }
-            ClientEvent::Follow(attempt) if attempt == self.attempt && self.asking.is_some() => {
+            ClientEvent::Redirect(attempt)
+                if attempt == self.attempt && self.in_flight.is_some() =>
+            {
                 self.send(context)
             }
-            ClientEvent::Again(attempt) if attempt == self.attempt && self.asking.is_some() => {
+            ClientEvent::Retry(attempt) if attempt == self.attempt && self.in_flight.is_some() => {
                 self.target = context.random.index(context.profile.tablets);
                 self.send(context);
             }
@@ -145,76 +148,84 @@ impl Client {
     }
 
     fn send(&mut self, context: &mut Context) {
-        let Some(op) = self.asking else { return };
+        let Some(op) = self.in_flight else { return };
         self.attempt += 1;
-        let random_target =
-            matches!(op, Ask::Follow(_)) || (!self.writes && context.random.chance(400));
+        let random_target = matches!(op, ClientOp::FollowerRead(_))
+            || (!self.is_writer && context.random.chance(400));
         if random_target {
             self.target = context.random.index(context.profile.tablets);
         }
-        let request = Request { client: self.at, attempt: self.attempt, key: self.key, ask: op };
+        let request = Request { client: self.index, attempt: self.attempt, key: self.key, op };
         let target = self.target;
-        if !context.befalls(Fault::LoseRequest, target, self.key) {
+        if !context.hits_message(Fault::LoseRequest, target, self.key) {
             let delay = context.latency();
-            context.after(delay, Event::Asked(target, request));
+            context.schedule_after(delay, Event::ClientRequest(target, request));
         }
-        if context.befalls(Fault::RepeatRequest, target, self.key) {
+        if context.hits_message(Fault::RepeatRequest, target, self.key) {
             let delay = context.random.between(MS, 1500 * MS);
-            context.after(delay, Event::Asked(target, request));
+            context.schedule_after(delay, Event::ClientRequest(target, request));
         }
-        let timeout_ms = if self.writes { context.random.between(100, 800) } else { 1200 };
-        context.after(timeout_ms * MS, Event::Client(self.at, ClientEvent::Again(self.attempt)));
+        let timeout_ms = if self.is_writer { context.random.between(100, 800) } else { 1200 };
+        context.schedule_after(
+            timeout_ms * MS,
+            Event::Client(self.index, ClientEvent::Retry(self.attempt)),
+        );
     }
 
     /// Handles a tablet's reply.
-    pub fn answered(&mut self, reply: Reply, context: &mut Context) {
+    pub fn handle_reply(&mut self, reply: Reply, context: &mut Context) {
         let request = reply.request;
-        match (self.asking, reply.outcome) {
+        match (self.in_flight, reply.outcome) {
             // A late reply to an earlier attempt also completes the write.
-            (Some(Ask::Put(id, _)), Outcome::Done(position)) if matches!(request.ask, Ask::Put(write_id, _) if write_id == id) =>
+            (Some(ClientOp::Put(id, _)), Outcome::Done(position)) if matches!(request.op, ClientOp::Put(write_id, _) if write_id == id) =>
             {
-                self.has_seen(request.key, position);
-                self.done(context)
+                self.observe_position(request.key, position);
+                self.finish_request(context)
             }
-            (Some(Ask::Get | Ask::Follow(_)), Outcome::Done(position))
+            (Some(ClientOp::Get | ClientOp::FollowerRead(_)), Outcome::Done(position))
                 if request.attempt == self.attempt =>
             {
-                self.has_seen(request.key, position);
-                self.done(context)
+                self.observe_position(request.key, position);
+                self.finish_request(context)
             }
             (Some(_), Outcome::Unknown) if request.attempt == self.attempt => {
                 // The next write starts a new session.
-                self.last.remove(&request.key);
-                self.done(context);
+                self.last_writes.remove(&request.key);
+                self.finish_request(context);
             }
-            (Some(_), Outcome::Refused(hint)) if request.attempt == self.attempt => match hint {
+            (Some(_), Outcome::Rejected(hint)) if request.attempt == self.attempt => match hint {
                 Some(hint) if hint < context.profile.tablets => {
                     self.target = hint;
-                    context
-                        .after(2 * MS, Event::Client(self.at, ClientEvent::Follow(self.attempt)));
+                    context.schedule_after(
+                        2 * MS,
+                        Event::Client(self.index, ClientEvent::Redirect(self.attempt)),
+                    );
                 }
                 _ => {
                     let delay = context.random.between(5 * MS, 40 * MS);
-                    context.after(delay, Event::Client(self.at, ClientEvent::Again(self.attempt)));
+                    context.schedule_after(
+                        delay,
+                        Event::Client(self.index, ClientEvent::Retry(self.attempt)),
+                    );
                 }
             },
             _ => {}
         }
     }
 
-    fn has_seen(&mut self, key: PartitionKey, position: ReadPosition) {
+    fn observe_position(&mut self, key: PartitionKey, position: ReadPosition) {
         let seen = self.seen.entry(key).or_default();
         *seen = position.max(*seen);
     }
 
-    fn done(&mut self, context: &mut Context) {
-        self.asking = None;
-        let pause = pause(&mut context.random);
-        context.after(pause, Event::Client(self.at, ClientEvent::Go));
+    fn finish_request(&mut self, context: &mut Context) {
+        self.in_flight = None;
+        let pause = think_time(&mut context.random);
+        context.schedule_after(pause, Event::Client(self.index, ClientEvent::NextRequest));
     }
 }
 
 /// Returns a random think time between two requests, in microseconds.
-fn pause(random: &mut Random) -> u64 {
+fn think_time(random: &mut Random) -> u64 {
     if random.chance(500) { random.between(0, MS) } else { random.between(MS, 40 * MS) }
 }

@@ -7,7 +7,7 @@ use stela_common::clock::Millis;
 use super::random::Random;
 
 /// A point in simulated time, in microseconds since the start of the run.
-pub type Moment = u64;
+pub type SimTime = u64;
 
 /// One millisecond in units of simulated time.
 pub const MS: u64 = 1000;
@@ -16,34 +16,39 @@ pub const MS: u64 = 1000;
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
     /// The clock's reading at `since`, in microseconds.
-    shown: u64,
-    since: Moment,
+    base_micros: u64,
+    since: SimTime,
     /// The clock's rate relative to simulated time, in parts per million.
-    rate: u64,
+    rate_ppm: u64,
 }
 
 impl Clock {
     /// Creates a clock with a random offset and rate.
-    pub fn draw(random: &mut Random) -> Self {
-        Self { shown: random.between(10_000, 100_000) * MS, since: 0, rate: draw_rate(random) }
+    pub fn random(random: &mut Random) -> Self {
+        Self {
+            base_micros: random.between(10_000, 100_000) * MS,
+            since: 0,
+            rate_ppm: random_rate(random),
+        }
     }
 
     /// Returns the clock's reading at the simulated time `now`.
-    pub fn at(self, now: Moment) -> Millis {
-        Millis(self.shows(now) / MS)
+    pub fn at(self, now: SimTime) -> Millis {
+        Millis(self.micros_at(now) / MS)
     }
 
     /// Switches to a new random rate without a jump in the reading.
-    pub fn drift(&mut self, now: Moment, random: &mut Random) {
-        *self = Self { shown: self.shows(now), since: now, rate: draw_rate(random) };
+    pub fn drift(&mut self, now: SimTime, random: &mut Random) {
+        *self =
+            Self { base_micros: self.micros_at(now), since: now, rate_ppm: random_rate(random) };
     }
 
-    fn shows(self, now: Moment) -> u64 {
-        self.shown + (now - self.since) * self.rate / 1_000_000
+    fn micros_at(self, now: SimTime) -> u64 {
+        self.base_micros + (now - self.since) * self.rate_ppm / 1_000_000
     }
 }
 
-fn draw_rate(random: &mut Random) -> u64 {
+fn random_rate(random: &mut Random) -> u64 {
     1_000_000 - 24_000 + random.below(48_001)
 }
 
@@ -55,8 +60,8 @@ mod tests {
 
     #[test]
     fn a_permit_ends_at_its_holder_before_it_ends_at_its_grantor() {
-        let slow = Clock { shown: 0, since: 0, rate: 976_000 };
-        let fast = Clock { shown: 0, since: 0, rate: 1_024_000 };
+        let slow = Clock { base_micros: 0, since: 0, rate_ppm: 976_000 };
+        let fast = Clock { base_micros: 0, since: 0, rate_ppm: 1_024_000 };
         let asked = slow.at(0);
         let granted = fast.at(0);
         let expiry_at_grantor =

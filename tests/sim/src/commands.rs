@@ -8,19 +8,19 @@ use stela_types::ids::{OpId, PartitionKey, TabletId};
 
 use super::clock::MS;
 use super::context::{Context, Event};
-use super::fault::{Fault, Healing};
-use super::nameserver::{Nameserver, Origin};
+use super::fault::{Fault, FaultEnd};
+use super::nameserver::{Nameserver, ProposalOrigin};
 use super::operator::auto_failover;
-use super::tablet::id_of;
+use super::tablet::tablet_id_of;
 
 impl Nameserver {
     /// Issues the operator command that `fault` stands for against a tablet. Many commands are only accepted while
     /// `auto_failover` is off, so the operator disables it first and enables it again later.
-    pub fn command(&mut self, fault: Fault, node: usize, context: &mut Context) {
+    pub fn issue_command(&mut self, fault: Fault, node: usize, context: &mut Context) {
         if fault == Fault::ElectUnclean {
-            return self.elect_unclean(id_of(node), context);
+            return self.elect_unclean(tablet_id_of(node), context);
         }
-        let Some(order) = self.order_about(fault, id_of(node), context) else { return };
+        let Some(order) = self.build_command(fault, tablet_id_of(node), context) else { return };
         let allowed_with_failover = matches!(
             fault,
             Fault::AddReplica
@@ -34,15 +34,20 @@ impl Nameserver {
         if disable_failover && self.state.auto_failover() {
             commands.push(auto_failover(false));
             let duration_ms = context.random.between(200, 3000);
-            context.after(duration_ms * MS, Event::Heal(Healing::AutoFailover));
+            context.schedule_after(duration_ms * MS, Event::Heal(FaultEnd::FailoverDisabled));
         }
         commands.push(Command::Order(order));
-        self.propose(commands, Origin::Operator, 0, context);
+        self.propose(commands, ProposalOrigin::Operator, 0, context);
     }
 
     /// Builds the operator command for `fault` with random arguments. Returns `None` if the command has no possible
     /// target.
-    fn order_about(&self, fault: Fault, tablet: TabletId, context: &mut Context) -> Option<Order> {
+    fn build_command(
+        &self,
+        fault: Fault,
+        tablet: TabletId,
+        context: &mut Context,
+    ) -> Option<Order> {
         let endpoint = self.state.endpoint(tablet);
         let key = self.partition_for(fault, tablet, context)?;
         let partition = self.state.partitions.get(&key)?;
@@ -94,28 +99,28 @@ impl Nameserver {
                 let open: Vec<OpId> = open.map(|(id, _)| *id).collect();
                 Order::CancelOp(*random.pick(&open)?)
             }
-            Fault::RecoverData => self.job(JobKind::RecoverData, &[]),
+            Fault::RecoverData => self.start_job_command(JobKind::RecoverData, &[]),
             Fault::ScaleIn => {
                 let leaving = self.state.tablets.values().any(|t| t.leaving);
                 if leaving && random.chance(600) {
-                    self.job(JobKind::ScaleOut, &[])
+                    self.start_job_command(JobKind::ScaleOut, &[])
                 } else {
-                    self.job(JobKind::ScaleIn, &[tablet])
+                    self.start_job_command(JobKind::ScaleIn, &[tablet])
                 }
             }
             Fault::Upgrade => {
                 let mut jobs = self.state.jobs.values().rev();
                 let before = jobs.find(|job| job.kind == JobKind::PreUpgrade);
                 match before.filter(|_| random.chance(500)) {
-                    Some(job) => self.job(JobKind::PostUpgrade, &job.tablets),
-                    None => self.job(JobKind::PreUpgrade, &[tablet]),
+                    Some(job) => self.start_job_command(JobKind::PostUpgrade, &job.tablets),
+                    None => self.start_job_command(JobKind::PreUpgrade, &[tablet]),
                 }
             }
             _ => return None,
         })
     }
 
-    fn job(&self, kind: JobKind, tablets: &[TabletId]) -> Order {
+    fn start_job_command(&self, kind: JobKind, tablets: &[TabletId]) -> Order {
         let endpoints = tablets.iter().map(|t| self.state.endpoint(*t)).collect();
         Order::StartJob { kind, endpoints, allow_single_replica: true }
     }

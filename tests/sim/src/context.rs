@@ -17,16 +17,16 @@ use stela_types::ids::{Incarnation, PartitionKey, Version};
 use stela_types::wire::Member;
 
 use super::client::{ClientEvent, Reply, Request};
-use super::clock::{MS, Moment};
+use super::clock::{MS, SimTime};
 use super::coverage::Coverage;
-use super::fault::{Fault, Healing, Role};
-use super::nameserver::{MetaEvent, Told};
+use super::fault::{Fault, FaultEnd, Role};
+use super::nameserver::{ControllerMessage, MetaEvent};
 use super::oracle::Oracle;
-use super::pace::Pace;
-use super::point::{Lurker, Point};
+use super::pace::Timeouts;
+use super::point::{Point, SeededTrigger};
 use super::profile::Profile;
 use super::random::Random;
-use super::wire::{Frame, Link, Parcel};
+use super::wire::{Delivery, Frame, Link};
 
 /// The pseudo node index that represents the nameservers in network routes.
 pub const NAMESERVER: usize = usize::MAX;
@@ -34,46 +34,46 @@ pub const NAMESERVER: usize = usize::MAX;
 /// A scheduled action of a tablet process. The action is deferred while the process is paused, and dropped if the
 /// process has exited.
 #[derive(Clone, Debug)]
-pub enum Doing {
+pub enum TabletAction {
     /// Advances the timers of the replica cores.
     Tick,
     /// Admits the queued writes as one batch.
-    Drain,
+    AdmitWrites,
     /// Handles a completed sync of the log up to the given position.
     Synced(usize),
     /// Sends the queued messages to a follower.
-    SendDown(Conn),
+    SendToFollower(Conn),
     /// Sends the queued messages to a leader.
-    SendUp(Conn),
+    SendToLeader(Conn),
     /// Requests the next read permit from a follower.
     KeepAlive(Conn),
     /// Releases the commit offsets that were held back to be piggybacked on records.
-    Ride(Conn),
+    FlushCommits(Conn),
     /// Connects to the followers that have no stream yet.
-    Peers,
+    ConnectFollowers,
     /// Opens a stream to the given tablet, if the stream is still needed.
     Dial(usize),
     /// Handles a failed attempt to open a stream to the given tablet.
-    Undialed(usize),
+    DialFailed(usize),
     /// Replaces a corrupt replica with an empty one, which the leader then refills.
-    Replace(PartitionKey),
+    ReplaceCorrupt(PartitionKey),
     /// Sends the registration, unless the process is already registered.
     Register,
     /// Handles an accepted registration.
     Registered,
     /// Handles a permanently rejected registration.
-    Outcast,
+    RegistrationRejected,
     /// Opens a heartbeat stream, if there is none.
-    Attach,
+    OpenHeartbeatStream,
     /// Sends a heartbeat.
-    Beat,
+    Heartbeat,
     /// Handles the end of the given heartbeat stream.
-    Detached(u64),
+    HeartbeatStreamClosed(u64),
     /// Handles the reply to an in-sync set proposal: the partition, the expected version, the proposed members, and
     /// whether the proposal was applied.
-    Verdict(PartitionKey, Version, Vec<Member>, bool),
+    ProposalResult(PartitionKey, Version, Vec<Member>, bool),
     /// Retries the reads that are waiting for a permit.
-    Unpark,
+    RetryParkedReads,
     /// Applies the committed entries that an earlier critical section had no time for.
     CatchUp,
 }
@@ -82,24 +82,24 @@ pub enum Doing {
 #[derive(Clone, Debug)]
 pub enum Event {
     /// A tablet process performs an action. The fields are the node, the process generation and the action.
-    Tablet(usize, u64, Doing),
+    Tablet(usize, u64, TabletAction),
     /// A disk completes a sync. The fields are the node, the process generation and the synced position.
     DiskSynced(usize, u64, usize),
     /// A message arrives at the follower's end of a connection.
-    Down(Conn),
+    DeliverToFollower(Conn),
     /// A message arrives at the leader's end of a connection.
-    Up(Conn),
+    DeliverToLeader(Conn),
     /// A connection attempt arrives. The fields are the dialing process (node and generation), the target node, and the
     /// incarnation that is expected there.
     Dialed((usize, u64), usize, Incarnation),
     /// A client's request arrives at a tablet.
-    Asked(usize, Request),
+    ClientRequest(usize, Request),
     /// A reply arrives at a client.
-    Answered(usize, Reply),
+    ClientReply(usize, Reply),
     /// A client's timer fires.
     Client(usize, ClientEvent),
     /// A controller message arrives at a tablet on the given heartbeat stream.
-    Told(u64),
+    DeliverToTablet(u64),
     /// An event at the nameservers.
     Meta(MetaEvent),
     /// A new process starts on the given node.
@@ -108,22 +108,22 @@ pub enum Event {
     NextFault,
     /// A fault hits the given node. The protocol point is set if the fault hits immediately after the node has reached
     /// it.
-    Strike(Fault, usize, Option<Point>),
+    InjectFault(Fault, usize, Option<Point>),
     /// A fault ends.
-    Heal(Healing),
+    Heal(FaultEnd),
     /// A duplicate of an old controller message arrives at the given node and process generation.
-    OldNews(usize, u64, Box<Told>),
+    StaleMessage(usize, u64, Box<ControllerMessage>),
 }
 
 struct Scheduled {
-    at: Moment,
-    order: u64,
+    at: SimTime,
+    sequence: u64,
     event: Event,
 }
 
 impl PartialEq for Scheduled {
     fn eq(&self, other: &Self) -> bool {
-        (self.at, self.order) == (other.at, other.order)
+        (self.at, self.sequence) == (other.at, other.sequence)
     }
 }
 
@@ -137,22 +137,22 @@ impl PartialOrd for Scheduled {
 
 impl Ord for Scheduled {
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
-        (self.at, self.order).cmp(&(other.at, other.order))
+        (self.at, self.sequence).cmp(&(other.at, other.sequence))
     }
 }
 
 /// The shared state of a run.
 pub struct Context {
     /// The current simulated time.
-    pub now: Moment,
+    pub now: SimTime,
     queue: BinaryHeap<Reverse<Scheduled>>,
-    order: u64,
+    last_sequence: u64,
     /// The run's only random number generator.
     pub random: Random,
     /// The profile of the run.
     pub profile: Profile,
     /// The timeouts and intervals of the simulated servers.
-    pub pace: Pace,
+    pub timeouts: Timeouts,
     /// Whether the final, fault-free phase has started.
     pub healed: bool,
     /// The connections between tablets.
@@ -164,13 +164,13 @@ pub struct Context {
     /// The coverage counters of the run.
     pub coverage: Coverage,
     /// The partitions that currently exist.
-    pub live: Vec<PartitionKey>,
+    pub live_partitions: Vec<PartitionKey>,
     /// The role of each tablet in each partition, as of the last check.
     pub roles: BTreeMap<(usize, PartitionKey), Role>,
     /// The maximum extra delay of messages to and from each slow node, in microseconds.
-    pub lag: BTreeMap<usize, u64>,
-    lurkers: Vec<Lurker>,
-    numbers: u64,
+    pub extra_latency: BTreeMap<usize, u64>,
+    seeded_triggers: Vec<SeededTrigger>,
+    last_id: u64,
     traced: bool,
 }
 
@@ -178,42 +178,47 @@ impl Context {
     /// Creates the context of a new run.
     pub fn new(seed: u64, profile: Profile, traced: bool) -> Self {
         let mut random = Random::new(seed);
-        let seeded_triggers = (0..profile.lurkers).map(|_| Lurker::draw(&mut random)).collect();
+        let seeded_triggers =
+            (0..profile.seeded_triggers).map(|_| SeededTrigger::random(&mut random)).collect();
         Self {
             now: 0,
             queue: BinaryHeap::new(),
-            order: 0,
+            last_sequence: 0,
             random,
             profile,
-            pace: profile.pace,
+            timeouts: profile.timeouts,
             healed: false,
             links: BTreeMap::new(),
             blocked: BTreeSet::new(),
             oracle: Oracle::default(),
             coverage: Coverage::default(),
-            live: Vec::new(),
+            live_partitions: Vec::new(),
             roles: BTreeMap::new(),
-            lag: BTreeMap::new(),
-            lurkers: seeded_triggers,
-            numbers: 0,
+            extra_latency: BTreeMap::new(),
+            seeded_triggers,
+            last_id: 0,
             traced,
         }
     }
 
     /// Schedules an event after a delay in microseconds.
-    pub fn after(&mut self, delay: u64, event: Event) {
-        self.at(self.now + delay, event);
+    pub fn schedule_after(&mut self, delay: u64, event: Event) {
+        self.schedule_at(self.now + delay, event);
     }
 
     /// Schedules an event at the given time, or immediately if that time has passed.
-    pub fn at(&mut self, time: Moment, event: Event) {
-        self.order += 1;
-        self.queue.push(Reverse(Scheduled { at: time.max(self.now), order: self.order, event }));
+    pub fn schedule_at(&mut self, time: SimTime, event: Event) {
+        self.last_sequence += 1;
+        self.queue.push(Reverse(Scheduled {
+            at: time.max(self.now),
+            sequence: self.last_sequence,
+            event,
+        }));
     }
 
     /// Pops the next event and advances the time to it. If no event is scheduled by `until`, advances the time to
     /// `until` and returns `None`.
-    pub fn next(&mut self, until: Moment) -> Option<Event> {
+    pub fn next_event(&mut self, until: SimTime) -> Option<Event> {
         if self.queue.peek().is_none_or(|Reverse(next)| next.at > until) {
             self.now = until;
             return None;
@@ -224,9 +229,9 @@ impl Context {
     }
 
     /// Returns an id that is unique within the run, for a connection, stream, session, proposal or incarnation.
-    pub fn number(&mut self) -> u64 {
-        self.numbers += 1;
-        self.numbers
+    pub fn next_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
     }
 
     /// Returns a random network latency, in microseconds.
@@ -238,7 +243,7 @@ impl Context {
 
     /// Returns a random scheduling delay within a process, in microseconds. The delay is occasionally long, to model a
     /// busy process.
-    pub fn soon(&mut self) -> u64 {
+    pub fn scheduling_delay(&mut self) -> u64 {
         let busy = self.random.chance(100);
         let max_delay = if busy { 5 * MS } else { MS / 2 };
         self.random.between(10, max_delay)
@@ -249,35 +254,35 @@ impl Context {
         if self.healed {
             return;
         }
-        self.coverage.reached(point);
-        for trigger in self.profile.ambushes {
-            let fired = trigger.strikes(point, tablet, self.profile.tablets, &mut self.random);
+        self.coverage.record_point(point);
+        for trigger in self.profile.triggers {
+            let fired = trigger.try_fire(point, tablet, self.profile.tablets, &mut self.random);
             if let Some((fault, victim, delay)) = fired {
                 let exact_point = (victim == tablet && delay == 0).then_some(point);
-                self.after(delay, Event::Strike(fault, victim, exact_point));
+                self.schedule_after(delay, Event::InjectFault(fault, victim, exact_point));
             }
         }
-        for index in 0..self.lurkers.len() {
-            if let Some(fault) = self.lurkers[index].passed(point) {
-                self.after(0, Event::Strike(fault, tablet, Some(point)));
+        for index in 0..self.seeded_triggers.len() {
+            if let Some(fault) = self.seeded_triggers[index].on_visit(point) {
+                self.schedule_after(0, Event::InjectFault(fault, tablet, Some(point)));
             }
         }
     }
 
     /// Decides at random whether a message fault hits a message that concerns this node and partition, and counts the
     /// hit.
-    pub fn befalls(&mut self, fault: Fault, node: usize, key: PartitionKey) -> bool {
+    pub fn hits_message(&mut self, fault: Fault, node: usize, key: PartitionKey) -> bool {
         let hit = !self.healed
-            && self.profile.ambushes.iter().any(|a| a.befalls(fault, &mut self.random));
+            && self.profile.triggers.iter().any(|a| a.hits_message(fault, &mut self.random));
         if hit && let Some(role) = self.roles.get(&(node, key)) {
-            self.coverage.hit(fault, *role);
+            self.coverage.record_fault(fault, *role);
         }
         hit
     }
 
     /// Returns a random latency for a message between two tablets, including the extra delay of the slower one.
-    fn latency_of(&mut self, tablets: [usize; 2]) -> u64 {
-        let lag = tablets.iter().filter_map(|node| self.lag.get(node)).max().copied();
+    fn latency_between(&mut self, tablets: [usize; 2]) -> u64 {
+        let lag = tablets.iter().filter_map(|node| self.extra_latency.get(node)).max().copied();
         self.latency() + lag.map_or(0, |max_extra| self.random.below(max_extra))
     }
 
@@ -301,7 +306,7 @@ macro_rules! trace {
 pub(super) use trace;
 
 /// Encodes and decodes a message, so that the simulation exercises the wire format.
-fn carried<M: Message + Default>(message: &M) -> M {
+fn round_trip<M: Message + Default>(message: &M) -> M {
     let mut bytes = BytesMut::new();
     frame::put(message, &mut bytes);
     let decoded = frame::take(&mut bytes, usize::MAX).ok().flatten();
@@ -310,24 +315,24 @@ fn carried<M: Message + Default>(message: &M) -> M {
 
 impl Context {
     /// Sends a frame from a leader to its follower. The frame is dropped if the connection is broken.
-    pub fn send_down(&mut self, conn: Conn, Frame { message, records }: Frame) {
-        let message = Frame { message: carried(&message), records };
+    pub fn send_to_follower(&mut self, conn: Conn, Frame { message, records }: Frame) {
+        let message = Frame { message: round_trip(&message), records };
         let ends = self.links.get(&conn).map(|l| [l.leader.0, l.follower.0]);
-        let arrives = self.now + self.latency_of(ends.unwrap_or_default());
+        let arrives = self.now + self.latency_between(ends.unwrap_or_default());
         if let Some(link) = self.links.get_mut(&conn).filter(|l| !l.broken) {
-            let arrival = link.down.send(arrives, Parcel::Message(message));
-            self.at(arrival, Event::Down(conn));
+            let arrival = link.to_follower.send(arrives, Delivery::Message(message));
+            self.schedule_at(arrival, Event::DeliverToFollower(conn));
         }
     }
 
     /// Sends a message from a follower to its leader. The message is dropped if the connection is broken.
-    pub fn send_up(&mut self, conn: Conn, message: pb::ToLeader) {
-        let message = carried(&message);
+    pub fn send_to_leader(&mut self, conn: Conn, message: pb::ToLeader) {
+        let message = round_trip(&message);
         let ends = self.links.get(&conn).map(|l| [l.leader.0, l.follower.0]);
-        let arrives = self.now + self.latency_of(ends.unwrap_or_default());
+        let arrives = self.now + self.latency_between(ends.unwrap_or_default());
         if let Some(link) = self.links.get_mut(&conn).filter(|l| !l.broken) {
-            let arrival = link.up.send(arrives, Parcel::Message(message));
-            self.at(arrival, Event::Up(conn));
+            let arrival = link.to_leader.send(arrives, Delivery::Message(message));
+            self.schedule_at(arrival, Event::DeliverToLeader(conn));
         }
     }
 
@@ -336,13 +341,13 @@ impl Context {
     pub fn break_link(&mut self, conn: Conn, lossy: bool) {
         let Some(link) = self.links.get_mut(&conn).filter(|l| !l.broken) else { return };
         link.broken = true;
-        link.blocked = [None, None];
+        link.blocked_since = [None, None];
         if lossy {
-            let (down, up) = (link.down.len(), link.up.len());
-            link.down.lose(self.random.index(down + 1));
-            link.up.lose(self.random.index(up + 1));
+            let (down, up) = (link.to_follower.len(), link.to_leader.len());
+            link.to_follower.drop_after(self.random.index(down + 1));
+            link.to_leader.drop_after(self.random.index(up + 1));
         }
-        let half_open = self.profile.half_open;
+        let half_open = self.profile.half_open_per_mille;
         let healed = self.healed;
         let late = |random: &mut Random| {
             let late = random.chance(half_open) && !healed;
@@ -351,12 +356,12 @@ impl Context {
         let (down, up) = (late(&mut self.random), late(&mut self.random));
         // In-flight messages may also arrive late, as they would after TCP retransmissions.
         if self.random.chance(half_open) && !healed {
-            link.down.delay(self.random.below(down));
-            link.up.delay(self.random.below(up));
+            link.to_follower.delay(self.random.below(down));
+            link.to_leader.delay(self.random.below(up));
         }
-        let down = link.down.send(self.now + down, Parcel::End);
-        let up = link.up.send(self.now + up, Parcel::End);
-        self.at(down, Event::Down(conn));
-        self.at(up, Event::Up(conn));
+        let down = link.to_follower.send(self.now + down, Delivery::End);
+        let up = link.to_leader.send(self.now + up, Delivery::End);
+        self.schedule_at(down, Event::DeliverToFollower(conn));
+        self.schedule_at(up, Event::DeliverToLeader(conn));
     }
 }

@@ -11,84 +11,93 @@ use stela_types::schema::Table;
 use stela_types::wire::View;
 
 use super::clock::MS;
-use super::context::{Context, Doing, Event, NAMESERVER, trace};
-use super::nameserver::{MetaEvent, Nameserver, Session, Told};
-use super::tablet::{id_of, place_of};
+use super::context::{Context, Event, NAMESERVER, TabletAction, trace};
+use super::nameserver::{ControllerMessage, HeartbeatStream, MetaEvent, Nameserver};
+use super::tablet::{node_of, tablet_id_of};
 
-impl Session {
+impl HeartbeatStream {
     /// Returns the id of the tablet that opened the stream.
-    pub(super) fn id(&self) -> TabletId {
-        id_of(self.tablet.0)
+    pub(super) fn tablet_id(&self) -> TabletId {
+        tablet_id_of(self.tablet.0)
     }
 }
 
 impl Nameserver {
     /// Crashes the active controller, which loses its volatile state, and schedules a takeover. About half of the
     /// pending proposals still commit later.
-    pub fn fail(&mut self, context: &mut Context) {
+    pub fn crash_controller(&mut self, context: &mut Context) {
         if !std::mem::replace(&mut self.up, false) {
             return;
         }
         trace!(context, "meta: the leading nameserver fails");
-        self.passing = None;
-        self.handing.clear();
-        self.positions.fail();
+        self.planner_proposal = None;
+        self.delayed_elections.clear();
+        self.positions.discard_reports();
         self.pending.retain(|_, _| context.random.chance(500));
-        let sessions: Vec<u64> = self.sessions.keys().copied().collect();
+        let sessions: Vec<u64> = self.streams.keys().copied().collect();
         for stream_id in sessions {
-            self.hang_up(stream_id, context);
+            self.close_stream(stream_id, context);
         }
         let delay = context.random.between(20 * MS, 1200 * MS);
-        context.after(delay, Event::Meta(MetaEvent::TakeOver));
+        context.schedule_after(delay, Event::Meta(MetaEvent::TakeOver));
     }
 
     /// Closes a heartbeat stream at the controller. The tablet either notices promptly or times out later.
-    pub fn hang_up(&mut self, stream_id: u64, context: &mut Context) {
-        let Some(stream) = self.sessions.get_mut(&stream_id) else { return };
+    pub fn close_stream(&mut self, stream_id: u64, context: &mut Context) {
+        let Some(stream) = self.streams.get_mut(&stream_id) else { return };
         stream.open = false;
-        self.volatile.detector.on_stream_closed(id_of(stream.tablet.0), StreamId(stream_id));
+        self.volatile.detector.on_stream_closed(tablet_id_of(stream.tablet.0), StreamId(stream_id));
         if context.random.chance(700) {
             let delay = context.latency();
-            context.after(
+            context.schedule_after(
                 delay,
-                Event::Tablet(stream.tablet.0, stream.tablet.1, Doing::Detached(stream_id)),
+                Event::Tablet(
+                    stream.tablet.0,
+                    stream.tablet.1,
+                    TabletAction::HeartbeatStreamClosed(stream_id),
+                ),
             );
         }
     }
 
     /// Closes all heartbeat streams of a tablet without notifying the tablet.
-    pub fn lose_sight(&mut self, node: usize) {
-        for (stream_id, stream) in self.sessions.iter_mut().filter(|(_, s)| s.tablet.0 == node) {
+    pub fn drop_streams_silently(&mut self, node: usize) {
+        for (stream_id, stream) in self.streams.iter_mut().filter(|(_, s)| s.tablet.0 == node) {
             stream.open = false;
-            self.volatile.detector.on_stream_closed(id_of(node), StreamId(*stream_id));
+            self.volatile.detector.on_stream_closed(tablet_id_of(node), StreamId(*stream_id));
         }
     }
 
     /// Makes the failure detector report a live tablet as dead (H1).
     pub fn suspect(&mut self, node: usize, context: &Context) {
-        let now = self.local(context);
-        self.lose_sight(node);
-        if let Some(tablet) = self.state.tablets.get(&id_of(node)) {
-            self.volatile.detector.on_probe_refused(id_of(node), tablet.incarnation, now);
+        let now = self.local_time(context);
+        self.drop_streams_silently(node);
+        if let Some(tablet) = self.state.tablets.get(&tablet_id_of(node)) {
+            self.volatile.detector.on_probe_refused(tablet_id_of(node), tablet.incarnation, now);
         }
     }
 
     /// Handles the next heartbeat on a stream, and starts the linearizable read if the tablet requests a lease.
-    pub(super) fn heard(&mut self, stream_id: u64, context: &mut Context) {
-        let Some(stream) = self.sessions.get_mut(&stream_id) else { return };
+    pub(super) fn handle_heartbeat(&mut self, stream_id: u64, context: &mut Context) {
+        let Some(stream) = self.streams.get_mut(&stream_id) else { return };
         let node = stream.tablet.0;
         if context.is_blocked(node, NAMESERVER) {
-            return context.after(10 * MS, Event::Meta(MetaEvent::Heard(stream_id)));
+            return context.schedule_after(10 * MS, Event::Meta(MetaEvent::Heartbeat(stream_id)));
         }
-        let Some((heartbeat, synced)) = stream.up.arrived(context.now) else { return };
+        let Some((heartbeat, synced)) = stream.to_controller.pop_arrived(context.now) else {
+            return;
+        };
         if !stream.open {
             return;
         }
         let (id, now) = (StreamId(stream_id), self.clock.at(context.now));
-        let first = stream.told.is_none();
+        let first = stream.tracker.is_none();
         if first {
-            stream.told =
-                Some(updates::UpdateTracker::new(id_of(node), heartbeat.known_index, Level::KNOWN));
+            stream.tracker = Some(updates::UpdateTracker::new(
+                tablet_id_of(node),
+                heartbeat.known_index,
+                Level::KNOWN,
+            ));
         }
         let opened =
             if first { self.volatile.open(&self.state, id, &heartbeat, now) } else { Ok(()) };
@@ -97,62 +106,69 @@ impl Nameserver {
             .is_err()
         {
             // Another incarnation has registered in the meantime.
-            return self.hang_up(stream_id, context);
+            return self.close_stream(stream_id, context);
         }
         let incarnation = Incarnation(heartbeat.incarnation);
         self.positions.report(incarnation, synced, context.now);
         if first {
             // A tablet must receive the decisions that concern it before its first lease.
-            self.tell(stream_id, None, context);
+            self.send_update(stream_id, None, context);
         }
         if heartbeat.ask_lease {
             let read_latency = context.random.between(MS / 2, 4 * MS);
-            context.after(
+            context.schedule_after(
                 read_latency,
-                Event::Meta(MetaEvent::Read(stream_id, Millis(heartbeat.sent))),
+                Event::Meta(MetaEvent::LeaseReadDone(stream_id, Millis(heartbeat.sent))),
             );
         }
     }
 
     /// Completes the linearizable read that must precede every lease, and grants the lease if the tablet is eligible
     /// (R17).
-    pub(super) fn read(&mut self, stream_id: u64, sent: Millis, context: &mut Context) {
-        let Some(stream) = self.sessions.get(&stream_id) else { return };
-        let now = self.local(context);
-        let lease = self.volatile.lease(&self.state, stream.id(), stream.incarnation, now);
-        self.tell(stream_id, lease.map(|length| (sent, length)), context);
+    pub(super) fn finish_lease_read(
+        &mut self,
+        stream_id: u64,
+        sent: Millis,
+        context: &mut Context,
+    ) {
+        let Some(stream) = self.streams.get(&stream_id) else { return };
+        let now = self.local_time(context);
+        let lease = self.volatile.lease(&self.state, stream.tablet_id(), stream.incarnation, now);
+        self.send_update(stream_id, lease.map(|length| (sent, length)), context);
     }
 
     /// Sends every tablet the changes that concern it.
-    pub(super) fn push(&mut self, context: &mut Context) {
+    pub(super) fn push_updates(&mut self, context: &mut Context) {
         if !self.up {
             return;
         }
-        let sessions: Vec<u64> = self.sessions.keys().copied().collect();
+        let sessions: Vec<u64> = self.streams.keys().copied().collect();
         for stream_id in sessions {
-            if let Some(updates) = self.news(stream_id).filter(|updates| !updates.is_empty()) {
+            if let Some(updates) =
+                self.take_updates(stream_id).filter(|updates| !updates.is_empty())
+            {
                 self.send(stream_id, updates, None, context);
             }
         }
     }
 
     /// Sends a message even if nothing has changed, because the message also carries the lease and the drain requests.
-    pub(super) fn tell(
+    pub(super) fn send_update(
         &mut self,
         stream_id: u64,
         lease: Option<(Millis, Duration)>,
         context: &mut Context,
     ) {
-        if let Some(updates) = self.news(stream_id) {
+        if let Some(updates) = self.take_updates(stream_id) {
             self.send(stream_id, updates, lease, context);
         }
     }
 
     /// Takes the changes that the tablet has not been sent yet. Returns `None` if the stream is closed or has not
     /// delivered a heartbeat yet.
-    fn news(&mut self, stream_id: u64) -> Option<TabletUpdate> {
-        let stream = self.sessions.get_mut(&stream_id).filter(|s| s.open)?;
-        let tracker = stream.told.as_mut()?;
+    fn take_updates(&mut self, stream_id: u64) -> Option<TabletUpdate> {
+        let stream = self.streams.get_mut(&stream_id).filter(|s| s.open)?;
+        let tracker = stream.tracker.as_mut()?;
         let news = tracker.next_update(&self.state, self.changes.since(tracker.upto()));
         assert!(!news.more, "the updates of a simulated cluster must fit into one message");
         Some(news)
@@ -165,9 +181,9 @@ impl Nameserver {
         lease: Option<(Millis, Duration)>,
         context: &mut Context,
     ) {
-        let now = self.local(context);
-        let Some(stream) = self.sessions.get_mut(&stream_id) else { return };
-        let (node, tablet) = (stream.tablet.0, stream.id());
+        let now = self.local_time(context);
+        let Some(stream) = self.streams.get_mut(&stream_id) else { return };
+        let (node, tablet) = (stream.tablet.0, stream.tablet_id());
         if !news.is_empty() {
             self.volatile.detector.on_update_sent(tablet, stream.incarnation, news.index, now);
         }
@@ -182,14 +198,14 @@ impl Nameserver {
         });
         let addresses = news.tablets.iter();
         let addresses =
-            addresses.map(|t| (place_of(TabletId(t.id)), Incarnation(t.incarnation))).collect();
+            addresses.map(|t| (node_of(TabletId(t.id)), Incarnation(t.incarnation))).collect();
         let drains = self.volatile.drains_of(tablet).into_iter();
         let drains = drains
             .map(|d| (PartitionKey::new(d.tid, d.pid), Epoch(d.epoch), u64::from(d.deadline_ms)));
         let removals =
             news.drops.iter().filter_map(|d| Some((PartitionKey::new(d.tid, d.pid?), d.removal)));
-        let message = Told {
-            controller: self.controller,
+        let message = ControllerMessage {
+            controller: self.controller_epoch,
             index: news.index,
             tables: tables.collect(),
             views: views.collect(),
@@ -200,18 +216,23 @@ impl Nameserver {
             drains: drains.collect(),
         };
         if !message.views.is_empty() {
-            self.last_told.insert(node, (stream.tablet.1, message.clone()));
+            self.last_messages.insert(node, (stream.tablet.1, message.clone()));
         }
         let arrives = context.now + context.latency();
-        let arrives = stream.down.send(arrives, message);
-        context.at(arrives, Event::Told(stream_id));
+        let arrives = stream.to_tablet.send(arrives, message);
+        context.schedule_at(arrives, Event::DeliverToTablet(stream_id));
     }
 
     /// Removes a heartbeat stream that has ended, and informs the failure detector.
-    pub(super) fn ended(&mut self, stream_id: u64, port_closed: bool, context: &Context) {
-        let now = self.local(context);
-        let Some(stream) = self.sessions.remove(&stream_id) else { return };
-        let tablet = id_of(stream.tablet.0);
+    pub(super) fn handle_stream_end(
+        &mut self,
+        stream_id: u64,
+        port_closed: bool,
+        context: &Context,
+    ) {
+        let now = self.local_time(context);
+        let Some(stream) = self.streams.remove(&stream_id) else { return };
+        let tablet = tablet_id_of(stream.tablet.0);
         if self.volatile.detector.on_stream_closed(tablet, StreamId(stream_id)) && port_closed {
             // The tablet's port is closed or belongs to another incarnation, which starts an election immediately
             // (R18).

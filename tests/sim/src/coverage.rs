@@ -5,7 +5,7 @@ use std::fmt;
 
 use super::fault::{Fault, Role};
 use super::point::Point;
-use super::profile::is_in_a_batch;
+use super::profile::is_required_in_batch;
 
 /// The coverage counters of one run or of a batch of runs.
 #[derive(Clone, Debug)]
@@ -18,17 +18,17 @@ pub struct Coverage {
     /// The number of acknowledged writes.
     pub acknowledged: u64,
     /// The number of elections that moved the leadership to another tablet.
-    pub switches: u64,
+    pub leader_changes: u64,
     /// The number of reads served by a leader.
     pub reads: u64,
     /// The number of follower reads served.
     pub follower_reads: u64,
     /// The number of divergent entries that were truncated.
-    pub cut: u64,
+    pub truncated_entries: u64,
     /// The number of records lost in power cuts.
     pub lost_records: u64,
     /// The number of records that had reached the disk, but were discarded because a power cut lost an earlier record.
-    pub holes: u64,
+    pub records_after_gap: u64,
     /// The number of acknowledged writes that an unclean election discarded. The durability guarantee does not cover
     /// such writes.
     pub lost_writes: u64,
@@ -42,12 +42,12 @@ impl Default for Coverage {
             crashed: [0; Point::ALL.len()],
             steps: 0,
             acknowledged: 0,
-            switches: 0,
+            leader_changes: 0,
             reads: 0,
             follower_reads: 0,
-            cut: 0,
+            truncated_entries: 0,
             lost_records: 0,
-            holes: 0,
+            records_after_gap: 0,
             lost_writes: 0,
         }
     }
@@ -55,22 +55,22 @@ impl Default for Coverage {
 
 impl Coverage {
     /// Counts a fault that hit a tablet with the given role in one partition.
-    pub fn hit(&mut self, fault: Fault, role: Role) {
+    pub fn record_fault(&mut self, fault: Fault, role: Role) {
         *self.faults.entry((fault, role)).or_default() += 1;
     }
 
     /// Counts a visit to a protocol point.
-    pub fn reached(&mut self, point: Point) {
+    pub fn record_point(&mut self, point: Point) {
         self.points[point as usize] += 1;
     }
 
     /// Counts a process that crashed at the given point.
-    pub fn crashed_at(&mut self, point: Point) {
+    pub fn record_crash(&mut self, point: Point) {
         self.crashed[point as usize] += 1;
     }
 
     /// Returns how often a protocol point was reached.
-    pub fn times(&self, point: Point) -> u64 {
+    pub fn times_reached(&self, point: Point) -> u64 {
         self.points[point as usize]
     }
 
@@ -88,7 +88,7 @@ impl Coverage {
     pub fn missing(&self) -> Vec<String> {
         let all = Fault::ALL.iter().flat_map(|f| Role::ALL.iter().map(|r| (*f, *r)));
         let uncovered = all.filter(|(f, r)| {
-            f.befalls(*r) && is_in_a_batch(*f) && !self.faults.contains_key(&(*f, *r))
+            f.applies_to(*r) && is_required_in_batch(*f) && !self.faults.contains_key(&(*f, *r))
         });
         let uncovered = uncovered.map(|(fault, role)| format!("{fault} of a {role}"));
         let points = Point::ALL.iter().filter(|p| self.crashed[**p as usize] == 0);
@@ -106,12 +106,12 @@ impl Coverage {
         }
         self.steps += other.steps;
         self.acknowledged += other.acknowledged;
-        self.switches += other.switches;
+        self.leader_changes += other.leader_changes;
         self.reads += other.reads;
         self.follower_reads += other.follower_reads;
-        self.cut += other.cut;
+        self.truncated_entries += other.truncated_entries;
         self.lost_records += other.lost_records;
-        self.holes += other.holes;
+        self.records_after_gap += other.records_after_gap;
         self.lost_writes += other.lost_writes;
     }
 }
@@ -127,7 +127,7 @@ impl fmt::Display for Coverage {
             for role in Role::ALL {
                 match self.faults.get(&(*fault, role)) {
                     Some(times) => write!(f, "{times:>11}")?,
-                    None if fault.befalls(role) => write!(f, "{:>11}", 0)?,
+                    None if fault.applies_to(role) => write!(f, "{:>11}", 0)?,
                     None => write!(f, "{:>11}", "-")?,
                 }
             }
@@ -141,7 +141,7 @@ impl fmt::Display for Coverage {
             f,
             "\n{} divergent entries truncated; {} unsynced records lost, {} behind them void; {} acknowledged writes \
              lost with all disks that had them",
-            self.cut, self.lost_records, self.holes, self.lost_writes
+            self.truncated_entries, self.lost_records, self.records_after_gap, self.lost_writes
         )
     }
 }

@@ -8,7 +8,7 @@ use super::clock::MS;
 use super::context::{Event, trace};
 use super::fault::Fault;
 use super::nameserver::MetaEvent;
-use super::tablet::{id_of, place_of};
+use super::tablet::{node_of, tablet_id_of};
 use super::world::World;
 
 impl World {
@@ -16,7 +16,7 @@ impl World {
     /// closes the sockets, so the controller always notices promptly.
     pub(super) fn kill(&mut self, node: usize, machine_up: bool) {
         let machine = &mut self.machines[node];
-        let generation = machine.life;
+        let generation = machine.generation;
         let Some(process) = machine.process.take() else { return };
         if let Some(to) = process.syncing
             && self.context.random.chance(500)
@@ -34,17 +34,18 @@ impl World {
             let lossy = self.context.random.chance(700);
             self.context.break_link(conn, lossy);
         }
-        if let Some(stream_id) = process.session {
+        if let Some(stream_id) = process.heartbeat_stream {
             let noticed = machine_up || self.context.random.chance(300);
             let delay = if noticed { self.context.random.between(MS, 60 * MS) } else { 3_000 * MS };
-            self.context.after(delay, Event::Meta(MetaEvent::Ended(stream_id, noticed)));
+            self.context
+                .schedule_after(delay, Event::Meta(MetaEvent::StreamEnded(stream_id, noticed)));
         }
-        machine.starting = true;
-        let max_downtime_ms = self.context.profile.away_ms;
+        machine.start_scheduled = true;
+        let max_downtime_ms = self.context.profile.downtime_ms;
         let downtime_ms =
             if self.context.random.chance(300) { max_downtime_ms * 5 } else { max_downtime_ms };
         let downtime_ms = self.context.random.between(1, downtime_ms);
-        self.context.after(downtime_ms * MS, Event::Start(node));
+        self.context.schedule_after(downtime_ms * MS, Event::Start(node));
     }
 
     /// Kills the process and drops unsynced records from its disk.
@@ -52,14 +53,14 @@ impl World {
         self.kill(node, false);
         let machine = &mut self.machines[node];
         if machine.process.is_none() {
-            let loss = machine.disk.cut(&mut self.context.random);
+            let loss = machine.disk.power_cut(&mut self.context.random);
             trace!(self.context, "{node} loses {} unsynced records", loss.lost);
             self.context.coverage.lost_records += loss.lost;
-            self.context.coverage.holes += loss.holes;
+            self.context.coverage.records_after_gap += loss.after_gap;
             machine.boot += 1;
             machine.clean = false;
             if self.nameserver.state.partitions.values().any(|p| p.may_lose_tail) {
-                self.spoil(node);
+                self.mark_data_lost(node);
             }
         }
     }
@@ -75,128 +76,137 @@ impl World {
     }
 
     /// Kills the process and makes its disk lose synced data, which the next process has to detect.
-    pub(super) fn ruin(&mut self, fault: Fault, node: usize) {
+    pub(super) fn destroy_synced_data(&mut self, fault: Fault, node: usize) {
         self.kill(node, false);
-        let registered = self.registered_run(node);
+        let registered = self.registered_incarnation(node);
         let machine = &mut self.machines[node];
         match fault {
             Fault::Wipe => machine.wipe(&mut self.context),
             Fault::RollBack => machine.roll_back(registered),
-            Fault::Restore => machine.restore(registered, self.nameserver.positions.of(registered)),
+            Fault::Restore => {
+                machine.restore(registered, self.nameserver.positions.recorded_for(registered))
+            }
             _ => {
                 machine.disk.recover();
-                let key = machine.disk.damage(&mut self.context.random);
+                let key = machine.disk.corrupt_random_entry(&mut self.context.random);
                 trace!(self.context, "{node}: the log of {key:?} is corrupt");
             }
         }
-        self.spoil(node);
+        self.mark_data_lost(node);
     }
 
     /// Restores a random subset of the disks from their snapshots at the same time.
     pub(super) fn restore_all(&mut self) {
         for node in 0..self.machines.len() {
-            if self.has_image(node) && self.context.random.chance(700) {
-                self.ruin(Fault::Restore, node);
+            if self.has_stale_snapshot(node) && self.context.random.chance(700) {
+                self.destroy_synced_data(Fault::Restore, node);
             }
         }
     }
 
     /// Returns whether the node has a disk snapshot from its registered incarnation that the nameservers must detect as
     /// stale.
-    fn has_image(&self, node: usize) -> bool {
-        let incarnation = self.registered_run(node);
-        self.machines[node].has_image_within(incarnation, self.nameserver.positions.of(incarnation))
+    fn has_stale_snapshot(&self, node: usize) -> bool {
+        let incarnation = self.registered_incarnation(node);
+        self.machines[node]
+            .has_snapshot_within(incarnation, self.nameserver.positions.recorded_for(incarnation))
     }
 
     /// Makes a running process discover a corrupt synced record in a random partition.
-    pub(super) fn rot(&mut self, node: usize) {
+    pub(super) fn corrupt_while_running(&mut self, node: usize) {
         let machine = &mut self.machines[node];
-        if machine.process.is_none() || machine.spoiled {
+        if machine.process.is_none() || machine.lost_data {
             return;
         }
         let keys: Vec<_> =
             machine.process.iter().flat_map(|p| p.shard.partitions.keys()).copied().collect();
         let Some(key) = self.context.random.pick(&keys).copied() else { return };
         trace!(self.context, "{node}: the log of {key} is found to be corrupt");
-        machine.disk.find_damage(key);
-        machine.rotten.insert(key);
-        machine.act(&mut self.context, |section| section.quarantine(key));
+        machine.disk.mark_corrupt(key);
+        machine.found_corrupt.insert(key);
+        machine.with_process(&mut self.context, |section| section.quarantine(key));
     }
 
     /// Returns whether the tablet is registered with its current directory and address. If both changed at the same
     /// time, the nameservers would treat it as a new tablet.
-    pub(super) fn is_at_home(&self, node: usize) -> bool {
+    pub(super) fn has_registered_identity(&self, node: usize) -> bool {
         let machine = &self.machines[node];
-        self.nameserver.state.tablets.get(&id_of(node)).is_some_and(|t| {
+        self.nameserver.state.tablets.get(&tablet_id_of(node)).is_some_and(|t| {
             t.endpoint == machine.endpoint
-                && t.dir_uuid == format!("directory{}", machine.fences.directory)
+                && t.dir_uuid == format!("directory{}", machine.directory.id)
         })
     }
 
     /// Kills the tablet, and lets a clone of its directory register and exit. (The nameserver would reject the clone
     /// while the original is running.) The original has to prove again that its disk is intact when it restarts.
-    pub(super) fn run_copy(&mut self, node: usize) {
+    pub(super) fn register_clone(&mut self, node: usize) {
         let Some(original) = self.registration(node) else { return };
         self.kill(node, true);
-        let incarnation = Incarnation(self.context.number() << 20);
+        let incarnation = Incarnation(self.context.next_id() << 20);
         let starts = original.starts.into_iter().chain([incarnation]).collect();
-        let generation = self.machines[node].life;
+        let generation = self.machines[node].generation;
         let register = Register { starts, ..original };
         let delay = self.context.latency();
-        self.context.after(delay, Event::Meta(MetaEvent::Register((node, generation), register)));
-        self.spoil(node);
+        self.context
+            .schedule_after(delay, Event::Meta(MetaEvent::Register((node, generation), register)));
+        self.mark_data_lost(node);
     }
 
     /// Records that a node has lost data, so that the checks no longer rely on its disk.
-    fn spoil(&mut self, node: usize) {
-        self.machines[node].spoil();
-        self.context.oracle.forgets(node);
-        self.nameserver.spoiled.insert(node);
+    fn mark_data_lost(&mut self, node: usize) {
+        self.machines[node].record_data_loss();
+        self.context.oracle.forget_sent_epochs(node);
+        self.nameserver.nodes_with_data_loss.insert(node);
     }
 
-    fn registered_run(&self, node: usize) -> Incarnation {
-        let tablet = self.nameserver.state.tablets.get(&id_of(node));
+    fn registered_incarnation(&self, node: usize) -> Incarnation {
+        let tablet = self.nameserver.state.tablets.get(&tablet_id_of(node));
         tablet.map(|t| t.incarnation).unwrap_or_default()
     }
 
     /// Returns whether the fault is possible now and stays within the failure model that the guarantees assume.
-    pub(super) fn may_strike(&self, fault: Fault, node: usize) -> bool {
+    pub(super) fn can_inject(&self, fault: Fault, node: usize) -> bool {
         let machine = &self.machines[node];
         match fault {
-            Fault::PowerCut => self.may_lose(node, |p| p.may_lose_tail),
+            Fault::PowerCut => self.may_lose_data(node, |p| p.may_lose_tail),
             // A blackout is recoverable if the members lose only their unsynced log tails (R15).
-            Fault::Blackout => self.context.profile.ruin || self.nothing_is_lost(),
-            Fault::Restore => self.has_image(node) && self.may_lose(node, |_| true),
+            Fault::Blackout => self.context.profile.allow_total_loss || self.all_members_intact(),
+            Fault::Restore => self.has_stale_snapshot(node) && self.may_lose_data(node, |_| true),
             // The operator has to choose among the replicas afterwards.
-            Fault::RestoreAll => self.context.profile.ruin,
+            Fault::RestoreAll => self.context.profile.allow_total_loss,
             Fault::RollBack => {
-                machine.has_image_before(self.registered_run(node)) && self.may_lose(node, |_| true)
+                machine.has_snapshot_before(self.registered_incarnation(node))
+                    && self.may_lose_data(node, |_| true)
             }
-            Fault::Move | Fault::Exchange => self.is_at_home(node),
-            Fault::Clone => self.is_at_home(node) && self.may_lose(node, |_| true),
-            Fault::Damage | Fault::Rot => machine.disk.end() > 0 && self.may_lose(node, |_| true),
-            Fault::Wipe => self.is_at_home(node) && self.may_lose(node, |_| true),
+            Fault::Move | Fault::Exchange => self.has_registered_identity(node),
+            Fault::Clone => {
+                self.has_registered_identity(node) && self.may_lose_data(node, |_| true)
+            }
+            Fault::Damage | Fault::Rot => {
+                machine.disk.end() > 0 && self.may_lose_data(node, |_| true)
+            }
+            Fault::Wipe => self.has_registered_identity(node) && self.may_lose_data(node, |_| true),
             _ => true,
         }
     }
 
-    fn nothing_is_lost(&self) -> bool {
+    fn all_members_intact(&self) -> bool {
         let mut partitions = self.nameserver.state.partitions.values();
-        self.nameserver.spoiled.is_empty()
+        self.nameserver.nodes_with_data_loss.is_empty()
             && partitions.all(|p| p.in_sync.iter().all(|m| !m.untrusted))
     }
 
     /// Returns whether the node's disk may lose data. That requires another trusted, intact member in the in-sync set
     /// of every affected partition (promise 1 in the README), unless the profile allows total loss.
-    fn may_lose(&self, node: usize, affected: impl Fn(&Partition) -> bool) -> bool {
+    fn may_lose_data(&self, node: usize, affected: impl Fn(&Partition) -> bool) -> bool {
         let mut partitions = self.nameserver.state.partitions.iter().filter(|(_, p)| affected(p));
-        self.context.profile.ruin
+        self.context.profile.allow_total_loss
             || partitions.all(|(key, partition)| {
                 partition.in_sync.iter().filter(|m| !m.untrusted).any(|m| {
-                    let other = place_of(m.tablet);
+                    let other = node_of(m.tablet);
                     other != node
-                        && !self.nameserver.spoiled.contains(&other)
-                        && !self.machines[other].is_rotten(*key)
+                        && !self.nameserver.nodes_with_data_loss.contains(&other)
+                        && !self.machines[other].has_corrupt_replica(*key)
                 })
             })
     }

@@ -19,7 +19,7 @@ use super::random::Random;
 /// Identifies a client's write by session and sequence number, so that retries can be deduplicated (R32). The id also
 /// serves as the written value.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct Id {
+pub struct WriteId {
     /// The client's session.
     pub session: u64,
     /// The sequence number of the write within the session.
@@ -32,7 +32,7 @@ pub struct Entry {
     /// The epoch in which the entry was written.
     pub epoch: Epoch,
     /// The id of the write, which is also its value.
-    pub id: Id,
+    pub id: WriteId,
     /// The leader's commit offset when it wrote the entry.
     pub commit: Offset,
 }
@@ -75,7 +75,7 @@ impl Log {
     }
 
     /// Iterates over the entries from `first` on, with their offsets.
-    pub fn from(&self, first: Offset) -> impl Iterator<Item = (Offset, Entry)> {
+    pub fn entries_from(&self, first: Offset) -> impl Iterator<Item = (Offset, Entry)> {
         let skipped = usize::try_from(first.0.max(1) - 1).unwrap_or(usize::MAX);
         self.entries
             .iter()
@@ -88,7 +88,7 @@ impl Log {
     pub fn epochs(&self) -> Epochs {
         let mut epochs = Epochs::default();
         let mut previous = Epoch(0);
-        for (offset, entry) in self.from(Offset(1)) {
+        for (offset, entry) in self.entries_from(Offset(1)) {
             if entry.epoch != previous {
                 epochs.push(entry.epoch, offset);
                 previous = entry.epoch;
@@ -142,11 +142,11 @@ pub type Contents = BTreeMap<PartitionKey, Log>;
 
 /// The number of records that a power cut lost.
 #[derive(Clone, Copy, Default, Debug)]
-pub struct Torn {
+pub struct PowerCutLoss {
     /// The total number of lost records.
     pub lost: u64,
     /// The number of lost records that had reached the disk, but followed a record that had not.
-    pub holes: u64,
+    pub after_gap: u64,
 }
 
 /// The disk of one machine.
@@ -159,13 +159,13 @@ pub struct Disk {
     written: Contents,
     durable: Contents,
     /// The ids of the writes that were saved to `lost+found`.
-    lost_found: BTreeSet<(PartitionKey, Id)>,
+    lost_found: BTreeSet<(PartitionKey, WriteId)>,
     /// The partitions with corrupt synced records, which the next process detects at startup.
-    damaged: BTreeSet<PartitionKey>,
+    corrupt: BTreeSet<PartitionKey>,
     /// The logs of the replicas that were deleted since the last check.
     deleted: Vec<(PartitionKey, Log)>,
     /// Whether an entry was truncated without being saved to `lost+found`.
-    pub unsaved: bool,
+    pub truncated_unsaved: bool,
     /// Whether the disk is full and rejects writes.
     pub full: bool,
 }
@@ -178,7 +178,7 @@ impl Disk {
         }
         for record in batch {
             if let Record::Truncate(key, to) = record {
-                self.unsaved |= !self.is_saved(*key, *to);
+                self.truncated_unsaved |= !self.is_tail_saved(*key, *to);
             }
             if let Record::Purge(key) = record {
                 self.deleted.extend(self.written.remove(key).map(|log| (*key, log)));
@@ -223,26 +223,27 @@ impl Disk {
 
     /// Durably saves the entries after `to` to `lost+found`, as required before a truncation (R4). Does nothing if the
     /// disk is full.
-    pub fn save(&mut self, key: PartitionKey, to: Offset) {
+    pub fn save_tail(&mut self, key: PartitionKey, to: Offset) {
         if !self.full {
             let tail: Vec<_> =
-                self.written(key).from(to.next()).map(|(_, e)| (key, e.id)).collect();
+                self.written(key).entries_from(to.next()).map(|(_, e)| (key, e.id)).collect();
             self.lost_found.extend(tail);
         }
     }
 
-    fn is_saved(&self, key: PartitionKey, to: Offset) -> bool {
-        self.written(key).from(to.next()).all(|(_, e)| self.has_saved(key, e.id))
+    fn is_tail_saved(&self, key: PartitionKey, to: Offset) -> bool {
+        self.written(key).entries_from(to.next()).all(|(_, e)| self.has_saved(key, e.id))
     }
 
     /// Returns whether the write is in `lost+found`.
-    pub fn has_saved(&self, key: PartitionKey, id: Id) -> bool {
+    pub fn has_saved(&self, key: PartitionKey, id: WriteId) -> bool {
         self.lost_found.contains(&(key, id))
     }
 
     /// Returns whether the write is in the log or in `lost+found`.
-    pub fn keeps(&self, key: PartitionKey, id: Id) -> bool {
-        self.has_saved(key, id) || self.written(key).from(Offset(1)).any(|(_, e)| e.id == id)
+    pub fn contains_write(&self, key: PartitionKey, id: WriteId) -> bool {
+        self.has_saved(key, id)
+            || self.written(key).entries_from(Offset(1)).any(|(_, e)| e.id == id)
     }
 
     /// Takes the logs of the replicas that were deleted since the last call.
@@ -251,7 +252,7 @@ impl Disk {
     }
 
     /// Simulates a power cut, which loses a random portion of the unsynced records.
-    pub fn cut(&mut self, random: &mut Random) -> Torn {
+    pub fn power_cut(&mut self, random: &mut Random) -> PowerCutLoss {
         let unsynced = self.tail.len();
         let (kept, after_gap) = match random.below(10) {
             0..=5 => (0, 0),
@@ -265,7 +266,7 @@ impl Disk {
         self.tail.truncate(kept);
         self.recover();
         self.written = self.durable.clone();
-        Torn { lost: (unsynced - kept) as u64, holes: after_gap as u64 }
+        PowerCutLoss { lost: (unsynced - kept) as u64, after_gap: after_gap as u64 }
     }
 
     /// Syncs all written records, as a starting process does before it sends anything (R24).
@@ -275,43 +276,43 @@ impl Disk {
 
     /// Corrupts a random synced entry, which also loses the later entries of its partition. Returns the partition, or
     /// `None` if no entry is synced.
-    pub fn damage(&mut self, random: &mut Random) -> Option<PartitionKey> {
+    pub fn corrupt_random_entry(&mut self, random: &mut Random) -> Option<PartitionKey> {
         let logs: Vec<_> = self.durable.iter().filter(|(_, log)| log.last().0 > 0).collect();
         let (key, log) = random.pick(&logs)?;
         let (key, kept) = (**key, random.below(log.last().0));
         for contents in [&mut self.durable, &mut self.written] {
             contents.entry(key).or_default().apply(Record::Truncate(key, Offset(kept)));
         }
-        self.damaged.insert(key);
+        self.corrupt.insert(key);
         Some(key)
     }
 
     /// Marks a partition as corrupt, as when a running process finds a bad record.
-    pub fn find_damage(&mut self, key: PartitionKey) {
-        self.damaged.insert(key);
+    pub fn mark_corrupt(&mut self, key: PartitionKey) {
+        self.corrupt.insert(key);
     }
 
     /// Returns whether the partition is known to be corrupt.
-    pub fn is_damaged(&self, key: PartitionKey) -> bool {
-        self.damaged.contains(&key)
+    pub fn is_corrupt(&self, key: PartitionKey) -> bool {
+        self.corrupt.contains(&key)
     }
 
     /// Returns the partitions that are known to be corrupt.
-    pub fn damaged(&self) -> Vec<PartitionKey> {
-        self.damaged.iter().copied().collect()
+    pub fn corrupt_partitions(&self) -> Vec<PartitionKey> {
+        self.corrupt.iter().copied().collect()
     }
 
     /// Replaces a corrupt replica with an empty one. The readable entries are saved to `lost+found` first, because the
     /// leader may lack some of them. Returns the new end of the log, or `None` if the disk is full.
     pub fn rebuild(&mut self, key: PartitionKey) -> Option<usize> {
-        self.save(key, Offset(0));
+        self.save_tail(key, Offset(0));
         let end = self.append(&[Record::Purge(key)])?;
-        self.damaged.remove(&key);
+        self.corrupt.remove(&key);
         Some(end)
     }
 
     /// Returns a snapshot of the disk that contains only the synced records.
-    pub fn image(&self) -> Self {
+    pub fn snapshot(&self) -> Self {
         Self {
             synced: self.synced,
             tail: VecDeque::new(),
@@ -331,11 +332,11 @@ mod tests {
         PartitionKey { tid: stela_types::ids::TableId(1), pid: stela_types::ids::PartitionId(0) };
 
     fn entry(epoch: u64, seq: u64) -> Entry {
-        Entry { epoch: Epoch(epoch), id: Id { session: 1, seq }, commit: Offset(0) }
+        Entry { epoch: Epoch(epoch), id: WriteId { session: 1, seq }, commit: Offset(0) }
     }
 
     #[test]
-    fn a_power_cut_loses_the_unsynced_and_nothing_else() {
+    fn power_cut_loses_only_unsynced_records() {
         for seed in 0..50 {
             let mut disk = Disk::default();
             disk.append(&[
@@ -350,9 +351,9 @@ mod tests {
             ])
             .unwrap();
             assert_eq!(disk.written(KEY).last(), Offset(1));
-            assert!(disk.unsaved, "the truncated entry was not saved to lost+found");
-            let loss = disk.cut(&mut Random::new(seed));
-            assert!(loss.holes < loss.lost.max(1), "{loss:?}");
+            assert!(disk.truncated_unsaved, "the truncated entry was not saved to lost+found");
+            let loss = disk.power_cut(&mut Random::new(seed));
+            assert!(loss.after_gap < loss.lost.max(1), "{loss:?}");
             assert_eq!(disk.written(KEY).last(), Offset(if loss.lost == 1 { 2 } else { 1 }));
             assert_eq!(disk.durable(KEY).last(), disk.written(KEY).last());
             assert_eq!(disk.synced(), disk.end());
@@ -360,23 +361,23 @@ mod tests {
     }
 
     #[test]
-    fn damage_takes_the_rest_of_its_partition_and_an_image_is_the_synced_part() {
+    fn snapshot_holds_synced_records_and_corruption_loses_later_entries() {
         let mut disk = Disk::default();
         let batch: Vec<_> = (1..=5).map(|n| Record::Entry(KEY, Offset(n), entry(1, n))).collect();
         disk.append(&batch[..4]).unwrap();
         disk.sync(4);
         disk.append(&batch[4..]).unwrap();
-        let mut snapshot = disk.image();
+        let mut snapshot = disk.snapshot();
         assert_eq!((snapshot.written(KEY).last(), snapshot.end()), (Offset(4), 4));
-        assert_eq!(snapshot.damage(&mut Random::new(1)), Some(KEY));
-        assert!(snapshot.is_damaged(KEY) && snapshot.written(KEY).last() < Offset(4));
+        assert_eq!(snapshot.corrupt_random_entry(&mut Random::new(1)), Some(KEY));
+        assert!(snapshot.is_corrupt(KEY) && snapshot.written(KEY).last() < Offset(4));
         assert_eq!(disk.written(KEY).last(), Offset(5));
         snapshot.rebuild(KEY).unwrap();
-        assert!(!snapshot.is_damaged(KEY) && snapshot.written(KEY).last() == Offset(0));
+        assert!(!snapshot.is_corrupt(KEY) && snapshot.written(KEY).last() == Offset(0));
     }
 
     #[test]
-    fn a_full_disk_changes_nothing() {
+    fn full_disk_rejects_appends() {
         let mut disk = Disk { full: true, ..Default::default() };
         assert_eq!(disk.append(&[Record::EpochStart(KEY, Epoch(1))]), None);
         assert_eq!(disk.end(), 0);

@@ -142,17 +142,17 @@ named! {
 
 impl Fault {
     /// Returns whether the fault hits messages instead of tablets.
-    pub fn is_of_a_message(self) -> bool {
-        self.is_of_a_proposal()
+    pub fn is_message_fault(self) -> bool {
+        self.is_proposal_fault()
             || matches!(self, Self::LateRegistration | Self::LoseRequest | Self::RepeatRequest)
     }
 
-    fn is_of_a_proposal(self) -> bool {
+    fn is_proposal_fault(self) -> bool {
         matches!(self, Self::HoldProposal | Self::LoseReply | Self::Repeat)
     }
 
     /// Returns whether the fault affects the entire cluster rather than one tablet.
-    pub fn is_of_all(self) -> bool {
+    pub fn is_cluster_wide(self) -> bool {
         matches!(
             self,
             Self::Blackout
@@ -171,11 +171,11 @@ impl Fault {
 
     /// Returns whether the fault can hit a tablet in this role. Followers make no proposals, only a serving leader can
     /// hand over its leadership, and a registering tablet does not lead yet.
-    pub fn befalls(self, role: Role) -> bool {
+    pub fn applies_to(self, role: Role) -> bool {
         match self {
             Self::PlannedSwitch => role == Role::Leader,
             Self::LateRegistration => role == Role::Follower,
-            fault if fault.is_of_a_proposal() => role != Role::Follower,
+            fault if fault.is_proposal_fault() => role != Role::Follower,
             _ => true,
         }
     }
@@ -215,15 +215,15 @@ impl fmt::Display for Role {
 
 /// The end of a temporary fault.
 #[derive(Clone, Debug)]
-pub enum Healing {
+pub enum FaultEnd {
     /// The given network routes are unblocked.
-    Ways(Vec<(usize, usize)>),
+    BlockedRoutes(Vec<(usize, usize)>),
     /// The node's disk syncs at normal speed again.
-    FastDisk(usize),
+    SlowDisk(usize),
     /// The node's disk has free space again.
-    RoomOnDisk(usize),
+    FullDisk(usize),
     /// The node's messages have normal latency again.
-    FastWays(usize),
+    ExtraLatency(usize),
     /// `auto_failover` is enabled again.
-    AutoFailover,
+    FailoverDisabled,
 }

@@ -2,30 +2,30 @@
 
 use super::clock::MS;
 use super::context::{Event, NAMESERVER, trace};
-use super::fault::{Fault, Healing, Role};
+use super::fault::{Fault, FaultEnd, Role};
 use super::point::Point;
 use super::random::Random;
 use super::world::World;
 
 impl World {
     /// Injects a random fault, and schedules the next one.
-    pub fn next_fault(&mut self) {
+    pub fn inject_random_fault(&mut self) {
         if self.context.healed {
             return;
         }
-        let interval_ms = self.context.profile.every;
+        let interval_ms = self.context.profile.fault_interval_ms;
         let next = self.context.random.between(interval_ms / 4, interval_ms * 7 / 4);
-        self.context.after(next * MS, Event::NextFault);
-        if let Some(fault) = weighed(&mut self.context.random, self.context.profile.faults) {
-            let victim = self.victim(fault);
-            self.strike(fault, victim, None);
+        self.context.schedule_after(next * MS, Event::NextFault);
+        if let Some(fault) = pick_weighted(&mut self.context.random, self.context.profile.faults) {
+            let victim = self.pick_victim(fault);
+            self.inject(fault, victim, None);
         }
     }
 
     /// Picks the tablet that a fault hits. The role is chosen first, because a uniform choice of tablet would mostly
     /// hit followers.
-    fn victim(&mut self, fault: Fault) -> usize {
-        let roles: Vec<Role> = Role::ALL.into_iter().filter(|r| fault.befalls(*r)).collect();
+    fn pick_victim(&mut self, fault: Fault) -> usize {
+        let roles: Vec<Role> = Role::ALL.into_iter().filter(|r| fault.applies_to(*r)).collect();
         let role = self.context.random.pick(&roles).copied();
         let in_role: Vec<usize> = (0..self.machines.len())
             .filter(|node| {
@@ -39,34 +39,34 @@ impl World {
     }
 
     /// Picks a random node other than `node`.
-    fn other(&mut self, node: usize) -> usize {
+    fn pick_other_node(&mut self, node: usize) -> usize {
         let n = self.machines.len();
         (node + 1 + self.context.random.index(n - 1)) % n
     }
 
     /// Counts the fault once for each partition in which the tablet has a role.
-    fn cover(&mut self, fault: Fault, node: usize) {
+    fn record_coverage(&mut self, fault: Fault, node: usize) {
         let keys: Vec<_> = self.nameserver.state.partitions.keys().copied().collect();
         for key in keys {
             if let Some(role) = self.role(node, key) {
-                self.context.coverage.hit(fault, role);
+                self.context.coverage.record_fault(fault, role);
             }
         }
     }
 
     /// Injects a fault at a tablet, if the failure model allows it. `point` is the protocol point that triggered the
     /// fault, if any.
-    pub fn strike(&mut self, fault: Fault, node: usize, point: Option<Point>) {
-        if self.context.healed || !self.may_strike(fault, node) {
+    pub fn inject(&mut self, fault: Fault, node: usize, point: Option<Point>) {
+        if self.context.healed || !self.can_inject(fault, node) {
             return;
         }
-        for hit in (0..self.machines.len()).filter(|hit| fault.is_of_all() || *hit == node) {
-            self.cover(fault, hit);
+        for hit in (0..self.machines.len()).filter(|hit| fault.is_cluster_wide() || *hit == node) {
+            self.record_coverage(fault, hit);
         }
         if let Some(point) = point.filter(|_| {
             matches!(fault, Fault::Kill | Fault::PowerCut) && self.machines[node].process.is_some()
         }) {
-            self.context.coverage.crashed_at(point);
+            self.context.coverage.record_crash(point);
         }
         trace!(self.context, "---- {fault}: {node}");
         match fault {
@@ -75,31 +75,31 @@ impl World {
             Fault::Blackout => (0..self.machines.len()).for_each(|node| self.power_cut(node)),
             Fault::Stop => self.stop(node),
             Fault::Wipe | Fault::RollBack | Fault::Restore | Fault::Damage => {
-                self.ruin(fault, node)
+                self.destroy_synced_data(fault, node)
             }
-            Fault::Image => self.machines[node].make_image(),
+            Fault::Image => self.machines[node].take_snapshot(),
             Fault::RestoreAll => self.restore_all(),
-            Fault::Rot => self.rot(node),
+            Fault::Rot => self.corrupt_while_running(node),
             Fault::Move => {
                 self.kill(node, true);
-                self.machines[node].endpoint = format!("moved{}", self.context.number());
+                self.machines[node].endpoint = format!("moved{}", self.context.next_id());
             }
             Fault::Exchange => {
-                let other = self.other(node);
-                if self.is_at_home(other) {
+                let other = self.pick_other_node(node);
+                if self.has_registered_identity(other) {
                     [node, other].into_iter().for_each(|node| self.kill(node, true));
                     let theirs = self.machines[other].endpoint.clone();
                     let ours = std::mem::replace(&mut self.machines[node].endpoint, theirs);
                     self.machines[other].endpoint = ours;
                 }
             }
-            Fault::Clone => self.run_copy(node),
+            Fault::Clone => self.register_clone(node),
             Fault::Pause => {
-                let duration_ms = self.stand_still(node);
+                let duration_ms = self.pause_process(node);
                 trace!(self.context, "{node} is paused for {duration_ms} ms");
             }
             Fault::Freeze => {
-                let duration_ms = self.stand_still(node);
+                let duration_ms = self.pause_process(node);
                 let machine = &mut self.machines[node];
                 machine.frozen_until =
                     machine.frozen_until.max(self.context.now + duration_ms * MS);
@@ -108,10 +108,12 @@ impl World {
                 self.machines[node].clock.drift(self.context.now, &mut self.context.random)
             }
             Fault::Delay => {
-                let max_ms = self.context.random.between(10, self.context.pace.lag());
-                self.context.lag.insert(node, max_ms * MS);
+                let max_ms =
+                    self.context.random.between(10, self.context.timeouts.replica_lag_ms());
+                self.context.extra_latency.insert(node, max_ms * MS);
                 let duration_ms = self.context.random.between(100, 2500);
-                self.context.after(duration_ms * MS, Event::Heal(Healing::FastWays(node)));
+                self.context
+                    .schedule_after(duration_ms * MS, Event::Heal(FaultEnd::ExtraLatency(node)));
             }
             Fault::Break => {
                 let links: Vec<_> = self
@@ -126,14 +128,14 @@ impl World {
                 }
             }
             Fault::Cut => {
-                let other = self.other(node);
-                self.block(vec![(node, other), (other, node)]);
+                let other = self.pick_other_node(node);
+                self.block_routes(vec![(node, other), (other, node)]);
             }
             Fault::CutOneWay => {
-                let other = self.other(node);
-                self.block(vec![(node, other)]);
+                let other = self.pick_other_node(node);
+                self.block_routes(vec![(node, other)]);
             }
-            Fault::Deaf => self.deafen(node),
+            Fault::Deaf => self.block_inbound(node),
             Fault::CutOff => {
                 let both = vec![(node, NAMESERVER), (NAMESERVER, node)];
                 let routes = match self.context.random.below(4) {
@@ -141,46 +143,54 @@ impl World {
                     1 => both.into_iter().skip(1).collect(),
                     _ => both,
                 };
-                self.block(routes);
+                self.block_routes(routes);
             }
             Fault::Isolate => {
                 let ends = (0..self.machines.len()).filter(|o| *o != node).chain([NAMESERVER]);
                 let routes: Vec<_> = ends.flat_map(|end| [(node, end), (end, node)]).collect();
                 self.context.blocked.extend(routes.iter().copied());
-                let (lag, lease) = (self.context.pace.lag(), self.context.pace.lease);
+                let (lag, lease) =
+                    (self.context.timeouts.replica_lag_ms(), self.context.timeouts.lease_ms);
                 let duration_ms = self.context.random.between(lag / 2, 2 * lease);
-                self.context.after(duration_ms * MS, Event::Heal(Healing::Ways(routes)));
+                self.context
+                    .schedule_after(duration_ms * MS, Event::Heal(FaultEnd::BlockedRoutes(routes)));
             }
             Fault::WrongSuspicion => self.nameserver.suspect(node, &self.context),
             Fault::SlowDisk => {
                 let hangs = self.context.random.chance(100);
                 let slow = if hangs { 4000 } else { 600 };
-                self.machines[node].slow_ms = self.context.random.between(20, slow);
+                self.machines[node].extra_sync_ms = self.context.random.between(20, slow);
                 let duration_ms = self.context.random.between(100, 2500);
-                self.context.after(duration_ms * MS, Event::Heal(Healing::FastDisk(node)));
+                self.context
+                    .schedule_after(duration_ms * MS, Event::Heal(FaultEnd::SlowDisk(node)));
             }
             Fault::FullDisk => {
                 self.machines[node].disk.full = true;
                 let duration_ms = self.context.random.between(5, 500);
-                self.context.after(duration_ms * MS, Event::Heal(Healing::RoomOnDisk(node)));
+                self.context
+                    .schedule_after(duration_ms * MS, Event::Heal(FaultEnd::FullDisk(node)));
             }
-            Fault::NameserverFailover => self.nameserver.fail(&mut self.context),
+            Fault::NameserverFailover => self.nameserver.crash_controller(&mut self.context),
             Fault::NameserverPause => {
-                let max_ms = self.context.pace.lease * 2;
+                let max_ms = self.context.timeouts.lease_ms * 2;
                 let duration_ms = self.context.random.between(20, max_ms);
-                self.nameserver.stands_until = self.context.now + duration_ms * MS;
+                self.nameserver.paused_until = self.context.now + duration_ms * MS;
             }
             Fault::NameserverDrift => {
                 self.nameserver.clock.drift(self.context.now, &mut self.context.random);
             }
             Fault::OldView => {
-                if let Some((generation, message)) = self.nameserver.last_told.get(&node).cloned() {
+                if let Some((generation, message)) =
+                    self.nameserver.last_messages.get(&node).cloned()
+                {
                     let delay = self.context.random.between(0, 3000);
-                    self.context
-                        .after(delay * MS, Event::OldNews(node, generation, Box::new(message)));
+                    self.context.schedule_after(
+                        delay * MS,
+                        Event::StaleMessage(node, generation, Box::new(message)),
+                    );
                 }
             }
-            Fault::PlannedSwitch => self.nameserver.switch(node, &mut self.context),
+            Fault::PlannedSwitch => self.nameserver.start_planned_switch(node, &mut self.context),
             Fault::AddReplica
             | Fault::DelReplica
             | Fault::Migrate
@@ -194,13 +204,14 @@ impl World {
             | Fault::ScaleIn
             | Fault::Upgrade
             | Fault::RecoverData
-            | Fault::ElectUnclean => self.nameserver.command(fault, node, &mut self.context),
+            | Fault::ElectUnclean => self.nameserver.issue_command(fault, node, &mut self.context),
             Fault::Toggle => {
                 self.nameserver.set_auto_failover(false, &mut self.context);
                 let duration_ms = self.context.random.between(100, 2000);
-                self.context.after(duration_ms * MS, Event::Heal(Healing::AutoFailover));
+                self.context
+                    .schedule_after(duration_ms * MS, Event::Heal(FaultEnd::FailoverDisabled));
             }
-            Fault::NewTable => self.nameserver.make_table(&mut self.context),
+            Fault::NewTable => self.nameserver.create_table(&mut self.context),
             Fault::DropTable => self.nameserver.drop_table(&mut self.context),
             Fault::Options => self.nameserver.change_table(&mut self.context),
             Fault::HoldProposal
@@ -213,7 +224,7 @@ impl World {
     }
 
     /// Pauses a tablet's process for a random time. Returns the duration in milliseconds.
-    fn stand_still(&mut self, node: usize) -> u64 {
+    fn pause_process(&mut self, node: usize) -> u64 {
         let duration_ms = self.context.random.between(10, 200) * self.context.random.between(1, 15);
         let machine = &mut self.machines[node];
         machine.paused_until = machine.paused_until.max(self.context.now + duration_ms * MS);
@@ -222,10 +233,10 @@ impl World {
 
     /// Blocks all messages from other tablets to this one. At random, it also blocks the reverse route to one of them,
     /// cuts a third tablet off from the nameservers, and has this tablet wrongly suspected without learning of it.
-    fn deafen(&mut self, node: usize) {
+    fn block_inbound(&mut self, node: usize) {
         let mut routes: Vec<_> =
             (0..self.machines.len()).filter(|o| *o != node).map(|o| (o, node)).collect();
-        let other = self.other(node);
+        let other = self.pick_other_node(node);
         if self.context.random.chance(600) {
             routes.push((node, other));
         }
@@ -233,37 +244,40 @@ impl World {
             && self.context.random.chance(300)
         {
             routes.push((third, NAMESERVER));
-            self.nameserver.lose_sight(third);
+            self.nameserver.drop_streams_silently(third);
         }
         if self.context.random.chance(400) {
             routes.push((NAMESERVER, node));
-            let delay = self.context.random.below(self.context.pace.lag() / 6);
-            self.context.after(delay * MS, Event::Strike(Fault::WrongSuspicion, node, None));
+            let delay = self.context.random.below(self.context.timeouts.replica_lag_ms() / 6);
+            self.context
+                .schedule_after(delay * MS, Event::InjectFault(Fault::WrongSuspicion, node, None));
         }
-        self.block(routes);
+        self.block_routes(routes);
     }
 
     /// Blocks routes for a random time, usually too short for connections to time out.
-    fn block(&mut self, routes: Vec<(usize, usize)>) {
+    fn block_routes(&mut self, routes: Vec<(usize, usize)>) {
         self.context.blocked.extend(routes.iter().copied());
-        let lag = self.context.pace.lag();
+        let lag = self.context.timeouts.replica_lag_ms();
         let max_ms = if self.context.random.chance(200) { 5 * lag } else { 2 * lag };
         let duration_ms = self.context.random.between(lag / 50, max_ms);
-        self.context.after(duration_ms * MS, Event::Heal(Healing::Ways(routes)));
+        self.context.schedule_after(duration_ms * MS, Event::Heal(FaultEnd::BlockedRoutes(routes)));
     }
 
     /// Ends a temporary fault.
-    pub fn end_of(&mut self, end: Healing) {
+    pub fn end_fault(&mut self, end: FaultEnd) {
         match end {
-            Healing::Ways(routes) => {
+            FaultEnd::BlockedRoutes(routes) => {
                 for route in routes {
                     self.context.blocked.remove(&route);
                 }
             }
-            Healing::FastDisk(node) => self.machines[node].slow_ms = 0,
-            Healing::FastWays(node) => drop(self.context.lag.remove(&node)),
-            Healing::RoomOnDisk(node) => self.machines[node].disk.full = false,
-            Healing::AutoFailover => self.nameserver.set_auto_failover(true, &mut self.context),
+            FaultEnd::SlowDisk(node) => self.machines[node].extra_sync_ms = 0,
+            FaultEnd::ExtraLatency(node) => drop(self.context.extra_latency.remove(&node)),
+            FaultEnd::FullDisk(node) => self.machines[node].disk.full = false,
+            FaultEnd::FailoverDisabled => {
+                self.nameserver.set_auto_failover(true, &mut self.context)
+            }
         }
     }
 
@@ -272,25 +286,25 @@ impl World {
         trace!(self.context, "==== all faults are over");
         self.context.healed = true;
         self.context.blocked.clear();
-        self.context.lag.clear();
-        self.nameserver.stands_until = 0;
+        self.context.extra_latency.clear();
+        self.nameserver.paused_until = 0;
         self.nameserver.set_auto_failover(true, &mut self.context);
         for node in 0..self.machines.len() {
             let machine = &mut self.machines[node];
-            machine.slow_ms = 0;
+            machine.extra_sync_ms = 0;
             machine.disk.full = false;
             machine.paused_until = machine.paused_until.min(self.context.now);
             machine.frozen_until = machine.frozen_until.min(self.context.now);
             if machine.process.is_none() {
-                machine.starting = true;
-                self.context.after(0, Event::Start(node));
+                machine.start_scheduled = true;
+                self.context.schedule_after(0, Event::Start(node));
             }
         }
     }
 }
 
 /// Picks a fault with a probability proportional to its weight.
-fn weighed(random: &mut Random, faults: &[(Fault, u32)]) -> Option<Fault> {
+fn pick_weighted(random: &mut Random, faults: &[(Fault, u32)]) -> Option<Fault> {
     let total: u64 = faults.iter().map(|(_, weight)| u64::from(*weight)).sum();
     let mut drawn = random.below(total);
     for (fault, weight) in faults {

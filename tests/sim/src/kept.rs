@@ -3,36 +3,37 @@
 
 use stela_types::ids::{Offset, PartitionKey};
 
-use super::disk::{Id, Log};
-use super::tablet::{Machine, place_of};
+use super::disk::{Log, WriteId};
+use super::tablet::{Machine, node_of};
 use super::world::World;
 
 /// An acknowledged write that an unclean election discarded.
-pub(super) struct Lost {
+pub(super) struct DiscardedWrite {
     key: PartitionKey,
-    id: Id,
+    id: WriteId,
     /// The nodes that had the write, each with its count of data losses at that time.
     holders: Vec<(usize, u64)>,
 }
 
 impl World {
     /// Records a discarded write together with the nodes that have it.
-    pub(super) fn note_lost(&mut self, key: PartitionKey, id: Id) {
-        let with_write = self.machines.iter().filter(|m| m.disk.keeps(key, id));
-        let holders = with_write.map(|m| (m.at, m.losses)).collect();
-        self.lost.push(Lost { key, id, holders });
+    pub(super) fn record_discarded_write(&mut self, key: PartitionKey, id: WriteId) {
+        let with_write = self.machines.iter().filter(|m| m.disk.contains_write(key, id));
+        let holders = with_write.map(|m| (m.node, m.losses)).collect();
+        self.discarded_writes.push(DiscardedWrite { key, id, holders });
     }
 
     /// Checks that every node that had a discarded write still has it in its log or in `lost+found`, unless the node
     /// has since lost data or the table was dropped.
-    pub(super) fn look_for_the_lost(&mut self) {
-        for Lost { key, id, holders } in std::mem::take(&mut self.lost) {
+    pub(super) fn check_discarded_writes(&mut self) {
+        for DiscardedWrite { key, id, holders } in std::mem::take(&mut self.discarded_writes) {
             self.context.coverage.lost_writes += 1;
             for (node, losses) in holders {
                 let machine = &self.machines[node];
-                let kept = machine.disk.keeps(key, id);
-                if machine.losses == losses && !kept && self.context.live.contains(&key) {
-                    self.context.oracle.broken(format_args!(
+                let kept = machine.disk.contains_write(key, id);
+                if machine.losses == losses && !kept && self.context.live_partitions.contains(&key)
+                {
+                    self.context.oracle.report_violation(format_args!(
                         "{key}: {node} has discarded the acknowledged write {id:?} without keeping it"
                     ));
                 }
@@ -42,27 +43,28 @@ impl World {
 
     /// Checks that each committed entry of a deleted replica is on another trusted member of the in-sync set, or was
     /// saved to `lost+found`.
-    pub(super) fn look_at_deletions(&mut self) {
+    pub(super) fn check_deletions(&mut self) {
         for node in 0..self.machines.len() {
             for (key, log) in self.machines[node].disk.take_deleted() {
-                self.deleted(node, key, &log);
+                self.check_deletion(node, key, &log);
             }
         }
     }
 
-    fn deleted(&mut self, node: usize, key: PartitionKey, log: &Log) {
+    fn check_deletion(&mut self, node: usize, key: PartitionKey, log: &Log) {
         let Some(partition) = self.nameserver.state.partitions.get(&key) else { return };
-        let committed = self.context.oracle.known_of(key, log);
+        let committed = self.context.oracle.agreed_prefix_len(key, log);
         let members = partition.in_sync.iter().filter(|m| !m.untrusted);
-        let members = members.map(|m| &self.machines[place_of(m.tablet)]);
-        let intact = members.filter(|m| m.at != node && m.is_whole(key));
-        let kept =
-            intact.map(|m| self.context.oracle.known_of(key, m.stable(key, partition))).max();
+        let members = members.map(|m| &self.machines[node_of(m.tablet)]);
+        let intact = members.filter(|m| m.node != node && m.is_intact(key));
+        let kept = intact
+            .map(|m| self.context.oracle.agreed_prefix_len(key, m.stable_log(key, partition)))
+            .max();
         let kept = kept.unwrap_or(0);
         let disk = &self.machines[node].disk;
-        let mut only_here = log.from(Offset(1)).take(committed).skip(kept);
+        let mut only_here = log.entries_from(Offset(1)).take(committed).skip(kept);
         if only_here.any(|(_, entry)| !disk.has_saved(key, entry.id)) {
-            self.context.oracle.broken(format_args!(
+            self.context.oracle.report_violation(format_args!(
                 "{key}: {node} has deleted its replica with {committed} committed entries; the other intact replicas have {kept}"
             ));
         }
@@ -71,12 +73,12 @@ impl World {
 
 impl Machine {
     /// Returns whether the machine's replica of the partition has neither lost data nor been found corrupt.
-    pub(super) fn is_whole(&self, key: PartitionKey) -> bool {
-        !self.spoiled && !self.is_rotten(key)
+    pub(super) fn is_intact(&self, key: PartitionKey) -> bool {
+        !self.lost_data && !self.has_corrupt_replica(key)
     }
 
     /// Returns whether the running process has found its replica corrupt and has not replaced it yet.
-    pub(super) fn is_rotten(&self, key: PartitionKey) -> bool {
-        self.rotten.contains(&key) && self.disk.is_damaged(key)
+    pub(super) fn has_corrupt_replica(&self, key: PartitionKey) -> bool {
+        self.found_corrupt.contains(&key) && self.disk.is_corrupt(key)
     }
 }

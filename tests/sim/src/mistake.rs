@@ -3,7 +3,7 @@
 use stela_meta_state::mutations as metadata;
 use stela_replica::mutations as replication;
 
-use super::nameserver::Law;
+use super::nameserver::MetaLogic;
 use super::profile::{self, Profile};
 use super::tablet::{MakeCore, make_core};
 
@@ -26,17 +26,17 @@ macro_rules! mistakes {
         pub const ALL: &[Mistake] = &[
             $(Mistake {
                 name: stringify!($b),
-                what: $what,
+                description: $what,
                 profile: $profile,
                 make_core: make_core::<$b>,
-                law: || Law::of::<metadata::NoMutations>(true),
+                meta_logic: || MetaLogic::with_mutations::<metadata::NoMutations>(true),
             },)*
             $(Mistake {
                 name: stringify!($r),
-                what: $rwhat,
+                description: $rwhat,
                 profile: $rprofile,
                 make_core: make_core::<$r>,
-                law: || Law::of::<$r>(false),
+                meta_logic: || MetaLogic::with_mutations::<$r>(false),
             },)*
         ];
     };
@@ -48,13 +48,13 @@ pub struct Mistake {
     /// The name under which the documentation lists the mistake, such as `B8`.
     pub name: &'static str,
     /// A description of the faulty behavior.
-    pub what: &'static str,
+    pub description: &'static str,
     /// The profile whose faults expose the mistake.
     pub profile: Profile,
     /// Builds replica cores that contain the mutation.
     pub make_core: MakeCore,
     /// Returns the logic of the metadata group with the mutation.
-    pub law: fn() -> Law,
+    pub meta_logic: fn() -> MetaLogic,
 }
 
 mistakes! {

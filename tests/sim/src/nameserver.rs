@@ -2,7 +2,7 @@
 //! controller. Proposals may be delayed, lost, applied twice or never answered.
 //!
 //! The active controller runs production code from `stela-meta`. [`VolatileState`] processes heartbeats, detects
-//! failures, plans and grants leases, and [`updates::UpdateTracker`] selects the updates for each tablet. The streams, the
+//! failures, plans and grants leases, and [`updates::Told`] selects the updates for each tablet. The streams, the
 //! linearizable read before each lease (R17) and the Raft replication of proposals are simulated.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,35 +22,35 @@ use stela_types::ids::{Epoch, Incarnation, NodeId, PartitionKey, TableId, Tablet
 use stela_types::schema;
 use stela_types::wire::View;
 
-use super::clock::{Clock, MS, Moment};
+use super::clock::{Clock, MS, SimTime};
 use super::context::{Context, Event};
-use super::images::Positions;
+use super::images::SyncedPositions;
 use super::wire::Pipe;
 
 /// The state machine and planner functions of the metadata group, with or without a mutation.
 #[derive(Clone, Copy)]
-pub struct Law {
+pub struct MetaLogic {
     pub(super) apply: fn(&mut State, u64, &Batch, &mut Changed) -> Vec<Reply>,
     pub(super) plan: fn(&mut VolatileState, &State, Millis) -> Vec<Command>,
     /// Whether the invariants of the metadata state are checked. Mutations that break these invariants disable the
     /// check.
-    pub(super) checked: bool,
+    pub(super) check_invariants: bool,
 }
 
-impl Law {
+impl MetaLogic {
     /// Returns the logic with the mutations `R`.
-    pub fn of<R: Mutations>(check_invariants: bool) -> Self {
+    pub fn with_mutations<R: Mutations>(check_invariants: bool) -> Self {
         Self {
             apply: |state, index, batch, changed| state.apply_with::<R>(index, batch, changed),
             plan: VolatileState::plan_with::<R>,
-            checked: check_invariants,
+            check_invariants,
         }
     }
 }
 
 /// A message from the controller to a tablet.
 #[derive(Clone, Debug)]
-pub struct Told {
+pub struct ControllerMessage {
     /// The controller epoch.
     pub controller: u64,
     /// The Raft index up to which the tablet has been sent all changes.
@@ -75,10 +75,10 @@ pub struct Told {
 #[derive(Clone, Debug)]
 pub enum MetaEvent {
     /// A heartbeat arrives on the given stream.
-    Heard(u64),
+    Heartbeat(u64),
     /// The linearizable read for a lease request completes. The fields are the stream and the send time of the
     /// heartbeat.
-    Read(u64, Millis),
+    LeaseReadDone(u64, Millis),
     /// A registration arrives from the given process (node and generation).
     Register((usize, u64), Register),
     /// An in-sync set proposal arrives. The fields are the sending process, the change, an extra delay in microseconds,
@@ -87,13 +87,13 @@ pub enum MetaEvent {
     /// The given proposal is committed and applied.
     Commit(u64),
     /// The planner runs its next pass.
-    Pass,
+    PlannerPass,
     /// The operator checks for partitions that only an unclean election can repair (R16).
-    Operate,
+    OperatorCheck,
     /// The given proposal of the planner times out.
-    GiveUp(u64),
+    ProposalTimeout(u64),
     /// The given heartbeat stream has ended. The flag is set if the tablet's port refuses connections.
-    Ended(u64, bool),
+    StreamEnded(u64, bool),
     /// A probe completes. The fields are the tablet, the suspected incarnation, the start time of the probe, and
     /// whether that incarnation is gone.
     Probed(TabletId, Incarnation, Millis, bool),
@@ -103,33 +103,33 @@ pub enum MetaEvent {
 
 /// A heartbeat stream between a tablet process and the active controller.
 #[derive(Debug)]
-pub struct Session {
+pub struct HeartbeatStream {
     /// The node and generation of the tablet process.
     pub tablet: (usize, u64),
     /// The incarnation of the process.
     pub incarnation: Incarnation,
     /// The heartbeats in flight, each with the position up to which the tablet had synced its log.
-    pub up: Pipe<(pb::HeartbeatUp, usize)>,
+    pub to_controller: Pipe<(pb::HeartbeatUp, usize)>,
     /// The messages in flight to the tablet.
-    pub down: Pipe<Told>,
+    pub to_tablet: Pipe<ControllerMessage>,
     /// Tracks which updates the tablet has been sent. `None` until the first heartbeat arrives.
-    pub told: Option<updates::UpdateTracker>,
+    pub tracker: Option<updates::UpdateTracker>,
     /// Whether the controller still has the stream open.
     pub open: bool,
 }
 
 /// The source of a proposal, which determines who receives the reply.
-pub(super) enum Origin {
-    Pass,
+pub(super) enum ProposalOrigin {
+    Planner,
     Register((usize, u64)),
     Change((usize, u64), ChangeInSync, bool),
     TakeOver,
     Operator,
 }
 
-pub(super) struct Pending {
+pub(super) struct PendingProposal {
     pub(super) commands: Vec<Command>,
-    pub(super) origin: Origin,
+    pub(super) origin: ProposalOrigin,
     /// The synced positions that the nameservers must know once the proposal is committed.
     pub(super) positions: BTreeMap<Incarnation, usize>,
 }
@@ -138,118 +138,126 @@ pub(super) struct Pending {
 pub struct Nameserver {
     /// The metadata state.
     pub state: State,
-    pub(super) law: Law,
-    pub(super) pending: BTreeMap<u64, Pending>,
+    pub(super) logic: MetaLogic,
+    pub(super) pending: BTreeMap<u64, PendingProposal>,
     /// Whether there is an active controller.
     pub up: bool,
-    pub(super) controller: u64,
+    pub(super) controller_epoch: u64,
     /// The heartbeat streams, by id.
-    pub sessions: BTreeMap<u64, Session>,
+    pub streams: BTreeMap<u64, HeartbeatStream>,
     /// The volatile state of the controller.
     pub(super) volatile: VolatileState,
     pub(super) clock: Clock,
     /// The time until which the controller is paused. The group keeps committing proposals meanwhile.
-    pub stands_until: Moment,
+    pub paused_until: SimTime,
     /// The id of the planner's last proposal, while its outcome is unknown.
-    pub(super) passing: Option<u64>,
+    pub(super) planner_proposal: Option<u64>,
     /// The time until which each election that follows a surrender is delayed.
-    pub(super) handing: BTreeMap<PartitionKey, Moment>,
+    pub(super) delayed_elections: BTreeMap<PartitionKey, SimTime>,
     /// The Raft index at which each object last changed.
     pub(super) changes: ChangeHistory,
     /// The number of tables that were created.
-    pub(super) made: u32,
+    pub(super) tables_created: u32,
     /// For each node, the last message that contained partition views, with the generation of the process that it was
     /// sent to.
-    pub last_told: BTreeMap<usize, (u64, Told)>,
+    pub last_messages: BTreeMap<usize, (u64, ControllerMessage)>,
     /// The nodes that have lost data and have not registered since.
-    pub spoiled: BTreeSet<usize>,
+    pub nodes_with_data_loss: BTreeSet<usize>,
     /// The synced log positions that the tablets have reported.
-    pub positions: Positions,
+    pub positions: SyncedPositions,
     /// The epochs that an operator started with an unclean election (R16).
-    pub ordered: BTreeSet<(PartitionKey, Epoch)>,
+    pub operator_epochs: BTreeSet<(PartitionKey, Epoch)>,
 }
 
 /// The interval between passes of the planner, in milliseconds.
-pub(super) const PASS: u64 = 50;
+pub(super) const PLANNER_INTERVAL_MS: u64 = 50;
 /// The interval between the operator's checks, in milliseconds.
-pub(super) const OPERATE: u64 = 700;
+pub(super) const OPERATOR_INTERVAL_MS: u64 = 700;
 
 impl Nameserver {
     /// Creates a group with empty metadata.
-    pub fn new(logic: Law, context: &mut Context) -> Self {
-        let clock = Clock::draw(&mut context.random);
+    pub fn new(logic: MetaLogic, context: &mut Context) -> Self {
+        let clock = Clock::random(&mut context.random);
         Self {
             state: State::default(),
-            law: logic,
+            logic,
             pending: BTreeMap::new(),
             up: true,
-            controller: 0,
-            sessions: BTreeMap::new(),
+            controller_epoch: 0,
+            streams: BTreeMap::new(),
             volatile: VolatileState::new(timing(context), clock.at(0)),
             clock,
-            stands_until: 0,
-            passing: None,
-            handing: BTreeMap::new(),
+            paused_until: 0,
+            planner_proposal: None,
+            delayed_elections: BTreeMap::new(),
             changes: ChangeHistory::default(),
-            made: 0,
-            last_told: BTreeMap::new(),
-            spoiled: BTreeSet::new(),
-            positions: Positions::default(),
-            ordered: BTreeSet::new(),
+            tables_created: 0,
+            last_messages: BTreeMap::new(),
+            nodes_with_data_loss: BTreeSet::new(),
+            positions: SyncedPositions::default(),
+            operator_epochs: BTreeSet::new(),
         }
     }
 
     /// Returns the current time on the controller's clock.
-    pub(super) fn local(&self, context: &Context) -> Millis {
+    pub(super) fn local_time(&self, context: &Context) -> Millis {
         self.clock.at(context.now)
     }
 
     /// Handles an event. Messages from tablets are dropped while there is no active controller.
-    pub fn go_on(&mut self, event: MetaEvent, context: &mut Context) {
+    pub fn handle_event(&mut self, event: MetaEvent, context: &mut Context) {
         match event {
             MetaEvent::Commit(proposal_id) => self.commit(proposal_id, context),
             MetaEvent::TakeOver => {
                 self.propose(
                     vec![Command::TakeOver { node: NodeId(1) }],
-                    Origin::TakeOver,
+                    ProposalOrigin::TakeOver,
                     0,
                     context,
                 );
             }
-            MetaEvent::Pass => {
-                context.after(PASS * MS, Event::Meta(MetaEvent::Pass));
+            MetaEvent::PlannerPass => {
+                context
+                    .schedule_after(PLANNER_INTERVAL_MS * MS, Event::Meta(MetaEvent::PlannerPass));
                 if self.up {
-                    self.pass(context);
+                    self.run_planner_pass(context);
                 }
             }
-            MetaEvent::Operate => {
-                context.after(OPERATE * MS, Event::Meta(MetaEvent::Operate));
+            MetaEvent::OperatorCheck => {
+                context.schedule_after(
+                    OPERATOR_INTERVAL_MS * MS,
+                    Event::Meta(MetaEvent::OperatorCheck),
+                );
                 if self.up {
-                    self.operate(context);
+                    self.repair_stuck_partitions(context);
                 }
             }
-            MetaEvent::GiveUp(proposal_id) => {
-                if self.passing == Some(proposal_id) {
-                    self.passing = None;
+            MetaEvent::ProposalTimeout(proposal_id) => {
+                if self.planner_proposal == Some(proposal_id) {
+                    self.planner_proposal = None;
                     self.volatile.allow_leases();
                 }
             }
             _ if !self.up => {}
-            MetaEvent::Heard(stream_id) => self.heard(stream_id, context),
-            MetaEvent::Read(stream_id, sent) => self.read(stream_id, sent, context),
+            MetaEvent::Heartbeat(stream_id) => self.handle_heartbeat(stream_id, context),
+            MetaEvent::LeaseReadDone(stream_id, sent) => {
+                self.finish_lease_read(stream_id, sent, context)
+            }
             MetaEvent::Register(sender, register) => {
                 self.propose(
                     vec![Command::Register(register)],
-                    Origin::Register(sender),
+                    ProposalOrigin::Register(sender),
                     0,
                     context,
                 );
             }
             MetaEvent::Propose(sender, change, extra_delay, deliver_reply) => {
-                let origin = Origin::Change(sender, change.clone(), deliver_reply);
+                let origin = ProposalOrigin::Change(sender, change.clone(), deliver_reply);
                 self.propose(vec![Command::ChangeInSync(change)], origin, extra_delay, context);
             }
-            MetaEvent::Ended(stream_id, port_closed) => self.ended(stream_id, port_closed, context),
+            MetaEvent::StreamEnded(stream_id, port_closed) => {
+                self.handle_stream_end(stream_id, port_closed, context)
+            }
             MetaEvent::Probed(tablet, incarnation, started_at, gone) => {
                 if gone {
                     self.volatile.detector.on_probe_refused(tablet, incarnation, started_at);
@@ -262,7 +270,7 @@ impl Nameserver {
 /// Returns the failure detector's timing for this run's profile.
 pub(super) fn timing(context: &Context) -> Timing {
     Timing {
-        replace_after: ms(context.profile.replace_after),
-        ..Timing::new(context.pace.lease, context.pace.heartbeat)
+        replace_after: ms(context.profile.replace_after_ms),
+        ..Timing::new(context.timeouts.lease_ms, context.timeouts.heartbeat_interval_ms)
     }
 }

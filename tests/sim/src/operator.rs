@@ -7,54 +7,54 @@ use stela_types::ids::{PartitionKey, TableId, TabletId, Version};
 use stela_types::schema::{Ack, Index, OptionChanges, Options, Read, Sync, Table};
 
 use super::context::Context;
-use super::nameserver::{Nameserver, Origin};
+use super::nameserver::{Nameserver, ProposalOrigin};
 use super::profile::Profile;
-use super::tablet::id_of;
+use super::tablet::tablet_id_of;
 
 impl Nameserver {
-    fn order(&mut self, command: Command, context: &mut Context) {
-        self.propose(vec![command], Origin::Operator, 0, context);
+    fn submit(&mut self, command: Command, context: &mut Context) {
+        self.propose(vec![command], ProposalOrigin::Operator, 0, context);
     }
 
     /// Starts a planned switch (R12) for a random partition that this tablet leads.
-    pub fn switch(&mut self, node: usize, context: &mut Context) {
-        let led =
-            self.state.partitions.iter().filter(|(_, p)| {
-                p.leader == id_of(node) && p.in_sync.len() > 1 && p.switch.is_none()
-            });
+    pub fn start_planned_switch(&mut self, node: usize, context: &mut Context) {
+        let led = self.state.partitions.iter().filter(|(_, p)| {
+            p.leader == tablet_id_of(node) && p.in_sync.len() > 1 && p.switch.is_none()
+        });
         let led: Vec<_> = led.map(|(key, _)| *key).collect();
         if let Some(key) = context.random.pick(&led).copied() {
             let other = (node + 1 + context.random.index(context.profile.tablets - 1))
                 % context.profile.tablets;
-            let target = context.random.chance(500).then_some(id_of(other));
-            self.order(Command::Switch { key, target }, context);
+            let target = context.random.chance(500).then_some(tablet_id_of(other));
+            self.submit(Command::Switch { key, target }, context);
         }
     }
 
     /// Runs `confset auto_failover`.
     pub fn set_auto_failover(&mut self, on: bool, context: &mut Context) {
-        self.order(auto_failover(on), context);
+        self.submit(auto_failover(on), context);
     }
 
     /// Creates a temporary table in addition to the permanent one, unless three tables exist already.
-    pub fn make_table(&mut self, context: &mut Context) {
+    pub fn create_table(&mut self, context: &mut Context) {
         if self.state.tables.len() < 3 {
-            let command = self.next_table(&context.profile, 1);
-            self.order(command, context);
+            let command = self.next_create_command(&context.profile, 1);
+            self.submit(command, context);
         }
     }
 
     /// Returns the command that creates the next table, with its replicas placed round-robin.
-    pub fn next_table(&mut self, profile: &Profile, partitions: u32) -> Command {
-        self.made += 1;
+    pub fn next_create_command(&mut self, profile: &Profile, partitions: u32) -> Command {
+        self.tables_created += 1;
         let replicas = |pid| {
             let first = usize::try_from(pid).unwrap_or(0);
             (0..profile.replicas)
-                .map(|replica| id_of((first + replica) % profile.tablets))
+                .map(|replica| tablet_id_of((first + replica) % profile.tablets))
                 .collect()
         };
-        let placement = (0..partitions).map(|pid| pid + self.made - 1).map(replicas).collect();
-        Command::CreateTable { table: table(self.made, profile, partitions), placement }
+        let placement =
+            (0..partitions).map(|pid| pid + self.tables_created - 1).map(replicas).collect();
+        Command::CreateTable { table: table(self.tables_created, profile, partitions), placement }
     }
 
     /// Drops one of the temporary tables.
@@ -63,7 +63,7 @@ impl Nameserver {
             self.state.tables.values().filter(|t| t.tid != TableId(1)).collect();
         if let Some(table) = context.random.pick(&temporary) {
             let command = Command::DropTable { db: table.db.clone(), name: table.name.clone() };
-            self.order(command, context);
+            self.submit(command, context);
         }
     }
 
@@ -79,12 +79,12 @@ impl Nameserver {
         let ack = is_temporary.then_some(ack);
         let read = Some(Read::from_flag(context.random.chance(500)));
         let changes = OptionChanges { ack, min_insync, read, ..Default::default() };
-        self.order(Command::SetTable { db, name, changes }, context);
+        self.submit(Command::SetTable { db, name, changes }, context);
     }
 
     /// Orders an unclean election for every partition that cannot elect a leader without risking acknowledged writes
     /// (R16).
-    pub(super) fn operate(&mut self, context: &mut Context) {
+    pub(super) fn repair_stuck_partitions(&mut self, context: &mut Context) {
         let stuck: Vec<_> = self
             .state
             .partitions
@@ -93,8 +93,8 @@ impl Nameserver {
             .map(|(key, p)| (*key, p.version))
             .collect();
         for (key, expected) in stuck {
-            let Some(leader) = self.best_copy(key, context) else { continue };
-            self.elect(key, expected, leader, context);
+            let Some(leader) = self.choose_unclean_leader(key, context) else { continue };
+            self.submit_unclean_election(key, expected, leader, context);
         }
     }
 
@@ -109,11 +109,11 @@ impl Nameserver {
         });
         let leaderless: Vec<_> = leaderless.map(|(key, p)| (*key, p.version)).collect();
         for (key, expected) in leaderless {
-            self.elect(key, expected, leader, context);
+            self.submit_unclean_election(key, expected, leader, context);
         }
     }
 
-    fn elect(
+    fn submit_unclean_election(
         &mut self,
         key: PartitionKey,
         expected: Version,
@@ -126,7 +126,7 @@ impl Nameserver {
         let unclean = Some("what each copy has".into());
         let chosen = Elect::automatic(key, expected, (leader, incarnation));
         let elect = Elect { auto: false, unclean, ..chosen };
-        self.order(Command::Elect(elect), context);
+        self.submit(Command::Elect(elect), context);
     }
 
     /// Returns whether a partition needs an unclean election (R16): no member is electable although all its tablets are
@@ -145,12 +145,16 @@ impl Nameserver {
         let superseded =
             self.state.tablets.get(&leader).is_some_and(|t| t.incarnation != incarnation);
         superseded
-            || self.volatile.detector.liveness_of(leader, incarnation, self.local(context)).silent
+            || self
+                .volatile
+                .detector
+                .liveness_of(leader, incarnation, self.local_time(context))
+                .silent
     }
 
     /// Returns the intact replica with the longest reported log. Occasionally returns a random intact replica instead,
     /// to model an operator's mistake.
-    fn best_copy(&self, key: PartitionKey, context: &mut Context) -> Option<TabletId> {
+    fn choose_unclean_leader(&self, key: PartitionKey, context: &mut Context) -> Option<TabletId> {
         let partition = self.state.partitions.get(&key)?;
         let intact = partition.replicas.iter().filter_map(|replica| {
             let report = self.volatile.report_of(&self.state, key, replica.tablet)?;
@@ -186,8 +190,8 @@ fn table(number: u32, profile: &Profile, partitions: u32) -> Table {
         partition_num: partitions,
         replica_num: u32::try_from(profile.replicas).unwrap_or(1),
         options: Options {
-            sync: if profile.interval { Sync::Interval(100) } else { Sync::Commit },
-            ack: if profile.leader_alone { Ack::Leader } else { Ack::All },
+            sync: if profile.sync_interval { Sync::Interval(100) } else { Sync::Commit },
+            ack: if profile.ack_leader { Ack::Leader } else { Ack::All },
             min_insync: profile.min_insync,
             ..Options::default()
         },

@@ -21,44 +21,44 @@ use std::fmt;
 use stela_shard::replica::ReadPosition;
 use stela_types::ids::{Epoch, Incarnation, Offset, PartitionKey, TableId};
 
-use super::disk::{Entry, Id, Log};
+use super::disk::{Entry, Log, WriteId};
 
 /// Identifies a tablet process by node and incarnation.
-type Run = (usize, Incarnation);
+type ProcessId = (usize, Incarnation);
 
 /// Everything that the oracle has observed about one partition.
 #[derive(Default)]
-struct Promised {
+struct PartitionHistory {
     /// Every entry ever written, with its value and the epoch of the preceding entry.
-    written: BTreeMap<(Offset, Epoch), (Id, Epoch)>,
-    agreed: Vec<(Epoch, Id)>,
-    places: BTreeMap<Id, Offset>,
+    written: BTreeMap<(Offset, Epoch), (WriteId, Epoch)>,
+    agreed: Vec<(Epoch, WriteId)>,
+    offsets_by_write: BTreeMap<WriteId, Offset>,
     acknowledged: Offset,
     read: Offset,
-    leaders: BTreeMap<Epoch, Run>,
+    leaders: BTreeMap<Epoch, ProcessId>,
     /// Whether the table has ever had `ack=leader`, in which case entries may be lost after they were read (R34).
-    weak: bool,
+    weak_durability: bool,
     /// The last unclean epoch. Events from earlier epochs are ignored.
-    era: Epoch,
-    uncleans: u64,
+    last_unclean_epoch: Epoch,
+    unclean_elections: u64,
     /// The position that each process returned for its last follower read.
-    shown: BTreeMap<Run, ReadPosition>,
+    follower_read_positions: BTreeMap<ProcessId, ReadPosition>,
     /// The highest epoch in which each tablet has sent a message.
-    spoke: BTreeMap<usize, Epoch>,
+    highest_sent_epochs: BTreeMap<usize, Epoch>,
 }
 
 /// The invariant checker. It holds the history of every partition and the first violation.
 #[derive(Default)]
 pub struct Oracle {
-    partitions: BTreeMap<PartitionKey, Promised>,
-    acknowledged: BTreeMap<(PartitionKey, Id), Offset>,
+    partitions: BTreeMap<PartitionKey, PartitionHistory>,
+    acknowledged: BTreeMap<(PartitionKey, WriteId), Offset>,
     dropped: BTreeSet<TableId>,
-    count: u64,
-    broken: Option<String>,
+    acknowledged_count: u64,
+    violation: Option<String>,
 }
 
-impl Promised {
-    fn at(&self, offset: Offset) -> Option<(Epoch, Id)> {
+impl PartitionHistory {
+    fn agreed_entry(&self, offset: Offset) -> Option<(Epoch, WriteId)> {
         let index = usize::try_from(offset.0.checked_sub(1)?).ok()?;
         self.agreed.get(index).copied()
     }
@@ -66,72 +66,76 @@ impl Promised {
 
 impl Oracle {
     /// Records a violation. Only the first violation of a run is kept.
-    pub fn broken(&mut self, description: fmt::Arguments<'_>) {
-        self.broken.get_or_insert_with(|| description.to_string());
+    pub fn report_violation(&mut self, description: fmt::Arguments<'_>) {
+        self.violation.get_or_insert_with(|| description.to_string());
     }
 
     /// Returns the first violation, if any.
-    pub fn verdict(&self) -> Option<&str> {
-        self.broken.as_deref()
+    pub fn violation(&self) -> Option<&str> {
+        self.violation.as_deref()
     }
 
     /// Returns the number of distinct writes that were acknowledged.
-    pub fn count(&self) -> u64 {
-        self.count
+    pub fn acknowledged_count(&self) -> u64 {
+        self.acknowledged_count
     }
 
     /// Returns the history of a partition, or `None` if its table was dropped.
-    fn of(&mut self, key: PartitionKey) -> Option<&mut Promised> {
+    fn history(&mut self, key: PartitionKey) -> Option<&mut PartitionHistory> {
         (!self.dropped.contains(&key.tid)).then(|| self.partitions.entry(key).or_default())
     }
 
     /// Returns the history of a partition, or `None` if its table was dropped or `epoch` precedes the last unclean
     /// election.
-    fn of_epoch(&mut self, key: PartitionKey, epoch: Epoch) -> Option<&mut Promised> {
-        self.of(key).filter(|p| epoch >= p.era)
+    fn history_in_epoch(
+        &mut self,
+        key: PartitionKey,
+        epoch: Epoch,
+    ) -> Option<&mut PartitionHistory> {
+        self.history(key).filter(|p| epoch >= p.last_unclean_epoch)
     }
 
     /// Forgets a dropped table, to which the invariants no longer apply.
-    pub fn dropped(&mut self, tid: TableId) {
+    pub fn forget_table(&mut self, tid: TableId) {
         self.dropped.insert(tid);
         self.partitions.retain(|key, _| key.tid != tid);
         self.acknowledged.retain(|(key, _), _| key.tid != tid);
     }
 
     /// Records that the partition's table now has `ack=leader`, which disables the read checks.
-    pub fn weaken(&mut self, key: PartitionKey) {
-        if let Some(history) = self.of(key) {
-            history.weak = true;
+    pub fn mark_weak_durability(&mut self, key: PartitionKey) {
+        if let Some(history) = self.history(key) {
+            history.weak_durability = true;
         }
     }
 
     /// Forgets the reads of a deleted replica, because a later replica in the same process starts empty.
-    pub fn deleted(&mut self, key: PartitionKey, process: Run) {
-        if let Some(history) = self.of(key) {
-            history.shown.remove(&process);
+    pub fn forget_replica(&mut self, key: PartitionKey, process: ProcessId) {
+        if let Some(history) = self.history(key) {
+            history.follower_read_positions.remove(&process);
         }
     }
 
     /// Forgets the epochs in which a node has sent messages, because the node has lost the data that recorded them.
-    pub fn forgets(&mut self, node: usize) {
+    pub fn forget_sent_epochs(&mut self, node: usize) {
         for history in self.partitions.values_mut() {
-            history.spoke.remove(&node);
+            history.highest_sent_epochs.remove(&node);
         }
     }
 
     /// Checks that a tablet does not send a message in a lower epoch than before.
-    pub fn speaks(&mut self, node: usize, key: PartitionKey, epoch: Epoch) {
-        let Some(history) = self.of(key) else { return };
-        let before = history.spoke.insert(node, epoch).unwrap_or_default();
+    pub fn check_sent_epoch(&mut self, node: usize, key: PartitionKey, epoch: Epoch) {
+        let Some(history) = self.history(key) else { return };
+        let before = history.highest_sent_epochs.insert(node, epoch).unwrap_or_default();
         if before > epoch {
-            self.broken(format_args!(
+            self.report_violation(format_args!(
                 "{key}: {node} sends a message in epoch {epoch} after one in epoch {before}"
             ));
         }
     }
 
     /// Checks the log matching property for an entry that a replica has just appended.
-    pub fn appended(
+    pub fn check_append(
         &mut self,
         node: usize,
         key: PartitionKey,
@@ -140,11 +144,11 @@ impl Oracle {
         log: &Log,
     ) {
         let previous_epoch = log.epoch_at(Offset(offset.0 - 1));
-        let Some(history) = self.of(key) else { return };
+        let Some(history) = self.history(key) else { return };
         let new = (entry.id, previous_epoch);
         let known = *history.written.entry((offset, entry.epoch)).or_insert(new);
         if known != new {
-            self.broken(format_args!(
+            self.report_violation(format_args!(
                 "{key}: log matching: entry {offset} of epoch {} on {node} is {:?} after an entry of epoch {previous_epoch}; elsewhere it is {:?} after one of epoch {}",
                 entry.epoch, entry.id, known.0, known.1
             ));
@@ -153,7 +157,7 @@ impl Oracle {
 
     /// Checks the entries after `from` up to `to`, which a replica exposes as committed, against the agreed log, and
     /// extends the agreed log with the new ones.
-    pub fn committed(
+    pub fn check_commit(
         &mut self,
         node: usize,
         (key, epoch): (PartitionKey, Epoch),
@@ -161,10 +165,11 @@ impl Oracle {
         to: Offset,
         log: &Log,
     ) {
-        let Some(history) = self.of_epoch(key, epoch) else { return };
+        let Some(history) = self.history_in_epoch(key, epoch) else { return };
         let mut violation = None;
-        for (offset, entry) in log.from(from.next()).take_while(|(offset, _)| *offset <= to) {
-            match history.at(offset) {
+        for (offset, entry) in log.entries_from(from.next()).take_while(|(offset, _)| *offset <= to)
+        {
+            match history.agreed_entry(offset) {
                 Some(known) if known == (entry.epoch, entry.id) => {}
                 Some(known) => {
                     let epoch = entry.epoch;
@@ -179,7 +184,7 @@ impl Oracle {
                 None if offset.0 > history.agreed.len() as u64 + 1 => break,
                 None => {
                     history.agreed.push((entry.epoch, entry.id));
-                    if let Some(first) = history.places.insert(entry.id, offset) {
+                    if let Some(first) = history.offsets_by_write.insert(entry.id, offset) {
                         violation =
                             Some(format!("{:?} is there twice, at {first} and {offset}", entry.id));
                         break;
@@ -194,7 +199,7 @@ impl Oracle {
             ));
         }
         if let Some(description) = violation {
-            self.broken(format_args!("{key}: committed entries: {description}"));
+            self.report_violation(format_args!("{key}: committed entries: {description}"));
         }
     }
 
@@ -202,8 +207,8 @@ impl Oracle {
     /// committed.
     ///
     /// A replica may truncate agreed entries that it has not exposed, which happens when it is out of sync and follows
-    /// an old leader. If a member of the in-sync set does so, [`Oracle::member`] detects it.
-    pub fn truncated(
+    /// an old leader. If a member of the in-sync set does so, [`Oracle::check_member`] detects it.
+    pub fn check_truncation(
         &mut self,
         node: usize,
         key: PartitionKey,
@@ -211,76 +216,76 @@ impl Oracle {
         exposed: Offset,
         log: &Log,
     ) {
-        let Some(history) = self.of(key) else { return };
-        let mut removed = log.from(to.next()).take_while(|(offset, _)| *offset <= exposed);
-        if removed.any(|(offset, e)| history.at(offset) == Some((e.epoch, e.id))) {
-            self.broken(format_args!(
+        let Some(history) = self.history(key) else { return };
+        let mut removed = log.entries_from(to.next()).take_while(|(offset, _)| *offset <= exposed);
+        if removed.any(|(offset, e)| history.agreed_entry(offset) == Some((e.epoch, e.id))) {
+            self.report_violation(format_args!(
                 "{key}: {node} truncates its log to {to} after showing {exposed} as committed"
             ));
         }
     }
 
     /// Checks a leader's acknowledgement of a write, including that the epoch has only one leader.
-    pub fn acknowledged(
+    pub fn check_acknowledgement(
         &mut self,
         key: PartitionKey,
         epoch: Epoch,
-        process: Run,
+        process: ProcessId,
         offset: Offset,
-        id: Id,
+        id: WriteId,
     ) {
-        self.speaks(process.0, key, epoch);
-        let Some(history) = self.of_epoch(key, epoch) else { return };
+        self.check_sent_epoch(process.0, key, epoch);
+        let Some(history) = self.history_in_epoch(key, epoch) else { return };
         history.acknowledged = history.acknowledged.max(offset);
         let leader = *history.leaders.entry(epoch).or_insert(process);
         if leader != process {
-            self.broken(format_args!(
+            self.report_violation(format_args!(
                 "{key}: two leaders acknowledge in epoch {epoch}: incarnation {} of {} and incarnation {} of {}",
                 leader.1, leader.0, process.1, process.0
             ));
         }
-        self.repeated(key, epoch, process, offset, id);
+        self.check_write_committed(key, epoch, process, offset, id);
     }
 
     /// Checks that an acknowledged write is in the agreed log at `offset`, and counts it. Call this directly for a
     /// retry of a write that is already committed.
-    pub fn repeated(
+    pub fn check_write_committed(
         &mut self,
         key: PartitionKey,
         epoch: Epoch,
-        process: Run,
+        process: ProcessId,
         offset: Offset,
-        id: Id,
+        id: WriteId,
     ) {
-        let Some(history) = self.of_epoch(key, epoch) else { return };
-        let agreed = history.at(offset);
+        let Some(history) = self.history_in_epoch(key, epoch) else { return };
+        let agreed = history.agreed_entry(offset);
         if agreed.is_none_or(|(_, agreed_id)| agreed_id != id) {
-            self.broken(format_args!(
+            self.report_violation(format_args!(
                 "{key}: {} acknowledges {id:?} at {offset} in epoch {epoch}, where {agreed:?} is committed",
                 process.0
             ));
         }
-        self.count += u64::from(self.acknowledged.insert((key, id), offset).is_none());
+        self.acknowledged_count += u64::from(self.acknowledged.insert((key, id), offset).is_none());
     }
 
     /// Returns the minimum offset that a linearizable read starting now must return.
-    pub fn floor(&mut self, key: PartitionKey) -> Offset {
-        self.of(key).map_or(Offset(0), |history| history.acknowledged.max(history.read))
+    pub fn min_read_offset(&mut self, key: PartitionKey) -> Offset {
+        self.history(key).map_or(Offset(0), |history| history.acknowledged.max(history.read))
     }
 
     /// Checks that a leader read, which returns the entries up to `returned`, is linearizable.
     ///
     /// If the leader requested its permits after the read arrived, the result may omit writes made since then. In that
     /// case `floor_at_start` is the minimum offset at the time of arrival.
-    pub fn served(
+    pub fn check_leader_read(
         &mut self,
         node: usize,
         (key, epoch): (PartitionKey, Epoch),
         returned: Offset,
         floor_at_start: Option<Offset>,
     ) {
-        let Some(history) = self.of_epoch(key, epoch) else { return };
-        if history.weak {
+        let Some(history) = self.history_in_epoch(key, epoch) else { return };
+        if history.weak_durability {
             return;
         }
         let current_floor = history.acknowledged.max(history.read);
@@ -288,7 +293,7 @@ impl Oracle {
             .map_or(current_floor, |floor_at_start| floor_at_start.min(current_floor));
         history.read = history.read.max(returned);
         if returned < floor {
-            self.broken(format_args!(
+            self.report_violation(format_args!(
                 "{key}: a read at {node} in epoch {epoch} shows entries up to {returned}, but {floor} was acknowledged or read before"
             ));
         }
@@ -296,22 +301,24 @@ impl Oracle {
 
     /// Checks that a follower read, which returns the entries up to `returned`, is monotonic both for the replica and
     /// for the client, which has already seen `seen` (R35).
-    pub fn followed(
+    pub fn check_follower_read(
         &mut self,
         key: PartitionKey,
-        process: Run,
+        process: ProcessId,
         returned: ReadPosition,
         seen: ReadPosition,
     ) {
-        let Some(history) = self.of(key).filter(|history| !history.weak) else { return };
-        let before = history.shown.insert(process, returned).unwrap_or_default();
+        let Some(history) = self.history(key).filter(|history| !history.weak_durability) else {
+            return;
+        };
+        let before = history.follower_read_positions.insert(process, returned).unwrap_or_default();
         let node = process.0;
         if returned < before {
-            self.broken(format_args!(
+            self.report_violation(format_args!(
                 "{key}: a read at follower {node} shows {returned:?}, but an earlier one has shown {before:?}"
             ));
         } else if returned < seen {
-            self.broken(format_args!(
+            self.report_violation(format_args!(
                 "{key}: a read at follower {node} shows {returned:?}, but its reader has seen {seen:?}"
             ));
         }
@@ -319,13 +326,13 @@ impl Oracle {
 
     /// Checks that a trusted member of the in-sync set has the entire agreed log. `log` is the part of its log that is
     /// as durable as the table requires.
-    pub fn member(&mut self, node: usize, key: PartitionKey, log: &Log) {
+    pub fn check_member(&mut self, node: usize, key: PartitionKey, log: &Log) {
         let Some(history) = self.partitions.get(&key) else { return };
         let agreed = Offset(history.agreed.len() as u64);
         let Some((epoch, _)) = history.agreed.last() else { return };
         if log.epoch_at(agreed) != *epoch {
             let (acknowledged, epoch) = (history.acknowledged, *epoch);
-            self.broken(format_args!(
+            self.report_violation(format_args!(
                 "{key}: {node} is in sync and trusted, but lacks committed entry {agreed} of epoch {epoch} (acknowledged: {acknowledged}); its log ends at {}",
                 log.last()
             ));
@@ -333,32 +340,32 @@ impl Oracle {
     }
 
     /// Returns the length of the common prefix of `log` and the agreed log.
-    pub fn known_of(&self, key: PartitionKey, log: &Log) -> usize {
+    pub fn agreed_prefix_len(&self, key: PartitionKey, log: &Log) -> usize {
         let agreed = self.partitions.get(&key).map_or(&[][..], |p| &p.agreed);
-        let both = agreed.iter().zip(log.from(Offset(1)));
+        let both = agreed.iter().zip(log.entries_from(Offset(1)));
         both.take_while(|(agreed, (_, e))| **agreed == (e.epoch, e.id)).count()
     }
 
     /// Returns the number of unclean elections that the oracle has seen in a partition.
-    pub fn uncleans(&self, key: PartitionKey) -> u64 {
-        self.partitions.get(&key).map_or(0, |p| p.uncleans)
+    pub fn unclean_elections(&self, key: PartitionKey) -> u64 {
+        self.partitions.get(&key).map_or(0, |p| p.unclean_elections)
     }
 
     /// Starts an unclean epoch whose leader has `log` (R16). Truncates the agreed log to the common prefix, and returns
     /// the acknowledged writes that this discards.
-    pub fn unclean(
+    pub fn start_unclean_epoch(
         &mut self,
         key: PartitionKey,
         (epoch, unclean_elections): (Epoch, u64),
         log: &Log,
-    ) -> Vec<Id> {
-        let Some(history) = self.of(key) else { return Vec::new() };
-        (history.era, history.uncleans) = (epoch, unclean_elections);
-        let both = history.agreed.iter().zip(log.from(Offset(1)));
+    ) -> Vec<WriteId> {
+        let Some(history) = self.history(key) else { return Vec::new() };
+        (history.last_unclean_epoch, history.unclean_elections) = (epoch, unclean_elections);
+        let both = history.agreed.iter().zip(log.entries_from(Offset(1)));
         let kept = both.take_while(|(agreed, (_, e))| **agreed == (e.epoch, e.id)).count();
         let discarded = history.agreed.split_off(kept);
         for (_, id) in &discarded {
-            history.places.remove(id);
+            history.offsets_by_write.remove(id);
         }
         let end = Offset(kept as u64);
         history.acknowledged = history.acknowledged.min(end);
@@ -376,14 +383,14 @@ mod tests {
     use super::*;
 
     const KEY: PartitionKey = PartitionKey { tid: TableId(1), pid: PartitionId(0) };
-    const RUN: Run = (0, Incarnation(7));
+    const RUN: ProcessId = (0, Incarnation(7));
 
     fn position(offset: u64) -> ReadPosition {
         ReadPosition { unclean_elections: 0, offset: Offset(offset) }
     }
 
     fn entry(epoch: u64, seq: u64) -> Entry {
-        Entry { epoch: Epoch(epoch), id: Id { session: 1, seq }, commit: Offset(0) }
+        Entry { epoch: Epoch(epoch), id: WriteId { session: 1, seq }, commit: Offset(0) }
     }
 
     /// Builds a log that holds the writes with these sequence numbers, all in one epoch.
@@ -397,92 +404,98 @@ mod tests {
     }
 
     /// Returns an oracle that has seen three committed entries in epoch 1, two of them acknowledged.
-    fn begun() -> Oracle {
+    fn oracle_with_history() -> Oracle {
         let mut oracle = Oracle::default();
-        oracle.committed(0, (KEY, Epoch(1)), Offset(0), Offset(3), &log(1, 1..=3));
+        oracle.check_commit(0, (KEY, Epoch(1)), Offset(0), Offset(3), &log(1, 1..=3));
         for n in 1..=2 {
-            oracle.acknowledged(KEY, Epoch(1), RUN, Offset(n), entry(1, n).id);
+            oracle.check_acknowledgement(KEY, Epoch(1), RUN, Offset(n), entry(1, n).id);
         }
-        assert_eq!((oracle.verdict(), oracle.count()), (None, 2));
+        assert_eq!((oracle.violation(), oracle.acknowledged_count()), (None, 2));
         oracle
     }
 
     #[track_caller]
-    fn breaks(expected: &str, step: impl FnOnce(&mut Oracle)) {
-        let mut oracle = begun();
+    fn assert_violation(expected: &str, step: impl FnOnce(&mut Oracle)) {
+        let mut oracle = oracle_with_history();
         step(&mut oracle);
-        let violation = oracle.verdict().unwrap_or("no violation");
+        let violation = oracle.violation().unwrap_or("no violation");
         assert!(violation.contains(expected), "{violation}; expected: {expected}");
     }
 
     #[test]
-    fn each_promise_that_is_broken_is_noticed() {
+    fn detects_each_invariant_violation() {
         let (other, third) = ((1, Incarnation(8)), (0, Incarnation(9)));
-        breaks("lacks committed entry 3", |oracle| oracle.member(1, KEY, &log(1, 1..=2)));
-        breaks("lacks committed entry 3", |oracle| oracle.member(1, KEY, &log(2, 1..=3)));
-        breaks("truncates its log to 2", |oracle| {
-            oracle.truncated(1, KEY, Offset(2), Offset(3), &log(1, 1..=4))
+        assert_violation("lacks committed entry 3", |oracle| {
+            oracle.check_member(1, KEY, &log(1, 1..=2))
         });
-        breaks("the agreed one is of epoch 1", |oracle| {
-            oracle.committed(1, (KEY, Epoch(2)), Offset(0), Offset(3), &log(2, 1..=3));
+        assert_violation("lacks committed entry 3", |oracle| {
+            oracle.check_member(1, KEY, &log(2, 1..=3))
         });
-        breaks("its log ends at 3", |oracle| {
-            oracle.committed(1, (KEY, Epoch(1)), Offset(2), Offset(4), &log(1, 1..=3));
+        assert_violation("truncates its log to 2", |oracle| {
+            oracle.check_truncation(1, KEY, Offset(2), Offset(3), &log(1, 1..=4))
         });
-        breaks("there twice", |oracle| {
-            oracle.committed(0, (KEY, Epoch(1)), Offset(3), Offset(4), &log(1, [1, 2, 3, 1]));
+        assert_violation("the agreed one is of epoch 1", |oracle| {
+            oracle.check_commit(1, (KEY, Epoch(2)), Offset(0), Offset(3), &log(2, 1..=3));
         });
-        breaks("two leaders acknowledge in epoch 1", |oracle| {
-            oracle.acknowledged(KEY, Epoch(1), other, Offset(3), entry(1, 3).id);
+        assert_violation("its log ends at 3", |oracle| {
+            oracle.check_commit(1, (KEY, Epoch(1)), Offset(2), Offset(4), &log(1, 1..=3));
         });
-        breaks("two leaders acknowledge in epoch 1", |oracle| {
-            oracle.acknowledged(KEY, Epoch(1), third, Offset(3), entry(1, 3).id);
+        assert_violation("there twice", |oracle| {
+            oracle.check_commit(0, (KEY, Epoch(1)), Offset(3), Offset(4), &log(1, [1, 2, 3, 1]));
         });
-        breaks("where None is committed", |oracle| {
-            oracle.acknowledged(KEY, Epoch(1), RUN, Offset(4), entry(1, 4).id);
+        assert_violation("two leaders acknowledge in epoch 1", |oracle| {
+            oracle.check_acknowledgement(KEY, Epoch(1), other, Offset(3), entry(1, 3).id);
         });
-        breaks("but 2 was acknowledged or read before", |oracle| {
-            oracle.served(1, (KEY, Epoch(2)), Offset(1), None);
+        assert_violation("two leaders acknowledge in epoch 1", |oracle| {
+            oracle.check_acknowledgement(KEY, Epoch(1), third, Offset(3), entry(1, 3).id);
         });
-        breaks("but 3 was acknowledged or read before", |oracle| {
-            oracle.served(0, (KEY, Epoch(1)), Offset(3), None);
-            oracle.served(1, (KEY, Epoch(2)), Offset(2), None);
+        assert_violation("where None is committed", |oracle| {
+            oracle.check_acknowledgement(KEY, Epoch(1), RUN, Offset(4), entry(1, 4).id);
         });
-        breaks("an earlier one has shown", |oracle| {
-            oracle.followed(KEY, RUN, position(3), position(0));
-            oracle.followed(KEY, RUN, position(2), position(0));
+        assert_violation("but 2 was acknowledged or read before", |oracle| {
+            oracle.check_leader_read(1, (KEY, Epoch(2)), Offset(1), None);
         });
-        breaks("its reader has seen", |oracle| {
-            oracle.followed(KEY, RUN, position(1), position(2));
+        assert_violation("but 3 was acknowledged or read before", |oracle| {
+            oracle.check_leader_read(0, (KEY, Epoch(1)), Offset(3), None);
+            oracle.check_leader_read(1, (KEY, Epoch(2)), Offset(2), None);
         });
-        breaks("after one in epoch 1", |oracle| oracle.speaks(0, KEY, Epoch(0)));
-        breaks("log matching", |oracle| {
-            oracle.appended(0, KEY, Offset(2), entry(1, 2), &log(1, 1..=2));
-            oracle.appended(1, KEY, Offset(2), entry(1, 9), &log(1, 1..=2));
+        assert_violation("an earlier one has shown", |oracle| {
+            oracle.check_follower_read(KEY, RUN, position(3), position(0));
+            oracle.check_follower_read(KEY, RUN, position(2), position(0));
+        });
+        assert_violation("its reader has seen", |oracle| {
+            oracle.check_follower_read(KEY, RUN, position(1), position(2));
+        });
+        assert_violation("after one in epoch 1", |oracle| {
+            oracle.check_sent_epoch(0, KEY, Epoch(0))
+        });
+        assert_violation("log matching", |oracle| {
+            oracle.check_append(0, KEY, Offset(2), entry(1, 2), &log(1, 1..=2));
+            oracle.check_append(1, KEY, Offset(2), entry(1, 9), &log(1, 1..=2));
         });
     }
 
     #[test]
-    fn an_unclean_epoch_takes_back_what_its_leader_does_not_have_and_no_more() {
-        let mut oracle = begun();
-        let lost = oracle.unclean(KEY, (Epoch(5), 1), &log(1, 1..=1));
+    fn unclean_election_discards_only_entries_missing_from_new_leader() {
+        let mut oracle = oracle_with_history();
+        let lost = oracle.start_unclean_epoch(KEY, (Epoch(5), 1), &log(1, 1..=1));
         assert_eq!(lost, [entry(1, 2).id], "the second of two acknowledged writes");
         // Events from the old leader's epoch are ignored, while those from the new epoch are checked.
-        oracle.acknowledged(KEY, Epoch(4), RUN, Offset(2), entry(1, 2).id);
-        oracle.truncated(0, KEY, Offset(1), Offset(3), &log(1, 1..=3));
-        oracle.served(1, (KEY, Epoch(5)), Offset(1), None);
-        oracle.member(1, KEY, &log(1, 1..=1));
-        assert_eq!(oracle.verdict(), None);
-        oracle.truncated(0, KEY, Offset(0), Offset(3), &log(1, 1..=3));
-        assert!(oracle.verdict().is_some_and(|v| v.contains("truncates its log to 0")));
+        oracle.check_acknowledgement(KEY, Epoch(4), RUN, Offset(2), entry(1, 2).id);
+        oracle.check_truncation(0, KEY, Offset(1), Offset(3), &log(1, 1..=3));
+        oracle.check_leader_read(1, (KEY, Epoch(5)), Offset(1), None);
+        oracle.check_member(1, KEY, &log(1, 1..=1));
+        assert_eq!(oracle.violation(), None);
+        oracle.check_truncation(0, KEY, Offset(0), Offset(3), &log(1, 1..=3));
+        assert!(oracle.violation().is_some_and(|v| v.contains("truncates its log to 0")));
     }
 
     #[test]
-    fn nothing_is_promised_of_a_dropped_table() {
-        let mut oracle = begun();
-        oracle.dropped(KEY.tid);
-        oracle.member(0, KEY, &log(1, []));
-        oracle.served(0, (KEY, Epoch(1)), Offset(0), None);
-        assert_eq!((oracle.verdict(), oracle.count()), (None, 2));
+    fn dropped_table_is_not_checked() {
+        let mut oracle = oracle_with_history();
+        oracle.forget_table(KEY.tid);
+        oracle.check_member(0, KEY, &log(1, []));
+        oracle.check_leader_read(0, (KEY, Epoch(1)), Offset(0), None);
+        assert_eq!((oracle.violation(), oracle.acknowledged_count()), (None, 2));
     }
 }

@@ -8,58 +8,61 @@ use stela_types::ids::TabletId;
 
 use super::clock::MS;
 use super::context::{Context, Event};
-use super::nameserver::{MetaEvent, Nameserver, Origin};
+use super::nameserver::{MetaEvent, Nameserver, ProposalOrigin};
 
 impl Nameserver {
-    pub(super) fn pass(&mut self, context: &mut Context) {
-        let now = self.local(context);
+    pub(super) fn run_planner_pass(&mut self, context: &mut Context) {
+        let now = self.local_time(context);
         self.volatile.tick(now);
         self.volatile.watch_dropped(&self.state, now.0, now);
         for (tablet, incarnation) in self.volatile.detector.suspects() {
             let delay = context.latency();
-            context.after(delay, Event::Meta(MetaEvent::Probed(tablet, incarnation, now, true)));
+            context.schedule_after(
+                delay,
+                Event::Meta(MetaEvent::Probed(tablet, incarnation, now, true)),
+            );
         }
-        if self.passing.is_some() {
+        if self.planner_proposal.is_some() {
             return;
         }
-        let mut commands = (self.law.plan)(&mut self.volatile, &self.state, now);
-        self.drain(context);
-        commands.retain(|command| !self.is_put_off(command, context));
-        let positions = self.positions.due(context.now);
+        let mut commands = (self.logic.plan)(&mut self.volatile, &self.state, now);
+        self.send_drain_requests(context);
+        commands.retain(|command| !self.should_delay_election(command, context));
+        let positions = self.positions.take_overdue(context.now);
         if commands.is_empty() {
-            return self.positions.note(positions);
+            return self.positions.record(positions);
         }
         self.volatile.deny_leases(&self.state, &commands);
-        let proposal_id = self.propose(commands, Origin::Pass, 0, context);
+        let proposal_id = self.propose(commands, ProposalOrigin::Planner, 0, context);
         if let Some(pending) = self.pending.get_mut(&proposal_id) {
             pending.positions = positions;
         }
-        self.passing = Some(proposal_id);
-        context.after(1000 * MS, Event::Meta(MetaEvent::GiveUp(proposal_id)));
+        self.planner_proposal = Some(proposal_id);
+        context.schedule_after(1000 * MS, Event::Meta(MetaEvent::ProposalTimeout(proposal_id)));
     }
 
     /// Sends drain requests to the leaders that must surrender for a planned switch (R12).
-    fn drain(&mut self, context: &mut Context) {
+    fn send_drain_requests(&mut self, context: &mut Context) {
         let leaders: BTreeSet<TabletId> = self.volatile.drains().map(|d| d.leader).collect();
-        let open = self.sessions.iter().filter(|(_, s)| s.open && leaders.contains(&s.id()));
+        let open = self.streams.iter().filter(|(_, s)| s.open && leaders.contains(&s.tablet_id()));
         let sessions: Vec<u64> = open.map(|(number, _)| *number).collect();
         for stream_id in sessions {
-            self.tell(stream_id, None, context);
+            self.send_update(stream_id, None, context);
         }
     }
 
     /// Returns whether to hold back an election that follows a surrender. The delay is an injected fault that
     /// production code does not have.
-    fn is_put_off(&mut self, command: &Command, context: &mut Context) -> bool {
+    fn should_delay_election(&mut self, command: &Command, context: &mut Context) -> bool {
         let Command::Elect(elect) = command else { return false };
         if elect.surrendered.is_none() {
             return false;
         }
-        let slow = context.random.chance(context.profile.slow_controller) && !context.healed;
+        let slow = context.random.chance(context.profile.slow_switch_per_mille) && !context.healed;
         let until = context.now + if slow { 1500 * MS } else { 0 };
-        let until = *self.handing.entry(elect.key).or_insert(until);
+        let until = *self.delayed_elections.entry(elect.key).or_insert(until);
         if context.now >= until {
-            self.handing.remove(&elect.key);
+            self.delayed_elections.remove(&elect.key);
         }
         context.now < until
     }

@@ -111,59 +111,59 @@ named! {
 
 /// The tablet that a triggered fault hits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Whom {
+pub enum FaultTarget {
     /// The tablet that reached the point.
-    Here,
+    SameTablet,
     /// A random other tablet.
-    Other,
+    OtherTablet,
     /// Usually the tablet that reached the point, otherwise a random other one.
-    Any,
+    AnyTablet,
 }
 
 /// A rule that injects a fault with some probability whenever a protocol point is reached.
 #[derive(Clone, Copy, Debug)]
-pub struct Ambush {
-    at: Point,
+pub struct FaultTrigger {
+    point: Point,
     fault: Fault,
-    of_1000: u32,
-    whom: Whom,
-    after_ms: u64,
+    per_mille: u32,
+    target: FaultTarget,
+    delay_ms: u64,
 }
 
-impl Ambush {
+impl FaultTrigger {
     /// Creates a trigger that fires on `per_mille` of 1000 visits to the point, either immediately or within a few
     /// milliseconds.
     pub const fn new(point: Point, fault: Fault, per_mille: u32) -> Self {
-        Self { at: point, fault, of_1000: per_mille, whom: Whom::Any, after_ms: 0 }
+        Self { point, fault, per_mille, target: FaultTarget::AnyTablet, delay_ms: 0 }
     }
 
     /// Sets the tablet that the fault hits.
-    pub const fn at(self, target: Whom) -> Self {
-        Self { whom: target, ..self }
+    pub const fn targeting(self, target: FaultTarget) -> Self {
+        Self { target, ..self }
     }
 
     /// Delays the fault by a random time between `ms` and `2 * ms` milliseconds.
-    pub const fn after(self, ms: u64) -> Self {
-        Self { after_ms: ms, ..self }
+    pub const fn delayed(self, ms: u64) -> Self {
+        Self { delay_ms: ms, ..self }
     }
 
     /// Decides whether this visit to `point` fires the trigger. If so, returns the fault, the node that it hits and the
     /// delay in microseconds.
-    pub fn strikes(
+    pub fn try_fire(
         &self,
         point: Point,
         tablet: usize,
         tablets: usize,
         random: &mut Random,
     ) -> Option<(Fault, usize, u64)> {
-        if self.at != point || self.fault.is_of_a_message() || !random.chance(self.of_1000) {
+        if self.point != point || self.fault.is_message_fault() || !random.chance(self.per_mille) {
             return None;
         }
         let other = (tablet + 1 + random.index(tablets - 1)) % tablets;
-        let victim = match self.whom {
-            Whom::Here => tablet,
-            Whom::Other => other,
-            Whom::Any => {
+        let victim = match self.target {
+            FaultTarget::SameTablet => tablet,
+            FaultTarget::OtherTablet => other,
+            FaultTarget::AnyTablet => {
                 if random.chance(250) {
                     other
                 } else {
@@ -172,7 +172,7 @@ impl Ambush {
             }
         };
         let immediate = random.chance(500);
-        let delay = match self.after_ms {
+        let delay = match self.delay_ms {
             0 if immediate => 0,
             0 => random.below(5 * MS),
             ms => random.between(ms * MS, 2 * ms * MS),
@@ -182,8 +182,8 @@ impl Ambush {
 
     /// Decides whether this trigger applies `fault` to the message that is being sent. The trigger's point is ignored
     /// for message faults.
-    pub fn befalls(&self, fault: Fault, random: &mut Random) -> bool {
-        self.fault == fault && random.chance(self.of_1000)
+    pub fn hits_message(&self, fault: Fault, random: &mut Random) -> bool {
+        self.fault == fault && random.chance(self.per_mille)
     }
 }
 
@@ -191,17 +191,17 @@ impl Ambush {
 /// then on every 2n-th visit, at most four times. Over many seeds this covers all points, including rare ones, both
 /// early and late in a run.
 #[derive(Clone, Copy, Debug)]
-pub struct Lurker {
+pub struct SeededTrigger {
     point: Point,
     fault: Fault,
-    every: u64,
-    next: u64,
-    left: u32,
+    period: u64,
+    visits_until_fire: u64,
+    remaining_fires: u32,
 }
 
-impl Lurker {
+impl SeededTrigger {
     /// Creates a trigger with a random fault and point. Most of the faults are crashes.
-    pub fn draw(random: &mut Random) -> Self {
+    pub fn random(random: &mut Random) -> Self {
         const OTHERS: &[Fault] = &[
             Fault::Pause,
             Fault::Freeze,
@@ -223,18 +223,18 @@ impl Lurker {
         // The trigger first fires either on the first visit, or on a visit chosen log-uniformly among the first few
         // thousand.
         let period = if random.chance(500) { 1 } else { random.between(1, 3) << random.below(11) };
-        Self { point, fault, every: period, next: period, left: 4 }
+        Self { point, fault, period, visits_until_fire: period, remaining_fires: 4 }
     }
 
     /// Counts a visit to `point`, and returns the fault if the trigger fires.
-    pub fn passed(&mut self, point: Point) -> Option<Fault> {
-        if self.point != point || self.left == 0 {
+    pub fn on_visit(&mut self, point: Point) -> Option<Fault> {
+        if self.point != point || self.remaining_fires == 0 {
             return None;
         }
-        self.next -= 1;
-        (self.next == 0).then(|| {
-            self.next = self.every * 2;
-            self.left -= 1;
+        self.visits_until_fire -= 1;
+        (self.visits_until_fire == 0).then(|| {
+            self.visits_until_fire = self.period * 2;
+            self.remaining_fires -= 1;
             self.fault
         })
     }

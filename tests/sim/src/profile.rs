@@ -1,8 +1,8 @@
 //! Run profiles, which define the cluster, the frequency of each fault, and the protocol points that trigger faults.
 
 use super::fault::Fault;
-use super::pace::Pace;
-use super::point::{Ambush, Point, Whom};
+use super::pace::Timeouts;
+use super::point::{FaultTarget, FaultTrigger, Point};
 
 /// The cluster configuration, workload and fault mix of a run.
 #[derive(Clone, Copy, Debug)]
@@ -14,47 +14,47 @@ pub struct Profile {
     /// The number of replicas of each partition.
     pub replicas: usize,
     /// The timeouts and intervals of the servers.
-    pub pace: Pace,
+    pub timeouts: Timeouts,
     /// The number of partitions.
     pub partitions: u32,
     /// Whether tables use `sync=interval` instead of `sync=commit`.
-    pub interval: bool,
+    pub sync_interval: bool,
     /// Whether tables use `ack=leader` instead of `ack=all`.
-    pub leader_alone: bool,
+    pub ack_leader: bool,
     /// The `min_insync` option of the tables.
     pub min_insync: u32,
     /// The average time between two random faults, in milliseconds.
-    pub every: u64,
+    pub fault_interval_ms: u64,
     /// The random faults with their weights.
     pub faults: &'static [(Fault, u32)],
     /// The faults that are triggered at protocol points.
-    pub ambushes: &'static [Ambush],
+    pub triggers: &'static [FaultTrigger],
     /// The maximum duration of a sync on a healthy disk, in milliseconds.
-    pub sync_ms: u64,
+    pub max_sync_ms: u64,
     /// The maximum network latency apart from occasional spikes, in milliseconds.
     pub latency_ms: u64,
     /// The probability, per mille, that an end of a broken connection detects the failure late.
-    pub half_open: u32,
+    pub half_open_per_mille: u32,
     /// The usual maximum time between the exit of a process and its restart, in milliseconds. Some restarts take up to
     /// five times as long.
-    pub away_ms: u64,
+    pub downtime_ms: u64,
     /// The time after which the replicas of an offline tablet are rebuilt elsewhere, in milliseconds. 0 disables this.
-    pub replace_after: u64,
+    pub replace_after_ms: u64,
     /// The probability, per mille, that the controller delays the election of a planned switch.
-    pub slow_controller: u32,
+    pub slow_switch_per_mille: u32,
     /// The number of additional triggers whose fault and point are chosen by the seed.
-    pub lurkers: u32,
+    pub seeded_triggers: u32,
     /// Whether all members of an in-sync set may lose data, in which case the operator elects a leader (R16).
-    pub ruin: bool,
+    pub allow_total_loss: bool,
     /// The number of writers.
     pub writers: usize,
     /// The number of readers.
     pub readers: usize,
     /// The duration of the phase with faults, in milliseconds.
-    pub rough_ms: u64,
+    pub fault_phase_ms: u64,
 }
 
-const EVERYTHING: &[(Fault, u32)] = &[
+const MIXED_FAULTS: &[(Fault, u32)] = &[
     (Fault::Kill, 10),
     (Fault::PowerCut, 10),
     (Fault::Stop, 3),
@@ -94,49 +94,51 @@ pub const MIXED: Profile = Profile {
     name: "mixed",
     tablets: 3,
     replicas: 3,
-    pace: Pace::REAL,
+    timeouts: Timeouts::REAL,
     partitions: 2,
-    interval: false,
-    leader_alone: false,
+    sync_interval: false,
+    ack_leader: false,
     min_insync: 1,
-    every: 250,
-    faults: EVERYTHING,
-    ambushes: &[
-        Ambush::new(Point::Proposed, Fault::HoldProposal, 250),
-        Ambush::new(Point::Proposed, Fault::LoseReply, 250),
-        Ambush::new(Point::Proposed, Fault::Repeat, 200),
-        Ambush::new(Point::Applied, Fault::PowerCut, 80),
-        Ambush::new(Point::Elected, Fault::WrongSuspicion, 60),
-        Ambush::new(Point::Elected, Fault::Kill, 40),
-        Ambush::new(Point::Activated, Fault::PowerCut, 60),
-        Ambush::new(Point::Activated, Fault::Pause, 60),
-        Ambush::new(Point::Activated, Fault::Break, 60),
-        Ambush::new(Point::Truncating, Fault::Break, 150),
-        Ambush::new(Point::Truncating, Fault::PowerCut, 100),
-        Ambush::new(Point::Cut, Fault::PowerCut, 100).at(Whom::Here),
-        Ambush::new(Point::Appended, Fault::PowerCut, 3),
-        Ambush::new(Point::Acknowledged, Fault::PowerCut, 5),
-        Ambush::new(Point::Joined, Fault::Break, 60),
-        Ambush::new(Point::GaveUp, Fault::PowerCut, 1000).at(Whom::Here),
-        Ambush::new(Point::Suspended, Fault::PowerCut, 200).at(Whom::Here),
-        Ambush::new(Point::Surrendered, Fault::PowerCut, 100).at(Whom::Here),
-        Ambush::new(Point::ToldDrop, Fault::PowerCut, 100).at(Whom::Here),
-        Ambush::new(Point::Rebuilt, Fault::PowerCut, 100).at(Whom::Here),
-        Ambush::new(Point::Registers, Fault::LateRegistration, 30),
-        Ambush::new(Point::Admitted, Fault::LoseRequest, 20),
-        Ambush::new(Point::Admitted, Fault::RepeatRequest, 20),
+    fault_interval_ms: 250,
+    faults: MIXED_FAULTS,
+    triggers: &[
+        FaultTrigger::new(Point::Proposed, Fault::HoldProposal, 250),
+        FaultTrigger::new(Point::Proposed, Fault::LoseReply, 250),
+        FaultTrigger::new(Point::Proposed, Fault::Repeat, 200),
+        FaultTrigger::new(Point::Applied, Fault::PowerCut, 80),
+        FaultTrigger::new(Point::Elected, Fault::WrongSuspicion, 60),
+        FaultTrigger::new(Point::Elected, Fault::Kill, 40),
+        FaultTrigger::new(Point::Activated, Fault::PowerCut, 60),
+        FaultTrigger::new(Point::Activated, Fault::Pause, 60),
+        FaultTrigger::new(Point::Activated, Fault::Break, 60),
+        FaultTrigger::new(Point::Truncating, Fault::Break, 150),
+        FaultTrigger::new(Point::Truncating, Fault::PowerCut, 100),
+        FaultTrigger::new(Point::Cut, Fault::PowerCut, 100).targeting(FaultTarget::SameTablet),
+        FaultTrigger::new(Point::Appended, Fault::PowerCut, 3),
+        FaultTrigger::new(Point::Acknowledged, Fault::PowerCut, 5),
+        FaultTrigger::new(Point::Joined, Fault::Break, 60),
+        FaultTrigger::new(Point::GaveUp, Fault::PowerCut, 1000).targeting(FaultTarget::SameTablet),
+        FaultTrigger::new(Point::Suspended, Fault::PowerCut, 200)
+            .targeting(FaultTarget::SameTablet),
+        FaultTrigger::new(Point::Surrendered, Fault::PowerCut, 100)
+            .targeting(FaultTarget::SameTablet),
+        FaultTrigger::new(Point::ToldDrop, Fault::PowerCut, 100).targeting(FaultTarget::SameTablet),
+        FaultTrigger::new(Point::Rebuilt, Fault::PowerCut, 100).targeting(FaultTarget::SameTablet),
+        FaultTrigger::new(Point::Registers, Fault::LateRegistration, 30),
+        FaultTrigger::new(Point::Admitted, Fault::LoseRequest, 20),
+        FaultTrigger::new(Point::Admitted, Fault::RepeatRequest, 20),
     ],
-    sync_ms: 4,
+    max_sync_ms: 4,
     latency_ms: 3,
-    half_open: 150,
-    away_ms: 600,
-    replace_after: 0,
-    slow_controller: 200,
-    lurkers: 2,
-    ruin: false,
+    half_open_per_mille: 150,
+    downtime_ms: 600,
+    replace_after_ms: 0,
+    slow_switch_per_mille: 200,
+    seeded_triggers: 2,
+    allow_total_loss: false,
     writers: 4,
     readers: 3,
-    rough_ms: 8000,
+    fault_phase_ms: 8000,
 };
 
 /// A cluster of two tablets, in which every crash leaves a single replica.
@@ -152,27 +154,30 @@ pub const PAIR: Profile = Profile {
 
 /// Tables with `sync=interval`. Acknowledged writes may be unsynced, so a tablet is not trusted after a power cut.
 pub const INTERVAL: Profile =
-    Profile { name: "interval", interval: true, sync_ms: 200, partitions: 2, ..MIXED };
+    Profile { name: "interval", sync_interval: true, max_sync_ms: 200, partitions: 2, ..MIXED };
 
 /// Tables with `ack=leader`. A write is acknowledged and visible once the leader has it, and may be lost unless the
 /// client requests `ack=all`.
-pub const LEADER_ALONE: Profile = Profile { name: "leader alone", leader_alone: true, ..MIXED };
+pub const LEADER_ALONE: Profile = Profile { name: "leader alone", ack_leader: true, ..MIXED };
 
 /// Disks that reject writes while earlier writes are still unsynced, so that replicas are suspended and rebuilt from
 /// their logs.
 pub const REFUSALS: Profile = Profile {
     name: "refusals",
-    every: 100,
+    fault_interval_ms: 100,
     faults: &[
         (Fault::FullDisk, 30),
         (Fault::SlowDisk, 20),
         (Fault::PowerCut, 5),
         (Fault::Break, 5),
     ],
-    ambushes: &[
-        Ambush::new(Point::Suspended, Fault::SlowDisk, 200).at(Whom::Here),
-        Ambush::new(Point::Suspended, Fault::PowerCut, 200).at(Whom::Here).after(20),
-        Ambush::new(Point::Suspended, Fault::WrongSuspicion, 200),
+    triggers: &[
+        FaultTrigger::new(Point::Suspended, Fault::SlowDisk, 200)
+            .targeting(FaultTarget::SameTablet),
+        FaultTrigger::new(Point::Suspended, Fault::PowerCut, 200)
+            .targeting(FaultTarget::SameTablet)
+            .delayed(20),
+        FaultTrigger::new(Point::Suspended, Fault::WrongSuspicion, 200),
     ],
     ..MIXED
 };
@@ -180,7 +185,7 @@ pub const REFUSALS: Profile = Profile {
 /// Crashes between a write and its sync, and slow disks.
 pub const CRASHES: Profile = Profile {
     name: "crashes",
-    every: 400,
+    fault_interval_ms: 400,
     faults: &[
         (Fault::Kill, 10),
         (Fault::PowerCut, 20),
@@ -188,27 +193,28 @@ pub const CRASHES: Profile = Profile {
         (Fault::FullDisk, 5),
         (Fault::WrongSuspicion, 5),
     ],
-    ambushes: &[
-        Ambush::new(Point::Suspended, Fault::PowerCut, 200).at(Whom::Here),
-        Ambush::new(Point::Appended, Fault::PowerCut, 10),
-        Ambush::new(Point::Appended, Fault::Kill, 5),
-        Ambush::new(Point::Acknowledged, Fault::PowerCut, 15),
-        Ambush::new(Point::Elected, Fault::PowerCut, 100),
-        Ambush::new(Point::Activated, Fault::PowerCut, 150),
-        Ambush::new(Point::Activated, Fault::SlowDisk, 100),
-        Ambush::new(Point::Truncating, Fault::PowerCut, 200),
-        Ambush::new(Point::Cut, Fault::PowerCut, 200).at(Whom::Here),
-        Ambush::new(Point::GaveUp, Fault::PowerCut, 1000).at(Whom::Here),
-        Ambush::new(Point::Joined, Fault::PowerCut, 50),
+    triggers: &[
+        FaultTrigger::new(Point::Suspended, Fault::PowerCut, 200)
+            .targeting(FaultTarget::SameTablet),
+        FaultTrigger::new(Point::Appended, Fault::PowerCut, 10),
+        FaultTrigger::new(Point::Appended, Fault::Kill, 5),
+        FaultTrigger::new(Point::Acknowledged, Fault::PowerCut, 15),
+        FaultTrigger::new(Point::Elected, Fault::PowerCut, 100),
+        FaultTrigger::new(Point::Activated, Fault::PowerCut, 150),
+        FaultTrigger::new(Point::Activated, Fault::SlowDisk, 100),
+        FaultTrigger::new(Point::Truncating, Fault::PowerCut, 200),
+        FaultTrigger::new(Point::Cut, Fault::PowerCut, 200).targeting(FaultTarget::SameTablet),
+        FaultTrigger::new(Point::GaveUp, Fault::PowerCut, 1000).targeting(FaultTarget::SameTablet),
+        FaultTrigger::new(Point::Joined, Fault::PowerCut, 50),
     ],
-    sync_ms: 20,
+    max_sync_ms: 20,
     ..MIXED
 };
 
 /// Lost and delayed proposals, lost replies, and members that leave and return.
 pub const PROPOSALS: Profile = Profile {
     name: "proposals",
-    every: 250,
+    fault_interval_ms: 250,
     faults: &[
         (Fault::Break, 10),
         (Fault::Cut, 10),
@@ -219,13 +225,13 @@ pub const PROPOSALS: Profile = Profile {
         (Fault::NameserverFailover, 5),
         (Fault::CutOff, 5),
     ],
-    ambushes: &[
-        Ambush::new(Point::Proposed, Fault::HoldProposal, 400),
-        Ambush::new(Point::Proposed, Fault::LoseReply, 400),
-        Ambush::new(Point::Proposed, Fault::Repeat, 300),
-        Ambush::new(Point::Applied, Fault::PowerCut, 250),
-        Ambush::new(Point::Applied, Fault::WrongSuspicion, 200),
-        Ambush::new(Point::Joined, Fault::PowerCut, 50),
+    triggers: &[
+        FaultTrigger::new(Point::Proposed, Fault::HoldProposal, 400),
+        FaultTrigger::new(Point::Proposed, Fault::LoseReply, 400),
+        FaultTrigger::new(Point::Proposed, Fault::Repeat, 300),
+        FaultTrigger::new(Point::Applied, Fault::PowerCut, 250),
+        FaultTrigger::new(Point::Applied, Fault::WrongSuspicion, 200),
+        FaultTrigger::new(Point::Joined, Fault::PowerCut, 50),
     ],
     ..MIXED
 };
@@ -233,7 +239,7 @@ pub const PROPOSALS: Profile = Profile {
 /// Leader changes caused by false suspicion and planned switches, with stale decisions and reads at former leaders.
 pub const SWITCHES: Profile = Profile {
     name: "switches",
-    every: 200,
+    fault_interval_ms: 200,
     faults: &[
         (Fault::WrongSuspicion, 20),
         (Fault::Deaf, 12),
@@ -246,12 +252,12 @@ pub const SWITCHES: Profile = Profile {
         (Fault::OldView, 6),
         (Fault::NameserverFailover, 3),
     ],
-    ambushes: &[
-        Ambush::new(Point::Elected, Fault::WrongSuspicion, 150),
-        Ambush::new(Point::Activated, Fault::Pause, 100),
-        Ambush::new(Point::Activated, Fault::Break, 150),
-        Ambush::new(Point::Activated, Fault::CutOneWay, 100),
-        Ambush::new(Point::Truncating, Fault::Break, 200),
+    triggers: &[
+        FaultTrigger::new(Point::Elected, Fault::WrongSuspicion, 150),
+        FaultTrigger::new(Point::Activated, Fault::Pause, 100),
+        FaultTrigger::new(Point::Activated, Fault::Break, 150),
+        FaultTrigger::new(Point::Activated, Fault::CutOneWay, 100),
+        FaultTrigger::new(Point::Truncating, Fault::Break, 200),
     ],
     latency_ms: 20,
     readers: 5,
@@ -261,7 +267,7 @@ pub const SWITCHES: Profile = Profile {
 /// Connections that constantly break and reconnect.
 pub const RECONNECTS: Profile = Profile {
     name: "reconnects",
-    every: 120,
+    fault_interval_ms: 120,
     faults: &[
         (Fault::Break, 30),
         (Fault::CutOneWay, 8),
@@ -271,11 +277,11 @@ pub const RECONNECTS: Profile = Profile {
         (Fault::PowerCut, 3),
         (Fault::PlannedSwitch, 3),
     ],
-    ambushes: &[
-        Ambush::new(Point::Truncating, Fault::Break, 400),
-        Ambush::new(Point::Joined, Fault::Break, 150),
-        Ambush::new(Point::Activated, Fault::Break, 150),
-        Ambush::new(Point::Elected, Fault::WrongSuspicion, 100),
+    triggers: &[
+        FaultTrigger::new(Point::Truncating, Fault::Break, 400),
+        FaultTrigger::new(Point::Joined, Fault::Break, 150),
+        FaultTrigger::new(Point::Activated, Fault::Break, 150),
+        FaultTrigger::new(Point::Elected, Fault::WrongSuspicion, 100),
     ],
     latency_ms: 15,
     ..MIXED
@@ -288,25 +294,27 @@ pub const TWO_COPIES: Profile =
 /// Isolated leaders that receive the acknowledgements of their messages in a later epoch.
 pub const LATE_ACKS: Profile = Profile {
     name: "late acks",
-    pace: Pace { keep_alive: 45, tick: 50, ..Pace::BRISK },
+    timeouts: Timeouts { keep_alive_interval_ms: 45, tick_interval_ms: 50, ..Timeouts::FAST },
     partitions: 2,
-    every: 700,
-    rough_ms: 3000,
+    fault_interval_ms: 700,
+    fault_phase_ms: 3000,
     faults: &[(Fault::Deaf, 20), (Fault::WrongSuspicion, 2)],
-    ambushes: &[Ambush::new(Point::Elected, Fault::WrongSuspicion, 600).at(Whom::Here).after(40)],
+    triggers: &[FaultTrigger::new(Point::Elected, Fault::WrongSuspicion, 600)
+        .targeting(FaultTarget::SameTablet)
+        .delayed(40)],
     ..MIXED
 };
 
 /// Connections with late replies, so that a follower joins twice and is told to truncate twice.
 pub const LATE_ORDERS: Profile = Profile {
     name: "late orders",
-    pace: Pace::BRISK,
+    timeouts: Timeouts::FAST,
     partitions: 2,
-    every: 300,
+    fault_interval_ms: 300,
     faults: &[(Fault::Break, 20), (Fault::CutOneWay, 5), (Fault::WrongSuspicion, 3)],
-    ambushes: &[
-        Ambush::new(Point::Joined, Fault::CutOneWay, 500).at(Whom::Here),
-        Ambush::new(Point::Truncating, Fault::CutOneWay, 200),
+    triggers: &[
+        FaultTrigger::new(Point::Joined, Fault::CutOneWay, 500).targeting(FaultTarget::SameTablet),
+        FaultTrigger::new(Point::Truncating, Fault::CutOneWay, 200),
     ],
     ..MIXED
 };
@@ -314,11 +322,13 @@ pub const LATE_ORDERS: Profile = Profile {
 /// Leaders that are declared dead and receive nothing, while readers still reach them (H1).
 pub const STALE_READS: Profile = Profile {
     name: "stale reads",
-    pace: Pace::BRISK,
+    timeouts: Timeouts::FAST,
     partitions: 2,
-    every: 500,
+    fault_interval_ms: 500,
     faults: &[(Fault::Deaf, 20), (Fault::WrongSuspicion, 5), (Fault::PlannedSwitch, 5)],
-    ambushes: &[Ambush::new(Point::Elected, Fault::Deaf, 200).at(Whom::Other)],
+    triggers: &[
+        FaultTrigger::new(Point::Elected, Fault::Deaf, 200).targeting(FaultTarget::OtherTablet)
+    ],
     readers: 6,
     ..MIXED
 };
@@ -327,13 +337,17 @@ pub const STALE_READS: Profile = Profile {
 pub const DRAINS: Profile = Profile {
     name: "drains",
     partitions: 2,
-    every: 1200,
+    fault_interval_ms: 1200,
     faults: &[(Fault::PlannedSwitch, 20), (Fault::WrongSuspicion, 3), (Fault::Pause, 3)],
-    ambushes: &[
-        Ambush::new(Point::Surrendered, Fault::Deaf, 500).at(Whom::Here).after(700),
-        Ambush::new(Point::Surrendered, Fault::WrongSuspicion, 500).at(Whom::Here).after(750),
+    triggers: &[
+        FaultTrigger::new(Point::Surrendered, Fault::Deaf, 500)
+            .targeting(FaultTarget::SameTablet)
+            .delayed(700),
+        FaultTrigger::new(Point::Surrendered, Fault::WrongSuspicion, 500)
+            .targeting(FaultTarget::SameTablet)
+            .delayed(750),
     ],
-    slow_controller: 800,
+    slow_switch_per_mille: 800,
     readers: 6,
     ..MIXED
 };
@@ -341,15 +355,16 @@ pub const DRAINS: Profile = Profile {
 /// Members that restart and lose their log tails while they are being added to the in-sync set.
 pub const RETURNS: Profile = Profile {
     name: "returns",
-    every: 500,
+    fault_interval_ms: 500,
     faults: &[(Fault::Break, 10), (Fault::Pause, 5), (Fault::CutOneWay, 5), (Fault::PowerCut, 5)],
-    ambushes: &[
-        Ambush::new(Point::Proposed, Fault::PowerCut, 500).at(Whom::Other),
-        Ambush::new(Point::Proposed, Fault::HoldProposal, 200),
+    triggers: &[
+        FaultTrigger::new(Point::Proposed, Fault::PowerCut, 500)
+            .targeting(FaultTarget::OtherTablet),
+        FaultTrigger::new(Point::Proposed, Fault::HoldProposal, 200),
     ],
-    half_open: 900,
-    away_ms: 60,
-    sync_ms: 400,
+    half_open_per_mille: 900,
+    downtime_ms: 60,
+    max_sync_ms: 400,
     ..INTERVAL
 };
 
@@ -357,13 +372,16 @@ pub const RETURNS: Profile = Profile {
 /// outdated knowledge.
 pub const SHRINKS: Profile = Profile {
     name: "shrinks",
-    every: 400,
+    fault_interval_ms: 400,
     faults: &[(Fault::Break, 15), (Fault::CutOneWay, 10), (Fault::WrongSuspicion, 5)],
-    ambushes: &[
-        Ambush::new(Point::Applied, Fault::Kill, 400).at(Whom::Here).after(5),
-        Ambush::new(Point::Applied, Fault::WrongSuspicion, 300).at(Whom::Here),
+    triggers: &[
+        FaultTrigger::new(Point::Applied, Fault::Kill, 400)
+            .targeting(FaultTarget::SameTablet)
+            .delayed(5),
+        FaultTrigger::new(Point::Applied, Fault::WrongSuspicion, 300)
+            .targeting(FaultTarget::SameTablet),
     ],
-    sync_ms: 60,
+    max_sync_ms: 60,
     latency_ms: 8,
     ..MIXED
 };
@@ -371,7 +389,7 @@ pub const SHRINKS: Profile = Profile {
 /// Disks that lose data, possibly on all members of an in-sync set, in which case the operator elects the leader (R16).
 pub const RUINS: Profile = Profile {
     name: "ruins",
-    every: 300,
+    fault_interval_ms: 300,
     faults: &[
         (Fault::Wipe, 10),
         (Fault::RollBack, 10),
@@ -382,7 +400,7 @@ pub const RUINS: Profile = Profile {
         (Fault::Pause, 5),
         (Fault::CutOff, 5),
     ],
-    ruin: true,
+    allow_total_loss: true,
     ..MIXED
 };
 
@@ -390,7 +408,7 @@ pub const RUINS: Profile = Profile {
 pub const COMMANDS: Profile = Profile {
     name: "commands",
     tablets: 4,
-    every: 150,
+    fault_interval_ms: 150,
     faults: &[
         (Fault::AddReplica, 12),
         (Fault::DelReplica, 8),
@@ -415,10 +433,11 @@ pub const COMMANDS: Profile = Profile {
         (Fault::WrongSuspicion, 4),
         (Fault::NameserverFailover, 3),
     ],
-    ambushes: &[
-        Ambush::new(Point::ToldDrop, Fault::PowerCut, 100).at(Whom::Here),
-        Ambush::new(Point::Surrendered, Fault::PowerCut, 50).at(Whom::Here),
-        Ambush::new(Point::GaveUp, Fault::PowerCut, 1000).at(Whom::Here),
+    triggers: &[
+        FaultTrigger::new(Point::ToldDrop, Fault::PowerCut, 100).targeting(FaultTarget::SameTablet),
+        FaultTrigger::new(Point::Surrendered, Fault::PowerCut, 50)
+            .targeting(FaultTarget::SameTablet),
+        FaultTrigger::new(Point::GaveUp, Fault::PowerCut, 1000).targeting(FaultTarget::SameTablet),
     ],
     ..MIXED
 };
@@ -452,7 +471,7 @@ pub const LATE_RETURNS: Profile = Profile {
     name: "late returns",
     tablets: 4,
     partitions: 2,
-    every: 300,
+    fault_interval_ms: 300,
     faults: &[
         (Fault::Kill, 20),
         (Fault::PowerCut, 5),
@@ -462,16 +481,18 @@ pub const LATE_RETURNS: Profile = Profile {
         (Fault::DelReplica, 5),
         (Fault::ScaleIn, 2),
     ],
-    ambushes: &[Ambush::new(Point::Applied, Fault::Kill, 300).at(Whom::Here).after(20)],
-    away_ms: 2500,
-    replace_after: 800,
+    triggers: &[FaultTrigger::new(Point::Applied, Fault::Kill, 300)
+        .targeting(FaultTarget::SameTablet)
+        .delayed(20)],
+    downtime_ms: 2500,
+    replace_after_ms: 800,
     ..MIXED
 };
 
 /// Disks that are restored from snapshots of the current incarnation, individually and several at a time.
 pub const IMAGES: Profile = Profile {
     name: "images",
-    every: 250,
+    fault_interval_ms: 250,
     faults: &[
         (Fault::Image, 30),
         (Fault::Restore, 20),
@@ -485,8 +506,8 @@ pub const IMAGES: Profile = Profile {
         (Fault::CutOff, 3),
         (Fault::NameserverFailover, 2),
     ],
-    ambushes: &[],
-    ruin: true,
+    triggers: &[],
+    allow_total_loss: true,
     ..MIXED
 };
 
@@ -518,13 +539,13 @@ pub const BY_NAME: [Profile; 3] = [DAMAGES, LATE_RETURNS, IMAGES];
 
 /// Returns whether a default batch must cover the fault, which is the case unless only the [`BY_NAME`] profiles list
 /// it.
-pub fn is_in_a_batch(fault: Fault) -> bool {
+pub fn is_required_in_batch(fault: Fault) -> bool {
     BY_NAME.iter().all(|p| p.faults.iter().all(|(listed, _)| *listed != fault))
         || ALL.iter().any(|p| p.faults.iter().any(|(listed, _)| *listed == fault))
 }
 
 /// Returns the profile that a batch uses for a seed.
-pub fn of_seed(seed: u64) -> Profile {
+pub fn for_seed(seed: u64) -> Profile {
     let index = usize::try_from(seed % ALL.len() as u64).unwrap_or(0);
     ALL[index]
 }

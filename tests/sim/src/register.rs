@@ -13,43 +13,47 @@ use stela_types::ids::{PartitionKey, TableId, TabletId};
 use stela_types::schema::Ack;
 
 use super::clock::MS;
-use super::context::{Context, Doing, Event, NAMESERVER, trace};
-use super::nameserver::{MetaEvent, Nameserver, Origin, Pending, timing};
+use super::context::{Context, Event, NAMESERVER, TabletAction, trace};
+use super::nameserver::{MetaEvent, Nameserver, PendingProposal, ProposalOrigin, timing};
 use super::point::Point;
-use super::tablet::place_of;
+use super::tablet::node_of;
 
 impl Nameserver {
     /// Applies commands to the metadata state immediately, and checks the invariants of the state.
-    pub fn decide(&mut self, context: &mut Context, commands: &[Command]) -> Vec<Reply> {
+    pub fn apply_commands(&mut self, context: &mut Context, commands: &[Command]) -> Vec<Reply> {
         let now = 1_000_000 + context.now / MS;
         let orders = commands;
         let batch = batch(commands, now);
         let tables_before: Vec<TableId> = self.state.tables.keys().copied().collect();
-        let before = self.law.checked.then(|| self.state.clone());
+        let before = self.logic.check_invariants.then(|| self.state.clone());
         let index = self.state.applied + 1;
         let mut changed = Changed::new();
-        let replies = (self.law.apply)(&mut self.state, index, &batch, &mut changed);
+        let replies = (self.logic.apply)(&mut self.state, index, &batch, &mut changed);
         self.changes.record(index, &changed);
         if let Some(before) = before {
             let outcome =
                 check::state(&self.state).and_then(|()| check::step(&before, &self.state));
             if let Err(violation) = outcome {
-                context.oracle.broken(format_args!("metadata: {violation}"));
+                context.oracle.report_violation(format_args!("metadata: {violation}"));
             }
-            if let Some(key) = moved_by_itself(&before, &self.state, orders) {
-                context
-                    .oracle
-                    .broken(format_args!("{key}: the epoch changed although auto_failover is off"));
+            if let Some(key) = find_unrequested_election(&before, &self.state, orders) {
+                context.oracle.report_violation(format_args!(
+                    "{key}: the epoch changed although auto_failover is off"
+                ));
             }
         }
         for tid in tables_before.into_iter().filter(|tid| !self.state.tables.contains_key(tid)) {
-            context.oracle.dropped(tid);
+            context.oracle.forget_table(tid);
         }
-        context.live = self.state.partitions.keys().copied().collect();
+        context.live_partitions = self.state.partitions.keys().copied().collect();
         let weak = |key: &&PartitionKey| {
             self.state.tables.get(&key.tid).is_some_and(|t| t.options.ack == Ack::Leader)
         };
-        context.live.iter().filter(weak).for_each(|key| context.oracle.weaken(*key));
+        context
+            .live_partitions
+            .iter()
+            .filter(weak)
+            .for_each(|key| context.oracle.mark_weak_durability(*key));
         replies
     }
 
@@ -58,116 +62,125 @@ impl Nameserver {
     pub(super) fn propose(
         &mut self,
         commands: Vec<Command>,
-        origin: Origin,
+        origin: ProposalOrigin,
         extra_delay: u64,
         context: &mut Context,
     ) -> u64 {
-        let proposal_id = context.number();
+        let proposal_id = context.next_id();
         let slow = context.random.chance(20) && !context.healed;
         let delay = context.random.between(MS / 2, if slow { 400 * MS } else { 6 * MS });
         let positions = BTreeMap::new();
-        self.pending.insert(proposal_id, Pending { commands, origin, positions });
-        context.after(extra_delay + delay, Event::Meta(MetaEvent::Commit(proposal_id)));
+        self.pending.insert(proposal_id, PendingProposal { commands, origin, positions });
+        context.schedule_after(extra_delay + delay, Event::Meta(MetaEvent::Commit(proposal_id)));
         proposal_id
     }
 
     /// Applies a pending proposal, replies to its origin, and pushes the resulting changes to the tablets.
     pub(super) fn commit(&mut self, proposal_id: u64, context: &mut Context) {
         let Some(pending) = self.pending.remove(&proposal_id) else { return };
-        if !context.profile.ruin && self.loses_last(&pending.commands) {
+        if !context.profile.allow_total_loss && self.loses_last_intact_member(&pending.commands) {
             trace!(context, "meta: a proposal is lost: {:?}", pending.commands);
             // In this profile, at least one member of every in-sync set must keep its data, so a proposal that would
             // leave none is dropped. Other profiles cover total loss.
             return;
         }
-        let replies = self.decide(context, &pending.commands);
-        self.positions.note(pending.positions);
+        let replies = self.apply_commands(context, &pending.commands);
+        self.positions.record(pending.positions);
         self.volatile.prune(&self.state);
         for (command, reply) in pending.commands.iter().zip(&replies) {
-            self.note(command, reply, context);
+            self.observe_command(command, reply, context);
         }
         match pending.origin {
-            Origin::Pass => {
-                if self.passing == Some(proposal_id) {
-                    self.passing = None;
+            ProposalOrigin::Planner => {
+                if self.planner_proposal == Some(proposal_id) {
+                    self.planner_proposal = None;
                     self.volatile.allow_leases();
                 }
             }
-            Origin::Register((node, generation)) => {
+            ProposalOrigin::Register((node, generation)) => {
                 let action = match &replies[..] {
-                    [Reply::Registered(id)] if place_of(*id) == node => Some(Doing::Registered),
+                    [Reply::Registered(id)] if node_of(*id) == node => {
+                        Some(TabletAction::Registered)
+                    }
                     // As in a real tablet, a superseded incarnation is rejected permanently and its process exits.
                     [reply] => reply
                         .refusal()
                         .filter(|r| [Code::InvalidParameter, Code::StaleEpoch].contains(&r.code))
-                        .map(|_| Doing::Outcast),
+                        .map(|_| TabletAction::RegistrationRejected),
                     _ => None,
                 };
                 if let Some(action) = action {
-                    self.answer((node, generation), action, context);
+                    self.reply_to_tablet((node, generation), action, context);
                 }
             }
-            Origin::Change(sender, change, deliver_reply) => {
+            ProposalOrigin::Change(sender, change, deliver_reply) => {
                 let verdict = replies.first().map(Reply::verdict);
                 let applied = match verdict {
                     Some(Verdict::Applied(_)) => true,
                     Some(Verdict::Rejected) => false,
-                    _ => return self.push(context),
+                    _ => return self.push_updates(context),
                 };
                 if applied {
                     context.reached(Point::Applied, sender.0);
                 }
                 if deliver_reply {
-                    let action =
-                        Doing::Verdict(change.key, change.expected, change.in_sync, applied);
-                    self.answer(sender, action, context);
+                    let action = TabletAction::ProposalResult(
+                        change.key,
+                        change.expected,
+                        change.in_sync,
+                        applied,
+                    );
+                    self.reply_to_tablet(sender, action, context);
                 }
             }
-            Origin::TakeOver => {
+            ProposalOrigin::TakeOver => {
                 if let [Reply::Controller(epoch)] = &replies[..] {
-                    self.controller = *epoch;
+                    self.controller_epoch = *epoch;
                     self.up = true;
-                    self.volatile = VolatileState::new(timing(context), self.local(context));
+                    self.volatile = VolatileState::new(timing(context), self.local_time(context));
                     if context.random.chance(300) {
                         // A newly started nameserver has no change history, so it sends the tablets everything.
                         self.changes.forget(self.state.applied);
                     }
                     // The new controller has no streams. Tablets that have a stream to another nameserver must
                     // reconnect.
-                    let sessions: Vec<u64> = self.sessions.keys().copied().collect();
-                    sessions.into_iter().for_each(|stream_id| self.hang_up(stream_id, context));
+                    let sessions: Vec<u64> = self.streams.keys().copied().collect();
+                    sessions
+                        .into_iter()
+                        .for_each(|stream_id| self.close_stream(stream_id, context));
                     trace!(context, "meta: a nameserver becomes controller with epoch {epoch}");
                 }
             }
-            Origin::Operator => {}
+            ProposalOrigin::Operator => {}
         }
-        self.push(context);
+        self.push_updates(context);
     }
 
     /// Returns whether the commands would leave a partition without a trusted member whose disk is intact.
-    fn loses_last(&self, commands: &[Command]) -> bool {
-        if self.spoiled.is_empty() && !commands.iter().any(|command| self.is_of_other_disk(command))
+    fn loses_last_intact_member(&self, commands: &[Command]) -> bool {
+        if self.nodes_with_data_loss.is_empty()
+            && !commands.iter().any(|command| self.registers_other_disk(command))
         {
             return false;
         }
         let has_intact_member = |partition: &Partition| {
             let mut trusted = partition.in_sync.iter().filter(|m| !m.untrusted);
-            trusted.any(|m| !self.spoiled.contains(&place_of(m.tablet)))
+            trusted.any(|m| !self.nodes_with_data_loss.contains(&node_of(m.tablet)))
         };
         let mut after = self.state.clone();
         let batch = batch(commands, self.state.applied);
-        (self.law.apply)(&mut after, self.state.applied + 1, &batch, &mut Changed::new());
+        (self.logic.apply)(&mut after, self.state.applied + 1, &batch, &mut Changed::new());
         let lost = |(key, before): (&PartitionKey, &Partition)| {
             has_intact_member(before)
                 && after.partitions.get(key).is_some_and(|p| !has_intact_member(p))
         };
-        commands.iter().any(|command| self.leaves_none(command))
+        commands.iter().any(|command| self.leaves_no_intact_member(command))
             || self.state.partitions.iter().any(lost)
     }
 
     /// Returns whether the command registers a tablet with a different disk than the known one. Such a registration can
     /// arrive late, when a clone of the directory was started and the original tablet has returned since.
-    fn is_of_other_disk(&self, command: &Command) -> bool {
+    fn registers_other_disk(&self, command: &Command) -> bool {
         let Command::Register(register) = command else { return false };
         let known = self.state.registered(&register.endpoint, &register.dir_uuid);
         known.is_some_and(|(_, tablet)| !register.starts.contains(&tablet.incarnation))
@@ -175,8 +188,8 @@ impl Nameserver {
 
     /// Returns whether the command elects a leader that has lost data, or proposes an in-sync set without an intact,
     /// trusted member.
-    fn leaves_none(&self, command: &Command) -> bool {
-        let has_lost_data = |t: TabletId| self.spoiled.contains(&place_of(t));
+    fn leaves_no_intact_member(&self, command: &Command) -> bool {
+        let has_lost_data = |t: TabletId| self.nodes_with_data_loss.contains(&node_of(t));
         match command {
             Command::Elect(elect) => has_lost_data(elect.leader),
             Command::ChangeInSync(change) => {
@@ -190,24 +203,29 @@ impl Nameserver {
     }
 
     /// Traces an applied command, and updates the coverage and the failure detector.
-    pub(super) fn note(&mut self, command: &Command, reply: &Reply, context: &mut Context) {
+    pub(super) fn observe_command(
+        &mut self,
+        command: &Command,
+        reply: &Reply,
+        context: &mut Context,
+    ) {
         trace!(context, "meta: {} {command:?}: {reply:?}", self.state.applied);
         match (command, reply) {
             (Command::Elect(elect), Reply::Version(_)) => {
-                context.reached(Point::Elected, place_of(elect.leader));
+                context.reached(Point::Elected, node_of(elect.leader));
                 let history = self.state.partitions.get(&elect.key).map(|p| &p.history[..]);
                 let moved = matches!(history, Some([.., a, b]) if a.leader != b.leader);
                 if elect.unclean.is_some() && !elect.auto {
                     let epoch = history.and_then(|h| h.last()).map(|l| l.epoch);
-                    self.ordered.extend(epoch.map(|epoch| (elect.key, epoch)));
+                    self.operator_epochs.extend(epoch.map(|epoch| (elect.key, epoch)));
                 }
-                context.coverage.switches += u64::from(moved);
+                context.coverage.leader_changes += u64::from(moved);
             }
             (Command::Register(register), Reply::Registered(id)) => {
-                let node = place_of(*id);
+                let node = node_of(*id);
                 context.reached(Point::RegisterApplied, node);
                 if let Some(incarnation) = register.starts.last() {
-                    self.volatile.detector.registered(*id, *incarnation, self.local(context));
+                    self.volatile.detector.registered(*id, *incarnation, self.local_time(context));
                 }
             }
             _ => {}
@@ -215,15 +233,15 @@ impl Nameserver {
     }
 
     /// Sends a reply to a tablet process, unless there is no active controller or the route is blocked.
-    pub(super) fn answer(
+    pub(super) fn reply_to_tablet(
         &self,
         (node, generation): (usize, u64),
-        action: Doing,
+        action: TabletAction,
         context: &mut Context,
     ) {
         if self.up && !context.is_blocked(NAMESERVER, node) {
             let delay = context.latency();
-            context.after(delay, Event::Tablet(node, generation, action));
+            context.schedule_after(delay, Event::Tablet(node, generation, action));
         }
     }
 }
@@ -235,7 +253,11 @@ fn batch(commands: &[Command], now: u64) -> Batch {
 
 /// Returns a partition whose epoch changed without an operator's command while `auto_failover` was off, which R21
 /// forbids.
-fn moved_by_itself(before: &State, after: &State, commands: &[Command]) -> Option<PartitionKey> {
+fn find_unrequested_election(
+    before: &State,
+    after: &State,
+    commands: &[Command],
+) -> Option<PartitionKey> {
     let enables_failover =
         |c: &Command| matches!(c, Command::SetConfig { value, .. } if value == "true");
     if before.allows_automatic_changes() || commands.iter().any(enables_failover) {

@@ -7,17 +7,17 @@ use stela_types::ids::TabletId;
 use stela_types::level::Level;
 
 use super::clock::MS;
-use super::context::{Doing, Event, NAMESERVER, trace};
+use super::context::{Event, NAMESERVER, TabletAction, trace};
 use super::fault::Fault;
-use super::nameserver::{MetaEvent, Session};
+use super::nameserver::{HeartbeatStream, MetaEvent};
 use super::point::Point;
-use super::tablet::id_of;
+use super::tablet::tablet_id_of;
 use super::wire::Pipe;
 use super::world::World;
 
 /// The duration in milliseconds after which a running sync counts as hung. A tablet with a hung disk requests no lease
 /// (R23).
-const SYNC_HANGS: u64 = 2000;
+const SYNC_HANG_THRESHOLD_MS: u64 = 2000;
 
 impl World {
     pub(super) fn registration(&self, node: usize) -> Option<Register> {
@@ -25,11 +25,11 @@ impl World {
         machine.process.as_ref()?;
         Some(Register {
             endpoint: machine.endpoint.clone(),
-            starts: machine.fences.starts.clone(),
-            dir_uuid: format!("directory{}", machine.fences.directory),
+            starts: machine.directory.starts.clone(),
+            dir_uuid: format!("directory{}", machine.directory.id),
             boot_id: format!("boot{}", machine.boot),
-            clean: machine.fences.clean,
-            damaged: machine.disk.damaged(),
+            clean: machine.directory.clean,
+            damaged: machine.disk.corrupt_partitions(),
             highest: 0.into(),
             level: Default::default(),
             log_end: Default::default(),
@@ -38,27 +38,28 @@ impl World {
 
     /// Sends the registration (R14), and retries until the process is registered.
     pub(super) fn register(&mut self, node: usize) {
-        let generation = self.machines[node].life;
+        let generation = self.machines[node].generation;
         if self.machines[node].process.as_ref().is_none_or(|p| p.tablet.0 != 0) {
             return;
         }
         let Some(register) = self.registration(node) else { return };
         let retry_ms = self.context.random.between(300, 2000);
-        self.context.after(retry_ms * MS, Event::Tablet(node, generation, Doing::Register));
+        self.context
+            .schedule_after(retry_ms * MS, Event::Tablet(node, generation, TabletAction::Register));
         if self.context.is_blocked(node, NAMESERVER) {
             return;
         }
         self.context.reached(Point::Registers, node);
-        self.look_at_roles();
-        let keys = self.context.live.clone();
+        self.refresh_roles();
+        let keys = self.context.live_partitions.clone();
         let mut copies = 1;
         for key in keys {
-            copies += usize::from(self.context.befalls(Fault::LateRegistration, node, key));
+            copies += usize::from(self.context.hits_message(Fault::LateRegistration, node, key));
         }
         for duplicate in 0..copies {
             let late = if duplicate == 0 { 0 } else { self.context.random.between(0, 3000 * MS) };
             let delay = self.context.latency() + late;
-            self.context.after(
+            self.context.schedule_after(
                 delay,
                 Event::Meta(MetaEvent::Register((node, generation), register.clone())),
             );
@@ -66,40 +67,45 @@ impl World {
     }
 
     /// Completes the registration, and starts the heartbeats and ticks of the process.
-    pub(super) fn registered(&mut self, node: usize) {
+    pub(super) fn handle_registered(&mut self, node: usize) {
         let machine = &mut self.machines[node];
         if machine.process.as_ref().is_some_and(|p| p.tablet.0 == 0) {
-            machine.adopt(&self.context);
+            machine.complete_registration(&self.context);
             trace!(
                 self.context,
                 "{node} is registered as incarnation {:?}",
                 machine.process.as_ref().map(|p| p.incarnation)
             );
-            machine.spoiled = false;
-            machine.rotten.clear();
-            self.nameserver.spoiled.remove(&node);
+            machine.lost_data = false;
+            machine.found_corrupt.clear();
+            self.nameserver.nodes_with_data_loss.remove(&node);
             self.context.reached(Point::Registered, node);
-            let generation = machine.life;
-            for action in [Doing::Attach, Doing::Beat, Doing::Tick] {
-                self.context.after(0, Event::Tablet(node, generation, action));
+            let generation = machine.generation;
+            for action in
+                [TabletAction::OpenHeartbeatStream, TabletAction::Heartbeat, TabletAction::Tick]
+            {
+                self.context.schedule_after(0, Event::Tablet(node, generation, action));
             }
         }
     }
 
-    pub(super) fn attach(&mut self, node: usize) {
+    pub(super) fn open_heartbeat_stream(&mut self, node: usize) {
         let machine = &mut self.machines[node];
-        let (generation, now) = (machine.life, self.context.now);
+        let (generation, now) = (machine.generation, self.context.now);
         let Some(process) = &mut machine.process else { return };
-        if process.session.is_some() {
+        if process.heartbeat_stream.is_some() {
             return;
         }
         if !self.nameserver.up || self.context.is_blocked(node, NAMESERVER) {
-            let retry_delay = self.context.pace.again * MS;
-            return self.context.after(retry_delay, Event::Tablet(node, generation, Doing::Attach));
+            let retry_delay = self.context.timeouts.retry_delay_ms * MS;
+            return self.context.schedule_after(
+                retry_delay,
+                Event::Tablet(node, generation, TabletAction::OpenHeartbeatStream),
+            );
         }
         // A late registration of an earlier incarnation may have superseded this one (R14). The process finds out here
         // and exits.
-        let known = self.nameserver.state.tablets.get(&id_of(node));
+        let known = self.nameserver.state.tablets.get(&tablet_id_of(node));
         let registered = known.map(|t| t.incarnation);
         if registered == Some(process.incarnation) && known.is_some_and(|t| t.is_displaced()) {
             // A late registration of another tablet has taken this tablet's address, so the process registers again.
@@ -109,46 +115,50 @@ impl World {
         if process.tablet.0 != 0 && registered != Some(process.incarnation) {
             return self.kill(node, true);
         }
-        let stream_id = self.context.number();
-        process.session = Some(stream_id);
-        process.heard = now;
-        let stream = Session {
+        let stream_id = self.context.next_id();
+        process.heartbeat_stream = Some(stream_id);
+        process.last_received_at = now;
+        let stream = HeartbeatStream {
             tablet: (node, generation),
             incarnation: process.incarnation,
-            up: Pipe::default(),
-            down: Pipe::default(),
-            told: None,
+            to_controller: Pipe::default(),
+            to_tablet: Pipe::default(),
+            tracker: None,
             open: true,
         };
-        self.nameserver.sessions.insert(stream_id, stream);
+        self.nameserver.streams.insert(stream_id, stream);
         self.context.reached(Point::Beats, node);
         trace!(self.context, "{node} has heartbeat stream {stream_id}");
-        self.send_beat(node);
+        self.send_heartbeat(node);
     }
 
     /// Sends a heartbeat and schedules the next one. Abandons the stream instead if the controller has been silent for
     /// too long.
-    pub(super) fn beat(&mut self, node: usize) {
-        let (now, generation) = (self.context.now, self.machines[node].life);
+    pub(super) fn heartbeat_tick(&mut self, node: usize) {
+        let (now, generation) = (self.context.now, self.machines[node].generation);
         let Some(process) = &mut self.machines[node].process else { return };
-        if process.beats_until <= now {
-            process.beats_until = now + self.context.pace.heartbeat * MS;
-            self.context.at(process.beats_until, Event::Tablet(node, generation, Doing::Beat));
+        if process.next_heartbeat_at <= now {
+            process.next_heartbeat_at = now + self.context.timeouts.heartbeat_interval_ms * MS;
+            self.context.schedule_at(
+                process.next_heartbeat_at,
+                Event::Tablet(node, generation, TabletAction::Heartbeat),
+            );
         }
-        let Some(stream_id) = process.session else { return };
-        if now - process.heard > self.context.pace.silence * MS {
+        let Some(stream_id) = process.heartbeat_stream else { return };
+        if now - process.last_received_at > self.context.timeouts.stream_timeout_ms * MS {
             let delay = self.context.latency();
-            self.context.after(delay, Event::Meta(MetaEvent::Ended(stream_id, true)));
-            return self.detached(node, stream_id);
+            self.context
+                .schedule_after(delay, Event::Meta(MetaEvent::StreamEnded(stream_id, true)));
+            return self.handle_stream_closed(node, stream_id);
         }
-        self.send_beat(node);
+        self.send_heartbeat(node);
     }
 
-    pub(super) fn send_beat(&mut self, node: usize) {
+    pub(super) fn send_heartbeat(&mut self, node: usize) {
         let machine = &self.machines[node];
-        let sent = machine.local(&self.context);
+        let sent = machine.local_time(&self.context);
         let Some(process) = &machine.process else { return };
-        let Some(stream_id) = process.session else { return };
+        let Some(stream_id) = process.heartbeat_stream else { return };
         let reports = process.shard.partitions.iter().map(|(key, replica)| {
             let log = machine.disk.written(*key);
             pb::ReplicaReport {
@@ -167,10 +177,10 @@ impl World {
             }
         });
         // A tablet whose disk hangs must not be elected, so it requests no lease (R23).
-        let hangs =
-            process.syncing.is_some() && self.context.now - process.syncing_since > SYNC_HANGS * MS;
+        let hangs = process.syncing.is_some()
+            && self.context.now - process.syncing_since > SYNC_HANG_THRESHOLD_MS * MS;
         let heartbeat = pb::HeartbeatUp {
-            tablet: id_of(node).0,
+            tablet: tablet_id_of(node).0,
             incarnation: process.incarnation.0,
             level: Level::KNOWN.0,
             sent: sent.0,
@@ -197,66 +207,72 @@ impl World {
         };
         let arrives = self.context.now + self.context.latency();
         let synced = machine.disk.synced();
-        if let Some(stream) = self.nameserver.sessions.get_mut(&stream_id) {
-            let arrives = stream.up.send(arrives, (heartbeat, synced));
-            self.context.at(arrives, Event::Meta(MetaEvent::Heard(stream_id)));
+        if let Some(stream) = self.nameserver.streams.get_mut(&stream_id) {
+            let arrives = stream.to_controller.send(arrives, (heartbeat, synced));
+            self.context.schedule_at(arrives, Event::Meta(MetaEvent::Heartbeat(stream_id)));
         }
     }
 
     /// Delivers the next controller message on a heartbeat stream. The tablet closes the stream if it cannot apply the
     /// message.
-    pub(super) fn told(&mut self, stream_id: u64) {
-        let Some((node, generation)) = self.nameserver.sessions.get(&stream_id).map(|s| s.tablet)
+    pub(super) fn deliver_controller_message(&mut self, stream_id: u64) {
+        let Some((node, generation)) = self.nameserver.streams.get(&stream_id).map(|s| s.tablet)
         else {
             return;
         };
-        if let Some(until) = self.paused(node) {
-            return self.context.at(until, Event::Told(stream_id));
+        if let Some(until) = self.paused_until(node) {
+            return self.context.schedule_at(until, Event::DeliverToTablet(stream_id));
         }
         if self.context.is_blocked(NAMESERVER, node) {
-            return self.context.after(10 * MS, Event::Told(stream_id));
+            return self.context.schedule_after(10 * MS, Event::DeliverToTablet(stream_id));
         }
         let now = self.context.now;
         let Some(message) =
-            self.nameserver.sessions.get_mut(&stream_id).and_then(|s| s.down.arrived(now))
+            self.nameserver.streams.get_mut(&stream_id).and_then(|s| s.to_tablet.pop_arrived(now))
         else {
             return;
         };
-        let is_current_stream =
-            self.machines[node].process.as_ref().is_some_and(|p| p.session == Some(stream_id));
-        if !self.runs(node, generation) || !is_current_stream {
+        let is_current_stream = self.machines[node]
+            .process
+            .as_ref()
+            .is_some_and(|p| p.heartbeat_stream == Some(stream_id));
+        if !self.is_running(node, generation) || !is_current_stream {
             return;
         }
-        let applied = self.machines[node].act(&mut self.context, |section| section.told(&message));
-        self.propose(node);
+        let applied = self.machines[node]
+            .with_process(&mut self.context, |section| section.apply_controller_message(&message));
+        self.send_proposals(node);
         if applied != Some(true) {
-            self.context.after(0, Event::Meta(MetaEvent::Ended(stream_id, true)));
-            return self.detached(node, stream_id);
+            self.context.schedule_after(0, Event::Meta(MetaEvent::StreamEnded(stream_id, true)));
+            return self.handle_stream_closed(node, stream_id);
         }
         if let Some(process) = &mut self.machines[node].process {
-            process.heard = now;
+            process.last_received_at = now;
         }
     }
 
     /// Handles the end of a heartbeat stream at the tablet, which reconnects after a delay.
-    pub(super) fn detached(&mut self, node: usize, stream_id: u64) {
-        let generation = self.machines[node].life;
+    pub(super) fn handle_stream_closed(&mut self, node: usize, stream_id: u64) {
+        let generation = self.machines[node].generation;
         if let Some(process) =
-            self.machines[node].process.as_mut().filter(|p| p.session == Some(stream_id))
+            self.machines[node].process.as_mut().filter(|p| p.heartbeat_stream == Some(stream_id))
         {
-            process.session = None;
-            let retry_delay = self.context.pace.again * MS;
-            self.context.after(retry_delay, Event::Tablet(node, generation, Doing::Attach));
+            process.heartbeat_stream = None;
+            let retry_delay = self.context.timeouts.retry_delay_ms * MS;
+            self.context.schedule_after(
+                retry_delay,
+                Event::Tablet(node, generation, TabletAction::OpenHeartbeatStream),
+            );
         }
     }
 
     /// Sends the in-sync set proposals of the replica cores. A core that gets no definite reply retries its proposal
     /// unchanged (R7).
-    pub(super) fn propose(&mut self, node: usize) {
-        let generation = self.machines[node].life;
+    pub(super) fn send_proposals(&mut self, node: usize) {
+        let generation = self.machines[node].generation;
         let Some(process) = &mut self.machines[node].process else { return };
         let incarnation = process.incarnation;
-        let connected = process.session.is_some();
+        let connected = process.heartbeat_stream.is_some();
         for (key, proposal) in std::mem::take(&mut process.shard.proposals) {
             trace!(
                 self.context,
@@ -266,25 +282,25 @@ impl World {
                 continue;
             }
             self.context.reached(Point::Proposed, node);
-            self.look_at_roles();
+            self.refresh_roles();
             let change = ChangeInSync {
                 key,
                 epoch: proposal.epoch,
                 expected: proposal.expected,
                 in_sync: proposal.in_sync,
-                by: id_of(node),
+                by: tablet_id_of(node),
                 by_incarnation: incarnation,
             };
-            let duplicated = self.context.befalls(Fault::Repeat, node, key);
+            let duplicated = self.context.hits_message(Fault::Repeat, node, key);
             for _ in 0..=u32::from(duplicated) {
                 let mut extra_delay = 0;
-                if self.context.befalls(Fault::HoldProposal, node, key) {
+                if self.context.hits_message(Fault::HoldProposal, node, key) {
                     if self.context.random.chance(300) {
                         continue;
                     }
                     extra_delay = self.context.random.between(20 * MS, 1500 * MS);
                 }
-                let deliver_reply = !self.context.befalls(Fault::LoseReply, node, key);
+                let deliver_reply = !self.context.hits_message(Fault::LoseReply, node, key);
                 let delay = self.context.latency();
                 let event = MetaEvent::Propose(
                     (node, generation),
@@ -292,7 +308,7 @@ impl World {
                     extra_delay,
                     deliver_reply,
                 );
-                self.context.after(delay, Event::Meta(event));
+                self.context.schedule_after(delay, Event::Meta(event));
             }
         }
     }

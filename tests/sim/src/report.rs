@@ -8,51 +8,59 @@ use super::coverage::Coverage;
 use super::point::Point;
 use super::profile::Profile;
 use super::run::run;
-use super::world::Ended;
+use super::world::RunResult;
 
 /// An invariant violation, with the run that produced it.
 #[derive(Clone, Debug)]
-pub struct Broken {
+pub struct Violation {
     /// The seed of the run.
     pub seed: u64,
     /// The profile of the run.
     pub profile: &'static str,
     /// A description of the violation.
-    pub what: String,
+    pub description: String,
 }
 
-impl fmt::Display for Broken {
+impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "seed {} ({}): {}", self.seed, self.profile, self.what)
+        write!(f, "seed {} ({}): {}", self.seed, self.profile, self.description)
     }
 }
 
 /// A per-run metric whose median over a batch must lie in a given range.
 #[derive(Clone, Copy, Debug)]
-struct Figure {
-    what: &'static str,
-    of: fn(&Ran) -> u64,
+struct Metric {
+    name: &'static str,
+    value: fn(&RunMetrics) -> u64,
     /// The inclusive range of medians that counts as sufficient coverage.
-    enough: (u64, u64),
+    required_range: (u64, u64),
 }
 
 /// The metrics that a batch must satisfy.
-const FIGURES: [Figure; 6] = [
-    Figure { what: "partitions", of: |r| r.partitions, enough: (2, 3) },
-    Figure { what: "replicas", of: |r| r.replicas, enough: (3, 3) },
-    Figure { what: "steps", of: |r| r.steps, enough: (300, u64::MAX) },
-    Figure { what: "changes of leader", of: |r| r.switches, enough: (2, u64::MAX) },
-    Figure { what: "crashes", of: |r| r.crashes, enough: (1, u64::MAX) },
-    Figure { what: "acknowledged writes", of: |r| r.acknowledged, enough: (20, u64::MAX) },
+const METRICS: [Metric; 6] = [
+    Metric { name: "partitions", value: |r| r.partitions, required_range: (2, 3) },
+    Metric { name: "replicas", value: |r| r.replicas, required_range: (3, 3) },
+    Metric { name: "steps", value: |r| r.steps, required_range: (300, u64::MAX) },
+    Metric {
+        name: "changes of leader",
+        value: |r| r.leader_changes,
+        required_range: (2, u64::MAX),
+    },
+    Metric { name: "crashes", value: |r| r.crashes, required_range: (1, u64::MAX) },
+    Metric {
+        name: "acknowledged writes",
+        value: |r| r.acknowledged,
+        required_range: (20, u64::MAX),
+    },
 ];
 
 /// The metrics of one run.
 #[derive(Clone, Copy, Debug)]
-struct Ran {
+struct RunMetrics {
     partitions: u64,
     replicas: u64,
     steps: u64,
-    switches: u64,
+    leader_changes: u64,
     crashes: u64,
     acknowledged: u64,
 }
@@ -60,43 +68,43 @@ struct Ran {
 /// The results of a batch of runs.
 #[derive(Clone, Default, Debug)]
 pub struct Report {
-    runs: Vec<Ran>,
+    runs: Vec<RunMetrics>,
     /// The combined coverage of all runs.
     pub coverage: Coverage,
     /// The longest time that a cluster took to recover after the faults, in milliseconds.
-    pub slowest: u64,
+    pub max_recovery_ms: u64,
     /// The invariant violations, ordered by seed.
-    pub broken: Vec<Broken>,
+    pub violations: Vec<Violation>,
     /// The wall-clock duration of the batch.
-    pub took: Duration,
+    pub elapsed: Duration,
 }
 
 impl Report {
-    fn add(&mut self, seed: u64, profile: Profile, result: Ended) {
+    fn add(&mut self, seed: u64, profile: Profile, result: RunResult) {
         let coverage = &result.coverage;
-        self.runs.push(Ran {
+        self.runs.push(RunMetrics {
             partitions: u64::from(profile.partitions),
             replicas: profile.replicas as u64,
             steps: coverage.steps,
-            switches: coverage.switches,
+            leader_changes: coverage.leader_changes,
             crashes: coverage.crashes(),
             acknowledged: coverage.acknowledged,
         });
         self.coverage.add(coverage);
-        self.slowest = self.slowest.max(result.healed_in);
-        self.broken.extend(result.broken.map(|description| Broken {
+        self.max_recovery_ms = self.max_recovery_ms.max(result.recovery_ms);
+        self.violations.extend(result.violation.map(|description| Violation {
             seed,
             profile: profile.name,
-            what: description,
+            description,
         }));
     }
 
     fn merge(&mut self, other: Self) {
         self.runs.extend(other.runs);
         self.coverage.add(&other.coverage);
-        self.slowest = self.slowest.max(other.slowest);
-        self.broken.extend(other.broken);
-        self.broken.sort_by_key(|b| b.seed);
+        self.max_recovery_ms = self.max_recovery_ms.max(other.max_recovery_ms);
+        self.violations.extend(other.violations);
+        self.violations.sort_by_key(|b| b.seed);
     }
 
     /// Returns the number of runs.
@@ -104,20 +112,20 @@ impl Report {
         self.runs.len()
     }
 
-    fn median(&self, metric: &Figure) -> u64 {
-        let mut values: Vec<u64> = self.runs.iter().map(metric.of).collect();
+    fn median(&self, metric: &Metric) -> u64 {
+        let mut values: Vec<u64> = self.runs.iter().map(metric.value).collect();
         values.sort_unstable();
         values.get(values.len() / 2).copied().unwrap_or(0)
     }
 
     /// Describes everything that the batch did not cover sufficiently.
-    pub fn lacking(&self) -> Vec<String> {
-        let out_of_range = FIGURES.iter().filter(|f| {
+    pub fn coverage_gaps(&self) -> Vec<String> {
+        let out_of_range = METRICS.iter().filter(|f| {
             let median = self.median(f);
-            median < f.enough.0 || median > f.enough.1
+            median < f.required_range.0 || median > f.required_range.1
         });
         let out_of_range =
-            out_of_range.map(|f| format!("{} {} in the median", self.median(f), f.what));
+            out_of_range.map(|f| format!("{} {} in the median", self.median(f), f.name));
         out_of_range
             .chain(self.coverage.missing().into_iter().map(|gap| format!("never happened: {gap}")))
             .collect()
@@ -131,22 +139,22 @@ impl fmt::Display for Report {
             f,
             "{} seeds in {:.1} s: {} steps, {} acknowledged writes, {} reads at leaders and {} at followers, {} elections, {} crashes; recovered within {} ms",
             self.seeds(),
-            self.took.as_secs_f64(),
+            self.elapsed.as_secs_f64(),
             coverage.steps,
             coverage.acknowledged,
             coverage.reads,
             coverage.follower_reads,
-            coverage.times(Point::Elected),
+            coverage.times_reached(Point::Elected),
             coverage.crashes(),
-            self.slowest
+            self.max_recovery_ms
         )?;
-        let medians = FIGURES.map(|metric| format!("{} {}", self.median(&metric), metric.what));
+        let medians = METRICS.map(|metric| format!("{} {}", self.median(&metric), metric.name));
         writeln!(f, "median of a seed: {}", medians.join(", "))?;
         write!(f, "{coverage}")?;
-        for gap in self.lacking() {
+        for gap in self.coverage_gaps() {
             write!(f, "\nnot covered enough: {gap}")?;
         }
-        for violation in &self.broken {
+        for violation in &self.violations {
             write!(f, "\nBROKEN {violation}")?;
         }
         Ok(())
@@ -154,7 +162,7 @@ impl fmt::Display for Report {
 }
 
 /// Runs `seeds` consecutive seeds on all CPU cores. No further seed is started once `time_limit` has elapsed.
-pub fn batch(
+pub fn run_batch(
     from: u64,
     seeds: u64,
     time_limit: Option<Duration>,
@@ -181,6 +189,6 @@ pub fn batch(
             report.merge(worker.join().unwrap_or_default());
         }
     });
-    report.took = started.elapsed();
+    report.elapsed = started.elapsed();
     report
 }

@@ -7,17 +7,20 @@ use stela_replica::mutations as replication;
 
 use super::coverage::Coverage;
 use super::mistake::Mistake;
-use super::nameserver::Law;
+use super::nameserver::MetaLogic;
 use super::profile::Profile;
-use super::report::Broken;
+use super::report::Violation;
 use super::tablet::{MakeCore, make_core};
-use super::world::{Ended, World};
+use super::world::{RunResult, World};
 
 /// Runs one seed. A panic counts as a safety violation.
-pub fn run(seed: u64, profile: Profile, mistake: Option<&Mistake>, traced: bool) -> Ended {
+pub fn run(seed: u64, profile: Profile, mistake: Option<&Mistake>, traced: bool) -> RunResult {
     let make_core =
         mistake.map_or(make_core::<replication::NoMutations> as MakeCore, |m| m.make_core);
-    let logic = mistake.map_or_else(|| Law::of::<metadata::NoMutations>(true), |m| (m.law)());
+    let logic = mistake.map_or_else(
+        || MetaLogic::with_mutations::<metadata::NoMutations>(true),
+        |m| (m.meta_logic)(),
+    );
     let run = || World::new(seed, profile, make_core, logic, traced).run();
     catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|panic| {
         let message = panic
@@ -25,20 +28,20 @@ pub fn run(seed: u64, profile: Profile, mistake: Option<&Mistake>, traced: bool)
             .cloned()
             .or_else(|| panic.downcast_ref::<&str>().map(|s| (*s).to_owned()))
             .unwrap_or_default();
-        Ended {
-            broken: Some(format!("panicked: {message}")),
-            safety: true,
+        RunResult {
+            violation: Some(format!("panicked: {message}")),
+            is_safety_violation: true,
             coverage: Coverage::default(),
-            healed_in: 0,
+            recovery_ms: 0,
         }
     })
 }
 
 /// Runs consecutive seeds until one detects the mistake as a safety violation, and returns that violation.
-pub fn hunt(mistake: &Mistake, from: u64, seeds: u64) -> Option<Broken> {
+pub fn find_detecting_seed(mistake: &Mistake, from: u64, seeds: u64) -> Option<Violation> {
     (from..from.saturating_add(seeds)).find_map(|seed| {
         let result = run(seed, mistake.profile, Some(mistake), false);
-        let description = result.broken.filter(|_| result.safety)?;
-        Some(Broken { seed, profile: mistake.profile.name, what: description })
+        let description = result.violation.filter(|_| result.is_safety_violation)?;
+        Some(Violation { seed, profile: mistake.profile.name, description })
     })
 }

@@ -7,46 +7,50 @@ use stela_shard::replica::{ReadPosition, RequestId};
 use stela_shard::writes::{self, Admission};
 use stela_types::schema::{Ack, Read};
 
-use super::client::{Ask, Outcome, Request};
-use super::clock::{MS, Moment};
-use super::context::{Doing, Event};
-use super::disk::Id;
+use super::client::{ClientOp, Outcome, Request};
+use super::clock::{MS, SimTime};
+use super::context::{Event, TabletAction};
+use super::disk::WriteId;
 use super::point::Point;
-use super::shell::Acting;
-use super::tablet::{Arrived, Copy, Waiter};
+use super::shell::CriticalSection;
+use super::tablet::{ReadStart, SimReplica, Waiter};
 
 /// The maximum time that a read waits for a permit, in milliseconds.
-const PARKED: u64 = 1000;
+const PERMIT_WAIT_TIMEOUT_MS: u64 = 1000;
 
-impl Acting<'_> {
+impl CriticalSection<'_> {
     /// Handles a client's request.
-    pub fn ask(&mut self, request: Request) {
-        match request.ask {
-            Ask::Put(..) => {
+    pub fn handle_request(&mut self, request: Request) {
+        match request.op {
+            ClientOp::Put(..) => {
                 self.process.inbox.push(request);
-                if !std::mem::replace(&mut self.process.draining, true) {
-                    self.soon(Doing::Drain);
+                if !std::mem::replace(&mut self.process.admit_scheduled, true) {
+                    self.schedule_soon(TabletAction::AdmitWrites);
                 }
             }
-            Ask::Get => {
-                let deadline = self.context.now + PARKED * MS;
-                let floor = self.context.oracle.floor(request.key);
-                self.read(request, deadline, Arrived { at: self.now, floor });
+            ClientOp::Get => {
+                let deadline = self.context.now + PERMIT_WAIT_TIMEOUT_MS * MS;
+                let floor = self.context.oracle.min_read_offset(request.key);
+                self.serve_leader_read(request, deadline, ReadStart { at: self.now, floor });
             }
-            Ask::Follow(seen) => self.follow(request, seen),
+            ClientOp::FollowerRead(seen) => self.serve_follower_read(request, seen),
         }
     }
 
     /// Serves a follower read if this replica has reached the position that the client has already seen (R35).
-    fn follow(&mut self, request: Request, seen: ReadPosition) {
+    fn serve_follower_read(&mut self, request: Request, seen: ReadPosition) {
         let key = request.key;
         let hint = self.process.leader_hint(key);
         let replica = self.process.shard.partitions.get(&key);
         let tablet = self.process.tablet;
         let readable = replica.filter(|c| {
-            c.health.quarantine().is_none() && !c.health.is_suspended() && !c.awaits_copy(tablet)
+            c.health.quarantine().is_none()
+                && !c.health.is_suspended()
+                && !c.awaits_initial_data(tablet)
         });
-        let Some(replica) = readable else { return self.answer(request, Outcome::Refused(hint)) };
+        let Some(replica) = readable else {
+            return self.reply_to_client(request, Outcome::Rejected(hint));
+        };
         let visible = replica.visible_position();
         if visible < seen {
             // A leader has all surviving entries, so it may answer anyway. The client may have seen an `ack=leader`
@@ -54,41 +58,46 @@ impl Acting<'_> {
             let env = self.process.shard.env();
             let is_current_leader = replica.core.leads() && replica.has_applied_inherited_entries();
             if !(is_current_leader && replica.core.may_read(self.now, self.now, &env).is_ok()) {
-                return self.answer(request, Outcome::Refused(hint));
+                return self.reply_to_client(request, Outcome::Rejected(hint));
             }
         }
-        let process = (self.at, self.process.incarnation);
-        self.context.oracle.followed(key, process, visible, seen);
+        let process = (self.node, self.process.incarnation);
+        self.context.oracle.check_follower_read(key, process, visible, seen);
         self.context.coverage.follower_reads += 1;
-        self.answer(request, Outcome::Done(visible));
+        self.reply_to_client(request, Outcome::Done(visible));
     }
 
-    pub(super) fn drain(&mut self) {
-        self.process.draining = false;
+    pub(super) fn admit_queued_writes(&mut self) {
+        self.process.admit_scheduled = false;
         for request in std::mem::take(&mut self.process.inbox) {
-            if let Ask::Put(id, level) = request.ask {
+            if let ClientOp::Put(id, level) = request.op {
                 let outcome = self.admit(request, id, level);
-                outcome.into_iter().for_each(|outcome| self.answer(request, outcome));
+                outcome.into_iter().for_each(|outcome| self.reply_to_client(request, outcome));
             }
         }
     }
 
     /// Admits a write. Returns its outcome, or `None` if the write has to wait for replication.
-    fn admit(&mut self, request: Request, id: Id, requested_ack: Option<Ack>) -> Option<Outcome> {
+    fn admit(
+        &mut self,
+        request: Request,
+        id: WriteId,
+        requested_ack: Option<Ack>,
+    ) -> Option<Outcome> {
         let key = request.key;
         let hint = self.process.leader_hint(key);
         let Some(replica) = self.process.shard.partitions.get(&key) else {
-            return Some(Outcome::Refused(None));
+            return Some(Outcome::Rejected(None));
         };
         if replica.health.is_suspended() {
-            return Some(Outcome::Refused(None));
+            return Some(Outcome::Rejected(None));
         }
         if !replica.core.leads() {
-            return Some(Outcome::Refused(hint));
+            return Some(Outcome::Rejected(hint));
         }
         let table_ack = replica.options.ack;
         let waiter =
-            Waiter { request, id, level: replica.core.ack_level(requested_ack), table: table_ack };
+            Waiter { request, id, level: replica.core.ack_level(requested_ack), table_ack };
         let known = replica.dedup.lookup(id.session, id.seq, true);
         match writes::admit(
             self,
@@ -100,28 +109,35 @@ impl Acting<'_> {
             Admission::Waits => None,
             Admission::Done(offset, waiter) => {
                 let replica = self.process.shard.partitions.get(&key)?;
-                let (epoch, process) = (replica.core.epoch(), (self.at, self.process.incarnation));
+                let (epoch, process) =
+                    (replica.core.epoch(), (self.node, self.process.incarnation));
                 let done = ReadPosition { unclean_elections: replica.uncleans, offset };
                 if waiter.level == Ack::All {
-                    self.context.oracle.repeated(key, epoch, process, offset, id);
+                    self.context.oracle.check_write_committed(key, epoch, process, offset, id);
                 }
                 Some(Outcome::Done(done))
             }
             Admission::Unknown(_) => Some(Outcome::Unknown),
-            Admission::Busy(_) | Admission::Refused(..) => Some(Outcome::Refused(None)),
+            Admission::Busy(_) | Admission::Refused(..) => Some(Outcome::Rejected(None)),
         }
     }
 
     /// Serves a leader read, checking the permits after reading (R11). A read that cannot be served yet is parked until
     /// `deadline`.
-    pub(super) fn read(&mut self, request: Request, deadline: Moment, start: Arrived) {
+    pub(super) fn serve_leader_read(
+        &mut self,
+        request: Request,
+        deadline: SimTime,
+        start: ReadStart,
+    ) {
         let key = request.key;
         let hint = self.process.leader_hint(key);
         let shard = &self.process.shard;
-        let is_active = |c: &&Copy| c.health.quarantine().is_none() && !c.health.is_suspended();
+        let is_active =
+            |c: &&SimReplica| c.health.quarantine().is_none() && !c.health.is_suspended();
         let replica = shard.partitions.get(&key).filter(is_active);
         let Some(replica) = replica.filter(|c| c.core.leads()) else {
-            return self.answer(request, Outcome::Refused(hint));
+            return self.reply_to_client(request, Outcome::Rejected(hint));
         };
         let env = shard.env();
         let permitted = replica.core.may_read(start.at, self.now, &env);
@@ -129,29 +145,32 @@ impl Acting<'_> {
             replica.has_applied_inherited_entries().then_some(()).ok_or(Refusal::NotServing)
         }) {
             Ok(()) => {
-                let (node, applied, epoch) = (self.at, replica.applied, replica.core.epoch());
+                let (node, applied, epoch) = (self.node, replica.applied, replica.core.epoch());
                 let visible = replica.visible_position();
                 let floor_at_start = (replica.options.read == Read::Confirm).then_some(start.floor);
-                self.context.oracle.served(node, (key, epoch), applied, floor_at_start);
+                self.context.oracle.check_leader_read(node, (key, epoch), applied, floor_at_start);
                 self.context.coverage.reads += 1;
                 self.context.reached(Point::Served, node);
-                self.answer(request, Outcome::Done(visible));
+                self.reply_to_client(request, Outcome::Done(visible));
             }
             Err(Refusal::LeaseExpired | Refusal::NotServing) if self.context.now < deadline => {
                 self.process.parked.push((request, deadline, start));
-                if !std::mem::replace(&mut self.process.unparking, true) {
+                if !std::mem::replace(&mut self.process.read_retry_scheduled, true) {
                     let delay = self.context.random.between(MS, 20 * MS);
-                    self.context.after(delay, Event::Tablet(self.at, self.life, Doing::Unpark));
+                    self.context.schedule_after(
+                        delay,
+                        Event::Tablet(self.node, self.generation, TabletAction::RetryParkedReads),
+                    );
                 }
             }
-            Err(_) => self.answer(request, Outcome::Refused(hint)),
+            Err(_) => self.reply_to_client(request, Outcome::Rejected(hint)),
         }
     }
 
-    pub(super) fn unpark(&mut self) {
-        self.process.unparking = false;
+    pub(super) fn retry_parked_reads(&mut self) {
+        self.process.read_retry_scheduled = false;
         for (request, deadline, start) in std::mem::take(&mut self.process.parked) {
-            self.read(request, deadline, start);
+            self.serve_leader_read(request, deadline, start);
         }
     }
 }

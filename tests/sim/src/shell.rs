@@ -15,72 +15,74 @@ use stela_shard::step::{self, step};
 use stela_types::ids::{Offset, PartitionKey};
 use stela_types::schema::Ack;
 
-use super::client::{Ask, Outcome, Reply, Request};
+use super::client::{ClientOp, Outcome, Reply, Request};
 use super::clock::MS;
-use super::context::{Context, Doing, Event, trace};
+use super::context::{Context, Event, TabletAction, trace};
 use super::disk::{Disk, Entry, Record};
-use super::fault::Healing;
+use super::fault::FaultEnd;
 use super::point::Point;
-use super::tablet::{Copy, Fences, Machine, MakeCore, Outbox, Process, Sent, Waiter, identity};
+use super::tablet::{
+    DirectoryFiles, Machine, MakeCore, Outbox, Process, ReceivedEntry, SimReplica, Waiter, identity,
+};
 
 /// One critical section of a tablet process, with exclusive access to the process and its disk.
-pub struct Acting<'a> {
+pub struct CriticalSection<'a> {
     /// The index of the machine.
-    pub at: usize,
+    pub node: usize,
     /// The state of the process.
     pub process: &'a mut Process,
     /// The shared state of the run.
     pub context: &'a mut Context,
     pub(super) disk: &'a mut Disk,
-    pub(super) fences: &'a mut Fences,
+    pub(super) directory: &'a mut DirectoryFiles,
     pub(super) make_core: MakeCore,
-    pub(super) life: u64,
+    pub(super) generation: u64,
     pub(super) now: Millis,
-    pub(super) slow_ms: u64,
-    work: PendingWork<Copy>,
+    pub(super) extra_sync_ms: u64,
+    work: PendingWork<SimReplica>,
 }
 
 impl Machine {
     /// Runs `f` in a critical section, then flushes its writes and schedules the resulting sends and sync. Returns
     /// `None` if no process is running.
-    pub fn act<R>(
+    pub fn with_process<R>(
         &mut self,
         context: &mut Context,
-        f: impl FnOnce(&mut Acting<'_>) -> R,
+        f: impl FnOnce(&mut CriticalSection<'_>) -> R,
     ) -> Option<R> {
         let now = self.clock.at(context.now);
-        let mut section = Acting {
-            at: self.at,
+        let mut section = CriticalSection {
+            node: self.node,
             process: self.process.as_mut()?,
             context,
             disk: &mut self.disk,
-            fences: &mut self.fences,
+            directory: &mut self.directory,
             make_core: self.make_core,
-            life: self.life,
+            generation: self.generation,
             now,
-            slow_ms: self.slow_ms,
+            extra_sync_ms: self.extra_sync_ms,
             work: PendingWork::default(),
         };
         let result = f(&mut section);
         step::finish(&mut section);
-        section.send();
-        section.sync();
-        if !section.process.shard.behind.is_empty() && !section.process.catching_up {
-            section.process.catching_up = true;
-            section.soon(Doing::CatchUp);
+        section.schedule_sends();
+        section.start_sync();
+        if !section.process.shard.behind.is_empty() && !section.process.catch_up_scheduled {
+            section.process.catch_up_scheduled = true;
+            section.schedule_soon(TabletAction::CatchUp);
         }
         Some(result)
     }
 }
 
-impl Host for Acting<'_> {
-    type Replica = Copy;
+impl Host for CriticalSection<'_> {
+    type Replica = SimReplica;
 
-    fn shard(&mut self) -> &mut Shard<Copy> {
+    fn shard(&mut self) -> &mut Shard<SimReplica> {
         &mut self.process.shard
     }
 
-    fn work(&mut self) -> &mut PendingWork<Copy> {
+    fn work(&mut self) -> &mut PendingWork<SimReplica> {
         &mut self.work
     }
 
@@ -89,7 +91,7 @@ impl Host for Acting<'_> {
     }
 
     fn timing(&self) -> Timing {
-        self.context.pace.timing
+        self.context.timeouts.timing
     }
 
     fn lease_until(&self) -> Millis {
@@ -98,7 +100,7 @@ impl Host for Acting<'_> {
 
     fn append(
         &mut self,
-        records: &[(PartitionKey, batch::Record<Copy>)],
+        records: &[(PartitionKey, batch::Record<SimReplica>)],
     ) -> Result<Appended, AppendError> {
         // Occasionally only a prefix of the batch fits into one append, and the disk may fill up before the next
         // append.
@@ -106,17 +108,19 @@ impl Host for Acting<'_> {
         let count =
             if split { 1 + self.context.random.index(records.len()) } else { records.len() };
         let records = &records[..count];
-        let batch: Vec<Record> = records.iter().map(|(key, record)| plain(*key, record)).collect();
+        let batch: Vec<Record> =
+            records.iter().map(|(key, record)| to_disk_record(*key, record)).collect();
         let Some(end) = self.disk.append(&batch) else {
             return Err(AppendError::Io(std::io::ErrorKind::StorageFull.into()));
         };
         if split && !self.context.healed && self.context.random.chance(100) {
             self.disk.full = true;
             let duration_ms = self.context.random.between(5, 500);
-            self.context.after(duration_ms * MS, Event::Heal(Healing::RoomOnDisk(self.at)));
+            self.context
+                .schedule_after(duration_ms * MS, Event::Heal(FaultEnd::FullDisk(self.node)));
         }
         for record in &batch {
-            self.appended(record);
+            self.check_appended_record(record);
         }
         for (_, record) in records {
             self.context.reached(
@@ -127,20 +131,21 @@ impl Host for Acting<'_> {
                     batch::Record::Epoch { .. } => Point::Followed,
                     batch::Record::Truncate { .. } | batch::Record::Purge => Point::Cut,
                 },
-                self.at,
+                self.node,
             );
         }
-        self.context.reached(Point::Appended, self.at);
+        self.context.reached(Point::Appended, self.node);
         let end = Position(end as u64);
         Ok(Appended { positions: vec![end; count], end })
     }
 
     fn save_tail(&mut self, key: PartitionKey, to: Offset) -> Result<(), TruncateError> {
-        self.disk.save(key, to);
-        let exposed = self.process.shard.partitions.get(&key).map_or(Offset(0), |c| c.agreed);
+        self.disk.save_tail(key, to);
+        let exposed =
+            self.process.shard.partitions.get(&key).map_or(Offset(0), |c| c.exposed_commit);
         let log = self.disk.written(key);
-        self.context.oracle.truncated(self.at, key, to, exposed, log);
-        self.context.coverage.cut += log.last().0.saturating_sub(to.0);
+        self.context.oracle.check_truncation(self.node, key, to, exposed, log);
+        self.context.coverage.truncated_entries += log.last().0.saturating_sub(to.0);
         Ok(())
     }
 
@@ -148,9 +153,9 @@ impl Host for Acting<'_> {
         let Some(replica) = self.process.shard.partitions.get_mut(&key) else { return };
         replica.truncated(to);
         replica.last = to;
-        replica.agreed = replica.agreed.min(to);
+        replica.exposed_commit = replica.exposed_commit.min(to);
         if to < replica.applied {
-            replica.fill(self.disk, key, to);
+            replica.reload_entries(self.disk, key, to);
         }
     }
 
@@ -162,18 +167,24 @@ impl Host for Acting<'_> {
         let Some(replica) = self.process.shard.partitions.get_mut(&key) else { return Ok(()) };
         replica.apply(|| late, |_| Ok(Applied::Done))?;
         let (epoch, to) = (replica.core.epoch(), replica.visible_position().offset);
-        if to > replica.agreed {
+        if to > replica.exposed_commit {
             let log = self.disk.written(key);
-            self.context.oracle.committed(self.at, (key, epoch), replica.agreed, to, log);
-            replica.agreed = to;
-            self.context.reached(Point::Committed, self.at);
+            self.context.oracle.check_commit(
+                self.node,
+                (key, epoch),
+                replica.exposed_commit,
+                to,
+                log,
+            );
+            replica.exposed_commit = to;
+            self.context.reached(Point::Committed, self.node);
         }
         Ok(())
     }
 
     fn acknowledge(&mut self, key: PartitionKey, done: Vec<(Offset, Vec<Waiter>)>) {
         let Some(replica) = self.process.shard.partitions.get(&key) else { return };
-        let process = (self.at, self.process.incarnation);
+        let process = (self.node, self.process.incarnation);
         let (epoch, unclean_elections, min_insync) =
             (replica.core.epoch(), replica.uncleans, u64::from(replica.options.min_insync));
         let members = replica.core.view().map_or(0, |v| v.in_sync.len()) as u64;
@@ -186,14 +197,17 @@ impl Host for Acting<'_> {
                 continue;
             }
             if min_insync > members {
-                self.context.oracle.broken(format_args!(
+                self.context.oracle.report_violation(format_args!(
                     "{key}: {} acknowledges in epoch {epoch} with {members} in sync; {min_insync} are required (R36)",
-                    self.at
+                    self.node
                 ));
             }
-            self.context.oracle.acknowledged(key, epoch, process, offset, waiter.id);
-            self.answer(waiter.request, Outcome::Done(ReadPosition { unclean_elections, offset }));
-            self.context.reached(Point::Acknowledged, self.at);
+            self.context.oracle.check_acknowledgement(key, epoch, process, offset, waiter.id);
+            self.reply_to_client(
+                waiter.request,
+                Outcome::Done(ReadPosition { unclean_elections, offset }),
+            );
+            self.context.reached(Point::Acknowledged, self.node);
         }
     }
 
@@ -203,82 +217,82 @@ impl Host for Acting<'_> {
             WriteFailure::NotLeading | WriteFailure::NoLease => self.process.leader_hint(key),
         };
         for waiter in waiters {
-            self.answer(waiter.request, Outcome::Refused(hint));
+            self.reply_to_client(waiter.request, Outcome::Rejected(hint));
         }
     }
 
     fn on_output(&mut self, key: PartitionKey, output: &Output) {
-        trace!(self.context, "{}: {key}: {output:?}", self.at);
+        trace!(self.context, "{}: {key}: {output:?}", self.node);
         let point = match output {
             Output::SendFollower(_, ToFollower::Lead { .. }) => Point::Leads,
             Output::SendFollower(_, ToFollower::CommonPoint { .. }) => Point::Truncating,
             Output::SendFollower(..) => Point::SaysCommit,
             Output::SendLeader(_, ToLeader::Left { .. }) => Point::Leaves,
             Output::SendLeader(_, ToLeader::Hello { epoch, .. } | ToLeader::Ack { epoch, .. }) => {
-                self.context.oracle.speaks(self.at, key, *epoch);
+                self.context.oracle.check_sent_epoch(self.node, key, *epoch);
                 let is_hello = matches!(output, Output::SendLeader(_, ToLeader::Hello { .. }));
                 if is_hello { Point::Joined } else { Point::Acks }
             }
             Output::Ship { .. } => Point::Shipping,
             Output::StopShip(_) => Point::ShippingEnds,
-            Output::FetchSnapshot { .. } if self.disk.is_damaged(key) => {
-                return self.soon(Doing::Replace(key));
+            Output::FetchSnapshot { .. } if self.disk.is_corrupt(key) => {
+                return self.schedule_soon(TabletAction::ReplaceCorrupt(key));
             }
             Output::FetchSnapshot { .. } => {
-                return self.context.oracle.broken(format_args!(
+                return self.context.oracle.report_violation(format_args!(
                     "{key}: the replica on {} requests a snapshot, although every log here is complete",
-                    self.at
+                    self.node
                 ));
             }
             Output::Serving { epoch, .. } => {
                 let log = self.disk.written(key);
                 let exposed =
-                    self.process.shard.partitions.get(&key).map_or(Offset(0), |c| c.agreed);
-                self.context.oracle.committed(self.at, (key, *epoch), Offset(0), exposed, log);
-                self.soon(Doing::Unpark);
-                self.soon(Doing::Beat);
+                    self.process.shard.partitions.get(&key).map_or(Offset(0), |c| c.exposed_commit);
+                self.context.oracle.check_commit(self.node, (key, *epoch), Offset(0), exposed, log);
+                self.schedule_soon(TabletAction::RetryParkedReads);
+                self.schedule_soon(TabletAction::Heartbeat);
                 Point::Serving
             }
             Output::SteppedDown => {
-                self.soon(Doing::Beat);
+                self.schedule_soon(TabletAction::Heartbeat);
                 Point::Deposed
             }
             Output::FailWaiting => Point::GaveUp,
             Output::Surrendered(epoch) => {
                 self.process.surrendered.insert(key, *epoch);
-                self.soon(Doing::Beat);
+                self.schedule_soon(TabletAction::Heartbeat);
                 Point::Surrendered
             }
             Output::Quarantined(reason) => {
-                return self.context.oracle.broken(format_args!(
+                return self.context.oracle.report_violation(format_args!(
                     "{key}: the replica on {} is quarantined: {reason}",
-                    self.at
+                    self.node
                 ));
             }
             _ => return,
         };
-        self.context.reached(point, self.at);
+        self.context.reached(point, self.node);
     }
 
     fn changed(&mut self, key: PartitionKey) {
         let Some(replica) = self.process.shard.partitions.get_mut(&key) else { return };
         let commit = replica.core.commit();
         // The commit offset may decrease only after an election that is recorded as unclean (R16).
-        if commit < replica.agreed && self.context.oracle.uncleans(key) == 0 {
-            self.context.oracle.broken(format_args!(
+        if commit < replica.exposed_commit && self.context.oracle.unclean_elections(key) == 0 {
+            self.context.oracle.report_violation(format_args!(
                 "{key}: the commit offset of {} went back from {} to {commit}",
-                self.at, replica.agreed
+                self.node, replica.exposed_commit
             ));
         }
     }
 
     fn on_corruption(&mut self, key: PartitionKey, reason: &str) {
-        trace!(self.context, "{}: {key} is quarantined: {reason}", self.at);
-        self.soon(Doing::Beat);
+        trace!(self.context, "{}: {key} is quarantined: {reason}", self.node);
+        self.schedule_soon(TabletAction::Heartbeat);
     }
 
     fn restart(&mut self, key: PartitionKey, written: Write) -> bool {
-        trace!(self.context, "{}: {key} is rebuilt from its log", self.at);
+        trace!(self.context, "{}: {key} is rebuilt from its log", self.node);
         let Some(options) = self.process.shard.partitions.get(&key).map(|c| c.options) else {
             return false;
         };
@@ -286,7 +300,7 @@ impl Host for Acting<'_> {
         if let Some(replica) = self.process.shard.partitions.get_mut(&key) {
             replica.reset(self.make_core, identity, self.disk, written, self.now);
         }
-        self.context.reached(Point::Suspended, self.at);
+        self.context.reached(Point::Suspended, self.node);
         true
     }
 
@@ -296,13 +310,13 @@ impl Host for Acting<'_> {
 }
 
 /// Converts a record of a batch to its form on the simulated disk.
-fn plain(key: PartitionKey, record: &batch::Record<Copy>) -> Record {
+fn to_disk_record(key: PartitionKey, record: &batch::Record<SimReplica>) -> Record {
     match record {
         batch::Record::New { admitted, body, .. } => {
             let entry = Entry { epoch: admitted.epoch, id: *body, commit: admitted.commit };
             Record::Entry(key, admitted.offset, entry)
         }
-        batch::Record::Received { entry: Sent(offset, entry), .. } => {
+        batch::Record::Received { entry: ReceivedEntry(offset, entry), .. } => {
             Record::Entry(key, *offset, *entry)
         }
         batch::Record::Epoch { epoch, .. } => Record::EpochStart(key, *epoch),
@@ -311,52 +325,53 @@ fn plain(key: PartitionKey, record: &batch::Record<Copy>) -> Record {
     }
 }
 
-impl Acting<'_> {
-    fn appended(&mut self, record: &Record) {
+impl CriticalSection<'_> {
+    fn check_appended_record(&mut self, record: &Record) {
         if let Record::Entry(key, offset, entry) = record {
             let log = self.disk.written(*key);
-            self.context.oracle.appended(self.at, *key, *offset, *entry, log);
+            self.context.oracle.check_append(self.node, *key, *offset, *entry, log);
         }
     }
 
     /// Acknowledges an `ack=leader` write without waiting for the followers (R34). The write may be lost later but,
     /// like any entry, must not be discarded without a trace.
     fn acknowledge_early(&mut self, waiter: Waiter, position: ReadPosition) {
-        let Waiter { request, id, table: table_ack, .. } = waiter;
+        let Waiter { request, id, table_ack, .. } = waiter;
         let requested_ack =
-            if let Ask::Put(_, requested_ack) = request.ask { requested_ack } else { None };
+            if let ClientOp::Put(_, requested_ack) = request.op { requested_ack } else { None };
         if requested_ack.unwrap_or(table_ack) == Ack::All {
-            self.context.oracle.broken(format_args!(
+            self.context.oracle.report_violation(format_args!(
                 "{}: {} acknowledges write {id:?} alone, which all members must have (R34)",
-                request.key, self.at
+                request.key, self.node
             ));
         }
-        self.context.reached(Point::AcknowledgedEarly, self.at);
-        self.answer(request, Outcome::Done(position));
+        self.context.reached(Point::AcknowledgedEarly, self.node);
+        self.reply_to_client(request, Outcome::Done(position));
     }
 
     /// Schedules an action of this process after a short random delay.
-    pub(super) fn soon(&mut self, action: Doing) {
-        let delay = self.context.soon();
-        self.context.after(delay, Event::Tablet(self.at, self.life, action));
+    pub(super) fn schedule_soon(&mut self, action: TabletAction) {
+        let delay = self.context.scheduling_delay();
+        self.context.schedule_after(delay, Event::Tablet(self.node, self.generation, action));
     }
 
-    pub(super) fn answer(&mut self, request: Request, outcome: Outcome) {
+    pub(super) fn reply_to_client(&mut self, request: Request, outcome: Outcome) {
         let delay = self.context.latency();
         let reply = Reply { request, outcome };
-        self.context.after(delay, Event::Answered(request.client, reply));
+        self.context.schedule_after(delay, Event::ClientReply(request.client, reply));
     }
 
     /// Starts a sync of the written records, unless one is already running.
-    fn sync(&mut self) {
+    fn start_sync(&mut self) {
         if self.process.syncing.is_some() || self.disk.synced() == self.disk.end() {
             return;
         }
         self.process.syncing = Some(self.disk.end());
         self.process.syncing_since = self.context.now;
-        let max_delay = self.context.profile.sync_ms * MS;
-        let delay = self.context.random.between(100, max_delay) + self.slow_ms * MS;
-        self.context.after(delay, Event::DiskSynced(self.at, self.life, self.disk.end()));
+        let max_delay = self.context.profile.max_sync_ms * MS;
+        let delay = self.context.random.between(100, max_delay) + self.extra_sync_ms * MS;
+        self.context
+            .schedule_after(delay, Event::DiskSynced(self.node, self.generation, self.disk.end()));
     }
 
     /// Quarantines a replica that was found to be corrupt.
@@ -365,66 +380,71 @@ impl Acting<'_> {
     }
 
     /// Executes a scheduled action of the process.
-    pub fn go_on(&mut self, action: Doing) {
+    pub fn handle_action(&mut self, action: TabletAction) {
         match action {
-            Doing::Tick => {
-                let interval_ms = self.context.pace.tick;
+            TabletAction::Tick => {
+                let interval_ms = self.context.timeouts.tick_interval_ms;
                 step::tick(self, ms(interval_ms));
                 resume_expired(self);
-                self.context
-                    .after(interval_ms * MS, Event::Tablet(self.at, self.life, Doing::Tick));
+                self.context.schedule_after(
+                    interval_ms * MS,
+                    Event::Tablet(self.node, self.generation, TabletAction::Tick),
+                );
             }
-            Doing::Drain => self.drain(),
-            Doing::CatchUp => {
-                self.process.catching_up = false;
+            TabletAction::AdmitWrites => self.admit_queued_writes(),
+            TabletAction::CatchUp => {
+                self.process.catch_up_scheduled = false;
                 for key in std::mem::take(&mut self.process.shard.behind) {
                     commit(self, key, Offset(0));
                 }
             }
-            Doing::Synced(to) => self.synced(to),
-            Doing::SendDown(conn) => self.send_down(conn),
-            Doing::SendUp(conn) => self.send_up(conn),
-            Doing::KeepAlive(conn) => self.keep_alive(conn),
-            Doing::Ride(conn) => self.let_commits_wait(conn, false),
-            Doing::Peers => self.peers(),
-            Doing::Dial(peer) => self.dial(peer),
-            Doing::Undialed(peer) => {
+            TabletAction::Synced(to) => self.handle_synced(to),
+            TabletAction::SendToFollower(conn) => self.send_to_follower(conn),
+            TabletAction::SendToLeader(conn) => self.send_to_leader(conn),
+            TabletAction::KeepAlive(conn) => self.keep_alive(conn),
+            TabletAction::FlushCommits(conn) => self.set_commit_linger(conn, false),
+            TabletAction::ConnectFollowers => self.connect_followers(),
+            TabletAction::Dial(peer) => self.dial(peer),
+            TabletAction::DialFailed(peer) => {
                 self.process.dialing.remove(&peer);
-                let delay = self.context.pace.again * MS;
-                self.context.after(delay, Event::Tablet(self.at, self.life, Doing::Dial(peer)));
+                let delay = self.context.timeouts.retry_delay_ms * MS;
+                self.context.schedule_after(
+                    delay,
+                    Event::Tablet(self.node, self.generation, TabletAction::Dial(peer)),
+                );
             }
-            Doing::Verdict(key, expected, in_sync, applied) => {
+            TabletAction::ProposalResult(key, expected, in_sync, applied) => {
                 let outcome = if applied { "applied" } else { "rejected" };
                 trace!(
                     self.context,
-                    "{}: {key}: the proposal on {expected} was {outcome}", self.at
+                    "{}: {key}: the proposal on {expected} was {outcome}", self.node
                 );
                 step(self, key, Input::Verdict { expected, in_sync, applied }, &[]);
-                self.context.reached(Point::Answered, self.at);
+                self.context.reached(Point::Answered, self.node);
             }
-            Doing::Unpark => self.unpark(),
-            Doing::Replace(key) => self.replace(key),
+            TabletAction::RetryParkedReads => self.retry_parked_reads(),
+            TabletAction::ReplaceCorrupt(key) => self.replace_corrupt_replica(key),
             // `World` handles these actions, because they involve the nameservers.
-            Doing::Register
-            | Doing::Registered
-            | Doing::Outcast
-            | Doing::Attach
-            | Doing::Beat
-            | Doing::Detached(_) => {}
+            TabletAction::Register
+            | TabletAction::Registered
+            | TabletAction::RegistrationRejected
+            | TabletAction::OpenHeartbeatStream
+            | TabletAction::Heartbeat
+            | TabletAction::HeartbeatStreamClosed(_) => {}
         }
     }
 
-    fn synced(&mut self, to: usize) {
+    fn handle_synced(&mut self, to: usize) {
         self.process.syncing = None;
         step::synced(self, Position(to as u64));
-        self.fences
-            .held
+        self.directory
+            .partitions
             .retain(|key, _| self.process.dropping.get(&key.tid).is_none_or(|end| *end > to));
         for (key, removal) in &mut self.process.removing {
             if removal.end.take_if(|end| *end <= to).is_some() {
-                self.fences.held.remove(key);
+                self.directory.partitions.remove(key);
             }
         }
-        self.context.reached(Point::Synced, self.at);
+        self.context.reached(Point::Synced, self.node);
     }
 }

@@ -15,24 +15,24 @@ use stela_types::ids::Incarnation;
 use stela_types::level::Level;
 
 use super::clock::MS;
-use super::context::{Doing, Event};
+use super::context::{Event, TabletAction};
 use super::point::Point;
-use super::shell::Acting;
-use super::tablet::{Outbox, Sent, id_of};
-use super::wire::{Frame, Parcel};
+use super::shell::CriticalSection;
+use super::tablet::{Outbox, ReceivedEntry, tablet_id_of};
+use super::wire::{Delivery, Frame};
 
 /// The maximum number of entries per partition in one frame.
-const FRAME: u64 = 16;
+const MAX_FRAME_ENTRIES: u64 = 16;
 
-impl Acting<'_> {
-    pub(super) fn peers(&mut self) {
+impl CriticalSection<'_> {
+    pub(super) fn connect_followers(&mut self) {
         for peer in self.process.followers_wanted() {
             self.dial(peer);
         }
     }
 
     pub(super) fn dial(&mut self, peer: usize) {
-        let open = self.process.shard.outgoing.values().any(|o| o.peer == id_of(peer));
+        let open = self.process.shard.outgoing.values().any(|o| o.peer == tablet_id_of(peer));
         if open
             || self.process.dialing.contains(&peer)
             || !self.process.followers_wanted().contains(&peer)
@@ -42,7 +42,8 @@ impl Acting<'_> {
         let Some(incarnation) = self.process.addresses.get(&peer).copied() else { return };
         self.process.dialing.insert(peer);
         let delay = self.context.latency();
-        self.context.after(delay, Event::Dialed((self.at, self.life), peer, incarnation));
+        self.context
+            .schedule_after(delay, Event::Dialed((self.node, self.generation), peer, incarnation));
     }
 
     /// Accepts a stream from a leader.
@@ -50,59 +51,67 @@ impl Acting<'_> {
         let mut queue = Outbox::<LeaderOutbox>::default();
         let open = pb::Open { incarnation: self.process.incarnation.0, ..Default::default() };
         queue.next.open = Some(open);
-        let incoming = Incoming { peer: id_of(peer), incarnation, queue };
+        let incoming = Incoming { peer: tablet_id_of(peer), incarnation, queue };
         self.process.shard.incoming.insert(conn, incoming);
-        self.context.reached(Point::Accepts, self.at);
+        self.context.reached(Point::Accepts, self.node);
     }
 
     pub(super) fn keep_alive(&mut self, conn: Conn) {
         let Some(outgoing) = self.process.shard.outgoing.get_mut(&conn) else { return };
         outgoing.queue.next.asked_at = self.now.0;
-        let delay = self.context.pace.keep_alive * MS;
-        self.context.after(delay, Event::Tablet(self.at, self.life, Doing::KeepAlive(conn)));
+        let delay = self.context.timeouts.keep_alive_interval_ms * MS;
+        self.context.schedule_after(
+            delay,
+            Event::Tablet(self.node, self.generation, TabletAction::KeepAlive(conn)),
+        );
     }
 
     /// Starts or stops holding back commit offsets so that they can be piggybacked on records.
-    pub(super) fn let_commits_wait(&mut self, conn: Conn, linger: bool) {
+    pub(super) fn set_commit_linger(&mut self, conn: Conn, linger: bool) {
         let Some(outgoing) = self.process.shard.outgoing.get_mut(&conn) else { return };
         let was_lingering = std::mem::replace(&mut outgoing.queue.next.commits_wait, linger);
         if linger && !was_lingering {
-            let delay = self.context.pace.ride * MS;
-            self.context.after(delay, Event::Tablet(self.at, self.life, Doing::Ride(conn)));
+            let delay = self.context.timeouts.commit_linger_ms * MS;
+            self.context.schedule_after(
+                delay,
+                Event::Tablet(self.node, self.generation, TabletAction::FlushCommits(conn)),
+            );
         }
     }
 
     /// Schedules a send on every stream that has queued messages.
-    pub(super) fn send(&mut self) {
+    pub(super) fn schedule_sends(&mut self) {
         let mut sends = Vec::new();
         for (conn, outgoing) in &mut self.process.shard.outgoing {
             let queue = &mut outgoing.queue;
-            if !queue.next.is_empty() && !std::mem::replace(&mut queue.sending, true) {
-                sends.push(Doing::SendDown(*conn));
+            if !queue.next.is_empty() && !std::mem::replace(&mut queue.send_scheduled, true) {
+                sends.push(TabletAction::SendToFollower(*conn));
             }
         }
         for (conn, incoming) in &mut self.process.shard.incoming {
             let queue = &mut incoming.queue;
-            if !queue.next.is_empty() && !std::mem::replace(&mut queue.sending, true) {
-                sends.push(Doing::SendUp(*conn));
+            if !queue.next.is_empty() && !std::mem::replace(&mut queue.send_scheduled, true) {
+                sends.push(TabletAction::SendToLeader(*conn));
             }
         }
-        sends.into_iter().for_each(|action| self.soon(action));
+        sends.into_iter().for_each(|action| self.schedule_soon(action));
     }
 
-    pub(super) fn send_down(&mut self, conn: Conn) {
+    pub(super) fn send_to_follower(&mut self, conn: Conn) {
         let shard = &mut self.process.shard;
         let Some(outgoing) = shard.outgoing.get_mut(&conn) else { return };
-        outgoing.queue.sending = false;
+        outgoing.queue.send_scheduled = false;
         let mut batch = outgoing.queue.next.take_batch();
         let (mut runs, mut records) = (Vec::new(), Vec::new());
         for key in std::mem::take(&mut batch.dirty) {
             let ship = outgoing.ships.get_mut(&key);
             let (Some(ship), Some(replica)) = (ship, shard.partitions.get(&key)) else { continue };
             let log = self.disk.written(key);
-            let max_entries = 1 + self.context.random.below(FRAME);
-            let entries: Vec<_> =
-                log.from(ship.next).take(usize::try_from(max_entries).unwrap_or(1)).collect();
+            let max_entries = 1 + self.context.random.below(MAX_FRAME_ENTRIES);
+            let entries: Vec<_> = log
+                .entries_from(ship.next)
+                .take(usize::try_from(max_entries).unwrap_or(1))
+                .collect();
             let Some((last, entry)) = entries.last().copied() else { continue };
             runs.push(ship.run(key, &replica.core, Some((last, entry.epoch))));
             if ship.next <= log.last() {
@@ -112,27 +121,27 @@ impl Acting<'_> {
         }
         if !runs.is_empty() || !batch.is_empty() {
             let message = batch.into_message(runs, Level::FIRST);
-            self.context.send_down(conn, Frame { message, records });
+            self.context.send_to_follower(conn, Frame { message, records });
         }
     }
 
-    pub(super) fn send_up(&mut self, conn: Conn) {
+    pub(super) fn send_to_leader(&mut self, conn: Conn) {
         let Some(incoming) = self.process.shard.incoming.get_mut(&conn) else { return };
-        incoming.queue.sending = false;
+        incoming.queue.send_scheduled = false;
         // Anything that does not fit is sent with the next message.
         let batch = incoming.queue.next.take_batch();
         if !batch.is_empty() {
-            self.context.send_up(conn, batch.into_message());
+            self.context.send_to_leader(conn, batch.into_message());
         }
     }
 
     /// Handles a frame from a leader, or the end of its stream.
-    pub fn hear_leader(&mut self, conn: Conn, delivery: Parcel<Frame>) {
+    pub fn receive_from_leader(&mut self, conn: Conn, delivery: Delivery<Frame>) {
         let Some(peer) = self.process.shard.incoming.get(&conn).map(|i| i.peer) else { return };
         let Frame { message: frame, records } = match delivery {
-            Parcel::Message(frame) => frame,
-            Parcel::End => {
-                self.context.reached(Point::Disconnected, self.at);
+            Delivery::Message(frame) => frame,
+            Delivery::End => {
+                self.context.reached(Point::Disconnected, self.node);
                 return leader_disconnected(self, conn, peer);
             }
         };
@@ -140,7 +149,10 @@ impl Acting<'_> {
             let entries = records.iter().map(|(offset, entry)| (*offset, entry.epoch)).collect();
             (
                 wire::records(run, entries),
-                records.into_iter().map(|(entry_offset, e)| Sent(entry_offset, e)).collect(),
+                records
+                    .into_iter()
+                    .map(|(entry_offset, e)| ReceivedEntry(entry_offset, e))
+                    .collect(),
             )
         });
         let without_records = |received| (received, Vec::new());
@@ -158,7 +170,7 @@ impl Acting<'_> {
                 ToFollower::Records { .. } => Point::HearsRecords,
                 ToFollower::Commit { .. } => Point::HearsCommit,
             };
-            self.context.reached(point, self.at);
+            self.context.reached(point, self.node);
         }
         handle_leader_messages(self, conn, received);
         if frame.asked_at != 0 {
@@ -170,38 +182,47 @@ impl Acting<'_> {
             if let Some(incoming) = shard.incoming.get_mut(&conn) {
                 incoming.queue.next.granted = frame.asked_at;
             }
-            self.context.reached(Point::Grants, self.at);
+            self.context.reached(Point::Grants, self.node);
         }
     }
 
     /// Handles a message from a follower, or the end of its stream.
-    pub fn hear_follower(&mut self, conn: Conn, peer: usize, delivery: Parcel<pb::ToLeader>) {
+    pub fn receive_from_follower(
+        &mut self,
+        conn: Conn,
+        peer: usize,
+        delivery: Delivery<pb::ToLeader>,
+    ) {
         let message = match delivery {
-            Parcel::Message(message) => message,
-            Parcel::End => {
+            Delivery::Message(message) => message,
+            Delivery::End => {
                 if disconnected(self, conn).is_some() {
-                    self.context.reached(Point::Disconnected, self.at);
+                    self.context.reached(Point::Disconnected, self.node);
                 }
                 self.process.dialing.remove(&peer);
-                let delay = self.context.pace.again * MS;
-                return self
-                    .context
-                    .after(delay, Event::Tablet(self.at, self.life, Doing::Dial(peer)));
+                let delay = self.context.timeouts.retry_delay_ms * MS;
+                return self.context.schedule_after(
+                    delay,
+                    Event::Tablet(self.node, self.generation, TabletAction::Dial(peer)),
+                );
             }
         };
         if let Some(open) = &message.open {
             self.process.dialing.remove(&peer);
             let (incarnation, ships) = (Incarnation(open.incarnation), BTreeMap::new());
             let queue = Outbox::default();
-            connected(self, conn, Outgoing { peer: id_of(peer), incarnation, queue, ships });
-            self.soon(Doing::KeepAlive(conn));
-            self.context.reached(Point::Connected, self.at);
+            connected(self, conn, Outgoing { peer: tablet_id_of(peer), incarnation, queue, ships });
+            self.schedule_soon(TabletAction::KeepAlive(conn));
+            self.context.reached(Point::Connected, self.node);
         }
         if !self.process.shard.outgoing.contains_key(&conn) {
             return;
         }
         let Some(messages) = wire::from_follower(&message) else {
-            return self.context.oracle.broken(format_args!("{peer} sends a malformed message"));
+            return self
+                .context
+                .oracle
+                .report_violation(format_args!("{peer} sends a malformed message"));
         };
         for (_, message) in &messages {
             let point = match message {
@@ -209,16 +230,16 @@ impl Acting<'_> {
                 ToLeader::Hello { .. } => Point::HearsHello,
                 ToLeader::Ack { .. } => Point::HearsAck,
             };
-            self.context.reached(point, self.at);
+            self.context.reached(point, self.node);
         }
         if !message.acks.is_empty() {
-            self.let_commits_wait(conn, true);
+            self.set_commit_linger(conn, true);
         }
         handle_follower_messages(self, conn, messages, message.granted);
         if message.granted != 0 {
-            self.context.reached(Point::HearsGrant, self.at);
+            self.context.reached(Point::HearsGrant, self.node);
             if !self.process.parked.is_empty() {
-                self.soon(Doing::Unpark);
+                self.schedule_soon(TabletAction::RetryParkedReads);
             }
         }
     }

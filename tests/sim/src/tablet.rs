@@ -22,15 +22,15 @@ use stela_types::schema::{Ack, Options};
 use stela_types::wire::View;
 
 use super::client::Request;
-use super::clock::{Clock, Moment};
+use super::clock::{Clock, SimTime};
 use super::context::Context;
-use super::disk::{Disk, Entry, Id, Log};
-use super::images::Image;
-use super::pace::Pace;
+use super::disk::{Disk, Entry, Log, WriteId};
+use super::images::DiskSnapshot;
+use super::pace::Timeouts;
 
 /// The state at the time a read arrived.
 #[derive(Clone, Copy, Debug)]
-pub struct Arrived {
+pub struct ReadStart {
     /// The arrival time on this tablet's clock. With `read=confirm`, only permits requested after this time count
     /// (R38).
     pub at: Millis,
@@ -44,7 +44,7 @@ pub struct Outbox<B> {
     /// The next message, which is still being filled.
     pub next: B,
     /// Whether a send of the next message is scheduled.
-    pub sending: bool,
+    pub send_scheduled: bool,
 }
 
 impl<B> Queue<B> for Outbox<B> {
@@ -59,11 +59,11 @@ pub struct Waiter {
     /// The client's request.
     pub request: Request,
     /// The id of the write.
-    pub id: Id,
+    pub id: WriteId,
     /// The effective ack level, which determines the replicas that must have the write (R34).
     pub level: Ack,
     /// The table's ack level at the time the write was admitted.
-    pub table: Ack,
+    pub table_ack: Ack,
 }
 
 impl stela_shard::waiting::Waiter for Waiter {
@@ -74,9 +74,9 @@ impl stela_shard::waiting::Waiter for Waiter {
 
 /// An entry as a follower receives it.
 #[derive(Clone, Copy)]
-pub struct Sent(pub Offset, pub Entry);
+pub struct ReceivedEntry(pub Offset, pub Entry);
 
-impl Received for Sent {
+impl Received for ReceivedEntry {
     fn offset(&self) -> Offset {
         self.0
     }
@@ -91,35 +91,35 @@ impl Received for Sent {
 }
 
 /// A replica of one partition within a tablet process.
-pub struct Copy {
-    standing: ReplicaState<Box<dyn Core>, Waiter>,
+pub struct SimReplica {
+    state: ReplicaState<Box<dyn Core>, Waiter>,
     /// The offset of the last entry in the replica's log.
     pub last: Offset,
     /// The table's options.
     pub options: Options,
     /// The highest offset that the replica has exposed as committed.
-    pub agreed: Offset,
+    pub exposed_commit: Offset,
 }
 
-impl Deref for Copy {
+impl Deref for SimReplica {
     type Target = ReplicaState<Box<dyn Core>, Waiter>;
 
     fn deref(&self) -> &Self::Target {
-        &self.standing
+        &self.state
     }
 }
 
-impl DerefMut for Copy {
+impl DerefMut for SimReplica {
     fn deref_mut(&mut self) -> &mut Self::Target {
-        &mut self.standing
+        &mut self.state
     }
 }
 
-impl Replica for Copy {
+impl Replica for SimReplica {
     type Core = Box<dyn Core>;
     type Waiter = Waiter;
-    type Received = Sent;
-    type Body = Id;
+    type Received = ReceivedEntry;
+    type Body = WriteId;
     type ToFollower = Outbox<FollowerOutbox>;
     type ToLeader = Outbox<LeaderOutbox>;
 
@@ -160,11 +160,11 @@ pub struct Process {
     /// The tablet id, or 0 until the process is registered.
     pub tablet: TabletId,
     /// Whether the replica cores have been given the tablet id. They keep it if the process registers again.
-    pub adopted: bool,
+    pub cores_have_id: bool,
     /// The incarnation of this process.
     pub incarnation: Incarnation,
     /// The replicas and replication streams, in the same structure that a real tablet uses.
-    pub shard: Shard<Copy>,
+    pub shard: Shard<SimReplica>,
     /// The registered incarnations of the other tablets.
     pub addresses: BTreeMap<usize, Incarnation>,
     /// The nodes to which a stream is being opened.
@@ -176,35 +176,35 @@ pub struct Process {
     /// The log position that the running sync covers, if a sync is running.
     pub syncing: Option<usize>,
     /// The time at which the last sync started.
-    pub syncing_since: Moment,
+    pub syncing_since: SimTime,
     /// The writes that have arrived but have not been admitted yet.
     pub inbox: Vec<Request>,
     /// Whether admitting the writes in `inbox` is scheduled.
-    pub draining: bool,
+    pub admit_scheduled: bool,
     /// Whether applying the backlog of committed entries is scheduled.
-    pub catching_up: bool,
+    pub catch_up_scheduled: bool,
     /// The reads that are waiting for a permit, with their deadlines.
-    pub parked: Vec<(Request, Moment, Arrived)>,
+    pub parked: Vec<(Request, SimTime, ReadStart)>,
     /// Whether a retry of the parked reads is scheduled.
-    pub unparking: bool,
+    pub read_retry_scheduled: bool,
     /// The id of the open heartbeat stream, if any.
-    pub session: Option<u64>,
+    pub heartbeat_stream: Option<u64>,
     /// The time at which the heartbeat stream was opened or last delivered a message.
-    pub heard: Moment,
+    pub last_received_at: SimTime,
     /// The time of the next periodic heartbeat.
-    pub beats_until: Moment,
+    pub next_heartbeat_at: SimTime,
     /// The partitions whose leadership the process has surrendered in a planned switch, with the surrendered epoch
     /// (R12).
     pub surrendered: BTreeMap<PartitionKey, Epoch>,
     /// The dropped tables, each with the log position that must be synced before the drop is confirmed (R37).
     pub dropping: BTreeMap<TableId, usize>,
     /// The replicas that were removed from this tablet.
-    pub removing: BTreeMap<PartitionKey, Removing>,
+    pub removing: BTreeMap<PartitionKey, ReplicaRemoval>,
 }
 
 /// The progress of deleting a replica that was removed from its partition.
 #[derive(Clone, Copy, Debug)]
-pub struct Removing {
+pub struct ReplicaRemoval {
     /// The Raft index of the removal.
     pub removal: u64,
     /// The log position after the purge record. `None` once that record is synced and nothing of the replica is left.
@@ -213,7 +213,7 @@ pub struct Removing {
 
 /// The small metadata files next to the log in a tablet's directory. Every change is synced immediately.
 #[derive(Clone, Debug)]
-pub struct Fences {
+pub struct DirectoryFiles {
     /// The last registered incarnation and all that have started since, any of which the nameservers may have on record
     /// (R14).
     pub starts: Vec<Incarnation>,
@@ -225,15 +225,15 @@ pub struct Fences {
     /// The highest Raft index of an applied decision (R20).
     pub decision: u64,
     /// The partitions on this tablet, with the options of their tables.
-    pub held: BTreeMap<PartitionKey, Options>,
+    pub partitions: BTreeMap<PartitionKey, Options>,
     /// The unique id of the directory.
-    pub directory: u64,
+    pub id: u64,
 }
 
 /// A machine that hosts one tablet.
 pub struct Machine {
     /// The index of the machine.
-    pub at: usize,
+    pub node: usize,
     /// The address of the tablet.
     pub endpoint: String,
     /// The machine's disk.
@@ -241,42 +241,42 @@ pub struct Machine {
     /// The machine's clock.
     pub clock: Clock,
     /// The metadata files next to the log.
-    pub fences: Fences,
+    pub directory: DirectoryFiles,
     /// The number of processes started so far, which identifies the current process.
-    pub life: u64,
+    pub generation: u64,
     /// The running process, if any.
     pub process: Option<Process>,
     /// The time until which the process is paused.
-    pub paused_until: Moment,
+    pub paused_until: SimTime,
     /// The time until which the machine, including its disk, is suspended.
-    pub frozen_until: Moment,
+    pub frozen_until: SimTime,
     /// The number of boots.
     pub boot: u64,
     /// Whether the last stop was clean.
     pub clean: bool,
     /// Whether the machine has lost written data and no incarnation has registered since.
-    pub spoiled: bool,
+    pub lost_data: bool,
     /// The partitions that were found corrupt since the last registration.
-    pub rotten: BTreeSet<PartitionKey>,
+    pub found_corrupt: BTreeSet<PartitionKey>,
     /// The number of times that the machine has lost written data.
     pub losses: u64,
     /// The most recent disk snapshots, taken at each process start and by injected faults.
-    pub images: VecDeque<Image>,
+    pub snapshots: VecDeque<DiskSnapshot>,
     /// The extra duration of each sync while the disk is slow, in milliseconds.
-    pub slow_ms: u64,
+    pub extra_sync_ms: u64,
     /// Whether a process start is scheduled.
-    pub starting: bool,
+    pub start_scheduled: bool,
     /// Builds the cores of the machine's replicas.
     pub make_core: MakeCore,
 }
 
 /// Returns the id of the tablet on a node.
-pub fn id_of(node: usize) -> TabletId {
+pub fn tablet_id_of(node: usize) -> TabletId {
     TabletId(u32::try_from(node).unwrap_or(0) + 1)
 }
 
 /// Returns the node that hosts a tablet.
-pub fn place_of(id: TabletId) -> usize {
+pub fn node_of(id: TabletId) -> usize {
     usize::try_from(id.0).unwrap_or(0).wrapping_sub(1)
 }
 
@@ -284,45 +284,45 @@ impl Machine {
     /// Creates a machine with an empty disk and no process.
     pub fn new(node: usize, context: &mut Context, make_core: MakeCore) -> Self {
         Self {
-            at: node,
+            node,
             endpoint: format!("tablet{node}"),
             disk: Disk::default(),
-            clock: Clock::draw(&mut context.random),
-            fences: Fences::empty(context),
-            life: 0,
+            clock: Clock::random(&mut context.random),
+            directory: DirectoryFiles::empty(context),
+            generation: 0,
             process: None,
             paused_until: 0,
             frozen_until: 0,
             boot: 1,
             clean: true,
-            spoiled: false,
-            rotten: BTreeSet::new(),
+            lost_data: false,
+            found_corrupt: BTreeSet::new(),
             losses: 0,
-            images: VecDeque::new(),
-            slow_ms: 0,
-            starting: false,
+            snapshots: VecDeque::new(),
+            extra_sync_ms: 0,
+            start_scheduled: false,
             make_core,
         }
     }
 
     /// Returns the current time on the machine's clock.
-    pub fn local(&self, context: &Context) -> Millis {
+    pub fn local_time(&self, context: &Context) -> Millis {
         self.clock.at(context.now)
     }
 
     /// Starts a process, which recovers the log and loads every replica as a follower (R1).
     pub fn start(&mut self, context: &mut Context) {
-        self.life += 1;
+        self.generation += 1;
         (self.paused_until, self.frozen_until) = (0, 0);
-        self.starting = false;
-        let incarnation = Incarnation(context.number() << 20 | context.random.below(1 << 20));
+        self.start_scheduled = false;
+        let incarnation = Incarnation(context.next_id() << 20 | context.random.below(1 << 20));
         self.disk.recover();
-        self.make_image();
-        let now = self.local(context);
-        self.fences.clean &= std::mem::take(&mut self.clean);
+        self.take_snapshot();
+        let now = self.local_time(context);
+        self.directory.clean &= std::mem::take(&mut self.clean);
         let mut process = Process {
             tablet: TabletId(0),
-            adopted: false,
+            cores_have_id: false,
             incarnation,
             shard: Shard::new(now),
             addresses: BTreeMap::new(),
@@ -332,36 +332,36 @@ impl Machine {
             syncing: None,
             syncing_since: 0,
             inbox: Vec::new(),
-            draining: false,
-            catching_up: false,
+            admit_scheduled: false,
+            catch_up_scheduled: false,
             parked: Vec::new(),
-            unparking: false,
-            session: None,
-            heard: 0,
-            beats_until: 0,
+            read_retry_scheduled: false,
+            heartbeat_stream: None,
+            last_received_at: 0,
+            next_heartbeat_at: 0,
             surrendered: BTreeMap::new(),
             dropping: BTreeMap::new(),
             removing: BTreeMap::new(),
         };
-        for (key, options) in &self.fences.held {
+        for (key, options) in &self.directory.partitions {
             let identity = identity(&process, context, *key, *options);
-            let replica = Copy::load(self.make_core, identity, *options, &self.disk, now);
+            let replica = SimReplica::load(self.make_core, identity, *options, &self.disk, now);
             process.shard.partitions.insert(*key, replica);
         }
         self.process = Some(process);
-        if self.fences.starts.last() != Some(&incarnation) {
-            self.fences.starts.push(incarnation);
+        if self.directory.starts.last() != Some(&incarnation) {
+            self.directory.starts.push(incarnation);
         }
     }
 
     /// Records a successful registration. On the first one, rebuilds the replica cores so that they know the tablet id.
-    pub fn adopt(&mut self, context: &Context) {
-        let now = self.local(context);
+    pub fn complete_registration(&mut self, context: &Context) {
+        let now = self.local_time(context);
         let Some(process) = &mut self.process else { return };
-        process.tablet = id_of(self.at);
-        self.fences.starts = vec![process.incarnation];
-        self.fences.clean = true;
-        if std::mem::replace(&mut process.adopted, true) {
+        process.tablet = tablet_id_of(self.node);
+        self.directory.starts = vec![process.incarnation];
+        self.directory.clean = true;
+        if std::mem::replace(&mut process.cores_have_id, true) {
             return;
         }
         let keys: Vec<PartitionKey> = process.shard.partitions.keys().copied().collect();
@@ -377,26 +377,26 @@ impl Machine {
     }
 
     /// Returns the part of a partition's log that is as durable as the table requires.
-    pub fn stable(&self, key: PartitionKey, partition: &Partition) -> &Log {
+    pub fn stable_log(&self, key: PartitionKey, partition: &Partition) -> &Log {
         if partition.may_lose_tail { self.disk.written(key) } else { self.disk.durable(key) }
     }
 
     /// Replaces the disk with an empty one.
     pub fn wipe(&mut self, context: &mut Context) {
-        (self.disk, self.fences) = (Disk::default(), Fences::empty(context));
-        self.images.clear();
+        (self.disk, self.directory) = (Disk::default(), DirectoryFiles::empty(context));
+        self.snapshots.clear();
     }
 
     /// Records that written data was lost.
-    pub fn spoil(&mut self) {
-        self.spoiled = true;
+    pub fn record_data_loss(&mut self) {
+        self.lost_data = true;
         self.losses += 1;
         self.boot += 1;
         self.clean = false;
     }
 }
 
-impl Fences {
+impl DirectoryFiles {
     /// Creates the files of a new directory.
     fn empty(context: &mut Context) -> Self {
         Self {
@@ -404,8 +404,8 @@ impl Fences {
             clean: true,
             controller: 0,
             decision: 0,
-            held: BTreeMap::new(),
-            directory: context.number(),
+            partitions: BTreeMap::new(),
+            id: context.next_id(),
         }
     }
 }
@@ -417,11 +417,11 @@ pub fn identity(
     key: PartitionKey,
     options: Options,
 ) -> Identity {
-    let Pace { timing, .. } = context.pace;
+    let Timeouts { timing, .. } = context.timeouts;
     Identity { key, tablet: process.tablet, incarnation: process.incarnation, options, timing }
 }
 
-impl Copy {
+impl SimReplica {
     /// Builds a replica from the log. Entries that are known to be committed are readable immediately. With
     /// `ack=leader`, all entries are (R34).
     pub fn load(
@@ -432,13 +432,13 @@ impl Copy {
         now: Millis,
     ) -> Self {
         let log = disk.written(identity.key);
-        let corrupt = disk.is_damaged(identity.key);
+        let corrupt = disk.is_corrupt(identity.key);
         let stored = Stored { corrupt, ..log.stored() };
         let commit = stored.commit;
         let corruption = corrupt.then(|| "its entries in the log are corrupt".to_owned());
         let state = ReplicaState::new(make(identity.clone(), stored, now), corruption);
-        let mut replica = Self { standing: state, last: log.last(), options, agreed: commit };
-        replica.fill(
+        let mut replica = Self { state, last: log.last(), options, exposed_commit: commit };
+        replica.reload_entries(
             disk,
             identity.key,
             if options.ack == Ack::Leader { replica.last } else { commit },
@@ -447,9 +447,9 @@ impl Copy {
     }
 
     /// Makes exactly the entries up to `to` readable, and rebuilds the deduplication state from the entire log.
-    pub fn fill(&mut self, disk: &Disk, key: PartitionKey, to: Offset) {
+    pub fn reload_entries(&mut self, disk: &Disk, key: PartitionKey, to: Offset) {
         let mut dedup = Dedup::default();
-        for (offset, entry) in disk.written(key).from(Offset(1)) {
+        for (offset, entry) in disk.written(key).entries_from(Offset(1)) {
             dedup.appended(offset, entry.id.session, entry.id.seq);
         }
         dedup.committed(to);
@@ -458,7 +458,7 @@ impl Copy {
 
     /// Returns whether the replica is still waiting for its initial data. Such a replica must not serve reads, because
     /// other replicas may have rows.
-    pub fn awaits_copy(&self, tablet: TabletId) -> bool {
+    pub fn awaits_initial_data(&self, tablet: TabletId) -> bool {
         let in_sync = |view: &View| view.in_sync.iter().any(|m| m.tablet == tablet && !m.untrusted);
         self.last == Offset(0) && !self.core.leads() && !self.core.view().is_some_and(in_sync)
     }
@@ -479,7 +479,7 @@ impl Copy {
             written,
             ..disk.written(identity.key).stored()
         };
-        self.agreed = stored.commit;
+        self.exposed_commit = stored.commit;
         self.core = make(identity, stored, now);
     }
 }
@@ -487,11 +487,11 @@ impl Copy {
 impl Process {
     /// Returns the node of a partition's leader, as far as this tablet knows.
     pub fn leader_hint(&self, key: PartitionKey) -> Option<usize> {
-        self.shard.partitions.get(&key).and_then(|c| c.core.leader()).map(|(id, _)| place_of(id))
+        self.shard.partitions.get(&key).and_then(|c| c.core.leader()).map(|(id, _)| node_of(id))
     }
 
     /// Returns the nodes to which this tablet needs a replication stream.
     pub fn followers_wanted(&self) -> BTreeSet<usize> {
-        self.shard.followers_wanted().filter(|t| *t != self.tablet).map(place_of).collect()
+        self.shard.followers_wanted().filter(|t| *t != self.tablet).map(node_of).collect()
     }
 }

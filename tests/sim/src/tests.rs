@@ -2,22 +2,22 @@
 
 use super::mistake;
 use super::profile;
-use super::report::batch;
-use super::run::{hunt, run};
+use super::report::run_batch;
+use super::run::{find_detecting_seed, run};
 
 /// Enough seeds for every fault to hit every role many times. `stela-tests sim` runs more.
 const SEEDS: u64 = 500;
 
 #[test]
-fn sound_code_keeps_its_promises_whatever_happens() {
-    let report = batch(1, SEEDS, None, profile::of_seed);
+fn invariants_hold_under_all_faults() {
+    let report = run_batch(1, SEEDS, None, profile::for_seed);
     println!("{report}");
-    assert!(report.broken.is_empty(), "{report}");
-    assert!(report.lacking().is_empty(), "the runs did not cover enough:\n{report}");
+    assert!(report.violations.is_empty(), "{report}");
+    assert!(report.coverage_gaps().is_empty(), "the runs did not cover enough:\n{report}");
 }
 
 #[test]
-fn a_seed_is_a_run() {
+fn same_seed_produces_same_run() {
     let (one, two) = (run(7, profile::MIXED, None, false), run(7, profile::MIXED, None, false));
     assert_eq!(format!("{one:?}"), format!("{two:?}"));
     assert!(one.coverage.steps > 1000, "{one:?}");
@@ -25,17 +25,18 @@ fn a_seed_is_a_run() {
 
 /// Asserts that the simulation detects a mistake. The search starts at a seed that is known to detect it, so a change
 /// to the simulation only makes the search take longer.
-fn is_noticed(name: &str, first_seed: u64) {
+fn assert_detected(name: &str, first_seed: u64) {
     let mistake = mistake::ALL.iter().find(|m| m.name == name).unwrap();
-    let detected = hunt(mistake, first_seed, SEEDS);
-    let violation = detected
-        .unwrap_or_else(|| panic!("{name} ({}) was not detected in {SEEDS} seeds", mistake.what));
+    let detected = find_detecting_seed(mistake, first_seed, SEEDS);
+    let violation = detected.unwrap_or_else(|| {
+        panic!("{name} ({}) was not detected in {SEEDS} seeds", mistake.description)
+    });
     println!("{name} was detected: {violation}");
 }
 
 macro_rules! noticed {
     ($($test:ident: $name:literal, $seed:literal;)*) => {
-        $(#[test] fn $test() { is_noticed($name, $seed); })*
+        $(#[test] fn $test() { assert_detected($name, $seed); })*
 
         #[test]
         fn no_mistake_is_left_out() {

@@ -15,99 +15,100 @@ use stela_types::ids::{Offset, PartitionKey, TableId};
 use stela_types::schema::Options;
 use stela_types::wire::View;
 
-use super::context::{Doing, trace};
+use super::context::{TabletAction, trace};
 use super::disk::Record;
-use super::nameserver::Told;
+use super::nameserver::ControllerMessage;
 use super::point::Point;
-use super::shell::Acting;
-use super::tablet::{Copy, Removing, identity, place_of};
+use super::shell::CriticalSection;
+use super::tablet::{ReplicaRemoval, SimReplica, identity, node_of};
 
-impl Acting<'_> {
+impl CriticalSection<'_> {
     /// Handles a controller message: first the fencing checks (R20), then the changes, then the lease (R17). Returns
     /// `false` if the message is stale, or if a deletion failed because the disk is full.
-    pub fn told(&mut self, message: &Told) -> bool {
+    pub fn apply_controller_message(&mut self, message: &ControllerMessage) -> bool {
         let has_decisions = !(message.tables.is_empty()
             && message.views.is_empty()
             && message.drops.is_empty()
             && message.removals.is_empty());
-        if message.controller < self.fences.controller
-            || (has_decisions && message.index < self.fences.decision)
+        if message.controller < self.directory.controller
+            || (has_decisions && message.index < self.directory.decision)
         {
             return false;
         }
-        self.fences.controller = message.controller;
+        self.directory.controller = message.controller;
         if has_decisions {
-            self.fences.decision = message.index;
+            self.directory.decision = message.index;
         }
         for (node, incarnation) in &message.addresses {
             self.process.addresses.insert(*node, *incarnation);
         }
         for (tid, options) in &message.tables {
-            self.redefine(*tid, *options);
+            self.update_table_options(*tid, *options);
         }
         for (options, view) in &message.views {
-            self.fences.held.insert(view.key, *options);
-            self.view(*options, view.clone());
+            self.directory.partitions.insert(view.key, *options);
+            self.apply_view(*options, view.clone());
         }
         if !(message.drops.iter().all(|tid| self.drop_table(*tid))
             && message.removals.iter().all(|(key, removal)| self.drop_replica(*key, *removal)))
         {
             return false;
         }
-        self.soon(Doing::Peers);
+        self.schedule_soon(TabletAction::ConnectFollowers);
         self.process.known_index = self.process.known_index.max(message.index);
         if let Some((sent, duration)) = message.lease {
             let until = sent.plus(duration);
             if until > self.process.lease_until {
                 self.process.lease_until = until;
                 renew(self, until, |_| true);
-                self.context.reached(Point::ToldLease, self.at);
+                self.context.reached(Point::ToldLease, self.node);
             }
         }
         for (key, epoch, duration) in &message.drains {
             let deadline = self.now.plus(ms(*duration));
             step(self, *key, Input::Drain { epoch: *epoch, deadline }, &[]);
-            self.context.reached(Point::ToldDrain, self.at);
+            self.context.reached(Point::ToldDrain, self.node);
         }
         true
     }
 
     /// Applies a decision about one partition.
-    pub fn view(&mut self, options: Options, view: View) {
+    pub fn apply_view(&mut self, options: Options, view: View) {
         let key = view.key;
         if !view.replicas.contains(&self.process.tablet) {
             return;
         }
-        self.context.reached(Point::ToldView, self.at);
+        self.context.reached(Point::ToldView, self.node);
         if !self.process.shard.partitions.contains_key(&key) {
             let identity = identity(self.process, self.context, key, options);
-            let replica = Copy::load(self.make_core, identity, options, self.disk, self.now);
+            let replica = SimReplica::load(self.make_core, identity, options, self.disk, self.now);
             self.process.shard.partitions.insert(key, replica);
         }
         self.set_options(key, options);
         let in_sync = view.in_sync.iter().any(|m| m.tablet == self.process.tablet);
-        if !in_sync && self.disk.is_damaged(key) {
-            self.replace(key);
+        if !in_sync && self.disk.is_corrupt(key) {
+            self.replace_corrupt_replica(key);
         }
         trace!(
             self.context,
             "{}: {key} receives version {}: epoch {}, leader {}, in sync {:?}",
-            self.at,
+            self.node,
             view.version,
             view.epoch,
-            place_of(view.leader),
-            view.in_sync.iter().map(|m| (place_of(m.tablet), m.untrusted)).collect::<Vec<_>>()
+            node_of(view.leader),
+            view.in_sync.iter().map(|m| (node_of(m.tablet), m.untrusted)).collect::<Vec<_>>()
         );
         if apply_view(self, view) {
-            self.soon(Doing::Beat);
+            self.schedule_soon(TabletAction::Heartbeat);
         }
     }
 
     /// Applies a table's new options to all its replicas on this tablet.
-    fn redefine(&mut self, tid: TableId, options: Options) {
-        let keys: Vec<_> = self.fences.held.keys().filter(|k| k.tid == tid).copied().collect();
+    fn update_table_options(&mut self, tid: TableId, options: Options) {
+        let keys: Vec<_> =
+            self.directory.partitions.keys().filter(|k| k.tid == tid).copied().collect();
         for key in keys {
-            self.fences.held.insert(key, options);
+            self.directory.partitions.insert(key, options);
             self.set_options(key, options);
         }
     }
@@ -124,7 +125,7 @@ impl Acting<'_> {
 
     /// Replaces a corrupt replica with an empty one, once nothing relies on it. Simulated logs are never compacted, so
     /// the leader sends its entire log instead of a snapshot (R30).
-    pub(super) fn replace(&mut self, key: PartitionKey) {
+    pub(super) fn replace_corrupt_replica(&mut self, key: PartitionKey) {
         flush(self);
         suspend(self, key, Duration::ZERO);
         let shard = &mut self.process.shard;
@@ -136,26 +137,27 @@ impl Acting<'_> {
             let (end, write) = (Position(end as u64), Write(last_write + 1));
             shard.unsynced.push_back(Unsynced { end, key, write });
             replica.truncated(Offset(0));
-            (replica.last, replica.agreed) = (Offset(0), Offset(0));
-            replica.fill(self.disk, key, Offset(0));
+            (replica.last, replica.exposed_commit) = (Offset(0), Offset(0));
+            replica.reload_entries(self.disk, key, Offset(0));
             replica.health.replaced();
             trace!(
                 self.context,
-                "{}: {key} is corrupt and restarts with an empty replica", self.at
+                "{}: {key} is corrupt and restarts with an empty replica", self.node
             );
-            self.context.oracle.forgets(self.at);
-            self.context.oracle.deleted(key, (self.at, self.process.incarnation));
-            self.context.reached(Point::Rebuilt, self.at);
+            self.context.oracle.forget_sent_epochs(self.node);
+            self.context.oracle.forget_replica(key, (self.node, self.process.incarnation));
+            self.context.reached(Point::Rebuilt, self.node);
         }
         resume(self, key);
     }
 
     /// Deletes all replicas of a dropped table (R37). Returns `false` if the disk is full.
     fn drop_table(&mut self, tid: TableId) -> bool {
-        let keys: Vec<_> = self.fences.held.keys().filter(|k| k.tid == tid).copied().collect();
+        let keys: Vec<_> =
+            self.directory.partitions.keys().filter(|k| k.tid == tid).copied().collect();
         let Some(end) = self.purge(&keys) else { return false };
         self.process.dropping.insert(tid, end);
-        trace!(self.context, "{}: table {tid} is dropped", self.at);
+        trace!(self.context, "{}: table {tid} is dropped", self.node);
         true
     }
 
@@ -165,21 +167,21 @@ impl Acting<'_> {
             return true;
         }
         let Some(end) = self.purge(&[key]) else { return false };
-        self.process.removing.insert(key, Removing { removal, end: Some(end) });
-        trace!(self.context, "{}: the replica of {key} is removed", self.at);
+        self.process.removing.insert(key, ReplicaRemoval { removal, end: Some(end) });
+        trace!(self.context, "{}: the replica of {key} is removed", self.node);
         true
     }
 
     /// Deletes replicas. Returns the log position after their purge records, or `None` if the disk is full.
     fn purge(&mut self, keys: &[PartitionKey]) -> Option<usize> {
-        self.context.reached(Point::ToldDrop, self.at);
+        self.context.reached(Point::ToldDrop, self.node);
         flush(self);
         let records: Vec<_> = keys.iter().map(|key| Record::Purge(*key)).collect();
         let end = self.disk.append(&records)?;
         for key in keys {
             fail_all_waiters(self, *key, WriteFailure::NotLeading);
             self.process.shard.partitions.remove(key);
-            self.context.oracle.deleted(*key, (self.at, self.process.incarnation));
+            self.context.oracle.forget_replica(*key, (self.node, self.process.incarnation));
             self.process.shard.proposals.remove(key);
             self.process.shard.stop_shipping(*key);
         }

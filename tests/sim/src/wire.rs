@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use stela_proto::replication as pb;
 use stela_types::ids::Offset;
 
-use super::clock::Moment;
+use super::clock::SimTime;
 use super::disk::Entry;
 
 /// A message to a follower tablet.
@@ -21,60 +21,60 @@ pub struct Frame {
 /// One direction of a connection. Messages arrive in order, or not at all.
 #[derive(Debug)]
 pub struct Pipe<T> {
-    way: VecDeque<(Moment, T)>,
-    last: Moment,
+    in_flight: VecDeque<(SimTime, T)>,
+    last_arrival: SimTime,
 }
 
 impl<T> Default for Pipe<T> {
     fn default() -> Self {
-        Self { way: VecDeque::new(), last: 0 }
+        Self { in_flight: VecDeque::new(), last_arrival: 0 }
     }
 }
 
 impl<T> Pipe<T> {
     /// Queues a message. Returns its arrival time, which is postponed if necessary to preserve the order.
-    pub fn send(&mut self, arrives: Moment, message: T) -> Moment {
-        self.last = self.last.max(arrives);
-        self.way.push_back((self.last, message));
-        self.last
+    pub fn send(&mut self, arrives: SimTime, message: T) -> SimTime {
+        self.last_arrival = self.last_arrival.max(arrives);
+        self.in_flight.push_back((self.last_arrival, message));
+        self.last_arrival
     }
 
     /// Pops the next message if it has arrived by `now`.
-    pub fn arrived(&mut self, now: Moment) -> Option<T> {
-        if self.way.front().is_some_and(|(arrival, _)| *arrival <= now) {
-            self.way.pop_front().map(|(_, message)| message)
+    pub fn pop_arrived(&mut self, now: SimTime) -> Option<T> {
+        if self.in_flight.front().is_some_and(|(arrival, _)| *arrival <= now) {
+            self.in_flight.pop_front().map(|(_, message)| message)
         } else {
             None
         }
     }
 
     /// Returns the arrival time of the next message.
-    pub fn next(&self) -> Option<Moment> {
-        self.way.front().map(|(arrival, _)| *arrival)
+    pub fn next_arrival(&self) -> Option<SimTime> {
+        self.in_flight.front().map(|(arrival, _)| *arrival)
     }
 
     /// Returns the number of messages in flight.
     pub fn len(&self) -> usize {
-        self.way.len()
+        self.in_flight.len()
     }
 
     /// Delays all messages in flight by `micros` microseconds.
     pub fn delay(&mut self, micros: u64) {
-        self.last += micros;
-        for (arrival, _) in &mut self.way {
+        self.last_arrival += micros;
+        for (arrival, _) in &mut self.in_flight {
             *arrival += micros;
         }
     }
 
     /// Drops all messages in flight except the first `kept`.
-    pub fn lose(&mut self, kept: usize) {
-        self.way.truncate(kept);
+    pub fn drop_after(&mut self, kept: usize) {
+        self.in_flight.truncate(kept);
     }
 }
 
 /// An item that one direction of a connection delivers.
 #[derive(Debug)]
-pub enum Parcel<T> {
+pub enum Delivery<T> {
     /// A message.
     Message(T),
     /// The end of the connection, at the time the receiver detects it.
@@ -89,11 +89,11 @@ pub struct Link {
     /// The node and generation of the process that accepted the connection.
     pub follower: (usize, u64),
     /// The messages in flight to the follower.
-    pub down: Pipe<Parcel<Frame>>,
+    pub to_follower: Pipe<Delivery<Frame>>,
     /// The messages in flight to the leader.
-    pub up: Pipe<Parcel<pb::ToLeader>>,
+    pub to_leader: Pipe<Delivery<pb::ToLeader>>,
     /// Whether the connection is broken and accepts no more messages.
     pub broken: bool,
     /// The time since which each direction (to the follower, to the leader) has been held up by a blocked route.
-    pub blocked: [Option<Moment>; 2],
+    pub blocked_since: [Option<SimTime>; 2],
 }
