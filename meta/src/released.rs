@@ -8,7 +8,7 @@ use openraft::EntryPayload;
 use openraft::testing::log_id;
 use stela_common::fs::{self, Disk};
 use stela_golden::variants;
-use stela_golden::{alike, since};
+use stela_golden::{assert_golden_round_trip, since_level};
 use stela_meta_state::apply::BACKUP_SCHEDULE;
 use stela_meta_state::command::{Batch, Command, Proposal};
 use stela_meta_state::state::{Setting, State};
@@ -76,14 +76,14 @@ fn entries() {
             ("", Content::Normal(Payload::encode(batch(level)).unwrap())),
             ("", Content::Membership(membership())),
         ];
-        contents.named(level, samples).into_iter().map(entry).collect()
+        contents.named_samples(level, samples).into_iter().map(entry).collect()
     };
     let read = |bytes: &[u8]| {
         let entry = codec::entry_from_bytes(bytes.to_vec().into())?;
         // Decode the entry as a receiving follower does.
         codec::decode_entry(codec::entry(&entry), true)
     };
-    alike::<_, Malformed>(FILE, "Entry", samples, codec::entry_bytes, read);
+    assert_golden_round_trip::<_, Malformed>(FILE, "Entry", samples, codec::entry_bytes, read);
 }
 
 #[test]
@@ -112,7 +112,13 @@ fn identity_file() {
         }
         Ok::<_, StartError>(found)
     };
-    alike(FILE, "NAMESERVER", |level| vec![("file".into(), identity(level))], write, read);
+    assert_golden_round_trip(
+        FILE,
+        "NAMESERVER",
+        |level| vec![("file".into(), identity(level))],
+        write,
+        read,
+    );
 }
 
 fn read_snapshot(bytes: &[u8]) -> Result<(SnapshotMeta, State), Box<dyn std::error::Error>> {
@@ -137,7 +143,7 @@ fn the_snapshot() {
         fs::read(dir.path().join("snapshot")).unwrap()
     };
     let samples = |level| vec![("file".into(), (meta.clone(), state(level)))];
-    alike(FILE, "Snapshot", samples, write, read_snapshot);
+    assert_golden_round_trip(FILE, "Snapshot", samples, write, read_snapshot);
 }
 
 fn store(state: State) -> Store {
@@ -160,15 +166,21 @@ fn the_saved_metadata() {
         assert_eq!((begun.cluster.as_str(), begun.last), ("openmldb", 70_000));
         read_snapshot(bytes).map(|(_, state)| state)
     };
-    alike(FILE, "Metadata", since(2, |level| vec![("file".into(), state(level))]), write, read);
+    assert_golden_round_trip(
+        FILE,
+        "Metadata",
+        since_level(2, |level| vec![("file".into(), state(level))]),
+        write,
+        read,
+    );
 }
 
 /// Nameservers of different versions compare this checksum.
 #[test]
 fn the_checksum_of_a_state() {
     let read = |bytes: &[u8]| bytes.try_into().map(u64::from_le_bytes);
-    let samples = since(2, |level| vec![("state".into(), store(state(level)).digest().sum)]);
-    alike(FILE, "Digest", samples, |sum| sum.to_le_bytes().to_vec(), read);
+    let samples = since_level(2, |level| vec![("state".into(), store(state(level)).digest().sum)]);
+    assert_golden_round_trip(FILE, "Digest", samples, |sum| sum.to_le_bytes().to_vec(), read);
 }
 
 /// The schedule is stored as JSON in a setting.
@@ -188,10 +200,10 @@ fn the_schedule_of_backups() {
         let config = BTreeMap::from([(BACKUP_SCHEDULE.to_owned(), setting)]);
         schedule(&State { config, ..State::default() }).ok_or("it is none")
     };
-    alike(
+    assert_golden_round_trip(
         FILE,
         "Schedule",
-        since(2, |level| vec![("setting".into(), sample(level))]),
+        since_level(2, |level| vec![("setting".into(), sample(level))]),
         |it| serde_json::to_vec(it).unwrap(),
         read,
     );

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use stela_common::fs::{self, Disk};
 use stela_common::log::Position;
 use stela_golden::variants;
-use stela_golden::{alike, since};
+use stela_golden::{assert_golden_round_trip, since_level};
 use stela_proto::tablet as pb;
 use stela_types::history::{Before, IndexBefore};
 use stela_types::ids::{Epoch, Incarnation, Offset, PartitionKey, TableId};
@@ -212,10 +212,10 @@ fn entries() {
         (format!("Delete.{name}"), Body::Delete { everywhere: false, parts: vec![(3, which)] })
     };
     let samples = |level| {
-        let deletes = which.named(level, ways.clone()).into_iter().map(delete);
-        bodies.named(level, all(level)).into_iter().chain(deletes).collect()
+        let deletes = which.named_samples(level, ways.clone()).into_iter().map(delete);
+        bodies.named_samples(level, all(level)).into_iter().chain(deletes).collect()
     };
-    alike(FILE, "Entry", samples, write, read);
+    assert_golden_round_trip(FILE, "Entry", samples, write, read);
 }
 
 /// Returns the entries that requests produce while `level` is active. Every process that knows the level must be able
@@ -262,8 +262,10 @@ fn requests_at(level: u32) -> Vec<(String, Vec<u8>)> {
 
 #[test]
 fn the_entries_of_requests() {
-    let samples = since(2, |level| (1..=level).flat_map(requests_at).collect());
-    alike::<_, Infallible>(FILE, "Request", samples, Clone::clone, |entry| Ok(entry.to_vec()));
+    let samples = since_level(2, |level| (1..=level).flat_map(requests_at).collect());
+    assert_golden_round_trip::<_, Infallible>(FILE, "Request", samples, Clone::clone, |entry| {
+        Ok(entry.to_vec())
+    });
 }
 
 /// Compares the file that `write` produces, and the value that `read` parses, with the released recording.
@@ -288,7 +290,13 @@ fn file<T: PartialEq + std::fmt::Debug>(
         fs::write(dir.path().join(path), bytes).unwrap();
         read(&files)
     };
-    alike(FILE, path, |level| vec![("file".into(), sample(level))], written, found);
+    assert_golden_round_trip(
+        FILE,
+        path,
+        |level| vec![("file".into(), sample(level))],
+        written,
+        found,
+    );
 }
 
 fn table(level: u32) -> Table {
@@ -363,7 +371,13 @@ fn the_files_beside_the_log() {
     let names = |_| vec![("first".into(), name(0)), ("again".into(), name(2))];
     let parse =
         |bytes: &[u8]| TailFileName::parse(std::str::from_utf8(bytes).unwrap()).ok_or("no name");
-    alike(FILE, "lost+found", names, |name| name.to_string().into_bytes(), parse);
+    assert_golden_round_trip(
+        FILE,
+        "lost+found",
+        names,
+        |name| name.to_string().into_bytes(),
+        parse,
+    );
 }
 
 /// Returns the deduplication state of a partition at offset 9.
@@ -446,5 +460,5 @@ fn snapshots_of_partitions() {
             ("damaged".into(), (2, header(level, Some("a segment is gone")), keys.clone())),
         ]
     };
-    alike(FILE, "Snapshot", samples, write, read);
+    assert_golden_round_trip(FILE, "Snapshot", samples, write, read);
 }

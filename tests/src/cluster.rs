@@ -21,12 +21,12 @@ use stela_common::fs;
 use stela_proto::tablet::tablet_client::TabletClient;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::faults::{self, Cut, Faults, Ordered};
+use crate::faults::{self, Cut, FaultRequest, Faults};
 use crate::net::Net;
 use crate::workload::await_supported_level;
 
 /// The difference between the port of a server behind a proxy and the port of the proxy.
-const BEHIND: usize = 20_000;
+const PROXIED_PORT_OFFSET: usize = 20_000;
 
 /// The argument that makes this binary run as `stela`.
 pub const AS_STELA: &str = "as-stela";
@@ -48,7 +48,7 @@ pub struct Server {
     /// The advertised address.
     pub endpoint: String,
     /// Additional flags and environment variables for the server's next start.
-    pub extra: Extra,
+    pub extra: ExtraSettings,
     /// The data directory.
     pub dir: PathBuf,
     /// The binary that the server runs, or `None` for this binary.
@@ -62,7 +62,7 @@ pub struct Server {
 
 /// Additional settings of a server.
 #[derive(Clone, Default, Debug)]
-pub struct Extra {
+pub struct ExtraSettings {
     /// Flags in the form `--name=value`.
     pub flags: Vec<String>,
     /// Names and values of environment variables.
@@ -87,9 +87,9 @@ pub struct Setup {
     /// Enables fault injection and simulated power loss, for which every server records its unsynced changes.
     pub power: bool,
     /// Additional settings of every nameserver.
-    pub nameserver: Extra,
+    pub nameserver: ExtraSettings,
     /// Additional settings of every tablet.
-    pub tablet: Extra,
+    pub tablet: ExtraSettings,
 }
 
 impl Setup {
@@ -114,8 +114,8 @@ impl Default for Setup {
             old_tablet: None,
             faults: false,
             power: false,
-            nameserver: Extra::default(),
-            tablet: Extra::default(),
+            nameserver: ExtraSettings::default(),
+            tablet: ExtraSettings::default(),
         }
     }
 }
@@ -126,7 +126,7 @@ pub struct Cluster {
     net: Option<Net>,
     ip: [u8; 3],
     faults: bool,
-    orders: u64,
+    fault_sequence: u64,
     /// All servers, nameservers first.
     pub servers: Vec<Server>,
     /// Declared last, so that the directory is removed after the servers have exited.
@@ -141,7 +141,7 @@ impl Cluster {
     /// Fails if a server does not become ready in time. The error includes the servers' output.
     pub async fn start(setup: &Setup) -> Result<Self> {
         let [a, b, c]: [u8; 3] = rand::random();
-        let mut cluster = Self::place(setup, [a.clamp(1, 254), b, c.clamp(1, 250)])?;
+        let mut cluster = Self::prepare(setup, [a.clamp(1, 254), b, c.clamp(1, 250)])?;
         if let Some(old) = &setup.old_tablet {
             cluster.bootstrap_with(old).await?;
         }
@@ -155,7 +155,7 @@ impl Cluster {
     /// Registers the tablets with nameservers of an older version, and then stops those nameservers. Current
     /// nameservers could raise the format level of a new cluster before its older tablet has registered.
     async fn bootstrap_with(&mut self, old: &Path) -> Result<()> {
-        let nameservers = self.of(Role::Nameserver);
+        let nameservers = self.servers_with_role(Role::Nameserver);
         let program = self.servers[nameservers[0]].program.clone();
         for &at in &nameservers {
             self.servers[at].program = Some(old.to_owned());
@@ -172,7 +172,7 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if the directories cannot be created.
-    pub fn place(setup: &Setup, [a, b, c]: [u8; 3]) -> Result<Self> {
+    pub fn prepare(setup: &Setup, [a, b, c]: [u8; 3]) -> Result<Self> {
         let root = tempfile::Builder::new().prefix("stela-drill-").tempdir()?;
         let ip = format!("127.{a}.{b}.{c}");
         let place = |role: Role, n: usize| {
@@ -185,7 +185,10 @@ impl Cluster {
                 role,
                 endpoint: format!("{ip}:{port}"),
                 extra,
-                listen: format!("{ip}:{}", if setup.links { port + BEHIND } else { port }),
+                listen: format!(
+                    "{ip}:{}",
+                    if setup.links { port + PROXIED_PORT_OFFSET } else { port }
+                ),
                 dir: root.path().join(&name),
                 program: old.or_else(|| setup.program.clone()),
                 control: root.path().join(format!("{name}.faults")),
@@ -205,7 +208,7 @@ impl Cluster {
         let net = if setup.links { Some(Net::start()?) } else { None };
         if let Some(net) = &net {
             for (at, server) in servers.iter().enumerate() {
-                net.place(at, server.endpoint.parse()?, server.listen.parse()?);
+                net.add_server(at, server.endpoint.parse()?, server.listen.parse()?);
             }
         }
         if setup.power {
@@ -219,7 +222,7 @@ impl Cluster {
             net,
             ip: [a, b, c],
             faults: setup.faults || setup.power,
-            orders: 0,
+            fault_sequence: 0,
             servers,
             root,
         })
@@ -255,7 +258,7 @@ impl Cluster {
         let [a, b, c] = self.ip;
         let source = IpAddr::from([127, a, b, c + 1 + group]);
         if let Some(net) = &self.net {
-            net.clients(source, group);
+            net.add_client_group(source, group);
         }
         let options = Options {
             timeout,
@@ -286,7 +289,7 @@ impl Cluster {
 
     /// Adds a nameserver with an empty directory, without starting it. Returns its index.
     pub fn add_nameserver(&mut self) -> usize {
-        let number = self.of(Role::Nameserver).len();
+        let number = self.servers_with_role(Role::Nameserver).len();
         let [a, b, c] = self.ip;
         let endpoint = format!("127.{a}.{b}.{c}:{}", 6527 + number);
         let name = format!("nameserver{number}");
@@ -294,7 +297,7 @@ impl Cluster {
             role: Role::Nameserver,
             listen: endpoint.clone(),
             endpoint,
-            extra: Extra::default(),
+            extra: ExtraSettings::default(),
             dir: self.root.path().join(&name),
             program: None,
             control: self.root.path().join(format!("{name}.faults")),
@@ -315,7 +318,7 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if the server's address has no port.
-    pub fn move_away(&mut self, at: usize) -> Result<()> {
+    pub fn change_address(&mut self, at: usize) -> Result<()> {
         let server = &mut self.servers[at];
         let (host, port) = server.endpoint.rsplit_once(':').context("an address without a port")?;
         server.endpoint = format!("{host}:{}", port.parse::<u16>()? + 100);
@@ -335,7 +338,7 @@ impl Cluster {
     /// Fails if the server is already running or cannot be started.
     pub fn launch(&mut self, at: usize) -> Result<()> {
         let nameservers = self.nameservers.clone();
-        let keeps_power = self.loses_power(at);
+        let keeps_power = self.can_lose_power(at);
         let server = &mut self.servers[at];
         ensure!(server.pid().is_none(), "{} runs already", server.endpoint);
         if keeps_power {
@@ -461,11 +464,11 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if the server does not confirm the faults, or if fault injection is disabled.
-    pub async fn order(&mut self, at: usize, faults: Faults) -> Result<()> {
+    pub async fn inject_faults(&mut self, at: usize, faults: Faults) -> Result<()> {
         ensure!(self.faults, "this cluster has no faults");
-        self.orders += 1;
-        let ordered = Ordered { number: self.orders, faults };
-        faults::order(&self.servers[at].control, ordered, self.is_up(at)).await
+        self.fault_sequence += 1;
+        let ordered = FaultRequest { number: self.fault_sequence, faults };
+        faults::request_faults(&self.servers[at].control, ordered, self.is_up(at)).await
     }
 
     /// Simulates a power loss on the machine of a killed server by undoing all or some of its unsynced changes. Returns
@@ -483,7 +486,7 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if the server is not running.
-    pub async fn await_end(&mut self, at: usize, limit: Duration) -> Result<bool> {
+    pub async fn await_exit(&mut self, at: usize, limit: Duration) -> Result<bool> {
         let deadline = Instant::now() + limit;
         let server = &mut self.servers[at];
         ensure!(server.pid().is_some(), "{} does not run", server.endpoint);
@@ -540,20 +543,20 @@ impl Cluster {
 
     /// Returns the indexes of the servers with this role.
     #[must_use]
-    pub fn of(&self, role: Role) -> Vec<usize> {
+    pub fn servers_with_role(&self, role: Role) -> Vec<usize> {
         (0..self.servers.len()).filter(|at| self.servers[*at].role == role).collect()
     }
 
     /// Returns the indexes of the servers with this role that have not left the cluster.
     #[must_use]
     pub fn present(&self, role: Role) -> Vec<usize> {
-        self.of(role).into_iter().filter(|at| !self.servers[*at].retired).collect()
+        self.servers_with_role(role).into_iter().filter(|at| !self.servers[*at].retired).collect()
     }
 
     /// Returns whether a power loss can be simulated for this server, which requires that it has an undo log.
     #[must_use]
-    pub fn loses_power(&self, at: usize) -> bool {
-        faults::has_notes(&faults::undo_dir(&self.servers[at].control))
+    pub fn can_lose_power(&self, at: usize) -> bool {
+        faults::has_undo_log(&faults::undo_dir(&self.servers[at].control))
     }
 
     /// Returns whether the server has exited on its own. If so, it counts as down from now on.
@@ -585,7 +588,7 @@ impl Cluster {
     }
 
     /// Returns the number that follows `name` in `/proc/<pid>/<file>` of a running server.
-    pub fn figure(&self, at: usize, file: &str, name: &str) -> Option<u64> {
+    pub fn proc_stat(&self, at: usize, file: &str, name: &str) -> Option<u64> {
         let pid = self.servers[at].pid()?;
         let text = fs::read_to_string(format!("/proc/{pid}/{file}")).ok()?;
         let figure = text.lines().find_map(|line| line.strip_prefix(name))?;
@@ -593,8 +596,8 @@ impl Cluster {
     }
 
     /// Returns the resident memory of a running server, in KiB.
-    pub fn resident(&self, at: usize) -> Option<u64> {
-        self.figure(at, "status", "VmRSS:")
+    pub fn resident_kib(&self, at: usize) -> Option<u64> {
+        self.proc_stat(at, "status", "VmRSS:")
     }
 
     /// Returns the process ids of the running servers.
@@ -606,12 +609,12 @@ impl Cluster {
     /// Returns every output line in which a server reports a panic.
     #[must_use]
     pub fn panics(&self) -> Vec<String> {
-        self.said("panicked at")
+        self.log_lines_containing("panicked at")
     }
 
     /// Returns every line of the servers' output that contains `text`.
     #[must_use]
-    pub fn said(&self, text: &str) -> Vec<String> {
+    pub fn log_lines_containing(&self, text: &str) -> Vec<String> {
         let lines = |s: &Server| -> Vec<String> {
             s.printed()
                 .lines()

@@ -10,12 +10,12 @@ use std::time::Duration;
 
 use anyhow::Result;
 use parking_lot::Mutex;
-use stela_test_support::member::{self, Disk, Known};
+use stela_test_support::member::{self, Disk, FakeTabletState};
 use stela_types::level::Level;
 
 /// A set of fake tablets.
 pub struct Fleet {
-    tablets: Vec<Arc<Mutex<Known>>>,
+    tablets: Vec<Arc<Mutex<FakeTabletState>>>,
     runtime: Option<tokio::runtime::Runtime>,
 }
 
@@ -30,10 +30,11 @@ impl Fleet {
         let nameservers: Vec<String> = nameservers.split(',').map(Into::into).collect();
         let start = |_| {
             let listener = TcpListener::bind((address, 0))?;
-            let known = Known::new("openmldb", Duration::from_millis(200), Level::KNOWN.0);
+            let known =
+                FakeTabletState::new("openmldb", Duration::from_millis(200), Level::KNOWN.0);
             let known = Arc::new(Mutex::new(known));
-            known.lock().heals = true;
-            let disk = Disk::of(&listener.local_addr()?.to_string(), Vec::new(), "one");
+            known.lock().expands_in_sync = true;
+            let disk = Disk::new(&listener.local_addr()?.to_string(), Vec::new(), "one");
             member::spawn(runtime.handle(), &nameservers, listener, disk, known.clone());
             Ok(known)
         };
@@ -47,7 +48,7 @@ impl Fleet {
     }
 
     /// Makes a tablet unreachable, or reachable again.
-    pub fn away(&self, tablet: usize, away: bool) {
+    pub fn set_unreachable(&self, tablet: usize, away: bool) {
         self.tablets[tablet].lock().mute = away;
     }
 }

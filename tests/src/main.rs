@@ -28,7 +28,7 @@ use anyhow::Context as _;
 use clap::Parser;
 
 use crate::drills::{Drill, Outcome, Plan, Sizes};
-use crate::history::Stored;
+use crate::history::StoredHistory;
 
 /// If this environment variable is set, the servers of this binary use short log segments. `cargo test` sets it, and the
 /// drills tier uses the default length.
@@ -90,7 +90,7 @@ enum Command {
 fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().collect();
     if args.get(1).is_some_and(|a| a == cluster::AS_STELA) {
-        if let Err(e) = faults::begin() {
+        if let Err(e) = faults::start_injection() {
             eprintln!("the harness failed: {e:#}");
             return ExitCode::from(3);
         }
@@ -122,7 +122,15 @@ fn main() -> ExitCode {
 fn run(command: Command) -> anyhow::Result<Outcome> {
     match command {
         Command::Drill { drill, seed, rounds, seconds, longest, untimed, timeout, sizes } => {
-            let plan = Plan { drill, seed, rounds, seconds, longest, times: !untimed, sizes };
+            let plan = Plan {
+                drill,
+                seed,
+                rounds,
+                seconds,
+                max_fault_seconds: longest,
+                enforce_time_limits: !untimed,
+                sizes,
+            };
             let timeout = timeout.map_or(Duration::MAX, Duration::from_secs);
             watchdog::start(timeout);
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -132,7 +140,7 @@ fn run(command: Command) -> anyhow::Result<Outcome> {
             result.with_context(|| format!("the drill {drill} did not end within {timeout:?}"))?
         }
         Command::Recheck { history } => {
-            let stored = Stored::read(&history)?;
+            let stored = StoredHistory::read(&history)?;
             let history::Head { drill, seed, commit, .. } = &stored.head;
             println!("history of drill {drill}, seed {seed}, commit {commit}");
             let found = check::all(&stored);

@@ -20,7 +20,7 @@ use crate::suite::drill_command;
 /// The file with a line for each verdict: part, seed, verdict and seconds, separated by tabs.
 const RESULTS: &str = "results";
 /// The number of simulation seeds that one process runs.
-const BATCH: u64 = 2000;
+const SIM_SEEDS_PER_PROCESS: u64 = 2000;
 /// A drill fails if it runs this much longer than `--seconds`. Some drills have a fixed amount of work instead.
 const OVERRUN_TIMEOUT_SECONDS: u64 = 3600;
 /// The name that selects the simulation instead of a drill.
@@ -47,14 +47,14 @@ pub struct Args {
 
 /// The result of one test with one seed.
 #[derive(Clone, PartialEq, Eq, Debug)]
-struct Ended {
+struct SeedResult {
     part: String,
     seed: u64,
     outcome: Outcome,
     seconds: u64,
 }
 
-impl Ended {
+impl SeedResult {
     fn line(&self) -> String {
         format!("{}\t{}\t{}\t{}\n", self.part, self.seed, self.outcome, self.seconds)
     }
@@ -91,7 +91,7 @@ pub fn run(args: &Args) -> Result<Outcome> {
     } else {
         fs::read_to_string(&results)?
     };
-    let mut ended: Vec<Ended> = known.lines().filter_map(Ended::parse).collect();
+    let mut ended: Vec<SeedResult> = known.lines().filter_map(SeedResult::parse).collect();
     // Seeds are the outer loop, so that every test has run at least once if the run is interrupted early.
     for seed in 1..=args.seeds {
         for part in all.iter().filter(wanted) {
@@ -99,8 +99,8 @@ pub fn run(args: &Args) -> Result<Outcome> {
                 continue;
             }
             println!("{part}, seed {seed}");
-            ended.push(step(part, seed, args)?);
-            let text: String = ended.iter().map(Ended::line).collect();
+            ended.push(run_seed(part, seed, args)?);
+            let text: String = ended.iter().map(SeedResult::line).collect();
             fs::write(&results, text)?;
         }
     }
@@ -113,13 +113,19 @@ fn log(dir: &Path, part: &str, seed: u64) -> PathBuf {
     dir.join(format!("{part}-{seed}.log"))
 }
 
-fn step(part: &str, seed: u64, args: &Args) -> Result<Ended> {
+fn run_seed(part: &str, seed: u64, args: &Args) -> Result<SeedResult> {
     let begun = Instant::now();
     let mut command;
     if part == SIM {
-        let first = (seed - 1) * BATCH + 1;
+        let first = (seed - 1) * SIM_SEEDS_PER_PROCESS + 1;
         command = Command::new(std::env::current_exe()?);
-        command.args([SIM, "--seed", &first.to_string(), "--seeds", &BATCH.to_string()]);
+        command.args([
+            SIM,
+            "--seed",
+            &first.to_string(),
+            "--seeds",
+            &SIM_SEEDS_PER_PROCESS.to_string(),
+        ]);
     } else {
         let drill = Drill::from_str(part, false).map_err(anyhow::Error::msg)?;
         let timeout = args.seconds.saturating_add(OVERRUN_TIMEOUT_SECONDS);
@@ -133,12 +139,12 @@ fn step(part: &str, seed: u64, args: &Args) -> Result<Ended> {
         Some(2) => Outcome::Unknown,
         _ => Outcome::Fail,
     };
-    Ok(Ended { part: part.to_owned(), seed, outcome, seconds: begun.elapsed().as_secs() })
+    Ok(SeedResult { part: part.to_owned(), seed, outcome, seconds: begun.elapsed().as_secs() })
 }
 
 /// Formats one line per test, with the log file of each seed that did not pass.
-fn table(ended: &[Ended], dir: &Path) -> String {
-    let mut parts: BTreeMap<&str, Vec<&Ended>> = BTreeMap::new();
+fn table(ended: &[SeedResult], dir: &Path) -> String {
+    let mut parts: BTreeMap<&str, Vec<&SeedResult>> = BTreeMap::new();
     ended.iter().for_each(|it| parts.entry(&it.part).or_default().push(it));
     let mut text = format!("{:<24} {:>5} {:>7} {:>8}  result\n", "part", "seeds", "passed", "time");
     for (part, seeds) in parts {
@@ -159,24 +165,24 @@ fn table(ended: &[Ended], dir: &Path) -> String {
 mod tests {
     use super::*;
 
-    fn ended(part: &str, seed: u64, outcome: Outcome) -> Ended {
-        Ended { part: part.into(), seed, outcome, seconds: 61 }
+    fn ended(part: &str, seed: u64, outcome: Outcome) -> SeedResult {
+        SeedResult { part: part.into(), seed, outcome, seconds: 61 }
     }
 
     #[test]
-    fn a_result_is_read_as_it_was_written_unless_it_was_cut() {
+    fn result_line_round_trips_unless_truncated() {
         for outcome in [Outcome::Pass, Outcome::Fail, Outcome::Unknown] {
             let it = ended("kill-leader", 7, outcome);
-            assert_eq!(Ended::parse(it.line().trim_end()), Some(it));
+            assert_eq!(SeedResult::parse(it.line().trim_end()), Some(it));
         }
         assert_eq!(
-            ["", "sim", "sim\t1\tPA", "sim\t1\tPASS"].map(Ended::parse),
+            ["", "sim", "sim\t1\tPA", "sim\t1\tPASS"].map(SeedResult::parse),
             [const { None }; 4]
         );
     }
 
     #[test]
-    fn the_table_names_what_did_not_pass() {
+    fn table_lists_logs_of_failed_seeds() {
         let all = [ended("sim", 1, Outcome::Pass), ended("sim", 2, Outcome::Fail)];
         let text = table(&all, Path::new("there"));
         let line = text.lines().last().unwrap();

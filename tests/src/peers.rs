@@ -125,7 +125,7 @@ struct Put {
 
 /// etcd's `PutResponse`, whose fields are ignored.
 #[derive(Clone, PartialEq, Message)]
-struct Stored {}
+struct PutResponse {}
 
 async fn etcd(channel: tonic::transport::Channel, load: Load, end: Instant) -> Result<u64> {
     let mut client = tonic::client::Grpc::new(channel);
@@ -133,7 +133,7 @@ async fn etcd(channel: tonic::transport::Channel, load: Load, end: Instant) -> R
     while Instant::now() < end {
         client.ready().await?;
         let put = Put { key: load.key().into_bytes(), value: vec![b'v'; load.value_size] };
-        let codec: tonic_prost::ProstCodec<Put, Stored> = tonic_prost::ProstCodec::default();
+        let codec: tonic_prost::ProstCodec<Put, PutResponse> = tonic_prost::ProstCodec::default();
         let path = PathAndQuery::from_static("/etcdserverpb.KV/Put");
         client.unary(tonic::Request::new(put), path, codec).await?;
         answered += 1;

@@ -22,11 +22,11 @@ use self::parts::{PARTITIONS, Partitions, PutCosts, Shape, open, table};
 mod parts;
 
 /// The number of puts that arrive together.
-const BATCH: u64 = 8;
+const PUTS_PER_BATCH: u64 = 8;
 /// The longest time for which the follower may delay its sync.
-const SYNC: Duration = Duration::from_millis(10);
+const MAX_SYNC_DELAY: Duration = Duration::from_millis(10);
 /// A size limit that no replication message reaches.
-const LONGEST: usize = 64 << 20;
+const MAX_MESSAGE_BYTES: usize = 64 << 20;
 
 pub fn run(puts: u64) -> Result<()> {
     let dir = tempfile::tempdir()?;
@@ -34,8 +34,8 @@ pub fn run(puts: u64) -> Result<()> {
     let (follower, _) = open(&dir.path().join("follower"));
     let (table, mut parts, mut costs) = (table(), Partitions::new(), PutCosts::default());
     let shape = Shape { keys: 100, per_key: puts.div_ceil(100) };
-    for first in (0..puts).step_by(BATCH as usize) {
-        let rows = first..puts.min(first + BATCH);
+    for first in (0..puts).step_by(PUTS_PER_BATCH as usize) {
+        let rows = first..puts.min(first + PUTS_PER_BATCH);
         let requests: Vec<_> = rows.map(|n| parts.next_request(shape.row(&table, n))).collect();
         let positions = parts.put(&leader, &requests, &mut costs);
         let acked = replicate(&leader, &follower, &positions)?;
@@ -63,7 +63,7 @@ fn replicate(leader: &Log, follower: &Log, at: &[Position]) -> Result<usize> {
         ..Default::default()
     });
     let message = FollowerOutbox::default().into_message(runs.collect(), Level::KNOWN);
-    let arrived: pb::ToFollower = carried(&message)?;
+    let arrived: pb::ToFollower = round_trip(&message)?;
 
     let (mut raw_records, mut acks) = (Vec::<Bytes>::new(), LeaderOutbox::default());
     for run in &arrived.runs {
@@ -75,8 +75,8 @@ fn replicate(leader: &Log, follower: &Log, at: &[Position]) -> Result<usize> {
         }
     }
     let raw: Vec<BatchRecord<'_>> = raw_records.iter().map(|raw| BatchRecord::Raw(raw)).collect();
-    follower.append_within(&raw, SYNC)?;
-    let reply: pb::ToLeader = carried(&acks.into_message())?;
+    follower.append_within(&raw, MAX_SYNC_DELAY)?;
+    let reply: pb::ToLeader = round_trip(&acks.into_message())?;
     let acked = wire::from_follower(&reply).context("cannot decode the follower's reply")?;
     ensure!(acked.len() == arrived.runs.len(), "each partition must be acknowledged once");
     ensure!(
@@ -88,8 +88,8 @@ fn replicate(leader: &Log, follower: &Log, at: &[Position]) -> Result<usize> {
 }
 
 /// Encodes and decodes a message, as a replication link does.
-fn carried<M: prost::Message + Default>(message: &M) -> Result<M> {
+fn round_trip<M: prost::Message + Default>(message: &M) -> Result<M> {
     let mut bytes = BytesMut::new();
     frame::put(message, &mut bytes);
-    frame::take(&mut bytes, LONGEST)?.context("the frame is incomplete")
+    frame::take(&mut bytes, MAX_MESSAGE_BYTES)?.context("the frame is incomplete")
 }

@@ -37,22 +37,23 @@ pub struct Args {
 /// # Errors
 /// Fails if the named mistake or profile does not exist.
 pub fn run_command(args: &Args) -> anyhow::Result<Outcome> {
-    let mistake = args.mistake.as_deref().map(mistake_named).transpose()?;
+    let mistake = args.mistake.as_deref().map(find_mistake).transpose()?;
     let forced =
-        args.profile.as_deref().map(profile_named).transpose()?.or(mistake.map(|m| m.profile));
+        args.profile.as_deref().map(find_profile).transpose()?.or(mistake.map(|m| m.profile));
     let choose = |seed| forced.unwrap_or_else(|| profile::for_seed(seed));
     let outcome = if args.trace {
         println!("seed {}, profile {}", args.seed, choose(args.seed).name);
         let result = run(args.seed, choose(args.seed), mistake, true);
         println!("{}", result.violation.as_deref().unwrap_or("all promises were kept"));
-        pass(result.violation.is_some() == mistake.is_some())
+        outcome_of(result.violation.is_some() == mistake.is_some())
     } else if args.mistakes || mistake.is_some() {
         let planted = mistake.map_or(mistake::ALL, std::slice::from_ref);
         let max_seeds = args.seeds.unwrap_or(5000);
         // Every mistake is tried, even if an earlier one was not detected.
-        let detected = planted.iter().filter(|m| is_noticed(m, args.seed, max_seeds)).count();
+        let detected =
+            planted.iter().filter(|m| search_and_report(m, args.seed, max_seeds)).count();
         println!("{detected} of {} deliberate mistakes detected", planted.len());
-        pass(detected == planted.len())
+        outcome_of(detected == planted.len())
     } else {
         let report = run_batch(args.seed, args.seeds.unwrap_or(2000), None, choose);
         println!("{report}");
@@ -60,7 +61,7 @@ pub fn run_command(args: &Args) -> anyhow::Result<Outcome> {
         if report.violations.is_empty() && !lacking.is_empty() {
             Outcome::Unknown
         } else {
-            pass(report.violations.is_empty())
+            outcome_of(report.violations.is_empty())
         }
     };
     println!("{outcome}");
@@ -68,7 +69,7 @@ pub fn run_command(args: &Args) -> anyhow::Result<Outcome> {
 }
 
 /// Searches for a seed that detects the mistake, prints the result, and returns whether one was found.
-fn is_noticed(mistake: &Mistake, first_seed: u64, seeds: u64) -> bool {
+fn search_and_report(mistake: &Mistake, first_seed: u64, seeds: u64) -> bool {
     let started = Instant::now();
     let detected = find_detecting_seed(mistake, first_seed, seeds);
     print!("{:<4} {}: ", mistake.name, mistake.description);
@@ -79,17 +80,17 @@ fn is_noticed(mistake: &Mistake, first_seed: u64, seeds: u64) -> bool {
     detected.is_some()
 }
 
-fn pass(passed: bool) -> Outcome {
+fn outcome_of(passed: bool) -> Outcome {
     if passed { Outcome::Pass } else { Outcome::Fail }
 }
 
-fn mistake_named(name: &str) -> anyhow::Result<&'static Mistake> {
+fn find_mistake(name: &str) -> anyhow::Result<&'static Mistake> {
     let names = || mistake::ALL.iter().map(|m| m.name).collect::<Vec<_>>().join(", ");
     let found = mistake::ALL.iter().find(|m| m.name.eq_ignore_ascii_case(name));
     found.ok_or_else(|| anyhow::anyhow!("no mistake named {name}; known: {}", names()))
 }
 
-fn profile_named(name: &str) -> anyhow::Result<Profile> {
+fn find_profile(name: &str) -> anyhow::Result<Profile> {
     let all = || profile::ALL.iter().chain(&profile::BY_NAME);
     let names = || all().map(|p| p.name).collect::<Vec<_>>().join(", ");
     let found = all().find(|p| p.name == name).copied();

@@ -15,8 +15,8 @@ use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 pub struct Terminal {
     child: Child,
     master: Arc<OwnedFd>,
-    seen: Arc<Mutex<String>>,
-    taken: usize,
+    output: Arc<Mutex<String>>,
+    consumed_bytes: usize,
 }
 
 impl Terminal {
@@ -44,7 +44,7 @@ impl Terminal {
                 text.lock().push_str(&String::from_utf8_lossy(&buffer[..n]));
             }
         });
-        Ok(Self { child, master, seen: output, taken: 0 })
+        Ok(Self { child, master, output, consumed_bytes: 0 })
     }
 
     /// Types a line.
@@ -67,11 +67,11 @@ impl Terminal {
         let deadline = Instant::now() + Duration::from_secs(30);
         loop {
             {
-                let output = self.seen.lock();
-                let new = &output[self.taken..];
+                let output = self.output.lock();
+                let new = &output[self.consumed_bytes..];
                 if new.ends_with("> ") {
                     let text = new.replace('\r', "");
-                    self.taken = output.len();
+                    self.consumed_bytes = output.len();
                     return Ok(text);
                 }
                 if Instant::now() > deadline {

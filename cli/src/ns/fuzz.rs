@@ -12,13 +12,13 @@ use tokio::runtime::Runtime;
 use super::{PreviewLimits, Session};
 use crate::print::{self, Layout, Style};
 use crate::shell::{Confirm, Shell as _, Words};
-use stela_test_support::fake::{self, Fake};
+use stela_test_support::fake::{self, FakeCluster};
 
 /// A client that executes commands against an in-memory cluster, which is reset for each input.
 pub struct Commands {
     runtime: Runtime,
     session: Session,
-    fake: Fake,
+    fake: FakeCluster,
 }
 
 struct Yes;

@@ -7,7 +7,7 @@ use stela_types::schema::{Column, ColumnType, Index, Table, Ttl, TtlKind};
 
 use super::*;
 use crate::print::{self, Style};
-use stela_test_support::fake::{self, Fake};
+use stela_test_support::fake::{self, FakeCluster};
 
 struct NeverConfirms;
 
@@ -17,7 +17,7 @@ impl Confirm for NeverConfirms {
     }
 }
 
-async fn session(layout: Layout) -> (Fake, Session) {
+async fn session(layout: Layout) -> (FakeCluster, Session) {
     let fake = fake::start();
     let session =
         Session { endpoint: fake.tablet.clone(), timeout: Duration::from_secs(2), layout };
@@ -47,7 +47,7 @@ async fn check_each(session: &mut Session, script: &[(&str, &str, &str)]) {
 }
 
 /// Creates table 1 with a schema, and table 2 without one.
-fn tables(fake: &Fake) {
+fn tables(fake: &FakeCluster) {
     let index = |name: &str, columns: &[&str], deleted| Index {
         ttl: Ttl { kind: TtlKind::Absolute, abs: 60, lat: 0 },
         deleted,
@@ -214,7 +214,7 @@ async fn commands_executed_by_the_tablet() {
         ],
     )
     .await;
-    let asked = std::mem::take(&mut fake.model.lock().asked);
+    let asked = std::mem::take(&mut fake.model.lock().manual_requests);
     let count = |tid, pid, key: &'static str, index, filter_expired| {
         let target = Some(pb::Target { tid, pid, epoch: 0 });
         let from = pb::ReadFrom::Any.into();
@@ -252,7 +252,7 @@ async fn commands_executed_by_the_tablet() {
 async fn tablet_errors_use_each_commands_wording() {
     let (fake, mut session) = session(Layout::Current).await;
     tables(&fake);
-    fake.model.lock().refuse_manual = Some(Refusal::new(Code::Quarantined, "because"));
+    fake.model.lock().manual_error = Some(Refusal::new(Code::Quarantined, "because"));
     check_each(
         &mut session,
         &[
@@ -446,16 +446,16 @@ async fn commands_forwarded_to_the_nameservers() {
         ("setttl 1 0 absandlat 10 2 card", "Set ttl ok !", "Set ttl failed! "),
         ("deleteindex 1 0 card", "delete index ok", "Fail to delete index. error msg: "),
     ] {
-        fake.model.lock().refuse = None;
+        fake.model.lock().nameserver_error = None;
         assert_eq!(stdout_of(&mut session, line).await, format!("{ok}\n"), "{line}");
-        fake.model.lock().refuse = Some(Code::TableNotFound.into());
+        fake.model.lock().nameserver_error = Some(Code::TableNotFound.into());
         assert_eq!(stdout_of(&mut session, line).await, format!("{failed}\n"), "{line}");
     }
     for (line, failed) in [
         ("changerole 1 0 leader", "Fail to change leader"),
         ("changerole 1 0 follower 7", "Fail to change follower"),
     ] {
-        fake.model.lock().refuse = None;
+        fake.model.lock().nameserver_error = None;
         // The nameserver does not know such a table.
         assert_eq!(stdout_of(&mut session, line).await, format!("{failed}\n"), "{line}");
     }

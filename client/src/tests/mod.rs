@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use stela_proto::tablet as pb;
-use stela_test_support::{Act, ClosedPort, Metadata, Nameserver, Tablet};
+use stela_test_support::{CallAction, ClosedPort, Metadata, Nameserver, Tablet};
 
 use self::scene::{client, ids, key, reject, stored, table_row};
 use super::*;
@@ -14,7 +14,7 @@ use super::*;
 const TEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns a script that performs the given actions in order, and then acknowledges every write.
-fn steps(list: Vec<Act>) -> impl FnMut(&pb::Call) -> Act + Send {
+fn steps(list: Vec<CallAction>) -> impl FnMut(&pb::Call) -> CallAction + Send {
     let mut list = list.into_iter();
     move |_| list.next().unwrap_or_else(|| stored(1))
 }
@@ -42,8 +42,8 @@ async fn a_retry_keeps_the_request_id() {
     // retryable errors.
     let list = vec![
         stored(1),
-        Act::HangUp,
-        Act::Ignore,
+        CallAction::HangUp,
+        CallAction::Ignore,
         reject(Code::LeaseExpired, "", 1),
         reject(Code::NotServing, "", 1),
         reject(Code::TableNotFound, "", 0),
@@ -80,9 +80,11 @@ async fn an_unknown_outcome_of_a_first_attempt_opens_a_new_session() {
 
 #[tokio::test]
 async fn unknown_outcome_of_a_retry_is_reported() {
-    for first in
-        [Act::HangUp, reject(Code::LeaseExpired, "", 1), reject(Code::TableIsFollower, "", 1)]
-    {
+    for first in [
+        CallAction::HangUp,
+        reject(Code::LeaseExpired, "", 1),
+        reject(Code::TableIsFollower, "", 1),
+    ] {
         let fake =
             Tablet::start(steps(vec![stored(1), first, reject(Code::UnknownOutcome, "", 1)]));
         let (client, table, _nameserver) =
@@ -100,7 +102,7 @@ async fn unknown_outcome_of_a_retry_is_reported() {
 async fn rejection_is_distinguished_from_unknown_outcome() {
     let fake = Tablet::start(steps(vec![
         reject(Code::DiskFull, "", 1),
-        Act::HangUp,
+        CallAction::HangUp,
         reject(Code::DiskFull, "", 1),
     ]));
     let (client, table, _nameserver) =
@@ -117,7 +119,7 @@ async fn rejection_is_distinguished_from_unknown_outcome() {
 
 #[tokio::test]
 async fn dead_leader_gives_rejection_and_silent_leader_unknown_outcome() {
-    let fake = Tablet::start(|_| Act::Ignore);
+    let fake = Tablet::start(|_| CallAction::Ignore);
     let (client, table, _nameserver) =
         client(table_row(&[&fake.endpoint], &[&fake.endpoint]), Duration::from_millis(600)).await;
     let put = || client.put(&table, vec![table.plain("k", "v", 1)]);
@@ -159,7 +161,7 @@ async fn retried_delete_picks_up_a_new_index() {
         let Some(pb::call::Kind::Delete(delete)) = &call.kind else { return stored(1) };
         attempts += 1;
         match (attempts, delete.table_version) {
-            (1, _) => Act::HangUp,
+            (1, _) => CallAction::HangUp,
             (_, 0) => reject(Code::StaleTable, "", 1),
             _ => stored(2),
         }
@@ -225,7 +227,7 @@ async fn write_to_dropped_table_is_rejected() {
 async fn at_most_64_writes_are_in_flight_per_partition() {
     // Only the first write gets a response.
     let fake = Tablet::start(steps(
-        std::iter::once(stored(1)).chain((0..300).map(|_| Act::Ignore)).collect(),
+        std::iter::once(stored(1)).chain((0..300).map(|_| CallAction::Ignore)).collect(),
     ));
     let (client, table, _nameserver) =
         client(table_row(&[&fake.endpoint], &[&fake.endpoint]), TEST_TIMEOUT).await;
@@ -308,7 +310,7 @@ async fn rows_are_one_request_per_partition() {
 #[tokio::test]
 async fn reads_find_and_miss_and_follow_redirects() {
     let get = |status, value: &'static str| {
-        Act::Say(pb::answer::Kind::Get(pb::GetReply {
+        CallAction::Reply(pb::answer::Kind::Get(pb::GetReply {
             status,
             ts: 4,
             value: value.into(),
@@ -333,7 +335,9 @@ async fn reads_find_and_miss_and_follow_redirects() {
 
 #[tokio::test]
 async fn request_is_retried_if_backfill_is_confirmed_complete() {
-    let get = |status| Act::Say(pb::answer::Kind::Get(pb::GetReply { status, ..<_>::default() }));
+    let get = |status| {
+        CallAction::Reply(pb::answer::Kind::Get(pb::GetReply { status, ..<_>::default() }))
+    };
     let behind = || get(stela_types::wire::refused(&Code::IndexFilling.into()));
     let late = vec![
         behind(),
@@ -367,17 +371,17 @@ async fn request_is_retried_if_backfill_is_confirmed_complete() {
 async fn concurrent_callers_share_a_refresh() {
     let fake = Tablet::start(|_| {
         let status = stela_types::wire::refused(&Code::IndexFilling.into());
-        Act::Say(pb::answer::Kind::Get(pb::GetReply { status, ..<_>::default() }))
+        CallAction::Reply(pb::answer::Kind::Get(pb::GetReply { status, ..<_>::default() }))
     });
     let mut row = table_row(&[&fake.endpoint], &[&fake.endpoint]);
     let index = stela_types::schema::Index::new("first", &["key"]);
     let filling = stela_proto::common::Index { filling: true, ..(&index).into() };
     row.table.as_mut().unwrap().indexes = vec![filling];
     let (client, table, nameserver) = client(row, TEST_TIMEOUT).await;
-    let before = nameserver.metadata.lock().shown;
+    let before = nameserver.metadata.lock().show_table_calls;
     let all = join_all((0..50).map(|_| client.get(&table, 0, b"k", 0, ReadFrom::Leader))).await;
     assert!(all.iter().all(|one| *one == Err(Code::IndexFilling.into())));
-    let asked = nameserver.metadata.lock().shown - before;
+    let asked = nameserver.metadata.lock().show_table_calls - before;
     assert!((1..10).contains(&asked), "{asked} requests for 50 callers");
 }
 
@@ -393,7 +397,7 @@ async fn read_from_a_specific_replica_is_not_retried() {
 
 #[tokio::test]
 async fn a_tablet_of_another_cluster_gets_no_call() {
-    let stranger = Tablet::of("other", |_| stored(1));
+    let stranger = Tablet::start_in_cluster("other", |_| stored(1));
     let row = table_row(&[&stranger.endpoint], &[&stranger.endpoint]);
     let (client, table, _nameserver) = client(row, Duration::from_millis(300)).await;
     let error = client.put(&table, vec![table.plain("k", "v", 1)]).await.unwrap_err();
@@ -432,7 +436,10 @@ async fn connect_fails_fast_with_cause_and_remedy() {
 
 /// Returns the state of a nameserver that fails every metadata write.
 fn failing() -> Metadata {
-    Metadata { refuse: stela_types::wire::refused(&Code::SetFailed.into()), ..Default::default() }
+    Metadata {
+        write_error: stela_types::wire::refused(&Code::SetFailed.into()),
+        ..Default::default()
+    }
 }
 
 #[tokio::test]

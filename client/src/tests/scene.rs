@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use stela_proto::nameserver as ns;
 use stela_proto::tablet as pb;
-use stela_test_support::{Act, Metadata, Nameserver, Tablet, put_reply};
+use stela_test_support::{CallAction, Metadata, Nameserver, Tablet, put_reply};
 
 use crate::{Client, Options, TableHandle};
 use stela_types::code::Code;
@@ -33,13 +33,18 @@ pub async fn client(
 }
 
 /// Returns a reply that acknowledges a put at `offset`.
-pub fn stored(offset: u64) -> Act {
-    Act::Say(pb::answer::Kind::Put(put_reply(wire::ok(), offset, "", 1)))
+pub fn stored(offset: u64) -> CallAction {
+    CallAction::Reply(pb::answer::Kind::Put(put_reply(wire::ok(), offset, "", 1)))
 }
 
 /// Returns a reply that rejects a put with `code` and a leader hint.
-pub fn reject(code: Code, leader: &str, epoch: u64) -> Act {
-    Act::Say(pb::answer::Kind::Put(put_reply(wire::refused(&code.into()), 0, leader, epoch)))
+pub fn reject(code: Code, leader: &str, epoch: u64) -> CallAction {
+    CallAction::Reply(pb::answer::Kind::Put(put_reply(
+        wire::refused(&code.into()),
+        0,
+        leader,
+        epoch,
+    )))
 }
 
 /// Returns the request ids of the puts that a tablet received.

@@ -4,7 +4,7 @@
 use std::io::Write as _;
 
 use stela_common::fs::{self, Disk};
-use stela_golden::{alike, since};
+use stela_golden::{assert_golden_round_trip, since_level};
 use stela_types::level::Level;
 use stela_types::schema::{Hidden, Table};
 use tempfile::TempDir;
@@ -114,7 +114,13 @@ fn manifest_matches_released_format() {
         BackupFolder::Unreadable(_, why) => Err(why),
         BackupFolder::Unfinished(_) => Err(Error::Missing("it is not complete".into())),
     };
-    alike(FILE, "backup.json", since(2, |level| vec![("file".into(), backup(level))]), write, read);
+    assert_golden_round_trip(
+        FILE,
+        "backup.json",
+        since_level(2, |level| vec![("file".into(), backup(level))]),
+        write,
+        read,
+    );
 }
 
 #[test]
@@ -136,7 +142,13 @@ fn token_and_checkpoint_match_released_format() {
         BackupFolder::Unfinished(begun) => Ok(begun),
         other => Err(Error::Missing(format!("{other:?}"))),
     };
-    alike(FILE, "token", since(2, |_| vec![("file".into(), begun())]), write, read);
+    assert_golden_round_trip(
+        FILE,
+        "token",
+        since_level(2, |_| vec![("file".into(), begun())]),
+        write,
+        read,
+    );
 
     type Fields = (u32, u32, u64, PartitionBackup);
     let write = |(tid, pid, created_index, partition): &Fields| {
@@ -153,10 +165,10 @@ fn token_and_checkpoint_match_released_format() {
         let part = serde_json::from_slice::<PartitionCheckpoint>(bytes)?;
         Ok::<Fields, serde_json::Error>((part.tid, part.pid, part.created_index, part.partition))
     };
-    alike(
+    assert_golden_round_trip(
         FILE,
         "part",
-        since(2, |level| vec![("file".into(), (5, 0, 300, partition(level)))]),
+        since_level(2, |level| vec![("file".into(), (5, 0, 300, partition(level)))]),
         write,
         read,
     );
@@ -165,11 +177,18 @@ fn token_and_checkpoint_match_released_format() {
 /// The cluster stores these records as JSON in its settings.
 #[test]
 fn backup_records_match_released_format() {
-    let made = since(3, |_| vec![("setting".into(), LastBackup { time: NOW, elsewhere: true })]);
-    alike(FILE, "Made", made, |it| serde_json::to_vec(it).unwrap(), |b| serde_json::from_slice(b));
+    let made =
+        since_level(3, |_| vec![("setting".into(), LastBackup { time: NOW, elsewhere: true })]);
+    assert_golden_round_trip(
+        FILE,
+        "Made",
+        made,
+        |it| serde_json::to_vec(it).unwrap(),
+        |b| serde_json::from_slice(b),
+    );
     let proven =
-        since(3, |_| vec![("setting".into(), LastVerifiedBackup { time: NOW, at: NOW + 1 })]);
-    alike(
+        since_level(3, |_| vec![("setting".into(), LastVerifiedBackup { time: NOW, at: NOW + 1 })]);
+    assert_golden_round_trip(
         FILE,
         "Proven",
         proven,
@@ -225,10 +244,10 @@ fn a_piece_of_a_release() {
         let content = scene.runtime.block_on(content)?;
         Ok::<_, Error>(Packed { content, packed: packed.to_vec() })
     };
-    alike(
+    assert_golden_round_trip(
         FILE,
         "piece",
-        since(2, |_| vec![("file".into(), packed())]),
+        since_level(2, |_| vec![("file".into(), packed())]),
         |it| it.packed.clone(),
         read,
     );

@@ -24,8 +24,8 @@ fn start_two_tablets(auto_failover: bool) -> (Cluster, usize) {
 }
 
 fn mark_diverged(cluster: &Cluster, tablet: usize) {
-    let mut known = cluster.tablets[tablet].known.lock();
-    known.set_aside = known.views.keys().copied().collect();
+    let mut known = cluster.tablets[tablet].state.lock();
+    known.diverged = known.views.keys().copied().collect();
     drop(known);
     until("the replica is reported as diverged", || {
         cluster.show_partitions("t")[0].replicas.iter().any(|replica| replica.set_aside)
@@ -51,7 +51,7 @@ fn operator_replaces_a_running_leader_with_a_diverged_replica() {
     until("the new leader serves", || cluster.show_partitions("t")[0].serving);
     let row = cluster.show_partitions("t").remove(0);
     assert_eq!((cluster.leader_of(&row), row.epoch), (1 - leader, 2));
-    let known = cluster.tablets[leader].known.lock();
+    let known = cluster.tablets[leader].state.lock();
     assert_eq!(known.surrendered.values().collect::<Vec<_>>(), [&1]);
     assert!(
         cluster.is_healthy(&cluster.tablets[leader].endpoint),

@@ -118,7 +118,7 @@ impl Cluster {
         };
         let this = Self { nameservers, tablets, client, runtime, nodes };
         until("all tablets have a lease", || {
-            this.tablets.iter().all(|t| !t.known.lock().leases.is_empty())
+            this.tablets.iter().all(|t| !t.state.lock().leases.is_empty())
         });
         until("the level hold is released", || {
             let released = this.block_on(this.client.admin().hold_level(false));
@@ -179,7 +179,7 @@ impl Cluster {
     /// leads.
     pub fn shrink_to_itself(&self, tablet: usize) -> pb::ChangeInSyncReply {
         let tablet = &self.tablets[tablet];
-        let view = tablet.known.lock().views.values().next().cloned().unwrap();
+        let view = tablet.state.lock().views.values().next().cloned().unwrap();
         let request = pb::ChangeInSyncRequest {
             cluster: "test".into(),
             tid: view.tid,
@@ -188,7 +188,7 @@ impl Cluster {
             expected_version: view.version,
             in_sync: view.in_sync.iter().filter(|m| m.tablet == tablet.id()).copied().collect(),
             tablet: tablet.id(),
-            incarnation: tablet.run,
+            incarnation: tablet.incarnation,
         };
         self.block_on(async {
             let mut client = connect(&self.nameservers[0].endpoint).await.unwrap();
@@ -217,16 +217,16 @@ fn tablets_receive_assignments_and_leases_that_echo_their_heartbeats() {
     let cluster = Cluster::start(1, 3);
     let tid = cluster.create("t", 6, 2);
     for tablet in &cluster.tablets {
-        let known = tablet.known.lock();
+        let known = tablet.state.lock();
         assert_eq!(known.views.len(), 4, "6 partitions, 2 replicas each, on 3 tablets");
         assert!(known.views.values().all(|v| v.tid == tid && v.replicas.contains(&known.id)));
         assert_eq!(known.addresses.len(), 3);
         assert!(known.leases.is_sorted(), "{:?}", known.leases);
         drop(known);
-        assert_eq!(tablet.leads(), 2, "leaders are spread");
+        assert_eq!(tablet.led_partition_count(), 2, "leaders are spread");
     }
-    let before = cluster.tablets[0].known.lock().leases.len();
-    until("the lease is renewed", || cluster.tablets[0].known.lock().leases.len() > before + 3);
+    let before = cluster.tablets[0].state.lock().leases.len();
+    until("the lease is renewed", || cluster.tablets[0].state.lock().leases.len() > before + 3);
     let rows = cluster.show_partitions("t");
     assert!(rows.iter().flat_map(|p| &p.replicas).all(|r| r.known && r.alive && r.in_sync));
     let shown = cluster.block_on(cluster.client.admin().show_tablet()).unwrap().tablets;
@@ -239,12 +239,12 @@ fn a_killed_leader_is_replaced_by_the_fast_path() {
     cluster.create("t", 9, 3);
     let victim = cluster.leader_of(&cluster.show_partitions("t")[0]);
     let endpoint = cluster.tablets[victim].endpoint.clone();
-    let led = cluster.tablets[victim].leads();
+    let led = cluster.tablets[victim].led_partition_count();
     let killed = Instant::now();
     cluster.tablets[victim].kill();
     until("the other tablets lead all partitions", || {
         let others = cluster.tablets.iter().enumerate().filter(|(n, _)| *n != victim);
-        others.map(|(_, t)| t.leads()).sum::<usize>() == 9
+        others.map(|(_, t)| t.led_partition_count()).sum::<usize>() == 9
     });
     let took = killed.elapsed();
     println!("{led} partitions have a leader again after {took:?}");
@@ -268,7 +268,7 @@ fn a_killed_leader_is_replaced_by_the_fast_path() {
         assert_eq!(row.replicas.iter().filter(|r| r.leader && r.alive).count(), 1);
     }
     assert_eq!(cluster.ops().iter().filter(|(kind, _)| kind == "kChangeLeaderOP").count(), led);
-    let led: Vec<usize> = cluster.tablets.iter().map(FakeTablet::leads).collect();
+    let led: Vec<usize> = cluster.tablets.iter().map(FakeTablet::led_partition_count).collect();
     assert!(
         led.iter().enumerate().all(|(n, count)| n == victim || (4..=5).contains(count)),
         "spread: {led:?}"
@@ -276,9 +276,9 @@ fn a_killed_leader_is_replaced_by_the_fast_path() {
     // The tablet restarts as a new incarnation and receives its current role.
     cluster.tablets[victim].restart();
     until("the tablet is healthy and has its assignments", || {
-        cluster.is_healthy(&endpoint) && cluster.tablets[victim].known.lock().views.len() == 9
+        cluster.is_healthy(&endpoint) && cluster.tablets[victim].state.lock().views.len() == 9
     });
-    assert_eq!(cluster.tablets[victim].leads(), 0);
+    assert_eq!(cluster.tablets[victim].led_partition_count(), 0);
 }
 
 #[test]
@@ -287,14 +287,14 @@ fn silent_tablet_goes_offline_after_its_lease_plus_a_tenth() {
     cluster.create("t", 1, 2);
     let silent = cluster.leader_of(&cluster.show_partitions("t")[0]);
     let since = Instant::now();
-    cluster.tablets[silent].known.lock().mute = true;
-    until("the other tablet leads", || cluster.tablets[1 - silent].leads() == 1);
+    cluster.tablets[silent].state.lock().mute = true;
+    until("the other tablet leads", || cluster.tablets[1 - silent].led_partition_count() == 1);
     assert!(since.elapsed() >= Duration::from_millis(LEASE_MS), "{:?}", since.elapsed());
     assert!(!cluster.is_healthy(&cluster.tablets[silent].endpoint));
     // When heartbeats resume, the same incarnation comes back online and learns that it was replaced.
-    cluster.tablets[silent].known.lock().mute = false;
+    cluster.tablets[silent].state.lock().mute = false;
     until("the tablet is healthy", || cluster.is_healthy(&cluster.tablets[silent].endpoint));
-    until("the tablet has stepped down", || cluster.tablets[silent].leads() == 0);
+    until("the tablet has stepped down", || cluster.tablets[silent].led_partition_count() == 0);
 }
 
 #[test]
@@ -332,13 +332,15 @@ fn the_replica_with_the_longest_log_is_preferred() {
         cluster.tablets.iter().position(|t| t.endpoint == row.replicas[2].endpoint).unwrap();
     for (n, tablet) in cluster.tablets.iter().enumerate() {
         let offset = if n == longest { 11 } else { 10 };
-        tablet.known.lock().offsets.insert((tid, 0), (offset, 1));
+        tablet.state.lock().offsets.insert((tid, 0), (offset, 1));
     }
     until("all offsets are reported", || {
         cluster.show_partitions("t")[0].replicas.iter().map(|r| r.offset).sum::<u64>() == 31
     });
     cluster.tablets[leader].kill();
-    until("the replica with the longest log leads", || cluster.tablets[longest].leads() == 1);
+    until("the replica with the longest log leads", || {
+        cluster.tablets[longest].led_partition_count() == 1
+    });
 }
 
 #[test]
@@ -353,7 +355,7 @@ fn no_leader_is_elected_while_auto_failover_is_off() {
     until("the tablet is offline", || !cluster.is_healthy(&endpoint));
     cluster.tablets[leader].restart();
     until("the tablet is back online", || {
-        cluster.is_healthy(&endpoint) && !cluster.tablets[leader].known.lock().views.is_empty()
+        cluster.is_healthy(&endpoint) && !cluster.tablets[leader].state.lock().views.is_empty()
     });
     let row = cluster.show_partitions("t").remove(0);
     assert_eq!((row.epoch, row.serving), (1, false));
@@ -374,16 +376,16 @@ fn table_drop_is_executed_and_confirmed() {
     let kept = cluster.create("kept", 1, 2);
     cluster.block_on(cluster.client.admin().drop_table("db", "t")).unwrap();
     until("all tablets have received the drop", || {
-        cluster.tablets.iter().all(|t| t.known.lock().dropped.contains(&tid))
+        cluster.tablets.iter().all(|t| t.state.lock().dropped.contains(&tid))
     });
     assert!(
-        cluster.tablets.iter().all(|t| t.known.lock().views.keys().all(|(tid, _)| *tid == kept))
+        cluster.tablets.iter().all(|t| t.state.lock().views.keys().all(|(tid, _)| *tid == kept))
     );
     // The tablet's confirmation is recorded, so a new stream does not deliver the drop again.
     let first = pb::HeartbeatUp {
         cluster: "test".into(),
         tablet: cluster.tablets[0].id(),
-        incarnation: cluster.tablets[0].run,
+        incarnation: cluster.tablets[0].incarnation,
         ..Default::default()
     };
     until("the drop is no longer pending", || {
@@ -412,7 +414,7 @@ fn leader_that_removes_its_only_healthy_follower_is_replaced_by_it() {
     let leader = cluster.leader_of(&cluster.show_partitions("t")[0]);
     let reply = cluster.shrink_to_itself(leader);
     assert_eq!(reply.verdict(), pb::Verdict::Rejected, "{}", reply.msg);
-    until("the follower leads", || cluster.tablets[1 - leader].leads() == 1);
+    until("the follower leads", || cluster.tablets[1 - leader].led_partition_count() == 1);
 }
 
 #[test]
@@ -507,13 +509,13 @@ fn nameserver_failover_marks_no_tablet_offline() {
     cluster.create("t", 3, 3);
     for killed in [true, false] {
         let leader = cluster.block_on(cluster.client.leader()).unwrap();
-        let controller = cluster.tablets[0].known.lock().controller;
+        let controller = cluster.tablets[0].state.lock().controller_epoch;
         let at = cluster.nameservers.iter().position(|n| n.endpoint == leader).unwrap();
         if killed {
             let config = cluster.nodes.configs[at].clone();
             cluster.nameservers.remove(at).kill();
             until("the tablets follow another nameserver", || {
-                cluster.tablets.iter().all(|t| t.known.lock().leader != leader)
+                cluster.tablets.iter().all(|t| t.state.lock().leader != leader)
             });
             // Restart the nameserver, so that the Raft group keeps its quorum in the next round. Its port and directory
             // are released shortly.
@@ -522,10 +524,10 @@ fn nameserver_failover_marks_no_tablet_offline() {
         } else {
             cluster.nameservers.remove(at).stop();
             until("the tablets follow another nameserver", || {
-                cluster.tablets.iter().all(|t| t.known.lock().leader != leader)
+                cluster.tablets.iter().all(|t| t.state.lock().leader != leader)
             });
         }
-        assert!(cluster.tablets.iter().all(|t| t.known.lock().controller > controller));
+        assert!(cluster.tablets.iter().all(|t| t.state.lock().controller_epoch > controller));
         until("all partitions are served again", || {
             cluster.show_partitions("t").iter().all(|p| p.serving)
         });

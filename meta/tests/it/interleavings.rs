@@ -6,7 +6,7 @@
 use std::time::{Duration, Instant};
 
 use stela_proto::heartbeat as pb;
-use stela_test_support::member::Known;
+use stela_test_support::member::FakeTabletState;
 
 use crate::control::{Cluster, LEASE_MS};
 use crate::nodes::until;
@@ -19,9 +19,10 @@ fn leader_without_quorum() -> Option<Cluster> {
     for other in cluster.nameservers.extract_if(.., |n| n.endpoint != leader) {
         other.kill();
     }
-    let known = cluster.tablets[0].known.clone();
+    let known = cluster.tablets[0].state.clone();
     // Leases that the leader confirmed before the others were killed may still be in flight.
-    let unanswered = |known: &Known, beats| known.sent > known.leases.last().unwrap() + beats;
+    let unanswered =
+        |known: &FakeTabletState, beats| known.sent > known.leases.last().unwrap() + beats;
     until("the nameserver stops granting leases", || unanswered(&known.lock(), 10));
     let leads = known.lock().leader == leader;
     leads.then_some(cluster)
@@ -33,7 +34,7 @@ fn leader_without_quorum() -> Option<Cluster> {
 fn h2_a_nameserver_without_a_quorum_grants_no_lease() {
     let cluster =
         (0..5).find_map(|_| leader_without_quorum()).expect("leadership changed in every attempt");
-    let known = &cluster.tablets[0].known;
+    let known = &cluster.tablets[0].state;
     let sent = known.lock().sent;
     until("the tablet has sent more heartbeats", || known.lock().sent > sent + 20);
     let answered = *known.lock().leases.last().unwrap();

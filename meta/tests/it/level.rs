@@ -42,7 +42,7 @@ fn old_tablet_blocks_the_level_and_is_rejected_once_it_is_raised() {
     assert_eq!(level(&cluster).level, 2);
     cluster.tablets[1].restart_as(0);
     until("the old tablet is rejected with the reason", || {
-        cluster.tablets[1].known.lock().refused.contains("format level 2")
+        cluster.tablets[1].state.lock().registration_error.contains("format level 2")
     });
     assert!(!cluster.is_healthy(&old));
     cluster.tablets[1].kill();

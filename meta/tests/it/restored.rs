@@ -120,14 +120,14 @@ fn operator_recovers_from_a_disk_snapshot_although_tablets_know_newer_entries() 
     for (directory, tables) in [(image, 1), (up_to_date, 2)] {
         cluster.stop(0);
         restore(&directory, &cluster.nodes.dir(0));
-        let before = cluster.tablets[0].known.lock().controller;
+        let before = cluster.tablets[0].state.lock().controller_epoch;
         // Controller epochs start at the time in seconds, and no operator recovers a cluster twice within a second.
         until("the clock has passed the controller epoch", || wall_ms() / 1000 > before);
         cluster.block_on(recovery::recover(&cluster.nodes.dir(0))).unwrap();
         cluster.start_again(0);
         cluster.tablets[0].restart_as(Level::KNOWN.0);
-        until("the tablet has a lease", || !cluster.tablets[0].known.lock().leases.is_empty());
-        let controller = cluster.tablets[0].known.lock().controller;
+        until("the tablet has a lease", || !cluster.tablets[0].state.lock().leases.is_empty());
+        let controller = cluster.tablets[0].state.lock().controller_epoch;
         assert!(controller > before, "tablets would still obey the previous controller");
         assert_eq!(cluster.show_partitions("t0").len(), 1);
         assert_eq!(cluster.show_partitions("t1").len(), tables - 1);

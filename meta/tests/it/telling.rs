@@ -27,7 +27,7 @@ fn oversized_assignments_take_an_old_tablet_offline_and_are_split_for_a_new_one(
     }
     let endpoint = cluster.tablets[0].endpoint.clone();
     // So far, each table was sent in a message of its own.
-    assert!(cluster.is_healthy(&endpoint) && cluster.tablets[0].known.lock().parts == 0);
+    assert!(cluster.is_healthy(&endpoint) && cluster.tablets[0].state.lock().partial_messages == 0);
 
     cluster.tablets[0].kill();
     cluster.tablets[0].restart();
@@ -35,7 +35,7 @@ fn oversized_assignments_take_an_old_tablet_offline_and_are_split_for_a_new_one(
         cluster.tablets[0].id() != 0 && cluster.is_healthy(&endpoint)
     });
     until("the tablet is offline although it sends heartbeats", || !cluster.is_healthy(&endpoint));
-    assert!(cluster.tablets[0].known.lock().views.is_empty());
+    assert!(cluster.tablets[0].state.lock().views.is_empty());
 
     cluster.tablets[0].restart_as(2);
     until("all partitions are served", || {
@@ -43,7 +43,11 @@ fn oversized_assignments_take_an_old_tablet_offline_and_are_split_for_a_new_one(
             .all(|n| cluster.show_partitions(&format!("t{n}")).iter().all(|p| p.serving))
     });
     assert!(cluster.is_healthy(&endpoint));
-    let known = cluster.tablets[0].known.lock();
+    let known = cluster.tablets[0].state.lock();
     assert_eq!(known.views.len(), TABLE_COUNT * 8);
-    assert!(known.largest < 2 << 20 && known.parts > 0, "{} bytes", known.largest);
+    assert!(
+        known.largest_message_bytes < 2 << 20 && known.partial_messages > 0,
+        "{} bytes",
+        known.largest_message_bytes
+    );
 }

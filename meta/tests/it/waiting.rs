@@ -33,7 +33,7 @@ fn r19_another_nameserver_reports_whether_it_reaches_a_tablet() {
             other => panic!("{other:?}"),
         }
     };
-    let (reachable, _) = register(&tablet.endpoint, tablet.run);
+    let (reachable, _) = register(&tablet.endpoint, tablet.incarnation);
     let closed = ClosedPort::reserve();
     let (unreachable, index) = register(&closed.endpoint, 7);
     until("all nameservers know both tablets", || {
@@ -115,7 +115,7 @@ fn h16_leader_that_never_starts_serving_is_replaced() {
     let leader = cluster.leader_of(&cluster.show_partitions("t")[0]);
     let [stuck, working] = [1, 2].map(|n| (leader + n) % 3);
     {
-        let mut known = cluster.tablets[stuck].known.lock();
+        let mut known = cluster.tablets[stuck].state.lock();
         known.stuck = true;
         known.offsets.insert((tid, 0), (100, 1));
     }
@@ -142,7 +142,7 @@ fn r45_a_replica_is_not_removed_while_its_leader_does_not_serve() {
     let row = cluster.show_partitions("t").remove(0);
     let leader = cluster.leader_of(&row);
     let follower = cluster.tablets[1 - leader].endpoint.clone();
-    cluster.tablets[leader].known.lock().stuck = true;
+    cluster.tablets[leader].state.lock().stuck = true;
     until("the leader stops serving", || !cluster.show_partitions("t")[0].serving);
     let delete = async |endpoint: &str| {
         let mut nameserver_client =
@@ -161,11 +161,11 @@ fn r45_a_replica_is_not_removed_while_its_leader_does_not_serve() {
         assert!(refused.msg.contains("does not serve yet"), "{refused:?}");
     }
     assert_eq!(cluster.show_partitions("t")[0].replicas.len(), 2);
-    cluster.tablets[leader].known.lock().stuck = false;
+    cluster.tablets[leader].state.lock().stuck = false;
     assert_eq!(cluster.block_on(delete(&cluster.nameservers[0].endpoint)).msg, "ok");
     assert_eq!(cluster.show_partitions("t")[0].replicas.len(), 1);
     // A retry of the request gets the original response, whatever the leader's state is now.
-    cluster.tablets[leader].known.lock().stuck = true;
+    cluster.tablets[leader].state.lock().stuck = true;
     until("the leader stops serving", || !cluster.show_partitions("t")[0].serving);
     assert_eq!(cluster.block_on(delete(&cluster.nameservers[2].endpoint)).msg, "ok");
 }

@@ -353,7 +353,7 @@ fn find_snapshot(found: Option<&FoundSnapshots>, id: u64) -> Option<Arc<Snapshot
 
 #[cfg(test)]
 mod tests {
-    use stela_golden::alike;
+    use stela_golden::assert_golden_round_trip;
 
     use super::*;
     use crate::released::requests;
@@ -404,6 +404,6 @@ mod tests {
             assert_eq!(header.replicas[0].indexes.drain(..).map(|i| i.rows).sum::<u64>(), 1);
             Ok::<_, String>(header)
         };
-        alike("tablet.txt", "index.checkpoint", sample, write, read);
+        assert_golden_round_trip("tablet.txt", "index.checkpoint", sample, write, read);
     }
 }

@@ -585,8 +585,9 @@ async fn simulate_power_losses(sync: Sync, mut check: impl FnMut(&str, u64, &[u6
     let mut steps: Vec<usize> = (0..12).map(|_| random.random_range(from..ops.len())).collect();
     steps.sort_unstable();
     let dirs = ["", "tables", "log", "lost+found"];
-    let image =
-        |name: &&'static str| (*name, Image::of(&home.path().join(name), &Default::default()));
+    let image = |name: &&'static str| {
+        (*name, Image::with_files(&home.path().join(name), &Default::default()))
+    };
     let mut images: Vec<_> = dirs.iter().map(image).collect();
     let mut steps = steps.into_iter().zip(Cut::ALL.into_iter().cycle()).peekable();
     for (step, op) in ops.iter().enumerate() {

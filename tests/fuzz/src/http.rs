@@ -24,7 +24,7 @@ pub struct Http {
 
 const METHODS: [&str; 4] = ["GET", "POST", "PUT", "DELETE"];
 
-fn answer(call: &pb::Call) -> Act {
+fn canned_reply(call: &pb::Call) -> Act {
     use pb::answer::Kind as Say;
     use pb::call::Kind as Asked;
     let status = wire::ok();
@@ -87,7 +87,7 @@ impl Default for Http {
 impl Http {
     /// Sends a request. The first input byte selects the method, the rest of the first line is the path, and the
     /// remainder is the body.
-    pub fn ask(&self, input: &[u8]) {
+    pub fn send_request(&self, input: &[u8]) {
         let Some((method, rest)) = input.split_first() else { return };
         let end = rest.iter().position(|c| *c == b'\n').unwrap_or(rest.len());
         let (path, body) = (&rest[..end], rest.get(end + 1..).unwrap_or_default());

@@ -10,9 +10,9 @@ use stela_common::fs::{self, Disk};
 use tempfile::TempDir;
 
 /// The size limit of a single allocation. Every input is far smaller.
-const MOST: usize = 256 << 20;
+const MAX_ALLOCATION_BYTES: usize = 256 << 20;
 
-fn check(size: usize) {
+fn check_allocation_size(size: usize) {
     if size > MOST {
         eprintln!("an allocation of {size} bytes exceeds the limit");
         std::process::abort();
@@ -20,7 +20,7 @@ fn check(size: usize) {
 }
 
 /// Wraps the system allocator, and aborts the process if an input causes an oversized allocation.
-struct Limited;
+struct LimitedAllocator;
 
 // SAFETY: All calls are forwarded unchanged to the system allocator.
 unsafe impl GlobalAlloc for Limited {

@@ -12,7 +12,7 @@ thread_local! {
 }
 
 /// Some inputs are repeated up to this length, to detect running times that grow faster than the input.
-const LONG: usize = 1 << 18;
+const LONG_INPUT_BYTES: usize = 1 << 18;
 
 libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     let Some((which, input)) = input.split_first() else { return };

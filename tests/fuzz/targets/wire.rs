@@ -42,7 +42,7 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
 
 /// Checks that rows survive a round trip. The input is the number of columns, the type of each column, and the encoded
 /// row.
-fn rows(input: &[u8]) {
+fn check_rows(input: &[u8]) {
     let Some((count, input)) = input.split_first() else { return };
     let (kinds, bytes) = input.split_at(input.len().min((*count % 20).into()));
     let column = |kind: &u8| {
@@ -90,7 +90,7 @@ fn rows(input: &[u8]) {
 }
 
 /// Checks session frames. Responses have a custom decoder, which must agree with the one that prost generates.
-fn frames(input: &[u8]) {
+fn check_frames(input: &[u8]) {
     let mut frame = vec![0x0a];
     prost::encoding::encode_varint(input.len() as u64, &mut frame);
     frame.extend_from_slice(input);
@@ -112,7 +112,7 @@ fn frames(input: &[u8]) {
 }
 
 /// Checks that a replication link yields the same messages however the network splits the byte stream.
-fn on_link(input: &[u8]) {
+fn check_link_framing(input: &[u8]) {
     let read = |arrived: &mut BytesMut, received: &mut Vec<replication::ToFollower>| loop {
         match frame::take(arrived, 4096) {
             Ok(Some(message)) => received.push(message),
@@ -135,7 +135,7 @@ fn on_link(input: &[u8]) {
 }
 
 /// Checks table definitions, partition views and the heartbeat responses that a nameserver sends to a tablet.
-fn tables(input: &[u8]) {
+fn check_tables(input: &[u8]) {
     if let Ok(sent) = common::Table::decode(input)
         && let Ok(table) = Table::try_from(&sent)
     {
@@ -162,7 +162,7 @@ fn tables(input: &[u8]) {
 }
 
 /// Checks the parsers for JSON, endpoints and watch tokens.
-fn texts(input: &[u8]) {
+fn check_strings(input: &[u8]) {
     let _ = http::parse::<serde_json::Value>(input);
     let Ok(text) = std::str::from_utf8(input) else { return };
     if endpoint::check(text).is_ok() {

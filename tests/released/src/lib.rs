@@ -69,7 +69,7 @@ pub fn path(file: &str) -> PathBuf {
 pub fn text(file: &str, text: impl FnOnce() -> String) -> String {
     let path = path(file);
     if !path.exists() {
-        assert!(writes(), "{file} is missing: tests/released/freeze records it");
+        assert!(is_recording(), "{file} is missing: tests/released/freeze records it");
         write(&path, &text());
     }
     fs::read_to_string(&path).unwrap_or_else(|e| panic!("{file}: {e}"))
@@ -81,7 +81,7 @@ pub fn text(file: &str, text: impl FnOnce() -> String) -> String {
 /// # Panics
 /// Panics if a value is missing, has no sample, or does not survive the round trip.
 #[track_caller]
-pub fn alike<T: PartialEq + Debug, E: Display>(
+pub fn assert_golden_round_trip<T: PartialEq + Debug, E: Display>(
     file: &str,
     kind: &str,
     samples: impl Fn(u32) -> Vec<(String, T)>,
@@ -95,13 +95,13 @@ pub fn alike<T: PartialEq + Debug, E: Display>(
         }
         let name = |name: &str| format!("{kind}::{name}");
         let record = || samples.iter().map(|(n, value)| line(&name(n), &write(value))).collect();
-        let mut recorded = section(&file, kind, record);
+        let mut recorded = read_section(&file, kind, record);
         for (sample, expected) in &samples {
             let name = name(sample);
             let bytes = recorded.remove(&name).unwrap_or_else(|| panic!("{file} has no {name}"));
             let found = read(&bytes).unwrap_or_else(|e| panic!("{file}: {name}: {e}"));
             assert_eq!(found, *expected, "{file}: {name} decodes to a different value");
-            let (encoded, bytes) = (escaped(&write(&found)), escaped(&bytes));
+            let (encoded, bytes) = (escape_bytes(&write(&found)), escape_bytes(&bytes));
             assert_eq!(encoded, bytes, "{file}: {name} encodes to different bytes");
         }
         assert!(recorded.is_empty(), "{file}: no sample for {:?}", recorded.keys());
@@ -109,7 +109,7 @@ pub fn alike<T: PartialEq + Debug, E: Display>(
 }
 
 /// Restricts `samples` to the levels from `first` on, for data that was introduced in that level.
-pub fn since<T>(
+pub fn since_level<T>(
     first: u32,
     samples: impl Fn(u32) -> Vec<(String, T)>,
 ) -> impl Fn(u32) -> Vec<(String, T)> {
@@ -119,21 +119,25 @@ pub fn since<T>(
 /// Returns the bytes of all lines whose names start with `kind`, by name. If the file has no such lines, they are
 /// recorded from `record`.
 #[track_caller]
-fn section(file: &str, kind: &str, record: impl FnOnce() -> String) -> BTreeMap<String, Vec<u8>> {
+fn read_section(
+    file: &str,
+    kind: &str,
+    record: impl FnOnce() -> String,
+) -> BTreeMap<String, Vec<u8>> {
     let mut contents = text(file, String::new);
     let is_in_section =
         |line: &&str| line.strip_prefix(kind).is_some_and(|rest| rest.starts_with("::"));
     if !contents.lines().any(|line| is_in_section(&line)) {
         let record = record();
         if !record.is_empty() {
-            assert!(writes(), "{file} has no {kind}: tests/released/freeze records it");
+            assert!(is_recording(), "{file} has no {kind}: tests/released/freeze records it");
             contents += &record;
             write(&path(file), &contents);
         }
     }
     let parsed = contents.lines().filter(is_in_section).map(|line| {
         let (name, bytes) = line.split_once(' ').unwrap_or((line, ""));
-        let bytes = unescaped(bytes)
+        let bytes = unescape_bytes(bytes)
             .unwrap_or_else(|| panic!("{file}: {name} has an invalid escape sequence"));
         (name.to_owned(), bytes)
     });
@@ -142,7 +146,7 @@ fn section(file: &str, kind: &str, record: impl FnOnce() -> String) -> BTreeMap<
 
 /// Returns whether missing golden files are recorded (`STELA_GOLDEN=write`).
 #[must_use]
-pub fn writes() -> bool {
+pub fn is_recording() -> bool {
     std::env::var("STELA_GOLDEN").is_ok_and(|v| v == "write")
 }
 
@@ -155,10 +159,10 @@ fn write(path: &Path, text: &str) {
 /// Formats one line of a golden file.
 #[must_use]
 pub fn line(name: &str, bytes: &[u8]) -> String {
-    format!("{name} {}\n", escaped(bytes))
+    format!("{name} {}\n", escape_bytes(bytes))
 }
 
-fn escaped(bytes: &[u8]) -> String {
+fn escape_bytes(bytes: &[u8]) -> String {
     let escape = |byte: &u8| match byte {
         b'\\' => r"\\".to_owned(),
         b' '..=b'~' => char::from(*byte).to_string(),
@@ -169,7 +173,7 @@ fn escaped(bytes: &[u8]) -> String {
 
 /// Decodes the escaped bytes of a line. Returns `None` if an escape sequence is invalid.
 #[must_use]
-pub fn unescaped(text: &str) -> Option<Vec<u8>> {
+pub fn unescape_bytes(text: &str) -> Option<Vec<u8>> {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
     while let Some((first, tail)) = rest.split_first() {
@@ -208,7 +212,7 @@ impl<T> Variants<T> {
     /// Panics if a variant of the level has no sample.
     #[track_caller]
     #[must_use]
-    pub fn named(&self, level: u32, samples: Vec<(&str, T)>) -> Vec<(String, T)> {
+    pub fn named_samples(&self, level: u32, samples: Vec<(&str, T)>) -> Vec<(String, T)> {
         let all: Vec<&str> = self.up_to(level).collect();
         let missing = |name: &&&str| !samples.iter().any(|(_, sample)| (self.of)(sample) == **name);
         let missing: Vec<&&str> = all.iter().filter(missing).collect();
@@ -250,11 +254,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn any_bytes_are_a_line_and_come_back() {
+    fn escaping_round_trips_all_bytes() {
         let bytes: Vec<u8> = (0..=255).chain(*br"\x41\\").collect();
-        let text = escaped(&bytes);
+        let text = escape_bytes(&bytes);
         assert!(text.bytes().all(|b| b.is_ascii_graphic() || b == b' '));
-        assert_eq!(unescaped(&text), Some(bytes));
-        assert_eq!([r"\x4", r"\", r"\y", r"\xzz"].map(unescaped), [None, None, None, None]);
+        assert_eq!(unescape_bytes(&text), Some(bytes));
+        assert_eq!([r"\x4", r"\", r"\y", r"\xzz"].map(unescape_bytes), [None, None, None, None]);
     }
 }

@@ -12,7 +12,7 @@ mod set;
 
 use std::fmt;
 
-use crate::history::{Op, Stored};
+use crate::history::{Op, StoredHistory};
 
 /// The result of a check or a drill.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -37,35 +37,35 @@ impl fmt::Display for Outcome {
 
 /// The result of one checker.
 #[derive(Debug)]
-pub struct Checked {
+pub struct CheckResult {
     /// The verdict.
     pub outcome: Outcome,
     /// A one-line summary with the counts of checked operations and violations.
-    pub figures: String,
+    pub summary: String,
     /// The first few errors.
     pub examples: Vec<String>,
 }
 
 /// The maximum number of errors that a checker reports in detail.
-const EXAMPLES: usize = 10;
+const MAX_EXAMPLES: usize = 10;
 
-impl Checked {
+impl CheckResult {
     fn new(outcome: Outcome, summary: String, mut examples: Vec<String>) -> Self {
-        examples.truncate(EXAMPLES);
-        Self { outcome, figures: summary, examples }
+        examples.truncate(MAX_EXAMPLES);
+        Self { outcome, summary, examples }
     }
 }
 
-impl fmt::Display for Checked {
+impl fmt::Display for CheckResult {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {}", self.outcome, self.figures)?;
+        write!(f, "{} {}", self.outcome, self.summary)?;
         self.examples.iter().try_for_each(|example| write!(f, "\n  {example}"))
     }
 }
 
 /// Runs every checker that applies to the history.
 #[must_use]
-pub fn all(history: &Stored) -> Vec<Checked> {
+pub fn all(history: &StoredHistory) -> Vec<CheckResult> {
     let is_row = |op: &Op| matches!(op, Op::Put { .. } | Op::Scan { .. });
     let (rows, registers) =
         (history.done.iter().any(|d| is_row(&d.op)), history.done.iter().any(|d| !is_row(&d.op)));

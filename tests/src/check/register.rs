@@ -8,12 +8,12 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-use super::{Checked, Outcome};
-use crate::history::{Done, End, Op, Stored};
+use super::{CheckResult, Outcome};
+use crate::history::{Completion, Op, RecordedOp, StoredHistory};
 
 /// The effect of an operation on a register. Values are mapped to numbers.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub enum Act {
+pub enum RegisterAction {
     /// Sets the value.
     Write(u32),
     /// Returned this value.
@@ -31,12 +31,12 @@ pub struct Operation {
     /// When the operation completed, or `None` if its outcome is unknown and it may still take effect.
     pub ended: Option<u64>,
     /// The effect of the operation.
-    pub act: Act,
+    pub act: RegisterAction,
 }
 
 /// The result of the search.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Order {
+pub enum Linearization {
     /// An order exists.
     Exists,
     /// No order exists. The field is the index of the operation that cannot be linearized.
@@ -46,10 +46,10 @@ pub enum Order {
 }
 
 /// The step limit of the search. Reaching it takes a few seconds.
-const STEPS: u64 = 20_000_000;
+const MAX_SEARCH_STEPS: u64 = 20_000_000;
 
-pub(super) fn check(history: &Stored) -> Checked {
-    let mut registers: BTreeMap<&str, Vec<&Done>> = BTreeMap::new();
+pub(super) fn check(history: &StoredHistory) -> CheckResult {
+    let mut registers: BTreeMap<&str, Vec<&RecordedOp>> = BTreeMap::new();
     for done in &history.done {
         if let Op::Write { key, .. } | Op::Read { key } | Op::Cas { key, .. } = &done.op {
             registers.entry(key).or_default().push(done);
@@ -67,10 +67,10 @@ pub(super) fn check(history: &Stored) -> Checked {
             }
         }
         count += operations.len();
-        let (verdict, what) = match order(&operations, STEPS) {
-            Order::Exists => (Outcome::Pass, None),
-            Order::None(at) => {
-                let Done { op, invoked, ended, answer, .. } = shown[at];
+        let (verdict, what) = match linearize(&operations, MAX_SEARCH_STEPS) {
+            Linearization::Exists => (Outcome::Pass, None),
+            Linearization::None(at) => {
+                let RecordedOp { op, invoked, ended, answer, .. } = shown[at];
                 let (from, to) = (invoked / 1000, ended / 1000);
                 (
                     Outcome::Fail,
@@ -79,9 +79,10 @@ pub(super) fn check(history: &Stored) -> Checked {
                     )),
                 )
             }
-            Order::GaveUp => {
-                (Outcome::Unknown, Some(format!("{key}: no order found in {STEPS} steps")))
-            }
+            Linearization::GaveUp => (
+                Outcome::Unknown,
+                Some(format!("{key}: no order found in {MAX_SEARCH_STEPS} steps")),
+            ),
         };
         outcome = outcome.max(verdict);
         examples.extend(what);
@@ -94,23 +95,25 @@ pub(super) fn check(history: &Stored) -> Checked {
         registers.len(),
         examples.len()
     );
-    Checked::new(outcome, summary, examples)
+    CheckResult::new(outcome, summary, examples)
 }
 
 /// Converts a history entry to a register operation. Returns `None` if it had no effect and returned nothing.
-fn operation<'a>(done: &'a Done, numbers: &mut HashMap<&'a str, u32>) -> Option<Operation> {
+fn operation<'a>(done: &'a RecordedOp, numbers: &mut HashMap<&'a str, u32>) -> Option<Operation> {
     let mut number = |value: &'a str| {
         let next = u32::try_from(numbers.len()).unwrap_or(u32::MAX);
         *numbers.entry(value).or_insert(next)
     };
-    if done.end == End::Fail {
+    if done.end == Completion::Fail {
         return None;
     }
-    let ended = (done.end == End::Ok).then_some(done.ended);
+    let ended = (done.end == Completion::Ok).then_some(done.ended);
     let act = match &done.op {
-        Op::Write { value, .. } => Act::Write(number(value)),
-        Op::Read { .. } => Act::Read(number(ended.and(done.answer.got.as_deref())?)),
-        Op::Cas { from, to, .. } => Act::Cas(number(from), number(to), done.answer.swapped),
+        Op::Write { value, .. } => RegisterAction::Write(number(value)),
+        Op::Read { .. } => RegisterAction::Read(number(ended.and(done.answer.got.as_deref())?)),
+        Op::Cas { from, to, .. } => {
+            RegisterAction::Cas(number(from), number(to), done.answer.swapped)
+        }
         Op::Put { .. } | Op::Scan { .. } => return None,
     };
     Some(Operation { invoked: done.invoked, ended, act })
@@ -119,7 +122,7 @@ fn operation<'a>(done: &'a Done, numbers: &mut HashMap<&'a str, u32>) -> Option<
 /// The value of a register. `None` means that the value is still unknown and matches any read.
 type Value = Option<u32>;
 
-impl Act {
+impl RegisterAction {
     /// Returns the register's value after this action, or `None` if the action is impossible with the current value.
     fn step(self, value: Value) -> Option<Value> {
         match self {
@@ -136,7 +139,7 @@ impl Act {
 }
 
 /// Searches for a linearization in at most `steps` steps.
-pub fn order(operations: &[Operation], steps: u64) -> Order {
+pub fn linearize(operations: &[Operation], steps: u64) -> Linearization {
     Search::new(operations).run(steps)
 }
 
@@ -150,7 +153,7 @@ struct Search<'a> {
     /// The index of each operation's completion entry, or 0 if it has none.
     ends: Vec<usize>,
     /// For each operation with an unknown outcome, the previous identical one.
-    likes: Vec<Option<usize>>,
+    previous_identical: Vec<Option<usize>>,
     placed: Bits,
 }
 
@@ -171,7 +174,7 @@ impl<'a> Search<'a> {
         times.sort_unstable();
         let mut ends = vec![0; operations.len()];
         let mut likes = vec![None; operations.len()];
-        let mut last: HashMap<Act, usize> = HashMap::new();
+        let mut last: HashMap<RegisterAction, usize> = HashMap::new();
         let mut entries = vec![Entry::End(usize::MAX)];
         for (_, end, at) in times {
             if end {
@@ -188,10 +191,10 @@ impl<'a> Search<'a> {
         let next = (1..=count).map(|at| at % count).collect();
         let previous = (0..count).map(|at| (at + count - 1) % count).collect();
         let placed = Bits::new(operations.len());
-        Self { operations, entries, next, previous, ends, likes, placed }
+        Self { operations, entries, next, previous, ends, previous_identical: likes, placed }
     }
 
-    fn run(mut self, steps: u64) -> Order {
+    fn run(mut self, steps: u64) -> Linearization {
         let mut open = self.operations.iter().filter(|o| o.ended.is_some()).count();
         let mut value: Value = None;
         // The placed operations, with the value before each.
@@ -201,11 +204,12 @@ impl<'a> Search<'a> {
         let mut at = self.next[0];
         for _ in 0..steps {
             if open == 0 {
-                return Order::Exists;
+                return Linearization::Exists;
             }
             match self.entries[at] {
                 Entry::Invocation(number) => {
-                    let first = self.likes[number].is_none_or(|like| self.placed.has(like));
+                    let first =
+                        self.previous_identical[number].is_none_or(|like| self.placed.has(like));
                     let after = self.operations[number].act.step(value).filter(|_| first);
                     if let Some(after) = after {
                         self.placed.set(number);
@@ -227,7 +231,7 @@ impl<'a> Search<'a> {
                         (furthest, culprit) = (at, number);
                     }
                     let Some((entry, number, before)) = path.pop() else {
-                        return Order::None(culprit);
+                        return Linearization::None(culprit);
                     };
                     self.placed.clear(number);
                     self.put_back(entry, number);
@@ -237,7 +241,7 @@ impl<'a> Search<'a> {
                 }
             }
         }
-        Order::GaveUp
+        Linearization::GaveUp
     }
 
     fn take_out(&mut self, entry: usize, number: usize) {
@@ -333,25 +337,28 @@ mod tests {
         })
     }
 
-    fn acts() -> impl Strategy<Value = Act> {
+    fn acts() -> impl Strategy<Value = RegisterAction> {
         prop_oneof![
-            3 => (0u32..3).prop_map(Act::Write),
-            4 => (0u32..3).prop_map(Act::Read),
-            2 => (0u32..3, 0u32..3, any::<bool>()).prop_map(|(a, b, s)| Act::Cas(a, b, Some(s))),
+            3 => (0u32..3).prop_map(RegisterAction::Write),
+            4 => (0u32..3).prop_map(RegisterAction::Read),
+            2 => (0u32..3, 0u32..3, any::<bool>()).prop_map(|(a, b, s)| RegisterAction::Cas(a, b, Some(s))),
         ]
     }
 
     fn small() -> impl Strategy<Value = Vec<Operation>> {
         let one = (acts(), 0u64..12, 0u64..6, any::<prop::sample::Index>());
         prop::collection::vec(one, 1..8).prop_map(|all| {
-            let make = |(act, invoked, time, luck): (Act, u64, u64, prop::sample::Index)| {
-                let unknown = luck.index(4) == 0 && !matches!(act, Act::Read(_));
-                let act = match act {
-                    Act::Cas(from, to, _) if unknown => Act::Cas(from, to, None),
-                    act => act,
+            let make =
+                |(act, invoked, time, luck): (RegisterAction, u64, u64, prop::sample::Index)| {
+                    let unknown = luck.index(4) == 0 && !matches!(act, RegisterAction::Read(_));
+                    let act = match act {
+                        RegisterAction::Cas(from, to, _) if unknown => {
+                            RegisterAction::Cas(from, to, None)
+                        }
+                        act => act,
+                    };
+                    Operation { invoked, ended: (!unknown).then_some(invoked + time), act }
                 };
-                Operation { invoked, ended: (!unknown).then_some(invoked + time), act }
-            };
             all.into_iter().map(make).collect()
         })
     }
@@ -362,15 +369,15 @@ mod tests {
         #[test]
         fn agrees_with_brute_force(operations in small()) {
             let expected = brute_force(&operations, 0, None);
-            let found = order(&operations, u64::MAX);
-            prop_assert_eq!(found == Order::Exists, expected, "{:?}", found);
+            let found = linearize(&operations, u64::MAX);
+            prop_assert_eq!(found == Linearization::Exists, expected, "{:?}", found);
         }
     }
 
     /// Generates a linearizable history. Each of `clients` clients runs one operation at a time, and each operation
     /// takes effect at a random time between its invocation and completion. One in `unknown` writes has an unknown
     /// outcome.
-    fn made_up(seed: u64, clients: usize, count: usize, unknown: u32) -> Vec<Operation> {
+    fn generate_history(seed: u64, clients: usize, count: usize, unknown: u32) -> Vec<Operation> {
         let mut random = StdRng::seed_from_u64(seed);
         let mut free = vec![0u64; clients];
         let (mut moments, mut operations) = (Vec::new(), Vec::new());
@@ -381,30 +388,37 @@ mod tests {
             let ended = at + random.random_range(1..50);
             free[client] = ended + 1;
             moments.push((at, number));
-            operations.push(Operation { invoked, ended: Some(ended), act: Act::Read(0) });
+            operations.push(Operation {
+                invoked,
+                ended: Some(ended),
+                act: RegisterAction::Read(0),
+            });
         }
         moments.sort_unstable();
         let mut value = 0;
         for (_, number) in moments {
             let fresh = random.random_range(0..6);
             let act = match random.random_range(0..10) {
-                0..4 => Act::Read(value),
-                4..7 => Act::Write(fresh),
+                0..4 => RegisterAction::Read(value),
+                4..7 => RegisterAction::Write(fresh),
                 _ => {
                     let from = random.random_range(0..6);
-                    Act::Cas(from, fresh, Some(from == value))
+                    RegisterAction::Cas(from, fresh, Some(from == value))
                 }
             };
             let operation = &mut operations[number];
             operation.act = act;
-            if unknown > 0 && random.random_ratio(1, unknown) && !matches!(act, Act::Read(_)) {
+            if unknown > 0
+                && random.random_ratio(1, unknown)
+                && !matches!(act, RegisterAction::Read(_))
+            {
                 operation.ended = None;
-                if let Act::Cas(from, to, _) = act {
-                    operation.act = Act::Cas(from, to, None);
+                if let RegisterAction::Cas(from, to, _) = act {
+                    operation.act = RegisterAction::Cas(from, to, None);
                 }
             }
             value = match act {
-                Act::Write(to) | Act::Cas(_, to, Some(true)) => to,
+                RegisterAction::Write(to) | RegisterAction::Cas(_, to, Some(true)) => to,
                 _ => value,
             };
         }
@@ -414,70 +428,77 @@ mod tests {
     #[test]
     fn a_long_history_is_decided_in_few_steps() {
         for (seed, unknown) in [(1, 0), (2, 0), (3, 200), (4, 100)] {
-            let found = order(&made_up(seed, 8, 5000, unknown), STEPS >> 7);
-            assert_eq!(found, Order::Exists, "seed {seed}");
+            let found = linearize(&generate_history(seed, 8, 5000, unknown), MAX_SEARCH_STEPS >> 7);
+            assert_eq!(found, Linearization::Exists, "seed {seed}");
         }
     }
 
     #[test]
     fn a_planted_violation_is_found_in_few_steps() {
         for (seed, at) in [(1, 100), (2, 2500), (3, 4900)] {
-            let mut operations = made_up(seed, 8, 5000, 0);
+            let mut operations = generate_history(seed, 8, 5000, 0);
             // A value that was never written.
-            operations[at] = Operation { act: Act::Read(77), ..operations[at] };
-            assert_eq!(order(&operations, STEPS >> 3), Order::None(at), "seed {seed}");
+            operations[at] = Operation { act: RegisterAction::Read(77), ..operations[at] };
+            assert_eq!(
+                linearize(&operations, MAX_SEARCH_STEPS >> 3),
+                Linearization::None(at),
+                "seed {seed}"
+            );
         }
     }
 
     #[test]
-    fn a_stale_read_and_a_lost_write_are_no_order() {
+    fn stale_read_and_lost_write_are_not_linearizable() {
         let operation = |invoked, ended, act| Operation { invoked, ended: Some(ended), act };
         let stale = [
-            operation(1, 2, Act::Write(0)),
-            operation(3, 4, Act::Write(1)),
-            operation(5, 6, Act::Read(0)),
+            operation(1, 2, RegisterAction::Write(0)),
+            operation(3, 4, RegisterAction::Write(1)),
+            operation(5, 6, RegisterAction::Read(0)),
         ];
-        assert_eq!(order(&stale, STEPS), Order::None(2));
+        assert_eq!(linearize(&stale, MAX_SEARCH_STEPS), Linearization::None(2));
         let mut early = stale;
         early[2].invoked = 3;
-        assert_eq!(order(&early, STEPS), Order::Exists);
+        assert_eq!(linearize(&early, MAX_SEARCH_STEPS), Linearization::Exists);
         // A read observed the write with the unknown outcome, so the write must not disappear again.
         let back = [
-            operation(1, 2, Act::Write(0)),
-            Operation { invoked: 3, ended: None, act: Act::Write(1) },
-            operation(5, 6, Act::Read(1)),
-            operation(7, 8, Act::Read(0)),
+            operation(1, 2, RegisterAction::Write(0)),
+            Operation { invoked: 3, ended: None, act: RegisterAction::Write(1) },
+            operation(5, 6, RegisterAction::Read(1)),
+            operation(7, 8, RegisterAction::Read(0)),
         ];
-        assert_eq!(order(&back, STEPS), Order::None(3));
-        assert_eq!(order(&back[..3], STEPS), Order::Exists);
+        assert_eq!(linearize(&back, MAX_SEARCH_STEPS), Linearization::None(3));
+        assert_eq!(linearize(&back[..3], MAX_SEARCH_STEPS), Linearization::Exists);
         assert_eq!(
-            order(&[back[0], back[1], back[3], operation(9, 10, Act::Read(1))], STEPS),
-            Order::Exists
+            linearize(
+                &[back[0], back[1], back[3], operation(9, 10, RegisterAction::Read(1))],
+                MAX_SEARCH_STEPS
+            ),
+            Linearization::Exists
         );
     }
 
     #[test]
-    fn too_many_steps_are_no_verdict() {
-        assert_eq!(order(&made_up(1, 8, 500, 0), 100), Order::GaveUp);
+    fn search_gives_up_at_step_limit() {
+        assert_eq!(linearize(&generate_history(1, 8, 500, 0), 100), Linearization::GaveUp);
     }
 
     #[test]
-    fn each_register_is_looked_at() {
+    fn every_register_is_checked() {
         let mut script = Script::default();
         let write = |key: &str, value: &str| Op::Write { key: key.into(), value: value.into() };
         let got = |value: &str| Answer { got: Some(value.into()), ..Answer::default() };
-        script.add(1, 2, write("a", "true"), End::Ok, Answer::default());
-        script.add(1, 2, write("b", "true"), End::Ok, Answer::default());
-        script.add(3, 4, write("b", "false"), End::Fail, Answer::default());
-        script.add(5, 6, Op::Read { key: "a".into() }, End::Ok, got("true"));
-        script.add(5, 6, Op::Read { key: "b".into() }, End::Ok, got("true"));
-        script.add(7, u64::MAX, Op::Read { key: "b".into() }, End::Info, Answer::default());
+        script.add(1, 2, write("a", "true"), Completion::Ok, Answer::default());
+        script.add(1, 2, write("b", "true"), Completion::Ok, Answer::default());
+        script.add(3, 4, write("b", "false"), Completion::Fail, Answer::default());
+        script.add(5, 6, Op::Read { key: "a".into() }, Completion::Ok, got("true"));
+        script.add(5, 6, Op::Read { key: "b".into() }, Completion::Ok, got("true"));
+        script.add(7, u64::MAX, Op::Read { key: "b".into() }, Completion::Info, Answer::default());
         let good = check(&script.stored());
         assert_eq!(good.outcome, Outcome::Pass, "{good}");
         let mut script = Script::default();
-        script.add(1, 2, write("b", "true"), End::Ok, Answer::default());
-        script.add(3, 4, write("b", "false"), End::Ok, Answer::default());
-        script.add(5, 6, Op::Read { key: "b".into() }, End::Ok, got("true"));
+        script.add(1, 2, write("b", "true"), Completion::Ok, Answer::default());
+        script.add(3, 4, write("b", "false"), Completion::Ok, Answer::default());
+        script.add(5, 6, Op::Read { key: "b".into() }, Completion::Ok, got("true"));
         let bad = check(&script.stored());
         assert_eq!(bad.outcome, Outcome::Fail, "{bad}");
         assert_eq!(check(&Script::default().stored()).outcome, Outcome::Unknown);

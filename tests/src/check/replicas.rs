@@ -3,15 +3,15 @@
 
 use std::collections::BTreeMap;
 
-use super::{Checked, Outcome};
-use crate::history::{End, Op, Stored};
+use super::{CheckResult, Outcome};
+use crate::history::{Completion, Op, StoredHistory};
 
 type Rows = [(u64, String)];
 
-pub(super) fn check(history: &Stored) -> Checked {
+pub(super) fn check(history: &StoredHistory) -> CheckResult {
     let mut copies: BTreeMap<(&str, &str), BTreeMap<&str, &Rows>> = BTreeMap::new();
     for done in &history.done {
-        if let (Op::Scan { table, key, limit: 0, at }, End::Ok) = (&done.op, done.end) {
+        if let (Op::Scan { table, key, limit: 0, at }, Completion::Ok) = (&done.op, done.end) {
             let rows = done.answer.rows.as_deref().unwrap_or_default();
             // The last read of each replica counts.
             let place = at.as_deref().unwrap_or("the leader");
@@ -46,7 +46,7 @@ pub(super) fn check(history: &Stored) -> Checked {
         copies.len(),
         differ.len()
     );
-    Checked::new(outcome, summary, differ)
+    CheckResult::new(outcome, summary, differ)
 }
 
 #[cfg(test)]
@@ -54,26 +54,29 @@ mod tests {
     use super::*;
     use crate::history::{Answer, Script};
 
-    fn copies(copies: &[(&str, &[u64])]) -> Outcome {
+    fn check_replicas(copies: &[(&str, &[u64])]) -> Outcome {
         let mut script = Script::default();
         for (at, (place, rows)) in copies.iter().enumerate() {
             let place = Some((*place).to_owned());
             let op = Op::Scan { table: "t".into(), key: "k".into(), limit: 0, at: place };
             let rows = Some(rows.iter().map(|ts| (*ts, String::new())).collect());
             let answer = Answer { rows, ..Answer::default() };
-            script.add(at as u64, at as u64, op, End::Ok, answer);
+            script.add(at as u64, at as u64, op, Completion::Ok, answer);
         }
         check(&script.stored()).outcome
     }
 
     #[test]
-    fn the_same_rows_in_the_same_order() {
-        assert_eq!(copies(&[("a", &[2, 1]), ("b", &[2, 1])]), Outcome::Pass);
-        assert_eq!(copies(&[("a", &[2, 1]), ("b", &[2])]), Outcome::Fail);
-        assert_eq!(copies(&[("a", &[2, 1]), ("b", &[1, 2])]), Outcome::Fail);
-        assert_eq!(copies(&[("a", &[2, 1]), ("b", &[2, 1]), ("c", &[2, 1, 1])]), Outcome::Fail);
-        assert_eq!(copies(&[("a", &[2, 1])]), Outcome::Unknown);
+    fn replicas_must_have_same_rows_in_same_order() {
+        assert_eq!(check_replicas(&[("a", &[2, 1]), ("b", &[2, 1])]), Outcome::Pass);
+        assert_eq!(check_replicas(&[("a", &[2, 1]), ("b", &[2])]), Outcome::Fail);
+        assert_eq!(check_replicas(&[("a", &[2, 1]), ("b", &[1, 2])]), Outcome::Fail);
+        assert_eq!(
+            check_replicas(&[("a", &[2, 1]), ("b", &[2, 1]), ("c", &[2, 1, 1])]),
+            Outcome::Fail
+        );
+        assert_eq!(check_replicas(&[("a", &[2, 1])]), Outcome::Unknown);
         // A repeated read replaces the earlier one.
-        assert_eq!(copies(&[("a", &[1]), ("a", &[2, 1]), ("b", &[2, 1])]), Outcome::Pass);
+        assert_eq!(check_replicas(&[("a", &[1]), ("a", &[2, 1]), ("b", &[2, 1])]), Outcome::Pass);
     }
 }

@@ -13,8 +13,8 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
-use super::{Checked, Outcome};
-use crate::history::{Done, End, Op, Stored};
+use super::{CheckResult, Outcome};
+use crate::history::{Completion, Op, RecordedOp, StoredHistory};
 
 /// The checker's state for one row.
 struct Row<'a> {
@@ -24,7 +24,7 @@ struct Row<'a> {
     acked: bool,
     /// The time at which the row was first acknowledged or returned, or `u64::MAX` if neither has happened. Every read
     /// that starts later must return the row.
-    known: u64,
+    visible_since: u64,
     /// The start time of the latest stale read that missed the row.
     missed: Option<u64>,
 }
@@ -33,7 +33,7 @@ type Key<'a> = (&'a str, &'a str);
 type Keys<'a> = HashMap<Key<'a>, BTreeMap<u64, Row<'a>>>;
 
 #[derive(Default)]
-struct Finds {
+struct Findings {
     acked: usize,
     unknown: usize,
     reads: usize,
@@ -46,20 +46,20 @@ struct Finds {
     unread: Vec<String>,
 }
 
-pub(super) fn check(history: &Stored) -> Checked {
-    let (mut keys, mut finds) = (Keys::new(), Finds::default());
+pub(super) fn check(history: &StoredHistory) -> CheckResult {
+    let (mut keys, mut finds) = (Keys::new(), Findings::default());
     for done in &history.done {
         if let Op::Put { table, key, ts, value } = &done.op {
-            let acked = done.end == End::Ok;
+            let acked = done.end == Completion::Ok;
             finds.acked += usize::from(acked);
-            finds.unknown += usize::from(done.end == End::Info);
+            finds.unknown += usize::from(done.end == Completion::Info);
             let known = if acked { done.ended } else { u64::MAX };
             let row = Row {
                 value,
                 invoked: done.invoked,
-                refused: done.end == End::Fail,
+                refused: done.end == Completion::Fail,
                 acked,
-                known,
+                visible_since: known,
                 missed: None,
             };
             let rows = keys.entry((table, key)).or_default();
@@ -69,15 +69,15 @@ pub(super) fn check(history: &Stored) -> Checked {
         }
     }
     // Scans are checked in completion order, so that each one is held to what earlier scans returned.
-    let mut scans: Vec<&Done> = history
+    let mut scans: Vec<&RecordedOp> = history
         .done
         .iter()
-        .filter(|d| matches!(d.op, Op::Scan { .. }) && d.end == End::Ok)
+        .filter(|d| matches!(d.op, Op::Scan { .. }) && d.end == Completion::Ok)
         .collect();
     scans.sort_by_key(|d| d.ended);
-    let last = last_whole_scans(&scans);
+    let last = last_full_scans(&scans);
     for (number, scan) in scans.iter().enumerate() {
-        look(scan, last.contains(&number), &mut keys, &mut finds);
+        check_scan(scan, last.contains(&number), &mut keys, &mut finds);
     }
     let whole: BTreeSet<Key<'_>> = last.iter().map(|number| key_of(scans[*number])).collect();
     for (key, rows) in &keys {
@@ -85,11 +85,11 @@ pub(super) fn check(history: &Stored) -> Checked {
             finds.unread.push(format!("{} of {} was never read back", key.1, key.0));
         }
     }
-    epochs(history, &mut finds);
+    check_epochs(history, &mut finds);
     finds.conclude(worst_staleness(&keys))
 }
 
-fn key_of(done: &Done) -> Key<'_> {
+fn key_of(done: &RecordedOp) -> Key<'_> {
     match &done.op {
         Op::Scan { table, key, .. } | Op::Put { table, key, .. } => (table, key),
         Op::Write { key, .. } | Op::Read { key } | Op::Cas { key, .. } => ("", key),
@@ -97,7 +97,7 @@ fn key_of(done: &Done) -> Key<'_> {
 }
 
 /// Returns the indexes of the last full scan of each key on each replica.
-fn last_whole_scans(scans: &[&Done]) -> BTreeSet<usize> {
+fn last_full_scans(scans: &[&RecordedOp]) -> BTreeSet<usize> {
     let mut last = HashMap::new();
     for (number, scan) in scans.iter().enumerate() {
         if let Op::Scan { limit: 0, at, .. } = &scan.op {
@@ -107,7 +107,7 @@ fn last_whole_scans(scans: &[&Done]) -> BTreeSet<usize> {
     last.into_values().collect()
 }
 
-fn look<'a>(scan: &'a Done, last: bool, keys: &mut Keys<'a>, finds: &mut Finds) {
+fn check_scan<'a>(scan: &'a RecordedOp, last: bool, keys: &mut Keys<'a>, finds: &mut Findings) {
     let Op::Scan { table, key, limit, at } = &scan.op else { return };
     let place = at.as_deref().unwrap_or("the leader");
     let found = scan.answer.rows.as_deref().unwrap_or_default();
@@ -129,7 +129,7 @@ fn look<'a>(scan: &'a Done, last: bool, keys: &mut Keys<'a>, finds: &mut Finds) 
             Some(row) if row.refused => {
                 finds.phantom.push(format!("{key}@{ts} at {place}: its write was refused"));
             }
-            Some(row) if at.is_none() => row.known = row.known.min(scan.ended),
+            Some(row) if at.is_none() => row.visible_since = row.visible_since.min(scan.ended),
             Some(_) => {}
         }
     }
@@ -137,7 +137,7 @@ fn look<'a>(scan: &'a Done, last: bool, keys: &mut Keys<'a>, finds: &mut Finds) 
     let whole = *limit == 0 || found.len() < *limit;
     let from = if whole { 0 } else { found.iter().map(|(ts, _)| *ts).min().unwrap_or(0) };
     for (ts, row) in rows.range_mut(from..) {
-        if row.known >= scan.invoked {
+        if row.visible_since >= scan.invoked {
             continue;
         }
         finds.looked_for += 1;
@@ -148,7 +148,7 @@ fn look<'a>(scan: &'a Done, last: bool, keys: &mut Keys<'a>, finds: &mut Finds) 
             finds.lost.push(format!("{key}@{ts} at {place}"));
         } else if at.is_none() {
             row.missed = Some(scan.invoked.max(row.missed.unwrap_or(0)));
-            let late = Duration::from_nanos(scan.invoked - row.known);
+            let late = Duration::from_nanos(scan.invoked - row.visible_since);
             finds.stale.push(format!("{key}@{ts}: a read {late:.3?} after it was known missed it"));
         }
     }
@@ -156,16 +156,16 @@ fn look<'a>(scan: &'a Done, last: bool, keys: &mut Keys<'a>, finds: &mut Finds) 
 
 /// Returns the longest time between a row becoming visible and a read that still missed it.
 fn worst_staleness(keys: &Keys<'_>) -> Duration {
-    let late = |row: &Row<'_>| row.missed.map(|missed| missed.saturating_sub(row.known));
+    let late = |row: &Row<'_>| row.missed.map(|missed| missed.saturating_sub(row.visible_since));
     let worst = keys.values().flat_map(BTreeMap::values).filter_map(late).max();
     Duration::from_nanos(worst.unwrap_or(0))
 }
 
 /// Checks that no write is acknowledged in an old epoch after a newer epoch has acknowledged one.
-fn epochs(history: &Stored, finds: &mut Finds) {
-    let mut acked: Vec<(&Done, (&str, u32), u64)> = Vec::new();
+fn check_epochs(history: &StoredHistory, finds: &mut Findings) {
+    let mut acked: Vec<(&RecordedOp, (&str, u32), u64)> = Vec::new();
     for done in &history.done {
-        if let (Op::Put { table, .. }, End::Ok, Some(pid), Some(epoch)) =
+        if let (Op::Put { table, .. }, Completion::Ok, Some(pid), Some(epoch)) =
             (&done.op, done.end, done.answer.pid, done.answer.epoch)
         {
             acked.push((done, (table, pid), epoch));
@@ -191,8 +191,8 @@ fn epochs(history: &Stored, finds: &mut Finds) {
     }
 }
 
-impl Finds {
-    fn conclude(self, staleness: Duration) -> Checked {
+impl Findings {
+    fn conclude(self, staleness: Duration) -> CheckResult {
         let violations = [&self.lost, &self.stale, &self.doubled, &self.phantom, &self.regressed];
         let outcome = if violations.iter().any(|list| !list.is_empty()) {
             Outcome::Fail
@@ -225,7 +225,7 @@ impl Finds {
             .chain(named("epoch", self.regressed))
             .chain(named("unread", self.unread))
             .collect();
-        Checked::new(outcome, summary, examples)
+        CheckResult::new(outcome, summary, examples)
     }
 }
 
@@ -234,10 +234,16 @@ mod tests {
     use super::*;
     use crate::history::{Answer, Script};
 
-    fn put(script: &mut Script, (from, to): (u64, u64), ts: u64, end: End, epoch: u64) {
+    fn put(script: &mut Script, (from, to): (u64, u64), ts: u64, end: Completion, epoch: u64) {
         let op = Op::Put { table: "t".into(), key: "k".into(), ts, value: format!("v{ts}") };
         let answer = Answer { pid: Some(0), epoch: Some(epoch), ..Answer::default() };
-        script.add(from, to, op, end, if end == End::Ok { answer } else { Answer::default() });
+        script.add(
+            from,
+            to,
+            op,
+            end,
+            if end == Completion::Ok { answer } else { Answer::default() },
+        );
     }
 
     fn scan(
@@ -250,16 +256,16 @@ mod tests {
         let at = at.map(Into::into);
         let op = Op::Scan { table: "t".into(), key: "k".into(), limit, at };
         let rows = Some(ts.iter().map(|ts| (*ts, format!("v{ts}"))).collect());
-        script.add(from, to, op, End::Ok, Answer { rows, ..Answer::default() });
+        script.add(from, to, op, Completion::Ok, Answer { rows, ..Answer::default() });
     }
 
     /// Returns a history in which rows 1 and 2 are acknowledged, 3 has an unknown outcome, and 4 is rejected.
     fn written() -> Script {
         let mut script = Script::default();
-        put(&mut script, (10, 20), 1, End::Ok, 1);
-        put(&mut script, (30, 40), 2, End::Ok, 1);
-        put(&mut script, (50, u64::MAX), 3, End::Info, 0);
-        put(&mut script, (60, 70), 4, End::Fail, 0);
+        put(&mut script, (10, 20), 1, Completion::Ok, 1);
+        put(&mut script, (30, 40), 2, Completion::Ok, 1);
+        put(&mut script, (50, u64::MAX), 3, Completion::Info, 0);
+        put(&mut script, (60, 70), 4, Completion::Fail, 0);
         script
     }
 
@@ -277,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_there_is_found() {
+    fn valid_histories_pass() {
         let pass = (Outcome::Pass, String::new());
         assert_eq!(with(|s| scan(s, (100, 110), 0, None, &[2, 1])), pass);
         // A row with an unknown outcome may exist, and may appear late.
@@ -341,11 +347,11 @@ mod tests {
     }
 
     #[test]
-    fn an_epoch_that_is_over_acknowledges_nothing() {
+    fn acknowledgement_in_stale_epoch_fails() {
         let run = |second: (u64, u64)| {
             let mut script = Script::default();
-            put(&mut script, (10, 20), 1, End::Ok, 2);
-            put(&mut script, second, 2, End::Ok, 1);
+            put(&mut script, (10, 20), 1, Completion::Ok, 2);
+            put(&mut script, second, 2, Completion::Ok, 1);
             scan(&mut script, (100, 110), 0, None, &[2, 1]);
             verdict(script)
         };
@@ -354,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_never_read_back_is_no_pass() {
+    fn unread_keys_make_verdict_unknown() {
         assert_eq!(verdict(written()), (Outcome::Unknown, "unread".into()));
         assert_eq!(
             with(|s| scan(s, (100, 110), 2, None, &[2, 1])),

@@ -51,7 +51,8 @@ pub fn run(seed: u64, states: usize) -> Result<Report> {
     }
 
     let nothing = super::image::Files::new();
-    let mut images = [Image::of(&dir, &nothing), Image::of(&dir.join("tables"), &nothing)];
+    let mut images =
+        [Image::with_files(&dir, &nothing), Image::with_files(&dir.join("tables"), &nothing)];
     let mut random = StdRng::seed_from_u64(seed);
     let (mut report, mut reported) = (Report::default(), None);
     for (step, op) in recorder.ops().iter().enumerate() {
@@ -69,7 +70,7 @@ pub fn run(seed: u64, states: usize) -> Result<Report> {
                 }
             }
             // Before the first reported replacement, the only guarantee is that no incomplete file is read.
-            if let Err(e) = look(&left, reported) {
+            if let Err(e) = check_recovery(&left, reported) {
                 report.failures.push(format!("step {step}, {cut:?}: {e:#}"));
             }
             fs::remove_dir_all(&left)?;
@@ -94,7 +95,7 @@ fn replace(files: &Files, number: Number) -> Result<()> {
 }
 
 /// Reads the files as a starting tablet does, and checks them against the last reported replacement.
-fn look(left: &Path, reported: Option<Number>) -> Result<()> {
+fn check_recovery(left: &Path, reported: Option<Number>) -> Result<()> {
     let files = Files::new(Disk::real(), left.to_owned());
     let found = files.identity().context("its identity")?;
     let fences = files.fences().context("its fences")?;

@@ -13,7 +13,7 @@ use rand::RngExt as _;
 use rand::rngs::StdRng;
 use stela_common::fs::{Handle, Op};
 
-const SECTOR: usize = 512;
+const SECTOR_BYTES: usize = 512;
 
 /// What happens to unsynced changes in a power cut.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,7 +34,7 @@ impl Cut {
     pub const ALL: [Self; 5] =
         [Self::Drop, Self::Keep, Self::Tear, Self::KeepBytes, Self::KeepNames];
 
-    fn change(self, random: &mut StdRng) -> bool {
+    fn keeps_write(self, random: &mut StdRng) -> bool {
         match self {
             Self::Drop | Self::KeepNames => false,
             Self::Keep | Self::KeepBytes => true,
@@ -42,7 +42,7 @@ impl Cut {
         }
     }
 
-    fn name(self, random: &mut StdRng) -> bool {
+    fn keeps_name(self, random: &mut StdRng) -> bool {
         match self {
             Self::Drop | Self::KeepBytes => false,
             Self::Keep | Self::KeepNames => true,
@@ -114,7 +114,7 @@ impl<T> Queue<T> {
 
 impl Image {
     /// Creates a disk that durably holds `files` in `dir`.
-    pub fn of(dir: &Path, files: &Files) -> Self {
+    pub fn with_files(dir: &Path, files: &Files) -> Self {
         let inodes = files
             .values()
             .map(|bytes| Inode { durable: bytes.clone(), ..Inode::default() })
@@ -230,7 +230,7 @@ impl Image {
     pub fn cut(&self, cut: Cut, random: &mut StdRng) -> Files {
         let mut names = self.names.clone();
         for change in &self.changes.pending {
-            if cut.name(random) {
+            if cut.keeps_name(random) {
                 change.apply(&mut names);
             }
         }
@@ -261,7 +261,7 @@ impl Inode {
         for change in &self.changes.pending {
             if cut == Cut::Tear && random.random_bool(0.5) {
                 change.apply(&mut bytes, |_| random.random_bool(0.7));
-            } else if cut.change(random) {
+            } else if cut.keeps_write(random) {
                 change.apply(&mut bytes, |_| true);
             }
         }
@@ -277,8 +277,8 @@ impl Change {
             Self::Write { at, bytes } => {
                 let mut from = *at;
                 while from < at + bytes.len() {
-                    let to = ((from / SECTOR + 1) * SECTOR).min(at + bytes.len());
-                    if survives(from / SECTOR) {
+                    let to = ((from / SECTOR_BYTES + 1) * SECTOR_BYTES).min(at + bytes.len());
+                    if survives(from / SECTOR_BYTES) {
                         if file.len() < to {
                             file.resize(to, 0);
                         }

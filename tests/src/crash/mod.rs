@@ -26,8 +26,8 @@ use stela_common::fs::{Op, Recorder, Skip};
 pub use self::files::run as run_files;
 use self::image::{Cut, Files, Image};
 pub use self::nameserver::run as run_nameserver;
-use self::state::{Expected, State, Tried};
-use self::story::{APPENDED, PURGED, SYNCED, Story};
+use self::state::{Expected, State, StateResult};
+use self::story::{APPENDED, PURGED, RecordedRun, SYNCED};
 
 /// The results of a crash test.
 #[derive(Debug, Default)]
@@ -51,7 +51,7 @@ pub struct Report {
 }
 
 /// The number of failures that are described in full.
-const EXAMPLES: usize = 5;
+const MAX_EXAMPLES: usize = 5;
 
 impl Report {
     /// Whether no state failed.
@@ -59,13 +59,13 @@ impl Report {
         self.failures == 0 && self.panics == 0 && self.states > 0
     }
 
-    fn add(&mut self, tried: Tried, what: impl FnOnce() -> String) {
+    fn add(&mut self, tried: StateResult, what: impl FnOnce() -> String) {
         self.states += 1;
         self.second += tried.second;
         self.lost += tried.lost;
         if let Some(failure) = tried.failure {
             self.failures += 1;
-            if self.examples.len() < EXAMPLES {
+            if self.examples.len() < MAX_EXAMPLES {
                 self.examples.push(format!("{}: {failure}", what()));
             }
         }
@@ -77,7 +77,7 @@ impl Report {
         self.lost += other.lost;
         self.failures += other.failures;
         self.examples.extend(other.examples);
-        self.examples.truncate(EXAMPLES);
+        self.examples.truncate(MAX_EXAMPLES);
     }
 }
 
@@ -137,11 +137,11 @@ fn run_without(seed: u64, states: usize, skip: Option<Skip>) -> anyhow::Result<R
             let Some(step) = steps.get(turn).filter(|_| !caught.load(Ordering::Relaxed)) else {
                 return report;
             };
-            at.go(&story.ops, *step);
+            at.advance_to(&story.ops, *step);
             for way in 0..ways {
                 let cut = Cut::ALL[(turn + way) % Cut::ALL.len()];
                 let random = StdRng::seed_from_u64(seed ^ ((turn * ways + way) as u64) << 20);
-                let tried = at.state(&story, base.path(), cut, skip).try_it(random);
+                let tried = at.state(&story, base.path(), cut, skip).verify(random);
                 report.add(tried, || format!("step {step} of {}, {cut:?}", story.ops.len()));
             }
             caught.fetch_or(skip.is_some() && report.lost > 0, Ordering::Relaxed);
@@ -200,10 +200,16 @@ struct Replay {
 
 impl Replay {
     fn new(dir: &std::path::Path) -> Self {
-        Self { image: Image::of(dir, &Files::new()), step: 0, synced: 0, purged: 0, appended: 0 }
+        Self {
+            image: Image::with_files(dir, &Files::new()),
+            step: 0,
+            synced: 0,
+            purged: 0,
+            appended: 0,
+        }
     }
 
-    fn go(&mut self, ops: &[Op], step: usize) {
+    fn advance_to(&mut self, ops: &[Op], step: usize) {
         for op in &ops[self.step..step] {
             self.image.apply(op);
             match op {
@@ -218,7 +224,7 @@ impl Replay {
 
     fn state<'a>(
         &self,
-        story: &'a Story,
+        story: &'a RecordedRun,
         base: &'a std::path::Path,
         cut: Cut,
         skip: Option<Skip>,

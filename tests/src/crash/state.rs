@@ -10,7 +10,7 @@ use stela_common::fs::{self, Op, Recorder, Skip};
 use stela_common::log::{Log, Position, Recovery};
 
 use super::image::{Cut, Files, Image};
-use super::story::{self, APPENDED, Author, Entry, OPENED, SYNCED};
+use super::story::{self, APPENDED, Entry, OPENED, RecordGenerator, SYNCED};
 
 /// The content that a recovered log must have.
 #[derive(Clone, Copy)]
@@ -37,7 +37,7 @@ pub struct State<'a> {
 
 /// The result of testing one crash state.
 #[derive(Default)]
-pub struct Tried {
+pub struct StateResult {
     /// The number of second power cuts.
     pub second: usize,
     /// The number of synced records that are missing or corrupt.
@@ -46,25 +46,25 @@ pub struct Tried {
 }
 
 /// A failed check of a crash state.
-struct Wrong {
+struct Violation {
     lost: usize,
     text: String,
 }
 
-impl From<anyhow::Error> for Wrong {
+impl From<anyhow::Error> for Violation {
     fn from(error: anyhow::Error) -> Self {
         Self { lost: 0, text: format!("{error:#}") }
     }
 }
 
-fn wrong<T>(text: impl Into<String>) -> Result<T, Wrong> {
-    Err(Wrong { lost: 0, text: text.into() })
+fn violation<T>(text: impl Into<String>) -> Result<T, Violation> {
+    Err(Violation { lost: 0, text: text.into() })
 }
 
 impl State<'_> {
     /// Opens the log and checks it.
-    pub fn try_it(self, random: StdRng) -> Tried {
-        let mut tried = Tried::default();
+    pub fn verify(self, random: StdRng) -> StateResult {
+        let mut tried = StateResult::default();
         match catch_unwind(AssertUnwindSafe(|| self.check(random, &mut tried.second))) {
             Ok(Ok(())) => {}
             Ok(Err(wrong)) => {
@@ -76,25 +76,25 @@ impl State<'_> {
         tried
     }
 
-    fn check(self, mut random: StdRng, second: &mut usize) -> Result<(), Wrong> {
+    fn check(self, mut random: StdRng, second: &mut usize) -> Result<(), Violation> {
         let dir = tempfile::tempdir_in(self.base).map_err(anyhow::Error::from)?;
         let files = self.image.cut(self.cut, &mut random);
         let image = match self.cut {
             // After a kill the next process sees everything, although the disk does not have all of it.
             Cut::Keep => self.image.killed(dir.path()),
-            _ => Image::of(dir.path(), &files),
+            _ => Image::with_files(dir.path(), &files),
         };
-        lay(dir.path(), &files)?;
+        write_files(dir.path(), &files)?;
         let recorder = Arc::new(Recorder::new().skip(self.skip).without_physical_sync());
         let (log, recovery) = story::open(&recorder, dir.path(), false)?;
         recorder.mark(OPENED, 0);
         let reported = compare(&log, &recovery, self.expected)?;
         let mut entries = self.expected.entries[..reported].to_vec();
         let start = log.start();
-        story::note(&recorder, &log, &entries);
+        story::mark_progress(&recorder, &log, &entries);
 
         // The recovered log must accept appends. Its sync progress is recorded for the second power cut.
-        let mut author = Author::new(StdRng::seed_from_u64(random.random()));
+        let mut author = RecordGenerator::new(StdRng::seed_from_u64(random.random()));
         let roll = random.random_bool(0.4);
         for at in 0..random.random_range(1..8) {
             if at == 1 && roll {
@@ -102,11 +102,11 @@ impl State<'_> {
             } else {
                 author.append(&log, &mut entries)?;
             }
-            story::note(&recorder, &log, &entries);
+            story::mark_progress(&recorder, &log, &entries);
         }
         let end = log.end();
-        story::await_that("a recovered log syncs", || log.synced() >= end)?;
-        story::note(&recorder, &log, &entries);
+        story::wait_until("a recovered log syncs", || log.synced() >= end)?;
+        story::mark_progress(&recorder, &log, &entries);
         drop(log);
 
         // The power fails again: right after recovery, during it, and some time later.
@@ -115,7 +115,7 @@ impl State<'_> {
             .iter()
             .position(|op| matches!(op, Op::Mark { what: OPENED, .. }))
             .map_or(0, |at| at + 1);
-        let again = Again {
+        let again = RecoveredRun {
             image: &image,
             ops: &ops,
             opened,
@@ -133,13 +133,15 @@ impl State<'_> {
         ];
         for (step, cut) in cuts {
             *second += 1;
-            again.check(self.base, step, cut, self.skip, &mut random).map_err(|wrong| Wrong {
-                lost: wrong.lost,
-                text: format!(
-                    "second power cut at step {step} of {} ({opened} in recovery), {cut:?}: {}",
-                    ops.len(),
-                    wrong.text
-                ),
+            again.check(self.base, step, cut, self.skip, &mut random).map_err(|wrong| {
+                Violation {
+                    lost: wrong.lost,
+                    text: format!(
+                        "second power cut at step {step} of {} ({opened} in recovery), {cut:?}: {}",
+                        ops.len(),
+                        wrong.text
+                    ),
+                }
             })?;
         }
         Ok(())
@@ -147,7 +149,7 @@ impl State<'_> {
 }
 
 /// The run after the first power cut.
-struct Again<'a> {
+struct RecoveredRun<'a> {
     image: &'a Image,
     ops: &'a [Op],
     /// The number of operations that belong to recovery.
@@ -161,7 +163,7 @@ struct Again<'a> {
     entries: &'a [Entry],
 }
 
-impl Again<'_> {
+impl RecoveredRun<'_> {
     fn check(
         &self,
         base: &Path,
@@ -169,7 +171,7 @@ impl Again<'_> {
         cut: Cut,
         skip: Option<Skip>,
         random: &mut StdRng,
-    ) -> Result<(), Wrong> {
+    ) -> Result<(), Violation> {
         let mut image = self.image.clone();
         let mut expected = self.first;
         if step >= self.opened {
@@ -187,14 +189,14 @@ impl Again<'_> {
             }
         }
         let dir = tempfile::tempdir_in(base).map_err(anyhow::Error::from)?;
-        lay(dir.path(), &image.cut(cut, random))?;
+        write_files(dir.path(), &image.cut(cut, random))?;
         let recorder = Arc::new(Recorder::new().skip(skip).without_physical_sync());
         let (log, recovery) = story::open(&recorder, dir.path(), false)?;
         compare(&log, &recovery, expected).map(drop)
     }
 }
 
-fn lay(dir: &Path, files: &Files) -> anyhow::Result<()> {
+fn write_files(dir: &Path, files: &Files) -> anyhow::Result<()> {
     for (name, bytes) in files {
         fs::write(dir.join(name), bytes)?;
     }
@@ -202,7 +204,7 @@ fn lay(dir: &Path, files: &Files) -> anyhow::Result<()> {
 }
 
 /// Compares the log with the expected entries. Returns the index of the first expected entry after the end of the log.
-fn compare(log: &Log, recovery: &Recovery, expected: Expected<'_>) -> Result<usize, Wrong> {
+fn compare(log: &Log, recovery: &Recovery, expected: Expected<'_>) -> Result<usize, Violation> {
     let mut found = Vec::new();
     let mut walk = log.walk(Position(0));
     loop {
@@ -217,7 +219,7 @@ fn compare(log: &Log, recovery: &Recovery, expected: Expected<'_>) -> Result<usi
     let same = found.iter().zip(possible).take_while(|(found, entry)| found == entry).count();
     if same < synced {
         let at = possible[same].at;
-        return Err(Wrong {
+        return Err(Violation {
             lost: synced - same,
             text: format!(
                 "{} records up to {} were synced, from {at} on {} are lost",
@@ -228,23 +230,23 @@ fn compare(log: &Log, recovery: &Recovery, expected: Expected<'_>) -> Result<usi
         });
     }
     if recovery.end.0 < expected.synced {
-        return wrong(format!(
+        return violation(format!(
             "the log ends at {}, and was synced up to {}: this disk would count as an older image",
             recovery.end, expected.synced
         ));
     }
     if !recovery.corruption.is_empty() {
-        return wrong(format!("damage where there is none: {:?}", recovery.corruption));
+        return violation(format!("damage where there is none: {:?}", recovery.corruption));
     }
     if same < found.len() {
-        return wrong(format!("a record at {} that was never appended there", found[same].at));
+        return violation(format!("a record at {} that was never appended there", found[same].at));
     }
     if recovery.clean && ((from + found.len()) as u64) < expected.appended {
-        return wrong("a clean stop, it says, but appended records are missing");
+        return violation("a clean stop, it says, but appended records are missing");
     }
     let first = expected.entries.first().map_or(0, |entry| entry.at.0);
     if start.0 > expected.purged.max(first) {
-        return wrong(format!(
+        return violation(format!(
             "the log begins at {start}, but was purged only up to {}",
             expected.purged
         ));
@@ -253,7 +255,7 @@ fn compare(log: &Log, recovery: &Recovery, expected: Expected<'_>) -> Result<usi
         let set =
             checkpoint.first_chunk().map_or(u64::MAX, |set| u64::from_le_bytes(*set)) as usize;
         if set > from || from - set > 6 {
-            return wrong(format!("a checkpoint of record {set} in front of record {from}"));
+            return violation(format!("a checkpoint of record {set} in front of record {from}"));
         }
     }
     Ok(from + found.len())

@@ -24,10 +24,10 @@ pub const OPENED: u32 = 3;
 pub const APPENDED: u32 = 4;
 
 /// The length of a batch header and of a record header. Record bodies are multiples of it.
-const UNIT: usize = 40;
+const UNIT_BYTES: usize = 40;
 
 /// The length of a segment.
-pub const SEGMENT: u64 = 64 << 10;
+pub const SEGMENT_BYTES: u64 = 64 << 10;
 
 /// One appended record.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,7 +39,7 @@ pub struct Entry {
 }
 
 /// A recorded run.
-pub struct Story {
+pub struct RecordedRun {
     /// The recorded operations.
     pub ops: Vec<Op>,
     /// All appended records, in order.
@@ -48,16 +48,16 @@ pub struct Story {
 
 /// Returns the log options for the crash test.
 pub fn options(mark_idle: bool) -> Options {
-    Options { segment_bytes: SEGMENT, mark_idle, ..Options::default() }
+    Options { segment_bytes: SEGMENT_BYTES, mark_idle, ..Options::default() }
 }
 
 /// Generates records: entries of a few partitions without gaps, and other records between them.
-pub struct Author {
+pub struct RecordGenerator {
     random: StdRng,
     lasts: [u64; 4],
 }
 
-impl Author {
+impl RecordGenerator {
     /// Creates a generator whose records depend only on `random`.
     pub fn new(random: StdRng) -> Self {
         Self { random, lasts: [0; 4] }
@@ -73,14 +73,14 @@ impl Author {
             _ => (self.random.random_range(1..3), 4),
         };
         let lengths: Vec<usize> =
-            (0..count).map(|_| UNIT * self.random.random_range(0..units)).collect();
+            (0..count).map(|_| UNIT_BYTES * self.random.random_range(0..units)).collect();
         self.batch(log, entries, &lengths)
     }
 
     /// Almost fills the current segment, so that the log soon rolls over.
     pub fn fill(&mut self, log: &Log, entries: &mut Vec<Entry>) -> anyhow::Result<Position> {
-        let room = usize::try_from(SEGMENT - log.end().0 % SEGMENT)? / UNIT;
-        let length = UNIT * room.saturating_sub(self.random.random_range(3..10)).min(1500);
+        let room = usize::try_from(SEGMENT_BYTES - log.end().0 % SEGMENT_BYTES)? / UNIT_BYTES;
+        let length = UNIT_BYTES * room.saturating_sub(self.random.random_range(3..10)).min(1500);
         self.batch(log, entries, &[length])
     }
 
@@ -136,13 +136,13 @@ pub fn open(
 }
 
 /// Records how many entries have been appended, and up to where the log reports them as synced.
-pub fn note(recorder: &Recorder, log: &Log, entries: &[Entry]) {
+pub fn mark_progress(recorder: &Recorder, log: &Log, entries: &[Entry]) {
     recorder.mark(APPENDED, entries.len() as u64);
     recorder.mark(SYNCED, log.synced().0);
 }
 
 /// Polls until `done` returns true, for at most 30 seconds.
-pub fn await_that(what: &str, mut done: impl FnMut() -> bool) -> anyhow::Result<()> {
+pub fn wait_until(what: &str, mut done: impl FnMut() -> bool) -> anyhow::Result<()> {
     let deadline = Instant::now() + Duration::from_secs(30);
     while !done() {
         ensure!(Instant::now() < deadline, "waited too long: {what}");
@@ -152,8 +152,8 @@ pub fn await_that(what: &str, mut done: impl FnMut() -> bool) -> anyhow::Result<
 }
 
 /// Performs the run and records it.
-pub fn record(dir: &Path, recorder: Arc<Recorder>, random: StdRng) -> anyhow::Result<Story> {
-    let mut author = Author::new(random);
+pub fn record(dir: &Path, recorder: Arc<Recorder>, random: StdRng) -> anyhow::Result<RecordedRun> {
+    let mut author = RecordGenerator::new(random);
     let mut entries: Vec<Entry> = Vec::new();
     let lives = 7;
     for life in 0..lives {
@@ -162,7 +162,7 @@ pub fn record(dir: &Path, recorder: Arc<Recorder>, random: StdRng) -> anyhow::Re
             recovery.corruption.is_empty() && recovery.torn.is_none(),
             "a run without a power cut: {recovery:?}"
         );
-        note(&recorder, &log, &entries);
+        mark_progress(&recorder, &log, &entries);
         for _ in 0..60 {
             match author.random.random_range(0..100) {
                 0..5 => {
@@ -170,7 +170,7 @@ pub fn record(dir: &Path, recorder: Arc<Recorder>, random: StdRng) -> anyhow::Re
                     recorder.slow(true);
                     for _ in 0..author.random.random_range(2..40) {
                         author.append(&log, &mut entries)?;
-                        note(&recorder, &log, &entries);
+                        mark_progress(&recorder, &log, &entries);
                         if author.random.random_bool(0.05) {
                             // Purge up to the end of the log while it is not yet synced.
                             recorder.mark(PURGED, log.end().0);
@@ -199,11 +199,11 @@ pub fn record(dir: &Path, recorder: Arc<Recorder>, random: StdRng) -> anyhow::Re
                 }
                 15..60 => {
                     let end = author.append(&log, &mut entries)?;
-                    await_that("an append is synced", || log.synced() >= end)?;
+                    wait_until("an append is synced", || log.synced() >= end)?;
                 }
                 _ => drop(author.append(&log, &mut entries)?),
             }
-            note(&recorder, &log, &entries);
+            mark_progress(&recorder, &log, &entries);
             if let Some(entry) = entries.get(author.random.random_range(0..entries.len().max(1)))
                 && entry.at >= log.start()
             {
@@ -215,8 +215,8 @@ pub fn record(dir: &Path, recorder: Arc<Recorder>, random: StdRng) -> anyhow::Re
         }
         if life == 2 {
             let end = log.end();
-            await_that("an idle log is marked", || log.end() > end && log.synced() == log.end())?;
-            note(&recorder, &log, &entries);
+            wait_until("an idle log is marked", || log.end() > end && log.synced() == log.end())?;
+            mark_progress(&recorder, &log, &entries);
         }
         if life % 3 == 1 {
             log.close().context("clean stop")?;
@@ -225,12 +225,12 @@ pub fn record(dir: &Path, recorder: Arc<Recorder>, random: StdRng) -> anyhow::Re
             recorder.slow(true);
             for _ in 0..3 {
                 author.append(&log, &mut entries)?;
-                note(&recorder, &log, &entries);
+                mark_progress(&recorder, &log, &entries);
             }
             let stopping = std::thread::spawn(move || drop(log));
             recorder.slow(false);
             ensure!(stopping.join().is_ok(), "the log panicked");
         }
     }
-    Ok(Story { ops: recorder.ops(), entries })
+    Ok(RecordedRun { ops: recorder.ops(), entries })
 }

@@ -7,40 +7,40 @@ fn no_power_cut_loses_what_was_synced() {
 }
 
 #[test]
-fn no_power_cut_leaves_half_a_file_or_an_old_one() {
+fn power_cut_leaves_no_partial_or_stale_file() {
     let report = run_files(7, 1000).unwrap();
     assert!(report.states >= 1000 && report.failures.is_empty(), "{report:?}");
 }
 
 /// Asserts that the crash test detects data loss in a log that omits this step.
-fn is_caught(skip: Skip) {
+fn assert_caught(skip: Skip) {
     let report = run_without(7, 1000, Some(skip)).unwrap();
     assert!(report.lost > 0, "{skip:?} went unnoticed: {report}");
 }
 
 #[test]
 fn a_report_before_the_sync_is_caught() {
-    is_caught(Skip::Commit);
+    assert_caught(Skip::Commit);
 }
 
 #[test]
 fn a_full_segment_that_is_not_synced_is_caught() {
-    is_caught(Skip::Roll);
+    assert_caught(Skip::Roll);
 }
 
 #[test]
 fn a_new_segment_whose_name_is_not_synced_is_caught() {
-    is_caught(Skip::RollDir);
+    assert_caught(Skip::RollDir);
 }
 
 #[test]
 fn a_recovered_tail_that_is_not_written_again_is_caught() {
-    is_caught(Skip::WriteAgain);
+    assert_caught(Skip::WriteAgain);
 }
 
 #[test]
 fn a_recovery_that_does_not_sync_is_caught() {
-    is_caught(Skip::Recover);
+    assert_caught(Skip::Recover);
 }
 
 #[tokio::test]

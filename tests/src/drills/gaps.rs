@@ -16,7 +16,8 @@ struct Gap {
 pub struct Gaps(Vec<Gap>);
 
 /// The exclusive upper bounds of the histogram buckets.
-const BARS: [u64; 12] = [25, 50, 100, 200, 300, 400, 500, 750, 1000, 1500, 3000, 10_000];
+const BUCKET_BOUNDS_MS: [u64; 12] =
+    [25, 50, 100, 200, 300, 400, 500, 750, 1000, 1500, 3000, 10_000];
 
 impl Gaps {
     /// Records a gap and its cause.
@@ -60,7 +61,7 @@ impl fmt::Display for Gaps {
             self.worst()
         )?;
         let mut from = 0;
-        for bound in BARS.into_iter().chain([u64::MAX]) {
+        for bound in BUCKET_BOUNDS_MS.into_iter().chain([u64::MAX]) {
             let within =
                 |g: &&Gap| (u128::from(from)..u128::from(bound)).contains(&g.length.as_millis());
             let count = self.0.iter().filter(within).count();
@@ -83,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quantiles_are_of_what_there_is() {
+    fn quantiles_are_computed_from_recorded_gaps() {
         let mut gaps = Gaps::default();
         assert_eq!(gaps.worst(), Duration::ZERO);
         for ms in 1..=20 {

@@ -178,9 +178,9 @@ pub struct Plan {
     /// The duration in seconds, or `None` for the drill's default.
     pub seconds: Option<u64>,
     /// The maximum duration of a fault in seconds, or `None` for the drill's default.
-    pub longest: Option<u64>,
+    pub max_fault_seconds: Option<u64>,
     /// Whether exceeding a time limit fails the drill.
-    pub times: bool,
+    pub enforce_time_limits: bool,
     /// The data sizes for the drills that take them as options.
     pub sizes: Sizes,
 }
@@ -188,7 +188,7 @@ pub struct Plan {
 impl Plan {
     /// Starts recording the history of this run in a directory next to the executable. Each run locks its own
     /// directory, because runs with the same drill and seed may be concurrent.
-    fn history(&self) -> Result<History> {
+    fn start_history(&self) -> Result<History> {
         let executable = std::env::current_exe()?;
         let (name, seed) = (self.drill.to_string(), self.seed);
         let dir = executable.parent().context("the executable has no parent directory")?;
@@ -204,7 +204,7 @@ impl Plan {
 
     /// Returns whether to inject another fault, given that `done` faults have been injected in `elapsed`.
     /// `default_seconds` is the drill's default duration. The first fault is always injected.
-    fn goes_on(&self, done: usize, elapsed: Duration, default_seconds: u64) -> bool {
+    fn should_continue(&self, done: usize, elapsed: Duration, default_seconds: u64) -> bool {
         match (self.rounds, self.seconds) {
             _ if done == 0 => true,
             (Some(rounds), None) => done < rounds,

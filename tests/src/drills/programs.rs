@@ -20,7 +20,7 @@ use tonic::codegen::http;
 
 use crate::check::Outcome;
 use crate::history::{Answer, History, Op};
-use crate::workload::{DB, await_whole};
+use crate::workload::{DB, await_fully_replicated};
 
 /// The table that the workload uses.
 pub(super) const TABLE: &str = "numbers";
@@ -31,43 +31,43 @@ const MIN_INCREMENTS_PER_COUNTER: u64 = 10;
 /// The number of writers of each kind (Rust and HTTP).
 const WRITERS: u64 = 8;
 const COUNTERS: u64 = 4;
-const WHOLE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The pause of the slow watch after each row, until the writers are stopped.
-const SLOW: Duration = Duration::from_millis(20);
+const SLOW_WATCH_DELAY: Duration = Duration::from_millis(20);
 /// The timestamp of row 0.
-const BEGIN: u64 = 1_766_000_000_000;
+const BASE_TIMESTAMP_MS: u64 = 1_766_000_000_000;
 /// The row number that marks the end of a writer's rows.
-const END: u64 = 1 << 40;
+const END_MARKER: u64 = 1 << 40;
 /// How long each counter key is used. All operations on one key are checked together, so the key is changed regularly
 /// to keep that history short.
-const SLOT: u64 = 10;
+const COUNTER_SLOT_SECONDS: u64 = 10;
 /// The process id of the first counter client in the history.
-const PROCESS: u64 = 2000;
+const FIRST_PROCESS_ID: u64 = 2000;
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-struct Number {
+struct NumberRow {
     writer: String,
     at: u64,
     n: u64,
 }
 
-impl Number {
+impl NumberRow {
     fn new(writer: &str, n: u64) -> Self {
-        Self { writer: writer.to_owned(), at: BEGIN + n, n }
+        Self { writer: writer.to_owned(), at: BASE_TIMESTAMP_MS + n, n }
     }
 }
 
 /// Rows grouped by writer.
-type Rows = BTreeMap<String, Vec<Number>>;
+type RowsByWriter = BTreeMap<String, Vec<NumberRow>>;
 
 /// The running workload.
-pub(super) struct Programs {
+pub(super) struct AppWorkload {
     table: Arc<TableHandle>,
-    began: Instant,
+    started: Instant,
     stop: Arc<AtomicBool>,
     writers: JoinSet<Result<(String, u64)>>,
     counters: JoinSet<Result<(u64, u64)>>,
-    watches: Vec<(&'static str, JoinHandle<Result<Rows>>)>,
+    watches: Vec<(&'static str, JoinHandle<Result<RowsByWriter>>)>,
 }
 
 /// The results of the workload's final checks.
@@ -78,7 +78,7 @@ pub(super) struct Findings {
 
 impl Findings {
     /// Prints the result of each check, and returns `Fail` if any of them found a violation.
-    pub(super) fn judge(&self) -> Outcome {
+    pub(super) fn report(&self) -> Outcome {
         let mut outcome = Outcome::Pass;
         for (name, violations) in &self.verdicts {
             println!("{name}: {}", if violations.is_empty() { "ok" } else { "BROKEN" });
@@ -91,7 +91,7 @@ impl Findings {
     }
 }
 
-impl Programs {
+impl AppWorkload {
     /// Creates the table and starts the workload. Writers and counters pause for `write_interval` between writes. The
     /// counters' requests are recorded in `history`, if it is given.
     ///
@@ -110,12 +110,12 @@ impl Programs {
             client.create_db(DB).await?;
         }
         client.create_table(table).await?;
-        await_whole(client, WHOLE).await?;
+        await_fully_replicated(client, WAIT_TIMEOUT).await?;
         let table = client.table(DB, TABLE).await?;
 
         let stop = Arc::new(AtomicBool::new(false));
         let mut watches = Vec::new();
-        for (name, pause) in [("a watch", Duration::ZERO), ("a slow watch", SLOW)] {
+        for (name, pause) in [("a watch", Duration::ZERO), ("a slow watch", SLOW_WATCH_DELAY)] {
             let (began, watch_ready) = tokio::sync::oneshot::channel();
             let watching = tokio::spawn(watch(table.clone(), began, pause, stop.clone()));
             watch_ready.await.context("the watch failed to start")?;
@@ -138,10 +138,16 @@ impl Programs {
         }
         let (began, mut counters) = (Instant::now(), JoinSet::new());
         for number in 0..COUNTERS {
-            let history = history.map(|history| (history.clone(), PROCESS + number));
-            counters.spawn(count(table.clone(), began, write_interval, history, stop.clone()));
+            let history = history.map(|history| (history.clone(), FIRST_PROCESS_ID + number));
+            counters.spawn(increment_counters(
+                table.clone(),
+                began,
+                write_interval,
+                history,
+                stop.clone(),
+            ));
         }
-        Ok(Self { table, began, stop, writers, counters, watches })
+        Ok(Self { table, started: began, stop, writers, counters, watches })
     }
 
     /// Stops the workload, and compares what its clients observed with the table. The cluster must be healthy.
@@ -165,26 +171,27 @@ impl Programs {
             "{rows} rows acknowledged, {increments} increments, {indeterminate} of unknown outcome"
         );
 
-        let mut stored = Rows::new();
+        let mut stored = RowsByWriter::new();
         for writer in acknowledged.keys() {
-            let mut rows: Vec<Number> = self.table.scan(writer).await?;
+            let mut rows: Vec<NumberRow> = self.table.scan(writer).await?;
             rows.reverse();
             stored.insert(writer.clone(), rows);
         }
-        let mut verdicts = vec![("every row is there once", compare(&stored, &acknowledged))];
+        let mut verdicts =
+            vec![("every row is there once", check_stored_rows(&stored, &acknowledged))];
         // An end marker for each writer makes the watches finish.
         for writer in acknowledged.keys() {
-            self.table.put(&Number::new(writer, END)).await?;
+            self.table.put(&NumberRow::new(writer, END_MARKER)).await?;
         }
         for (name, watching) in self.watches {
-            let seen = tokio::time::timeout(2 * WHOLE, watching).await;
+            let seen = tokio::time::timeout(2 * WAIT_TIMEOUT, watching).await;
             let seen =
                 seen.with_context(|| format!("timed out waiting for {name} to finish"))???;
-            verdicts.push((name, differences(&seen, &stored)));
+            verdicts.push((name, check_watched_rows(&seen, &stored)));
         }
         let mut total = 0;
-        for slot in 0..=self.began.elapsed().as_secs() / SLOT {
-            let last: Option<Number> = self.table.get(counter(slot)).await?;
+        for slot in 0..=self.started.elapsed().as_secs() / COUNTER_SLOT_SECONDS {
+            let last: Option<NumberRow> = self.table.get(counter_key(slot)).await?;
             total += last.map_or(0, |last| last.n);
         }
         let mismatch = !(increments..=increments + indeterminate).contains(&total);
@@ -196,13 +203,13 @@ impl Programs {
 }
 
 /// Returns the counter key for a time slot.
-fn counter(slot: u64) -> String {
+fn counter_key(slot: u64) -> String {
     format!("counter{slot}")
 }
 
 /// Returns a message for each writer with lost, duplicated or unexpected rows. `acknowledged` holds each writer's
 /// number of acknowledged rows. One further, unacknowledged row may also be stored.
-fn compare(stored: &Rows, acknowledged: &BTreeMap<String, u64>) -> Vec<String> {
+fn check_stored_rows(stored: &RowsByWriter, acknowledged: &BTreeMap<String, u64>) -> Vec<String> {
     let mut violations = Vec::new();
     for (writer, rows) in stored {
         let acked = acknowledged.get(writer).copied().unwrap_or(0);
@@ -220,7 +227,7 @@ fn compare(stored: &Rows, acknowledged: &BTreeMap<String, u64>) -> Vec<String> {
 }
 
 /// Returns a message for each writer whose rows a watch did not report exactly once and in order.
-fn differences(seen: &Rows, stored: &Rows) -> Vec<String> {
+fn check_watched_rows(seen: &RowsByWriter, stored: &RowsByWriter) -> Vec<String> {
     let differ = stored.iter().filter(|(writer, rows)| seen.get(*writer) != Some(rows));
     let differ = differ.map(|(writer, rows)| {
         let seen = seen.get(writer).map(Vec::as_slice).unwrap_or_default();
@@ -242,14 +249,14 @@ async fn watch(
     ready: tokio::sync::oneshot::Sender<()>,
     pause: Duration,
     stop: Arc<AtomicBool>,
-) -> Result<Rows> {
-    let mut watch = table.watch::<Number>().await?;
+) -> Result<RowsByWriter> {
+    let mut watch = table.watch::<NumberRow>().await?;
     ready.send(()).map_err(|()| anyhow::anyhow!("the receiver of the ready signal was dropped"))?;
-    let (mut seen, mut ended) = (Rows::new(), 0);
+    let (mut seen, mut ended) = (RowsByWriter::new(), 0);
     while ended < 2 * WRITERS {
         // Errors, such as a partition without a leader, do not end the watch.
         let Some(Ok(new)) = watch.next().await else { continue };
-        if new.row.n == END {
+        if new.row.n == END_MARKER {
             ended += 1;
         } else if !new.row.writer.starts_with("counter") {
             seen.entry(new.row.writer.clone()).or_default().push(new.row);
@@ -269,7 +276,7 @@ async fn write(
 ) -> Result<(String, u64)> {
     let mut n = 0;
     while n < MIN_ROWS_PER_WRITER || !stop.load(Ordering::Relaxed) {
-        table.put(&Number::new(&writer, n)).await?;
+        table.put(&NumberRow::new(&writer, n)).await?;
         tokio::time::sleep(write_interval).await;
         n += 1;
     }
@@ -283,16 +290,16 @@ async fn post(
     write_interval: Duration,
     stop: Arc<AtomicBool>,
 ) -> Result<(String, u64)> {
-    static ASKED: AtomicU64 = AtomicU64::new(0);
+    static NEXT_SERVER: AtomicU64 = AtomicU64::new(0);
     let http: Http<HttpConnector, Full<bytes::Bytes>> =
         Http::builder(TokioExecutor::new()).build_http();
     let mut n = 0;
     while n < MIN_ROWS_PER_WRITER || !stop.load(Ordering::Relaxed) {
-        let body = serde_json::to_vec(&Number::new(&writer, n))?;
-        let deadline = Instant::now() + WHOLE;
+        let body = serde_json::to_vec(&NumberRow::new(&writer, n))?;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
             ensure!(Instant::now() < deadline, "no server accepts a row from {writer}");
-            let next = ASKED.fetch_add(1, Ordering::Relaxed);
+            let next = NEXT_SERVER.fetch_add(1, Ordering::Relaxed);
             let server = &endpoints[usize::try_from(next)? % endpoints.len()];
             let request =
                 http::Request::post(format!("http://{server}/dbs/{DB}/tables/{TABLE}/rows"))
@@ -321,7 +328,7 @@ async fn post(
 
 /// Increments the shared counters with compare-and-set. Returns the number of successful increments, and the number
 /// with an unknown outcome.
-async fn count(
+async fn increment_counters(
     table: Arc<TableHandle>,
     started: Instant,
     write_interval: Duration,
@@ -337,12 +344,12 @@ async fn count(
     let (mut succeeded, mut unknown) = (0, 0);
     while succeeded < MIN_INCREMENTS_PER_COUNTER || !stop.load(Ordering::Relaxed) {
         tokio::time::sleep(write_interval).await;
-        let name = counter(started.elapsed().as_secs() / SLOT);
+        let name = counter_key(started.elapsed().as_secs() / COUNTER_SLOT_SECONDS);
         let call = invoke(Op::Read { key: name.clone() });
-        let last: Option<Number> = table.get(&name).await?;
+        let last: Option<NumberRow> = table.get(&name).await?;
         let from = last.as_ref().map_or(0, |last| last.n);
         ok(call, Answer { got: Some(from.to_string()), ..Answer::default() });
-        let next = Number::new(&name, from + 1);
+        let next = NumberRow::new(&name, from + 1);
         let (key, to) = (name, (from + 1).to_string());
         let call = invoke(Op::Cas { key, from: from.to_string(), to });
         match table.put_if_newest(last.as_ref(), &next).await {

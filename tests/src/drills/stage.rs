@@ -15,14 +15,17 @@ use stela_client::Client;
 use stela_types::schema::Options;
 
 use super::gaps::Gaps;
-use super::machine::Machine;
+use super::machine::StallProbe;
 use super::promise::Promise;
 use super::{Outcome, Plan};
 use crate::check;
 use crate::cluster::{Cluster, Setup};
 use crate::drills::compatibility::upgrade::other;
-use crate::history::{History, Stored};
-use crate::workload::{Load, Parties, Place, await_whole, create, leaders, read_back};
+use crate::history::{History, StoredHistory};
+use crate::workload::{
+    Load, LoadOptions, TablePartition, await_fully_replicated, create_table_with_options, leaders,
+    read_back,
+};
 
 /// The minimum number of acknowledged writes that a verdict is based on. An untimed drill needs only a fifth of it.
 const MIN_ACKED_WRITES: usize = 2000;
@@ -31,9 +34,9 @@ pub const TABLES: [&str; 2] = ["left", "right"];
 /// The number of partitions in each table.
 pub const PARTITIONS: u32 = 8;
 /// The environment variable that names the binary or commit of another version for one of the tablets to run.
-const OLD_TABLET: &str = "STELA_OLD_TABLET";
+const OLD_TABLET_VARIABLE: &str = "STELA_OLD_TABLET";
 /// The maximum time for every partition to recover after the last fault.
-const WHOLE: Duration = Duration::from_secs(60);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A cluster under load.
 pub struct Stage {
@@ -47,18 +50,18 @@ pub struct Stage {
     pub load: Load,
     /// The drill's seeded random number generator.
     pub random: StdRng,
-    began: Instant,
-    /// Measures machine stalls if time limits are enforced ([`Plan::times`]).
-    machine: Option<Machine>,
+    started: Instant,
+    /// Measures machine stalls if time limits are enforced ([`Plan::enforce_time_limits`]).
+    stall_probe: Option<StallProbe>,
 }
 
 /// The configuration of a [`Stage`].
 #[derive(Clone, Debug, Default)]
-pub struct Scene {
+pub struct StageConfig {
     /// The cluster's configuration.
     pub setup: Setup,
     /// The configuration of the writers and readers.
-    pub parties: Parties,
+    pub parties: LoadOptions,
     /// The tables' options.
     pub options: Options,
     /// Whether the second half of the writers and readers forms a separate client group.
@@ -70,40 +73,42 @@ impl Stage {
     ///
     /// # Errors
     /// Returns an error if the cluster does not start.
-    pub async fn begin(plan: Plan, config: Scene) -> Result<Self> {
-        let history = plan.history()?;
-        let old = std::env::var(OLD_TABLET).ok().map(|name| other::binary(&name)).transpose()?;
+    pub async fn start(plan: Plan, config: StageConfig) -> Result<Self> {
+        let history = plan.start_history()?;
+        let old =
+            std::env::var(OLD_TABLET_VARIABLE).ok().map(|name| other::binary(&name)).transpose()?;
         let cluster = Cluster::start(&Setup { old_tablet: old, ..config.setup.clone() }).await?;
         let client = cluster.client().await?;
         let replicas = u32::try_from(config.setup.tablets.min(3))?;
         for table in TABLES {
-            create(&client, table, PARTITIONS, replicas, config.options).await?;
+            create_table_with_options(&client, table, PARTITIONS, replicas, config.options).await?;
         }
-        await_whole(&client, WHOLE).await?;
+        await_fully_replicated(&client, RECOVERY_TIMEOUT).await?;
         let second_client = cluster.client_of(1, Duration::from_secs(30)).await?;
         let clients: &[&Client] =
             if config.two_groups { &[&client, &second_client] } else { &[&client] };
-        let parties = Parties { short: !plan.times, ..config.parties };
+        let parties = LoadOptions { short: !plan.enforce_time_limits, ..config.parties };
         let load = Load::start(&history, clients, &TABLES, parties).await?;
         load.await_acked(500).await?;
         let random = StdRng::seed_from_u64(plan.seed);
         let began = Instant::now();
         let probe_file = cluster.root().join("stall-probe");
-        let machine = plan.times.then(|| Machine::watch(&probe_file)).transpose()?;
-        Ok(Self { cluster, client, history, load, random, began, machine })
+        let machine =
+            plan.enforce_time_limits.then(|| StallProbe::start(&probe_file)).transpose()?;
+        Ok(Self { cluster, client, history, load, random, started: began, stall_probe: machine })
     }
 
     /// Returns how long the load has been running.
     pub fn elapsed(&self) -> Duration {
-        self.began.elapsed()
+        self.started.elapsed()
     }
 
     /// Returns the server index of the tablet that leads the most partitions, and those partitions.
     ///
     /// # Errors
     /// Returns an error if the tables cannot be listed, or if no tablet leads a partition.
-    pub async fn busiest(&self) -> Result<(usize, BTreeSet<Place>)> {
-        let mut led: Vec<(usize, BTreeSet<Place>)> = Vec::new();
+    pub async fn busiest_tablet(&self) -> Result<(usize, BTreeSet<TablePartition>)> {
+        let mut led: Vec<(usize, BTreeSet<TablePartition>)> = Vec::new();
         for (table, name) in TABLES.iter().enumerate() {
             for (endpoint, pids) in leaders(&self.client, name).await? {
                 let at = self.cluster.find(&endpoint).context("unknown tablet endpoint")?;
@@ -135,7 +140,7 @@ impl Stage {
     /// Returns an error if a partition acknowledges no write for a minute.
     pub async fn await_gaps(
         &mut self,
-        partitions: &BTreeSet<Place>,
+        partitions: &BTreeSet<TablePartition>,
         fault_time: Instant,
         cause: &str,
         gaps: &mut Gaps,
@@ -148,7 +153,7 @@ impl Stage {
                     break gap;
                 }
                 ensure!(
-                    fault_time.elapsed() < WHOLE,
+                    fault_time.elapsed() < RECOVERY_TIMEOUT,
                     "{partition:?} has not resumed accepting writes: {cause}"
                 );
                 tokio::time::sleep(Duration::from_millis(2)).await;
@@ -166,8 +171,8 @@ impl Stage {
     ///
     /// # Errors
     /// Returns an error if a partition has not recovered within a minute.
-    pub async fn await_whole(&self) -> Result<Duration> {
-        await_whole(&self.client, WHOLE).await
+    pub async fn await_fully_replicated(&self) -> Result<Duration> {
+        await_fully_replicated(&self.client, RECOVERY_TIMEOUT).await
     }
 
     /// Heals all faults, stops the load, reads all rows back, and returns the verdict.
@@ -177,7 +182,7 @@ impl Stage {
     pub async fn conclude(mut self, promises: &[Promise]) -> Result<Outcome> {
         let healed = Instant::now();
         let recovery = match self.cluster.heal().await {
-            Ok(()) => await_whole(&self.client, WHOLE).await,
+            Ok(()) => await_fully_replicated(&self.client, RECOVERY_TIMEOUT).await,
             Err(e) => Err(e),
         };
         println!(
@@ -191,23 +196,23 @@ impl Stage {
         if recovery.is_ok() {
             self.load.await_total(MIN_ACKED_WRITES).await?;
         }
-        let stall = self.machine.take().map(|machine| machine.longest(self.began));
+        let stall = self.stall_probe.take().map(|machine| machine.longest_since(self.started));
         let (tally, elapsed) = self.load.finish().await;
         let healed = Promise::new(
-            format!("fully replicated within {WHOLE:?} after the last fault"),
+            format!("fully replicated within {RECOVERY_TIMEOUT:?} after the last fault"),
             recovery.is_ok(),
         );
         println!("{} rows acknowledged in {elapsed:.1?}", tally.count);
-        show("write", &tally.errors);
-        show("read", &tally.unread);
+        print_errors("write", &tally.write_errors);
+        print_errors("read", &tally.read_errors);
         if recovery.is_ok() {
             // When the cluster has recovered, every replica has the last acknowledged writes.
-            await_whole(&self.client, WHOLE).await?;
+            await_fully_replicated(&self.client, RECOVERY_TIMEOUT).await?;
             read_back(&self.client, &TABLES, &tally, &self.history).await?;
         }
         self.history.finish()?;
         let mut outcome = Outcome::Pass;
-        for report in check::all(&Stored::read(self.history.path())?) {
+        for report in check::all(&StoredHistory::read(self.history.path())?) {
             println!("{report}");
             outcome = outcome.max(report.outcome);
         }
@@ -215,9 +220,9 @@ impl Stage {
             println!("baseline: {stall}");
         }
         for promise in promises.iter().chain([&healed]) {
-            let promise = promise.allowing(stall.unwrap_or_default().length());
+            let promise = promise.with_stall_allowance(stall.unwrap_or_default().length());
             println!("{promise}");
-            if promise.broken(stall.is_some()) {
+            if promise.is_violated(stall.is_some()) {
                 outcome = Outcome::Fail;
             }
         }
@@ -237,7 +242,7 @@ impl Stage {
     }
 }
 
-fn show(operation: &str, errors: &std::collections::BTreeMap<String, usize>) {
+fn print_errors(operation: &str, errors: &std::collections::BTreeMap<String, usize>) {
     for (error, times) in errors.iter().take(10) {
         println!("  {times} x {operation}: {error}");
     }

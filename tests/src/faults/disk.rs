@@ -10,22 +10,22 @@ use rustix::io::Errno;
 use stela_common::fs::{DiskSpace, Handle, Hook, Op, SyncReason, Synced};
 
 use super::plan::Disk;
-use super::undo::Undo;
+use super::undo::UndoLog;
 
 /// How often a stalled sync checks whether it may continue.
-const LOOK: Duration = Duration::from_millis(2);
+const STALL_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The disk of a server in a drill.
 pub struct FaultyDisk {
     faults: Mutex<Disk>,
     handles: AtomicU64,
-    undo: Option<Mutex<Undo>>,
+    undo: Option<Mutex<UndoLog>>,
 }
 
 impl FaultyDisk {
     /// Creates a disk without faults. If `undo` is given, unsynced changes are recorded in that directory.
     pub fn new(undo: Option<&Path>) -> io::Result<Self> {
-        let undo = undo.map(Undo::begin).transpose()?.map(Mutex::new);
+        let undo = undo.map(UndoLog::begin).transpose()?.map(Mutex::new);
         Ok(Self { faults: Mutex::new(Disk::default()), handles: AtomicU64::new(1), undo })
     }
 
@@ -42,7 +42,7 @@ impl FaultyDisk {
     fn stall(&self) {
         let began = Instant::now();
         while began.elapsed() < Duration::from_millis(self.faults().stall_ms) {
-            std::thread::sleep(LOOK);
+            std::thread::sleep(STALL_POLL_INTERVAL);
         }
     }
 }
@@ -68,7 +68,7 @@ impl Hook for FaultyDisk {
         _: SyncReason,
         run: &mut dyn FnMut() -> io::Result<()>,
     ) -> io::Result<()> {
-        let begun = self.undo.as_ref().map(|undo| undo.lock().begun());
+        let begun = self.undo.as_ref().map(|undo| undo.lock().next_record_number());
         self.stall();
         if self.faults().sync_fails {
             return Err(Errno::IO.into());

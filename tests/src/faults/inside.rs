@@ -9,33 +9,33 @@ use stela_common::clock::{self, Skew};
 use stela_common::fs;
 
 use super::disk::FaultyDisk;
-use super::plan::{Clock, Ordered, seen_file, undo_dir};
+use super::plan::{Clock, FaultRequest, seen_file, undo_dir};
 use super::points;
 
 /// The environment variable that names the file with the faults. Only servers of this binary read it.
 pub const ENVIRONMENT: &str = "STELA_TESTS_FAULTS";
 /// The interval at which the server checks the file.
-const LOOK: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The interval at which wall time jumps.
-const STROBE: Duration = Duration::from_millis(100);
+const STROBE_PERIOD: Duration = Duration::from_millis(100);
 
 /// Starts fault injection if the environment names a control file. Must be called before any other server code runs.
 ///
 /// # Errors
 /// Fails if the control file is invalid.
-pub fn begin() -> Result<()> {
+pub fn start_injection() -> Result<()> {
     let control = std::env::var_os(ENVIRONMENT).map(PathBuf::from);
-    points::begin(control.is_none());
+    points::install_handler(control.is_none());
     let Some(control) = control else { return Ok(()) };
     let undo = undo_dir(&control);
     let disk = Arc::new(FaultyDisk::new(fs::exists(&undo).then_some(undo.as_path()))?);
     ensure!(fs::install_hook(disk.clone()), "this process has a disk hook already");
-    let mut watch = Watch { control, disk, held: Ordered::default() };
-    watch.look()?;
+    let mut watch = ControlFileWatcher { control, disk, applied: FaultRequest::default() };
+    watch.apply_changes()?;
     std::thread::Builder::new().name("faults".into()).spawn(move || {
         loop {
-            std::thread::sleep(LOOK);
-            if let Err(e) = watch.look() {
+            std::thread::sleep(POLL_INTERVAL);
+            if let Err(e) = watch.apply_changes() {
                 eprintln!("cannot read the fault control file: {e:#}");
             }
         }
@@ -43,32 +43,32 @@ pub fn begin() -> Result<()> {
     Ok(())
 }
 
-struct Watch {
+struct ControlFileWatcher {
     control: PathBuf,
     disk: Arc<FaultyDisk>,
-    held: Ordered,
+    applied: FaultRequest,
 }
 
-impl Watch {
-    fn look(&mut self) -> Result<()> {
+impl ControlFileWatcher {
+    fn apply_changes(&mut self) -> Result<()> {
         let Some(ordered) = read(&self.control)? else { return Ok(()) };
-        if ordered.number == self.held.number {
+        if ordered.number == self.applied.number {
             return Ok(());
         }
         let faults = ordered.faults;
-        if faults.clock != self.held.faults.clock {
+        if faults.clock != self.applied.faults.clock {
             let Clock { offset_ms, rate_ppm, strobe_ms } = faults.clock;
-            let strobe_period = if strobe_ms == 0 { Duration::ZERO } else { STROBE };
+            let strobe_period = if strobe_ms == 0 { Duration::ZERO } else { STROBE_PERIOD };
             clock::skew(Skew { offset_ms, rate_ppm, strobe_ms, strobe_period });
         }
         self.disk.set(faults.disk);
-        self.held = ordered;
+        self.applied = ordered;
         fs::write(seen_file(&self.control), ordered.number.to_string())?;
         Ok(())
     }
 }
 
-fn read(control: &Path) -> Result<Option<Ordered>> {
+fn read(control: &Path) -> Result<Option<FaultRequest>> {
     if !fs::exists(control) {
         return Ok(None);
     }

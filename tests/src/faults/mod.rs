@@ -13,6 +13,6 @@ mod plan;
 pub mod points;
 mod undo;
 
-pub use inside::{ENVIRONMENT, begin};
-pub use plan::{Clock, Disk, Faults, Ordered, order, undo_dir};
-pub use undo::{Cut, has_notes, power_cut};
+pub use inside::{ENVIRONMENT, start_injection};
+pub use plan::{Clock, Disk, FaultRequest, Faults, request_faults, undo_dir};
+pub use undo::{Cut, has_undo_log, power_cut};

@@ -43,7 +43,7 @@ pub struct Disk {
 
 /// The content of the file that a server watches.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Ordered {
+pub struct FaultRequest {
     /// Identifies the request. The server writes this number back once it has applied the faults.
     pub number: u64,
     /// The faults to inject, which replace all earlier ones.
@@ -64,7 +64,7 @@ pub fn undo_dir(control: &Path) -> PathBuf {
 ///
 /// # Errors
 /// Fails if the file cannot be written, or if the server does not confirm the request.
-pub async fn order(control: &Path, ordered: Ordered, is_running: bool) -> Result<()> {
+pub async fn request_faults(control: &Path, ordered: FaultRequest, is_running: bool) -> Result<()> {
     let aside = control.with_extension("next");
     fs::write(&aside, serde_json::to_vec(&ordered)?)?;
     fs::rename(&aside, control).context("cannot replace the fault control file")?;

@@ -18,22 +18,26 @@ pub const ENVIRONMENT: &str = "STELA_DRILL_POINTS";
 
 /// Installs the failpoint handler if the environment requests it. `disk` also installs the snapshot failpoints, which
 /// requires that the process has no other disk hook.
-pub(super) fn begin(disk: bool) {
+pub(super) fn install_handler(disk: bool) {
     let Ok(dir) = std::env::var(ENVIRONMENT) else { return };
-    let places = Arc::new(Places { dir: dir.into(), passed: Mutex::default() });
+    let places = Arc::new(Failpoints { dir: dir.into(), passed: Mutex::default() });
     if disk {
         let (handles, ours) = (AtomicU64::new(1), Mutex::default());
-        fs::install_hook(Arc::new(Replaced { places: places.clone(), handles, ours }));
+        fs::install_hook(Arc::new(SnapshotHook {
+            failpoints: places.clone(),
+            handles,
+            snapshot_handles: ours,
+        }));
     }
     failpoint::install(move |name| places.pass(name));
 }
 
-struct Places {
+struct Failpoints {
     dir: PathBuf,
     passed: Mutex<BTreeSet<String>>,
 }
 
-impl Places {
+impl Failpoints {
     fn pass(&self, name: &str) {
         if self.passed.lock().insert(name.to_owned()) {
             // The record lets the drill enumerate the failpoints, so one per name is enough.
@@ -50,35 +54,35 @@ impl Places {
 }
 
 /// The disk of a nameserver, with a failpoint before each step in which its snapshot is replaced.
-struct Replaced {
-    places: Arc<Places>,
+struct SnapshotHook {
+    failpoints: Arc<Failpoints>,
     handles: AtomicU64,
     /// Open files that will become the snapshot.
-    ours: Mutex<HashSet<Handle>>,
+    snapshot_handles: Mutex<HashSet<Handle>>,
 }
 
-impl Replaced {
-    fn is_next(path: &Path) -> bool {
+impl SnapshotHook {
+    fn is_temp_snapshot(path: &Path) -> bool {
         path.file_name().is_some_and(|name| name == "snapshot.tmp")
     }
 }
 
-impl Hook for Replaced {
+impl Hook for SnapshotHook {
     fn handle(&self) -> Handle {
         Handle(self.handles.fetch_add(1, Ordering::Relaxed))
     }
 
     fn run(&self, op: Op, run: &mut dyn FnMut() -> io::Result<()>) -> io::Result<()> {
         match &op {
-            Op::Create { path, handle } if Self::is_next(path) => {
-                self.ours.lock().insert(*handle);
-                self.places.pass("raft.snapshot.create");
+            Op::Create { path, handle } if Self::is_temp_snapshot(path) => {
+                self.snapshot_handles.lock().insert(*handle);
+                self.failpoints.pass("raft.snapshot.create");
             }
-            Op::Write { handle, .. } if self.ours.lock().contains(handle) => {
-                self.places.pass("raft.snapshot.write");
+            Op::Write { handle, .. } if self.snapshot_handles.lock().contains(handle) => {
+                self.failpoints.pass("raft.snapshot.write");
             }
-            Op::Rename { from, .. } if Self::is_next(from) => {
-                self.places.pass("raft.snapshot.rename");
+            Op::Rename { from, .. } if Self::is_temp_snapshot(from) => {
+                self.failpoints.pass("raft.snapshot.rename");
             }
             _ => {}
         }
@@ -91,8 +95,8 @@ impl Hook for Replaced {
         _: SyncReason,
         run: &mut dyn FnMut() -> io::Result<()>,
     ) -> io::Result<()> {
-        if matches!(of, Synced::File(handle) if self.ours.lock().remove(&handle)) {
-            self.places.pass("raft.snapshot.sync");
+        if matches!(of, Synced::File(handle) if self.snapshot_handles.lock().remove(&handle)) {
+            self.failpoints.pass("raft.snapshot.sync");
         }
         run()
     }

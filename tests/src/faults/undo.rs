@@ -24,12 +24,12 @@ use serde::{Deserialize, Serialize};
 use stela_common::fs::{self, Handle, Op, Synced};
 
 /// The name of the undo log in its directory.
-const NOTES: &str = "notes";
+const UNDO_LOG_FILE: &str = "notes";
 
 /// A record of the undo log, which describes how to undo an operation or which operations have become durable. Any
 /// overwritten data follows the record in the file.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-enum Note {
+enum UndoRecord {
     /// Data was written at `at`. `old` bytes of former data follow, and the file had this `length`.
     Write { inode: u64, at: u64, old: usize, length: u64 },
     /// The file was resized from `length`. The `old` bytes that were truncated follow.
@@ -47,7 +47,7 @@ enum Note {
 }
 
 /// The writer of the undo log, which runs in the server.
-pub struct Undo {
+pub struct UndoLog {
     dir: PathBuf,
     notes: File,
     count: u64,
@@ -55,13 +55,13 @@ pub struct Undo {
     files: HashMap<Handle, (File, u64)>,
 }
 
-impl Undo {
+impl UndoLog {
     /// Starts an undo log in an empty directory. Unsynced changes of a former process have been undone.
     pub fn begin(dir: &Path) -> io::Result<Self> {
         if !fs::read_dir(dir)?.is_empty() {
             return Err(io::Error::other("the power was not cut since the last run"));
         }
-        let notes = fs::open_append(dir.join(NOTES))?;
+        let notes = fs::open_append(dir.join(UNDO_LOG_FILE))?;
         Ok(Self { dir: dir.to_owned(), notes, count: 0, files: HashMap::new() })
     }
 
@@ -69,18 +69,18 @@ impl Undo {
     pub fn run(&mut self, op: &Op, run: &mut dyn FnMut() -> io::Result<()>) -> io::Result<()> {
         match op {
             Op::Create { path, .. } | Op::Link { to: path, .. } => {
-                self.note(&Note::Create { path: path.clone() }, &[])?;
+                self.append_record(&UndoRecord::Create { path: path.clone() }, &[])?;
             }
             Op::Write { handle, at, bytes, .. } => self.write(*handle, *at, bytes.len())?,
             Op::SetLen { handle, len } => self.length(*handle, *len)?,
             Op::Rename { from, to } => {
-                let aside = fs::exists(to).then(|| self.aside(to)).transpose()?;
+                let aside = fs::exists(to).then(|| self.preserve_file(to)).transpose()?;
                 let (from, to) = (from.clone(), to.clone());
-                self.note(&Note::Rename { from, to, aside }, &[])?;
+                self.append_record(&UndoRecord::Rename { from, to, aside }, &[])?;
             }
             Op::Remove { path } if fs::exists(path) => {
-                let aside = self.aside(path)?;
-                self.note(&Note::Remove { path: path.clone(), aside }, &[])?;
+                let aside = self.preserve_file(path)?;
+                self.append_record(&UndoRecord::Remove { path: path.clone(), aside }, &[])?;
             }
             _ => {}
         }
@@ -94,7 +94,7 @@ impl Undo {
     }
 
     /// Returns the number of the next record. Call it before a sync starts.
-    pub fn begun(&self) -> u64 {
+    pub fn next_record_number(&self) -> u64 {
         self.count
     }
 
@@ -102,10 +102,14 @@ impl Undo {
     pub fn synced(&mut self, of: &Synced, before: u64) -> io::Result<()> {
         match of {
             Synced::File(handle) => match self.files.get(handle) {
-                Some((_, inode)) => self.note(&Note::Synced { inode: *inode, before }, &[]),
+                Some((_, inode)) => {
+                    self.append_record(&UndoRecord::Synced { inode: *inode, before }, &[])
+                }
                 None => Ok(()),
             },
-            Synced::Dir(dir) => self.note(&Note::SyncedDir { dir: dir.clone(), before }, &[]),
+            Synced::Dir(dir) => {
+                self.append_record(&UndoRecord::SyncedDir { dir: dir.clone(), before }, &[])
+            }
         }
     }
 
@@ -114,18 +118,18 @@ impl Undo {
         let length = file.metadata()?.len();
         let there = length.saturating_sub(at).min(len as u64);
         let old = read_at(file, at, there)?;
-        self.note(&Note::Write { inode: *inode, at, old: old.len(), length }, &old)
+        self.append_record(&UndoRecord::Write { inode: *inode, at, old: old.len(), length }, &old)
     }
 
     fn length(&mut self, handle: Handle, len: u64) -> io::Result<()> {
         let Some((file, inode)) = self.files.get(&handle) else { return Ok(()) };
         let length = file.metadata()?.len();
         let old = read_at(file, len, length.saturating_sub(len))?;
-        self.note(&Note::Length { inode: *inode, length, old: old.len() }, &old)
+        self.append_record(&UndoRecord::Length { inode: *inode, length, old: old.len() }, &old)
     }
 
     /// Hard-links a file into the undo directory, so that it survives its removal.
-    fn aside(&self, path: &Path) -> io::Result<PathBuf> {
+    fn preserve_file(&self, path: &Path) -> io::Result<PathBuf> {
         let aside = self.dir.join(self.count.to_string());
         std::fs::hard_link(path, &aside)?;
         Ok(aside)
@@ -133,7 +137,7 @@ impl Undo {
 
     /// Appends a record with a single write, so that a kill leaves all of it or nothing. If nothing is left, the
     /// operation has not run either.
-    fn note(&mut self, note: &Note, bytes: &[u8]) -> io::Result<()> {
+    fn append_record(&mut self, note: &UndoRecord, bytes: &[u8]) -> io::Result<()> {
         self.count += 1;
         let mut text = serde_json::to_vec(note)?;
         text.push(b'\n');
@@ -163,18 +167,18 @@ pub enum Cut {
 /// # Errors
 /// Fails if a change cannot be undone, in which case the drill has no verdict.
 pub fn power_cut(dir: &Path, undo: &Path, cut: Cut, random: &mut StdRng) -> Result<(usize, usize)> {
-    let notes = read_notes(&undo.join(NOTES))?;
+    let notes = read_undo_log(&undo.join(UNDO_LOG_FILE))?;
     let mut inodes = HashMap::new();
     find_inodes(dir, &mut inodes)?;
     find_inodes(undo, &mut inodes)?;
     let (mut files, mut dirs) = (HashMap::new(), HashMap::new());
     for (note, _) in &notes {
         match note {
-            Note::Synced { inode, before } => {
+            UndoRecord::Synced { inode, before } => {
                 let upto: &mut u64 = files.entry(*inode).or_default();
                 *upto = (*upto).max(*before);
             }
-            Note::SyncedDir { dir, before } => {
+            UndoRecord::SyncedDir { dir, before } => {
                 let upto: &mut u64 = dirs.entry(dir.as_path()).or_default();
                 *upto = (*upto).max(*before);
             }
@@ -182,23 +186,24 @@ pub fn power_cut(dir: &Path, undo: &Path, cut: Cut, random: &mut StdRng) -> Resu
         }
     }
     let in_dir = |path: &Path| dirs.get(path.parent().unwrap_or(path)).copied().unwrap_or(0);
-    let durable = |number: usize, note: &Note| {
+    let durable = |number: usize, note: &UndoRecord| {
         let before = match note {
-            Note::Write { inode, .. } | Note::Length { inode, .. } => {
+            UndoRecord::Write { inode, .. } | UndoRecord::Length { inode, .. } => {
                 files.get(inode).copied().unwrap_or(0)
             }
-            Note::Create { path } | Note::Remove { path, .. } => in_dir(path),
-            Note::Rename { to, .. } => in_dir(to),
-            Note::Synced { .. } | Note::SyncedDir { .. } => u64::MAX,
+            UndoRecord::Create { path } | UndoRecord::Remove { path, .. } => in_dir(path),
+            UndoRecord::Rename { to, .. } => in_dir(to),
+            UndoRecord::Synced { .. } | UndoRecord::SyncedDir { .. } => u64::MAX,
         };
         (number as u64) < before
     };
     let open = notes.iter().enumerate().filter(|(number, (note, _))| !durable(*number, note));
-    let mut open: Vec<&(Note, Vec<u8>)> = open.map(|(_, note)| note).collect();
+    let mut open: Vec<&(UndoRecord, Vec<u8>)> = open.map(|(_, note)| note).collect();
     let all = open.len();
     open.retain(|_| cut == Cut::Drop || random.random_bool(0.5));
     // Data first, because the files can only be found while the names are unchanged.
-    let bytes = |note: &Note| matches!(note, Note::Write { .. } | Note::Length { .. });
+    let bytes =
+        |note: &UndoRecord| matches!(note, UndoRecord::Write { .. } | UndoRecord::Length { .. });
     for (note, old) in open.iter().rev().filter(|(note, _)| bytes(note)) {
         note.undo(old, &inodes)?;
     }
@@ -210,7 +215,7 @@ pub fn power_cut(dir: &Path, undo: &Path, cut: Cut, random: &mut StdRng) -> Resu
     Ok((open.len(), all))
 }
 
-impl Note {
+impl UndoRecord {
     fn undo(&self, old: &[u8], inodes: &HashMap<u64, PathBuf>) -> Result<()> {
         let disk = fs::Disk::real();
         match self {
@@ -249,18 +254,19 @@ impl Note {
 }
 
 /// Returns whether the directory contains an undo log.
-pub fn has_notes(undo: &Path) -> bool {
-    fs::exists(undo.join(NOTES))
+pub fn has_undo_log(undo: &Path) -> bool {
+    fs::exists(undo.join(UNDO_LOG_FILE))
 }
 
 /// Reads all records with their data. The last record may have been truncated by a kill.
-fn read_notes(path: &Path) -> Result<Vec<(Note, Vec<u8>)>> {
+fn read_undo_log(path: &Path) -> Result<Vec<(UndoRecord, Vec<u8>)>> {
     let mut all = Vec::new();
     fs::open_read(path).context("cannot open the undo log")?.read_to_end(&mut all)?;
     let (mut notes, mut rest) = (Vec::new(), all.as_slice());
     while let Some(end) = rest.iter().position(|b| *b == b'\n') {
-        let note: Note = serde_json::from_slice(&rest[..end]).context("invalid undo record")?;
-        let (Note::Write { old, .. } | Note::Length { old, .. }) = &note else {
+        let note: UndoRecord =
+            serde_json::from_slice(&rest[..end]).context("invalid undo record")?;
+        let (UndoRecord::Write { old, .. } | UndoRecord::Length { old, .. }) = &note else {
             notes.push((note, Vec::new()));
             rest = &rest[end + 1..];
             continue;
@@ -299,9 +305,9 @@ mod tests {
     use super::*;
 
     /// A disk hook that writes an undo log.
-    struct Noting(Mutex<Undo>, Recorder);
+    struct UndoHook(Mutex<UndoLog>, Recorder);
 
-    impl Hook for Noting {
+    impl Hook for UndoHook {
         fn handle(&self) -> Handle {
             self.1.handle()
         }
@@ -316,15 +322,15 @@ mod tests {
             _: SyncReason,
             run: &mut dyn FnMut() -> io::Result<()>,
         ) -> io::Result<()> {
-            let begun = self.0.lock().begun();
+            let begun = self.0.lock().next_record_number();
             run()?;
             self.0.lock().synced(&of, begun)
         }
     }
 
-    struct Place(tempfile::TempDir);
+    struct TestDirs(tempfile::TempDir);
 
-    impl Place {
+    impl TestDirs {
         fn empty() -> Self {
             let place = Self(tempfile::tempdir().unwrap());
             for dir in [place.dir(), place.undo()] {
@@ -340,8 +346,8 @@ mod tests {
         }
 
         fn disk(&self) -> Disk {
-            let undo = Mutex::new(Undo::begin(&self.undo()).unwrap());
-            Disk::with_hook(Arc::new(Noting(undo, Recorder::new())))
+            let undo = Mutex::new(UndoLog::begin(&self.undo()).unwrap());
+            Disk::with_hook(Arc::new(UndoHook(undo, Recorder::new())))
         }
 
         fn dir(&self) -> PathBuf {
@@ -359,8 +365,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_synced_stays_and_the_rest_is_gone() {
-        let (place, disk) = Place::new();
+    fn only_synced_changes_survive() {
+        let (place, disk) = TestDirs::new();
         let path = place.dir().join("log");
         let file = disk.create_new(&path).unwrap();
         file.write_at(b"one two three", 0).unwrap();
@@ -377,7 +383,7 @@ mod tests {
     #[test]
     fn a_replaced_file_is_the_old_or_the_new_one() {
         for seed in 0..50 {
-            let (place, disk) = Place::new();
+            let (place, disk) = TestDirs::new();
             let path = place.dir().join("fences");
             fs::replace(&disk, &path, b"one").unwrap();
             fs::replace(&disk, &path, b"two").unwrap();
@@ -398,19 +404,19 @@ mod tests {
 
     #[test]
     fn a_sync_does_not_cover_what_was_written_while_it_ran() {
-        let place = Place::empty();
-        let mut undo = Undo::begin(&place.undo()).unwrap();
+        let place = TestDirs::empty();
+        let mut undo = UndoLog::begin(&place.undo()).unwrap();
         let path = place.dir().join("log");
         fs::write(&path, b"....").unwrap();
         let handle = Handle(1);
         undo.run(&Op::Open { handle, path: path.clone() }, &mut || Ok(())).unwrap();
-        let write = |undo: &mut Undo, bytes: &'static [u8], at: u64| {
+        let write = |undo: &mut UndoLog, bytes: &'static [u8], at: u64| {
             let op = Op::Write { handle, at, bytes: bytes.into(), again: false };
             let file = Disk::real().open_write(&path).unwrap();
             undo.run(&op, &mut || file.write_at(bytes, at)).unwrap();
         };
         write(&mut undo, b"a", 0);
-        let begun = undo.begun();
+        let begun = undo.next_record_number();
         write(&mut undo, b"b", 1);
         undo.synced(&Synced::File(handle), begun).unwrap();
         assert_eq!(place.cut(Cut::Drop, 1), (1, 1));
@@ -418,8 +424,8 @@ mod tests {
     }
 
     #[test]
-    fn a_removed_file_comes_back() {
-        let (place, disk) = Place::new();
+    fn unsynced_removal_is_undone() {
+        let (place, disk) = TestDirs::new();
         let path = place.dir().join("segment");
         fs::write(&path, b"full").unwrap();
         disk.remove_file(&path).unwrap();

@@ -69,7 +69,7 @@ pub enum Op {
 /// The outcome of an operation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum End {
+pub enum Completion {
     /// The operation took effect.
     Ok,
     /// The operation had no effect, and never will.
@@ -119,7 +119,7 @@ pub(super) struct Event {
     /// The client, which has one operation at a time.
     pub p: u64,
     #[serde(rename = "type")]
-    pub what: What,
+    pub what: EventType,
     #[serde(flatten)]
     pub op: Op,
     #[serde(flatten)]
@@ -128,8 +128,8 @@ pub(super) struct Event {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum What {
+pub(super) enum EventType {
     Invoke,
     #[serde(untagged)]
-    End(End),
+    End(Completion),
 }

@@ -18,8 +18,8 @@ mod event;
 mod recorder;
 mod stored;
 
-pub use event::{Answer, End, Head, Op};
+pub use event::{Answer, Completion, Head, Op};
 pub use recorder::History;
 #[cfg(test)]
 pub use stored::tests::Script;
-pub use stored::{Done, Stored};
+pub use stored::{RecordedOp, StoredHistory};

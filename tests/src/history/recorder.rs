@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use stela_common::fs::{self, DirLock};
 
-use super::event::{Answer, End, Event, Head, Line, Op, What};
+use super::event::{Answer, Completion, Event, EventType, Head, Line, Op};
 
 /// The name of the file.
 const FILE: &str = "history.jsonl";
@@ -73,25 +73,25 @@ impl History {
     /// Records that an operation is about to start.
     pub fn invoke(&self, process: u64, op: Op) -> Call {
         let call = Call { id: self.0.ids.fetch_add(1, Ordering::Relaxed), process, op };
-        self.event(&call, What::Invoke, Answer::default());
+        self.event(&call, EventType::Invoke, Answer::default());
         call
     }
 
     /// Records that the operation took effect.
     pub fn ok(&self, call: Call, answer: Answer) {
-        self.event(&call, What::End(End::Ok), answer);
+        self.event(&call, EventType::End(Completion::Ok), answer);
     }
 
     /// Records that the operation had no effect, and never will have.
     pub fn fail(&self, call: Call, why: impl Into<String>) {
         let answer = Answer { why: Some(why.into()), ..Answer::default() };
-        self.event(&call, What::End(End::Fail), answer);
+        self.event(&call, EventType::End(Completion::Fail), answer);
     }
 
     /// Records that the outcome is unknown. The operation is never retried with the same id.
     pub fn info(&self, call: Call, why: impl Into<String>) {
         let answer = Answer { why: Some(why.into()), ..Answer::default() };
-        self.event(&call, What::End(End::Info), answer);
+        self.event(&call, EventType::End(Completion::Info), answer);
     }
 
     /// Records an action of the drill, for readers of the file.
@@ -111,7 +111,7 @@ impl History {
         }
     }
 
-    fn event(&self, call: &Call, what: What, answer: Answer) {
+    fn event(&self, call: &Call, what: EventType, answer: Answer) {
         let Call { id, process, op } = call;
         let (id, p, op) = (*id, *process, op.clone());
         self.0.write(|t| Line::Event(Event { t, id, p, what, op, answer }));

@@ -7,20 +7,20 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, bail};
 use stela_common::fs;
 
-use super::event::{Answer, End, Event, Head, Line, Op, What};
+use super::event::{Answer, Completion, Event, EventType, Head, Line, Op};
 
 /// A stored history.
 #[derive(Debug)]
-pub struct Stored {
+pub struct StoredHistory {
     /// The line that identifies the run.
     pub head: Head,
     /// All operations, in the order of their starts.
-    pub done: Vec<Done>,
+    pub done: Vec<RecordedOp>,
 }
 
 /// One operation, with its invocation and its result.
 #[derive(Clone, Debug)]
-pub struct Done {
+pub struct RecordedOp {
     /// The requested operation.
     pub op: Op,
     /// The invocation time, in ns since the start of the run.
@@ -28,12 +28,12 @@ pub struct Done {
     /// The completion time, or `u64::MAX` if the operation never completed.
     pub ended: u64,
     /// The outcome.
-    pub end: End,
+    pub end: Completion,
     /// The response.
     pub answer: Answer,
 }
 
-impl Stored {
+impl StoredHistory {
     /// Reads a history. `path` is the file or its directory.
     ///
     /// Ignores an incomplete last line, which remains when the harness is killed.
@@ -66,14 +66,14 @@ impl Stored {
     fn add(&mut self, event: Event, open: &mut HashMap<u64, usize>) -> Result<()> {
         let Event { t, id, what, op, answer, .. } = event;
         match what {
-            What::Invoke => {
+            EventType::Invoke => {
                 if open.insert(id, self.done.len()).is_some() {
                     bail!("operation {id} was invoked twice");
                 }
-                let (ended, end) = (u64::MAX, End::Info);
-                self.done.push(Done { op, invoked: t, ended, end, answer });
+                let (ended, end) = (u64::MAX, Completion::Info);
+                self.done.push(RecordedOp { op, invoked: t, ended, end, answer });
             }
-            What::End(end) => {
+            EventType::End(end) => {
                 let at = open.get(&id).with_context(|| format!("operation {id} never began"))?;
                 let done = &mut self.done[*at];
                 if done.ended != u64::MAX {
@@ -93,17 +93,17 @@ pub(crate) mod tests {
 
     /// A history for tests, with given times.
     #[derive(Default)]
-    pub struct Script(pub Vec<Done>);
+    pub struct Script(pub Vec<RecordedOp>);
 
     impl Script {
-        pub fn add(&mut self, invoked: u64, ended: u64, op: Op, end: End, answer: Answer) {
-            self.0.push(Done { op, invoked, ended, end, answer });
+        pub fn add(&mut self, invoked: u64, ended: u64, op: Op, end: Completion, answer: Answer) {
+            self.0.push(RecordedOp { op, invoked, ended, end, answer });
         }
 
-        pub fn stored(mut self) -> Stored {
+        pub fn stored(mut self) -> StoredHistory {
             self.0.sort_by_key(|d| d.invoked);
             let head = Head { drill: String::new(), seed: 0, commit: String::new(), started: 0 };
-            Stored { head, done: self.0 }
+            StoredHistory { head, done: self.0 }
         }
     }
 
@@ -112,7 +112,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn what_is_written_is_read() {
+    fn history_round_trips() {
         let dir = tempfile::tempdir().unwrap();
         let history = History::begin(fs::lock_dir(dir.path()).unwrap(), "D0", 7).unwrap();
         let put = Op::Put { table: "t".into(), key: "k".into(), ts: 5, value: "v".into() };
@@ -131,10 +131,13 @@ pub(crate) mod tests {
         history.finish().unwrap();
         drop(open);
 
-        let stored = Stored::read(dir.path()).unwrap();
+        let stored = StoredHistory::read(dir.path()).unwrap();
         assert_eq!((stored.head.drill.as_str(), stored.head.seed), ("D0", 7));
-        let ends: Vec<End> = stored.done.iter().map(|d| d.end).collect();
-        assert_eq!(ends, [End::Ok, End::Fail, End::Info, End::Ok, End::Info]);
+        let ends: Vec<Completion> = stored.done.iter().map(|d| d.end).collect();
+        assert_eq!(
+            ends,
+            [Completion::Ok, Completion::Fail, Completion::Info, Completion::Ok, Completion::Info]
+        );
         assert_eq!(stored.done[0].op, put);
         assert_eq!(stored.done[0].answer.epoch, Some(9));
         assert_eq!(stored.done[3].op, scan);
@@ -145,15 +148,15 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_line_that_was_being_written_is_left_out_and_damage_is_not() {
+    fn torn_last_line_is_ignored_but_corruption_fails() {
         let dir = tempfile::tempdir().unwrap();
         let history = History::begin(fs::lock_dir(dir.path()).unwrap(), "D0", 7).unwrap();
         history.ok(history.invoke(1, write("a")), Answer::default());
         let path = history.path().to_owned();
         let whole = fs::read_to_string(&path).unwrap();
         fs::write(&path, format!("{whole}{{\"t\":12,\"id\"")).unwrap();
-        assert_eq!(Stored::read(&path).unwrap().done.len(), 1);
+        assert_eq!(StoredHistory::read(&path).unwrap().done.len(), 1);
         fs::write(&path, format!("{whole}{{\"t\":12,\"id\"\n{whole}")).unwrap();
-        Stored::read(&path).unwrap_err();
+        StoredHistory::read(&path).unwrap_err();
     }
 }

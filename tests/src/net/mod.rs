@@ -53,10 +53,10 @@ pub enum Flow {
 }
 
 /// The interval at which a proxy checks whether its server listens.
-const LOOK: Duration = Duration::from_millis(5);
+const LISTEN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The number of bytes delivered on each link.
-type Carried = Mutex<BTreeMap<(Party, Party), u64>>;
+type DeliveredBytes = Mutex<BTreeMap<(Party, Party), u64>>;
 
 /// The state of all links. Links that are not listed are open.
 type Links = BTreeMap<(Party, Party), Flow>;
@@ -70,16 +70,16 @@ pub struct Net {
 
 struct Shared {
     links: watch::Sender<Arc<Links>>,
-    carried: Arc<Carried>,
+    carried: Arc<DeliveredBytes>,
     /// The process id of each running server.
     pids: Mutex<BTreeMap<usize, u32>>,
     /// The source address of each client group.
     sources: Mutex<BTreeMap<IpAddr, u8>>,
-    doors: Mutex<BTreeMap<usize, Door>>,
+    proxies: Mutex<BTreeMap<usize, Proxy>>,
 }
 
 /// A proxy's listener.
-struct Door {
+struct Proxy {
     public: SocketAddr,
     real: SocketAddr,
     open: Option<JoinHandle<()>>,
@@ -103,25 +103,25 @@ impl Net {
             carried: Arc::default(),
             pids: Mutex::default(),
             sources: Mutex::default(),
-            doors: Mutex::default(),
+            proxies: Mutex::default(),
         };
         Ok(Self { shared: Arc::new(shared), runtime: handle, stop })
     }
 
     /// Adds a server with its public address and its real one. Its port is closed until [`up`](Self::up) is called.
-    pub fn place(&self, server: usize, public: SocketAddr, real: SocketAddr) {
-        self.shared.doors.lock().insert(server, Door { public, real, open: None });
+    pub fn add_server(&self, server: usize, public: SocketAddr, real: SocketAddr) {
+        self.shared.proxies.lock().insert(server, Proxy { public, real, open: None });
     }
 
     /// Assigns clients from this address to a group.
-    pub fn clients(&self, source: IpAddr, group: u8) {
+    pub fn add_client_group(&self, source: IpAddr, group: u8) {
         self.shared.sources.lock().insert(source, group);
     }
 
     /// Registers a started server process. The public port opens as soon as the server listens.
     pub fn up(&self, server: usize, pid: u32) {
         self.shared.pids.lock().insert(server, pid);
-        if let Some(door) = self.shared.doors.lock().get_mut(&server) {
+        if let Some(door) = self.shared.proxies.lock().get_mut(&server) {
             let (public, real) = (door.public, door.real);
             door.open = Some(self.runtime.spawn(open(self.shared.clone(), server, public, real)));
         }
@@ -130,7 +130,7 @@ impl Net {
     /// Closes the public port of a server that is about to exit, so that new connections are refused immediately.
     pub fn down(&self, server: usize) {
         self.shared.pids.lock().remove(&server);
-        let open = self.shared.doors.lock().get_mut(&server).and_then(|d| d.open.take());
+        let open = self.shared.proxies.lock().get_mut(&server).and_then(|d| d.open.take());
         if let Some(open) = open {
             open.abort();
             // The listener is closed when its task, on another thread, has ended.
@@ -189,7 +189,7 @@ async fn open(shared: Arc<Shared>, server: usize, public: SocketAddr, real: Sock
         {
             break listener;
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(LISTEN_POLL_INTERVAL).await;
     };
     // Existing connections end with the server's process, not with the public port.
     while let Ok((near, from)) = listener.accept().await {
@@ -204,7 +204,7 @@ async fn connect(
     from: SocketAddr,
     real: SocketAddr,
 ) {
-    let party = near.local_addr().ok().and_then(|to| shared.who(from, to));
+    let party = near.local_addr().ok().and_then(|to| shared.identify_party(from, to));
     let Some(party) = party else { return reset(&near) };
     let (from, to) = (party, Party::Server(server));
     let mut links = shared.links.subscribe();
@@ -217,7 +217,9 @@ async fn connect(
         return reset(&near);
     }
     match TcpStream::connect(real).await {
-        Ok(far) => pump::both(near, far, (from, to), links, shared.carried.clone()).await,
+        Ok(far) => {
+            pump::forward_connection(near, far, (from, to), links, shared.carried.clone()).await
+        }
         Err(_) => reset(&near),
     }
 }

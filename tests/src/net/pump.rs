@@ -10,32 +10,32 @@ use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::{mpsc, watch};
 
-use super::{Carried, Flow, Links, Party, flow, reset};
+use super::{DeliveredBytes, Flow, Links, Party, flow, reset};
 
 /// The maximum number of chunks in flight on a delayed link.
-const UNDER_WAY: usize = 256;
+const MAX_CHUNKS_IN_FLIGHT: usize = 256;
 /// The maximum size of a chunk.
-const PIECE: usize = 64 << 10;
+const MAX_CHUNK_BYTES: usize = 64 << 10;
 
 /// One direction of a link.
 #[derive(Clone)]
-struct Way {
+struct DirectedLink {
     from: Party,
     to: Party,
     links: watch::Receiver<Arc<Links>>,
-    carried: Arc<Carried>,
+    carried: Arc<DeliveredBytes>,
 }
 
 /// The link was cut.
 struct Cut;
 
-impl Way {
-    fn now(&self) -> Flow {
+impl DirectedLink {
+    fn current_flow(&self) -> Flow {
         flow(&self.links.borrow(), self.from, self.to)
     }
 
     /// Waits until bytes may pass.
-    async fn passes(&mut self) -> Result<(), Cut> {
+    async fn wait_until_open(&mut self) -> Result<(), Cut> {
         let (from, to) = (self.from, self.to);
         let open = self.links.wait_for(|l| flow(l, from, to) != Flow::Hold).await;
         match open.map(|l| flow(&l, from, to)) {
@@ -45,41 +45,44 @@ impl Way {
     }
 
     /// Returns when the link is cut.
-    async fn cut(mut self) {
+    async fn wait_until_cut(mut self) {
         let (from, to) = (self.from, self.to);
         let _ = self.links.wait_for(|l| flow(l, from, to) == Flow::Cut).await;
     }
 }
 
 /// Forwards bytes until both directions have ended, or the link is cut.
-pub(super) async fn both(
+pub(super) async fn forward_connection(
     near: TcpStream,
     far: TcpStream,
     (from, to): (Party, Party),
     links: watch::Receiver<Arc<Links>>,
-    carried: Arc<Carried>,
+    carried: Arc<DeliveredBytes>,
 ) {
     let _ = (near.set_nodelay(true), far.set_nodelay(true));
-    let way = |from, to| Way { from, to, links: links.clone(), carried: carried.clone() };
+    let way = |from, to| DirectedLink { from, to, links: links.clone(), carried: carried.clone() };
     let (up, down) = (way(from, to), way(to, from));
     let (near_in, near_out) = near.into_split();
     let (far_in, far_out) = far.into_split();
-    tokio::join!(one(near_in, far_out, up), one(far_in, near_out, down));
+    tokio::join!(
+        forward_direction(near_in, far_out, up),
+        forward_direction(far_in, near_out, down)
+    );
 }
 
 /// Forwards one direction until its reader ends.
-async fn one(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, mut way: Way) {
-    let (send, mut late) = mpsc::channel::<(Instant, Vec<u8>)>(UNDER_WAY);
+async fn forward_direction(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, mut way: DirectedLink) {
+    let (send, mut late) = mpsc::channel::<(Instant, Vec<u8>)>(MAX_CHUNKS_IN_FLIGHT);
     let mut reading = way.clone();
     let read = async move {
-        let mut chunk = vec![0; PIECE];
+        let mut chunk = vec![0; MAX_CHUNK_BYTES];
         loop {
-            if reading.passes().await.is_err() {
+            if reading.wait_until_open().await.is_err() {
                 return;
             }
             let read = tokio::select! {
                 read = from.read(&mut chunk) => read,
-                () = reading.clone().cut() => return,
+                () = reading.clone().wait_until_cut() => return,
             };
             let Ok(length @ 1..) = read else { return };
             if send.send((Instant::now(), chunk[..length].to_vec())).await.is_err() {
@@ -91,22 +94,22 @@ async fn one(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, mut way: Way) {
         loop {
             let next = tokio::select! {
                 next = late.recv() => next,
-                () = way.clone().cut() => return reset(to.as_ref()),
+                () = way.clone().wait_until_cut() => return reset(to.as_ref()),
             };
             let Some((at, chunk)) = next else { break };
-            if let Flow::Late(by) = way.now() {
+            if let Flow::Late(by) = way.current_flow() {
                 tokio::time::sleep_until((at + by).into()).await;
             }
-            if let Flow::Slow(rate) = way.now() {
+            if let Flow::Slow(rate) = way.current_flow() {
                 tokio::time::sleep(Duration::from_secs(chunk.len() as u64) / rate).await;
             }
-            if way.passes().await.is_err() || to.write_all(&chunk).await.is_err() {
+            if way.wait_until_open().await.is_err() || to.write_all(&chunk).await.is_err() {
                 return reset(to.as_ref());
             }
             *way.carried.lock().entry((way.from, way.to)).or_default() += chunk.len() as u64;
         }
         // The end of the stream is subject to the link, like any byte.
-        if way.passes().await.is_ok() {
+        if way.wait_until_open().await.is_ok() {
             let _ = to.shutdown().await;
         }
     };

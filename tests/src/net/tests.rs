@@ -34,8 +34,8 @@ impl Echo {
         // This port was just released, so it is free.
         let public = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
         let net = Net::start().unwrap();
-        net.place(0, public, real_at);
-        net.clients("127.0.0.1".parse().unwrap(), 1);
+        net.add_server(0, public, real_at);
+        net.add_client_group("127.0.0.1".parse().unwrap(), 1);
         net.up(0, 0);
         Self { net, public }
     }
@@ -55,13 +55,13 @@ impl Echo {
 }
 
 /// Returns what arrives within the stream's timeout.
-fn heard(stream: &mut TcpStream) -> std::io::Result<Vec<u8>> {
+fn read_available(stream: &mut TcpStream) -> std::io::Result<Vec<u8>> {
     let mut bytes = [0; 64];
     stream.read(&mut bytes).map(|n| bytes[..n].to_vec())
 }
 
 /// Waits until these bytes arrive.
-fn hear(stream: &mut TcpStream, wanted: &[u8]) {
+fn expect_bytes(stream: &mut TcpStream, wanted: &[u8]) {
     stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
     let mut bytes = vec![0; wanted.len()];
     stream.read_exact(&mut bytes).unwrap();
@@ -70,17 +70,17 @@ fn hear(stream: &mut TcpStream, wanted: &[u8]) {
 }
 
 #[test]
-fn what_is_held_in_either_direction_arrives_when_the_link_heals() {
+fn held_bytes_arrive_when_link_heals() {
     let echo = Echo::new();
     let mut stream = echo.connect();
     stream.write_all(b"one").unwrap();
-    hear(&mut stream, b"one");
+    expect_bytes(&mut stream, b"one");
     for direction in [(A, S), (S, A)] {
         echo.net.set([(direction, Flow::Hold)]);
         stream.write_all(b"two").unwrap();
-        assert!(heard(&mut stream).is_err(), "{direction:?} is held");
+        assert!(read_available(&mut stream).is_err(), "{direction:?} is held");
         echo.net.heal();
-        hear(&mut stream, b"two");
+        expect_bytes(&mut stream, b"two");
     }
 }
 
@@ -90,9 +90,9 @@ fn a_connection_that_is_opened_on_a_held_link_hangs_and_then_works() {
     echo.net.set(between(&[A], &[S], Flow::Hold));
     let mut stream = echo.connect();
     stream.write_all(b"late").unwrap();
-    assert!(heard(&mut stream).is_err());
+    assert!(read_available(&mut stream).is_err());
     echo.net.heal();
-    hear(&mut stream, b"late");
+    expect_bytes(&mut stream, b"late");
 }
 
 #[test]
@@ -100,30 +100,31 @@ fn a_cut_ends_connections_and_refuses_new_ones_until_it_heals() {
     let echo = Echo::new();
     let mut stream = echo.connect();
     stream.write_all(b"x").unwrap();
-    hear(&mut stream, b"x");
+    expect_bytes(&mut stream, b"x");
     echo.net.set([((A, S), Flow::Cut)]);
     stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
     assert!(
-        matches!(heard(&mut stream), Ok(bytes) if bytes.is_empty()) || heard(&mut stream).is_err()
+        matches!(read_available(&mut stream), Ok(bytes) if bytes.is_empty())
+            || read_available(&mut stream).is_err()
     );
     let mut new = echo.connect();
     new.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
-    assert!(heard(&mut new).map_or(true, |bytes| bytes.is_empty()));
+    assert!(read_available(&mut new).map_or(true, |bytes| bytes.is_empty()));
     echo.net.heal();
     let mut again = echo.connect();
     again.write_all(b"y").unwrap();
-    hear(&mut again, b"y");
+    expect_bytes(&mut again, b"y");
 }
 
 #[test]
-fn a_late_link_keeps_the_order_and_takes_its_time() {
+fn delayed_link_preserves_order() {
     let echo = Echo::new();
     let mut stream = echo.connect();
     echo.net.set([((A, S), Flow::Late(Duration::from_millis(300)))]);
     let began = std::time::Instant::now();
     stream.write_all(b"a").unwrap();
     stream.write_all(b"b").unwrap();
-    hear(&mut stream, b"ab");
+    expect_bytes(&mut stream, b"ab");
     assert!(began.elapsed() >= Duration::from_millis(300));
 }
 
@@ -136,7 +137,7 @@ fn the_port_of_a_server_that_is_down_refuses() {
     echo.net.up(0, 0);
     let mut stream = echo.connect();
     stream.write_all(b"again").unwrap();
-    hear(&mut stream, b"again");
+    expect_bytes(&mut stream, b"again");
 }
 
 /// A client without its own source address is identified by its process.
@@ -147,8 +148,8 @@ fn a_process_is_found_by_its_socket() {
     let near = TcpStream::connect(to).unwrap();
     let from = near.local_addr().unwrap();
     let net = Net::start().unwrap();
-    assert_eq!(net.shared.who(from, to), Some(Party::Clients(0)));
+    assert_eq!(net.shared.identify_party(from, to), Some(Party::Clients(0)));
     net.shared.pids.lock().insert(3, std::process::id());
-    assert_eq!(net.shared.who(from, to), Some(Party::Server(3)));
-    assert_eq!(net.shared.who("127.0.0.1:1".parse().unwrap(), to), None);
+    assert_eq!(net.shared.identify_party(from, to), Some(Party::Server(3)));
+    assert_eq!(net.shared.identify_party("127.0.0.1:1".parse().unwrap(), to), None);
 }

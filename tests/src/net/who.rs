@@ -15,7 +15,7 @@ use super::{Party, Shared};
 
 impl Shared {
     /// Returns the party that opened the connection between these addresses, or `None` if the socket no longer exists.
-    pub(super) fn who(&self, from: SocketAddr, to: SocketAddr) -> Option<Party> {
+    pub(super) fn identify_party(&self, from: SocketAddr, to: SocketAddr) -> Option<Party> {
         if let Some(group) = self.sources.lock().get(&from.ip()) {
             return Some(Party::Clients(*group));
         }

@@ -12,7 +12,7 @@ use tokio::process::Command;
 use crate::cluster::stela;
 
 /// The commands for the cluster of level 1. They only change options, which they then restore.
-pub const FIRST: &[&str] = &[
+pub const LEVEL_1_COMMANDS: &[&str] = &[
     "table show db1.plain",
     "table show db1.typed --output=json",
     "table show db1.none",
@@ -32,7 +32,7 @@ pub const FIRST: &[&str] = &[
 ];
 
 /// The commands for what level 2 added.
-pub const SECOND: &[&str] = &[
+pub const LEVEL_2_COMMANDS: &[&str] = &[
     "access show",
     "access on",
     "user list",
@@ -60,7 +60,7 @@ pub const SECOND: &[&str] = &[
 ];
 
 /// The commands for what level 3 added.
-pub const THIRD: &[&str] = &[
+pub const LEVEL_3_COMMANDS: &[&str] = &[
     "table show db3.samples",
     "table show db3.samples --output=json",
     "table set db3.changed replace=time",
@@ -70,7 +70,7 @@ pub const THIRD: &[&str] = &[
 ];
 
 /// The commands that do not connect to a cluster.
-const ALONE: [&str; 7] = [
+const OFFLINE_COMMANDS: [&str; 7] = [
     "backup list",
     "backup show",
     "backup verify",
@@ -81,7 +81,7 @@ const ALONE: [&str; 7] = [
 ];
 
 /// The commands whose JSON values differ between runs. Only the names and types of their fields are recorded.
-const FIELDS: &[&str] = &[
+const JSON_COMMANDS: &[&str] = &[
     "cluster level",
     "cluster members",
     "access show",
@@ -93,7 +93,7 @@ const FIELDS: &[&str] = &[
     "doctor",
 ];
 /// The `ns-client` commands for which the JSON field names and types are recorded.
-const NS_CLIENT: &[&str] = &[
+const NS_CLIENT_COMMANDS: &[&str] = &[
     "showtablet",
     "showns",
     "use db2",
@@ -110,9 +110,9 @@ const NS_CLIENT: &[&str] = &[
     "confget auto_balance",
 ];
 /// The tablet shell's commands for which the JSON field names and types are recorded.
-const CLIENT: &[&str] = &["gettablestatus 1 0", "showschema 2 0"];
+const TABLET_CLIENT_COMMANDS: &[&str] = &["gettablestatus 1 0", "showschema 2 0"];
 /// An unknown command and its error response, which marks the end of the previous command's output.
-const END: (&str, &str) = ("end", r#"{"ok":false,"message":"unsupported cmd"}"#);
+const SEPARATOR: (&str, &str) = ("end", r#"{"ok":false,"message":"unsupported cmd"}"#);
 
 /// Runs `stela` commands against a cluster.
 pub struct Runner {
@@ -125,7 +125,7 @@ pub struct Runner {
 }
 
 /// The exit status and output of a command.
-pub struct Printed {
+pub struct CapturedOutput {
     pub status: i32,
     pub out: String,
     pub err: String,
@@ -141,18 +141,18 @@ impl Runner {
     }
 
     /// Runs a command of `stela`.
-    pub async fn run(&self, args: &str) -> Result<Printed> {
+    pub async fn run(&self, args: &str) -> Result<CapturedOutput> {
         let mut command = self.command()?;
         command.args(args.split(' '));
-        if !ALONE.iter().any(|prefix| args.starts_with(prefix)) {
+        if !OFFLINE_COMMANDS.iter().any(|prefix| args.starts_with(prefix)) {
             command.arg(format!("--nameservers={}", self.nameservers));
         }
-        printed(command, "").await
+        capture_output(command, "").await
     }
 
     /// Runs a command that must succeed, and returns its standard output.
     pub async fn succeed(&self, args: &str) -> Result<String> {
-        let Printed { status, out, err } = self.run(args).await?;
+        let CapturedOutput { status, out, err } = self.run(args).await?;
         ensure!(status == 0, "{args} exited with status {status}: {err}");
         Ok(out)
     }
@@ -161,39 +161,40 @@ impl Runner {
     pub async fn session(&self, commands: &[&str]) -> Result<String> {
         let mut session = String::new();
         for args in commands {
-            let Printed { status, out, err } = self.run(args).await?;
+            let CapturedOutput { status, out, err } = self.run(args).await?;
             session += &format!("> {args}\n");
-            out.lines().for_each(|line| session += &format!("{}\n", self.masked(line)));
+            out.lines().for_each(|line| session += &format!("{}\n", self.mask(line)));
             // A slow command prints its progress to standard error, which is not part of its result.
             let causes = err.lines().filter(|_| status != 0);
-            causes.for_each(|line| session += &format!("! {}\n", self.masked(line)));
+            causes.for_each(|line| session += &format!("! {}\n", self.mask(line)));
             session += &format!("status {status}\n");
         }
         Ok(session)
     }
 
     /// Returns a session with the field names and types that each command prints with `--output=json`.
-    pub async fn fields(&self, tablet: &str) -> Result<String> {
+    pub async fn json_fields_session(&self, tablet: &str) -> Result<String> {
         let mut session = String::new();
-        for args in FIELDS {
-            let Printed { out, .. } = self.run(&format!("{args} --output=json")).await?;
-            session += &format!("> stela {args}\n{}\n", fields(&out)?);
+        for args in JSON_COMMANDS {
+            let CapturedOutput { out, .. } = self.run(&format!("{args} --output=json")).await?;
+            session += &format!("> stela {args}\n{}\n", field_types(&out)?);
         }
         let cluster = format!("--nameservers={}", self.nameservers);
         let tablet = format!("--endpoint={tablet}");
         for (role, server, commands) in
-            [("ns-client", cluster, NS_CLIENT), ("client", tablet, CLIENT)]
+            [("ns-client", cluster, NS_CLIENT_COMMANDS), ("client", tablet, TABLET_CLIENT_COMMANDS)]
         {
             let mut command = self.command()?;
             command.args([role, &server, "--interactive=false", "--output=json"]);
-            let lines = commands.iter().map(|args| format!("{args}\n{}\n", END.0));
-            let out = printed(command, &lines.collect::<String>()).await?.out;
-            let responses: Vec<&str> = out.split_terminator(&format!("{}\n", END.1)).collect();
+            let lines = commands.iter().map(|args| format!("{args}\n{}\n", SEPARATOR.0));
+            let out = capture_output(command, &lines.collect::<String>()).await?.out;
+            let responses: Vec<&str> =
+                out.split_terminator(&format!("{}\n", SEPARATOR.1)).collect();
             ensure!(responses.len() == commands.len(), "some commands got no response: {out}");
             for (args, response) in commands.iter().zip(responses) {
                 session += &format!("> {role} {args}\n");
                 for line in response.lines() {
-                    session += &format!("{}\n", fields(line)?);
+                    session += &format!("{}\n", field_types(line)?);
                 }
             }
         }
@@ -201,7 +202,7 @@ impl Runner {
     }
 
     /// Masks the values that differ between runs: Unix timestamps, clock times, dates and the working directory.
-    fn masked(&self, line: &str) -> String {
+    fn mask(&self, line: &str) -> String {
         let line = line.replace(&*self.dir.to_string_lossy(), "DIR");
         let number = |part: &str| {
             let digits = part.trim_end_matches(|c: char| !c.is_ascii_digit());
@@ -221,7 +222,7 @@ impl Runner {
     }
 }
 
-async fn printed(mut command: Command, input: &str) -> Result<Printed> {
+async fn capture_output(mut command: Command, input: &str) -> Result<CapturedOutput> {
     let mut child = command.spawn()?;
     let mut stdin = child.stdin.take().context("no standard input")?;
     // A command that does not read its input may already have exited.
@@ -230,42 +231,44 @@ async fn printed(mut command: Command, input: &str) -> Result<Printed> {
     let output = child.wait_with_output().await?;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let status = output.status.code().unwrap_or(-1);
-    Ok(Printed { status, out: text(&output.stdout), err: text(&output.stderr) })
+    Ok(CapturedOutput { status, out: text(&output.stdout), err: text(&output.stderr) })
 }
 
 /// Parses a JSON response, and replaces each value with the name of its type.
-pub fn fields(json: &str) -> Result<Value> {
+pub fn field_types(json: &str) -> Result<Value> {
     let value = serde_json::from_str(json).with_context(|| format!("invalid JSON: {json}"))?;
-    Ok(kinds(value))
+    Ok(to_type_names(value))
 }
 
 /// Returns whether a value is one of the type names that [`field_types`] produces.
-pub fn is_kind(value: &Value) -> bool {
+pub fn is_type_name(value: &Value) -> bool {
     matches!(value.as_str(), Some("true or false" | "number" | "text"))
 }
 
-fn kinds(value: Value) -> Value {
+fn to_type_names(value: Value) -> Value {
     match value {
         Value::Null => Value::Null,
         Value::Bool(_) => "true or false".into(),
         Value::Number(_) => "number".into(),
         Value::String(_) => "text".into(),
         // All rows have the same fields. A cell may be empty in some of them.
-        Value::Array(rows) => rows.into_iter().map(kinds).reduce(filled).into_iter().collect(),
+        Value::Array(rows) => {
+            rows.into_iter().map(to_type_names).reduce(merge_rows).into_iter().collect()
+        }
         Value::Object(fields) => {
-            fields.into_iter().map(|(name, field)| (name, kinds(field))).collect()
+            fields.into_iter().map(|(name, field)| (name, to_type_names(field))).collect()
         }
     }
 }
 
 /// Merges two rows: cells that are null or missing in the first are taken from the second.
-fn filled(first: Value, second: Value) -> Value {
+fn merge_rows(first: Value, second: Value) -> Value {
     match (first, second) {
         (Value::Null, second) => second,
         (Value::Object(mut first), Value::Object(second)) => {
             for (name, cell) in second {
                 let existing = first.remove(&name).unwrap_or_default();
-                first.insert(name, filled(existing, cell));
+                first.insert(name, merge_rows(existing, cell));
             }
             Value::Object(first)
         }
@@ -275,13 +278,13 @@ fn filled(first: Value, second: Value) -> Value {
 
 #[cfg(test)]
 mod tests {
-    use super::fields;
+    use super::field_types;
 
     #[test]
-    fn the_fields_of_all_rows_are_found() {
+    fn field_types_are_merged_across_rows() {
         let rows = r#"[{"a":null,"b":1},{"a":"x","b":2,"c":[true]}]"#;
         let found = r#"[{"a":"text","b":"number","c":["true or false"]}]"#;
-        assert_eq!(fields(rows).unwrap().to_string(), found);
-        assert_eq!(fields("[]").unwrap().to_string(), "[]");
+        assert_eq!(field_types(rows).unwrap().to_string(), found);
+        assert_eq!(field_types("[]").unwrap().to_string(), "[]");
     }
 }

@@ -9,19 +9,21 @@ use stela_golden as golden;
 use super::commands::Runner;
 use super::level::Level;
 use super::level_2::{self, data};
-use super::{LIMIT, http, level_1, level_3, listing, pack, same, sessions};
+use super::{
+    WAIT_TIMEOUT, ensure_same_facts, http, level_1, level_3, listing_path, pack, sessions,
+};
 use crate::cluster::{Cluster, Setup};
-use crate::workload::await_whole;
+use crate::workload::await_fully_replicated;
 
 /// The name of the archive that contains these files.
 pub const ARCHIVE: &str = "files.tar.gz";
 /// The file extensions of the exported files.
-pub const EXPORTED: [&str; 2] = ["csv", "parquet"];
+pub const EXPORT_EXTENSIONS: [&str; 2] = ["csv", "parquet"];
 /// The prefix of the keys that were written after the point in time that is restored.
-pub const TOO_LATE: &str = "too late";
+pub const LATE_KEY_PREFIX: &str = "too late";
 
 /// Restores the backup and imports the exported files. Returns the number of restored rows.
-pub async fn open(level: Level) -> Result<usize> {
+pub async fn restore_and_import(level: Level) -> Result<usize> {
     let dir = tempfile::tempdir()?;
     pack::unpack(&golden::path(&format!("{}/{ARCHIVE}", level.name())), dir.path())?;
     let cluster = Cluster::start(
@@ -33,7 +35,7 @@ pub async fn open(level: Level) -> Result<usize> {
     let calls = http::session(&cluster.servers[1].endpoint).await?;
     sessions::compare(&level.name(), "http", &calls)?;
 
-    let restore_time = level.known("moment")?;
+    let restore_time = level.recorded_value("moment")?;
     let restore = format!("restore --from backups --at {restore_time} --replicas 1");
     let commands = [
         "backup list --from backups",
@@ -46,22 +48,28 @@ pub async fn open(level: Level) -> Result<usize> {
     ];
     sessions::compare(&level.name(), "backup", &stela.session(&commands).await?)?;
     let client = cluster.client().await?;
-    await_whole(&client, LIMIT).await?;
+    await_fully_replicated(&client, WAIT_TIMEOUT).await?;
     let rows = |facts: &str| -> String {
-        let rows = facts.lines().filter(|l| l.starts_with("row ") && !l.contains(TOO_LATE));
+        let rows = facts.lines().filter(|l| l.starts_with("row ") && !l.contains(LATE_KEY_PREFIX));
         rows.map(|row| format!("{row}\n")).collect()
     };
-    let released = fs::read_to_string(listing(level))?;
+    let released = fs::read_to_string(listing_path(level))?;
     let restored = level_1::read(&client).await?;
-    ensure!(!restored.contains(TOO_LATE), "rows written after the restore point were restored");
-    same(&rows(&released), &rows(&restored))?;
+    ensure!(
+        !restored.contains(LATE_KEY_PREFIX),
+        "rows written after the restore point were restored"
+    );
+    ensure_same_facts(&rows(&released), &rows(&restored))?;
     if level >= Level(3) {
         let facts = released.lines().filter(|line| line.starts_with(level_3::DB));
-        same(&facts.collect::<Vec<_>>().join("\n"), &level_3::data::read(&client).await?)?;
+        ensure_same_facts(
+            &facts.collect::<Vec<_>>().join("\n"),
+            &level_3::data::read(&client).await?,
+        )?;
     }
 
     let readings = data::rows(&*client.table(level_2::DB, "readings").await?).await?;
-    for extension in EXPORTED {
+    for extension in EXPORT_EXTENSIONS {
         let name = format!("from_{extension}");
         client.create_table(data::readings(level_2::DB, &name)).await?;
         let import =
@@ -70,13 +78,13 @@ pub async fn open(level: Level) -> Result<usize> {
         let imported = data::rows(&*client.table(level_2::DB, &name).await?).await?;
         ensure!(imported == readings, "{import} imported different rows: {imported:#?}");
     }
-    begin_again(level, &stela).await?;
+    restore_metadata(level, &stela).await?;
     ensure!(cluster.panics().is_empty(), "a server panicked: {:?}", cluster.panics());
     Ok(rows(&restored).lines().count())
 }
 
 /// Starts a nameserver from the metadata in the backup, and checks that metadata.
-async fn begin_again(level: Level, stela: &Runner) -> Result<()> {
+async fn restore_metadata(level: Level, stela: &Runner) -> Result<()> {
     let backups = stela.succeed("backup list --from backups --output=json").await?;
     let backups: Value = serde_json::from_str(&backups)?;
     let newest = backups.as_array().and_then(|all| all.last()).context("there is no backup")?;
@@ -84,14 +92,14 @@ async fn begin_again(level: Level, stela: &Runner) -> Result<()> {
     // The clusters of other drills use different addresses.
     let [a, b]: [u8; 2] = rand::random();
     let setup = Setup { nameservers: 1, tablets: 0, ..Setup::default() };
-    let mut cluster = Cluster::place(&setup, [254, a, b.clamp(1, 250)])?;
+    let mut cluster = Cluster::prepare(&setup, [254, a, b.clamp(1, 250)])?;
     let server = &cluster.servers[0];
     let (to, endpoint) = (server.dir.display(), &server.endpoint);
     let file = format!("backups/{newest}/metadata");
     stela.succeed(&format!("cluster restore {file} --to {to} --endpoint {endpoint}")).await?;
     cluster.launch_all().await?;
     let client = level.connect(cluster.nameservers()).await?;
-    let released = fs::read_to_string(listing(level))?;
+    let released = fs::read_to_string(listing_path(level))?;
     for fact in data::metadata(&client).await? {
         ensure!(
             released.lines().any(|line| line == fact),

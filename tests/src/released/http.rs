@@ -12,7 +12,7 @@ use stela_client::secure::{Credentials, Security};
 use stela_golden as golden;
 use tonic::codegen::http::Request;
 
-use super::commands::fields;
+use super::commands::field_types;
 use crate::cluster::{Cluster, Role};
 
 const REPLACING_TABLE: &str = r#"{"name":"s","columns":[{"name":"site","type":"string"},{"name":"room","type":"string"},{"name":"at","type":"timestamp"},{"name":"v","type":"double"}],"indexes":[{"columns":["site","room"],"time":"at"}],"partitions":1,"replace":"time","exist_ok":true}"#;
@@ -140,15 +140,15 @@ pub async fn health(cluster: &Cluster) -> Result<String> {
     let mut session = String::new();
     for server in &cluster.servers {
         let (_, response) = call(&server.endpoint, "GET", "/health", "").await?;
-        session += &format!("> GET /health of a {:?}\n{}\n", server.role, fields(&response)?);
+        session += &format!("> GET /health of a {:?}\n{}\n", server.role, field_types(&response)?);
     }
     Ok(session)
 }
 
 /// Checks that every metric of a release still exists, with the same type and labels. The cluster must have a backup
 /// schedule.
-pub async fn metrics(level: &str, cluster: &Cluster, token: Option<String>) -> Result<()> {
-    const LIMIT: Duration = Duration::from_secs(10);
+pub async fn check_metrics(level: &str, cluster: &Cluster, token: Option<String>) -> Result<()> {
+    const METRICS_TIMEOUT: Duration = Duration::from_secs(10);
     let security = Security::new(&Credentials { token, ..Credentials::default() });
     let security = security.map_err(anyhow::Error::msg)?;
     let started = Instant::now();
@@ -157,7 +157,9 @@ pub async fn metrics(level: &str, cluster: &Cluster, token: Option<String>) -> R
         for server in &cluster.servers {
             let text = security.get(&server.endpoint, "/metrics").await;
             let role = if server.role == Role::Tablet { "tablet" } else { "nameserver" };
-            present.extend(text.map_err(anyhow::Error::msg)?.lines().flat_map(|l| named(role, l)));
+            present.extend(
+                text.map_err(anyhow::Error::msg)?.lines().flat_map(|l| metric_facts(role, l)),
+            );
         }
         let all = || present.iter().map(|fact| format!("{fact}\n")).collect();
         let released = golden::text(&format!("{level}/metrics.txt"), all);
@@ -167,7 +169,7 @@ pub async fn metrics(level: &str, cluster: &Cluster, token: Option<String>) -> R
         }
         // Some metrics appear only after the server has run for a while.
         ensure!(
-            started.elapsed() < LIMIT,
+            started.elapsed() < METRICS_TIMEOUT,
             "these released metrics are missing in this version: {missing:#?}"
         );
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -175,7 +177,7 @@ pub async fn metrics(level: &str, cluster: &Cluster, token: Option<String>) -> R
 }
 
 /// Extracts the name and type of a metric, or its label names, from one line of the Prometheus text format.
-fn named(role: &str, line: &str) -> Vec<String> {
+fn metric_facts(role: &str, line: &str) -> Vec<String> {
     if let Some(kind) = line.strip_prefix("# TYPE ") {
         return vec![format!("{role} {}", kind.replace(' ', ": "))];
     }
@@ -189,13 +191,16 @@ fn named(role: &str, line: &str) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::named;
+    use super::metric_facts;
 
     #[test]
-    fn a_metric_has_a_type_and_labels() {
-        assert_eq!(named("tablet", "# TYPE a_b counter"), ["tablet a_b: counter"]);
-        assert_eq!(named("tablet", "a_b{x=\"1,2\",y=\"\"} 3"), ["tablet a_b{x}", "tablet a_b{y}"]);
-        assert_eq!(named("tablet", "a_b 3"), [""; 0]);
-        assert_eq!(named("tablet", "# HELP a_b {x=1}"), [""; 0]);
+    fn metric_types_and_labels_are_extracted() {
+        assert_eq!(metric_facts("tablet", "# TYPE a_b counter"), ["tablet a_b: counter"]);
+        assert_eq!(
+            metric_facts("tablet", "a_b{x=\"1,2\",y=\"\"} 3"),
+            ["tablet a_b{x}", "tablet a_b{y}"]
+        );
+        assert_eq!(metric_facts("tablet", "a_b 3"), [""; 0]);
+        assert_eq!(metric_facts("tablet", "# HELP a_b {x=1}"), [""; 0]);
     }
 }

@@ -8,11 +8,11 @@ use stela_client::{Client, ConnectError};
 use stela_common::fs;
 use stela_golden as golden;
 
-use super::{LIMIT, level_1, level_2, level_3};
+use super::{WAIT_TIMEOUT, level_1, level_2, level_3};
 use crate::cluster::{Cluster, Role, Setup};
 
 /// The secret with which the servers of a cluster authenticate each other.
-const SECRET: &str = "secret-of-the-release";
+const PEER_SECRET: &str = "secret-of-the-release";
 
 /// A released format level. Its cluster also contains the data that the programs for lower levels stored.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -31,19 +31,19 @@ impl Level {
 
     /// Returns the last three bytes of the cluster's IP address. They must never change, because a data directory is
     /// tied to its endpoint. The clusters of other drills use 127.1.0.0 to 127.254.255.255.
-    fn place(self) -> Result<[u8; 3]> {
+    fn address_suffix(self) -> Result<[u8; 3]> {
         Ok([255, self.0.try_into()?, 1])
     }
 
     /// Configures one nameserver and `tablets` tablets, at the addresses that the released servers had.
     pub fn cluster(self, tablets: usize) -> Result<Cluster> {
-        let mut cluster = Cluster::place(
+        let mut cluster = Cluster::prepare(
             &Setup { nameservers: 1, tablets, ..Setup::default() }.with_generous_timeouts(),
-            self.place()?,
+            self.address_suffix()?,
         )?;
         if self >= Self(2) {
             let secrets = cluster.root().join("secrets");
-            fs::write(&secrets, SECRET)?;
+            fs::write(&secrets, PEER_SECRET)?;
             for server in &mut cluster.servers {
                 server.extra.flags.push(format!("--peer_secrets={}", secrets.display()));
                 if server.role == Role::Nameserver {
@@ -59,8 +59,8 @@ impl Level {
     ///
     /// # Errors
     /// Fails if another process still listens on one of them after the timeout.
-    pub async fn await_place(cluster: &Cluster) -> Result<()> {
-        let deadline = Instant::now() + LIMIT;
+    pub async fn await_free_endpoints(cluster: &Cluster) -> Result<()> {
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         for server in &cluster.servers {
             while let Err(e) = TcpListener::bind(&server.endpoint) {
                 if Instant::now() > deadline {
@@ -78,7 +78,7 @@ impl Level {
     /// Connects to this level's cluster, with retries. On a busy machine, verifying the password may exceed the
     /// client's timeout, but the server has the result cached on the next attempt.
     pub async fn connect(self, nameservers: &str) -> Result<Client> {
-        let deadline = Instant::now() + LIMIT;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
             let connected = match self {
                 Self(1) => level_1::connect(nameservers).await,
@@ -106,7 +106,7 @@ impl Level {
     }
 
     /// Runs the released client programs on a cluster that already has data.
-    pub async fn use_again(self, client: &Client, tablet: &str) -> Result<()> {
+    pub async fn run_programs(self, client: &Client, tablet: &str) -> Result<()> {
         level_1::write(client, "another").await?;
         level_1::operate(&client.admin(), tablet).await?;
         if self >= Self(2) {
@@ -121,7 +121,7 @@ impl Level {
 
     /// Returns a value that was recorded with the release: a user's `token`, or the point in time to restore
     /// (`moment`).
-    pub fn known(self, name: &str) -> Result<String> {
+    pub fn recorded_value(self, name: &str) -> Result<String> {
         let file = golden::path(&format!("{}/known.txt", self.name()));
         let text = fs::read_to_string(&file)?;
         let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));

@@ -13,23 +13,26 @@ use stela_proto::nameserver::alter_table_request::Change;
 use stela_proto::nameserver::{ChangeUserRequest, TableName};
 
 use super::commands::Runner;
-use super::files::{ARCHIVE, EXPORTED, TOO_LATE};
+use super::files::{ARCHIVE, EXPORT_EXTENSIONS, LATE_KEY_PREFIX};
 use super::level::Level;
-use super::{ENDS, LIMIT, MOVED, archive, level_1, level_2, level_3, listing, pack, same};
+use super::{
+    MOVED_TABLET, SHUTDOWN_MODES, WAIT_TIMEOUT, archive_path, ensure_same_facts, level_1, level_2,
+    level_3, listing_path, pack,
+};
 use crate::cluster::{Cluster, Role};
-use crate::workload::await_whole;
+use crate::workload::await_fully_replicated;
 
 const DB: &str = "db1";
 /// A backup schedule that never triggers: the next backup would start in a hundred years.
-const SCHEDULE: &str = r#"{"to":"/backups","every_s":3153600000,"keep":7,"log":true}"#;
+const BACKUP_SCHEDULE: &str = r#"{"to":"/backups","every_s":3153600000,"keep":7,"log":true}"#;
 
 /// Records all files of a level, using this version.
-pub async fn make(level: Level) -> Result<()> {
+pub async fn record_level(level: Level) -> Result<()> {
     fs::create_dir_all(&Disk::real(), golden::path(&level.name()))?;
     // The last tablet is later removed from the cluster with `forget_tablet`.
     let mut cluster = level.cluster(3)?;
-    Level::await_place(&cluster).await?;
-    let forgotten = cluster.of(Role::Tablet)[2];
+    Level::await_free_endpoints(&cluster).await?;
+    let forgotten = cluster.servers_with_role(Role::Tablet)[2];
     for at in 0..forgotten {
         cluster.launch(at)?;
     }
@@ -37,30 +40,30 @@ pub async fn make(level: Level) -> Result<()> {
         cluster.await_ready(at).await?;
     }
     let client = level_1::connect(cluster.nameservers()).await?;
-    until("the format level is raised", async || {
+    wait_until("the format level is raised", async || {
         let replies = client.admin().show_level().await;
         Ok(replies.iter().all(|(_, reply)| reply.as_ref().is_ok_and(|r| r.level == r.next)))
     })
     .await?;
     level_1::write(&client, DB).await?;
-    alter(&client).await?;
+    alter_indexes(&client).await?;
     level_2::data::write(&client, level_2::DB).await?;
     level_3::data::write(&client).await?;
     // Otherwise the tablet that is to be forgotten would get replicas.
     client.admin().conf_set("auto_balance", "false").await?;
-    forget(&mut cluster, forgotten, &client).await?;
+    add_and_forget_tablet(&mut cluster, forgotten, &client).await?;
     let admin = client.admin();
     admin.conf_set("backup_last", &wall_ms().to_string()).await?;
-    admin.conf_set("backup_schedule", SCHEDULE).await?;
+    admin.conf_set("backup_schedule", BACKUP_SCHEDULE).await?;
     // Write enough entries to trigger a metadata snapshot, so that the Raft log starts after it.
     for n in 0..2_060 {
         admin.conf_set("auto_failover", if n % 2 == 0 { "false" } else { "true" }).await?;
     }
-    cluster.kill(MOVED)?;
-    cluster.move_away(MOVED)?;
-    restart(&mut cluster, MOVED, &client).await?;
+    cluster.kill(MOVED_TABLET)?;
+    cluster.change_address(MOVED_TABLET)?;
+    restart(&mut cluster, MOVED_TABLET, &client).await?;
     let aged = client.table(level_2::DB, "aged").await?;
-    until("expired rows are removed", async || {
+    wait_until("expired rows are removed", async || {
         Ok(client.count(&aged, 0, b"expires", None, ReadFrom::Leader).await? == 0)
     })
     .await?;
@@ -73,7 +76,7 @@ pub async fn make(level: Level) -> Result<()> {
     let dir = tempfile::tempdir()?;
     let nameservers = cluster.nameservers().to_owned();
     let stela = Runner { nameservers, token: Some(token.clone()), dir: dir.path().to_owned() };
-    let restore_time = save(&mut cluster, &client, &stela).await?;
+    let restore_time = back_up_and_export(&mut cluster, &client, &stela).await?;
     pack::pack(dir.path(), &golden::path(&format!("{}/{ARCHIVE}", level.name())))?;
     let recorded = format!("token {token}\nmoment {restore_time}\n");
     fs::write(golden::path(&format!("{}/known.txt", level.name())), recorded)?;
@@ -82,21 +85,21 @@ pub async fn make(level: Level) -> Result<()> {
     for at in 0..forgotten {
         cluster.kill(at)?;
     }
-    let [killed, stopped] = ENDS;
-    pack::pack(cluster.root(), &archive(level, killed))?;
+    let [killed, stopped] = SHUTDOWN_MODES;
+    pack::pack(cluster.root(), &archive_path(level, killed))?;
     cluster.launch_all().await?;
-    await_whole(&client, LIMIT).await?;
-    same(&facts, &level.read(&client).await?)?;
+    await_fully_replicated(&client, WAIT_TIMEOUT).await?;
+    ensure_same_facts(&facts, &level.read(&client).await?)?;
     for at in (0..forgotten).rev() {
         cluster.stop(at)?;
     }
-    pack::pack(cluster.root(), &archive(level, stopped))?;
-    Ok(fs::write(listing(level), facts)?)
+    pack::pack(cluster.root(), &archive_path(level, stopped))?;
+    Ok(fs::write(listing_path(level), facts)?)
 }
 
 /// Adds an index, and deletes another one.
-async fn alter(client: &Client) -> Result<()> {
-    ended(client).await?;
+async fn alter_indexes(client: &Client) -> Result<()> {
+    await_operations(client).await?;
     let name = || TableName { db: DB.into(), name: "typed".into(), tid: 0 };
     let index = Index {
         name: "flag".into(),
@@ -105,33 +108,33 @@ async fn alter(client: &Client) -> Result<()> {
         ..Default::default()
     };
     client.admin().alter_table(name(), Change::AddIndex(index)).await?;
-    ended(client).await?;
+    await_operations(client).await?;
     client.admin().alter_table(name(), Change::DeleteIndex("day".into())).await?;
     Ok(())
 }
 
 /// Starts a tablet, kills it permanently, and makes the cluster forget it.
-async fn forget(cluster: &mut Cluster, at: usize, client: &Client) -> Result<()> {
+async fn add_and_forget_tablet(cluster: &mut Cluster, at: usize, client: &Client) -> Result<()> {
     cluster.launch(at)?;
     cluster.await_ready(at).await?;
     cluster.kill(at)?;
     cluster.wipe(at)?;
     cluster.retire(at);
     let endpoint = &cluster.servers[at].endpoint;
-    until("the tablet is forgotten", async || {
+    wait_until("the tablet is forgotten", async || {
         Ok(client.admin().forget_tablet(endpoint).await.is_ok())
     })
     .await
 }
 
 /// Writes backups and exported rows into the runner's working directory. Returns the point in time to restore.
-async fn save(cluster: &mut Cluster, client: &Client, stela: &Runner) -> Result<u64> {
+async fn back_up_and_export(cluster: &mut Cluster, client: &Client, stela: &Runner) -> Result<u64> {
     for name in ["backups", "exported"] {
         fs::create_dir_all(&Disk::real(), stela.dir.join(name))?;
     }
     stela.succeed("backup create --to backups").await?;
     // Start a new epoch, with entries after the partition's snapshot.
-    let tablet = cluster.of(Role::Tablet)[0];
+    let tablet = cluster.servers_with_role(Role::Tablet)[0];
     cluster.kill(tablet)?;
     restart(cluster, tablet, client).await?;
     let plain = client.table(DB, "plain").await?;
@@ -140,16 +143,16 @@ async fn save(cluster: &mut Cluster, client: &Client, stela: &Runner) -> Result<
         client.put(plain, rows.collect()).await
     };
     put(&plain, "late").await?;
-    await_whole(client, LIMIT).await?;
+    await_fully_replicated(client, WAIT_TIMEOUT).await?;
     // The cluster's clock may differ slightly from that of this process.
-    const CLOCKS: Duration = Duration::from_millis(500);
-    tokio::time::sleep(CLOCKS).await;
+    const CLOCK_SKEW_MARGIN: Duration = Duration::from_millis(500);
+    tokio::time::sleep(CLOCK_SKEW_MARGIN).await;
     let restore_time = wall_ms();
-    tokio::time::sleep(CLOCKS).await;
-    put(&plain, TOO_LATE).await?;
-    await_whole(client, LIMIT).await?;
+    tokio::time::sleep(CLOCK_SKEW_MARGIN).await;
+    put(&plain, LATE_KEY_PREFIX).await?;
+    await_fully_replicated(client, WAIT_TIMEOUT).await?;
     stela.succeed("backup create --to backups --log").await?;
-    for extension in EXPORTED {
+    for extension in EXPORT_EXTENSIONS {
         let export = format!("export --db {} --table readings", level_2::DB);
         stela.succeed(&format!("{export} --to exported/readings.{extension}")).await?;
     }
@@ -159,20 +162,20 @@ async fn save(cluster: &mut Cluster, client: &Client, stela: &Runner) -> Result<
 async fn restart(cluster: &mut Cluster, at: usize, client: &Client) -> Result<()> {
     cluster.launch(at)?;
     cluster.await_ready(at).await?;
-    await_whole(client, LIMIT).await?;
+    await_fully_replicated(client, WAIT_TIMEOUT).await?;
     Ok(())
 }
 
-async fn ended(client: &Client) -> Result<()> {
-    until("all operations have ended", async || {
+async fn await_operations(client: &Client) -> Result<()> {
+    wait_until("all operations have ended", async || {
         let ops = client.admin().show_op_status("", "", None).await?.ops;
         Ok(ops.iter().all(|op| op.end_time != 0))
     })
     .await
 }
 
-async fn until(description: &str, condition: impl AsyncFn() -> Result<bool>) -> Result<()> {
-    let deadline = Instant::now() + LIMIT;
+async fn wait_until(description: &str, condition: impl AsyncFn() -> Result<bool>) -> Result<()> {
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     while !condition().await? {
         ensure!(Instant::now() < deadline, "timed out waiting until {description}");
         tokio::time::sleep(Duration::from_millis(10)).await;

@@ -38,19 +38,19 @@ use self::commands::Runner;
 use self::level::{Level, levels};
 use crate::check::Outcome;
 use crate::cluster::{Cluster, Role};
-use crate::workload::await_whole;
+use crate::workload::await_fully_replicated;
 
-const LIMIT: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The ways in which the servers were shut down before their directories were archived.
-const ENDS: [&str; 2] = ["killed", "stopped"];
+const SHUTDOWN_MODES: [&str; 2] = ["killed", "stopped"];
 /// The index of the tablet whose address has changed, in the clusters of level 2 and later.
-const MOVED: usize = 2;
+const MOVED_TABLET: usize = 2;
 
-fn archive(level: Level, shutdown: &str) -> PathBuf {
+fn archive_path(level: Level, shutdown: &str) -> PathBuf {
     golden::path(&format!("{}/data-{shutdown}.tar.gz", level.name()))
 }
 
-fn listing(level: Level) -> PathBuf {
+fn listing_path(level: Level) -> PathBuf {
     golden::path(&format!("{}/data.txt", level.name()))
 }
 
@@ -60,27 +60,32 @@ fn listing(level: Level) -> PathBuf {
 /// # Errors
 /// Fails if a level has no recorded data, or if recording it fails.
 pub async fn run() -> Result<Outcome> {
-    for level in levels().into_iter().filter(|level| !fs::exists(listing(*level))) {
+    for level in levels().into_iter().filter(|level| !fs::exists(listing_path(*level))) {
         let name = level.name();
-        ensure!(golden::writes(), "{name} has no data: tests/released/freeze records it");
-        Box::pin(make::make(level)).await?;
+        ensure!(golden::is_recording(), "{name} has no data: tests/released/freeze records it");
+        Box::pin(make::record_level(level)).await?;
     }
     let directories = levels().into_iter().map(async |level| {
         let mut outcome = Outcome::Pass;
-        for shutdown in ENDS {
-            outcome = outcome.max(verdict(level, shutdown, open(level, shutdown)).await);
+        for shutdown in SHUTDOWN_MODES {
+            outcome = outcome
+                .max(run_check(level, shutdown, check_data_directories(level, shutdown)).await);
         }
         outcome
     });
     // Level 1 had no backups.
     let with_files = levels().into_iter().filter(|level| *level >= Level(2));
-    let files = with_files.map(|level| verdict(level, "files", files::open(level)));
+    let files = with_files.map(|level| run_check(level, "files", files::restore_and_import(level)));
     let (directories, files) = futures::join!(join_all(directories), join_all(files));
     Ok(directories.into_iter().chain(files).fold(Outcome::Pass, Outcome::max))
 }
 
 /// Runs one check and prints its result.
-async fn verdict(level: Level, label: &str, check: impl Future<Output = Result<usize>>) -> Outcome {
+async fn run_check(
+    level: Level,
+    label: &str,
+    check: impl Future<Output = Result<usize>>,
+) -> Outcome {
     let (name, started) = (level.name(), Instant::now());
     match check.await {
         Ok(facts) => {
@@ -96,54 +101,54 @@ async fn verdict(level: Level, label: &str, check: impl Future<Output = Result<u
 
 /// Starts a cluster from the archived directories, and checks that all data is present and usable. Returns the number
 /// of verified facts.
-async fn open(level: Level, shutdown: &str) -> Result<usize> {
+async fn check_data_directories(level: Level, shutdown: &str) -> Result<usize> {
     let mut cluster = level.cluster(2)?;
     if level >= Level(2) {
-        cluster.move_away(MOVED)?;
+        cluster.change_address(MOVED_TABLET)?;
     }
-    Level::await_place(&cluster).await?;
-    pack::unpack(&archive(level, shutdown), cluster.root())?;
-    let token = if level >= Level(2) { Some(level.known("token")?) } else { None };
+    Level::await_free_endpoints(&cluster).await?;
+    pack::unpack(&archive_path(level, shutdown), cluster.root())?;
+    let token = if level >= Level(2) { Some(level.recorded_value("token")?) } else { None };
     let nameservers = cluster.nameservers().to_owned();
     let stela = Runner { nameservers, token, dir: cluster.root().to_owned() };
-    for at in cluster.of(Role::Tablet) {
+    for at in cluster.servers_with_role(Role::Tablet) {
         // `stela inspect` must find no problem in the directory.
         stela.succeed(&format!("inspect {}", cluster.servers[at].dir.display())).await?;
     }
     cluster.launch_all().await?;
     let client = level.connect(cluster.nameservers()).await?;
-    await_whole(&client, LIMIT).await?;
-    let listing = fs::read_to_string(listing(level))?;
+    await_fully_replicated(&client, WAIT_TIMEOUT).await?;
+    let listing = fs::read_to_string(listing_path(level))?;
     // The released programs assume that no leader changes while they run. The log shows whether one did.
     let log = || format!("the log of the nameserver ends with:\n{}\n", cluster.servers[0].tail());
-    same(&listing, &level.read(&client).await.with_context(log)?)?;
+    ensure_same_facts(&listing, &level.read(&client).await.with_context(log)?)?;
     if shutdown == "stopped" {
-        answers(level, &cluster, &stela).await?;
+        compare_outputs(level, &cluster, &stela).await?;
     }
-    level.use_again(&client, &cluster.servers[1].endpoint).await?;
+    level.run_programs(&client, &cluster.servers[1].endpoint).await?;
     ensure!(cluster.panics().is_empty(), "a server panicked: {:?}", cluster.panics());
     Ok(listing.lines().count())
 }
 
 /// Compares the command output, JSON fields and metrics of the cluster with those of the release.
-async fn answers(level: Level, cluster: &Cluster, stela: &Runner) -> Result<()> {
+async fn compare_outputs(level: Level, cluster: &Cluster, stela: &Runner) -> Result<()> {
     let name = &level.name();
     if level == Level(1) {
-        return sessions::compare(name, "stela", &stela.session(commands::FIRST).await?);
+        return sessions::compare(name, "stela", &stela.session(commands::LEVEL_1_COMMANDS).await?);
     }
-    http::metrics(name, cluster, stela.token.clone()).await?;
+    http::check_metrics(name, cluster, stela.token.clone()).await?;
     let health = http::health(cluster).await?;
-    let fields = stela.fields(&cluster.servers[1].endpoint).await?;
+    let fields = stela.json_fields_session(&cluster.servers[1].endpoint).await?;
     sessions::compare(name, "json", &(health + &fields))?;
-    let mut session = stela.session(commands::SECOND).await?;
+    let mut session = stela.session(commands::LEVEL_2_COMMANDS).await?;
     if level >= Level(3) {
-        session += &stela.session(commands::THIRD).await?;
+        session += &stela.session(commands::LEVEL_3_COMMANDS).await?;
     }
     sessions::compare(name, "stela", &session)
 }
 
 /// Checks that both listings have the same facts. Only operations that ran after the recording may be new.
-fn same(expected: &str, found: &str) -> Result<()> {
+fn ensure_same_facts(expected: &str, found: &str) -> Result<()> {
     let (expected, found): (Vec<&str>, Vec<&str>) =
         (expected.lines().collect(), found.lines().collect());
     let missing: Vec<&&str> = expected.iter().filter(|line| !found.contains(line)).collect();

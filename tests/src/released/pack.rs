@@ -12,7 +12,7 @@ use rustix::fs::{FallocateFlags, fallocate};
 use stela_common::fs::{self, Disk};
 
 /// The size of the blocks that are checked for zeroes.
-const BLOCK: usize = 4096;
+const BLOCK_BYTES: usize = 4096;
 
 /// Packs every directory in `root`.
 pub fn pack(root: &Path, archive: &Path) -> Result<()> {
@@ -20,25 +20,25 @@ pub fn pack(root: &Path, archive: &Path) -> Result<()> {
     let mut writer = tar::Builder::new(writer);
     writer.mode(tar::HeaderMode::Deterministic);
     for path in fs::read_dir(root)?.into_iter().filter(|path| path.is_dir()) {
-        hollow(&path)?;
+        punch_holes(&path)?;
         writer.append_dir_all(path.file_name().context("a directory without a name")?, &path)?;
     }
     Ok(fs::write(archive, writer.into_inner()?.finish()?)?)
 }
 
 /// Replaces all-zero blocks with holes in every file under `dir`.
-fn hollow(dir: &Path) -> Result<()> {
+fn punch_holes(dir: &Path) -> Result<()> {
     for path in fs::read_dir(dir)? {
         if path.is_dir() {
-            hollow(&path)?;
+            punch_holes(&path)?;
             continue;
         }
         let bytes = fs::read(&path)?;
         let file = fs::open_append(&path)?;
-        for (offset, block) in (0..).step_by(BLOCK).zip(bytes.chunks(BLOCK)) {
-            if block.len() == BLOCK && block.iter().all(|byte| *byte == 0) {
+        for (offset, block) in (0..).step_by(BLOCK_BYTES).zip(bytes.chunks(BLOCK_BYTES)) {
+            if block.len() == BLOCK_BYTES && block.iter().all(|byte| *byte == 0) {
                 let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-                fallocate(&file, flags, offset, BLOCK as u64)?;
+                fallocate(&file, flags, offset, BLOCK_BYTES as u64)?;
             }
         }
     }
@@ -57,9 +57,9 @@ pub fn unpack(archive: &Path, root: &Path) -> Result<()> {
             continue;
         }
         let file = disk.create_new(&path)?;
-        let (mut offset, mut block) = (0, Vec::with_capacity(BLOCK));
-        while entry.by_ref().take(BLOCK as u64).read_to_end(&mut block)? > 0 {
-            if block[..] != [0; BLOCK][..block.len()] {
+        let (mut offset, mut block) = (0, Vec::with_capacity(BLOCK_BYTES));
+        while entry.by_ref().take(BLOCK_BYTES as u64).read_to_end(&mut block)? > 0 {
+            if block[..] != [0; BLOCK_BYTES][..block.len()] {
                 file.write_at(&block, offset)?;
             }
             offset += block.len() as u64;

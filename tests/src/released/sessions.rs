@@ -1,7 +1,7 @@
 //! Checks that commands and HTTP calls produce the same output as in a release.
 //!
 //! A session is a transcript of commands (`> ...`) and their results. Commands may be added, but existing ones must
-//! keep their results, except for the corrected bugs in [`CORRECTED`]. JSON objects may gain fields.
+//! keep their results, except for the corrected bugs in [`CORRECTED_RESULTS`]. JSON objects may gain fields.
 //!
 //! The drills `golden` and `transcript` compare the sessions in `tests/golden` with the output of this version, and
 //! this module compares them with those of each release. The drill `released` produces the other sessions.
@@ -12,14 +12,14 @@ use anyhow::{Result, ensure};
 use serde_json::Value;
 use stela_golden as golden;
 
-use super::commands::is_kind;
+use super::commands::is_type_name;
 
 /// The results that were incorrect in a release and have since been fixed, as (session, command, reason).
-const CORRECTED: [(&str, &str, &str); 1] =
+const CORRECTED_RESULTS: [(&str, &str, &str); 1] =
     [("ns_client", "> createdb a/b", "the error did not explain why the name is invalid")];
 
 /// Returns whether a line starts a case: `> command`, `A db> command` at a prompt, or `~ event`.
-fn begins(line: &str) -> bool {
+fn starts_case(line: &str) -> bool {
     let prompt = |prompt: &str| {
         let mut letters = prompt.chars();
         letters.next().is_none_or(|first| first.is_ascii_uppercase())
@@ -29,10 +29,10 @@ fn begins(line: &str) -> bool {
 }
 
 /// Splits a session into its commands and events, each with the output that follows it.
-fn cases(text: &str) -> Vec<(&str, Vec<&str>)> {
+fn parse_cases(text: &str) -> Vec<(&str, Vec<&str>)> {
     let mut cases = vec![("", Vec::new())];
     for line in text.lines() {
-        if begins(line) {
+        if starts_case(line) {
             cases.push((line, Vec::new()));
         } else if let Some((_, printed)) = cases.last_mut() {
             printed.push(line);
@@ -42,48 +42,50 @@ fn cases(text: &str) -> Vec<(&str, Vec<&str>)> {
 }
 
 /// Returns whether a command's result matches that of the release. Help texts may have gained lines.
-fn same(command: &str, released: &[&str], present: &[&str]) -> bool {
+fn result_matches(command: &str, released: &[&str], present: &[&str]) -> bool {
     if command.starts_with("> help") {
         let mut present = present.iter();
         return released.iter().all(|line| present.any(|found| found == line));
     }
-    released.len() == present.len() && zip(released, present).all(|(old, new)| same_line(old, new))
+    released.len() == present.len()
+        && zip(released, present).all(|(old, new)| line_matches(old, new))
 }
 
-fn same_line(released: &str, present: &str) -> bool {
+fn line_matches(released: &str, present: &str) -> bool {
     let json = |line: &str| -> Option<Value> {
         // A masked number is not valid JSON, so quote it.
         let line = line.starts_with(['{', '[']).then(|| line.replace(":*", ":\"*\""))?;
         serde_json::from_str(&line).ok()
     };
     released == present
-        || json(released).zip(json(present)).is_some_and(|(old, new)| has(&new, &old))
+        || json(released).zip(json(present)).is_some_and(|(old, new)| json_contains(&new, &old))
 }
 
 /// Returns whether `present` contains everything in `released`, with the same values.
-fn has(present: &Value, released: &Value) -> bool {
+fn json_contains(present: &Value, released: &Value) -> bool {
     match (present, released) {
-        (Value::Object(present), Value::Object(released)) => released
-            .iter()
-            .all(|(name, old)| present.get(name).is_some_and(|present| has(present, old))),
+        (Value::Object(present), Value::Object(released)) => released.iter().all(|(name, old)| {
+            present.get(name).is_some_and(|present| json_contains(present, old))
+        }),
         (Value::Array(present), Value::Array(released)) => {
             present.len() == released.len()
-                && zip(present, released).all(|(new, old)| has(new, old))
+                && zip(present, released).all(|(new, old)| json_contains(new, old))
         }
         // In a list of types, null marks a cell that happened to be empty when it was recorded.
-        (present, Value::Null) if is_kind(present) => true,
+        (present, Value::Null) if is_type_name(present) => true,
         _ => present == released,
     }
 }
 
 /// Returns the first case of the release that is missing, changed or out of order in the current session.
 fn first_missing(session: &str, released: &str, present: &str) -> Option<String> {
-    let corrected = |command: &str| CORRECTED.iter().any(|c| (c.0, c.1) == (session, command));
-    let present = cases(present);
+    let corrected =
+        |command: &str| CORRECTED_RESULTS.iter().any(|c| (c.0, c.1) == (session, command));
+    let present = parse_cases(present);
     let mut rest = present.as_slice();
-    for (command, printed) in cases(released) {
+    for (command, printed) in parse_cases(released) {
         let is_match = |(found, now): &(&str, Vec<&str>)| {
-            *found == command && (corrected(command) || same(command, &printed, now))
+            *found == command && (corrected(command) || result_matches(command, &printed, now))
         };
         let Some(at) = rest.iter().position(is_match) else {
             let now = rest.iter().find(|(found, _)| *found == command);
@@ -125,9 +127,9 @@ mod tests {
     }
 
     #[test]
-    fn a_session_may_grow_and_not_change() {
-        assert!(["> a", "~ a", "A> b", "A db> b"].into_iter().all(begins));
-        assert!(!["ab> c", "1 > 2", "a"].into_iter().any(begins));
+    fn session_may_gain_cases_but_not_change_them() {
+        assert!(["> a", "~ a", "A> b", "A db> b"].into_iter().all(starts_case));
+        assert!(!["ab> c", "1 > 2", "a"].into_iter().any(starts_case));
         let released = "about\n> a\n1\n~ kill\n> help\nx\ny\n> a\n2\n";
         let missing = |present| first_missing("a", released, present);
         assert_eq!(missing(released), None);
@@ -138,13 +140,13 @@ mod tests {
     }
 
     #[test]
-    fn json_may_get_more_fields_and_keeps_those_that_it_has() {
+    fn json_may_gain_fields_but_not_change_them() {
         let released = r#"[{"name":"a","size":1,"at":*,"more":{"b":null}}]"#;
-        let same = |present| same_line(released, present);
+        let same = |present| line_matches(released, present);
         assert!(same(r#"[{"name":"a","size":1,"at":*,"more":{"b":null}}]"#));
         assert!(same(r#"[{"new":[],"more":{"b":null,"new":1},"at":*,"size":1,"name":"a"}]"#));
-        assert!(same_line(r#"{"why":null}"#, r#"{"why":"text"}"#));
-        assert!(!same_line(r#"{"why":"text"}"#, r#"{"why":null}"#));
+        assert!(line_matches(r#"{"why":null}"#, r#"{"why":"text"}"#));
+        assert!(!line_matches(r#"{"why":"text"}"#, r#"{"why":null}"#));
         for changed in [
             r#"[{"name":"a","size":1,"at":*,"more":{"b":1}}]"#,
             r#"[{"name":"a","at":*,"more":{"b":null}}]"#,

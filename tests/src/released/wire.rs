@@ -12,7 +12,7 @@ use stela_golden as golden;
 
 use super::level::levels;
 
-fn field(scope: &str, message: &DescriptorProto, field: &FieldDescriptorProto) -> String {
+fn describe_field(scope: &str, message: &DescriptorProto, field: &FieldDescriptorProto) -> String {
     let kind = match field.r#type() {
         Type::Message | Type::Enum => field.type_name().trim_start_matches('.').to_owned(),
         kind => format!("{kind:?}").to_lowercase(),
@@ -28,15 +28,15 @@ fn field(scope: &str, message: &DescriptorProto, field: &FieldDescriptorProto) -
     format!("{scope}.{} = {}: {label}{kind}{oneof}\n", field.name(), field.number())
 }
 
-fn message(scope: &str, descriptor: &DescriptorProto, text: &mut String) {
+fn describe_message(scope: &str, descriptor: &DescriptorProto, text: &mut String) {
     let name = format!("{scope}.{}", descriptor.name());
     text.push_str(&format!("message {name}\n"));
-    descriptor.field.iter().for_each(|f| text.push_str(&field(&name, descriptor, f)));
-    descriptor.nested_type.iter().for_each(|nested| message(&name, nested, text));
-    descriptor.enum_type.iter().for_each(|nested| values(&name, nested, text));
+    descriptor.field.iter().for_each(|f| text.push_str(&describe_field(&name, descriptor, f)));
+    descriptor.nested_type.iter().for_each(|nested| describe_message(&name, nested, text));
+    descriptor.enum_type.iter().for_each(|nested| describe_enum(&name, nested, text));
 }
 
-fn values(scope: &str, descriptor: &EnumDescriptorProto, text: &mut String) {
+fn describe_enum(scope: &str, descriptor: &EnumDescriptorProto, text: &mut String) {
     for value in &descriptor.value {
         text.push_str(&format!(
             "enum {scope}.{} {} = {}\n",
@@ -47,12 +47,14 @@ fn values(scope: &str, descriptor: &EnumDescriptorProto, text: &mut String) {
     }
 }
 
-fn listing() -> String {
+fn describe_protocol() -> String {
     let mut text = String::new();
     for file in FileDescriptorSet::decode(stela_proto::DESCRIPTOR).unwrap().file {
         let package = file.package();
-        file.enum_type.iter().for_each(|descriptor| values(package, descriptor, &mut text));
-        file.message_type.iter().for_each(|descriptor| message(package, descriptor, &mut text));
+        file.enum_type.iter().for_each(|descriptor| describe_enum(package, descriptor, &mut text));
+        file.message_type
+            .iter()
+            .for_each(|descriptor| describe_message(package, descriptor, &mut text));
         for service in &file.service {
             for call in &service.method {
                 let stream = |streams| if streams { "stream " } else { "" };
@@ -71,28 +73,28 @@ fn listing() -> String {
     text
 }
 
-fn gone<'a>(released: &'a str, present: &str) -> Vec<&'a str> {
+fn missing_lines<'a>(released: &'a str, present: &str) -> Vec<&'a str> {
     let present: BTreeSet<&str> = present.lines().collect();
     released.lines().filter(|line| !present.contains(line)).collect()
 }
 
 #[test]
-fn every_message_of_a_release_is_there_and_the_same() {
-    let present = listing();
+fn every_message_of_a_release_is_unchanged() {
+    let present = describe_protocol();
     for level in levels() {
         let released = golden::text(&format!("{}/wire.txt", level.name()), || present.clone());
-        let changed = gone(&released, &present);
+        let changed = missing_lines(&released, &present);
         assert!(changed.is_empty(), "these released items are missing or changed:\n{changed:#?}");
     }
 }
 
 #[test]
-fn messages_may_get_more_fields_and_keep_those_that_they_have() {
+fn messages_may_gain_fields_but_not_change_them() {
     let released = "message a.B\na.B.c = 1: string\n";
     assert_eq!(
-        gone(released, &format!("message a.A\n{released}a.B.version = 2: string\n")),
+        missing_lines(released, &format!("message a.A\n{released}a.B.version = 2: string\n")),
         [""; 0]
     );
-    assert_eq!(gone(released, "message a.B\na.B.c = 1: bytes\n"), ["a.B.c = 1: string"]);
-    assert_eq!(gone(released, "message a.B\n"), ["a.B.c = 1: string"]);
+    assert_eq!(missing_lines(released, "message a.B\na.B.c = 1: bytes\n"), ["a.B.c = 1: string"]);
+    assert_eq!(missing_lines(released, "message a.B\n"), ["a.B.c = 1: string"]);
 }

@@ -5,12 +5,12 @@ use stela_client::{Client, Range, ReadFrom, TableHandle};
 use stela_types::route;
 
 use super::DB;
-use super::load::text;
+use super::load::unpadded_value;
 use super::tally::Tally;
 use crate::history::{Answer, History, Op};
 
 /// The client number of these reads in the history.
-const PROCESS: u64 = 1000;
+const READ_BACK_PROCESS: u64 = 1000;
 
 /// Reads every key of these tables from the leader and from each replica, and records the results in the history.
 ///
@@ -36,7 +36,7 @@ pub async fn read_back(
                 let context = || format!("key {key} at {at:?}");
                 let table = handle.name().to_owned();
                 let op = Op::Scan { table, key: key.clone(), limit: 0, at: at.clone() };
-                let call = history.invoke(PROCESS, op);
+                let call = history.invoke(READ_BACK_PROCESS, op);
                 match scan(client, &handle, key.as_bytes(), at.as_deref()).await {
                     Ok(rows) => history.ok(call, Answer { rows: Some(rows), ..Answer::default() }),
                     Err(e) => {
@@ -66,7 +66,7 @@ async fn scan(
         };
         let finished = found.finished;
         for (ts, value) in found.rows {
-            rows.push((ts, text(&value)));
+            rows.push((ts, unpadded_value(&value)));
         }
         match rows.last() {
             Some((ts, _)) if !finished && *ts > 1 => range.st = ts - 1,

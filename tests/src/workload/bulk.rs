@@ -4,7 +4,7 @@ use anyhow::{Result, anyhow};
 use futures::{StreamExt as _, TryStreamExt as _};
 use stela_client::{Client, Row, TableHandle};
 
-const AT_ONCE: usize = 32;
+const MAX_CONCURRENT_REQUESTS: usize = 32;
 
 /// Writes the rows, with `batch` rows per request.
 ///
@@ -23,7 +23,7 @@ pub async fn fill(
             let put = client.put(table, rows).await;
             put.map_err(|e| anyhow!("rows from time {first:?} of {}: {e}", table.name()))
         })
-        .buffer_unordered(AT_ONCE)
+        .buffer_unordered(MAX_CONCURRENT_REQUESTS)
         .try_for_each(|_| async { Ok(()) })
         .await
 }

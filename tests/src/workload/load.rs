@@ -14,11 +14,11 @@ use super::DB;
 use super::tally::{Tally, key_of};
 use crate::history::{Answer, History, Op};
 
-const KEYS: u64 = 32;
+const KEYS_PER_WRITER: u64 = 32;
 /// The number of rows that a read requests, newest first.
-const NEWEST: u32 = 8;
+const ROWS_PER_READ: u32 = 8;
 /// The pause of a reader between two reads, which leaves time for the writers.
-const REST: Duration = Duration::from_millis(5);
+const READER_PAUSE: Duration = Duration::from_millis(5);
 /// The pause of every writer and reader of a short drill. Unoptimized servers would otherwise use all CPU time, and starve
 /// those of other tests until they miss their timeouts.
 const SHORT_DRILL_PAUSE: Duration = Duration::from_millis(30);
@@ -27,22 +27,28 @@ const PROGRESS_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The numbers of writers and readers, and their settings.
 #[derive(Clone, Copy, Debug)]
-pub struct Parties {
+pub struct LoadOptions {
     /// The number of writers. Each has one write in flight at a time.
     pub writers: u64,
     /// The number of readers. Each has one read in flight at a time, and reads from the leader.
     pub readers: u64,
     /// The minimum size of a row's value, in bytes.
-    pub value: usize,
+    pub min_value_bytes: usize,
     /// The time after which the writers and readers stop automatically.
-    pub limit: Duration,
+    pub max_duration: Duration,
     /// Whether the drill is short, in which case the load is light and the drill waits for only a fifth of the rows.
     pub short: bool,
 }
 
-impl Default for Parties {
+impl Default for LoadOptions {
     fn default() -> Self {
-        Self { writers: 8, readers: 4, value: 0, limit: Duration::from_secs(1800), short: false }
+        Self {
+            writers: 8,
+            readers: 4,
+            min_value_bytes: 0,
+            max_duration: Duration::from_secs(1800),
+            short: false,
+        }
     }
 }
 
@@ -52,7 +58,7 @@ pub struct Load {
     pub tally: Arc<Mutex<Tally>>,
     stop: CancellationToken,
     tasks: tokio::task::JoinSet<()>,
-    began: Instant,
+    started: Instant,
     short: bool,
 }
 
@@ -61,12 +67,12 @@ struct Worker {
     client: Client,
     tables: Vec<Arc<TableHandle>>,
     number: u64,
-    value: usize,
+    min_value_bytes: usize,
     short: bool,
     history: History,
     tally: Arc<Mutex<Tally>>,
     stop: CancellationToken,
-    until: Instant,
+    deadline: Instant,
 }
 
 impl Load {
@@ -78,11 +84,11 @@ impl Load {
         history: &History,
         clients: &[&Client],
         tables: &[&str],
-        options: Parties,
+        options: LoadOptions,
     ) -> Result<Self> {
         let (tally, stop) = (Arc::new(Mutex::new(Tally::default())), CancellationToken::new());
         let mut tasks = tokio::task::JoinSet::new();
-        let deadline = Instant::now() + options.limit;
+        let deadline = Instant::now() + options.max_duration;
         let mut opened = Vec::new();
         for client in clients {
             let mut handles = Vec::new();
@@ -95,12 +101,12 @@ impl Load {
             client: client.clone(),
             tables: tables.clone(),
             number,
-            value: options.value,
+            min_value_bytes: options.min_value_bytes,
             short: options.short,
             history: history.clone(),
             tally: tally.clone(),
             stop: stop.clone(),
-            until: deadline,
+            deadline,
         };
         // Each client gets the same number of writers, on any table.
         for (number, connection) in (0..options.writers).zip(opened.iter().cycle()) {
@@ -109,7 +115,7 @@ impl Load {
         for (number, connection) in (0..options.readers).zip(opened.iter().cycle()) {
             tasks.spawn(new_worker(connection, number).read(options.writers + number));
         }
-        Ok(Self { tally, stop, tasks, began: Instant::now(), short: options.short })
+        Ok(Self { tally, stop, tasks, started: Instant::now(), short: options.short })
     }
 
     /// Waits until `more` additional rows are acknowledged, or a fifth as many if the drill is short.
@@ -140,7 +146,7 @@ impl Load {
             ensure!(
                 last_progress.elapsed() < PROGRESS_TIMEOUT,
                 "no write was acknowledged for {PROGRESS_TIMEOUT:?}; errors: {:?}",
-                self.tally.lock().errors
+                self.tally.lock().write_errors
             );
             tokio::time::sleep(Duration::from_millis(2)).await;
             let count = self.tally.lock().count;
@@ -153,7 +159,7 @@ impl Load {
 
     /// Stops the writers and readers. Returns their statistics and how long they ran.
     pub async fn finish(mut self) -> (Tally, Duration) {
-        let elapsed = self.began.elapsed();
+        let elapsed = self.started.elapsed();
         self.stop.cancel();
         while self.tasks.join_next().await.is_some() {}
         (std::mem::take(&mut *self.tally.lock()), elapsed)
@@ -161,8 +167,8 @@ impl Load {
 }
 
 impl Worker {
-    fn goes_on(&self) -> bool {
-        !self.stop.is_cancelled() && Instant::now() < self.until
+    fn should_continue(&self) -> bool {
+        !self.stop.is_cancelled() && Instant::now() < self.deadline
     }
 
     async fn write(self, tables: usize, clients: usize) {
@@ -173,13 +179,13 @@ impl Worker {
             if self.short {
                 tokio::time::sleep(SHORT_DRILL_PAUSE).await;
             }
-            if !self.goes_on() {
+            if !self.should_continue() {
                 return;
             }
-            let key = key_of(table_index, *number, ts % KEYS);
+            let key = key_of(table_index, *number, ts % KEYS_PER_WRITER);
             let value = format!("{number}:{ts}:{:016x}", rand::random::<u64>());
             let pid = table.partition_of(key.as_bytes());
-            let padded = format!("{value:.<width$}", width = self.value);
+            let padded = format!("{value:.<width$}", width = self.min_value_bytes);
             let row = table.plain(key.clone(), padded, ts);
             self.tally.lock().keys.insert(key.clone(), table_index);
             let put = Op::Put { table: table.name().into(), key, ts, value };
@@ -193,13 +199,13 @@ impl Worker {
                     let epoch = stored.parts.first().map(|p| p.epoch);
                     history.ok(call, Answer { pid: Some(pid), epoch, ..Answer::default() });
                     let now = Instant::now();
-                    tally.times.entry((table_index, pid)).or_default().push(now);
-                    tally.took.push((now, latency));
+                    tally.ack_times.entry((table_index, pid)).or_default().push(now);
+                    tally.latencies.push((now, latency));
                     tally.count += 1;
                 }
                 Err(e) => {
                     let message = e.to_string();
-                    *tally.errors.entry(message.clone()).or_default() += 1;
+                    *tally.write_errors.entry(message.clone()).or_default() += 1;
                     match e {
                         WriteError::Refused(_) => history.fail(call, message),
                         WriteError::Unknown(_) => history.info(call, message),
@@ -212,23 +218,26 @@ impl Worker {
     /// Reads the newest rows of a random key at the leader.
     async fn read(self, process: u64) {
         let Self { client, history, .. } = &self;
-        while self.goes_on() {
-            tokio::time::sleep(if self.short { SHORT_DRILL_PAUSE } else { REST }).await;
-            let Some((key, table_index)) = pick(&self.tally.lock().keys) else { continue };
+        while self.should_continue() {
+            tokio::time::sleep(if self.short { SHORT_DRILL_PAUSE } else { READER_PAUSE }).await;
+            let Some((key, table_index)) = pick_random_key(&self.tally.lock().keys) else {
+                continue;
+            };
             let table = &self.tables[table_index];
-            let (name, limit) = (table.name().to_owned(), NEWEST as usize);
+            let (name, limit) = (table.name().to_owned(), ROWS_PER_READ as usize);
             let scan = Op::Scan { table: name, key: key.clone(), limit, at: None };
             let call = history.invoke(process, scan);
-            let range = Range { limit: NEWEST, ..Range::default() };
+            let range = Range { limit: ROWS_PER_READ, ..Range::default() };
             let found = client.scan(table, 0, key.as_bytes(), range, ReadFrom::Leader).await;
             match found {
                 Ok(found) => {
-                    let rows = found.rows.iter().map(|(ts, value)| (*ts, text(value))).collect();
+                    let rows =
+                        found.rows.iter().map(|(ts, value)| (*ts, unpadded_value(value))).collect();
                     history.ok(call, Answer { rows: Some(rows), ..Answer::default() });
                 }
                 Err(e) => {
                     let message = e.to_string();
-                    *self.tally.lock().unread.entry(message.clone()).or_default() += 1;
+                    *self.tally.lock().read_errors.entry(message.clone()).or_default() += 1;
                     history.fail(call, message);
                 }
             }
@@ -237,12 +246,12 @@ impl Worker {
 }
 
 /// Returns a value as the history records it, without the padding.
-pub(super) fn text(value: &[u8]) -> String {
+pub(super) fn unpadded_value(value: &[u8]) -> String {
     String::from_utf8_lossy(value).trim_end_matches('.').to_owned()
 }
 
 /// Picks a random key, and returns it with the index of its table.
-fn pick(keys: &BTreeMap<String, usize>) -> Option<(String, usize)> {
+fn pick_random_key(keys: &BTreeMap<String, usize>) -> Option<(String, usize)> {
     let at = rand::rng().random_range(0..keys.len().max(1));
     keys.iter().nth(at).map(|(key, table)| (key.clone(), *table))
 }

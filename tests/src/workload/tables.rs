@@ -47,14 +47,14 @@ pub async fn create_table(
     partitions: u32,
     replicas: u32,
 ) -> Result<Arc<TableHandle>> {
-    create(client, name, partitions, replicas, Options::default()).await
+    create_table_with_options(client, name, partitions, replicas, Options::default()).await
 }
 
 /// Like [`create_table`], but with the given table options.
 ///
 /// # Errors
 /// Fails if the database or the table cannot be created.
-pub async fn create(
+pub async fn create_table_with_options(
     client: &Client,
     name: &str,
     partitions: u32,

@@ -4,24 +4,24 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 /// Identifies a partition by the index of its table in the workload and its partition id.
-pub type Place = (usize, u32);
+pub type TablePartition = (usize, u32);
 
 /// The time before and after a fault in which acknowledgements are examined for a gap.
-const AROUND: Duration = Duration::from_millis(100);
+const FAULT_MARGIN: Duration = Duration::from_millis(100);
 
 /// Statistics about the responses to writers and readers.
 #[derive(Default)]
 pub struct Tally {
     /// The times at which each partition acknowledged writes, in order.
-    pub times: BTreeMap<Place, Vec<Instant>>,
+    pub ack_times: BTreeMap<TablePartition, Vec<Instant>>,
     /// The acknowledgement time and the latency of each write, in order.
-    pub took: Vec<(Instant, Duration)>,
+    pub latencies: Vec<(Instant, Duration)>,
     /// The number of acknowledged writes.
     pub count: usize,
     /// The errors of failed writes, with their counts.
-    pub errors: BTreeMap<String, usize>,
+    pub write_errors: BTreeMap<String, usize>,
     /// The errors of failed reads, with their counts.
-    pub unread: BTreeMap<String, usize>,
+    pub read_errors: BTreeMap<String, usize>,
     /// Every key that was written, with the index of its table.
     pub keys: BTreeMap<String, usize>,
 }
@@ -36,10 +36,11 @@ impl Tally {
     /// writes have not resumed yet. A margin is needed because an acknowledgement that arrives shortly after the fault
     /// may have been sent before it.
     #[must_use]
-    pub fn gap(&self, partition: Place, at: Instant) -> Option<Duration> {
-        let times = self.times.get(&partition)?;
-        let after = times.partition_point(|t| *t <= at + AROUND);
-        let before = times.partition_point(|t| at.duration_since(*t) > AROUND).saturating_sub(1);
+    pub fn gap(&self, partition: TablePartition, at: Instant) -> Option<Duration> {
+        let times = self.ack_times.get(&partition)?;
+        let after = times.partition_point(|t| *t <= at + FAULT_MARGIN);
+        let before =
+            times.partition_point(|t| at.duration_since(*t) > FAULT_MARGIN).saturating_sub(1);
         times.get(after)?;
         let longest = times[before..=after].windows(2).map(|w| w[1] - w[0]).max();
         longest.or_else(|| Some(times[after].duration_since(at)))
@@ -48,7 +49,7 @@ impl Tally {
     /// Returns the highest latency, including the client's retries, of the writes that were acknowledged after `from`.
     #[must_use]
     pub fn slowest_write_since(&self, from: Instant) -> Duration {
-        let since = self.took.iter().filter(|(acknowledged, _)| *acknowledged > from);
+        let since = self.latencies.iter().filter(|(acknowledged, _)| *acknowledged > from);
         since.map(|(_, latency)| *latency).max().unwrap_or_default()
     }
 
@@ -56,14 +57,20 @@ impl Tally {
     /// period from `from` to `to`.
     #[must_use]
     pub fn longest_pause(&self, from: Instant, to: Instant) -> Duration {
-        let pauses = self.times.keys().map(|partition| self.longest_pause_of(*partition, from, to));
+        let pauses =
+            self.ack_times.keys().map(|partition| self.longest_pause_of(*partition, from, to));
         pauses.max().unwrap_or_default()
     }
 
     /// Like [`Self::longest_pause`], but for a single partition.
     #[must_use]
-    pub fn longest_pause_of(&self, partition: Place, from: Instant, to: Instant) -> Duration {
-        let times = self.times.get(&partition).into_iter().flat_map(|times| times.windows(2));
+    pub fn longest_pause_of(
+        &self,
+        partition: TablePartition,
+        from: Instant,
+        to: Instant,
+    ) -> Duration {
+        let times = self.ack_times.get(&partition).into_iter().flat_map(|times| times.windows(2));
         let pauses = times.filter(|w| w[1] > from && w[0] < to).map(|w| w[1] - w[0]);
         pauses.max().unwrap_or_default()
     }

@@ -15,15 +15,15 @@ use stela_proto::nameserver::{PartitionRow, ShowTableReply};
 ///
 /// # Errors
 /// Fails if the cluster is not fully replicated within `timeout`.
-pub async fn await_whole(client: &Client, timeout: Duration) -> Result<Duration> {
+pub async fn await_fully_replicated(client: &Client, timeout: Duration) -> Result<Duration> {
     let started = Instant::now();
-    let mut target: Option<Commits> = None;
+    let mut target: Option<CommitOffsets> = None;
     loop {
         let last_problem = match client.admin().show_table("", "", true).await {
-            Ok(reply) => match in_sync(&reply) {
+            Ok(reply) => match commits_if_in_sync(&reply) {
                 Ok(commits) => {
                     let target = target.get_or_insert(commits);
-                    match behind(&reply, target) {
+                    match find_lagging_replica(&reply, target) {
                         None => return Ok(started.elapsed()),
                         Some(problem) => problem,
                     }
@@ -43,7 +43,7 @@ pub async fn await_whole(client: &Client, timeout: Duration) -> Result<Duration>
 }
 
 /// The leaders' commit offsets, by table id and partition id.
-type Commits = BTreeMap<(u32, u32), u64>;
+type CommitOffsets = BTreeMap<(u32, u32), u64>;
 
 fn partitions(reply: &ShowTableReply) -> impl Iterator<Item = ((u32, u32), &PartitionRow)> {
     reply.tables.iter().flat_map(|table| {
@@ -54,8 +54,8 @@ fn partitions(reply: &ShowTableReply) -> impl Iterator<Item = ((u32, u32), &Part
 
 /// Returns the leaders' commit offsets if every partition has a serving leader and all of its replicas in sync.
 /// Otherwise, describes the first problem.
-fn in_sync(reply: &ShowTableReply) -> Result<Commits, String> {
-    let mut commits = Commits::new();
+fn commits_if_in_sync(reply: &ShowTableReply) -> Result<CommitOffsets, String> {
+    let mut commits = CommitOffsets::new();
     for (key, partition) in partitions(reply) {
         let leader = partition.replicas.iter().find(|r| r.leader && r.alive && r.in_sync);
         let Some(leader) = leader.filter(|_| partition.serving) else {
@@ -70,7 +70,7 @@ fn in_sync(reply: &ShowTableReply) -> Result<Commits, String> {
 }
 
 /// Describes the first replica that has not reached the target offset of its partition.
-fn behind(reply: &ShowTableReply, target: &Commits) -> Option<String> {
+fn find_lagging_replica(reply: &ShowTableReply, target: &CommitOffsets) -> Option<String> {
     partitions(reply).find_map(|(key, partition)| {
         let target = target.get(&key).copied().unwrap_or_default();
         let r = partition.replicas.iter().find(|r| r.commit < target)?;

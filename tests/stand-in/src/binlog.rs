@@ -4,8 +4,8 @@ use prost::Message as _;
 
 use stela_openmldb::entry::Entry;
 
-const BLOCK: usize = 4096;
-const HEAD: usize = 7;
+const BLOCK_BYTES: usize = 4096;
+const HEADER_BYTES: usize = 7;
 
 /// Returns a binlog with these entries. Like the newest binlog of a running tablet, it has no end marker.
 #[must_use]
@@ -15,12 +15,12 @@ pub fn binlog(entries: &[Entry]) -> Vec<u8> {
         let record = entry.encode_to_vec();
         let (mut rest, mut is_first) = (&record[..], true);
         loop {
-            let remaining = BLOCK - file.len() % BLOCK;
-            if remaining < HEAD {
+            let remaining = BLOCK_BYTES - file.len() % BLOCK_BYTES;
+            if remaining < HEADER_BYTES {
                 file.resize(file.len() + remaining, 0);
                 continue;
             }
-            let (fragment, tail) = rest.split_at(rest.len().min(remaining - HEAD));
+            let (fragment, tail) = rest.split_at(rest.len().min(remaining - HEADER_BYTES));
             let kind = match (is_first, tail.is_empty()) {
                 (true, true) => 1,
                 (true, false) => 2,

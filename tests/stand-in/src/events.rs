@@ -47,7 +47,7 @@ impl Tablet {
     /// Removes all rows by writing an empty snapshot. No log entry records the truncation.
     pub fn truncate(&self, tid: u32, pid: u32) {
         self.shared.partition(PartitionId { tid, pid }, |partition| {
-            (partition.emptied, partition.snapshot) = (partition.log.len(), partition.log.len());
+            (partition.truncated, partition.snapshot) = (partition.log.len(), partition.log.len());
             partition.garbage = 0;
         });
     }
@@ -72,9 +72,9 @@ impl Tablet {
     #[must_use]
     pub fn keeps_logs(&self) -> bool {
         let partitions = self.shared.partitions.lock();
-        partitions
-            .values()
-            .any(|partition| !partition.replicas.is_empty() || partition.leads && partition.paused)
+        partitions.values().any(|partition| {
+            !partition.replicas.is_empty() || partition.is_leader && partition.paused
+        })
     }
 }
 

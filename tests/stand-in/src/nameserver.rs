@@ -46,7 +46,7 @@ impl Nameserver {
     }
 
     /// Makes this nameserver the leader, and sets the tables that it reports.
-    pub fn show(&self, tables: Vec<TableInfo>) {
+    pub fn set_tables(&self, tables: Vec<TableInfo>) {
         *self.tables.0.lock() = Some(tables);
     }
 }

@@ -11,14 +11,14 @@ use stela_openmldb::entry::{DELETE, Entry};
 use stela_openmldb::push::messages::AppendEntries;
 
 /// The file name of the newest snapshot.
-pub(crate) const SNAPSHOT: &str = "202601020304.sdb";
+pub(crate) const SNAPSHOT_FILE_NAME: &str = "202601020304.sdb";
 /// The maximum number of entries in one `AppendEntries` call.
-const BATCH: usize = 32;
+const MAX_BATCH_ENTRIES: usize = 32;
 
 #[derive(Default)]
 pub(crate) struct Partition {
     pub(crate) term: u64,
-    pub(crate) leads: bool,
+    pub(crate) is_leader: bool,
     /// All entries ever appended. The entry with log index *n* is at position *n* - 1.
     pub(crate) log: Vec<Entry>,
     /// The number of entries that are no longer in the binlogs.
@@ -26,7 +26,7 @@ pub(crate) struct Partition {
     /// The number of entries that the snapshot covers.
     pub(crate) snapshot: usize,
     /// The number of entries that `TRUNCATE` has invalidated.
-    pub(crate) emptied: usize,
+    pub(crate) truncated: usize,
     /// The term in `table_meta.txt`, which a restart restores.
     pub(crate) meta_term: u64,
     pub(crate) is_loading: bool,
@@ -45,7 +45,7 @@ pub(crate) struct Partition {
 pub(crate) struct Replica {
     pub(crate) address: String,
     /// The replica's last log index, known once it has answered the initial probe.
-    pub(crate) has: Arc<Mutex<Option<u64>>>,
+    pub(crate) acked_index: Arc<Mutex<Option<u64>>>,
     pub(crate) task: AbortHandle,
 }
 
@@ -71,7 +71,7 @@ impl Partition {
     /// Returns the request with the entries after log index `acked`, or `None` if there is nothing to send. It also
     /// returns `None`, and no error, if the next entry is no longer in the binlogs. A tablet keeps the file with the
     /// last trimmed entry.
-    pub(crate) fn behind(
+    pub(crate) fn entries_after(
         &self,
         PartitionId { tid, pid }: PartitionId,
         acked: u64,
@@ -80,15 +80,15 @@ impl Partition {
             .ok()
             .filter(|from| *from + 1 >= self.trimmed && !self.is_loading)?;
         let entries = self.log.get(from..)?;
-        let entries = entries[..entries.len().min(BATCH)].to_vec();
+        let entries = entries[..entries.len().min(MAX_BATCH_ENTRIES)].to_vec();
         let request = AppendEntries { pre_log_index: acked, entries, tid, pid, term: self.term };
         (!request.entries.is_empty()).then_some(request)
     }
 
     /// Returns the puts among the first `count` entries that have not been deleted.
-    pub(crate) fn standing(&self, count: usize) -> Vec<Entry> {
+    pub(crate) fn live_puts(&self, count: usize) -> Vec<Entry> {
         let mut live: Vec<Entry> = Vec::new();
-        for entry in &self.log[self.emptied.min(count)..count] {
+        for entry in &self.log[self.truncated.min(count)..count] {
             if entry.method == Some(DELETE) {
                 live.retain(|put| put.dimensions != entry.dimensions);
             } else {
@@ -100,7 +100,7 @@ impl Partition {
 
     /// Returns the rows of the first index.
     pub(crate) fn rows(&self) -> Vec<Entry> {
-        let mut rows = self.standing(self.log.len());
+        let mut rows = self.live_puts(self.log.len());
         rows.retain(|put| put.dimensions.iter().any(|dimension| dimension.index == 0));
         rows
     }
@@ -112,17 +112,17 @@ impl Partition {
 
     /// Returns the files of the newest snapshot in the order in which they are sent. The snapshot covers the entries
     /// that are no longer in the binlogs.
-    pub(crate) fn files(&self) -> Vec<(&'static str, Vec<u8>)> {
+    pub(crate) fn snapshot_files(&self) -> Vec<(&'static str, Vec<u8>)> {
         let mut files = vec![("table_meta.txt", self.meta.clone().into_bytes())];
         if self.snapshot > 0 {
-            let live = self.standing(self.snapshot);
+            let live = self.live_puts(self.snapshot);
             let manifest = format!(
-                "offset: {}\nname: \"{SNAPSHOT}\"\ncount: {}\nterm: {}\n",
+                "offset: {}\nname: \"{SNAPSHOT_FILE_NAME}\"\ncount: {}\nterm: {}\n",
                 self.snapshot,
                 live.len(),
                 self.log[self.snapshot - 1].term
             );
-            files.push((SNAPSHOT, binlog(&live)));
+            files.push((SNAPSHOT_FILE_NAME, binlog(&live)));
             files.push(("MANIFEST", manifest.into_bytes()));
         }
         files
@@ -130,7 +130,7 @@ impl Partition {
 
     /// Takes a snapshot, and drops the binlogs that it replaces and that no replica needs.
     pub(crate) fn trim(&mut self) {
-        let needed = self.replicas.iter().map(|replica| replica.has.lock().unwrap_or(0));
+        let needed = self.replicas.iter().map(|replica| replica.acked_index.lock().unwrap_or(0));
         let needed = needed.min().and_then(|acked| usize::try_from(acked).ok());
         let log_len = self.log.len();
         self.snapshot = log_len;
@@ -148,14 +148,14 @@ mod tests {
         for index in 1..=40 {
             assert_eq!(partition.append(Entry::default()), index);
         }
-        let first = partition.behind(PartitionId::new(1, 0), 0).unwrap();
+        let first = partition.entries_after(PartitionId::new(1, 0), 0).unwrap();
         assert_eq!((first.pre_log_index, first.entries.len(), first.term), (0, 32, 3));
         partition.trim();
         assert_eq!(partition.append(Entry::default()), 41);
-        assert_eq!(partition.behind(PartitionId::new(1, 0), 38), None);
-        let last = partition.behind(PartitionId::new(1, 0), 40).unwrap();
+        assert_eq!(partition.entries_after(PartitionId::new(1, 0), 38), None);
+        let last = partition.entries_after(PartitionId::new(1, 0), 40).unwrap();
         assert_eq!((last.pre_log_index, last.entries[0].log_index), (40, 41));
-        assert_eq!(partition.behind(PartitionId::new(1, 0), 41), None);
-        assert_eq!(partition.behind(PartitionId::new(1, 0), 50), None);
+        assert_eq!(partition.entries_after(PartitionId::new(1, 0), 41), None);
+        assert_eq!(partition.entries_after(PartitionId::new(1, 0), 50), None);
     }
 }

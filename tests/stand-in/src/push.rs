@@ -12,7 +12,7 @@ use stela_openmldb::push::call::Channel;
 use stela_openmldb::push::messages::{APPEND_ENTRIES, AppendEntries, AppendEntriesResponse, code};
 
 /// The authentication data that a tablet sends when it connects.
-pub(crate) const TABLET: Bytes = Bytes::from_static(b"sdefault");
+pub(crate) const TABLET_AUTHENTICATION: Bytes = Bytes::from_static(b"sdefault");
 
 /// Probes the replica for its last log index, and then sends it the following entries, one call at a time. Stores the
 /// replica's progress in `acknowledged`.
@@ -25,21 +25,21 @@ pub(crate) async fn push(
 ) {
     let mut changed = shared.changed.subscribe();
     let mut sender = Sender { shared: shared.clone(), address, channel: None };
-    let mut acked = sender.insist(&probe).await.log_offset.unwrap_or(0);
-    sleep(shared.options.seek).await;
+    let mut acked = sender.send_until_accepted(&probe).await.log_offset.unwrap_or(0);
+    sleep(shared.options.seek_delay).await;
     loop {
         *acknowledged.lock() = Some(acked);
         shared.changed.send_replace(());
         let request = loop {
             changed.borrow_and_update();
-            if let Some(request) = shared.behind(partition_id, acked) {
+            if let Some(request) = shared.entries_after(partition_id, acked) {
                 break request;
             }
             if changed.changed().await.is_err() {
                 return;
             }
         };
-        sender.insist(&request).await;
+        sender.send_until_accepted(&request).await;
         acked += request.entries.len() as u64;
     }
 }
@@ -52,15 +52,15 @@ struct Sender {
 
 impl Sender {
     /// Retries the request until the replica accepts it.
-    async fn insist(&mut self, request: &AppendEntries) -> AppendEntriesResponse {
+    async fn send_until_accepted(&mut self, request: &AppendEntries) -> AppendEntriesResponse {
         loop {
-            let ack_timeout = self.shared.options.patience;
+            let ack_timeout = self.shared.options.ack_timeout;
             if let Ok(Some(response)) = timeout(ack_timeout, self.send(request)).await
                 && response.code == code::OK
             {
                 return response;
             }
-            sleep(self.shared.options.again).await;
+            sleep(self.shared.options.retry_delay).await;
         }
     }
 
@@ -68,7 +68,7 @@ impl Sender {
         // The channel is reused only if the call gets a response.
         let mut channel = match self.channel.take() {
             Some(channel) => channel,
-            None => Channel::open(&self.address, TABLET).await.ok()?,
+            None => Channel::open(&self.address, TABLET_AUTHENTICATION).await.ok()?,
         };
         let response = channel.call(APPEND_ENTRIES, request).await.ok()?;
         self.channel = Some(channel);

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use prost::Message as _;
 use tokio::time::sleep;
 
-use super::partition::SNAPSHOT;
-use super::push::TABLET;
+use super::partition::SNAPSHOT_FILE_NAME;
+use super::push::TABLET_AUTHENTICATION;
 use super::tablet::Shared;
 use stela_openmldb::PartitionId;
 use stela_openmldb::push::call::{Channel, Error};
@@ -19,11 +19,11 @@ use stela_openmldb::push::messages::{
 use stela_openmldb::push::server::Failure;
 
 /// The maximum amount of file data in one call.
-const BLOCK: usize = 1000;
+const BLOCK_BYTES: usize = 1000;
 
 impl Shared {
     /// Handles a snapshot RPC. Returns `None` for any other method.
-    pub(crate) fn snapshot(
+    pub(crate) fn handle_snapshot_call(
         self: &Arc<Self>,
         method: &str,
         request: &Bytes,
@@ -34,17 +34,18 @@ impl Shared {
         let decoded = Partition::decode(request.clone()).map_err(|e| Failure::bad_request(&e));
         Some(decoded.map(|Partition { tid, pid }| {
             let mut partitions = self.partitions.lock();
-            let partition =
-                partitions.get_mut(&PartitionId { tid, pid }).filter(|partition| partition.leads);
+            let partition = partitions
+                .get_mut(&PartitionId { tid, pid })
+                .filter(|partition| partition.is_leader);
             let Some(partition) = partition else {
                 return StatusResponse { code: code::NOT_LEADER, msg: "table is follower".into() }
                     .encode_to_vec();
             };
             let code = match method {
                 GET_MANIFEST => {
-                    let name = if partition.snapshot > 0 { SNAPSHOT } else { "" };
+                    let name = if partition.snapshot > 0 { SNAPSHOT_FILE_NAME } else { "" };
                     let count = (partition.snapshot > 0)
-                        .then(|| partition.standing(partition.snapshot).len() as u64);
+                        .then(|| partition.live_puts(partition.snapshot).len() as u64);
                     let manifest = Some(Manifest {
                         offset: partition.snapshot as u64,
                         name: name.to_owned(),
@@ -59,7 +60,7 @@ impl Shared {
                 SEND_SNAPSHOT => {
                     if let Ok(to) = SendSnapshot::decode(request.clone()) {
                         partition.sending = true;
-                        tokio::spawn(send(self.clone(), to, partition.files()));
+                        tokio::spawn(send_snapshot(self.clone(), to, partition.snapshot_files()));
                     }
                     code::OK
                 }
@@ -73,9 +74,9 @@ impl Shared {
     }
 }
 
-async fn send(shared: Arc<Shared>, to: SendSnapshot, files: Vec<(&'static str, Vec<u8>)>) {
+async fn send_snapshot(shared: Arc<Shared>, to: SendSnapshot, files: Vec<(&'static str, Vec<u8>)>) {
     for (name, bytes) in files {
-        if !insist(&shared, &to, name, &bytes).await {
+        if !send_file_with_retries(&shared, &to, name, &bytes).await {
             break;
         }
     }
@@ -85,30 +86,35 @@ async fn send(shared: Arc<Shared>, to: SendSnapshot, files: Vec<(&'static str, V
 }
 
 /// Sends a file, with up to three attempts. Returns whether the receiver has it.
-async fn insist(shared: &Shared, to: &SendSnapshot, name: &str, bytes: &[u8]) -> bool {
+async fn send_file_with_retries(
+    shared: &Shared,
+    to: &SendSnapshot,
+    name: &str,
+    bytes: &[u8],
+) -> bool {
     for _ in 0..3 {
         if send_file(to, name, bytes).await.is_ok() {
             return true;
         }
-        sleep(shared.options.again).await;
+        sleep(shared.options.retry_delay).await;
     }
     false
 }
 
 async fn send_file(to: &SendSnapshot, name: &str, bytes: &[u8]) -> Result<(), Error> {
-    let mut channel = Channel::open(&to.endpoint, TABLET).await?;
+    let mut channel = Channel::open(&to.endpoint, TABLET_AUTHENTICATION).await?;
     let (tid, pid) = (to.remote_tid, to.pid);
-    let blocks = std::iter::once(&[][..]).chain(bytes.chunks(BLOCK));
+    let blocks = std::iter::once(&[][..]).chain(bytes.chunks(BLOCK_BYTES));
     for (block, block_id) in blocks.zip(0..) {
         let block_size = u32::try_from(block.len()).unwrap_or(u32::MAX);
         let (file_name, dir_name) = (name.to_owned(), String::new());
         let data = SendData { tid, pid, file_name, block_id, block_size, dir_name };
-        done(channel.call_service(SERVICE, SEND_DATA, &data, block).await?)?;
+        into_result(channel.call_service(SERVICE, SEND_DATA, &data, block).await?)?;
     }
     let (file, size, dir_name) = (name.to_owned(), bytes.len() as u64, String::new());
-    done(channel.call(CHECK_FILE, &CheckFile { tid, pid, file, size, dir_name }).await?)
+    into_result(channel.call(CHECK_FILE, &CheckFile { tid, pid, file, size, dir_name }).await?)
 }
 
-fn done(StatusResponse { code, msg: text }: StatusResponse) -> Result<(), Error> {
+fn into_result(StatusResponse { code, msg: text }: StatusResponse) -> Result<(), Error> {
     if code == code::OK { Ok(()) } else { Err(Error::Other { code, text }) }
 }

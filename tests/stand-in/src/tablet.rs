@@ -28,13 +28,13 @@ use stela_openmldb::push::server::{self, Failure, Service};
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The delay before unacknowledged entries are sent again.
-    pub again: Duration,
+    pub retry_delay: Duration,
     /// The time within which a replica must acknowledge entries.
-    pub patience: Duration,
+    pub ack_timeout: Duration,
     /// The user name and password that callers must present. `None` disables authentication.
     pub login: Option<(String, String)>,
     /// The time that the tablet spends reading its binlog before it sends the first entry to a new replica.
-    pub seek: Duration,
+    pub seek_delay: Duration,
     /// Whether deleted rows count until [`Tablet::collect_garbage`]. Each deletion then reads the whole log.
     pub counts_garbage: bool,
 }
@@ -42,10 +42,10 @@ pub struct Options {
 impl Default for Options {
     fn default() -> Self {
         Self {
-            again: Duration::from_secs(1),
-            patience: Duration::from_secs(20),
+            retry_delay: Duration::from_secs(1),
+            ack_timeout: Duration::from_secs(20),
             login: None,
-            seek: Duration::ZERO,
+            seek_delay: Duration::ZERO,
             counts_garbage: false,
         }
     }
@@ -94,7 +94,7 @@ impl Tablet {
         let partition = Partition {
             term,
             meta_term: term,
-            leads: true,
+            is_leader: true,
             counts_garbage: self.shared.options.counts_garbage,
             ..Partition::default()
         };
@@ -102,7 +102,7 @@ impl Tablet {
     }
 
     /// Sets the `table_meta.txt` of a partition.
-    pub fn describe(&self, tid: u32, pid: u32, meta: String) {
+    pub fn set_table_meta(&self, tid: u32, pid: u32, meta: String) {
         self.shared.partition(PartitionId { tid, pid }, |partition| partition.meta = meta);
     }
 
@@ -133,7 +133,7 @@ impl Tablet {
     /// Appends an arbitrary entry with the leader's term and the next log index. Returns that index.
     pub fn append(&self, tid: u32, pid: u32, entry: Entry) -> u64 {
         let index = self.shared.partition(PartitionId { tid, pid }, |partition| {
-            assert!(partition.leads, "{} does not lead {tid}/{pid}", self.address);
+            assert!(partition.is_leader, "{} does not lead {tid}/{pid}", self.address);
             partition.append(entry)
         });
         self.shared.changed.send_replace(());
@@ -171,7 +171,7 @@ impl Tablet {
                 let last_index = partition.log.len() as u64;
                 let mut replicas = partition.replicas.iter();
                 partition.replicas.is_empty()
-                    || replicas.any(|r| r.has.lock().is_none_or(|acked| acked < last_index))
+                    || replicas.any(|r| r.acked_index.lock().is_none_or(|acked| acked < last_index))
             })
         };
         while is_lagging() {
@@ -189,19 +189,19 @@ impl Tablet {
     /// This tablet keeps them, but forgets its replicas. Returns the last log index before the new term.
     pub fn change_leader(&self, to: &Self, tid: u32, pid: u32, lost: usize) -> u64 {
         let mut partition = self.shared.partition(PartitionId { tid, pid }, |partition| {
-            assert!(partition.leads, "{} does not lead {tid}/{pid}", self.address);
-            partition.leads = false;
+            assert!(partition.is_leader, "{} does not lead {tid}/{pid}", self.address);
+            partition.is_leader = false;
             partition.replicas.clear();
             let (log, term) = (partition.log.clone(), partition.term + 1);
             let (trimmed, meta) = (partition.trimmed, partition.meta.clone());
-            let Partition { snapshot, emptied, counts_garbage, .. } = *partition;
+            let Partition { snapshot, truncated: emptied, counts_garbage, .. } = *partition;
             Partition {
                 term,
-                leads: true,
+                is_leader: true,
                 log,
                 trimmed,
                 snapshot,
-                emptied,
+                truncated: emptied,
                 counts_garbage,
                 meta,
                 ..Partition::default()
@@ -209,7 +209,7 @@ impl Tablet {
         });
         partition.log.truncate(partition.log.len().saturating_sub(lost));
         let end = partition.log.len();
-        for count in [&mut partition.trimmed, &mut partition.snapshot, &mut partition.emptied] {
+        for count in [&mut partition.trimmed, &mut partition.snapshot, &mut partition.truncated] {
             *count = end.min(*count);
         }
         to.shared.partitions.lock().insert(PartitionId { tid, pid }, partition);
@@ -230,8 +230,12 @@ fn dimension((index, key): &(u32, &str)) -> Dimension {
 
 impl Shared {
     /// Returns the request with the entries after log index `acked`, if there are any.
-    pub(crate) fn behind(&self, partition_id: PartitionId, acked: u64) -> Option<AppendEntries> {
-        self.partitions.lock().get(&partition_id)?.behind(partition_id, acked)
+    pub(crate) fn entries_after(
+        &self,
+        partition_id: PartitionId,
+        acked: u64,
+    ) -> Option<AppendEntries> {
+        self.partitions.lock().get(&partition_id)?.entries_after(partition_id, acked)
     }
 
     pub(crate) fn partition<T>(
@@ -252,15 +256,15 @@ impl Shared {
         let partition = partitions.get(&partition_id);
         let code = match partition {
             None => code::NO_TABLE,
-            Some(partition) if !partition.leads => code::NOT_LEADER,
+            Some(partition) if !partition.is_leader => code::NOT_LEADER,
             Some(partition) if partition.replicas.is_empty() => code::NO_FOLLOWER,
             Some(_) => code::OK,
         };
         let follower = |replica: &Replica| Follower {
             endpoint: replica.address.clone(),
-            offset: replica.has.lock().unwrap_or(0),
+            offset: replica.acked_index.lock().unwrap_or(0),
         };
-        let led_partition = partition.filter(|partition| partition.leads);
+        let led_partition = partition.filter(|partition| partition.is_leader);
         Followers {
             code,
             msg: String::new(),
@@ -270,13 +274,17 @@ impl Shared {
     }
 
     /// Adds or removes a replica. Returns the status code and its message.
-    fn change(self: &Arc<Self>, adds: bool, request: messages::Replica) -> (i32, &'static str) {
+    fn change_replica(
+        self: &Arc<Self>,
+        adds: bool,
+        request: messages::Replica,
+    ) -> (i32, &'static str) {
         let messages::Replica { tid, pid, endpoint: address } = request;
         let mut partitions = self.partitions.lock();
         let Some(partition) = partitions.get_mut(&PartitionId { tid, pid }) else {
             return (code::NO_TABLE, "table does not exist");
         };
-        if !partition.leads {
+        if !partition.is_leader {
             return (code::NOT_LEADER, "table is follower");
         }
         let existing = partition.replicas.iter().position(|replica| replica.address == address);
@@ -294,7 +302,7 @@ impl Shared {
                     Arc::clone(&acked_index),
                 );
                 let task = tokio::spawn(push).abort_handle();
-                partition.replicas.push(Replica { address, has: acked_index, task });
+                partition.replicas.push(Replica { address, acked_index, task });
             }
             (false, Some(existing)) => drop(partition.replicas.remove(existing)),
             (false, None) => return (code::OK, "replica does not exist"),
@@ -315,12 +323,12 @@ impl Service for Shared {
         request: Bytes,
         _: Bytes,
     ) -> impl Future<Output = Result<Vec<u8>, Failure>> + Send + 'static {
-        let snapshot_response = self.snapshot(&method, &request);
+        let snapshot_response = self.handle_snapshot_call(&method, &request);
         let decoded = messages::Replica::decode(request).map_err(|e| Failure::bad_request(&e));
         let response = decoded.and_then(|decoded| match method.as_str() {
             GET_STATUS => Ok(self.statuses().encode_to_vec()),
             ADD_REPLICA | DEL_REPLICA => {
-                let (code, msg) = self.change(method == ADD_REPLICA, decoded);
+                let (code, msg) = self.change_replica(method == ADD_REPLICA, decoded);
                 Ok(StatusResponse { code, msg: msg.to_owned() }.encode_to_vec())
             }
             GET_FOLLOWERS => {

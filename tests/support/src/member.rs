@@ -26,20 +26,20 @@ use tonic::{Request, Response, Status};
 use crate::{CLUSTER, until};
 
 /// The time without a response after which the tablet connects to the next nameserver.
-const SILENCE: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The metadata that a fake tablet has received, and the settings that control its behaviour.
 #[derive(Default)]
 #[allow(missing_docs)] // the undocumented fields mirror the heartbeat messages
-pub struct Known {
+pub struct FakeTabletState {
     cluster: String,
-    beat: Duration,
+    heartbeat_interval: Duration,
     /// Whether the tablet, as a leader, proposes to add healthy followers back to the in-sync set.
-    pub heals: bool,
+    pub expands_in_sync: bool,
     pub id: u32,
     index: u64,
     term: u64,
-    pub controller: u64,
+    pub controller_epoch: u64,
     pub views: BTreeMap<(u32, u32), common::Partition>,
     pub addresses: BTreeMap<u32, common::TabletAddress>,
     pub dropped: BTreeSet<u32>,
@@ -49,29 +49,29 @@ pub struct Known {
     /// The nameserver that granted the last lease.
     pub leader: String,
     /// Whether a deposed nameserver sent a message after its successor had. Such messages are ignored (R20).
-    deposed: bool,
+    saw_deposed_nameserver: bool,
     /// The error message of the last rejected registration.
-    pub refused: String,
+    pub registration_error: String,
     /// Whether the tablet stops sending and reading while its stream stays open, as if the network dropped its packets.
     pub mute: bool,
     /// Whether the tablet accepts leadership but never starts serving.
     pub stuck: bool,
     /// The partitions whose replica on this tablet has diverged, because the leader lacks entries that are committed
     /// here.
-    pub set_aside: BTreeSet<(u32, u32)>,
+    pub diverged: BTreeSet<(u32, u32)>,
     /// The epoch that the tablet has surrendered, by partition.
     pub surrendered: BTreeMap<(u32, u32), u64>,
     /// The offset and the epoch of the last entry that the tablet reports, by partition.
     pub offsets: BTreeMap<(u32, u32), (u64, u64)>,
     /// The size of the largest message received, in bytes.
-    pub largest: usize,
+    pub largest_message_bytes: usize,
     /// The number of received messages that were continued in a further message.
-    pub parts: usize,
+    pub partial_messages: usize,
     level: u32,
     /// The partitions whose views were received on this stream.
-    told: BTreeSet<(u32, u32)>,
+    received_views: BTreeSet<(u32, u32)>,
     /// The tables whose definitions were received on this stream.
-    defined: BTreeSet<u32>,
+    received_tables: BTreeSet<u32>,
     reported: BTreeMap<(u32, u32), pb::ReplicaReport>,
 }
 
@@ -80,9 +80,9 @@ pub struct FakeTablet {
     /// The tablet's address.
     pub endpoint: String,
     /// The tablet's current incarnation.
-    pub run: u64,
+    pub incarnation: u64,
     /// The tablet's state, which a test may read and change.
-    pub known: Arc<Mutex<Known>>,
+    pub state: Arc<Mutex<FakeTabletState>>,
     /// The supported format level that the next incarnation reports. With 0, it reports none.
     pub level: u32,
     nameservers: Vec<String>,
@@ -101,7 +101,7 @@ pub struct Disk {
 impl Disk {
     /// Returns the disk of a tablet at `endpoint` whose previous incarnations are `starts`.
     #[must_use]
-    pub fn of(endpoint: &str, starts: Vec<u64>, boot_id: &str) -> Self {
+    pub fn new(endpoint: &str, starts: Vec<u64>, boot_id: &str) -> Self {
         let (dir_uuid, endpoint) = (format!("dir of {endpoint}"), endpoint.to_owned());
         Self { endpoint, starts, dir_uuid, boot_id: boot_id.into() }
     }
@@ -113,11 +113,11 @@ pub fn spawn(
     nameservers: &[String],
     listener: std::net::TcpListener,
     disk: Disk,
-    state: Arc<Mutex<Known>>,
+    state: Arc<Mutex<FakeTabletState>>,
 ) -> u64 {
     let incarnation = rand::random_range(1..=u64::MAX);
     listener.set_nonblocking(true).unwrap();
-    let service = Port(tp::IdentityReply {
+    let service = IdentityService(tp::IdentityReply {
         cluster: state.lock().cluster.clone(),
         tablet: 0,
         incarnation,
@@ -131,7 +131,7 @@ pub fn spawn(
             .serve_with_incoming(TcpListenerStream::new(listener))
             .await
     });
-    runtime.spawn(live(nameservers.to_vec(), disk, incarnation, state));
+    runtime.spawn(run_connection_loop(nameservers.to_vec(), disk, incarnation, state));
     incarnation
 }
 
@@ -141,24 +141,22 @@ impl FakeTablet {
     pub fn start(nameservers: &[String]) -> Self {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let endpoint = listener.local_addr().unwrap().to_string();
-        Self::on(nameservers, listener, Disk::of(&endpoint, Vec::new(), "boot"), 0)
+        Self::start_on(nameservers, listener, Disk::new(&endpoint, Vec::new(), "boot"), 0)
     }
 
-    fn on(nameservers: &[String], listener: std::net::TcpListener, disk: Disk, level: u32) -> Self {
+    fn start_on(
+        nameservers: &[String],
+        listener: std::net::TcpListener,
+        disk: Disk,
+        level: u32,
+    ) -> Self {
         let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-        let state = Known::new(CLUSTER, Duration::from_millis(50), level);
+        let state = FakeTabletState::new(CLUSTER, Duration::from_millis(50), level);
         let state = Arc::new(Mutex::new(state));
         let endpoint = disk.endpoint.clone();
         let incarnation = spawn(runtime.handle(), nameservers, listener, disk, state.clone());
         let nameservers = nameservers.to_vec();
-        Self {
-            endpoint,
-            run: incarnation,
-            known: state,
-            level,
-            nameservers,
-            runtime: Some(runtime),
-        }
+        Self { endpoint, incarnation, state, level, nameservers, runtime: Some(runtime) }
     }
 
     /// Simulates `kill -9`. When this returns, the tablet's port refuses connections, like that of an exited process.
@@ -171,12 +169,12 @@ impl FakeTablet {
 
     /// Starts the next incarnation on the same disk, which records the previous incarnation.
     pub fn restart(&mut self) {
-        self.restart_in("boot");
+        self.restart_with_boot_id("boot");
     }
 
     /// Restarts the tablet with a new boot id, as after a power loss.
     pub fn restart_after_power_cut(&mut self) {
-        self.restart_in("next boot");
+        self.restart_with_boot_id("next boot");
     }
 
     /// Restarts the tablet as a version that supports the given format level.
@@ -188,28 +186,28 @@ impl FakeTablet {
         self.restart();
     }
 
-    fn restart_in(&mut self, boot_id: &str) {
+    fn restart_with_boot_id(&mut self, boot_id: &str) {
         let listener = loop {
             match std::net::TcpListener::bind(&self.endpoint) {
                 Ok(listener) => break listener,
                 Err(_) => std::thread::sleep(Duration::from_millis(5)), // the killed tablet still holds the port
             }
         };
-        let disk = Disk::of(&self.endpoint, vec![self.run], boot_id);
-        *self = Self::on(&self.nameservers.clone(), listener, disk, self.level);
+        let disk = Disk::new(&self.endpoint, vec![self.incarnation], boot_id);
+        *self = Self::start_on(&self.nameservers.clone(), listener, disk, self.level);
     }
 
     /// Returns the tablet id.
     #[must_use]
     pub fn id(&self) -> u32 {
-        self.known.lock().id
+        self.state.lock().id
     }
 
     /// Returns the number of partitions that this tablet leads.
     #[must_use]
-    pub fn leads(&self) -> usize {
-        let state = self.known.lock();
-        state.views.values().filter(|view| state.leads(view, self.run)).count()
+    pub fn led_partition_count(&self) -> usize {
+        let state = self.state.lock();
+        state.views.values().filter(|view| state.leads(view, self.incarnation)).count()
     }
 }
 
@@ -218,7 +216,7 @@ impl Drop for FakeTablet {
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();
         }
-        let saw_deposed = self.known.lock().deposed && !std::thread::panicking();
+        let saw_deposed = self.state.lock().saw_deposed_nameserver && !std::thread::panicking();
         assert!(!saw_deposed, "{} received a message from a deposed nameserver", self.endpoint);
     }
 }
@@ -232,7 +230,12 @@ pub async fn connect(endpoint: &str) -> Option<RegistryClient<Channel>> {
 }
 
 /// Connects to the nameservers in turn, following the leader hints in their replies.
-async fn live(nameservers: Vec<String>, disk: Disk, incarnation: u64, state: Arc<Mutex<Known>>) {
+async fn run_connection_loop(
+    nameservers: Vec<String>,
+    disk: Disk,
+    incarnation: u64,
+    state: Arc<Mutex<FakeTabletState>>,
+) {
     let mut hint = String::new();
     for attempt in 0.. {
         let endpoint = if hint.is_empty() {
@@ -241,7 +244,7 @@ async fn live(nameservers: Vec<String>, disk: Disk, incarnation: u64, state: Arc
             std::mem::take(&mut hint)
         };
         if let Some(mut client) = connect(&endpoint).await {
-            hint = attend(&endpoint, &mut client, &disk, incarnation, &state)
+            hint = exchange_heartbeats(&endpoint, &mut client, &disk, incarnation, &state)
                 .await
                 .unwrap_or_default();
         }
@@ -251,21 +254,21 @@ async fn live(nameservers: Vec<String>, disk: Disk, incarnation: u64, state: Arc
 
 /// Registers if necessary, and exchanges heartbeats with one nameserver until the stream ends or times out. Returns the
 /// leader hint, which may be empty.
-async fn attend(
+async fn exchange_heartbeats(
     endpoint: &str,
     client: &mut RegistryClient<Channel>,
     disk: &Disk,
     incarnation: u64,
-    state: &Mutex<Known>,
+    state: &Mutex<FakeTabletState>,
 ) -> Result<String, Status> {
     if state.lock().id == 0 {
         let level = state.lock().level;
         let cluster = state.lock().cluster.clone();
         let request = pb::RegisterRequest { level, cluster, ..registration(disk, incarnation) };
-        let reply = tokio::time::timeout(SILENCE * 2, client.register(request));
-        let reply = reply.await.map_err(silent)??.into_inner();
+        let reply = tokio::time::timeout(RESPONSE_TIMEOUT * 2, client.register(request));
+        let reply = reply.await.map_err(timeout_status)??.into_inner();
         if let Some(status) = reply.status.filter(|s| s.code != 0) {
-            state.lock().refused = status.msg;
+            state.lock().registration_error = status.msg;
             return Ok(reply.leader);
         }
         state.lock().id = reply.tablet;
@@ -274,14 +277,16 @@ async fn attend(
     {
         let mut state = state.lock();
         state.reported.clear();
-        state.told.clear();
-        state.defined.clear();
+        state.received_views.clear();
+        state.received_tables.clear();
     }
     let _ = sender.send(heartbeat(incarnation, state)).await;
     let open_stream = client.heartbeat(ReceiverStream::new(requests));
-    let mut responses =
-        tokio::time::timeout(SILENCE, open_stream).await.map_err(silent)??.into_inner();
-    let mut timer = tokio::time::interval(state.lock().beat);
+    let mut responses = tokio::time::timeout(RESPONSE_TIMEOUT, open_stream)
+        .await
+        .map_err(timeout_status)??
+        .into_inner();
+    let mut timer = tokio::time::interval(state.lock().heartbeat_interval);
     timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let (mut last_response, mut proposals) = (tokio::time::Instant::now(), JoinSet::new());
     loop {
@@ -292,7 +297,7 @@ async fn attend(
                     last_response = tokio::time::Instant::now();
                     continue;
                 }
-                if last_response.elapsed() > SILENCE {
+                if last_response.elapsed() > RESPONSE_TIMEOUT {
                     return Ok(String::new());
                 }
                 // If the channel is full, the reports are sent with the next heartbeat.
@@ -301,9 +306,9 @@ async fn attend(
                 }
                 while proposals.try_join_next().is_some() {}
                 if proposals.is_empty() {
-                    for change in state.lock().changes(incarnation) {
+                    for change in state.lock().in_sync_proposals(incarnation) {
                         let (mut client, mut request) = (client.clone(), Request::new(change));
-                        request.set_timeout(SILENCE);
+                        request.set_timeout(RESPONSE_TIMEOUT);
                         proposals.spawn(async move { client.change_in_sync(request).await.is_ok() });
                     }
                 }
@@ -315,13 +320,13 @@ async fn attend(
                     return Ok(down.hint);
                 }
                 last_response = tokio::time::Instant::now();
-                state.lock().take(endpoint, down);
+                state.lock().apply_response(endpoint, down);
             }
         }
     }
 }
 
-fn silent(_: tokio::time::error::Elapsed) -> Status {
+fn timeout_status(_: tokio::time::error::Elapsed) -> Status {
     Status::deadline_exceeded("the nameserver did not respond in time")
 }
 
@@ -340,7 +345,7 @@ pub fn registration(disk: &Disk, incarnation: u64) -> pb::RegisterRequest {
     }
 }
 
-fn heartbeat(incarnation: u64, state: &Mutex<Known>) -> pb::HeartbeatUp {
+fn heartbeat(incarnation: u64, state: &Mutex<FakeTabletState>) -> pb::HeartbeatUp {
     let mut state = state.lock();
     state.sent += 1;
     pb::HeartbeatUp {
@@ -349,7 +354,7 @@ fn heartbeat(incarnation: u64, state: &Mutex<Known>) -> pb::HeartbeatUp {
         incarnation,
         sent: state.sent,
         known_index: state.index,
-        reports: state.reports(incarnation),
+        reports: state.changed_reports(incarnation),
         removed: Vec::new(),
         dropped: state.dropped.iter().copied().collect(),
         ask_lease: true,
@@ -366,21 +371,21 @@ fn heartbeat(incarnation: u64, state: &Mutex<Known>) -> pb::HeartbeatUp {
     }
 }
 
-impl Known {
+impl FakeTabletState {
     /// Creates an empty state. `level` is the supported format level that the tablet reports; with 0, it reports none.
     #[must_use]
     pub fn new(cluster: &str, heartbeat_interval: Duration, level: u32) -> Self {
-        Self { cluster: cluster.into(), beat: heartbeat_interval, level, ..Self::default() }
+        Self { cluster: cluster.into(), heartbeat_interval, level, ..Self::default() }
     }
 
-    fn take(&mut self, from: &str, down: pb::HeartbeatDown) {
-        if down.controller_epoch < self.controller {
-            self.deposed = true;
+    fn apply_response(&mut self, from: &str, down: pb::HeartbeatDown) {
+        if down.controller_epoch < self.controller_epoch {
+            self.saw_deposed_nameserver = true;
             return;
         }
-        self.largest = self.largest.max(down.encoded_len());
-        self.parts += usize::from(down.more);
-        self.defined.extend(down.tables.iter().map(|t| t.tid));
+        self.largest_message_bytes = self.largest_message_bytes.max(down.encoded_len());
+        self.partial_messages += usize::from(down.more);
+        self.received_tables.extend(down.tables.iter().map(|t| t.tid));
         let supports_split = self.level >= 2;
         assert!(
             supports_split || !down.more && down.tables.is_empty(),
@@ -390,11 +395,11 @@ impl Known {
             let tid = view.partition.as_ref().unwrap().tid;
             assert_eq!(view.table.is_none(), supports_split);
             assert!(
-                !supports_split || self.defined.contains(&tid),
+                !supports_split || self.received_tables.contains(&tid),
                 "missing definition of table {tid}"
             );
         }
-        self.controller = down.controller_epoch;
+        self.controller_epoch = down.controller_epoch;
         self.addresses.extend(down.tablets.into_iter().map(|t| (t.id, t)));
         for view in down.views.into_iter().filter_map(|v| v.partition) {
             let key = (view.tid, view.pid);
@@ -404,7 +409,7 @@ impl Known {
                 "received an outdated view: {view:?}"
             );
             assert!(
-                self.told.insert(key) || before < Some(view.version),
+                self.received_views.insert(key) || before < Some(view.version),
                 "received a view twice on one stream: {view:?}"
             );
         }
@@ -433,8 +438,11 @@ impl Known {
     }
 
     /// Returns the proposals to add healthy followers back to the in-sync set.
-    fn changes(&self, incarnation: u64) -> Vec<pb::ChangeInSyncRequest> {
-        let led = self.views.values().filter(|view| self.heals && self.leads(view, incarnation));
+    fn in_sync_proposals(&self, incarnation: u64) -> Vec<pb::ChangeInSyncRequest> {
+        let led = self
+            .views
+            .values()
+            .filter(|view| self.expands_in_sync && self.leads(view, incarnation));
         let change = |view: &common::Partition| {
             let is_in_sync = |id: &u32| view.in_sync.iter().any(|m| m.tablet == *id);
             let others = view.replicas.iter().filter(|id| !is_in_sync(id));
@@ -460,14 +468,14 @@ impl Known {
     }
 
     /// Returns the replica reports that have changed since they were last sent.
-    fn reports(&mut self, incarnation: u64) -> Vec<pb::ReplicaReport> {
+    fn changed_reports(&mut self, incarnation: u64) -> Vec<pb::ReplicaReport> {
         let mut reports = Vec::new();
         for (key, view) in &self.views {
             let leads = self.leads(view, incarnation);
             let surrendered = self.surrendered.get(key).copied().filter(|_| leads);
             let surrendered = surrendered.filter(|epoch| *epoch == view.epoch).unwrap_or(0);
             let serves = leads && !self.stuck && surrendered == 0;
-            let diverged = self.set_aside.contains(key) && !leads;
+            let diverged = self.diverged.contains(key) && !leads;
             let (offset, last_epoch) = self.offsets.get(key).copied().unwrap_or_default();
             let report = pb::ReplicaReport {
                 tid: key.0,
@@ -494,10 +502,10 @@ impl Known {
 }
 
 /// The tablet's gRPC service, which only answers identity requests.
-struct Port(tp::IdentityReply);
+struct IdentityService(tp::IdentityReply);
 
 #[tonic::async_trait]
-impl Tablet for Port {
+impl Tablet for IdentityService {
     async fn identity(
         &self,
         _: Request<tp::IdentityRequest>,

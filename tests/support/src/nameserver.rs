@@ -19,11 +19,11 @@ pub struct Metadata {
     /// The tables, all of which are returned for every `ShowTable` request.
     pub tables: Vec<pb::TableRow>,
     /// The number of `ShowTable` requests received.
-    pub shown: usize,
+    pub show_table_calls: usize,
     /// The request ids of the metadata writes received.
     pub writes: Vec<pb::RequestId>,
     /// The error returned for metadata writes. With `None`, they succeed.
-    pub refuse: Option<Outcome>,
+    pub write_error: Option<Outcome>,
 }
 
 impl Default for Metadata {
@@ -33,9 +33,9 @@ impl Default for Metadata {
             cluster: CLUSTER.into(),
             leader: String::new(),
             tables,
-            shown: 0,
+            show_table_calls: 0,
             writes,
-            refuse: None,
+            write_error: None,
         }
     }
 }
@@ -62,7 +62,7 @@ impl Nameserver {
 
 struct Scripted(Arc<Mutex<Metadata>>);
 
-fn done() -> Option<Outcome> {
+fn ok_status() -> Option<Outcome> {
     Some(Outcome { msg: "ok".into(), ..Default::default() })
 }
 
@@ -82,10 +82,15 @@ impl Service for Scripted {
         _: Request<pb::ShowTableRequest>,
     ) -> Result<Response<pb::ShowTableReply>, Status> {
         let mut metadata = self.0.lock();
-        metadata.shown += 1;
+        metadata.show_table_calls += 1;
         let tables = metadata.tables.clone();
-        let reply =
-            pb::ShowTableReply { status: done(), tables, index: 1, level: 3, ..Default::default() };
+        let reply = pb::ShowTableReply {
+            status: ok_status(),
+            tables,
+            index: 1,
+            level: 3,
+            ..Default::default()
+        };
         Ok(Response::new(reply))
     }
 
@@ -95,7 +100,7 @@ impl Service for Scripted {
     ) -> Result<Response<pb::WriteReply>, Status> {
         let mut metadata = self.0.lock();
         metadata.writes.extend(request.into_inner().request);
-        let status = metadata.refuse.clone().or_else(done);
+        let status = metadata.write_error.clone().or_else(ok_status);
         Ok(Response::new(pb::WriteReply { status, ..Default::default() }))
     }
 }

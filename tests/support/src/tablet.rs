@@ -14,9 +14,9 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::{CLUSTER, Server};
 
 /// The action that a scripted tablet takes for a call.
-pub enum Act {
+pub enum CallAction {
     /// Sends this reply.
-    Say(Kind),
+    Reply(Kind),
     /// Never replies to the call.
     Ignore,
     /// Ends the session.
@@ -43,12 +43,15 @@ pub struct Tablet {
 
 impl Tablet {
     /// Starts a tablet of the cluster [`CLUSTER`].
-    pub fn start(script: impl FnMut(&pb::Call) -> Act + Send + 'static) -> Self {
-        Self::of(CLUSTER, script)
+    pub fn start(script: impl FnMut(&pb::Call) -> CallAction + Send + 'static) -> Self {
+        Self::start_in_cluster(CLUSTER, script)
     }
 
     /// Starts a tablet of the given cluster.
-    pub fn of(cluster: &str, script: impl FnMut(&pb::Call) -> Act + Send + 'static) -> Self {
+    pub fn start_in_cluster(
+        cluster: &str,
+        script: impl FnMut(&pb::Call) -> CallAction + Send + 'static,
+    ) -> Self {
         let scripted = Scripted {
             cluster: cluster.into(),
             calls: Arc::default(),
@@ -71,7 +74,7 @@ struct Scripted<S> {
 }
 
 #[tonic::async_trait]
-impl<S: FnMut(&pb::Call) -> Act + Send + 'static> Service for Scripted<S> {
+impl<S: FnMut(&pb::Call) -> CallAction + Send + 'static> Service for Scripted<S> {
     async fn identity(
         &self,
         _: Request<pb::IdentityRequest>,
@@ -96,15 +99,17 @@ impl<S: FnMut(&pb::Call) -> Act + Send + 'static> Service for Scripted<S> {
 /// Answers the calls of a session, frame by frame.
 pub fn session(
     frames: impl futures::Stream<Item = Result<pb::SessionFrame, Status>> + Send + 'static,
-    mut script: impl FnMut(&pb::Call) -> Act + Send + 'static,
+    mut script: impl FnMut(&pb::Call) -> CallAction + Send + 'static,
 ) -> Response<BoxStream<pb::SessionAnswer>> {
     let answers = frames.flat_map(move |frame| {
         let (mut answers, mut hang_up) = (vec![], false);
         for call in frame.map(|f| f.calls).unwrap_or_default() {
             match script(&call) {
-                Act::Say(kind) => answers.push(pb::Answer { id: call.id, kind: Some(kind) }),
-                Act::Ignore => {}
-                Act::HangUp => hang_up = true,
+                CallAction::Reply(kind) => {
+                    answers.push(pb::Answer { id: call.id, kind: Some(kind) })
+                }
+                CallAction::Ignore => {}
+                CallAction::HangUp => hang_up = true,
             }
         }
         let end = hang_up.then(|| Err(Status::unavailable("hung up")));

@@ -22,7 +22,7 @@ fn links(text: &str) -> impl Iterator<Item = (&str, &str)> {
 
 /// Returns the reason why a link is broken, or `None` if it is valid. If a link to Rust code has a name in backticks as
 /// its text, the file must define a function of that name.
-fn broken(from: &Path, (name, target): (&str, &str)) -> Option<String> {
+fn link_error(from: &Path, (name, target): (&str, &str)) -> Option<String> {
     let (file, heading) = target.split_once('#').unwrap_or((target, ""));
     let path = if file.is_empty() { from.to_owned() } else { from.with_file_name(file) };
     if !fs::exists(&path) {
@@ -43,7 +43,7 @@ fn broken(from: &Path, (name, target): (&str, &str)) -> Option<String> {
 }
 
 #[test]
-fn every_link_leads_somewhere() {
+fn documentation_has_no_broken_links() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let mut documents = fs::read_dir(root.join("docs")).unwrap();
     documents.retain(|path| path.extension().is_some_and(|e| e == "md"));
@@ -51,19 +51,20 @@ fn every_link_leads_somewhere() {
     let mut errors = Vec::new();
     for path in documents {
         let text = fs::read_to_string(&path).unwrap();
-        let found = links(&text).filter_map(|link| broken(&path, link));
+        let found = links(&text).filter_map(|link| link_error(&path, link));
         errors.extend(found.map(|error| format!("{}: {error}", path.display())));
     }
     assert!(errors.is_empty(), "{}", errors.join("\n"));
 }
 
 #[test]
-fn a_function_that_is_gone_is_noticed() {
+fn links_to_missing_functions_and_headings_are_detected() {
     let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/architecture.md");
-    let check = |name| broken(&page, (name, "../tablet/src/write.rs"));
+    let check = |name| link_error(&page, (name, "../tablet/src/write.rs"));
     assert_eq!((check("`drain`"), check("the write path")), (None, None));
     assert!(check("`drains`").is_some());
     assert!(
-        broken(&page, ("put", "#a-put")).is_none() && broken(&page, ("put", "#puts")).is_some()
+        link_error(&page, ("put", "#a-put")).is_none()
+            && link_error(&page, ("put", "#puts")).is_some()
     );
 }

@@ -5,7 +5,7 @@
 
 use std::process::{Command, Output};
 
-use super::places::Places;
+use super::places::ClusterSlots;
 
 /// The time limit of one drill. It is below that of `tests/time-limit`, so that the drill's output is reported.
 const DRILL_TIMEOUT_SECONDS: &str = "240";
@@ -30,7 +30,7 @@ fn has_passed(output: &Output) -> bool {
 
 /// Runs a drill, and fails the test unless it passes.
 pub(crate) fn drill(args: &[&str]) {
-    let _slots = Places::take(match args[0] {
+    let _slots = ClusterSlots::acquire(match args[0] {
         // This drill runs several clusters concurrently.
         "released" => 2,
         _ => 1,
@@ -91,7 +91,7 @@ fn a_missing_directory_is_never_served_as_empty() {
 
 /// Guarantee 6.
 #[test]
-fn a_migration_that_a_failover_interrupts_deletes_no_needed_copy() {
+fn a_migration_interrupted_by_failover_deletes_no_needed_replica() {
     drill(&["appendix", "--rounds", "17"]);
 }
 

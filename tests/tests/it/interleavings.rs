@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 /// The expected number of rows for each name prefix.
-const KINDS: [(&str, usize); 2] = [("H", 52), ("L", 14)];
+const ROW_COUNTS: [(&str, usize); 2] = [("H", 52), ("L", 14)];
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
-fn text(path: &str) -> String {
+fn read_file(path: &str) -> String {
     let bytes = stela_common::fs::read(root().join(path));
     String::from_utf8(bytes.unwrap_or_else(|e| panic!("{path}: {e}"))).expect("text")
 }
@@ -24,14 +24,14 @@ fn quoted(cell: &str) -> Vec<&str> {
 /// The parsed document.
 struct Document {
     /// The directory for each abbreviation.
-    short: BTreeMap<String, String>,
+    abbreviations: BTreeMap<String, String>,
     /// The name of each row, its rules, and the evidence that covers it.
     rows: Vec<(String, String, String)>,
 }
 
-fn document() -> Document {
+fn parse_document() -> Document {
     let (mut abbreviations, mut rows) = (BTreeMap::new(), Vec::new());
-    let text = text("docs/interleavings.md");
+    let text = read_file("docs/interleavings.md");
     for line in text.lines().map(str::trim).filter(|l| l.starts_with('|')) {
         let cells: Vec<&str> = line.trim_matches('|').split('|').map(str::trim).collect();
         match cells[..] {
@@ -44,12 +44,12 @@ fn document() -> Document {
             _ => {}
         }
     }
-    Document { short: abbreviations, rows }
+    Document { abbreviations, rows }
 }
 
 /// Returns whether the file has a test function with this name.
 fn has_test(file: &str, name: &str) -> bool {
-    let text = text(file);
+    let text = read_file(file);
     let lines: Vec<&str> = text.lines().map(str::trim).collect();
     let is_definition = |line: &&str| {
         let line = line.trim_start_matches("async ");
@@ -78,8 +78,8 @@ fn has_drill(name: &str) -> bool {
 
 /// Returns whether a deliberate mistake with this name exists, and a test requires the simulation to detect it.
 fn has_mistake(name: &str) -> bool {
-    text("tests/sim/src/mistake.rs").contains(&format!(" {name}: "))
-        && text("tests/sim/src/tests.rs").contains(&format!("\"{name}\","))
+    read_file("tests/sim/src/mistake.rs").contains(&format!(" {name}: "))
+        && read_file("tests/sim/src/tests.rs").contains(&format!("\"{name}\","))
 }
 
 fn exists(document: &Document, reference: &str) -> bool {
@@ -88,7 +88,7 @@ fn exists(document: &Document, reference: &str) -> bool {
     }
     let Some((file, name)) = reference.split_once("::") else { return has_mistake(reference) };
     let full_path = document
-        .short
+        .abbreviations
         .iter()
         .find_map(|(s, l)| Some(format!("{l}{}", file.strip_prefix(s.as_str())?)));
     has_test(&full_path.unwrap_or_else(|| file.to_owned()), name)
@@ -96,15 +96,15 @@ fn exists(document: &Document, reference: &str) -> bool {
 
 #[test]
 fn every_interleaving_has_a_row_in_order() {
-    let names: Vec<String> = document().rows.into_iter().map(|(name, _, _)| name).collect();
+    let names: Vec<String> = parse_document().rows.into_iter().map(|(name, _, _)| name).collect();
     let expected =
-        KINDS.iter().flat_map(|(kind, count)| (1..=*count).map(move |n| format!("{kind}{n}")));
+        ROW_COUNTS.iter().flat_map(|(kind, count)| (1..=*count).map(move |n| format!("{kind}{n}")));
     assert_eq!(names, expected.collect::<Vec<_>>());
 }
 
 #[test]
-fn everything_that_is_named_exists() {
-    let (document, rules) = (document(), text("docs/rules.md"));
+fn every_cited_test_and_rule_exists() {
+    let (document, rules) = (parse_document(), read_file("docs/rules.md"));
     let known_rules: Vec<&str> = rules.split(|c: char| !c.is_alphanumeric()).collect();
     for (name, cited_rules, evidence) in &document.rows {
         let cited = quoted(evidence);
@@ -129,8 +129,8 @@ fn a_drill_is_found_by_its_name_and_by_its_alias() {
 }
 
 #[test]
-fn what_does_not_exist_is_noticed() {
-    let document = document();
+fn invalid_references_are_detected() {
+    let document = parse_document();
     for reference in [
         "core/commit.rs::interval",
         "core/commit.rs::acknowledged",

@@ -2,31 +2,31 @@
 
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 
-const ALL: usize = 4;
-static ROOM: Mutex<usize> = Mutex::new(ALL);
-static FREED: Condvar = Condvar::new();
+const TOTAL_SLOTS: usize = 4;
+static FREE_SLOTS: Mutex<usize> = Mutex::new(TOTAL_SLOTS);
+static SLOTS_RELEASED: Condvar = Condvar::new();
 
 /// The slots that a running test holds. They are released on drop.
-pub(crate) struct Places(usize);
+pub(crate) struct ClusterSlots(usize);
 
-impl Places {
-    pub(crate) fn take(slots: usize) -> Self {
-        let mut free = Self::room();
+impl ClusterSlots {
+    pub(crate) fn acquire(slots: usize) -> Self {
+        let mut free = Self::lock_free_slots();
         while *free < slots {
-            free = FREED.wait(free).unwrap_or_else(PoisonError::into_inner);
+            free = SLOTS_RELEASED.wait(free).unwrap_or_else(PoisonError::into_inner);
         }
         *free -= slots;
         Self(slots)
     }
 
-    fn room() -> MutexGuard<'static, usize> {
-        ROOM.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_free_slots() -> MutexGuard<'static, usize> {
+        FREE_SLOTS.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Drop for Places {
+impl Drop for ClusterSlots {
     fn drop(&mut self) {
-        *Self::room() += self.0;
-        FREED.notify_all();
+        *Self::lock_free_slots() += self.0;
+        SLOTS_RELEASED.notify_all();
     }
 }

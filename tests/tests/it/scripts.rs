@@ -11,17 +11,17 @@ use rustix::process::{Pid, Signal, kill_process};
 use stela_common::fs::{self, Disk};
 use tempfile::TempDir;
 
-use super::places::Places;
+use super::places::ClusterSlots;
 
 /// A temporary deployment: a hosts file for three nameservers and three tablets, and the binary that they run.
-struct Place {
+struct Deployment {
     root: TempDir,
     ip: String,
-    _places: Places,
+    _slots: ClusterSlots,
 }
 
 /// The exit status and output of a script.
-struct Said {
+struct ScriptOutput {
     status: Option<i32>,
     out: String,
     err: String,
@@ -31,23 +31,23 @@ fn script(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy").join(name)
 }
 
-fn said(command: &mut Command) -> Said {
+fn run_and_capture(command: &mut Command) -> ScriptOutput {
     let output = command.output().unwrap_or_else(|e| panic!("{command:?}: {e}"));
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let (out, err) = (text(&output.stdout), text(&output.stderr));
     println!("{command:?}: {}\n{out}{err}", output.status);
-    Said { status: output.status.code(), out, err }
+    ScriptOutput { status: output.status.code(), out, err }
 }
 
-impl Place {
+impl Deployment {
     fn new() -> Self {
-        let slots = Places::take(1);
+        let slots = ClusterSlots::acquire(1);
         let root =
             tempfile::Builder::new().prefix("stela-scripts-").tempdir().expect("a directory");
         let [a, b, c]: [u8; 3] = rand::random();
         let ip = format!("127.{}.{b}.{}", a.clamp(1, 254), c.clamp(2, 254));
-        let deployment = Self { root, ip, _places: slots };
-        deployment.program("");
+        let deployment = Self { root, ip, _slots: slots };
+        deployment.write_wrapper("");
         chmod(deployment.path("stela"), Mode::RWXU).expect("an executable file");
         deployment.write("hosts", &deployment.hosts());
         deployment
@@ -63,7 +63,7 @@ impl Place {
 
     /// Writes the `stela` executable as a shell script that runs `first` and then executes the test harness. The
     /// harness can act as `stela` and is always built, whereas the real binary may be missing.
-    fn program(&self, first: &str) {
+    fn write_wrapper(&self, first: &str) {
         let harness = env!("CARGO_BIN_EXE_stela-tests");
         let exec = format!("STELA_TESTS_SHORT_SEGMENTS=1 exec '{harness}' as-stela \"$@\"");
         self.write("stela", &format!("#!/bin/sh\n{first}\n{exec}\n"));
@@ -94,33 +94,33 @@ impl Place {
         command
     }
 
-    fn run(&self, name: &str, args: &[&str]) -> Said {
-        said(self.command(name).args(args))
+    fn run(&self, name: &str, args: &[&str]) -> ScriptOutput {
+        run_and_capture(self.command(name).args(args))
     }
 
     /// Runs a script that must succeed, and returns its standard output.
-    fn must(&self, name: &str, args: &[&str]) -> String {
+    fn run_ok(&self, name: &str, args: &[&str]) -> String {
         let output = self.run(name, args);
         assert_eq!(output.status, Some(0), "{name} {args:?}");
         output.out
     }
 
     /// Asserts that a script exits with status 1 and prints all of `words` to standard error.
-    fn refuses(&self, command: &mut Command, words: &[&str]) {
-        let said = said(command);
+    fn assert_fails(&self, command: &mut Command, words: &[&str]) {
+        let said = run_and_capture(command);
         assert_eq!(said.status, Some(1));
         assert!(words.iter().all(|word| said.err.contains(word)), "{words:?}: {}", said.err);
     }
 
-    fn ns(&self, words: &str) -> String {
+    fn run_ns_client(&self, words: &str) -> String {
         let mut command = Command::new(self.path("stela"));
         command.args(["--role=ns_client", "--interactive=false", "--database=db"]);
         command.arg(format!("--zk_cluster={}", self.endpoint(6528)));
-        said(command.arg(format!("--cmd={words}"))).out
+        run_and_capture(command.arg(format!("--cmd={words}"))).out
     }
 }
 
-impl Drop for Place {
+impl Drop for Deployment {
     fn drop(&mut self) {
         // Stop any servers that a failed test left running. It is not an error if there are none.
         let _ = self.command("stop-all.sh").env("stela_patience", "10").output();
@@ -129,26 +129,26 @@ impl Drop for Place {
 
 #[test]
 fn a_cluster_is_started_stopped_and_recovered() {
-    let deployment = Place::new();
+    let deployment = Deployment::new();
     // Simulate a hosts file that was saved on Windows, and newly formatted volumes.
     deployment.write("hosts", &format!("\u{feff}{}", deployment.hosts().replace('\n', "\r\n")));
     for server in ["nameserver6527", "tablet9527"] {
         fs::create_dir_all(&Disk::real(), deployment.path(server).join("lost+found")).unwrap();
     }
-    let out = deployment.must("start-all.sh", &[]);
+    let out = deployment.run_ok("start-all.sh", &[]);
     assert_eq!(out.matches(" is ready").count(), 6);
     assert!(out.contains("recoverdata") && out.contains("kDone"));
     let pid = fs::read_to_string(deployment.path("tablet9527.pid")).unwrap();
     assert!(pid.trim_end().parse::<u32>().is_ok(), "{pid}");
     deployment.write("hosts", &deployment.hosts());
-    assert_eq!(deployment.must("start-all.sh", &[]).matches("runs already").count(), 6);
-    assert!(deployment.ns("createdb db").contains("ok"));
-    assert!(deployment.ns("create t 0 4 3").contains("ok"));
-    assert!(deployment.ns("put t k 1 v").contains("Put ok"));
+    assert_eq!(deployment.run_ok("start-all.sh", &[]).matches("runs already").count(), 6);
+    assert!(deployment.run_ns_client("createdb db").contains("ok"));
+    assert!(deployment.run_ns_client("create t 0 4 3").contains("ok"));
+    assert!(deployment.run_ns_client("put t k 1 v").contains("Put ok"));
 
     // A recovery that has to wait continues after the script was interrupted.
     let tablet = deployment.endpoint(9528);
-    deployment.must("stop-all.sh", &[&tablet]);
+    deployment.run_ok("stop-all.sh", &[&tablet]);
     let mut recovery = deployment.command("recoverdata.sh");
     let mut recovery = recovery.stderr(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(recovery.stderr.take().unwrap()).lines().map_while(Result::ok);
@@ -160,52 +160,60 @@ fn a_cluster_is_started_stopped_and_recovered() {
     for port in 6527..6530 {
         deployment.write(&format!("nameserver{port}.log"), "");
     }
-    deployment.must("start-all.sh", &[&tablet]);
-    assert!(deployment.must("recoverdata.sh", &[]).contains("kDone"));
-    assert_eq!(deployment.ns("showtable t").matches(" yes ").count(), 12);
+    deployment.run_ok("start-all.sh", &[&tablet]);
+    assert!(deployment.run_ok("recoverdata.sh", &[]).contains("kDone"));
+    assert_eq!(deployment.run_ns_client("showtable t").matches(" yes ").count(), 12);
 
-    assert_eq!(deployment.must("stop-all.sh", &[]).matches(" is stopped").count(), 6);
-    assert_eq!(deployment.must("stop-all.sh", &[]).matches(" does not run").count(), 6);
+    assert_eq!(deployment.run_ok("stop-all.sh", &[]).matches(" is stopped").count(), 6);
+    assert_eq!(deployment.run_ok("stop-all.sh", &[]).matches(" does not run").count(), 6);
     // During `exec`, a process briefly has no command line, but must still count as running.
-    deployment.program(
+    deployment.write_wrapper(
         "[ \"${n:=0}\" -ge 200 ] || { export n=$((n + 1)); exec \"$0\" \"$@\"; }\nunset n",
     );
-    deployment.must("start-all.sh", &[]);
-    deployment.program("");
-    assert!(deployment.ns("get t k 1").contains("value :v"));
-    deployment.must("stop-all.sh", &[]);
+    deployment.run_ok("start-all.sh", &[]);
+    deployment.write_wrapper("");
+    assert!(deployment.run_ns_client("get t k 1").contains("value :v"));
+    deployment.run_ok("stop-all.sh", &[]);
 }
 
 #[test]
-fn what_is_wrong_is_said_with_its_cure() {
-    let deployment = Place::new();
+fn errors_state_the_problem_and_the_remedy() {
+    let deployment = Deployment::new();
     let [start, stop, recover] = ["start-all.sh", "stop-all.sh", "recoverdata.sh"]
-        .map(|name| move |p: &Place| p.command(name));
+        .map(|name| move |p: &Deployment| p.command(name));
 
     // Problems with the binary.
     let unset = "openmldb_bin_path";
-    deployment
-        .refuses(recover(&deployment).env(unset, ""), &["openmldb_bin_path is empty", "env.sh"]);
-    deployment
-        .refuses(start(&deployment).env(unset, "/no/stela"), &["no program /no/stela", "env.sh"]);
-    deployment.refuses(start(&deployment).env(unset, "/bin/ls"), &["is not Stela"]);
-    deployment.refuses(
+    deployment.assert_fails(
+        recover(&deployment).env(unset, ""),
+        &["openmldb_bin_path is empty", "env.sh"],
+    );
+    deployment.assert_fails(
+        start(&deployment).env(unset, "/no/stela"),
+        &["no program /no/stela", "env.sh"],
+    );
+    deployment.assert_fails(start(&deployment).env(unset, "/bin/ls"), &["is not Stela"]);
+    deployment.assert_fails(
         deployment.command("drills/manual-mode.sh").env(unset, "/no/stela"),
         &["no program"],
     );
 
     // Problems with the cluster.
-    deployment.refuses(&mut recover(&deployment), &["no nameserver", "start-all.sh starts it"]);
-    deployment.refuses(recover(&deployment).env("zk_cluster", "127.0.0.1:1"), &["127.0.0.1:1"]);
-    deployment.refuses(
+    deployment
+        .assert_fails(&mut recover(&deployment), &["no nameserver", "start-all.sh starts it"]);
+    deployment
+        .assert_fails(recover(&deployment).env("zk_cluster", "127.0.0.1:1"), &["127.0.0.1:1"]);
+    deployment.assert_fails(
         start(&deployment).env("zk_cluster", "127.0.0.1:1"),
         &["zk_cluster is 127.0.0.1:1"],
     );
-    deployment.refuses(start(&deployment).arg("1.1.1.1:1"), &["no server 1.1.1.1:1"]);
+    deployment.assert_fails(start(&deployment).arg("1.1.1.1:1"), &["no server 1.1.1.1:1"]);
 
     // Problems with the hosts file.
-    deployment
-        .refuses(stop(&deployment).env("stela_hosts", "/no/hosts"), &["cannot read", "/no/hosts"]);
+    deployment.assert_fails(
+        stop(&deployment).env("stela_hosts", "/no/hosts"),
+        &["cannot read", "/no/hosts"],
+    );
     for (text, word) in [
         ("1.1.1.1:1 /x", "line 1: this server is in no section"),
         ("[tablets]", "no section [tablets]"),
@@ -220,7 +228,7 @@ fn what_is_wrong_is_said_with_its_cure() {
         ("[nameserver]\n1.1.1.1:1 /x", "names no tablet"),
     ] {
         deployment.write("hosts", text);
-        deployment.refuses(&mut start(&deployment), &[word]);
+        deployment.assert_fails(&mut start(&deployment), &[word]);
     }
     deployment.write("hosts", &deployment.hosts());
 
@@ -228,39 +236,42 @@ fn what_is_wrong_is_said_with_its_cure() {
     let foreign = deployment.path("nameserver6528");
     fs::create_dir_all(&Disk::real(), &foreign).unwrap();
     fs::write(foreign.join("letter"), b"x").unwrap();
-    deployment
-        .refuses(&mut start(&deployment), &["is not empty and not a nameserver's", "start again"]);
+    deployment.assert_fails(
+        &mut start(&deployment),
+        &["is not empty and not a nameserver's", "start again"],
+    );
     fs::remove_dir_all(&foreign).unwrap();
 
     // Another process uses a port: the other servers run, and the same command completes the start when the port is free.
     let taken = TcpListener::bind(deployment.endpoint(9529)).unwrap();
-    deployment.refuses(&mut start(&deployment), &["9529: did not start", "Address already in use"]);
-    deployment.refuses(&mut stop(&deployment), &["9529: was not started by start-all.sh"]);
+    deployment
+        .assert_fails(&mut start(&deployment), &["9529: did not start", "Address already in use"]);
+    deployment.assert_fails(&mut stop(&deployment), &["9529: was not started by start-all.sh"]);
     drop(taken);
-    deployment.must("start-all.sh", &[]);
-    deployment.must("stop-all.sh", &[]);
+    deployment.run_ok("start-all.sh", &[]);
+    deployment.run_ok("stop-all.sh", &[]);
 
     // The tablets have data, but all nameservers have lost theirs. The script must not bootstrap a second cluster.
     for port in 6527..6530 {
         fs::remove_dir_all(deployment.path(&format!("nameserver{port}"))).unwrap();
     }
-    deployment.refuses(&mut start(&deployment), &["all empty, but tablets have data"]);
+    deployment.assert_fails(&mut start(&deployment), &["all empty, but tablets have data"]);
 }
 
 #[test]
-fn symbols_move_into_a_file_beside_the_program() {
+fn debug_symbols_are_split_into_a_separate_file() {
     let root = tempfile::tempdir().unwrap();
     let program = root.path().join("stela");
     let copied = Command::new("cp").arg(env!("CARGO_BIN_EXE_stela-tests")).arg(&program).status();
     assert!(copied.unwrap().success());
     let size = || std::fs::metadata(&program).unwrap().len();
     let before = size();
-    let split = || said(Command::new(script("split-symbols.sh")).arg(&program));
+    let split = || run_and_capture(Command::new(script("split-symbols.sh")).arg(&program));
     assert_eq!(split().status, Some(0));
     let symbols = std::fs::metadata(root.path().join("stela.debug")).unwrap().len();
     assert!(size() < before && symbols > 0);
     let again = split();
     assert!(again.status == Some(0) && again.err.contains("already"), "{}", again.err);
     assert_eq!(std::fs::metadata(root.path().join("stela.debug")).unwrap().len(), symbols);
-    assert_eq!(said(Command::new(&program).arg("--help")).status, Some(0));
+    assert_eq!(run_and_capture(Command::new(&program).arg("--help")).status, Some(0));
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use stela_client::{Client, Options, TableHandle};
 use stela_common::fs;
-use stela_test_support::{Act, Metadata, Nameserver, Tablet, table_row};
+use stela_test_support::{CallAction, Metadata, Nameserver, Tablet, table_row};
 use stela_types::schema::{Column, ColumnType, Index, Table};
 
 use super::csv::{Csv, Delimiter};
@@ -44,7 +44,7 @@ impl Importer {
         ];
         typed.indexes = vec![Index { ts: Some("time".into()), ..Index::new("key", &["key"]) }];
         let plain = Table { tid: 1.into(), ..Table::new("plain", 1, 1) };
-        let tablet = Tablet::start(|_| Act::Ignore);
+        let tablet = Tablet::start(|_| CallAction::Ignore);
         let row = |table: &Table| table_row(table.into(), &[&tablet.endpoint], &[&tablet.endpoint]);
         let tables = vec![row(&plain), row(&typed)];
         let nameserver = Nameserver::start(Metadata { tables, ..Metadata::default() });

@@ -6,7 +6,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use stela_client::{Client, Options};
 use stela_proto::tablet as pb;
-use stela_test_support::{Act, Metadata, Nameserver, Tablet, put_reply, table_row};
+use stela_test_support::{CallAction, Metadata, Nameserver, Tablet, put_reply, table_row};
 use stela_types::code::Code;
 use stela_types::schema::Table;
 use stela_types::wire;
@@ -56,9 +56,9 @@ fn import(csv: &str, max_rows: usize, strict: bool) -> Import {
         let into = rows.clone();
         let tablet = Tablet::start(move |call| match &call.kind {
             Some(pb::call::Kind::Put(request)) => {
-                Act::Say(pb::answer::Kind::Put(put(&into, request)))
+                CallAction::Reply(pb::answer::Kind::Put(put(&into, request)))
             }
-            _ => Act::Ignore,
+            _ => CallAction::Ignore,
         });
         let table = Table { db: "db".into(), ..Table::new("t", 1, 1) };
         let row = table_row((&table).into(), &[&tablet.endpoint], &[&tablet.endpoint]);

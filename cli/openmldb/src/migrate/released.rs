@@ -6,7 +6,7 @@ use std::fmt::Debug;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use stela_golden::variants;
-use stela_golden::{alike, since};
+use stela_golden::{assert_golden_round_trip, since_level};
 
 use super::marks::{ImportCheckpoint, MigrationState};
 
@@ -16,7 +16,9 @@ pub(super) fn compare<T: Serialize + DeserializeOwned + PartialEq + Debug>(
     samples: impl Fn(u32) -> Vec<(String, T)>,
 ) {
     let write = |value: &T| serde_json::to_vec(value).unwrap();
-    alike("openmldb.txt", kind, since(3, samples), write, |bytes| serde_json::from_slice(bytes));
+    assert_golden_round_trip("openmldb.txt", kind, since_level(3, samples), write, |bytes| {
+        serde_json::from_slice(bytes)
+    });
 }
 
 #[test]
@@ -32,5 +34,5 @@ fn the_progress_of_an_import() {
     let states = [MigrationState::Begun, MigrationState::Follows, MigrationState::Complete]
         .map(|state| ("", state));
     let variants = variants!(MigrationState = State { 3: Begun Follows Complete; });
-    compare("State", |level| variants.named(level, states.to_vec()));
+    compare("State", |level| variants.named_samples(level, states.to_vec()));
 }

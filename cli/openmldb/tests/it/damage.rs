@@ -7,12 +7,12 @@ use std::path::{Path, PathBuf};
 
 use stela_openmldb::rows::{Row, rows};
 use stela_openmldb::survey::{Survey, survey};
-use stela_stand_in::write::{Packing, Writer};
+use stela_stand_in::write::{SnapshotCompression, Writer};
 
 use crate::written::{notes_table, row};
 
 /// Writes a partition with a snapshot, three binlogs and deletes.
-fn write_partition(root: &Path, packing: Packing) {
+fn write_partition(root: &Path, packing: SnapshotCompression) {
     let mut writer = Writer::new(root, &notes_table(), 0).unwrap();
     for number in 0..60 {
         writer.put(1_700_000_000_000, &row(number)).unwrap();
@@ -73,7 +73,7 @@ struct Checker {
 }
 
 impl Checker {
-    fn new(packing: Packing) -> Self {
+    fn new(packing: SnapshotCompression) -> Self {
         let root = tempfile::tempdir().unwrap();
         write_partition(root.path(), packing);
         let (expected, problems) = read(root.path());
@@ -116,13 +116,13 @@ impl Checker {
 
 #[test]
 fn corrupt_byte_is_reported_if_a_row_is_lost() {
-    for packing in [Packing::None, Packing::Snappy] {
+    for packing in [SnapshotCompression::None, SnapshotCompression::Snappy] {
         let checker = Checker::new(packing);
         for file in list_files(checker.root.path()) {
             let original = fs::read(&file).unwrap();
             // Text files have no checksums, so every byte is tested.
             let text = file.extension().is_none_or(|extension| extension == "txt");
-            if packing != Packing::None
+            if packing != SnapshotCompression::None
                 && !file.ends_with("snapshot/202601020304.sdb.snappy.snappy")
             {
                 continue;
@@ -140,7 +140,7 @@ fn corrupt_byte_is_reported_if_a_row_is_lost() {
 
 #[test]
 fn truncated_file_is_reported_unless_it_is_the_last_binlog() {
-    let checker = Checker::new(Packing::None);
+    let checker = Checker::new(SnapshotCompression::None);
     for file in list_files(checker.root.path()) {
         let original = fs::read(&file).unwrap();
         let last = file.ends_with("binlog/00000002.log");
@@ -156,7 +156,7 @@ fn truncated_file_is_reported_unless_it_is_the_last_binlog() {
 #[test]
 fn zeros_and_end_markers_inside_a_file_are_reported() {
     const END_MARKER: [u8; 7] = [0xf0, 0xb9, 0x1d, 0x31, 0, 0, 5];
-    let checker = Checker::new(Packing::None);
+    let checker = Checker::new(SnapshotCompression::None);
     for file in list_files(checker.root.path()) {
         if file.extension().is_none_or(|extension| extension == "txt") {
             continue;
@@ -188,7 +188,7 @@ fn zeros_and_end_markers_inside_a_file_are_reported() {
 
 #[test]
 fn intact_replica_is_preferred_to_a_corrupt_one() {
-    let copies = [Checker::new(Packing::None), Checker::new(Packing::None)];
+    let copies = [Checker::new(SnapshotCompression::None), Checker::new(SnapshotCompression::None)];
     let roots = copies.each_ref().map(|copy| copy.root.path().to_owned());
     for root in &roots {
         let file =
@@ -204,7 +204,7 @@ fn intact_replica_is_preferred_to_a_corrupt_one() {
 
 #[test]
 fn signs_of_an_interrupted_file_copy_are_reported() {
-    let Checker { root, .. } = Checker::new(Packing::None);
+    let Checker { root, .. } = Checker::new(SnapshotCompression::None);
     let inspect = || survey(&[root.path().into()]).unwrap();
     let copy = || inspect().tables.remove(0).parts.remove(0).replicas.remove(0);
     assert_eq!((copy().irregular_tail, inspect().undescribed), (None, vec![]));

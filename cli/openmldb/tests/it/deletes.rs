@@ -3,7 +3,7 @@
 use stela_openmldb::entry::{DELETE, Dimension, Entry};
 use stela_openmldb::rows::{Value, open};
 use stela_openmldb::survey::{Column, DataType, Index, Ttl};
-use stela_stand_in::write::{Packing, Writer, table};
+use stela_stand_in::write::{SnapshotCompression, Writer, table};
 
 #[test]
 fn deletes_beyond_the_memory_limit_are_applied_in_several_passes() {
@@ -16,7 +16,7 @@ fn deletes_beyond_the_memory_limit_are_applied_in_several_passes() {
     for time in 0..3000 {
         writer.put(time, &[Value::Text(format!("{}", time % 10).into())]).unwrap();
         if time == 1000 {
-            writer.snapshot(Packing::None).unwrap();
+            writer.snapshot(SnapshotCompression::None).unwrap();
         }
     }
     // Write one delete per timestamp, as OpenMLDB does for rows that it found through another index.

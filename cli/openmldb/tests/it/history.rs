@@ -7,7 +7,7 @@ use std::path::Path;
 use stela_openmldb::entry::{DELETE, Entry};
 use stela_openmldb::rows::rows;
 use stela_openmldb::survey::{Survey, Table, survey};
-use stela_stand_in::write::{Packing, Writer};
+use stela_stand_in::write::{SnapshotCompression, Writer};
 
 use crate::written::{notes_table, row};
 
@@ -64,7 +64,7 @@ fn partition_without_new_entries_needs_no_binlog() {
         let root = tempfile::tempdir().unwrap();
         let mut writer = write_rows(root.path(), &notes_table(), count);
         if count > 0 {
-            writer.snapshot(Packing::None).unwrap();
+            writer.snapshot(SnapshotCompression::None).unwrap();
         }
         writer.finish().unwrap();
         let binlog = inspect(root.path()).0.parts[0].replicas[0].dir.join("binlog");
@@ -82,7 +82,7 @@ fn partition_without_new_entries_needs_no_binlog() {
 fn rows_removed_from_the_snapshot_by_a_keyless_delete_stay_deleted() {
     let root = tempfile::tempdir().unwrap();
     let mut writer = write_rows(root.path(), &notes_table(), 3);
-    writer.snapshot(Packing::None).unwrap();
+    writer.snapshot(SnapshotCompression::None).unwrap();
     writer.put(1_700_000_000_000, &row(3)).unwrap();
     let time_column = Some("other".into());
     writer.append(Entry { method: Some(DELETE), time_column, ..Entry::default() }).unwrap();

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use stela_openmldb::rows::Value;
 use stela_openmldb::survey::{Column, DataType, Index, Table, Ttl};
-use stela_stand_in::write::{Packing, Writer, table};
+use stela_stand_in::write::{SnapshotCompression, Writer, table};
 
 use crate::expected::{read_table, survey_folder};
 
@@ -61,7 +61,7 @@ fn read_row_numbers(root: &Path) -> Vec<i32> {
     rows.iter().map(|row| number(&row.values)).collect()
 }
 
-fn write(root: &Path, rows: std::ops::Range<i32>, packing: Option<Packing>) -> Writer {
+fn write(root: &Path, rows: std::ops::Range<i32>, packing: Option<SnapshotCompression>) -> Writer {
     let mut writer = Writer::new(root, &notes_table(), 0).unwrap();
     let half = rows.len() as i32 / 2;
     for number in rows {
@@ -80,7 +80,12 @@ fn write(root: &Path, rows: std::ops::Range<i32>, packing: Option<Packing>) -> W
 
 #[test]
 fn rows_are_read_in_order_from_binlogs_and_all_snapshot_formats() {
-    for packing in [None, Some(Packing::None), Some(Packing::Zlib), Some(Packing::Snappy)] {
+    for packing in [
+        None,
+        Some(SnapshotCompression::None),
+        Some(SnapshotCompression::Zlib),
+        Some(SnapshotCompression::Snappy),
+    ] {
         let root = tempfile::tempdir().unwrap();
         write(root.path(), 0..15_000, packing).finish().unwrap();
         let expected = (0..15_000).filter(|number| number % 100 != 3 || *number > 7_500);

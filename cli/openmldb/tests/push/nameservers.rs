@@ -16,7 +16,7 @@ async fn leading_nameserver_is_found() {
     let error = both.tables().await.unwrap_err().to_string();
     assert_eq!(error.matches("is not the leading nameserver").count(), 2, "{error}");
     let table = TableInfo { name: "t".into(), tid: 5, ..TableInfo::default() };
-    other.show(vec![table.clone()]);
+    other.set_tables(vec![table.clone()]);
     assert_eq!(both.tables().await.unwrap(), [table]);
 }
 

@@ -37,14 +37,14 @@ async fn auto_failover_setting_and_manual_commands() {
         ("deleteindex t i", "delete index ok", "Fail to delete index. error msg: "),
         ("setsdkendpoint e null", "setsdkendpoint ok", "setsdkendpoint failed. error msg: "),
     ] {
-        bench.fake.model.lock().refuse = None;
+        bench.fake.model.lock().nameserver_error = None;
         bench.check_each(&[(line, ok)]).await;
         assert!(!bench.failed, "{line}");
-        bench.fake.model.lock().refuse = Some(Code::AutoFailoverEnabled.into());
+        bench.fake.model.lock().nameserver_error = Some(Code::AutoFailoverEnabled.into());
         bench.check_each(&[(line, &format!("{words}auto_failover is enabled"))]).await;
         assert!(bench.failed, "{line}");
     }
-    bench.fake.model.lock().refuse = None;
+    bench.fake.model.lock().nameserver_error = None;
     bench
         .check_each(&[
             ("offlineendpoint", "Bad format"),
@@ -149,7 +149,7 @@ async fn nameservers_and_operations() {
 #[tokio::test]
 async fn nameserver_errors_use_each_commands_wording() {
     let mut bench = test_shell(Layout::Current).await;
-    bench.fake.model.lock().refuse = Some(Refusal::new(Code::Malformed, "because"));
+    bench.fake.model.lock().nameserver_error = Some(Refusal::new(Code::Malformed, "because"));
     bench
         .check_each(&[
             ("showtablet", "Fail to show tablets. error msg: because"),
@@ -170,7 +170,8 @@ async fn nameserver_errors_use_each_commands_wording() {
 #[tokio::test]
 async fn unreachable_nameserver() {
     let mut bench = test_shell(Layout::Current).await;
-    bench.fake.model.lock().refuse = Some(Refusal::new(Code::RpcFailed, "nobody is there"));
+    bench.fake.model.lock().nameserver_error =
+        Some(Refusal::new(Code::RpcFailed, "nobody is there"));
     bench.check_each(&[("showtablet", "Fail to show tablets. error msg: ")]).await;
     assert!(bench.failed && bench.causes[0].contains("nobody is there"));
     bench

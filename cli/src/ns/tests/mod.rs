@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::*;
 use crate::print::{self, Style};
-use stela_test_support::fake::{self, Fake};
+use stela_test_support::fake::{self, FakeCluster};
 
 struct ScriptedConfirmation {
     yes: bool,
@@ -23,7 +23,7 @@ impl Confirm for ScriptedConfirmation {
 }
 
 struct TestShell {
-    fake: Fake,
+    fake: FakeCluster,
     session: Session,
     answers: ScriptedConfirmation,
     json: bool,

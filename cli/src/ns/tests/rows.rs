@@ -40,7 +40,7 @@ async fn rows_without_a_schema() {
     for line in ["scan t k 0 1", "scan t k 3 0 2", "scan table_name=t st=3 et=1 key=k limit=2"] {
         assert_eq!(bench.output_of(line).await, want, "{line}");
     }
-    bench.fake.model.lock().page = 2;
+    bench.fake.model.lock().page_size = 2;
     assert_eq!(bench.lines("scan t k 0 0").await.len(), 5);
     bench
         .check_each(&[
@@ -141,7 +141,7 @@ async fn time_column_replaces_the_time_argument() {
 async fn a_write_that_fails_names_its_partition_and_the_cause() {
     let mut bench = test_shell(Layout::Current).await;
     bench.output_of("create t 0 1 1").await;
-    bench.fake.model.lock().refuse_put = Some(Code::DiskFull.into());
+    bench.fake.model.lock().put_error = Some(Code::DiskFull.into());
     bench.check_each(&[("put t k 1 v", "put failed. tid 1 pid 0 endpoint TABLET ts 1 ")]).await;
     assert!(bench.failed);
     assert_eq!(bench.causes, [Code::DiskFull.text()]);
@@ -190,14 +190,14 @@ async fn a_preview_goes_through_the_partitions_in_order() {
     let want: Vec<String> =
         keys.iter().flat_map(|key| [(*key).to_owned(), (*key).to_owned()]).collect();
     for page in [0, 1, 3] {
-        bench.fake.model.lock().page = page;
+        bench.fake.model.lock().page_size = page;
         let lines = bench.lines("preview t").await;
         let shown: Vec<&str> =
             lines[2..].iter().filter_map(|l| l.split_whitespace().nth(1)).collect();
         assert_eq!(shown, want, "{page}");
         assert_eq!(bench.lines("preview t 3").await.len(), 2 + 3);
     }
-    bench.fake.model.lock().refuse = Some(Code::InvalidParameter.into());
+    bench.fake.model.lock().nameserver_error = Some(Code::InvalidParameter.into());
     assert_eq!(
         bench.output_of("preview t").await,
         "failed to get table info. error msg: invalid parameter\n"

@@ -61,7 +61,7 @@ async fn the_log_of_a_release() {
         let (mut replayed, mut restored) = (Tail::default(), Tail::default());
         for line in kept.lines() {
             let (name, bytes) = line.split_once(' ').unwrap();
-            let bytes = golden::unescaped(bytes).unwrap();
+            let bytes = golden::unescape_bytes(bytes).unwrap();
             match name {
                 "checkpoint" => restored.restore(&bytes).unwrap(),
                 _ => replayed.replay(&parse(&bytes).next().unwrap().unwrap(), Position(1)).unwrap(),

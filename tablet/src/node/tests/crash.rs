@@ -20,7 +20,7 @@ impl Disks {
     fn new(dir: &Path) -> Self {
         let image = |name: &'static str| {
             let dir = if name.is_empty() { dir.to_owned() } else { dir.join(name) };
-            (name, Image::of(&dir, &Default::default()))
+            (name, Image::with_files(&dir, &Default::default()))
         };
         Self(DIRS.into_iter().map(image).collect())
     }

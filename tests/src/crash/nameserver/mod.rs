@@ -23,7 +23,7 @@ use stela_meta::identity::Identity;
 use stela_meta::raft::types::Entry;
 use stela_meta::run::check_directory;
 
-use self::story::{Member, Moment, NODE, Others};
+use self::story::{AckedState, Member, NODE, OtherMembers};
 use super::files::Report;
 use super::image::{Cut, Image};
 
@@ -33,9 +33,9 @@ use super::image::{Cut, Image};
 /// # Errors
 /// Fails if the harness itself fails, in which case there is no verdict.
 pub async fn run(seed: u64, states: usize, hasty: bool) -> Result<Report> {
-    let base = memory()?;
+    let base = tmpfs_dir()?;
     let mut random = StdRng::seed_from_u64(seed);
-    let mut others = Others::new(&base.path().join("others")).await?;
+    let mut others = OtherMembers::new(&base.path().join("others")).await?;
     let recorder = Arc::new(Recorder::new().without_physical_sync());
     let config = config(&base.path().join("run"));
     fs::create_dir_all(&Disk::real(), config.dir.join("log"))?;
@@ -46,13 +46,14 @@ pub async fn run(seed: u64, states: usize, hasty: bool) -> Result<Report> {
     }
 
     let log = config.dir.join("log");
-    let mut images = [&config.dir, &log].map(|dir| Image::of(dir, &super::image::Files::new()));
+    let mut images =
+        [&config.dir, &log].map(|dir| Image::with_files(dir, &super::image::Files::new()));
     let (mut report, mut moment, mut seen) = (Report::default(), None, HashSet::new());
     let mut has_log = false;
     for (step, op) in recorder.ops().iter().enumerate() {
         images.iter_mut().for_each(|image| image.apply(op));
         match op {
-            Op::Mark { value, .. } => moment = member.moments.get(usize::try_from(*value)?),
+            Op::Mark { value, .. } => moment = member.acked_states.get(usize::try_from(*value)?),
             Op::Create { path, .. } => has_log |= path.starts_with(&log),
             _ => {}
         }
@@ -73,7 +74,7 @@ pub async fn run(seed: u64, states: usize, hasty: bool) -> Result<Report> {
                     fs::write(dir.join(name), bytes)?;
                 }
             }
-            if let Err(e) = look(left.path(), moment, &others.committed).await {
+            if let Err(e) = check_recovery(left.path(), moment, &others.committed).await {
                 report.failures.push(format!("step {step}, {cut:?}: {e:#}"));
             }
         }
@@ -82,7 +83,7 @@ pub async fn run(seed: u64, states: usize, hasty: bool) -> Result<Report> {
 }
 
 /// Creates a temporary directory on tmpfs if possible, because the test syncs thousands of small databases.
-fn memory() -> std::io::Result<tempfile::TempDir> {
+fn tmpfs_dir() -> std::io::Result<tempfile::TempDir> {
     tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir())
 }
 
@@ -91,7 +92,11 @@ fn config(dir: &Path) -> Config {
 }
 
 /// Opens the directory as a nameserver does, checks it, appends an entry, and opens it again.
-async fn look(left: &Path, moment: Option<&Moment>, committed: &[Entry]) -> Result<()> {
+async fn check_recovery(
+    left: &Path,
+    moment: Option<&AckedState>,
+    committed: &[Entry],
+) -> Result<()> {
     let config = config(left);
     check_directory(&config)?;
     let identity = match Identity::read(left)? {
@@ -102,13 +107,15 @@ async fn look(left: &Path, moment: Option<&Moment>, committed: &[Entry]) -> Resu
             identity
         }
     };
-    let nothing = Moment::default();
+    let nothing = AckedState::default();
     let moment = moment.unwrap_or(&nothing);
     ensure!(!moment.member || identity.node == NODE, "its number is {}", identity.node);
     let next = {
         let (mut log, mut machine) = story::open(Disk::real(), left, false)?;
         ensure!(log.bounds().pristine || identity.node == NODE, "it has a log, but no number");
-        story::begin(&mut log, &mut machine).await.context("the library does not begin")?;
+        story::load_initial_state(&mut log, &mut machine)
+            .await
+            .context("the library does not begin")?;
         let vote = log.read_vote().await?;
         ensure!(vote >= moment.vote, "its vote went back to {vote:?} from {:?}", moment.vote);
         let ends = log.bounds();

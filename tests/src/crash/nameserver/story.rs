@@ -27,13 +27,13 @@ use stela_meta_state::command::{Batch, Command, Proposal};
 use tokio::sync::watch;
 
 /// Segments are small, so that the log rolls over and frees them.
-const SEGMENT: u64 = 64 << 10;
+const SEGMENT_BYTES: u64 = 64 << 10;
 /// The node id of the nameserver under test.
 pub const NODE: u64 = 1;
 
 /// Everything that the nameserver had acknowledged at one point of the run.
 #[derive(Clone, Default, Debug)]
-pub struct Moment {
+pub struct AckedState {
     /// Whether the node id is on disk.
     pub member: bool,
     pub vote: Option<Vote>,
@@ -42,7 +42,7 @@ pub struct Moment {
 }
 
 /// A stand-in for the rest of the Raft group, which holds the committed entries.
-pub struct Others {
+pub struct OtherMembers {
     pub committed: Vec<Entry>,
     _log: LogStore,
     machine: Machine,
@@ -55,8 +55,8 @@ pub struct Member {
     recorder: Arc<Recorder>,
     pub log: LogStore,
     pub machine: Machine,
-    now: Moment,
-    pub moments: Vec<Moment>,
+    now: AckedState,
+    pub acked_states: Vec<AckedState>,
     hasty: bool,
 }
 
@@ -69,14 +69,14 @@ pub fn open(disk: Disk, dir: &Path, hasty: bool) -> Result<(LogStore, Machine)> 
     let list = vec!["a:1".to_owned()];
     let config = Config::new("a:1".into(), list, dir.to_owned(), "c".into());
     let owner = IdentityStore::new(disk.clone(), dir.to_owned(), Identity::generate(&config));
-    let log = LogStore::open(disk, &dir.join("log"), SEGMENT, covered, Arc::new(()), |_| {})?;
+    let log = LogStore::open(disk, &dir.join("log"), SEGMENT_BYTES, covered, Arc::new(()), |_| {})?;
     told.send_replace(Some(id(u64::MAX, u64::MAX)));
     let machine = Machine::open(dir, snapshots, &log, owner, Arc::new(()))?;
     Ok((log, machine))
 }
 
 /// Makes the calls with which openraft initializes its storage.
-pub async fn begin(log: &mut LogStore, machine: &mut Machine) -> Result<()> {
+pub async fn load_initial_state(log: &mut LogStore, machine: &mut Machine) -> Result<()> {
     StorageHelper::new(log, machine).get_initial_state().await?;
     Ok(())
 }
@@ -98,7 +98,7 @@ pub fn entry(term: u64, index: u64, name: &str) -> Result<Entry> {
     Ok(Entry { log_id: id(term, index), payload: EntryPayload::Normal(payload) })
 }
 
-impl Others {
+impl OtherMembers {
     pub async fn new(dir: &Path) -> Result<Self> {
         let (log, machine) = open(Disk::real(), dir, false)?;
         let peer = Peer { endpoint: "a:1".into(), dir_uuid: "u".into() };
@@ -128,36 +128,37 @@ impl Member {
         let (log, machine) = open(disk.clone(), &config.dir, hasty)?;
         identity.node = NODE;
         identity.write(&disk, &config.dir)?;
-        let now = Moment { member: true, ..Moment::default() };
-        let mut member = Self { config, recorder, log, machine, now, moments: Vec::new(), hasty };
-        member.note();
+        let now = AckedState { member: true, ..AckedState::default() };
+        let mut member =
+            Self { config, recorder, log, machine, now, acked_states: Vec::new(), hasty };
+        member.mark_acked();
         member.vote(1).await?;
         Ok(member)
     }
 
     /// Records that everything so far is acknowledged.
-    fn note(&mut self) {
-        self.recorder.mark(0, self.moments.len() as u64);
-        self.moments.push(self.now.clone());
+    fn mark_acked(&mut self) {
+        self.recorder.mark(0, self.acked_states.len() as u64);
+        self.acked_states.push(self.now.clone());
     }
 
     async fn vote(&mut self, term: u64) -> Result<()> {
         let vote = Vote::new(term, 2);
         self.log.save_vote(&vote).await?;
         self.now.vote = Some(vote);
-        self.note();
+        self.mark_acked();
         Ok(())
     }
 
     async fn append(&mut self, entries: &[Entry]) -> Result<()> {
         self.log.blocking_append(entries.to_vec()).await?;
         self.now.log.extend(entries.iter().map(|e| e.log_id));
-        self.note();
+        self.mark_acked();
         Ok(())
     }
 
     /// Returns the length of the log prefix that matches the committed entries.
-    fn agrees(&self, others: &Others) -> usize {
+    fn committed_prefix_len(&self, others: &OtherMembers) -> usize {
         let pairs = self.now.log.iter().zip(&others.committed);
         pairs.take_while(|(ours, theirs)| **ours == theirs.log_id).count()
     }
@@ -166,24 +167,24 @@ impl Member {
     async fn truncate(&mut self, from: usize) -> Result<()> {
         if let Some(first) = self.now.log.get(from).copied() {
             self.now.log.truncate(from);
-            self.note();
+            self.mark_acked();
             self.log.truncate(first).await?;
         }
         Ok(())
     }
 
     /// Appends committed entries, as sent by a leader.
-    async fn follow(&mut self, others: &mut Others, count: usize) -> Result<()> {
-        let from = self.agrees(others);
+    async fn follow(&mut self, others: &mut OtherMembers, count: usize) -> Result<()> {
+        let from = self.committed_prefix_len(others);
         self.truncate(from).await?;
         let missing = (from + count).saturating_sub(others.committed.len());
         others.commit(missing as u64).await?;
         self.append(&others.committed[from..from + count]).await
     }
 
-    async fn apply(&mut self, others: &Others) -> Result<()> {
+    async fn apply(&mut self, others: &OtherMembers) -> Result<()> {
         let from = self.machine.applied_state().await?.0.map_or(0, |last| last.index + 1);
-        let to = self.agrees(others) as u64;
+        let to = self.committed_prefix_len(others) as u64;
         if from < to {
             let entries = self.log.try_get_log_entries(from..to).await?;
             ensure!(entries.len() as u64 == to - from, "entries {from} to {to} are not in the log");
@@ -194,7 +195,7 @@ impl Member {
     }
 
     /// Builds a snapshot, and purges all but the last `keep` entries that it covers.
-    async fn compact(&mut self, others: &Others, keep: u64) -> Result<()> {
+    async fn compact(&mut self, others: &OtherMembers, keep: u64) -> Result<()> {
         self.apply(others).await?;
         let snapshot = self.machine.build_snapshot().await?;
         let last = snapshot.meta.last_log_id.context("a snapshot of nothing")?;
@@ -210,7 +211,7 @@ impl Member {
     /// appended before the install completes.
     async fn install(
         &mut self,
-        others: &mut Others,
+        others: &mut OtherMembers,
         behind: u64,
         append_concurrently: bool,
     ) -> Result<()> {
@@ -218,14 +219,14 @@ impl Member {
         others.commit(behind).await?;
         let snapshot = others.machine.build_snapshot().await?;
         let last = snapshot.meta.last_log_id.context("a snapshot of nothing")?;
-        let common = self.agrees(others);
+        let common = self.committed_prefix_len(others);
         let ours = self.now.log.get(usize::try_from(last.index)?).copied();
         if ours.is_some_and(|ours| ours != last) {
             self.truncate(common).await?;
         } else if common < self.now.log.len() && ours.is_none() {
             // The purge also removes uncommitted entries of a deposed leader, which need not survive a crash.
             self.now.log.truncate(common);
-            self.note();
+            self.mark_acked();
         }
         let mut machine = self.machine.clone();
         let install =
@@ -241,20 +242,20 @@ impl Member {
         if !append_concurrently {
             installing.await??;
             self.now.log = others.committed[..upto].iter().map(|e| e.log_id).collect();
-            self.note();
+            self.mark_acked();
             return Ok(());
         }
         others.commit(2).await?;
         self.log.blocking_append(others.committed[upto..].to_vec()).await?;
         // The entries are acknowledged before openraft learns that the install has completed.
         self.now.log = others.committed.iter().map(|e| e.log_id).collect();
-        self.note();
+        self.mark_acked();
         installing.await??;
         Ok(())
     }
 
     async fn restart(self, clean: bool) -> Result<Self> {
-        let Self { config, recorder, log, machine, now, moments, hasty } = self;
+        let Self { config, recorder, log, machine, now, acked_states: moments, hasty } = self;
         machine.copy().close();
         if clean {
             log.close()?;
@@ -262,12 +263,12 @@ impl Member {
         drop((log, machine));
         let disk = Disk::recording(recorder.clone());
         let (mut log, mut machine) = open(disk, &config.dir, hasty)?;
-        begin(&mut log, &mut machine).await?;
-        Ok(Self { config, recorder, log, machine, now, moments, hasty })
+        load_initial_state(&mut log, &mut machine).await?;
+        Ok(Self { config, recorder, log, machine, now, acked_states: moments, hasty })
     }
 
     /// Performs one random storage event.
-    pub async fn step(mut self, others: &mut Others, random: &mut StdRng) -> Result<Self> {
+    pub async fn step(mut self, others: &mut OtherMembers, random: &mut StdRng) -> Result<Self> {
         match random.random_range(0..100) {
             0..30 => self.follow(others, random.random_range(1..8)).await?,
             30..40 => self.apply(others).await?,
@@ -285,7 +286,7 @@ impl Member {
                 others.term += 1;
                 self.vote(others.term).await?;
             }
-            62..72 if self.agrees(others) > 0 => {
+            62..72 if self.committed_prefix_len(others) > 0 => {
                 self.compact(others, random.random_range(0..6)).await?;
             }
             72..92 => {

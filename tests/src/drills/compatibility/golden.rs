@@ -106,7 +106,7 @@ const TABLET_COMMANDS: [&str; 24] = [
     "showschema",
 ];
 /// Columns whose cells are masked.
-const MASKED: [&str; 14] = [
+const MASKED_COLUMNS: [&str; 14] = [
     "tid",
     "offset",
     "leader_offset",
@@ -122,7 +122,7 @@ const MASKED: [&str; 14] = [
     "version",
     "skiplist_height",
 ];
-const LIMIT: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     let mut cluster =
@@ -139,14 +139,14 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
         let (mut used, mut cases, mut failures) = (BTreeSet::new(), 0, 0);
         for line in golden.lines() {
             if let Some(command) = line.strip_prefix("> ") {
-                let printed = session.say(&cluster, role, command)?;
+                let printed = session.run_command(&cluster, role, command)?;
                 used.insert(command.split(' ').next().unwrap_or_default().to_owned());
                 cases += 1;
                 let failed = printed.contains("error msg") || printed.contains("Fail");
                 failures += usize::from(failed || printed.contains("ormat"));
                 actual.push_str(&format!("{line}\n{printed}"));
             } else if let Some(event) = line.strip_prefix("~ ") {
-                happens(&mut cluster, &client, &mut session, event).await?;
+                apply_event(&mut cluster, &client, &mut session, event).await?;
                 actual.push_str(&format!("{line}\n"));
             } else if cases == 0 {
                 // The lines before the first command describe the file.
@@ -158,7 +158,7 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
             "{role}: {} commands, {cases} cases, {failures} of them errors; not tried: {missing:?}",
             used.len()
         );
-        passed &= missing.is_empty() && same(role, &actual, golden)?;
+        passed &= missing.is_empty() && matches_golden(role, &actual, golden)?;
     }
     ensure!(cluster.panics().is_empty(), "a server panicked: {:?}", cluster.panics());
     Ok(if passed { Outcome::Pass } else { Outcome::Fail })
@@ -179,12 +179,12 @@ impl Session {
         let leader = client.leader().await?;
         let mut names: BTreeMap<String, String> = BTreeMap::new();
         names.insert("N1".into(), leader.clone());
-        let others = cluster.of(Role::Nameserver).into_iter();
+        let others = cluster.servers_with_role(Role::Nameserver).into_iter();
         let others = others.map(|at| &cluster.servers[at].endpoint).filter(|e| **e != leader);
         for (n, endpoint) in (2..).zip(others) {
             names.insert(format!("N{n}"), endpoint.clone());
         }
-        for (n, at) in (1..).zip(cluster.of(Role::Tablet)) {
+        for (n, at) in (1..).zip(cluster.servers_with_role(Role::Tablet)) {
             names.insert(format!("T{n}"), cluster.servers[at].endpoint.clone());
         }
         let tablet = names["T1"].clone();
@@ -195,7 +195,7 @@ impl Session {
         Ok(Self { names, dir, tablet, tid })
     }
 
-    fn meant(&self, line: &str) -> String {
+    fn expand_placeholders(&self, line: &str) -> String {
         let word = |w: &str| match w {
             w if w.contains("TID") => w.replace("TID", &self.tid),
             w => self.names.get(w).cloned().unwrap_or_else(|| w.to_owned()),
@@ -204,12 +204,12 @@ impl Session {
     }
 
     /// Runs a command and returns its masked output.
-    fn say(&self, cluster: &Cluster, role: &str, line: &str) -> Result<String> {
+    fn run_command(&self, cluster: &Cluster, role: &str, line: &str) -> Result<String> {
         let mut command = Command::new(std::env::current_exe()?);
         command
             .args([AS_STELA, "--interactive=false"])
             .arg(format!("--role={role}"))
-            .arg(format!("--cmd={}", self.meant(line)))
+            .arg(format!("--cmd={}", self.expand_placeholders(line)))
             .env("STELA_LAYOUT", "current")
             .current_dir(&self.dir)
             .stdin(Stdio::null());
@@ -238,7 +238,9 @@ impl Session {
                 out.push_str("---\n");
             } else if line.starts_with("  ") && !header.is_empty() {
                 let cell = |(at, t): (usize, &&str)| match header.get(at) {
-                    Some(column) if MASKED.contains(&column.as_str()) && *t != "-" => "*".into(),
+                    Some(column) if MASKED_COLUMNS.contains(&column.as_str()) && *t != "-" => {
+                        "*".into()
+                    }
                     _ => (*t).to_owned(),
                 };
                 // Drop size units that are printed as a separate word. They occur only in masked columns.
@@ -257,7 +259,7 @@ impl Session {
     }
 }
 
-async fn happens(
+async fn apply_event(
     cluster: &mut Cluster,
     client: &Client,
     session: &mut Session,
@@ -265,17 +267,17 @@ async fn happens(
 ) -> Result<()> {
     match event.split(' ').collect::<Vec<_>>()[..] {
         ["whole"] => {
-            ended(client).await?;
-            await_that(client, "all replicas have caught up", true).await
+            await_operations(client).await?;
+            await_serving(client, "all replicas have caught up", true).await
         }
         ["ended"] => {
-            ended(client).await?;
-            await_that(client, "all partitions are serving", false).await
+            await_operations(client).await?;
+            await_serving(client, "all partitions are serving", false).await
         }
         ["kill", name] => {
             let endpoint = &session.names[name];
             cluster.kill(cluster.find(endpoint).context("no such server")?)?;
-            let deadline = Instant::now() + LIMIT;
+            let deadline = Instant::now() + WAIT_TIMEOUT;
             loop {
                 let tablets = client.admin().show_tablet().await?.tablets;
                 if tablets.iter().any(|t| t.endpoint == *endpoint && !t.healthy) {
@@ -298,8 +300,8 @@ async fn happens(
     }
 }
 
-async fn ended(client: &Client) -> Result<()> {
-    let deadline = Instant::now() + LIMIT;
+async fn await_operations(client: &Client) -> Result<()> {
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         let ops = client.admin().show_op_status("", "", None).await?.ops;
         let Some(op) = ops.iter().find(|op| op.end_time == 0) else { return Ok(()) };
@@ -310,8 +312,8 @@ async fn ended(client: &Client) -> Result<()> {
 
 /// Waits until all partitions are serving. With `require_caught_up`, all replicas must also be alive and at the same
 /// offset.
-async fn await_that(client: &Client, description: &str, require_caught_up: bool) -> Result<()> {
-    let deadline = Instant::now() + LIMIT;
+async fn await_serving(client: &Client, description: &str, require_caught_up: bool) -> Result<()> {
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         let tables = client.admin().show_table("", "", true).await?.tables;
         let is_ready = tables.iter().flat_map(|t| &t.partitions).all(|p| {
@@ -329,7 +331,7 @@ async fn await_that(client: &Client, description: &str, require_caught_up: bool)
 
 /// Returns whether the two texts are equal. Otherwise prints the first difference, and saves the actual text next to
 /// the test binary.
-fn same(role: &str, actual: &str, expected: &str) -> Result<bool> {
+fn matches_golden(role: &str, actual: &str, expected: &str) -> Result<bool> {
     if actual == expected {
         return Ok(true);
     }

@@ -18,7 +18,7 @@ use stela_proto::nameserver::ChangeUserRequest;
 use stela_stand_in::write::{Writer, table};
 use tokio::process::{Child, Command};
 
-use crate::cluster::{Cluster, Extra, Role, Setup, stela};
+use crate::cluster::{Cluster, ExtraSettings, Role, Setup, stela};
 use crate::drills::compatibility::upgrade::other;
 use crate::drills::{Outcome, Plan};
 use crate::faults::{Disk, Faults};
@@ -26,10 +26,10 @@ use crate::faults::{Disk, Faults};
 /// The database to which the file writer assigns its tables.
 const DB: &str = "db";
 const ROWS: i64 = 20_000;
-const STEP: Duration = Duration::from_millis(10);
-const LIMIT: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 /// "Beijing" in the GBK encoding.
-const CITY: &[u8] = b"\xb1\xb1\xbe\xa9";
+const GBK_CITY: &[u8] = b"\xb1\xb1\xbe\xa9";
 /// The commit of the first release, whose servers cannot deduplicate retried rows.
 const FIRST_RELEASE: &str = "27b3895";
 
@@ -43,26 +43,26 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     let secret = tempfile::NamedTempFile::new()?;
     fs::write(secret.path(), "a secret of the servers")?;
     let flags = vec![format!("--peer_secrets={}", secret.path().display())];
-    let extra = Extra { flags, ..Extra::default() };
+    let extra = ExtraSettings { flags, ..ExtraSettings::default() };
     let (nameserver, tablet) = (extra.clone(), extra);
     let setup = Setup { faults: true, nameserver, tablet, ..Setup::default() };
     let cluster = Cluster::start(&setup).await?;
     let dir = cluster.root().join("openmldb");
-    write(&dir)?;
+    write_source_files(&dir)?;
     let client = cluster.client().await?;
     let mut drill = Drill { cluster, client, dir };
-    drill.texts().await?;
-    drill.beside_a_restore().await?;
-    drill.dropped().await?;
-    drill.full_disk().await?;
-    drill.users().await?;
-    old_servers(&drill.dir).await?;
+    drill.check_non_utf8_strings().await?;
+    drill.check_concurrent_restore().await?;
+    drill.check_dropped_table().await?;
+    drill.check_full_disk().await?;
+    drill.check_permissions().await?;
+    check_old_servers(&drill.dir).await?;
     ensure!(drill.cluster.panics().is_empty(), "panics: {:?}", drill.cluster.panics());
     Ok(Outcome::Pass)
 }
 
 /// Writes the files of a table whose first row contains a GBK string.
-fn write(dir: &std::path::Path) -> Result<()> {
+fn write_source_files(dir: &std::path::Path) -> Result<()> {
     let column = |name: &str, kind| Column { name: name.into(), kind, not_null: false };
     let columns = vec![column("number", DataType::BigInt), column("city", DataType::Text)];
     let index = Index {
@@ -74,20 +74,20 @@ fn write(dir: &std::path::Path) -> Result<()> {
     };
     let mut writer = Writer::new(dir, &table(7, "moved", columns, vec![index], 1), 0)?;
     for number in 0..ROWS {
-        let city = if number == 0 { CITY } else { b"Oslo" };
+        let city = if number == 0 { GBK_CITY } else { b"Oslo" };
         writer.put(1_700_000_000_000, &[Field::BigInt(number), Field::Text(Bytes::from(city))])?;
     }
     Ok(writer.finish()?)
 }
 
 /// The exit status of a command, and its combined stdout and stderr.
-struct Ended(Option<i32>, String);
+struct CommandOutput(Option<i32>, String);
 
-impl Ended {
+impl CommandOutput {
     /// Resumes the command if it is suspended, and waits for it to exit.
-    async fn of(command: Child) -> Result<Self> {
+    async fn wait_for(command: Child) -> Result<Self> {
         signal(&command, Signal::CONT)?;
-        let output = tokio::time::timeout(LIMIT, command.wait_with_output()).await??;
+        let output = tokio::time::timeout(WAIT_TIMEOUT, command.wait_with_output()).await??;
         let printed = [output.stdout, output.stderr].concat();
         Ok(Self(output.status.code(), String::from_utf8_lossy(&printed).into_owned()))
     }
@@ -159,7 +159,7 @@ impl Drill {
         Ok((rows, city))
     }
 
-    async fn is_whole(&self, name: &str) -> Result<()> {
+    async fn verify_table(&self, name: &str) -> Result<()> {
         let (rows, city) = self.rows(name).await?;
         ensure!(
             rows.iter().copied().eq(0..ROWS),
@@ -175,16 +175,16 @@ impl Drill {
 
     /// Starts an import and suspends it once it has stored its first rows, so that it cannot finish before the fault is
     /// injected.
-    async fn suspended(&self, name: &str, extra_args: &[&str]) -> Result<Child> {
+    async fn start_and_suspend(&self, name: &str, extra_args: &[&str]) -> Result<Child> {
         let (import, started) = (self.import(name, extra_args)?, Instant::now());
         loop {
             signal(&import, Signal::STOP)?;
             if self.rows(name).await.is_ok_and(|(rows, _)| !rows.is_empty()) {
                 return Ok(import);
             }
-            ensure!(started.elapsed() < LIMIT, "nothing is imported to {name}");
+            ensure!(started.elapsed() < WAIT_TIMEOUT, "nothing is imported to {name}");
             signal(&import, Signal::CONT)?;
-            tokio::time::sleep(STEP).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -194,22 +194,22 @@ impl Drill {
         for server in &self.cluster.servers {
             while security.get(&server.endpoint, "/dbs").await.is_ok() != is_valid {
                 ensure!(
-                    started.elapsed() < LIMIT,
+                    started.elapsed() < WAIT_TIMEOUT,
                     "{} did not apply the user change",
                     server.endpoint
                 );
-                tokio::time::sleep(STEP).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         }
         Ok(())
     }
 
-    async fn succeeds(&self, name: &str, extra_args: &[&str]) -> Result<()> {
-        Ended::of(self.import(name, extra_args)?).await?.expect(0, "complete")?;
-        self.is_whole(name).await
+    async fn import_and_verify(&self, name: &str, extra_args: &[&str]) -> Result<()> {
+        CommandOutput::wait_for(self.import(name, extra_args)?).await?.expect(0, "complete")?;
+        self.verify_table(name).await
     }
 
-    async fn texts(&self) -> Result<()> {
+    async fn check_non_utf8_strings(&self) -> Result<()> {
         println!("\na string is not UTF-8");
         let inspect = |extra_args: &[&str]| {
             let mut inspect = Command::from(stela()?);
@@ -217,15 +217,15 @@ impl Drill {
             let inspect = inspect.stdout(std::process::Stdio::piped());
             anyhow::Ok(inspect.stderr(std::process::Stdio::piped()).kill_on_drop(true).spawn()?)
         };
-        Ended::of(inspect(&[])?).await?.expect(3, "--encoding")?;
-        Ended::of(inspect(&["--encoding", "gbk"])?).await?.expect(0, "complete")?;
+        CommandOutput::wait_for(inspect(&[])?).await?.expect(3, "--encoding")?;
+        CommandOutput::wait_for(inspect(&["--encoding", "gbk"])?).await?.expect(0, "complete")?;
         let without = import(self.cluster.nameservers(), &self.dir, "texts", &[])?;
-        Ended::of(without).await?.expect(3, "--encoding")?;
+        CommandOutput::wait_for(without).await?.expect(3, "--encoding")?;
         self.client.drop_table(DB, "texts").await?;
-        self.succeeds("texts", &[]).await
+        self.import_and_verify("texts", &[]).await
     }
 
-    async fn beside_a_restore(&self) -> Result<()> {
+    async fn check_concurrent_restore(&self) -> Result<()> {
         println!("\nanother table is restored");
         let backup_dir = self.cluster.root().join("backups");
         fs::create_dir_all(&fs::Disk::real(), &backup_dir)?;
@@ -237,48 +237,48 @@ impl Drill {
         };
         let saved = command(&["backup", "create", "--to", &backup_dir])?.await?;
         ensure!(saved.status.success(), "{saved:?}");
-        let import = self.suspended("beside", &[]).await?;
+        let import = self.start_and_suspend("beside", &[]).await?;
         let args = ["restore", "--from", &backup_dir, "--table", "db/texts", "--as", "db/restored"];
         signal(&import, Signal::CONT)?;
         let restored = command(&args)?.await?;
         ensure!(restored.status.success(), "{restored:?}");
-        Ended::of(import).await?.expect(0, "complete")?;
-        self.is_whole("beside").await?;
-        self.is_whole("restored").await
+        CommandOutput::wait_for(import).await?.expect(0, "complete")?;
+        self.verify_table("beside").await?;
+        self.verify_table("restored").await
     }
 
-    async fn dropped(&self) -> Result<()> {
+    async fn check_dropped_table(&self) -> Result<()> {
         println!("\nthe table is dropped");
-        let import = self.suspended("dropped", &[]).await?;
+        let import = self.start_and_suspend("dropped", &[]).await?;
         self.client.drop_table(DB, "dropped").await?;
-        Ended::of(import).await?.expect(1, "dropped")?;
-        self.succeeds("dropped", &[]).await
+        CommandOutput::wait_for(import).await?.expect(1, "dropped")?;
+        self.import_and_verify("dropped", &[]).await
     }
 
-    async fn full_disk(&mut self) -> Result<()> {
+    async fn check_full_disk(&mut self) -> Result<()> {
         println!("\nthe disks are full");
-        let import = self.suspended("full", &[]).await?;
+        let import = self.start_and_suspend("full", &[]).await?;
         let full = Faults { disk: Disk { full: true, ..Disk::default() }, ..Faults::default() };
-        for at in self.cluster.of(Role::Tablet) {
-            self.cluster.order(at, full).await?;
+        for at in self.cluster.servers_with_role(Role::Tablet) {
+            self.cluster.inject_faults(at, full).await?;
         }
-        let output = Ended::of(import).await?;
-        for at in self.cluster.of(Role::Tablet) {
-            self.cluster.order(at, Faults::default()).await?;
+        let output = CommandOutput::wait_for(import).await?;
+        for at in self.cluster.servers_with_role(Role::Tablet) {
+            self.cluster.inject_faults(at, Faults::default()).await?;
         }
         output.expect(1, "disk is full")?;
         // Tablets notice the free space only at their next disk check.
         let started = Instant::now();
         loop {
-            let output = Ended::of(self.import("full", &[])?).await?;
-            if !output.1.contains("disk is full") || started.elapsed() > LIMIT {
+            let output = CommandOutput::wait_for(self.import("full", &[])?).await?;
+            if !output.1.contains("disk is full") || started.elapsed() > WAIT_TIMEOUT {
                 output.expect(0, "complete")?;
-                return self.is_whole("full").await;
+                return self.verify_table("full").await;
             }
         }
     }
 
-    async fn users(&mut self) -> Result<()> {
+    async fn check_permissions(&mut self) -> Result<()> {
         println!("\na user lacks permission, or is removed");
         let user = async |client: &Client, name: &str, role: &str| {
             let request = ChangeUserRequest {
@@ -295,35 +295,37 @@ impl Drill {
         let options = Options::from(self.cluster.nameservers());
         let root = Client::connect_with(options, with_token(&token)?).await?;
 
-        Ended::of(self.import("users", &[])?).await?.expect(1, "--user")?;
+        CommandOutput::wait_for(self.import("users", &[])?).await?.expect(1, "--user")?;
         let reader = user(&root, "reader", "reader").await?;
-        Ended::of(self.import("users", &["--token", &reader])?)
+        CommandOutput::wait_for(self.import("users", &["--token", &reader])?)
             .await?
             .expect(1, "needs the role operator")?;
         let mover = user(&root, "mover", "operator").await?;
         self.await_token(&mover, true).await?;
         self.client = root.clone();
-        let import = self.suspended("users", &["--token", &mover]).await?;
+        let import = self.start_and_suspend("users", &["--token", &mover]).await?;
         let removal =
             ChangeUserRequest { name: "mover".into(), remove: true, ..Default::default() };
         root.admin().change_user(removal).await?;
         self.await_token(&mover, false).await?;
-        Ended::of(import).await?.expect(
+        CommandOutput::wait_for(import).await?.expect(
             1,
             "the token is invalid or has expired; fix this, and run the same command to resume",
         )?;
         let mover = user(&root, "mover", "operator").await?;
-        Ended::of(self.import("users", &["--token", &mover])?).await?.expect(0, "complete")?;
-        self.is_whole("users").await
+        CommandOutput::wait_for(self.import("users", &["--token", &mover])?)
+            .await?
+            .expect(0, "complete")?;
+        self.verify_table("users").await
     }
 }
 
-async fn old_servers(dir: &std::path::Path) -> Result<()> {
+async fn check_old_servers(dir: &std::path::Path) -> Result<()> {
     println!("\nthe servers run the first release");
     let program = Some(other::binary(FIRST_RELEASE)?);
     let cluster = Cluster::start(&Setup { program, ..Setup::default() }).await?;
     let import = import(cluster.nameservers(), dir, "old", &[])?;
-    Ended::of(import).await?.expect(1, "upgrade all servers")?;
+    CommandOutput::wait_for(import).await?.expect(1, "upgrade all servers")?;
     let tables = cluster.client().await?.tables(DB).await?;
     ensure!(tables.is_empty(), "the rejected import created tables: {tables:?}");
     Ok(())

@@ -14,25 +14,28 @@ use anyhow::{Context as _, Result, ensure};
 use crate::cluster::Role;
 use crate::drills::compatibility::upgrade;
 use crate::drills::promise::Promise;
-use crate::drills::stage::{PARTITIONS, Scene, Stage, TABLES};
+use crate::drills::stage::{PARTITIONS, Stage, StageConfig, TABLES};
 use crate::drills::{Outcome, Plan};
 
 /// The environment variable that names the binary of another version, or a commit to build it from.
 pub const OTHER: &str = "STELA_OTHER";
 /// The limit for the 99th percentile of the partitions' write pauses during one restart.
-const STILL: Duration = Duration::from_secs(1);
-const JOB: Duration = Duration::from_secs(60);
+const MAX_P99_PAUSE: Duration = Duration::from_secs(1);
+const JOB_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     if let Ok(other) = std::env::var(OTHER) {
         return upgrade::run(plan, upgrade::other::binary(&other)?).await;
     }
     println!("{OTHER} is not set: a rolling restart, no upgrade");
-    let mut stage = Stage::begin(plan, Scene::default()).await?;
+    let mut stage = Stage::start(plan, StageConfig::default()).await?;
     let rounds = plan.rounds.unwrap_or(usize::MAX);
     let mut pauses: Vec<(String, Duration)> = Vec::new();
-    let servers =
-        stage.cluster.of(Role::Tablet).into_iter().chain(stage.cluster.of(Role::Nameserver));
+    let servers = stage
+        .cluster
+        .servers_with_role(Role::Tablet)
+        .into_iter()
+        .chain(stage.cluster.servers_with_role(Role::Nameserver));
     for at in servers.take(rounds).collect::<Vec<_>>() {
         let server = &stage.cluster.servers[at];
         let (endpoint, is_tablet) = (server.endpoint.clone(), server.role == Role::Tablet);
@@ -40,17 +43,17 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         stage.load.await_acked(500).await?;
         let from = Instant::now();
         if is_tablet {
-            job(&stage, "pre-upgrade", &endpoint).await?;
+            run_job(&stage, "pre-upgrade", &endpoint).await?;
         }
         stage.cluster.stop(at)?;
         stage.cluster.launch(at)?;
         stage.cluster.await_ready(at).await?;
-        stage.await_whole().await?;
+        stage.await_fully_replicated().await?;
         if is_tablet {
-            job(&stage, "post-upgrade", &endpoint).await?;
+            run_job(&stage, "post-upgrade", &endpoint).await?;
         }
         stage.load.await_acked(500).await?;
-        let pause = p99(&stage, from, Instant::now());
+        let pause = p99_pause(&stage, from, Instant::now());
         println!("{name}: restarted in {:.1?}, p99 of the pauses {pause:.3?}", from.elapsed());
         pauses.push((name, pause));
     }
@@ -60,9 +63,9 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         .cloned()
         .context("no server was restarted")?;
     println!("{} servers, the longest pause at {name}", pauses.len());
-    let errors: usize = stage.load.tally.lock().errors.values().sum();
+    let errors: usize = stage.load.tally.lock().write_errors.values().sum();
     let promises = [
-        Promise::within("p99 of the pauses at each server", longest, STILL),
+        Promise::within("p99 of the pauses at each server", longest, MAX_P99_PAUSE),
         Promise::new(format!("no error seen by a client ({errors})"), errors == 0),
     ];
     stage.conclude(&promises).await
@@ -70,7 +73,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
 
 /// Returns the 99th percentile, over all partitions, of the longest time without an acknowledgement between `from` and
 /// `to`.
-fn p99(stage: &Stage, from: Instant, to: Instant) -> Duration {
+fn p99_pause(stage: &Stage, from: Instant, to: Instant) -> Duration {
     let tally = stage.load.tally.lock();
     let mut pauses: Vec<Duration> = (0..TABLES.len())
         .flat_map(|table| (0..PARTITIONS).map(move |pid| (table, pid)))
@@ -81,7 +84,7 @@ fn p99(stage: &Stage, from: Instant, to: Instant) -> Duration {
 }
 
 /// Starts a job and waits until it has succeeded.
-async fn job(stage: &Stage, kind: &str, endpoint: &str) -> Result<()> {
+async fn run_job(stage: &Stage, kind: &str, endpoint: &str) -> Result<()> {
     let admin = stage.client.admin();
     let id = admin.start_job(kind, &[endpoint.to_owned()], false).await?.job;
     let started = Instant::now();
@@ -92,7 +95,7 @@ async fn job(stage: &Stage, kind: &str, endpoint: &str) -> Result<()> {
             ensure!(job.status == "kDone", "{kind} of {endpoint}: {job:?}");
             return Ok(());
         }
-        ensure!(started.elapsed() < JOB, "{kind} of {endpoint} is still running: {job:?}");
+        ensure!(started.elapsed() < JOB_TIMEOUT, "{kind} of {endpoint} is still running: {job:?}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }

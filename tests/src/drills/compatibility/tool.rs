@@ -22,51 +22,51 @@ use crate::cluster::{AS_STELA, Cluster, Role, Setup};
 use crate::drills::{Outcome, Plan};
 use crate::workload::{DB, create_table};
 
-const LIMIT: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const ROWS: usize = 200;
 /// OpenMLDB's internal databases, which the tool adds to those that `showdb` lists.
-const INTERNAL: [&str; 3] = ["__INTERNAL_DB", "__PRE_AGG_DB", "INFORMATION_SCHEMA"];
+const INTERNAL_DATABASES: [&str; 3] = ["__INTERNAL_DB", "__PRE_AGG_DB", "INFORMATION_SCHEMA"];
 
 pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     let mut cluster = Cluster::start(&Setup { tablets: 4, ..Setup::default() }).await?;
     let client = cluster.client().await?;
     // Keep the last tablet down while the tables are created, so that it starts out empty.
-    let last = *cluster.of(Role::Tablet).last().context("no tablet")?;
+    let last = *cluster.servers_with_role(Role::Tablet).last().context("no tablet")?;
     cluster.kill(last)?;
     await_offline(&client, &cluster.servers[last].endpoint).await?;
     create_table(&client, "t", 4, 3).await?;
     create_table(&client, "one", 2, 1).await?;
     cluster.launch(last)?;
     cluster.await_ready(last).await?;
-    let rows = write(&client).await?;
+    let rows = write_rows(&client).await?;
 
     // With `auto_failover` off, restarted replicas are not recovered automatically, so `recoverdata` has to repair
     // them.
     client.admin().conf_set("auto_failover", "false").await?;
-    for at in cluster.of(Role::Tablet) {
+    for at in cluster.servers_with_role(Role::Tablet) {
         cluster.kill(at)?;
     }
     cluster.launch_all().await?;
     let tool = Tool::connect(&cluster)?;
-    manage(&tool, "recoverdata", Tool::recover_data).await?;
+    run_operation(&tool, "recoverdata", Tool::recover_data).await?;
     let repaired = tool.posts.get() > 0;
-    whole(&client).await?;
+    await_replicas_alive(&client).await?;
     client.admin().conf_set("auto_failover", "true").await?;
 
-    manage(&tool, "scaleout", Tool::scale_out).await?;
-    let counts = replicas(&client).await?;
+    run_operation(&tool, "scaleout", Tool::scale_out).await?;
+    let counts = replica_counts(&client).await?;
     ensure!(counts.len() == 4, "after scaleout the replicas are {counts:?}");
     println!("replicas after scaleout: {:?}", counts.values().collect::<Vec<_>>());
 
     let leaving = cluster.servers[last].endpoint.clone();
-    manage(&tool, "scalein", async |tool| tool.scale_in(&leaving).await).await?;
-    let counts = replicas(&client).await?;
+    run_operation(&tool, "scalein", async |tool| tool.scale_in(&leaving).await).await?;
+    let counts = replica_counts(&client).await?;
     ensure!(!counts.contains_key(&leaving), "after scalein the replicas are {counts:?}");
 
-    let first = *cluster.of(Role::Tablet).first().context("no tablet")?;
+    let first = *cluster.servers_with_role(Role::Tablet).first().context("no tablet")?;
     let endpoint = cluster.servers[first].endpoint.clone();
     let mut moved = Vec::new();
-    manage(&tool, "pre-upgrade", async |tool| {
+    run_operation(&tool, "pre-upgrade", async |tool| {
         moved = tool.pre_upgrade(&endpoint).await?;
         Ok(())
     })
@@ -75,16 +75,17 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     cluster.stop(first)?;
     cluster.launch(first)?;
     cluster.await_ready(first).await?;
-    whole(&client).await?;
-    manage(&tool, "post-upgrade", async |tool| tool.post_upgrade(&endpoint, &moved).await).await?;
+    await_replicas_alive(&client).await?;
+    run_operation(&tool, "post-upgrade", async |tool| tool.post_upgrade(&endpoint, &moved).await)
+        .await?;
 
-    for at in cluster.of(Role::Nameserver) {
-        tool.same_as_the_leader(&cluster.servers[at].endpoint).await?;
+    for at in cluster.servers_with_role(Role::Nameserver) {
+        tool.await_same_reply_as_leader(&cluster.servers[at].endpoint).await?;
     }
     println!("showopstatus: {} rows", tool.show_op_status()?);
     println!("showtablestatus: {} tables", tool.show_table_status()?);
-    whole(&client).await?;
-    verify(&client, &rows).await?;
+    await_replicas_alive(&client).await?;
+    verify_rows(&client, &rows).await?;
     let auto_failover = client.admin().conf_get("auto_failover").await?.rows;
     ensure!(
         auto_failover.iter().all(|r| r.value == "true"),
@@ -97,7 +98,7 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
 }
 
 /// Runs an operation as the tool does: disables `auto_failover`, and enables it again afterwards if it was on.
-async fn manage(
+async fn run_operation(
     tool: &Tool,
     name: &str,
     operation: impl AsyncFnOnce(&Tool) -> Result<()>,
@@ -128,7 +129,7 @@ struct Row {
 
 /// A leadership that `pre-upgrade` moved: the database, table and partition, and the endpoint of the temporary replica
 /// if one was added.
-type Moved = (String, String, String, Option<String>);
+type MovedLeader = (String, String, String, Option<String>);
 
 struct Tool {
     zk: String,
@@ -145,12 +146,12 @@ impl Tool {
             commands: Default::default(),
             posts: Default::default(),
         };
-        let nameservers = table(&this.zk("--cmd=showns")?);
+        let nameservers = parse_table(&this.ns_via_zk("--cmd=showns")?);
         let leader = nameservers.iter().find(|r| r.get(2).is_some_and(|role| role == "leader"));
         let leader = leader.context("connect OpenMLDB failed, get ns failed")?;
         ensure!(leader[1] == "-", "a real endpoint that was never set: {leader:?}");
         this.leader = leader[0].clone();
-        ensure!(table(&this.zk("--cmd=showtablet")?).iter().all(|r| r[1] == "-"));
+        ensure!(parse_table(&this.ns_via_zk("--cmd=showtablet")?).iter().all(|r| r[1] == "-"));
         Ok(this)
     }
 
@@ -168,7 +169,7 @@ impl Tool {
         Ok(text)
     }
 
-    fn by_zk(&self, role: &str, cmd: &str) -> Result<String> {
+    fn run_via_zk(&self, role: &str, cmd: &str) -> Result<String> {
         self.execute(&[
             format!("--zk_cluster={}", self.zk),
             "--zk_root_path=/openmldb".into(),
@@ -178,8 +179,8 @@ impl Tool {
         ])
     }
 
-    fn zk(&self, cmd: &str) -> Result<String> {
-        self.by_zk("ns_client", cmd)
+    fn ns_via_zk(&self, cmd: &str) -> Result<String> {
+        self.run_via_zk("ns_client", cmd)
     }
 
     fn ns(&self, cmd: &str, db: Option<&str>) -> Result<String> {
@@ -194,20 +195,20 @@ impl Tool {
     }
 
     fn databases(&self) -> Result<Vec<String>> {
-        let rows = table(&self.ns("showdb", None)?);
+        let rows = parse_table(&self.ns("showdb", None)?);
         Ok(rows.into_iter().filter(|r| r.len() >= 2).map(|r| r[1].clone()).collect())
     }
 
     /// Returns all databases, starting with the internal ones, which `showdb` never lists.
     fn all_databases(&self) -> Result<Vec<String>> {
-        let internal = INTERNAL.iter().map(|db| (*db).to_owned());
+        let internal = INTERNAL_DATABASES.iter().map(|db| (*db).to_owned());
         Ok(internal.chain(self.databases()?).collect())
     }
 
     /// Returns the rows of `showtable`, grouped by table name.
     fn tables(&self, db: &str, name: &str) -> Result<BTreeMap<String, Vec<Row>>> {
         let mut tables: BTreeMap<String, Vec<Row>> = BTreeMap::new();
-        for r in table(&self.ns(&format!("showtable {name}"), Some(db))?) {
+        for r in parse_table(&self.ns(&format!("showtable {name}"), Some(db))?) {
             if r.len() < 4 {
                 continue;
             }
@@ -224,13 +225,13 @@ impl Tool {
         Ok(tables)
     }
 
-    fn healthy(&self) -> Result<Vec<String>> {
-        let rows = table(&self.ns("showtablet", None)?);
+    fn healthy_tablets(&self) -> Result<Vec<String>> {
+        let rows = parse_table(&self.ns("showtablet", None)?);
         Ok(rows.into_iter().filter(|r| r[2] == "kHealthy").map(|r| r[0].clone()).collect())
     }
 
     /// Returns the mode and state of each partition on a tablet, keyed by `<tid>_<pid>`.
-    fn status(
+    fn partition_status(
         &self,
         endpoint: &str,
         tid: &str,
@@ -243,7 +244,7 @@ impl Tool {
             format!("--cmd=gettablestatus {tid} {pid}"),
         ])?;
         ensure!(!text.contains("failed"), "{text}");
-        let rows = table(&text).into_iter().filter(|r| r.len() >= 4);
+        let rows = parse_table(&text).into_iter().filter(|r| r.len() >= 4);
         Ok(rows.map(|r| (format!("{}_{}", r[0], r[1]), (r[3].clone(), r[4].clone()))).collect())
     }
 
@@ -251,18 +252,22 @@ impl Tool {
     async fn wait_op(&self, db: &str, name: &str, pid: &str) -> Result<()> {
         let started = Instant::now();
         loop {
-            let rows = table(&self.ns(&format!("showopstatus {name} {pid} "), Some(db))?);
+            let rows = parse_table(&self.ns(&format!("showopstatus {name} {pid} "), Some(db))?);
             match rows.last().context("IndexError: no operation is shown")?[4].as_str() {
                 "kDoing" | "kInited" => {}
                 "kFailed" => bail!("the operation failed: {:?}", rows.last()),
                 _ => return Ok(()),
             }
-            ensure!(started.elapsed() < LIMIT, "the operation did not finish: {:?}", rows.last());
+            ensure!(
+                started.elapsed() < WAIT_TIMEOUT,
+                "the operation did not finish: {:?}",
+                rows.last()
+            );
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }
 
-    async fn order(
+    async fn run_and_wait(
         &self,
         cmd: &str,
         expected_output: &str,
@@ -276,12 +281,12 @@ impl Tool {
     }
 
     async fn change_leader(&self, db: &str, name: &str, pid: &str, to: &str) -> Result<()> {
-        self.order(&format!("changeleader {name} {pid} {to}"), "", db, name, pid).await
+        self.run_and_wait(&format!("changeleader {name} {pid} {to}"), "", db, name, pid).await
     }
 
     async fn recover(&self, db: &str, name: &str, pid: &str, endpoint: &str) -> Result<()> {
         let cmd = format!("recovertable {name} {pid} {endpoint}");
-        self.order(&cmd, "recover table ok", db, name, pid).await
+        self.run_and_wait(&cmd, "recover table ok", db, name, pid).await
     }
 
     async fn migrate_partition(
@@ -298,24 +303,24 @@ impl Tool {
         if rows.iter().any(|r| r.endpoint == src && r.leader) {
             if is_sole_replica {
                 let cmd = format!("addreplica {name} {pid} {dst}");
-                self.order(&cmd, "ok", db, name, pid).await?;
+                self.run_and_wait(&cmd, "ok", db, name, pid).await?;
             }
             self.change_leader(db, name, pid, if is_sole_replica { dst } else { "auto" }).await?;
             self.recover(db, name, pid, src).await?;
             if is_sole_replica {
                 let cmd = format!("delreplica {name} {pid} {src}");
-                return self.order(&cmd, "ok", db, name, pid).await;
+                return self.run_and_wait(&cmd, "ok", db, name, pid).await;
             }
         }
         let cmd = format!("migrate {src} {name} {pid} {dst}");
-        self.order(&cmd, "migrate ok", db, name, pid).await
+        self.run_and_wait(&cmd, "migrate ok", db, name, pid).await
     }
 
     async fn recover_data(&self) -> Result<()> {
         for db in self.all_databases()? {
             let names: Vec<String> = self.tables(&db, "")?.into_keys().collect();
             for name in names {
-                self.recover_one(&db, &name).await.with_context(|| format!("{db}.{name}"))?;
+                self.recover_table(&db, &name).await.with_context(|| format!("{db}.{name}"))?;
             }
         }
         Ok(())
@@ -324,7 +329,7 @@ impl Tool {
     /// Returns whether every replica is alive and its tablet reports the same role as `showtable`.
     fn is_healthy(&self, rows: &[Row]) -> Result<bool> {
         for row in rows {
-            let status = self.status(&row.endpoint, "", "")?;
+            let status = self.partition_status(&row.endpoint, "", "")?;
             let mode = if row.leader { "kTableLeader" } else { "kTableFollower" };
             let reported = status.get(&format!("{}_{}", row.tid, row.pid));
             if !row.alive || reported.is_none_or(|(actual, _)| actual != mode) {
@@ -334,7 +339,7 @@ impl Tool {
         Ok(true)
     }
 
-    async fn recover_one(&self, db: &str, name: &str) -> Result<()> {
+    async fn recover_table(&self, db: &str, name: &str) -> Result<()> {
         let rows = self.tables(db, name)?.remove(name).context("the table is missing")?;
         if self.is_healthy(&rows)? {
             return Ok(());
@@ -351,7 +356,8 @@ impl Tool {
                 |m: &serde_json::Value| m["endpoint"].as_str().unwrap_or_default().to_owned();
             let Some(leader) = metas.iter().rfind(|m| m["is_leader"] == true) else { continue };
             let (endpoint, tid) = (endpoint_of(leader), rows[0].tid.clone());
-            if !self.status(&endpoint, &tid, &pid)?.contains_key(&format!("{tid}_{pid}")) {
+            if !self.partition_status(&endpoint, &tid, &pid)?.contains_key(&format!("{tid}_{pid}"))
+            {
                 let body = format!(
                     r#"{{"table_meta": {{"name": "{name}", "tid": {tid}, "pid": {pid}, "ttl": 0, "seg_cnt": 8, "storage_mode": "kMemory"}}}}"#
                 );
@@ -373,12 +379,12 @@ impl Tool {
         }
         let started = Instant::now();
         loop {
-            let ops = table(&self.ns(&format!("showopstatus {name}  "), Some(db))?);
+            let ops = parse_table(&self.ns(&format!("showopstatus {name}  "), Some(db))?);
             let rows = self.tables(db, name)?.remove(name).context("the table is missing")?;
             if ops.iter().all(|r| r[4] != "kDoing") && self.is_healthy(&rows)? {
                 return Ok(());
             }
-            ensure!(started.elapsed() < LIMIT, "the table is not healthy: {rows:?}");
+            ensure!(started.elapsed() < WAIT_TIMEOUT, "the table is not healthy: {rows:?}");
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }
@@ -386,7 +392,7 @@ impl Tool {
     async fn scale_out(&self) -> Result<()> {
         for db in self.databases()? {
             loop {
-                let endpoints = self.healthy()?;
+                let endpoints = self.healthy_tablets()?;
                 let tables = self.tables(&db, "")?;
                 let partitions_on = |e: &String| -> Vec<(&String, &String)> {
                     let all =
@@ -411,7 +417,8 @@ impl Tool {
     }
 
     async fn scale_in(&self, leaving: &str) -> Result<()> {
-        let remaining: Vec<String> = self.healthy()?.into_iter().filter(|e| e != leaving).collect();
+        let remaining: Vec<String> =
+            self.healthy_tablets()?.into_iter().filter(|e| e != leaving).collect();
         for db in self.databases()? {
             for (name, rows) in self.tables(&db, "")? {
                 for row in rows.iter().filter(|r| r.endpoint == leaving) {
@@ -430,12 +437,12 @@ impl Tool {
         Ok(())
     }
 
-    async fn pre_upgrade(&self, endpoint: &str) -> Result<Vec<Moved>> {
+    async fn pre_upgrade(&self, endpoint: &str) -> Result<Vec<MovedLeader>> {
         let mut moved = Vec::new();
         for db in self.databases()? {
             for (name, rows) in self.tables(&db, "")? {
                 for row in rows.iter().filter(|r| r.endpoint == endpoint) {
-                    let status = self.status(endpoint, &row.tid, &row.pid)?;
+                    let status = self.partition_status(endpoint, &row.tid, &row.pid)?;
                     let mode = status.get(&format!("{}_{}", row.tid, row.pid));
                     if mode.is_none_or(|(mode, _)| mode != "kTableLeader") {
                         continue;
@@ -444,10 +451,10 @@ impl Tool {
                     let is_sole_replica = rows.iter().filter(|r| r.pid == row.pid).count() == 1;
                     let mut extra = None;
                     if is_sole_replica {
-                        let others = self.healthy()?.into_iter().filter(|e| e != endpoint);
+                        let others = self.healthy_tablets()?.into_iter().filter(|e| e != endpoint);
                         let to = others.min().context("no other tablet")?;
                         let cmd = format!("addreplica {name} {} {to}", row.pid);
-                        self.order(&cmd, "ok", &db, &name, &row.pid).await?;
+                        self.run_and_wait(&cmd, "ok", &db, &name, &row.pid).await?;
                         extra = Some(to);
                     }
                     let to = extra.as_deref().unwrap_or("auto");
@@ -460,19 +467,19 @@ impl Tool {
         Ok(moved)
     }
 
-    async fn post_upgrade(&self, endpoint: &str, moved: &[Moved]) -> Result<()> {
+    async fn post_upgrade(&self, endpoint: &str, moved: &[MovedLeader]) -> Result<()> {
         let started = Instant::now();
         for db in self.all_databases()? {
             let is_pending = |r: &Vec<String>| ["kInited", "kDoing"].contains(&r[4].as_str());
-            while table(&self.ns("showopstatus   ", Some(&db))?).iter().any(is_pending) {
-                ensure!(started.elapsed() < LIMIT, "the operations did not finish");
+            while parse_table(&self.ns("showopstatus   ", Some(&db))?).iter().any(is_pending) {
+                ensure!(started.elapsed() < WAIT_TIMEOUT, "the operations did not finish");
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         }
         for (db, name, pid, extra) in moved {
             let rows = self.tables(db, name)?.remove(name).context("the table is missing")?;
             let key = format!("{}_{pid}", rows[0].tid);
-            let status = self.status(endpoint, &rows[0].tid, pid)?;
+            let status = self.partition_status(endpoint, &rows[0].tid, pid)?;
             let (mode, _) = status.get(&key).context("the tablet does not list the partition")?;
             if mode == "kTableLeader" {
                 continue;
@@ -483,7 +490,7 @@ impl Tool {
             self.recover(db, name, pid, &leader).await?;
             if let Some(extra) = extra {
                 let cmd = format!("delreplica {name} {pid} {extra}");
-                self.order(&cmd, "ok", db, name, pid).await?;
+                self.run_and_wait(&cmd, "ok", db, name, pid).await?;
             }
         }
         Ok(())
@@ -492,10 +499,10 @@ impl Tool {
     fn show_op_status(&self) -> Result<usize> {
         let mut count = 0;
         for db in self.all_databases()? {
-            for row in table(&self.ns("showopstatus   ", Some(&db))?) {
+            for row in parse_table(&self.ns("showopstatus   ", Some(&db))?) {
                 ensure!(row.len() == 10, "ValueError: a row of {} cells: {row:?}", row.len());
                 ensure!(
-                    !INTERNAL.contains(&db.as_str()),
+                    !INTERNAL_DATABASES.contains(&db.as_str()),
                     "an operation of an unknown database: {row:?}"
                 );
                 count += 1;
@@ -506,9 +513,9 @@ impl Tool {
     }
 
     fn show_table_status(&self) -> Result<usize> {
-        let text = self.by_zk("sql_client", "--cmd=show table status like '%';")?;
+        let text = self.run_via_zk("sql_client", "--cmd=show table status like '%';")?;
         ensure!(!text.contains("failed"), "{text}");
-        let rows = table(&text);
+        let rows = parse_table(&text);
         ensure!(rows.first().is_some_and(|r| r.len() == 14), "the header is {:?}", rows.first());
         let tables = rows.iter().skip(1).filter(|r| [13, 14].contains(&r.len()));
         let tables: Vec<_> = tables.collect();
@@ -518,7 +525,7 @@ impl Tool {
 
     /// Checks that a nameserver returns the same `ShowTable` reply as the leader. The tool itself only queries the
     /// leader.
-    async fn same_as_the_leader(&self, nameserver: &str) -> Result<()> {
+    async fn await_same_reply_as_leader(&self, nameserver: &str) -> Result<()> {
         let started = Instant::now();
         let body = serde_json::json!({"db": DB, "name": "t"}).to_string();
         loop {
@@ -529,7 +536,7 @@ impl Tool {
             }
             // Tablet reports may arrive between the two requests, so a mismatch is retried.
             ensure!(
-                started.elapsed() < LIMIT,
+                started.elapsed() < WAIT_TIMEOUT,
                 "{nameserver} returns {reply}, but the leader returns {expected}"
             );
         }
@@ -539,7 +546,7 @@ impl Tool {
     fn post(&self, endpoint: &str, path: &str, body: &str) -> Result<serde_json::Value> {
         self.posts.set(self.posts.get() + 1);
         let mut stream = TcpStream::connect(endpoint)?;
-        stream.set_read_timeout(Some(LIMIT))?;
+        stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
         write!(
             stream,
             "POST {path} HTTP/1.1\r\nHost: {endpoint}\r\nUser-Agent: python-requests/2.31.0\r\nAccept-Encoding: gzip, deflate\r\nAccept: */*\r\nConnection: close\r\nContent-type: application/json\r\nAuthorization: foo\r\nContent-Length: {}\r\n\r\n{body}",
@@ -554,7 +561,7 @@ impl Tool {
 }
 
 /// Returns the rows after the first line of six or more dashes, split at whitespace.
-fn table(text: &str) -> Vec<Vec<String>> {
+fn parse_table(text: &str) -> Vec<Vec<String>> {
     let (mut rows, mut in_body) = (Vec::new(), false);
     for line in text.lines().map(str::trim_start) {
         if line.starts_with("------") {
@@ -566,7 +573,7 @@ fn table(text: &str) -> Vec<Vec<String>> {
     rows
 }
 
-async fn write(client: &Client) -> Result<Vec<(&'static str, String)>> {
+async fn write_rows(client: &Client) -> Result<Vec<(&'static str, String)>> {
     let mut rows = Vec::new();
     for name in ["t", "one"] {
         let handle = client.table(DB, name).await?;
@@ -580,7 +587,7 @@ async fn write(client: &Client) -> Result<Vec<(&'static str, String)>> {
     Ok(rows)
 }
 
-async fn verify(client: &Client, rows: &[(&str, String)]) -> Result<()> {
+async fn verify_rows(client: &Client, rows: &[(&str, String)]) -> Result<()> {
     for (name, key) in rows {
         let handle = client.table(DB, name).await?;
         let index = handle.first_index();
@@ -591,7 +598,7 @@ async fn verify(client: &Client, rows: &[(&str, String)]) -> Result<()> {
 }
 
 /// Returns the number of replicas on each tablet.
-async fn replicas(client: &Client) -> Result<BTreeMap<String, usize>> {
+async fn replica_counts(client: &Client) -> Result<BTreeMap<String, usize>> {
     let mut counts = BTreeMap::new();
     let tables = client.admin().show_table(DB, "", false).await?.tables;
     for replica in tables.iter().flat_map(|t| &t.partitions).flat_map(|p| &p.replicas) {
@@ -600,7 +607,7 @@ async fn replicas(client: &Client) -> Result<BTreeMap<String, usize>> {
     Ok(counts)
 }
 
-async fn whole(client: &Client) -> Result<()> {
+async fn await_replicas_alive(client: &Client) -> Result<()> {
     let started = Instant::now();
     loop {
         let tables = client.admin().show_table(DB, "", false).await?.tables;
@@ -610,7 +617,7 @@ async fn whole(client: &Client) -> Result<()> {
         if tables.iter().flat_map(|t| &t.partitions).all(is_healthy) {
             return Ok(());
         }
-        ensure!(started.elapsed() < LIMIT, "not fully replicated: {tables:?}");
+        ensure!(started.elapsed() < WAIT_TIMEOUT, "not fully replicated: {tables:?}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
@@ -622,7 +629,7 @@ async fn await_offline(client: &Client, endpoint: &str) -> Result<()> {
         if tablets.iter().any(|t| t.endpoint == endpoint && !t.healthy) {
             return Ok(());
         }
-        ensure!(started.elapsed() < LIMIT, "{endpoint} is not reported as offline");
+        ensure!(started.elapsed() < WAIT_TIMEOUT, "{endpoint} is not reported as offline");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }

@@ -20,12 +20,12 @@ use stela_proto::nameserver::PartitionRow;
 use crate::cluster::{AS_STELA, Cluster, Role, Setup};
 use crate::drills::{Outcome, Plan};
 use crate::terminal::Terminal;
-use crate::workload::{await_whole, create_table};
+use crate::workload::{await_fully_replicated, create_table};
 
-const GOLDEN: &str = include_str!("../../../golden/downtime_and_recovery.txt");
-const MANUAL: &str = include_str!("../../../golden/manual_mode.txt");
+const AUTOMATIC_MODE_GOLDEN: &str = include_str!("../../../golden/downtime_and_recovery.txt");
+const MANUAL_MODE_GOLDEN: &str = include_str!("../../../golden/manual_mode.txt");
 /// Columns whose cells are masked.
-const MASKED: [&str; 10] = [
+const MASKED_COLUMNS: [&str; 10] = [
     "tid",
     "offset",
     "record_cnt",
@@ -42,7 +42,7 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     let mut cluster = Cluster::start(&Setup::default()).await?;
     let client = cluster.client().await?;
     create_table(&client, "flow", 2, 3).await?;
-    await_whole(&client, Duration::from_secs(30)).await?;
+    await_fully_replicated(&client, Duration::from_secs(30)).await?;
     // A tablet that was slow to create its replicas may have left and rejoined their in-sync sets. Delete those
     // operations, so that they do not appear in the transcript.
     await_ops(&client).await?;
@@ -91,29 +91,29 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
 
     let mut endpoints = BTreeMap::new();
     let actual = mask(&text, &mut endpoints);
-    let mut passed = same("in a terminal", &actual, GOLDEN);
+    let mut passed = matches_golden("in a terminal", &actual, AUTOMATIC_MODE_GOLDEN);
 
-    let piped = pipe(&cluster, "use drill\nshowtable flow\n")?;
+    let piped = run_piped(&cluster, "use drill\nshowtable flow\n")?;
     let actual = mask(&piped, &mut endpoints);
-    let table = after(GOLDEN, "> showtable", 2).unwrap_or_default();
+    let table = command_output(AUTOMATIC_MODE_GOLDEN, "> showtable", 2).unwrap_or_default();
     let expected = format!("ns leader: A\nUse database: drill\n{table}");
     let actual = actual
         .lines()
         .skip_while(|l| l.starts_with("Welcome"))
         .map(|l| format!("{l}\n"))
         .collect::<String>();
-    passed &= same("through a pipe", &actual, &expected);
+    passed &= matches_golden("through a pipe", &actual, &expected);
     cluster.launch(at)?;
     cluster.await_ready(at).await?;
-    await_whole(&client, Duration::from_secs(30)).await?;
-    passed &= manual_mode(&mut cluster, &client).await?;
+    await_fully_replicated(&client, Duration::from_secs(30)).await?;
+    passed &= run_manual_mode(&mut cluster, &client).await?;
     ensure!(cluster.panics().is_empty(), "a server panicked: {:?}", cluster.panics());
     Ok(if passed { Outcome::Pass } else { Outcome::Fail })
 }
 
 /// Runs the document's commands for manual mode. Returns whether the transcript matches and the one-click recovery
 /// succeeded.
-async fn manual_mode(cluster: &mut Cluster, client: &Client) -> Result<bool> {
+async fn run_manual_mode(cluster: &mut Cluster, client: &Client) -> Result<bool> {
     let leader = |partition: &PartitionRow| {
         let leader = partition.replicas.iter().find(|r| r.leader && r.alive);
         leader.map(|r| r.endpoint.clone()).unwrap_or_default()
@@ -137,10 +137,10 @@ async fn manual_mode(cluster: &mut Cluster, client: &Client) -> Result<bool> {
     ensure!(victim != follower, "one tablet leads both partitions");
     enter("confset auto_failover false".into(), &mut text)?;
 
-    aside(&mut text, "# a node fails");
+    insert_note(&mut text, "# a node fails");
     let at = cluster.find(&victim).context("unknown tablet")?;
     cluster.kill(at)?;
-    await_that(client, "the other partition serves without the failed node", |p| {
+    await_partitions(client, "the other partition serves without the failed node", |p| {
         p[1].serving && p[1].replicas.iter().all(|r| r.in_sync != (r.endpoint == victim))
     })
     .await?;
@@ -149,23 +149,24 @@ async fn manual_mode(cluster: &mut Cluster, client: &Client) -> Result<bool> {
     enter("showtablet".into(), &mut text)?;
     enter(format!("offlineendpoint {victim}"), &mut text)?;
     await_ops(client).await?;
-    await_that(client, "both partitions are serving", |p| p.iter().all(|p| p.serving)).await?;
+    await_partitions(client, "both partitions are serving", |p| p.iter().all(|p| p.serving))
+        .await?;
     enter("showtable".into(), &mut text)?;
     enter("changeleader flow 0".into(), &mut text)?;
     enter(format!("recoverendpoint {victim}"), &mut text)?;
 
-    aside(&mut text, "# the node has recovered");
+    insert_note(&mut text, "# the node has recovered");
     cluster.launch(at)?;
     cluster.await_ready(at).await?;
     enter("showtablet".into(), &mut text)?;
     enter(format!("recoverendpoint {victim}"), &mut text)?;
     await_ops(client).await?;
-    await_whole(client, Duration::from_secs(30)).await?;
+    await_fully_replicated(client, Duration::from_secs(30)).await?;
     enter("showopstatus".into(), &mut text)?;
     enter("showtable".into(), &mut text)?;
     enter(format!("recovertable flow 0 {victim}"), &mut text)?;
 
-    aside(&mut text, "# one-click recovery");
+    insert_note(&mut text, "# one-click recovery");
     restart_tablets(cluster).await?;
     enter("showtable".into(), &mut text)?;
     let output = Command::new(std::env::current_exe()?)
@@ -173,14 +174,14 @@ async fn manual_mode(cluster: &mut Cluster, client: &Client) -> Result<bool> {
         .stderr(Stdio::null())
         .output()?;
     let finished = output.status.success();
-    aside(
+    insert_note(
         &mut text,
         &format!("$ ops recoverdata --wait\nstatus {}", output.status.code().unwrap_or(-1)),
     );
     enter("showtable".into(), &mut text)?;
     enter("confget auto_failover".into(), &mut text)?;
 
-    aside(&mut text, "# manual data recovery");
+    insert_note(&mut text, "# manual data recovery");
     restart_tablets(cluster).await?;
     enter("showtable flow".into(), &mut text)?;
     let tablets: Vec<String> = before[0].replicas.iter().map(|r| r.endpoint.clone()).collect();
@@ -194,7 +195,10 @@ async fn manual_mode(cluster: &mut Cluster, client: &Client) -> Result<bool> {
         {
             let masked_line = line.replace(&format!(" {tid} "), " TID ");
             let printed = tablet_client(leader, &line)?;
-            aside(&mut text, &format!("$ client {leader} {masked_line}\n{}", printed.trim_end()));
+            insert_note(
+                &mut text,
+                &format!("$ client {leader} {masked_line}\n{}", printed.trim_end()),
+            );
         }
         enter(format!("updatetablealive flow {pid} {leader} yes"), &mut text)?;
         for other in tablets.iter().filter(|t| *t != leader) {
@@ -202,15 +206,15 @@ async fn manual_mode(cluster: &mut Cluster, client: &Client) -> Result<bool> {
         }
     }
     await_ops(client).await?;
-    await_whole(client, Duration::from_secs(30)).await?;
+    await_fully_replicated(client, Duration::from_secs(30)).await?;
     enter("showtable flow".into(), &mut text)?;
     enter("confset auto_failover true".into(), &mut text)?;
     let actual = mask(&text, &mut BTreeMap::new());
-    Ok(same("in manual mode", &actual, MANUAL) && finished)
+    Ok(matches_golden("in manual mode", &actual, MANUAL_MODE_GOLDEN) && finished)
 }
 
 /// Inserts lines that do not come from the terminal into the transcript, before the last prompt.
-fn aside(text: &mut String, lines: &str) {
+fn insert_note(text: &mut String, lines: &str) {
     let prompt = text.rfind('\n').map_or(0, |at| at + 1);
     text.insert_str(prompt, &format!("{lines}\n"));
 }
@@ -220,7 +224,7 @@ async fn partitions(client: &Client) -> Result<Vec<PartitionRow>> {
     Ok(shown.tables.into_iter().flat_map(|t| t.partitions).collect())
 }
 
-async fn await_that(
+async fn await_partitions(
     client: &Client,
     description: &str,
     holds: impl Fn(&[PartitionRow]) -> bool,
@@ -264,7 +268,7 @@ async fn await_ops(client: &Client) -> Result<()> {
 
 /// Restarts all tablets at the same time, as after a power failure.
 async fn restart_tablets(cluster: &mut Cluster) -> Result<()> {
-    for at in cluster.of(Role::Tablet) {
+    for at in cluster.servers_with_role(Role::Tablet) {
         cluster.kill(at)?;
     }
     cluster.launch_all().await
@@ -297,7 +301,7 @@ async fn await_failover(client: &Client, victim: &str) -> Result<()> {
     }
 }
 
-fn pipe(cluster: &Cluster, lines: &str) -> Result<String> {
+fn run_piped(cluster: &Cluster, lines: &str) -> Result<String> {
     let mut child = Command::new(std::env::current_exe()?)
         .arg(AS_STELA)
         .arg("--role=ns_client")
@@ -311,7 +315,7 @@ fn pipe(cluster: &Cluster, lines: &str) -> Result<String> {
 }
 
 /// Returns the lines of `text` between the `nth` line that ends with `suffix` and the next prompt.
-fn after(text: &str, suffix: &str, nth: usize) -> Option<String> {
+fn command_output(text: &str, suffix: &str, nth: usize) -> Option<String> {
     let at = text
         .lines()
         .enumerate()
@@ -327,7 +331,7 @@ fn after(text: &str, suffix: &str, nth: usize) -> Option<String> {
     )
 }
 
-fn same(label: &str, actual: &str, expected: &str) -> bool {
+fn matches_golden(label: &str, actual: &str, expected: &str) -> bool {
     if actual == expected {
         println!("{label}: as in the document ({} lines)", actual.lines().count());
         return true;
@@ -365,7 +369,7 @@ fn mask(text: &str, endpoints: &mut BTreeMap<String, char>) -> String {
             if line.is_empty() {
                 continue;
             }
-            let words: Vec<String> = line.split(' ').map(|t| endpoint(t, endpoints)).collect();
+            let words: Vec<String> = line.split(' ').map(|t| mask_endpoint(t, endpoints)).collect();
             let line = words.join(" ");
             let line = if line.starts_with("Welcome") {
                 "Welcome to openmldb with version *"
@@ -378,8 +382,10 @@ fn mask(text: &str, endpoints: &mut BTreeMap<String, char>) -> String {
                 .iter()
                 .enumerate()
                 .map(|(at, t)| match header.get(at) {
-                    Some(column) if MASKED.contains(&column.as_str()) && *t != "-" => "*".into(),
-                    _ => endpoint(t, endpoints),
+                    Some(column) if MASKED_COLUMNS.contains(&column.as_str()) && *t != "-" => {
+                        "*".into()
+                    }
+                    _ => mask_endpoint(t, endpoints),
                 })
                 .collect();
             if header.is_empty() {
@@ -393,7 +399,7 @@ fn mask(text: &str, endpoints: &mut BTreeMap<String, char>) -> String {
     out
 }
 
-fn endpoint(token: &str, endpoints: &mut BTreeMap<String, char>) -> String {
+fn mask_endpoint(token: &str, endpoints: &mut BTreeMap<String, char>) -> String {
     let is_endpoint = token.split_once(':').is_some_and(|(ip, port)| {
         ip.split('.').count() == 4
             && ip.chars().all(|c| c.is_ascii_digit() || c == '.')
@@ -411,14 +417,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn masks_what_differs_and_nothing_else() {
+    fn masks_only_endpoints_and_variable_columns() {
         let text = "10.0.0.1:1 > showtable\n  name  tid  pid  endpoint    role\n------------\n  flow  4    0    10.0.0.2:1  leader\n10.0.0.1:1 > ";
         let got = mask(text, &mut BTreeMap::new());
         assert_eq!(got, "A > showtable\nname tid pid endpoint role\n---\nflow * 0 B leader\nA >\n");
     }
 
     #[test]
-    fn sorts_ops_and_nothing_else() {
+    fn sorts_only_operation_rows() {
         let rows = |first: &str| format!("  {first}  pid\n-------\n  2  b\n  1  a\n");
         let masked = |first: &str| mask(&rows(first), &mut BTreeMap::new());
         assert_eq!(masked("op_id"), "op_id pid\n---\n* a\n* b\n");

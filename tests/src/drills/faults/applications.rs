@@ -9,17 +9,17 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result};
 
 use crate::cluster::{Cluster, Setup};
-use crate::drills::programs::{Programs, TABLE};
+use crate::drills::programs::{AppWorkload, TABLE};
 use crate::drills::{Outcome, Plan};
-use crate::workload::{await_whole, busiest_leader};
+use crate::workload::{await_fully_replicated, busiest_leader};
 
 #[allow(clippy::all, clippy::pedantic)]
 mod readme {
     include!(concat!(env!("OUT_DIR"), "/readme.rs"));
 }
 
-const AWAY: Duration = Duration::from_secs(2);
-const WHOLE: Duration = Duration::from_secs(60);
+const DOWNTIME: Duration = Duration::from_secs(2);
+const REPLICATION_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let mut cluster = Cluster::start(&Setup::default()).await?;
@@ -29,21 +29,21 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         .map_err(|e| anyhow::anyhow!("the README example failed: {e}"))?;
     let client = cluster.client().await?;
     let endpoints = cluster.servers.iter().map(|s| s.endpoint.clone()).collect();
-    let programs = Programs::start(&client, endpoints, Duration::ZERO, None).await?;
+    let programs = AppWorkload::start(&client, endpoints, Duration::ZERO, None).await?;
 
     let (started, mut kills) = (Instant::now(), 0);
-    while plan.goes_on(kills, started.elapsed(), 30) {
+    while plan.should_continue(kills, started.elapsed(), 30) {
         kills += 1;
         let (endpoint, led) = busiest_leader(&client, TABLE).await?;
         let at = cluster.find(&endpoint).context("the leader is not a tablet of this cluster")?;
         println!("kill {kills} of {endpoint}, which led {} partitions", led.len());
         cluster.kill(at)?;
-        tokio::time::sleep(AWAY).await;
+        tokio::time::sleep(DOWNTIME).await;
         cluster.launch(at)?;
         cluster.await_ready(at).await?;
-        await_whole(&client, WHOLE).await?;
+        await_fully_replicated(&client, REPLICATION_TIMEOUT).await?;
     }
     let mut findings = programs.finish().await?;
     findings.verdicts.push(("no server panicked", cluster.panics()));
-    Ok(findings.judge())
+    Ok(findings.report())
 }

@@ -17,46 +17,46 @@ use stela_types::schema::{Options, Ttl, TtlKind};
 
 use crate::cluster::Setup;
 use crate::drills::promise::Promise;
-use crate::drills::stage::{Scene, Stage, TABLES};
+use crate::drills::stage::{Stage, StageConfig, TABLES};
 use crate::drills::{Outcome, Plan};
 use crate::faults::{Clock, Faults};
 use crate::workload::{DB, plain};
 
-const HOUR: i64 = 3_600_000;
+const HOUR_MS: i64 = 3_600_000;
 /// How long each skew lasts. This is longer than two leases.
-const WRONG: Duration = Duration::from_secs(5);
+const SKEW_DURATION: Duration = Duration::from_secs(5);
 /// The number of rows written with a TTL of half an hour. A clock that is an hour ahead must not expire them.
-const PERISHABLE: u64 = 20;
+const EXPIRING_ROWS: u64 = 20;
 /// The longest allowed pause in the writes to a partition. Losing a lease would cause a longer pause.
-const PAUSE: Duration = Duration::from_millis(1500);
+const MAX_WRITE_PAUSE: Duration = Duration::from_millis(1500);
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let setup = Setup { faults: true, ..Setup::default() };
-    let mut stage = Stage::begin(plan, Scene { setup, ..Scene::default() }).await?;
-    let expiring = put_perishable(&stage).await?;
+    let mut stage = Stage::start(plan, StageConfig { setup, ..StageConfig::default() }).await?;
+    let expiring = put_expiring_rows(&stage).await?;
     let (before, started) = (epochs(&stage).await?, Instant::now());
     let accurate = Clock::default();
     let clocks = [
-        ("an hour ahead", Clock { offset_ms: HOUR, ..accurate }),
-        ("an hour behind", Clock { offset_ms: -HOUR, ..accurate }),
+        ("an hour ahead", Clock { offset_ms: HOUR_MS, ..accurate }),
+        ("an hour behind", Clock { offset_ms: -HOUR_MS, ..accurate }),
         ("jumping by half a second", Clock { strobe_ms: 500, ..accurate }),
         ("5 % too fast", Clock { rate_ppm: 50_000, ..accurate }),
         ("5 % too slow", Clock { rate_ppm: -50_000, ..accurate }),
     ];
     let mut rounds = 0;
-    while plan.goes_on(rounds, stage.elapsed(), 60) {
+    while plan.should_continue(rounds, stage.elapsed(), 60) {
         let (name, clock) = clocks[rounds % clocks.len()];
         rounds += 1;
         let at = if stage.random.random_bool(0.5) {
             stage.leading_nameserver().await?
         } else {
-            stage.busiest().await?.0
+            stage.busiest_tablet().await?.0
         };
         let skewed_at = Instant::now();
-        stage.cluster.order(at, Faults { clock, ..Faults::default() }).await?;
-        tokio::time::sleep(WRONG).await;
+        stage.cluster.inject_faults(at, Faults { clock, ..Faults::default() }).await?;
+        tokio::time::sleep(SKEW_DURATION).await;
         let pause = stage.load.tally.lock().longest_pause(skewed_at, Instant::now());
-        stage.cluster.order(at, Faults::default()).await?;
+        stage.cluster.inject_faults(at, Faults::default()).await?;
         let server = &stage.cluster.servers[at];
         println!(
             "round {rounds}: {:?} {} is {name}: longest pause {pause:.3?}",
@@ -66,29 +66,35 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let pause = stage.load.tally.lock().longest_pause(started, Instant::now());
     let promises = [
         Promise::new("no election", epochs(&stage).await? == before),
-        Promise::new("no row expires by a wrong clock", are_there(&stage, &expiring).await?),
-        Promise::within("pause of a partition", pause, PAUSE),
+        Promise::new(
+            "no row expires by a wrong clock",
+            all_replicas_have_rows(&stage, &expiring).await?,
+        ),
+        Promise::within("pause of a partition", pause, MAX_WRITE_PAUSE),
     ];
     stage.conclude(&promises).await
 }
 
-async fn put_perishable(stage: &Stage) -> Result<Arc<TableHandle>> {
+async fn put_expiring_rows(stage: &Stage) -> Result<Arc<TableHandle>> {
     let mut table = plain("perishable", 1, 3, Options::default());
     table.indexes[0].ttl = Ttl { kind: TtlKind::Absolute, abs: 30, lat: 0 };
     stage.client.admin().create(&table).await?;
     let table = stage.client.table(DB, "perishable").await?;
     let now = wall_ms();
-    let rows = (0..PERISHABLE).map(|n| table.plain("k", "v", now + n)).collect();
+    let rows = (0..EXPIRING_ROWS).map(|n| table.plain("k", "v", now + n)).collect();
     stage.client.put(&table, rows).await?;
     Ok(table)
 }
 
 /// Returns whether every replica has all rows of the table.
-async fn are_there(stage: &Stage, table: &TableHandle) -> Result<bool> {
+async fn all_replicas_have_rows(stage: &Stage, table: &TableHandle) -> Result<bool> {
     for endpoint in table.replicas(0) {
         let found = stage.client.scan_at(&endpoint, table, 0, b"k", Range::default()).await?;
-        if found.rows.len() as u64 != PERISHABLE {
-            println!("{endpoint} has {} of {PERISHABLE} rows that expire later", found.rows.len());
+        if found.rows.len() as u64 != EXPIRING_ROWS {
+            println!(
+                "{endpoint} has {} of {EXPIRING_ROWS} rows that expire later",
+                found.rows.len()
+            );
             return Ok(false);
         }
     }

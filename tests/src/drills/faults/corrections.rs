@@ -26,21 +26,21 @@ use tokio::process::Command;
 
 use crate::cluster::{Cluster, Role, Setup, stela};
 use crate::drills::{Outcome, Plan};
-use crate::workload::{DB, await_whole};
+use crate::workload::{DB, await_fully_replicated};
 
 const TABLE: &str = "corrected";
 const WRITERS: usize = 8;
 const SENSORS: u64 = 12;
-const TIMES: u64 = 6;
+const TIMESTAMPS: u64 = 6;
 /// The first timestamp, in milliseconds since the Unix epoch.
-const FIRST: u64 = 1_800_000_000_000;
+const FIRST_TIMESTAMP_MS: u64 = 1_800_000_000_000;
 /// The number of distinct cities, and of distinct sites.
-const PLACES: u64 = 5;
+const LOCATIONS: u64 = 5;
 /// The number of rows written before and after each step.
 const WRITES_BETWEEN_STEPS: u64 = 100;
 /// How long a cancelled write may still be in flight. The client cannot observe when it completes.
-const UNDER_WAY: Duration = Duration::from_secs(3);
-const WHOLE: Duration = Duration::from_secs(60);
+const IN_FLIGHT_GRACE_PERIOD: Duration = Duration::from_secs(3);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 struct Reading {
@@ -56,14 +56,14 @@ impl Reading {
         let mut random = rand::rng();
         Self {
             sensor: format!("sensor{}", random.random_range(0..SENSORS)),
-            city: format!("city{}", random.random_range(0..PLACES)),
-            site: format!("site{}", random.random_range(0..PLACES)),
-            at: FIRST + random.random_range(0..TIMES),
+            city: format!("city{}", random.random_range(0..LOCATIONS)),
+            site: format!("site{}", random.random_range(0..LOCATIONS)),
+            at: FIRST_TIMESTAMP_MS + random.random_range(0..TIMESTAMPS),
             n,
         }
     }
 
-    fn place(&self) -> (String, u64) {
+    fn row_id(&self) -> (String, u64) {
         (self.sensor.clone(), self.at)
     }
 }
@@ -74,39 +74,39 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     let client = cluster.client().await?;
     client.create_db(DB).await?;
     create(&client).await?;
-    await_whole(&client, WHOLE).await?;
+    await_fully_replicated(&client, WAIT_TIMEOUT).await?;
     let (stop, next) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(1)));
     let mut writers = tokio::task::JoinSet::new();
     for _ in 0..WRITERS {
         let table = cluster.client().await?.table(DB, TABLE).await?;
-        writers.spawn(write(table, stop.clone(), next.clone()));
+        writers.spawn(write_readings(table, stop.clone(), next.clone()));
     }
 
-    writers_go_on(&next).await?;
-    let filled = add(&client, "by_city", "city").await?;
-    writers_go_on(&next).await?;
+    await_write_progress(&next).await?;
+    let filled = add_index(&client, "by_city", "city").await?;
+    await_write_progress(&next).await?;
     let table = client.table(DB, TABLE).await?;
     let leader = table.leader(0).and_then(|leader| cluster.find(&leader));
     let killed = leader.ok_or_else(|| anyhow!("partition 0 has no leader"))?;
     cluster.kill(killed)?;
-    writers_go_on(&next).await?;
+    await_write_progress(&next).await?;
     cluster.launch(killed)?;
-    await_whole(&client, WHOLE).await?;
+    await_fully_replicated(&client, WAIT_TIMEOUT).await?;
 
-    let filled = filled.max(add(&client, "by_site", "site").await?);
+    let filled = filled.max(add_index(&client, "by_site", "site").await?);
 
-    let tablets = cluster.of(Role::Tablet);
+    let tablets = cluster.servers_with_role(Role::Tablet);
     let wiped = tablets.into_iter().find(|at| *at != killed).unwrap_or(killed);
     cluster.kill(wiped)?;
     cluster.wipe(wiped)?;
     cluster.launch(wiped)?;
-    await_whole(&client, WHOLE).await?;
-    writers_go_on(&next).await?;
+    await_fully_replicated(&client, WAIT_TIMEOUT).await?;
+    await_write_progress(&next).await?;
     stop.store(true, Ordering::Relaxed);
     let (mut written, mut count) = (BTreeMap::<(String, u64), BTreeSet<u64>>::new(), 0);
     while let Some(writer) = writers.join_next().await {
         for reading in writer?? {
-            written.entry(reading.place()).or_default().insert(reading.n);
+            written.entry(reading.row_id()).or_default().insert(reading.n);
             count += 1;
         }
     }
@@ -116,9 +116,9 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     );
 
     let table = client.table(DB, TABLE).await?;
-    await_whole(&client, WHOLE).await?;
-    let mut violations = differences(&cluster, &client, &table, &written).await?;
-    let cancelled = interrupt(&cluster, &next).await?;
+    await_fully_replicated(&client, WAIT_TIMEOUT).await?;
+    let mut violations = find_mismatches(&cluster, &client, &table, &written).await?;
+    let cancelled = cancel_writes(&cluster, &next).await?;
     println!("{cancelled} writes were given up, and followed by others");
     for (row_id, numbers) in &mut written {
         let n = next.fetch_add(1, Ordering::Relaxed);
@@ -126,18 +126,18 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
         table.put(&reading).await?;
         *numbers = BTreeSet::from([n]);
     }
-    await_whole(&client, WHOLE).await?;
-    violations.extend(differences(&cluster, &client, &table, &written).await?);
-    violations.extend(repeat(&table).await?);
+    await_fully_replicated(&client, WAIT_TIMEOUT).await?;
+    violations.extend(find_mismatches(&cluster, &client, &table, &written).await?);
+    violations.extend(check_retries_and_conditional_puts(&table).await?);
 
-    let rows = found(&client, &table, "by_sensor", None).await?;
+    let rows = scan_index(&client, &table, "by_sensor", None).await?;
     let to = home.path().to_string_lossy().into_owned();
-    stela_runs(&cluster, &["backup", "create", "--to", &to]).await?;
+    run_stela(&cluster, &["backup", "create", "--to", &to]).await?;
     let (source, name) = (format!("{DB}/{TABLE}"), format!("{TABLE}_before"));
-    stela_runs(&cluster, &["restore", "--from", &to, "--table", &source, "--as", &name]).await?;
+    run_stela(&cluster, &["restore", "--from", &to, "--table", &source, "--as", &name]).await?;
     let restored = client.table(DB, &name).await?;
     for index in ["by_sensor", "by_city", "by_site"] {
-        let restored_rows = found(&client, &restored, index, None).await?;
+        let restored_rows = scan_index(&client, &restored, index, None).await?;
         violations.extend(compare(
             &format!("{index} of the restored table"),
             &rows,
@@ -154,25 +154,25 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
 }
 
 /// Waits until the writers have started [`WRITES_BETWEEN_STEPS`] more writes. Each write takes one number from `next`.
-async fn writers_go_on(next: &AtomicU64) -> Result<()> {
+async fn await_write_progress(next: &AtomicU64) -> Result<()> {
     let (started, enough) = (Instant::now(), next.load(Ordering::Relaxed) + WRITES_BETWEEN_STEPS);
     while next.load(Ordering::Relaxed) < enough {
-        ensure!(started.elapsed() < WHOLE, "the writers are not making progress");
+        ensure!(started.elapsed() < WAIT_TIMEOUT, "the writers are not making progress");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     Ok(())
 }
 
 /// Adds an index, and returns how long its backfill took.
-async fn add(client: &Client, name: &str, column: &str) -> Result<Duration> {
+async fn add_index(client: &Client, name: &str, column: &str) -> Result<Duration> {
     let table = TableName { db: DB.into(), name: TABLE.into(), tid: 0 };
     let index = Index { ts: Some("at".into()), ..Index::new(name, &[column]) };
     client.admin().alter_table(table, Change::AddIndex((&index).into())).await?;
     let started = Instant::now();
     while client.table(DB, TABLE).await?.schema().filling().is_some() {
         ensure!(
-            started.elapsed() < WHOLE,
-            "the backfill of index {name} has not finished after {WHOLE:?}"
+            started.elapsed() < WAIT_TIMEOUT,
+            "the backfill of index {name} has not finished after {WAIT_TIMEOUT:?}"
         );
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
@@ -180,14 +180,14 @@ async fn add(client: &Client, name: &str, column: &str) -> Result<Duration> {
 }
 
 /// Checks the stored rows against `written`, and compares them across all indexes and replicas. Returns the mismatches.
-async fn differences(
+async fn find_mismatches(
     cluster: &Cluster,
     client: &Client,
     table: &TableHandle,
     written: &BTreeMap<(String, u64), BTreeSet<u64>>,
 ) -> Result<Vec<String>> {
     let mut mismatches = Vec::new();
-    let rows = found(client, table, "by_sensor", None).await?;
+    let rows = scan_index(client, table, "by_sensor", None).await?;
     for (row_id, rows) in &rows {
         let acknowledged = written.get(row_id);
         if rows.len() != 1
@@ -203,11 +203,11 @@ async fn differences(
             written.len()
         ));
     }
-    let tablets = cluster.of(Role::Tablet).into_iter();
+    let tablets = cluster.servers_with_role(Role::Tablet).into_iter();
     let endpoints = tablets.map(|at| Some(cluster.servers[at].endpoint.clone()));
     for endpoint in [None].into_iter().chain(endpoints) {
         for index in ["by_sensor", "by_city", "by_site"] {
-            let actual = found(client, table, index, endpoint.as_deref()).await?;
+            let actual = scan_index(client, table, index, endpoint.as_deref()).await?;
             mismatches.extend(compare(&format!("{index} of {endpoint:?}"), &rows, &actual));
         }
     }
@@ -216,7 +216,7 @@ async fn differences(
 
 /// Starts writes with random short timeouts, so that they are cancelled at arbitrary steps. Returns the number of
 /// cancelled writes.
-async fn interrupt(cluster: &Cluster, next: &AtomicU64) -> Result<usize> {
+async fn cancel_writes(cluster: &Cluster, next: &AtomicU64) -> Result<usize> {
     let table = cluster.client().await?.table(DB, TABLE).await?;
     let mut cancelled = 0;
     for _ in 0..150 {
@@ -227,7 +227,7 @@ async fn interrupt(cluster: &Cluster, next: &AtomicU64) -> Result<usize> {
         );
     }
     // Let the writes that are still in flight complete.
-    tokio::time::sleep(UNDER_WAY).await;
+    tokio::time::sleep(IN_FLIGHT_GRACE_PERIOD).await;
     Ok(cancelled)
 }
 
@@ -246,7 +246,7 @@ async fn create(client: &Client) -> Result<()> {
             .partitions(1)
             .replace(Replace::Time);
         match client.create_table(table).await {
-            Err(e) if e.code == Code::LevelTooLow && started.elapsed() < WHOLE => {
+            Err(e) if e.code == Code::LevelTooLow && started.elapsed() < WAIT_TIMEOUT => {
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
             done => return Ok(done?),
@@ -255,7 +255,7 @@ async fn create(client: &Client) -> Result<()> {
 }
 
 /// Writes readings until `stop` is set, and returns them. A write whose outcome is unknown is retried.
-async fn write(
+async fn write_readings(
     table: Arc<TableHandle>,
     stop: Arc<AtomicBool>,
     next: Arc<AtomicU64>,
@@ -282,7 +282,7 @@ async fn write(
 
 /// Scans an index and groups its rows by sensor and timestamp. Reads from the tablet at `endpoint` if one is given, and
 /// otherwise from the leader.
-async fn found(
+async fn scan_index(
     client: &Client,
     table: &TableHandle,
     index: &str,
@@ -292,8 +292,8 @@ async fn found(
     let at = u32::try_from(at)?;
     let (prefix, keys) = match index {
         "by_sensor" => ("sensor", SENSORS),
-        "by_city" => ("city", PLACES),
-        _ => ("site", PLACES),
+        "by_city" => ("city", LOCATIONS),
+        _ => ("site", LOCATIONS),
     };
     let mut found: BTreeMap<_, Vec<Reading>> = BTreeMap::new();
     for key in (0..keys).map(|key| format!("{prefix}{key}")) {
@@ -304,14 +304,14 @@ async fn found(
         };
         ensure!(scanned.finished, "the rows of a key do not fit into one response");
         for (_, value) in scanned.rows {
-            let reading = reading(&table.decode(&value)?)?;
-            found.entry(reading.place()).or_default().push(reading);
+            let reading = decode_reading(&table.decode(&value)?)?;
+            found.entry(reading.row_id()).or_default().push(reading);
         }
     }
     Ok(found)
 }
 
-fn reading(values: &[Value]) -> Result<Reading> {
+fn decode_reading(values: &[Value]) -> Result<Reading> {
     match values {
         [
             Value::Varchar(sensor),
@@ -350,12 +350,12 @@ fn compare(
 
 /// Retries a request with the same id after its row was corrected, and then exercises conditional puts. Returns the
 /// violations.
-async fn repeat(table: &TableHandle) -> Result<Vec<String>> {
+async fn check_retries_and_conditional_puts(table: &TableHandle) -> Result<Vec<String>> {
     let reading = |city: &str, n| Reading {
         sensor: "sensor0".into(),
         city: city.into(),
         site: "site0".into(),
-        at: FIRST + TIMES,
+        at: FIRST_TIMESTAMP_MS + TIMESTAMPS,
         n,
     };
     let (first, second, third) = (reading("city0", 1), reading("city1", 2), reading("city2", 3));
@@ -375,7 +375,7 @@ async fn repeat(table: &TableHandle) -> Result<Vec<String>> {
         violations.push("a conditional put had an unexpected outcome".into());
     }
     for (city, count) in [("city0", 0), ("city1", 0), ("city2", 1)] {
-        let at = FIRST + TIMES;
+        let at = FIRST_TIMESTAMP_MS + TIMESTAMPS;
         let rows = table.count(city).index("by_city").start(at).until(at).await?;
         if rows != count {
             violations.push(format!("{city} has {rows} rows of that time, not {count}"));
@@ -384,7 +384,7 @@ async fn repeat(table: &TableHandle) -> Result<Vec<String>> {
     Ok(violations)
 }
 
-async fn stela_runs(cluster: &Cluster, args: &[&str]) -> Result<()> {
+async fn run_stela(cluster: &Cluster, args: &[&str]) -> Result<()> {
     let mut command = Command::from(stela()?);
     command.args(args).args(["--nameservers", cluster.nameservers()]).kill_on_drop(true);
     let output = command.output().await?;

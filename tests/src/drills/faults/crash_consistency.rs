@@ -10,10 +10,10 @@ use anyhow::Result;
 use crate::crash;
 use crate::drills::{Outcome, Plan};
 
-const STATES: usize = 3000;
+const DEFAULT_CRASH_STATES: usize = 3000;
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
-    let states = plan.rounds.unwrap_or(STATES);
+    let states = plan.rounds.unwrap_or(DEFAULT_CRASH_STATES);
     let log = crash::run(plan.seed, states)?;
     println!("{log}");
     let files = crash::run_files(plan.seed, states)?;

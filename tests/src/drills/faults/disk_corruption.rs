@@ -16,14 +16,14 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use stela_common::fs::{self, Disk};
 
-use crate::cluster::{Extra, Role, Setup};
+use crate::cluster::{ExtraSettings, Role, Setup};
 use crate::drills::gaps::Gaps;
 use crate::drills::promise::Promise;
-use crate::drills::stage::{Scene, Stage};
+use crate::drills::stage::{Stage, StageConfig};
 use crate::drills::{Outcome, Plan};
 
 /// Phrases in a server's output that show that it detected corruption.
-const WORDS: [&str; 7] = [
+const CORRUPTION_PHRASES: [&str; 7] = [
     "damaged",
     "quarantined",
     "checksum",
@@ -32,7 +32,7 @@ const WORDS: [&str; 7] = [
     "cannot be used",
     "is readable",
 ];
-const PAGE: usize = 4096;
+const PAGE_BYTES: usize = 4096;
 
 #[derive(Clone, Copy, Debug)]
 enum Target {
@@ -43,48 +43,50 @@ enum Target {
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Damage {
+enum Corruption {
     BitFlip,
     ZeroPage,
     Truncate,
 }
 
 const TARGETS: [Target; 4] = [Target::TabletLog, Target::RaftLog, Target::Snapshot, Target::Fences];
-const DAMAGES: [Damage; 3] = [Damage::BitFlip, Damage::ZeroPage, Damage::Truncate];
+const CORRUPTIONS: [Corruption; 3] =
+    [Corruption::BitFlip, Corruption::ZeroPage, Corruption::Truncate];
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
-    let tablet = Extra { flags: vec!["--snapshot_every=500".into()], ..Extra::default() };
+    let tablet =
+        ExtraSettings { flags: vec!["--snapshot_every=500".into()], ..ExtraSettings::default() };
     let setup = Setup { tablet, ..Setup::default() };
-    let mut stage = Stage::begin(plan, Scene { setup, ..Scene::default() }).await?;
+    let mut stage = Stage::start(plan, StageConfig { setup, ..StageConfig::default() }).await?;
     let (mut recovery_times, mut rounds, mut undetected) = (Gaps::default(), 0, Vec::new());
-    while rounds < 2 || plan.goes_on(rounds, stage.elapsed(), 60) {
+    while rounds < 2 || plan.should_continue(rounds, stage.elapsed(), 60) {
         // The lengths of the two lists are coprime, so the rounds cycle through every combination.
         let target = TARGETS[rounds % TARGETS.len()];
-        let corruption = DAMAGES[rounds % DAMAGES.len()];
+        let corruption = CORRUPTIONS[rounds % CORRUPTIONS.len()];
         rounds += 1;
         stage.load.await_acked(3000).await?;
         let at = match target {
             Target::RaftLog => *stage
                 .cluster
-                .of(Role::Nameserver)
+                .servers_with_role(Role::Nameserver)
                 .choose(&mut stage.random)
                 .context("no nameserver")?,
-            _ => stage.busiest().await?.0,
+            _ => stage.busiest_tablet().await?.0,
         };
         stage.cluster.kill(at)?;
         let dir = stage.cluster.servers[at].dir.clone();
-        let file = pick(&dir, target, &mut stage.random)?;
+        let file = pick_file(&dir, target, &mut stage.random)?;
         let original = fs::read(&file)?;
-        do_damage(&file, &original, target, corruption, &mut stage.random)?;
+        corrupt_file(&file, &original, target, corruption, &mut stage.random)?;
         let what = format!("{corruption:?} in {target:?} {}", file.strip_prefix(&dir)?.display());
         let before = stage.cluster.servers[at].printed().len();
         stage.cluster.launch(at)?;
         let started = Instant::now();
         let up = stage.cluster.await_ready(at).await;
         let output = stage.cluster.servers[at].printed().split_off(before);
-        let phrase = WORDS.iter().find(|phrase| output.contains(**phrase));
+        let phrase = CORRUPTION_PHRASES.iter().find(|phrase| output.contains(**phrase));
         if let Err(refused) = up {
-            ensure!(stage.cluster.await_end(at, std::time::Duration::ZERO).await?, "{refused:#}");
+            ensure!(stage.cluster.await_exit(at, std::time::Duration::ZERO).await?, "{refused:#}");
             println!("round {rounds}: {what}: it refuses to start ({})", phrase.unwrap_or(&"?"));
             fs::write(&file, &original)?;
             stage.cluster.launch(at)?;
@@ -98,7 +100,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         if phrase.is_none() {
             undetected.push(what);
         }
-        stage.await_whole().await?;
+        stage.await_fully_replicated().await?;
         recovery_times.add(started.elapsed(), format!("round {rounds}"));
     }
     println!("until fully replicated: {recovery_times}");
@@ -110,7 +112,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
 }
 
 /// Picks a random non-empty file of the target kind.
-fn pick(dir: &Path, target: Target, random: &mut StdRng) -> Result<PathBuf> {
+fn pick_file(dir: &Path, target: Target, random: &mut StdRng) -> Result<PathBuf> {
     let mut files = match target {
         Target::TabletLog | Target::RaftLog => fs::read_dir(dir.join("log"))?,
         Target::Fences => vec![dir.join("fences")],
@@ -127,7 +129,7 @@ fn pick(dir: &Path, target: Target, random: &mut StdRng) -> Result<PathBuf> {
         // Skip preallocated segments, which are still empty.
         let mut used = Vec::new();
         for file in files {
-            if used_bytes(&fs::read(&file)?) > PAGE {
+            if used_bytes(&fs::read(&file)?) > PAGE_BYTES {
                 used.push(file);
             }
         }
@@ -143,11 +145,11 @@ fn used_bytes(bytes: &[u8]) -> usize {
 
 /// Corrupts a file. In a log, the position is chosen from the first half, which was synced long ago, because recovery
 /// truncates an unsynced tail without reporting corruption.
-fn do_damage(
+fn corrupt_file(
     file: &Path,
     original: &[u8],
     target: Target,
-    corruption: Damage,
+    corruption: Corruption,
     random: &mut StdRng,
 ) -> Result<()> {
     let used = used_bytes(original);
@@ -156,17 +158,17 @@ fn do_damage(
         Target::Snapshot | Target::Fences => random.random_range(0..used),
     };
     match corruption {
-        Damage::BitFlip => {
+        Corruption::BitFlip => {
             let flipped = original[position] ^ (1 << random.random_range(0..8));
             Disk::real().open_write(file)?.write_at(&[flipped], position as u64)?;
         }
-        Damage::ZeroPage => {
+        Corruption::ZeroPage => {
             // The page lies within the used part of the file, so it holds data.
-            let page = position / PAGE * PAGE;
-            let end = (page + PAGE).min(used);
+            let page = position / PAGE_BYTES * PAGE_BYTES;
+            let end = (page + PAGE_BYTES).min(used);
             Disk::real().open_write(file)?.write_at(&vec![0; end - page], page as u64)?;
         }
-        Damage::Truncate => Disk::real().open_write(file)?.set_len(position as u64)?,
+        Corruption::Truncate => Disk::real().open_write(file)?.set_len(position as u64)?,
     }
     Ok(())
 }

@@ -10,16 +10,16 @@ use rand::RngExt as _;
 
 use crate::cluster::Role;
 use crate::drills::gaps::Gaps;
-use crate::drills::stage::{Scene, Stage};
+use crate::drills::stage::{Stage, StageConfig};
 use crate::drills::{Outcome, Plan};
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
-    let mut stage = Stage::begin(plan, Scene::default()).await?;
+    let mut stage = Stage::start(plan, StageConfig::default()).await?;
     let (mut gaps, mut recovery_times, mut rounds) = (Gaps::default(), Gaps::default(), 0);
-    while rounds < 2 || plan.goes_on(rounds, stage.elapsed(), 60) {
+    while rounds < 2 || plan.should_continue(rounds, stage.elapsed(), 60) {
         rounds += 1;
-        let (busiest, led) = stage.busiest().await?;
-        let tablets = stage.cluster.of(Role::Tablet);
+        let (busiest, led) = stage.busiest_tablet().await?;
+        let tablets = stage.cluster.servers_with_role(Role::Tablet);
         let at = if rounds % 2 == 0 {
             busiest
         } else {
@@ -35,7 +35,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         stage.cluster.launch(at)?;
         let started = Instant::now();
         stage.cluster.await_ready(at).await?;
-        stage.await_whole().await?;
+        stage.await_fully_replicated().await?;
         let recovery_time = started.elapsed();
         println!(
             "round {rounds}: {} returned with an empty disk; fully replicated {recovery_time:.3?} later",

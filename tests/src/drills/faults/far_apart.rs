@@ -14,31 +14,33 @@ use crate::cluster::{Cluster, Role, Setup};
 use crate::drills::{Outcome, Plan};
 use crate::net::{Flow, Party, between};
 
-const DELAY: Duration = Duration::from_millis(110);
-const FLAG: &str = "--nameserver_round_trip_ms=";
-const LIMIT: Duration = Duration::from_secs(60);
+const ONE_WAY_DELAY: Duration = Duration::from_millis(110);
+const ROUND_TRIP_FLAG: &str = "--nameserver_round_trip_ms=";
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     let setup = Setup { links: true, tablets: 1, ..Setup::default() };
     let mut cluster = Cluster::start(&setup).await?;
-    let nameservers = cluster.of(Role::Nameserver);
+    let nameservers = cluster.servers_with_role(Role::Nameserver);
     let parties: Vec<Party> = nameservers.iter().copied().map(Party::Server).collect();
-    cluster.net()?.set(between(&parties, &parties, Flow::Late(DELAY)));
+    cluster.net()?.set(between(&parties, &parties, Flow::Late(ONE_WAY_DELAY)));
     let started = Instant::now();
     let flag = loop {
         // The first measurement may have started before the delay was injected, so ignore values that are too low.
-        let suggested = cluster.said(FLAG).into_iter().filter_map(|line| {
-            let ms = line.split(FLAG).nth(1)?.split_whitespace().next()?.parse().ok()?;
-            Some((Duration::from_millis(ms), line))
-        });
+        let suggested =
+            cluster.log_lines_containing(ROUND_TRIP_FLAG).into_iter().filter_map(|line| {
+                let ms =
+                    line.split(ROUND_TRIP_FLAG).nth(1)?.split_whitespace().next()?.parse().ok()?;
+                Some((Duration::from_millis(ms), line))
+            });
         if let Some((round_trip, line)) =
-            suggested.max().filter(|(suggested, _)| *suggested >= DELAY * 2)
+            suggested.max().filter(|(suggested, _)| *suggested >= ONE_WAY_DELAY * 2)
         {
             println!("after {:.1?}: {line}", started.elapsed());
-            break format!("{FLAG}{}", round_trip.as_millis());
+            break format!("{ROUND_TRIP_FLAG}{}", round_trip.as_millis());
         }
         ensure!(
-            started.elapsed() < LIMIT,
+            started.elapsed() < WAIT_TIMEOUT,
             "no nameserver logged the round-trip flag that it needs"
         );
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -51,7 +53,7 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     cluster.launch_all().await?;
     println!("ready {:.1?} after the start with {flag}", started.elapsed());
     let client = cluster.client().await?;
-    create(&client, "before").await?;
+    create_table_with_retries(&client, "before").await?;
     let transfer_leadership =
         ChangeMembersRequest { change: Change::Lead.into(), ..Default::default() };
     client.admin().change_members(transfer_leadership).await?;
@@ -59,16 +61,16 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
         .find(&client.leader().await?)
         .context("the leader is not a nameserver of this cluster")?;
     cluster.kill(leader)?;
-    create(&client, "after").await?;
+    create_table_with_retries(&client, "after").await?;
     Ok(if cluster.panics().is_empty() { Outcome::Pass } else { Outcome::Fail })
 }
 
 /// Creates a table, retrying while the nameservers elect a leader.
-async fn create(client: &Client, name: &str) -> Result<()> {
+async fn create_table_with_retries(client: &Client, name: &str) -> Result<()> {
     let started = Instant::now();
     let table = NewTable::new(name).partitions(1).replicas(1);
     while let Err(refusal) = client.create_table(table.clone()).await {
-        ensure!(started.elapsed() < LIMIT, "'{name}' cannot be created: {refusal}");
+        ensure!(started.elapsed() < WAIT_TIMEOUT, "'{name}' cannot be created: {refusal}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     println!("a table was created in {:.1?}", started.elapsed());

@@ -14,18 +14,18 @@ use anyhow::Result;
 
 use crate::cluster::{Role, Setup};
 use crate::drills::gaps::Gaps;
-use crate::drills::stage::{PARTITIONS, Scene, Stage, TABLES};
+use crate::drills::stage::{PARTITIONS, Stage, StageConfig, TABLES};
 use crate::drills::{Outcome, Plan};
 
 pub(crate) async fn run(plan: Plan, tablets: usize) -> Result<Outcome> {
     let setup = Setup { tablets, ..Setup::default() };
-    let mut stage = Stage::begin(plan, Scene { setup, ..Scene::default() }).await?;
+    let mut stage = Stage::start(plan, StageConfig { setup, ..StageConfig::default() }).await?;
     let (mut gaps, mut recovery_times, mut rounds) = (Gaps::default(), Gaps::default(), 0);
     let tables = 0..TABLES.len();
     let partitions =
         tables.flat_map(|table| (0..PARTITIONS).map(move |pid| (table, pid))).collect();
-    while rounds < 2 || plan.goes_on(rounds, stage.elapsed(), 30) {
-        let servers = stage.cluster.of(Role::Tablet);
+    while rounds < 2 || plan.should_continue(rounds, stage.elapsed(), 30) {
+        let servers = stage.cluster.servers_with_role(Role::Tablet);
         let at = servers[rounds % servers.len()];
         rounds += 1;
         stage.load.await_acked(1000).await?;
@@ -44,7 +44,7 @@ pub(crate) async fn run(plan: Plan, tablets: usize) -> Result<Outcome> {
         if tablets == 1 {
             longest = stage.await_gaps(&partitions, killed, &cause, &mut gaps).await?;
         }
-        stage.await_whole().await?;
+        stage.await_fully_replicated().await?;
         let recovery_time = started.elapsed();
         println!(
             "{cause} killed: longest pause {longest:.3?}, fully replicated {recovery_time:.3?} after its start"

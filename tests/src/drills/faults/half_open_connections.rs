@@ -10,25 +10,25 @@ use anyhow::{Context, Result};
 use crate::cluster::{Role, Setup};
 use crate::drills::gaps::Gaps;
 use crate::drills::promise::Promise;
-use crate::drills::stage::{Scene, Stage, TABLES};
+use crate::drills::stage::{Stage, StageConfig, TABLES};
 use crate::drills::{Outcome, Plan};
 use crate::net::{Flow, Party, between};
 use crate::workload::DB;
 
 /// The client group whose links to individual servers are blocked.
-const LONELY: u8 = 3;
-const NOTICED: Duration = Duration::from_secs(5);
+const ISOLATED_CLIENT_GROUP: u8 = 3;
+const MAX_DETECTION_TIME: Duration = Duration::from_secs(5);
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let setup = Setup { links: true, ..Setup::default() };
-    let mut stage = Stage::begin(plan, Scene { setup, ..Scene::default() }).await?;
-    let client = stage.cluster.client_of(LONELY, Duration::from_secs(60)).await?;
+    let mut stage = Stage::start(plan, StageConfig { setup, ..StageConfig::default() }).await?;
+    let client = stage.cluster.client_of(ISOLATED_CLIENT_GROUP, Duration::from_secs(60)).await?;
     let table = client.table(DB, TABLES[0]).await?;
     let (mut gaps, mut detection_times, mut rounds) = (Gaps::default(), Gaps::default(), 0);
-    while plan.goes_on(rounds, stage.elapsed(), 45) {
+    while plan.should_continue(rounds, stage.elapsed(), 45) {
         rounds += 1;
-        let (leader, led) = stage.busiest().await?;
-        let tablets = stage.cluster.of(Role::Tablet);
+        let (leader, led) = stage.busiest_tablet().await?;
+        let tablets = stage.cluster.servers_with_role(Role::Tablet);
         let follower = *tablets.iter().find(|at| **at != leader).context("a second tablet")?;
         let blocked_at = Instant::now();
         stage.cluster.net()?.set(between(
@@ -43,7 +43,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         let endpoint = stage.cluster.servers[follower].endpoint.clone();
         client.get_at(&endpoint, &table, 0, b"nothing", 0).await?;
         stage.cluster.net()?.set(between(
-            &[Party::Clients(LONELY)],
+            &[Party::Clients(ISOLATED_CLIENT_GROUP)],
             &[Party::Server(follower)],
             Flow::Hold,
         ));
@@ -57,7 +57,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         client.admin().show_db().await?;
         let nameserver = stage.leading_nameserver().await?;
         stage.cluster.net()?.set(between(
-            &[Party::Clients(LONELY)],
+            &[Party::Clients(ISOLATED_CLIENT_GROUP)],
             &[Party::Server(nameserver)],
             Flow::Hold,
         ));
@@ -66,7 +66,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         let catalog = sent_at.elapsed();
         detection_times.add(catalog, format!("round {rounds}: a nameserver has vanished"));
         stage.cluster.net()?.heal();
-        let recovery_time = stage.await_whole().await?;
+        let recovery_time = stage.await_fully_replicated().await?;
         println!(
             "{cause}: gap {gap:.3?}; a client detects the loss of a tablet after {tablet:.3?}, of a nameserver after {catalog:.3?}; fully replicated {recovery_time:.3?} later"
         );
@@ -76,9 +76,9 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         Promise::within(
             "until a leader continues without a vanished follower",
             gaps.worst(),
-            NOTICED,
+            MAX_DETECTION_TIME,
         ),
-        Promise::within("until a client detects it", detection_times.worst(), NOTICED),
+        Promise::within("until a client detects it", detection_times.worst(), MAX_DETECTION_TIME),
     ];
     stage.conclude(&promises).await
 }

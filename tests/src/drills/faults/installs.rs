@@ -20,11 +20,11 @@ use crate::drills::{Outcome, Plan};
 use crate::faults::points;
 use crate::stopped;
 
-const ROUNDS: usize = 200;
-const LIMIT: Duration = Duration::from_secs(60);
+const DEFAULT_KILLS: usize = 200;
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The failpoints before the snapshot is stored. After a kill at one of them, the nameserver receives the snapshot
 /// again.
-const BEFORE: [&str; 5] = [
+const EARLY_FAILPOINTS: [&str; 5] = [
     "raft.install.received",
     "raft.snapshot.create",
     "raft.snapshot.write",
@@ -32,7 +32,7 @@ const BEFORE: [&str; 5] = [
     "raft.snapshot.rename",
 ];
 /// The failpoints at which the nameserver has, or may have, stored the snapshot.
-const BEHIND: [&str; 11] = [
+const LATE_FAILPOINTS: [&str; 11] = [
     "raft.purge.owed",
     "raft.snapshot.replaced",
     "raft.install.stored",
@@ -46,35 +46,35 @@ const BEHIND: [&str; 11] = [
     "raft.copy.synced",
 ];
 
-struct Bench {
+struct Harness {
     cluster: Cluster,
-    points: tempfile::TempDir,
+    failpoint_dir: tempfile::TempDir,
     /// The index of the nameserver that is killed.
-    at: usize,
+    victim: usize,
     leader: Client,
     kills: BTreeMap<&'static str, usize>,
     databases: usize,
 }
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
-    let rounds = plan.rounds.unwrap_or(ROUNDS);
-    let mut harness = Bench::new().await?;
+    let rounds = plan.rounds.unwrap_or(DEFAULT_KILLS);
+    let mut harness = Harness::new().await?;
     let started = Instant::now();
-    let (mut late_failpoints, mut missed) = (BEHIND.iter().cycle(), 0);
-    while harness.count() < rounds {
-        harness.cluster.kill(harness.at)?;
-        harness.leave_behind().await?;
+    let (mut late_failpoints, mut missed) = (LATE_FAILPOINTS.iter().cycle(), 0);
+    while harness.total_kills() < rounds {
+        harness.cluster.kill(harness.victim)?;
+        harness.advance_log_past_victim().await?;
         let last = late_failpoints.next().context("no failpoint is defined")?;
-        for failpoint in BEFORE.iter().chain([last]) {
-            if harness.count() < rounds && !harness.start(failpoint).await? {
+        for failpoint in EARLY_FAILPOINTS.iter().chain([last]) {
+            if harness.total_kills() < rounds && !harness.start_with_failpoint(failpoint).await? {
                 missed += 1;
                 println!("{failpoint} was not reached");
             }
         }
-        harness.start_whole().await?;
+        harness.start_until_ready().await?;
         println!(
             "{} kills after {:.1?}: it has the leader's state",
-            harness.count(),
+            harness.total_kills(),
             started.elapsed()
         );
     }
@@ -82,17 +82,17 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let panics = harness.cluster.panics();
     ensure!(panics.is_empty(), "panics: {panics:?}");
     // Kill all nameservers together, so that none of them can become leader.
-    for at in harness.cluster.of(Role::Nameserver) {
+    for at in harness.cluster.servers_with_role(Role::Nameserver) {
         harness.cluster.kill(at)?;
     }
-    let same = harness.same_on_disk().await?;
+    let same = harness.states_match_on_disk().await?;
     println!(
         "{} kills at {} places, {missed} times a place was not reached; the three directories {}",
-        harness.count(),
+        harness.total_kills(),
         harness.kills.len(),
         if same { "hold the same" } else { "DIFFER" }
     );
-    let enough = missed * 10 <= harness.count();
+    let enough = missed * 10 <= harness.total_kills();
     Ok(match (same, enough) {
         (false, _) => Outcome::Fail,
         (true, false) => Outcome::Unknown,
@@ -100,29 +100,31 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     })
 }
 
-impl Bench {
+impl Harness {
     async fn new() -> Result<Self> {
         let cluster = Cluster::start(&Setup { tablets: 0, ..Setup::default() }).await?;
         let leader = cluster.client().await?.admin().cluster().await?.leader;
         let at = (0..3)
             .find(|at| cluster.servers[*at].endpoint != leader)
             .context("no other nameserver")?;
-        let leader = Options { timeout: LIMIT, ..Options::new(vec![leader]) };
+        let leader = Options { timeout: WAIT_TIMEOUT, ..Options::new(vec![leader]) };
         let leader = Client::connect(leader).await?;
         let points = tempfile::tempdir()?;
         let (kills, databases) = (BTreeMap::new(), 0);
-        let mut harness = Self { cluster, points, at, leader, kills, databases };
-        let environment = (points::ENVIRONMENT.into(), harness.points.path().display().to_string());
+        let mut harness =
+            Self { cluster, failpoint_dir: points, victim: at, leader, kills, databases };
+        let environment =
+            (points::ENVIRONMENT.into(), harness.failpoint_dir.path().display().to_string());
         harness.cluster.servers[at].extra.environment.push(environment);
         Ok(harness)
     }
 
-    fn count(&self) -> usize {
+    fn total_kills(&self) -> usize {
         self.kills.values().sum()
     }
 
     /// Commits entries until the other nameservers have purged the log entries that the victim needs to catch up.
-    async fn leave_behind(&mut self) -> Result<()> {
+    async fn advance_log_past_victim(&mut self) -> Result<()> {
         let raft = RaftConfig::default();
         self.databases += 1;
         self.leader.admin().create_db(&format!("d{}", self.databases)).await?;
@@ -134,16 +136,16 @@ impl Bench {
 
     /// Starts the victim with `failpoint` armed to kill it. Returns `false` if it became ready without reaching the
     /// failpoint.
-    async fn start(&mut self, failpoint: &'static str) -> Result<bool> {
-        let points = self.points.path().to_owned();
+    async fn start_with_failpoint(&mut self, failpoint: &'static str) -> Result<bool> {
+        let points = self.failpoint_dir.path().to_owned();
         points::arm(&points, failpoint)?;
         let before = self.times_ready();
-        self.cluster.launch(self.at)?;
-        let deadline = Instant::now() + LIMIT;
-        while !self.cluster.reap(self.at)? {
+        self.cluster.launch(self.victim)?;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
+        while !self.cluster.reap(self.victim)? {
             if self.times_ready() > before {
                 fs::remove_file(points.join(failpoint))?;
-                self.cluster.kill(self.at)?;
+                self.cluster.kill(self.victim)?;
                 return Ok(false);
             }
             ensure!(
@@ -156,27 +158,27 @@ impl Bench {
         ensure!(
             !points::is_armed(&points, failpoint),
             "the nameserver exited unexpectedly before {failpoint}:\n{}",
-            self.cluster.servers[self.at].printed()
+            self.cluster.servers[self.victim].printed()
         );
         *self.kills.entry(failpoint).or_default() += 1;
         Ok(true)
     }
 
-    async fn start_whole(&mut self) -> Result<()> {
-        self.cluster.launch(self.at)?;
-        self.cluster.await_ready(self.at).await
+    async fn start_until_ready(&mut self) -> Result<()> {
+        self.cluster.launch(self.victim)?;
+        self.cluster.await_ready(self.victim).await
     }
 
     /// Returns how often the victim has reported that it is ready, meaning that it has every entry that the Raft group
     /// acknowledged.
     fn times_ready(&self) -> usize {
-        self.cluster.servers[self.at].printed().matches(" ready at ").count()
+        self.cluster.servers[self.victim].printed().matches(" ready at ").count()
     }
 
     /// Returns whether all three nameservers have the same state at the last log entry that they share.
-    async fn same_on_disk(&self) -> Result<bool> {
+    async fn states_match_on_disk(&self) -> Result<bool> {
         let mut opened = Vec::new();
-        for at in self.cluster.of(Role::Nameserver) {
+        for at in self.cluster.servers_with_role(Role::Nameserver) {
             opened.push(stopped::open(&self.cluster.servers[at].dir)?);
         }
         let ends = opened.iter().filter_map(|(log, _)| log.bounds().last);

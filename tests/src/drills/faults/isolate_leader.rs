@@ -20,25 +20,25 @@ use tonic::transport::Channel;
 use crate::cluster::Setup;
 use crate::drills::gaps::Gaps;
 use crate::drills::promise::Promise;
-use crate::drills::stage::{Scene, Stage, TABLES};
+use crate::drills::stage::{Stage, StageConfig, TABLES};
 use crate::drills::{Outcome, Plan};
 use crate::net::{Flow, Party, between};
-use crate::workload::{DB, Place};
+use crate::workload::{DB, TablePartition};
 
 /// The client group on the isolated leader's side of the network partition.
-const FAR: u8 = 1;
-const LEASE: Duration = Duration::from_millis(2500);
+const MINORITY_CLIENT_GROUP: u8 = 1;
+const MAX_TIME_TO_REJECT: Duration = Duration::from_millis(2500);
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let setup = Setup { links: true, ..Setup::default() };
-    let scene = Scene { setup, two_groups: true, ..Scene::default() };
-    let mut stage = Stage::begin(plan, scene).await?;
-    let phase_duration = Duration::from_secs(plan.longest.unwrap_or(8));
+    let scene = StageConfig { setup, two_groups: true, ..StageConfig::default() };
+    let mut stage = Stage::start(plan, scene).await?;
+    let phase_duration = Duration::from_secs(plan.max_fault_seconds.unwrap_or(8));
     let (mut gaps, mut rejection_times, mut cycles) = (Gaps::default(), Gaps::default(), 0);
-    while plan.goes_on(cycles, stage.elapsed(), 60) {
+    while plan.should_continue(cycles, stage.elapsed(), 60) {
         cycles += 1;
-        let (at, led) = stage.busiest().await?;
-        let minority = [Party::Server(at), Party::Clients(FAR)];
+        let (at, led) = stage.busiest_tablet().await?;
+        let minority = [Party::Server(at), Party::Clients(MINORITY_CLIENT_GROUP)];
         let majority: Vec<Party> = (0..stage.cluster.servers.len())
             .filter(|other| *other != at)
             .map(Party::Server)
@@ -46,7 +46,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
             .collect();
         let isolated_at = Instant::now();
         stage.cluster.net()?.set(between(&minority, &majority, Flow::Hold));
-        let rejected_after = until_refused(&stage, at, &led, isolated_at).await?;
+        let rejected_after = time_until_writes_rejected(&stage, at, &led, isolated_at).await?;
         rejection_times.add(rejected_after, format!("cycle {cycles}"));
         // The writers on the majority side observe the failover.
         let cause = format!("cut {cycles} of a leader of {} partitions", led.len());
@@ -54,7 +54,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         tokio::time::sleep_until((isolated_at + phase_duration).into()).await;
         stage.cluster.net()?.heal();
         let healed = Instant::now();
-        let recovery_time = stage.await_whole().await?;
+        let recovery_time = stage.await_fully_replicated().await?;
         println!(
             "{cause}: it refuses after {rejected_after:.3?}, longest gap {gap:.3?}, fully replicated {recovery_time:.3?} after the heal"
         );
@@ -62,7 +62,11 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     }
     println!("{gaps}\nuntil the cut-off leader refuses, {rejection_times}");
     let promises = [
-        Promise::within("until a cut-off leader refuses", rejection_times.worst(), LEASE),
+        Promise::within(
+            "until a cut-off leader refuses",
+            rejection_times.worst(),
+            MAX_TIME_TO_REJECT,
+        ),
         Promise::within("every gap", gaps.worst(), Duration::from_secs(4)),
     ];
     stage.conclude(&promises).await
@@ -70,16 +74,20 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
 
 /// Writes to each partition of the isolated leader from the minority side. Returns the time from `isolated_at` until
 /// the leader has rejected a write to every partition.
-async fn until_refused(
+async fn time_until_writes_rejected(
     stage: &Stage,
     at: usize,
-    led: &BTreeSet<Place>,
+    led: &BTreeSet<TablePartition>,
     isolated_at: Instant,
 ) -> Result<Duration> {
     let mut rejections = FuturesUnordered::new();
     for (table, pid) in led {
         let handle = stage.client.table(DB, TABLES[*table]).await?;
-        rejections.push(refusal(stage.cluster.tablet_at(at, FAR)?, handle, *pid));
+        rejections.push(write_until_rejected(
+            stage.cluster.tablet_at(at, MINORITY_CLIENT_GROUP)?,
+            handle,
+            *pid,
+        ));
     }
     while let Some(outcome) = rejections.next().await {
         outcome?;
@@ -88,7 +96,7 @@ async fn until_refused(
 }
 
 /// Writes to partition `pid` until the tablet rejects a write.
-async fn refusal(
+async fn write_until_rejected(
     mut tablet: TabletClient<Channel>,
     table: Arc<TableHandle>,
     pid: u32,

@@ -13,38 +13,38 @@ use anyhow::Result;
 use crate::cluster::{Role, Setup};
 use crate::drills::gaps::Gaps;
 use crate::drills::promise::Promise;
-use crate::drills::stage::{Scene, Stage};
+use crate::drills::stage::{Stage, StageConfig};
 use crate::drills::{Outcome, Plan};
 use crate::net::{Flow, Party, between};
 
 /// The lease plus one second.
-const GAP: Duration = Duration::from_millis(3200);
+const MAX_FAILOVER_GAP: Duration = Duration::from_millis(3200);
 /// The longest pause in writes that can be attributed to a busy machine.
-const PAUSE: Duration = Duration::from_millis(500);
+const MAX_WRITE_PAUSE: Duration = Duration::from_millis(500);
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let setup = Setup { links: true, ..Setup::default() };
-    let stage = Stage::begin(plan, Scene { setup, ..Scene::default() }).await?;
-    let isolation_time = Duration::from_secs(plan.longest.unwrap_or(8));
+    let stage = Stage::start(plan, StageConfig { setup, ..StageConfig::default() }).await?;
+    let isolation_time = Duration::from_secs(plan.max_fault_seconds.unwrap_or(8));
     let nameservers: Vec<Party> =
-        stage.cluster.of(Role::Nameserver).into_iter().map(Party::Server).collect();
+        stage.cluster.servers_with_role(Role::Nameserver).into_iter().map(Party::Server).collect();
     let tablets: Vec<Party> =
-        stage.cluster.of(Role::Tablet).into_iter().map(Party::Server).collect();
+        stage.cluster.servers_with_role(Role::Tablet).into_iter().map(Party::Server).collect();
     let (mut gaps, mut pauses, mut rounds) = (Gaps::default(), Gaps::default(), 0);
-    while plan.goes_on(rounds, stage.elapsed(), 60) {
+    while plan.should_continue(rounds, stage.elapsed(), 60) {
         rounds += 1;
-        let (at, led) = stage.busiest().await?;
+        let (at, led) = stage.busiest_tablet().await?;
         let isolated_at = Instant::now();
         stage.cluster.net()?.set(between(&[Party::Server(at)], &nameservers, Flow::Hold));
         tokio::time::sleep_until((isolated_at + isolation_time).into()).await;
-        let moved = stage.busiest().await?.0 != at;
+        let moved = stage.busiest_tablet().await?.0 != at;
         stage.cluster.net()?.heal();
         let longest = stage.load.tally.lock().longest_pause(isolated_at, Instant::now());
         gaps.add(
             longest,
             format!("round {rounds}: a leader of {} cut off from the nameservers", led.len()),
         );
-        let recovery_time = stage.await_whole().await?;
+        let recovery_time = stage.await_fully_replicated().await?;
         println!(
             "round {rounds}: one leader cut off: longest pause {longest:.3?}, {}, fully replicated {recovery_time:.3?} after the heal",
             if moved { "others lead" } else { "it still leads most" }
@@ -55,15 +55,15 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         let longest = stage.load.tally.lock().longest_pause(isolated_at, Instant::now());
         stage.cluster.net()?.heal();
         pauses.add(longest, format!("round {rounds}: all nameservers cut off"));
-        let recovery_time = stage.await_whole().await?;
+        let recovery_time = stage.await_fully_replicated().await?;
         println!(
             "round {rounds}: all cut off: longest pause {longest:.3?}, fully replicated {recovery_time:.3?} after the heal"
         );
     }
     println!("one tablet cut off from the nameservers: {gaps}\nall of them: {pauses}");
     let promises = [
-        Promise::within("every gap with one leader cut off", gaps.worst(), GAP),
-        Promise::within("every pause with all cut off", pauses.worst(), PAUSE),
+        Promise::within("every gap with one leader cut off", gaps.worst(), MAX_FAILOVER_GAP),
+        Promise::within("every pause with all cut off", pauses.worst(), MAX_WRITE_PAUSE),
     ];
     stage.conclude(&promises).await
 }

@@ -10,15 +10,15 @@ use rand::seq::SliceRandom;
 
 use crate::drills::gaps::Gaps;
 use crate::drills::promise::Promise;
-use crate::drills::stage::{Scene, Stage};
+use crate::drills::stage::{Stage, StageConfig};
 use crate::drills::{Outcome, Plan};
 
-const LIMIT: Duration = Duration::from_secs(30);
+const MAX_RECOVERY_TIME: Duration = Duration::from_secs(30);
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
-    let mut stage = Stage::begin(plan, Scene::default()).await?;
+    let mut stage = Stage::start(plan, StageConfig::default()).await?;
     let (mut recovery_times, mut rounds) = (Gaps::default(), 0);
-    while plan.goes_on(rounds, stage.elapsed(), 30) {
+    while plan.should_continue(rounds, stage.elapsed(), 30) {
         rounds += 1;
         stage.load.await_acked(3000).await?;
         let mut order: Vec<usize> = (0..stage.cluster.servers.len()).collect();
@@ -31,7 +31,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         for at in &order {
             stage.cluster.launch(*at)?;
         }
-        stage.await_whole().await?;
+        stage.await_fully_replicated().await?;
         let recovery_time = restarted.elapsed();
         stage.load.await_acked(1).await?;
         println!(
@@ -40,6 +40,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         recovery_times.add(recovery_time, format!("round {rounds}"));
     }
     let worst = recovery_times.worst();
-    let promises = [Promise::within("until every partition is fully replicated", worst, LIMIT)];
+    let promises =
+        [Promise::within("until every partition is fully replicated", worst, MAX_RECOVERY_TIME)];
     stage.conclude(&promises).await
 }

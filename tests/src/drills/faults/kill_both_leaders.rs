@@ -11,15 +11,15 @@ use rand::RngExt as _;
 
 use crate::drills::gaps::Gaps;
 use crate::drills::promise::Promise;
-use crate::drills::stage::{Scene, Stage};
+use crate::drills::stage::{Stage, StageConfig};
 use crate::drills::{Outcome, Plan};
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
-    let mut stage = Stage::begin(plan, Scene::default()).await?;
+    let mut stage = Stage::start(plan, StageConfig::default()).await?;
     let (mut gaps, mut rounds) = (Gaps::default(), 0);
-    while plan.goes_on(rounds, stage.elapsed(), 60) {
+    while plan.should_continue(rounds, stage.elapsed(), 60) {
         rounds += 1;
-        let (tablet, led) = stage.busiest().await?;
+        let (tablet, led) = stage.busiest_tablet().await?;
         let nameserver = stage.leading_nameserver().await?;
         let kill_interval = Duration::from_millis(stage.random.random_range(0..100));
         let mut both = [tablet, nameserver];
@@ -37,7 +37,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         let cause = format!("round {rounds}: {} of 16 partitions lost their leader", led.len());
         let gap = stage.await_gaps(&led, killed, &cause, &mut gaps).await?;
         stage.cluster.launch_all().await?;
-        let recovery_time = stage.await_whole().await?;
+        let recovery_time = stage.await_fully_replicated().await?;
         println!(
             "{cause}: longest gap {gap:.3?}, fully replicated {recovery_time:.3?} after their return"
         );

@@ -16,20 +16,20 @@ use stela_client::{Client, Options};
 use stela_common::fs;
 use stela_proto::{nameserver as ns, tablet as tp};
 
-use crate::cluster::{Cluster, Extra, Role, Setup};
+use crate::cluster::{Cluster, ExtraSettings, Role, Setup};
 use crate::drills::{Outcome, Plan};
 use crate::faults::points;
 use crate::workload::{DB, create_table};
 
-const LIMIT: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to wait for a failpoint to be reached after the operation appears to be complete.
-const LATE: Duration = Duration::from_secs(5);
+const FAILPOINT_GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// Some failpoints are reached only with certain timing, so the operation runs up to this many times.
 const MAX_OPERATIONS_PER_FAILPOINT: usize = 5;
 
 /// The kinds of operation that the drill interrupts.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-enum Act {
+enum Operation {
     CreateTable,
     DropTable,
     AddReplica,
@@ -41,21 +41,21 @@ enum Act {
     MakeSnapshot,
 }
 
-const ACTS: [Act; 9] = [
-    Act::CreateTable,
-    Act::DropTable,
-    Act::AddReplica,
-    Act::DelReplica,
-    Act::Migrate,
-    Act::ChangeLeader,
-    Act::OfflineEndpoint,
-    Act::RecoverTable,
-    Act::MakeSnapshot,
+const OPERATIONS: [Operation; 9] = [
+    Operation::CreateTable,
+    Operation::DropTable,
+    Operation::AddReplica,
+    Operation::DelReplica,
+    Operation::Migrate,
+    Operation::ChangeLeader,
+    Operation::OfflineEndpoint,
+    Operation::RecoverTable,
+    Operation::MakeSnapshot,
 ];
 
-struct Bench {
+struct Harness {
     cluster: Cluster,
-    points: PathBuf,
+    failpoint_dir: PathBuf,
     kills: usize,
 }
 
@@ -65,20 +65,20 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let environment = vec![(points::ENVIRONMENT.to_owned(), points.display().to_string())];
     // Remove dropped tables immediately.
     let flags = vec!["--drop_keep=0".into()];
-    let nameserver = Extra { environment, flags };
+    let nameserver = ExtraSettings { environment, flags };
     let cluster = Cluster::start(&Setup { tablets: 4, nameserver, ..Setup::default() }).await?;
-    let mut harness = Bench { cluster, points, kills: 0 };
+    let mut harness = Harness { cluster, failpoint_dir: points, kills: 0 };
     let client = harness.client().await?;
     create_table(&client, "t", 1, 3).await?;
     client.admin().conf_set("auto_failover", "false").await?;
-    harness.whole(&client).await?;
+    harness.await_replicas_alive(&client).await?;
 
     // Attribute each failpoint to the first operation that passes it, including that operation's setup and cleanup.
-    let mut failpoints: Vec<(Act, String)> = Vec::new();
+    let mut failpoints: Vec<(Operation, String)> = Vec::new();
     let mut known = BTreeSet::new();
-    for operation in ACTS {
-        harness.round(operation).await?;
-        let mut passed = points::passed(&harness.points);
+    for operation in OPERATIONS {
+        harness.run_round(operation).await?;
+        let mut passed = points::passed(&harness.failpoint_dir);
         // The storage failpoints of Raft belong to no operation. The `installs` drill covers them.
         passed.retain(|name| !name.starts_with("raft."));
         let new: Vec<String> = passed.difference(&known).cloned().collect();
@@ -96,23 +96,26 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let mut missed = Vec::new();
     for (operation, name) in &failpoints {
         let started = Instant::now();
-        points::arm(&harness.points, name)?;
+        points::arm(&harness.failpoint_dir, name)?;
         for _ in 0..MAX_OPERATIONS_PER_FAILPOINT {
-            harness.round(*operation).await.with_context(|| format!("with a kill at {name}"))?;
+            harness
+                .run_round(*operation)
+                .await
+                .with_context(|| format!("with a kill at {name}"))?;
             // The last step may run after the state already looks complete.
-            let deadline = Instant::now() + LATE;
-            while points::is_armed(&harness.points, name) && Instant::now() < deadline {
+            let deadline = Instant::now() + FAILPOINT_GRACE_PERIOD;
+            while points::is_armed(&harness.failpoint_dir, name) && Instant::now() < deadline {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
-            harness.revive().await?;
-            harness.settled().await?;
-            if !points::is_armed(&harness.points, name) {
+            harness.restart_killed().await?;
+            harness.await_settled().await?;
+            if !points::is_armed(&harness.failpoint_dir, name) {
                 break;
             }
         }
-        if points::is_armed(&harness.points, name) {
+        if points::is_armed(&harness.failpoint_dir, name) {
             missed.push(name.clone());
-            fs::remove_file(harness.points.join(name))?;
+            fs::remove_file(harness.failpoint_dir.join(name))?;
         }
         println!("{operation:?} killed at {name}: desired state {:.1?} later", started.elapsed());
     }
@@ -123,16 +126,16 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         if missed.is_empty() { String::new() } else { format!("; never reached: {missed:?}") }
     );
     ensure!(harness.cluster.panics().is_empty(), "panics: {:?}", harness.cluster.panics());
-    Ok(match (missed.is_empty(), recorded >= 2 * ACTS.len()) {
+    Ok(match (missed.is_empty(), recorded >= 2 * OPERATIONS.len()) {
         (true, true) => Outcome::Pass,
         _ => Outcome::Unknown,
     })
 }
 
-impl Bench {
+impl Harness {
     /// Returns a client that tries the leading nameserver first.
     async fn client(&self) -> Result<Client> {
-        let deadline = Instant::now() + LIMIT;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
             let client = self.cluster.client().await?;
             let known = client.admin().cluster().await;
@@ -143,7 +146,11 @@ impl Bench {
                 let list = std::iter::once(reply.leader.clone())
                     .chain(rest.filter(|e| *e != reply.leader))
                     .collect();
-                return Ok(Client::connect(Options { timeout: LIMIT, ..Options::new(list) }).await?);
+                return Ok(Client::connect(Options {
+                    timeout: WAIT_TIMEOUT,
+                    ..Options::new(list)
+                })
+                .await?);
             }
             ensure!(Instant::now() < deadline, "no nameserver leads");
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -151,7 +158,7 @@ impl Bench {
     }
 
     fn tablets(&self) -> Vec<String> {
-        let at = self.cluster.of(Role::Tablet);
+        let at = self.cluster.servers_with_role(Role::Tablet);
         at.into_iter().map(|at| self.cluster.servers[at].endpoint.clone()).collect()
     }
 
@@ -168,7 +175,7 @@ impl Bench {
     }
 
     /// Returns the only tablet that has no replica of table `t`.
-    async fn free(&self, client: &Client) -> Result<String> {
+    async fn spare_tablet(&self, client: &Client) -> Result<String> {
         let held: BTreeSet<String> =
             Self::replicas(client).await?.into_iter().map(|(e, ..)| e).collect();
         let free = self.tablets().into_iter().find(|e| !held.contains(e));
@@ -182,42 +189,44 @@ impl Bench {
     }
 
     /// Creates the state that the operation needs.
-    async fn prepare(&mut self, operation: Act) -> Result<()> {
+    async fn prepare(&mut self, operation: Operation) -> Result<()> {
         let client = self.client().await?;
         let admin = client.admin();
         match operation {
-            Act::DropTable => {
+            Operation::DropTable => {
                 create_table(&client, "u", 2, 3).await?;
             }
-            Act::DelReplica => {
-                let free = self.free(&client).await?;
+            Operation::DelReplica => {
+                let free = self.spare_tablet(&client).await?;
                 admin.add_replica(Self::table(), vec![0], &free).await?;
             }
-            Act::RecoverTable => {
+            Operation::RecoverTable => {
                 let follower = Self::follower(&client).await?;
                 admin.offline_endpoint(&follower, 0).await?;
             }
             _ => {}
         }
-        self.settled().await
+        self.await_settled().await
     }
 
-    async fn act(&mut self, operation: Act) -> Result<()> {
+    async fn execute(&mut self, operation: Operation) -> Result<()> {
         let client = self.client().await?;
         let admin = client.admin();
         let done = match operation {
-            Act::CreateTable => create_table(&client, "u", 2, 3).await.map(drop),
-            Act::DropTable => admin.drop_table(DB, "u").await.map(drop).map_err(Into::into),
-            Act::AddReplica => {
-                let free = self.free(&client).await?;
+            Operation::CreateTable => create_table(&client, "u", 2, 3).await.map(drop),
+            Operation::DropTable => admin.drop_table(DB, "u").await.map(drop).map_err(Into::into),
+            Operation::AddReplica => {
+                let free = self.spare_tablet(&client).await?;
                 admin.add_replica(Self::table(), vec![0], &free).await.map(drop).map_err(Into::into)
             }
-            Act::DelReplica | Act::OfflineEndpoint | Act::Migrate => {
+            Operation::DelReplica | Operation::OfflineEndpoint | Operation::Migrate => {
                 let follower = Self::follower(&client).await?;
                 match operation {
-                    Act::DelReplica => admin.del_replica(Self::table(), vec![0], &follower).await,
-                    Act::Migrate => {
-                        let free = self.free(&client).await?;
+                    Operation::DelReplica => {
+                        admin.del_replica(Self::table(), vec![0], &follower).await
+                    }
+                    Operation::Migrate => {
+                        let free = self.spare_tablet(&client).await?;
                         admin.migrate(&follower, Self::table(), vec![0], &free).await
                     }
                     _ => admin.offline_endpoint(&follower, 0).await,
@@ -225,12 +234,12 @@ impl Bench {
                 .map(drop)
                 .map_err(Into::into)
             }
-            Act::ChangeLeader => admin
+            Operation::ChangeLeader => admin
                 .change_leader_by_hand(DB, "t", 0, Some(""))
                 .await
                 .map(drop)
                 .map_err(Into::into),
-            Act::RecoverTable => {
+            Operation::RecoverTable => {
                 let replicas = Self::replicas(&client).await?;
                 let offline = replicas
                     .iter()
@@ -242,7 +251,7 @@ impl Bench {
                     .map(drop)
                     .map_err(Into::into)
             }
-            Act::MakeSnapshot => {
+            Operation::MakeSnapshot => {
                 admin.make_snapshot(Self::table(), 0).await.map(drop).map_err(Into::into)
             }
         };
@@ -250,16 +259,16 @@ impl Bench {
     }
 
     /// Prepares and runs an operation, waits for it to finish, and restores the initial state.
-    async fn round(&mut self, operation: Act) -> Result<()> {
+    async fn run_round(&mut self, operation: Operation) -> Result<()> {
         self.prepare(operation).await.context("cannot prepare the operation")?;
-        self.act(operation).await?;
-        self.settled().await.with_context(|| format!("{operation:?}"))?;
+        self.execute(operation).await?;
+        self.await_settled().await.with_context(|| format!("{operation:?}"))?;
         self.restore().await.context("cannot restore the initial state")
     }
 
     /// Restarts the nameservers that were killed.
-    async fn revive(&mut self) -> Result<()> {
-        for at in self.cluster.of(Role::Nameserver) {
+    async fn restart_killed(&mut self) -> Result<()> {
+        for at in self.cluster.servers_with_role(Role::Nameserver) {
             if self.cluster.reap(at)? {
                 self.kills += 1;
                 self.cluster.launch(at)?;
@@ -270,21 +279,21 @@ impl Bench {
     }
 
     /// Waits until every operation has finished and each tablet holds what the catalog lists.
-    async fn settled(&mut self) -> Result<()> {
-        let deadline = Instant::now() + LIMIT;
+    async fn await_settled(&mut self) -> Result<()> {
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
-            let mismatch = self.wrong().await?;
+            let mismatch = self.find_mismatch().await?;
             let Some(mismatch) = mismatch else { return Ok(()) };
             if Instant::now() > deadline {
                 bail!("{mismatch}");
             }
-            self.revive().await?;
+            self.restart_killed().await?;
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
 
     /// Describes the first difference from the expected state, or returns `None` if there is none.
-    async fn wrong(&self) -> Result<Option<String>> {
+    async fn find_mismatch(&self) -> Result<Option<String>> {
         let client = self.client().await?;
         let admin = client.admin();
         let (Ok(ops), Ok(shown)) =
@@ -319,7 +328,7 @@ impl Bench {
                 }
             }
         }
-        for at in self.cluster.of(Role::Tablet) {
+        for at in self.cluster.servers_with_role(Role::Tablet) {
             let server = &self.cluster.servers[at];
             let wanted = &wanted[&server.endpoint];
             let request = tp::GetTableStatusRequest::default();
@@ -330,7 +339,7 @@ impl Bench {
                 return Ok(Some(format!("{} has {actual:?}, not {wanted:?}", server.endpoint)));
             }
             let tables: BTreeSet<u32> = wanted.iter().map(|(tid, _)| *tid).collect();
-            let files = names(&server.dir.join("tables"))?;
+            let files = file_names(&server.dir.join("tables"))?;
             let on_disk: BTreeSet<u32> = files.iter().filter_map(|f| f.parse().ok()).collect();
             if on_disk != tables {
                 return Ok(Some(format!(
@@ -340,7 +349,7 @@ impl Bench {
             }
             let keys: BTreeSet<String> =
                 wanted.iter().map(|(tid, pid)| format!("{tid}_{pid}")).collect();
-            let leftovers: Vec<String> = names(&server.dir.join("snapshots"))?
+            let leftovers: Vec<String> = file_names(&server.dir.join("snapshots"))?
                 .into_iter()
                 .filter(|name| !keys.contains(name))
                 .collect();
@@ -351,8 +360,8 @@ impl Bench {
         Ok(None)
     }
 
-    async fn whole(&self, client: &Client) -> Result<()> {
-        let deadline = Instant::now() + LIMIT;
+    async fn await_replicas_alive(&self, client: &Client) -> Result<()> {
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         while !Self::replicas(client).await?.iter().all(|(.., alive)| *alive) {
             ensure!(
                 Instant::now() < deadline,
@@ -376,20 +385,20 @@ impl Bench {
                 admin.recover_table(Self::table(), 0, &endpoint).await?;
             }
         }
-        self.settled().await?;
+        self.await_settled().await?;
         let client = self.client().await?;
-        self.whole(&client).await?;
+        self.await_replicas_alive(&client).await?;
         let replicas = Self::replicas(&client).await?;
         if replicas.len() > 3 {
             let follower = Self::follower(&client).await?;
             client.admin().del_replica(Self::table(), vec![0], &follower).await?;
         }
         ensure!(replicas.len() >= 3, "a replica is lost: {replicas:?}");
-        self.settled().await
+        self.await_settled().await
     }
 }
 
-fn names(dir: &std::path::Path) -> Result<Vec<String>> {
+fn file_names(dir: &std::path::Path) -> Result<Vec<String>> {
     if !fs::exists(dir) {
         return Ok(Vec::new());
     }

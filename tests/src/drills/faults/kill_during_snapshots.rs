@@ -8,44 +8,44 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 
-use crate::cluster::{Extra, Role, Setup};
+use crate::cluster::{ExtraSettings, Role, Setup};
 use crate::drills::gaps::Gaps;
-use crate::drills::stage::{Scene, Stage};
+use crate::drills::stage::{Stage, StageConfig};
 use crate::drills::{Outcome, Plan};
-use crate::workload::Parties;
+use crate::workload::LoadOptions;
 
 /// How long the tablet stays down in the rounds that force a snapshot transfer.
-const AWAY: Duration = Duration::from_secs(12);
+const LONG_DOWNTIME: Duration = Duration::from_secs(12);
 /// Values are large so that the log segments fill up quickly.
-const VALUE: usize = 4 << 10;
+const VALUE_BYTES: usize = 4 << 10;
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let flags = vec!["--snapshot_every=200".into(), "--log_keep_mb=1".into()];
-    let tablet = Extra { flags, ..Extra::default() };
-    let scene = Scene {
+    let tablet = ExtraSettings { flags, ..ExtraSettings::default() };
+    let scene = StageConfig {
         setup: Setup { tablet, ..Setup::default() },
-        parties: Parties { value: VALUE, ..Parties::default() },
-        ..Scene::default()
+        parties: LoadOptions { min_value_bytes: VALUE_BYTES, ..LoadOptions::default() },
+        ..StageConfig::default()
     };
-    let mut stage = Stage::begin(plan, scene).await?;
+    let mut stage = Stage::start(plan, scene).await?;
     let (mut gaps, mut recovery_times, mut rounds, mut fetched) =
         (Gaps::default(), Gaps::default(), 0, 0);
-    while rounds < 2 || plan.goes_on(rounds, stage.elapsed(), 60) {
+    while rounds < 2 || plan.should_continue(rounds, stage.elapsed(), 60) {
         rounds += 1;
-        let (at, led) = stage.busiest().await?;
+        let (at, led) = stage.busiest_tablet().await?;
         let killed = Instant::now();
         stage.cluster.kill(at)?;
         let cause = format!("kill {rounds}");
         let gap = stage.await_gaps(&led, killed, &cause, &mut gaps).await?;
         // In odd rounds the tablet returns early and catches up from the log. In even rounds it returns late and needs
         // a snapshot.
-        let downtime = if rounds % 2 == 1 { Duration::from_secs(1) } else { AWAY };
+        let downtime = if rounds % 2 == 1 { Duration::from_secs(1) } else { LONG_DOWNTIME };
         tokio::time::sleep_until((killed + downtime).into()).await;
         let before = snapshots_fetched(&stage);
         let started = Instant::now();
         stage.cluster.launch(at)?;
         stage.cluster.await_ready(at).await?;
-        stage.await_whole().await?;
+        stage.await_fully_replicated().await?;
         let recovery_time = started.elapsed();
         let newly_fetched = snapshots_fetched(&stage) - before;
         fetched += newly_fetched;
@@ -64,7 +64,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
 
 /// Returns how often the tablets have logged that they installed a leader's snapshot.
 fn snapshots_fetched(stage: &Stage) -> usize {
-    let tablets = stage.cluster.of(Role::Tablet).into_iter();
+    let tablets = stage.cluster.servers_with_role(Role::Tablet).into_iter();
     let printed = tablets.map(|at| stage.cluster.servers[at].printed());
     printed.map(|text| text.matches("a leader's snapshot is installed").count()).sum()
 }

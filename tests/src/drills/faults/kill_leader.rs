@@ -10,31 +10,31 @@ use anyhow::Result;
 
 use crate::drills::gaps::Gaps;
 use crate::drills::promise::Promise;
-use crate::drills::stage::{Scene, Stage};
+use crate::drills::stage::{Stage, StageConfig};
 use crate::drills::{Outcome, Plan};
 
-const BETWEEN: Duration = Duration::from_secs(5);
-const AWAY: Duration = Duration::from_secs(2);
+const MIN_KILL_INTERVAL: Duration = Duration::from_secs(5);
+const DOWNTIME: Duration = Duration::from_secs(2);
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
-    let mut stage = Stage::begin(plan, Scene::default()).await?;
+    let mut stage = Stage::start(plan, StageConfig::default()).await?;
     let (mut gaps, mut kills) = (Gaps::default(), 0);
-    while plan.goes_on(kills, stage.elapsed(), 60) {
+    while plan.should_continue(kills, stage.elapsed(), 60) {
         kills += 1;
-        let (at, led) = stage.busiest().await?;
+        let (at, led) = stage.busiest_tablet().await?;
         let endpoint = stage.cluster.servers[at].endpoint.clone();
         let killed = Instant::now();
         stage.cluster.kill(at)?;
         let cause = format!("kill {kills} of {endpoint} which led {} partitions", led.len());
         let gap = stage.await_gaps(&led, killed, &cause, &mut gaps).await?;
-        tokio::time::sleep_until((killed + AWAY).into()).await;
+        tokio::time::sleep_until((killed + DOWNTIME).into()).await;
         stage.cluster.launch(at)?;
         stage.cluster.await_ready(at).await?;
-        let recovery_time = stage.await_whole().await?;
+        let recovery_time = stage.await_fully_replicated().await?;
         println!(
             "{cause}: longest gap {gap:.3?}, fully replicated {recovery_time:.3?} after its return"
         );
-        tokio::time::sleep_until((killed + BETWEEN).into()).await;
+        tokio::time::sleep_until((killed + MIN_KILL_INTERVAL).into()).await;
     }
     println!("{gaps}");
     let promises = [

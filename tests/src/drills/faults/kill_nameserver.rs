@@ -14,29 +14,30 @@ use tokio_util::sync::CancellationToken;
 
 use crate::drills::gaps::Gaps;
 use crate::drills::promise::Promise;
-use crate::drills::stage::{Scene, Stage};
+use crate::drills::stage::{Stage, StageConfig};
 use crate::drills::{Outcome, Plan};
 use crate::workload::{DB, create_table};
 
-const BETWEEN: Duration = Duration::from_secs(5);
+const KILL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The replies that the catalog client has received.
 #[derive(Default)]
-struct Catalog {
+struct CatalogHistory {
     /// The last acknowledged state of each table, by name: `true` if it was created, and `false` if it was dropped.
-    told: BTreeMap<String, bool>,
+    acknowledged: BTreeMap<String, bool>,
     writes: usize,
     errors: BTreeMap<String, usize>,
-    times: Vec<Instant>,
+    ack_times: Vec<Instant>,
 }
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
-    let mut stage = Stage::begin(plan, Scene::default()).await?;
-    let (catalog, stop) = (Arc::new(Mutex::new(Catalog::default())), CancellationToken::new());
+    let mut stage = Stage::start(plan, StageConfig::default()).await?;
+    let (catalog, stop) =
+        (Arc::new(Mutex::new(CatalogHistory::default())), CancellationToken::new());
     let client = stage.cluster.client().await?;
     let ddl = tokio::spawn(create_and_drop(client, catalog.clone(), stop.clone()));
     let (mut metadata, mut data, mut kills) = (Gaps::default(), Gaps::default(), 0);
-    while plan.goes_on(kills, stage.elapsed(), 60) {
+    while plan.should_continue(kills, stage.elapsed(), 60) {
         kills += 1;
         stage.load.await_acked(1000).await?;
         let before = catalog.lock().writes;
@@ -49,7 +50,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         let killed = Instant::now();
         stage.cluster.kill(at)?;
         let gap = loop {
-            if let Some(t) = catalog.lock().times.iter().find(|t| **t > killed) {
+            if let Some(t) = catalog.lock().ack_times.iter().find(|t| **t > killed) {
                 break t.duration_since(killed);
             }
             anyhow::ensure!(
@@ -67,7 +68,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         );
         metadata.add(gap, format!("kill {kills}"));
         data.add(pause, format!("kill {kills}"));
-        tokio::time::sleep_until((killed + BETWEEN).into()).await;
+        tokio::time::sleep_until((killed + KILL_INTERVAL).into()).await;
     }
     stop.cancel();
     ddl.await?;
@@ -96,38 +97,47 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
 }
 
 /// Creates tables one at a time, and drops every second one again.
-async fn create_and_drop(client: Client, catalog: Arc<Mutex<Catalog>>, stop: CancellationToken) {
+async fn create_and_drop(
+    client: Client,
+    catalog: Arc<Mutex<CatalogHistory>>,
+    stop: CancellationToken,
+) {
     for n in 0u64..100_000 {
         if stop.is_cancelled() {
             return;
         }
         let name = format!("t{n}");
         let created = create_table(&client, &name, 1, 3).await.map(drop);
-        note(&catalog, &name, true, created.map_err(|e| e.to_string()));
-        if n % 2 == 0 && catalog.lock().told.contains_key(&name) {
+        record_outcome(&catalog, &name, true, created.map_err(|e| e.to_string()));
+        if n % 2 == 0 && catalog.lock().acknowledged.contains_key(&name) {
             let dropped = client.admin().drop_table(DB, &name).await.map(drop);
-            note(&catalog, &name, false, dropped.map_err(|e| e.to_string()));
+            record_outcome(&catalog, &name, false, dropped.map_err(|e| e.to_string()));
         }
     }
 }
 
-fn note(catalog: &Mutex<Catalog>, name: &str, exists: bool, outcome: Result<(), String>) {
+fn record_outcome(
+    catalog: &Mutex<CatalogHistory>,
+    name: &str,
+    exists: bool,
+    outcome: Result<(), String>,
+) {
     let mut catalog = catalog.lock();
     match outcome {
         Ok(()) => {
-            catalog.told.insert(name.into(), exists);
+            catalog.acknowledged.insert(name.into(), exists);
             catalog.writes += 1;
-            catalog.times.push(Instant::now());
+            catalog.ack_times.push(Instant::now());
         }
         Err(e) => {
             // The outcome is unknown, so the table is not checked.
-            catalog.told.remove(name);
+            catalog.acknowledged.remove(name);
             *catalog.errors.entry(e).or_default() += 1;
         }
     }
 }
 
-async fn check_catalog(client: &Client, catalog: &Catalog) -> Result<Vec<String>> {
+async fn check_catalog(client: &Client, catalog: &CatalogHistory) -> Result<Vec<String>> {
     let shown = client.admin().show_table(DB, "", false).await?;
     let mut count: BTreeMap<String, usize> = BTreeMap::new();
     for table in shown.tables.iter().filter_map(|t| t.table.as_ref()) {
@@ -136,7 +146,7 @@ async fn check_catalog(client: &Client, catalog: &Catalog) -> Result<Vec<String>
     for (error, times) in &catalog.errors {
         println!("  catalog: {times} x {error}");
     }
-    let mismatches = catalog.told.iter().filter_map(|(name, exists)| {
+    let mismatches = catalog.acknowledged.iter().filter_map(|(name, exists)| {
         let found = count.get(name).copied().unwrap_or(0);
         (found != usize::from(*exists))
             .then(|| format!("table {name}: listed {found} times, expected to exist: {exists}"))

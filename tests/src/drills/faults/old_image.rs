@@ -19,47 +19,48 @@ use stela_common::fs;
 use crate::cluster::Role;
 use crate::drills::gaps::Gaps;
 use crate::drills::promise::Promise;
-use crate::drills::stage::{Scene, Stage};
+use crate::drills::stage::{Stage, StageConfig};
 use crate::drills::{Outcome, Plan};
 
 /// The minimum age of the disk image. Losing roughly the last second before a stop cannot be detected
 /// (`docs/limits.md`).
-const AGE: Duration = Duration::from_secs(3);
+const MIN_IMAGE_AGE: Duration = Duration::from_secs(3);
 /// How long a server with a stale disk runs without the up-to-date servers. An election takes less than half of this
 /// time.
-const ALONE: Duration = Duration::from_secs(5);
+const STALE_RUN_TIME: Duration = Duration::from_secs(5);
 /// The time within which tablets learn of a metadata change (`docs/limits.md`).
-const TOLD: Duration = Duration::from_secs(1);
+const METADATA_PROPAGATION_DELAY: Duration = Duration::from_secs(1);
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
-    let mut stage = Stage::begin(plan, Scene::default()).await?;
+    let mut stage = Stage::start(plan, StageConfig::default()).await?;
     let (mut recovery_times, mut rounds) = (Gaps::default(), 0);
-    while rounds < 2 || plan.goes_on(rounds, stage.elapsed(), 90) {
+    while rounds < 2 || plan.should_continue(rounds, stage.elapsed(), 90) {
         rounds += 1;
-        let (at, led) = stage.busiest().await?;
+        let (at, led) = stage.busiest_tablet().await?;
         let image = stage.cluster.root().join(format!("image-{rounds}"));
         make_image(&stage, at, &image)?;
-        tokio::time::sleep(AGE).await;
+        tokio::time::sleep(MIN_IMAGE_AGE).await;
         stage.load.await_acked(1000).await?;
         let together = rounds % 2 == 0;
-        let mut others = if together { stage.cluster.of(Role::Tablet) } else { Vec::new() };
+        let mut others =
+            if together { stage.cluster.servers_with_role(Role::Tablet) } else { Vec::new() };
         others.retain(|other| *other != at);
         // Kill the tablet that will be rolled back first. If it were the last one running, it could acknowledge rows
         // that exist only on the disk that it is about to lose.
         for server in [&at].into_iter().chain(&others) {
             stage.cluster.kill(*server)?;
         }
-        exchange(&mut stage, at, image)?;
+        restore_image(&mut stage, at, image)?;
         stage.cluster.launch(at)?;
         stage.cluster.await_ready(at).await?;
         if together {
-            tokio::time::sleep(ALONE).await;
+            tokio::time::sleep(STALE_RUN_TIME).await;
         }
         let restarted_at = Instant::now();
         for server in others {
             stage.cluster.launch(server)?;
         }
-        stage.await_whole().await?;
+        stage.await_fully_replicated().await?;
         let recovery_time = restarted_at.elapsed();
         println!(
             "round {rounds}: {}, which led {} partitions, returned on an older disk{}; fully replicated {recovery_time:.3?} later",
@@ -68,7 +69,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
             if together { ", and the others after it" } else { "" }
         );
         recovery_times.add(recovery_time, format!("round {rounds}"));
-        nameservers(&mut stage, rounds).await?;
+        roll_back_nameserver(&mut stage, rounds).await?;
     }
     println!("until fully replicated: {recovery_times}");
     let databases = stage.client.admin().show_db().await?.names;
@@ -83,8 +84,8 @@ fn database(round: usize) -> String {
 
 /// Restarts two nameservers that both lack the newest database: one was down when it was created, and the other is
 /// rolled back to a stale disk image.
-async fn nameservers(stage: &mut Stage, round: usize) -> Result<()> {
-    let mut all = stage.cluster.of(Role::Nameserver);
+async fn roll_back_nameserver(stage: &mut Stage, round: usize) -> Result<()> {
+    let mut all = stage.cluster.servers_with_role(Role::Nameserver);
     let count = all.len();
     all.rotate_left(round % count);
     let (rolled_back, lagging, up_to_date) = (all[0], all[1], all[2]);
@@ -94,18 +95,18 @@ async fn nameservers(stage: &mut Stage, round: usize) -> Result<()> {
     // If the killed nameserver was the leader, give the others time to elect a new one.
     stage.load.await_acked(500).await?;
     stage.client.admin().create_db(&database(round)).await?;
-    tokio::time::sleep(TOLD).await;
+    tokio::time::sleep(METADATA_PROPAGATION_DELAY).await;
     stage.cluster.kill(rolled_back)?;
     stage.cluster.kill(up_to_date)?;
-    exchange(stage, rolled_back, image)?;
+    restore_image(stage, rolled_back, image)?;
     stage.cluster.launch(rolled_back)?;
     stage.cluster.launch(lagging)?;
-    tokio::time::sleep(ALONE).await;
+    tokio::time::sleep(STALE_RUN_TIME).await;
     stage.cluster.launch(up_to_date)?;
     for at in [rolled_back, lagging, up_to_date] {
         stage.cluster.await_ready(at).await?;
     }
-    stage.await_whole().await?;
+    stage.await_fully_replicated().await?;
     println!(
         "round {round}: {} returned on an older disk",
         stage.cluster.servers[rolled_back].endpoint
@@ -126,7 +127,7 @@ fn make_image(stage: &Stage, at: usize, image: &Path) -> Result<()> {
 }
 
 /// Replaces the directory of a stopped server with the image.
-fn exchange(stage: &mut Stage, at: usize, image: PathBuf) -> Result<()> {
+fn restore_image(stage: &mut Stage, at: usize, image: PathBuf) -> Result<()> {
     let replaced = std::mem::replace(&mut stage.cluster.servers[at].dir, image);
     Ok(fs::remove_dir_all(replaced)?)
 }

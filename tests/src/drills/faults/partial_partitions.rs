@@ -15,14 +15,14 @@ use stela_client::Client;
 
 use crate::cluster::{Role, Setup};
 use crate::drills::promise::Promise;
-use crate::drills::stage::{Scene, Stage, TABLES};
+use crate::drills::stage::{Stage, StageConfig, TABLES};
 use crate::drills::{Outcome, Plan};
 use crate::net::{Flow, Party, between};
 use crate::workload::DB;
 
 /// The time that the cluster is given to adapt to a network fault.
-const SETTLES: Duration = Duration::from_secs(6);
-const FLAP: Duration = Duration::from_millis(200);
+const SETTLE_TIME: Duration = Duration::from_secs(6);
+const FLAP_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Clone, Copy, Debug)]
 enum Fault {
@@ -33,16 +33,17 @@ enum Fault {
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let setup = Setup { links: true, ..Setup::default() };
-    let mut stage = Stage::begin(plan, Scene { setup, ..Scene::default() }).await?;
-    let fault_duration = Duration::from_secs(plan.longest.unwrap_or(16)).max(SETTLES * 2);
+    let mut stage = Stage::start(plan, StageConfig { setup, ..StageConfig::default() }).await?;
+    let fault_duration =
+        Duration::from_secs(plan.max_fault_seconds.unwrap_or(16)).max(SETTLE_TIME * 2);
     let (mut worst, mut rounds) = (0.0_f64, 0);
     let faults = [Fault::OneWay, Fault::Ring, Fault::Flapping];
-    while plan.goes_on(rounds, stage.elapsed(), 75) {
+    while plan.should_continue(rounds, stage.elapsed(), 75) {
         let fault = faults[rounds % faults.len()];
         rounds += 1;
         let started = Instant::now();
         let mut tablets: Vec<Party> =
-            stage.cluster.of(Role::Tablet).into_iter().map(Party::Server).collect();
+            stage.cluster.servers_with_role(Role::Tablet).into_iter().map(Party::Server).collect();
         tablets.shuffle(&mut stage.random);
         match fault {
             Fault::OneWay => {
@@ -61,8 +62,8 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
                 let flow = [Flow::Hold, Flow::Pass][usize::from(stage.random.random_bool(0.5))];
                 stage.cluster.net()?.set(between(&tablets[..1], &tablets[1..2], flow));
             }
-            tokio::time::sleep(FLAP).await;
-            if settled.is_none() && started.elapsed() >= SETTLES {
+            tokio::time::sleep(FLAP_INTERVAL).await;
+            if settled.is_none() && started.elapsed() >= SETTLE_TIME {
                 settled = Some((Instant::now(), epochs(&stage.client).await?));
             }
         }
@@ -76,14 +77,14 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         let rate = max_elections as f64 * 10.0 / seconds;
         worst = worst.max(rate);
         let pause = stage.load.tally.lock().longest_pause(started, Instant::now());
-        let recovery_time = stage.await_whole().await?;
+        let recovery_time = stage.await_fully_replicated().await?;
         println!(
             "round {rounds}, {fault:?}: at most {max_elections} elections of a partition in {seconds:.1} s, longest pause {pause:.3?}, fully replicated {recovery_time:.3?} after the heal"
         );
     }
     let elected: usize = stage
         .cluster
-        .of(Role::Nameserver)
+        .servers_with_role(Role::Nameserver)
         .iter()
         .map(|at| stage.cluster.servers[*at].printed().matches("became controller").count())
         .sum();

@@ -11,16 +11,16 @@ use rand::RngExt as _;
 
 use crate::drills::gaps::Gaps;
 use crate::drills::promise::Promise;
-use crate::drills::stage::{Scene, Stage};
+use crate::drills::stage::{Stage, StageConfig};
 use crate::drills::{Outcome, Plan};
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
-    let mut stage = Stage::begin(plan, Scene::default()).await?;
-    let longest = plan.longest.unwrap_or(8);
+    let mut stage = Stage::start(plan, StageConfig::default()).await?;
+    let longest = plan.max_fault_seconds.unwrap_or(8);
     let (mut gaps, mut rounds) = (Gaps::default(), 0);
-    while plan.goes_on(rounds, stage.elapsed(), 60) {
+    while plan.should_continue(rounds, stage.elapsed(), 60) {
         rounds += 1;
-        let (at, led) = stage.busiest().await?;
+        let (at, led) = stage.busiest_tablet().await?;
         let time = Duration::from_millis(stage.random.random_range(1000..=longest * 1000));
         let paused = Instant::now();
         stage.cluster.pause(at)?;
@@ -28,7 +28,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         stage.cluster.resume(at)?;
         let cause = format!("pause {rounds} of {:.1} s", time.as_secs_f64());
         let gap = stage.await_gaps(&led, paused, &cause, &mut gaps).await?;
-        let recovery_time = stage.await_whole().await?;
+        let recovery_time = stage.await_fully_replicated().await?;
         println!(
             "{cause}: it led {}, longest gap {gap:.3?}, fully replicated {recovery_time:.3?} later",
             led.len()

@@ -14,18 +14,18 @@ use stela_common::fs;
 use crate::cluster::{Role, Setup};
 use crate::drills::gaps::Gaps;
 use crate::drills::promise::Promise;
-use crate::drills::stage::{Scene, Stage};
+use crate::drills::stage::{Stage, StageConfig};
 use crate::drills::{Outcome, Plan};
 use crate::faults::Cut;
 
-const LIMIT: Duration = Duration::from_secs(30);
+const MAX_RECOVERY_TIME: Duration = Duration::from_secs(30);
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let setup = Setup { power: true, ..Setup::default() };
-    let mut stage = Stage::begin(plan, Scene { setup, ..Scene::default() }).await?;
+    let mut stage = Stage::start(plan, StageConfig { setup, ..StageConfig::default() }).await?;
     let (mut recovery_times, mut rounds, mut total_undone) = (Gaps::default(), 0, 0);
     // The drill proves nothing until a power loss has undone an unsynced operation.
-    while rounds < 2 || total_undone == 0 || plan.goes_on(rounds, stage.elapsed(), 60) {
+    while rounds < 2 || total_undone == 0 || plan.should_continue(rounds, stage.elapsed(), 60) {
         rounds += 1;
         stage.load.await_acked(3000).await?;
         let mut order: Vec<usize> = (0..stage.cluster.servers.len()).collect();
@@ -40,7 +40,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
                 stage.cluster.power_cut(*at, cut, &mut stage.random)?;
             (undone, unsynced) = (undone + server_undone, unsynced + server_unsynced);
             if stage.cluster.servers[*at].role == Role::Nameserver {
-                damage_derived(&mut stage, *at)?;
+                corrupt_derived_data(&mut stage, *at)?;
             }
         }
         total_undone += undone;
@@ -49,7 +49,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         for at in &order {
             stage.cluster.launch(*at)?;
         }
-        let recovered = stage.await_whole().await;
+        let recovered = stage.await_fully_replicated().await;
         let recovery_time = restarted.elapsed();
         recovery_times.add(recovery_time, format!("round {rounds}"));
         if let Err(e) = recovered {
@@ -63,13 +63,14 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         );
     }
     let worst = recovery_times.worst();
-    let promises = [Promise::within("until every partition is fully replicated", worst, LIMIT)];
+    let promises =
+        [Promise::within("until every partition is fully replicated", worst, MAX_RECOVERY_TIME)];
     stage.conclude(&promises).await
 }
 
 /// Randomly deletes, truncates or keeps a nameserver's sled database. A power loss may leave sled in any state, so the
 /// nameserver must rebuild it whenever it does not match the log (R31).
-fn damage_derived(stage: &mut Stage, at: usize) -> Result<()> {
+fn corrupt_derived_data(stage: &mut Stage, at: usize) -> Result<()> {
     let applied = stage.cluster.servers[at].dir.join("applied");
     let file = applied.join("db");
     match stage.random.random_range(0..3) {

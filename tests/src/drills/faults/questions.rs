@@ -15,21 +15,21 @@ use stela_client::{Client, ColumnType, Function, NewTable, TableHandle};
 use crate::cluster::{Cluster, Role, Setup};
 use crate::drills::{Outcome, Plan};
 use crate::released::http;
-use crate::workload::{DB, await_whole};
+use crate::workload::{DB, await_fully_replicated};
 
 const TABLE: &str = "readings";
 const ROWS: usize = 30_000;
 /// There are few sensors, so that each has more rows than a tablet scans in one request with many aggregates.
 const SENSORS: usize = 3;
-const SECONDS: u64 = 60;
+const DEFAULT_DURATION_SECS: u64 = 60;
 /// The number of queries between two kills.
-const QUESTIONS: usize = 50;
-const WHOLE: std::time::Duration = std::time::Duration::from_secs(60);
-const BEGIN: u64 = 1_766_000_000_000;
-const MINUTE: u64 = 60_000;
+const QUERIES_PER_ROUND: usize = 50;
+const REPLICATION_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);
+const FIRST_TIMESTAMP_MS: u64 = 1_766_000_000_000;
+const MINUTE_MS: u64 = 60_000;
 /// The bucket widths that queries use, in query syntax and in milliseconds.
-const LENGTHS: [(&str, u64); 4] =
-    [("30s", MINUTE / 2), ("1m", MINUTE), ("7m", 7 * MINUTE), ("1h", 60 * MINUTE)];
+const BUCKET_WIDTHS: [(&str, u64); 4] =
+    [("30s", MINUTE_MS / 2), ("1m", MINUTE_MS), ("7m", 7 * MINUTE_MS), ("1h", 60 * MINUTE_MS)];
 
 /// The aggregate functions whose results are exact for any number of rows.
 const FUNCTIONS: [Function; 7] = [
@@ -51,19 +51,19 @@ struct Row {
 }
 
 /// An aggregate query with its optional key, time range, bucket width and filter.
-struct Question {
+struct AggregateQuery {
     sensor: Option<usize>,
     range: Option<(u64, u64)>,
-    length: Option<(&'static str, u64)>,
+    bucket_width: Option<(&'static str, u64)>,
     aggregates: Vec<(Function, Option<&'static str>)>,
-    warm: Option<f64>,
+    warmer_than: Option<f64>,
 }
 
-fn rows(random: &mut StdRng) -> Vec<Row> {
+fn random_rows(random: &mut StdRng) -> Vec<Row> {
     let row = |_| Row {
         sensor: random.random_range(0..SENSORS),
         // The range is small enough that several rows share a timestamp.
-        time: BEGIN + random.random_range(0..2 * 60 * 60) * 1000,
+        time: FIRST_TIMESTAMP_MS + random.random_range(0..2 * 60 * 60) * 1000,
         celsius: random.random_bool(0.9).then(|| f64::from(random.random_range(-400..400)) / 4.0),
         door: random.random_bool(0.5).then(|| random.random_range(-9..9)),
     };
@@ -73,41 +73,44 @@ fn rows(random: &mut StdRng) -> Vec<Row> {
     rows
 }
 
-fn question(random: &mut StdRng) -> Question {
+fn random_query(random: &mut StdRng) -> AggregateQuery {
     let mut aggregates = vec![(Function::Count, None)];
     for column in ["celsius", "door"] {
         let functions = FUNCTIONS.into_iter().filter(|_| random.random_bool(0.5));
         aggregates.extend(functions.map(|function| (function, Some(column))));
     }
-    let start = BEGIN + random.random_range(0..100 * MINUTE);
-    Question {
+    let start = FIRST_TIMESTAMP_MS + random.random_range(0..100 * MINUTE_MS);
+    AggregateQuery {
         sensor: random.random_bool(0.7).then(|| random.random_range(0..SENSORS)),
         range: random
             .random_bool(0.5)
-            .then(|| (start, start + random.random_range(1..50 * MINUTE))),
-        length: random.random_bool(0.7).then(|| LENGTHS[random.random_range(0..LENGTHS.len())]),
+            .then(|| (start, start + random.random_range(1..50 * MINUTE_MS))),
+        bucket_width: random
+            .random_bool(0.7)
+            .then(|| BUCKET_WIDTHS[random.random_range(0..BUCKET_WIDTHS.len())]),
         aggregates,
-        warm: random.random_bool(0.3).then(|| f64::from(random.random_range(-50..50))),
+        warmer_than: random.random_bool(0.3).then(|| f64::from(random.random_range(-50..50))),
     }
 }
 
-impl Question {
+impl AggregateQuery {
     /// Computes the expected result directly from the definition of each aggregate.
     fn expected(&self, rows: &[Row]) -> Vec<Map<String, Json>> {
         let is_selected = |row: &&Row| {
             self.sensor.is_none_or(|sensor| row.sensor == sensor)
                 && self.range.is_none_or(|(start, end)| (start..end).contains(&row.time))
                 && self
-                    .warm
+                    .warmer_than
                     .is_none_or(|threshold| row.celsius.is_some_and(|celsius| celsius > threshold))
         };
         let mut buckets: BTreeMap<u64, Vec<&Row>> = BTreeMap::new();
         let range_start = self.range.map_or(0, |(start, _)| start);
-        if self.length.is_none() {
+        if self.bucket_width.is_none() {
             buckets.insert(range_start, Vec::new());
         }
         for row in rows.iter().filter(is_selected) {
-            let start = self.length.map_or(range_start, |(_, length)| row.time / length * length);
+            let start =
+                self.bucket_width.map_or(range_start, |(_, length)| row.time / length * length);
             buckets.entry(start).or_default().push(row);
         }
         let answer = |(start, rows): (u64, Vec<&Row>)| {
@@ -125,7 +128,7 @@ impl Question {
         buckets.into_iter().map(answer).collect()
     }
 
-    async fn ask(&self, table: &TableHandle) -> Result<Vec<Map<String, Json>>> {
+    async fn run_with_client(&self, table: &TableHandle) -> Result<Vec<Map<String, Json>>> {
         let mut query = match self.sensor {
             Some(sensor) => table.aggregate(format!("s{sensor}")),
             None => table.aggregate_all(),
@@ -133,10 +136,10 @@ impl Question {
         if let Some((start, end)) = self.range {
             query = query.start(start).end(end);
         }
-        if let Some((length, _)) = self.length {
+        if let Some((length, _)) = self.bucket_width {
             query = query.every(length);
         }
-        if let Some(threshold) = self.warm {
+        if let Some(threshold) = self.warmer_than {
             query = query.filter(format!("celsius > {threshold}"));
         }
         for (function, column) in &self.aggregates {
@@ -148,12 +151,12 @@ impl Question {
         Ok(query.await?)
     }
 
-    async fn ask_by_http(&self, endpoint: &str) -> Result<Vec<Map<String, Json>>> {
+    async fn run_over_http(&self, endpoint: &str) -> Result<Vec<Map<String, Json>>> {
         let mut parameters = Vec::new();
         parameters.extend(self.sensor.map(|sensor| format!("sensor=s{sensor}")));
         parameters.extend(self.range.map(|(start, end)| format!("start={start}&end={end}")));
-        parameters.extend(self.length.map(|(length, _)| format!("every={length}")));
-        parameters.extend(self.warm.map(|threshold| format!("where=celsius%3E{threshold}")));
+        parameters.extend(self.bucket_width.map(|(length, _)| format!("every={length}")));
+        parameters.extend(self.warmer_than.map(|threshold| format!("where=celsius%3E{threshold}")));
         parameters.extend(
             self.aggregates
                 .iter()
@@ -206,9 +209,9 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let mut cluster = Cluster::start(&Setup::default()).await?;
     let client = cluster.client().await?;
     let table = create(&client).await?;
-    await_whole(&client, WHOLE).await?;
+    await_fully_replicated(&client, REPLICATION_TIMEOUT).await?;
     let mut random = StdRng::seed_from_u64(plan.seed);
-    let rows = rows(&mut random);
+    let rows = random_rows(&mut random);
     for batch in rows.chunks(1000) {
         let batch = batch.iter().map(|row| {
             json!({
@@ -218,17 +221,19 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         table.put_all(&batch.collect::<Vec<_>>()).await?;
     }
     let (started, mut rounds, mut queries_run) = (Instant::now(), 0, 0);
-    while plan.goes_on(rounds, started.elapsed(), SECONDS) {
-        let tablets = cluster.of(Role::Tablet);
+    while plan.should_continue(rounds, started.elapsed(), DEFAULT_DURATION_SECS) {
+        let tablets = cluster.servers_with_role(Role::Tablet);
         let killed = tablets[rounds % tablets.len()];
-        let endpoint = cluster.servers[cluster.of(Role::Nameserver)[0]].endpoint.clone();
-        for at in 0..QUESTIONS {
-            if at == QUESTIONS / 3 {
+        let endpoint =
+            cluster.servers[cluster.servers_with_role(Role::Nameserver)[0]].endpoint.clone();
+        for at in 0..QUERIES_PER_ROUND {
+            if at == QUERIES_PER_ROUND / 3 {
                 cluster.kill(killed)?;
             }
-            let query = question(&mut random);
+            let query = random_query(&mut random);
             let expected = query.expected(&rows);
-            let answers = [query.ask(&table).await?, query.ask_by_http(&endpoint).await?];
+            let answers =
+                [query.run_with_client(&table).await?, query.run_over_http(&endpoint).await?];
             for (answer, interface) in answers.into_iter().zip(["a program", "HTTP"]) {
                 // If rows of several keys share a timestamp, any of them may count as the first or the last.
                 let differ = |(name, value): (&String, &Json), other: &Map<String, Json>| {
@@ -253,7 +258,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
             queries_run += 1;
         }
         cluster.launch(killed)?;
-        await_whole(&client, WHOLE).await?;
+        await_fully_replicated(&client, REPLICATION_TIMEOUT).await?;
         rounds += 1;
     }
     println!("{queries_run} questions about {ROWS} rows were answered right, in two ways each");

@@ -9,44 +9,44 @@ use anyhow::Result;
 
 use crate::cluster::{Role, Setup};
 use crate::drills::promise::Promise;
-use crate::drills::stage::{Scene, Stage};
+use crate::drills::stage::{Stage, StageConfig};
 use crate::drills::{Outcome, Plan};
 use crate::faults::{Disk, Faults};
 
-const SLOWER_MS: u64 = 100;
+const SYNC_DELAY_MS: u64 = 100;
 /// The time within which the write latency must recover.
-const LIMIT: Duration = Duration::from_secs(10);
+const MAX_RECOVERY_TIME: Duration = Duration::from_secs(10);
 /// The window over which the p99 latency is measured.
-const MEASURED: Duration = Duration::from_secs(10);
+const MEASUREMENT_WINDOW: Duration = Duration::from_secs(10);
 /// The extra latency that a busy machine may add.
-const NOISE: Duration = Duration::from_millis(25);
+const LATENCY_TOLERANCE: Duration = Duration::from_millis(25);
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let setup = Setup { faults: true, ..Setup::default() };
-    let mut stage = Stage::begin(plan, Scene { setup, ..Scene::default() }).await?;
+    let mut stage = Stage::start(plan, StageConfig { setup, ..StageConfig::default() }).await?;
     let (mut rounds, mut promises) = (0, Vec::new());
-    while plan.goes_on(rounds, stage.elapsed(), 45) {
-        let tablets = stage.cluster.of(Role::Tablet);
+    while plan.should_continue(rounds, stage.elapsed(), 45) {
+        let tablets = stage.cluster.servers_with_role(Role::Tablet);
         let slow = tablets[rounds % tablets.len()];
         rounds += 1;
-        tokio::time::sleep(MEASURED).await;
-        let before = p99(&stage, MEASURED);
-        let disk = Disk { stall_ms: SLOWER_MS, ..Disk::default() };
-        stage.cluster.order(slow, Faults { disk, ..Faults::default() }).await?;
-        tokio::time::sleep(LIMIT).await;
-        let at_first = p99(&stage, LIMIT);
-        tokio::time::sleep(MEASURED).await;
-        let after = p99(&stage, MEASURED);
-        let is_in_sync = is_counted_on(&stage, slow).await?;
-        stage.cluster.order(slow, Faults::default()).await?;
-        let rejoin_time = stage.await_whole().await?;
+        tokio::time::sleep(MEASUREMENT_WINDOW).await;
+        let before = p99(&stage, MEASUREMENT_WINDOW);
+        let disk = Disk { stall_ms: SYNC_DELAY_MS, ..Disk::default() };
+        stage.cluster.inject_faults(slow, Faults { disk, ..Faults::default() }).await?;
+        tokio::time::sleep(MAX_RECOVERY_TIME).await;
+        let at_first = p99(&stage, MAX_RECOVERY_TIME);
+        tokio::time::sleep(MEASUREMENT_WINDOW).await;
+        let after = p99(&stage, MEASUREMENT_WINDOW);
+        let is_in_sync = is_in_any_in_sync_set(&stage, slow).await?;
+        stage.cluster.inject_faults(slow, Faults::default()).await?;
+        let rejoin_time = stage.await_fully_replicated().await?;
         println!(
-            "round {rounds}: p99 {before:.1?} before, {at_first:.1?} in the first {LIMIT:?}, {after:.1?} after that; in all sets again {rejoin_time:.1?} after its disk was well"
+            "round {rounds}: p99 {before:.1?} before, {at_first:.1?} in the first {MAX_RECOVERY_TIME:?}, {after:.1?} after that; in all sets again {rejoin_time:.1?} after its disk was well"
         );
         promises.push(Promise::strictly_within(
             "p99 beside a slow disk",
             after,
-            2 * before + NOISE,
+            2 * before + LATENCY_TOLERANCE,
         ));
         promises.push(Promise::new("it is in no in-sync set and leads nothing", !is_in_sync));
     }
@@ -54,7 +54,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
 }
 
 /// Returns whether a tablet is in the in-sync set of any partition, either as leader or as follower.
-async fn is_counted_on(stage: &Stage, tablet: usize) -> Result<bool> {
+async fn is_in_any_in_sync_set(stage: &Stage, tablet: usize) -> Result<bool> {
     let endpoint = &stage.cluster.servers[tablet].endpoint;
     let tables = stage.client.admin().show_table("", "", true).await?.tables;
     let mut replicas = tables.iter().flat_map(|t| &t.partitions).flat_map(|p| &p.replicas);
@@ -64,7 +64,8 @@ async fn is_counted_on(stage: &Stage, tablet: usize) -> Result<bool> {
 /// Returns the p99 latency of the writes that completed within the last `window`, or `window` itself if none completed.
 fn p99(stage: &Stage, window: Duration) -> Duration {
     let (tally, now) = (stage.load.tally.lock(), Instant::now());
-    let recent = tally.took.iter().rev().take_while(|(at, _)| now.duration_since(*at) < window);
+    let recent =
+        tally.latencies.iter().rev().take_while(|(at, _)| now.duration_since(*at) < window);
     let mut took: Vec<Duration> = recent.map(|(_, took)| *took).collect();
     took.sort_unstable();
     took.get((took.len() * 99).div_ceil(100).saturating_sub(1)).copied().unwrap_or(window)

@@ -13,7 +13,7 @@ use stela_client::ReadFrom;
 use crate::cluster::{Cluster, Role, Setup};
 use crate::drills::{Outcome, Plan};
 use crate::net::{Flow, Party, between};
-use crate::workload::{DB, await_whole, create_table};
+use crate::workload::{DB, await_fully_replicated, create_table};
 
 const BYTES_PER_SECOND: u32 = 1_250_000;
 const ROW_BYTES: usize = 8_000_000;
@@ -24,9 +24,9 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         Cluster::start(&Setup { links: true, nameservers: 1, ..Setup::default() }).await?;
     let client = cluster.client_of(0, TIMEOUT).await?;
     create_table(&client, "large", 1, 3).await?;
-    await_whole(&client, TIMEOUT).await?;
+    await_fully_replicated(&client, TIMEOUT).await?;
     let (table, tablets, net) =
-        (client.table(DB, "large").await?, cluster.of(Role::Tablet), cluster.net()?);
+        (client.table(DB, "large").await?, cluster.servers_with_role(Role::Tablet), cluster.net()?);
     let parties: Vec<Party> =
         tablets.iter().copied().map(Party::Server).chain([Party::Clients(0)]).collect();
     net.set(between(&parties, &parties, Flow::Slow(BYTES_PER_SECOND)));
@@ -39,7 +39,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     println!("the row was acknowledged after {:.1?}", started.elapsed());
     let found = client.get(&table, 0, b"key", 0, ReadFrom::Leader).await?;
     ensure!(found.is_some_and(|(_, found)| found == value), "the row was not read back");
-    await_whole(&client, TIMEOUT).await?;
+    await_fully_replicated(&client, TIMEOUT).await?;
     let copies: Vec<f64> =
         tablets.iter().map(|at| net.received(*at) as f64 / ROW_BYTES as f64).collect();
     println!(

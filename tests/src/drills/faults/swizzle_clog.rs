@@ -12,19 +12,19 @@ use rand::seq::SliceRandom;
 use crate::cluster::Setup;
 use crate::drills::gaps::Gaps;
 use crate::drills::promise::Promise;
-use crate::drills::stage::{Scene, Stage};
+use crate::drills::stage::{Stage, StageConfig};
 use crate::drills::{Outcome, Plan};
 use crate::net::{Flow, Party, between};
 
-const WHOLE: Duration = Duration::from_secs(15);
+const MAX_RECOVERY_TIME: Duration = Duration::from_secs(15);
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let setup = Setup { links: true, ..Setup::default() };
-    let mut stage = Stage::begin(plan, Scene { setup, ..Scene::default() }).await?;
+    let mut stage = Stage::start(plan, StageConfig { setup, ..StageConfig::default() }).await?;
     let all_parties: Vec<Party> =
         (0..stage.cluster.servers.len()).map(Party::Server).chain([Party::Clients(0)]).collect();
     let (mut recovery_times, mut rounds) = (Gaps::default(), 0);
-    while plan.goes_on(rounds, stage.elapsed(), 60) {
+    while plan.should_continue(rounds, stage.elapsed(), 60) {
         rounds += 1;
         let mut order: Vec<usize> = (0..stage.cluster.servers.len()).collect();
         let delayed = Flow::Late(Duration::from_millis(stage.random.random_range(1..80)));
@@ -36,7 +36,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
                 tokio::time::sleep(Duration::from_millis(pause)).await;
             }
         }
-        let recovery_time = stage.await_whole().await?;
+        let recovery_time = stage.await_fully_replicated().await?;
         println!(
             "round {rounds}: links blocked, and unblocked in the order {order:?}; fully replicated {recovery_time:.3?} later"
         );
@@ -44,7 +44,10 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         stage.load.await_acked(1000).await?;
     }
     println!("until fully replicated: {recovery_times}");
-    let promises =
-        [Promise::within("fully replicated after each round", recovery_times.worst(), WHOLE)];
+    let promises = [Promise::within(
+        "fully replicated after each round",
+        recovery_times.worst(),
+        MAX_RECOVERY_TIME,
+    )];
     stage.conclude(&promises).await
 }

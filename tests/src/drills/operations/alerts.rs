@@ -23,31 +23,32 @@ use crate::drills::operations::metrics::{ALERTS, DASHBOARD, request};
 use crate::drills::operations::prometheus::Prometheus;
 use crate::drills::{Outcome, Plan};
 use crate::faults::{Disk, Faults};
-use crate::workload::{await_whole, busiest_leader, create_table};
+use crate::workload::{await_fully_replicated, busiest_leader, create_table};
 
-const WHOLE: Duration = Duration::from_secs(60);
-const LOOK: Duration = Duration::from_millis(100);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The number of consecutive checks in which no alert may fire on the healthy cluster.
-const HEALTHY: usize = 3;
+const REQUIRED_SILENT_CHECKS: usize = 3;
 /// Alerts that the test machine itself can trigger on a healthy cluster.
-const OF_MACHINE: [&str; 3] = ["StelaSlowSyncs", "StelaLeaderChanges", "StelaDiskNearlyFull"];
+const MACHINE_DEPENDENT_ALERTS: [&str; 3] =
+    ["StelaSlowSyncs", "StelaLeaderChanges", "StelaDiskNearlyFull"];
 /// Replacements that shorten the rate windows, so that a problem shows up quickly.
-const RANGES: [(&str, &str); 1] = [("[5m]", "[10s]")];
+const RATE_WINDOW_OVERRIDES: [(&str, &str); 1] = [("[5m]", "[10s]")];
 /// The drill cannot fill a disk, so it raises the free-space threshold until every disk triggers the alert.
-const LIMITS: [(&str, &str); 1] =
+const THRESHOLD_OVERRIDES: [(&str, &str); 1] =
     [("stela_tablet_disk_bytes < 0.15", "stela_tablet_disk_bytes < 1.1")];
 /// The open-file limit of the constrained tablet, and the fraction of it that the drill uses up.
-const FILES: (u32, f64) = (64, 0.83);
+const OPEN_FILES: (u32, f64) = (64, 0.83);
 /// The table whose partitions have one replica each.
-const ALONE: &str = "alone";
+const UNREPLICATED_TABLE: &str = "alone";
 
 /// Tracks which alerts have not fired yet.
-struct Alerts {
+struct AlertTracker {
     prometheus: Prometheus,
-    left: BTreeSet<String>,
+    unfired: BTreeSet<String>,
 }
 
-impl Alerts {
+impl AlertTracker {
     /// Waits until all the named alerts fire. On a timeout they remain in `unfired`, which fails the drill.
     async fn await_firing(&mut self, cause: &str, names: &[&str]) -> Result<()> {
         let started = Instant::now();
@@ -56,14 +57,14 @@ impl Alerts {
             let silent: Vec<_> = names.iter().filter(|name| !firing.contains(**name)).collect();
             if silent.is_empty() {
                 println!("{cause}: {} after {:.1?}", names.join(", "), started.elapsed());
-                self.left.retain(|name| !names.contains(&name.as_str()));
+                self.unfired.retain(|name| !names.contains(&name.as_str()));
                 return Ok(());
             }
-            if started.elapsed() > WHOLE {
+            if started.elapsed() > WAIT_TIMEOUT {
                 println!("{cause}: BROKEN, {silent:?} do not fire");
                 return Ok(());
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
@@ -76,42 +77,43 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     let mut cluster = Cluster::start(&Setup { faults: true, ..Setup::default() }).await?;
     let client = cluster.client().await?;
     let table = create_table(&client, "watched", 4, 3).await?;
-    create_table(&client, ALONE, 3, 1).await?;
-    await_whole(&client, WHOLE).await?;
+    create_table(&client, UNREPLICATED_TABLE, 3, 1).await?;
+    await_fully_replicated(&client, WAIT_TIMEOUT).await?;
     let writer = tokio::spawn(put_rows(client.clone(), table));
 
-    let rules = without_waiting(ALERTS);
+    let rules = with_immediate_alerts(ALERTS);
     let names = ALERTS.lines().filter_map(|line| line.trim().strip_prefix("- alert: "));
     let left = names.map(ToOwned::to_owned).collect();
-    let mut alerts = Alerts { prometheus: Prometheus::start(&cluster, &rules).await?, left };
+    let mut alerts =
+        AlertTracker { prometheus: Prometheus::start(&cluster, &rules).await?, unfired: left };
     let mut passed = is_silent(&alerts.prometheus).await?;
-    passed &= queries_work(&alerts.prometheus)?;
+    passed &= check_dashboard_queries(&alerts.prometheus)?;
     passed &= doctor_finds(&cluster, &[])?;
 
     let schedule = r#"{"to":"/nowhere","every_s":1,"keep":1,"log":false}"#;
     client.admin().conf_set("backup_schedule", schedule).await?;
     alerts.await_firing("backups to a location that does not exist", &["StelaBackupLate"]).await?;
 
-    let tablets = cluster.of(Role::Tablet);
+    let tablets = cluster.servers_with_role(Role::Tablet);
     let slow = Faults { disk: Disk { stall_ms: 200, ..Disk::default() }, ..Faults::default() };
-    cluster.order(tablets[0], slow).await?;
+    cluster.inject_faults(tablets[0], slow).await?;
     alerts.await_firing("a disk that needs 0.2 s for each sync", &["StelaSlowSyncs"]).await?;
-    cluster.order(tablets[0], Faults::default()).await?;
+    cluster.inject_faults(tablets[0], Faults::default()).await?;
     writer.abort();
 
     let temp_dir = tempfile::tempdir()?;
-    constrain(&mut cluster, tablets[0], temp_dir.path())?;
+    constrain_tablet(&mut cluster, tablets[0], temp_dir.path())?;
     cluster.stop(tablets[0])?;
     cluster.launch(tablets[0])?;
     cluster.await_ready(tablets[0]).await?;
-    let _held = connect(&cluster.servers[tablets[0]].endpoint)?;
+    let _held = use_up_file_descriptors(&cluster.servers[tablets[0]].endpoint)?;
     let constrained = ["StelaPutsRefused", "StelaCertificateEnds", "StelaManyOpenFiles"];
     let cause = "a tablet with --disk_reserve_mb above its disk, a certificate for a day, and few open files";
     alerts.await_firing(cause, &constrained).await?;
 
-    elect(&mut cluster, &client, &mut alerts).await?;
+    force_elections(&mut cluster, &client, &mut alerts).await?;
 
-    let victim = busiest_leader(&client, ALONE).await?.0;
+    let victim = busiest_leader(&client, UNREPLICATED_TABLE).await?.0;
     cluster.kill(cluster.find(&victim).context("unknown tablet endpoint")?)?;
     let lost = [
         "StelaServerDown",
@@ -126,10 +128,10 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
         &cluster,
         &[
             &victim,
-            &format!("partition is not served: drill/{ALONE}"),
+            &format!("partition is not served: drill/{UNREPLICATED_TABLE}"),
             "partitions have too few replicas in sync: drill/watched",
             &format!("{constrained} refuses puts for lack of disk space"),
-            &format!("{constrained} may open only {} files", FILES.0),
+            &format!("{constrained} may open only {} files", OPEN_FILES.0),
             &format!("the certificate of {constrained} expires in 1d"),
             "the last backup is",
         ],
@@ -137,7 +139,7 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
 
     // The leading nameserver keeps running, but cannot reach any other nameserver.
     let leader = client.leader().await?;
-    for at in cluster.of(Role::Nameserver) {
+    for at in cluster.servers_with_role(Role::Nameserver) {
         if cluster.servers[at].endpoint != leader {
             cluster.kill(at)?;
         }
@@ -145,13 +147,13 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     let cause = "all nameservers but the leading one are killed";
     alerts.await_firing(cause, &["StelaNoLeadingNameserver"]).await?;
 
-    for (from, to) in LIMITS {
+    for (from, to) in THRESHOLD_OVERRIDES {
         ensure!(rules.contains(from), "no alert has the limit '{from}'");
         alerts.prometheus.replace_rules(&rules.replace(from, to))?;
         alerts.await_firing(&format!("'{from}' is now '{to}'"), &["StelaDiskNearlyFull"]).await?;
     }
-    println!("never fired: {:?}", alerts.left);
-    passed &= alerts.left.is_empty() && cluster.panics().is_empty();
+    println!("never fired: {:?}", alerts.unfired);
+    passed &= alerts.unfired.is_empty() && cluster.panics().is_empty();
     Ok(if passed { Outcome::Pass } else { Outcome::Fail })
 }
 
@@ -186,26 +188,27 @@ async fn put_rows(client: Client, table: Arc<TableHandle>) {
 }
 
 /// Rewrites the rules so that alerts fire immediately.
-fn without_waiting(rules: &str) -> String {
+fn with_immediate_alerts(rules: &str) -> String {
     let lines = rules.lines().map(|line| match line.split_once("for: ") {
         Some((indent, _)) if indent.trim().is_empty() => format!("{indent}for: 0s\n"),
         _ => format!("{line}\n"),
     });
-    RANGES.iter().fold(lines.collect(), |rules, (from, to)| rules.replace(from, to))
+    RATE_WINDOW_OVERRIDES.iter().fold(lines.collect(), |rules, (from, to)| rules.replace(from, to))
 }
 
 /// Returns whether no alert fires on the healthy cluster. Alerts are tolerated at first, because a server may be slow
 /// to respond on a busy machine.
 async fn is_silent(prometheus: &Prometheus) -> Result<bool> {
     let (mut fired, mut silent, started) = (BTreeSet::new(), 0, Instant::now());
-    while silent < HEALTHY {
-        if started.elapsed() > WHOLE {
+    while silent < REQUIRED_SILENT_CHECKS {
+        if started.elapsed() > WAIT_TIMEOUT {
             println!("healthy cluster: BROKEN, these fire: {fired:?}");
             return Ok(false);
         }
         prometheus.next_evaluation().await?;
         let firing = prometheus.firing()?;
-        let has_unexpected = firing.iter().any(|name| !OF_MACHINE.contains(&name.as_str()));
+        let has_unexpected =
+            firing.iter().any(|name| !MACHINE_DEPENDENT_ALERTS.contains(&name.as_str()));
         silent = if has_unexpected { 0 } else { silent + 1 };
         fired.extend(firing);
     }
@@ -214,7 +217,7 @@ async fn is_silent(prometheus: &Prometheus) -> Result<bool> {
 }
 
 /// Runs every dashboard query, prints the panels that have no data, and returns whether all queries are valid.
-fn queries_work(prometheus: &Prometheus) -> Result<bool> {
+fn check_dashboard_queries(prometheus: &Prometheus) -> Result<bool> {
     let dashboard: serde_json::Value = serde_json::from_str(DASHBOARD)?;
     let panels = dashboard["panels"].as_array().context("a dashboard without panels")?;
     let (mut queries, mut empty, mut all_valid) = (0, Vec::new(), true);
@@ -223,7 +226,7 @@ fn queries_work(prometheus: &Prometheus) -> Result<bool> {
             let query = target["expr"].as_str().context("a panel without a query")?;
             let query = query.replace("$__rate_interval", "10s").replace("$cluster", "drill");
             queries += 1;
-            match prometheus.count(&query) {
+            match prometheus.count_series(&query) {
                 Ok(0) => empty.push(panel["title"].to_string()),
                 Ok(_) => {}
                 Err(e) => {
@@ -239,7 +242,7 @@ fn queries_work(prometheus: &Prometheus) -> Result<bool> {
 
 /// Configures a tablet so that, from its next start, it rejects puts, has a certificate that expires soon, and has a
 /// low open-file limit.
-fn constrain(cluster: &mut Cluster, at: usize, dir: &Path) -> Result<()> {
+fn constrain_tablet(cluster: &mut Cluster, at: usize, dir: &Path) -> Result<()> {
     let server = &mut cluster.servers[at];
     let host = server.endpoint.split(':').next().unwrap_or_default().to_owned();
     for args in [&["ca"][..], &["server", "server", "--days", "1", "--host", &host]] {
@@ -254,7 +257,8 @@ fn constrain(cluster: &mut Cluster, at: usize, dir: &Path) -> Result<()> {
     ]);
     let (harness, wrapper) = (std::env::current_exe()?, dir.join("stela"));
     let harness = harness.display();
-    let script = format!("#!/bin/sh\nulimit -n {}\nexec '{harness}' {AS_STELA} \"$@\"\n", FILES.0);
+    let script =
+        format!("#!/bin/sh\nulimit -n {}\nexec '{harness}' {AS_STELA} \"$@\"\n", OPEN_FILES.0);
     fs::write(&wrapper, script)?;
     chmod(&wrapper, Mode::RWXU)?;
     server.program = Some(wrapper);
@@ -262,7 +266,7 @@ fn constrain(cluster: &mut Cluster, at: usize, dir: &Path) -> Result<()> {
 }
 
 /// Opens connections until the server has used most of its file descriptors.
-fn connect(endpoint: &str) -> Result<Vec<TcpStream>> {
+fn use_up_file_descriptors(endpoint: &str) -> Result<Vec<TcpStream>> {
     let mut held = Vec::new();
     loop {
         let metrics = request(endpoint, "GET", "/metrics")?;
@@ -270,7 +274,7 @@ fn connect(endpoint: &str) -> Result<Vec<TcpStream>> {
             let text = metrics.lines().find_map(|line| line.strip_prefix(name));
             text.and_then(|text| text.trim().parse::<f64>().ok()).context("a metric is missing")
         };
-        if value("process_open_fds ")? > value("process_max_fds ")? * FILES.1 {
+        if value("process_open_fds ")? > value("process_max_fds ")? * OPEN_FILES.1 {
             return Ok(held);
         }
         let mut connection = TcpStream::connect(endpoint)?;
@@ -281,7 +285,11 @@ fn connect(endpoint: &str) -> Result<Vec<TcpStream>> {
 }
 
 /// Restarts the leading nameserver five times, and waits for the alert on leader changes.
-async fn elect(cluster: &mut Cluster, client: &Client, alerts: &mut Alerts) -> Result<()> {
+async fn force_elections(
+    cluster: &mut Cluster,
+    client: &Client,
+    alerts: &mut AlertTracker,
+) -> Result<()> {
     for _ in 0..5 {
         let leader = client.leader().await?;
         let at = cluster.find(&leader).context("unknown nameserver endpoint")?;

@@ -25,9 +25,9 @@ use tokio::sync::watch;
 
 use crate::cluster::{Cluster, Role, Setup, stela};
 use crate::drills::operations::backup_location::Location;
-use crate::drills::operations::metrics::wrong_names;
+use crate::drills::operations::metrics::metric_name_mismatches;
 use crate::drills::{Outcome, Plan};
-use crate::workload::{DB, await_whole, busiest_leader};
+use crate::workload::{DB, await_fully_replicated, busiest_leader};
 
 const TABLE: &str = "readings";
 const WRITERS: usize = 8;
@@ -35,16 +35,16 @@ const WRITERS: usize = 8;
 const ROWS_PER_STEP: usize = 30;
 /// The pause after each write in an untimed run, which shares the CPUs with other tests.
 const UNTIMED_WRITE_INTERVAL: Duration = Duration::from_millis(25);
-const WHOLE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The maximum clock skew between the drill and the cluster.
-const CLOCKS: u64 = 500;
+const MAX_CLOCK_SKEW_MS: u64 = 500;
 
 /// A database whose tables change between two backups.
-const CHANGED: &str = "changed";
+const CHANGED_DB: &str = "changed";
 /// An empty database, which is dropped after the restore point.
-const EMPTY: &str = "empty";
+const EMPTY_DB: &str = "empty";
 /// A backup schedule that the restore must bring back.
-const DAILY: &str = r#"{"to":"/backups","every_s":86400,"keep":7,"log":false}"#;
+const DAILY_SCHEDULE: &str = r#"{"to":"/backups","every_s":86400,"keep":7,"log":false}"#;
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 struct Reading {
@@ -53,15 +53,15 @@ struct Reading {
     n: u64,
 }
 
-/// The expected state of a table in [`CHANGED`]: its name, its column count, its live indexes, and whether it contains
+/// The expected state of a table in [`CHANGED_DB`]: its name, its column count, its live indexes, and whether it contains
 /// its one row.
-type Was = (&'static str, usize, &'static [&'static str], bool);
+type ExpectedTable = (&'static str, usize, &'static [&'static str], bool);
 
-/// Restore timestamps, each with the tables that [`CHANGED`] had at that time.
-type Moments = Vec<(u64, &'static [Was])>;
+/// Restore timestamps, each with the tables that [`CHANGED_DB`] had at that time.
+type RestorePoints = Vec<(u64, &'static [ExpectedTable])>;
 
 /// Maps each row number to the wall-clock times, in ms, at which the row was sent and acknowledged.
-type Written = BTreeMap<u64, (u64, u64)>;
+type WriteTimes = BTreeMap<u64, (u64, u64)>;
 
 /// Runs the drill with backups in a directory.
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
@@ -86,11 +86,11 @@ async fn back_up_and_restore(plan: Plan, location: &Location) -> Result<Outcome>
     let table = NewTable::new(TABLE).in_db(DB).column("writer", Varchar).column("at", Timestamp);
     let table = table.column("n", BigInt).index("by_writer", &["writer"], Some("at"));
     client.create_table(table.index("by_number", &["n"], Some("at"))).await?;
-    await_whole(&client, WHOLE).await?;
+    await_fully_replicated(&client, WAIT_TIMEOUT).await?;
     let table = client.table(DB, TABLE).await?;
     let stop = Arc::new(AtomicBool::new(false));
     let mut writers = tokio::task::JoinSet::new();
-    let interval = (!plan.times).then_some(UNTIMED_WRITE_INTERVAL);
+    let interval = (!plan.enforce_time_limits).then_some(UNTIMED_WRITE_INTERVAL);
     let mut progress = Vec::new();
     for writer in 0..WRITERS {
         let (acked, receiver) = watch::channel(0);
@@ -98,16 +98,17 @@ async fn back_up_and_restore(plan: Plan, location: &Location) -> Result<Outcome>
         writers.spawn(write(table.clone(), writer, interval, acked, stop.clone()));
     }
 
-    create_changing(&client).await?;
+    create_changed_tables(&client).await?;
     // Record a recent backup, so that the schedule does not trigger during the drill.
     client.admin().conf_set("backup_last", &wall_ms().to_string()).await?;
-    client.admin().conf_set("backup_schedule", DAILY).await?;
+    client.admin().conf_set("backup_schedule", DAILY_SCHEDULE).await?;
     // A server exports all of its metrics only if a backup schedule is set.
-    let mismatches = wrong_names(&cluster)?;
+    let mismatches = metric_name_mismatches(&cluster)?;
     ensure!(mismatches.is_empty(), "metric name mismatches: {mismatches:?}");
 
     await_rows(&mut progress).await?;
-    succeed(cluster.nameservers(), location, &["backup", "create", "--to", &location.url]).await?;
+    run_checked(cluster.nameservers(), location, &["backup", "create", "--to", &location.url])
+        .await?;
     // From now on, backups read the rows from snapshots and the log entries after them.
     for partition in client.admin().show_table(DB, TABLE, false).await?.tables[0].partitions.iter()
     {
@@ -116,17 +117,17 @@ async fn back_up_and_restore(plan: Plan, location: &Location) -> Result<Outcome>
     }
     let interruptions = plan.rounds.unwrap_or(5);
     for round in 0..interruptions {
-        interrupt(&mut cluster, location, round).await?;
+        interrupt_backup(&mut cluster, location, round).await?;
     }
     await_rows(&mut progress).await?;
     let restore_time = wall_ms();
-    tokio::time::sleep(Duration::from_millis(2 * CLOCKS)).await;
+    tokio::time::sleep(Duration::from_millis(2 * MAX_CLOCK_SKEW_MS)).await;
     table.delete("writer0").await?;
-    let restore_points = change(&client, restore_time).await?;
+    let restore_points = change_schemas(&client, restore_time).await?;
     await_rows(&mut progress).await?;
     let args = ["backup", "create", "--log", "--to", &location.url];
-    succeed(cluster.nameservers(), location, &args).await?;
-    succeed("", location, &["backup", "verify", "--from", &location.url]).await?;
+    run_checked(cluster.nameservers(), location, &args).await?;
+    run_checked("", location, &["backup", "verify", "--from", &location.url]).await?;
     stop.store(true, Ordering::Relaxed);
     let mut written = BTreeMap::new();
     while let Some(writer) = writers.join_next().await {
@@ -138,10 +139,10 @@ async fn back_up_and_restore(plan: Plan, location: &Location) -> Result<Outcome>
     drop(cluster);
     println!(
         "{} rows written, everything is wiped",
-        written.values().map(Written::len).sum::<usize>()
+        written.values().map(WriteTimes::len).sum::<usize>()
     );
 
-    let violations = restored(location, restore_time, &written, &restore_points).await?;
+    let violations = restore_and_verify(location, restore_time, &written, &restore_points).await?;
     println!(
         "restored from {}: {}",
         location.url,
@@ -152,7 +153,7 @@ async fn back_up_and_restore(plan: Plan, location: &Location) -> Result<Outcome>
 }
 
 /// Builds a `stela` command. `--nameservers` is passed only if `nameservers` is not empty.
-fn command(nameservers: &str, location: &Location, args: &[&str]) -> Result<Command> {
+fn stela_command(nameservers: &str, location: &Location, args: &[&str]) -> Result<Command> {
     let mut command = Command::from(stela()?);
     command.args(args).kill_on_drop(true);
     command.envs(location.environment.iter().map(|(name, value)| (name, value)));
@@ -163,9 +164,9 @@ fn command(nameservers: &str, location: &Location, args: &[&str]) -> Result<Comm
 }
 
 /// Runs a `stela` command, and returns an error unless it succeeds.
-async fn succeed(nameservers: &str, location: &Location, args: &[&str]) -> Result<Output> {
+async fn run_checked(nameservers: &str, location: &Location, args: &[&str]) -> Result<Output> {
     let started = Instant::now();
-    let output = command(nameservers, location, args)?.output().await?;
+    let output = stela_command(nameservers, location, args)?.output().await?;
     let stderr = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "{args:?}: {stderr}");
     println!("{} in {:.1?}", args.join(" "), started.elapsed());
@@ -173,9 +174,9 @@ async fn succeed(nameservers: &str, location: &Location, args: &[&str]) -> Resul
 }
 
 /// Kills a backup command midway, and then kills a server during the next backup, which resumes the interrupted one.
-async fn interrupt(cluster: &mut Cluster, location: &Location, round: usize) -> Result<()> {
+async fn interrupt_backup(cluster: &mut Cluster, location: &Location, round: usize) -> Result<()> {
     let args = ["backup", "create", "--full", "--to", &location.url];
-    let mut running = command(cluster.nameservers(), location, &args)?;
+    let mut running = stela_command(cluster.nameservers(), location, &args)?;
     let mut running = running.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
     tokio::time::sleep(Duration::from_millis(20 * (round as u64 % 5 + 1))).await;
     running.kill().await?;
@@ -188,7 +189,7 @@ async fn interrupt(cluster: &mut Cluster, location: &Location, round: usize) -> 
     let at = at.context("unknown server endpoint")?;
     println!("kill {} of {} and of the command", round + 1, cluster.servers[at].endpoint);
     let args = ["backup", "create", "--log", "--to", &location.url];
-    let retry = command(cluster.nameservers(), location, &args)?.output();
+    let retry = stela_command(cluster.nameservers(), location, &args)?.output();
     let kill = async {
         tokio::time::sleep(Duration::from_millis(30)).await;
         cluster.kill(at)
@@ -199,41 +200,41 @@ async fn interrupt(cluster: &mut Cluster, location: &Location, round: usize) -> 
     ensure!(retry.status.success(), "{}", String::from_utf8_lossy(&retry.stderr));
     cluster.launch(at)?;
     cluster.await_ready(at).await?;
-    await_whole(&client, WHOLE).await.map(drop)
+    await_fully_replicated(&client, WAIT_TIMEOUT).await.map(drop)
 }
 
-/// Creates an empty database, and the tables of [`CHANGED`] with one row each.
-async fn create_changing(client: &Client) -> Result<()> {
-    client.create_db(EMPTY).await?;
-    client.create_db(CHANGED).await?;
+/// Creates an empty database, and the tables of [`CHANGED_DB`] with one row each.
+async fn create_changed_tables(client: &Client) -> Result<()> {
+    client.create_db(EMPTY_DB).await?;
+    client.create_db(CHANGED_DB).await?;
     for name in ["kept", "gone"] {
-        client.create_table(changing(name)).await?;
-        let table = client.table(CHANGED, name).await?;
-        await_whole(client, WHOLE).await?;
+        client.create_table(changed_table_definition(name)).await?;
+        let table = client.table(CHANGED_DB, name).await?;
+        await_fully_replicated(client, WAIT_TIMEOUT).await?;
         table.put(&Reading { writer: name.into(), at: wall_ms(), n: 7 }).await?;
     }
     Ok(())
 }
 
-fn changing(name: &str) -> NewTable {
-    let table = NewTable::new(name).in_db(CHANGED).column("writer", Varchar);
+fn changed_table_definition(name: &str) -> NewTable {
+    let table = NewTable::new(name).in_db(CHANGED_DB).column("writer", Varchar);
     let table = table.column("at", Timestamp).column("n", BigInt);
     table.index("by_writer", &["writer"], Some("at")).index("by_number", &["n"], Some("at"))
 }
 
 /// Changes the schemas in two steps, and returns the restore points before, between and after them. `before` is a
 /// timestamp that precedes all changes.
-async fn change(client: &Client, before: u64) -> Result<Moments> {
-    let pause = Duration::from_millis(2 * CLOCKS);
+async fn change_schemas(client: &Client, before: u64) -> Result<RestorePoints> {
+    let pause = Duration::from_millis(2 * MAX_CLOCK_SKEW_MS);
     let admin = client.admin();
-    let kept = || TableName { db: CHANGED.into(), name: "kept".into(), tid: 0 };
-    admin.drop_db(EMPTY).await?;
-    admin.drop_table(CHANGED, "gone").await?;
+    let kept = || TableName { db: CHANGED_DB.into(), name: "kept".into(), tid: 0 };
+    admin.drop_db(EMPTY_DB).await?;
+    admin.drop_table(CHANGED_DB, "gone").await?;
     admin.alter_table(kept(), Change::DeleteIndex("by_number".into())).await?;
     tokio::time::sleep(pause).await;
     let between = wall_ms();
     tokio::time::sleep(pause).await;
-    client.create_table(changing("gone")).await?;
+    client.create_table(changed_table_definition("gone")).await?;
     let column =
         Column { name: "more".into(), r#type: ColumnType::Varchar.into(), not_null: false };
     admin.alter_table(kept(), Change::AddColumn(column)).await?;
@@ -246,35 +247,39 @@ async fn change(client: &Client, before: u64) -> Result<Moments> {
     admin.alter_table(kept(), Change::AddIndex(index)).await?;
     let started = Instant::now();
     while admin.show_op_status("", "", None).await?.ops.iter().any(|op| op.end_time == 0) {
-        ensure!(started.elapsed() < WHOLE, "timed out waiting for the backfill of the new index");
+        ensure!(
+            started.elapsed() < WAIT_TIMEOUT,
+            "timed out waiting for the backfill of the new index"
+        );
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     tokio::time::sleep(pause).await;
-    const BEFORE: &[Was] = &[
+    const BEFORE: &[ExpectedTable] = &[
         ("gone", 3, &["by_writer", "by_number"], true),
         ("kept", 3, &["by_writer", "by_number"], true),
     ];
-    const BETWEEN: &[Was] = &[("kept", 3, &["by_writer"], true)];
-    const AFTER: &[Was] = &[
+    const BETWEEN: &[ExpectedTable] = &[("kept", 3, &["by_writer"], true)];
+    const AFTER: &[ExpectedTable] = &[
         ("gone", 3, &["by_writer", "by_number"], false),
         ("kept", 4, &["by_writer", "later"], true),
     ];
     Ok(vec![(before, BEFORE), (between, BETWEEN), (wall_ms(), AFTER)])
 }
 
-/// Restores [`CHANGED`] to each restore point under a new name, and returns the differences from the expected tables.
-async fn restored_changes(
+/// Restores [`CHANGED_DB`] to each restore point under a new name, and returns the differences from the expected tables.
+async fn verify_schema_restores(
     cluster: &Cluster,
     client: &Client,
     location: &Location,
-    restore_points: &Moments,
+    restore_points: &RestorePoints,
 ) -> Result<Vec<String>> {
     let mut violations = Vec::new();
     for (number, (timestamp, tables)) in restore_points.iter().enumerate() {
         let (db, at) = (format!("at{number}"), timestamp.to_string());
-        let args = ["restore", "--from", &location.url, "--db", CHANGED, "--as", &db, "--at", &at];
-        succeed(cluster.nameservers(), location, &args).await?;
-        await_whole(client, WHOLE).await?;
+        let args =
+            ["restore", "--from", &location.url, "--db", CHANGED_DB, "--as", &db, "--at", &at];
+        run_checked(cluster.nameservers(), location, &args).await?;
+        await_fully_replicated(client, WAIT_TIMEOUT).await?;
         let listed = client.admin().show_table(&db, "", false).await?.tables;
         let names = listed.iter().filter_map(|row| row.table.as_ref());
         let names: Vec<&str> = names.filter(|t| t.db == db).map(|t| t.name.as_str()).collect();
@@ -307,7 +312,8 @@ async fn await_rows(progress: &mut [watch::Receiver<usize>]) -> Result<()> {
     let targets: Vec<usize> =
         progress.iter().map(|acked| *acked.borrow() + ROWS_PER_STEP).collect();
     for (acked, target) in progress.iter_mut().zip(targets) {
-        let reached = tokio::time::timeout(WHOLE, acked.wait_for(|rows| *rows >= target)).await;
+        let reached =
+            tokio::time::timeout(WAIT_TIMEOUT, acked.wait_for(|rows| *rows >= target)).await;
         reached.context("a writer makes no progress")?.context("a write has failed")?;
     }
     Ok(())
@@ -319,8 +325,8 @@ async fn write(
     interval: Option<Duration>,
     acked: watch::Sender<usize>,
     stop: Arc<AtomicBool>,
-) -> Result<(String, Written)> {
-    let (name, mut rows) = (format!("writer{writer}"), Written::new());
+) -> Result<(String, WriteTimes)> {
+    let (name, mut rows) = (format!("writer{writer}"), WriteTimes::new());
     while !stop.load(Ordering::Relaxed) {
         let (n, sent) = (rows.len() as u64, wall_ms());
         table.put(&Reading { writer: name.clone(), at: sent, n }).await?;
@@ -334,17 +340,17 @@ async fn write(
 }
 
 /// Restores the backup into a new cluster while a tablet is killed, and returns the violations found.
-async fn restored(
+async fn restore_and_verify(
     location: &Location,
     restore_time: u64,
-    written: &BTreeMap<String, Written>,
-    restore_points: &Moments,
+    written: &BTreeMap<String, WriteTimes>,
+    restore_points: &RestorePoints,
 ) -> Result<Vec<String>> {
     let mut cluster =
         Cluster::start(&Setup { tablets: 4, ..Setup::default() }.with_generous_timeouts()).await?;
     let at = restore_time.to_string();
     let args = ["restore", "--from", &location.url, "--schedule", "--at", &at];
-    let mut interrupted = command(cluster.nameservers(), location, &args)?;
+    let mut interrupted = stela_command(cluster.nameservers(), location, &args)?;
     let mut interrupted = interrupted.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
     tokio::time::sleep(Duration::from_millis(40)).await;
     interrupted.kill().await?;
@@ -352,8 +358,8 @@ async fn restored(
     let tables = client.admin().show_table("", "", true).await?.tables;
     let mut violations = Vec::new();
     if tables.is_empty() {
-        let tablet = cluster.of(Role::Tablet)[1];
-        let restore = command(cluster.nameservers(), location, &args)?.output();
+        let tablet = cluster.servers_with_role(Role::Tablet)[1];
+        let restore = stela_command(cluster.nameservers(), location, &args)?.output();
         let kill = async {
             tokio::time::sleep(Duration::from_millis(60)).await;
             cluster.kill(tablet)
@@ -365,24 +371,24 @@ async fn restored(
         cluster.launch(tablet)?;
         cluster.await_ready(tablet).await?;
     }
-    await_whole(&client, WHOLE).await?;
+    await_fully_replicated(&client, WAIT_TIMEOUT).await?;
     let schedule = client.admin().conf_get("backup_schedule").await?.rows;
     if schedule.first().is_none_or(|row| !row.value.contains(r#""every_s":86400"#)) {
         violations.push(format!("the schedule is {schedule:?}"));
     }
-    if !client.databases().await?.iter().any(|name| name == EMPTY) {
+    if !client.databases().await?.iter().any(|name| name == EMPTY_DB) {
         violations.push("the empty database is missing".into());
     }
-    violations.extend(restored_changes(&cluster, &client, location, restore_points).await?);
+    violations.extend(verify_schema_restores(&cluster, &client, location, restore_points).await?);
     let args = ["backup", "verify", "--restore", "--from", &location.url];
-    succeed(cluster.nameservers(), location, &args).await?;
+    run_checked(cluster.nameservers(), location, &args).await?;
     let table = client.table(DB, TABLE).await?;
     for (writer, rows) in written {
         let found: Vec<Reading> = table.scan(writer).await?;
         let numbers: BTreeSet<u64> = found.iter().map(|row| row.n).collect();
-        let before = rows.iter().filter(|(_, (_, acked))| acked + CLOCKS < restore_time);
+        let before = rows.iter().filter(|(_, (_, acked))| acked + MAX_CLOCK_SKEW_MS < restore_time);
         let lost = before.clone().filter(|(n, _)| !numbers.contains(n)).count();
-        let later = rows.iter().filter(|(_, (sent, _))| *sent > restore_time + CLOCKS);
+        let later = rows.iter().filter(|(_, (sent, _))| *sent > restore_time + MAX_CLOCK_SKEW_MS);
         let too_new = later.filter(|(n, _)| numbers.contains(n)).count();
         let changed = found.iter().filter(|row| rows.get(&row.n).is_none_or(|w| w.0 != row.at));
         let (changed, duplicated) = (changed.count(), found.len() - numbers.len());

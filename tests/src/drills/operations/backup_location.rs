@@ -34,7 +34,8 @@ impl Location {
 
     /// Starts moto, and creates a bucket with object lock and a default retention.
     pub(crate) async fn moto() -> Result<Self> {
-        let (store, endpoint) = start(Command::new("moto_server"), "--host", "--port").await?;
+        let (store, endpoint) =
+            start_store(Command::new("moto_server"), "--host", "--port").await?;
         create_bucket(&["s3", &endpoint, BUCKET]).await?;
         let environment = vec![
             ("AWS_ENDPOINT", endpoint),
@@ -56,7 +57,7 @@ impl Location {
             "--skipApiVersionCheck",
         ]);
         command.env("AZURITE_ACCOUNTS", format!("{AZURE_ACCOUNT}:{AZURE_KEY}"));
-        let (store, endpoint) = start(command, "--blobHost", "--blobPort").await?;
+        let (store, endpoint) = start_store(command, "--blobHost", "--blobPort").await?;
         create_bucket(&["azure", &endpoint, BUCKET, AZURE_ACCOUNT, AZURE_KEY]).await?;
         let connection = format!(
             "AccountName={AZURE_ACCOUNT};AccountKey={AZURE_KEY};BlobEndpoint={endpoint}/{AZURE_ACCOUNT};"
@@ -67,7 +68,11 @@ impl Location {
 }
 
 /// Starts an object store on a random loopback address, and returns the process and its URL once it is listening.
-async fn start(mut command: Command, host_flag: &str, port_flag: &str) -> Result<(Child, String)> {
+async fn start_store(
+    mut command: Command,
+    host_flag: &str,
+    port_flag: &str,
+) -> Result<(Child, String)> {
     let [a, b]: [u8; 2] = rand::random();
     let host = format!("127.201.{a}.{}", b.clamp(1, 254));
     let program = command.as_std().get_program().to_string_lossy().into_owned();

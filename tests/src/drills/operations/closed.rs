@@ -41,156 +41,156 @@ use crate::workload::await_level;
 const DB: &str = "a";
 const TABLE: &str = "t";
 /// The timeout for a call that should be allowed. A call that is still blocked by then counts as not denied.
-const REFUSAL_LIMIT: Duration = Duration::from_millis(700);
+const ALLOWED_CALL_TIMEOUT: Duration = Duration::from_millis(700);
 /// The timeout for a call that must be denied, which is long enough for a busy machine.
-const REFUSAL: Duration = Duration::from_secs(20);
+const DENIED_CALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// A revoked permission must stop working on every server within this time.
-const OUT: Duration = Duration::from_secs(4);
+const REVOCATION_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The permission that a call requires.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Right {
+enum Permission {
     /// The call is open to everyone.
     None,
     /// Any authenticated user may make the call.
     Login,
     /// A minimum role in the target database: 1 is reader, 2 is writer and 3 is operator.
-    Here(u8),
+    InDb(u8),
     /// A minimum role in all databases. The ranks are the same, and 4 is admin.
-    All(u8),
+    Global(u8),
     /// Only servers of the cluster may make the call.
     Server,
 }
 
-use Right::{All, Here, Login};
+use Permission::{Global, InDb, Login};
 
 /// Every RPC, with its required permission and the request field that names the database or table.
-const CALLS: [(&str, Right, &str); 90] = [
+const CALLS: [(&str, Permission, &str); 90] = [
     ("nameserver.Nameserver/Cluster", Login, ""),
     ("nameserver.Nameserver/ShowDb", Login, ""),
-    ("nameserver.Nameserver/ShowTable", Here(1), "db"),
-    ("nameserver.Nameserver/UseDb", Here(1), "name"),
-    ("nameserver.Nameserver/CreateTable", Here(3), "table.db"),
-    ("nameserver.Nameserver/DropTable", Here(3), "db"),
-    ("nameserver.Nameserver/SetTable", Here(3), "db"),
-    ("nameserver.Nameserver/AlterTable", Here(3), "table.db"),
-    ("nameserver.Nameserver/Undrop", Here(3), "table.db"),
-    ("nameserver.Nameserver/ShowTablet", All(1), ""),
-    ("nameserver.Nameserver/ShowOpStatus", All(1), ""),
-    ("nameserver.Nameserver/ConfGet", All(1), ""),
-    ("nameserver.Nameserver/Candidates", All(1), ""),
-    ("nameserver.Nameserver/ShowJobs", All(1), ""),
-    ("nameserver.Nameserver/ShowLevel", All(1), ""),
-    ("nameserver.Nameserver/Members", All(1), ""),
-    ("nameserver.Nameserver/ConfSet", All(3), ""),
-    ("nameserver.Nameserver/CreateDb", All(3), ""),
-    ("nameserver.Nameserver/DropDb", All(3), ""),
-    ("nameserver.Nameserver/ChangeLeader", All(3), ""),
-    ("nameserver.Nameserver/Elect", All(3), ""),
-    ("nameserver.Nameserver/AddReplica", All(3), ""),
-    ("nameserver.Nameserver/DelReplica", All(3), ""),
-    ("nameserver.Nameserver/Migrate", All(3), ""),
-    ("nameserver.Nameserver/OfflineEndpoint", All(3), ""),
-    ("nameserver.Nameserver/RecoverEndpoint", All(3), ""),
-    ("nameserver.Nameserver/RecoverTable", All(3), ""),
-    ("nameserver.Nameserver/UpdateTableAlive", All(3), ""),
-    ("nameserver.Nameserver/SetTablePartition", All(3), ""),
-    ("nameserver.Nameserver/MakeSnapshot", All(3), ""),
-    ("nameserver.Nameserver/CancelOp", All(3), ""),
-    ("nameserver.Nameserver/DeleteOp", All(3), ""),
-    ("nameserver.Nameserver/SetSdkEndpoint", All(3), ""),
-    ("nameserver.Nameserver/StartJob", All(3), ""),
-    ("nameserver.Nameserver/CancelJob", All(3), ""),
-    ("nameserver.Nameserver/RaiseLevel", All(3), ""),
-    ("nameserver.Nameserver/HoldLevel", All(3), ""),
-    ("nameserver.Nameserver/ChangeMembers", All(3), ""),
-    ("nameserver.Nameserver/ForgetTablet", All(3), ""),
-    ("nameserver.Nameserver/BeginRestore", All(3), ""),
-    ("nameserver.Nameserver/EndRestore", All(3), ""),
-    ("nameserver.Nameserver/AdoptTable", All(3), ""),
-    ("nameserver.Nameserver/SaveMetadata", All(3), ""),
-    ("nameserver.Nameserver/ShowAccess", All(4), ""),
-    ("nameserver.Nameserver/SetAccess", All(4), ""),
-    ("nameserver.Nameserver/ChangeUser", All(4), ""),
-    ("heartbeat.Registry/Register", Right::Server, ""),
-    ("heartbeat.Registry/Heartbeat", Right::Server, ""),
-    ("heartbeat.Registry/ChangeInSync", Right::Server, ""),
-    ("raft.Raft/AppendEntries", Right::Server, ""),
-    ("raft.Raft/Vote", Right::Server, ""),
-    ("raft.Raft/CurrentVote", Right::Server, ""),
-    ("raft.Raft/InstallSnapshot", Right::Server, ""),
-    ("raft.Raft/Introduce", Right::Server, ""),
-    ("raft.Raft/Forward", Right::Server, ""),
-    ("raft.Raft/ReadIndex", Right::Server, ""),
-    ("raft.Raft/Reach", Right::Server, ""),
-    ("raft.Raft/Digest", Right::Server, ""),
-    ("raft.Raft/State", Right::Server, ""),
-    ("raft.Raft/Lead", Right::Server, ""),
-    ("raft.Raft/Hold", Right::Server, ""),
-    ("replication.Replication/Stream", Right::Server, ""),
-    ("replication.Replication/Fetch", Right::Server, ""),
-    ("replication.Replication/Compare", Right::Server, ""),
+    ("nameserver.Nameserver/ShowTable", InDb(1), "db"),
+    ("nameserver.Nameserver/UseDb", InDb(1), "name"),
+    ("nameserver.Nameserver/CreateTable", InDb(3), "table.db"),
+    ("nameserver.Nameserver/DropTable", InDb(3), "db"),
+    ("nameserver.Nameserver/SetTable", InDb(3), "db"),
+    ("nameserver.Nameserver/AlterTable", InDb(3), "table.db"),
+    ("nameserver.Nameserver/Undrop", InDb(3), "table.db"),
+    ("nameserver.Nameserver/ShowTablet", Global(1), ""),
+    ("nameserver.Nameserver/ShowOpStatus", Global(1), ""),
+    ("nameserver.Nameserver/ConfGet", Global(1), ""),
+    ("nameserver.Nameserver/Candidates", Global(1), ""),
+    ("nameserver.Nameserver/ShowJobs", Global(1), ""),
+    ("nameserver.Nameserver/ShowLevel", Global(1), ""),
+    ("nameserver.Nameserver/Members", Global(1), ""),
+    ("nameserver.Nameserver/ConfSet", Global(3), ""),
+    ("nameserver.Nameserver/CreateDb", Global(3), ""),
+    ("nameserver.Nameserver/DropDb", Global(3), ""),
+    ("nameserver.Nameserver/ChangeLeader", Global(3), ""),
+    ("nameserver.Nameserver/Elect", Global(3), ""),
+    ("nameserver.Nameserver/AddReplica", Global(3), ""),
+    ("nameserver.Nameserver/DelReplica", Global(3), ""),
+    ("nameserver.Nameserver/Migrate", Global(3), ""),
+    ("nameserver.Nameserver/OfflineEndpoint", Global(3), ""),
+    ("nameserver.Nameserver/RecoverEndpoint", Global(3), ""),
+    ("nameserver.Nameserver/RecoverTable", Global(3), ""),
+    ("nameserver.Nameserver/UpdateTableAlive", Global(3), ""),
+    ("nameserver.Nameserver/SetTablePartition", Global(3), ""),
+    ("nameserver.Nameserver/MakeSnapshot", Global(3), ""),
+    ("nameserver.Nameserver/CancelOp", Global(3), ""),
+    ("nameserver.Nameserver/DeleteOp", Global(3), ""),
+    ("nameserver.Nameserver/SetSdkEndpoint", Global(3), ""),
+    ("nameserver.Nameserver/StartJob", Global(3), ""),
+    ("nameserver.Nameserver/CancelJob", Global(3), ""),
+    ("nameserver.Nameserver/RaiseLevel", Global(3), ""),
+    ("nameserver.Nameserver/HoldLevel", Global(3), ""),
+    ("nameserver.Nameserver/ChangeMembers", Global(3), ""),
+    ("nameserver.Nameserver/ForgetTablet", Global(3), ""),
+    ("nameserver.Nameserver/BeginRestore", Global(3), ""),
+    ("nameserver.Nameserver/EndRestore", Global(3), ""),
+    ("nameserver.Nameserver/AdoptTable", Global(3), ""),
+    ("nameserver.Nameserver/SaveMetadata", Global(3), ""),
+    ("nameserver.Nameserver/ShowAccess", Global(4), ""),
+    ("nameserver.Nameserver/SetAccess", Global(4), ""),
+    ("nameserver.Nameserver/ChangeUser", Global(4), ""),
+    ("heartbeat.Registry/Register", Permission::Server, ""),
+    ("heartbeat.Registry/Heartbeat", Permission::Server, ""),
+    ("heartbeat.Registry/ChangeInSync", Permission::Server, ""),
+    ("raft.Raft/AppendEntries", Permission::Server, ""),
+    ("raft.Raft/Vote", Permission::Server, ""),
+    ("raft.Raft/CurrentVote", Permission::Server, ""),
+    ("raft.Raft/InstallSnapshot", Permission::Server, ""),
+    ("raft.Raft/Introduce", Permission::Server, ""),
+    ("raft.Raft/Forward", Permission::Server, ""),
+    ("raft.Raft/ReadIndex", Permission::Server, ""),
+    ("raft.Raft/Reach", Permission::Server, ""),
+    ("raft.Raft/Digest", Permission::Server, ""),
+    ("raft.Raft/State", Permission::Server, ""),
+    ("raft.Raft/Lead", Permission::Server, ""),
+    ("raft.Raft/Hold", Permission::Server, ""),
+    ("replication.Replication/Stream", Permission::Server, ""),
+    ("replication.Replication/Fetch", Permission::Server, ""),
+    ("replication.Replication/Compare", Permission::Server, ""),
     ("tablet.Tablet/Identity", Login, ""),
-    ("tablet.Tablet/Get", Here(1), "target.tid"),
-    ("tablet.Tablet/Scan", Here(1), "target.tid"),
-    ("tablet.Tablet/Count", Here(1), "target.tid"),
-    ("tablet.Tablet/Traverse", Here(1), "target.tid"),
-    ("tablet.Tablet/Changes", Here(1), "target.tid"),
-    ("tablet.Tablet/Aggregate", Here(1), "target.tid"),
-    ("tablet.Tablet/Put", Here(2), "target.tid"),
-    ("tablet.Tablet/Delete", Here(2), "target.tid"),
-    ("tablet.Tablet/PutIfNewest", Here(2), "put.target.tid"),
+    ("tablet.Tablet/Get", InDb(1), "target.tid"),
+    ("tablet.Tablet/Scan", InDb(1), "target.tid"),
+    ("tablet.Tablet/Count", InDb(1), "target.tid"),
+    ("tablet.Tablet/Traverse", InDb(1), "target.tid"),
+    ("tablet.Tablet/Changes", InDb(1), "target.tid"),
+    ("tablet.Tablet/Aggregate", InDb(1), "target.tid"),
+    ("tablet.Tablet/Put", InDb(2), "target.tid"),
+    ("tablet.Tablet/Delete", InDb(2), "target.tid"),
+    ("tablet.Tablet/PutIfNewest", InDb(2), "put.target.tid"),
     ("tablet.Tablet/Session", Login, ""),
-    ("tablet.Tablet/GetTableStatus", All(1), ""),
-    ("tablet.Tablet/GetFollower", All(1), ""),
-    ("tablet.Tablet/TableSchema", All(1), ""),
-    ("tablet.Tablet/MakeSnapshot", All(3), ""),
-    ("tablet.Tablet/FillIndex", All(3), ""),
-    ("tablet.Tablet/LostList", All(3), ""),
-    ("tablet.Tablet/LostRead", All(3), ""),
-    ("tablet.Tablet/LostRemove", All(3), ""),
-    ("tablet.Tablet/LoadTable", All(3), ""),
-    ("tablet.Tablet/DropReplica", All(3), ""),
-    ("tablet.Tablet/PauseSnapshot", All(3), ""),
-    ("tablet.Tablet/RecoverSnapshot", All(3), ""),
-    ("tablet.Tablet/SendSnapshot", All(3), ""),
-    ("tablet.Tablet/SetExpire", All(3), ""),
-    ("tablet.Tablet/Backup", All(3), ""),
+    ("tablet.Tablet/GetTableStatus", Global(1), ""),
+    ("tablet.Tablet/GetFollower", Global(1), ""),
+    ("tablet.Tablet/TableSchema", Global(1), ""),
+    ("tablet.Tablet/MakeSnapshot", Global(3), ""),
+    ("tablet.Tablet/FillIndex", Global(3), ""),
+    ("tablet.Tablet/LostList", Global(3), ""),
+    ("tablet.Tablet/LostRead", Global(3), ""),
+    ("tablet.Tablet/LostRemove", Global(3), ""),
+    ("tablet.Tablet/LoadTable", Global(3), ""),
+    ("tablet.Tablet/DropReplica", Global(3), ""),
+    ("tablet.Tablet/PauseSnapshot", Global(3), ""),
+    ("tablet.Tablet/RecoverSnapshot", Global(3), ""),
+    ("tablet.Tablet/SendSnapshot", Global(3), ""),
+    ("tablet.Tablet/SetExpire", Global(3), ""),
+    ("tablet.Tablet/Backup", Global(3), ""),
 ];
 
 /// Every HTTP route, with its required permission and, if only one kind of server has the route, that kind.
-const ROUTES: [(&str, &str, Right, Option<Server>); 31] = [
-    ("GET", "/health", Right::None, None),
-    ("GET", "/livez", Right::None, None),
-    ("GET", "/readyz", Right::None, None),
-    ("GET", "/openapi.json", Right::None, None),
+const ROUTES: [(&str, &str, Permission, Option<Server>); 31] = [
+    ("GET", "/health", Permission::None, None),
+    ("GET", "/livez", Permission::None, None),
+    ("GET", "/readyz", Permission::None, None),
+    ("GET", "/openapi.json", Permission::None, None),
     ("GET", "/metrics", Login, None),
-    ("GET", "/log", All(1), None),
-    ("PUT", "/log", All(3), None),
-    ("POST", "/log", All(3), None),
-    ("GET", "/console", All(1), Some(Server::Nameserver)),
-    ("GET", "/console/", All(1), Some(Server::Nameserver)),
-    ("GET", "/console/{file}", All(1), Some(Server::Nameserver)),
-    ("POST", "/NameServer/ShowTable", All(1), Some(Server::Nameserver)),
-    ("POST", "/TabletServer/LoadTable", All(3), Some(Server::Tablet)),
+    ("GET", "/log", Global(1), None),
+    ("PUT", "/log", Global(3), None),
+    ("POST", "/log", Global(3), None),
+    ("GET", "/console", Global(1), Some(Server::Nameserver)),
+    ("GET", "/console/", Global(1), Some(Server::Nameserver)),
+    ("GET", "/console/{file}", Global(1), Some(Server::Nameserver)),
+    ("POST", "/NameServer/ShowTable", Global(1), Some(Server::Nameserver)),
+    ("POST", "/TabletServer/LoadTable", Global(3), Some(Server::Tablet)),
     ("GET", "/dbs", Login, None),
     ("POST", "/refresh", Login, None),
-    ("POST", "/dbs", All(3), None),
-    ("DELETE", "/dbs/{db}", All(3), None),
-    ("GET", "/dbs/{db}/tables", Here(1), None),
-    ("POST", "/dbs/{db}/tables", Here(3), None),
-    ("GET", "/dbs/{db}/tables/{table}", Here(1), None),
-    ("PUT", "/dbs/{db}/tables/{table}", Here(2), None),
-    ("PATCH", "/dbs/{db}/tables/{table}", Here(3), None),
-    ("DELETE", "/dbs/{db}/tables/{table}", Here(3), None),
-    ("GET", "/dbs/{db}/tables/{table}/rows", Here(1), None),
-    ("POST", "/dbs/{db}/tables/{table}/rows", Here(2), None),
-    ("PUT", "/dbs/{db}/tables/{table}/rows", Here(2), None),
-    ("DELETE", "/dbs/{db}/tables/{table}/rows", Here(2), None),
-    ("GET", "/dbs/{db}/tables/{table}/count", Here(1), None),
-    ("GET", "/dbs/{db}/tables/{table}/watch", Here(1), None),
-    ("GET", "/tables", All(1), None),
-    ("GET", "/unknown", Right::Server, None),
+    ("POST", "/dbs", Global(3), None),
+    ("DELETE", "/dbs/{db}", Global(3), None),
+    ("GET", "/dbs/{db}/tables", InDb(1), None),
+    ("POST", "/dbs/{db}/tables", InDb(3), None),
+    ("GET", "/dbs/{db}/tables/{table}", InDb(1), None),
+    ("PUT", "/dbs/{db}/tables/{table}", InDb(2), None),
+    ("PATCH", "/dbs/{db}/tables/{table}", InDb(3), None),
+    ("DELETE", "/dbs/{db}/tables/{table}", InDb(3), None),
+    ("GET", "/dbs/{db}/tables/{table}/rows", InDb(1), None),
+    ("POST", "/dbs/{db}/tables/{table}/rows", InDb(2), None),
+    ("PUT", "/dbs/{db}/tables/{table}/rows", InDb(2), None),
+    ("DELETE", "/dbs/{db}/tables/{table}/rows", InDb(2), None),
+    ("GET", "/dbs/{db}/tables/{table}/count", InDb(1), None),
+    ("GET", "/dbs/{db}/tables/{table}/watch", InDb(1), None),
+    ("GET", "/tables", Global(1), None),
+    ("GET", "/unknown", Permission::Server, None),
 ];
 
 /// An identity that sends requests.
@@ -198,40 +198,40 @@ struct Caller {
     name: &'static str,
     credentials: Credentials,
     /// Whether the caller's credentials are valid.
-    known: bool,
+    is_authenticated: bool,
     /// The rank of the caller's role in [`DB`], or 0 if it has none.
-    here: u8,
+    db_rank: u8,
     /// The rank of the caller's role in all databases, or 0 if it has none.
-    all: u8,
+    global_rank: u8,
 }
 
 impl Caller {
-    fn stranger(name: &'static str, credentials: Credentials) -> Self {
-        Self { name, credentials, known: false, here: 0, all: 0 }
+    fn unauthenticated(name: &'static str, credentials: Credentials) -> Self {
+        Self { name, credentials, is_authenticated: false, db_rank: 0, global_rank: 0 }
     }
 
     /// Returns how many requests to send concurrently. Unauthenticated callers send several, because a server that has
     /// no access policy waits for one before each denial.
     fn concurrency(&self) -> usize {
-        if self.known { 1 } else { 16 }
+        if self.is_authenticated { 1 } else { 16 }
     }
 
-    fn may(&self, permission: Right) -> bool {
+    fn has_permission(&self, permission: Permission) -> bool {
         match permission {
-            Right::None => true,
-            Login => self.known,
-            Here(role) => self.here.max(self.all) >= role,
-            All(role) => self.all >= role,
-            Right::Server => false,
+            Permission::None => true,
+            Login => self.is_authenticated,
+            InDb(role) => self.db_rank.max(self.global_rank) >= role,
+            Global(role) => self.global_rank >= role,
+            Permission::Server => false,
         }
     }
 }
 
 /// A gRPC codec that passes messages through as raw bytes.
 #[derive(Clone, Copy, Default)]
-struct Plain;
+struct RawCodec;
 
-impl Codec for Plain {
+impl Codec for RawCodec {
     type Encode = Bytes;
     type Decode = Bytes;
     type Encoder = Self;
@@ -246,7 +246,7 @@ impl Codec for Plain {
     }
 }
 
-impl Encoder for Plain {
+impl Encoder for RawCodec {
     type Item = Bytes;
     type Error = Status;
 
@@ -256,7 +256,7 @@ impl Encoder for Plain {
     }
 }
 
-impl Decoder for Plain {
+impl Decoder for RawCodec {
     type Item = Bytes;
     type Error = Status;
 
@@ -267,20 +267,20 @@ impl Decoder for Plain {
 
 /// The leading status field that most replies have in common.
 #[derive(Clone, PartialEq, prost::Message)]
-struct Said {
+struct ReplyPrefix {
     #[prost(message, optional, tag = "1")]
     status: Option<stela_proto::common::Status>,
 }
 
 /// Builds a request in which only the possibly nested field at `path` is set, to `tid` or to the database name.
-fn message(descriptor: MessageDescriptor, path: &str, tid: u32) -> Result<DynamicMessage> {
+fn build_request(descriptor: MessageDescriptor, path: &str, tid: u32) -> Result<DynamicMessage> {
     let mut message = DynamicMessage::new(descriptor.clone());
     let (name, rest) = path.split_once('.').unwrap_or((path, ""));
     let field = descriptor
         .get_field_by_name(name)
         .with_context(|| format!("no {path} in {descriptor:?}"))?;
     let value = match field.kind().as_message() {
-        Some(inner) => Value::Message(self::message(inner.clone(), rest, tid)?),
+        Some(inner) => Value::Message(self::build_request(inner.clone(), rest, tid)?),
         None if name == "tid" => Value::U32(tid),
         None => Value::String(DB.to_owned()),
     };
@@ -289,7 +289,7 @@ fn message(descriptor: MessageDescriptor, path: &str, tid: u32) -> Result<Dynami
 }
 
 /// Sends a call, and returns whether authentication or authorization denies it.
-async fn is_refused(
+async fn is_denied(
     channel: Channel,
     path: &str,
     message: Bytes,
@@ -300,7 +300,7 @@ async fn is_refused(
     let call = async {
         client.ready().await.map_err(|e| Status::unavailable(e.to_string()))?;
         client
-            .server_streaming(Request::new(message), path, Plain)
+            .server_streaming(Request::new(message), path, RawCodec)
             .await?
             .into_inner()
             .message()
@@ -309,8 +309,9 @@ async fn is_refused(
     let Ok(response) = tokio::time::timeout(time_limit, call).await else { return Ok(false) };
     Ok(match response {
         Ok(reply) => {
-            let decoded =
-                reply.and_then(|reply| Said::decode(reply).ok()).and_then(|decoded| decoded.status);
+            let decoded = reply
+                .and_then(|reply| ReplyPrefix::decode(reply).ok())
+                .and_then(|decoded| decoded.status);
             decoded.is_some_and(|status| status.code == Code::NotAllowed as i32)
         }
         Err(status) => match status.code() {
@@ -322,43 +323,43 @@ async fn is_refused(
 
 /// The number of calls checked, and those that were wrongly allowed or denied.
 #[derive(Default)]
-struct Judged {
+struct CheckResults {
     count: usize,
-    wrong: Vec<String>,
+    violations: Vec<String>,
 }
 
 /// A server under test.
-struct Asked<'a> {
-    at: &'a str,
+struct TargetServer<'a> {
+    endpoint: &'a str,
     role: Server,
     /// A description of the server's unusual state for the report, or empty for a normal server.
     state: &'a str,
     tid: u32,
 }
 
-impl Judged {
-    fn expect(&mut self, call: &str, caller: &Caller, allowed: bool, denied: bool) {
+impl CheckResults {
+    fn record(&mut self, call: &str, caller: &Caller, allowed: bool, denied: bool) {
         self.count += 1;
         if allowed == denied {
             let found = if denied { "is wrongly denied" } else { "is wrongly allowed" };
-            self.wrong.push(format!("{} {found}: {call}", caller.name));
+            self.violations.push(format!("{} {found}: {call}", caller.name));
         }
     }
 }
 
-impl Asked<'_> {
+impl TargetServer<'_> {
     /// Checks the calls of all callers concurrently, and adds the outcomes to `results`.
-    async fn by(&self, callers: &[Caller], results: &mut Judged) -> Result<()> {
-        let checks = callers.iter().map(|caller| self.by_one(caller));
+    async fn check_callers(&self, callers: &[Caller], results: &mut CheckResults) -> Result<()> {
+        let checks = callers.iter().map(|caller| self.check_caller(caller));
         for checked in futures::future::try_join_all(checks).await? {
             results.count += checked.count;
-            results.wrong.extend(checked.wrong);
+            results.violations.extend(checked.violations);
         }
         Ok(())
     }
 
-    async fn by_one(&self, caller: &Caller) -> Result<Judged> {
-        let mut checked = Judged::default();
+    async fn check_caller(&self, caller: &Caller) -> Result<CheckResults> {
+        let mut checked = CheckResults::default();
         let tablet = self.role == Server::Tablet;
         let served: &[&str] = if tablet {
             &["tablet.", "replication."]
@@ -367,17 +368,21 @@ impl Asked<'_> {
         };
         let pool = DescriptorPool::decode(stela_proto::DESCRIPTOR)?;
         let security = Security::new(&caller.credentials).map_err(anyhow::Error::msg)?;
-        let channel = security.connect_lazy(&Endpoint::from_shared(format!("http://{}", self.at))?);
+        let channel =
+            security.connect_lazy(&Endpoint::from_shared(format!("http://{}", self.endpoint))?);
         let mut requests = Vec::new();
         for (path, permission, field) in CALLS {
             let is_served = served.iter().any(|served| path.starts_with(served));
-            let allowed = caller.may(permission);
-            let time_limit = if allowed { REFUSAL_LIMIT } else { REFUSAL };
+            let allowed = caller.has_permission(permission);
+            let time_limit = if allowed { ALLOWED_CALL_TIMEOUT } else { DENIED_CALL_TIMEOUT };
             let (service, name) = path.split_once('/').context("no call")?;
             // Servers and clients make these handshake calls first, before the access policy is available.
             let is_handshake = matches!(name, "Cluster" | "Identity") && !self.state.is_empty();
             // Allowed calls that would modify the cluster are skipped, because their replies would prove nothing more.
-            if !is_served || is_handshake || (allowed && matches!(permission, Here(3) | All(3..))) {
+            if !is_served
+                || is_handshake
+                || (allowed && matches!(permission, InDb(3) | Global(3..)))
+            {
                 continue;
             }
             let service = pool.get_service_by_name(&format!("stela.{service}"));
@@ -385,29 +390,29 @@ impl Asked<'_> {
             let descriptor = method.with_context(|| format!("there is no {path}"))?.input();
             let body = match field {
                 "" => Bytes::new(),
-                field => message(descriptor, field, self.tid)?.encode_to_vec().into(),
+                field => build_request(descriptor, field, self.tid)?.encode_to_vec().into(),
             };
             let channel = channel.clone();
             requests.push(async move {
-                anyhow::Ok((path, allowed, is_refused(channel, path, body, time_limit).await?))
+                anyhow::Ok((path, allowed, is_denied(channel, path, body, time_limit).await?))
             });
         }
         let mut results = futures::stream::iter(requests).buffered(caller.concurrency());
         while let Some((path, allowed, denied)) = results.try_next().await? {
-            checked.expect(&format!("{path} {}", self.state), caller, allowed, denied);
+            checked.record(&format!("{path} {}", self.state), caller, allowed, denied);
         }
         let client: Http<HttpConnector, Full<Bytes>> =
             Http::builder(TokioExecutor::new()).build_http();
         let mut requests = Vec::new();
         for (method, path, permission, only) in ROUTES {
-            let allowed = caller.may(permission);
-            let time_limit = if allowed { REFUSAL_LIMIT } else { REFUSAL };
+            let allowed = caller.has_permission(permission);
+            let time_limit = if allowed { ALLOWED_CALL_TIMEOUT } else { DENIED_CALL_TIMEOUT };
             let is_served = only.is_none_or(|only| only == self.role);
-            if !is_served || (allowed && matches!(permission, Here(2..) | All(3..))) {
+            if !is_served || (allowed && matches!(permission, InDb(2..) | Global(3..))) {
                 continue;
             }
             let path = path.replace("{db}", DB).replace("{table}", TABLE).replace("{file}", "data");
-            let uri = format!("http://{}{path}", self.at);
+            let uri = format!("http://{}{path}", self.endpoint);
             let mut request = http::Request::builder().method(method).uri(uri);
             if let Some(token) = &caller.credentials.token {
                 request = request.header("authorization", format!("Bearer {token}"));
@@ -432,14 +437,14 @@ impl Asked<'_> {
         }
         let mut results = futures::stream::iter(requests).buffered(caller.concurrency());
         while let Some((method, path, allowed, denied)) = results.try_next().await? {
-            checked.expect(&format!("{method} {path} {}", self.state), caller, allowed, denied);
+            checked.record(&format!("{method} {path} {}", self.state), caller, allowed, denied);
         }
         Ok(checked)
     }
 }
 
 /// Returns the gRPC methods and HTTP routes that are missing from [`CALLS`] and [`ROUTES`].
-fn missing() -> Result<Vec<String>> {
+fn unlisted_calls() -> Result<Vec<String>> {
     let pool = DescriptorPool::decode(stela_proto::DESCRIPTOR)?;
     let known: BTreeSet<String> = CALLS.iter().map(|(path, ..)| format!("stela.{path}")).collect();
     let calls = pool.services().flat_map(|service| {
@@ -461,7 +466,11 @@ fn missing() -> Result<Vec<String>> {
 }
 
 /// Creates a user with the given roles, and returns credentials with a token for that user.
-async fn add(admin: &Client, name: &'static str, roles: &[(&str, &str)]) -> Result<Credentials> {
+async fn create_user(
+    admin: &Client,
+    name: &'static str,
+    roles: &[(&str, &str)],
+) -> Result<Credentials> {
     let request = ChangeUserRequest {
         name: name.into(),
         create: true,
@@ -473,38 +482,56 @@ async fn add(admin: &Client, name: &'static str, roles: &[(&str, &str)]) -> Resu
     Ok(Credentials { token: Some(token), ..Credentials::default() })
 }
 
-async fn callers(admin: &Client, dir: &Path) -> Result<Vec<Caller>> {
+async fn create_callers(admin: &Client, dir: &Path) -> Result<Vec<Caller>> {
     let roles = [("reader", 1), ("writer", 2), ("operator", 3)];
-    let mut all = vec![Caller::stranger("nobody", Credentials::default())];
+    let mut all = vec![Caller::unauthenticated("nobody", Credentials::default())];
     for (role, rank) in roles {
-        let credentials = add(admin, role, &[(DB, role)]).await?;
-        all.push(Caller { name: role, credentials, known: true, here: rank, all: 0 });
+        let credentials = create_user(admin, role, &[(DB, role)]).await?;
+        all.push(Caller {
+            name: role,
+            credentials,
+            is_authenticated: true,
+            db_rank: rank,
+            global_rank: 0,
+        });
     }
     for (name, role, rank) in [("reader of all", "reader", 1), ("admin", "admin", 4)] {
-        let credentials = add(admin, name, &[("*", role)]).await?;
-        all.push(Caller { name, credentials, known: true, here: 0, all: rank });
+        let credentials = create_user(admin, name, &[("*", role)]).await?;
+        all.push(Caller {
+            name,
+            credentials,
+            is_authenticated: true,
+            db_rank: 0,
+            global_rank: rank,
+        });
     }
-    let credentials = add(admin, "reader of another", &[("b", "operator")]).await?;
-    all.push(Caller { name: "operator of another", credentials, known: true, here: 0, all: 0 });
-    let removed = add(admin, "removed", &[("*", "admin")]).await?;
-    let revoked = add(admin, "ended", &[("*", "admin")]).await?;
+    let credentials = create_user(admin, "reader of another", &[("b", "operator")]).await?;
+    all.push(Caller {
+        name: "operator of another",
+        credentials,
+        is_authenticated: true,
+        db_rank: 0,
+        global_rank: 0,
+    });
+    let removed = create_user(admin, "removed", &[("*", "admin")]).await?;
+    let revoked = create_user(admin, "ended", &[("*", "admin")]).await?;
     for request in [
         ChangeUserRequest { name: "removed".into(), remove: true, ..Default::default() },
         ChangeUserRequest { name: "ended".into(), end_token: "drill".into(), ..Default::default() },
     ] {
         admin.admin().change_user(request).await?;
     }
-    all.push(Caller::stranger("a removed admin", removed));
-    all.push(Caller::stranger("an admin with a revoked token", revoked));
+    all.push(Caller::unauthenticated("a removed admin", removed));
+    all.push(Caller::unauthenticated("an admin with a revoked token", revoked));
     fs::write(dir.join("wrong"), "another secret, of 1")?;
     let wrong = Credentials { peer_secrets: Some(dir.join("wrong")), ..Credentials::default() };
-    all.push(Caller::stranger("a server with a wrong secret", wrong));
+    all.push(Caller::unauthenticated("a server with a wrong secret", wrong));
     Ok(all)
 }
 
 /// Returns whether an HTTP watch ends when its user is removed.
-async fn watch_ends(admin: &Client, endpoint: &str) -> Result<bool> {
-    let credentials = add(admin, "watcher", &[(DB, "reader")]).await?;
+async fn watch_ends_on_user_removal(admin: &Client, endpoint: &str) -> Result<bool> {
+    let credentials = create_user(admin, "watcher", &[(DB, "reader")]).await?;
     let client: Http<HttpConnector, Full<Bytes>> = Http::builder(TokioExecutor::new()).build_http();
     let request = http::Request::get(format!("http://{endpoint}/dbs/{DB}/tables/{TABLE}/watch"));
     let token = credentials.token.unwrap_or_default();
@@ -517,32 +544,36 @@ async fn watch_ends(admin: &Client, endpoint: &str) -> Result<bool> {
     admin.admin().change_user(request).await?;
     let drain =
         async { while reply.body_mut().frame().await.is_some_and(|frame| frame.is_ok()) {} };
-    let ended = tokio::time::timeout(OUT, drain).await.is_ok();
+    let ended = tokio::time::timeout(REVOCATION_TIMEOUT, drain).await.is_ok();
     println!("the watch of a removed user: ended {ended}, after {:.1?}", removed.elapsed());
     Ok(ended)
 }
 
 /// The last release that authenticates peers with the raw secret.
-const OLDER: &str = "3aefb4a";
+const OLDER_RELEASE: &str = "3aefb4a";
 
 /// Runs the drill on servers of this version.
 pub(crate) async fn run(_: Plan) -> Result<Outcome> {
-    Ok(if round(None).await? { Outcome::Pass } else { Outcome::Fail })
+    Ok(if check_cluster(None).await? { Outcome::Pass } else { Outcome::Fail })
 }
 
 /// Runs the drill with one nameserver of an older release, which keeps its format level active.
 pub(crate) async fn run_mixed(_: Plan) -> Result<Outcome> {
-    Ok(if round(Some(other::binary(OLDER)?)).await? { Outcome::Pass } else { Outcome::Fail })
+    Ok(if check_cluster(Some(other::binary(OLDER_RELEASE)?)).await? {
+        Outcome::Pass
+    } else {
+        Outcome::Fail
+    })
 }
 
 /// Runs all checks on one cluster, and returns whether they passed. If `older` is given, one nameserver runs that
 /// binary.
-async fn round(older: Option<PathBuf>) -> Result<bool> {
+async fn check_cluster(older: Option<PathBuf>) -> Result<bool> {
     let home = tempfile::tempdir()?;
     let secrets = home.path().join("secrets");
     fs::write(&secrets, "the secret of this drill")?;
     let flags = vec![format!("--peer_secrets={}", secrets.display())];
-    let extra = crate::cluster::Extra { flags: flags.clone(), ..Default::default() };
+    let extra = crate::cluster::ExtraSettings { flags: flags.clone(), ..Default::default() };
     let setup = Setup {
         nameservers: if older.is_some() { 3 } else { 1 },
         tablets: 1,
@@ -551,7 +582,7 @@ async fn round(older: Option<PathBuf>) -> Result<bool> {
         ..Setup::default()
     };
     let [a, b, c]: [u8; 3] = rand::random();
-    let mut cluster = Cluster::place(&setup, [a.clamp(1, 254), b, c.clamp(1, 250)])?;
+    let mut cluster = Cluster::prepare(&setup, [a.clamp(1, 254), b, c.clamp(1, 250)])?;
     let last = cluster.servers.len() - 1;
     let level = if older.is_some() { Level(2) } else { Level::KNOWN };
     if older.is_some() {
@@ -564,21 +595,23 @@ async fn round(older: Option<PathBuf>) -> Result<bool> {
     anonymous.create_table(NewTable::new(TABLE).in_db(DB).partitions(1).replicas(1)).await?;
     let shown = anonymous.admin().show_table(DB, TABLE, false).await?.tables;
     let tid = shown.first().and_then(|row| row.table.as_ref()).context("no table")?.tid;
-    let root = add(&anonymous, "root", &[("*", "admin")]).await?;
+    let root = create_user(&anonymous, "root", &[("*", "admin")]).await?;
     anonymous.admin().set_access(Some(true), None).await?;
     let security = Security::new(&root).map_err(anyhow::Error::msg)?;
     let options: Options = cluster.nameservers().into();
     let admin = Client::connect_with(options, security).await?;
-    let callers = callers(&admin, home.path()).await?;
+    let callers = create_callers(&admin, home.path()).await?;
     let (nameserver, tablet) =
         (cluster.servers[0].endpoint.clone(), cluster.servers[last].endpoint.clone());
     let levels = admin.admin().show_level().await.into_iter();
     let level = levels.filter_map(|(_, shown)| Some(shown.ok()?.level)).max().unwrap_or(0);
-    let missing = missing()?;
+    let missing = unlisted_calls()?;
 
-    let mut results = Judged::default();
+    let mut results = CheckResults::default();
     for (at, role) in [(&nameserver, Server::Nameserver), (&tablet, Server::Tablet)] {
-        Asked { at, role, state: "", tid }.by(&callers, &mut results).await?;
+        TargetServer { endpoint: at, role, state: "", tid }
+            .check_callers(&callers, &mut results)
+            .await?;
     }
     // A nameserver that has no metadata, and that the others cannot reach, cannot authenticate anyone.
     let (host, port) = nameserver.rsplit_once(':').context("no port")?;
@@ -598,15 +631,15 @@ async fn round(older: Option<PathBuf>) -> Result<bool> {
         );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    let unauthenticated = [Caller::stranger("nobody", Credentials::default())];
+    let unauthenticated = [Caller::unauthenticated("nobody", Credentials::default())];
     let state = "at a nameserver without metadata";
-    let target = Asked { at: &new, role: Server::Nameserver, state, tid };
-    let outcome = target.by(&unauthenticated, &mut results).await;
+    let target = TargetServer { endpoint: &new, role: Server::Nameserver, state, tid };
+    let outcome = target.check_callers(&unauthenticated, &mut results).await;
     child.kill()?;
     child.wait()?;
     outcome?;
 
-    let watch_ended = watch_ends(&admin, &tablet).await?;
+    let watch_ended = watch_ends_on_user_removal(&admin, &tablet).await?;
     // Simulate an operator who restarts the tablet and forgets the flags.
     cluster.stop(last)?;
     cluster.servers[last].extra.flags.clear();
@@ -620,10 +653,10 @@ async fn round(older: Option<PathBuf>) -> Result<bool> {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     let state = "at a tablet that was started without its flags";
-    let target = Asked { at: &tablet, role: Server::Tablet, state, tid };
-    target.by(&unauthenticated, &mut results).await?;
+    let target = TargetServer { endpoint: &tablet, role: Server::Tablet, state, tid };
+    target.check_callers(&unauthenticated, &mut results).await?;
 
-    let Judged { wrong, count } = results;
+    let CheckResults { violations: wrong, count } = results;
     println!(
         "level {level}: {count} calls, {} with a wrong answer; {} are not in the table",
         wrong.len(),

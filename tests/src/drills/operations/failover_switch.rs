@@ -10,23 +10,23 @@ use stela_proto::nameserver::PartitionRow;
 
 use crate::cluster::{Cluster, Role, Setup};
 use crate::drills::{Outcome, Plan};
-use crate::workload::{DB, await_whole, busiest_leader, create_table};
+use crate::workload::{DB, await_fully_replicated, busiest_leader, create_table};
 
 const TABLE: &str = "failover_switch";
-const LIMIT: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let mut cluster = Cluster::start(&Setup::default()).await?;
     let client = cluster.client().await?;
     create_table(&client, TABLE, 1, 3).await?;
-    await_whole(&client, LIMIT).await?;
+    await_fully_replicated(&client, WAIT_TIMEOUT).await?;
     let mut passed = true;
     for value in
         ["false", "true"].into_iter().cycle().take(plan.rounds.unwrap_or(3)).chain(["false"])
     {
-        passed &= outlives(&mut cluster, &client, value).await?;
+        passed &= setting_survives_restart(&mut cluster, &client, value).await?;
     }
-    passed &= nobody_is_elected_but_on_demand(&mut cluster, &client).await?;
+    passed &= failover_waits_until_enabled(&mut cluster, &client).await?;
     passed &= cluster.panics().is_empty();
     for at in 0..cluster.servers.len() {
         cluster.stop(at)?;
@@ -41,13 +41,18 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
 
 /// Sets `auto_failover`, kills and restarts all nameservers, and returns whether the first one to respond still has the
 /// value.
-async fn outlives(cluster: &mut Cluster, client: &Client, value: &str) -> Result<bool> {
+async fn setting_survives_restart(
+    cluster: &mut Cluster,
+    client: &Client,
+    value: &str,
+) -> Result<bool> {
     client.admin().conf_set("auto_failover", value).await?;
-    for at in cluster.of(Role::Nameserver) {
+    for at in cluster.servers_with_role(Role::Nameserver) {
         cluster.kill(at)?;
     }
     cluster.launch_all().await?;
-    let reply = tokio::time::timeout(LIMIT, client.admin().conf_get("auto_failover")).await??;
+    let reply =
+        tokio::time::timeout(WAIT_TIMEOUT, client.admin().conf_get("auto_failover")).await??;
     let got = reply.rows.first().map(|r| r.value.clone()).unwrap_or_default();
     println!(
         "confset auto_failover {value}; all nameservers killed and started: confget says {got}"
@@ -57,13 +62,14 @@ async fn outlives(cluster: &mut Cluster, client: &Client, value: &str) -> Result
 
 /// Returns whether a killed leader stays unreplaced while `auto_failover` is off. Then enables the setting, and waits
 /// for the failover.
-async fn nobody_is_elected_but_on_demand(cluster: &mut Cluster, client: &Client) -> Result<bool> {
-    let before = shown(client).await?;
+async fn failover_waits_until_enabled(cluster: &mut Cluster, client: &Client) -> Result<bool> {
+    let before = partition_status(client).await?;
     let (leader, _) = busiest_leader(client, TABLE).await?;
     let at = cluster.find(&leader).context("unknown tablet endpoint")?;
     cluster.kill(at)?;
     let offline = |p: &PartitionRow| p.replicas.iter().any(|r| r.endpoint == leader && !r.alive);
-    let after_kill = until(client, "the killed leader is seen as offline", offline).await?;
+    let after_kill =
+        await_partition(client, "the killed leader is seen as offline", offline).await?;
     let same_epoch = after_kill.epoch == before.epoch;
     println!(
         "off: the leader was killed, its epoch is {} as before: {same_epoch}",
@@ -72,31 +78,32 @@ async fn nobody_is_elected_but_on_demand(cluster: &mut Cluster, client: &Client)
 
     client.admin().conf_set("auto_failover", "true").await?;
     let after_failover =
-        until(client, "another tablet leads", |p| p.epoch > before.epoch && p.serving).await?;
+        await_partition(client, "another tablet leads", |p| p.epoch > before.epoch && p.serving)
+            .await?;
     println!("on: another tablet leads in epoch {}", after_failover.epoch);
     cluster.launch(at)?;
     cluster.await_ready(at).await?;
     println!(
         "the killed tablet has returned; fully replicated after {:.3?}",
-        await_whole(client, LIMIT).await?
+        await_fully_replicated(client, WAIT_TIMEOUT).await?
     );
     Ok(same_epoch)
 }
 
-async fn shown(client: &Client) -> Result<PartitionRow> {
+async fn partition_status(client: &Client) -> Result<PartitionRow> {
     let shown = client.admin().show_table(DB, TABLE, false).await?;
     let partition = shown.tables.into_iter().next().and_then(|t| t.partitions.into_iter().next());
     partition.context("the table has no partition")
 }
 
-async fn until(
+async fn await_partition(
     client: &Client,
     what: &str,
     condition: impl Fn(&PartitionRow) -> bool,
 ) -> Result<PartitionRow> {
-    let deadline = Instant::now() + LIMIT;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
-        let row = shown(client).await?;
+        let row = partition_status(client).await?;
         if condition(&row) {
             return Ok(row);
         }

@@ -23,43 +23,43 @@ use stela_types::schema::{Column, ColumnType, Index, Table};
 use crate::cluster::{Cluster, Role, Setup};
 use crate::drills::{Outcome, Plan};
 use crate::net::{Flow, Party, between};
-use crate::workload::{DB, await_whole, fill};
+use crate::workload::{DB, await_fully_replicated, fill};
 
-const NAME: &str = "indexed";
+const TABLE_NAME: &str = "indexed";
 /// The number of rows written before any index is added.
-const BEFORE: u64 = 40_000;
+const INITIAL_ROWS: u64 = 40_000;
 const CARDS: u64 = 500;
 const SHOPS: u64 = 97;
 const WRITERS: u64 = 4;
 /// The base of the request timestamps, chosen so that they differ from the values of the timestamp column.
-const REQUESTED: u64 = 1 << 40;
+const REQUEST_TIME_BASE: u64 = 1 << 40;
 /// The total number of rows that the writers put before the first index is added.
-const WARM: u64 = 50;
+const WARMUP_ROWS: u64 = 50;
 /// The maximum time for backfilling an added index.
-const FILLED: Duration = Duration::from_secs(90);
-const WHOLE: Duration = Duration::from_secs(60);
+const BACKFILL_TIMEOUT: Duration = Duration::from_secs(90);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The maximum time for which a tablet is isolated from the nameservers.
-const KEPT: Duration = Duration::from_secs(20);
+const MAX_ISOLATION_TIME: Duration = Duration::from_secs(20);
 /// The isolated tablet is reconnected, and so learns of the index, once this many entries are pending on it.
-const WAIT: u64 = 20;
+const MIN_PENDING_ENTRIES: u64 = 20;
 /// The names of the two added indexes, which are both keyed by the `shop` column.
-const SHOP: &str = "shop";
-const PLACE: &str = "place";
+const SHOP_INDEX: &str = "shop";
+const PLACE_INDEX: &str = "place";
 
 /// The numbers of the cards deleted through the card index, and of the shops deleted through the first added index.
-const DELETED: [u64; 3] = [1, 2, 3];
+const DELETED_KEYS: [u64; 3] = [1, 2, 3];
 /// The numbers of the shops deleted through the second added index.
-const ALSO_DELETED: [u64; 3] = [4, 5, 6];
+const DELETED_BY_SECOND_INDEX: [u64; 3] = [4, 5, 6];
 
 /// Returns the number from which row `n` derives its keys and timestamp. Every eighth row shares them with the previous
 /// row.
-fn same(n: u64) -> u64 {
+fn key_number(n: u64) -> u64 {
     n - u64::from(n % 8 == 7)
 }
 
 /// Returns the column values of row `n`.
 fn values(n: u64) -> [Value; 4] {
-    let same = same(n);
+    let same = key_number(n);
     let text = |prefix: &str, n| Value::Varchar(format!("{prefix}{n}"));
     #[allow(clippy::cast_possible_wrap)]
     let number = |n: u64| Value::BigInt(n as i64);
@@ -81,12 +81,12 @@ fn definition() -> Table {
             column("number", ColumnType::BigInt),
         ],
         indexes: vec![index("card", "card", None)],
-        ..Table::new(NAME, 4, 3)
+        ..Table::new(TABLE_NAME, 4, 3)
     }
 }
 
 fn row(table: &TableHandle, n: u64) -> Result<Row> {
-    Ok(table.row(&values(n), REQUESTED + same(n))?)
+    Ok(table.row(&values(n), REQUEST_TIME_BASE + key_number(n))?)
 }
 
 async fn put(client: &Client, table: &TableHandle, n: u64) -> Result<()> {
@@ -99,14 +99,14 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     let client = cluster.client().await?;
     client.admin().create_db(DB).await?;
     client.admin().create(&definition()).await?;
-    await_whole(&client, WHOLE).await?;
-    let table = client.table(DB, NAME).await?;
+    await_fully_replicated(&client, WAIT_TIMEOUT).await?;
+    let table = client.table(DB, TABLE_NAME).await?;
     let idle = cluster.client().await?;
-    let opened = idle.table(DB, NAME).await?;
-    let rows = (0..BEFORE).map(|n| row(&table, n)).collect::<Result<Vec<_>>>()?;
+    let opened = idle.table(DB, TABLE_NAME).await?;
+    let rows = (0..INITIAL_ROWS).map(|n| row(&table, n)).collect::<Result<Vec<_>>>()?;
     // Rows with the same key and timestamp are in the same batch, so their order is known.
     fill(&client, &table, rows.into_iter(), 64).await?;
-    println!("{BEFORE} rows written");
+    println!("{INITIAL_ROWS} rows written");
 
     let stop = Arc::new(AtomicBool::new(false));
     let written = Arc::new(AtomicU64::new(0));
@@ -117,44 +117,49 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
             tokio::spawn(async move { write(&client, &table, writer, &stop, &written).await })
         })
         .collect();
-    let initial_rows: Vec<u64> = (0..BEFORE).collect();
+    let initial_rows: Vec<u64> = (0..INITIAL_ROWS).collect();
     // A separate client sees the new table definition.
     let other = cluster.client().await?;
 
     let started = Instant::now();
-    while written.load(Ordering::Relaxed) < WARM {
-        ensure!(started.elapsed() < WHOLE, "the writers make no progress");
+    while written.load(Ordering::Relaxed) < WARMUP_ROWS {
+        ensure!(started.elapsed() < WAIT_TIMEOUT, "the writers make no progress");
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    add(&client, &index(SHOP, "shop", Some("at"))).await?;
+    add_index(&client, &index(SHOP_INDEX, "shop", Some("at"))).await?;
     let leader = table.leader(0).context("partition 0 has no leader")?;
     let killed = cluster.find(&leader).context("no such tablet")?;
     let leading = cluster.find(&client.leader().await?).context("no such nameserver")?;
-    let killed_during_backfill = !is_filled(&other, SHOP).await?;
+    let killed_during_backfill = !is_filled(&other, SHOP_INDEX).await?;
     cluster.kill(killed)?;
     cluster.kill(leading)?;
     tokio::time::sleep(Duration::from_millis(500)).await;
     cluster.launch(killed)?;
     cluster.launch(leading)?;
-    let filled = await_filled(&other, SHOP).await?;
-    let concurrent_rows = written.load(Ordering::Relaxed).saturating_sub(WARM);
+    let filled = await_filled(&other, SHOP_INDEX).await?;
+    let concurrent_rows = written.load(Ordering::Relaxed).saturating_sub(WARMUP_ROWS);
     let mut violations = Vec::new();
     // The index must contain the rows that were acknowledged before this read.
-    check(SHOP, &found(&other, SHOP).await?, &initial_rows, &mut violations);
+    check_index(SHOP_INDEX, &scan_index(&other, SHOP_INDEX).await?, &initial_rows, &mut violations);
     println!(
         "the first index: filled after {filled:.1?}, {concurrent_rows} rows were written meanwhile, one of each kind of server killed"
     );
 
     // A tablet that cannot reach the nameservers keeps replicating as a follower.
-    await_whole(&client, WHOLE).await?;
+    await_fully_replicated(&client, WAIT_TIMEOUT).await?;
     let nameservers: Vec<Party> =
-        cluster.of(Role::Nameserver).into_iter().map(Party::Server).collect();
+        cluster.servers_with_role(Role::Nameserver).into_iter().map(Party::Server).collect();
     cluster.net()?.set(between(&[Party::Server(killed)], &nameservers, Flow::Hold));
-    add(&client, &index(PLACE, "shop", None)).await?;
-    let pending = await_late(&cluster, killed, table.tid()).await?;
+    add_index(&client, &index(PLACE_INDEX, "shop", None)).await?;
+    let pending = await_pending_entries(&cluster, killed, table.tid()).await?;
     cluster.net()?.heal();
-    let filled = await_filled(&other, PLACE).await?;
-    check(PLACE, &found(&other, PLACE).await?, &initial_rows, &mut violations);
+    let filled = await_filled(&other, PLACE_INDEX).await?;
+    check_index(
+        PLACE_INDEX,
+        &scan_index(&other, PLACE_INDEX).await?,
+        &initial_rows,
+        &mut violations,
+    );
     println!(
         "the second index: filled after {filled:.1?}, {pending} entries waited for a tablet to learn of it"
     );
@@ -165,10 +170,10 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
         rows.extend(writer.await??);
     }
     rows.sort_unstable();
-    await_whole(&client, WHOLE).await?;
-    for index in [SHOP, PLACE] {
-        let found = found(&other, index).await?;
-        check(index, &found, &rows, &mut violations);
+    await_fully_replicated(&client, WAIT_TIMEOUT).await?;
+    for index in [SHOP_INDEX, PLACE_INDEX] {
+        let found = scan_index(&other, index).await?;
+        check_index(index, &found, &rows, &mut violations);
         let count: usize = found.values().map(Vec::len).sum();
         println!("{count} rows are found by {index}, {} were put", rows.len());
         if count != rows.len() {
@@ -176,12 +181,12 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
         }
     }
 
-    for card in DELETED {
+    for card in DELETED_KEYS {
         let key = format!("card{card}");
         idle.delete(&opened, 0, key.as_bytes(), Deletion::default()).await?;
     }
-    let table = other.table(DB, NAME).await?;
-    for (index, shops) in [(SHOP, DELETED), (PLACE, ALSO_DELETED)] {
+    let table = other.table(DB, TABLE_NAME).await?;
+    for (index, shops) in [(SHOP_INDEX, DELETED_KEYS), (PLACE_INDEX, DELETED_BY_SECOND_INDEX)] {
         let index = u32::try_from(table.schema().index(index).context("no such index")?)?;
         for shop in shops {
             let key = format!("shop{shop}");
@@ -189,14 +194,16 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
         }
     }
     let is_deleted = |n: &u64| {
-        let same = same(*n);
+        let same = key_number(*n);
         let (card, shop) = (same % CARDS, same % SHOPS);
-        DELETED.contains(&card) || DELETED.contains(&shop) || ALSO_DELETED.contains(&shop)
+        DELETED_KEYS.contains(&card)
+            || DELETED_KEYS.contains(&shop)
+            || DELETED_BY_SECOND_INDEX.contains(&shop)
     };
     let remaining: BTreeSet<u64> = rows.iter().filter(|n| !is_deleted(n)).copied().collect();
-    await_whole(&client, WHOLE).await?;
-    for tablet in cluster.of(Role::Tablet) {
-        let held = held(&cluster, tablet, &table).await?;
+    await_fully_replicated(&client, WAIT_TIMEOUT).await?;
+    for tablet in cluster.servers_with_role(Role::Tablet) {
+        let held = rows_on_tablet(&cluster, tablet, &table).await?;
         for (index, held) in table.schema().indexes.iter().zip(held) {
             let what = format!("{} of {}", index.name, cluster.servers[tablet].endpoint);
             let all: BTreeSet<u64> = held.iter().copied().collect();
@@ -218,7 +225,7 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     if !violations.is_empty() {
         return Ok(Outcome::Fail);
     }
-    Ok(if killed_during_backfill && concurrent_rows >= WRITERS && pending >= WAIT {
+    Ok(if killed_during_backfill && concurrent_rows >= WRITERS && pending >= MIN_PENDING_ENTRIES {
         Outcome::Pass
     } else {
         Outcome::Unknown
@@ -238,7 +245,7 @@ async fn write(
         if stop.load(Ordering::Relaxed) {
             break;
         }
-        let first = BEFORE + (chunk * WRITERS + writer) * 8;
+        let first = INITIAL_ROWS + (chunk * WRITERS + writer) * 8;
         for n in first..first + 8 {
             put(client, table, n).await?;
             rows.push(n);
@@ -248,32 +255,35 @@ async fn write(
     Ok(rows)
 }
 
-async fn add(client: &Client, index: &Index) -> Result<()> {
-    let name = pb::TableName { db: DB.into(), name: NAME.into(), ..Default::default() };
+async fn add_index(client: &Client, index: &Index) -> Result<()> {
+    let name = pb::TableName { db: DB.into(), name: TABLE_NAME.into(), ..Default::default() };
     client.admin().alter_table(name, Change::AddIndex(index.into())).await?;
     Ok(())
 }
 
 async fn is_filled(client: &Client, index: &str) -> Result<bool> {
-    let table = client.table(DB, NAME).await?;
+    let table = client.table(DB, TABLE_NAME).await?;
     Ok(table.schema().index(index).is_some() && table.schema().filling().is_none())
 }
 
 async fn await_filled(client: &Client, index: &str) -> Result<Duration> {
     let started = Instant::now();
     while !is_filled(client, index).await? {
-        ensure!(started.elapsed() < FILLED, "{index} is not filled after {FILLED:?}");
+        ensure!(
+            started.elapsed() < BACKFILL_TIMEOUT,
+            "{index} is not filled after {BACKFILL_TIMEOUT:?}"
+        );
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     Ok(started.elapsed())
 }
 
-/// Waits until a tablet has [`WAIT`] entries that it cannot apply yet in one partition, or until [`KEPT`] has elapsed.
+/// Waits until a tablet has [`MIN_PENDING_ENTRIES`] entries that it cannot apply yet in one partition, or until [`MAX_ISOLATION_TIME`] has elapsed.
 /// Returns the largest such backlog seen.
-async fn await_late(cluster: &Cluster, tablet: usize, tid: u32) -> Result<u64> {
+async fn await_pending_entries(cluster: &Cluster, tablet: usize, tid: u32) -> Result<u64> {
     let started = Instant::now();
     let mut max_pending = 0;
-    while max_pending < WAIT && started.elapsed() < KEPT {
+    while max_pending < MIN_PENDING_ENTRIES && started.elapsed() < MAX_ISOLATION_TIME {
         let all = tablet_pb::GetTableStatusRequest { tid: Some(tid), pid: None };
         let reply = cluster.tablet_at(tablet, 0)?.get_table_status(all).await?.into_inner();
         let waiting = reply.rows.iter().map(|r| r.offset.saturating_sub(r.commit));
@@ -283,7 +293,7 @@ async fn await_late(cluster: &Cluster, tablet: usize, tid: u32) -> Result<u64> {
     Ok(max_pending)
 }
 
-fn number(table: &TableHandle, value: &[u8]) -> Result<u64> {
+fn row_number(table: &TableHandle, value: &[u8]) -> Result<u64> {
     match table.decode(value)?.pop() {
         Some(Value::BigInt(n)) => Ok(n.unsigned_abs()),
         other => Err(anyhow!("expected a row number, got {other:?}")),
@@ -291,8 +301,8 @@ fn number(table: &TableHandle, value: &[u8]) -> Result<u64> {
 }
 
 /// Scans an index, and returns the row numbers of each shop in scan order.
-async fn found(client: &Client, index: &str) -> Result<BTreeMap<u64, Vec<u64>>> {
-    let table = client.table(DB, NAME).await?;
+async fn scan_index(client: &Client, index: &str) -> Result<BTreeMap<u64, Vec<u64>>> {
+    let table = client.table(DB, TABLE_NAME).await?;
     let index = table.schema().index(index).context("the index does not exist")?;
     let index = u32::try_from(index)?;
     let mut found = BTreeMap::new();
@@ -301,14 +311,18 @@ async fn found(client: &Client, index: &str) -> Result<BTreeMap<u64, Vec<u64>>> 
         let range = Range::default();
         let all = client.scan(&table, index, key.as_bytes(), range, ReadFrom::Leader).await?;
         ensure!(all.finished, "{key} has more rows than fit into one reply");
-        let numbers = all.rows.iter().map(|(_, value)| number(&table, value));
+        let numbers = all.rows.iter().map(|(_, value)| row_number(&table, value));
         found.insert(shop, numbers.collect::<Result<_>>()?);
     }
     Ok(found)
 }
 
 /// Returns the row numbers stored on one tablet, for each index.
-async fn held(cluster: &Cluster, tablet: usize, table: &TableHandle) -> Result<Vec<Vec<u64>>> {
+async fn rows_on_tablet(
+    cluster: &Cluster,
+    tablet: usize,
+    table: &TableHandle,
+) -> Result<Vec<Vec<u64>>> {
     let mut tablet = cluster.tablet_at(tablet, 0)?;
     let mut held = Vec::new();
     for (index, (prefix, keys)) in (0..).zip([("card", CARDS), ("shop", SHOPS), ("shop", SHOPS)]) {
@@ -326,7 +340,7 @@ async fn held(cluster: &Cluster, tablet: usize, table: &TableHandle) -> Result<V
             stela_types::wire::outcome(reply.status.as_ref())?;
             ensure!(reply.finished, "{key} has more rows than fit into one reply");
             for row in &reply.rows {
-                numbers.push(number(table, &row.value)?);
+                numbers.push(row_number(table, &row.value)?);
             }
         }
         held.push(numbers);
@@ -336,14 +350,19 @@ async fn held(cluster: &Cluster, tablet: usize, table: &TableHandle) -> Result<V
 
 /// Checks that `found` contains all of `rows`, and that the later insert comes first among rows with the same key and
 /// timestamp.
-fn check(index: &str, found: &BTreeMap<u64, Vec<u64>>, rows: &[u64], violations: &mut Vec<String>) {
+fn check_index(
+    index: &str,
+    found: &BTreeMap<u64, Vec<u64>>,
+    rows: &[u64],
+    violations: &mut Vec<String>,
+) {
     let positions: BTreeMap<u64, usize> = found
         .values()
         .flat_map(|numbers| numbers.iter().enumerate().map(|(at, n)| (*n, at)))
         .collect();
     let missing = rows.iter().filter(|n| !positions.contains_key(n)).count();
     // The two rows of a pair with the same key and timestamp were put consecutively.
-    let pairs = rows.iter().filter(|n| *n % 8 == 7 && **n < BEFORE);
+    let pairs = rows.iter().filter(|n| *n % 8 == 7 && **n < INITIAL_ROWS);
     let swapped = pairs.filter(|n| positions.get(n) > positions.get(&(*n - 1))).count();
     if (missing, swapped) != (0, 0) {
         violations.push(format!(

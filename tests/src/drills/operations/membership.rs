@@ -15,23 +15,23 @@ use tokio_util::sync::CancellationToken;
 
 use crate::cluster::{Role, Setup};
 use crate::drills::promise::Promise;
-use crate::drills::stage::{Scene, Stage, TABLES};
+use crate::drills::stage::{Stage, StageConfig, TABLES};
 use crate::drills::{Outcome, Plan};
 use crate::workload::DB;
 
 /// The maximum time for one membership change.
-const LIMIT: Duration = Duration::from_secs(60);
-const AGAIN: Duration = Duration::from_millis(200);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let setup = Setup { nameservers: 1, ..Setup::default() };
-    let mut stage = Stage::begin(plan, Scene { setup, ..Scene::default() }).await?;
+    let mut stage = Stage::start(plan, StageConfig { setup, ..StageConfig::default() }).await?;
     stage.client.admin().conf_set("auto_failover", "true").await?;
     let stop = CancellationToken::new();
     let metadata = tokio::spawn(create_and_drop(stage.cluster.client().await?, stop.clone()));
 
     for size in [3, 5] {
-        while stage.cluster.of(Role::Nameserver).len() < size {
+        while stage.cluster.servers_with_role(Role::Nameserver).len() < size {
             let at = stage.cluster.add_nameserver();
             stage.cluster.launch(at)?;
             stage.cluster.await_ready(at).await?;
@@ -41,7 +41,8 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         stage.load.await_acked(2000).await?;
     }
     let leader = stage.leading_nameserver().await?;
-    let others = stage.cluster.of(Role::Nameserver).into_iter().filter(|at| *at != leader);
+    let others =
+        stage.cluster.servers_with_role(Role::Nameserver).into_iter().filter(|at| *at != leader);
     let others: Vec<usize> = others.collect();
     let wiped = others[0];
     stage.cluster.kill(wiped)?;
@@ -53,7 +54,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     println!("{} votes again with an empty disk", stage.cluster.servers[wiped].endpoint);
     for removed in [leader, others[1]] {
         remove(&stage, removed).await?;
-        let exited = stage.cluster.await_end(removed, LIMIT).await?;
+        let exited = stage.cluster.await_exit(removed, CHANGE_TIMEOUT).await?;
         ensure!(
             exited,
             "{} is still running after its removal",
@@ -80,7 +81,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
 }
 
 /// Applies a membership change, retrying until it succeeds.
-async fn change(stage: &Stage, change: Change, at: usize) -> Result<()> {
+async fn change_membership(stage: &Stage, change: Change, at: usize) -> Result<()> {
     let endpoint = stage.cluster.servers[at].endpoint.clone();
     let (started, request) = (
         Instant::now(),
@@ -91,8 +92,8 @@ async fn change(stage: &Stage, change: Change, at: usize) -> Result<()> {
         },
     );
     while let Err(error) = stage.client.admin().change_members(request.clone()).await {
-        ensure!(started.elapsed() < LIMIT, "{change:?} {endpoint}: {error}");
-        tokio::time::sleep(AGAIN).await;
+        ensure!(started.elapsed() < CHANGE_TIMEOUT, "{change:?} {endpoint}: {error}");
+        tokio::time::sleep(RETRY_DELAY).await;
         // An attempt with an unknown outcome may have applied the change.
         let Ok(reply) = stage.client.admin().members().await else { continue };
         let votes = reply.members.iter().find(|m| m.endpoint == endpoint).map(|m| m.voter);
@@ -106,12 +107,12 @@ async fn change(stage: &Stage, change: Change, at: usize) -> Result<()> {
 
 /// Promotes a nameserver to a voter.
 pub(crate) async fn promote(stage: &Stage, at: usize) -> Result<()> {
-    change(stage, Change::Promote, at).await
+    change_membership(stage, Change::Promote, at).await
 }
 
 /// Removes a nameserver from the Raft group, which makes its process exit.
 pub(crate) async fn remove(stage: &Stage, at: usize) -> Result<()> {
-    change(stage, Change::Remove, at).await
+    change_membership(stage, Change::Remove, at).await
 }
 
 /// Waits until the Raft group has exactly `count` members, and all of them are responsive voters.
@@ -122,8 +123,8 @@ pub(crate) async fn await_voters(stage: &Stage, count: usize) -> Result<()> {
         if members.len() == count && members.iter().all(|m| m.voter && m.answers) {
             return Ok(());
         }
-        ensure!(started.elapsed() < LIMIT, "expected {count} voters, got {members:?}");
-        tokio::time::sleep(AGAIN).await;
+        ensure!(started.elapsed() < CHANGE_TIMEOUT, "expected {count} voters, got {members:?}");
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 

@@ -16,31 +16,31 @@ use crate::cluster::{Role, stela};
 use crate::drills::operations::membership::{await_voters, promote};
 use crate::drills::operations::random_commands::await_ops;
 use crate::drills::promise::Promise;
-use crate::drills::stage::{Scene, Stage, TABLES};
+use crate::drills::stage::{Stage, StageConfig, TABLES};
 use crate::drills::{Outcome, Plan};
 use crate::workload::{DB, create_table, leaders};
 
 /// A table that is created after the metadata backup.
-const LATE: &str = "late";
+const LATE_TABLE: &str = "late";
 /// A table whose replica moves to another tablet after the metadata backup.
-const MOVED: &str = "moved";
+const MOVED_TABLE: &str = "moved";
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
-    let mut stage = Stage::begin(plan, Scene::default()).await?;
+    let mut stage = Stage::start(plan, StageConfig::default()).await?;
     stage.load.await_acked(2000).await?;
-    let moved = create_table(&stage.client, MOVED, 1, 1).await?;
-    stage.await_whole().await?;
+    let moved = create_table(&stage.client, MOVED_TABLE, 1, 1).await?;
+    stage.await_fully_replicated().await?;
     stage.client.put(&moved, vec![moved.plain("key", "value", 1)]).await?;
     let file = stage.cluster.root().join("metadata");
     let file = file.to_string_lossy().into_owned();
     let endpoints = stage.cluster.nameservers().to_owned();
-    command(&["cluster", "backup", "--to", &file, "--nameservers", &endpoints]).await?;
-    move_away(&stage, &moved).await?;
-    let late = create_table(&stage.client, LATE, 4, 3).await?;
+    run_stela(&["cluster", "backup", "--to", &file, "--nameservers", &endpoints]).await?;
+    move_replica(&stage, &moved).await?;
+    let late = create_table(&stage.client, LATE_TABLE, 4, 3).await?;
     stage.client.put(&late, vec![late.plain("key", "value", 1)]).await?;
-    stage.await_whole().await?;
+    stage.await_fully_replicated().await?;
 
-    let nameservers = stage.cluster.of(Role::Nameserver);
+    let nameservers = stage.cluster.servers_with_role(Role::Nameserver);
     for at in &nameservers {
         stage.cluster.kill(*at)?;
     }
@@ -53,11 +53,11 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         let server = &stage.cluster.servers[first];
         (server.dir.to_string_lossy().into_owned(), server.endpoint.clone())
     };
-    command(&["cluster", "restore", &file, "--to", &dir, "--endpoint", &endpoint]).await?;
+    run_stela(&["cluster", "restore", &file, "--to", &dir, "--endpoint", &endpoint]).await?;
     stage.cluster.launch(first)?;
     stage.cluster.await_ready(first).await?;
-    command(&["cluster", "adopt", "--yes", "--nameservers", &endpoint]).await?;
-    stage.await_whole().await?;
+    run_stela(&["cluster", "adopt", "--yes", "--nameservers", &endpoint]).await?;
+    stage.await_fully_replicated().await?;
     println!("every partition is served {:.3?} after the loss", started.elapsed());
     for at in others {
         stage.cluster.launch(*at)?;
@@ -67,7 +67,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     await_voters(&stage, nameservers.len()).await?;
     stage.load.await_acked(2000).await?;
     let mut found = Vec::new();
-    for (name, time) in [(LATE, 1), (MOVED, 1), (MOVED, 2)] {
+    for (name, time) in [(LATE_TABLE, 1), (MOVED_TABLE, 1), (MOVED_TABLE, 2)] {
         let table = stage.client.table(DB, name).await?;
         let index = table.first_index();
         let row = stage.client.get(&table, index, b"key", time, ReadFrom::Leader).await?;
@@ -83,17 +83,17 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
 }
 
 /// Moves the only replica of a table to another tablet, and writes a row there.
-async fn move_away(stage: &Stage, table: &Arc<TableHandle>) -> Result<()> {
+async fn move_replica(stage: &Stage, table: &Arc<TableHandle>) -> Result<()> {
     let admin = stage.client.admin();
-    let name = || TableName { db: DB.into(), name: MOVED.into(), tid: 0 };
-    let led = leaders(&stage.client, MOVED).await?;
+    let name = || TableName { db: DB.into(), name: MOVED_TABLE.into(), tid: 0 };
+    let led = leaders(&stage.client, MOVED_TABLE).await?;
     let from = led.keys().next().context("the table has no leader")?;
-    let tablets = stage.cluster.of(Role::Tablet);
+    let tablets = stage.cluster.servers_with_role(Role::Tablet);
     let mut to = tablets.iter().map(|at| &stage.cluster.servers[*at].endpoint);
     let to = to.find(|endpoint| *endpoint != from).context("there is no other tablet")?;
     admin.add_replica(name(), vec![0], to).await?;
     await_ops(stage).await?;
-    admin.change_leader(DB, MOVED, 0, to).await?;
+    admin.change_leader(DB, MOVED_TABLE, 0, to).await?;
     await_ops(stage).await?;
     admin.del_replica(name(), vec![0], from).await?;
     await_ops(stage).await?;
@@ -102,7 +102,7 @@ async fn move_away(stage: &Stage, table: &Arc<TableHandle>) -> Result<()> {
 }
 
 /// Runs a `stela` command, prints its output, and returns an error unless it succeeds.
-pub(crate) async fn command(args: &[&str]) -> Result<Output> {
+pub(crate) async fn run_stela(args: &[&str]) -> Result<Output> {
     let mut command = stela()?;
     command.args(args);
     let output = tokio::task::spawn_blocking(move || command.output()).await??;

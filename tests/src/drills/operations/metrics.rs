@@ -10,14 +10,14 @@ use anyhow::{Context as _, Result, ensure};
 
 use crate::cluster::Cluster;
 
-const DOCUMENT: &str = include_str!("../../../../docs/monitoring.md");
+const MONITORING_DOC: &str = include_str!("../../../../docs/monitoring.md");
 /// The shipped alert rules.
 pub const ALERTS: &str = include_str!("../../../../deploy/monitoring/alerts.yml");
 /// The shipped dashboard.
 pub const DASHBOARD: &str = include_str!("../../../../deploy/monitoring/dashboard.json");
 /// Metrics that a server exports only under certain conditions. For example, the first requires a certificate, the
 /// second a slow follower, and the two Raft metrics a response from other nameservers.
-const AT_TIMES: [&str; 7] = [
+const CONDITIONAL_METRICS: [&str; 7] = [
     "stela_certificate_left_seconds",
     "stela_tablet_slow_follower_seconds",
     "stela_raft_quorum_silent_seconds",
@@ -26,7 +26,7 @@ const AT_TIMES: [&str; 7] = [
     "stela_backup_elsewhere",
     "stela_backup_proven_age_seconds",
 ];
-const LIMIT: Duration = Duration::from_secs(10);
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Sends an HTTP request without a body, and returns the response body.
 ///
@@ -34,7 +34,7 @@ const LIMIT: Duration = Duration::from_secs(10);
 /// Returns an error if there is no response, or if its status is not 200.
 pub fn request(endpoint: &str, method: &str, path: &str) -> Result<String> {
     let mut stream = TcpStream::connect(endpoint)?;
-    stream.set_read_timeout(Some(LIMIT))?;
+    stream.set_read_timeout(Some(READ_TIMEOUT))?;
     // HTTP/1.0 avoids a chunked response.
     write!(stream, "{method} {path} HTTP/1.0\r\nHost: {endpoint}\r\n\r\n")?;
     let mut response = String::new();
@@ -49,14 +49,15 @@ pub fn request(endpoint: &str, method: &str, path: &str) -> Result<String> {
 ///
 /// # Errors
 /// Returns an error if a server does not respond.
-pub fn wrong_names(cluster: &Cluster) -> Result<Vec<String>> {
-    let mut exported = BTreeSet::from(AT_TIMES.map(ToOwned::to_owned));
+pub fn metric_name_mismatches(cluster: &Cluster) -> Result<Vec<String>> {
+    let mut exported = BTreeSet::from(CONDITIONAL_METRICS.map(ToOwned::to_owned));
     for server in &cluster.servers {
         let text = request(&server.endpoint, "GET", "/metrics")?;
         let types = text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next());
         exported.extend(types.map(ToOwned::to_owned));
     }
-    let (_, section) = DOCUMENT.split_once("\n## Metrics\n").context("no section 'Metrics'")?;
+    let (_, section) =
+        MONITORING_DOC.split_once("\n## Metrics\n").context("no section 'Metrics'")?;
     let section = section.split("\n## ").next().unwrap_or_default();
     let rows = section.lines().filter_map(|line| line.strip_prefix("| `")?.split('`').next());
     let listed: BTreeSet<String> = rows.map(ToOwned::to_owned).collect();
@@ -64,14 +65,14 @@ pub fn wrong_names(cluster: &Cluster) -> Result<Vec<String>> {
     mismatches.extend(exported.difference(&listed).map(|name| format!("{name} is not documented")));
     mismatches.extend(listed.difference(&exported).map(|name| format!("no server exports {name}")));
     for (file, text) in [("alerts.yml", ALERTS), ("dashboard.json", DASHBOARD)] {
-        let unknown = used(text).filter(|name| !exported.contains(*name));
+        let unknown = referenced_metrics(text).filter(|name| !exported.contains(*name));
         mismatches.extend(unknown.map(|name| format!("{file}: no server exports {name}")));
     }
     Ok(mismatches)
 }
 
 /// Returns the metric names that occur in `text`, with histogram suffixes removed.
-fn used(text: &str) -> impl Iterator<Item = &str> {
+fn referenced_metrics(text: &str) -> impl Iterator<Item = &str> {
     let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
     let names = words.filter(|word| word.starts_with("stela_") || word.starts_with("process_"));
     names.map(|name| {

@@ -11,32 +11,32 @@ use stela_client::ReadFrom;
 use crate::cluster::{Cluster, Setup};
 use crate::drills::gaps::Gaps;
 use crate::drills::promise::Promise;
-use crate::drills::stage::{Scene, Stage};
+use crate::drills::stage::{Stage, StageConfig};
 use crate::drills::{Outcome, Plan};
-use crate::workload::{DB, await_whole, create_table, fill};
+use crate::workload::{DB, await_fully_replicated, create_table, fill};
 
 /// The number of rows in the cluster whose servers all move together.
 const ROWS: u64 = 10_000;
-const BATCH: usize = 500;
-const WHOLE: Duration = Duration::from_secs(60);
+const BATCH_ROWS: usize = 500;
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
-    let (rows_found, took) = all_at_once().await?;
+    let (rows_found, took) = move_all_servers().await?;
     println!("all at once: {rows_found} of {ROWS} rows are there, {took:.3?} after the start");
 
-    let mut stage = Stage::begin(plan, Scene::default()).await?;
+    let mut stage = Stage::start(plan, StageConfig::default()).await?;
     let mut recovery_times = Gaps::default();
     for at in 0..stage.cluster.servers.len() {
         let before = stage.cluster.servers[at].endpoint.clone();
         stage.load.await_acked(1000).await?;
         stage.cluster.stop(at)?;
-        stage.cluster.move_away(at)?;
+        stage.cluster.change_address(at)?;
         let started = Instant::now();
         stage.cluster.launch(at)?;
         stage.cluster.await_ready(at).await?;
         // This call makes the client learn the nameservers' current addresses.
         stage.client.leader().await?;
-        stage.await_whole().await?;
+        stage.await_fully_replicated().await?;
         let now = &stage.cluster.servers[at].endpoint;
         println!("{before} is {now} now; fully replicated after {:.3?}", started.elapsed());
         recovery_times.add(started.elapsed(), before);
@@ -48,20 +48,20 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
 
 /// Moves all servers of a cluster together. Returns the number of rows found afterwards, and the time until the cluster
 /// was fully replicated again.
-async fn all_at_once() -> Result<(u64, Duration)> {
+async fn move_all_servers() -> Result<(u64, Duration)> {
     let mut cluster = Cluster::start(&Setup::default()).await?;
     let client = cluster.client().await?;
     let table = create_table(&client, "moved", 8, 3).await?;
     let row = |n: u64| table.plain(format!("key{n}"), n.to_string(), 1 + n);
-    fill(&client, &table, (0..ROWS).map(row), BATCH).await?;
+    fill(&client, &table, (0..ROWS).map(row), BATCH_ROWS).await?;
     for at in 0..cluster.servers.len() {
         cluster.stop(at)?;
-        cluster.move_away(at)?;
+        cluster.change_address(at)?;
     }
     let started = Instant::now();
     cluster.launch_all().await?;
     let client = cluster.client().await?;
-    await_whole(&client, WHOLE).await?;
+    await_fully_replicated(&client, RECOVERY_TIMEOUT).await?;
     let took = started.elapsed();
     let table = client.table(DB, "moved").await?;
     let mut rows_found = 0;

@@ -14,14 +14,14 @@ use crate::cluster::{Cluster, Role};
 use crate::drills::operations::metrics::request;
 
 /// The name of the binary, and of the Debian package that provides it.
-const PROGRAM: &str = "prometheus";
+const BINARY: &str = "prometheus";
 /// The port can be fixed, because each test cluster has its own loopback address.
 const PORT: u16 = 9090;
-const EVALUATED: &str = "1s";
+const EVALUATION_INTERVAL: &str = "1s";
 /// The scrape interval is also the scrape timeout, so it must be long enough for a busy machine.
-const COLLECTED: &str = "2s";
-const LIMIT: Duration = Duration::from_secs(30);
-const LOOK: Duration = Duration::from_millis(100);
+const SCRAPE_INTERVAL: &str = "2s";
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A running Prometheus process, which is killed on drop.
 pub struct Prometheus {
@@ -33,7 +33,7 @@ pub struct Prometheus {
 impl Prometheus {
     /// Returns whether the Prometheus binary can be run.
     pub async fn is_installed() -> bool {
-        Command::new(PROGRAM).arg("--version").output().await.is_ok()
+        Command::new(BINARY).arg("--version").output().await.is_ok()
     }
 
     /// Starts Prometheus with the given alert rules, and waits until it is ready.
@@ -42,7 +42,8 @@ impl Prometheus {
     /// Returns an error if Prometheus does not become ready in time.
     pub async fn start(cluster: &Cluster, rules: &str) -> Result<Self> {
         let job = |name: &str, role| {
-            let servers = cluster.of(role).into_iter().map(|at| &cluster.servers[at].endpoint);
+            let servers =
+                cluster.servers_with_role(role).into_iter().map(|at| &cluster.servers[at].endpoint);
             let targets: Vec<&String> = servers.collect();
             let group = json!({"targets": targets, "labels": {"cluster": "drill"}});
             json!({"job_name": name, "static_configs": [group]})
@@ -50,9 +51,9 @@ impl Prometheus {
         // JSON is valid YAML.
         let config = json!({
             "global": {
-                "scrape_interval": COLLECTED,
-                "scrape_timeout": COLLECTED,
-                "evaluation_interval": EVALUATED,
+                "scrape_interval": SCRAPE_INTERVAL,
+                "scrape_timeout": SCRAPE_INTERVAL,
+                "evaluation_interval": EVALUATION_INTERVAL,
             },
             "rule_files": ["rules.yml"],
             "scrape_configs": [
@@ -66,7 +67,7 @@ impl Prometheus {
         fs::write(home.path().join("rules.yml"), rules)?;
         let host = cluster.nameservers().split(':').next().context("no nameserver")?;
         let endpoint = format!("{host}:{PORT}");
-        let process = Command::new(PROGRAM)
+        let process = Command::new(BINARY)
             .arg(format!("--config.file={}", file.display()))
             .arg(format!("--storage.tsdb.path={}", home.path().join("data").display()))
             .arg(format!("--web.listen-address={endpoint}"))
@@ -76,8 +77,8 @@ impl Prometheus {
             .spawn()?;
         let started = Instant::now();
         while request(&endpoint, "GET", "/-/ready").is_err() {
-            ensure!(started.elapsed() < LIMIT, "{PROGRAM} is not ready at {endpoint}");
-            tokio::time::sleep(LOOK).await;
+            ensure!(started.elapsed() < WAIT_TIMEOUT, "{BINARY} is not ready at {endpoint}");
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(Self { endpoint, home, _process: process })
     }
@@ -115,17 +116,20 @@ impl Prometheus {
     pub async fn next_evaluation(&self) -> Result<()> {
         // The first evaluations may still see samples from the previous scrape.
         for _ in 0..3 {
-            let (before, started) = (self.evaluated()?, Instant::now());
-            while self.evaluated()? == before {
-                ensure!(started.elapsed() < LIMIT, "timed out waiting for a rule evaluation");
-                tokio::time::sleep(LOOK).await;
+            let (before, started) = (self.last_evaluation_time()?, Instant::now());
+            while self.last_evaluation_time()? == before {
+                ensure!(
+                    started.elapsed() < WAIT_TIMEOUT,
+                    "timed out waiting for a rule evaluation"
+                );
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         }
         Ok(())
     }
 
     /// Returns the time of the last rule evaluation.
-    fn evaluated(&self) -> Result<Value> {
+    fn last_evaluation_time(&self) -> Result<Value> {
         let group = self.get("/api/v1/rules")?["groups"][0].clone();
         for rule in group["rules"].as_array().context("no rules")? {
             ensure!(rule["health"] != "err", "a rule fails: {rule}");
@@ -137,7 +141,7 @@ impl Prometheus {
     ///
     /// # Errors
     /// Returns an error if the query is invalid.
-    pub fn count(&self, query: &str) -> Result<usize> {
+    pub fn count_series(&self, query: &str) -> Result<usize> {
         let escaped: String = query.bytes().map(|byte| format!("%{byte:02X}")).collect();
         let data = self.get(&format!("/api/v1/query?query={escaped}"))?;
         Ok(data["result"].as_array().context("no result")?.len())

@@ -9,16 +9,16 @@ use anyhow::Result;
 
 use crate::cluster::Role;
 use crate::drills::operations::membership::{await_voters, promote};
-use crate::drills::operations::metadata_loss::command;
+use crate::drills::operations::metadata_loss::run_stela;
 use crate::drills::promise::Promise;
-use crate::drills::stage::{Scene, Stage, TABLES};
+use crate::drills::stage::{Stage, StageConfig, TABLES};
 use crate::drills::{Outcome, Plan};
 use crate::workload::DB;
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
-    let mut stage = Stage::begin(plan, Scene::default()).await?;
+    let mut stage = Stage::start(plan, StageConfig::default()).await?;
     stage.load.await_acked(2000).await?;
-    let nameservers = stage.cluster.of(Role::Nameserver);
+    let nameservers = stage.cluster.servers_with_role(Role::Nameserver);
     for at in &nameservers {
         stage.cluster.kill(*at)?;
     }
@@ -29,12 +29,12 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     }
     let dir = stage.cluster.servers[survivor].dir.clone();
     let dir = dir.to_string_lossy();
-    command(&["cluster", "recover", &dir, "--accept-loss", "--yes"]).await?;
+    run_stela(&["cluster", "recover", &dir, "--accept-loss", "--yes"]).await?;
     stage.cluster.launch(survivor)?;
     stage.cluster.await_ready(survivor).await?;
     let endpoint = stage.cluster.servers[survivor].endpoint.clone();
-    command(&["cluster", "adopt", "--yes", "--nameservers", &endpoint]).await?;
-    stage.await_whole().await?;
+    run_stela(&["cluster", "adopt", "--yes", "--nameservers", &endpoint]).await?;
+    stage.await_fully_replicated().await?;
     println!("every partition is served {:.3?} after the loss", started.elapsed());
     for at in lost {
         stage.cluster.launch(*at)?;

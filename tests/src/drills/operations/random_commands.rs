@@ -15,32 +15,32 @@ use stela_proto::tablet as tp;
 
 use crate::cluster::{Role, Setup};
 use crate::drills::promise::Promise;
-use crate::drills::stage::{PARTITIONS, Scene, Stage, TABLES};
+use crate::drills::stage::{PARTITIONS, Stage, StageConfig, TABLES};
 use crate::drills::{Outcome, Plan};
 use crate::workload::DB;
 
 /// The maximum pause between two commands.
-const PAUSE: u64 = 300;
+const MAX_PAUSE_MS: u64 = 300;
 /// The drill continues until this many commands have succeeded.
 const MIN_SUCCESSFUL_COMMANDS: usize = 30;
-const REST: Duration = Duration::from_secs(60);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let setup = Setup { tablets: 4, ..Setup::default() };
-    let mut stage = Stage::begin(plan, Scene { setup, ..Scene::default() }).await?;
+    let mut stage = Stage::start(plan, StageConfig { setup, ..StageConfig::default() }).await?;
     stage.client.admin().conf_set("auto_failover", "false").await?;
     let tablets: Vec<String> = stage
         .cluster
-        .of(Role::Tablet)
+        .servers_with_role(Role::Tablet)
         .into_iter()
         .map(|at| stage.cluster.servers[at].endpoint.clone())
         .collect();
     let mut outcome_counts: BTreeMap<(String, bool), usize> = BTreeMap::new();
     let mut undocumented = Vec::new();
     let (mut steps, mut succeeded) = (0, 0);
-    while succeeded < MIN_SUCCESSFUL_COMMANDS || plan.goes_on(steps, stage.elapsed(), 600) {
+    while succeeded < MIN_SUCCESSFUL_COMMANDS || plan.should_continue(steps, stage.elapsed(), 600) {
         steps += 1;
-        let (success_prefix, line) = command(&mut stage, &tablets);
+        let (success_prefix, line) = random_command(&mut stage, &tablets);
         let printed =
             stage.cluster.ns_client(&[&format!("--cmd={line}"), &format!("--database={DB}")])?;
         let response = printed.lines().rfind(|l| !l.starts_with("ns leader:")).unwrap_or_default();
@@ -51,7 +51,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         if !is_success && !response.contains("error msg") {
             undocumented.push(format!("{line}: {response}"));
         }
-        let pause = stage.random.random_range(0..PAUSE);
+        let pause = stage.random.random_range(0..MAX_PAUSE_MS);
         tokio::time::sleep(Duration::from_millis(pause)).await;
     }
     for ((command_name, is_success), count) in &outcome_counts {
@@ -69,16 +69,16 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     }
     await_ops(&stage).await?;
     let wrong = loop {
-        match wrong(&stage).await? {
+        match find_deviation(&stage).await? {
             None => break None,
-            wrong if started.elapsed() > REST => break wrong,
+            wrong if started.elapsed() > SETTLE_TIMEOUT => break wrong,
             _ => tokio::time::sleep(Duration::from_millis(50)).await,
         }
     };
     println!("the desired state was reached {:.1?} after the last command", started.elapsed());
-    let printed = stage.cluster.of(Role::Tablet).into_iter();
+    let printed = stage.cluster.servers_with_role(Role::Tablet).into_iter();
     let printed: Vec<String> = printed.map(|at| stage.cluster.servers[at].printed()).collect();
-    let (epochs, split_brain_epochs) = two_leaders(&printed);
+    let (epochs, split_brain_epochs) = find_split_brain(&printed);
     println!("{epochs} epochs were served");
     let promises = [
         Promise::new("the tablets have logged the epochs that they served", epochs > 0),
@@ -96,7 +96,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
 }
 
 /// Returns the prefix of the success response and the command line of a random command.
-fn command(stage: &mut Stage, tablets: &[String]) -> (&'static str, String) {
+fn random_command(stage: &mut Stage, tablets: &[String]) -> (&'static str, String) {
     let random = &mut stage.random;
     let pid = random.random_range(0..PARTITIONS);
     let table = TABLES.choose(random).copied().unwrap_or_default();
@@ -124,13 +124,13 @@ pub(crate) async fn await_ops(stage: &Stage) -> Result<()> {
     loop {
         let ops = stage.client.admin().show_op_status("", "", None).await?.ops;
         let Some(op) = ops.iter().find(|op| op.end_time == 0) else { return Ok(()) };
-        ensure!(started.elapsed() < REST, "timed out waiting for {op:?}");
+        ensure!(started.elapsed() < SETTLE_TIMEOUT, "timed out waiting for {op:?}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 
 /// Returns a description of the first deviation from the desired state, or `None` if there is none.
-async fn wrong(stage: &Stage) -> Result<Option<String>> {
+async fn find_deviation(stage: &Stage) -> Result<Option<String>> {
     let catalog = stage.client.admin().show_table(DB, "", false).await?;
     let mut wanted: BTreeMap<String, BTreeSet<(u32, u32)>> = BTreeMap::new();
     for table in &catalog.tables {
@@ -152,7 +152,7 @@ async fn wrong(stage: &Stage) -> Result<Option<String>> {
             }
         }
     }
-    for at in stage.cluster.of(Role::Tablet) {
+    for at in stage.cluster.servers_with_role(Role::Tablet) {
         let endpoint = &stage.cluster.servers[at].endpoint;
         let request = tp::GetTableStatusRequest::default();
         let mut tablet = stage.cluster.tablet_at(at, 0)?;
@@ -168,7 +168,7 @@ async fn wrong(stage: &Stage) -> Result<Option<String>> {
 
 /// Parses the tablets' logs. Returns the number of partition epochs that had a leader, and the epochs that had more
 /// than one.
-fn two_leaders(logs: &[String]) -> (usize, Vec<String>) {
+fn find_split_brain(logs: &[String]) -> (usize, Vec<String>) {
     let mut served: BTreeMap<String, BTreeSet<usize>> = BTreeMap::new();
     for (tablet, text) in logs.iter().enumerate() {
         for (_, fields) in text.lines().filter_map(|line| line.split_once("serves as leader")) {
@@ -196,12 +196,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_epoch_with_two_leaders_is_seen() {
+    fn epoch_with_two_leaders_is_detected() {
         let line = |key: &str, epoch| {
             format!("t INFO x: serves as leader key={key} epoch={epoch} start=3\n")
         };
         let a = format!("{}{}", line("1_0", 1), line("1_1", 1));
-        assert_eq!(two_leaders(&[a.clone(), line("1_0", 2)]), (3, vec![]));
-        assert_eq!(two_leaders(&[a, line("1_1", 1)]), (2, vec!["1_1 epoch 1".to_owned()]));
+        assert_eq!(find_split_brain(&[a.clone(), line("1_0", 2)]), (3, vec![]));
+        assert_eq!(find_split_brain(&[a, line("1_1", 1)]), (2, vec!["1_1 epoch 1".to_owned()]));
     }
 }

@@ -24,10 +24,10 @@ use crate::released::http;
 use crate::workload::DB;
 
 /// The number of rows written in each round.
-const ROWS: usize = 200;
+const ROWS_PER_ROUND: usize = 200;
 /// The default duration of the drill.
-const SECONDS: u64 = 60;
-const DAY: i64 = 86_400_000;
+const DEFAULT_SECONDS: u64 = 60;
+const MS_PER_DAY: i64 = 86_400_000;
 
 const COLUMNS: [(&str, ColumnType); 10] = [
     ("name", ColumnType::Varchar),
@@ -43,7 +43,7 @@ const COLUMNS: [(&str, ColumnType); 10] = [
 ];
 
 /// The fragments that random strings are built from. Most have a special meaning in some file format or parser.
-const PARTS: [&str; 36] = [
+const STRING_FRAGMENTS: [&str; 36] = [
     "a",
     "B",
     "7",
@@ -87,12 +87,12 @@ struct Row {
     values: Vec<Value>,
 }
 
-fn text(random: &mut StdRng) -> String {
+fn random_string(random: &mut StdRng) -> String {
     let fragments = random.random_range(0..5);
-    (0..fragments).filter_map(|_| PARTS.choose(random)).copied().collect()
+    (0..fragments).filter_map(|_| STRING_FRAGMENTS.choose(random)).copied().collect()
 }
 
-fn value(random: &mut StdRng, kind: ColumnType) -> Value {
+fn random_value(random: &mut StdRng, kind: ColumnType) -> Value {
     let integer = random.random_range(-100..=100);
     let is_integer = random.random_bool(0.5);
     match kind {
@@ -105,7 +105,7 @@ fn value(random: &mut StdRng, kind: ColumnType) -> Value {
         ColumnType::Float => Value::Float(f32::from_bits(random.random())),
         ColumnType::Double if is_integer => Value::Double(f64::from(integer)),
         ColumnType::Double => Value::Double(f64::from_bits(random.random())),
-        ColumnType::Varchar => Value::Varchar(text(random)),
+        ColumnType::Varchar => Value::Varchar(random_string(random)),
         // From the year 100 to 9999.
         ColumnType::Date => Value::Date(random.random_range(-683_000..2_932_000)),
         ColumnType::Timestamp if is_integer => {
@@ -117,9 +117,10 @@ fn value(random: &mut StdRng, kind: ColumnType) -> Value {
     }
 }
 
-fn rows(random: &mut StdRng) -> Vec<Row> {
+fn random_rows(random: &mut StdRng) -> Vec<Row> {
     let row = |_| {
-        let mut values: Vec<Value> = COLUMNS.iter().map(|(_, kind)| value(random, *kind)).collect();
+        let mut values: Vec<Value> =
+            COLUMNS.iter().map(|(_, kind)| random_value(random, *kind)).collect();
         if values[0] == Value::Varchar(String::new()) {
             // A key must not be empty.
             values[0] = Value::Varchar(format!("{}", random.random::<u8>()));
@@ -128,11 +129,11 @@ fn rows(random: &mut StdRng) -> Vec<Row> {
         let time = if is_old { 0..100_000 } else { 1_000_000_000_000..4_000_000_000_000 };
         Row { time: random.random_range(time), values }
     };
-    (0..ROWS).map(row).collect()
+    (0..ROWS_PER_ROUND).map(row).collect()
 }
 
 /// Formats a row for comparison. All NaN values are formatted alike.
-fn shown(time: u64, values: &[Value]) -> String {
+fn format_row(time: u64, values: &[Value]) -> String {
     let mut formatted = time.to_string();
     for value in values {
         let _ = match value {
@@ -146,7 +147,7 @@ fn shown(time: u64, values: &[Value]) -> String {
 
 /// Converts a row to JSON. If `as_text` is set, timestamps are ISO 8601 strings, because an import would have to infer
 /// the meaning of a number.
-fn in_json(row: &Row, as_text: bool) -> Json {
+fn row_to_json(row: &Row, as_text: bool) -> Json {
     let number = |number: f64| match number {
         n if n.is_nan() => json!("NaN"),
         f64::INFINITY => json!("Infinity"),
@@ -160,7 +161,7 @@ fn in_json(row: &Row, as_text: bool) -> Json {
             Value::Bool(value) => json!(value),
             Value::SmallInt(value) => json!(value),
             Value::Int(value) => json!(value),
-            Value::Timestamp(ms) if as_text => json!(iso(*ms)),
+            Value::Timestamp(ms) if as_text => json!(format_iso8601(*ms)),
             Value::BigInt(value) | Value::Timestamp(value) => json!(value),
             Value::Float(value) => number((*value).into()),
             Value::Double(value) => number(*value),
@@ -169,20 +170,21 @@ fn in_json(row: &Row, as_text: bool) -> Json {
         };
         object.insert((*name).to_owned(), value);
     }
-    let time = if as_text { json!(iso(row.time.cast_signed())) } else { json!(row.time) };
+    let time =
+        if as_text { json!(format_iso8601(row.time.cast_signed())) } else { json!(row.time) };
     object.insert("time".to_owned(), time);
     object.into()
 }
 
 /// Formats a timestamp in milliseconds as ISO 8601.
-fn iso(ms: i64) -> String {
-    let (day, ms) = (ms.div_euclid(DAY), ms.rem_euclid(DAY));
+fn format_iso8601(ms: i64) -> String {
+    let (day, ms) = (ms.div_euclid(MS_PER_DAY), ms.rem_euclid(MS_PER_DAY));
     let date = Value::Date(i32::try_from(day).unwrap_or(0)).text();
     let (seconds, ms) = (ms / 1000, ms % 1000);
     format!("{date}T{:02}:{:02}:{:02}.{ms:03}Z", seconds / 3600, seconds / 60 % 60, seconds % 60)
 }
 
-fn in_csv(rows: &[Row]) -> String {
+fn rows_to_csv(rows: &[Row]) -> String {
     let names: Vec<&str> = COLUMNS.iter().map(|(name, _)| *name).collect();
     let mut csv = format!("{},time\n", names.join(","));
     for row in rows {
@@ -192,12 +194,12 @@ fn in_csv(rows: &[Row]) -> String {
                 Value::Null if at == 0 => csv.push_str("\\N"),
                 Value::Null => {}
                 Value::Varchar(text) => csv.push_str(&format!("\"{}\"", text.replace('"', "\"\""))),
-                Value::Timestamp(ms) => csv.push_str(&iso(*ms)),
+                Value::Timestamp(ms) => csv.push_str(&format_iso8601(*ms)),
                 value => csv.push_str(&value.text()),
             }
             csv.push(',');
         }
-        csv.push_str(&iso(row.time.cast_signed()));
+        csv.push_str(&format_iso8601(row.time.cast_signed()));
         csv.push('\n');
     }
     csv
@@ -205,7 +207,7 @@ fn in_csv(rows: &[Row]) -> String {
 
 /// Creates a table without a timestamp column for its index, so that each row's time is stored separately from its
 /// columns.
-async fn create(client: &Client, name: &str) -> Result<std::sync::Arc<TableHandle>> {
+async fn create_test_table(client: &Client, name: &str) -> Result<std::sync::Arc<TableHandle>> {
     let new = NewTable::new(name).in_db(DB).partitions(2).replicas(1);
     let new = COLUMNS.iter().fold(new, |new, (name, kind)| new.column(name, *kind));
     client.create_table(new.index("by_name", &["name"], None)).await?;
@@ -213,14 +215,14 @@ async fn create(client: &Client, name: &str) -> Result<std::sync::Arc<TableHandl
 }
 
 /// Returns all rows of a table, formatted and sorted.
-async fn stored(client: &Client, table: &TableHandle) -> Result<Vec<String>> {
+async fn read_all_rows(client: &Client, table: &TableHandle) -> Result<Vec<String>> {
     let mut rows = Vec::new();
     for pid in 0..table.schema().partition_num {
         let mut cursor = Bytes::new();
         loop {
             let page = client.traverse(table, pid, table.first_index(), 0, cursor).await?;
             for (_, time, value) in page.rows {
-                rows.push(shown(time, &table.decode(&value)?));
+                rows.push(format_row(time, &table.decode(&value)?));
             }
             match page.next {
                 Some(next) => cursor = next,
@@ -233,12 +235,12 @@ async fn stored(client: &Client, table: &TableHandle) -> Result<Vec<String>> {
 }
 
 /// Runs `stela import` and `stela export` in the directory that holds the files.
-struct Files<'a> {
+struct FileCommands<'a> {
     dir: &'a Path,
     nameservers: &'a str,
 }
 
-impl Files<'_> {
+impl FileCommands<'_> {
     async fn run(&self, words: &[&str]) -> Result<()> {
         let mut command = Command::from(stela()?);
         command.args(words).args(["--db", DB, "--nameservers", self.nameservers]);
@@ -255,35 +257,36 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let client = cluster.client().await?;
     client.create_db(DB).await?;
     let endpoint = &cluster.servers[1].endpoint;
-    let files = Files { dir: home.path(), nameservers: cluster.nameservers() };
+    let files = FileCommands { dir: home.path(), nameservers: cluster.nameservers() };
     let (started, mut done) = (Instant::now(), 0);
-    while plan.goes_on(done, started.elapsed(), SECONDS) {
+    while plan.should_continue(done, started.elapsed(), DEFAULT_SECONDS) {
         let mut random = StdRng::seed_from_u64(plan.seed.wrapping_add(done as u64));
-        let rows = rows(&mut random);
-        let mut want: Vec<String> = rows.iter().map(|row| shown(row.time, &row.values)).collect();
+        let rows = random_rows(&mut random);
+        let mut want: Vec<String> =
+            rows.iter().map(|row| format_row(row.time, &row.values)).collect();
         want.sort();
 
-        let source = create(&client, "by_program").await?;
+        let source = create_test_table(&client, "by_program").await?;
         let given = rows.iter().map(|row| source.row(&row.values, row.time));
         client.put(&source, given.collect::<Result<_, _>>()?).await?;
-        create(&client, "by_http").await?;
-        let sent = Json::from_iter(rows.iter().map(|row| in_json(row, false))).to_string();
+        create_test_table(&client, "by_http").await?;
+        let sent = Json::from_iter(rows.iter().map(|row| row_to_json(row, false))).to_string();
         let path = format!("/dbs/{DB}/tables/by_http/rows");
         let (status, body) = http::call(endpoint, "POST", &path, &sent).await?;
         ensure!(status == 200, "POST {path}: {status} {body}");
         for (extension, text) in [
-            ("csv", in_csv(&rows)),
-            ("jsonl", rows.iter().map(|row| format!("{}\n", in_json(row, true))).collect()),
+            ("csv", rows_to_csv(&rows)),
+            ("jsonl", rows.iter().map(|row| format!("{}\n", row_to_json(row, true))).collect()),
         ] {
             fs::write(home.path().join(format!("made.{extension}")), text)?;
-            create(&client, &format!("by_{extension}")).await?;
+            create_test_table(&client, &format!("by_{extension}")).await?;
             let (table, file) = (format!("by_{extension}"), format!("made.{extension}"));
             files.run(&["import", "--quiet", "--table", &table, &file]).await?;
         }
         for extension in ["csv", "parquet"] {
             let (table, file) = (format!("again_{extension}"), format!("rows.{extension}"));
             files.run(&["export", "--table", "by_program", "--to", &file]).await?;
-            create(&client, &table).await?;
+            create_test_table(&client, &table).await?;
             files.run(&["import", "--quiet", "--table", &table, &file]).await?;
             fs::remove_file(home.path().join(file))?;
         }
@@ -291,7 +294,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         ensure!(tables.len() == 6, "{} tables", tables.len());
         for table in tables.drain(..) {
             let name = table.definition.name;
-            let found = stored(&client, &*client.table(DB, &name).await?).await?;
+            let found = read_all_rows(&client, &*client.table(DB, &name).await?).await?;
             let first_difference = want.iter().zip(&found).find(|(want, found)| want != found);
             if found != want {
                 println!("round {done}: {name} has {} rows, {first_difference:#?}", found.len());
@@ -301,6 +304,6 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         }
         done += 1;
     }
-    println!("{} rows came back from each of 6 ways", done * ROWS);
+    println!("{} rows came back from each of 6 ways", done * ROWS_PER_ROUND);
     Ok(Outcome::Pass)
 }

@@ -17,29 +17,29 @@ use stela_types::code::Code;
 
 use crate::cluster::{Cluster, Setup, stela};
 use crate::drills::{Outcome, Plan};
-use crate::workload::{DB, await_whole, create_table};
+use crate::workload::{DB, await_fully_replicated, create_table};
 
 const TABLE: &str = "guarded";
-const WHOLE: Duration = Duration::from_secs(60);
-const LOCKED_OUT: Duration = Duration::from_secs(2);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+const LOCKOUT_LIMIT: Duration = Duration::from_secs(2);
 /// The number of rows written between two steps of the drill.
-const ROWS: u64 = 40;
+const ROWS_PER_STEP: u64 = 40;
 /// The pause after each write, which leaves CPU time for the restarting servers.
 const WRITE_INTERVAL: Duration = Duration::from_millis(10);
 /// How long to wait for the servers to reload changed files, which they check once per second.
-const LOOKED: Duration = Duration::from_millis(1500);
+const RELOAD_DELAY: Duration = Duration::from_millis(1500);
 
 /// The directory with the servers' certificates, keys and peer secrets.
-struct Files {
+struct SecurityFiles {
     dir: PathBuf,
 }
 
-impl Files {
-    fn at(&self, name: &str) -> String {
+impl SecurityFiles {
+    fn path(&self, name: &str) -> String {
         self.dir.join(name).display().to_string()
     }
 
-    fn cert(&self, args: &[&str]) -> Result<()> {
+    fn run_cert_command(&self, args: &[&str]) -> Result<()> {
         let mut command = stela()?;
         command.arg("cert").args(args).arg("--dir").arg(&self.dir);
         let output = command.output()?;
@@ -47,12 +47,12 @@ impl Files {
         Ok(())
     }
 
-    fn secrets(&self, secrets: &[&str]) -> Result<()> {
+    fn write_secrets(&self, secrets: &[&str]) -> Result<()> {
         Ok(fs::write(self.dir.join("secrets"), secrets.join("\n"))?)
     }
 
     fn flags(&self) -> Vec<String> {
-        let flag = |name: &str, file: &str| format!("--{name}={}", self.at(file));
+        let flag = |name: &str, file: &str| format!("--{name}={}", self.path(file));
         vec![
             flag("tls_cert", "server.pem"),
             flag("tls_key", "server-key.pem"),
@@ -102,25 +102,25 @@ impl Writer {
         Ok(Self { name, acked, stop, task })
     }
 
-    /// Waits until [`ROWS`] more rows have been acknowledged.
-    async fn goes_on(&self) -> Result<()> {
+    /// Waits until [`ROWS_PER_STEP`] more rows have been acknowledged.
+    async fn await_progress(&self) -> Result<()> {
         let (from, started) = (self.acked.load(Ordering::Relaxed), Instant::now());
-        while self.acked.load(Ordering::Relaxed) < from + ROWS {
+        while self.acked.load(Ordering::Relaxed) < from + ROWS_PER_STEP {
             ensure!(!self.task.is_finished(), "the writer {} has stopped", self.name);
-            ensure!(started.elapsed() < WHOLE, "the writer {} makes no progress", self.name);
+            ensure!(started.elapsed() < WAIT_TIMEOUT, "the writer {} makes no progress", self.name);
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         Ok(())
     }
 
-    async fn end(self) -> Result<(&'static str, u64, Result<(), (Instant, Code)>)> {
+    async fn finish(self) -> Result<(&'static str, u64, Result<(), (Instant, Code)>)> {
         self.stop.store(true, Ordering::Relaxed);
         let result = self.task.await?;
         Ok((self.name, self.acked.load(Ordering::Relaxed), result))
     }
 }
 
-async fn user(client: &Client, name: &str, db: &str, role: &str) -> Result<Credentials> {
+async fn create_user(client: &Client, name: &str, db: &str, role: &str) -> Result<Credentials> {
     let request = ChangeUserRequest {
         name: name.into(),
         create: true,
@@ -134,16 +134,16 @@ async fn user(client: &Client, name: &str, db: &str, role: &str) -> Result<Crede
 
 pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     let home = tempfile::tempdir()?;
-    let files = Files { dir: home.path().to_owned() };
+    let files = SecurityFiles { dir: home.path().to_owned() };
     let mut cluster = Cluster::start(&Setup::default()).await?;
     let anonymous_client = cluster.client().await?;
     create_table(&anonymous_client, TABLE, 6, 3).await?;
-    await_whole(&anonymous_client, WHOLE).await?;
-    files.cert(&["ca"])?;
+    await_fully_replicated(&anonymous_client, WAIT_TIMEOUT).await?;
+    files.run_cert_command(&["ca"])?;
     let host = cluster.nameservers().split(':').next().unwrap_or_default().to_owned();
-    files.cert(&["server", "server", "--host", &host])?;
+    files.run_cert_command(&["server", "server", "--host", &host])?;
     let (first, second) = ("the first secret, 1", "the second secret, 2");
-    files.secrets(&[first])?;
+    files.write_secrets(&[first])?;
 
     let anonymous = Writer::start(&cluster, "anonymous", &Credentials::default()).await?;
     // Restart the tablets first, so that they meet nameservers that have neither secrets nor TLS yet.
@@ -152,19 +152,19 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
         cluster.stop(at)?;
         cluster.launch(at)?;
         cluster.await_ready(at).await?;
-        await_whole(&anonymous_client, WHOLE).await?;
-        anonymous.goes_on().await?;
+        await_fully_replicated(&anonymous_client, WAIT_TIMEOUT).await?;
+        anonymous.await_progress().await?;
     }
     println!("all servers have certificates and secrets");
 
-    let admin = user(&anonymous_client, "root", "*", "admin").await?;
-    let plain = user(&anonymous_client, "plain", DB, "writer").await?;
-    let bob = user(&anonymous_client, "bob", DB, "writer").await?;
-    let mut finished = vec![anonymous.end().await?];
+    let admin = create_user(&anonymous_client, "root", "*", "admin").await?;
+    let plain = create_user(&anonymous_client, "plain", DB, "writer").await?;
+    let bob = create_user(&anonymous_client, "bob", DB, "writer").await?;
+    let mut finished = vec![anonymous.finish().await?];
     let early = Writer::start(&cluster, "early", &plain).await?;
-    early.goes_on().await?;
+    early.await_progress().await?;
     anonymous_client.admin().set_access(Some(true), None).await?;
-    early.goes_on().await?;
+    early.await_progress().await?;
     println!("everybody has to log in");
 
     let ca = || Some(files.dir.join("ca.pem"));
@@ -172,37 +172,37 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     let guarded =
         Writer::start(&cluster, "guarded", &Credentials { tls_ca: ca(), ..plain }).await?;
     let revoked = Writer::start(&cluster, "revoked", &Credentials { tls_ca: ca(), ..bob }).await?;
-    finished.push(early.end().await?);
+    finished.push(early.finish().await?);
     root.admin().set_access(None, Some(true)).await?;
-    guarded.goes_on().await?;
+    guarded.await_progress().await?;
     println!("every connection is encrypted");
 
     for secrets in [&[first, second][..], &[second, first], &[second]] {
-        files.secrets(secrets)?;
-        tokio::time::sleep(LOOKED).await;
-        guarded.goes_on().await?;
+        files.write_secrets(secrets)?;
+        tokio::time::sleep(RELOAD_DELAY).await;
+        guarded.await_progress().await?;
     }
-    replace(&files, &host)?;
-    tokio::time::sleep(LOOKED).await;
+    rotate_certificate(&files, &host)?;
+    tokio::time::sleep(RELOAD_DELAY).await;
     // Restart two servers, so that new connections use the new secret and certificate.
     for at in [0, cluster.servers.len() - 1] {
         cluster.stop(at)?;
         cluster.launch(at)?;
         cluster.await_ready(at).await?;
-        await_whole(&root, WHOLE).await?;
-        guarded.goes_on().await?;
+        await_fully_replicated(&root, WAIT_TIMEOUT).await?;
+        guarded.await_progress().await?;
     }
     println!("secrets and certificates are replaced");
 
-    revoked.goes_on().await?;
+    revoked.await_progress().await?;
     let removed = Instant::now();
     let request = ChangeUserRequest { name: "bob".into(), remove: true, ..Default::default() };
     root.admin().change_user(request).await?;
-    let outcome = tokio::time::timeout(WHOLE, revoked.task)
+    let outcome = tokio::time::timeout(WAIT_TIMEOUT, revoked.task)
         .await
         .context("the removed user can still write")??;
-    guarded.goes_on().await?;
-    finished.push(guarded.end().await?);
+    guarded.await_progress().await?;
+    finished.push(guarded.finish().await?);
 
     let table = root.table(DB, TABLE).await?;
     let mut passed = cluster.panics().is_empty();
@@ -216,7 +216,7 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
         Err((at, Code::NotAllowed | Code::UnknownOutcome)) => {
             println!("the removed user is locked out after {:.1?}", at - removed);
             // The client retries for one second, in case the server has not yet learned of the user.
-            passed &= at - removed < LOCKED_OUT + Duration::from_secs(1);
+            passed &= at - removed < LOCKOUT_LIMIT + Duration::from_secs(1);
         }
         other => {
             println!("the removed user: {other:?}");
@@ -227,11 +227,11 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
 }
 
 /// Replaces the servers' certificate and key with new ones.
-fn replace(files: &Files, host: &str) -> Result<()> {
-    files.cert(&["server", "next", "--host", host])?;
+fn rotate_certificate(files: &SecurityFiles, host: &str) -> Result<()> {
+    files.run_cert_command(&["server", "next", "--host", host])?;
     for (from, to) in [("next-key.pem", "server-key.pem"), ("next.pem", "server.pem")] {
         let new = fs::read(files.dir.join(from))?;
-        fs::write(Path::new(&files.at(to)), new)?;
+        fs::write(Path::new(&files.path(to)), new)?;
     }
     Ok(())
 }

@@ -10,26 +10,26 @@ use anyhow::{Result, ensure};
 
 use crate::drills::gaps::Gaps;
 use crate::drills::promise::Promise;
-use crate::drills::stage::{PARTITIONS, Scene, Stage, TABLES};
+use crate::drills::stage::{PARTITIONS, Stage, StageConfig, TABLES};
 use crate::drills::{Outcome, Plan};
 use crate::workload::DB;
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
-    let mut stage = Stage::begin(plan, Scene::default()).await?;
+    let mut stage = Stage::start(plan, StageConfig::default()).await?;
     let (mut gaps, mut switches) = (Gaps::default(), 0);
     let admin = stage.client.admin();
     'all: loop {
         for (table, name) in TABLES.iter().enumerate() {
             for pid in 0..PARTITIONS {
-                if !plan.goes_on(switches, stage.elapsed(), 60) {
+                if !plan.should_continue(switches, stage.elapsed(), 60) {
                     break 'all;
                 }
                 switches += 1;
-                let before = leader(&stage, name, pid).await?;
+                let before = leader_status(&stage, name, pid).await?;
                 let requested = Instant::now();
                 admin.change_leader(DB, name, pid, "").await?;
                 let after = loop {
-                    let now = leader(&stage, name, pid).await?;
+                    let now = leader_status(&stage, name, pid).await?;
                     if now.0 > before.0 && now.2 {
                         break now;
                     }
@@ -47,7 +47,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         }
     }
     println!("{switches} switches, {gaps}");
-    let errors: usize = stage.load.tally.lock().errors.values().sum();
+    let errors: usize = stage.load.tally.lock().write_errors.values().sum();
     let promises = [
         Promise::strictly_within(
             "median of the longest pauses",
@@ -61,7 +61,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
 
 /// Returns a partition's epoch, its leader's endpoint and whether it is serving, or default values if it has no live
 /// leader.
-async fn leader(stage: &Stage, table: &str, pid: u32) -> Result<(u64, String, bool)> {
+async fn leader_status(stage: &Stage, table: &str, pid: u32) -> Result<(u64, String, bool)> {
     let reply = stage.client.admin().show_table(DB, table, false).await?;
     let partitions = reply.tables.into_iter().flat_map(|t| t.partitions);
     let found = partitions.into_iter().find(|p| p.pid == pid).and_then(|p| {

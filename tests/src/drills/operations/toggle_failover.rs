@@ -16,22 +16,22 @@ use tokio_util::sync::CancellationToken;
 
 use crate::cluster::Role;
 use crate::drills::promise::Promise;
-use crate::drills::stage::{Scene, Stage};
+use crate::drills::stage::{Stage, StageConfig};
 use crate::drills::{Outcome, Plan};
 use crate::history::{Answer, History, Op};
 
-const SWITCH: &str = "auto_failover";
+const SETTING: &str = "auto_failover";
 /// How long the killed tablet stays down, and how long it runs before the next kill.
-const AWAY: Duration = Duration::from_secs(2);
+const KILL_PHASE_DURATION: Duration = Duration::from_secs(2);
 
 /// The first process id that the toggling clients use in the history.
-const PROCESS: u64 = 2000;
+const FIRST_PROCESS_ID: u64 = 2000;
 
 /// The values written to the setting, keyed by Raft log index. One entry may contain several commands.
 #[derive(Default)]
-struct Values(BTreeMap<u64, Vec<bool>>);
+struct SettingHistory(BTreeMap<u64, Vec<bool>>);
 
-impl Values {
+impl SettingHistory {
     fn set(&mut self, index: u64, on: bool) {
         self.0.entry(index).or_default().push(on);
     }
@@ -42,7 +42,7 @@ impl Values {
 
     /// Returns whether the setting was certainly off for a decision at log index `index`. The order of commands within
     /// one entry is unknown.
-    fn off(&self, index: u64) -> bool {
+    fn was_off_at(&self, index: u64) -> bool {
         let on = |values: &Vec<bool>| values.contains(&true);
         let before = self.0.range(..index).next_back().map(|(_, values)| values);
         match self.0.get(&index) {
@@ -53,31 +53,33 @@ impl Values {
 }
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
-    let mut stage = Stage::begin(plan, Scene::default()).await?;
-    let (values, stop) = (Arc::<Mutex<Values>>::default(), CancellationToken::new());
+    let mut stage = Stage::start(plan, StageConfig::default()).await?;
+    let (values, stop) = (Arc::<Mutex<SettingHistory>>::default(), CancellationToken::new());
     let mut clients = tokio::task::JoinSet::new();
-    for process in PROCESS..PROCESS + 3 {
+    for process in FIRST_PROCESS_ID..FIRST_PROCESS_ID + 3 {
         let client = stage.cluster.client().await?;
         clients.spawn(toggle(client, stage.history.clone(), process, values.clone(), stop.clone()));
     }
     let mut kills = 0;
-    let has_evidence = |stage: &Stage| values.lock().count() > 5 && !elections(stage).is_empty();
-    while kills < 2 || !has_evidence(&stage) || plan.goes_on(kills, stage.elapsed(), 45) {
+    let has_evidence =
+        |stage: &Stage| values.lock().count() > 5 && !election_indexes(stage).is_empty();
+    while kills < 2 || !has_evidence(&stage) || plan.should_continue(kills, stage.elapsed(), 45) {
         kills += 1;
-        let (at, led) = stage.busiest().await?;
+        let (at, led) = stage.busiest_tablet().await?;
         stage.cluster.kill(at)?;
-        tokio::time::sleep(AWAY).await;
+        tokio::time::sleep(KILL_PHASE_DURATION).await;
         stage.cluster.launch(at)?;
         stage.cluster.await_ready(at).await?;
         println!("kill {kills} of a leader of {} partitions", led.len());
-        tokio::time::sleep(AWAY).await;
+        tokio::time::sleep(KILL_PHASE_DURATION).await;
     }
     stop.cancel();
     while clients.join_next().await.is_some() {}
-    stage.client.admin().conf_set(SWITCH, "true").await?;
+    stage.client.admin().conf_set(SETTING, "true").await?;
     let values = std::mem::take(&mut *values.lock());
-    let elected = elections(&stage);
-    let violations: Vec<u64> = elected.iter().copied().filter(|index| values.off(*index)).collect();
+    let elected = election_indexes(&stage);
+    let violations: Vec<u64> =
+        elected.iter().copied().filter(|index| values.was_off_at(*index)).collect();
     println!(
         "the switch was set {} times; {} elections, {} of them while it was off {violations:?}",
         values.count(),
@@ -92,14 +94,14 @@ async fn toggle(
     client: Client,
     history: History,
     process: u64,
-    values: Arc<Mutex<Values>>,
+    values: Arc<Mutex<SettingHistory>>,
     stop: CancellationToken,
 ) {
-    let key = || SWITCH.to_owned();
+    let key = || SETTING.to_owned();
     while !stop.is_cancelled() {
         let on = rand::rng().random_bool(0.5);
         let call = history.invoke(process, Op::Write { key: key(), value: on.to_string() });
-        match client.admin().conf_set(SWITCH, &on.to_string()).await {
+        match client.admin().conf_set(SETTING, &on.to_string()).await {
             Ok(reply) => {
                 history.ok(call, Answer::default());
                 values.lock().set(reply.index, on);
@@ -109,7 +111,7 @@ async fn toggle(
         }
         for _ in 0..4 {
             let call = history.invoke(process, Op::Read { key: key() });
-            match client.admin().conf_get(SWITCH).await {
+            match client.admin().conf_get(SETTING).await {
                 Ok(reply) => {
                     let got = reply.rows.first().map(|r| r.value.clone());
                     history.ok(call, Answer { got, ..Answer::default() });
@@ -122,8 +124,8 @@ async fn toggle(
 }
 
 /// Returns the Raft log indexes at which partition leaders were elected, according to the nameservers' log output.
-fn elections(stage: &Stage) -> Vec<u64> {
-    let printed = stage.cluster.of(Role::Nameserver).into_iter();
+fn election_indexes(stage: &Stage) -> Vec<u64> {
+    let printed = stage.cluster.servers_with_role(Role::Nameserver).into_iter();
     let printed: Vec<String> = printed.map(|at| stage.cluster.servers[at].printed()).collect();
     let index = |line: &str| {
         let number = line.split("elected index=").nth(1)?;
@@ -138,14 +140,16 @@ mod tests {
 
     /// One entry can contain two commands, and the check must consider both, whichever was acknowledged first.
     #[test]
-    fn within_one_entry_nobody_knows_whether_it_was_off() {
-        let mut values = Values::default();
-        assert!(!values.off(5), "it is on at first");
+    fn setting_is_unknown_if_one_entry_sets_both_values() {
+        let mut values = SettingHistory::default();
+        assert!(!values.was_off_at(5), "it is on at first");
         for (index, on) in [(10, false), (20, true), (20, false), (30, false), (40, true)] {
             values.set(index, on);
         }
-        let off: Vec<u64> =
-            [9, 10, 11, 20, 21, 30, 31, 40, 41].into_iter().filter(|i| values.off(*i)).collect();
+        let off: Vec<u64> = [9, 10, 11, 20, 21, 30, 31, 40, 41]
+            .into_iter()
+            .filter(|i| values.was_off_at(*i))
+            .collect();
         assert_eq!(off, [11, 31]);
     }
 }

@@ -15,25 +15,25 @@ use crate::drills::{Outcome, Plan};
 use crate::workload::{DB, create_table};
 
 /// The number of tables, unless `--rounds` overrides it.
-const TABLES: usize = 1_000;
+const DEFAULT_TABLES: usize = 1_000;
 const PARTITIONS: u32 = 8;
 /// The number of clients that create tables concurrently.
-const CALLERS: usize = 8;
+const CONCURRENT_CLIENTS: usize = 8;
 /// If recovery takes longer, the machine is too slow for this drill.
-const WHOLE: Duration = Duration::from_secs(120);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
-    let tables = plan.rounds.unwrap_or(TABLES);
+    let tables = plan.rounds.unwrap_or(DEFAULT_TABLES);
     let mut cluster = Cluster::start(&Setup::default()).await?;
     let client = cluster.client().await?;
     create_table(&client, "first", 1, 3).await?;
 
     let started = Instant::now();
-    let creators = (0..CALLERS).map(|caller| {
+    let creators = (0..CONCURRENT_CLIENTS).map(|caller| {
         let (client, group) = (cluster.client(), caller);
         async move {
             let client = client.await?;
-            for table in (group..tables).step_by(CALLERS) {
+            for table in (group..tables).step_by(CONCURRENT_CLIENTS) {
                 create_table(&client, &format!("t{table}"), PARTITIONS, 3).await?;
             }
             anyhow::Ok(())
@@ -46,7 +46,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         "{tables} tables of {PARTITIONS} partitions with 3 replicas created in {took:.1?}: {:.0} tables/s",
         tables as f64 / took.as_secs_f64()
     );
-    let served = await_served(&client, partitions, WHOLE).await?;
+    let served = await_served(&client, partitions, RECOVERY_TIMEOUT).await?;
     println!("all {partitions} partitions serve {served:.3?} after the last was created");
 
     let mut latencies: Vec<Duration> = Vec::new();
@@ -57,13 +57,13 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         ensure!(shown == tables + 1, "{shown} tables are shown");
     }
     latencies.sort_unstable();
-    let command = showtable(&cluster)?;
+    let command = time_showtable(&cluster)?;
     println!("showtable: {latencies:.3?} over the wire, {command:.3?} as a command");
     for role in [Role::Nameserver, Role::Tablet] {
         let memory: Vec<String> = cluster
-            .of(role)
+            .servers_with_role(role)
             .into_iter()
-            .filter_map(|at| Some(format!("{:.0} MiB", cluster.resident(at)? as f64 / 1024.0)))
+            .filter_map(|at| Some(format!("{:.0} MiB", cluster.resident_kib(at)? as f64 / 1024.0)))
             .collect();
         println!("memory of each {role:?}: {}", memory.join(", "));
     }
@@ -71,7 +71,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let victim = busiest(&client).await?;
     let at = cluster.find(&victim.0).context("the leader is not a tablet of this cluster")?;
     cluster.kill(at)?;
-    let failover_time = await_served(&client, partitions, WHOLE).await?;
+    let failover_time = await_served(&client, partitions, RECOVERY_TIMEOUT).await?;
     println!(
         "{} led {} of {partitions} partitions; killed, all are led and serve again {failover_time:.3?} later",
         victim.0, victim.1
@@ -79,7 +79,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let restarted_at = Instant::now();
     cluster.launch(at)?;
     cluster.await_ready(at).await?;
-    let recovery_time = await_whole(&client, partitions * 3, WHOLE).await?;
+    let recovery_time = await_alive_replicas(&client, partitions * 3, RECOVERY_TIMEOUT).await?;
     println!(
         "started again, all replicas are in sync {recovery_time:.3?} later ({:.3?} after its start)",
         restarted_at.elapsed()
@@ -90,7 +90,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         Promise::within("led again after the kill", failover_time, Duration::from_secs(3)),
     ];
     promises.iter().for_each(|promise| println!("{promise}"));
-    Ok(if promises.iter().any(|promise| promise.broken(plan.times)) {
+    Ok(if promises.iter().any(|promise| promise.is_violated(plan.enforce_time_limits)) {
         Outcome::Fail
     } else {
         Outcome::Pass
@@ -98,7 +98,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
 }
 
 /// Returns how long the `showtable` command takes, including process startup.
-fn showtable(cluster: &Cluster) -> Result<Duration> {
+fn time_showtable(cluster: &Cluster) -> Result<Duration> {
     let started = Instant::now();
     let output = cluster.ns_client(&[&format!("--database={DB}"), "--cmd=showtable"])?;
     ensure!(output.lines().count() > 1, "showtable listed no tables: {output}");
@@ -124,7 +124,7 @@ pub(crate) async fn await_served(
 }
 
 /// Waits until exactly `replicas` replicas are alive, and returns how long that took.
-pub(crate) async fn await_whole(
+pub(crate) async fn await_alive_replicas(
     client: &Client,
     replicas: usize,
     limit: Duration,

@@ -17,17 +17,17 @@ use crate::cluster::{Cluster, Role, Setup};
 use crate::drills::promise::Promise;
 use crate::drills::{Outcome, Plan};
 use crate::fleet::Fleet;
-use crate::workload::{await_whole, create_table};
+use crate::workload::{await_fully_replicated, create_table};
 
 const TABLETS: usize = 230;
-const VANISH: usize = 200;
+const UNREACHABLE_TABLETS: usize = 200;
 const TABLES: [&str; 2] = ["left", "right"];
 const PARTITIONS: u32 = 200;
 /// The outage lasts longer than one lease, after which a silent tablet is normally declared offline. It is shorter than
 /// two leases, which is how long the controller waits if many tablets are silent (R19).
-const AWAY: Duration = Duration::from_millis(3300);
-const STALL: Duration = Duration::from_secs(15);
-const WHOLE: Duration = Duration::from_secs(60);
+const OUTAGE_DURATION: Duration = Duration::from_millis(3300);
+const NAMESERVER_PAUSE: Duration = Duration::from_secs(15);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let setup = Setup { tablets: 0, ..Setup::default() };
@@ -38,13 +38,16 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let client = cluster.client().await?;
     let started = Instant::now();
     while client.admin().show_tablet().await?.tablets.len() < TABLETS {
-        ensure!(started.elapsed() < WHOLE, "not all tablets have registered after {WHOLE:?}");
+        ensure!(
+            started.elapsed() < RECOVERY_TIMEOUT,
+            "not all tablets have registered after {RECOVERY_TIMEOUT:?}"
+        );
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     for table in TABLES {
         create_table(&client, table, PARTITIONS, 3).await?;
     }
-    await_whole(&client, WHOLE).await?;
+    await_fully_replicated(&client, RECOVERY_TIMEOUT).await?;
     println!(
         "{TABLETS} tablets lead {} partitions after {:.1?}",
         epochs(&client).await?.len(),
@@ -54,24 +57,28 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let mut random = rand::rngs::StdRng::seed_from_u64(plan.seed);
     let started = Instant::now();
     let (mut rounds, mut worst, mut alarms, mut slowest_recovery) = (0, 0.0_f64, 0, Duration::ZERO);
-    while rounds < 2 || plan.goes_on(rounds, started.elapsed(), 75) {
+    while rounds < 2 || plan.should_continue(rounds, started.elapsed(), 75) {
         rounds += 1;
         let before = epochs(&client).await?;
         let at = cluster
             .find(&client.leader().await?)
             .context("the leader is not a nameserver of this cluster")?;
         let what = if rounds % 2 == 1 {
-            let warnings_before = warnings(&cluster);
-            vanish(&fleet, &mut random).await;
-            alarms += usize::from(warnings(&cluster) > warnings_before);
-            format!("{VANISH} of {TABLETS} tablets were away for {AWAY:?}")
+            let warnings_before = count_silence_warnings(&cluster);
+            simulate_outage(&fleet, &mut random).await;
+            alarms += usize::from(count_silence_warnings(&cluster) > warnings_before);
+            format!("{UNREACHABLE_TABLETS} of {TABLETS} tablets were away for {OUTAGE_DURATION:?}")
         } else {
             cluster.pause(at)?;
-            tokio::time::sleep(STALL).await;
+            tokio::time::sleep(NAMESERVER_PAUSE).await;
             cluster.resume(at)?;
-            format!("nameserver {} was paused for {STALL:?}", cluster.servers[at].endpoint)
+            format!(
+                "nameserver {} was paused for {NAMESERVER_PAUSE:?}",
+                cluster.servers[at].endpoint
+            )
         };
-        slowest_recovery = slowest_recovery.max(await_whole(&client, WHOLE).await?);
+        slowest_recovery =
+            slowest_recovery.max(await_fully_replicated(&client, RECOVERY_TIMEOUT).await?);
         let after = epochs(&client).await?;
         let changed = after.iter().filter(|(key, epoch)| before.get(key) != Some(epoch)).count();
         println!("round {rounds}: {what}: {changed} of {} partitions changed", after.len());
@@ -92,7 +99,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     ];
     println!("fully replicated at most {slowest_recovery:.3?} after each round");
     promises.iter().for_each(|promise| println!("{promise}"));
-    if promises.iter().any(|promise| promise.broken(plan.times)) {
+    if promises.iter().any(|promise| promise.is_violated(plan.enforce_time_limits)) {
         println!("the servers' directories and output are in {}", cluster.keep().display());
         return Ok(Outcome::Fail);
     }
@@ -100,24 +107,25 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
 }
 
 /// Makes random tablets unreachable one by one over a second, and restores them all together at the end of the outage.
-async fn vanish(fleet: &Fleet, random: &mut rand::rngs::StdRng) {
+async fn simulate_outage(fleet: &Fleet, random: &mut rand::rngs::StdRng) {
     let mut tablets: Vec<usize> = (0..fleet.len()).collect();
     tablets.shuffle(random);
-    tablets.truncate(VANISH);
-    let interval = Duration::from_secs(1) / u32::try_from(VANISH).unwrap_or(u32::MAX);
+    tablets.truncate(UNREACHABLE_TABLETS);
+    let interval = Duration::from_secs(1) / u32::try_from(UNREACHABLE_TABLETS).unwrap_or(u32::MAX);
     let started = Instant::now();
     for (n, tablet) in tablets.iter().enumerate() {
-        fleet.away(*tablet, true);
+        fleet.set_unreachable(*tablet, true);
         let next = started + interval * u32::try_from(n).unwrap_or(u32::MAX);
         tokio::time::sleep_until(next.into()).await;
     }
-    tokio::time::sleep_until((started + AWAY).into()).await;
-    tablets.iter().for_each(|tablet| fleet.away(*tablet, false));
+    tokio::time::sleep_until((started + OUTAGE_DURATION).into()).await;
+    tablets.iter().for_each(|tablet| fleet.set_unreachable(*tablet, false));
 }
 
 /// Returns how often the nameservers have warned that many tablets are silent.
-fn warnings(cluster: &Cluster) -> usize {
-    let nameservers = cluster.of(Role::Nameserver).into_iter().map(|at| &cluster.servers[at]);
+fn count_silence_warnings(cluster: &Cluster) -> usize {
+    let nameservers =
+        cluster.servers_with_role(Role::Nameserver).into_iter().map(|at| &cluster.servers[at]);
     nameservers.map(|server| server.printed().matches("many tablets are silent").count()).sum()
 }
 

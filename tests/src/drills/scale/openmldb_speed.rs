@@ -21,15 +21,15 @@ use crate::drills::{Outcome, Plan};
 
 const PARTITIONS: u32 = 4;
 const KEYS: u64 = 100_000;
-const BEGIN_MS: u64 = 1_700_000_000_000;
-const MOST_KIB: u64 = 1 << 20;
-const LOOK_INTERVAL: Duration = Duration::from_millis(20);
+const FIRST_TIMESTAMP_MS: u64 = 1_700_000_000_000;
+const MAX_MEMORY_KIB: u64 = 1 << 20;
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let cluster = Cluster::start(&Setup::default()).await?;
     let (dir, file) = (cluster.root().join("openmldb"), cluster.root().join("rows.parquet"));
     let rows = plan.sizes.imported;
-    write(&dir, rows)?;
+    write_openmldb_files(&dir, rows)?;
     let (openmldb_time, kib) = measure(&cluster, "openmldb import --replicas=3", &dir).await?;
     measure(&cluster, "export --db=db --table=moved --to", &file).await?;
     let parquet_table = NewTable::new("again")
@@ -46,10 +46,14 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         "{rows} rows from OpenMLDB: {openmldb_time:.1?} and {} MiB; from Parquet: {parquet_time:.1?}; ratio of the rates: {ratio:.2}",
         kib >> 10
     );
-    Ok(if kib < MOST_KIB && (ratio >= 0.5 || !plan.times) { Outcome::Pass } else { Outcome::Fail })
+    Ok(if kib < MAX_MEMORY_KIB && (ratio >= 0.5 || !plan.enforce_time_limits) {
+        Outcome::Pass
+    } else {
+        Outcome::Fail
+    })
 }
 
-fn write(dir: &Path, rows: u64) -> Result<()> {
+fn write_openmldb_files(dir: &Path, rows: u64) -> Result<()> {
     let columns =
         [("card", DataType::Text), ("at", DataType::Timestamp), ("amount", DataType::Double)]
             .map(|(name, kind)| Column { name: name.into(), kind, not_null: false });
@@ -64,7 +68,7 @@ fn write(dir: &Path, rows: u64) -> Result<()> {
     let writers = (0..PARTITIONS).map(|pid| Writer::new(dir, &table, pid));
     let mut writers = writers.collect::<Result<Vec<_>, _>>()?;
     for number in 0..rows {
-        let (card, time) = (format!("card{}", number % KEYS), BEGIN_MS + number);
+        let (card, time) = (format!("card{}", number % KEYS), FIRST_TIMESTAMP_MS + number);
         let writer = &mut writers[partition_of(card.as_bytes(), PARTITIONS).0 as usize];
         let at = Value::Timestamp(time.cast_signed());
         writer.put(time, &[Value::Text(card.into()), at, Value::Double(number as f64 / 100.0)])?;
@@ -86,6 +90,6 @@ async fn measure(cluster: &Cluster, args: &str, path: &Path) -> Result<(Duration
             ensure!(status.success(), "stela {args} exited with {status}");
             return Ok((started.elapsed(), peak_kib));
         }
-        tokio::time::sleep(LOOK_INTERVAL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

@@ -10,7 +10,7 @@
 //! Pass: no small table gets a new leader or epoch, no tablet is declared offline, and no request of the workload
 //! fails. In each phase, the p99 put latency is at most 50 ms, and the longest time without an acknowledged put is at
 //! most 250 ms. Loading the tables that are later dropped or deleted from is not measured. The longest stall of the
-//! machine itself ([`Machine`]) is printed for comparison, but is not subtracted.
+//! machine itself ([`StallProbe`]) is printed for comparison, but is not subtracted.
 
 use std::fmt::{self, Write as _};
 use std::path::Path;
@@ -25,64 +25,66 @@ use stela_types::row::Value;
 use stela_types::schema::{Column, ColumnType, Index, Options, Table};
 use stela_types::wire;
 
-use crate::cluster::{Cluster, Extra, Role, Setup, stela};
+use crate::cluster::{Cluster, ExtraSettings, Role, Setup, stela};
 use crate::drills::gaps::Gaps;
-use crate::drills::machine::{Delay, Machine};
+use crate::drills::machine::{ProbeDelay, StallProbe};
 use crate::drills::promise::Promise;
-use crate::drills::stage::{Scene, Stage, TABLES};
+use crate::drills::stage::{Stage, StageConfig, TABLES};
 use crate::drills::{Outcome, Plan};
-use crate::workload::{DB, Parties, create_table, fill, plain};
+use crate::workload::{DB, LoadOptions, create_table, fill, plain};
 
-const SLOW: Duration = Duration::from_millis(50);
+const MAX_P99_LATENCY: Duration = Duration::from_millis(50);
 /// The longest allowed time without an acknowledged put.
-const PAUSE: Duration = Duration::from_millis(250);
+const MAX_WRITE_PAUSE: Duration = Duration::from_millis(250);
 /// A phase lasts for this many more puts after its operation returns, because tablets keep working on an operation
 /// after they have responded.
-const AFTER: usize = 2_000;
+const TRAILING_PUTS: usize = 2_000;
 /// The number of rows per request when loading a table.
-const BATCH: usize = 500;
+const BATCH_ROWS: usize = 500;
 /// How long to wait until all tablets have dropped a table.
-const DROPPED: Duration = Duration::from_secs(60);
+const DROP_TIMEOUT: Duration = Duration::from_secs(60);
 /// The key whose rows are deleted.
-const LARGE: &str = "large";
+const LARGE_KEY: &str = "large";
 
 /// The measurements of the workload during one operation.
 struct Phase {
-    what: String,
-    done: Result<()>,
-    length: Duration,
+    description: String,
+    outcome: Result<()>,
+    duration: Duration,
     puts: Gaps,
     /// The longest time without an acknowledged put.
     pause: Duration,
     /// The total increase in the epochs of the small tables.
     elections: u64,
-    machine: Delay,
+    machine: ProbeDelay,
 }
 
 /// Runs operations and records their effect on the workload.
 struct Observer<'a> {
     stage: &'a Stage,
-    machine: Machine,
+    machine: StallProbe,
     phases: Vec<Phase>,
 }
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
-    let parties = Parties { readers: 8, ..Parties::default() };
+    let parties = LoadOptions { readers: 8, ..LoadOptions::default() };
     // Remove dropped tables immediately.
-    let nameserver = Extra { flags: vec!["--drop_keep=0".into()], ..Extra::default() };
+    let nameserver =
+        ExtraSettings { flags: vec!["--drop_keep=0".into()], ..ExtraSettings::default() };
     let setup = Setup { nameserver, ..Setup::default() };
-    let stage = Stage::begin(plan, Scene { parties, setup, ..Scene::default() }).await?;
-    let machine = Machine::watch(&stage.cluster.root().join("machine"))?;
-    let before = epochs(&stage).await?;
+    let stage =
+        Stage::start(plan, StageConfig { parties, setup, ..StageConfig::default() }).await?;
+    let machine = StallProbe::start(&stage.cluster.root().join("machine"))?;
+    let before = epoch_sum(&stage).await?;
     let mut observer = Observer { stage: &stage, machine, phases: Vec::new() };
-    Box::pin(operate(&mut observer, plan)).await?;
+    Box::pin(run_operations(&mut observer, plan)).await?;
     let Observer { phases, .. } = observer;
 
-    let elections = epochs(&stage).await? - before;
-    let offline = stage.cluster.said("tablet is offline").len();
+    let elections = epoch_sum(&stage).await? - before;
+    let offline = stage.cluster.log_lines_containing("tablet is offline").len();
     let failed = {
         let tally = stage.load.tally.lock();
-        tally.errors.values().chain(tally.unread.values()).sum::<usize>()
+        tally.write_errors.values().chain(tally.read_errors.values()).sum::<usize>()
     };
     let mut promises = vec![
         Promise::new(format!("no election ({elections})"), elections == 0),
@@ -94,7 +96,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
 }
 
 /// Runs all operations in sequence, using a separate client.
-async fn operate(observer: &mut Observer<'_>, plan: Plan) -> Result<()> {
+async fn run_operations(observer: &mut Observer<'_>, plan: Plan) -> Result<()> {
     let (cluster, sizes) = (&observer.stage.cluster, plan.sizes);
     let client = &cluster.client().await?;
     observer.phase("nothing else happens", async { Ok(()) }).await?;
@@ -105,18 +107,18 @@ async fn operate(observer: &mut Observer<'_>, plan: Plan) -> Result<()> {
 
     let table = create_table(client, "keys", 8, 3).await?;
     let row = |n| table.plain(format!("key{n}"), "value", 1);
-    observer.fill("keys", fill(client, &table, (0..sizes.keys).map(row), BATCH)).await?;
+    observer.fill("keys", fill(client, &table, (0..sizes.keys).map(row), BATCH_ROWS)).await?;
     let what = format!("a table of {} keys is dropped", sizes.keys);
     observer.phase(&what, Box::pin(drop_table(cluster, client, "keys"))).await?;
 
-    client.admin().create(&indexed()).await?;
+    client.admin().create(&indexed_table()).await?;
     let table = client.table(DB, "indexed").await?;
     let text = |text: &str| Value::Varchar(text.into());
-    let row = |n| table.row(&[text(LARGE), text(&format!("other{}", n % 1000))], 1 + n);
+    let row = |n| table.row(&[text(LARGE_KEY), text(&format!("other{}", n % 1000))], 1 + n);
     let rows = (0..sizes.rows).map(row).collect::<Result<Vec<_>, _>>()?;
-    observer.fill("indexed", fill(client, &table, rows.into_iter(), BATCH)).await?;
+    observer.fill("indexed", fill(client, &table, rows.into_iter(), BATCH_ROWS)).await?;
     let what = format!("a key of {} rows is deleted from two indexes", sizes.rows);
-    let delete = client.delete(&table, 0, LARGE.as_bytes(), Deletion::default());
+    let delete = client.delete(&table, 0, LARGE_KEY.as_bytes(), Deletion::default());
     observer.phase(&what, async { delete.await.map(drop).map_err(Into::into) }).await?;
 
     let table = create_table(client, "imported", 1, 3).await?;
@@ -132,15 +134,23 @@ impl Observer<'_> {
     async fn phase(&mut self, what: &str, work: impl Future<Output = Result<()>>) -> Result<()> {
         let stage = self.stage;
         stage.history.note(what);
-        let before = epochs(stage).await?;
+        let before = epoch_sum(stage).await?;
         let from = Instant::now();
         let done = work.await;
-        stage.load.await_acked(AFTER).await?;
+        stage.load.await_acked(TRAILING_PUTS).await?;
         let length = from.elapsed();
-        let machine = self.machine.longest(from);
-        let elections = epochs(stage).await? - before;
-        let (puts, pause) = puts(stage, from, from + length);
-        let phase = Phase { what: what.to_owned(), done, length, puts, pause, elections, machine };
+        let machine = self.machine.longest_since(from);
+        let elections = epoch_sum(stage).await? - before;
+        let (puts, pause) = put_latencies(stage, from, from + length);
+        let phase = Phase {
+            description: what.to_owned(),
+            outcome: done,
+            duration: length,
+            puts,
+            pause,
+            elections,
+            machine,
+        };
         println!("{phase}");
         self.phases.push(phase);
         Ok(())
@@ -156,20 +166,25 @@ impl Observer<'_> {
 
 impl Phase {
     fn promises(&self) -> [Promise; 3] {
-        let Self { what, done, machine, .. } = self;
+        let Self { description: what, outcome: done, machine, .. } = self;
         let outcome = done.as_ref().map_or_else(|e| format!("{e:#}"), |()| "done".into());
         let about = |limited: &str| format!("{limited} while {what} ({machine})");
         [
             Promise::new(format!("{what}: {outcome}"), done.is_ok()),
-            Promise::strictly_within(&about("p99 of the puts"), self.puts.quantile(990), SLOW),
-            Promise::strictly_within(&about("longest pause"), self.pause, PAUSE),
+            Promise::strictly_within(
+                &about("p99 of the puts"),
+                self.puts.quantile(990),
+                MAX_P99_LATENCY,
+            ),
+            Promise::strictly_within(&about("longest pause"), self.pause, MAX_WRITE_PAUSE),
         ]
     }
 }
 
 impl fmt::Display for Phase {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { what, length, puts, pause, elections, machine, .. } = self;
+        let Self { description: what, duration: length, puts, pause, elections, machine, .. } =
+            self;
         let (p50, p99, worst) = (puts.median(), puts.quantile(990), puts.worst());
         write!(
             f,
@@ -182,11 +197,11 @@ impl fmt::Display for Phase {
 
 /// Returns the latencies of the puts acknowledged between `from` and `to`, and the longest time without an
 /// acknowledgement.
-fn puts(stage: &Stage, from: Instant, to: Instant) -> (Gaps, Duration) {
+fn put_latencies(stage: &Stage, from: Instant, to: Instant) -> (Gaps, Duration) {
     let tally = stage.load.tally.lock();
-    let first = tally.took.partition_point(|(at, _)| *at < from).saturating_sub(1);
+    let first = tally.latencies.partition_point(|(at, _)| *at < from).saturating_sub(1);
     let (mut puts, mut pause) = (Gaps::default(), Duration::ZERO);
-    for pair in tally.took[first..].windows(2).take_while(|pair| pair[0].0 < to) {
+    for pair in tally.latencies[first..].windows(2).take_while(|pair| pair[0].0 < to) {
         puts.add(pair[1].1, "");
         pause = pause.max(pair[1].0 - pair[0].0);
     }
@@ -194,7 +209,7 @@ fn puts(stage: &Stage, from: Instant, to: Instant) -> (Gaps, Duration) {
 }
 
 /// Returns the sum of the epochs of all partitions of the small tables.
-async fn epochs(stage: &Stage) -> Result<u64> {
+async fn epoch_sum(stage: &Stage) -> Result<u64> {
     let mut sum = 0;
     for table in TABLES {
         let shown = stage.client.admin().show_table(DB, table, false).await?;
@@ -207,7 +222,7 @@ async fn epochs(stage: &Stage) -> Result<u64> {
 async fn create_and_drop(cluster: &Cluster, client: &Client, partitions: u32) -> Result<()> {
     let table = create_table(client, "partitions", partitions, 3).await?;
     let row = |n| table.plain(format!("key{n}"), "value", 1);
-    fill(client, &table, (0..2 * partitions).map(row), BATCH).await?;
+    fill(client, &table, (0..2 * partitions).map(row), BATCH_ROWS).await?;
     drop_table(cluster, client, "partitions").await
 }
 
@@ -216,11 +231,11 @@ async fn drop_table(cluster: &Cluster, client: &Client, name: &str) -> Result<()
     let tid = client.table(DB, name).await?.tid();
     client.admin().drop_table(DB, name).await?;
     let started = Instant::now();
-    for at in cluster.of(Role::Tablet) {
+    for at in cluster.servers_with_role(Role::Tablet) {
         let mut tablet = cluster.tablet_at(at, 0)?;
         let all = pb::GetTableStatusRequest { tid: Some(tid), pid: None };
         while !tablet.get_table_status(all).await?.into_inner().rows.is_empty() {
-            ensure!(started.elapsed() < DROPPED, "a tablet still has table '{name}'");
+            ensure!(started.elapsed() < DROP_TIMEOUT, "a tablet still has table '{name}'");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
@@ -228,7 +243,7 @@ async fn drop_table(cluster: &Cluster, client: &Client, name: &str) -> Result<()
 }
 
 /// Defines a table with two indexes and a single partition, so that one log entry deletes a key from both indexes.
-fn indexed() -> Table {
+fn indexed_table() -> Table {
     let column =
         |name: &str| Column { name: name.into(), kind: ColumnType::Varchar, not_null: true };
     let mut table = plain("indexed", 1, 3, Options::default());
@@ -257,7 +272,7 @@ async fn import(cluster: &Cluster, file: &Path) -> Result<()> {
 
 /// Makes each tablet in turn take a snapshot of partition 0.
 async fn make_snapshots(cluster: &Cluster, tid: u32) -> Result<()> {
-    for at in cluster.of(Role::Tablet) {
+    for at in cluster.servers_with_role(Role::Tablet) {
         let request = pb::MakeSnapshotRequest { tid, pid: 0 };
         let made = cluster.tablet_at(at, 0)?.make_snapshot(request).await?.into_inner();
         wire::outcome(made.status.as_ref())?;

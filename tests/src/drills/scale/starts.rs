@@ -13,33 +13,33 @@ use stela_types::schema::{Column, ColumnType, Options, Table};
 
 use crate::cluster::{Cluster, Role, Setup};
 use crate::drills::promise::Promise;
-use crate::drills::scale::many_tables::{await_served, await_whole};
+use crate::drills::scale::many_tables::{await_alive_replicas, await_served};
 use crate::drills::{Outcome, Plan};
 use crate::workload::{DB, plain};
 
 /// The number of tables, unless `--rounds` overrides it.
-const TABLES: usize = 1_500;
+const DEFAULT_TABLES: usize = 1_500;
 const PARTITIONS: u32 = 8;
 const COLUMNS: usize = 300;
 /// The number of tables that are created before the drill waits for them to be served.
-const AT_ONCE: usize = 100;
+const TABLES_PER_BATCH: usize = 100;
 /// If recovery takes longer, the machine is too slow for this drill.
-const WHOLE: Duration = Duration::from_secs(240);
-const READY: Duration = Duration::from_secs(10);
-const MESSAGE: usize = 4 << 20;
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(240);
+const MAX_STARTUP_TIME: Duration = Duration::from_secs(10);
+const MAX_MESSAGE_BYTES: usize = 4 << 20;
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
-    let tables = plan.rounds.unwrap_or(TABLES);
+    let tables = plan.rounds.unwrap_or(DEFAULT_TABLES);
     let partitions = tables * PARTITIONS as usize;
     let mut cluster = Cluster::start(&Setup::default()).await?;
     let client = cluster.client().await?;
     client.admin().create_db(DB).await?;
     let started_creating = Instant::now();
     for n in 0..tables {
-        client.admin().create(&wide(n)).await?;
+        client.admin().create(&wide_table(n)).await?;
         // Do not create tables faster than the tablets can open them.
-        if (n + 1) % AT_ONCE == 0 || n + 1 == tables {
-            await_served(&client, (n + 1) * PARTITIONS as usize, WHOLE).await?;
+        if (n + 1) % TABLES_PER_BATCH == 0 || n + 1 == tables {
+            await_served(&client, (n + 1) * PARTITIONS as usize, RECOVERY_TIMEOUT).await?;
         }
     }
     println!(
@@ -48,7 +48,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     );
 
     let (mut slowest, mut largest) = (Duration::ZERO, 0);
-    for at in cluster.of(Role::Tablet) {
+    for at in cluster.servers_with_role(Role::Tablet) {
         for killed in [false, true] {
             if killed {
                 cluster.kill(at)?;
@@ -59,12 +59,15 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
             cluster.launch(at)?;
             cluster.await_ready(at).await?;
             let took = started.elapsed();
-            let assignments = told(&cluster.servers[at].printed())?;
-            let recovery_time = await_whole(&client, partitions * 3, WHOLE).await?;
+            let assignments = parse_assignment_stats(&cluster.servers[at].printed())?;
+            let recovery_time =
+                await_alive_replicas(&client, partitions * 3, RECOVERY_TIMEOUT).await?;
             let how = if killed { "killed" } else { "stopped" };
             println!(
                 "{how}, {} is ready {took:.1?} after its start; the largest of {} messages has {} bytes; in sync {recovery_time:.1?} later",
-                cluster.servers[at].endpoint, assignments.messages, assignments.largest
+                cluster.servers[at].endpoint,
+                assignments.messages,
+                assignments.largest_message_bytes
             );
             // The count can be higher, because assignments that change during the transfer are sent again.
             ensure!(
@@ -72,23 +75,27 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
                 "the tablet received the assignments of only {} partitions",
                 assignments.partitions
             );
-            (slowest, largest) = (slowest.max(took), largest.max(assignments.largest));
+            (slowest, largest) =
+                (slowest.max(took), largest.max(assignments.largest_message_bytes));
         }
     }
     ensure!(cluster.panics().is_empty(), "a server panicked: {:?}", cluster.panics());
     let promises = [
-        Promise::within("ready after a start", slowest, READY),
-        Promise::new(format!("no message of {MESSAGE} bytes ({largest})"), largest < MESSAGE),
+        Promise::within("ready after a start", slowest, MAX_STARTUP_TIME),
+        Promise::new(
+            format!("no message of {MAX_MESSAGE_BYTES} bytes ({largest})"),
+            largest < MAX_MESSAGE_BYTES,
+        ),
     ];
     promises.iter().for_each(|promise| println!("{promise}"));
-    Ok(if promises.iter().any(|promise| promise.broken(plan.times)) {
+    Ok(if promises.iter().any(|promise| promise.is_violated(plan.enforce_time_limits)) {
         Outcome::Fail
     } else {
         Outcome::Pass
     })
 }
 
-fn wide(n: usize) -> Table {
+fn wide_table(n: usize) -> Table {
     let column = |n| Column {
         name: format!("column{n}"),
         kind: if n == 0 { ColumnType::Varchar } else { ColumnType::Double },
@@ -101,23 +108,23 @@ fn wide(n: usize) -> Table {
 }
 
 /// The statistics that a tablet logs about the assignments it received.
-struct Told {
+struct AssignmentStats {
     partitions: usize,
     messages: usize,
-    largest: usize,
+    largest_message_bytes: usize,
 }
 
 /// Parses the assignment statistics of the most recent start from a tablet's output.
-fn told(printed: &str) -> Result<Told> {
+fn parse_assignment_stats(printed: &str) -> Result<AssignmentStats> {
     let line = printed.lines().rfind(|line| line.contains("received the list of its replicas"));
     let line = line.context("the tablet did not log the assignments that it received")?;
     let field = |name: &str| -> Result<usize> {
         let value = line.split_whitespace().find_map(|word| word.strip_prefix(name));
         Ok(value.with_context(|| format!("no {name} in: {line}"))?.parse()?)
     };
-    Ok(Told {
+    Ok(AssignmentStats {
         partitions: field("partitions=")?,
         messages: field("messages=")?,
-        largest: field("largest=")?,
+        largest_message_bytes: field("largest=")?,
     })
 }

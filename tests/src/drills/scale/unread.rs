@@ -23,7 +23,7 @@ use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::Endpoint;
 use tonic_prost::ProstCodec;
 
-use crate::cluster::{Cluster, Extra, Setup};
+use crate::cluster::{Cluster, ExtraSettings, Setup};
 use crate::drills::{Outcome, Plan};
 
 const CONNECTIONS: usize = 500;
@@ -38,8 +38,10 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let home = tempfile::tempdir()?;
     let secrets = home.path().join("secrets");
     fs::write(&secrets, "secret-of-the-servers")?;
-    let extra =
-        Extra { flags: vec![format!("--peer_secrets={}", secrets.display())], ..Extra::default() };
+    let extra = ExtraSettings {
+        flags: vec![format!("--peer_secrets={}", secrets.display())],
+        ..ExtraSettings::default()
+    };
     let setup = Setup {
         nameservers: 1,
         tablets: 1,
@@ -67,7 +69,10 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     }
 
     let memory = |at| {
-        cluster.figure(at, "status", "RssAnon:").context("a server has exited").map(|kib| kib << 10)
+        cluster
+            .proc_stat(at, "status", "RssAnon:")
+            .context("a server has exited")
+            .map(|kib| kib << 10)
     };
     let before = [memory(0)?, memory(1)?];
     let day = format!("start={FIRST_TIME}&end={}", FIRST_TIME + 86_400_000);

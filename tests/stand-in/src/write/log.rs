@@ -7,7 +7,7 @@ use std::path::Path;
 use flate2::Compression;
 use flate2::write::ZlibEncoder;
 
-use super::Packing;
+use super::SnapshotCompression;
 use stela_openmldb::blocks::{
     BlockFormat, END, FIRST, FULL, LAST, MIDDLE, PLAIN_BLOCK_BYTES, masked,
 };
@@ -16,7 +16,7 @@ use stela_openmldb::pack;
 /// Writes records, split into fragments that fit into fixed-size blocks.
 pub(super) struct LogWriter {
     out: BufWriter<File>,
-    packing: Packing,
+    compression: SnapshotCompression,
     form: BlockFormat,
     /// The current block.
     block: Vec<u8>,
@@ -25,11 +25,14 @@ pub(super) struct LogWriter {
 }
 
 impl LogWriter {
-    pub(super) fn new(path: &Path, compression: Packing) -> io::Result<Self> {
-        let form =
-            if compression == Packing::None { BlockFormat::Plain } else { BlockFormat::Compressed };
+    pub(super) fn new(path: &Path, compression: SnapshotCompression) -> io::Result<Self> {
+        let form = if compression == SnapshotCompression::None {
+            BlockFormat::Plain
+        } else {
+            BlockFormat::Compressed
+        };
         let out = BufWriter::with_capacity(64 * PLAIN_BLOCK_BYTES, File::create(path)?);
-        Ok(Self { out, packing: compression, form, block: Vec::new(), written: 0 })
+        Ok(Self { out, compression, form, block: Vec::new(), written: 0 })
     }
 
     pub(super) fn append(&mut self, mut rest: &[u8]) -> io::Result<()> {
@@ -41,7 +44,7 @@ impl LogWriter {
                 continue;
             };
             let (data, later) = rest.split_at(capacity.min(rest.len()));
-            self.fragment(
+            self.push_fragment(
                 match (is_continuation, later.is_empty()) {
                     (false, true) => FULL,
                     (false, false) => FIRST,
@@ -57,7 +60,7 @@ impl LogWriter {
         }
     }
 
-    fn fragment(&mut self, kind: u8, data: &[u8]) {
+    fn push_fragment(&mut self, kind: u8, data: &[u8]) {
         let start = self.block.len();
         self.block.extend([0; 4]);
         let len = (data.len() as u32).to_le_bytes();
@@ -74,7 +77,7 @@ impl LogWriter {
         if self.form == BlockFormat::Plain {
             self.out.write_all(&self.block[self.written..])?;
         } else {
-            let (kind, compressed) = if self.packing == Packing::Zlib {
+            let (kind, compressed) = if self.compression == SnapshotCompression::Zlib {
                 let mut encoder = ZlibEncoder::new(Vec::new(), Compression::fast());
                 encoder.write_all(&self.block)?;
                 (pack::ZLIB, encoder.finish()?)
@@ -101,11 +104,11 @@ impl LogWriter {
         self.out.flush()
     }
 
-    pub(super) fn end(mut self) -> io::Result<()> {
+    pub(super) fn close(mut self) -> io::Result<()> {
         if self.form.block_size() - self.block.len() < self.form.header_size() {
             self.end_block()?;
         }
-        self.fragment(END, &[]);
+        self.push_fragment(END, &[]);
         if self.form == BlockFormat::Compressed {
             self.end_block()?;
         }

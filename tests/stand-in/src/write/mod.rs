@@ -21,7 +21,7 @@ use stela_openmldb::survey::{Column, Index};
 
 /// The compression of a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Packing {
+pub enum SnapshotCompression {
     /// No compression.
     None,
     /// Compression with zlib.
@@ -63,8 +63,8 @@ pub struct Writer {
     pid: u32,
     dir: PathBuf,
     log: LogWriter,
-    file: u32,
-    last: u64,
+    binlog_number: u32,
+    last_index: u64,
     record: Vec<u8>,
 }
 
@@ -77,8 +77,16 @@ impl Writer {
         let dir = root.join(format!("{}_{pid}", table.tid));
         fs::create_dir_all(dir.join("binlog"))?;
         fs::write(dir.join("table_meta.txt"), text::meta(table, pid))?;
-        let log = LogWriter::new(&binlog(&dir, 0), Packing::None)?;
-        Ok(Self { table: table.clone(), pid, dir, log, file: 0, last: 0, record: Vec::new() })
+        let log = LogWriter::new(&binlog_path(&dir, 0), SnapshotCompression::None)?;
+        Ok(Self {
+            table: table.clone(),
+            pid,
+            dir,
+            log,
+            binlog_number: 0,
+            last_index: 0,
+            record: Vec::new(),
+        })
     }
 
     /// Puts a row with a value for each column.
@@ -117,9 +125,9 @@ impl Writer {
     /// # Errors
     /// Fails if the binlog cannot be written.
     pub fn append(&mut self, entry: Entry) -> io::Result<()> {
-        self.last += 1;
+        self.last_index += 1;
         self.record.clear();
-        let entry = Entry { term: 1, log_index: self.last, ..entry };
+        let entry = Entry { term: 1, log_index: self.last_index, ..entry };
         entry.encode(&mut self.record).map_err(io::Error::other)?;
         self.log.append(&self.record)
     }
@@ -129,21 +137,22 @@ impl Writer {
     /// # Errors
     /// Fails if either binlog cannot be written.
     pub fn roll(&mut self) -> io::Result<()> {
-        self.file += 1;
-        let next = LogWriter::new(&binlog(&self.dir, self.file), Packing::None)?;
-        std::mem::replace(&mut self.log, next).end()
+        self.binlog_number += 1;
+        let next =
+            LogWriter::new(&binlog_path(&self.dir, self.binlog_number), SnapshotCompression::None)?;
+        std::mem::replace(&mut self.log, next).close()
     }
 
     /// Writes a snapshot of all rows. The binlogs are kept.
     ///
     /// # Errors
     /// Fails if the binlog or the snapshot cannot be written.
-    pub fn snapshot(&mut self, compression: Packing) -> io::Result<()> {
+    pub fn snapshot(&mut self, compression: SnapshotCompression) -> io::Result<()> {
         self.log.flush()?;
         let name = match compression {
-            Packing::None => "202601020304.sdb",
-            Packing::Zlib => "202601020304.sdb.zlib.zlib",
-            Packing::Snappy => "202601020304.sdb.snappy.snappy",
+            SnapshotCompression::None => "202601020304.sdb",
+            SnapshotCompression::Zlib => "202601020304.sdb.zlib.zlib",
+            SnapshotCompression::Snappy => "202601020304.sdb.snappy.snappy",
         };
         let dir = self.dir.join("snapshot");
         fs::create_dir_all(&dir)?;
@@ -153,9 +162,9 @@ impl Writer {
             snapshot.append(&record)?;
             count += 1;
         }
-        snapshot.end()?;
+        snapshot.close()?;
         fs::rename(dir.join(format!("{name}.tmp")), dir.join(name))?;
-        let last = self.last;
+        let last = self.last_index;
         fs::write(
             dir.join("MANIFEST"),
             format!("offset: {last}\nname: \"{name}\"\ncount: {count}\nterm: 1\n"),
@@ -171,6 +180,6 @@ impl Writer {
     }
 }
 
-fn binlog(dir: &Path, number: u32) -> PathBuf {
+fn binlog_path(dir: &Path, number: u32) -> PathBuf {
     dir.join(format!("binlog/{number:08}.log"))
 }

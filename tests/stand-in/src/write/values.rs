@@ -19,7 +19,7 @@ pub(super) fn key(columns: &[Column], names: &[String], row: &[Value]) -> Vec<u8
             Value::SmallInt(v) => key.extend(v.to_string().bytes()),
             Value::Int(v) => key.extend(v.to_string().bytes()),
             Value::BigInt(v) | Value::Timestamp(v) => key.extend(v.to_string().bytes()),
-            Value::Date(v) => key.extend(date(*v).to_string().bytes()),
+            Value::Date(v) => key.extend(encode_date(*v).to_string().bytes()),
             Value::Float(v) => key.extend(v.to_string().bytes()),
             Value::Double(v) => key.extend(v.to_string().bytes()),
         }
@@ -52,7 +52,7 @@ pub(super) fn encode(columns: &[Column], values: &[Value]) -> Vec<u8> {
             Value::BigInt(v) | Value::Timestamp(v) => row.extend(v.to_le_bytes()),
             Value::Float(v) => row.extend(v.to_le_bytes()),
             Value::Double(v) => row.extend(v.to_le_bytes()),
-            Value::Date(v) => row.extend(date(*v).to_le_bytes()),
+            Value::Date(v) => row.extend(encode_date(*v).to_le_bytes()),
         }
     }
     let length: usize = strings.iter().map(|text| text.len()).sum();
@@ -74,7 +74,7 @@ pub(super) fn encode(columns: &[Column], values: &[Value]) -> Vec<u8> {
 }
 
 /// Converts days since the Unix epoch to OpenMLDB's date encoding, using Howard Hinnant's `civil_from_days`.
-fn date(days: i32) -> u32 {
+fn encode_date(days: i32) -> u32 {
     let days = days + 719_468;
     let (era, day_of_era) = (days.div_euclid(146_097), days.rem_euclid(146_097));
     let year_of_era =

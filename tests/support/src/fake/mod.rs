@@ -37,7 +37,7 @@ use stela_types::code::Refusal;
 
 /// A row under one key of one index.
 #[derive(Clone, Debug)]
-struct Stored {
+struct StoredRow {
     tid: u32,
     index: u32,
     key: Vec<u8>,
@@ -63,16 +63,16 @@ pub struct Model {
     /// The followers that the tablet reports. If there are none, the request is rejected.
     pub followers: Vec<pb::FollowerRow>,
     /// If set, the nameserver rejects requests with this error.
-    pub refuse: Option<Refusal>,
+    pub nameserver_error: Option<Refusal>,
     /// If set, the tablet rejects every put with this error.
-    pub refuse_put: Option<Refusal>,
+    pub put_error: Option<Refusal>,
     /// If set, the tablet rejects every manual request for a single replica with this error.
-    pub refuse_manual: Option<Refusal>,
+    pub manual_error: Option<Refusal>,
     /// The manual requests that the tablet received, each as its name followed by its `Debug` form.
-    pub asked: Vec<String>,
+    pub manual_requests: Vec<String>,
     /// The maximum number of rows in one scan or traverse reply. 0 means no limit.
-    pub page: usize,
-    rows: Vec<Stored>,
+    pub page_size: usize,
+    rows: Vec<StoredRow>,
     nameserver: String,
     tablet: String,
     /// The endpoint of a nameserver that is down.
@@ -80,7 +80,7 @@ pub struct Model {
 }
 
 /// A running fake cluster.
-pub struct Fake {
+pub struct FakeCluster {
     /// The nameserver's endpoint.
     pub nameserver: String,
     /// The tablet's endpoint.
@@ -95,7 +95,7 @@ pub struct Fake {
 struct Service(Arc<Mutex<Model>>);
 
 /// Starts a fake cluster.
-pub fn start() -> Fake {
+pub fn start() -> FakeCluster {
     let down = ClosedPort::reserve();
     let model = Model { auto_failover: true, down: down.endpoint.clone(), ..Model::default() };
     let service = Service(Arc::new(Mutex::new(model)));
@@ -108,7 +108,7 @@ pub fn start() -> Fake {
         service.0.lock().tablet = endpoint.into();
         server().add_service(TabletServer::new(service.clone()))
     });
-    Fake {
+    FakeCluster {
         nameserver: nameserver.endpoint.clone(),
         tablet: tablet.endpoint.clone(),
         model: service.0,
@@ -117,7 +117,7 @@ pub fn start() -> Fake {
     }
 }
 
-impl Fake {
+impl FakeCluster {
     /// Resets the cluster to its initial state.
     pub fn clear(&self) {
         let mut model = self.model.lock();

@@ -11,14 +11,14 @@ use super::{Model, Service};
 impl Service {
     /// Returns the error that the test injected, if any, and otherwise `refusal` or success.
     fn status(&self, refusal: Option<Code>) -> Option<stela_proto::common::Status> {
-        let injected = self.0.lock().refuse.clone();
+        let injected = self.0.lock().nameserver_error.clone();
         match injected.or(refusal.map(Into::into)) {
             Some(refusal) => wire::refused(&refusal),
             None => wire::ok(),
         }
     }
 
-    fn wrote(
+    fn apply_write(
         &self,
         refusal: Option<Code>,
         change: impl FnOnce(&mut Model),
@@ -31,7 +31,7 @@ impl Service {
     }
 }
 
-fn unless<T>(ok: bool, code: T) -> Option<T> {
+fn error_unless<T>(ok: bool, code: T) -> Option<T> {
     (!ok).then_some(code)
 }
 
@@ -104,7 +104,7 @@ impl Nameserver for Service {
         r: Request<ns::ConfGetRequest>,
     ) -> Result<Response<ns::ConfGetReply>, Status> {
         let known = ["", "auto_failover"].contains(&r.into_inner().key.as_str());
-        let status = self.status(unless(known, Code::InvalidParameter));
+        let status = self.status(error_unless(known, Code::InvalidParameter));
         let value = self.0.lock().auto_failover.to_string();
         Ok(Response::new(ns::ConfGetReply {
             status,
@@ -119,7 +119,9 @@ impl Nameserver for Service {
         let r = r.into_inner();
         let value = r.value.parse::<bool>();
         let valid = r.key == "auto_failover" && value.is_ok();
-        self.wrote(unless(valid, Code::InvalidParameter), |m| m.auto_failover = value.unwrap())
+        self.apply_write(error_unless(valid, Code::InvalidParameter), |m| {
+            m.auto_failover = value.unwrap()
+        })
     }
 
     async fn show_db(
@@ -136,18 +138,20 @@ impl Nameserver for Service {
     ) -> Result<Response<ns::WriteReply>, Status> {
         let name = r.into_inner().name;
         let exists = self.0.lock().databases.contains(&name);
-        self.wrote(unless(!exists, Code::DatabaseExists), |m| m.databases.push(name))
+        self.apply_write(error_unless(!exists, Code::DatabaseExists), |m| m.databases.push(name))
     }
 
     async fn drop_db(&self, r: Request<ns::DbRequest>) -> Result<Response<ns::WriteReply>, Status> {
         let name = r.into_inner().name;
         let full = self.0.lock().tables.iter().any(|t| t.table.as_ref().unwrap().db == name);
-        self.wrote(unless(!full, Code::DatabaseNotEmpty), |m| m.databases.retain(|n| *n != name))
+        self.apply_write(error_unless(!full, Code::DatabaseNotEmpty), |m| {
+            m.databases.retain(|n| *n != name)
+        })
     }
 
     async fn use_db(&self, r: Request<ns::DbRequest>) -> Result<Response<ns::WriteReply>, Status> {
         let exists = self.0.lock().databases.contains(&r.into_inner().name);
-        self.wrote(unless(exists, Code::DatabaseNotFound), |_| {})
+        self.apply_write(error_unless(exists, Code::DatabaseNotFound), |_| {})
     }
 
     async fn create_table(
@@ -156,7 +160,7 @@ impl Nameserver for Service {
     ) -> Result<Response<ns::WriteReply>, Status> {
         let mut table = r.into_inner().table.unwrap();
         if table.partition_num > 1000 || table.replica_num > 100 {
-            return self.wrote(Some(Code::InvalidParameter), |_| {});
+            return self.apply_write(Some(Code::InvalidParameter), |_| {});
         }
         let (exists, tid) = {
             let model = self.0.lock();
@@ -189,7 +193,7 @@ impl Nameserver for Service {
             })
             .collect();
         let row = ns::TableRow { table: Some(table), partitions };
-        self.wrote(unless(!exists, Code::TableExists), |m| m.tables.push(row))
+        self.apply_write(error_unless(!exists, Code::TableExists), |m| m.tables.push(row))
     }
 
     async fn drop_table(
@@ -200,12 +204,14 @@ impl Nameserver for Service {
         let is_target =
             |t: &ns::TableRow| t.table.as_ref().is_some_and(|t| t.db == r.db && t.name == r.name);
         let exists = self.0.lock().tables.iter().any(is_target);
-        self.wrote(unless(exists, Code::TableNotFound), |m| m.tables.retain(|t| !is_target(t)))
+        self.apply_write(error_unless(exists, Code::TableNotFound), |m| {
+            m.tables.retain(|t| !is_target(t))
+        })
     }
 
     // These operations are not executed. They are accepted, unless the test has injected an error.
     alike! {
-        ns::WriteReply = |this: &Self, _, _: &_| this.wrote(None, |_| {});
+        ns::WriteReply = |this: &Self, _, _: &_| this.apply_write(None, |_| {});
         change_leader(ns::ChangeLeaderRequest);
         add_replica(ns::ReplicasRequest);
         del_replica(ns::ReplicasRequest);

@@ -2,7 +2,7 @@
 
 use std::fmt::Debug;
 
-use crate::{Act, put_reply, session};
+use crate::{CallAction, put_reply, session};
 use stela_proto::tablet as pb;
 use stela_proto::tablet::answer::Kind as Said;
 use stela_proto::tablet::call::Kind as Asked;
@@ -11,10 +11,10 @@ use stela_types::code::Code;
 use stela_types::wire;
 use tonic::{Request, Response, Status};
 
-use super::{Model, Service, Stored};
+use super::{Model, Service, StoredRow};
 
 impl Model {
-    fn newest_first(&self, tid: u32, index: u32, key: &[u8]) -> Vec<Stored> {
+    fn newest_first(&self, tid: u32, index: u32, key: &[u8]) -> Vec<StoredRow> {
         let mut found: Vec<_> = self
             .rows
             .iter()
@@ -26,19 +26,19 @@ impl Model {
         found
     }
 
-    fn say(&mut self, call: Asked) -> Said {
+    fn handle_call(&mut self, call: Asked) -> Said {
         let tid = |target: Option<pb::Target>| target.unwrap().tid;
         match call {
             Asked::Put(r) => {
-                let status = match &self.refuse_put {
+                let status = match &self.put_error {
                     Some(refusal) => wire::refused(refusal),
                     None => wire::ok(),
                 };
-                if self.refuse_put.is_none() {
+                if self.put_error.is_none() {
                     for row in r.rows {
                         for d in row.dimensions {
                             let (tid, key) = (tid(r.target), d.key.to_vec());
-                            self.rows.push(Stored {
+                            self.rows.push(StoredRow {
                                 tid,
                                 index: d.index,
                                 key,
@@ -91,16 +91,16 @@ impl Model {
         let table =
             self.tables.iter().find_map(|t| t.table.as_ref().filter(|t| t.tid == target.tid));
         let count = table.map_or(1, |t| t.partition_num);
-        let is_in_partition = |s: &&Stored| {
+        let is_in_partition = |s: &&StoredRow| {
             let pid = stela_types::route::partition_of(&s.key, count).0;
             (s.tid, s.index, pid) == (target.tid, r.index, target.pid)
         };
         let mut found: Vec<_> = self.rows.iter().rev().filter(is_in_partition).cloned().collect();
         found.sort_by_key(|s| (s.key.clone(), std::cmp::Reverse(s.ts)));
         let from = r.cursor.first().map_or(0, |n| usize::from(*n));
-        let limit = [r.limit as usize, self.page].into_iter().filter(|n| *n > 0).min();
+        let limit = [r.limit as usize, self.page_size].into_iter().filter(|n| *n > 0).min();
         let upto = limit.map_or(found.len(), |limit| (from + limit).min(found.len()));
-        let row = |s: &Stored| pb::TraverseRow {
+        let row = |s: &StoredRow| pb::TraverseRow {
             key: s.key.clone().into(),
             ts: s.ts,
             value: s.value.clone(),
@@ -123,7 +123,7 @@ impl Model {
         }
         let mut found = self.newest_first(tid, r.index, &r.key);
         found.retain(|s| (r.st == 0 || s.ts <= r.st) && s.ts > r.et);
-        let limit = [r.limit as usize, self.page]
+        let limit = [r.limit as usize, self.page_size]
             .into_iter()
             .filter(|n| *n > 0)
             .min()
@@ -140,10 +140,14 @@ impl Model {
 
 impl Service {
     /// Records a manual request. Returns the error that the test injected, or success.
-    fn by_hand(&self, name: &str, request: &dyn Debug) -> Option<stela_proto::common::Status> {
+    fn record_manual_request(
+        &self,
+        name: &str,
+        request: &dyn Debug,
+    ) -> Option<stela_proto::common::Status> {
         let mut model = self.0.lock();
-        model.asked.push(format!("{name} {request:?}"));
-        model.refuse_manual.as_ref().map_or_else(wire::ok, wire::refused)
+        model.manual_requests.push(format!("{name} {request:?}"));
+        model.manual_error.as_ref().map_or_else(wire::ok, wire::refused)
     }
 }
 
@@ -165,7 +169,9 @@ impl Tablet for Service {
         request: Request<tonic::Streaming<pb::SessionFrame>>,
     ) -> Result<Response<tonic::codegen::BoxStream<pb::SessionAnswer>>, Status> {
         let model = self.0.clone();
-        let say = move |call: &pb::Call| Act::Say(model.lock().say(call.kind.clone().unwrap()));
+        let say = move |call: &pb::Call| {
+            CallAction::Reply(model.lock().handle_call(call.kind.clone().unwrap()))
+        };
         Ok(session(request.into_inner(), say))
     }
 
@@ -183,7 +189,7 @@ impl Tablet for Service {
         &self,
         r: Request<pb::MakeSnapshotRequest>,
     ) -> Result<Response<pb::MakeSnapshotReply>, Status> {
-        let status = self.by_hand("make", &r.into_inner());
+        let status = self.record_manual_request("make", &r.into_inner());
         Ok(Response::new(pb::MakeSnapshotReply { status, offset: 1 }))
     }
 
@@ -206,8 +212,8 @@ impl Tablet for Service {
         r: Request<pb::CountRequest>,
     ) -> Result<Response<pb::CountReply>, Status> {
         let r = r.into_inner();
-        let status = self.by_hand("count", &r);
-        let Said::Count(reply) = self.0.lock().say(Asked::Count(r)) else { unreachable!() };
+        let status = self.record_manual_request("count", &r);
+        let Said::Count(reply) = self.0.lock().handle_call(Asked::Count(r)) else { unreachable!() };
         Ok(Response::new(pb::CountReply { status, ..reply }))
     }
 
@@ -216,8 +222,8 @@ impl Tablet for Service {
         r: Request<pb::DeleteRequest>,
     ) -> Result<Response<pb::PutReply>, Status> {
         let r = r.into_inner();
-        let status = self.by_hand("delete", &r);
-        let Said::Put(reply) = self.0.lock().say(Asked::Delete(r)) else { unreachable!() };
+        let status = self.record_manual_request("delete", &r);
+        let Said::Put(reply) = self.0.lock().handle_call(Asked::Delete(r)) else { unreachable!() };
         Ok(Response::new(pb::PutReply { status, ..reply }))
     }
 
@@ -235,7 +241,7 @@ impl Tablet for Service {
 
     alike! {
         pb::ReplicaReply = |this: &Self, name, request: &dyn Debug| {
-            Ok(Response::new(pb::ReplicaReply { status: this.by_hand(name, request) }))
+            Ok(Response::new(pb::ReplicaReply { status: this.record_manual_request(name, request) }))
         };
         load_table(pb::LoadTableRequest);
         drop_replica(pb::ReplicaRequest);

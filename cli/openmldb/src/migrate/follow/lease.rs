@@ -219,7 +219,7 @@ mod released {
         ]
         .map(|it| ("", it));
         let variants = variants!(FollowCommand = Wish { 3: GoOn Compare Finish GiveWay; });
-        compare("Wish", |level| variants.named(level, wishes.to_vec()));
+        compare("Wish", |level| variants.named_samples(level, wishes.to_vec()));
         // These two types do not implement `PartialEq`, so their JSON values are compared.
         let request = to_value(Request { follower: 7, wish: FollowCommand::Finish }).unwrap();
         compare("Request", |_| vec![("finish".into(), request.clone())]);

@@ -7,7 +7,7 @@ use crate::log::ends::{End, Ends};
 use crate::log::record::{CHECKPOINT, CLEAN, check, encode, stored_crc};
 use crate::log::segment::{FoundHeader, Header};
 use stela_golden::variants;
-use stela_golden::{Variants, alike};
+use stela_golden::{Variants, assert_golden_round_trip};
 
 const FILE: &str = "log.txt";
 const ID: LogId = LogId(*b"0123456789abcdef");
@@ -87,12 +87,12 @@ fn records(level: u32) -> Vec<(String, Sample)> {
         ("", sample(Kind::Installed, 0, &7u64.to_le_bytes())),
     ];
     let of = |sample: &Sample| (kinds().of)(&sample.kind);
-    Variants { kind: "Record", all: kinds().all, of }.named(level, samples)
+    Variants { kind: "Record", all: kinds().all, of }.named_samples(level, samples)
 }
 
 #[test]
 fn segments_of_a_release() {
-    alike(FILE, "Record", records, write, read);
+    assert_golden_round_trip(FILE, "Record", records, write, read);
 
     let header = Header { id: ID, number: 9, length: 64 << 10 };
     // The rest of the page holds only a second copy of the header.
@@ -101,7 +101,7 @@ fn segments_of_a_release() {
         FoundHeader::Valid(header) => Ok(header),
         other => Err(format!("{other:?}")),
     };
-    alike(FILE, "Segment", |_| vec![("header".into(), header)], short, found);
+    assert_golden_round_trip(FILE, "Segment", |_| vec![("header".into(), header)], short, found);
 
     let (seed, at, mark) =
         (Seed::new(ID, 9), Position(9 * (64 << 10) + 4096), Position(9 * (64 << 10)));
@@ -124,5 +124,5 @@ fn segments_of_a_release() {
         assert_eq!(head.map_err(|bad| format!("{bad:?}"))?.mark, mark);
         Ok::<_, String>(records)
     };
-    alike(FILE, "Batch", two, seal, open);
+    assert_golden_round_trip(FILE, "Batch", two, seal, open);
 }

@@ -190,7 +190,7 @@ fn replay(history: &str) -> BTreeSet<Name> {
     for line in history.lines() {
         let (of, bytes) = line.split_once(' ').unwrap();
         let (index, want) = of.split_once('-').unwrap();
-        let bytes = golden::unescaped(bytes).unwrap();
+        let bytes = golden::unescape_bytes(bytes).unwrap();
         if index == "snapshot" {
             state = decode(&bytes).unwrap();
             assert!(encode(&state) == bytes, "the snapshot is written in another way");

@@ -13,7 +13,7 @@ use std::fmt::Debug;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use stela_golden::variants;
-use stela_golden::{Variants, alike, since};
+use stela_golden::{Variants, assert_golden_round_trip, since_level};
 use stela_types::access::Role;
 use stela_types::ids::{NodeId, OpId, PartitionId, PartitionKey, TableId, TabletId};
 use stela_types::schema::{Ack, ColumnType, Hidden, Read, Replace, Sync, TtlKind};
@@ -64,7 +64,13 @@ fn compare<T: Serialize + DeserializeOwned + PartialEq + Debug>(
     variants: &Variants<T>,
     samples: impl Fn(u32) -> Vec<(&'static str, T)>,
 ) {
-    alike(FILE, variants.kind, |level| variants.named(level, samples(level)), encode, decode);
+    assert_golden_round_trip(
+        FILE,
+        variants.kind,
+        |level| variants.named_samples(level, samples(level)),
+        encode,
+        decode,
+    );
 }
 
 #[test]
@@ -81,7 +87,7 @@ fn commands_and_replies_match_the_released_encoding() {
     let commands = vec![proposal(None, 0), proposal(request, 1_700_000_000_000)];
     let two = Batch { commands };
     let batches = |_| vec![("empty".into(), Batch::default()), ("two".into(), two.clone())];
-    alike(FILE, "Batch", batches, encode, decode);
+    assert_golden_round_trip(FILE, "Batch", batches, encode, decode);
 }
 
 #[test]
@@ -129,10 +135,10 @@ fn objects_and_states_match_the_released_encoding() {
     });
     let named = |level| {
         let samples = objects::objects(level).into_iter();
-        keys.named(level, samples.map(|(note, key, _)| (note, key)).collect())
+        keys.named_samples(level, samples.map(|(note, key, _)| (note, key)).collect())
     };
     // Keys are encoded without field names.
-    alike(FILE, "Key", named, |key| rmp_serde::to_vec(key).unwrap(), decode);
+    assert_golden_round_trip(FILE, "Key", named, |key| rmp_serde::to_vec(key).unwrap(), decode);
     compare(&objects, |level| {
         objects::objects(level).into_iter().map(|(note, _, object)| (note, object)).collect()
     });
@@ -143,7 +149,7 @@ fn objects_and_states_match_the_released_encoding() {
         }
         vec![("empty".into(), State::default()), ("full".into(), full)]
     };
-    alike(FILE, "State", states, encode, decode);
+    assert_golden_round_trip(FILE, "State", states, encode, decode);
 }
 
 /// The access policy is stored in a setting as JSON.
@@ -159,7 +165,13 @@ fn access_policy_matches_the_released_encoding() {
         let config = [(ACCESS.to_owned(), setting)].into();
         Ok::<_, String>(State { config, ..State::default() }.access())
     };
-    alike(FILE, "Access", since(2, samples), |access| serde_json::to_vec(access).unwrap(), read);
+    assert_golden_round_trip(
+        FILE,
+        "Access",
+        since_level(2, samples),
+        |access| serde_json::to_vec(access).unwrap(),
+        read,
+    );
 }
 
 fn key() -> PartitionKey {

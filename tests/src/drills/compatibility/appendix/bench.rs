@@ -14,8 +14,8 @@ use crate::net::{Flow, Net, Party, between};
 use crate::workload::{DB, create_table};
 
 /// The maximum time to wait for a condition.
-pub const SOON: Duration = Duration::from_secs(30);
-const AT_ONCE: usize = 32;
+pub const CONDITION_TIMEOUT: Duration = Duration::from_secs(30);
+const MAX_CONCURRENT_REQUESTS: usize = 32;
 /// The number of partitions of table `t`, which most items use.
 pub const PARTITIONS: u32 = 4;
 
@@ -25,18 +25,18 @@ pub struct Bench {
     pub client: Client,
     /// The acknowledged rows by table and key. The number is both the row's timestamp and its value.
     rows: BTreeMap<(String, String), u64>,
-    next: u64,
+    last_row_number: u64,
 }
 
 impl Bench {
     pub async fn start() -> Result<Self> {
         let cluster =
             Cluster::start(&Setup { tablets: 4, links: true, ..Setup::default() }).await?;
-        let client = cluster.client_of(0, SOON).await?;
+        let client = cluster.client_of(0, CONDITION_TIMEOUT).await?;
         create_table(&client, "t", PARTITIONS, 3).await?;
         create_table(&client, "one", 2, 1).await?;
-        let mut bench = Self { cluster, client, rows: BTreeMap::new(), next: 0 };
-        bench.whole().await?;
+        let mut bench = Self { cluster, client, rows: BTreeMap::new(), last_row_number: 0 };
+        bench.await_fully_replicated().await?;
         bench.put("t", 40).await?;
         bench.put("one", 10).await?;
         Ok(bench)
@@ -53,15 +53,19 @@ impl Bench {
     /// Writes `rows` new rows. Fails unless all of them are acknowledged.
     pub async fn put(&mut self, table: &str, rows: usize) -> Result<()> {
         let handle = self.client.table(DB, table).await?;
-        let first = self.next + 1;
-        self.next += rows as u64;
+        let first = self.last_row_number + 1;
+        self.last_row_number += rows as u64;
         let put = |n: u64| {
             let row = handle.plain(format!("k{n}"), n.to_string(), n);
             self.client.put(&handle, vec![row])
         };
-        let acknowledged = stream::iter(first..=self.next).map(put).buffer_unordered(AT_ONCE);
+        let acknowledged = stream::iter(first..=self.last_row_number)
+            .map(put)
+            .buffer_unordered(MAX_CONCURRENT_REQUESTS);
         acknowledged.try_for_each(async |_| Ok(())).await.map_err(|e| anyhow::anyhow!("{e:?}"))?;
-        self.rows.extend((first..=self.next).map(|n| ((table.to_owned(), format!("k{n}")), n)));
+        self.rows.extend(
+            (first..=self.last_row_number).map(|n| ((table.to_owned(), format!("k{n}")), n)),
+        );
         Ok(())
     }
 
@@ -80,7 +84,7 @@ impl Bench {
         let index = handle.first_index();
         let rows = self.rows.iter().filter(|((row_table, _), _)| row_table == table);
         stream::iter(rows.map(anyhow::Ok))
-            .try_for_each_concurrent(AT_ONCE, async |((_, key), value)| {
+            .try_for_each_concurrent(MAX_CONCURRENT_REQUESTS, async |((_, key), value)| {
                 let got =
                     self.client.get(handle, index, key.as_bytes(), 0, ReadFrom::Leader).await?;
                 let is_intact =
@@ -114,16 +118,16 @@ impl Bench {
     }
 
     /// Returns a tablet that has no replica of the partition.
-    pub async fn free(&self, table: &str, pid: u32) -> Result<String> {
+    pub async fn spare_tablet(&self, table: &str, pid: u32) -> Result<String> {
         let replicas = self.partition(table, pid).await?.replicas;
-        let tablets = self.cluster.of(Role::Tablet).into_iter();
+        let tablets = self.cluster.servers_with_role(Role::Tablet).into_iter();
         let mut free = tablets
             .map(|at| self.cluster.servers[at].endpoint.clone())
             .filter(|e| replicas.iter().all(|r| r.endpoint != *e));
         free.next().context("every tablet has a replica")
     }
 
-    pub fn at(&self, endpoint: &str) -> Result<usize> {
+    pub fn server_index(&self, endpoint: &str) -> Result<usize> {
         self.cluster.find(endpoint).with_context(|| format!("unknown server {endpoint}"))
     }
 
@@ -143,16 +147,21 @@ impl Bench {
     }
 
     /// Applies `flow` to the links between a server and all other servers with the role `from`.
-    pub fn cut(&self, at: usize, from: Role, flow: Flow) -> Result<()> {
-        let others: Vec<Party> =
-            self.cluster.of(from).into_iter().filter(|o| *o != at).map(Party::Server).collect();
+    pub fn cut_off(&self, at: usize, from: Role, flow: Flow) -> Result<()> {
+        let others: Vec<Party> = self
+            .cluster
+            .servers_with_role(from)
+            .into_iter()
+            .filter(|o| *o != at)
+            .map(Party::Server)
+            .collect();
         self.net()?.set(between(&[Party::Server(at)], &others, flow));
         Ok(())
     }
 
     /// Polls until `holds` returns true, and returns the elapsed time. On timeout, the error includes the state of all
     /// replicas.
-    pub async fn until<F: Future<Output = Result<bool>>>(
+    pub async fn wait_until<F: Future<Output = Result<bool>>>(
         &self,
         description: &str,
         holds: impl Fn() -> F,
@@ -164,16 +173,16 @@ impl Bench {
                 return Ok(started.elapsed());
             }
             ensure!(
-                started.elapsed() < SOON,
+                started.elapsed() < CONDITION_TIMEOUT,
                 "timed out waiting until {description}: {}",
-                self.shown().await
+                self.describe_replicas().await
             );
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
 
     /// Formats the current state of all replicas for an error message.
-    async fn shown(&self) -> String {
+    async fn describe_replicas(&self) -> String {
         let admin = self.client.admin();
         match admin.show_table(DB, "", false).await {
             Ok(reply) => reply
@@ -200,8 +209,13 @@ impl Bench {
     }
 
     /// Waits until every replica of `table` on `endpoint` is reported with the given `alive` status.
-    pub async fn until_alive(&self, table: &str, endpoint: &str, alive: bool) -> Result<Duration> {
-        self.until(&format!("{endpoint} is alive={alive}"), || async {
+    pub async fn await_alive_status(
+        &self,
+        table: &str,
+        endpoint: &str,
+        alive: bool,
+    ) -> Result<Duration> {
+        self.wait_until(&format!("{endpoint} is alive={alive}"), || async {
             let partitions = self.partitions(table).await?;
             let mut rows = partitions.iter().flat_map(|p| &p.replicas);
             Ok(rows.all(|r| r.endpoint != endpoint || r.alive == alive))
@@ -210,8 +224,8 @@ impl Bench {
     }
 
     /// Waits until every partition of `table` is served by a leader other than `endpoint`.
-    pub async fn until_led_without(&self, table: &str, endpoint: &str) -> Result<Duration> {
-        self.until(&format!("all leaders have moved off {endpoint}"), || async {
+    pub async fn await_failover_from(&self, table: &str, endpoint: &str) -> Result<Duration> {
+        self.wait_until(&format!("all leaders have moved off {endpoint}"), || async {
             let partitions = self.partitions(table).await?;
             Ok(partitions.iter().all(|p| {
                 let leader = alive_leader(p);
@@ -222,8 +236,8 @@ impl Bench {
     }
 
     /// Waits until all operations have finished.
-    pub async fn ops_ended(&self) -> Result<()> {
-        self.until("all operations have finished", || async {
+    pub async fn await_operations(&self) -> Result<()> {
+        self.wait_until("all operations have finished", || async {
             let ops = self.client.admin().show_op_status("", "", None).await?.ops;
             Ok(ops.iter().all(|op| op.end_time != 0))
         })
@@ -232,8 +246,8 @@ impl Bench {
     }
 
     /// Waits until every partition is serving and all its replicas are alive and at the same offset.
-    pub async fn whole(&self) -> Result<Duration> {
-        self.until("all replicas are alive and caught up", || async {
+    pub async fn await_fully_replicated(&self) -> Result<Duration> {
+        self.wait_until("all replicas are alive and caught up", || async {
             let tables = self.client.admin().show_table(DB, "", false).await?.tables;
             Ok(tables.iter().flat_map(|t| &t.partitions).all(|p| {
                 let offset = p.replicas.first().map(|r| r.offset);
@@ -244,52 +258,52 @@ impl Bench {
         .await
     }
 
-    pub async fn switch(&self, enabled: bool) -> Result<()> {
+    pub async fn set_auto_failover(&self, enabled: bool) -> Result<()> {
         self.client.admin().conf_set("auto_failover", &enabled.to_string()).await?;
         Ok(())
     }
 
     /// Returns the error message of a rejected command. Fails if the command succeeded.
-    pub fn refusal<T>(result: Result<T, stela_types::code::Refusal>) -> Result<String> {
+    pub fn expect_rejection<T>(result: Result<T, stela_types::code::Refusal>) -> Result<String> {
         match result {
             Ok(_) => anyhow::bail!("the command must be rejected, but it succeeded"),
             Err(refusal) => Ok(refusal.text),
         }
     }
 
-    pub fn name(table: &str) -> ns::TableName {
+    pub fn table_name(table: &str) -> ns::TableName {
         ns::TableName { db: DB.into(), name: table.into(), tid: 0 }
     }
 
     pub async fn restart(&mut self, endpoint: &str) -> Result<()> {
-        let at = self.at(endpoint)?;
+        let at = self.server_index(endpoint)?;
         self.cluster.kill(at)?;
         self.cluster.launch(at)?;
         self.cluster.await_ready(at).await
     }
 
-    pub async fn start_again(&mut self, endpoint: &str) -> Result<()> {
-        let at = self.at(endpoint)?;
+    pub async fn start_server(&mut self, endpoint: &str) -> Result<()> {
+        let at = self.server_index(endpoint)?;
         self.cluster.launch(at)?;
         self.cluster.await_ready(at).await
     }
 
     /// Restores the initial state: all links work, all servers run, `auto_failover` is on, every partition is fully
     /// replicated, and `t` has three replicas per partition. Fails if a server has panicked.
-    pub async fn back_to_normal(&mut self) -> Result<()> {
+    pub async fn reset_cluster(&mut self) -> Result<()> {
         self.cluster.heal().await?;
-        self.switch(true).await?;
-        self.ops_ended().await?;
-        self.whole().await?;
+        self.set_auto_failover(true).await?;
+        self.await_operations().await?;
+        self.await_fully_replicated().await?;
         for partition in self.partitions("t").await? {
             if partition.replicas.len() > 3 {
                 let follower = self.followers("t", partition.pid).await?.remove(0);
                 let admin = self.client.admin();
-                admin.del_replica(Self::name("t"), vec![partition.pid], &follower).await?;
+                admin.del_replica(Self::table_name("t"), vec![partition.pid], &follower).await?;
             }
         }
-        self.ops_ended().await?;
-        self.whole().await?;
+        self.await_operations().await?;
+        self.await_fully_replicated().await?;
         ensure!(self.cluster.panics().is_empty(), "panics: {:?}", self.cluster.panics());
         Ok(())
     }

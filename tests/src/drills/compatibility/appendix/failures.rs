@@ -6,28 +6,28 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use stela_client::ReadFrom;
 
-use super::bench::{Bench, SOON, alive_leader};
+use super::bench::{Bench, CONDITION_TIMEOUT, alive_leader};
 use crate::cluster::Role;
 use crate::net::{Flow, Party, between};
 use crate::workload::{DB, create_table};
 
 pub async fn a_killed_leader_is_replaced(b: &mut Bench) -> Result<String> {
     let leader = b.leader("t", 0).await?;
-    b.cluster.kill(b.at(&leader)?)?;
-    let took = b.until_led_without("t", &leader).await?;
+    b.cluster.kill(b.server_index(&leader)?)?;
+    let took = b.await_failover_from("t", &leader).await?;
     let partition = b.partition("t", 0).await?;
     let former =
         partition.replicas.iter().find(|r| r.endpoint == leader).context("no former leader")?;
     ensure!(former.leader && !former.alive, "the former leader is shown as {former:?}");
     b.put("t", 20).await?;
-    followers_receive(b, &leader).await?;
+    await_followers_caught_up(b, &leader).await?;
     Ok(format!("failed over after {took:.1?}"))
 }
 
 /// Waits until every partition of `t` has at least two live replicas outside the tablet `excluded`, all at the same
 /// offset.
-async fn followers_receive(b: &Bench, excluded: &str) -> Result<()> {
-    b.until("the followers have caught up", || async {
+async fn await_followers_caught_up(b: &Bench, excluded: &str) -> Result<()> {
+    b.wait_until("the followers have caught up", || async {
         let partitions = b.partitions("t").await?;
         Ok(partitions.iter().all(|p| {
             let live_replicas = || p.replicas.iter().filter(|r| r.endpoint != excluded && r.alive);
@@ -41,21 +41,21 @@ async fn followers_receive(b: &Bench, excluded: &str) -> Result<()> {
 
 pub async fn a_leader_that_is_cut_off_is_replaced(b: &mut Bench) -> Result<String> {
     let leader = b.leader("t", 0).await?;
-    b.isolate(b.at(&leader)?)?;
-    let took = b.until_led_without("t", &leader).await?;
+    b.isolate(b.server_index(&leader)?)?;
+    let took = b.await_failover_from("t", &leader).await?;
     b.put("t", 20).await?;
-    followers_receive(b, &leader).await?;
+    await_followers_caught_up(b, &leader).await?;
     Ok(format!("failed over after {took:.1?}"))
 }
 
 pub async fn a_killed_follower_disturbs_nobody(b: &mut Bench) -> Result<String> {
     let before = b.leader("t", 1).await?;
     let follower = b.followers("t", 1).await?.remove(0);
-    b.cluster.kill(b.at(&follower)?)?;
+    b.cluster.kill(b.server_index(&follower)?)?;
     let started = Instant::now();
     b.put("t", 20).await?;
     let took = started.elapsed();
-    b.until_alive("t", &follower, false).await?;
+    b.await_alive_status("t", &follower, false).await?;
     ensure!(b.leader("t", 1).await? == before, "the leader changed");
     Ok(format!("20 rows in {took:.1?}"))
 }
@@ -66,24 +66,24 @@ pub async fn a_leader_that_flaps_twice_comes_to_rest(b: &mut Bench) -> Result<St
         b.restart(&leader).await?;
         b.put("t", 5).await?;
     }
-    let took = b.whole().await?;
+    let took = b.await_fully_replicated().await?;
     Ok(format!("fully replicated after {took:.1?}"))
 }
 
 pub async fn whoever_has_all_wins_although_it_led_before(b: &mut Bench) -> Result<String> {
     let first = b.leader("t", 0).await?;
     b.restart(&first).await?;
-    b.whole().await?;
+    b.await_fully_replicated().await?;
     let second = b.leader("t", 0).await?;
     ensure!(second != first, "the restarted leader is still the leader");
     let third =
         b.followers("t", 0).await?.into_iter().find(|f| *f != first).context("no third replica")?;
     // The third replica misses the following writes.
-    b.isolate(b.at(&third)?)?;
-    b.until_alive("t", &third, false).await?;
+    b.isolate(b.server_index(&third)?)?;
+    b.await_alive_status("t", &third, false).await?;
     b.put("t", 20).await?;
-    b.cluster.kill(b.at(&second)?)?;
-    b.until("the first leader leads again", || async { Ok(b.leader("t", 0).await? == first) })
+    b.cluster.kill(b.server_index(&second)?)?;
+    b.wait_until("the first leader leads again", || async { Ok(b.leader("t", 0).await? == first) })
         .await?;
     b.put("t", 5).await?;
     Ok(String::new())
@@ -92,36 +92,36 @@ pub async fn whoever_has_all_wins_although_it_led_before(b: &mut Bench) -> Resul
 pub async fn a_nameserver_and_a_tablet_die_together(b: &mut Bench) -> Result<String> {
     let nameserver = b.client.leader().await?;
     let tablet = b.leader("t", 0).await?;
-    b.cluster.kill(b.at(&nameserver)?)?;
-    b.cluster.kill(b.at(&tablet)?)?;
+    b.cluster.kill(b.server_index(&nameserver)?)?;
+    b.cluster.kill(b.server_index(&tablet)?)?;
     b.put("t", 20).await?;
-    b.start_again(&tablet).await?;
-    b.start_again(&nameserver).await?;
-    let took = b.whole().await?;
+    b.start_server(&tablet).await?;
+    b.start_server(&nameserver).await?;
+    let took = b.await_fully_replicated().await?;
     Ok(format!("offsets equal after {took:.1?}"))
 }
 
 pub async fn one_member_is_left_whoever_is_cut_off(b: &mut Bench) -> Result<String> {
-    for at in b.cluster.of(Role::Tablet) {
+    for at in b.cluster.servers_with_role(Role::Tablet) {
         b.isolate(at)?;
         // Stay isolated until the cluster reacts: the in-sync set shrinks, or the tablet is reported as offline.
         let endpoint = b.cluster.servers[at].endpoint.clone();
-        b.until_alive("t", &endpoint, false).await?;
+        b.await_alive_status("t", &endpoint, false).await?;
     }
     for partition in b.partitions("t").await? {
         let members = partition.replicas.iter().filter(|r| r.in_sync).count();
         ensure!(members >= 1, "the in-sync set is empty in {partition:?}");
     }
     b.cluster.heal().await?;
-    let took = b.whole().await?;
+    let took = b.await_fully_replicated().await?;
     Ok(format!("fully replicated {took:.1?} after the links healed"))
 }
 
 pub async fn nameservers_fail_over_and_forget_nothing(b: &mut Bench) -> Result<String> {
     let admin = b.client.admin();
-    b.switch(false).await?;
-    let spare = b.free("t", 0).await?;
-    admin.add_replica(Bench::name("t"), vec![0], &spare).await?;
+    b.set_auto_failover(false).await?;
+    let spare = b.spare_tablet("t", 0).await?;
+    admin.add_replica(Bench::table_name("t"), vec![0], &spare).await?;
     let tables =
         |shown: stela_proto::nameserver::ShowTableReply| -> BTreeSet<(u32, String, usize)> {
             let row = |t: stela_proto::nameserver::TableRow| {
@@ -133,18 +133,20 @@ pub async fn nameservers_fail_over_and_forget_nothing(b: &mut Bench) -> Result<S
     let before = tables(admin.show_table(DB, "", false).await?);
     for _ in 0..2 {
         let leader = b.client.leader().await?;
-        b.cluster.kill(b.at(&leader)?)?;
-        b.until("another nameserver leads", || async { Ok(b.client.leader().await? != leader) })
-            .await?;
+        b.cluster.kill(b.server_index(&leader)?)?;
+        b.wait_until("another nameserver leads", || async {
+            Ok(b.client.leader().await? != leader)
+        })
+        .await?;
         let shown = tables(b.client.admin().show_table(DB, "", false).await?);
         ensure!(shown == before, "tables before {before:?}, now {shown:?}");
         let conf = b.client.admin().conf_get("auto_failover").await?.rows;
         ensure!(conf.iter().any(|r| r.value == "false"), "auto_failover was reset: {conf:?}");
         let healthy = b.client.admin().show_tablet().await?.tablets;
         ensure!(healthy.iter().all(|t| t.healthy) && healthy.len() == 4, "{healthy:?}");
-        b.start_again(&leader).await?;
+        b.start_server(&leader).await?;
     }
-    b.ops_ended().await?;
+    b.await_operations().await?;
     let ops = b.client.admin().show_op_status(DB, "t", Some(0)).await?.ops;
     let added = ops.iter().rfind(|op| op.r#type == "kAddReplicaOP").context("the op is lost")?;
     ensure!(added.status == "kDone", "{added:?}");
@@ -153,17 +155,17 @@ pub async fn nameservers_fail_over_and_forget_nothing(b: &mut Bench) -> Result<S
 
 pub async fn a_nameserver_restarts_and_nobody_notices(b: &mut Bench) -> Result<String> {
     let leader = b.client.leader().await?;
-    let standby = b.cluster.of(Role::Nameserver).into_iter();
+    let standby = b.cluster.servers_with_role(Role::Nameserver).into_iter();
     let standby = standby
         .map(|at| b.cluster.servers[at].endpoint.clone())
         .find(|e| *e != leader)
         .context("no standby")?;
     let started = Instant::now();
-    b.cluster.kill(b.at(&standby)?)?;
+    b.cluster.kill(b.server_index(&standby)?)?;
     b.put("t", 20).await?;
     b.client.admin().conf_set("auto_failover", "true").await?;
     let took = started.elapsed();
-    b.start_again(&standby).await?;
+    b.start_server(&standby).await?;
     Ok(format!("20 rows and a confset in {took:.1?}"))
 }
 
@@ -171,10 +173,10 @@ pub async fn two_of_three_are_gone_and_then_all(b: &mut Bench) -> Result<String>
     let holders: Vec<String> =
         b.partition("t", 0).await?.replicas.into_iter().map(|r| r.endpoint).collect();
     for holder in &holders[..2] {
-        b.cluster.kill(b.at(holder)?)?;
+        b.cluster.kill(b.server_index(holder)?)?;
     }
     let killed = Instant::now();
-    b.until("partition 0 is served", || async {
+    b.wait_until("partition 0 is served", || async {
         let p = b.partition("t", 0).await?;
         Ok(p.serving && alive_leader(&p) == holders[2])
     })
@@ -183,8 +185,8 @@ pub async fn two_of_three_are_gone_and_then_all(b: &mut Bench) -> Result<String>
     // Only `t` is verified, because the single replicas of table `one` may be on the killed tablets.
     b.verify_table("t").await?;
     let took = killed.elapsed();
-    ensure!(took < SOON, "{took:?}");
-    b.cluster.kill(b.at(&holders[2])?)?;
+    ensure!(took < CONDITION_TIMEOUT, "{took:?}");
+    b.cluster.kill(b.server_index(&holders[2])?)?;
     // Without replicas, a read must return an error, never an empty result.
     let client = b.cluster.client_of(0, Duration::from_secs(3)).await?;
     let handle = client.table(DB, "t").await?;
@@ -205,9 +207,9 @@ pub async fn two_of_three_are_gone_and_then_all(b: &mut Bench) -> Result<String>
     }
     ensure!(errors > 0, "no key of partition 0 was read");
     for holder in &holders {
-        b.start_again(holder).await?;
+        b.start_server(holder).await?;
     }
-    let recovery_time = b.whole().await?;
+    let recovery_time = b.await_fully_replicated().await?;
     Ok(format!(
         "10 rows written and all read {took:.1?} after two failed; fully replicated {recovery_time:.1?} after all came back"
     ))
@@ -221,9 +223,9 @@ pub async fn a_leader_is_cut_off_from_each_kind_of_party(b: &mut Bench) -> Resul
         ("clients", None),
     ] {
         let leader = b.leader("t", 0).await?;
-        let at = b.at(&leader)?;
+        let at = b.server_index(&leader)?;
         match kind {
-            Some(role) => b.cut(at, role, Flow::Cut)?,
+            Some(role) => b.cut_off(at, role, Flow::Cut)?,
             None => {
                 let links = between(&[Party::Server(at)], &[Party::Clients(0)], Flow::Cut);
                 b.net()?.set(links);
@@ -233,7 +235,7 @@ pub async fn a_leader_is_cut_off_from_each_kind_of_party(b: &mut Bench) -> Resul
         if kind.is_none() {
             // A leader that is cut off only from clients keeps its role. The writes therefore go through a second
             // client, whose links are intact.
-            let other = b.cluster.client_of(1, SOON).await?;
+            let other = b.cluster.client_of(1, CONDITION_TIMEOUT).await?;
             let disconnected = std::mem::replace(&mut b.client, other);
             b.put("t", 10).await?;
             b.client = disconnected;
@@ -242,7 +244,7 @@ pub async fn a_leader_is_cut_off_from_each_kind_of_party(b: &mut Bench) -> Resul
         }
         timings.push(format!("{peers} {:.1?}", started.elapsed()));
         b.cluster.heal().await?;
-        b.whole().await?;
+        b.await_fully_replicated().await?;
         b.verify().await?;
     }
     Ok(format!("10 rows while cut off from: {}", timings.join(", ")))
@@ -253,11 +255,11 @@ pub async fn the_same_name_is_created_and_dropped_at_once(b: &mut Bench) -> Resu
     // Drops race with creations, so an unpredictable number of creations fail. Retry until enough of them have
     // succeeded.
     while created < 5 {
-        ensure!(started.elapsed() < SOON * 2, "only {created} were created");
+        ensure!(started.elapsed() < CONDITION_TIMEOUT * 2, "only {created} were created");
         let attempts = (0..4).map(|n| {
             let cluster = &b.cluster;
             async move {
-                let client = cluster.client_of(n, SOON).await?;
+                let client = cluster.client_of(n, CONDITION_TIMEOUT).await?;
                 let succeeded = create_table(&client, "same", 2, 3).await.is_ok();
                 if n % 2 == 1 {
                     let _ = client.admin().drop_table(DB, "same").await;
@@ -277,8 +279,8 @@ pub async fn the_same_name_is_created_and_dropped_at_once(b: &mut Bench) -> Resu
         let shown = b.client.admin().show_table(DB, "", false).await?;
         shown.tables.iter().filter_map(|t| t.table.as_ref()).map(|t| t.tid).collect()
     };
-    for at in b.cluster.of(Role::Tablet) {
-        b.until("the dropped tables are deleted", || async {
+    for at in b.cluster.servers_with_role(Role::Tablet) {
+        b.wait_until("the dropped tables are deleted", || async {
             let mut tablet = b.cluster.tablet_at(at, 0)?;
             let rows =
                 tablet.get_table_status(stela_proto::tablet::GetTableStatusRequest::default());

@@ -69,7 +69,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         let started = Instant::now();
         let outcome = async {
             let summary = item(&mut bench, name).await?;
-            bench.back_to_normal().await.context("cannot reset the cluster")?;
+            bench.reset_cluster().await.context("cannot reset the cluster")?;
             bench.verify().await.context("cannot read the rows back")?;
             anyhow::Ok(summary)
         };

@@ -10,23 +10,23 @@ use crate::workload::DB;
 
 pub async fn a_restarted_follower_catches_up(b: &mut Bench) -> Result<String> {
     let follower = b.followers("t", 0).await?.remove(0);
-    b.cluster.kill(b.at(&follower)?)?;
+    b.cluster.kill(b.server_index(&follower)?)?;
     b.put("t", 40).await?;
-    b.start_again(&follower).await?;
-    let took = b.whole().await?;
+    b.start_server(&follower).await?;
+    let took = b.await_fully_replicated().await?;
     Ok(format!("caught up after {took:.1?}"))
 }
 
 pub async fn the_same_tablet_restarts_twice(b: &mut Bench) -> Result<String> {
     let tablet = b.leader("t", 0).await?;
     b.restart(&tablet).await?;
-    b.whole().await?;
+    b.await_fully_replicated().await?;
     b.put("t", 10).await?;
     // The second of these restarts interrupts the tablet's recovery.
     b.restart(&tablet).await?;
     b.restart(&tablet).await?;
     b.put("t", 10).await?;
-    let took = b.whole().await?;
+    let took = b.await_fully_replicated().await?;
     Ok(format!("fully replicated after {took:.1?}"))
 }
 
@@ -37,56 +37,82 @@ pub async fn a_return_costs_what_was_missed_and_no_more(b: &mut Bench) -> Result
     let mut results = Vec::new();
     // Write enough rows that a full copy would exceed the byte limit below.
     b.put("t", 3_000).await?;
-    b.whole().await?;
+    b.await_fully_replicated().await?;
     for (case, failure, fails_leader, written, snapshot) in [
-        ("leader cut from nameservers, nothing written", Lost::Cut, true, 0, None),
-        ("leader cut, written", Lost::Cut, true, 50, None),
-        ("leader cut, written, snapshot of the new leader", Lost::Cut, true, 50, Some(When::After)),
-        ("leader killed, no snapshot", Lost::Killed, true, 50, None),
-        ("leader killed after a snapshot everywhere", Lost::Killed, true, 50, Some(When::Before)),
-        ("leader killed, snapshot of the new leader", Lost::Killed, true, 50, Some(When::After)),
-        ("leader alone, a write sent to it", Lost::Alone, true, 50, None),
         (
-            "leader alone, written, snapshot of the new leader",
-            Lost::Alone,
+            "leader cut from nameservers, nothing written",
+            FailureMode::CutFromNameservers,
+            true,
+            0,
+            None,
+        ),
+        ("leader cut, written", FailureMode::CutFromNameservers, true, 50, None),
+        (
+            "leader cut, written, snapshot of the new leader",
+            FailureMode::CutFromNameservers,
             true,
             50,
-            Some(When::After),
+            Some(SnapshotTiming::AfterFailure),
         ),
-        ("follower cut", Lost::Cut, false, 50, None),
-        ("follower killed, no snapshot", Lost::Killed, false, 50, None),
+        ("leader killed, no snapshot", FailureMode::Killed, true, 50, None),
+        (
+            "leader killed after a snapshot everywhere",
+            FailureMode::Killed,
+            true,
+            50,
+            Some(SnapshotTiming::BeforeFailure),
+        ),
+        (
+            "leader killed, snapshot of the new leader",
+            FailureMode::Killed,
+            true,
+            50,
+            Some(SnapshotTiming::AfterFailure),
+        ),
+        ("leader alone, a write sent to it", FailureMode::CutFromAllServers, true, 50, None),
+        (
+            "leader alone, written, snapshot of the new leader",
+            FailureMode::CutFromAllServers,
+            true,
+            50,
+            Some(SnapshotTiming::AfterFailure),
+        ),
+        ("follower cut", FailureMode::CutFromNameservers, false, 50, None),
+        ("follower killed, no snapshot", FailureMode::Killed, false, 50, None),
     ] {
         let leader = b.leader("t", 0).await?;
         let victim = if fails_leader { leader } else { b.followers("t", 0).await?.remove(0) };
-        let at = b.at(&victim)?;
-        if snapshot == Some(When::Before) {
+        let at = b.server_index(&victim)?;
+        if snapshot == Some(SnapshotTiming::BeforeFailure) {
             make_snapshots(b).await?;
         }
         match failure {
-            Lost::Cut => b.cut(at, Role::Nameserver, Flow::Hold)?,
+            FailureMode::CutFromNameservers => b.cut_off(at, Role::Nameserver, Flow::Hold)?,
             // Clients can still reach the old leader, and send their next write to it.
-            Lost::Alone => {
-                b.cut(at, Role::Nameserver, Flow::Hold)?;
-                b.cut(at, Role::Tablet, Flow::Cut)?;
+            FailureMode::CutFromAllServers => {
+                b.cut_off(at, Role::Nameserver, Flow::Hold)?;
+                b.cut_off(at, Role::Tablet, Flow::Cut)?;
                 b.put("t", 5).await?;
             }
-            Lost::Killed => b.cluster.kill(at)?,
+            FailureMode::Killed => b.cluster.kill(at)?,
         }
         if fails_leader {
-            b.until_led_without("t", &victim).await.with_context(|| case.to_owned())?;
-        } else if failure == Lost::Killed {
-            b.until_alive("t", &victim, false).await.with_context(|| case.to_owned())?;
+            b.await_failover_from("t", &victim).await.with_context(|| case.to_owned())?;
+        } else if failure == FailureMode::Killed {
+            b.await_alive_status("t", &victim, false).await.with_context(|| case.to_owned())?;
         }
         b.put("t", written).await?;
-        if snapshot == Some(When::After) {
+        if snapshot == Some(SnapshotTiming::AfterFailure) {
             make_snapshots(b).await?;
         }
         let before = b.net()?.received(at);
         match failure {
-            Lost::Cut | Lost::Alone => b.cluster.heal().await?,
-            Lost::Killed => b.start_again(&victim).await?,
+            FailureMode::CutFromNameservers | FailureMode::CutFromAllServers => {
+                b.cluster.heal().await?
+            }
+            FailureMode::Killed => b.start_server(&victim).await?,
         }
-        b.whole().await.with_context(|| case.to_owned())?;
+        b.await_fully_replicated().await.with_context(|| case.to_owned())?;
         let bytes = b.net()?.received(at) - before;
         // The limit allows for the missed entries, heartbeats, read permits and nameserver decisions. A full copy would
         // contain more than 3,000 rows.
@@ -97,35 +123,37 @@ pub async fn a_return_costs_what_was_missed_and_no_more(b: &mut Bench) -> Result
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Lost {
+enum FailureMode {
     /// The tablet is cut off from the nameservers.
-    Cut,
+    CutFromNameservers,
     /// The tablet is cut off from all servers, but not from clients.
-    Alone,
+    CutFromAllServers,
     Killed,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum When {
-    Before,
-    After,
+enum SnapshotTiming {
+    BeforeFailure,
+    AfterFailure,
 }
 
 /// Takes a snapshot on the leader of every partition of `t`.
 async fn make_snapshots(b: &Bench) -> Result<()> {
     for partition in b.partitions("t").await? {
-        b.client.admin().make_snapshot(Bench::name("t"), partition.pid).await?;
+        b.client.admin().make_snapshot(Bench::table_name("t"), partition.pid).await?;
     }
-    b.ops_ended().await
+    b.await_operations().await
 }
 
 pub async fn a_single_replica_leads_again(b: &mut Bench) -> Result<String> {
     let tablet = b.leader("one", 0).await?;
-    b.cluster.kill(b.at(&tablet)?)?;
-    b.until("there is no leader", || async { Ok(b.leader("one", 0).await?.is_empty()) }).await?;
-    b.start_again(&tablet).await?;
-    let took =
-        b.until("the replica leads", || async { Ok(b.leader("one", 0).await? == tablet) }).await?;
+    b.cluster.kill(b.server_index(&tablet)?)?;
+    b.wait_until("there is no leader", || async { Ok(b.leader("one", 0).await?.is_empty()) })
+        .await?;
+    b.start_server(&tablet).await?;
+    let took = b
+        .wait_until("the replica leads", || async { Ok(b.leader("one", 0).await? == tablet) })
+        .await?;
     b.put("one", 10).await?;
     Ok(format!("after {took:.1?}"))
 }
@@ -135,7 +163,7 @@ pub async fn everything_dies_and_serves_again_by_itself(b: &mut Bench) -> Result
         b.cluster.kill(at)?;
     }
     b.cluster.launch_all().await?;
-    let took = b.whole().await?;
+    let took = b.await_fully_replicated().await?;
     b.verify().await?;
     b.put("t", 10).await?;
     Ok(format!("fully replicated {took:.1?} after all were up"))
@@ -143,17 +171,22 @@ pub async fn everything_dies_and_serves_again_by_itself(b: &mut Bench) -> Result
 
 pub async fn every_tablet_restarts_in_turn(b: &mut Bench) -> Result<String> {
     let rows = b.acknowledged_in("t") as u64;
-    b.until("the offsets cover all rows", || async { Ok(offset(b).await? >= rows) }).await?;
-    let mut offsets = offset(b).await?;
-    let tablets = b.cluster.of(Role::Tablet);
+    b.wait_until("the offsets cover all rows", || async {
+        Ok(total_leader_offset(b).await? >= rows)
+    })
+    .await?;
+    let mut offsets = total_leader_offset(b).await?;
+    let tablets = b.cluster.servers_with_role(Role::Tablet);
     for at in &tablets {
         let endpoint = b.cluster.servers[*at].endpoint.clone();
         b.restart(&endpoint).await?;
         b.put("t", 10).await?;
-        b.whole().await?;
-        b.until("the offsets have grown", || async { Ok(offset(b).await? >= offsets + 10) })
-            .await?;
-        let now = offset(b).await?;
+        b.await_fully_replicated().await?;
+        b.wait_until("the offsets have grown", || async {
+            Ok(total_leader_offset(b).await? >= offsets + 10)
+        })
+        .await?;
+        let now = total_leader_offset(b).await?;
         ensure!(now == offsets + 10, "10 rows made the offsets grow by {}", now - offsets);
         offsets = now;
     }
@@ -161,7 +194,7 @@ pub async fn every_tablet_restarts_in_turn(b: &mut Bench) -> Result<String> {
 }
 
 /// Returns the sum of the leaders' offsets in table `t`.
-async fn offset(b: &Bench) -> Result<u64> {
+async fn total_leader_offset(b: &Bench) -> Result<u64> {
     let partitions = b.partitions("t").await?;
     let leaders = partitions.iter().flat_map(|p| p.replicas.iter().find(|r| r.leader && r.alive));
     Ok(leaders.map(|r| r.offset).sum())
@@ -169,7 +202,7 @@ async fn offset(b: &Bench) -> Result<u64> {
 
 pub async fn a_missing_directory_is_never_loaded_as_empty(b: &mut Bench) -> Result<String> {
     let victim = b.followers("t", 0).await?.remove(0);
-    let at = b.at(&victim)?;
+    let at = b.server_index(&victim)?;
     // The tablet may hold the only replica of a partition of `one`. The directory is moved rather than deleted, so that
     // this replica can be restored.
     let holds_sole_replica = b.partitions("one").await?;
@@ -181,11 +214,11 @@ pub async fn a_missing_directory_is_never_loaded_as_empty(b: &mut Bench) -> Resu
     fs::rename(&b.cluster.servers[at].dir, &saved_dir)?;
     ensure!(!dir.exists(), "the directory still exists");
     b.put("t", 10).await?;
-    b.start_again(&victim).await?;
+    b.start_server(&victim).await?;
     if holds_sole_replica {
         // A partition also reports that it is waiting while its tablet is merely down. Only the `untrusted` flag of its
         // replica proves that the tablet has registered with the empty directory.
-        b.until("the loss of the only replica is reported", || async {
+        b.wait_until("the loss of the only replica is reported", || async {
             let partitions = b.partitions("one").await?;
             let lost = partitions.iter().find(|p| p.replicas.iter().any(|r| r.endpoint == victim));
             let lost = lost.context("the tablet holds no partition")?;
@@ -197,23 +230,23 @@ pub async fn a_missing_directory_is_never_loaded_as_empty(b: &mut Bench) -> Resu
         b.cluster.kill(at)?;
         fs::remove_dir_all(&b.cluster.servers[at].dir)?;
         fs::rename(&saved_dir, &b.cluster.servers[at].dir)?;
-        b.start_again(&victim).await?;
-        elect_back(b, &victim).await?;
+        b.start_server(&victim).await?;
+        elect_restored_replicas(b, &victim).await?;
     }
-    let took = b.whole().await?;
+    let took = b.await_fully_replicated().await?;
     Ok(format!("rebuilt from the others after {took:.1?}"))
 }
 
 /// Elects the tablet's replicas of `one` again after its original directory was restored. The tablet has registered
 /// with another disk in between, so its replicas are untrusted (R14) and only an operator can elect them (R16). Each
 /// replica must be listed as a candidate, with its offset, before the election.
-async fn elect_back(b: &Bench, endpoint: &str) -> Result<()> {
+async fn elect_restored_replicas(b: &Bench, endpoint: &str) -> Result<()> {
     let admin = b.client.admin();
     for partition in b.partitions("one").await? {
         if partition.replicas.iter().all(|r| r.endpoint != endpoint) {
             continue;
         }
-        b.until("the replica can be elected", || async {
+        b.wait_until("the replica can be elected", || async {
             let shown = admin.candidates(DB, "one", partition.pid).await?;
             let row = shown.rows.first().context("no candidate is shown")?;
             if !(row.known && row.untrusted && row.offset > 0) {

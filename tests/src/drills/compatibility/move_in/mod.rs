@@ -28,42 +28,50 @@ use self::source::Source;
 use crate::cluster::{Cluster, Setup, stela};
 use crate::drills::{Outcome, Plan};
 
-const PER_SECOND: u64 = 1000;
+const CHANGES_PER_SECOND: u64 = 1000;
 /// The number of changes that are made before the copy or snapshot is taken.
-const BEFORE: u64 = 3000;
+const INITIAL_CHANGES: u64 = 3000;
 /// The number of rows in the burst that measures throughput.
-const AT_ONCE: u64 = 10_000;
+const BURST_ROWS: u64 = 10_000;
 /// The shortest sleep between changes.
-const PAUSE: Duration = Duration::from_millis(10);
+const MIN_SLEEP: Duration = Duration::from_millis(10);
 /// The maximum time that the writers may have to wait for the cutover.
-const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+const MAX_CUTOVER_PAUSE: Duration = Duration::from_secs(1);
 /// The text that the command prints for a table whose rows match the source.
-const COMPARED: &str = "rows so far: counted and compared";
+const COMPARED_MESSAGE: &str = "rows so far: counted and compared";
 /// The maximum time for the command to catch up or to detect a problem.
-const NOTICED: Duration = Duration::from_secs(90);
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(90);
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let cluster = Cluster::start(&Setup::default()).await?;
-    troubles(&cluster, plan.seed).await?;
-    fetched(&cluster, plan.seed).await?;
+    check_failure_cases(&cluster, plan.seed).await?;
+    migrate_from_snapshots(&cluster, plan.seed).await?;
     let mut source = Source::start("readings", plan.seed).await?;
     let (log, copy) = (cluster.root().join("follow.log"), cluster.root().join("copy"));
-    (0..BEFORE).try_for_each(|_| source.change())?;
+    (0..INITIAL_CHANGES).try_for_each(|_| source.change())?;
     source.copy(&copy)?;
     let mut follow = Process::new(log);
     let command = follow_command(&cluster, &source, Some(&copy));
     follow.launch(command()?)?;
-    timeout(NOTICED, source.caught_up()).await.context("follow did not start replicating")?;
+    timeout(PROGRESS_TIMEOUT, source.caught_up())
+        .await
+        .context("follow did not start replicating")?;
     let started = Instant::now();
-    (0..AT_ONCE).try_for_each(|_| source.put())?;
-    timeout(NOTICED, source.caught_up()).await.context("follow did not catch up")?;
-    println!("throughput: {:.0} rows per second", AT_ONCE as f64 / started.elapsed().as_secs_f64());
+    (0..BURST_ROWS).try_for_each(|_| source.put())?;
+    timeout(PROGRESS_TIMEOUT, source.caught_up()).await.context("follow did not catch up")?;
+    println!(
+        "throughput: {:.0} rows per second",
+        BURST_ROWS as f64 / started.elapsed().as_secs_f64()
+    );
 
     let seconds = plan.seconds.unwrap_or(30);
     let (started, mut done, mut compared) = (Instant::now(), 0, None);
-    let mut events =
-        [1, 2, 3].map(|part| part * seconds * PER_SECOND / 4).into_iter().zip(1..).peekable();
-    while done < seconds * PER_SECOND {
+    let mut events = [1, 2, 3]
+        .map(|part| part * seconds * CHANGES_PER_SECOND / 4)
+        .into_iter()
+        .zip(1..)
+        .peekable();
+    while done < seconds * CHANGES_PER_SECOND {
         source.change()?;
         done += 1;
         if let Some((_, event)) = events.next_if(|(at, _)| *at == done) {
@@ -80,22 +88,26 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
                 source.change_leaders(0);
             }
         }
-        if done == seconds * PER_SECOND / 8 {
+        if done == seconds * CHANGES_PER_SECOND / 8 {
             let mut compare = tokio::process::Command::from(command()?);
             let compared_now = compare.arg("--compare").kill_on_drop(true).output();
             compared = Some(tokio::spawn(compared_now));
         }
-        if done == seconds * PER_SECOND / 2 - 1
+        if done == seconds * CHANGES_PER_SECOND / 2 - 1
             && let Some(compared) = compared.take()
         {
-            let output = timeout(NOTICED, compared).await.context("--compare timed out")???;
+            let output =
+                timeout(PROGRESS_TIMEOUT, compared).await.context("--compare timed out")???;
             let printed = String::from_utf8_lossy(&output.stdout);
-            ensure!(output.status.success() && printed.contains(COMPARED), "--compare: {output:?}");
+            ensure!(
+                output.status.success() && printed.contains(COMPARED_MESSAGE),
+                "--compare: {output:?}"
+            );
             print!("--compare: {printed}");
         }
-        let ahead =
-            Duration::from_millis(done * 1000 / PER_SECOND).saturating_sub(started.elapsed());
-        if ahead > PAUSE {
+        let ahead = Duration::from_millis(done * 1000 / CHANGES_PER_SECOND)
+            .saturating_sub(started.elapsed());
+        if ahead > MIN_SLEEP {
             sleep(ahead).await;
         }
     }
@@ -106,14 +118,18 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         .printed()
         .rsplit("receives the logs")
         .next()
-        .is_some_and(|last| last.contains(COMPARED))
+        .is_some_and(|last| last.contains(COMPARED_MESSAGE))
     {
-        ensure!(started.elapsed() < NOTICED, "no comparison was reported:\n{}", follow.tail());
+        ensure!(
+            started.elapsed() < PROGRESS_TIMEOUT,
+            "no comparison was reported:\n{}",
+            follow.tail()
+        );
         source.change()?;
-        sleep(PAUSE).await;
+        sleep(MIN_SLEEP).await;
     }
-    timeout(NOTICED, source.caught_up()).await.context("follow did not catch up")?;
-    (0..PER_SECOND / 100).try_for_each(|_| source.change())?;
+    timeout(PROGRESS_TIMEOUT, source.caught_up()).await.context("follow did not catch up")?;
+    (0..CHANGES_PER_SECOND / 100).try_for_each(|_| source.change())?;
     let stopped = Instant::now();
     let mut finish = command()?;
     let output = tokio::task::spawn_blocking(move || finish.arg("--finish").output()).await??;
@@ -122,13 +138,13 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     print!("{}{}", follow.printed(), String::from_utf8_lossy(&output.stderr));
     ensure!(cluster.panics().is_empty(), "panics: {:?}", cluster.panics());
     let found = source.compare(&cluster).await?;
-    let receivers = source.receivers();
+    let receivers = source.replicated_partitions();
     println!(
         "{} rows, {} missing, {} unexpected; {receivers} partitions are still replicated",
         found.rows, found.missing, found.too_many
     );
     let passed = output.status.success() && found.missing + found.too_many == 0 && receivers == 0;
-    Ok(if passed && (!plan.times || paused < LONGEST_PAUSE) {
+    Ok(if passed && (!plan.enforce_time_limits || paused < MAX_CUTOVER_PAUSE) {
         Outcome::Pass
     } else {
         Outcome::Fail
@@ -137,9 +153,9 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
 
 /// Migrates a table without a copy, from snapshots that the leaders send. The command is killed and restarted during
 /// the transfer.
-async fn fetched(cluster: &Cluster, seed: u64) -> Result<()> {
+async fn migrate_from_snapshots(cluster: &Cluster, seed: u64) -> Result<()> {
     let mut source = Source::start("levels", seed).await?;
-    (0..BEFORE).try_for_each(|_| source.change())?;
+    (0..INITIAL_CHANGES).try_for_each(|_| source.change())?;
     source.trim();
     let (log, dir) = (cluster.root().join("fetched.log"), cluster.root().join("snapshots"));
     let command = follow_command(cluster, &source, None);
@@ -151,24 +167,31 @@ async fn fetched(cluster: &Cluster, seed: u64) -> Result<()> {
     let mut follow = Process::new(log);
     follow.launch(fetch()?)?;
     let started = Instant::now();
-    while source.paused() == 0 {
-        ensure!(started.elapsed() < NOTICED, "no snapshot was fetched:\n{}", follow.tail());
+    while source.paused_partitions() == 0 {
+        ensure!(
+            started.elapsed() < PROGRESS_TIMEOUT,
+            "no snapshot was fetched:\n{}",
+            follow.tail()
+        );
         sleep(Duration::from_millis(1)).await;
     }
     follow.kill().context("follow has already exited")?;
-    (0..PER_SECOND).try_for_each(|_| source.change())?;
+    (0..CHANGES_PER_SECOND).try_for_each(|_| source.change())?;
     follow.launch(fetch()?)?;
-    timeout(NOTICED, source.caught_up())
+    timeout(PROGRESS_TIMEOUT, source.caught_up())
         .await
         .context("follow did not catch up after a snapshot")?;
-    (0..PER_SECOND).try_for_each(|_| source.change())?;
+    (0..CHANGES_PER_SECOND).try_for_each(|_| source.change())?;
     let mut finish = fetch()?;
     let output = tokio::task::spawn_blocking(move || finish.arg("--finish").output()).await??;
     print!("{}{}", follow.printed(), String::from_utf8_lossy(&output.stderr));
     let found = source.compare(cluster).await?;
-    println!("from snapshots: {found:?}, {} partitions with snapshots paused", source.paused());
+    println!(
+        "from snapshots: {found:?}, {} partitions with snapshots paused",
+        source.paused_partitions()
+    );
     ensure!(
-        output.status.success() && found.missing + found.too_many + source.paused() == 0,
+        output.status.success() && found.missing + found.too_many + source.paused_partitions() == 0,
         "the migration failed; --finish exited with {}",
         output.status
     );
@@ -193,54 +216,67 @@ fn follow_command<'a>(
 
 /// Checks that the command reports each case in which it cannot succeed, and that OpenMLDB does not have to retain its
 /// binlogs afterwards.
-async fn troubles(cluster: &Cluster, seed: u64) -> Result<()> {
+async fn check_failure_cases(cluster: &Cluster, seed: u64) -> Result<()> {
     let mut source = Source::start("alarms", seed).await?;
     let (log, copy) = (cluster.root().join("troubles.log"), cluster.root().join("alarms"));
-    (0..PER_SECOND).try_for_each(|_| source.change())?;
+    (0..CHANGES_PER_SECOND).try_for_each(|_| source.change())?;
     source.copy(&copy)?;
     let mut follow = Process::new(log);
     follow.launch(follow_command(cluster, &source, None)()?)?;
-    ended(&mut follow, 1, "name copies of the tablets").await?;
+    expect_exit(&mut follow, 1, "name copies of the tablets").await?;
 
     let command = follow_command(cluster, &source, Some(&copy));
     follow.launch(command()?)?;
-    timeout(NOTICED, source.caught_up()).await.context("follow did not start replicating")?;
+    timeout(PROGRESS_TIMEOUT, source.caught_up())
+        .await
+        .context("follow did not start replicating")?;
     follow.signal(Signal::INT)?;
-    ended(&mut follow, 130, "interrupted").await?;
-    ensure!(source.receivers() == 0, "OpenMLDB keeps its logs after an interruption");
+    expect_exit(&mut follow, 130, "interrupted").await?;
+    ensure!(source.replicated_partitions() == 0, "OpenMLDB keeps its logs after an interruption");
 
     follow.launch(command()?)?;
-    (0..PER_SECOND).try_for_each(|_| source.change())?;
-    timeout(NOTICED, source.caught_up()).await.context("follow did not resume")?;
+    (0..CHANGES_PER_SECOND).try_for_each(|_| source.change())?;
+    timeout(PROGRESS_TIMEOUT, source.caught_up()).await.context("follow did not resume")?;
     follow.kill().context("follow has already exited")?;
     let listen = source.receiver().context("a killed command must remain registered")?;
     let mut release = stela()?;
     release.args(["openmldb", "release", "--from", &source.addresses(), "--listen", &listen]);
     let released = tokio::task::spawn_blocking(move || release.status()).await??;
-    ensure!(released.success() && source.receivers() == 0, "OpenMLDB keeps its logs: {released}");
+    ensure!(
+        released.success() && source.replicated_partitions() == 0,
+        "OpenMLDB keeps its logs: {released}"
+    );
 
     follow.launch(command()?)?;
-    timeout(NOTICED, source.caught_up()).await.context("follow did not resume after a kill")?;
+    timeout(PROGRESS_TIMEOUT, source.caught_up())
+        .await
+        .context("follow did not resume after a kill")?;
     cluster.client().await?.drop_table("plant", "alarms").await?;
-    (0..PER_SECOND).try_for_each(|_| source.change())?;
-    ended(&mut follow, 1, "dropped in Stela").await?;
-    ensure!(source.receivers() == 0, "OpenMLDB keeps its logs for a dropped table");
+    (0..CHANGES_PER_SECOND).try_for_each(|_| source.change())?;
+    expect_exit(&mut follow, 1, "dropped in Stela").await?;
+    ensure!(source.replicated_partitions() == 0, "OpenMLDB keeps its logs for a dropped table");
 
     follow.launch(command()?)?;
-    timeout(NOTICED, source.caught_up()).await.context("follow did not resume after a drop")?;
+    timeout(PROGRESS_TIMEOUT, source.caught_up())
+        .await
+        .context("follow did not resume after a drop")?;
     source.change_leaders(5);
-    ended(&mut follow, 1, "does not have them").await?;
-    ensure!(source.receivers() == 0, "OpenMLDB keeps its logs for an abandoned table");
+    expect_exit(&mut follow, 1, "does not have them").await?;
+    ensure!(source.replicated_partitions() == 0, "OpenMLDB keeps its logs for an abandoned table");
     Ok(())
 }
 
 /// Waits for the command to exit, and checks its exit status and that its output contains `message`.
-async fn ended(follow: &mut Process, status: i32, message: &str) -> Result<()> {
+async fn expect_exit(follow: &mut Process, status: i32, message: &str) -> Result<()> {
     let started = Instant::now();
     let ended = loop {
         match follow.exit_status() {
             Some(ended) => break ended,
-            None => ensure!(started.elapsed() < NOTICED, "follow did not exit:\n{}", follow.tail()),
+            None => ensure!(
+                started.elapsed() < PROGRESS_TIMEOUT,
+                "follow did not exit:\n{}",
+                follow.tail()
+            ),
         }
         sleep(Duration::from_millis(50)).await;
     };

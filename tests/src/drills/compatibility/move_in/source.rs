@@ -23,7 +23,7 @@ const TID: u32 = 7;
 const PARTITIONS: u32 = 4;
 const KEYS: u32 = 500;
 /// On average, one in this many changes is a delete.
-const DELETES: u32 = 40;
+const CHANGES_PER_DELETE: u32 = 40;
 
 /// A stand-in OpenMLDB cluster, and the rows that its table is expected to contain.
 pub(super) struct Source {
@@ -35,13 +35,13 @@ pub(super) struct Source {
     leader: usize,
     terms: Vec<Vec<Term>>,
     rows: BTreeMap<u32, Vec<i64>>,
-    next: i64,
+    next_number: i64,
     /// Whether the column `note` and its index have been added.
     pub(super) has_note: bool,
 }
 
 #[derive(Debug)]
-pub(super) struct Compared {
+pub(super) struct RowComparison {
     pub(super) rows: usize,
     pub(super) missing: usize,
     pub(super) too_many: usize,
@@ -61,8 +61,9 @@ impl Source {
     }
 
     pub(super) async fn start(name: &'static str, seed: u64) -> Result<Self> {
-        let tablet =
-            || Tablet::start(Options { again: Duration::from_millis(200), ..Options::default() });
+        let tablet = || {
+            Tablet::start(Options { retry_delay: Duration::from_millis(200), ..Options::default() })
+        };
         let first = Term { term: 1, first: 0 };
         let source = Self {
             name,
@@ -73,18 +74,18 @@ impl Source {
             leader: 0,
             terms: vec![vec![first]; PARTITIONS as usize],
             rows: BTreeMap::new(),
-            next: 0,
+            next_number: 0,
             has_note: false,
         };
         for pid in 0..PARTITIONS {
             source.tablets[0].create(TID, pid, 1);
-            source.tablets[0].describe(TID, pid, source.meta(pid));
+            source.tablets[0].set_table_meta(TID, pid, source.meta(pid));
         }
-        source.show();
+        source.publish_table();
         Ok(source)
     }
 
-    fn show(&self) {
+    fn publish_table(&self) {
         let column = |name: &str, kind| ColumnInfo {
             name: name.into(),
             kind: Some(kind),
@@ -109,7 +110,7 @@ impl Source {
         if self.has_note {
             indexes.push(index("by_note", "note"));
         }
-        self.nameservers[1].show(vec![TableInfo {
+        self.nameservers[1].set_tables(vec![TableInfo {
             name: self.name.into(),
             db: "plant".into(),
             tid: TID,
@@ -125,7 +126,7 @@ impl Source {
 
     /// Puts a row, or deletes all rows of a key.
     pub(super) fn change(&mut self) -> Result<()> {
-        if !self.random.random_ratio(1, DELETES) {
+        if !self.random.random_ratio(1, CHANGES_PER_DELETE) {
             return self.put();
         }
         let key = self.random.random_range(0..KEYS);
@@ -137,10 +138,10 @@ impl Source {
     pub(super) fn put(&mut self) -> Result<()> {
         let key = self.random.random_range(0..KEYS);
         let text = format!("key{key}");
-        let row = row(self.next, &text, self.has_note)?;
+        let row = encode_row(self.next_number, &text, self.has_note)?;
         self.tablets[self.leader].put(TID, key % PARTITIONS, wall_ms(), &[(0, &text)], &row);
-        self.rows.entry(key).or_default().push(self.next);
-        self.next += 1;
+        self.rows.entry(key).or_default().push(self.next_number);
+        self.next_number += 1;
         Ok(())
     }
 
@@ -167,7 +168,7 @@ impl Source {
     }
 
     /// Returns the number of partitions whose snapshots are paused for a transfer.
-    pub(super) fn paused(&self) -> usize {
+    pub(super) fn paused_partitions(&self) -> usize {
         let leader = &self.tablets[self.leader];
         (0..PARTITIONS).filter(|pid| leader.is_paused(TID, *pid)).count()
     }
@@ -193,7 +194,7 @@ impl Source {
             terms.push(Term { term, first: end + 1 });
         }
         self.leader = 1 - self.leader;
-        self.show();
+        self.publish_table();
     }
 
     /// Returns the address to which the first partition is replicated, if any.
@@ -202,19 +203,19 @@ impl Source {
     }
 
     /// Returns the number of partitions that are being replicated to a receiver.
-    pub(super) fn receivers(&self) -> usize {
+    pub(super) fn replicated_partitions(&self) -> usize {
         let leader = &self.tablets[self.leader];
         (0..PARTITIONS).filter(|pid| !leader.replicas(TID, *pid).is_empty()).count()
     }
 
-    pub(super) async fn compare(&self, cluster: &Cluster) -> Result<Compared> {
+    pub(super) async fn compare(&self, cluster: &Cluster) -> Result<RowComparison> {
         let client = cluster.client().await?;
         let table = client.table("plant", self.name).await?;
         let indexes = table.schema().live_indexes().count();
         ensure!(indexes == 1 + usize::from(self.has_note), "the table has {indexes} indexes");
         let mut expected: BTreeMap<i64, bool> =
             self.rows.values().flatten().map(|n| (*n, false)).collect();
-        let mut found = Compared { rows: expected.len(), missing: 0, too_many: 0 };
+        let mut found = RowComparison { rows: expected.len(), missing: 0, too_many: 0 };
         for pid in 0..PARTITIONS {
             let mut cursor = Bytes::new();
             loop {
@@ -240,7 +241,7 @@ impl Source {
 }
 
 /// Encodes a row in OpenMLDB's format: a number, a short string and, if `has_note` is set, a note.
-fn row(number: i64, text: &str, has_note: bool) -> Result<Vec<u8>> {
+fn encode_row(number: i64, text: &str, has_note: bool) -> Result<Vec<u8>> {
     let (version, nulls, string_offset) =
         if has_note { (2, 0b1111_1000, 24) } else { (1, 0b1111_1100, 16) };
     let size =

@@ -59,7 +59,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
 }
 
 /// Draws a random event. Events that lose data require `may_lose`, which is set for half of the seeds.
-fn draw(random: &mut StdRng, may_lose: bool) -> Event {
+fn random_event(random: &mut StdRng, may_lose: bool) -> Event {
     let lost = if may_lose && random.random() { random.random_range(1..6) } else { 0 };
     match random.random_range(0..40) {
         0..14 => Event::Write,
@@ -123,7 +123,7 @@ async fn migrate(cluster: &Cluster, seed: u64) -> Result<bool> {
         let pause =
             Duration::from_millis(if random.random() { 2500 } else { random.random_range(0..300) });
         let _ = timeout(pause, source.caught_up()).await;
-        let event = draw(&mut random, may_lose);
+        let event = random_event(&mut random, may_lose);
         let interruption = random
             .random_ratio(1, 10)
             .then(|| if random.random_ratio(1, 3) { Signal::KILL } else { Signal::INT });
@@ -131,7 +131,7 @@ async fn migrate(cluster: &Cluster, seed: u64) -> Result<bool> {
             .filter(|_| follow.exit_status().is_none() && is_receiving(&follow, launches));
         if let Some(signal) = interruption {
             follow.signal(signal)?;
-            let status = exit(&mut follow).await?;
+            let status = await_exit(&mut follow).await?;
             ensure!(
                 status.code().is_none() || !source.keeps_logs(),
                 "logs are kept after {status}:\n{}",
@@ -162,11 +162,11 @@ async fn migrate(cluster: &Cluster, seed: u64) -> Result<bool> {
     }
     sleep(Duration::from_millis(random.random_range(0..1000))).await;
     source.finish_loading();
-    let status = exit(&mut follow).await.with_context(|| format!("{events:?}"))?;
+    let status = await_exit(&mut follow).await.with_context(|| format!("{events:?}"))?;
     if !has_exited {
-        exit(&mut finish).await?;
+        await_exit(&mut finish).await?;
     }
-    let verdict = judge(cluster, &source, status, &follow.printed()).await;
+    let verdict = check_outcome(cluster, &source, status, &follow.printed()).await;
     verdict
         .with_context(|| format!("{events:?}, {status}\n{}{}", follow.printed(), finish.printed()))
 }
@@ -176,7 +176,7 @@ fn is_receiving(follow: &Process, launches: usize) -> bool {
     follow.printed().matches("receives the logs").count() >= launches
 }
 
-async fn exit(process: &mut Process) -> Result<ExitStatus> {
+async fn await_exit(process: &mut Process) -> Result<ExitStatus> {
     let started = Instant::now();
     loop {
         if let Some(status) = process.exit_status() {
@@ -188,7 +188,7 @@ async fn exit(process: &mut Process) -> Result<ExitStatus> {
     }
 }
 
-async fn judge(
+async fn check_outcome(
     cluster: &Cluster,
     source: &Source,
     status: ExitStatus,

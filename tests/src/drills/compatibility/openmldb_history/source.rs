@@ -20,7 +20,7 @@ pub(super) const LOGIN: (&str, &str) = ("mover", "password-of-the-source");
 const PARTITIONS: u32 = 2;
 const KEYS: u32 = 12;
 /// The byte offset of the number within an encoded row.
-const NUMBER_AT: usize = 7;
+const NUMBER_OFFSET: usize = 7;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Event {
@@ -55,8 +55,8 @@ pub(super) struct Source {
 impl Source {
     pub(super) async fn start(tid: u32, random: &mut StdRng) -> Result<Self> {
         let options = Options {
-            again: Duration::from_millis(100),
-            seek: Duration::from_millis(random.random_range(0..400)),
+            retry_delay: Duration::from_millis(100),
+            seek_delay: Duration::from_millis(random.random_range(0..400)),
             login: Some((LOGIN.0.into(), LOGIN.1.into())),
             counts_garbage: true,
             ..Options::default()
@@ -75,7 +75,7 @@ impl Source {
         };
         for pid in 0..PARTITIONS {
             source.tablets[0].create(tid, pid, 1);
-            source.tablets[0].describe(tid, pid, source.meta(pid));
+            source.tablets[0].set_table_meta(tid, pid, source.meta(pid));
         }
         source.publish();
         Ok(source)
@@ -133,7 +133,7 @@ impl Source {
             partitions: (0..).zip(&self.partitions).map(partition).collect(),
             ..TableInfo::default()
         };
-        self.nameserver.show(if self.is_dropped { Vec::new() } else { vec![table] });
+        self.nameserver.set_tables(if self.is_dropped { Vec::new() } else { vec![table] });
     }
 
     pub(super) fn apply(&mut self, event: Event, random: &mut StdRng) {
@@ -237,8 +237,10 @@ impl Source {
         let puts = (0..PARTITIONS)
             .filter(|_| !self.is_dropped)
             .flat_map(|pid| self.leader(pid).rows(self.tid, pid));
-        puts.filter_map(|put| Some(i64::from_le_bytes(*put.value.get(NUMBER_AT..)?.first_chunk()?)))
-            .collect()
+        puts.filter_map(|put| {
+            Some(i64::from_le_bytes(*put.value.get(NUMBER_OFFSET..)?.first_chunk()?))
+        })
+        .collect()
     }
 
     pub(super) fn keeps_logs(&self) -> bool {

@@ -18,22 +18,22 @@ use rustix::process::{Pid, Signal, kill_process};
 use stela_client::{Client, Value};
 use stela_openmldb::rows::Value as Field;
 use stela_openmldb::survey::{Column, DataType, Index, Table, Ttl};
-use stela_stand_in::write::{Packing, Writer, table};
+use stela_stand_in::write::{SnapshotCompression, Writer, table};
 use tokio::process::{Child, Command};
 
 use crate::cluster::{Cluster, Setup, stela};
 use crate::drills::{Outcome, Plan};
-use crate::workload::{DB, await_whole, busiest_leader};
+use crate::workload::{DB, await_fully_replicated, busiest_leader};
 
 const ROWS: usize = 40_000;
 const KEYS: usize = 2_000;
 const PARTITIONS: u32 = 2;
 /// The maximum number of times that the import is killed. It then runs to completion.
-const KILLS: usize = 4;
+const MAX_KILLS: usize = 4;
 /// How long the import runs between two counts of its rows.
-const RUN_BETWEEN_COUNTS: Duration = Duration::from_millis(20);
-const WHOLE: Duration = Duration::from_secs(60);
-const BEGIN: u64 = 1_700_000_000_000;
+const COUNT_INTERVAL: Duration = Duration::from_millis(20);
+const REPLICATION_TIMEOUT: Duration = Duration::from_secs(60);
+const BASE_TIMESTAMP_MS: u64 = 1_700_000_000_000;
 
 /// The row numbers for each key and timestamp, in insertion order.
 type Rows = BTreeMap<(String, u64), Vec<i64>>;
@@ -44,7 +44,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let (samples, failed_samples) = samples::check(&cluster).await?;
     println!("{samples} samples were imported, and {failed_samples} have unexpected rows");
     let dir = cluster.root().join("openmldb");
-    let expected = write(&dir, &mut random)?;
+    let expected = write_source_files(&dir, &mut random)?;
     let count = |rows: &Rows| rows.values().map(Vec::len).sum::<usize>();
     let client = cluster.client().await?;
     let mut killed_at = Vec::new();
@@ -58,11 +58,11 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
             if let Some(status) = import.try_wait()? {
                 break Some(status);
             }
-            if killed_at.len() < KILLS {
+            if killed_at.len() < MAX_KILLS {
                 // Suspend the import while its rows are counted. Otherwise a fast import could finish before it is
                 // killed.
                 signal(&import, Signal::STOP)?;
-                let imported = stored(&client).await.map_or(0, |rows| count(&rows));
+                let imported = read_stored_rows(&client).await.map_or(0, |rows| count(&rows));
                 if (kill_threshold..count(&expected)).contains(&imported) {
                     killed_at.push(imported);
                     import.kill().await?;
@@ -70,21 +70,21 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
                 }
                 signal(&import, Signal::CONT)?;
             }
-            tokio::time::sleep(RUN_BETWEEN_COUNTS).await;
+            tokio::time::sleep(COUNT_INTERVAL).await;
         };
         if let Some(status) = status {
             ensure!(status.success(), "the import exited with {status}");
             break;
         }
-        if killed_at.len() == KILLS / 2 {
+        if killed_at.len() == MAX_KILLS / 2 {
             let (leader, _) = busiest_leader(&client, "moved").await?;
             let at = cluster.find(&leader).context("unknown tablet")?;
             cluster.kill(at)?;
             cluster.launch(at)?;
         }
     }
-    await_whole(&client, WHOLE).await?;
-    let found = stored(&client).await?;
+    await_fully_replicated(&client, REPLICATION_TIMEOUT).await?;
+    let found = read_stored_rows(&client).await?;
     println!("{} rows; the import was killed when it had stored {killed_at:?}", count(&found));
     let mismatch =
         expected.iter().find(|(key_and_time, rows)| found.get(key_and_time) != Some(rows));
@@ -102,7 +102,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     );
     Ok(if !is_complete {
         Outcome::Fail
-    } else if killed_at.len() >= KILLS / 2 {
+    } else if killed_at.len() >= MAX_KILLS / 2 {
         Outcome::Pass
     } else {
         Outcome::Unknown
@@ -115,7 +115,7 @@ fn signal(import: &Child, signal: Signal) -> Result<()> {
 }
 
 /// Writes the OpenMLDB files, and returns the rows that an import must produce.
-fn write(dir: &std::path::Path, random: &mut StdRng) -> Result<Rows> {
+fn write_source_files(dir: &std::path::Path, random: &mut StdRng) -> Result<Rows> {
     let column = |name: &str, kind| Column { name: name.into(), kind, not_null: false };
     let columns = vec![column("name", DataType::Text), column("number", DataType::BigInt)];
     let index = |name: &str, column: &str| Index {
@@ -139,8 +139,10 @@ fn write(dir: &std::path::Path, random: &mut StdRng) -> Result<Rows> {
                 writer.delete(0, name.as_bytes())?;
                 rows.retain(|(key, _), _| *key != name);
             }
-            let (time, number) =
-                (if is_hot { BEGIN } else { BEGIN + number as u64 }, number as i64);
+            let (time, number) = (
+                if is_hot { BASE_TIMESTAMP_MS } else { BASE_TIMESTAMP_MS + number as u64 },
+                number as i64,
+            );
             let fields = [Field::Text(Bytes::from(name.clone())), Field::BigInt(number)];
             let copies = if random.random_bool(0.01) { 2 } else { 1 };
             for _ in 0..copies {
@@ -148,7 +150,7 @@ fn write(dir: &std::path::Path, random: &mut StdRng) -> Result<Rows> {
                 rows.entry((name.clone(), time)).or_default().push(number);
             }
             if number == 10_000 {
-                writer.snapshot(Packing::Snappy)?;
+                writer.snapshot(SnapshotCompression::Snappy)?;
                 writer.roll()?;
             }
         }
@@ -157,7 +159,7 @@ fn write(dir: &std::path::Path, random: &mut StdRng) -> Result<Rows> {
     Ok(rows)
 }
 
-async fn stored(client: &Client) -> Result<Rows> {
+async fn read_stored_rows(client: &Client) -> Result<Rows> {
     let table = client.table(DB, "moved").await?;
     let mut rows = Rows::new();
     for pid in 0..PARTITIONS {

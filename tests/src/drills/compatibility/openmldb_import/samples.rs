@@ -18,11 +18,11 @@ use tokio::process::Command;
 
 use crate::cluster::{Cluster, stela};
 
-const DATA: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../cli/openmldb/tests/data");
+const SAMPLES_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../cli/openmldb/tests/data");
 /// The sample whose `expected.jsonl` applies to samples that have none of their own.
-const SAME_ROWS: &str = "events";
+const DEFAULT_SAMPLE: &str = "events";
 /// The exit status of an import that skipped corrupt or torn records.
-const PARTLY: i32 = 3;
+const PARTIAL_IMPORT_STATUS: i32 = 3;
 
 /// The rows of one index by key and timestamp, in insertion order.
 type Rows = BTreeMap<(String, u64), Vec<String>>;
@@ -31,7 +31,7 @@ type Rows = BTreeMap<(String, u64), Vec<String>>;
 pub(super) async fn check(cluster: &Cluster) -> Result<(usize, usize)> {
     let client = cluster.client().await?;
     let (mut total, mut failed) = (0, 0);
-    for sample in std::fs::read_dir(DATA)? {
+    for sample in std::fs::read_dir(SAMPLES_DIR)? {
         let sample = sample?.path();
         if !sample.is_dir() {
             continue;
@@ -42,7 +42,8 @@ pub(super) async fn check(cluster: &Cluster) -> Result<(usize, usize)> {
         import.args(["openmldb", "import", "--nameservers", cluster.nameservers()]);
         import.args(["--as", name, "--keep-expired", "--skip-damaged"]).arg(&sample);
         let output = import.kill_on_drop(true).output().await?;
-        let expected_status = if matches!(name, "damaged" | "torn") { PARTLY } else { 0 };
+        let expected_status =
+            if matches!(name, "damaged" | "torn") { PARTIAL_IMPORT_STATUS } else { 0 };
         ensure!(
             output.status.code() == Some(expected_status),
             "the import of {name} exited with {}:\n{}",
@@ -53,19 +54,19 @@ pub(super) async fn check(cluster: &Cluster) -> Result<(usize, usize)> {
         let tables = survey(std::slice::from_ref(&sample))?.tables;
         let db = &tables.first().context("no table")?.db;
         let table = client.table(db, name).await?;
-        if !is_as_expected(&client, &table, &sample).await? {
+        if !has_expected_rows(&client, &table, &sample).await? {
             failed += 1;
         }
     }
     Ok((total, failed))
 }
 
-async fn is_as_expected(client: &Client, table: &TableHandle, sample: &Path) -> Result<bool> {
+async fn has_expected_rows(client: &Client, table: &TableHandle, sample: &Path) -> Result<bool> {
     let own = sample.join("expected.jsonl");
     let file = if fs::exists(&own) {
         own
     } else {
-        sample.with_file_name(SAME_ROWS).join("expected.jsonl")
+        sample.with_file_name(DEFAULT_SAMPLE).join("expected.jsonl")
     };
     let lines = fs::read_to_string(file)?;
     let mut all_match = true;
@@ -74,9 +75,9 @@ async fn is_as_expected(client: &Client, table: &TableHandle, sample: &Path) -> 
         for line in lines.lines() {
             let line: Json = serde_json::from_str(line)?;
             let put = line["put"].as_u64().context("a row without a time")?;
-            add(&mut expected, index, &line["row"], put);
+            add_row(&mut expected, index, &line["row"], put);
         }
-        let found = stored(client, table, (u32::try_from(at)?, index)).await?;
+        let found = read_stored_rows(client, table, (u32::try_from(at)?, index)).await?;
         let differs = |rows: &&(String, u64)| found.get(*rows) != expected.get(*rows);
         if let Some(key_and_time) = expected.keys().chain(found.keys()).find(differs) {
             println!(
@@ -92,7 +93,11 @@ async fn is_as_expected(client: &Client, table: &TableHandle, sample: &Path) -> 
     Ok(all_match)
 }
 
-async fn stored(client: &Client, table: &TableHandle, (at, index): (u32, &Index)) -> Result<Rows> {
+async fn read_stored_rows(
+    client: &Client,
+    table: &TableHandle,
+    (at, index): (u32, &Index),
+) -> Result<Rows> {
     let mut rows = Rows::new();
     for pid in 0..table.schema().partition_num {
         let (mut cursor, mut found) = (Bytes::new(), Vec::new());
@@ -106,14 +111,14 @@ async fn stored(client: &Client, table: &TableHandle, (at, index): (u32, &Index)
         }
         // A traversal returns the newest row first.
         for (key, time, value) in found.into_iter().rev() {
-            add(&mut rows, index, &row(table, &key, &value)?, time);
+            add_row(&mut rows, index, &row_to_json(table, &key, &value)?, time);
         }
     }
     Ok(rows)
 }
 
 /// Adds a row under its key and timestamp in `index`. `time` is used unless the index's timestamp column has a value.
-fn add(rows: &mut Rows, index: &Index, row: &Json, time: u64) {
+fn add_row(rows: &mut Rows, index: &Index, row: &Json, time: u64) {
     let key = match index.columns.len() {
         0 => row["key"].to_string(),
         _ => index.columns.iter().map(|column| format!("{} ", row[column])).collect(),
@@ -122,17 +127,17 @@ fn add(rows: &mut Rows, index: &Index, row: &Json, time: u64) {
     rows.entry((key, time)).or_default().push(row.to_string());
 }
 
-fn row(table: &TableHandle, key: &[u8], value: &[u8]) -> Result<Json> {
+fn row_to_json(table: &TableHandle, key: &[u8], value: &[u8]) -> Result<Json> {
     if table.schema().columns.is_empty() {
         let value = json!({ "base64": STANDARD.encode(value) });
         return Ok(json!({ "key": str::from_utf8(key)?, "value": value }));
     }
     let columns = table.schema().columns.iter().zip(table.decode(value)?);
-    let columns = columns.map(|(column, value)| (column.name.clone(), field(&value)));
+    let columns = columns.map(|(column, value)| (column.name.clone(), value_to_json(&value)));
     Ok(Json::Object(columns.collect::<Map<_, _>>()))
 }
 
-fn field(value: &Value) -> Json {
+fn value_to_json(value: &Value) -> Json {
     match value {
         Value::Null => Json::Null,
         Value::Bool(value) => json!(value),

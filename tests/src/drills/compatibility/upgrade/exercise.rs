@@ -8,53 +8,56 @@ use anyhow::{Context as _, Result, ensure};
 
 use crate::cluster::Role;
 use crate::drills::stage::Stage;
-use crate::workload::await_whole;
+use crate::workload::await_fully_replicated;
 
-const LIMIT: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs all commands in the new database `database`, and leaves its tables and rows in place for later checks. Returns
 /// the number of commands.
-pub async fn all(stage: &Stage, database: &str) -> Result<usize> {
-    let exercise = Exercise { stage, database, said: Cell::new(0) };
-    exercise.tables().await?;
-    exercise.operations().await?;
-    exercise.jobs().await?;
-    Ok(exercise.said.get())
+pub async fn run_all(stage: &Stage, database: &str) -> Result<usize> {
+    let exercise = Exercise { stage, database, command_count: Cell::new(0) };
+    exercise.run_table_commands().await?;
+    exercise.run_operations().await?;
+    exercise.run_jobs().await?;
+    Ok(exercise.command_count.get())
 }
 
 struct Exercise<'a> {
     stage: &'a Stage,
     database: &'a str,
-    said: Cell<usize>,
+    command_count: Cell<usize>,
 }
 
 impl Exercise<'_> {
-    fn print(&self, line: &str) -> Result<String> {
+    fn run_command(&self, line: &str) -> Result<String> {
         let database = format!("--database={}", self.database);
         self.stage.cluster.ns_client(&[&format!("--cmd={line}"), &database])
     }
 
     /// Retries a command until the tablet has learned that the index is complete, which happens only after the
     /// operation has finished.
-    async fn filled(&self, line: &str) -> Result<()> {
+    async fn await_index_filled(&self, line: &str) -> Result<()> {
         let started = Instant::now();
-        while self.print(line)?.contains("the index is being filled") {
-            ensure!(started.elapsed() < LIMIT, "the index of '{line}' is still being filled");
+        while self.run_command(line)?.contains("the index is being filled") {
+            ensure!(
+                started.elapsed() < WAIT_TIMEOUT,
+                "the index of '{line}' is still being filled"
+            );
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         Ok(())
     }
 
     /// Runs a command, and checks that a line of its output starts with `expected`.
-    fn say(&self, line: &str, expected: &str) -> Result<()> {
-        let printed = self.print(line)?;
+    fn expect_output(&self, line: &str, expected: &str) -> Result<()> {
+        let printed = self.run_command(line)?;
         let is_expected = printed.lines().any(|l| l.trim_start().starts_with(expected));
-        self.said.set(self.said.get() + 1);
+        self.command_count.set(self.command_count.get() + 1);
         ensure!(is_expected, "'{line}' printed unexpected output: {printed}");
         Ok(())
     }
 
-    async fn tables(&self) -> Result<()> {
+    async fn run_table_commands(&self) -> Result<()> {
         self.stage.client.admin().create_db(self.database).await?;
         for (line, expected) in [
             ("createdb other", "Create database other ok"),
@@ -67,9 +70,9 @@ impl Exercise<'_> {
             ("create gone 0 2 3", "Create table ok"),
             ("drop gone", "drop ok"),
         ] {
-            self.say(line, expected)?;
+            self.expect_output(line, expected)?;
         }
-        await_whole(&self.stage.client, LIMIT).await?;
+        await_fully_replicated(&self.stage.client, WAIT_TIMEOUT).await?;
         for (line, expected) in [
             ("put flow k1 1 v1", "Put ok"),
             ("put rows 5 c1 m1 1.5", "Put ok"),
@@ -78,10 +81,10 @@ impl Exercise<'_> {
             ("put rows 7 c1 m1 3.5 extra", "Put ok"),
             ("addindex rows more", "addindex ok"),
         ] {
-            self.say(line, expected)?;
+            self.expect_output(line, expected)?;
         }
-        self.ended().await?;
-        self.filled("count rows extra more").await?;
+        self.await_operations().await?;
+        self.await_index_filled("count rows extra more").await?;
         for (line, expected) in [
             ("count rows extra more", "count: 1"),
             ("delete rows m2 mcc", "delete ok"),
@@ -90,21 +93,21 @@ impl Exercise<'_> {
             ("setttl flow latest 5", "Set ttl ok"),
             ("scan flow k1 0 0", "1"),
         ] {
-            self.say(line, expected)?;
+            self.expect_output(line, expected)?;
         }
         Ok(())
     }
 
-    async fn operations(&self) -> Result<()> {
+    async fn run_operations(&self) -> Result<()> {
         let admin = self.stage.client.admin();
         let shown = admin.show_table(self.database, "flow", false).await?;
         let replicas = &shown.tables.first().context("no table")?.partitions[0].replicas;
         let has_replica = |endpoint: &String| replicas.iter().any(|r| r.endpoint == *endpoint);
-        let tablets = self.stage.cluster.of(Role::Tablet).into_iter();
+        let tablets = self.stage.cluster.servers_with_role(Role::Tablet).into_iter();
         let mut tablets = tablets.map(|at| self.stage.cluster.servers[at].endpoint.clone());
         let spare = tablets.find(|e| !has_replica(e)).context("every tablet has a replica")?;
         let follower = replicas.iter().find(|r| !r.leader).context("no follower")?.endpoint.clone();
-        self.say("confset auto_failover false", "set auto_failover ok")?;
+        self.expect_output("confset auto_failover false", "set auto_failover ok")?;
         for (line, expected) in [
             ("makesnapshot flow 0".to_owned(), "MakeSnapshot ok"),
             (format!("changeleader flow 0 {follower}"), "change leader ok"),
@@ -116,15 +119,15 @@ impl Exercise<'_> {
             (format!("recoverendpoint {spare}"), "recover endpoint ok"),
             (format!("recovertable flow 0 {follower}"), "recover table ok"),
         ] {
-            self.say(&line, expected)?;
-            self.ended().await?;
+            self.expect_output(&line, expected)?;
+            self.await_operations().await?;
         }
-        self.say("confset auto_failover true", "set auto_failover ok")?;
-        await_whole(&self.stage.client, LIMIT).await?;
-        self.say("deleteop done", "Delete op ok!")
+        self.expect_output("confset auto_failover true", "set auto_failover ok")?;
+        await_fully_replicated(&self.stage.client, WAIT_TIMEOUT).await?;
+        self.expect_output("deleteop done", "Delete op ok!")
     }
 
-    async fn jobs(&self) -> Result<()> {
+    async fn run_jobs(&self) -> Result<()> {
         let admin = self.stage.client.admin();
         for kind in ["scaleout", "recoverdata"] {
             let id = admin.start_job(kind, &[], false).await?.job;
@@ -136,7 +139,7 @@ impl Exercise<'_> {
                     ensure!(job.status == "kDone", "{kind}: {job:?}");
                     break;
                 }
-                ensure!(started.elapsed() < LIMIT, "{kind} is still running: {job:?}");
+                ensure!(started.elapsed() < WAIT_TIMEOUT, "{kind} is still running: {job:?}");
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         }
@@ -144,7 +147,7 @@ impl Exercise<'_> {
     }
 
     /// Waits until every operation has succeeded.
-    async fn ended(&self) -> Result<()> {
+    async fn await_operations(&self) -> Result<()> {
         let started = Instant::now();
         loop {
             let ops = self.stage.client.admin().show_op_status("", "", None).await?.ops;
@@ -152,7 +155,7 @@ impl Exercise<'_> {
                 anyhow::bail!("an operation has failed: {failed:?}");
             }
             let Some(op) = ops.iter().find(|op| op.end_time == 0) else { return Ok(()) };
-            ensure!(started.elapsed() < LIMIT, "{op:?} did not finish");
+            ensure!(started.elapsed() < WAIT_TIMEOUT, "{op:?} did not finish");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }

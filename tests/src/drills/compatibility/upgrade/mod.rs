@@ -22,58 +22,59 @@ use anyhow::{Context as _, Result, ensure};
 use stela_types::code::Code;
 use stela_types::level::Level;
 
-use self::states::States;
-use self::writes::Writes;
+use self::states::StateChecker;
+use self::writes::MetadataWriter;
 use crate::cluster::{Role, Setup};
 use crate::drills::promise::Promise;
-use crate::drills::stage::{Scene, Stage};
+use crate::drills::stage::{Stage, StageConfig};
 use crate::drills::{Outcome, Plan};
 
 /// The maximum time that a metadata write may wait. An election takes less.
-const BLOCKED: Duration = Duration::from_secs(2);
+const MAX_METADATA_WRITE_PAUSE: Duration = Duration::from_secs(2);
 /// The maximum time until the format level is raised once nothing holds it back.
-const RAISED: Duration = Duration::from_secs(30);
+const LEVEL_RAISE_TIMEOUT: Duration = Duration::from_secs(30);
 
 struct Upgrade {
     stage: Stage,
-    states: States,
+    states: StateChecker,
     /// The binary of the old version.
     old: PathBuf,
     /// The highest format level that the old version supports.
-    knows: Level,
+    old_level: Level,
     /// The maximum number of steps per upgrade or rollback after which all commands are run.
     rounds: usize,
-    exercised: usize,
+    phases: usize,
     commands: usize,
 }
 
 /// Upgrades the cluster from the binary `old` to this version, rolls it back, and upgrades it again.
 pub async fn run(plan: Plan, old: PathBuf) -> Result<Outcome> {
     let setup = Setup { tablets: 4, program: Some(old.clone()), ..Setup::default() };
-    let stage = Stage::begin(plan, Scene { setup, ..Scene::default() }).await?;
-    let writes = Writes::start(stage.cluster.client().await?);
+    let stage = Stage::start(plan, StageConfig { setup, ..StageConfig::default() }).await?;
+    let writes = MetadataWriter::start(stage.cluster.client().await?);
     let rounds = plan.rounds.unwrap_or(usize::MAX);
-    let states = States::default();
+    let states = StateChecker::default();
     let mut this =
-        Upgrade { stage, states, old, knows: Level::FIRST, rounds, exercised: 0, commands: 0 };
+        Upgrade { stage, states, old, old_level: Level::FIRST, rounds, phases: 0, commands: 0 };
     this.exercise("all old").await?;
-    this.knows = this.level().await?;
-    this.swap(true, true).await?;
-    this.swap(false, false).await?;
-    this.swap(true, false).await?;
-    let raised = this.raise().await?;
-    let written = writes.written();
+    this.old_level = this.level().await?;
+    this.switch_version(true, true).await?;
+    this.switch_version(false, false).await?;
+    this.switch_version(true, false).await?;
+    let raised = this.raise_level().await?;
+    let written = writes.stats();
     drop(writes);
     println!(
         "{} metadata writes, the longest pause {:.3?}; {} commands in {} phases; {} states compared",
-        written.count, written.longest, this.commands, this.exercised, this.states.compared
+        written.count, written.longest, this.commands, this.phases, this.states.compared
     );
-    let old_version_rejected = !raised || this.refused().await?;
-    let errors: usize = this.stage.load.tally.lock().errors.values().sum();
+    let old_version_rejected = !raised || this.old_version_rejects_directories().await?;
+    let errors: usize = this.stage.load.tally.lock().write_errors.values().sum();
     let differing = std::mem::take(&mut this.states.differing);
-    let mismatch_reports = this.stage.cluster.said("differs from that of the others");
+    let mismatch_reports =
+        this.stage.cluster.log_lines_containing("differs from that of the others");
     let promises = [
-        Promise::within("a metadata write waits", written.longest, BLOCKED),
+        Promise::within("a metadata write waits", written.longest, MAX_METADATA_WRITE_PAUSE),
         Promise::new(
             format!("every metadata write succeeds ({:?})", written.errors),
             written.errors.is_empty(),
@@ -96,9 +97,9 @@ impl Upgrade {
     /// Restarts every server with the new version, or with the old one if `to_new` is false. Each step replaces one
     /// nameserver and one or two tablets, and the first `rounds` steps then run all commands. With `hold`, the format
     /// level is held back as soon as the first nameserver has been replaced.
-    async fn swap(&mut self, to_new: bool, hold: bool) -> Result<()> {
-        let nameservers = self.stage.cluster.of(Role::Nameserver);
-        let mut tablets = self.stage.cluster.of(Role::Tablet).into_iter();
+    async fn switch_version(&mut self, to_new: bool, hold: bool) -> Result<()> {
+        let nameservers = self.stage.cluster.servers_with_role(Role::Nameserver);
+        let mut tablets = self.stage.cluster.servers_with_role(Role::Tablet).into_iter();
         let last = nameservers.len() - 1;
         for (step, nameserver) in nameservers.into_iter().enumerate() {
             self.restart(nameserver, to_new).await?;
@@ -134,7 +135,7 @@ impl Upgrade {
         }
         self.stage.cluster.launch(at)?;
         self.stage.cluster.await_ready(at).await?;
-        self.stage.await_whole().await?;
+        self.stage.await_fully_replicated().await?;
         let version = if to_new { "new" } else { "old" };
         println!("{role:?} {endpoint} is {version}, after {:.1?}", started.elapsed());
         Ok(())
@@ -142,11 +143,11 @@ impl Upgrade {
 
     async fn exercise(&mut self, phase: &str) -> Result<()> {
         let started = Instant::now();
-        let database = format!("phase{}", self.exercised);
-        let commands = exercise::all(&self.stage, &database).await;
+        let database = format!("phase{}", self.phases);
+        let commands = exercise::run_all(&self.stage, &database).await;
         let commands = commands.with_context(|| format!("while {phase}"))?;
-        self.questions(&database).await.with_context(|| format!("while {phase}"))?;
-        self.exercised += 1;
+        self.check_queries(&database).await.with_context(|| format!("while {phase}"))?;
+        self.phases += 1;
         self.commands += commands;
         println!("{phase}: {commands} commands in {:.1?}", started.elapsed());
         Ok(())
@@ -154,7 +155,7 @@ impl Upgrade {
 
     /// Checks that aggregates and filters are rejected below format level 3, while an old tablet may still belong to
     /// the cluster, and that they succeed from that level on.
-    async fn questions(&self, database: &str) -> Result<()> {
+    async fn check_queries(&self, database: &str) -> Result<()> {
         let table = self.stage.client.table(database, "rows").await?;
         let counted = table.count("c1").filter("value > 2").await;
         let scanned = table.scan::<serde_json::Value>("c1").filter("value > 2").await;
@@ -184,15 +185,15 @@ impl Upgrade {
 
     /// Releases the hold on the format level, waits until the level is raised, and runs all commands at the new level.
     /// Returns `false` if there is no higher level.
-    async fn raise(&mut self) -> Result<bool> {
-        ensure!(self.level().await? == self.knows, "the level was not held back");
+    async fn raise_level(&mut self) -> Result<bool> {
+        ensure!(self.level().await? == self.old_level, "the level was not held back");
         self.stage.client.admin().hold_level(false).await;
-        if self.knows == Level::KNOWN {
+        if self.old_level == Level::KNOWN {
             return Ok(false);
         }
         let started = Instant::now();
         while self.level().await? < Level::KNOWN {
-            ensure!(started.elapsed() < RAISED, "the level is not raised");
+            ensure!(started.elapsed() < LEVEL_RAISE_TIMEOUT, "the level is not raised");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         println!(
@@ -206,14 +207,14 @@ impl Upgrade {
 
     /// Restarts a nameserver and a tablet with the old version. Returns whether both exit with a message that names the
     /// format level.
-    async fn refused(&mut self) -> Result<bool> {
+    async fn old_version_rejects_directories(&mut self) -> Result<bool> {
         let mut all_rejected = true;
         for role in [Role::Nameserver, Role::Tablet] {
-            let at = *self.stage.cluster.of(role).last().context("no server")?;
+            let at = *self.stage.cluster.servers_with_role(role).last().context("no server")?;
             self.stage.cluster.stop(at)?;
             self.stage.cluster.servers[at].program = Some(self.old.clone());
             self.stage.cluster.launch(at)?;
-            let exited = self.stage.cluster.await_end(at, Duration::from_secs(20)).await?;
+            let exited = self.stage.cluster.await_exit(at, Duration::from_secs(20)).await?;
             let printed = self.stage.cluster.servers[at].printed();
             let last_line = printed.lines().last().unwrap_or_default();
             println!("{role:?} as the old version: {last_line}");
@@ -224,7 +225,7 @@ impl Upgrade {
             self.stage.cluster.servers[at].program = None;
             self.stage.cluster.launch(at)?;
             self.stage.cluster.await_ready(at).await?;
-            self.stage.await_whole().await?;
+            self.stage.await_fully_replicated().await?;
         }
         Ok(all_rejected)
     }

@@ -13,7 +13,7 @@ use crate::stopped;
 
 /// Checks the states of successively stopped nameservers against each other.
 #[derive(Default)]
-pub struct States {
+pub struct StateChecker {
     last: Option<State>,
     /// The number of states that were compared with an earlier state.
     pub compared: usize,
@@ -21,7 +21,7 @@ pub struct States {
     pub differing: Vec<String>,
 }
 
-impl States {
+impl StateChecker {
     /// Reads the state that the nameserver at `endpoint` left in `dir`, and compares it with the result of replaying
     /// the log onto the previous state.
     ///
@@ -30,7 +30,7 @@ impl States {
     pub fn compare(&mut self, endpoint: &str, dir: &Path) -> Result<()> {
         let temp_dir = tempfile::tempdir()?;
         let copy = temp_dir.path().join("copy");
-        copy_all(dir, &copy)?;
+        copy_dir_recursively(dir, &copy)?;
         let (log, machine) = stopped::open(&copy)?;
         let actual = machine.store().read(State::clone);
         machine.copy().close();
@@ -55,12 +55,12 @@ impl States {
     }
 }
 
-fn copy_all(from: &Path, to: &Path) -> Result<()> {
+fn copy_dir_recursively(from: &Path, to: &Path) -> Result<()> {
     fs::create_dir_all(&Disk::real(), to)?;
     for path in fs::read_dir(from)? {
         let to = to.join(path.file_name().context("a file without a name")?);
         if path.is_dir() {
-            copy_all(&path, &to)?;
+            copy_dir_recursively(&path, &to)?;
         } else {
             fs::write(&to, fs::read(&path)?)?;
         }

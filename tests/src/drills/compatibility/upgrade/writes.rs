@@ -11,11 +11,11 @@ use tokio::task::JoinHandle;
 
 /// The delay between two writes. At a higher rate, the log would no longer contain all entries since the last
 /// nameserver stop.
-const PAUSE: Duration = Duration::from_millis(20);
+const WRITE_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The results of the writes.
 #[derive(Clone, Debug, Default)]
-pub struct Written {
+pub struct WriteStats {
     /// The number of successful writes.
     pub count: usize,
     /// The longest time between the completions of two consecutive writes.
@@ -25,32 +25,32 @@ pub struct Written {
 }
 
 /// A background task that writes metadata until this handle is dropped.
-pub struct Writes {
-    written: Arc<Mutex<Written>>,
+pub struct MetadataWriter {
+    written: Arc<Mutex<WriteStats>>,
     task: JoinHandle<()>,
 }
 
-impl Writes {
+impl MetadataWriter {
     /// Starts creating and dropping databases through `client`.
     pub fn start(client: Client) -> Self {
-        let written = Arc::new(Mutex::new(Written::default()));
-        let task = tokio::spawn(write(client, written.clone()));
+        let written = Arc::new(Mutex::new(WriteStats::default()));
+        let task = tokio::spawn(write_loop(client, written.clone()));
         Self { written, task }
     }
 
     /// Returns the results so far.
-    pub fn written(&self) -> Written {
+    pub fn stats(&self) -> WriteStats {
         self.written.lock().clone()
     }
 }
 
-impl Drop for Writes {
+impl Drop for MetadataWriter {
     fn drop(&mut self) {
         self.task.abort();
     }
 }
 
-fn note(stats: &mut Written, error: Option<Refusal>, took: Duration) {
+fn record_result(stats: &mut WriteStats, error: Option<Refusal>, took: Duration) {
     stats.longest = stats.longest.max(took);
     match error {
         None => stats.count += 1,
@@ -58,7 +58,7 @@ fn note(stats: &mut Written, error: Option<Refusal>, took: Duration) {
     }
 }
 
-async fn write(client: Client, written: Arc<Mutex<Written>>) {
+async fn write_loop(client: Client, written: Arc<Mutex<WriteStats>>) {
     let admin = client.admin();
     let mut last = Instant::now();
     for n in 0u64.. {
@@ -66,8 +66,8 @@ async fn write(client: Client, written: Arc<Mutex<Written>>) {
         let name = format!("written{}", n / 2);
         let result =
             if n % 2 == 0 { admin.create_db(&name).await } else { admin.drop_db(&name).await };
-        note(&mut written.lock(), result.err(), last.elapsed());
+        record_result(&mut written.lock(), result.err(), last.elapsed());
         last = Instant::now();
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(WRITE_INTERVAL).await;
     }
 }

@@ -21,40 +21,41 @@ use anyhow::{Context as _, Result, ensure};
 use rand::RngExt as _;
 use rand::seq::IndexedRandom as _;
 
-use self::trouble::Trouble;
-use self::work::Work;
+use self::trouble::FaultInjector;
+use self::work::OperatorWorkload;
 use crate::cluster::{Role, Setup};
 use crate::drills::compatibility::upgrade;
 use crate::drills::gaps::Gaps;
 use crate::drills::operations::membership;
-use crate::drills::programs::Programs;
+use crate::drills::programs::AppWorkload;
 use crate::drills::promise::Promise;
-use crate::drills::stage::{Scene, Stage};
+use crate::drills::stage::{Stage, StageConfig};
 use crate::drills::{Outcome, Plan};
-use crate::workload::Parties;
+use crate::workload::LoadOptions;
 
 /// The release that servers are upgraded from when the seed is odd. It is the last release with a lower format level.
-const RELEASED: &str = "3aefb4a";
-const LENGTH: u64 = 540;
+const OLD_RELEASE: &str = "3aefb4a";
+const DEFAULT_DURATION_SECS: u64 = 540;
 /// The range from which the duration of a fault phase is drawn.
-const ROUGH: std::ops::Range<u64> = 10_000..40_000;
+const FAULT_PHASE_MS: std::ops::Range<u64> = 10_000..40_000;
 /// The maximum delay between two faults.
-const PAUSE: u64 = 1500;
+const MAX_FAULT_INTERVAL_MS: u64 = 1500;
 /// How long an application sleeps after each row. The load is kept low because this drill is about faults.
-const REST: Duration = Duration::from_millis(50);
+const THINK_TIME: Duration = Duration::from_millis(50);
 /// The client timeout, chosen so that retries outlast any fault.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(180);
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let old = match plan.seed % 2 {
-        1 => Some(upgrade::other::binary(RELEASED)?),
+        1 => Some(upgrade::other::binary(OLD_RELEASE)?),
         _ => None,
     };
     let setup =
         Setup { tablets: 5, links: true, power: true, program: old.clone(), ..Setup::default() };
-    let parties = Parties { writers: 2, readers: 1, ..Parties::default() };
-    let mut stage = Stage::begin(plan, Scene { setup, parties, ..Scene::default() }).await?;
-    match play(&mut stage, plan, old).await {
+    let parties = LoadOptions { writers: 2, readers: 1, ..LoadOptions::default() };
+    let mut stage =
+        Stage::start(plan, StageConfig { setup, parties, ..StageConfig::default() }).await?;
+    match run_scenario(&mut stage, plan, old).await {
         Ok(promises) => stage.conclude(&promises).await,
         Err(e) => {
             let kept_dir = stage.cluster.keep();
@@ -64,44 +65,46 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
 }
 
 /// Runs the scenario, and returns the promises to evaluate in addition to the history checks.
-async fn play(stage: &mut Stage, plan: Plan, old: Option<PathBuf>) -> Result<Vec<Promise>> {
+async fn run_scenario(stage: &mut Stage, plan: Plan, old: Option<PathBuf>) -> Result<Vec<Promise>> {
     let is_mixed = old.is_some();
     if is_mixed {
         hold_level(stage, true).await?;
     }
     let client = stage.cluster.client_of(0, REQUEST_TIMEOUT).await?;
     let endpoints = stage.cluster.servers.iter().map(|s| s.endpoint.clone()).collect();
-    let programs = Programs::start(&client, endpoints, REST, Some(&stage.history)).await?;
-    let work = Work::start(stage, plan.seed).await?;
+    let programs = AppWorkload::start(&client, endpoints, THINK_TIME, Some(&stage.history)).await?;
+    let work = OperatorWorkload::start(stage, plan.seed).await?;
 
-    let length = Duration::from_secs(plan.seconds.unwrap_or(LENGTH));
-    let mut injector = Trouble::new(old);
+    let length = Duration::from_secs(plan.seconds.unwrap_or(DEFAULT_DURATION_SECS));
+    let mut injector = FaultInjector::new(old);
     let (mut recovery_times, mut phases) = (Gaps::default(), 0);
-    while phases < 2 || plan.goes_on(phases, stage.elapsed(), LENGTH) {
+    while phases < 2 || plan.should_continue(phases, stage.elapsed(), DEFAULT_DURATION_SECS) {
         phases += 1;
         let phase_start = stage.elapsed();
         if phase_start > length / 2 && injector.upgrade() {
             println!("from now on, servers start with this version only");
         }
-        rough(stage, &mut injector).await?;
-        let recovery_time =
-            stage.await_whole().await.with_context(|| format!("after phase {phases}"))?;
+        run_fault_phase(stage, &mut injector).await?;
+        let recovery_time = stage
+            .await_fully_replicated()
+            .await
+            .with_context(|| format!("after phase {phases}"))?;
         recovery_times.add(recovery_time, format!("phase {phases}"));
-        println!("phase {phases}: {}; whole {recovery_time:.1?} later", injector.take_told());
+        println!("phase {phases}: {}; whole {recovery_time:.1?} later", injector.take_summary());
         if stage.random.random_bool(0.3) {
-            exchange_nameserver(stage).await?;
+            replace_nameserver(stage).await?;
         }
         stage.load.await_acked(500).await?;
     }
     if is_mixed {
         injector.upgrade();
-        injector.replace_old(stage).await?;
+        injector.restart_old_servers(stage).await?;
         hold_level(stage, false).await?;
     }
     println!("until fully replicated: {recovery_times}");
     let mut promises = work.finish(stage).await?;
     let findings = programs.finish().await?;
-    promises.push(Promise::new("programs", findings.judge() == Outcome::Pass));
+    promises.push(Promise::new("programs", findings.report() == Outcome::Pass));
     Ok(promises)
 }
 
@@ -118,21 +121,21 @@ async fn hold_level(stage: &Stage, hold: bool) -> Result<()> {
 }
 
 /// Injects random faults for the duration of one phase, and then heals them all.
-async fn rough(stage: &mut Stage, injector: &mut Trouble) -> Result<()> {
-    let until = Instant::now() + Duration::from_millis(stage.random.random_range(ROUGH));
+async fn run_fault_phase(stage: &mut Stage, injector: &mut FaultInjector) -> Result<()> {
+    let until = Instant::now() + Duration::from_millis(stage.random.random_range(FAULT_PHASE_MS));
     // Losing a disk is safe only while the cluster is fully replicated, so it comes first.
-    injector.lose_disk(stage).await?;
+    injector.maybe_wipe_disk(stage).await?;
     while Instant::now() < until {
-        injector.cause(stage).await?;
-        let pause = stage.random.random_range(0..PAUSE);
+        injector.inject_fault(stage).await?;
+        let pause = stage.random.random_range(0..MAX_FAULT_INTERVAL_MS);
         tokio::time::sleep(Duration::from_millis(pause)).await;
-        injector.end_due(stage).await?;
+        injector.heal_expired(stage).await?;
     }
-    injector.end(stage).await
+    injector.heal_all(stage).await
 }
 
 /// Adds a nameserver, and then removes an old one while a third is down.
-async fn exchange_nameserver(stage: &mut Stage) -> Result<()> {
+async fn replace_nameserver(stage: &mut Stage) -> Result<()> {
     let before = stage.cluster.present(Role::Nameserver);
     let new = stage.cluster.add_nameserver();
     stage.cluster.launch(new)?;
@@ -145,7 +148,7 @@ async fn exchange_nameserver(stage: &mut Stage) -> Result<()> {
     stage.cluster.kill(down)?;
     membership::remove(stage, leaving).await?;
     ensure!(
-        stage.cluster.await_end(leaving, REQUEST_TIMEOUT).await?,
+        stage.cluster.await_exit(leaving, REQUEST_TIMEOUT).await?,
         "a removed nameserver did not exit"
     );
     stage.cluster.retire(leaving);

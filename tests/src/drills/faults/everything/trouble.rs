@@ -15,35 +15,35 @@ use crate::faults::{Cut, Disk, Faults};
 use crate::net::{Flow, Party, between};
 
 /// The range from which the duration of a fault is drawn.
-const LASTS: std::ops::Range<u64> = 200..12_000;
+const FAULT_DURATION_MS: std::ops::Range<u64> = 200..12_000;
 /// The range from which the extra latency of each sync on a slow disk is drawn.
-const SLOW: std::ops::Range<u64> = 5..500;
+const SYNC_DELAY_MS: std::ops::Range<u64> = 5..500;
 /// The drill fails after this many unexpected server exits, because restarting evidently does not help.
-const ENDS: usize = 50;
+const MAX_UNEXPECTED_EXITS: usize = 50;
 
 /// Injects and heals faults, and counts them by kind.
-pub(super) struct Trouble {
+pub(super) struct FaultInjector {
     /// The binary of the released version, which servers may run instead of the current build.
-    old: Option<PathBuf>,
-    open: Vec<Open>,
-    told: BTreeMap<&'static str, usize>,
-    ends: usize,
+    old_binary: Option<PathBuf>,
+    active: Vec<ActiveFault>,
+    counts: BTreeMap<&'static str, usize>,
+    unexpected_exits: usize,
 }
 
-struct Open {
-    what: What,
+struct ActiveFault {
+    fault: Fault,
     until: Instant,
 }
 
 #[derive(Clone, PartialEq, Eq)]
-enum What {
+enum Fault {
     Down(usize),
     Paused(usize),
     Slow(usize),
     Links(Vec<(Party, Party)>),
 }
 
-impl What {
+impl Fault {
     fn server(&self) -> Option<usize> {
         match self {
             Self::Down(at) | Self::Paused(at) | Self::Slow(at) => Some(*at),
@@ -52,53 +52,54 @@ impl What {
     }
 }
 
-impl Trouble {
+impl FaultInjector {
     pub(super) fn new(old: Option<PathBuf>) -> Self {
-        Self { old, open: Vec::new(), told: BTreeMap::new(), ends: 0 }
+        Self { old_binary: old, active: Vec::new(), counts: BTreeMap::new(), unexpected_exits: 0 }
     }
 
     /// Makes all later starts use the current build. Returns `false` if that was already the case.
     pub(super) fn upgrade(&mut self) -> bool {
-        self.old.take().is_some()
+        self.old_binary.take().is_some()
     }
 
     /// Restarts the servers that still run the old version.
-    pub(super) async fn replace_old(&mut self, stage: &mut Stage) -> Result<()> {
+    pub(super) async fn restart_old_servers(&mut self, stage: &mut Stage) -> Result<()> {
         for at in 0..stage.cluster.servers.len() {
             if stage.cluster.servers[at].program.is_some() && stage.cluster.is_up(at) {
                 stage.cluster.stop(at)?;
                 self.launch(stage, at)?;
                 stage.cluster.await_ready(at).await?;
-                stage.await_whole().await?;
+                stage.await_fully_replicated().await?;
             }
         }
         Ok(())
     }
 
     /// Returns a summary of the faults injected since the last call, and resets the counts.
-    pub(super) fn take_told(&mut self) -> String {
-        let counts = std::mem::take(&mut self.told);
+    pub(super) fn take_summary(&mut self) -> String {
+        let counts = std::mem::take(&mut self.counts);
         let counts = counts.iter().map(|(what, times)| format!("{times} x {what}"));
         counts.collect::<Vec<_>>().join(", ")
     }
 
     /// Wipes the disk of a random server in half of the calls. If the server is a tablet, a second tablet fails shortly
     /// afterwards, so that the failure can overlap the rebuild. The cluster must be fully replicated.
-    pub(super) async fn lose_disk(&mut self, stage: &mut Stage) -> Result<()> {
+    pub(super) async fn maybe_wipe_disk(&mut self, stage: &mut Stage) -> Result<()> {
         let role = match stage.random.random_range(0..6) {
             0 | 1 => Role::Tablet,
             2 => Role::Nameserver,
             _ => return Ok(()),
         };
-        let Some(at) = self.free(stage, Some(role)) else { return Ok(()) };
-        self.tell("disk lost");
+        let Some(at) = self.pick_healthy_server(stage, Some(role)) else { return Ok(()) };
+        self.count_fault("disk lost");
         stage.cluster.kill(at)?;
         stage.cluster.wipe(at)?;
         self.launch(stage, at)?;
         let delay_ms = stage.random.random_range(0..2000);
         tokio::time::sleep(Duration::from_millis(delay_ms)).await;
         if role == Role::Tablet
-            && let Some(other) = self.free(stage, Some(role)).filter(|other| *other != at)
+            && let Some(other) =
+                self.pick_healthy_server(stage, Some(role)).filter(|other| *other != at)
         {
             self.bring_down(stage, other, true)?;
         }
@@ -106,29 +107,31 @@ impl Trouble {
     }
 
     /// Injects a random fault.
-    pub(super) async fn cause(&mut self, stage: &mut Stage) -> Result<()> {
+    pub(super) async fn inject_fault(&mut self, stage: &mut Stage) -> Result<()> {
         let kind = stage.random.random_range(0..20);
-        let until = self.until(stage);
+        let until = self.random_deadline(stage);
         match kind {
             0..6 => {
-                if let Some(at) = self.free(stage, None) {
+                if let Some(at) = self.pick_healthy_server(stage, None) {
                     self.bring_down(stage, at, kind > 2)?;
                 }
             }
             6..9 => self.pause(stage, None)?,
             9..12 => {
                 // The released binary does not support fault injection.
-                let at = self.free(stage, Some(Role::Tablet));
+                let at = self.pick_healthy_server(stage, Some(Role::Tablet));
                 if let Some(at) = at.filter(|at| stage.cluster.servers[*at].program.is_none()) {
-                    self.tell("slow disk");
-                    let disk =
-                        Disk { stall_ms: stage.random.random_range(SLOW), ..Disk::default() };
-                    stage.cluster.order(at, Faults { disk, ..Faults::default() }).await?;
-                    self.open.push(Open { what: What::Slow(at), until });
+                    self.count_fault("slow disk");
+                    let disk = Disk {
+                        stall_ms: stage.random.random_range(SYNC_DELAY_MS),
+                        ..Disk::default()
+                    };
+                    stage.cluster.inject_faults(at, Faults { disk, ..Faults::default() }).await?;
+                    self.active.push(ActiveFault { fault: Fault::Slow(at), until });
                 }
             }
             12..17 => {
-                self.tell("one-way link");
+                self.count_fault("one-way link");
                 let flow = match stage.random.random_range(0..3) {
                     0 => Flow::Cut,
                     1 => Flow::Hold,
@@ -138,26 +141,26 @@ impl Trouble {
                 let [from, to] = [0; 2].map(|_| stage.random.random_range(0..servers));
                 let link = (Party::Server(from), Party::Server(to));
                 stage.cluster.net()?.set([(link, flow)]);
-                self.open.push(Open { what: What::Links(vec![link]), until });
+                self.active.push(ActiveFault { fault: Fault::Links(vec![link]), until });
             }
             17 | 18 => {
-                self.tell("server cut off");
+                self.count_fault("server cut off");
                 let servers = stage.cluster.servers.len();
                 let alone = [Party::Server(stage.random.random_range(0..servers))];
                 let others: Vec<Party> =
                     (0..servers).map(Party::Server).chain([Party::Clients(0)]).collect();
                 let links = between(&alone, &others, Flow::Hold);
-                let what = What::Links(links.iter().map(|(link, _)| *link).collect());
+                let what = Fault::Links(links.iter().map(|(link, _)| *link).collect());
                 stage.cluster.net()?.set(links);
-                self.open.push(Open { what, until });
+                self.active.push(ActiveFault { fault: what, until });
             }
             // Take out three tablets together, so that only the remaining ones can respond.
             _ => {
-                self.tell("two paused and a third without power");
+                self.count_fault("two paused and a third without power");
                 for _ in 0..2 {
                     self.pause(stage, Some(Role::Tablet))?;
                 }
-                if let Some(at) = self.free(stage, Some(Role::Tablet)) {
+                if let Some(at) = self.pick_healthy_server(stage, Some(Role::Tablet)) {
                     self.bring_down(stage, at, true)?;
                 }
             }
@@ -165,32 +168,32 @@ impl Trouble {
         Ok(())
     }
 
-    fn until(&self, stage: &mut Stage) -> Instant {
-        Instant::now() + Duration::from_millis(stage.random.random_range(LASTS))
+    fn random_deadline(&self, stage: &mut Stage) -> Instant {
+        Instant::now() + Duration::from_millis(stage.random.random_range(FAULT_DURATION_MS))
     }
 
-    fn tell(&mut self, kind: &'static str) {
-        *self.told.entry(kind).or_default() += 1;
+    fn count_fault(&mut self, kind: &'static str) {
+        *self.counts.entry(kind).or_default() += 1;
     }
 
     /// Picks a random server that is running and has no process or disk fault.
-    fn free(&self, stage: &mut Stage, role: Option<Role>) -> Option<usize> {
+    fn pick_healthy_server(&self, stage: &mut Stage, role: Option<Role>) -> Option<usize> {
         let cluster = &stage.cluster;
         let mut candidates: Vec<usize> = (0..cluster.servers.len()).collect();
         candidates.retain(|at| {
             role.is_none_or(|role| cluster.servers[*at].role == role)
                 && cluster.is_up(*at)
-                && self.open.iter().all(|open| open.what.server() != Some(*at))
+                && self.active.iter().all(|open| open.fault.server() != Some(*at))
         });
         candidates.choose(&mut stage.random).copied()
     }
 
     fn pause(&mut self, stage: &mut Stage, role: Option<Role>) -> Result<()> {
-        if let Some(at) = self.free(stage, role) {
-            self.tell("pause");
+        if let Some(at) = self.pick_healthy_server(stage, role) {
+            self.count_fault("pause");
             stage.cluster.pause(at)?;
-            let until = self.until(stage);
-            self.open.push(Open { what: What::Paused(at), until });
+            let until = self.random_deadline(stage);
+            self.active.push(ActiveFault { fault: Fault::Paused(at), until });
         }
         Ok(())
     }
@@ -199,59 +202,62 @@ impl Trouble {
         stage.cluster.kill(at)?;
         // The released binary does not record its unsynced writes, so a power loss cannot be simulated for it.
         let server = &stage.cluster.servers[at];
-        if power && server.program.is_none() && stage.cluster.loses_power(at) {
-            self.tell("power loss");
+        if power && server.program.is_none() && stage.cluster.can_lose_power(at) {
+            self.count_fault("power loss");
             let cut = if stage.random.random_bool(0.5) { Cut::Drop } else { Cut::Some };
             stage.cluster.power_cut(at, cut, &mut stage.random)?;
         } else {
-            self.tell("kill");
+            self.count_fault("kill");
         }
-        let until = self.until(stage);
-        self.open.push(Open { what: What::Down(at), until });
+        let until = self.random_deadline(stage);
+        self.active.push(ActiveFault { fault: Fault::Down(at), until });
         Ok(())
     }
 
     fn launch(&self, stage: &mut Stage, at: usize) -> Result<()> {
-        let old = self.old.clone().filter(|_| stage.random.random_bool(0.5));
+        let old = self.old_binary.clone().filter(|_| stage.random.random_bool(0.5));
         stage.cluster.servers[at].program = old;
         stage.cluster.launch(at)
     }
 
     /// Heals the faults whose deadline has passed, and restarts servers that exited unexpectedly, as a supervisor
     /// would.
-    pub(super) async fn end_due(&mut self, stage: &mut Stage) -> Result<()> {
+    pub(super) async fn heal_expired(&mut self, stage: &mut Stage) -> Result<()> {
         let now = Instant::now();
         let (expired, open) =
-            std::mem::take(&mut self.open).into_iter().partition(|o| o.until <= now);
-        self.open = open;
-        for Open { what, .. } in expired {
-            self.end_one(stage, what).await?;
+            std::mem::take(&mut self.active).into_iter().partition(|o| o.until <= now);
+        self.active = open;
+        for ActiveFault { fault: what, .. } in expired {
+            self.heal_fault(stage, what).await?;
         }
         for at in 0..stage.cluster.servers.len() {
             if stage.cluster.reap(at)? {
-                self.ends += 1;
+                self.unexpected_exits += 1;
                 let output = stage.cluster.servers[at].tail();
                 println!("{} exited unexpectedly: {output}", stage.cluster.servers[at].endpoint);
-                ensure!(self.ends < ENDS, "too many unexpected server exits");
+                ensure!(
+                    self.unexpected_exits < MAX_UNEXPECTED_EXITS,
+                    "too many unexpected server exits"
+                );
                 self.launch(stage, at)?;
             }
         }
         Ok(())
     }
 
-    async fn end_one(&self, stage: &mut Stage, fault: What) -> Result<()> {
+    async fn heal_fault(&self, stage: &mut Stage, fault: Fault) -> Result<()> {
         match fault {
-            What::Down(at) => self.launch(stage, at)?,
-            What::Paused(at) => stage.cluster.resume(at)?,
-            What::Slow(at) => {
+            Fault::Down(at) => self.launch(stage, at)?,
+            Fault::Paused(at) => stage.cluster.resume(at)?,
+            Fault::Slow(at) => {
                 // If the server has exited, it reads the cleared fault settings when it restarts.
                 stage.cluster.reap(at)?;
-                stage.cluster.order(at, Faults::default()).await?;
+                stage.cluster.inject_faults(at, Faults::default()).await?;
                 if !stage.cluster.is_up(at) {
                     self.launch(stage, at)?;
                 }
             }
-            What::Links(links) => {
+            Fault::Links(links) => {
                 stage.cluster.net()?.set(links.into_iter().map(|link| (link, Flow::Pass)));
             }
         }
@@ -259,11 +265,11 @@ impl Trouble {
     }
 
     /// Heals all faults, and waits until all servers are ready.
-    pub(super) async fn end(&mut self, stage: &mut Stage) -> Result<()> {
-        for Open { what, .. } in std::mem::take(&mut self.open) {
-            self.end_one(stage, what).await?;
+    pub(super) async fn heal_all(&mut self, stage: &mut Stage) -> Result<()> {
+        for ActiveFault { fault: what, .. } in std::mem::take(&mut self.active) {
+            self.heal_fault(stage, what).await?;
         }
-        self.end_due(stage).await?;
+        self.heal_expired(stage).await?;
         stage.cluster.heal().await
     }
 }

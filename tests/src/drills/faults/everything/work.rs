@@ -26,17 +26,17 @@ use crate::drills::stage::Stage;
 use crate::workload::{DB, plain};
 
 /// The maximum pause between two actions.
-const PAUSE: u64 = 4000;
+const MAX_PAUSE_MS: u64 = 4000;
 /// The number of different actions.
-const KINDS: usize = 6;
+const ACTION_KINDS: usize = 6;
 /// The number of rows written to each new table.
-const ROWS: u64 = 10;
+const ROWS_PER_TABLE: u64 = 10;
 /// The maximum number of the operator's tables that exist at the same time.
-const TABLES: usize = 5;
-const JOB: Duration = Duration::from_secs(60);
+const MAX_TABLES: usize = 5;
+const JOB_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A handle to the background task that runs the operator's actions.
-pub(super) struct Work {
+pub(super) struct OperatorWorkload {
     stop: CancellationToken,
     task: JoinHandle<Operator>,
 }
@@ -54,12 +54,12 @@ struct Operator {
     /// Whether the applications' table currently has the extra index.
     indexed: bool,
     /// For each action, the number of successes, the number of failures, and the last error.
-    done: BTreeMap<&'static str, (usize, usize, String)>,
+    outcomes: BTreeMap<&'static str, (usize, usize, String)>,
 }
 
-impl Work {
+impl OperatorWorkload {
     pub(super) async fn start(stage: &Stage, seed: u64) -> Result<Self> {
-        let tablets = stage.cluster.of(Role::Tablet).into_iter();
+        let tablets = stage.cluster.servers_with_role(Role::Tablet).into_iter();
         let backups = stage.cluster.root().join("backups");
         fs::create_dir_all(&Disk::real(), &backups)?;
         let operator = Operator {
@@ -71,10 +71,10 @@ impl Work {
             tables: BTreeMap::new(),
             filled: Vec::new(),
             indexed: false,
-            done: BTreeMap::new(),
+            outcomes: BTreeMap::new(),
         };
         let stop = CancellationToken::new();
-        let task = tokio::spawn(operator.work(stop.clone()));
+        let task = tokio::spawn(operator.run_actions(stop.clone()));
         Ok(Self { stop, task })
     }
 
@@ -82,7 +82,7 @@ impl Work {
     pub(super) async fn finish(self, stage: &Stage) -> Result<Vec<Promise>> {
         self.stop.cancel();
         let mut operator = self.task.await?;
-        for (action, (successes, failures, last_error)) in &operator.done {
+        for (action, (successes, failures, last_error)) in &operator.outcomes {
             println!("{action}: {successes} times, {failures} failed {last_error}");
         }
         let shown = stage.client.admin().show_table(DB, "", false).await?.tables;
@@ -95,11 +95,11 @@ impl Work {
         // The set of nameservers may have changed since the workload started.
         operator.nameservers = stage.cluster.nameservers().to_owned();
         let backup = match operator.backup().await {
-            Ok(()) => operator.stela(&["backup", "verify", "--from"]).await.err(),
+            Ok(()) => operator.run_backup_command(&["backup", "verify", "--from"]).await.err(),
             failed => failed.err(),
         };
         let succeeded_kinds =
-            operator.done.values().filter(|(successes, ..)| *successes > 0).count();
+            operator.outcomes.values().filter(|(successes, ..)| *successes > 0).count();
         let lost = operator.lost_rows().await?;
         Ok(vec![
             Promise::new(
@@ -109,32 +109,35 @@ impl Work {
             Promise::new(format!("the last backup is whole {backup:?}"), backup.is_none()),
             Promise::new(format!("the new tables have their rows {lost:?}"), lost.is_empty()),
             Promise::new(
-                format!("{succeeded_kinds} of {KINDS} kinds of work succeeded"),
-                succeeded_kinds >= KINDS / 2,
+                format!("{succeeded_kinds} of {ACTION_KINDS} kinds of work succeeded"),
+                succeeded_kinds >= ACTION_KINDS / 2,
             ),
         ])
     }
 }
 
 impl Operator {
-    async fn work(mut self, stop: CancellationToken) -> Self {
+    async fn run_actions(mut self, stop: CancellationToken) -> Self {
         let mut number = 0;
         while !stop.is_cancelled() {
             number += 1;
             let (action, outcome) = match self.random.random_range(0..10) {
                 0 | 1 => ("create a table", self.create(number).await),
-                2 | 3 => ("drop a table", self.drop().await),
-                4 | 5 => ("add or delete an index", self.index().await),
-                6 | 7 => ("move the leaders of a tablet away and back", self.hand_over().await),
-                8 => ("spread replicas", self.job("scaleout", &[]).await),
+                2 | 3 => ("drop a table", self.drop_random_table().await),
+                4 | 5 => ("add or delete an index", self.toggle_index().await),
+                6 | 7 => (
+                    "move the leaders of a tablet away and back",
+                    self.move_leaders_and_back().await,
+                ),
+                8 => ("spread replicas", self.run_job("scaleout", &[]).await),
                 _ => ("make a backup", self.backup().await),
             };
-            let (successes, failures, last_error) = self.done.entry(action).or_default();
+            let (successes, failures, last_error) = self.outcomes.entry(action).or_default();
             match outcome {
                 Ok(()) => *successes += 1,
                 Err(e) => (*failures, *last_error) = (*failures + 1, format!("({e:#})")),
             }
-            let pause = Duration::from_millis(self.random.random_range(0..PAUSE));
+            let pause = Duration::from_millis(self.random.random_range(0..MAX_PAUSE_MS));
             let _ = tokio::time::timeout(pause, stop.cancelled()).await;
         }
         self
@@ -142,7 +145,7 @@ impl Operator {
 
     async fn create(&mut self, number: usize) -> Result<()> {
         let existing = self.tables.values().filter(|exists| **exists == Some(true)).count();
-        ensure!(existing < TABLES, "the maximum number of tables already exists");
+        ensure!(existing < MAX_TABLES, "the maximum number of tables already exists");
         let name = format!("work{number}");
         self.tables.insert(name.clone(), None);
         let partitions = self.random.random_range(1..5);
@@ -150,7 +153,7 @@ impl Operator {
         self.client.admin().create(&table).await?;
         self.tables.insert(name.clone(), Some(true));
         let table = self.client.table(DB, &name).await?;
-        for n in 0..ROWS {
+        for n in 0..ROWS_PER_TABLE {
             self.client.put(&table, vec![table.plain(n.to_string(), "row", n)]).await?;
         }
         self.filled.push(name);
@@ -162,7 +165,7 @@ impl Operator {
         let mut lost = Vec::new();
         for name in self.filled.iter().filter(|name| self.tables[*name] == Some(true)) {
             let table = self.client.table(DB, name).await?;
-            for n in 0..ROWS {
+            for n in 0..ROWS_PER_TABLE {
                 let key = n.to_string();
                 let found = self.client.get(&table, 0, key.as_bytes(), 0, ReadFrom::Leader);
                 if found.await?.is_none() {
@@ -173,7 +176,7 @@ impl Operator {
         Ok(lost)
     }
 
-    async fn drop(&mut self) -> Result<()> {
+    async fn drop_random_table(&mut self) -> Result<()> {
         let existing = self.tables.iter().filter(|(_, exists)| **exists == Some(true));
         let existing: Vec<String> = existing.map(|(name, _)| name.clone()).collect();
         let name = existing.choose(&mut self.random).context("there is no table to drop")?;
@@ -183,7 +186,7 @@ impl Operator {
         Ok(())
     }
 
-    async fn index(&mut self) -> Result<()> {
+    async fn toggle_index(&mut self) -> Result<()> {
         let command = match self.indexed {
             true => format!("deleteindex {TABLE} by_n"),
             false => format!("addindex {TABLE} by_n n at"),
@@ -199,15 +202,15 @@ impl Operator {
         Ok(())
     }
 
-    async fn hand_over(&mut self) -> Result<()> {
+    async fn move_leaders_and_back(&mut self) -> Result<()> {
         let tablet = self.tablets.choose(&mut self.random).context("no tablet")?.clone();
-        let drained = self.job("pre-upgrade", std::slice::from_ref(&tablet)).await;
+        let drained = self.run_job("pre-upgrade", std::slice::from_ref(&tablet)).await;
         // Run this even if the first job failed, or the tablet would never lead again.
-        let restored = self.job("post-upgrade", &[tablet]).await;
+        let restored = self.run_job("post-upgrade", &[tablet]).await;
         drained.and(restored)
     }
 
-    async fn job(&self, kind: &str, tablets: &[String]) -> Result<()> {
+    async fn run_job(&self, kind: &str, tablets: &[String]) -> Result<()> {
         let (admin, started) = (self.client.admin(), Instant::now());
         let id = admin.start_job(kind, tablets, false).await?.job;
         loop {
@@ -217,7 +220,7 @@ impl Operator {
                 ensure!(job.status == "kDone", "{kind}: {job:?}");
                 return Ok(());
             }
-            if started.elapsed() > JOB {
+            if started.elapsed() > JOB_TIMEOUT {
                 admin.cancel_job(id).await?;
                 bail!("{kind} timed out: {job:?}");
             }
@@ -227,11 +230,11 @@ impl Operator {
 
     async fn backup(&self) -> Result<()> {
         let nameservers = format!("--nameservers={}", self.nameservers);
-        self.stela(&["backup", "create", &nameservers, "--to"]).await
+        self.run_backup_command(&["backup", "create", &nameservers, "--to"]).await
     }
 
     /// Runs `stela` with `args`, followed by the backup directory.
-    async fn stela(&self, args: &[&str]) -> Result<()> {
+    async fn run_backup_command(&self, args: &[&str]) -> Result<()> {
         let mut command = Command::from(stela()?);
         command.args(args).arg(&self.backups).stdin(Stdio::null()).kill_on_drop(true);
         let output = tokio::time::timeout(REQUEST_TIMEOUT, command.output()).await??;

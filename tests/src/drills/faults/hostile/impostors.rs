@@ -14,20 +14,20 @@ use crate::cluster::{Cluster, Role};
 use crate::workload::DB;
 
 /// Sends forged messages to a nameserver and a tablet, and describes each one that was not rejected.
-pub(super) async fn believed(
+pub(super) async fn send_forged_messages(
     cluster: &Cluster,
     client: &Client,
     peer: &Security,
 ) -> Result<Vec<String>> {
-    let mut accepted = nameserver(cluster, peer).await?;
-    accepted.extend(tablet(cluster, client, peer).await?);
+    let mut accepted = impersonate_nameserver(cluster, peer).await?;
+    accepted.extend(impersonate_tablet(cluster, client, peer).await?);
     Ok(accepted)
 }
 
 /// Sends Raft append requests with a stale term and with forged identities. Describes each one that was not rejected.
-async fn nameserver(cluster: &Cluster, peer: &Security) -> Result<Vec<String>> {
+async fn impersonate_nameserver(cluster: &Cluster, peer: &Security) -> Result<Vec<String>> {
     let mut members = Vec::new();
-    for at in cluster.of(Role::Nameserver) {
+    for at in cluster.servers_with_role(Role::Nameserver) {
         let mut peer_client = RaftClient::new(channel(&cluster.servers[at].endpoint, peer).await?);
         let request = raft::IntroduceRequest::default();
         members.push((peer_client.introduce(request).await?.into_inner(), peer_client));
@@ -83,9 +83,13 @@ async fn nameserver(cluster: &Cluster, peer: &Security) -> Result<Vec<String>> {
 
 /// Opens replication streams as the leader of a stale epoch and with forged identities. Describes each one that was not
 /// rejected.
-async fn tablet(cluster: &Cluster, client: &Client, peer: &Security) -> Result<Vec<String>> {
+async fn impersonate_tablet(
+    cluster: &Cluster,
+    client: &Client,
+    peer: &Security,
+) -> Result<Vec<String>> {
     let mut tablets = Vec::new();
-    for at in cluster.of(Role::Tablet) {
+    for at in cluster.servers_with_role(Role::Tablet) {
         let endpoint = &cluster.servers[at].endpoint;
         let mut peer_client = TabletClient::new(channel(endpoint, peer).await?);
         tablets.push((peer_client.identity(IdentityRequest {}).await?.into_inner(), endpoint));
@@ -127,7 +131,10 @@ async fn tablet(cluster: &Cluster, client: &Client, peer: &Security) -> Result<V
             tokio_stream::StreamExt::chain(tokio_stream::once(first), tokio_stream::pending());
         let is_rejected = match peer_client.stream(sent).await {
             Err(status) => open != genuine && status.code() != tonic::Code::Unavailable,
-            Ok(answers) => open == genuine && leaves(answers.into_inner(), partition.epoch).await?,
+            Ok(answers) => {
+                open == genuine
+                    && declines_stale_leader(answers.into_inner(), partition.epoch).await?
+            }
         };
         if !is_rejected {
             accepted.push(format!("a tablet did not reject {what}"));
@@ -137,7 +144,10 @@ async fn tablet(cluster: &Cluster, client: &Client, peer: &Security) -> Result<V
 }
 
 /// Returns whether the follower declines to follow and reports `epoch` as its current epoch.
-async fn leaves(mut answers: tonic::Streaming<replication::ToLeader>, epoch: u64) -> Result<bool> {
+async fn declines_stale_leader(
+    mut answers: tonic::Streaming<replication::ToLeader>,
+    epoch: u64,
+) -> Result<bool> {
     loop {
         let answer = answers.message().await?.context("the stream ended without an answer")?;
         if !answer.hellos.is_empty() {

@@ -24,25 +24,25 @@ use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::Endpoint;
 use tonic_prost::ProstCodec;
 
-use crate::cluster::{Cluster, Extra, Role, Setup, stela};
+use crate::cluster::{Cluster, ExtraSettings, Role, Setup, stela};
 use crate::drills::{Outcome, Plan};
-use crate::workload::{DB, await_whole, create_table};
+use crate::workload::{DB, await_fully_replicated, create_table};
 
 const TABLE: &str = "guarded";
-const WHOLE: Duration = Duration::from_secs(60);
+const REPLICATION_TIMEOUT: Duration = Duration::from_secs(60);
 const SECRET: &str = "canary-of-the-servers";
 /// The number of connections that send nothing, or only part of a request.
-const IDLE: usize = 10_000;
+const IDLE_CONNECTIONS: usize = 10_000;
 /// The maximum number of sends in one flood.
-const FRAMES: u32 = 20_000;
+const FLOOD_LENGTH: u32 = 20_000;
 /// The number of writes from which the latency percentile is computed.
-const WRITES: u64 = 300;
+const LATENCY_SAMPLES: u64 = 300;
 /// A write latency up to this value always passes, even if it is more than twice the baseline.
-const SLOW: Duration = Duration::from_millis(20);
+const ACCEPTABLE_LATENCY: Duration = Duration::from_millis(20);
 /// The maximum growth in the memory of the largest server.
-const GROWS: u64 = 300;
+const MAX_MEMORY_GROWTH_MIB: u64 = 300;
 
-const OPENING: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const SETTINGS: u8 = 4;
 const HEADERS: u8 = 1;
 const DATA: u8 = 0;
@@ -80,13 +80,13 @@ async fn open(to: &str, first: &[u8]) -> Result<TcpStream> {
 /// Sends `first`, and then the frames produced by `next`, until the server closes the connection or the flood is
 /// complete. Returns whether the server closed the connection.
 async fn flood(to: &str, first: Vec<u8>, next: impl Fn(u32) -> Vec<u8>) -> Result<bool> {
-    let opening = [OPENING, &frame(SETTINGS, 0, 0, &[]), &first].concat();
+    let opening = [HTTP2_PREFACE, &frame(SETTINGS, 0, 0, &[]), &first].concat();
     let (mut read, mut write) = open(to, &opening).await?.into_split();
     let closed = tokio::spawn(async move {
         let mut answers = vec![0; 1 << 16];
         while read.read(&mut answers).await.is_ok_and(|read| read > 0) {}
     });
-    for n in 0..FRAMES {
+    for n in 0..FLOOD_LENGTH {
         if write.write_all(&next(1 + 2 * n)).await.is_err() || closed.is_finished() {
             return Ok(true);
         }
@@ -95,7 +95,7 @@ async fn flood(to: &str, first: Vec<u8>, next: impl Fn(u32) -> Vec<u8>) -> Resul
 }
 
 /// Returns the anonymous resident memory of the largest server, in MiB.
-fn memory(cluster: &Cluster) -> Result<u64> {
+fn max_memory_mib(cluster: &Cluster) -> Result<u64> {
     let mut largest = 0;
     for pid in cluster.pids() {
         let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
@@ -108,10 +108,10 @@ fn memory(cluster: &Cluster) -> Result<u64> {
 }
 
 /// Performs a series of writes and returns their 99th percentile latency.
-async fn p99(client: &Client) -> Result<Duration> {
+async fn measure_write_p99(client: &Client) -> Result<Duration> {
     let table = client.table(DB, TABLE).await?;
     let mut took = Vec::new();
-    for n in 0..WRITES {
+    for n in 0..LATENCY_SAMPLES {
         let started = Instant::now();
         client.put(&table, vec![table.plain(format!("k{n}"), "v", 1 + n)]).await?;
         took.push(started.elapsed());
@@ -121,9 +121,9 @@ async fn p99(client: &Client) -> Result<Duration> {
 }
 
 /// Opens connections that never complete a request, sends malformed messages, and floods each server with frames.
-async fn harass(to: Vec<String>) -> Result<()> {
+async fn send_hostile_traffic(to: Vec<String>) -> Result<()> {
     let mut kept = Vec::new();
-    for n in 0..IDLE {
+    for n in 0..IDLE_CONNECTIONS {
         let partial_request: &[u8] = [&b""[..], b"GET /metr", b"PRI * HT"][n % 3];
         kept.push(open(&to[n % to.len()], partial_request).await?);
     }
@@ -137,7 +137,8 @@ async fn harass(to: Vec<String>) -> Result<()> {
             let call =
                 [frame(HEADERS, END_HEADERS, 1, &headers()), frame(DATA, 1, 1, body)].concat();
             kept.push(
-                open(endpoint, &[OPENING, &frame(SETTINGS, 0, 0, &[]), &call].concat()).await?,
+                open(endpoint, &[HTTP2_PREFACE, &frame(SETTINGS, 0, 0, &[]), &call].concat())
+                    .await?,
             );
         }
         let reset = |n| {
@@ -164,11 +165,11 @@ async fn channel(endpoint: &str, security: &Security) -> Result<Channel> {
 }
 
 /// Calls every method as a user who may only read one database. Returns the methods that were not denied.
-async fn tries_everything(cluster: &Cluster, reader: &Security) -> Result<Vec<String>> {
+async fn call_every_method(cluster: &Cluster, reader: &Security) -> Result<Vec<String>> {
     let pool = prost_reflect::DescriptorPool::decode(DESCRIPTOR)?;
     let nameserver =
         channel(cluster.nameservers().split(',').next().unwrap_or_default(), reader).await?;
-    let tablet = &cluster.servers[cluster.of(Role::Tablet)[0]].endpoint;
+    let tablet = &cluster.servers[cluster.servers_with_role(Role::Tablet)[0]].endpoint;
     let tablet = channel(tablet, reader).await?;
     let mut allowed = Vec::new();
     for method in pool.services().flat_map(|s| s.methods().collect::<Vec<_>>()) {
@@ -195,7 +196,7 @@ async fn tries_everything(cluster: &Cluster, reader: &Security) -> Result<Vec<St
 }
 
 /// The methods that a reader of one database may call. Tablets additionally check access to the requested table.
-const READER: [&str; 10] = [
+const READER_METHODS: [&str; 10] = [
     "Aggregate",
     "Changes",
     "Cluster",
@@ -212,13 +213,15 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     let home = tempfile::tempdir()?;
     let secrets = home.path().join("secrets");
     fs::write(&secrets, SECRET)?;
-    let extra =
-        Extra { flags: vec![format!("--peer_secrets={}", secrets.display())], ..Extra::default() };
+    let extra = ExtraSettings {
+        flags: vec![format!("--peer_secrets={}", secrets.display())],
+        ..ExtraSettings::default()
+    };
     let setup = Setup { nameserver: extra.clone(), tablet: extra, ..Setup::default() };
     let cluster = Cluster::start(&setup).await?;
     let anonymous = cluster.client().await?;
     create_table(&anonymous, TABLE, 6, 3).await?;
-    await_whole(&anonymous, WHOLE).await?;
+    await_fully_replicated(&anonymous, REPLICATION_TIMEOUT).await?;
     let user = async |name: &str, db: &str, role: &str| {
         let request = ChangeUserRequest {
             name: name.into(),
@@ -237,36 +240,36 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     let client = Client::connect_with(Options::from(cluster.nameservers()), root.clone()).await?;
 
     let mut violations = Vec::new();
-    let (baseline_p99, before) = (p99(&client).await?, memory(&cluster)?);
+    let (baseline_p99, before) = (measure_write_p99(&client).await?, max_memory_mib(&cluster)?);
     let all: Vec<String> = cluster.servers.iter().map(|server| server.endpoint.clone()).collect();
     let mut hostile_traffic = JoinSet::new();
-    hostile_traffic.spawn(harass(all));
-    let loaded_p99 = p99(&client).await?;
+    hostile_traffic.spawn(send_hostile_traffic(all));
+    let loaded_p99 = measure_write_p99(&client).await?;
     while let Some(done) = hostile_traffic.join_next().await {
         if let Err(e) = done? {
             violations.push(format!("{e:#}"));
         }
     }
-    let grown = memory(&cluster)?.saturating_sub(before);
+    let grown = max_memory_mib(&cluster)?.saturating_sub(before);
     println!(
         "99 % of writes take {baseline_p99:.1?} alone, {loaded_p99:.1?} beside it; {grown} MB more memory"
     );
-    if loaded_p99 > SLOW.max(baseline_p99 * 2) || grown > GROWS {
+    if loaded_p99 > ACCEPTABLE_LATENCY.max(baseline_p99 * 2) || grown > MAX_MEMORY_GROWTH_MIB {
         violations
             .push("hostile traffic raised write latency or memory use beyond the limit".into());
     }
 
-    let allowed = tries_everything(&cluster, &reader).await?;
+    let allowed = call_every_method(&cluster, &reader).await?;
     println!("a reader may call {}", allowed.join(", "));
-    if allowed.iter().any(|method| !READER.contains(&method.as_str())) {
+    if allowed.iter().any(|method| !READER_METHODS.contains(&method.as_str())) {
         violations.push("a reader may call a method that its role does not allow".into());
     }
 
     // Authenticated callers send forged identities and invalid file names.
     let peer = Credentials { peer_secrets: Some(secrets), ..Credentials::default() };
     let peer = Security::new(&peer).map_err(anyhow::Error::msg)?;
-    violations.extend(impostors::believed(&cluster, &client, &peer).await?);
-    let tablet = &cluster.servers[cluster.of(Role::Tablet)[0]].endpoint;
+    violations.extend(impostors::send_forged_messages(&cluster, &client, &peer).await?);
+    let tablet = &cluster.servers[cluster.servers_with_role(Role::Tablet)[0]].endpoint;
     let mut tablet = TabletClient::new(channel(tablet, &root).await?);
     for name in ["../../../etc/passwd", "/etc/passwd", "a\0b", &"x".repeat(4096)] {
         let reply = tablet.lost_read(LostReadRequest { name: name.into(), at: 0 }).await;
@@ -289,7 +292,7 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
         std::io::Read::read_to_end(&mut entry?, &mut text)?;
         texts.push(text);
     }
-    texts.extend(cluster.said("").into_iter().map(String::into_bytes));
+    texts.extend(cluster.log_lines_containing("").into_iter().map(String::into_bytes));
     let found =
         texts.iter().filter(|text| String::from_utf8_lossy(text).contains("canary")).count();
     println!("{} texts, {found} with a secret", texts.len());

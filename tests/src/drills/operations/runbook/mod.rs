@@ -43,7 +43,7 @@ const ROWS: [(&str, bool); 21] = [
 
 /// The rows that are covered elsewhere, each with the drill or unit test that covers it.
 #[cfg(test)]
-const ELSEWHERE: [(&str, &str); 10] = [
+const COVERED_ELSEWHERE: [(&str, &str); 10] = [
     ("copies-set-aside", "drill old-image"),
     ("nameservers-apart", "drill far-apart"),
     ("copy-damaged", "drill disk-corruption"),
@@ -57,16 +57,16 @@ const ELSEWHERE: [(&str, &str); 10] = [
 ];
 
 /// The ports of the tablet and the nameserver that the faults target.
-const TABLET: u16 = 9528;
-const NAMESERVER: u16 = 6529;
+const TABLET_PORT: u16 = 9528;
+const NAMESERVER_PORT: u16 = 6529;
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let mut site = Site::start().await?;
     fs::create_dir_all(&fs::Disk::real(), site.path("backups"))?;
     site.run(&format!("stela ns-client --nameservers={} --cmd='createdb db'", site.nameservers()))
         .await?;
-    site.ns("create t 0 4 3").await?;
-    site.ns("create alone 0 3 1").await?;
+    site.ns_client("create t 0 4 3").await?;
+    site.ns_client("create alone 0 3 1").await?;
     // Findings caused by the test machine, such as a full disk, are not problems of the cluster and are ignored.
     let mut baseline: Vec<String> = Vec::new();
     for (row, _) in ROWS.into_iter().filter(|(_, quick)| *quick || plan.rounds != Some(1)) {
@@ -75,7 +75,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
             baseline.extend(known.map(|finding| finding.row));
         }
         let started = Instant::now();
-        match end(&mut site, row, &baseline).await {
+        match cause_and_resolve(&mut site, row, &baseline).await {
             Ok(took) => println!(
                 "{row}: ok, resolved {took:.1?} after the remedy, {:.1?} in all",
                 started.elapsed()
@@ -91,69 +91,73 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
 }
 
 /// Causes the problem of `row` and resolves it. Returns how long the finding took to clear after the remedy.
-async fn end(site: &mut Site, row: &str, baseline: &[String]) -> Result<std::time::Duration> {
-    cause(site, row).await?;
+async fn cause_and_resolve(
+    site: &mut Site,
+    row: &str,
+    baseline: &[String],
+) -> Result<std::time::Duration> {
+    cause_problem(site, row).await?;
     let finding = site.await_finding(row).await?;
     println!("{row}: {}", finding.finding);
-    by_hand(site, row).await?;
+    apply_manual_remedy(site, row).await?;
     let backup_location = site.path("backups").display().to_string();
     for command in finding.commands.iter().flat_map(|all| all.lines()) {
-        let new = site.endpoint(NAMESERVER);
+        let new = site.endpoint(NAMESERVER_PORT);
         let command = command.replace("PLACE", &backup_location).replace("ENDPOINT", &new);
         println!("  $ {command}");
         site.run(&command).await?;
     }
     // For these two rows, the suggested commands only diagnose the problem.
     if !["lost-found", "backup-late"].contains(&row) {
-        let took = site.await_end(row).await?;
-        after(site, row).await?;
+        let took = site.await_cleared(row).await?;
+        clean_up(site, row).await?;
         if row != ROWS[0].0 {
-            site.await_well(row, baseline).await?;
+            site.await_healthy(row, baseline).await?;
         }
         return Ok(took);
     }
-    after(site, row).await?;
-    site.await_well(row, baseline).await
+    clean_up(site, row).await?;
+    site.await_healthy(row, baseline).await
 }
 
-async fn cause(site: &mut Site, row: &str) -> Result<()> {
-    let endpoint = site.endpoint(TABLET);
+async fn cause_problem(site: &mut Site, row: &str) -> Result<()> {
+    let endpoint = site.endpoint(TABLET_PORT);
     match row {
         "no-backup" => {}
         "backup-unproven" => {}
-        "tablet-offline" | "partition-not-served" => site.signal(TABLET, Signal::KILL)?,
-        "nameserver-down" => site.signal(NAMESERVER, Signal::KILL)?,
+        "tablet-offline" | "partition-not-served" => site.signal(TABLET_PORT, Signal::KILL)?,
+        "nameserver-down" => site.signal(NAMESERVER_PORT, Signal::KILL)?,
         "no-majority" => {
-            site.signal(NAMESERVER, Signal::KILL)?;
-            site.signal(NAMESERVER - 1, Signal::KILL)?;
+            site.signal(NAMESERVER_PORT, Signal::KILL)?;
+            site.signal(NAMESERVER_PORT - 1, Signal::KILL)?;
         }
-        "auto-failover-off" => drop(site.ns("confset auto_failover false").await?),
+        "auto-failover-off" => drop(site.ns_client("confset auto_failover false").await?),
         "replicas-missing" => {
-            site.ns("confset auto_failover false").await?;
-            site.ns(&format!("updatetablealive t * {endpoint} no")).await?;
+            site.ns_client("confset auto_failover false").await?;
+            site.ns_client(&format!("updatetablealive t * {endpoint} no")).await?;
         }
         "few-nameservers" | "nameserver-without-vote" => {
-            let (nameservers, removed) = (site.nameservers(), site.endpoint(NAMESERVER));
+            let (nameservers, removed) = (site.nameservers(), site.endpoint(NAMESERVER_PORT));
             site.run(&format!("stela cluster remove {removed} --nameservers {nameservers}"))
                 .await?;
             if row == "nameserver-without-vote" {
-                start_anew(site).await?;
+                restart_with_empty_dir(site).await?;
             }
         }
         "lost-found" => {
-            let dir = site.dir(TABLET).join("lost+found");
+            let dir = site.dir(TABLET_PORT).join("lost+found");
             fs::create_dir_all(&fs::Disk::real(), &dir)?;
             fs::write(dir.join("1_0_1_1-1"), "entries")?;
         }
         "clock" => {
             let clock = Clock { offset_ms: 2000, ..Clock::default() };
-            site.order(TABLET, Faults { clock, ..Faults::default() }).await?;
+            site.inject_faults(TABLET_PORT, Faults { clock, ..Faults::default() }).await?;
         }
         "slow-disk" => {
             let disk = Disk { stall_ms: 200, ..Disk::default() };
-            site.order(TABLET, Faults { disk, ..Faults::default() }).await?;
+            site.inject_faults(TABLET_PORT, Faults { disk, ..Faults::default() }).await?;
             for n in 0..150 {
-                site.ns(&format!("put t key{n} {} value", n + 1)).await?;
+                site.ns_client(&format!("put t key{n} {} value", n + 1)).await?;
             }
         }
         "backup-late" => {
@@ -165,13 +169,14 @@ async fn cause(site: &mut Site, row: &str) -> Result<()> {
             .await?;
         }
         "failed-operations" => {
-            site.ns("delreplica t 0 ENDPOINT".replace("ENDPOINT", &endpoint).as_str()).await?;
-            site.signal(TABLET, Signal::STOP)?;
-            site.ns(&format!("addreplica t 0 {endpoint}")).await?;
+            site.ns_client("delreplica t 0 ENDPOINT".replace("ENDPOINT", &endpoint).as_str())
+                .await?;
+            site.signal(TABLET_PORT, Signal::STOP)?;
+            site.ns_client(&format!("addreplica t 0 {endpoint}")).await?;
         }
-        "disk-full" => site.restart_with(TABLET, "--disk_reserve_mb=4294967295", "").await?,
+        "disk-full" => site.restart_with(TABLET_PORT, "--disk_reserve_mb=4294967295", "").await?,
         "memory-full" => {
-            site.restart_with(TABLET, "--max_memory_mb=1", "").await?;
+            site.restart_with(TABLET_PORT, "--max_memory_mb=1", "").await?;
             let row = |n| {
                 let time = 1_766_000_000_000_u64 + n;
                 format!("{{\"key\":\"k{n}\",\"time\":{time},\"value\":\"v\"}}\n")
@@ -183,29 +188,32 @@ async fn cause(site: &mut Site, row: &str) -> Result<()> {
             let import = format!("timeout 20 stela import -q {} {to}", rows.display());
             let _ = site.run(&import).await;
         }
-        "few-files" => site.restart_with(TABLET, "", "ulimit -n 1000").await?,
+        "few-files" => site.restart_with(TABLET_PORT, "", "ulimit -n 1000").await?,
         "certificate" => {
-            certificate(site, 1).await?;
+            issue_certificate(site, 1).await?;
             let file = |name: &str| site.path("tls").join(name).display().to_string();
             let flags =
                 format!("--tls_cert={}\n--tls_key={}", file("server.pem"), file("server-key.pem"));
-            site.restart_with(TABLET, &flags, "").await?;
+            site.restart_with(TABLET_PORT, &flags, "").await?;
         }
         "tablet-unreachable" => {
-            let elsewhere = site.endpoint(TABLET + 100);
-            fs::write(site.dir(TABLET).with_extension("args"), format!("--listen={elsewhere}\n"))?;
+            let elsewhere = site.endpoint(TABLET_PORT + 100);
+            fs::write(
+                site.dir(TABLET_PORT).with_extension("args"),
+                format!("--listen={elsewhere}\n"),
+            )?;
             site.run(&format!("deploy/stop-all.sh {endpoint}")).await?;
             // The script times out, because the tablet does not listen on its advertised address.
             let _ = site.run(&format!("stela_patience=5 deploy/start-all.sh {endpoint}")).await;
         }
-        "no-figures" => site.signal(NAMESERVER, Signal::STOP)?,
+        "no-figures" => site.signal(NAMESERVER_PORT, Signal::STOP)?,
         _ => bail!("the drill cannot cause the problem {row}"),
     }
     Ok(())
 }
 
 /// Creates a server certificate that is valid for `days` days.
-async fn certificate(site: &Site, days: u32) -> Result<()> {
+async fn issue_certificate(site: &Site, days: u32) -> Result<()> {
     let dir = site.path("tls").display().to_string();
     let host = site.endpoint(0);
     let host = host.trim_end_matches(":0");
@@ -218,35 +226,35 @@ async fn certificate(site: &Site, days: u32) -> Result<()> {
 }
 
 /// Restarts the removed nameserver with an empty directory.
-async fn start_anew(site: &Site) -> Result<()> {
-    let endpoint = site.endpoint(NAMESERVER);
+async fn restart_with_empty_dir(site: &Site) -> Result<()> {
+    let endpoint = site.endpoint(NAMESERVER_PORT);
     site.run(&format!("deploy/stop-all.sh {endpoint}")).await?;
-    fs::remove_dir_all(site.dir(NAMESERVER))?;
+    fs::remove_dir_all(site.dir(NAMESERVER_PORT))?;
     site.run(&format!("deploy/start-all.sh {endpoint}")).await?;
     Ok(())
 }
 
 /// Performs the steps of the remedy that are described in prose and have no command.
-async fn by_hand(site: &mut Site, row: &str) -> Result<()> {
+async fn apply_manual_remedy(site: &mut Site, row: &str) -> Result<()> {
     match row {
-        "few-nameservers" => start_anew(site).await?,
-        "clock" | "slow-disk" => site.order(TABLET, Faults::default()).await?,
+        "few-nameservers" => restart_with_empty_dir(site).await?,
+        "clock" | "slow-disk" => site.inject_faults(TABLET_PORT, Faults::default()).await?,
         "disk-full" | "memory-full" | "few-files" | "tablet-unreachable" => {
-            site.restart_with(TABLET, "", "").await?;
+            site.restart_with(TABLET_PORT, "", "").await?;
         }
-        "certificate" => certificate(site, 365).await?,
-        "no-figures" => site.signal(NAMESERVER, Signal::CONT)?,
-        "failed-operations" => site.signal(TABLET, Signal::CONT)?,
+        "certificate" => issue_certificate(site, 365).await?,
+        "no-figures" => site.signal(NAMESERVER_PORT, Signal::CONT)?,
+        "failed-operations" => site.signal(TABLET_PORT, Signal::CONT)?,
         _ => {}
     }
     Ok(())
 }
 
 /// Resolves the problems that the suggested commands only diagnose, and undoes the remaining side effects.
-async fn after(site: &mut Site, row: &str) -> Result<()> {
-    let (endpoint, nameservers) = (site.endpoint(TABLET), site.nameservers());
+async fn clean_up(site: &mut Site, row: &str) -> Result<()> {
+    let (endpoint, nameservers) = (site.endpoint(TABLET_PORT), site.nameservers());
     match row {
-        "replicas-missing" => drop(site.ns("confset auto_failover true").await?),
+        "replicas-missing" => drop(site.ns_client("confset auto_failover true").await?),
         "lost-found" => {
             let file = format!("{endpoint} 1_0_1_1-1 --yes --nameservers {nameservers}");
             site.run(&format!("stela lost remove {file}")).await?;
@@ -256,10 +264,10 @@ async fn after(site: &mut Site, row: &str) -> Result<()> {
         }
         "failed-operations" => {
             // The tablet was paused, and accepts no replica before its next heartbeat.
-            site.await_end("tablet-offline").await?;
-            site.ns(&format!("addreplica t 0 {endpoint}")).await?;
+            site.await_cleared("tablet-offline").await?;
+            site.ns_client(&format!("addreplica t 0 {endpoint}")).await?;
         }
-        "certificate" => site.restart_with(TABLET, "", "").await?,
+        "certificate" => site.restart_with(TABLET_PORT, "", "").await?,
         _ => {}
     }
     Ok(())
@@ -273,15 +281,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_row_of_the_manual_has_a_test() {
+    fn every_troubleshooting_row_has_a_test() {
         let manual = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/operating.md");
         let manual = fs::read_to_string(manual).unwrap();
         let anchor = |line: &'static str| line.split_once("<a id=\"")?.1.split_once('"');
         let manual: &'static str = manual.leak();
         let listed: BTreeSet<&str> = manual.lines().filter_map(anchor).map(|(id, _)| id).collect();
-        let elsewhere = ELSEWHERE.iter().map(|(row, _)| *row);
+        let elsewhere = COVERED_ELSEWHERE.iter().map(|(row, _)| *row);
         let caused: BTreeSet<&str> = ROWS.iter().map(|(row, _)| *row).chain(elsewhere).collect();
         assert_eq!(caused, listed);
-        assert_eq!(caused.len(), ROWS.len() + ELSEWHERE.len());
+        assert_eq!(caused.len(), ROWS.len() + COVERED_ELSEWHERE.len());
     }
 }

@@ -15,13 +15,13 @@ use stela_common::fs;
 use tokio::process::Command;
 
 use crate::cluster::AS_STELA;
-use crate::faults::{self, Faults, Ordered};
+use crate::faults::{self, FaultRequest, Faults};
 
 /// The maximum time for a finding to appear or to clear.
-const LIMIT: Duration = Duration::from_secs(60);
+const FINDING_TIMEOUT: Duration = Duration::from_secs(60);
 /// The maximum time for `stela doctor` to determine which servers are down.
-const KNOWN: Duration = Duration::from_secs(5);
-const LOOK: Duration = Duration::from_millis(300);
+const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
 /// A finding of `stela doctor`.
 #[derive(Clone, Debug, Deserialize)]
@@ -38,7 +38,7 @@ pub(super) struct Site {
     root: tempfile::TempDir,
     repository: PathBuf,
     ip: String,
-    orders: u64,
+    fault_sequence: u64,
 }
 
 impl Site {
@@ -50,7 +50,7 @@ impl Site {
             root: tempfile::Builder::new().prefix("stela-runbook-").tempdir()?,
             repository,
             ip: format!("127.{}.{b}.{}", a.clamp(1, 254), c.clamp(2, 254)),
-            orders: 0,
+            fault_sequence: 0,
         };
         let harness = std::env::current_exe()?;
         let wrapper = format!(
@@ -117,7 +117,7 @@ impl Site {
     }
 
     /// Runs an `ns_client` command.
-    pub(super) async fn ns(&self, command: &str) -> Result<String> {
+    pub(super) async fn ns_client(&self, command: &str) -> Result<String> {
         let nameservers = self.nameservers();
         let line = format!(
             "stela ns-client --strict_exit --nameservers={nameservers} --database=db --cmd='{command}'"
@@ -149,10 +149,11 @@ impl Site {
     }
 
     /// Replaces the faults that are injected into the server on `port`.
-    pub(super) async fn order(&mut self, port: u16, faults: Faults) -> Result<()> {
-        self.orders += 1;
+    pub(super) async fn inject_faults(&mut self, port: u16, faults: Faults) -> Result<()> {
+        self.fault_sequence += 1;
         let control = self.dir(port).with_extension("faults");
-        faults::order(&control, Ordered { number: self.orders, faults }, true).await
+        faults::request_faults(&control, FaultRequest { number: self.fault_sequence, faults }, true)
+            .await
     }
 
     /// Returns the current findings of `stela doctor`, or `None` if no nameserver responds.
@@ -170,42 +171,46 @@ impl Site {
         (!report.is_empty()).then(findings).transpose()
     }
 
-    /// Waits for a finding for `row`. A finding without commands is accepted only after [`KNOWN`], because
+    /// Waits for a finding for `row`. A finding without commands is accepted only after [`DIAGNOSIS_TIMEOUT`], because
     /// `stela doctor` may detect a problem before it knows which server must be started.
     pub(super) async fn await_finding(&self, row: &str) -> Result<Finding> {
         let started = Instant::now();
         loop {
             let all = self.findings().await?.unwrap_or_default();
             let found = all.iter().find(|finding| finding.row == row);
-            let is_diagnosed =
-                |found: &&Finding| found.commands.is_some() || started.elapsed() > KNOWN;
+            let is_diagnosed = |found: &&Finding| {
+                found.commands.is_some() || started.elapsed() > DIAGNOSIS_TIMEOUT
+            };
             if let Some(found) = found.filter(is_diagnosed) {
                 return Ok(found.clone());
             }
-            ensure!(started.elapsed() < LIMIT, "no finding for {row}; findings: {all:?}");
-            tokio::time::sleep(LOOK).await;
+            ensure!(started.elapsed() < FINDING_TIMEOUT, "no finding for {row}; findings: {all:?}");
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Waits until there is no finding for `row`, and returns how long that took.
-    pub(super) async fn await_end(&self, row: &str) -> Result<Duration> {
+    pub(super) async fn await_cleared(&self, row: &str) -> Result<Duration> {
         let started = Instant::now();
         loop {
             let all = self.findings().await?;
             if all.as_ref().is_some_and(|all| all.iter().all(|finding| finding.row != row)) {
                 return Ok(started.elapsed());
             }
-            ensure!(started.elapsed() < LIMIT, "the finding {row} has not cleared: {all:?}");
-            tokio::time::sleep(LOOK).await;
+            ensure!(
+                started.elapsed() < FINDING_TIMEOUT,
+                "the finding {row} has not cleared: {all:?}"
+            );
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Waits until there is no finding for `row`, and all other findings are notes or are listed in `baseline`.
-    pub(super) async fn await_well(&self, row: &str, baseline: &[String]) -> Result<Duration> {
+    pub(super) async fn await_healthy(&self, row: &str, baseline: &[String]) -> Result<Duration> {
         let started = Instant::now();
         loop {
             let Some(mut all) = self.findings().await? else {
-                ensure!(started.elapsed() < LIMIT, "no nameserver answers");
+                ensure!(started.elapsed() < FINDING_TIMEOUT, "no nameserver answers");
                 continue;
             };
             let is_tolerated =
@@ -214,8 +219,8 @@ impl Site {
             if all.is_empty() {
                 return Ok(started.elapsed());
             }
-            ensure!(started.elapsed() < LIMIT, "findings have not cleared: {all:?}");
-            tokio::time::sleep(LOOK).await;
+            ensure!(started.elapsed() < FINDING_TIMEOUT, "findings have not cleared: {all:?}");
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
