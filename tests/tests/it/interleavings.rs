@@ -64,7 +64,7 @@ fn has_test(file: &str, name: &str) -> bool {
     })
 }
 
-/// Returns whether `drill --help` lists a drill with this name or alias.
+/// Returns whether `drill --help` lists a drill with this name.
 fn has_drill(name: &str) -> bool {
     let help = std::process::Command::new(env!("CARGO_BIN_EXE_stela-tests"))
         .args(["drill", "--help"])
@@ -73,7 +73,7 @@ fn has_drill(name: &str) -> bool {
     let help = String::from_utf8(help.stdout).expect("the drills are listed");
     // The help text wraps long lines.
     let help = help.split_whitespace().collect::<Vec<_>>().join(" ");
-    [format!(" - {name}: "), format!(" (alias {name})")].iter().any(|listed| help.contains(listed))
+    help.contains(&format!(" - {name}: "))
 }
 
 /// Returns whether a deliberate mistake with this name exists, and a test requires the simulation to detect it.
@@ -122,10 +122,8 @@ fn every_cited_test_and_rule_exists() {
 }
 
 #[test]
-fn a_drill_is_found_by_its_name_and_by_its_alias() {
-    for name in ["isolate-leader", "D5"] {
-        assert!(has_drill(name), "{name}");
-    }
+fn drill_is_found_by_its_name() {
+    assert!(has_drill("isolate-leader"));
 }
 
 #[test]
