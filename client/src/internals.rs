@@ -41,7 +41,7 @@ impl TableHandle {
         rounded: &[&str],
         id: Option<&str>,
     ) -> Result<bool, WriteError> {
-        super::requests::exchange::put_if_newest(self, expected, row, rounded, id).await
+        super::requests::compare_and_put::put_if_newest(self, expected, row, rounded, id).await
     }
 }
 

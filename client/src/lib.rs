@@ -48,11 +48,11 @@
 mod admin;
 mod attempts;
 mod change;
-mod conditions;
 mod delete;
 mod driver;
 mod error;
 mod fields;
+mod filters;
 #[cfg(feature = "internals")]
 mod internals;
 mod key;

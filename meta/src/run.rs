@@ -280,7 +280,7 @@ async fn serve(
         if !node.is_voter() {
             tracing::warn!("following the group as a learner, without a vote until it is admitted");
         }
-        raft::holding::start_propagation(node).await;
+        raft::level_hold::start_propagation(node).await;
         ready(address);
         std::future::pending::<Result<(), StartError>>().await
     };

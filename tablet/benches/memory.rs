@@ -6,7 +6,7 @@
 
 #![allow(clippy::unwrap_used)] // any failure should abort the benchmark
 
-#[path = "engine/parts.rs"]
+#[path = "engine/workload.rs"]
 #[allow(dead_code)] // the other benchmark uses the rest
 mod parts;
 

@@ -19,10 +19,10 @@ use stela_types::ids::{Offset, PartitionKey, TableId};
 use stela_types::schema::Table;
 use stela_types::wire::{Member, View};
 
+use crate::directives::{DrainOrder, DropOrder, NameserverUpdate};
 use crate::disk::HostedTable;
 use crate::node::{DROP_CONFIRM_HEARTBEATS, DeletionProof, Node, Section, discard_replica};
 use crate::removal;
-use crate::told::{DrainOrder, DropOrder, NameserverUpdate};
 
 /// Upper limit on how long a drain order can stop a leader from admitting writes.
 const MAX_DRAIN_TIMEOUT: Duration = Duration::from_secs(10);

@@ -18,11 +18,11 @@ use stela_types::level::{Level, PROOFS};
 use tokio::task::JoinHandle;
 
 use crate::assignments;
+use crate::directives::NameserverUpdate;
 use crate::disk::Fences;
 use crate::error::{HeartbeatEnd, JoinError};
 use crate::level::RaiseError;
 use crate::node::Node;
-use crate::told::NameserverUpdate;
 
 /// The nameserver splits large messages into parts of about 1 MiB, so this also bounds memory.
 const MAX_QUEUED_MESSAGES: usize = 32;

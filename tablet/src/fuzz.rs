@@ -23,7 +23,7 @@ use crate::snapshot::{Header, Snapshot, write};
 use crate::store::Store;
 use crate::store::checkpoint::{self, ReplicaCheckpoint};
 use crate::store::entry::{self, Content, Entry, Expected, PutCondition, ReplaceTerms, Writer};
-use crate::store::places::read_entries;
+use crate::store::offset_index::read_entries;
 use crate::store::traverse::PageRequest;
 use stela_shard::dedup::Dedup;
 use stela_shard::replica::Applied;

@@ -33,10 +33,10 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Endpoint;
 
 use crate::decisions::{DecisionQueue, set_fences};
+use crate::directives::TableDefinitionCache;
 use crate::error::{HeartbeatEnd, JoinError};
 use crate::node::Node;
 use crate::report;
-use crate::told::TableDefinitionCache;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(400);
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(1);

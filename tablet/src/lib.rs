@@ -6,14 +6,14 @@
 //!
 //! * **State**: [`node`] holds all state of a tablet, in shards with one lock each; no lock is held across an `await`.
 //!   [`replica`] is one replica with its store.
-//! * **Writes**: [`mod@write`] has the tasks that process queued writes in batches. [`callers`] tracks the clients that
+//! * **Writes**: [`mod@write`] has the tasks that process queued writes in batches. [`waiters`] tracks the clients that
 //!   wait for a reply.
 //! * **Storage**: [`store`] has the indexes and their checkpoint, which is written at a clean shutdown. [`snapshot`]
 //!   stores the live rows of a partition in one file. [`lost`] reads saved log tails, and [`disk`] manages the other
 //!   files in the data directory.
 //! * **Other tablets**: [`replicate`] has the replication streams. [`rebuild`] sends snapshots to replicas that cannot
 //!   catch up from the leader's log, and [`transfer`] tracks these transfers.
-//! * **Nameserver**: [`heartbeat`] is the stream to the nameserver leader. [`told`] validates its messages, `decisions`
+//! * **Nameserver**: [`heartbeat`] is the stream to the nameserver leader. [`directives`] validates its messages, `decisions`
 //!   applies them in order, [`assignments`] creates and updates replicas, `removal` deletes single replicas, and
 //!   [`report`] reports replica state.
 //! * **Service**: [`service`] is the gRPC API, [`http`] the JSON API on the same port, and `metrics` the monitoring
@@ -23,10 +23,10 @@
 pub mod assignments;
 mod backup;
 pub mod batch_queue;
-pub mod callers;
 pub mod checksummed_file;
 pub mod config;
 mod decisions;
+pub mod directives;
 pub mod disk;
 pub mod error;
 pub mod expiry;
@@ -59,8 +59,8 @@ pub mod snapshot;
 pub mod start;
 pub mod store;
 pub mod time;
-pub mod told;
 pub mod transfer;
+pub mod waiters;
 mod workers;
 pub mod write;
 

@@ -22,8 +22,8 @@ use stela_types::ids::{Offset, PartitionKey};
 use tonic::transport::Endpoint;
 use tonic::{Code, Status};
 
+use crate::directives::RemovalOrder;
 use crate::node::{DeletionProof, Node, PeerLog, discard_replica};
-use crate::told::RemovalOrder;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// The timeout for the leader's reply.

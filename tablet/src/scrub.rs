@@ -23,7 +23,7 @@ use crate::checksummed_file::CHECKSUM_CHUNK_BYTES;
 use crate::node::{LockedShard, Node};
 use crate::replica::LocalReplica;
 use crate::snapshot::CHUNKS_PER_READ;
-use crate::store::places::{self, LookupError};
+use crate::store::offset_index::{self, LookupError};
 
 /// About how many bytes are read between two pauses.
 const STEP_BYTES: usize = 1 << 20;
@@ -183,7 +183,7 @@ fn verify_entries(
 ) -> Result<(Offset, u64), Option<(Offset, String)>> {
     let places =
         node.shard(key).partitions.get(&key).map(|p| p.entries.places.clone()).ok_or(None)?;
-    let found = match places::read_entries(&node.log, &places, key, from, to, STEP_BYTES) {
+    let found = match offset_index::read_entries(&node.log, &places, key, from, to, STEP_BYTES) {
         Ok(found) => found,
         Err(LookupError::Gone(_)) => return Err(None),
         Err(error) => return Err(Some((from, error.to_string()))),

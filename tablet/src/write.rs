@@ -24,12 +24,12 @@ use stela_types::route;
 use stela_types::schema::{Ack, Table};
 use tokio::sync::{Notify, oneshot};
 
-use crate::callers::{Caller, Waiter, condition_unmet_reply, rejected_write_reply};
 use crate::config::Format;
 use crate::node::{Node, Section, shard_of};
 use crate::replica::LocalReplica;
 use crate::store::entry::{Content, Entry, Expected, hash};
 use crate::store::{CONDITIONAL_PUT_LEVEL, SINGLE_REQUEST_LEVEL};
+use crate::waiters::{Caller, Waiter, condition_unmet_reply, rejected_write_reply};
 
 /// The limit on a shard's writes waiting for admission, and on a partition's writes waiting for acknowledgement.
 pub(crate) const MAX_WAITING_WRITES: usize = 65_536;

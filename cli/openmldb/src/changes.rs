@@ -8,8 +8,8 @@ use prost::Message as _;
 use crate::entry::Entry;
 use crate::record::Record;
 use crate::row::RowError;
+use crate::row_decoder::RowDecoder;
 use crate::rows::Row;
-use crate::shape::RowDecoder;
 use crate::survey::Table;
 
 /// The effect of one log entry.

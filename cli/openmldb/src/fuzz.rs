@@ -13,8 +13,8 @@ use crate::files::Manifest;
 use crate::meta::TableMeta;
 use crate::pack;
 use crate::record::Record;
+use crate::row_decoder::RowDecoder;
 use crate::schema::{Column, DataType};
-use crate::shape::RowDecoder;
 
 /// Parses arbitrary bytes in the format that the first byte selects.
 ///

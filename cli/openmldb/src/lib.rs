@@ -9,6 +9,7 @@
 //!
 //! No input can make this crate panic, or use more memory than a few records of the maximum size.
 
+mod assemble;
 pub mod blocks;
 pub mod changes;
 mod deletes;
@@ -17,7 +18,6 @@ mod files;
 mod find;
 #[cfg(any(test, feature = "fuzz"))]
 mod fuzz;
-mod gather;
 mod history;
 mod log;
 mod meta;
@@ -30,9 +30,9 @@ pub mod push;
 mod record;
 mod replica;
 mod row;
+mod row_decoder;
 pub mod rows;
 mod schema;
-mod shape;
 pub mod survey;
 mod table;
 mod text;

@@ -16,7 +16,7 @@ use crate::log::{EntrySource, LogReader};
 pub use crate::problem::{LostRange, Problem};
 use crate::record::{self, Record};
 pub use crate::row::{Row, RowError, Value, offset_width};
-use crate::shape::RowDecoder;
+use crate::row_decoder::RowDecoder;
 use crate::survey::{ReplicaSummary, Table};
 
 /// The reason why a partition cannot be read at all.

@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use crate::PartitionId;
+use crate::assemble;
 use crate::files;
 use crate::find::{self, FoundPartitions};
 pub use crate::find::{Skipped, SurveyError};
-use crate::gather;
 pub use crate::history::SkippedReplica;
 use crate::meta::{MetaError, TableMeta};
 pub use crate::partition::FoundPartition;
@@ -36,7 +36,7 @@ pub struct Survey {
 /// Returns [`SurveyError::Io`] if one of the paths cannot be read.
 pub fn survey(roots: &[PathBuf]) -> Result<Survey, SurveyError> {
     let FoundPartitions { partitions, mut skipped } = find::find_partitions(roots)?;
-    let mut tables: BTreeMap<u32, Vec<gather::FoundReplica>> = BTreeMap::new();
+    let mut tables: BTreeMap<u32, Vec<assemble::FoundReplica>> = BTreeMap::new();
     for (path, PartitionId { tid, pid }) in partitions {
         let file = path.join("table_meta.txt");
         let meta = read_meta(&file)
@@ -49,7 +49,7 @@ pub fn survey(roots: &[PathBuf]) -> Result<Survey, SurveyError> {
             }
             Some(meta) if meta.derived => "it holds aggregations of another table".into(),
             _ => {
-                tables.entry(tid).or_default().push(gather::FoundReplica { path, pid, meta });
+                tables.entry(tid).or_default().push(assemble::FoundReplica { path, pid, meta });
                 continue;
             }
         };
@@ -61,8 +61,10 @@ pub fn survey(roots: &[PathBuf]) -> Result<Survey, SurveyError> {
     // Table ids only increase. If two tables have the same name, the older one was dropped while its tablet was down.
     let mut found = BTreeMap::new();
     for (tid, copies) in tables {
-        for copies in gather::group_by_table(copies) {
-            let Some(table) = gather::assemble_table(tid, &copies, &mut skipped) else { continue };
+        for copies in assemble::group_by_table(copies) {
+            let Some(table) = assemble::assemble_table(tid, &copies, &mut skipped) else {
+                continue;
+            };
             let Some(old) = found.insert((table.db.clone(), table.name.clone()), table) else {
                 continue;
             };

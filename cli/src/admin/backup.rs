@@ -10,11 +10,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, bail};
 use chrono::{DateTime, NaiveDateTime};
 use parking_lot::Mutex;
+use stela_backup::catalog::{self, BackupFolder};
 use stela_backup::create::{self, BackupProgress};
-use stela_backup::keep::{self, BackupFolder};
+use stela_backup::location::{BackupLocation, Settings};
 use stela_backup::manifest::Backup;
-use stela_backup::place::{BackupLocation, Settings};
-use stela_backup::{rehearse, restore};
+use stela_backup::{restore, test_restore};
 use stela_client::Admin;
 
 use stela_meta::control::backups::Schedule;
@@ -283,12 +283,12 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
                 schedule(new, &cluster).await
             }
             Command::List { place } => {
-                let all = keep::list(&place.open()?).await?;
+                let all = catalog::list(&place.open()?).await?;
                 let damaged = all.iter().any(|found| matches!(found, BackupFolder::Unreadable(..)));
                 place.answer(&Answer { failed: damaged, ..Answer::table(backup_list_table(&all)) })
             }
             Command::Show { name, place } => {
-                let backup = keep::find(&place.open()?, &name).await?;
+                let backup = catalog::find(&place.open()?, &name).await?;
                 place.answer(&Answer::table(tables(&backup)))
             }
             Command::Verify { name, restore: true, nameservers, place } => {
@@ -374,12 +374,13 @@ async fn run_test_restore(
     let client = Cluster::with_nameservers(nameservers).connect().await?;
     let place = from.open()?;
     let backup = match name {
-        "" => keep::newest(&client, &place).await?,
-        name => keep::find(&place, name).await?,
+        "" => catalog::newest(&client, &place).await?,
+        name => catalog::find(&place, name).await?,
     };
     let reporter = ProgressReporter::new("restored for a test");
     let found =
-        rehearse::verify_by_restoring(&client, &place, &backup, &|p| reporter.progress(p)).await?;
+        test_restore::verify_by_restoring(&client, &place, &backup, &|p| reporter.progress(p))
+            .await?;
     from.answer(&Answer::done(format!(
         "{} can be restored: {} partitions, {} rows, state of {}",
         backup.name,
@@ -391,7 +392,7 @@ async fn run_test_restore(
 
 async fn verify(name: &str, from: &LocationArgs) -> Result<ExitCode> {
     let place = from.open()?;
-    let backup = keep::find(&place, name).await?;
+    let backup = catalog::find(&place, name).await?;
     let (reporter, all) = (ProgressReporter::new("verified"), backup.chunks().count());
     let done = Mutex::new(BackupProgress { partitions: all, ..BackupProgress::default() });
     let read = |bytes| {
@@ -400,7 +401,7 @@ async fn verify(name: &str, from: &LocationArgs) -> Result<ExitCode> {
         done.bytes += bytes;
         reporter.progress(*done);
     };
-    let problems = keep::verify(&place, &backup, &read).await?;
+    let problems = catalog::verify(&place, &backup, &read).await?;
     problems.iter().for_each(|what| crate::eprint_error(what));
     if problems.is_empty() {
         let bytes = Cell::bytes(backup.bytes()).text;
@@ -423,7 +424,7 @@ async fn delete(
 ) -> Result<ExitCode> {
     let place = from.open()?;
     let names = match keep {
-        Some(keep) => keep::beyond_retention(keep::list(&place).await?, keep as usize, None),
+        Some(keep) => catalog::beyond_retention(catalog::list(&place).await?, keep as usize, None),
         None => names,
     };
     if names.is_empty() {
@@ -433,7 +434,7 @@ async fn delete(
     if !confirm(&question, yes)? {
         bail!("nothing was changed");
     }
-    let freed = keep::delete(&place, &names).await?;
+    let freed = catalog::delete(&place, &names).await?;
     let freed = Cell::bytes(freed).text;
     let space = if place.keeps_versions() {
         format!(

@@ -21,7 +21,7 @@ use super::measure::LatencyRecorder;
 use super::report::Report;
 use super::target::Target;
 use super::workload::Workload;
-use crate::local::whole::{self, ReplicationGoal};
+use crate::local::replication::{self, ReplicationGoal};
 
 /// The maximum CPU utilization of a client's thread. Above it, the client may have been the bottleneck.
 const MAX_CLIENT_UTILIZATION: f64 = 0.95;
@@ -190,7 +190,7 @@ pub(super) async fn prepare(
     live("creating a table")?;
     client.admin().create(&definition).await.context("cannot create a table")?;
     target.table = Some(name.clone());
-    whole::wait(
+    replication::wait(
         &client,
         ("", &name),
         ReplicationGoal::FullyReplicated,
@@ -234,9 +234,9 @@ pub(super) async fn measure(
 
 /// Returns the table's partitions, or an error unless all replicas are in sync.
 async fn healthy_partitions(client: &Client, name: &str) -> Result<Vec<PartitionRow>> {
-    let partitions = whole::partitions(client, "", name).await?;
+    let partitions = replication::partitions(client, "", name).await?;
     if let Some(missing) =
-        partitions.iter().find_map(|p| whole::missing(p, ReplicationGoal::InSync))
+        partitions.iter().find_map(|p| replication::missing(p, ReplicationGoal::InSync))
     {
         bail!("the cluster is not healthy: {missing}");
     }

@@ -9,10 +9,10 @@
 //!   leader changed, and the client was not the bottleneck.
 //! * The benchmark removes everything it creates: its tables and its local cluster.
 
+mod chart;
 mod cpu;
 mod load;
 mod measure;
-mod picture;
 mod report;
 mod target;
 #[cfg(test)]
@@ -196,6 +196,6 @@ async fn measure_all(
 }
 
 fn draw(path: &Path, reports: &[Report]) -> Result<()> {
-    stela_common::fs::write(path, picture::draw(reports).as_bytes())
+    stela_common::fs::write(path, chart::draw(reports).as_bytes())
         .with_context(|| format!("cannot write {}", path.display()))
 }

@@ -9,7 +9,7 @@ use stela_types::level::Level;
 
 use super::Args;
 use crate::local::cluster::Cluster;
-use crate::local::home::ClusterDir;
+use crate::local::data_dir::ClusterDir;
 use crate::local::server::Role;
 
 /// The request timeout, which is longer than any failover.

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 
 use super::{DB, TABLE};
 use crate::local::cluster::Cluster;
-use crate::local::home::quoted;
+use crate::local::data_dir::quoted;
 use crate::local::screen::Screen;
 use crate::local::server::Role;
 

@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use stela_client::WriteError;
 
-use super::turns::Acks;
+use super::leader_changes::Acks;
 
 /// One row of a metric.
 #[derive(Clone, Copy, Debug)]

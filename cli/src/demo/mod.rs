@@ -14,12 +14,12 @@
 
 mod check;
 mod commands;
+mod leader_changes;
 mod ledger;
 mod load;
 mod metrics;
 mod outcome;
-mod story;
-mod turns;
+mod scenario;
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -29,9 +29,9 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 
 use self::outcome::Outcome;
-use crate::local::bound;
+use crate::local::child;
 use crate::local::cluster::Cluster;
-use crate::local::home::ClusterDir;
+use crate::local::data_dir::ClusterDir;
 use crate::local::screen::Screen;
 use stela_terminal::signals::{CaughtSignal, Signals};
 
@@ -66,7 +66,7 @@ pub struct Args {
 /// Fails if the demo cannot start because the directory or the address is unusable.
 pub fn run(args: Args) -> Result<ExitCode> {
     if let Some(parent) = args.bound_to {
-        return Err(bound::become_server(parent, &args.server));
+        return Err(child::become_server(parent, &args.server));
     }
     // One thread must be the parent of all servers, because the kernel kills them when the thread that started them
     // exits.
@@ -89,7 +89,7 @@ async fn perform(args: &Args) -> Result<ExitCode> {
     let mut cluster = Cluster::plan(home, args.keep)?;
     let mut screen = Screen::new();
     let ended = tokio::select! {
-        result = tokio::time::timeout(DEMO_TIMEOUT, Box::pin(story::run_steps(&mut screen, &mut cluster))) => {
+        result = tokio::time::timeout(DEMO_TIMEOUT, Box::pin(scenario::run_steps(&mut screen, &mut cluster))) => {
             result.map_or(DemoExit::TimedOut, DemoExit::Finished)
         }
         caught = signals.next() => DemoExit::Interrupted(caught),

@@ -9,7 +9,7 @@ use stela_common::fs;
 use tokio::sync::watch;
 
 use super::address::{self, NAMESERVER_PORTS, TABLET_PORTS};
-use super::home::ClusterDir;
+use super::data_dir::ClusterDir;
 use super::server::{Role, Server};
 
 /// The time after which a server that was asked to stop is killed.

@@ -1,13 +1,13 @@
 //! A cluster of child processes on loopback, for `stela demo` and `stela bench`: three nameservers and three tablets.
 //!
 //! Invariant: no server outlives this process unless it is [released](cluster::Cluster::release). Servers are stopped
-//! by process id. If this process is killed, the kernel kills them (see [`bound`]).
+//! by process id. If this process is killed, the kernel kills them (see [`child`]).
 
 pub(crate) mod address;
-pub(crate) mod bound;
+pub(crate) mod child;
 pub(crate) mod cluster;
-pub(crate) mod home;
+pub(crate) mod data_dir;
 pub mod process;
+pub(crate) mod replication;
 pub(crate) mod screen;
 pub(crate) mod server;
-pub(crate) mod whole;

@@ -9,7 +9,7 @@ use anyhow::{Context, Result};
 use rustix::process::Signal;
 
 use super::address::TABLET_PORTS;
-use super::bound;
+use super::child;
 use super::process::Process;
 pub(crate) use super::process::Role;
 
@@ -70,7 +70,7 @@ impl Server {
                 arguments.push(format!("--threads={threads}").into());
             }
         }
-        self.process.launch(bound::command(program, &arguments, bound))
+        self.process.launch(child::command(program, &arguments, bound))
     }
 
     /// Waits until the server reports that it is ready.

@@ -2,7 +2,8 @@
 //! handler.
 
 use super::{
-    Session, alter, conf, create, data, database, later, manual, partition, servers, table, view,
+    Session, alter, conf, create, data, database, manual, partition, servers, table, unsupported,
+    view,
 };
 use crate::print::Answer;
 use crate::shell::commands::ArgKind::{self, Database, Endpoint, Free, Table};
@@ -367,7 +368,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["addrepcluster zk_endpoints zk_path cluster_alias"],
         &["addrepcluster 10.1.1.1:2181,10.1.1.2:2181 /openmldb_cluster prod_dc01"],
         &[],
-        |_, args, _| ready_answer(later::addrepcluster(args)),
+        |_, args, _| ready_answer(unsupported::addrepcluster(args)),
     ),
     Command::new(
         "showrepcluster",
@@ -375,7 +376,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["showrepcluster"],
         &["showrepcluster"],
         &[],
-        |_, _, _| ready_answer(later::showrepcluster()),
+        |_, _, _| ready_answer(unsupported::showrepcluster()),
     ),
     Command::new(
         "removerepcluster",
@@ -383,7 +384,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["removerepcluster cluster_alias"],
         &["removerepcluster prod_dc01"],
         &[],
-        |_, args, ask| ready_answer(later::removerepcluster(args, ask)),
+        |_, args, ask| ready_answer(unsupported::removerepcluster(args, ask)),
     ),
     Command::new(
         "switchmode",
@@ -391,7 +392,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["switchmode normal|leader"],
         &["switchmode normal", "switchmode leader"],
         &[],
-        |_, args, _| ready_answer(later::switchmode(args)),
+        |_, args, _| ready_answer(unsupported::switchmode(args)),
     ),
     Command::new(
         "synctable",
@@ -399,7 +400,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["synctable table_name cluster_alias [pid]"],
         &["synctable test bj", "synctable test bj 0"],
         &[Table],
-        |_, args, _| ready_answer(later::synctable(args)),
+        |_, args, _| ready_answer(unsupported::synctable(args)),
     ),
     Command::new(
         "deleteindex",
@@ -450,10 +451,10 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         |s, args, _| Box::pin(database::use_db(s, args)),
     ),
     Command::unlisted("connectzk", |_, _, _| {
-        ready_answer(later::no_zookeeper("Fail to connect zk"))
+        ready_answer(unsupported::no_zookeeper("Fail to connect zk"))
     }),
     Command::unlisted("disconnectzk", |_, _, _| {
-        ready_answer(later::no_zookeeper("Fail to disconnect zk"))
+        ready_answer(unsupported::no_zookeeper("Fail to disconnect zk"))
     }),
 ];
 

@@ -11,7 +11,6 @@ mod data;
 mod database;
 #[cfg(any(test, feature = "fuzz"))]
 pub(crate) mod fuzz;
-mod later;
 mod manual;
 mod names;
 mod partition;
@@ -20,6 +19,7 @@ mod table;
 #[cfg(test)]
 mod tests;
 mod text;
+mod unsupported;
 mod view;
 
 use std::collections::HashMap;

@@ -8,8 +8,8 @@
 //!   stops, because the terminal was closed.
 
 mod config;
+mod log_dedup;
 mod output;
-mod repeats;
 mod signals;
 
 use std::future::Future;

@@ -10,7 +10,7 @@ use std::time::Instant;
 use parking_lot::Mutex;
 use stela_common::fs;
 
-use super::repeats::LogDeduplicator;
+use super::log_dedup::LogDeduplicator;
 
 /// The destination of the log. Clones share it.
 ///

@@ -2,9 +2,9 @@
 //! cluster, and signals.
 
 pub mod credentials;
-pub mod of_table;
 pub mod print;
 pub mod signals;
+pub mod table_args;
 
 use std::io::Write as _;
 

@@ -13,14 +13,14 @@ use stela_types::row::{self, Value};
 use stela_types::schema::{Column, ColumnType, Index, Table};
 use stela_types::time_unit;
 
-mod give;
-mod take;
+mod deserializer;
+mod serializer;
 
 #[cfg(test)]
 mod tests;
 
-use self::give::{Cell, Content, RowDeserializer};
-use self::take::{RowFields, RowSerializer};
+use self::deserializer::{Cell, Content, RowDeserializer};
+use self::serializer::{RowFields, RowSerializer};
 
 /// The field that holds a row's time, unless a column has this name.
 const TIME: &str = "time";

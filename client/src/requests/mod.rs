@@ -3,10 +3,10 @@
 //! Each request is a builder that is sent when it is awaited.
 
 mod aggregate;
-pub(super) mod exchange;
+pub(super) mod compare_and_put;
 mod newest;
-mod place;
 mod read;
+mod selector;
 mod write;
 
 use std::future::{self, Future, IntoFuture};
@@ -25,8 +25,8 @@ use stela_types::schema::{Column, Index};
 
 pub use self::aggregate::AggregateRows;
 pub(super) use self::newest::{may_have_ambiguous_keys, split_ambiguous_keys};
-use self::place::RowSelector;
 pub use self::read::{CountRows, FindRow, Page, ScanRows};
+use self::selector::RowSelector;
 pub use self::write::{DeleteRows, PutRows};
 use super::fields;
 use super::read::{Filter, Get, Range, ReadFrom, Selection};
@@ -154,7 +154,7 @@ impl TableHandle {
         expected: Option<&T>,
         row: &T,
     ) -> Result<bool, WriteError> {
-        exchange::put_if_newest(self, expected, row, &[], None).await
+        compare_and_put::put_if_newest(self, expected, row, &[], None).await
     }
 
     /// Reads the newest row of each key, in the order of the keys. The reads run concurrently, so this takes little

@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 use super::super::fields::{self, ConversionError, Fields};
 use super::super::write::{PutMode, PutOptions, check_row_limits};
 use super::super::{Deletion, PutOutcome, Row, TableHandle, WriteError};
-use super::place::{ResolvedKey, RowSelector};
+use super::selector::{ResolvedKey, RowSelector};
 use super::{Sending, placed};
 
 /// The approximate size of the batches in which rows are sent.

@@ -1,6 +1,6 @@
 //! Tests the client against scripted fake nameservers and tablets.
 
-mod scene;
+mod fixture;
 
 use std::time::{Duration, Instant};
 
@@ -8,7 +8,7 @@ use futures::future::join_all;
 use stela_proto::tablet as pb;
 use stela_test_support::{CallAction, ClosedPort, Metadata, Nameserver, Tablet};
 
-use self::scene::{client, ids, key, reject, stored, table_row};
+use self::fixture::{client, ids, key, reject, stored, table_row};
 use super::*;
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -182,7 +182,7 @@ async fn retried_delete_picks_up_a_new_index() {
     // If the nameservers do not return the new schema in time, the delete may have been partly applied.
     let newer = Tablet::start(|_| reject(Code::StaleTable, "", 1));
     let row = table_row(&[&newer.endpoint], &[&newer.endpoint]);
-    let (client, table, _nameserver) = scene::client(row, Duration::from_millis(300)).await;
+    let (client, table, _nameserver) = fixture::client(row, Duration::from_millis(300)).await;
     let error = client.delete(&table, 0, b"k", Deletion::default()).await.unwrap_err();
     assert!(matches!(error, WriteError::Unknown(_)), "{error:?}");
 }

@@ -26,14 +26,14 @@ use stela_types::code::{Code, Refusal};
 use stela_types::level::Level;
 use stela_types::schema::{Hidden, Table};
 
-use crate::begun::{BackupLease, PartitionCheckpoint};
-use crate::keep::{self, BackupFolder};
+use crate::catalog::{self, BackupFolder};
+use crate::chunk::BackupChunk;
 use crate::layout::{PRIVATE_FILES, TOKEN_FILE};
+use crate::lease::{BackupLease, PartitionCheckpoint};
+use crate::location::{BackupLocation, Error};
 use crate::manifest::{Backup, PartitionBackup, TableBackup, scope};
-use crate::noted::LastBackup;
-use crate::piece::BackupChunk;
-use crate::place::{BackupLocation, Error};
 use crate::probe;
+use crate::records::LastBackup;
 use crate::source::{self, SCHEDULE_SETTING, TABLE_HISTORY_LEVEL};
 use crate::tablets::{
     TabletConnection, TabletConnections, is_retryable, location_message, should_retry,
@@ -144,7 +144,7 @@ async fn run_backup(
         .map_err(|e| refused("the identity of the cluster", e))?;
     let of = scope(options.db.as_deref(), options.table.as_deref());
 
-    let all = keep::list(place).await?;
+    let all = catalog::list(place).await?;
     let (db, table) = (options.db.as_deref(), options.table.as_deref());
     // Only backups that cover this scope can serve as a base. Narrower ones may be deleted at any time.
     let series = |found: &BackupFolder| match found {
@@ -202,7 +202,7 @@ async fn run_backup(
         }
     }
     let missing =
-        keep::missing_chunks(place, work.iter().flat_map(|work| &work.stored.pieces)).await?;
+        catalog::missing_chunks(place, work.iter().flat_map(|work| &work.stored.pieces)).await?;
     for work in &mut work {
         if work.stored.pieces.iter().any(|piece| missing.contains(&piece.path)) {
             let (table, pid) = (&work.table.name, work.pid);
@@ -295,7 +295,7 @@ fn latest_partition_backups(
     all: Vec<BackupFolder>,
     full: bool,
 ) -> BTreeMap<PartitionKey, (PartitionBackup, u64)> {
-    let mut complete: Vec<Backup> = keep::complete(all).filter(|_| !full).collect();
+    let mut complete: Vec<Backup> = catalog::complete(all).filter(|_| !full).collect();
     complete.sort_by_key(|backup| backup.time);
     let mut known = BTreeMap::new();
     for backup in complete {
@@ -643,7 +643,7 @@ impl BackupCoordinator<'_> {
             }
         }
         // Another process may have deleted files or taken over the backup.
-        let missing = keep::missing_chunks(self.place, backup.chunks()).await?;
+        let missing = catalog::missing_chunks(self.place, backup.chunks()).await?;
         if BackupLease::read(self.place, &backup.name).await?.as_ref() != Some(&self.lease) {
             return Err(taken_over_error());
         }

@@ -6,10 +6,10 @@ use serde_json::value::RawValue;
 use stela_common::fs::{self, Disk};
 use tokio::runtime::Runtime;
 
+use crate::chunk::{self, BackupChunk};
+use crate::location::{BackupLocation, Settings};
 use crate::manifest::{Backup, FILE};
-use crate::piece::{self, BackupChunk};
-use crate::place::{BackupLocation, Settings};
-use crate::{begun, keep};
+use crate::{catalog, lease};
 
 /// The name of the backup.
 const NAME: &str = "20260102T030405Z-abcd";
@@ -44,8 +44,8 @@ impl Backups {
         for file in ["token", "1_0.part", FILE] {
             fs::write(self.dir.join(file), input).expect("files can be written");
         }
-        let _ = self.runtime.block_on(begun::BackupLease::read(&self.place, NAME));
-        if let Ok(Some(begun)) = self.runtime.block_on(begun::BackupLease::read(&self.place, NAME))
+        let _ = self.runtime.block_on(lease::BackupLease::read(&self.place, NAME));
+        if let Ok(Some(begun)) = self.runtime.block_on(lease::BackupLease::read(&self.place, NAME))
         {
             let _ = self.runtime.block_on(begun.required_chunks(&self.place));
         }
@@ -60,8 +60,9 @@ impl Backups {
             assert!(since.is_none_or(|since| partition.required_chunks(Some(since)).is_some()));
             let _ = (partition.required_chunks(None), partition.required_chunks(Some(backup.time)));
         }
-        let found = self.runtime.block_on(keep::list(&self.place)).expect("the place is readable");
-        let _ = keep::beyond_retention(found, 0, None);
+        let found =
+            self.runtime.block_on(catalog::list(&self.place)).expect("the place is readable");
+        let _ = catalog::beyond_retention(found, 0, None);
         backup.name = NAME.into();
         self.runtime.block_on(backup.write(&self.place)).expect("it can be written");
         let again = self.runtime.block_on(Backup::read(&self.place, NAME));
@@ -77,7 +78,7 @@ impl Backups {
             crc32c: crc32c::crc32c(input),
             ..BackupChunk::default()
         };
-        let read = piece::read(&self.place, &piece, |unpacked| {
+        let read = chunk::read(&self.place, &piece, |unpacked| {
             std::io::copy(unpacked, &mut std::io::sink())
         });
         let _ = self.runtime.block_on(read);

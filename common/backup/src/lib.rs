@@ -7,12 +7,12 @@
 //! LOCATION/<name>/backup.json the manifest; lists all required chunks, also of earlier backups
 //! ```
 //!
-//! * [`place`] accesses a directory or a bucket, [`piece`] writes and reads the data files, and [`manifest`] defines
+//! * [`location`] accesses a directory or a bucket, [`chunk`] writes and reads the data files, and [`manifest`] defines
 //!   `backup.json`.
-//! * [`create`] backs up a running cluster, and [`begun`] tracks an unfinished backup. [`restore`] restores a backup as
+//! * [`create`] backs up a running cluster, and [`lease`] tracks an unfinished backup. [`restore`] restores a backup as
 //!   new tables. `point_in_time` determines the tables and their definitions at a given time, and `users` restores the
 //!   access policy.
-//! * [`keep`] lists, verifies and deletes backups. [`rehearse`] runs a test restore. [`noted`] records the latest
+//! * [`catalog`] lists, verifies and deletes backups. [`test_restore`] runs a test restore. [`records`] records the latest
 //!   backup and test restore in the cluster's settings.
 //!
 //! **Invariants**
@@ -23,27 +23,27 @@
 //! * Files are read and written only in folders that have a valid backup name, whatever paths a manifest or token
 //!   contains.
 
-pub mod begun;
+pub mod catalog;
+pub mod chunk;
 pub mod create;
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;
-pub mod keep;
 mod layout;
+pub mod lease;
+pub mod location;
 pub mod manifest;
-mod moment;
-pub mod noted;
-pub mod piece;
-pub mod place;
+mod point_in_time;
 mod probe;
-pub mod rehearse;
+pub mod records;
 #[cfg(test)]
 mod released;
 pub mod restore;
 mod selection;
 mod source;
+mod staged_file;
 mod start;
-mod steady_file;
 mod tablets;
+pub mod test_restore;
 mod users;
 
-pub use place::{BackupLocation, Error};
+pub use location::{BackupLocation, Error};

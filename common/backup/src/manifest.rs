@@ -11,8 +11,8 @@ use serde_json::value::RawValue;
 use stela_types::level::Level;
 use stela_types::schema::{Hidden, Table};
 
-use crate::piece::BackupChunk;
-use crate::place::{BackupLocation, Error};
+use crate::chunk::BackupChunk;
+use crate::location::{BackupLocation, Error};
 
 /// The format that this version writes, and the newest that it reads.
 const FORMAT: u32 = 1;

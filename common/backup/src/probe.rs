@@ -1,11 +1,11 @@
 //! Checks a backup location, so that a backup that reports success can also be restored.
 
-use crate::begun::{BackupLease, PartitionCheckpoint};
-use crate::keep::BackupFolder;
+use crate::catalog::BackupFolder;
 use crate::layout::TOKEN_FILE;
+use crate::lease::{BackupLease, PartitionCheckpoint};
+use crate::location::{BackupLocation, Error};
 use crate::manifest::Backup;
-use crate::place::{BackupLocation, Error};
-use crate::{piece, start};
+use crate::{chunk, start};
 
 /// The maximum number of bytes that are read to check a new backup.
 const READ_BACK_BYTES: u64 = 8 << 20;
@@ -53,7 +53,7 @@ pub(crate) async fn read_back(place: &BackupLocation, backup: &Backup) -> Result
     let written = || backup.chunks().filter(|piece| piece.path.starts_with(&folder));
     let small = written().filter(|piece| piece.bytes <= READ_BACK_BYTES);
     let result = match (small.max_by_key(|piece| piece.bytes), written().next()) {
-        (Some(piece), _) => piece::read(place, piece, |_| Ok(())).await,
+        (Some(piece), _) => chunk::read(place, piece, |_| Ok(())).await,
         (None, Some(piece)) => place
             .read_range(&piece.path, piece.bytes - READ_BACK_BYTES..piece.bytes)
             .await

@@ -10,12 +10,12 @@ use stela_types::schema::{Hidden, Table};
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
-use crate::begun::{BackupLease, PartitionCheckpoint, ProcessId};
-use crate::keep::{self, BackupFolder};
+use crate::catalog::{self, BackupFolder};
+use crate::chunk::{self, BackupChunk};
+use crate::lease::{BackupLease, PartitionCheckpoint, ProcessId};
+use crate::location::{BackupLocation, Error};
 use crate::manifest::{Backup, PartitionBackup, TableBackup};
-use crate::noted::{LastBackup, LastVerifiedBackup};
-use crate::piece::{self, BackupChunk};
-use crate::place::{BackupLocation, Error};
+use crate::records::{LastBackup, LastVerifiedBackup};
 
 const FILE: &str = "backup.txt";
 const NAME: &str = "20231114T221320Z-0a1b";
@@ -48,7 +48,7 @@ impl Fixture {
 
     /// Returns the only backup in the location.
     fn found(&self) -> Result<BackupFolder, Error> {
-        let mut found = self.runtime.block_on(keep::list(&self.place))?;
+        let mut found = self.runtime.block_on(catalog::list(&self.place))?;
         found.pop().ok_or_else(|| Error::Missing("there is no backup".into()))
     }
 }
@@ -217,7 +217,7 @@ fn packed() -> Packed {
     let scene = Fixture::new();
     let write = async {
         let path = Backup::path(NAME, "piece.zst");
-        let mut writer = piece::ChunkWriter::create(&scene.place, path, 0).await?;
+        let mut writer = chunk::ChunkWriter::create(&scene.place, path, 0).await?;
         for block in blocks.clone() {
             writer.write(move |to| to.write_all(&block)).await?;
         }
@@ -237,7 +237,7 @@ fn a_piece_of_a_release() {
             crc32c: crc32c::crc32c(packed),
             ..BackupChunk::default()
         };
-        let content = piece::read(&scene.place, &piece, |from| {
+        let content = chunk::read(&scene.place, &piece, |from| {
             let mut content = Vec::new();
             from.read_to_end(&mut content).map(|_| content)
         });

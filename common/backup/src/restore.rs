@@ -21,11 +21,11 @@ use stela_proto::tablet as pb;
 use stela_types::code::{Code, Refusal};
 use stela_types::schema::{Index, Table, Ttl};
 
+use crate::catalog::{self, BackupFolder};
 use crate::create::BackupProgress;
-use crate::keep::{self, BackupFolder};
+use crate::location::{BackupLocation, Error};
 use crate::manifest::{Backup, PartitionBackup, TableBackup};
-use crate::moment::{self, RestorePlan, take_unfilled_indexes};
-use crate::place::{BackupLocation, Error};
+use crate::point_in_time::{self, RestorePlan, take_unfilled_indexes};
 pub use crate::selection::RestoreOptions;
 use crate::source::{self, SCHEDULE_SETTING, TABLE_HISTORY_LEVEL};
 use crate::tablets::{TabletConnections, is_retryable, should_retry};
@@ -105,7 +105,7 @@ async fn run_restore(
     options: &RestoreOptions,
     progress: &(dyn Fn(BackupProgress) + Sync),
 ) -> Result<RestoreSummary, Error> {
-    let found = keep::list(place).await?;
+    let found = catalog::list(place).await?;
     if let Some(BackupFolder::Unreadable(name, why)) =
         found.iter().find(|it| it.name() == options.backup)
     {
@@ -113,8 +113,9 @@ async fn run_restore(
     }
     let own = source::identity(client).await.unwrap_or_default();
     let unread =
-        if options.backup.is_empty() { keep::unreadable_hint(&found) } else { String::new() };
-    let found = moment::plan_restore(place.url(), keep::complete(found).collect(), options, &own);
+        if options.backup.is_empty() { catalog::unreadable_hint(&found) } else { String::new() };
+    let found =
+        point_in_time::plan_restore(place.url(), catalog::complete(found).collect(), options, &own);
     let RestorePlan { backup, until, mut tables, databases, omissions: lacks } =
         found.map_err(|why| Error::Rejected(format!("{why}{unread}")))?;
     let mut restored = RestoreSummary {

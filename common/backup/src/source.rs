@@ -9,7 +9,7 @@ use stela_types::code::{Code, Refusal};
 use stela_types::level::Level;
 use stela_types::schema::{Hidden, Table};
 
-use crate::place::Error;
+use crate::location::Error;
 
 /// The setting that holds the backup schedule.
 pub(crate) const SCHEDULE_SETTING: &str = "backup_schedule";

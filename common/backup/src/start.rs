@@ -2,10 +2,10 @@
 
 use stela_common::clock::wall_ms;
 
-use crate::begun::{BackupLease, PartitionCheckpoint, ensure_not_running, this_process};
-use crate::keep::BackupFolder;
+use crate::catalog::BackupFolder;
 use crate::layout::new_backup_name;
-use crate::place::{BackupLocation, Error};
+use crate::lease::{BackupLease, PartitionCheckpoint, ensure_not_running, this_process};
+use crate::location::{BackupLocation, Error};
 
 /// Starts a backup, or resumes an interrupted one of the same cluster and scope.
 pub(crate) async fn start_or_resume(

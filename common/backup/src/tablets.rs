@@ -15,7 +15,7 @@ use stela_types::wire;
 use tokio::sync::Semaphore;
 use tonic::transport::Endpoint;
 
-use crate::place::BackupLocation;
+use crate::location::BackupLocation;
 
 /// The number of partitions that one tablet processes concurrently.
 const MAX_PARTITIONS_PER_TABLET: usize = 2;

@@ -7,8 +7,8 @@ use stela_common::guard::Access;
 use stela_types::code::Code;
 
 use crate::layout::ACCESS_FILE;
+use crate::location::{BackupLocation, Error};
 use crate::manifest::Backup;
-use crate::place::{BackupLocation, Error};
 
 const NO_AUTHENTICATION_WARNING: &str = "this cluster is open: anyone who can reach it can read and change everything (docs/security.md)";
 

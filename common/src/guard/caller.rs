@@ -11,8 +11,8 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::certificate::{CertificateIdentity, PeerCertificate};
+use super::login_queue::LoginSource;
 use super::passwords::token_hash;
-use super::turns::LoginSource;
 use super::{AccessPolicy, Guard, Origin};
 use crate::clock::wall_ms;
 use crate::code::{Code, Refusal};

@@ -16,7 +16,7 @@ use tonic::transport::server::TcpConnectInfo;
 use super::caller::ANONYMOUS;
 use super::connection::ConnectionAuth;
 use super::methods::{self, RequiredAccess};
-use super::{Caller, Guard, audit, lasting, routes};
+use super::{Caller, Guard, audit, revocable, routes};
 use crate::budget::{self, Account, BodyError, Charge};
 use crate::code::{Code, Refusal};
 use crate::http::{self, Rejected, rejected};
@@ -381,7 +381,7 @@ async fn authorize_and_serve(
     if !is_streaming {
         return response;
     }
-    lasting::end_on_revocation(response, async move { permission.until_lost(&caller).await })
+    revocable::end_on_revocation(response, async move { permission.until_lost(&caller).await })
 }
 
 /// Waits for a response. If `caller` is given, the request is aborted when the caller loses permission.

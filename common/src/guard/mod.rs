@@ -17,16 +17,16 @@ mod browser;
 mod caller;
 mod certificate;
 mod connection;
-mod lasting;
+mod freshness;
 mod layer;
 mod link;
+mod login_queue;
 pub mod methods;
 mod passwords;
+mod revocable;
 mod routes;
-mod rules;
 #[cfg(test)]
 mod tests;
-mod turns;
 
 use std::collections::HashMap;
 use std::fmt;
@@ -54,8 +54,8 @@ pub use stela_types::access::{ALL, Access, Role, Token, User};
 
 use self::browser::BrowserPolicy;
 use self::certificate::RevocationList;
+use self::freshness::PolicyFreshness;
 use self::passwords::PasswordChecker;
-use self::rules::PolicyFreshness;
 use crate::budget::Budget;
 use crate::metrics::RequestLatencies;
 

@@ -13,7 +13,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use parking_lot::Mutex;
 
-use super::turns::{LoginQueue, LoginSource};
+use super::login_queue::{LoginQueue, LoginSource};
 
 const MAX_CACHED_PASSWORDS: usize = 10_000;
 /// The minimum response time for a wrong password.
@@ -132,7 +132,7 @@ impl PasswordChecker {
 mod tests {
     use futures::FutureExt as _;
 
-    use super::super::turns::MAX_QUEUE_LEN;
+    use super::super::login_queue::MAX_QUEUE_LEN;
     use super::*;
 
     #[tokio::test]

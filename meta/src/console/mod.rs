@@ -9,11 +9,11 @@
 //! * The page loads nothing from other servers and runs only its own script files (`POLICY`).
 //! * `GET /console/data` also works without a leading nameserver, and then returns this nameserver's local view.
 
-mod answer;
+mod cache;
+mod cluster_view;
 mod live;
 mod operations;
 mod partitions;
-mod remembered;
 #[cfg(test)]
 mod tests;
 mod verdict;
@@ -31,9 +31,9 @@ use bytes::Bytes;
 use stela_common::clock::{Millis, wall_ms};
 use stela_proto::nameserver as pb;
 
-use self::answer::{LocalView, answer};
+use self::cache::ResponseCache;
+use self::cluster_view::{LocalView, answer};
 use self::live::LiveStatus;
-use self::remembered::ResponseCache;
 use crate::group::Group;
 use crate::service::NameserverService;
 

@@ -9,7 +9,7 @@ use stela_proto::nameserver as pb;
 use stela_types::ids::{Incarnation, PartitionKey, TabletId};
 use stela_types::schema::Table;
 
-use super::answer::{LocalView, answer};
+use super::cluster_view::{LocalView, answer};
 use super::live::{LiveStatus, PartitionStats};
 
 fn apply(state: &mut State, command: Command) -> Reply {

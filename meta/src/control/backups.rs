@@ -10,11 +10,11 @@ use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use stela_backup::create::{self, BackupOptions, BackupProgress};
+use stela_backup::location::Settings;
 use stela_backup::manifest::Backup;
-use stela_backup::noted::{LastBackup, LastVerifiedBackup};
-use stela_backup::place::Settings;
-use stela_backup::rehearse::{self, TestRestoreSummary};
-use stela_backup::{BackupLocation, Error, keep};
+use stela_backup::records::{LastBackup, LastVerifiedBackup};
+use stela_backup::test_restore::{self, TestRestoreSummary};
+use stela_backup::{BackupLocation, Error, catalog};
 use stela_client::{Client, Options};
 use stela_common::clock::wall_ms;
 use stela_meta_state::apply::{BACKUP_LAST, BACKUP_MADE, BACKUP_PROVEN, BACKUP_SCHEDULE};
@@ -179,8 +179,8 @@ async fn test_restore_newest(
     schedule: &Schedule,
 ) -> Result<TestRestoreSummary, Error> {
     let (client, place) = open(control, schedule).await?;
-    let newest = keep::newest(&client, &place).await?;
-    rehearse::verify_by_restoring(&client, &place, &newest, &|_| {}).await
+    let newest = catalog::newest(&client, &place).await?;
+    test_restore::verify_by_restoring(&client, &place, &newest, &|_| {}).await
 }
 
 /// Connects a client to this cluster and opens the backup location.
@@ -259,9 +259,9 @@ async fn create_backup(control: &Control, schedule: &Schedule) -> Result<u64, Er
 
 /// Deletes the scheduled backups that exceed the retention count.
 async fn prune(place: &BackupLocation, newest: &Backup, keep: usize) -> Result<(), Error> {
-    let surplus = keep::beyond_retention(keep::list(place).await?, keep, Some(&newest.id));
+    let surplus = catalog::beyond_retention(catalog::list(place).await?, keep, Some(&newest.id));
     if !surplus.is_empty() {
-        keep::delete(place, &surplus).await?;
+        catalog::delete(place, &surplus).await?;
     }
     Ok(())
 }

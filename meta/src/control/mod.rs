@@ -10,7 +10,7 @@
 //! * `controller`: acquiring and losing the controller role, and the planning passes.
 //! * [`heartbeat_stream`]: the heartbeat stream of one tablet. [`updates`]: the metadata updates sent on that stream.
 //! * [`backups`]: scheduled backups.
-//! * [`by_hand`]: manual elections requested by operators.
+//! * [`manual_election`]: manual elections requested by operators.
 //! * `execute`: operations that consist of an RPC to a tablet. [`level`]: raising the format level.
 //! * [`volatile_state`]: the controller's unreplicated state, and planning. [`failure_detector`]: tablet liveness.
 //!   [`reachability`]: tablets that accept no connections. [`mass_failure`]: whether the tablets or this nameserver
@@ -26,7 +26,6 @@
 //!   next pass.
 
 pub mod backups;
-pub mod by_hand;
 pub mod clocks;
 mod controller;
 mod execute;
@@ -35,6 +34,7 @@ pub mod failure_detector;
 pub mod heartbeat_stream;
 pub mod leader_timeout;
 pub mod level;
+pub mod manual_election;
 pub mod mass_failure;
 pub mod reachability;
 pub mod synced_logs;

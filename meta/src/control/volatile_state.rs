@@ -25,10 +25,10 @@ use stela_types::ids::{
 };
 use stela_types::level::Level;
 
-use super::by_hand::ManualElections;
 use super::clocks::Clocks;
 use super::failure_detector::{FailureDetector, Timing};
 use super::leader_timeout::LeaderTimeouts;
+use super::manual_election::ManualElections;
 use super::mass_failure::MassFailure;
 use super::reachability::Reachability;
 use super::synced_logs::SyncedLogs;

@@ -33,7 +33,6 @@ use super::channels::Channels;
 use super::coalesce::Coalesce;
 use super::committed::Committed;
 use super::compare;
-use super::distance;
 use super::diverged::DivergedLeader;
 use super::error::{NotLeading, ProposeError};
 use super::learners::Admission;
@@ -45,6 +44,7 @@ use super::membership::Leadership;
 use super::network::{Network, SenderIdentity};
 use super::propose::{Limits, Proposer};
 use super::retain;
+use super::round_trip;
 use super::slow_sync;
 use super::stored;
 use super::types::{Image, Metrics, Peer, Raft, SnapshotMeta};
@@ -224,7 +224,7 @@ impl RaftNode {
         }
         self.waiting.send_replace(None);
         tokio::spawn(compare::run(Arc::downgrade(self)));
-        tokio::spawn(distance::run(Arc::downgrade(self)));
+        tokio::spawn(round_trip::run(Arc::downgrade(self)));
         let (leadership, addresses) = (self.leadership.clone(), self.addresses.clone());
         tokio::spawn(membership::publish_leadership(metrics, leadership, addresses));
         tokio::spawn(addresses::run(Arc::downgrade(self)));

@@ -6,9 +6,9 @@
 //! Invariant: every committed entry is on the disks of a majority of the voters, unless a fault alone has destroyed
 //! that. At the end, with all nameservers running, every voter is fully caught up at its current address.
 //!
-//! [`images`] simulates directories that are restored from stale disk snapshots.
+//! [`stale_disks`] simulates directories that are restored from stale disk snapshots.
 
-mod images;
+mod stale_disks;
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -21,7 +21,7 @@ use stela_types::wire;
 
 use super::nameserver::{NameserverService, write_reply};
 use crate::control::TICK_INTERVAL;
-use crate::control::by_hand::{ManualElectionGuard, OldLeaderState};
+use crate::control::manual_election::{ManualElectionGuard, OldLeaderState};
 use crate::control::volatile_state::VolatileState;
 
 /// How long an unclean election waits for the old leader to surrender or for its lease to expire. No lease lasts

@@ -6,13 +6,13 @@
 //! * `registry`: requests from tablets to the active controller.
 
 mod access;
-mod copies;
 mod forward;
 mod manual;
 mod members;
 mod nameserver;
 mod orders;
 mod registry;
+mod replicas;
 mod show;
 
 use std::sync::Arc;

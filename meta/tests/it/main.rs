@@ -4,18 +4,18 @@
 //! changes, and starts that must fail.
 #![allow(clippy::disallowed_methods, clippy::unwrap_used)] // test helpers may panic, and corrupt files on purpose
 
-mod by_hand;
+mod assignments;
+mod blocked_elections;
+mod bootstrap;
 mod control;
-mod differing;
-mod founding;
+mod divergence;
 mod interleavings;
-mod keeping;
-mod leading;
 mod level;
+mod manual_election;
 mod members;
 mod nodes;
-mod refusing;
+mod proposals;
 mod restored;
 mod slow_disks;
-mod telling;
-mod waiting;
+mod startup_errors;
+mod storage;

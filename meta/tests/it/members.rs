@@ -127,7 +127,7 @@ fn moved_member_is_found_by_members_with_outdated_lists() {
 fn copied_directory_is_rejected_while_the_original_runs() {
     let mut nodes = Nodes::ready(1, RaftConfig::default());
     nodes.stop(0);
-    crate::keeping::copy_dir(&nodes.dir(0), &nodes.path("copy"));
+    crate::storage::copy_dir(&nodes.dir(0), &nodes.path("copy"));
     let original = nodes.configs[0].endpoint.clone();
     nodes.start_all();
     let copy = nodes.move_to(0, 7108, &[]);

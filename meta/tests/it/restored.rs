@@ -12,8 +12,8 @@ use stela_meta_state::command::Command;
 use stela_types::level::Level;
 
 use crate::control::{Cluster, Nameserver};
-use crate::keeping::copy_dir;
 use crate::nodes::{Nodes, create_database, until};
+use crate::storage::copy_dir;
 
 /// Replaces a directory with a disk snapshot of it.
 fn restore(image: &Path, dir: &Path) {

@@ -8,22 +8,22 @@
 //!
 //! Apart from [`zones`], this crate is pure: it reads neither files nor clocks.
 
+mod aggregator;
 mod aliases;
-mod answer;
 mod condition;
 mod distinct;
 mod distribution;
-mod every;
 mod filter;
 mod function;
-mod gather;
 mod memory;
 mod parse;
-mod part;
-mod question;
+mod partial;
+mod query;
+mod result;
 #[cfg(test)]
 mod tests;
 mod text;
+mod time_buckets;
 mod window;
 mod wire;
 mod zone_rules;
@@ -31,17 +31,17 @@ pub mod zones;
 
 use stela_types::code::{Code, Refusal};
 
+pub use aggregator::{Aggregator, PartialResult};
 #[doc(hidden)]
 pub use aliases::{Answer, Every, Gathering, Parts, Question, QuestionText, Test};
-pub use answer::QueryResult;
 pub use condition::{ColumnPredicate, Comparison, Condition};
-pub use every::TimeBuckets;
 pub use filter::RowFilter;
 pub use function::{Aggregate, Function};
-pub use gather::{Aggregator, PartialResult};
-pub use part::TimedRow;
-pub use question::Query;
+pub use partial::TimedRow;
+pub use query::Query;
+pub use result::QueryResult;
 pub use text::QueryText;
+pub use time_buckets::TimeBuckets;
 
 /// Percentiles and distinct counts are exact up to this many values, and estimated beyond that.
 const MAX_EXACT_VALUES: usize = 2000;

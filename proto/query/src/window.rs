@@ -7,9 +7,9 @@
 
 use stela_types::code::Refusal;
 
-use super::every::{BucketLength, DAY_MS};
 use super::memory::check_memory;
-use super::part::{self, PartialAggregate};
+use super::partial::{self, PartialAggregate};
+use super::time_buckets::{BucketLength, DAY_MS};
 use super::{Query, TimeBuckets, invalid_parameter};
 
 /// The length of a window, in buckets.
@@ -102,7 +102,7 @@ impl<'a> SlidingWindow<'a> {
         let mut bytes = 0;
         for (start, mut parts) in buckets {
             self.query.merge(&mut parts, self.older.last().map_or(&later, |(_, later)| later))?;
-            bytes += part::total_bytes(&parts);
+            bytes += partial::total_bytes(&parts);
             check_memory(bytes)?;
             self.older.push((start, parts));
         }
@@ -122,7 +122,7 @@ impl<'a> SlidingWindow<'a> {
             .peekable();
         while remaining.peek().is_some() {
             let buckets: Vec<_> = remaining.by_ref().take(block_len).collect();
-            bytes += part::total_bytes(&later);
+            bytes += partial::total_bytes(&later);
             check_memory(bytes)?;
             let block = Block { buckets, later: later.clone() };
             block.buckets.iter().try_for_each(|(_, parts)| self.query.merge(&mut later, parts))?;

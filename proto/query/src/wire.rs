@@ -8,13 +8,13 @@ use stela_types::row::{Field, Value};
 use stela_types::schema::{Column, ColumnType, Table};
 use stela_types::wire::Malformed;
 
+use super::aggregator::{BucketId, GroupKey};
 use super::condition::{ColumnPredicate, Comparison, Condition};
 use super::distinct::Distinct;
 use super::distribution::Distribution;
-use super::every::{BucketLength, TimeBuckets};
 use super::function::{Aggregate, Function};
-use super::gather::{BucketId, GroupKey};
-use super::part::{PartialAggregate, Sum};
+use super::partial::{PartialAggregate, Sum};
+use super::time_buckets::{BucketLength, TimeBuckets};
 use super::zone_rules::ZoneRules;
 use super::{PartialResult, Query, RowFilter};
 

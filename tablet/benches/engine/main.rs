@@ -9,15 +9,14 @@
 
 #![allow(clippy::unwrap_used)] // any failure should abort the benchmark
 
-mod parts;
 mod threads;
+mod workload;
 
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use parts::{PARTITIONS, ROW_BYTES, Shape, fill, open, partition_key, table};
 use stela_common::fs::Disk;
 use stela_common::log::Log;
 use stela_shard::dedup::Dedup;
@@ -31,6 +30,7 @@ use stela_tablet::store::query::{Get, Range};
 use stela_tablet::store::recover::replay;
 use stela_types::ids::{Epoch, Offset, PartitionKey};
 use stela_types::route::partition_of;
+use workload::{PARTITIONS, ROW_BYTES, Shape, fill, open, partition_key, table};
 
 fn nanos_per_op(total: Duration, count: u64) -> f64 {
     total.as_nanos() as f64 / count as f64

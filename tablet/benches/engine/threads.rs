@@ -11,8 +11,8 @@ use stela_proto::tablet as pb;
 use stela_tablet::store::query::Get;
 use stela_types::route::partition_of;
 
-use super::parts::{BATCH_RECORDS, PARTITIONS, Partitions, PutCosts, Shape, open, table};
 use super::scramble;
+use super::workload::{BATCH_RECORDS, PARTITIONS, Partitions, PutCosts, Shape, open, table};
 
 /// The maximum number of rows. It is capped because all requests are built before the measurement starts.
 const MAX_ROWS: u64 = 1_000_000;

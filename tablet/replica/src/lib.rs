@@ -13,5 +13,5 @@ mod journal;
 pub mod lease;
 pub mod message;
 pub mod mutations;
-pub mod pace;
 mod progress;
+pub mod slow_followers;

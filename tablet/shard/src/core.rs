@@ -4,7 +4,7 @@
 use stela_replica::core::{Admitted, Env, Replica};
 use stela_replica::message::{Input, Output, Refusal};
 use stela_replica::mutations::Mutations;
-use stela_replica::pace::FollowerLatencies;
+use stela_replica::slow_followers::FollowerLatencies;
 use stela_types::clock::Millis;
 use stela_types::ids::{Epoch, Incarnation, Offset, TabletId};
 use stela_types::schema::Ack;

@@ -6,7 +6,7 @@ use std::ops::Bound;
 use stela_replica::core::Env;
 use stela_replica::lease::{Grants, Permits};
 use stela_replica::message::{Conn, Write};
-use stela_replica::pace::FollowerLatencies;
+use stela_replica::slow_followers::FollowerLatencies;
 use stela_types::clock::Millis;
 use stela_types::ids::{Epoch, Incarnation, Offset, PartitionKey, TabletId, Version};
 use stela_types::position::Position;

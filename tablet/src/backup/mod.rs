@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
-use stela_backup::place::Settings;
+use stela_backup::location::Settings;
 use stela_backup::{BackupLocation, Error};
 use stela_common::fs;
 use stela_proto::tablet as pb;

@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use futures::stream::BoxStream;
-use stela_backup::piece::{self, BackupChunk};
+use stela_backup::chunk::{self, BackupChunk};
 use stela_backup::{BackupLocation, Error};
 use stela_common::fs;
 use stela_common::log::{self, Kind};
@@ -153,7 +153,7 @@ async fn install(
     let dir = node.files.incoming_dir();
     let path = dir.join(format!("{key}_{:016x}.restored", rand::random::<u64>()));
     let (to, file, body) = (node.clone(), path.clone(), piece.body);
-    let received = piece::read(place, piece, move |from| {
+    let received = chunk::read(place, piece, move |from| {
         fs::create_dir_all(to.files.disk(), to.files.incoming_dir())?;
         copy(to.files.disk(), &file, body, from, |old| Header {
             id: rand::random(),
@@ -188,7 +188,7 @@ async fn append_log_chunk(
     done: Arc<AtomicU64>,
 ) -> Result<(), Refusal> {
     let to = filling.clone();
-    let appended = piece::read(place, piece, move |from| {
+    let appended = chunk::read(place, piece, move |from| {
         let mut batch: Vec<(Offset, Bytes)> = Vec::new();
         let mut bytes = 0;
         let append = |batch: &mut Vec<(Offset, Bytes)>| {

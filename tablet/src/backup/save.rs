@@ -11,8 +11,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::stream::BoxStream;
-use stela_backup::begun::BackupLease;
-use stela_backup::piece::{BackupChunk, ChunkWriter};
+use stela_backup::chunk::{BackupChunk, ChunkWriter};
+use stela_backup::lease::BackupLease;
 use stela_backup::{BackupLocation, Error};
 use stela_common::log::{self, RecordRef};
 use stela_proto::tablet as pb;
@@ -30,7 +30,7 @@ use crate::pins::Pin;
 use crate::service::leader_read_position;
 use crate::snapshot::{CHUNKS_PER_READ, Snapshot};
 use crate::store::entry::admitted_at;
-use crate::store::places::{self, OffsetIndex};
+use crate::store::offset_index::{self, OffsetIndex};
 use crate::transfer::ByteRateLimiter;
 
 /// Approximate amount of log that is read and compressed at a time, chosen to fit into a CPU cache.
@@ -328,7 +328,7 @@ impl CommittedEntryReader {
             return Ok(Vec::new());
         }
         let log = &self.node.log;
-        let read = places::read_entries(log, &self.places, self.key, from, self.to, bytes);
+        let read = offset_index::read_entries(log, &self.places, self.key, from, self.to, bytes);
         let mut records = read.map_err(io::Error::other)?;
         for record in &records {
             if !matches!(log::parse(record.raw()).next(), Some(Ok(_))) {

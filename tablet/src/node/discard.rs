@@ -12,9 +12,9 @@ use stela_types::code::Code;
 use stela_types::ids::{Offset, PartitionKey};
 
 use super::{Node, Section, Shard};
-use crate::callers::fail_waiters;
 use crate::reaper;
 use crate::snapshot::files;
+use crate::waiters::fail_waiters;
 
 /// The evidence that a replica's data may be deleted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

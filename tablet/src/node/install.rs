@@ -21,7 +21,7 @@ use stela_types::ids::{Offset, PartitionKey};
 use stela_types::schema::Table;
 
 use super::Node;
-use super::set_aside::PeerLog;
+use super::lost_found::PeerLog;
 use super::snapshot::SnapshotError;
 use crate::replica::LocalReplica;
 use crate::snapshot::{Header, Snapshot, files};

@@ -25,10 +25,10 @@ mod control;
 mod discard;
 mod install;
 mod load;
+mod lost_found;
 pub(crate) mod restored;
 mod retain;
 mod section;
-mod set_aside;
 mod shard;
 mod snapshot;
 
@@ -66,8 +66,8 @@ use budget::SnapshotBudget;
 pub(crate) use control::DROP_CONFIRM_HEARTBEATS;
 pub use control::{Address, Control, RemovalConfirmation};
 pub(crate) use discard::{DeletionProof, discard_replica, retry_pending_purges};
+pub(crate) use lost_found::PeerLog;
 pub use section::Section;
-pub(crate) use set_aside::PeerLog;
 pub use shard::{Incoming, LockedShard, Outgoing, Shard, shard_of};
 
 /// How long one critical section may apply entries. The rest is deferred, so that other threads can take the lock.

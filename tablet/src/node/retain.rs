@@ -19,7 +19,7 @@ use stela_replica::message::Input;
 use stela_shard::step::step;
 
 use super::Node;
-use super::set_aside::SAVED_FILE_BYTES;
+use super::lost_found::SAVED_FILE_BYTES;
 use super::snapshot::SnapshotError;
 use crate::pins::Pin;
 use crate::replica::LocalReplica;

@@ -19,10 +19,10 @@ use stela_types::schema::Sync;
 use super::discard::DeletionProof;
 use super::{Incoming, Node, ReceivedRecord, Shard};
 use crate::batch_queue::{BatchQueue, Batchable};
-use crate::callers::{Waiter, condition_unmet_reply, fail_unwritten, fail_waiters};
 use crate::replica::LocalReplica;
-use crate::store::places;
+use crate::store::offset_index;
 use crate::transfer::SnapshotRequest;
+use crate::waiters::{Waiter, condition_unmet_reply, fail_unwritten, fail_waiters};
 
 /// Maximum size of one append, unless a single record is larger.
 const MAX_APPEND_BYTES: usize = 8 << 20;
@@ -139,7 +139,7 @@ impl Section<'_> {
             return Ok(to);
         }
         let (log, places) = (&self.node.log, &p.entries.places);
-        let records = places::read_entries(log, places, key, to.next(), last, usize::MAX)
+        let records = offset_index::read_entries(log, places, key, to.next(), last, usize::MAX)
             .map_err(std::io::Error::other)?;
         let raw: Vec<u8> = records.iter().flat_map(|r| r.raw().iter().copied()).collect();
         let path = self.node.files.save_tail(key, p.entries.epoch, to.next(), last, &raw)?;

@@ -17,9 +17,9 @@ use stela_types::ids::{Offset, PartitionKey, TableId};
 use tokio::sync::Notify;
 
 use crate::batch_queue::BatchQueue;
+use crate::directives::RemovalOrder;
 use crate::replica::LocalReplica;
 use crate::store::recover::RecoveredReplica;
-use crate::told::RemovalOrder;
 
 /// Returns the index of the shard that owns a partition.
 #[must_use]

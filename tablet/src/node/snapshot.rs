@@ -31,7 +31,7 @@ use crate::replica::LocalReplica;
 use crate::snapshot::write::Writer;
 use crate::snapshot::{Header, Snapshot, files};
 use crate::store::Store;
-use crate::store::places::OffsetIndex;
+use crate::store::offset_index::OffsetIndex;
 use crate::store::replay::ReplaySource;
 use stela_shard::dedup::Dedup;
 

@@ -15,7 +15,7 @@ use tonic::Streaming;
 use tonic::transport::Endpoint;
 
 use super::MAX_CHUNK_BYTES;
-use super::part::{self, PartialSnapshot};
+use super::partial_file::{self, PartialSnapshot};
 use super::send::blocking;
 use crate::node::{Address, Node};
 use crate::replica::LocalReplica;
@@ -85,8 +85,9 @@ fn start_next_transfer(node: &Node) -> Option<(PartitionKey, SnapshotRequest)> {
 /// Removes the partial files of partitions that are no longer on this tablet.
 fn remove_stale_partial_files(node: &Node) {
     let known = node.keys();
-    let removed =
-        part::remove(node.files.disk(), &node.files.incoming_dir(), |key| !known.contains(&key));
+    let removed = partial_file::remove(node.files.disk(), &node.files.incoming_dir(), |key| {
+        !known.contains(&key)
+    });
     if let Err(e) = removed {
         tracing::warn!(error = %e, "cannot remove partial snapshots that are not needed");
     }

@@ -9,7 +9,7 @@ use stela_replica::epochs::Epochs;
 use stela_types::ids::{Epoch, Offset, PartitionKey};
 
 use crate::snapshot::Header;
-use crate::store::places::{self, LookupError, OffsetIndex};
+use crate::store::offset_index::{self, LookupError, OffsetIndex};
 use crate::store::recover::{EntryLocation, RecoveredReplica};
 
 /// The number of entries kept in `recent` even after they are applied, for followers that lag slightly.
@@ -191,7 +191,7 @@ impl ReplicaLog {
         if let Some(recent) = self.recent(offset) {
             return Ok(recent.at);
         }
-        let found = places::read_entries(log, &self.places, key, offset, offset, 0)?;
+        let found = offset_index::read_entries(log, &self.places, key, offset, offset, 0)?;
         found.first().map(|r| r.position()).ok_or(EntryReadError::Missing)
     }
 
@@ -207,7 +207,14 @@ impl ReplicaLog {
         budget: usize,
     ) -> Result<Vec<RecordRef>, EntryReadError> {
         if self.recent(from).is_none() {
-            return Ok(places::read_entries(log, &self.places, key, from, self.last(), budget)?);
+            return Ok(offset_index::read_entries(
+                log,
+                &self.places,
+                key,
+                from,
+                self.last(),
+                budget,
+            )?);
         }
         let mut records = Vec::new();
         let mut bytes = 0;

@@ -18,7 +18,7 @@ use crate::store::bulk::InsertBatch;
 use crate::store::checkpoint::SavedIndexes;
 use crate::store::entry::{Entry, Malformed};
 use crate::store::image::InvalidIndex;
-use crate::store::places::OffsetIndex;
+use crate::store::offset_index::OffsetIndex;
 use crate::store::recover::{EntryLocation, RecoveredReplica};
 use crate::store::replay::{ReplayError, ReplaySource};
 use stela_shard::dedup::Dedup;

@@ -8,8 +8,8 @@
 
 pub mod entries;
 pub mod loading;
-pub mod refused;
 pub mod snapshots;
+pub mod unmet_conditions;
 
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
@@ -31,14 +31,14 @@ use tokio::sync::Notify;
 
 use self::entries::{RecentEntry, ReplicaLog};
 use self::loading::{LoadedStore, LoadingProgress, StoreRebuild};
-use self::refused::SkippedPuts;
 use self::snapshots::SnapshotState;
+use self::unmet_conditions::SkippedPuts;
 use crate::batch_queue::BatchQueue;
-use crate::callers::Waiter;
 use crate::node::ReceivedRecord;
 use crate::snapshot::Snapshot;
 use crate::store::Store;
 use crate::store::recover::RecoveredReplica;
+use crate::waiters::Waiter;
 
 /// One replica on this tablet.
 pub struct LocalReplica {

@@ -1,10 +1,10 @@
 //! The gRPC services: unary calls, session streams for clients with many calls, and the streams between tablets.
 
+mod backfill;
 mod changes;
-mod fill;
-mod how_far;
 mod lost;
 mod read;
+mod read_position;
 mod replica;
 mod requests;
 mod session;
@@ -32,15 +32,15 @@ use stela_types::schema::limits;
 use tokio::sync::{Semaphore, oneshot};
 use tonic::{Request, Response, Status, Streaming};
 
-pub(crate) use self::how_far::leader_read_position;
 use self::read::{Read, ReplyMetadata};
+pub(crate) use self::read_position::leader_read_position;
 use crate::backup;
-use crate::callers::{Caller, rejected_write_reply};
 use crate::disk::Files;
 use crate::node::Node;
 use crate::rebuild;
 use crate::removal;
 use crate::replicate;
+use crate::waiters::{Caller, rejected_write_reply};
 use crate::write::{self, Inbox};
 
 /// The maximum size of a client message: one request plus others batched with it.
@@ -269,7 +269,7 @@ impl Tablet for Service {
         &self,
         request: Request<pb::FillIndexRequest>,
     ) -> Result<Response<pb::ReplicaReply>, Status> {
-        let filled = fill::fill(&self.node, request.into_inner()).await;
+        let filled = backfill::fill(&self.node, request.into_inner()).await;
         Ok(Response::new(replica::reply(filled)))
     }
 

@@ -19,9 +19,9 @@ use tonic::{Status, Streaming};
 use super::read::{self, Read as _, ReplyMetadata, SessionRead};
 use super::{MAX_WATCHERS, watch_rows};
 use crate::batch_queue::BatchQueue;
-use crate::callers::{Answers, Caller, rejected_write_reply};
 use crate::node::Node;
 use crate::read_latency::{READ_KIND_COUNT, ReadKind};
+use crate::waiters::{Answers, Caller, rejected_write_reply};
 use crate::write::{Inbox, Request};
 
 /// The memory that a waiting read takes besides its request.

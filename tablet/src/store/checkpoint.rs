@@ -26,7 +26,7 @@ use stela_common::log::{Log, Map, Position, Recovery};
 use stela_replica::epochs::Epochs;
 use stela_types::ids::{Epoch, Offset, PartitionKey};
 
-use super::places::OffsetIndex;
+use super::offset_index::OffsetIndex;
 use super::recover::{EntryLocation, RecoveredReplica};
 use crate::checksummed_file::{self, PREAMBLE_BYTES, VerifiedFile, Writer};
 use crate::snapshot::Snapshot;

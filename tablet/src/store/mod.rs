@@ -17,7 +17,7 @@
 //!
 //! **Modules**
 //! * Entries: [`entry`] defines their format, [`check`] validates a write and encodes it, `condition` evaluates
-//!   conditional puts, `delete` applies deletions, `replace` removes replaced rows, and [`places`] locates entries in
+//!   conditional puts, `delete` applies deletions, `replace` removes replaced rows, and [`offset_index`] locates entries in
 //!   the log.
 //! * Indexes: [`index`], [`list`] and [`tree`]; [`values`] reads the values.
 //! * Reads: [`query`] and [`traverse`].
@@ -36,7 +36,7 @@ pub mod entry;
 pub mod image;
 pub mod index;
 pub mod list;
-pub mod places;
+pub mod offset_index;
 pub mod query;
 pub mod recover;
 mod replace;

@@ -17,7 +17,7 @@ use stela_replica::epochs::Epochs;
 use stela_types::ids::{Epoch, Offset, PartitionKey};
 
 use super::checkpoint::SavedIndexes;
-use super::places::OffsetIndex;
+use super::offset_index::OffsetIndex;
 use crate::snapshot::Snapshot;
 use crate::snapshot::files::FoundSnapshots;
 use stela_shard::dedup::Dedup;

@@ -5,7 +5,7 @@ use stela_common::log::{self, Log};
 use stela_types::ids::{Offset, PartitionKey};
 
 use super::entry::{Entry, Malformed};
-use super::places::{self, LookupError, OffsetIndex};
+use super::offset_index::{self, LookupError, OffsetIndex};
 use super::{Applied, Store};
 use stela_shard::dedup::Dedup;
 use stela_shard::replica::ApplyError;
@@ -84,8 +84,14 @@ impl ReplaySource<'_> {
     ) -> Result<Offset, ReplayError> {
         let mut next = from;
         while next <= to && should_continue() {
-            let records =
-                places::read_entries(self.log, self.places, self.key, next, to, READ_BATCH_BYTES)?;
+            let records = offset_index::read_entries(
+                self.log,
+                self.places,
+                self.key,
+                next,
+                to,
+                READ_BATCH_BYTES,
+            )?;
             for record in records {
                 let offset = next;
                 match log::parse(record.raw()).next() {

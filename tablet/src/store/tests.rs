@@ -1,6 +1,6 @@
 //! Tests of the store with a real log.
 
-mod questions;
+mod queries;
 mod replace;
 mod steps;
 
@@ -15,7 +15,7 @@ use stela_types::row::{self, Value};
 use stela_types::schema::{self, Column, ColumnType, TtlKind};
 
 use super::entry::RowSelector;
-use super::places::{LookupError, read_entries};
+use super::offset_index::{LookupError, read_entries};
 use super::query::{CountFilter, Get, Match, Range, ScanRemainder, Scanned};
 use super::recover::{RecoveredReplica, replay};
 use super::traverse::{Page, PageRequest};
@@ -592,7 +592,7 @@ proptest! {
     #[test]
     fn entries_are_found_by_their_offset(steps in history(), asked in prop::collection::vec((1u64..40, 1u64..40, 1usize..9000), 8)) {
         let mut scene = LogFixture::new();
-        let (mut places, mut epoch) = (places::OffsetIndex::default(), 1);
+        let (mut places, mut epoch) = (offset_index::OffsetIndex::default(), 1);
         for (n, step) in (0u64..).zip(steps) {
             match step {
                 LogOperation::Append(bytes) => {

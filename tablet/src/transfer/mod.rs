@@ -4,7 +4,7 @@
 //! shared by all outgoing transfers. [`rebuild`](crate::rebuild) performs the transfers.
 
 mod job;
-mod pace;
+mod rate_limit;
 mod source;
 
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use stela_types::ids::{PartitionKey, TabletId};
 use tokio::sync::{Notify, Semaphore};
 
 use self::job::FetchJobs;
-pub(crate) use self::pace::ByteRateLimiter;
+pub(crate) use self::rate_limit::ByteRateLimiter;
 pub(crate) use self::source::SnapshotSource;
 use self::source::SnapshotSources;
 

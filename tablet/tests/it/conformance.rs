@@ -19,7 +19,7 @@ use stela_types::schema::{Column, ColumnType, Index, Sync, Ttl, TtlKind};
 use crate::cluster::*;
 use crate::image::{Cut, Image};
 use crate::nameserver::FakeNameserver;
-use crate::one::start_leader_with;
+use crate::single_tablet::start_leader_with;
 
 /// Starts a tablet that leads the table's only partition. The TTL sweep is postponed, so that it does not remove
 /// expired rows while a test counts them.

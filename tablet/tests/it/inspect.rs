@@ -11,7 +11,7 @@ use stela_tablet::inspect::{Item, inspect, inspect_on};
 
 use crate::cluster::*;
 use crate::nameserver::FakeNameserver;
-use crate::one::{start_leader, start_leader_with};
+use crate::single_tablet::{start_leader, start_leader_with};
 
 #[allow(clippy::disallowed_methods)] // deliberately bypasses the tablet's file layer
 fn flip_bit(path: &Path, at: u64) {

@@ -13,7 +13,7 @@ use stela_types::schema::{Index, Ttl, TtlKind};
 
 use crate::cluster::*;
 use crate::nameserver::FakeNameserver;
-use crate::two::{is_fully_replicated, start_pair, start_pair_for};
+use crate::replication::{is_fully_replicated, start_pair, start_pair_for};
 
 /// Makes the first tablet truncate a divergent entry. As leader, it appends a write that is neither replicated nor
 /// acknowledged, and then crashes. The second tablet becomes leader and writes a different entry at that offset.

@@ -7,7 +7,7 @@ use stela_types::schema::Ack;
 
 use crate::cluster::*;
 use crate::nameserver::FakeNameserver;
-use crate::two::{is_fully_replicated, start_pair, start_pair_for};
+use crate::replication::{is_fully_replicated, start_pair, start_pair_for};
 
 /// Returns a table whose leader acknowledges without waiting for followers, unless a write requests a higher ack level.
 fn leader_ack_table() -> stela_proto::common::Table {

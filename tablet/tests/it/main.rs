@@ -2,8 +2,11 @@
 
 #![allow(clippy::unwrap_used)]
 
+mod assignments;
 mod cluster;
 mod conformance;
+mod diverged;
+mod first_contact;
 #[path = "../../../tests/src/crash/image.rs"]
 #[allow(dead_code, unreachable_pub, clippy::disallowed_methods)]
 mod image;
@@ -13,12 +16,9 @@ mod keys;
 mod lossy;
 mod lost;
 mod nameserver;
-mod one;
 mod rebuild;
 mod removed;
-mod set_aside;
+mod replication;
+mod single_tablet;
 mod slow;
-mod telling;
-mod two;
-mod waiting;
 mod watch;

@@ -5,7 +5,7 @@ use stela_proto::tablet as pb;
 
 use crate::cluster::*;
 use crate::nameserver::FakeNameserver;
-use crate::two::{is_fully_replicated, start_pair};
+use crate::replication::{is_fully_replicated, start_pair};
 
 /// Makes the two replicas diverge, and returns the second tablet. The first tablet stores rows while the second is
 /// down, and then crashes. The second is elected without those rows and stores a row of its own.

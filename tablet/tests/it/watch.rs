@@ -8,7 +8,7 @@ use stela_types::code::Code;
 
 use crate::cluster::*;
 use crate::nameserver::FakeNameserver;
-use crate::one::{restart_leader, start_leader};
+use crate::single_tablet::{restart_leader, start_leader};
 
 fn if_newest(newest: Option<(u64, &str)>, new: pb::Row, id: (u64, u64)) -> pb::PutIfNewestRequest {
     let newest = newest.map(|(ts, value)| pb::ScanRow { ts, value: bytes(value) });

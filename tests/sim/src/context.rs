@@ -22,10 +22,10 @@ use super::coverage::Coverage;
 use super::fault::{Fault, FaultEnd, Role};
 use super::nameserver::{ControllerMessage, MetaEvent};
 use super::oracle::Oracle;
-use super::pace::Timeouts;
 use super::point::{Point, SeededTrigger};
 use super::profile::Profile;
 use super::random::Random;
+use super::timing::Timeouts;
 use super::wire::{Delivery, Frame, Link};
 
 /// The pseudo node index that represents the nameservers in network routes.

@@ -24,7 +24,7 @@ use stela_types::wire::View;
 
 use super::clock::{Clock, MS, SimTime};
 use super::context::{Context, Event};
-use super::images::SyncedPositions;
+use super::stale_disks::SyncedPositions;
 use super::wire::Pipe;
 
 /// The state machine and planner functions of the metadata group, with or without a mutation.

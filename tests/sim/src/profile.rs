@@ -1,8 +1,8 @@
 //! Run profiles, which define the cluster, the frequency of each fault, and the protocol points that trigger faults.
 
 use super::fault::Fault;
-use super::pace::Timeouts;
 use super::point::{FaultTarget, FaultTrigger, Point};
+use super::timing::Timeouts;
 
 /// The cluster configuration, workload and fault mix of a run.
 #[derive(Clone, Copy, Debug)]

@@ -25,8 +25,8 @@ use super::client::Request;
 use super::clock::{Clock, SimTime};
 use super::context::Context;
 use super::disk::{Disk, Entry, Log, WriteId};
-use super::images::DiskSnapshot;
-use super::pace::Timeouts;
+use super::stale_disks::DiskSnapshot;
+use super::timing::Timeouts;
 
 /// The state at the time a read arrived.
 #[derive(Clone, Copy, Debug)]

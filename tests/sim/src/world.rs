@@ -12,9 +12,9 @@ use super::clock::{MS, SimTime};
 use super::context::{Context, Event, NAMESERVER, TabletAction, trace};
 use super::coverage::Coverage;
 use super::fault::Role;
-use super::kept::DiscardedWrite;
 use super::nameserver::{MetaEvent, MetaLogic, Nameserver, OPERATOR_INTERVAL_MS};
 use super::profile::Profile;
+use super::retention::DiscardedWrite;
 use super::tablet::{Machine, MakeCore, node_of, tablet_id_of};
 
 /// The time within which the cluster must recover after the last fault, in milliseconds.

@@ -10,8 +10,8 @@
 mod files;
 mod image;
 mod nameserver;
+mod recording;
 mod state;
-mod story;
 
 use std::collections::HashMap;
 use std::fmt;
@@ -26,8 +26,8 @@ use stela_common::fs::{Op, Recorder, Skip};
 pub use self::files::run as run_files;
 use self::image::{Cut, Files, Image};
 pub use self::nameserver::run as run_nameserver;
+use self::recording::{APPENDED, PURGED, RecordedRun, SYNCED};
 use self::state::{Expected, State, StateResult};
-use self::story::{APPENDED, PURGED, RecordedRun, SYNCED};
 
 /// The results of a crash test.
 #[derive(Debug, Default)]
@@ -120,7 +120,7 @@ fn run_without(seed: u64, states: usize, skip: Option<Skip>) -> anyhow::Result<R
     let dir = base.path().join("run");
     stela_common::fs::create_dir_all(&stela_common::fs::Disk::real(), &dir)?;
     let recorder = Arc::new(Recorder::new().skip(skip).without_physical_sync());
-    let story = story::record(&dir, recorder, StdRng::seed_from_u64(seed))?;
+    let story = recording::record(&dir, recorder, StdRng::seed_from_u64(seed))?;
 
     // Use all steps or an evenly spaced sample, with enough kinds of power cut per step to reach `states`. The threads
     // take steps from a shared counter.

@@ -10,7 +10,7 @@ use stela_common::fs::{self, Op, Recorder, Skip};
 use stela_common::log::{Log, Position, Recovery};
 
 use super::image::{Cut, Files, Image};
-use super::story::{self, APPENDED, Entry, OPENED, RecordGenerator, SYNCED};
+use super::recording::{self, APPENDED, Entry, OPENED, RecordGenerator, SYNCED};
 
 /// The content that a recovered log must have.
 #[derive(Clone, Copy)]
@@ -86,12 +86,12 @@ impl State<'_> {
         };
         write_files(dir.path(), &files)?;
         let recorder = Arc::new(Recorder::new().skip(self.skip).without_physical_sync());
-        let (log, recovery) = story::open(&recorder, dir.path(), false)?;
+        let (log, recovery) = recording::open(&recorder, dir.path(), false)?;
         recorder.mark(OPENED, 0);
         let reported = compare(&log, &recovery, self.expected)?;
         let mut entries = self.expected.entries[..reported].to_vec();
         let start = log.start();
-        story::mark_progress(&recorder, &log, &entries);
+        recording::mark_progress(&recorder, &log, &entries);
 
         // The recovered log must accept appends. Its sync progress is recorded for the second power cut.
         let mut author = RecordGenerator::new(StdRng::seed_from_u64(random.random()));
@@ -102,11 +102,11 @@ impl State<'_> {
             } else {
                 author.append(&log, &mut entries)?;
             }
-            story::mark_progress(&recorder, &log, &entries);
+            recording::mark_progress(&recorder, &log, &entries);
         }
         let end = log.end();
-        story::wait_until("a recovered log syncs", || log.synced() >= end)?;
-        story::mark_progress(&recorder, &log, &entries);
+        recording::wait_until("a recovered log syncs", || log.synced() >= end)?;
+        recording::mark_progress(&recorder, &log, &entries);
         drop(log);
 
         // The power fails again: right after recovery, during it, and some time later.
@@ -191,7 +191,7 @@ impl RecoveredRun<'_> {
         let dir = tempfile::tempdir_in(base).map_err(anyhow::Error::from)?;
         write_files(dir.path(), &image.cut(cut, random))?;
         let recorder = Arc::new(Recorder::new().skip(skip).without_physical_sync());
-        let (log, recovery) = story::open(&recorder, dir.path(), false)?;
+        let (log, recovery) = recording::open(&recorder, dir.path(), false)?;
         compare(&log, &recovery, expected).map(drop)
     }
 }

@@ -1,15 +1,15 @@
 //! Drills: end-to-end tests that inject faults into real server processes, and report a verdict with measurements.
 
+mod app_workload;
 mod compatibility;
 mod faults;
 mod gaps;
-mod machine;
 mod operations;
-mod programs;
 mod promise;
 mod scale;
 mod sizes;
 mod stage;
+mod stall_probe;
 
 use std::fmt;
 use std::time::Duration;
@@ -19,7 +19,7 @@ use clap::ValueEnum as _;
 use stela_common::fs::{self, LockError};
 
 pub use self::compatibility::rolling_restart::OTHER as UPGRADE_FROM_VARIABLE;
-pub use self::compatibility::upgrade::other::{binary as release_binary, releases};
+pub use self::compatibility::upgrade::other_version::{binary as release_binary, releases};
 pub use self::sizes::Sizes;
 pub use crate::check::Outcome;
 use crate::history::History;
@@ -247,8 +247,8 @@ impl Drill {
             Self::Membership => operations::membership::run(plan).await?,
             Self::QuorumLoss => operations::quorum_loss::run(plan).await?,
             Self::MetadataLoss => operations::metadata_loss::run(plan).await?,
-            Self::Move => operations::moving::run(plan).await?,
-            Self::MoveIn => compatibility::move_in::run(plan).await?,
+            Self::Move => operations::address_change::run(plan).await?,
+            Self::MoveIn => compatibility::openmldb_follow::run(plan).await?,
             Self::OpenmldbHistory => compatibility::openmldb_history::run(plan).await?,
             Self::CrashConsistency => faults::crash_consistency::run(plan).await?,
             Self::PowerLoss => faults::power_loss::run(plan).await?,
@@ -256,7 +256,7 @@ impl Drill {
             Self::DiskCorruption => faults::disk_corruption::run(plan).await?,
             Self::DiskLoss => faults::disk_loss::run(plan).await?,
             Self::SlowFollower => faults::slow_follower::run(plan).await?,
-            Self::OldImage => faults::old_image::run(plan).await?,
+            Self::OldImage => faults::stale_disk::run(plan).await?,
             Self::ClockSkew => faults::clock_skew::run(plan).await?,
             Self::RollingRestart => compatibility::rolling_restart::run(plan).await?,
             Self::KillDuringOperations => faults::kill_during_operations::run(plan).await?,
@@ -265,28 +265,28 @@ impl Drill {
             Self::KillDuringSnapshots => faults::kill_during_snapshots::run(plan).await?,
             Self::MassFailure => scale::mass_failure::run(plan).await?,
             Self::HalfOpenConnections => faults::half_open_connections::run(plan).await?,
-            Self::TwoReplicas => faults::few::run(plan, 2).await?,
-            Self::OneReplica => faults::few::run(plan, 1).await?,
+            Self::TwoReplicas => faults::few_replicas::run(plan, 2).await?,
+            Self::OneReplica => faults::few_replicas::run(plan, 1).await?,
             Self::Switch => operations::switch::run(plan).await?,
             Self::KillAll => faults::kill_all::run(plan).await?,
             Self::FailoverSwitch => operations::failover_switch::run(plan).await?,
             Self::Appendix => compatibility::appendix::run(plan).await?,
             Self::Scale => scale::many_tables::run(plan).await?,
-            Self::Starts => scale::starts::run(plan).await?,
-            Self::Larger => scale::larger::run(plan).await?,
+            Self::Starts => scale::startup::run(plan).await?,
+            Self::Larger => scale::larger_than_memory::run(plan).await?,
             Self::Stall => scale::stall::run(plan).await?,
             Self::Rewrites => scale::rewrites::run(plan).await?,
             Self::Index => operations::index::run(plan).await?,
             Self::Corrections => faults::corrections::run(plan).await?,
             Self::RoundTrip => operations::round_trip::run(plan).await?,
-            Self::Questions => faults::questions::run(plan).await?,
+            Self::Questions => faults::queries::run(plan).await?,
             Self::OpenmldbImport => compatibility::openmldb_import::run(plan).await?,
             Self::OpenmldbSpeed => scale::openmldb_speed::run(plan).await?,
-            Self::OpenmldbTroubles => compatibility::openmldb_troubles::run(plan).await?,
-            Self::FarApart => faults::far_apart::run(plan).await?,
+            Self::OpenmldbTroubles => compatibility::openmldb_faults::run(plan).await?,
+            Self::FarApart => faults::high_latency::run(plan).await?,
             Self::SlowLink => faults::slow_link::run(plan).await?,
             Self::Unread => scale::unread::run(plan).await?,
-            Self::Installs => faults::installs::run(plan).await?,
+            Self::Installs => faults::snapshot_installs::run(plan).await?,
             Self::Applications => faults::applications::run(plan).await?,
             Self::Everything => faults::everything::run(plan).await?,
             Self::Backup => operations::backup::run(plan).await?,
@@ -294,8 +294,8 @@ impl Drill {
             Self::BackupAzure => operations::backup::run_with_azure(plan).await?,
             Self::BackupSpeed => scale::backup_speed::run(plan).await?,
             Self::Secure => operations::secure::run(plan).await?,
-            Self::Closed => operations::closed::run(plan).await?,
-            Self::ClosedMixed => operations::closed::run_mixed(plan).await?,
+            Self::Closed => operations::authorization::run(plan).await?,
+            Self::ClosedMixed => operations::authorization::run_mixed(plan).await?,
             Self::Hostile => faults::hostile::run(plan).await?,
             Self::Alerts => operations::alerts::run(plan).await?,
             Self::Runbook => operations::runbook::run(plan).await?,

@@ -15,12 +15,12 @@ use stela_client::Client;
 use stela_types::schema::Options;
 
 use super::gaps::Gaps;
-use super::machine::StallProbe;
 use super::promise::Promise;
+use super::stall_probe::StallProbe;
 use super::{Outcome, Plan};
 use crate::check;
 use crate::cluster::{Cluster, Setup};
-use crate::drills::compatibility::upgrade::other;
+use crate::drills::compatibility::upgrade::other_version;
 use crate::history::{History, StoredHistory};
 use crate::workload::{
     Load, LoadOptions, TablePartition, await_fully_replicated, create_table_with_options, leaders,
@@ -75,8 +75,10 @@ impl Stage {
     /// Returns an error if the cluster does not start.
     pub async fn start(plan: Plan, config: StageConfig) -> Result<Self> {
         let history = plan.start_history()?;
-        let old =
-            std::env::var(OLD_TABLET_VARIABLE).ok().map(|name| other::binary(&name)).transpose()?;
+        let old = std::env::var(OLD_TABLET_VARIABLE)
+            .ok()
+            .map(|name| other_version::binary(&name))
+            .transpose()?;
         let cluster = Cluster::start(&Setup { old_tablet: old, ..config.setup.clone() }).await?;
         let client = cluster.client().await?;
         let replicas = u32::try_from(config.setup.tablets.min(3))?;

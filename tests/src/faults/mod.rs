@@ -8,11 +8,11 @@
 //! at a failpoint, and `undo` reverts unsynced changes to simulate power loss.
 
 mod disk;
-mod inside;
 mod plan;
 pub mod points;
+mod server;
 mod undo;
 
-pub use inside::{ENVIRONMENT, start_injection};
 pub use plan::{Clock, Disk, FaultRequest, Faults, request_faults, undo_dir};
+pub use server::{ENVIRONMENT, start_injection};
 pub use undo::{Cut, has_undo_log, power_cut};

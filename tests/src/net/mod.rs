@@ -11,8 +11,8 @@
 //! * A change of several links takes effect atomically.
 //! * The port of a server that is down refuses connections, as without a proxy.
 
+mod origin;
 mod pump;
-mod who;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};

@@ -9,18 +9,18 @@
 //! * `whole` waits until every partition has a leader and is fully replicated.
 //! * `tables` creates the workload's tables, and `bulk` fills other tables.
 
-mod back;
 mod bulk;
 mod level;
 mod load;
+mod read_back;
+mod replication;
 mod tables;
 mod tally;
-mod whole;
 
-pub use back::read_back;
 pub use bulk::fill;
 pub use level::{await_level, await_supported_level};
 pub use load::{Load, LoadOptions};
+pub use read_back::read_back;
+pub use replication::await_fully_replicated;
 pub use tables::{DB, busiest_leader, create_table, create_table_with_options, leaders, plain};
 pub use tally::TablePartition;
-pub use whole::await_fully_replicated;

@@ -5,7 +5,7 @@
 
 use std::process::{Command, Output};
 
-use super::places::ClusterSlots;
+use super::slots::ClusterSlots;
 
 /// The time limit of one drill. It is below that of `tests/time-limit`, so that the drill's output is reported.
 const DRILL_TIMEOUT_SECONDS: &str = "240";

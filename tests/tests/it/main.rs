@@ -4,6 +4,6 @@ mod compatibility;
 mod docs;
 mod drills;
 mod interleavings;
-mod places;
 mod scripts;
+mod slots;
 mod time_limit;

@@ -11,7 +11,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use stela_common::fs::{self, Disk};
 use tempfile::TempDir;
 
-use super::places::ClusterSlots;
+use super::slots::ClusterSlots;
 
 /// A temporary deployment: a hosts file for three nameservers and three tablets, and the binary that they run.
 struct Deployment {

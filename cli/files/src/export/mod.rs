@@ -26,8 +26,8 @@ use stela_types::schema::{ColumnType, Table};
 use self::csv::Csv;
 use self::parquet::Parquet;
 use crate::import::time::{column_name, format_exact};
-use stela_terminal::of_table::TableSelector;
 use stela_terminal::print::Cell;
+use stela_terminal::table_args::TableSelector;
 
 /// The number of rows fetched per request.
 const PAGE_ROWS: u32 = 1000;

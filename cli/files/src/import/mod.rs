@@ -51,7 +51,7 @@ use self::mapping::{Decimal, MappingOptions, NumberFormat};
 use self::plan::{Flags, Plan};
 use self::report::Report;
 use self::time::{TimeParser, Unit};
-use stela_terminal::of_table::TableSelector;
+use stela_terminal::table_args::TableSelector;
 
 /// How long a batch is retried before its outcome counts as unknown: longer than any failover.
 const BATCH_TIMEOUT: Duration = Duration::from_secs(30);

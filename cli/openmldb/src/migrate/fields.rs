@@ -9,12 +9,12 @@ use serde_json::{Map, json};
 use stela_types::row;
 use stela_types::schema;
 
-use super::texts::{self, FallbackEncoding};
+use super::strings::{self, FallbackEncoding};
 
 /// The reason why a row of OpenMLDB cannot be stored in Stela.
 #[derive(Debug, PartialEq, thiserror::Error)]
 pub(super) enum InvalidRow {
-    #[error("column {column} is {}", texts::decode_error_text(*encoding))]
+    #[error("column {column} is {}", strings::decode_error_text(*encoding))]
     Undecodable { column: String, encoding: FallbackEncoding },
     #[error("column {column} is null or negative, and is the time of the first index")]
     MissingTime { column: String },
@@ -43,7 +43,7 @@ pub(super) fn convert_values(
             Value::Double(value) => row::Value::Double(*value),
             Value::Date(days) => row::Value::Date(*days),
             Value::Timestamp(ms) => row::Value::Timestamp(*ms),
-            Value::Text(text) => match texts::decode_text(text, fallback) {
+            Value::Text(text) => match strings::decode_text(text, fallback) {
                 Some(text) => row::Value::Varchar(text.into_owned()),
                 None => {
                     return Err(InvalidRow::Undecodable {
@@ -88,7 +88,7 @@ pub(super) fn row_to_json(
 }
 
 fn text(bytes: &[u8], fallback: FallbackEncoding) -> serde_json::Value {
-    match texts::decode_text(bytes, fallback) {
+    match strings::decode_text(bytes, fallback) {
         Some(text) => text.into(),
         None => json!({ "base64": STANDARD.encode(bytes) }),
     }

@@ -13,11 +13,13 @@ use stela_proto::nameserver as pb;
 use stela_types::schema::{self, Ttl};
 use stela_types::wire;
 
+use super::checkpoints::{CheckpointStore, ImportCheckpoint, MigrationState};
 use super::compare::{self, Tally};
-use super::feed::{PartitionImport, PartitionOutcome};
-use super::marks::{CheckpointStore, ImportCheckpoint, MigrationState};
-use super::{EXIT_PARTIAL, Source, best_replica, define, evident_problems, name, sql_export_hint};
-use stela_terminal::of_table::ClusterSelector;
+use super::partition_import::{PartitionImport, PartitionOutcome};
+use super::{
+    EXIT_PARTIAL, Source, best_replica, definition, evident_problems, name, sql_export_hint,
+};
+use stela_terminal::table_args::ClusterSelector;
 
 /// How long a batch is retried before the import fails. It is longer than any failover.
 pub(super) const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -149,7 +151,7 @@ impl TableImport<'_> {
         }
         let replicas = self.args.replicas.unwrap_or(wanted.min(tablets));
         let new_name = self.args.new_name.as_deref().unwrap_or(&self.table.name);
-        define::define(&self.table, new_name, replicas)
+        definition::define(&self.table, new_name, replicas)
     }
 
     /// Imports the table. Returns `true` if no rows were lost.

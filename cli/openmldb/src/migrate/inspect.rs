@@ -9,7 +9,7 @@ use crate::rows::{Row, Rows, Value, rows};
 use crate::survey::Table;
 use anyhow::{Result, ensure};
 
-use super::texts::{self, FallbackEncoding};
+use super::strings::{self, FallbackEncoding};
 use super::{
     EXIT_PARTIAL, Source, best_replica, evident_problems, fields, is_ambiguous, is_torn, name,
     sql_export_hint,
@@ -117,10 +117,10 @@ fn scan_table(table: &Table, fallback: FallbackEncoding) -> (u64, Vec<String>) {
 fn encoding_error(table: &Table, row: &Row, fallback: FallbackEncoding) -> Option<String> {
     let mut columns = row.values.iter().zip(&table.columns);
     let (_, column) = columns.find(|(value, _)| match value {
-        Value::Text(text) => texts::decode_text(text, fallback).is_none(),
+        Value::Text(text) => strings::decode_text(text, fallback).is_none(),
         _ => false,
     })?;
-    Some(format!("column {} is {}", column.name, texts::decode_error_text(fallback)))
+    Some(format!("column {} is {}", column.name, strings::decode_error_text(fallback)))
 }
 
 /// Prints the rows of all partitions, merged by insertion time.

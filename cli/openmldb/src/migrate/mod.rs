@@ -13,19 +13,19 @@
 //! * A table counts as migrated when Stela holds as many rows as were read, with the same checksum. Its TTLs are
 //!   applied only then, because OpenMLDB's rows may already be older than them.
 
+mod checkpoints;
 mod compare;
-mod define;
-mod feed;
+mod definition;
 mod fields;
 mod follow;
 mod import;
 mod inspect;
 mod level;
-mod marks;
+mod partition_import;
 mod put;
 #[cfg(test)]
 mod released;
-mod texts;
+mod strings;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -33,7 +33,7 @@ use std::process::ExitCode;
 use crate::survey::{FoundPartition, IrregularTail, Survey, Table, survey};
 use anyhow::{Result, bail, ensure};
 
-use self::define::name;
+use self::definition::name;
 
 /// The exit status if some data could not be read or stored.
 const EXIT_PARTIAL: u8 = 3;
@@ -73,7 +73,7 @@ struct TableSelection {
     #[arg(long, value_name = "DB/TABLE")]
     table: Option<String>,
     /// The encoding of strings that are not UTF-8, for example gbk
-    #[arg(long, value_name = "NAME", value_parser = texts::parse_encoding)]
+    #[arg(long, value_name = "NAME", value_parser = strings::parse_encoding)]
     encoding: Option<&'static encoding_rs::Encoding>,
 }
 

@@ -8,7 +8,7 @@ use serde::de::DeserializeOwned;
 use stela_golden::variants;
 use stela_golden::{assert_golden_round_trip, since_level};
 
-use super::marks::{ImportCheckpoint, MigrationState};
+use super::checkpoints::{ImportCheckpoint, MigrationState};
 
 /// Compares the JSON of the samples of each level with the recorded JSON.
 pub(super) fn compare<T: Serialize + DeserializeOwned + PartialEq + Debug>(

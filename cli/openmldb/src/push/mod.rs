@@ -11,6 +11,7 @@
 //! reaches at least to the oldest of them.
 
 pub mod call;
+mod call_queue;
 pub mod fetch;
 pub mod files;
 pub mod frame;
@@ -19,4 +20,3 @@ pub mod nameserver;
 pub mod receiver;
 pub mod server;
 pub mod tables;
-mod turns;

@@ -23,13 +23,13 @@ use prost::Message as _;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use tokio::net::TcpListener;
 
+use super::call_queue::{CallQueues, QueueTicket};
 use super::fetch::SnapshotFetcher;
 use super::messages::{
     APPEND_ENTRIES, AppendEntries, AppendEntriesResponse, CHECK_FILE, CheckFile, SEND_DATA,
     SendData, code,
 };
 use super::server::{self, Failure, Service};
-use super::turns::{CallQueues, QueueTicket};
 use crate::PartitionId;
 use crate::entry::Entry;
 

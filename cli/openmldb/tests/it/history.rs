@@ -9,7 +9,7 @@ use stela_openmldb::rows::rows;
 use stela_openmldb::survey::{Survey, Table, survey};
 use stela_stand_in::write::{SnapshotCompression, Writer};
 
-use crate::written::{notes_table, row};
+use crate::round_trip::{notes_table, row};
 
 fn write_rows(root: &Path, table: &Table, count: i32) -> Writer {
     let mut writer = Writer::new(root, table, 0).unwrap();

@@ -2,11 +2,11 @@
 
 #![allow(clippy::unwrap_used)] // test helpers may panic
 
-mod copies;
-mod damage;
+mod corruption;
 mod deletes;
 mod expected;
 mod history;
+mod replicas;
+mod round_trip;
 mod samples;
 mod survey;
-mod written;

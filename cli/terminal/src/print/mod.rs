@@ -3,18 +3,18 @@
 //!
 //! Invariant: commands return values. Only this module turns tables into text, so each layout is defined in one place.
 
-mod answer;
 mod cell;
 mod escape;
 mod json;
+mod output;
 mod plain;
 mod ruled;
 mod screen;
 mod units;
 
-pub use answer::{Answer, AnswerPart};
 pub use cell::{Cell, Table};
 pub use escape::{MAX_QUOTED_CHARS, escaped, quoted};
+pub use output::{Answer, AnswerPart};
 pub use units::age;
 
 use std::io::{self, IsTerminal as _, Write};

@@ -15,10 +15,10 @@ mod disk;
 mod hook;
 mod lock;
 mod operation;
+mod paced;
 mod plain;
 mod record;
 mod space;
-mod steady;
 mod uncached;
 
 pub use disk::{Disk, File};

@@ -27,7 +27,7 @@ mod append;
 mod batch;
 mod checksum;
 mod close;
-mod damage_scope;
+mod corruption_scope;
 mod ends;
 mod error;
 mod files;

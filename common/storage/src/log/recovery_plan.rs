@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
-use super::damage_scope::CorruptionScope;
+use super::corruption_scope::CorruptionScope;
 use super::ends::Ends;
 use super::scan::{FoundSegment, Scan};
 use super::segment::{HEADER, Segment};

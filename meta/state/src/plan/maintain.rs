@@ -1,7 +1,7 @@
 //! Automatic maintenance: rebuilds the replicas of a lost tablet on other tablets, and rebalances replicas and leaders.
 //!
 //! A tablet with a slow disk gives up its leaders whenever other tablets can take them. Leaders are not rebalanced if
-//! the cluster keeps them [together](super::together).
+//! the cluster keeps them [together](super::consolidate).
 //!
 //! Invariants: maintenance runs only with `auto_failover` on and while no job is open. It works on only a few
 //! partitions at a time, and skips those with other operations. Rebalancing waits until no tablet has come or gone, and

@@ -10,27 +10,27 @@
 //! * With `auto_failover` off, no role changes automatically (R21). Tablets are still recorded as offline or online.
 
 mod balance;
+mod consolidate;
 mod elect;
-mod hidden;
 mod jobs;
-mod longest;
+mod longest_log;
 mod maintain;
-mod needed;
 mod observed;
-mod older;
 mod ops;
+mod purge;
+mod replica_safety;
+mod stale_replicas;
 mod switch;
-mod together;
 mod wait;
 
 use std::collections::BTreeSet;
 
 use stela_types::ids::{PartitionKey, TabletId};
 
-pub use self::hidden::expired;
 pub use self::jobs::{JobProgress, progress, remaining, waits_for};
-pub use self::needed::{may_remove_replicas, needed};
 pub use self::observed::{Observed, PassedOver, Report, TabletLiveness};
+pub use self::purge::expired;
+pub use self::replica_safety::{may_remove_replicas, needed};
 pub use self::switch::{Drain, drains};
 pub use self::wait::{logs, obstacles};
 use crate::command::Command;

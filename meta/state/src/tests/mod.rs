@@ -1,24 +1,24 @@
 //! Tests of the state machine: scenarios for each rule, and random commands checked against the invariants.
 
 mod catalog;
+mod consolidate;
 mod election;
 mod hidden;
 mod in_sync;
 mod interleavings;
 mod keys;
+mod leader_switch;
 mod level;
-mod longest;
-mod maintaining;
-mod needed;
-mod older;
+mod longest_log;
+mod maintenance;
 mod operations;
 mod planning;
 mod random;
 mod recovery;
 mod registration;
 mod released;
-mod switching;
-mod together;
+mod replica_safety;
+mod stale_replicas;
 
 use stela_types::code::Code;
 use stela_types::ids::{Incarnation, PartitionKey, TableId, TabletId, Version};

@@ -7,7 +7,7 @@ use stela_types::wire::View;
 use crate::journal::Journal;
 use crate::lease::{Grants, PastGrants, Permits};
 use crate::message::{Identity, Output, Stored};
-use crate::pace::FollowerLatencies;
+use crate::slow_followers::FollowerLatencies;
 
 /// The state that all replicas of a tablet share.
 #[derive(Clone, Copy, Debug)]

@@ -14,7 +14,7 @@
 //!   members that are receiving a large message stay, because a new leader would only send the same message over the
 //!   same slow links;
 //! * if its disk has delayed every write for some time, and a majority of faster replicas remains
-//!   ([`pace`](crate::pace)).
+//!   ([`pace`](crate::slow_followers)).
 //!
 //! A replica is added again when it has caught up, is reachable, is fast enough or needed for a majority, and has been
 //! out of the set for `replica_lag`. A flapping connection therefore costs the meta group two commands in that period,

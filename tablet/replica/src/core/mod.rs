@@ -41,7 +41,7 @@ use crate::message::{
     FollowerStatus, Identity, Input, Output, Refusal, Stored, ToFollower, ToLeader, Write,
 };
 use crate::mutations::{Mutations, NoMutations};
-use crate::pace::FollowerLatencies;
+use crate::slow_followers::FollowerLatencies;
 
 /// A client write that has been assigned an offset in the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -5,7 +5,7 @@ use stela_types::code::Code;
 use stela_replica::message::Input;
 
 use super::*;
-use crate::told::DropOrder;
+use crate::directives::DropOrder;
 
 const LEADER: TabletId = TabletId(2);
 

@@ -7,9 +7,9 @@ use stela_types::code::Code;
 use tonic::Request as Call;
 
 use super::*;
+use crate::directives::DropOrder;
 use crate::replica::loading::PendingLoad;
 use crate::service::Service;
-use crate::told::DropOrder;
 
 const ROWS: u64 = 600;
 

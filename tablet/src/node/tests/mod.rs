@@ -10,11 +10,11 @@ mod image;
 mod install;
 #[path = "loading.rs"]
 mod loads;
-mod make;
 mod manual;
 mod model;
-mod refuse;
+mod rejections;
 mod retain;
+mod snapshots;
 mod stop;
 
 use std::path::{Path, PathBuf};
@@ -35,14 +35,14 @@ use tokio::sync::oneshot;
 
 use super::*;
 use crate::assignments;
-use crate::callers::Caller;
+use crate::directives::NameserverUpdate;
 use crate::maintenance;
 use crate::replica::LocalReplica;
 use crate::report;
 use crate::start;
 use crate::store::query::Range;
 use crate::store::tests::schemaless_table;
-use crate::told::NameserverUpdate;
+use crate::waiters::Caller;
 use crate::write::{self, Inbox, Request};
 
 const KEY: PartitionKey = PartitionKey { tid: TableId(7), pid: PartitionId(1) };

@@ -3,7 +3,7 @@
 use super::*;
 use crate::disk::{Fences, Identity};
 use crate::replica::loading::PendingLoad;
-use crate::store::places::OffsetIndex;
+use crate::store::offset_index::OffsetIndex;
 use stela_shard::dedup::Dedup;
 
 const KEYS: [&str; 3] = ["a", "b", "c"];

@@ -6,7 +6,7 @@
 //! snapshot without gaps, and its state must reflect only committed entries. An entry that it then appends must survive
 //! another restart.
 
-mod story;
+mod recording;
 
 use std::collections::HashSet;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -23,7 +23,7 @@ use stela_meta::identity::Identity;
 use stela_meta::raft::types::Entry;
 use stela_meta::run::check_directory;
 
-use self::story::{AckedState, Member, NODE, OtherMembers};
+use self::recording::{AckedState, Member, NODE, OtherMembers};
 use super::files::Report;
 use super::image::{Cut, Image};
 
@@ -111,9 +111,9 @@ async fn check_recovery(
     let moment = moment.unwrap_or(&nothing);
     ensure!(!moment.member || identity.node == NODE, "its number is {}", identity.node);
     let next = {
-        let (mut log, mut machine) = story::open(Disk::real(), left, false)?;
+        let (mut log, mut machine) = recording::open(Disk::real(), left, false)?;
         ensure!(log.bounds().pristine || identity.node == NODE, "it has a log, but no number");
-        story::load_initial_state(&mut log, &mut machine)
+        recording::load_initial_state(&mut log, &mut machine)
             .await
             .context("the library does not begin")?;
         let vote = log.read_vote().await?;
@@ -136,13 +136,13 @@ async fn check_recovery(
             ensure!(theirs == Some(applied), "{applied} is applied, committed is {theirs:?}");
             ensure!(names == applied.index, "{names} databases after {applied}");
         }
-        let next = story::entry(u64::MAX, ends.last.map_or(0, |id| id.index + 1), "next")?;
+        let next = recording::entry(u64::MAX, ends.last.map_or(0, |id| id.index + 1), "next")?;
         log.save_vote(&stela_meta::raft::types::Vote::new(u64::MAX, 2)).await?;
         log.blocking_append([next.clone()]).await?;
         machine.copy().close();
         next.log_id
     };
-    let (log, machine) = story::open(Disk::real(), left, false).context("the second start")?;
+    let (log, machine) = recording::open(Disk::real(), left, false).context("the second start")?;
     ensure!(log.bounds().last == Some(next), "what it appended is gone: {:?}", log.bounds());
     machine.copy().close();
     Ok(())

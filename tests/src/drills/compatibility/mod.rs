@@ -2,10 +2,10 @@
 
 pub(super) mod appendix;
 pub(super) mod golden;
-pub(super) mod move_in;
+pub(super) mod openmldb_faults;
+pub(super) mod openmldb_follow;
 pub(super) mod openmldb_history;
 pub(super) mod openmldb_import;
-pub(super) mod openmldb_troubles;
 pub(super) mod rolling_restart;
 pub(super) mod tool;
 pub(super) mod transcript;

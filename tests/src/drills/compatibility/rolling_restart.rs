@@ -25,7 +25,7 @@ const JOB_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     if let Ok(other) = std::env::var(OTHER) {
-        return upgrade::run(plan, upgrade::other::binary(&other)?).await;
+        return upgrade::run(plan, upgrade::other_version::binary(&other)?).await;
     }
     println!("{OTHER} is not set: a rolling restart, no upgrade");
     let mut stage = Stage::start(plan, StageConfig::default()).await?;

@@ -1,5 +1,5 @@
 //! Client applications write, watch and increment counters while leaders are killed
-//! ([`programs`](crate::drills::programs)). The drill also runs the first example of the README.
+//! ([`app_workload`](crate::drills::app_workload)). The drill also runs the first example of the README.
 //!
 //! Pass: every acknowledged row is stored, and no row is duplicated. A watch on the entire table reports each row
 //! exactly once, in order for each key. Each counter equals the number of its increments.
@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result};
 
 use crate::cluster::{Cluster, Setup};
-use crate::drills::programs::{AppWorkload, TABLE};
+use crate::drills::app_workload::{AppWorkload, TABLE};
 use crate::drills::{Outcome, Plan};
 use crate::workload::{await_fully_replicated, busiest_leader};
 

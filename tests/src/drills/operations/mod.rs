@@ -1,15 +1,15 @@
 //! Drills for operator tasks: backups, security, membership changes, monitoring and recovery procedures.
 
+pub(super) mod address_change;
 pub(super) mod alerts;
+pub(super) mod authorization;
 pub(super) mod backup;
 pub(super) mod backup_location;
-pub(super) mod closed;
 pub(super) mod failover_switch;
 pub(super) mod index;
 pub(super) mod membership;
 pub(super) mod metadata_loss;
 pub(super) mod metrics;
-pub(super) mod moving;
 pub(super) mod prometheus;
 pub(super) mod quorum_loss;
 pub(super) mod random_commands;

@@ -1,11 +1,11 @@
 //! Drills with many tables, tablets or connections, and with large data.
 
 pub(super) mod backup_speed;
-pub(super) mod larger;
+pub(super) mod larger_than_memory;
 pub(super) mod many_tables;
 pub(super) mod mass_failure;
 pub(super) mod openmldb_speed;
 pub(super) mod rewrites;
 pub(super) mod stall;
-pub(super) mod starts;
+pub(super) mod startup;
 pub(super) mod unread;

@@ -27,9 +27,9 @@ use stela_types::wire;
 
 use crate::cluster::{Cluster, ExtraSettings, Role, Setup, stela};
 use crate::drills::gaps::Gaps;
-use crate::drills::machine::{ProbeDelay, StallProbe};
 use crate::drills::promise::Promise;
 use crate::drills::stage::{Stage, StageConfig, TABLES};
+use crate::drills::stall_probe::{ProbeDelay, StallProbe};
 use crate::drills::{Outcome, Plan};
 use crate::workload::{DB, LoadOptions, create_table, fill, plain};
 

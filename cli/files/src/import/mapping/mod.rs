@@ -2,8 +2,8 @@
 
 mod error;
 mod find;
+mod repeated_times;
 mod separators;
-mod twice;
 mod value;
 
 use std::borrow::Cow;
@@ -19,8 +19,8 @@ use super::columns::Columns;
 use super::record::{Field, FieldKind, Record};
 use super::time::{self, ResolvedTime, TimeError, TimeParser};
 pub(super) use error::InvalidRow;
+use repeated_times::RepeatedTimes;
 use separators::SeparatorCheck;
-use twice::RepeatedTimes;
 pub use value::Decimal;
 pub(super) use value::NumberFormat;
 

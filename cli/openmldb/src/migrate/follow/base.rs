@@ -13,8 +13,8 @@ use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use stela_client::{Refusal, WriteError};
 use stela_common::fs;
 
+use super::super::checkpoints::MigrationState;
 use super::super::import::TableImport;
-use super::super::marks::MigrationState;
 use super::super::name;
 use super::round::FollowSession;
 

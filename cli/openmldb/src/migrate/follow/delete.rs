@@ -12,7 +12,7 @@ use stela_types::row::Value;
 use stela_types::schema::{ColumnType, Table};
 
 use super::super::compare::{Tally, row_checksum};
-use super::super::texts::{self, FallbackEncoding};
+use super::super::strings::{self, FallbackEncoding};
 
 /// OpenMLDB's markers for null and for the empty string in a key.
 const NULL_MARKER: &str = "!N@U#L$L%";
@@ -45,8 +45,8 @@ pub(super) fn matching_keys(
     let kinds: Vec<ColumnType> = kinds.collect();
     let mut found = Vec::new();
     split_key(&kinds, key, fallback, &mut Vec::new(), &mut found);
-    if found.is_empty() && texts::decode_text(key, fallback).is_none() {
-        bail!("its key is {}", texts::decode_error_text(fallback));
+    if found.is_empty() && strings::decode_text(key, fallback).is_none() {
+        bail!("its key is {}", strings::decode_error_text(fallback));
     }
     if found.len() > MAX_KEY_SPLITS {
         bail!("its key can be split into columns in too many ways");
@@ -68,14 +68,14 @@ fn split_key(
     }
     if rest.is_empty() {
         if let Some(value) =
-            texts::decode_text(key, fallback).and_then(|text| parse_key_column(*kind, &text))
+            strings::decode_text(key, fallback).and_then(|text| parse_key_column(*kind, &text))
         {
             found.push(prefix.iter().cloned().chain([value]).collect());
         }
         return;
     }
     for (at, _) in key.iter().enumerate().filter(|(_, byte)| **byte == b'|') {
-        let text = texts::decode_text(&key[..at], fallback);
+        let text = strings::decode_text(&key[..at], fallback);
         let Some(value) = text.and_then(|text| parse_key_column(*kind, &text)) else { continue };
         prefix.push(value);
         split_key(rest, &key[at + 1..], fallback, prefix, found);

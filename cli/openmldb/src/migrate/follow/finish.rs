@@ -5,9 +5,9 @@ use std::sync::atomic::Ordering;
 
 use anyhow::Result;
 
+use super::super::checkpoints::MigrationState;
 use super::super::compare::{self, Tally};
 use super::super::import::TableImport;
-use super::super::marks::MigrationState;
 use super::counts;
 use super::round::FollowSession;
 use super::target::FollowedTable;

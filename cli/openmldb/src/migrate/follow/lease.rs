@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
-use super::super::marks::CheckpointStore;
+use super::super::checkpoints::CheckpointStore;
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 /// A holder without a heartbeat for this long is considered dead.

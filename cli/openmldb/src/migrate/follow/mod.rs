@@ -14,19 +14,19 @@
 //! Invariant: however the command exits, it removes its receiver from the leaders. Only if it is killed do they retain
 //! their logs for it, and it resumes when restarted.
 
+mod applier;
 mod base;
 mod counts;
 mod delete;
 mod finish;
 mod lease;
 mod origin;
-mod part;
 mod progress;
 mod release;
 mod round;
-mod seen;
 mod senders;
 mod source;
+mod status;
 mod target;
 mod verify;
 
@@ -49,11 +49,11 @@ use self::lease::{FollowCommand, Lease};
 pub(super) use self::release::{ReleaseArgs, run as release};
 use self::round::FollowSession;
 use self::target::FollowSink;
+use super::checkpoints::CheckpointStore;
 use super::import::{self, RETRY_TIMEOUT};
-use super::marks::CheckpointStore;
 use super::{Source, TableSelection};
-use stela_terminal::of_table::ClusterSelector;
 use stela_terminal::signals::Signals;
+use stela_terminal::table_args::ClusterSelector;
 
 /// The interval at which the nameserver and the leaders are polled.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);

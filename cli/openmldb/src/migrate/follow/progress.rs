@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::super::marks::ImportCheckpoint;
+use super::super::checkpoints::ImportCheckpoint;
 
 /// The replication progress of one partition.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

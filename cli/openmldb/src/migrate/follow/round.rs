@@ -17,15 +17,15 @@ use parking_lot::Mutex;
 use stela_client::{Client, Refusal};
 use stela_common::clock::wall_ms;
 
-use super::super::define::define;
+use super::super::checkpoints::{CheckpointStore, MigrationState};
+use super::super::definition::define;
 use super::super::import::{self, TableImport};
-use super::super::marks::{CheckpointStore, MigrationState};
 use super::super::{EXIT_PARTIAL, name};
-use super::part::FollowedPartition;
+use super::applier::FollowedPartition;
 use super::release::release;
-use super::seen::LeaderReport;
 use super::senders;
 use super::source::SourceTable;
+use super::status::LeaderReport;
 use super::target::{FollowSink, FollowedTable};
 
 const MAX_CONCURRENT_TABLETS: usize = 16;

@@ -17,13 +17,13 @@ use stela_client::{Client, Code, Refusal, TableHandle, WriteError};
 use stela_types::schema;
 use tokio::sync::Notify;
 
-use super::super::define;
-use super::super::marks::CheckpointStore;
-use super::super::texts::FallbackEncoding;
-use super::part::{FollowedPartition, WriteContext};
-use super::seen::PartitionStatus;
+use super::super::checkpoints::CheckpointStore;
+use super::super::definition;
+use super::super::strings::FallbackEncoding;
+use super::applier::{FollowedPartition, WriteContext};
 use super::senders::SenderAllowlist;
 use super::source::SourceTable;
+use super::status::PartitionStatus;
 
 /// The state of a followed table.
 pub(super) struct FollowedTable {
@@ -69,7 +69,7 @@ impl FollowedTable {
             || lacks_columns_or_indexes(to.schema(), &table)
             || outdated_indexes(to.schema(), &table, &imported).next().is_some()
         {
-            let wanted = define::define(&table, &self.defined.name, 1)?;
+            let wanted = definition::define(&table, &self.defined.name, 1)?;
             self.drop_indexes(to, &table, &imported).await?;
             marks.set_indexes(to.tid(), &wanted).await?;
             self.extend_schema(to, &wanted).await?;
@@ -298,7 +298,7 @@ mod tests {
         };
         let before =
             with(&[("i", "a", false), ("j", "b", false), ("k", "c", false), ("own", "d", false)]);
-        let here = define::define(&before, "t", 1).unwrap();
+        let here = definition::define(&before, "t", 1).unwrap();
         assert_eq!(outdated_indexes(&here, &before, &[]).count(), 0);
         let later =
             with(&[("i", "a", false), ("j", "b", true), ("k", "c", true), ("k", "e", false)]);

@@ -6,8 +6,8 @@ use anyhow::{Result, bail, ensure};
 use futures::future::join_all;
 
 use super::super::compare::{self, Tally};
+use super::applier::FollowedPartition;
 use super::lease::CommandReply;
-use super::part::FollowedPartition;
 use super::round::FollowSession;
 use super::target::FollowedTable;
 

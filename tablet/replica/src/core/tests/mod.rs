@@ -26,7 +26,7 @@ use crate::message::{
     Conn, Identity, Input, Output, Refusal, Stored, Timing, ToFollower, ToLeader, Write,
 };
 use crate::mutations::{Mutations, NoMutations};
-use crate::pace::FollowerLatencies;
+use crate::slow_followers::FollowerLatencies;
 
 /// The tablet under test.
 const ME: u32 = 1;

@@ -11,7 +11,7 @@
 //! commands respond as in the reference.
 
 mod exercise;
-pub mod other;
+pub mod other_version;
 mod states;
 mod writes;
 

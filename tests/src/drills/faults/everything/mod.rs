@@ -1,7 +1,7 @@
 //! Runs all faults and workloads concurrently on five tablets, in an order chosen by the seed. Several servers at a
 //! time are killed, paused or partitioned, lose power or a disk, or have slow disks (`trouble`). Meanwhile an operator
 //! creates, alters and drops tables, moves leaders, runs jobs and takes backups (`work`), nameservers are added and
-//! removed, and client applications of every kind write and watch ([`programs`](crate::drills::programs)). With an odd
+//! removed, and client applications of every kind write and watch ([`app_workload`](crate::drills::app_workload)). With an odd
 //! seed, servers switch back and forth between a released version and the current build during the first half of the
 //! drill.
 //!
@@ -11,7 +11,7 @@
 //! replicated within a minute after each fault phase. Exactly the tables that were created and not dropped exist, and
 //! the last backup is intact.
 
-mod trouble;
+mod injector;
 mod work;
 
 use std::path::PathBuf;
@@ -21,13 +21,13 @@ use anyhow::{Context as _, Result, ensure};
 use rand::RngExt as _;
 use rand::seq::IndexedRandom as _;
 
-use self::trouble::FaultInjector;
+use self::injector::FaultInjector;
 use self::work::OperatorWorkload;
 use crate::cluster::{Role, Setup};
+use crate::drills::app_workload::AppWorkload;
 use crate::drills::compatibility::upgrade;
 use crate::drills::gaps::Gaps;
 use crate::drills::operations::membership;
-use crate::drills::programs::AppWorkload;
 use crate::drills::promise::Promise;
 use crate::drills::stage::{Stage, StageConfig};
 use crate::drills::{Outcome, Plan};
@@ -47,7 +47,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(180);
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let old = match plan.seed % 2 {
-        1 => Some(upgrade::other::binary(OLD_RELEASE)?),
+        1 => Some(upgrade::other_version::binary(OLD_RELEASE)?),
         _ => None,
     };
     let setup =

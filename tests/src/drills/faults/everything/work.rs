@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::REQUEST_TIMEOUT;
 use crate::cluster::{Role, stela};
-use crate::drills::programs::TABLE;
+use crate::drills::app_workload::TABLE;
 use crate::drills::promise::Promise;
 use crate::drills::stage::Stage;
 use crate::workload::{DB, plain};

@@ -17,15 +17,15 @@ use stela_common::clock::wall_ms;
 
 use crate::rows::RowError;
 
+use super::super::checkpoints::CheckpointStore;
 use super::super::compare::Tally;
-use super::super::feed::{self, ConvertedRow};
-use super::super::marks::CheckpointStore;
+use super::super::partition_import::{self, ConvertedRow};
 use super::super::put::put_once;
-use super::super::texts::FallbackEncoding;
+use super::super::strings::FallbackEncoding;
 use super::delete;
 use super::progress::{BatchEnd, PartitionProgress, PendingDelete};
-use super::seen::PartitionStatus;
 use super::source::SourceTable;
+use super::status::PartitionStatus;
 
 /// The state of a followed partition.
 #[derive(Default)]
@@ -129,7 +129,8 @@ impl FollowedPartition {
                 Ok(Change::Nothing) => {}
                 Ok(Change::Put(row)) => {
                     next.put = next.put.max(row.inserted_at);
-                    match feed::convert_row(&source.table, to.table, &row, to.encoding) {
+                    match partition_import::convert_row(&source.table, to.table, &row, to.encoding)
+                    {
                         Ok(converted) => rows.push((at, converted)),
                         Err(error) => self.skip_entry(to, &mut next, index, &error.to_string()),
                     }

@@ -7,9 +7,9 @@ use rand::Rng as _;
 
 use super::mock::{Mock, StoreBehavior};
 use super::*;
+use crate::chunk::ChunkWriter;
 use crate::manifest::tests::backup;
-use crate::piece::ChunkWriter;
-use crate::{begun, keep, probe, start};
+use crate::{catalog, lease, probe, start};
 
 const NAME: &str = "20261220T060000Z-aaaa";
 
@@ -83,7 +83,7 @@ async fn multipart_upload_uses_equal_parts_and_retries_a_busy_store() {
     assert_eq!((parts.len(), parts[0], parts[1]), (3, 16 << 20, 16 << 20));
 
     store.set_busy_for(Duration::from_secs(2));
-    let read = crate::piece::read(&place, &piece, |from| std::io::copy(from, &mut std::io::sink()));
+    let read = crate::chunk::read(&place, &piece, |from| std::io::copy(from, &mut std::io::sink()));
     assert_eq!(read.await.unwrap(), 34 << 20);
 }
 
@@ -116,16 +116,16 @@ async fn store_that_denies_deletes_still_accepts_backups() {
     let (first, _) = start::start_or_resume(&place, &[], "c", "").await.unwrap();
     // The lease belongs to a process on another machine. Its age is measured by the store's clock, which is fixed in
     // the past.
-    let elsewhere = begun::BackupLease {
-        by: begun::ProcessId { machine: "elsewhere".into(), pid: 1 },
+    let elsewhere = lease::BackupLease {
+        by: lease::ProcessId { machine: "elsewhere".into(), pid: 1 },
         ..first.clone()
     };
     elsewhere.write(&place).await.unwrap();
-    let all = keep::list(&place).await.unwrap();
+    let all = catalog::list(&place).await.unwrap();
     let refused = start::start_or_resume(&place, &all, "c", "").await.unwrap_err().to_string();
     assert!(refused.contains("is being made"), "its date is that of the store: {refused}");
     backup(&first.name, &[]).write(&place).await.unwrap();
-    let refused = keep::delete(&place, &[first.name]).await.unwrap_err().to_string();
+    let refused = catalog::delete(&place, &[first.name]).await.unwrap_err().to_string();
     assert!(refused.contains("AccessDenied"), "{refused}");
 }
 

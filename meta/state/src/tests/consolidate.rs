@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use stela_types::ids::TabletId;
 use stela_types::level::Level;
 
-use super::maintaining::maintained;
+use super::maintenance::maintained;
 use super::operations::{pass_as, reports};
 use super::{World, set};
 use crate::command::Command;

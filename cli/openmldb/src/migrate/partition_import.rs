@@ -20,11 +20,11 @@ use stela_types::route::murmur64;
 use stela_types::schema::Index;
 use tokio::sync::mpsc;
 
+use super::checkpoints::{CheckpointStore, ImportCheckpoint};
 use super::compare::row_checksum;
 use super::fields::{self, InvalidRow};
-use super::marks::{CheckpointStore, ImportCheckpoint};
 use super::put::put_once;
-use super::texts::FallbackEncoding;
+use super::strings::FallbackEncoding;
 
 const MAX_BATCH_ROWS: u64 = 500;
 /// The size in bytes at which a batch is sent.

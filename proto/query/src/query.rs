@@ -4,9 +4,9 @@ use stela_types::code::Refusal;
 use stela_types::schema::{Column, TimeUnit};
 use stela_types::wire::Malformed;
 
-use super::every::BucketLength;
 use super::filter::column_mask;
-use super::part::PartialAggregate;
+use super::partial::PartialAggregate;
+use super::time_buckets::BucketLength;
 use super::{Aggregate, Condition, TimeBuckets, invalid_parameter};
 
 /// Limits on the number of aggregates and of group-by columns in a query.

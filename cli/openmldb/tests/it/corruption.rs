@@ -9,7 +9,7 @@ use stela_openmldb::rows::{Row, rows};
 use stela_openmldb::survey::{Survey, survey};
 use stela_stand_in::write::{SnapshotCompression, Writer};
 
-use crate::written::{notes_table, row};
+use crate::round_trip::{notes_table, row};
 
 /// Writes a partition with a snapshot, three binlogs and deletes.
 fn write_partition(root: &Path, packing: SnapshotCompression) {

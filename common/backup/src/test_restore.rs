@@ -13,11 +13,11 @@ use stela_proto::tablet as pb;
 use stela_types::code::{Code, Refusal};
 use stela_types::schema::{Options, Table};
 
+use crate::chunk::BackupChunk;
 use crate::create::BackupProgress;
+use crate::location::{BackupLocation, Error};
 use crate::manifest::{Backup, TableBackup};
-use crate::noted::LastVerifiedBackup;
-use crate::piece::BackupChunk;
-use crate::place::{BackupLocation, Error};
+use crate::records::LastVerifiedBackup;
 use crate::restore::{RestoringTable, create_hidden_table};
 use crate::source::{self, TABLE_HISTORY_LEVEL};
 use crate::tablets::{TabletConnections, is_retryable, should_retry};

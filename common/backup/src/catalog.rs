@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures::{StreamExt as _, TryStreamExt as _};
 use stela_client::Client;
 
-use crate::begun::{self, BackupLease};
+use crate::chunk::{self, BackupChunk};
 use crate::layout::is_backup_name;
+use crate::lease::{self, BackupLease};
+use crate::location::{BackupLocation, Error};
 use crate::manifest::{self, Backup};
-use crate::piece::{self, BackupChunk};
-use crate::place::{BackupLocation, Error};
 use crate::source;
 
 /// The number of chunks that are verified concurrently.
@@ -159,7 +159,7 @@ pub async fn verify(
     on_chunk: &(dyn Fn(u64) + Sync),
 ) -> Result<Vec<String>, Error> {
     let verified = futures::stream::iter(backup.chunks()).map(|piece| async move {
-        let read = piece::read(place, piece, |_| Ok(())).await;
+        let read = chunk::read(place, piece, |_| Ok(())).await;
         on_chunk(piece.bytes);
         match read {
             Ok(()) => Ok(None),
@@ -194,7 +194,7 @@ pub async fn delete(place: &BackupLocation, names: &[String]) -> Result<u64, Err
                 needed.extend(backup.chunks().map(|p| p.path.clone()))
             }
             BackupFolder::Unfinished(begun) => {
-                begun::ensure_not_running(place, begun).await?;
+                lease::ensure_not_running(place, begun).await?;
                 needed.extend(begun.required_chunks(place).await?);
             }
             BackupFolder::Unreadable(name, why) => {
@@ -205,7 +205,7 @@ pub async fn delete(place: &BackupLocation, names: &[String]) -> Result<u64, Err
     }
     for found in &gone {
         if let BackupFolder::Unfinished(begun) = found {
-            begun::ensure_not_running(place, begun).await?;
+            lease::ensure_not_running(place, begun).await?;
         }
         // Deleting the manifest first makes the backup incomplete before any chunk disappears.
         place.delete(&Backup::path(found.name(), manifest::FILE)).await?;

@@ -11,10 +11,10 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use serde::{Deserialize, Serialize};
 use stela_common::fs;
 
+use crate::chunk::BackupChunk;
 use crate::layout::{TOKEN_FILE, is_backup_name};
+use crate::location::{BackupLocation, Error};
 use crate::manifest::{Backup, PartitionBackup};
-use crate::piece::BackupChunk;
-use crate::place::{BackupLocation, Error};
 
 /// A backup whose token has not been renewed for this long counts as interrupted.
 const LEASE_TIMEOUT_MS: i64 = 45_000;
@@ -179,7 +179,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::keep::{self, BackupFolder};
+    use crate::catalog::{self, BackupFolder};
     use crate::start::start_or_resume;
 
     #[tokio::test]
@@ -192,7 +192,7 @@ mod tests {
                 serde_json::to_vec(&BackupLease { name: name.into(), ..begun.clone() }).unwrap();
             place.write(&Backup::path(&begun.name, TOKEN_FILE), text).await.unwrap();
             assert_eq!(BackupLease::read(&place, &begun.name).await.unwrap(), None, "{name}");
-            assert!(keep::list(&place).await.unwrap().is_empty(), "{name}");
+            assert!(catalog::list(&place).await.unwrap().is_empty(), "{name}");
         }
     }
 
@@ -202,7 +202,7 @@ mod tests {
         let place = BackupLocation::open(dir.path().to_str().unwrap(), Default::default()).unwrap();
         let (first, parts) = start_or_resume(&place, &[], "c", "").await.unwrap();
         assert!(parts.is_empty());
-        let found = keep::list(&place).await.unwrap();
+        let found = catalog::list(&place).await.unwrap();
         assert!(matches!(&found[..], [BackupFolder::Unfinished(begun)] if *begun == first));
         let running = start_or_resume(&place, &found, "c", "").await.unwrap_err().to_string();
         assert!(running.contains("is being made"), "{running}");

@@ -19,7 +19,7 @@ use stela_stand_in::write::{Writer, table};
 use tokio::process::{Child, Command};
 
 use crate::cluster::{Cluster, ExtraSettings, Role, Setup, stela};
-use crate::drills::compatibility::upgrade::other;
+use crate::drills::compatibility::upgrade::other_version;
 use crate::drills::{Outcome, Plan};
 use crate::faults::{Disk, Faults};
 
@@ -322,7 +322,7 @@ impl Drill {
 
 async fn check_old_servers(dir: &std::path::Path) -> Result<()> {
     println!("\nthe servers run the first release");
-    let program = Some(other::binary(FIRST_RELEASE)?);
+    let program = Some(other_version::binary(FIRST_RELEASE)?);
     let cluster = Cluster::start(&Setup { program, ..Setup::default() }).await?;
     let import = import(cluster.nameservers(), dir, "old", &[])?;
     CommandOutput::wait_for(import).await?.expect(1, "upgrade all servers")?;

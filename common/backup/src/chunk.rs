@@ -15,8 +15,8 @@ use zstd::bulk::Compressor;
 use zstd::zstd_safe::CParameter;
 
 use crate::layout::is_backup_name;
-use crate::place::{BackupLocation, Error, LargeFile, Upload};
-use crate::steady_file::StagedFile;
+use crate::location::{BackupLocation, Error, LargeFile, Upload};
+use crate::staged_file::StagedFile;
 
 /// A fast compression level, because the tablet keeps serving requests during a backup.
 const COMPRESSION_LEVEL: i32 = 1;
@@ -359,7 +359,7 @@ mod tests {
     use std::io::Write as _;
 
     use super::*;
-    use crate::place::Settings;
+    use crate::location::Settings;
 
     const NAME: &str = "20261220T060000Z-aaaa";
 

@@ -15,9 +15,9 @@ use super::metrics::{self, SAMPLES_PER_SECOND};
 use super::outcome::Outcome;
 use super::{DB, TABLE};
 use crate::local::cluster::Cluster;
+use crate::local::replication::{self, ReplicationGoal};
 use crate::local::screen::{self, Screen, count, pluralize, seconds, table};
 use crate::local::server::Role;
-use crate::local::whole::{self, ReplicationGoal};
 use stela_files::import::time;
 
 const PARTITIONS: u32 = 4;
@@ -103,7 +103,7 @@ async fn start_cluster(
     client.admin().create_db(DB).await?;
     client.admin().create(&definition()).await?;
     let table = client.table(DB, TABLE).await?;
-    whole::wait(
+    replication::wait(
         &client,
         (DB, TABLE),
         ReplicationGoal::FullyReplicated,
@@ -177,7 +177,7 @@ async fn write_metrics(
 
 /// Picks the tablet that leads the most partitions. Ties go to the tablet whose partitions received the most rows.
 async fn pick_victim(client: &Client, load: &Load) -> Result<(String, BTreeSet<u32>)> {
-    let led = whole::leaders(&whole::partitions(client, DB, TABLE).await?);
+    let led = replication::leaders(&replication::partitions(client, DB, TABLE).await?);
     let ledger = load.ledger.lock();
     let rows = |pids: &BTreeSet<u32>| -> u64 {
         pids.iter()
@@ -234,7 +234,7 @@ async fn kill(
     // sets.
     load.run_for(LOAD_AFTER_KILL, screen).await?;
     let leaders: BTreeMap<u32, String> =
-        whole::leaders(&whole::partitions(client, DB, TABLE).await?)
+        replication::leaders(&replication::partitions(client, DB, TABLE).await?)
             .into_iter()
             .flat_map(|(endpoint, pids)| pids.into_iter().map(move |pid| (pid, endpoint.clone())))
             .collect();
@@ -304,7 +304,7 @@ async fn restart_tablet(
         "started {name} again (process {pid}), ready after {}",
         seconds(restarted.elapsed())
     ))?;
-    whole::wait(client, (DB, TABLE), ReplicationGoal::InSync, RECOVERY_TIMEOUT, |missing| {
+    replication::wait(client, (DB, TABLE), ReplicationGoal::InSync, RECOVERY_TIMEOUT, |missing| {
         Ok(screen.live(missing)?)
     })
     .await?;
@@ -314,7 +314,7 @@ async fn restart_tablet(
     ))?;
     load.finish().await?;
     let load_time = load.started.elapsed();
-    whole::wait(
+    replication::wait(
         client,
         (DB, TABLE),
         ReplicationGoal::FullyReplicated,

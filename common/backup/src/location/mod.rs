@@ -7,7 +7,7 @@
 
 mod azure;
 mod cause;
-mod line;
+mod connector;
 #[cfg(test)]
 mod mock;
 mod settings;
@@ -154,7 +154,7 @@ impl BackupLocation {
                 let builder = $builder::new()
                     .with_client_options(client)
                     .with_retry(retry)
-                    .with_http_connector(line::StoreConnector { keeps_versions: keeps_versions.clone() })
+                    .with_http_connector(connector::StoreConnector { keeps_versions: keeps_versions.clone() })
                     .with_url(url);
                 $(let builder = builder.with_config($defaults, "true");)*
                 let with = |builder: $builder, (name, value): (&String, &String)| {

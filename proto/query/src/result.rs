@@ -4,9 +4,9 @@ use stela_types::code::{Code, Refusal};
 use stela_types::row::Value;
 use stela_types::schema::Column;
 
-use super::gather::{self, BucketId, GroupKey, PartialResult};
+use super::aggregator::{self, BucketId, GroupKey, PartialResult};
 use super::memory::check_memory;
-use super::part::PartialAggregate;
+use super::partial::PartialAggregate;
 use super::window::{SlidingWindow, Window};
 use super::{Query, QueryText};
 
@@ -149,7 +149,7 @@ impl<'a> QueryResult<'a> {
                     part.finalize(*aggregate, aggregate.column.and_then(|at| columns.get(at)))?,
                 );
             }
-            bytes += gather::values_bytes(&values);
+            bytes += aggregator::values_bytes(&values);
             check_memory(bytes).map(|()| (start, values))
         })
     }

@@ -14,7 +14,7 @@ use stela_types::ids::{Epoch, Offset, PartitionKey};
 
 use super::Node;
 use crate::snapshot::{Snapshot, files};
-use crate::store::places::{OffsetIndex, read_entries};
+use crate::store::offset_index::{OffsetIndex, read_entries};
 
 /// Approximate size of one file of saved records.
 pub(super) const SAVED_FILE_BYTES: usize = 16 << 20;

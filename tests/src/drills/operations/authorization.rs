@@ -33,7 +33,7 @@ use tonic::transport::Endpoint;
 use tonic::{Request, Status};
 
 use crate::cluster::{Cluster, Role as Server, Setup, stela};
-use crate::drills::compatibility::upgrade::other;
+use crate::drills::compatibility::upgrade::other_version;
 use crate::drills::{Outcome, Plan};
 use crate::workload::await_level;
 
@@ -559,7 +559,7 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
 
 /// Runs the drill with one nameserver of an older release, which keeps its format level active.
 pub(crate) async fn run_mixed(_: Plan) -> Result<Outcome> {
-    Ok(if check_cluster(Some(other::binary(OLDER_RELEASE)?)).await? {
+    Ok(if check_cluster(Some(other_version::binary(OLDER_RELEASE)?)).await? {
         Outcome::Pass
     } else {
         Outcome::Fail

@@ -367,8 +367,8 @@ mod tests {
     use stela_types::level::Level;
 
     use super::*;
+    use crate::chunk::BackupChunk;
     use crate::manifest::tests::backup;
-    use crate::piece::BackupChunk;
 
     /// A table with a log since its creation.
     fn table(tid: u32, name: &str, created: u64, dropped: Option<u64>) -> TableBackup {

@@ -11,7 +11,7 @@ use stela_types::schema::{Column, ColumnType};
 use super::condition::compare;
 use super::filter::Fields;
 use super::memory::check_memory;
-use super::part::{self, PartialAggregate, TimedRow};
+use super::partial::{self, PartialAggregate, TimedRow};
 use super::{Aggregate, Query};
 
 /// The values of the group-by columns. Nulls sort last.
@@ -65,12 +65,12 @@ impl PartialResult {
     /// Removes a bucket, so that the caller can update and reinsert it.
     pub(crate) fn take(&mut self, id: &BucketId) -> Option<Vec<PartialAggregate>> {
         let parts = self.buckets.remove(id)?;
-        self.bytes -= values_bytes(&id.0.0) + part::total_bytes(&parts);
+        self.bytes -= values_bytes(&id.0.0) + partial::total_bytes(&parts);
         Some(parts)
     }
 
     pub(crate) fn put(&mut self, id: BucketId, parts: Vec<PartialAggregate>) {
-        self.bytes += values_bytes(&id.0.0) + part::total_bytes(&parts);
+        self.bytes += values_bytes(&id.0.0) + partial::total_bytes(&parts);
         self.buckets.insert(id, parts);
     }
 }
