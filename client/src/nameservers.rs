@@ -407,8 +407,9 @@ impl Nameservers {
     /// Refreshes the list of nameservers and the leader from one peer.
     pub(super) async fn refresh(&self) {
         let (peer, _) = self.pick(false);
-        let ask = unary_request::<pb::ClusterReply>("cluster", &pb::ClusterRequest {});
-        let answer = self.attempt(&peer, Instant::now() + INITIAL_ATTEMPT_TIMEOUT, &ask).await;
+        let send_request = unary_request::<pb::ClusterReply>("cluster", &pb::ClusterRequest {});
+        let answer =
+            self.attempt(&peer, Instant::now() + INITIAL_ATTEMPT_TIMEOUT, &send_request).await;
         let Some(reply) = answer.ok().and_then(|any| downcast_reply::<pb::ClusterReply>(any).ok())
         else {
             return self.advance_past(&peer);
@@ -424,7 +425,7 @@ impl Nameservers {
         *self.leader.write() = match leader {
             Some(leader)
                 if self
-                    .attempt(&leader, Instant::now() + INITIAL_ATTEMPT_TIMEOUT, &ask)
+                    .attempt(&leader, Instant::now() + INITIAL_ATTEMPT_TIMEOUT, &send_request)
                     .await
                     .is_ok() =>
             {

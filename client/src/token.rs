@@ -185,13 +185,13 @@ mod tests {
         assert_eq!(token(1, true).to_string(), "7_0.100000.0.0");
         assert!(token(300, false).to_string().starts_with("7_0.100000.0.0_1."));
         assert!(token(2000, false).to_string().len() < 6000);
-        for (count, most) in [(300, 1000), (2000, 6000)] {
+        for (count, limit) in [(300, 1000), (2000, 6000)] {
             let text = token(count, true).to_string();
-            assert!(text.len() < most, "{count}: {}", text.len());
+            assert!(text.len() < limit, "{count}: {}", text.len());
             assert_eq!(text.parse::<WatchToken>().unwrap(), token(count, true));
         }
-        for wrong in ["7~", "~AA", "7~!", "7~gA", "7~AQ", "7~AA", "7~AP___38"] {
-            assert!(wrong == "7~" || wrong.parse::<WatchToken>().is_err(), "{wrong}");
+        for invalid in ["7~", "~AA", "7~!", "7~gA", "7~AQ", "7~AA", "7~AP___38"] {
+            assert!(invalid == "7~" || invalid.parse::<WatchToken>().is_err(), "{invalid}");
         }
     }
 

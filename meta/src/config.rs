@@ -185,8 +185,8 @@ impl Config {
             });
         }
         for nameserver in &list {
-            if let Err(why) = endpoint::check(nameserver) {
-                return invalid(format!("{why}; correct --nameservers"));
+            if let Err(reason) = endpoint::check(nameserver) {
+                return invalid(format!("{reason}; correct --nameservers"));
             }
         }
         if list.len() > 7 {

@@ -49,9 +49,9 @@ pub fn message(input: &[u8]) {
     if let Ok(reply) = pb::AppendReply::decode(bytes())
         && let Ok(read) = codec::decode_append_reply(&reply)
     {
-        let said =
+        let reported =
             LevelReport { known: stela_types::level::Level(reply.level), holds: reply.holds };
-        assert_eq!(codec::decode_append_reply(&codec::append_reply(&read, said)), Ok(read));
+        assert_eq!(codec::decode_append_reply(&codec::append_reply(&read, reported)), Ok(read));
     }
     if let Ok(reply) = pb::VoteReply::decode(bytes())
         && let Ok(read) = codec::decode_vote_reply(&reply)

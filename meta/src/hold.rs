@@ -40,9 +40,9 @@ mod tests {
     /// Merges the decisions of three nameservers in every order, and asserts that all orders agree.
     fn agree(known: [Hold; 3]) -> Hold {
         let orders = [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]];
-        let heard = orders.map(|order| order.map(|n| known[n]).into_iter().reduce(Hold::max));
-        assert!(heard.iter().all(|newest| *newest == heard[0]), "{heard:?}");
-        heard[0].unwrap_or_default()
+        let received = orders.map(|order| order.map(|n| known[n]).into_iter().reduce(Hold::max));
+        assert!(received.iter().all(|newest| *newest == received[0]), "{received:?}");
+        received[0].unwrap_or_default()
     }
 
     #[test]

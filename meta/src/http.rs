@@ -84,7 +84,7 @@ impl From<ShowTableBody> for pb::ShowTableRequest {
 async fn show_table(State(service): State<Arc<NameserverService>>, request: Request) -> Response {
     let body: ShowTableBody = match http::read(request).await {
         Ok(body) => body,
-        Err(why) => return rejected(why),
+        Err(reason) => return rejected(reason),
     };
     let mut request = pb::ShowTableRequest::from(body);
     let mut all = pb::ShowTableReply::default();

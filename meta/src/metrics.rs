@@ -94,7 +94,7 @@ fn write_metadata_metrics(state: &State, text: &mut MetricsText) {
             as_gauge(state.auto_failover()),
         ),
         ("format_level", "The active format level.", f64::from(state.level.0)),
-        ("login_required", "1 while everybody has to log in.", as_gauge(access.on)),
+        ("login_required", "1 while authentication is required.", as_gauge(access.on)),
         ("tls_required", "1 while connections have to be encrypted.", as_gauge(access.tls)),
     ] {
         text.gauge(&format!("stela_{name}"), help, value);

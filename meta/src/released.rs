@@ -161,9 +161,9 @@ fn the_saved_metadata() {
         let (file, new) = (dir.path().join("metadata"), dir.path().join("new"));
         fs::write(&file, bytes).unwrap();
         let runtime = tokio::runtime::Runtime::new().unwrap();
-        let begun = runtime.block_on(recovery::restore_directory(&file, &new, "10.0.0.9:6527"));
-        let begun = begun.map_err(|e| e.to_string())?;
-        assert_eq!((begun.cluster.as_str(), begun.last), ("openmldb", 70_000));
+        let started = runtime.block_on(recovery::restore_directory(&file, &new, "10.0.0.9:6527"));
+        let started = started.map_err(|e| e.to_string())?;
+        assert_eq!((started.cluster.as_str(), started.last), ("openmldb", 70_000));
         read_snapshot(bytes).map(|(_, state)| state)
     };
     assert_golden_round_trip(

@@ -121,11 +121,12 @@ fn filter_applicable_views(node: &Node, views: Vec<(Arc<Table>, View)>) -> Vec<(
     });
     for key in others.iter().map(|(_, view)| view.key) {
         // The leader of the new table has no data that could replace this replica.
-        let why = "it is of another table that had this number before; it is kept, and not served";
+        let reason =
+            "it is of another table that had this number before; it is kept, and not served";
         node.with_section(key, |section| {
             let known = section.shard.partitions.get_mut(&key);
-            if known.is_some_and(|p| p.health.mark_permanently_diverged(why)) {
-                tracing::error!(%key, %why, "replica is set aside");
+            if known.is_some_and(|p| p.health.mark_permanently_diverged(reason)) {
+                tracing::error!(%key, why = %reason, "replica is set aside");
                 suspend(section, key, Duration::ZERO);
                 node.report.notify_one();
             } else {

@@ -239,7 +239,7 @@ pub fn verified(file: &[u8], chunks: Range<usize>) -> Result<&[u8], FileCorrupti
 /// # Errors
 /// Returns `InvalidData` for corruption. Other errors do not imply that the data is corrupt.
 pub fn verify_on_disk(file: &File, map: &[u8], chunks: Range<usize>) -> io::Result<()> {
-    let damaged = |len: usize, at: usize| {
+    let corrupt = |len: usize, at: usize| {
         let text = format!("{len} bytes at byte {at} are damaged");
         Err(io::Error::new(io::ErrorKind::InvalidData, text))
     };
@@ -254,10 +254,10 @@ pub fn verify_on_disk(file: &File, map: &[u8], chunks: Range<usize>) -> io::Resu
     for (n, chunk) in (chunks.start..).zip(read.chunks(CHECKSUM_CHUNK_BYTES)) {
         let sum = sums.as_chunks().0.get(n).map(|sum| u32::from_le_bytes(*sum));
         if sum != Some(crc32c::crc32c(chunk)) {
-            return damaged(chunk.len(), n * CHECKSUM_CHUNK_BYTES);
+            return corrupt(chunk.len(), n * CHECKSUM_CHUNK_BYTES);
         }
     }
-    if read_trailer == trailer { Ok(()) } else { damaged(trailer.len(), to) }
+    if read_trailer == trailer { Ok(()) } else { corrupt(trailer.len(), to) }
 }
 
 /// Splits a file into its checksummed data and the checksums.

@@ -46,10 +46,10 @@ type ApplyTask = JoinHandle<Result<pb::HeartbeatDown, HeartbeatEnd>>;
 /// A table, or one of its partitions, that a message affects.
 type AffectedTarget = (TableId, Option<PartitionKey>);
 
-fn affected_targets(told: &NameserverUpdate) -> Vec<AffectedTarget> {
-    let views = told.views.iter().map(|(_, view)| view.key);
-    let keys = views.chain(told.removals.iter().map(|removal| removal.key));
-    let tables = told.drops.iter().map(|order| (order.tid, None));
+fn affected_targets(update: &NameserverUpdate) -> Vec<AffectedTarget> {
+    let views = update.views.iter().map(|(_, view)| view.key);
+    let keys = views.chain(update.removals.iter().map(|removal| removal.key));
+    let tables = update.drops.iter().map(|order| (order.tid, None));
     keys.map(|key| (key.tid, Some(key))).chain(tables).collect()
 }
 
@@ -89,7 +89,7 @@ impl DecisionQueue {
         if node.level() < PROGRESS_REPORT_LEVEL && self.in_progress.as_ref().is_some_and(silent) {
             return;
         }
-        let waiting = self.waiting.iter().flat_map(|(_, told)| affected_targets(told));
+        let waiting = self.waiting.iter().flat_map(|(_, update)| affected_targets(update));
         let under_way = self.in_progress.iter().flat_map(|(names, ..)| names.iter().copied());
         let mut names: Vec<AffectedTarget> = waiting.chain(under_way).collect();
         if names.is_empty() && self.in_progress.is_none() {
@@ -102,11 +102,11 @@ impl DecisionQueue {
 
     fn start_next(&mut self, node: &Arc<Node>) {
         if self.in_progress.is_none()
-            && let Some((down, told)) = self.waiting.pop_front()
+            && let Some((down, update)) = self.waiting.pop_front()
         {
-            let (names, node) = (affected_targets(&told), node.clone());
+            let (names, node) = (affected_targets(&update), node.clone());
             let carried_out = tokio::task::spawn_blocking(move || {
-                apply_message(&node, &down, told).map(|()| down)
+                apply_message(&node, &down, update).map(|()| down)
             });
             self.in_progress = Some((names, carried_out, Instant::now()));
         }

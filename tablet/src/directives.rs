@@ -184,9 +184,9 @@ mod tests {
         };
         let second = pb::HeartbeatDown { views: vec![view(7, 1, None)], ..Default::default() };
         let first = stream.decode_update(&first).unwrap();
-        let told = stream.decode_update(&second).unwrap();
-        assert!(told.tables.is_empty());
-        assert!(Arc::ptr_eq(&told.views[0].0, &first.tables[0]), "it is there once");
+        let update = stream.decode_update(&second).unwrap();
+        assert!(update.tables.is_empty());
+        assert!(Arc::ptr_eq(&update.views[0].0, &first.tables[0]), "it is there once");
         // Definitions from another stream, or of a dropped table, are not used.
         let what = |read: Result<NameserverUpdate, Malformed>| read.err().map(|e| e.0);
         assert_eq!(
@@ -205,14 +205,14 @@ mod tests {
         let with = |tid, pid, name| view(tid, pid, Some(table(tid, name)));
         let views = vec![with(7, 0, "t"), with(7, 1, "t"), with(8, 0, "u")];
         let down = pb::HeartbeatDown { views, ..Default::default() };
-        let told = TableDefinitionCache::default().decode_update(&down).unwrap();
-        let names: Vec<_> = told.views.iter().map(|(t, v)| (t.name.as_str(), v.key)).collect();
+        let update = TableDefinitionCache::default().decode_update(&down).unwrap();
+        let names: Vec<_> = update.views.iter().map(|(t, v)| (t.name.as_str(), v.key)).collect();
         let key = PartitionKey::new;
         assert_eq!(names, [("t", key(7, 0)), ("t", key(7, 1)), ("u", key(8, 0))]);
-        assert!(Arc::ptr_eq(&told.views[0].0, &told.views[1].0));
+        assert!(Arc::ptr_eq(&update.views[0].0, &update.views[1].0));
         // The definition is not that of the partition's table.
-        let wrong = vec![view(7, 0, Some(table(8, "u")))];
-        let down = pb::HeartbeatDown { views: wrong, ..Default::default() };
+        let invalid = vec![view(7, 0, Some(table(8, "u")))];
+        let down = pb::HeartbeatDown { views: invalid, ..Default::default() };
         assert!(TableDefinitionCache::default().decode_update(&down).is_err());
     }
 }

@@ -324,10 +324,10 @@ impl Files {
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(e) => return Err(io::Error::new(e.kind(), format!("{}: {e}", path.display()))),
         };
-        parse(&bytes).map(Some).map_err(|why| {
+        parse(&bytes).map(Some).map_err(|reason| {
             io::Error::new(
                 io::ErrorKind::InvalidData,
-                format!("{} is damaged: {why}", path.display()),
+                format!("{} is damaged: {reason}", path.display()),
             )
         })
     }

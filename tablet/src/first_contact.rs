@@ -31,20 +31,20 @@ pub(crate) async fn await_cluster(
     listener: &TcpListener,
     stop: &CancellationToken,
 ) -> Result<bool, StartError> {
-    let ask = async {
+    let send_request = async {
         let mut warned = Millis::default();
-        while let Some(why) = probe_nameservers(config).await? {
+        while let Some(reason) = probe_nameservers(config).await? {
             if Millis::now().since(warned) > heartbeat::WARNING_INTERVAL {
                 warned = Millis::now();
                 let nameservers = config.nameservers.join(",");
-                tracing::warn!(nameservers, why, "waits for a nameserver");
+                tracing::warn!(nameservers, why = reason, "waits for a nameserver");
             }
             sleep(Duration::from_millis(100)).await;
         }
         Ok(true)
     };
     tokio::select! {
-        confirmed = ask => confirmed,
+        confirmed = send_request => confirmed,
         () = stop.cancelled() => Ok(false),
         Err(source) = answer_probes(config, listener) => {
             Err(StartError::Listen { endpoint: config.listen().to_owned(), source })
@@ -73,13 +73,13 @@ pub(crate) async fn probe_nameservers(config: &Config) -> Result<Option<String>,
         config.nameservers.iter().map(|endpoint| fetch_cluster_name(endpoint)),
     )
     .await;
-    let mut why = String::new();
+    let mut reason = String::new();
     let mut answered = false;
     for (endpoint, found) in config.nameservers.iter().zip(names) {
         let found = match found {
             Ok(found) => found,
             Err(error) => {
-                why = format!("{endpoint}: {error}");
+                reason = format!("{endpoint}: {error}");
                 continue;
             }
         };
@@ -92,7 +92,7 @@ pub(crate) async fn probe_nameservers(config: &Config) -> Result<Option<String>,
         }
         answered = true;
     }
-    Ok((!answered).then_some(why))
+    Ok((!answered).then_some(reason))
 }
 
 /// The reason why a nameserver did not report the name of its cluster.

@@ -89,7 +89,7 @@ pub async fn run(node: Arc<Node>, ready: watch::Sender<bool>) -> Result<(), Join
         decisions.discard_and_wait(&node).await;
         leader.send_replace(None);
         match ended {
-            HeartbeatEnd::Rejected(why) => break Err(why),
+            HeartbeatEnd::Rejected(reason) => break Err(reason),
             HeartbeatEnd::Reconnect(to) => hint = to,
             HeartbeatEnd::UnknownIncarnation => {
                 tracing::warn!(

@@ -53,7 +53,7 @@ impl From<LoadTableBody> for pb::LoadTableRequest {
 async fn load_table(State(service): State<Service>, request: Request) -> Response {
     let body: LoadTableBody = match http::read(request).await {
         Ok(body) => body,
-        Err(why) => return rejected(why),
+        Err(reason) => return rejected(reason),
     };
     ok_response(status_fields(match service.load_table(tonic::Request::new(body.into())).await {
         Ok(reply) => wire::outcome(reply.into_inner().status.as_ref()),

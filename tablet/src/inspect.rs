@@ -228,7 +228,7 @@ impl Inspector {
                     TailReadOutcome::Whole | TailReadOutcome::More(_) => {
                         Ok(format!("{entries} entries, {rows} rows"))
                     }
-                    TailReadOutcome::Damaged(why) => Err(io::Error::other(why)),
+                    TailReadOutcome::Damaged(reason) => Err(io::Error::other(reason)),
                 }
             });
             self.add("tail", path, outcome);

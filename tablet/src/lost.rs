@@ -136,8 +136,8 @@ impl TailFile {
         match fault {
             // The record may merely cross the end of the chunk.
             Some(RecordFault::Unparsable(_)) if done > 0 => TailReadOutcome::More(end),
-            Some(RecordFault::Unparsable(why) | RecordFault::Foreign(why)) => {
-                TailReadOutcome::Damaged(format!("at byte {end}: {why}"))
+            Some(RecordFault::Unparsable(reason) | RecordFault::Foreign(reason)) => {
+                TailReadOutcome::Damaged(format!("at byte {end}: {reason}"))
             }
             None if end < self.len => TailReadOutcome::More(end),
             None if last.is_some_and(|offset| offset != self.name.last) || self.len == 0 => {
@@ -166,8 +166,8 @@ impl TailFile {
                 Err(e) => return Ok((done, Some(RecordFault::Unparsable(e.to_string())))),
             };
             if record.kind != Kind::Entry || record.partition != self.name.key {
-                let why = "a record that does not belong there".to_owned();
-                return Ok((done, Some(RecordFault::Foreign(why))));
+                let reason = "a record that does not belong there".to_owned();
+                return Ok((done, Some(RecordFault::Foreign(reason))));
             }
             match Entry::parse(record.body) {
                 Ok(entry) => visit((record.offset, record.epoch, entry)),
@@ -347,7 +347,7 @@ mod tests {
         let (found, _, ended) = rotten(2 * one + 50);
         assert_eq!(offsets(found), [11, 12]);
         assert!(
-            matches!(&ended, TailReadOutcome::Damaged(why) if why.contains("checksum")),
+            matches!(&ended, TailReadOutcome::Damaged(reason) if reason.contains("checksum")),
             "{ended:?}"
         );
         // A length that leads beyond the end of the file.

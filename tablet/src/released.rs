@@ -396,7 +396,7 @@ type Snapped = (u32, Header, Vec<(Vec<u8>, Vec<(u64, Vec<u8>)>)>);
 
 #[test]
 fn snapshots_of_partitions() {
-    let header = |level, damaged: Option<&str>| Header {
+    let header = |level, corrupt: Option<&str>| Header {
         id: u64::MAX - 1,
         key: PartitionKey::new(5, 7),
         created_index: 300,
@@ -407,7 +407,7 @@ fn snapshots_of_partitions() {
         dedup: requests(level),
         replay_from: Position(1 << 40),
         uncleans: 1,
-        damaged: damaged.map(str::to_owned),
+        damaged: corrupt.map(str::to_owned),
         ..Default::default()
     };
     let keys = vec![

@@ -105,11 +105,11 @@ pub async fn run(node: Arc<Node>) {
             () = node.stop.cancelled() => return,
             tried = tried => tried,
         };
-        for (key, why) in tried.into_iter().filter_map(|(key, done)| Some((key, done.err()?))) {
+        for (key, reason) in tried.into_iter().filter_map(|(key, done)| Some((key, done.err()?))) {
             let now = Millis::now();
             if last_warned.get(&key).is_none_or(|at| now.since(*at) > WARNING_INTERVAL) {
                 last_warned.insert(key, now);
-                tracing::warn!(%key, why = why.to_string(), "cannot delete a removed replica yet; will retry");
+                tracing::warn!(%key, why = reason.to_string(), "cannot delete a removed replica yet; will retry");
             }
         }
         tokio::select! {
@@ -162,12 +162,12 @@ async fn fetch_leader_log(node: &Node, removal: RemovalOrder) -> Result<PeerLog,
         let leader = |id| removal.leader.is_none_or(|leader| leader == id);
         others.filter(|(id, _)| leader(**id)).map(|(_, a)| a.endpoint.clone()).collect()
     };
-    let mut why = RemovalError::NoLeader;
+    let mut reason = RemovalError::NoLeader;
     let mut leader_is_old_version = false;
     for endpoint in candidates {
         match request_comparison(node, &endpoint, removal, last).await {
             Ok(reply) if reply.epoch < removal.epoch.0 => {
-                why = RemovalError::StaleLeader { endpoint };
+                reason = RemovalError::StaleLeader { endpoint };
             }
             Ok(reply) => {
                 let epochs = history(&reply.history).ok_or(RemovalError::InvalidReply)?;
@@ -175,12 +175,12 @@ async fn fetch_leader_log(node: &Node, removal: RemovalOrder) -> Result<PeerLog,
             }
             Err(status) => {
                 leader_is_old_version |= status.code() == Code::Unimplemented;
-                why = RemovalError::Rpc { endpoint, status };
+                reason = RemovalError::Rpc { endpoint, status };
             }
         }
     }
     if !leader_is_old_version {
-        return Err(why);
+        return Err(reason);
     }
     // A leader of an earlier version does not support the comparison, but it has the entire log of any follower that
     // joined it.
@@ -217,7 +217,7 @@ async fn request_comparison(
 /// # Errors
 /// Fails if this tablet is not the serving leader, or if the entries in question are not committed yet.
 pub fn compare(node: &Node, request: &pb::CompareRequest) -> Result<pb::CompareReply, Status> {
-    let refuse = |why: String| Err(Status::failed_precondition(why));
+    let refuse = |reason: String| Err(Status::failed_precondition(reason));
     if request.cluster != node.config.cluster {
         return refuse(format!("this is cluster {}", node.config.cluster));
     }

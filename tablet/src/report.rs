@@ -29,20 +29,20 @@ impl Shard {
         let known = self.partitions.iter().map(|(key, p)| {
             let (last, epoch) = (p.last(), p.entries.epochs.epoch_at(p.last()));
             let created = p.store.table().created_index;
-            let damaged = p.health.quarantine().is_some() && !p.health.has_more_than_leader();
-            (*key, last, epoch, damaged, created, p.loading().is_some())
+            let corrupt = p.health.quarantine().is_some() && !p.health.has_more_than_leader();
+            (*key, last, epoch, corrupt, created, p.loading().is_some())
         });
         let orphans = self.orphans.iter().map(|(key, l)| {
             (*key, l.last, l.epochs.epoch_at(l.last), l.damage.is_some(), 0, false)
         });
         known
             .chain(orphans)
-            .map(|(key, last, epoch, damaged, created_index, loading)| pb::Inventory {
+            .map(|(key, last, epoch, corrupt, created_index, loading)| pb::Inventory {
                 tid: key.tid.0,
                 pid: key.pid.0,
                 last_epoch: epoch.0,
                 last_offset: last.0,
-                damaged,
+                damaged: corrupt,
                 created_index,
                 loading,
             })

@@ -76,8 +76,8 @@ fn parse_limit(text: &str) -> Option<u64> {
 
 /// Checks the limits until the node stops.
 pub async fn watch(node: Arc<Node>) {
-    let most = index_memory_limit(&node);
-    tracing::info!(bytes = most, "max_memory_mb: the memory that the indexes may take");
+    let limit = index_memory_limit(&node);
+    tracing::info!(bytes = limit, "max_memory_mb: the memory that the indexes may take");
     let available = available_memory();
     loop {
         let (indexes, files) = index_and_file_bytes(&node);
@@ -91,11 +91,11 @@ pub async fn watch(node: Arc<Node>) {
                 "free disk space crossed disk_reserve_mb; puts are rejected while short=true"
             );
         }
-        let full = indexes > most;
+        let full = indexes > limit;
         if node.memory_full.swap(full, Ordering::Relaxed) != full {
             tracing::warn!(
                 indexes,
-                most,
+                most = limit,
                 full,
                 "index memory crossed max_memory_mb; puts are rejected while full=true"
             );
@@ -114,7 +114,7 @@ pub async fn watch(node: Arc<Node>) {
 fn index_memory_limit(node: &Node) -> u64 {
     match node.config.max_memory {
         0 => u64::MAX,
-        most => most,
+        limit => limit,
     }
 }
 
@@ -132,8 +132,8 @@ fn index_and_file_bytes(node: &Node) -> (u64, u64) {
 
 /// Returns whether the given index memory or free disk space is close to its limit.
 fn is_near_limit(node: &Node, indexes: u64, free: u64) -> bool {
-    let (reserve, most) = (node.config.disk_reserve, index_memory_limit(node));
-    free < reserve.saturating_add(reserve / 4) || indexes > most - most / 10
+    let (reserve, limit) = (node.config.disk_reserve, index_memory_limit(node));
+    free < reserve.saturating_add(reserve / 4) || indexes > limit - limit / 10
 }
 
 /// Checks that the tablet can take `memory` and `disk` more bytes without getting close to its limits.

@@ -114,9 +114,9 @@ async fn scrub_log(node: &Arc<Node>, pause: Duration, pass: &mut PassStats) -> C
         (next, pass.bytes) = (read.next, pass.bytes + read.bytes);
         for (at, key) in read.lost {
             pass.damaged += 1;
-            let why = format!("the disk has lost the record at {at} of the log");
+            let reason = format!("the disk has lost the record at {at} of the log");
             // Records before the replica's replay position are never read again.
-            quarantine_if_affected(node, key, why, |p| {
+            quarantine_if_affected(node, key, reason, |p| {
                 p.needs_log_from().is_some_and(|from| from <= at)
             });
         }
@@ -146,8 +146,8 @@ async fn scrub_replica(
                     break;
                 }
                 pass.damaged += 1;
-                let why = error.to_string();
-                quarantine_if_affected(node, key, why, |p| {
+                let reason = error.to_string();
+                quarantine_if_affected(node, key, reason, |p| {
                     p.store.snapshot().is_some_and(|now| Arc::ptr_eq(now, &snapshot))
                 });
                 return ControlFlow::Continue(());
@@ -160,10 +160,10 @@ async fn scrub_replica(
         match step(node, pause, move || verify_entries(&reader, key, next, last)).await? {
             Ok((read, bytes)) => (next, pass.bytes) = (read.next(), pass.bytes + bytes),
             Err(None) => break,
-            Err(Some((at, why))) => {
+            Err(Some((at, reason))) => {
                 pass.damaged += 1;
                 // Entries that a newer snapshot covers by now are never read again.
-                quarantine_if_affected(node, key, why, |p| {
+                quarantine_if_affected(node, key, reason, |p| {
                     p.rebuild_count == rebuilt && at > p.store.base()
                 });
                 break;
@@ -210,13 +210,13 @@ fn verify_entries(
 fn quarantine_if_affected(
     node: &Node,
     key: PartitionKey,
-    why: String,
+    reason: String,
     is_affected: impl Fn(&LocalReplica) -> bool,
 ) {
     node.with_section(key, |section| {
         let here = |p: &&LocalReplica| p.health.is_intact() && is_affected(p);
         if section.shard.partitions.get(&key).filter(here).is_some() {
-            quarantine(section, key, format!("found by the scrub: {why}"));
+            quarantine(section, key, format!("found by the scrub: {reason}"));
         }
     });
 }

@@ -103,7 +103,7 @@ async fn run_all(
     };
     let address = listener.local_addr().map_err(listen_error)?;
 
-    let directory = |why: String| StartError::Directory { dir: config.dir.clone(), why };
+    let directory = |reason: String| StartError::Directory { dir: config.dir.clone(), why: reason };
     let files = Files::new(disk.clone(), config.dir.clone());
     let identity = files.identity().map_err(|e| directory(e.to_string()))?;
     check_identity(&config, identity.as_ref())?;
@@ -166,8 +166,8 @@ async fn run_all(
     let closing = tokio::task::spawn_blocking(move || close(&node));
     let _ = closing.await;
     outcome.map_err(|e| match e {
-        ServeError::Outcast(why) => why.into(),
-        ServeError::Serve(why) => StartError::Serve { endpoint, why },
+        ServeError::Outcast(reason) => reason.into(),
+        ServeError::Serve(reason) => StartError::Serve { endpoint, why: reason },
     })
 }
 
@@ -364,7 +364,7 @@ async fn serve(
             ended = &mut server => break ended.map_err(|e| ServeError::Serve(e.to_string())),
             ended = &mut heartbeat => match ended {
                 Ok(ended) => break ended.map_err(ServeError::Outcast),
-                Err(why) => break Err(ServeError::Serve(format!("heartbeats cannot be sent: {why}"))),
+                Err(reason) => break Err(ServeError::Serve(format!("heartbeats cannot be sent: {reason}"))),
             },
             Ok(()) = is_registered.changed(), if ready.is_some() => {
                 if let Some(ready) = ready.take() {

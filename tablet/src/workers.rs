@@ -31,7 +31,7 @@ static POOL: LazyLock<Option<Runtime>> = LazyLock::new(|| {
             let _ = rustix::process::nice(WORKER_NICENESS);
         }
     };
-    Builder::new_current_thread().thread_name("questions").on_thread_start(lower).build().ok()
+    Builder::new_current_thread().thread_name("queries").on_thread_start(lower).build().ok()
 });
 
 /// A permit to use a worker thread. Rows are located only after acquiring it, so that queued reads hold no rows.

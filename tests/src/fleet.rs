@@ -48,8 +48,8 @@ impl Fleet {
     }
 
     /// Makes a tablet unreachable, or reachable again.
-    pub fn set_unreachable(&self, tablet: usize, away: bool) {
-        self.tablets[tablet].lock().mute = away;
+    pub fn set_unreachable(&self, tablet: usize, unreachable: bool) {
+        self.tablets[tablet].lock().mute = unreachable;
     }
 }
 

@@ -114,7 +114,7 @@ fn log(dir: &Path, part: &str, seed: u64) -> PathBuf {
 }
 
 fn run_seed(part: &str, seed: u64, args: &Args) -> Result<SeedResult> {
-    let begun = Instant::now();
+    let started = Instant::now();
     let mut command;
     if part == SIM {
         let first = (seed - 1) * SIM_SEEDS_PER_PROCESS + 1;
@@ -139,7 +139,7 @@ fn run_seed(part: &str, seed: u64, args: &Args) -> Result<SeedResult> {
         Some(2) => Outcome::Unknown,
         _ => Outcome::Fail,
     };
-    Ok(SeedResult { part: part.to_owned(), seed, outcome, seconds: begun.elapsed().as_secs() })
+    Ok(SeedResult { part: part.to_owned(), seed, outcome, seconds: started.elapsed().as_secs() })
 }
 
 /// Formats one line per test, with the log file of each seed that did not pass.

@@ -63,8 +63,8 @@ pub async fn run(peer: Peer) -> Result<()> {
     let load = match &peer {
         Peer::RedisWait { load, .. } | Peer::Etcd { load, .. } => load.clone(),
     };
-    let begun = Instant::now();
-    let end = begun + Duration::from_secs(load.seconds);
+    let started = Instant::now();
+    let end = started + Duration::from_secs(load.seconds);
     match peer {
         Peer::RedisWait { port, replicas, load } => {
             for _ in 0..load.callers {
@@ -87,7 +87,7 @@ pub async fn run(peer: Peer) -> Result<()> {
     while let Some(caller) = callers.join_next().await {
         answered += caller??;
     }
-    println!("{:.0}", answered as f64 / begun.elapsed().as_secs_f64());
+    println!("{:.0}", answered as f64 / started.elapsed().as_secs_f64());
     Ok(())
 }
 

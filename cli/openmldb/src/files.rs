@@ -161,8 +161,8 @@ impl ReplicaFiles {
         match Manifest::load(&path) {
             Ok(manifest) => files.manifest = manifest,
             Err(error) => {
-                let (why, lost) = (error.to_string(), LostRange { first: 1, last: None });
-                files.problems.push(Problem::NoSnapshot { pid, file: path, why, lost });
+                let (reason, lost) = (error.to_string(), LostRange { first: 1, last: None });
+                files.problems.push(Problem::NoSnapshot { pid, file: path, why: reason, lost });
             }
         }
         if let Some(manifest) = &files.manifest {
@@ -171,8 +171,8 @@ impl ReplicaFiles {
                 Ok(snapshot) => files.snapshot = Some(snapshot),
                 Err(error) => {
                     let lost = LostRange::new(1, manifest.offset);
-                    let why = error.to_string();
-                    files.problems.push(Problem::NoSnapshot { pid, file: path, why, lost });
+                    let reason = error.to_string();
+                    files.problems.push(Problem::NoSnapshot { pid, file: path, why: reason, lost });
                 }
             }
         }
@@ -201,9 +201,9 @@ impl ReplicaFiles {
         if let Err(error) = listed
             && error.kind() != io::ErrorKind::NotFound
         {
-            let (why, lost) =
+            let (reason, lost) =
                 (error.to_string(), LostRange { first: self.snapshot_offset() + 1, last: None });
-            self.problems.push(Problem::Log { pid: self.pid, file: dir, why, lost });
+            self.problems.push(Problem::Log { pid: self.pid, file: dir, why: reason, lost });
         }
     }
 

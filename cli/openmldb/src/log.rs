@@ -92,8 +92,8 @@ impl LogReader {
         };
         let corruption = self.corruption.take();
         if self.in_snapshot {
-            if let Some((_, why)) = corruption.filter(|_| log_index > self.snapshot_last + 1) {
-                self.snapshot_problem(why, self.snapshot_last + 1, log_index - 1);
+            if let Some((_, reason)) = corruption.filter(|_| log_index > self.snapshot_last + 1) {
+                self.snapshot_problem(reason, self.snapshot_last + 1, log_index - 1);
             }
             self.snapshot_last = self.snapshot_last.max(log_index);
             self.snapshot_count += 1;
@@ -122,20 +122,20 @@ impl LogReader {
     }
 
     fn log_problem(&self, corruption: Option<(usize, String)>, lost: LostRange) -> Problem {
-        let (file, why) = corruption.unwrap_or((
+        let (file, reason) = corruption.unwrap_or((
             self.next_binlog,
             "the log indexes jump, so a part of the log is missing".into(),
         ));
         let file = self.files.binlogs.get(file.saturating_sub(1));
         let file = file.map_or_else(|| self.files.dir.join("binlog"), |file| file.path.clone());
-        Problem::Log { pid: self.files.pid, file, why, lost }
+        Problem::Log { pid: self.files.pid, file, why: reason, lost }
     }
 
     /// Reports that the snapshot has lost some of the entries `first..=last`.
-    fn snapshot_problem(&mut self, why: String, first: u64, last: u64) {
+    fn snapshot_problem(&mut self, reason: String, first: u64, last: u64) {
         let Some(file) = &self.files.snapshot else { return };
         let (pid, file, lost) = (self.files.pid, file.path.clone(), LostRange::new(first, last));
-        self.problems.push_back(Problem::Snapshot { pid, file, why, lost });
+        self.problems.push_back(Problem::Snapshot { pid, file, why: reason, lost });
     }
 
     /// Finishes the current file and opens the next one.
@@ -167,12 +167,12 @@ impl LogReader {
         let marked = records.is_some_and(|mut r| {
             r.ending() == Some(Ending::EndMarker) && !r.has_records_after_end()
         });
-        let damage = self.corruption.take().map(|(_, why)| why);
-        if let Some(why) =
+        let damage = self.corruption.take().map(|(_, reason)| reason);
+        if let Some(reason) =
             damage.or((!marked).then(|| "it is truncated".into())).filter(|_| !counted)
         {
             self.snapshot_problem(
-                why,
+                reason,
                 manifest.offset.min(self.snapshot_last + 1),
                 manifest.offset,
             );
@@ -189,14 +189,19 @@ impl LogReader {
     }
 
     /// Returns the problem that `MANIFEST` contradicts the snapshot.
-    pub(crate) fn offset_problem(&self, why: String) -> Problem {
+    pub(crate) fn offset_problem(&self, reason: String) -> Problem {
         let file = self.files.dir.join("snapshot/MANIFEST");
-        Problem::Offset { pid: self.files.pid, file, offset: self.files.snapshot_offset(), why }
+        Problem::Offset {
+            pid: self.files.pid,
+            file,
+            offset: self.files.snapshot_offset(),
+            why: reason,
+        }
     }
 
     /// Returns the problem that rows cannot be decoded.
-    pub(crate) fn rows_problem(&self, lost: LostRange, why: RowError) -> Problem {
-        Problem::Rows { pid: self.files.pid, dir: self.files.dir.clone(), lost, why }
+    pub(crate) fn rows_problem(&self, lost: LostRange, reason: RowError) -> Problem {
+        Problem::Rows { pid: self.files.pid, dir: self.files.dir.clone(), lost, why: reason }
     }
 
     fn finish_log(&mut self) {
@@ -228,7 +233,7 @@ impl Iterator for LogReader {
             }
             match self.records.as_mut().and_then(Iterator::next) {
                 Some(RecordOrCorruption::Record(bytes)) => self.handle_record(bytes),
-                Some(RecordOrCorruption::Corruption(why)) => self.note_corruption(why),
+                Some(RecordOrCorruption::Corruption(reason)) => self.note_corruption(reason),
                 None => self.next_file(),
             }
         }

@@ -56,8 +56,8 @@ pub struct Rows {
 /// Returns [`ReadError::Unsupported`] if the table is unsupported.
 pub fn rows(table: &Table, replica: &ReplicaSummary) -> Result<Rows, ReadError> {
     match &table.unsupported {
-        Some(why) => {
-            Err(ReadError::Unsupported(format!("{}.{}", table.db, table.name), why.clone()))
+        Some(reason) => {
+            Err(ReadError::Unsupported(format!("{}.{}", table.db, table.name), reason.clone()))
         }
         None => {
             let mut rows = open(table, &replica.dir, replica.pid, MAX_DELETES);
@@ -169,7 +169,7 @@ impl Rows {
 
     fn report_undecodable(&mut self) {
         let problem =
-            self.undecodable.take().map(|(lost, why)| Err(self.log.rows_problem(lost, why)));
+            self.undecodable.take().map(|(lost, reason)| Err(self.log.rows_problem(lost, reason)));
         self.pending.extend(problem);
     }
 
@@ -201,7 +201,7 @@ impl Rows {
             Err(_) if self.deletes.is_deleted(key, || record.time.unwrap_or(0), since) => {
                 EntryEffect::Deleted
             }
-            Err(why) => EntryEffect::Lost(log_index, why),
+            Err(reason) => EntryEffect::Lost(log_index, reason),
         }
     }
 }
@@ -226,18 +226,18 @@ impl Iterator for Rows {
             let next = match self.log.next() {
                 Some(Ok((bytes, source))) => match self.classify(&bytes, source) {
                     EntryEffect::Other | EntryEffect::Deleted => continue,
-                    EntryEffect::Lost(log_index, why) => {
-                        self.note_undecodable(log_index, why);
+                    EntryEffect::Lost(log_index, reason) => {
+                        self.note_undecodable(log_index, reason);
                         continue;
                     }
                     EntryEffect::Live(row) => {
                         if source == EntrySource::Covered && !self.reported_manifest {
                             self.reported_manifest = true;
-                            let why = format!(
+                            let reason = format!(
                                 "that lacks entry {}, which was never deleted",
                                 row.log_index
                             );
-                            self.pending.push_back(Err(self.log.offset_problem(why)));
+                            self.pending.push_back(Err(self.log.offset_problem(reason)));
                         }
                         Some(Ok(row))
                     }

@@ -223,7 +223,7 @@ fn open(location: &str) -> Result<BackupLocation> {
         true => location.to_owned(),
         false => absolute(location)?.to_str().context("the path is not UTF-8")?.to_owned(),
     };
-    let tell = |why: &str| crate::eprint_status(&format!("{why}: trying again"));
+    let tell = |reason: &str| crate::eprint_status(&format!("{reason}: trying again"));
     Ok(BackupLocation::open(&location, Settings::from_environment(&location))?
         .with_outage_reporter(tell))
 }
@@ -261,10 +261,10 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
                 let bytes_s = mb_s << 20;
                 let wanted =
                     create::BackupOptions { db, table, full, log, bytes_s, ..Default::default() };
-                let (place, client) = (open(&to)?, cluster.connect().await?);
+                let (location, client) = (open(&to)?, cluster.connect().await?);
                 let reporter = ProgressReporter::new("backed up");
                 let backup =
-                    create::create(&client, &place, &wanted, &|p| reporter.progress(p)).await?;
+                    create::create(&client, &location, &wanted, &|p| reporter.progress(p)).await?;
                 cluster.print_answer(&Answer::table(backup_list_table(&[BackupFolder::Complete(
                     Box::new(backup),
                 )])))
@@ -282,20 +282,23 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
                 };
                 schedule(new, &cluster).await
             }
-            Command::List { place } => {
-                let all = catalog::list(&place.open()?).await?;
-                let damaged = all.iter().any(|found| matches!(found, BackupFolder::Unreadable(..)));
-                place.answer(&Answer { failed: damaged, ..Answer::table(backup_list_table(&all)) })
+            Command::List { place: location } => {
+                let all = catalog::list(&location.open()?).await?;
+                let corrupt = all.iter().any(|found| matches!(found, BackupFolder::Unreadable(..)));
+                location
+                    .answer(&Answer { failed: corrupt, ..Answer::table(backup_list_table(&all)) })
             }
-            Command::Show { name, place } => {
-                let backup = catalog::find(&place.open()?, &name).await?;
-                place.answer(&Answer::table(tables(&backup)))
+            Command::Show { name, place: location } => {
+                let backup = catalog::find(&location.open()?, &name).await?;
+                location.answer(&Answer::table(tables(&backup)))
             }
-            Command::Verify { name, restore: true, nameservers, place } => {
-                run_test_restore(&name, &place, nameservers).await
+            Command::Verify { name, restore: true, nameservers, place: location } => {
+                run_test_restore(&name, &location, nameservers).await
             }
-            Command::Verify { name, place, .. } => verify(&name, &place).await,
-            Command::Delete { names, keep, yes, place } => delete(names, keep, yes, &place).await,
+            Command::Verify { name, place: location, .. } => verify(&name, &location).await,
+            Command::Delete { names, keep, yes, place: location } => {
+                delete(names, keep, yes, &location).await
+            }
         }
     })
 }
@@ -372,14 +375,14 @@ async fn run_test_restore(
     nameservers: Vec<String>,
 ) -> Result<ExitCode> {
     let client = Cluster::with_nameservers(nameservers).connect().await?;
-    let place = from.open()?;
+    let location = from.open()?;
     let backup = match name {
-        "" => catalog::newest(&client, &place).await?,
-        name => catalog::find(&place, name).await?,
+        "" => catalog::newest(&client, &location).await?,
+        name => catalog::find(&location, name).await?,
     };
     let reporter = ProgressReporter::new("restored for a test");
     let found =
-        test_restore::verify_by_restoring(&client, &place, &backup, &|p| reporter.progress(p))
+        test_restore::verify_by_restoring(&client, &location, &backup, &|p| reporter.progress(p))
             .await?;
     from.answer(&Answer::done(format!(
         "{} can be restored: {} partitions, {} rows, state of {}",
@@ -391,8 +394,8 @@ async fn run_test_restore(
 }
 
 async fn verify(name: &str, from: &LocationArgs) -> Result<ExitCode> {
-    let place = from.open()?;
-    let backup = catalog::find(&place, name).await?;
+    let location = from.open()?;
+    let backup = catalog::find(&location, name).await?;
     let (reporter, all) = (ProgressReporter::new("verified"), backup.chunks().count());
     let done = Mutex::new(BackupProgress { partitions: all, ..BackupProgress::default() });
     let read = |bytes| {
@@ -401,7 +404,7 @@ async fn verify(name: &str, from: &LocationArgs) -> Result<ExitCode> {
         done.bytes += bytes;
         reporter.progress(*done);
     };
-    let problems = catalog::verify(&place, &backup, &read).await?;
+    let problems = catalog::verify(&location, &backup, &read).await?;
     problems.iter().for_each(|what| crate::eprint_error(what));
     if problems.is_empty() {
         let bytes = Cell::bytes(backup.bytes()).text;
@@ -422,21 +425,23 @@ async fn delete(
     yes: bool,
     from: &LocationArgs,
 ) -> Result<ExitCode> {
-    let place = from.open()?;
+    let location = from.open()?;
     let names = match keep {
-        Some(keep) => catalog::beyond_retention(catalog::list(&place).await?, keep as usize, None),
+        Some(keep) => {
+            catalog::beyond_retention(catalog::list(&location).await?, keep as usize, None)
+        }
         None => names,
     };
     if names.is_empty() {
         return from.answer(&Answer::done("there is nothing to delete"));
     }
-    let question = format!("{} are to be deleted.", names.join(", "));
-    if !confirm(&question, yes)? {
+    let prompt = format!("{} will be deleted.", names.join(", "));
+    if !confirm(&prompt, yes)? {
         bail!("nothing was changed");
     }
-    let freed = catalog::delete(&place, &names).await?;
+    let freed = catalog::delete(&location, &names).await?;
     let freed = Cell::bytes(freed).text;
-    let space = if place.keeps_versions() {
+    let space = if location.keeps_versions() {
         format!(
             "{freed} may stay in use as old versions, until a lifecycle rule of the bucket removes them"
         )
@@ -478,10 +483,10 @@ pub(crate) fn restore(args: Args) -> Result<ExitCode> {
         schedule,
     };
     block_on(async {
-        let (place, client) = (open(&from)?, cluster.connect().await?);
+        let (location, client) = (open(&from)?, cluster.connect().await?);
         let reporter = ProgressReporter::new("restored");
         let restored =
-            restore::restore(&client, &place, &wanted, &|p| reporter.progress(p)).await?;
+            restore::restore(&client, &location, &wanted, &|p| reporter.progress(p)).await?;
         restored.omissions.iter().chain(&restored.notes).for_each(|note| crate::eprint_error(note));
         let mut table = Table::new(&["database", "name", "state_of", "backup"]);
         for restore::TableName { db, name } in restored.tables {
@@ -582,7 +587,7 @@ fn backup_list_table(all: &[BackupFolder]) -> Table {
             BackupFolder::Unfinished(_) => {
                 status_only("interrupted: the next backup continues it".into())
             }
-            BackupFolder::Unreadable(_, why) => status_only(format!("damaged: {why}")),
+            BackupFolder::Unreadable(_, reason) => status_only(format!("damaged: {reason}")),
         };
         table.push([vec![Cell::text(found.name())], row].concat());
     }
@@ -595,7 +600,7 @@ fn tables(backup: &Backup) -> Table {
     for it in backup.visible_tables() {
         let bytes = it.partitions.iter().flat_map(|p| &p.pieces).map(|p| p.bytes).sum();
         let mut first = it.partitions.iter().map(|p| p.earliest_restorable());
-        let first = first.try_fold(0, |most, since| since.map(|since| since.max(most)));
+        let first = first.try_fold(0, |limit, since| since.map(|since| since.max(limit)));
         table.push(vec![
             Cell::text(&it.table.db),
             Cell::text(&it.table.name),

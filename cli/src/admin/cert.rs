@@ -84,18 +84,18 @@ pub(crate) struct CertStore {
 /// Returns an error that states the cause and the remedy.
 pub(crate) fn run(command: Command) -> Result<ExitCode> {
     match command {
-        Command::Ca { place } => {
+        Command::Ca { place: store } => {
             let key = new_key()?;
-            let certificate = ca_params(&place.cluster).self_signed(&key)?;
-            place.write(CA, CA_KEY, &certificate.pem(), &key)?;
+            let certificate = ca_params(&store.cluster).self_signed(&key)?;
+            store.write(CA, CA_KEY, &certificate.pem(), &key)?;
             crate::print_stdout(&format!(
-                "{} goes to every server and client; keep {} where nobody else reads it\n",
-                place.dir.join(CA).display(),
-                place.dir.join(CA_KEY).display()
+                "{} goes to every server and client; keep {} secret\n",
+                store.dir.join(CA).display(),
+                store.dir.join(CA_KEY).display()
             ));
         }
-        Command::Server { name, host, place, days } => {
-            let mut names = vec![SanType::URI(server_uri(&place.cluster).try_into()?)];
+        Command::Server { name, host, place: store, days } => {
+            let mut names = vec![SanType::URI(server_uri(&store.cluster).try_into()?)];
             for host in host {
                 names.push(match host.parse::<IpAddr>() {
                     Ok(ip) => SanType::IpAddress(ip),
@@ -106,13 +106,13 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
                     ),
                 });
             }
-            place.sign(&name, names, days)?;
+            store.sign(&name, names, days)?;
         }
-        Command::User { name, place, days } => {
-            let uri = user_uri(&place.cluster, &name);
-            place.sign(&name, vec![SanType::URI(uri.try_into()?)], days)?;
+        Command::User { name, place: store, days } => {
+            let uri = user_uri(&store.cluster, &name);
+            store.sign(&name, vec![SanType::URI(uri.try_into()?)], days)?;
         }
-        Command::Revoke { name, place } => place.revoke(&name)?,
+        Command::Revoke { name, place: store } => store.revoke(&name)?,
     }
     Ok(ExitCode::SUCCESS)
 }

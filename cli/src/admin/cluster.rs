@@ -223,7 +223,7 @@ async fn set_level_hold(admin: &Admin, hold: bool) -> Result<()> {
     let failures = || failed.iter().map(describe_failure).collect::<Vec<_>>().join("; ");
     if hold && done.is_empty() {
         bail!(
-            "no nameserver holds the level back: {}; an old version does so by itself, so repeat this once a nameserver is upgraded",
+            "no nameserver holds the level back: {}; an old version does so automatically, so retry this once a nameserver is upgraded",
             failures()
         );
     }

@@ -70,10 +70,10 @@ async fn wait_until_serving(
 ) -> Result<()> {
     let deadline = Instant::now() + SERVING_TIMEOUT;
     loop {
-        let shown = client.admin().show_table(db, name, false).await;
-        let shown = shown
+        let output = client.admin().show_table(db, name, false).await;
+        let output = output
             .map_err(with_prefix("the replica was elected, but its state could not be checked"))?;
-        let partitions = shown.tables.into_iter().flat_map(|table| table.partitions);
+        let partitions = output.tables.into_iter().flat_map(|table| table.partitions);
         let Some(partition) = partitions.into_iter().find(|p| p.pid == pid) else {
             bail!("{endpoint} was elected, and the table was dropped since");
         };
@@ -93,12 +93,12 @@ async fn wait_until_serving(
 
 /// Describes the diverged replicas, if there are any.
 fn describe_diverged(known: &CandidatesReply) -> Option<String> {
-    let aside = known.rows.iter().filter(|row| row.set_aside);
-    let aside: Vec<&str> = aside.map(|row| row.endpoint.as_str()).collect();
-    (!aside.is_empty()).then(|| {
+    let diverged = known.rows.iter().filter(|row| row.set_aside);
+    let diverged: Vec<&str> = diverged.map(|row| row.endpoint.as_str()).collect();
+    (!diverged.is_empty()).then(|| {
         format!(
             "Diverged replicas: {}. The leader, {}, lacks entries that they know to be committed. They are kept unchanged until another leader is elected.",
-            aside.join(", "),
+            diverged.join(", "),
             known.leader
         )
     })
@@ -209,8 +209,8 @@ mod tests {
         let back = CandidateRow { offset: 7, ..empty };
         let text = describe_losses(&known(std::slice::from_ref(&back)), &back);
         assert!(text.contains("If it has its old disk again, nothing is lost."), "{text}");
-        let aside = |row| CandidateRow { set_aside: true, commit: 60, ..row };
-        let rows = [row("a", 5, 30), aside(row("b", 4, 60)), aside(row("c", 4, 61))];
+        let diverged = |row| CandidateRow { set_aside: true, commit: 60, ..row };
+        let rows = [row("a", 5, 30), diverged(row("b", 4, 60)), diverged(row("c", 4, 61))];
         let old = CandidatesReply { leader: "a".into(), ..known(&rows) };
         let text = describe_losses(&old, &old.rows[2]);
         assert!(

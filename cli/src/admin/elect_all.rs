@@ -32,7 +32,7 @@ pub(crate) fn run(yes: bool, cluster: &Cluster) -> Result<ExitCode> {
         let admin = client.admin();
         let tables =
             admin.show_table("", "", true).await.map_err(with_prefix("cannot list tables"))?;
-        let mut shown = Table::new(&["table", "pid", "endpoint", "last_epoch", "offset"]);
+        let mut output = Table::new(&["table", "pid", "endpoint", "last_epoch", "offset"]);
         let (mut choices, mut others) = (Vec::new(), Vec::new());
         for row in tables.tables {
             let table = row.table.unwrap_or_default();
@@ -47,7 +47,7 @@ pub(crate) fn run(yes: bool, cluster: &Cluster) -> Result<ExitCode> {
                     )));
                     continue;
                 };
-                shown.push(vec![
+                output.push(vec![
                     Cell::text(title),
                     Cell::number(pid),
                     Cell::text(&longest.endpoint),
@@ -64,13 +64,13 @@ pub(crate) fn run(yes: bool, cluster: &Cluster) -> Result<ExitCode> {
             parts.push(AnswerPart::Line("There is no partition to decide about.".into()));
             return cluster.print_answer(&Answer { parts, ..Answer::default() });
         }
-        parts.insert(0, AnswerPart::Plain(shown));
+        parts.insert(0, AnswerPart::Plain(output));
         cluster.print_answer(&Answer { parts, ..Answer::default() })?;
-        let question = format!(
+        let prompt = format!(
             "These {} replicas have the longest logs, and are to lead. What they lack is lost.",
             choices.len()
         );
-        if !confirm(&question, yes)? {
+        if !confirm(&prompt, yes)? {
             bail!("nothing was changed");
         }
         let mut failed = Vec::new();

@@ -38,19 +38,19 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         Ok(items) => items,
         Err(error) => return Ok(crate::fail(&error.to_string(), EXIT_UNREADABLE)),
     };
-    let mut shown = Table::new(&["kind", "path", "bytes", "state", "detail"]);
-    let mut damaged = 0;
+    let mut output = Table::new(&["kind", "path", "bytes", "state", "detail"]);
+    let mut corrupt = 0;
     for item in items {
         let path = item.path.strip_prefix(&args.dir).unwrap_or(&item.path).display().to_string();
         let (state, detail) = match item.damage {
             None => ("ok", item.detail),
-            Some(why) => {
-                damaged += 1;
-                ("DAMAGED", why)
+            Some(reason) => {
+                corrupt += 1;
+                ("DAMAGED", reason)
             }
         };
         let detail = if detail.is_empty() { "-".to_owned() } else { detail };
-        shown.push(vec![
+        output.push(vec![
             Cell::text(item.kind),
             Cell::text(path),
             Cell::number(item.bytes),
@@ -58,10 +58,10 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
             Cell::text(detail),
         ]);
     }
-    let answer = Answer { parts: vec![AnswerPart::Plain(shown)], ..Answer::default() };
+    let answer = Answer { parts: vec![AnswerPart::Plain(output)], ..Answer::default() };
     let style = Style::untruncated(args.output == "json");
     write(&mut std::io::stdout(), &answer, style)?;
-    Ok(match damaged {
+    Ok(match corrupt {
         0 => ExitCode::SUCCESS,
         count => {
             crate::eprint_error(&format!(

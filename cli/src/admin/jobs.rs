@@ -82,7 +82,7 @@ async fn wait(admin: &Admin, id: u64, cluster: &Cluster) -> Result<ExitCode> {
         if job.end_time != 0 {
             let answer = Answer { failed: job.status != "kDone", ..Answer::table(table(&jobs)) };
             let answer = match (answer.failed, job.why.as_str()) {
-                (true, why) => answer.because(format!("{} {}: {why}", job.kind, job.status)),
+                (true, reason) => answer.because(format!("{} {}: {reason}", job.kind, job.status)),
                 (false, _) => answer,
             };
             for cause in &answer.causes {
@@ -113,7 +113,7 @@ fn table(jobs: &[JobRow]) -> Table {
         "why",
     ]);
     for job in jobs {
-        let moment = |at: u64| if at == 0 { Cell::none() } else { Cell::timestamp(at) };
+        let timestamp = |at: u64| if at == 0 { Cell::none() } else { Cell::timestamp(at) };
         table.push(vec![
             Cell::number(job.id),
             Cell::text(&job.kind),
@@ -122,8 +122,8 @@ fn table(jobs: &[JobRow]) -> Table {
             Cell::number(job.left),
             Cell::number(job.done),
             Cell::number(job.failed),
-            moment(job.start_time),
-            moment(job.end_time),
+            timestamp(job.start_time),
+            timestamp(job.end_time),
             Cell::text(&job.why),
         ]);
     }

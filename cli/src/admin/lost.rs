@@ -96,13 +96,13 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
             Command::Insert { endpoint, name, yes, cluster } => {
                 let client = cluster.connect().await?;
                 let tail = Tail::read(&client, &endpoint, &name).await?;
-                let question = format!(
+                let prompt = format!(
                     "{} rows of {name} are to be written into {}.{}.",
                     tail.rows().count(),
                     tail.table.db(),
                     tail.table.name()
                 );
-                if !confirm(&question, yes)? {
+                if !confirm(&prompt, yes)? {
                     bail!("nothing was changed");
                 }
                 let mut answer = tail.insert(&client).await?;
@@ -143,8 +143,8 @@ fn connect(endpoint: &str) -> Result<TabletClient<Channel>> {
 
 /// Returns the table definitions by id.
 async fn tables(client: &Client) -> Result<BTreeMap<u32, Definition>> {
-    let shown = client.admin().show_table("", "", true).await.map_err(with_prefix("no tables"))?;
-    let tables = shown.tables.iter().filter_map(|row| row.table.as_ref());
+    let output = client.admin().show_table("", "", true).await.map_err(with_prefix("no tables"))?;
+    let tables = output.tables.iter().filter_map(|row| row.table.as_ref());
     tables.map(|t| Ok((t.tid, Definition::try_from(t)?))).collect()
 }
 
@@ -153,17 +153,17 @@ async fn list(cluster: &Cluster) -> Result<ExitCode> {
     let tables = tables(&client).await?;
     let tablets = client.admin().show_tablet().await.map_err(with_prefix("no tablets"))?.tablets;
     let mut answer = Answer::default();
-    let mut shown = Table::new(&[
+    let mut output = Table::new(&[
         "endpoint", "name", "table", "pid", "epoch", "first", "last", "rows", "deletes", "bytes",
         "saved", "damage",
     ]);
     for tablet in tablets {
         match files(&tablet.endpoint).await {
             Ok(files) => {
-                files.into_iter().for_each(|f| shown.push(row(&tablet.endpoint, &tables, f)));
+                files.into_iter().for_each(|f| output.push(row(&tablet.endpoint, &tables, f)));
             }
-            Err(why) => {
-                let text = format!("{} could not be queried: {why:#}", tablet.endpoint);
+            Err(reason) => {
+                let text = format!("{} could not be queried: {reason:#}", tablet.endpoint);
                 answer = answer.because(text);
                 answer.failed = true;
             }
@@ -172,7 +172,7 @@ async fn list(cluster: &Cluster) -> Result<ExitCode> {
     for cause in &answer.causes {
         crate::eprint_error(cause);
     }
-    answer.parts.push(crate::print::AnswerPart::Plain(shown));
+    answer.parts.push(crate::print::AnswerPart::Plain(output));
     cluster.print_answer(&answer)
 }
 
@@ -259,11 +259,11 @@ impl Tail {
     }
 
     fn rows_answer(&self) -> Answer {
-        let mut shown = Table::new(&["offset", "index", "key", "ts", "value"]);
+        let mut output = Table::new(&["offset", "index", "key", "ts", "value"]);
         for (offset, row) in self.rows() {
             for dimension in &row.dimensions {
                 let index = self.table.schema().indexes.get(dimension.index as usize);
-                shown.push(vec![
+                output.push(vec![
                     Cell::number(offset),
                     Cell::text(index.map_or("?", |i| i.name.as_str())),
                     Cell::text(String::from_utf8_lossy(&dimension.key)),
@@ -272,7 +272,7 @@ impl Tail {
                 ]);
             }
         }
-        self.with_notes(Answer::table(shown))
+        self.with_notes(Answer::table(output))
     }
 
     fn value(&self, bytes: &[u8]) -> String {

@@ -60,7 +60,7 @@ pub(super) fn restore(file: &Path, dir: &Path, endpoint: &str) -> Result<ExitCod
         ));
         if restored.is_locked {
             crate::eprint_error(
-                "everybody has to log in, and no admin can: the file has no passwords. stela user with --peer_secrets adds one (docs/security.md)",
+                "authentication is required, but no admin can log in because the file has no passwords. stela user with --peer_secrets adds one (docs/security.md)",
             );
         }
         Ok(ExitCode::SUCCESS)
@@ -81,17 +81,17 @@ pub(super) fn adopt(without: &[String], yes: bool, cluster: &Cluster) -> Result<
     block_on(async {
         let client = cluster.connect().await?;
         let tablets = tablets(&client, without).await?;
-        let question = format!(
+        let prompt = format!(
             "Replicas on tablets that are not listed will be lost. The tablets are {}. Are these all?",
             tablets.join(", ")
         );
-        if !confirm(&question, yes)? {
+        if !confirm(&prompt, yes)? {
             crate::print_stdout("Nothing was changed.\n");
             return Ok(ExitCode::FAILURE);
         }
         let mut answer = Answer::default();
         let columns = ["database", "name", "tid", "partitions", "found copies", "adopted"];
-        let mut shown = Table::new(&columns);
+        let mut output = Table::new(&columns);
         for (tid, OrphanedReplicas { table, known, partitions }) in
             find_orphans(&client, &tablets).await?
         {
@@ -112,7 +112,7 @@ pub(super) fn adopt(without: &[String], yes: bool, cluster: &Cluster) -> Result<
             if known && copies == 0 && adopted.is_ok() {
                 continue;
             }
-            shown.push(vec![
+            output.push(vec![
                 Cell::text(&table.db),
                 Cell::text(&table.name),
                 Cell::number(tid),
@@ -121,10 +121,10 @@ pub(super) fn adopt(without: &[String], yes: bool, cluster: &Cluster) -> Result<
                 Cell::text(adopted.map_or_else(|refusal| refusal.text, |()| "yes".into())),
             ]);
         }
-        answer.parts = if shown.rows.is_empty() {
+        answer.parts = if output.rows.is_empty() {
             Answer::done("the metadata names every copy that the tablets have").parts
         } else {
-            Answer::table(shown).parts
+            Answer::table(output).parts
         };
         cluster.print_answer(&answer)
     })
@@ -134,11 +134,11 @@ pub(super) fn adopt(without: &[String], yes: bool, cluster: &Cluster) -> Result<
 async fn tablets(client: &Client, without: &[String]) -> Result<Vec<String>> {
     let started = Instant::now();
     loop {
-        let shown = client.admin().show_tablet().await.map_err(with_prefix("no tablets"))?.tablets;
-        if let Some(unknown) = without.iter().find(|e| shown.iter().all(|t| t.endpoint != **e)) {
+        let output = client.admin().show_tablet().await.map_err(with_prefix("no tablets"))?.tablets;
+        if let Some(unknown) = without.iter().find(|e| output.iter().all(|t| t.endpoint != **e)) {
             bail!("there is no tablet {unknown}: showtablet lists them");
         }
-        let asked: Vec<_> = shown.iter().filter(|t| !without.contains(&t.endpoint)).collect();
+        let asked: Vec<_> = output.iter().filter(|t| !without.contains(&t.endpoint)).collect();
         let Some(offline) = asked.iter().find(|tablet| !tablet.healthy) else {
             return Ok(asked.iter().map(|tablet| tablet.endpoint.clone()).collect());
         };

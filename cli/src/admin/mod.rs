@@ -121,7 +121,7 @@ fn with_prefix(what: &str) -> impl FnOnce(Refusal) -> anyhow::Error {
 }
 
 /// Asks for confirmation, unless `--yes` was given. Fails if standard input is not a terminal.
-fn confirm(question: &str, yes: bool) -> Result<bool> {
+fn confirm(prompt: &str, yes: bool) -> Result<bool> {
     if yes {
         return Ok(true);
     }
@@ -129,7 +129,7 @@ fn confirm(question: &str, yes: bool) -> Result<bool> {
         bail!("cannot ask for confirmation without a terminal; give --yes to confirm");
     }
     let mut out = std::io::stderr();
-    write!(out, "{question} Type yes to continue: ")?;
+    write!(out, "{prompt} Type yes to continue: ")?;
     out.flush()?;
     let mut line = String::new();
     std::io::stdin().lock().read_line(&mut line)?;

@@ -157,10 +157,10 @@ fn roles(given: &[String]) -> Result<HashMap<String, String>> {
 fn list(cluster: &Cluster) -> Result<ExitCode> {
     block_on(async {
         let client = cluster.connect().await?;
-        let shown =
+        let output =
             client.admin().show_access().await.map_err(with_prefix("no users are shown"))?;
         let mut table = Table::new(&["user", "roles", "password", "tokens"]);
-        for UserRow { name, roles, password, tokens } in shown.users {
+        for UserRow { name, roles, password, tokens } in output.users {
             let mut roles: Vec<String> =
                 roles.into_iter().map(|(db, role)| format!("{db}={role}")).collect();
             roles.sort();

@@ -51,7 +51,7 @@ pub(super) fn how_to_connect(screen: &mut Screen, cluster: &Cluster) -> Result<(
     let tablet = cluster.endpoints(Role::Tablet).into_iter().next().unwrap_or_default();
     let pids: Vec<String> =
         cluster.servers.iter().filter_map(|s| s.pid()).map(|pid| pid.to_string()).collect();
-    screen.title("The cluster stays up; to go on by hand:")?;
+    screen.title("The cluster stays up; to continue manually:")?;
     let text = format!(
         "  # see it in a browser\n\
          \x20 http://{console}/console\n\

@@ -64,7 +64,7 @@ impl Acks {
 
     /// Returns the first leader change that completed after `time`.
     pub(super) fn leader_change_since(&self, time: Instant) -> Option<LeaderChange> {
-        self.leader_changes.iter().copied().find(|turn| turn.first > time)
+        self.leader_changes.iter().copied().find(|change| change.first > time)
     }
 
     /// Returns whether an acknowledgement arrived after `time`.
@@ -93,8 +93,8 @@ mod tests {
         assert!(acks.has_ack_since(killed));
         acks.record_ack(4, at(t, 410));
         acks.record_ack(4, at(t, 411));
-        let turn = acks.leader_change_since(killed).unwrap();
-        assert_eq!((turn.from, turn.to, turn.gap()), (3, 4, Duration::from_millis(400)));
+        let change = acks.leader_change_since(killed).unwrap();
+        assert_eq!((change.from, change.to, change.gap()), (3, 4, Duration::from_millis(400)));
         assert_eq!((acks.rows, acks.epoch), (6, 4));
     }
 
@@ -106,7 +106,7 @@ mod tests {
         assert_eq!(acks.leader_change_since(at(t, 6)), None);
         acks.record_ack(5, at(t, 20));
         assert_eq!(
-            acks.leader_change_since(at(t, 6)).map(|turn| (turn.from, turn.to)),
+            acks.leader_change_since(at(t, 6)).map(|change| (change.from, change.to)),
             Some((2, 5))
         );
     }

@@ -200,7 +200,7 @@ async fn kill(
     at: usize,
     led: &BTreeSet<u32>,
 ) -> Result<Duration> {
-    screen.title("kill -9 of the tablet that leads most, while the writers go on")?;
+    screen.title("kill -9 of the tablet that leads most, while the writers continue")?;
     load.ledger.lock().reset_pauses();
     let (name, endpoint) = (cluster.servers[at].name(), cluster.servers[at].endpoint.clone());
     let killed = Instant::now();
@@ -323,6 +323,6 @@ async fn restart_tablet(
     )
     .await?;
     let recovery_time = restarted.elapsed();
-    screen.step("whole: every replica alive, in sync, and at its leader's commit offset; nobody gave a command")?;
+    screen.step("whole: every replica alive, in sync, and at its leader's commit offset; no operator command was needed")?;
     Ok((recovery_time, load_time))
 }

@@ -23,8 +23,8 @@ pub(crate) async fn partitions(
     db: &str,
     table: &str,
 ) -> Result<Vec<PartitionRow>> {
-    let shown = client.admin().show_table(db, table, false).await?;
-    Ok(shown
+    let output = client.admin().show_table(db, table, false).await?;
+    Ok(output
         .tables
         .into_iter()
         .next()

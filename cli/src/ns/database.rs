@@ -74,11 +74,11 @@ pub(super) async fn createdb(session: &Session, args: &[&str]) -> Answer {
     }
 }
 
-pub(super) async fn dropdb(session: &Session, args: &[&str], ask: &mut dyn Confirm) -> Answer {
+pub(super) async fn dropdb(session: &Session, args: &[&str], prompt: &mut dyn Confirm) -> Answer {
     let [name] = args else {
         return Answer::failed("dropdb format error. eg: dropdb database_name");
     };
-    if !ask.confirm(&format!("Dropdb will drop all tables in the database {name}? yes/no")) {
+    if !prompt.confirm(&format!("Dropdb will drop all tables in the database {name}? yes/no")) {
         return Answer::failed(format!("'dropdb {name}' cmd is canceled!"));
     }
     match session.client.admin().drop_db(name).await {

@@ -210,9 +210,9 @@ impl Shell for Session {
         format!("{} {}> ", self.leader, self.db.lock())
     }
 
-    async fn command(&mut self, words: &Words<'_>, ask: &mut dyn Confirm) -> Answer {
+    async fn command(&mut self, words: &Words<'_>, prompt: &mut dyn Confirm) -> Answer {
         let client = self.client.clone();
-        let run = shell::commands::run(COMMANDS, self, words, ask);
+        let run = shell::commands::run(COMMANDS, self, words, prompt);
         let notice = async {
             tokio::time::sleep(WAIT_NOTICE_DELAY).await;
             // The command may simply be slow, so check whether there is a leader.

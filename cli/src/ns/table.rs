@@ -8,9 +8,9 @@ use crate::print::{Answer, Cell, Table};
 use crate::schema;
 use crate::shell::Confirm;
 
-pub(super) async fn drop(session: &Session, args: &[&str], ask: &mut dyn Confirm) -> Answer {
+pub(super) async fn drop(session: &Session, args: &[&str], prompt: &mut dyn Confirm) -> Answer {
     let [name] = args else { return Answer::failed("Bad format") };
-    if !ask.confirm(&format!("Drop table {name}? yes/no")) {
+    if !prompt.confirm(&format!("Drop table {name}? yes/no")) {
         return Answer::failed(format!("'drop {name}' cmd is canceled!"));
     }
     match session.client.admin().drop_table(&session.db(), name).await {
@@ -44,13 +44,13 @@ pub(super) async fn showdropped(session: &Session) -> Answer {
     };
     let mut tables: Vec<_> = reply.tables.into_iter().filter_map(|row| row.table).collect();
     tables.sort_by_key(|t| std::cmp::Reverse((t.dropped.max(t.restoring), t.tid)));
-    let mut shown = Table::new(&["database", "name", "tid", "drop_time"]);
+    let mut output = Table::new(&["database", "name", "tid", "drop_time"]);
     for table in tables {
         let dropped = Cell::timestamp(table.dropped.max(table.restoring) / 1000);
         let (db, name) = (Cell::text(table.db), Cell::text(table.name));
-        shown.push(vec![db, name, Cell::number(table.tid), dropped]);
+        output.push(vec![db, name, Cell::number(table.tid), dropped]);
     }
-    Answer::table(shown)
+    Answer::table(output)
 }
 
 pub(super) async fn showschema(session: &Session, args: &[&str]) -> Answer {
@@ -84,7 +84,7 @@ pub(super) async fn info(session: &Session, args: &[&str]) -> Answer {
     let sum = |field: fn(&pb::ReplicaRow) -> u64| -> u64 {
         leaders.iter().filter(|r| r.known).map(|r| field(r)).sum()
     };
-    let mut shown = Table::new(&["attribute", "value"]);
+    let mut output = Table::new(&["attribute", "value"]);
     for (attribute, value) in [
         ("name", Cell::text(&table.name)),
         ("replica_num", Cell::number(table.replica_num)),
@@ -97,7 +97,7 @@ pub(super) async fn info(session: &Session, args: &[&str]) -> Answer {
         // OpenMLDB has no such row, so it comes last.
         ("key_cnt", Cell::number(sum(|r| r.key_cnt))),
     ] {
-        shown.push(vec![Cell::text(attribute), value]);
+        output.push(vec![Cell::text(attribute), value]);
     }
-    Answer::table(shown)
+    Answer::table(output)
 }

@@ -23,11 +23,11 @@ pub(super) fn showrepcluster() -> Answer {
     unsupported("Fail to show replica.")
 }
 
-pub(super) fn removerepcluster(args: &[&str], ask: &mut dyn Confirm) -> Answer {
+pub(super) fn removerepcluster(args: &[&str], prompt: &mut dyn Confirm) -> Answer {
     let Some(alias) = args.first() else {
         return Answer::failed("Bad format. eg removerepcluster dc2");
     };
-    if ask.confirm(&format!("Drop replica {alias}? yes/no")) {
+    if prompt.confirm(&format!("Drop replica {alias}? yes/no")) {
         unsupported("remove failed.")
     } else {
         Answer::failed(format!("'drop {alias}' cmd is canceled!"))

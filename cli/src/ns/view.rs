@@ -145,8 +145,8 @@ pub(super) async fn visible_tables(
 pub(super) async fn showtable(session: &Session, args: &[&str]) -> Answer {
     match visible_tables(session, args.first().copied().unwrap_or("")).await {
         Ok(tables) => {
-            let shown = Answer::table(replica_table(&tables, session.layout));
-            leaderless_notes(&tables).into_iter().fold(shown, Answer::because)
+            let output = Answer::table(replica_table(&tables, session.layout));
+            leaderless_notes(&tables).into_iter().fold(output, Answer::because)
         }
         Err(e) => Answer::refused("failed to showtable. error msg: ", &e),
     }
@@ -161,11 +161,11 @@ fn leaderless_notes(tables: &[(Definition, Vec<pb::PartitionRow>)]) -> Vec<Strin
             reasons.entry(&partition.waits).or_default().push(title);
         }
     }
-    let line = |(why, partitions): (&str, Vec<String>)| {
+    let line = |(reason, partitions): (&str, Vec<String>)| {
         let more = partitions.len().saturating_sub(MAX_LISTED);
         let named = partitions.iter().take(MAX_LISTED).cloned().collect::<Vec<_>>().join(", ");
         let more = if more > 0 { format!(" and {more} more") } else { String::new() };
-        format!("nobody leads {named}{more}: {why}")
+        format!("nobody leads {named}{more}: {reason}")
     };
     reasons.into_iter().map(line).collect()
 }
@@ -198,13 +198,13 @@ fn replica_table(tables: &[(Definition, Vec<pb::PartitionRow>)], layout: Layout)
             "diskused",
         ],
     };
-    let mut shown = Table::new(columns);
+    let mut output = Table::new(columns);
     for (table, partitions) in tables {
         let head = [Cell::text(&table.name), Cell::number(table.tid.0)];
         let mut push = |known: Vec<Cell>| {
             let mut row: Vec<Cell> = head.iter().cloned().chain(known).collect();
             row.resize(columns.len(), Cell::none());
-            shown.push(row);
+            output.push(row);
         };
         if partitions.is_empty() {
             push(vec![]);
@@ -222,7 +222,7 @@ fn replica_table(tables: &[(Definition, Vec<pb::PartitionRow>)], layout: Layout)
             }
         }
     }
-    shown
+    output
 }
 
 fn replica_cells(table: &Definition, replica: &pb::ReplicaRow, layout: Layout) -> Vec<Cell> {
@@ -258,11 +258,11 @@ pub(super) async fn showopstatus(session: &Session, args: &[&str]) -> Answer {
     match session.client.admin().show_op_status(&session.db(), name, pid).await {
         Ok(mut reply) => {
             reply.ops.sort_by_key(|op| op.id);
-            let shown = Answer::table(op_table(&reply.ops, session.layout, wall_ms() / 1000));
+            let output = Answer::table(op_table(&reply.ops, session.layout, wall_ms() / 1000));
             let waits = reply.ops.iter().filter(|op| op.end_time == 0 && !op.why.is_empty());
             let waits = waits.take(MAX_LISTED);
-            waits.fold(shown, |shown, op| {
-                shown.because(format!(
+            waits.fold(output, |output, op| {
+                output.because(format!(
                     "operation {}: nobody leads {} {}: {}",
                     op.id,
                     op.name,
@@ -292,7 +292,7 @@ fn op_table(ops: &[pb::OpRow], layout: Layout, now: u64) -> Table {
     columns.extend((layout == Layout::Current).then_some("for_replica_cluster"));
     let mut table = Table::new(&columns).with_details(&["why"]);
     for op in ops {
-        let moment = |at: u64| if at == 0 { Cell::none() } else { Cell::timestamp(at) };
+        let timestamp = |at: u64| if at == 0 { Cell::none() } else { Cell::timestamp(at) };
         let took = match (op.start_time, op.end_time) {
             (0, _) => Cell::none(),
             (start, 0) => Cell::seconds(now.saturating_sub(start)),
@@ -304,9 +304,9 @@ fn op_table(ops: &[pb::OpRow], layout: Layout, now: u64) -> Table {
             Cell::text(&op.name),
             Cell::optional_number(op.pid.map(u64::from)),
             Cell::text(&op.status),
-            moment(op.start_time),
+            timestamp(op.start_time),
             took,
-            moment(op.end_time),
+            timestamp(op.end_time),
             Cell::text(&op.cur_task),
         ];
         row.extend((layout == Layout::Current).then(|| Cell::yes_no(false)));
@@ -321,8 +321,8 @@ mod tests {
     use super::*;
 
     fn texts(table: &Table) -> Vec<Vec<&str>> {
-        let shown = table.text_columns().len();
-        table.rows.iter().map(|r| r[..shown].iter().map(|c| c.text.as_str()).collect()).collect()
+        let output = table.text_columns().len();
+        table.rows.iter().map(|r| r[..output].iter().map(|c| c.text.as_str()).collect()).collect()
     }
 
     #[test]
@@ -369,13 +369,13 @@ mod tests {
             op(3, 100, 7300, "", Some(1)),
         ];
         let table = op_table(&ops, Layout::Classic, 104);
-        let shown = texts(&table);
-        assert_eq!(shown[0][2..], ["flow", "", "kDoing", "", "", "", ""]);
+        let output = texts(&table);
+        assert_eq!(output[0][2..], ["flow", "", "kDoing", "", "", "", ""]);
         assert_eq!(
-            (shown[1][3], shown[1][6], shown[1][7], shown[1][8]),
+            (output[1][3], output[1][6], output[1][7], output[1][8]),
             ("0", "4s", "", "kLoadTable")
         );
-        assert_eq!((shown[2][6], shown[2][8]), ("7200s", ""));
+        assert_eq!((output[2][6], output[2][8]), ("7200s", ""));
         // JSON also includes the reason why an operation is waiting.
         assert_eq!(table.columns[8..], ["cur_task", "why"]);
         let table = op_table(&ops, Layout::Current, 104);

@@ -60,8 +60,8 @@ fn common(flags: &Flags) -> Result<Common, FlagError> {
     required("nameservers", &list)?;
     let nameservers = flags.list("nameservers");
     let listen = Some(flags.text("listen").to_owned()).filter(|text| !text.is_empty());
-    let invalid = |why: endpoint::EndpointError| {
-        FlagError::new(format!("{why}; correct --endpoint, --listen and --nameservers"))
+    let invalid = |reason: endpoint::EndpointError| {
+        FlagError::new(format!("{reason}; correct --endpoint, --listen and --nameservers"))
     };
     for endpoint in nameservers.iter().chain([&endpoint]) {
         endpoint::check(endpoint).map_err(invalid)?;
@@ -102,7 +102,7 @@ fn guard(flags: &Flags, cluster: &str) -> Result<Arc<Guard>, FlagError> {
     guard
         .browsers
         .allow_origins(&origins)
-        .map_err(|why| FlagError::new(format!("invalid --cors: {why}")))?;
+        .map_err(|reason| FlagError::new(format!("invalid --cors: {reason}")))?;
     let buffer_mb = usize::try_from(flags.number("max_buffer_mb")).unwrap_or(usize::MAX);
     if !(32..=1 << 20).contains(&buffer_mb) {
         return Err(FlagError::new(format!(

@@ -75,10 +75,10 @@ pub(crate) async fn run<S>(
     commands: &[Command<S>],
     session: &mut S,
     words: &Words<'_>,
-    ask: &mut dyn Confirm,
+    prompt: &mut dyn Confirm,
 ) -> Answer {
     match commands.iter().find(|c| c.name == words.command()) {
-        Some(command) => (command.run)(session, &words.args(), ask).await,
+        Some(command) => (command.run)(session, &words.args(), prompt).await,
         None => {
             let names = commands.iter().filter(|c| c.about.is_some()).map(|c| c.name);
             let answer = Answer::failed("unsupported cmd");

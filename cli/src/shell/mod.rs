@@ -23,7 +23,7 @@ use input::{Input, Line};
 /// Asks for confirmation before something is destroyed.
 pub(crate) trait Confirm {
     /// Prints the question and returns whether the answer was `yes`.
-    fn confirm(&mut self, question: &str) -> bool;
+    fn confirm(&mut self, prompt: &str) -> bool;
 }
 
 /// A client with its commands.
@@ -35,7 +35,7 @@ pub(crate) trait Shell {
     fn prompt(&self) -> String;
 
     /// Runs one command.
-    async fn command(&mut self, words: &Words<'_>, ask: &mut dyn Confirm) -> Answer;
+    async fn command(&mut self, words: &Words<'_>, prompt: &mut dyn Confirm) -> Answer;
 
     /// Runs an unfinished multi-line command at the end of the input.
     async fn finish(&mut self, _ask: &mut dyn Confirm) -> Answer {
@@ -220,13 +220,13 @@ struct Prompter<'a> {
 }
 
 impl Confirm for Prompter<'_> {
-    fn confirm(&mut self, question: &str) -> bool {
+    fn confirm(&mut self, prompt: &str) -> bool {
         if !self.enabled {
             return true;
         }
         let mut out = io::stdout();
         // No answer means no.
-        let asked = writeln!(out, "{question}").and_then(|()| out.flush());
+        let asked = writeln!(out, "{prompt}").and_then(|()| out.flush());
         asked.is_ok()
             && self.input.token().is_ok_and(|t| t.is_some_and(|t| t.eq_ignore_ascii_case("yes")))
     }

@@ -46,7 +46,7 @@ impl Session {
     pub(super) async fn execute(
         &mut self,
         statement: Statement,
-        ask: &mut dyn Confirm,
+        prompt: &mut dyn Confirm,
     ) -> Result<Answer, Refusal> {
         let admin = self.client.admin();
         let names = |column: &str, mut names: Vec<String>| {
@@ -107,7 +107,8 @@ impl Session {
                 Ok(notes.into_iter().fold(answer, Answer::because))
             }
             Statement::DropTable { name, if_exists } => {
-                if self.confirms_drops && !ask.confirm(&format!("Drop table {}? yes/no", name.name))
+                if self.confirms_drops
+                    && !prompt.confirm(&format!("Drop table {}? yes/no", name.name))
                 {
                     return Ok(Answer::failed(format!("'Drop {}' cmd is canceled!", name.name)));
                 }
@@ -144,12 +145,12 @@ impl Session {
             return Ok(result_set(&columns, [vec![Cell::text(table.name), Cell::text(statement)]]));
         }
         // A cell holds only one line, so the statement continues in further rows.
-        let mut shown = Table::new(&columns);
+        let mut output = Table::new(&columns);
         for (at, line) in statement.lines().enumerate() {
-            shown.push(vec![Cell::text(if at == 0 { &table.name } else { "" }), Cell::text(line)]);
+            output.push(vec![Cell::text(if at == 0 { &table.name } else { "" }), Cell::text(line)]);
         }
         let parts = vec![
-            AnswerPart::Ruled(shown),
+            AnswerPart::Ruled(output),
             AnswerPart::Line(String::new()),
             AnswerPart::Line("1 rows in set".into()),
         ];

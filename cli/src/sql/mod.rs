@@ -74,7 +74,7 @@ fn is_incomplete(text: &str) -> bool {
 
 impl Session {
     /// Runs the pending statements, up to the first one that fails.
-    async fn run_pending(&mut self, ask: &mut dyn Confirm) -> Answer {
+    async fn run_pending(&mut self, prompt: &mut dyn Confirm) -> Answer {
         let Ok(tokens) = tokenize(&std::mem::take(&mut self.pending)) else {
             return Answer::failed("Error: syntax error: a quote or a comment is not closed");
         };
@@ -83,7 +83,7 @@ impl Session {
             tokens.split(|token| *token == Token::Symbol(';')).filter(|tokens| !tokens.is_empty())
         {
             let answer = match statement::parse(tokens) {
-                Ok(statement) => Box::pin(self.execute(statement, ask))
+                Ok(statement) => Box::pin(self.execute(statement, prompt))
                     .await
                     .unwrap_or_else(|e| Answer::failed(format!("Error: {}", e.text))),
                 Err(error) if error.is::<UnsupportedStatement>() => Answer::error(&error),
@@ -107,7 +107,7 @@ impl Shell for Session {
         if self.pending.is_empty() { format!("{}> ", self.db) } else { "-> ".into() }
     }
 
-    async fn command(&mut self, words: &Words<'_>, ask: &mut dyn Confirm) -> Answer {
+    async fn command(&mut self, words: &Words<'_>, prompt: &mut dyn Confirm) -> Answer {
         self.pending.extend([words.line(), "\n"]);
         if self.pending.len() > MAX_STATEMENT_BYTES {
             self.pending.clear();
@@ -123,12 +123,12 @@ impl Shell for Session {
         if continues || is_incomplete(&self.pending) {
             Answer::default()
         } else {
-            self.run_pending(ask).await
+            self.run_pending(prompt).await
         }
     }
 
-    async fn finish(&mut self, ask: &mut dyn Confirm) -> Answer {
-        self.run_pending(ask).await
+    async fn finish(&mut self, prompt: &mut dyn Confirm) -> Answer {
+        self.run_pending(prompt).await
     }
 
     fn cancel(&mut self) {

@@ -165,8 +165,8 @@ impl Shell for Session {
         format!("{}> ", self.endpoint)
     }
 
-    async fn command(&mut self, words: &Words<'_>, ask: &mut dyn Confirm) -> Answer {
-        shell::commands::run(COMMANDS, self, words, ask).await
+    async fn command(&mut self, words: &Words<'_>, prompt: &mut dyn Confirm) -> Answer {
+        shell::commands::run(COMMANDS, self, words, prompt).await
     }
 
     fn completions(&self) -> Box<dyn CompletionSource> {

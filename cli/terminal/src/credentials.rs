@@ -205,14 +205,14 @@ mod tests {
         extract_and_apply(&mut args).unwrap();
         assert_eq!(args, words("backup list --from x --all -- --user=bob"));
         extract_and_apply(&mut words("x --password=pw")).unwrap();
-        for (wrong, why) in [
+        for (wrong, reason) in [
             ("x --tls-cert=a", "give --tls_key"),
             ("x --tls_cert=a --tls_key=b --endpoint=c:1", "give --tls_ca"),
             ("x --token_file=/nowhere/t", "/nowhere/t"),
             ("x --user", "needs a value"),
         ] {
             let error = extract_and_apply(&mut words(wrong)).unwrap_err().to_string();
-            assert!(error.contains(why), "{wrong}: {error}");
+            assert!(error.contains(reason), "{wrong}: {error}");
         }
     }
 }

@@ -163,13 +163,14 @@ fn columns(table: &Table, fields: Vec<(String, Field)>) -> Result<Fields, Conver
     for index in table.live_indexes().map(|(_, index)| index) {
         let Some(at) = index.ts.as_ref().and_then(|ts| table.column(ts)) else { continue };
         let name = &table.columns[at].name;
-        let wrong = |reason: &dyn fmt::Display| ConversionError(format!("column {name}: {reason}"));
+        let invalid =
+            |reason: &dyn fmt::Display| ConversionError(format!("column {name}: {reason}"));
         let (Value::Timestamp(time) | Value::BigInt(time)) = values[at] else {
-            return Err(wrong(&"it has the time of the row, and may not be null"));
+            return Err(invalid(&"it has the time of the row, and may not be null"));
         };
         let time = u64::try_from(time).map_err(|_| negative_time_error(name))?;
         if is_in_ms(table, index) {
-            check_time(time).map_err(|e| wrong(&e))?;
+            check_time(time).map_err(|e| invalid(&e))?;
         }
     }
     table.check_time_units(&values).map_err(|e| ConversionError(e.text))?;

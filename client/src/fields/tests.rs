@@ -106,7 +106,7 @@ fn schemaless_table_preserves_strings() {
 fn conversion_error_names_the_column() {
     let mut table = table();
     let json = |text: &str| -> serde_json::Value { serde_json::from_str(text).unwrap() };
-    for (row, why) in [
+    for (row, reason) in [
         (r#"{"txt": "a"}"#, "table t has no column 'txt': it has flag, small, medium"),
         (r#"{"small": 40000}"#, "40000 does not fit column small: an integer of 16 bits"),
         (r#"{"small": "4"}"#, "column small takes an integer of 16 bits"),
@@ -123,7 +123,7 @@ fn conversion_error_names_the_column() {
         (r#""a""#, "a row is a struct or a map"),
     ] {
         let refused = refusal(&table, &json(row));
-        assert!(refused.starts_with(why), "{row}: {refused}");
+        assert!(refused.starts_with(reason), "{row}: {refused}");
     }
     table.columns[6].not_null = true;
     assert_eq!(refusal(&table, &json("{}")), "column text may not be null");
@@ -151,11 +151,11 @@ fn bound_in_wrong_unit_is_rejected_except_for_bigint_column() {
     let index = |ts: Option<&str>| Index { ts: ts.map(Into::into), ..Index::new("i", &["text"]) };
     let (plain, at, large) = (index(None), index(Some("at")), index(Some("large")));
     let table = table();
-    for wrong in [1_766_200_000, 1_766_200_000_000_000, 1_766_200_000_000_000_000] {
+    for invalid in [1_766_200_000, 1_766_200_000_000_000, 1_766_200_000_000_000_000] {
         for index in [&plain, &at] {
-            assert!(check_bound(&table, index, wrong).is_err(), "{wrong}");
+            assert!(check_bound(&table, index, invalid).is_err(), "{invalid}");
         }
-        assert_eq!(check_bound(&table, &large, wrong), Ok(()));
+        assert_eq!(check_bound(&table, &large, invalid), Ok(()));
     }
     for all in [0, 1_766_200_000_000, 253_402_300_799_999, i64::MAX.cast_unsigned(), u64::MAX] {
         assert_eq!(check_bound(&table, &at, all), Ok(()), "{all}");

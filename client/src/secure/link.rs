@@ -80,9 +80,9 @@ pub async fn respond_to_link_request(
             "HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: stela-link\r\n\r\n"
                 .into()
         }
-        Some(why) => format!(
-            "HTTP/1.1 403 Forbidden\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{why}",
-            why.len()
+        Some(reason) => format!(
+            "HTTP/1.1 403 Forbidden\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{reason}",
+            reason.len()
         ),
     };
     stream.write_all(text.as_bytes()).await?;
@@ -107,7 +107,7 @@ mod tests {
             let (asked, ()) = tokio::join!(request_upgrade(&mut one, "10.0.0.1:9527"), answers);
             match refusal {
                 None => asked.unwrap(),
-                Some(why) => assert!(asked.unwrap_err().to_string().ends_with(why)),
+                Some(reason) => assert!(asked.unwrap_err().to_string().ends_with(reason)),
             }
         }
     }

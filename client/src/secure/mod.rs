@@ -311,13 +311,13 @@ mod tests {
         for text in [one.to_owned(), format!("\u{feff}{one}\r\n"), format!("# new\n\n  {one} \n")] {
             assert_eq!(secrets(text.as_bytes()).unwrap(), [one], "{text:?}");
         }
-        for (bad, why) in [
+        for (bad, reason) in [
             (&b""[..], "no secret"),
             (b"# x\n", "no secret"),
             (b"short", "fewer than 16"),
             (b"\xff", "not text"),
         ] {
-            assert!(secrets(bad).unwrap_err().contains(why));
+            assert!(secrets(bad).unwrap_err().contains(reason));
         }
     }
 

@@ -41,7 +41,7 @@ impl BackupFolder {
     pub fn name(&self) -> &str {
         match self {
             Self::Complete(backup) => &backup.name,
-            Self::Unfinished(begun) => &begun.name,
+            Self::Unfinished(started) => &started.name,
             Self::Unreadable(name, _) => name,
         }
     }
@@ -51,23 +51,23 @@ impl BackupFolder {
 ///
 /// # Errors
 /// Fails if the location rejects a request or is unreachable.
-pub async fn list(place: &BackupLocation) -> Result<Vec<BackupFolder>, Error> {
-    let mut folders = place.folders().await?;
+pub async fn list(location: &BackupLocation) -> Result<Vec<BackupFolder>, Error> {
+    let mut folders = location.folders().await?;
     folders.retain(|name| is_backup_name(name));
     folders.sort_unstable();
     let found = futures::stream::iter(folders).map(|name| async move {
-        let found = match Backup::read(place, &name).await {
+        let found = match Backup::read(location, &name).await {
             Ok(backup) if backup.name == name => Ok(Some(BackupFolder::Complete(Box::new(backup)))),
             Ok(backup) => Err(Error::Corrupt(format!("it is a copy of {}", backup.name))),
             // The folder of a deleted backup may remain, with only the chunks that later backups need.
-            Err(Error::Missing(_)) => BackupLease::read(place, &name)
+            Err(Error::Missing(_)) => BackupLease::read(location, &name)
                 .await
-                .map(|begun| begun.map(BackupFolder::Unfinished)),
+                .map(|started| started.map(BackupFolder::Unfinished)),
             Err(e) => Err(e),
         };
         match found {
-            Err(why @ (Error::Corrupt(_) | Error::Location(_))) => {
-                Ok(Some(BackupFolder::Unreadable(name, why)))
+            Err(reason @ (Error::Corrupt(_) | Error::Location(_))) => {
+                Ok(Some(BackupFolder::Unreadable(name, reason)))
             }
             found => found,
         }
@@ -87,7 +87,9 @@ pub fn complete(all: Vec<BackupFolder>) -> impl Iterator<Item = Backup> {
 /// Returns a suffix for a "backup not found" error that names the newest unreadable backup, if there is one.
 pub(crate) fn unreadable_hint(all: &[BackupFolder]) -> String {
     let newest = all.iter().rev().find_map(|found| match found {
-        BackupFolder::Unreadable(name, why) => Some(format!("; {name} cannot be read: {why}")),
+        BackupFolder::Unreadable(name, reason) => {
+            Some(format!("; {name} cannot be read: {reason}"))
+        }
         _ => None,
     });
     newest.unwrap_or_default()
@@ -95,13 +97,13 @@ pub(crate) fn unreadable_hint(all: &[BackupFolder]) -> String {
 
 /// Returns the paths of the chunks that do not exist or have the wrong length.
 pub(crate) async fn missing_chunks(
-    place: &BackupLocation,
-    pieces: impl Iterator<Item = &BackupChunk>,
+    location: &BackupLocation,
+    chunks: impl Iterator<Item = &BackupChunk>,
 ) -> Result<BTreeSet<String>, Error> {
-    let mut missing: BTreeMap<String, u64> = pieces.map(|p| (p.path.clone(), p.bytes)).collect();
+    let mut missing: BTreeMap<String, u64> = chunks.map(|p| (p.path.clone(), p.bytes)).collect();
     let folder = |path: &String| path.split_once('/').map(|(folder, _)| folder.to_owned());
     for folder in missing.keys().filter_map(folder).collect::<BTreeSet<_>>() {
-        for (path, meta) in place.files(&folder).await? {
+        for (path, meta) in location.files(&folder).await? {
             if missing.get(&path) == Some(&meta.size) {
                 missing.remove(&path);
             }
@@ -115,20 +117,20 @@ pub(crate) async fn missing_chunks(
 ///
 /// # Errors
 /// Fails if there is no such backup or it cannot be read.
-pub async fn find(place: &BackupLocation, name: &str) -> Result<Backup, Error> {
+pub async fn find(location: &BackupLocation, name: &str) -> Result<Backup, Error> {
     if !name.is_empty() {
-        return match Backup::read(place, name).await {
+        return match Backup::read(location, name).await {
             Err(Error::Missing(_)) => Err(Error::Rejected(format!(
                 "there is no complete backup {name} in {}: stela backup list shows those that are there",
-                place.url()
+                location.url()
             ))),
             found => found,
         };
     }
-    let all = list(place).await?;
+    let all = list(location).await?;
     let unread = unreadable_hint(&all);
     let newest = complete(all).max_by_key(|b| (b.of.is_empty(), b.time));
-    let missing = || format!("there is no complete backup in {}{unread}", place.url());
+    let missing = || format!("there is no complete backup in {}{unread}", location.url());
     newest.ok_or_else(|| Error::Rejected(missing()))
 }
 
@@ -136,14 +138,14 @@ pub async fn find(place: &BackupLocation, name: &str) -> Result<Backup, Error> {
 ///
 /// # Errors
 /// Fails if there is no such backup.
-pub async fn newest(client: &Client, place: &BackupLocation) -> Result<Backup, Error> {
+pub async fn newest(client: &Client, location: &BackupLocation) -> Result<Backup, Error> {
     let own = source::identity(client).await;
-    let all = list(place).await?;
+    let all = list(location).await?;
     let unread = unreadable_hint(&all);
     let whole = complete(all).filter(|backup| backup.of.is_empty());
     let newest = whole.max_by_key(|backup| (Some(&backup.id) == own.as_ref(), backup.time));
     newest.ok_or_else(|| {
-        let url = place.url();
+        let url = location.url();
         Error::Rejected(format!("there is no complete backup of a whole cluster in {url}{unread}"))
     })
 }
@@ -154,13 +156,13 @@ pub async fn newest(client: &Client, place: &BackupLocation) -> Result<Backup, E
 /// # Errors
 /// Fails if the location rejects a request or is unreachable.
 pub async fn verify(
-    place: &BackupLocation,
+    location: &BackupLocation,
     backup: &Backup,
     on_chunk: &(dyn Fn(u64) + Sync),
 ) -> Result<Vec<String>, Error> {
-    let verified = futures::stream::iter(backup.chunks()).map(|piece| async move {
-        let read = chunk::read(place, piece, |_| Ok(())).await;
-        on_chunk(piece.bytes);
+    let verified = futures::stream::iter(backup.chunks()).map(|chunk| async move {
+        let read = chunk::read(location, chunk, |_| Ok(())).await;
+        on_chunk(chunk.bytes);
         match read {
             Ok(()) => Ok(None),
             Err(Error::Corrupt(what) | Error::Missing(what)) => Ok(Some(what)),
@@ -179,10 +181,10 @@ pub async fn verify(
 /// # Errors
 /// Fails if a named backup does not exist, a backup is running, or the location rejects a request. Some of the named
 /// backups may already be deleted, but the remaining backups are intact.
-pub async fn delete(place: &BackupLocation, names: &[String]) -> Result<u64, Error> {
-    let all = list(place).await?;
+pub async fn delete(location: &BackupLocation, names: &[String]) -> Result<u64, Error> {
+    let all = list(location).await?;
     if let Some(name) = names.iter().find(|name| all.iter().all(|found| found.name() != *name)) {
-        return Err(Error::Rejected(format!("there is no backup {name} in {}", place.url())));
+        return Err(Error::Rejected(format!("there is no backup {name} in {}", location.url())));
     }
     let (gone, stay): (Vec<BackupFolder>, Vec<BackupFolder>) =
         all.into_iter().partition(|found| names.iter().any(|name| name == found.name()));
@@ -193,33 +195,33 @@ pub async fn delete(place: &BackupLocation, names: &[String]) -> Result<u64, Err
             BackupFolder::Complete(backup) => {
                 needed.extend(backup.chunks().map(|p| p.path.clone()))
             }
-            BackupFolder::Unfinished(begun) => {
-                lease::ensure_not_running(place, begun).await?;
-                needed.extend(begun.required_chunks(place).await?);
+            BackupFolder::Unfinished(started) => {
+                lease::ensure_not_running(location, started).await?;
+                needed.extend(started.required_chunks(location).await?);
             }
-            BackupFolder::Unreadable(name, why) => {
-                tracing::warn!(name, %why, "older files stay, since this backup may need them");
+            BackupFolder::Unreadable(name, reason) => {
+                tracing::warn!(name, why = %reason, "older files stay, since this backup may need them");
                 newest_unreadable = newest_unreadable.max(name);
             }
         }
     }
     for found in &gone {
-        if let BackupFolder::Unfinished(begun) = found {
-            lease::ensure_not_running(place, begun).await?;
+        if let BackupFolder::Unfinished(started) = found {
+            lease::ensure_not_running(location, started).await?;
         }
         // Deleting the manifest first makes the backup incomplete before any chunk disappears.
-        place.delete(&Backup::path(found.name(), manifest::FILE)).await?;
+        location.delete(&Backup::path(found.name(), manifest::FILE)).await?;
     }
     let mut freed = 0;
-    for folder in place.folders().await? {
+    for folder in location.folders().await? {
         if stay.iter().any(|found| found.name() == folder) || !is_backup_name(&folder) {
             continue;
         }
         let may_be_needed =
             |path: &str| *folder <= *newest_unreadable && path.strip_suffix(".zst").is_some();
-        for (path, meta) in place.files(&folder).await? {
+        for (path, meta) in location.files(&folder).await? {
             if !needed.contains(&path) && !may_be_needed(&path) {
-                place.delete(&path).await?;
+                location.delete(&path).await?;
                 freed += meta.size;
             }
         }
@@ -253,8 +255,8 @@ mod tests {
     use super::*;
     use crate::manifest::tests::backup;
 
-    async fn names(place: &BackupLocation) -> Vec<String> {
-        list(place).await.unwrap().iter().map(|found| found.name().to_owned()).collect()
+    async fn names(location: &BackupLocation) -> Vec<String> {
+        list(location).await.unwrap().iter().map(|found| found.name().to_owned()).collect()
     }
 
     const OLD: &str = "20261220T060000Z-aaaa";
@@ -264,74 +266,78 @@ mod tests {
     #[tokio::test]
     async fn delete_keeps_chunks_that_other_backups_need() {
         let dir = tempfile::tempdir().unwrap();
-        let place = BackupLocation::open(dir.path().to_str().unwrap(), Default::default()).unwrap();
+        let location =
+            BackupLocation::open(dir.path().to_str().unwrap(), Default::default()).unwrap();
         let at = |name: &str, file: &str| format!("{name}/{file}");
         let (base, log) = (at(OLD, "base"), at(MIDDLE, "log"));
         for path in [&base, &log, &at(OLD, "only"), &at(NEW, "base"), &"mine/file".to_owned()] {
-            place.write(path, "x").await.unwrap();
+            location.write(path, "x").await.unwrap();
         }
-        backup(OLD, &[&base, &at(OLD, "only")]).write(&place).await.unwrap();
-        backup(MIDDLE, &[&base, &log]).write(&place).await.unwrap();
-        backup(NEW, &[&at(NEW, "base")]).write(&place).await.unwrap();
-        assert_eq!(names(&place).await, [OLD, MIDDLE, NEW]);
+        backup(OLD, &[&base, &at(OLD, "only")]).write(&location).await.unwrap();
+        backup(MIDDLE, &[&base, &log]).write(&location).await.unwrap();
+        backup(NEW, &[&at(NEW, "base")]).write(&location).await.unwrap();
+        assert_eq!(names(&location).await, [OLD, MIDDLE, NEW]);
 
-        assert!(delete(&place, &["other".into()]).await.is_err());
-        delete(&place, &[OLD.into()]).await.unwrap();
-        assert_eq!(names(&place).await, [MIDDLE, NEW]);
-        assert!(place.length(&base).await.is_ok(), "the middle one needs it");
-        assert!(place.length(&at(OLD, "only")).await.is_err());
-        delete(&place, &[MIDDLE.into()]).await.unwrap();
-        assert!(place.length(&base).await.is_err() && place.length(&log).await.is_err());
-        assert!(place.length(&at(NEW, "base")).await.is_ok());
-        assert!(place.length("mine/file").await.is_ok(), "it is not a file of a backup");
+        assert!(delete(&location, &["other".into()]).await.is_err());
+        delete(&location, &[OLD.into()]).await.unwrap();
+        assert_eq!(names(&location).await, [MIDDLE, NEW]);
+        assert!(location.length(&base).await.is_ok(), "the middle one needs it");
+        assert!(location.length(&at(OLD, "only")).await.is_err());
+        delete(&location, &[MIDDLE.into()]).await.unwrap();
+        assert!(location.length(&base).await.is_err() && location.length(&log).await.is_err());
+        assert!(location.length(&at(NEW, "base")).await.is_ok());
+        assert!(location.length("mine/file").await.is_ok(), "it is not a file of a backup");
     }
 
     #[tokio::test]
     async fn unreadable_backup_protects_older_chunks() {
         let dir = tempfile::tempdir().unwrap();
-        let place = BackupLocation::open(dir.path().to_str().unwrap(), Default::default()).unwrap();
+        let location =
+            BackupLocation::open(dir.path().to_str().unwrap(), Default::default()).unwrap();
         let at = |name: &str, file: &str| format!("{name}/{file}");
         let (old, new) = (at(OLD, "rows.zst"), at(NEW, "rows.zst"));
         for path in [&old, &new] {
-            place.write(path, "x").await.unwrap();
+            location.write(path, "x").await.unwrap();
         }
-        backup(OLD, &[&old]).write(&place).await.unwrap();
-        place.write(&at(MIDDLE, "backup.json"), "{").await.unwrap();
-        backup(NEW, &[&new]).write(&place).await.unwrap();
-        delete(&place, &[OLD.into(), NEW.into()]).await.unwrap();
-        assert_eq!(names(&place).await, [MIDDLE]);
-        let none = find(&place, "").await.unwrap_err().to_string();
+        backup(OLD, &[&old]).write(&location).await.unwrap();
+        location.write(&at(MIDDLE, "backup.json"), "{").await.unwrap();
+        backup(NEW, &[&new]).write(&location).await.unwrap();
+        delete(&location, &[OLD.into(), NEW.into()]).await.unwrap();
+        assert_eq!(names(&location).await, [MIDDLE]);
+        let none = find(&location, "").await.unwrap_err().to_string();
         assert!(none.contains(&format!("; {MIDDLE} cannot be read: ")), "{none}");
-        assert!(place.length(&old).await.is_ok() && place.length(&new).await.is_err());
-        delete(&place, &[MIDDLE.into()]).await.unwrap();
-        assert!(place.length(&old).await.is_err());
+        assert!(location.length(&old).await.is_ok() && location.length(&new).await.is_err());
+        delete(&location, &[MIDDLE.into()]).await.unwrap();
+        assert!(location.length(&old).await.is_err());
     }
 
     #[tokio::test]
     async fn folders_without_a_backup_name_are_ignored() {
         let dir = tempfile::tempdir().unwrap();
-        let place = BackupLocation::open(dir.path().to_str().unwrap(), Default::default()).unwrap();
-        backup(OLD, &[]).write(&place).await.unwrap();
+        let location =
+            BackupLocation::open(dir.path().to_str().unwrap(), Default::default()).unwrap();
+        backup(OLD, &[]).write(&location).await.unwrap();
         let copy = format!("{OLD}.old");
         for other in ["wiki", "lost+found", &copy] {
-            place.write(&format!("{other}/backup.json"), "{}").await.unwrap();
+            location.write(&format!("{other}/backup.json"), "{}").await.unwrap();
         }
         stela_common::fs::set_mode(dir.path().join("lost+found"), 0);
-        assert_eq!(names(&place).await, [OLD]);
-        assert!(delete(&place, &["wiki".into()]).await.is_err());
-        delete(&place, &[OLD.into()]).await.unwrap();
-        assert!(place.length("wiki/backup.json").await.is_ok());
-        assert!(place.length(&format!("{copy}/backup.json")).await.is_ok());
+        assert_eq!(names(&location).await, [OLD]);
+        assert!(delete(&location, &["wiki".into()]).await.is_err());
+        delete(&location, &[OLD.into()]).await.unwrap();
+        assert!(location.length("wiki/backup.json").await.is_ok());
+        assert!(location.length(&format!("{copy}/backup.json")).await.is_ok());
     }
 
     #[tokio::test]
     async fn deleted_or_truncated_chunk_is_missing() {
         let dir = tempfile::tempdir().unwrap();
-        let place = BackupLocation::open(dir.path().to_str().unwrap(), Default::default()).unwrap();
-        place.write("a/whole", "x").await.unwrap();
-        place.write("a/cut", "").await.unwrap();
+        let location =
+            BackupLocation::open(dir.path().to_str().unwrap(), Default::default()).unwrap();
+        location.write("a/whole", "x").await.unwrap();
+        location.write("a/cut", "").await.unwrap();
         let made = backup(NEW, &["a/whole", "a/cut", "a/gone", "b/gone"]);
-        let found = missing_chunks(&place, made.chunks()).await.unwrap();
+        let found = missing_chunks(&location, made.chunks()).await.unwrap();
         assert_eq!(found.into_iter().collect::<Vec<_>>(), ["a/cut", "a/gone", "b/gone"]);
     }
 

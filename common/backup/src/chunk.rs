@@ -124,14 +124,14 @@ impl ChunkWriter {
     /// # Errors
     /// Fails if the location rejects the request.
     pub async fn create(
-        place: &BackupLocation,
+        location: &BackupLocation,
         path: String,
         expected: u64,
     ) -> Result<Self, Error> {
-        let to = match place.create_large_file(&path, expected).await? {
+        let to = match location.create_large_file(&path, expected).await? {
             LargeFile::File(file) => {
-                let file = StagedFile::create(file).map_err(|e| place.io_error(&path, &e))?;
-                place.share_with_group(&path);
+                let file = StagedFile::create(file).map_err(|e| location.io_error(&path, &e))?;
+                location.share_with_group(&path);
                 Destination::File(file)
             }
             LargeFile::Upload(upload) => Destination::Store(upload),
@@ -140,7 +140,7 @@ impl ChunkWriter {
         let mut compressor = Compressor::new(COMPRESSION_LEVEL).map_err(failed)?;
         compressor.set_parameter(CParameter::ChecksumFlag(true)).map_err(failed)?;
         Ok(Self {
-            place: place.clone(),
+            place: location.clone(),
             path,
             destination: Some(to),
             compressor: Some(compressor),
@@ -168,7 +168,7 @@ impl ChunkWriter {
                 None
             }
         };
-        let (place, path, before) = (self.place.clone(), self.path.clone(), self.crc32c);
+        let (location, path, before) = (self.place.clone(), self.path.clone(), self.crc32c);
         let written = run_at_low_priority(move || {
             let mut content = Vec::new();
             let output = fill(&mut content).map_err(|e| Error::Corrupt(e.to_string()))?;
@@ -176,7 +176,7 @@ impl ChunkWriter {
             let packed = packed.map_err(|e| Error::Location(format!("cannot compress: {e}")))?;
             let crc32c = crc32c::crc32c_append(before, &packed);
             if let Some(file) = &mut file {
-                file.append(&packed).map_err(|e| place.io_error(&path, &e))?;
+                file.append(&packed).map_err(|e| location.io_error(&path, &e))?;
             }
             Ok((output, compressor, file, content.len(), crc32c, packed))
         });
@@ -271,7 +271,7 @@ struct VerifyingReader {
 
 impl Read for VerifyingReader {
     fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
-        let damaged = |what: &str| {
+        let corrupt = |what: &str| {
             let text = format!("{} is damaged: {what}", self.piece.path);
             io::Error::new(io::ErrorKind::InvalidData, text)
         };
@@ -279,16 +279,16 @@ impl Read for VerifyingReader {
             match self.blocks.blocking_recv() {
                 Some(Ok(block)) => {
                     if block.len() as u64 > self.remaining_bytes {
-                        return Err(damaged("it is longer than it was"));
+                        return Err(corrupt("it is longer than it was"));
                     }
                     self.remaining_bytes -= block.len() as u64;
                     self.crc32c = crc32c::crc32c_append(self.crc32c, &block);
                     self.block = block;
                 }
                 Some(Err(e)) => return Err(io::Error::other(e)),
-                None if self.remaining_bytes > 0 => return Err(damaged("it is truncated")),
+                None if self.remaining_bytes > 0 => return Err(corrupt("it is truncated")),
                 None if self.crc32c != self.piece.crc32c => {
-                    return Err(damaged("its bytes were altered"));
+                    return Err(corrupt("its bytes were altered"));
                 }
                 None => return Ok(0),
             }
@@ -305,29 +305,29 @@ impl Read for VerifyingReader {
 /// # Errors
 /// Fails if the chunk is corrupt or missing, the location is unreachable, or `consume` fails.
 pub async fn read<T: Send + 'static>(
-    place: &BackupLocation,
-    piece: &BackupChunk,
+    location: &BackupLocation,
+    chunk: &BackupChunk,
     consume: impl FnOnce(&mut dyn Read) -> io::Result<T> + Send + 'static,
 ) -> Result<T, Error> {
-    if !piece.has_valid_path() {
-        let text = format!("'{}' is not a file of a backup: somebody has altered it", piece.path);
+    if !chunk.has_valid_path() {
+        let text = format!("'{}' is not a file of a backup: the manifest was altered", chunk.path);
         return Err(Error::Corrupt(text));
     }
-    let length = place.length(&piece.path).await?;
-    if length != piece.bytes {
+    let length = location.length(&chunk.path).await?;
+    if length != chunk.bytes {
         let text =
-            format!("{} is damaged: it has {length} bytes instead of {}", piece.path, piece.bytes);
+            format!("{} is damaged: it has {length} bytes instead of {}", chunk.path, chunk.bytes);
         return Err(Error::Corrupt(text));
     }
     let (send, blocks) = mpsc::channel(MAX_QUEUED_BLOCKS);
-    let (left, path, piece) = (piece.bytes, piece.path.clone(), piece.clone());
+    let (left, path, chunk) = (chunk.bytes, chunk.path.clone(), chunk.clone());
     let taken = tokio::task::spawn_blocking(move || {
         let received = VerifyingReader {
             blocks,
             block: Bytes::new(),
             remaining_bytes: left,
             crc32c: 0,
-            piece,
+            piece: chunk,
         };
         let mut unpacked = zstd::stream::read::Decoder::new(received)?;
         let taken = consume(&mut unpacked)?;
@@ -338,7 +338,7 @@ pub async fn read<T: Send + 'static>(
     let ranges = (0..length)
         .step_by(RANGE_REQUEST_BYTES as usize)
         .map(|from| from..length.min(from + RANGE_REQUEST_BYTES));
-    let blocks = futures::stream::iter(ranges).map(|range| place.read_range(&path, range));
+    let blocks = futures::stream::iter(ranges).map(|range| location.read_range(&path, range));
     let mut blocks = std::pin::pin!(blocks.buffered(MAX_QUEUED_BLOCKS));
     while let Some(block) = blocks.next().await {
         if send.send(block).await.is_err() {
@@ -348,7 +348,7 @@ pub async fn read<T: Send + 'static>(
     drop(send);
     let taken = taken.await.unwrap_or_else(|e| Err(io::Error::other(e)));
     taken.map_err(|e| match e.downcast::<Error>() {
-        Ok(place) => place,
+        Ok(location) => location,
         Err(e) if e.to_string().contains(&path) => Error::Corrupt(e.to_string()),
         Err(e) => Error::Corrupt(format!("{path} is damaged: {e}")),
     })
@@ -367,8 +367,9 @@ mod tests {
         BackupLocation::open(dir.path().to_str().unwrap(), Settings::default()).unwrap()
     }
 
-    async fn write(place: &BackupLocation, content: &[u8]) -> BackupChunk {
-        let mut writer = ChunkWriter::create(place, format!("{NAME}/piece.zst"), 0).await.unwrap();
+    async fn write(location: &BackupLocation, content: &[u8]) -> BackupChunk {
+        let mut writer =
+            ChunkWriter::create(location, format!("{NAME}/piece.zst"), 0).await.unwrap();
         for part in content.chunks(1 << 20) {
             let part = part.to_vec();
             writer.write(move |to| to.write_all(&part)).await.unwrap();
@@ -376,52 +377,52 @@ mod tests {
         writer.finish().await.unwrap()
     }
 
-    async fn all(place: &BackupLocation, piece: &BackupChunk) -> Result<Vec<u8>, Error> {
+    async fn all(location: &BackupLocation, chunk: &BackupChunk) -> Result<Vec<u8>, Error> {
         let whole = |from: &mut dyn Read| {
             let mut all = Vec::new();
             from.read_to_end(&mut all).map(|_| all)
         };
-        read(place, piece, whole).await
+        read(location, chunk, whole).await
     }
 
     #[tokio::test]
     async fn chunk_round_trips_and_corruption_is_detected() {
         let dir = tempfile::tempdir().unwrap();
-        let place = place(&dir);
+        let location = place(&dir);
         let content: Vec<u8> = (0..3_000_000u32).flat_map(|n| (n / 7).to_le_bytes()).collect();
-        let piece = write(&place, &content).await;
-        assert_eq!(piece.content, content.len() as u64);
-        assert_eq!(place.length(&piece.path).await.unwrap(), piece.bytes);
-        assert_eq!(all(&place, &piece).await.unwrap(), content);
+        let chunk = write(&location, &content).await;
+        assert_eq!(chunk.content, content.len() as u64);
+        assert_eq!(location.length(&chunk.path).await.unwrap(), chunk.bytes);
+        assert_eq!(all(&location, &chunk).await.unwrap(), content);
 
         // zstd itself rejects the changes below. Only the chunk checksum detects a different valid file of the same
         // length.
-        let other = BackupChunk { crc32c: !piece.crc32c, ..piece.clone() };
-        assert!(matches!(all(&place, &other).await, Err(Error::Corrupt(_))));
+        let other = BackupChunk { crc32c: !chunk.crc32c, ..chunk.clone() };
+        assert!(matches!(all(&location, &other).await, Err(Error::Corrupt(_))));
 
-        let packed = place.read(&piece.path).await.unwrap().to_vec();
+        let packed = location.read(&chunk.path).await.unwrap().to_vec();
         let mut altered = packed.clone();
         altered[packed.len() / 2] ^= 1;
         let longer = [&packed[..], b"x"].concat();
         for (wrong, bytes) in
             [("altered", altered), ("cut", packed[..packed.len() - 1].to_vec()), ("longer", longer)]
         {
-            place.write(&piece.path, bytes).await.unwrap();
-            let damaged = all(&place, &piece).await;
-            assert!(matches!(damaged, Err(Error::Corrupt(_))), "{wrong}: {damaged:?}");
+            location.write(&chunk.path, bytes).await.unwrap();
+            let corrupt = all(&location, &chunk).await;
+            assert!(matches!(corrupt, Err(Error::Corrupt(_))), "{wrong}: {corrupt:?}");
         }
-        place.delete(&piece.path).await.unwrap();
-        assert!(matches!(all(&place, &piece).await, Err(Error::Missing(_))));
+        location.delete(&chunk.path).await.unwrap();
+        assert!(matches!(all(&location, &chunk).await, Err(Error::Missing(_))));
     }
 
     #[tokio::test]
     async fn only_files_of_backups_are_read() {
         let dir = tempfile::tempdir().unwrap();
-        let place = place(&dir);
-        place.write("mine", "secret").await.unwrap();
+        let location = place(&dir);
+        location.write("mine", "secret").await.unwrap();
         for path in ["mine", "/etc/passwd", "../x", &format!("{NAME}/../mine"), "x/y"] {
-            let piece = BackupChunk { path: path.into(), bytes: 6, ..BackupChunk::default() };
-            let refused = all(&place, &piece).await.unwrap_err().to_string();
+            let chunk = BackupChunk { path: path.into(), bytes: 6, ..BackupChunk::default() };
+            let refused = all(&location, &chunk).await.unwrap_err().to_string();
             assert!(refused.contains("is not a file of a backup"), "{refused}");
         }
     }
@@ -429,12 +430,16 @@ mod tests {
     #[tokio::test]
     async fn abandoned_chunk_leaves_no_file() {
         let dir = tempfile::tempdir().unwrap();
-        let place = place(&dir);
-        let mut writer = ChunkWriter::create(&place, format!("{NAME}/piece.zst"), 0).await.unwrap();
+        let location = place(&dir);
+        let mut writer =
+            ChunkWriter::create(&location, format!("{NAME}/piece.zst"), 0).await.unwrap();
         writer.write(|to| to.write_all(b"some")).await.unwrap();
         let failed = writer.write(|_| io::Result::<()>::Err(io::Error::other("the disk"))).await;
         assert!(failed.unwrap_err().to_string().contains("the disk"));
         assert!(writer.finish().await.is_err(), "it has a hole");
-        assert!(matches!(place.length(&format!("{NAME}/piece.zst")).await, Err(Error::Missing(_))));
+        assert!(matches!(
+            location.length(&format!("{NAME}/piece.zst")).await,
+            Err(Error::Missing(_))
+        ));
     }
 }

@@ -122,16 +122,16 @@ struct BackupCoordinator<'a> {
 /// Fails if the backup location or the cluster rejects a request or stays unreachable.
 pub fn create<'a>(
     client: &'a Client,
-    place: &'a BackupLocation,
+    location: &'a BackupLocation,
     options: &'a BackupOptions,
     progress: &'a (dyn Fn(BackupProgress) + Sync),
 ) -> BoxFuture<'a, Result<Backup, Error>> {
-    Box::pin(run_backup(client, place, options, progress))
+    Box::pin(run_backup(client, location, options, progress))
 }
 
 async fn run_backup(
     client: &Client,
-    place: &BackupLocation,
+    location: &BackupLocation,
     options: &BackupOptions,
     progress: &(dyn Fn(BackupProgress) + Sync),
 ) -> Result<Backup, Error> {
@@ -144,7 +144,7 @@ async fn run_backup(
         .map_err(|e| refused("the identity of the cluster", e))?;
     let of = scope(options.db.as_deref(), options.table.as_deref());
 
-    let all = catalog::list(place).await?;
+    let all = catalog::list(location).await?;
     let (db, table) = (options.db.as_deref(), options.table.as_deref());
     // Only backups that cover this scope can serve as a base. Narrower ones may be deleted at any time.
     let series = |found: &BackupFolder| match found {
@@ -157,12 +157,12 @@ async fn run_backup(
     let ended = earlier.iter().flat_map(|b| b.tables.iter().map(|it| (&it.table, b.time)));
     let ended = ended.filter_map(|(table, end)| dropped_at(table).filter(|(_, at)| *at <= end));
     let ended = ended.collect();
-    let (place, begun, mut parts) = probe::begin(place, &all, &id, &of).await?;
-    let place = &place;
+    let (location, started, mut parts) = probe::begin(location, &all, &id, &of).await?;
+    let location = &location;
     let is_new = parts.is_empty();
     if options.full {
         // The interrupted attempt may build on corrupt chunks of earlier backups.
-        let folder = Backup::path(&begun.name, "");
+        let folder = Backup::path(&started.name, "");
         parts.retain(|part| part.partition.pieces.iter().all(|p| p.path.starts_with(&folder)));
     }
     let mut known = latest_partition_backups(all, options.full);
@@ -172,7 +172,7 @@ async fn run_backup(
     }
     let run = BackupCoordinator {
         client,
-        place,
+        place: location,
         options,
         level,
         finalized_drops: ended,
@@ -183,7 +183,7 @@ async fn run_backup(
         bytes: AtomicU64::new(0),
         time: AtomicU64::new(0),
         progress,
-        lease: begun,
+        lease: started,
     };
     let mut earlier_tables = run.tables().await?;
     if earlier_tables.is_empty() {
@@ -202,9 +202,9 @@ async fn run_backup(
         }
     }
     let missing =
-        catalog::missing_chunks(place, work.iter().flat_map(|work| &work.stored.pieces)).await?;
+        catalog::missing_chunks(location, work.iter().flat_map(|work| &work.stored.pieces)).await?;
     for work in &mut work {
-        if work.stored.pieces.iter().any(|piece| missing.contains(&piece.path)) {
+        if work.stored.pieces.iter().any(|chunk| missing.contains(&chunk.path)) {
             let (table, pid) = (&work.table.name, work.pid);
             tracing::warn!(
                 table,
@@ -216,7 +216,7 @@ async fn run_backup(
         work.needs_snapshot = work.stored.pieces.is_empty() || is_log_too_long(&work.stored);
     }
     let made = async {
-        probe::check_ranges(place, &run.lease).await?;
+        probe::check_ranges(location, &run.lease).await?;
         let mut seen: BTreeSet<TableKey> = earlier_tables.iter().map(table_key).collect();
         let mut written = run.back_up_partitions(work, 0).await?;
         for _ in 0..MAX_PASSES {
@@ -247,11 +247,11 @@ async fn run_backup(
     };
     if made.is_err() && is_new && run.bytes.load(Ordering::Relaxed) == 0 {
         // There is nothing to resume, and another user might be unable to take over the token.
-        let _ = place.delete(&Backup::path(&run.lease.name, TOKEN_FILE)).await;
+        let _ = location.delete(&Backup::path(&run.lease.name, TOKEN_FILE)).await;
     }
     let backup = made?;
     if backup.of.is_empty() && level >= TABLE_HISTORY_LEVEL {
-        let made = LastBackup { time: backup.time, elsewhere: place.is_remote() };
+        let made = LastBackup { time: backup.time, elsewhere: location.is_remote() };
         made.record(client).await;
     }
     Ok(backup)
@@ -475,14 +475,14 @@ impl BackupCoordinator<'_> {
         let TabletConnection { mut tablet, slots: places, storage_reached: answered } =
             self.tablets.connection(leader)?;
         let _place = places.acquire().await;
-        let place = pb::BackupPlace {
+        let location = pb::BackupPlace {
             folder: self.lease.name.clone(),
             secret: self.lease.secret.clone(),
             ..location_message(self.place, &answered)
         };
         let request = pb::BackupRequest {
             target: Some(pb::Target { tid: work.table.tid.0, pid: work.pid, epoch: 0 }),
-            place: Some(place),
+            place: Some(location),
             after: work.stored.last,
             after_epoch: work.stored.epoch,
             after_uncleans: work.stored.uncleans,
@@ -526,7 +526,7 @@ impl BackupCoordinator<'_> {
                 // The leader's log does not continue from the end of the previous backup.
                 work.stored.pieces.clear();
             }
-            work.wrote_snapshot |= reply.pieces.iter().any(|piece| piece.rows);
+            work.wrote_snapshot |= reply.pieces.iter().any(|chunk| chunk.rows);
             work.stored.pieces.extend(reply.pieces.into_iter().map(BackupChunk::from));
             (work.stored.last, work.stored.epoch) = (reply.last, reply.last_epoch);
             work.stored.uncleans = reply.uncleans;
@@ -587,7 +587,7 @@ impl BackupCoordinator<'_> {
         let partitions = || tables.iter().flat_map(|t| &t.partitions);
         let since = partitions()
             .map(PartitionBackup::earliest_restorable)
-            .try_fold(0, |most, since| since.map(|since| since.max(most)));
+            .try_fold(0, |limit, since| since.map(|since| since.max(limit)));
         let admin = self.client.admin();
         let (databases, settings) = if self.lease.of.is_empty() {
             let settings = admin.conf_get("").await.map_err(refused)?.rows;

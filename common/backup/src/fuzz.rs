@@ -30,10 +30,10 @@ impl Backups {
     pub fn new(dir: &Path) -> Self {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let url = dir.to_str().expect("the name of the directory is text");
-        let place = BackupLocation::open(url, Settings::default()).expect("it is a directory");
+        let location = BackupLocation::open(url, Settings::default()).expect("it is a directory");
         let dir = dir.join(NAME);
         fs::create_dir_all(&Disk::real(), &dir).expect("a new directory");
-        Self { runtime: runtime.expect("a runtime"), place, dir }
+        Self { runtime: runtime.expect("a runtime"), place: location, dir }
     }
 
     /// Parses `input` as a token, a checkpoint and a manifest. The manifest is given a valid checksum.
@@ -45,9 +45,10 @@ impl Backups {
             fs::write(self.dir.join(file), input).expect("files can be written");
         }
         let _ = self.runtime.block_on(lease::BackupLease::read(&self.place, NAME));
-        if let Ok(Some(begun)) = self.runtime.block_on(lease::BackupLease::read(&self.place, NAME))
+        if let Ok(Some(started)) =
+            self.runtime.block_on(lease::BackupLease::read(&self.place, NAME))
         {
-            let _ = self.runtime.block_on(begun.required_chunks(&self.place));
+            let _ = self.runtime.block_on(started.required_chunks(&self.place));
         }
         let Ok(raw) = serde_json::from_slice::<Box<RawValue>>(input) else { return };
         let crc = crc32c::crc32c(raw.get().as_bytes());
@@ -72,13 +73,13 @@ impl Backups {
     /// Decompresses `input` as a chunk with a valid length and checksum.
     pub fn piece(&self, input: &[u8]) {
         fs::write(self.dir.join("1_0.log"), input).expect("files can be written");
-        let piece = BackupChunk {
+        let chunk = BackupChunk {
             path: format!("{NAME}/1_0.log"),
             bytes: input.len() as u64,
             crc32c: crc32c::crc32c(input),
             ..BackupChunk::default()
         };
-        let read = chunk::read(&self.place, &piece, |unpacked| {
+        let read = chunk::read(&self.place, &chunk, |unpacked| {
             std::io::copy(unpacked, &mut std::io::sink())
         });
         let _ = self.runtime.block_on(read);

@@ -72,8 +72,8 @@ impl BackupLease {
     ///
     /// # Errors
     /// Fails if the backup location cannot be read.
-    pub async fn read(place: &BackupLocation, folder: &str) -> Result<Option<Self>, Error> {
-        match place.read(&Backup::path(folder, TOKEN_FILE)).await {
+    pub async fn read(location: &BackupLocation, folder: &str) -> Result<Option<Self>, Error> {
+        match location.read(&Backup::path(folder, TOKEN_FILE)).await {
             // Others may write to the location, so a token must not redirect us to another folder.
             Ok(bytes) => {
                 let lease: Option<Self> = serde_json::from_slice(&bytes).ok();
@@ -84,35 +84,39 @@ impl BackupLease {
         }
     }
 
-    pub(crate) async fn write(&self, place: &BackupLocation) -> Result<(), Error> {
+    pub(crate) async fn write(&self, location: &BackupLocation) -> Result<(), Error> {
         let text = serde_json::to_vec(self).map_err(|e| Error::Rejected(e.to_string()))?;
-        place.write(&Backup::path(&self.name, TOKEN_FILE), text).await
+        location.write(&Backup::path(&self.name, TOKEN_FILE), text).await
     }
 
     /// Renews the lease to show that this process is still running.
-    pub(crate) async fn renew(&self, place: &BackupLocation) {
+    pub(crate) async fn renew(&self, location: &BackupLocation) {
         let token = Backup::path(&self.name, TOKEN_FILE);
         // Prefer touching the file, because a new file is briefly unreadable for other users.
-        if !place.touch(&token) {
+        if !location.touch(&token) {
             // Ignore the error: an outage may be brief, and essential writes report their own errors.
-            let _ = self.write(place).await;
+            let _ = self.write(location).await;
         }
     }
 
     /// Returns the modification time of the token, by the clock of the backup location.
-    async fn last_renewed(&self, place: &BackupLocation) -> Result<Option<DateTime<Utc>>, Error> {
+    async fn last_renewed(
+        &self,
+        location: &BackupLocation,
+    ) -> Result<Option<DateTime<Utc>>, Error> {
         let token = Backup::path(&self.name, TOKEN_FILE);
-        let files = place.files(&self.name).await?;
+        let files = location.files(&self.name).await?;
         Ok(files.into_iter().find(|(name, _)| *name == token).map(|(_, meta)| meta.last_modified))
     }
 
     pub(crate) async fn checkpoints(
         &self,
-        place: &BackupLocation,
+        location: &BackupLocation,
     ) -> Result<Vec<PartitionCheckpoint>, Error> {
-        let files = place.files(&self.name).await?;
+        let files = location.files(&self.name).await?;
         let parts = files.into_iter().map(|(name, _)| name).filter(|name| name.ends_with(".part"));
-        let read = futures::stream::iter(parts).map(|name| async move { place.read(&name).await });
+        let read =
+            futures::stream::iter(parts).map(|name| async move { location.read(&name).await });
         let read: Vec<_> = read.buffer_unordered(16).try_collect().await?;
         // A truncated checkpoint is ignored.
         let parts = read
@@ -125,10 +129,13 @@ impl BackupLease {
     ///
     /// # Errors
     /// Fails if the backup location cannot be read.
-    pub async fn required_chunks(&self, place: &BackupLocation) -> Result<BTreeSet<String>, Error> {
-        let parts = self.checkpoints(place).await?;
-        let pieces = parts.into_iter().flat_map(|part| part.partition.pieces);
-        Ok(pieces.map(|piece| piece.path).collect())
+    pub async fn required_chunks(
+        &self,
+        location: &BackupLocation,
+    ) -> Result<BTreeSet<String>, Error> {
+        let parts = self.checkpoints(location).await?;
+        let chunks = parts.into_iter().flat_map(|part| part.partition.pieces);
+        Ok(chunks.map(|chunk| chunk.path).collect())
     }
 }
 
@@ -141,15 +148,15 @@ pub(crate) fn this_process() -> ProcessId {
 
 /// Fails if a process is still working on the backup.
 pub(crate) async fn ensure_not_running(
-    place: &BackupLocation,
+    location: &BackupLocation,
     lease: &BackupLease,
 ) -> Result<(), Error> {
     let ProcessId { machine, pid } = &lease.by;
     if *machine == this_process().machine && !fs::exists(format!("/proc/{pid}")) {
         return Ok(());
     }
-    let now = location_time(place, &lease.name).await?;
-    match lease.last_renewed(place).await? {
+    let now = location_time(location, &lease.name).await?;
+    match lease.last_renewed(location).await? {
         Some(seen) if (now - seen).num_milliseconds() < LEASE_TIMEOUT_MS => {
             Err(Error::Rejected(format!(
                 "backup {} is being made: wait until it is done, or for a minute if it was interrupted",
@@ -161,16 +168,16 @@ pub(crate) async fn ensure_not_running(
 }
 
 /// Returns the current time by the clock of the backup location. This also checks that the location is writable.
-async fn location_time(place: &BackupLocation, folder: &str) -> Result<DateTime<Utc>, Error> {
+async fn location_time(location: &BackupLocation, folder: &str) -> Result<DateTime<Utc>, Error> {
     let path = Backup::path(folder, "time");
-    place.write(&path, "").await?;
-    let files = place.files(folder).await?;
+    location.write(&path, "").await?;
+    let files = location.files(folder).await?;
     // Deletion may fail under a retention policy. The file is then removed with the backup.
-    let _ = place.delete(&path).await;
+    let _ = location.delete(&path).await;
     let time =
         files.into_iter().find(|(name, _)| *name == path).map(|(_, meta)| meta.last_modified);
     time.ok_or_else(|| {
-        Error::Location(format!("{} does not list a file that was just written", place.url()))
+        Error::Location(format!("{} does not list a file that was just written", location.url()))
     })
 }
 
@@ -185,33 +192,35 @@ mod tests {
     #[tokio::test]
     async fn token_that_names_another_folder_is_ignored() {
         let dir = tempfile::tempdir().unwrap();
-        let place = BackupLocation::open(dir.path().to_str().unwrap(), Default::default()).unwrap();
-        let (begun, _) = start_or_resume(&place, &[], "c", "").await.unwrap();
+        let location =
+            BackupLocation::open(dir.path().to_str().unwrap(), Default::default()).unwrap();
+        let (started, _) = start_or_resume(&location, &[], "c", "").await.unwrap();
         for name in ["/tmp/elsewhere", "../x", "20251220T030640Z-abcd"] {
             let text =
-                serde_json::to_vec(&BackupLease { name: name.into(), ..begun.clone() }).unwrap();
-            place.write(&Backup::path(&begun.name, TOKEN_FILE), text).await.unwrap();
-            assert_eq!(BackupLease::read(&place, &begun.name).await.unwrap(), None, "{name}");
-            assert!(catalog::list(&place).await.unwrap().is_empty(), "{name}");
+                serde_json::to_vec(&BackupLease { name: name.into(), ..started.clone() }).unwrap();
+            location.write(&Backup::path(&started.name, TOKEN_FILE), text).await.unwrap();
+            assert_eq!(BackupLease::read(&location, &started.name).await.unwrap(), None, "{name}");
+            assert!(catalog::list(&location).await.unwrap().is_empty(), "{name}");
         }
     }
 
     #[tokio::test]
     async fn interrupted_backup_resumes_but_running_backup_is_not_taken_over() {
         let dir = tempfile::tempdir().unwrap();
-        let place = BackupLocation::open(dir.path().to_str().unwrap(), Default::default()).unwrap();
-        let (first, parts) = start_or_resume(&place, &[], "c", "").await.unwrap();
+        let location =
+            BackupLocation::open(dir.path().to_str().unwrap(), Default::default()).unwrap();
+        let (first, parts) = start_or_resume(&location, &[], "c", "").await.unwrap();
         assert!(parts.is_empty());
-        let found = catalog::list(&place).await.unwrap();
-        assert!(matches!(&found[..], [BackupFolder::Unfinished(begun)] if *begun == first));
-        let running = start_or_resume(&place, &found, "c", "").await.unwrap_err().to_string();
+        let found = catalog::list(&location).await.unwrap();
+        assert!(matches!(&found[..], [BackupFolder::Unfinished(started)] if *started == first));
+        let running = start_or_resume(&location, &found, "c", "").await.unwrap_err().to_string();
         assert!(running.contains("is being made"), "{running}");
-        let (other, _) = start_or_resume(&place, &found, "c", "db/t").await.unwrap();
+        let (other, _) = start_or_resume(&location, &found, "c", "db/t").await.unwrap();
         assert_ne!(other.name, first.name, "the scope differs");
 
         let dead =
             BackupLease { by: ProcessId { pid: u32::MAX, ..this_process() }, ..first.clone() };
-        ensure_not_running(&place, &dead).await.unwrap();
+        ensure_not_running(&location, &dead).await.unwrap();
         let token = dir.path().join(&first.name).join(TOKEN_FILE);
         let long_ago = std::time::SystemTime::now() - Duration::from_secs(3600);
         let part = PartitionCheckpoint {
@@ -221,10 +230,10 @@ mod tests {
             partition: PartitionBackup::default(),
         };
         let part = serde_json::to_vec(&part).unwrap();
-        place.write(&Backup::path(&first.name, "1_2.part"), part).await.unwrap();
-        place.write(&Backup::path(&first.name, "1_3.part"), "{").await.unwrap();
+        location.write(&Backup::path(&first.name, "1_2.part"), part).await.unwrap();
+        location.write(&Backup::path(&first.name, "1_3.part"), "{").await.unwrap();
         fs::open_read(token).unwrap().set_modified(long_ago).unwrap();
-        let (second, parts) = start_or_resume(&place, &found, "c", "").await.unwrap();
+        let (second, parts) = start_or_resume(&location, &found, "c", "").await.unwrap();
         assert_eq!((&second.name, parts.len()), (&first.name, 1));
         assert_ne!(second.secret, first.secret);
     }

@@ -182,24 +182,25 @@ impl Backup {
     ///
     /// # Errors
     /// Fails if the location rejects the write.
-    pub async fn write(&self, place: &BackupLocation) -> Result<(), Error> {
+    pub async fn write(&self, location: &BackupLocation) -> Result<(), Error> {
         let failed = |e: serde_json::Error| Error::Rejected(e.to_string());
         let text = serde_json::to_string(self).map_err(failed)?;
         let crc32c = crc32c::crc32c(text.as_bytes());
         let backup = RawValue::from_string(text).map_err(failed)?;
         let sealed =
             serde_json::to_vec(&EnvelopeToWrite { crc32c, backup: &backup }).map_err(failed)?;
-        place.write(&Self::path(&self.name, FILE), sealed).await
+        location.write(&Self::path(&self.name, FILE), sealed).await
     }
 
     /// Reads the manifest of the backup called `name`.
     ///
     /// # Errors
     /// Fails if the backup is incomplete, corrupt, or written by a newer version.
-    pub async fn read(place: &BackupLocation, name: &str) -> Result<Self, Error> {
+    pub async fn read(location: &BackupLocation, name: &str) -> Result<Self, Error> {
         let path = Self::path(name, FILE);
-        let bytes = place.read(&path).await?;
-        Self::parse(&bytes).map_err(|what| Error::Corrupt(format!("{}/{path} {what}", place.url())))
+        let bytes = location.read(&path).await?;
+        Self::parse(&bytes)
+            .map_err(|what| Error::Corrupt(format!("{}/{path} {what}", location.url())))
     }
 
     fn parse(bytes: &[u8]) -> Result<Self, ManifestError> {
@@ -219,8 +220,8 @@ impl Backup {
         if backup.level > Level::KNOWN {
             return Err(ManifestError::NewerLevel(backup.level));
         }
-        if let Some(piece) = backup.chunks().find(|piece| !piece.has_valid_path()) {
-            return Err(ManifestError::ForeignPath(piece.path.clone()));
+        if let Some(chunk) = backup.chunks().find(|chunk| !chunk.has_valid_path()) {
+            return Err(ManifestError::ForeignPath(chunk.path.clone()));
         }
         Ok(backup)
     }
@@ -261,12 +262,16 @@ impl Backup {
 pub(crate) mod tests {
     use super::*;
 
-    pub(crate) fn backup(name: &str, pieces: &[&str]) -> Backup {
-        let piece =
+    pub(crate) fn backup(name: &str, chunks: &[&str]) -> Backup {
+        let chunk =
             |path: &&str| BackupChunk { path: (*path).into(), bytes: 1, ..BackupChunk::default() };
-        let pieces = pieces.iter().map(piece).collect();
-        let partitions =
-            vec![PartitionBackup { last: 1, epoch: 1, pieces, ..PartitionBackup::default() }];
+        let chunks = chunks.iter().map(chunk).collect();
+        let partitions = vec![PartitionBackup {
+            last: 1,
+            epoch: 1,
+            pieces: chunks,
+            ..PartitionBackup::default()
+        }];
         Backup {
             format: FORMAT,
             name: name.into(),
@@ -294,9 +299,9 @@ pub(crate) mod tests {
             until,
             ..BackupChunk::default()
         };
-        let of = |last, pieces: &[BackupChunk]| PartitionBackup {
+        let of = |last, chunks: &[BackupChunk]| PartitionBackup {
             last,
-            pieces: pieces.to_vec(),
+            pieces: chunks.to_vec(),
             ..PartitionBackup::default()
         };
         let needed = |partition: &PartitionBackup, until| {
@@ -356,24 +361,25 @@ pub(crate) mod tests {
     #[tokio::test]
     async fn corrupt_or_newer_manifest_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
-        let place = BackupLocation::open(dir.path().to_str().unwrap(), Default::default()).unwrap();
+        let location =
+            BackupLocation::open(dir.path().to_str().unwrap(), Default::default()).unwrap();
         let written = backup("b", &["20261220T060000Z-aaaa/x"]);
-        written.write(&place).await.unwrap();
-        assert_eq!(Backup::read(&place, "b").await.unwrap(), written);
-        assert!(matches!(Backup::read(&place, "other").await, Err(Error::Missing(_))));
+        written.write(&location).await.unwrap();
+        assert_eq!(Backup::read(&location, "b").await.unwrap(), written);
+        assert!(matches!(Backup::read(&location, "other").await, Err(Error::Missing(_))));
 
-        let text = String::from_utf8(place.read("b/backup.json").await.unwrap().into()).unwrap();
+        let text = String::from_utf8(location.read("b/backup.json").await.unwrap().into()).unwrap();
         let newer = Backup { format: FORMAT + 1, ..written.clone() };
-        newer.write(&place).await.unwrap();
-        let newer = place.read("b/backup.json").await.unwrap();
+        newer.write(&location).await.unwrap();
+        let newer = location.read("b/backup.json").await.unwrap();
         for (wrong, what) in [
             (text[..text.len() / 2].to_owned(), "truncated"),
             (text.replace("\"t\"", "\"u\""), "altered"),
             ("{}".to_owned(), "not a Stela backup"),
             (String::from_utf8(newer.into()).unwrap(), "newer version"),
         ] {
-            place.write("b/backup.json", wrong).await.unwrap();
-            let refused = Backup::read(&place, "b").await.unwrap_err();
+            location.write("b/backup.json", wrong).await.unwrap();
+            let refused = Backup::read(&location, "b").await.unwrap_err();
             assert!(matches!(refused, Error::Corrupt(_)));
             assert!(refused.to_string().contains(what), "{refused}");
         }

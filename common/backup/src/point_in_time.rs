@@ -65,7 +65,7 @@ fn definition_at(table: &Table, until: Option<u64>, backup: &Backup) -> Option<T
     match until {
         // The backup has the table's rows, so the table existed, whatever its creation time.
         None => Table { created: 0, ..table.clone() }.at(backup.time),
-        Some(moment) => table.at(moment),
+        Some(point_in_time) => table.at(point_in_time),
     }
 }
 
@@ -252,8 +252,8 @@ fn build_plan(
     let mut first_error = None;
     for it in &backup.tables {
         let Some(mut table) = selection.selected_definition(it, &backup) else { continue };
-        let pieces = it.partitions.iter().map(|partition| partition.required_chunks(until));
-        let Some(pieces) = pieces.collect::<Option<Vec<_>>>() else {
+        let chunks = it.partitions.iter().map(|partition| partition.required_chunks(until));
+        let Some(chunks) = chunks.collect::<Option<Vec<_>>>() else {
             let error = too_early_error(&backup, it);
             lacks.push(error.to_string());
             first_error.get_or_insert(error);
@@ -263,7 +263,7 @@ fn build_plan(
             let old = earlier.iter().rev().find_map(|other| find_same_table(other, &it.table));
             match old {
                 Some(old) => approximate_definition(&mut table, &old.table),
-                None if pieces.iter().all(Vec::is_empty) => {
+                None if chunks.iter().all(Vec::is_empty) => {
                     if let Some(first) = first_entry_time(it).filter(|_| selection.table.is_some())
                     {
                         return Err(RestoreError::BeforeFirstRow {
@@ -288,11 +288,11 @@ fn build_plan(
             lacks.push(format!("{}: {text}", table.full_name()));
             continue;
         }
-        let partition = |(partition, pieces): (&PartitionBackup, _)| PartitionBackup {
-            pieces,
+        let partition = |(partition, chunks): (&PartitionBackup, _)| PartitionBackup {
+            pieces: chunks,
             ..partition.clone()
         };
-        let partitions = it.partitions.iter().zip(pieces).map(partition).collect();
+        let partitions = it.partitions.iter().zip(chunks).map(partition).collect();
         tables.push(TableBackup { table, partitions });
     }
     if let (true, Some(error)) = (tables.is_empty(), first_error) {
@@ -323,8 +323,8 @@ fn build_plan(
 
 /// Returns the write time of the table's earliest log entry in the backup.
 fn first_entry_time(saved: &TableBackup) -> Option<u64> {
-    let pieces = saved.partitions.iter().flat_map(|p| &p.pieces);
-    pieces.filter(|piece| !piece.rows).map(|piece| piece.since).min()
+    let chunks = saved.partitions.iter().flat_map(|p| &p.pieces);
+    chunks.filter(|chunk| !chunk.rows).map(|chunk| chunk.since).min()
 }
 
 fn too_early_error(backup: &Backup, saved: &TableBackup) -> RestoreError {
@@ -394,8 +394,8 @@ mod tests {
         Backup { time, tables, level: Level(3), ..backup(name, &[]) }
     }
 
-    fn names(moment: &RestorePlan) -> Vec<(u32, &str)> {
-        moment.tables.iter().map(|it| (it.table.tid.0, it.table.name.as_str())).collect()
+    fn names(point_in_time: &RestorePlan) -> Vec<(u32, &str)> {
+        point_in_time.tables.iter().map(|it| (it.table.tid.0, it.table.name.as_str())).collect()
     }
 
     #[test]
@@ -424,7 +424,11 @@ mod tests {
         assert_eq!(names(&at(Some(155))), [(1, "kept"), (3, "again")]);
         assert_eq!(names(&at(Some(175))), [(1, "kept"), (4, "again")]);
         assert_eq!(names(&at(None)), [(1, "kept"), (4, "again"), (5, "new")]);
-        assert!([Some(149), None].into_iter().all(|moment| at(moment).omissions.is_empty()));
+        assert!(
+            [Some(149), None]
+                .into_iter()
+                .all(|point_in_time| at(point_in_time).omissions.is_empty())
+        );
 
         let one = |name: &str, at| {
             let (db, table) = (Some(String::new()), Some(name.to_owned()));

@@ -13,49 +13,52 @@ const READ_BACK_BYTES: u64 = 8 << 20;
 /// Starts a backup as [`start::start_or_resume`] does, and returns the location to use for it. If the store rejects the first
 /// upload, the upload is retried with a checksum, because a bucket with object lock requires one.
 pub(crate) async fn begin(
-    place: &BackupLocation,
+    location: &BackupLocation,
     all: &[BackupFolder],
     cluster_id: &str,
     scope: &str,
 ) -> Result<(BackupLocation, BackupLease, Vec<PartitionCheckpoint>), Error> {
-    let rejection = match start::start_or_resume(place, all, cluster_id, scope).await {
-        Ok((begun, parts)) => return Ok((place.clone(), begun, parts)),
+    let rejection = match start::start_or_resume(location, all, cluster_id, scope).await {
+        Ok((started, parts)) => return Ok((location.clone(), started, parts)),
         Err(rejection @ Error::Location(_)) => rejection,
         Err(other) => return Err(other),
     };
-    let Some(place) = place.with_checksums() else { return Err(rejection) };
-    let (begun, parts) =
-        start::start_or_resume(&place, all, cluster_id, scope).await.map_err(|_| rejection)?;
-    Ok((place, begun, parts))
+    let Some(location) = location.with_checksums() else { return Err(rejection) };
+    let (started, parts) =
+        start::start_or_resume(&location, all, cluster_id, scope).await.map_err(|_| rejection)?;
+    Ok((location, started, parts))
 }
 
 /// Fails if the store does not serve range requests, which a restore depends on. This runs before any rows are uploaded.
-pub(crate) async fn check_ranges(place: &BackupLocation, lease: &BackupLease) -> Result<(), Error> {
+pub(crate) async fn check_ranges(
+    location: &BackupLocation,
+    lease: &BackupLease,
+) -> Result<(), Error> {
     let name = Backup::path(&lease.name, TOKEN_FILE);
-    let content = place.read(&name).await?;
-    let problem = match place.read_range(&name, 1..3).await {
+    let content = location.read(&name).await?;
+    let problem = match location.read_range(&name, 1..3).await {
         Ok(bytes) if content.get(1..3) == Some(&bytes[..]) => return Ok(()),
         Ok(_) => "it returned other bytes".to_owned(),
         // If a plain read fails too, the store is down or denies access.
-        Err(Error::Location(reason)) => place.read(&name).await.map(|_| reason)?,
+        Err(Error::Location(reason)) => location.read(&name).await.map(|_| reason)?,
         Err(other) => return Err(other),
     };
     Err(Error::Location(format!(
         "{} does not serve range requests, so a backup there could not be restored; use another store or remove the proxy in front of it ({problem})",
-        place.url()
+        location.url()
     )))
 }
 
 /// Reads one of the files that the tablets wrote for this backup, the way a restore does. The largest file of at most
 /// [`READ_BACK_BYTES`] is verified completely. If all files are larger, the end of one is read.
-pub(crate) async fn read_back(place: &BackupLocation, backup: &Backup) -> Result<(), Error> {
+pub(crate) async fn read_back(location: &BackupLocation, backup: &Backup) -> Result<(), Error> {
     let folder = Backup::path(&backup.name, "");
-    let written = || backup.chunks().filter(|piece| piece.path.starts_with(&folder));
-    let small = written().filter(|piece| piece.bytes <= READ_BACK_BYTES);
-    let result = match (small.max_by_key(|piece| piece.bytes), written().next()) {
-        (Some(piece), _) => chunk::read(place, piece, |_| Ok(())).await,
-        (None, Some(piece)) => place
-            .read_range(&piece.path, piece.bytes - READ_BACK_BYTES..piece.bytes)
+    let written = || backup.chunks().filter(|chunk| chunk.path.starts_with(&folder));
+    let small = written().filter(|chunk| chunk.bytes <= READ_BACK_BYTES);
+    let result = match (small.max_by_key(|chunk| chunk.bytes), written().next()) {
+        (Some(chunk), _) => chunk::read(location, chunk, |_| Ok(())).await,
+        (None, Some(chunk)) => location
+            .read_range(&chunk.path, chunk.bytes - READ_BACK_BYTES..chunk.bytes)
             .await
             .map(drop),
         (None, None) => Ok(()),

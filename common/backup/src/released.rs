@@ -32,8 +32,9 @@ impl Fixture {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir_all(&Disk::real(), dir.path().join(NAME)).unwrap();
-        let place = BackupLocation::open(dir.path().to_str().unwrap(), Default::default()).unwrap();
-        Self { dir, place, runtime: Runtime::new().unwrap() }
+        let location =
+            BackupLocation::open(dir.path().to_str().unwrap(), Default::default()).unwrap();
+        Self { dir, place: location, runtime: Runtime::new().unwrap() }
     }
 
     fn with(file: &str, bytes: &[u8]) -> Self {
@@ -111,7 +112,7 @@ fn manifest_matches_released_format() {
     };
     let read = |bytes: &[u8]| match Fixture::with("backup.json", bytes).found()? {
         BackupFolder::Complete(backup) => Ok(*backup),
-        BackupFolder::Unreadable(_, why) => Err(why),
+        BackupFolder::Unreadable(_, reason) => Err(reason),
         BackupFolder::Unfinished(_) => Err(Error::Missing("it is not complete".into())),
     };
     assert_golden_round_trip(
@@ -125,7 +126,7 @@ fn manifest_matches_released_format() {
 
 #[test]
 fn token_and_checkpoint_match_released_format() {
-    let begun = || BackupLease {
+    let started = || BackupLease {
         name: NAME.into(),
         id: "1f".into(),
         of: "db1/".into(),
@@ -133,19 +134,19 @@ fn token_and_checkpoint_match_released_format() {
         secret: "0123456789abcdef0123456789abcdef".into(),
         by: ProcessId { machine: "boot host".into(), pid: 77 },
     };
-    let write = |begun: &BackupLease| {
+    let write = |started: &BackupLease| {
         let scene = Fixture::new();
-        scene.runtime.block_on(begun.write(&scene.place)).unwrap();
+        scene.runtime.block_on(started.write(&scene.place)).unwrap();
         scene.file("token")
     };
     let read = |bytes: &[u8]| match Fixture::with("token", bytes).found()? {
-        BackupFolder::Unfinished(begun) => Ok(begun),
+        BackupFolder::Unfinished(started) => Ok(started),
         other => Err(Error::Missing(format!("{other:?}"))),
     };
     assert_golden_round_trip(
         FILE,
         "token",
-        since_level(2, |_| vec![("file".into(), begun())]),
+        since_level(2, |_| vec![("file".into(), started())]),
         write,
         read,
     );
@@ -231,13 +232,13 @@ fn packed() -> Packed {
 fn a_piece_of_a_release() {
     let read = |packed: &[u8]| {
         let scene = Fixture::with("piece.zst", packed);
-        let piece = BackupChunk {
+        let chunk = BackupChunk {
             path: Backup::path(NAME, "piece.zst"),
             bytes: packed.len() as u64,
             crc32c: crc32c::crc32c(packed),
             ..BackupChunk::default()
         };
-        let content = chunk::read(&scene.place, &piece, |from| {
+        let content = chunk::read(&scene.place, &chunk, |from| {
             let mut content = Vec::new();
             from.read_to_end(&mut content).map(|_| content)
         });

@@ -92,32 +92,36 @@ struct RestoreCoordinator<'a> {
 /// corrupt, or the cluster rejects a request.
 pub fn restore<'a>(
     client: &'a Client,
-    place: &'a BackupLocation,
+    location: &'a BackupLocation,
     options: &'a RestoreOptions,
     progress: &'a (dyn Fn(BackupProgress) + Sync),
 ) -> BoxFuture<'a, Result<RestoreSummary, Error>> {
-    Box::pin(run_restore(client, place, options, progress))
+    Box::pin(run_restore(client, location, options, progress))
 }
 
 async fn run_restore(
     client: &Client,
-    place: &BackupLocation,
+    location: &BackupLocation,
     options: &RestoreOptions,
     progress: &(dyn Fn(BackupProgress) + Sync),
 ) -> Result<RestoreSummary, Error> {
-    let found = catalog::list(place).await?;
-    if let Some(BackupFolder::Unreadable(name, why)) =
+    let found = catalog::list(location).await?;
+    if let Some(BackupFolder::Unreadable(name, reason)) =
         found.iter().find(|it| it.name() == options.backup)
     {
-        return Err(Error::Rejected(format!("backup {name} cannot be read: {why}")));
+        return Err(Error::Rejected(format!("backup {name} cannot be read: {reason}")));
     }
     let own = source::identity(client).await.unwrap_or_default();
     let unread =
         if options.backup.is_empty() { catalog::unreadable_hint(&found) } else { String::new() };
-    let found =
-        point_in_time::plan_restore(place.url(), catalog::complete(found).collect(), options, &own);
+    let found = point_in_time::plan_restore(
+        location.url(),
+        catalog::complete(found).collect(),
+        options,
+        &own,
+    );
     let RestorePlan { backup, until, mut tables, databases, omissions: lacks } =
-        found.map_err(|why| Error::Rejected(format!("{why}{unread}")))?;
+        found.map_err(|reason| Error::Rejected(format!("{reason}{unread}")))?;
     let mut restored = RestoreSummary {
         time: until.unwrap_or(backup.time),
         backup: backup.name.clone(),
@@ -151,7 +155,7 @@ async fn run_restore(
         let replicas = restoring.iter().flat_map(|t| &t.replicas).map(Vec::len).sum();
         let run = RestoreCoordinator {
             client,
-            place,
+            place: location,
             until,
             tablets: TabletConnections::for_client(client),
             done: AtomicUsize::new(0),
@@ -189,7 +193,7 @@ async fn run_restore(
     if options.db.is_none() {
         restore_settings(client, &backup, options, &mut restored.notes).await;
         if level >= TABLE_HISTORY_LEVEL {
-            restored.notes.extend(users::restore_users(client, place, &backup, is_new).await);
+            restored.notes.extend(users::restore_users(client, location, &backup, is_new).await);
         } else {
             restored.notes.push("users are restored from format level 3 on".into());
         }

@@ -9,20 +9,20 @@ use crate::location::{BackupLocation, Error};
 
 /// Starts a backup, or resumes an interrupted one of the same cluster and scope.
 pub(crate) async fn start_or_resume(
-    place: &BackupLocation,
+    location: &BackupLocation,
     all: &[BackupFolder],
     id: &str,
     of: &str,
 ) -> Result<(BackupLease, Vec<PartitionCheckpoint>), Error> {
     let secret = format!("{:032x}", rand::random::<u128>());
     let same = all.iter().find_map(|found| match found {
-        BackupFolder::Unfinished(begun) if begun.id == id && begun.of == of => Some(begun),
+        BackupFolder::Unfinished(started) if started.id == id && started.of == of => Some(started),
         _ => None,
     });
-    let Some(begun) = same else {
+    let Some(started) = same else {
         let now = wall_ms();
         let (id, of) = (id.to_owned(), of.to_owned());
-        let begun = BackupLease {
+        let started = BackupLease {
             name: new_backup_name(now),
             id,
             of,
@@ -30,14 +30,14 @@ pub(crate) async fn start_or_resume(
             secret,
             by: this_process(),
         };
-        begun.write(place).await?;
-        return Ok((begun, Vec::new()));
+        started.write(location).await?;
+        return Ok((started, Vec::new()));
     };
-    ensure_not_running(place, begun).await?;
-    tracing::info!(name = begun.name, "resuming an interrupted backup");
+    ensure_not_running(location, started).await?;
+    tracing::info!(name = started.name, "resuming an interrupted backup");
     // The new secret fences off tablets that still work for the interrupted process.
-    let begun = BackupLease { secret, by: this_process(), ..begun.clone() };
-    begun.write(place).await?;
-    let parts = begun.checkpoints(place).await?;
-    Ok((begun, parts))
+    let started = BackupLease { secret, by: this_process(), ..started.clone() };
+    started.write(location).await?;
+    let parts = started.checkpoints(location).await?;
+    Ok((started, parts))
 }

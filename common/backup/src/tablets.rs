@@ -70,7 +70,7 @@ impl TabletConnections {
     pub(crate) async fn restore(
         &self,
         endpoint: &str,
-        place: &BackupLocation,
+        location: &BackupLocation,
         request: pb::RestoreRequest,
         progress: impl Fn(u64),
     ) -> Result<pb::RestoreReply, Refusal> {
@@ -78,7 +78,7 @@ impl TabletConnections {
             self.connection(endpoint)?;
         let _slot = places.acquire().await;
         let request =
-            pb::RestoreRequest { place: Some(location_message(place, &answered)), ..request };
+            pb::RestoreRequest { place: Some(location_message(location, &answered)), ..request };
         let failed = |status: &tonic::Status| {
             status_to_result(Err(status)).err().unwrap_or_else(|| Code::RpcFailed.into())
         };
@@ -101,12 +101,12 @@ impl TabletConnections {
 
 /// Converts a backup location to the message that tablets receive.
 pub(crate) fn location_message(
-    place: &BackupLocation,
+    location: &BackupLocation,
     storage_reached: &AtomicBool,
 ) -> pb::BackupPlace {
     pb::BackupPlace {
-        url: place.url().to_owned(),
-        settings: place.settings().for_servers().0.into_iter().collect(),
+        url: location.url().to_owned(),
+        settings: location.settings().for_servers().0.into_iter().collect(),
         answered: storage_reached.load(Ordering::Relaxed),
         ..Default::default()
     }

@@ -42,16 +42,16 @@ pub struct TestRestoreSummary {
 /// Fails if a chunk is missing or corrupt, or a tablet lacks memory or disk space.
 pub fn verify_by_restoring<'a>(
     client: &'a Client,
-    place: &'a BackupLocation,
+    location: &'a BackupLocation,
     backup: &'a Backup,
     progress: &'a (dyn Fn(BackupProgress) + Sync),
 ) -> BoxFuture<'a, Result<TestRestoreSummary, Error>> {
-    Box::pin(restore_all_partitions(client, place, backup, progress))
+    Box::pin(restore_all_partitions(client, location, backup, progress))
 }
 
 async fn restore_all_partitions(
     client: &Client,
-    place: &BackupLocation,
+    location: &BackupLocation,
     backup: &Backup,
     progress: &(dyn Fn(BackupProgress) + Sync),
 ) -> Result<TestRestoreSummary, Error> {
@@ -61,14 +61,14 @@ async fn restore_all_partitions(
     for it in backup.visible_tables() {
         for (pid, partition) in it.partitions.iter().enumerate() {
             let table = it.table.full_name();
-            let failed = |why: &dyn std::fmt::Display| {
+            let failed = |reason: &dyn std::fmt::Display| {
                 let name = &backup.name;
                 let text = format!(
-                    "partition {pid} of table {table} in backup {name} is not restored: {why}"
+                    "partition {pid} of table {table} in backup {name} is not restored: {reason}"
                 );
                 Error::Rejected(text)
             };
-            let pieces = partition
+            let chunks = partition
                 .required_chunks(None)
                 .ok_or_else(|| failed(&"a part of it is missing"))?;
             let scratch = Table {
@@ -87,7 +87,7 @@ async fn restore_all_partitions(
                 progress(BackupProgress { done: summary.partitions, partitions, bytes });
             };
             let rows =
-                restore_partition(&tablets, place, &pending, (&pieces, partition.memory), &read)
+                restore_partition(&tablets, location, &pending, (&chunks, partition.memory), &read)
                     .await;
             // If this request fails, the cluster removes the hidden table later.
             let _ = client.admin().give_up_restore(pending.tid).await;
@@ -110,9 +110,9 @@ async fn restore_all_partitions(
 /// Restores one partition and returns its row count.
 async fn restore_partition(
     tablets: &TabletConnections,
-    place: &BackupLocation,
+    location: &BackupLocation,
     pending: &RestoringTable,
-    (pieces, memory): (&[BackupChunk], u64),
+    (chunks, memory): (&[BackupChunk], u64),
     progress: &(dyn Fn(u64) + Sync),
 ) -> Result<u64, Refusal> {
     let endpoint = pending.replicas.first().and_then(|replicas| replicas.first());
@@ -121,7 +121,7 @@ async fn restore_partition(
         tid: pending.tid,
         pid: 0,
         created_index: pending.created_index,
-        pieces: pieces.iter().map(Into::into).collect(),
+        pieces: chunks.iter().map(Into::into).collect(),
         rehearsal: true,
         memory,
         ..Default::default()
@@ -129,7 +129,7 @@ async fn restore_partition(
     let mut since = Instant::now();
     loop {
         let attempt_start = Instant::now();
-        match tablets.restore(endpoint, place, request.clone(), progress).await {
+        match tablets.restore(endpoint, location, request.clone(), progress).await {
             Ok(reply) => return Ok(reply.rows),
             // The tablet may not know the new table yet.
             Err(refusal)

@@ -16,14 +16,14 @@ const NO_AUTHENTICATION_WARNING: &str = "this cluster is open: anyone who can re
 /// for the operator, if any.
 pub(crate) async fn restore_users(
     client: &Client,
-    place: &BackupLocation,
+    location: &BackupLocation,
     backup: &Backup,
     is_new: bool,
 ) -> Option<String> {
     let admin = client.admin();
     // With authentication enabled, only an admin can read the policy.
     let is_open = || async { admin.show_access().await.is_ok_and(|shown| !shown.on) };
-    let text = match place.read(&Backup::path(&backup.name, ACCESS_FILE)).await {
+    let text = match location.read(&Backup::path(&backup.name, ACCESS_FILE)).await {
         Ok(text) => text,
         Err(Error::Missing(_)) => {
             let text = format!(
@@ -32,17 +32,17 @@ pub(crate) async fn restore_users(
             );
             return is_open().await.then_some(text);
         }
-        Err(why) => {
+        Err(reason) => {
             let is_open = is_open().await;
-            return not_restored(&why, is_open);
+            return not_restored(&reason, is_open);
         }
     };
     let text = String::from_utf8_lossy(&text);
     let access: Access = match serde_json::from_str(&text) {
         Ok(access) => access,
-        Err(why) => {
+        Err(reason) => {
             let is_open = is_open().await;
-            return not_restored(&why, is_open);
+            return not_restored(&reason, is_open);
         }
     };
     if access.users.is_empty() {
@@ -50,9 +50,9 @@ pub(crate) async fn restore_users(
     }
     let names = access.users.keys().cloned().collect::<Vec<_>>().join(", ");
     if !is_new {
-        let why = format!("this cluster was in use before ({names})");
+        let reason = format!("this cluster was in use before ({names})");
         let is_open = access.on && is_open().await;
-        return not_restored(&why, is_open);
+        return not_restored(&reason, is_open);
     }
     let tls = match access.tls {
         true => ". Connections had to be encrypted: stela access on --tls",
@@ -60,7 +60,7 @@ pub(crate) async fn restore_users(
     };
     match admin.bring_users(&text, access.on.then_some(true)).await {
         Ok(_) if access.on => Some(format!(
-            "everybody has to log in again, with the passwords and tokens of then: {names}{tls}"
+            "all users must log in again, with the passwords and tokens from the backup: {names}{tls}"
         )),
         Ok(_) => Some(format!("these users are back, with their passwords and tokens: {names}")),
         Err(e) if e.code == Code::NotAllowed => not_restored(&"only an admin can do that", false),
@@ -72,7 +72,7 @@ pub(crate) async fn restore_users(
     }
 }
 
-fn not_restored(why: &dyn std::fmt::Display, is_open: bool) -> Option<String> {
+fn not_restored(reason: &dyn std::fmt::Display, is_open: bool) -> Option<String> {
     let open = if is_open { format!(", and {NO_AUTHENTICATION_WARNING}") } else { String::new() };
-    Some(format!("the users are not restored: {why}{open}"))
+    Some(format!("the users are not restored: {reason}{open}"))
 }

@@ -188,21 +188,21 @@ async fn only_valid_certificates_connect_and_authenticate() {
             .unwrap_err()
             .contains("invalid peer certificate")
     );
-    for (host, until, why) in
+    for (host, until, reason) in
         [("127.0.0.1", 2000, "Expired"), ("127.0.0.9", 2100, "not valid for name")]
     {
         let at = serve(guarded(ours.sign("wrong", Some(host), &server, until))).await;
         let refused = get_log(&at, Some(&ca), None).await.unwrap_err();
-        assert!(refused.to_lowercase().contains(&why.to_lowercase()), "{refused}");
+        assert!(refused.to_lowercase().contains(&reason.to_lowercase()), "{refused}");
     }
     let plain = serve(Arc::default()).await;
     assert!(get_log(&plain, Some(&ca), None).await.unwrap_err().contains("does not speak TLS"));
 
     // A certificate that replaces the old one is used without a restart.
-    let begun = Instant::now();
+    let started = Instant::now();
     ours.sign("good", Some("127.0.0.9"), &server, 2101);
     while get_log(&at, Some(&ca), mine("ann", &user)).await.is_ok() {
-        assert!(begun.elapsed() < Duration::from_secs(30), "the old one is still in use");
+        assert!(started.elapsed() < Duration::from_secs(30), "the old one is still in use");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
@@ -297,9 +297,9 @@ async fn long_read_is_aborted_when_permission_is_revoked() {
 
 /// Polls until the condition holds.
 async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
-    let begun = Instant::now();
+    let started = Instant::now();
     while !condition().await {
-        assert!(begun.elapsed() < Duration::from_secs(30), "{what}");
+        assert!(started.elapsed() < Duration::from_secs(30), "{what}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }

@@ -447,9 +447,9 @@ mod tests {
         let (at, mut incoming) = listen(2, first_request_timeout).await;
         let mut half = TcpStream::connect(at).await.unwrap();
         half.write_all(b"PRI").await.unwrap();
-        let begun = Instant::now();
+        let started = Instant::now();
         assert_eq!(served(incoming.next().await.unwrap().unwrap()).await.unwrap(), 3);
-        assert!(begun.elapsed() >= first_request_timeout);
+        assert!(started.elapsed() >= first_request_timeout);
     }
 
     #[tokio::test]

@@ -48,7 +48,7 @@ mod tests {
     async fn requests_within_ttl_share_one_response() {
         let (cache, made, time) = (ResponseCache::default(), Cell::new(0), Cell::new(0));
         let now = || Millis(time.get());
-        let ask = || {
+        let send_request = || {
             cache.get(now, async {
                 time.set(time.get() + 5_000);
                 tokio::task::yield_now().await;
@@ -56,11 +56,11 @@ mod tests {
                 (Bytes::from(made.get().to_string()), 100)
             })
         };
-        let (first, second) = tokio::join!(ask(), ask());
+        let (first, second) = tokio::join!(send_request(), send_request());
         assert_eq!((&first, made.get()), (&second, 1));
         time.set(6_004);
-        assert_eq!(ask().await, first);
+        assert_eq!(send_request().await, first);
         time.set(6_005);
-        assert_eq!(ask().await, "2");
+        assert_eq!(send_request().await, "2");
     }
 }

@@ -257,7 +257,7 @@ fn facts(
 ) -> ClusterFacts {
     let tablets = || state.tablets.values().filter(|t| !t.is_displaced());
     let silent = nameservers.iter().filter(|n| n.answers == Some(false));
-    let named = |(id, why): (&TabletId, &String)| format!("{}: {why}", state.endpoint(*id));
+    let named = |(id, reason): (&TabletId, &String)| format!("{}: {reason}", state.endpoint(*id));
     let unreachable = live.unreachable.iter().map(named);
     let leaderless = partitions[PartitionHealth::Leaderless as usize] > 0;
     let obstacle = live.partitions.values().map(|f| &f.waits).find(|waits| !waits.is_empty());

@@ -83,7 +83,7 @@ impl LiveStatus {
     /// Returns the statistics of a table's partitions.
     pub fn partitions_of(&self, tid: TableId) -> impl Iterator<Item = &PartitionStats> {
         let key = |pid| PartitionKey { tid, pid: PartitionId(pid) };
-        self.partitions.range(key(0)..=key(u32::MAX)).map(|(_, figures)| figures)
+        self.partitions.range(key(0)..=key(u32::MAX)).map(|(_, metrics)| metrics)
     }
 }
 

@@ -163,12 +163,12 @@ impl<'a> Mapper<'a> {
     fn reason(&self, partition: &Partition, stats: Option<&PartitionStats>) -> String {
         let waits = stats.map(|f| f.waits.clone()).filter(|waits| !waits.is_empty());
         let doubts = partition.replicas.iter().filter_map(|r| {
-            let why = match partition.doubt(r.tablet) {
+            let reason = match partition.doubt(r.tablet) {
                 Some(doubt) => doubt.text(),
                 None if r.held => "it is held back",
                 None => return None,
             };
-            Some(format!("{}: {why}", self.state.endpoint(r.tablet)))
+            Some(format!("{}: {reason}", self.state.endpoint(r.tablet)))
         });
         waits.into_iter().chain(doubts).collect::<Vec<_>>().join("; ")
     }

@@ -43,7 +43,7 @@ fn create(state: &mut State, name: &str, placement: Vec<Vec<TabletId>>) {
 
 /// Returns a live status in which every partition is served and has 10 entries.
 fn live(state: &State) -> LiveStatus {
-    let figures = PartitionStats {
+    let metrics = PartitionStats {
         serving: true,
         offset: Some(10),
         rows: 8,
@@ -51,7 +51,7 @@ fn live(state: &State) -> LiveStatus {
         ..Default::default()
     };
     let partitions: BTreeMap<PartitionKey, PartitionStats> =
-        state.partitions.keys().map(|key| (*key, figures.clone())).collect();
+        state.partitions.keys().map(|key| (*key, metrics.clone())).collect();
     let member = |n, leader| pb::MemberRow {
         id: n,
         endpoint: format!("n:{n}"),

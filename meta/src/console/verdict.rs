@@ -115,8 +115,8 @@ fn problems(facts: &ClusterFacts) -> Vec<(Severity, String)> {
 
 /// Returns the problem with the nameserver group, if any.
 fn group_problem(facts: &ClusterFacts) -> Option<(Severity, String)> {
-    if let Some(why) = &facts.waiting {
-        let text = format!("This nameserver is not a member of a cluster yet: {why}.");
+    if let Some(reason) = &facts.waiting {
+        let text = format!("This nameserver is not a member of a cluster yet: {reason}.");
         return Some((Severity::Bad, text));
     }
     if facts.no_leader {
@@ -124,20 +124,20 @@ fn group_problem(facts: &ClusterFacts) -> Option<(Severity, String)> {
                     can be changed. The rest of this page is what was known before.";
         return Some((Severity::Bad, text.into()));
     }
-    let why = facts.missing.as_ref()?;
-    Some((Severity::Warning, format!("Some figures are missing: {why}.")))
+    let reason = facts.missing.as_ref()?;
+    Some((Severity::Warning, format!("Some metrics are missing: {reason}.")))
 }
 
 /// Returns the problems with partitions.
 fn partition_problems(facts: &ClusterFacts) -> Vec<(Severity, String)> {
-    let why = facts.obstacle.as_ref().map(|why| format!(" ({why})")).unwrap_or_default();
+    let reason = facts.obstacle.as_ref().map(|reason| format!(" ({reason})")).unwrap_or_default();
     let some = PARTITION_PROBLEMS
         .iter()
         .filter(|(condition, ..)| facts.partitions[*condition as usize] > 0);
     some.map(|(condition, level, texts)| {
         let text = pluralize(facts.partitions[*condition as usize] as usize, *texts);
-        let why = if *condition == PartitionHealth::Leaderless { &why } else { "" };
-        (*level, format!("{text}{why}."))
+        let reason = if *condition == PartitionHealth::Leaderless { &reason } else { "" };
+        (*level, format!("{text}{reason}."))
     })
     .collect()
 }
@@ -150,7 +150,9 @@ fn server_problems(facts: &ClusterFacts) -> Vec<String> {
         messages.push(format!("{text}: {}.", names(&facts.offline)));
     }
     let unreachable = facts.unreachable.iter().take(3);
-    messages.extend(unreachable.map(|why| format!("Nobody can connect to the tablet at {why}.")));
+    messages.extend(
+        unreachable.map(|reason| format!("Clients cannot connect to the tablet at {reason}.")),
+    );
     if !facts.silent.is_empty() {
         let text = ["# nameserver does not answer", "# nameservers do not answer"];
         messages.push(format!(
@@ -204,9 +206,12 @@ mod tests {
     fn healthy_cluster_is_reported_as_healthy() {
         let facts =
             ClusterFacts { partitions: [1_000, 0, 0, 0], tablets: 3, ..ClusterFacts::default() };
-        let said = verdict(&facts);
-        assert_eq!((said.level, said.more.len()), (Severity::Good, 0));
-        assert_eq!(said.text, "All is well. All 1,000 partitions are served, with all replicas.");
+        let reported = verdict(&facts);
+        assert_eq!((reported.level, reported.more.len()), (Severity::Good, 0));
+        assert_eq!(
+            reported.text,
+            "All is well. All 1,000 partitions are served, with all replicas."
+        );
         let empty = ClusterFacts { partitions: [0; 4], ..facts };
         assert_eq!(
             verdict(&empty).text,
@@ -224,12 +229,12 @@ mod tests {
             manual: true,
             ..ClusterFacts::default()
         };
-        let said = verdict(&facts);
-        assert_eq!(said.level, Severity::Bad);
+        let reported = verdict(&facts);
+        assert_eq!(reported.level, Severity::Bad);
         let text = "1 partition has no leader and cannot be read or written (its only replica is offline).";
-        assert_eq!(said.text, text);
-        assert_eq!(said.more[0], "5 tablets are offline: a, b, c and 2 more.");
-        assert_eq!(said.more.len(), 3);
+        assert_eq!(reported.text, text);
+        assert_eq!(reported.more[0], "5 tablets are offline: a, b, c and 2 more.");
+        assert_eq!(reported.more.len(), 3);
     }
 
     #[test]

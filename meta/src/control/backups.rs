@@ -178,9 +178,9 @@ async fn test_restore_newest(
     control: &Control,
     schedule: &Schedule,
 ) -> Result<TestRestoreSummary, Error> {
-    let (client, place) = open(control, schedule).await?;
-    let newest = catalog::newest(&client, &place).await?;
-    test_restore::verify_by_restoring(&client, &place, &newest, &|_| {}).await
+    let (client, location) = open(control, schedule).await?;
+    let newest = catalog::newest(&client, &location).await?;
+    test_restore::verify_by_restoring(&client, &location, &newest, &|_| {}).await
 }
 
 /// Connects a client to this cluster and opens the backup location.
@@ -205,15 +205,15 @@ async fn record_status(
     schedule: &Schedule,
     status: OpStatus,
     task: String,
-    why: String,
+    reason: String,
 ) {
-    let place = schedule.to.clone();
-    propose(control, Command::NoteBackup { place, status, task, why }).await;
+    let location = schedule.to.clone();
+    propose(control, Command::NoteBackup { place: location, status, task, why: reason }).await;
 }
 
 /// Creates a backup and prunes those beyond the retention count. Returns the point in time that the backup captures.
 async fn create_backup(control: &Control, schedule: &Schedule) -> Result<u64, Error> {
-    let (client, place) = open(control, schedule).await?;
+    let (client, location) = open(control, schedule).await?;
     let auth_enabled = control.group.store().read(|state| state.access().on);
     let wanted = BackupOptions {
         log: schedule.log,
@@ -223,7 +223,7 @@ async fn create_backup(control: &Control, schedule: &Schedule) -> Result<u64, Er
     };
     let done = Mutex::new(BackupProgress::default());
     let show = |progress| *done.lock() = progress;
-    let made = Box::pin(create::create(&client, &place, &wanted, &show));
+    let made = Box::pin(create::create(&client, &location, &wanted, &show));
     let report_progress = async {
         loop {
             let BackupProgress { done, partitions, .. } = *done.lock();
@@ -250,7 +250,7 @@ async fn create_backup(control: &Control, schedule: &Schedule) -> Result<u64, Er
         "a scheduled backup was made"
     );
     if schedule.keep > 0
-        && let Err(e) = prune(&place, &backup, schedule.keep).await
+        && let Err(e) = prune(&location, &backup, schedule.keep).await
     {
         tracing::warn!(error = %e, to = schedule.to, "failed to delete old backups");
     }
@@ -258,10 +258,10 @@ async fn create_backup(control: &Control, schedule: &Schedule) -> Result<u64, Er
 }
 
 /// Deletes the scheduled backups that exceed the retention count.
-async fn prune(place: &BackupLocation, newest: &Backup, keep: usize) -> Result<(), Error> {
-    let surplus = catalog::beyond_retention(catalog::list(place).await?, keep, Some(&newest.id));
+async fn prune(location: &BackupLocation, newest: &Backup, keep: usize) -> Result<(), Error> {
+    let surplus = catalog::beyond_retention(catalog::list(location).await?, keep, Some(&newest.id));
     if !surplus.is_empty() {
-        catalog::delete(place, &surplus).await?;
+        catalog::delete(location, &surplus).await?;
     }
     Ok(())
 }

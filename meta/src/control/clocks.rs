@@ -83,8 +83,8 @@ mod tests {
     fn clocks(ahead: &[i64]) -> Clocks {
         let mut clocks = Clocks::default();
         for (tablet, ahead) in (1..).zip(ahead) {
-            let said = WALL.saturating_add_signed(*ahead);
-            clocks.record_sample(TabletId(tablet), said, WALL, Millis(100));
+            let reported = WALL.saturating_add_signed(*ahead);
+            clocks.record_sample(TabletId(tablet), reported, WALL, Millis(100));
         }
         clocks
     }

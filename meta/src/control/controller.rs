@@ -119,8 +119,8 @@ async fn tick_loop(control: &Arc<Control>) {
         if let Some(missing) = missing {
             control.cross_check_silent_tablets(missing);
         }
-        for (why, partitions) in blocked {
-            tracing::warn!(partitions, why, "partitions have no leader");
+        for (reason, partitions) in blocked {
+            tracing::warn!(partitions, why = reason, "partitions have no leader");
         }
         control.planner_wakeup.send_replace(());
     }
@@ -258,8 +258,10 @@ fn log_outcomes(control: &Control, commands: &[Command], replies: &[Reply], inde
             (Command::Offline { tablet, .. }, None) => {
                 let run = control.incarnation_of(*tablet);
                 let volatile = control.volatile.lock();
-                let why = if let Some(why) = volatile.reachability.failure_reason(*tablet, run) {
-                    why
+                let reason = if let Some(reason) =
+                    volatile.reachability.failure_reason(*tablet, run)
+                {
+                    reason
                 } else if volatile.detector.is_stuck(*tablet, Millis::now()) {
                     "it sends heartbeats, but does not confirm what it was sent: look at its log"
                         .into()
@@ -267,7 +269,7 @@ fn log_outcomes(control: &Control, commands: &[Command], replies: &[Reply], inde
                     "it sends no heartbeats".into()
                 };
                 drop(volatile);
-                tracing::warn!(index, %tablet, endpoint = control.endpoint_of(*tablet), why, "tablet is offline");
+                tracing::warn!(index, %tablet, endpoint = control.endpoint_of(*tablet), why = reason, "tablet is offline");
             }
             (Command::Online { tablet, .. }, None) => {
                 tracing::info!(index, %tablet, endpoint = control.endpoint_of(*tablet), "tablet is online again");
@@ -279,15 +281,15 @@ fn log_outcomes(control: &Control, commands: &[Command], replies: &[Reply], inde
             (Command::Elect(e), None) => {
                 tracing::info!(index, partition = %e.key, leader = control.endpoint_of(e.leader), "elected");
             }
-            (Command::EndOp { op, status: OpStatus::Failed, why }, None) => {
-                tracing::warn!(index, %op, why, "an operation has failed");
+            (Command::EndOp { op, status: OpStatus::Failed, why: reason }, None) => {
+                tracing::warn!(index, %op, why = reason, "an operation has failed");
                 control.volatile.lock().record_failed_operation(Millis::now());
             }
-            (Command::EndJob { job, status, why }, None) => {
-                tracing::info!(index, %job, status = status.word(), why, "a job has ended");
+            (Command::EndJob { job, status, why: reason }, None) => {
+                tracing::info!(index, %job, status = status.word(), why = reason, "a job has ended");
             }
-            (Command::EndSwitch { key, why, .. }, None) => {
-                tracing::warn!(index, partition = %key, why, "a planned switch was aborted");
+            (Command::EndSwitch { key, why: reason, .. }, None) => {
+                tracing::warn!(index, partition = %key, why = reason, "a planned switch was aborted");
             }
             _ => {}
         }

@@ -77,19 +77,19 @@ pub(super) fn execute(control: &Arc<Control>) {
             let cluster_id = control.group.store().read(|state| state.cluster_id().to_owned());
             let made = call_tablet(&endpoint, &cluster_id, key, &call).await;
             place("call.after");
-            let (status, why) = match made {
+            let (status, reason) = match made {
                 Ok(()) => (OpStatus::Done, String::new()),
-                Err(why) if kind == OpKind::AddIndex => {
+                Err(reason) if kind == OpKind::AddIndex => {
                     // Retry with whichever tablet then leads, until the operation is cancelled.
-                    tracing::info!(%op, %key, %why, "an index is not filled yet");
+                    tracing::info!(%op, %key, why = %reason, "an index is not filled yet");
                     tokio::time::sleep(BACKFILL_RETRY_DELAY).await;
                     control.calls.0.lock().remove(&op);
                     control.planner_wakeup.send_replace(());
                     return;
                 }
-                Err(why) => (OpStatus::Failed, why.to_string()),
+                Err(reason) => (OpStatus::Failed, reason.to_string()),
             };
-            let ended = Command::EndOp { op, status, why };
+            let ended = Command::EndOp { op, status, why: reason };
             // If this is not proposed, or its outcome is unknown, the next pass calls again.
             let steps = failpoints::pass(&control.group, [&ended], When::Before);
             let ended = control.group.propose_batch(vec![ended]).await;

@@ -291,14 +291,14 @@ impl FailureDetector {
         now: Millis,
     ) -> TabletLiveness {
         let contact = self.contacts.get(&tablet).filter(|c| c.incarnation == incarnation);
-        let heard =
+        let received =
             contact.map_or(self.observing_since, |c| c.last_heartbeat.max(self.observing_since));
         let silence = contact.map_or(Duration::MAX, |c| now.since(c.last_heartbeat));
         TabletLiveness {
             incarnation,
             alive: contact.is_some_and(|c| c.stream.is_some())
                 && silence <= self.timing.liveness_window(),
-            silent: now.since(heard) > self.timing.lease_with_margin(),
+            silent: now.since(received) > self.timing.lease_with_margin(),
             refused: contact.is_some_and(|c| c.refused),
         }
     }

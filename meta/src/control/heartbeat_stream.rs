@@ -223,8 +223,8 @@ impl HeartbeatSession {
             volatile.open(state, stream, first, Millis::now())
         })?;
         tracing::info!(%tablet, endpoint, "heartbeat stream opened");
-        let told = UpdateTracker::new(tablet, first.known_index, Level::of_message(first.level));
-        let (control, said) = (control.clone(), Instant::now());
+        let tracker = UpdateTracker::new(tablet, first.known_index, Level::of_message(first.level));
+        let (control, reported) = (control.clone(), Instant::now());
         let (nameservers, access) = (Vec::new(), String::new());
         Ok(Self {
             control,
@@ -232,8 +232,8 @@ impl HeartbeatSession {
             tablet,
             run,
             stream,
-            updates: told,
-            last_sent: said,
+            updates: tracker,
+            last_sent: reported,
             pending_lease_request: None,
             nameservers,
             access,

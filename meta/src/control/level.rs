@@ -132,11 +132,11 @@ impl Control {
     /// Returns the levels that all processes have reported to the active controller.
     #[must_use]
     pub fn census(&self) -> LevelCensus {
-        let nameservers = self.group.levels().into_iter().map(|(endpoint, said)| Process {
+        let nameservers = self.group.levels().into_iter().map(|(endpoint, reported)| Process {
             role: "nameserver",
             endpoint,
-            known: said.map(|s| s.known),
-            holds: said.is_some_and(|s| s.holds),
+            known: reported.map(|s| s.known),
+            holds: reported.is_some_and(|s| s.holds),
             needed: true,
             offline: false,
         });

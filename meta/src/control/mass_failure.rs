@@ -192,11 +192,11 @@ mod tests {
         for n in [5, 6, 7] {
             scene.state.tablets.get_mut(&TabletId(n)).unwrap().healthy = false;
         }
-        let away = |n| TabletLiveness {
+        let unreachable = |n| TabletLiveness {
             silent: [1, 2].contains(&n) || n > 4,
             ..TabletLiveness::default()
         };
-        assert_eq!(scene.seen(0, away, &[1, 2, 5, 6, 7]), [1, 2, 5, 6, 7]);
+        assert_eq!(scene.seen(0, unreachable, &[1, 2, 5, 6, 7]), [1, 2, 5, 6, 7]);
         let dead = |n| TabletLiveness {
             silent: n == 1,
             refused: n == 2 || n == 3,

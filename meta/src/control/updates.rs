@@ -306,8 +306,8 @@ mod tests {
             Some(keys.into_iter().collect())
         }
 
-        fn news(&self, told: &mut UpdateTracker) -> TabletUpdate {
-            told.next_update(&self.state, self.since(told.upto()))
+        fn news(&self, tracker: &mut UpdateTracker) -> TabletUpdate {
+            tracker.next_update(&self.state, self.since(tracker.upto()))
         }
 
         fn register(&mut self, endpoint: &str, run: u64) -> TabletId {
@@ -355,13 +355,13 @@ mod tests {
     /// Returns the messages of one update. `between` runs after each message except the last.
     fn parts(
         meta: &mut Meta,
-        told: &mut UpdateTracker,
+        tracker: &mut UpdateTracker,
         mut between: impl FnMut(&mut Meta),
     ) -> Vec<TabletUpdate> {
-        let mut parts = vec![meta.news(told)];
+        let mut parts = vec![meta.news(tracker)];
         while parts.last().is_some_and(|news| news.more) {
             between(meta);
-            parts.push(meta.news(told));
+            parts.push(meta.news(tracker));
         }
         parts
     }
@@ -401,13 +401,13 @@ mod tests {
         let mut meta = Meta::default();
         let [a, b, c] = [("a:1", 1), ("b:1", 2), ("c:1", 3)].map(|(e, run)| meta.register(e, run));
         let tid = meta.create("t", &[&[a, b], &[b, c], &[c, a]]);
-        let mut told = first_version(a, 0);
-        let news = meta.news(&mut told);
+        let mut tracker = first_version(a, 0);
+        let news = meta.news(&mut tracker);
         assert_eq!(sent_partitions(&news), [(tid, 0), (tid, 2)]);
         assert_eq!(news.views[0].table.as_ref().map(|t| t.created_index), Some(meta.state.applied));
         assert_eq!(news.tablets.len(), 3);
         assert_eq!(news.index, meta.state.applied);
-        assert!(meta.news(&mut told).is_empty());
+        assert!(meta.news(&mut tracker).is_empty());
     }
 
     #[test]
@@ -415,24 +415,24 @@ mod tests {
         let mut meta = Meta::default();
         let [a, b] = [("a:1", 1), ("b:1", 2)].map(|(e, run)| meta.register(e, run));
         let tid = meta.create("t", &[&[a, b], &[b, a]]);
-        let mut told = first_version(b, meta.state.applied);
-        assert!(meta.news(&mut told).is_empty(), "it had confirmed all of it before");
+        let mut tracker = first_version(b, meta.state.applied);
+        assert!(meta.news(&mut tracker).is_empty(), "it had confirmed all of it before");
         meta.create("u", &[&[a]]);
-        let news = meta.news(&mut told);
+        let news = meta.news(&mut tracker);
         assert!(news.is_empty() && news.index == meta.state.applied);
         let key = PartitionKey::new(tid, 0);
         let expected = meta.state.partitions[&key].version;
         let elect = Elect::automatic(key, expected, (b, Incarnation(2)));
         meta.apply(Command::Elect(elect));
-        let news = meta.news(&mut told);
+        let news = meta.news(&mut tracker);
         assert_eq!(sent_partitions(&news), [(tid, 0)]);
         assert_eq!(news.views[0].partition.as_ref().map(|p| (p.epoch, p.leader)), Some((2, b.0)));
         // A change that only affects display is not sent to tablets.
         meta.apply(Command::Started { key, epoch: Epoch(2), start: 0.into() });
-        assert!(meta.news(&mut told).is_empty());
+        assert!(meta.news(&mut tracker).is_empty());
         meta.apply(Command::Offline { tablet: a, incarnation: Incarnation(1), auto: true });
         assert_eq!(
-            meta.news(&mut told).tablets.iter().map(|t| (t.id, t.healthy)).collect::<Vec<_>>(),
+            meta.news(&mut tracker).tablets.iter().map(|t| (t.id, t.healthy)).collect::<Vec<_>>(),
             [(a.0, false)]
         );
     }
@@ -443,13 +443,13 @@ mod tests {
         let [a, b, c] = [("a:1", 1), ("b:1", 2), ("c:1", 3)].map(|(e, run)| meta.register(e, run));
         let tid = meta.create("t", &[&[a, b]]);
         let created = meta.state.applied;
-        let mut told = [a, b, c].map(|t| first_version(t, meta.state.applied));
+        let mut tracker = [a, b, c].map(|t| first_version(t, meta.state.applied));
         meta.apply(Command::DropTable { db: String::new(), name: "t".into() });
-        let drops = told.each_mut().map(|t| meta.news(t).drops);
+        let drops = tracker.each_mut().map(|t| meta.news(t).drops);
         let expected = vec![pb::Dropped { tid, created_index: created, ..Default::default() }];
         assert_eq!(drops, [expected.clone(), expected.clone(), vec![]]);
         meta.apply(Command::ConfirmDropped { tid: tid.into(), tablet: a });
-        assert!(told.iter_mut().all(|t| meta.news(t).is_empty()), "b was told on this stream");
+        assert!(tracker.iter_mut().all(|t| meta.news(t).is_empty()), "b was told on this stream");
         // A new stream of a tablet that has confirmed nothing.
         assert_eq!(meta.news(&mut first_version(b, 0)).drops, expected);
         assert_eq!(meta.news(&mut first_version(a, 0)).drops, []);
@@ -463,20 +463,20 @@ mod tests {
         let [a, b, c] = [("a:1", 1), ("b:1", 2), ("c:1", 3)].map(|(e, run)| meta.register(e, run));
         let tid = meta.create("t", &[&[a, b, c]]);
         let (key, table) = (PartitionKey::new(tid, 0), TableRef::Id(tid.into()));
-        let mut told = UpdateTracker::new(c, meta.state.applied, MULTI_MESSAGE_LEVEL);
+        let mut tracker = UpdateTracker::new(c, meta.state.applied, MULTI_MESSAGE_LEVEL);
         let endpoint = "c:1".to_owned();
         meta.apply(Command::Order(Order::DelReplica { table, pids: vec![0], endpoint }));
         let leads = |news: TabletUpdate| -> Vec<_> {
             news.drops.iter().map(|d| (d.pid, d.removal > 0, d.leader, d.epoch)).collect()
         };
-        assert_eq!(leads(meta.news(&mut told)), [(Some(0), true, a.0, 1)]);
-        assert!(meta.news(&mut told).is_empty());
+        assert_eq!(leads(meta.news(&mut tracker)), [(Some(0), true, a.0, 1)]);
+        assert!(meta.news(&mut tracker).is_empty());
         let expected = meta.state.partitions[&key].version;
         let elect = Elect::automatic(key, expected, (b, Incarnation(2)));
         meta.apply(Command::Elect(elect));
-        assert_eq!(leads(meta.news(&mut told)), [(Some(0), true, b.0, 2)]);
+        assert_eq!(leads(meta.news(&mut tracker)), [(Some(0), true, b.0, 2)]);
         meta.apply(Command::ConfirmRemoved { key, tablet: c });
-        assert!(meta.news(&mut told).is_empty());
+        assert!(meta.news(&mut tracker).is_empty());
     }
 
     #[test]
@@ -484,9 +484,9 @@ mod tests {
         let mut meta = Meta::default();
         let a = meta.register("a:1", 1);
         let tid = meta.create("t", &[&[a], &[a]]);
-        let mut told = first_version(a, 0);
-        meta.news(&mut told);
-        let again = told.next_update(&meta.state, None);
+        let mut tracker = first_version(a, 0);
+        meta.news(&mut tracker);
+        let again = tracker.next_update(&meta.state, None);
         assert_eq!(sent_partitions(&again), [(tid, 0), (tid, 1)]);
         assert_eq!(again.tablets.len(), 1);
     }
@@ -494,8 +494,8 @@ mod tests {
     #[test]
     fn the_index_never_goes_back() {
         let meta = Meta::default();
-        let mut told = first_version(TabletId(1), 77);
-        assert_eq!(meta.news(&mut told).index, 77);
+        let mut tracker = first_version(TabletId(1), 77);
+        assert_eq!(meta.news(&mut tracker).index, 77);
     }
 
     /// 60 tables of 60 KB, 4 partitions each, of which 3 are on the first tablet.
@@ -511,8 +511,8 @@ mod tests {
     #[test]
     fn large_update_is_split_and_sends_each_definition_once() {
         let (mut meta, [a, _]) = large();
-        let mut told = UpdateTracker::new(a, 0, MULTI_MESSAGE_LEVEL);
-        let parts = parts(&mut meta, &mut told, |_| {});
+        let mut tracker = UpdateTracker::new(a, 0, MULTI_MESSAGE_LEVEL);
+        let parts = parts(&mut meta, &mut tracker, |_| {});
         assert!(parts.len() >= 4, "{} parts", parts.len());
         assert!(parts.iter().rev().skip(1).all(|news| news.more && !news.is_empty()));
         assert_eq!(parts.iter().map(|news| news.tables.len()).sum::<usize>(), 60);
@@ -527,15 +527,15 @@ mod tests {
             assert!(size <= counted + 20, "{size} bytes, counted as {counted}");
             assert!(size < 2 * TARGET_MESSAGE_BYTES, "{size} bytes");
         }
-        assert!(meta.news(&mut told).is_empty());
+        assert!(meta.news(&mut tracker).is_empty());
     }
 
     #[test]
     fn split_update_includes_concurrent_changes() {
         let (mut meta, [a, b]) = large();
-        let mut told = UpdateTracker::new(a, 0, MULTI_MESSAGE_LEVEL);
+        let mut tracker = UpdateTracker::new(a, 0, MULTI_MESSAGE_LEVEL);
         let mut round = 0;
-        let parts = parts(&mut meta, &mut told, |meta| {
+        let parts = parts(&mut meta, &mut tracker, |meta| {
             round += 1;
             let (db, key) = (String::new(), PartitionKey::new(round, 0));
             let changes = OptionChanges { ack: Some(Ack::Leader), ..Default::default() };
@@ -582,9 +582,9 @@ mod tests {
         };
         for (ack, leader) in [(Ack::Leader, true), (Ack::All, false)] {
             meta.apply(change(ack));
-            let [news, elsewhere] = streams.each_mut().map(|told| meta.news(told));
-            let told: Vec<_> = news.tables.iter().map(|t| (t.tid, t.ack_leader)).collect();
-            assert_eq!(told, [(tid, leader)]);
+            let [news, elsewhere] = streams.each_mut().map(|tracker| meta.news(tracker));
+            let tracker: Vec<_> = news.tables.iter().map(|t| (t.tid, t.ack_leader)).collect();
+            assert_eq!(tracker, [(tid, leader)]);
             assert!(news.views.is_empty() && elsewhere.is_empty());
             assert_eq!(meta.news(&mut old).views.len(), 2);
         }

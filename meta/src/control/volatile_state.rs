@@ -182,7 +182,10 @@ impl VolatileState {
     /// Returns the highest format level that the incarnation supports, if it has reported one.
     #[must_use]
     pub fn level_of(&self, tablet: TabletId, run: Incarnation) -> Option<Level> {
-        self.versions.get(&tablet).filter(|(said, ..)| *said == run).map(|(_, level, _)| *level)
+        self.versions
+            .get(&tablet)
+            .filter(|(reported, ..)| *reported == run)
+            .map(|(_, level, _)| *level)
     }
 
     /// Returns the software version of the incarnation, or an empty string if it has not reported one.
@@ -372,10 +375,10 @@ impl VolatileState {
 
     fn update_blocked(&mut self, obstacles: Vec<(PartitionKey, String)>, now: Millis) {
         let mut before = std::mem::take(&mut self.blocked);
-        let noted = obstacles.into_iter().map(|(key, why)| {
+        let noted = obstacles.into_iter().map(|(key, reason)| {
             let says =
                 before.remove(&key).map_or(now.plus(LEADERLESS_LOG_DELAY), |b| b.next_log_at);
-            (key, Blocked { why, next_log_at: says })
+            (key, Blocked { why: reason, next_log_at: says })
         });
         self.blocked = noted.collect();
     }
@@ -383,7 +386,7 @@ impl VolatileState {
     /// Returns the reason why a replica that an operator's command would remove must stay, if there is one.
     #[must_use]
     pub fn removal_blocker(&self, state: &State, order: &Order) -> Option<String> {
-        plan::needed(state, &self.observed, order)
+        plan::removal_blocker(state, &self.observed, order)
     }
 
     /// Returns why the partition had no leader in the last plan, or `None` if it has one or one is being elected.

@@ -56,11 +56,11 @@ mod tests {
     /// Round n ends when the gate is opened for the n-th time.
     #[tokio::test]
     async fn callers_during_a_round_share_the_next_one() {
-        let (begun, gate) = (Arc::new(AtomicU32::new(0)), Arc::new(Semaphore::new(0)));
+        let (started, gate) = (Arc::new(AtomicU32::new(0)), Arc::new(Semaphore::new(0)));
         let rounds = {
-            let (begun, gate) = (begun.clone(), gate.clone());
+            let (started, gate) = (started.clone(), gate.clone());
             Arc::new(Coalesce::start(move || {
-                let (n, gate) = (begun.fetch_add(1, Ordering::SeqCst) + 1, gate.clone());
+                let (n, gate) = (started.fetch_add(1, Ordering::SeqCst) + 1, gate.clone());
                 async move {
                     gate.acquire().await.map(|permit| permit.forget()).ok();
                     n
@@ -71,7 +71,7 @@ mod tests {
             let rounds = rounds.clone();
             tokio::spawn(async move { rounds.join().await })
         };
-        while begun.load(Ordering::SeqCst) == 0 {
+        while started.load(Ordering::SeqCst) == 0 {
             tokio::task::yield_now().await;
         }
         let mut late: Vec<_> = (0..50).map(|_| Box::pin(rounds.join())).collect();
@@ -84,6 +84,6 @@ mod tests {
         for caller in late {
             assert_eq!(caller.await, Some(2));
         }
-        assert_eq!(begun.load(Ordering::SeqCst), 2);
+        assert_eq!(started.load(Ordering::SeqCst), 2);
     }
 }

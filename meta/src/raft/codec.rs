@@ -334,8 +334,8 @@ mod tests {
             AppendEntriesResponse::PartialSuccess(Some(id(1, 2, 3))),
             AppendEntriesResponse::HigherVote(Vote::new(4, 5)),
         ] {
-            let said = LevelReport { known: Level(3), holds: true };
-            let reply = append_reply(&r, said);
+            let reported = LevelReport { known: Level(3), holds: true };
+            let reply = append_reply(&r, reported);
             assert_eq!(decode_append_reply(&reply).unwrap(), r);
             assert_eq!((reply.level, reply.holds), (3, true));
         }

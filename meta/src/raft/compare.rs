@@ -145,7 +145,7 @@ impl RaftNode {
     /// Fetches the checksum after entry `index` from every other member that supports the request.
     async fn fetch_peer_checksums(&self, index: u64) -> Vec<PeerChecksum> {
         let leader = self.leadership().borrow().leader.clone();
-        let ask = |(endpoint, identity): (String, pb::Identity)| {
+        let send_request = |(endpoint, identity): (String, pb::Identity)| {
             let leads = leader.as_ref() == Some(&endpoint);
             async move {
                 let mut client = self.channels().client(&endpoint, Lane::Control).ok()?;
@@ -157,7 +157,7 @@ impl RaftNode {
                 reply.known.then_some(PeerChecksum { endpoint, identity, sum: reply.sum, leads })
             }
         };
-        join_all(self.peers().into_iter().map(ask)).await.into_iter().flatten().collect()
+        join_all(self.peers().into_iter().map(send_request)).await.into_iter().flatten().collect()
     }
 
     /// Fetches the full state of another member, applied at least up to `index`.

@@ -146,7 +146,7 @@ impl RaftNode {
             endpoint: peer.map_or_else(|| leader.node.to_string(), |(endpoint, _)| endpoint),
             theirs: match &theirs {
                 Ok(theirs) => theirs.describe(Some(&ours)),
-                Err(why) => format!("an unknown state ({why})"),
+                Err(reason) => format!("an unknown state ({reason})"),
             },
         }
     }

@@ -135,7 +135,7 @@ impl RaftNode {
     /// responded.
     async fn exchange_holds(&self, others: Vec<(String, pb::Identity)>) -> BTreeMap<u64, Hold> {
         let known = self.hold();
-        let ask = |(endpoint, identity): (String, pb::Identity)| async move {
+        let send_request = |(endpoint, identity): (String, pb::Identity)| async move {
             let to = identity.to;
             let mut client = self.channels().client(&endpoint, Lane::Control).ok()?;
             let request = pb::HoldRequest { from: Some(identity), held: Some(known.into()) };
@@ -143,7 +143,7 @@ impl RaftNode {
             Some((to, Hold::from(reply.into_inner().held?)))
         };
         let answers: BTreeMap<u64, Hold> =
-            join_all(others.into_iter().map(ask)).await.into_iter().flatten().collect();
+            join_all(others.into_iter().map(send_request)).await.into_iter().flatten().collect();
         if let Some(newest) = answers.values().max()
             && let Err(error) = self.merge_hold(*newest).await
         {
@@ -157,7 +157,11 @@ impl RaftNode {
 
     /// Adopts a hold from a nameserver of an older version, which reports its hold only to the leader.
     async fn adopt_legacy_hold(&self) {
-        let holds = || self.levels().iter().any(|(_, said)| said.is_some_and(|said| said.holds));
+        let holds = || {
+            self.levels()
+                .iter()
+                .any(|(_, reported)| reported.is_some_and(|reported| reported.holds))
+        };
         if Hold::UNDATED > self.hold()
             && holds()
             && let Err(error) = self.merge_hold(Hold::UNDATED).await

@@ -47,6 +47,6 @@ impl PeerLevels {
     #[must_use]
     pub fn report_of(&self, node: u64) -> Option<LevelReport> {
         let known = self.reports.lock();
-        known.get(&node).filter(|(_, at)| at.elapsed() < self.ttl).map(|(said, _)| *said)
+        known.get(&node).filter(|(_, at)| at.elapsed() < self.ttl).map(|(reported, _)| *reported)
     }
 }

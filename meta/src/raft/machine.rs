@@ -459,15 +459,15 @@ impl RaftStateMachine<TypeConfig> for Machine {
         for entry in &mut entries {
             if let EntryPayload::Normal(payload) = &mut entry.payload {
                 let entry_level = payload.decode_raised_level();
-                let wrong = |e| StorageIOError::apply(entry.log_id, AnyError::error(e));
-                raised = raised.max(entry_level.map_err(wrong)?);
+                let invalid = |e| StorageIOError::apply(entry.log_id, AnyError::error(e));
+                raised = raised.max(entry_level.map_err(invalid)?);
             }
         }
         if let Some(level) = raised {
             let owner = self.owner.clone();
             blocking(move || {
-                let wrong = |e| StorageIOError::write_state_machine(AnyError::new(&e));
-                Ok(owner.raise_level(level).map_err(wrong)?)
+                let invalid = |e| StorageIOError::write_state_machine(AnyError::new(&e));
+                Ok(owner.raise_level(level).map_err(invalid)?)
             })
             .await?;
         }

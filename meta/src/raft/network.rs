@@ -301,8 +301,8 @@ mod tests {
         let still = Duration::from_secs(1);
         let (moves, moved) = watch::channel(());
         let waits = tokio::spawn(wait_for_stall(moved, still, Duration::MAX));
-        let begun = std::time::Instant::now();
-        while begun.elapsed() < still * 2 {
+        let started = std::time::Instant::now();
+        while started.elapsed() < still * 2 {
             moves.send(()).expect("it was given up while it moved");
             sleep(still / 50).await;
         }
@@ -335,8 +335,8 @@ mod tests {
             let option = RPCOption::new(Duration::from_secs(10));
             line.full_snapshot(Vote::new(1, 1), snapshot, std::future::pending(), option).await
         };
-        let away = send().await;
-        assert!(matches!(away, Err(StreamingError::Unreachable(_))), "{away:?}");
+        let unreachable = send().await;
+        assert!(matches!(unreachable, Err(StreamingError::Unreachable(_))), "{unreachable:?}");
         let listener = tokio::net::TcpListener::bind(endpoint).await.unwrap();
         let there = tokio::spawn(async move {
             let (mut connection, _) = listener.accept().await.unwrap();

@@ -249,7 +249,7 @@ impl RaftNode {
     pub async fn wait_for_fatal_error(&self) -> StartError {
         let rival = tokio::select! {
             rival = self.diverged_leader.wait() => rival,
-            why = self.wait_until_stopped() => return why,
+            reason = self.wait_until_stopped() => return reason,
         };
         self.divergence_error(rival).await
     }
@@ -267,7 +267,7 @@ impl RaftNode {
             ended = metrics.wait_for(|m| m.running_state.is_err()) => ended,
         };
         let what = match ended.as_deref() {
-            Ok(Metrics { running_state: Err(why), .. }) => why.to_string(),
+            Ok(Metrics { running_state: Err(reason), .. }) => reason.to_string(),
             _ => "it has stopped".to_owned(),
         };
         StartError::Raft { dir: self.config.dir.clone(), what }
@@ -382,10 +382,10 @@ impl RaftNode {
     #[must_use]
     pub fn levels(&self) -> Vec<(String, Option<LevelReport>)> {
         let own = self.node();
-        let said = |id: NodeId| {
+        let reported = |id: NodeId| {
             if Some(id) == own { Some(self.level_report()) } else { self.levels.report_of(id.0) }
         };
-        self.members().into_iter().map(|(id, endpoint)| (endpoint, said(id))).collect()
+        self.members().into_iter().map(|(id, endpoint)| (endpoint, reported(id))).collect()
     }
 
     /// Stores the reason why the format level cannot be raised, for the errors of requests that need a higher level.

@@ -111,8 +111,8 @@ mod tests {
     fn following_the_advice_resolves_the_warning() {
         let usual = RaftConfig::default();
         assert_eq!(advice(20, &usual), None);
-        let said = advice(110, &usual).unwrap();
-        let set = said.split("--nameserver_round_trip_ms=").nth(1).unwrap().parse().unwrap();
+        let reported = advice(110, &usual).unwrap();
+        let set = reported.split("--nameserver_round_trip_ms=").nth(1).unwrap().parse().unwrap();
         assert_eq!(advice(110, &usual.with_round_trip(set)), None);
         assert!(advice(400, &usual).unwrap().contains("at most 300 ms"));
     }

@@ -249,7 +249,7 @@ fn committed_entries_stay_on_majority_through_membership_changes() {
         while let Some(gone) = group.seen().iter().find(|m| m.voter && !m.responsive) {
             let voters =
                 voters_after(&group.seen(), &MembershipChange::Remove(gone.id.to_string()));
-            group.change(voters.unwrap_or_else(|why| panic!("seed {seed}: {gone:?}: {why}")));
+            group.change(voters.unwrap_or_else(|reason| panic!("seed {seed}: {gone:?}: {reason}")));
             group.lead();
         }
         let back = |m: &MemberStatus| !m.voter || m.lag == Some(0);

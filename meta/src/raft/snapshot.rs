@@ -84,8 +84,8 @@ impl Snapshots {
                 return Err(StartError::Newer { path, found, known: FORMAT });
             }
             Err(error) => {
-                let aside = move_aside(&disk, &path)?;
-                tracing::warn!(%error, aside = %aside.display(), "the snapshot was moved aside");
+                let diverged = move_aside(&disk, &path)?;
+                tracing::warn!(%error, aside = %diverged.display(), "the snapshot was moved aside");
                 None
             }
         };
@@ -111,11 +111,11 @@ impl Snapshots {
     /// Returns whether a corrupt snapshot was ever renamed in this directory.
     #[must_use]
     pub fn had_corrupt_snapshot(&self) -> bool {
-        let aside = |path: PathBuf| {
+        let diverged = |path: PathBuf| {
             path.file_name().is_some_and(|n| n.to_string_lossy().starts_with("snapshot.bad"))
         };
         let files = fs::read_dir(self.path.parent().unwrap_or(&self.path));
-        files.is_ok_and(|files| files.into_iter().any(aside))
+        files.is_ok_and(|files| files.into_iter().any(diverged))
     }
 
     /// Returns the metadata of the current snapshot.
@@ -191,14 +191,14 @@ pub fn check_snapshot_format(dir: &Path) -> Result<(), StartError> {
 /// Fails if the rename or the directory sync fails.
 pub fn move_aside(disk: &Disk, path: &Path) -> Result<PathBuf, StartError> {
     let name = path.file_name().map(|n| n.to_string_lossy().into_owned()).unwrap_or_default();
-    let aside = (1..u32::MAX)
+    let diverged = (1..u32::MAX)
         .map(|n| path.with_file_name(format!("{name}.bad-{n}")))
         .find(|p| !fs::exists(p));
-    let aside = aside.unwrap_or_else(|| path.with_file_name(format!("{name}.bad")));
+    let diverged = diverged.unwrap_or_else(|| path.with_file_name(format!("{name}.bad")));
     let dir = path.parent().unwrap_or(path);
-    let moved = disk.rename(path, &aside).and_then(|()| disk.sync_dir(dir, SyncReason::Replace));
+    let moved = disk.rename(path, &diverged).and_then(|()| disk.sync_dir(dir, SyncReason::Replace));
     moved.map_err(StartError::io(path))?;
-    Ok(aside)
+    Ok(diverged)
 }
 
 pub(super) fn encode(meta: &SnapshotMeta, body: &Bytes) -> Bytes {

@@ -25,7 +25,7 @@ impl RaftNode {
     /// (R19).
     pub async fn reached_by_another(&self, tablets: &BTreeSet<TabletId>) -> Option<bool> {
         let tablets: Vec<u32> = tablets.iter().map(|t| t.0).collect();
-        let ask = |(endpoint, from): (String, pb::Identity)| {
+        let send_request = |(endpoint, from): (String, pb::Identity)| {
             let tablets = tablets.clone();
             async move {
                 let mut client = self.channels().client(&endpoint, Lane::Control).ok()?;
@@ -35,7 +35,7 @@ impl RaftNode {
                 answer.ok()?.ok().map(|reply| reply.into_inner().reached)
             }
         };
-        let mut answers: FuturesUnordered<_> = self.peers().into_iter().map(ask).collect();
+        let mut answers: FuturesUnordered<_> = self.peers().into_iter().map(send_request).collect();
         while let Some(answer) = answers.next().await {
             if answer.is_some() {
                 return answer;

@@ -103,11 +103,11 @@ impl Member {
         let log = log.unwrap();
         let machine =
             Machine::open(dir.path(), snapshots, &log, owner(dir.path()), Arc::new(())).unwrap();
-        let (tell, heard) = unbounded_channel();
+        let (tell, received) = unbounded_channel();
         let settings = Arc::new(settings(&config).validate().unwrap());
         let raft =
             Raft::new(1, settings, AcceptingNetwork(0, tell), log.clone(), machine).await.unwrap();
-        Self { raft, heard, log, _clock_guard: clock_guard, _dir: dir }
+        Self { raft, heard: received, log, _clock_guard: clock_guard, _dir: dir }
     }
 
     /// Advances the clock by milliseconds until the member sends a message.
@@ -167,8 +167,8 @@ async fn silence_before_an_election() -> Duration {
     };
     let sent = Instant::now();
     follower.raft.append_entries(heartbeat).await.unwrap();
-    let (_, heard, at) = follower.next_message().await;
-    assert_eq!(heard, SenderRole::Candidate);
+    let (_, received, at) = follower.next_message().await;
+    assert_eq!(received, SenderRole::Candidate);
     at - sent
 }
 

@@ -255,9 +255,9 @@ impl RaftNode {
     pub(super) fn has_live_leader(&self) -> bool {
         let leadership = self.leadership().borrow().clone();
         let silence = self.channels().scale_timeout(LEADER_SILENCE_TIMEOUT);
-        let heard =
+        let received =
             self.witnesses().last_leader_message.lock().is_some_and(|at| at.elapsed() < silence);
-        leadership.here || (leadership.leader.is_some() && heard)
+        leadership.here || (leadership.leader.is_some() && received)
     }
 
     /// Records the log positions that members reported in a discovery round.

@@ -141,7 +141,7 @@ enum PeerCheckError {
 
 /// Checks that a server accepts this nameserver as a peer. Returns whether the connection is encrypted.
 async fn check_peer(endpoint: &str, is_tablet: bool) -> Result<bool, PeerCheckError> {
-    let ask = async {
+    let send_request = async {
         let address = address(endpoint).ok_or(PeerCheckError::InvalidEndpoint)?;
         let channel = secure::connect(&address).await.map_err(|_| PeerCheckError::Unreachable)?;
         let encrypted = channel.is_encrypted();
@@ -165,7 +165,9 @@ async fn check_peer(endpoint: &str, is_tablet: bool) -> Result<bool, PeerCheckEr
             None => Err(PeerCheckError::VersionTooOld),
         }
     };
-    tokio::time::timeout(PEER_CHECK_TIMEOUT, ask).await.unwrap_or(Err(PeerCheckError::Unreachable))
+    tokio::time::timeout(PEER_CHECK_TIMEOUT, send_request)
+        .await
+        .unwrap_or(Err(PeerCheckError::Unreachable))
 }
 
 impl NameserverService {
@@ -235,14 +237,14 @@ impl NameserverService {
         let members = self.group().members().into_iter().map(|(_, endpoint)| (endpoint, false));
         let checks = members.chain(tablets).map(|(endpoint, is_tablet)| async move {
             let known = check_peer(&endpoint, is_tablet).await;
-            known.map_err(|why| format!("{endpoint}: {why}"))
+            known.map_err(|reason| format!("{endpoint}: {reason}"))
         });
         let mut encrypted = true;
         let mut errors: Vec<String> = Vec::new();
         for answer in futures::future::join_all(checks).await {
             match answer {
                 Ok(tls) => encrypted &= tls,
-                Err(why) => errors.push(why),
+                Err(reason) => errors.push(reason),
             }
         }
         if errors.is_empty() {

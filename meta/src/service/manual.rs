@@ -192,8 +192,8 @@ impl NameserverService {
                 ElectionStep::Elect(elect) => {
                     return Ok(self.write(Command::Elect(elect), request.request).await);
                 }
-                ElectionStep::Wait(why) if Instant::now() >= deadline => {
-                    let text = format!("{why}; nothing was changed, try again");
+                ElectionStep::Wait(reason) if Instant::now() >= deadline => {
+                    let text = format!("{reason}; nothing was changed, try again");
                     return Err(Refusal::new(Code::Busy, text));
                 }
                 ElectionStep::Wait(_) => tokio::time::sleep(TICK_INTERVAL).await,

@@ -1,7 +1,7 @@
 //! Lists and changes the members of the nameservers' Raft group. The Raft leader handles these requests.
 
 use stela_proto::nameserver as pb;
-use stela_proto::nameserver::change_members_request::Change as Asked;
+use stela_proto::nameserver::change_members_request::Change as RequestedChange;
 use stela_types::code::Refusal;
 use stela_types::wire;
 
@@ -27,10 +27,12 @@ impl NameserverService {
         let (group, asked) = (self.group(), request.change());
         let pb::ChangeMembersRequest { endpoint, instead_of, .. } = request;
         let change = match asked {
-            Asked::Promote => MembershipChange::Promote(endpoint),
-            Asked::Remove => MembershipChange::Remove(endpoint),
-            Asked::Replace => MembershipChange::Replace { old: instead_of, new: endpoint },
-            Asked::Lead => {
+            RequestedChange::Promote => MembershipChange::Promote(endpoint),
+            RequestedChange::Remove => MembershipChange::Remove(endpoint),
+            RequestedChange::Replace => {
+                MembershipChange::Replace { old: instead_of, new: endpoint }
+            }
+            RequestedChange::Lead => {
                 let to = (!endpoint.is_empty()).then_some(endpoint.as_str());
                 return write_reply(group.hand_over(to).await.map(|()| Committed::done(0)));
             }

@@ -224,8 +224,8 @@ impl NameserverService {
         &self,
         request: Request<pb::ShowTableRequest>,
     ) -> Result<pb::ShowTableReply, Refusal> {
-        let ask = |mut there: Peer, r| async move { there.show_table(r).await };
-        let request = match self.route_to_controller(request, ask).await? {
+        let send_request = |mut there: Peer, r| async move { there.show_table(r).await };
+        let request = match self.route_to_controller(request, send_request).await? {
             Routed::Local(request) => request,
             Routed::Forwarded(reply) => return Ok(reply),
         };
@@ -242,8 +242,8 @@ impl NameserverService {
         &self,
         request: Request<pb::ShowOpStatusRequest>,
     ) -> Result<pb::ShowOpStatusReply, Refusal> {
-        let ask = |mut there: Peer, r| async move { there.show_op_status(r).await };
-        let request = match self.route_to_controller(request, ask).await? {
+        let send_request = |mut there: Peer, r| async move { there.show_op_status(r).await };
+        let request = match self.route_to_controller(request, send_request).await? {
             Routed::Local(request) => request,
             Routed::Forwarded(reply) => return Ok(reply),
         };
@@ -257,7 +257,7 @@ impl NameserverService {
     async fn route_to_controller<T, R, A>(
         &self,
         request: Request<T>,
-        ask: impl FnOnce(Peer, Request<T>) -> A,
+        send_request: impl FnOnce(Peer, Request<T>) -> A,
     ) -> Result<Routed<T, R>, Refusal>
     where
         A: Future<Output = Result<Response<R>, Status>>,
@@ -268,7 +268,7 @@ impl NameserverService {
             None => Ok(Routed::Local(request)),
             Some(_) if forwarded => Err(Code::NotLeader.into()),
             Some(leader) => {
-                Ok(Routed::Forwarded(self.forward.send_to(&leader, request, ask).await?))
+                Ok(Routed::Forwarded(self.forward.send_to(&leader, request, send_request).await?))
             }
         }
     }
@@ -369,8 +369,8 @@ impl Nameserver for NameserverService {
         &self,
         request: Request<pb::ShowTabletRequest>,
     ) -> Result<Response<pb::ShowTabletReply>, Status> {
-        let ask = |mut there: Peer, r| async move { there.show_tablet(r).await };
-        let tablets = match self.route_to_controller(request, ask).await {
+        let send_request = |mut there: Peer, r| async move { there.show_tablet(r).await };
+        let tablets = match self.route_to_controller(request, send_request).await {
             Ok(Routed::Local(_)) => self.tablets().await,
             Ok(Routed::Forwarded(reply)) => Ok(reply),
             Err(refusal) => Err(refusal),
@@ -651,8 +651,8 @@ impl Nameserver for NameserverService {
         &self,
         request: Request<pb::JobRequest>,
     ) -> Result<Response<pb::ShowJobsReply>, Status> {
-        let ask = |mut there: Peer, r| async move { there.show_jobs(r).await };
-        let jobs = match self.route_to_controller(request, ask).await {
+        let send_request = |mut there: Peer, r| async move { there.show_jobs(r).await };
+        let jobs = match self.route_to_controller(request, send_request).await {
             Ok(Routed::Local(request)) => self.jobs(request.id).await,
             Ok(Routed::Forwarded(reply)) => Ok(reply),
             Err(refusal) => Err(refusal),
@@ -664,8 +664,8 @@ impl Nameserver for NameserverService {
         &self,
         request: Request<pb::ShowLevelRequest>,
     ) -> Result<Response<pb::ShowLevelReply>, Status> {
-        let ask = |mut there: Peer, r| async move { there.show_level(r).await };
-        let level = match self.route_to_controller(request, ask).await {
+        let send_request = |mut there: Peer, r| async move { there.show_level(r).await };
+        let level = match self.route_to_controller(request, send_request).await {
             Ok(Routed::Local(_)) => self.level().await,
             Ok(Routed::Forwarded(reply)) => Ok(reply),
             Err(refusal) => Err(refusal),
@@ -677,8 +677,8 @@ impl Nameserver for NameserverService {
         &self,
         request: Request<pb::RaiseLevelRequest>,
     ) -> Result<Response<pb::WriteReply>, Status> {
-        let ask = |mut there: Peer, r| async move { there.raise_level(r).await };
-        let raised = match self.route_to_controller(request, ask).await {
+        let send_request = |mut there: Peer, r| async move { there.raise_level(r).await };
+        let raised = match self.route_to_controller(request, send_request).await {
             Ok(Routed::Local(_)) => Ok(write_reply(self.control.raise_level().await)),
             Ok(Routed::Forwarded(reply)) => Ok(reply),
             Err(refusal) => Err(refusal),
@@ -691,7 +691,7 @@ impl Nameserver for NameserverService {
         request: Request<pb::HoldLevelRequest>,
     ) -> Result<Response<pb::WriteReply>, Status> {
         let held = self.group.hold_level(request.into_inner().hold).await;
-        let held = held.map_err(|why| Refusal::new(Code::WriteDataFailed, why.to_string()));
+        let held = held.map_err(|reason| Refusal::new(Code::WriteDataFailed, reason.to_string()));
         let reply = write_reply(held.map(|()| Committed::done(0)));
         Ok(Response::new(pb::WriteReply { spreads: true, ..reply }))
     }
@@ -700,8 +700,8 @@ impl Nameserver for NameserverService {
         &self,
         request: Request<pb::MembersRequest>,
     ) -> Result<Response<pb::MembersReply>, Status> {
-        let ask = |mut there: Peer, r| async move { there.members(r).await };
-        let members = match self.route_to_controller(request, ask).await {
+        let send_request = |mut there: Peer, r| async move { there.members(r).await };
+        let members = match self.route_to_controller(request, send_request).await {
             Ok(Routed::Local(_)) => self.members().await,
             Ok(Routed::Forwarded(reply)) => Ok(reply),
             Err(refusal) => Err(refusal),
@@ -713,8 +713,8 @@ impl Nameserver for NameserverService {
         &self,
         request: Request<pb::ChangeMembersRequest>,
     ) -> Result<Response<pb::WriteReply>, Status> {
-        let ask = |mut there: Peer, r| async move { there.change_members(r).await };
-        let changed = match self.route_to_controller(request, ask).await {
+        let send_request = |mut there: Peer, r| async move { there.change_members(r).await };
+        let changed = match self.route_to_controller(request, send_request).await {
             Ok(Routed::Local(request)) => Ok(self.change(request).await),
             Ok(Routed::Forwarded(reply)) => Ok(reply),
             Err(refusal) => Err(refusal),
@@ -726,8 +726,8 @@ impl Nameserver for NameserverService {
         &self,
         request: Request<pb::CandidatesRequest>,
     ) -> Result<Response<pb::CandidatesReply>, Status> {
-        let ask = |mut there: Peer, r| async move { there.candidates(r).await };
-        let known = match self.route_to_controller(request, ask).await {
+        let send_request = |mut there: Peer, r| async move { there.candidates(r).await };
+        let known = match self.route_to_controller(request, send_request).await {
             Ok(Routed::Local(request)) => self.candidates_of(&request).await,
             Ok(Routed::Forwarded(reply)) => Ok(reply),
             Err(refusal) => Err(refusal),
@@ -739,8 +739,8 @@ impl Nameserver for NameserverService {
         &self,
         request: Request<pb::ElectRequest>,
     ) -> Result<Response<pb::WriteReply>, Status> {
-        let ask = |mut there: Peer, r| async move { there.elect(r).await };
-        let elected = match self.route_to_controller(request, ask).await {
+        let send_request = |mut there: Peer, r| async move { there.elect(r).await };
+        let elected = match self.route_to_controller(request, send_request).await {
             Ok(Routed::Local(request)) => self.elect_unclean(request).await,
             Ok(Routed::Forwarded(reply)) => Ok(reply),
             Err(refusal) => Err(refusal),

@@ -40,7 +40,9 @@ impl NameserverService {
             match needed {
                 None => return self.write(Command::Order(order), request).await,
                 Some(_) if Instant::now() < deadline => tokio::time::sleep(TICK_INTERVAL).await,
-                Some(why) => return write_reply(Err(Refusal::new(Code::CreateOpFailed, why))),
+                Some(reason) => {
+                    return write_reply(Err(Refusal::new(Code::CreateOpFailed, reason)));
+                }
             }
         }
     }

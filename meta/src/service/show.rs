@@ -268,18 +268,18 @@ mod tests {
         apply(&mut state, Command::CreateDatabase { name: "other".into() });
         create(&mut state, "other", "a", &t);
         let volatile = VolatileState::new(TIMING, Millis(0));
-        let ask = |db: &str, name: &str, all_databases| {
+        let send_request = |db: &str, name: &str, all_databases| {
             let (db, name) = (db.into(), name.into());
             let request = pb::ShowTableRequest { db, name, all_databases, ..Default::default() };
             let rows = tables(&volatile, &state, &request, Millis(0)).0.into_iter();
             rows.map(|r| r.table.map(|t| format!("{}.{}", t.db, t.name)).unwrap())
                 .collect::<Vec<_>>()
         };
-        assert_eq!(ask("db", "", false), [".t", ".z", "db.t"]);
-        assert_eq!(ask("db", "t", false), ["db.t"]);
-        assert_eq!(ask("", "t", false), [".t"]);
-        assert_eq!(ask("", "", true), [".t", ".z", "other.a", "db.t"]);
-        assert_eq!(ask("nowhere", "", false), [".t", ".z"]);
+        assert_eq!(send_request("db", "", false), [".t", ".z", "db.t"]);
+        assert_eq!(send_request("db", "t", false), ["db.t"]);
+        assert_eq!(send_request("", "t", false), [".t"]);
+        assert_eq!(send_request("", "", true), [".t", ".z", "other.a", "db.t"]);
+        assert_eq!(send_request("nowhere", "", false), [".t", ".z"]);
     }
 
     #[test]
@@ -294,18 +294,18 @@ mod tests {
             table.columns = (0..600).map(column).collect();
         }
         let volatile = VolatileState::new(TIMING, Millis(0));
-        let ask = |after| {
+        let send_request = |after| {
             let request = pb::ShowTableRequest { db: "db".into(), after, ..Default::default() };
             let (tables, more) = tables(&volatile, &state, &request, Millis(0));
             pb::ShowTableReply { tables, more, ..Default::default() }
         };
-        let whole = ask(None);
+        let whole = send_request(None);
         assert_eq!((whole.tables.len(), whole.more), (51, false));
         let mut all = pb::ShowTableReply::default();
         let mut after = Some(pb::TableName::default());
         let mut replies = 0;
         while after.is_some() {
-            let part = ask(after);
+            let part = send_request(after);
             assert!(part.encoded_len() < 2 * PAGE_BYTES);
             after = wire::add_tables(&mut all, part);
             replies += 1;
@@ -314,7 +314,7 @@ mod tests {
         assert_eq!(all.tables, whole.tables);
         // Simulate a first-release server answering the second request with the full list.
         let mut all = pb::ShowTableReply::default();
-        assert!(wire::add_tables(&mut all, ask(Some(pb::TableName::default()))).is_some());
+        assert!(wire::add_tables(&mut all, send_request(Some(pb::TableName::default()))).is_some());
         assert!(wire::add_tables(&mut all, whole.clone()).is_none());
         assert_eq!(all.tables, whole.tables);
     }

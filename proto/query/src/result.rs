@@ -132,19 +132,19 @@ impl<'a> QueryResult<'a> {
     /// Yields the start time and values of each bucket, ordered by group and then by time. Yields an error if a sum
     /// overflows or the result exceeds the memory limit.
     pub fn rows(self) -> impl Iterator<Item = Result<(u64, Vec<Value>), Refusal>> + 'a {
-        let Self { query: question, columns, partials: parts, window } = self;
+        let Self { query, columns, partials: parts, window } = self;
         let names: usize =
-            question.result_columns.iter().map(|column| FIELD_BYTES + column.name.len()).sum();
+            query.result_columns.iter().map(|column| FIELD_BYTES + column.name.len()).sum();
         let (mut bytes, mut moving) = (names * parts.buckets.len(), None);
         parts.buckets.into_iter().map(move |((group, start), mut parts)| {
             if let Some(window) = window {
                 moving.take_if(|(of, _)| *of != group);
                 let (_, sliding) = moving
-                    .get_or_insert_with(|| (group.clone(), SlidingWindow::new(question, window)));
+                    .get_or_insert_with(|| (group.clone(), SlidingWindow::new(query, window)));
                 parts = sliding.advance(start, parts)?;
             }
             let GroupKey(mut values) = group;
-            for (part, aggregate) in parts.into_iter().zip(&question.aggregates) {
+            for (part, aggregate) in parts.into_iter().zip(&query.aggregates) {
                 values.push(
                     part.finalize(*aggregate, aggregate.column.and_then(|at| columns.get(at)))?,
                 );

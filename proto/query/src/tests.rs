@@ -199,8 +199,8 @@ proptest! {
             1 => message.every_days = length,
             _ => message.every_months = length,
         }
-        if let Ok(question) = Query::from_wire(&message, &columns()) {
-            prop_assert!(question.every.bucket_containing(time >> shift).contains(&(time >> shift)));
+        if let Ok(query) = Query::from_wire(&message, &columns()) {
+            prop_assert!(query.every.bucket_containing(time >> shift).contains(&(time >> shift)));
         }
     }
 }

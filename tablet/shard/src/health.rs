@@ -65,7 +65,7 @@ impl Health {
     /// Returns the reason why the replica is corrupt or diverged, and therefore neither serves reads nor leads.
     #[must_use]
     pub fn quarantine(&self) -> Option<&str> {
-        self.corruption().or(self.divergence.as_ref().map(|aside| aside.reason.as_str()))
+        self.corruption().or(self.divergence.as_ref().map(|diverged| diverged.reason.as_str()))
     }
 
     /// Marks the replica as corrupt.
@@ -88,24 +88,25 @@ impl Health {
     /// already was.
     pub fn mark_permanently_diverged(&mut self, reason: &str) -> bool {
         let before = self.divergence.replace(Divergence { reason: reason.into(), epoch: None });
-        before.is_none_or(|aside| aside.epoch.is_some())
+        before.is_none_or(|diverged| diverged.epoch.is_some())
     }
 
     /// Clears a temporary divergence when a new epoch starts, because the new leader's log may match.
     pub fn clear_divergence(&mut self) {
-        self.divergence.take_if(|aside| aside.epoch.is_some());
+        self.divergence.take_if(|diverged| diverged.epoch.is_some());
     }
 
     /// Returns whether the replica is intact, and diverged because its leader lacks entries that are committed here.
     #[must_use]
     pub fn has_more_than_leader(&self) -> bool {
-        self.is_intact() && self.divergence.as_ref().is_some_and(|aside| aside.epoch.is_some())
+        self.is_intact()
+            && self.divergence.as_ref().is_some_and(|diverged| diverged.epoch.is_some())
     }
 
     /// Returns the last epoch in which the replica is diverged.
     #[must_use]
     pub fn diverged_until(&self) -> Option<Epoch> {
-        self.divergence.as_ref().map(|aside| aside.epoch.unwrap_or(Epoch(u64::MAX)))
+        self.divergence.as_ref().map(|diverged| diverged.epoch.unwrap_or(Epoch(u64::MAX)))
     }
 
     /// Returns whether the core is stopped.

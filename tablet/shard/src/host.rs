@@ -88,7 +88,7 @@ pub trait Host {
         &mut self,
         key: PartitionKey,
         waiters: Vec<Waiter<Self>>,
-        why: WriteFailure<'_>,
+        reason: WriteFailure<'_>,
     );
 
     /// Called before a core's output is executed, for the host's own side effects.
@@ -98,7 +98,7 @@ pub trait Host {
     fn changed(&mut self, key: PartitionKey);
 
     /// Called when a replica is found to be corrupt.
-    fn on_corruption(&mut self, key: PartitionKey, why: &str);
+    fn on_corruption(&mut self, key: PartitionKey, reason: &str);
 
     /// Rebuilds a replica's core from its log. If `written` is not 0, it is the last write that may still be unsynced.
     /// Returns `false` if the replica must stay suspended.

@@ -43,7 +43,7 @@ fn save_and_truncate<H: Host>(host: &mut H, key: PartitionKey, to: Offset, write
     match host.save_tail(key, to) {
         Ok(()) => host.work().write(key, Record::Truncate { to, write }),
         Err(TruncateError::Transient) => suspend_after_write_failure(host, key),
-        Err(TruncateError::Corrupt(why)) => quarantine(host, key, why),
+        Err(TruncateError::Corrupt(reason)) => quarantine(host, key, reason),
     }
 }
 
@@ -101,10 +101,10 @@ pub(crate) fn execute_output<H: Host>(host: &mut H, key: PartitionKey, output: O
             host.shard().stop_shipping(key);
         }
         Output::FailWaiting => fail_all_waiters(host, key, WriteFailure::NoLease),
-        Output::Quarantined(why) => {
+        Output::Quarantined(reason) => {
             if let Some(p) = replica {
                 let epoch = p.core.epoch();
-                p.health.mark_diverged(epoch, why);
+                p.health.mark_diverged(epoch, reason);
             }
         }
         Output::TakesPart => {
@@ -129,9 +129,13 @@ pub fn commit<H: Host>(host: &mut H, key: PartitionKey, to: Offset) {
     if p.is_loading() {
         return;
     }
-    if let Err(why) = host.apply(key) {
+    if let Err(reason) = host.apply(key) {
         let next = host.shard().partitions.get(&key).map_or(to, |p| p.applied.next());
-        return quarantine(host, key, format!("committed entry {next} cannot be applied: {why}"));
+        return quarantine(
+            host,
+            key,
+            format!("committed entry {next} cannot be applied: {reason}"),
+        );
     }
     let shard = host.shard();
     if shard.partitions.get(&key).is_some_and(|p| p.is_behind()) {

@@ -207,8 +207,8 @@ impl<C: Core, W: Waiter> ReplicaState<C, W> {
                 Applied::Partly if out_of_time => break,
                 Applied::Partly => continue,
                 Applied::NotYet if self.core.leads() => {
-                    let why = "it names an index that the table does not have";
-                    return Err(ApplyError::InvalidEntry(why.into()));
+                    let reason = "it names an index that the table does not have";
+                    return Err(ApplyError::InvalidEntry(reason.into()));
                 }
                 Applied::NotYet => {
                     let before = std::mem::replace(&mut self.blocked_at, next);

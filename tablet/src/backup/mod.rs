@@ -39,15 +39,15 @@ fn backup_failed(error: &Error) -> Refusal {
     Refusal::new(Code::BackupFailed, error.to_string())
 }
 
-fn unreadable_error(why: impl std::fmt::Display) -> Refusal {
-    Refusal::new(Code::Quarantined, format!("{}: {why}", Code::Quarantined.text()))
+fn unreadable_error(reason: impl std::fmt::Display) -> Refusal {
+    Refusal::new(Code::Quarantined, format!("{}: {reason}", Code::Quarantined.text()))
 }
 
 /// Opens a backup location. Settings that the request omits come from the tablet's environment.
-fn open_location(place: pb::BackupPlace) -> Result<BackupLocation, Refusal> {
-    let settings = Settings(place.settings.into_iter().collect());
-    let opened = BackupLocation::open(&place.url, settings.or_environment(&place.url));
-    Ok(opened.map_err(|e| backup_failed(&e))?.with_known_reachable(place.answered))
+fn open_location(location: pb::BackupPlace) -> Result<BackupLocation, Refusal> {
+    let settings = Settings(location.settings.into_iter().collect());
+    let opened = BackupLocation::open(&location.url, settings.or_environment(&location.url));
+    Ok(opened.map_err(|e| backup_failed(&e))?.with_known_reachable(location.answered))
 }
 
 /// Runs a long task and streams its progress in bytes read. The task is cancelled when the client disconnects.

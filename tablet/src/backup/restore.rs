@@ -62,25 +62,25 @@ async fn restore(
     done: Arc<AtomicU64>,
 ) -> Result<pb::RestoreReply, Refusal> {
     let key = PartitionKey::new(request.tid, request.pid);
-    let place = open_location(request.place.unwrap_or_default())?;
-    let pieces = request.pieces.into_iter().map(BackupChunk::from);
-    let (rows, logs): (Vec<BackupChunk>, Vec<BackupChunk>) = pieces.partition(|piece| piece.rows);
+    let location = open_location(request.place.unwrap_or_default())?;
+    let chunks = request.pieces.into_iter().map(BackupChunk::from);
+    let (rows, logs): (Vec<BackupChunk>, Vec<BackupChunk>) = chunks.partition(|chunk| chunk.rows);
     if request.rehearsal {
         // The rows need disk space twice: in the snapshot and in the log.
-        let bytes: u64 = rows.iter().chain(&logs).map(|piece| piece.content).sum();
+        let bytes: u64 = rows.iter().chain(&logs).map(|chunk| chunk.content).sum();
         resource_limits::check_capacity(&node, request.memory, bytes.saturating_mul(2))?;
     }
-    for piece in rows {
-        if piece.last > restorable_last_offset(&node, key, request.created_index)?.0 {
-            install(&node, key, request.created_index, &place, &piece).await?;
+    for chunk in rows {
+        if chunk.last > restorable_last_offset(&node, key, request.created_index)?.0 {
+            install(&node, key, request.created_index, &location, &chunk).await?;
         }
-        done.fetch_add(piece.content, Ordering::Relaxed);
+        done.fetch_add(chunk.content, Ordering::Relaxed);
     }
     restorable_last_offset(&node, key, request.created_index)?;
     let filling = LogRestore::begin(&node, key, is_awaiting_restore)?;
-    for piece in logs {
-        if piece.last > restorable_last_offset(&node, key, request.created_index)?.0 {
-            append_log_chunk(&filling, &place, &piece, request.until, done.clone()).await?;
+    for chunk in logs {
+        if chunk.last > restorable_last_offset(&node, key, request.created_index)?.0 {
+            append_log_chunk(&filling, &location, &chunk, request.until, done.clone()).await?;
         }
     }
     filling.finish().await?;
@@ -147,13 +147,13 @@ async fn install(
     node: &Arc<Node>,
     key: PartitionKey,
     created_index: u64,
-    place: &BackupLocation,
-    piece: &BackupChunk,
+    location: &BackupLocation,
+    chunk: &BackupChunk,
 ) -> Result<(), Refusal> {
     let dir = node.files.incoming_dir();
     let path = dir.join(format!("{key}_{:016x}.restored", rand::random::<u64>()));
-    let (to, file, body) = (node.clone(), path.clone(), piece.body);
-    let received = chunk::read(place, piece, move |from| {
+    let (to, file, body) = (node.clone(), path.clone(), chunk.body);
+    let received = chunk::read(location, chunk, move |from| {
         fs::create_dir_all(to.files.disk(), to.files.incoming_dir())?;
         copy(to.files.disk(), &file, body, from, |old| Header {
             id: rand::random(),
@@ -182,13 +182,13 @@ async fn install(
 /// Appends the entries of one log chunk, up to the timestamp `until` (0 means all).
 async fn append_log_chunk(
     filling: &Arc<LogRestore>,
-    place: &BackupLocation,
-    piece: &BackupChunk,
+    location: &BackupLocation,
+    chunk: &BackupChunk,
     until: u64,
     done: Arc<AtomicU64>,
 ) -> Result<(), Refusal> {
     let to = filling.clone();
-    let appended = chunk::read(place, piece, move |from| {
+    let appended = chunk::read(location, chunk, move |from| {
         let mut batch: Vec<(Offset, Bytes)> = Vec::new();
         let mut bytes = 0;
         let append = |batch: &mut Vec<(Offset, Bytes)>| {
@@ -196,15 +196,15 @@ async fn append_log_chunk(
             appended.map_err(|refusal| io::Error::other(Error::Rejected(refusal.text)))
         };
         while let Some(raw) = read_raw_record(from)? {
-            let damaged = || {
+            let corrupt = || {
                 io::Error::new(
                     io::ErrorKind::InvalidData,
                     "the backup contains a corrupt log record",
                 )
             };
-            let Some(Ok(record)) = log::parse(&raw).next() else { return Err(damaged()) };
+            let Some(Ok(record)) = log::parse(&raw).next() else { return Err(corrupt()) };
             if record.kind != Kind::Entry {
-                return Err(damaged());
+                return Err(corrupt());
             }
             if until != 0 && admitted_at(record.body) > until {
                 break;

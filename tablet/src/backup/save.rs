@@ -82,14 +82,14 @@ async fn save(
     let key = PartitionKey::new(target.tid, target.pid);
     let requested = request.place.clone().unwrap_or_default();
     let (folder, secret) = (requested.folder.clone(), requested.secret.clone());
-    let place = open_location(requested)?;
+    let location = open_location(requested)?;
     // The secret proves that the caller can read the location, and that both sides see the same location.
-    match BackupLease::read(&place, &folder).await.map_err(|e| backup_failed(&e))? {
-        Some(begun) if begun.secret == secret && !secret.is_empty() => {}
+    match BackupLease::read(&location, &folder).await.map_err(|e| backup_failed(&e))? {
+        Some(started) if started.secret == secret && !secret.is_empty() => {}
         _ => {
             let text = format!(
                 "{} is another place at {} than where the backup was begun: mount the same directory at every server",
-                place.url(),
+                location.url(),
                 node.config.endpoint
             );
             return Err(Refusal::new(Code::BackupFailed, text));
@@ -101,27 +101,27 @@ async fn save(
     let saving = PartitionBackupTask {
         node,
         key,
-        place,
+        place: location,
         folder,
         pace: ByteRateLimiter::new(request.bytes_s),
         done,
     };
     let plan = saving.plan(&request, to, uncleans)?;
-    let mut pieces = Vec::new();
+    let mut chunks = Vec::new();
     if let Some(snapshot) = &plan.snapshot {
-        pieces.push(saving.write_snapshot_chunk(snapshot).await?);
+        chunks.push(saving.write_snapshot_chunk(snapshot).await?);
     }
-    let mut last = pieces.iter().map(|p| Offset(p.last)).fold(plan.after, Offset::max);
+    let mut last = chunks.iter().map(|p| Offset(p.last)).fold(plan.after, Offset::max);
     let mut next = plan.after.next();
     while let Some(log) = saving.write_log_chunk(next, to, request.until).await? {
         (last, next) = (last.max(Offset(log.last)), Offset(log.last).next());
-        pieces.push(log);
+        chunks.push(log);
     }
     Ok(pb::BackupReply {
         status: wire::ok(),
         done: saving.done.load(Ordering::Relaxed),
         finished: true,
-        pieces: pieces.iter().map(Into::into).collect(),
+        pieces: chunks.iter().map(Into::into).collect(),
         anew: plan.starts_over,
         last: last.0,
         last_epoch: saving.epoch_at(last)?.0,
@@ -252,8 +252,8 @@ impl PartitionBackupTask {
                 .map_err(save_error)?;
             self.record_and_throttle(writer.uncompressed_len() - before).await;
         }
-        let piece = writer.finish().await.map_err(save_error)?;
-        Ok(BackupChunk { rows: true, last: last.0, until, body: snapshot.body_end(), ..piece })
+        let chunk = writer.finish().await.map_err(save_error)?;
+        Ok(BackupChunk { rows: true, last: last.0, until, body: snapshot.body_end(), ..chunk })
     }
 
     /// Writes the entries in `from..=to` that were admitted by `until`, or as many as fit into one chunk. Returns
@@ -274,7 +274,7 @@ impl PartitionBackupTask {
         let first = tokio::task::spawn_blocking(move || reader.read(from, 0)).await;
         let first = first.unwrap_or_else(|e| Err(io::Error::other(e))).map_err(unreadable_error)?;
         let Some(first) = first.first() else { return Ok(None) };
-        let mut piece = BackupChunk {
+        let mut chunk = BackupChunk {
             first: from.0,
             since: admitted_at(first.body()),
             ..BackupChunk::default()
@@ -293,11 +293,11 @@ impl PartitionBackupTask {
             let Some((last, newest)) = writer.write(write).await.map_err(save_error)? else {
                 break;
             };
-            (piece.last, piece.until, next) = (last.0, piece.until.max(newest), last.next());
+            (chunk.last, chunk.until, next) = (last.0, chunk.until.max(newest), last.next());
             self.record_and_throttle(writer.uncompressed_len() - before).await;
         }
         let written = writer.finish().await.map_err(save_error)?;
-        let BackupChunk { first, last, since, until, .. } = piece;
+        let BackupChunk { first, last, since, until, .. } = chunk;
         Ok(Some(BackupChunk { first, last, since, until, ..written }))
     }
 }
@@ -305,7 +305,7 @@ impl PartitionBackupTask {
 /// Converts a failure to read local data, or an error of the backup location, into an RPC error.
 fn save_error(error: Error) -> Refusal {
     match error {
-        Error::Corrupt(why) => unreadable_error(why),
+        Error::Corrupt(reason) => unreadable_error(reason),
         error => backup_failed(&error),
     }
 }

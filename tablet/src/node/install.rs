@@ -212,8 +212,8 @@ impl Node {
         if header.indexes.len() > table.indexes.len() {
             return Err(SnapshotError::Aborted("this replica does not know yet of an index in it"));
         }
-        if let Some(why) = &header.damaged {
-            return Err(snapshot.invalid(&format!("its copy was damaged: {why}")).into());
+        if let Some(reason) = &header.damaged {
+            return Err(snapshot.invalid(&format!("its copy was damaged: {reason}")).into());
         }
         Ok(table.clone())
     }

@@ -50,8 +50,8 @@ impl Node {
             partition.health.suspend(Millis(u64::MAX), None);
             Some(pending)
         };
-        if let Some(why) = partition.health.quarantine() {
-            tracing::error!(%key, %why, "replica is quarantined");
+        if let Some(reason) = partition.health.quarantine() {
+            tracing::error!(%key, why = %reason, "replica is quarantined");
         }
         shard.partitions.insert(key, partition);
         later
@@ -115,8 +115,8 @@ impl Node {
             };
             let was_intact = p.health.is_intact();
             p.install_loaded_store(ready);
-            if let Some(why) = p.health.quarantine().filter(|_| was_intact) {
-                tracing::error!(%key, %why, "replica is quarantined");
+            if let Some(reason) = p.health.quarantine().filter(|_| was_intact) {
+                tracing::error!(%key, why = %reason, "replica is quarantined");
             }
             if !p.health.is_suspended() {
                 suspend(section, key, Duration::ZERO);

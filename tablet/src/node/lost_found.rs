@@ -103,10 +103,10 @@ impl Node {
         }
         let mut next = first.max(readable);
         while next <= copy.last {
-            let damaged = |e| io::Error::new(io::ErrorKind::InvalidData, e);
+            let corrupt = |e| io::Error::new(io::ErrorKind::InvalidData, e);
             let found =
                 read_entries(&self.log, &copy.places, key, next, copy.last, SAVED_FILE_BYTES);
-            let found = found.map_err(damaged)?;
+            let found = found.map_err(corrupt)?;
             let Some(end) = found.last() else { break };
             let raw: Vec<u8> = found.iter().flat_map(|r| r.raw().iter().copied()).collect();
             self.save_records(key, end.epoch(), (next, end.offset()), &raw)?;

@@ -133,7 +133,7 @@ impl LogRestore {
             let shard = node.shard(key);
             let p = shard.partitions.get(&key).ok_or_else(not_restoring_error)?;
             match p.health.quarantine() {
-                Some(why) => Err(Refusal::new(Code::Quarantined, why.to_owned())),
+                Some(reason) => Err(Refusal::new(Code::Quarantined, reason.to_owned())),
                 None => Ok(()),
             }
         });

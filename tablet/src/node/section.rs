@@ -257,10 +257,10 @@ impl Host for Section<'_> {
         }
     }
 
-    fn fail_waiters(&mut self, key: PartitionKey, waiters: Vec<Waiter>, why: WriteFailure<'_>) {
+    fn fail_waiters(&mut self, key: PartitionKey, waiters: Vec<Waiter>, reason: WriteFailure<'_>) {
         let Some(p) = self.shard.partitions.get(&key) else { return };
         let epoch = p.core.epoch();
-        match why {
+        match reason {
             WriteFailure::NotWritten(error) => fail_unwritten(waiters, error),
             WriteFailure::NoLease => fail_waiters(waiters, &Code::LeaseExpired.into(), "", epoch),
             WriteFailure::NotLeading => {
@@ -297,8 +297,8 @@ impl Host for Section<'_> {
                 tracing::info!(%key, epoch, "steps down");
             }
             Output::Surrendered(epoch) => tracing::info!(%key, %epoch, "surrendered"),
-            Output::Quarantined(why) => {
-                tracing::error!(%key, %why, "replica is set aside: it is kept as it is, and stela ops elect --unclean can let it lead");
+            Output::Quarantined(reason) => {
+                tracing::error!(%key, why = %reason, "replica is set aside: it is kept as it is, and stela ops elect --unclean can let it lead");
                 if let Some(p) = shard.partitions.get(&key) {
                     p.parked.notify_waiters();
                 }
@@ -315,9 +315,9 @@ impl Host for Section<'_> {
         self.shard.mark_report_changed(key);
     }
 
-    fn on_corruption(&mut self, key: PartitionKey, why: &str) {
+    fn on_corruption(&mut self, key: PartitionKey, reason: &str) {
         if self.shard.partitions.contains_key(&key) {
-            tracing::error!(%key, %why, "replica is quarantined");
+            tracing::error!(%key, why = %reason, "replica is quarantined");
             self.node.report.notify_one();
         }
     }

@@ -121,8 +121,8 @@ impl Node {
         let made = self
             .write_snapshot(key, &plan, &temp_path, &path)
             .and_then(|snapshot| self.swap_in_snapshot(key, &plan, snapshot));
-        if let Err(why) = made {
-            if matches!(&why, SnapshotError::Disk(e) if e.kind() == io::ErrorKind::StorageFull)
+        if let Err(reason) = made {
+            if matches!(&reason, SnapshotError::Disk(e) if e.kind() == io::ErrorKind::StorageFull)
                 && let Some(p) = self.shard(key).partitions.get_mut(&key)
             {
                 p.snapshots.did_not_fit(plan.free, p.store.records());
@@ -141,7 +141,7 @@ impl Node {
                 }
                 std::mem::forget(running_guard);
             }
-            return Err(why);
+            return Err(reason);
         }
         // From now on the core, rather than the node, protects the snapshot's entries from truncation.
         self.with_section(key, |section| step(section, key, Input::Snapshot(offset), &[]));
@@ -317,8 +317,8 @@ impl Node {
                         Applied::Done | Applied::Existed => have = next,
                         Applied::Partly => {}
                         Applied::NotYet => {
-                            let why = "an entry names an index that is not there";
-                            return Err(SnapshotError::Aborted(why));
+                            let reason = "an entry names an index that is not there";
+                            return Err(SnapshotError::Aborted(reason));
                         }
                     }
                 }

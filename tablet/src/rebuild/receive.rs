@@ -120,14 +120,14 @@ async fn run_attempt(node: Arc<Node>, key: PartitionKey, want: SnapshotRequest) 
             tracing::info!(%key, "a snapshot is no longer wanted");
             jobs.done(key);
         }
-        Err(RebuildError::Transient(why)) => {
+        Err(RebuildError::Transient(reason)) => {
             let again_ms = jobs.failed(key, Millis::now()).as_millis();
-            tracing::info!(%key, %peer, why, again_ms, "snapshot transfer failed; will retry");
+            tracing::info!(%key, %peer, why = reason, again_ms, "snapshot transfer failed; will retry");
         }
-        Err(RebuildError::Refused(why)) => {
+        Err(RebuildError::Refused(reason)) => {
             let again_ms = jobs.failed(key, Millis::now()).as_millis();
             tracing::error!(
-                %key, %peer, why, again_ms,
+                %key, %peer, why = reason, again_ms,
                 "a snapshot cannot be used: this copy is kept, and the snapshot is fetched again; if that repeats, check the disks of both tablets"
             );
         }
@@ -168,9 +168,9 @@ async fn rebuild(
     drop(snapshot);
     let awaits = |p: &LocalReplica| !p.health.is_suspended() && p.core.awaits_snapshot();
     let installed = node.install_snapshot(key, path.clone(), Some(want.common), awaits).await;
-    installed.map_err(|why| match stela_common::fs::exists(&path) {
-        true => RebuildError::Transient(why.text),
-        false => RebuildError::Refused(why.text),
+    installed.map_err(|reason| match stela_common::fs::exists(&path) {
+        true => RebuildError::Transient(reason.text),
+        false => RebuildError::Refused(reason.text),
     })?;
     tracing::info!(%key, peer = %want.peer, id = format!("{id:016x}"), %offset, "the copy here was replaced by a snapshot of the leader");
     Ok(())
@@ -183,7 +183,7 @@ fn check(
     created: u64,
     want: SnapshotRequest,
 ) -> io::Result<()> {
-    let invalid = |why: String| Err(io::Error::new(io::ErrorKind::InvalidData, why));
+    let invalid = |reason: String| Err(io::Error::new(io::ErrorKind::InvalidData, reason));
     if header.key != key {
         return invalid(format!("the leader's snapshot is of partition {}", header.key));
     }
@@ -193,8 +193,8 @@ fn check(
             header.created_index
         ));
     }
-    if let Some(why) = &header.damaged {
-        return invalid(format!("the leader's snapshot was made from a corrupt replica: {why}"));
+    if let Some(reason) = &header.damaged {
+        return invalid(format!("the leader's snapshot was made from a corrupt replica: {reason}"));
     }
     if header.offset < want.offset {
         return invalid(format!(

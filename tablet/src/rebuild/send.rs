@@ -49,7 +49,7 @@ pub async fn serve(
 /// Checks that the request is meant for this incarnation (R3), and for this creation of a partition that it leads
 /// (R37).
 fn check(node: &Node, request: &pb::FetchRequest) -> Result<(), Status> {
-    let refuse = |why: String| Err(Status::failed_precondition(why));
+    let refuse = |reason: String| Err(Status::failed_precondition(reason));
     if request.cluster != node.config.cluster {
         return refuse(format!("this is cluster {}", node.config.cluster));
     }
@@ -97,8 +97,8 @@ async fn start_transfer(
             // A newer snapshot has replaced this one.
             Err(e) if e.kind() == io::ErrorKind::NotFound => continue,
             Err(e) if e.kind() == io::ErrorKind::InvalidData => {
-                let why = format!("its snapshot is corrupt: {e}");
-                node.with_section(key, |section| quarantine(section, key, why));
+                let reason = format!("its snapshot is corrupt: {e}");
+                node.with_section(key, |section| quarantine(section, key, reason));
                 return Err(failed(e));
             }
             Err(e) => return Err(failed(e)),

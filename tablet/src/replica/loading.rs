@@ -206,7 +206,7 @@ impl StoreRebuild {
         });
         let (store, corruption) = match filled {
             Ok(store) => (store, None),
-            Err(why) => (Store::new(self.table), Some(why.to_string())),
+            Err(reason) => (Store::new(self.table), Some(reason.to_string())),
         };
         LoadedStore { store, dedup, applied: self.to, tail, corruption }
     }
@@ -257,7 +257,7 @@ impl ReplicaLoader {
         let base = saved.as_ref().map_or(base, SavedIndexes::applied);
         let (store, corruption) = match load_base_store(&table, snapshot, saved.as_ref()) {
             Ok(store) => (store, None),
-            Err(why) => (Store::new(table), Some(why.to_string())),
+            Err(reason) => (Store::new(table), Some(reason.to_string())),
         };
         progress.add(progress.total - committed as u64);
         let bulk = InsertBatch::default();
@@ -315,8 +315,8 @@ impl ReplicaLoader {
             match reader.read(entry) {
                 Ok(body) => self.dedup.appended(entry.offset, body.session(), body.seq()),
                 Err(e) => {
-                    let why = format!("entry {} cannot be read: {e}", entry.offset);
-                    self.corruption.get_or_insert(why);
+                    let reason = format!("entry {} cannot be read: {e}", entry.offset);
+                    self.corruption.get_or_insert(reason);
                     break;
                 }
             }

@@ -186,7 +186,7 @@ impl LocalReplica {
 
     /// Installs a loaded store, which becomes readable. Later entries wait until the leader commits them.
     pub fn install_loaded_store(&mut self, ready: LoadedStore) {
-        let LoadedStore { mut store, dedup, applied, tail, corruption: wrong } = ready;
+        let LoadedStore { mut store, dedup, applied, tail, corruption: invalid } = ready;
         store.set_expires(self.store.expires());
         if store.table() != self.store.table() {
             store.set_table(self.store.table().clone());
@@ -196,9 +196,9 @@ impl LocalReplica {
         self.skipped_puts.reset(applied);
         self.loading = None;
         if self.health.is_intact()
-            && let Some(why) = wrong
+            && let Some(reason) = invalid
         {
-            self.health.mark_corrupt(why);
+            self.health.mark_corrupt(reason);
         }
     }
 

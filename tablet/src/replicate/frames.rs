@@ -159,8 +159,8 @@ fn encode_runs(node: &Node, pending: Vec<PendingRun>) -> Vec<pb::Run> {
             Ok(raw) => runs.push(pb::Run { records: raw.into(), ..run }),
             // A retry would hit the same corruption, so this replica is quarantined and another one has to lead.
             Err(e) => {
-                let why = format!("entries needed by a follower cannot be read: {e}");
-                node.with_section(key, |section| quarantine(section, key, why));
+                let reason = format!("entries needed by a follower cannot be read: {e}");
+                node.with_section(key, |section| quarantine(section, key, reason));
             }
         }
     }

@@ -93,8 +93,8 @@ fn watched_key_and_ts<'a>(
 /// Returns the positions of a put's rows whose condition was not met. If the replica no longer knows the outcome, a row
 /// that was stored and later deleted also counts as skipped.
 fn skipped_rows(node: &Node, p: &LocalReplica, record: &RecordRef) -> Result<Vec<usize>, Refusal> {
-    let damaged = |e: &dyn Display| Refusal::new(Code::Quarantined, e.to_string());
-    let entry = Entry::parse(record.body()).map_err(|e| damaged(&e))?;
+    let corrupt = |e: &dyn Display| Refusal::new(Code::Quarantined, e.to_string());
+    let entry = Entry::parse(record.body()).map_err(|e| corrupt(&e))?;
     let Content::Rows(rows) = entry.content() else { return Ok(Vec::new()) };
     if rows.when() == PutCondition::Always {
         return Ok(Vec::new());
@@ -111,7 +111,7 @@ fn skipped_rows(node: &Node, p: &LocalReplica, record: &RecordRef) -> Result<Vec
         if !p
             .store
             .has_stored(&node.log, record.position(), &first, &row)
-            .map_err(|e| damaged(&e))?
+            .map_err(|e| corrupt(&e))?
         {
             refused.push(at);
         }
@@ -146,8 +146,8 @@ impl Read for pb::ChangesRequest {
         let after = Offset(self.after.unwrap_or(last.0));
         let lost = self.after.is_some() && (self.uncleans != uncleans || after > last);
         if lost || after.next() < p.entries.floor() {
-            let why = if lost { "rows were lost" } else { "the log does not go back that far" };
-            let text = format!("{why}: read the table again, and watch from there");
+            let reason = if lost { "rows were lost" } else { "the log does not go back that far" };
+            let text = format!("{reason}: read the table again, and watch from there");
             return Err(Refusal::new(Code::HistoryGone, text));
         }
         if after == last {

@@ -68,7 +68,7 @@ fn describe_file(files: &Files, name: TailFileName) -> pb::LostFile {
         deletes: count.deletes,
         bytes,
         saved,
-        damage: if let TailReadOutcome::Damaged(why) = ended { why } else { String::new() },
+        damage: if let TailReadOutcome::Damaged(reason) = ended { reason } else { String::new() },
     }
 }
 
@@ -92,7 +92,7 @@ pub(super) fn read(files: &Files, request: &pb::LostReadRequest) -> pb::LostRead
     let (next, damage) = match ended {
         TailReadOutcome::More(next) => (next, String::new()),
         TailReadOutcome::Whole => (0, String::new()),
-        TailReadOutcome::Damaged(why) => (0, why),
+        TailReadOutcome::Damaged(reason) => (0, reason),
     };
     pb::LostReadReply { status: wire::ok(), entries, next, damage }
 }

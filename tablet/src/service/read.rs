@@ -219,8 +219,8 @@ fn locate_rows<R: Read>(node: &Node, request: &R, since: Millis) -> ReadStep<R> 
             ReplyMetadata::default(),
         ));
     };
-    if let Some(why) = p.health.quarantine() {
-        return ReadStep::Answer(R::reply(Err(quarantined(why)), about(p, true)));
+    if let Some(reason) = p.health.quarantine() {
+        return ReadStep::Answer(R::reply(Err(quarantined(reason)), about(p, true)));
     }
     if let Some(loading) = p.loading() {
         let parked = p.parked.clone().notified_owned();
@@ -307,15 +307,15 @@ fn confirm_read<R: Read>(
     let key = key_of(request.target());
     let result = match read {
         Ok(reply) => reply,
-        Err(damaged) => {
-            let why = damaged.to_string();
-            let refusal = quarantined(&why);
+        Err(corrupt) => {
+            let reason = corrupt.to_string();
+            let refusal = quarantined(&reason);
             // Quarantine the corrupt replica (R30), unless it has been replaced in the meantime.
             node.with_section(key, |section| {
                 let here =
                     |p: &&LocalReplica| p.rebuild_count == found.rebuilt && p.health.is_intact();
                 if section.shard.partitions.get(&key).filter(here).is_some() {
-                    quarantine(section, key, why);
+                    quarantine(section, key, reason);
                 }
             });
             return ReadStep::Answer(R::reply(Err(refusal), found));
@@ -364,8 +364,8 @@ fn handle_missing_permit<R: Read>(
     }
 }
 
-fn quarantined(why: &str) -> Refusal {
-    Refusal::new(Code::Quarantined, format!("{}: {why}", Code::Quarantined.text()))
+fn quarantined(reason: &str) -> Refusal {
+    Refusal::new(Code::Quarantined, format!("{}: {reason}", Code::Quarantined.text()))
 }
 
 fn check_read_permit(

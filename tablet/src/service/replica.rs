@@ -53,8 +53,8 @@ pub(super) fn load(node: &Node, request: &pb::LoadTableRequest) -> pb::ReplicaRe
             Err(Refusal::new(Code::InvalidParameter, text))
         }
         Some(p) => match p.health.quarantine() {
-            Some(why) => {
-                let text = format!("{}: {why}", Code::Quarantined.text());
+            Some(reason) => {
+                let text = format!("{}: {reason}", Code::Quarantined.text());
                 Err(Refusal::new(Code::Quarantined, text))
             }
             None => Ok(()),

@@ -306,7 +306,7 @@ impl Read for pb::AggregateRequest {
             check_key(p, self.target(), self.index, key)?;
         }
         p.store.check_column_count(self.columns)?;
-        let question = self.question.as_ref().ok_or(Malformed("question"))?;
+        let query = self.question.as_ref().ok_or(Malformed("question"))?;
         let asked = QueryRange {
             key: self.key.as_deref(),
             start: self.start,
@@ -315,7 +315,7 @@ impl Read for pb::AggregateRequest {
             cursor: &self.cursor,
         };
         let found =
-            p.store.find_query_page(&node.log, self.index, question, asked, node.time.now())?;
+            p.store.find_query_page(&node.log, self.index, query, asked, node.time.now())?;
         Ok((found, asked.concurrent_writes && asked.key.is_none()))
     }
 

@@ -46,7 +46,7 @@ pub(super) fn serve(
     queue.fill(|answers| answers.charge_to(&account));
     let (end, ended) = oneshot::channel();
     // The last message to a client that sent an invalid frame.
-    let last = futures::stream::once(ended).filter_map(async |why| why.ok().map(Err));
+    let last = futures::stream::once(ended).filter_map(async |reason| reason.ok().map(Err));
     let answers = queue.stream().map(|a| Ok(a.0)).chain(last);
     tokio::spawn(async move {
         let parked = Arc::new(Semaphore::new(MAX_PARKED_SESSION_READS));

@@ -115,9 +115,9 @@ impl FoundSnapshots {
                     found.local = Some(snapshot);
                     break;
                 }
-                Err(why) => {
-                    tracing::error!(%key, %why, "a snapshot cannot be used");
-                    found.local_error.get_or_insert_with(|| why.to_string());
+                Err(reason) => {
+                    tracing::error!(%key, why = %reason, "a snapshot cannot be used");
+                    found.local_error.get_or_insert_with(|| reason.to_string());
                 }
             }
         }

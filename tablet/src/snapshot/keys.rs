@@ -55,9 +55,9 @@ impl Section {
         to.append_length_prefixed(key)?;
         let count = u32::try_from(count).map_err(io::Error::other)?;
         to.extend(&count.to_le_bytes());
-        for RowPointer { ts, place } in rows {
+        for RowPointer { ts, place: position } in rows {
             to.extend(&ts.to_le_bytes());
-            to.extend(&place.to_le_bytes());
+            to.extend(&position.to_le_bytes());
             to.flush_if_full()?;
         }
         self.to = to.position();
@@ -117,9 +117,9 @@ impl<'a> Rows<'a> {
         &self,
     ) -> impl DoubleEndedIterator<Item = RowPointer> + ExactSizeIterator + use<'a> {
         self.0.iter().map(|row| {
-            let (ts, place) = row.split_at(8);
+            let (ts, position) = row.split_at(8);
             let number = |bytes| u64_at(bytes, 0).unwrap_or_default();
-            RowPointer { ts: number(ts), place: number(place) }
+            RowPointer { ts: number(ts), place: number(position) }
         })
     }
 }

@@ -157,8 +157,8 @@ impl Snapshot {
 
     /// Returns the value section from file offset `place` onwards.
     #[must_use]
-    pub fn values_from(&self, place: u64) -> Option<&[u8]> {
-        let at = usize::try_from(place).ok()?;
+    pub fn values_from(&self, position: u64) -> Option<&[u8]> {
+        let at = usize::try_from(position).ok()?;
         let values = self.map.get(PREAMBLE_BYTES..usize::try_from(self.header.values_end).ok()?)?;
         values.get(at.checked_sub(PREAMBLE_BYTES)?..)
     }
@@ -171,9 +171,9 @@ impl Snapshot {
 
     /// Returns whether a disk error occurred in this range of the mapping. Call this after reading the bytes.
     #[must_use]
-    pub fn is_unreadable(&self, place: u64, len: usize) -> bool {
+    pub fn is_unreadable(&self, position: u64, len: usize) -> bool {
         // The offset came from the mapping, so the cast cannot truncate.
-        self.map.is_unreadable(place as usize..(place as usize).saturating_add(len))
+        self.map.is_unreadable(position as usize..(position as usize).saturating_add(len))
     }
 
     /// The keys of an index with their rows; empty if the snapshot does not have the index.

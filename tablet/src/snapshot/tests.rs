@@ -58,16 +58,16 @@ fn header() -> Header {
 
 fn write(made: &SnapshotContent, path: &Path) -> Vec<u64> {
     let mut writer = Writer::create(&Disk::real(), path, crate::config::Format::Summed).unwrap();
-    let places: Vec<u64> = made.values.iter().map(|v| writer.value(v).unwrap()).collect();
+    let positions: Vec<u64> = made.values.iter().map(|v| writer.value(v).unwrap()).collect();
     for index in &made.indexes {
         writer.index();
         for (key, rows) in index {
-            let rows = rows.iter().map(|(ts, at)| RowPointer { ts: *ts, place: places[*at] });
+            let rows = rows.iter().map(|(ts, at)| RowPointer { ts: *ts, place: positions[*at] });
             writer.key(key, rows.len(), rows).unwrap();
         }
     }
     writer.finish(header()).unwrap();
-    places
+    positions
 }
 
 fn path() -> (tempfile::TempDir, PathBuf) {
@@ -87,8 +87,8 @@ fn open_error(path: &Path, bytes: &[u8]) -> String {
 }
 
 /// Returns the value at a file offset.
-fn value(snapshot: &Snapshot, place: u64) -> Option<&[u8]> {
-    verified_value(snapshot.values_from(place), place | IN_SNAPSHOT).ok()
+fn value(snapshot: &Snapshot, position: u64) -> Option<&[u8]> {
+    verified_value(snapshot.values_from(position), position | IN_SNAPSHOT).ok()
 }
 
 proptest! {
@@ -96,17 +96,17 @@ proptest! {
     #[test]
     fn snapshot_round_trips(made in made()) {
         let (_dir, path) = path();
-        let places = write(&made, &path);
+        let positions = write(&made, &path);
         let snapshot = Snapshot::open(&Disk::real(), &path).unwrap();
         let found = Header { values_end: 0, indexes: vec![], ..snapshot.header().clone() };
         prop_assert_eq!(found, header());
-        for (value, place) in made.values.iter().zip(&places) {
-            prop_assert_eq!(self::value(&snapshot, *place), Some(&value[..]));
+        for (value, position) in made.values.iter().zip(&positions) {
+            prop_assert_eq!(self::value(&snapshot, *position), Some(&value[..]));
         }
         for (at, index) in made.indexes.iter().enumerate() {
             let keys: Index = snapshot.keys(at).map(|key| {
                 let (key, rows) = key.unwrap();
-                let at = |place| places.iter().position(|p| *p == place).unwrap();
+                let at = |position| positions.iter().position(|p| *p == position).unwrap();
                 (key.to_vec(), rows.iter().map(|p| (p.ts, at(p.place))).collect())
             }).collect();
             prop_assert_eq!(&keys, index);
@@ -172,8 +172,8 @@ proptest! {
                     let _ = key.map(|(_, rows)| rows.iter().filter_map(|p| value(&snapshot, p.place)).count());
                 }
             }
-            for place in 0..sealed.len() as u64 + 20 {
-                let _ = value(&snapshot, place);
+            for position in 0..sealed.len() as u64 + 20 {
+                let _ = value(&snapshot, position);
             }
             let _ = value(&snapshot, u64::MAX);
             let table = crate::store::tests::schemaless_table();
@@ -268,17 +268,17 @@ fn the_first_format_is_read() {
         body.extend_from_slice(bytes);
     };
     let keys: Vec<String> = (0..100).map(|n| format!("k{n:03}")).collect();
-    let mut places = Vec::new();
+    let mut positions = Vec::new();
     for key in &keys {
-        places.push((PREAMBLE_BYTES + body.len()) as u64);
+        positions.push((PREAMBLE_BYTES + body.len()) as u64);
         sized(&mut body, format!("value of {key}").as_bytes());
     }
     let values_end = (PREAMBLE_BYTES + body.len()) as u64;
-    for (key, place) in keys.iter().zip(&places) {
+    for (key, position) in keys.iter().zip(&positions) {
         sized(&mut body, key.as_bytes());
         body.extend(1u32.to_le_bytes());
         body.extend(7u64.to_le_bytes());
-        body.extend(place.to_le_bytes());
+        body.extend(position.to_le_bytes());
     }
     let to = (PREAMBLE_BYTES + body.len()) as u64;
     let indexes = vec![Section { from: values_end, to, keys: 100, rows: 100 }];

@@ -82,7 +82,7 @@ impl Writer {
     /// # Errors
     /// Fails on an I/O error.
     pub fn value(&mut self, value: &[u8]) -> io::Result<u64> {
-        let place = self.file.position();
+        let position = self.file.position();
         let len = u32::try_from(value.len()).map_err(io::Error::other)?;
         self.file.extend(&len.to_le_bytes());
         if self.format != Format::Plain {
@@ -90,7 +90,7 @@ impl Writer {
         }
         self.file.extend(value);
         self.file.flush_if_full()?;
-        Ok(place)
+        Ok(position)
     }
 
     /// Starts the next index.

@@ -47,12 +47,12 @@ impl Store {
                 self.bytes_since_snapshot += (RECORD_HEADER + entry.bytes()) as u64;
                 for row in rows {
                     let at = at.0 + (RECORD_HEADER + row.value_offset) as u64;
-                    let place = if row.checksummed { at } else { at | NO_CHECKSUM };
+                    let position = if row.checksummed { at } else { at | NO_CHECKSUM };
                     for dimension in row.dimensions {
                         if bulk.rows.len() <= dimension.index {
                             bulk.rows.resize_with(dimension.index + 1, Vec::new);
                         }
-                        let point = RowPointer { ts: dimension.ts, place };
+                        let point = RowPointer { ts: dimension.ts, place: position };
                         bulk.rows[dimension.index].push(PendingRow::new(dimension.key, point));
                         bulk.count += 1;
                     }

@@ -180,21 +180,21 @@ pub(crate) fn write(
     replicas: impl FnOnce(&mut Writer) -> io::Result<Vec<ReplicaCheckpoint>>,
 ) -> io::Result<u64> {
     let path = path(dir);
-    let aside = files::temp_path_for(&path);
-    if fs::exists(&aside) {
-        disk.remove_file(&aside)?;
+    let diverged = files::temp_path_for(&path);
+    if fs::exists(&diverged) {
+        disk.remove_file(&diverged)?;
     }
     let written = || {
-        let mut to = Writer::create(disk, &aside, MAGIC, FORMAT)?;
+        let mut to = Writer::create(disk, &diverged, MAGIC, FORMAT)?;
         let replicas = replicas(&mut to)?;
         let rows = replicas.iter().flat_map(|r| &r.indexes).map(|i| i.rows).sum();
         to.finish(&Header { log: log.id().to_string(), end: log.end(), replicas })?;
-        files::publish(disk, &aside, &path)?;
+        files::publish(disk, &diverged, &path)?;
         Ok(rows)
     };
     let written = written();
-    if written.is_err() && fs::exists(&aside) {
-        disk.remove_file(&aside)?;
+    if written.is_err() && fs::exists(&diverged) {
+        disk.remove_file(&diverged)?;
     }
     written
 }
@@ -231,7 +231,7 @@ pub(crate) fn restore(
     });
     restored
         .inspect_err(
-            |why| tracing::info!(%why, "the index checkpoint is not valid; replaying the log"),
+            |reason| tracing::info!(why = %reason, "the index checkpoint is not valid; replaying the log"),
         )
         .ok()
 }
@@ -255,7 +255,7 @@ pub(crate) fn inspect(disk: &Disk, dir: &Path) -> Option<(PathBuf, io::Result<St
 fn open(disk: &Disk, path: &Path) -> Result<Arc<CheckpointFile>, CheckpointError> {
     let map = disk.open(path).and_then(|file| Map::new(&file))?;
     let VerifiedFile { header, header_at, .. } = checksummed_file::check(map.all(), MAGIC, FORMAT)
-        .map_err(|wrong| CheckpointError::Corrupt(wrong.into_message(&map)))?;
+        .map_err(|invalid| CheckpointError::Corrupt(invalid.into_message(&map)))?;
     let header: Header = serde_json::from_slice(header)?;
     let sections = header.replicas.iter().flat_map(|r| &r.indexes);
     let end = sections

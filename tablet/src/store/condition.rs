@@ -96,8 +96,8 @@ impl Store {
         dimension: &Dimension<'_>,
         row: &Row<'_>,
     ) -> bool {
-        let place = record.0 + (RECORD_HEADER + row.value_offset) as u64;
-        self.rows_at(dimension).iter().any(|point| point.place == place)
+        let position = record.0 + (RECORD_HEADER + row.value_offset) as u64;
+        self.rows_at(dimension).iter().any(|point| point.place == position)
     }
 
     /// Returns the rows with the key and timestamp of `dimension`.

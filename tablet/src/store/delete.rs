@@ -91,19 +91,20 @@ impl Store {
         let mut remaining =
             deletes.filter(|d| d.which != RowSelector::Nothing).skip(first).peekable();
         while let Some(delete) = remaining.next() {
-            if let Some((place, hash)) =
+            if let Some((position, hash)) =
                 single_row_target(&delete).filter(|_| progress.items - first < KEYS_PER_STEP)
             {
                 // A key may have many rows with the same timestamp. Read them only once for consecutive deletions with
                 // the same target.
                 let mut hashes = HashSet::from([hash]);
-                let has_same_target =
-                    |next: &Delete<'_>| single_row_target(next).is_some_and(|(at, _)| at == place);
+                let has_same_target = |next: &Delete<'_>| {
+                    single_row_target(next).is_some_and(|(at, _)| at == position)
+                };
                 while let Some(next) = remaining.next_if(has_same_target) {
                     hashes.extend(single_row_target(&next).map(|(_, hash)| hash));
                     progress.items += 1;
                 }
-                self.delete_by_value_hash(log, &delete, place.1, now, &hashes)?;
+                self.delete_by_value_hash(log, &delete, position.1, now, &hashes)?;
                 progress.items += 1;
                 continue;
             }
@@ -279,9 +280,9 @@ impl Store {
             }
             None => list.iter_from(0).collect(),
         };
-        let places: HashSet<u64> = identities.iter().map(|twin| twin.place).collect();
+        let positions: HashSet<u64> = identities.iter().map(|twin| twin.place).collect();
         let (mut gone, others): (Vec<_>, Vec<_>) =
-            candidates.into_iter().partition(|point| places.contains(&point.place));
+            candidates.into_iter().partition(|point| positions.contains(&point.place));
         if may_be_copied && gone.len() < identities.len() {
             let found: HashSet<u64> = gone.iter().map(|point| point.place).collect();
             let missing = identities.iter().filter(|twin| !found.contains(&twin.place));

@@ -506,7 +506,7 @@ impl<'a> Entry<'a> {
             Content::Rows(mut rows) => {
                 for row in rows.by_ref() {
                     count += 1;
-                    indexes = row.dimensions.fold(indexes, |most, d| most.max(d.index + 1));
+                    indexes = row.dimensions.fold(indexes, |limit, d| limit.max(d.index + 1));
                 }
                 rows.cursor
             }
@@ -592,7 +592,7 @@ impl<'a> Iterator for Rows<'a> {
         for _ in 0..dimensions.remaining {
             cursor.dimension()?;
         }
-        let place = cursor.at;
+        let position = cursor.at;
         let len = cursor.u32()? as usize;
         if self.checksummed {
             cursor.u32()?;
@@ -603,7 +603,7 @@ impl<'a> Iterator for Rows<'a> {
         if let Some(terms) = &self.terms {
             ttl = dimensions.clone().next().and_then(|first| terms.ttls().nth(first.index));
         }
-        Some(Row { dimensions, value, value_offset: place, checksummed: self.checksummed, ttl })
+        Some(Row { dimensions, value, value_offset: position, checksummed: self.checksummed, ttl })
     }
 }
 
@@ -735,7 +735,7 @@ mod tests {
     type Owned = Vec<(Vec<(u16, u64, Vec<u8>)>, Vec<u8>)>;
 
     fn rows() -> impl Strategy<Value = Owned> {
-        let bytes = |most| prop::collection::vec(any::<u8>(), 0..most);
+        let bytes = |limit| prop::collection::vec(any::<u8>(), 0..limit);
         let index = 0..u16::try_from(limits::INDEXES).unwrap();
         let dimensions = prop::collection::vec((index, any::<u64>(), bytes(20)), 0..4);
         prop::collection::vec((dimensions, bytes(60)), 0..5)
@@ -798,10 +798,10 @@ mod tests {
 
     #[test]
     fn index_number_above_the_limit_is_rejected() {
-        let most = u16::try_from(limits::INDEXES).unwrap();
+        let limit = u16::try_from(limits::INDEXES).unwrap();
         let named = |index| write(&vec![(vec![(0, 1, vec![1]), (index, 1, vec![1])], vec![])]);
-        assert_eq!(Entry::parse(&named(most - 1)).unwrap().indexes(), limits::INDEXES);
-        assert!(Entry::parse(&named(most)).is_err());
+        assert_eq!(Entry::parse(&named(limit - 1)).unwrap().indexes(), limits::INDEXES);
+        assert!(Entry::parse(&named(limit)).is_err());
     }
 
     proptest! {

@@ -46,10 +46,10 @@ impl Store {
         let plain = snapshot.format() == crate::snapshot::PLAIN;
         let flags = if plain { IN_SNAPSHOT | NO_CHECKSUM } else { IN_SNAPSHOT };
         let ordered = |a: &[u8], b: &[u8]| if plain { a < b } else { Index::key_precedes(a, b) };
-        let place = |place| (place < header.values_end).then_some(place | flags);
+        let position = |position| (position < header.values_end).then_some(position | flags);
         for (at, section) in header.indexes.iter().enumerate() {
             store
-                .load_index(at, snapshot.keys(at), section.rows, ordered, place)
+                .load_index(at, snapshot.keys(at), section.rows, ordered, position)
                 .map_err(|what| snapshot.invalid(&format!("{what} (index {at})")))?;
         }
         store.snapshot = Some(snapshot);
@@ -85,7 +85,7 @@ impl Store {
         keys: Keys<'_>,
         rows: u64,
         ordered: impl Fn(&[u8], &[u8]) -> bool,
-        place: impl Fn(u64) -> Option<u64>,
+        position: impl Fn(u64) -> Option<u64>,
     ) -> Result<(), &'static str> {
         let index = self.indexes.get_mut(at).ok_or("the table does not have the index")?;
         let mut before = None;
@@ -94,11 +94,12 @@ impl Store {
             if before.replace(key).is_some_and(|before| !ordered(before, key)) {
                 return Err("keys are not in order");
             }
-            if rows.iter().any(|row| place(row.place).is_none()) {
+            if rows.iter().any(|row| position(row.place).is_none()) {
                 return Err("a row is beyond the values");
             }
-            let rows =
-                rows.iter().map(|p| RowPointer { place: place(p.place).unwrap_or(p.place), ..p });
+            let rows = rows
+                .iter()
+                .map(|p| RowPointer { place: position(p.place).unwrap_or(p.place), ..p });
             index.load(key, List::ordered(rows).ok_or("rows are not in order")?);
         }
         if index.rows() != rows {
@@ -143,12 +144,12 @@ impl Store {
                 keys
             })
             .collect();
-        let places = || {
+        let positions = || {
             let keys = indexes.iter().flatten();
             keys.flat_map(|(_, list)| list.iter_from(0).map(|point| point.place))
         };
-        let values = ValueFiles::new(log, self.snapshot.as_ref(), places());
-        let mut moved = Relocations::new(places());
+        let values = ValueFiles::new(log, self.snapshot.as_ref(), positions());
+        let mut moved = Relocations::new(positions());
         for (at, keys) in indexes.iter().flat_map(|keys| keys.iter().enumerate()) {
             if at.is_multiple_of(KEYS_PER_CANCEL_CHECK) && !keep_going() {
                 return Err(io::ErrorKind::Interrupted.into());
@@ -185,8 +186,8 @@ struct Relocations {
 }
 
 impl Relocations {
-    fn new(places: impl Iterator<Item = u64>) -> Self {
-        let mut from: Vec<u64> = places.collect();
+    fn new(positions: impl Iterator<Item = u64>) -> Self {
+        let mut from: Vec<u64> = positions.collect();
         from.sort_unstable();
         let rows = from.len();
         from.dedup();

@@ -505,11 +505,11 @@ mod tests {
             let mut index = Index::default();
             let mut naive: BTreeMap<Vec<u8>, Vec<RowPointer>> = BTreeMap::new();
             let mut swept = false;
-            for (place, step) in (0u64..).zip(steps) {
+            for (position, step) in (0u64..).zip(steps) {
                 match step {
                     Operation::Insert(number, ts) => {
-                        index.insert(&key(number), RowPointer { ts, place }, ALL);
-                        naive.entry(key(number)).or_default().push(RowPointer { ts, place });
+                        index.insert(&key(number), RowPointer { ts, place: position }, ALL);
+                        naive.entry(key(number)).or_default().push(RowPointer { ts, place: position });
                     }
                     Operation::Remove(number) => {
                         index.remove(&key(number));
@@ -573,7 +573,7 @@ mod tests {
 
     #[test]
     fn a_row_costs_at_most_22_bytes_with_64_or_more_per_key_and_100_alone() {
-        for (per_key, most) in [
+        for (per_key, limit) in [
             (64u64, 22.0),
             (65, 22.0),
             (80, 22.0),
@@ -593,7 +593,7 @@ mod tests {
                     }
                 }
                 let bytes = index.heap() as f64 / index.rows() as f64;
-                assert!(bytes <= most, "{keys} keys, {per_key} per key: {bytes} bytes per row");
+                assert!(bytes <= limit, "{keys} keys, {per_key} per key: {bytes} bytes per row");
             }
         }
     }

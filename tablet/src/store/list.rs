@@ -145,8 +145,8 @@ mod tests {
     fn inserted(times: impl IntoIterator<Item = u64>) -> (List, Naive) {
         let mut naive = Naive::default();
         let mut list = None;
-        for (place, ts) in (0u64..).zip(times) {
-            let point = RowPointer { ts, place };
+        for (position, ts) in (0u64..).zip(times) {
+            let point = RowPointer { ts, place: position };
             naive.insert(point);
             match &mut list {
                 None => list = Some(List::new(point)),
@@ -178,8 +178,8 @@ mod tests {
         ) {
             // Insert a long ascending sequence, followed by some random timestamps.
             let (mut list, mut naive) = inserted((0..3000).map(|i| i * span / 3000));
-            for (place, ts) in (10_000..).zip(times) {
-                let point = RowPointer { ts: ts * span / 400, place };
+            for (position, ts) in (10_000..).zip(times) {
+                let point = RowPointer { ts: ts * span / 400, place: position };
                 list.insert(point);
                 naive.insert(point);
             }

@@ -286,10 +286,10 @@ impl Store {
                     return Ok(Applied::Existed);
                 }
                 let terms = rows.terms();
-                let most = if terms.is_some() { REPLACING_ROWS_PER_STEP } else { ROWS_PER_STEP };
+                let limit = if terms.is_some() { REPLACING_ROWS_PER_STEP } else { ROWS_PER_STEP };
                 let mut stored = stored || !matches!(rows.when(), PutCondition::Absent(_));
                 for (done, row) in rows.skip(parts).enumerate() {
-                    if done == most {
+                    if done == limit {
                         let parts = parts + done;
                         self.progress =
                             EntryProgress { items: parts, stored, ..EntryProgress::default() };
@@ -308,14 +308,14 @@ impl Store {
                     }
                     stored = true;
                     let at = at.0 + (RECORD_HEADER + row.value_offset) as u64;
-                    let place = if row.checksummed { at } else { at | NO_CHECKSUM };
+                    let position = if row.checksummed { at } else { at | NO_CHECKSUM };
                     for dimension in row.dimensions {
-                        let most = self.row_limits.get(dimension.index).copied();
-                        if let (Some(index), Some(most)) =
-                            (self.indexes.get_mut(dimension.index), most)
+                        let limit = self.row_limits.get(dimension.index).copied();
+                        if let (Some(index), Some(limit)) =
+                            (self.indexes.get_mut(dimension.index), limit)
                         {
-                            let point = RowPointer { ts: dimension.ts, place };
-                            if let Some(hash) = index.insert(dimension.key, point, most)
+                            let point = RowPointer { ts: dimension.ts, place: position };
+                            if let Some(hash) = index.insert(dimension.key, point, limit)
                                 && self.overfull_keys.len() < MAX_OVERFULL_KEYS
                             {
                                 self.overfull_keys.push((dimension.index, hash));

@@ -39,9 +39,9 @@ impl OffsetIndex {
         match self.0.last_mut() {
             // A truncation sets its mark before the next entry arrives. Move the mark forward to skip the records of
             // other partitions in between.
-            Some((last, place)) if *last == offset => *place = (*place).max(at),
-            Some((last, place))
-                if *last > offset || at.0.saturating_sub(place.0) < MARK_INTERVAL_BYTES => {}
+            Some((last, position)) if *last == offset => *position = (*position).max(at),
+            Some((last, position))
+                if *last > offset || at.0.saturating_sub(position.0) < MARK_INTERVAL_BYTES => {}
             _ => self.0.push((offset, at)),
         }
     }
@@ -61,7 +61,7 @@ impl OffsetIndex {
     /// Drops the marks before `start`, after that part of the log has been deleted. `needed`, an entry at or after
     /// `start`, remains findable.
     pub fn trim(&mut self, start: Position, needed: Option<(Offset, Position)>) {
-        self.0.drain(..self.0.partition_point(|(_, place)| *place < start));
+        self.0.drain(..self.0.partition_point(|(_, position)| *position < start));
         if let Some(needed) = needed.filter(|(offset, _)| self.first().is_none_or(|f| f > *offset))
         {
             self.0.insert(0, needed);
@@ -71,14 +71,14 @@ impl OffsetIndex {
     /// Returns a log position at or before the entries from `offset` on.
     #[must_use]
     pub fn before(&self, offset: Offset) -> Option<Position> {
-        self.find(offset).map(|(place, _)| place)
+        self.find(offset).map(|(position, _)| position)
     }
 
     /// Returns the position of the mark at or before `offset`, and the offset of the next mark.
     fn find(&self, offset: Offset) -> Option<(Position, Option<Offset>)> {
         let next_mark = self.0.partition_point(|(o, _)| *o <= offset);
-        let (_, place) = self.0.get(next_mark.checked_sub(1)?)?;
-        Some((*place, self.0.get(next_mark).map(|(o, _)| *o)))
+        let (_, position) = self.0.get(next_mark.checked_sub(1)?)?;
+        Some((*position, self.0.get(next_mark).map(|(o, _)| *o)))
     }
 }
 
@@ -97,8 +97,8 @@ pub fn read_entries(
     let mut found = Vec::new();
     let (mut next, mut bytes) = (from, 0);
     'marks: while next <= to {
-        let (place, until) = offset_index.find(next).ok_or(LookupError::Gone(next))?;
-        let mut walk = log.walk(place);
+        let (position, until) = offset_index.find(next).ok_or(LookupError::Gone(next))?;
+        let mut walk = log.walk(position);
         loop {
             let at = walk.position();
             let Some(record) = walk.next() else { return Err(LookupError::Missing(next)) };
@@ -128,13 +128,13 @@ mod tests {
 
     #[test]
     fn truncation_mark_moves_to_the_next_entry() {
-        let mut places = OffsetIndex::default();
-        places.push(Offset(1), Position(100));
-        places.push(Offset(2), Position(200));
-        places.truncate(Offset(1), Position(300));
-        assert_eq!(places.find(Offset(2)), Some((Position(300), None)));
-        places.push(Offset(2), Position(900_000));
-        assert_eq!(places.find(Offset(2)), Some((Position(900_000), None)));
-        assert_eq!(places.find(Offset(1)), Some((Position(100), Some(Offset(2)))));
+        let mut index = OffsetIndex::default();
+        index.push(Offset(1), Position(100));
+        index.push(Offset(2), Position(200));
+        index.truncate(Offset(1), Position(300));
+        assert_eq!(index.find(Offset(2)), Some((Position(300), None)));
+        index.push(Offset(2), Position(900_000));
+        assert_eq!(index.find(Offset(2)), Some((Position(900_000), None)));
+        assert_eq!(index.find(Offset(1)), Some((Position(100), Some(Offset(2)))));
     }
 }

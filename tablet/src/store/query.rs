@@ -366,8 +366,8 @@ impl Store {
         rest: ScanRemainder,
         bytes: usize,
     ) -> FoundRows {
-        let places = points.iter().map(|p| p.place);
-        let values = ValueFiles::new(log, self.snapshot.as_ref(), places);
+        let positions = points.iter().map(|p| p.place);
+        let values = ValueFiles::new(log, self.snapshot.as_ref(), positions);
         FoundRows { points, rest, oldest_first: false, bytes, values }
     }
 

@@ -385,8 +385,8 @@ fn recovery_keeps_only_live_entries() {
         [(Epoch(2), Offset(1)), (Epoch(4), Offset(3))]
     );
     assert!(loaded.damage.is_none() && !loaded.purged);
-    let places: Vec<u64> = loaded.entries.iter().map(|e| e.at.0).collect();
-    assert_eq!(places, scene.entries.iter().map(|e| e.1).collect::<Vec<_>>());
+    let positions: Vec<u64> = loaded.entries.iter().map(|e| e.at.0).collect();
+    assert_eq!(positions, scene.entries.iter().map(|e| e.1).collect::<Vec<_>>());
     let ready = scene.ready();
     assert_eq!((ready.applied, ready.tail.len(), ready.corruption), (Offset(2), 1, None));
     assert_eq!(ready.dedup.lookup(5, 1, false), RequestStatus::Committed(Offset(1)));
@@ -592,27 +592,27 @@ proptest! {
     #[test]
     fn entries_are_found_by_their_offset(steps in history(), asked in prop::collection::vec((1u64..40, 1u64..40, 1usize..9000), 8)) {
         let mut scene = LogFixture::new();
-        let (mut places, mut epoch) = (offset_index::OffsetIndex::default(), 1);
+        let (mut positions, mut epoch) = (offset_index::OffsetIndex::default(), 1);
         for (n, step) in (0u64..).zip(steps) {
             match step {
                 LogOperation::Append(bytes) => {
                     let at = scene.put(epoch, 0, "k", n, &"x".repeat(bytes));
-                    places.push(Offset(scene.entries.len() as u64), at);
+                    positions.push(Offset(scene.entries.len() as u64), at);
                 }
                 LogOperation::Truncate(back) => {
                     let to = scene.entries.len() - back.min(scene.entries.len());
                     let cut = scene.truncate(to, epoch);
-                    places.truncate(Offset(to as u64), cut);
+                    positions.truncate(Offset(to as u64), cut);
                     epoch += 1;
                 }
                 LogOperation::Noise(bytes) => scene.noise(bytes),
             }
         }
-        prop_assert_eq!(&scene.loaded().places, &places);
+        prop_assert_eq!(&scene.loaded().places, &positions);
         let last = scene.entries.len() as u64;
         for (from, count, budget) in asked {
             let to = from + count - 1;
-            let found = read_entries(&scene.log, &places, KEY, Offset(from), Offset(to), budget);
+            let found = read_entries(&scene.log, &positions, KEY, Offset(from), Offset(to), budget);
             if from > last {
                 prop_assert!(matches!(found, Err(LookupError::Missing(_) | LookupError::Gone(_))));
                 continue;

@@ -358,9 +358,9 @@ mod tests {
         ] {
             let mut tree = Tree::default();
             let mut naive = Vec::new();
-            for (place, ts) in (0u64..).zip(&times) {
-                tree.insert(RowPointer { ts: *ts, place });
-                naive.push(RowPointer { ts: *ts, place });
+            for (position, ts) in (0u64..).zip(&times) {
+                tree.insert(RowPointer { ts: *ts, place: position });
+                naive.push(RowPointer { ts: *ts, place: position });
             }
             naive.sort_by_key(|p| p.ts);
             assert!(points(&tree) == naive);

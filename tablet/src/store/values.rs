@@ -65,10 +65,10 @@ impl ValueFiles {
     pub fn new(
         log: &Log,
         snapshot: Option<&Arc<Snapshot>>,
-        places: impl Iterator<Item = u64>,
+        positions: impl Iterator<Item = u64>,
     ) -> Self {
         let (mut values, mut held) = (Self::default(), 0..0);
-        for place in places {
+        for place in positions {
             if held.contains(&place) {
                 continue;
             }
@@ -142,29 +142,31 @@ impl ValueFiles {
     /// Fails if the value is corrupt.
     pub fn with_value<R>(
         &self,
-        place: u64,
+        position: u64,
         see: impl FnOnce(&[u8]) -> R,
     ) -> Result<R, CorruptValue> {
-        self.with_value_in(self.bytes_from(place), place, see)
+        self.with_value_in(self.bytes_from(position), position, see)
     }
 
     #[inline(always)]
     fn with_value_in<R>(
         &self,
         bytes: Option<&[u8]>,
-        place: u64,
+        position: u64,
         see: impl FnOnce(&[u8]) -> R,
     ) -> Result<R, CorruptValue> {
-        let value = verified_value(bytes, place)?;
+        let value = verified_value(bytes, position)?;
         let result = see(value);
-        self.check_readable(place, value).map(|()| result)
+        self.check_readable(position, value).map(|()| result)
     }
 
     /// Checks that the disk could read a value that has no checksum. Call this after the value has been accessed.
     #[inline(always)]
-    fn check_readable(&self, place: u64, value: &[u8]) -> Result<(), CorruptValue> {
-        if place & NO_CHECKSUM != 0 && self.is_unreadable(place, size_of::<u32>() + value.len()) {
-            return Err(corrupt_value(place, "cannot be read from disk"));
+    fn check_readable(&self, position: u64, value: &[u8]) -> Result<(), CorruptValue> {
+        if position & NO_CHECKSUM != 0
+            && self.is_unreadable(position, size_of::<u32>() + value.len())
+        {
+            return Err(corrupt_value(position, "cannot be read from disk"));
         }
         Ok(())
     }
@@ -188,16 +190,16 @@ struct Span<'a> {
 impl<'a> Span<'a> {
     /// Returns the bytes from `place` onwards, or `None` if `place` is outside the span.
     #[inline(always)]
-    fn bytes_from(self, place: u64) -> Option<&'a [u8]> {
-        let at = usize::try_from(place.wrapping_sub(self.first)).ok()?;
+    fn bytes_from(self, position: u64) -> Option<&'a [u8]> {
+        let at = usize::try_from(position.wrapping_sub(self.first)).ok()?;
         self.bytes.get(at..).filter(|rest| !rest.is_empty())
     }
 
     /// Prefetches the first bytes at `place`, if it is inside the span.
     #[inline(always)]
-    fn prefetch_head(self, place: u64) {
+    fn prefetch_head(self, position: u64) {
         if let Some(first) =
-            self.bytes_from(place).and_then(<[u8]>::first_chunk::<BATCH_PREFETCH_BYTES>)
+            self.bytes_from(position).and_then(<[u8]>::first_chunk::<BATCH_PREFETCH_BYTES>)
         {
             prefetch(first);
         }
@@ -213,18 +215,19 @@ pub struct ValueReader<'a> {
 impl<'a> ValueReader<'a> {
     /// Returns the bytes from `place` to the end of its file.
     #[inline(always)]
-    fn bytes_from(&mut self, place: u64) -> Option<&'a [u8]> {
-        if let Some(bytes) = self.last.bytes_from(place) {
+    fn bytes_from(&mut self, position: u64) -> Option<&'a [u8]> {
+        if let Some(bytes) = self.last.bytes_from(position) {
             return Some(bytes);
         }
-        self.last = self.values.span(place);
-        self.values.bytes_from(place)
+        self.last = self.values.span(position);
+        self.values.bytes_from(position)
     }
 
     /// Prefetches the first bytes at `place`.
     #[inline(always)]
-    pub fn prefetch_head(&mut self, place: u64) {
-        if let Some(first) = self.bytes_from(place).and_then(<[u8]>::first_chunk::<PREFETCH_BYTES>)
+    pub fn prefetch_head(&mut self, position: u64) {
+        if let Some(first) =
+            self.bytes_from(position).and_then(<[u8]>::first_chunk::<PREFETCH_BYTES>)
         {
             prefetch(first);
         }
@@ -234,8 +237,8 @@ impl<'a> ValueReader<'a> {
     /// because the CPU detects the sequential access and continues automatically. Returns the unverified length of the
     /// value, or 0 if it cannot be read.
     #[inline]
-    pub fn prefetch_rest(&mut self, place: u64) -> usize {
-        let Some(bytes) = self.bytes_from(place) else { return 0 };
+    pub fn prefetch_rest(&mut self, position: u64) -> usize {
+        let Some(bytes) = self.bytes_from(position) else { return 0 };
         let len = bytes.first_chunk().map_or(0, |len| u32::from_le_bytes(*len) as usize);
         prefetch(
             bytes
@@ -252,10 +255,10 @@ impl<'a> ValueReader<'a> {
     #[inline(always)]
     pub fn with_value<R>(
         &mut self,
-        place: u64,
+        position: u64,
         see: impl FnOnce(&[u8]) -> R,
     ) -> Result<R, CorruptValue> {
-        self.values.with_value_in(self.bytes_from(place), place, see)
+        self.values.with_value_in(self.bytes_from(position), position, see)
     }
 
     /// Passes the timestamps and values of the first rows in `points` to the callback. The batch has at least one row,
@@ -276,8 +279,8 @@ impl<'a> ValueReader<'a> {
             if let Some(upcoming) = points.get(count + PREFETCH_DISTANCE_ROWS) {
                 reader.last.prefetch_head(upcoming.place);
             }
-            let RowPointer { ts, place } = points[count];
-            let value = verified_value(reader.bytes_from(place), place)?;
+            let RowPointer { ts, place: position } = points[count];
+            let value = verified_value(reader.bytes_from(position), position)?;
             rows[count] = (ts, value);
             (count, bytes) = (count + 1, bytes + value.len());
         }
@@ -290,23 +293,23 @@ impl<'a> ValueReader<'a> {
     }
 }
 
-fn position(place: u64) -> Position {
-    Position(place & !(IN_SNAPSHOT | NO_CHECKSUM))
+fn position(position: u64) -> Position {
+    Position(position & !(IN_SNAPSHOT | NO_CHECKSUM))
 }
 
 #[cold]
-fn corrupt_value(place: u64, why: &'static str) -> CorruptValue {
+fn corrupt_value(place: u64, reason: &'static str) -> CorruptValue {
     let file = if place & IN_SNAPSHOT != 0 { "snapshot" } else { "log" };
-    CorruptValue { file, at: position(place).0, why }
+    CorruptValue { file, at: position(place).0, why: reason }
 }
 
 /// Returns the value at the start of `bytes`, after verifying its checksum if it has one.
 #[inline(always)]
-pub(crate) fn verified_value(bytes: Option<&[u8]>, place: u64) -> Result<&[u8], CorruptValue> {
-    let missing = || corrupt_value(place, "is missing or truncated");
+pub(crate) fn verified_value(bytes: Option<&[u8]>, position: u64) -> Result<&[u8], CorruptValue> {
+    let missing = || corrupt_value(position, "is missing or truncated");
     let (len, rest) = bytes.and_then(<[u8]>::split_first_chunk).ok_or_else(missing)?;
     let len = u32::from_le_bytes(*len) as usize;
-    if place & NO_CHECKSUM != 0 {
+    if position & NO_CHECKSUM != 0 {
         return rest.get(..len).ok_or_else(missing);
     }
     let (crc, rest) = rest.split_first_chunk().ok_or_else(missing)?;
@@ -314,7 +317,7 @@ pub(crate) fn verified_value(bytes: Option<&[u8]>, place: u64) -> Result<&[u8], 
     if checksum(value) == u32::from_le_bytes(*crc) {
         Ok(value)
     } else {
-        Err(corrupt_value(place, "has a checksum mismatch"))
+        Err(corrupt_value(position, "has a checksum mismatch"))
     }
 }
 

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use stela_common::fs::{Disk, Op, Recorder};
-use stela_proto::common::Table as Described;
+use stela_proto::common::Table as WireTable;
 use stela_proto::tablet as pb;
 use stela_proto::tablet::{ReadFrom, TimeMatch, answer, call};
 use stela_tablet::Config;
@@ -23,11 +23,11 @@ use crate::single_tablet::start_leader_with;
 
 /// Starts a tablet that leads the table's only partition. The TTL sweep is postponed, so that it does not remove
 /// expired rows while a test counts them.
-async fn start_leader(table: Described) -> (FakeNameserver, TabletHome, RunningTablet, Client) {
+async fn start_leader(table: WireTable) -> (FakeNameserver, TabletHome, RunningTablet, Client) {
     start_leader_with(table, |config| config.sweep = Duration::from_secs(3600)).await
 }
 
-fn table_with_ttl(kind: TtlKind, abs: u64, lat: u64) -> Described {
+fn table_with_ttl(kind: TtlKind, abs: u64, lat: u64) -> WireTable {
     let mut table = plain_table(1, 1);
     table.indexes[0].ttl = Ttl { kind, abs, lat };
     (&table).into()
@@ -43,7 +43,7 @@ fn columns() -> Vec<Column> {
 }
 
 /// Returns a table with two indexes: `a` uses the timestamp of the request, and `b` uses column `t`.
-fn two_index_table() -> Described {
+fn two_index_table() -> WireTable {
     let mut table = plain_table(1, 1);
     table.columns = columns();
     let b = Index { ts: Some("t".into()), ..Index::new("b", &["b"]) };
@@ -129,18 +129,18 @@ async fn c3_get_matches_exact_or_relative_timestamp() {
         let (code, text) = code_and_text(&reply.status);
         if code == 0 { Ok(reply.ts) } else { Err((code, text.to_owned())) }
     };
-    use TimeMatch::{Default as Usual, Eq, Ge, Gt, Le, Lt};
+    use TimeMatch::{Default as DefaultMatch, Eq, Ge, Gt, Le, Lt};
     let missing = Err((109, "key not found".to_owned()));
-    assert_eq!(found(15, Usual, 0, Usual).await, missing);
-    assert_eq!(found(20, Eq, 0, Usual).await, Ok(20));
-    assert_eq!(found(15, Le, 0, Usual).await, Ok(10));
-    assert_eq!(found(20, Le, 0, Usual).await, Ok(20));
-    assert_eq!(found(20, Lt, 0, Usual).await, Ok(10));
-    assert_eq!(found(20, Gt, 0, Usual).await, Ok(30));
-    assert_eq!(found(30, Ge, 0, Usual).await, Ok(30));
-    assert_eq!(found(30, Gt, 0, Usual).await, missing);
-    assert_eq!(found(10, Lt, 0, Usual).await, missing);
-    assert_eq!(found(0, Eq, 0, Usual).await, Ok(30));
+    assert_eq!(found(15, DefaultMatch, 0, DefaultMatch).await, missing);
+    assert_eq!(found(20, Eq, 0, DefaultMatch).await, Ok(20));
+    assert_eq!(found(15, Le, 0, DefaultMatch).await, Ok(10));
+    assert_eq!(found(20, Le, 0, DefaultMatch).await, Ok(20));
+    assert_eq!(found(20, Lt, 0, DefaultMatch).await, Ok(10));
+    assert_eq!(found(20, Gt, 0, DefaultMatch).await, Ok(30));
+    assert_eq!(found(30, Ge, 0, DefaultMatch).await, Ok(30));
+    assert_eq!(found(30, Gt, 0, DefaultMatch).await, missing);
+    assert_eq!(found(10, Lt, 0, DefaultMatch).await, missing);
+    assert_eq!(found(0, Eq, 0, DefaultMatch).await, Ok(30));
     assert_eq!(found(15, Le, 10, Gt).await, missing);
     assert_eq!(found(15, Le, 10, Ge).await, Ok(10));
     assert_eq!(found(20, Eq, 10, Eq).await, Err((307, "invalid args".into())));

@@ -2,7 +2,7 @@
 //! escaped keys.
 
 use stela_client::{
-    Client as Program, Code, Deletion, GivenKey, ReadFrom, TableHandle, WriteError,
+    Client as PublicClient, Code, Deletion, GivenKey, ReadFrom, TableHandle, WriteError,
 };
 use stela_proto::tablet as pb;
 use stela_test_support::{Metadata, Nameserver, table_row};
@@ -43,7 +43,7 @@ fn definition(partitions: u32, first: &str) -> Table {
 
 struct Fixture {
     table: std::sync::Arc<TableHandle>,
-    client: Program,
+    client: PublicClient,
     tablet: Client,
     /// The servers, which keep running for the lifetime of the fixture.
     running: (FakeNameserver, TabletHome, RunningTablet, Nameserver),
@@ -63,7 +63,7 @@ async fn start_fixture(definition: &Table) -> Fixture {
     let leaders = vec![&*running.endpoint; definition.partition_num as usize];
     let row = table_row(definition.into(), &leaders, &[&running.endpoint]);
     let clients = Nameserver::start(Metadata { tables: vec![row], ..Metadata::default() });
-    let client = Program::connect(clients.endpoint.as_str()).await.unwrap();
+    let client = PublicClient::connect(clients.endpoint.as_str()).await.unwrap();
     let table = client.table("db", "t").await.unwrap();
     let tablet = running.client().await;
     Fixture { table, client, tablet, running: (tablets, home, running, clients) }

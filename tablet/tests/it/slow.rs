@@ -41,10 +41,10 @@ impl Hook for SyncBlocker {
     fn sync(
         &self,
         _: Synced,
-        why: SyncReason,
+        reason: SyncReason,
         run: &mut dyn FnMut() -> io::Result<()>,
     ) -> io::Result<()> {
-        if why == SyncReason::Replace {
+        if reason == SyncReason::Replace {
             *self.waiting.lock() += 1;
             self.released.wait_while(&mut self.stuck.lock(), |stuck| *stuck);
             *self.waiting.lock() -= 1;

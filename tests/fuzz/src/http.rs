@@ -25,30 +25,38 @@ pub struct Http {
 const METHODS: [&str; 4] = ["GET", "POST", "PUT", "DELETE"];
 
 fn canned_reply(call: &pb::Call) -> Act {
-    use pb::answer::Kind as Say;
-    use pb::call::Kind as Asked;
+    use pb::answer::Kind as AnswerKind;
+    use pb::call::Kind as CallKind;
     let status = wire::ok();
     let row = |ts| pb::ScanRow { ts, value: "value".into() };
-    Act::Say(match &call.kind {
-        Some(Asked::Put(_) | Asked::Delete(_) | Asked::PutIfNewest(_)) => {
-            Say::Put(put_reply(status, 1, "", 1))
+    Act::AnswerKind(match &call.kind {
+        Some(CallKind::Put(_) | CallKind::Delete(_) | CallKind::PutIfNewest(_)) => {
+            AnswerKind::Put(put_reply(status, 1, "", 1))
         }
-        Some(Asked::Get(_)) => {
-            Say::Get(pb::GetReply { status, ts: 7, value: "value".into(), ..Default::default() })
-        }
-        Some(Asked::Scan(_)) => Say::Scan(pb::ScanReply {
+        Some(CallKind::Get(_)) => AnswerKind::Get(pb::GetReply {
+            status,
+            ts: 7,
+            value: "value".into(),
+            ..Default::default()
+        }),
+        Some(CallKind::Scan(_)) => AnswerKind::Scan(pb::ScanReply {
             status,
             rows: vec![row(9), row(7)],
             finished: true,
             ..Default::default()
         }),
-        Some(Asked::Count(_)) => {
-            Say::Count(pb::CountReply { status, count: 2, ..Default::default() })
+        Some(CallKind::Count(_)) => {
+            AnswerKind::Count(pb::CountReply { status, count: 2, ..Default::default() })
         }
-        Some(Asked::Traverse(_)) => {
+        Some(CallKind::Traverse(_)) => {
             let row = pb::TraverseRow { key: "k".into(), ts: 7, value: "value".into() };
             let rows = vec![row];
-            Say::Traverse(pb::TraverseReply { status, rows, finished: true, ..Default::default() })
+            AnswerKind::Traverse(pb::TraverseReply {
+                status,
+                rows,
+                finished: true,
+                ..Default::default()
+            })
         }
         _ => return Act::Ignore,
     })
@@ -98,10 +106,13 @@ impl Http {
         let request = Request::builder().method(METHODS[usize::from(method % 4)]).uri(path);
         let Ok(request) = request.body(Body::from(body.to_vec())) else { return };
         self.runtime.block_on(async {
-            let response = self.router.clone().oneshot(request).await.expect("the router is infallible");
+            let response =
+                self.router.clone().oneshot(request).await.expect("the router is infallible");
             let status = response.status();
             assert_ne!(status.as_u16(), 500, "a request must not cause an internal server error");
-            to_bytes(response.into_body(), 1 << 24).await.expect("the response body must be complete");
+            to_bytes(response.into_body(), 1 << 24)
+                .await
+                .expect("the response body must be complete");
         });
     }
 }

@@ -182,7 +182,7 @@ impl World {
             Fault::Clone => {
                 self.has_registered_identity(node) && self.may_lose_data(node, |_| true)
             }
-            Fault::Damage | Fault::Rot => {
+            Fault::LogCorruption | Fault::RuntimeCorruption => {
                 machine.disk.end() > 0 && self.may_lose_data(node, |_| true)
             }
             Fault::Wipe => self.has_registered_identity(node) && self.may_lose_data(node, |_| true),

@@ -61,13 +61,13 @@ impl CriticalSection<'_> {
             if until > self.process.lease_until {
                 self.process.lease_until = until;
                 renew(self, until, |_| true);
-                self.context.reached(Point::ToldLease, self.node);
+                self.context.reached(Point::ReceivesLease, self.node);
             }
         }
         for (key, epoch, duration) in &message.drains {
             let deadline = self.now.plus(ms(*duration));
             step(self, *key, Input::Drain { epoch: *epoch, deadline }, &[]);
-            self.context.reached(Point::ToldDrain, self.node);
+            self.context.reached(Point::ReceivesDrain, self.node);
         }
         true
     }
@@ -78,7 +78,7 @@ impl CriticalSection<'_> {
         if !view.replicas.contains(&self.process.tablet) {
             return;
         }
-        self.context.reached(Point::ToldView, self.node);
+        self.context.reached(Point::ReceivesView, self.node);
         if !self.process.shard.partitions.contains_key(&key) {
             let identity = identity(self.process, self.context, key, options);
             let replica = SimReplica::load(self.make_core, identity, options, self.disk, self.now);
@@ -174,7 +174,7 @@ impl CriticalSection<'_> {
 
     /// Deletes replicas. Returns the log position after their purge records, or `None` if the disk is full.
     fn purge(&mut self, keys: &[PartitionKey]) -> Option<usize> {
-        self.context.reached(Point::ToldDrop, self.node);
+        self.context.reached(Point::ReceivesDrop, self.node);
         flush(self);
         let records: Vec<_> = keys.iter().map(|key| Record::Purge(*key)).collect();
         let end = self.disk.append(&records)?;

@@ -50,7 +50,7 @@ named! {
         /// Messages between the tablet and other tablets are delayed.
         Delay = "messages delayed",
         /// The tablet receives nothing from other tablets. Sometimes one of them receives nothing from it either.
-        Deaf = "deaf",
+        InboundBlocked = "deaf",
         /// The network between the tablet and the nameservers is blocked in one or both directions.
         CutOff = "cut from nameservers",
         /// The failure detector declares the tablet dead although it is alive (H1).
@@ -76,9 +76,9 @@ named! {
         /// A clone of the tablet's directory runs briefly while the tablet is down.
         Clone = "copy of the disk started",
         /// A synced record turns out to be corrupt at the next start (R30).
-        Damage = "log damaged",
+        LogCorruption = "log damaged",
         /// A synced record turns out to be corrupt while the process is running (R30).
-        Rot = "damage found at work",
+        RuntimeCorruption = "damage found at work",
         /// The active controller crashes, and another nameserver takes over.
         NameserverFailover = "nameserver failover",
         /// The active controller is paused, and receives all queued messages in a burst afterwards (R17).

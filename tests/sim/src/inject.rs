@@ -74,12 +74,12 @@ impl World {
             Fault::PowerCut => self.power_cut(node),
             Fault::Blackout => (0..self.machines.len()).for_each(|node| self.power_cut(node)),
             Fault::Stop => self.stop(node),
-            Fault::Wipe | Fault::RollBack | Fault::Restore | Fault::Damage => {
+            Fault::Wipe | Fault::RollBack | Fault::Restore | Fault::LogCorruption => {
                 self.destroy_synced_data(fault, node)
             }
             Fault::Image => self.machines[node].take_snapshot(),
             Fault::RestoreAll => self.restore_all(),
-            Fault::Rot => self.corrupt_while_running(node),
+            Fault::RuntimeCorruption => self.corrupt_while_running(node),
             Fault::Move => {
                 self.kill(node, true);
                 self.machines[node].endpoint = format!("moved{}", self.context.next_id());
@@ -135,7 +135,7 @@ impl World {
                 let other = self.pick_other_node(node);
                 self.block_routes(vec![(node, other)]);
             }
-            Fault::Deaf => self.block_inbound(node),
+            Fault::InboundBlocked => self.block_inbound(node),
             Fault::CutOff => {
                 let both = vec![(node, NAMESERVER), (NAMESERVER, node)];
                 let routes = match self.context.random.below(4) {

@@ -49,33 +49,33 @@ named! {
         /// A leader announces its epoch with a `Lead` message.
         Leads = "leads sent",
         /// A follower receives a `Lead` message.
-        HearsLead = "leads received",
+        ReceivesLead = "leads received",
         /// A follower sends a `Hello` message.
         Joined = "hellos sent",
         /// A leader receives a `Hello` message.
-        HearsHello = "hellos received",
+        ReceivesHello = "hellos received",
         /// A leader sends the last point that its log has in common with the follower's.
         Truncating = "common points sent",
         /// A follower receives the common point.
-        HearsOrder = "common points received",
+        ReceivesOrder = "common points received",
         /// A follower receives records.
-        HearsRecords = "records received",
+        ReceivesRecords = "records received",
         /// A leader sends its commit offset.
-        SaysCommit = "commit offsets sent",
+        SendsCommit = "commit offsets sent",
         /// A follower receives a commit offset.
-        HearsCommit = "commit offsets received",
+        ReceivesCommit = "commit offsets received",
         /// A follower sends an acknowledgement.
         Acks = "acks sent",
         /// A leader receives an acknowledgement.
-        HearsAck = "acks received",
+        ReceivesAck = "acks received",
         /// A follower reports with a `Left` message that it has left the leader's epoch.
         Leaves = "lefts sent",
         /// A leader receives a `Left` message.
-        HearsLeft = "lefts received",
+        ReceivesLeft = "lefts received",
         /// A follower grants a read permit (R11).
         Grants = "permits granted",
         /// A leader receives a read permit.
-        HearsGrant = "permits received",
+        ReceivesGrant = "permits received",
         /// A stream is accepted.
         Accepts = "streams accepted",
         /// A stream is open at both ends.
@@ -91,15 +91,15 @@ named! {
         /// A tablet opens a heartbeat stream and sends its first heartbeat.
         Beats = "heartbeats",
         /// A tablet receives a decision.
-        ToldView = "decisions received",
+        ReceivesView = "decisions received",
         /// A tablet receives a lease.
-        ToldLease = "leases received",
+        ReceivesLease = "leases received",
         /// A leader receives a drain request (R12).
-        ToldDrain = "drains received",
+        ReceivesDrain = "drains received",
         /// A leader has surrendered (R12).
         Surrendered = "surrenders",
         /// A tablet learns that a table was dropped or that one of its replicas was removed.
-        ToldDrop = "drops received",
+        ReceivesDrop = "drops received",
         /// A write is admitted.
         Admitted = "writes admitted",
         /// A read is served by a leader.
@@ -113,11 +113,11 @@ named! {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FaultTarget {
     /// The tablet that reached the point.
-    SameTablet,
+    Same,
     /// A random other tablet.
-    OtherTablet,
+    Other,
     /// Usually the tablet that reached the point, otherwise a random other one.
-    AnyTablet,
+    Any,
 }
 
 /// A rule that injects a fault with some probability whenever a protocol point is reached.
@@ -134,7 +134,7 @@ impl FaultTrigger {
     /// Creates a trigger that fires on `per_mille` of 1000 visits to the point, either immediately or within a few
     /// milliseconds.
     pub const fn new(point: Point, fault: Fault, per_mille: u32) -> Self {
-        Self { point, fault, per_mille, target: FaultTarget::AnyTablet, delay_ms: 0 }
+        Self { point, fault, per_mille, target: FaultTarget::Any, delay_ms: 0 }
     }
 
     /// Sets the tablet that the fault hits.
@@ -161,9 +161,9 @@ impl FaultTrigger {
         }
         let other = (tablet + 1 + random.index(tablets - 1)) % tablets;
         let victim = match self.target {
-            FaultTarget::SameTablet => tablet,
-            FaultTarget::OtherTablet => other,
-            FaultTarget::AnyTablet => {
+            FaultTarget::Same => tablet,
+            FaultTarget::Other => other,
+            FaultTarget::Any => {
                 if random.chance(250) {
                     other
                 } else {

@@ -63,7 +63,7 @@ const MIXED_FAULTS: &[(Fault, u32)] = &[
     (Fault::Break, 12),
     (Fault::Cut, 6),
     (Fault::CutOneWay, 6),
-    (Fault::Deaf, 5),
+    (Fault::InboundBlocked, 5),
     (Fault::CutOff, 5),
     (Fault::WrongSuspicion, 8),
     (Fault::SlowDisk, 6),
@@ -82,7 +82,7 @@ const MIXED_FAULTS: &[(Fault, u32)] = &[
     (Fault::Move, 5),
     (Fault::Exchange, 3),
     (Fault::Clone, 3),
-    (Fault::Damage, 4),
+    (Fault::LogCorruption, 4),
     (Fault::NewTable, 4),
     (Fault::DropTable, 3),
     (Fault::Options, 3),
@@ -113,17 +113,15 @@ pub const MIXED: Profile = Profile {
         FaultTrigger::new(Point::Activated, Fault::Break, 60),
         FaultTrigger::new(Point::Truncating, Fault::Break, 150),
         FaultTrigger::new(Point::Truncating, Fault::PowerCut, 100),
-        FaultTrigger::new(Point::Cut, Fault::PowerCut, 100).targeting(FaultTarget::SameTablet),
+        FaultTrigger::new(Point::Cut, Fault::PowerCut, 100).targeting(FaultTarget::Same),
         FaultTrigger::new(Point::Appended, Fault::PowerCut, 3),
         FaultTrigger::new(Point::Acknowledged, Fault::PowerCut, 5),
         FaultTrigger::new(Point::Joined, Fault::Break, 60),
-        FaultTrigger::new(Point::GaveUp, Fault::PowerCut, 1000).targeting(FaultTarget::SameTablet),
-        FaultTrigger::new(Point::Suspended, Fault::PowerCut, 200)
-            .targeting(FaultTarget::SameTablet),
-        FaultTrigger::new(Point::Surrendered, Fault::PowerCut, 100)
-            .targeting(FaultTarget::SameTablet),
-        FaultTrigger::new(Point::ToldDrop, Fault::PowerCut, 100).targeting(FaultTarget::SameTablet),
-        FaultTrigger::new(Point::Rebuilt, Fault::PowerCut, 100).targeting(FaultTarget::SameTablet),
+        FaultTrigger::new(Point::GaveUp, Fault::PowerCut, 1000).targeting(FaultTarget::Same),
+        FaultTrigger::new(Point::Suspended, Fault::PowerCut, 200).targeting(FaultTarget::Same),
+        FaultTrigger::new(Point::Surrendered, Fault::PowerCut, 100).targeting(FaultTarget::Same),
+        FaultTrigger::new(Point::ReceivesDrop, Fault::PowerCut, 100).targeting(FaultTarget::Same),
+        FaultTrigger::new(Point::Rebuilt, Fault::PowerCut, 100).targeting(FaultTarget::Same),
         FaultTrigger::new(Point::Registers, Fault::LateRegistration, 30),
         FaultTrigger::new(Point::Admitted, Fault::LoseRequest, 20),
         FaultTrigger::new(Point::Admitted, Fault::RepeatRequest, 20),
@@ -172,10 +170,9 @@ pub const REFUSALS: Profile = Profile {
         (Fault::Break, 5),
     ],
     triggers: &[
-        FaultTrigger::new(Point::Suspended, Fault::SlowDisk, 200)
-            .targeting(FaultTarget::SameTablet),
+        FaultTrigger::new(Point::Suspended, Fault::SlowDisk, 200).targeting(FaultTarget::Same),
         FaultTrigger::new(Point::Suspended, Fault::PowerCut, 200)
-            .targeting(FaultTarget::SameTablet)
+            .targeting(FaultTarget::Same)
             .delayed(20),
         FaultTrigger::new(Point::Suspended, Fault::WrongSuspicion, 200),
     ],
@@ -194,8 +191,7 @@ pub const CRASHES: Profile = Profile {
         (Fault::WrongSuspicion, 5),
     ],
     triggers: &[
-        FaultTrigger::new(Point::Suspended, Fault::PowerCut, 200)
-            .targeting(FaultTarget::SameTablet),
+        FaultTrigger::new(Point::Suspended, Fault::PowerCut, 200).targeting(FaultTarget::Same),
         FaultTrigger::new(Point::Appended, Fault::PowerCut, 10),
         FaultTrigger::new(Point::Appended, Fault::Kill, 5),
         FaultTrigger::new(Point::Acknowledged, Fault::PowerCut, 15),
@@ -203,8 +199,8 @@ pub const CRASHES: Profile = Profile {
         FaultTrigger::new(Point::Activated, Fault::PowerCut, 150),
         FaultTrigger::new(Point::Activated, Fault::SlowDisk, 100),
         FaultTrigger::new(Point::Truncating, Fault::PowerCut, 200),
-        FaultTrigger::new(Point::Cut, Fault::PowerCut, 200).targeting(FaultTarget::SameTablet),
-        FaultTrigger::new(Point::GaveUp, Fault::PowerCut, 1000).targeting(FaultTarget::SameTablet),
+        FaultTrigger::new(Point::Cut, Fault::PowerCut, 200).targeting(FaultTarget::Same),
+        FaultTrigger::new(Point::GaveUp, Fault::PowerCut, 1000).targeting(FaultTarget::Same),
         FaultTrigger::new(Point::Joined, Fault::PowerCut, 50),
     ],
     max_sync_ms: 20,
@@ -242,7 +238,7 @@ pub const SWITCHES: Profile = Profile {
     fault_interval_ms: 200,
     faults: &[
         (Fault::WrongSuspicion, 20),
-        (Fault::Deaf, 12),
+        (Fault::InboundBlocked, 12),
         (Fault::PlannedSwitch, 12),
         (Fault::CutOff, 8),
         (Fault::Isolate, 8),
@@ -298,9 +294,9 @@ pub const LATE_ACKS: Profile = Profile {
     partitions: 2,
     fault_interval_ms: 700,
     fault_phase_ms: 3000,
-    faults: &[(Fault::Deaf, 20), (Fault::WrongSuspicion, 2)],
+    faults: &[(Fault::InboundBlocked, 20), (Fault::WrongSuspicion, 2)],
     triggers: &[FaultTrigger::new(Point::Elected, Fault::WrongSuspicion, 600)
-        .targeting(FaultTarget::SameTablet)
+        .targeting(FaultTarget::Same)
         .delayed(40)],
     ..MIXED
 };
@@ -313,7 +309,7 @@ pub const LATE_ORDERS: Profile = Profile {
     fault_interval_ms: 300,
     faults: &[(Fault::Break, 20), (Fault::CutOneWay, 5), (Fault::WrongSuspicion, 3)],
     triggers: &[
-        FaultTrigger::new(Point::Joined, Fault::CutOneWay, 500).targeting(FaultTarget::SameTablet),
+        FaultTrigger::new(Point::Joined, Fault::CutOneWay, 500).targeting(FaultTarget::Same),
         FaultTrigger::new(Point::Truncating, Fault::CutOneWay, 200),
     ],
     ..MIXED
@@ -325,9 +321,9 @@ pub const STALE_READS: Profile = Profile {
     timeouts: Timeouts::FAST,
     partitions: 2,
     fault_interval_ms: 500,
-    faults: &[(Fault::Deaf, 20), (Fault::WrongSuspicion, 5), (Fault::PlannedSwitch, 5)],
+    faults: &[(Fault::InboundBlocked, 20), (Fault::WrongSuspicion, 5), (Fault::PlannedSwitch, 5)],
     triggers: &[
-        FaultTrigger::new(Point::Elected, Fault::Deaf, 200).targeting(FaultTarget::OtherTablet)
+        FaultTrigger::new(Point::Elected, Fault::InboundBlocked, 200).targeting(FaultTarget::Other)
     ],
     readers: 6,
     ..MIXED
@@ -340,11 +336,11 @@ pub const DRAINS: Profile = Profile {
     fault_interval_ms: 1200,
     faults: &[(Fault::PlannedSwitch, 20), (Fault::WrongSuspicion, 3), (Fault::Pause, 3)],
     triggers: &[
-        FaultTrigger::new(Point::Surrendered, Fault::Deaf, 500)
-            .targeting(FaultTarget::SameTablet)
+        FaultTrigger::new(Point::Surrendered, Fault::InboundBlocked, 500)
+            .targeting(FaultTarget::Same)
             .delayed(700),
         FaultTrigger::new(Point::Surrendered, Fault::WrongSuspicion, 500)
-            .targeting(FaultTarget::SameTablet)
+            .targeting(FaultTarget::Same)
             .delayed(750),
     ],
     slow_switch_per_mille: 800,
@@ -358,8 +354,7 @@ pub const RETURNS: Profile = Profile {
     fault_interval_ms: 500,
     faults: &[(Fault::Break, 10), (Fault::Pause, 5), (Fault::CutOneWay, 5), (Fault::PowerCut, 5)],
     triggers: &[
-        FaultTrigger::new(Point::Proposed, Fault::PowerCut, 500)
-            .targeting(FaultTarget::OtherTablet),
+        FaultTrigger::new(Point::Proposed, Fault::PowerCut, 500).targeting(FaultTarget::Other),
         FaultTrigger::new(Point::Proposed, Fault::HoldProposal, 200),
     ],
     half_open_per_mille: 900,
@@ -375,11 +370,8 @@ pub const SHRINKS: Profile = Profile {
     fault_interval_ms: 400,
     faults: &[(Fault::Break, 15), (Fault::CutOneWay, 10), (Fault::WrongSuspicion, 5)],
     triggers: &[
-        FaultTrigger::new(Point::Applied, Fault::Kill, 400)
-            .targeting(FaultTarget::SameTablet)
-            .delayed(5),
-        FaultTrigger::new(Point::Applied, Fault::WrongSuspicion, 300)
-            .targeting(FaultTarget::SameTablet),
+        FaultTrigger::new(Point::Applied, Fault::Kill, 400).targeting(FaultTarget::Same).delayed(5),
+        FaultTrigger::new(Point::Applied, Fault::WrongSuspicion, 300).targeting(FaultTarget::Same),
     ],
     max_sync_ms: 60,
     latency_ms: 8,
@@ -393,7 +385,7 @@ pub const RUINS: Profile = Profile {
     faults: &[
         (Fault::Wipe, 10),
         (Fault::RollBack, 10),
-        (Fault::Damage, 10),
+        (Fault::LogCorruption, 10),
         (Fault::Kill, 5),
         (Fault::PowerCut, 5),
         (Fault::CutOneWay, 5),
@@ -434,10 +426,9 @@ pub const COMMANDS: Profile = Profile {
         (Fault::NameserverFailover, 3),
     ],
     triggers: &[
-        FaultTrigger::new(Point::ToldDrop, Fault::PowerCut, 100).targeting(FaultTarget::SameTablet),
-        FaultTrigger::new(Point::Surrendered, Fault::PowerCut, 50)
-            .targeting(FaultTarget::SameTablet),
-        FaultTrigger::new(Point::GaveUp, Fault::PowerCut, 1000).targeting(FaultTarget::SameTablet),
+        FaultTrigger::new(Point::ReceivesDrop, Fault::PowerCut, 100).targeting(FaultTarget::Same),
+        FaultTrigger::new(Point::Surrendered, Fault::PowerCut, 50).targeting(FaultTarget::Same),
+        FaultTrigger::new(Point::GaveUp, Fault::PowerCut, 1000).targeting(FaultTarget::Same),
     ],
     ..MIXED
 };
@@ -454,8 +445,8 @@ pub const DAMAGES: Profile = Profile {
         (Fault::ScaleIn, 4),
         (Fault::RecoverData, 4),
         (Fault::ElectUnclean, 6),
-        (Fault::Rot, 12),
-        (Fault::Damage, 3),
+        (Fault::RuntimeCorruption, 12),
+        (Fault::LogCorruption, 3),
         (Fault::Image, 8),
         (Fault::Restore, 6),
         (Fault::Toggle, 4),
@@ -482,7 +473,7 @@ pub const LATE_RETURNS: Profile = Profile {
         (Fault::ScaleIn, 2),
     ],
     triggers: &[FaultTrigger::new(Point::Applied, Fault::Kill, 300)
-        .targeting(FaultTarget::SameTablet)
+        .targeting(FaultTarget::Same)
         .delayed(20)],
     downtime_ms: 2500,
     replace_after_ms: 800,

@@ -226,7 +226,7 @@ impl Host for CriticalSection<'_> {
         let point = match output {
             Output::SendFollower(_, ToFollower::Lead { .. }) => Point::Leads,
             Output::SendFollower(_, ToFollower::CommonPoint { .. }) => Point::Truncating,
-            Output::SendFollower(..) => Point::SaysCommit,
+            Output::SendFollower(..) => Point::SendsCommit,
             Output::SendLeader(_, ToLeader::Left { .. }) => Point::Leaves,
             Output::SendLeader(_, ToLeader::Hello { epoch, .. } | ToLeader::Ack { epoch, .. }) => {
                 self.context.oracle.check_sent_epoch(self.node, key, *epoch);

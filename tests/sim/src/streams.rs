@@ -163,12 +163,12 @@ impl CriticalSection<'_> {
             .collect::<Vec<_>>();
         for (received, _) in &received {
             let point = match received.message {
-                ToFollower::Lead { .. } => Point::HearsLead,
+                ToFollower::Lead { .. } => Point::ReceivesLead,
                 ToFollower::CommonPoint { .. } | ToFollower::NeedSnapshot { .. } => {
-                    Point::HearsOrder
+                    Point::ReceivesOrder
                 }
-                ToFollower::Records { .. } => Point::HearsRecords,
-                ToFollower::Commit { .. } => Point::HearsCommit,
+                ToFollower::Records { .. } => Point::ReceivesRecords,
+                ToFollower::Commit { .. } => Point::ReceivesCommit,
             };
             self.context.reached(point, self.node);
         }
@@ -226,9 +226,9 @@ impl CriticalSection<'_> {
         };
         for (_, message) in &messages {
             let point = match message {
-                ToLeader::Left { .. } => Point::HearsLeft,
-                ToLeader::Hello { .. } => Point::HearsHello,
-                ToLeader::Ack { .. } => Point::HearsAck,
+                ToLeader::Left { .. } => Point::ReceivesLeft,
+                ToLeader::Hello { .. } => Point::ReceivesHello,
+                ToLeader::Ack { .. } => Point::ReceivesAck,
             };
             self.context.reached(point, self.node);
         }
@@ -237,7 +237,7 @@ impl CriticalSection<'_> {
         }
         handle_follower_messages(self, conn, messages, message.granted);
         if message.granted != 0 {
-            self.context.reached(Point::HearsGrant, self.node);
+            self.context.reached(Point::ReceivesGrant, self.node);
             if !self.process.parked.is_empty() {
                 self.schedule_soon(TabletAction::RetryParkedReads);
             }

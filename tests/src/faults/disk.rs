@@ -68,14 +68,14 @@ impl Hook for FaultyDisk {
         _: SyncReason,
         run: &mut dyn FnMut() -> io::Result<()>,
     ) -> io::Result<()> {
-        let begun = self.undo.as_ref().map(|undo| undo.lock().next_record_number());
+        let started = self.undo.as_ref().map(|undo| undo.lock().next_record_number());
         self.stall();
         if self.faults().sync_fails {
             return Err(Errno::IO.into());
         }
         run()?;
-        if let (Some(undo), Some(begun)) = (&self.undo, begun) {
-            undo.lock().synced(&of, begun)?;
+        if let (Some(undo), Some(started)) = (&self.undo, started) {
+            undo.lock().synced(&of, started)?;
         }
         Ok(())
     }

@@ -65,9 +65,9 @@ pub fn undo_dir(control: &Path) -> PathBuf {
 /// # Errors
 /// Fails if the file cannot be written, or if the server does not confirm the request.
 pub async fn request_faults(control: &Path, ordered: FaultRequest, is_running: bool) -> Result<()> {
-    let aside = control.with_extension("next");
-    fs::write(&aside, serde_json::to_vec(&ordered)?)?;
-    fs::rename(&aside, control).context("cannot replace the fault control file")?;
+    let diverged = control.with_extension("next");
+    fs::write(&diverged, serde_json::to_vec(&ordered)?)?;
+    fs::rename(&diverged, control).context("cannot replace the fault control file")?;
     let deadline = tokio::time::Instant::now() + Duration::from_secs(10);
     let number = ordered.number.to_string();
     while is_running && fs::read_to_string(seen_file(control)).unwrap_or_default() != number {

@@ -74,13 +74,16 @@ impl UndoLog {
             Op::Write { handle, at, bytes, .. } => self.write(*handle, *at, bytes.len())?,
             Op::SetLen { handle, len } => self.length(*handle, *len)?,
             Op::Rename { from, to } => {
-                let aside = fs::exists(to).then(|| self.preserve_file(to)).transpose()?;
+                let diverged = fs::exists(to).then(|| self.preserve_file(to)).transpose()?;
                 let (from, to) = (from.clone(), to.clone());
-                self.append_record(&UndoRecord::Rename { from, to, aside }, &[])?;
+                self.append_record(&UndoRecord::Rename { from, to, aside: diverged }, &[])?;
             }
             Op::Remove { path } if fs::exists(path) => {
-                let aside = self.preserve_file(path)?;
-                self.append_record(&UndoRecord::Remove { path: path.clone(), aside }, &[])?;
+                let diverged = self.preserve_file(path)?;
+                self.append_record(
+                    &UndoRecord::Remove { path: path.clone(), aside: diverged },
+                    &[],
+                )?;
             }
             _ => {}
         }
@@ -130,9 +133,9 @@ impl UndoLog {
 
     /// Hard-links a file into the undo directory, so that it survives its removal.
     fn preserve_file(&self, path: &Path) -> io::Result<PathBuf> {
-        let aside = self.dir.join(self.count.to_string());
-        std::fs::hard_link(path, &aside)?;
-        Ok(aside)
+        let diverged = self.dir.join(self.count.to_string());
+        std::fs::hard_link(path, &diverged)?;
+        Ok(diverged)
     }
 
     /// Appends a record with a single write, so that a kill leaves all of it or nothing. If nothing is left, the
@@ -236,17 +239,19 @@ impl UndoRecord {
                 file.write_at(old, kept)?;
             }
             Self::Create { path } => drop(fs::remove_file(path)),
-            Self::Rename { from, to, aside } => {
+            Self::Rename { from, to, aside: diverged } => {
                 // If only some changes are undone, a later rename may have moved the file elsewhere.
                 if fs::exists(to) && !fs::exists(from) {
                     fs::rename(to, from)?;
                 }
-                if let Some(aside) = aside {
+                if let Some(diverged) = diverged {
                     drop(fs::remove_file(to));
-                    std::fs::hard_link(aside, to)?;
+                    std::fs::hard_link(diverged, to)?;
                 }
             }
-            Self::Remove { path, aside } if !fs::exists(path) => std::fs::hard_link(aside, path)?,
+            Self::Remove { path, aside: diverged } if !fs::exists(path) => {
+                std::fs::hard_link(diverged, path)?
+            }
             Self::Remove { .. } | Self::Synced { .. } | Self::SyncedDir { .. } => {}
         }
         Ok(())
@@ -322,9 +327,9 @@ mod tests {
             _: SyncReason,
             run: &mut dyn FnMut() -> io::Result<()>,
         ) -> io::Result<()> {
-            let begun = self.0.lock().next_record_number();
+            let started = self.0.lock().next_record_number();
             run()?;
-            self.0.lock().synced(&of, begun)
+            self.0.lock().synced(&of, started)
         }
     }
 
@@ -391,11 +396,11 @@ mod tests {
             assert_eq!(fs::read(&path).unwrap(), b"two");
             // Again, but without a sync of the directory at the end.
             let disk = place.disk();
-            let aside = place.dir().join("aside");
-            let file = disk.create_new(&aside).unwrap();
+            let diverged = place.dir().join("aside");
+            let file = disk.create_new(&diverged).unwrap();
             file.write_at(b"three", 0).unwrap();
             file.sync(SyncReason::Replace).unwrap();
-            disk.rename(&aside, &path).unwrap();
+            disk.rename(&diverged, &path).unwrap();
             place.cut(Cut::Some, seed);
             let found = fs::read(&path).unwrap();
             assert!(found == b"two" || found == b"three", "{found:?}");
@@ -416,9 +421,9 @@ mod tests {
             undo.run(&op, &mut || file.write_at(bytes, at)).unwrap();
         };
         write(&mut undo, b"a", 0);
-        let begun = undo.next_record_number();
+        let started = undo.next_record_number();
         write(&mut undo, b"b", 1);
-        undo.synced(&Synced::File(handle), begun).unwrap();
+        undo.synced(&Synced::File(handle), started).unwrap();
         assert_eq!(place.cut(Cut::Drop, 1), (1, 1));
         assert_eq!(fs::read(&path).unwrap(), b"a...");
     }

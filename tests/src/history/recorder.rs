@@ -83,14 +83,14 @@ impl History {
     }
 
     /// Records that the operation had no effect, and never will have.
-    pub fn fail(&self, call: Call, why: impl Into<String>) {
-        let answer = Answer { why: Some(why.into()), ..Answer::default() };
+    pub fn fail(&self, call: Call, reason: impl Into<String>) {
+        let answer = Answer { why: Some(reason.into()), ..Answer::default() };
         self.event(&call, EventType::End(Completion::Fail), answer);
     }
 
     /// Records that the outcome is unknown. The operation is never retried with the same id.
-    pub fn info(&self, call: Call, why: impl Into<String>) {
-        let answer = Answer { why: Some(why.into()), ..Answer::default() };
+    pub fn info(&self, call: Call, reason: impl Into<String>) {
+        let answer = Answer { why: Some(reason.into()), ..Answer::default() };
         self.event(&call, EventType::End(Completion::Info), answer);
     }
 

@@ -376,12 +376,12 @@ impl Drop for Target {
 
 #[cfg(test)]
 mod tests {
-    use stela_types::schema::{Column as Defined, Index};
+    use stela_types::schema::{Column as SchemaColumn, Index};
 
     use super::*;
 
     fn table(columns: &[(&str, ColumnType)], ts: Option<&str>) -> Table {
-        let column = |(name, kind): &(&str, ColumnType)| Defined {
+        let column = |(name, kind): &(&str, ColumnType)| SchemaColumn {
             name: (*name).into(),
             kind: *kind,
             not_null: false,

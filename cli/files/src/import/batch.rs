@@ -139,7 +139,7 @@ pub(super) fn spawn_reader(
 fn read_batches<E>(
     mut next: impl FnMut(&mut Record) -> io::Result<Option<NextRecord>>,
     row: impl Fn(&Record) -> Result<MappedRow, InvalidRow>,
-    BatchOptions { max_rows: most, strict }: BatchOptions,
+    BatchOptions { max_rows: limit, strict }: BatchOptions,
     mut send: impl FnMut(ReadEvent) -> Result<(), E>,
 ) -> Result<(), E> {
     let (mut batch, mut bytes, mut record) = (Batch::default(), 0, Record::default());
@@ -170,7 +170,7 @@ fn read_batches<E>(
                 }
             }
         }
-        if batch.rows.len() >= most || bytes >= MAX_BATCH_BYTES {
+        if batch.rows.len() >= limit || bytes >= MAX_BATCH_BYTES {
             send(ReadEvent::Batch(std::mem::take(&mut batch)))?;
             bytes = 0;
         }
@@ -208,7 +208,7 @@ mod tests {
                 ReadEvent::Batch(batch) => format!("{:?}", batch.lines),
                 ReadEvent::Bad { line, .. } => format!("bad {line}"),
                 ReadEvent::Stopped => "stopped".into(),
-                ReadEvent::Failed(why) => why,
+                ReadEvent::Failed(reason) => reason,
             });
             Ok::<(), ()>(())
         };

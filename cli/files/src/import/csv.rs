@@ -216,8 +216,8 @@ fn unquote(mut text: &[u8], record: &mut Record) {
 
 /// Skips the spaces that are allowed next to a quote.
 fn skip_spaces(text: &[u8], delimiter: Delimiter) -> &[u8] {
-    let blanks = text.iter().take_while(|c| **c == b' ' && delimiter.byte != b' ').count();
-    &text[blanks..]
+    let spaces = text.iter().take_while(|c| **c == b' ' && delimiter.byte != b' ').count();
+    &text[spaces..]
 }
 
 fn find(byte: u8, text: &[u8]) -> Option<usize> {

@@ -81,9 +81,9 @@ async fn import(args: Args, tables: Vec<Table>, may_lack_table: bool) -> Result<
     );
     for table in tables {
         let source_name = name(&table);
-        if let Some(why) = &table.unsupported {
+        if let Some(reason) = &table.unsupported {
             stela_terminal::eprint_error(&format!(
-                "{source_name} is left out: {why}: {}",
+                "{source_name} is left out: {reason}: {}",
                 sql_export_hint(&table)
             ));
             is_partial = true;

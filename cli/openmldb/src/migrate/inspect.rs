@@ -53,8 +53,8 @@ fn inspect(args: &Args) -> Result<ExitCode> {
     for table in &tables {
         let (count, mut found) = (scan_table(table, args.source.wanted.encoding), Vec::new());
         let (rows, state) = match (&table.unsupported, count) {
-            (Some(why), _) => {
-                found.push(format!("{why}: {}", sql_export_hint(table)));
+            (Some(reason), _) => {
+                found.push(format!("{reason}: {}", sql_export_hint(table)));
                 (None, "not supported")
             }
             (None, (rows, problems)) if problems.is_empty() && is_ambiguous(table) => {

@@ -34,9 +34,9 @@ pub(super) async fn check_format_level(client: &Client) -> Result<()> {
             // The user may lack permission to ask. If the level is too low, a later request fails.
             None => return Ok(()),
         };
-        let why = if waits.is_empty() { String::new() } else { format!(": {waits}") };
+        let reason = if waits.is_empty() { String::new() } else { format!(": {waits}") };
         bail!(
-            "the cluster has format level 1, and an import from OpenMLDB needs level {REQUIRED_LEVEL}: upgrade all servers first{why}"
+            "the cluster has format level 1, and an import from OpenMLDB needs level {REQUIRED_LEVEL}: upgrade all servers first{reason}"
         );
     }
 }

@@ -173,8 +173,8 @@ impl PartitionImport {
                     }
                     Ok(row) => row,
                     // If the receiver is gone, the result is not needed.
-                    Err(why)
-                        if sender.blocking_send(ReadEvent::Corrupt(why.to_string())).is_ok() =>
+                    Err(reason)
+                        if sender.blocking_send(ReadEvent::Corrupt(reason.to_string())).is_ok() =>
                     {
                         continue;
                     }
@@ -209,7 +209,7 @@ impl Batch {
                 self.sums.push((found.log_index, converted.sum));
                 self.rows.push(converted.row);
             }
-            Err(why) => self.rejected.push((found.log_index, why.to_string())),
+            Err(reason) => self.rejected.push((found.log_index, reason.to_string())),
         }
     }
 }

@@ -96,8 +96,8 @@ impl Tablet {
 
     /// Sets the timeout of each call.
     #[must_use]
-    pub fn with_timeout(self, patience: Duration) -> Self {
-        Self { call_timeout: patience, ..self }
+    pub fn with_timeout(self, timeout: Duration) -> Self {
+        Self { call_timeout: timeout, ..self }
     }
 
     /// Asks the leader of a partition to send its log to `receiver` (`host:port`).

@@ -77,10 +77,10 @@ impl SnapshotReceiver {
         fs::create_dir_all(dir.join("binlog"))?;
         // The entries after the snapshot arrive by replication, so the binlog is empty.
         File::create(dir.join("binlog/00000000.log"))?;
-        let (begun, whole) = (HashMap::new(), HashSet::new());
+        let (started, whole) = (HashMap::new(), HashSet::new());
         let incoming = IncomingSnapshot {
             dir: dir.into(),
-            in_progress: begun,
+            in_progress: started,
             complete: whole,
             failure: None,
         };
@@ -156,8 +156,8 @@ impl IncomingSnapshot {
             self.in_progress.insert(request.file_name.clone(), (file, 0));
             return Ok(());
         }
-        let begun = self.in_progress.get_mut(&request.file_name);
-        let (file, last) = begun.ok_or(TransferError::NotStarted)?;
+        let started = self.in_progress.get_mut(&request.file_name);
+        let (file, last) = started.ok_or(TransferError::NotStarted)?;
         if request.block_id == *last {
             return Ok(()); // a retry after a lost response
         }

@@ -11,8 +11,8 @@ use crate::support::{Caller, Receiver, append_request, within_timeout};
 
 /// Returns tablet options with a short retry delay and timeout, to keep tests fast.
 pub fn short_timeouts() -> Options {
-    let (again, patience) = (Duration::from_millis(5), Duration::from_millis(300));
-    Options { retry_delay: again, ack_timeout: patience, ..Options::default() }
+    let (again, timeout) = (Duration::from_millis(5), Duration::from_millis(300));
+    Options { retry_delay: again, ack_timeout: timeout, ..Options::default() }
 }
 
 pub fn put(leader: &Tablet, tid: u32, pid: u32, count: u64) {

@@ -29,10 +29,10 @@ pub(super) fn write(path: &Path, facts: &Facts, found: &[Finding]) -> Result<()>
     add("tablets.txt".into(), format!("{:#?}\n", facts.tablets))?;
     add("tables.txt".into(), format!("{:#?}\n", facts.tables))?;
     add("operations.txt".into(), format!("{:#?}\n", facts.ops))?;
-    for (endpoint, figures) in &facts.servers {
-        let text = match figures {
-            Ok(figures) => figures.text.clone(),
-            Err(why) => format!("{why}\n"),
+    for (endpoint, metrics) in &facts.servers {
+        let text = match metrics {
+            Ok(metrics) => metrics.text.clone(),
+            Err(reason) => format!("{reason}\n"),
         };
         add(format!("metrics/{}.txt", endpoint.replace([':', '/'], "_")), text)?;
     }

@@ -18,14 +18,14 @@ const RESAMPLE_DELAY: Duration = Duration::from_secs(2);
 /// Fetches the metrics of these servers.
 async fn fetch_metrics(endpoints: Vec<String>) -> BTreeMap<String, anyhow::Result<ServerMetrics>> {
     let security = Security::process_default();
-    let figures = join_all(endpoints.iter().map(|endpoint| async {
+    let metrics = join_all(endpoints.iter().map(|endpoint| async {
         let started = wall_ms();
         let text = security.get(endpoint, "/metrics").await;
         let middle = (started + wall_ms()) as f64 / 2000.0;
         text.map(|text| ServerMetrics::parse(text, middle)).map_err(anyhow::Error::msg)
     }));
-    let figures = figures.await;
-    endpoints.into_iter().zip(figures).collect()
+    let metrics = metrics.await;
+    endpoints.into_iter().zip(metrics).collect()
 }
 
 /// A snapshot of the state of a cluster.
@@ -121,10 +121,10 @@ impl Facts {
     /// Samples servers with slow disks a second time. Their counters are cumulative, so the slowness may be in the
     /// past.
     async fn resample_slow_disks(&mut self) {
-        let slow = self.servers.iter().filter_map(|(endpoint, figures)| {
-            let figures =
-                figures.as_ref().ok().filter(|figures| slow_syncs(figures, None) > 0.0)?;
-            Some((endpoint.clone(), figures.clone()))
+        let slow = self.servers.iter().filter_map(|(endpoint, metrics)| {
+            let metrics =
+                metrics.as_ref().ok().filter(|metrics| slow_syncs(metrics, None) > 0.0)?;
+            Some((endpoint.clone(), metrics.clone()))
         });
         self.earlier = slow.collect();
         if !self.earlier.is_empty() {
@@ -136,8 +136,8 @@ impl Facts {
     /// Returns whether writes are waiting for a follower's disk.
     pub(super) fn has_slow_follower(&self) -> bool {
         let slow = "stela_tablet_slow_follower_seconds{";
-        let mut figures = self.servers.values().flatten();
-        figures.any(|figures| figures.values.keys().any(|name| name.starts_with(slow)))
+        let mut metrics = self.servers.values().flatten();
+        metrics.any(|metrics| metrics.values.keys().any(|name| name.starts_with(slow)))
     }
 
     /// Returns a complete `stela` command line for this cluster.

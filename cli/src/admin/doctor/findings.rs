@@ -110,22 +110,14 @@ impl Findings {
         &mut self,
         row: &'static str,
         level: Level,
-        what: String,
-        means: &str,
-        cure: impl Into<String>,
+        title: String,
+        impact: &str,
+        remedy: impl Into<String>,
     ) -> &mut Finding {
         debug_assert!(ROWS.contains(&row), "{row} is not a row of the table");
-        let (means, cure) = (means.to_owned(), cure.into());
+        let (impact, remedy) = (impact.to_owned(), remedy.into());
         let (server, commands) = (String::new(), Vec::new());
-        self.0.push(Finding {
-            row,
-            server,
-            level,
-            title: what,
-            impact: means,
-            remedy: cure,
-            commands,
-        });
+        self.0.push(Finding { row, server, level, title, impact, remedy, commands });
         let last = self.0.len() - 1;
         &mut self.0[last]
     }

@@ -116,10 +116,10 @@ fn healthy_summary(facts: &Facts) -> String {
 
 /// Formats one finding as text.
 fn format_finding(finding: &Finding) -> String {
-    let Finding { row, level, title: what, impact: means, remedy: cure, commands, .. } = finding;
+    let Finding { row, level, title, impact, remedy, commands, .. } = finding;
     // These strings can contain user-chosen names and server messages.
-    let (what, cure) = (escaped(what), escaped(cure));
-    let mut text = format!("{}: {what}\n  {means}\n  -> {cure}\n", level.name());
+    let (title, remedy) = (escaped(title), escaped(remedy));
+    let mut text = format!("{}: {title}\n  {impact}\n  -> {remedy}\n", level.name());
     commands.iter().for_each(|command| text += &format!("     {}\n", escaped(command)));
     text + &format!("     ({MANUAL_PAGE}#{row})\n")
 }

@@ -112,8 +112,8 @@ mod tests {
         };
         let before = known(vec![offline("a:1", 3)]);
         assert_eq!(changes(&before, &known(vec![offline("a:1", 2)])), [""; 0]);
-        let said = changes(&before, &known(vec![offline("b:1", 2)]));
-        assert_eq!(said[0], "ended: tablet a:1 is offline, with 3 replicas\n");
-        assert!(said[1].starts_with("WARNING: tablet b:1 is offline"), "{said:?}");
+        let output = changes(&before, &known(vec![offline("b:1", 2)]));
+        assert_eq!(output[0], "ended: tablet a:1 is offline, with 3 replicas\n");
+        assert!(output[1].starts_with("WARNING: tablet b:1 is offline"), "{output:?}");
     }
 }

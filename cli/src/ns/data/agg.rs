@@ -76,11 +76,11 @@ async fn run_query(
     let request = end.into_iter().fold(request, AggregateRows::end);
     let (answer, rows) = request.with_query(query).stored().await?;
     let names = answer.columns.iter().map(|column| column.name.as_str());
-    let mut shown = Table::new(&["time"].into_iter().chain(names).collect::<Vec<_>>());
+    let mut output = Table::new(&["time"].into_iter().chain(names).collect::<Vec<_>>());
     for (time, bytes) in rows {
         let values = row::decode(&answer.columns, &bytes)
             .map_err(|e| Refusal::new(Code::Malformed, e.to_string()))?;
-        shown.push([Cell::number(time)].into_iter().chain(values.into_iter().map(cell)).collect());
+        output.push([Cell::number(time)].into_iter().chain(values.into_iter().map(cell)).collect());
     }
-    Ok(shown)
+    Ok(output)
 }

@@ -78,10 +78,10 @@ fn show(table: &TableHandle, ts: u64, value: &[u8]) -> Result<Answer, Refusal> {
         return Ok(Answer { parts: vec![value], ..Answer::default() });
     }
     let columns: Vec<&str> = ["#", "ts"].into_iter().chain(column_names(table)).collect();
-    let mut shown = Table::new(&columns);
+    let mut output = Table::new(&columns);
     let cells = cells(table, value).map_err(|e| Refusal::new(Code::Malformed, e.to_string()))?;
-    shown.push([Cell::number(1u64), Cell::number(ts)].into_iter().chain(cells).collect());
-    Ok(Answer::table(shown))
+    output.push([Cell::number(1u64), Cell::number(ts)].into_iter().chain(cells).collect());
+    Ok(Answer::table(output))
 }
 
 #[cfg(test)]

@@ -192,7 +192,7 @@ fn rows_answer<K: AsRef<[u8]>>(
     } else {
         columns.extend(["key", "ts", "data"]);
     }
-    let mut shown = Table::new(&columns);
+    let mut output = Table::new(&columns);
     for (at, (key, ts, value)) in (1u64..).zip(rows) {
         let mut row = vec![Cell::number(at)];
         if schema {
@@ -207,9 +207,9 @@ fn rows_answer<K: AsRef<[u8]>>(
                 Cell::text(String::from_utf8_lossy(&value)),
             ]);
         }
-        shown.push(row);
+        output.push(row);
     }
-    Ok(Answer::table(shown))
+    Ok(Answer::table(output))
 }
 
 /// Returns the names of a table's columns.

@@ -9,10 +9,10 @@ const PID: &str = "Invalid args. pid should be uint32_t";
 #[tokio::test]
 async fn auto_failover_setting_and_manual_commands() {
     let mut bench = test_shell(Layout::Classic).await;
-    let shown = |value: &str| {
+    let output = |value: &str| {
         format!("  key            value\n{}\n  auto_failover  {value:5}\n", "-".repeat(24))
     };
-    assert_eq!(bench.output_of("confget").await, shown("true"));
+    assert_eq!(bench.output_of("confget").await, output("true"));
     let changed = "change leader ok. If there are writing operations while changing a leader, it may cause data loss.";
     let ttl = "Set ttl ok ! Note that, it will take effect after two garbage collection intervals (i.e. gc_interval).";
     for (line, ok, words) in [
@@ -116,7 +116,7 @@ async fn auto_failover_setting_and_manual_commands() {
             ("SHOWTABLE", "unsupported cmd"),
         ])
         .await;
-    assert_eq!(bench.output_of("confget auto_failover").await, shown("false"));
+    assert_eq!(bench.output_of("confget auto_failover").await, output("false"));
 }
 
 #[tokio::test]

@@ -16,8 +16,8 @@ struct ScriptedConfirmation {
 }
 
 impl Confirm for ScriptedConfirmation {
-    fn confirm(&mut self, question: &str) -> bool {
-        self.asked.push(question.into());
+    fn confirm(&mut self, prompt: &str) -> bool {
+        self.asked.push(prompt.into());
         self.yes
     }
 }

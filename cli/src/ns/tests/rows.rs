@@ -192,9 +192,9 @@ async fn a_preview_goes_through_the_partitions_in_order() {
     for page in [0, 1, 3] {
         bench.fake.model.lock().page_size = page;
         let lines = bench.lines("preview t").await;
-        let shown: Vec<&str> =
+        let output: Vec<&str> =
             lines[2..].iter().filter_map(|l| l.split_whitespace().nth(1)).collect();
-        assert_eq!(shown, want, "{page}");
+        assert_eq!(output, want, "{page}");
         assert_eq!(bench.lines("preview t 3").await.len(), 2 + 3);
     }
     bench.fake.model.lock().nameserver_error = Some(Code::InvalidParameter.into());

@@ -129,8 +129,8 @@ impl BackupLocation {
     /// # Errors
     /// Fails if the URL or a setting is invalid.
     pub fn open(url: &str, settings: Settings) -> Result<Self, Error> {
-        let invalid = |why: &dyn fmt::Display| {
-            Error::Location(cause::sanitize(&format!("{url} cannot be used: {why}"), &settings))
+        let invalid = |reason: &dyn fmt::Display| {
+            Error::Location(cause::sanitize(&format!("{url} cannot be used: {reason}"), &settings))
         };
         let parsed = parse(url)?;
         let (scheme, prefix) = scheme(&parsed)?;
@@ -199,7 +199,9 @@ impl BackupLocation {
             }
         };
         let prefix = if matches!(at, Backend::Directory(_)) { Path::default() } else { prefix };
-        let tell = |why: &str| tracing::warn!(why, "the backup location is unavailable; retrying");
+        let tell = |reason: &str| {
+            tracing::warn!(why = reason, "the backup location is unavailable; retrying")
+        };
         let answered = Arc::default();
         Ok(Self {
             store,
@@ -232,9 +234,9 @@ impl BackupLocation {
         }
         let mut settings = self.settings.clone();
         settings.0.insert(SETTING.into(), "sha256".into());
-        let place = Self::open(&self.url, settings).ok()?;
+        let location = Self::open(&self.url, settings).ok()?;
         Some(
-            place
+            location
                 .with_known_reachable(self.has_responded.load(Ordering::Relaxed))
                 .with_outage_reporter(self.report_outage),
         )
@@ -377,12 +379,12 @@ impl BackupLocation {
     /// In a directory, grants the directory's owner and group access to a file, because servers and operators may be
     /// different users. Other users get no access, and only the owner can read files with password hashes.
     pub(crate) fn share_with_group(&self, name: &str) {
-        let Backend::Directory(place) = &self.backend else { return };
-        let group = fs::mode(place).unwrap_or(0) & 0o070;
-        let mut at = place.clone();
+        let Backend::Directory(location) = &self.backend else { return };
+        let group = fs::mode(location).unwrap_or(0) & 0o070;
+        let mut at = location.clone();
         for part in name.split('/') {
             at.push(part);
-            fs::share_owner(&at, place);
+            fs::share_owner(&at, location);
             match fs::mode(&at) {
                 Some(mode) if at.is_dir() => fs::set_mode(&at, mode & 0o7000 | 0o700 | group),
                 Some(_) if PRIVATE_FILES.contains(&part) => fs::set_mode(&at, 0o600),

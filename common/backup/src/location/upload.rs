@@ -47,15 +47,15 @@ pub(crate) struct Upload {
 impl Upload {
     /// Starts the upload of a file of about `expected` bytes.
     pub(super) async fn begin(
-        place: &BackupLocation,
+        location: &BackupLocation,
         store: &Arc<dyn MultipartStore>,
         name: &str,
         expected: u64,
     ) -> Result<Self, Error> {
-        let path = place.path(name);
-        let id = place.with_retries(name, || store.create_multipart(&path)).await?;
+        let path = location.path(name);
+        let id = location.with_retries(name, || store.create_multipart(&path)).await?;
         Ok(Self {
-            place: place.clone(),
+            place: location.clone(),
             store: store.clone(),
             name: name.to_owned(),
             path,
@@ -87,12 +87,12 @@ impl Upload {
         while self.in_flight.len() >= max_in_flight.max(1) {
             self.wait_for_part().await?;
         }
-        let (place, store, name) = (self.place.clone(), self.store.clone(), self.name.clone());
+        let (location, store, name) = (self.place.clone(), self.store.clone(), self.name.clone());
         let (path, id, number) = (self.path.clone(), self.id.clone(), self.started_parts);
         self.started_parts += 1;
         self.in_flight.spawn(async move {
             let send = || store.put_part(&path, &id, number, part.clone().into());
-            Ok((number, place.with_retries(&name, send).await?))
+            Ok((number, location.with_retries(&name, send).await?))
         });
         Ok(())
     }

@@ -33,7 +33,7 @@ pub trait Hook: Send + Sync {
     fn sync(
         &self,
         of: Synced,
-        why: SyncReason,
+        reason: SyncReason,
         run: &mut dyn FnMut() -> io::Result<()>,
     ) -> io::Result<()>;
 

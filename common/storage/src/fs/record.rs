@@ -154,7 +154,7 @@ impl Hook for Recorder {
     fn sync(
         &self,
         of: Synced,
-        why: SyncReason,
+        reason: SyncReason,
         run: &mut dyn FnMut() -> io::Result<()>,
     ) -> io::Result<()> {
         let dir = matches!(of, Synced::Dir(_));
@@ -162,17 +162,17 @@ impl Hook for Recorder {
             let mut recording = self.recording.lock();
             let sync = recording.next_id();
             let op = match of {
-                Synced::File(handle) => Op::SyncStart { sync, handle, why },
-                Synced::Dir(dir) => Op::SyncDirStart { sync, dir, why },
+                Synced::File(handle) => Op::SyncStart { sync, handle, why: reason },
+                Synced::Dir(dir) => Op::SyncDirStart { sync, dir, why: reason },
             };
             recording.inject_fault(&op)?;
-            if self.skip.is_some_and(|skip| skip.skips_sync(why, dir)) {
+            if self.skip.is_some_and(|skip| skip.skips_sync(reason, dir)) {
                 return Ok(());
             }
             recording.ops.push(op);
             sync
         };
-        if matches!(why, SyncReason::Commit | SyncReason::Roll) {
+        if matches!(reason, SyncReason::Commit | SyncReason::Roll) {
             self.resumed.wait_while(&mut self.slow.lock(), |slow| *slow);
         }
         if self.physical_sync {

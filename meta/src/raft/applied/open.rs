@@ -56,8 +56,8 @@ pub fn open(
             Ok(found) => return Ok(found),
             Err(reason) => {
                 remove_discarded_copies(dir, 0);
-                let aside = move_aside(&Disk::real(), &path)?;
-                tracing::warn!(reason = reason.to_string(), aside = %aside.display(), "rebuilding the applied state from snapshot and log");
+                let diverged = move_aside(&Disk::real(), &path)?;
+                tracing::warn!(reason = reason.to_string(), aside = %diverged.display(), "rebuilding the applied state from snapshot and log");
             }
         }
     }
@@ -74,9 +74,9 @@ fn remove_discarded_copies(dir: &Path, keep: usize) {
         path.file_name()?.to_str()?.strip_prefix(&prefix)?.parse().ok()
     };
     let files = fs::read_dir(dir).unwrap_or_default();
-    let mut aside: Vec<_> = files.into_iter().filter_map(|p| Some((number(&p)?, p))).collect();
-    aside.sort();
-    for (_, old) in aside.iter().rev().skip(keep) {
+    let mut diverged: Vec<_> = files.into_iter().filter_map(|p| Some((number(&p)?, p))).collect();
+    diverged.sort();
+    for (_, old) in diverged.iter().rev().skip(keep) {
         if let Err(error) = fs::remove_dir_all(old) {
             tracing::warn!(%error, path = %old.display(), "could not delete an old copy of the applied state");
         }
@@ -130,8 +130,8 @@ fn sync_all(dir: &Path) -> std::io::Result<()> {
 }
 
 fn open_existing(path: &Path) -> Result<(OpenCopy, Option<Applied>), CopyError> {
-    if let Ok(why) = fs::read_to_string(path.join(FAILURE_MARKER_FILE)) {
-        return Err(CopyError::Abandoned { reason: why });
+    if let Ok(reason) = fs::read_to_string(path.join(FAILURE_MARKER_FILE)) {
+        return Err(CopyError::Abandoned { reason });
     }
     for file in fs::read_dir(path)? {
         let name = file.file_name().map(|n| n.to_string_lossy().into_owned()).unwrap_or_default();

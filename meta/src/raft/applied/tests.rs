@@ -136,9 +136,9 @@ fn hung_writer_is_abandoned_and_copy_is_rebuilt() {
         let (membership, objects) = (StoredMembership::default(), Vec::new());
         copy.enqueue(Delta { last: entry(index), membership, objects });
     }
-    let begun = Instant::now();
+    let started = Instant::now();
     copy.close_within(Duration::from_millis(100));
-    assert!(begun.elapsed() < Duration::from_secs(5));
+    assert!(started.elapsed() < Duration::from_secs(5));
     assert!(fs::exists(dir.path().join(DIR).join(FAILURE_MARKER_FILE)));
     drop(hang);
     let (_, found) = open(dir.path(), |_| Fit::Fits).unwrap();

@@ -62,15 +62,15 @@ impl Health {
     }
 
     /// Abandons the copy, and logs the first failure.
-    fn fail(&self, why: &str) {
+    fn fail(&self, reason: &str) {
         if self.failed.swap(true, Ordering::AcqRel) {
             return;
         }
         tracing::error!(
-            why,
+            why = reason,
             "the copy of the applied state is abandoned: nothing depends on it, and it is rebuilt at the next start"
         );
-        if let Err(error) = fs::write(self.dir.join(FAILURE_MARKER_FILE), why) {
+        if let Err(error) = fs::write(self.dir.join(FAILURE_MARKER_FILE), reason) {
             tracing::warn!(%error, "the next start may use the abandoned copy");
         }
     }

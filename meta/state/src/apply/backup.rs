@@ -49,7 +49,7 @@ impl Step<'_> {
         location: &str,
         status: OpStatus,
         task: &str,
-        why: &str,
+        reason: &str,
     ) -> Outcome {
         let is_open = |op: &crate::op::Op| op.kind == OpKind::Backup && !op.status.is_final();
         let open = self.state.ops.iter().find(|(_, op)| is_open(op)).map(|(id, _)| *id);
@@ -72,7 +72,7 @@ impl Step<'_> {
             self.changed.insert(Key::Op(id));
         }
         if status.is_final() {
-            self.end_op(id, status, why);
+            self.end_op(id, status, reason);
         }
         Ok(Reply::Done)
     }

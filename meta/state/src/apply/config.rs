@@ -84,13 +84,16 @@ impl Step<'_> {
     /// Cancels queued maintenance operations, except on partitions where one has already started: a half-finished move
     /// would leave an extra replica. Maintenance operations exist only from level 3 on.
     fn cancel_maintenance(&mut self, setting: &str) {
-        let begun = |op: &Op| op.maintains && op.status == OpStatus::Doing;
-        let begun: BTreeSet<PartitionKey> =
-            self.state.ops.values().filter(|op| begun(op)).map(|op| op.key).collect();
+        let started = |op: &Op| op.maintains && op.status == OpStatus::Doing;
+        let started: BTreeSet<PartitionKey> =
+            self.state.ops.values().filter(|op| started(op)).map(|op| op.key).collect();
         // Turning `auto_balance` off does not stop the rebuilding of a lost tablet's replicas.
         let spreads = |op: &Op| setting != AUTO_BALANCE || self.state.is_healthy(op.tablet);
         let waits = |op: &Op| {
-            op.maintains && op.status == OpStatus::Inited && !begun.contains(&op.key) && spreads(op)
+            op.maintains
+                && op.status == OpStatus::Inited
+                && !started.contains(&op.key)
+                && spreads(op)
         };
         let waiting = self.state.ops.iter().filter(|(_, op)| waits(op));
         for op in waiting.map(|(id, _)| *id).collect::<Vec<_>>() {

@@ -76,8 +76,8 @@ impl Step<'_> {
             partition.history.drain(..old);
             self.changed.insert(Key::Partition(elect.key));
         }
-        let why = if elect.auto { "tail may be lost" } else { "unclean" };
-        let remark = elect.unclean.as_ref().map(|shown| format!("{why}: {shown}"));
+        let reason = if elect.auto { "tail may be lost" } else { "unclean" };
+        let remark = elect.unclean.as_ref().map(|shown| format!("{reason}: {shown}"));
         if let Some(switch) = switch {
             self.complete_switch(switch, elect.leader);
         }
@@ -124,7 +124,7 @@ impl Step<'_> {
             Some(_) => return self.check_unclean_election(partition, elect),
             None => {}
         }
-        let refused = |why| Err(Refusal::new(Code::InvalidParameter, why));
+        let refused = |reason| Err(Refusal::new(Code::InvalidParameter, reason));
         match partition.member(elect.leader) {
             None => refused("candidate is not in sync"),
             Some(member) if member.untrusted => {
@@ -141,7 +141,7 @@ impl Step<'_> {
         partition: &Partition,
         elect: &Elect,
     ) -> Result<(), Refusal> {
-        let refused = |why| Err(Refusal::new(Code::InvalidParameter, why));
+        let refused = |reason| Err(Refusal::new(Code::InvalidParameter, reason));
         let back = |m: &Member| {
             partition.doubt(m.tablet) == Some(Doubt::Tail) && self.state.is_healthy(m.tablet)
         };
@@ -165,7 +165,7 @@ impl Step<'_> {
         if self.state.level >= Level(3) && elect.surrendered.is_some() {
             return Ok(());
         }
-        let refused = |why: String| Err(Refusal::new(Code::InvalidParameter, why));
+        let refused = |reason: String| Err(Refusal::new(Code::InvalidParameter, reason));
         let endpoint_of = |id: TabletId| {
             self.state.tablets.get(&id).map_or_else(String::new, |t| t.endpoint.clone())
         };

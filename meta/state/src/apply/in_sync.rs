@@ -199,7 +199,7 @@ impl Step<'_> {
 /// Compares a proposed set with the current one. A remaining member must be named with the incarnation that is in the
 /// set.
 fn diff_members(partition: &Partition, proposed: &[Member]) -> Result<InSyncDiff, Refusal> {
-    let invalid = |why| Err(Refusal::new(Code::InvalidParameter, why));
+    let invalid = |reason| Err(Refusal::new(Code::InvalidParameter, reason));
     let tablets: BTreeSet<TabletId> = proposed.iter().map(|m| m.tablet).collect();
     if tablets.len() != proposed.len() {
         return invalid("a member is named twice");

@@ -25,6 +25,7 @@ impl Step<'_> {
         allow_single_replica: bool,
     ) -> Outcome {
         if let Some((id, job)) = self.state.jobs.iter().find(|(_, j)| !j.status.is_final()) {
+            // Released versions of `recoverdata.sh` match on "goes on".
             let text = format!("job {id} ({}) goes on; stela ops show {id}", job.kind.word());
             return Err(Refusal::new(Code::OpExists, text));
         }
@@ -36,7 +37,7 @@ impl Step<'_> {
             tablets.push(id);
         }
         let moved = self.check_job(kind, &tablets)?;
-        let why = self.purge_blocking_tables(kind, &tablets);
+        let reason = self.purge_blocking_tables(kind, &tablets);
         for (id, tablet) in &mut self.state.tablets {
             let leaving = match kind {
                 JobKind::ScaleIn if tablets.contains(id) => true,
@@ -63,7 +64,7 @@ impl Step<'_> {
             failed: 0,
             start: (self.now / 1000).max(1),
             end: 0,
-            why,
+            why: reason,
             version: self.version(),
         };
         self.state.jobs.insert(id, job);
@@ -88,11 +89,12 @@ impl Step<'_> {
         }
         // From level 2 on, an offline tablet can be drained: its replicas are rebuilt from the others.
         let may_be_offline = kind == JobKind::ScaleIn && self.state.level >= Level(2);
-        let mut away = tablets.iter().filter(|t| !may_be_offline && !self.state.is_healthy(**t));
-        if let Some(away) = away.next() {
+        let mut unreachable =
+            tablets.iter().filter(|t| !may_be_offline && !self.state.is_healthy(**t));
+        if let Some(unreachable) = unreachable.next() {
             return Err(Refusal::new(
                 Code::TabletNotHealthy,
-                format!("{}: {}", self.state.endpoint(*away), Code::TabletNotHealthy.text()),
+                format!("{}: {}", self.state.endpoint(*unreachable), Code::TabletNotHealthy.text()),
             ));
         }
         match kind {
@@ -217,15 +219,15 @@ impl Step<'_> {
         }
     }
 
-    pub(super) fn end_job(&mut self, id: JobId, status: OpStatus, why: &str) -> Outcome {
+    pub(super) fn end_job(&mut self, id: JobId, status: OpStatus, reason: &str) -> Outcome {
         let (version, at) = (self.version(), self.now / 1000);
         let Some(job) = self.state.jobs.get_mut(&id).filter(|j| !j.status.is_final()) else {
             return Err(Code::OpNotOpen.into());
         };
         job.status = status;
         // Without a new reason, keep the remark from the start of the job.
-        if !why.is_empty() || self.state.level < Level(3) {
-            why.clone_into(&mut job.why);
+        if !reason.is_empty() || self.state.level < Level(3) {
+            reason.clone_into(&mut job.why);
         }
         job.end = at.max(job.start);
         job.version = version;

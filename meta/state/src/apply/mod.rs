@@ -125,23 +125,23 @@ impl Step<'_> {
             Command::Online { tablet, incarnation } => self.online(*tablet, *incarnation),
             Command::Elect(it) => self.elect::<R>(it),
             Command::Switch { key, target } => self.switch(*key, *target),
-            Command::EndSwitch { key, op, why } => self.end_switch(*key, *op, why),
+            Command::EndSwitch { key, op, why: reason } => self.end_switch(*key, *op, reason),
             Command::SetTable { db, name, changes } => self.set_table(db, name, changes),
             Command::ChangeInSync(it) => self.change_in_sync::<R>(it),
             Command::Started { key, epoch, start } => self.record_epoch_start(*key, *epoch, *start),
             Command::Order(order) => self.order(order),
             Command::StartOp { op } => self.start_op(*op),
             Command::RemoveReplica { op } => self.remove_replica(*op),
-            Command::EndOp { op, status, why } => self.end_by_plan(*op, *status, why),
+            Command::EndOp { op, status, why: reason } => self.end_by_plan(*op, *status, reason),
             Command::ConfirmRemoved { key, tablet } => self.confirm_removed(*key, *tablet),
             Command::ContinueJob { job, work } => self.continue_job(*job, work),
-            Command::EndJob { job, status, why } => self.end_job(*job, *status, why),
+            Command::EndJob { job, status, why: reason } => self.end_job(*job, *status, reason),
             Command::UpdateOp { op, status, task } => self.update_op(*op, *status, task),
             Command::Maintain { work } => self.maintain(work),
             Command::SetLevel { level } => self.set_level(*level),
             Command::Purge { tid } => self.purge(*tid),
-            Command::NoteBackup { place, status, task, why } => {
-                self.record_backup(place, *status, task, why)
+            Command::NoteBackup { place, status, task, why: reason } => {
+                self.record_backup(place, *status, task, reason)
             }
             Command::EndRestore { restored } => self.end_restore(restored),
             Command::ChangeAccess(change) => self.change_access(change),

@@ -49,11 +49,11 @@ impl Step<'_> {
         key: PartitionKey,
         tablet: TabletId,
         auto: bool,
-        why: &str,
+        reason: &str,
     ) {
         let op = self.insert_op(kind, key, OpParams::tablet(tablet), auto);
         self.mark_started(op);
-        self.finish(op, OpStatus::Done, why);
+        self.finish(op, OpStatus::Done, reason);
     }
 
     /// Appends an operation to its partition's queue. It starts immediately if the queue was empty, it copies no data
@@ -170,8 +170,8 @@ impl Step<'_> {
                 Ok(())
             }
         };
-        if let Err(why) = started {
-            self.end_op(id, OpStatus::Failed, &why.to_string());
+        if let Err(reason) = started {
+            self.end_op(id, OpStatus::Failed, &reason.to_string());
         }
     }
 
@@ -269,20 +269,20 @@ impl Step<'_> {
         }
         match self.drop_replica(op.key, op.tablet) {
             Ok(()) => self.set_task(id, Task::DropTable),
-            Err(why) => {
+            Err(reason) => {
                 self.set_task(id, Task::DelReplica);
-                self.end_op(id, OpStatus::Failed, &why.to_string());
+                self.end_op(id, OpStatus::Failed, &reason.to_string());
             }
         }
         Ok(Reply::Done)
     }
 
-    pub(super) fn end_by_plan(&mut self, id: OpId, status: OpStatus, why: &str) -> Outcome {
+    pub(super) fn end_by_plan(&mut self, id: OpId, status: OpStatus, reason: &str) -> Outcome {
         self.open_op(id)?;
         if !status.is_final() {
             return Err(Code::InvalidParameter.into());
         }
-        self.end_op(id, status, why);
+        self.end_op(id, status, reason);
         Ok(Reply::Done)
     }
 
@@ -292,7 +292,7 @@ impl Step<'_> {
     }
 
     /// Ends an open operation. If it was still copying a replica, the incomplete replica is removed.
-    pub(super) fn end_op(&mut self, id: OpId, status: OpStatus, why: &str) {
+    pub(super) fn end_op(&mut self, id: OpId, status: OpStatus, reason: &str) {
         let Some(op) = self.state.ops.get(&id).filter(|op| !op.status.is_final()).cloned() else {
             return;
         };
@@ -309,7 +309,7 @@ impl Step<'_> {
             // like any other.
             let _ = self.drop_replica(op.key, to);
         }
-        self.finish(id, status, why);
+        self.finish(id, status, reason);
         if op.kind == OpKind::AddIndex {
             self.finish_backfill(op.key.tid, status);
         }
@@ -329,11 +329,11 @@ impl Step<'_> {
         self.redefine(table);
     }
 
-    fn finish(&mut self, id: OpId, status: OpStatus, why: &str) {
+    fn finish(&mut self, id: OpId, status: OpStatus, reason: &str) {
         let (version, at) = (self.version(), self.now / 1000);
         let Some(op) = self.state.ops.get_mut(&id) else { return };
         op.status = status;
-        why.clone_into(&mut op.why);
+        reason.clone_into(&mut op.why);
         if status == OpStatus::Done {
             op.task.clear();
         }

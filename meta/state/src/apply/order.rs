@@ -332,8 +332,8 @@ impl Step<'_> {
             }
             let leader = match self.ineligibility_reason(partition, tablet) {
                 None => tablet,
-                Some(why) => self.substitute_leader(partition, tablet).ok_or_else(|| {
-                    Refusal::new(Code::InvalidParameter, format!("pid {}: {why}", key.pid))
+                Some(reason) => self.substitute_leader(partition, tablet).ok_or_else(|| {
+                    Refusal::new(Code::InvalidParameter, format!("pid {}: {reason}", key.pid))
                 })?,
             };
             elections.push((*key, leader));
@@ -404,9 +404,9 @@ impl Step<'_> {
         let leader = leads.map(|r| self.tablet_at(&r.endpoint)).transpose()?;
         let runs = self.state.is_leader_running(&partition);
         if let Some(leader) = leader.filter(|_| !runs)
-            && let Some(why) = self.ineligibility_reason(&partition, leader)
+            && let Some(reason) = self.ineligibility_reason(&partition, leader)
         {
-            return Err(Refusal::new(Code::InvalidParameter, why));
+            return Err(Refusal::new(Code::InvalidParameter, reason));
         }
         if leader.is_some_and(|l| runs && l != partition.leader && !self.state.is_healthy(l)) {
             return Err(Code::TabletNotHealthy.into());

@@ -43,7 +43,7 @@ impl Step<'_> {
     }
 
     fn check_switch(&self, partition: &Partition, target: Option<TabletId>) -> Result<(), Refusal> {
-        let refused = |why: &str| Err(Refusal::new(Code::InvalidParameter, why));
+        let refused = |reason: &str| Err(Refusal::new(Code::InvalidParameter, reason));
         if partition.switch.is_some() {
             return refused("the leader is being changed already; showopstatus shows it");
         }
@@ -63,12 +63,12 @@ impl Step<'_> {
         }
     }
 
-    pub(super) fn end_switch(&mut self, key: PartitionKey, op: OpId, why: &str) -> Outcome {
+    pub(super) fn end_switch(&mut self, key: PartitionKey, op: OpId, reason: &str) -> Outcome {
         let wanted = self.state.partitions.get(&key).and_then(|p| p.switch);
         if wanted.is_none_or(|s| s.op != op) {
             return Err(stale("that switch is over"));
         }
-        self.end_op(op, OpStatus::Failed, why);
+        self.end_op(op, OpStatus::Failed, reason);
         Ok(Reply::Done)
     }
 

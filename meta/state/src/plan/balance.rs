@@ -83,8 +83,8 @@ impl<'a> Balance<'a> {
     fn moves_to_balance(&self, by: impl Fn(TabletId) -> usize) -> usize {
         let counts: Vec<usize> = self.tablets.iter().map(|t| by(*t)).collect();
         let (sum, tablets) = (counts.iter().sum::<usize>(), counts.len().max(1));
-        let (least, most) = (sum / tablets, sum.div_ceil(tablets));
-        let over: usize = counts.iter().map(|count| count.saturating_sub(most)).sum();
+        let (least, limit) = (sum / tablets, sum.div_ceil(tablets));
+        let over: usize = counts.iter().map(|count| count.saturating_sub(limit)).sum();
         let under: usize = counts.iter().map(|count| least.saturating_sub(*count)).sum();
         over.max(under)
     }
@@ -247,14 +247,14 @@ impl<'a> Balance<'a> {
             return None;
         }
         let from = self.max_tablet_by(|t| self.leader_count(t))?;
-        let most = self.leader_count(from);
+        let limit = self.leader_count(from);
         let led = self.state.partitions.iter();
         let led = led.filter(|(key, p)| p.leader == from && !touched.contains(key));
         let choices = led.filter_map(|(key, partition)| {
             let others = partition.replicas.iter().map(|r| r.tablet);
             let able = others.filter(|t| {
                 self.tablets.contains(t)
-                    && self.leader_count(*t) + 2 <= most
+                    && self.leader_count(*t) + 2 <= limit
                     && self.state.is_electable(partition, *t)
             });
             let to = able.min_by_key(|t| (self.leader_count(*t), *t))?;

@@ -46,21 +46,21 @@ impl Pass<'_> {
                 && tablet != partition.leader
                 && self.state.is_electable(partition, tablet)
         };
-        let hand_over = |from: TabletId, to: TabletId, most: usize| {
+        let hand_over = |from: TabletId, to: TabletId, limit: usize| {
             let moved = self.led_by(from).filter(|(_, partition)| takes(partition, to));
             moved
                 .map(|(key, _)| change_leader_op(key, to))
-                .take(most.min(MAX_MOVES_PER_PASS))
+                .take(limit.min(MAX_MOVES_PER_PASS))
                 .collect()
         };
         let count = |tablet: TabletId| led.get(&tablet).copied().unwrap_or(0);
         let full =
             loads.iter().filter(|(id, load)| **load >= SPLIT_LOAD_PERCENT && count(**id) > 1);
-        if let Some((from, most)) = full.max_by_key(|(id, load)| (**load, Reverse(**id))) {
+        if let Some((from, limit)) = full.max_by_key(|(id, load)| (**load, Reverse(**id))) {
             let able = self.led_by(*from).flat_map(|(_, p)| p.replicas.iter().map(move |r| (p, r)));
             let able = able.filter_map(|(p, r)| Some((*loads.get(&r.tablet)?, r.tablet, p)));
             let able =
-                able.filter(|(load, to, p)| load + MIN_LOAD_GAP_PERCENT <= *most && takes(p, *to));
+                able.filter(|(load, to, p)| load + MIN_LOAD_GAP_PERCENT <= *limit && takes(p, *to));
             let Some((_, to)) = able.map(|(load, to, _)| (load, to)).min() else {
                 return Vec::new();
             };

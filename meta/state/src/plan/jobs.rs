@@ -66,7 +66,7 @@ impl Pass<'_> {
     }
 
     fn advance(&self, id: JobId, job: &Job) -> Option<Command> {
-        let end = |status, why: String| Some(Command::EndJob { job: id, status, why });
+        let end = |status, reason: String| Some(Command::EndJob { job: id, status, why: reason });
         let busy: BTreeSet<PartitionKey> = self
             .state
             .partitions
@@ -246,10 +246,10 @@ impl Pass<'_> {
 
     fn not_recovered(&self, left: usize) -> String {
         let mut text = format!("{left} replicas are not in sync");
-        let mut why = super::obstacles(self.state, self.observed);
-        why.retain(|(key, _)| self.is_visible(key.tid));
-        if let Some((key, first)) = why.first() {
-            text += &format!(", {} partitions have no leader ({key} {first})", why.len());
+        let mut reason = super::obstacles(self.state, self.observed);
+        reason.retain(|(key, _)| self.is_visible(key.tid));
+        if let Some((key, first)) = reason.first() {
+            text += &format!(", {} partitions have no leader ({key} {first})", reason.len());
         }
         let offline = self.state.tablets.values().filter(|t| !t.healthy);
         let offline: Vec<&str> = offline.map(|t| t.endpoint.as_str()).collect();

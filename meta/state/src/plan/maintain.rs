@@ -153,8 +153,8 @@ struct Imbalance {
 }
 
 fn difference(counts: &BTreeMap<TabletId, usize>) -> usize {
-    let (least, most) = (counts.values().min(), counts.values().max());
-    least.zip(most).map_or(0, |(least, most)| most - least)
+    let (least, limit) = (counts.values().min(), counts.values().max());
+    least.zip(limit).map_or(0, |(least, limit)| limit - least)
 }
 
 fn is_imbalanced(counts: &BTreeMap<TabletId, usize>) -> bool {

@@ -30,7 +30,7 @@ use stela_types::ids::{PartitionKey, TabletId};
 pub use self::jobs::{JobProgress, progress, remaining, waits_for};
 pub use self::observed::{Observed, PassedOver, Report, TabletLiveness};
 pub use self::purge::expired;
-pub use self::replica_safety::{may_remove_replicas, needed};
+pub use self::replica_safety::{may_remove_replicas, removal_blocker};
 pub use self::switch::{Drain, drains};
 pub use self::wait::{logs, obstacles};
 use crate::command::Command;

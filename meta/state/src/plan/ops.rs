@@ -87,8 +87,9 @@ impl Pass<'_> {
         id: OpId,
         op: &Op,
     ) -> Option<Command> {
-        let end = |status, why: &str| Some(Command::EndOp { op: id, status, why: why.into() });
-        let failed = |why| end(OpStatus::Failed, why);
+        let end =
+            |status, reason: &str| Some(Command::EndOp { op: id, status, why: reason.into() });
+        let failed = |reason| end(OpStatus::Failed, reason);
         let done = || end(OpStatus::Done, "");
         let timed_out = self.observed.overdue.contains(&id);
         // The tablet has deleted the replica, or is offline and will confirm when it returns.

@@ -29,7 +29,7 @@ pub fn may_remove_replicas(order: &Order) -> bool {
 
 /// Returns the reason and the remedy if the order would remove or hold a replica that is still needed.
 #[must_use]
-pub fn needed(state: &State, observed: &Observed, order: &Order) -> Option<String> {
+pub fn removal_blocker(state: &State, observed: &Observed, order: &Order) -> Option<String> {
     let pass = Pass::new(state, observed);
     // With `auto_failover` on, the state machine rejects orders that hold a replica anyway.
     if state.auto_failover() && !matches!(order, Order::DelReplica { .. }) {
@@ -76,9 +76,9 @@ pub fn needed(state: &State, observed: &Observed, order: &Order) -> Option<Strin
         endpoints.into_iter().filter_map(|e| state.tablet(e)).map(|(id, _)| id).collect();
     let mut partitions = state.partitions.iter().filter(|(key, _)| named(key));
     partitions.find_map(|(key, partition)| {
-        let why =
+        let reason =
             tablets.iter().find_map(|tablet| pass.reason_to_keep(*key, partition, *tablet))?;
-        Some(format!("pid {}: {why}", key.pid))
+        Some(format!("pid {}: {reason}", key.pid))
     })
 }
 

@@ -48,7 +48,7 @@ impl Pass<'_> {
                 && !elected
                 && !self.has_surrendered(*key, partition)
             {
-                let why = match switch.target {
+                let reason = match switch.target {
                     Some(_) => {
                         "the candidate did not catch up, or the leader did not hand over, in time"
                     }
@@ -59,7 +59,7 @@ impl Pass<'_> {
                 self.commands.push(Command::EndSwitch {
                     key: *key,
                     op: switch.op,
-                    why: why.into(),
+                    why: reason.into(),
                 });
             }
         }

@@ -83,8 +83,10 @@ impl Pass<'_> {
         let doubted = |t| doubt(t).map(|doubt| format!("{}: {}", self.endpoint(t), doubt.text()));
         let doubted: Vec<String> = members().filter_map(doubted).collect();
         if doubted.len() == partition.in_sync.len() {
-            let why = doubted.join("; ");
-            return format!("no copy is known to be whole ({why}): see stela ops elect --unclean");
+            let reason = doubted.join("; ");
+            return format!(
+                "no copy is known to be whole ({reason}): see stela ops elect --unclean"
+            );
         }
         let leader = self.endpoint(partition.leader);
         format!("{leader} does not come to serve, and no other replica can lead")

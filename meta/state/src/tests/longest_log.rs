@@ -50,7 +50,7 @@ fn all_back(logs: [(u64, u64); 3]) -> (World, PartitionKey, [TabletId; 3], Obser
 
 fn why(w: &World, o: &Observed) -> String {
     match &obstacles(&w.state, o)[..] {
-        [(_, why)] => why.clone(),
+        [(_, reason)] => reason.clone(),
         other => panic!("{other:?}"),
     }
 }
@@ -150,7 +150,7 @@ fn r15_a_single_replica_that_lost_power_leads_again_automatically() {
 /// A wiped or corrupt member needs an operator, regardless of what the others have lost.
 #[test]
 fn r15_a_wiped_or_corrupt_member_is_never_elected_without_an_operator() {
-    for (damaged, what) in [
+    for (corrupt, what) in [
         (true, "its copy is damaged"),
         (false, "it is on another disk, or on an older image of its disk"),
     ] {
@@ -160,7 +160,7 @@ fn r15_a_wiped_or_corrupt_member_is_never_elected_without_an_operator() {
             lose_power(&mut w, t);
         }
         let registration = w.registration("c:1");
-        w.register_as(if damaged {
+        w.register_as(if corrupt {
             Register { damaged: vec![key], boot_id: "next".into(), ..registration }
         } else {
             Register { dir_uuid: "new".into(), boot_id: "next".into(), ..registration }
@@ -191,8 +191,8 @@ fn r15_a_doubt_never_becomes_smaller_while_the_membership_lasts() {
     assert_eq!(doubt(&w), Some(Doubt::Tail));
     w.restart(a);
     assert_eq!(doubt(&w), Some(Doubt::Tail), "a clean restart finds nothing again");
-    let damaged = Register { damaged: vec![key], ..w.registration("a:1") };
-    w.register_as(damaged);
+    let corrupt = Register { damaged: vec![key], ..w.registration("a:1") };
+    w.register_as(corrupt);
     assert_eq!(doubt(&w), Some(Doubt::Damage));
     lose_power(&mut w, a);
     assert_eq!(doubt(&w), Some(Doubt::Damage));
@@ -206,10 +206,10 @@ fn r15_a_doubt_never_becomes_smaller_while_the_membership_lasts() {
 #[test]
 fn r15_election_waits_for_the_longest_log() {
     let (w, key, [_, _, c], o) = all_back([(1, 90), (1, 90), (1, 100)]);
-    let mut away = o.clone();
-    away.tablets.get_mut(&c).expect("seen").alive = false;
-    assert_eq!(plan(&w.state, &away), []);
-    assert_eq!(why(&w, &away), "waits for c:1");
+    let mut unreachable = o.clone();
+    unreachable.tablets.get_mut(&c).expect("seen").alive = false;
+    assert_eq!(plan(&w.state, &unreachable), []);
+    assert_eq!(why(&w, &unreachable), "waits for c:1");
     let mut bad = o.clone();
     bad.replicas.get_mut(&(key, c)).expect("reported").quarantined = true;
     assert_eq!(plan(&w.state, &bad), []);

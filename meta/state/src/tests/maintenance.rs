@@ -14,9 +14,9 @@ use crate::order::{Order, TableRef};
 use crate::plan::{Observed, plan};
 
 /// Returns observations in which every tablet is alive except one, about which nothing is known.
-fn all_but(w: &World, away: TabletId) -> Observed {
+fn all_but(w: &World, unreachable: TabletId) -> Observed {
     let mut observed = all_alive(w);
-    observed.tablets.remove(&away);
+    observed.tablets.remove(&unreachable);
     observed
 }
 
@@ -43,9 +43,9 @@ fn the_replicas_of_a_tablet_that_is_gone_are_rebuilt_on_another() {
     let (mut w, key, [_, b, c]) = spare();
     w.offline(b);
     w.shrink(key, &[b]);
-    let away = all_but(&w, b);
-    assert_eq!(maintained(&w, &away), [], "it may come back");
-    let gone = Observed { gone: [b].into(), ..away };
+    let unreachable = all_but(&w, b);
+    assert_eq!(maintained(&w, &unreachable), [], "it may come back");
+    let gone = Observed { gone: [b].into(), ..unreachable };
     let work = maintained(&w, &gone);
     assert_eq!(work, [Work { kind: OpKind::Migrate, key, tablet: b, to: Some(c) }]);
     w.auto_failover("false");

@@ -203,7 +203,7 @@ impl Outline {
     fn registration(self, w: &mut World) -> Register {
         let endpoint = ENDPOINTS[usize::from(self.who) % ENDPOINTS.len()];
         let registration = w.registration(endpoint);
-        let damaged = w
+        let corrupt = w
             .state
             .partitions
             .keys()
@@ -212,7 +212,7 @@ impl Outline {
             .collect();
         match self.twist % 16 {
             0 => Register { dir_uuid: "another".into(), ..registration },
-            1 => Register { damaged, ..registration },
+            1 => Register { damaged: corrupt, ..registration },
             2 => {
                 let starts = registration.starts[registration.starts.len() - 1..].to_vec();
                 Register { starts, ..registration }

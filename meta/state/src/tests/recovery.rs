@@ -87,8 +87,11 @@ fn unlisted_replica_is_adopted_before_an_empty_one_can_lead() {
     let empty = [(a, 0), (b, 0), (c, 0)];
     let observed = reported(&w, key, &empty);
     assert!(!plan(&w.state, &observed).iter().any(elects));
-    let why = obstacles(&w.state, &observed);
-    assert!(matches!(&why[..], [(_, why)] if why.contains("stela cluster adopt")), "{why:?}");
+    let reason = obstacles(&w.state, &observed);
+    assert!(
+        matches!(&reason[..], [(_, reason)] if reason.contains("stela cluster adopt")),
+        "{reason:?}"
+    );
     let early = Elect { unclean: Some(String::new()), auto: true, ..w.elect(key, a) };
     w.refused(Command::Elect(early), Code::InvalidParameter);
 

@@ -8,7 +8,7 @@ use super::{World, three};
 use crate::command::Command;
 use crate::op::{OpKind, OpStatus};
 use crate::order::{Order, Row};
-use crate::plan::{Observed, needed, plan};
+use crate::plan::{Observed, plan, removal_blocker};
 
 /// Returns observations in which the leader's replica is corrupt, which only its report shows.
 fn corrupt_leader(w: &World, key: PartitionKey) -> Observed {
@@ -33,15 +33,15 @@ fn r45_order_that_removes_a_replica_waits_for_a_serving_leader() {
     let file = Order::SetPartition { table: t(), pid: 0, rows };
     w.auto_failover("false");
     for order in [del("b:1"), hold, off, file] {
-        assert_eq!(needed(&w.state, &reports(&w), &order), None, "{order:?}");
-        let why = needed(&w.state, &corrupt_leader(&w, key), &order).unwrap();
-        assert!(why.contains("the replica on its leader a:1 is corrupt"), "{why}");
-        let why = needed(&w.state, &Observed::default(), &order).unwrap();
-        assert!(why.contains("a:1 does not serve yet"), "{why}");
+        assert_eq!(removal_blocker(&w.state, &reports(&w), &order), None, "{order:?}");
+        let reason = removal_blocker(&w.state, &corrupt_leader(&w, key), &order).unwrap();
+        assert!(reason.contains("the replica on its leader a:1 is corrupt"), "{reason}");
+        let reason = removal_blocker(&w.state, &Observed::default(), &order).unwrap();
+        assert!(reason.contains("a:1 does not serve yet"), "{reason}");
     }
     // The state machine rejects these orders with its own reasons.
-    assert_eq!(needed(&w.state, &corrupt_leader(&w, key), &del("a:1")), None);
-    assert_eq!(needed(&w.state, &corrupt_leader(&w, key), &del("x:1")), None);
+    assert_eq!(removal_blocker(&w.state, &corrupt_leader(&w, key), &del("a:1")), None);
+    assert_eq!(removal_blocker(&w.state, &corrupt_leader(&w, key), &del("x:1")), None);
 }
 
 /// Returns the kind and status of each open operation.

@@ -40,7 +40,7 @@ fn return_with(w: &mut World, endpoint: &str, log_end: u64) {
 
 fn why(w: &World, o: &Observed) -> String {
     match &obstacles(&w.state, o)[..] {
-        [(_, why)] => why.clone(),
+        [(_, reason)] => reason.clone(),
         other => panic!("{other:?}"),
     }
 }
@@ -122,8 +122,8 @@ fn operator_decides_if_all_replicas_are_stale() {
         report(&w, &mut o, tablet, (1, 5), true);
     }
     assert_eq!(plan(&w.state, &o), []);
-    let why = why(&w, &o);
-    assert!(why.contains("older image") && why.contains("stela ops elect"), "{why}");
+    let reason = why(&w, &o);
+    assert!(reason.contains("older image") && reason.contains("stela ops elect"), "{reason}");
 }
 
 /// With `auto_failover` off, an operator recovers the tablet with the stale disk while intact replicas are running.

@@ -210,8 +210,8 @@ impl BusyRun {
             while let Some((_, cut)) = chosen.next_if(|(at, _)| *at == step) {
                 let dir = disks.cut(cut, random);
                 let due = self.acknowledged.iter().filter(|(after, ..)| *after <= step + 1);
-                if let Some(why) = missing(dir.path(), due) {
-                    lost.push(format!("{cut:?} after step {step}, {op:?}: {why}"));
+                if let Some(reason) = missing(dir.path(), due) {
+                    lost.push(format!("{cut:?} after step {step}, {op:?}: {reason}"));
                 }
             }
         }
@@ -239,8 +239,8 @@ fn missing<'a>(
         return Some("the partition is gone".into());
     }
     let found = observe_all(&node, &KEYS);
-    if let Some(why) = found.quarantine {
-        return Some(why);
+    if let Some(reason) = found.quarantine {
+        return Some(reason);
     }
     let there: std::collections::BTreeSet<(&str, u64)> =
         found.rows.iter().map(|(key, ts, _)| (key.as_str(), *ts)).collect();

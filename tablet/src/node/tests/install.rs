@@ -149,8 +149,8 @@ async fn snapshot_with_unknown_index_waits_for_definition() {
     let before = observe(&run.node, KEY, &["k"]);
     let install =
         async || run.node.install_snapshot(KEY, file.clone(), Some(Offset(3)), |_| true).await;
-    let why = install().await.unwrap_err().text;
-    assert!(why.contains("does not know yet of an index"), "{why}");
+    let reason = install().await.unwrap_err().text;
+    assert!(reason.contains("does not know yet of an index"), "{reason}");
     assert!(stela_common::fs::exists(&file), "it is tried again with the same file");
     assert_eq!(observe(&run.node, KEY, &["k"]), before);
     let mut table = schemaless_table();
@@ -171,14 +171,14 @@ async fn missing_installed_snapshot_is_corruption() {
     let file = snapshots(dir.path()).pop().unwrap();
     let bytes = stela_common::fs::read(&file).unwrap();
     stela_common::fs::write(&file, &bytes[..100]).unwrap();
-    let why = || {
+    let reason = || {
         let node = open_on(Disk::real(), config(dir.path()));
         node.log.close().unwrap();
         observe(&node, KEY, &[]).quarantine.unwrap()
     };
-    assert!(why().contains("is not a whole snapshot"));
+    assert!(reason().contains("is not a whole snapshot"));
     stela_common::fs::remove_file(&file).unwrap();
-    assert_eq!(why(), "the snapshot that it got is not there any more");
+    assert_eq!(reason(), "the snapshot that it got is not there any more");
 }
 
 #[tokio::test]

@@ -224,6 +224,6 @@ async fn only_the_leader_is_traversed() {
     let stale = Some(pb::Target { tid: 7, pid: 1, epoch: 1 });
     let stale = pb::TraverseRequest { target: stale, ..page.clone() };
     assert_eq!(desk.traverse(stale).await.0, 170);
-    let wrong = pb::TraverseRequest { cursor: Bytes::from_static(b"x"), ..page };
-    assert_eq!(desk.traverse(wrong).await.0, 180);
+    let invalid = pb::TraverseRequest { cursor: Bytes::from_static(b"x"), ..page };
+    assert_eq!(desk.traverse(invalid).await.0, 180);
 }

@@ -234,9 +234,9 @@ impl Scenario {
         Request::Delete(request)
     }
 
-    async fn write(&mut self, most: usize) {
+    async fn write(&mut self, limit: usize) {
         let mut requests = Vec::new();
-        for _ in 0..most {
+        for _ in 0..limit {
             let request = match self.rng.random_range(0..16) {
                 0..2 => Some(self.delete()),
                 2..4 => self.put_again(),
@@ -409,13 +409,13 @@ async fn agrees(replace: Replace, steps: u64) {
     let mut scene = Scenario { rng, dir, running, model, epoch: 1, made: 0, rows_read: 0 };
     let (mut done, mut restarts, mut snapshots) = (0, 0, 0);
     while done < steps || restarts == 0 || snapshots == 0 {
-        let most = scene.rng.random_range(1..=MAX_CONCURRENT_REQUESTS);
-        scene.write(most).await;
-        done += most as u64;
-        for _ in 0..most {
+        let limit = scene.rng.random_range(1..=MAX_CONCURRENT_REQUESTS);
+        scene.write(limit).await;
+        done += limit as u64;
+        for _ in 0..limit {
             scene.read();
         }
-        done += most as u64;
+        done += limit as u64;
         match scene.rng.random_range(0..60) {
             0 => {
                 scene.running.node.make_snapshot(KEY).await.unwrap();

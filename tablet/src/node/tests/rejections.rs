@@ -58,8 +58,8 @@ async fn reads_beyond_the_queue_limit_get_busy() {
     let mut waiting: FuturesUnordered<_> = (0..MAX_PARKED_READS).map(|_| get()).collect();
     assert!(waiting.next().now_or_never().is_none(), "all of them wait");
     let reply = get().now_or_never().expect("it does not wait").unwrap().into_inner();
-    let said = reply.status.and_then(|s| Code::from_number(s.code));
-    assert_eq!(said, Some(Code::Busy));
+    let reported = reply.status.and_then(|s| Code::from_number(s.code));
+    assert_eq!(reported, Some(Code::Busy));
 }
 
 /// The inbox is limited in bytes. Nothing drains it in this test.
@@ -144,8 +144,11 @@ async fn unappliable_entry_is_distinguished_from_corruption() {
     until("it is set aside", || run.node.shard(KEY).partitions[&KEY].health.quarantine().is_some())
         .await;
     let shard = run.node.shard(KEY);
-    let why = shard.partitions[&KEY].health.quarantine().unwrap();
-    assert!(why.starts_with("committed entry 2 cannot be applied: every replica refuses"), "{why}");
+    let reason = shard.partitions[&KEY].health.quarantine().unwrap();
+    assert!(
+        reason.starts_with("committed entry 2 cannot be applied: every replica refuses"),
+        "{reason}"
+    );
     drop(shard);
     assert_eq!(observe(&run.node, KEY, &["k"]).rows.len(), 1);
 }

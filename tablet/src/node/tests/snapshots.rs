@@ -194,10 +194,10 @@ async fn corrupt_snapshot_is_not_served_as_empty() {
     run.stop().await;
     let quarantined = || {
         let node = open_on(Disk::real(), config.clone());
-        let why = observe(&node, KEY, &[]).quarantine.unwrap();
+        let reason = observe(&node, KEY, &[]).quarantine.unwrap();
         let may_wait = node.shard(KEY).partitions[&KEY].core.may_wait(Millis::now());
         assert_eq!(may_wait, Err(stela_replica::message::Refusal::Quarantined));
-        why
+        reason
     };
     stela_common::fs::write(&file, &bad).unwrap();
     assert!(quarantined().ends_with("is not a whole snapshot: 65536 bytes at byte 0 are damaged"));

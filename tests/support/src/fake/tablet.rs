@@ -4,8 +4,8 @@ use std::fmt::Debug;
 
 use crate::{CallAction, put_reply, session};
 use stela_proto::tablet as pb;
-use stela_proto::tablet::answer::Kind as Said;
-use stela_proto::tablet::call::Kind as Asked;
+use stela_proto::tablet::answer::Kind as AnswerKind;
+use stela_proto::tablet::call::Kind as CallKind;
 use stela_proto::tablet::tablet_server::Tablet;
 use stela_types::code::Code;
 use stela_types::wire;
@@ -26,10 +26,10 @@ impl Model {
         found
     }
 
-    fn handle_call(&mut self, call: Asked) -> Said {
+    fn handle_call(&mut self, call: CallKind) -> AnswerKind {
         let tid = |target: Option<pb::Target>| target.unwrap().tid;
         match call {
-            Asked::Put(r) => {
+            CallKind::Put(r) => {
                 let status = match &self.put_error {
                     Some(refusal) => wire::refused(refusal),
                     None => wire::ok(),
@@ -48,19 +48,19 @@ impl Model {
                         }
                     }
                 }
-                Said::Put(put_reply(status, 1, "", 1))
+                AnswerKind::Put(put_reply(status, 1, "", 1))
             }
-            Asked::Delete(r) => {
+            CallKind::Delete(r) => {
                 let tid = tid(r.target);
                 self.rows.retain(|s| {
                     !(s.tid == tid
                         && r.dimensions.iter().any(|d| d.index == s.index && d.key == s.key))
                 });
-                Said::Put(put_reply(wire::ok(), 1, "", 1))
+                AnswerKind::Put(put_reply(wire::ok(), 1, "", 1))
             }
-            Asked::Get(r) => {
+            CallKind::Get(r) => {
                 let found = self.newest_first(tid(r.target), r.index, &r.key);
-                Said::Get(match found.iter().find(|s| r.ts == 0 || s.ts == r.ts) {
+                AnswerKind::Get(match found.iter().find(|s| r.ts == 0 || s.ts == r.ts) {
                     Some(s) => pb::GetReply {
                         status: wire::ok(),
                         ts: s.ts,
@@ -73,14 +73,18 @@ impl Model {
                     },
                 })
             }
-            Asked::Scan(r) => Said::Scan(self.scan(tid(r.target), &r)),
-            Asked::Traverse(r) => Said::Traverse(self.traverse(&r)),
-            Asked::PutIfNewest(_) | Asked::Changes(_) | Asked::Aggregate(_) => {
+            CallKind::Scan(r) => AnswerKind::Scan(self.scan(tid(r.target), &r)),
+            CallKind::Traverse(r) => AnswerKind::Traverse(self.traverse(&r)),
+            CallKind::PutIfNewest(_) | CallKind::Changes(_) | CallKind::Aggregate(_) => {
                 unreachable!("no command sends it")
             }
-            Asked::Count(r) => {
+            CallKind::Count(r) => {
                 let count = self.newest_first(tid(r.target), r.index, &r.key).len() as u64;
-                Said::Count(pb::CountReply { status: wire::ok(), count, ..Default::default() })
+                AnswerKind::Count(pb::CountReply {
+                    status: wire::ok(),
+                    count,
+                    ..Default::default()
+                })
             }
         }
     }
@@ -213,7 +217,9 @@ impl Tablet for Service {
     ) -> Result<Response<pb::CountReply>, Status> {
         let r = r.into_inner();
         let status = self.record_manual_request("count", &r);
-        let Said::Count(reply) = self.0.lock().handle_call(Asked::Count(r)) else { unreachable!() };
+        let AnswerKind::Count(reply) = self.0.lock().handle_call(CallKind::Count(r)) else {
+            unreachable!()
+        };
         Ok(Response::new(pb::CountReply { status, ..reply }))
     }
 
@@ -223,7 +229,9 @@ impl Tablet for Service {
     ) -> Result<Response<pb::PutReply>, Status> {
         let r = r.into_inner();
         let status = self.record_manual_request("delete", &r);
-        let Said::Put(reply) = self.0.lock().handle_call(Asked::Delete(r)) else { unreachable!() };
+        let AnswerKind::Put(reply) = self.0.lock().handle_call(CallKind::Delete(r)) else {
+            unreachable!()
+        };
         Ok(Response::new(pb::PutReply { status, ..reply }))
     }
 

@@ -248,7 +248,7 @@ impl Mapping {
                 find::locate_plain(table, columns, options)?
             };
         let (numbers, binary) = (options.numbers.clone(), options.binary);
-        let (other, separators, blanks, twice) = (
+        let (other, separators, spaces, twice) = (
             None,
             SeparatorCheck::default(),
             SeparatorPadding::default(),
@@ -264,7 +264,7 @@ impl Mapping {
             non_numeric_value: other,
             binary,
             separators,
-            padding: blanks,
+            padding: spaces,
             repeated_times: twice,
         })
     }
@@ -293,7 +293,7 @@ impl Mapping {
 
     /// Returns the file columns that hold the row's timestamp.
     pub(super) fn time_fields(&self) -> &[usize] {
-        self.time_sources.get(self.row_time_index).map_or(&[], |moment| &moment.fields)
+        self.time_sources.get(self.row_time_index).map_or(&[], |source| &source.fields)
     }
 
     /// Returns the file columns that hold the row's key.

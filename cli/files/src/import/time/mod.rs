@@ -207,9 +207,9 @@ fn parse_exact(text: &str) -> Option<i64> {
     time.map(|time| time.timestamp_millis())
 }
 
-fn to_time_error(text: &str, wrong: civil::CivilError) -> TimeError {
+fn to_time_error(text: &str, error: civil::CivilError) -> TimeError {
     let text = excerpt(text);
-    match wrong {
+    match error {
         civil::CivilError::Invalid => TimeError::Invalid { text },
         civil::CivilError::AmbiguousOrder(day, month) => {
             TimeError::AmbiguousOrder { text, day, month }

@@ -224,15 +224,15 @@ impl FollowedPartition {
         let keys = match delete::matching_keys(to.table.schema(), range, to.encoding) {
             Ok(_) if range.key.is_none() => {
                 if source.has_partition_key || to.encoding.is_some() {
-                    let why = "it deletes rows of all keys, and their partitions are not known: delete them in Stela, too";
-                    self.skip_entry(to, next, entry, why);
+                    let reason = "it deletes rows of all keys, and their partitions are not known: delete them in Stela, too";
+                    self.skip_entry(to, next, entry, reason);
                     return Ok(());
                 }
                 delete::keys_of_partition(to.client, to.table, range, self.pid).await?
             }
             Ok(keys) => keys,
-            Err(why) => {
-                self.skip_entry(to, next, entry, &why.to_string());
+            Err(reason) => {
+                self.skip_entry(to, next, entry, &reason.to_string());
                 return Ok(());
             }
         };

@@ -31,7 +31,8 @@ pub(crate) fn run(args: &ReleaseArgs) -> Result<ExitCode> {
     let from = args.origin.nameservers()?;
     let is_released = runtime.block_on(async {
         let tables = from.tables().await;
-        let tables = tables.map_err(|why| anyhow!("no nameserver of OpenMLDB answers: {why}"))?;
+        let tables =
+            tables.map_err(|reason| anyhow!("no nameserver of OpenMLDB answers: {reason}"))?;
         resume_paused_snapshots(&from, &tables, &args.listen).await;
         anyhow::Ok(release(&from, &args.listen, None).await)
     })?;
@@ -64,8 +65,8 @@ async fn resume_paused_snapshots(from: &Nameservers, tables: &[TableInfo], liste
 pub(super) async fn release(from: &Nameservers, listen: &str, only: Option<u32>) -> bool {
     let tables = match from.tables().await {
         Ok(tables) => tables,
-        Err(why) => {
-            warn_not_released(listen, &format!("no nameserver answers: {why}"));
+        Err(reason) => {
+            warn_not_released(listen, &format!("no nameserver answers: {reason}"));
             return false;
         }
     };
@@ -78,7 +79,7 @@ pub(super) async fn release(from: &Nameservers, listen: &str, only: Option<u32>)
                     (&*replica.endpoint, partition.leader() == Some(&replica.endpoint));
                 let known = failed_tablets.get(endpoint).cloned();
                 let failure = match known {
-                    Some(why) => Some(why),
+                    Some(reason) => Some(reason),
                     None => match from
                         .tablet(endpoint)
                         .del_replica(table.tid, partition.pid, listen)
@@ -88,11 +89,11 @@ pub(super) async fn release(from: &Nameservers, listen: &str, only: Option<u32>)
                         Err(error) => Some(error.to_string()),
                     },
                 };
-                let Some(why) = failure else { continue };
+                let Some(reason) = failure else { continue };
                 if leads && unreleased.insert(endpoint) {
-                    warn_not_released(listen, &format!("{endpoint}: {why}"));
+                    warn_not_released(listen, &format!("{endpoint}: {reason}"));
                 }
-                failed_tablets.insert(endpoint, why);
+                failed_tablets.insert(endpoint, reason);
             }
         }
     }

@@ -60,8 +60,8 @@ impl FollowSession<'_> {
     pub(super) async fn poll_round(&mut self) -> Result<bool> {
         let infos = match self.tables().await {
             Ok(infos) => infos,
-            Err(why) => {
-                self.report_once(format!("no nameserver of OpenMLDB answers: {why}"));
+            Err(reason) => {
+                self.report_once(format!("no nameserver of OpenMLDB answers: {reason}"));
                 return Ok(false);
             }
         };
@@ -197,8 +197,8 @@ impl FollowSession<'_> {
     /// Starts or resumes following a table.
     async fn start_following(&mut self, info: &TableInfo) -> Result<()> {
         let table = info.table();
-        if let Some(why) = &table.unsupported {
-            bail!("it is left out: {why}: {}", super::super::sql_export_hint(&table));
+        if let Some(reason) = &table.unsupported {
+            bail!("it is left out: {reason}: {}", super::super::sql_export_hint(&table));
         }
         let defined = self.table_import(info).define().await?;
         let to = match self.table_import(info).state(&defined).await? {
@@ -332,8 +332,8 @@ impl FollowSession<'_> {
             if seen.dropped {
                 bail!("the table was dropped in Stela: run the same command to start over");
             }
-            if let Some(why) = seen.divergence(now) {
-                bail!("partition {}: {why}: drop the table in Stela, and begin again", part.pid);
+            if let Some(reason) = seen.divergence(now) {
+                bail!("partition {}: {reason}: drop the table in Stela, and begin again", part.pid);
             }
             if seen.is_log_missing(self.seek_timeout, now) {
                 missing_logs.push(format!(

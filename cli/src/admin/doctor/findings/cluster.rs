@@ -12,8 +12,8 @@ struct ClusterMetrics<'a>(&'a Facts);
 
 impl ClusterMetrics<'_> {
     fn all(&self, name: &str) -> impl Iterator<Item = f64> {
-        let figures = self.0.servers.values().filter_map(|figures| figures.as_ref().ok());
-        figures.filter_map(move |figures| figures.get(name))
+        let metrics = self.0.servers.values().filter_map(|metrics| metrics.as_ref().ok());
+        metrics.filter_map(move |metrics| metrics.get(name))
     }
 
     fn max_value(&self, name: &str) -> Option<f64> {
@@ -92,8 +92,8 @@ fn failures(facts: &Facts, found: &mut Findings) {
 
 /// Reports entries that replicas saved to lost+found before truncating them.
 fn check_lost_files(facts: &Facts, found: &mut Findings) {
-    let files = facts.servers.iter().filter_map(|(endpoint, figures)| {
-        let files = figures.as_ref().ok()?.get("stela_tablet_lost_files").filter(|n| *n > 0.0)?;
+    let files = facts.servers.iter().filter_map(|(endpoint, metrics)| {
+        let files = metrics.as_ref().ok()?.get("stela_tablet_lost_files").filter(|n| *n > 0.0)?;
         Some(format!("{files} at {endpoint}"))
     });
     let files: Vec<String> = files.collect();
@@ -101,7 +101,7 @@ fn check_lost_files(facts: &Facts, found: &mut Findings) {
         return;
     }
     let was_unclean = facts.ops.iter().any(|op| op.why.starts_with("unclean"));
-    let (level, means) = match was_unclean {
+    let (level, impact) = match was_unclean {
         true => (
             Level::Warning,
             "An unclean election chose a leader that lacked them. They may include acknowledged rows.",
@@ -116,7 +116,7 @@ fn check_lost_files(facts: &Facts, found: &mut Findings) {
             "lost-found",
             level,
             format!("files with entries in lost+found: {}", super::list_names(&files)),
-            means,
+            impact,
             "inspect them, reinsert the rows you need (stela lost insert), and remove the files (stela lost remove)",
         )
         .suggest(facts.command("lost list"));

@@ -21,25 +21,25 @@ const SLOW_FOLLOWER: &str = "stela_tablet_slow_follower_seconds{follower=\"";
 
 pub(super) fn servers(facts: &Facts, found: &mut Findings) {
     let versions = versions(facts);
-    for (endpoint, figures) in &facts.servers {
-        match figures {
-            Ok(figures) => {
+    for (endpoint, metrics) in &facts.servers {
+        match metrics {
+            Ok(metrics) => {
                 let before = found.0.len();
-                check_capacity(endpoint, figures, found);
-                check_environment(endpoint, figures, found);
-                check_disk_latency(facts, endpoint, figures, found);
+                check_capacity(endpoint, metrics, found);
+                check_environment(endpoint, metrics, found);
+                check_disk_latency(facts, endpoint, metrics, found);
                 for finding in &mut found.0[before..] {
                     finding.for_server(endpoint);
                 }
             }
             // The version finding already lists this server.
-            Err(why) if versions.len() > 1 && is_first_release(why) => {}
-            Err(why) => {
+            Err(reason) if versions.len() > 1 && is_first_release(reason) => {}
+            Err(reason) => {
                 found
                     .add(
                         "no-figures",
                         Level::Warning,
-                        format!("{endpoint} does not report its metrics: {why}"),
+                        format!("{endpoint} does not report its metrics: {reason}"),
                         "This server cannot be checked any further.",
                         "check its log, and start it if it is not running",
                     )
@@ -51,9 +51,9 @@ pub(super) fn servers(facts: &Facts, found: &mut Findings) {
 }
 
 /// Checks disk space and memory.
-fn check_capacity(endpoint: &str, figures: &ServerMetrics, found: &mut Findings) {
-    let get = |name: &str| figures.get(name).unwrap_or(0.0);
-    for (role, means, cure) in [
+fn check_capacity(endpoint: &str, metrics: &ServerMetrics, found: &mut Findings) {
+    let get = |name: &str| metrics.get(name).unwrap_or(0.0);
+    for (role, impact, remedy) in [
         (
             "tablet",
             "Puts are rejected below --disk_reserve_mb.",
@@ -65,15 +65,15 @@ fn check_capacity(endpoint: &str, figures: &ServerMetrics, found: &mut Findings)
             "free some space, or give it another disk: docs/operating.md",
         ),
     ] {
-        let bytes = |what: &str| get(&format!("stela_{role}_disk_{what}"));
+        let bytes = |title: &str| get(&format!("stela_{role}_disk_{title}"));
         let free = bytes("free_bytes") / bytes("bytes");
         if free < MIN_FREE_FRACTION {
-            let what =
+            let title =
                 format!("the disk of {endpoint} is nearly full: {:.0} % are free", free * 100.0);
-            found.add("disk-nearly-full", Level::Warning, what, means, cure);
+            found.add("disk-nearly-full", Level::Warning, title, impact, remedy);
         }
     }
-    for (row, name, what, cure) in [
+    for (row, name, title, remedy) in [
         (
             "disk-full",
             "stela_tablet_refuses_for_disk",
@@ -88,17 +88,17 @@ fn check_capacity(endpoint: &str, figures: &ServerMetrics, found: &mut Findings)
         ),
     ] {
         if get(name) > 0.0 {
-            let what = format!("{endpoint} refuses puts for lack of {what}");
-            found.add(row, Level::Bad, what, "Reads and deletions work.", cure);
+            let title = format!("{endpoint} refuses puts for lack of {title}");
+            found.add(row, Level::Bad, title, "Reads and deletions work.", remedy);
         }
     }
-    let damaged = get("stela_tablet_replicas{state=\"damaged\"}");
-    if damaged > 0.0 {
+    let corrupt = get("stela_tablet_replicas{state=\"damaged\"}");
+    if corrupt > 0.0 {
         found
             .add(
                 "copy-damaged",
                 Level::Warning,
-                format!("{damaged} replicas at {endpoint} are damaged"),
+                format!("{corrupt} replicas at {endpoint} are damaged"),
                 "They are rebuilt from their leaders, if those are on other tablets.",
                 "check the disk if this persists, and restore any table that has no other replica: docs/backup.md",
             )
@@ -107,17 +107,17 @@ fn check_capacity(endpoint: &str, figures: &ServerMetrics, found: &mut Findings)
 }
 
 /// Checks the clock, the open file limit, the age of the access policy, and the certificate.
-fn check_environment(endpoint: &str, figures: &ServerMetrics, found: &mut Findings) {
-    if figures.clock_offset.abs() > MAX_CLOCK_SKEW_SECS {
+fn check_environment(endpoint: &str, metrics: &ServerMetrics, found: &mut Findings) {
+    if metrics.clock_offset.abs() > MAX_CLOCK_SKEW_SECS {
         found.add(
             "clock",
             Level::Warning,
-            format!("the clock of {endpoint} is {:+.1} s off", figures.clock_offset),
+            format!("the clock of {endpoint} is {:+.1} s off", metrics.clock_offset),
             "Compared with this machine. Rows may expire at a wrong time, and times in logs do not fit together.",
             "start chrony or systemd-timesyncd there, or here",
         );
     }
-    let files = figures.get("process_max_fds").unwrap_or(MIN_OPEN_FILES);
+    let files = metrics.get("process_max_fds").unwrap_or(MIN_OPEN_FILES);
     if files < MIN_OPEN_FILES {
         found.add(
             "few-files",
@@ -127,7 +127,7 @@ fn check_environment(endpoint: &str, figures: &ServerMetrics, found: &mut Findin
             "raise the limit (LimitNOFILE=1048576 in its unit, or ulimit -n), and restart it",
         );
     }
-    if let Some(age) = figures.get("stela_rules_age_seconds")
+    if let Some(age) = metrics.get("stela_rules_age_seconds")
         && age > MAX_POLICY_AGE_SECS
     {
         found.add(
@@ -138,10 +138,10 @@ fn check_environment(endpoint: &str, figures: &ServerMetrics, found: &mut Findin
             "check why it cannot reach the nameservers, or start it with --access_policy_max_age",
         );
     }
-    if let Some(left) = figures.get("stela_certificate_left_seconds")
+    if let Some(left) = metrics.get("stela_certificate_left_seconds")
         && left < CERT_EXPIRY_WARNING_SECS
     {
-        let (when, means) = match left > 0.0 {
+        let (when, impact) = match left > 0.0 {
             true => (format!("expires in {}", duration(left)), "Connections to it will then fail."),
             false => ("has expired".into(), "TLS connections to it fail."),
         };
@@ -149,7 +149,7 @@ fn check_environment(endpoint: &str, figures: &ServerMetrics, found: &mut Findin
             "certificate",
             if left <= SECS_PER_DAY { Level::Bad } else { Level::Warning },
             format!("the certificate of {endpoint} {when}"),
-            means,
+            impact,
             "replace it with a new one (stela cert server); no restart is needed",
         );
     }
@@ -159,21 +159,21 @@ fn check_environment(endpoint: &str, figures: &ServerMetrics, found: &mut Findin
 fn check_disk_latency(
     facts: &Facts,
     endpoint: &str,
-    figures: &ServerMetrics,
+    metrics: &ServerMetrics,
     found: &mut Findings,
 ) {
-    let others = facts.servers.values().filter_map(|figures| figures.as_ref().ok());
+    let others = facts.servers.values().filter_map(|metrics| metrics.as_ref().ok());
     let waits = others.filter_map(|f| f.get(&format!("{SLOW_FOLLOWER}{endpoint}\"}}")));
     let waits = waits.fold(0.0, f64::max);
-    let slow = slow_syncs(figures, facts.earlier.get(endpoint));
-    let cure = "check what else uses this disk, or switch to a faster one";
+    let slow = slow_syncs(metrics, facts.earlier.get(endpoint));
+    let remedy = "check what else uses this disk, or switch to a faster one";
     if waits > 0.0 {
         found.add(
             "slow-disk",
             Level::Warning,
             format!("writes wait {:.0} ms for the disk of {endpoint}", waits * 1000.0),
             "It leaves the in-sync sets that have a majority without it, and returns when it is fast again.",
-            cure,
+            remedy,
         );
     } else if slow > 0.01 {
         found.add(
@@ -181,32 +181,32 @@ fn check_disk_latency(
             Level::Warning,
             format!("{:.0} % of the syncs at {endpoint} took longer than 0.1 s", slow * 100.0),
             "Each write waits for a sync on every replica.",
-            cure,
+            remedy,
         );
     }
 }
 
 /// Returns whether the error indicates a server of the first release, which has no metrics endpoint.
-fn is_first_release(why: &anyhow::Error) -> bool {
-    why.to_string().starts_with("404 ")
+fn is_first_release(reason: &anyhow::Error) -> bool {
+    reason.to_string().starts_with("404 ")
 }
 
 /// Groups the servers by version.
 fn versions(facts: &Facts) -> BTreeMap<String, Vec<String>> {
-    let version = |figures: &anyhow::Result<ServerMetrics>| match figures {
-        Ok(figures) => {
-            let version = figures.label("stela_info", "version")?;
-            Some(match figures.label("stela_build_info", "commit") {
+    let version = |metrics: &anyhow::Result<ServerMetrics>| match metrics {
+        Ok(metrics) => {
+            let version = metrics.label("stela_info", "version")?;
+            Some(match metrics.label("stela_build_info", "commit") {
                 None => format!("{version} (an earlier one)"),
                 Some("") => version.to_owned(),
                 Some(commit) => format!("{version}+{commit}"),
             })
         }
-        Err(why) => is_first_release(why).then(|| "the first release".to_owned()),
+        Err(reason) => is_first_release(reason).then(|| "the first release".to_owned()),
     };
     let mut versions: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    for (endpoint, figures) in &facts.servers {
-        if let Some(version) = version(figures) {
+    for (endpoint, metrics) in &facts.servers {
+        if let Some(version) = version(metrics) {
             versions.entry(version).or_default().push(endpoint.clone());
         }
     }

@@ -12,9 +12,9 @@ const MAX_LAG_ENTRIES: u64 = 10_000;
 
 /// Reports nameservers whose round-trip time is too long for the Raft message deadline. Returns whether there are any.
 pub(super) fn check_round_trips(facts: &Facts, found: &mut Findings) -> bool {
-    let far = facts.servers.iter().filter_map(|(endpoint, figures)| {
-        let figures = figures.as_ref().ok()?;
-        let ms = |name| figures.get(name).map(|seconds| (seconds * 1000.0).round() as u64);
+    let far = facts.servers.iter().filter_map(|(endpoint, metrics)| {
+        let metrics = metrics.as_ref().ok()?;
+        let ms = |name| metrics.get(name).map(|seconds| (seconds * 1000.0).round() as u64);
         let round_trip = ms("stela_raft_round_trip_seconds")?;
         let needs = RaftConfig::required_deadline_ms(round_trip);
         (needs > ms("stela_raft_deadline_seconds")?).then(|| (round_trip, endpoint.clone()))
@@ -70,13 +70,14 @@ pub(super) fn nameservers(facts: &Facts, are_far: bool, found: &mut Findings) {
             )
             .suggest(facts.command("cluster add ENDPOINT"));
     }
-    for what in &facts.missing {
-        let means = "The leading nameserver did not answer, or no nameserver leads.";
-        let cure = match are_far {
+    for title in &facts.missing {
+        let impact = "The leading nameserver did not answer, or no nameserver leads.";
+        let remedy = match are_far {
             true => "let the nameservers answer each other in time, as above",
             false => "start a majority of the nameservers",
         };
-        let finding = found.add("no-majority", Level::Bad, format!("unknown: {what}"), means, cure);
+        let finding =
+            found.add("no-majority", Level::Bad, format!("unknown: {title}"), impact, remedy);
         let silent = facts.nameservers.iter().map(String::as_str);
         let silent = silent.filter(|at| facts.servers.get(*at).is_some_and(Result::is_err));
         let silent: Vec<&str> = silent.collect();
@@ -145,9 +146,9 @@ pub(super) fn partitions(facts: &Facts, found: &mut Findings) {
         leaderless,
         under_replicated: short,
         lagging: behind,
-        diverged: aside,
+        diverged,
         offline_tablets: wanted,
-        unreachable_tablets: away,
+        unreachable_tablets: unreachable,
         elections,
     } = problems;
     if !leaderless.is_empty() {
@@ -165,19 +166,19 @@ pub(super) fn partitions(facts: &Facts, found: &mut Findings) {
             finding.suggest(start_command(wanted.iter().map(String::as_str)));
         }
     }
-    if !aside.is_empty() {
+    if !diverged.is_empty() {
         let finding = found.add(
             "copies-set-aside",
             Level::Bad,
-            summarize(&aside, "partition has", "partitions have", "diverged replicas"),
+            summarize(&diverged, "partition has", "partitions have", "diverged replicas"),
             "Their leader lacks entries that these replicas know to be committed; its disk may be stale. The diverged replicas are intact, but serve no requests and are not rebuilt.",
-            match away.is_empty() {
+            match unreachable.is_empty() {
                 true => "let one of them lead: stela ops elect --unclean TABLE PARTITION ENDPOINT",
                 false => "start the tablets that are down first, since they may have more entries; then elect one replica: stela ops elect --unclean",
             },
         );
-        if !away.is_empty() {
-            finding.suggest(start_command(away.iter().map(String::as_str)));
+        if !unreachable.is_empty() {
+            finding.suggest(start_command(unreachable.iter().map(String::as_str)));
         }
         for election in elections {
             finding.suggest(facts.command(&format!("ops elect --unclean {election}")));
@@ -186,7 +187,7 @@ pub(super) fn partitions(facts: &Facts, found: &mut Findings) {
     if !short.is_empty() {
         let is_away = facts.tablets.iter().any(|tablet| !tablet.healthy && !tablet.leaving);
         let is_slow = facts.has_slow_follower();
-        let cure = match (is_away, is_slow) {
+        let remedy = match (is_away, is_slow) {
             (true, _) => "start the tablets that are offline: the replicas rejoin automatically",
             (_, true) => "see the slow disk: the replicas come back when it is fast",
             _ => "wait if a tablet was started just now; if it stays so, bring them back",
@@ -196,7 +197,7 @@ pub(super) fn partitions(facts: &Facts, found: &mut Findings) {
             Level::Warning,
             summarize(&short, "partition has", "partitions have", "too few replicas in sync"),
             "They are served. The next failure may stop them.",
-            cure,
+            remedy,
         );
         if !is_away && !is_slow {
             finding.suggest(facts.command("ops recoverdata --wait"));
@@ -227,15 +228,15 @@ fn classify_partition(
         problems.diverged.push(format!("{name} ({copies})"));
         let able = p.replicas.iter().filter(|r| r.set_aside && r.known);
         let longest = able.max_by_key(|r| (r.last_epoch, r.offset));
-        let away = p.replicas.iter().filter(|r| !r.known).map(|r| r.endpoint.clone());
-        let away: Vec<String> = away.collect();
-        if away.is_empty() {
+        let unreachable = p.replicas.iter().filter(|r| !r.known).map(|r| r.endpoint.clone());
+        let unreachable: Vec<String> = unreachable.collect();
+        if unreachable.is_empty() {
             let elect =
                 |r: &ReplicaRow| format!("{} {} {}", quoted(title), p.pid, quoted(&r.endpoint));
             problems.elections.extend(longest.map(elect));
         }
         // An unreachable replica may have a longer log.
-        problems.unreachable_tablets.extend(away);
+        problems.unreachable_tablets.extend(unreachable);
     } else if !p.serving {
         let is_offline = |endpoint: &String| {
             facts.tablets.iter().any(|tablet| tablet.endpoint == *endpoint && !tablet.healthy)

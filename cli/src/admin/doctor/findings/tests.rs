@@ -29,12 +29,12 @@ fn healthy() -> Facts {
         ..Default::default()
     };
     let table = Table { db: "d".into(), name: "t".into(), replica_num: 2, ..Table::default() };
-    let figures = |text: &str| Ok(ServerMetrics::parse(text.to_owned(), 100.0));
+    let metrics = |text: &str| Ok(ServerMetrics::parse(text.to_owned(), 100.0));
     Facts {
         members: (1..=3).map(member).collect(),
         tablets: vec![TabletRow { endpoint: "t1:1".into(), healthy: true, ..Default::default() }],
         tables: vec![TableRow { table: Some(table), partitions: vec![partition] }],
-        servers: [("t1:1".to_owned(), figures(HEALTHY))].into(),
+        servers: [("t1:1".to_owned(), metrics(HEALTHY))].into(),
         ..Facts::default()
     }
 }
@@ -53,7 +53,7 @@ fn reports_each_problem_and_none_when_healthy() {
         facts.servers.insert("t1:1".into(), Ok(ServerMetrics::parse(text, 100.0)));
         found(&facts)
     };
-    for (from, to, what) in [
+    for (from, to, title) in [
         ("clock_seconds 100", "clock_seconds 98", "the clock of t1:1 is -2.0 s off"),
         ("free_bytes 50", "free_bytes 9", "the disk of t1:1 is nearly full: 9 % are free"),
         ("max_fds 1000000", "max_fds 1024", "t1:1 may open only 1024 files"),
@@ -79,7 +79,7 @@ fn reports_each_problem_and_none_when_healthy() {
             "nameservers are 110 ms away from each other: t1:1",
         ),
     ] {
-        assert_eq!(text(from, to), [what]);
+        assert_eq!(text(from, to), [title]);
     }
     let mut facts = healthy();
     facts.members[1].answers = false;
@@ -89,9 +89,9 @@ fn reports_each_problem_and_none_when_healthy() {
     assert_eq!(found(&facts).len(), 4, "{:?}", found(&facts));
     let mut facts = healthy();
     let build = |commit| format!("{HEALTHY}stela_build_info{{commit=\"{commit}\"}} 1\n");
-    let figures = |text| Ok(ServerMetrics::parse(text, 100.0));
-    facts.servers.insert("t2:1".into(), figures(build("a")));
-    facts.servers.insert("t3:1".into(), figures(build("a")));
+    let metrics = |text| Ok(ServerMetrics::parse(text, 100.0));
+    facts.servers.insert("t2:1".into(), metrics(build("a")));
+    facts.servers.insert("t3:1".into(), metrics(build("a")));
     facts.servers.insert("t4:1".into(), Err(anyhow::anyhow!("404 Not Found: ")));
     let [differ] = &findings(&facts)[..] else { panic!("{:?}", found(&facts)) };
     let versions = "1 (an earlier one) at t1:1; 1+a at t2:1, t3:1; the first release at t4:1";
@@ -106,8 +106,8 @@ fn reports_each_problem_and_none_when_healthy() {
         ..facts.tables[0].partitions[0].replicas[0].clone()
     };
     let lead = ReplicaRow { endpoint: "a:1".into(), leader: true, alive: true, ..old.clone() };
-    let aside = ReplicaRow { endpoint: "b:1".into(), offset: 9, set_aside: true, ..old };
-    facts.tables[0].partitions[0].replicas = vec![lead, aside];
+    let diverged = ReplicaRow { endpoint: "b:1".into(), offset: 9, set_aside: true, ..old };
+    facts.tables[0].partitions[0].replicas = vec![lead, diverged];
     assert_eq!(
         found(&facts),
         [
@@ -160,16 +160,16 @@ fn commands_name_the_servers_and_the_cluster() {
 
 #[test]
 fn slow_syncs_are_counted_since_previous_sample() {
-    let figures = |all: u32, fast: u32| {
+    let metrics = |all: u32, fast: u32| {
         let text = format!(
             "stela_tablet_sync_seconds_count {all}\nstela_tablet_sync_seconds_bucket{{le=\"0.1\"}} {fast}\n"
         );
         ServerMetrics::parse(text, 0.0)
     };
-    assert_eq!(slow_syncs(&figures(1000, 500), None), 0.5);
-    assert_eq!(slow_syncs(&figures(1010, 910), Some(&figures(1000, 900))), 0.0);
-    assert_eq!(slow_syncs(&figures(1010, 905), Some(&figures(1000, 900))), 0.5);
-    assert_eq!(slow_syncs(&figures(1000, 900), Some(&figures(1000, 900))), 0.0);
+    assert_eq!(slow_syncs(&metrics(1000, 500), None), 0.5);
+    assert_eq!(slow_syncs(&metrics(1010, 910), Some(&metrics(1000, 900))), 0.0);
+    assert_eq!(slow_syncs(&metrics(1010, 905), Some(&metrics(1000, 900))), 0.5);
+    assert_eq!(slow_syncs(&metrics(1000, 900), Some(&metrics(1000, 900))), 0.0);
 }
 
 /// Table names are chosen by users, and operators paste the suggested commands into a shell.

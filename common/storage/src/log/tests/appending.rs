@@ -141,7 +141,7 @@ fn concurrent_readers_and_writers() {
 /// Waiting for a new file to be zero-filled would stall an append for about 160 ms.
 #[test]
 fn no_append_waits_until_a_segment_is_filled() {
-    let place = LogDir::new();
+    let position = LogDir::new();
     let slow = Arc::new(parking_lot::Mutex::new(()));
     let held = slow.lock();
     let filling = slow.clone();
@@ -150,7 +150,7 @@ fn no_append_waits_until_a_segment_is_filled() {
             drop(filling.lock());
         }
     })));
-    let (log, _) = Log::open(disk, place.dir.path(), place.options.clone(), |_| ()).unwrap();
+    let (log, _) = Log::open(disk, position.dir.path(), position.options.clone(), |_| ()).unwrap();
     let mut offset = 0;
     while log.size().segments < 5 {
         offset += 1;
@@ -159,7 +159,7 @@ fn no_append_waits_until_a_segment_is_filled() {
     assert_eq!(log.size().spares, 0);
     drop(held);
     until("a spare", || log.size().spares == 1);
-    let active = place.segment(log.end().0 / SEGMENT);
+    let active = position.segment(log.end().0 / SEGMENT);
     let active = Disk::real().open(&active).unwrap();
     until("the segment in use is filled", || !active.is_sparse().unwrap());
     assert_eq!(all_records(&log).len() as u64, offset);

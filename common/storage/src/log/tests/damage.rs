@@ -15,8 +15,8 @@ pub(super) struct PopulatedLog {
 }
 
 pub(super) fn populated_log(clean: bool) -> PopulatedLog {
-    let place = LogDir::new();
-    let (log, _) = place.open();
+    let position = LogDir::new();
+    let (log, _) = position.open();
     let mut entries = Vec::new();
     for turn in 0..ENTRIES as u32 {
         let (pid, offset) = (turn % 3 + 1, u64::from(turn / 3 + 1));
@@ -29,7 +29,7 @@ pub(super) fn populated_log(clean: bool) -> PopulatedLog {
         // This batch carries a sync mark for everything before it.
         vote(&log);
     }
-    PopulatedLog { dir: place, entries }
+    PopulatedLog { dir: position, entries }
 }
 
 /// Appends a record that does not change the end of any partition.
@@ -280,13 +280,13 @@ fn epoch_change_after_corruption_leaves_partition_suspect() {
     let (log, _) = dir.open();
     let hit = put(&log, 2, 1, b"hit");
     put(&log, 1, 1, b"before");
-    let damaged = put(&log, 2, 2, b"hit");
+    let corrupt = put(&log, 2, 2, b"hit");
     log.append(&[record(Kind::Entry, 1, 2, 2, &[b"of a later epoch"])]).unwrap();
     until_synced(&log);
     log.append(&[record(Kind::Entry, 2, 3, 1, &[])]).unwrap();
     drop(log);
-    assert!(hit < damaged);
-    dir.edit(Position(damaged.0 + 41), |bytes| bytes[0] ^= 1);
+    assert!(hit < corrupt);
+    dir.edit(Position(corrupt.0 + 41), |bytes| bytes[0] ^= 1);
     let (_, recovery) = dir.open();
     assert_eq!(recovery.corruption[0].suspects, [key(1), key(2)].into());
 }
@@ -296,12 +296,12 @@ fn snapshot_after_corruption_clears_suspect() {
     let dir = LogDir::new();
     let (log, _) = dir.open();
     put(&log, 1, 1, b"");
-    let damaged = put(&log, 1, 2, b"hit");
+    let corrupt = put(&log, 1, 2, b"hit");
     log.append(&[record(Kind::Installed, 1, 9, 3, &[])]).unwrap();
     until_synced(&log);
     put(&log, 4, 1, b"");
     drop(log);
-    dir.edit(Position(damaged.0 + 41), |bytes| bytes[0] ^= 1);
+    dir.edit(Position(corrupt.0 + 41), |bytes| bytes[0] ^= 1);
     let (_, recovery) = dir.open();
     assert_eq!(recovery.corruption.len(), 1);
     assert_eq!(recovery.corruption[0].suspects, [].into());

@@ -34,13 +34,13 @@ fn a_failed_sync_is_fatal_once() {
     let is_lost = |op: &Op| matches!(op, Op::Write { bytes, .. } if bytes.ends_with(b"lost"));
     let after = &ops[ops.iter().position(is_lost).unwrap()..];
     let syncs_log =
-        |op: &Op| matches!(op, Op::SyncStart { why, .. } if *why != SyncReason::Prepare);
+        |op: &Op| matches!(op, Op::SyncStart { why: reason, .. } if *reason != SyncReason::Prepare);
     assert!(!after.iter().any(syncs_log), "{after:?}");
 }
 
 #[test]
 fn a_failed_sync_of_the_directory_is_fatal_too() {
-    for why in [SyncReason::Roll, SyncReason::Purge] {
+    for reason in [SyncReason::Roll, SyncReason::Purge] {
         let dir = LogDir::new();
         let (log, _) = dir.open();
         let mut last = Position(0);
@@ -50,10 +50,10 @@ fn a_failed_sync_of_the_directory_is_fatal_too() {
         }
         let synced = log.synced();
         dir.recorder.inject(move |op| {
-            let this = matches!(op, Op::SyncDirStart { why: found, .. } if *found == why);
+            let this = matches!(op, Op::SyncDirStart { why: found, .. } if *found == reason);
             this.then(|| io::Error::from_raw_os_error(5))
         });
-        if why == SyncReason::Roll {
+        if reason == SyncReason::Roll {
             put(&log, 1, 4, &[0; 40_000]);
         } else {
             log.purge(last).unwrap_err();

@@ -92,9 +92,10 @@ fn drop_and_restore(world: &mut World) {
         let (key, value, by) = (key.into(), value.into(), "me".into());
         world.done(Command::SetConfig { key, value, by });
     }
-    for (status, task, why) in [(OpStatus::Doing, "1/8", ""), (OpStatus::Failed, "", "no room")] {
-        let (place, task, why) = ("/backups".into(), task.into(), why.into());
-        world.done(Command::NoteBackup { place, status, task, why });
+    for (status, task, reason) in [(OpStatus::Doing, "1/8", ""), (OpStatus::Failed, "", "no room")]
+    {
+        let (place, task, reason) = ("/backups".into(), task.into(), reason.into());
+        world.done(Command::NoteBackup { place, status, task, why: reason });
     }
 }
 

@@ -39,7 +39,7 @@ async fn await_followers_caught_up(b: &Bench, excluded: &str) -> Result<()> {
     .map(drop)
 }
 
-pub async fn a_leader_that_is_cut_off_is_replaced(b: &mut Bench) -> Result<String> {
+pub async fn an_isolated_leader_is_replaced(b: &mut Bench) -> Result<String> {
     let leader = b.leader("t", 0).await?;
     b.isolate(b.server_index(&leader)?)?;
     let took = b.await_failover_from("t", &leader).await?;
@@ -48,7 +48,7 @@ pub async fn a_leader_that_is_cut_off_is_replaced(b: &mut Bench) -> Result<Strin
     Ok(format!("failed over after {took:.1?}"))
 }
 
-pub async fn a_killed_follower_disturbs_nobody(b: &mut Bench) -> Result<String> {
+pub async fn a_killed_follower_does_not_interrupt_writes(b: &mut Bench) -> Result<String> {
     let before = b.leader("t", 1).await?;
     let follower = b.followers("t", 1).await?.remove(0);
     b.cluster.kill(b.server_index(&follower)?)?;
@@ -60,7 +60,7 @@ pub async fn a_killed_follower_disturbs_nobody(b: &mut Bench) -> Result<String> 
     Ok(format!("20 rows in {took:.1?}"))
 }
 
-pub async fn a_leader_that_flaps_twice_comes_to_rest(b: &mut Bench) -> Result<String> {
+pub async fn a_flapping_leader_stabilizes(b: &mut Bench) -> Result<String> {
     let leader = b.leader("t", 0).await?;
     for _ in 0..2 {
         b.restart(&leader).await?;
@@ -70,7 +70,7 @@ pub async fn a_leader_that_flaps_twice_comes_to_rest(b: &mut Bench) -> Result<St
     Ok(format!("fully replicated after {took:.1?}"))
 }
 
-pub async fn whoever_has_all_wins_although_it_led_before(b: &mut Bench) -> Result<String> {
+pub async fn a_former_leader_with_the_complete_log_is_elected(b: &mut Bench) -> Result<String> {
     let first = b.leader("t", 0).await?;
     b.restart(&first).await?;
     b.await_fully_replicated().await?;
@@ -101,7 +101,7 @@ pub async fn a_nameserver_and_a_tablet_die_together(b: &mut Bench) -> Result<Str
     Ok(format!("offsets equal after {took:.1?}"))
 }
 
-pub async fn one_member_is_left_whoever_is_cut_off(b: &mut Bench) -> Result<String> {
+pub async fn the_in_sync_set_never_becomes_empty(b: &mut Bench) -> Result<String> {
     for at in b.cluster.servers_with_role(Role::Tablet) {
         b.isolate(at)?;
         // Stay isolated until the cluster reacts: the in-sync set shrinks, or the tablet is reported as offline.
@@ -117,7 +117,7 @@ pub async fn one_member_is_left_whoever_is_cut_off(b: &mut Bench) -> Result<Stri
     Ok(format!("fully replicated {took:.1?} after the links healed"))
 }
 
-pub async fn nameservers_fail_over_and_forget_nothing(b: &mut Bench) -> Result<String> {
+pub async fn nameserver_failover_keeps_all_metadata(b: &mut Bench) -> Result<String> {
     let admin = b.client.admin();
     b.set_auto_failover(false).await?;
     let spare = b.spare_tablet("t", 0).await?;
@@ -153,7 +153,7 @@ pub async fn nameservers_fail_over_and_forget_nothing(b: &mut Bench) -> Result<S
     Ok(String::new())
 }
 
-pub async fn a_nameserver_restarts_and_nobody_notices(b: &mut Bench) -> Result<String> {
+pub async fn a_nameserver_restart_does_not_interrupt_writes(b: &mut Bench) -> Result<String> {
     let leader = b.client.leader().await?;
     let standby = b.cluster.servers_with_role(Role::Nameserver).into_iter();
     let standby = standby
@@ -169,7 +169,7 @@ pub async fn a_nameserver_restarts_and_nobody_notices(b: &mut Bench) -> Result<S
     Ok(format!("20 rows and a confset in {took:.1?}"))
 }
 
-pub async fn two_of_three_are_gone_and_then_all(b: &mut Bench) -> Result<String> {
+pub async fn two_nameservers_fail_and_then_all(b: &mut Bench) -> Result<String> {
     let holders: Vec<String> =
         b.partition("t", 0).await?.replicas.into_iter().map(|r| r.endpoint).collect();
     for holder in &holders[..2] {
@@ -215,7 +215,7 @@ pub async fn two_of_three_are_gone_and_then_all(b: &mut Bench) -> Result<String>
     ))
 }
 
-pub async fn a_leader_is_cut_off_from_each_kind_of_party(b: &mut Bench) -> Result<String> {
+pub async fn a_leader_is_isolated_from_each_kind_of_peer(b: &mut Bench) -> Result<String> {
     let mut timings = Vec::new();
     for (peers, kind) in [
         ("nameservers", Some(Role::Nameserver)),
@@ -250,7 +250,7 @@ pub async fn a_leader_is_cut_off_from_each_kind_of_party(b: &mut Bench) -> Resul
     Ok(format!("10 rows while cut off from: {}", timings.join(", ")))
 }
 
-pub async fn the_same_name_is_created_and_dropped_at_once(b: &mut Bench) -> Result<String> {
+pub async fn one_name_is_created_and_dropped_concurrently(b: &mut Bench) -> Result<String> {
     let (mut created, started) = (0, Instant::now());
     // Drops race with creations, so an unpredictable number of creations fail. Retry until enough of them have
     // succeeded.

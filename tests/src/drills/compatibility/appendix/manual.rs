@@ -171,7 +171,7 @@ pub async fn a_failover_wins_over_a_migration(b: &mut Bench) -> Result<String> {
     Ok(migration.why.clone())
 }
 
-pub async fn replicas_are_added_and_taken_away(b: &mut Bench) -> Result<String> {
+pub async fn replicas_are_added_and_removed(b: &mut Bench) -> Result<String> {
     let admin = b.client.admin();
     let table = || Bench::table_name("t");
     let spare = b.spare_tablet("t", 1).await?;

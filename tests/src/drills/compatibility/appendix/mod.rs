@@ -33,30 +33,30 @@ macro_rules! items {
 
 items! {
     1 a_killed_leader_is_replaced in failures;
-    1 a_leader_that_is_cut_off_is_replaced in failures;
-    2 a_killed_follower_disturbs_nobody in failures;
-    3 a_leader_that_flaps_twice_comes_to_rest in failures;
-    4 whoever_has_all_wins_although_it_led_before in failures;
+    1 an_isolated_leader_is_replaced in failures;
+    2 a_killed_follower_does_not_interrupt_writes in failures;
+    3 a_flapping_leader_stabilizes in failures;
+    4 a_former_leader_with_the_complete_log_is_elected in failures;
     5 manual_commands_are_refused_while_the_switch_is_on in manual;
     6 a_restarted_follower_catches_up in rejoin;
     7 a_nameserver_and_a_tablet_die_together in failures;
-    8 one_member_is_left_whoever_is_cut_off in failures;
+    8 the_in_sync_set_never_becomes_empty in failures;
     9 the_same_tablet_restarts_twice in rejoin;
-    10 a_return_costs_what_was_missed_and_no_more in rejoin;
+    10 a_rejoin_transfers_only_the_missed_entries in rejoin;
     11 a_single_replica_leads_again in rejoin;
-    12 nameservers_fail_over_and_forget_nothing in failures;
-    13 everything_dies_and_serves_again_by_itself in rejoin;
+    12 nameserver_failover_keeps_all_metadata in failures;
+    13 the_cluster_recovers_after_all_servers_die in rejoin;
     14 changeleader_in_all_its_forms in manual;
     15 recoverendpoint_and_leadership_back in manual;
     16 offlineendpoint_of_leader_follower_and_live_tablet in manual;
     17 a_failover_wins_over_a_migration in manual;
-    18 replicas_are_added_and_taken_away in manual;
+    18 replicas_are_added_and_removed in manual;
     19 confset_takes_true_and_false in manual;
     20 every_tablet_restarts_in_turn in rejoin;
-    21 a_nameserver_restarts_and_nobody_notices in failures;
-    22 two_of_three_are_gone_and_then_all in failures;
-    25 a_leader_is_cut_off_from_each_kind_of_party in failures;
-    26 the_same_name_is_created_and_dropped_at_once in failures;
+    21 a_nameserver_restart_does_not_interrupt_writes in failures;
+    22 two_nameservers_fail_and_then_all in failures;
+    25 a_leader_is_isolated_from_each_kind_of_peer in failures;
+    26 one_name_is_created_and_dropped_concurrently in failures;
     29 a_missing_directory_is_never_loaded_as_empty in rejoin;
 }
 

@@ -33,7 +33,7 @@ pub async fn the_same_tablet_restarts_twice(b: &mut Bench) -> Result<String> {
 /// Runs the cases of OpenMLDB's recovery table, which differ in how the leader or a follower fails, what is written
 /// before it rejoins, and whether a snapshot is taken. In each case all replicas must converge, and the rejoining
 /// replica must receive little more than the entries that it missed, not a full copy.
-pub async fn a_return_costs_what_was_missed_and_no_more(b: &mut Bench) -> Result<String> {
+pub async fn a_rejoin_transfers_only_the_missed_entries(b: &mut Bench) -> Result<String> {
     let mut results = Vec::new();
     // Write enough rows that a full copy would exceed the byte limit below.
     b.put("t", 3_000).await?;
@@ -158,7 +158,7 @@ pub async fn a_single_replica_leads_again(b: &mut Bench) -> Result<String> {
     Ok(format!("after {took:.1?}"))
 }
 
-pub async fn everything_dies_and_serves_again_by_itself(b: &mut Bench) -> Result<String> {
+pub async fn the_cluster_recovers_after_all_servers_die(b: &mut Bench) -> Result<String> {
     for at in 0..b.cluster.servers.len() {
         b.cluster.kill(at)?;
     }
