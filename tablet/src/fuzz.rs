@@ -148,7 +148,7 @@ impl FuzzHarness {
             checkpoint::restore(&Disk::real(), &self.dir, all, &self.log, &recovery, &found);
         for (key, loaded) in restored.unwrap_or_default() {
             let (first, last) = (Offset(1), loaded.last);
-            let _ = read_entries(&self.log, &loaded.places, key, first, last, 1000);
+            let _ = read_entries(&self.log, &loaded.offset_index, key, first, last, 1000);
             let _ = (loaded.retain_from(), loaded.replay_start());
             let Some(saved) = &loaded.saved else { continue };
             if let Ok(store) = Store::from_checkpoint(self.table.clone(), None, saved) {

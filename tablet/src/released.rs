@@ -407,7 +407,7 @@ fn snapshots_of_partitions() {
         dedup: requests(level),
         replay_from: Position(1 << 40),
         uncleans: 1,
-        damaged: corrupt.map(str::to_owned),
+        corruption: corrupt.map(str::to_owned),
         ..Default::default()
     };
     let keys = vec![
@@ -423,7 +423,7 @@ fn snapshots_of_partitions() {
         for (_, rows) in keys {
             let place = |(ts, value): &(u64, Vec<u8>)| RowPointer {
                 ts: *ts,
-                place: to.value(value).unwrap(),
+                position: to.value(value).unwrap(),
             };
             points.push(rows.iter().map(place).collect::<Vec<RowPointer>>());
         }
@@ -447,7 +447,7 @@ fn snapshots_of_partitions() {
         };
         let key = |key: Result<(&[u8], crate::snapshot::keys::Rows<'_>), _>| {
             let (key, rows) = key.unwrap();
-            (key.to_vec(), rows.iter().map(|p| (p.ts, value(p.place))).collect())
+            (key.to_vec(), rows.iter().map(|p| (p.ts, value(p.position))).collect())
         };
         let keys = snapshot.keys(0).map(key).collect();
         let header = Header { values_end: 0, indexes: Vec::new(), ..snapshot.header().clone() };

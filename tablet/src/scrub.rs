@@ -32,7 +32,7 @@ const STEP_BYTES: usize = 1 << 20;
 #[derive(Default)]
 struct PassStats {
     bytes: u64,
-    damaged: u64,
+    corrupt: u64,
 }
 
 /// Runs one scrub pass per configured period, until the node stops.
@@ -60,10 +60,10 @@ pub async fn scrub(node: Arc<Node>) {
             node.files.tables().map(drop),
         ];
         for error in files.into_iter().filter_map(Result::err) {
-            pass.damaged += 1;
+            pass.corrupt += 1;
             tracing::error!(%error, "a file cannot be read any more");
         }
-        tracing::info!(bytes = pass.bytes, damaged = pass.damaged, "the scrub has read all data");
+        tracing::info!(bytes = pass.bytes, damaged = pass.corrupt, "the scrub has read all data");
         if pause_until(&node, started + time).await.is_break() {
             return;
         }
@@ -113,7 +113,7 @@ async fn scrub_log(node: &Arc<Node>, pause: Duration, pass: &mut PassStats) -> C
         };
         (next, pass.bytes) = (read.next, pass.bytes + read.bytes);
         for (at, key) in read.lost {
-            pass.damaged += 1;
+            pass.corrupt += 1;
             let reason = format!("the disk has lost the record at {at} of the log");
             // Records before the replica's replay position are never read again.
             quarantine_if_affected(node, key, reason, |p| {
@@ -145,7 +145,7 @@ async fn scrub_replica(
                     tracing::warn!(%error, "the scrub cannot read a snapshot");
                     break;
                 }
-                pass.damaged += 1;
+                pass.corrupt += 1;
                 let reason = error.to_string();
                 quarantine_if_affected(node, key, reason, |p| {
                     p.store.snapshot().is_some_and(|now| Arc::ptr_eq(now, &snapshot))
@@ -161,7 +161,7 @@ async fn scrub_replica(
             Ok((read, bytes)) => (next, pass.bytes) = (read.next(), pass.bytes + bytes),
             Err(None) => break,
             Err(Some((at, reason))) => {
-                pass.damaged += 1;
+                pass.corrupt += 1;
                 // Entries that a newer snapshot covers by now are never read again.
                 quarantine_if_affected(node, key, reason, |p| {
                     p.rebuild_count == rebuilt && at > p.store.base()
@@ -182,7 +182,7 @@ fn verify_entries(
     to: Offset,
 ) -> Result<(Offset, u64), Option<(Offset, String)>> {
     let places =
-        node.shard(key).partitions.get(&key).map(|p| p.entries.places.clone()).ok_or(None)?;
+        node.shard(key).partitions.get(&key).map(|p| p.entries.offset_index.clone()).ok_or(None)?;
     let found = match offset_index::read_entries(&node.log, &places, key, from, to, STEP_BYTES) {
         Ok(found) => found,
         Err(LookupError::Gone(_)) => return Err(None),

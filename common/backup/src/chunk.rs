@@ -109,7 +109,7 @@ enum Destination {
 
 /// Writes a chunk. If the writer is dropped unfinished, no file appears in the location.
 pub struct ChunkWriter {
-    place: BackupLocation,
+    location: BackupLocation,
     path: String,
     destination: Option<Destination>,
     compressor: Option<Compressor<'static>>,
@@ -140,7 +140,7 @@ impl ChunkWriter {
         let mut compressor = Compressor::new(COMPRESSION_LEVEL).map_err(failed)?;
         compressor.set_parameter(CParameter::ChecksumFlag(true)).map_err(failed)?;
         Ok(Self {
-            place: location.clone(),
+            location: location.clone(),
             path,
             destination: Some(to),
             compressor: Some(compressor),
@@ -168,7 +168,7 @@ impl ChunkWriter {
                 None
             }
         };
-        let (location, path, before) = (self.place.clone(), self.path.clone(), self.crc32c);
+        let (location, path, before) = (self.location.clone(), self.path.clone(), self.crc32c);
         let written = run_at_low_priority(move || {
             let mut content = Vec::new();
             let output = fill(&mut content).map_err(|e| Error::Corrupt(e.to_string()))?;
@@ -216,8 +216,8 @@ impl ChunkWriter {
             Some(Destination::File(file)) => {
                 let ended = tokio::task::spawn_blocking(|| file.finish()).await;
                 let ended = ended.unwrap_or_else(|e| Err(io::Error::other(e)));
-                ended.map_err(|e| self.place.io_error(&self.path, &e))?;
-                self.place.share_with_group(&self.path);
+                ended.map_err(|e| self.location.io_error(&self.path, &e))?;
+                self.location.share_with_group(&self.path);
             }
             None => {}
         }
@@ -266,13 +266,13 @@ struct VerifyingReader {
     block: Bytes,
     remaining_bytes: u64,
     crc32c: u32,
-    piece: BackupChunk,
+    chunk: BackupChunk,
 }
 
 impl Read for VerifyingReader {
     fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
         let corrupt = |what: &str| {
-            let text = format!("{} is damaged: {what}", self.piece.path);
+            let text = format!("{} is damaged: {what}", self.chunk.path);
             io::Error::new(io::ErrorKind::InvalidData, text)
         };
         while self.block.is_empty() {
@@ -287,7 +287,7 @@ impl Read for VerifyingReader {
                 }
                 Some(Err(e)) => return Err(io::Error::other(e)),
                 None if self.remaining_bytes > 0 => return Err(corrupt("it is truncated")),
-                None if self.crc32c != self.piece.crc32c => {
+                None if self.crc32c != self.chunk.crc32c => {
                     return Err(corrupt("its bytes were altered"));
                 }
                 None => return Ok(0),
@@ -327,7 +327,7 @@ pub async fn read<T: Send + 'static>(
             block: Bytes::new(),
             remaining_bytes: left,
             crc32c: 0,
-            piece: chunk,
+            chunk,
         };
         let mut unpacked = zstd::stream::read::Decoder::new(received)?;
         let taken = consume(&mut unpacked)?;

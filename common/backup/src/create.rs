@@ -99,7 +99,7 @@ struct PartitionTask {
 /// The state of a running backup.
 struct BackupCoordinator<'a> {
     client: &'a Client,
-    place: &'a BackupLocation,
+    location: &'a BackupLocation,
     lease: BackupLease,
     options: &'a BackupOptions,
     level: Level,
@@ -163,7 +163,7 @@ async fn run_backup(
     if options.full {
         // The interrupted attempt may build on corrupt chunks of earlier backups.
         let folder = Backup::path(&started.name, "");
-        parts.retain(|part| part.partition.pieces.iter().all(|p| p.path.starts_with(&folder)));
+        parts.retain(|part| part.partition.chunks.iter().all(|p| p.path.starts_with(&folder)));
     }
     let mut known = latest_partition_backups(all, options.full);
     for part in parts {
@@ -172,7 +172,7 @@ async fn run_backup(
     }
     let run = BackupCoordinator {
         client,
-        place: location,
+        location,
         options,
         level,
         finalized_drops: ended,
@@ -202,9 +202,9 @@ async fn run_backup(
         }
     }
     let missing =
-        catalog::missing_chunks(location, work.iter().flat_map(|work| &work.stored.pieces)).await?;
+        catalog::missing_chunks(location, work.iter().flat_map(|work| &work.stored.chunks)).await?;
     for work in &mut work {
-        if work.stored.pieces.iter().any(|chunk| missing.contains(&chunk.path)) {
+        if work.stored.chunks.iter().any(|chunk| missing.contains(&chunk.path)) {
             let (table, pid) = (&work.table.name, work.pid);
             tracing::warn!(
                 table,
@@ -213,7 +213,7 @@ async fn run_backup(
             );
             (work.stored, work.previous_time) = Default::default();
         }
-        work.needs_snapshot = work.stored.pieces.is_empty() || is_log_too_long(&work.stored);
+        work.needs_snapshot = work.stored.chunks.is_empty() || is_log_too_long(&work.stored);
     }
     let made = async {
         probe::check_ranges(location, &run.lease).await?;
@@ -312,8 +312,8 @@ fn latest_partition_backups(
 /// Returns whether the log after the latest snapshot would take too long to restore, because it is larger than the
 /// snapshot or has too many chunks.
 fn is_log_too_long(stored: &PartitionBackup) -> bool {
-    let rows = stored.pieces.iter().rposition(|p| p.rows);
-    let (base, log) = stored.pieces.split_at(rows.map_or(0, |at| at + 1));
+    let rows = stored.chunks.iter().rposition(|p| p.rows);
+    let (base, log) = stored.chunks.split_at(rows.map_or(0, |at| at + 1));
     let base = base.last().map_or(0, |p| p.bytes);
     log.len() > MAX_LOG_CHUNKS || log.iter().map(|p| p.bytes).sum::<u64>() > base.max(64 << 20)
 }
@@ -352,9 +352,9 @@ impl BackupCoordinator<'_> {
     async fn keep_alive(&self) -> Error {
         loop {
             tokio::time::sleep(LEASE_RENEWAL_INTERVAL).await;
-            match BackupLease::read(self.place, &self.lease.name).await {
+            match BackupLease::read(self.location, &self.lease.name).await {
                 Ok(Some(now)) if now != self.lease => return taken_over_error(),
-                Ok(_) | Err(_) => self.lease.renew(self.place).await,
+                Ok(_) | Err(_) => self.lease.renew(self.location).await,
             }
         }
     }
@@ -478,7 +478,7 @@ impl BackupCoordinator<'_> {
         let location = pb::BackupPlace {
             folder: self.lease.name.clone(),
             secret: self.lease.secret.clone(),
-            ..location_message(self.place, &answered)
+            ..location_message(self.location, &answered)
         };
         let request = pb::BackupRequest {
             target: Some(pb::Target { tid: work.table.tid.0, pid: work.pid, epoch: 0 }),
@@ -524,10 +524,10 @@ impl BackupCoordinator<'_> {
             let changed = !reply.pieces.is_empty();
             if reply.anew {
                 // The leader's log does not continue from the end of the previous backup.
-                work.stored.pieces.clear();
+                work.stored.chunks.clear();
             }
             work.wrote_snapshot |= reply.pieces.iter().any(|chunk| chunk.rows);
-            work.stored.pieces.extend(reply.pieces.into_iter().map(BackupChunk::from));
+            work.stored.chunks.extend(reply.pieces.into_iter().map(BackupChunk::from));
             (work.stored.last, work.stored.epoch) = (reply.last, reply.last_epoch);
             work.stored.uncleans = reply.uncleans;
             if self.level >= TABLE_HISTORY_LEVEL {
@@ -543,7 +543,9 @@ impl BackupCoordinator<'_> {
         let created_index = work.table.created_index;
         let part = PartitionCheckpoint { tid, pid, created_index, partition: work.stored.clone() };
         let text = serde_json::to_vec(&part).map_err(|e| Error::Rejected(e.to_string()))?;
-        self.place.write(&Backup::path(&self.lease.name, &format!("{tid}_{pid}.part")), text).await
+        self.location
+            .write(&Backup::path(&self.lease.name, &format!("{tid}_{pid}.part")), text)
+            .await
     }
 
     /// Writes the metadata and the manifest, which completes the backup.
@@ -570,8 +572,8 @@ impl BackupCoordinator<'_> {
                 work.stored.prune_before(work.previous_time);
             } else {
                 // Without the log, only the final state can be restored.
-                work.stored.pieces =
-                    work.stored.required_chunks(None).unwrap_or(work.stored.pieces);
+                work.stored.chunks =
+                    work.stored.required_chunks(None).unwrap_or(work.stored.chunks);
             }
             match tables.last_mut().filter(|t| t.table.tid == work.table.tid) {
                 Some(table) => table.partitions.push(work.stored),
@@ -589,7 +591,7 @@ impl BackupCoordinator<'_> {
             .map(PartitionBackup::earliest_restorable)
             .try_fold(0, |limit, since| since.map(|since| since.max(limit)));
         let admin = self.client.admin();
-        let (databases, settings) = if self.lease.of.is_empty() {
+        let (databases, settings) = if self.lease.source.is_empty() {
             let settings = admin.conf_get("").await.map_err(refused)?.rows;
             let mut settings: Vec<_> =
                 settings.into_iter().map(|row| (row.key, row.value)).collect();
@@ -611,9 +613,9 @@ impl BackupCoordinator<'_> {
             cluster: cluster.to_owned(),
             level: self.level,
             time,
-            begun: self.lease.begun,
+            started_at: self.lease.started_at,
             id: self.lease.id.clone(),
-            of: self.lease.of.clone(),
+            of: self.lease.source.clone(),
             // Tables that were dropped before the previous backup are only in that one.
             since: since.unwrap_or(time).max(self.previous_time).min(time),
             databases,
@@ -630,9 +632,9 @@ impl BackupCoordinator<'_> {
                 }
                 Ok(saved) => {
                     let [metadata, access] = &private;
-                    self.place.write(metadata, saved.data).await?;
+                    self.location.write(metadata, saved.data).await?;
                     if !saved.access.is_empty() {
-                        self.place.write(access, saved.access).await?;
+                        self.location.write(access, saved.access).await?;
                     }
                 }
                 // An older nameserver gives the metadata to admins only.
@@ -643,23 +645,23 @@ impl BackupCoordinator<'_> {
             }
         }
         // Another process may have deleted files or taken over the backup.
-        let missing = catalog::missing_chunks(self.place, backup.chunks()).await?;
-        if BackupLease::read(self.place, &backup.name).await?.as_ref() != Some(&self.lease) {
+        let missing = catalog::missing_chunks(self.location, backup.chunks()).await?;
+        if BackupLease::read(self.location, &backup.name).await?.as_ref() != Some(&self.lease) {
             return Err(taken_over_error());
         }
         if let Some(path) = missing.first() {
             let text = format!("{path} was deleted during the backup: retry the command");
             return Err(Error::Rejected(text));
         }
-        probe::read_back(self.place, &backup).await?;
-        backup.write(self.place).await?;
+        probe::read_back(self.location, &backup).await?;
+        backup.write(self.location).await?;
         // Remove the files that were only needed to resume. This is best effort: leftovers are removed when the backup
         // is deleted.
         let needed: BTreeSet<&str> = backup.chunks().map(|p| p.path.as_str()).collect();
         let kept = Backup::path(&backup.name, crate::manifest::FILE);
-        for (path, _) in self.place.files(&backup.name).await.unwrap_or_default() {
+        for (path, _) in self.location.files(&backup.name).await.unwrap_or_default() {
             if path != kept && !private.contains(&path) && !needed.contains(path.as_str()) {
-                let _ = self.place.delete(&path).await;
+                let _ = self.location.delete(&path).await;
             }
         }
         Ok(backup)

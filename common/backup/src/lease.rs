@@ -49,13 +49,16 @@ pub struct BackupLease {
     /// The unique ID of the source cluster.
     pub id: String,
     /// The scope of the backup, as in [`Backup`].
-    pub of: String,
+    #[serde(rename = "of")]
+    pub source: String,
     /// The start time, in milliseconds since the Unix epoch.
-    pub begun: u64,
+    #[serde(rename = "begun")]
+    pub started_at: u64,
     /// A random string that proves read access to the backup location.
     pub secret: String,
     /// The process that is creating the backup.
-    pub by: ProcessId,
+    #[serde(rename = "by")]
+    pub holder: ProcessId,
 }
 
 /// The progress of one partition, saved so that an interrupted backup can resume.
@@ -122,7 +125,7 @@ impl BackupLease {
         let parts = read
             .iter()
             .filter_map(|bytes| serde_json::from_slice::<PartitionCheckpoint>(bytes).ok());
-        Ok(parts.filter(|p| p.partition.pieces.iter().all(BackupChunk::has_valid_path)).collect())
+        Ok(parts.filter(|p| p.partition.chunks.iter().all(BackupChunk::has_valid_path)).collect())
     }
 
     /// Returns the paths of the chunks that are required to resume this backup.
@@ -134,7 +137,7 @@ impl BackupLease {
         location: &BackupLocation,
     ) -> Result<BTreeSet<String>, Error> {
         let parts = self.checkpoints(location).await?;
-        let chunks = parts.into_iter().flat_map(|part| part.partition.pieces);
+        let chunks = parts.into_iter().flat_map(|part| part.partition.chunks);
         Ok(chunks.map(|chunk| chunk.path).collect())
     }
 }
@@ -151,7 +154,7 @@ pub(crate) async fn ensure_not_running(
     location: &BackupLocation,
     lease: &BackupLease,
 ) -> Result<(), Error> {
-    let ProcessId { machine, pid } = &lease.by;
+    let ProcessId { machine, pid } = &lease.holder;
     if *machine == this_process().machine && !fs::exists(format!("/proc/{pid}")) {
         return Ok(());
     }
@@ -219,7 +222,7 @@ mod tests {
         assert_ne!(other.name, first.name, "the scope differs");
 
         let dead =
-            BackupLease { by: ProcessId { pid: u32::MAX, ..this_process() }, ..first.clone() };
+            BackupLease { holder: ProcessId { pid: u32::MAX, ..this_process() }, ..first.clone() };
         ensure_not_running(&location, &dead).await.unwrap();
         let token = dir.path().join(&first.name).join(TOKEN_FILE);
         let long_ago = std::time::SystemTime::now() - Duration::from_secs(3600);

@@ -37,7 +37,8 @@ pub struct Backup {
     /// The point in time that all partitions reflect, in milliseconds since the Unix epoch.
     pub time: u64,
     /// The time at which the backup started.
-    pub begun: u64,
+    #[serde(rename = "begun")]
+    pub started_at: u64,
     /// The earliest point in time that can be restored. 0 means that the entire history is available.
     pub since: u64,
     /// All databases, including empty ones.
@@ -70,7 +71,8 @@ pub struct PartitionBackup {
     /// The number of unclean elections up to the backup.
     pub uncleans: u64,
     /// The chunks, ordered by their last offset.
-    pub pieces: Vec<BackupChunk>,
+    #[serde(rename = "pieces")]
+    pub chunks: Vec<BackupChunk>,
     /// The row count at the end of the backup, if known. Recorded from format level 3.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rows: Option<u64>,
@@ -98,10 +100,10 @@ impl PartitionBackup {
     pub fn required_chunks(&self, until: Option<u64>) -> Option<Vec<BackupChunk>> {
         let is_usable_snapshot =
             |p: &&BackupChunk| p.rows && until.is_none_or(|until| p.until <= until);
-        let base = self.pieces.iter().filter(is_usable_snapshot).max_by_key(|p| p.last);
+        let base = self.chunks.iter().filter(is_usable_snapshot).max_by_key(|p| p.last);
         let mut covered_offset = base.map_or(0, |p| p.last);
         let mut needed: Vec<BackupChunk> = base.cloned().into_iter().collect();
-        for log in self.pieces.iter().filter(|p| !p.rows) {
+        for log in self.chunks.iter().filter(|p| !p.rows) {
             if log.last <= covered_offset {
                 continue;
             }
@@ -128,16 +130,16 @@ impl PartitionBackup {
 
     /// Removes the chunks that are only required to restore points in time before `time`.
     pub(crate) fn prune_before(&mut self, time: u64) {
-        let rows = self.pieces.iter().filter(|p| p.rows && p.until <= time);
+        let rows = self.chunks.iter().filter(|p| p.rows && p.until <= time);
         let Some(base) = rows.max_by_key(|p| p.last).cloned() else { return };
-        self.pieces.retain(|p| p.last > base.last || *p == base);
+        self.chunks.retain(|p| p.last > base.last || *p == base);
     }
 
     /// Returns the earliest point in time that can be restored, which requires an older snapshot or the start of the
     /// log, and a gapless log after it.
     #[must_use]
     pub fn earliest_restorable(&self) -> Option<u64> {
-        let rows = self.pieces.iter().filter(|p| p.rows).map(|p| p.until);
+        let rows = self.chunks.iter().filter(|p| p.rows).map(|p| p.until);
         let first = if self.required_chunks(Some(0)).is_some() { Some(0) } else { None };
         first.or_else(|| rows.filter(|until| self.required_chunks(Some(*until)).is_some()).min())
     }
@@ -242,7 +244,7 @@ impl Backup {
 
     /// Returns all chunks that the backup depends on.
     pub fn chunks(&self) -> impl Iterator<Item = &BackupChunk> {
-        self.tables.iter().flat_map(|t| &t.partitions).flat_map(|p| &p.pieces)
+        self.tables.iter().flat_map(|t| &t.partitions).flat_map(|p| &p.chunks)
     }
 
     /// Returns whether the scope of the backup includes the given scope.
@@ -266,19 +268,15 @@ pub(crate) mod tests {
         let chunk =
             |path: &&str| BackupChunk { path: (*path).into(), bytes: 1, ..BackupChunk::default() };
         let chunks = chunks.iter().map(chunk).collect();
-        let partitions = vec![PartitionBackup {
-            last: 1,
-            epoch: 1,
-            pieces: chunks,
-            ..PartitionBackup::default()
-        }];
+        let partitions =
+            vec![PartitionBackup { last: 1, epoch: 1, chunks, ..PartitionBackup::default() }];
         Backup {
             format: FORMAT,
             name: name.into(),
             cluster: "c".into(),
             level: Level::KNOWN,
             time: 7,
-            begun: 6,
+            started_at: 6,
             id: "1f".into(),
             of: String::new(),
             since: 0,
@@ -301,7 +299,7 @@ pub(crate) mod tests {
         };
         let of = |last, chunks: &[BackupChunk]| PartitionBackup {
             last,
-            pieces: chunks.to_vec(),
+            chunks: chunks.to_vec(),
             ..PartitionBackup::default()
         };
         let needed = |partition: &PartitionBackup, until| {
@@ -328,7 +326,7 @@ pub(crate) mod tests {
             (None, Some(vec![18, 20]))
         );
 
-        let gap = of(30, &all.pieces[2..]);
+        let gap = of(30, &all.chunks[2..]);
         assert_eq!(
             (needed(&gap, None), needed(&gap, Some(250)), gap.earliest_restorable()),
             (None, None, None)

@@ -289,7 +289,7 @@ fn build_plan(
             continue;
         }
         let partition = |(partition, chunks): (&PartitionBackup, _)| PartitionBackup {
-            pieces: chunks,
+            chunks,
             ..partition.clone()
         };
         let partitions = it.partitions.iter().zip(chunks).map(partition).collect();
@@ -323,7 +323,7 @@ fn build_plan(
 
 /// Returns the write time of the table's earliest log entry in the backup.
 fn first_entry_time(saved: &TableBackup) -> Option<u64> {
-    let chunks = saved.partitions.iter().flat_map(|p| &p.pieces);
+    let chunks = saved.partitions.iter().flat_map(|p| &p.chunks);
     chunks.filter(|chunk| !chunk.rows).map(|chunk| chunk.since).min()
 }
 
@@ -386,7 +386,7 @@ mod tests {
             until: 1000,
             ..BackupChunk::default()
         };
-        let partition = PartitionBackup { last: 9, pieces: vec![log], ..Default::default() };
+        let partition = PartitionBackup { last: 9, chunks: vec![log], ..Default::default() };
         TableBackup { table, partitions: vec![partition] }
     }
 
@@ -451,7 +451,7 @@ mod tests {
         let first = of("a", 100, vec![table(1, "kept", 1, None), table(2, "gone", 1, None)]);
         let first = Backup { databases: vec!["old".into()], ..first };
         let mut short = table(3, "short", 1, None);
-        short.partitions[0].pieces[0].first = 5;
+        short.partitions[0].chunks[0].first = 5;
         let second = of("b", 200, vec![table(1, "kept", 1, None), short]);
         for level in [2, 3] {
             let second = Backup { level: Level(level), ..second.clone() };

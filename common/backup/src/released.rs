@@ -24,7 +24,7 @@ const NOW: u64 = 1_700_000_000_000;
 /// A temporary backup location that contains the folder of one backup.
 struct Fixture {
     dir: TempDir,
-    place: BackupLocation,
+    location: BackupLocation,
     runtime: Runtime,
 }
 
@@ -34,7 +34,7 @@ impl Fixture {
         fs::create_dir_all(&Disk::real(), dir.path().join(NAME)).unwrap();
         let location =
             BackupLocation::open(dir.path().to_str().unwrap(), Default::default()).unwrap();
-        Self { dir, place: location, runtime: Runtime::new().unwrap() }
+        Self { dir, location, runtime: Runtime::new().unwrap() }
     }
 
     fn with(file: &str, bytes: &[u8]) -> Self {
@@ -49,7 +49,7 @@ impl Fixture {
 
     /// Returns the only backup in the location.
     fn found(&self) -> Result<BackupFolder, Error> {
-        let mut found = self.runtime.block_on(catalog::list(&self.place))?;
+        let mut found = self.runtime.block_on(catalog::list(&self.location))?;
         found.pop().ok_or_else(|| Error::Missing("there is no backup".into()))
     }
 }
@@ -78,7 +78,7 @@ fn partition(level: u32) -> PartitionBackup {
         last: 400,
         epoch: 6,
         uncleans: 1,
-        pieces: vec![rows, log],
+        chunks: vec![rows, log],
         rows: (level >= 3).then_some(1 << 33),
         memory: if level >= 3 { 1 << 34 } else { 0 },
     }
@@ -97,7 +97,7 @@ fn manifest_matches_released_format() {
             of: "db1/t1".into(),
             level: Level(level),
             time: NOW,
-            begun: NOW - 3,
+            started_at: NOW - 3,
             since: NOW - 4,
             databases: vec!["db1".into(), "db2".into()],
             settings: vec![("auto_failover".into(), "true".into())],
@@ -107,7 +107,7 @@ fn manifest_matches_released_format() {
     };
     let write = |backup: &Backup| {
         let scene = Fixture::new();
-        scene.runtime.block_on(backup.write(&scene.place)).unwrap();
+        scene.runtime.block_on(backup.write(&scene.location)).unwrap();
         scene.file("backup.json")
     };
     let read = |bytes: &[u8]| match Fixture::with("backup.json", bytes).found()? {
@@ -129,14 +129,14 @@ fn token_and_checkpoint_match_released_format() {
     let started = || BackupLease {
         name: NAME.into(),
         id: "1f".into(),
-        of: "db1/".into(),
-        begun: NOW,
+        source: "db1/".into(),
+        started_at: NOW,
         secret: "0123456789abcdef0123456789abcdef".into(),
-        by: ProcessId { machine: "boot host".into(), pid: 77 },
+        holder: ProcessId { machine: "boot host".into(), pid: 77 },
     };
     let write = |started: &BackupLease| {
         let scene = Fixture::new();
-        scene.runtime.block_on(started.write(&scene.place)).unwrap();
+        scene.runtime.block_on(started.write(&scene.location)).unwrap();
         scene.file("token")
     };
     let read = |bytes: &[u8]| match Fixture::with("token", bytes).found()? {
@@ -218,7 +218,7 @@ fn packed() -> Packed {
     let scene = Fixture::new();
     let write = async {
         let path = Backup::path(NAME, "piece.zst");
-        let mut writer = chunk::ChunkWriter::create(&scene.place, path, 0).await?;
+        let mut writer = chunk::ChunkWriter::create(&scene.location, path, 0).await?;
         for block in blocks.clone() {
             writer.write(move |to| to.write_all(&block)).await?;
         }
@@ -238,7 +238,7 @@ fn a_piece_of_a_release() {
             crc32c: crc32c::crc32c(packed),
             ..BackupChunk::default()
         };
-        let content = chunk::read(&scene.place, &chunk, |from| {
+        let content = chunk::read(&scene.location, &chunk, |from| {
             let mut content = Vec::new();
             from.read_to_end(&mut content).map(|_| content)
         });

@@ -76,7 +76,7 @@ pub(crate) struct RestoringTable {
 /// The state of a running restore.
 struct RestoreCoordinator<'a> {
     client: &'a Client,
-    place: &'a BackupLocation,
+    location: &'a BackupLocation,
     until: Option<u64>,
     tablets: TabletConnections,
     done: AtomicUsize,
@@ -155,7 +155,7 @@ async fn run_restore(
         let replicas = restoring.iter().flat_map(|t| &t.replicas).map(Vec::len).sum();
         let run = RestoreCoordinator {
             client,
-            place: location,
+            location,
             until,
             tablets: TabletConnections::for_client(client),
             done: AtomicUsize::new(0),
@@ -432,7 +432,7 @@ impl RestoreCoordinator<'_> {
             tid: table.tid,
             pid: u32::try_from(pid).unwrap_or(u32::MAX),
             created_index: table.created_index,
-            pieces: partition.pieces.iter().map(Into::into).collect(),
+            pieces: partition.chunks.iter().map(Into::into).collect(),
             until: self.until.unwrap_or(0),
             ..Default::default()
         };
@@ -440,7 +440,7 @@ impl RestoreCoordinator<'_> {
             self.bytes.fetch_add(bytes, Ordering::Relaxed);
             self.report_progress();
         };
-        let reply = self.tablets.restore(endpoint, self.place, request, progress).await?;
+        let reply = self.tablets.restore(endpoint, self.location, request, progress).await?;
         reply.member.ok_or_else(|| Code::RpcFailed.into())
     }
 }

@@ -16,7 +16,9 @@ pub(crate) async fn start_or_resume(
 ) -> Result<(BackupLease, Vec<PartitionCheckpoint>), Error> {
     let secret = format!("{:032x}", rand::random::<u128>());
     let same = all.iter().find_map(|found| match found {
-        BackupFolder::Unfinished(started) if started.id == id && started.of == of => Some(started),
+        BackupFolder::Unfinished(started) if started.id == id && started.source == of => {
+            Some(started)
+        }
         _ => None,
     });
     let Some(started) = same else {
@@ -25,10 +27,10 @@ pub(crate) async fn start_or_resume(
         let started = BackupLease {
             name: new_backup_name(now),
             id,
-            of,
-            begun: now,
+            source: of,
+            started_at: now,
             secret,
-            by: this_process(),
+            holder: this_process(),
         };
         started.write(location).await?;
         return Ok((started, Vec::new()));
@@ -36,7 +38,7 @@ pub(crate) async fn start_or_resume(
     ensure_not_running(location, started).await?;
     tracing::info!(name = started.name, "resuming an interrupted backup");
     // The new secret fences off tablets that still work for the interrupted process.
-    let started = BackupLease { secret, by: this_process(), ..started.clone() };
+    let started = BackupLease { secret, holder: this_process(), ..started.clone() };
     started.write(location).await?;
     let parts = started.checkpoints(location).await?;
     Ok((started, parts))

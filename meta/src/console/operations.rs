@@ -39,7 +39,8 @@ pub(super) struct Operation {
     /// The seconds since the operation started or, if finished, since it ended. `null` while it is queued.
     pub age_s: Option<u64>,
     /// The reason for the failure.
-    pub why: String,
+    #[serde(rename = "why")]
+    pub reason: String,
 }
 
 /// A recorded operation or job.
@@ -101,7 +102,7 @@ impl Recorded<'_> {
                 ),
                 task: op.task.clone(),
                 age_s,
-                why: op.why.clone(),
+                reason: op.reason.clone(),
             },
             Self::Job(id, job) => Operation {
                 id,
@@ -109,7 +110,7 @@ impl Recorded<'_> {
                 tablets: endpoints(&mut job.tablets.iter().copied()),
                 task: format!("{} operations done, {} failed", job.done, job.failed),
                 age_s,
-                why: job.why.clone(),
+                reason: job.reason.clone(),
                 ..Operation::default()
             },
         }

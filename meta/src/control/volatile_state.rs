@@ -110,7 +110,7 @@ struct HealthHistory {
 /// A partition without a leader.
 #[derive(Debug)]
 struct Blocked {
-    why: String,
+    reason: String,
     /// The time when the partition is logged next.
     next_log_at: Millis,
 }
@@ -378,7 +378,7 @@ impl VolatileState {
         let noted = obstacles.into_iter().map(|(key, reason)| {
             let says =
                 before.remove(&key).map_or(now.plus(LEADERLESS_LOG_DELAY), |b| b.next_log_at);
-            (key, Blocked { why: reason, next_log_at: says })
+            (key, Blocked { reason, next_log_at: says })
         });
         self.blocked = noted.collect();
     }
@@ -392,7 +392,7 @@ impl VolatileState {
     /// Returns why the partition had no leader in the last plan, or `None` if it has one or one is being elected.
     #[must_use]
     pub fn leaderless_reason(&self, key: PartitionKey) -> Option<&str> {
-        self.blocked.get(&key).map(|b| b.why.as_str())
+        self.blocked.get(&key).map(|b| b.reason.as_str())
     }
 
     /// Returns the leaderless partitions that are due to be logged, as a count per reason.
@@ -400,7 +400,7 @@ impl VolatileState {
         let mut warnings = BTreeMap::new();
         for blocked in self.blocked.values_mut().filter(|b| b.next_log_at <= now) {
             blocked.next_log_at = now.plus(LEADERLESS_LOG_INTERVAL);
-            *warnings.entry(blocked.why.clone()).or_default() += 1;
+            *warnings.entry(blocked.reason.clone()).or_default() += 1;
         }
         warnings
     }

@@ -80,7 +80,7 @@ impl RaftNetwork<TypeConfig> for AcceptingNetwork {
 
 struct Member {
     raft: Raft,
-    heard: UnboundedReceiver<(u64, SenderRole, Instant)>,
+    received: UnboundedReceiver<(u64, SenderRole, Instant)>,
     log: LogStore,
     /// Keeps a blocking task running, which prevents Tokio from advancing the clock while a thread syncs the log.
     _clock_guard: std::sync::mpsc::Sender<()>,
@@ -107,7 +107,7 @@ impl Member {
         let settings = Arc::new(settings(&config).validate().unwrap());
         let raft =
             Raft::new(1, settings, AcceptingNetwork(0, tell), log.clone(), machine).await.unwrap();
-        Self { raft, heard: received, log, _clock_guard: clock_guard, _dir: dir }
+        Self { raft, received, log, _clock_guard: clock_guard, _dir: dir }
     }
 
     /// Advances the clock by milliseconds until the member sends a message.
@@ -118,7 +118,7 @@ impl Member {
                 self.log.synced().await.unwrap();
                 tokio::task::yield_now().await;
             }
-            if let Ok(message) = self.heard.try_recv() {
+            if let Ok(message) = self.received.try_recv() {
                 return message;
             }
             tokio::time::advance(Duration::from_millis(1)).await;

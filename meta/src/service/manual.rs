@@ -82,7 +82,7 @@ impl NameserverService {
                     false => u32::try_from(volatile.remaining(state, job)).unwrap_or(u32::MAX),
                 },
                 why: match job.status.is_final() {
-                    true => job.why.clone(),
+                    true => job.reason.clone(),
                     false => volatile.waits_for(state, job),
                 },
             });

@@ -83,7 +83,7 @@ impl RegistryService {
             dir_uuid: request.dir_uuid,
             boot_id: request.boot_id,
             clean: request.clean,
-            damaged: request.inventory.iter().filter(|i| i.damaged).map(key).collect(),
+            corrupt: request.inventory.iter().filter(|i| i.damaged).map(key).collect(),
             highest: TableId(request.inventory.iter().map(|i| i.tid).max().unwrap_or(0)),
             // Format level 1 has no such field.
             level: if level.is_first() { level } else { known },

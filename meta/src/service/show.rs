@@ -80,7 +80,7 @@ pub(super) fn ops(
         start_time: if op.status == OpStatus::Inited { 0 } else { op.start },
         end_time: op.end,
         cur_task: op.task.clone(),
-        why: waits(op).map_or_else(|| op.why.clone(), str::to_owned),
+        why: waits(op).map_or_else(|| op.reason.clone(), str::to_owned),
     };
     selected.map(row).collect()
 }

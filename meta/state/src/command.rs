@@ -401,7 +401,8 @@ pub struct Register {
     /// Whether the last shutdown was clean.
     pub clean: bool,
     /// The partitions with corruption that is not proven harmless (R30).
-    pub damaged: Vec<PartitionKey>,
+    #[serde(rename = "damaged")]
+    pub corrupt: Vec<PartitionKey>,
     /// The highest table id for which the tablet has data on disk. New tables get higher ids (R37).
     #[serde(default)]
     pub highest: TableId,

@@ -84,7 +84,8 @@ pub struct Job {
     pub end: u64,
     /// The reason for the final status, for operators.
     #[serde(default)]
-    pub why: String,
+    #[serde(rename = "why")]
+    pub reason: String,
     /// The Raft index of the last change.
     pub version: Version,
 }

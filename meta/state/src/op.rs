@@ -212,7 +212,8 @@ pub struct Op {
     pub hold: bool,
     /// The reason for the final status, for operators.
     #[serde(default)]
-    pub why: String,
+    #[serde(rename = "why")]
+    pub reason: String,
     /// Whether the cluster started the operation to rebuild or rebalance replicas. Turning that feature off cancels it
     /// if it is still queued. Set from level 3 on.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]

@@ -83,11 +83,11 @@ impl State {
         }
         let reason = "the nameservers were lost";
         for op in self.ops.values_mut().filter(|op| !op.status.is_final()) {
-            (op.status, op.why, op.end) = (OpStatus::Canceled, reason.into(), op.start.max(1));
+            (op.status, op.reason, op.end) = (OpStatus::Canceled, reason.into(), op.start.max(1));
             op.version = Version(index);
         }
         for job in self.jobs.values_mut().filter(|job| !job.status.is_final()) {
-            (job.status, job.why, job.end) = (OpStatus::Canceled, reason.into(), job.start);
+            (job.status, job.reason, job.end) = (OpStatus::Canceled, reason.into(), job.start);
             job.version = Version(index);
         }
         self

@@ -67,7 +67,7 @@ struct BackupPlan {
 struct PartitionBackupTask {
     node: Arc<Node>,
     key: PartitionKey,
-    place: BackupLocation,
+    location: BackupLocation,
     folder: String,
     pace: ByteRateLimiter,
     done: Arc<AtomicU64>,
@@ -101,7 +101,7 @@ async fn save(
     let saving = PartitionBackupTask {
         node,
         key,
-        place: location,
+        location,
         folder,
         pace: ByteRateLimiter::new(request.bytes_s),
         done,
@@ -214,7 +214,7 @@ impl PartitionBackupTask {
     ) -> Result<ChunkWriter, Refusal> {
         let path =
             format!("{}/{}_{last}_{:08x}.{kind}.zst", self.folder, self.key, rand::random::<u32>());
-        ChunkWriter::create(&self.place, path, expected).await.map_err(|e| backup_failed(&e))
+        ChunkWriter::create(&self.location, path, expected).await.map_err(|e| backup_failed(&e))
     }
 
     async fn record_and_throttle(&self, bytes: u64) {
@@ -267,8 +267,8 @@ impl PartitionBackupTask {
         let entries = {
             let shard = self.node.shard(self.key);
             let p = shard.partitions.get(&self.key).ok_or(Code::TableNotFound)?;
-            let (node, places) = (self.node.clone(), p.entries.places.clone());
-            Arc::new(CommittedEntryReader { node, key: self.key, places, to, until })
+            let (node, places) = (self.node.clone(), p.entries.offset_index.clone());
+            Arc::new(CommittedEntryReader { node, key: self.key, offset_index: places, to, until })
         };
         let reader = entries.clone();
         let first = tokio::task::spawn_blocking(move || reader.read(from, 0)).await;
@@ -314,7 +314,7 @@ fn save_error(error: Error) -> Refusal {
 struct CommittedEntryReader {
     node: Arc<Node>,
     key: PartitionKey,
-    places: OffsetIndex,
+    offset_index: OffsetIndex,
     to: Offset,
     /// Entries admitted after this timestamp are skipped; 0 disables the limit.
     until: u64,
@@ -328,7 +328,8 @@ impl CommittedEntryReader {
             return Ok(Vec::new());
         }
         let log = &self.node.log;
-        let read = offset_index::read_entries(log, &self.places, self.key, from, self.to, bytes);
+        let read =
+            offset_index::read_entries(log, &self.offset_index, self.key, from, self.to, bytes);
         let mut records = read.map_err(io::Error::other)?;
         for record in &records {
             if !matches!(log::parse(record.raw()).next(), Some(Ok(_))) {

@@ -46,7 +46,7 @@ impl Node {
                     applied: p.applied,
                     commit: p.applied.min(p.core.commit()),
                     dedup: dedup.to_snapshot(),
-                    places: p.entries.places.clone(),
+                    offset_index: p.entries.offset_index.clone(),
                     tail: p.entries.entries_after(p.applied),
                     grown: p.store.bytes_since_snapshot(),
                     indexes: p.store.write_checkpoint(to)?,

@@ -212,7 +212,7 @@ impl Node {
         if header.indexes.len() > table.indexes.len() {
             return Err(SnapshotError::Aborted("this replica does not know yet of an index in it"));
         }
-        if let Some(reason) = &header.damaged {
+        if let Some(reason) = &header.corruption {
             return Err(snapshot.invalid(&format!("its copy was damaged: {reason}")).into());
         }
         Ok(table.clone())

@@ -42,7 +42,7 @@ impl PeerLog {
 struct IntactReplica {
     last: Offset,
     epochs: Epochs,
-    places: OffsetIndex,
+    offset_index: OffsetIndex,
     snapshot: Option<Arc<Snapshot>>,
 }
 
@@ -67,7 +67,7 @@ impl Node {
             let intact = p.filter(|p| p.health.is_intact()).map(|p| IntactReplica {
                 last: p.last(),
                 epochs: p.entries.epochs.clone(),
-                places: p.entries.places.clone(),
+                offset_index: p.entries.offset_index.clone(),
                 snapshot: p.store.snapshot().cloned(),
             });
             (shard.last(key).unwrap_or_default(), intact)
@@ -97,7 +97,7 @@ impl Node {
         if first > copy.last {
             return Ok(());
         }
-        let readable = copy.places.first().unwrap_or(copy.last.next());
+        let readable = copy.offset_index.first().unwrap_or(copy.last.next());
         if let Some(snapshot) = copy.snapshot.as_ref().filter(|_| readable > first) {
             self.save_snapshot(key, snapshot.path())?;
         }
@@ -105,7 +105,7 @@ impl Node {
         while next <= copy.last {
             let corrupt = |e| io::Error::new(io::ErrorKind::InvalidData, e);
             let found =
-                read_entries(&self.log, &copy.places, key, next, copy.last, SAVED_FILE_BYTES);
+                read_entries(&self.log, &copy.offset_index, key, next, copy.last, SAVED_FILE_BYTES);
             let found = found.map_err(corrupt)?;
             let Some(end) = found.last() else { break };
             let raw: Vec<u8> = found.iter().flat_map(|r| r.raw().iter().copied()).collect();

@@ -138,7 +138,7 @@ impl Section<'_> {
         if last <= to {
             return Ok(to);
         }
-        let (log, places) = (&self.node.log, &p.entries.places);
+        let (log, places) = (&self.node.log, &p.entries.offset_index);
         let records = offset_index::read_entries(log, places, key, to.next(), last, usize::MAX)
             .map_err(std::io::Error::other)?;
         let raw: Vec<u8> = records.iter().flat_map(|r| r.raw().iter().copied()).collect();

@@ -179,7 +179,9 @@ impl Shard {
     pub(super) fn shipped_from(&self) -> Option<Position> {
         let ships = self.outgoing.values().flat_map(|o| &o.ships);
         ships
-            .filter_map(|(key, ship)| self.partitions.get(key)?.entries.places.before(ship.next))
+            .filter_map(|(key, ship)| {
+                self.partitions.get(key)?.entries.offset_index.before(ship.next)
+            })
             .min()
     }
 }

@@ -69,7 +69,7 @@ struct SnapshotPlan {
     header: Header,
     table: Arc<Table>,
     previous: Option<Arc<Snapshot>>,
-    places: OffsetIndex,
+    offset_index: OffsetIndex,
     rebuilt: u64,
     /// Whether expiry is enabled for the store.
     expires: bool,
@@ -221,13 +221,13 @@ impl Node {
                 dedup: Default::default(),
                 replay_from,
                 uncleans: uncleans(p),
-                damaged: p.health.corruption().map(Into::into),
+                corruption: p.health.corruption().map(Into::into),
                 values_end: 0,
                 indexes: Vec::new(),
             },
             table,
             previous: p.store.snapshot().cloned(),
-            places: p.entries.places.clone(),
+            offset_index: p.entries.offset_index.clone(),
             rebuilt: p.rebuild_count,
             expires: p.store.expires(),
             free,
@@ -255,7 +255,7 @@ impl Node {
             None => (Store::new(plan.table.clone()), Dedup::default()),
         };
         store.set_expires(plan.expires);
-        let source = ReplaySource { log: &self.log, places: &plan.places, key };
+        let source = ReplaySource { log: &self.log, offset_index: &plan.offset_index, key };
         let (from, to) = (store.base().next(), plan.header.offset);
         source
             .replay(from, to, &mut store, Some(&mut dedup), &go_on)
@@ -337,9 +337,9 @@ impl Node {
                     drop(before);
                     return Ok(());
                 }
-                (p.entries.places.clone(), p.applied)
+                (p.entries.offset_index.clone(), p.applied)
             };
-            let source = ReplaySource { log: &self.log, places: &places, key };
+            let source = ReplaySource { log: &self.log, offset_index: &places, key };
             let go_on = || self.check_not_stopping().is_ok();
             have = source
                 .replay(have.next(), to, &mut store, None, &go_on)
@@ -356,7 +356,7 @@ fn unchanged_replica<'a>(
     plan: &SnapshotPlan,
 ) -> Result<&'a mut LocalReplica, SnapshotError> {
     let p = shard.partitions.get_mut(&key).ok_or(Refusal::from(Code::TableNotFound))?;
-    if p.rebuild_count != plan.rebuilt || p.health.is_intact() == plan.header.damaged.is_some() {
+    if p.rebuild_count != plan.rebuilt || p.health.is_intact() == plan.header.corruption.is_some() {
         return Err(SnapshotError::Aborted(
             "entries were rolled back, or the replica became corrupt",
         ));

@@ -193,7 +193,7 @@ fn check(
             header.created_index
         ));
     }
-    if let Some(reason) = &header.damaged {
+    if let Some(reason) = &header.corruption {
         return invalid(format!("the leader's snapshot was made from a corrupt replica: {reason}"));
     }
     if header.offset < want.offset {

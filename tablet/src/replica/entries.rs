@@ -41,7 +41,7 @@ pub struct RecentEntry {
 /// An index of one replica's entries in the log.
 pub struct ReplicaLog {
     /// A sparse map from offset to log position.
-    pub places: OffsetIndex,
+    pub offset_index: OffsetIndex,
     /// Epochs of the entries in the log, as written (the core's may be ahead while a write fails).
     pub epochs: Epochs,
     /// The highest epoch in the log.
@@ -62,7 +62,7 @@ impl ReplicaLog {
     #[must_use]
     pub fn new(loaded: &mut RecoveredReplica) -> Self {
         Self {
-            places: std::mem::take(&mut loaded.places),
+            offset_index: std::mem::take(&mut loaded.offset_index),
             epochs: loaded.epochs.clone(),
             epoch: loaded.epoch,
             released: loaded.released,
@@ -97,7 +97,7 @@ impl ReplicaLog {
             self.replay_from = new.at;
         }
         self.recent.1.push_back(new);
-        self.places.push(offset, new.at);
+        self.offset_index.push(offset, new.at);
         self.epochs.appended(new.epoch, offset);
         self.epoch = self.epoch.max(new.epoch);
         while self.recent.1.len() > RECENT_ENTRY_COUNT && self.recent.0 <= applied {
@@ -114,7 +114,7 @@ impl ReplicaLog {
             let left = usize::try_from(to.0 + 1 - self.recent.0.0).unwrap_or(usize::MAX);
             self.recent.1.truncate(left);
         }
-        self.places.truncate(to, record_at);
+        self.offset_index.truncate(to, record_at);
         self.epochs.truncate(to);
     }
 
@@ -127,7 +127,7 @@ impl ReplicaLog {
     pub fn installed(&mut self, header: &Header, at: Position) {
         self.epochs = header.epochs.clone();
         self.epoch = self.epoch.max(header.last_epoch);
-        self.places = OffsetIndex::default();
+        self.offset_index = OffsetIndex::default();
         self.recent = (header.offset.next(), VecDeque::new());
         (self.replay_from, self.installed, self.released) = (at, true, false);
     }
@@ -155,7 +155,7 @@ impl ReplicaLog {
     /// Returns the first offset that is still in the log. A follower that needs an earlier entry needs a snapshot.
     #[must_use]
     pub fn floor(&self) -> Offset {
-        self.places.first().map_or(self.recent.0, |first| first.min(self.recent.0))
+        self.offset_index.first().map_or(self.recent.0, |first| first.min(self.recent.0))
     }
 
     /// Returns the last offset that is no longer in the log.
@@ -171,7 +171,7 @@ impl ReplicaLog {
         let needed = (self.last() >= first && self.replay_from >= start)
             .then_some((first, self.replay_from))
             .filter(|_| !self.installed);
-        self.places.trim(start, needed);
+        self.offset_index.trim(start, needed);
         while self.recent.1.front().is_some_and(|r| r.at < start) && self.recent.0 <= applied {
             self.recent.1.pop_front();
             self.recent.0 = self.recent.0.next();
@@ -191,7 +191,7 @@ impl ReplicaLog {
         if let Some(recent) = self.recent(offset) {
             return Ok(recent.at);
         }
-        let found = offset_index::read_entries(log, &self.places, key, offset, offset, 0)?;
+        let found = offset_index::read_entries(log, &self.offset_index, key, offset, offset, 0)?;
         found.first().map(|r| r.position()).ok_or(EntryReadError::Missing)
     }
 
@@ -209,7 +209,7 @@ impl ReplicaLog {
         if self.recent(from).is_none() {
             return Ok(offset_index::read_entries(
                 log,
-                &self.places,
+                &self.offset_index,
                 key,
                 from,
                 self.last(),

@@ -169,7 +169,7 @@ pub struct StoreRebuild {
     /// The active snapshot, if any.
     pub snapshot: Option<Arc<Snapshot>>,
     /// The log positions of the entries.
-    pub places: OffsetIndex,
+    pub offset_index: OffsetIndex,
     /// The last entry to apply.
     pub to: Offset,
     /// The entries after `to`.
@@ -189,7 +189,7 @@ impl StoreRebuild {
         let mut dedup: Dedup =
             self.snapshot.as_ref().map(|s| (&s.header().dedup).into()).unwrap_or_default();
         let filled = load_base_store(&self.table, self.snapshot, None).and_then(|mut store| {
-            let source = ReplaySource { log, places: &self.places, key };
+            let source = ReplaySource { log, offset_index: &self.offset_index, key };
             source.replay(
                 store.base().next(),
                 self.to,

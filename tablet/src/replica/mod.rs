@@ -286,7 +286,7 @@ impl LocalReplica {
         StoreRebuild {
             table: self.store.table().clone(),
             snapshot: self.store.snapshot().cloned(),
-            places: self.entries.places.clone(),
+            offset_index: self.entries.offset_index.clone(),
             to: self.applied,
             tail: self.entries.entries_after(self.applied),
         }

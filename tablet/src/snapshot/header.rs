@@ -37,7 +37,8 @@ pub struct Header {
     pub uncleans: u64,
     /// The replica's corruption, if the snapshot was made from a corrupt replica and is therefore incomplete.
     #[serde(default)]
-    pub damaged: Option<String>,
+    #[serde(rename = "damaged")]
+    pub corruption: Option<String>,
     /// The file offset at which the values end.
     pub values_end: u64,
     /// The location of each index, in the table's order.

@@ -17,7 +17,7 @@ pub struct RowPointer {
     /// The row's timestamp.
     pub ts: u64,
     /// The location of the row's value.
-    pub place: u64,
+    pub position: u64,
 }
 
 /// The location and size of an index in the file.
@@ -55,7 +55,7 @@ impl Section {
         to.append_length_prefixed(key)?;
         let count = u32::try_from(count).map_err(io::Error::other)?;
         to.extend(&count.to_le_bytes());
-        for RowPointer { ts, place: position } in rows {
+        for RowPointer { ts, position } in rows {
             to.extend(&ts.to_le_bytes());
             to.extend(&position.to_le_bytes());
             to.flush_if_full()?;
@@ -119,7 +119,7 @@ impl<'a> Rows<'a> {
         self.0.iter().map(|row| {
             let (ts, position) = row.split_at(8);
             let number = |bytes| u64_at(bytes, 0).unwrap_or_default();
-            RowPointer { ts: number(ts), place: number(position) }
+            RowPointer { ts: number(ts), position: number(position) }
         })
     }
 }

@@ -62,7 +62,7 @@ fn write(made: &SnapshotContent, path: &Path) -> Vec<u64> {
     for index in &made.indexes {
         writer.index();
         for (key, rows) in index {
-            let rows = rows.iter().map(|(ts, at)| RowPointer { ts: *ts, place: positions[*at] });
+            let rows = rows.iter().map(|(ts, at)| RowPointer { ts: *ts, position: positions[*at] });
             writer.key(key, rows.len(), rows).unwrap();
         }
     }
@@ -107,7 +107,7 @@ proptest! {
             let keys: Index = snapshot.keys(at).map(|key| {
                 let (key, rows) = key.unwrap();
                 let at = |position| positions.iter().position(|p| *p == position).unwrap();
-                (key.to_vec(), rows.iter().map(|p| (p.ts, at(p.place))).collect())
+                (key.to_vec(), rows.iter().map(|p| (p.ts, at(p.position))).collect())
             }).collect();
             prop_assert_eq!(&keys, index);
         }
@@ -169,7 +169,7 @@ proptest! {
         if let Ok(snapshot) = Snapshot::open(&Disk::real(), &path) {
             for at in 0..4 {
                 for key in snapshot.keys(at) {
-                    let _ = key.map(|(_, rows)| rows.iter().filter_map(|p| value(&snapshot, p.place)).count());
+                    let _ = key.map(|(_, rows)| rows.iter().filter_map(|p| value(&snapshot, p.position)).count());
                 }
             }
             for position in 0..sealed.len() as u64 + 20 {

@@ -148,7 +148,7 @@ impl Store {
             }
         }
         let read = if query.needs_only_times() { &[] } else { &points[..] };
-        let values = ValueFiles::new(log, self.snapshot.as_ref(), read.iter().map(|p| p.place));
+        let values = ValueFiles::new(log, self.snapshot.as_ref(), read.iter().map(|p| p.position));
         Ok(QueryPage { query, table, points, keys, next, values })
     }
 }

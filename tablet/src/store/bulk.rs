@@ -52,7 +52,7 @@ impl Store {
                         if bulk.rows.len() <= dimension.index {
                             bulk.rows.resize_with(dimension.index + 1, Vec::new);
                         }
-                        let point = RowPointer { ts: dimension.ts, place: position };
+                        let point = RowPointer { ts: dimension.ts, position };
                         bulk.rows[dimension.index].push(PendingRow::new(dimension.key, point));
                         bulk.count += 1;
                     }

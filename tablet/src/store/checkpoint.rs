@@ -108,7 +108,8 @@ pub(crate) struct ReplicaCheckpoint {
     pub(crate) commit: Offset,
     /// The request ids at `applied`.
     pub(crate) dedup: DedupSnapshot,
-    pub(crate) places: OffsetIndex,
+    #[serde(rename = "places")]
+    pub(crate) offset_index: OffsetIndex,
     /// The entries after `applied`.
     pub(crate) tail: Vec<EntryLocation>,
     /// The size of the entries applied since the snapshot.
@@ -337,8 +338,8 @@ impl SavedIndexes {
             (snapshot, r.replay_from, r.installed);
         (loaded.epoch, loaded.epochs) = (r.epoch, r.epochs.clone());
         (loaded.last, loaded.commit) = (r.last, r.commit);
-        (loaded.dedup, loaded.places, loaded.entries) =
-            ((&r.dedup).into(), r.places.clone(), r.tail.clone());
+        (loaded.dedup, loaded.offset_index, loaded.entries) =
+            ((&r.dedup).into(), r.offset_index.clone(), r.tail.clone());
         loaded.saved = Some(self);
         Ok(loaded)
     }
@@ -375,7 +376,7 @@ mod tests {
             applied: Offset(9),
             commit: Offset(9),
             dedup: requests(level),
-            places: serde_json::from_str("[[9,70000]]").unwrap(),
+            offset_index: serde_json::from_str("[[9,70000]]").unwrap(),
             tail: vec![EntryLocation { offset: Offset(10), epoch: Epoch(4), at: Position(70_100) }],
             grown: 300,
             indexes: Vec::new(),
@@ -388,7 +389,7 @@ mod tests {
             let _ = Disk::real().remove_file(&path);
             let mut to = Writer::create(&Disk::real(), &path, MAGIC, FORMAT).unwrap();
             let mut section = Section::begin(&to);
-            let row = RowPointer { ts: 17, place: 70_050 };
+            let row = RowPointer { ts: 17, position: 70_050 };
             section.key(&mut to, b"c1", 1, [row].into_iter()).unwrap();
             // The bytes do not depend on whether the sample was written or read.
             let mut header: Header =

@@ -83,7 +83,7 @@ impl Store {
     ) -> Result<bool, CorruptValue> {
         // A row in the snapshot has lost its log position, so compare its value instead.
         let in_snapshot =
-            || self.rows_at(dimension).iter().any(|point| point.place & IN_SNAPSHOT != 0);
+            || self.rows_at(dimension).iter().any(|point| point.position & IN_SNAPSHOT != 0);
         Ok(self.contains_row_of_record(record, dimension, row)
             || (in_snapshot() && self.contains_row(log, dimension, row.value)?))
     }
@@ -97,7 +97,7 @@ impl Store {
         row: &Row<'_>,
     ) -> bool {
         let position = record.0 + (RECORD_HEADER + row.value_offset) as u64;
-        self.rows_at(dimension).iter().any(|point| point.place == position)
+        self.rows_at(dimension).iter().any(|point| point.position == position)
     }
 
     /// Returns the rows with the key and timestamp of `dimension`.

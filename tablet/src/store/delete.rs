@@ -33,7 +33,7 @@ const KEYS_PER_STEP: usize = 256;
 
 /// Identifies a row in another index.
 struct RowIdentity {
-    place: u64,
+    position: u64,
     /// The row's timestamp in that index, if known.
     ts: Option<u64>,
     /// The hash of the row's value.
@@ -246,7 +246,7 @@ impl Store {
                 let index = &table.indexes[*at];
                 let ts =
                     table.time_beside(index, &values, (&table.indexes[source_index], point.ts));
-                let twin = RowIdentity { place: point.place, ts, hash };
+                let twin = RowIdentity { position: point.position, ts, hash };
                 identities.entry((*at, table.key(index, &values))).or_default().push(twin);
             }
         }
@@ -280,12 +280,12 @@ impl Store {
             }
             None => list.iter_from(0).collect(),
         };
-        let positions: HashSet<u64> = identities.iter().map(|twin| twin.place).collect();
+        let positions: HashSet<u64> = identities.iter().map(|twin| twin.position).collect();
         let (mut gone, others): (Vec<_>, Vec<_>) =
-            candidates.into_iter().partition(|point| positions.contains(&point.place));
+            candidates.into_iter().partition(|point| positions.contains(&point.position));
         if may_be_copied && gone.len() < identities.len() {
-            let found: HashSet<u64> = gone.iter().map(|point| point.place).collect();
-            let missing = identities.iter().filter(|twin| !found.contains(&twin.place));
+            let found: HashSet<u64> = gone.iter().map(|point| point.position).collect();
+            let missing = identities.iter().filter(|twin| !found.contains(&twin.position));
             let alike: HashSet<(Option<u64>, u64)> = missing.map(|t| (t.ts, t.hash)).collect();
             for point in others {
                 let hash = self.with_value(log, point, entry::hash)?;
@@ -304,8 +304,8 @@ impl Store {
         point: RowPointer,
         see: impl FnOnce(&[u8]) -> R,
     ) -> Result<R, CorruptValue> {
-        let values = ValueFiles::new(log, self.snapshot.as_ref(), std::iter::once(point.place));
-        values.with_value(point.place, see)
+        let values = ValueFiles::new(log, self.snapshot.as_ref(), std::iter::once(point.position));
+        values.with_value(point.position, see)
     }
 }
 

@@ -94,12 +94,12 @@ impl Store {
             if before.replace(key).is_some_and(|before| !ordered(before, key)) {
                 return Err("keys are not in order");
             }
-            if rows.iter().any(|row| position(row.place).is_none()) {
+            if rows.iter().any(|row| position(row.position).is_none()) {
                 return Err("a row is beyond the values");
             }
             let rows = rows
                 .iter()
-                .map(|p| RowPointer { place: position(p.place).unwrap_or(p.place), ..p });
+                .map(|p| RowPointer { position: position(p.position).unwrap_or(p.position), ..p });
             index.load(key, List::ordered(rows).ok_or("rows are not in order")?);
         }
         if index.rows() != rows {
@@ -146,7 +146,7 @@ impl Store {
             .collect();
         let positions = || {
             let keys = indexes.iter().flatten();
-            keys.flat_map(|(_, list)| list.iter_from(0).map(|point| point.place))
+            keys.flat_map(|(_, list)| list.iter_from(0).map(|point| point.position))
         };
         let values = ValueFiles::new(log, self.snapshot.as_ref(), positions());
         let mut moved = Relocations::new(positions());
@@ -156,9 +156,9 @@ impl Store {
             }
             let (_, list) = keys;
             for point in list.iter_from(0) {
-                moved.write_once(point.place, || {
+                moved.write_once(point.position, || {
                     values
-                        .with_value(point.place, |value| to.value(value))
+                        .with_value(point.position, |value| to.value(value))
                         .map_err(io::Error::other)
                         .and_then(|written| written)
                 })?;
@@ -169,7 +169,7 @@ impl Store {
             to.index();
             for (key, list) in keys {
                 let rows =
-                    list.iter_from(0).map(|p| RowPointer { ts: p.ts, place: found(p.place) });
+                    list.iter_from(0).map(|p| RowPointer { ts: p.ts, position: found(p.position) });
                 to.key(key, list.len(), rows)?;
             }
         }

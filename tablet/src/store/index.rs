@@ -508,8 +508,8 @@ mod tests {
             for (position, step) in (0u64..).zip(steps) {
                 match step {
                     Operation::Insert(number, ts) => {
-                        index.insert(&key(number), RowPointer { ts, place: position }, ALL);
-                        naive.entry(key(number)).or_default().push(RowPointer { ts, place: position });
+                        index.insert(&key(number), RowPointer { ts, position }, ALL);
+                        naive.entry(key(number)).or_default().push(RowPointer { ts, position });
                     }
                     Operation::Remove(number) => {
                         index.remove(&key(number));
@@ -550,15 +550,15 @@ mod tests {
         let key = |i: u32| format!("key-{:06}", i * 7919 % 10_007).into_bytes();
         let mut index = Index::default();
         for i in 0..10_000 {
-            index.insert(&key(i), RowPointer { ts: 1, place: i.into() }, ALL);
+            index.insert(&key(i), RowPointer { ts: 1, position: i.into() }, ALL);
         }
         check(&index);
         assert!(index.buckets.len() > 80);
         // Another index, which had other keys in between.
         let mut other = Index::default();
         for i in (0..10_000u32).rev() {
-            other.insert(&i.to_le_bytes(), RowPointer { ts: 1, place: 1 }, ALL);
-            other.insert(&key(i), RowPointer { ts: 1, place: i.into() }, ALL);
+            other.insert(&i.to_le_bytes(), RowPointer { ts: 1, position: 1 }, ALL);
+            other.insert(&key(i), RowPointer { ts: 1, position: i.into() }, ALL);
         }
         (0..10_000u32).for_each(|i| other.remove(&i.to_le_bytes()));
         check(&other);
@@ -589,7 +589,7 @@ mod tests {
                 let mut index = Index::default();
                 for ts in 0..per_key {
                     for name in &names {
-                        index.insert(name.as_bytes(), RowPointer { ts, place: ts }, ALL);
+                        index.insert(name.as_bytes(), RowPointer { ts, position: ts }, ALL);
                     }
                 }
                 let bytes = index.heap() as f64 / index.rows() as f64;
@@ -604,7 +604,7 @@ mod tests {
         let mut index = Index::default();
         for ts in 0..3 {
             for key in 0..3000u32 {
-                index.insert(&key.to_le_bytes(), RowPointer { ts, place: ts }, ALL);
+                index.insert(&key.to_le_bytes(), RowPointer { ts, position: ts }, ALL);
             }
         }
         let order: Vec<Vec<u8>> = index.iter_from(b"").map(|(key, _)| key.to_vec()).collect();
@@ -620,7 +620,7 @@ mod tests {
     fn a_long_list_is_copied_only_when_an_eighth_of_it_has_expired() {
         let mut index = Index::default();
         for ts in 0..1000 {
-            index.insert(b"k", RowPointer { ts, place: ts }, ALL);
+            index.insert(b"k", RowPointer { ts, position: ts }, ALL);
         }
         for (lat, rows) in [(900, 1000), (880, 880)] {
             let ttl = Retention::from(Ttl { kind: TtlKind::Latest, abs: 0, lat });
@@ -634,12 +634,12 @@ mod tests {
         let ttl = Retention::from(Ttl { kind: TtlKind::Absolute, abs: 1, lat: 0 });
         let mut index = Index::default();
         for key in 0..1000u32 {
-            index.insert(&key.to_le_bytes(), RowPointer { ts: 1000, place: 1 }, ALL);
-            index.insert(&key.to_le_bytes(), RowPointer { ts: 500_000, place: 2 }, ALL);
+            index.insert(&key.to_le_bytes(), RowPointer { ts: 1000, position: 1 }, ALL);
+            index.insert(&key.to_le_bytes(), RowPointer { ts: 500_000, position: 2 }, ALL);
         }
         sweep(&mut index, &ttl, 100_000);
         assert_eq!(index.rows(), 1000);
-        assert_eq!(index.get(&7u32.to_le_bytes()).unwrap().newest().place, 2);
+        assert_eq!(index.get(&7u32.to_le_bytes()).unwrap().newest().position, 2);
         check(&index);
         sweep(&mut index, &ttl, 600_000);
         assert_eq!((index.rows(), index.heap()), (0, 0));

@@ -146,7 +146,7 @@ mod tests {
         let mut naive = Naive::default();
         let mut list = None;
         for (position, ts) in (0u64..).zip(times) {
-            let point = RowPointer { ts, place: position };
+            let point = RowPointer { ts, position };
             naive.insert(point);
             match &mut list {
                 None => list = Some(List::new(point)),
@@ -179,7 +179,7 @@ mod tests {
             // Insert a long ascending sequence, followed by some random timestamps.
             let (mut list, mut naive) = inserted((0..3000).map(|i| i * span / 3000));
             for (position, ts) in (10_000..).zip(times) {
-                let point = RowPointer { ts: ts * span / 400, place: position };
+                let point = RowPointer { ts: ts * span / 400, position };
                 list.insert(point);
                 naive.insert(point);
             }
@@ -187,7 +187,7 @@ mod tests {
             list.keep(keep);
             naive.0.truncate(keep.max(1));
             check(&list, &naive, at, span / 2);
-            let point = RowPointer { ts: span / 3, place: 1 };
+            let point = RowPointer { ts: span / 3, position: 1 };
             list.insert(point);
             naive.insert(point);
             check(&list, &naive, 0, span / 3);
@@ -202,12 +202,12 @@ mod tests {
                 List::ordered(list.iter_from(0).collect::<Vec<_>>().into_iter()).unwrap();
             check(&again, &naive, 3, 50);
             assert!(again.heap() <= list.heap());
-            let point = RowPointer { ts: 51, place: 1 };
+            let point = RowPointer { ts: 51, position: 1 };
             again.insert(point);
             naive.insert(point);
             check(&again, &naive, 0, 50);
         }
-        let point = |ts| RowPointer { ts, place: 0 };
+        let point = |ts| RowPointer { ts, position: 0 };
         assert!(List::ordered([].into_iter()).is_none());
         assert!(List::ordered([point(1), point(2)].into_iter()).is_none());
         assert!(List::ordered([point(9), point(1), point(2)].into_iter()).is_none());

@@ -314,7 +314,7 @@ impl Store {
                         if let (Some(index), Some(limit)) =
                             (self.indexes.get_mut(dimension.index), limit)
                         {
-                            let point = RowPointer { ts: dimension.ts, place: position };
+                            let point = RowPointer { ts: dimension.ts, position };
                             if let Some(hash) = index.insert(dimension.key, point, limit)
                                 && self.overfull_keys.len() < MAX_OVERFULL_KEYS
                             {

@@ -161,7 +161,7 @@ impl FoundRows {
                 return Ok(ScanRemainder { finished: false, left });
             }
             bytes += ROW_OVERHEAD_BYTES
-                + values.with_value(point.place, |value| {
+                + values.with_value(point.position, |value| {
                     wanted = row(point.ts, value);
                     value.len()
                 })?;
@@ -176,9 +176,9 @@ impl FoundRows {
     pub fn prefetch(&self) -> usize {
         let mut values = self.values.reader();
         for point in &self.points {
-            values.prefetch_head(point.place);
+            values.prefetch_head(point.position);
         }
-        let lens = self.points.iter().map(|p| values.prefetch_rest(p.place));
+        let lens = self.points.iter().map(|p| values.prefetch_rest(p.position));
         lens.sum::<usize>().min(self.bytes)
     }
 
@@ -366,7 +366,7 @@ impl Store {
         rest: ScanRemainder,
         bytes: usize,
     ) -> FoundRows {
-        let positions = points.iter().map(|p| p.place);
+        let positions = points.iter().map(|p| p.position);
         let values = ValueFiles::new(log, self.snapshot.as_ref(), positions);
         FoundRows { points, rest, oldest_first: false, bytes, values }
     }

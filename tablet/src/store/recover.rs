@@ -55,7 +55,7 @@ pub struct RecoveredReplica {
     /// The request IDs for deduplication, as of the snapshot or the saved indexes (R32).
     pub dedup: Dedup,
     /// The log positions of the entries, including entries in the snapshot that are still in the log.
-    pub places: OffsetIndex,
+    pub offset_index: OffsetIndex,
     /// The entries after the snapshot.
     pub entries: Vec<EntryLocation>,
     /// The indexes saved at a clean shutdown, which cover the entries between the snapshot and `entries`.
@@ -157,7 +157,7 @@ impl RecoveredReplica {
             epochs: header.epochs.clone(),
             last: header.offset,
             commit: header.offset,
-            damage: header.damaged.clone(),
+            damage: header.corruption.clone(),
             dedup: (&header.dedup).into(),
             snapshot: Some(snapshot.clone()),
             ..Self::default()
@@ -204,17 +204,17 @@ impl RecoveredReplica {
         match record.kind {
             Kind::Entry => {
                 if self.last_obsolete.map(Offset::next) != Some(record.offset) {
-                    self.places = OffsetIndex::default();
+                    self.offset_index = OffsetIndex::default();
                 }
-                self.places.push(record.offset, at);
+                self.offset_index.push(record.offset, at);
                 self.last_obsolete = Some(record.offset);
             }
             Kind::Truncate if self.last_obsolete.is_some_and(|last| record.offset < last) => {
-                self.places.truncate(record.offset, at);
+                self.offset_index.truncate(record.offset, at);
                 self.last_obsolete = Some(record.offset);
             }
             Kind::Purge | Kind::Installed => {
-                (self.places, self.last_obsolete) = (OffsetIndex::default(), None);
+                (self.offset_index, self.last_obsolete) = (OffsetIndex::default(), None);
             }
             Kind::Truncate | Kind::EpochStart | Kind::Ends | Kind::Vote | Kind::Note => {}
         }
@@ -224,7 +224,7 @@ impl RecoveredReplica {
     /// contiguous with the live ones.
     fn enter_live_records(&mut self) {
         if self.last_obsolete.take().is_some_and(|last| last != self.last) {
-            self.places = OffsetIndex::default();
+            self.offset_index = OffsetIndex::default();
         }
     }
 
@@ -241,7 +241,7 @@ impl RecoveredReplica {
         if self.epochs.last().is_none_or(|(epoch, _)| epoch != record.epoch) {
             self.epochs.push(record.epoch, record.offset);
         }
-        self.places.push(record.offset, at);
+        self.offset_index.push(record.offset, at);
         self.entries.push(EntryLocation { offset: record.offset, epoch: record.epoch, at });
         let committed = Offset(record.offset.0.saturating_sub(u64::from(record.commit_lag)));
         self.commit = self.commit.max(committed);
@@ -263,7 +263,7 @@ impl RecoveredReplica {
         self.last = to;
         self.commit = self.commit.min(to);
         self.epochs.truncate(to);
-        self.places.truncate(to, at);
+        self.offset_index.truncate(to, at);
         self.entries.truncate(self.entries.partition_point(|e| e.offset <= to));
     }
 

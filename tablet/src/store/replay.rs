@@ -63,7 +63,7 @@ pub struct ReplaySource<'a> {
     /// The log that contains the entries.
     pub log: &'a Log,
     /// The positions of the entries.
-    pub places: &'a OffsetIndex,
+    pub offset_index: &'a OffsetIndex,
     /// The partition.
     pub key: PartitionKey,
 }
@@ -86,7 +86,7 @@ impl ReplaySource<'_> {
         while next <= to && should_continue() {
             let records = offset_index::read_entries(
                 self.log,
-                self.places,
+                self.offset_index,
                 self.key,
                 next,
                 to,

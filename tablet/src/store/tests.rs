@@ -436,8 +436,8 @@ fn the_log_is_the_same_after_a_restart() {
     let after = replay(&log, &recovery, &BTreeMap::new()).remove(&KEY).unwrap();
     assert_eq!((after.last, after.commit, after.epoch), (before.last, before.commit, before.epoch));
     assert_eq!(
-        (after.entries, after.places, after.epochs),
-        (before.entries, before.places, before.epochs)
+        (after.entries, after.offset_index, after.epochs),
+        (before.entries, before.offset_index, before.epochs)
     );
     assert_eq!((after.dedup, after.damage), (before.dedup, None));
     let store = scene.store(schemaless_table());
@@ -608,7 +608,7 @@ proptest! {
                 LogOperation::Noise(bytes) => scene.noise(bytes),
             }
         }
-        prop_assert_eq!(&scene.loaded().places, &positions);
+        prop_assert_eq!(&scene.loaded().offset_index, &positions);
         let last = scene.entries.len() as u64;
         for (from, count, budget) in asked {
             let to = from + count - 1;

@@ -196,7 +196,7 @@ impl Store {
             }
         }
         let values =
-            ValueFiles::new(log, self.snapshot.as_ref(), rows.iter().map(|(_, p)| p.place));
+            ValueFiles::new(log, self.snapshot.as_ref(), rows.iter().map(|(_, p)| p.position));
         Ok(FoundPage { rows, next, values })
     }
 }
@@ -248,7 +248,7 @@ mod tests {
         for bad in [&[CURSOR_VERSION; 12][..], &[3; 13], &[255; 40]] {
             assert_eq!(Cursor::parse(bad), Err(Malformed("cursor")));
         }
-        let point = |ts| RowPointer { ts, place: 0 };
+        let point = |ts| RowPointer { ts, position: 0 };
         let rows = [9, 7, 7, 7, 1].map(point);
         let mut list = List::ordered(rows.into_iter()).unwrap();
         // The cursor is at the second of three rows with timestamp 7. Two rows remain, however many are inserted before

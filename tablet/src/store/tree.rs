@@ -359,8 +359,8 @@ mod tests {
             let mut tree = Tree::default();
             let mut naive = Vec::new();
             for (position, ts) in (0u64..).zip(&times) {
-                tree.insert(RowPointer { ts: *ts, place: position });
-                naive.push(RowPointer { ts: *ts, place: position });
+                tree.insert(RowPointer { ts: *ts, position });
+                naive.push(RowPointer { ts: *ts, position });
             }
             naive.sort_by_key(|p| p.ts);
             assert!(points(&tree) == naive);

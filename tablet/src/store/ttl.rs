@@ -37,9 +37,9 @@ mod tests {
         fn agrees_with_the_definition_row_by_row(
             minutes in prop::collection::vec(0u64..12, 1..30), abs in 0u64..8, lat in 0u64..8, now in 0u64..14,
         ) {
-            let mut list = List::new(RowPointer { ts: minutes[0] * 60_000, place: 0 });
+            let mut list = List::new(RowPointer { ts: minutes[0] * 60_000, position: 0 });
             for minute in &minutes[1..] {
-                list.insert(RowPointer { ts: minute * 60_000, place: 0 });
+                list.insert(RowPointer { ts: minute * 60_000, position: 0 });
             }
             for kind in [TtlKind::Absolute, TtlKind::Latest, TtlKind::AbsAndLat, TtlKind::AbsOrLat] {
                 let (ttl, now) = (Retention::from(Ttl { kind, abs, lat }), now * 60_000);
@@ -54,7 +54,7 @@ mod tests {
 
     #[test]
     fn row_expires_exactly_at_the_age_limit() {
-        let list = List::new(RowPointer { ts: 60_000, place: 0 });
+        let list = List::new(RowPointer { ts: 60_000, position: 0 });
         let absolute = Retention::from(Ttl { kind: TtlKind::Absolute, abs: 1, lat: 0 });
         assert_eq!(
             (

@@ -26,11 +26,11 @@ pub const NO_CHECKSUM: u64 = 1 << 62;
 
 /// A value that cannot be read or fails checksum verification.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("the value at {at} of the {file} {why}")]
+#[error("the value at {at} of the {file} {reason}")]
 pub struct CorruptValue {
     file: &'static str,
     at: u64,
-    why: &'static str,
+    reason: &'static str,
 }
 
 impl From<CorruptValue> for ApplyError {
@@ -176,7 +176,7 @@ impl ValueFiles {
     /// # Errors
     /// Fails if the value is corrupt.
     pub fn value(&self, point: RowPointer) -> Result<Bytes, CorruptValue> {
-        self.with_value(point.place, Bytes::copy_from_slice)
+        self.with_value(point.position, Bytes::copy_from_slice)
     }
 }
 
@@ -277,9 +277,9 @@ impl<'a> ValueReader<'a> {
         let mut reader = ValueReader { values: self.values, last: self.last };
         while count < MAX_BATCH_ROWS.min(points.len()) && bytes < MAX_BATCH_BYTES {
             if let Some(upcoming) = points.get(count + PREFETCH_DISTANCE_ROWS) {
-                reader.last.prefetch_head(upcoming.place);
+                reader.last.prefetch_head(upcoming.position);
             }
-            let RowPointer { ts, place: position } = points[count];
+            let RowPointer { ts, position } = points[count];
             let value = verified_value(reader.bytes_from(position), position)?;
             rows[count] = (ts, value);
             (count, bytes) = (count + 1, bytes + value.len());
@@ -287,7 +287,7 @@ impl<'a> ValueReader<'a> {
         self.last = reader.last;
         let result = see(&rows[..count]);
         for (point, (_, value)) in points.iter().zip(&rows[..count]) {
-            self.values.check_readable(point.place, value)?;
+            self.values.check_readable(point.position, value)?;
         }
         Ok(result)
     }
@@ -300,7 +300,7 @@ fn position(position: u64) -> Position {
 #[cold]
 fn corrupt_value(place: u64, reason: &'static str) -> CorruptValue {
     let file = if place & IN_SNAPSHOT != 0 { "snapshot" } else { "log" };
-    CorruptValue { file, at: position(place).0, why: reason }
+    CorruptValue { file, at: position(place).0, reason }
 }
 
 /// Returns the value at the start of `bytes`, after verifying its checksum if it has one.

@@ -29,7 +29,7 @@ impl World {
             dir_uuid: format!("directory{}", machine.directory.id),
             boot_id: format!("boot{}", machine.boot),
             clean: machine.directory.clean,
-            damaged: machine.disk.corrupt_partitions(),
+            corrupt: machine.disk.corrupt_partitions(),
             highest: 0.into(),
             level: Default::default(),
             log_end: Default::default(),

@@ -119,7 +119,7 @@ async fn store_that_denies_deletes_still_accepts_backups() {
     // The lease belongs to a process on another machine. Its age is measured by the store's clock, which is fixed in
     // the past.
     let elsewhere = lease::BackupLease {
-        by: lease::ProcessId { machine: "elsewhere".into(), pid: 1 },
+        holder: lease::ProcessId { machine: "elsewhere".into(), pid: 1 },
         ..first.clone()
     };
     elsewhere.write(&location).await.unwrap();
@@ -196,7 +196,7 @@ async fn reading_back_finds_a_file_that_the_store_has_altered() {
     file.write(|to| to.write_all(b"rows")).await.unwrap();
     let chunk = file.finish().await.unwrap();
     let mut made = backup(NAME, &[&chunk.path]);
-    made.tables[0].partitions[0].pieces = vec![chunk.clone()];
+    made.tables[0].partitions[0].chunks = vec![chunk.clone()];
     probe::read_back(&location, &made).await.unwrap();
     location.write(&chunk.path, vec![0; chunk.bytes as usize]).await.unwrap();
     assert!(probe::read_back(&location, &made).await.is_err());

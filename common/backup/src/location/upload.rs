@@ -30,7 +30,7 @@ fn part_bytes(length: u64) -> u64 {
 
 /// A multipart upload. Dropping it unfinished aborts the upload.
 pub(crate) struct Upload {
-    place: BackupLocation,
+    location: BackupLocation,
     store: Arc<dyn MultipartStore>,
     name: String,
     path: Path,
@@ -55,7 +55,7 @@ impl Upload {
         let path = location.path(name);
         let id = location.with_retries(name, || store.create_multipart(&path)).await?;
         Ok(Self {
-            place: location.clone(),
+            location: location.clone(),
             store: store.clone(),
             name: name.to_owned(),
             path,
@@ -87,7 +87,8 @@ impl Upload {
         while self.in_flight.len() >= max_in_flight.max(1) {
             self.wait_for_part().await?;
         }
-        let (location, store, name) = (self.place.clone(), self.store.clone(), self.name.clone());
+        let (location, store, name) =
+            (self.location.clone(), self.store.clone(), self.name.clone());
         let (path, id, number) = (self.path.clone(), self.id.clone(), self.started_parts);
         self.started_parts += 1;
         self.in_flight.spawn(async move {
@@ -117,11 +118,15 @@ impl Upload {
         }
         let parts: Vec<PartId> = std::mem::take(&mut self.parts).into_values().collect();
         let complete = || self.store.complete_multipart(&self.path, &self.id, parts.clone());
-        match self.place.with_retries(&self.name, complete).await {
+        match self.location.with_retries(&self.name, complete).await {
             Ok(_) => {}
             // An earlier attempt succeeded, but its response was lost.
             Err(Error::Missing(_))
-                if self.place.length(&self.name).await.is_ok_and(|there| there == self.length) => {}
+                if self
+                    .location
+                    .length(&self.name)
+                    .await
+                    .is_ok_and(|there| there == self.length) => {}
             Err(e) => return Err(e),
         }
         self.completed = true;

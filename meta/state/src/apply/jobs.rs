@@ -64,7 +64,7 @@ impl Step<'_> {
             failed: 0,
             start: (self.now / 1000).max(1),
             end: 0,
-            why: reason,
+            reason,
             version: self.version(),
         };
         self.state.jobs.insert(id, job);
@@ -227,7 +227,7 @@ impl Step<'_> {
         job.status = status;
         // Without a new reason, keep the remark from the start of the job.
         if !reason.is_empty() || self.state.level < Level(3) {
-            reason.clone_into(&mut job.why);
+            reason.clone_into(&mut job.reason);
         }
         job.end = at.max(job.start);
         job.version = version;

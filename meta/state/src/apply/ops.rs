@@ -120,7 +120,7 @@ impl Step<'_> {
             limit: params.limit,
             hold: params.hold,
             maintains: params.maintains,
-            why: String::new(),
+            reason: String::new(),
         };
         self.state.ops.insert(id, op);
         self.changed.insert(Key::Op(id));
@@ -333,7 +333,7 @@ impl Step<'_> {
         let (version, at) = (self.version(), self.now / 1000);
         let Some(op) = self.state.ops.get_mut(&id) else { return };
         op.status = status;
-        reason.clone_into(&mut op.why);
+        reason.clone_into(&mut op.reason);
         if status == OpStatus::Done {
             op.task.clear();
         }

@@ -28,7 +28,7 @@ struct DiskEvidence<'a> {
     /// Whether all unsynced data survived, because the stop was clean or the machine has not rebooted.
     no_tail_lost: bool,
     /// The partitions with corruption that is not proven harmless (R30).
-    damaged: &'a [PartitionKey],
+    corrupt: &'a [PartitionKey],
 }
 
 impl DiskEvidence<'_> {
@@ -36,7 +36,7 @@ impl DiskEvidence<'_> {
     fn doubt(&self, key: PartitionKey, may_lose_tail: bool) -> Option<Doubt> {
         if !self.same_disk {
             Some(Doubt::Disk)
-        } else if self.damaged.contains(&key) {
+        } else if self.corrupt.contains(&key) {
             Some(Doubt::Damage)
         } else if may_lose_tail && !self.no_tail_lost {
             Some(Doubt::Tail)
@@ -93,7 +93,7 @@ impl Step<'_> {
                     || known.incarnation == UNKNOWN_INCARNATION),
             no_tail_lost: register.clean
                 || (!register.boot_id.is_empty() && register.boot_id == known.boot_id),
-            damaged: &register.damaged,
+            corrupt: &register.corrupt,
         };
         let mut past = known.past.clone();
         past.extend(known.starts.iter().filter(|run| !register.starts.contains(run)));

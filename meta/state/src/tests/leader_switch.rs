@@ -30,7 +30,7 @@ fn leads(w: &World, o: &mut Observed, key: PartitionKey, surrendered: bool) {
 
 fn op(w: &World) -> (OpStatus, &str) {
     let op = w.state.ops.values().next_back().expect("an op");
-    (op.status, if op.why.is_empty() { op.task.as_str() } else { op.why.as_str() })
+    (op.status, if op.reason.is_empty() { op.task.as_str() } else { op.reason.as_str() })
 }
 
 #[test]

@@ -70,7 +70,10 @@ fn h17_longest_log_is_elected_uncleanly_when_all_tails_are_lost() {
     assert!(!p.in_sync[0].untrusted && p.history.last().is_some_and(|l| l.unclean));
     assert!(p.replicas.iter().all(|r| r.doubt.is_none()), "doubts go with the memberships");
     let op = w.state.ops.values().next_back().expect("an op");
-    assert_eq!((op.status, op.why.clone()), (OpStatus::Done, format!("tail may be lost: {shown}")));
+    assert_eq!(
+        (op.status, op.reason.clone()),
+        (OpStatus::Done, format!("tail may be lost: {shown}"))
+    );
     assert!(op.auto && plan(&w.state, &all_alive(&w)).is_empty());
     assert_eq!(obstacles(&w.state, &all_alive(&w)), []);
 }
@@ -161,7 +164,7 @@ fn r15_a_wiped_or_corrupt_member_is_never_elected_without_an_operator() {
         }
         let registration = w.registration("c:1");
         w.register_as(if corrupt {
-            Register { damaged: vec![key], boot_id: "next".into(), ..registration }
+            Register { corrupt: vec![key], boot_id: "next".into(), ..registration }
         } else {
             Register { dir_uuid: "new".into(), boot_id: "next".into(), ..registration }
         });
@@ -191,7 +194,7 @@ fn r15_a_doubt_never_becomes_smaller_while_the_membership_lasts() {
     assert_eq!(doubt(&w), Some(Doubt::Tail));
     w.restart(a);
     assert_eq!(doubt(&w), Some(Doubt::Tail), "a clean restart finds nothing again");
-    let corrupt = Register { damaged: vec![key], ..w.registration("a:1") };
+    let corrupt = Register { corrupt: vec![key], ..w.registration("a:1") };
     w.register_as(corrupt);
     assert_eq!(doubt(&w), Some(Doubt::Damage));
     lose_power(&mut w, a);

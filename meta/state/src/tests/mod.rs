@@ -111,7 +111,7 @@ impl World {
             dir_uuid: format!("dir of {endpoint}"),
             boot_id: "boot".into(),
             clean: false,
-            damaged: Vec::new(),
+            corrupt: Vec::new(),
             highest: 0.into(),
             level: Default::default(),
             log_end,

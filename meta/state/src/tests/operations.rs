@@ -227,7 +227,7 @@ fn migration_moves_a_replica_and_fails_if_the_source_is_elected() {
     settle(&mut w);
     let op = w.state.ops.values().find(|op| op.tablet == c && op.kind == OpKind::Migrate).unwrap();
     assert_eq!(
-        (op.status, op.why.as_str()),
+        (op.status, op.reason.as_str()),
         (OpStatus::Failed, "src_endpoint has become the leader")
     );
     assert_eq!(holders(&w, key), [a, c, d]);
@@ -723,7 +723,7 @@ fn recoverdata_works_with_auto_failover_off() {
     w.propose(commands);
     let job = &w.state.jobs[&id];
     assert_eq!(job.status, OpStatus::Failed);
-    assert!(job.why.starts_with("1 replicas are not in sync"), "{}", job.why);
+    assert!(job.reason.starts_with("1 replicas are not in sync"), "{}", job.reason);
 }
 
 #[test]

@@ -191,7 +191,7 @@ fn election_waits_for_the_version_change_of_a_returning_replica() {
 fn untrusted_quarantined_and_out_of_sync_replicas_are_not_candidates() {
     let (mut w, key, [a, b, c]) = three();
     let mut registration = w.registration("b:1");
-    registration.damaged = vec![key];
+    registration.corrupt = vec![key];
     w.register_as(registration);
     let mut o = all_alive(&w);
     silent(&mut o, a);

@@ -212,7 +212,7 @@ impl Outline {
             .collect();
         match self.twist % 16 {
             0 => Register { dir_uuid: "another".into(), ..registration },
-            1 => Register { damaged: corrupt, ..registration },
+            1 => Register { corrupt, ..registration },
             2 => {
                 let starts = registration.starts[registration.starts.len() - 1..].to_vec();
                 Register { starts, ..registration }

@@ -70,7 +70,7 @@ fn wiped_or_corrupt_replica_is_untrusted_and_stays_in_the_set() {
     registration.dir_uuid = "wiped".into();
     w.register_as(registration);
     let mut registration = w.registration("c:1");
-    registration.damaged = vec![key];
+    registration.corrupt = vec![key];
     w.register_as(registration);
     for tablet in [b, c] {
         assert!(w.of(key).member(tablet).unwrap().untrusted);

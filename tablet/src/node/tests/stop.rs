@@ -44,7 +44,7 @@ struct State {
     replay_from: Position,
     epoch: Epoch,
     dedup: Dedup,
-    places: OffsetIndex,
+    offset_index: OffsetIndex,
     grown: u64,
 }
 
@@ -66,7 +66,7 @@ fn start_and_observe(dir: &Path, all: bool) -> (bool, State) {
         replay_from: p.entries.replay_from(),
         epoch: p.entries.epoch,
         dedup: p.dedup.clone(),
-        places: p.entries.places.clone(),
+        offset_index: p.entries.offset_index.clone(),
         grown: p.store.bytes_since_snapshot(),
     };
     (taken, state)

@@ -155,7 +155,7 @@ pub(super) fn op(all: bool) -> Op {
         limit: if all { 2 } else { 0 },
         hold: all,
         maintains: false,
-        why: text("no room"),
+        reason: text("no room"),
     }
 }
 
@@ -176,7 +176,7 @@ fn job(all: bool) -> Job {
         failed: all.into(),
         start: 1_700_000_000,
         end: if all { 1_700_000_100 } else { 0 },
-        why: if all { "it leads nothing".into() } else { String::new() },
+        reason: if all { "it leads nothing".into() } else { String::new() },
         version: Version(501),
     }
 }

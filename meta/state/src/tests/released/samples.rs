@@ -17,7 +17,7 @@ fn register(level: u32) -> Register {
         dir_uuid: "0123456789abcdef0123456789abcdef".into(),
         boot_id: "boot".into(),
         clean: true,
-        damaged: vec![key()],
+        corrupt: vec![key()],
         highest: TableId(300),
         level: Level(level),
         log_end: Position(if level >= 3 { 1 << 33 } else { 0 }),
@@ -89,7 +89,7 @@ pub(super) fn commands(level: u32) -> Vec<(&'static str, Command)> {
             Command::Register(Register {
                 starts: vec![Incarnation(1)],
                 clean: false,
-                damaged: Vec::new(),
+                corrupt: Vec::new(),
                 highest: TableId(0),
                 level: Level::FIRST,
                 log_end: Position(0),
