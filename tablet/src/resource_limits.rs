@@ -77,28 +77,36 @@ fn parse_limit(text: &str) -> Option<u64> {
 /// Checks the limits until the node stops.
 pub async fn watch(node: Arc<Node>) {
     let limit = index_memory_limit(&node);
-    tracing::info!(bytes = limit, "max_memory_mb: the memory that the indexes may take");
+    tracing::info!(bytes = limit, "index memory limit set (--max_memory_mb)");
     let available = available_memory();
     loop {
         let (indexes, files) = index_and_file_bytes(&node);
         let free = fs::free_bytes(node.files.log_dir()).map_or(u64::MAX, |space| space.available);
         let (short, reserve) = (free < node.config.disk_reserve, node.config.disk_reserve);
-        if node.disk_low.swap(short, Ordering::Relaxed) != short {
-            tracing::warn!(
+        match (node.disk_low.swap(short, Ordering::Relaxed), short) {
+            (false, true) => tracing::warn!(
                 free,
                 reserve,
-                short,
-                "free disk space crossed disk_reserve_mb; puts are rejected while short=true"
-            );
+                "free disk space is below --disk_reserve_mb; rejecting writes"
+            ),
+            (true, false) => tracing::info!(
+                free,
+                reserve,
+                "free disk space is above the reserve; accepting writes"
+            ),
+            _ => {}
         }
         let full = indexes > limit;
-        if node.memory_full.swap(full, Ordering::Relaxed) != full {
-            tracing::warn!(
+        match (node.memory_full.swap(full, Ordering::Relaxed), full) {
+            (false, true) => tracing::warn!(
                 indexes,
-                most = limit,
-                full,
-                "index memory crossed max_memory_mb; puts are rejected while full=true"
-            );
+                limit,
+                "index memory exceeds --max_memory_mb; rejecting writes"
+            ),
+            (true, false) => {
+                tracing::info!(indexes, limit, "index memory is below the limit; accepting writes")
+            }
+            _ => {}
         }
         let tight = is_near_limit(&node, indexes, free);
         node.near_resource_limit.store(tight, Ordering::Relaxed);
