@@ -106,11 +106,13 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
                     bail!("nothing was changed");
                 }
                 let mut answer = tail.insert(&client).await?;
-                let rest = format!(
-                    "if nothing else of it is needed: stela lost remove {endpoint} {name} --nameservers {}",
-                    cluster.nameservers.join(",")
-                );
-                answer.parts.push(crate::print::AnswerPart::Line(rest));
+                if !answer.failed {
+                    let hint = format!(
+                        "if the file is no longer needed: stela lost remove {endpoint} {name} --nameservers {}",
+                        cluster.nameservers.join(",")
+                    );
+                    answer.parts.push(crate::print::AnswerPart::Line(hint));
+                }
                 cluster.print_answer(&answer)
             }
             Command::Remove { endpoint, name, yes, cluster } => {
@@ -123,7 +125,7 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
                         "the cluster has no tablet {endpoint}; stela lost list shows which have files"
                     );
                 }
-                if !confirm(&format!("{name} at {endpoint} is to be deleted for good."), yes)? {
+                if !confirm(&format!("{name} at {endpoint} will be deleted permanently."), yes)? {
                     bail!("nothing was changed");
                 }
                 remove(&endpoint, &name).await?;
