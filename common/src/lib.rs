@@ -1,7 +1,7 @@
 //! Infrastructure shared by Stela's servers: listeners, authentication, memory budgets, logging and metrics. The crate
 //! also re-exports the storage layer and the types shared with clients.
 //!
-//! Dependencies point one way: `proto <- types <- client <- common <- rest <- {meta, tablet} <- cli`.
+//! Dependencies point one way: `proto <- types <- {client, storage} <- common <- rest <- {meta, tablet} <- cli`.
 
 pub mod budget;
 pub mod clock;
