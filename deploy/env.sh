@@ -5,8 +5,8 @@
 # The stela binary: a path, or a name in PATH. Other hosts must have it at the same path.
 openmldb_bin_path=${openmldb_bin_path-stela}
 
-# The list of nameservers: host:port,host:port,host:port. There is no ZooKeeper. Empty: the nameservers of the hosts
-# file.
+# The nameservers, as host:port,host:port,host:port. Despite the name, there is no ZooKeeper. If the value is empty, the
+# nameservers in the hosts file are used.
 zk_cluster=${zk_cluster-}
 
 # The cluster's name, after a slash. Servers refuse connections from clusters with another name.

@@ -3,12 +3,12 @@
 
 deploy_dir=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 
-# Prints the flags of a file one per line, as --flagfile reads it: --name=value, or --name value.
+# Prints the flags in a file, one per line. Like --flagfile, it accepts both --name=value and --name value.
 flags_of() {
     settings "$1" | sed -nE 's/^[[:space:]]+//; s/[[:space:]]+$//; s/^(--?[A-Za-z][A-Za-z0-9_-]*)[[:space:]]+/\1=/; /^[^#]/p'
 }
 
-# Prints a file of settings as Linux saves it: without a byte-order mark and carriage returns.
+# Prints a configuration file without its byte-order mark and carriage returns.
 settings() {
     sed $'1s/^\xef\xbb\xbf//; s/\r$//' "$1"
 }
@@ -39,23 +39,24 @@ read_hosts() {
     while read -r line || [[ -n $line ]]; do
         number=$((number + 1))
         line=${line%%#*}
-        wrong() { die "$stela_hosts, line $number: $*"; }
+        line_error() { die "$stela_hosts, line $number: $*"; }
         read -r endpoint dir rest <<<"$line" || true
         case $endpoint in
             '') continue ;;
             '[nameserver]' | '[tablet]') section=${endpoint:1:-1} && continue ;;
-            '['*) wrong "there is no section $endpoint: write [nameserver] or [tablet]" ;;
+            '['*) line_error "there is no section $endpoint: write [nameserver] or [tablet]" ;;
         esac
-        [[ -n $section ]] || wrong "this server is in no section: write [nameserver] or [tablet] above it"
+        [[ -n $section ]] || line_error "this server is in no section: write [nameserver] or [tablet] above it"
         # Servers are identified by addresses, because a name may resolve differently on another host.
-        [[ $endpoint =~ ^[0-9]{1,3}(\.[0-9]{1,3}){3}:([1-9][0-9]{0,4})$ ]] || wrong "$endpoint is not ip:port: write ip:port directory"
-        ((BASH_REMATCH[2] < 65536)) || wrong "the port of $endpoint does not exist: it must be below 65536"
-        [[ $dir == /* && -z $rest ]] || wrong "write one directory after $endpoint, as an absolute path without spaces"
+        [[ $endpoint =~ ^[0-9]{1,3}(\.[0-9]{1,3}){3}:([1-9][0-9]{0,4})$ ]] \
+            || line_error "$endpoint is not ip:port: write ip:port directory"
+        ((BASH_REMATCH[2] < 65536)) || line_error "the port of $endpoint does not exist: it must be below 65536"
+        [[ $dir == /* && -z $rest ]] || line_error "write one directory after $endpoint, as an absolute path without spaces"
         dir=${dir%/}
         for at in "${!roles[@]}"; do
-            [[ ${endpoints[at]} != "$endpoint" ]] || wrong "$endpoint is listed twice: each server needs its own port"
+            [[ ${endpoints[at]} != "$endpoint" ]] || line_error "$endpoint is listed twice: each server needs its own port"
             [[ ${dirs[at]} != "$dir" || ${endpoints[at]%:*} != "${endpoint%:*}" ]] \
-                || wrong "$dir already belongs to ${endpoints[at]}: each server needs its own directory"
+                || line_error "$dir already belongs to ${endpoints[at]}: each server needs its own directory"
         done
         roles+=("$section") endpoints+=("$endpoint") dirs+=("$dir")
     done < <(settings "$stela_hosts")
@@ -63,7 +64,7 @@ read_hosts() {
     [[ " ${roles[*]} " == *' tablet '* ]] || die "$stela_hosts names no tablet: list them below [tablet]"
 }
 
-# Prints the nameservers of the hosts file as a flag takes them.
+# Prints the nameservers in the hosts file as a comma-separated list.
 nameservers_of_hosts() {
     local at list=''
     for at in "${!roles[@]}"; do
@@ -72,13 +73,13 @@ nameservers_of_hosts() {
     echo "${list#,}"
 }
 
-# Sets nameservers: from zk_cluster, or else from the hosts file.
+# Sets `nameservers` from zk_cluster or, if that is empty, from the hosts file.
 find_nameservers() {
     nameservers=$zk_cluster
     [[ -n $nameservers ]] || { read_hosts && nameservers=$(nameservers_of_hosts); }
 }
 
-# Sets chosen: the positions of the given endpoints, or of all servers.
+# Sets `chosen` to the indexes of the given endpoints, or of all servers if none is given.
 choose() {
     chosen=()
     local wanted at
@@ -91,33 +92,34 @@ choose() {
     done
 }
 
-# Only one of these scripts at a time may start and stop the servers of a hosts file. Servers do not inherit descriptor
-# 9.
+# Locks the hosts file, so that only one script at a time starts or stops its servers. The servers do not inherit the
+# lock's file descriptor, 9.
 lock_hosts() {
     exec 9<"$stela_hosts"
     flock -w 3 9 || die "another start-all.sh or stop-all.sh is running for $stela_hosts: wait until it has ended"
 }
 
-is_here() {
+is_local_host() {
     [[ $1 == 127.* || " $(hostname -I 2>/dev/null) " == *" $1 "* ]]
 }
 
-# Sets command: runs server.sh with an action and its arguments on a server's host. The script comes from standard
-# input.
-reach() {
+# Sets `command` to a command line that runs an action of server.sh on a server's host. The caller must supply the
+# script on standard input.
+build_command() {
     local at=$1 action=$2 host
     shift 2
     host=${endpoints[at]%:*}
     local words=("$action" "${roles[at]}" "${endpoints[at]}" "${dirs[at]}" "$@")
     command=(bash -s -- "${words[@]}")
     # Quoted, so that the remote shell passes the words on unchanged.
-    is_here "$host" || command=(ssh -o BatchMode=yes -o ConnectTimeout=10 "$host" "bash -s -- $(printf '%q ' "${words[@]}")")
+    is_local_host "$host" \
+        || command=(ssh -o BatchMode=yes -o ConnectTimeout=10 "$host" "bash -s -- $(printf '%q ' "${words[@]}")")
 }
 
-# server AT ACTION ARG...: runs an action of server.sh for the server at this position.
+# server INDEX ACTION ARG...: runs an action of server.sh for the server at this index.
 server() {
     local command status=0
-    reach "$@"
+    build_command "$@"
     "${command[@]}" <"$deploy_dir/server.sh" 9<&- || status=$?
     ((status != 255)) || echo "${0##*/}: check that 'ssh ${endpoints[$1]%:*} true' works without a prompt" >&2
     return "$status"
@@ -127,12 +129,12 @@ server() {
 await_ready() {
     local command at pids=()
     for at in "${chosen[@]}"; do
-        reach "$at" ready
+        build_command "$at" ready
         "${command[@]}" <"$deploy_dir/server.sh" 9<&- &
         pids+=($!)
     done
     for at in "${pids[@]}"; do
-        # The other servers may wait for the failed one, whose message names the cause.
+        # Stop waiting for the others, which may be blocked by the failed server. Its message gives the cause.
         wait -n || { kill "${pids[@]}" 2>/dev/null || true; return 1; }
     done
 }

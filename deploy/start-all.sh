@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# Starts the servers of the hosts file that do not run, waits until each is ready, and recovers the cluster:
+# Starts the servers in the hosts file that are not running, waits until each is ready, and recovers the cluster:
 #
-#   start-all.sh [HOST:PORT...]      with endpoints: only these, and no recovery
+#   start-all.sh [HOST:PORT...]      starts only the given servers, and skips the recovery
 #
-# The first start founds the cluster. A start counts as the first while no tablet has data. Tablets start only after the
-# nameservers have formed a group, so an interrupted first start can be repeated.
+# If no tablet has data yet, the script bootstraps the cluster. Tablets start only after the nameservers have formed a
+# Raft group, so an interrupted bootstrap can be retried.
 set -euo pipefail
 # shellcheck source=lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
@@ -16,23 +16,23 @@ nameservers=$(nameservers_of_hosts)
     || die "zk_cluster is $zk_cluster, but $stela_hosts has the nameservers $nameservers: correct one of them, or leave zk_cluster empty"
 lock_hosts
 
-# Sets used to "used" if any server of a role has data, and else to "empty". Fails if a server cannot be checked, unless
-# the chosen ones show that the cluster exists.
-look_at() {
+# Sets `used` to "used" if any server of a role has data, and to "empty" otherwise. Fails if a server cannot be checked,
+# unless the selected servers prove that the cluster exists.
+check_for_data() {
     local at word
     used=empty
     for at in "${!roles[@]}"; do
         [[ ${roles[at]} == "$1" ]] || continue
         if ! word=$(server "$at" used); then
-            are_late || die "cannot read the directory of ${endpoints[at]}, see above"
+            subset_has_data || die "cannot read the directory of ${endpoints[at]}, see above"
             word=used
         fi
         [[ $word == empty ]] || used=used
     done
 }
 
-# Whether only some servers were chosen, and all of them have data.
-are_late() {
+# Succeeds if only a subset of the servers was selected, and all of them have data.
+subset_has_data() {
     local at
     ((${#picked[@]} < ${#roles[@]})) || return 1
     for at in "${picked[@]}"; do
@@ -63,22 +63,24 @@ start() {
 
 choose "$@"
 picked=("${chosen[@]}")
-founding=()
+bootstrap_flags=()
 nameservers_chosen=0
 for at in "${picked[@]}"; do
     [[ ${roles[at]} == tablet ]] || nameservers_chosen=1
 done
-# Only a nameserver can found a cluster: for tablets no other machine is asked.
+# Only a nameserver can bootstrap a cluster, so starting only tablets does not contact any other host.
 if ((nameservers_chosen)); then
-    look_at tablet
+    check_for_data tablet
     if [[ $used == empty ]]; then
-        founding=(--bootstrap)
+        bootstrap_flags=(--bootstrap)
     else
-        look_at nameserver
+        check_for_data nameserver
     fi
-    [[ $used != empty || ${#founding[@]} != 0 ]] || die "the nameservers' directories are all empty, but tablets have data: mount the nameservers' disks; a new cluster could not read the tablets' data"
+    [[ $used != empty || ${#bootstrap_flags[@]} != 0 ]] \
+        || die "the nameservers' directories are all empty, but tablets have data: mount the nameservers' disks; \
+a new cluster could not read the tablets' data"
 fi
-start nameserver "${founding[@]}"
+start nameserver "${bootstrap_flags[@]}"
 start tablet
 exec 9<&-
 (($#)) || exec "$deploy_dir/recoverdata.sh"

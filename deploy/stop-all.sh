@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Stops the servers of the hosts file and waits until they have ended. Tablets are first, as they report to nameservers.
+# Stops the servers in the hosts file and waits until they exit. Tablets stop first, because they report to nameservers.
 #
-#   stop-all.sh [HOST:PORT...]      with endpoints: only these
+#   stop-all.sh [HOST:PORT...]      stops only the given servers
 set -euo pipefail
 # shellcheck source=lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
@@ -16,7 +16,7 @@ for role in tablet nameserver; do
     for at in "${picked[@]}"; do
         [[ ${roles[at]} != "$role" ]] || chosen+=("$at")
     done
-    # All are stopped at the same time, so that a hanging server does not delay the others.
+    # Stop the servers concurrently, so that one that hangs does not delay the others.
     pids=()
     for at in "${chosen[@]}"; do
         server "$at" stop &

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Kills all nameservers and tablets at the same moment (kill -9) while a writer runs, then runs start-all.sh, which ends
+# Kills all nameservers and tablets simultaneously (kill -9) while a writer runs, then runs start-all.sh, which ends
 # with recoverdata.sh. No acknowledged row may be lost.
 #
 #   all-down-and-up.sh [ROUNDS]
@@ -13,13 +13,13 @@ longest=0
 for ((round = 1; round <= rounds; round++)); do
     await_written
     kill_server "${endpoints[@]}"
-    say 'all servers are killed'
-    began=$(now)
+    log 'all servers are killed'
+    start_ms=$(now)
     start
-    is_whole || fail 'start-all.sh has ended, but not every replica is back'
-    back_after "$began" 'the start of everything'
-    ((took <= longest)) || longest=$took
+    is_fully_replicated || fail 'start-all.sh has ended, but not every replica is back'
+    await_recovery "$start_ms" 'the start of everything'
+    ((elapsed_ms <= longest)) || longest=$elapsed_ms
     await_written
 done
 check
-pass "$rounds rounds, all servers back after at most $longest ms, $figures"
+pass "$rounds rounds, all servers back after at most $longest ms, $summary"

@@ -20,20 +20,20 @@ find_binary
 
 partitions=4
 tablets=()
-# A drill fails if reads and writes do not work again within this time after a failure, in ms.
-limit=10000
+# A drill fails if reads and writes do not recover within this time after a failure.
+recovery_limit_ms=10000
 # A drill continues until this many rows are acknowledged.
-enough=200
-# The rows of a batch, and the most batches that the writer sends: enough for more than a minute in each round.
-together=20 most=$((rounds * 600))
+min_rows=200
+# The batch size and the writer's batch limit, which lasts for more than a minute per round.
+batch_rows=20 max_batches=$((rounds * 600))
 verdict=''
 writer_pid=''
 work=$(mktemp -d "${TMPDIR:-/tmp}/stela-drill-XXXXXX")
 stela_hosts=$work/hosts
-trap tidy_up EXIT
+trap clean_up EXIT
 trap 'exit 1' INT TERM
 
-say() { echo "$(date +%T) $*"; }
+log() { echo "$(date +%T) $*"; }
 now() { echo $((${EPOCHREALTIME/[.,]/} / 1000)); }
 since() { echo $(($(now) - $1)); }
 
@@ -43,7 +43,7 @@ unknown() { verdict=UNKNOWN && echo "UNKNOWN $drill: $*" && exit 2; }
 
 # Kills the servers that this drill has started, each by its own process id. Removes the directory unless the drill
 # failed.
-tidy_up() {
+clean_up() {
     local at
     [[ -z $writer_pid ]] || kill "$writer_pid" 2>/dev/null || true
     for at in "${!endpoints[@]}"; do kill_server "${endpoints[at]}" || true; done
@@ -64,14 +64,14 @@ await() {
     done
 }
 
-# in_time MS WHAT: the drill fails if this exceeds the limit.
-in_time() {
-    (($1 <= limit)) || [[ -n ${drill_untimed-} ]] || fail "$2 took $1 ms, more than $limit"
+# check_duration MS DESCRIPTION: fails the drill if the duration exceeds the recovery limit.
+check_duration() {
+    (($1 <= recovery_limit_ms)) || [[ -n ${drill_untimed-} ]] || fail "$2 took $1 ms, more than $recovery_limit_ms"
 }
 
 # --- the cluster -------------------------------------------------------------------------------------------------------
 
-# Finds six free ports in a row, below the range that the system uses for outgoing connections.
+# Finds six consecutive free ports below the ephemeral port range, and prints the first.
 free_ports() {
     local base port try
     for try in {1..50}; do
@@ -101,8 +101,8 @@ set_up() {
     start
     ns 'createdb drill' >/dev/null
     ns "create t 0 $partitions 3" >/dev/null
-    await 30 'all replicas' is_whole
-    say "three nameservers and three tablets run, from $work"
+    await 30 'all replicas' is_fully_replicated
+    log "three nameservers and three tablets run, from $work"
 }
 
 # Starts the servers that do not run, with the operators' script.
@@ -111,7 +111,7 @@ stop() { "$deploy/stop-all.sh" "$@" >>"$work/scripts.log" 2>&1 || fail "stop-all
 ops() { "$bin" ops "$@" --wait --nameservers "$nameservers" --cluster "$zk_root_path" >>"$work/scripts.log" 2>&1 \
     || fail "stela ops $*: $(tail -n 1 "$work/scripts.log")"; }
 
-# kill -9 of servers that this drill has started: their pid files are in its own directory.
+# Sends SIGKILL to servers that this drill has started. Their pid files are in the drill's own directory.
 kill_server() {
     local wanted at pid pids=()
     for wanted; do
@@ -127,7 +127,7 @@ kill_server() {
 # Runs a command of ns_client in the drill's database. Fails if the command fails.
 ns() {
     "$bin" --role=ns_client --zk_cluster="$nameservers" --zk_root_path="$zk_root_path" --interactive=false --strict-exit \
-        --database=drill --request_timeout_ms="${patience:-20000}" --cmd="$*" 2>>"$work/client.log"
+        --database=drill --request_timeout_ms="${request_timeout_ms:-20000}" --cmd="$*" 2>>"$work/client.log"
 }
 
 # Runs a command of the tablet client.
@@ -137,20 +137,20 @@ tablet() {
     "$bin" --role=client --endpoint="$endpoint" --interactive=false --strict-exit --cmd="$*" 2>>"$work/client.log"
 }
 
-# The rows of showtable: name tid pid endpoint role is_alive offset ...
+# Prints the rows of showtable. The columns are: name tid pid endpoint role is_alive offset ...
 rows() { ns showtable | awk '$1 == "t"'; }
 
-# Does every partition have three replicas and one leader, all alive?
-is_whole() {
+# Succeeds if every partition has three live replicas, one of which is the leader.
+is_fully_replicated() {
     rows | awk -v want="$partitions" '
         $6 == "yes" { alive++ } $6 == "yes" && $5 == "leader" { leaders++ }
         END { exit !(NR == 3 * want && alive == 3 * want && leaders == want) }'
 }
 
-# The number of partitions that a tablet leads.
+# Prints the number of partitions that a tablet leads.
 leads() { rows | awk -v at="$1" '$4 == at && $5 == "leader" && $6 == "yes"' | wc -l; }
 
-# --- what is written and read ------------------------------------------------------------------------------------------
+# --- writes and reads --------------------------------------------------------------------------------------------------
 
 # put FILE: stores the rows of a file. Succeeds only if all of them are stored.
 put() {
@@ -164,7 +164,7 @@ read_back() {
     total=$(wc -l <"$1")
     same=$({ echo 'use drill' && awk -F, '{ print "get t " $1 " " $2 }' "$1"; } \
         | "$bin" --role=ns_client --zk_cluster="$nameservers" --zk_root_path="$zk_root_path" \
-            --request_timeout_ms="${patience:-20000}" 2>>"$work/client.log" \
+            --request_timeout_ms="${request_timeout_ms:-20000}" 2>>"$work/client.log" \
         | grep -Ev '^(Welcome|ns leader|Use database)' \
         | paste -d '|' <(awk -F, '{ print "value :" $3 }' "$1") - | awk -F '|' '$1 != "" && $1 == $2' | wc -l)
     echo $((total - same))
@@ -174,8 +174,8 @@ read_back() {
 writer() {
     local n=0 row
     set +e
-    while [[ ! -e $work/enough ]] && ((n < most)); do
-        for ((row = n * together; row < (n + 1) * together; row++)); do
+    while [[ ! -e $work/enough ]] && ((n < max_batches)); do
+        for ((row = n * batch_rows; row < (n + 1) * batch_rows; row++)); do
             echo "key$row,$((1700000000000 + row)),value$row"
         done >"$work/batch"
         if put "$work/batch"; then
@@ -193,23 +193,23 @@ start_writer() {
     : >"$work/acknowledged" && : >"$work/moments" && : >"$work/refused"
     writer &
     writer_pid=$!
-    await 20 'the first rows' has_written "$together"
+    await 20 'the first rows' has_written "$batch_rows"
 }
 
 has_written() { (($(wc -l <"$work/acknowledged") >= $1)) || { is_writing && false; }; }
 
 # Waits until a batch that is sent from now on is acknowledged.
 await_written() {
-    await 60 'an acknowledged row' has_written $(($(wc -l <"$work/acknowledged") + 2 * together))
+    await 60 'an acknowledged row' has_written $(($(wc -l <"$work/acknowledged") + 2 * batch_rows))
 }
 
 # Without a running writer the drill proves nothing.
 is_writing() { kill -0 "$writer_pid" 2>/dev/null || unknown 'the writer reached its limit of rows before the drill had ended'; }
 
-# Stops the writer, reads everything back, and sets figures to the results.
+# Stops the writer, reads all acknowledged rows back, and sets `summary` to the results.
 check() {
     local deadline lost
-    until has_written "$enough"; do await_written; done
+    until has_written "$min_rows"; do await_written; done
     : >"$work/enough"
     deadline=$(($(now) + 60000))
     while kill -0 "$writer_pid" 2>/dev/null; do
@@ -217,30 +217,30 @@ check() {
         sleep 0.1
     done
     writer_pid=''
-    await 60 'all replicas' is_whole
+    await 60 'all replicas' is_fully_replicated
     written=$(wc -l <"$work/acknowledged")
     lost=$(read_back "$work/acknowledged")
-    pause=$(awk 'NR > 1 && $1 - last > most { most = $1 - last } { last = $1 } END { print most + 0 }' "$work/moments")
+    pause=$(awk 'NR > 1 && $1 - last > max { max = $1 - last } { last = $1 } END { print max + 0 }' "$work/moments")
     refused=$(wc -l <"$work/refused")
-    figures="$written rows acknowledged, $lost lost, longest pause of the writer $pause ms"
-    ! grep -l 'panicked at' "$work"/*.log || fail "a server panicked; $figures"
-    ((lost == 0)) || fail "$figures"
+    summary="$written rows acknowledged, $lost lost, longest pause of the writer $pause ms"
+    ! grep -l 'panicked at' "$work"/*.log || fail "a server panicked; $summary"
+    ((lost == 0)) || fail "$summary"
 }
 
-# Rows that are written and read back to check that all partitions work.
+# Generates the probe rows, which are written and read back to check that all partitions work.
 probe() {
     local row
     for row in {1..40}; do echo "probe$row,$((1600000000000 + row)),$1"; done >"$work/probe"
 }
 
-# back_after SINCE WHAT: waits until every partition accepts writes and answers reads. Sets took.
-back_after() {
+# await_recovery START DESCRIPTION: waits until every partition serves writes and reads. Sets `elapsed_ms`.
+await_recovery() {
     probe "after-$1"
     await 60 "writes after $2" put "$work/probe"
     [[ $(read_back "$work/probe") == 0 ]] || await 60 "reads after $2" reads_probe
-    took=$(since "$1")
-    in_time "$took" "reads and writes after $2"
-    say "reads and writes are back $took ms after $2"
+    elapsed_ms=$(since "$1")
+    check_duration "$elapsed_ms" "reads and writes after $2"
+    log "reads and writes are back $elapsed_ms ms after $2"
 }
 
 reads_probe() { [[ $(read_back "$work/probe") == 0 ]]; }

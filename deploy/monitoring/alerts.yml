@@ -1,8 +1,8 @@
-# Alert rules for Prometheus. Each has a summary, a description that says what it means, and a cure: a command or a page
-# of the documentation. $N is the list of nameservers, such as 10.0.0.1:6527,10.0.0.2:6527,10.0.0.3:6527.
+# Alert rules for Prometheus. Each has a summary, a description and a remedy (the annotation "cure"), which is a command
+# or a page of the manual. $N is the list of nameservers, such as 10.0.0.1:6527,10.0.0.2:6527,10.0.0.3:6527.
 #
-# The jobs of Prometheus are stela-nameserver and stela-tablet, as in prometheus.yml. The label "cluster" keeps several
-# clusters apart. All nameservers have the metrics of the cluster, and the rules take those of the leading one.
+# The Prometheus jobs are stela-nameserver and stela-tablet, as in prometheus.yml. The label "cluster" distinguishes
+# clusters. Every nameserver exports the cluster-wide metrics, and the rules use the leader's values.
 groups:
   - name: stela
     rules:

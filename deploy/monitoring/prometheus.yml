@@ -13,10 +13,10 @@ scrape_configs:
       - targets: ["10.0.0.1:6527", "10.0.0.2:6527", "10.0.0.3:6527"]
         labels:
           cluster: openmldb
-    # If everybody has to log in: a file with the token of any user.
+    # If authentication is enabled, name a file that contains any user's token.
     # authorization:
     #   credentials_file: /etc/prometheus/stela-token
-    # If connections have to be encrypted: the authority that signed the certificates of the servers.
+    # If TLS is required, name the certificate of the CA that signed the servers' certificates.
     # scheme: https
     # tls_config:
     #   ca_file: /etc/prometheus/stela-ca.pem

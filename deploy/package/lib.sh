@@ -1,10 +1,10 @@
 # shellcheck shell=bash
-# What the scripts of this directory share. Whatever could make two builds differ is fixed here.
+# Shared functions and settings of the packaging scripts. Anything that could make two builds differ is pinned here.
 set -euo pipefail
 shopt -s inherit_errexit
 repo=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd -P)
 here=$repo/deploy/package
-# The oldest glibc that the packages run with: that of Debian 11 and Ubuntu 20.04.
+# The oldest glibc that the packages support, which is the version in Debian 11 and Ubuntu 20.04.
 oldest_glibc=2.31
 
 fail() { echo "deploy/package/${0##*/}: $*" >&2; exit 1; }
@@ -12,7 +12,7 @@ fail() { echo "deploy/package/${0##*/}: $*" >&2; exit 1; }
 # need PROGRAM DEBIAN_PACKAGE
 need() { command -v "$1" >/dev/null || fail "needs $1, from the Debian package $2"; }
 
-# Puts these packages of tools.txt into PATH.
+# Installs the given PyPI packages at the versions in tools.txt, and adds them to PATH.
 tools() {
     local venv=$repo/target/package-tools
     [ -e "$venv/bin/pip" ] || python3 -m venv "$venv" || fail "needs the Debian package python3-venv"
@@ -20,7 +20,7 @@ tools() {
     PATH=$venv/bin:$PATH
 }
 
-# Prints the version of glibc that a package with these binaries has to ask for.
+# Prints the minimum glibc version that a package with these binaries must require.
 glibc_of() {
     { echo "$oldest_glibc"; readelf --version-info --wide "$@" | grep -oP 'Name: GLIBC_\K\d+\.\d+'; } | sort -V | tail -n 1
 }

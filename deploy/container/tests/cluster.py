@@ -18,7 +18,7 @@ def port(name: str) -> int:
 
 
 class Cluster:
-    """Does what an orchestrator does."""
+    """Manages the containers as an orchestrator would."""
 
     def __init__(self) -> None:
         """Begins without containers and names."""
@@ -27,7 +27,7 @@ class Cluster:
         self.published = {"localhost": "127.0.0.1"}
         self.publish()
 
-    def found(self) -> "Cluster":
+    def bootstrap(self) -> "Cluster":
         """Starts everything for the first time."""
         self.start(*ALL, bootstrap=True)
         ready(*ALL)
@@ -55,13 +55,13 @@ class Cluster:
         hosts.chmod(0o644)
 
     def stop(self, *names: str) -> None:
-        """Ends servers with SIGTERM."""
+        """Stops servers with SIGTERM."""
         for name in names:
             del self.running[name]
             engine.stop(name)
 
     def evict(self, *names: str) -> None:
-        """Takes the network away and then kills, so that nobody is told that the connections have ended."""
+        """Disconnects and then kills the servers, so that their peers do not see the connections close."""
         for name in names:
             del self.running[name]
             pid = podman("inspect", "--format={{.State.Pid}}", name)
@@ -76,7 +76,7 @@ class Cluster:
         """A command line that runs `stela` in one of the containers."""
         return ["podman", "exec", next(iter(self.running)), "stela", *arguments, f"--nameservers={LIST}"]
 
-    def whole(self) -> None:
+    def await_full_replication(self) -> None:
         """Waits until three nameservers vote and all replicas are in sync, without helping."""
 
         def table(*arguments: str) -> list[dict[str, object]]:

@@ -1,4 +1,4 @@
-"""podman, with a storage and a network of the test's own."""
+"""Runs podman with storage and a network that are private to the test."""
 
 import os
 import subprocess
@@ -7,7 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 IMAGE = "localhost/stela"
-PATIENCE = 180
+TIMEOUT_SECONDS = 180
 SUBNET = "198.51.100"
 # An address of the test's own where nothing listens. podman would replace one of 127.0.0.0/8 by a public resolver.
 RESOLVER = "192.0.2.53"
@@ -20,7 +20,9 @@ def work() -> Path:
 
 def attempt(*command: str) -> tuple[int, str]:
     """Returns the status and the output of a command."""
-    done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=3 * PATIENCE)
+    done = subprocess.run(
+        command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=3 * TIMEOUT_SECONDS
+    )
     return done.returncode, (done.stdout + (done.stderr if done.returncode else "")).strip()
 
 
@@ -37,14 +39,14 @@ def podman(*arguments: str) -> str:
 
 
 def logs(name: str) -> str:
-    """All that a container has printed."""
+    """Returns a container's output."""
     return subprocess.check_output(["podman", "logs", name], stderr=subprocess.STDOUT, text=True)
 
 
-def until(what: str, holds: Callable[[], object]) -> None:
+def until(what: str, condition: Callable[[], object]) -> None:
     """Waits for a condition."""
-    deadline = time.monotonic() + PATIENCE
-    while not holds():
+    deadline = time.monotonic() + TIMEOUT_SECONDS
+    while not condition():
         assert time.monotonic() < deadline, f"waited in vain until {what}"
         time.sleep(0.2)
 
@@ -61,21 +63,21 @@ def ready(*names: str) -> None:
     until(f"{names} are healthy", lambda: all(map(healthy, names)))
 
 
-def says(name: str, text: str) -> None:
+def await_log(name: str, text: str) -> None:
     """Waits until a container has printed this."""
     until(f"{name} says '{text}'", lambda: text in logs(name))
 
 
 def stop(name: str) -> None:
     """Stops a container, which must end cleanly, and removes it."""
-    podman("stop", f"--time={PATIENCE}", name)
+    podman("stop", f"--time={TIMEOUT_SECONDS}", name)
     status = podman("inspect", "--format={{.State.ExitCode}}", name)
     assert status == "0", f"{name} ended with {status}"
     podman("rm", name)
 
 
 def kill(*names: str) -> None:
-    """Ends containers with SIGKILL, and removes them."""
+    """Kills containers with SIGKILL, and removes them."""
     podman("kill", *names)
     podman("wait", *names)
     podman("rm", "--force", *names)

@@ -1,14 +1,14 @@
-"""What an orchestrator does to a cluster, while rows are written."""
+"""Tests of orchestrator events in a cluster while rows are being written."""
 
 from pathlib import Path
 
 from cluster import ALL, NAMESERVERS, TABLETS, Cluster
-from engine import healthy, logs, podman, ready, run, says, until
+from engine import await_log, healthy, logs, podman, ready, run, until
 from rows import Ledger
 
 
 def late_names() -> None:
-    """Servers wait for names, also for longer than the 30 s for which one waits for a name to listen on."""
+    """Servers wait for names to resolve, even beyond the 30 s timeout for resolving a listen address."""
     cluster = Cluster()
     cluster.start(*TABLETS, *NAMESERVERS, bootstrap=True, publish=False)
     until("ns3 repeats its reason, after 30 s", lambda: logs("ns3").count("to found the group it waits") > 1)
@@ -18,31 +18,31 @@ def late_names() -> None:
     cluster.publish(*TABLETS)
     ready(*TABLETS)
     with Ledger(cluster.servers).writing():
-        cluster.whole()
+        cluster.await_full_replication()
 
 
 def other_addresses() -> None:
     """Servers return while their names still have the old addresses."""
-    cluster = Cluster().found()
+    cluster = Cluster().bootstrap()
     ledger = Ledger(cluster.servers)
     with ledger.writing():
         cluster.stop("ns1", "tablet1")
         cluster.start("ns1", "tablet1", publish=False)
-        ledger.goes_on()
+        ledger.await_progress()
         cluster.publish("ns1", "tablet1")
-        cluster.whole()
+        cluster.await_full_replication()
 
 
 def swap(one: str, other: str) -> None:
     """Two servers get each other's address, so that for a while each name leads to the wrong one."""
-    cluster = Cluster().found()
+    cluster = Cluster().bootstrap()
     with Ledger(cluster.servers).writing():
         before = cluster.running.copy()
         cluster.stop(one, other)
         cluster.start(one, address=before[other], publish=False)
         cluster.start(other, address=before[one], publish=False)
         cluster.publish(one, other)
-        cluster.whole()
+        cluster.await_full_replication()
 
 
 def swapped_tablets() -> None:
@@ -57,62 +57,62 @@ def swapped_nameservers() -> None:
 
 def ordered_restarts() -> None:
     """Each server is replaced as soon as the one before it is ready."""
-    cluster = Cluster().found()
+    cluster = Cluster().bootstrap()
     with Ledger(cluster.servers).writing():
         for name in reversed(ALL):
             cluster.stop(name)
             cluster.start(name)
             ready(name)
-        cluster.whole()
+        cluster.await_full_replication()
 
 
 def evictions() -> None:
-    """Each pair of a nameserver and a tablet vanishes, so every leader does; then all vanish at once."""
-    cluster = Cluster().found()
+    """Each pair of a nameserver and a tablet vanishes, so every leader does; then all vanish together."""
+    cluster = Cluster().bootstrap()
     ledger = Ledger(cluster.servers)
     with ledger.writing():
         for pair in zip(NAMESERVERS, TABLETS, strict=True):
             cluster.evict(*pair)
-            ledger.goes_on()
+            ledger.await_progress()
             cluster.start(*pair)
-            cluster.whole()
+            cluster.await_full_replication()
         cluster.evict(*ALL)
         cluster.start(*ALL)
-        cluster.whole()
+        cluster.await_full_replication()
 
 
 def lost_tablet_volume() -> None:
-    """Every tablet loses its volume in turn, so that in the end all copies are rebuilt ones."""
-    cluster = Cluster().found()
+    """Every tablet loses its volume in turn, so that in the end every replica has been rebuilt."""
+    cluster = Cluster().bootstrap()
     with Ledger(cluster.servers).writing():
         for name in TABLETS:
             cluster.evict(name)
             podman("volume", "rm", name)
             cluster.start(name)
-            cluster.whole()
+            cluster.await_full_replication()
 
 
 def lost_nameserver_volume() -> None:
-    """The same for nameservers. The first still has --bootstrap, and starts while the others are away."""
-    cluster = Cluster().found()
+    """Every nameserver loses its volume. The first still has --bootstrap, and starts while the others are down."""
+    cluster = Cluster().bootstrap()
     with Ledger(cluster.servers).writing():
         cluster.evict(*NAMESERVERS)
         podman("volume", "rm", "ns1")
         cluster.start("ns1", bootstrap=True)
-        says("ns1", "to found the group it waits")
+        await_log("ns1", "to found the group it waits")
         assert not healthy("ns1")
         cluster.start("ns2", "ns3", bootstrap=True)
-        cluster.whole()
+        cluster.await_full_replication()
         for name in NAMESERVERS[1:]:
             cluster.evict(name)
             podman("volume", "rm", name)
             cluster.start(name)
-            cluster.whole()
+            cluster.await_full_replication()
 
 
 def all_nameserver_volumes_lost() -> None:
-    """Without --bootstrap they wait. With it they are a new cluster, which the old volumes and an election undo."""
-    cluster = Cluster().found()
+    """Empty nameservers wait, or form a new cluster with --bootstrap. The old volumes and an election undo that."""
+    cluster = Cluster().bootstrap()
     with Ledger(cluster.servers).writing():
         cluster.stop(*ALL)
         volumes = [Path(podman("volume", "inspect", "--format={{.Mountpoint}}", name)) for name in NAMESERVERS]
@@ -120,7 +120,7 @@ def all_nameserver_volumes_lost() -> None:
             (volume / "nameserver").rename(volume / "lost")
         cluster.start(*NAMESERVERS)
         for name in NAMESERVERS:
-            says(name, "the directory is empty and no group takes it in")
+            await_log(name, "the directory is empty and no group takes it in")
             assert not healthy(name)
         cluster.stop(*NAMESERVERS)
         cluster.start(*NAMESERVERS, bootstrap=True)
@@ -134,7 +134,7 @@ def all_nameserver_volumes_lost() -> None:
         cluster.start(*ALL)
         ready(*ALL)
         run(*cluster.command("ops", "elect", "--unclean", "--all", "--yes"))
-        cluster.whole()
+        cluster.await_full_replication()
 
 
 def compose() -> None:

@@ -3,8 +3,8 @@
 import os
 import signal
 
-from engine import IMAGE, attempt, healthy, kill, podman, ready, says, stop, work
-from rows import insist, values
+from engine import IMAGE, attempt, await_log, healthy, kill, podman, ready, stop, work
+from rows import retry_call, values
 
 SERVER = "127.0.0.1:6527"
 VOLUME = "--volume=data:/var/lib/stela"
@@ -17,9 +17,9 @@ def start(*arguments: str) -> None:
 
 
 def store() -> None:
-    """Stores the row of the README, in a way that may be repeated, and reads it."""
-    insist(SERVER, "/tables", {"name": "t1", "exist_ok": True})
-    insist(SERVER, "/tables/t1/rows?if_absent=true", {"key": "roof", "value": "21.5", "time": 1_766_200_000_000})
+    """Stores the row of the README, idempotently, and reads it."""
+    retry_call(SERVER, "/tables", {"name": "t1", "exist_ok": True})
+    retry_call(SERVER, "/tables/t1/rows?if_absent=true", {"key": "roof", "value": "21.5", "time": 1_766_200_000_000})
     assert values(SERVER, "roof") == ["21.5"]
 
 
@@ -38,18 +38,18 @@ def first_row() -> None:
     kill("one")
     start("--read-only", "--cap-drop=all", "--env=STELA_LOG_FORMAT=json", *arguments)
     assert values(SERVER, "roof") == ["21.5"]
-    says("one", '"level":')
+    await_log("one", '"level":')
     stop("one")
 
 
 def wrong_settings() -> None:
-    """They end the container with the cure. A tablet without nameservers runs, and is not healthy."""
+    """Invalid settings cause an exit with a remedy. A tablet without nameservers runs, but is not healthy."""
     settings = ["--env=STELA_ENDPOINT=tablet1:9527", f"--env=STELA_NAMESERVERS={SERVER}"]
     refused("--endpoint", IMAGE, "tablet")
     refused("name a role", *settings, IMAGE)
     refused("chown 10001", f"{VOLUME}:ro", *settings, IMAGE, "tablet")
     podman("run", "--detach", "--name=one", "--network=none", VOLUME, *settings, IMAGE, "tablet")
-    says("one", "waits for a nameserver")
+    await_log("one", "waits for a nameserver")
     assert not healthy("one")
     stop("one")
     podman("run", "--rm", "--network=none", VOLUME, "--entrypoint=mkdir", IMAGE, "-p", "tablet")
@@ -57,7 +57,7 @@ def wrong_settings() -> None:
 
 
 def single_ends_with_a_server() -> None:
-    """Half a cluster does not go on."""
+    """The single container exits when one of its two servers dies."""
     start("--network=none", IMAGE)
     [tablet] = [line for line in podman("top", "one", "hpid", "args").splitlines() if "stela tablet" in line]
     os.kill(int(tablet.split()[0]), signal.SIGKILL)
@@ -76,7 +76,7 @@ def health_follows_settings() -> None:
 
 
 def health_with_tls_and_logins() -> None:
-    """The check needs no credentials in a cluster that is closed."""
+    """The check needs no credentials when authentication is enabled."""
     for command in ("ca", "server node --host 127.0.0.1"):
         podman("run", "--rm", "--network=none", VOLUME, IMAGE, "cert", *command.split())
     settings = [f"--env=STELA_TLS_{setting}.pem" for setting in ("CERT=node", "KEY=node-key", "CA=ca")]
@@ -90,7 +90,7 @@ def health_with_tls_and_logins() -> None:
 def demo() -> None:
     """With --keep, its cluster lives as long as the container."""
     podman("run", "--detach", "--name=one", "--network=host", IMAGE, "demo", "--keep")
-    says("one", "The cluster ends with this container.")
+    await_log("one", "The cluster ends with this container.")
     ready("one")
     store()
     stop("one")

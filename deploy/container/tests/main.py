@@ -36,20 +36,20 @@ def main() -> int:
     parser.add_argument("--long", action="store_true")
     parser.add_argument("--list", action="store_true", help=argparse.SUPPRESS)
     parser.add_argument("case", nargs="*")
-    asked = parser.parse_args()
-    if not set(asked.case) <= set(known):
+    args = parser.parse_args()
+    if not set(args.case) <= set(known):
         parser.error(f"the cases are {', '.join(known)}")
-    cases = [known[name] for name in asked.case] or (LONG if asked.long else SHORT)
-    if asked.list:
+    cases = [known[name] for name in args.case] or (LONG if args.long else SHORT)
+    if args.list:
         print(*(case.__name__ for case in cases))
         return 0
     engine.prepare()
     failed = 0
     for case in cases:
-        began = time.monotonic()
+        started = time.monotonic()
         try:
             case()
-            print(f"ok  {case.__name__} ({time.monotonic() - began:.0f} s)")
+            print(f"ok  {case.__name__} ({time.monotonic() - started:.0f} s)")
         except Exception:
             failed += 1
             print(f"FAILED  {case.__name__}\n{traceback.format_exc()}")

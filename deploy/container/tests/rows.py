@@ -14,11 +14,11 @@ from engine import until
 
 KEYS = 16
 PARTITIONS = 4
-MOST = 50_000
+MAX_ROWS = 50_000
 
 
 def call(server: str, path: str, body: object = None, timeout: int = 30) -> Any:
-    """Returns the answer, or None if there is no good one."""
+    """Returns the JSON response, or None if the request failed."""
     try:
         with closing(http.client.HTTPConnection(server, timeout=timeout)) as connection:
             connection.request("POST" if body else "GET", path, json.dumps(body) if body else None)
@@ -28,8 +28,8 @@ def call(server: str, path: str, body: object = None, timeout: int = 30) -> Any:
         return None
 
 
-def insist(server: str, path: str, body: object = None) -> Any:
-    """Repeats a call until it succeeds."""
+def retry_call(server: str, path: str, body: object = None) -> Any:
+    """Retries a call until it succeeds."""
     answer = None
 
     def answered() -> bool:
@@ -45,7 +45,7 @@ def values(server: str, key: str) -> list[str]:
     """All values of a key of the table t1."""
     found, page = [], ""
     while True:
-        answer = insist(server, f"/tables/t1/rows?key={key}{page}")
+        answer = retry_call(server, f"/tables/t1/rows?key={key}{page}")
         found += [row["value"] for row in answer["rows"]]
         if not answer.get("next"):
             return found
@@ -56,10 +56,10 @@ class Ledger:
     """A table with three replicas, and the rows that it must have."""
 
     def __init__(self, servers: Callable[[], list[str]]) -> None:
-        """Creates the table. `servers` tells the present addresses."""
+        """Creates the table. `servers` returns the current addresses."""
         self.servers = servers
         self.acknowledged: list[int] = []
-        insist(servers()[0], "/tables", {"name": "t1", "partitions": PARTITIONS, "replicas": 3, "exist_ok": True})
+        retry_call(servers()[0], "/tables", {"name": "t1", "partitions": PARTITIONS, "replicas": 3, "exist_ok": True})
 
     @contextmanager
     def writing(self) -> Iterator[None]:
@@ -68,9 +68,9 @@ class Ledger:
         writer = threading.Thread(target=self._write, args=[done])
         writer.start()
         try:
-            self.goes_on()
+            self.await_progress()
             yield
-            self.goes_on()
+            self.await_progress()
         finally:
             done.set()
             writer.join()
@@ -78,7 +78,7 @@ class Ledger:
         print(f"    {len(self.acknowledged)} rows acknowledged, none lost or doubled")
 
     def _write(self, done: threading.Event) -> None:
-        for number in range(MOST):
+        for number in range(MAX_ROWS):
             if done.wait(0.02):
                 return
             row = {"key": f"k{number % KEYS}", "value": str(number)}
@@ -86,7 +86,7 @@ class Ledger:
             if servers and call(random.choice(servers), "/tables/t1/rows", row, timeout=5):
                 self.acknowledged.append(number)
 
-    def goes_on(self) -> None:
+    def await_progress(self) -> None:
         """Waits until every key has taken another row."""
         since = len(self.acknowledged)
         until("all keys take rows", lambda: len({number % KEYS for number in self.acknowledged[since:]}) == KEYS)

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 LISTS = re.compile(r"(Commands|Arguments|Options|Flags.*):")
-# The description of an item is behind it, or on lines that are indented further.
+# The description of an item follows it on the same line, or on lines that are indented further.
 ITEM = re.compile(r" {2,6}(\S.*?)(?: {2,}(.*))?")
 
 
@@ -19,13 +19,13 @@ class Item:
 
     @property
     def flag(self) -> str:
-        """Its long name with the dashes, and with = if it takes a value; empty if it is no flag."""
+        """The long name with its dashes, plus = if it takes a value. Empty if the item is not a flag."""
         found = re.match(r"(?:-\w, )?(--[\w-]+)(=| <)?", self.term)
         return found[1] + ("=" if found[2] else "") if found else ""
 
     @property
     def values(self) -> list[str]:
-        """The values that it takes, if the help lists them."""
+        """The accepted values, if the help lists them."""
         found = re.search(r"\((\S+\|\S+)\)", self.term) or re.search(r"\[possible values: (.*?)]", self.text)
         return re.split(r"\||, ", found[1]) if found else re.findall(r" - ([\w-]+):", self.text)
 
@@ -42,12 +42,12 @@ class Command:
 
     @property
     def commands(self) -> list[Item]:
-        """The commands below it."""
+        """The subcommands."""
         return [item for item in self.lists.get("Commands", []) if item.term != "help"]
 
     @property
     def flags(self) -> list[Item]:
-        """Its flags."""
+        """The command's flags."""
         return [item for items in self.lists.values() for item in items if item.flag]
 
 
@@ -75,7 +75,7 @@ def parse(words: list[str], text: str) -> Command:
 
 
 def read(program: str, *words: str) -> Iterator[Command]:
-    """Return this command and all below it."""
+    """Return this command and all its subcommands, recursively."""
     # The help depends on the environment, and on the width of a terminal.
     done = subprocess.run(
         [program, *words, "--help"], env={}, stdin=subprocess.DEVNULL, capture_output=True, check=True, text=True

@@ -1,7 +1,7 @@
 # shellcheck shell=bash disable=SC2016
-# The short test: a first row after three commands, by each package.
+# The short test: with each package, three commands must be enough to store a first row.
 
-# The three commands under this heading of the manual.
+# Prints the three commands under the given heading of the manual.
 manual() { sed -n "/^## $1\$/,/^\`\`\`\$/p" "${repo:?}/docs/install.md" | sed -e '1,/^```sh/d' -e '$d' -e 's/^sudo //'; }
 row="curl -sS '127.0.0.1:6527/tables/t1/rows?key=roof'"
 
@@ -10,32 +10,32 @@ assemble first --uncompressed-deb
 
 step "first row by the .deb"
 new_machine 8
-says 8 'cd /packages/first; sha256sum --check SHA256SUMS' '.tar.gz: OK'
-holds 8 "cd /packages/first; $(manual Debian)"
-says 8 "$row" 21.5
-says 8 'stat -c "%U %a" /var/lib/stela' 'stela 700'
-says 8 'stat -c "%U %a" /var/lib/stela/tablet/TABLET' 'stela 600'
-refuses 8 stela-bootstrap 'has data of a cluster'
+expect_output 8 'cd /packages/first; sha256sum --check SHA256SUMS' '.tar.gz: OK'
+expect_success 8 "cd /packages/first; $(manual Debian)"
+expect_output 8 "$row" 21.5
+expect_output 8 'stat -c "%U %a" /var/lib/stela' 'stela 700'
+expect_output 8 'stat -c "%U %a" /var/lib/stela/tablet/TABLET' 'stela 600'
+expect_failure 8 stela-bootstrap 'has data of a cluster'
 
 step "man pages, licenses and completions"
-says 8 'zcat /usr/share/man/man1/stela-tablet.1.gz' 'log_keep_mb=N [1024]'
-says 8 'zcat /usr/share/man/man1/stela-backup-create.1.gz' '\-\-to <PLACE>'
-says 8 'grep ^openraft /usr/share/doc/stela/THIRD-PARTY-LICENSES' Apache-2.0
+expect_output 8 'zcat /usr/share/man/man1/stela-tablet.1.gz' 'log_keep_mb=N [1024]'
+expect_output 8 'zcat /usr/share/man/man1/stela-backup-create.1.gz' '\-\-to <PLACE>'
+expect_output 8 'grep ^openraft /usr/share/doc/stela/THIRD-PARTY-LICENSES' Apache-2.0
 completes() {
-    says 8 "source /usr/share/bash-completion/completions/stela
+    expect_output 8 "source /usr/share/bash-completion/completions/stela
         COMP_LINE='$1' COMP_POINT=${#1} _stela; echo \"<\${COMPREPLY[*]}>\"" "<$2>"
 }
 completes 'stela names' nameserver
 completes 'stela backup create --full --names' --nameservers=
 completes 'stela tablet --log_format=' 'text json'
 completes 'stela import --table t1 ' ''
-holds 8 'systemctl stop stela-nameserver stela-tablet'
+expect_success 8 'systemctl stop stela-nameserver stela-tablet'
 
 step "first row by the wheel"
 new_machine 9
-holds 9 "python3 -m venv /venv; source /venv/bin/activate; cd /packages/first
+expect_success 9 "python3 -m venv /venv; source /venv/bin/activate; cd /packages/first
     export PIP_NO_INDEX=1 PIP_DISABLE_PIP_VERSION_CHECK=1; $(manual Python)"
-says 9 "$row" 21.5
-says 9 '/venv/bin/python -m stela --version' 'stela version'
-says 9 'grep ^openraft /venv/lib/*/site-packages/stela-*/licenses/THIRD-PARTY-LICENSES' Apache-2.0
+expect_output 9 "$row" 21.5
+expect_output 9 '/venv/bin/python -m stela --version' 'stela version'
+expect_output 9 'grep ^openraft /venv/lib/*/site-packages/stela-*/licenses/THIRD-PARTY-LICENSES' Apache-2.0
 podman stop --time 0 machine9 >/dev/null

@@ -1,6 +1,6 @@
 # shellcheck shell=bash
-# Machines for tests: clean Debian roots that run systemd. Machine N has the address 10.0.0.N, in a network without a
-# way out, and sees the directory $work/packages as /packages.
+# Test machines are clean Debian containers that run systemd. Machine N has the address 10.0.0.N in an isolated network,
+# and mounts $work/packages at /packages.
 work=$(mktemp -d)
 network=stela-package-$$
 machines=()
@@ -10,37 +10,37 @@ podman() {
         --log-level error --root "$work/storage" --runroot "$work/run" --tmpdir "$work/tmp" "$@"
 }
 
-# on N COMMAND
+# on N COMMAND: runs the command on machine N.
 on() { podman exec "machine$1" timeout 600 bash -euo pipefail -c "$2"; }
 
-# says N COMMAND TEXT: the command succeeds, and prints this among other things.
-says() {
-    local said
-    if ! said=$(on "$1" "$2" 2>&1) || [[ $said != *"$3"* ]]; then fail "machine $1: $2: expected $3, got: $said"; fi
+# expect_output N COMMAND TEXT: the command must succeed, and its output must contain TEXT.
+expect_output() {
+    local output
+    if ! output=$(on "$1" "$2" 2>&1) || [[ $output != *"$3"* ]]; then fail "machine $1: $2: expected $3, got: $output"; fi
 }
 
-# refuses N COMMAND TEXT
-refuses() { says "$1" "! $2" "$3"; }
+# expect_failure N COMMAND TEXT: the command must fail, and its output must contain TEXT.
+expect_failure() { expect_output "$1" "! $2" "$3"; }
 
-# holds N COMMAND
-holds() { says "$1" "$2" ""; }
+# expect_success N COMMAND: the command must succeed.
+expect_success() { expect_output "$1" "$2" ""; }
 
-# soon N COMMAND TEXT
-soon() {
+# await_output N COMMAND TEXT: retries expect_output for up to 300 s.
+await_output() {
     local end=$((SECONDS + 300))
-    until (says "$@") 2>"$work/last"; do
+    until (expect_output "$@") 2>"$work/last"; do
         ((SECONDS < end)) || fail "$(cat "$work/last")"
         sleep 0.3
     done
 }
 
-booted() { soon "$1" 'systemctl is-active multi-user.target' active; }
+await_boot() { await_output "$1" 'systemctl is-active multi-user.target' active; }
 
 new_machine() {
     machines+=("$1")
     mkdir "$work/$1"
     tar -C "$work/$1" --numeric-owner -xf "${root:?}"
-    # These would take the lock of apt, or concern the kernel and the disks, which belong to the host.
+    # Mask the units that would take the apt lock or touch the host's kernel and disks.
     for unit in {apt-daily,apt-daily-upgrade,e2scrub_all,fstrim}.timer {systemd-binfmt,systemd-sysctl,e2scrub_reap}.service; do
         ln -s /dev/null "$work/$1/etc/systemd/system/$unit"
     done
@@ -53,10 +53,10 @@ new_machine() {
     podman run --detach --name "machine$1" --systemd always --cap-add SYS_ADMIN --http-proxy=false \
         --network "ns:/run/netns/$network-$1" --dns none --ulimit nofile=1024:1024 --ulimit nproc=1024:1024 \
         --volume "$work/packages:/packages:ro" --rootfs "$work/$1" /lib/systemd/systemd >/dev/null
-    booted "$1"
+    await_boot "$1"
 }
 
-end_machines() {
+remove_machines() {
     local status=$? n
     set +e
     for n in "${machines[@]}"; do
@@ -68,7 +68,7 @@ end_machines() {
     rm -rf --one-file-system "$work"
 }
 
-trap end_machines EXIT
+trap remove_machines EXIT
 mkdir "$work/packages"
 ip netns add "$network"
 ip -n "$network" link add switch up type bridge
