@@ -23,11 +23,11 @@ FLAGS = [
     "--disable-component-update",
     "--disable-sync",
 ]
-CONDITION_TIMEOUT_S = 8.0  # seconds, for each condition
+CONDITION_TIMEOUT_S = 8.0  # The timeout applies to each condition separately.
 
 
 def missing() -> list[str]:
-    """The programs that the test needs and that are not installed."""
+    """Returns the required binaries that are not installed."""
     return [name for name in ("chromium", "chromedriver") if shutil.which(name) is None]
 
 
@@ -35,7 +35,7 @@ class Page:
     """A tab of the browser."""
 
     def __init__(self, session: str) -> None:
-        """`session`: its URL at chromedriver."""
+        """Wraps the chromedriver session whose URL is `session`."""
         self._session = session
 
     def _call(self, path: str, **body: Any) -> Any:
@@ -46,21 +46,21 @@ class Page:
         self._call("url", url=url)
 
     def run(self, script: str) -> Any:
-        """Runs a script, and returns what it returns."""
+        """Runs a script and returns its result."""
         return self._call("execute/sync", script=script, args=[])
 
     def wait(self, expression: str) -> Any:
         """Waits until an expression is true, and returns its value."""
-        until = time.monotonic() + CONDITION_TIMEOUT_S
-        while time.monotonic() < until:
+        deadline = time.monotonic() + CONDITION_TIMEOUT_S
+        while time.monotonic() < deadline:
             if value := self.run(f"return {expression}"):
                 return value
             time.sleep(0.05)
-        said = self.run("return document.body.innerText")
-        raise AssertionError(f"not true within {CONDITION_TIMEOUT_S} s: {expression}\nThe page says:\n{said[:1000]}")
+        text = self.run("return document.body.innerText")
+        raise AssertionError(f"not true within {CONDITION_TIMEOUT_S} s: {expression}\nThe page says:\n{text[:1000]}")
 
     def look(self, width: int, scheme: str) -> None:
-        """Sets the width of the window, and whether the reader prefers light or dark."""
+        """Sets the window width and the preferred colour scheme (light or dark)."""
         size = {"width": width, "height": 900, "deviceScaleFactor": 1, "mobile": False}
         self._devtools("Emulation.setDeviceMetricsOverride", size)
         self._devtools("Emulation.setScrollbarsHidden", {"hidden": True})
@@ -68,7 +68,7 @@ class Page:
         self._devtools("Emulation.setEmulatedMedia", {"features": [feature]})
 
     def save(self, path: Path) -> None:
-        """Saves a picture of the whole page."""
+        """Saves a screenshot of the full page."""
         shot = self._devtools("Page.captureScreenshot", {"captureBeyondViewport": True})
         path.write_bytes(base64.b64decode(shot["data"]))
 
@@ -78,7 +78,7 @@ class Page:
 
 @contextmanager
 def browser() -> Iterator[Page]:
-    """Starts Chromium with an empty profile, and ends it."""
+    """Starts Chromium with an empty profile, and stops it on exit."""
     flags = FLAGS + (["--no-sandbox"] if os.getuid() == 0 else [])
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as profile:
         driver = subprocess.Popen(["chromedriver", "--port=0"], stdout=subprocess.PIPE, text=True)
@@ -87,9 +87,9 @@ def browser() -> Iterator[Page]:
             started = (re.search(r"successfully on port (\d+)", line) for line in driver.stdout)
             port = next(found.group(1) for found in started if found)
             options = {"binary": shutil.which("chromium"), "args": [*flags, f"--user-data-dir={profile}"]}
-            wanted = {"capabilities": {"alwaysMatch": {"goog:chromeOptions": options}}}
-            driver_at = f"http://127.0.0.1:{port}/session"
-            session = f"{driver_at}/{_post(driver_at, wanted)['sessionId']}"
+            capabilities = {"capabilities": {"alwaysMatch": {"goog:chromeOptions": options}}}
+            driver_url = f"http://127.0.0.1:{port}/session"
+            session = f"{driver_url}/{_post(driver_url, capabilities)['sessionId']}"
             try:
                 yield Page(session)
             finally:

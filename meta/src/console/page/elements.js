@@ -1,10 +1,10 @@
-// Elements and words for the other files.
+// DOM and formatting helpers for the other modules.
 //
-// Text from the cluster gets into the page only as a text node or an attribute made here, never as HTML.
+// Text from the cluster enters the page only as a text node or an attribute created here, never as HTML.
 
 const SVG = new Set(["svg", "path", "rect", "line", "circle"]);
 
-// Makes an element. Children are elements, texts and numbers; null is left out.
+// Creates an element. Children may be elements, strings or numbers; null children are skipped.
 export function make(tag, attributes = {}, ...children) {
   const element = SVG.has(tag)
     ? document.createElementNS("http://www.w3.org/2000/svg", tag)
@@ -12,27 +12,27 @@ export function make(tag, attributes = {}, ...children) {
   for (const [name, value] of Object.entries(attributes)) {
     if (value !== null && value !== undefined && value !== false) element.setAttribute(name, value);
   }
-  const given = children.flat(Infinity).filter((child) => child !== null && child !== undefined);
-  element.append(...given.map((child) => (child instanceof Node ? child : String(child))));
+  const present = children.flat(Infinity).filter((child) => child !== null && child !== undefined);
+  element.append(...present.map((child) => (child instanceof Node ? child : String(child))));
   return element;
 }
 
-// Replaces the children of an element. What is the same stays, so that focus and selected text do.
+// Replaces the children of an element. Unchanged nodes are kept, which preserves focus and text selection.
 export function show(element, ...children) {
-  match(element, make("div", {}, ...children));
+  patchChildren(element, make("div", {}, ...children));
 }
 
-function match(old, fresh) {
+function patchChildren(old, fresh) {
   const [before, after] = [[...old.childNodes], [...fresh.childNodes]];
-  after.forEach((child, at) => {
-    const there = before[at];
-    if (!there) old.append(child);
-    else if (there.nodeName !== child.nodeName) there.replaceWith(child);
+  after.forEach((child, index) => {
+    const existing = before[index];
+    if (!existing) old.append(child);
+    else if (existing.nodeName !== child.nodeName) existing.replaceWith(child);
     else if (child.nodeType === Node.TEXT_NODE) {
-      if (there.data !== child.data) there.data = child.data;
+      if (existing.data !== child.data) existing.data = child.data;
     } else {
-      copyAttributes(there, child);
-      match(there, child);
+      copyAttributes(existing, child);
+      patchChildren(existing, child);
     }
   });
   for (const rest of before.slice(after.length)) rest.remove();
@@ -45,23 +45,23 @@ function copyAttributes(old, fresh) {
   }
 }
 
-const whole = new Intl.NumberFormat("en");
-const short = new Intl.NumberFormat("en", { notation: "compact", maximumFractionDigits: 1 });
+const fullFormat = new Intl.NumberFormat("en");
+const compactFormat = new Intl.NumberFormat("en", { notation: "compact", maximumFractionDigits: 1 });
 
-// 12,345; from a million on 1.2M.
-export const number = (n) => (Math.abs(n) < 1e6 ? whole : short).format(Math.round(n));
+// Formats a number as 12,345, or as 1.2M from one million upwards.
+export const number = (n) => (Math.abs(n) < 1e6 ? fullFormat : compactFormat).format(Math.round(n));
 
-// A number and its noun: 1 tablet, 3 tablets.
-export const counted = (n, noun) => `${number(n)} ${noun}${n === 1 ? "" : "s"}`;
+// Formats a count with its noun: 1 tablet, 3 tablets.
+export const pluralize = (n, noun) => `${number(n)} ${noun}${n === 1 ? "" : "s"}`;
 
 export function bytes(n) {
   const units = ["B", "KiB", "MiB", "GiB", "TiB"];
-  let at = 0;
-  for (; n >= 1024 && at < units.length - 1; at++) n /= 1024;
-  return `${n >= 100 || at === 0 ? Math.round(n) : n.toFixed(1)} ${units[at]}`;
+  let index = 0;
+  for (; n >= 1024 && index < units.length - 1; index++) n /= 1024;
+  return `${n >= 100 || index === 0 ? Math.round(n) : n.toFixed(1)} ${units[index]}`;
 }
 
-// A length of time, in its largest units.
+// Formats a duration in its largest units.
 export function duration(seconds) {
   const s = Math.max(0, Math.round(seconds));
   if (s < 60) return `${s} s`;
@@ -70,8 +70,8 @@ export function duration(seconds) {
   return `${Math.floor(s / 86400)} d ${Math.floor((s % 86400) / 3600)} h`;
 }
 
-// A table as people write it: with its database, if it has one.
-export const named = (db, name) => (db ? `${db}.${name}` : name);
+// Returns the display name of a table, qualified with its database if it has one.
+export const qualifiedName = (db, name) => (db ? `${db}.${name}` : name);
 
-// What no other table has: names contain no slash.
+// Returns a unique key for a table. The key is unambiguous because names cannot contain a slash.
 export const key = ({ db, name }) => `${db}/${name}`;

@@ -1,10 +1,10 @@
-// The figures and the lists of the page: tablets, nameservers, tables and operations.
+// Renders the summary metrics and the lists of tablets, nameservers, tables and operations.
 
-import { bytes, counted, duration, key, make, named, number, show } from "./elements.js";
+import { bytes, pluralize, duration, key, make, qualifiedName, number, show } from "./elements.js";
 import { highest, rate, sparkline } from "./rates.js";
 
-// What operations do, by their names in `showopstatus`.
-const KINDS = {
+// Descriptions of the operations, keyed by their names in `showopstatus`.
+const OPERATION_LABELS = {
   kChangeLeaderOP: "Change the leader",
   kOfflineReplicaOP: "Take a replica out",
   kReAddReplicaOP: "Bring a replica back in sync",
@@ -19,7 +19,7 @@ const KINDS = {
   kBackupOP: "Back up the cluster",
 };
 
-// The columns of the lists: a name and a class. `minor` ones are left out on a phone.
+// The columns of each list, as a title and a CSS class. Columns of class `minor` are hidden on phones.
 const WRITES = [["Entries/s", "number"], ["Last 2 min", "minor chart"]];
 const COLUMNS = {
   tablets: [
@@ -36,21 +36,21 @@ const COLUMNS = {
 };
 const SIGNS = { good: "✓", warning: "!", bad: "✕" };
 
-// The console of another nameserver.
+// Returns the console URL of another nameserver.
 export const consoleAt = (endpoint) => `${location.protocol}//${endpoint}/console`;
 
 const small = (...text) => make("small", {}, ...text);
 
-// A state in words, with a sign in front that does not need its colour.
+// Renders a state as text, preceded by a symbol so that it can be recognized without colour.
 const state = (level, text) =>
   make("span", { class: `state ${level}` }, make("span", { "aria-hidden": "true" }, SIGNS[level]), ` ${text}`);
 
-// How much is written there: the number and the line.
+// Returns the current write rate and the sparkline of a series.
 const writes = (name) => [rate(name) === null ? "–" : number(rate(name)), sparkline(name)];
 
 export function drawLists(data) {
   const { nameservers, running, failed } = data;
-  drawFigures(data);
+  drawMetrics(data);
   list("tablets", "Tablets", data.tablets, tablet, "No tablet has registered yet.");
   list("nameservers", "Nameservers", { rows: nameservers, all: nameservers.length },
     (row) => nameserver(row, data.endpoint), "This nameserver knows no group yet.");
@@ -59,28 +59,28 @@ export function drawLists(data) {
   list("failed", "Failed operations", failed, (op) => operation(op, op.why || op.task, " ago"), "None has failed.");
 }
 
-function drawFigures({ tablets, tables, nameservers, partitions, backup_s: backup }) {
+function drawMetrics({ tablets, tables, nameservers, partitions, backup_s: backup }) {
   const known = tables.rows.filter((row) => row.rows !== null);
   const sum = (field) => known.reduce((all, row) => all + row[field], 0);
   const all = partitions.reduce((total, n) => total + n, 0);
   const online = tablets.all - tablets.rows.filter((row) => !row.healthy).length;
-  const answer = nameservers.some((row) => row.answers) ? nameservers.filter((row) => row.answers).length : null;
-  const figure = (name, value, note, ...more) =>
+  const reachable = nameservers.some((row) => row.answers) ? nameservers.filter((row) => row.answers).length : null;
+  const metric = (name, value, note, ...more) =>
     make("div", { class: more.length ? "figure writes" : "figure" },
       make("h2", {}, name), make("p", {}, value), small(note), ...more);
-  const [most, served] = [highest("all"), partitions[0] + partitions[1]];
+  const [peak, served] = [highest("all"), partitions[0] + partitions[1]];
   show(document.getElementById("figures"),
-    figure("Entries written", [writes("all")[0], small(" per second")],
-      most === null ? "" : `at most ${number(most)} in the last 2 minutes`, sparkline("all", 400, 56)),
-    figure("Partitions served", number(served), `of ${number(all)}, in ${counted(tables.all, "table")}`),
+    metric("Entries written", [writes("all")[0], small(" per second")],
+      peak === null ? "" : `at most ${number(peak)} in the last 2 minutes`, sparkline("all", 400, 56)),
+    metric("Partitions served", number(served), `of ${number(all)}, in ${pluralize(tables.all, "table")}`),
     known.length || !tables.all
-      ? figure("Rows", number(sum("rows")), `index of ${bytes(sum("memory"))}`) : figure("Rows", "–", "not known"),
-    figure("Tablets online", number(online), `of ${number(tablets.all)}`),
-    figure("Nameservers", answer === null ? "–" : number(answer), `of ${nameservers.length} answer`),
-    backup === null ? null : figure("Last backup", duration(backup), "ago"));
+      ? metric("Rows", number(sum("rows")), `index of ${bytes(sum("memory"))}`) : metric("Rows", "–", "not known"),
+    metric("Tablets online", number(online), `of ${number(tablets.all)}`),
+    metric("Nameservers", reachable === null ? "–" : number(reachable), `of ${nameservers.length} answer`),
+    backup === null ? null : metric("Last backup", duration(backup), "ago"));
 }
 
-// A list with a heading. `cells` makes the texts and elements of a row.
+// Renders a list with a heading. `cells` returns the strings and elements of one row.
 function list(id, title, { rows, all }, cells, empty) {
   const columns = COLUMNS[id];
   const cell = (content, at) =>
@@ -97,17 +97,17 @@ function list(id, title, { rows, all }, cells, empty) {
 }
 
 function tablet({ endpoint, healthy, unreachable, leaving, age_ms: age, leads, follows, version }) {
-  const is = !healthy ? state("bad", "offline")
+  const status = !healthy ? state("bad", "offline")
     : unreachable ? state("warning", "cannot be reached") : state("good", "online");
   return [
-    endpoint, [is, leaving ? small(" gets no new replicas") : null], duration(age / 1000), number(leads),
+    endpoint, [status, leaving ? small(" gets no new replicas") : null], duration(age / 1000), number(leads),
     healthy ? number(follows) : `${number(follows)} missing`, version || "–", ...writes(endpoint),
   ];
 }
 
-function nameserver({ endpoint, answers, leads, votes, behind, version }, asked) {
+function nameserver({ endpoint, answers, leads, votes, behind, version }, currentEndpoint) {
   return [
-    endpoint === asked ? [endpoint, small(" this one")] : make("a", { href: consoleAt(endpoint) }, endpoint),
+    endpoint === currentEndpoint ? [endpoint, small(" this one")] : make("a", { href: consoleAt(endpoint) }, endpoint),
     answers === null ? "not known" : answers ? state("good", "answers") : state("bad", "does not answer"),
     leads ? "★ leads" : votes ? "votes" : "does not vote",
     behind === null ? "–" : behind === 1 ? "1 entry" : `${number(behind)} entries`,
@@ -116,21 +116,21 @@ function nameserver({ endpoint, answers, leads, votes, behind, version }, asked)
 }
 
 function table(row) {
-  const [whole, short, starting, leaderless] = row.partitions;
-  const is = leaderless ? state("bad", `${number(leaderless)} without a leader`)
+  const [inSync, degraded, starting, leaderless] = row.partitions;
+  const status = leaderless ? state("bad", `${number(leaderless)} without a leader`)
     : starting ? state("warning", `${number(starting)} not served yet`)
-    : short ? state("warning", `${number(short)} not fully in sync`) : state("good", "in sync");
+    : degraded ? state("warning", `${number(degraded)} not fully in sync`) : state("good", "in sync");
   return [
-    named(row.db, row.name), number(whole + short + starting + leaderless), number(row.replicas), is,
+    qualifiedName(row.db, row.name), number(inSync + degraded + starting + leaderless), number(row.replicas), status,
     row.rows === null ? "–" : number(row.rows), row.memory === null ? "–" : bytes(row.memory), ...writes(key(row)),
   ];
 }
 
 function operation(op, text, ago) {
-  const partition = op.table && `${named(op.db, op.table)} ${op.pid ?? ""}`;
+  const partition = op.table && `${qualifiedName(op.db, op.table)} ${op.pid ?? ""}`;
   const of = [partition, op.tablets.join(" → "), `number ${op.id}`].filter(Boolean).join(" · ");
   return [
-    [KINDS[op.kind] ?? op.kind, make("small", { class: "of" }, of)],
+    [OPERATION_LABELS[op.kind] ?? op.kind, make("small", { class: "of" }, of)],
     op.age_s === null ? "waits" : `${duration(op.age_s)}${ago}`, text,
   ];
 }

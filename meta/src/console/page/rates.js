@@ -1,45 +1,45 @@
-// Entries written per second, from the difference of offsets between two answers, and their lines.
+// Computes write rates, in entries per second, from the offsets in consecutive responses, and draws them as sparklines.
 //
-// An answer without offsets is left out: the next one covers its time. After a longer pause, a line has a gap.
+// A response without offsets is skipped, and the next one covers its interval. A longer pause leaves a gap in the line.
 
 import { key, make, number } from "./elements.js";
 
-const SPAN = 120_000; // ms; what a line shows
-const GAP = 10_000; // ms
+const WINDOW_MS = 120_000; // The time span that a sparkline covers.
+const MAX_GAP_MS = 10_000; // Samples that are further apart than this are not connected.
 
-let last = null; // the last answer with offsets
-let newest = 0; // the time of the last answer
-let partitions = new Map(); // the key of a table to the last rates of its partitions
-const lines = new Map(); // "all", the key of a table or the address of a tablet, to its [time, rate]
+let last = null; // The latest response that had offsets.
+let newest = 0; // The timestamp of the latest response.
+let partitions = new Map(); // Maps a table key to the latest rates of its partitions.
+const series = new Map(); // Maps "all", a table key or a tablet address to its [time, rate] samples.
 
-// Takes the next answer. The same answer again changes nothing.
-export function learn(data) {
+// Records a response. Recording the same response again has no effect.
+export function recordSample(data) {
   newest = data.at;
   if (data.tables.rows.every(({ entries }) => entries === null) || data.at === last?.at) return;
-  const near = last && data.at > last.at && data.at - last.at <= GAP;
+  const contiguous = last && data.at > last.at && data.at - last.at <= MAX_GAP_MS;
   partitions = new Map();
-  for (const [name, rate] of near ? difference(last, data, (data.at - last.at) / 1000) : []) {
-    if (!lines.has(name)) lines.set(name, []);
-    lines.get(name).push([data.at, rate]);
+  for (const [name, rate] of contiguous ? ratesBetween(last, data, (data.at - last.at) / 1000) : []) {
+    if (!series.has(name)) series.set(name, []);
+    series.get(name).push([data.at, rate]);
   }
-  for (const [name, line] of lines) {
-    while (line.length && line[0][0] < data.at - SPAN) line.shift();
-    if (line.length === 0) lines.delete(name);
+  for (const [name, line] of series) {
+    while (line.length && line[0][0] < data.at - WINDOW_MS) line.shift();
+    if (line.length === 0) series.delete(name);
   }
   last = data;
 }
 
-function difference(before, after, seconds) {
+function ratesBetween(before, after, seconds) {
   const [rates, old] = [new Map(), new Map(before.tables.rows.map((t) => [key(t), t]))];
   const add = (name, entries) => rates.set(name, (rates.get(name) ?? 0) + entries / seconds);
   for (const { endpoint } of after.tablets.rows) add(endpoint, 0);
   for (const table of after.tables.rows) {
-    const then = old.get(key(table));
-    // A table that was created again begins at 0.
-    if (!then || then.entries === null || table.entries === null || table.entries < then.entries) continue;
-    add(key(table), table.entries - then.entries);
-    add("all", table.entries - then.entries);
-    const written = table.map.offsets.map((offset, pid) => Math.max(0, offset - (then.map.offsets[pid] ?? offset)));
+    const previous = old.get(key(table));
+    // The entry count of a recreated table restarts at 0.
+    if (!previous || previous.entries === null || table.entries === null || table.entries < previous.entries) continue;
+    add(key(table), table.entries - previous.entries);
+    add("all", table.entries - previous.entries);
+    const written = table.map.offsets.map((offset, pid) => Math.max(0, offset - (previous.map.offsets[pid] ?? offset)));
     partitions.set(key(table), written.map((entries) => entries / seconds));
     written.forEach((entries, pid) => {
       const leader = after.tablets.rows[table.map.replicas[pid][0]];
@@ -49,32 +49,34 @@ function difference(before, after, seconds) {
   return rates;
 }
 
-// The rate now; null: not known.
+// Returns the current rate, or null if it is unknown.
 export function rate(name) {
-  const [at, value] = lines.get(name)?.at(-1) ?? [0, null];
-  return newest - at <= GAP ? value : null;
+  const [at, value] = series.get(name)?.at(-1) ?? [0, null];
+  return newest - at <= MAX_GAP_MS ? value : null;
 }
 
-// The highest rate of the last two minutes; null: not known.
+// Returns the highest rate of the last two minutes, or null if it is unknown.
 export function highest(name) {
-  const line = lines.get(name);
+  const line = series.get(name);
   return line ? Math.max(...line.map(([, value]) => value)) : null;
 }
 
-// The rate of a partition; null: not known.
+// Returns the rate of a partition, or null if it is unknown.
 export const partitionRate = (table, pid) => partitions.get(key(table))?.[pid] ?? null;
 
-// The highest rate of a partition.
+// Returns the highest current rate of any partition.
 export const highestPartition = () => Math.max(0, ...[...partitions.values()].map((rates) => Math.max(0, ...rates)));
 
-// The last two minutes as a line.
+// Draws the rates of the last two minutes as a sparkline.
 export function sparkline(name, width = 120, height = 28) {
   const top = Math.max(1, highest(name));
-  const x = (at) => (width * (1 - (newest - at) / SPAN)).toFixed(1);
+  const x = (at) => (width * (1 - (newest - at) / WINDOW_MS)).toFixed(1);
   const y = (value) => (height - 1.5 - (value / top) * (height - 4)).toFixed(1);
-  const parts = pieces(lines.get(name) ?? []);
-  const path = parts.map((part) => part.map(([at, value], n) => `${n ? "L" : "M"}${x(at)} ${y(value)}`).join(""));
-  const area = parts.map((part, n) => `${path[n]}L${x(part.at(-1)[0])} ${height}L${x(part[0][0])} ${height}Z`);
+  const segments = splitAtGaps(series.get(name) ?? []);
+  const path = segments.map((segment) =>
+    segment.map(([at, value], n) => `${n ? "L" : "M"}${x(at)} ${y(value)}`).join(""));
+  const area = segments.map((segment, n) =>
+    `${path[n]}L${x(segment.at(-1)[0])} ${height}L${x(segment[0][0])} ${height}Z`);
   const text = rate(name) === null ? "not known" : `now ${number(rate(name))}, at most ${number(top)}`;
   return make(
     "svg",
@@ -85,12 +87,12 @@ export function sparkline(name, width = 120, height = 28) {
   );
 }
 
-// A line without its gaps.
-function pieces(line) {
-  const parts = [];
+// Splits a series at its gaps into contiguous segments.
+function splitAtGaps(line) {
+  const segments = [];
   line.forEach((point, n) => {
-    if (n === 0 || point[0] - line[n - 1][0] > GAP) parts.push([]);
-    parts.at(-1).push(point);
+    if (n === 0 || point[0] - line[n - 1][0] > MAX_GAP_MS) segments.push([]);
+    segments.at(-1).push(point);
   });
-  return parts;
+  return segments;
 }
