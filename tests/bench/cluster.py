@@ -1,4 +1,4 @@
-"""A cluster on this machine for the scripts beside this file."""
+"""Starts a local cluster for the benchmark scripts in this directory."""
 
 import pathlib
 import secrets
@@ -14,35 +14,35 @@ NAMESERVERS = 3
 PASSWORD = secrets.token_hex(16)
 
 
-class Running(NamedTuple):
-    """The flags with which a client reaches a cluster, and the process ids of its tablets."""
+class RunningCluster(NamedTuple):
+    """The client flags for connecting to a cluster, and the process ids of its tablets."""
 
     client: list[str]
     tablets: list[int]
 
 
-def run(command: list[str], typed: str = "") -> str:
-    done = subprocess.run(command, input=typed, capture_output=True, text=True, check=False)
-    if done.returncode != 0:
-        sys.exit(f"{' '.join(command)}: {done.stderr.strip()}")
-    return done.stdout
+def run(command: list[str], stdin: str = "") -> str:
+    result = subprocess.run(command, input=stdin, capture_output=True, text=True, check=False)
+    if result.returncode != 0:
+        sys.exit(f"{' '.join(command)}: {result.stderr.strip()}")
+    return result.stdout
 
 
 @contextmanager
 def cluster(
-    stela: str, base: int, *, secured: bool = False, together: bool = False, under: Sequence[str] = ()
-) -> Iterator[Running]:
-    """Three nameservers and three tablets, as `stela bench` starts them, at six ports from this one on.
+    stela: str, base: int, *, secured: bool = False, together: bool = False, wrapper: Sequence[str] = ()
+) -> Iterator[RunningCluster]:
+    """Runs three nameservers and three tablets, as `stela bench` does, on six ports starting at `base`.
 
-    With `secured`, every connection is encrypted, and every caller has to log in. With `together`, one tablet leads
-    everything. The tablets run `under` that program.
+    With `secured`, every connection uses TLS and every client must authenticate. With `together`, one tablet leads
+    all partitions. `wrapper` is a command, such as valgrind, under which the tablets run.
     """
     running: list[subprocess.Popen[bytes]] = []
     nameservers = ",".join(f"127.0.0.1:{base + n}" for n in range(NAMESERVERS))
     with tempfile.TemporaryDirectory() as directory:
         shared, client = [f"--nameservers={nameservers}"], [f"--nameservers={nameservers}"]
-        if under:
-            shared += ["--tablet_heartbeat_timeout=10000"]  # they may be much slower
+        if wrapper:
+            shared += ["--tablet_heartbeat_timeout=10000"]  # Wrapped tablets may be much slower.
         if secured:
             (pathlib.Path(directory) / "password").write_text(PASSWORD)
             run([stela, "cert", "ca", f"--dir={directory}"])
@@ -53,23 +53,23 @@ def cluster(
         try:
             for number in range(2 * NAMESERVERS):
                 is_tablet = number >= NAMESERVERS
-                role, more = ("tablet", "--threads=1") if is_tablet else ("nameserver", "--bootstrap")
-                command = [stela, f"--role={role}", f"--endpoint=127.0.0.1:{base + number}", *shared, more]
-                command = [*(under if is_tablet else ()), *command, f"--db_root_path={directory}/{number}"]
+                role, role_flag = ("tablet", "--threads=1") if is_tablet else ("nameserver", "--bootstrap")
+                command = [stela, f"--role={role}", f"--endpoint=127.0.0.1:{base + number}", *shared, role_flag]
+                command = [*(wrapper if is_tablet else ()), *command, f"--db_root_path={directory}/{number}"]
                 with (pathlib.Path(directory) / f"{number}.log").open("wb") as log:
                     running.append(subprocess.Popen(command, stdout=log, stderr=log))
             for number in range(2 * NAMESERVERS):
-                wait(pathlib.Path(directory) / f"{number}.log")
+                wait_until_ready(pathlib.Path(directory) / f"{number}.log")
             if secured:
                 login = ["--user=root", f"--password_file={directory}/password"]
-                run([stela, "user", "add", "root", "--role=admin", *client], typed=f"{PASSWORD}\n")
+                run([stela, "user", "add", "root", "--role=admin", *client], stdin=f"{PASSWORD}\n")
                 run([stela, "access", "on", "--tls", *client, *login])
                 client += login
             if together:
                 # The setting needs format level 3, which a new cluster reaches within a second.
                 command = [stela, "ns-client", *client, "--cmd=confset leaders_together true"]
-                until(lambda: "ok" in run(command).split(), "leaders cannot be kept together")
-            yield Running(client, [server.pid for server in running[NAMESERVERS:]])
+                wait_until(lambda: "ok" in run(command).split(), "leaders cannot be kept together")
+            yield RunningCluster(client, [server.pid for server in running[NAMESERVERS:]])
         finally:
             for server in running:
                 server.kill()
@@ -77,15 +77,15 @@ def cluster(
                 server.wait()
 
 
-def wait(log: pathlib.Path) -> None:
+def wait_until_ready(log: pathlib.Path) -> None:
     """Waits until the server that writes this log is ready."""
-    until(lambda: " ready at " in log.read_text(errors="replace"), f"a server does not start: {log}")
+    wait_until(lambda: " ready at " in log.read_text(errors="replace"), f"a server does not start: {log}")
 
 
-def until(holds: Callable[[], bool], otherwise: str) -> None:
-    """Waits until something holds, and ends the script after a minute."""
+def wait_until(condition: Callable[[], bool], timeout_message: str) -> None:
+    """Waits until `condition` is true. Exits with `timeout_message` after one minute."""
     deadline = time.monotonic() + 60
-    while not holds():
+    while not condition():
         if time.monotonic() > deadline:
-            sys.exit(otherwise)
+            sys.exit(timeout_message)
         time.sleep(0.05)

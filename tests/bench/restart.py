@@ -4,8 +4,8 @@
     tests/bench/restart.py [RECORDS]
 
 Redis (redis-server in PATH) gets a sorted set for each key, 100 members of 100 bytes each, one ZADD per member, and is
-started from its append-only file and from its RDB file; the storage engine is measured by its own benchmark. Times run
-until the first read is answered. RECORDS defaults to 10 million. Both use one process and at most two cores.
+started from its append-only file and from its RDB file; the storage engine is measured by its own benchmark. Timing
+stops when the first read is served. RECORDS defaults to 10 million. Both use one process and at most two cores.
 """
 
 import pathlib
@@ -27,8 +27,8 @@ def command(*words):
 
 
 def start(directory, append_only):
-    """Starts Redis. Returns the process, and the time until it answered a read."""
-    begun = time.monotonic()
+    """Starts Redis. Returns the process and the time until it served its first read."""
+    started = time.monotonic()
     redis = subprocess.Popen(
         [
             "redis-server",
@@ -49,15 +49,15 @@ def start(directory, append_only):
     )
     while True:
         try:
-            answer = ask(command(b"ZRANGE", b"key0", b"-1", b"-1"))
-            if not answer.startswith(b"-LOADING"):
-                return redis, time.monotonic() - begun
+            reply = send_request(command(b"ZRANGE", b"key0", b"-1", b"-1"))
+            if not reply.startswith(b"-LOADING"):
+                return redis, time.monotonic() - started
         except OSError:
             pass
         time.sleep(0.005)
 
 
-def ask(request):
+def send_request(request):
     with socket.create_connection(("127.0.0.1", PORT)) as redis:
         redis.sendall(request)
         return redis.makefile("rb").readline()
@@ -72,17 +72,17 @@ def fill(records):
     """Sends one ZADD per record, up to 1,000 at a time."""
     keys = max(records // PER_KEY, 1)
     with socket.create_connection(("127.0.0.1", PORT)) as redis:
-        answers, begun = redis.makefile("rb"), 0
-        while begun < records:
-            many = range(begun, min(begun + 1000, records))
+        replies, sent = redis.makefile("rb"), 0
+        while sent < records:
+            batch = range(sent, min(sent + 1000, records))
             redis.sendall(
                 b"".join(
                     command(b"ZADD", b"key%d" % (n % keys), b"%d" % (n // keys), b"%0*d" % (VALUE, n)) for n in many
                 )
             )
-            for _ in many:
-                answers.readline()
-            begun += len(many)
+            for _ in batch:
+                replies.readline()
+            sent += len(batch)
 
 
 def main():
@@ -93,11 +93,11 @@ def main():
         fill(records)
         stop(redis)
         redis, from_log = start(directory, "yes")
-        ask(command(b"SAVE"))
+        send_request(command(b"SAVE"))
         stop(redis)
         shutil.rmtree(pathlib.Path(directory) / "appendonlydir", ignore_errors=True)
-        for left in pathlib.Path(directory).glob("*.aof"):
-            left.unlink()
+        for aof_file in pathlib.Path(directory).glob("*.aof"):
+            aof_file.unlink()
         redis, from_rdb = start(directory, "no")
         stop(redis)
     finally:
@@ -111,11 +111,11 @@ def main():
     ).stdout
     units = {"ms": 1e-3, "s": 1.0, "µs": 1e-6}
 
-    def took(what):
-        number, unit = re.search(what + r" after ([0-9.]+)(ms|µs|s)", bench).groups()
+    def parse_seconds(label):
+        number, unit = re.search(label + r" after ([0-9.]+)(ms|µs|s)", bench).groups()
         return float(number) * units[unit]
 
-    snapshots, log = took("ready from snapshots"), took("ready from the log alone")
+    snapshots, log = parse_seconds("ready from snapshots"), parse_seconds("ready from the log alone")
     print(f"Stela, {records} records: {log:.2f} s from the log alone, {snapshots:.2f} s from snapshots")
     print(f"the log {from_log / log:.1f} times as fast, snapshots {from_rdb / snapshots:.1f} times")
 
