@@ -23,12 +23,12 @@ import stela.tablet.TabletOuterClass.PutRequest;
 import stela.tablet.TabletOuterClass.Row;
 import stela.tablet.TabletOuterClass.Target;
 
-/** A client made of the protobuf files and README.md alone: it stores a row, and reads it back. */
+/** A client written from only the protobuf files and README.md. It stores rows and reads them back. */
 public class Example {
   private final Channel nameserver;
   private final String table;
   private final Map<String, Channel> tablets = new HashMap<>();
-  private TableRow known;
+  private TableRow metadata;
 
   Example(String nameserver, String table) {
     this.nameserver = connect(nameserver);
@@ -64,49 +64,49 @@ public class Example {
     check(NameserverGrpc.newBlockingStub(nameserver).createTable(request).getStatus());
   }
 
-  /** Asks which tablet leads each partition. */
+  /** Fetches the table metadata, which names the leader of each partition. */
   void refresh() {
     ShowTableRequest request = ShowTableRequest.newBuilder().setName(table).build();
-    known = NameserverGrpc.newBlockingStub(nameserver).showTable(request).getTables(0);
+    metadata = NameserverGrpc.newBlockingStub(nameserver).showTable(request).getTables(0);
   }
 
   void put(String key, long time, String value) throws InterruptedException {
-    int pid = partition(key, known.getTable().getPartitionNum());
+    int pid = partition(key, metadata.getTable().getPartitionNum());
     Dimension dimension = Dimension.newBuilder().setKey(ByteString.copyFromUtf8(key)).build();
     Row row =
         Row.newBuilder().setTime(time).addDimensions(dimension).setValue(ByteString.copyFromUtf8(value)).build();
-    // An id of its own: the request can be repeated until its outcome is known.
+    // A unique session id makes it safe to retry the request until its outcome is known.
     PutRequest request =
-        PutRequest.newBuilder().setTarget(target(pid)).addRows(row).setOnce(true).setSession(id()).build();
+        PutRequest.newBuilder().setTarget(target(pid)).addRows(row).setOnce(true).setSession(newSessionId()).build();
     while (true) {
       PutReply reply = TabletGrpc.newBlockingStub(leader(pid)).put(request);
-      if (!again(reply.getStatus())) {
+      if (!shouldRetry(reply.getStatus())) {
         return;
       }
     }
   }
 
   String get(String key) throws InterruptedException {
-    int pid = partition(key, known.getTable().getPartitionNum());
+    int pid = partition(key, metadata.getTable().getPartitionNum());
     GetRequest request = GetRequest.newBuilder().setTarget(target(pid)).setKey(ByteString.copyFromUtf8(key)).build();
     while (true) {
       GetReply reply = TabletGrpc.newBlockingStub(leader(pid)).get(request);
-      if (!again(reply.getStatus())) {
+      if (!shouldRetry(reply.getStatus())) {
         return reply.getValue().toStringUtf8();
       }
     }
   }
 
   Target target(int pid) {
-    return Target.newBuilder().setTid(known.getTable().getTid()).setPid(pid).build();
+    return Target.newBuilder().setTid(metadata.getTable().getTid()).setPid(pid).build();
   }
 
-  static long id() {
+  static long newSessionId() {
     return new Random().nextLong() | 1;
   }
 
   Channel leader(int pid) {
-    PartitionRow partition = known.getPartitions(pid);
+    PartitionRow partition = metadata.getPartitions(pid);
     for (ReplicaRow replica : partition.getReplicasList()) {
       if (replica.getLeader() && replica.getAlive()) {
         return tablets.computeIfAbsent(replica.getEndpoint(), Example::connect);
@@ -115,10 +115,10 @@ public class Example {
     throw new IllegalStateException("nobody leads partition " + pid);
   }
 
-  /** Whether the request must be sent again, possibly to another leader. */
-  boolean again(Common.Status status) throws InterruptedException {
+  /** Returns whether the request must be retried, possibly on another leader. */
+  boolean shouldRetry(Common.Status status) throws InterruptedException {
     switch (status.getCode()) {
-      case 100: // the tablet does not know the new table yet
+      case 100: // The tablet does not know the new table yet.
       case 103:
       case 170:
       case 171:
@@ -140,7 +140,7 @@ public class Example {
     }
   }
 
-  /** The partition of a key: see README.md. */
+  /** Returns the partition of a key, as specified in README.md. */
   static int partition(String key, int partitions) {
     long hash = murmur(key.getBytes(StandardCharsets.UTF_8), 0xe17a1465L);
     return (int) Long.remainderUnsigned(Math.abs(hash), partitions);
