@@ -404,7 +404,7 @@ impl Client {
         self.send_read_with_wait(q, from, Duration::ZERO, request).await
     }
 
-    /// Like [`ask`](Self::ask), for a request that the tablet may hold for up to `wait`.
+    /// Like [`send_read`](Self::send_read), for a request that the tablet may hold for up to `wait`.
     pub(super) async fn send_read_with_wait<R: Answer>(
         &self,
         q: &ReadTarget<'_>,

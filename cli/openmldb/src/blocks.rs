@@ -34,7 +34,7 @@ pub const END: u8 = 5;
 /// The block format of a file.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum BlockFormat {
-    /// Uncompressed blocks of [`BLOCK`] bytes.
+    /// Uncompressed blocks of [`PLAIN_BLOCK_BYTES`] bytes.
     Plain,
     /// Compressed blocks of 1 MiB.
     Compressed,

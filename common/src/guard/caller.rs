@@ -199,7 +199,7 @@ impl SessionAuthorizer {
     /// table passes here and is rejected elsewhere.
     ///
     /// # Errors
-    /// See [`Caller::may`].
+    /// See [`Caller::require_role`].
     pub fn authorize(
         &mut self,
         role: Role,

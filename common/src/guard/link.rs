@@ -7,7 +7,7 @@ use crate::code::{Code, Refusal};
 
 impl Guard {
     /// Authorizes a server to open a link. The link must be closed when that permission is revoked
-    /// ([`Caller::is_out`]).
+    /// ([`Caller::until_revoked`]).
     ///
     /// # Errors
     /// Fails if the caller is not a server of this cluster, or if the access policy is not known yet.

@@ -138,7 +138,7 @@ impl<'a> Aggregator<'a> {
         Ok(())
     }
 
-    /// Adds a row by its time alone, for a query that [needs no column values](Query::is_about_times).
+    /// Adds a row by its time alone, for a query that [needs no column values](Query::needs_only_times).
     pub fn add_time(&mut self, time: u64) {
         self.accumulate(time, &[]);
     }

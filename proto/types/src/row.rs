@@ -429,7 +429,7 @@ impl<'a> Locator<'a> {
     }
 
     /// Returns the bytes of the row starting at the column's value. This fast path requires that the column and all
-    /// earlier ones are present and not null. If it returns `None`, use [`read_field`](Self::read_field).
+    /// earlier ones are present and not null. If it returns `None`, use [`field`](Self::field).
     #[inline(always)]
     #[must_use]
     pub fn bytes<'r>(&self, row: &'r [u8]) -> Option<&'r [u8]> {

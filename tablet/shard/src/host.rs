@@ -74,7 +74,7 @@ pub trait Host {
     fn purged(&mut self, key: PartitionKey, end: Position);
 
     /// Applies committed entries. It may stop early if that takes too long; see
-    /// [`Standing::apply`](super::replica::Standing::apply).
+    /// [`ReplicaState::apply`](super::replica::ReplicaState::apply).
     ///
     /// # Errors
     /// Fails if an entry cannot be applied.

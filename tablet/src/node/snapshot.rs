@@ -9,7 +9,7 @@
 //! * No snapshot is made while snapshots are paused, except for a corrupt replica that retains too much log (R29).
 //! * Snapshots are made one at a time, so only one partition needs twice its memory.
 //! * Entries of a running snapshot are never truncated
-//!   ([`Snapshots::forbids_cut`](crate::replica::snapshots::Snapshots::forbids_cut)), so a finished file is always
+//!   ([`Snapshots::forbids_truncation`](crate::replica::snapshots::Snapshots::forbids_truncation)), so a finished file is always
 //!   valid.
 
 use std::io;

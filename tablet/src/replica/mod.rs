@@ -1,7 +1,7 @@
 //! A local replica: its replication core, its store, and their connection to the log.
 //!
 //! [`ReplicaState`] holds the state used by the shard's replication logic. [`entries`] locates entries in the log,
-//! [`snapshots`] tracks the running snapshot, [`loading`] builds the store at startup, and [`skipped_puts`] remembers
+//! [`snapshots`] tracks the running snapshot, [`loading`] builds the store at startup, and [`unmet_conditions`] remembers
 //! conditional puts that stored nothing.
 //!
 //! **Invariant**: while a replica is loading, its store is empty and must not be mistaken for its data.

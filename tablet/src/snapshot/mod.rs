@@ -8,7 +8,7 @@
 //! ```
 //!
 //! Its header is a [`Header`]. In version 1, values have no checksum of their own and keys are sorted bytewise. Since
-//! version 2, keys are in the order of [`Index::values_from`](crate::store::index::Index::values_from), in which they are also
+//! version 2, keys are in the order of the in-memory [index](crate::store::index::Index), in which they are also
 //! loaded. **Invariants**
 //! * A value is stored once, no matter how many keys refer to it; loading an index reads no value.
 //! * [`Snapshot::open`] verifies every checksum, so later reads need no further checks. No input makes it panic.

@@ -28,7 +28,7 @@ pub struct InsertBatch {
 }
 
 impl Store {
-    /// Applies an entry whose indexes the store [knows](Self::knows), and whose record is at `at` in the log. Its rows
+    /// Applies an entry whose indexes the store [knows](Self::knows_indexes_of), and whose record is at `at` in the log. Its rows
     /// may only reach the indexes with the next [`flush_batch`](Self::flush_batch).
     ///
     /// # Errors

@@ -165,7 +165,7 @@ impl Writer {
         self.bytes.extend(dimensions.to_le_bytes());
     }
 
-    /// Adds a dimension. A key is at most [`limits::SELECT_KEY`] long.
+    /// Adds a dimension. A key is at most [`limits::KEY`] long.
     pub fn dimension(&mut self, index: u16, ts: u64, key: &[u8]) {
         self.bytes.extend(index.to_le_bytes());
         self.bytes.extend(ts.to_le_bytes());

@@ -140,7 +140,7 @@ impl FoundRows {
         })
     }
 
-    /// Like [`see`](Self::see), but stops when `row` returns `false`.
+    /// Like [`visit`](Self::visit), but stops when `row` returns `false`.
     ///
     /// # Errors
     /// Fails if a value is corrupt.

@@ -2,7 +2,7 @@
 //! controller. Proposals may be delayed, lost, applied twice or never answered.
 //!
 //! The active controller runs production code from `stela-meta`. [`VolatileState`] processes heartbeats, detects
-//! failures, plans and grants leases, and [`updates::Told`] selects the updates for each tablet. The streams, the
+//! failures, plans and grants leases, and [`updates::UpdateTracker`] selects the updates for each tablet. The streams, the
 //! linearizable read before each lease (R17) and the Raft replication of proposals are simulated.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -5,7 +5,7 @@
 //!                                         one thread                                                  the client
 //! ```
 //!
-//! Before any row is stored, a [`Plan`] for each input determines how to parse it.
+//! Before any row is stored, a plan for each input determines how to parse it.
 //!
 //! Invariants:
 //! * Memory is bounded by the batches in flight and by the longest record, not by the size of the file.

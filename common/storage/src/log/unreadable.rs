@@ -38,7 +38,7 @@ const FILLER_FILE_BYTES: usize = 1 << 20;
 
 /// The registry entry of one map.
 struct Slot {
-    /// The map's address range as packed by [`place`], or 0 if the slot is free.
+    /// The map's address range as packed by [`pack_range`], or 0 if the slot is free.
     packed_range: AtomicU64,
     /// The addresses from the first to the last unreadable page. `from` is greater than `to` if there is none.
     from: AtomicUsize,

@@ -15,7 +15,8 @@ use crate::op::OpKind;
 use crate::order::{Order, TableRef};
 use crate::state::{Partition, State};
 
-/// Returns whether an order may remove or hold replicas. If so, the leading nameserver must call [`needed`] first.
+/// Returns whether an order may remove or hold replicas. If so, the leading nameserver must first call
+/// [`removal_blocker`].
 #[must_use]
 pub fn may_remove_replicas(order: &Order) -> bool {
     matches!(

@@ -98,7 +98,7 @@ pub(super) fn resolve_in_zone(zone: Tz, local: i64) -> ResolvedTime {
     resolve_with_rules(&zone.0.1, local)
 }
 
-/// Like [`resolve_in_zone`], but in the time zone of this machine.
+/// Like `resolve_in_zone`, but in the time zone of this machine.
 pub fn resolve_in_system_zone(local: i64) -> ResolvedTime {
     resolve_with_rules(&zones::local(), local)
 }
