@@ -9,7 +9,7 @@ use axum::http::Request;
 use stela_client::Options;
 use stela_proto::tablet as pb;
 use stela_rest::Gateway;
-use stela_test_support::{Act, Metadata, Nameserver, Tablet, put_reply, table_row};
+use stela_test_support::{CallAction, Metadata, Nameserver, Tablet, put_reply, table_row};
 use stela_types::schema::{Column, ColumnType, Index, Table};
 use stela_types::wire;
 use tokio::runtime::Runtime;
@@ -24,12 +24,12 @@ pub struct Http {
 
 const METHODS: [&str; 4] = ["GET", "POST", "PUT", "DELETE"];
 
-fn canned_reply(call: &pb::Call) -> Act {
+fn canned_reply(call: &pb::Call) -> CallAction {
     use pb::answer::Kind as AnswerKind;
     use pb::call::Kind as CallKind;
     let status = wire::ok();
     let row = |ts| pb::ScanRow { ts, value: "value".into() };
-    Act::AnswerKind(match &call.kind {
+    CallAction::Reply(match &call.kind {
         Some(CallKind::Put(_) | CallKind::Delete(_) | CallKind::PutIfNewest(_)) => {
             AnswerKind::Put(put_reply(status, 1, "", 1))
         }
@@ -58,7 +58,7 @@ fn canned_reply(call: &pb::Call) -> Act {
                 ..Default::default()
             })
         }
-        _ => return Act::Ignore,
+        _ => return CallAction::Ignore,
     })
 }
 
@@ -74,7 +74,7 @@ impl Default for Http {
         ];
         typed.indexes = vec![Index { ts: Some("b".into()), ..Index::new("a", &["a"]) }];
         let plain = Table { tid: 1.into(), ..Table::new("plain", 1, 1) };
-        let tablet = Tablet::start(answer);
+        let tablet = Tablet::start(canned_reply);
         let row = |table: &Table| table_row(table.into(), &[&tablet.endpoint], &[&tablet.endpoint]);
         let tables = vec![row(&plain), row(&typed)];
         let nameserver = Nameserver::start(Metadata { tables, ..Metadata::default() });

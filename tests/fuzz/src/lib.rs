@@ -13,7 +13,7 @@ use tempfile::TempDir;
 const MAX_ALLOCATION_BYTES: usize = 256 << 20;
 
 fn check_allocation_size(size: usize) {
-    if size > MOST {
+    if size > MAX_ALLOCATION_BYTES {
         eprintln!("an allocation of {size} bytes exceeds the limit");
         std::process::abort();
     }
@@ -23,9 +23,9 @@ fn check_allocation_size(size: usize) {
 struct LimitedAllocator;
 
 // SAFETY: All calls are forwarded unchanged to the system allocator.
-unsafe impl GlobalAlloc for Limited {
+unsafe impl GlobalAlloc for LimitedAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        check(layout.size());
+        check_allocation_size(layout.size());
         // SAFETY: see above.
         unsafe { System.alloc(layout) }
     }
@@ -36,20 +36,20 @@ unsafe impl GlobalAlloc for Limited {
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        check(layout.size());
+        check_allocation_size(layout.size());
         // SAFETY: see above.
         unsafe { System.alloc_zeroed(layout) }
     }
 
     unsafe fn realloc(&self, ptr: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        check(size);
+        check_allocation_size(size);
         // SAFETY: see above.
         unsafe { System.realloc(ptr, layout, size) }
     }
 }
 
 #[global_allocator]
-static ALLOCATOR: Limited = Limited;
+static ALLOCATOR: LimitedAllocator = LimitedAllocator;
 
 /// Returns a scratch directory for this process. It is in memory if `TMPDIR` points to a tmpfs.
 pub fn dir(name: &str) -> std::path::PathBuf {

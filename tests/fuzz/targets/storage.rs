@@ -6,17 +6,18 @@ use std::cell::OnceCell;
 
 use stela_backup::fuzz::Backups;
 use stela_common::log::fuzz as log;
-use stela_tablet::fuzz::Place;
+use stela_tablet::fuzz::FuzzHarness;
 
 thread_local! {
-    static PLACE: OnceCell<Place> = const { OnceCell::new() };
+    static TABLET: OnceCell<FuzzHarness> = const { OnceCell::new() };
     static BACKUPS: OnceCell<Backups> = const { OnceCell::new() };
 }
 
 libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     let Some((which, input)) = input.split_first() else { return };
-    let place = |check: fn(&Place, &[u8])| {
-        PLACE.with(|p| check(p.get_or_init(|| Place::new(&stela_fuzz::dir("tablet"))), input));
+    let on_tablet = |check: fn(&FuzzHarness, &[u8])| {
+        TABLET
+            .with(|p| check(p.get_or_init(|| FuzzHarness::new(&stela_fuzz::dir("tablet"))), input));
     };
     let backups = |check: fn(&Backups, &[u8])| {
         let new = || Backups::new(&stela_fuzz::dir("backups"));
@@ -25,11 +26,11 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     match which % 12 {
         0 => log::records(input),
         1 | 2 => log::recovery(input, &stela_fuzz::dir("log")),
-        3 => place(Place::snapshot),
-        4 => place(Place::checkpoint),
-        5 => place(Place::entry),
-        6 => place(Place::small),
-        7 => place(Place::tail),
+        3 => on_tablet(FuzzHarness::snapshot),
+        4 => on_tablet(FuzzHarness::checkpoint),
+        5 => on_tablet(FuzzHarness::entry),
+        6 => on_tablet(FuzzHarness::small),
+        7 => on_tablet(FuzzHarness::tail),
         8 => stela_meta::fuzz::files(input, &stela_fuzz::dir("nameserver")),
         9 => backups(Backups::manifest),
         10 => backups(Backups::piece),

@@ -23,13 +23,13 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     };
     match which % 12 {
         0 => fuzz::line(&text),
-        1 if !text.is_empty() => fuzz::line(&text.repeat(LONG / text.len())),
+        1 if !text.is_empty() => fuzz::line(&text.repeat(LONG_INPUT_BYTES / text.len())),
         2 => fuzz::flags(&text, &stela_fuzz::dir("flags")),
         3 => fuzz::time(&text),
         4 => fuzz::csv(input),
         5 if input.len() > 4 => {
             let (flags, rows) = input.split_at(4);
-            import(&[flags, &rows.repeat(LONG / rows.len())].concat());
+            import(&[flags, &rows.repeat(LONG_INPUT_BYTES / rows.len())].concat());
         }
         6..9 => import(input),
         _ => COMMANDS.with_borrow_mut(|commands| {

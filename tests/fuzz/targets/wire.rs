@@ -10,33 +10,34 @@ use stela_common::http;
 use stela_fuzz::http::Http;
 use stela_proto::{common, heartbeat, replication, tablet};
 use stela_shard::frame;
-use stela_tablet::fuzz::Place;
-use stela_tablet::told::Definitions;
+use stela_tablet::directives::TableDefinitionCache;
+use stela_tablet::fuzz::FuzzHarness;
 use stela_types::row::{self, Value};
 use stela_types::schema::{Column, ColumnType, Table};
 use stela_types::wire::View;
 use stela_types::{endpoint, route};
 
 thread_local! {
-    static PLACE: OnceCell<Place> = const { OnceCell::new() };
+    static TABLET: OnceCell<FuzzHarness> = const { OnceCell::new() };
     static HTTP: OnceCell<Http> = const { OnceCell::new() };
 }
 
 libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     let Some((which, input)) = input.split_first() else { return };
-    let place = |check: fn(&Place, &[u8])| {
-        PLACE.with(|p| check(p.get_or_init(|| Place::new(&stela_fuzz::dir("tablet"))), input));
+    let on_tablet = |check: fn(&FuzzHarness, &[u8])| {
+        TABLET
+            .with(|p| check(p.get_or_init(|| FuzzHarness::new(&stela_fuzz::dir("tablet"))), input));
     };
     match which % 10 {
-        0 => rows(input),
-        1 => frames(input),
-        2 => tables(input),
-        3 => texts(input),
-        4 => place(Place::request),
-        5 => place(Place::cursor),
+        0 => check_rows(input),
+        1 => check_frames(input),
+        2 => check_tables(input),
+        3 => check_strings(input),
+        4 => on_tablet(FuzzHarness::request),
+        5 => on_tablet(FuzzHarness::cursor),
         6 => stela_meta::fuzz::message(input),
         7 | 8 => stela_meta::fuzz::commands(input),
-        _ => HTTP.with(|http| http.get_or_init(Http::default).ask(input)),
+        _ => HTTP.with(|http| http.get_or_init(Http::default).send_request(input)),
     }
 });
 
@@ -107,7 +108,7 @@ fn check_frames(input: &[u8]) {
     link.extend_from_slice(&u32::try_from(input.len()).expect("a short input").to_be_bytes());
     link.extend_from_slice(input);
     for bytes in [input, &link] {
-        on_link(bytes);
+        check_link_framing(bytes);
     }
 }
 
@@ -139,7 +140,8 @@ fn check_tables(input: &[u8]) {
     if let Ok(sent) = common::Table::decode(input)
         && let Ok(table) = Table::try_from(&sent)
     {
-        let decoded = Table::try_from(&common::Table::from(&table)).expect("an encoded table must be decodable");
+        let decoded = Table::try_from(&common::Table::from(&table))
+            .expect("an encoded table must be decodable");
         assert_eq!(decoded, table, "a table must survive a round trip");
         let (values, partitions) = (vec![Value::Null; table.columns.len()], table.partition_num);
         for (_, index) in table.live_indexes() {
@@ -157,7 +159,7 @@ fn check_tables(input: &[u8]) {
         assert_eq!(View::try_from(&common::Partition::from(&view)), Ok(view));
     }
     if let Ok(down) = heartbeat::HeartbeatDown::decode(input) {
-        let _ = Definitions::default().read(&down);
+        let _ = TableDefinitionCache::default().decode_update(&down);
     }
 }
 
@@ -167,7 +169,10 @@ fn check_strings(input: &[u8]) {
     let Ok(text) = std::str::from_utf8(input) else { return };
     if endpoint::check(text).is_ok() {
         let uri = format!("http://{text}").parse::<axum::http::Uri>();
-        assert!(uri.is_ok_and(|uri| uri.port_u16().is_some()), "a valid endpoint must form a URI with a port");
+        assert!(
+            uri.is_ok_and(|uri| uri.port_u16().is_some()),
+            "a valid endpoint must form a URI with a port"
+        );
     }
     if let Ok(token) = text.parse::<stela_client::WatchToken>() {
         assert_eq!(token.to_string().parse(), Ok(token));
