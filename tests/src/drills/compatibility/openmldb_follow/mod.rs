@@ -263,6 +263,8 @@ async fn check_failure_cases(cluster: &Cluster, seed: u64) -> Result<()> {
     source.change_leaders(5);
     expect_exit(&mut follow, 1, "does not have them").await?;
     ensure!(source.replicated_partitions() == 0, "OpenMLDB keeps its logs for an abandoned table");
+    // Later runs would report the incomplete table, which their source does not have.
+    cluster.client().await?.drop_table("plant", "alarms").await?;
     Ok(())
 }
 

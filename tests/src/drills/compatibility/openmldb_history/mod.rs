@@ -41,6 +41,12 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         let mut results = Vec::new();
         for seed in (lane..seeds).step_by(lanes).map(|at| plan.seed + at as u64) {
             let result = migrate(&cluster, seed).await;
+            // The next seed would report an incomplete table that its source does not have.
+            let client = cluster.client().await?;
+            let name = format!("t{}", table_id(seed));
+            if client.table(DB, &name).await.is_ok() {
+                client.drop_table(DB, &name).await?;
+            }
             results
                 .push(result.inspect_err(|error| println!("WRONG: seed {seed}: {error:#}")).ok());
         }
@@ -72,10 +78,14 @@ fn random_event(random: &mut StdRng, may_lose: bool) -> Event {
     }
 }
 
+fn table_id(seed: u64) -> u32 {
+    1 + (seed % 1_000_000) as u32
+}
+
 /// Runs one seed. Returns whether the table was migrated.
 async fn migrate(cluster: &Cluster, seed: u64) -> Result<bool> {
     let (mut random, home) = (StdRng::seed_from_u64(seed), tempfile::tempdir()?);
-    let mut source = Source::start(1 + (seed % 1_000_000) as u32, &mut random).await?;
+    let mut source = Source::start(table_id(seed), &mut random).await?;
     let (dir, password) = (home.path().join("files"), home.path().join("password"));
     fs::write(&password, format!("{}\n", LOGIN.1))?;
     // Give the source a history in which its terms have both risen and fallen.
