@@ -32,7 +32,8 @@ impl Location {
         Ok(Self { url, environment: Vec::new(), _store: None })
     }
 
-    /// Starts moto, and creates a bucket with object lock and a default retention.
+    /// Starts moto, and creates a bucket with object lock. The bucket has no default retention, because moto then rejects
+    /// uploads whose only checksum header is `x-amz-checksum-sha256`.
     pub(crate) async fn moto() -> Result<Self> {
         let (store, endpoint) =
             start_store(Command::new("moto_server"), "--host", "--port").await?;
