@@ -32,8 +32,7 @@ impl Location {
         Ok(Self { url, environment: Vec::new(), _store: None })
     }
 
-    /// Starts moto, and creates a bucket with object lock. The bucket has no default retention, because moto then rejects
-    /// uploads whose only checksum header is `x-amz-checksum-sha256`.
+    /// Starts moto, and creates a bucket with object lock and a default retention.
     pub(crate) async fn moto() -> Result<Self> {
         let (store, endpoint) =
             start_store(Command::new("moto_server"), "--host", "--port").await?;

@@ -6,14 +6,18 @@ import sys
 import urllib.request
 from email.utils import formatdate
 
+RETENTION = b"""<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled>
+<Rule><DefaultRetention><Mode>COMPLIANCE</Mode><Days>1</Days></DefaultRetention></Rule></ObjectLockConfiguration>"""
 
-def put(url: str, headers: dict[str, str]) -> None:
+
+def put(url: str, headers: dict[str, str], body: bytes | None = None) -> None:
     direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    direct.open(urllib.request.Request(url, None, headers, method="PUT"), timeout=60).close()
+    direct.open(urllib.request.Request(url, body, headers, method="PUT"), timeout=60).close()
 
 
 def s3(url: str, bucket: str) -> None:
     put(f"{url}/{bucket}", {"x-amz-bucket-object-lock-enabled": "true"})
+    put(f"{url}/{bucket}?object-lock", {"Content-Type": "application/xml"}, RETENTION)
 
 
 def azure(url: str, container: str, account: str, key: str) -> None:
