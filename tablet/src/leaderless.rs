@@ -103,8 +103,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_server_that_does_not_answer_may_be_part_of_a_majority() {
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let silent = listener.local_addr().unwrap().to_string();
+        let port = stela_test_support::ClosedPort::reserve_for_server();
+        let listener = tokio::net::TcpListener::bind(&port.endpoint).await.unwrap();
+        let silent = port.endpoint.clone();
         let probe_timeout = Duration::from_millis(100);
         assert!(!is_quorum_lost(std::slice::from_ref(&silent), probe_timeout).await);
         drop(listener);

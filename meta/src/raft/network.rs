@@ -319,9 +319,8 @@ mod tests {
     async fn snapshot_is_read_only_for_reachable_peer() {
         let dir = tempfile::tempdir().unwrap();
         let (snapshots, _) = Snapshots::open(Disk::real(), dir.path()).unwrap();
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let endpoint = listener.local_addr().unwrap().to_string();
-        drop(listener);
+        let port = stela_test_support::ClosedPort::reserve_for_server();
+        let endpoint = port.endpoint.clone();
         let speaker = SenderIdentity { cluster: "c".into(), node: 1, dir_uuid: "u".into() };
         let store = Arc::new(Store::new(Applied::default()));
         let raft = RaftConfig::default();

@@ -8,6 +8,7 @@ use stela_common::fs::Disk;
 use stela_proto::tablet as pb;
 use stela_proto::tablet::tablet_client::TabletClient;
 use stela_tablet::{Config, StartError};
+use stela_test_support::ClosedPort;
 pub use stela_test_support::until_async as until;
 use stela_types::route::partition_of;
 use stela_types::schema::Table;
@@ -36,13 +37,15 @@ pub struct TabletHome {
     dir: tempfile::TempDir,
     pub endpoint: String,
     pub nameserver: String,
+    _port: ClosedPort,
 }
 
 impl TabletHome {
     pub fn new(nameserver: &FakeNameserver) -> Self {
-        let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let port = ClosedPort::reserve_for_server();
         let dir = tempfile::tempdir().unwrap();
-        Self { dir, endpoint: port.to_string(), nameserver: nameserver.endpoint.clone() }
+        let endpoint = port.endpoint.clone();
+        Self { dir, endpoint, nameserver: nameserver.endpoint.clone(), _port: port }
     }
 
     pub fn path(&self) -> PathBuf {

@@ -3,6 +3,8 @@
 use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 
+use stela_test_support::ClosedPort;
+
 use super::*;
 
 const A: Party = Party::Clients(1);
@@ -12,6 +14,7 @@ const S: Party = Party::Server(0);
 struct Echo {
     net: Net,
     public: SocketAddr,
+    _port: ClosedPort,
 }
 
 impl Echo {
@@ -31,13 +34,13 @@ impl Echo {
                 });
             }
         });
-        // This port was just released, so it is free.
-        let public = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let port = ClosedPort::reserve_for_server();
+        let public = port.endpoint.parse().unwrap();
         let net = Net::start().unwrap();
         net.add_server(0, public, real_at);
         net.add_client_group("127.0.0.1".parse().unwrap(), 1);
         net.up(0, 0);
-        Self { net, public }
+        Self { net, public, _port: port }
     }
 
     fn connect(&self) -> TcpStream {

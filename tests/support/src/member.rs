@@ -23,7 +23,7 @@ use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
-use crate::{CLUSTER, until};
+use crate::{CLUSTER, ClosedPort, until};
 
 /// The time without a response after which the tablet connects to the next nameserver.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -87,6 +87,8 @@ pub struct FakeTablet {
     pub level: u32,
     nameservers: Vec<String>,
     runtime: Option<Runtime>,
+    /// Keeps the port while the tablet is down.
+    port: Arc<ClosedPort>,
 }
 
 /// The identity that a tablet keeps on its disk.
@@ -139,24 +141,25 @@ impl FakeTablet {
     /// Starts a tablet's first incarnation, on an empty disk.
     #[must_use]
     pub fn start(nameservers: &[String]) -> Self {
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let endpoint = listener.local_addr().unwrap().to_string();
-        Self::start_on(nameservers, listener, Disk::new(&endpoint, Vec::new(), "boot"), 0)
+        let port = Arc::new(ClosedPort::reserve_for_server());
+        let disk = Disk::new(&port.endpoint, Vec::new(), "boot");
+        Self::start_on(nameservers, port, disk, 0)
     }
 
-    fn start_on(
-        nameservers: &[String],
-        listener: std::net::TcpListener,
-        disk: Disk,
-        level: u32,
-    ) -> Self {
+    fn start_on(nameservers: &[String], port: Arc<ClosedPort>, disk: Disk, level: u32) -> Self {
+        let mut listener = None;
+        until("the previous incarnation has closed its listener", || {
+            listener = std::net::TcpListener::bind(&port.endpoint).ok();
+            listener.is_some()
+        });
+        let listener = listener.unwrap();
         let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let state = FakeTabletState::new(CLUSTER, Duration::from_millis(50), level);
         let state = Arc::new(Mutex::new(state));
         let endpoint = disk.endpoint.clone();
         let incarnation = spawn(runtime.handle(), nameservers, listener, disk, state.clone());
         let nameservers = nameservers.to_vec();
-        Self { endpoint, incarnation, state, level, nameservers, runtime: Some(runtime) }
+        Self { endpoint, incarnation, state, level, nameservers, runtime: Some(runtime), port }
     }
 
     /// Simulates `kill -9`. When this returns, the tablet's port refuses connections, like that of an exited process.
@@ -187,14 +190,8 @@ impl FakeTablet {
     }
 
     fn restart_with_boot_id(&mut self, boot_id: &str) {
-        let listener = loop {
-            match std::net::TcpListener::bind(&self.endpoint) {
-                Ok(listener) => break listener,
-                Err(_) => std::thread::sleep(Duration::from_millis(5)), // the killed tablet still holds the port
-            }
-        };
         let disk = Disk::new(&self.endpoint, vec![self.incarnation], boot_id);
-        *self = Self::start_on(&self.nameservers.clone(), listener, disk, self.level);
+        *self = Self::start_on(&self.nameservers.clone(), self.port.clone(), disk, self.level);
     }
 
     /// Returns the tablet id.

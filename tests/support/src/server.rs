@@ -57,7 +57,19 @@ impl ClosedPort {
     /// Reserves a free port.
     #[must_use]
     pub fn reserve() -> Self {
+        Self::bind(false)
+    }
+
+    /// Reserves a free port for a server that starts later, or that restarts. The server can listen on it, because
+    /// Rust's listeners set `SO_REUSEADDR`, but the kernel does not assign it to another socket in the meantime.
+    #[must_use]
+    pub fn reserve_for_server() -> Self {
+        Self::bind(true)
+    }
+
+    fn bind(allows_listener: bool) -> Self {
         let socket = TcpSocket::new_v4().unwrap();
+        socket.set_reuseaddr(allows_listener).unwrap();
         socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
         Self { endpoint: socket.local_addr().unwrap().to_string(), _socket: socket }
     }

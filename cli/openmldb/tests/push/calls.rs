@@ -5,22 +5,16 @@ use std::time::Duration;
 
 use stela_openmldb::push::call::{self, Error};
 use stela_stand_in::{Options, Tablet};
-use tokio::net::{TcpListener, TcpSocket};
+use stela_test_support::ClosedPort;
+use tokio::net::TcpListener;
 
 use crate::delivery::short_timeouts;
 use crate::support::within_timeout;
 
-/// Returns an address that refuses connections. The address stays reserved for as long as the socket is alive.
-fn reserve_closed_port() -> (TcpSocket, String) {
-    let socket = TcpSocket::new_v4().unwrap();
-    socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
-    let address = socket.local_addr().unwrap().to_string();
-    (socket, address)
-}
-
 #[tokio::test]
 async fn known_status_codes_map_to_error_variants() {
-    let (_socket, closed_address) = reserve_closed_port();
+    let closed_port = ClosedPort::reserve();
+    let closed_address = closed_port.endpoint.clone();
     let (leader, other) = (
         Tablet::start(short_timeouts()).await.unwrap(),
         Tablet::start(short_timeouts()).await.unwrap(),
@@ -44,7 +38,8 @@ async fn known_status_codes_map_to_error_variants() {
 
 #[tokio::test]
 async fn tablet_may_require_a_password() {
-    let (_socket, closed_address) = reserve_closed_port();
+    let closed_port = ClosedPort::reserve();
+    let closed_address = closed_port.endpoint.clone();
     let login = Some(("anna".to_owned(), "secret".to_owned()));
     let leader = Tablet::start(Options { login, ..short_timeouts() }).await.unwrap();
     leader.create(5, 0, 1);
@@ -59,7 +54,8 @@ async fn tablet_may_require_a_password() {
 #[tokio::test]
 async fn unresponsive_or_stopped_tablet_is_unreachable() {
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (_socket, closed_address) = reserve_closed_port();
+    let closed_port = ClosedPort::reserve();
+    let closed_address = closed_port.endpoint.clone();
     let address = silent.local_addr().unwrap().to_string();
     let tablet = call::Tablet::new(address).with_timeout(Duration::from_millis(20));
     let late = within_timeout(tablet.add_replica(5, 0, &closed_address)).await;

@@ -30,9 +30,10 @@ async fn leader_reports_its_log_offsets() {
     let log = logs[0].as_ref().unwrap();
     assert_eq!((log.offset, log.followers.len()), (1, 0));
     assert!(matches!(logs[1], Err(call::Error::NoTable)));
-    tablet.add_replica(5, 0, "127.0.0.1:1").await.unwrap();
+    let replica = stela_test_support::ClosedPort::reserve();
+    tablet.add_replica(5, 0, &replica.endpoint).await.unwrap();
     let logs = tablet.log_states(&[PartitionId::new(5, 0)]).await.unwrap();
-    assert_eq!(logs[0].as_ref().unwrap().followers[0].endpoint, "127.0.0.1:1");
+    assert_eq!(logs[0].as_ref().unwrap().followers[0].endpoint, replica.endpoint);
 }
 
 #[test]

@@ -133,10 +133,8 @@ async fn store_that_denies_deletes_still_accepts_backups() {
 
 #[tokio::test]
 async fn unreachable_address_fails_quickly() {
-    // Nothing listens on this port once the listener is dropped.
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = format!("http://{}", listener.local_addr().unwrap());
-    drop(listener);
+    let closed = stela_test_support::ClosedPort::reserve();
+    let address = format!("http://{}", closed.endpoint);
     let started = Instant::now();
     let refused = Mock::at(&address).place().folders().await.unwrap_err();
     assert!(matches!(refused, Error::Unavailable(_)), "{refused}");
