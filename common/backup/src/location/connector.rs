@@ -8,13 +8,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
 use futures::future::BoxFuture;
+use http_body_util::BodyExt as _;
+use md5::{Digest as _, Md5};
 use object_store::ClientOptions;
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
     ReqwestConnector,
 };
-use tonic::codegen::http::StatusCode;
+use tonic::codegen::http::{HeaderValue, Method, StatusCode};
 
 /// How long a store may take to respond, or to send more of its response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -49,7 +53,8 @@ struct StoreHttpService {
 }
 
 impl StoreHttpService {
-    async fn send(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+    async fn send(&self, mut request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        add_content_md5(&mut request).await?;
         let bytes = request.body().content_length();
         if bytes <= SMALL_REQUEST_BYTES {
             return self.requests.execute(request).await;
@@ -60,6 +65,25 @@ impl StoreHttpService {
         let silent = io::Error::new(io::ErrorKind::TimedOut, "the upload timed out");
         sent.unwrap_or_else(|_| Err(HttpError::new(HttpErrorKind::Timeout, silent)))
     }
+}
+
+/// Adds `Content-MD5` to an upload that has a SHA-256 checksum. A bucket with a default retention requires that header
+/// or `x-amz-sdk-checksum-algorithm`, and `object_store` sends neither. The request is already signed at this point, and
+/// S3 accepts unsigned headers only if their names do not start with `x-amz-`.
+async fn add_content_md5(request: &mut HttpRequest) -> Result<(), HttpError> {
+    if request.method() != Method::PUT || !request.headers().contains_key("x-amz-checksum-sha256") {
+        return Ok(());
+    }
+    let (mut body, mut hasher) = (request.body().clone(), Md5::new());
+    while let Some(frame) = body.frame().await {
+        if let Some(bytes) = frame?.data_ref() {
+            hasher.update(bytes);
+        }
+    }
+    let digest = HeaderValue::try_from(BASE64_STANDARD.encode(hasher.finalize()))
+        .map_err(|error| HttpError::new(HttpErrorKind::Request, error))?;
+    request.headers_mut().insert("content-md5", digest);
+    Ok(())
 }
 
 /// Whether a response comes from a bucket with versioning or soft delete.

@@ -5,6 +5,9 @@ use std::fmt::Write as _;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use md5::{Digest as _, Md5};
 use parking_lot::Mutex;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{TcpListener, TcpStream};
@@ -141,14 +144,14 @@ async fn read(stream: &mut BufReader<TcpStream>) -> std::io::Result<Option<Reque
     if stream.read_line(&mut first).await? == 0 {
         return Ok(None);
     }
-    let (mut length, mut range, mut has_checksum) = (0, None, false);
+    let (mut length, mut range, mut content_md5) = (0, None, None);
     loop {
         let mut line = String::new();
         stream.read_line(&mut line).await?;
         let Some((name, value)) = line.trim().split_once(": ") else { break };
         match name.to_ascii_lowercase().as_str() {
             "content-length" => length = value.parse().unwrap(),
-            "x-amz-checksum-sha256" => has_checksum = true,
+            "content-md5" => content_md5 = Some(value.to_owned()),
             "range" => {
                 let (from, to) = value.trim_start_matches("bytes=").split_once('-').unwrap();
                 range = Some((from.parse().unwrap(), to.parse().unwrap()));
@@ -158,6 +161,8 @@ async fn read(stream: &mut BufReader<TcpStream>) -> std::io::Result<Option<Reque
     }
     let mut body = vec![0; length];
     stream.read_exact(&mut body).await?;
+    let has_checksum =
+        content_md5.is_some_and(|sent| sent == BASE64_STANDARD.encode(Md5::digest(&body)));
     let mut words = first.split(' ');
     let method = words.next().unwrap_or_default().to_owned();
     let url = url::Url::parse("http://h").unwrap().join(words.next().unwrap_or_default()).unwrap();
