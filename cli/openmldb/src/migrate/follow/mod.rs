@@ -197,7 +197,7 @@ async fn follow(args: Args) -> Result<ExitCode> {
         seek_timeout: Duration::from_secs(args.seek_timeout),
         reported: HashSet::new(),
         skipped_tables: BTreeSet::new(),
-        inherited: marks.incomplete_tables().await?,
+        incomplete_tables: BTreeSet::new(),
         has_found_tables: false,
         status: 0,
     };
@@ -271,6 +271,8 @@ async fn listen(
 /// exit status.
 async fn follow_loop(follow: &mut FollowSession<'_>, lease: &Lease, finish: bool) -> Result<u8> {
     base::import(follow).await?;
+    // This includes the tables that were just imported, which OpenMLDB may have dropped in the meantime.
+    follow.incomplete_tables = follow.marks.incomplete_tables().await?;
     let (mut last_progress, mut requests, mut answered) =
         (Instant::now(), lease.command.clone(), None);
     loop {

@@ -47,8 +47,8 @@ pub(super) struct FollowSession<'a> {
     pub(super) reported: HashSet<String>,
     /// The OpenMLDB ids of the tables that are not followed.
     pub(super) skipped_tables: BTreeSet<u32>,
-    /// The tables that earlier runs left incomplete, until they are checked against OpenMLDB's list.
-    pub(super) inherited: BTreeSet<String>,
+    /// The tables whose migration has begun, until the first round has checked them against OpenMLDB's list.
+    pub(super) incomplete_tables: BTreeSet<String>,
     /// Whether OpenMLDB has listed any selected table.
     pub(super) has_found_tables: bool,
     /// The exit status of the command.
@@ -85,7 +85,7 @@ impl FollowSession<'_> {
                 }
             }
         }
-        for table in std::mem::take(&mut self.inherited) {
+        for table in std::mem::take(&mut self.incomplete_tables) {
             let (db, table_name) = table.split_once('/').unwrap_or(("", &table));
             if self.args.source.wanted.includes(db, table_name)
                 && infos.iter().all(|info| name(&info.table()) != table)
