@@ -5,10 +5,12 @@
 //! each leader that adds the receiver resends the last stored entry, and no later entry is stored until that one has
 //! matched.
 
+use std::fmt;
 use std::time::{Duration, Instant};
 
 use crate::entry::Entry;
 use crate::push::messages::Manifest;
+use crate::push::receiver::AppendError;
 use crate::push::tables::Term;
 use anyhow::{Result, bail};
 
@@ -112,8 +114,19 @@ impl PartitionStatus {
 
     /// Handles a leader adding the receiver. Returns the log index after which the leader must send.
     pub(super) fn attach(&mut self) -> u64 {
-        self.is_verified = false;
+        (self.is_verified, self.last_rejection) = (false, None);
         self.progress.last.saturating_sub(self.needs_verification().into())
+    }
+
+    /// Records that the leader's entries were rejected.
+    pub(super) fn record_rejection<E: fmt::Display>(&mut self, error: &AppendError<E>) {
+        self.needs_reregistration |=
+            matches!(error, AppendError::Gap { .. } | AppendError::StaleTerm { .. });
+        // A leader that sends only later entries does not show that it has the next one.
+        if !matches!(error, AppendError::Gap { .. }) {
+            self.silent_since = None;
+        }
+        self.last_rejection = Some(error.to_string());
     }
 
     /// Compares a resent entry with the last stored one.
@@ -202,7 +215,6 @@ impl PartitionStatus {
         let timeout =
             if needed == 1 { FIRST_ENTRY_TIMEOUT.min(seek_timeout) } else { seek_timeout };
         snapshot.is_none_or(|snapshot| needed <= snapshot.offset)
-            && self.last_rejection.is_none()
             && self.silent_since.is_some_and(|since| now - since > timeout)
     }
 
@@ -293,6 +305,27 @@ mod tests {
             assert!(!seen.is_log_missing(MINUTE, now + MINUTE / 2));
             assert_eq!(seen.is_log_missing(MINUTE, now + 100 * MINUTE), is_missing);
         }
+    }
+
+    #[test]
+    fn an_earlier_rejection_does_not_hide_a_missing_log() {
+        let errors: [AppendError<&str>; 2] =
+            [AppendError::QueueFull, AppendError::Gap { found: 91, previous: 80 }];
+        for error in errors {
+            let (mut seen, now) = (attached(), Instant::now());
+            seen.record_rejection(&error);
+            seen.record_report(report(100, 90), 80, now);
+            assert!(seen.is_log_missing(MINUTE, now + 2 * MINUTE), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_leader_whose_next_entries_are_rejected_is_not_silent() {
+        let (mut seen, now) = (attached(), Instant::now());
+        seen.record_report(report(100, 90), 80, now);
+        seen.record_rejection(&AppendError::Sink("its rows are being compared"));
+        seen.record_report(report(100, 90), 80, now + 2 * MINUTE);
+        assert!(!seen.is_log_missing(MINUTE, now + 2 * MINUTE));
     }
 
     #[test]

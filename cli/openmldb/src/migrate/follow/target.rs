@@ -263,11 +263,7 @@ impl Sink for FollowSink {
     }
 
     fn on_rejected(&self, tid: u32, pid: u32, error: &AppendError<Self::Error>) {
-        self.with_status(tid, pid, |seen| {
-            seen.needs_reregistration |=
-                matches!(error, AppendError::Gap { .. } | AppendError::StaleTerm { .. });
-            seen.last_rejection = Some(error.to_string());
-        });
+        self.with_status(tid, pid, |seen| seen.record_rejection(error));
     }
 }
 
