@@ -1,4 +1,4 @@
-# Three nameservers and three tablets on one machine: see docs/containers.md.
+# Three nameservers and three tablets on one machine: see docs/operate/containers.md.
 #
 #     STELA_BOOTSTRAP=true podman-compose up -d    # only the first time: creates the cluster
 #     podman-compose up -d

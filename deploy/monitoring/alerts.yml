@@ -27,7 +27,7 @@ groups:
             Reads and writes of rows go on, but no table can be changed, and no tablet that fails is replaced.
           cure: >-
             Start a majority of the nameservers. If their disks are lost, see "Most nameservers are lost" in
-            docs/operating.md.
+            docs/operate/troubleshooting.md.
 
       - alert: StelaLeaderChanges
         expr: max by (cluster) (changes(stela_raft_term[10m])) > 3
@@ -49,7 +49,7 @@ groups:
           description: Other tablets serve their partitions, with one replica less.
           cure: >-
             Start them. "showtablet" of ns_client shows which they are. If a machine is gone for good, see "Add and
-            remove tablets" in docs/operating.md.
+            remove tablets" in docs/operate/troubleshooting.md.
 
       - alert: StelaPartitionWithoutLeader
         expr: max by (cluster) (stela_partitions{state="leaderless"} and on (instance) stela_raft_is_leader == 1) > 0
@@ -60,7 +60,7 @@ groups:
           summary: "{{ $value }} partitions have no leader"
           description: Their rows can be neither read nor written.
           cure: >-
-            Start their tablets. If these are gone for good, see "A partition without a leader" in docs/operating.md.
+            Start their tablets. If these are gone for good, see "A partition without a leader" in docs/operate/troubleshooting.md.
 
       - alert: StelaPartitionUnderReplicated
         expr: >-

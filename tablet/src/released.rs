@@ -1,5 +1,5 @@
 //! Checks that the files and entries of released tablets are still read and written identically
-//! (`docs/compatibility.md`). Log records are covered in the log's own tests, and the index checkpoint in
+//! (`docs/internals/compatibility.md`). Log records are covered in the log's own tests, and the index checkpoint in
 //! [`checkpoint`](crate::store::checkpoint).
 
 use std::collections::BTreeSet;

@@ -33,7 +33,7 @@ pub struct Args {
 fn short_form(drill: Drill) -> Option<&'static str> {
     use Drill::*;
     Some(match drill {
-        // This drill misses its latency limit on two cores (docs/drills.md).
+        // This drill misses its latency limit on two cores (docs/internals/testing.md).
         Stall => return None,
         Membership | QuorumLoss | MetadataLoss | Move | Appendix | Index | Corrections => "",
         OpenmldbImport | OpenmldbTroubles | FarApart | Secure | Closed | ClosedMixed => "",

@@ -60,7 +60,7 @@ pub(super) fn restore(file: &Path, dir: &Path, endpoint: &str) -> Result<ExitCod
         ));
         if restored.is_locked {
             crate::eprint_error(
-                "authentication is required, but no admin can log in because the file has no passwords. stela user with --peer_secrets adds one (docs/security.md)",
+                "authentication is required, but no admin can log in because the file has no passwords. stela user with --peer_secrets adds one (docs/operate/security.md)",
             );
         }
         Ok(ExitCode::SUCCESS)

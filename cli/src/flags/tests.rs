@@ -238,9 +238,9 @@ fn former_flag_names_are_hidden_aliases() {
     }
 }
 
-/// Returns the cells of a flag's rows in `docs/configuration.md`, without backquotes.
+/// Returns the cells of a flag's rows in `docs/reference/configuration.md`, without backquotes.
 fn documented(name: &str) -> Vec<Vec<String>> {
-    let page = include_str!("../../../docs/configuration.md").replace('`', "");
+    let page = include_str!("../../../docs/reference/configuration.md").replace('`', "");
     let rows = page.lines().filter_map(|line| line.strip_prefix("| ")?.strip_suffix(" |"));
     let rows = rows.map(|row| row.split(" | ").map(Into::into).collect::<Vec<String>>());
     rows.filter(|cells| cells[0] == format!("--{name}")).collect()
@@ -250,10 +250,10 @@ fn documented(name: &str) -> Vec<Vec<String>> {
 fn every_flag_is_documented_with_its_default() {
     for flag in FLAGS {
         let rows = documented(flag.name);
-        assert!(!rows.is_empty(), "docs/configuration.md has no row for --{}", flag.name);
+        assert!(!rows.is_empty(), "docs/reference/configuration.md has no row for --{}", flag.name);
         let plain = flag.default.parse::<u64>().is_ok() || flag.default.parse::<bool>().is_ok();
         for row in rows.iter().filter(|_| plain) {
-            assert_eq!(row[1], flag.default, "--{} in docs/configuration.md", flag.name);
+            assert_eq!(row[1], flag.default, "--{} in docs/reference/configuration.md", flag.name);
         }
     }
     assert!(documented("nothing").is_empty());

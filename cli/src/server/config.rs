@@ -123,7 +123,7 @@ pub(super) fn insecure_warning(flags: &Flags) -> Option<String> {
     let local = host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
     let guarded = ["peer_secrets", "tls_ca"].iter().any(|name| flags.is_given(name));
     (!local && !guarded && !flags.boolean("insecure")).then(|| {
-        format!("anyone who can reach {at} can read and change everything: see docs/security.md, or silence this with --insecure")
+        format!("anyone who can reach {at} can read and change everything: see docs/operate/security.md, or silence this with --insecure")
     })
 }
 

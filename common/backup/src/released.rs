@@ -1,4 +1,4 @@
-//! Checks that the backup files of released versions are still read and written identically (`docs/compatibility.md`).
+//! Checks that the backup files of released versions are still read and written identically (`docs/internals/compatibility.md`).
 //! The content of a chunk is a snapshot or a log range, whose formats `stela_tablet` tests.
 
 use std::io::Write as _;

@@ -10,7 +10,7 @@ use crate::layout::ACCESS_FILE;
 use crate::location::{BackupLocation, Error};
 use crate::manifest::Backup;
 
-const NO_AUTHENTICATION_WARNING: &str = "this cluster is open: anyone who can reach it can read and change everything (docs/security.md)";
+const NO_AUTHENTICATION_WARNING: &str = "this cluster is open: anyone who can reach it can read and change everything (docs/operate/security.md)";
 
 /// Restores the users into a new cluster, and enables authentication if the source cluster required it. Returns a note
 /// for the operator, if any.

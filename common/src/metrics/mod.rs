@@ -1,6 +1,6 @@
 //! Metrics in the Prometheus text format, or in OpenMetrics if the scraper requests it.
 //!
-//! The metric names are listed in `docs/monitoring.md`. They must not change, because alerts and dashboards depend on
+//! The metric names are listed in `docs/operate/monitoring.md`. They must not change, because alerts and dashboards depend on
 //! them.
 //!
 //! **Invariant**: labels have low cardinality, and never contain values that users choose.

@@ -2,7 +2,7 @@
 # The short test: with each package, three commands must be enough to store a first row.
 
 # Prints the three commands under the given heading of the manual.
-manual() { sed -n "/^## $1\$/,/^\`\`\`\$/p" "${repo:?}/docs/install.md" | sed -e '1,/^```sh/d' -e '$d' -e 's/^sudo //'; }
+manual() { sed -n "/^## $1\$/,/^\`\`\`\$/p" "${repo:?}/docs/start/install.md" | sed -e '1,/^```sh/d' -e '$d' -e 's/^sudo //'; }
 row="curl -sS '127.0.0.1:6527/tables/t1/rows?key=roof'"
 
 step assembling

@@ -1,5 +1,5 @@
 //! Tests the interleavings that make other systems lose data or stall, where the tablet is responsible for preventing
-//! that. The prefixes (`h9`, `h12`, ...) refer to docs/interleavings.md. Interleavings that the tests of a rule already
+//! that. The prefixes (`h9`, `h12`, ...) refer to docs/internals/interleavings.md. Interleavings that the tests of a rule already
 //! cover are not repeated here.
 
 use std::time::Duration;

@@ -1,5 +1,5 @@
 //! Checks that this version opens the data of released versions, and gives the same responses
-//! (`docs/compatibility.md`).
+//! (`docs/internals/compatibility.md`).
 //!
 //! The drill starts a small cluster from the data directories of each release, once after a clean shutdown and once
 //! after a kill.

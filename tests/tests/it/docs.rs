@@ -59,8 +59,8 @@ fn documentation_has_no_broken_links() {
 
 #[test]
 fn links_to_missing_functions_and_headings_are_detected() {
-    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/architecture.md");
-    let check = |name| link_error(&page, (name, "../tablet/src/write.rs"));
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/internals/code-tour.md");
+    let check = |name| link_error(&page, (name, "../../tablet/src/write.rs"));
     assert_eq!((check("`drain`"), check("the write path")), (None, None));
     assert!(check("`drains`").is_some());
     assert!(

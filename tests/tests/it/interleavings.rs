@@ -1,4 +1,4 @@
-//! Checks that docs/interleavings.md has a row for each interleaving, and that every test, drill, mistake and rule that
+//! Checks that docs/internals/interleavings.md has a row for each interleaving, and that every test, drill, mistake and rule that
 //! it cites exists.
 
 use std::collections::BTreeMap;
@@ -31,7 +31,7 @@ struct Document {
 
 fn parse_document() -> Document {
     let (mut abbreviations, mut rows) = (BTreeMap::new(), Vec::new());
-    let text = read_file("docs/interleavings.md");
+    let text = read_file("docs/internals/interleavings.md");
     for line in text.lines().map(str::trim).filter(|l| l.starts_with('|')) {
         let cells: Vec<&str> = line.trim_matches('|').split('|').map(str::trim).collect();
         match cells[..] {
@@ -104,7 +104,7 @@ fn every_interleaving_has_a_row_in_order() {
 
 #[test]
 fn every_cited_test_and_rule_exists() {
-    let (document, rules) = (parse_document(), read_file("docs/rules.md"));
+    let (document, rules) = (parse_document(), read_file("docs/internals/protocol-rules.md"));
     let known_rules: Vec<&str> = rules.split(|c: char| !c.is_alphanumeric()).collect();
     for (name, cited_rules, evidence) in &document.rows {
         let cited = quoted(evidence);

@@ -192,7 +192,7 @@ fn best_replica(part: &FoundPartition) -> Option<&crate::survey::ReplicaSummary>
 fn sql_export_hint(table: &Table) -> String {
     let prefix = if table.db.is_empty() { String::new() } else { format!("{}.", table.db) };
     format!(
-        r#"export it in OpenMLDB with SET @@execute_mode='online'; SELECT * FROM {prefix}{0} INTO OUTFILE '/tmp/{0}.csv' OPTIONS(null_value='\\N', quote='"'); then create the table and use stela import --raw-times (docs/from-openmldb.md#disk-tables lists what changes)"#,
+        r#"export it in OpenMLDB with SET @@execute_mode='online'; SELECT * FROM {prefix}{0} INTO OUTFILE '/tmp/{0}.csv' OPTIONS(null_value='\\N', quote='"'); then create the table and use stela import --raw-times (docs/migrate/from-openmldb.md#disk-tables lists what changes)"#,
         table.name
     )
 }

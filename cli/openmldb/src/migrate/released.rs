@@ -1,5 +1,5 @@
 //! Checks that the checkpoints stored by a released `stela openmldb` are read and written unchanged
-//! (`docs/compatibility.md`). `follow::progress` and `follow::lease` check their own types with [`compare`].
+//! (`docs/internals/compatibility.md`). `follow::progress` and `follow::lease` check their own types with [`compare`].
 
 use std::fmt::Debug;
 

@@ -4,7 +4,7 @@
 //! cluster-wide state.
 //!
 //! **Invariants**: each finding has a remedy, with complete commands where possible, and names its row in the table in
-//! `docs/operating.md`. The `runbook` drill causes these problems and runs the commands.
+//! `docs/operate/troubleshooting.md`. The `runbook` drill causes these problems and runs the commands.
 
 mod cluster;
 mod servers;
@@ -41,7 +41,7 @@ impl Level {
 /// A problem that was found in the cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Finding {
-    /// The anchor of the finding's row in `docs/operating.md`.
+    /// The anchor of the finding's row in `docs/operate/troubleshooting.md`.
     pub(super) row: &'static str,
     /// The affected server, or empty if the finding is not about a single server.
     pub(super) server: String,
@@ -64,7 +64,7 @@ impl Finding {
     }
 }
 
-/// The anchors of the rows in the table in `docs/operating.md`.
+/// The anchors of the rows in the table in `docs/operate/troubleshooting.md`.
 const ROWS: [&str; 31] = [
     "auto-failover-off",
     "backup-here",

@@ -21,7 +21,7 @@ use super::{Cluster, block_on};
 use crate::print::{Answer, Cell, Table, escaped};
 
 /// The manual page that contains the table of findings.
-const MANUAL_PAGE: &str = "docs/operating.md";
+const MANUAL_PAGE: &str = "docs/operate/troubleshooting.md";
 
 /// The arguments.
 #[derive(clap::Args, Clone, Debug)]

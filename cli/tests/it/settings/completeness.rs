@@ -39,7 +39,7 @@ fn is_identifier(word: &str) -> bool {
 fn candidates() -> BTreeSet<(String, String)> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
     let code: String = SOURCES.iter().map(|path| read_all(&root.join(path))).collect();
-    let manual = read_all(&root.join("docs/configuration.md"));
+    let manual = read_all(&root.join("docs/reference/configuration.md"));
     let literals = code.split('"').filter(|word| is_identifier(word));
     let literals = literals.flat_map(|key| VALUES.map(|value| (key, value)));
     let examples =

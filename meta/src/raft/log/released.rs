@@ -1,4 +1,4 @@
-//! The log of a released nameserver is read and written unchanged (`docs/compatibility.md`).
+//! The log of a released nameserver is read and written unchanged (`docs/internals/compatibility.md`).
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,5 +1,5 @@
 //! Interleavings in which other systems lose data or stall, to the extent that the metadata prevents them. The names
-//! come from docs/interleavings.md. Interleavings that a rule's own tests cover are not repeated here.
+//! come from docs/internals/interleavings.md. Interleavings that a rule's own tests cover are not repeated here.
 
 use stela_types::code::Code;
 use stela_types::ids::{PartitionKey, TabletId};

@@ -23,12 +23,12 @@ use crate::drills::stage::{Stage, StageConfig};
 use crate::drills::{Outcome, Plan};
 
 /// The minimum age of the disk image. Losing roughly the last second before a stop cannot be detected
-/// (`docs/limits.md`).
+/// (`docs/reference/limits.md`).
 const MIN_IMAGE_AGE: Duration = Duration::from_secs(3);
 /// How long a server with a stale disk runs without the up-to-date servers. An election takes less than half of this
 /// time.
 const STALE_RUN_TIME: Duration = Duration::from_secs(5);
-/// The time within which tablets learn of a metadata change (`docs/limits.md`).
+/// The time within which tablets learn of a metadata change (`docs/reference/limits.md`).
 const METADATA_PROPAGATION_DELAY: Duration = Duration::from_secs(1);
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {

@@ -1,4 +1,4 @@
-//! Checks metric names. The servers must export exactly the metrics listed in `docs/monitoring.md`, and the shipped
+//! Checks metric names. The servers must export exactly the metrics listed in `docs/operate/monitoring.md`, and the shipped
 //! alerts and dashboard must use no others.
 
 use std::collections::BTreeSet;
@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result, ensure};
 
 use crate::cluster::Cluster;
 
-const MONITORING_DOC: &str = include_str!("../../../../docs/monitoring.md");
+const MONITORING_DOC: &str = include_str!("../../../../docs/operate/monitoring.md");
 /// The shipped alert rules.
 pub const ALERTS: &str = include_str!("../../../../deploy/monitoring/alerts.yml");
 /// The shipped dashboard.

@@ -58,7 +58,7 @@ pub(super) fn cluster(facts: &Facts, found: &mut Findings) {
             Level::Note,
             "nobody has to log in".into(),
             "Anyone who can reach a server can read and change everything.",
-            "docs/security.md",
+            "docs/operate/security.md",
         );
     }
 }
@@ -169,7 +169,7 @@ fn backups(facts: &Facts, figure: &ClusterMetrics<'_>, found: &mut Findings) {
                         Level::Warning,
                         "the newest backup is on a disk of the servers".into(),
                         "It would be lost together with them.",
-                        "save to a bucket, or to a directory of another machine: docs/backup.md",
+                        "save to a bucket, or to a directory of another machine: docs/operate/backup.md",
                     )
                     .suggest(create()),
                 Some(_) => {}

@@ -62,7 +62,7 @@ fn check_capacity(endpoint: &str, metrics: &ServerMetrics, found: &mut Findings)
         (
             "nameserver",
             "A nameserver with a full disk exits with an error.",
-            "free some space, or give it another disk: docs/operating.md",
+            "free some space, or give it another disk: docs/operate/troubleshooting.md",
         ),
     ] {
         let bytes = |title: &str| get(&format!("stela_{role}_disk_{title}"));
@@ -100,7 +100,7 @@ fn check_capacity(endpoint: &str, metrics: &ServerMetrics, found: &mut Findings)
                 Level::Warning,
                 format!("{corrupt} replicas at {endpoint} are damaged"),
                 "They are rebuilt from their leaders, if those are on other tablets.",
-                "check the disk if this persists, and restore any table that has no other replica: docs/backup.md",
+                "check the disk if this persists, and restore any table that has no other replica: docs/operate/backup.md",
             )
             .suggest(format!("stela client --endpoint={} --cmd=gettablestatus", quoted(endpoint)));
     }
@@ -224,6 +224,6 @@ fn check_versions(versions: &BTreeMap<String, Vec<String>>, found: &mut Findings
         Level::Note,
         format!("the servers run different versions: {names}"),
         "Mixed versions should run only during an upgrade.",
-        "upgrade the others: docs/upgrade.md",
+        "upgrade the others: docs/operate/upgrades.md",
     );
 }

@@ -1,4 +1,4 @@
-//! The segment format must stay identical to that of released versions (`docs/compatibility.md`).
+//! The segment format must stay identical to that of released versions (`docs/internals/compatibility.md`).
 
 use super::*;
 use crate::log::LogId;

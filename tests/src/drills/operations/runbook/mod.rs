@@ -1,4 +1,4 @@
-//! Tests the rows of the troubleshooting table in `docs/operating.md` on one cluster. For each row, the drill causes
+//! Tests the rows of the troubleshooting table in `docs/operate/troubleshooting.md` on one cluster. For each row, the drill causes
 //! the problem, waits until `stela doctor` reports it, runs the suggested commands as printed, and waits until the
 //! cluster is healthy.
 //!
@@ -282,7 +282,8 @@ mod tests {
 
     #[test]
     fn every_troubleshooting_row_has_a_test() {
-        let manual = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/operating.md");
+        let manual =
+            Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/operate/troubleshooting.md");
         let manual = fs::read_to_string(manual).unwrap();
         let anchor = |line: &'static str| line.split_once("<a id=\"")?.1.split_once('"');
         let manual: &'static str = manual.leak();
