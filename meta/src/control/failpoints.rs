@@ -1,5 +1,5 @@
-//! Named failpoints between the steps of an operation: before a step is proposed, and after it is applied. Drill D17
-//! kills the nameserver at each of them.
+//! Named failpoints between the steps of an operation: before a step is proposed, and after it is applied. The drill
+//! `kill-during-operations` kills the nameserver at each of them.
 
 use stela_common::failpoint;
 use stela_meta_state::command::{ChangeInSync, Command};

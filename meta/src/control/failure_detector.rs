@@ -480,7 +480,7 @@ mod tests {
         }
     }
 
-    /// The leading nameserver and a tablet fail together (D3), so the next leader never had a stream from that tablet.
+    /// The leading nameserver and a tablet fail together, so the next leader never had a stream from that tablet.
     #[test]
     fn tablet_without_stream_after_takeover_is_probed() {
         let mut detector = FailureDetector::new(TIMING, ms(0));
