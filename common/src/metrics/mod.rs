@@ -1,7 +1,7 @@
 //! Metrics in the Prometheus text format, or in OpenMetrics if the scraper requests it.
 //!
-//! The metric names are listed in `docs/operate/monitoring.md`. They must not change, because alerts and dashboards depend on
-//! them.
+//! The metric names are listed in `docs/reference/metrics.md`. They must not change, because alerts and dashboards
+//! depend on them.
 //!
 //! **Invariant**: labels have low cardinality, and never contain values that users choose.
 

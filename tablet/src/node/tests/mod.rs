@@ -278,7 +278,7 @@ async fn the_manual_has_every_metric() {
     let running = Running::on(Disk::real(), dir.path());
     let mut text = MetricsText::for_request(&axum::http::HeaderMap::new());
     running.node.metrics(&mut text);
-    let manual = include_str!("../../../../docs/operate/monitoring.md");
-    assert_eq!(text.missing_in(manual, "stela_"), [""; 0], "in docs/operate/monitoring.md");
+    let manual = include_str!("../../../../docs/reference/metrics.md");
+    assert_eq!(text.missing_in(manual, "stela_"), [""; 0], "in docs/reference/metrics.md");
     assert_eq!(text.missing_in("", "stela_tablet_rows"), ["stela_tablet_rows"]);
 }

@@ -1,5 +1,5 @@
-//! Checks metric names. The servers must export exactly the metrics listed in `docs/operate/monitoring.md`, and the shipped
-//! alerts and dashboard must use no others.
+//! Checks metric names. The servers must export exactly the metrics listed in `docs/reference/metrics.md`, and the
+//! shipped alerts and dashboard must use no others.
 
 use std::collections::BTreeSet;
 use std::io::{Read as _, Write as _};
@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result, ensure};
 
 use crate::cluster::Cluster;
 
-const MONITORING_DOC: &str = include_str!("../../../../docs/operate/monitoring.md");
+const METRICS_DOC: &str = include_str!("../../../../docs/reference/metrics.md");
 /// The shipped alert rules.
 pub const ALERTS: &str = include_str!("../../../../deploy/monitoring/alerts.yml");
 /// The shipped dashboard.
@@ -56,10 +56,7 @@ pub fn metric_name_mismatches(cluster: &Cluster) -> Result<Vec<String>> {
         let types = text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next());
         exported.extend(types.map(ToOwned::to_owned));
     }
-    let (_, section) =
-        MONITORING_DOC.split_once("\n## Metrics\n").context("no section 'Metrics'")?;
-    let section = section.split("\n## ").next().unwrap_or_default();
-    let rows = section.lines().filter_map(|line| line.strip_prefix("| `")?.split('`').next());
+    let rows = METRICS_DOC.lines().filter_map(|line| line.strip_prefix("| `")?.split('`').next());
     let listed: BTreeSet<String> = rows.map(ToOwned::to_owned).collect();
     let mut mismatches = Vec::new();
     mismatches.extend(exported.difference(&listed).map(|name| format!("{name} is not documented")));
