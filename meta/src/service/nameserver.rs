@@ -1,7 +1,7 @@
 //! The gRPC service for clients. Every nameserver accepts their requests.
 //!
 //! **Invariants**
-//! * Reads are linearizable: they reflect everything that was acknowledged before the request (promise 2). Only
+//! * Reads are linearizable: they reflect everything that was acknowledged before the request (guarantee 2). Only
 //!   [`cluster`](Nameserver::cluster) answers immediately from local state.
 //! * A write is proposed to the Raft group with its request id. It is never rejected here for a reason that depends on
 //!   the state, because an earlier attempt may have been accepted. The state machine decides, so all retries get the

@@ -177,7 +177,7 @@ impl LocalReplica {
     }
 
     /// Returns whether the replica has no entries and is outside the in-sync set. Other replicas may then have rows, so
-    /// it must not be served as an empty partition (promise 5).
+    /// it must not be served as an empty partition (guarantee 5).
     #[must_use]
     pub fn awaits_initial_sync(&self, tablet: TabletId) -> bool {
         let in_sync = |view: &View| view.in_sync.iter().any(|m| m.tablet == tablet && !m.untrusted);

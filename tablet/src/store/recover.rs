@@ -91,7 +91,7 @@ pub fn replay(
     }
     for key in recovery.ends.keys() {
         // A partition may have no records left in the log. Its entries must then be in a snapshot, because missing data
-        // is never served as empty (promise 5 in the README).
+        // is never served as empty (guarantee 5).
         loaded.entry(*key).or_default();
     }
     for (key, partition) in &mut loaded {

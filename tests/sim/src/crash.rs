@@ -197,7 +197,7 @@ impl World {
     }
 
     /// Returns whether the node's disk may lose data. That requires another trusted, intact member in the in-sync set
-    /// of every affected partition (promise 1 in the README), unless the profile allows total loss.
+    /// of every affected partition (guarantee 1), unless the profile allows total loss.
     fn may_lose_data(&self, node: usize, affected: impl Fn(&Partition) -> bool) -> bool {
         let mut partitions = self.nameserver.state.partitions.iter().filter(|(_, p)| affected(p));
         self.context.profile.allow_total_loss

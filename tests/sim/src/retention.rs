@@ -1,5 +1,5 @@
 //! Checks that no data disappears without a trace when a replica is deleted or an unclean election discards
-//! acknowledged writes (promise 6 in the README).
+//! acknowledged writes (guarantee 6).
 
 use stela_types::ids::{Offset, PartitionKey};
 

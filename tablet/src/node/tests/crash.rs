@@ -131,7 +131,7 @@ async fn a_power_cut_while_a_snapshot_is_installed_leaves_the_old_copy_or_the_ne
         } else {
             assert_eq!((&after.rows, after.last), (&new.rows, new.last), "{at}");
             *counts.1 += 1;
-            // Entries that the leader does not have are kept (promise 6).
+            // Entries that the leader does not have are kept (guarantee 6).
             let kept = stela_common::fs::read_dir(dir.join("lost+found")).unwrap();
             assert!(kept.iter().any(|p| p.to_string_lossy().ends_with("_4-8")), "{at}: {kept:?}");
         }

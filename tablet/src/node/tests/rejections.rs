@@ -104,7 +104,7 @@ async fn partition_with_too_many_waiters_answers_busy_and_recovers() {
     assert!(run.put("k", 2, b"room again").await > MAX_WAITING_WRITES as u64);
 }
 
-/// The leader may have rows that this replica has not received yet (promise 5).
+/// The leader may have rows that this replica has not received yet (guarantee 5).
 #[tokio::test]
 async fn a_replica_that_waits_for_its_first_copy_is_not_read_as_an_empty_one() {
     let dir = tempfile::tempdir().unwrap();

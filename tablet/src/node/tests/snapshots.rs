@@ -160,7 +160,7 @@ async fn expired_rows_stay_removed_after_snapshot_and_longer_ttl() {
     assert!((3000..5000).contains(&bytes), "{bytes}");
 }
 
-/// Promise 5: an unloaded partition is never served as an empty one.
+/// Guarantee 5: an unloaded partition is never served as an empty one.
 #[tokio::test]
 async fn corrupt_snapshot_is_not_served_as_empty() {
     let dir = tempfile::tempdir().unwrap();
