@@ -76,10 +76,10 @@ mod write;
 #[cfg(test)]
 mod tests;
 
-/// Checks that the example in the README compiles.
+/// Checks that the example in the manual compiles.
 #[cfg(doctest)]
-#[doc = include_str!("../../README.md")]
-struct Readme;
+#[doc = include_str!("../../docs/develop/rust.md")]
+struct Manual;
 
 use std::collections::HashMap;
 use std::net::IpAddr;

@@ -3,7 +3,7 @@ import java.nio.file.Path;
 import java.util.List;
 import java.util.regex.Pattern;
 
-/** Runs the Java example of the README verbatim. */
+/** Runs the Java example of the manual verbatim. */
 final class ManualTest {
     private final Cluster cluster;
 
@@ -11,9 +11,9 @@ final class ManualTest {
         this.cluster = cluster;
     }
 
-    public void theReadmeExampleRuns() throws Exception {
-        String readme = Files.readString(Path.of(System.getProperty("root"), "README.md"));
-        String source = Pattern.compile("(?s)```java\n(.*?)```").matcher(readme).results()
+    public void theManualExampleRuns() throws Exception {
+        String page = Files.readString(Path.of(System.getProperty("root"), "docs/develop/java.md"));
+        String source = Pattern.compile("(?s)```java\n(.*?)```").matcher(page).results()
                 .findFirst().orElseThrow().group(1);
         Check.equal(true, source.lines().count() <= 15);
         Check.equal(true, source.contains("127.0.0.1:6527"));

@@ -1,5 +1,5 @@
 //! Client applications write, watch and increment counters while leaders are killed
-//! ([`app_workload`](crate::drills::app_workload)). The drill also runs the first example of the README.
+//! ([`app_workload`](crate::drills::app_workload)). The drill also runs the example of `docs/develop/rust.md`.
 //!
 //! Pass: every acknowledged row is stored, and no row is duplicated. A watch on the entire table reports each row
 //! exactly once, in order for each key. Each counter equals the number of its increments.
@@ -14,8 +14,8 @@ use crate::drills::{Outcome, Plan};
 use crate::workload::{await_fully_replicated, busiest_leader};
 
 #[allow(clippy::all, clippy::pedantic)]
-mod readme {
-    include!(concat!(env!("OUT_DIR"), "/readme.rs"));
+mod manual_example {
+    include!(concat!(env!("OUT_DIR"), "/manual_example.rs"));
 }
 
 const DOWNTIME: Duration = Duration::from_secs(2);
@@ -24,9 +24,9 @@ const REPLICATION_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let mut cluster = Cluster::start(&Setup::default()).await?;
     let nameservers = cluster.nameservers().to_owned();
-    readme::main(&nameservers)
+    manual_example::main(&nameservers)
         .await
-        .map_err(|e| anyhow::anyhow!("the README example failed: {e}"))?;
+        .map_err(|e| anyhow::anyhow!("the example of docs/develop/rust.md failed: {e}"))?;
     let client = cluster.client().await?;
     let endpoints = cluster.servers.iter().map(|s| s.endpoint.clone()).collect();
     let programs = AppWorkload::start(&client, endpoints, Duration::ZERO, None).await?;
