@@ -1,5 +1,5 @@
-# Alert rules for Prometheus. Each has a summary, a description and a remedy (the annotation "cure"), which is a command
-# or a page of the manual. $N is the list of nameservers, such as 10.0.0.1:6527,10.0.0.2:6527,10.0.0.3:6527.
+# Alert rules for Prometheus. Each has a summary, a description and a remedy (the annotation "cure"), which cites a
+# section of the manual. $N is the list of nameservers, such as 10.0.0.1:6527,10.0.0.2:6527,10.0.0.3:6527.
 #
 # The Prometheus jobs are stela-nameserver and stela-tablet, as in prometheus.yml. The label "cluster" distinguishes
 # clusters. Every nameserver exports the cluster-wide metrics, and the rules use the leader's values.
@@ -13,8 +13,11 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} does not answer"
-          description: The server or its machine is down, or Prometheus cannot reach it or may not read its metrics.
-          cure: Look at the end of its log and start it again. "stela doctor --nameservers $N" shows what else is wrong.
+          description: >-
+            The server or its machine is down, or Prometheus cannot reach it or is not permitted to read its metrics.
+          cure: >-
+            Read the end of its log and restart it. "stela doctor --nameservers $N" lists other problems. See
+            docs/operate/troubleshooting.md#diagnose-a-cluster
 
       - alert: StelaNoLeadingNameserver
         expr: max by (cluster) (stela_raft_has_leader or up{job="stela-nameserver"} * 0) == 0
@@ -22,12 +25,11 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: No nameserver leads
-          description: >-
-            Reads and writes of rows go on, but no table can be changed, and no tablet that fails is replaced.
+          summary: The nameservers have no leader
+          description: Reads and writes continue, but tables cannot be changed and nothing fails over.
           cure: >-
-            Start a majority of the nameservers. If their disks are lost, see "Most nameservers are lost" in
-            docs/operate/troubleshooting.md.
+            Start a majority of the nameservers. If their disks are lost, see
+            docs/operate/disaster-recovery.md#recover-from-loss-of-quorum
 
       - alert: StelaLeaderChanges
         expr: max by (cluster) (changes(stela_raft_term[10m])) > 3
@@ -35,9 +37,11 @@ groups:
           severity: warning
         annotations:
           summary: "The nameservers held {{ $value }} elections in 10 minutes"
-          description: A nameserver restarts again and again, or its disk, its processor or the network is too slow.
+          description: A nameserver restarts repeatedly, or its disk, its CPU or the network is too slow.
           cure: >-
-            Look for restarts and slow syncs in the logs. "stela cluster members --nameservers $N" shows who answers.
+            Search the logs for restarts and slow syncs. "stela cluster members --nameservers $N" shows which
+            nameservers respond. For a slow network, see
+            docs/operate/deployment.md#spread-nameservers-over-several-data-centers
 
       - alert: StelaTabletOffline
         expr: max by (cluster) (stela_tablets{state="offline"} and on (instance) stela_raft_is_leader == 1) > 0
@@ -46,10 +50,10 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $value }} tablets are offline"
-          description: Other tablets serve their partitions, with one replica less.
+          description: Other tablets serve their partitions, with one replica fewer.
           cure: >-
-            Start them. "showtablet" of ns_client shows which they are. If a machine is gone for good, see "Add and
-            remove tablets" in docs/operate/troubleshooting.md.
+            Start them; "showtablet" in ns_client lists them. If a machine is permanently lost, see
+            docs/operate/scaling.md#remove-a-tablet
 
       - alert: StelaPartitionWithoutLeader
         expr: max by (cluster) (stela_partitions{state="leaderless"} and on (instance) stela_raft_is_leader == 1) > 0
@@ -60,7 +64,8 @@ groups:
           summary: "{{ $value }} partitions have no leader"
           description: Their rows can be neither read nor written.
           cure: >-
-            Start their tablets. If these are gone for good, see "A partition without a leader" in docs/operate/troubleshooting.md.
+            Start their tablets. If these are permanently lost, see
+            docs/operate/troubleshooting.md#recover-a-partition-without-a-leader
 
       - alert: StelaPartitionUnderReplicated
         expr: >-
@@ -70,9 +75,10 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $value }} partitions have fewer replicas in sync than they should"
-          description: They are served, but the next failure may stop them.
+          description: They are served, but the next failure may make them unavailable.
           cure: >-
-            Start the missing tablets. If all run, "stela ops recoverdata --nameservers $N" brings the replicas back.
+            Start the missing tablets. If all are running, run "stela ops recoverdata --nameservers $N". See
+            docs/operate/troubleshooting.md#replicas-missing
 
       - alert: StelaSlowSyncs
         expr: >-
@@ -82,22 +88,24 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "One of 100 syncs at {{ $labels.instance }} takes {{ $value | humanizeDuration }} or more"
-          description: Every write waits for a sync of the disk, on every replica.
-          cure: Find out what else uses this disk, or take a faster one.
+          summary: "The 99th percentile of syncs at {{ $labels.instance }} is {{ $value | humanizeDuration }}"
+          description: Every write waits for a disk sync on every replica.
+          cure: >-
+            Remove competing load from the disk, or use a faster one. See docs/operate/troubleshooting.md#slow-disk
 
       - alert: StelaPutsRefused
         expr: stela_tablet_refuses_for_disk == 1 or stela_tablet_refuses_for_memory == 1
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.instance }} refuses puts for lack of disk space or memory"
+          summary: "{{ $labels.instance }} rejects puts for lack of disk space or memory"
           description: >-
-            Less disk space is free than --disk_reserve_mb, or the indexes take more than --max_memory_mb. Reads and
-            deletions go on.
+            Free disk space is below --disk_reserve_mb, or the indexes exceed --max_memory_mb. Reads and deletes
+            continue.
           cure: >-
-            Free some disk space, or raise --max_memory_mb. To spread the data, start another tablet and run
-            "stela ops scaleout --nameservers $N". Puts are accepted again by themselves.
+            Free disk space or raise --max_memory_mb; puts then resume automatically. To spread the data, start another
+            tablet and run "stela ops scaleout --nameservers $N". See
+            docs/operate/troubleshooting.md#recover-from-a-full-disk and docs/operate/troubleshooting.md#memory-full
 
       - alert: StelaDiskNearlyFull
         expr: >-
@@ -107,11 +115,11 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the disk of {{ $labels.instance }} are free"
-          description: Puts are refused when less than --disk_reserve_mb is free.
+          summary: "Only {{ $value | humanizePercentage }} of the disk of {{ $labels.instance }} is free"
+          description: A tablet rejects puts when free space falls below --disk_reserve_mb.
           cure: >-
-            Enlarge the disk, shorten the ttl of tables, or start another tablet and run
-            "stela ops scaleout --nameservers $N".
+            Enlarge the disk, shorten the TTL of tables, or start another tablet and run "stela ops scaleout
+            --nameservers $N". See docs/operate/troubleshooting.md#disk-nearly-full
 
       - alert: StelaBackupLate
         expr: >-
@@ -123,17 +131,21 @@ groups:
           severity: warning
         annotations:
           summary: "The last backup is {{ $value | humanizeDuration }} old"
-          description: That is more than twice the time between two scheduled backups. Newer rows are in no backup.
-          cure: '"stela backup schedule --nameservers $N" says why the last one failed.'
+          description: That is more than twice the scheduled interval. Newer rows are not backed up.
+          cure: >-
+            "stela backup schedule --nameservers $N" shows why the last backup failed. See
+            docs/operate/troubleshooting.md#backup-late
 
       - alert: StelaCertificateEnds
         expr: stela_certificate_left_seconds < 14 * 86400
         labels:
           severity: warning
         annotations:
-          summary: "The certificate of {{ $labels.instance }} ends in {{ $value | humanizeDuration }}"
-          description: After that, nobody can open an encrypted connection to this server.
-          cure: Replace its files with a new certificate from "stela cert server". The server needs no restart.
+          summary: "The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
+          description: After that, no encrypted connection to this server can be opened.
+          cure: >-
+            Replace its files with a new certificate from "stela cert server"; no restart is needed. See
+            docs/operate/security.md#rotate-certificates-and-secrets
 
       - alert: StelaManyOpenFiles
         expr: process_open_fds{job=~"stela-.*"} / process_max_fds{job=~"stela-.*"} > 0.8
@@ -141,6 +153,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} has {{ $value | humanizePercentage }} of the files open that it may open"
+          summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its open-file limit"
           description: At the limit, it accepts no more connections.
-          cure: Raise the limit with LimitNOFILE in its systemd unit or with "ulimit -n", and restart the server.
+          cure: >-
+            Raise the limit with LimitNOFILE in its systemd unit or with "ulimit -n", and restart the server. See
+            docs/operate/troubleshooting.md#few-files
