@@ -1,5 +1,5 @@
 //! All nameservers lose their disks while clients write rows. New nameservers are restored from a metadata backup, as
-//! described in `docs/operate/backup.md`. The backup predates the newest table and the latest replica move.
+//! described in `docs/operate/disaster-recovery.md`. The backup predates the newest table and the latest replica move.
 //!
 //! Pass: no data is lost, all tables exist, including the newest, the moved replica is found, and three nameservers are
 //! voters.

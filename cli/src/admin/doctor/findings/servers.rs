@@ -62,7 +62,7 @@ fn check_capacity(endpoint: &str, metrics: &ServerMetrics, found: &mut Findings)
         (
             "nameserver",
             "A nameserver with a full disk exits with an error.",
-            "free some space, or give it another disk: docs/operate/troubleshooting.md",
+            "free some space, or give it another disk: docs/operate/troubleshooting.md#replace-a-failed-disk",
         ),
     ] {
         let bytes = |title: &str| get(&format!("stela_{role}_disk_{title}"));
