@@ -25,18 +25,18 @@ use stela_client::{
 use self::run::run;
 use self::table::Table;
 
+create_exception!(stela, Error, PyException, "A request failed. `code` is the numeric error code.");
 create_exception!(
     stela,
+    NotStoredError,
     Error,
-    PyException,
-    "A request failed. `code` is the number of the reason."
+    "A write failed, and none of its rows were stored."
 );
-create_exception!(stela, NotStoredError, Error, "A write failed, and nothing of it was stored.");
 create_exception!(
     stela,
     UnknownOutcomeError,
     Error,
-    "A write failed, and some of it may have been stored."
+    "A write failed, but some or all of its rows may have been stored."
 );
 
 create_exception!(

@@ -47,15 +47,18 @@ __all__ = [
     "connect",
 ]
 
+#: The value of a column.
 Value: TypeAlias = bool | int | float | str | bytes | datetime | date | None
 #: A mapping from column names to values, a dataclass, or a sequence with a value for each column.
 Row: TypeAlias = Any
 #: The value of an index's key column, or a tuple of values if the index has several.
 Key: TypeAlias = Value | tuple[Value, ...]
+#: A timezone-aware ``datetime``, or an integer in ms since 1970 (in the column's unit for a ``bigint`` time column).
 Time: TypeAlias = datetime | int
 
 
 class _IndexTuple(NamedTuple):
+    #: The key column, or several columns that form a composite key.
     columns: str | Sequence[str]
     #: The time column. If it is ``None``, each row carries its time in the field ``time``.
     time: str | None = None
