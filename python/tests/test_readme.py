@@ -16,10 +16,11 @@ def blocks(language: str, cluster: Cluster) -> list[str]:
     return [block.replace("127.0.0.1:6527", cluster.nameservers.split(",")[0]) for block in found]
 
 
-def test_the_python_example(cluster: Cluster, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_python_example_can_run_twice(cluster: Cluster, capsys: pytest.CaptureFixture[str]) -> None:
     (example,) = blocks("python", cluster)
-    exec(example, {})
-    assert capsys.readouterr().out.startswith("{'sensor': 'roof', 'at': datetime.datetime(")
+    for _ in range(2):
+        exec(example, {})
+        assert capsys.readouterr().out.startswith("{'sensor': 'roof', 'at': datetime.datetime(")
 
 
 def test_the_curl_example(cluster: Cluster) -> None:
