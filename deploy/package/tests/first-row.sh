@@ -11,7 +11,7 @@ assemble first --uncompressed-deb
 step "first row by the .deb"
 new_machine 8
 expect_output 8 'cd /packages/first; sha256sum --check SHA256SUMS' '.tar.gz: OK'
-expect_success 8 "cd /packages/first; $(manual Debian)"
+expect_success 8 "cd /packages/first; $(manual 'Install the Debian package')"
 expect_output 8 "$row" 21.5
 expect_output 8 'stat -c "%U %a" /var/lib/stela' 'stela 700'
 expect_output 8 'stat -c "%U %a" /var/lib/stela/tablet/TABLET' 'stela 600'
@@ -34,7 +34,7 @@ expect_success 8 'systemctl stop stela-nameserver stela-tablet'
 step "first row by the wheel"
 new_machine 9
 expect_success 9 "python3 -m venv /venv; source /venv/bin/activate; cd /packages/first
-    export PIP_NO_INDEX=1 PIP_DISABLE_PIP_VERSION_CHECK=1; $(manual Python)"
+    export PIP_NO_INDEX=1 PIP_DISABLE_PIP_VERSION_CHECK=1; $(manual 'Install the Python wheel')"
 expect_output 9 "$row" 21.5
 expect_output 9 '/venv/bin/python -m stela --version' 'stela version'
 expect_output 9 'grep ^openraft /venv/lib/*/site-packages/stela-*/licenses/THIRD-PARTY-LICENSES' Apache-2.0
