@@ -185,6 +185,12 @@ impl NameserverService {
             Ok(placement) => placement,
             Err(refusal) => return Ok(Response::new(write_reply(Err(refusal)))),
         };
+        // The controller raises the level of a new cluster at its next tick. A table that is created before that would
+        // keep the first level's key encoding for good.
+        if self.group.store().read(|state| state.tables.is_empty() && state.level < Level::KNOWN) {
+            // This fails if a process blocks the next level. The table is then created at the active one.
+            let _ = Nameserver::raise_level(self, Request::new(pb::RaiseLevelRequest {})).await;
+        }
         Ok(Response::new(self.write(Command::CreateTable { table, placement }, request).await))
     }
 
