@@ -198,3 +198,26 @@ fn a_client_that_sends_its_whole_body_first_gets_the_early_response() {
         assert_eq!(request.json().0, status, "{path}");
     }
 }
+
+#[test]
+fn unknown_parameter_lists_all_valid_ones() {
+    let cluster = crate::settings::cluster::Cluster::start(1);
+    cluster.http("POST", "/tables", r#"{"name":"t"}"#);
+    let message = |path: &str| {
+        let (status, error) = cluster.try_http("GET", path, "");
+        assert_eq!((status, error["code"].as_u64()), (400, Some(307)), "{error}");
+        error["msg"].as_str().unwrap().to_owned()
+    };
+    let rows = message("/tables/t/rows?town=rome");
+    // Released versions printed only this part.
+    let released = "no parameter 'town': there are key, index, from, to, limit, page, newest";
+    assert!(rows.starts_with(released), "{rows}");
+    let listed: Vec<&str> = rows.split([' ', ',', ';']).collect();
+    for name in ["start", "end", "numbers", "oldest_first", "where", "every", "by", "avg", "p95"] {
+        assert!(listed.contains(&name), "{name}: {rows}");
+    }
+    assert_eq!(
+        message("/tables/t/count?town=rome"),
+        "no parameter 'town': there are key, index, from, to, start, end, where"
+    );
+}

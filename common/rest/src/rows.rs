@@ -61,12 +61,26 @@ macro_rules! within {
 
 /// The parameters that select rows of a key.
 const RANGE_PARAMETERS: [&str; 6] = ["key", "index", "from", "to", "start", "end"];
-/// Parameters added after the first release. The error that lists the valid parameters omits them, because applications
-/// may match on its text.
-const UNLISTED_PARAMETERS: [&str; 6] =
+/// Parameters added after the first release. The error that lists the valid parameters names them last, because
+/// applications may match on the start of its text.
+const LATER_PARAMETERS: [&str; 6] =
     ["numbers", "start", "end", "oldest_first", "where", AGGREGATE_MARKER];
 /// An endpoint that accepts this parameter accepts all parameters of an aggregate query.
 const AGGREGATE_MARKER: &str = "every";
+
+/// Returns the error for a parameter that an endpoint does not accept, which lists all that it accepts.
+fn unknown_parameter(name: &str, accepted: &[&str], table: &TableHandle) -> Failure {
+    let (later, first): (Vec<&str>, Vec<&str>) =
+        accepted.iter().partition(|name| LATER_PARAMETERS.contains(name));
+    let columns = table.schema().columns.iter().map(|column| column.name.as_str());
+    let later = later.into_iter().filter(|name| *name != AGGREGATE_MARKER);
+    let all: Vec<&str> = first.into_iter().chain(columns).chain(later).collect();
+    let mut text = format!("no parameter '{name}': there are {}", all.join(", "));
+    if accepted.contains(&AGGREGATE_MARKER) {
+        text = format!("{text}; for queries, also {}", QueryText::describe_parameters());
+    }
+    Failure::invalid(text)
+}
 
 /// The parsed query string of a request.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -127,14 +141,7 @@ impl RowParams {
                 continue;
             }
             if !is_accepted(name) {
-                let columns = table.schema().columns.iter().map(|c| c.name.as_str());
-                let listed =
-                    accepted.iter().copied().filter(|name| !UNLISTED_PARAMETERS.contains(name));
-                let all: Vec<&str> = listed.chain(columns).collect();
-                return Err(Failure::invalid(format!(
-                    "no parameter '{name}': there are {}",
-                    all.join(", ")
-                )));
+                return Err(unknown_parameter(name, accepted, table));
             }
             if ["start", "end"].contains(&name) && named.contains(&name) {
                 return Err(Failure::invalid(format!("give {name} only once")));

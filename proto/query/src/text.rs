@@ -37,6 +37,14 @@ impl QueryText {
         OPTIONS.contains(&name) || Function::named(name).is_some()
     }
 
+    /// Lists the aggregate functions and the options of a query, for an error message.
+    #[must_use]
+    pub fn describe_parameters() -> String {
+        let functions: Vec<_> = Function::ALL.iter().map(ToString::to_string).collect();
+        let (functions, options) = (functions.join(", "), OPTIONS.join(", "));
+        format!("{functions}, percentiles such as p95, and the options {options}")
+    }
+
     /// Sets a parameter, such as `avg` to `celsius`, `every` to `1h`, or `count` to `true`.
     ///
     /// # Errors
@@ -108,9 +116,8 @@ impl QueryText {
 }
 
 fn unknown_parameter_error(word: &str) -> Refusal {
-    let functions: Vec<_> = Function::ALL.iter().map(ToString::to_string).collect();
-    let (functions, options) = (functions.join(", "), OPTIONS.join(", "));
     invalid_parameter(format!(
-        "unknown aggregate function '{word}'; supported: {functions}, percentiles such as p95, and the options {options}"
+        "unknown aggregate function '{word}'; supported: {}",
+        QueryText::describe_parameters()
     ))
 }

@@ -15,8 +15,14 @@ use stela_golden as golden;
 use super::commands::is_type_name;
 
 /// The results that were incorrect in a release and have since been fixed, as (session, command, reason).
-const CORRECTED_RESULTS: [(&str, &str, &str); 1] =
-    [("ns_client", "> createdb a/b", "the error did not explain why the name is invalid")];
+const CORRECTED_RESULTS: [(&str, &str, &str); 2] = [
+    ("ns_client", "> createdb a/b", "the error did not explain why the name is invalid"),
+    (
+        "http",
+        "> GET /dbs/web/tables/t/rows?town=rome ",
+        "the list of valid parameters was incomplete",
+    ),
+];
 
 /// Returns whether a line starts a case: `> command`, `A db> command` at a prompt, or `~ event`.
 fn starts_case(line: &str) -> bool {
