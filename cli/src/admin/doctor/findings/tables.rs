@@ -158,7 +158,7 @@ pub(super) fn partitions(facts: &Facts, found: &mut Findings) {
             summarize(&leaderless, "partition is", "partitions are", "not served"),
             "Their rows can be neither read nor written.",
             match wanted.is_empty() {
-                true => "wait some seconds: another replica is elected, or it turns out which tablet is down",
+                true => "a failover takes a few seconds; if this persists, no replica is known to be complete: stela ops elect --help",
                 false => "start their tablets; if they are gone for good: stela ops elect --help",
             },
         );
