@@ -23,7 +23,7 @@
 //!   same rows.
 //! * Expired rows are removed by expiry entries, each of which covers a range of key hashes in an index, so that every
 //!   replica removes the same rows.
-//! * A value keeps its checksum from the leader that admitted it to the client that reads it.
+//! * A value keeps the checksum from the leader that admitted it. The tablet that serves a read verifies it.
 //! * [`Entry::parse`] validates every length once, so reading the result cannot fail. No input causes a panic.
 //! * An index entry needs only the position of a value's length field ([`Row::value_offset`]) to read the value.
 
