@@ -13,8 +13,8 @@ use stela_openmldb::migrate as openmldb;
 
 use crate::flags::{self, Flags, Parsed, Role};
 use crate::{
-    COMMIT, EXIT_USAGE, VERSION, admin, bench, credentials, demo, fail, ns, print_stdout, server,
-    sql, tablet,
+    COMMIT, EXIT_USAGE, VERSION, admin, bench, credentials, demo, environment, eprint_status, fail,
+    ns, package_config, print_stdout, server, sql, tablet,
 };
 
 /// A command of `stela`.
@@ -90,18 +90,18 @@ pub(crate) const COMMANDS: &[Command] = &[
     ),
     clap_command(
         "openmldb",
-        "tables of OpenMLDB: inspect its files, import them, follow a running cluster",
+        "migrate from OpenMLDB: inspect its files, import them, follow a running cluster",
         group::<openmldb::Command>,
         |m| Ok(openmldb::run(read(m)?)),
     ),
     role(Role::Nameserver, "run a nameserver"),
     role(Role::Tablet, "run a tablet"),
-    role(Role::NsClient, "commands for a cluster"),
-    role(Role::Client, "commands for one tablet"),
-    role(Role::SqlClient, "show table status, and nothing else"),
+    role(Role::NsClient, "shell for tables, rows and replicas"),
+    role(Role::Client, "shell for the replicas of one tablet"),
+    role(Role::SqlClient, "SQL shell for DDL and SHOW statements"),
     clap_command(
         "cluster",
-        "the nameservers, tablets and format level of the cluster",
+        "manage the nameservers, tablets and format level of the cluster",
         group::<admin::cluster::Command>,
         |m| Ok(admin::cluster::run(read(m)?)),
     ),
@@ -119,7 +119,7 @@ pub(crate) const COMMANDS: &[Command] = &[
     ),
     clap_command(
         "user",
-        "users of the cluster: their roles, passwords and tokens",
+        "manage users and their roles, passwords and tokens",
         group::<admin::user::Command>,
         |m| Ok(admin::user::run(read(m)?)),
     ),
@@ -131,19 +131,19 @@ pub(crate) const COMMANDS: &[Command] = &[
     ),
     clap_command(
         "table",
-        "the options of a table: ack, sync, min_insync, read",
+        "show or set the options of a table: ack, sync, min_insync, read",
         group::<admin::table::Command>,
         |m| Ok(admin::table::run(read(m)?)),
     ),
     clap_command(
         "ops",
-        "jobs over many partitions (recovery, scaling, upgrades), and unclean elections",
+        "run cluster-wide jobs (recovery, scaling, upgrades) and unclean elections",
         group::<admin::ops::Command>,
         |m| Ok(admin::ops::run(read(m)?)),
     ),
     clap_command(
         "backup",
-        "backups of the cluster: create, list, verify, delete",
+        "create, schedule, list, verify and delete backups",
         group::<admin::backup::Command>,
         |m| Ok(admin::backup::run(read(m)?)),
     ),
@@ -155,7 +155,7 @@ pub(crate) const COMMANDS: &[Command] = &[
     ),
     clap_command(
         "lost",
-        "log tails that replicas saved to lost+found: list, show, insert, remove",
+        "list, show, reinsert or remove log tails that replicas saved to lost+found",
         group::<admin::lost::Command>,
         |m| Ok(admin::lost::run(read(m)?)),
     ),
@@ -321,12 +321,29 @@ fn build_parser(command: &Command, args: fn(clap::Command) -> clap::Command) -> 
     line.after_help(own + credentials::HELP)
 }
 
+/// Returns the parser of a clap subcommand.
+#[cfg(test)]
+pub(crate) fn parser_of(name: &str) -> Option<clap::Command> {
+    let command = COMMANDS.iter().find(|c| c.name == name)?;
+    let CommandKind::Clap(own, _) = command.start else { return None };
+    Some(build_parser(command, own))
+}
+
 /// Runs a clap subcommand. `args` starts with its name. Returns `None` if there is no such subcommand.
 fn run_clap_command(name: &str, args: &[OsString]) -> Option<ExitCode> {
     let command = COMMANDS.iter().find(|c| c.name == name)?;
     let CommandKind::Clap(own, run) = command.start else { return None };
     let mut line = build_parser(command, own);
-    let matches = line.try_get_matches_from_mut(args);
+    let variable = |name: &str| std::env::var_os(name);
+    let completed = match environment::complete(&line, args, variable, package_config::nameservers)
+    {
+        Ok(completed) => completed,
+        Err(error) => return Some(fail(&format!("{error:#}"), EXIT_USAGE)),
+    };
+    if !completed.variables.is_empty() {
+        eprint_status(&format!("using {} from the environment", completed.variables.join(", ")));
+    }
+    let matches = line.try_get_matches_from_mut(completed.args);
     let outcome = matches.and_then(|mut m| run(&mut m).map_err(|e| e.format(&mut line)));
     Some(match outcome {
         Ok(outcome) => outcome.unwrap_or_else(|error| fail(&format!("{error:#}"), 1)),
@@ -336,12 +353,7 @@ fn run_clap_command(name: &str, args: &[OsString]) -> Option<ExitCode> {
             ExitCode::SUCCESS
         }
         Err(error) => {
-            // The first paragraph of clap's message is the cause, which may span several lines.
-            let text = error.render().to_string();
-            let cause: Vec<&str> =
-                text.lines().map(str::trim).take_while(|line| !line.is_empty()).collect();
-            let cause = cause.join(" ");
-            let cause = cause.trim_start_matches("error: ");
+            let cause = environment::error_cause(&error);
             fail(&format!("{cause}; stela {name} --help shows the usage"), EXIT_USAGE)
         }
     })

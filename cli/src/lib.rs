@@ -16,6 +16,7 @@
 mod admin;
 mod bench;
 mod demo;
+mod environment;
 mod flags;
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;
@@ -23,6 +24,7 @@ mod invocation;
 mod local;
 mod ns;
 mod options;
+mod package_config;
 mod schema;
 mod server;
 mod shell;

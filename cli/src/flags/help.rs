@@ -2,6 +2,7 @@
 
 use super::table::{FLAGS, Kind, Role};
 use crate::invocation::{COMMANDS, Command, CommandKind};
+use crate::sql::STATEMENTS;
 
 /// Returns the text of `stela --help`.
 pub(crate) fn overview() -> String {
@@ -27,6 +28,7 @@ Flags that every role has:
   --version         the version
 
 Any flag may also be given as an environment variable: --layout=classic is STELA_LAYOUT=classic.
+Without --nameservers or STELA_NAMESERVERS, commands read NAMESERVERS in /etc/stela/cluster.conf.
 Flags that only OpenMLDB's servers use are accepted and ignored, so that flag files can be shared.
 
 Examples:
@@ -67,26 +69,31 @@ pub(crate) fn role(role: Role) -> String {
             text.push_str(&format!("        {line}\n"));
         }
     }
-    text.push_str(&format!("\nExamples:\n{}", examples(role)));
+    if role == Role::SqlClient {
+        text.push_str("\nStatements:\n");
+        for (syntax, description) in STATEMENTS {
+            text.push_str(&format!("  {syntax}\n        {description}\n"));
+        }
+    }
+    // The line continuation at the start of the examples swallows the first indentation.
+    text.push_str(&format!("\nExamples:\n  {}", examples(role)));
     text
 }
 
 fn about(role: Role) -> &'static str {
     match role {
         Role::Nameserver => {
-            "A nameserver: a member of the group that holds the cluster's metadata and directs failover."
+            "Run a nameserver, a member of the Raft group that holds the metadata and directs failover."
         }
-        Role::Tablet => {
-            "A tablet: it holds replicas of partitions, and serves and replicates them."
-        }
+        Role::Tablet => "Run a tablet, which stores, serves and replicates partitions.",
         Role::NsClient => {
-            "Commands for a cluster. Without --cmd they are read from a prompt, or line by line from a pipe."
+            "Run OpenMLDB's commands for tables, rows and replicas. `help` lists them.\nWithout --cmd, commands are read from a prompt, or line by line from a pipe."
         }
         Role::Client => {
-            "Commands for one tablet. Without --cmd they are read from a prompt, or line by line from a pipe."
+            "Run OpenMLDB's commands for the replicas of one tablet. `help` lists them.\nWithout --cmd, commands are read from a prompt, or line by line from a pipe."
         }
         Role::SqlClient => {
-            "The one SQL statement that operators' tools use: show table status [like '<database>'];"
+            "Run SQL statements that define or show databases and tables. Queries are not supported.\nWithout --cmd, statements are read from a prompt or from a pipe."
         }
     }
 }
@@ -112,6 +119,7 @@ fn examples(role: Role) -> &'static str {
 ",
         Role::SqlClient => "\
   stela sql-client --nameservers=127.0.0.1:6527 --interactive=false --cmd=\"show table status like 'db%';\"
+  stela sql-client --nameservers=127.0.0.1:6527 --strict_exit < tables.sql
 ",
     }
 }

@@ -14,7 +14,7 @@ mod tests;
 
 pub(crate) use help::{overview, role as role_help};
 pub(crate) use parse::{FlagError, Parsed, parse};
-pub(crate) use table::Role;
+pub(crate) use table::{Role, parse_bool};
 
 use std::collections::BTreeMap;
 
@@ -28,6 +28,11 @@ pub(crate) struct Flags {
 }
 
 impl Flags {
+    /// Returns whether a role has a flag of this name.
+    pub(crate) fn is_defined(name: &str) -> bool {
+        FLAGS.iter().any(|flag| flag.name == name)
+    }
+
     /// Returns whether the flag was set explicitly.
     pub(crate) fn is_given(&self, name: &str) -> bool {
         self.given.contains_key(name)

@@ -13,7 +13,7 @@ pub(crate) enum Role {
     NsClient,
     /// The client of one tablet.
     Client,
-    /// The client for one SQL statement.
+    /// The SQL shell.
     SqlClient,
 }
 
@@ -67,7 +67,7 @@ pub(crate) enum Kind {
 }
 
 /// Parses a boolean.
-pub(super) fn parse_bool(text: &str) -> Option<bool> {
+pub(crate) fn parse_bool(text: &str) -> Option<bool> {
     match text.to_ascii_lowercase().as_str() {
         "true" | "t" | "yes" | "y" | "1" => Some(true),
         "false" | "f" | "no" | "n" | "0" => Some(false),
@@ -158,7 +158,7 @@ pub(crate) const FLAGS: &[Flag] = &[
         Kind::Text,
         "",
         ALL,
-        "ip:port where a server listens and under which others reach it; for clients, the server to connect to",
+        "ip:port on which a server listens and at which others reach it; for clients, the server to connect to",
     ),
     flag(
         "listen",
@@ -201,7 +201,7 @@ pub(crate) const FLAGS: &[Flag] = &[
         Kind::Truth,
         "false",
         &[Role::Nameserver],
-        "create the cluster, once all nameservers of the list run with an empty directory and the same list",
+        "create a new cluster once all listed nameservers are running with empty directories and the same list",
     ),
     flag(
         "tablet_heartbeat_interval",
@@ -250,7 +250,7 @@ pub(crate) const FLAGS: &[Flag] = &[
         Kind::Number,
         "50",
         &[Role::Tablet],
-        "ms that writes may wait for a follower's disk on average; after 5 s of more it leaves the in-sync set; 0 disables this",
+        "ms that writes may wait for a follower's disk on average; a follower that exceeds this for 5 s leaves the in-sync set; 0 disables this",
     ),
     flag(
         "snapshot_transfer_mb_s",
@@ -415,7 +415,7 @@ pub(crate) const FLAGS: &[Flag] = &[
         SERVERS,
         "do not warn that anyone who can reach this server can read and change everything",
     ),
-    flag("user", Kind::Text, "", CLIENTS, "the name to log in with"),
+    flag("user", Kind::Text, "", CLIENTS, "the user name for authentication"),
     flag("password", Kind::Text, "", CLIENTS, "the user's password; prefer --password_file"),
     flag("password_file", Kind::Text, "", CLIENTS, "file with the password"),
     flag(
@@ -432,7 +432,7 @@ pub(crate) const FLAGS: &[Flag] = &[
         Kind::Truth,
         "true",
         CLIENTS,
-        "ask before tables are dropped; false: never ask, and print for scripts",
+        "ask for confirmation before dropping a table; false never asks, and formats output for scripts",
     ),
     flag(
         "database",
@@ -446,7 +446,7 @@ pub(crate) const FLAGS: &[Flag] = &[
         Kind::Word(&["auto", "classic", "current"]),
         "auto",
         CLIENTS,
-        "table layout of the operators' document (classic) or of OpenMLDB 0.9 (current); auto: current with --interactive=false or --output=json",
+        "table layout of older OpenMLDB versions (classic) or of OpenMLDB 0.9 (current); auto: current with --interactive=false or --output=json",
     ),
     flag(
         "output",

@@ -106,8 +106,13 @@ pub(crate) fn connect_cluster(
     if options.command.is_none() && !options.style.json {
         print_stdout(&format!("Welcome to openmldb with version {VERSION}-stela\n"));
     }
-    let list =
+    let mut list =
         [flags.list("zk_cluster"), flags.list("nameservers")].into_iter().find(|l| !l.is_empty());
+    if list.is_none() && flags.list("endpoint").is_empty() {
+        let configured =
+            crate::package_config::nameservers().map_err(|e| fail(&format!("{e:#}"), usage))?;
+        list = configured.map(|text| text.split(',').map(Into::into).collect());
+    }
     let discovers_leader = list.is_some();
     let nameservers = list.unwrap_or_else(|| flags.list("endpoint"));
     if nameservers.is_empty() {

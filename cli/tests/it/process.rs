@@ -28,6 +28,8 @@ pub fn isolate(command: &mut Command) {
     }
     // Interactive sessions must not write a history file.
     command.env("STELA_LOG", "warn").env("STELA_HISTFILE", "");
+    // A Debian package on this machine must not direct a test at its cluster.
+    command.env("STELA_CLUSTER_CONF", "");
 }
 
 /// Runs the binary until it exits.
@@ -53,7 +55,8 @@ pub struct Outcome {
     pub elapsed: Duration,
 }
 
-fn wait_for_exit(mut child: Child, lines: &str) -> Outcome {
+/// Writes `lines` to the standard input of a process, if that is a pipe, and waits until it exits.
+pub fn wait_for_exit(mut child: Child, lines: &str) -> Outcome {
     let started = Instant::now();
     if let Some(mut input) = child.stdin.take() {
         input.write_all(lines.as_bytes()).unwrap();
