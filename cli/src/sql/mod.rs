@@ -17,6 +17,7 @@ use std::process::ExitCode;
 
 use stela_client::Client;
 
+pub(crate) use self::statement::STATEMENTS;
 use self::statement::UnsupportedStatement;
 use self::tokens::{Cursor, Token, UnexpectedEnd, tokenize};
 use crate::flags::Flags;

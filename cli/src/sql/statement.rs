@@ -51,6 +51,26 @@ pub(super) struct UnsupportedStatement {
     remedy: &'static str,
 }
 
+/// The syntax and the description of each supported statement, for `--help`.
+pub(crate) const STATEMENTS: [(&str, &str); 13] = [
+    ("CREATE DATABASE [IF NOT EXISTS] database", "create a database"),
+    (
+        "CREATE TABLE [IF NOT EXISTS] table (column type, ..., INDEX(...), ...) [OPTIONS(...)]",
+        "create a table",
+    ),
+    ("DESC table", "show the columns and indexes of a table; DESCRIBE is a synonym"),
+    ("DROP DATABASE [IF EXISTS] database", "drop a database that has no tables"),
+    ("DROP TABLE [IF EXISTS] table", "drop a table; at a terminal, ask for confirmation first"),
+    ("EXIT", "leave the shell; QUIT is a synonym"),
+    ("SHOW COMPONENTS", "list the nameservers and tablets"),
+    ("SHOW CREATE TABLE table", "print the statement that creates a table"),
+    ("SHOW DATABASES", "list the databases"),
+    ("SHOW JOBS FROM NAMESERVER [LIKE 'id']", "list the operations of the nameservers"),
+    ("SHOW TABLE STATUS [LIKE 'database']", "show the size and the health of tables"),
+    ("SHOW TABLES", "list the tables of the selected database"),
+    ("USE database", "select a database"),
+];
+
 /// The first keywords of statements that are not supported, and what to use instead.
 const COUNTERPARTS: [(&str, &str); 19] = [
     (
