@@ -184,7 +184,8 @@ the requested time, it restores what is available, lists what is missing, and ex
 
 Examples:
   stela restore --from /mnt/backups --nameservers 10.0.0.1:6527
-  stela restore --from /mnt/backups --table flow --as flow_yesterday --at '2026-12-19 18:30' --nameservers 10.0.0.1:6527")]
+  stela restore --from /mnt/backups --table flow --as flow_yesterday \\
+      --at '2026-12-19 18:30' --nameservers 10.0.0.1:6527")]
 pub(crate) struct Args {
     /// The backup name, as shown by stela backup list (default: the newest backup, or the one that covers --at)
     #[arg(default_value = "")]

@@ -23,11 +23,11 @@ pub(crate) enum Command {
     #[command(after_help = "\
 During an upgrade old and new versions work side by side, and nothing is written that an old one does not understand. \
 When every process supports the next level, it is raised automatically after a few seconds. From then on the old version \
-cannot be started again: hold the level back for as long as you may want to go back to it.
+cannot be started again: use --hold for as long as you may want to roll back.
 
 Examples:
-  stela cluster level --nameservers 10.0.0.1:6527            show the active level and what blocks the next
-  stela cluster level --hold --nameservers 10.0.0.1:6527     before an upgrade that may be rolled back
+  stela cluster level --nameservers 10.0.0.1:6527            show the level and what blocks the next
+  stela cluster level --hold --nameservers 10.0.0.1:6527     before an upgrade, to allow a rollback
   stela cluster level --release --nameservers 10.0.0.1:6527  once the upgrade is final")]
     Level {
         /// Do not raise the level until --release
@@ -99,9 +99,10 @@ Example: stela cluster replace 10.0.0.3:6527 10.0.0.4:6527 --nameservers 10.0.0.
     },
     /// Recover from permanent loss of quorum by restarting from one surviving nameserver
     #[command(after_help = "\
-Use this only if the disks of more than half of the nameservers are lost. Otherwise start the nameservers: they recover by \
-themselves. Run this on the machine of a nameserver that is left, while it is stopped. If several are left, take the \
-one with the highest last entry. The command first shows what it has, and changes nothing without --accept-loss.
+Use this only if the disks of more than half of the nameservers are lost. Otherwise start the nameservers: they recover \
+automatically. Stop a surviving nameserver, and run this command on its machine. If several survive, choose the \
+one with the highest last log entry. The command first shows the state of the directory, and changes nothing without \
+--accept-loss.
 
 Example: stela cluster recover /var/lib/stela/nameserver")]
     Recover {

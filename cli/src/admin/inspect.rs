@@ -15,8 +15,8 @@ const EXIT_UNREADABLE: u8 = 2;
 /// The arguments.
 #[derive(clap::Args, Clone, Debug)]
 #[command(after_help = "\
-Every byte that carries a checksum is read: identity, fences, tables, the log, snapshots, and tails that were set \
-aside. Nothing is changed. The tablet must not run.
+Every checksum is verified: those of the identity, fences, tables, log, snapshots and the log tails in \
+lost+found. Nothing is changed. The tablet must be stopped.
 
 Exit status: 0 if everything is intact, 1 if something is corrupt, 2 if the directory cannot be read.
 

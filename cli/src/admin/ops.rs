@@ -12,7 +12,7 @@ use super::{Cluster, elect, elect_all};
 pub(crate) enum Command {
     /// Recover all replicas and leaders, even if auto_failover is off
     #[command(after_help = "\
-The one-click recovery of the operators' document. The auto_failover switch stays as it is.
+This is the counterpart of OpenMLDB's recoverdata tool. It does not change auto_failover.
 
 Example: stela ops recoverdata --wait --nameservers 10.0.0.1:6527")]
     Recoverdata(JobArgs),

@@ -17,9 +17,9 @@ use crate::print::{Answer, Cell, Table};
 
 const ROLES_HELP: &str = "\
 reader     reads rows
-writer     stores and deletes rows, too
-operator   creates, changes and drops tables, too; for all databases: operates the cluster
-admin      changes users, too; only for all databases
+writer     also writes and deletes rows
+operator   also creates, alters and drops tables; if granted for all databases, operates the cluster
+admin      also manages users; can only be granted for all databases
 
 Example: stela user add ann --role db1=writer --role db2=reader --nameservers 10.0.0.1:6527";
 

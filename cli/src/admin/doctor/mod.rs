@@ -26,8 +26,8 @@ const MANUAL_PAGE: &str = "docs/operate/troubleshooting.md";
 /// The arguments.
 #[derive(clap::Args, Clone, Debug)]
 #[command(after_help = "\
-The status is 1 if there is a BAD or a WARNING. Commands are printed as they can be run; words in capitals are yours to \
-replace.
+The exit status is 1 if any finding is BAD or a WARNING. Suggested commands can be run as printed, after \
+you replace the words in capitals.
 
 Examples:
   stela doctor --nameservers 10.0.0.1:6527           list the current problems

@@ -266,7 +266,7 @@ impl TableOption {
             syntax: "nothing|time",
             help: &[(
                 "time",
-                "a row takes the place of the one with its key and time; this is fixed when the table is created",
+                "a row replaces the one with the same key and time; fixed at table creation",
             )],
             is_displayed_at_default: false,
             format: |options| match options.replace {
