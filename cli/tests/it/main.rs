@@ -5,12 +5,15 @@
 
 mod bad_input;
 mod clients;
+mod environment;
 mod http;
 mod idempotency;
 mod identity;
 mod import;
+mod manual;
 mod omissions;
 mod process;
+mod reference;
 mod roles;
 mod servers;
 mod settings;
