@@ -34,18 +34,25 @@ pub(crate) fn nameservers() -> Result<Option<String>> {
 fn parse(text: &str) -> Result<Option<String>> {
     let mut assignments = text.trim_start_matches('\u{feff}').lines().filter_map(|line| {
         let line = line.trim_start();
-        line.strip_prefix("export ").unwrap_or(line).trim_start().strip_prefix("NAMESERVERS=")
+        let line = line.strip_prefix("export ").unwrap_or(line).trim_start();
+        line.strip_prefix("NAMESERVERS").filter(|rest| rest.trim_start().starts_with('='))
     });
-    let Some(assigned) = assignments.next_back() else { return Ok(None) };
+    let Some(assignment) = assignments.next_back() else { return Ok(None) };
+    let Some(assigned) = assignment.strip_prefix('=') else {
+        bail!("NAMESERVERS must be a literal list that follows = without spaces");
+    };
     let is_comment = |at: &usize| assigned[..*at].ends_with(char::is_whitespace);
     let end = assigned.match_indices('#').map(|(at, _)| at).find(is_comment);
-    let value = assigned[..end.unwrap_or(assigned.len())].trim().replace(['"', '\''], "");
+    let value = assigned[..end.unwrap_or(assigned.len())].trim_end();
+    let unquoted =
+        ['"', '\''].iter().find_map(|&quote| value.strip_prefix(quote)?.strip_suffix(quote));
+    let value = unquoted.unwrap_or(value);
     if !value.chars().all(|c| c.is_ascii_alphanumeric() || ".-_:,[]%".contains(c)) {
         bail!(
             "NAMESERVERS must be a literal list such as 10.0.0.1:6527,10.0.0.2:6527, not {value:?}"
         );
     }
-    Ok(Some(value).filter(|value| !value.is_empty()))
+    Ok((!value.is_empty()).then(|| value.to_owned()))
 }
 
 #[cfg(test)]
@@ -74,8 +81,14 @@ mod tests {
     }
 
     #[test]
-    fn rejects_values_that_need_a_shell() {
-        for text in ["NAMESERVERS=$HOST:6527", "NAMESERVERS=`hostname`:1", "NAMESERVERS=a:1, b:2"] {
+    fn rejects_values_that_are_not_a_literal_list() {
+        for text in [
+            "NAMESERVERS=$HOST:6527",
+            "NAMESERVERS=`hostname`:1",
+            "NAMESERVERS=a:1, b:2",
+            "NAMESERVERS = a:1",
+            "NAMESERVERS=\"a:1",
+        ] {
             assert!(parse(text).unwrap_err().to_string().contains("literal list"), "{text}");
         }
     }

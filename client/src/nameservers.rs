@@ -147,7 +147,10 @@ impl Nameservers {
         list: &[String],
         asked: Option<&str>,
     ) -> Result<Self, ConnectError> {
-        let no_answer = |last: String| ConnectError::NoAnswer { tried: list.to_vec(), last };
+        // A list that was split at commas may have had spaces or a trailing comma.
+        let list: Vec<String> =
+            list.iter().map(|e| e.trim()).filter(|e| !e.is_empty()).map(Into::into).collect();
+        let no_answer = |last: String| ConnectError::NoAnswer { tried: list.clone(), last };
         let peers = list
             .iter()
             .map(|e| new_peer(&driver, e, true))

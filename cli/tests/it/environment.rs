@@ -21,7 +21,7 @@ fn commands_need_no_nameservers_flag() {
         for (args, expected) in [
             (&["cluster", "members"][..], &*nameserver),
             (&["table", "show", "readings"], "min_insync"),
-            (&["export", "--table", "readings"], "21.5"),
+            (&["export", "--table=readings", "--to=-"], "21.5"),
             (&["ns-client", "--cmd=showtable"], "readings"),
             (&["sql-client", "--cmd=SHOW COMPONENTS"], &nameserver),
         ] {
@@ -30,8 +30,9 @@ fn commands_need_no_nameservers_flag() {
         }
     }
 
-    let variables = [("STELA_NAMESERVERS", &*nameserver), ("STELA_TABLE", "readings")];
-    let outcome = run_with(&["export"], &variables);
+    let untidy_list = format!(" {nameserver}, ");
+    let variables = [("STELA_NAMESERVERS", &*untidy_list), ("STELA_TABLE", "readings")];
+    let outcome = run_with(&["export", "--to=-"], &variables);
     assert!(
         outcome.out.contains("21.5") && outcome.err.contains("using STELA_TABLE"),
         "{outcome:?}"
