@@ -223,7 +223,7 @@ class Client(BlockingExecution):
         * ``sync``: ``"commit"`` syncs a write to disk before acknowledging it. ``"interval:100"`` syncs every 100 ms,
           so a power loss may lose the writes of that interval.
         * ``min_insync``: 1 or more. Writes are rejected while fewer replicas are in sync.
-        * ``read``: ``"permit"`` serves reads under a lease. ``"confirm"`` confirms leadership for each batch of reads,
+        * ``read``: ``"permit"`` serves reads under a permit. ``"confirm"`` confirms leadership for each batch of reads,
           for machines with unreliable clocks.
         """
         fields, index_definitions = _table_definition(columns or {}, indexes)

@@ -41,7 +41,7 @@ Examples:
   stela backup create --to s3://bucket/stela --log --nameservers 10.0.0.1:6527")]
     Create {
         /// A directory, or a URL of s3://, gs:// or az://
-        #[arg(long, value_name = "PLACE")]
+        #[arg(long, value_name = "LOCATION")]
         to: String,
         /// Only this database
         #[arg(long, value_name = "NAME")]
@@ -113,7 +113,7 @@ Examples:
   stela backup schedule --off --nameservers 10.0.0.1:6527")]
     Schedule {
         /// A directory, or a URL of s3://, gs:// or az://
-        #[arg(long, value_name = "PLACE", requires = "every")]
+        #[arg(long, value_name = "LOCATION", requires = "every")]
         to: Option<String>,
         /// The interval between backups, such as 30m, 1h or 1d
         #[arg(long, value_name = "TIME", requires = "to", value_parser = parse_period)]
@@ -157,7 +157,7 @@ Examples:
 #[derive(clap::Args, Clone, Debug)]
 pub(crate) struct LocationArgs {
     /// A directory, or a URL of s3://, gs:// or az://
-    #[arg(long, alias = "to", value_name = "PLACE")]
+    #[arg(long, alias = "to", value_name = "LOCATION")]
     from: String,
     /// Output format; json is meant for scripts
     #[arg(long, value_name = "FORMAT", default_value = "text", value_parser = ["text", "json"])]
@@ -191,7 +191,7 @@ pub(crate) struct Args {
     #[arg(default_value = "")]
     name: String,
     /// A directory, or a URL of s3://, gs:// or az://
-    #[arg(long, value_name = "PLACE")]
+    #[arg(long, value_name = "LOCATION")]
     from: String,
     /// The point in time, in local time, with a zone (2026-12-19T18:30:00Z), or in ms since 1970
     #[arg(long, value_name = "TIME")]

@@ -78,8 +78,9 @@ Example: stela ops post-upgrade --endpoints 10.0.0.4:9527 --wait --nameservers 1
     },
     /// Make a replica the leader although it may lack acknowledged writes
     #[command(after_help = "\
-Only for a partition without a leader whose in-sync replicas are all lost for good. The command first shows what each \
-replica has and what would be lost. A replica that comes back later keeps its tail in lost+found: see stela lost.
+Use this only if all in-sync replicas are permanently lost, or if the leader has a stale disk. The command first \
+shows what each replica has and what would be lost. A replica that returns later keeps its tail in lost+found: see \
+stela lost.
 
 If all tablets were restored from older disk snapshots, --all elects a leader for every partition: the replica with the \
 longest log. Partitions with an unreachable replica are skipped.

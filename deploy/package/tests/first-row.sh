@@ -19,7 +19,7 @@ expect_failure 8 stela-bootstrap 'has data of a cluster'
 
 step "man pages, licenses and completions"
 expect_output 8 'zcat /usr/share/man/man1/stela-tablet.1.gz' 'log_keep_mb=N [1024]'
-expect_output 8 'zcat /usr/share/man/man1/stela-backup-create.1.gz' '\-\-to <PLACE>'
+expect_output 8 'zcat /usr/share/man/man1/stela-backup-create.1.gz' '\-\-to <LOCATION>'
 expect_output 8 'grep ^openraft /usr/share/doc/stela/THIRD-PARTY-LICENSES' Apache-2.0
 completes() {
     expect_output 8 "source /usr/share/bash-completion/completions/stela
