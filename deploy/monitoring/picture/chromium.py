@@ -1,1 +1,1 @@
-../../../meta/src/console/browser/chromium.py
+../../../tests/console/chromium.py
