@@ -77,7 +77,7 @@ def fill(records):
             batch = range(sent, min(sent + 1000, records))
             redis.sendall(
                 b"".join(
-                    command(b"ZADD", b"key%d" % (n % keys), b"%d" % (n // keys), b"%0*d" % (VALUE, n)) for n in many
+                    command(b"ZADD", b"key%d" % (n % keys), b"%d" % (n // keys), b"%0*d" % (VALUE, n)) for n in batch
                 )
             )
             for _ in batch:
