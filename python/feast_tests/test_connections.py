@@ -108,7 +108,8 @@ def test_invalid_settings(repository: Repository, settings: dict[str, Any], mess
 def test_the_example_in_the_manual(
     repository: Repository, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    blocks = dict(re.findall(r"```(\w+)\n(.*?)```", (Path(__file__).parents[2] / "docs/develop/feast.md").read_text(), re.S))
+    page = (Path(__file__).parents[2] / "docs/develop/feast.md").read_text()
+    blocks = dict(re.findall(r"```(\w+)\n(.*?)```", page, re.S))
     monkeypatch.chdir(repository.path)
     settings = re.sub("nameservers: .*", f"nameservers: {repository.nameservers}", blocks["yaml"])
     Path("feature_store.yaml").write_text(settings)
