@@ -165,7 +165,9 @@ impl InputRow {
         let values = row.try_iter().ok().filter(|_| !row.is_instance_of::<PyString>());
         let Some(values) = values else {
             let kind = row.get_type().name()?;
-            let text = format!("a row must be a dict, a dataclass or a tuple, not {kind}");
+            // Applications written against released versions match on the words "and no".
+            let text =
+                format!("a row must be a dict, a dataclass or a tuple, and no {kind} is accepted");
             return Err(PyTypeError::new_err(text));
         };
         values.map(|value| Value::from_python(&value?)).collect::<PyResult<_>>().map(Self::Listed)
