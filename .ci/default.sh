@@ -3,6 +3,7 @@
 source .ci/lib.sh
 need_rust clippy rustfmt
 need_python
+need_program curl curl
 
 step format
 cargo fmt --all --check
