@@ -90,16 +90,24 @@ impl PartitionStatus {
         self.serving().map(|report| report.offset)
     }
 
+    /// Whether the leader must resend the last stored entry.
     fn needs_verification(&self) -> bool {
-        !self.is_verified && self.progress.fingerprint.is_some()
+        !self.is_verified && self.progress.fingerprint.is_some() && !self.verifies_by_batch()
+    }
+
+    /// Whether the last entry of an interrupted batch verifies the leader's log instead. That batch must arrive in one
+    /// request, which may have no room for the entry before it.
+    fn verifies_by_batch(&self) -> bool {
+        !self.is_verified && self.progress.batch.is_some_and(|batch| batch.fingerprint.is_some())
     }
 
     /// Records a report. `reach` is the last entry that may have been stored before the leader was polled.
     pub(super) fn record_report(&mut self, report: LeaderReport, reach: u64, now: Instant) {
         self.is_verified &= report.acknowledged.is_some();
         // A receiver registered by a killed process is already past the entry that must be verified.
-        self.needs_reregistration |=
-            self.needs_verification() && report.acknowledged >= Some(self.progress.last);
+        self.needs_reregistration |= self.needs_verification()
+            && report.acknowledged >= Some(self.progress.last)
+            || self.verifies_by_batch() && report.acknowledged > Some(self.progress.last);
         let is_unclear = report.offset == 0 && report.is_loading.is_none();
         self.unclear_since = is_unclear.then(|| self.unclear_since.unwrap_or(now));
         self.may_be_loading =
@@ -240,6 +248,7 @@ impl PartitionStatus {
 
 #[cfg(test)]
 mod tests {
+    use super::super::progress::BatchEnd;
     use super::*;
 
     const MINUTE: Duration = Duration::from_secs(60);
@@ -283,6 +292,20 @@ mod tests {
             assert_eq!(seen.verify(&entry(value)).is_ok(), is_same);
             assert_eq!((seen.is_up_to_date(), seen.divergence(now).is_none()), (is_same, is_same));
         }
+    }
+
+    #[test]
+    fn an_interrupted_batch_is_resent_without_the_entry_before_it() {
+        let (mut seen, now) = (attached(), Instant::now());
+        seen.progress.batch = Some(BatchEnd { last: 112, term: 1, fingerprint: Some(7) });
+        // A request holds 32 entries, so it must start at 81 to include 112.
+        assert_eq!(seen.attach(), 80);
+        seen.record_report(report(112, 0), 112, now);
+        assert!(!seen.needs_reregistration && !seen.is_up_to_date());
+        // A killed process may have acknowledged the batch without checkpointing it.
+        seen.record_report(LeaderReport { acknowledged: Some(112), ..report(112, 0) }, 112, now);
+        assert!(seen.needs_reregistration);
+        assert!(seen.admit_entries().is_ok());
     }
 
     #[test]
