@@ -1,9 +1,15 @@
 //! Limits how many clusters run concurrently. Each test acquires one slot for every cluster that it keeps busy.
 
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Condvar, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::thread::available_parallelism;
 
-const TOTAL_SLOTS: usize = 4;
-static FREE_SLOTS: Mutex<usize> = Mutex::new(TOTAL_SLOTS);
+const MAX_SLOTS: usize = 4;
+/// There is one slot more than there are cores. With more unoptimized clusters per core, a Raft message takes longer
+/// than its timeout, and the nameservers cannot keep a leader.
+static FREE_SLOTS: LazyLock<Mutex<usize>> = LazyLock::new(|| {
+    let cores = available_parallelism().map_or(1, usize::from);
+    Mutex::new((cores + 1).min(MAX_SLOTS))
+});
 static SLOTS_RELEASED: Condvar = Condvar::new();
 
 /// The slots that a running test holds. They are released on drop.
