@@ -13,7 +13,10 @@ use crate::nodes::{Nodes, create_database, until};
 fn single_member_group_serves_immediately_and_survives_restarts() {
     let mut nodes = Nodes::ready(1, RaftConfig::default());
     assert_eq!(nodes.node(0).propose(create_database("a")).unwrap().reply, Reply::Done);
-    assert_eq!(nodes.node(0).group.store().read(|s| s.cluster.clone()), "test");
+    // A background task stores the name, so a request may be applied before it.
+    let name = || nodes.node(0).group.store().read(|s| s.cluster.clone());
+    until("the cluster has a name", || !name().is_empty());
+    assert_eq!(name(), "test");
     nodes.kill(0);
     nodes.start_all();
     assert_eq!(nodes.node(0).databases(), ["a"]);
