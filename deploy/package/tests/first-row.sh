@@ -17,6 +17,13 @@ expect_output 8 'stat -c "%U %a" /var/lib/stela' 'stela 700'
 expect_output 8 'stat -c "%U %a" /var/lib/stela/tablet/TABLET' 'stela 600'
 expect_failure 8 stela-bootstrap 'has data of a cluster'
 
+step "commands find the cluster in cluster.conf"
+expect_output 8 'stela cluster members' 127.0.0.1:6527
+
+step "the manual and the files that it links to"
+expect_success 8 'cd /usr/share/doc/stela/docs/operate; test -s ../security.md &&
+    test -s ../../deploy/monitoring/alerts.yml && test -s ../../deploy/monitoring/dashboard.json'
+
 step "man pages, licenses and completions"
 expect_output 8 'zcat /usr/share/man/man1/stela-tablet.1.gz' 'log_keep_mb=N [1024]'
 expect_output 8 'zcat /usr/share/man/man1/stela-backup-create.1.gz' '\-\-to <LOCATION>'
