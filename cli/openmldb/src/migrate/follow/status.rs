@@ -3,7 +3,7 @@
 //!
 //! Terms are unreliable, because a restarted leader has a lower term and may have lost the tail of its log. Instead,
 //! each leader that adds the receiver resends the last stored entry, and no later entry is stored until that one has
-//! matched.
+//! matched. If a batch was interrupted, the last entry of that batch is compared instead.
 
 use std::fmt;
 use std::time::{Duration, Instant};
