@@ -8,6 +8,7 @@ use std::time::Duration;
 use stela_common::fs::Disk;
 use stela_common::guard::Guard;
 use stela_types::endpoint;
+use stela_types::locality::Locality;
 
 use crate::error::StartError;
 
@@ -24,6 +25,8 @@ pub struct Config {
     pub dir: PathBuf,
     /// The cluster's name.
     pub cluster: String,
+    /// The failure domains of this nameserver.
+    pub locality: Locality,
     /// Whether to bootstrap a new Raft group if the directories of all nameservers are empty.
     pub bootstrap: bool,
     /// The duration of a tablet's lease, in ms. The granting nameserver adds a 10% margin (R17).
@@ -150,6 +153,7 @@ impl Config {
             dir,
             cluster,
             bootstrap: false,
+            locality: Locality::default(),
             lease_ms: 2_000,
             heartbeat_ms: 200,
             replace_after_ms: 30 * 60_000,

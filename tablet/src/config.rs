@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use stela_common::guard::Guard;
 use stela_replica::message::Timing;
+use stela_types::locality::Locality;
 
 /// The settings of a tablet process.
 #[derive(Clone, Debug)]
@@ -20,6 +21,8 @@ pub struct Config {
     pub dir: PathBuf,
     /// The cluster's name.
     pub cluster: String,
+    /// The failure domains of this tablet.
+    pub locality: Locality,
     /// The number of shards, and thus of cores that partition work can use concurrently.
     pub threads: usize,
     /// The interval of heartbeats to the leading nameserver.
@@ -91,6 +94,7 @@ impl Config {
             nameservers,
             dir,
             cluster,
+            locality: Locality::default(),
             threads: 2,
             heartbeat: Duration::from_millis(200),
             keep_alive: Duration::from_millis(100),

@@ -192,6 +192,7 @@ async fn register(
             known_index: if Some(decided) > fences.foreign { decided } else { 0 },
             cluster_id: fences.cluster_id.clone(),
             known_term,
+            locality: Some((&node.config.locality).into()),
         }
     };
     let mut request = tonic::Request::new(request);
@@ -404,6 +405,7 @@ fn build_heartbeat(node: &Node) -> pb::HeartbeatUp {
         load: node.load.load(Ordering::Relaxed),
         threads: u32::try_from(node.config.threads).unwrap_or(u32::MAX),
         known_term: if Some(known_index) > control.fences.foreign { control.known_term } else { 0 },
+        ..Default::default()
     }
 }
 

@@ -91,15 +91,15 @@ pub fn grpc_requirement(service: &str, method: &str) -> Option<RequiredAccess> {
 
 fn nameserver_requirement(method: &str) -> Option<RequiredAccess> {
     Some(match method {
-        "Cluster" | "ShowDb" => RequiredAccess::Login,
+        "Cluster" | "ShowDb" | "ShowQuotas" => RequiredAccess::Login,
         "ShowTable" => RequiredAccess::Database(Reader, "db"),
         "UseDb" => RequiredAccess::Database(Reader, "name"),
         "CreateTable" => RequiredAccess::Database(Operator, "table.db"),
         "DropTable" | "SetTable" => RequiredAccess::Database(Operator, "db"),
         "AlterTable" | "Undrop" => RequiredAccess::Database(Operator, "table.db"),
         "ShowTablet" | "ShowOpStatus" | "ConfGet" | "Candidates" | "ShowJobs" | "ShowLevel"
-        | "Members" => RequiredAccess::Cluster(Reader),
-        "ConfSet" | "CreateDb" | "DropDb" | "ChangeLeader" | "Elect" | "AddReplica"
+        | "Members" | "ShowPlacement" | "PlanJob" => RequiredAccess::Cluster(Reader),
+        "ConfSet" | "SetQuota" | "CreateDb" | "DropDb" | "ChangeLeader" | "Elect" | "AddReplica"
         | "DelReplica" | "Migrate" | "OfflineEndpoint" | "RecoverEndpoint" | "RecoverTable"
         | "UpdateTableAlive" | "SetTablePartition" | "MakeSnapshot" | "CancelOp" | "DeleteOp"
         | "SetSdkEndpoint" | "StartJob" | "CancelJob" | "RaiseLevel" | "HoldLevel"

@@ -420,6 +420,7 @@ impl HeartbeatSession {
             tables: update.tables,
             time: self.control.volatile.lock().clocks.time(wall_ms(), Millis::now()),
             term: self.control.group.store().last().map_or(0, |id| id.leader_id.term),
+            quotas: None,
         };
         match tokio::time::timeout(STREAM_TIMEOUT, sender.send(Ok(down))).await {
             Ok(_) => Ok(()),

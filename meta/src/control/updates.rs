@@ -210,7 +210,7 @@ impl UpdateTracker {
         }
         let repeated = self.defined.is_none().then(|| table.into());
         self.add_definition(table, update);
-        let partition = Some((&partition.view(key)).into());
+        let partition = state.view(key).as_ref().map(Into::into);
         update.add(|n| &mut n.views, pb::PartitionView { table: repeated, partition });
     }
 

@@ -110,6 +110,7 @@ impl RaftNode {
             last: self.log().bounds().last.as_ref().map(codec::log_id),
             committed: self.committed().as_ref().map(codec::log_id),
             endpoint: self.endpoint().to_owned(),
+            locality: Some((&self.config().locality).into()),
         }
     }
 

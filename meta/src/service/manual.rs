@@ -58,7 +58,7 @@ impl NameserverService {
         &self,
         request: pb::SetTableRequest,
     ) -> Result<pb::WriteReply, Refusal> {
-        let changes = (&request).into();
+        let changes = (&request).try_into()?;
         let pb::SetTableRequest { db, name, request, .. } = request;
         Ok(self.write(Command::SetTable { db, name, changes }, request).await)
     }

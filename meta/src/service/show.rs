@@ -152,6 +152,7 @@ fn replica(
         set_aside: report.set_aside,
         last_epoch: report.last_epoch.0,
         epoch: report.epoch.0,
+        zone: String::new(),
     }
 }
 

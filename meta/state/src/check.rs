@@ -9,7 +9,7 @@ use stela_types::ids::{PartitionKey, TabletId};
 use stela_types::level::Level;
 use stela_types::schema::{Hidden, Sync, Table};
 
-use crate::apply::{ACCESS, BACKUP_SETTINGS, NEWER_BACKUP_SETTINGS};
+use crate::apply::{ACCESS, BACKUP_SETTINGS, NEWER_BACKUP_SETTINGS, QUOTA_PREFIX};
 use crate::op::{Op, OpKind, OpStatus};
 use crate::state::{
     AUTO_BALANCE, CLUSTER_ID, LEADERS_TOGETHER, MAX_HISTORY_EPOCHS, MAX_PAST_INCARNATIONS,
@@ -276,7 +276,7 @@ fn records(state: &State) -> Result<(), InvariantViolation> {
     for (key, setting) in &state.config {
         let of_backups =
             BACKUP_SETTINGS.iter().chain(&NEWER_BACKUP_SETTINGS).any(|known| key == known);
-        if key == ACCESS || key == CLUSTER_ID || of_backups {
+        if key == ACCESS || key == CLUSTER_ID || key.starts_with(QUOTA_PREFIX) || of_backups {
             continue;
         }
         let switches = ["auto_failover", AUTO_BALANCE, LEADERS_TOGETHER];

@@ -11,8 +11,9 @@ use stela_types::ids::{
     Epoch, Incarnation, JobId, NodeId, Offset, OpId, PartitionKey, TableId, TabletId, Version,
 };
 use stela_types::level::Level;
+use stela_types::locality::Locality;
 use stela_types::position::Position;
-use stela_types::schema::{OptionChanges, Options, Table};
+use stela_types::schema::{OptionChanges, Table};
 use stela_types::wire::Member;
 
 use crate::op::{OpKind, OpStatus};
@@ -264,6 +265,24 @@ pub enum Command {
         /// The member.
         tablet: TabletId,
     },
+    /// Records the failure domains that a tablet reports.
+    SetLocality {
+        /// The tablet.
+        tablet: TabletId,
+        /// The incarnation that reported them.
+        incarnation: Incarnation,
+        /// The zone and the host.
+        locality: Locality,
+    },
+    /// Changes the quota of a database (`stela quota set`). `None` leaves a limit unchanged, and 0 removes it.
+    SetQuota {
+        /// The database name, or empty for the tables that belong to no database.
+        db: String,
+        /// See [`Quota::max_bytes`](stela_types::quota::Quota::max_bytes).
+        max_bytes: Option<u64>,
+        /// See [`Quota::write_bytes_per_second`](stela_types::quota::Quota::write_bytes_per_second).
+        write_bytes_per_second: Option<u64>,
+    },
 }
 
 impl Command {
@@ -289,7 +308,8 @@ impl Command {
             Self::CreateTable { table, .. } => {
                 Level(2).max(table.level()).max(table.options.level())
             }
-            Self::SetTable { changes, .. } => changes.apply(Options::default()).level(),
+            Self::SetTable { changes, .. } => changes.level(),
+            Self::SetLocality { .. } | Self::SetQuota { .. } => Level(4),
             Self::SetConfig { key, .. } if key == AUTO_BALANCE => Level(3),
             // `SetLevel` is proposed only when every process supports the new level, and any such version understands
             // the command.

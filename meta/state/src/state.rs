@@ -11,6 +11,7 @@ use stela_types::ids::{
     Version,
 };
 use stela_types::level::Level;
+use stela_types::locality::{Locality, Zone};
 use stela_types::position::Position;
 use stela_types::schema::Table;
 use stela_types::wire::{Member, View};
@@ -255,6 +256,9 @@ pub struct Tablet {
     /// stale disk snapshot (R14). Set from level 3 on.
     #[serde(default, skip_serializing_if = "Position::is_start")]
     pub synced: Position,
+    /// The failure domains that the tablet last reported. Set from level 4 on.
+    #[serde(default, skip_serializing_if = "Locality::is_default")]
+    pub locality: Locality,
 }
 
 /// A removed replica whose deletion the tablet has not confirmed yet. Until it does, the tablet gets no new replica of
@@ -459,7 +463,24 @@ impl State {
     /// Returns the view of a partition that is sent to tablets and clients.
     #[must_use]
     pub fn view(&self, key: PartitionKey) -> Option<View> {
-        self.partitions.get(&key).map(|p| p.view(key))
+        let partition = self.partitions.get(&key)?;
+        Some(View { zones: self.zone_numbers(partition), ..partition.view(key) })
+    }
+
+    /// Numbers the zones of a partition's replicas, as [`View::zones`] describes.
+    fn zone_numbers(&self, partition: &Partition) -> Vec<u32> {
+        let zone_of = |replica: &Replica| {
+            self.tablets.get(&replica.tablet).map_or(Zone::NONE, |tablet| tablet.locality.zone)
+        };
+        let zones: Vec<Zone> = partition.replicas.iter().map(zone_of).collect();
+        if zones.iter().all(Zone::is_none) {
+            return Vec::new();
+        }
+        let number = |zone: &Zone| {
+            let first = zones.iter().zip(1..).find(|(other, _)| *other == zone && !zone.is_none());
+            first.map_or(0, |(_, number)| number)
+        };
+        zones.iter().map(number).collect()
     }
 }
 
@@ -519,9 +540,8 @@ impl Partition {
         self.began_again.map_or(0, |index| index.0) + self.uncleans
     }
 
-    /// Returns the view of this partition that is sent to tablets and clients.
-    #[must_use]
-    pub fn view(&self, key: PartitionKey) -> View {
+    /// Returns the view of this partition without the zones of its replicas.
+    fn view(&self, key: PartitionKey) -> View {
         let began = self.history.last();
         View {
             key,
@@ -535,6 +555,7 @@ impl Partition {
             uncleans: self.uncleans_known(),
             surrendered: began.and_then(|l| l.surrendered),
             held: self.replicas.iter().filter(|r| r.held).map(|r| r.tablet).collect(),
+            zones: Vec::new(),
         }
     }
 }

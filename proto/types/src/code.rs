@@ -91,7 +91,7 @@ codes! {
     /// The outcome of a write is unknown and can no longer be determined, because only the latest writes are remembered
     /// (R32).
     UnknownOutcome = 172, "kUnknownOutcome: the write may or may not have been applied";
-    /// Fewer replicas are in sync than the table requires (`min_insync`).
+    /// Fewer replicas are in sync than the table requires (`min_insync` or `min_insync_zones`).
     NotEnoughInSync = 173, "not enough replicas in sync";
     /// A request queue is full.
     Busy = 174, "too many requests are waiting; try again";
@@ -124,6 +124,10 @@ codes! {
     BackupFailed = 187, "the place of the backup refuses";
     /// The caller is not authenticated, or lacks the permission for this request.
     NotAllowed = 188, "not allowed";
+    /// The database has reached its storage quota. Puts are rejected, but reads and deletions are still served.
+    QuotaExceeded = 189, "the database has reached its storage quota";
+    /// The database exceeds its write rate quota. The put was not applied, and the message states when to retry it.
+    RateLimited = 190, "the database exceeds its write rate quota";
     /// The nameserver is not the leader and cannot reach the leader.
     NotLeader = 300, "nameserver is not leader";
     /// A manual command is rejected because `auto_failover` is enabled.

@@ -133,6 +133,20 @@ pub struct View {
     pub surrendered: Option<TabletId>,
     /// The replicas that are excluded from elections, by an operator or because `auto_failover` is off (R22).
     pub held: Vec<TabletId>,
+    /// A number for the zone of each replica, in the order of `replicas`. It is 0 for a replica without a zone, and the
+    /// list is empty if no replica has one.
+    pub zones: Vec<u32>,
+}
+
+impl View {
+    /// Returns the number of distinct zones of the given replicas. It is at least 1, because replicas without a zone
+    /// are in some zone too.
+    #[must_use]
+    pub fn zone_count(&self, tablets: impl IntoIterator<Item = TabletId>) -> usize {
+        let zone_of = |tablet| self.zones.get(self.replicas.iter().position(|t| *t == tablet)?);
+        let zones = tablets.into_iter().filter_map(zone_of).filter(|zone| **zone != 0);
+        zones.collect::<BTreeSet<_>>().len().max(1)
+    }
 }
 
 impl From<&Member> for pb::Member {
@@ -166,6 +180,7 @@ impl From<&View> for pb::Partition {
             uncleans: v.uncleans,
             surrendered: v.surrendered.map_or(0, |t| t.0),
             held: v.held.iter().map(|t| t.0).collect(),
+            zones: v.zones.clone(),
         }
     }
 }
@@ -192,6 +207,7 @@ impl TryFrom<&pb::Partition> for View {
             uncleans: p.uncleans,
             surrendered: (p.surrendered != 0).then_some(TabletId(p.surrendered)),
             held: p.held.iter().map(|t| TabletId(*t)).collect(),
+            zones: p.zones.clone(),
         })
     }
 }
@@ -331,7 +347,7 @@ impl TryFrom<&pb::Table> for Table {
             indexes: t.indexes.iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
             partition_num: t.partition_num,
             replica_num: t.replica_num,
-            options: Options::from_wire(t),
+            options: Options::from_wire(t)?,
             created_index: t.created_index,
             // The client that creates a table could send any number.
             added_columns: t.added_columns.min(u32::try_from(t.columns.len()).unwrap_or(u32::MAX)),
@@ -391,7 +407,14 @@ mod tests {
     #[test]
     fn every_option_of_a_table_is_sent() {
         let (ack, sync, read) = (Ack::Leader, Sync::Interval(100), Read::Confirm);
-        let options = Options { ack, sync, min_insync: 2, read, replace: Replace::Time };
+        let options = Options {
+            ack,
+            sync,
+            min_insync: 2,
+            read,
+            replace: Replace::Time,
+            ..Options::default()
+        };
         let table = Table { options, ..Table::new("t", 1, 2) };
         assert_eq!(Table::try_from(&pb::Table::from(&table)), Ok(table.clone()));
         for hidden in [Hidden::Dropped(7), Hidden::Restoring(8)] {
@@ -406,13 +429,14 @@ mod tests {
         assert_eq!(Table::try_from(&pb::Table::from(&table)), Ok(table));
 
         let (ack, sync, read) = (Some(ack), Some(sync), Some(read));
-        let changes = OptionChanges { ack, sync, min_insync: Some(2), read };
+        let changes =
+            OptionChanges { ack, sync, min_insync: Some(2), read, ..OptionChanges::default() };
         let changed = Options { replace: Replace::Nothing, ..options };
         assert_eq!(changes.apply(Options::default()), changed);
         let none = OptionChanges::default();
         assert_eq!(none.apply(options), options);
         for changes in [changes, none] {
-            assert_eq!(OptionChanges::from(&ns::SetTableRequest::from(&changes)), changes);
+            assert_eq!(OptionChanges::try_from(&ns::SetTableRequest::from(&changes)), Ok(changes));
         }
     }
 }

@@ -365,6 +365,7 @@ fn heartbeat(incarnation: u64, state: &Mutex<FakeTabletState>) -> pb::HeartbeatU
         load: 0,
         threads: 0,
         known_term: state.term,
+        ..Default::default()
     }
 }
 

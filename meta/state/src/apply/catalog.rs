@@ -40,6 +40,7 @@ impl Step<'_> {
             return Err(Code::DatabaseNotEmpty.into());
         }
         self.state.databases.remove(name);
+        self.remove_quota(name);
         self.changed.insert(Key::Database(name.to_owned()));
         Ok(Reply::Done)
     }

@@ -21,6 +21,7 @@ mod level;
 mod op_error;
 mod ops;
 mod order;
+mod quota;
 mod register;
 mod replica;
 mod session;
@@ -36,6 +37,7 @@ pub use self::backup::{
     PROVEN as BACKUP_PROVEN, SCHEDULE as BACKUP_SCHEDULE, SETTINGS as BACKUP_SETTINGS,
 };
 pub use self::in_sync::{SHRINK_REJECTION_DURATION_MS, SHRINK_REJECTION_INTERVAL_MS};
+pub(crate) use self::quota::QUOTA_PREFIX;
 use crate::command::{Batch, Command, Reply};
 use crate::mutations::{Mutations, NoMutations};
 use crate::object::{Changed, Key};
@@ -147,6 +149,12 @@ impl Step<'_> {
             Command::ChangeAccess(change) => self.change_access(change),
             Command::NoteSynced { logs } => self.record_synced(logs),
             Command::Distrust { key, expected, tablet } => self.distrust(*key, *expected, *tablet),
+            Command::SetLocality { tablet, incarnation, locality } => {
+                self.set_locality(*tablet, *incarnation, locality)
+            }
+            Command::SetQuota { db, max_bytes, write_bytes_per_second } => {
+                self.set_quota(db, *max_bytes, *write_bytes_per_second)
+            }
         }
     }
 

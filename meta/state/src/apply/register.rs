@@ -8,6 +8,7 @@
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::{Incarnation, PartitionKey, TableId, TabletId};
 use stela_types::level::Level;
+use stela_types::locality::Locality;
 use stela_types::schema::limits;
 
 use super::{Outcome, Step, stale};
@@ -98,14 +99,15 @@ impl Step<'_> {
         let mut past = known.past.clone();
         past.extend(known.starts.iter().filter(|run| !register.starts.contains(run)));
         past.drain(..past.len().saturating_sub(MAX_PAST_INCARNATIONS));
-        let sdk_endpoint = known.sdk_endpoint.clone();
+        let (sdk_endpoint, locality) = (known.sdk_endpoint.clone(), known.locality.clone());
         // Draining lasts until an operator ends it. At lower levels, a restart ends it.
         let leaving = known.leaving && self.state.level >= Level(4);
         if known.endpoint != register.endpoint {
             self.vacate(&register.endpoint);
         }
         self.rebind::<R>(id, own, &proof);
-        let tablet = Tablet { sdk_endpoint, leaving, ..self.tablet_record(register, own, past) };
+        let tablet =
+            Tablet { sdk_endpoint, leaving, locality, ..self.tablet_record(register, own, past) };
         self.state.tablets.insert(id, tablet);
         self.changed.insert(Key::Tablet(id));
         Ok(Reply::Registered(id))
@@ -158,6 +160,7 @@ impl Step<'_> {
             sdk_endpoint: String::new(),
             level: register.level,
             synced: register.log_end,
+            locality: Locality::default(),
         }
     }
 

@@ -5,6 +5,7 @@
 
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::{Incarnation, TabletId};
+use stela_types::locality::Locality;
 
 use super::{Outcome, Step, stale};
 use crate::command::Reply;
@@ -26,6 +27,29 @@ impl Step<'_> {
         }
         self.set_health(id, true);
         self.bump_out_of_sync_partitions(id);
+        Ok(Reply::Done)
+    }
+
+    /// Records a tablet's failure domains. A new zone changes the version of its partitions, so that their leaders
+    /// learn it.
+    pub(super) fn set_locality(
+        &mut self,
+        id: TabletId,
+        incarnation: Incarnation,
+        locality: &Locality,
+    ) -> Outcome {
+        let changes_zone = self.registered_tablet(id, incarnation)?.locality.zone != locality.zone;
+        if let Some(tablet) = self.state.tablets.get_mut(&id) {
+            tablet.locality.clone_from(locality);
+            self.changed.insert(Key::Tablet(id));
+        }
+        let version = self.version();
+        for (key, partition) in &mut self.state.partitions {
+            if changes_zone && partition.replica(id).is_some() {
+                partition.version = version;
+                self.changed.insert(Key::Partition(*key));
+            }
+        }
         Ok(Reply::Done)
     }
 

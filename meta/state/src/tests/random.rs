@@ -120,6 +120,7 @@ impl Outline {
                     sync: (self.at.is_multiple_of(2)).then_some(Sync::Interval(u32::from(self.at))),
                     min_insync: Some(u32::from(self.who % 4)),
                     read: odd.then_some(Read::Confirm),
+                    ..OptionChanges::default()
                 },
             },
             27 => Command::TakeOver { node: u64::from(self.at).into() },

@@ -14,6 +14,8 @@ use stela_proto::nameserver::SetTableRequest;
 use self::text::Parser;
 pub use self::text::{OptionError, TableOption};
 use crate::level::Level;
+use crate::locality::Zone;
+use crate::wire::Malformed;
 
 /// The maximum interval of [`Sync::Interval`].
 pub(crate) const MAX_SYNC_INTERVAL_MS: u32 = 60_000;
@@ -122,12 +124,36 @@ pub struct Options {
     /// format level 3.
     #[serde(default, skip_serializing_if = "Replace::is_nothing")]
     pub replace: Replace,
+    /// The minimum number of zones that must store a write before it is acknowledged, at least 1. Values above 1
+    /// require format level 4.
+    #[serde(default = "one", skip_serializing_if = "is_one")]
+    pub min_insync_zones: u32,
+    /// The preferred zone of the table's leaders. It requires format level 4.
+    #[serde(default, skip_serializing_if = "Zone::is_none")]
+    pub leader_zone: Zone,
+}
+
+fn one() -> u32 {
+    1
+}
+
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
+fn is_one(number: &u32) -> bool {
+    *number == 1
 }
 
 impl Default for Options {
     fn default() -> Self {
         let (ack, sync, read) = (Ack::default(), Sync::default(), Read::default());
-        Self { ack, sync, min_insync: 1, read, replace: Replace::default() }
+        Self {
+            ack,
+            sync,
+            min_insync: 1,
+            read,
+            replace: Replace::default(),
+            min_insync_zones: 1,
+            leader_zone: Zone::NONE,
+        }
     }
 }
 
@@ -135,8 +161,22 @@ impl Options {
     /// Returns the lowest format level that supports all options with non-default values.
     #[must_use]
     pub fn level(&self) -> Level {
-        let Self { ack: _, sync: _, min_insync: _, read: _, replace } = self;
-        if replace.is_nothing() { Level::FIRST } else { Level(3) }
+        let Self {
+            ack: _,
+            sync: _,
+            min_insync: _,
+            read: _,
+            replace,
+            min_insync_zones,
+            leader_zone,
+        } = self;
+        if *min_insync_zones != 1 || !leader_zone.is_none() {
+            Level(4)
+        } else if replace.is_nothing() {
+            Level::FIRST
+        } else {
+            Level(3)
+        }
     }
 }
 
@@ -152,9 +192,22 @@ pub struct OptionChanges {
     /// See [`Options::read`].
     #[serde(default)]
     pub read: Option<Read>,
+    /// See [`Options::min_insync_zones`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub min_insync_zones: Option<u32>,
+    /// See [`Options::leader_zone`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub leader_zone: Option<Zone>,
 }
 
 impl OptionChanges {
+    /// Returns the lowest format level at which every nameserver understands these changes.
+    #[must_use]
+    pub fn level(&self) -> Level {
+        let has_zones = self.min_insync_zones.is_some() || self.leader_zone.is_some();
+        if has_zones { Level(4) } else { Level::FIRST }
+    }
+
     /// Returns `options` with these changes applied.
     #[must_use]
     pub fn apply(&self, options: Options) -> Options {
@@ -164,6 +217,8 @@ impl OptionChanges {
             min_insync: self.min_insync.unwrap_or(options.min_insync),
             read: self.read.unwrap_or(options.read),
             replace: options.replace,
+            min_insync_zones: self.min_insync_zones.unwrap_or(options.min_insync_zones),
+            leader_zone: self.leader_zone.unwrap_or(options.leader_zone),
         }
     }
 }
@@ -278,56 +333,96 @@ impl TableOption {
                 Ok(())
             }),
         },
+        Self {
+            name: "min_insync_zones",
+            syntax: "N",
+            help: &[("N", "acknowledge a write only once it is durable in N zones")],
+            is_displayed_at_default: false,
+            format: |options| options.min_insync_zones.to_string(),
+            parser: Parser::Mutable(|changes, value| {
+                changes.min_insync_zones = Some(match value.parse() {
+                    Ok(zones @ 1..) => zones,
+                    _ => return Err("min_insync_zones=N with a number of zones from 1"),
+                });
+                Ok(())
+            }),
+        },
+        Self {
+            name: "leader_zone",
+            syntax: "ZONE",
+            help: &[("ZONE", "prefer leaders in this zone; an empty value removes the preference")],
+            is_displayed_at_default: false,
+            format: |options| options.leader_zone.to_string(),
+            parser: Parser::Mutable(|changes, value| {
+                let expected = "leader_zone=ZONE with at most 63 letters, digits, '-', '_' or '.'";
+                changes.leader_zone = Some(value.parse().map_err(|_| expected)?);
+                Ok(())
+            }),
+        },
     ];
 }
 
 impl Options {
     /// Encodes the options as a table message whose other fields are empty.
     pub(crate) fn to_wire(self) -> pb::Table {
-        let Self { ack, sync, min_insync, read, replace } = self;
+        let Self { ack, sync, min_insync, read, replace, min_insync_zones, leader_zone } = self;
         pb::Table {
             ack_leader: ack == Ack::Leader,
             sync_interval_ms: sync.to_wire(),
             min_insync,
             read_confirm: read == Read::Confirm,
             replace_time: replace == Replace::Time,
+            min_insync_zones: if min_insync_zones == 1 { 0 } else { min_insync_zones },
+            leader_zone: leader_zone.into(),
             ..pb::Table::default()
         }
     }
 
     /// Decodes the options of a table message.
-    pub(crate) fn from_wire(table: &pb::Table) -> Self {
-        Self {
+    pub(crate) fn from_wire(table: &pb::Table) -> Result<Self, Malformed> {
+        Ok(Self {
             ack: Ack::from_flag(table.ack_leader),
             sync: Sync::from_wire(table.sync_interval_ms),
             min_insync: table.min_insync.max(1),
             read: Read::from_flag(table.read_confirm),
             replace: if table.replace_time { Replace::Time } else { Replace::Nothing },
-        }
+            min_insync_zones: table.min_insync_zones.max(1),
+            leader_zone: parse_leader_zone(&table.leader_zone)?,
+        })
     }
 }
 
 /// Encodes the changes as a request. The name of the table and the request ID are left empty.
 impl From<&OptionChanges> for SetTableRequest {
     fn from(changes: &OptionChanges) -> Self {
-        let OptionChanges { ack, sync, min_insync, read } = *changes;
+        let OptionChanges { ack, sync, min_insync, read, min_insync_zones, leader_zone } = *changes;
         Self {
             ack_leader: ack.map(|ack| ack == Ack::Leader),
             sync_interval_ms: sync.map(Sync::to_wire),
             min_insync,
             read_confirm: read.map(|read| read == Read::Confirm),
+            min_insync_zones,
+            leader_zone: leader_zone.map(Into::into),
             ..Self::default()
         }
     }
 }
 
-impl From<&SetTableRequest> for OptionChanges {
-    fn from(request: &SetTableRequest) -> Self {
-        Self {
+impl TryFrom<&SetTableRequest> for OptionChanges {
+    type Error = Malformed;
+
+    fn try_from(request: &SetTableRequest) -> Result<Self, Malformed> {
+        Ok(Self {
             ack: request.ack_leader.map(Ack::from_flag),
             sync: request.sync_interval_ms.map(Sync::from_wire),
             min_insync: request.min_insync,
             read: request.read_confirm.map(Read::from_flag),
-        }
+            min_insync_zones: request.min_insync_zones,
+            leader_zone: request.leader_zone.as_deref().map(parse_leader_zone).transpose()?,
+        })
     }
+}
+
+fn parse_leader_zone(name: &str) -> Result<Zone, Malformed> {
+    name.parse().map_err(|_| Malformed("leader_zone"))
 }

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use super::{ColumnType, Index, Sync, Table, TimeUnit, limits};
+use super::{Ack, ColumnType, Index, Options, Sync, Table, TimeUnit, limits};
 use crate::code::{Code, Refusal};
 
 /// The maximum age limit of a TTL, which is 30 years.
@@ -34,6 +34,12 @@ pub enum SchemaError {
     /// `min_insync` is 0, or greater than the number of replicas.
     #[error("min_insync must be between 1 and replica_num")]
     MinInsync,
+    /// `min_insync_zones` is 0, or greater than the number of replicas.
+    #[error("min_insync_zones must be between 1 and replica_num")]
+    MinInsyncZones,
+    /// `min_insync_zones` is combined with an option that acknowledges writes before they are durable.
+    #[error("min_insync_zones above 1 requires ack=all and sync=commit")]
+    ZonesWithoutDurability,
     /// The sync interval is out of range.
     #[error("sync=interval takes 1 to {} ms", limits::SYNC_INTERVAL)]
     SyncInterval,
@@ -144,6 +150,13 @@ impl Table {
         }
         if self.options.min_insync == 0 || self.options.min_insync > self.replica_num {
             return Err(SchemaError::MinInsync);
+        }
+        let Options { ack, sync, min_insync_zones, .. } = self.options;
+        if min_insync_zones == 0 || min_insync_zones > self.replica_num {
+            return Err(SchemaError::MinInsyncZones);
+        }
+        if min_insync_zones > 1 && (ack, sync) != (Ack::All, Sync::Commit) {
+            return Err(SchemaError::ZonesWithoutDurability);
         }
         if let Sync::Interval(ms) = self.options.sync
             && !(1..=limits::SYNC_INTERVAL).contains(&ms)

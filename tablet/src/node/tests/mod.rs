@@ -134,6 +134,7 @@ impl Running {
             uncleans: 0,
             surrendered: None,
             held: vec![],
+            zones: Vec::new(),
         };
         let told = NameserverUpdate {
             views: vec![(Arc::new(table), view)],

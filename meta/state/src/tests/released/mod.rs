@@ -35,6 +35,7 @@ fn commands() -> Variants<Command> {
            UpdateOp;
         2: SetLevel Maintain Purge EndRestore NoteBackup ChangeAccess;
         3: NoteSynced Distrust;
+        4: SetLocality SetQuota;
     })
 }
 

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use stela_types::history::{Before, IndexBefore};
 use stela_types::ids::{Epoch, Incarnation, JobId, Offset, OpId, TableId, Version};
 use stela_types::level::Level;
+use stela_types::locality::{Locality, Zone};
 use stela_types::position::Position;
 use stela_types::schema::{
     Ack, Added, Column, ColumnType, Hidden, Index, Options, Read, Replace, Sync, Table, Ttl,
@@ -57,6 +58,8 @@ pub(super) fn table(level: u32) -> Table {
             min_insync: 2,
             read: Read::Confirm,
             replace: if level >= 3 { Replace::Time } else { Replace::Nothing },
+            min_insync_zones: if level >= 4 { 2 } else { 1 },
+            leader_zone: if level >= 4 { locality().zone } else { Zone::NONE },
         },
         created_index: 300,
         added_columns: 1,
@@ -117,6 +120,10 @@ fn partition(all: bool, level: u32) -> Partition {
     }
 }
 
+pub(super) fn locality() -> Locality {
+    Locality::new("eu-1a", "node-7").unwrap()
+}
+
 fn a_tablet(all: bool, level: u32) -> Tablet {
     Tablet {
         endpoint: "10.0.0.1:9527".into(),
@@ -132,6 +139,7 @@ fn a_tablet(all: bool, level: u32) -> Tablet {
         sdk_endpoint: if all { "1.2.3.4:5".into() } else { String::new() },
         level: if all { Level(level) } else { Level::FIRST },
         synced: Position(if all && level >= 3 { 1 << 33 } else { 0 }),
+        locality: if all && level >= 4 { locality() } else { Locality::default() },
     }
 }
 

@@ -44,7 +44,7 @@ fn synced_log(id: u32) -> SyncedLog {
     SyncedLog { tablet: tablet(id), incarnation: Incarnation(1 << 40), upto: Position(1 << 33) }
 }
 
-fn set_table(all: bool) -> Command {
+fn set_table(all: bool, level: u32) -> Command {
     Command::SetTable {
         db: "db1".into(),
         name: "t1".into(),
@@ -53,6 +53,8 @@ fn set_table(all: bool) -> Command {
             sync: all.then_some(Sync::Interval(100)),
             min_insync: all.then_some(2),
             read: all.then_some(Read::Confirm),
+            min_insync_zones: (all && level >= 4).then_some(2),
+            leader_zone: (all && level >= 4).then(|| objects::locality().zone),
         },
     }
 }
@@ -62,6 +64,18 @@ pub(super) fn commands(level: u32) -> Vec<(&'static str, Command)> {
     let work = |to| Work { kind: OpKind::Migrate, key: key(), tablet: tablet(1), to };
     vec![
         ("", Command::Bootstrap { cluster: "openmldb".into() }),
+        (
+            "",
+            Command::SetLocality {
+                tablet: tablet(1),
+                incarnation: Incarnation(1 << 40),
+                locality: objects::locality(),
+            },
+        ),
+        (
+            "",
+            Command::SetQuota { db: db(), max_bytes: Some(1 << 40), write_bytes_per_second: None },
+        ),
         ("", Command::TakeOver { node: node() }),
         (
             "",
@@ -106,8 +120,8 @@ pub(super) fn commands(level: u32) -> Vec<(&'static str, Command)> {
         ("", Command::Switch { key: key(), target: Some(tablet(2)) }),
         ("any", Command::Switch { key: key(), target: None }),
         ("", Command::EndSwitch { key: key(), op: OpId(6), why: "it took too long".into() }),
-        ("", set_table(true)),
-        ("none", set_table(false)),
+        ("", set_table(true, level)),
+        ("none", set_table(false, level)),
         (
             "",
             Command::ChangeInSync(ChangeInSync {

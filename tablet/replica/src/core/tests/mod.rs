@@ -67,6 +67,7 @@ fn view(version: u64, epoch: u64, leader: u32, in_sync: &[u32]) -> View {
         uncleans: 0,
         surrendered: None,
         held: Vec::new(),
+        zones: Vec::new(),
     }
 }
 
