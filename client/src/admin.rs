@@ -129,6 +129,16 @@ impl Admin {
         raise_level() -> WriteReply = raise_level(pb::RaiseLevelRequest {});
         /// Returns the users, and whether authentication is required.
         show_access() -> ShowAccessReply = show_access(pb::ShowAccessRequest {});
+        /// Returns the failure domains and capacity of the servers, and the failures that each table survives. A nameserver
+        /// of an older release causes [`LevelTooLow`](Code::LevelTooLow).
+        show_placement() -> ShowPlacementReply = show_placement(pb::ShowPlacementRequest {});
+        /// Returns the moves that a `scaleout` or `scalein` job would make, without starting it. A nameserver of an older
+        /// release causes [`LevelTooLow`](Code::LevelTooLow).
+        plan_job(kind: &str, endpoints: &[String]) -> PlanJobReply
+            = plan_job(pb::PlanJobRequest { kind: kind.into(), endpoints: endpoints.to_vec() });
+        /// Returns the quotas and sizes of the databases that the user may read. A nameserver of an older release causes
+        /// [`LevelTooLow`](Code::LevelTooLow).
+        show_quotas() -> ShowQuotasReply = show_quotas(pb::ShowQuotasRequest {});
         /// Succeeds if the database exists.
         use_db(name: &str) -> WriteReply = use_db(pb::DbRequest { name: name.into(), request: None });
     }
@@ -374,6 +384,12 @@ impl Admin {
         create_db(name: &str) = create_db(|request| pb::DbRequest { name: name.into(), request });
         /// Removes an empty database.
         drop_db(name: &str) = drop_db(|request| pb::DbRequest { name: name.into(), request });
+        /// Sets the quotas of a database. `None` leaves a limit unchanged, and 0 removes it. Below format level 4, this fails
+        /// with [`LevelTooLow`](Code::LevelTooLow).
+        set_quota(db: &str, max_bytes: Option<u64>, write_bytes_per_second: Option<u64>)
+            = set_quota(|request| pb::SetQuotaRequest {
+                db: db.into(), max_bytes, write_bytes_per_second, request,
+            });
         /// Creates a table. The cluster assigns its id and its creation index.
         create(table: &schema::Table)
             = create_table(|request| pb::CreateTableRequest { table: Some(table.into()), request });

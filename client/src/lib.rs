@@ -56,6 +56,7 @@ mod filters;
 #[cfg(feature = "internals")]
 mod internals;
 mod key;
+mod level;
 mod link;
 mod manage;
 mod nameservers;

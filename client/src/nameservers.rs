@@ -25,6 +25,7 @@ use tonic::transport::Endpoint;
 use super::attempts::{DENIAL_RETRY_PERIOD, backoff};
 use super::driver::Driver;
 use super::error::{ACCESS_DENIED_PREFIX, ConnectError};
+use super::level::unsupported_method_error;
 use super::link::{MAX_MESSAGE_BYTES, is_denial, root_cause, status_message};
 use super::requests::Sending;
 use super::secure::Channel;
@@ -71,12 +72,22 @@ reply!(
     MetadataPart,
     ShowAccessReply,
     ChangeUserReply,
+    ShowPlacementReply,
+    PlanJobReply,
+    ShowQuotasReply,
     WriteReply
 );
 
 impl Reply for pb::ClusterReply {
     fn outcome(&self) -> Result<(), Refusal> {
         Ok(())
+    }
+}
+
+/// An error that takes the place of a reply, and is not retried.
+impl Reply for Refusal {
+    fn outcome(&self) -> Result<(), Refusal> {
+        Err(self.clone())
     }
 }
 
@@ -101,7 +112,13 @@ fn encoded_request<'a>(
     Box::new(move |channel| {
         let request = request.clone();
         Box::pin(async move {
-            let reply = unary::call(channel, call, request).await?;
+            let reply = match unary::call(channel, call, request).await {
+                Ok(reply) => reply,
+                Err(status) => match unsupported_method_error(call, &status) {
+                    Some(error) => return Ok(Box::new(error) as Box<dyn Reply>),
+                    None => return Err(status),
+                },
+            };
             decode(reply).map_err(|e| tonic::Status::internal(e.to_string()))
         })
     })
