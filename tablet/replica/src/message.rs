@@ -354,7 +354,7 @@ pub enum Refusal {
     NotServing,
     /// The leader lacks the lease or the read permits that the request needs (R9, R11).
     LeaseExpired,
-    /// There are too few replicas in sync (R36).
+    /// The in-sync set has too few replicas or spans too few zones (R36).
     NotEnoughInSync,
     /// The replica is corrupt (R30) or diverged.
     Quarantined,

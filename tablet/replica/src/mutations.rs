@@ -1,7 +1,7 @@
 //! Deliberate bugs that the simulation enables one at a time, to prove that its checks detect them.
 //!
 //! Tablets always use [`NoMutations`]. Each switch is a constant, so the compiler removes the mutated code. The
-//! mutations from `B1` to `B15` that are missing here are in the meta group's code.
+//! mutations from `B1` to `B17` that are missing here are in the meta group's code.
 
 /// Selects the active mutations. Each constant violates one rule.
 pub trait Mutations {
@@ -33,6 +33,10 @@ pub trait Mutations {
     const READ_WITHOUT_PERMIT: bool = false;
     /// B15: a table's `ack=leader` overrides a stronger level that a write requests (violates R34).
     const WEAKER_LEVEL: bool = false;
+    /// B16: a leader checks `min_insync_zones` on admission, but not on acknowledgement (violates R36).
+    const ZONES_ONLY_AT_ADMISSION: bool = false;
+    /// B17: a write that requests `ack=leader` is exempt from `min_insync_zones` (violates R36b).
+    const LEADER_ACK_IGNORES_ZONES: bool = false;
     /// Part of B5b: a leader keeps the acknowledgements of a replica that has been recreated (violates R8).
     const KEEP_JOINED: bool = false;
 }

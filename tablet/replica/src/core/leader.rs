@@ -12,6 +12,7 @@ use stela_types::ids::{Epoch, Incarnation, Offset, TabletId};
 use super::base::{CommonState, StepContext};
 use super::drain::Drain;
 use super::members::{PendingProposal, hosts_replica};
+use super::minimums::Minimums;
 use crate::commit::CommitSet;
 use crate::epochs::Epochs;
 use crate::message::{Conn, FollowerStatus, Output, ToFollower, ToLeader};
@@ -34,6 +35,8 @@ pub(super) struct Leader {
     pub(super) followers: Vec<FollowerProgress>,
     /// The replicas whose acknowledgements are needed.
     pub(super) commit_set: CommitSet,
+    /// The minimums of the table that the decided in-sync set meets (R36).
+    pub(super) minimums: Minimums,
     /// The proposal whose outcome is unknown.
     pub(super) pending_proposal: Option<PendingProposal>,
     /// A rejected proposal, and the earliest time at which it may be retried.
@@ -70,6 +73,7 @@ impl Leader {
             serving: false,
             followers: Vec::new(),
             commit_set: CommitSet::default(),
+            minimums: Minimums::default(),
             pending_proposal: None,
             rejected: None,
             superseded: false,
@@ -84,7 +88,7 @@ impl Leader {
         leader
     }
 
-    /// Updates followers and commit set from the last decision and the pending proposal.
+    /// Updates the followers, the commit set and the minimums from the last decision and the pending proposal.
     pub(super) fn update_followers<V: Mutations>(&mut self, base: &CommonState, now: Millis) {
         let Some(view) = &base.view else { return };
         let me = base.me.tablet;
@@ -109,6 +113,7 @@ impl Leader {
                 }
             }
         }
+        self.refresh_minimums(base);
     }
 
     pub(super) fn follower(&self, tablet: TabletId) -> Option<&FollowerProgress> {

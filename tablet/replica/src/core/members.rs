@@ -13,12 +13,13 @@
 //! * after it has lagged, failed to join, or been unresponsive for `replica_lag`. If that would leave the leader alone,
 //!   members that are receiving a large message stay, because a new leader would only send the same message over the
 //!   same slow links;
-//! * if its disk has delayed every write for some time, and a majority of faster replicas remains
-//!   ([`pace`](crate::slow_followers)).
+//! * if its disk has delayed every write for some time, and a majority of faster replicas remains that satisfies
+//!   `min_insync` and `min_insync_zones` ([`pace`](crate::slow_followers)). The other removals ignore these options,
+//!   because an unresponsive member blocks reads.
 //!
-//! A replica is added again when it has caught up, is reachable, is fast enough or needed for a majority, and has been
-//! out of the set for `replica_lag`. A flapping connection therefore costs the meta group two commands in that period,
-//! not hundreds. Time during which this process was paused does not count toward removal.
+//! A replica is added again when it has caught up, is reachable, is fast enough or needed for a majority or for these
+//! options, and has been out of the set for `replica_lag`. A flapping connection therefore costs the meta group two
+//! commands in that period, not hundreds. Time during which this process was paused does not count toward removal.
 
 use std::time::Duration;
 
@@ -28,6 +29,7 @@ use stela_types::wire::{Member, View};
 
 use super::base::{CommonState, StepContext};
 use super::leader::Leader;
+use super::minimums::Minimums;
 use crate::commit::ProposedSet;
 use crate::message::Output;
 use crate::mutations::Mutations;
@@ -226,7 +228,7 @@ impl Leader {
             return None;
         }
         let in_sync: Vec<Member> = view.in_sync.iter().filter(|m| !slow(m)).copied().collect();
-        let enough = is_sufficient_set(in_sync.len(), view, base);
+        let enough = is_sufficient_set(in_sync.len(), Minimums::of(&in_sync, view, base), view);
         Some(ProposedSet::Removal(in_sync))
             .filter(|p| enough && !self.was_rejected(view.version, p, ctx.now))
     }
@@ -308,7 +310,7 @@ impl Leader {
         // A new replica is added even if it is slow, because operations wait for it.
         let fast = follower.removed_at.is_none()
             || ctx.env.paces.is_fast(tablet, ctx.now, timing)
-            || !is_sufficient_set(view.in_sync.len(), view, base);
+            || !is_sufficient_set(view.in_sync.len(), self.minimums, view);
         let eligible =
             may_be_added(tablet, view) && caught_up && settled && responsive && !behind && fast;
         eligible.then_some(Member { tablet, incarnation: link.incarnation, untrusted: false })
@@ -332,11 +334,10 @@ pub(super) fn hosts_replica(tablet: TabletId, view: &View) -> bool {
     view.replicas.contains(&tablet) || view.in_sync.iter().any(|m| m.tablet == tablet)
 }
 
-/// Returns whether `members` replicas form a majority and satisfy `min_insync`, so that writes need not wait for a slow
-/// replica.
-fn is_sufficient_set(members: usize, view: &View, base: &CommonState) -> bool {
-    let min_insync = usize::try_from(base.me.options.min_insync).unwrap_or(usize::MAX);
-    2 * members > view.replicas.len() && members >= min_insync
+/// Returns whether `members` replicas form a majority and meet the table's minimums, so that writes need not wait for a
+/// slow replica.
+fn is_sufficient_set(members: usize, minimums: Minimums, view: &View) -> bool {
+    2 * members > view.replicas.len() && minimums.are_met()
 }
 
 /// Returns whether the tablet hosts a replica that is neither in the in-sync set nor held.

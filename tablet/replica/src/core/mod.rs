@@ -9,7 +9,9 @@
 //! * a leader reads only with a permit from every member of its commit set, and a new leader waits until the permits
 //!   that it granted as a follower have expired (R11): `serve`;
 //! * a leader proposes one change of the in-sync set at a time, and waits for every replica that may be in the set (R7,
-//!   R8): `members`.
+//!   R8): `members`;
+//! * a leader admits writes, and acknowledges committed ones, only while its in-sync set has enough replicas and zones
+//!   (R36): `minimums`.
 //!
 //! The driver executes the outputs of a step in order, except that it first writes all records as one batch. If that
 //! write fails, it discards the other outputs and rebuilds the core from the log.
@@ -22,6 +24,7 @@ mod drain;
 mod follower;
 mod leader;
 mod members;
+mod minimums;
 mod serve;
 #[cfg(test)]
 mod tests;
@@ -37,6 +40,7 @@ use stela_types::wire::View;
 use self::base::{CommonState, StepContext};
 use self::follower::{Follower, Sender};
 use self::leader::Leader;
+use self::minimums::allows_leader_ack;
 use crate::message::{
     FollowerStatus, Identity, Input, Output, Refusal, Stored, ToFollower, ToLeader, Write,
 };
@@ -95,7 +99,10 @@ impl<V: Mutations> Replica<V> {
                 self.base.me.options = options;
                 match &mut self.role {
                     Role::Follower(follower) => follower.on_synced::<V>(&mut self.base, out),
-                    Role::Leader(leader) => leader.advance::<V>(&mut self.base, ctx, out),
+                    Role::Leader(leader) => {
+                        leader.refresh_minimums(&self.base);
+                        leader.advance::<V>(&mut self.base, ctx, out);
+                    }
                 }
             }
             Input::MetaLease(until) => {
@@ -256,9 +263,13 @@ impl<V: Mutations> Replica<V> {
             })
     }
 
-    /// Returns the acknowledgement level of a write: the requested level, or else the table's default (R34).
+    /// Returns the acknowledgement level of a write: the requested level, or else the table's default (R34). A table
+    /// that requires several zones raises every request to [`Ack::All`] (R36b).
     #[must_use]
     pub fn ack_level(&self, requested: Option<Ack>) -> Ack {
+        if !allows_leader_ack::<V>(&self.base.me.options) {
+            return Ack::All;
+        }
         let table = self.base.me.options.ack;
         if V::WEAKER_LEVEL && table == Ack::Leader { table } else { requested.unwrap_or(table) }
     }
@@ -281,7 +292,7 @@ impl<V: Mutations> Replica<V> {
     }
 
     /// Returns the last offset that may be acknowledged with `ack=leader` (R34), or `None` if the replica is not a
-    /// serving leader with a lease.
+    /// serving leader with a lease, or if the table requires several zones (R36b).
     #[must_use]
     pub fn leader_ack_offset(&self, now: Millis) -> Option<Offset> {
         match &self.role {
@@ -329,8 +340,8 @@ impl<V: Mutations> Replica<V> {
     /// Checks whether a retried write may wait for the original to commit.
     ///
     /// # Errors
-    /// Fails if the replica is not a healthy leader, too few replicas are in sync, or commits have stalled without a
-    /// lease.
+    /// Fails if the replica is not a healthy leader, too few replicas or zones are in sync, or commits have stalled
+    /// without a lease.
     pub fn may_wait(&self, now: Millis) -> Result<(), Refusal> {
         match &self.role {
             _ if self.base.is_quarantined() => Err(Refusal::Quarantined),
@@ -342,12 +353,12 @@ impl<V: Mutations> Replica<V> {
     /// Checks whether a retry of a committed write may be acknowledged (R9, R36).
     ///
     /// # Errors
-    /// Fails if the replica is not a serving leader, lacks a required lease, or too few replicas are in sync.
+    /// Fails if the replica is not a serving leader, lacks a required lease, or too few replicas or zones are in sync.
     pub fn may_acknowledge(&self, now: Millis) -> Result<(), Refusal> {
         match &self.role {
             _ if self.base.is_quarantined() => Err(Refusal::Quarantined),
             Role::Follower(_) => Err(Refusal::NotLeader),
-            Role::Leader(leader) => leader.may_acknowledge(&self.base, now),
+            Role::Leader(leader) => leader.may_acknowledge::<V>(&self.base, now),
         }
     }
 

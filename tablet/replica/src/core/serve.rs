@@ -8,6 +8,9 @@
 //! past its barrier (R9). A read also needs a permit from every other member of the commit set, on the connection on
 //! which that member joined (R11).
 //!
+//! While too few replicas or zones are in sync, the leader admits no writes. It still commits those that it has admitted
+//! and serves reads, but withholds the acknowledgements until the in-sync set has recovered (R36).
+//!
 //! These guarantees do not cover tables with `ack=leader`, whose leader only needs its lease to acknowledge and read
 //! (R34).
 
@@ -19,6 +22,7 @@ use super::Admitted;
 use super::base::{CommonState, StepContext};
 use super::drain::Drain;
 use super::leader::Leader;
+use super::minimums::allows_leader_ack;
 use crate::message::{Output, Refusal, ToFollower};
 use crate::mutations::Mutations;
 
@@ -90,7 +94,7 @@ impl Leader {
         {
             self.commit(reached, base, ctx.now, out);
         }
-        if base.commit > self.acknowledged && self.may_acknowledge(base, ctx.now).is_ok() {
+        if base.commit > self.acknowledged && self.may_acknowledge::<V>(base, ctx.now).is_ok() {
             self.acknowledged = base.commit;
             out.push(Output::Acknowledged(base.commit));
         }
@@ -140,7 +144,7 @@ impl Leader {
     /// Rejects waiting for an earlier write if that write may never commit (R9, R36). This cannot be known before the
     /// barrier.
     pub(super) fn may_wait(&self, base: &CommonState, now: Millis) -> Result<(), Refusal> {
-        if self.serving() && !enough_in_sync(base) {
+        if self.serving() && !self.minimums.are_met() {
             Err(Refusal::NotEnoughInSync)
         } else if self.serving() && self.is_stalled(base, now) {
             Err(Refusal::LeaseExpired)
@@ -150,12 +154,18 @@ impl Leader {
     }
 
     /// Whether a committed write may be acknowledged (R9, R36).
-    pub(super) fn may_acknowledge(&self, base: &CommonState, now: Millis) -> Result<(), Refusal> {
+    pub(super) fn may_acknowledge<V: Mutations>(
+        &self,
+        base: &CommonState,
+        now: Millis,
+    ) -> Result<(), Refusal> {
         if !self.serving() {
             Err(Refusal::NotServing)
         } else if !self.may_commit(base, now) {
             Err(Refusal::LeaseExpired)
-        } else if !enough_in_sync(base) {
+        } else if !self.minimums.has_replicas
+            || !(self.minimums.has_zones || V::ZONES_ONLY_AT_ADMISSION)
+        {
             Err(Refusal::NotEnoughInSync)
         } else {
             Ok(())
@@ -172,7 +182,7 @@ impl Leader {
         if !self.serving || self.drain != Drain::Off {
             return Err(Refusal::NotServing);
         }
-        if !enough_in_sync(base) {
+        if !self.minimums.are_met() {
             return Err(Refusal::NotEnoughInSync);
         }
         if self.is_stalled(base, now) || (level == Ack::Leader && !base.has_lease(now)) {
@@ -187,13 +197,14 @@ impl Leader {
     }
 
     /// Returns the last offset that may be acknowledged with `ack=leader` (R34). The entry must be as durable as the
-    /// table's `sync` option requires, and the leader must be serving with a valid lease.
+    /// table's `sync` option requires, and the leader must be serving with a valid lease. Writes that were
+    /// admitted before the table required several zones wait for the commit offset instead (R36b).
     pub(super) fn leader_ack_offset<V: Mutations>(
         &self,
         base: &CommonState,
         now: Millis,
     ) -> Option<Offset> {
-        (self.serving() && base.has_lease(now))
+        (self.serving() && base.has_lease(now) && allows_leader_ack::<V>(&base.me.options))
             .then(|| base.log.durable_offset::<V>(base.me.options.sync))
     }
 
@@ -239,9 +250,4 @@ impl Leader {
         });
         if all && self.may_commit(base, ctx.now) { Ok(()) } else { Err(Refusal::LeaseExpired) }
     }
-}
-
-fn enough_in_sync(base: &CommonState) -> bool {
-    let members = base.view.as_ref().map_or(0, |v| v.in_sync.len());
-    members >= usize::try_from(base.me.options.min_insync).unwrap_or(usize::MAX)
 }

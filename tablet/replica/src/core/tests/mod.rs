@@ -11,6 +11,7 @@ mod permits;
 mod planted;
 mod rebuild;
 mod roles;
+mod zones;
 
 use std::time::Duration;
 
@@ -69,6 +70,16 @@ fn view(version: u64, epoch: u64, leader: u32, in_sync: &[u32]) -> View {
         held: Vec::new(),
         zones: Vec::new(),
     }
+}
+
+/// A decision in epoch 2 that names this tablet as the leader. Tablets 1 and 2 share a zone, and tablet 3 is in another.
+fn zoned_view(version: u64, in_sync: &[u32]) -> View {
+    View { zones: vec![1, 1, 3], ..view(version, 2, ME, in_sync) }
+}
+
+/// The options of a table with `min_insync_zones=2`.
+fn two_zones() -> Options {
+    Options { min_insync_zones: 2, ..Options::default() }
 }
 
 /// A log, given by the epochs of its entries.

@@ -31,6 +31,8 @@ planted! {
     B12: RESUME_AFTER_SURRENDER,
     B13: READ_WITHOUT_PERMIT,
     B15: WEAKER_LEVEL,
+    B16: ZONES_ONLY_AT_ADMISSION,
+    B17: LEADER_ACK_IGNORES_ZONES,
 }
 
 fn bench<V: Mutations>(stored: Stored) -> Harness<V> {
@@ -195,4 +197,32 @@ shows!(
     levels_where_the_leader_is_enough,
     [Ack::Leader, Ack::Leader, Ack::All],
     [Ack::Leader; 3]
+);
+
+fn acknowledged_after_a_zone_has_left<V: Mutations>() -> Option<u64> {
+    let mut b = bench::<V>(stored(1, &[]));
+    b.step(Input::Options(two_zones()));
+    b.elect(5, 2, &[1, 2, 3]);
+    b.decide(zoned_view(6, &[1, 2, 3]));
+    b.write();
+    b.ack(2, 2, 1, 1);
+    acknowledged(&b.decide(zoned_view(7, &[1, 2])))
+}
+shows!(b16_checks_zones_only_at_admission, B16, acknowledged_after_a_zone_has_left, None, Some(1));
+
+fn leader_ack_with_two_zones<V: Mutations>() -> (Ack, Option<Offset>) {
+    let mut b = bench::<V>(stored(1, &[]));
+    b.step(Input::Options(two_zones()));
+    b.elect(5, 2, &[1, 3]);
+    b.decide(zoned_view(6, &[1, 3]));
+    b.lease(2000);
+    b.write();
+    (b.replica.ack_level(Some(Ack::Leader)), b.replica.leader_ack_offset(b.now))
+}
+shows!(
+    b17_lets_a_request_bypass_the_zones,
+    B17,
+    leader_ack_with_two_zones,
+    (Ack::All, None),
+    (Ack::Leader, Some(Offset(1)))
 );

@@ -1,0 +1,54 @@
+//! Checks the in-sync set against the table options `min_insync` and `min_insync_zones` (R36).
+//!
+//! Invariants: only members of the decided in-sync set count. Each of them has every committed entry (R6, R8, R10), so a
+//! committed write is stored on enough replicas and in enough zones whenever that set meets both minimums. A candidate
+//! does not count before its addition is decided. The leader caches the result, and refreshes it whenever the view or the
+//! options change, so that a write only tests two flags.
+
+use stela_types::schema::Options;
+use stela_types::wire::{Member, View};
+
+use super::base::CommonState;
+use super::leader::Leader;
+use crate::mutations::Mutations;
+
+/// The minimums of a table that a set of members meets.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Minimums {
+    /// Whether the set has at least `min_insync` members.
+    pub(super) has_replicas: bool,
+    /// Whether the set spans at least `min_insync_zones` zones.
+    pub(super) has_zones: bool,
+}
+
+impl Minimums {
+    /// Returns whether the set meets both minimums.
+    pub(super) fn are_met(self) -> bool {
+        self.has_replicas && self.has_zones
+    }
+
+    /// Checks `members`, whose zones are those in `view`.
+    pub(super) fn of(members: &[Member], view: &View, base: &CommonState) -> Self {
+        let Options { min_insync, min_insync_zones, .. } = base.me.options;
+        let reaches = |count, minimum| count >= usize::try_from(minimum).unwrap_or(usize::MAX);
+        let tablets = members.iter().map(|m| m.tablet);
+        Self {
+            has_replicas: reaches(members.len(), min_insync),
+            has_zones: min_insync_zones <= 1 || reaches(view.zone_count(tablets), min_insync_zones),
+        }
+    }
+}
+
+impl Leader {
+    /// Checks the decided in-sync set again.
+    pub(super) fn refresh_minimums(&mut self, base: &CommonState) {
+        if let Some(view) = &base.view {
+            self.minimums = Minimums::of(&view.in_sync, view, base);
+        }
+    }
+}
+
+/// Returns whether a write may be acknowledged before it is committed (R34). The leader alone is in only one zone.
+pub(super) fn allows_leader_ack<V: Mutations>(options: &Options) -> bool {
+    options.min_insync_zones <= 1 || V::LEADER_ACK_IGNORES_ZONES
+}
