@@ -78,9 +78,11 @@ macro_rules! reads {
     };
 }
 
+/// Defines metadata writes. A write with `if check(..)` is sent only if that method succeeds.
 macro_rules! writes {
     ($($(#[$doc:meta])* $name:ident($($arg:ident: $type:ty),*)
-        = $call:ident(|$id:ident| pb::$request:ident { $($field:tt)* });)*) => {
+        = $call:ident(|$id:ident| pb::$request:ident { $($field:tt)* })
+        $(if $check:ident($($check_arg:expr),*))?;)*) => {
         $($(#[$doc])*
         /// # Errors
         /// Returns the nameserver's error, [`RpcFailed`](stela_types::code::Code::RpcFailed) if no nameserver was
@@ -91,6 +93,7 @@ macro_rules! writes {
                 let call = call!($call($request) -> WriteReply);
                 this.0.nameservers.send_request(true, this.deadline(), call, &request)
             }
+            $(self.$check($($check_arg),*).await?;)?
             let id = self.0.request_ids.next();
             let $id = Some(id);
             let reply = send(self, pb::$request { $($field)* }).await;
@@ -392,12 +395,14 @@ impl Admin {
             });
         /// Creates a table. The cluster assigns its id and its creation index.
         create(table: &schema::Table)
-            = create_table(|request| pb::CreateTableRequest { table: Some(table.into()), request });
+            = create_table(|request| pb::CreateTableRequest { table: Some(table.into()), request })
+            if require_option_level(&table.db, &table.name, table.options.level());
         /// Changes the options of a table.
         change_options(db: &str, name: &str, changes: &OptionChanges)
             = set_table(|request| pb::SetTableRequest {
                 db: db.into(), name: name.into(), request, ..changes.into()
-            });
+            })
+            if require_option_level(db, name, changes.level());
         /// Transfers the leadership of a partition to a replica (R12). If `endpoint` is empty, the cluster chooses the
         /// replica. The transfer has been recorded when this returns, and is complete when `showopstatus` shows the
         /// operation as finished.
@@ -513,7 +518,8 @@ impl Admin {
             });
         /// Creates a table that is hidden from users while its tablets restore its rows.
         begin_restore(table: &schema::Table)
-            = begin_restore(|request| pb::CreateTableRequest { table: Some(table.into()), request });
+            = begin_restore(|request| pb::CreateTableRequest { table: Some(table.into()), request })
+            if require_option_level(&table.db, &table.name, table.options.level());
         /// Makes restored tables visible and starts serving them.
         end_restore(tables: Vec<pb::RestoredTable>)
             = end_restore(|request| pb::EndRestoreRequest { tables, remove: 0, request });

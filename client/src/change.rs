@@ -1,4 +1,4 @@
-//! Schema changes: columns, indexes and TTLs.
+//! Table changes: columns, indexes, TTLs and options.
 
 use std::time::{Duration, Instant};
 
@@ -8,7 +8,7 @@ use stela_proto::nameserver::alter_table_request::Change;
 use stela_query::{ColumnPredicate, Comparison, Condition};
 use stela_types::code::{Code, Refusal};
 use stela_types::row::Value;
-use stela_types::schema::{Column, ColumnType, Index, TimeUnit, Ttl};
+use stela_types::schema::{Column, ColumnType, Index, OptionChanges, TimeUnit, Ttl};
 use stela_types::wire;
 
 use super::TableHandle;
@@ -117,6 +117,20 @@ impl TableHandle {
     /// been dropped.
     pub async fn drop_index(&self, name: &str) -> Result<(), Refusal> {
         self.alter(Change::DeleteIndex(name.to_owned())).await
+    }
+
+    /// Changes table options atomically. Each is a name and a value as for a [new table](super::NewTable::option):
+    /// `set_options(&[("min_insync_zones", "2"), ("leader_zone", "west")])`.
+    ///
+    /// # Errors
+    /// Fails without changing anything if an option is unknown, invalid or fixed at creation, or needs a higher format
+    /// level. After [`SetFailed`](Code::SetFailed), the options may have changed.
+    pub async fn set_options(&self, options: &[(&str, &str)]) -> Result<(), Refusal> {
+        let assignments: Vec<_> =
+            options.iter().map(|(name, value)| format!("{name}={value}")).collect();
+        let changes = OptionChanges::parse(&assignments)
+            .map_err(|error| Refusal::new(Code::InvalidParameter, error.to_string()))?;
+        self.client.admin().change_options(self.db(), self.name(), &changes).await.map(drop)
     }
 
     /// Sets the TTL of one index, or of all indexes if `index` is `None`.

@@ -122,6 +122,18 @@ impl NewTable {
         self.option("min_insync", &replicas.to_string())
     }
 
+    /// Sets the number of zones in which a write must be durable before it is acknowledged: from 1, the default, to the
+    /// number of replicas. Below format level 4, a higher value makes [`Client::create_table`] fail with
+    /// [`Code::LevelTooLow`].
+    pub fn min_insync_zones(self, zones: u32) -> Self {
+        self.option("min_insync_zones", &zones.to_string())
+    }
+
+    /// Prefers leaders in this zone. Below format level 4, [`Client::create_table`] then fails with [`Code::LevelTooLow`].
+    pub fn leader_zone(self, zone: &str) -> Self {
+        self.option("leader_zone", zone)
+    }
+
     /// Sets how a leader keeps its reads linearizable. The default, [`ReadMode::Permit`], relies on clock rates;
     /// [`ReadMode::Confirm`] costs a round trip to the followers instead.
     pub fn read(mut self, mode: ReadMode) -> Self {
@@ -439,6 +451,8 @@ mod tests {
             (new().option("color", "red"), "'color=red'"),
             (new().sync(SyncMode::Interval(0)), "'sync=interval:0'"),
             (new().min_insync(0), "'min_insync=0'"),
+            (new().min_insync_zones(0), "'min_insync_zones=0'"),
+            (new().leader_zone("a b"), "'leader_zone=a b'"),
         ] {
             let error = table.invalid_option.unwrap().to_string();
             assert!(error.contains(assignment), "{error}");

@@ -225,6 +225,9 @@ class Client(BlockingExecution):
         * ``min_insync``: 1 or more. Writes are rejected while fewer replicas are in sync.
         * ``read``: ``"permit"`` serves reads under a permit. ``"confirm"`` confirms leadership for each batch of reads,
           for machines with unreliable clocks.
+        * ``min_insync_zones``: 1 or more. A write is acknowledged only once it is durable in this many zones.
+
+        ``leader_zone`` names the preferred zone of the table's leaders. Both zone options require format level 4.
         """
         fields, index_definitions = _table_definition(columns or {}, indexes)
         ttl = (ttl_minutes, ttl_rows)

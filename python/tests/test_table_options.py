@@ -6,7 +6,7 @@ import subprocess
 from typing import Any
 
 import pytest
-from conftest import STELA, Cluster
+from conftest import STELA, Cluster, http
 
 import stela
 import stela.aio
@@ -34,13 +34,22 @@ def test_durability_options_are_set_at_creation(cluster: Cluster, client: stela.
         client.drop_table(table)
 
 
+def test_a_leader_zone_is_set_at_creation(cluster: Cluster, client: stela.Client) -> None:
+    client.create_table("options_zone", partitions=1, leader_zone="west")
+    assert http(cluster, "GET", "/tables/options_zone")["table"]["leader_zone"] == "west"
+    client.drop_table("options_zone")
+
+
 def test_none_keeps_the_default(cluster: Cluster, client: stela.Client) -> None:
     client.create_table("options_default", partitions=1, ack=None, min_insync=None)
     assert_options(cluster, "options_default", DEFAULTS)
     client.drop_table("options_default")
 
 
-@pytest.mark.parametrize(("name", "value"), [("ack", "some"), ("min_insync", 0), ("acks", "all")])
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [("ack", "some"), ("min_insync", 0), ("acks", "all"), ("min_insync_zones", 9), ("leader_zone", "a b")],
+)
 def test_an_invalid_option_creates_no_table(client: stela.Client, name: str, value: Any) -> None:
     with pytest.raises(stela.Error, match=name):
         client.create_table("options_invalid", **{name: value})

@@ -26,6 +26,15 @@ final class TableOptionsTest {
         client.dropTable("durable");
     }
 
+    public void zoneOptionsReachTheCluster() throws Exception {
+        client.createTable(Reading.table("zoned").leaderZone("west"));
+        String output = cluster.stela("", "table show zoned --nameservers " + cluster.nameserver);
+        Check.equal(true, Pattern.compile("leader_zone\\W+west").matcher(output).find());
+        client.dropTable("zoned");
+        Check.fails(NotStoredException.class, "min_insync_zones must be between",
+                () -> client.createTable(Reading.table("zoned").minInsyncZones(9)));
+    }
+
     public void anInvalidOptionCreatesNoTable() {
         Check.fails(NotStoredException.class, "ack", () -> client.createTable(Reading.table("invalid").ack("some")));
         Check.fails(NotStoredException.class, "acks",

@@ -16,3 +16,22 @@ async fn methods_that_an_old_nameserver_lacks_fail_with_level_too_low() {
         assert!(error.text.contains("upgrade all servers"), "{error}");
     }
 }
+
+/// The scripted nameserver implements neither request, so one that is sent fails with [`Code::Malformed`].
+#[tokio::test]
+async fn zone_options_are_not_sent_to_a_nameserver_that_would_ignore_them() {
+    let (client, table, _nameserver) = client(table_row(&[""], &[]), TEST_TIMEOUT).await;
+    let new = || NewTable::new("u").replicas(2);
+    let create = async |table| client.create_table(table).await.unwrap_err().code;
+    let alter = async |name, value| table.set_options(&[(name, value)]).await.unwrap_err().code;
+    let codes = tokio::join!(
+        create(new().min_insync_zones(2)),
+        create(new().leader_zone("west")),
+        alter("min_insync_zones", "2"),
+        alter("leader_zone", "west"),
+    );
+    assert_eq!(<[Code; 4]>::from(codes), [Code::LevelTooLow; 4]);
+    assert_eq!(create(new().min_insync_zones(1)).await, Code::Malformed);
+    assert_eq!(alter("min_insync", "1").await, Code::Malformed);
+    assert_eq!(alter("replace", "time").await, Code::InvalidParameter);
+}

@@ -150,7 +150,9 @@ fn describe_table(table: &Table) -> Value {
     // OpenMLDB's API server has no such fields, and its clients ignore them.
     for option in TableOption::ALL {
         let value = option.value(&table.options);
-        description[option.name] = value.parse::<u64>().map_or_else(|_| json!(value), Value::from);
+        // The name of a zone is a string even if it consists of digits.
+        let number = value.parse::<u64>().ok().filter(|_| option.syntax == "N");
+        description[option.name] = number.map_or_else(|| json!(value), Value::from);
     }
     description
 }
@@ -186,4 +188,18 @@ fn describe_index(index: &Index) -> Value {
             .extend(index.time_unit.map(|unit| ("time_unit".into(), json!(unit.to_string()))));
     }
     description
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    #[test]
+    fn zone_options_are_described_with_their_types() {
+        let mut table = Table::new("t", 1, 2);
+        table.options.set("min_insync_zones", "2").unwrap();
+        table.options.set("leader_zone", "01").unwrap();
+        let description = describe_table(&table);
+        assert_eq!(description["min_insync_zones"], json!(2));
+        assert_eq!(description["leader_zone"], json!("01"));
+    }
 }

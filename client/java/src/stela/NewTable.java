@@ -151,6 +151,16 @@ public final class NewTable<R extends Record> {
         return option("min_insync", replicas);
     }
 
+    /** Acknowledges a write only once it is durable in this many zones. The default is 1. */
+    public NewTable<R> minInsyncZones(int zones) {
+        return option("min_insync_zones", zones);
+    }
+
+    /** Prefers leaders in this zone. */
+    public NewTable<R> leaderZone(String zone) {
+        return option("leader_zone", zone);
+    }
+
     /**
      * Sets how the leader keeps reads consistent: {@code "permit"}, the default, relies on a lease; {@code "confirm"}
      * confirms leadership for each batch of reads, for machines with unreliable clocks.
