@@ -45,5 +45,6 @@ mod start;
 mod tablets;
 pub mod test_restore;
 mod users;
+mod zones;
 
 pub use location::{BackupLocation, Error};

@@ -29,7 +29,7 @@ use crate::point_in_time::{self, RestorePlan, take_unfilled_indexes};
 pub use crate::selection::RestoreOptions;
 use crate::source::{self, SCHEDULE_SETTING, TABLE_HISTORY_LEVEL};
 use crate::tablets::{TabletConnections, is_retryable, should_retry};
-use crate::users;
+use crate::{users, zones};
 
 /// How long to retry an unreachable tablet before the restore continues without it.
 const TABLET_RETRY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -136,6 +136,7 @@ async fn run_restore(
         unfilled.extend(indexes.into_iter().map(|index| (db.clone(), name.clone(), index)));
     }
     let is_new = check_names_available(client, &tables).await?;
+    restored.notes.extend(zones::lower_options(client, &mut tables).await?);
     let level = source::format_level(client).await?;
     let of_tables = || tables.iter().map(|it| &it.table.db).filter(|db| !db.is_empty());
     let mut created = Vec::new();
