@@ -220,6 +220,8 @@ impl Leader {
         match message {
             ToLeader::Hello { epoch, nonce, history, last, rebuild } if epoch == own_epoch => {
                 self.on_hello(index, nonce, (&history, last), rebuild, base, out);
+                // The follower may have rejoined without entries that it had acknowledged.
+                self.refresh_minimums(base);
                 self.propose_membership::<V>(base, ctx, out);
             }
             ToLeader::Ack { epoch, nonce, offset }

@@ -228,7 +228,7 @@ impl Leader {
             return None;
         }
         let in_sync: Vec<Member> = view.in_sync.iter().filter(|m| !slow(m)).copied().collect();
-        let enough = is_sufficient_set(in_sync.len(), Minimums::of(&in_sync, view, base), view);
+        let enough = is_sufficient_set(in_sync.len(), self.minimums_of(&in_sync, view, base), view);
         Some(ProposedSet::Removal(in_sync))
             .filter(|p| enough && !self.was_rejected(view.version, p, ctx.now))
     }

@@ -1,9 +1,10 @@
 //! Checks the in-sync set against the table options `min_insync` and `min_insync_zones` (R36).
 //!
-//! Invariants: only members of the decided in-sync set count. Each of them has every committed entry (R6, R8, R10), so a
-//! committed write is stored on enough replicas and in enough zones whenever that set meets both minimums. A candidate
-//! does not count before its addition is decided. The leader caches the result, and refreshes it whenever the view or the
-//! options change, so that a write only tests two flags.
+//! Invariants: only trusted members of the decided in-sync set count. Each of them has every committed entry (R6, R8,
+//! R10), so a committed write is stored on enough replicas and in enough zones whenever they meet both minimums. A
+//! candidate does not count before its addition is decided, and a member stops counting as soon as it is known to have
+//! lost entries. The leader caches the result, and refreshes it whenever the view, the options or its trust in a member
+//! change, so that a write only tests two flags.
 
 use stela_types::schema::Options;
 use stela_types::wire::{Member, View};
@@ -26,24 +27,34 @@ impl Minimums {
     pub(super) fn are_met(self) -> bool {
         self.has_replicas && self.has_zones
     }
-
-    /// Checks `members`, whose zones are those in `view`.
-    pub(super) fn of(members: &[Member], view: &View, base: &CommonState) -> Self {
-        let Options { min_insync, min_insync_zones, .. } = base.me.options;
-        let reaches = |count, minimum| count >= usize::try_from(minimum).unwrap_or(usize::MAX);
-        let tablets = members.iter().map(|m| m.tablet);
-        Self {
-            has_replicas: reaches(members.len(), min_insync),
-            has_zones: min_insync_zones <= 1 || reaches(view.zone_count(tablets), min_insync_zones),
-        }
-    }
 }
 
 impl Leader {
+    /// Returns the minimums that the trusted ones among `members` meet. Their zones are those in `view`.
+    pub(super) fn minimums_of(
+        &self,
+        members: &[Member],
+        view: &View,
+        base: &CommonState,
+    ) -> Minimums {
+        let Options { min_insync, min_insync_zones, .. } = base.me.options;
+        let is_trusted = |m: &&Member| {
+            m.tablet == base.me.tablet
+                || !(m.untrusted || self.follower(m.tablet).is_some_and(|f| f.untrusted))
+        };
+        let trusted = || members.iter().filter(is_trusted).map(|m| m.tablet);
+        let reaches = |count, minimum| count >= usize::try_from(minimum).unwrap_or(usize::MAX);
+        Minimums {
+            has_replicas: reaches(trusted().count(), min_insync),
+            has_zones: min_insync_zones <= 1
+                || reaches(view.zone_count(trusted()), min_insync_zones),
+        }
+    }
+
     /// Checks the decided in-sync set again.
     pub(super) fn refresh_minimums(&mut self, base: &CommonState) {
         if let Some(view) = &base.view {
-            self.minimums = Minimums::of(&view.in_sync, view, base);
+            self.minimums = self.minimums_of(&view.in_sync, view, base);
         }
     }
 }

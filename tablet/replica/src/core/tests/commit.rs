@@ -181,3 +181,26 @@ fn min_insync_is_tested_at_admission_and_at_acknowledgement() {
     assert_eq!(b.may_read(), Ok(()), "reads do not need it");
     assert_eq!(acknowledged(&b.decide(view(7, 2, ME, &[1, 3]))), Some(1));
 }
+
+/// A member that has lost entries stays in the set until its removal is decided, but it holds no copy of them (R36).
+#[test]
+fn untrusted_member_does_not_count_toward_the_minimums() {
+    for options in [Options { min_insync: 2, ..Options::default() }, two_zones()] {
+        for is_marked_by_meta_group in [false, true] {
+            let mut b: Harness = Harness::with_identity(stored(1, &[]), |me| me.options = options);
+            b.elect(5, 2, &[1, 3]);
+            b.decide(zoned_view(6, &[1, 3]));
+            b.write();
+            assert_eq!(acknowledged(&b.ack(3, 2, 1, 1)), Some(1));
+            if is_marked_by_meta_group {
+                let mut marked = zoned_view(7, &[1, 3]);
+                marked.in_sync[1].untrusted = true;
+                b.decide(marked);
+            } else {
+                b.hello(3, 2, 2, &[]);
+            }
+            assert_eq!(b.replica.may_acknowledge(b.now), Err(Refusal::NotEnoughInSync));
+            assert_eq!(b.admit(), Err(Refusal::NotEnoughInSync));
+        }
+    }
+}
