@@ -21,7 +21,7 @@ use super::clock::{MS, SimTime};
 use super::coverage::Coverage;
 use super::fault::{Fault, FaultEnd, Role};
 use super::nameserver::{ControllerMessage, MetaEvent};
-use super::oracle::Oracle;
+use super::oracle::{Oracle, ZonedWrite};
 use super::point::{Point, SeededTrigger};
 use super::profile::Profile;
 use super::random::Random;
@@ -161,6 +161,8 @@ pub struct Context {
     pub blocked: BTreeSet<(usize, usize)>,
     /// The invariant checker.
     pub oracle: Oracle,
+    /// The writes that the current step has acknowledged and that must be on disk in several zones.
+    pub zoned_writes: Vec<ZonedWrite>,
     /// The coverage counters of the run.
     pub coverage: Coverage,
     /// The partitions that currently exist.
@@ -191,6 +193,7 @@ impl Context {
             links: BTreeMap::new(),
             blocked: BTreeSet::new(),
             oracle: Oracle::default(),
+            zoned_writes: Vec::new(),
             coverage: Coverage::default(),
             live_partitions: Vec::new(),
             roles: BTreeMap::new(),

@@ -32,6 +32,10 @@ pub struct Coverage {
     /// The number of acknowledged writes that an unclean election discarded. The durability guarantee does not cover
     /// such writes.
     pub lost_writes: u64,
+    /// The number of acknowledgements that were checked against `min_insync_zones`.
+    pub zoned_acknowledgements: u64,
+    /// The number of writes that were rejected while the in-sync set spanned too few zones.
+    pub zone_rejections: u64,
 }
 
 impl Default for Coverage {
@@ -49,6 +53,8 @@ impl Default for Coverage {
             lost_records: 0,
             records_after_gap: 0,
             lost_writes: 0,
+            zoned_acknowledgements: 0,
+            zone_rejections: 0,
         }
     }
 }
@@ -84,7 +90,7 @@ impl Coverage {
         self.hits(Fault::Kill) + self.hits(Fault::PowerCut)
     }
 
-    /// Describes the fault and role combinations, and the crash points, that were never covered.
+    /// Describes the fault and role combinations, the crash points and the outcomes of writes that were never covered.
     pub fn missing(&self) -> Vec<String> {
         let all = Fault::ALL.iter().flat_map(|f| Role::ALL.iter().map(|r| (*f, *r)));
         let uncovered = all.filter(|(f, r)| {
@@ -92,7 +98,16 @@ impl Coverage {
         });
         let uncovered = uncovered.map(|(fault, role)| format!("{fault} of a {role}"));
         let points = Point::ALL.iter().filter(|p| self.crashed[**p as usize] == 0);
-        uncovered.chain(points.map(|p| format!("a crash at: {}", p.name()))).collect()
+        let outcomes = [
+            (self.zoned_acknowledgements, "an acknowledgement in several zones"),
+            (self.zone_rejections, "a rejection for too few zones"),
+        ];
+        let outcomes =
+            outcomes.into_iter().filter(|(times, _)| *times == 0).map(|(_, name)| name.into());
+        uncovered
+            .chain(points.map(|p| format!("a crash at: {}", p.name())))
+            .chain(outcomes)
+            .collect()
     }
 
     /// Adds the counters of another run.
@@ -113,6 +128,8 @@ impl Coverage {
         self.lost_records += other.lost_records;
         self.records_after_gap += other.records_after_gap;
         self.lost_writes += other.lost_writes;
+        self.zoned_acknowledgements += other.zoned_acknowledgements;
+        self.zone_rejections += other.zone_rejections;
     }
 }
 
@@ -142,6 +159,11 @@ impl fmt::Display for Coverage {
             "\n{} divergent entries truncated; {} unsynced records lost, {} behind them void; {} acknowledged writes \
              lost with all disks that had them",
             self.truncated_entries, self.lost_records, self.records_after_gap, self.lost_writes
+        )?;
+        write!(
+            f,
+            "\n{} acknowledgements checked against min_insync_zones; {} writes rejected for too few zones",
+            self.zoned_acknowledgements, self.zone_rejections
         )
     }
 }

@@ -80,6 +80,9 @@ impl World {
         self.kill(node, false);
         let registered = self.registered_incarnation(node);
         let machine = &mut self.machines[node];
+        if !self.context.profile.zones.is_empty() {
+            machine.destroyed_disks.push(machine.disk.snapshot());
+        }
         match fault {
             Fault::Wipe => machine.wipe(&mut self.context),
             Fault::RollBack => machine.roll_back(registered),

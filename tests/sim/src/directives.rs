@@ -117,6 +117,9 @@ impl CriticalSection<'_> {
         if let Some(replica) = self.process.shard.partitions.get_mut(&key)
             && replica.options != options
         {
+            if options.min_insync_zones > replica.options.min_insync_zones {
+                replica.zones_raised_at = replica.core.commit();
+            }
             replica.options = options;
             step(self, key, Input::Options(options), &[]);
             apply_if_leader_ack(self, key);

@@ -125,6 +125,8 @@ named! {
         DropTable = "table dropped",
         /// The options of a table change.
         Options = "options changed",
+        /// The metadata temporarily lacks the tablet's zone, which changes nothing else in the views of its partitions.
+        ZoneUnset = "zone unset",
         /// The tablet's in-sync set proposal is delayed for a long time, or lost (R7).
         HoldProposal = "proposal left open",
         /// The reply to the tablet's proposal is lost.
@@ -226,4 +228,6 @@ pub enum FaultEnd {
     ExtraLatency(usize),
     /// `auto_failover` is enabled again.
     FailoverDisabled,
+    /// The metadata has the node's zone again.
+    ZoneUnset(usize),
 }

@@ -214,6 +214,12 @@ impl World {
             Fault::NewTable => self.nameserver.create_table(&mut self.context),
             Fault::DropTable => self.nameserver.drop_table(&mut self.context),
             Fault::Options => self.nameserver.change_table(&mut self.context),
+            Fault::ZoneUnset => {
+                self.nameserver.set_zone(node, "", &mut self.context);
+                let duration_ms = self.context.random.between(10, 400);
+                self.context
+                    .schedule_after(duration_ms * MS, Event::Heal(FaultEnd::ZoneUnset(node)));
+            }
             Fault::HoldProposal
             | Fault::LoseReply
             | Fault::Repeat
@@ -275,6 +281,7 @@ impl World {
             FaultEnd::SlowDisk(node) => self.machines[node].extra_sync_ms = 0,
             FaultEnd::ExtraLatency(node) => drop(self.context.extra_latency.remove(&node)),
             FaultEnd::FullDisk(node) => self.machines[node].disk.full = false,
+            FaultEnd::ZoneUnset(node) => self.nameserver.restore_zone(node, &mut self.context),
             FaultEnd::FailoverDisabled => {
                 self.nameserver.set_auto_failover(true, &mut self.context)
             }

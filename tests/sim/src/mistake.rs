@@ -73,6 +73,8 @@ mistakes! {
         B12: RESUME_AFTER_SURRENDER, "a leader continues after its surrender", profile::DRAINS;
         B13: READ_WITHOUT_PERMIT, "a leader reads without permits", profile::SWITCHES;
         B15: WEAKER_LEVEL, "the leader acknowledges alone what all must have", profile::LEADER_ALONE;
+        B16: ZONES_ONLY_AT_ADMISSION, "acknowledges after the in-sync set has lost a required zone", profile::TWO_ZONES;
+        B17: LEADER_ACK_IGNORES_ZONES, "a write with ack=leader bypasses min_insync_zones", profile::TWO_ZONES;
     }
     metadata {
         B2: ELECT_OUTSIDE, "elects outside the in-sync set", profile::PROPOSALS;

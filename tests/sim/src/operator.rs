@@ -1,9 +1,10 @@
-//! The simulated operator, who requests planned switches, runs `confset`, creates, changes and drops tables, and orders
-//! the unclean elections that the planner must not decide (R16).
+//! The simulated operator, who requests planned switches, runs `confset`, creates, changes and drops tables, assigns
+//! zones, and orders the unclean elections that the planner must not decide (R16).
 
 use stela_meta_state::command::{Command, Elect};
 use stela_meta_state::state::Partition;
 use stela_types::ids::{PartitionKey, TableId, TabletId, Version};
+use stela_types::locality::Locality;
 use stela_types::schema::{Ack, Index, OptionChanges, Options, Read, Sync, Table};
 
 use super::context::Context;
@@ -78,8 +79,31 @@ impl Nameserver {
         let ack = if context.random.chance(500) { Ack::Leader } else { Ack::All };
         let ack = is_temporary.then_some(ack);
         let read = Some(Read::from_flag(context.random.chance(500)));
-        let changes = OptionChanges { ack, min_insync, read, ..Default::default() };
+        // Several zones require `ack=all`.
+        let min_insync_zones = (!context.profile.zones.is_empty())
+            .then(|| 1 + u32::from(ack != Some(Ack::Leader) && context.random.chance(700)));
+        let changes =
+            OptionChanges { ack, min_insync, read, min_insync_zones, ..Default::default() };
         self.submit(Command::SetTable { db, name, changes }, context);
+    }
+
+    /// Records a tablet's zone in the metadata, or removes it if `zone` is empty. The command is applied immediately,
+    /// because nothing would retry a lost proposal.
+    pub fn set_zone(&mut self, node: usize, zone: &str, context: &mut Context) {
+        let tablet = tablet_id_of(node);
+        let Some(incarnation) = self.state.tablets.get(&tablet).map(|t| t.incarnation) else {
+            return;
+        };
+        let locality = Locality::new(zone, "").expect("a profile must have valid zone names");
+        self.apply_commands(context, &[Command::SetLocality { tablet, incarnation, locality }]);
+        self.push_updates(context);
+    }
+
+    /// Records the zone that the profile assigns to a tablet, if any.
+    pub fn restore_zone(&mut self, node: usize, context: &mut Context) {
+        if let Some(zone) = context.profile.zones.get(node) {
+            self.set_zone(node, zone, context);
+        }
     }
 
     /// Orders an unclean election for every partition that cannot elect a leader without risking acknowledged writes
@@ -193,6 +217,7 @@ fn table(number: u32, profile: &Profile, partitions: u32) -> Table {
             sync: if profile.sync_interval { Sync::Interval(100) } else { Sync::Commit },
             ack: if profile.ack_leader { Ack::Leader } else { Ack::All },
             min_insync: profile.min_insync,
+            min_insync_zones: profile.min_insync_zones,
             ..Options::default()
         },
         created_index: 0,

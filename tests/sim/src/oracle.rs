@@ -7,6 +7,7 @@
 //! * No replica truncates entries that it has exposed as committed, or exposes different entries at their offsets.
 //! * Acknowledged writes are in the agreed log. Only one incarnation of one tablet acknowledges writes in each epoch,
 //!   and no request appears in the log twice (R32).
+//! * When a write is acknowledged, it is on disk in as many zones as `min_insync_zones` requires (R36).
 //! * A leader read returns everything that was acknowledged or read before. A follower read returns at least what its
 //!   client has seen before, and at least what the same replica has returned before (R35).
 //! * If two logs have an entry with the same offset and epoch, they are identical up to that entry (log matching).
@@ -25,6 +26,19 @@ use super::disk::{Entry, Log, WriteId};
 
 /// Identifies a tablet process by node and incarnation.
 type ProcessId = (usize, Incarnation);
+
+/// An acknowledged write to a table with `min_insync_zones` above 1.
+#[derive(Clone, Copy, Debug)]
+pub struct ZonedWrite {
+    /// The partition.
+    pub key: PartitionKey,
+    /// The offset at which the write was acknowledged.
+    pub offset: Offset,
+    /// The id of the write.
+    pub id: WriteId,
+    /// The number of zones that must have the write.
+    pub min_zones: u32,
+}
 
 /// Everything that the oracle has observed about one partition.
 #[derive(Default)]
@@ -268,6 +282,16 @@ impl Oracle {
         self.acknowledged_count += u64::from(self.acknowledged.insert((key, id), offset).is_none());
     }
 
+    /// Checks that `zones`, which have a just acknowledged write on disk, are as many as its table requires (R36).
+    pub fn check_zones(&mut self, write: &ZonedWrite, zones: &BTreeSet<&str>) {
+        let ZonedWrite { key, offset, id, min_zones } = *write;
+        if self.history(key).is_some() && (zones.len() as u64) < u64::from(min_zones) {
+            self.report_violation(format_args!(
+                "{key}: {id:?} is acknowledged at {offset} while it is on disk in the zones {zones:?}; {min_zones} are required (R36)"
+            ));
+        }
+    }
+
     /// Returns the minimum offset that a linearizable read starting now must return.
     pub fn min_read_offset(&mut self, key: PartitionKey) -> Offset {
         self.history(key).map_or(Offset(0), |history| history.acknowledged.max(history.read))
@@ -451,6 +475,12 @@ mod tests {
         });
         assert_violation("where None is committed", |oracle| {
             oracle.check_acknowledgement(KEY, Epoch(1), RUN, Offset(4), entry(1, 4).id);
+        });
+        assert_violation("in the zones {\"a\"}; 2 are required", |oracle| {
+            let write =
+                ZonedWrite { key: KEY, offset: Offset(2), id: entry(1, 2).id, min_zones: 2 };
+            oracle.check_zones(&write, &["a", "b"].into());
+            oracle.check_zones(&write, &["a"].into());
         });
         assert_violation("but 2 was acknowledged or read before", |oracle| {
             oracle.check_leader_read(1, (KEY, Epoch(2)), Offset(1), None);

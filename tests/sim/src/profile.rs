@@ -23,6 +23,10 @@ pub struct Profile {
     pub ack_leader: bool,
     /// The `min_insync` option of the tables.
     pub min_insync: u32,
+    /// The `min_insync_zones` option of the tables.
+    pub min_insync_zones: u32,
+    /// The zone of each tablet, or an empty list if the tablets have no zones.
+    pub zones: &'static [&'static str],
     /// The average time between two random faults, in milliseconds.
     pub fault_interval_ms: u64,
     /// The random faults with their weights.
@@ -99,6 +103,8 @@ pub const MIXED: Profile = Profile {
     sync_interval: false,
     ack_leader: false,
     min_insync: 1,
+    min_insync_zones: 1,
+    zones: &[],
     fault_interval_ms: 250,
     faults: MIXED_FAULTS,
     triggers: &[
@@ -286,6 +292,44 @@ pub const RECONNECTS: Profile = Profile {
 /// Tables with `min_insync=2`, where every write needs a second replica.
 pub const TWO_COPIES: Profile =
     Profile { name: "two copies", min_insync: 2, partitions: 2, ..MIXED };
+
+/// Tables with `min_insync_zones=2`. Two of the three tablets share a zone, so that a majority is not always enough.
+pub const TWO_ZONES: Profile = Profile {
+    name: "two zones",
+    min_insync_zones: 2,
+    zones: &["a", "a", "b"],
+    fault_interval_ms: 350,
+    faults: &[
+        (Fault::Kill, 8),
+        (Fault::PowerCut, 8),
+        (Fault::Pause, 5),
+        (Fault::Break, 12),
+        (Fault::Cut, 6),
+        (Fault::Isolate, 3),
+        (Fault::WrongSuspicion, 8),
+        (Fault::SlowDisk, 6),
+        (Fault::PlannedSwitch, 6),
+        (Fault::NameserverFailover, 3),
+        (Fault::OldView, 3),
+        (Fault::Wipe, 3),
+        (Fault::RollBack, 3),
+        (Fault::LogCorruption, 3),
+        (Fault::NewTable, 3),
+        (Fault::DropTable, 2),
+        (Fault::Options, 8),
+        (Fault::ZoneUnset, 8),
+    ],
+    triggers: &[
+        FaultTrigger::new(Point::Proposed, Fault::HoldProposal, 250),
+        FaultTrigger::new(Point::Proposed, Fault::LoseReply, 250),
+        FaultTrigger::new(Point::Proposed, Fault::ZoneUnset, 50),
+        FaultTrigger::new(Point::Activated, Fault::ZoneUnset, 100).targeting(FaultTarget::Same),
+        FaultTrigger::new(Point::Applied, Fault::PowerCut, 80),
+        FaultTrigger::new(Point::Admitted, Fault::LoseRequest, 20),
+        FaultTrigger::new(Point::Admitted, Fault::RepeatRequest, 50),
+    ],
+    ..MIXED
+};
 
 /// Isolated leaders that receive the acknowledgements of their messages in a later epoch.
 pub const LATE_ACKS: Profile = Profile {
@@ -503,7 +547,7 @@ pub const IMAGES: Profile = Profile {
 };
 
 /// The profiles that a batch uses. The seed selects one of them round-robin.
-pub const ALL: [Profile; 18] = [
+pub const ALL: [Profile; 19] = [
     MIXED,
     CRASHES,
     PROPOSALS,
@@ -522,6 +566,7 @@ pub const ALL: [Profile; 18] = [
     COMMANDS,
     LEADER_ALONE,
     REFUSALS,
+    TWO_ZONES,
 ];
 
 /// Profiles that run only when selected by name. No rule prevents the losses that they provoke yet, so every batch with

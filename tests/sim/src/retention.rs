@@ -1,9 +1,10 @@
 //! Checks that no data disappears without a trace when a replica is deleted or an unclean election discards
-//! acknowledged writes (guarantee 6).
+//! acknowledged writes (guarantee 6), and that acknowledged writes are on disk in enough zones (R36).
 
 use stela_types::ids::{Offset, PartitionKey};
 
-use super::disk::{Log, WriteId};
+use super::disk::{Disk, Log, WriteId};
+use super::oracle::ZonedWrite;
 use super::tablet::{Machine, node_of};
 use super::world::World;
 
@@ -41,6 +42,16 @@ impl World {
         }
     }
 
+    /// Checks the writes that the last step acknowledged against the disks and the actual zones of the machines.
+    pub(super) fn check_acknowledged_zones(&mut self) {
+        for write in std::mem::take(&mut self.context.zoned_writes) {
+            let machines = self.machines.iter().zip(self.context.profile.zones);
+            let zones = machines.filter(|(m, _)| m.has_synced(&write)).map(|(_, zone)| *zone);
+            self.context.oracle.check_zones(&write, &zones.collect());
+            self.context.coverage.zoned_acknowledgements += 1;
+        }
+    }
+
     /// Checks that each committed entry of a deleted replica is on another trusted member of the in-sync set, or was
     /// saved to `lost+found`.
     pub(super) fn check_deletions(&mut self) {
@@ -75,6 +86,16 @@ impl Machine {
     /// Returns whether the machine's replica of the partition has neither lost data nor been found corrupt.
     pub(super) fn is_intact(&self, key: PartitionKey) -> bool {
         !self.lost_data && !self.has_corrupt_replica(key)
+    }
+
+    /// Returns whether the machine has synced the write. A disk that a fault has destroyed counts too, because a leader
+    /// cannot know that a follower has lost a write after confirming it.
+    fn has_synced(&self, write: &ZonedWrite) -> bool {
+        let ZonedWrite { key, offset, id, .. } = *write;
+        let has_write = |disk: &Disk| {
+            disk.durable(key).entry(offset).is_some_and(|e| e.id == id) || disk.has_saved(key, id)
+        };
+        has_write(&self.disk) || self.destroyed_disks.iter().any(has_write)
     }
 
     /// Returns whether the running process has found its replica corrupt and has not replaced it yet.

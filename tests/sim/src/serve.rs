@@ -11,6 +11,7 @@ use super::client::{ClientOp, Outcome, Request};
 use super::clock::{MS, SimTime};
 use super::context::{Event, TabletAction};
 use super::disk::WriteId;
+use super::oracle::ZonedWrite;
 use super::point::Point;
 use super::shell::CriticalSection;
 use super::tablet::{ReadStart, SimReplica, Waiter};
@@ -95,7 +96,7 @@ impl CriticalSection<'_> {
         if !replica.core.leads() {
             return Some(Outcome::Rejected(hint));
         }
-        let table_ack = replica.options.ack;
+        let (table_ack, min_zones) = (replica.options.ack, replica.options.min_insync_zones);
         let waiter =
             Waiter { request, id, level: replica.core.ack_level(requested_ack), table_ack };
         let known = replica.dedup.lookup(id.session, id.seq, true);
@@ -115,9 +116,19 @@ impl CriticalSection<'_> {
                 if waiter.level == Ack::All {
                     self.context.oracle.check_write_committed(key, epoch, process, offset, id);
                 }
+                if min_zones > 1 {
+                    self.context.zoned_writes.push(ZonedWrite { key, offset, id, min_zones });
+                }
                 Some(Outcome::Done(done))
             }
             Admission::Unknown(_) => Some(Outcome::Unknown),
+            Admission::Refused(Refusal::NotEnoughInSync, _) if min_zones > 1 => {
+                let view = self.process.shard.partitions.get(&key)?.core.view()?;
+                let zones = view.zone_count(view.in_sync.iter().map(|m| m.tablet));
+                self.context.coverage.zone_rejections +=
+                    u64::from((zones as u64) < u64::from(min_zones));
+                Some(Outcome::Rejected(None))
+            }
             Admission::Busy(_) | Admission::Refused(..) => Some(Outcome::Rejected(None)),
         }
     }

@@ -20,6 +20,7 @@ use super::clock::MS;
 use super::context::{Context, Event, TabletAction, trace};
 use super::disk::{Disk, Entry, Record};
 use super::fault::FaultEnd;
+use super::oracle::ZonedWrite;
 use super::point::Point;
 use super::tablet::{
     DirectoryFiles, Machine, MakeCore, Outbox, Process, ReceivedEntry, SimReplica, Waiter, identity,
@@ -188,10 +189,20 @@ impl Host for CriticalSection<'_> {
         let (epoch, unclean_elections, min_insync) =
             (replica.core.epoch(), replica.uncleans, u64::from(replica.options.min_insync));
         let members = replica.core.view().map_or(0, |v| v.in_sync.len()) as u64;
+        let (min_zones, zones_raised_at) =
+            (replica.options.min_insync_zones, replica.zones_raised_at);
         let waiters = done.into_iter().flat_map(|(entry_offset, waiters)| {
             waiters.into_iter().map(move |w| (entry_offset, w))
         });
         for (offset, waiter) in waiters {
+            if min_zones > 1 && offset > zones_raised_at {
+                self.context.zoned_writes.push(ZonedWrite {
+                    key,
+                    offset,
+                    id: waiter.id,
+                    min_zones,
+                });
+            }
             if waiter.level == Ack::Leader {
                 self.acknowledge_early(waiter, ReadPosition { unclean_elections, offset });
                 continue;

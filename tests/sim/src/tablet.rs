@@ -99,6 +99,9 @@ pub struct SimReplica {
     pub options: Options,
     /// The highest offset that the replica has exposed as committed.
     pub exposed_commit: Offset,
+    /// The commit offset at the time `min_insync_zones` was last raised. The core may have released the writes up to it
+    /// under the former value, and their replies only wait until they are applied.
+    pub zones_raised_at: Offset,
 }
 
 impl Deref for SimReplica {
@@ -262,6 +265,8 @@ pub struct Machine {
     pub losses: u64,
     /// The most recent disk snapshots, taken at each process start and by injected faults.
     pub snapshots: VecDeque<DiskSnapshot>,
+    /// The synced contents of the disk before each fault that destroyed synced data. Only profiles with zones keep them.
+    pub destroyed_disks: Vec<Disk>,
     /// The extra duration of each sync while the disk is slow, in milliseconds.
     pub extra_sync_ms: u64,
     /// Whether a process start is scheduled.
@@ -299,6 +304,7 @@ impl Machine {
             found_corrupt: BTreeSet::new(),
             losses: 0,
             snapshots: VecDeque::new(),
+            destroyed_disks: Vec::new(),
             extra_sync_ms: 0,
             start_scheduled: false,
             make_core,
@@ -437,7 +443,13 @@ impl SimReplica {
         let commit = stored.commit;
         let corruption = corrupt.then(|| "its entries in the log are corrupt".to_owned());
         let state = ReplicaState::new(make(identity.clone(), stored, now), corruption);
-        let mut replica = Self { state, last: log.last(), options, exposed_commit: commit };
+        let mut replica = Self {
+            state,
+            last: log.last(),
+            options,
+            exposed_commit: commit,
+            zones_raised_at: Offset(0),
+        };
         replica.reload_entries(
             disk,
             identity.key,

@@ -65,4 +65,6 @@ noticed! {
     b13_read_without_permit: "B13", 550;
     b14_trust_old_disk: "B14", 550;
     b15_weaker_level: "B15", 550;
+    b16_zones_only_at_admission: "B16", 550;
+    b17_leader_ack_ignores_zones: "B17", 550;
 }

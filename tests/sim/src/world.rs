@@ -81,6 +81,7 @@ impl World {
             let Some(register) = self.registration(node) else { continue };
             let replies = self.apply_commands(&[Command::Register(register)]);
             assert_eq!(replies, [Reply::Registered(tablet_id_of(node))]);
+            self.nameserver.restore_zone(node, &mut self.context);
         }
         let command = self.nameserver.next_create_command(&profile, profile.partitions);
         let replies = self.apply_commands(&[command]);
@@ -171,6 +172,7 @@ impl World {
     /// Checks the invariants that must hold after every step.
     pub(super) fn check_invariants(&mut self) {
         self.check_deletions();
+        self.check_acknowledged_zones();
         let mut discarded = Vec::new();
         if self.context.coverage.steps.is_multiple_of(64) {
             self.refresh_roles();
