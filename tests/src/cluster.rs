@@ -5,6 +5,7 @@
 //! network faults, each server advertises the address of a proxy ([`Net`]). Dropping the cluster kills its remaining
 //! processes by their ids.
 
+use std::ffi::OsStr;
 use std::net::IpAddr;
 use std::ops::Deref;
 use std::path::{Path, PathBuf};
@@ -36,9 +37,16 @@ pub const AS_STELA: &str = "as-stela";
 /// # Errors
 /// Fails if the path of this binary cannot be determined.
 pub fn stela() -> Result<Command> {
-    let mut command = Command::new(std::env::current_exe()?);
+    let mut command = isolated_command(std::env::current_exe()?);
     command.arg(AS_STELA);
     Ok(command)
+}
+
+/// Returns a command that ignores the `cluster.conf` of an installed package, so that it never contacts that cluster.
+pub fn isolated_command(program: impl AsRef<OsStr>) -> Command {
+    let mut command = Command::new(program);
+    command.env("STELA_CLUSTER_CONF", "");
+    command
 }
 
 /// One server.
@@ -348,7 +356,7 @@ impl Cluster {
             fs::create_dir_all(&fs::Disk::real(), &undo)?;
         }
         let mut command = match &server.program {
-            Some(program) => Command::new(program),
+            Some(program) => isolated_command(program),
             None => stela()?,
         };
         command

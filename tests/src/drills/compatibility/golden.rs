@@ -11,14 +11,14 @@
 //! Pass: the output equals the golden file, and the file covers every command of the reference.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use stela_client::Client;
 use stela_common::fs;
 
-use crate::cluster::{AS_STELA, Cluster, Role, Setup};
+use crate::cluster::{Cluster, Role, Setup, stela};
 use crate::drills::{Outcome, Plan};
 use crate::workload::DB;
 
@@ -205,9 +205,9 @@ impl Session {
 
     /// Runs a command and returns its masked output.
     fn run_command(&self, cluster: &Cluster, role: &str, line: &str) -> Result<String> {
-        let mut command = Command::new(std::env::current_exe()?);
+        let mut command = stela()?;
         command
-            .args([AS_STELA, "--interactive=false"])
+            .arg("--interactive=false")
             .arg(format!("--role={role}"))
             .arg(format!("--cmd={}", self.expand_placeholders(line)))
             .env("STELA_LAYOUT", "current")

@@ -12,13 +12,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use stela_client::{Client, ReadFrom};
 
-use crate::cluster::{AS_STELA, Cluster, Role, Setup};
+use crate::cluster::{Cluster, Role, Setup, stela};
 use crate::drills::{Outcome, Plan};
 use crate::workload::{DB, create_table};
 
@@ -158,11 +158,7 @@ impl Tool {
     /// Runs the binary and returns its output. Fails where the tool would see a failure.
     fn execute(&self, args: &[String]) -> Result<String> {
         self.commands.set(self.commands.get() + 1);
-        let output = Command::new(std::env::current_exe()?)
-            .arg(AS_STELA)
-            .args(args)
-            .stdin(Stdio::null())
-            .output()?;
+        let output = stela()?.args(args).stdin(Stdio::null()).output()?;
         let text = String::from_utf8(output.stdout)?;
         ensure!(!text.contains("error msg"), "{args:?}: {text}");
         ensure!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));

@@ -10,14 +10,14 @@
 
 use std::collections::BTreeMap;
 use std::io::Write;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use stela_client::Client;
 use stela_proto::nameserver::PartitionRow;
 
-use crate::cluster::{AS_STELA, Cluster, Role, Setup};
+use crate::cluster::{Cluster, Role, Setup, stela};
 use crate::drills::{Outcome, Plan};
 use crate::terminal::Terminal;
 use crate::workload::{await_fully_replicated, create_table};
@@ -56,11 +56,8 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     let victim =
         partition.replicas.iter().find(|r| r.leader).context("no leader")?.endpoint.clone();
 
-    let mut command = Command::new(std::env::current_exe()?);
-    command
-        .arg(AS_STELA)
-        .arg("--role=ns_client")
-        .arg(format!("--zk_cluster={}", cluster.nameservers()));
+    let mut command = stela()?;
+    command.arg("--role=ns_client").arg(format!("--zk_cluster={}", cluster.nameservers()));
     command.arg("--zk_root_path=/openmldb");
     let mut terminal = Terminal::start(command)?;
     let mut text = terminal.until_prompt()?;
@@ -118,8 +115,8 @@ async fn run_manual_mode(cluster: &mut Cluster, client: &Client) -> Result<bool>
         let leader = partition.replicas.iter().find(|r| r.leader && r.alive);
         leader.map(|r| r.endpoint.clone()).unwrap_or_default()
     };
-    let mut command = Command::new(std::env::current_exe()?);
-    command.args([AS_STELA, "--role=ns_client"]);
+    let mut command = stela()?;
+    command.arg("--role=ns_client");
     command.arg(format!("--zk_cluster={}", cluster.nameservers()));
     let mut terminal = Terminal::start(command)?;
     terminal.until_prompt()?;
@@ -169,8 +166,8 @@ async fn run_manual_mode(cluster: &mut Cluster, client: &Client) -> Result<bool>
     insert_note(&mut text, "# one-click recovery");
     restart_tablets(cluster).await?;
     enter("showtable".into(), &mut text)?;
-    let output = Command::new(std::env::current_exe()?)
-        .args([AS_STELA, "ops", "recoverdata", "--wait", "--nameservers", cluster.nameservers()])
+    let output = stela()?
+        .args(["ops", "recoverdata", "--wait", "--nameservers", cluster.nameservers()])
         .stderr(Stdio::null())
         .output()?;
     let finished = output.status.success();
@@ -276,8 +273,8 @@ async fn restart_tablets(cluster: &mut Cluster) -> Result<()> {
 
 /// Runs a command of the tablet client and returns its output, in the layout that the document shows.
 fn tablet_client(endpoint: &str, line: &str) -> Result<String> {
-    let output = Command::new(std::env::current_exe()?)
-        .args([AS_STELA, "--role=client", "--interactive=false", "--layout=classic"])
+    let output = stela()?
+        .args(["--role=client", "--interactive=false", "--layout=classic"])
         .arg(format!("--endpoint={endpoint}"))
         .arg(format!("--cmd={line}"))
         .output()?;
@@ -302,8 +299,7 @@ async fn await_failover(client: &Client, victim: &str) -> Result<()> {
 }
 
 fn run_piped(cluster: &Cluster, lines: &str) -> Result<String> {
-    let mut child = Command::new(std::env::current_exe()?)
-        .arg(AS_STELA)
+    let mut child = stela()?
         .arg("--role=ns_client")
         .arg(format!("--zk_cluster={}", cluster.nameservers()))
         .stdin(Stdio::piped())

@@ -14,7 +14,7 @@ use serde::Deserialize;
 use stela_common::fs;
 use tokio::process::Command;
 
-use crate::cluster::AS_STELA;
+use crate::cluster::{AS_STELA, isolated_command};
 use crate::faults::{self, FaultRequest, Faults};
 
 /// The maximum time for a finding to appear or to clear.
@@ -99,7 +99,7 @@ impl Site {
     /// Runs a shell command in the repository root, and returns its stdout followed by its stderr.
     pub(super) async fn run(&self, command: &str) -> Result<String> {
         let path = std::env::var("PATH").unwrap_or_default();
-        let output = Command::new("bash")
+        let output = Command::from(isolated_command("bash"))
             .args(["-c", command])
             .current_dir(&self.repository)
             .env("PATH", format!("{}:{path}", self.root.path().display()))
