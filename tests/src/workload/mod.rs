@@ -8,8 +8,10 @@
 //! * `back` reads all rows back.
 //! * `whole` waits until every partition has a leader and is fully replicated.
 //! * `tables` creates the workload's tables, and `bulk` fills other tables.
+//! * `jobs` runs operator jobs.
 
 mod bulk;
+mod jobs;
 mod level;
 mod load;
 mod read_back;
@@ -18,6 +20,7 @@ mod tables;
 mod tally;
 
 pub use bulk::fill;
+pub use jobs::run_job;
 pub use level::{await_level, await_supported_level};
 pub use load::{Load, LoadOptions};
 pub use read_back::read_back;

@@ -7,21 +7,22 @@
 //! Pass: no data is lost, no client sees an error after its own retries, and during each restart 99% of the partitions
 //! pause for less than 1 s.
 
+use std::slice::from_ref;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 
 use crate::cluster::Role;
 use crate::drills::compatibility::upgrade;
 use crate::drills::promise::Promise;
 use crate::drills::stage::{PARTITIONS, Stage, StageConfig, TABLES};
 use crate::drills::{Outcome, Plan};
+use crate::workload::run_job;
 
 /// The environment variable that names the binary of another version, or a commit to build it from.
 pub const OTHER: &str = "STELA_OTHER";
 /// The limit for the 99th percentile of the partitions' write pauses during one restart.
 const MAX_P99_PAUSE: Duration = Duration::from_secs(1);
-const JOB_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     if let Ok(other) = std::env::var(OTHER) {
@@ -43,14 +44,14 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         stage.load.await_acked(500).await?;
         let from = Instant::now();
         if is_tablet {
-            run_job(&stage, "pre-upgrade", &endpoint).await?;
+            run_job(&stage.client, "pre-upgrade", from_ref(&endpoint)).await?;
         }
         stage.cluster.stop(at)?;
         stage.cluster.launch(at)?;
         stage.cluster.await_ready(at).await?;
         stage.await_fully_replicated().await?;
         if is_tablet {
-            run_job(&stage, "post-upgrade", &endpoint).await?;
+            run_job(&stage.client, "post-upgrade", from_ref(&endpoint)).await?;
         }
         stage.load.await_acked(500).await?;
         let pause = p99_pause(&stage, from, Instant::now());
@@ -81,21 +82,4 @@ fn p99_pause(stage: &Stage, from: Instant, to: Instant) -> Duration {
         .collect();
     pauses.sort_unstable();
     pauses[(pauses.len() * 99).div_ceil(100) - 1]
-}
-
-/// Starts a job and waits until it has succeeded.
-async fn run_job(stage: &Stage, kind: &str, endpoint: &str) -> Result<()> {
-    let admin = stage.client.admin();
-    let id = admin.start_job(kind, &[endpoint.to_owned()], false).await?.job;
-    let started = Instant::now();
-    loop {
-        let jobs = admin.show_jobs(id).await?.jobs;
-        let job = jobs.first().context("the job is not listed")?;
-        if job.end_time != 0 {
-            ensure!(job.status == "kDone", "{kind} of {endpoint}: {job:?}");
-            return Ok(());
-        }
-        ensure!(started.elapsed() < JOB_TIMEOUT, "{kind} of {endpoint} is still running: {job:?}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
 }

@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, ensure};
 
 use crate::cluster::Role;
 use crate::drills::stage::Stage;
-use crate::workload::await_fully_replicated;
+use crate::workload::{await_fully_replicated, run_job};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -128,22 +128,8 @@ impl Exercise<'_> {
     }
 
     async fn run_jobs(&self) -> Result<()> {
-        let admin = self.stage.client.admin();
-        for kind in ["scaleout", "recoverdata"] {
-            let id = admin.start_job(kind, &[], false).await?.job;
-            let started = Instant::now();
-            loop {
-                let jobs = admin.show_jobs(id).await?.jobs;
-                let job = jobs.first().context("the job is not listed")?;
-                if job.end_time != 0 {
-                    ensure!(job.status == "kDone", "{kind}: {job:?}");
-                    break;
-                }
-                ensure!(started.elapsed() < WAIT_TIMEOUT, "{kind} is still running: {job:?}");
-                tokio::time::sleep(Duration::from_millis(20)).await;
-            }
-        }
-        Ok(())
+        run_job(&self.stage.client, "scaleout", &[]).await?;
+        run_job(&self.stage.client, "recoverdata", &[]).await
     }
 
     /// Waits until every operation has succeeded.
