@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use stela_proto::tablet::{answer, call};
 use tokio::sync::watch;
 
+use super::follower_reads::ReplicaChooser;
 use super::link::{CallFailure, Link};
 use super::{Shared, TableHandle};
 use stela_types::code::{Code, Refusal};
@@ -110,17 +111,25 @@ impl<'a> Attempts<'a> {
             && !route.replicas.is_empty()
         {
             let at = (self.unanswered as usize - 2) % route.replicas.len();
-            return Some((route.replicas[at].clone(), route.epoch));
+            return Some((route.replicas[at].link.clone(), route.epoch));
         }
         route.leader.clone().map(|leader| (leader, route.epoch))
     }
 
-    /// Returns the next replica, round-robin, for a read that any replica may serve. Epoch 0 accepts any epoch.
-    pub(super) fn next_replica(&mut self, tries: usize) -> Option<(Arc<Link>, u64)> {
+    /// Returns the next replica for a read that any replica may serve. Without a `chooser`, they are tried round-robin.
+    /// Epoch 0 accepts any epoch.
+    pub(super) fn next_replica(
+        &mut self,
+        tries: usize,
+        chooser: Option<&mut ReplicaChooser>,
+    ) -> Option<(Arc<Link>, u64)> {
         self.route_changes.mark_unchanged();
         let route = self.table.routes.route(self.pid);
-        let at = tries % route.replicas.len().max(1);
-        route.replicas.get(at).or(route.leader.as_ref()).cloned().map(|link| (link, 0))
+        let replica = match chooser {
+            Some(chooser) => chooser.choose(&route.replicas),
+            None => route.replicas.get(tries % route.replicas.len().max(1)).map(|r| r.link.clone()),
+        };
+        replica.or_else(|| route.leader.clone()).map(|link| (link, 0))
     }
 
     /// Makes one attempt.

@@ -53,6 +53,7 @@ mod driver;
 mod error;
 mod fields;
 mod filters;
+mod follower_reads;
 #[cfg(feature = "internals")]
 mod internals;
 mod key;
@@ -117,6 +118,7 @@ use self::nameservers::Nameservers;
 use self::request_ids::RequestIds;
 use self::routing::Routes;
 use self::secure::Security;
+use stela_types::locality::Zone;
 use stela_types::schema::Table;
 
 /// Options for connecting to a cluster.
@@ -179,6 +181,10 @@ struct Shared {
     nameservers: Nameservers,
     timeout: Duration,
     request_ids: RequestIds,
+    /// The zone whose replicas follower reads prefer.
+    zone: Mutex<Zone>,
+    /// Makes different clients choose different replicas for the same key.
+    affinity_seed: u64,
 }
 
 impl Client {
@@ -222,6 +228,8 @@ impl Client {
             nameservers,
             timeout: options.timeout,
             request_ids: RequestIds::default(),
+            zone: Mutex::default(),
+            affinity_seed: rand::random(),
         };
         let client = Self(Arc::new(shared), Arc::default());
         client.0.driver.handle().spawn(refresh_nameservers_periodically(Arc::downgrade(&client.0)));

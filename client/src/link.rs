@@ -86,6 +86,8 @@ pub(super) struct Link {
     security: Security,
     cluster_id: Arc<OnceLock<String>>,
     next_call_id: AtomicU64,
+    /// Until this time, follower reads prefer other tablets.
+    avoided_until: Mutex<Option<Instant>>,
     state: Mutex<State>,
 }
 
@@ -134,12 +136,22 @@ impl Link {
             security,
             cluster_id,
             next_call_id: AtomicU64::new(1),
+            avoided_until: Mutex::default(),
             state: Mutex::default(),
         }
     }
 
     pub(super) fn endpoint(&self) -> &str {
         &self.endpoint
+    }
+
+    /// Makes follower reads prefer other tablets for a while.
+    pub(super) fn avoid_for(&self, period: Duration) {
+        *self.avoided_until.lock() = Some(Instant::now() + period);
+    }
+
+    pub(super) fn is_avoided(&self) -> bool {
+        self.avoided_until.lock().is_some_and(|until| Instant::now() < until)
     }
 
     /// Sends a call and waits for the response. The caller must check that the response is of the right kind.

@@ -8,6 +8,7 @@ use stela_proto::tablet as pb;
 use stela_query::RowFilter;
 
 use super::attempts::{Attempts, RetryAction};
+use super::follower_reads::ReplicaChooser;
 use super::link::Link;
 use super::requests::{Sending, may_have_ambiguous_keys, split_ambiguous_keys};
 use super::write::WriteToken;
@@ -142,7 +143,7 @@ pub(super) struct Selection<'a> {
     pub(super) filter: Option<&'a RowFilter>,
 }
 
-/// Selects the replicas that may serve a read.
+/// Selects the replicas that may serve a read. If several may, those in the [client's zone](Client::set_zone) are preferred.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ReadFrom {
     /// Only the leader. The read sees every write that was acknowledged before it.
@@ -170,6 +171,8 @@ pub(super) struct ReadTarget<'a> {
     pub(super) table: &'a TableHandle,
     pub(super) pid: u32,
     pub(super) index: u32,
+    /// The key that selects among equally good replicas. It is empty if the partition alone does.
+    pub(super) key: &'a [u8],
     pub(super) size: usize,
 }
 
@@ -364,7 +367,7 @@ impl Client {
         cursor: Bytes,
         Selection { newest, filter }: Selection<'_>,
     ) -> Result<Traversed, Refusal> {
-        let q = ReadTarget { table, pid, index, size: cursor.len() };
+        let q = ReadTarget { table, pid, index, key: &[], size: cursor.len() };
         let target = Some(q.target());
         // If an encoded key can stand for several keys, find the newest row of each first, and filter on the client.
         let client_filter = filter.filter(|_| {
@@ -436,9 +439,15 @@ impl Client {
             };
             let mut attempts = Attempts::new(&self.0, q.table, q.pid, deadline + wait);
             attempts.extend_timeout(wait);
+            let mut chooser = match from {
+                ReadFrom::Leader => None,
+                _ => ReplicaChooser::new(&self.0, q).map(Box::new),
+            };
             for tries in 0.. {
                 let target = match from {
-                    ReadFrom::Any | ReadFrom::After(_) => attempts.next_replica(tries),
+                    ReadFrom::Any | ReadFrom::After(_) => {
+                        attempts.next_replica(tries, chooser.as_deref_mut())
+                    }
                     ReadFrom::Leader => attempts.target(),
                 };
                 let should_retry = match target {
@@ -480,8 +489,8 @@ impl ReadTarget<'_> {
     }
 }
 
-pub(super) fn read_target<'a>(table: &'a TableHandle, index: u32, key: &[u8]) -> ReadTarget<'a> {
-    ReadTarget { table, pid: table.partition_of(key), index, size: key.len() }
+pub(super) fn read_target<'a>(table: &'a TableHandle, index: u32, key: &'a [u8]) -> ReadTarget<'a> {
+    ReadTarget { table, pid: table.partition_of(key), index, key, size: key.len() }
 }
 
 pub(super) fn get_request(

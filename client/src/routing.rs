@@ -18,6 +18,7 @@ use super::driver::Driver;
 use super::link::Link;
 use stela_types::code::{Code, Refusal};
 use stela_types::level::Level;
+use stela_types::locality::Zone;
 use stela_types::schema::Table;
 
 /// How long a refresh is retried.
@@ -29,13 +30,32 @@ const BACKFILL_REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 /// The minimum interval between refreshes that the application triggers.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 
+/// The last known state of one replica.
+#[derive(Clone)]
+pub(super) struct Replica {
+    pub(super) link: Arc<Link>,
+    pub(super) zone: Zone,
+    /// Whether it is online and in the in-sync set.
+    pub(super) is_in_sync: bool,
+}
+
+impl Replica {
+    fn new(driver: &Driver, row: &pb::ReplicaRow) -> Self {
+        Self {
+            link: driver.link(&row.endpoint),
+            zone: row.zone.parse().unwrap_or_default(),
+            is_in_sync: row.alive && row.in_sync,
+        }
+    }
+}
+
 /// The last known route of one partition.
 #[derive(Clone, Default)]
 pub(super) struct Route {
     pub(super) leader: Option<Arc<Link>>,
     /// The leader's epoch, or 0 if it is unknown.
     pub(super) epoch: u64,
-    pub(super) replicas: Vec<Arc<Link>>,
+    pub(super) replicas: Vec<Replica>,
     /// The nameservers' explanation of why there is no leader and what an operator can do. Empty unless the problem has
     /// persisted.
     pub(super) leaderless_reason: String,
@@ -98,7 +118,12 @@ impl Routes {
 
     /// Starts a rate-limited refresh during an index backfill, to detect when the backfill completes.
     pub(super) fn poll_backfill(self: &Arc<Self>, shared: &Arc<Shared>) {
-        if self.last_refresh.lock().elapsed() > BACKFILL_REFRESH_INTERVAL {
+        self.refresh_if_older(shared, BACKFILL_REFRESH_INTERVAL);
+    }
+
+    /// Starts a refresh unless the last one began within `max_age`.
+    pub(super) fn refresh_if_older(self: &Arc<Self>, shared: &Arc<Shared>, max_age: Duration) {
+        if self.last_refresh.lock().elapsed() > max_age {
             self.refresh(shared);
         }
     }
@@ -130,7 +155,7 @@ impl Routes {
             };
             changed |=
                 row.epoch > route.epoch || leader.as_ref().is_some_and(|l| !same(l, &route.leader));
-            route.replicas = row.replicas.iter().map(|r| driver.link(&r.endpoint)).collect();
+            route.replicas = row.replicas.iter().map(|r| Replica::new(driver, r)).collect();
             route.epoch = row.epoch;
             route.leaderless_reason.clone_from(&row.waits);
             route.leader = leader.or(route.leader.take());

@@ -177,7 +177,8 @@ struct Batch {
 
 impl<'a> WatchedPartition<'a> {
     async fn fetch_changes(&self, after: Option<Position>) -> Result<pb::ChangesReply, Refusal> {
-        let q = ReadTarget { table: self.table, pid: self.pid, index: self.index, size: 0 };
+        let q =
+            ReadTarget { table: self.table, pid: self.pid, index: self.index, key: &[], size: 0 };
         let Position { offset, uncleans, .. } = after.unwrap_or_default();
         let request = pb::ChangesRequest {
             target: Some(q.target()),

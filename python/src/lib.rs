@@ -19,7 +19,8 @@ use pyo3::prelude::*;
 use pyo3::{PyErrArguments, PyTypeInfo, create_exception, pymodule};
 use stela_client::secure::{Credentials, Security};
 use stela_client::{
-    Client, Code, ColumnType, ConnectError, NewTable, Options, Refusal, Replace, Ttl, WriteError,
+    Client, Code, ColumnType, ConnectError, NewTable, Options, ReadFrom, Refusal, Replace, Ttl,
+    WriteError,
 };
 
 use self::run::run;
@@ -151,6 +152,7 @@ fn connect(
     cluster: Option<String>,
     timeout: f64,
     credentials: Login,
+    zone: Option<String>,
     blocking: bool,
 ) -> PyResult<Bound<'_, PyAny>> {
     let timeout = Duration::try_from_secs_f64(timeout)
@@ -171,9 +173,11 @@ fn connect(
         }
     };
     let connect = async move {
-        Client::connect_with(options, security)
-            .await
-            .map_err(|e: ConnectError| exception_with_code::<Error>(e.to_string(), Code::RpcFailed))
+        let client = Client::connect_with(options, security).await.map_err(|e: ConnectError| {
+            exception_with_code::<Error>(e.to_string(), Code::RpcFailed)
+        })?;
+        client.set_zone(&zone.unwrap_or_default()).map_err(request_error)?;
+        Ok(client)
     };
     run(py, blocking, connect, |py, client| {
         let state =
@@ -317,12 +321,14 @@ impl Connection {
         py: Python<'py>,
         db: String,
         name: String,
+        follower_reads: bool,
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
         let (client, state) = (self.client()?, self.life.clone());
+        let replicas = if follower_reads { ReadFrom::Any } else { ReadFrom::Leader };
         let open = async move { client.table(&db, &name).await.map_err(request_error) };
         run(py, blocking, open, move |py, table| {
-            Ok(Py::new(py, Table::new(py, Arc::clone(&table), state))?.into_any())
+            Ok(Py::new(py, Table::new(py, Arc::clone(&table), state, replicas))?.into_any())
         })
     }
 }

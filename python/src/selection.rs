@@ -2,7 +2,7 @@
 
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
-use stela_client::{GivenKey, Refusal, ScanRows, TableHandle, TimeUnit};
+use stela_client::{GivenKey, ReadFrom, Refusal, ScanRows, TableHandle, TimeUnit};
 
 use super::time::{Instant, Rounding};
 use super::value::{ReadRow, Value, key};
@@ -143,11 +143,12 @@ impl Selection<u64> {
     pub(crate) fn scan(
         self,
         table: &TableHandle,
+        replicas: ReadFrom,
         limit: Option<usize>,
         oldest_first: bool,
     ) -> ScanRows<'_, ReadRow> {
         let scan = restrict!(table.scan(self.key), self).limit(limit.unwrap_or(usize::MAX));
-        let scan = self.condition.into_iter().fold(scan, ScanRows::filter);
+        let scan = self.condition.into_iter().fold(scan, ScanRows::filter).read_from(replicas);
         if oldest_first { scan.oldest_first() } else { scan }
     }
 }

@@ -10,7 +10,8 @@ use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyList, PyString};
 use stela_client::{
-    ColumnType, CountRows, QueryText, Refusal, TableHandle, Ttl, WatchRows, WatchToken, WriteError,
+    ColumnType, CountRows, QueryText, ReadFrom, Refusal, TableHandle, Ttl, WatchRows, WatchToken,
+    WriteError,
 };
 use tokio::sync::{Mutex, mpsc};
 use tokio::time::timeout;
@@ -27,6 +28,7 @@ use super::{
 /// The maximum number of rows that an iterator receives at a time.
 const BATCH_ROWS: usize = 1000;
 const MAX_CONCURRENT_SCANS: usize = 16;
+const MAX_CONCURRENT_GETS: usize = 256;
 const MAX_BUFFERED_BATCHES: usize = 2;
 /// After this time without a row, a watch reports that its token has moved past rows that its filter skipped.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
@@ -103,6 +105,8 @@ pub(crate) struct Table {
     table: Arc<TableHandle>,
     names: Arc<FieldCache>,
     life: Arc<ConnectionState>,
+    /// The replicas that may serve reads by key and aggregate queries.
+    replicas: ReadFrom,
     /// Whether the stored times were checked before an instant was written to a column without a declared unit.
     is_unit_checked: Arc<AtomicBool>,
 }
@@ -112,9 +116,10 @@ impl Table {
         py: Python<'_>,
         table: Arc<TableHandle>,
         state: Arc<ConnectionState>,
+        replicas: ReadFrom,
     ) -> Self {
         let names = FieldCache::new(py, Arc::clone(&table));
-        Self { table, names, life: state, is_unit_checked: Arc::default() }
+        Self { table, names, life: state, replicas, is_unit_checked: Arc::default() }
     }
 
     fn checked_handle(&self) -> PyResult<Arc<TableHandle>> {
@@ -259,9 +264,10 @@ impl Table {
         let (selection, table, names) =
             (which.selection()?, self.checked_handle()?, self.names.clone());
         let selection = Selection { at: Time::from_python(at)?, ..selection };
+        let replicas = self.replicas;
         let get = async move {
             let selection = selection.resolve(&table).await.map_err(request_error)?;
-            let mut get = table.get::<ReadRow>(selection.key);
+            let mut get = table.get::<ReadRow>(selection.key).read_from(replicas);
             if let Some(index) = &selection.index {
                 get = get.index(index);
             }
@@ -290,7 +296,12 @@ impl Table {
     ) -> PyResult<Bound<'py, PyAny>> {
         let keys = keys.try_iter()?.map(|one| key(&one?)).collect::<PyResult<Vec<_>>>()?;
         let (table, names) = (self.checked_handle()?, self.names.clone());
-        let get = async move { table.get_all::<ReadRow>(keys).await.map_err(request_error) };
+        let replicas = self.replicas;
+        let get = async move {
+            let get = |key| table.get::<ReadRow>(key).read_from(replicas).into_future();
+            let found = stream::iter(keys.into_iter().map(get)).buffered(MAX_CONCURRENT_GETS);
+            found.try_collect::<Vec<_>>().await.map_err(request_error)
+        };
         run(py, blocking, get, move |py, rows| {
             let (list, fields) = (PyList::empty(py), names.current(py));
             for row in rows {
@@ -315,9 +326,10 @@ impl Table {
     ) -> PyResult<Bound<'py, PyAny>> {
         let (selection, table, names) =
             (which.selection()?, self.checked_handle()?, self.names.clone());
+        let replicas = self.replicas;
         let scan = async move {
             let selection = selection.resolve(&table).await.map_err(request_error)?;
-            selection.scan(&table, limit, oldest_first).await.map_err(request_error)
+            selection.scan(&table, replicas, limit, oldest_first).await.map_err(request_error)
         };
         run(py, blocking, scan, move |py, rows| {
             let fields = names.current(py);
@@ -340,6 +352,7 @@ impl Table {
             keys.map(|keys| keys.iter().map(key).collect::<PyResult<Vec<_>>>()).transpose()?;
         let mut text = QueryText::default();
         words.iter().try_for_each(|(word, value)| text.set(word, value)).map_err(request_error)?;
+        let replicas = self.replicas;
         let execute = async move {
             let unit = selection
                 .unit(&table, keys.as_deref().unwrap_or_default())
@@ -350,7 +363,8 @@ impl Table {
                 Some(keys) => table.aggregate_keys::<ReadRow>(keys),
                 None => table.aggregate_all(),
             };
-            restrict!(query, selection).with_query(text).with_columns().await.map_err(request_error)
+            let query = restrict!(query, selection).read_from(replicas);
+            query.with_query(text).with_columns().await.map_err(request_error)
         };
         run(py, blocking, execute, |py, (table, rows)| {
             let columns = table.columns.iter().map(|column| (&*column.name, column.kind));
@@ -368,9 +382,10 @@ impl Table {
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
         let (selection, table) = (which.selection()?, self.checked_handle()?);
+        let replicas = self.replicas;
         let count = async move {
             let selection = selection.resolve(&table).await.map_err(request_error)?;
-            let count = restrict!(table.count(selection.key), selection);
+            let count = restrict!(table.count(selection.key), selection).read_from(replicas);
             selection
                 .condition
                 .into_iter()
@@ -407,12 +422,17 @@ impl Table {
         let selections =
             whiches.into_iter().map(SelectionArgs::selection).collect::<PyResult<Vec<_>>>()?;
         let (table, names) = (self.checked_handle()?, self.names.clone());
+        let replicas = self.replicas;
         let scan = async move {
             let each = selections
                 .into_iter()
                 .map(|selection| {
                     async {
-                        selection.resolve(&table).await?.scan(&table, limit, oldest_first).await
+                        selection
+                            .resolve(&table)
+                            .await?
+                            .scan(&table, replicas, limit, oldest_first)
+                            .await
                     }
                     .boxed()
                 })
@@ -440,10 +460,15 @@ impl Table {
     ) -> PyResult<Rows> {
         let (selection, table) = (which.selection()?, self.checked_handle()?);
         let (rows, ready) = mpsc::channel(MAX_BUFFERED_BATCHES);
+        let replicas = self.replicas;
         process_runtime(py)?.spawn(async move {
             match selection.resolve(&table).await {
                 Ok(selection) => {
-                    forward_rows(selection.scan(&table, limit, oldest_first).stream(), rows).await
+                    forward_rows(
+                        selection.scan(&table, replicas, limit, oldest_first).stream(),
+                        rows,
+                    )
+                    .await
                 }
                 Err(refusal) => forward_rows(stream::iter([Err(refusal)]).boxed(), rows).await,
             }

@@ -107,15 +107,18 @@ def connect(
     tls_ca: str | None = None,
     tls_cert: str | None = None,
     tls_key: str | None = None,
+    zone: str | None = None,
 ) -> Client:
     """Connect to a cluster through its nameservers (``host:port``). One reachable nameserver is enough.
 
     If the cluster requires authentication, pass ``user`` and ``password``, or a ``token``. ``tls_ca`` enables TLS: it
     is the path of the CA certificates, or ``system`` for those of the operating system. ``tls_cert`` and ``tls_key``
     are the paths of a client certificate and its key.
+
+    ``zone`` names the zone in which the application runs. Follower reads prefer its replicas: see :meth:`Client.table`.
     """
     credentials = [user, password, token, tls_ca, tls_cert, tls_key]
-    return Client(_connect(_split_addresses(nameservers), cluster, timeout, credentials, True))
+    return Client(_connect(_split_addresses(nameservers), cluster, timeout, credentials, zone, True))
 
 
 def _split_addresses(nameservers: str | Sequence[str]) -> list[str]:
@@ -181,9 +184,13 @@ class Client(BlockingExecution):
         """The name of the cluster."""
         return self._connection.cluster
 
-    def table(self, name: str, *, db: str = "") -> Table:
-        """Open a table."""
-        return self._then(self._connection.table(db, name, self._blocking), self._wrap_table)
+    def table(self, name: str, *, db: str = "", follower_reads: bool = False) -> Table:
+        """Open a table.
+
+        With ``follower_reads``, any replica may serve reads by key and aggregate queries, so they may miss recent
+        writes. They prefer the in-sync replicas in the client's ``zone``. Otherwise, all reads go to the leader.
+        """
+        return self._then(self._connection.table(db, name, follower_reads, self._blocking), self._wrap_table)
 
     def _wrap_table(self, table: _Table) -> Table:
         return Table(table)

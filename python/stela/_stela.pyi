@@ -25,7 +25,12 @@ class UnknownOutcomeError(Error):
     """A write failed, but some or all of its rows may have been stored."""
 
 def connect(
-    nameservers: list[str], cluster: str | None, timeout: float, credentials: list[str | None], blocking: bool
+    nameservers: list[str],
+    cluster: str | None,
+    timeout: float,
+    credentials: list[str | None],
+    zone: str | None,
+    blocking: bool,
 ) -> Any: ...
 
 class Connection:
@@ -50,7 +55,7 @@ class Connection:
     def drop_db(self, name: str, blocking: bool) -> Any: ...
     def databases(self, blocking: bool) -> Any: ...
     def tables(self, db: str, blocking: bool) -> Any: ...
-    def table(self, db: str, name: str, blocking: bool) -> Any: ...
+    def table(self, db: str, name: str, follower_reads: bool, blocking: bool) -> Any: ...
 
 class Table:
     name: str

@@ -37,10 +37,11 @@ async def connect(
     tls_ca: str | None = None,
     tls_cert: str | None = None,
     tls_key: str | None = None,
+    zone: str | None = None,
 ) -> Client:
     """Connect to a cluster through its nameservers: see :func:`stela.connect`."""
     credentials = [user, password, token, tls_ca, tls_cert, tls_key]
-    return Client(await _connect(_split_addresses(nameservers), cluster, timeout, credentials, False))
+    return Client(await _connect(_split_addresses(nameservers), cluster, timeout, credentials, zone, False))
 
 
 class Watch(_WatchBuffer, AsyncIterator[NewRow]):

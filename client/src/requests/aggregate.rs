@@ -239,7 +239,7 @@ impl<'a, T> AggregateRows<'a, T> {
         let RowSelector { table, replicas, .. } = self.selector;
         let query = self.text.to_query(&schema.columns, source.filter)?;
         let mut answer = QueryResult::new(&query, &schema.columns);
-        let q = read::ReadTarget { table, pid: source.pid, index, size: 0 };
+        let q = read::ReadTarget { table, pid: source.pid, index, key: &[], size: 0 };
         let mut request = pb::AggregateRequest {
             target: Some(q.target()),
             index,

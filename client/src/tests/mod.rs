@@ -1,6 +1,7 @@
 //! Tests the client against scripted fake nameservers and tablets.
 
 mod fixture;
+mod follower_reads;
 mod level;
 
 use std::time::{Duration, Instant};
