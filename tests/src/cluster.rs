@@ -61,6 +61,8 @@ pub struct Server {
     pub dir: PathBuf,
     /// The binary that the server runs, or `None` for this binary.
     pub program: Option<PathBuf>,
+    /// The `--zone` of the server's next start. Released binaries do not have this flag.
+    pub zone: Option<&'static str>,
     listen: String,
     control: PathBuf,
     process: Process,
@@ -84,6 +86,8 @@ pub struct Setup {
     pub nameservers: usize,
     /// The number of tablets.
     pub tablets: usize,
+    /// The zones over which the servers of each role are distributed in turn. If it is empty, no server has a zone.
+    pub zones: &'static [&'static str],
     /// Puts a proxy in front of every server, so that links can fail.
     pub links: bool,
     /// The binary that all servers run initially, or `None` for this binary.
@@ -117,6 +121,7 @@ impl Default for Setup {
         Self {
             nameservers: 3,
             tablets: 3,
+            zones: &[],
             links: false,
             program: None,
             old_tablet: None,
@@ -199,6 +204,7 @@ impl Cluster {
                 ),
                 dir: root.path().join(&name),
                 program: old.or_else(|| setup.program.clone()),
+                zone: setup.zones.iter().copied().cycle().nth(n),
                 control: root.path().join(format!("{name}.faults")),
                 process: Process::new(root.path().join(format!("{name}.log"))),
                 retired: false,
@@ -308,12 +314,42 @@ impl Cluster {
             extra: ExtraSettings::default(),
             dir: self.root.path().join(&name),
             program: None,
+            zone: None,
             control: self.root.path().join(format!("{name}.faults")),
             process: Process::new(self.root.path().join(format!("{name}.log"))),
             retired: false,
         });
         self.list_nameservers();
         self.servers.len() - 1
+    }
+
+    /// Adds a tablet in `zone` with an empty directory, without starting it. Returns its index.
+    ///
+    /// # Errors
+    /// Fails if the tablet's addresses are invalid.
+    pub fn add_tablet(&mut self, zone: &'static str) -> Result<usize> {
+        let (at, number) = (self.servers.len(), self.servers_with_role(Role::Tablet).len());
+        let [a, b, c] = self.ip;
+        let address = |offset: usize| format!("127.{a}.{b}.{c}:{}", 9527 + number + offset);
+        let (endpoint, listen) =
+            (address(0), address(if self.net.is_some() { PROXIED_PORT_OFFSET } else { 0 }));
+        if let Some(net) = &self.net {
+            net.add_server(at, endpoint.parse()?, listen.parse()?);
+        }
+        let name = format!("tablet{number}");
+        self.servers.push(Server {
+            role: Role::Tablet,
+            endpoint,
+            listen,
+            extra: ExtraSettings::default(),
+            dir: self.root.path().join(&name),
+            program: None,
+            zone: Some(zone),
+            control: self.root.path().join(format!("{name}.faults")),
+            process: Process::new(self.root.path().join(format!("{name}.log"))),
+            retired: false,
+        });
+        Ok(at)
     }
 
     /// Marks a stopped server as having left the cluster.
@@ -364,6 +400,7 @@ impl Cluster {
             .arg(format!("--endpoint={}", server.endpoint))
             .arg(format!("--nameservers={nameservers}"))
             .arg(format!("--db_root_path={}", server.dir.display()))
+            .args(server.zone.map(|zone| format!("--zone={zone}")))
             .args(&server.extra.flags)
             .envs(server.extra.environment.iter().map(|(name, value)| (name, value)));
         if self.faults {
@@ -559,6 +596,14 @@ impl Cluster {
     #[must_use]
     pub fn present(&self, role: Role) -> Vec<usize> {
         self.servers_with_role(role).into_iter().filter(|at| !self.servers[*at].retired).collect()
+    }
+
+    /// Returns the indexes of the servers in this zone that have not left the cluster, nameservers first.
+    #[must_use]
+    pub fn present_in_zone(&self, zone: &str) -> Vec<usize> {
+        let present =
+            [Role::Nameserver, Role::Tablet].into_iter().flat_map(|role| self.present(role));
+        present.filter(|at| self.servers[*at].zone == Some(zone)).collect()
     }
 
     /// Returns whether a power loss can be simulated for this server, which requires that it has an undo log.

@@ -4,12 +4,15 @@ mod app_workload;
 mod compatibility;
 mod faults;
 mod gaps;
+mod http;
 mod operations;
 mod promise;
 mod scale;
 mod sizes;
 mod stage;
 mod stall_probe;
+mod verdict;
+mod wait;
 
 use std::fmt;
 use std::time::Duration;
@@ -43,6 +46,8 @@ pub enum Drill {
     PartialPartitions,
     /// the links of all six processes are blocked one by one, and unblocked in a different order
     SwizzleClog,
+    /// three zones: after scaleout, scalein and a replacement, each zone is cut off, and one is destroyed
+    ZoneLoss,
     /// nameservers are added, replaced and removed
     Membership,
     /// a power loss at every step of a recorded run, without servers
@@ -244,6 +249,7 @@ impl Drill {
             Self::IsolateNameservers => faults::isolate_nameservers::run(plan).await?,
             Self::PartialPartitions => faults::partial_partitions::run(plan).await?,
             Self::SwizzleClog => faults::swizzle_clog::run(plan).await?,
+            Self::ZoneLoss => faults::zone_loss::run(plan).await?,
             Self::Membership => operations::membership::run(plan).await?,
             Self::QuorumLoss => operations::quorum_loss::run(plan).await?,
             Self::MetadataLoss => operations::metadata_loss::run(plan).await?,

@@ -12,7 +12,7 @@ use anyhow::{Context, Result, ensure};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use stela_client::Client;
-use stela_types::schema::Options;
+use stela_types::schema::{Options, Table};
 
 use super::gaps::Gaps;
 use super::promise::Promise;
@@ -23,15 +23,15 @@ use crate::cluster::{Cluster, Setup};
 use crate::drills::compatibility::upgrade::other_version;
 use crate::history::{History, StoredHistory};
 use crate::workload::{
-    Load, LoadOptions, TablePartition, await_fully_replicated, create_table_with_options, leaders,
-    read_back,
+    Load, LoadOptions, TablePartition, await_fully_replicated, create_defined_table, leaders,
+    plain, read_back,
 };
 
 /// The minimum number of acknowledged writes that a verdict is based on. An untimed drill needs only a fifth of it.
 const MIN_ACKED_WRITES: usize = 2000;
-/// The tables that the load uses.
+/// The tables that the load uses by default.
 pub const TABLES: [&str; 2] = ["left", "right"];
-/// The number of partitions in each table.
+/// The number of partitions in each of the [`TABLES`].
 pub const PARTITIONS: u32 = 8;
 /// The environment variable that names the binary or commit of another version for one of the tablets to run.
 const OLD_TABLET_VARIABLE: &str = "STELA_OLD_TABLET";
@@ -50,6 +50,8 @@ pub struct Stage {
     pub load: Load,
     /// The drill's seeded random number generator.
     pub random: StdRng,
+    /// The names of the tables that the load uses.
+    tables: Vec<String>,
     started: Instant,
     /// Measures machine stalls if time limits are enforced ([`Plan::enforce_time_limits`]).
     stall_probe: Option<StallProbe>,
@@ -62,8 +64,12 @@ pub struct StageConfig {
     pub setup: Setup,
     /// The configuration of the writers and readers.
     pub parties: LoadOptions,
-    /// The tables' options.
+    /// The options of the [`TABLES`].
     pub options: Options,
+    /// The tables that the load uses instead of the [`TABLES`].
+    pub tables: Option<Vec<Table>>,
+    /// The keys and values that are set with `confset` before the tables are created.
+    pub settings: &'static [(&'static str, &'static str)],
     /// Whether the second half of the writers and readers forms a separate client group.
     pub two_groups: bool,
 }
@@ -82,27 +88,48 @@ impl Stage {
         let cluster = Cluster::start(&Setup { old_tablet: old, ..config.setup.clone() }).await?;
         let client = cluster.client().await?;
         let replicas = u32::try_from(config.setup.tablets.min(3))?;
-        for table in TABLES {
-            create_table_with_options(&client, table, PARTITIONS, replicas, config.options).await?;
+        for (key, value) in config.settings {
+            client.admin().conf_set(key, value).await?;
         }
+        let default_table = |name| plain(name, PARTITIONS, replicas, config.options);
+        let definitions = config.tables.unwrap_or_else(|| TABLES.map(default_table).into());
+        for table in &definitions {
+            create_defined_table(&client, table).await?;
+        }
+        let tables: Vec<String> = definitions.into_iter().map(|table| table.name).collect();
         await_fully_replicated(&client, RECOVERY_TIMEOUT).await?;
         let second_client = cluster.client_of(1, Duration::from_secs(30)).await?;
         let clients: &[&Client] =
             if config.two_groups { &[&client, &second_client] } else { &[&client] };
-        let parties = LoadOptions { short: !plan.enforce_time_limits, ..config.parties };
-        let load = Load::start(&history, clients, &TABLES, parties).await?;
+        let short = config.parties.short || !plan.enforce_time_limits;
+        let parties = LoadOptions { short, ..config.parties };
+        let load = Load::start(&history, clients, &tables, parties).await?;
         load.await_acked(500).await?;
         let random = StdRng::seed_from_u64(plan.seed);
         let began = Instant::now();
         let probe_file = cluster.root().join("stall-probe");
         let machine =
             plan.enforce_time_limits.then(|| StallProbe::start(&probe_file)).transpose()?;
-        Ok(Self { cluster, client, history, load, random, started: began, stall_probe: machine })
+        Ok(Self {
+            cluster,
+            client,
+            history,
+            load,
+            random,
+            tables,
+            started: began,
+            stall_probe: machine,
+        })
     }
 
     /// Returns how long the load has been running.
     pub fn elapsed(&self) -> Duration {
         self.started.elapsed()
+    }
+
+    /// Returns the name of the load's table with this index.
+    pub fn table_name(&self, index: usize) -> &str {
+        &self.tables[index]
     }
 
     /// Returns the server index of the tablet that leads the most partitions, and those partitions.
@@ -111,7 +138,7 @@ impl Stage {
     /// Returns an error if the tables cannot be listed, or if no tablet leads a partition.
     pub async fn busiest_tablet(&self) -> Result<(usize, BTreeSet<TablePartition>)> {
         let mut led: Vec<(usize, BTreeSet<TablePartition>)> = Vec::new();
-        for (table, name) in TABLES.iter().enumerate() {
+        for (table, name) in self.tables.iter().enumerate() {
             for (endpoint, pids) in leaders(&self.client, name).await? {
                 let at = self.cluster.find(&endpoint).context("unknown tablet endpoint")?;
                 let partitions = pids.into_iter().map(|pid| (table, pid));
@@ -162,7 +189,7 @@ impl Stage {
             };
             gaps.add(
                 gap,
-                format!("partition {} of '{}', {cause}", partition.1, TABLES[partition.0]),
+                format!("partition {} of '{}', {cause}", partition.1, self.tables[partition.0]),
             );
             longest = longest.max(gap);
         }
@@ -210,7 +237,7 @@ impl Stage {
         if recovery.is_ok() {
             // When the cluster has recovered, every replica has the last acknowledged writes.
             await_fully_replicated(&self.client, RECOVERY_TIMEOUT).await?;
-            read_back(&self.client, &TABLES, &tally, &self.history).await?;
+            read_back(&self.client, &self.tables, &tally, &self.history).await?;
         }
         self.history.finish()?;
         let mut outcome = Outcome::Pass;

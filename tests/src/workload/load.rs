@@ -14,7 +14,7 @@ use super::DB;
 use super::tally::{Tally, key_of};
 use crate::history::{Answer, History, Op};
 
-const KEYS_PER_WRITER: u64 = 32;
+const KEYS_PER_WRITER: usize = 32;
 /// The number of rows that a read requests, newest first.
 const ROWS_PER_READ: u32 = 8;
 /// The pause of a reader between two reads, which leaves time for the writers.
@@ -38,6 +38,9 @@ pub struct LoadOptions {
     pub max_duration: Duration,
     /// Whether the drill is short, in which case the load is light and the drill waits for only a fifth of the rows.
     pub short: bool,
+    /// Whether each writer keeps to one partition, so that a partition's write gaps include no waits for other
+    /// partitions. All tables must then have the same number of partitions, and each partition needs a writer.
+    pub pinned: bool,
 }
 
 impl Default for LoadOptions {
@@ -48,6 +51,7 @@ impl Default for LoadOptions {
             min_value_bytes: 0,
             max_duration: Duration::from_secs(1800),
             short: false,
+            pinned: false,
         }
     }
 }
@@ -69,6 +73,7 @@ struct Worker {
     number: u64,
     min_value_bytes: usize,
     short: bool,
+    pinned: bool,
     history: History,
     tally: Arc<Mutex<Tally>>,
     stop: CancellationToken,
@@ -83,7 +88,7 @@ impl Load {
     pub async fn start(
         history: &History,
         clients: &[&Client],
-        tables: &[&str],
+        tables: &[impl AsRef<str>],
         options: LoadOptions,
     ) -> Result<Self> {
         let (tally, stop) = (Arc::new(Mutex::new(Tally::default())), CancellationToken::new());
@@ -93,7 +98,7 @@ impl Load {
         for client in clients {
             let mut handles = Vec::new();
             for table in tables {
-                handles.push(client.table(DB, table).await?);
+                handles.push(client.table(DB, table.as_ref()).await?);
             }
             opened.push(((*client).clone(), handles));
         }
@@ -103,6 +108,7 @@ impl Load {
             number,
             min_value_bytes: options.min_value_bytes,
             short: options.short,
+            pinned: options.pinned,
             history: history.clone(),
             tally: tally.clone(),
             stop: stop.clone(),
@@ -173,16 +179,23 @@ impl Worker {
 
     async fn write(self, tables: usize, clients: usize) {
         let Self { client, number, history, .. } = &self;
-        let table_index = usize::try_from(*number).unwrap_or(0) / clients % tables;
+        let rank = usize::try_from(*number).unwrap_or(0) / clients;
+        let table_index = rank % tables;
         let table = &self.tables[table_index];
-        for ts in 1u64.. {
+        let own_pid = u32::try_from(rank / tables).unwrap_or(0) % table.schema().partition_num;
+        let keys: Vec<String> = (0..)
+            .map(|n| key_of(table_index, *number, n))
+            .filter(|key| !self.pinned || table.partition_of(key.as_bytes()) == own_pid)
+            .take(KEYS_PER_WRITER)
+            .collect();
+        for (ts, key) in (1u64..).zip(keys.iter().cycle().skip(1).cloned()) {
             if self.short {
                 tokio::time::sleep(SHORT_DRILL_PAUSE).await;
             }
             if !self.should_continue() {
                 return;
             }
-            let key = key_of(table_index, *number, ts % KEYS_PER_WRITER);
+
             let value = format!("{number}:{ts}:{:016x}", rand::random::<u64>());
             let pid = table.partition_of(key.as_bytes());
             let padded = format!("{value:.<width$}", width = self.min_value_bytes);

@@ -18,11 +18,11 @@ const READ_BACK_PROCESS: u64 = 1000;
 /// Fails if a table or one of its keys cannot be read.
 pub async fn read_back(
     client: &Client,
-    tables: &[&str],
+    tables: &[impl AsRef<str>],
     tally: &Tally,
     history: &History,
 ) -> Result<()> {
-    for (at, table) in tables.iter().enumerate() {
+    for (at, table) in tables.iter().map(AsRef::as_ref).enumerate() {
         let handle = client.table(DB, table).await?;
         let rows = client.admin().show_table(DB, table, false).await?;
         let table_row = rows.tables.first().context("the nameserver does not list the table")?;

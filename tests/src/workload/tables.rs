@@ -61,11 +61,30 @@ pub async fn create_table_with_options(
     replicas: u32,
     options: Options,
 ) -> Result<Arc<TableHandle>> {
-    if !client.admin().show_db().await?.names.iter().any(|n| n == DB) {
-        client.admin().create_db(DB).await?;
+    create_defined_table(client, &plain(name, partitions, replicas, options)).await
+}
+
+/// Creates a table from its definition, and its database if it does not exist.
+///
+/// # Errors
+/// Fails if the database or the table cannot be created.
+pub async fn create_defined_table(client: &Client, table: &Table) -> Result<Arc<TableHandle>> {
+    if !client.admin().show_db().await?.names.contains(&table.db) {
+        client.admin().create_db(&table.db).await?;
     }
-    client.admin().create(&plain(name, partitions, replicas, options)).await?;
-    Ok(client.table(DB, name).await?)
+    client.admin().create(table).await?;
+    Ok(client.table(&table.db, &table.name).await?)
+}
+
+/// Returns one key for each partition of a table, in the order of the partitions. The keys start with `prefix`.
+#[must_use]
+pub fn key_per_partition(table: &TableHandle, prefix: &str) -> Vec<String> {
+    let key_of = |pid| {
+        (0u64..)
+            .map(|n| format!("{prefix}-{n}"))
+            .find(|key| table.partition_of(key.as_bytes()) == pid)
+    };
+    (0..table.schema().partition_num).filter_map(key_of).collect()
 }
 
 /// Returns the definition of a table without a schema.

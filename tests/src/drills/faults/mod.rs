@@ -29,3 +29,4 @@ pub(super) mod slow_link;
 pub(super) mod snapshot_installs;
 pub(super) mod stale_disk;
 pub(super) mod swizzle_clog;
+pub(super) mod zone_loss;
