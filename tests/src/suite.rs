@@ -48,7 +48,7 @@ fn short_form(drill: Drill) -> Option<&'static str> {
         SwizzleClog | HalfOpenConnections | SlowFollower | FailoverSwitch | Questions => {
             "--rounds 1"
         }
-        ZoneLoss => "--rounds 1",
+        ZoneLoss | LeadersTogether => "--rounds 1",
         Backup | BackupS3 | BackupAzure => "--rounds 3",
         PauseLeader => "--rounds 2 --longest 5",
         IsolateLeader | IsolateNameservers => "--rounds 1 --longest 6",

@@ -7,6 +7,7 @@ pub(super) mod backup;
 pub(super) mod backup_location;
 pub(super) mod failover_switch;
 pub(super) mod index;
+pub(super) mod leaders_together;
 pub(super) mod membership;
 pub(super) mod metadata_loss;
 pub(super) mod metrics;
