@@ -49,6 +49,7 @@ fn short_form(drill: Drill) -> Option<&'static str> {
             "--rounds 1"
         }
         ZoneLoss | LeadersTogether => "--rounds 1",
+        Quotas => "--rounds 2",
         Backup | BackupS3 | BackupAzure => "--rounds 3",
         PauseLeader => "--rounds 2 --longest 5",
         IsolateLeader | IsolateNameservers => "--rounds 1 --longest 6",

@@ -104,6 +104,8 @@ pub enum Drill {
     FailoverSwitch,
     /// `confset leaders_together true` gathers the leaders of an idle cluster, and sheds some under load
     LeadersTogether,
+    /// storage and write rate quotas are enforced, also after a nameserver failover and a restart
+    Quotas,
     /// the acceptance checks in appendix D of the nameserver's description; --rounds N runs only item N
     Appendix,
     /// 1,000 tables; a tablet that leads a third of the partitions is killed
@@ -279,6 +281,7 @@ impl Drill {
             Self::KillAll => faults::kill_all::run(plan).await?,
             Self::FailoverSwitch => operations::failover_switch::run(plan).await?,
             Self::LeadersTogether => operations::leaders_together::run(plan).await?,
+            Self::Quotas => operations::quotas::run(plan).await?,
             Self::Appendix => compatibility::appendix::run(plan).await?,
             Self::Scale => scale::many_tables::run(plan).await?,
             Self::Starts => scale::startup::run(plan).await?,

@@ -106,6 +106,11 @@ fn every_call_is_denied_to_users_without_its_role() {
 }
 
 #[test]
+fn quotas_are_enforced_before_and_after_a_nameserver_failover() {
+    drill(&["quotas", "--rounds", "1"]);
+}
+
+#[test]
 fn a_backup_is_restored_to_a_point_in_time() {
     drill(&["backup", "--rounds", "1"]);
 }

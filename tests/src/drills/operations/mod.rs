@@ -13,6 +13,7 @@ pub(super) mod metadata_loss;
 pub(super) mod metrics;
 pub(super) mod prometheus;
 pub(super) mod quorum_loss;
+pub(super) mod quotas;
 pub(super) mod random_commands;
 pub(super) mod round_trip;
 pub(super) mod runbook;
