@@ -116,6 +116,8 @@ pub enum Drill {
     Larger,
     /// large operations run alongside a light load, and must not stall it
     Stall,
+    /// a bulk load on one table, or a table at the memory limit, must not starve a small table
+    NoisyNeighbor,
     /// write amplification: the bytes that a tablet writes for each byte that it stores
     Rewrites,
     /// an index is added to a table under load, and servers are killed during the backfill
@@ -287,6 +289,7 @@ impl Drill {
             Self::Starts => scale::startup::run(plan).await?,
             Self::Larger => scale::larger_than_memory::run(plan).await?,
             Self::Stall => scale::stall::run(plan).await?,
+            Self::NoisyNeighbor => scale::noisy_neighbor::run(plan).await?,
             Self::Rewrites => scale::rewrites::run(plan).await?,
             Self::Index => operations::index::run(plan).await?,
             Self::Corrections => faults::corrections::run(plan).await?,

@@ -4,6 +4,7 @@ pub(super) mod backup_speed;
 pub(super) mod larger_than_memory;
 pub(super) mod many_tables;
 pub(super) mod mass_failure;
+pub(super) mod noisy_neighbor;
 pub(super) mod openmldb_speed;
 pub(super) mod rewrites;
 pub(super) mod stall;

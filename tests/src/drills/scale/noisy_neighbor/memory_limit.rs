@@ -1,0 +1,62 @@
+//! Fills one table until its tablet is at the memory limit, and checks that a small table still accepts puts.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use stela_client::{Client, Code, TableHandle, WriteError};
+
+use super::{BULK_TABLE, PUT_PAUSE, SMALL_TABLE};
+use crate::cluster::{Cluster, Setup};
+use crate::drills::promise::Promise;
+use crate::drills::{Outcome, Plan, verdict};
+use crate::workload::create_table;
+
+const MEMORY_LIMIT_MB: u64 = 16;
+const KEYS_PER_REQUEST: u64 = 500;
+/// The index of this many keys is several times as large as the limit.
+const MAX_KEYS: u64 = 4_000_000;
+/// How long the small table is written. The tablet checks its memory several times during this period.
+const OBSERVATION_PERIOD: Duration = Duration::from_millis(1500);
+
+/// Runs the check on a cluster with a single tablet, so that no leader can move away.
+pub async fn run(plan: Plan) -> Result<Outcome> {
+    let mut setup =
+        Setup { nameservers: 1, tablets: 1, ..Setup::default() }.with_generous_timeouts();
+    setup.tablet.flags.push(format!("--max_memory_mb={MEMORY_LIMIT_MB}"));
+    let cluster = Cluster::start(&setup).await?;
+    let scenario = run_scenario(&cluster).await;
+    Ok(verdict::conclude(plan, cluster, scenario))
+}
+
+async fn run_scenario(cluster: &Cluster) -> Result<Vec<Promise>> {
+    let client = cluster.client().await?;
+    let small = create_table(&client, SMALL_TABLE, 1, 1).await?;
+    let large = create_table(&client, BULK_TABLE, 1, 1).await?;
+    let mut keys = 0;
+    while put_keys(&client, &large, keys).await? {
+        keys += KEYS_PER_REQUEST;
+        ensure!(keys < MAX_KEYS, "{keys} keys were accepted with a limit of {MEMORY_LIMIT_MB} MiB");
+    }
+    let (started, mut puts) = (Instant::now(), 0);
+    while started.elapsed() < OBSERVATION_PERIOD {
+        puts += 1;
+        let put = client.put(&small, vec![small.plain("key", "value", puts)]).await;
+        put.context("a table at the memory limit stops puts to a small table")?;
+        tokio::time::sleep(PUT_PAUSE).await;
+    }
+    let what = format!(
+        "a table of {keys} keys stays at the memory limit, while a small one accepts {puts} puts"
+    );
+    Ok(vec![Promise::new(what, !put_keys(&client, &large, keys).await?)])
+}
+
+/// Stores new keys, starting with the number `first`. Returns `false` if they are rejected for lack of memory.
+async fn put_keys(client: &Client, table: &TableHandle, first: u64) -> Result<bool> {
+    let rows =
+        (first..first + KEYS_PER_REQUEST).map(|n| table.plain(format!("key{n}"), "value", 1));
+    match client.put(table, rows.collect()).await {
+        Ok(_) => Ok(true),
+        Err(WriteError::Refused(error)) if error.code == Code::MemoryFull => Ok(false),
+        Err(error) => bail!("a put to the large table failed: {error}"),
+    }
+}
