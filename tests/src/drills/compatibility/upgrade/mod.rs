@@ -4,16 +4,19 @@
 //! The nameservers and tablets run a mix of both versions. After each step, the drill runs every command that changes
 //! tables and every operation (with `--rounds 0`, only before and after the upgrades). If the old version supports
 //! fewer format levels, the level is raised only after the second upgrade. The old version must then reject the data
-//! directories.
+//! directories. Servers have a `--zone` whenever they run this version.
 //!
+
 //! Pass: no data is lost, no client sees an error after its own retries, and no metadata write waits for more than 2 s.
 //! The state of each stopped nameserver equals the state that this version computes from the same log entries, and all
-//! commands respond as in the reference.
+//! commands respond as in the reference. Zone options and quotas are rejected below format level 4, and work from then
+//! on.
 
 mod exercise;
 pub mod other_version;
 mod states;
 mod writes;
+mod zones;
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -24,6 +27,7 @@ use stela_types::level::Level;
 
 use self::states::StateChecker;
 use self::writes::MetadataWriter;
+use self::zones::zone_of;
 use crate::cluster::{Role, Setup};
 use crate::drills::promise::Promise;
 use crate::drills::stage::{Stage, StageConfig};
@@ -62,6 +66,7 @@ pub async fn run(plan: Plan, old: PathBuf) -> Result<Outcome> {
     this.switch_version(false, false).await?;
     this.switch_version(true, false).await?;
     let raised = this.raise_level().await?;
+    Box::pin(zones::check_supported(&this.stage.cluster, &this.stage.client)).await?;
     let written = writes.stats();
     drop(writes);
     println!(
@@ -129,6 +134,7 @@ impl Upgrade {
         self.stage.cluster.stop(at)?;
         let server = &mut self.stage.cluster.servers[at];
         server.program = (!to_new).then(|| self.old.clone());
+        server.zone = to_new.then(|| zone_of(at));
         let (role, endpoint, dir) = (server.role, server.endpoint.clone(), server.dir.clone());
         if role == Role::Nameserver {
             self.states.compare(&endpoint, &dir)?;
@@ -144,9 +150,11 @@ impl Upgrade {
     async fn exercise(&mut self, phase: &str) -> Result<()> {
         let started = Instant::now();
         let database = format!("phase{}", self.phases);
-        let commands = exercise::run_all(&self.stage, &database).await;
-        let commands = commands.with_context(|| format!("while {phase}"))?;
+        let commands = Box::pin(exercise::run_all(&self.stage, &database));
+        let results = tokio::try_join!(commands, Box::pin(self.check_level_gates()));
+        let (commands, ()) = results.with_context(|| format!("while {phase}"))?;
         self.check_queries(&database).await.with_context(|| format!("while {phase}"))?;
+
         self.phases += 1;
         self.commands += commands;
         println!("{phase}: {commands} commands in {:.1?}", started.elapsed());
@@ -165,6 +173,14 @@ impl Upgrade {
                 found.clone().map_err(|e| e.code) == expected,
                 "a filtered query returned {found:?}"
             );
+        }
+        Ok(())
+    }
+
+    /// Checks that zone options and quotas are rejected if the active format level does not support them.
+    async fn check_level_gates(&self) -> Result<()> {
+        if self.level().await? < zones::REQUIRED_LEVEL {
+            zones::check_rejected(&self.stage.client).await?;
         }
         Ok(())
     }
@@ -213,6 +229,7 @@ impl Upgrade {
             let at = *self.stage.cluster.servers_with_role(role).last().context("no server")?;
             self.stage.cluster.stop(at)?;
             self.stage.cluster.servers[at].program = Some(self.old.clone());
+            self.stage.cluster.servers[at].zone = None;
             self.stage.cluster.launch(at)?;
             let exited = self.stage.cluster.await_exit(at, Duration::from_secs(20)).await?;
             let printed = self.stage.cluster.servers[at].printed();
@@ -223,6 +240,7 @@ impl Upgrade {
                 self.stage.cluster.kill(at)?;
             }
             self.stage.cluster.servers[at].program = None;
+            self.stage.cluster.servers[at].zone = Some(zone_of(at));
             self.stage.cluster.launch(at)?;
             self.stage.cluster.await_ready(at).await?;
             self.stage.await_fully_replicated().await?;

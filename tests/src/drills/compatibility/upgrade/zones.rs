@@ -1,0 +1,99 @@
+//! Checks zone options and quotas during an upgrade. Both require format level 4.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use futures::future::try_join_all;
+use stela_client::{Client, Code, Refusal, WriteError};
+use stela_proto::nameserver::Survival;
+use stela_types::level::Level;
+use stela_types::schema::{OptionChanges, Options, Table};
+
+use crate::cluster::Cluster;
+use crate::drills::stage::TABLES;
+use crate::drills::wait::until_ok;
+use crate::workload::{DB, create_defined_table};
+
+const ZONES: [&str; 3] = ["east", "north", "west"];
+pub const REQUIRED_LEVEL: Level = Level(4);
+const ZONE_OPTIONS: [&str; 2] = ["min_insync_zones=2", "leader_zone=west"];
+
+const NEW_DATABASE: &str = "level4";
+const NEW_TABLE: &str = "zoned";
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Returns the zone of the server with this index.
+pub fn zone_of(server: usize) -> &'static str {
+    ZONES[server % ZONES.len()]
+}
+
+/// Checks that each zone option and quota is rejected. An old nameserver must not silently ignore them. The requests
+/// are concurrent, because each waits briefly for a higher level.
+pub async fn check_rejected(client: &Client) -> Result<()> {
+    let admin = client.admin();
+    let checks = ZONE_OPTIONS.map(async |option: &str| {
+        let changes = OptionChanges::parse(&[option])?;
+        let table = new_table(DB, changes.apply(Options::default()));
+        let (created, changed) =
+            tokio::join!(admin.create(&table), admin.change_options(DB, TABLES[0], &changes));
+        expect_level_error(&format!("creating a table with {option}"), created.err())?;
+        expect_level_error(&format!("changing a table to {option}"), changed.err())
+    });
+    try_join_all(checks).await?;
+    let tables = client.tables(DB).await?;
+    ensure!(tables.iter().all(|t| t.definition.name != NEW_TABLE), "a rejected table was created");
+    expect_level_error("setting a quota", admin.set_quota(DB, Some(1), None).await.err())
+}
+
+/// Checks that the zones which the tablets reported before the level was raised take effect, and that a quota does.
+pub async fn check_supported(cluster: &Cluster, client: &Client) -> Result<()> {
+    let (admin, database) = (client.admin(), NEW_DATABASE);
+    let changes = OptionChanges::parse(&ZONE_OPTIONS)?;
+    let table =
+        create_defined_table(client, &new_table(database, changes.apply(Options::default())))
+            .await?;
+    client.put(&table, vec![table.plain("key", "value", 1)]).await?;
+    until_ok("the new table survives a zone and is led from its zone", WAIT_TIMEOUT, async || {
+        let placement = admin.show_placement().await?;
+        for tablet in &placement.tablets {
+            let expected = cluster.find(&tablet.endpoint).and_then(|at| cluster.servers[at].zone);
+            let reported = tablet.locality.as_ref().map(|locality| locality.zone.as_str());
+            ensure!(reported == expected, "the zone must be {expected:?}: {tablet:?}");
+        }
+        let row = placement.tables.iter().find(|t| t.db == database && t.name == NEW_TABLE);
+        let row = row.context("ShowPlacement does not list the table")?;
+        ensure!(
+            row.accepts_writes() == Survival::SurvivesZone && row.leaders_outside_zone == 0,
+            "{row:?}"
+        );
+        Ok(())
+    })
+    .await?;
+
+    admin
+        .change_options(database, NEW_TABLE, &OptionChanges::parse(&["leader_zone=east"])?)
+        .await?;
+
+    admin.set_quota(database, Some(1), None).await?;
+    until_ok("the storage quota rejects puts", WAIT_TIMEOUT, async || {
+        match client.put(&table, vec![table.plain("key", "value", 2)]).await {
+            Err(WriteError::Refused(error)) if error.code == Code::QuotaExceeded => Ok(()),
+            other => bail!("a put returned {other:?}"),
+        }
+    })
+    .await
+}
+
+fn new_table(database: &str, options: Options) -> Table {
+    Table { db: database.into(), options, ..Table::new(NEW_TABLE, 2, 3) }
+}
+
+fn expect_level_error(request: &str, error: Option<Refusal>) -> Result<()> {
+    let error =
+        error.with_context(|| format!("{request} succeeded below level {REQUIRED_LEVEL}"))?;
+    ensure!(
+        error.code == Code::LevelTooLow,
+        "{request} failed with {error:?}, not with LevelTooLow"
+    );
+    Ok(())
+}
