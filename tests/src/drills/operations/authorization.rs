@@ -65,9 +65,10 @@ enum Permission {
 use Permission::{Global, InDb, Login};
 
 /// Every RPC, with its required permission and the request field that names the database or table.
-const CALLS: [(&str, Permission, &str); 90] = [
+const CALLS: [(&str, Permission, &str); 94] = [
     ("nameserver.Nameserver/Cluster", Login, ""),
     ("nameserver.Nameserver/ShowDb", Login, ""),
+    ("nameserver.Nameserver/ShowQuotas", Login, ""),
     ("nameserver.Nameserver/ShowTable", InDb(1), "db"),
     ("nameserver.Nameserver/UseDb", InDb(1), "name"),
     ("nameserver.Nameserver/CreateTable", InDb(3), "table.db"),
@@ -82,7 +83,10 @@ const CALLS: [(&str, Permission, &str); 90] = [
     ("nameserver.Nameserver/ShowJobs", Global(1), ""),
     ("nameserver.Nameserver/ShowLevel", Global(1), ""),
     ("nameserver.Nameserver/Members", Global(1), ""),
+    ("nameserver.Nameserver/ShowPlacement", Global(1), ""),
+    ("nameserver.Nameserver/PlanJob", Global(1), ""),
     ("nameserver.Nameserver/ConfSet", Global(3), ""),
+    ("nameserver.Nameserver/SetQuota", Global(3), ""),
     ("nameserver.Nameserver/CreateDb", Global(3), ""),
     ("nameserver.Nameserver/DropDb", Global(3), ""),
     ("nameserver.Nameserver/ChangeLeader", Global(3), ""),
