@@ -23,7 +23,7 @@ use crate::drills::operations::metrics::{ALERTS, DASHBOARD, request};
 use crate::drills::operations::prometheus::Prometheus;
 use crate::drills::{Outcome, Plan};
 use crate::faults::{Disk, Faults};
-use crate::workload::{await_fully_replicated, busiest_leader, create_table};
+use crate::workload::{DB, await_fully_replicated, busiest_leader, create_table};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -41,6 +41,8 @@ const THRESHOLD_OVERRIDES: [(&str, &str); 1] =
 const OPEN_FILES: (u32, f64) = (64, 0.83);
 /// The table whose partitions have one replica each.
 const UNREPLICATED_TABLE: &str = "alone";
+/// The table whose partitions have two replicas each.
+const PAIRED_TABLE: &str = "pairs";
 
 /// Tracks which alerts have not fired yet.
 struct AlertTracker {
@@ -78,6 +80,9 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     let client = cluster.client().await?;
     let table = create_table(&client, "watched", 4, 3).await?;
     create_table(&client, UNREPLICATED_TABLE, 3, 1).await?;
+    create_table(&client, PAIRED_TABLE, 3, 2).await?;
+    // Balancing would move the unreplicated partition off the tablet that later runs out of space.
+    client.admin().conf_set("auto_balance", "false").await?;
     await_fully_replicated(&client, WAIT_TIMEOUT).await?;
     let writer = tokio::spawn(put_rows(client.clone(), table));
 
@@ -101,9 +106,17 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     cluster.inject_faults(tablets[0], Faults::default()).await?;
     writer.abort();
 
+    client.admin().set_quota(DB, Some(1), None).await?;
+    alerts
+        .await_firing("a storage quota of one byte", &["StelaQuotaNearlyFull", "StelaQuotaFull"])
+        .await?;
+    client.admin().set_quota(DB, Some(0), None).await?;
+
     let temp_dir = tempfile::tempdir()?;
     constrain_tablet(&mut cluster, tablets[0], temp_dir.path())?;
     cluster.stop(tablets[0])?;
+    alerts.await_firing("one of two replicas is stopped", &["StelaSurvivalReduced"]).await?;
+    client.drop_table(DB, PAIRED_TABLE).await?;
     cluster.launch(tablets[0])?;
     cluster.await_ready(tablets[0]).await?;
     let _held = use_up_file_descriptors(&cluster.servers[tablets[0]].endpoint)?;

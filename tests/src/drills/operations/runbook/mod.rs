@@ -43,7 +43,7 @@ const ROWS: [(&str, bool); 21] = [
 
 /// The rows that are covered elsewhere, each with the drill or unit test that covers it.
 #[cfg(test)]
-const COVERED_ELSEWHERE: [(&str, &str); 10] = [
+const COVERED_ELSEWHERE: [(&str, &str); 23] = [
     ("copies-set-aside", "drill old-image"),
     ("nameservers-apart", "drill far-apart"),
     ("copy-damaged", "drill disk-corruption"),
@@ -54,6 +54,19 @@ const COVERED_ELSEWHERE: [(&str, &str); 10] = [
     ("versions", "drill rolling-restart, with STELA_OTHER"),
     ("replica-behind", "cli, doctor/findings"),
     ("backup-here", "cli, doctor/findings"),
+    ("few-domains", "cli, doctor/findings"),
+    ("few-insync-zones", "cli, doctor/findings"),
+    ("leader-zone-missing", "cli, doctor/findings"),
+    ("long-move", "cli, doctor/findings"),
+    ("low-on-space", "cli, doctor/findings"),
+    ("misplaced-replicas", "cli, doctor/findings"),
+    ("quorum-less-safe", "cli, doctor/findings"),
+    ("quota-full", "cli, doctor/findings"),
+    ("quota-nearly-full", "cli, doctor/findings"),
+    ("writes-less-safe", "cli, doctor/findings"),
+    ("zones-incomplete", "cli, doctor/findings"),
+    ("table-survival", "drill zone-loss"),
+    ("quorum-survival", "drill zone-loss"),
 ];
 
 /// The ports of the tablet and the nameserver that the faults target.
