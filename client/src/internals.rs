@@ -1,6 +1,6 @@
 //! Requests for Stela's own servers and tools. They are not meant for applications and have no stability guarantee.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use stela_proto::tablet as pb;
@@ -171,6 +171,12 @@ impl Client {
         let (outcome, ..) = common(&kind).ok_or_else(|| unexpected_reply(endpoint))?;
         outcome?;
         R::take(kind).ok_or_else(|| unexpected_reply(endpoint))
+    }
+
+    /// Makes puts fail with [`RateLimited`](Code::RateLimited) instead of waiting, for a server that leaves the waiting to
+    /// its callers. Only a request that is already partly stored waits, for up to `completion_timeout` per batch.
+    pub fn reject_when_rate_limited(&self, completion_timeout: Duration) {
+        self.0.completion_timeout.get_or_init(|| completion_timeout);
     }
 
     /// Returns the runtime of the client's I/O thread. A task spawned on it avoids a thread switch per request, but

@@ -40,6 +40,8 @@
 //!   known or the timeout expires, so a retry never applies it twice (R32).
 //! * [`WriteError::Refused`] means that nothing of the write was applied. If that is not certain, the error is
 //!   [`WriteError::Unknown`].
+//! * A put that exceeds a write rate quota is retried after the stated delay. If the timeout does not allow that, it fails
+//!   immediately with [`Code::RateLimited`], from which [`retry_after`] extracts the delay.
 //! * Pending requests are bounded: 64 unanswered writes per partition, 64 MiB in flight, and a timeout for each
 //!   request.
 //!
@@ -61,6 +63,7 @@ mod level;
 mod link;
 mod manage;
 mod nameservers;
+mod rate_limit;
 mod read;
 mod request_ids;
 mod requests;
@@ -85,7 +88,7 @@ struct Manual;
 
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -106,6 +109,7 @@ pub use stela_types::code::{Code, Refusal};
 pub use stela_types::options::TableOption;
 // Under their own names, these would shadow `std::io::Read` and `std::marker::Sync` in glob imports.
 pub use stela_types::options::{Read as ReadMode, Sync as SyncMode};
+pub use stela_types::quota::retry_after;
 pub use stela_types::row::Value;
 pub use stela_types::schema::{Ack, ColumnType, Replace, TimeUnit, Ttl, TtlKind};
 
@@ -185,6 +189,8 @@ struct Shared {
     zone: Mutex<Zone>,
     /// Makes different clients choose different replicas for the same key.
     affinity_seed: u64,
+    /// If this is set, a rate-limited put waits only to complete a partly stored request, and at most this long.
+    completion_timeout: OnceLock<Duration>,
 }
 
 impl Client {
@@ -230,6 +236,7 @@ impl Client {
             request_ids: RequestIds::default(),
             zone: Mutex::default(),
             affinity_seed: rand::random(),
+            completion_timeout: OnceLock::new(),
         };
         let client = Self(Arc::new(shared), Arc::default());
         client.0.driver.handle().spawn(refresh_nameservers_periodically(Arc::downgrade(&client.0)));

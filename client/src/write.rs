@@ -11,11 +11,13 @@ use parking_lot::Mutex;
 use stela_proto::tablet as pb;
 
 use super::attempts::{Attempts, RetryAction};
+use super::rate_limit::{RateLimitRetries, longest_delay};
 use super::requests::Sending;
 use super::session::Slot;
 use super::table::added_since;
 use super::{Client, Row, Shared, TableHandle, WriteError};
 use stela_types::code::{Code, Refusal};
+use stela_types::quota::retry_after;
 use stela_types::route::murmur64;
 use stela_types::schema::{Ack, Table, limits};
 use stela_types::wire;
@@ -56,11 +58,13 @@ pub(super) struct PutOptions {
     pub(super) once: Option<String>,
     /// For a compare-and-put of a single row, the expected newest row of its first key.
     pub(super) newest: Option<Option<pb::ScanRow>>,
+    /// Whether earlier batches of the same request are stored.
+    pub(super) is_continuation: bool,
 }
 
 impl From<PutMode> for PutOptions {
     fn from(when: PutMode) -> Self {
-        Self { ack: None, mode: when, once: None, newest: None }
+        Self { ack: None, mode: when, once: None, newest: None, is_continuation: false }
     }
 }
 
@@ -237,13 +241,14 @@ impl Client {
             let decides = |(_, part): &(u32, PartitionWrite)| part.has_index(first);
             let (pid, part) = parts.swap_remove(parts.iter().position(decides).unwrap_or(0));
             let deciding = vec![(pid, part.if_newest(newest))];
-            outcome = Box::pin(self.write_partitions(table, deciding, size, once)).await?;
+            outcome = Box::pin(self.write_partitions(table, deciding, size, once, false)).await?;
             if outcome.existed {
                 return Ok(outcome);
             }
         }
         if !parts.is_empty() {
-            let stored = self.write_partitions(table, parts, size, once).await;
+            let is_continuation = options.is_continuation || !outcome.parts.is_empty();
+            let stored = self.write_partitions(table, parts, size, once, is_continuation).await;
             outcome = match stored {
                 Ok(stored) if outcome.parts.is_empty() => stored,
                 Ok(stored) => {
@@ -278,8 +283,10 @@ impl Client {
             let added: Vec<u32> = added_since(&newest, since).map(|(at, _)| at).collect();
             rows.iter_mut().for_each(|r| r.dimensions.retain(|(at, _)| added.contains(at)));
             let parts = split_by_partition(table, &newest, rows, ack, |_| PutMode::IfAbsent);
-            let stored =
-                self.write_partitions(table, parts, size, once).await.map_err(|e| late(&e))?;
+            let stored = self
+                .write_partitions(table, parts, size, once, true)
+                .await
+                .map_err(|e| late(&e))?;
             outcome.parts.extend(stored.parts);
             definition = newest;
         }
@@ -322,7 +329,7 @@ impl Client {
         parts: Vec<(u32, PartitionWrite)>,
         size: usize,
     ) -> Sending<'a, Result<PutOutcome, WriteError>> {
-        Box::pin(self.write_partitions(table, parts, size, None))
+        Box::pin(self.write_partitions(table, parts, size, None, false))
     }
 
     /// Writes to one partition, with a request id derived from the idempotency key `id` if there is one.
@@ -334,33 +341,64 @@ impl Client {
         id: Option<&str>,
     ) -> Result<PutOutcome, WriteError> {
         let once = id.map(|id| IdempotentIds { id: id.to_owned(), ..IdempotentIds::default() });
-        Box::pin(self.write_partitions(table, vec![part], size, once.as_ref())).await
+        Box::pin(self.write_partitions(table, vec![part], size, once.as_ref(), false)).await
     }
 
+    /// Writes all parts, and sends those again that a write rate quota has rejected. While it waits, the write holds neither
+    /// in-flight budget nor sequence numbers, so it delays no reads, deletes or other tables.
     async fn write_partitions(
         &self,
         table: &TableHandle,
         parts: Vec<(u32, PartitionWrite)>,
         size: usize,
         once: Option<&IdempotentIds>,
+        is_continuation: bool,
     ) -> Result<PutOutcome, WriteError> {
         let deadline = Instant::now() + self.0.timeout;
-        let Some(_permit) = self.0.driver.reserve_in_flight(size, deadline).await else {
+        let pending = |(pid, part)| PendingWrite { pid, part, once: once.map(|ids| ids.next(pid)) };
+        let mut pending: Vec<_> = parts.into_iter().map(pending).collect();
+        let mut retries = RateLimitRetries::new(&self.0, deadline);
+        let (mut results, mut stored) = (vec![], vec![]);
+        while let Some(sent) = self.send_parts(table, &mut pending, size, deadline).await {
+            results = sent;
+            let Some(delay) = longest_delay(&results) else { break };
+            let mut has_failed = results.iter().map(Result::is_err);
+            pending.retain(|_| has_failed.next() == Some(true));
+            stored.extend(results.extract_if(.., |result| result.is_ok()));
+            if !Box::pin(retries.wait(delay, is_continuation || !stored.is_empty())).await {
+                break;
+            }
+        }
+        if results.is_empty() && !pending.is_empty() {
             return Err(WriteError::Refused(Code::Busy.into()));
-        };
-        let results = match <[_; 1]>::try_from(parts) {
-            Ok([(pid, part)]) => {
-                vec![write_part(&self.0, table, pid, part, size, deadline, once).await]
-            }
-            Err(parts) => {
-                let parts = parts
-                    .into_iter()
-                    .map(|(pid, part)| write_part(&self.0, table, pid, part, size, deadline, once));
-                join_all(parts).await
-            }
-        };
+        }
+        results.splice(..0, stored);
         merge_outcomes(results)
     }
+
+    /// Sends the parts concurrently. Returns their results in order, or `None` if the in-flight budget stays exhausted.
+    async fn send_parts(
+        &self,
+        table: &TableHandle,
+        parts: &mut [PendingWrite],
+        size: usize,
+        deadline: Instant,
+    ) -> Option<Vec<Result<(WriteToken, bool), WriteError>>> {
+        let _permit = self.0.driver.reserve_in_flight(size, deadline).await?;
+        let write = |part| write_part(&self.0, table, part, size, deadline);
+        Some(match parts {
+            [part] => vec![write(part).await],
+            parts => join_all(parts.iter_mut().map(write)).await,
+        })
+    }
+}
+
+/// A part of a write that its partition has not acknowledged yet.
+struct PendingWrite {
+    pid: u32,
+    part: PartitionWrite,
+    /// The request id that is derived from the idempotency key, if there is one.
+    once: Option<u64>,
 }
 
 fn too_large(what: &str, len: usize, limit: usize) -> Refusal {
@@ -539,12 +577,11 @@ fn may_be_in_log(code: Code) -> bool {
 async fn write_part(
     shared: &Arc<Shared>,
     table: &TableHandle,
-    pid: u32,
-    mut part: PartitionWrite,
+    pending: &mut PendingWrite,
     size: usize,
     deadline: Instant,
-    once: Option<&IdempotentIds>,
 ) -> Result<(WriteToken, bool), WriteError> {
+    let PendingWrite { pid, ref mut part, once } = *pending;
     let Some(session) = table.sessions.get(pid as usize) else {
         return Err(WriteError::Refused(Code::PidNotFound.into()));
     };
@@ -552,8 +589,9 @@ async fn write_part(
     // Whether an earlier attempt may have been applied, or still may be.
     let mut maybe_applied = false;
     let mut sessions = 0;
+    let mut rate_limit = RateLimitRetries::new(shared, deadline);
     let mut id = match once {
-        Some(once) => WriteId::Once(once.next(pid)),
+        Some(once) => WriteId::Once(once),
         None => WriteId::Slot(acquire_request_id(shared, session, deadline).await?),
     };
     loop {
@@ -564,7 +602,7 @@ async fn write_part(
             return Err(final_error(attempts, maybe_applied));
         };
         let reply = match attempts
-            .attempt(&link, build_request(table, pid, epoch, &id, &part, maybe_applied), size)
+            .attempt(&link, build_request(table, pid, epoch, &id, part, maybe_applied), size)
             .await
         {
             Ok(pb::answer::Kind::Put(reply)) => reply,
@@ -608,7 +646,7 @@ async fn write_part(
                 id = WriteId::Slot(acquire_request_id(shared, session, deadline).await?);
             }
             // Retry with the newer schema version. The caller writes the rows to the new index afterwards.
-            (Code::StaleTable, _) => match &mut part {
+            (Code::StaleTable, _) => match part {
                 PartitionWrite::Rows { version, .. } => {
                     match attempts.wait_for_newer_version(*version, refusal).await {
                         Some(newer) => *version = newer,
@@ -618,6 +656,13 @@ async fn write_part(
                 // The caller retries with a broader delete, so it does not matter whether this one was applied.
                 PartitionWrite::Delete(_) => return Err(WriteError::Refused(refusal)),
             },
+            // Only a retry with the same id can reveal the outcome of the earlier attempt, so this write keeps its id.
+            (Code::RateLimited, _) if maybe_applied => {
+                let delay = retry_after(&refusal).unwrap_or_default();
+                if !Box::pin(rate_limit.wait(delay, true)).await {
+                    return Err(WriteError::Unknown(refusal.text));
+                }
+            }
             (_, RetryAction::Fail) if maybe_applied => {
                 return Err(WriteError::Unknown(refusal.text));
             }

@@ -20,7 +20,7 @@ use pyo3::{PyErrArguments, PyTypeInfo, create_exception, pymodule};
 use stela_client::secure::{Credentials, Security};
 use stela_client::{
     Client, Code, ColumnType, ConnectError, NewTable, Options, ReadFrom, Refusal, Replace, Ttl,
-    WriteError,
+    WriteError, retry_after,
 };
 
 use self::run::run;
@@ -46,20 +46,37 @@ create_exception!(
     NotStoredError,
     "A row does not fit the table. `number` is its 1-based position in the call, and `row` has its values."
 );
+create_exception!(
+    stela,
+    QuotaExceededError,
+    NotStoredError,
+    "The database has reached its storage quota."
+);
+create_exception!(
+    stela,
+    RateLimitedError,
+    NotStoredError,
+    "The database exceeds its write rate quota. `retry_after` is the delay before a retry, in seconds."
+);
 
-/// Creates an exception of type `E` with a `code` attribute. Any thread can call this, because the Python object is
-/// created only when it is raised.
+/// Creates an exception of type `E` with a `code` attribute, and with `retry_after` if the error states a delay. Any thread
+/// can call this, because the Python object is created only when it is raised.
 fn exception_with_code<E: PyTypeInfo + 'static>(text: String, code: Code) -> PyErr {
-    struct Arguments(fn(String) -> PyErr, String, Code);
+    struct Arguments(fn(String) -> PyErr, Refusal);
     impl PyErrArguments for Arguments {
         fn arguments(self, py: Python<'_>) -> Py<PyAny> {
-            let exception = self.0(self.1).into_value(py);
+            let Self(create, error) = self;
+            let delay = retry_after(&error);
+            let exception = create(error.text).into_value(py);
             // Setting an attribute on an exception cannot fail.
-            let _ = exception.setattr(py, "code", self.2 as i32);
+            let _ = exception.setattr(py, "code", error.code as i32);
+            if let Some(delay) = delay {
+                let _ = exception.setattr(py, "retry_after", delay.as_secs_f64());
+            }
             exception.into_any()
         }
     }
-    PyErr::new::<E, _>(Arguments(PyErr::new::<E, String>, text, code))
+    PyErr::new::<E, _>(Arguments(PyErr::new::<E, String>, Refusal { code, text }))
 }
 
 fn request_error(refusal: Refusal) -> PyErr {
@@ -69,10 +86,11 @@ fn request_error(refusal: Refusal) -> PyErr {
 fn write_error(error: WriteError) -> PyErr {
     let unknown = matches!(error, WriteError::Unknown(_));
     let Refusal { code, text } = error.refusal();
-    if unknown {
-        exception_with_code::<UnknownOutcomeError>(text, code)
-    } else {
-        exception_with_code::<NotStoredError>(text, code)
+    match code {
+        _ if unknown => exception_with_code::<UnknownOutcomeError>(text, code),
+        Code::QuotaExceeded => exception_with_code::<QuotaExceededError>(text, code),
+        Code::RateLimited => exception_with_code::<RateLimitedError>(text, code),
+        _ => exception_with_code::<NotStoredError>(text, code),
     }
 }
 
@@ -347,6 +365,8 @@ fn _stela(module: &Bound<'_, PyModule>) -> PyResult<()> {
     let py = module.py();
     module.add("Error", py.get_type::<Error>())?;
     module.add("NotStoredError", py.get_type::<NotStoredError>())?;
+    module.add("QuotaExceededError", py.get_type::<QuotaExceededError>())?;
+    module.add("RateLimitedError", py.get_type::<RateLimitedError>())?;
     module.add("RowError", py.get_type::<RowError>())?;
     module.add("UnknownOutcomeError", py.get_type::<UnknownOutcomeError>())?;
     module.add("__version__", env!("CARGO_PKG_VERSION"))?;

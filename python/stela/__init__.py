@@ -21,7 +21,15 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 from . import _aggregates, _frames
 from ._aggregates import Aggregates, Columns
 from ._execution import BlockingExecution
-from ._stela import Error, NotStoredError, RowError, UnknownOutcomeError, __version__
+from ._stela import (
+    Error,
+    NotStoredError,
+    QuotaExceededError,
+    RateLimitedError,
+    RowError,
+    UnknownOutcomeError,
+    __version__,
+)
 from ._stela import connect as _connect
 
 if TYPE_CHECKING:
@@ -39,6 +47,8 @@ __all__ = [
     "Index",
     "NewRow",
     "NotStoredError",
+    "QuotaExceededError",
+    "RateLimitedError",
     "RowError",
     "Table",
     "UnknownOutcomeError",

@@ -13,6 +13,15 @@ class Error(Exception):
 class NotStoredError(Error):
     """A write failed, and none of its rows were stored."""
 
+class QuotaExceededError(NotStoredError):
+    """The database has reached its storage quota. Delete rows or raise the quota before retrying."""
+
+class RateLimitedError(NotStoredError):
+    """The database exceeds its write rate quota, and the client's timeout does not allow waiting for a retry."""
+
+    #: The delay before a retry, in seconds.
+    retry_after: float
+
 class RowError(NotStoredError):
     """A row is invalid for the table's schema."""
 

@@ -16,8 +16,13 @@ import java.util.concurrent.atomic.AtomicInteger;
 
 /** An HTTP proxy in front of the nameserver that injects planned faults. */
 final class Relay implements AutoCloseable {
-    /** The faults to inject. The request is applied in all cases except BUSY and DISK_FULL. */
-    enum Fault { LOSE_RESPONSE, STALL_IN_RESPONSE, BAD_GATEWAY, BUSY, DISK_FULL, SEND_TWICE, NONE }
+    /** The faults to inject. The request is applied in all cases except the {@link #REJECTIONS}. */
+    enum Fault {
+        LOSE_RESPONSE, STALL_IN_RESPONSE, BAD_GATEWAY, BUSY, DISK_FULL, QUOTA_EXCEEDED, RATE_LIMITED, SEND_TWICE, NONE
+    }
+
+    private static final List<Fault> REJECTIONS =
+            List.of(Fault.BUSY, Fault.DISK_FULL, Fault.QUOTA_EXCEEDED, Fault.RATE_LIMITED);
 
     final String address;
     private final Queue<Fault> faults = new ConcurrentLinkedQueue<>();
@@ -28,6 +33,8 @@ final class Relay implements AutoCloseable {
     final AtomicInteger probes = new AtomicInteger();
     /** Count requests are delayed until this many readiness probes have arrived. */
     volatile int probesBeforeRead;
+    /** The delay that {@link Fault#RATE_LIMITED} states. */
+    volatile int retryAfterSeconds = 1;
     private final String target;
 
     Relay(Cluster cluster) throws IOException {
@@ -58,7 +65,7 @@ final class Relay implements AutoCloseable {
             }
         }
         Fault fault = exchange.getRequestMethod().equals("GET") || faults.isEmpty() ? Fault.NONE : faults.remove();
-        HttpResponse<String> real = fault == Fault.BUSY || fault == Fault.DISK_FULL ? null : forward(exchange, body);
+        HttpResponse<String> real = REJECTIONS.contains(fault) ? null : forward(exchange, body);
         // No connection outlives the relay.
         exchange.getResponseHeaders().set("Connection", "close");
         switch (fault) {
@@ -70,6 +77,11 @@ final class Relay implements AutoCloseable {
             case BAD_GATEWAY -> respond(exchange, 502, "<h1>Bad Gateway</h1>");
             case BUSY -> respond(exchange, 503, "{\"code\":174,\"msg\":\"busy\",\"stored\":0}");
             case DISK_FULL -> respond(exchange, 507, "{\"code\":175,\"msg\":\"disk is full\",\"stored\":0}");
+            case QUOTA_EXCEEDED -> respond(exchange, 507, "{\"code\":189,\"msg\":\"storage quota\",\"stored\":0}");
+            case RATE_LIMITED -> {
+                exchange.getResponseHeaders().set("Retry-After", Integer.toString(retryAfterSeconds));
+                respond(exchange, 429, "{\"code\":190,\"msg\":\"rate quota\",\"stored\":0}");
+            }
             case SEND_TWICE -> {
                 HttpResponse<String> second = forward(exchange, body);
                 respond(exchange, second.statusCode(), second.body());

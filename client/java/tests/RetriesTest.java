@@ -47,6 +47,25 @@ final class RetriesTest {
         }
     }
 
+    public void aRateLimitedPutWaitsIfItsTimeoutAllows() throws IOException {
+        try (Relay relay = new Relay(cluster)) {
+            var table = openTable(relay.address, Check.DEADLINE);
+            relay.plan(Relay.Fault.RATE_LIMITED);
+            long start = System.nanoTime();
+            table.put(Reading.of("limited", 1));
+            Check.equal(true, System.nanoTime() - start >= Duration.ofMillis(990).toNanos());
+
+            relay.retryAfterSeconds = 3600;
+            relay.plan(Relay.Fault.RATE_LIMITED, Relay.Fault.QUOTA_EXCEEDED);
+            var limited = Check.fails(NotStoredException.class, "rate", () -> table.put(Reading.of("limited", 2)));
+            Check.equal(StelaException.RATE_LIMITED, limited.code());
+            Check.equal(Duration.ofHours(1), limited.retryAfter().orElseThrow());
+            var full = Check.fails(NotStoredException.class, "storage", () -> table.put(Reading.of("limited", 3)));
+            Check.equal(StelaException.QUOTA_EXCEEDED, full.code());
+            Check.equal(1L, direct.key("limited").count());
+        }
+    }
+
     public void conditionalWritesAreRetriedOnlyAfterARejection() throws IOException {
         try (Relay relay = new Relay(cluster)) {
             var table = openTable(relay.address, Check.DEADLINE);

@@ -101,7 +101,7 @@ impl PutRows<'_> {
             sent += 1;
             // Each batch has its own id.
             let once = self.options.once.as_ref().map(|id| format!("{sent} {id}"));
-            let how = PutOptions { once, ..self.options.clone() };
+            let how = PutOptions { once, is_continuation: stored > 0, ..self.options.clone() };
             let result = match &self.stop {
                 Some(stop) if stop.is_cancelled() => Err(WriteError::Refused(Refusal::new(
                     Code::RpcFailed,

@@ -3,6 +3,7 @@
 mod fixture;
 mod follower_reads;
 mod level;
+mod quotas;
 
 use std::time::{Duration, Instant};
 

@@ -47,6 +47,8 @@ const OPENAPI: &str = include_str!("../openapi.json");
 const TABLE_CACHE_TTL: Duration = Duration::from_secs(1);
 /// How long a request waits for the nameservers to refresh a table before it uses the cached handle.
 const TABLE_REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long a partly stored write waits for its write rate quota. Status 429 must mean that nothing was stored.
+const RATE_LIMITED_COMPLETION_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_CACHED_TABLES: usize = 10_000;
 
 /// Forwards a server's HTTP requests to its cluster.
@@ -74,7 +76,9 @@ impl Gateway {
     async fn client(&self) -> Result<&Client, Refusal> {
         let connect = async || {
             let client = Client::connect((self.options)()).await;
-            client.map_err(|e| Refusal::new(Code::RpcFailed, e.to_string()))
+            let client = client.map_err(|e| Refusal::new(Code::RpcFailed, e.to_string()))?;
+            client.reject_when_rate_limited(RATE_LIMITED_COMPLETION_TIMEOUT);
+            Ok(client)
         };
         self.client.get_or_try_init(connect).await
     }

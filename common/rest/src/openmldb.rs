@@ -1,5 +1,5 @@
-//! The table endpoints of OpenMLDB's API server, with its response format: the HTTP status is always 200, and `code` is
-//! 0 on success or -1 with a message on failure.
+//! The table endpoints of OpenMLDB's API server, with its response format: the HTTP status is 200, and `code` is 0 on
+//! success or -1 with a message on failure. Only a write rate quota, which OpenMLDB lacks, causes status 429.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use stela_common::guard::{Caller, may_read};
 use stela_types::schema::{Column, Index, Table};
 
 use super::body::RequestBody;
-use super::reply::{Failure, Result, Stored, ok, response};
+use super::reply::{Failure, Result, Stored, ok, response, with_retry_after};
 use super::threads::Disconnected;
 use super::{Gateway, TablePath, body, rows};
 
@@ -28,7 +28,9 @@ fn openmldb_response(result: Result) -> Response {
                 let none = (stored == Stored::Nothing).then_some(0);
                 body.insert("stored".into(), json!(none));
             }
-            response(StatusCode::OK, &body)
+            let is_limited = refusal.code == stela_client::Code::RateLimited;
+            let status = if is_limited { StatusCode::TOO_MANY_REQUESTS } else { StatusCode::OK };
+            with_retry_after(response(status, &body), &refusal)
         }
     }
     .into_response()

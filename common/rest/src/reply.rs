@@ -5,7 +5,7 @@ use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 use serde_json::{Map, Value, json};
-use stela_client::{Code, Refusal, WriteError};
+use stela_client::{Code, Refusal, WriteError, retry_after};
 
 /// An error, and whether the failed request stored anything.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -65,16 +65,25 @@ impl Failure {
 
 impl IntoResponse for Failure {
     fn into_response(self) -> Response {
-        let Refusal { code, text } = self.refusal;
+        let Refusal { code, text } = &self.refusal;
         let mut body =
-            Map::from_iter([("code".into(), json!(code as i32)), ("msg".into(), json!(text))]);
+            Map::from_iter([("code".into(), json!(*code as i32)), ("msg".into(), json!(text))]);
         match self.stored {
             None => {}
             Some(Stored::Nothing) => _ = body.insert("stored".into(), json!(0)),
             Some(Stored::Unknown) => _ = body.insert("stored".into(), Value::Null),
         }
-        response(status(code), &body)
+        with_retry_after(response(status(*code), &body), &self.refusal)
     }
+}
+
+/// Adds the header `Retry-After`, in whole seconds, if the error states a delay.
+pub(crate) fn with_retry_after(mut response: Response, error: &Refusal) -> Response {
+    if let Some(delay) = retry_after(error) {
+        let seconds = delay.as_secs() + u64::from(delay.subsec_nanos() > 0);
+        response.headers_mut().insert(header::RETRY_AFTER, seconds.into());
+    }
+    response
 }
 
 /// Returns the HTTP status for an error code.
@@ -89,7 +98,8 @@ pub(crate) fn status(code: Code) -> StatusCode {
         Code::UnknownOutcome | Code::SetFailed | Code::WriteDataFailed => {
             StatusCode::GATEWAY_TIMEOUT
         }
-        Code::DiskFull | Code::MemoryFull => StatusCode::INSUFFICIENT_STORAGE,
+        Code::DiskFull | Code::MemoryFull | Code::QuotaExceeded => StatusCode::INSUFFICIENT_STORAGE,
+        Code::RateLimited => StatusCode::TOO_MANY_REQUESTS,
         Code::RpcFailed
         | Code::Busy
         | Code::NotServing

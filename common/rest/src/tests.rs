@@ -13,6 +13,7 @@ use tower::ServiceExt as _;
 use super::json::{InputRow, OutputRow};
 use super::*;
 
+mod quotas;
 mod released;
 
 async fn send_request(method: &str, path: &str, body: impl Into<Body>) -> (StatusCode, Value) {

@@ -21,6 +21,8 @@ import java.util.stream.Collectors;
 final class FailoverTransport {
     private static final long MIN_BACKOFF_NANOS = TimeUnit.MILLISECONDS.toNanos(20);
     private static final long MAX_BACKOFF_NANOS = TimeUnit.MILLISECONDS.toNanos(500);
+    /** The time that must remain for a rate-limited retry, whose timeout would make the outcome unknown. */
+    private static final long RETRY_MARGIN_NANOS = TimeUnit.SECONDS.toNanos(1);
 
     private final List<URI> addresses;
     private final Http http;
@@ -72,7 +74,12 @@ final class FailoverTransport {
                 hasResponded = true;
                 return response;
             } catch (AttemptFailure failure) {
-                if (failure.kind == AttemptFailure.Kind.REJECTED) {
+                boolean isLimited = failure.kind == AttemptFailure.Kind.RATE_LIMITED;
+                // The quota applies to the whole cluster, so the retry stays at this server.
+                if (isLimited && sleep(failure.retryAfter.toNanos(), deadline - RETRY_MARGIN_NANOS)) {
+                    continue;
+                }
+                if (isLimited || failure.kind == AttemptFailure.Kind.REJECTED) {
                     throw error(request, mayBeApplied, failure, List.of(failure));
                 }
                 failures.put(server, failure);
@@ -118,6 +125,11 @@ final class FailoverTransport {
             long maxDelay = Math.min(MIN_BACKOFF_NANOS << doublings, MAX_BACKOFF_NANOS);
             delay = ThreadLocalRandom.current().nextLong(maxDelay / 2, maxDelay);
         }
+        return sleep(delay, deadline);
+    }
+
+    /** Sleeps unless the delay would reach the deadline. Returns whether another attempt may follow. */
+    private static boolean sleep(long delay, long deadline) {
         if (deadline - System.nanoTime() <= delay) {
             return false;
         }
@@ -139,6 +151,6 @@ final class FailoverTransport {
         String id = request.method().equals("POST") && request.target().endsWith("/rows") ? request.id() : null;
         return mayBeApplied
                 ? new UnknownOutcomeException(text, id, last.getCause())
-                : new NotStoredException(last.code, text, last.getCause());
+                : new NotStoredException(last.code, text, last.getCause(), last.retryAfter);
     }
 }

@@ -182,12 +182,23 @@ final class Http {
         if (code == 0) {
             return json;
         }
-        throw new AttemptFailure(classify(status, code, json.path("stored")), code, json.get("msg").asText(), null);
+        Kind kind = classify(status, code, json.path("stored"));
+        Duration delay = kind == Kind.RATE_LIMITED ? retryAfter(response) : null;
+        throw new AttemptFailure(kind, code, json.get("msg").asText(), null, delay);
+    }
+
+    /** Returns the delay in the header {@code Retry-After}, or one second if a proxy has removed or rewritten it. */
+    private static Duration retryAfter(HttpResponse<?> response) {
+        var seconds = response.headers().firstValue("Retry-After").filter(text -> text.matches("[1-9][0-9]{0,8}"));
+        return Duration.ofSeconds(seconds.map(Long::parseLong).orElse(1L));
     }
 
     private static Kind classify(int status, int code, JsonNode stored) {
         if (stored.isNull() || stored.isMissingNode() && (status == 504 || code == StelaException.NO_RESPONSE)) {
             return Kind.UNKNOWN;
+        }
+        if (code == StelaException.RATE_LIMITED) {
+            return Kind.RATE_LIMITED;
         }
         return status == 503 || RETRYABLE_CODES.contains(code) ? Kind.UNAVAILABLE : Kind.REJECTED;
     }

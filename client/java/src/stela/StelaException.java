@@ -4,6 +4,11 @@ package stela;
 public sealed class StelaException extends RuntimeException permits NotStoredException, UnknownOutcomeException {
     private static final long serialVersionUID = 1;
 
+    /** The code of a write to a database that has reached its storage quota. The client does not retry it. */
+    public static final int QUOTA_EXCEEDED = 189;
+    /** The code of a write that exceeds a write rate quota for longer than the client's timeout allows it to wait. */
+    public static final int RATE_LIMITED = 190;
+
     static final int TABLE_NOT_FOUND = 100;
     static final int UNKNOWN_OUTCOME = 172;
     static final int BUSY = 174;

@@ -1,0 +1,55 @@
+//! Decides whether a put that a write rate quota has rejected waits and is sent again.
+
+use std::time::{Duration, Instant};
+
+use stela_types::quota::retry_after;
+
+use super::attempts::backoff;
+use super::{Shared, WriteError};
+
+/// The time that must remain for a retry. If it timed out, a definite rejection would become an unknown outcome.
+const RETRY_MARGIN: Duration = Duration::from_secs(1);
+
+/// The retry state of one rate-limited write.
+pub(super) struct RateLimitRetries<'a> {
+    shared: &'a Shared,
+    deadline: Instant,
+    first_rejection: Option<Instant>,
+    tries: u32,
+}
+
+impl<'a> RateLimitRetries<'a> {
+    pub(super) fn new(shared: &'a Shared, deadline: Instant) -> Self {
+        Self { shared, deadline, first_rejection: None, tries: 0 }
+    }
+
+    /// Waits for the delay that the tablet has stated. Returns `false` immediately if the write must fail instead.
+    /// `is_partly_stored` is set if failing would leave the request incomplete or its outcome unknown.
+    pub(super) async fn wait(&mut self, delay: Duration, is_partly_stored: bool) -> bool {
+        let (now, timeout) = (Instant::now(), self.shared.timeout);
+        let waited = now - *self.first_rejection.get_or_insert(now);
+        let remaining = self.deadline.saturating_duration_since(now);
+        let remaining = remaining.saturating_sub(RETRY_MARGIN.min(timeout / 4));
+        let allowed = match self.shared.completion_timeout.get() {
+            None => remaining,
+            Some(limit) if is_partly_stored => remaining.min(limit.saturating_sub(waited)),
+            Some(_) => return false,
+        };
+        if delay > allowed {
+            return false;
+        }
+        // The backoff keeps many writers with short delays from resending their rows in lockstep.
+        self.shared.driver.sleep(delay.max(backoff(self.tries)).min(allowed)).await;
+        self.tries += 1;
+        true
+    }
+}
+
+/// Returns the longest stated delay if some parts of a write have failed, and all of them only because of the rate.
+pub(super) fn longest_delay<T>(results: &[Result<T, WriteError>]) -> Option<Duration> {
+    let mut errors = results.iter().filter_map(|result| result.as_ref().err());
+    errors.try_fold(None, |longest, error| match error {
+        WriteError::Refused(refusal) => Some(longest.max(Some(retry_after(refusal)?))),
+        WriteError::Unknown(_) => None,
+    })?
+}
