@@ -31,11 +31,11 @@ find_binary() {
         || die "$bin is not Stela: set openmldb_bin_path in $deploy_dir/env.sh to the stela binary"
 }
 
-# Reads the hosts file into roles, endpoints and dirs.
+# Reads the hosts file into roles, endpoints, dirs and zones.
 read_hosts() {
-    roles=() endpoints=() dirs=()
+    roles=() endpoints=() dirs=() zones=()
     [[ -r $stela_hosts ]] || die "cannot read the hosts file $stela_hosts: write one, or set stela_hosts in $deploy_dir/env.sh"
-    local line section='' number=0 endpoint dir rest at
+    local line section='' number=0 endpoint dir rest zone at
     while read -r line || [[ -n $line ]]; do
         number=$((number + 1))
         line=${line%%#*}
@@ -51,6 +51,12 @@ read_hosts() {
         [[ $endpoint =~ ^[0-9]{1,3}(\.[0-9]{1,3}){3}:([1-9][0-9]{0,4})$ ]] \
             || line_error "$endpoint is not ip:port: write ip:port directory"
         ((BASH_REMATCH[2] < 65536)) || line_error "the port of $endpoint does not exist: it must be below 65536"
+        zone=''
+        if [[ $rest == zone=* ]]; then
+            zone=${rest#zone=} rest=''
+            [[ $zone =~ ^[A-Za-z0-9._-]{1,63}$ ]] \
+                || line_error "invalid zone '$zone': it must have 1 to 63 letters, digits, '-', '_' or '.'"
+        fi
         [[ $dir == /* && -z $rest ]] || line_error "write one directory after $endpoint, as an absolute path without spaces"
         dir=${dir%/}
         for at in "${!roles[@]}"; do
@@ -58,7 +64,7 @@ read_hosts() {
             [[ ${dirs[at]} != "$dir" || ${endpoints[at]%:*} != "${endpoint%:*}" ]] \
                 || line_error "$dir already belongs to ${endpoints[at]}: each server needs its own directory"
         done
-        roles+=("$section") endpoints+=("$endpoint") dirs+=("$dir")
+        roles+=("$section") endpoints+=("$endpoint") dirs+=("$dir") zones+=("$zone")
     done < <(settings "$stela_hosts")
     [[ " ${roles[*]} " == *' nameserver '* ]] || die "$stela_hosts names no nameserver: list them below [nameserver]"
     [[ " ${roles[*]} " == *' tablet '* ]] || die "$stela_hosts names no tablet: list them below [tablet]"

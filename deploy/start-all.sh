@@ -56,7 +56,7 @@ start() {
     fi
     for at in "${chosen[@]}"; do
         server "$at" launch "$bin" "${flags[@]}" "--nameservers=$nameservers" "--zk_root_path=$zk_root_path" "$@" \
-            || die "${endpoints[at]} was not started"
+            ${zones[at]:+"--zone=${zones[at]}"} || die "${endpoints[at]} was not started"
     done
     await_ready || die "not all servers run: correct the error above and start again; running servers continue"
 }

@@ -12,6 +12,9 @@ x-server: &server
 
 x-settings: &settings
   STELA_NAMESERVERS: ns1:6527,ns2:6527,ns3:6527
+  # Each container has its own address, but all of them fail with this machine. An orchestrator should pass the name of
+  # the node here, and the node's zone in STELA_ZONE.
+  STELA_HOST_NAME: ${HOSTNAME:-localhost}
 
 services:
   ns1:

@@ -168,6 +168,20 @@ pub(crate) const FLAGS: &[Flag] = &[
         "ip:port where a server listens, if --endpoint is the address of a proxy or of a container's host",
     ),
     flag(
+        "zone",
+        Kind::Text,
+        "",
+        SERVERS,
+        "the failure domain of this server, such as a rack or an availability zone; replicas of a partition are placed in different zones; set it on all servers or on none",
+    ),
+    flag(
+        "host_name",
+        Kind::Text,
+        "",
+        SERVERS,
+        "the machine on which this server runs (default: the host of --endpoint); set it if servers on one machine have different addresses, as containers do",
+    ),
+    flag(
         "nameservers",
         Kind::Text,
         "",

@@ -8,6 +8,7 @@ use std::time::Duration;
 use stela_common::guard::Guard;
 use stela_meta::LONGEST_ROUND_TRIP_MS;
 use stela_types::endpoint;
+use stela_types::locality::{Locality, LocalityError};
 
 use crate::credentials;
 use crate::flags::{FlagError, Flags};
@@ -72,11 +73,22 @@ fn common(flags: &Flags) -> Result<Common, FlagError> {
     Ok(Common { endpoint, listen, nameservers, dir, cluster })
 }
 
+fn locality(flags: &Flags) -> Result<Locality, FlagError> {
+    Locality::new(flags.text("zone"), flags.text("host_name")).map_err(|error| {
+        let source = match error {
+            LocalityError::Zone(_) => "--zone or STELA_ZONE",
+            LocalityError::Host(_) => "--host_name or STELA_HOST_NAME",
+        };
+        FlagError::new(format!("{error}; correct {source}"))
+    })
+}
+
 /// Builds the configuration of a nameserver.
 pub(super) fn nameserver(flags: &Flags) -> Result<stela_meta::Config, FlagError> {
     let Common { endpoint, listen, nameservers, dir, cluster } = common(flags)?;
     let mut config = stela_meta::Config::new(endpoint, nameservers, dir, cluster);
     config.listen = listen;
+    config.locality = locality(flags)?;
     config.bootstrap = flags.boolean("bootstrap");
     config.heartbeat_ms = flags.number("tablet_heartbeat_interval");
     config.lease_ms = lease(flags);
@@ -150,6 +162,7 @@ pub(super) fn tablet(flags: &Flags) -> Result<stela_tablet::Config, FlagError> {
     let Common { endpoint, listen, nameservers, dir, cluster } = common(flags)?;
     let mut config = stela_tablet::Config::new(endpoint, nameservers, dir, cluster);
     config.listen = listen;
+    config.locality = locality(flags)?;
     config.segment_bytes = *LOG_SEGMENT_BYTES.get().unwrap_or(&config.segment_bytes);
     let positive = |name: &str| match flags.number(name) {
         0 => Err(FlagError::new(format!("--{name}=0 is wrong: it takes a number above 0"))),
@@ -227,6 +240,33 @@ mod tests {
         );
         let error = tablet(&flags(&["--endpoint=x", ALL[1], ALL[2]])).unwrap_err().to_string();
         assert_eq!(error, "'x' is not ip:port; correct --endpoint, --listen and --nameservers");
+    }
+
+    #[test]
+    fn zone_and_host_name_are_validated() {
+        let localities = |flags: &Flags| {
+            let of_nameserver = nameserver(flags).map(|config| config.locality);
+            assert_eq!(tablet(flags).map(|config| config.locality), of_nameserver);
+            of_nameserver.map_err(|error| error.to_string())
+        };
+        let with = |more: &[&str]| localities(&flags(&[&ALL[..], more].concat()));
+        assert_eq!(with(&[]), Ok(Locality::default()));
+        let expected = Ok(Locality::new("eu-1a", "node7").unwrap());
+        assert_eq!(with(&["--zone=eu-1a", "--host-name=node7"]), expected);
+        let environment = |name: &str| match name {
+            "STELA_ZONE" => Some("eu-1a".to_owned()),
+            "STELA_HOST_NAME" => Some("node7".to_owned()),
+            _ => None,
+        };
+        let parsed = crate::flags::parse(&ALL.map(str::to_owned), environment);
+        assert_eq!(localities(&parsed.flags), expected);
+        for (flag, cause, remedy) in [
+            ("--zone=eu 1", "invalid zone \"eu 1\"", "correct --zone or STELA_ZONE"),
+            ("--host_name=a/b", "invalid host \"a/b\"", "correct --host_name or STELA_HOST_NAME"),
+        ] {
+            let error = with(&[flag]).unwrap_err();
+            assert!(error.starts_with(cause) && error.ends_with(remedy), "{error}");
+        }
     }
 
     #[test]
