@@ -10,7 +10,7 @@ pub(crate) fn help() -> String {
     for option in TableOption::ALL {
         for (value, description) in option.help {
             let assignment = format!("{}={value}", option.name);
-            help += &format!("{assignment:<16}  {description}\n");
+            help += &format!("{assignment:<18}  {description}\n");
         }
     }
     help + "\nExample: stela table set db1.orders sync=interval:100 min_insync=2 --nameservers 10.0.0.1:6527"
@@ -19,6 +19,17 @@ pub(crate) fn help() -> String {
 /// Returns whether the argument has the form `OPTION=VALUE` with a known option.
 pub(crate) fn is_option(word: &str) -> bool {
     word.split_once('=').is_some_and(|(name, _)| TableOption::named(name).is_some())
+}
+
+/// Returns the words that complete an option: `name=value` for each fixed value, and otherwise `name=`.
+pub(crate) fn completions() -> Vec<String> {
+    let words = TableOption::ALL.iter().flat_map(|option| {
+        // Placeholders are written in capitals.
+        let literal =
+            |value: &'static str| value.trim_end_matches(|c: char| c.is_ascii_uppercase());
+        option.syntax.split('|').map(move |value| format!("{}={}", option.name, literal(value)))
+    });
+    words.collect()
 }
 
 /// Parses the options of a new table.
@@ -47,10 +58,10 @@ pub(crate) fn name_value_pairs(options: &Options) -> Vec<(&'static str, String)>
 pub(crate) fn options_table(options: &Options) -> Table {
     let mut table = Table::new(&["option", "value"]);
     for (name, value) in name_value_pairs(options) {
-        table.push(vec![
-            Cell::text(name),
-            value.parse::<u64>().map_or_else(|_| Cell::text(value.clone()), Cell::number),
-        ]);
+        // The name of a zone may consist of digits, but it is not a number.
+        let takes_number = TableOption::named(name).is_some_and(|option| option.syntax == "N");
+        let number = value.parse::<u64>().ok().filter(|_| takes_number);
+        table.push(vec![Cell::text(name), number.map_or_else(|| Cell::text(value), Cell::number)]);
     }
     table
 }
@@ -93,6 +104,20 @@ mod tests {
             let error = parse_new(words).unwrap_err().to_string();
             assert!(error.contains(text), "{words:?}: {error}");
         }
+    }
+
+    #[test]
+    fn zone_options_are_shown_only_if_set() {
+        let shown = |words: &[&str]| -> Vec<serde_json::Value> {
+            let rows = options_table(&parse_new(words).unwrap()).rows;
+            rows.into_iter().skip(4).flatten().map(|cell| cell.json).collect()
+        };
+        assert!(shown(&[]).is_empty());
+        let expected = serde_json::json!(["min_insync_zones", 2, "leader_zone", "007"]);
+        assert_eq!(
+            serde_json::Value::from(shown(&["min_insync_zones=2", "leader_zone=007"])),
+            expected
+        );
     }
 
     #[test]

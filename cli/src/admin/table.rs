@@ -13,7 +13,7 @@ use crate::print::Answer;
 /// The subcommands.
 #[derive(clap::Subcommand, Clone, Debug)]
 pub(crate) enum Command {
-    /// Change options: ack=all|leader sync=commit|interval:MS min_insync=N read=permit|confirm
+    /// Change the options of a table
     #[command(after_help = options::help())]
     Set {
         /// db.table

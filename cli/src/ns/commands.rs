@@ -74,15 +74,16 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         "create table",
         &[
             "create table_meta_file_path",
-            "create table_name ttl partition_num replica_num [colname:coltype:index] [ack=all|leader] [sync=commit|interval:ms] [min_insync=n] [read=permit|confirm] [replace=time]",
+            "create table_name ttl partition_num replica_num [colname:coltype:index] [ack=all|leader] [sync=commit|interval:ms] [min_insync=n] [read=permit|confirm] [replace=time] [min_insync_zones=n] [leader_zone=zone]",
         ],
         &[
             "create ./table_meta.txt",
             "create table1 144000 8 3",
             "create table2 latest:10 8 3 card:string:index mcc:string:index value:float",
             "create table3 0 8 3 card:string:index sync=interval:100 min_insync=2",
+            "create table4 0 8 3 min_insync_zones=2 leader_zone=eu-west-1a",
         ],
-        &[],
+        &[Free, Free, Free, Free, ArgKind::TableOptions],
         |s, args, _| Box::pin(create::create(s, args)),
     ),
     Command::new(

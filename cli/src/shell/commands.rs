@@ -25,6 +25,8 @@ pub(crate) enum ArgKind {
     Command,
     /// One of these words.
     Words(&'static [&'static str]),
+    /// Table options. This kind also applies to all further arguments.
+    TableOptions,
     /// Arbitrary text, without completion.
     Free,
 }
@@ -145,7 +147,9 @@ pub(crate) fn complete<S>(
         [] => ArgKind::Command,
         [name, args @ ..] => {
             let command = commands.iter().find(|c| c.name == *name);
-            command.and_then(|c| c.arg_kinds.get(args.len())).copied().unwrap_or(ArgKind::Free)
+            let kinds = command.map_or(&[][..], |c| c.arg_kinds);
+            let repeated = || kinds.last().filter(|kind| **kind == ArgKind::TableOptions);
+            kinds.get(args.len()).or_else(repeated).copied().unwrap_or(ArgKind::Free)
         }
     };
     match kind {
@@ -153,6 +157,7 @@ pub(crate) fn complete<S>(
             commands.iter().filter(|c| c.about.is_some()).map(|c| c.name.to_owned()).collect()
         }
         ArgKind::Words(words) => words.iter().map(|word| (*word).to_owned()).collect(),
+        ArgKind::TableOptions => crate::options::completions(),
         ArgKind::Free => Vec::new(),
         kind => names(kind),
     }
@@ -180,6 +185,19 @@ mod tests {
             (Some("showtable"), Some("showtable"), Some("get"))
         );
         assert_eq!(near("nonsense"), None);
+    }
+
+    #[test]
+    fn table_options_are_completed_in_every_further_argument() {
+        let run: Handler<()> = |(), _, _| ready_answer(exit());
+        let kinds = &[ArgKind::Free, ArgKind::TableOptions];
+        let commands = [Command::new("create", "", &["create"], &["create"], kinds, run)];
+        let next = |words: &[&str]| complete(&commands, words, |_| Vec::new());
+        assert_eq!(next(&["create"]), [""; 0]);
+        let offered = next(&["create", "t", "ack=all"]);
+        for word in ["ack=leader", "sync=interval:", "min_insync_zones=", "leader_zone="] {
+            assert!(offered.iter().any(|offer| offer == word), "{word}: {offered:?}");
+        }
     }
 
     #[test]

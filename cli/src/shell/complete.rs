@@ -39,7 +39,10 @@ impl Completer {
         found.retain(|name| name.starts_with(&before[start..]));
         found.sort_unstable();
         found.dedup();
-        if let [only] = &mut found[..] {
+        // A word that ends with a separator still needs its value.
+        if let [only] = &mut found[..]
+            && !only.ends_with(['=', ':'])
+        {
             only.push(' ');
         }
         (start, found)

@@ -142,7 +142,9 @@ impl NewTable {
         if name == "distribution" {
             return self.distribution(cursor).map(|()| None);
         }
-        let value = cursor.text(&format!("the value of {name}"))?.to_lowercase();
+        let value = cursor.text(&format!("the value of {name}"))?;
+        // Zone names are case-sensitive.
+        let value = if name == "leader_zone" { value } else { value.to_lowercase() };
         let count = || {
             value
                 .parse()

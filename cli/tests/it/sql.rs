@@ -71,6 +71,7 @@ const DEFINITIONS: [(&str, &str); 20] = [
         "CREATE TABLE t (a string, at bigint, INDEX(KEY=a, TS=at, TIME_UNIT='s')) OPTIONS(replace='time', sync='interval:50')",
         "SYNC='interval:50', REPLACE='time');",
     ),
+    ("CREATE TABLE t (a string) OPTIONS(leader_zone='EU-1a')", "LEADER_ZONE='EU-1a');"),
 ];
 
 fn run(cluster: &Cluster, script: &str) -> Outcome {

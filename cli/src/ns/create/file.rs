@@ -73,6 +73,10 @@ fn build(message: &Message) -> Result<Table> {
             ("replace", Value::Word(word)) => {
                 table.options.replace = Replace::parse(word).ok_or_else(malformed)?;
             }
+            // These fields are Stela extensions too.
+            ("min_insync_zones" | "leader_zone", Value::Word(word)) => {
+                table.options.set(name, word)?
+            }
             // These fields are ignored. The database comes from the session.
             ("seg_cnt" | "compress_type" | "storage_mode" | "format_version" | "db", _) => {}
             _ => return Err(malformed()),
@@ -201,6 +205,17 @@ mod tests {
         assert_eq!(table.indexes[0].ttl.to_string(), "10min&&2");
         assert!(!read_text("name: 't'").unwrap().has_schema());
         assert_eq!(read_text("name: 't' replace: 'time'").unwrap().options.replace, Replace::Time);
+    }
+
+    #[test]
+    fn parses_the_zone_options() {
+        let table = read_text("name: 't' min_insync_zones: 2 leader_zone: 'EU-1a'").unwrap();
+        assert_eq!(
+            (table.options.min_insync_zones, table.options.leader_zone.as_str()),
+            (2, "EU-1a")
+        );
+        let error = read_text("name: 't' leader_zone: 'a b'").unwrap_err();
+        assert!(error.contains("'leader_zone=a b'"), "{error}");
     }
 
     #[test]
