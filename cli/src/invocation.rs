@@ -131,9 +131,15 @@ pub(crate) const COMMANDS: &[Command] = &[
     ),
     clap_command(
         "table",
-        "show or set the options of a table: ack, sync, min_insync, read",
+        "show or set the options of a table, such as ack, min_insync and leader_zone",
         group::<admin::table::Command>,
         |m| Ok(admin::table::run(read(m)?)),
+    ),
+    clap_command(
+        "quota",
+        "show or set the storage and write rate quotas of databases",
+        group::<admin::quota::Command>,
+        |m| Ok(admin::quota::run(read(m)?)),
     ),
     clap_command(
         "ops",

@@ -13,7 +13,7 @@ use stela_proto::nameserver::change_members_request::Change;
 use stela_proto::nameserver::{ShowLevelReply, WriteReply};
 use stela_types::code::{Code, Refusal};
 
-use super::{Cluster, block_on, members, metadata, recover, with_prefix};
+use super::{Cluster, block_on, members, metadata, placement, recover, with_prefix};
 use crate::print::{Answer, AnswerPart, Cell, Table};
 
 /// The subcommands.
@@ -44,6 +44,18 @@ Examples:
     },
     /// List the nameservers with their role, reachability and lag
     Members {
+        #[command(flatten)]
+        cluster: Cluster,
+    },
+    /// Show the zone, host and capacity of each server, and the failures that each table survives
+    #[command(after_help = "\
+A table survives the loss of a zone, a host or a server if every partition keeps an in-sync replica, whichever one is \
+lost. Its writes survive if min_insync and min_insync_zones are still met. The column achievable shows what the table \
+would survive with the best placement. With --output json, four lines list the nameservers, the tablets, the tables \
+and the running moves.
+
+Example: stela cluster placement --nameservers 10.0.0.1:6527")]
+    Placement {
         #[command(flatten)]
         cluster: Cluster,
     },
@@ -171,6 +183,7 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
     let (hold, release, raise, cluster) = match command {
         Command::Level { hold, release, raise, cluster } => (hold, release, raise, cluster),
         Command::Members { cluster } => return members::show(&cluster),
+        Command::Placement { cluster } => return placement::show(&cluster),
         Command::Add { endpoint, cluster } => {
             return members::change(Change::Promote, &endpoint, "", true, &cluster);
         }

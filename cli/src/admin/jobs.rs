@@ -10,7 +10,7 @@ use anyhow::{Result, bail};
 use stela_client::Admin;
 use stela_proto::nameserver::JobRow;
 
-use super::{Cluster, block_on, with_prefix};
+use super::{Cluster, block_on, dry_run, with_prefix};
 use crate::print::{Answer, Cell, Table};
 
 /// The interval between progress requests.
@@ -24,6 +24,24 @@ pub(crate) struct JobArgs {
     wait: bool,
     #[command(flatten)]
     cluster: Cluster,
+}
+
+/// The arguments of commands that start a job, or only show its moves.
+#[derive(clap::Args, Clone, Debug)]
+pub(crate) struct ScaleArgs {
+    /// List the moves and their effect on fault tolerance, and change nothing
+    #[arg(long, alias = "dry_run", conflicts_with = "wait")]
+    dry_run: bool,
+    #[command(flatten)]
+    start: JobArgs,
+}
+
+/// Starts a `scaleout` or `scalein` job, or shows its moves.
+pub(crate) fn scale(kind: &str, endpoints: &[String], args: &ScaleArgs) -> Result<ExitCode> {
+    if args.dry_run {
+        return dry_run::run(kind, endpoints, &args.start.cluster);
+    }
+    start(kind, endpoints, false, &args.start)
 }
 
 /// Starts a job for these tablets.

@@ -9,6 +9,7 @@ pub(crate) mod backup;
 pub(crate) mod cert;
 pub(crate) mod cluster;
 pub(crate) mod doctor;
+mod dry_run;
 mod elect;
 mod elect_all;
 pub(crate) mod inspect;
@@ -17,7 +18,10 @@ pub(crate) mod lost;
 mod members;
 mod metadata;
 pub(crate) mod ops;
+mod placement;
+pub(crate) mod quota;
 mod recover;
+mod size;
 pub(crate) mod table;
 pub(crate) mod user;
 

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 
-use super::jobs::{self, JobArgs};
+use super::jobs::{self, JobArgs, ScaleArgs};
 use super::{Cluster, elect, elect_all};
 
 /// The subcommands.
@@ -19,16 +19,18 @@ Example: stela ops recoverdata --wait --nameservers 10.0.0.1:6527")]
     /// Spread replicas and leaders over all tablets, including new ones
     #[command(after_help = "\
 Example: stela ops scaleout --wait --nameservers 10.0.0.1:6527")]
-    Scaleout(JobArgs),
+    Scaleout(ScaleArgs),
     /// Drain tablets, so that they can be shut down
     #[command(after_help = "\
+With --dry-run, the exit status is 1 if some replicas fit on no other tablet.
+
 Example: stela ops scalein --endpoints 10.0.0.4:9527 --wait --nameservers 10.0.0.1:6527")]
     Scalein {
         /// The tablets
         #[arg(long, value_name = "HOST:PORT,...", required = true, value_delimiter = ',')]
         endpoints: Vec<String>,
         #[command(flatten)]
-        start: JobArgs,
+        args: ScaleArgs,
     },
     /// Move leadership away from a tablet before it is stopped
     #[command(after_help = "\
@@ -117,8 +119,8 @@ Examples:
 pub(crate) fn run(command: Command) -> Result<ExitCode> {
     match command {
         Command::Recoverdata(start) => jobs::start("recoverdata", &[], false, &start),
-        Command::Scaleout(start) => jobs::start("scaleout", &[], false, &start),
-        Command::Scalein { endpoints, start } => jobs::start("scalein", &endpoints, false, &start),
+        Command::Scaleout(args) => jobs::scale("scaleout", &[], &args),
+        Command::Scalein { endpoints, args } => jobs::scale("scalein", &endpoints, &args),
         Command::PreUpgrade { endpoints, allow_single_replica, start } => {
             jobs::start("pre-upgrade", &[endpoints], allow_single_replica, &start)
         }
