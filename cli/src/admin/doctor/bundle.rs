@@ -29,6 +29,10 @@ pub(super) fn write(path: &Path, facts: &Facts, found: &[Finding]) -> Result<()>
     add("tablets.txt".into(), format!("{:#?}\n", facts.tablets))?;
     add("tables.txt".into(), format!("{:#?}\n", facts.tables))?;
     add("operations.txt".into(), format!("{:#?}\n", facts.ops))?;
+    if let Some(placement) = &facts.placement {
+        add("placement.txt".into(), format!("{placement:#?}\n"))?;
+        add("quotas.txt".into(), format!("{:#?}\n", facts.quotas))?;
+    }
     for (endpoint, metrics) in &facts.servers {
         let text = match metrics {
             Ok(metrics) => metrics.text.clone(),

@@ -35,6 +35,13 @@ pub(super) struct Facts {
     pub(super) tablets: Vec<pb::TabletRow>,
     pub(super) tables: Vec<pb::TableRow>,
     pub(super) ops: Vec<pb::OpRow>,
+    /// The placement of servers and tables, unless the leading nameserver is too old to report it or did not respond.
+    pub(super) placement: Option<pb::ShowPlacementReply>,
+    /// The error of the request for `placement`, unless the nameserver is too old for it.
+    pub(super) placement_error: Option<String>,
+    pub(super) quotas: Vec<pb::QuotaRow>,
+    /// The time of the snapshot, in seconds since 1970.
+    pub(super) now_secs: u64,
     /// The reason why the format level cannot be raised, or empty.
     pub(super) level_waits: String,
     /// The voting nameservers or, if they are unknown, those from the command line.
@@ -60,14 +67,16 @@ impl Facts {
         before: Option<&Self>,
     ) -> anyhow::Result<Self> {
         let admin = client.admin();
-        let mut facts = Self::default();
-        let (members, tablets, tables, ops, levels, cluster) = tokio::join!(
+        let mut facts = Self { now_secs: wall_ms() / 1000, ..Self::default() };
+        let (members, tablets, tables, ops, levels, cluster, placement, quotas) = tokio::join!(
             admin.members(),
             admin.show_tablet(),
             Box::pin(admin.show_table("", "", true)),
             admin.show_op_status("", "", None),
             admin.show_level(),
             admin.cluster(),
+            Box::pin(admin.show_placement()),
+            Box::pin(admin.show_quotas()),
         );
         if let Err(e) = &tablets
             && e.code == stela_client::Code::NotAllowed
@@ -88,6 +97,12 @@ impl Facts {
         take!(tables.tables, "the tables");
         take!(ops.ops, "the operations");
         facts.missing = missing;
+        match placement {
+            Ok(placement) => facts.placement = Some(placement),
+            Err(e) if e.code == stela_client::Code::LevelTooLow => {}
+            Err(e) => facts.placement_error = Some(e.text),
+        }
+        facts.quotas = quotas.map(|reply| reply.quotas).unwrap_or_default();
         let voters = facts.members.iter().filter(|m| m.voter).map(|m| m.endpoint.clone());
         facts.nameservers = voters.collect();
         let known = cluster.map(|cluster| cluster.nameservers).unwrap_or_default();

@@ -1,12 +1,14 @@
 //! Derives findings from the collected state of a cluster.
 //!
-//! `servers` checks individual servers, `tables` checks nameservers, tablets and partitions, and `cluster` checks
-//! cluster-wide state.
+//! `servers` checks individual servers, `tables` checks nameservers, tablets and partitions, `placement` checks
+//! failure domains, `capacity` checks space, moves and quotas, and `cluster` checks other cluster-wide state.
 //!
 //! **Invariants**: each finding has a remedy, with complete commands where possible, and names its row in the table in
 //! `docs/operate/troubleshooting.md`. The `runbook` drill causes these problems and runs the commands.
 
+mod capacity;
 mod cluster;
+mod placement;
 mod servers;
 mod tables;
 #[cfg(test)]
@@ -65,7 +67,7 @@ impl Finding {
 }
 
 /// The anchors of the rows in the table in `docs/operate/troubleshooting.md`.
-const ROWS: [&str; 31] = [
+const ROWS: [&str; 42] = [
     "auto-failover-off",
     "backup-here",
     "backup-late",
@@ -77,11 +79,17 @@ const ROWS: [&str; 31] = [
     "disk-full",
     "disk-nearly-full",
     "failed-operations",
+    "few-domains",
     "few-files",
+    "few-insync-zones",
     "few-nameservers",
+    "leader-zone-missing",
     "level-held",
+    "long-move",
     "lost-found",
+    "low-on-space",
     "memory-full",
+    "misplaced-replicas",
     "nameserver-down",
     "nameserver-without-vote",
     "nameservers-apart",
@@ -91,12 +99,17 @@ const ROWS: [&str; 31] = [
     "no-majority",
     "old-rules",
     "partition-not-served",
+    "quorum-less-safe",
+    "quota-full",
+    "quota-nearly-full",
     "replica-behind",
     "replicas-missing",
     "slow-disk",
     "tablet-offline",
     "tablet-unreachable",
     "versions",
+    "writes-less-safe",
+    "zones-incomplete",
 ];
 /// The maximum number of names that a finding lists.
 const MAX_LISTED_NAMES: usize = 5;
@@ -131,6 +144,12 @@ pub(super) fn findings(facts: &Facts) -> Vec<Finding> {
     tables::tablets(facts, &mut found);
     tables::partitions(facts, &mut found);
     servers::servers(facts, &mut found);
+    if let Some(reply) = &facts.placement {
+        placement::check(facts, reply, &mut found);
+        capacity::check_tablets(facts, &reply.tablets, &mut found);
+        capacity::check_moves(facts, &reply.moves, &mut found);
+    }
+    capacity::check_quotas(facts, &mut found);
     cluster::cluster(facts, &mut found);
     found.0.sort_by_key(|finding| finding.level);
     found.0
@@ -143,7 +162,7 @@ fn start_command<'a>(endpoints: impl IntoIterator<Item = &'a str>) -> String {
 }
 
 /// Formats how many items have a problem, followed by the first few names.
-fn summarize(names: &[String], singular: &str, plural: &str, problem: &str) -> String {
+pub(super) fn summarize(names: &[String], singular: &str, plural: &str, problem: &str) -> String {
     let subject = if names.len() == 1 { singular } else { plural };
     format!("{} {subject} {problem}: {}", names.len(), list_names(names))
 }

@@ -1,13 +1,14 @@
 //! `stela doctor`: diagnoses a cluster, and prints each problem with its impact and the command that fixes it.
 //!
-//! `facts` collects the state of all servers, `findings` evaluates it without I/O, `watch` repeats both, and `bundle`
-//! writes a support archive.
+//! `facts` collects the state of all servers, `findings` and `survival` evaluate it without I/O, `watch` repeats both
+//! steps, and `bundle` writes a support archive.
 
 mod bundle;
 mod facts;
 mod findings;
 mod metrics;
 mod quoting;
+mod survival;
 mod watch;
 
 use std::path::PathBuf;
@@ -17,6 +18,8 @@ use anyhow::Result;
 
 use self::facts::Facts;
 use self::findings::{Finding, Level, findings};
+use self::survival::statements;
+use super::placement::survival_cell;
 use super::{Cluster, block_on};
 use crate::print::{Answer, Cell, Table, escaped};
 
@@ -26,6 +29,7 @@ const MANUAL_PAGE: &str = "docs/operate/troubleshooting.md";
 /// The arguments.
 #[derive(clap::Args, Clone, Debug)]
 #[command(after_help = "\
+The report also states which failures the tables and the quorum of the nameservers survive right now. \
 The exit status is 1 if any finding is BAD or a WARNING. Suggested commands can be run as printed, after \
 you replace the words in capitals.
 
@@ -80,21 +84,35 @@ fn has_problems(found: &[Finding]) -> bool {
 /// Prints the full report.
 fn show(cluster: &Cluster, found: &[Finding], facts: &Facts) -> Result<()> {
     if cluster.output == "json" {
-        cluster.print_answer(&Answer::table(table(found)))?;
+        cluster.print_answer(&Answer::table(table(found, facts)))?;
     } else {
         crate::print_stdout(&text(found, facts));
     }
     Ok(())
 }
 
-fn table(found: &[Finding]) -> Table {
-    let names = ["level", "finding", "meaning", "cure", "commands", "server", "row"];
+/// Returns the rows of the JSON output: the findings, followed by a note for each statement of survival.
+fn table(found: &[Finding], facts: &Facts) -> Table {
+    let names = ["level", "finding", "meaning", "cure", "commands", "server", "row", "survives"];
     let mut table = Table::new(&names);
-    for Finding { row, server, level, title: what, impact: means, remedy: cure, commands } in found
-    {
+    for Finding { row, server, level, title, impact, remedy, commands } in found {
         let commands = commands.join("\n");
-        let texts = [level.name(), what, means, cure, &commands, server, row];
+        let texts = [level.name(), title, impact, remedy, &commands, server, row, ""];
         table.push(texts.into_iter().map(Cell::text).collect());
+    }
+    let (remedy, command) = ("see the placement for details", facts.command("cluster placement"));
+    for statement in statements(facts) {
+        let texts = [
+            Level::Note.name(),
+            &statement.text,
+            statement.meaning,
+            remedy,
+            &command,
+            "",
+            statement.row,
+        ];
+        let survives = statement.survives.map_or_else(Cell::none, survival_cell);
+        table.push(texts.into_iter().map(Cell::text).chain([survives]).collect());
     }
     table
 }
@@ -107,7 +125,15 @@ fn text(found: &[Finding], facts: &Facts) -> String {
         more => format!("{more} findings at {} servers:\n", facts.servers.len()),
     };
     found.iter().for_each(|finding| text += &format!("\n{}", format_finding(finding)));
-    text
+    match format_statements(facts).as_str() {
+        "" => text,
+        lines => format!("{text}\n{lines}"),
+    }
+}
+
+/// Formats the statements of survival, one per line.
+fn format_statements(facts: &Facts) -> String {
+    statements(facts).iter().map(|statement| escaped(&statement.text).into_owned() + "\n").collect()
 }
 
 fn healthy_summary(facts: &Facts) -> String {

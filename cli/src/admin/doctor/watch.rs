@@ -10,7 +10,7 @@ use stela_client::Client;
 
 use super::facts::Facts;
 use super::findings::{Finding, findings};
-use super::{format_finding, has_problems, healthy_summary, show};
+use super::{format_finding, format_statements, has_problems, healthy_summary, show};
 use crate::admin::Cluster;
 use crate::print::escaped;
 
@@ -34,15 +34,20 @@ pub(super) async fn run(cluster: &Cluster, wait: Option<u64>) -> Result<ExitCode
         let is_healthy = !has_problems(&found);
         let now: FindingsByKey =
             found.iter().map(|f| ((f.row, f.server.clone()), f.clone())).collect();
+        let survival = format_statements(&facts);
+        let is_survival_same = before.as_ref().is_some_and(|b| format_statements(b) == survival);
         match &known {
             None => show(cluster, &found, &facts)?,
-            Some(known) if changes(known, &now).is_empty() => {}
+            Some(known) if is_survival_same && changes(known, &now).is_empty() => {}
             Some(_) if cluster.output == "json" => show(cluster, &found, &facts)?,
             Some(known) => {
                 let time = stela_query::zones::local_now().format("%H:%M:%S");
                 changes(known, &now)
                     .iter()
                     .for_each(|text| crate::print_stdout(&format!("{time} {text}")));
+                for line in survival.lines().filter(|_| !is_survival_same) {
+                    crate::print_stdout(&format!("{time} {line}\n"));
+                }
                 if is_healthy {
                     crate::print_stdout(&format!("{time} {}\n", healthy_summary(&facts)));
                 }

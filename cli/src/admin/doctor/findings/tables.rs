@@ -6,6 +6,7 @@ use stela_meta::RaftConfig;
 use stela_proto::nameserver::{PartitionRow, ReplicaRow};
 
 use super::{Facts, Findings, Level, list_names, quoted, start_command, summarize};
+use crate::admin::placement::table_name;
 
 /// A replica that lags by more entries than this is reported.
 const MAX_LAG_ENTRIES: u64 = 10_000;
@@ -133,11 +134,7 @@ pub(super) fn partitions(facts: &Facts, found: &mut Findings) {
     let mut problems = PartitionProblems::default();
     for row in &facts.tables {
         let table = row.table.clone().unwrap_or_default();
-        let title = if table.db.is_empty() {
-            table.name.clone()
-        } else {
-            format!("{}/{}", table.db, table.name)
-        };
+        let title = table_name(&table.db, &table.name);
         for partition in &row.partitions {
             classify_partition(facts, &title, table.replica_num, partition, &mut problems);
         }

@@ -1,3 +1,5 @@
+mod placement;
+
 use std::collections::BTreeSet;
 
 use stela_common::fs;
@@ -5,6 +7,7 @@ use stela_proto::common::Table;
 use stela_proto::nameserver::{MemberRow, OpRow, PartitionRow, ReplicaRow, TableRow, TabletRow};
 
 use super::*;
+use crate::admin::doctor::survival::{QUORUM_ROW, TABLE_ROW};
 
 const HEALTHY: &str = "stela_info{role=\"tablet\",version=\"1\"} 1\nstela_clock_seconds 100\n\
     stela_tablet_disk_free_bytes 50\nstela_tablet_disk_bytes 100\nprocess_max_fds 1000000\n\
@@ -122,7 +125,8 @@ fn every_finding_has_its_row_in_the_manual() {
     let manual = fs::read_to_string(manual).unwrap();
     let anchor = |line: &str| Some(line.split_once("<a id=\"")?.1.split_once('"')?.0.to_owned());
     let listed: BTreeSet<String> = manual.lines().filter_map(anchor).collect();
-    assert_eq!(ROWS.map(str::to_owned).into_iter().collect::<BTreeSet<_>>(), listed);
+    let rows = ROWS.into_iter().chain([TABLE_ROW, QUORUM_ROW]);
+    assert_eq!(rows.map(str::to_owned).collect::<BTreeSet<_>>(), listed);
 }
 
 #[test]

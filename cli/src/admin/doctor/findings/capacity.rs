@@ -1,0 +1,142 @@
+//! Checks of the tablets' space and disks as the nameserver sees them, of running moves, and of quotas.
+
+use stela_proto::nameserver::{Move, TabletPlacement};
+
+use super::{Facts, Findings, Level, MAX_LISTED_NAMES, duration, summarize};
+use crate::admin::placement::table_name;
+use crate::admin::quota::describe_database;
+use crate::admin::size;
+
+/// A tablet that is low on space lacks memory if its indexes use this fraction of the limit, and otherwise disk space.
+const LOW_MEMORY_FRACTION: f64 = 0.85;
+/// An automatic move is reported once it has run this much longer than its copy takes at [`SLOW_COPY_BYTES_PER_SEC`].
+const MOVE_GRACE_SECS: u64 = 600;
+/// An eighth of the default of `--snapshot_transfer_mb_s`, because concurrent copies share that bandwidth.
+const SLOW_COPY_BYTES_PER_SEC: u64 = 8 << 20;
+/// A database that uses this fraction of its storage quota is reported.
+const QUOTA_WARNING_FRACTION: f64 = 0.9;
+
+/// Reports tablets that are low on space or have a slow disk. If a finding from the tablet's own metrics has the same
+/// cause, it is extended instead.
+pub(super) fn check_tablets(facts: &Facts, tablets: &[TabletPlacement], found: &mut Findings) {
+    for tablet in tablets.iter().filter(|tablet| tablet.healthy) {
+        if tablet.low_on_space {
+            report_low_space(facts, tablet, found);
+        }
+        let (endpoint, impact) = (&tablet.endpoint, "Its leaders move to other tablets.");
+        if tablet.slow_disk && !extend_finding(found, endpoint, &["slow-disk"], impact) {
+            let title = format!("the disk of {endpoint} is slow");
+            let remedy = "check what else uses this disk, or switch to a faster one";
+            found.add("slow-disk", Level::Warning, title, impact, remedy).for_server(endpoint);
+        }
+    }
+}
+
+fn report_low_space(facts: &Facts, tablet: &TabletPlacement, found: &mut Findings) {
+    let (endpoint, resources) = (&tablet.endpoint, tablet.resources.unwrap_or_default());
+    let (used, limit) = (resources.memory_used, resources.memory_limit);
+    let (related, cause, remedy): (&[&str], _, _) = if tablet.resources.is_none() {
+        (
+            &["disk-full", "memory-full", "disk-nearly-full"],
+            "memory or disk space".to_owned(),
+            "check both, and add a tablet or shorten the ttl of tables",
+        )
+    } else if limit > 0 && used as f64 >= limit as f64 * LOW_MEMORY_FRACTION {
+        (
+            &["memory-full"],
+            format!("memory: its indexes use {} of {}", size::format(used), size::format(limit)),
+            "raise --max_memory_mb, add a tablet, or shorten the ttl of tables",
+        )
+    } else {
+        (
+            &["disk-full", "disk-nearly-full"],
+            format!("disk space: {} are free", size::format(resources.disk_free)),
+            "add space or a tablet, or shorten the ttl of tables",
+        )
+    };
+    let impact = "Its leaders move to other tablets, and so do its replicas if they fit there.";
+    if !extend_finding(found, endpoint, related, impact) {
+        found
+            .add(
+                "low-on-space",
+                Level::Warning,
+                format!("{endpoint} is low on {cause}"),
+                impact,
+                remedy,
+            )
+            .for_server(endpoint)
+            .suggest(facts.command("cluster placement"));
+    }
+}
+
+/// Appends `impact` to the server's finding in the first of `rows` that has one. Returns whether there is one.
+fn extend_finding(found: &mut Findings, server: &str, rows: &[&str], impact: &str) -> bool {
+    let position = |row: &&str| found.0.iter().position(|f| f.row == *row && f.server == server);
+    let Some(at) = rows.iter().find_map(position) else { return false };
+    found.0[at].impact += &format!(" {impact}");
+    true
+}
+
+/// Reports automatic moves that take much longer than their size explains.
+pub(super) fn check_moves(facts: &Facts, moves: &[Move], found: &mut Findings) {
+    let age = |step: &Move| facts.now_secs.saturating_sub(step.start_time);
+    let is_overdue =
+        |step: &&Move| age(step) > MOVE_GRACE_SECS + step.bytes / SLOW_COPY_BYTES_PER_SEC;
+    let running = moves.iter().filter(|step| step.automatic && step.start_time != 0);
+    let overdue: Vec<&Move> = running.filter(is_overdue).collect();
+    if overdue.is_empty() {
+        return;
+    }
+    let describe = |step: &&Move| {
+        let (table, bytes) = (table_name(&step.db, &step.name), size::format(step.bytes));
+        format!("{table} {} to {} ({bytes}, {})", step.pid, step.to, duration(age(step) as f64))
+    };
+    let names: Vec<String> = overdue.iter().map(describe).collect();
+    let finding = found.add(
+        "long-move",
+        Level::Warning,
+        summarize(&names, "automatic move has", "automatic moves have", "been running for a long time"),
+        "Other moves and repairs may be waiting.",
+        "check the target's disk and network and --snapshot_transfer_mb_s, or cancel the move; its partition is then left alone for 10 minutes",
+    );
+    for step in overdue.iter().take(MAX_LISTED_NAMES) {
+        finding.suggest(facts.ns_command(&format!("cancelop {}", step.op)));
+    }
+}
+
+/// Reports databases that have reached their storage quota or are close to it.
+pub(super) fn check_quotas(facts: &Facts, found: &mut Findings) {
+    let (mut full, mut nearly_full) = (Vec::new(), Vec::new());
+    for row in &facts.quotas {
+        let limit = row.quota.unwrap_or_default().max_bytes;
+        if limit == 0 || (row.stored_bytes as f64) < limit as f64 * QUOTA_WARNING_FRACTION {
+            continue;
+        }
+        let (stored, quota) = (size::format(row.stored_bytes), size::format(limit));
+        let usage = format!("{} ({stored} of {quota})", describe_database(&row.db));
+        let group = if row.stored_bytes >= limit { &mut full } else { &mut nearly_full };
+        group.push((&row.db, usage));
+    }
+    for (databases, row, level, problem, impact) in [
+        (full, "quota-full", Level::Bad, "reached", "Puts are rejected. Reads and deletions work."),
+        (
+            nearly_full,
+            "quota-nearly-full",
+            Level::Warning,
+            "nearly reached",
+            "Puts will be rejected at the quota.",
+        ),
+    ] {
+        let (databases, usages): (Vec<&String>, Vec<String>) = databases.into_iter().unzip();
+        if databases.is_empty() {
+            continue;
+        }
+        let title = summarize(&usages, "storage quota is", "storage quotas are", problem);
+        let remedy = "delete rows, shorten the ttl of tables, or raise the quota";
+        let finding = found.add(row, level, title, impact, remedy);
+        for db in databases.into_iter().take(MAX_LISTED_NAMES) {
+            let db = if db.is_empty() { "--default-database".into() } else { super::quoted(db) };
+            finding.suggest(facts.command(&format!("quota set {db} --max-bytes SIZE")));
+        }
+    }
+}
