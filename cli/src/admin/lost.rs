@@ -10,6 +10,7 @@ use std::process::ExitCode;
 use anyhow::{Context as _, Result, bail};
 use stela_client::secure::{self, Channel};
 use stela_client::{Client, ReadFrom, Row, TableHandle};
+use stela_files::rate_quota::retry_rate_limited;
 use stela_proto::tablet::tablet_client::TabletClient;
 use stela_proto::tablet::{
     LostEntry, LostFile, LostListRequest, LostReadRequest, LostRemoveRequest, LostRow,
@@ -324,9 +325,9 @@ impl Tail {
             }
             let dimensions = row.dimensions.iter().map(|d| (d.index, d.key.clone())).collect();
             let again = Row { time: first.ts, dimensions, value: row.value.clone() };
-            client.put(table, vec![again]).await.with_context(|| {
-                format!("{written} rows are written; the row at offset {offset} failed")
-            })?;
+            retry_rate_limited(|| client.put(table, vec![again.clone()])).await.with_context(
+                || format!("{written} rows are written; the row at offset {offset} failed"),
+            )?;
             written += 1;
         }
         Ok(self.with_notes(Answer::done(format!(

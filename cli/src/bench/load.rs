@@ -1,6 +1,7 @@
 //! The load generator: concurrent callers that send the requests of a workload.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Error, Result, bail, ensure};
@@ -9,8 +10,9 @@ use futures::StreamExt as _;
 use parking_lot::Mutex;
 use rand::distr::Distribution as _;
 use rand::distr::weighted::WeightedIndex;
-use stela_client::{Client, Range, ReadFrom, Row, TableHandle};
+use stela_client::{Client, Code, Range, ReadFrom, Row, TableHandle, WriteError};
 use stela_common::clock::wall_ms;
+use stela_files::rate_quota::{retry_rate_limited, write_rate};
 use stela_proto::nameserver::PartitionRow;
 use stela_types::schema::{Options, Table};
 use tokio::task::JoinSet;
@@ -29,6 +31,8 @@ const MAX_CLIENT_UTILIZATION: f64 = 0.95;
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(60);
 /// The maximum number of rows per put while preloading.
 const PRELOAD_BATCH_ROWS: u64 = 100;
+/// The number of concurrent puts while preloading, unless there is a write rate quota.
+const PRELOAD_CONCURRENCY: usize = 64;
 
 /// The distribution from which keys are drawn.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
@@ -82,6 +86,8 @@ struct LoadPlan {
     interval: Option<Duration>,
     begin: Instant,
     end: Instant,
+    /// Whether the storage quota has rejected a put, which ends the run.
+    is_over_quota: AtomicBool,
 }
 
 impl LoadPlan {
@@ -108,7 +114,12 @@ impl LoadPlan {
             Workload::Get | Workload::Scan | Workload::Metadata => false,
         };
         if put {
-            return client.put(table, self.rows(table)).await.map(drop).map_err(Error::msg);
+            let outcome = retry_rate_limited(|| client.put(table, self.rows(table))).await;
+            if matches!(&outcome, Err(WriteError::Refused(error)) if error.code == Code::QuotaExceeded)
+            {
+                self.is_over_quota.store(true, Ordering::Relaxed);
+            }
+            return outcome.map(drop).map_err(Error::msg);
         }
         let key = key(self.keys.choose());
         if self.workload == Workload::Scan {
@@ -149,7 +160,7 @@ impl LoadPlan {
                     start = planned;
                 }
             }
-            if start >= self.end {
+            if start >= self.end || self.is_over_quota.load(Ordering::Relaxed) {
                 if self.workload == Workload::Metadata && sent % 2 == 1 {
                     // The last request created a database, which must be dropped again.
                     if let Err(error) = write_metadata(&client, table.name(), caller, sent).await {
@@ -253,21 +264,31 @@ async fn preload_rows(
     live: &mut impl FnMut(&str) -> std::io::Result<()>,
 ) -> Result<()> {
     let (all, now) = (u64::from(keys) * u64::from(rows), wall_ms());
-    let mut chunks = futures::stream::iter((0..all).step_by(PRELOAD_BATCH_ROWS as usize))
+    let rate = write_rate(client, "").await.unwrap_or(0);
+    if rate > 0 {
+        crate::eprint_status(&format!(
+            "a quota limits the writes of the benchmark to {rate} bytes per second"
+        ));
+    }
+    let (batch_rows, concurrency) = match rate {
+        0 => (PRELOAD_BATCH_ROWS, PRELOAD_CONCURRENCY),
+        rate => ((rate / value.len().max(1) as u64).clamp(1, PRELOAD_BATCH_ROWS), 1),
+    };
+    let mut chunks = futures::stream::iter((0..all).step_by(batch_rows as usize))
         .map(|from| {
             // Interleave the keys, as in time series that grow concurrently.
-            let rows = (from..all.min(from + PRELOAD_BATCH_ROWS)).map(|n| {
+            let rows = (from..all.min(from + batch_rows)).map(|n| {
                 let (row, number) = (n / u64::from(keys), (n % u64::from(keys)) as u32);
                 table.plain(key(number), value.clone(), now - u64::from(rows) + row)
             });
-            let (client, table, rows) = (client.clone(), table.clone(), rows.collect());
-            async move { client.put(&table, rows).await }
+            let (client, table, rows) = (client.clone(), table.clone(), rows.collect::<Vec<_>>());
+            async move { retry_rate_limited(|| client.put(&table, rows.clone())).await }
         })
-        .buffer_unordered(64);
+        .buffer_unordered(concurrency);
     let mut stored = 0;
     while let Some(outcome) = chunks.next().await {
         outcome.context("cannot store the rows to be read")?;
-        stored = all.min(stored + PRELOAD_BATCH_ROWS);
+        stored = all.min(stored + batch_rows);
         live(&format!("storing rows: {stored} of {all}"))?;
     }
     Ok(())
@@ -306,6 +327,7 @@ async fn run(
         interval: args.rate.map(|rate| Duration::from_secs(1) * callers / rate),
         begin,
         end: begin + args.duration(),
+        is_over_quota: AtomicBool::new(false),
     });
     let measured: Vec<Arc<Mutex<LatencyRecorder>>> = clients
         .iter()
@@ -327,7 +349,7 @@ async fn run(
     tokio::time::sleep_until(job.begin.into()).await;
     let since = Instant::now();
     let used = CpuUsage::now(&tablets, &clients).await;
-    while Instant::now() < job.end {
+    while Instant::now() < job.end && !job.is_over_quota.load(Ordering::Relaxed) {
         let left = job.end.saturating_duration_since(Instant::now());
         live(&format!("measuring, {} s left", left.as_secs() + 1))?;
         tokio::time::sleep(left.min(Duration::from_millis(500))).await;

@@ -2,8 +2,13 @@
 //!
 //! If a batch is rejected because of its content, its rows are retried one by one, so that the invalid row is reported
 //! with its line number. After any other error, reading stops, and the batches in flight are awaited and reported.
+//!
+//! Under a write rate quota, one batch is sent at a time, in puts that each take about a second of the quota.
 
+use std::cell::Cell;
 use std::io::Write;
+use std::pin::pin;
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 use futures::stream::{FuturesUnordered, StreamExt as _};
@@ -14,9 +19,12 @@ use tokio::sync::mpsc;
 
 use super::batch::{Batch, BatchOutcome, LineRange, ReadEvent};
 use super::report::Report;
+use crate::rate_quota::{retry_rate_limited, write_rate};
 
 const MAX_BATCHES_IN_FLIGHT: usize = 16;
-const PROGRESS_INTERVAL: std::time::Duration = std::time::Duration::from_millis(200);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
+/// The interval at which the write rate quota is looked up again, because an operator may change it during an import.
+const QUOTA_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Sends all batches of an input and reports their outcomes. Returns `false` if no further input should be read.
 pub(super) async fn send_batches<W: Write>(
@@ -26,6 +34,14 @@ pub(super) async fn send_batches<W: Write>(
     report: &mut Report<W>,
 ) -> Result<bool> {
     let mut interrupt = signal(SignalKind::interrupt()).context("cannot listen for signals")?;
+    let db = &table.schema().db;
+    let rate = Cell::new(write_rate(client, db).await.unwrap_or(0));
+    let mut poll_quota = pin!(async {
+        loop {
+            tokio::time::sleep(QUOTA_POLL_INTERVAL).await;
+            rate.set(write_rate(client, db).await.unwrap_or(rate.get()));
+        }
+    });
     let mut tick = tokio::time::interval(PROGRESS_INTERVAL);
     let mut in_flight = FuturesUnordered::new();
     let (mut more, mut last_sent_line) = (true, 0);
@@ -34,9 +50,10 @@ pub(super) async fn send_batches<W: Write>(
     while more || !in_flight.is_empty() || deferred.is_some() {
         if let Some(batch) = deferred.take_if(|_| in_flight.is_empty()) {
             last_sent_line = batch.range().last;
-            in_flight.push(Box::pin(send_batch(client, table, batch)));
+            in_flight.push(Box::pin(send_batch(client, table, batch, rate.get())));
         }
-        let may_read = more && deferred.is_none() && in_flight.len() < MAX_BATCHES_IN_FLIGHT;
+        let max_in_flight = if rate.get() == 0 { MAX_BATCHES_IN_FLIGHT } else { 1 };
+        let may_read = more && deferred.is_none() && in_flight.len() < max_in_flight;
         tokio::select! {
             Some(outcome) = in_flight.next() => if !report.batch_finished(outcome)? {
                 (more, deferred) = (false, None);
@@ -51,7 +68,7 @@ pub(super) async fn send_batches<W: Write>(
                         continue;
                     }
                     last_sent_line = batch.range().last;
-                    in_flight.push(Box::pin(send_batch(client, table, batch)));
+                    in_flight.push(Box::pin(send_batch(client, table, batch, rate.get())));
                 }
                 Some(ReadEvent::Bad { line, reason }) => report.bad_row(line, &reason)?,
                 Some(ReadEvent::Stopped) => more = report.stopped(),
@@ -59,42 +76,50 @@ pub(super) async fn send_batches<W: Write>(
                 None => more = false,
             },
             _ = tick.tick() => report.progress()?,
+            () = &mut poll_quota => {}
             _ = interrupt.recv(), if more => more = report.interrupted()?,
         }
     }
     Ok(report.finish_file(last_sent_line)?)
 }
 
-async fn send_batch(client: &Client, table: &TableHandle, batch: Batch) -> BatchOutcome {
-    let range = batch.range();
-    match client.put(table, batch.rows.clone()).await {
-        Ok(_) => BatchOutcome { stored: batch.rows.len() as u64, ..BatchOutcome::default() },
-        Err(error) if is_invalid_row_error(&error) => {
-            send_rows_individually(client, table, batch).await
-        }
-        Err(error) => BatchOutcome { failed: Some((range, error)), ..BatchOutcome::default() },
-    }
-}
-
-async fn send_rows_individually(
-    client: &Client,
-    table: &TableHandle,
-    batch: Batch,
-) -> BatchOutcome {
+/// Sends a batch. `rate` is the write rate quota in bytes per second, or 0.
+async fn send_batch(client: &Client, table: &TableHandle, batch: Batch, rate: u64) -> BatchOutcome {
     let (mut outcome, last) = (BatchOutcome::default(), batch.range().last);
-    for (line, row) in batch.lines.into_iter().zip::<Vec<Row>>(batch.rows) {
-        match client.put(table, vec![row]).await {
-            Ok(_) => outcome.stored += 1,
-            Err(error) if is_invalid_row_error(&error) => {
-                outcome.bad.push((line, error.to_string()))
-            }
-            Err(error) => {
-                outcome.failed = Some((LineRange { first: line, last }, error));
+    // The rows before `isolate_until` belong to a rejected put, and are sent one by one.
+    let (mut next, mut isolate_until) = (0, 0);
+    while next < batch.rows.len() {
+        let is_isolated = next < isolate_until;
+        let count = if is_isolated { 1 } else { rows_per_put(&batch.rows[next..], rate) };
+        let (rows, first) = (&batch.rows[next..next + count], batch.lines[next]);
+        match retry_rate_limited(|| client.put(table, rows.to_vec())).await {
+            Ok(_) => outcome.stored += count as u64,
+            Err(error) if !is_invalid_row_error(&error) => {
+                outcome.failed = Some((LineRange { first, last }, error));
                 break;
             }
+            Err(error) if is_isolated => outcome.bad.push((first, error.to_string())),
+            Err(_) => {
+                isolate_until = next + count;
+                continue;
+            }
         }
+        next += count;
     }
     outcome
+}
+
+/// Returns how many of the leading rows fit into one second of the quota, but at least one.
+fn rows_per_put(rows: &[Row], rate: u64) -> usize {
+    if rate == 0 {
+        return rows.len();
+    }
+    let mut bytes = 0;
+    let fits = |row: &&Row| {
+        bytes += row.value.len() + row.dimensions.iter().map(|(_, key)| key.len()).sum::<usize>();
+        bytes as u64 <= rate
+    };
+    rows.iter().take_while(fits).count().max(1)
 }
 
 /// Whether the request was rejected because of its content, so that nothing was stored.
@@ -112,5 +137,12 @@ mod tests {
         assert!(is_invalid_row_error(&WriteError::Refused(Code::InvalidDimension.into())));
         assert!(!is_invalid_row_error(&WriteError::Refused(Code::TableNotFound.into())));
         assert!(!is_invalid_row_error(&WriteError::Unknown("put failed".into())));
+    }
+
+    #[test]
+    fn a_put_takes_at_most_a_second_of_the_quota() {
+        let rows =
+            vec![Row { time: 1, dimensions: vec![(0, "key".into())], value: "1234567".into() }; 5];
+        assert_eq!([0, 1, 29, 30, 1_000].map(|rate| rows_per_put(&rows, rate)), [5, 1, 2, 3, 5]);
     }
 }

@@ -13,6 +13,7 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 use stela_client::{Client, Code, NewTable, ReadFrom, TableHandle, Ttl};
 use stela_common::clock::wall_ms;
+use stela_files::rate_quota::retry_rate_limited;
 
 use super::level;
 
@@ -150,7 +151,7 @@ impl CheckpointStore {
     /// Writes a value with the given timestamp. The value with the latest timestamp wins.
     pub(super) async fn set_at(&self, key: &str, value: &impl Serialize, time: u64) -> Result<()> {
         let row = self.table.plain(key.to_owned(), serde_json::to_vec(value)?, time);
-        self.client.put(&self.table, vec![row]).await?;
+        retry_rate_limited(|| self.client.put(&self.table, vec![row.clone()])).await?;
         Ok(())
     }
 

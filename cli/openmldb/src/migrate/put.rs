@@ -4,6 +4,7 @@ use anyhow::Result;
 use stela_client::{Client, Row, TableHandle};
 
 use stela_files::import::send::is_invalid_row_error;
+use stela_files::rate_quota::retry_rate_limited;
 
 /// Stores rows, unless they were already stored with the same `id`. Returns the position and reason of each row that
 /// the table rejects.
@@ -16,14 +17,15 @@ pub(super) async fn put_once(
     rows: Vec<Row>,
     id: &str,
 ) -> Result<Vec<(usize, String)>> {
-    match client.put_once(to, rows.clone(), id).await {
+    match retry_rate_limited(|| client.put_once(to, rows.clone(), id)).await {
         Ok(_) => return Ok(vec![]),
         Err(error) if is_invalid_row_error(&error) => {}
         Err(error) => return Err(error.into()),
     }
     let mut rejected = Vec::new();
     for (at, row) in rows.into_iter().enumerate() {
-        match client.put_once(to, vec![row], format!("{id} {at}")).await {
+        let put = || client.put_once(to, vec![row.clone()], format!("{id} {at}"));
+        match retry_rate_limited(put).await {
             Ok(_) => {}
             Err(error) if is_invalid_row_error(&error) => rejected.push((at, error.to_string())),
             Err(error) => return Err(error.into()),
