@@ -35,7 +35,7 @@ fn wait_for_backup(location: &str) -> u64 {
 
 /// Returns whether `stela doctor` reports the finding with this identifier.
 fn doctor_reports(cluster: &Cluster, finding: &str) -> bool {
-    rows(&cluster.try_stela(&["doctor"])).iter().any(|found| found["row"] == finding)
+    cluster.finding(finding).is_some()
 }
 
 /// Once there is a schedule, the nameserver creates a backup that can be restored.

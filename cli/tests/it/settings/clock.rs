@@ -12,6 +12,9 @@ use tokio_util::sync::CancellationToken;
 
 use crate::process::{Server, isolate};
 
+/// Longer than the minute for which the set of tablets must be stable before the nameserver balances them.
+pub const SETTLE_TIME: Duration = Duration::from_secs(61);
+
 /// These variables pass the nameserver's endpoint and directory to the child process.
 const ENDPOINT_VARIABLE: &str = "TEST_NAMESERVER_ENDPOINT";
 const DIRECTORY_VARIABLE: &str = "TEST_NAMESERVER_DIRECTORY";

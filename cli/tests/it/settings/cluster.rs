@@ -31,6 +31,14 @@ pub fn rows(outcome: &Outcome) -> Vec<Value> {
     serde_json::from_str(&outcome.out).unwrap_or_else(|error| panic!("{error}: {outcome:?}"))
 }
 
+/// Parses the output of a command that prints `N` tables with `--output=json`, one per line.
+#[track_caller]
+pub fn tables<const N: usize>(outcome: &Outcome) -> [Vec<Value>; N] {
+    let tables: Vec<Vec<Value>> =
+        outcome.out.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+    tables.try_into().unwrap_or_else(|_| panic!("expected {N} tables: {outcome:?}"))
+}
+
 /// A running cluster. Its servers use the longest timeouts, so that a busy machine causes no failover.
 pub struct Cluster {
     /// The tablets, in the order in which they were started.
@@ -68,8 +76,26 @@ impl Cluster {
 
     /// Starts another tablet and waits until it is registered.
     pub fn add_tablet(&mut self) {
+        self.add_tablet_with(&[]);
+    }
+
+    /// Starts a tablet for each of `names`, with `--zone` or `--host_name` set to that name, and waits until the
+    /// nameserver knows the names.
+    pub fn add_tablets_in(&mut self, flag: &str, names: &[&str]) {
+        for name in names {
+            self.add_tablet_with(&[&format!("--{flag}={name}")]);
+            let endpoint = self.tablet_endpoint(self.tablets.len() - 1);
+            wait_until("the nameserver knows the tablet's locality", || {
+                let [_, tablets, ..] = tables::<4>(&self.stela(&["cluster", "placement"]));
+                let is_named = |row: &Value| row["zone"] == *name || row["host"] == *name;
+                tablets.iter().any(|row| row["endpoint"] == endpoint && is_named(row))
+            });
+        }
+    }
+
+    fn add_tablet_with(&mut self, more_flags: &[&str]) {
         let number = self.tablets.len();
-        let mut tablet = Server::start(&[
+        let flags: [&str; 7] = [
             "--role=tablet",
             &format!("--endpoint={}", self.tablet_endpoint(number)),
             &format!("--nameservers={}", self.nameserver_endpoint()),
@@ -77,7 +103,8 @@ impl Cluster {
             "--replica_lag_ms=60000",
             "--slow_follower_ms=0",
             "--make_snapshot_time=24",
-        ]);
+        ];
+        let mut tablet = Server::start(&[&flags[..], more_flags].concat());
         tablet.wait_for_line("tablet ready");
         self.tablets.push(tablet);
         self.wait_for_online_tablets(number + 1);
@@ -169,6 +196,11 @@ impl Cluster {
     pub fn led_by(&self, number: usize, table: &str) -> usize {
         let leader = (self.tablet_endpoint(number), true);
         self.replicas(table).iter().filter(|replica| **replica == leader).count()
+    }
+
+    /// Returns the finding of `stela doctor` with this identifier, if there is one.
+    pub fn finding(&self, id: &str) -> Option<Value> {
+        rows(&self.try_stela(&["doctor"])).into_iter().find(|finding| finding["row"] == id)
     }
 
     /// Scans a key and returns its values, newest first.

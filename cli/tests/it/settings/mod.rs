@@ -1,4 +1,4 @@
-//! Every `confset` key, table option and ttl kind has a test that observes its effect on real processes.
+//! Every `confset` key, table option, ttl kind and locality flag has a test that observes its effect on real processes.
 //!
 //! Each name in the lists below becomes a test that calls the function of the same name. That function must fail if the
 //! servers store the setting and ignore it, so reading the value back is not enough.
@@ -9,6 +9,7 @@ pub mod cluster;
 mod completeness;
 mod expiry;
 pub mod http;
+mod locality;
 mod options;
 mod switches;
 
@@ -65,8 +66,20 @@ mod confset {
     );
 }
 
+mod flag {
+    #[test]
+    fn zone() {
+        super::locality::check_flag("zone", "zone");
+    }
+
+    #[test]
+    fn host_name() {
+        super::locality::check_flag("host_name", "host");
+    }
+}
+
 mod table_option {
-    option_tests!(ack, sync, min_insync, read, replace);
+    option_tests!(ack, sync, min_insync, read, replace, min_insync_zones, leader_zone);
 }
 
 mod ttl {

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::clock;
 use super::cluster::{Cluster, wait_until};
 use super::http::Request;
 
@@ -130,17 +131,69 @@ pub fn min_insync() {
     wait_until("the follower has left all in-sync sets", || under_replicated(&cluster) == 3.0);
     put(&cluster, CONTROL).expect_ok();
     for table in CONFIGURED {
-        // The client retries this error until its timeout. On a busy machine it may time out before the first response.
-        wait_until("the write is rejected for lack of replicas", || {
-            let command = format!("--cmd=put {table} rejected 1 v");
-            let flags = ["ns-client", "--strict_exit", "--request_timeout_ms=300", &command];
-            let outcome = cluster.try_stela(&flags);
-            assert_ne!(outcome.status, 0, "{table} accepted a write with one replica in sync");
-            outcome.err.contains("not enough replicas in sync")
-        });
+        wait_for_rejection(&cluster, table);
         cluster.stela(&["table", "set", table, "min_insync=1"]);
         put(&cluster, table).expect_ok();
     }
+}
+
+/// Waits until a write is rejected because too few replicas are in sync, and fails if one is accepted.
+fn wait_for_rejection(cluster: &Cluster, table: &str) {
+    // The client retries this error until its timeout. On a busy machine it may time out before the first response.
+    wait_until("the write is rejected for lack of replicas", || {
+        let command = format!("--cmd=put {table} rejected 1 v");
+        let flags = ["ns-client", "--strict_exit", "--request_timeout_ms=300", &command];
+        let outcome = cluster.try_stela(&flags);
+        assert_ne!(outcome.status, 0, "{table} accepted a write with too few replicas in sync");
+        outcome.err.contains("not enough replicas in sync")
+    });
+}
+
+/// With two replicas left in one zone, `min_insync_zones=2` rejects writes and `min_insync=2` accepts them.
+pub fn min_insync_zones() {
+    let mut cluster = Cluster::start(0);
+    cluster.add_tablets_in("zone", &["a", "a", "b"]);
+    cluster.command(&format!("create {CONTROL} 0 1 3 min_insync=2"));
+    cluster.command("create changed 0 1 3");
+    cluster.stela(&["table", "set", "changed", "min_insync_zones=2"]);
+    cluster.command("create created 0 1 3 min_insync_zones=2");
+    let put = |cluster: &Cluster, table: &str| cluster.command(&format!("put {table} k 1 v"));
+    for table in ["created", "changed", CONTROL] {
+        put(&cluster, table);
+    }
+    assert_eq!(cluster.finding("few-insync-zones"), None);
+
+    cluster.tablets[2].kill();
+    cluster.wait_for_online_tablets(2);
+    put(&cluster, CONTROL);
+    wait_until("the doctor reports the missing zone", || {
+        cluster.finding("few-insync-zones").is_some()
+    });
+    for table in CONFIGURED {
+        wait_for_rejection(&cluster, table);
+        cluster.stela(&["table", "set", table, "min_insync_zones=1"]);
+        put(&cluster, table);
+    }
+}
+
+/// With `leader_zone` the tablet in that zone leads all partitions. Without it the leaders are spread.
+pub fn leader_zone() {
+    clock::serve_if_child();
+    let mut cluster = Cluster::start_with(0, |ip, root| {
+        clock::start_nameserver("settings::table_option::leader_zone", ip, root)
+    });
+    cluster.add_tablets_in("zone", &["a", "b"]);
+    let leaders =
+        |cluster: &Cluster, table: &str| [0, 1].map(|tablet| cluster.led_by(tablet, table));
+    cluster.command("create changed 0 4 2");
+    cluster.command("create created 0 4 2 leader_zone=b");
+    assert_eq!(leaders(&cluster, "changed"), [2, 2]);
+    assert_eq!(leaders(&cluster, "created"), [0, 4]);
+
+    // Zone b already has most leaders, so balancing would not make this move.
+    cluster.stela(&["table", "set", "changed", "leader_zone=b"]);
+    clock::advance(&mut cluster.nameserver, clock::SETTLE_TIME);
+    wait_until("the leaders have moved to zone b", || leaders(&cluster, "changed") == [0, 4]);
 }
 
 /// With `read=permit` the leader still answers just after its follower was paused. With `read=confirm` it waits.

@@ -1,12 +1,7 @@
 //! The effects of the `confset` keys that control failover and placement.
 
-use std::time::Duration;
-
 use super::clock;
 use super::cluster::{Cluster, rows, wait_until};
-
-/// Longer than the minute for which the set of tablets must be stable before the nameserver balances them.
-const SETTLE_TIME: Duration = Duration::from_secs(61);
 
 /// Returns once the controller has planned with the current state, so that anything it would do automatically has begun.
 ///
@@ -54,7 +49,7 @@ pub fn auto_balance() {
     cluster.add_tablet();
     cluster.command("create control 0 1 1");
     cluster.command("put control k 1 v");
-    clock::advance(&mut cluster.nameserver, SETTLE_TIME);
+    clock::advance(&mut cluster.nameserver, clock::SETTLE_TIME);
     wait_for_planning(&cluster, "control");
     let operations = rows(&cluster.command("showopstatus t"));
     assert!(operations.is_empty(), "replicas moved with auto_balance off: {operations:?}");
