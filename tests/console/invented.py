@@ -30,10 +30,11 @@ def table(name: str, partitions: int, lost: int | None, entries: int) -> dict[st
     return {
         "db": "", "name": name, "replicas": 3, "partitions": counts, "rows": sum(offsets), "memory": sum(offsets) * 60,
         "entries": sum(offsets), "map": {"states": states, "replicas": in_sync, "offsets": offsets, "reasons": []},
+        "survives": "zone" if lost is None else "server",
     }  # fmt: skip
 
 
-def cluster(sizes: dict[str, int], lost: int | None = None, reason: str = "") -> dict[str, Any]:
+def cluster(sizes: dict[str, int], lost: int | None = None, reason: str = "", host: str = "node1") -> dict[str, Any]:
     """Returns a nameserver response in which tablet `lost` is offline and an operation failed with `reason`."""
     now = time.time()
     tables = [table(name, size, lost, int(now * 7) % 1_000_000) for name, size in sorted(sizes.items())]
@@ -43,6 +44,8 @@ def cluster(sizes: dict[str, int], lost: int | None = None, reason: str = "") ->
     nameserver = {"endpoint": "127.0.0.1:6527", "leads": True, "votes": True, "answers": True, "behind": 0}
     nameserver["version"] = "0.1.0+3aefb4a12345"
     tablet = {"age_ms": 90_000, "leads": 1, "follows": 2, "leaving": False, "unreachable": "", "version": ""}
+    nameserver |= {"zone": "eu-west-1a", "host": "node1"}
+    tablet |= {"zone": "eu-west-1b", "host": host}
     failed = {
         "id": 7, "kind": "kMigrateOP", "db": "", "table": next(iter(sizes)), "pid": 3, "tablets": TABLETS[:2],
         "task": "kLoadTable", "age_s": 60, "why": reason,
@@ -54,6 +57,7 @@ def cluster(sizes: dict[str, int], lost: int | None = None, reason: str = "") ->
         "version": "0",
         "verdict": good if lost is None else bad,
         "nameservers": [nameserver],
+        "quorum_survives": "host",
         "tablets": {
             "rows": [{"endpoint": at, "healthy": n != lost, **tablet} for n, at in enumerate(TABLETS)],
             "all": len(TABLETS),

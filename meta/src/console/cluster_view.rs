@@ -17,6 +17,7 @@ use stela_types::schema::Table;
 use super::live::LiveStatus;
 use super::operations::{Operations, operations};
 use super::partitions::{self, HealthCounts, Mapper, PartitionHealth, PartitionMap};
+use super::placement::FailureDomains;
 use super::verdict::{ClusterFacts, Verdict, verdict};
 use crate::control::backups;
 
@@ -50,6 +51,9 @@ pub(super) struct ConsoleData {
     version: String,
     verdict: Verdict,
     nameservers: Vec<NameserverSummary>,
+    /// The largest failure domain whose loss the quorum survives: `zone`, `host`, `server` or `nothing`. It is `null` if
+    /// unknown.
+    quorum_survives: Option<&'static str>,
     tablets: TruncatedList<TabletSummary>,
     tables: TruncatedList<TableSummary>,
     /// The partitions of all tables, by [`PartitionHealth`].
@@ -71,6 +75,8 @@ struct TruncatedList<T> {
 #[derive(Serialize, Debug)]
 struct NameserverSummary {
     endpoint: String,
+    #[serde(flatten)]
+    domains: FailureDomains,
     leads: bool,
     votes: bool,
     /// Whether the nameserver responds, or `null` if unknown.
@@ -84,6 +90,8 @@ struct NameserverSummary {
 #[derive(Serialize, Debug)]
 struct TabletSummary {
     endpoint: String,
+    #[serde(flatten)]
+    domains: FailureDomains,
     healthy: bool,
     /// The time since `healthy` last changed.
     age_ms: u64,
@@ -103,6 +111,8 @@ struct TableSummary {
     db: String,
     name: String,
     replicas: u32,
+    /// The largest failure domain whose loss the table survives, with the values of `quorum_survives`.
+    survives: Option<&'static str>,
     partitions: HealthCounts,
     /// The row count. Like `memory` (bytes, all replicas) and `entries` (log entries), it is `null` unless every
     /// partition has reported.
@@ -151,6 +161,7 @@ pub(super) fn answer(state: &State, live: &LiveStatus, here: LocalView) -> Conso
         cluster: here.cluster,
         endpoint: here.endpoint,
         nameservers,
+        quorum_survives: live.placement.quorum_survival(),
         tablets,
         tables: TruncatedList { rows, all: number },
         partitions: all,
@@ -188,6 +199,7 @@ fn tablets(
         let (leads, follows) = replicas.get(id).copied().unwrap_or_default();
         TabletSummary {
             endpoint: t.endpoint.clone(),
+            domains: live.placement.domains(&t.endpoint),
             healthy: t.healthy,
             age_ms: now.saturating_sub(t.since),
             leads,
@@ -216,6 +228,7 @@ fn summarize_table(
         db: table.db.clone(),
         name: table.name.clone(),
         replicas: table.replica_num,
+        survives: live.placement.table_survival(table),
         partitions,
         rows: known(reported().map(|f| f.rows).sum()),
         memory: known(reported().map(|f| f.memory).sum()),
@@ -229,6 +242,7 @@ fn nameservers(live: &LiveStatus, here: &LocalView) -> Vec<NameserverSummary> {
     let members = if leader_replied { &live.members } else { &here.members };
     let row = |m: &pb::MemberRow| NameserverSummary {
         endpoint: m.endpoint.clone(),
+        domains: live.placement.domains(&m.endpoint),
         // Without a reply from the leader, no nameserver is known to have a quorum.
         leads: leader_replied && m.leader,
         votes: m.voter,

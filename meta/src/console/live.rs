@@ -20,6 +20,8 @@ use stela_types::wire;
 use tokio::time::{Instant, timeout_at};
 use tonic::Request;
 
+use super::placement::Placement;
+
 /// The total timeout for all requests to the leading nameserver.
 const LEADER_TIMEOUT: Duration = Duration::from_millis(1500);
 
@@ -33,6 +35,7 @@ pub(super) struct LiveStatus {
     pub versions: BTreeMap<TabletId, String>,
     /// The nameservers. Empty if no leader with a quorum responded.
     pub members: Vec<pb::MemberRow>,
+    pub placement: Placement,
     /// The reason why some data is missing, or `None` if the data is complete.
     pub missing: Option<String>,
 }
@@ -59,9 +62,11 @@ impl LiveStatus {
         let mut live = Self::default();
         let members = Box::pin(service.members(Request::new(pb::MembersRequest {})));
         let tablets = Box::pin(service.show_tablet(Request::new(pb::ShowTabletRequest {})));
-        let (members, tablets, tables) = tokio::join!(
+        let placement = Box::pin(service.show_placement(Request::new(pb::ShowPlacementRequest {})));
+        let (members, tablets, placement, tables) = tokio::join!(
             timeout_at(deadline, members),
             timeout_at(deadline, tablets),
+            timeout_at(deadline, placement),
             timeout_at(deadline, Box::pin(tables(service, &mut live.partitions))),
         );
         let members =
@@ -75,6 +80,9 @@ impl LiveStatus {
                 live.versions.insert(id, tablet.version);
             }
         });
+        // A leader of an older release rejects this request, which is not a problem of the cluster.
+        live.placement =
+            check_reply(placement, |reply| &reply.status).map(Placement::from).unwrap_or_default();
         let tables = tables.unwrap_or(Err(LeaderRequestError::Timeout));
         live.missing = members.and(tablets).and(tables).err().map(|error| error.to_string());
         live

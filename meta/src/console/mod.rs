@@ -14,6 +14,7 @@ mod cluster_view;
 mod live;
 mod operations;
 mod partitions;
+mod placement;
 #[cfg(test)]
 mod tests;
 mod verdict;

@@ -82,16 +82,60 @@ fn a_healthy_cluster() {
     assert_eq!((&shown["endpoint"], &shown["at"]), (&json!("n:2"), &json!(61_000)));
     let table = json!({
         "db": "", "name": "<b>t", "replicas": 2, "partitions": [2, 0, 0, 0], "rows": 16, "memory": 192, "entries": 20,
+        "survives": null,
         "map": {"states": "00", "replicas": [[0, 1], [1, 0]], "offsets": [10, 10], "reasons": []},
     });
     assert_eq!(shown["tables"], json!({"rows": [table], "all": 1}));
     let tablet = json!({
         "endpoint": "a:1", "healthy": true, "age_ms": 60_000, "leads": 1, "follows": 1, "leaving": false,
-        "unreachable": "", "version": "1.2+a",
+        "unreachable": "", "version": "1.2+a", "zone": "", "host": "",
     });
     assert_eq!(shown["tablets"]["rows"][0], tablet);
-    let leader = json!({"endpoint": "n:1", "leads": true, "votes": true, "answers": true, "behind": 0, "version": "1.2+b"});
+    let leader = json!({
+        "endpoint": "n:1", "leads": true, "votes": true, "answers": true, "behind": 0, "version": "1.2+b",
+        "zone": "", "host": "",
+    });
     assert_eq!(shown["nameservers"][0], leader);
+}
+
+#[test]
+fn survival_and_failure_domains_come_from_the_leader() {
+    let mut state = State::default();
+    let t = tablets(&mut state, 2);
+    create(&mut state, "reported", vec![t.clone()]);
+    create(&mut state, "unreported", vec![t]);
+    let at =
+        |zone: &str| Some(stela_proto::common::Locality { zone: zone.into(), host: "h".into() });
+    let reply = pb::ShowPlacementReply {
+        tablets: vec![pb::TabletPlacement {
+            endpoint: "a:2".into(),
+            locality: at("east"),
+            ..Default::default()
+        }],
+        nameservers: vec![pb::NameserverPlacement {
+            endpoint: "n:1".into(),
+            locality: at("west"),
+            ..Default::default()
+        }],
+        tables: vec![pb::TablePlacement {
+            name: "reported".into(),
+            survives: pb::Survival::SurvivesZone.into(),
+            ..Default::default()
+        }],
+        quorum_survives: pb::Survival::SurvivesHost.into(),
+        ..Default::default()
+    };
+    let shown = shown(&state, &LiveStatus { placement: reply.into(), ..live(&state) });
+    for (path, expected) in [
+        ("/quorum_survives", json!("host")),
+        ("/tables/rows/0/survives", json!("zone")),
+        ("/tables/rows/1/survives", json!(null)),
+        ("/tablets/rows/1/zone", json!("east")),
+        ("/tablets/rows/1/host", json!("h")),
+        ("/nameservers/0/zone", json!("west")),
+    ] {
+        assert_eq!(shown.pointer(path), Some(&expected), "{path}");
+    }
 }
 
 #[test]

@@ -28,8 +28,8 @@ const COLUMNS = {
   ],
   nameservers: [["Address"], ["State"], ["Role"], ["Behind", "number"], ["Version", "minor"]],
   tables: [
-    ["Name", "name"], ["Partitions", "number minor"], ["Replicas", "number minor"], ["State"], ["Rows", "number"],
-    ["Memory", "number minor"], ...WRITES,
+    ["Name", "name"], ["Partitions", "number minor"], ["Replicas", "number minor"], ["State"],
+    ["Survives", "minor"], ["Rows", "number"], ["Memory", "number minor"], ...WRITES,
   ],
   running: [["Operation"], ["Runs for", "number"], ["Task", "reason"]],
   failed: [["Operation"], ["Ended", "number"], ["Reason", "reason"]],
@@ -45,6 +45,16 @@ const small = (...text) => make("small", {}, ...text);
 const state = (level, text) =>
   make("span", { class: `state ${level}` }, make("span", { "aria-hidden": "true" }, SIGNS[level]), ` ${text}`);
 
+// Describes the largest failure that is survived. `server` is "tablet" or "nameserver".
+const survival = (domain, server) =>
+  !domain ? "not known" : domain === "nothing" ? "nothing" : `the loss of any ${domain === "server" ? server : domain}`;
+
+// Renders the zone and the host of a server, as a line below its address.
+function failureDomains({ zone, host }) {
+  const names = [zone && `zone ${zone}`, host && `host ${host}`].filter(Boolean);
+  return names.length ? make("small", { class: "of" }, names.join(" · ")) : null;
+}
+
 // Returns the current write rate and the sparkline of a series.
 const writes = (name) => [rate(name) === null ? "–" : number(rate(name)), sparkline(name)];
 
@@ -53,7 +63,8 @@ export function drawLists(data) {
   drawMetrics(data);
   list("tablets", "Tablets", data.tablets, tablet, "No tablet has registered yet.");
   list("nameservers", "Nameservers", { rows: nameservers, all: nameservers.length },
-    (row) => nameserver(row, data.endpoint), "This nameserver knows no group yet.");
+    (row) => nameserver(row, data.endpoint), "This nameserver knows no group yet.",
+    data.quorum_survives ? `The quorum survives ${survival(data.quorum_survives, "nameserver")}.` : null);
   list("tables", "Tables", data.tables, table, "There are no tables yet.");
   list("running", "Running operations", running, (op) => operation(op, op.task, ""), "Nothing runs.");
   list("failed", "Failed operations", failed, (op) => operation(op, op.why || op.task, " ago"), "None has failed.");
@@ -80,8 +91,8 @@ function drawMetrics({ tablets, tables, nameservers, partitions, backup_s: backu
     backup === null ? null : metric("Last backup", duration(backup), "ago"));
 }
 
-// Renders a list with a heading. `cells` returns the strings and elements of one row.
-function list(id, title, { rows, all }, cells, empty) {
+// Renders a list with a heading. `cells` returns the strings and elements of one row. `note` follows the list.
+function list(id, title, { rows, all }, cells, empty, note = null) {
   const columns = COLUMNS[id];
   const cell = (content, at) =>
     make(at ? "td" : "th", { scope: at ? null : "row", class: columns[at][1] }, content);
@@ -93,21 +104,27 @@ function list(id, title, { rows, all }, cells, empty) {
     rows.length
       ? make("table", {}, make("thead", {}, make("tr", {}, head)), make("tbody", {}, body))
       : make("p", { class: "empty" }, empty),
-    more ? make("p", { class: "empty" }, `and ${number(more)} more`) : null);
+    more ? make("p", { class: "empty" }, `and ${number(more)} more`) : null,
+    note ? make("p", { class: "empty" }, note) : null);
 }
 
-function tablet({ endpoint, healthy, unreachable, leaving, age_ms: age, leads, follows, version }) {
+function tablet(row) {
+  const { endpoint, healthy, unreachable, leaving, age_ms: age, leads, follows, version } = row;
   const status = !healthy ? state("bad", "offline")
     : unreachable ? state("warning", "cannot be reached") : state("good", "online");
   return [
-    endpoint, [status, leaving ? small(" gets no new replicas") : null], duration(age / 1000), number(leads),
+    [endpoint, failureDomains(row)], [status, leaving ? small(" gets no new replicas") : null],
+    duration(age / 1000), number(leads),
     healthy ? number(follows) : `${number(follows)} missing`, version || "–", ...writes(endpoint),
   ];
 }
 
-function nameserver({ endpoint, answers, leads, votes, behind, version }, currentEndpoint) {
+function nameserver(row, currentEndpoint) {
+  const { endpoint, answers, leads, votes, behind, version } = row;
+  const address =
+    endpoint === currentEndpoint ? [endpoint, small(" this one")] : make("a", { href: consoleAt(endpoint) }, endpoint);
   return [
-    endpoint === currentEndpoint ? [endpoint, small(" this one")] : make("a", { href: consoleAt(endpoint) }, endpoint),
+    [address, failureDomains(row)],
     answers === null ? "not known" : answers ? state("good", "answers") : state("bad", "does not answer"),
     leads ? "★ leads" : votes ? "votes" : "does not vote",
     behind === null ? "–" : behind === 1 ? "1 entry" : `${number(behind)} entries`,
@@ -122,6 +139,7 @@ function table(row) {
     : degraded ? state("warning", `${number(degraded)} not fully in sync`) : state("good", "in sync");
   return [
     qualifiedName(row.db, row.name), number(inSync + degraded + starting + leaderless), number(row.replicas), status,
+    survival(row.survives, "tablet"),
     row.rows === null ? "–" : number(row.rows), row.memory === null ? "–" : bytes(row.memory), ...writes(key(row)),
   ];
 }

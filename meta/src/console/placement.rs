@@ -1,0 +1,67 @@
+//! The failure domains of the servers and the survival of the tables, as the leading nameserver reports them.
+
+use std::collections::BTreeMap;
+
+use serde::Serialize;
+use stela_proto::common::Locality;
+use stela_proto::nameserver as pb;
+use stela_types::schema::Table;
+
+/// The placement of the cluster. It is empty if the leader did not report it, which an older release cannot do.
+#[derive(Default, Debug)]
+pub(super) struct Placement {
+    /// The failure domains of the tablets and nameservers, by endpoint.
+    servers: BTreeMap<String, Locality>,
+    /// The survival of the tables, by database and name.
+    tables: BTreeMap<(String, String), pb::Survival>,
+    quorum: Option<pb::Survival>,
+}
+
+/// The failure domains of a server. Each is empty if it is unknown or the server has none.
+#[derive(Serialize, Debug)]
+pub(super) struct FailureDomains {
+    zone: String,
+    host: String,
+}
+
+impl Placement {
+    /// Returns the failure domains of a tablet or a nameserver.
+    pub fn domains(&self, endpoint: &str) -> FailureDomains {
+        let Locality { zone, host } = self.servers.get(endpoint).cloned().unwrap_or_default();
+        FailureDomains { zone, host }
+    }
+
+    /// Returns the largest failure domain whose loss a table survives.
+    pub fn table_survival(&self, table: &Table) -> Option<&'static str> {
+        self.tables.get(&(table.db.clone(), table.name.clone())).copied().map(domain_name)
+    }
+
+    /// Returns the largest failure domain whose loss the nameservers' quorum survives.
+    pub fn quorum_survival(&self) -> Option<&'static str> {
+        self.quorum.map(domain_name)
+    }
+}
+
+fn domain_name(survival: pb::Survival) -> &'static str {
+    match survival {
+        pb::Survival::SurvivesNothing => "nothing",
+        pb::Survival::SurvivesServer => "server",
+        pb::Survival::SurvivesHost => "host",
+        pb::Survival::SurvivesZone => "zone",
+    }
+}
+
+impl From<pb::ShowPlacementReply> for Placement {
+    fn from(reply: pb::ShowPlacementReply) -> Self {
+        let quorum = Some(reply.quorum_survives());
+        let tablets = reply.tablets.into_iter().map(|tablet| (tablet.endpoint, tablet.locality));
+        let nameservers =
+            reply.nameservers.into_iter().map(|server| (server.endpoint, server.locality));
+        let servers = tablets.chain(nameservers).filter_map(|(endpoint, at)| Some((endpoint, at?)));
+        let tables = reply.tables.into_iter().map(|table| {
+            let survives = table.survives();
+            ((table.db, table.name), survives)
+        });
+        Self { servers: servers.collect(), tables: tables.collect(), quorum }
+    }
+}
