@@ -80,6 +80,22 @@ groups:
             Start the missing tablets. If all are running, run "stela ops recoverdata --nameservers $N". See
             docs/operate/troubleshooting.md#replicas-missing
 
+      - alert: StelaSurvivalReduced
+        expr: >-
+          count by (cluster) (
+            max by (cluster, db, table) (stela_table_survival and on (instance) stela_raft_is_leader == 1)
+            < max by (cluster, db, table) (max_over_time(stela_table_survival[6h]))
+          )
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $value }} tables survive a smaller failure than they did in the last 6 hours"
+          description: Their replicas are out of sync, or are spread over fewer zones or hosts than before.
+          cure: >-
+            "stela doctor --nameservers $N" states what each table survives, and why. See
+            docs/operate/troubleshooting.md#table-survival
+
       - alert: StelaSlowSyncs
         expr: >-
           histogram_quantile(0.99, rate(stela_tablet_sync_seconds_bucket[5m])) > 0.1
@@ -120,6 +136,29 @@ groups:
           cure: >-
             Enlarge the disk, shorten the TTL of tables, or start another tablet and run "stela ops scaleout
             --nameservers $N". See docs/operate/troubleshooting.md#disk-nearly-full
+
+      - alert: StelaQuotaNearlyFull
+        expr: max by (cluster, db) (stela_database_stored_bytes / (stela_database_quota_bytes > 0)) >= 0.9
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Database '{{ $labels.db }}' uses {{ $value | humanizePercentage }} of its storage quota"
+          description: Its puts are rejected once it reaches the quota.
+          cure: >-
+            Delete rows, shorten the TTL of its tables, or raise the quota with "stela quota set". See
+            docs/operate/troubleshooting.md#quota-nearly-full
+
+      - alert: StelaQuotaFull
+        expr: max by (cluster, db) (stela_database_stored_bytes / (stela_database_quota_bytes > 0)) >= 1
+        labels:
+          severity: critical
+        annotations:
+          summary: "Database '{{ $labels.db }}' has reached its storage quota"
+          description: Its puts are rejected. Reads and deletes continue, and other databases are not affected.
+          cure: >-
+            Delete rows or raise the quota with "stela quota set"; puts then resume automatically. See
+            docs/operate/troubleshooting.md#quota-full
 
       - alert: StelaBackupLate
         expr: >-
