@@ -16,15 +16,12 @@ use std::time::{Duration, Instant};
 use futures::future::{Either, select};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
-use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Sleep;
 use tokio_util::sync::CancellationToken;
 
+use super::in_flight::{Reservation, SharedBudget, TableBudget};
 use super::link::Link;
 use super::secure::Security;
-
-/// The total size limit of in-flight requests to all tablets, in KiB. A request counts as at least 1 KiB.
-const MAX_IN_FLIGHT_KIB: usize = 64 << 10;
 
 /// The I/O thread, its connections, and the identity of their cluster.
 pub(super) struct Driver {
@@ -36,7 +33,7 @@ pub(super) struct Driver {
     cluster_id: Arc<OnceLock<String>>,
     source: Option<IpAddr>,
     security: Security,
-    in_flight: Semaphore,
+    in_flight: SharedBudget,
 }
 
 impl Driver {
@@ -59,7 +56,7 @@ impl Driver {
             cluster_id: Arc::default(),
             source,
             security,
-            in_flight: Semaphore::new(MAX_IN_FLIGHT_KIB),
+            in_flight: SharedBudget::default(),
         })
     }
 
@@ -110,17 +107,17 @@ impl Driver {
         link
     }
 
-    /// Reserves `size` bytes of the in-flight budget. Returns `None` if they are not available by the deadline.
-    pub(super) async fn reserve_in_flight(
-        &self,
+    /// Reserves `size` in-flight bytes for a request to a table. Returns `None` if they are not available by the deadline.
+    pub(super) async fn reserve_in_flight<'a>(
+        &'a self,
+        table: &'a TableBudget,
         size: usize,
         deadline: Instant,
-    ) -> Option<SemaphorePermit<'_>> {
-        let kib = u32::try_from((size >> 10).clamp(1, MAX_IN_FLIGHT_KIB)).unwrap_or(1);
-        if let Ok(permit) = self.in_flight.try_acquire_many(kib) {
-            return Some(permit);
+    ) -> Option<Reservation<'a>> {
+        if let Some(reservation) = table.try_reserve(size) {
+            return Some(reservation);
         }
-        self.timeout_at(deadline, self.in_flight.acquire_many(kib)).await?.ok()
+        Box::pin(self.timeout_at(deadline, table.reserve_shared(&self.in_flight, size))).await?
     }
 
     /// Waits until `at`, with a timer of this runtime.

@@ -42,8 +42,8 @@
 //!   [`WriteError::Unknown`].
 //! * A put that exceeds a write rate quota is retried after the stated delay. If the timeout does not allow that, it fails
 //!   immediately with [`Code::RateLimited`], from which [`retry_after`] extracts the delay.
-//! * Pending requests are bounded: 64 unanswered writes per partition, 64 MiB in flight, and a timeout for each
-//!   request.
+//! * Pending requests are bounded: 64 unanswered writes per partition, 64 MiB in flight plus 512 KiB for each table, and a
+//!   timeout for each request.
 //!
 //! The client does no disk I/O and holds no lock across an `await`.
 
@@ -56,6 +56,7 @@ mod error;
 mod fields;
 mod filters;
 mod follower_reads;
+mod in_flight;
 #[cfg(feature = "internals")]
 mod internals;
 mod key;

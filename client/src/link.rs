@@ -1,7 +1,7 @@
 //! The link to one tablet: a connection with one session stream, whose frames batch the calls of all callers.
 //!
 //! Invariants:
-//! * There is at most one connection per endpoint. The first call opens it.
+//! * A link has at most one connection, which its first call opens. Bulk writes use a second link to the same tablet.
 //! * Whenever the transport is ready, the stream sends all queued calls. There is no batching timer: the longer the
 //!   transport is busy, the more calls a frame holds.
 //! * Every call completes with its response, or with [`CallFailure`] when the connection closes or its deadline passes.
@@ -88,6 +88,7 @@ pub(super) struct Link {
     next_call_id: AtomicU64,
     /// Until this time, follower reads prefer other tablets.
     avoided_until: Mutex<Option<Instant>>,
+    bulk: OnceLock<Arc<Link>>,
     state: Mutex<State>,
 }
 
@@ -137,12 +138,23 @@ impl Link {
             cluster_id,
             next_call_id: AtomicU64::new(1),
             avoided_until: Mutex::default(),
+            bulk: OnceLock::new(),
             state: Mutex::default(),
         }
     }
 
     pub(super) fn endpoint(&self) -> &str {
         &self.endpoint
+    }
+
+    /// Returns the link for bulk writes to the same tablet. On a shared connection, all other calls would wait for the
+    /// megabytes that are queued, in socket buffers or held back by the tablet's flow control.
+    pub(super) fn bulk(&self) -> Arc<Self> {
+        let create = || {
+            let (security, cluster_id) = (self.security.clone(), self.cluster_id.clone());
+            Arc::new(Self::new(self.endpoint.clone(), self.source, security, cluster_id))
+        };
+        self.bulk.get_or_init(create).clone()
     }
 
     /// Makes follower reads prefer other tablets for a while.

@@ -432,7 +432,8 @@ impl Client {
             // Long polls are exempt from the in-flight budget, because they would starve other requests.
             let _permit = match wait {
                 Duration::ZERO => {
-                    let permit = self.0.driver.reserve_in_flight(q.size, deadline).await;
+                    let permit =
+                        self.0.driver.reserve_in_flight(&q.table.in_flight, q.size, deadline).await;
                     Some(permit.ok_or_else(|| Refusal::from(Code::Busy))?)
                 }
                 _ => None,

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use tokio::sync::Mutex;
 
+use super::in_flight::TableBudget;
 use super::routing::Routes;
 use super::session::Session;
 use super::versions::SchemaHistory;
@@ -50,6 +51,7 @@ pub struct TableHandle {
     table: table::Table,
     pub(super) routes: Arc<Routes>,
     pub(super) sessions: Vec<Session>,
+    pub(super) in_flight: TableBudget,
     /// When a refresh last failed to find the extra columns of a row.
     last_failed_refresh: Mutex<Option<Instant>>,
 }
@@ -69,6 +71,7 @@ impl TableHandle {
             schema,
             routes: Arc::new(routes),
             sessions,
+            in_flight: TableBudget::default(),
             last_failed_refresh: not_refreshed,
         }
     }

@@ -384,8 +384,8 @@ impl Client {
         size: usize,
         deadline: Instant,
     ) -> Option<Vec<Result<(WriteToken, bool), WriteError>>> {
-        let _permit = self.0.driver.reserve_in_flight(size, deadline).await?;
-        let write = |part| write_part(&self.0, table, part, size, deadline);
+        let reservation = self.0.driver.reserve_in_flight(&table.in_flight, size, deadline).await?;
+        let write = |part| write_part(&self.0, table, part, size, reservation.is_bulk, deadline);
         Some(match parts {
             [part] => vec![write(part).await],
             parts => join_all(parts.iter_mut().map(write)).await,
@@ -579,6 +579,7 @@ async fn write_part(
     table: &TableHandle,
     pending: &mut PendingWrite,
     size: usize,
+    is_bulk: bool,
     deadline: Instant,
 ) -> Result<(WriteToken, bool), WriteError> {
     let PendingWrite { pid, ref mut part, once } = *pending;
@@ -601,6 +602,7 @@ async fn write_part(
             }
             return Err(final_error(attempts, maybe_applied));
         };
+        let link = if is_bulk { link.bulk() } else { link };
         let reply = match attempts
             .attempt(&link, build_request(table, pid, epoch, &id, part, maybe_applied), size)
             .await

@@ -38,7 +38,9 @@ impl<S: Sync> FromRequest<S> for RequestBody {
     type Rejection = Infallible;
 
     async fn from_request(request: Request, _: &S) -> std::result::Result<Self, Infallible> {
-        let account = request.extensions().get().cloned().unwrap_or_default();
+        let account = request.extensions().get::<Account>().cloned().unwrap_or_default();
+        // The path names the table, so the bodies for different tables take turns.
+        let account = account.in_lane(request.uri().path());
         Ok(Self { body: request.into_body(), account })
     }
 }

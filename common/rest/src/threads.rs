@@ -1,8 +1,12 @@
 //! The threads that handle HTTP requests. A nameserver does all other work on one thread, which a large JSON body could
 //! block for a second.
+//!
+//! Bulk writes have threads of their own for the same reason: parsing a body cannot be interrupted, so a small request would
+//! wait for all bodies before it.
 
 use std::sync::{Arc, OnceLock};
 
+use axum::body::HttpBody as _;
 use axum::extract::{Request, State};
 use axum::http::Method;
 use axum::middleware::Next;
@@ -15,17 +19,27 @@ use tokio_util::task::AbortOnDropHandle;
 use super::Gateway;
 use super::reply::Failure;
 
-/// The request runtime, started by the first request.
-#[derive(Default)]
-pub(crate) struct Threads(OnceLock<Runtime>);
+/// A write with a longer body, or one of unknown length, is a bulk write.
+const MAX_SMALL_BODY_BYTES: u64 = 16 << 10;
 
-impl Threads {
-    fn runtime(&self) -> std::io::Result<&Runtime> {
+/// The runtimes that run requests.
+#[derive(Default)]
+pub(crate) struct Threads {
+    regular: LazyRuntime,
+    bulk: LazyRuntime,
+}
+
+/// A runtime that its first request starts.
+#[derive(Default)]
+struct LazyRuntime(OnceLock<Runtime>);
+
+impl LazyRuntime {
+    fn get(&self, name: &str) -> std::io::Result<&Runtime> {
         if let Some(runtime) = self.0.get() {
             return Ok(runtime);
         }
         let mut threads = Builder::new_multi_thread();
-        let runtime = threads.worker_threads(2).thread_name("stela-rest").enable_all().build()?;
+        let runtime = threads.worker_threads(2).thread_name(name).enable_all().build()?;
         // If a concurrent request installed its runtime first, shut this one down.
         if let Err(other) = self.0.set(runtime) {
             other.shutdown_background();
@@ -34,7 +48,7 @@ impl Threads {
     }
 }
 
-impl Drop for Threads {
+impl Drop for LazyRuntime {
     fn drop(&mut self) {
         if let Some(runtime) = self.0.take() {
             runtime.shutdown_background();
@@ -63,10 +77,42 @@ pub(crate) async fn run_on_request_threads(
     let disconnected = CancellationToken::new();
     request.extensions_mut().insert(Disconnected(disconnected.clone()));
     let _on_disconnect = disconnected.drop_guard();
-    let task = match gateway.threads.runtime() {
+    let length = request.body().size_hint().upper();
+    let runtime = if changes_rows && length.is_none_or(|bytes| bytes > MAX_SMALL_BODY_BYTES) {
+        gateway.threads.bulk.get("stela-rest-bulk")
+    } else {
+        gateway.threads.regular.get("stela-rest")
+    };
+    let task = match runtime {
         Ok(runtime) => runtime.spawn(next.run(request)),
         Err(e) => return busy_response(format!("cannot start threads: {e}")),
     };
     let result = if changes_rows { task.await } else { AbortOnDropHandle::new(task).await };
     result.unwrap_or_else(|e| busy_response(format!("the request was not finished: {e}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::body::{Body, to_bytes};
+    use axum::middleware::from_fn_with_state;
+    use tower::ServiceExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn bulk_writes_run_on_their_own_threads() {
+        let thread_name = async || std::thread::current().name().unwrap().to_owned();
+        let layer = from_fn_with_state(Gateway::new(|| "".into()), run_on_request_threads);
+        let router = axum::Router::new().fallback(thread_name).layer(layer);
+        let streamed = Body::from_stream(futures::stream::empty::<std::io::Result<Vec<u8>>>());
+        for (body, expected) in [
+            (Body::from("{}"), "stela-rest"),
+            (Body::from(vec![b' '; 1 << 20]), "stela-rest-bulk"),
+            (streamed, "stela-rest-bulk"),
+        ] {
+            let request = Request::post("/tables/t/rows").body(body).unwrap();
+            let response = router.clone().oneshot(request).await.unwrap();
+            assert_eq!(to_bytes(response.into_body(), 100).await.unwrap(), expected);
+        }
+    }
 }

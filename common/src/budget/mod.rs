@@ -8,6 +8,7 @@
 //!   of the budget, and a second greedy user a quarter. A single request that needs more runs alone, and counts as
 //!   half.
 //! * Large reservations leave an eighth of the budget to small requests, and the two kinds wait in separate queues.
+//! * A user's large reservations for different [lanes](Account::in_lane) take turns.
 //! * A connection that holds bytes without transferring any is closed if a request on another connection is waiting. A
 //!   request that is merely waiting is never disconnected, but gets an error response after 20 s.
 
@@ -120,11 +121,12 @@ impl Budget {
                 budget: self.clone(),
                 used: AtomicUsize::new(0),
                 queues: Default::default(),
+                lanes: Mutex::default(),
             });
             users.insert(user.to_owned(), Arc::downgrade(&new));
             new
         });
-        Account { user, connection }
+        Account { user, connection, lane: None }
     }
 
     /// Registers a new connection.
@@ -170,6 +172,20 @@ struct User {
     used: AtomicUsize,
     /// The queues of small and of large reservations. Only the first entry of each is woken when bytes are released.
     queues: [tokio::sync::Mutex<()>; 2],
+    /// The queue of each lane in which large reservations wait. Only its first entry joins the user's queue.
+    lanes: Mutex<HashMap<Arc<str>, Weak<tokio::sync::Mutex<()>>>>,
+}
+
+impl User {
+    fn lane_queue(&self, lane: &Arc<str>) -> Arc<tokio::sync::Mutex<()>> {
+        let mut lanes = self.lanes.lock();
+        lanes.get(lane).and_then(Weak::upgrade).unwrap_or_else(|| {
+            lanes.retain(|_, queue| queue.strong_count() > 0);
+            let queue = Arc::default();
+            lanes.insert(lane.clone(), Arc::downgrade(&queue));
+            queue
+        })
+    }
 }
 
 /// A user's share of the budget.
@@ -177,6 +193,7 @@ struct User {
 pub struct Account {
     user: Arc<User>,
     connection: Option<Arc<Activity>>,
+    lane: Option<Arc<str>>,
 }
 
 /// An account with a budget of its own, for work that no client has requested.
@@ -187,6 +204,13 @@ impl Default for Account {
 }
 
 impl Account {
+    /// Assigns the account's reservations to a lane, such as a table. A large reservation then waits for at most one
+    /// reservation of each other lane, however many are queued there.
+    #[must_use]
+    pub fn in_lane(self, lane: &str) -> Self {
+        Self { lane: Some(lane.into()), ..self }
+    }
+
     /// Returns whether the user may buffer this many more bytes. A request larger than a quarter of the budget counts
     /// as a quarter, so that it can run when the user holds little else.
     #[must_use]
@@ -220,6 +244,10 @@ impl Account {
         let budget = &self.user.budget;
         let wait = Box::pin(async {
             let _waiting = WaitGuard::begin(self);
+            let _first_in_lane = match self.lane.as_ref().filter(|_| bytes > SMALL_BYTES) {
+                Some(lane) => Some(self.user.lane_queue(lane).lock_owned().await),
+                None => None,
+            };
             let _first = queue.lock().await;
             loop {
                 let released = budget.released.notified();

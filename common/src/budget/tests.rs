@@ -34,6 +34,22 @@ async fn greedy_users_leave_room_for_others_and_for_their_own_small_requests() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn lanes_take_turns() {
+    let account = budget().account("ada", None);
+    let (held, order) = (exhaust(&account), Mutex::new(Vec::new()));
+    let reserve = async |lane| {
+        let _charge = account.clone().in_lane(lane).reserve(MIB).await.unwrap();
+        order.lock().push(lane);
+    };
+    let lanes = ["bulk", "bulk", "bulk", "bulk", "other"];
+    let mut waiting = std::pin::pin!(futures::future::join_all(lanes.map(reserve)));
+    assert!(futures::poll!(&mut waiting).is_pending());
+    drop(held);
+    waiting.await;
+    assert_eq!(*order.lock(), ["bulk", "other", "bulk", "bulk", "bulk"]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_stalled_connection_that_delays_only_itself_stays_open() {
     let budget = budget();
     let [stalled, other] =
