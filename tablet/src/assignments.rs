@@ -45,7 +45,7 @@ pub fn apply(node: &Arc<Node>, update: NameserverUpdate) -> std::io::Result<()> 
     });
     let untrusted_keys: Vec<PartitionKey> = untrusted_keys.map(|view| view.key).collect();
     for held in held.values() {
-        node.files.set_table(held)?;
+        node.files.set_table(held).inspect_err(|e| node.note_write_error(e))?;
         node.record_progress();
     }
     node.control().tables.extend(held);

@@ -178,7 +178,7 @@ pub(crate) fn renew(node: &Node, until: Millis, which: impl Fn(PartitionKey) -> 
 pub(crate) fn set_fences(node: &Node, change: impl FnOnce(&mut Fences)) -> std::io::Result<()> {
     let mut fences = node.control().fences.clone();
     change(&mut fences);
-    match node.files.set_fences(&fences) {
+    match node.files.set_fences(&fences).inspect_err(|e| node.note_write_error(e)) {
         // A tablet that cannot store its fences can apply no decision and would serve nothing.
         Err(e) if e.kind() == ErrorKind::StorageFull && node.log.release_spare() => {
             tracing::warn!("disk is full; released a preallocated log segment to store the fences");

@@ -376,6 +376,11 @@ fn build_heartbeat(node: &Node) -> pb::HeartbeatUp {
     for shard in node.shards() {
         slow.extend(shard.paces.too_slow(now, &node.config.timing).map(|tablet| tablet.0));
     }
+    let (sync_us, slow_syncs) = {
+        let syncs = node.sync_latency.lock();
+        (syncs.average_micros(), syncs.is_slow())
+    };
+    let (resources, busiest) = (*node.resources.lock(), busiest_leaders(node));
     let control = node.control();
     pb::HeartbeatUp {
         cluster: node.config.cluster.clone(),
@@ -397,7 +402,7 @@ fn build_heartbeat(node: &Node) -> pb::HeartbeatUp {
         ask_lease: !check_disk_hung(node),
         level: Level::KNOWN.0,
         wall: wall_ms(),
-        short: node.near_resource_limit.load(Ordering::Relaxed),
+        short: node.is_low_on_space(),
         version: version::with_commit(),
         log_synced: node.log.synced().0,
         progress: node.progress(),
@@ -405,8 +410,23 @@ fn build_heartbeat(node: &Node) -> pb::HeartbeatUp {
         load: node.load.load(Ordering::Relaxed),
         threads: u32::try_from(node.config.threads).unwrap_or(u32::MAX),
         known_term: if Some(known_index) > control.fences.foreign { control.known_term } else { 0 },
-        ..Default::default()
+        locality: Some((&node.config.locality).into()),
+        resources,
+        sync_us,
+        slow_syncs,
+        busiest,
+        demands: Vec::new(),
     }
+}
+
+/// Returns the busiest partitions of the last load window that this tablet still leads.
+fn busiest_leaders(node: &Node) -> Vec<pb::PartitionLoad> {
+    let mut busiest = node.busiest.lock().clone();
+    busiest.retain(|load| {
+        let key = PartitionKey::new(load.tid, load.pid);
+        node.shard(key).partitions.get(&key).is_some_and(|p| p.core.leads())
+    });
+    busiest
 }
 
 /// Checks whether the disk is hung, and logs changes. A tablet that cannot sync its log requests no lease, so that

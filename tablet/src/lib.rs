@@ -15,7 +15,7 @@
 //!   catch up from the leader's log, and [`transfer`] tracks these transfers.
 //! * **Nameserver**: [`heartbeat`] is the stream to the nameserver leader. [`directives`] validates its messages, `decisions`
 //!   applies them in order, [`assignments`] creates and updates replicas, `removal` deletes single replicas, and
-//!   [`report`] reports replica state.
+//!   [`report`] reports replica state. `partition_load` and `sync_latency` measure what placement needs.
 //! * **Service**: [`service`] is the gRPC API, [`http`] the JSON API on the same port, and `metrics` the monitoring
 //!   endpoint. [`maintenance`] runs periodic tasks, [`reaper`] frees memory in the background, [`expiry`] removes
 //!   expired rows, and [`time`] is the cluster clock used for expiry.
@@ -42,6 +42,7 @@ pub mod lost;
 pub mod maintenance;
 mod metrics;
 pub mod node;
+mod partition_load;
 pub mod pins;
 mod read_latency;
 pub mod reaper;
@@ -55,9 +56,11 @@ pub mod report;
 pub mod resource_limits;
 pub mod scrub;
 pub mod service;
+mod size_sampling;
 pub mod snapshot;
 pub mod start;
 pub mod store;
+mod sync_latency;
 pub mod time;
 pub mod transfer;
 pub mod waiters;

@@ -15,6 +15,7 @@ use tokio::task::JoinHandle;
 
 use crate::expiry;
 use crate::node::{DROP_CONFIRM_HEARTBEATS, Node, RemovalConfirmation, retry_pending_purges};
+use crate::partition_load;
 use crate::snapshot::files as snapshots;
 use crate::write;
 
@@ -53,10 +54,12 @@ pub async fn tick(node: Arc<Node>) {
             // Add 1, because 0 means that the load has not been measured.
             node.load.store(load.min(100.0) as u32 + 1, Ordering::Relaxed);
             (used, measured) = (time, now);
+            measure_partition_load(&node);
         }
         let check_replicas = now.since(last_check) >= REPLICA_CHECK_INTERVAL;
         if check_replicas {
             last_check = now;
+            node.sync_latency.lock().sample(node.log.sync_totals(), now, &node.config.timing);
         }
         let mut slow_now = BTreeMap::new();
         node.with_each_section(|section| {
@@ -82,6 +85,20 @@ pub async fn tick(node: Arc<Node>) {
         }
         report_if_idle(&node);
     }
+}
+
+/// Finds the leaders that have done the most work since the previous call.
+fn measure_partition_load(node: &Node) {
+    let mut led = Vec::new();
+    for shard in node.shards() {
+        for (key, p) in &shard.partitions {
+            let work = p.work.take();
+            if p.core.leads() {
+                led.push((*key, work));
+            }
+        }
+    }
+    *node.busiest.lock() = partition_load::busiest(led);
 }
 
 /// Logs the followers that have started or stopped delaying writes.

@@ -100,7 +100,7 @@ impl Shard {
                 epoch_start: start,
                 waits_for_others: p.core.waits_for_others() && !p.health.is_suspended(),
                 surrendered: p.core.surrendered().unwrap_or_default().0,
-                data_bytes: p.store.disk(),
+                data_bytes: p.store.data_bytes(),
             };
             if p.reported.last.as_ref() != Some(&report) {
                 p.reported.last = Some(report);

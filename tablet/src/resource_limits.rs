@@ -11,17 +11,23 @@
 //! * While the data files exceed the memory left for the page cache, a read may block on the disk. Such reads run on
 //!   separate threads, so that they delay no other request.
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use stela_common::clock::Millis;
 use stela_common::fs;
+use stela_common::log::AppendError;
+use stela_proto::common::Resources;
 use stela_types::code::{Code, Refusal};
 
 use crate::node::Node;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// How long the disk counts as full after a write has failed for lack of space.
+const DISK_FULL_DURATION: Duration = Duration::from_secs(10);
 
 /// Returns the default index memory limit in bytes: half of what the process may use. The other half is for the page
 /// cache and for a running snapshot, which needs a second copy of its partition's index.
@@ -74,46 +80,103 @@ fn parse_limit(text: &str) -> Option<u64> {
     text.trim().parse().ok()
 }
 
-/// Checks the limits until the node stops.
-pub async fn watch(node: Arc<Node>) {
-    let limit = index_memory_limit(&node);
-    tracing::info!(bytes = limit, "index memory limit set (--max_memory_mb)");
-    let available = available_memory();
-    loop {
-        let (indexes, files) = index_and_file_bytes(&node);
-        let free = fs::free_bytes(node.files.log_dir()).map_or(u64::MAX, |space| space.available);
-        let (short, reserve) = (free < node.config.disk_reserve, node.config.disk_reserve);
-        match (node.disk_low.swap(short, Ordering::Relaxed), short) {
-            (false, true) => tracing::warn!(
-                free,
-                reserve,
-                "free disk space is below --disk_reserve_mb; rejecting writes"
-            ),
-            (true, false) => tracing::info!(
-                free,
-                reserve,
-                "free disk space is above the reserve; accepting writes"
-            ),
-            _ => {}
-        }
-        let full = indexes > limit;
-        match (node.memory_full.swap(full, Ordering::Relaxed), full) {
-            (false, true) => tracing::warn!(
-                indexes,
-                limit,
-                "index memory exceeds --max_memory_mb; rejecting writes"
-            ),
-            (true, false) => {
-                tracing::info!(indexes, limit, "index memory is below the limit; accepting writes")
+/// Checks the limits periodically, and publishes the results in the [`Node`].
+pub(crate) struct ResourceMonitor {
+    node: Arc<Node>,
+    /// The bytes of memory that this process may use.
+    available: u64,
+}
+
+impl ResourceMonitor {
+    /// Creates the monitor and makes the first check, so that even the first heartbeat has its results.
+    pub(crate) fn start(node: Arc<Node>) -> Self {
+        let limit = index_memory_limit(&node);
+        tracing::info!(bytes = limit, "index memory limit set (--max_memory_mb)");
+        let monitor = Self { node, available: available_memory() };
+        monitor.check();
+        monitor
+    }
+
+    /// Repeats the check until the node stops.
+    pub(crate) async fn run(self) {
+        loop {
+            tokio::select! {
+                () = self.node.stop.cancelled() => return,
+                () = tokio::time::sleep(CHECK_INTERVAL) => self.check(),
             }
-            _ => {}
         }
-        let tight = is_near_limit(&node, indexes, free);
-        node.near_resource_limit.store(tight, Ordering::Relaxed);
-        node.exceeds_page_cache.store(indexes + files > available / 2, Ordering::Relaxed);
-        tokio::select! {
-            () = node.stop.cancelled() => return,
-            () = tokio::time::sleep(CHECK_INTERVAL) => {}
+    }
+
+    fn check(&self) {
+        let node = &*self.node;
+        let (indexes, files) = index_and_file_bytes(node);
+        let measured = fs::free_bytes(node.files.log_dir()).ok();
+        let free = measured.map_or(u64::MAX, |space| space.available);
+        enforce_disk_reserve(node, free);
+        enforce_memory_limit(node, indexes);
+        node.near_resource_limit.store(is_near_limit(node, indexes, free), Ordering::Relaxed);
+        node.exceeds_page_cache.store(indexes + files > self.available / 2, Ordering::Relaxed);
+        *node.resources.lock() = measured.map(|space| Resources {
+            memory_limit: match node.config.max_memory {
+                0 => self.available,
+                limit => limit,
+            },
+            memory_used: indexes,
+            disk_free: space.available,
+            disk_total: space.total,
+            disk_reserve: node.config.disk_reserve,
+        });
+    }
+}
+
+fn enforce_disk_reserve(node: &Node, free: u64) {
+    let (short, reserve) = (free < node.config.disk_reserve, node.config.disk_reserve);
+    match (node.disk_low.swap(short, Ordering::Relaxed), short) {
+        (false, true) => tracing::warn!(
+            free,
+            reserve,
+            "free disk space is below --disk_reserve_mb; rejecting writes"
+        ),
+        (true, false) => {
+            tracing::info!(free, reserve, "free disk space is above the reserve; accepting writes")
+        }
+        _ => {}
+    }
+}
+
+fn enforce_memory_limit(node: &Node, indexes: u64) {
+    let limit = index_memory_limit(node);
+    let full = indexes > limit;
+    match (node.memory_full.swap(full, Ordering::Relaxed), full) {
+        (false, true) => {
+            tracing::warn!(indexes, limit, "index memory exceeds --max_memory_mb; rejecting writes")
+        }
+        (true, false) => {
+            tracing::info!(indexes, limit, "index memory is below the limit; accepting writes")
+        }
+        _ => {}
+    }
+}
+
+impl Node {
+    /// Returns whether memory or disk space is nearly exhausted, or a write has recently failed for lack of space.
+    pub(crate) fn is_low_on_space(&self) -> bool {
+        self.near_resource_limit.load(Ordering::Relaxed)
+            || Millis::now().0 < self.disk_full_until.load(Ordering::Relaxed)
+    }
+
+    /// Marks the disk as full if that is why a write has failed. The free space need not show it, for example if a
+    /// file system quota is exhausted.
+    pub(crate) fn note_write_error(&self, error: &io::Error) {
+        if matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) {
+            self.disk_full_until.store(Millis::now().plus(DISK_FULL_DURATION).0, Ordering::Relaxed);
+        }
+    }
+
+    /// Like [`note_write_error`](Self::note_write_error), for an append to the log.
+    pub(crate) fn note_append_error(&self, error: &AppendError) {
+        if let AppendError::Io(error) = error {
+            self.note_write_error(error);
         }
     }
 }

@@ -43,9 +43,10 @@ use crate::rebuild;
 use crate::removal;
 use crate::replica::loading::{PendingLoad, in_parallel};
 use crate::replicate;
-use crate::resource_limits;
+use crate::resource_limits::ResourceMonitor;
 use crate::scrub;
 use crate::service::Service;
+use crate::size_sampling;
 use crate::snapshot::files::{self as snapshots, FoundSnapshots};
 use crate::store::checkpoint;
 use crate::store::recover;
@@ -348,7 +349,8 @@ async fn serve(
     tasks.spawn(rebuild::run(node.clone()));
     tasks.spawn(removal::run(node.clone()));
     tasks.spawn(maintenance::run_log_compaction(node.clone()));
-    tasks.spawn(resource_limits::watch(node.clone()));
+    tasks.spawn(ResourceMonitor::start(node.clone()).run());
+    tasks.spawn(size_sampling::run(node.clone()));
     if !node.config.scrub.is_zero() {
         tasks.spawn(scrub::scrub(node.clone()));
     }

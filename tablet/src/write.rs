@@ -285,6 +285,7 @@ fn admit(section: &mut Section<'_>, request: Request, caller: Caller) {
         // The client learned of the new format level before this tablet did.
         return refuse(caller, &Code::NotServing.into(), epoch);
     }
+    p.work.add_write(request.bytes());
     let format = node.config.data_format;
     let checked = request.check_keys(p.store.table()).and_then(|()| match &request {
         Request::Put(r) => p.store.put(r, None, format, node.time.now(), node.level()),

@@ -42,6 +42,8 @@ use parking_lot::{Mutex, MutexGuard, RwLock};
 use stela_common::clock::Millis;
 use stela_common::log::Log;
 use stela_common::metrics::Histogram;
+use stela_proto::common::Resources;
+use stela_proto::heartbeat::PartitionLoad;
 use stela_replica::message::{Conn, Identity, Write};
 use stela_shard::batch::PendingWork;
 use stela_shard::outputs::commit;
@@ -58,6 +60,7 @@ use crate::disk::Files;
 use crate::level::{DirectoryLevel, RaiseError};
 use crate::pins::Pins;
 use crate::read_latency::ReadLatencies;
+use crate::sync_latency::SyncLatency;
 use crate::time::ClusterTime;
 use crate::transfer::Transfers;
 use crate::workers::RecentWrites;
@@ -117,6 +120,14 @@ pub struct Node {
     pub(crate) disk_low: AtomicBool,
     /// Whether memory or disk space is nearly exhausted, in which case dropped tables are no longer retained.
     pub(crate) near_resource_limit: AtomicBool,
+    /// The time until which the disk counts as full because a write has failed, in milliseconds.
+    pub(crate) disk_full_until: AtomicU64,
+    /// The memory and disk usage at the last check, or `None` if it could not be measured.
+    pub(crate) resources: Mutex<Option<Resources>>,
+    /// The duration of recent log syncs.
+    pub(crate) sync_latency: Mutex<SyncLatency>,
+    /// The partitions that caused most of the load.
+    pub(crate) busiest: Mutex<Vec<PartitionLoad>>,
     /// The CPU utilization of the tablet's threads in percent, plus 1; 0 until it has been measured.
     pub(crate) load: AtomicU32,
     /// Snapshots that are sent to and received from other tablets.
@@ -205,6 +216,10 @@ impl Node {
             memory_full: AtomicBool::new(false),
             disk_low: AtomicBool::new(false),
             near_resource_limit: AtomicBool::new(false),
+            disk_full_until: AtomicU64::new(0),
+            resources: Mutex::default(),
+            sync_latency: Mutex::default(),
+            busiest: Mutex::default(),
             load: AtomicU32::new(0),
             snapshots: tokio::sync::Mutex::new(()),
             pins: Pins::default(),

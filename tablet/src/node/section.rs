@@ -185,6 +185,9 @@ impl Host for Section<'_> {
             records.iter().zip(&bodies).map(|(record, body)| self.to_log_record(record, body));
         let pieces: Vec<BatchRecord<'_>> = pieces.collect();
         let appended = self.node.log.append_within(&pieces, self.max_sync_delay(records));
+        if let Err(error) = &appended {
+            self.node.note_append_error(error);
+        }
         match &appended {
             Ok(_) if std::mem::take(&mut self.shard.append_failing) => {
                 tracing::info!("log appends succeed again");

@@ -122,6 +122,12 @@ impl Node {
             .write_snapshot(key, &plan, &temp_path, &path)
             .and_then(|snapshot| self.swap_in_snapshot(key, &plan, snapshot));
         if let Err(reason) = made {
+            // A snapshot that stopped in time to leave the reserve free has not filled the disk.
+            if let SnapshotError::Disk(error) = &reason
+                && error.raw_os_error().is_some()
+            {
+                self.note_write_error(error);
+            }
             if matches!(&reason, SnapshotError::Disk(e) if e.kind() == io::ErrorKind::StorageFull)
                 && let Some(p) = self.shard(key).partitions.get_mut(&key)
             {

@@ -235,7 +235,7 @@ async fn fetch(
         if chunk.data.len() > MAX_CHUNK_BYTES || crc32c::crc32c(&chunk.data) != chunk.crc32c {
             return Err(RebuildError::Transient("received a corrupt snapshot chunk".into()));
         }
-        let (disk, dir) = (disk.clone(), dir.clone());
+        let (disk, dir, receiver) = (disk.clone(), dir.clone(), node.clone());
         let appended = blocking(move || {
             let mut part = match so_far {
                 Some(part) => part,
@@ -247,7 +247,7 @@ async fn fetch(
                     (chunk.snapshot_id, chunk.total),
                 )?,
             };
-            part.append(&chunk.data)?;
+            part.append(&chunk.data).inspect_err(|e| receiver.note_write_error(e))?;
             Ok(part)
         });
         let appended = appended.await?;

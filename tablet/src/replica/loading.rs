@@ -310,6 +310,9 @@ impl ReplicaLoader {
 
     fn finish(mut self, reader: &mut Reader<'_>) -> LoadedStore {
         self.store.flush_batch(&mut self.bulk);
+        for sample in self.store.sample_rows(reader.log) {
+            self.store.correct_size(&sample.measure());
+        }
         let tail = &self.entries[self.done..];
         for entry in tail {
             match reader.read(entry) {

@@ -35,6 +35,7 @@ use self::snapshots::SnapshotState;
 use self::unmet_conditions::SkippedPuts;
 use crate::batch_queue::BatchQueue;
 use crate::node::ReceivedRecord;
+use crate::partition_load::WorkCounter;
 use crate::snapshot::Snapshot;
 use crate::store::Store;
 use crate::store::recover::RecoveredReplica;
@@ -61,6 +62,8 @@ pub struct LocalReplica {
     pub rebuild_count: u64,
     /// The last entry that the leader wrote on its own initiative, to free memory.
     pub last_own_entry: Offset,
+    /// The work done for clients in the current load window.
+    pub(crate) work: WorkCounter,
     loading: Option<Arc<LoadingProgress>>,
 }
 
@@ -155,6 +158,7 @@ impl LocalReplica {
             watched: Arc::new(Notify::new()),
             rebuild_count: 0,
             last_own_entry: Offset(0),
+            work: WorkCounter::default(),
             loading: None,
         }
     }
@@ -298,6 +302,7 @@ impl LocalReplica {
     pub fn swap_store(&mut self, mut store: Store, replay_from: Position) -> Store {
         debug_assert!(store.base() <= self.applied);
         store.set_expires(self.store.expires());
+        store.inherit_sizes(&self.store);
         self.entries.mark_snapshotted(replay_from);
         std::mem::replace(&mut self.store, store)
     }

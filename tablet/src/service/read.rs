@@ -80,6 +80,16 @@ pub(super) trait Read {
     fn max_rows(&self, _partition: &LocalReplica) -> Option<usize> {
         None
     }
+    /// Returns the number of rows that the read examines, if that can be much more than it returns.
+    fn examined_rows(_found: &Self::Found) -> usize {
+        0
+    }
+
+    /// Returns the approximate size of the rows in a reply.
+    fn returned_bytes(_reply: &Self::Reply) -> usize {
+        0
+    }
+
     /// Returns how many slots of the wait queue the read takes. Long reads take more, because their replies may be
     /// large.
     fn weight(&self) -> u32 {
@@ -226,7 +236,12 @@ fn locate_rows<R: Read>(node: &Node, request: &R, since: Millis) -> ReadStep<R> 
         let parked = p.parked.clone().notified_owned();
         return ReadStep::Park(parked, loading.refusal(), about(p, true));
     }
-    let find = |p: &LocalReplica, epoch: Option<Epoch>| match request.find(node, p) {
+    let find_and_count = |p: &LocalReplica| {
+        let found = request.find(node, p);
+        p.work.add_read(found.as_ref().map_or(0, R::examined_rows));
+        found
+    };
+    let find = |p: &LocalReplica, epoch: Option<Epoch>| match find_and_count(p) {
         Ok(found) => ReadStep::Read(found, epoch, about(p, false)),
         // This replica may not know yet that the index exists or has been backfilled.
         Err(refusal)
@@ -329,6 +344,7 @@ fn confirm_read<R: Read>(
             ReplyMetadata::default(),
         ));
     };
+    p.work.add_reply(R::returned_bytes(&result));
     let about = |hint| reply_metadata(node, &shard, p, key, hint);
     if !p.core.leads() || p.core.epoch() != epoch {
         return ReadStep::Answer(R::reply(Err(Code::TableIsFollower.into()), about(true)));

@@ -52,6 +52,10 @@ impl Read for pb::GetRequest {
         p.store.find(&node.log, self.index, &self.key, &get, node.time.now())
     }
 
+    fn returned_bytes(reply: &pb::GetReply) -> usize {
+        reply.value.len()
+    }
+
     fn read(found: FoundRows) -> Result<pb::GetReply, CorruptValue> {
         let (ts, value) = found.read()?.rows.pop().unwrap_or_default();
         Ok(pb::GetReply { ts, value, ..Default::default() })
@@ -133,6 +137,14 @@ impl Read for pb::ScanRequest {
         }
         let found = p.store.find_range(&node.log, self.index, &self.key, range, node.time.now())?;
         Ok((found, filter.map(|filter| (filter, self.limit))))
+    }
+
+    fn examined_rows((found, _): &Self::Found) -> usize {
+        found.len()
+    }
+
+    fn returned_bytes(reply: &EncodedScanReply) -> usize {
+        reply.rows.bytes()
     }
 
     fn read((found, filter): Self::Found) -> Result<EncodedScanReply, CorruptValue> {
@@ -244,6 +256,10 @@ impl Read for pb::TraverseRequest {
         Ok((p.store.find_page(&node.log, self.index, pages, node.time.now())?, filter))
     }
 
+    fn returned_bytes(reply: &pb::TraverseReply) -> usize {
+        reply.rows.iter().map(|row| row.key.len() + row.value.len()).sum()
+    }
+
     fn read((found, filter): Self::Found) -> Result<pb::TraverseReply, CorruptValue> {
         let mut page = found.read()?;
         if let Some(filter) = filter {
@@ -317,6 +333,10 @@ impl Read for pb::AggregateRequest {
         let found =
             p.store.find_query_page(&node.log, self.index, query, asked, node.time.now())?;
         Ok((found, asked.concurrent_writes && asked.key.is_none()))
+    }
+
+    fn examined_rows((found, _): &Self::Found) -> usize {
+        found.rows()
     }
 
     fn read((found, pauses): Self::Found) -> Result<pb::AggregateReply, CorruptValue> {

@@ -154,6 +154,12 @@ impl Store {
 }
 
 impl QueryPage {
+    /// Returns the number of rows in the page.
+    #[must_use]
+    pub fn rows(&self) -> usize {
+        self.points.len()
+    }
+
     /// Computes the partial aggregates of these rows, or of as many as fit into one reply.
     ///
     /// # Errors

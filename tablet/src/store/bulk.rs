@@ -11,6 +11,7 @@ use stela_common::log::{Log, Position, RECORD_HEADER};
 use super::entry::{Content, Entry, PutCondition};
 use super::index::{Index, PendingRow};
 use super::list::RowPointer;
+use super::size::row_bytes;
 use super::values::NO_CHECKSUM;
 use super::{Applied, ApplyError, Store};
 
@@ -51,6 +52,9 @@ impl Store {
                     for dimension in row.dimensions {
                         if bulk.rows.len() <= dimension.index {
                             bulk.rows.resize_with(dimension.index + 1, Vec::new);
+                        }
+                        if let Some(size) = self.sizes.get_mut(dimension.index) {
+                            size.add_row(row_bytes(dimension.key.len(), row.value.len()));
                         }
                         let point = RowPointer { ts: dimension.ts, position };
                         bulk.rows[dimension.index].push(PendingRow::new(dimension.key, point));

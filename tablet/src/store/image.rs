@@ -16,8 +16,9 @@ use super::Store;
 use super::checkpoint::SavedIndexes;
 use super::index::Index;
 use super::list::{List, RowPointer};
+use super::size_estimate::SizeEstimate;
 use super::values::{IN_SNAPSHOT, NO_CHECKSUM, ValueFiles};
-use crate::checksummed_file;
+use crate::checksummed_file::{self, PREAMBLE_BYTES};
 use crate::config::Format;
 use crate::snapshot::Snapshot;
 use crate::snapshot::keys::{Keys, Section};
@@ -47,10 +48,15 @@ impl Store {
         let flags = if plain { IN_SNAPSHOT | NO_CHECKSUM } else { IN_SNAPSHOT };
         let ordered = |a: &[u8], b: &[u8]| if plain { a < b } else { Index::key_precedes(a, b) };
         let position = |position| (position < header.values_end).then_some(position | flags);
+        // The header of a value stands in for the row's timestamp. With several indexes, it is unknown which values
+        // belong to which.
+        let value_bytes = header.values_end.saturating_sub(PREAMBLE_BYTES as u64);
+        let is_shared = header.indexes.len() > 1;
         for (at, section) in header.indexes.iter().enumerate() {
-            store
+            let key_bytes = store
                 .load_index(at, snapshot.keys(at), section.rows, ordered, position)
                 .map_err(|what| snapshot.invalid(&format!("{what} (index {at})")))?;
+            store.sizes[at] = SizeEstimate::new(key_bytes + value_bytes, section.rows, is_shared);
         }
         store.snapshot = Some(snapshot);
         Ok(store)
@@ -74,11 +80,13 @@ impl Store {
             store.load_index(at, keys, rows, Index::key_precedes, Some).map_err(|what| {
                 InvalidIndex { what, index: at, checkpoint: format!("{saved:?}") }
             })?;
+            // A checkpoint has no row sizes, so the size of the files serves as a first guess.
+            store.sizes[at] = SizeEstimate::new(store.disk(), rows, true);
         }
         Ok(store)
     }
 
-    /// Loads one index from the keys of a file.
+    /// Loads one index from the keys of a file. Returns the total length of the rows' keys.
     fn load_index(
         &mut self,
         at: usize,
@@ -86,9 +94,9 @@ impl Store {
         rows: u64,
         ordered: impl Fn(&[u8], &[u8]) -> bool,
         position: impl Fn(u64) -> Option<u64>,
-    ) -> Result<(), &'static str> {
+    ) -> Result<u64, &'static str> {
         let index = self.indexes.get_mut(at).ok_or("the table does not have the index")?;
-        let mut before = None;
+        let (mut before, mut key_bytes) = (None, 0);
         for key in keys {
             let (key, rows) = key?;
             if before.replace(key).is_some_and(|before| !ordered(before, key)) {
@@ -100,12 +108,14 @@ impl Store {
             let rows = rows
                 .iter()
                 .map(|p| RowPointer { position: position(p.position).unwrap_or(p.position), ..p });
-            index.load(key, List::ordered(rows).ok_or("rows are not in order")?);
+            let list = List::ordered(rows).ok_or("rows are not in order")?;
+            key_bytes += key.len() as u64 * list.len() as u64;
+            index.load(key, list);
         }
         if index.rows() != rows {
             return Err("rows are missing");
         }
-        Ok(())
+        Ok(key_bytes)
     }
 
     /// Writes the indexes to a checkpoint, with the current positions of their values.

@@ -339,6 +339,14 @@ impl Index {
             .map(|(_, slot)| (slot.key.as_slice(), &slot.list))
     }
 
+    /// Iterates over about `count` keys and their rows, or over all keys if there are fewer. The choice depends only on
+    /// the hashes of the keys.
+    pub fn sample_keys(&self, count: usize) -> impl Iterator<Item = (&[u8], &List)> {
+        let stride = (self.keys as usize).div_ceil(count).max(1);
+        let slots = self.buckets.iter().step_by(stride).flat_map(|bucket| &bucket.slots);
+        slots.map(|slot| (slot.key.as_slice(), &slot.list))
+    }
+
     /// Returns whether `one` precedes `other` in key order.
     #[must_use]
     pub fn key_precedes(one: &[u8], other: &[u8]) -> bool {

@@ -19,7 +19,7 @@
 //! * Entries: [`entry`] defines their format, [`check`] validates a write and encodes it, `condition` evaluates
 //!   conditional puts, `delete` applies deletions, `replace` removes replaced rows, and [`offset_index`] locates entries in
 //!   the log.
-//! * Indexes: [`index`], [`list`] and [`tree`]; [`values`] reads the values.
+//! * Indexes: [`index`], [`list`] and [`tree`]; [`values`] reads the values, and `size` estimates their total size.
 //! * Reads: [`query`] and [`traverse`].
 //! * Startup and snapshots: [`recover`] scans the log, [`checkpoint`] saves the indexes at a clean shutdown, [`image`]
 //!   converts to and from snapshots, [`replay`] reapplies entries, and [`bulk`] inserts rows in batches.
@@ -41,6 +41,8 @@ pub mod query;
 pub mod recover;
 mod replace;
 pub mod replay;
+pub(crate) mod size;
+mod size_estimate;
 pub mod traverse;
 pub mod tree;
 pub mod ttl;
@@ -53,6 +55,7 @@ use bytes::Bytes;
 use entry::{Content, Entry, Expected, ExpiryRange, PutCondition, RowSelector};
 use index::Index;
 use list::{List, RowPointer};
+use size_estimate::SizeEstimate;
 use stela_common::log::{Log, Position, RECORD_HEADER};
 use stela_proto::tablet as pb;
 use stela_shard::replica::{Applied, ApplyError};
@@ -82,6 +85,8 @@ pub struct Store {
     /// The timestamp column of each index.
     ts_columns: Vec<Option<usize>>,
     indexes: Vec<Index>,
+    /// The size of the rows in each index.
+    sizes: Vec<SizeEstimate>,
     /// The snapshot with the entries that precede those applied from the log.
     snapshot: Option<Arc<Snapshot>>,
     /// The size of the entries applied since the snapshot.
@@ -117,6 +122,7 @@ impl Store {
             table: table.clone(),
             ts_columns: Vec::new(),
             indexes: Vec::new(),
+            sizes: Vec::new(),
             snapshot: None,
             bytes_since_snapshot: 0,
             expires: true,
@@ -139,6 +145,7 @@ impl Store {
         self.ts_columns =
             table.indexes.iter().map(|i| i.ts.as_ref().and_then(|ts| table.column(ts))).collect();
         self.indexes.resize_with(table.indexes.len(), Index::default);
+        self.sizes.resize_with(table.indexes.len(), SizeEstimate::default);
         self.table = table;
         self.update_row_limits();
     }
@@ -314,6 +321,8 @@ impl Store {
                         if let (Some(index), Some(limit)) =
                             (self.indexes.get_mut(dimension.index), limit)
                         {
+                            let bytes = size::row_bytes(dimension.key.len(), row.value.len());
+                            self.sizes[dimension.index].add_row(bytes);
                             let point = RowPointer { ts: dimension.ts, position };
                             if let Some(hash) = index.insert(dimension.key, point, limit)
                                 && self.overfull_keys.len() < MAX_OVERFULL_KEYS
@@ -334,6 +343,7 @@ impl Store {
                 Applied::Done
             }
         };
+        self.account_for_removals();
         self.bytes_since_snapshot += (RECORD_HEADER + entry.bytes()) as u64;
         Ok(applied)
     }
@@ -376,6 +386,7 @@ impl Store {
         if let Some(index) = self.indexes.get_mut(usize::from(part.index)) {
             index.expire(&part.keys, &part.ttl, now);
         }
+        self.account_for_removals();
     }
 
     /// Returns the number of rows in the first index that is not deleted.

@@ -171,6 +171,13 @@ impl ValueFiles {
         Ok(())
     }
 
+    /// Returns the length of the value at `position` without reading or verifying the value.
+    #[must_use]
+    pub fn value_len(&self, position: u64) -> Option<usize> {
+        let (len, rest) = self.bytes_from(position)?.split_first_chunk()?;
+        Some(u32::from_le_bytes(*len) as usize).filter(|len| *len <= rest.len())
+    }
+
     /// Returns a copy of a row's value, so that a slow client does not keep a segment pinned.
     ///
     /// # Errors

@@ -19,6 +19,7 @@ mod nameserver;
 mod rebuild;
 mod removed;
 mod replication;
+mod reports;
 mod single_tablet;
 mod slow;
 mod watch;

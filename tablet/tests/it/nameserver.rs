@@ -65,6 +65,10 @@ pub struct State {
     pub terms: BTreeMap<u32, u64>,
     /// The known index that the tablet reported at the start of each heartbeat stream.
     pub stream_start_indexes: Vec<u64>,
+    /// The first heartbeat of each tablet.
+    pub first_heartbeats: BTreeMap<u32, pb::HeartbeatUp>,
+    /// The latest heartbeat of each tablet.
+    pub heartbeats: BTreeMap<u32, pb::HeartbeatUp>,
 }
 
 /// The format in which partition assignments are sent to a tablet.
@@ -194,6 +198,10 @@ impl FakeNameserver {
         self.state.lock().reports.get(&(tablet, tid, pid)).copied().unwrap_or_default()
     }
 
+    pub fn last_heartbeat(&self, tablet: u32) -> pb::HeartbeatUp {
+        self.state.lock().heartbeats.get(&tablet).cloned().unwrap_or_default()
+    }
+
     pub fn in_sync(&self, tid: u32, pid: u32) -> Vec<u32> {
         self.state.lock().partitions[&(tid, pid)].1.in_sync.iter().map(|m| m.tablet).collect()
     }
@@ -300,6 +308,8 @@ impl State {
         self.removed.extend(up.removed.iter().map(|r| (up.tablet, r.tid, r.pid)));
         self.known_indexes.insert(up.tablet, up.known_index);
         self.terms.insert(up.tablet, up.known_term);
+        self.first_heartbeats.entry(up.tablet).or_insert_with(|| up.clone());
+        self.heartbeats.insert(up.tablet, up.clone());
         Ok(())
     }
 }

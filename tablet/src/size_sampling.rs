@@ -1,0 +1,56 @@
+//! Corrects the replicas' size estimates in the background after rows have been removed.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use stela_types::ids::PartitionKey;
+
+use crate::node::Node;
+use crate::store::size::RowSample;
+
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
+/// The pause between two rounds is at least this multiple of a round's duration, which bounds its CPU and disk time.
+const PAUSE_FACTOR: u32 = 50;
+
+/// Samples the replicas that need it, until the node stops.
+pub(crate) async fn run(node: Arc<Node>) {
+    let mut pause = SAMPLE_INTERVAL;
+    loop {
+        tokio::select! {
+            () = node.stop.cancelled() => return,
+            () = tokio::time::sleep(pause) => {}
+        }
+        let keys = replicas_to_sample(&node);
+        let mut took = Duration::ZERO;
+        if !keys.is_empty() {
+            let node = node.clone();
+            let round = tokio::task::spawn_blocking(move || {
+                let started = Instant::now();
+                let keys = keys.into_iter().take_while(|_| !node.stop.is_cancelled());
+                keys.for_each(|key| sample_replica(&node, key));
+                started.elapsed()
+            });
+            took = round.await.unwrap_or_default();
+        }
+        pause = SAMPLE_INTERVAL.max(took * PAUSE_FACTOR);
+    }
+}
+
+fn replicas_to_sample(node: &Node) -> Vec<PartitionKey> {
+    let mut keys = Vec::new();
+    for shard in node.shards() {
+        let unchecked = shard.partitions.iter().filter(|(_, p)| p.store.needs_size_sample());
+        keys.extend(unchecked.map(|(key, _)| *key));
+    }
+    keys
+}
+
+fn sample_replica(node: &Node, key: PartitionKey) {
+    let samples = node.shard(key).partitions.get_mut(&key).map(|p| p.store.sample_rows(&node.log));
+    let sizes: Vec<_> = samples.into_iter().flatten().map(RowSample::measure).collect();
+    let mut shard = node.shard(key);
+    if let Some(p) = shard.partitions.get_mut(&key) {
+        sizes.iter().for_each(|sizes| p.store.correct_size(sizes));
+        shard.mark_report_changed(key);
+    }
+}
