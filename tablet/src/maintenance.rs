@@ -16,6 +16,7 @@ use tokio::task::JoinHandle;
 use crate::expiry;
 use crate::node::{DROP_CONFIRM_HEARTBEATS, Node, RemovalConfirmation, retry_pending_purges};
 use crate::partition_load;
+use crate::rebuild;
 use crate::snapshot::files as snapshots;
 use crate::write;
 
@@ -146,6 +147,7 @@ fn confirm_drops(node: &Node) {
         tracing::error!(%error, "cannot remove the snapshots of dropped replicas; will retry");
         return;
     }
+    rebuild::remove_stale_partial_files(node);
     for tid in tables {
         confirm_table(node, tid);
     }

@@ -20,6 +20,7 @@ mod partial_file;
 mod receive;
 mod send;
 
+pub(crate) use receive::remove_stale_partial_files;
 pub use receive::run;
 pub use send::serve;
 

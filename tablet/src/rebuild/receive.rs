@@ -83,7 +83,7 @@ fn start_next_transfer(node: &Node) -> Option<(PartitionKey, SnapshotRequest)> {
 }
 
 /// Removes the partial files of partitions that are no longer on this tablet.
-fn remove_stale_partial_files(node: &Node) {
+pub(crate) fn remove_stale_partial_files(node: &Node) {
     let known = node.keys();
     let removed = partial_file::remove(node.files.disk(), &node.files.incoming_dir(), |key| {
         !known.contains(&key)
@@ -312,7 +312,8 @@ async fn while_wanted<T>(
 ) -> Result<T, RebuildError> {
     let mut work = std::pin::pin!(work);
     loop {
-        if !node.transfers.jobs.lock().is_wanted(key, Millis::now()) {
+        let exists = node.shard(key).partitions.contains_key(&key);
+        if !exists || !node.transfers.jobs.lock().is_wanted(key, Millis::now()) {
             return Err(RebuildError::Unwanted);
         }
         tokio::select! {

@@ -198,6 +198,20 @@ async fn interrupted_snapshot_transfer_resumes() {
     assert_same_rows(&mut first.client().await, &second).await;
 }
 
+#[tokio::test]
+async fn removed_replica_frees_the_partial_file_of_an_aborted_transfer() {
+    let (nameserver, homes, [_first, _second]) = start_pair().await;
+    let incoming = homes[1].path().join("incoming");
+    let created = nameserver.state.lock().tables[&TID].created_index;
+    fs::create_dir_all(&Disk::real(), &incoming).unwrap();
+    fs::write(incoming.join(format!("{TID}_0_{created}_{:016x}_100.part", 1)), b"part").unwrap();
+
+    nameserver.remove_replicas(2, TID);
+    until("the replica is removed", || nameserver.state.lock().removed.contains(&(2, TID, 0)))
+        .await;
+    assert!(incoming_files(&homes[1]).is_empty());
+}
+
 /// Corrupts one byte of `value` in the log of a stopped tablet.
 fn corrupt(home: &TabletHome, value: &[u8]) {
     let (path, at) = files(&home.path().join("log"))
