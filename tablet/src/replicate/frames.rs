@@ -16,7 +16,7 @@ use stela_proto::replication as pb;
 use stela_replica::message::Conn;
 use stela_shard::outbox::FollowerOutbox;
 use stela_shard::restart::quarantine;
-use stela_types::ids::PartitionKey;
+use stela_types::ids::{PartitionKey, TableId};
 
 use super::MAX_FRAME_BYTES;
 use crate::batch_queue::{BatchQueue, BatchReceiver};
@@ -33,13 +33,16 @@ pub struct FrameStream {
     receivers: Vec<BatchReceiver<FollowerOutbox>>,
     /// The shard that is polled first. It rotates for fairness, because a message has limited capacity.
     first: usize,
+    /// For each shard, the table that last filled a message. It goes last in the next one.
+    last_filled_by: Vec<TableId>,
 }
 
 impl FrameStream {
     /// Creates the message stream of a connection, with one queue per shard.
     pub fn new(node: &Arc<Node>, conn: Conn, queues: &[BatchQueue<FollowerOutbox>]) -> Self {
         let takers = queues.iter().map(BatchQueue::stream).collect();
-        Self { node: Arc::downgrade(node), conn, receivers: takers, first: 0 }
+        let last_filled_by = vec![TableId(0); queues.len()];
+        Self { node: Arc::downgrade(node), conn, receivers: takers, first: 0, last_filled_by }
     }
 }
 
@@ -72,6 +75,7 @@ impl Stream for FrameStream {
                     this.conn,
                     dirty,
                     &mut capacity_left,
+                    &mut this.last_filled_by[at],
                 ));
                 batch.add(some);
             }
@@ -112,10 +116,11 @@ fn collect_pending_runs(
     conn: Conn,
     dirty: BTreeSet<PartitionKey>,
     capacity_left: &mut usize,
+    last_filled_by: &mut TableId,
 ) -> Vec<PendingRun> {
     let Some(outgoing) = shard.outgoing.get_mut(&conn) else { return Vec::new() };
     let (mut found, mut left) = (Vec::new(), Vec::new());
-    for key in dirty {
+    for key in shipping_order(&dirty, *last_filled_by) {
         let ship = outgoing.ships.get_mut(&key);
         let (Some(ship), Some(p)) = (ship, shard.partitions.get(&key)) else { continue };
         // Trimmed entries cannot be sent. The follower rejoins and learns that it needs a snapshot.
@@ -129,6 +134,9 @@ fn collect_pending_runs(
         let records = p.entries.read(log, key, ship.next, *capacity_left);
         let sent = records.as_deref().unwrap_or_default();
         *capacity_left = capacity_left.saturating_sub(sent.iter().map(|r| r.raw().len()).sum());
+        if *capacity_left == 0 {
+            *last_filled_by = key.tid;
+        }
         let run = ship.run(key, &p.core, sent.last().map(|last| (last.offset(), last.epoch())));
         if !sent.is_empty() && ship.next <= p.last() {
             left.push(key);
@@ -139,6 +147,15 @@ fn collect_pending_runs(
         outgoing.queue.fill(|b| b.dirty.extend(left));
     }
     found
+}
+
+/// Orders the partitions round-robin by table, so that the backlog of one table cannot fill every message.
+fn shipping_order(
+    dirty: &BTreeSet<PartitionKey>,
+    last: TableId,
+) -> impl Iterator<Item = PartitionKey> {
+    let later = dirty.iter().skip_while(move |key| key.tid <= last);
+    later.chain(dirty.iter().take_while(move |key| key.tid <= last)).copied()
 }
 
 /// Verifies the records and copies them into wire messages. This runs without a lock, so that a lagging follower delays
@@ -174,5 +191,17 @@ fn verify_record(record: &RecordRef) -> Result<(), ShipError> {
         Some(Ok(_)) => Ok(()),
         Some(Err(e)) => Err(ShipError::Corrupt { at: record.position(), cause: e }),
         None => Err(ShipError::Missing { at: record.position() }),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_table_that_filled_the_last_message_goes_last() {
+        let keys = [(1, 0), (2, 0), (2, 1), (3, 0)].map(|(tid, pid)| PartitionKey::new(tid, pid));
+        let order: Vec<_> = shipping_order(&keys.into(), TableId(2)).collect();
+        assert_eq!(order, [keys[3], keys[0], keys[1], keys[2]]);
     }
 }
