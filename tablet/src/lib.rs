@@ -6,8 +6,8 @@
 //!
 //! * **State**: [`node`] holds all state of a tablet, in shards with one lock each; no lock is held across an `await`.
 //!   [`replica`] is one replica with its store.
-//! * **Writes**: [`mod@write`] has the tasks that process queued writes in batches. [`waiters`] tracks the clients that
-//!   wait for a reply.
+//! * **Writes**: `admission` queues writes fairly across tables, and [`mod@write`] has the tasks that process them in
+//!   batches. [`waiters`] tracks the clients that wait for a reply.
 //! * **Storage**: [`store`] has the indexes and their checkpoint, which is written at a clean shutdown. [`snapshot`]
 //!   stores the live rows of a partition in one file. [`lost`] reads saved log tails, and [`disk`] manages the other
 //!   files in the data directory.
@@ -20,6 +20,7 @@
 //!   endpoint. [`maintenance`] runs periodic tasks, [`reaper`] frees memory in the background, [`expiry`] removes
 //!   expired rows, and [`time`] is the cluster clock used for expiry.
 
+mod admission;
 pub mod assignments;
 mod backup;
 pub mod batch_queue;

@@ -11,6 +11,7 @@ use stela_types::schema::Ack;
 use stela_types::wire;
 use tokio::sync::oneshot;
 
+use crate::admission::WritePermit;
 use crate::batch_queue::{BatchQueue, Batchable};
 
 /// Replies queued for the stream of one session.
@@ -77,6 +78,8 @@ pub struct Waiter {
     pub level: Ack,
     /// When the write was admitted.
     pub admitted_at: Instant,
+    /// The write's part of its table's window, if windows apply.
+    pub(crate) permit: Option<WritePermit>,
 }
 
 /// Builds the reply to a rejected write.

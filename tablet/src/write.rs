@@ -1,15 +1,15 @@
-//! The write path: all queued writes are validated, appended to the log and sent to the followers as one batch.
+//! The write path: the writes that the inbox releases are validated, appended to the log and sent to the followers as
+//! one batch.
 //!
 //! One task per shard drains its part of the inbox after every session and stream has been polled once (a `yield_now`).
 //! Batches therefore form naturally on a busy tablet, while an idle one replies immediately. A write is fully validated
 //! before anything changes.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
 use stela_common::clock::Millis;
 use stela_proto::tablet as pb;
 use stela_replica::message;
@@ -18,25 +18,23 @@ use stela_shard::dedup::RequestStatus;
 use stela_shard::replica::RequestId;
 use stela_shard::writes::{self, Admission};
 use stela_types::code::{Code, Refusal};
-use stela_types::ids::{Epoch, Offset, PartitionKey};
+use stela_types::ids::{Epoch, Offset, PartitionKey, TableId};
 use stela_types::level::Level;
 use stela_types::route;
 use stela_types::schema::{Ack, Table};
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::oneshot;
 
+pub use crate::admission::Inbox;
+use crate::admission::QueuedWrite;
 use crate::config::Format;
-use crate::node::{Node, Section, shard_of};
+use crate::node::{Node, Section};
 use crate::replica::LocalReplica;
 use crate::store::entry::{Content, Entry, Expected, hash};
 use crate::store::{CONDITIONAL_PUT_LEVEL, SINGLE_REQUEST_LEVEL};
 use crate::waiters::{Caller, Waiter, condition_unmet_reply, rejected_write_reply};
 
-/// The limit on a shard's writes waiting for admission, and on a partition's writes waiting for acknowledgement.
+/// The limit on a partition's writes waiting for acknowledgement.
 pub(crate) const MAX_WAITING_WRITES: usize = 65_536;
-/// The limit on the total size of writes waiting for admission.
-pub(crate) const MAX_INBOX_BYTES: usize = 64 << 20;
-/// The size of one batch, which is smaller than a log segment.
-const BATCH_BYTES: usize = 4 << 20;
 
 /// The first format level at which a deletion can carry a standalone request ID.
 const DELETE_ONCE_LEVEL: Level = Level(4);
@@ -87,7 +85,7 @@ impl Request {
         }
     }
 
-    fn key(&self) -> PartitionKey {
+    pub(crate) fn key(&self) -> PartitionKey {
         let target = self.target();
         PartitionKey::new(target.tid, target.pid)
     }
@@ -143,65 +141,18 @@ impl Request {
         }
     }
 
-    fn bytes(&self) -> usize {
+    /// Returns the approximate size of the request.
+    pub(crate) fn bytes(&self) -> usize {
         let dimensions = |d: &[pb::Dimension]| d.iter().map(|d| d.key.len() + 8).sum::<usize>();
         match self {
             Self::Put(r) | Self::PutIfNewest(r, _) => {
                 r.rows.iter().map(|r| r.value.len() + dimensions(&r.dimensions) + 16).sum()
             }
-            Self::Delete(r) => dimensions(&r.dimensions),
+            Self::Delete(r) => {
+                let rows = r.rows.iter().map(|row| row.key.len() + row.value.len() + 16);
+                dimensions(&r.dimensions) + rows.sum::<usize>()
+            }
         }
-    }
-}
-
-/// The queued writes of one shard.
-#[derive(Default)]
-struct ShardQueue {
-    requests: Mutex<Vec<(Request, Caller)>>,
-    arrived: Notify,
-}
-
-/// The queue of writes that are waiting for admission.
-pub struct Inbox {
-    shards: Vec<ShardQueue>,
-    /// The total size of the queued writes.
-    bytes: AtomicUsize,
-}
-
-impl Inbox {
-    /// Creates an inbox with one queue per shard.
-    #[must_use]
-    pub fn new(shards: usize) -> Self {
-        let shards = (0..shards).map(|_| ShardQueue::default()).collect();
-        Self { shards, bytes: AtomicUsize::new(0) }
-    }
-
-    /// Queues a write, or rejects it with `Busy` if the inbox is full.
-    pub fn offer(&self, request: Request, caller: Caller) {
-        let (bytes, waiting) =
-            (request.bytes(), &self.shards[shard_of(request.key(), self.shards.len())]);
-        let mut requests = waiting.requests.lock();
-        if requests.len() >= MAX_WAITING_WRITES || !self.try_reserve_bytes(bytes) {
-            drop(requests);
-            caller.answer(&rejected_write_reply(&Code::Busy.into(), "", Epoch(0)));
-            return;
-        }
-        requests.push((request, caller));
-        drop(requests);
-        waiting.arrived.notify_one();
-    }
-
-    /// Reserves `bytes` of the inbox's capacity. Returns `false` if they do not fit.
-    fn try_reserve_bytes(&self, bytes: usize) -> bool {
-        let with = |waiting: usize| Some(waiting + bytes).filter(|all| *all <= MAX_INBOX_BYTES);
-        self.bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, with).is_ok()
-    }
-
-    fn take(&self, at: usize) -> Vec<(Request, Caller)> {
-        let requests = std::mem::take(&mut *self.shards[at].requests.lock());
-        let bytes = requests.iter().map(|(request, _)| request.bytes()).sum();
-        self.bytes.fetch_sub(bytes, Ordering::Relaxed);
-        requests
     }
 }
 
@@ -210,26 +161,25 @@ pub async fn drain(node: Arc<Node>, inbox: Arc<Inbox>, at: usize) {
     loop {
         tokio::select! {
             () = node.stop.cancelled() => return,
-            () = inbox.shards[at].arrived.notified() => {}
+            () = inbox.wait(at) => {}
         }
         // Let other tasks queue their writes before this batch is taken.
         tokio::task::yield_now().await;
-        let mut requests = inbox.take(at).into_iter().peekable();
-        while requests.peek().is_some() {
+        let writes = inbox.take(&node, at);
+        if writes.len() > 0 {
             node.with_section_at(at, |section| {
-                let mut bytes = 0;
-                while bytes < BATCH_BYTES {
-                    let Some((request, caller)) = requests.next() else { break };
-                    bytes += request.bytes();
-                    admit(section, request, caller);
-                }
+                let mut last_table = None;
+                writes.for_each(|write| admit(section, write, &mut last_table));
             });
             tokio::task::yield_now().await;
         }
     }
 }
 
-fn admit(section: &mut Section<'_>, request: Request, caller: Caller) {
+/// Validates a write, and either adds it to the section's batch or answers it. `last_table` is the table of the
+/// previous write that was added.
+fn admit(section: &mut Section<'_>, write: QueuedWrite, last_table: &mut Option<TableId>) {
+    let QueuedWrite { request, caller, bytes, permit } = write;
     let (node, shard) = (section.node, &mut *section.shard);
     let since = shard.section_start;
     let (target, key) = (request.target(), request.key());
@@ -285,7 +235,7 @@ fn admit(section: &mut Section<'_>, request: Request, caller: Caller) {
         // The client learned of the new format level before this tablet did.
         return refuse(caller, &Code::NotServing.into(), epoch);
     }
-    p.work.add_write(request.bytes());
+    p.work.add_write(bytes);
     let format = node.config.data_format;
     let checked = request.check_keys(p.store.table()).and_then(|()| match &request {
         Request::Put(r) => p.store.put(r, None, format, node.time.now(), node.level()),
@@ -302,8 +252,10 @@ fn admit(section: &mut Section<'_>, request: Request, caller: Caller) {
         Err(refusal) => return refuse(caller, &refusal, epoch),
     };
     let level = p.core.ack_level(request.requested_ack());
-    let waiter = Waiter { caller, retryable: id.session != 0, level, admitted_at: since };
     let verdict = p.dedup.lookup(id.session, id.seq, request.is_retry());
+    // A retry adds nothing to the log, and its latency says nothing about the pipeline.
+    let permit = permit.filter(|_| verdict == RequestStatus::New);
+    let waiter = Waiter { caller, retryable: id.session != 0, level, admitted_at: since, permit };
     match verdict {
         RequestStatus::New if matches!(&request, Request::Delete(delete) if delete.probe) => {
             return refuse(waiter.caller, &Code::KeyNotFound.into(), epoch);
@@ -323,7 +275,11 @@ fn admit(section: &mut Section<'_>, request: Request, caller: Caller) {
         _ => {}
     }
     match writes::admit(section, key, (id, verdict), body, waiter) {
-        Admission::Waits => {}
+        Admission::Waits => {
+            if last_table.replace(key.tid) != Some(key.tid) {
+                node.write_activity.lock().record(key.tid, since);
+            }
+        }
         Admission::Busy(waiter) => refuse(waiter.caller, &Code::Busy.into(), epoch),
         Admission::Unknown(waiter) => refuse(waiter.caller, &Code::UnknownOutcome.into(), epoch),
         Admission::Refused(refusal, waiter) => {
@@ -400,7 +356,8 @@ pub fn write_internal_entry(
         p.last_own_entry = admitted.offset;
         p.dedup.appended(admitted.offset, 0, 0);
         let caller = Caller::Unary(oneshot::channel().0);
-        let waiter = Waiter { caller, retryable: false, level, admitted_at: Instant::now() };
+        let admitted_at = Instant::now();
+        let waiter = Waiter { caller, retryable: false, level, admitted_at, permit: None };
         work.write(key, Record::New { admitted, body, waiter });
     }
 }

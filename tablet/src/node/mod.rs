@@ -55,6 +55,7 @@ use stela_types::level::Level;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
+use crate::admission::WriteActivity;
 use crate::config::Config;
 use crate::disk::Files;
 use crate::level::{DirectoryLevel, RaiseError};
@@ -92,6 +93,8 @@ pub struct Node {
     pub reads: ReadLatencies,
     /// Tracks recent writes, so that long reads can yield to them.
     pub(crate) recent_writes: RecentWrites,
+    /// Tracks whether several tables compete for the log.
+    pub(crate) write_activity: Mutex<WriteActivity>,
     /// Stops the tablet.
     pub stop: CancellationToken,
     /// The time by which rows expire.
@@ -208,6 +211,7 @@ impl Node {
             delays: Mutex::default(),
             reads: ReadLatencies::default(),
             recent_writes: RecentWrites::default(),
+            write_activity: Mutex::default(),
             addresses: RwLock::default(),
             known_nameservers: RwLock::default(),
             table_files: Mutex::new(()),

@@ -256,6 +256,9 @@ impl Host for Section<'_> {
             for waiter in waiters {
                 writes.add(now.saturating_duration_since(waiter.admitted_at));
                 waiter.caller.answer(existed.as_ref().unwrap_or(&answer));
+                if let Some(permit) = waiter.permit {
+                    permit.acknowledge(now);
+                }
             }
         }
     }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures::{Stream, StreamExt};
 use stela_common::clock::Millis;
@@ -206,7 +206,13 @@ fn handle_frame(
     for run in &frame.runs {
         let key = key(run.tid, run.pid);
         match parse_run(run) {
-            Ok(received) => runs.push((run, received)),
+            Ok(received) => {
+                // Entries that a leader generates itself have no session, and no client waits for them.
+                if received.iter().any(|record| record.request.session != 0) {
+                    node.write_activity.lock().record(key.tid, Instant::now());
+                }
+                runs.push((run, received));
+            }
             // Drop the run and continue with the others (R5). It will be resent, so log it only once per stream.
             Err(InvalidRun::Corrupt(e)) => {
                 if logged_corrupt.insert(key) {

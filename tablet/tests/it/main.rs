@@ -6,6 +6,7 @@ mod assignments;
 mod cluster;
 mod conformance;
 mod diverged;
+mod fairness;
 mod first_contact;
 #[path = "../../../tests/src/crash/image.rs"]
 #[allow(dead_code, unreachable_pub, clippy::disallowed_methods)]

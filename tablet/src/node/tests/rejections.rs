@@ -9,8 +9,9 @@ use futures::stream::{FuturesUnordered, StreamExt as _};
 use stela_proto::tablet::tablet_server::Tablet as _;
 
 use super::*;
+use crate::admission::MAX_INBOX_BYTES;
 use crate::service::{MAX_PARKED_READS, Service};
-use crate::write::{MAX_INBOX_BYTES, MAX_WAITING_WRITES};
+use crate::write::MAX_WAITING_WRITES;
 
 fn put(key: &str, value: Bytes) -> Request {
     let target = Some(pb::Target { tid: KEY.tid.0, pid: KEY.pid.0, epoch: 0 });
@@ -77,6 +78,19 @@ async fn full_inbox_answers_busy_immediately() {
     let answer = offer(&inbox, put("k", value)).await.unwrap();
     assert_eq!(code(&answer), Some(Code::Busy));
     assert!(taken.iter_mut().all(|answer| answer.try_recv().is_err()), "the others wait on");
+}
+
+#[tokio::test]
+async fn full_inbox_rejects_the_newest_write_of_the_largest_table() {
+    let inbox = Inbox::new(2);
+    let value = Bytes::from(vec![7; limits::VALUE]);
+    let fitting = MAX_INBOX_BYTES / value.len() - 1;
+    let mut bulk: Vec<_> = (0..fitting).map(|_| offer(&inbox, put("k", value.clone()))).collect();
+    let target = Some(pb::Target { tid: KEY.tid.0 + 1, pid: KEY.pid.0, epoch: 0 });
+    let other = pb::PutRequest { target, rows: vec![row("k", 1, &value)], ..Default::default() };
+    let mut other = offer(&inbox, other.into());
+    assert_eq!(code(&bulk.pop().unwrap().try_recv().unwrap()), Some(Code::Busy));
+    assert!(bulk.iter_mut().chain([&mut other]).all(|answer| answer.try_recv().is_err()));
 }
 
 /// While the disk hangs, waiting callers do not fill the memory.

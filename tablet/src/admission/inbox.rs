@@ -1,0 +1,156 @@
+//! The inbox, where writes wait for admission: one [`FairQueue`] per shard, and a limit on their total size.
+//!
+//! A queue's lock may be taken while a shard is locked. No other lock is taken while it is held.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use stela_types::code::Code;
+use stela_types::ids::{Epoch, PartitionKey};
+use tokio::sync::Notify;
+
+use super::eviction::choose_victim;
+use super::queue::{Conditions, FairQueue, Flight, charge};
+use super::window::PERIOD_MS;
+use crate::node::{Node, shard_of};
+use crate::waiters::{Caller, rejected_write_reply};
+use crate::write::Request;
+
+/// The limit on the total size of writes waiting for admission.
+pub(crate) const MAX_INBOX_BYTES: usize = 64 << 20;
+/// How often writes that a window holds back are reconsidered, because stalls are detected by the passing of time.
+const BACKLOG_POLL_INTERVAL: Duration = Duration::from_millis(25);
+
+/// The queued writes of one shard.
+#[derive(Default)]
+struct ShardQueue {
+    writes: Mutex<FairQueue<(Request, Caller)>>,
+    /// Notified when a write may have become ready.
+    changed: Notify,
+}
+
+/// The queue of writes that are waiting for admission.
+pub struct Inbox {
+    shards: Vec<Arc<ShardQueue>>,
+    /// The capacity that the queued writes occupy.
+    bytes: AtomicUsize,
+}
+
+/// A write that has been taken from the inbox.
+pub(crate) struct QueuedWrite {
+    pub(crate) request: Request,
+    pub(crate) caller: Caller,
+    /// The size of the request.
+    pub(crate) bytes: usize,
+    /// The write's part of its table's window, if windows apply.
+    pub(crate) permit: Option<WritePermit>,
+}
+
+/// A write's part of its table's window. Dropping the permit releases it, so that no error path can leak it.
+pub(crate) struct WritePermit {
+    queue: Arc<ShardQueue>,
+    flight: Flight,
+    acknowledged_at: Option<Instant>,
+}
+
+impl WritePermit {
+    /// Releases the permit, and lets the window adapt to the write's latency.
+    pub(crate) fn acknowledge(mut self, now: Instant) {
+        self.acknowledged_at = Some(now);
+    }
+}
+
+impl Drop for WritePermit {
+    fn drop(&mut self) {
+        let mut writes = self.queue.writes.lock();
+        writes.finish(self.flight, self.acknowledged_at);
+        let has_backlog = !writes.is_empty();
+        drop(writes);
+        if has_backlog {
+            self.queue.changed.notify_one();
+        }
+    }
+}
+
+impl Inbox {
+    /// Creates an inbox with one queue per shard.
+    #[must_use]
+    pub fn new(shards: usize) -> Self {
+        Self { shards: (0..shards).map(|_| Arc::default()).collect(), bytes: AtomicUsize::new(0) }
+    }
+
+    /// Queues a write. If the inbox is full, the table that occupies the most of it gets `Busy`, either for this write
+    /// or for its newest queued ones.
+    pub fn offer(&self, request: Request, caller: Caller) {
+        let (key, bytes) = (request.key(), request.bytes());
+        while !self.try_reserve_bytes(charge(bytes)) {
+            if !self.evict_for(key, charge(bytes)) {
+                return reject_as_busy(caller);
+            }
+        }
+        let queue = self.queue_of(key);
+        queue.writes.lock().push(key, bytes, (request, caller));
+        queue.changed.notify_one();
+    }
+
+    fn queue_of(&self, key: PartitionKey) -> &ShardQueue {
+        &self.shards[shard_of(key, self.shards.len())]
+    }
+
+    /// Reserves `bytes` of the inbox's capacity. Returns `false` if they do not fit.
+    fn try_reserve_bytes(&self, bytes: usize) -> bool {
+        let with = |waiting: usize| Some(waiting + bytes).filter(|all| *all <= MAX_INBOX_BYTES);
+        self.bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, with).is_ok()
+    }
+
+    /// Rejects a queued write to make room for an arriving one. Returns `false` if the arriving one has to yield.
+    fn evict_for(&self, key: PartitionKey, bytes: usize) -> bool {
+        let mut backlogs = BTreeMap::new();
+        self.shards.iter().for_each(|queue| backlogs.extend(queue.writes.lock().backlogs()));
+        let Some(victim) = choose_victim(backlogs, (key, bytes)) else { return false };
+        // If the victim's writes have been taken in the meantime, that has made room too.
+        let evicted = self.queue_of(victim).writes.lock().evict(victim);
+        if let Some((bytes, (_, caller))) = evicted {
+            self.bytes.fetch_sub(charge(bytes), Ordering::Relaxed);
+            reject_as_busy(caller);
+        }
+        true
+    }
+
+    /// Waits until a write to the shard `at` may be ready.
+    pub(crate) async fn wait(&self, at: usize) {
+        let queue = &self.shards[at];
+        if queue.writes.lock().is_empty() {
+            queue.changed.notified().await;
+        } else {
+            let _ = tokio::time::timeout(BACKLOG_POLL_INTERVAL, queue.changed.notified()).await;
+        }
+    }
+
+    /// Takes the next batch of the shard `at`. The caller must consume all of it.
+    pub(crate) fn take(
+        &self,
+        node: &Node,
+        at: usize,
+    ) -> impl ExactSizeIterator<Item = QueuedWrite> {
+        let (queue, now) = (&self.shards[at], Instant::now());
+        let is_shared = node.write_activity.lock().is_shared(now);
+        let conditions = Conditions { now, period: node.time.now() / PERIOD_MS, is_shared };
+        let batch = queue.writes.lock().take(conditions);
+        self.bytes.fetch_sub(batch.charge, Ordering::Relaxed);
+        if batch.is_full {
+            queue.changed.notify_one();
+        }
+        batch.writes.into_iter().map(move |(flight, (request, caller))| {
+            let permit = || WritePermit { queue: queue.clone(), flight, acknowledged_at: None };
+            QueuedWrite { request, caller, bytes: flight.bytes, permit: is_shared.then(permit) }
+        })
+    }
+}
+
+fn reject_as_busy(caller: Caller) {
+    caller.answer(&rejected_write_reply(&Code::Busy.into(), "", Epoch(0)));
+}

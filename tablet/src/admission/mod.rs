@@ -1,0 +1,24 @@
+//! Decides when a write may enter the log, so that one table cannot starve the others.
+//!
+//! All tables share the log, its group commit and the replication links, each of which is first in, first out. A small
+//! write therefore waits for every byte that was admitted before it. To keep that pipeline short, the backlog of a bulk
+//! load stays in the `inbox`, where other tables can overtake it.
+//!
+//! * `queue` serves the tables of a shard round-robin by bytes, and keeps the order within each partition.
+//! * `window` limits the bytes that a table has in flight. It applies only while `activity` shows that several tables
+//!   are being written on this tablet, as a leader or as a follower.
+//! * `eviction` chooses the write that is rejected when the inbox is full.
+//!
+//! Only `inbox` uses a clock or locks.
+
+mod activity;
+mod eviction;
+mod inbox;
+mod queue;
+mod window;
+
+pub(crate) use activity::WriteActivity;
+pub use inbox::Inbox;
+#[cfg(test)]
+pub(crate) use inbox::MAX_INBOX_BYTES;
+pub(crate) use inbox::{QueuedWrite, WritePermit};

@@ -1,0 +1,176 @@
+//! The queued writes of one table in one shard. Its partitions take turns and share one window.
+//!
+//! **Invariants**: `ready` lists exactly the partitions that have queued writes, and `window_usage` is the sum of that
+//! of all partitions.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::{Duration, Instant};
+
+use stela_types::ids::{PartitionId, PartitionKey, TableId};
+
+use super::partition::{PartitionQueue, Progress};
+use super::{Batch, Conditions, Flight, charge};
+use crate::admission::window::Window;
+
+/// The bytes that a table may take per turn. A larger write is paid for by skipping turns.
+const QUANTUM_BYTES: isize = 64 << 10;
+const PROGRESS_CHECK_INTERVAL: Duration = Duration::from_millis(10);
+/// A partition is forgotten after this long without an acknowledgement.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The state of one table.
+pub(super) struct TableQueue<T> {
+    partitions: BTreeMap<PartitionId, PartitionQueue<T>>,
+    /// The partitions with queued writes, in the order of their next turns.
+    ready: VecDeque<PartitionId>,
+    /// The bytes left of the current turn, which are negative after a large write.
+    credit: isize,
+    window: Window,
+    window_usage: usize,
+    last_progress_check: Option<Instant>,
+}
+
+impl<T> Default for TableQueue<T> {
+    fn default() -> Self {
+        Self {
+            partitions: BTreeMap::new(),
+            ready: VecDeque::new(),
+            credit: 0,
+            window: Window::default(),
+            window_usage: 0,
+            last_progress_check: None,
+        }
+    }
+}
+
+impl<T> TableQueue<T> {
+    pub(super) fn has_backlog(&self) -> bool {
+        !self.ready.is_empty()
+    }
+
+    pub(super) fn is_unused(&self) -> bool {
+        self.partitions.is_empty()
+    }
+
+    pub(super) fn backlogs(&self) -> impl Iterator<Item = (PartitionId, usize)> {
+        self.ready.iter().filter_map(|pid| Some((*pid, self.partitions.get(pid)?.charge)))
+    }
+
+    pub(super) fn push(&mut self, pid: PartitionId, bytes: usize, write: T) {
+        let partition = self.partitions.entry(pid).or_default();
+        if !partition.has_backlog() {
+            self.ready.push_back(pid);
+        }
+        partition.push(bytes, write);
+    }
+
+    /// Moves one turn's writes into `batch`. Returns whether another turn may yield more.
+    pub(super) fn take_turn(
+        &mut self,
+        tid: TableId,
+        conditions: Conditions,
+        batch: &mut Batch<T>,
+    ) -> bool {
+        if conditions.is_shared {
+            self.window.enter_period(conditions.period, conditions.now);
+            self.check_progress(conditions.now);
+        }
+        self.credit = self.credit.min(0) + QUANTUM_BYTES;
+        let mut blocked = 0;
+        while self.credit > 0
+            && blocked < self.ready.len()
+            && let Some(pid) = self.ready.pop_front()
+        {
+            let before = batch.writes.len();
+            self.take_from(PartitionKey { tid, pid }, conditions, batch);
+            blocked = if batch.writes.len() == before { blocked + 1 } else { 0 };
+        }
+        blocked < self.ready.len()
+    }
+
+    /// Takes writes of one partition as far as the credit and the window allow, and requeues it if it has more.
+    fn take_from(&mut self, key: PartitionKey, conditions: Conditions, batch: &mut Batch<T>) {
+        // An equal share for each partition keeps a slow one from occupying the whole window.
+        let limit = self.window.limit();
+        let share = limit.div_ceil(self.partitions.len().max(1));
+        let Some(partition) = self.partitions.get_mut(&key.pid) else { return };
+        while self.credit > 0 && partition.has_backlog() {
+            let is_full = self.window_usage >= limit || partition.in_flight >= share;
+            match partition.progress {
+                Progress::Normal if conditions.is_shared && is_full => {
+                    self.window.mark_full();
+                    break;
+                }
+                Progress::Stalled if conditions.is_shared => break,
+                _ => {}
+            }
+            let Some((bytes, write)) = partition.pop_oldest() else { break };
+            if conditions.is_shared {
+                if partition.in_flight == 0 {
+                    partition.last_progress = Some(conditions.now);
+                }
+                self.window_usage -= partition.window_usage();
+                partition.in_flight += bytes;
+                self.window_usage += partition.window_usage();
+            }
+            self.credit -= bytes.cast_signed();
+            batch.bytes += bytes;
+            batch.charge += charge(bytes);
+            batch.writes.push((Flight { key, bytes, admitted_at: conditions.now }, write));
+        }
+        if partition.has_backlog() {
+            self.ready.push_back(key.pid);
+        } else if partition.is_unused() {
+            self.partitions.remove(&key.pid);
+        }
+    }
+
+    fn check_progress(&mut self, now: Instant) {
+        let is_recent = |at: Instant| now.duration_since(at) < PROGRESS_CHECK_INTERVAL;
+        if self.last_progress_check.is_some_and(is_recent) {
+            return;
+        }
+        self.last_progress_check = Some(now);
+        let target = self.window.target_latency();
+        self.partitions.values_mut().for_each(|partition| partition.check_progress(now, target));
+        self.window_usage = self.partitions.values().map(PartitionQueue::window_usage).sum();
+    }
+
+    pub(super) fn finish(&mut self, flight: Flight, acknowledged_at: Option<Instant>) {
+        let Some(partition) = self.partitions.get_mut(&flight.key.pid) else { return };
+        self.window_usage -= partition.window_usage();
+        partition.in_flight -= flight.bytes;
+        if let Some(now) = acknowledged_at {
+            (partition.last_progress, partition.is_known) = (Some(now), true);
+            self.window.on_acknowledged(flight.admitted_at, now);
+        }
+        if acknowledged_at.is_some() || partition.in_flight == 0 {
+            partition.progress = Progress::Normal;
+        }
+        self.window_usage += partition.window_usage();
+        if partition.is_unused() {
+            self.partitions.remove(&flight.key.pid);
+        }
+    }
+
+    pub(super) fn evict(&mut self, pid: PartitionId) -> Option<(usize, T)> {
+        let partition = self.partitions.get_mut(&pid)?;
+        let evicted = partition.pop_newest()?;
+        if !partition.has_backlog() {
+            self.ready.retain(|ready| *ready != pid);
+        }
+        if partition.is_unused() {
+            self.partitions.remove(&pid);
+        }
+        Some(evicted)
+    }
+
+    /// Forgets the partitions that are no longer written, so that they do not reduce the shares of the others.
+    pub(super) fn forget_idle(&mut self, now: Instant) {
+        self.partitions.retain(|_, partition| {
+            partition.shrink();
+            partition.is_known &= partition.time_without_progress(now) < IDLE_TIMEOUT;
+            !partition.is_unused()
+        });
+    }
+}
