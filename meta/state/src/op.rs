@@ -10,6 +10,9 @@
 use serde::{Deserialize, Serialize};
 use stela_types::ids::{JobId, OpId, PartitionKey, TabletId, Version};
 
+/// The reason that is recorded with an operation that `cancelop` ended.
+pub const CANCELED_BY_OPERATOR: &str = "by an operator";
+
 /// The status of an operation, with OpenMLDB's names.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum OpStatus {
@@ -221,6 +224,12 @@ pub struct Op {
 }
 
 impl Op {
+    /// Returns whether the operation is a step of a move that the cluster or a job planned.
+    #[must_use]
+    pub fn is_automatic_move(&self) -> bool {
+        self.maintains || self.job.is_some()
+    }
+
     /// Returns the tablet to which the operation copies the partition, if it is a transfer.
     #[must_use]
     pub fn copies_to(&self) -> Option<TabletId> {

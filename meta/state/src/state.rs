@@ -467,6 +467,13 @@ impl State {
         Some(View { zones: self.zone_numbers(partition), ..partition.view(key) })
     }
 
+    /// Returns the number of distinct zones of the given tablets, which is at least 1.
+    #[must_use]
+    pub fn zone_count(&self, tablets: impl IntoIterator<Item = TabletId>) -> usize {
+        let zones = tablets.into_iter().filter_map(|id| Some(self.tablets.get(&id)?.locality.zone));
+        zones.filter(|zone| !zone.is_none()).collect::<BTreeSet<_>>().len().max(1)
+    }
+
     /// Numbers the zones of a partition's replicas, as [`View::zones`] describes.
     fn zone_numbers(&self, partition: &Partition) -> Vec<u32> {
         let zone_of = |replica: &Replica| {

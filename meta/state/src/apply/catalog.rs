@@ -96,6 +96,11 @@ impl Step<'_> {
             .iter()
             .map(|row| self.members(row, table.replica_num))
             .collect::<Result<Vec<_>, _>>()?;
+        self.check_zones(
+            &table,
+            placement.iter().cloned(),
+            "start healthy tablets with --zone in more zones",
+        )?;
         let number = self
             .state
             .counters
@@ -129,6 +134,25 @@ impl Step<'_> {
             self.changed.insert(Key::Partition(key));
         }
         Ok(Reply::Created(tid))
+    }
+
+    /// Rejects a placement with which a partition could never accept a write, because of `min_insync_zones`.
+    fn check_zones(
+        &self,
+        table: &Table,
+        placement: impl Iterator<Item = Vec<TabletId>>,
+        remedy: &str,
+    ) -> Result<(), Refusal> {
+        let required = table.options.min_insync_zones as usize;
+        match placement.map(|tablets| self.state.zone_count(tablets)).min() {
+            Some(zones) if zones < required => Err(Refusal::new(
+                Code::InvalidParameter,
+                format!(
+                    "min_insync_zones={required} needs replicas in {required} zones, but they span {zones}: {remedy}"
+                ),
+            )),
+            _ => Ok(()),
+        }
     }
 
     /// Returns whether the keys of a new index are escaped. The client's value is ignored.
@@ -168,6 +192,17 @@ impl Step<'_> {
         let table = Table { options: changes.apply(table.options), ..table.clone() };
         table.check().map_err(|what| Refusal::new(Code::InvalidParameter, what))?;
         let tid = table.tid;
+        if changes.min_insync_zones.is_some() {
+            let placement = self
+                .state
+                .partitions_of(tid)
+                .map(|(_, p)| p.replicas.iter().map(|r| r.tablet).collect());
+            self.check_zones(
+                &table,
+                placement,
+                "start tablets with --zone in more zones, and run stela ops scaleout",
+            )?;
+        }
         let may_lose_tail = matches!(table.options.sync, Sync::Interval(_));
         self.state.tables.insert(tid, table);
         self.changed.insert(Key::Table(tid));

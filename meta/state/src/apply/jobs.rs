@@ -15,7 +15,7 @@ use crate::command::{Reply, Work};
 use crate::job::{Job, JobKind, MovedLeader};
 use crate::object::Key;
 use crate::op::{OpKind, OpStatus};
-use crate::state::{MAX_RETAINED_JOBS, Partition, Tablet};
+use crate::state::{MAX_RETAINED_JOBS, Partition, State, Tablet};
 
 impl Step<'_> {
     pub(super) fn start_job(
@@ -29,14 +29,8 @@ impl Step<'_> {
             let text = format!("job {id} ({}) goes on; stela ops show {id}", job.kind.word());
             return Err(Refusal::new(Code::OpExists, text));
         }
-        let mut tablets = Vec::new();
-        for endpoint in endpoints {
-            let (id, _) = self.state.tablet(endpoint).ok_or_else(|| {
-                Refusal::new(Code::EndpointNotFound, format!("no tablet is known at {endpoint}"))
-            })?;
-            tablets.push(id);
-        }
-        let moved = self.check_job(kind, &tablets)?;
+        let tablets = self.state.resolve_job(kind, endpoints)?;
+        let moved = self.state.check_job(kind, &tablets)?;
         let reason = self.purge_blocking_tables(kind, &tablets);
         for (id, tablet) in &mut self.state.tablets {
             let leaving = match kind {
@@ -73,83 +67,6 @@ impl Step<'_> {
         Ok(Reply::Job(id))
     }
 
-    /// Checks the preconditions of a job. Returns the leaders that a `post-upgrade` has to move back.
-    fn check_job(&self, kind: JobKind, tablets: &[TabletId]) -> Result<Vec<MovedLeader>, Refusal> {
-        let refused = |text: String| Err(Refusal::new(Code::InvalidParameter, text));
-        let expected = match kind {
-            JobKind::RecoverData | JobKind::ScaleOut => 0,
-            JobKind::ScaleIn => tablets.len().max(1),
-            JobKind::PreUpgrade | JobKind::PostUpgrade => 1,
-        };
-        if tablets.len() != expected {
-            return refused(match expected {
-                0 => format!("{} takes no endpoints", kind.word()),
-                _ => format!("{} takes an endpoint", kind.word()),
-            });
-        }
-        // From level 2 on, an offline tablet can be drained: its replicas are rebuilt from the others.
-        let may_be_offline = kind == JobKind::ScaleIn && self.state.level >= Level(2);
-        let mut unreachable =
-            tablets.iter().filter(|t| !may_be_offline && !self.state.is_healthy(**t));
-        if let Some(unreachable) = unreachable.next() {
-            return Err(Refusal::new(
-                Code::TabletNotHealthy,
-                format!("{}: {}", self.state.endpoint(*unreachable), Code::TabletNotHealthy.text()),
-            ));
-        }
-        match kind {
-            JobKind::ScaleIn => {
-                let (stay, too_many) = self.tables_exceeding_capacity(tablets);
-                let stays = |tid: &TableId| !self.is_purgeable(*tid);
-                if let Some((tid, replicas)) = too_many.iter().find(|(tid, _)| stays(tid)) {
-                    let name = self.state.tables.get(tid).map_or("", |t| t.name.as_str());
-                    return refused(format!(
-                        "table {name} has {replicas} replicas, and {stay} healthy tablets would be left"
-                    ));
-                }
-                Ok(Vec::new())
-            }
-            JobKind::PostUpgrade => {
-                let mut before = self.state.jobs.values().rev();
-                let before = before
-                    .find(|j| j.kind == JobKind::PreUpgrade && j.tablets == tablets)
-                    .map(|j| j.moved.clone());
-                before.ok_or_else(|| {
-                    let text = "no pre-upgrade of that endpoint is on record";
-                    Refusal::new(Code::InvalidParameter, text)
-                })
-            }
-            JobKind::RecoverData | JobKind::ScaleOut | JobKind::PreUpgrade => Ok(Vec::new()),
-        }
-    }
-
-    /// Returns the number of healthy tablets that remain without `tablets`, and the tables that need more than that,
-    /// with their replica counts.
-    fn tables_exceeding_capacity(&self, tablets: &[TabletId]) -> (usize, BTreeMap<TableId, usize>) {
-        let stays = |(id, t): &(&TabletId, &Tablet)| t.healthy && !tablets.contains(id);
-        let stay = self.state.tablets.iter().filter(stays).count();
-        let too_many = self.state.partitions.iter().filter(|(key, p)| {
-            let here = p.replicas.iter().filter(|r| tablets.contains(&r.tablet));
-            let offline = here.clone().filter(|r| !self.state.is_healthy(r.tablet)).count();
-            let wanted = self.state.tables.get(&key.tid).map_or(0, |t| t.replica_num);
-            // An offline replica beyond the table's replication factor is not replaced.
-            let surplus = p.replicas.len().saturating_sub(wanted as usize);
-            here.count() > 0 && p.replicas.len() - offline.min(surplus) > stay
-        });
-        let mut tables = BTreeMap::new();
-        for (key, partition) in too_many {
-            // Report the replica count of the first such partition.
-            tables.entry(key.tid).or_insert(partition.replicas.len());
-        }
-        (stay, tables)
-    }
-
-    /// Returns whether the table is dropped and may be purged so that it does not block a `scalein` (from level 3 on).
-    fn is_purgeable(&self, tid: TableId) -> bool {
-        let hidden = self.state.tables.get(&tid).and_then(|table| table.hidden);
-        self.state.level >= Level(3) && matches!(hidden, Some(Hidden::Dropped(_)))
-    }
-
     /// Purges the dropped tables that would block a `scalein`. Returns a message that names them, or an empty string.
     fn purge_blocking_tables(&mut self, kind: JobKind, tablets: &[TabletId]) -> String {
         if kind != JobKind::ScaleIn || self.state.level < Level(3) {
@@ -162,9 +79,9 @@ impl Step<'_> {
         };
         let lost = self.state.partitions.iter().filter(|(_, p)| is_lost(p)).map(|(key, _)| key.tid);
         let mut gone: BTreeSet<TableId> =
-            self.tables_exceeding_capacity(tablets).1.into_keys().collect();
+            self.state.tables_exceeding_capacity(tablets).1.into_keys().collect();
         gone.extend(lost);
-        gone.retain(|tid| self.is_purgeable(*tid));
+        gone.retain(|tid| self.state.is_purgeable(*tid));
         let names = gone.iter().filter_map(|tid| self.state.tables.get(tid));
         let names: Vec<String> = names.map(|table| table.full_name()).collect();
         gone.into_iter().for_each(|tid| self.remove_table(tid));
@@ -270,5 +187,100 @@ impl Step<'_> {
             self.state.jobs.remove(&id);
             self.changed.insert(Key::Job(id));
         }
+    }
+}
+
+impl State {
+    /// Resolves the endpoints of a job and checks its preconditions, except that no other job is open.
+    pub(crate) fn resolve_job(
+        &self,
+        kind: JobKind,
+        endpoints: &[String],
+    ) -> Result<Vec<TabletId>, Refusal> {
+        let mut tablets = Vec::new();
+        for endpoint in endpoints {
+            let (id, _) = self.tablet(endpoint).ok_or_else(|| {
+                Refusal::new(Code::EndpointNotFound, format!("no tablet is known at {endpoint}"))
+            })?;
+            tablets.push(id);
+        }
+        self.check_job(kind, &tablets)?;
+        Ok(tablets)
+    }
+
+    /// Checks the preconditions of a job. Returns the leaders that a `post-upgrade` has to move back.
+    fn check_job(&self, kind: JobKind, tablets: &[TabletId]) -> Result<Vec<MovedLeader>, Refusal> {
+        let refused = |text: String| Err(Refusal::new(Code::InvalidParameter, text));
+        let expected = match kind {
+            JobKind::RecoverData | JobKind::ScaleOut => 0,
+            JobKind::ScaleIn => tablets.len().max(1),
+            JobKind::PreUpgrade | JobKind::PostUpgrade => 1,
+        };
+        if tablets.len() != expected {
+            return refused(match expected {
+                0 => format!("{} takes no endpoints", kind.word()),
+                _ => format!("{} takes an endpoint", kind.word()),
+            });
+        }
+        // From level 2 on, an offline tablet can be drained: its replicas are rebuilt from the others.
+        let may_be_offline = kind == JobKind::ScaleIn && self.level >= Level(2);
+        let mut unreachable = tablets.iter().filter(|t| !may_be_offline && !self.is_healthy(**t));
+        if let Some(unreachable) = unreachable.next() {
+            return Err(Refusal::new(
+                Code::TabletNotHealthy,
+                format!("{}: {}", self.endpoint(*unreachable), Code::TabletNotHealthy.text()),
+            ));
+        }
+        match kind {
+            JobKind::ScaleIn => {
+                let (stay, too_many) = self.tables_exceeding_capacity(tablets);
+                let stays = |tid: &TableId| !self.is_purgeable(*tid);
+                if let Some((tid, replicas)) = too_many.iter().find(|(tid, _)| stays(tid)) {
+                    let name = self.tables.get(tid).map_or("", |t| t.name.as_str());
+                    return refused(format!(
+                        "table {name} has {replicas} replicas, and {stay} healthy tablets would be left"
+                    ));
+                }
+                Ok(Vec::new())
+            }
+            JobKind::PostUpgrade => {
+                let mut before = self.jobs.values().rev();
+                let before = before
+                    .find(|j| j.kind == JobKind::PreUpgrade && j.tablets == tablets)
+                    .map(|j| j.moved.clone());
+                before.ok_or_else(|| {
+                    let text = "no pre-upgrade of that endpoint is on record";
+                    Refusal::new(Code::InvalidParameter, text)
+                })
+            }
+            JobKind::RecoverData | JobKind::ScaleOut | JobKind::PreUpgrade => Ok(Vec::new()),
+        }
+    }
+
+    /// Returns the number of healthy tablets that remain without `tablets`, and the tables that need more than that,
+    /// with their replica counts.
+    fn tables_exceeding_capacity(&self, tablets: &[TabletId]) -> (usize, BTreeMap<TableId, usize>) {
+        let stays = |(id, t): &(&TabletId, &Tablet)| t.healthy && !tablets.contains(id);
+        let stay = self.tablets.iter().filter(stays).count();
+        let too_many = self.partitions.iter().filter(|(key, p)| {
+            let here = p.replicas.iter().filter(|r| tablets.contains(&r.tablet));
+            let offline = here.clone().filter(|r| !self.is_healthy(r.tablet)).count();
+            let wanted = self.tables.get(&key.tid).map_or(0, |t| t.replica_num);
+            // An offline replica beyond the table's replication factor is not replaced.
+            let surplus = p.replicas.len().saturating_sub(wanted as usize);
+            here.count() > 0 && p.replicas.len() - offline.min(surplus) > stay
+        });
+        let mut tables = BTreeMap::new();
+        for (key, partition) in too_many {
+            // Report the replica count of the first such partition.
+            tables.entry(key.tid).or_insert(partition.replicas.len());
+        }
+        (stay, tables)
+    }
+
+    /// Returns whether the table is dropped and may be purged so that it does not block a `scalein` (from level 3 on).
+    fn is_purgeable(&self, tid: TableId) -> bool {
+        let hidden = self.tables.get(&tid).and_then(|table| table.hidden);
+        self.level >= Level(3) && matches!(hidden, Some(Hidden::Dropped(_)))
     }
 }

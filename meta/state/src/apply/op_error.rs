@@ -30,6 +30,8 @@ pub(super) enum OpError {
     NoLeader,
     #[error("the table wants {min_insync} replicas in sync: min_insync")]
     BelowMinInSync { min_insync: usize },
+    #[error("the table needs replicas in {zones} zones: lower min_insync_zones first")]
+    BelowMinZones { zones: usize },
 }
 
 impl From<Code> for OpError {

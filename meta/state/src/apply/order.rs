@@ -16,7 +16,7 @@ use super::ops::OpParams;
 use super::{Outcome, Step};
 use crate::command::{Elect, Reply};
 use crate::object::Key;
-use crate::op::{OpKind, OpStatus};
+use crate::op::{CANCELED_BY_OPERATOR, Op, OpKind, OpStatus};
 use crate::order::{Alter, Candidate, Order, Row, TableRef, Which};
 use crate::state::Partition;
 
@@ -528,12 +528,26 @@ impl Step<'_> {
         Ok(Reply::Done)
     }
 
+    /// Cancels an operation. From level 4 on, a move that the cluster or a job started can be canceled even with
+    /// `auto_failover` on, and the remaining steps of that move are canceled with it.
     fn cancel_op(&mut self, id: OpId) -> Outcome {
-        self.require_manual_mode()?;
+        let is_automatic = |op: &&Op| self.state.level >= Level(4) && op.is_automatic_move();
+        let automatic = self.state.ops.get(&id).filter(is_automatic);
+        if automatic.is_none() {
+            self.require_manual_mode()?;
+        }
         if self.state.ops.get(&id).is_none_or(|op| op.status.is_final()) {
             return Err(Code::OpNotOpen.into());
         }
-        self.end_op(id, OpStatus::Canceled, "by an operator");
+        let queue = automatic
+            .and_then(|op| self.state.partitions.get(&op.key))
+            .map_or(&[][..], |p| &p.queue);
+        let steps = queue
+            .iter()
+            .filter(|step| **step > id && self.state.ops.get(step).filter(is_automatic).is_some());
+        for step in std::iter::once(&id).chain(steps).copied().collect::<Vec<_>>() {
+            self.end_op(step, OpStatus::Canceled, CANCELED_BY_OPERATOR);
+        }
         Ok(Reply::Done)
     }
 
@@ -542,7 +556,7 @@ impl Step<'_> {
             Which::Id(id) if self.state.ops.contains_key(id) => vec![*id],
             Which::Id(_) => return Err(Code::OpNotFound.into()),
             Which::Ended { status, db } => {
-                let is_match = |op: &crate::op::Op| {
+                let is_match = |op: &Op| {
                     op.status == *status && status.is_final() && (db.is_empty() || op.db == *db)
                 };
                 self.state.ops.iter().filter(|(_, op)| is_match(op)).map(|(id, _)| *id).collect()

@@ -62,6 +62,16 @@ impl Step<'_> {
         if partition.replicas.len() <= min_insync {
             return Err(OpError::BelowMinInSync { min_insync });
         }
+        let zones =
+            self.state.tables.get(&key.tid).map_or(1, |t| t.options.min_insync_zones as usize);
+        let tablets = partition.replicas.iter().map(|replica| replica.tablet);
+        let remaining = self.state.zone_count(tablets.clone().filter(|tablet| *tablet != from));
+        // A replica that is not in sync contributes no zone, so it can always be replaced.
+        if self.state.is_alive(partition, from)
+            && remaining < zones.min(self.state.zone_count(tablets))
+        {
+            return Err(OpError::BelowMinZones { zones });
+        }
         if let Some(partition) = self.state.partitions.get_mut(&key) {
             let stay = partition.in_sync.iter().filter(|m| m.tablet != from).copied().collect();
             partition.replicas.retain(|r| r.tablet != from);

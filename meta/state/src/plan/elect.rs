@@ -5,32 +5,54 @@
 //! excluding replicas whose stale disk shows only in their reports (R14, module `older`).
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use stela_types::ids::{Incarnation, PartitionKey, TabletId, Version};
+use stela_types::ids::{Incarnation, PartitionKey, TableId, TabletId, Version};
+use stela_types::schema::Ack;
 
 use super::{Pass, Report};
 use crate::command::{Command, Elect};
 use crate::mutations::Mutations;
 use crate::op::OpKind;
+use crate::placement::{Impairment, LeaderCount};
 use crate::state::Partition;
 
-/// The number of partitions that each tablet leads.
-pub(super) type LeaderCounts = BTreeMap<TabletId, usize>;
+/// The number of partitions that each tablet leads, in total and of the tables that need an election.
+#[derive(Default)]
+pub(super) struct LeaderCounts {
+    total: BTreeMap<TabletId, usize>,
+    by_table: BTreeMap<(TableId, TabletId), usize>,
+}
+
+impl LeaderCounts {
+    fn get(&self, tid: TableId, tablet: TabletId) -> LeaderCount {
+        LeaderCount {
+            table: self.by_table.get(&(tid, tablet)).copied().unwrap_or(0),
+            total: self.total.get(&tablet).copied().unwrap_or(0),
+        }
+    }
+}
 
 impl Pass<'_> {
     pub(super) fn elect<R: Mutations>(&mut self) {
-        let mut load = LeaderCounts::new();
+        let mut load = LeaderCounts::default();
         let restoring = self.restoring();
         for (key, partition, report) in self.observed.with_leaders(self.state) {
             if restoring.contains(&key.tid) {
                 continue;
             }
             if self.is_leader_active(partition, report) && !self.needs_replacement(key, partition) {
-                *load.entry(partition.leader).or_default() += 1;
+                *load.total.entry(partition.leader).or_default() += 1;
             } else {
                 self.open.push(key);
             }
+        }
+        for tid in self.open.iter().map(|key| key.tid).collect::<BTreeSet<_>>() {
+            let partitions = self.state.partitions_of(tid);
+            let led = partitions.filter(|(pid, _)| {
+                self.open.binary_search(&PartitionKey { tid, pid: *pid }).is_err()
+            });
+            led.for_each(|(_, p)| *load.by_table.entry((tid, p.leader)).or_default() += 1);
         }
         for key in self.open.clone() {
             let Some(partition) = self.state.partitions.get(&key) else { continue };
@@ -41,7 +63,8 @@ impl Pass<'_> {
                 self.distrust::<R>(key, partition);
                 continue;
             };
-            *load.entry(elect.leader).or_default() += 1;
+            *load.total.entry(elect.leader).or_default() += 1;
+            *load.by_table.entry((key.tid, elect.leader)).or_default() += 1;
             self.commands.push(Command::Elect(elect));
         }
     }
@@ -169,15 +192,17 @@ impl Pass<'_> {
     }
 
     /// Selects the best candidate. Any candidate is safe (R13). The criteria, in order: it does not need to be
-    /// replaced; an operator wants it; it was passed over least recently (R23); it has the longest known log; it leads
-    /// the fewest partitions (the most if leaders are kept together); it comes first in placement order.
+    /// replaced; an operator wants it; it was passed over least recently (R23); the placement policy finds it suitable;
+    /// it has the longest known log; it balances the leaders; it comes first in placement order. With `ack=leader` the
+    /// longest log precedes suitability, because it has the most acknowledged writes.
     fn choose<R: Mutations>(
         &self,
         key: PartitionKey,
         partition: &Partition,
         load: &LeaderCounts,
     ) -> Option<(TabletId, Incarnation)> {
-        let together = self.state.leaders_together();
+        let acks_early =
+            self.state.tables.get(&key.tid).is_some_and(|t| t.options.ack == Ack::Leader);
         let rank = |(at, tablet, incarnation): &(usize, TabletId, Incarnation)| {
             let log =
                 self.report(key, *tablet).map(|r| (r.last_epoch, r.offset)).unwrap_or_default();
@@ -189,16 +214,44 @@ impl Pass<'_> {
             };
             let passed = self.observed.passed_over.get(&(key, *tablet));
             let turn = passed.filter(|p| p.incarnation == *incarnation).map_or(0, |p| p.turn);
-            let load = load.get(tablet).copied().unwrap_or(0);
-            let load = if together { usize::MAX - load } else { load };
+            let balance = self.conditions.balance_rank(load.get(key.tid, *tablet));
+            let suitability = self.conditions.suitability(key.tid, *tablet);
             let replaced = *tablet == partition.leader && self.needs_replacement(key, partition);
-            (replaced, !wanted, turn, Reverse(log), load, *at)
+            (
+                replaced,
+                !wanted,
+                turn,
+                acks_early.then_some(Reverse(log)),
+                suitability,
+                Reverse(log),
+                balance,
+                *at,
+            )
         };
         let candidates = partition.replicas.iter().enumerate().filter_map(|(at, replica)| {
             let incarnation = self.candidate::<R>(key, partition, replica.tablet)?;
-            Some((at, replica.tablet, incarnation))
+            (!self.should_defer_to_leader(key, partition, replica.tablet)).then_some((
+                at,
+                replica.tablet,
+                incarnation,
+            ))
         });
         candidates.min_by_key(rank).map(|(_, tablet, incarnation)| (tablet, incarnation))
+    }
+
+    /// Returns whether a follower must not depose a working leader that tried to remove it from the in-sync set (R20b).
+    /// A slow or full disk explains why the follower lags, so the leader is not isolated and its retry is accepted.
+    fn should_defer_to_leader(
+        &self,
+        key: PartitionKey,
+        partition: &Partition,
+        follower: TabletId,
+    ) -> bool {
+        let impairment = self.conditions.impairment(follower);
+        impairment >= Impairment::SlowDisk
+            && impairment > self.conditions.impairment(partition.leader)
+            && self.has_leader(key, partition)
+            && !self.is_stalled(key, partition)
     }
 
     /// Returns the replica's incarnation if it can be elected (R13). A candidate is in the in-sync set under its

@@ -9,10 +9,11 @@ use std::collections::BTreeSet;
 use stela_types::ids::{JobId, PartitionKey, TableId, TabletId};
 
 use super::Pass;
-use super::balance::Balance;
+use super::scaling::{MAX_FORECAST_MOVES, plan_round};
 use crate::command::{Command, Work};
 use crate::job::{Job, JobKind, MovedLeader};
 use crate::op::{OpKind, OpStatus};
+use crate::placement::{Initiator, Layout};
 use crate::state::{Partition, State};
 
 /// The number of partitions that a job works on concurrently.
@@ -79,8 +80,14 @@ impl Pass<'_> {
             queue.any(|op| self.state.ops.get(op).is_some_and(|op| op.job == Some(id)))
         };
         let open = busy.iter().filter(|key| ours(key)).count();
-        let left = self.remaining(job);
-        if left == 0 && open == 0 {
+        let is_done = || match job.kind {
+            JobKind::ScaleOut => self.scale_out_moves(1) == 0,
+            JobKind::RecoverData
+            | JobKind::ScaleIn
+            | JobKind::PreUpgrade
+            | JobKind::PostUpgrade => self.remaining(job) == 0,
+        };
+        if open == 0 && is_done() {
             return end(OpStatus::Done, String::new());
         }
         if job.failed > MAX_FAILED_OPS && job.failed > job.done {
@@ -98,7 +105,16 @@ impl Pass<'_> {
                 return Some(Command::ContinueJob { job: id, work });
             }
         }
-        if open == 0 && self.observed.stalled_jobs.contains(&id) {
+        // A replacement that the cluster started may do the job's work, or precede it.
+        let awaits_copy = || {
+            self.state.partitions.values().any(|p| {
+                self.state
+                    .current_op(p)
+                    .is_some_and(|(_, op)| op.maintains && op.kind.is_transfer())
+                    && (job.kind == JobKind::ScaleOut || self.is_needed_by_job(p))
+            })
+        };
+        if open == 0 && self.observed.stalled_jobs.contains(&id) && !awaits_copy() {
             return end(OpStatus::Failed, self.describe_stall(job));
         }
         None
@@ -115,7 +131,7 @@ impl Pass<'_> {
                 .filter(|(key, _)| self.is_visible(key.tid))
                 .map(|(key, p)| self.unrecovered_replicas(*key, p))
                 .sum(),
-            JobKind::ScaleOut => Balance::new(self.state).moves_left(),
+            JobKind::ScaleOut => self.scale_out_moves(MAX_FORECAST_MOVES),
             JobKind::ScaleIn => {
                 let here = |p: &Partition| {
                     p.replicas.iter().filter(|r| job.tablets.contains(&r.tablet)).count()
@@ -155,7 +171,7 @@ impl Pass<'_> {
         self.state.tables.get(&tid).is_some_and(|table| table.hidden.is_none())
     }
 
-    fn needs_handover(&self, job: &Job, partition: &Partition) -> bool {
+    pub(super) fn needs_handover(&self, job: &Job, partition: &Partition) -> bool {
         let stays = job.allow_single_replica && partition.replicas.len() == 1;
         job.tablets.contains(&partition.leader) && !stays
     }
@@ -167,33 +183,23 @@ impl Pass<'_> {
     }
 
     fn next_work(&self, job: &Job, busy: &BTreeSet<PartitionKey>, limit: usize) -> Vec<Work> {
-        let mut balance = Balance::new(self.state);
+        let tablets = job.tablets.iter().copied().collect();
+        let layout = || Layout::new(self.state, self.observed, Initiator::Operator);
         match job.kind {
             // The cluster recovers automatically. Held replicas were released when the job started.
             JobKind::RecoverData => Vec::new(),
-            JobKind::ScaleOut => balance.moves(busy, limit),
-            JobKind::ScaleIn => {
-                let free = self.state.partitions.iter().filter(|(key, _)| !busy.contains(key));
-                let mut all = Vec::new();
-                let mut partitions = 0;
-                for (key, partition) in free {
-                    let here = partition.replicas.iter().map(|r| r.tablet);
-                    let mut here = here.filter(|t| job.tablets.contains(t));
-                    if let Some(from) = here.next().filter(|_| partitions < limit) {
-                        let moved = balance.move_away(*key, partition, from);
-                        let moved = Some(moved).filter(|moved| self.may_begin(moved));
-                        let moved = moved.unwrap_or_default();
-                        partitions += usize::from(!moved.is_empty());
-                        all.extend(moved);
-                    }
-                }
-                all
+            JobKind::ScaleOut | JobKind::ScaleIn => {
+                let mut layout = layout();
+                let is_idle = self.state.partitions.values().all(|p| p.queue.is_empty());
+                plan_round(&mut layout, job.kind, &tablets, limit, is_idle, |key, tablet| {
+                    self.may_remove(key, tablet)
+                });
+                layout.into_work()
             }
             JobKind::PreUpgrade => {
-                let free = self.state.partitions.iter().filter(|(key, _)| !busy.contains(key));
-                let leaving = free.filter(|(_, p)| self.needs_handover(job, p)).take(limit);
-                let handed = leaving.flat_map(|(key, p)| balance.hand_over(*key, p));
-                handed.collect()
+                let mut layout = layout();
+                layout.hand_over(&tablets, job.allow_single_replica, limit);
+                layout.into_work()
             }
             JobKind::PostUpgrade => {
                 let free = job.moved.iter().filter(|m| !busy.contains(&m.key));
@@ -232,7 +238,7 @@ impl Pass<'_> {
             (0, _) => "the last operations end".into(),
             (left, JobKind::RecoverData) => self.not_recovered(left),
             (left, JobKind::ScaleIn) => format!(
-                "no other tablet can take {left} replicas: add one, or start those that are offline, and try again"
+                "no other tablet can take {left} replicas: add one, or start those that are offline, and try again; a tablet needs free space, and a table with min_insync_zones needs enough zones"
             ),
             (left, JobKind::ScaleOut) => format!("{left} moves are not possible now: try again"),
             (left, JobKind::PreUpgrade) => format!(

@@ -9,8 +9,7 @@
 //! * A leader that does not start serving is passed over (R23). This too only chooses among safe candidates.
 //! * With `auto_failover` off, no role changes automatically (R21). Tablets are still recorded as offline or online.
 
-mod balance;
-mod consolidate;
+mod abort;
 mod elect;
 mod jobs;
 mod longest_log;
@@ -19,6 +18,7 @@ mod observed;
 mod ops;
 mod purge;
 mod replica_safety;
+mod scaling;
 mod stale_replicas;
 mod switch;
 mod wait;
@@ -26,15 +26,18 @@ mod wait;
 use std::collections::BTreeSet;
 
 use stela_types::ids::{PartitionKey, TabletId};
+use stela_types::level::Level;
 
 pub use self::jobs::{JobProgress, progress, remaining, waits_for};
 pub use self::observed::{Observed, PassedOver, Report, TabletLiveness};
 pub use self::purge::expired;
 pub use self::replica_safety::{may_remove_replicas, removal_blocker};
+pub use self::scaling::{DryRun, SurvivalChange, dry_run};
 pub use self::switch::{Drain, drains};
 pub use self::wait::{logs, obstacles};
 use crate::command::Command;
 use crate::mutations::{Mutations, NoMutations};
+use crate::placement::Conditions;
 use crate::state::{State, Tablet};
 
 /// Returns the next safe commands, to be proposed as one batch in this order. The result is empty if everything is in
@@ -63,6 +66,7 @@ pub fn plan_and_explain<R: Mutations>(
     pass.advance_ops();
     pass.advance_jobs();
     pass.maintain();
+    pass.commands.extend(locality_updates(state, observed));
     pass.purge_expired();
     pass.record_epoch_starts();
     pass.confirm_dropped();
@@ -71,12 +75,29 @@ pub fn plan_and_explain<R: Mutations>(
     (pass.commands, wait::obstacles_of(state, observed, &open))
 }
 
+/// Returns the commands that record the failure domains which tablets report, from level 4 on.
+#[must_use]
+pub fn locality_updates(state: &State, observed: &Observed) -> Vec<Command> {
+    let tablets = state.tablets.iter().filter(|_| state.level >= Level(4));
+    let updates = tablets.filter_map(|(id, tablet)| {
+        let locality =
+            observed.locality(state, *id).filter(|reported| **reported != tablet.locality)?;
+        Some(Command::SetLocality {
+            tablet: *id,
+            incarnation: tablet.incarnation,
+            locality: locality.clone(),
+        })
+    });
+    updates.collect()
+}
+
 /// One pass of the planner over the state.
 struct Pass<'a> {
     state: &'a State,
     observed: &'a Observed,
     /// The tablets that will be healthy once the commands planned so far are applied.
     healthy: BTreeSet<TabletId>,
+    conditions: Conditions<'a>,
     /// The tablets that come back online with this batch.
     back_online: BTreeSet<TabletId>,
     /// The partitions that have no leader, or whose leader must be replaced.
@@ -91,6 +112,7 @@ impl<'a> Pass<'a> {
             state,
             observed,
             healthy,
+            conditions: Conditions::new(state, observed),
             back_online: BTreeSet::new(),
             open: Vec::new(),
             commands: Vec::new(),

@@ -6,7 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use stela_types::ids::{Epoch, Incarnation, JobId, Offset, OpId, PartitionKey, TableId, TabletId};
+use stela_types::locality::Locality;
 
+use crate::placement::Resources;
 use crate::state::{Partition, State};
 
 /// The observations of all tablets, which are volatile state of the leading nameserver.
@@ -35,12 +37,26 @@ pub struct Observed {
     pub expired: BTreeSet<TableId>,
     /// The tablets whose slow disks delay writes.
     pub slow: BTreeSet<TabletId>,
-    /// The load of each tablet since the last leader move, as a percentage of its threads' time.
+    /// The failure domains that each tablet last reported, and the reporting incarnation.
+    pub localities: BTreeMap<TabletId, (Incarnation, Locality)>,
+    /// The memory and disk usage of the tablets that report it.
+    pub resources: BTreeMap<TabletId, Resources>,
+    /// The tablets that are running out of memory or disk space.
+    pub low_on_space: BTreeSet<TabletId>,
+    /// The tablets that have been low on space for so long that replicas must leave them.
+    pub exhausted: BTreeSet<TabletId>,
+    /// The load of each tablet, as a percentage of its threads' time.
     pub loads: BTreeMap<TabletId, u32>,
     /// The number of threads on which each tablet's load is measured.
     pub threads: BTreeMap<TabletId, u32>,
-    /// Whether an operation has failed recently.
-    pub failed: bool,
+    /// For each tablet, the shares of its load that its busiest partitions cause, in thousandths.
+    pub load_shares: BTreeMap<TabletId, BTreeMap<PartitionKey, u32>>,
+    /// Whether leaders have moved since the loads were measured.
+    pub loads_are_stale: bool,
+    /// The partitions whose automatic move an operator has recently canceled.
+    pub paused: BTreeSet<PartitionKey>,
+    /// Whether an automatic leader switch has failed recently.
+    pub switch_failed: bool,
     /// Whether the cluster is stable: for some time, no tablet has come or gone and no operation has failed.
     pub settled: bool,
     /// The epochs whose leader has not started serving in time (R23).
@@ -50,6 +66,14 @@ pub struct Observed {
 }
 
 impl Observed {
+    /// Returns a tablet's failure domains as its registered incarnation reports them, or else as they were recorded.
+    #[must_use]
+    pub fn locality<'a>(&'a self, state: &'a State, id: TabletId) -> Option<&'a Locality> {
+        let tablet = state.tablets.get(&id)?;
+        let reported = self.localities.get(&id).filter(|(run, _)| *run == tablet.incarnation);
+        Some(reported.map_or(&tablet.locality, |(_, locality)| locality))
+    }
+
     /// Iterates over the partitions with their leaders' reports. It walks both maps once, because a lookup per
     /// partition would dominate the time of a pass.
     pub fn with_leaders<'o, 's>(
@@ -132,8 +156,10 @@ pub struct Report {
     pub records: u64,
     /// Keys of the first index; for display.
     pub keys: u64,
-    /// Bytes in memory; for display.
+    /// Bytes in memory.
     pub memory: u64,
-    /// Bytes on disk; for display.
+    /// Bytes on disk.
     pub disk: u64,
+    /// The estimated size of the live rows, which counts towards the database's quota.
+    pub data_bytes: u64,
 }

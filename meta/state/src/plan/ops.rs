@@ -56,7 +56,9 @@ impl Pass<'_> {
         let mut busy = RunningOps::new(self.state);
         for (key, partition) in &self.state.partitions {
             let Some((id, op)) = self.state.current_op(partition) else { continue };
-            if op.status == OpStatus::Inited {
+            if let Some(abort) = self.abort_copy(*key, partition, id, op) {
+                self.commands.push(abort);
+            } else if op.status == OpStatus::Inited {
                 // A former replica on the target must be deleted first. There is no need to wait for an offline target,
                 // because the operation will fail anyway.
                 let free = op.copies_to().is_none_or(|to| {
@@ -150,7 +152,9 @@ impl Pass<'_> {
                 }
                 // Make way for the next operation, which may recover a replica that can lead.
                 let led = self.has_leader(key, partition)
-                    || self.election::<NoMutations>(key, partition, &LeaderCounts::new()).is_some();
+                    || self
+                        .election::<NoMutations>(key, partition, &LeaderCounts::default())
+                        .is_some();
                 if partition.queue.len() > 1 && !led {
                     return failed("the partition has no leader that could bring it up to date");
                 }

@@ -109,14 +109,19 @@ impl Pass<'_> {
         }
     }
 
+    /// Returns whether the replica on `tablet` may be removed now.
+    pub(super) fn may_remove(&self, key: PartitionKey, tablet: TabletId) -> bool {
+        self.state
+            .partitions
+            .get(&key)
+            .is_none_or(|p| self.reason_to_keep(key, p, tablet).is_none())
+    }
+
     /// Returns whether these operations of one partition may be queued: the first one starts immediately, so it must
     /// not remove a replica that is still needed.
     pub(super) fn may_begin(&self, work: &[Work]) -> bool {
         work.first().is_none_or(|first| {
-            let partition = self.state.partitions.get(&first.key);
-            first.kind != OpKind::DelReplica
-                || partition
-                    .is_none_or(|p| self.reason_to_keep(first.key, p, first.tablet).is_none())
+            first.kind != OpKind::DelReplica || self.may_remove(first.key, first.tablet)
         })
     }
 }

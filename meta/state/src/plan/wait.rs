@@ -30,7 +30,7 @@ pub(super) fn obstacles_of(
         // A leader whose proposal to remove all other members was rejected keeps leading if no other replica can
         // (R20b).
         let free = (pass.has_leader(*key, partition) && !pass.is_stalled(*key, partition))
-            || pass.election::<NoMutations>(*key, partition, &LeaderCounts::new()).is_some();
+            || pass.election::<NoMutations>(*key, partition, &LeaderCounts::default()).is_some();
         (!free).then(|| (*key, pass.obstacle(*key, partition)))
     };
     keys.iter().filter_map(blocked).collect()

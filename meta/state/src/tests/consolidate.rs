@@ -90,7 +90,7 @@ fn small_tablet_does_not_get_back_the_leaders_that_overloaded_it() {
 #[test]
 fn placement_and_failover_keep_leaders_on_one_tablet() {
     let (mut w, [a, b, c]) = spread(1);
-    let rows = place(&w.state, 5, 3).unwrap();
+    let rows = place(&w.state, &Observed::default(), &super::table("more", 5, 3)).unwrap();
     assert!(rows.iter().all(|row| row[0] == a), "{rows:?}");
     w.create("more", &rows.iter().map(|row| &row[..]).collect::<Vec<_>>());
     w.offline(a);

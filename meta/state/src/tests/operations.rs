@@ -655,7 +655,9 @@ fn scaleout_balances_and_scalein_drains_a_tablet() {
     assert_eq!(w.state.jobs[&id].status, OpStatus::Done, "{:?}", w.state.jobs);
     assert_eq!(spread(&w).0[0], 0);
     assert!(w.state.removals.is_empty() && w.state.tablets[&a].leaving);
-    let placed = crate::placement::place(&w.state, 4, 3).unwrap();
+    let placed =
+        crate::placement::place(&w.state, &Observed::default(), &super::table("new", 4, 3))
+            .unwrap();
     assert!(placed.iter().flatten().all(|t| *t != a), "nothing new comes to where all left");
     w.refused(
         order(Order::StartJob {

@@ -64,8 +64,12 @@ impl Outline {
             17 => {
                 let (partitions, replicas) =
                     (1 + u32::from(self.at % 3), 1 + u32::from(self.who % 3));
-                let placement =
-                    placement::place(&w.state, partitions, replicas).unwrap_or_default();
+                let placement = placement::place(
+                    &w.state,
+                    &Default::default(),
+                    &super::table("new", partitions as usize, replicas as usize),
+                )
+                .unwrap_or_default();
                 let name = format!("t{}", self.twist % 4);
                 Command::CreateTable {
                     table: table(&name, partitions as usize, replicas as usize),
@@ -273,7 +277,8 @@ pub(super) fn world_after(batches: &[Vec<Outline>]) -> World {
     for endpoint in ENDPOINTS.iter().take(3) {
         w.register(endpoint);
     }
-    let placement = placement::place(&w.state, 4, 3).unwrap();
+    let placement =
+        placement::place(&w.state, &Default::default(), &super::table("new", 4, 3)).unwrap();
     w.create("t0", &placement.iter().map(Vec::as_slice).collect::<Vec<_>>());
     for batch in batches {
         step(&mut w, batch);

@@ -18,7 +18,9 @@ use stela_types::route::murmur64;
 
 use super::super::World;
 use super::super::random::{all_reported, outline, step, world_after};
-use super::{access_changes, after_loss, commands, decode, encode, level_3, objects, orders};
+use super::{
+    access_changes, after_loss, commands, decode, encode, level_3, level_4, objects, orders,
+};
 use crate::command::{Batch, Command};
 use crate::order::{Alter, Order, Row, TableRef};
 use crate::plan::plan;
@@ -153,6 +155,9 @@ fn record(level: u32) -> String {
     }
     if level >= 3 {
         text += &from_snapshot(State::default(), &level_3::history().log);
+    }
+    if level >= 4 {
+        text += &from_snapshot(State::default(), &level_4::history().log);
     }
     text
 }

@@ -4,6 +4,7 @@ mod after_loss;
 mod history;
 mod level_2;
 mod level_3;
+mod level_4;
 mod objects;
 mod orders;
 mod samples;

@@ -1,0 +1,122 @@
+//! The condition of each tablet, and the ranking of candidates for leadership that follows from it.
+
+use std::collections::BTreeSet;
+
+use stela_types::ids::{TableId, TabletId};
+use stela_types::locality::Zone;
+
+use crate::job::JobKind;
+use crate::op::OpStatus;
+use crate::plan::Observed;
+use crate::state::State;
+
+/// The reason why a tablet should not lead. Later variants are worse.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum Impairment {
+    /// The tablet is fit to lead.
+    None,
+    /// The tablet is about to be stopped, after a `pre-upgrade` or a `scalein`.
+    Draining,
+    /// Every write would wait for the tablet's disk.
+    SlowDisk,
+    /// The tablet rejects puts, or soon will.
+    LowOnSpace,
+}
+
+impl Impairment {
+    /// Returns whether a leader with the impairment `current` should urgently hand over to a tablet with this one.
+    pub(crate) fn relieves(self, current: Self) -> bool {
+        match current {
+            Self::None | Self::Draining => false,
+            Self::SlowDisk => self == Self::None,
+            Self::LowOnSpace => self < current,
+        }
+    }
+}
+
+/// How suitable a tablet is to lead a partition, regardless of balance. Lower is better.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) struct Suitability {
+    pub(crate) impairment: Impairment,
+    /// Whether the table prefers another zone for its leaders.
+    pub(crate) outside_zone: bool,
+}
+
+/// The number of partitions that a tablet leads.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub(crate) struct LeaderCount {
+    /// The partitions of the table in question.
+    pub(crate) table: usize,
+    /// All partitions.
+    pub(crate) total: usize,
+}
+
+/// The inputs of the placement policy that concern individual tablets.
+pub(crate) struct Conditions<'a> {
+    pub(super) state: &'a State,
+    pub(super) observed: &'a Observed,
+    upgrading: BTreeSet<TabletId>,
+    leaders_together: bool,
+}
+
+impl<'a> Conditions<'a> {
+    pub(crate) fn new(state: &'a State, observed: &'a Observed) -> Self {
+        Self {
+            state,
+            observed,
+            upgrading: upgrading_tablets(state),
+            leaders_together: state.leaders_together(),
+        }
+    }
+
+    pub(crate) fn impairment(&self, tablet: TabletId) -> Impairment {
+        if self.observed.low_on_space.contains(&tablet) {
+            Impairment::LowOnSpace
+        } else if self.observed.slow.contains(&tablet) {
+            Impairment::SlowDisk
+        } else if self.upgrading.contains(&tablet)
+            || self.state.tablets.get(&tablet).is_none_or(|t| t.leaving)
+        {
+            Impairment::Draining
+        } else {
+            Impairment::None
+        }
+    }
+
+    pub(crate) fn suitability(&self, tid: TableId, tablet: TabletId) -> Suitability {
+        let preferred = self.state.tables.get(&tid).map_or(Zone::NONE, |t| t.options.leader_zone);
+        let is_outside =
+            || self.observed.locality(self.state, tablet).is_none_or(|l| l.zone != preferred);
+        Suitability {
+            impairment: self.impairment(tablet),
+            outside_zone: !preferred.is_none() && is_outside(),
+        }
+    }
+
+    /// Ranks equally suitable candidates by the partitions that they already lead. Lower is better.
+    pub(crate) fn balance_rank(&self, led: LeaderCount) -> LeaderCount {
+        if self.leaders_together {
+            LeaderCount { table: 0, total: usize::MAX - led.total }
+        } else {
+            led
+        }
+    }
+}
+
+/// Returns the tablets that have had a `pre-upgrade`, and neither a restart nor a `post-upgrade` since.
+fn upgrading_tablets(state: &State) -> BTreeSet<TabletId> {
+    let mut upgrading = BTreeSet::new();
+    for job in state.jobs.values().filter(|job| job.status != OpStatus::Canceled) {
+        let has_restarted = |id: &TabletId| {
+            job.status.is_final() && state.tablets.get(id).is_some_and(|t| t.version > job.version)
+        };
+        match job.kind {
+            JobKind::PreUpgrade => {
+                upgrading.extend(job.tablets.iter().filter(|id| !has_restarted(id)))
+            }
+            JobKind::PostUpgrade => upgrading.retain(|tablet| !job.tablets.contains(tablet)),
+            JobKind::RecoverData | JobKind::ScaleOut | JobKind::ScaleIn => {}
+        }
+    }
+    upgrading
+}

@@ -1,0 +1,171 @@
+//! Places the partitions of a new or restored table.
+//!
+//! The future size of the table is unknown, so each tablet gets a share of its replicas that is proportional to the
+//! tablet's capacity, as far as the failure domains allow.
+
+use stela_types::ids::{PartitionId, PartitionKey, TabletId};
+use stela_types::schema::Table;
+
+use super::capacity::{Footprint, Headroom};
+use super::layout::{Initiator, Layout, PartitionModel, ReplicaModel, TableModel, TabletIndex};
+use super::spread::{Concentration, NO_ZONE};
+use super::targets::ordered;
+use crate::plan::Observed;
+use crate::state::State;
+
+/// Returns the tablets of each partition, leader first, or `None` if there are fewer healthy tablets than replicas.
+#[must_use]
+pub fn place(state: &State, observed: &Observed, table: &Table) -> Option<Vec<Vec<TabletId>>> {
+    let mut layout = Layout::new(state, observed, Initiator::Operator);
+    let eligible: Vec<TabletIndex> =
+        (0..layout.tablets.len()).filter(|t| layout.tablets[*t].is_eligible()).collect();
+    if table.replica_num == 0 || eligible.len() < table.replica_num as usize {
+        return None;
+    }
+    layout.add_table(table, table.partition_num as usize);
+    let mut placement = Vec::new();
+    for pid in 0..table.partition_num {
+        let tablets = layout.place_partition(layout.tables.last()?, &eligible)?;
+        placement.push(tablets.iter().map(|tablet| layout.tablets[*tablet].id).collect());
+        layout.add_partition(PartitionModel {
+            key: PartitionKey { tid: table.tid, pid: PartitionId(pid) },
+            table: layout.tables.len() - 1,
+            replicas: tablets
+                .iter()
+                .map(|t| ReplicaModel { tablet: *t, electable: true })
+                .collect(),
+            leader: *tablets.first()?,
+            size: Footprint::default(),
+            busy: false,
+            paused: false,
+            pinned: false,
+        });
+    }
+    Some(placement)
+}
+
+impl Layout<'_> {
+    /// Returns the leader, then the followers in cyclic order after it.
+    fn place_partition(
+        &self,
+        table: &TableModel,
+        eligible: &[TabletIndex],
+    ) -> Option<Vec<TabletIndex>> {
+        let leader = self.place_leader(table, eligible)?;
+        let distance =
+            |tablet: TabletIndex| (tablet + self.tablets.len() - leader) % self.tablets.len();
+        let mut chosen = vec![leader];
+        while chosen.len() < table.replication_factor {
+            let domains = chosen.iter().map(|tablet| self.tablets[*tablet].domains);
+            let so_far = Concentration::of(domains.clone(), table.leader_zone);
+            let free = eligible.iter().copied().filter(|tablet| !chosen.contains(tablet));
+            let follower = free.min_by_key(|index| {
+                let tablet = &self.tablets[*index];
+                (
+                    so_far.with(tablet.domains, domains.clone(), table.leader_zone),
+                    tablet.impairment,
+                    tablet.room(Headroom::AMPLE).is_none(),
+                    self.relative_to_capacity(self.table_replicas(table, *index), *index),
+                    ordered(self.cost(*index, Footprint::default(), 0.5)),
+                    distance(*index),
+                )
+            })?;
+            chosen.push(follower);
+        }
+        chosen.sort_by_key(|tablet| distance(*tablet));
+        Some(chosen)
+    }
+
+    fn place_leader(&self, table: &TableModel, eligible: &[TabletIndex]) -> Option<TabletIndex> {
+        let mut zones =
+            eligible.iter().map(|t| self.tablets[*t].domains.zone).filter(|zone| *zone != NO_ZONE);
+        let spans_zones = table.replication_factor > 1
+            && zones.next().is_some_and(|first| zones.any(|zone| zone != first));
+        let together = self.conditions.state.leaders_together();
+        eligible.iter().copied().min_by_key(|index| {
+            let tablet = &self.tablets[*index];
+            let led = self.leader_count(table, *index);
+            (
+                // A tablet without a zone may share one with every follower.
+                spans_zones && tablet.domains.zone == NO_ZONE,
+                self.suitability(table, *index),
+                tablet.room(Headroom::AMPLE).is_none(),
+                if together { 0 } else { self.relative_to_capacity(led.table, *index) },
+                self.conditions.balance_rank(led),
+                self.table_replicas(table, *index),
+                ordered(self.cost(*index, Footprint::default(), 0.5)),
+            )
+        })
+    }
+
+    /// Returns the sort key of a count on a tablet, relative to the tablet's share of the scarcer resource.
+    fn relative_to_capacity(&self, count: usize, tablet: TabletIndex) -> u64 {
+        let share = |resource: usize| {
+            self.tablets[tablet].capacity[resource] / self.total_capacity[resource]
+        };
+        ordered((count as f64 + 0.5) / share(0).min(share(1)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::{World, table};
+
+    fn place(state: &State, partitions: u32, replicas: u32) -> Option<Vec<Vec<TabletId>>> {
+        super::place(
+            state,
+            &Observed::default(),
+            &table("new", partitions as usize, replicas as usize),
+        )
+    }
+
+    fn world(tablets: u32) -> (World, Vec<TabletId>) {
+        let mut world = World::new();
+        let ids = (0..tablets).map(|n| world.register(&format!("t:{n}"))).collect();
+        (world, ids)
+    }
+
+    #[test]
+    fn leaders_rotate_and_followers_come_after_them() {
+        let (world, t) = world(3);
+        let rows = place(&world.state, 3, 3).unwrap();
+        assert_eq!(rows, [[t[0], t[1], t[2]], [t[1], t[2], t[0]], [t[2], t[0], t[1]]]);
+    }
+
+    #[test]
+    fn leaders_and_replicas_are_even_whatever_the_sizes() {
+        for tablets in 1..7 {
+            for replicas in 1..=tablets {
+                for partitions in [1, 2, 5, 8, 30] {
+                    let (world, ids) = world(tablets);
+                    let rows = place(&world.state, partitions, replicas).unwrap();
+                    let leads = |t: &TabletId| rows.iter().filter(|r| r[0] == *t).count();
+                    let holds = |t: &TabletId| rows.iter().filter(|r| r.contains(t)).count();
+                    let spread = |count: &dyn Fn(&TabletId) -> usize| {
+                        let counts: Vec<usize> = ids.iter().map(count).collect();
+                        counts.iter().max().unwrap() - counts.iter().min().unwrap()
+                    };
+                    assert!(
+                        spread(&holds) <= 1,
+                        "{tablets} tablets, {replicas} replicas, {partitions} partitions: {rows:?}"
+                    );
+                    assert!(
+                        spread(&leads) <= 1,
+                        "{tablets} tablets, {replicas} replicas, {partitions} partitions: {rows:?}"
+                    );
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn placement_counts_existing_load_and_skips_offline_tablets() {
+        let (mut world, t) = world(3);
+        world.create("first", &[&[t[0]]]);
+        assert_eq!(place(&world.state, 2, 1).unwrap(), [[t[1]], [t[2]]]);
+        world.offline(t[2]);
+        assert_eq!(place(&world.state, 1, 2).unwrap(), [[t[1], t[0]]]);
+        assert_eq!(place(&world.state, 1, 3), None);
+    }
+}

@@ -1,0 +1,195 @@
+//! Moves replicas that must not stay where they are: on a tablet that is lost, being removed or running out of space,
+//! or in the same failure domain as another replica.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+use stela_types::ids::{PartitionKey, TabletId};
+
+use super::MoveKind;
+use super::capacity::{Footprint, Headroom};
+use super::conditions::Impairment;
+use super::layout::{Initiator, Layout, PartitionIndex, TabletIndex};
+use super::spread::NO_ZONE;
+use super::targets::{IdealConcentrations, Purpose};
+use crate::op::OpKind;
+
+impl Layout<'_> {
+    /// Moves all replicas off the given tablets. An offline replica beyond the table's replication factor is only
+    /// removed, provided that `may_remove` allows it.
+    pub(crate) fn drain(
+        &mut self,
+        tablets: &BTreeSet<TabletId>,
+        limit: usize,
+        may_remove: impl Fn(PartitionKey, TabletId) -> bool,
+    ) {
+        let sources = self.tablets.iter().filter(|tablet| tablets.contains(&tablet.id));
+        let affected: BTreeSet<PartitionIndex> =
+            sources.flat_map(|tablet| tablet.replicas.iter().copied()).collect();
+        let mut shortlist = self.shortlist(Purpose::Removal);
+        for index in affected {
+            if self.planned() >= limit {
+                return;
+            }
+            let partition = &self.partitions[index];
+            // The replica of a lost leader stays until another one is elected, because it may be the only intact one.
+            let must_stay =
+                |t: TabletIndex| t == partition.leader && self.initiator == Initiator::Cluster;
+            let holders = partition.replicas.iter().map(|replica| replica.tablet);
+            let sources =
+                holders.filter(|t| tablets.contains(&self.tablets[*t].id) && !must_stay(*t));
+            let source = sources.min_by_key(|t| (*t == partition.leader, self.tablets[*t].healthy));
+            let Some(from) = source.filter(|_| partition.is_movable()) else { continue };
+            let is_surplus = partition.replicas.len() > self.table_of(index).replication_factor;
+            if is_surplus && !self.tablets[from].healthy && from != partition.leader {
+                if may_remove(partition.key, self.tablets[from].id) {
+                    self.record_move(index, MoveKind::Replica, from, None);
+                    self.plan_operation(index, OpKind::DelReplica, from, None);
+                    self.remove_replica(index, from);
+                }
+            } else if self.can_release(index, from, Purpose::Removal)
+                && let Some(to) = self.choose_target(index, from, Purpose::Removal, &shortlist)
+            {
+                self.move_replica(index, from, to);
+                shortlist = self.shortlist(Purpose::Removal);
+            }
+        }
+    }
+
+    /// Returns the number of replicas on the given tablets, not counting tables that are being restored.
+    pub(crate) fn replicas_on(&self, tablets: &BTreeSet<TabletId>) -> usize {
+        let sources = self.tablets.iter().filter(|tablet| tablets.contains(&tablet.id));
+        sources
+            .flat_map(|tablet| &tablet.replicas)
+            .filter(|index| !self.table_of(**index).restoring)
+            .count()
+    }
+
+    /// Moves the largest replicas off tablets that have been low on space for some time, until they are relieved.
+    pub(crate) fn evacuate_replicas(&mut self, limit: usize) {
+        let exhausted = &self.conditions.observed.exhausted;
+        let sources: Vec<TabletIndex> = (0..self.tablets.len())
+            .filter(|t| self.tablets[*t].healthy && exhausted.contains(&self.tablets[*t].id))
+            .collect();
+        let mut shortlist = self.shortlist(Purpose::Relief);
+        for from in sources {
+            let lacks_memory =
+                self.tablets[from].resources.is_some_and(|r| r.lacks_memory(Headroom::RELIEVED));
+            let mut replicas = self.tablets[from].replicas.clone();
+            replicas.sort_by_key(|index| {
+                let Footprint { memory, disk } = self.partitions[*index].size;
+                Reverse(if lacks_memory { memory } else { disk })
+            });
+            for index in replicas {
+                if self.planned() >= limit || self.will_be_relieved(from) {
+                    break;
+                }
+                if self.can_release(index, from, Purpose::Relief)
+                    && let Some(to) = self.choose_target(index, from, Purpose::Relief, &shortlist)
+                {
+                    self.move_replica(index, from, to);
+                    shortlist = self.shortlist(Purpose::Relief);
+                }
+            }
+        }
+    }
+
+    /// Returns whether the moves that are under way free enough space. A tablet that does not report its resources
+    /// gives up one replica at a time.
+    fn will_be_relieved(&self, tablet: TabletIndex) -> bool {
+        let tablet = &self.tablets[tablet];
+        match tablet.resources {
+            Some(resources) => resources
+                .after(Footprint::default(), tablet.outgoing)
+                .is_relieved(tablet.stored.disk),
+            None => tablet.outgoing != Footprint::default(),
+        }
+    }
+
+    /// Moves replicas that share a failure domain although they need not.
+    ///
+    /// Nothing is repaired while only some tablets have a zone. Zones are usually assigned by a rolling restart, and
+    /// the first tablets to get one would otherwise receive a replica of every partition.
+    pub(crate) fn repair(&mut self, limit: usize) {
+        if self.is_partly_zoned() {
+            return;
+        }
+        let mut ideal = IdealConcentrations::default();
+        let mut shortlist = self.shortlist(Purpose::Repair);
+        for index in 0..self.partitions.len() {
+            if self.planned() >= limit {
+                return;
+            }
+            let partition = &self.partitions[index];
+            if !partition.is_movable() || !ideal.is_misplaced(self, index) {
+                continue;
+            }
+            let holders = partition.replicas.iter().map(|replica| replica.tablet);
+            let sources = holders.filter(|t| {
+                self.tablets[*t].healthy && self.can_release(index, *t, Purpose::Repair)
+            });
+            let moves = sources.filter_map(|from| {
+                Some((from, self.choose_target(index, from, Purpose::Repair, &shortlist)?))
+            });
+            let best = moves.min_by_key(|(from, to)| {
+                let concentration = self.concentration_after(index, *from, *to, |_| true);
+                (concentration, *from == partition.leader, Reverse(self.fullness(*from)))
+            });
+            if let Some((from, to)) = best {
+                self.move_replica(index, from, to);
+                shortlist = self.shortlist(Purpose::Repair);
+            }
+        }
+    }
+
+    fn is_partly_zoned(&self) -> bool {
+        let mut zoned =
+            self.tablets.iter().filter(|t| t.is_eligible()).map(|t| t.domains.zone != NO_ZONE);
+        zoned.next().is_some_and(|first| zoned.any(|other| other != first))
+    }
+
+    /// Returns whether the replica on `from` can move now. The leader of several replicas must first hand over to one
+    /// of the others, and does so voluntarily only if that replica is no worse a leader.
+    pub(super) fn can_release(
+        &self,
+        index: PartitionIndex,
+        from: TabletIndex,
+        purpose: Purpose,
+    ) -> bool {
+        let partition = &self.partitions[index];
+        let is_voluntary = purpose != Purpose::Removal;
+        if !partition.is_movable() || (is_voluntary && !self.tablets[partition.leader].healthy) {
+            return false;
+        }
+        let worst =
+            if is_voluntary { self.tablets[from].impairment } else { Impairment::LowOnSpace };
+        partition.leader != from
+            || partition.replicas.len() == 1
+            || partition.successors().any(|next| self.tablets[next].impairment <= worst)
+    }
+
+    /// Plans the operations that move a replica. The new replica is always in sync before the old one is removed.
+    pub(super) fn move_replica(
+        &mut self,
+        index: PartitionIndex,
+        from: TabletIndex,
+        to: TabletIndex,
+    ) {
+        if self.partitions[index].replicas.len() == 1 {
+            self.record_move(index, MoveKind::Replica, from, Some(to));
+            self.plan_operation(index, OpKind::AddReplica, to, Some(to));
+            self.move_leader(index, to);
+            self.plan_operation(index, OpKind::DelReplica, from, None);
+        } else {
+            if self.partitions[index].leader == from
+                && let Some(next) = self.best_successor(index)
+            {
+                self.move_leader(index, next);
+            }
+            self.record_move(index, MoveKind::Replica, from, Some(to));
+            self.plan_operation(index, OpKind::Migrate, from, Some(to));
+        }
+        self.add_replica(index, to);
+        self.remove_replica(index, from);
+    }
+}

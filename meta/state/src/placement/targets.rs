@@ -1,0 +1,262 @@
+//! Selects the tablet that receives a replica.
+
+use std::collections::BTreeMap;
+
+use super::capacity::{Footprint, Headroom};
+use super::conditions::Impairment;
+use super::layout::{Layout, PartitionIndex, ReplicaModel, TabletIndex};
+use super::spread::{Concentration, Domains, NO_ZONE, ZoneId, zone_count};
+
+/// A shortlist has about this many of the emptiest tablets, and as many of those with the most free space.
+const SHORTLIST_TABLETS: usize = 24;
+/// The number of disk bytes that count as one byte of memory when free space is compared.
+const DISK_BYTES_PER_MEMORY_BYTE: u64 = 8;
+
+/// The reason for moving a replica, which determines the acceptable targets.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Purpose {
+    /// The source tablet is lost or being removed. The replica goes to the best tablet on which it fits.
+    Removal,
+    /// The move relieves the source tablet, and must not concentrate the partition's replicas.
+    Relief,
+    /// The move must spread the partition's replicas better.
+    Repair,
+}
+
+impl Purpose {
+    fn headroom(self) -> Headroom {
+        match self {
+            Self::Removal => Headroom::MINIMAL,
+            Self::Relief | Self::Repair => Headroom::AMPLE,
+        }
+    }
+}
+
+/// A tablet that may receive replicas.
+#[derive(Clone, Copy)]
+pub(super) struct Candidate {
+    pub(super) tablet: TabletIndex,
+    room: Footprint,
+}
+
+/// Maps a non-negative number to an integer with the same order.
+pub(super) fn ordered(number: f64) -> u64 {
+    number.to_bits()
+}
+
+impl Layout<'_> {
+    /// Returns the tablet's marginal cost of a replica: its utilization with `fraction` of the replica added, weighted
+    /// by the replica's share of the cluster's capacity and summed over memory and disk.
+    pub(super) fn cost(&self, tablet: TabletIndex, size: Footprint, fraction: f64) -> f64 {
+        let tablet = &self.tablets[tablet];
+        let (stored, size) = (tablet.stored.weighted(tablet.replicas.len()), size.weighted(1));
+        let cost = |resource: usize| {
+            let utilization =
+                (stored[resource] + fraction * size[resource]) / tablet.capacity[resource];
+            utilization * size[resource] / self.total_capacity[resource].max(1.0)
+        };
+        cost(0) + cost(1)
+    }
+
+    /// Returns the utilization of the tablet's memory and of its disk.
+    pub(super) fn utilizations(&self, tablet: TabletIndex) -> [f64; 2] {
+        let tablet = &self.tablets[tablet];
+        let stored = tablet.stored.weighted(tablet.replicas.len());
+        [0, 1].map(|resource| stored[resource] / tablet.capacity[resource])
+    }
+
+    /// Returns the sort key of the higher of the tablet's utilizations.
+    pub(super) fn fullness(&self, tablet: TabletIndex) -> u64 {
+        let [memory, disk] = self.utilizations(tablet);
+        ordered(memory.max(disk))
+    }
+
+    pub(super) fn candidates(&self, purpose: Purpose) -> impl Iterator<Item = Candidate> {
+        self.tablets.iter().enumerate().filter_map(move |(index, tablet)| {
+            let is_fit = purpose == Purpose::Removal || tablet.impairment == Impairment::None;
+            let room =
+                tablet.room(purpose.headroom()).filter(|_| tablet.is_eligible() && is_fit)?;
+            Some(Candidate { tablet: index, room })
+        })
+    }
+
+    /// Returns the most promising candidates of each zone, on as many hosts as possible and emptiest first. Testing
+    /// only these keeps a pass fast when many replicas should move but cannot.
+    pub(super) fn shortlist(&self, purpose: Purpose) -> Vec<Candidate> {
+        let mut all: Vec<Candidate> = self.candidates(purpose).collect();
+        if all.len() > 2 * SHORTLIST_TABLETS {
+            all.sort_by_key(|c| {
+                std::cmp::Reverse(c.room.memory.min(c.room.disk / DISK_BYTES_PER_MEMORY_BYTE))
+            });
+            let mut selected = self.first_of_each_zone(&all);
+            all.sort_by_cached_key(|candidate| self.fullness(candidate.tablet));
+            selected.extend(self.first_of_each_zone(&all));
+            selected.sort_by_key(|candidate| candidate.tablet);
+            selected.dedup_by_key(|candidate| candidate.tablet);
+            all = selected;
+        }
+        all.sort_by_cached_key(|candidate| self.fullness(candidate.tablet));
+        all
+    }
+
+    /// Selects candidates round-robin over the zones, and within each zone round-robin over the hosts.
+    fn first_of_each_zone(&self, candidates: &[Candidate]) -> Vec<Candidate> {
+        let (mut per_host, mut per_zone) =
+            (BTreeMap::<Domains, usize>::new(), BTreeMap::<ZoneId, usize>::new());
+        let next = |count: &mut usize| std::mem::replace(count, *count + 1);
+        let domains = |candidate: &Candidate| self.tablets[candidate.tablet].domains;
+        let mut ranked: Vec<(usize, Candidate)> = candidates
+            .iter()
+            .map(|c| (next(per_host.entry(domains(c)).or_default()), *c))
+            .collect();
+        ranked.sort_by_key(|(rank, _)| *rank);
+        for (rank, candidate) in &mut ranked {
+            *rank = next(per_zone.entry(domains(candidate).zone).or_default());
+        }
+        ranked.sort_by_key(|(rank, _)| *rank);
+        ranked.into_iter().take(SHORTLIST_TABLETS).map(|(_, candidate)| candidate).collect()
+    }
+
+    /// Returns the concentration of the replicas that match `filter`, once the one on `from` has moved to `to`.
+    pub(super) fn concentration_after(
+        &self,
+        index: PartitionIndex,
+        from: TabletIndex,
+        to: TabletIndex,
+        filter: impl Fn(&ReplicaModel) -> bool + Clone,
+    ) -> Concentration {
+        let leader_zone = self.table_of(index).leader_zone;
+        let others = self.domains(index, move |replica| replica.tablet != from && filter(replica));
+        Concentration::of(others.clone(), leader_zone).with(
+            self.tablets[to].domains,
+            others,
+            leader_zone,
+        )
+    }
+
+    /// Returns whether the replica on `from` fits on the candidate, and may move there for this purpose.
+    pub(super) fn is_acceptable(
+        &self,
+        index: PartitionIndex,
+        from: TabletIndex,
+        to: Candidate,
+        purpose: Purpose,
+    ) -> bool {
+        let partition = &self.partitions[index];
+        if partition.size.memory > to.room.memory
+            || partition.size.disk > to.room.disk
+            || partition.has_replica_on(to.tablet)
+        {
+            return false;
+        }
+        let change = || {
+            self.concentration_after(index, from, to.tablet, |_| true)
+                .cmp(&self.concentration(index))
+        };
+        match purpose {
+            Purpose::Removal => {
+                !self.tablets[from].healthy || self.keeps_min_zones(index, from, to.tablet)
+            }
+            Purpose::Relief => {
+                change().is_le() && self.keeps_in_sync_spread(index, from, to.tablet)
+            }
+            Purpose::Repair => {
+                change().is_lt() && self.keeps_in_sync_spread(index, from, to.tablet)
+            }
+        }
+    }
+
+    /// Returns whether a move leaves the partition the zones that it needs to accept writes.
+    fn keeps_min_zones(&self, index: PartitionIndex, from: TabletIndex, to: TabletIndex) -> bool {
+        let required = self.table_of(index).min_zones;
+        let after =
+            self.domains(index, |replica| replica.tablet != from).chain([self.tablets[to].domains]);
+        required <= 1
+            || zone_count(after) >= required.min(zone_count(self.domains(index, |_| true)))
+    }
+
+    /// Returns whether a move does not concentrate the in-sync replicas, which alone protect the data right now.
+    fn keeps_in_sync_spread(
+        &self,
+        index: PartitionIndex,
+        from: TabletIndex,
+        to: TabletIndex,
+    ) -> bool {
+        let replicas = &self.partitions[index].replicas;
+        if replicas.iter().all(|r| r.electable)
+            || replicas.iter().any(|r| r.tablet == from && !r.electable)
+        {
+            return true;
+        }
+        let before = Concentration::of(
+            self.domains(index, |r| r.electable),
+            self.table_of(index).leader_zone,
+        );
+        self.concentration_after(index, from, to, |r| r.electable) <= before
+    }
+
+    /// Returns the best tablet for the replica on `from`, or `None` if no tablet on the shortlist is acceptable.
+    pub(super) fn choose_target(
+        &self,
+        index: PartitionIndex,
+        from: TabletIndex,
+        purpose: Purpose,
+        shortlist: &[Candidate],
+    ) -> Option<TabletIndex> {
+        let is_acceptable = |to: &Candidate| self.is_acceptable(index, from, *to, purpose);
+        if !shortlist.iter().any(is_acceptable) {
+            return None;
+        }
+        let stays = |replica: &ReplicaModel| !self.tablets[replica.tablet].leaving;
+        self.candidates(purpose).filter(is_acceptable).map(|to| to.tablet).min_by_key(|to| {
+            (
+                self.concentration_after(index, from, *to, stays),
+                self.concentration_after(index, from, *to, |_| true),
+                self.tablets[*to].impairment,
+                ordered(self.cost(*to, self.partitions[index].size, 0.5)),
+                self.table_replicas(self.table_of(index), *to),
+            )
+        })
+    }
+
+    /// Returns the tablets of the best possible placement of a partition on the eligible tablets, regardless of their
+    /// capacity. There are fewer than `replicas` if there are too few tablets.
+    pub(super) fn ideal_placement(&self, replicas: usize, leader_zone: ZoneId) -> Vec<TabletIndex> {
+        let mut chosen: Vec<TabletIndex> = Vec::new();
+        while chosen.len() < replicas {
+            let domains = chosen.iter().map(|tablet| self.tablets[*tablet].domains);
+            let so_far = Concentration::of(domains.clone(), leader_zone);
+            let free = (0..self.tablets.len())
+                .filter(|t| self.tablets[*t].is_eligible() && !chosen.contains(t));
+            let best = free.min_by_key(|tablet| {
+                let added = self.tablets[*tablet].domains;
+                (so_far.with(added, domains.clone(), leader_zone), added.zone == NO_ZONE)
+            });
+            let Some(best) = best else { break };
+            chosen.push(best);
+        }
+        chosen
+    }
+}
+
+/// Caches the concentration of the best possible placement, which depends only on the replica count and the preferred
+/// zone.
+#[derive(Default)]
+pub(super) struct IdealConcentrations(BTreeMap<(usize, ZoneId), Concentration>);
+
+impl IdealConcentrations {
+    /// Returns whether other tablets would spread the partition's replicas better.
+    pub(super) fn is_misplaced(&mut self, layout: &Layout<'_>, index: PartitionIndex) -> bool {
+        let current = layout.concentration(index);
+        let (replicas, leader_zone) =
+            (layout.partitions[index].replicas.len(), layout.table_of(index).leader_zone);
+        let ideal = || match layout.ideal_placement(replicas, leader_zone) {
+            tablets if tablets.len() < replicas => Concentration::WORST,
+            tablets => {
+                Concentration::of(tablets.iter().map(|t| layout.tablets[*t].domains), leader_zone)
+            }
+        };
+        current != Concentration::default()
+            && current > *self.0.entry((replicas, leader_zone)).or_insert_with(ideal)
+    }
+}

@@ -1,0 +1,91 @@
+//! Aborts replica copies that the cluster or a job started, once they can no longer succeed or would do harm. Aborting
+//! a copy removes the new replica, so the partition is as it was before.
+
+use stela_types::ids::{OpId, PartitionKey, TabletId};
+use stela_types::locality::Locality;
+use stela_types::survival::Survival;
+
+use super::Pass;
+use crate::command::Command;
+use crate::job::JobKind;
+use crate::op::{Op, OpKind, OpStatus};
+use crate::placement::locality_of;
+use crate::state::Partition;
+
+impl Pass<'_> {
+    /// Returns the command that aborts the partition's current operation, if it is a copy that must not continue.
+    pub(super) fn abort_copy(
+        &self,
+        key: PartitionKey,
+        partition: &Partition,
+        id: OpId,
+        op: &Op,
+    ) -> Option<Command> {
+        let to = op.copies_to().filter(|_| op.is_automatic_move())?;
+        let source = if op.kind == OpKind::Migrate { op.tablet } else { partition.leader };
+        let is_complete = partition.member(to).is_some();
+        if partition.replica(source).is_none()
+            || (is_complete && self.reason_to_keep(key, partition, to).is_some())
+        {
+            return None;
+        }
+        let end = |status, why: String| Some(Command::EndOp { op: id, status, why });
+        if !is_complete && self.observed.low_on_space.contains(&to) {
+            return end(
+                OpStatus::Failed,
+                format!("{} is running out of memory or disk space", self.endpoint(to)),
+            );
+        }
+        // A copy that replaces a lost replica or empties a tablet must be made in any case.
+        let is_leaving = |tablet| self.state.tablets.get(&tablet).is_none_or(|t| t.leaving);
+        let is_optional = self.state.is_alive(partition, source) && !is_leaving(source);
+        let reason = if is_complete {
+            (is_optional
+                && op.kind == OpKind::Migrate
+                && self.lowers_survival(partition, source, to))
+            .then_some(
+                "the move would lower the fault tolerance, because another replica is not in sync",
+            )
+        } else if op.maintains && is_leaving(to) {
+            Some("the target tablet is being drained")
+        } else if op.maintains && is_optional && self.is_needed_by_job(partition) {
+            Some("a job needs the partition")
+        } else {
+            (op.maintains && is_optional && self.needs_urgent_switch(partition))
+                .then_some("the leader must move first")
+        };
+        end(OpStatus::Canceled, reason?.into())
+    }
+
+    /// Returns whether the partition would survive less with its replica on `to` than with the one on `from`.
+    fn lowers_survival(&self, partition: &Partition, from: TabletId, to: TabletId) -> bool {
+        let survival_without = |excluded: TabletId| {
+            let members = partition.in_sync.iter().map(|member| member.tablet);
+            let members =
+                members.filter(|t| *t != excluded && self.state.is_electable(partition, *t));
+            let members: Vec<Locality> =
+                members.map(|t| locality_of(self.state, self.observed, t)).collect();
+            Survival::of(&members.iter().collect::<Vec<_>>(), |left| !left.is_empty())
+        };
+        survival_without(from) < survival_without(to)
+    }
+
+    /// Returns whether the open job has to move a replica or the leader of this partition.
+    pub(super) fn is_needed_by_job(&self, partition: &Partition) -> bool {
+        self.state.jobs.values().filter(|job| !job.status.is_final()).any(|job| match job.kind {
+            JobKind::ScaleIn => job.tablets.iter().any(|t| partition.replica(*t).is_some()),
+            JobKind::PreUpgrade => self.needs_handover(job, partition),
+            JobKind::PostUpgrade => job.tablets.iter().any(|t| partition.replica(*t).is_some()),
+            JobKind::RecoverData | JobKind::ScaleOut => false,
+        })
+    }
+
+    /// Returns whether the leader delays or rejects writes, and a follower would do better.
+    pub(super) fn needs_urgent_switch(&self, partition: &Partition) -> bool {
+        let current = self.conditions.impairment(partition.leader);
+        partition.in_sync.iter().any(|member| {
+            self.conditions.impairment(member.tablet).relieves(current)
+                && self.state.is_electable(partition, member.tablet)
+        })
+    }
+}

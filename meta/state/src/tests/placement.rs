@@ -1,0 +1,240 @@
+//! Failure domains and capacity in the state machine and the planner. `stela-sim` tests the complete controller loop.
+
+use stela_types::code::Code;
+use stela_types::ids::{OpId, PartitionKey, TabletId};
+use stela_types::level::Level;
+use stela_types::locality::Locality;
+use stela_types::schema::{OptionChanges, Options, Table};
+use stela_types::survival::Survival;
+
+use super::maintenance::maintained;
+use super::operations::{order, pass_as, reports, settle, t};
+use super::{World, table};
+use crate::command::{Command, Work};
+use crate::job::JobKind;
+use crate::op::{OpKind, OpStatus};
+use crate::order::Order;
+use crate::placement::{place, table_safety};
+use crate::plan::{Observed, dry_run, plan};
+
+pub(super) fn set_zone(w: &World, tablet: TabletId, zone: &str) -> Command {
+    let locality = Locality::new(zone, "").unwrap();
+    Command::SetLocality { tablet, incarnation: w.incarnation(tablet), locality }
+}
+
+/// Returns a cluster at level 4 with one tablet in each of the given zones, each on its own host.
+fn zoned<const N: usize>(zones: [&str; N]) -> (World, [TabletId; N]) {
+    let mut w = World::new();
+    w.done(Command::SetLevel { level: Level(4) });
+    let tablets = std::array::from_fn(|n| {
+        let tablet = w.register(&format!("host{n}:1"));
+        w.done(set_zone(&w, tablet, zones[n]));
+        tablet
+    });
+    (w, tablets)
+}
+
+fn create(w: &mut World, replicas: &[TabletId]) -> PartitionKey {
+    PartitionKey { tid: w.create("t", &[replicas]), pid: 0.into() }
+}
+
+fn set_options(assignment: &str) -> Command {
+    let changes = OptionChanges::parse(&[assignment]).unwrap();
+    Command::SetTable { db: "db".into(), name: "t".into(), changes }
+}
+
+fn settled(w: &World) -> Observed {
+    Observed { settled: true, ..reports(w) }
+}
+
+fn rebalance(w: &mut World) {
+    for _ in 0..100 {
+        if !pass_as(w, &settled(w)) {
+            return;
+        }
+    }
+    panic!("the planner does not come to rest");
+}
+
+/// Starts moving the replica on `from` to `to`, as balancing would.
+fn start_move(w: &mut World, key: PartitionKey, from: TabletId, to: TabletId) -> OpId {
+    let work = vec![Work { kind: OpKind::Migrate, key, tablet: from, to: Some(to) }];
+    w.done(Command::Maintain { work });
+    let op = w.of(key).queue[0];
+    w.done(Command::StartOp { op });
+    op
+}
+
+fn replicas(w: &World, key: PartitionKey) -> Vec<TabletId> {
+    w.of(key).replicas.iter().map(|replica| replica.tablet).collect()
+}
+
+#[test]
+fn a_reported_zone_is_recorded_from_level_4_on_and_reaches_the_views() {
+    let mut w = World::new();
+    let [a, b, c] = ["a:1", "b:1", "c:1"].map(|endpoint| w.register(endpoint));
+    let key = create(&mut w, &[a, b, c]);
+    settle(&mut w);
+    let mut observed = reports(&w);
+    for tablet in [a, c] {
+        observed
+            .localities
+            .insert(tablet, (w.incarnation(tablet), Locality::new("x", "").unwrap()));
+    }
+    assert_eq!(plan(&w.state, &observed), []);
+    w.refused(set_zone(&w, a, "x"), Code::LevelTooLow);
+    w.refused(set_options("leader_zone="), Code::LevelTooLow);
+
+    w.done(Command::SetLevel { level: Level(4) });
+    let version = w.of(key).version;
+    assert!(pass_as(&mut w, &observed) && !pass_as(&mut w, &observed));
+    assert!(w.of(key).version > version);
+    w.restart(a);
+    assert_eq!(w.state.view(key).unwrap().zones, [1, 0, 1]);
+}
+
+#[test]
+fn new_replicas_go_to_different_hosts_and_are_as_even_as_the_zones_allow() {
+    let mut w = World::new();
+    let tablets = ["a:1", "a:2", "b:1", "b:2", "c:1", "c:2"].map(|endpoint| w.register(endpoint));
+    let host = |id: &TabletId| tablets.iter().position(|t| t == id).unwrap() / 2;
+    for row in place(&w.state, &Observed::default(), &table("t", 12, 3)).unwrap() {
+        assert_eq!(row.iter().map(|t| 1 << host(t)).sum::<u32>(), 0b111, "{row:?}");
+    }
+    let (w, [.., b1, b2]) = zoned(["a", "a", "a", "a", "b", "b"]);
+    for row in place(&w.state, &Observed::default(), &table("t", 12, 4)).unwrap() {
+        assert!(row.contains(&b1) && row.contains(&b2), "{row:?}");
+    }
+}
+
+#[test]
+fn min_insync_zones_needs_replicas_in_that_many_zones() {
+    let (mut w, [a1, a2, b]) = zoned(["a", "a", "b"]);
+    let options = Options { min_insync_zones: 2, ..Options::default() };
+    let strict = Table { options, ..table("strict", 1, 2) };
+    w.refused(
+        Command::CreateTable { table: strict, placement: vec![vec![a1, a2]] },
+        Code::InvalidParameter,
+    );
+
+    let key = create(&mut w, &[a1, a2]);
+    let safety = |w: &World| table_safety(&w.state, &reports(w))[&key.tid];
+    assert_eq!(
+        (safety(&w).survives, safety(&w).achievable, safety(&w).misplaced_partitions),
+        (Survival::Host, Survival::Zone, 1)
+    );
+    w.refused(set_options("min_insync_zones=2"), Code::InvalidParameter);
+    rebalance(&mut w);
+    assert_eq!(replicas(&w, key), [a1, b]);
+    w.done(set_options("min_insync_zones=2"));
+    w.refused(set_options("ack=leader"), Code::InvalidParameter);
+    assert_eq!(
+        (safety(&w).survives, safety(&w).accepts_writes),
+        (Survival::Zone, Survival::Nothing)
+    );
+
+    let endpoint = w.state.endpoint(b);
+    let forecast =
+        dry_run(&w.state, &reports(&w), JobKind::ScaleIn, std::slice::from_ref(&endpoint));
+    assert_eq!(forecast.unwrap().blocked_replicas, 1);
+    w.done(order(Order::DelReplica { table: t(), pids: vec![0], endpoint }));
+    settle(&mut w);
+    assert_eq!(replicas(&w, key), [a1, b]);
+}
+
+#[test]
+fn nothing_is_repaired_while_some_tablets_have_no_zone() {
+    let (mut w, [a1, a2, _, last]) = zoned(["a", "a", "b", ""]);
+    create(&mut w, &[a1, a2]);
+    settle(&mut w);
+    assert_eq!(maintained(&w, &settled(&w)), []);
+    w.done(set_zone(&w, last, "b"));
+    assert_eq!(maintained(&w, &settled(&w)).len(), 1);
+}
+
+#[test]
+fn the_leader_zone_gets_a_replica_and_the_leader_and_wins_elections() {
+    let (mut w, [a, b, c]) = zoned(["a", "b", "c"]);
+    let key = create(&mut w, &[a, b]);
+    w.done(set_options("leader_zone=c"));
+    rebalance(&mut w);
+    assert_eq!(w.of(key).leader, c);
+
+    let (mut w, [a, b, c]) = zoned(["a", "b", "c"]);
+    let key = create(&mut w, &[a, b, c]);
+    w.done(set_options("leader_zone=c"));
+    w.offline(a);
+    settle(&mut w);
+    assert_eq!(w.of(key).leader, c);
+}
+
+#[test]
+fn a_follower_with_a_full_or_slow_disk_does_not_depose_its_leader() {
+    let (mut w, [a, b]) = zoned(["", ""]);
+    let key = create(&mut w, &[a, b]);
+    assert!(w.apply(Command::ChangeInSync(w.change(key, &[b], &[]))).refusal().is_some());
+    let elects = |observed: Observed| {
+        plan(&w.state, &observed).iter().any(|c| matches!(c, Command::Elect(_)))
+    };
+    assert!(elects(reports(&w)));
+    assert!(!elects(Observed { low_on_space: [b].into(), ..reports(&w) }));
+    assert!(!elects(Observed { slow: [b].into(), ..reports(&w) }));
+    assert!(elects(Observed { low_on_space: [a, b].into(), ..reports(&w) }));
+}
+
+#[test]
+fn an_automatic_move_can_be_canceled_with_all_its_steps() {
+    let (mut w, [a, b]) = zoned(["", ""]);
+    let key = create(&mut w, &[a]);
+    let steps = [
+        (OpKind::AddReplica, b, Some(b)),
+        (OpKind::ChangeLeader, b, Some(b)),
+        (OpKind::DelReplica, a, None),
+    ];
+    w.done(Command::Maintain {
+        work: steps.map(|(kind, tablet, to)| Work { kind, key, tablet, to }).to_vec(),
+    });
+    let op = w.of(key).queue[0];
+    w.done(Command::StartOp { op });
+    w.done(order(Order::CancelOp(op)));
+    assert!(w.state.ops.values().all(|op| op.status == OpStatus::Canceled));
+    assert_eq!(replicas(&w, key), [a]);
+
+    w.done(order(Order::MakeSnapshot { table: t(), pid: 0 }));
+    w.refused(order(Order::CancelOp(w.of(key).queue[0])), Code::AutoFailoverEnabled);
+}
+
+#[test]
+fn a_move_is_aborted_if_its_target_fills_up_or_a_job_needs_the_partition() {
+    let (mut w, [a, b, c, _]) = zoned(["", "", "", ""]);
+    let key = create(&mut w, &[a, b]);
+    let op = start_move(&mut w, key, b, c);
+    let observed = Observed { low_on_space: [c].into(), ..reports(&w) };
+    pass_as(&mut w, &observed);
+    assert_eq!((w.state.ops[&op].status, replicas(&w, key)), (OpStatus::Failed, vec![a, b]));
+
+    for (kind, tablet) in [(JobKind::PreUpgrade, a), (JobKind::ScaleIn, c)] {
+        settle(&mut w);
+        let follower = if w.of(key).leader == a { b } else { a };
+        let op = start_move(&mut w, key, follower, c);
+        let endpoints = vec![w.state.endpoint(tablet)];
+        w.done(order(Order::StartJob { kind, endpoints, allow_single_replica: false }));
+        settle(&mut w);
+        assert_eq!(w.state.ops[&op].status, OpStatus::Canceled, "{kind:?}");
+        assert!(w.state.jobs.values().all(|job| job.status == OpStatus::Done), "{kind:?}");
+    }
+}
+
+#[test]
+fn a_move_is_undone_if_a_failure_makes_it_harmful() {
+    let (mut w, [a1, a2, b1, b2]) = zoned(["a", "a", "b", "b"]);
+    let key = create(&mut w, &[b1, a1, a2]);
+    let op = start_move(&mut w, key, a1, b2);
+    w.offline(a2);
+    w.shrink(key, &[a2]);
+    settle(&mut w);
+    assert_eq!(
+        (w.state.ops[&op].status, replicas(&w, key)),
+        (OpStatus::Canceled, vec![b1, a1, a2])
+    );
+}
