@@ -189,21 +189,19 @@ fn has_relevant_changes(control: &Control, since: u64) -> bool {
 /// no Raft round.
 async fn run_pass(control: &Arc<Control>) -> Result<Duration, OutcomeUnknown> {
     let started_at = Instant::now();
-    let (commands, has_drains) = control.update_volatile(|volatile, state| {
-        volatile.watch_dropped(state, wall_ms(), Millis::now());
-        let commands = volatile.plan(state, Millis::now());
-        (commands, volatile.drains().next().is_some())
+    let (has_commands, has_drains) = control.update_volatile(|volatile, state| {
+        let has_commands = volatile.begin_pass(state, wall_ms(), Millis::now());
+        (has_commands, volatile.drains().next().is_some())
     });
     let planned = started_at.elapsed();
     if has_drains {
         control.drain_wakeup.send_replace(());
     }
-    if commands.is_empty() || control.group.confirm().await.is_err() {
+    if !has_commands || control.group.confirm().await.is_err() {
         return Ok(planned);
     }
     let commands = control.update_volatile(|volatile, state| {
-        let commands = volatile.plan(state, Millis::now());
-        volatile.deny_leases(state, &commands);
+        let commands = volatile.confirm_pass(state, Millis::now());
         for (partition, leader) in volatile.passed_over(state, &commands) {
             tracing::warn!(%partition, leader, "the leader did not start serving in time; electing another one");
         }
@@ -283,7 +281,9 @@ fn log_outcomes(control: &Control, commands: &[Command], replies: &[Reply], inde
             }
             (Command::EndOp { op, status: OpStatus::Failed, why: reason }, None) => {
                 tracing::warn!(index, %op, why = reason, "an operation has failed");
-                control.volatile.lock().record_failed_operation(Millis::now());
+            }
+            (Command::EndOp { op, status: OpStatus::Canceled, why: reason }, None) => {
+                tracing::info!(index, %op, why = reason, "a replica move was canceled");
             }
             (Command::EndJob { job, status, why: reason }, None) => {
                 tracing::info!(index, %job, status = status.word(), why = reason, "a job has ended");

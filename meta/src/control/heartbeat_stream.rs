@@ -24,6 +24,7 @@ use stela_proto::heartbeat as pb;
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::{Epoch, Incarnation, Offset, PartitionKey, TableId, TabletId, Version};
 use stela_types::level::Level;
+use stela_types::locality::Locality;
 use stela_types::wire;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -163,15 +164,15 @@ impl VolatileState {
         self.record_removed(state, tablet, removed);
         self.logs.record_position(tablet, run, Position(up.log_synced));
         let decisive = self.report(state, tablet, up.reports.iter().map(|r| report(run, r)));
-        let slow = up.slow.iter().map(|id| TabletId(*id)).collect();
-        let slow = self.set_slow(tablet, slow, now);
-        let load = up.load.checked_sub(1);
-        let loaded = load.is_some_and(|load| self.set_load(state, tablet, load, up.threads, now));
+        let locality = up.locality.as_ref().map(Locality::try_from).transpose()?;
+        let has_moved =
+            locality.is_some_and(|locality| self.record_locality(tablet, run, locality));
+        let is_impaired = self.record_usage(up, now);
         Ok(self.logs.pending_command(state, now).is_some()
             || decisive
             || informed
-            || slow
-            || loaded)
+            || has_moved
+            || is_impaired)
     }
 
     /// Returns the partitions whose leadership a tablet must surrender (R12). Every message repeats them until they
@@ -205,6 +206,8 @@ struct HeartbeatSession {
     nameservers: Vec<String>,
     /// The access policy last sent to the tablet.
     access: String,
+    /// The quota grants last sent to the tablet.
+    quotas: Option<pb::QuotaGrants>,
 }
 
 impl HeartbeatSession {
@@ -237,6 +240,7 @@ impl HeartbeatSession {
             pending_lease_request: None,
             nameservers,
             access,
+            quotas: None,
         })
     }
 
@@ -330,7 +334,7 @@ impl HeartbeatSession {
             if up.wall != 0 {
                 volatile.clocks.record_sample(self.tablet, up.wall, wall_ms(), now);
             }
-            volatile.set_low_on_resources(self.tablet, up.short);
+
             let ahead = volatile.clocks.skew_to_report(self.tablet, now);
             volatile.handle_heartbeat(state, self.stream, up, now).map(|decisive| (decisive, ahead))
         };
@@ -400,6 +404,11 @@ impl HeartbeatSession {
         if !access.is_empty() {
             self.access.clone_from(&access);
         }
+        let quotas = self.control.volatile.lock().quotas.grants(self.tablet);
+        let quotas = quotas.filter(|grants| self.quotas.as_ref() != Some(grants));
+        if quotas.is_some() {
+            self.quotas.clone_from(&quotas);
+        }
         let (lease_sent, length) = lease.unwrap_or_default();
         let down = pb::HeartbeatDown {
             controller_epoch: self.active.epoch,
@@ -420,7 +429,7 @@ impl HeartbeatSession {
             tables: update.tables,
             time: self.control.volatile.lock().clocks.time(wall_ms(), Millis::now()),
             term: self.control.group.store().last().map_or(0, |id| id.leader_id.term),
-            quotas: None,
+            quotas,
         };
         match tokio::time::timeout(STREAM_TIMEOUT, sender.send(Ok(down))).await {
             Ok(_) => Ok(()),
@@ -483,6 +492,7 @@ fn report(run: Incarnation, r: &pb::ReplicaReport) -> (PartitionKey, Report) {
         keys: r.key_cnt,
         memory: r.memory,
         disk: r.disk,
+        data_bytes: r.data_bytes,
     };
     (PartitionKey::new(r.tid, r.pid), report)
 }

@@ -17,6 +17,7 @@
 //!   lost the network (R19). [`leader_timeout`]: leaders that do not start serving (R23). [`clocks`]: the cluster time
 //!   used for row expiry. [`synced_logs`]: how far each tablet's log is durable (R14). All of these are pure and take
 //!   the time as an input.
+//! * `tablet_usage` and `recent_operations`: the inputs of the placement policy. [`quotas`]: the usage of databases.
 //!
 //! **Invariants**
 //! * This nameserver declares tablets offline, sends decisions and grants leases only while it is the *active
@@ -36,8 +37,11 @@ pub mod leader_timeout;
 pub mod level;
 pub mod manual_election;
 pub mod mass_failure;
+pub mod quotas;
 pub mod reachability;
+mod recent_operations;
 pub mod synced_logs;
+mod tablet_usage;
 pub mod updates;
 pub mod volatile_state;
 
@@ -48,9 +52,11 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use stela_common::clock::{Millis, ms};
-use stela_meta_state::plan::Report;
+use stela_meta_state::plan::{self, Report};
 use stela_meta_state::state::State;
 use stela_types::ids::{Incarnation, PartitionKey, TabletId};
+use stela_types::locality::Locality;
+use stela_types::schema::Table;
 use tokio::sync::watch;
 
 use self::failure_detector::{StreamId, Timing};
@@ -124,16 +130,31 @@ impl Control {
         &self,
         tablet: TabletId,
         run: Incarnation,
+        locality: Locality,
         inventory: impl IntoIterator<Item = (PartitionKey, Report)>,
     ) {
         self.update_volatile(|volatile, state| {
             // A later incarnation may have registered in the meantime.
             if state.tablets.get(&tablet).is_some_and(|t| t.incarnation == run) {
                 volatile.detector.registered(tablet, run, Millis::now());
+                volatile.record_locality(tablet, run, locality);
                 volatile.report(state, tablet, inventory);
             }
         });
         self.planner_wakeup.send_replace(());
+    }
+
+    /// Returns the tablets for each partition of a new table, or `None` if there are too few. Zones that the planner has
+    /// not recorded yet are recorded first, because the state machine checks `min_insync_zones` against them.
+    pub async fn place_table(&self, table: &Table) -> Option<Vec<Vec<TabletId>>> {
+        let updates =
+            self.read_state(|volatile, state| plan::locality_updates(state, volatile.observed()));
+        if !updates.is_empty()
+            && let Err(error) = self.group.propose_batch(updates).await
+        {
+            tracing::debug!(%error, "the zones of the tablets are not recorded yet");
+        }
+        self.read_state(|volatile, state| volatile.place_table(state, table))
     }
 
     /// Reads the volatile state and the replicated state together.

@@ -14,24 +14,32 @@ use std::time::Duration;
 
 use stela_common::clock::Millis;
 use stela_meta_state::command::Command;
-use stela_meta_state::job::Job;
+use stela_meta_state::job::{Job, JobKind};
 use stela_meta_state::mutations::{Mutations, NoMutations};
 use stela_meta_state::op::{OpKind, OpStatus};
 use stela_meta_state::order::Order;
+use stela_meta_state::placement;
 use stela_meta_state::plan::{self, Drain, Observed, Report, TabletLiveness};
 use stela_meta_state::state::State;
+use stela_proto::heartbeat::HeartbeatUp;
+use stela_types::code::Refusal;
 use stela_types::ids::{
     Epoch, Incarnation, JobId, Offset, OpId, PartitionKey, TableId, TabletId, Version,
 };
 use stela_types::level::Level;
+use stela_types::locality::Locality;
+use stela_types::schema::Table;
 
 use super::clocks::Clocks;
 use super::failure_detector::{FailureDetector, Timing};
 use super::leader_timeout::LeaderTimeouts;
 use super::manual_election::ManualElections;
 use super::mass_failure::MassFailure;
+use super::quotas::Quotas;
 use super::reachability::Reachability;
+use super::recent_operations::RecentOperations;
 use super::synced_logs::SyncedLogs;
+use super::tablet_usage::TabletUsage;
 
 /// The timeout of a planned leader switch (R12).
 const SWITCH_TIMEOUT: Duration = Duration::from_secs(10);
@@ -41,12 +49,12 @@ const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(7_200);
 /// A job that has made no progress for this long is stalled.
 const STALLED_AFTER: Duration = Duration::from_secs(30);
-/// Leaders are rebalanced only after no tablet has joined or left for this long.
+/// Replicas and leaders are rebalanced only after no tablet has joined or left for this long.
 const REBALANCE_DELAY: Duration = Duration::from_secs(60);
-/// Load reports are ignored for this long after leaders have moved, because they cover the preceding 10 s.
-const LOAD_COOLDOWN: Duration = Duration::from_secs(15);
-/// The smallest change in load that may affect a decision, in percent of thread time.
-const MIN_LOAD_CHANGE_PERCENT: u32 = 5;
+/// The interval at which a balanced cluster is examined again. Sizes and loads change without waking the planner.
+const REBALANCE_INTERVAL: Duration = Duration::from_secs(5);
+/// The interval at which the sizes of tablets and databases are summed.
+const ACCOUNTING_INTERVAL: Duration = Duration::from_secs(1);
 /// The delay before a leaderless partition is logged. A normal election finishes sooner.
 const LEADERLESS_LOG_DELAY: Duration = Duration::from_secs(5);
 /// The interval at which a leaderless partition is logged again.
@@ -65,6 +73,8 @@ pub struct VolatileState {
     pub clocks: Clocks,
     /// The durable log position of each tablet (R14).
     pub logs: SyncedLogs,
+    /// The usage of the databases that have a quota.
+    pub quotas: Quotas,
     timeouts: LeaderTimeouts,
     /// The planner's view of the tablets, also used for display. [`VolatileState::plan`] refreshes the liveness in it.
     observed: Observed,
@@ -80,12 +90,10 @@ pub struct VolatileState {
     blocked: BTreeMap<PartitionKey, Blocked>,
     denied_leases: BTreeSet<TabletId>,
     manual_elections: ManualElections,
-    /// For each tablet, the followers whose slow disks delay its writes.
-    slow: BTreeMap<TabletId, BTreeSet<TabletId>>,
-    /// Load reports are ignored until this time.
-    loads_from: Millis,
-    /// Tablets that lack memory or disk space.
-    low_on_resources: BTreeSet<TabletId>,
+    usage: TabletUsage,
+    recent_operations: RecentOperations,
+    next_accounting_at: Millis,
+    next_rebalance_at: Millis,
     /// The running operations, with the time when this nameserver first saw each.
     ops: BTreeMap<OpId, Millis>,
     /// The unfinished jobs, with their last progress and its time.
@@ -101,8 +109,7 @@ struct HealthHistory {
     /// The registered incarnation of each tablet, and whether it is healthy.
     tablets: BTreeMap<TabletId, (Incarnation, bool)>,
     changed: Millis,
-    /// The time of the last failed operation.
-    failed: Option<Millis>,
+
     /// The time when each offline tablet was first seen to be offline.
     offline: BTreeMap<TabletId, Millis>,
 }
@@ -142,9 +149,11 @@ impl VolatileState {
             blocked: BTreeMap::new(),
             denied_leases: BTreeSet::new(),
             manual_elections: ManualElections::default(),
-            low_on_resources: BTreeSet::new(),
-            slow: BTreeMap::new(),
-            loads_from: now,
+            quotas: Quotas::default(),
+            usage: TabletUsage::default(),
+            recent_operations: RecentOperations::default(),
+            next_accounting_at: now.plus(ACCOUNTING_INTERVAL),
+            next_rebalance_at: now,
             ops: BTreeMap::new(),
             jobs: BTreeMap::new(),
             health: HealthHistory::default(),
@@ -195,55 +204,81 @@ impl VolatileState {
         reported.map_or("", |(.., version)| version)
     }
 
-    /// Records whether a tablet is low on memory or disk space.
-    pub fn set_low_on_resources(&mut self, tablet: TabletId, short: bool) {
-        if short {
-            self.low_on_resources.insert(tablet)
-        } else {
-            self.low_on_resources.remove(&tablet)
-        };
-    }
-
-    /// Records the followers whose slow disks delay the writes of tablet `by`. Returns whether the set changed.
-    pub fn set_slow(&mut self, by: TabletId, slow: BTreeSet<TabletId>, now: Millis) -> bool {
-        let before = self.slow.get(&by);
-        if before == Some(&slow) || (before.is_none() && slow.is_empty()) {
-            return false;
-        }
-        self.slow.insert(by, slow);
-        // Restart the rebalance delay, so that leaders that move away do not move back immediately.
-        self.health.changed = now;
-        self.revision += 1;
-        true
-    }
-
-    /// Records a tablet's load and thread count. Returns whether leaders may have to move.
-    pub fn set_load(
+    /// Records the failure domains that an incarnation reports. Returns whether they have changed.
+    pub fn record_locality(
         &mut self,
-        state: &State,
         tablet: TabletId,
-        load: u32,
-        threads: u32,
-        now: Millis,
+        run: Incarnation,
+        locality: Locality,
     ) -> bool {
-        if !state.leaders_together() || now < self.loads_from {
-            return false;
+        let before = self.observed.localities.insert(tablet, (run, locality));
+        let has_changed = before.as_ref() != self.observed.localities.get(&tablet);
+        self.revision += u64::from(has_changed);
+        has_changed
+    }
+
+    /// Records the resources, load and write demand in a heartbeat. Returns whether leaders may have to move.
+    pub(super) fn record_usage(&mut self, heartbeat: &HeartbeatUp, now: Millis) -> bool {
+        self.quotas.record_demands(TabletId(heartbeat.tablet), &heartbeat.demands);
+        let is_decisive = self.usage.record(&mut self.observed, heartbeat, now);
+        self.revision += u64::from(is_decisive);
+        is_decisive
+    }
+
+    /// Returns the planner's view of the tablets.
+    #[must_use]
+    pub fn observed(&self) -> &Observed {
+        &self.observed
+    }
+
+    /// Returns the tablets for each partition of a new table, or `None` if there are too few.
+    #[must_use]
+    pub fn place_table(&self, state: &State, table: &Table) -> Option<Vec<Vec<TabletId>>> {
+        placement::place(state, &self.observed, table)
+    }
+
+    /// Forecasts the moves of a job without starting it.
+    ///
+    /// # Errors
+    /// Fails if the job has no dry run, or would be rejected for its arguments.
+    pub fn dry_run(
+        &self,
+        state: &State,
+        kind: JobKind,
+        endpoints: &[String],
+    ) -> Result<plan::DryRun, Refusal> {
+        plan::dry_run(state, &self.observed, kind, endpoints)
+    }
+
+    /// Starts a planning pass on the local state. Returns whether there are commands, in which case the controller
+    /// confirms its leadership and calls [`Self::confirm_pass`]. `wall` is the wall-clock time in ms.
+    pub fn begin_pass(&mut self, state: &State, wall: u64, now: Millis) -> bool {
+        if now >= self.next_accounting_at {
+            self.next_accounting_at = now.plus(ACCOUNTING_INTERVAL);
+            self.usage.update_data_bytes(state, &self.observed);
+            self.quotas.update(state, &self.observed);
         }
-        let before = self.observed.loads.get(&tablet);
-        let is_new = before.is_none_or(|before| before.abs_diff(load) >= MIN_LOAD_CHANGE_PERCENT);
-        if is_new {
-            self.observed.loads.insert(tablet, load);
-            self.observed.threads.insert(tablet, threads);
-            self.revision += 1;
-        }
-        is_new
+        self.watch_dropped(state, wall, now);
+        !self.plan(state, now).is_empty()
+    }
+
+    /// Plans again on the confirmed state, and denies the leases that conflict with the returned commands.
+    pub fn confirm_pass(&mut self, state: &State, now: Millis) -> Vec<Command> {
+        let commands = self.plan(state, now);
+        self.deny_leases(state, &commands);
+        commands
+    }
+
+    /// Ends a pass whose commands have been applied or definitely never will be.
+    pub fn finish_pass(&mut self, _state: &State) {
+        self.allow_leases();
     }
 
     /// Finds the dropped tables whose retention period has expired. `wall` is this nameserver's wall-clock time in ms.
     pub fn watch_dropped(&mut self, state: &State, wall: u64, now: Millis) {
         let time = self.clocks.time(wall, now);
         let keep = self.timing.drop_keep.as_millis() as u64;
-        let expired = plan::expired(state, time, keep, &self.low_on_resources);
+        let expired = plan::expired(state, time, keep, &self.usage.near_limit());
         if expired != self.observed.expired {
             self.observed.expired = expired;
             self.revision += 1;
@@ -346,26 +381,22 @@ impl VolatileState {
             return Vec::new();
         }
         self.observed.tablets.clone_from(&inputs.tablets);
-        self.slow.retain(|by, _| state.is_healthy(*by));
-        self.observed.slow = self.slow.values().flatten().copied().collect();
+        let usage = self.watch_usage(state, now);
         let ops = self.watch_ops(state, now);
         let timeouts = self.timeouts.watch(state, &mut self.observed, now);
         let jobs = self.watch_jobs(state, now);
         let health = self.watch_health(state, now);
-        self.next_deadline = ops.into_iter().chain(timeouts).chain(jobs).chain(health).min();
+        self.next_deadline =
+            ops.into_iter().chain(timeouts).chain(jobs).chain(health).chain(usage).min();
         let (mut commands, obstacles) = plan::plan_and_explain::<R>(state, &self.observed);
         commands.retain(|command| match command {
             Command::Elect(elect) => !self.manual_elections.is_in_progress(elect.key),
             _ => true,
         });
-        let moves_leaders = |command: &Command| match command {
-            Command::Maintain { work } => work.iter().any(|w| w.kind == OpKind::ChangeLeader),
-            _ => false,
-        };
-        if commands.iter().any(moves_leaders) {
-            self.observed.loads.clear();
-            self.observed.threads.clear();
-            self.loads_from = now.plus(LOAD_COOLDOWN);
+        let is_balanced =
+            commands.is_empty() && state.partitions.values().all(|p| p.queue.is_empty());
+        if self.observed.settled && is_balanced {
+            self.next_rebalance_at = now.plus(REBALANCE_INTERVAL);
         }
         self.drains = plan::drains(state, &self.observed);
         self.update_blocked(obstacles, now);
@@ -489,7 +520,7 @@ impl VolatileState {
     fn watch_health(&mut self, state: &State, now: Millis) -> Option<Millis> {
         let tablets = state.tablets.iter().map(|(id, t)| (*id, (t.incarnation, t.healthy)));
         let tablets: BTreeMap<_, _> = tablets.collect();
-        let HealthHistory { tablets: before, changed, failed, offline } = &mut self.health;
+        let HealthHistory { tablets: before, changed, offline } = &mut self.health;
         if tablets != *before {
             (*before, *changed) = (tablets, now);
         }
@@ -497,22 +528,31 @@ impl VolatileState {
         for (id, _) in before.iter().filter(|(_, (_, healthy))| !healthy) {
             offline.entry(*id).or_insert(now);
         }
-        let settled = changed.plus(REBALANCE_DELAY);
+        let settled = changed.plus(REBALANCE_DELAY).max(self.next_rebalance_at);
         self.observed.settled = now >= settled;
-        self.observed.failed = failed.is_some_and(|at| now.since(at) < REBALANCE_DELAY);
         let replace = self.timing.replace_after;
         let gone = |since: &Millis| !replace.is_zero() && now.since(*since) >= replace;
         self.observed.gone = offline.iter().filter(|(_, at)| gone(at)).map(|(id, _)| *id).collect();
         let due = offline.values().filter(|since| !replace.is_zero() && !gone(since));
         let due = due.map(|since| since.plus(replace));
-        due.chain((now < settled).then_some(settled)).min()
+        due.chain([if now < settled { settled } else { now.plus(REBALANCE_INTERVAL) }]).min()
     }
 
-    /// Records a failed operation. Rebalancing is suspended for a while, so that an operation that always fails does
-    /// little harm.
-    pub fn record_failed_operation(&mut self, now: Millis) {
-        (self.health.changed, self.health.failed) = (now, Some(now));
-        self.revision += 1;
+    /// Marks the tablets that are low on space or slow, and the partitions whose moves are paused. Returns the next time
+    /// at which any of that may change.
+    fn watch_usage(&mut self, state: &State, now: Millis) -> Option<Millis> {
+        let events = self.recent_operations.update(state, &mut self.observed, now);
+        if events.leader_moved {
+            self.usage.record_leader_move(now);
+        }
+        let slow = std::mem::take(&mut self.observed.slow);
+        let next_assessment = self.usage.assess(state, &mut self.observed, now);
+        // Restarting the rebalance delay limits the harm of a move that always fails, and keeps leaders that left a slow
+        // disk from moving back immediately.
+        if events.disrupted || slow != self.observed.slow {
+            self.health.changed = now;
+        }
+        next_assessment.into_iter().chain(self.recent_operations.next_deadline()).min()
     }
 
     /// Returns the manual elections for modification, and invalidates the last plan.
@@ -595,6 +635,8 @@ pub(crate) mod tests {
         LEADERS_TOGETHER, Leadership, Partition, Replica, Setting, Tablet, Tombstone,
     };
 
+    use stela_meta_state::command::{Batch, Proposal};
+
     use super::*;
     use crate::control::failure_detector::StreamId;
 
@@ -655,40 +697,53 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn after_leaders_have_moved_the_loads_are_measured_again() {
+    fn both_plans_of_a_pass_move_the_leaders_and_then_the_loads_are_measured_again() {
         let mut state = state();
         let second = state.partitions[&KEY].clone();
         let (leader, leader_incarnation) = (TabletId(2), Incarnation(2));
         let key = PartitionKey { pid: 1.into(), ..KEY };
         state.partitions.insert(key, Partition { leader, leader_incarnation, ..second });
+        state.tables.insert(KEY.tid, Table { tid: KEY.tid, ..Table::new("t", 2, 2) });
         state.level = Level(3);
+        let on = Setting { value: "true".into(), by: String::new(), at: 0 };
+        state.config.insert(LEADERS_TOGETHER.into(), on);
         let mut volatile = volatile();
         volatile.plan(&state, Millis(0));
+        let report_loads = |volatile: &mut VolatileState, load: u32, now: Millis| {
+            for tablet in [1, 2] {
+                volatile.detector.on_heartbeat(TabletId(tablet), StreamId(tablet.into()), now);
+                volatile.record_usage(
+                    &HeartbeatUp { tablet, load: load + 1, ..Default::default() },
+                    now,
+                );
+            }
+            volatile.observed.loads[&TabletId(1)]
+        };
         let later = Millis(0).plus(REBALANCE_DELAY);
         for (n, key) in [(1, KEY), (2, key)] {
-            volatile.detector.on_heartbeat(TabletId(n), StreamId(n.into()), later);
             let (incarnation, epoch) = (Incarnation(n.into()), 1.into());
             let serves =
                 Report { incarnation, epoch, leading: true, serving: true, ..Report::default() };
             volatile.report(&state, TabletId(n), [(key, serves)]);
-            assert!(!volatile.set_load(&state, TabletId(n), 5, 2, later), "nobody asks for that");
         }
-        let on = Setting { value: "true".into(), by: String::new(), at: 0 };
-        state.config.insert(LEADERS_TOGETHER.into(), on);
-        assert_eq!(volatile.plan(&state, later), []);
-        let told = |volatile: &mut VolatileState, now: Millis| {
-            [1, 2].map(|n| volatile.set_load(&state, TabletId(n), 5, 2, now))
-        };
-        assert_eq!(told(&mut volatile, later), [true; 2]);
-        assert_eq!(told(&mut volatile, later), [false; 2], "it is as before");
-        let planned = volatile.plan(&state, later);
-        let [Command::Maintain { work }] = &planned[..] else { panic!("{planned:?}") };
+        report_loads(&mut volatile, 5, later);
+        assert!(volatile.begin_pass(&state, 0, later));
+        let planned = volatile.confirm_pass(&state, later);
+        let [command @ Command::Maintain { work }] = &planned[..] else { panic!("{planned:?}") };
         assert_eq!(
             (work[0].kind, work[0].key, work[0].to),
             (OpKind::ChangeLeader, key, Some(TabletId(1)))
         );
-        assert_eq!(told(&mut volatile, later), [false; 2], "a part of that time was before");
-        assert_eq!(told(&mut volatile, later.plus(LOAD_COOLDOWN)), [true; 2]);
+
+        let proposal = Proposal { request: None, now: 1, command: command.clone() };
+        state.apply(1, &Batch { commands: vec![proposal] });
+        volatile.plan(&state, later);
+        assert_eq!(
+            report_loads(&mut volatile, 9, later),
+            5,
+            "the report covers the time before the move"
+        );
+        assert_eq!(report_loads(&mut volatile, 9, later.plus(REBALANCE_DELAY)), 9);
     }
 
     #[test]

@@ -15,6 +15,7 @@ use stela_proto::heartbeat::registry_server::Registry;
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::{Epoch, Incarnation, PartitionKey, TableId, TabletId, Version};
 use stela_types::level::Level;
+use stela_types::locality::Locality;
 use stela_types::wire;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -67,6 +68,8 @@ impl RegistryService {
                 heartbeat_stream::too_old_message(level, known),
             ));
         }
+        let locality =
+            request.locality.as_ref().map(Locality::try_from).transpose()?.unwrap_or_default();
         let key = |i: &pb::Inventory| PartitionKey::new(i.tid, i.pid);
         let starts: Vec<Incarnation> = request.starts.iter().map(|run| Incarnation(*run)).collect();
         let run = starts.last().copied().unwrap_or_default();
@@ -95,7 +98,7 @@ impl RegistryService {
             Reply::Registered(tablet) => {
                 let inventory =
                     request.inventory.iter().map(|i| heartbeat_stream::inventory(run, i));
-                self.control.registered(tablet, run, inventory);
+                self.control.registered(tablet, run, locality, inventory);
                 Ok((tablet, index))
             }
             other => Err(other.refusal().unwrap_or_else(|| Code::UnknownOutcome.into())),

@@ -1,0 +1,82 @@
+//! Notices how operations end, so that the planner does not repeat a move that failed or that an operator canceled.
+//!
+//! Everything follows from the applied state. Planning itself has no effects, because the controller plans twice per
+//! pass and may never propose the result.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use stela_common::clock::Millis;
+use stela_meta_state::op::{CANCELED_BY_OPERATOR, OpKind, OpStatus};
+use stela_meta_state::plan::Observed;
+use stela_meta_state::state::State;
+use stela_types::ids::{OpId, PartitionKey};
+
+/// The cluster leaves a partition alone for this long after an operator has canceled its move.
+const CANCELLATION_PAUSE: Duration = Duration::from_secs(600);
+/// Urgent leader moves are suspended for this long after one has failed, because each attempt delays writes.
+const FAILED_SWITCH_PAUSE: Duration = Duration::from_secs(60);
+
+/// The operations that this controller has seen.
+#[derive(Debug, Default)]
+pub(super) struct RecentOperations {
+    /// The highest operation id so far, or `None` before the first update.
+    newest: Option<u64>,
+    open: BTreeSet<OpId>,
+    /// The end of the pause of each partition.
+    paused: BTreeMap<PartitionKey, Millis>,
+    switches_resume_at: Option<Millis>,
+}
+
+/// The events since the previous update.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(super) struct OperationEvents {
+    /// Whether a leader has moved or is moving.
+    pub(super) leader_moved: bool,
+    /// Whether an operation has failed, or a move was canceled.
+    pub(super) disrupted: bool,
+}
+
+impl RecentOperations {
+    /// Examines the new and the open operations, and marks the paused partitions.
+    pub(super) fn update(
+        &mut self,
+        state: &State,
+        observed: &mut Observed,
+        now: Millis,
+    ) -> OperationEvents {
+        match self.newest.replace(state.counters.op) {
+            Some(seen) => self.open.extend(state.ops.range(OpId(seen + 1)..).map(|(id, _)| *id)),
+            None => self.open.extend(state.partitions.values().flat_map(|p| &p.queue)),
+        }
+        let mut events = OperationEvents::default();
+        self.open.retain(|id| {
+            let Some(op) = state.ops.get(id) else { return false };
+            let is_switch = op.kind == OpKind::ChangeLeader;
+            let is_canceled_move = op.status == OpStatus::Canceled && op.is_automatic_move();
+            events.leader_moved |= is_switch && op.status != OpStatus::Inited;
+            events.disrupted |= op.status == OpStatus::Failed
+                || (is_canceled_move && op.reason == CANCELED_BY_OPERATOR);
+            if is_canceled_move && op.reason == CANCELED_BY_OPERATOR {
+                self.paused.insert(op.key, now.plus(CANCELLATION_PAUSE));
+            }
+            // A switch to a replica that was never copied fails without having delayed anything.
+            let had_target =
+                || state.partitions.get(&op.key).is_some_and(|p| p.replica(op.tablet).is_some());
+            if is_switch && op.status == OpStatus::Failed && op.job.is_none() && had_target() {
+                self.switches_resume_at = Some(now.plus(FAILED_SWITCH_PAUSE));
+            }
+            !op.status.is_final()
+        });
+        self.paused.retain(|_, until| now < *until);
+        self.switches_resume_at.take_if(|at| *at <= now);
+        observed.paused = self.paused.keys().copied().collect();
+        observed.switch_failed = self.switches_resume_at.is_some();
+        events
+    }
+
+    /// Returns the time at which the next pause ends.
+    pub(super) fn next_deadline(&self) -> Option<Millis> {
+        self.paused.values().copied().chain(self.switches_resume_at).min()
+    }
+}

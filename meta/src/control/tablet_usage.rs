@@ -1,0 +1,213 @@
+//! Derives the inputs of the placement policy from heartbeats: which tablets are low on space, slow or busy.
+//!
+//! This module is pure: the time is an input.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use stela_common::clock::Millis;
+use stela_meta_state::placement::Resources;
+use stela_meta_state::plan::Observed;
+use stela_meta_state::state::State;
+use stela_proto::heartbeat as pb;
+use stela_types::ids::{PartitionKey, TabletId};
+
+/// Replicas leave a tablet that has been low on space for this long. Log compaction often frees the space sooner.
+const EVACUATION_DELAY: Duration = Duration::from_secs(20);
+/// A tablet that stays just within its limits stops counting as low on space after this long.
+const LOW_SPACE_EXPIRY: Duration = Duration::from_secs(600);
+/// Load reports are ignored for this long after leaders have moved, because they cover the preceding 10 s.
+const LOAD_COOLDOWN: Duration = Duration::from_secs(15);
+/// The interval at which a tablet that may be low on space or slow is assessed again.
+const ASSESSMENT_INTERVAL: Duration = Duration::from_secs(1);
+/// A slow disk takes more than this many times as long to sync as the others.
+const SLOWDOWN_FACTOR: u64 = 3;
+/// The maximum number of busy partitions that is kept per tablet.
+const MAX_BUSIEST_PARTITIONS: usize = 16;
+
+/// The recent reports of all tablets about their resources.
+#[derive(Debug, Default)]
+pub(super) struct TabletUsage {
+    tablets: BTreeMap<TabletId, Usage>,
+    /// Load reports are ignored until this time.
+    loads_from: Millis,
+}
+
+#[derive(Debug, Default)]
+struct Usage {
+    /// Whether the tablet reports that it is near one of its limits.
+    near_limit: bool,
+    /// The size of its replicas on disk.
+    data_bytes: u64,
+    /// The first and the last time of the current shortage of space.
+    shortage: Option<(Millis, Millis)>,
+    /// The average duration of its recent log syncs in microseconds, or 0 if there were none.
+    sync_us: u64,
+    slow_syncs: bool,
+    /// The followers whose slow disks delay its writes.
+    slow_followers: BTreeSet<TabletId>,
+}
+
+impl TabletUsage {
+    /// Records a heartbeat. Returns whether leaders may have to move immediately.
+    pub(super) fn record(
+        &mut self,
+        observed: &mut Observed,
+        heartbeat: &pb::HeartbeatUp,
+        now: Millis,
+    ) -> bool {
+        let tablet = TabletId(heartbeat.tablet);
+        if let Some(load) = heartbeat.load.checked_sub(1).filter(|_| now >= self.loads_from) {
+            let busiest = heartbeat.busiest.iter().take(MAX_BUSIEST_PARTITIONS);
+            let shares =
+                busiest.map(|p| (PartitionKey::new(p.tid, p.pid), p.share_per_mille.min(1000)));
+            observed.loads.insert(tablet, load);
+            observed.threads.insert(tablet, heartbeat.threads);
+            observed.load_shares.insert(tablet, shares.collect());
+        }
+        let resources = heartbeat.resources.map(|reported| Resources {
+            memory_limit: reported.memory_limit,
+            memory_used: reported.memory_used,
+            disk_total: reported.disk_total,
+            disk_free: reported.disk_free,
+            disk_reserve: reported.disk_reserve,
+        });
+        match resources {
+            Some(resources) => observed.resources.insert(tablet, resources),
+            None => observed.resources.remove(&tablet),
+        };
+        let usage = self.tablets.entry(tablet).or_default();
+        let slow_followers = heartbeat.slow.iter().map(|id| TabletId(*id)).collect();
+        let has_changed =
+            usage.slow_syncs != heartbeat.slow_syncs || usage.slow_followers != slow_followers;
+        let had_shortage = usage.shortage.is_some();
+        (usage.sync_us, usage.slow_syncs) = (heartbeat.sync_us, heartbeat.slow_syncs);
+        (usage.near_limit, usage.slow_followers) = (heartbeat.short, slow_followers);
+        usage.update_shortage(resources, now);
+        has_changed || had_shortage != usage.shortage.is_some()
+    }
+
+    /// Sums the size of each tablet's replicas.
+    pub(super) fn update_data_bytes(&mut self, state: &State, observed: &Observed) {
+        self.tablets.retain(|tablet, _| state.tablets.contains_key(tablet));
+        self.tablets.values_mut().for_each(|usage| usage.data_bytes = 0);
+        for ((_, tablet), report) in &observed.replicas {
+            if let Some(usage) = self.tablets.get_mut(tablet) {
+                usage.data_bytes = usage.data_bytes.saturating_add(report.disk);
+            }
+        }
+    }
+
+    /// Ignores load reports until they no longer cover the time before this leader move.
+    pub(super) fn record_leader_move(&mut self, now: Millis) {
+        self.loads_from = now.plus(LOAD_COOLDOWN);
+    }
+
+    /// Returns the tablets that report being near a limit.
+    pub(super) fn near_limit(&self) -> BTreeSet<TabletId> {
+        self.tablets.iter().filter(|(_, usage)| usage.near_limit).map(|(id, _)| *id).collect()
+    }
+
+    /// Marks the tablets that are low on space or slow. Returns the next time at which that may change without a
+    /// decisive heartbeat.
+    pub(super) fn assess(
+        &self,
+        state: &State,
+        observed: &mut Observed,
+        now: Millis,
+    ) -> Option<Millis> {
+        let healthy = || self.tablets.iter().filter(|(id, _)| state.is_healthy(**id));
+        let shortages = || healthy().filter_map(|(id, usage)| Some((*id, usage.shortage?.0)));
+        observed.low_on_space = shortages().map(|(id, _)| id).collect();
+        let exhausted = shortages().filter(|(_, since)| now.since(*since) >= EVACUATION_DELAY);
+        observed.exhausted = exhausted.map(|(id, _)| id).collect();
+
+        let mut sync_times: Vec<u64> =
+            healthy().map(|(_, u)| u.sync_us).filter(|us| *us > 0).collect();
+        sync_times.sort_unstable();
+        // This is the lower median of the other tablets, for any tablet that is slower than it.
+        let typical = sync_times.len().checked_sub(2).map(|others| sync_times[others / 2]);
+        let is_slow = |usage: &Usage| {
+            usage.slow_syncs
+                && typical.is_some_and(|us| usage.sync_us > us.saturating_mul(SLOWDOWN_FACTOR))
+        };
+        observed.slow =
+            healthy().flat_map(|(_, usage)| usage.slow_followers.iter().copied()).collect();
+        observed.slow.extend(healthy().filter(|(_, usage)| is_slow(usage)).map(|(id, _)| *id));
+
+        // Every tablet has sent a new load by the second after the cooldown.
+        observed.loads_are_stale = now < self.loads_from.plus(ASSESSMENT_INTERVAL);
+        let is_suspect = healthy().any(|(_, usage)| usage.slow_syncs || usage.shortage.is_some());
+        is_suspect.then(|| now.plus(ASSESSMENT_INTERVAL))
+    }
+}
+
+impl Usage {
+    /// Starts or ends a shortage. It ends only once the tablet has clearly recovered, so that leaders do not move back
+    /// and forth while the usage hovers around the threshold.
+    fn update_shortage(&mut self, resources: Option<Resources>, now: Millis) {
+        if self.near_limit || resources.is_some_and(|r| r.is_low(self.data_bytes)) {
+            self.shortage = Some((self.shortage.map_or(now, |(since, _)| since), now));
+        } else if resources.is_none_or(|r| r.is_relieved(self.data_bytes)) {
+            self.shortage = None;
+        } else {
+            self.shortage.take_if(|(_, last)| now.since(*last) >= LOW_SPACE_EXPIRY);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::control::volatile_state::tests::state;
+
+    fn assess(usage: &mut TabletUsage, heartbeats: &[pb::HeartbeatUp], now: Millis) -> Observed {
+        let mut observed = Observed::default();
+        for heartbeat in heartbeats {
+            usage.record(&mut observed, heartbeat, now);
+        }
+        usage.assess(&state(), &mut observed, now);
+        observed
+    }
+
+    #[test]
+    fn a_shortage_lasts_until_the_tablet_has_clearly_recovered() {
+        let mut usage = TabletUsage::default();
+        let mut is_low_and_exhausted = |memory_used, seconds: u64| {
+            let resources = Some(stela_proto::common::Resources {
+                memory_limit: 100,
+                memory_used,
+                ..Default::default()
+            });
+            let heartbeat = pb::HeartbeatUp { tablet: 1, resources, ..Default::default() };
+            let observed = assess(&mut usage, &[heartbeat], Millis(seconds * 1000));
+            (!observed.low_on_space.is_empty(), !observed.exhausted.is_empty())
+        };
+        assert_eq!(is_low_and_exhausted(89, 0), (false, false));
+        assert_eq!(is_low_and_exhausted(91, 1), (true, false));
+        assert_eq!(is_low_and_exhausted(89, 21), (true, true));
+        assert_eq!(is_low_and_exhausted(85, 22), (false, false));
+        assert_eq!(is_low_and_exhausted(91, 23), (true, false));
+        assert_eq!(is_low_and_exhausted(89, 623), (false, false));
+    }
+
+    #[test]
+    fn a_disk_is_slow_only_compared_with_the_others() {
+        let slow = |sync_ms: [u64; 2]| {
+            let heartbeats = [1, 2].map(|tablet| {
+                let sync_ms = sync_ms[tablet as usize - 1];
+                pb::HeartbeatUp {
+                    tablet,
+                    sync_us: sync_ms * 1000,
+                    slow_syncs: sync_ms > 50,
+                    ..Default::default()
+                }
+            });
+            assess(&mut TabletUsage::default(), &heartbeats, Millis(0)).slow
+        };
+        assert_eq!(slow([150, 2]), [TabletId(1)].into());
+        assert_eq!(slow([150, 100]), [].into());
+        assert_eq!(slow([40, 2]), [].into());
+        assert_eq!(slow([150, 0]), [].into());
+    }
+}
