@@ -12,7 +12,6 @@
 use std::sync::Arc;
 
 use axum::extract::{Request, State};
-use axum::http::HeaderMap;
 use axum::response::Response;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
@@ -42,9 +41,10 @@ pub fn router(service: Arc<NameserverService>, endpoint: String) -> ApiRouter {
 }
 
 /// Serves the metrics. Every nameserver reports them from its local copy of the metadata.
-async fn metrics(State(service): State<Arc<NameserverService>>, headers: HeaderMap) -> Response {
-    let mut text = MetricsText::for_request(&headers);
+async fn metrics(State(service): State<Arc<NameserverService>>, request: Request) -> Response {
+    let mut text = MetricsText::for_request(request.headers());
     service.group().metrics(&mut text);
+    service.placement_metrics(request.extensions().get(), &mut text);
     text.into_http_response()
 }
 

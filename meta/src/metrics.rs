@@ -6,13 +6,17 @@
 use std::collections::BTreeMap;
 
 use stela_common::clock::wall_ms;
+use stela_common::guard::{Caller, may_read};
 use stela_common::metrics::{Labels, MetricsText};
 use stela_meta_state::op::OpStatus;
+use stela_meta_state::placement::table_survival;
 use stela_meta_state::state::State;
 
 use crate::console::PartitionHealth;
 use crate::control::backups;
+use crate::control::quotas::stored_bytes;
 use crate::raft::node::RaftNode;
+use crate::service::NameserverService;
 
 impl RaftNode {
     /// Writes all nameserver metrics to `text`.
@@ -20,6 +24,39 @@ impl RaftNode {
         text.add_server_metrics("nameserver", self.guard());
         self.raft_metrics(text);
         self.store().read(|state| write_metadata_metrics(state, text));
+    }
+}
+
+impl NameserverService {
+    /// Writes the metrics about fault tolerance and quotas, for the databases that the caller may read.
+    pub(crate) fn placement_metrics(&self, caller: Option<&Caller>, text: &mut MetricsText) {
+        let is_controller = self.control().active().borrow().is_some();
+        if is_controller {
+            let survival = self.quorum_survival(&self.group().member_statuses());
+            let help = "The loss that the nameservers' quorum survives: 0 nothing, 1 any nameserver, 2 any host, 3 any zone.";
+            text.gauge("stela_quorum_survival", help, f64::from(survival as u8));
+        }
+        self.control().read_state(|volatile, state| {
+            let tables = table_survival(state, volatile.observed()).into_iter();
+            let tables = tables.filter_map(|(tid, survival)| {
+                let table = state.tables.get(&tid).filter(|table| may_read(caller, &table.db))?;
+                Some(([("db", table.db.as_str()), ("table", table.name.as_str())], survival))
+            });
+            let tables: Vec<_> = tables.collect();
+            let help = "The loss that a table survives right now: 0 nothing, 1 any tablet, 2 any host, 3 any zone.";
+            let values = tables.iter().map(|(labels, survival)| (&labels[..], f64::from(*survival as u8)));
+            text.gauges("stela_table_survival", help, values);
+
+            let stored = stored_bytes(state, volatile.observed());
+            let quotas = state.quotas().filter(|(db, _)| is_controller && may_read(caller, db));
+            let quotas: Vec<_> = quotas.map(|(db, quota)| ([("db", db)], quota, stored[db])).collect();
+            let help = "The size of the rows of a database with a quota, not counting replicas.";
+            let values = quotas.iter().map(|(labels, _, stored)| (&labels[..], *stored as f64));
+            text.gauges("stela_database_stored_bytes", help, values);
+            let limited = quotas.iter().filter(|(_, quota, _)| quota.max_bytes != 0);
+            let values = limited.map(|(labels, quota, _)| (&labels[..], quota.max_bytes as f64));
+            text.gauges("stela_database_quota_bytes", "The storage quota of a database.", values);
+        });
     }
 }
 

@@ -20,6 +20,7 @@ use parking_lot::Mutex;
 use stela_common::version;
 use stela_proto::raft as pb;
 use stela_types::endpoint;
+use stela_types::locality::Locality;
 use tokio::time::{sleep, timeout};
 
 use super::error::REQUEST_TIMEOUT;
@@ -43,6 +44,8 @@ struct KnownAddresses {
     by_uuid: BTreeMap<String, String>,
     /// The last reported software version, by directory UUID.
     versions: BTreeMap<String, String>,
+    /// The last reported failure domains, by directory UUID.
+    localities: BTreeMap<String, Locality>,
     hints: BTreeSet<String>,
 }
 
@@ -69,6 +72,21 @@ impl Addresses {
     /// Records the software version of the process with this directory.
     pub(super) fn record_version(&self, dir_uuid: &str, version: &str) {
         self.0.lock().versions.insert(dir_uuid.to_owned(), version.to_owned());
+    }
+
+    /// Returns the member's failure domains, which are the defaults if it has not reported any.
+    pub(super) fn locality_of(&self, dir_uuid: &str) -> Locality {
+        self.0.lock().localities.get(dir_uuid).cloned().unwrap_or_default()
+    }
+
+    /// Records the failure domains that the process with this directory reports.
+    pub(super) fn record_locality(
+        &self,
+        dir_uuid: &str,
+        reported: Option<&stela_proto::common::Locality>,
+    ) {
+        let locality = reported.and_then(|reported| reported.try_into().ok()).unwrap_or_default();
+        self.0.lock().localities.insert(dir_uuid.to_owned(), locality);
     }
 
     /// Records an address that a member claims, to be verified in the next round.
@@ -117,6 +135,7 @@ impl RaftNode {
                 ..Default::default()
             }),
             member_at: self.endpoint().to_owned(),
+            locality: Some((&self.config().locality).into()),
             version: version::with_commit(),
             ..Default::default()
         };
@@ -130,6 +149,7 @@ impl RaftNode {
         }
         for answer in answers.values().flatten() {
             self.addresses().record_version(&answer.dir_uuid, &answer.version);
+            self.addresses().record_locality(&answer.dir_uuid, answer.locality.as_ref());
         }
         let members = self.with_membership(|m| m.nodes().map(|(_, peer)| peer.clone()).collect());
         let members: Vec<Peer> = members.unwrap_or_default();

@@ -83,6 +83,7 @@ impl RaftNode {
         if stored.is_some() && !request.member_at.is_empty() {
             self.addresses().hint(&request.member_at);
             self.addresses().record_version(&uuid, &request.version);
+            self.addresses().record_locality(&uuid, request.locality.as_ref());
         }
         let level = self.store().read(|state| state.level);
         if ours && admitted == 0 && !uuid.is_empty() && !request.endpoint.is_empty() {

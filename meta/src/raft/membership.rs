@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use openraft::ServerState;
 use stela_proto::raft as pb;
 use stela_types::ids::NodeId;
+use stela_types::locality::Locality;
 use tokio::sync::watch;
 use tonic::Status;
 
@@ -56,6 +57,15 @@ impl RaftNode {
             (self.addresses().endpoint_of(peer), self.addresses().version_of(&peer.dir_uuid))
         };
         self.with_membership(|m| m.nodes().map(version).collect()).unwrap_or_default()
+    }
+
+    /// Returns the zone and the resolved host of the member with this ID and address.
+    pub fn locality_of(&self, id: u64, endpoint: &str) -> Locality {
+        let dir_uuid = self.with_membership(|m| Some(m.get_node(&id)?.dir_uuid.clone())).flatten();
+        match dir_uuid.unwrap_or_default() {
+            own if own == self.dir_uuid() => self.config().locality.resolve(endpoint),
+            other => self.addresses().locality_of(&other).resolve(endpoint),
+        }
     }
 
     /// Returns the IDs of the voters in the last applied membership. An active but uncommitted change is ignored,

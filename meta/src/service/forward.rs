@@ -48,15 +48,19 @@ impl Forwarder {
         let mut request = Request::new(request);
         request.metadata_mut().insert(FORWARDED, tonic::metadata::MetadataValue::from_static("1"));
         request.set_timeout(FORWARD_TIMEOUT);
-        let unreachable = |e: tonic::Status| {
-            Refusal::new(
+        let unreachable = |e: tonic::Status| match e.code() {
+            tonic::Code::Unimplemented => Refusal::new(
+                Code::LevelTooLow,
+                format!("the leading nameserver {to} does not support this request: upgrade it"),
+            ),
+            _ => Refusal::new(
                 Code::NotLeader,
                 format!(
                     "{}, and the leader {to} does not answer: {}",
                     Code::NotLeader.text(),
                     e.message()
                 ),
-            )
+            ),
         };
         Ok(call(client, request).await.map_err(unreachable)?.into_inner())
     }

@@ -11,6 +11,8 @@ mod manual;
 mod members;
 mod nameserver;
 mod orders;
+mod placement;
+mod quotas;
 mod registry;
 mod replicas;
 mod show;

@@ -18,8 +18,8 @@ use stela_common::version;
 use stela_meta_state::apply::{ACCESS, BACKUP_SCHEDULE};
 use stela_meta_state::command::{Command, Reply, RequestId};
 use stela_meta_state::order::Order;
+use stela_meta_state::plan;
 use stela_meta_state::state::{AUTO_BALANCE, LEADERS_TOGETHER, State};
-use stela_meta_state::{placement, plan};
 use stela_proto::nameserver as pb;
 use stela_proto::nameserver::nameserver_client::NameserverClient;
 use stela_proto::nameserver::nameserver_server::Nameserver;
@@ -105,7 +105,7 @@ impl NameserverService {
         &self.group
     }
 
-    pub(super) fn control(&self) -> &Arc<Control> {
+    pub(crate) fn control(&self) -> &Arc<Control> {
         &self.control
     }
 
@@ -163,35 +163,50 @@ impl NameserverService {
         }
     }
 
-    /// Creates a table. If `hidden` is set, users do not see the table.
+    /// Creates a table, or begins its restore if `hidden` is set. The active controller places the replicas, because it
+    /// knows the capacity of the tablets.
     async fn create(
         &self,
-        request: pb::CreateTableRequest,
+        request: Request<pb::CreateTableRequest>,
         hidden: Option<Hidden>,
     ) -> Result<Response<pb::WriteReply>, Status> {
-        let pb::CreateTableRequest { table, request } = request;
-        let table = Table::try_from(&table.ok_or(wire::Malformed("table"))?)?;
-        let table = Table { hidden, ..table };
+        let table =
+            Table::try_from(request.get_ref().table.as_ref().ok_or(wire::Malformed("table"))?)?;
+        let (table, id) = (Table { hidden, ..table }, request.get_ref().request);
         // An invalid definition is invalid for every retry too, so it can be rejected here.
         if let Err(what) = table.check() {
             let refusal =
                 Refusal::new(Code::InvalidParameter, format!("check TableMeta failed! {what}"));
             return Ok(Response::new(write_reply(Err(refusal))));
         }
-        let place = |state: &State| {
-            placement::place(state, table.partition_num, table.replica_num).unwrap_or_default()
+        let created = async {
+            // The controller raises the level of a new cluster at its next tick. A table that is created before that
+            // would keep the first level's key encoding for good.
+            if self.read(|state| state.tables.is_empty() && state.level < Level::KNOWN).await? {
+                // This fails if a process blocks the next level. The table is then created at the active one.
+                let _ = Nameserver::raise_level(self, Request::new(pb::RaiseLevelRequest {})).await;
+                self.group.linearizable().await?;
+            }
+            // Below the table's level the controller may run an older version, which would ignore the options that it does
+            // not know. The proposal from this nameserver is rejected instead.
+            if table.level() <= self.group.store().read(|state| state.level) {
+                let send_request = |mut there: Peer, r| async move {
+                    if hidden.is_some() {
+                        there.begin_restore(r).await
+                    } else {
+                        there.create_table(r).await
+                    }
+                };
+                if let Routed::Forwarded(reply) =
+                    self.route_to_controller(request, send_request).await?
+                {
+                    return Ok(reply);
+                }
+            }
+            let placement = self.control.place_table(&table).await.unwrap_or_default();
+            Ok(self.write(Command::CreateTable { table, placement }, id).await)
         };
-        let placement = match self.read(place).await {
-            Ok(placement) => placement,
-            Err(refusal) => return Ok(Response::new(write_reply(Err(refusal)))),
-        };
-        // The controller raises the level of a new cluster at its next tick. A table that is created before that would
-        // keep the first level's key encoding for good.
-        if self.group.store().read(|state| state.tables.is_empty() && state.level < Level::KNOWN) {
-            // This fails if a process blocks the next level. The table is then created at the active one.
-            let _ = Nameserver::raise_level(self, Request::new(pb::RaiseLevelRequest {})).await;
-        }
-        Ok(Response::new(self.write(Command::CreateTable { table, placement }, request).await))
+        Ok(Response::new(manual::reply_or_error(created.await)))
     }
 
     async fn tablets(&self) -> Result<pb::ShowTabletReply, Refusal> {
@@ -516,15 +531,14 @@ impl Nameserver for NameserverService {
         &self,
         request: Request<pb::CreateTableRequest>,
     ) -> Result<Response<pb::WriteReply>, Status> {
-        self.create(request.into_inner(), None).await
+        self.create(request, None).await
     }
 
     async fn begin_restore(
         &self,
         request: Request<pb::CreateTableRequest>,
     ) -> Result<Response<pb::WriteReply>, Status> {
-        let request = request.into_inner();
-        let db = request.table.as_ref().map_or("", |table| &table.db);
+        let db = request.get_ref().table.as_ref().map_or("", |table| &table.db);
         if let Err(refusal) = if db.is_empty() { Ok(()) } else { check_database(db) } {
             return Ok(Response::new(write_reply(Err(refusal))));
         }
@@ -664,6 +678,61 @@ impl Nameserver for NameserverService {
             Err(refusal) => Err(refusal),
         };
         Ok(read_response(jobs, |r| &mut r.status))
+    }
+
+    async fn show_placement(
+        &self,
+        request: Request<pb::ShowPlacementRequest>,
+    ) -> Result<Response<pb::ShowPlacementReply>, Status> {
+        let send_request = |mut there: Peer, r| async move { there.show_placement(r).await };
+        let placement = match self.route_to_controller(request, send_request).await {
+            Ok(Routed::Local(_)) => self.placement().await,
+            Ok(Routed::Forwarded(reply)) => Ok(reply),
+            Err(refusal) => Err(refusal),
+        };
+        Ok(read_response(placement, |r| &mut r.status))
+    }
+
+    async fn plan_job(
+        &self,
+        request: Request<pb::PlanJobRequest>,
+    ) -> Result<Response<pb::PlanJobReply>, Status> {
+        let send_request = |mut there: Peer, r| async move { there.plan_job(r).await };
+        let forecast = match self.route_to_controller(request, send_request).await {
+            Ok(Routed::Local(request)) => self.dry_run(&request).await,
+            Ok(Routed::Forwarded(reply)) => Ok(reply),
+            Err(refusal) => Err(refusal),
+        };
+        Ok(read_response(forecast, |r| &mut r.status))
+    }
+
+    async fn set_quota(
+        &self,
+        request: Request<pb::SetQuotaRequest>,
+    ) -> Result<Response<pb::WriteReply>, Status> {
+        let pb::SetQuotaRequest { db, max_bytes, write_bytes_per_second, request } =
+            request.into_inner();
+        Ok(Response::new(
+            self.write(Command::SetQuota { db, max_bytes, write_bytes_per_second }, request).await,
+        ))
+    }
+
+    async fn show_quotas(
+        &self,
+        request: Request<pb::ShowQuotasRequest>,
+    ) -> Result<Response<pb::ShowQuotasReply>, Status> {
+        let caller = request.extensions().get::<Caller>().cloned();
+        let send_request = |mut there: Peer, r| async move { there.show_quotas(r).await };
+        let quotas = match self.route_to_controller(request, send_request).await {
+            Ok(Routed::Local(_)) => self.quotas().await,
+            Ok(Routed::Forwarded(reply)) => Ok(reply),
+            Err(refusal) => Err(refusal),
+        };
+        let permitted = quotas.map(|mut reply| {
+            reply.quotas.retain(|row| may_read(caller.as_ref(), &row.db));
+            reply
+        });
+        Ok(read_response(permitted, |r| &mut r.status))
     }
 
     async fn show_level(

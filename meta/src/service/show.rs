@@ -152,7 +152,11 @@ fn replica(
         set_aside: report.set_aside,
         last_epoch: report.last_epoch.0,
         epoch: report.epoch.0,
-        zone: String::new(),
+        zone: volatile
+            .observed()
+            .locality(state, tablet)
+            .map(|l| l.zone.into())
+            .unwrap_or_default(),
     }
 }
 
