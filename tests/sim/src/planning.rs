@@ -27,6 +27,10 @@ impl Nameserver {
         }
         let mut commands = (self.logic.plan)(&mut self.volatile, &self.state, now);
         self.send_drain_requests(context);
+        if !commands.is_empty() {
+            // A nameserver confirms its leadership at this point, and proposes only what it then plans again.
+            commands = (self.logic.plan)(&mut self.volatile, &self.state, now);
+        }
         commands.retain(|command| !self.should_delay_election(command, context));
         let positions = self.positions.take_overdue(context.now);
         if commands.is_empty() {
