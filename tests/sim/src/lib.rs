@@ -22,6 +22,8 @@
 //! nothing. The simulation must also detect every deliberate rule violation listed in [`mistake`].
 //!
 //! A seed and a profile fully determine a run. `stela-tests sim --seed N --trace` replays a run and prints each step.
+//!
+//! The module [`placement`] is a separate simulation, which checks where the controller puts replicas and leaders.
 
 mod client;
 mod clock;
@@ -39,6 +41,7 @@ pub mod mistake;
 mod nameserver;
 mod operator;
 pub mod oracle;
+pub mod placement;
 mod planning;
 mod point;
 pub mod profile;
