@@ -4,13 +4,15 @@
 //! mapped files, which the kernel reclaims when it needs memory.
 //!
 //! **Invariants**
-//! * While the indexes exceed the limit, puts are rejected ([`Code::MemoryFull`]). Reads, deletions and expiry
-//!   continue, so the tablet can recover automatically.
+//! * While the indexes exceed the limit, the puts of the largest tables are rejected ([`Code::MemoryFull`]), and
+//!   the others may grow by a tenth of the limit in total. Reads, deletions and expiry continue, so the tablet can
+//!   recover automatically.
 //! * While less than `disk_reserve_mb` is free, puts are rejected too ([`Code::DiskFull`]). The reserve is for
 //!   snapshots, which shorten the log, and for writes that must not fail.
 //! * While the data files exceed the memory left for the page cache, a read may block on the disk. Such reads run on
 //!   separate threads, so that they delay no other request.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -22,7 +24,9 @@ use stela_common::fs;
 use stela_common::log::AppendError;
 use stela_proto::common::Resources;
 use stela_types::code::{Code, Refusal};
+use stela_types::ids::TableId;
 
+use crate::admission::MemoryPolicy;
 use crate::node::Node;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -85,6 +89,7 @@ pub(crate) struct ResourceMonitor {
     node: Arc<Node>,
     /// The bytes of memory that this process may use.
     available: u64,
+    memory: MemoryPolicy,
 }
 
 impl ResourceMonitor {
@@ -92,13 +97,14 @@ impl ResourceMonitor {
     pub(crate) fn start(node: Arc<Node>) -> Self {
         let limit = index_memory_limit(&node);
         tracing::info!(bytes = limit, "index memory limit set (--max_memory_mb)");
-        let monitor = Self { node, available: available_memory() };
+        let mut monitor =
+            Self { node, available: available_memory(), memory: MemoryPolicy::default() };
         monitor.check();
         monitor
     }
 
     /// Repeats the check until the node stops.
-    pub(crate) async fn run(self) {
+    pub(crate) async fn run(mut self) {
         loop {
             tokio::select! {
                 () = self.node.stop.cancelled() => return,
@@ -107,9 +113,11 @@ impl ResourceMonitor {
         }
     }
 
-    fn check(&self) {
+    fn check(&mut self) {
         let node = &*self.node;
-        let (indexes, files) = index_and_file_bytes(node);
+        let Usage { indexes, files, by_table, is_loading } = Usage::measure(node);
+        let rejected = self.memory.update(&by_table, index_memory_limit(node), is_loading);
+        *node.out_of_memory.write() = rejected;
         let measured = fs::free_bytes(node.files.log_dir()).ok();
         let free = measured.map_or(u64::MAX, |space| space.available);
         enforce_disk_reserve(node, free);
@@ -159,6 +167,11 @@ fn enforce_memory_limit(node: &Node, indexes: u64) {
 }
 
 impl Node {
+    /// Returns whether the puts of a table are rejected because of the memory limit.
+    pub(crate) fn is_out_of_memory(&self, table: TableId) -> bool {
+        self.memory_full.load(Ordering::Relaxed) && self.out_of_memory.read().contains(table)
+    }
+
     /// Returns whether memory or disk space is nearly exhausted, or a write has recently failed for lack of space.
     pub(crate) fn is_low_on_space(&self) -> bool {
         self.near_resource_limit.load(Ordering::Relaxed)
@@ -189,16 +202,31 @@ fn index_memory_limit(node: &Node) -> u64 {
     }
 }
 
-/// Returns the total size of all indexes, and of their data files.
-fn index_and_file_bytes(node: &Node) -> (u64, u64) {
-    let (mut indexes, mut files) = (0, 0);
-    for shard in node.shards() {
-        for p in shard.partitions.values() {
-            indexes += p.store.memory();
-            files += p.store.disk();
+/// The space that the replicas take, in bytes.
+#[derive(Default)]
+struct Usage {
+    indexes: u64,
+    files: u64,
+    /// The index memory of each table.
+    by_table: BTreeMap<TableId, u64>,
+    /// Whether any replica is still loading, and so is not counted yet.
+    is_loading: bool,
+}
+
+impl Usage {
+    fn measure(node: &Node) -> Self {
+        let mut usage = Self::default();
+        for shard in node.shards() {
+            for (key, p) in &shard.partitions {
+                let memory = p.store.memory();
+                usage.indexes += memory;
+                usage.files += p.store.disk();
+                *usage.by_table.entry(key.tid).or_default() += memory;
+                usage.is_loading |= p.loading().is_some();
+            }
         }
+        usage
     }
-    (indexes, files)
 }
 
 /// Returns whether the given index memory or free disk space is close to its limit.
@@ -215,7 +243,7 @@ pub fn check_capacity(node: &Node, memory: u64, disk: u64) -> Result<(), Refusal
     let free = fs::free_bytes(node.files.log_dir()).unwrap_or_default().available;
     let fits = memory < available_memory() / 2 && disk < free;
     if fits
-        && !is_near_limit(node, index_and_file_bytes(node).0.saturating_add(memory), free - disk)
+        && !is_near_limit(node, Usage::measure(node).indexes.saturating_add(memory), free - disk)
     {
         return Ok(());
     }

@@ -267,9 +267,7 @@ fn admit(section: &mut Section<'_>, write: QueuedWrite, last_table: &mut Option<
         RequestStatus::New if node.disk_low.load(Ordering::Relaxed) && request.put().is_some() => {
             return refuse(waiter.caller, &Code::DiskFull.into(), epoch);
         }
-        RequestStatus::New
-            if node.memory_full.load(Ordering::Relaxed) && request.put().is_some() =>
-        {
+        RequestStatus::New if node.is_out_of_memory(key.tid) && request.put().is_some() => {
             return refuse(waiter.caller, &Code::MemoryFull.into(), epoch);
         }
         _ => {}

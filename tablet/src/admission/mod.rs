@@ -8,12 +8,14 @@
 //! * `window` limits the bytes that a table has in flight. It applies only while `activity` shows that several tables
 //!   are being written on this tablet, as a leader or as a follower.
 //! * `eviction` chooses the write that is rejected when the inbox is full.
+//! * `memory` chooses the tables whose puts are rejected above the memory limit.
 //!
 //! Only `inbox` uses a clock or locks.
 
 mod activity;
 mod eviction;
 mod inbox;
+mod memory;
 mod queue;
 mod window;
 
@@ -22,3 +24,4 @@ pub use inbox::Inbox;
 #[cfg(test)]
 pub(crate) use inbox::MAX_INBOX_BYTES;
 pub(crate) use inbox::{QueuedWrite, WritePermit};
+pub(crate) use memory::{MemoryPolicy, RejectedTables};

@@ -55,7 +55,7 @@ use stela_types::level::Level;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use crate::admission::WriteActivity;
+use crate::admission::{RejectedTables, WriteActivity};
 use crate::config::Config;
 use crate::disk::Files;
 use crate::level::{DirectoryLevel, RaiseError};
@@ -119,6 +119,8 @@ pub struct Node {
     pub(crate) exceeds_page_cache: AtomicBool,
     /// Whether the indexes exceed their memory limit.
     pub(crate) memory_full: AtomicBool,
+    /// The tables whose puts are rejected while the indexes exceed their limit.
+    pub(crate) out_of_memory: RwLock<RejectedTables>,
     /// Whether free disk space is below the reserve.
     pub(crate) disk_low: AtomicBool,
     /// Whether memory or disk space is nearly exhausted, in which case dropped tables are no longer retained.
@@ -218,6 +220,7 @@ impl Node {
             disk_hung: AtomicBool::new(false),
             exceeds_page_cache: AtomicBool::new(false),
             memory_full: AtomicBool::new(false),
+            out_of_memory: RwLock::default(),
             disk_low: AtomicBool::new(false),
             near_resource_limit: AtomicBool::new(false),
             disk_full_until: AtomicU64::new(0),

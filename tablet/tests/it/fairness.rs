@@ -6,9 +6,11 @@ use std::time::{Duration, Instant};
 use stela_common::fs::{Disk, Recorder};
 use stela_proto::tablet as pb;
 use stela_proto::tablet::{answer, call};
+use stela_types::code::Code;
 
 use crate::cluster::*;
 use crate::nameserver::FakeNameserver;
+use crate::single_tablet::start_leader_with;
 
 /// The small table, which is in the same shard as the bulk table.
 const SMALL_TID: u32 = TID + 2;
@@ -134,4 +136,34 @@ async fn bulk_writes_are_held_back_for_a_table_that_the_tablet_follows() {
     fixture.client.store("k", 1, "v").await;
     assert_eq!(code_and_text(&other.client().await.put(small_put()).await.status), OK);
     fixture.assert_bulk_is_held_back().await;
+}
+
+/// Repeats a put until it is rejected, and returns the error code.
+async fn put_until_rejected(client: &mut Client, request: pb::PutRequest) -> Option<Code> {
+    let deadline = Instant::now() + Duration::from_secs(30);
+    loop {
+        let reply = client.put(request.clone()).await;
+        match code_and_text(&reply.status) {
+            OK => assert!(Instant::now() < deadline, "puts are still accepted"),
+            (code, _) => return Code::from_number(code),
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_small_table_continues_above_the_memory_limit_within_an_allowance() {
+    let (nameserver, _home, _running, mut client) =
+        start_leader_with(table(1, 1), |config| config.max_memory = 100_000).await;
+    nameserver.create(stela_proto::common::Table { tid: SMALL_TID, ..table(1, 1) }, &[1]);
+    nameserver.elect(SMALL_TID, 1, &[1]);
+    until("the small table serves", || nameserver.report(1, SMALL_TID, 0).serving).await;
+
+    let rows = (1..=200).map(|time| row("k", time, "v")).collect();
+    let large = put(rows, (0, 0));
+    assert_eq!(put_until_rejected(&mut client, large.clone()).await, Some(Code::MemoryFull));
+    assert_eq!(code_and_text(&client.put(small_put()).await.status), OK);
+
+    let growing = pb::PutRequest { target: small_put().target, ..large };
+    assert_eq!(put_until_rejected(&mut client, growing).await, Some(Code::MemoryFull));
+    assert_eq!(code_and_text(&client.delete("k").await.status), OK);
 }

@@ -1,0 +1,146 @@
+//! Decides which tables may still grow while the indexes exceed their memory limit.
+//!
+//! A table is rejected if it uses more than its max-min fair share of the limit. The other tables continue until they
+//! have together grown by a tenth of the limit. The tables that exceeded their share in the first place do not count
+//! towards that allowance, because they overshoot before a check stops them, and their followers cannot be stopped here.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use stela_types::ids::TableId;
+
+/// The small tables may exceed the limit by this fraction (1/n) of it.
+const OVERSHOOT_DIVISOR: u64 = 10;
+
+/// The tables whose puts are rejected for lack of memory.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(crate) enum RejectedTables {
+    #[default]
+    None,
+    Only(BTreeSet<TableId>),
+    All,
+}
+
+impl RejectedTables {
+    pub(crate) fn contains(&self, table: TableId) -> bool {
+        match self {
+            Self::None => false,
+            Self::Only(tables) => tables.contains(&table),
+            Self::All => true,
+        }
+    }
+}
+
+/// The history that bounds the overshoot.
+#[derive(Debug, Default)]
+pub(crate) struct MemoryPolicy {
+    /// Whether the fully loaded indexes have been within the limit since the tablet started.
+    has_fit: bool,
+    excess: Option<Excess>,
+}
+
+/// The state at the time when the limit was exceeded.
+#[derive(Debug)]
+struct Excess {
+    /// The tables that exceeded their share.
+    large: BTreeSet<TableId>,
+    /// The memory of the other tables.
+    baseline: u64,
+}
+
+impl MemoryPolicy {
+    /// Returns the tables to reject, given the index memory of each. `is_loading` means that `usage` is incomplete.
+    pub(crate) fn update(
+        &mut self,
+        usage: &BTreeMap<TableId, u64>,
+        limit: u64,
+        is_loading: bool,
+    ) -> RejectedTables {
+        let total: u64 = usage.values().sum();
+        if total <= limit {
+            (self.has_fit, self.excess) = (self.has_fit || !is_loading, None);
+            return RejectedTables::None;
+        }
+        let share = fair_share(usage.values().copied().collect(), limit);
+        let large: BTreeSet<TableId> =
+            usage.iter().filter(|(_, bytes)| **bytes > share).map(|(tid, _)| *tid).collect();
+        let usage_without = |tables: &BTreeSet<TableId>| -> u64 {
+            usage.iter().filter(|(tid, _)| !tables.contains(tid)).map(|(_, bytes)| bytes).sum()
+        };
+        if is_loading && !self.has_fit {
+            self.excess = None;
+        }
+        // A tablet that starts above the limit has no baseline, so that restarts do not renew the allowance.
+        let excess = self.excess.get_or_insert_with(|| Excess {
+            baseline: if self.has_fit { usage_without(&large) } else { 0 },
+            large: large.clone(),
+        });
+        let growth = usage_without(&excess.large).saturating_sub(excess.baseline);
+        if growth.min(total - limit) > limit / OVERSHOOT_DIVISOR {
+            RejectedTables::All
+        } else {
+            RejectedTables::Only(large)
+        }
+    }
+}
+
+/// Returns the max-min fair share: what the largest tables get if the smaller ones keep what they use.
+fn fair_share(mut usage: Vec<u64>, limit: u64) -> u64 {
+    usage.sort_unstable();
+    let mut left = limit;
+    for (done, bytes) in usage.iter().enumerate() {
+        let share = left / (usage.len() - done) as u64;
+        if *bytes > share {
+            return share;
+        }
+        left -= bytes;
+    }
+    limit
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LIMIT: u64 = 1000;
+
+    fn update(policy: &mut MemoryPolicy, usage: &[u64], is_loading: bool) -> RejectedTables {
+        policy.update(&(0..).map(TableId).zip(usage.iter().copied()).collect(), LIMIT, is_loading)
+    }
+
+    fn only(tables: &[u32]) -> RejectedTables {
+        RejectedTables::Only(tables.iter().copied().map(TableId).collect())
+    }
+
+    /// Returns the policy of a tablet that has been within the limit.
+    fn running() -> MemoryPolicy {
+        let mut policy = MemoryPolicy::default();
+        assert_eq!(update(&mut policy, &[LIMIT], false), RejectedTables::None);
+        policy
+    }
+
+    #[test]
+    fn only_tables_above_the_fair_share_are_rejected() {
+        assert_eq!(update(&mut running(), &[1001], false), only(&[0]));
+        assert_eq!(update(&mut running(), &[700, 350, 0, 0, 0], false), only(&[0]));
+        assert_eq!(update(&mut running(), &[520, 1, 510], false), only(&[0, 2]));
+    }
+
+    #[test]
+    fn small_tables_share_one_allowance_however_far_the_large_one_overshoots() {
+        let mut policy = running();
+        assert_eq!(update(&mut policy, &[3000, 200], false), only(&[0]));
+        assert_eq!(update(&mut policy, &[4000, 250, 50], false), only(&[0]));
+        assert_eq!(update(&mut policy, &[4000, 250, 50, 1], false), RejectedTables::All);
+        assert_eq!(update(&mut policy, &[750, 250, 50, 1], false), only(&[0]));
+        assert_eq!(update(&mut policy, &[600, 250, 50, 1], false), RejectedTables::None);
+    }
+
+    #[test]
+    fn a_restart_does_not_renew_the_allowance() {
+        for (small, rejected) in [(100, only(&[1])), (101, RejectedTables::All)] {
+            let mut policy = MemoryPolicy::default();
+            assert_eq!(update(&mut policy, &[small, 0], true), RejectedTables::None);
+            assert_eq!(update(&mut policy, &[small, 2000], false), rejected);
+        }
+    }
+}
