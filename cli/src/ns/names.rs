@@ -47,7 +47,9 @@ impl ClusterNames {
                     .await
                     .map(|r| r.tables.into_iter().filter_map(|t| Some(t.table?.name)).collect()),
                 // `complete` resolves these without the cluster.
-                ArgKind::Command | ArgKind::Words(_) | ArgKind::Free => Ok(Vec::new()),
+                ArgKind::Command | ArgKind::Words(_) | ArgKind::TableOptions | ArgKind::Free => {
+                    Ok(Vec::new())
+                }
             };
             let _ = found.send(names.unwrap_or_default());
         });

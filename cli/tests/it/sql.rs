@@ -5,7 +5,7 @@ use crate::settings::cluster::Cluster;
 
 /// Table definitions in the forms that OpenMLDB documents, each with a fragment of the expected `SHOW CREATE TABLE`
 /// output.
-const DEFINITIONS: [(&str, &str); 20] = [
+const DEFINITIONS: [(&str, &str); 21] = [
     (
         "CREATE TABLE t (city STRING)",
         "`city` varchar, INDEX (KEY=`city`, TTL_TYPE=ABSOLUTE, TTL=0m) ) OPTIONS (PARTITIONNUM=8, REPLICANUM=1,",
