@@ -1,5 +1,6 @@
 # shellcheck shell=bash
-# The drills tier: every drill in its short form, optimized and timed, and the upgrades from each release.
+# The drills tier: every drill in its short form, optimized and timed, the upgrades from each release, and the
+# placement simulation.
 source .ci/lib.sh
 need_rust
 need_program git git
@@ -9,6 +10,7 @@ need_object_stores
 step "compiling the release build"
 build_release
 
+part target/release/stela-tests placement --seeds 500
 part in_memory target/release/stela-tests suite
 
 for script in rolling-restart kill-and-return all-down-and-up manual-mode; do

@@ -13,6 +13,16 @@ long_drills() {
     in_memory target/release/stela-tests nightly --again --seeds 2 --seconds 90
 }
 
+placement_simulation() {
+    build_release
+    target/release/stela-tests placement --seeds 10000
+}
+
+planning_time() {
+    build_release
+    target/release/stela-tests placement --benchmark
+}
+
 # The model and crash tests of the tablet, at many times the length that `cargo test` gives them.
 long_storage_tests() {
     STELA_STEPS=500000 STELA_STATES=5000 STELA_TEST_TIMEOUT=7200 in_memory with_clippy \
@@ -73,5 +83,7 @@ part long_package_test
 part long_image_test
 part long_storage_tests
 part fuzzing
+part placement_simulation
+part planning_time
 part long_drills
 check_parts

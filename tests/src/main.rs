@@ -11,6 +11,7 @@ mod history;
 mod net;
 mod nightly;
 mod peers;
+mod placement;
 mod put;
 mod released;
 mod sim;
@@ -73,6 +74,8 @@ enum Command {
     },
     /// Simulate replication and failover by running the real decision logic under a seeded scheduler
     Sim(sim::Args),
+    /// Simulate the placement of replicas and leaders in random clusters by running the real controller
+    Placement(placement::Args),
     /// Run the short form of every drill, timed and one at a time, including upgrades from each release
     Suite(suite::Args),
     /// Run every drill and the simulation with many seeds, resume after an interruption, and print a summary table
@@ -148,6 +151,7 @@ fn run(command: Command) -> anyhow::Result<Outcome> {
             Ok(found.iter().map(|found| found.outcome).max().unwrap_or(Outcome::Unknown))
         }
         Command::Sim(args) => sim::run_command(&args),
+        Command::Placement(args) => Ok(placement::run_command(&args)),
         Command::Suite(args) => suite::run(&args),
         Command::Nightly(args) => nightly::run(&args),
         Command::Put { puts } => put::run(puts).map(|()| Outcome::Pass),
