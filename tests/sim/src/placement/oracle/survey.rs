@@ -13,7 +13,7 @@ use crate::placement::workload::Workload;
 /// The size that the policy adds to every replica, so that small replicas are balanced by count.
 const REPLICA_OVERHEAD: Workload = Workload::idle(4 * MIB, MIB / 2);
 
-/// A replica clearly fits if its target stays below this share of its memory and disk. The policy's lowest limit is 80%.
+/// A replica clearly fits if its target stays below this share of its memory and disk. The policy allows 80% or more.
 const CLEAR_FIT_PERCENT: u64 = 70;
 
 /// A move of one replica.
