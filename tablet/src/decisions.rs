@@ -7,6 +7,7 @@
 use std::collections::VecDeque;
 use std::io::ErrorKind;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use stela_client::secure::{self, SendsSecret};
@@ -66,6 +67,12 @@ impl DecisionQueue {
         down: pb::HeartbeatDown,
         update: NameserverUpdate,
     ) {
+        // Grants need no disk, so they are not queued, where a later lease could supersede their message.
+        if let Some(granted) = down.quotas.as_ref().filter(|_| is_current(node, &down)) {
+            let mut quotas = node.quotas.lock();
+            quotas.replace(&granted.grants, Instant::now());
+            node.has_quotas.store(!quotas.is_empty(), Ordering::Relaxed);
+        }
         let until = lease_expiry(&down).filter(|_| !down.more && is_current(node, &down));
         // A lease supersedes the previous one, so lease-only messages do not pile up while the disk is busy.
         if self

@@ -11,7 +11,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use prost::Message as _;
 use stela_client::secure::{self, Channel};
@@ -380,7 +380,9 @@ fn build_heartbeat(node: &Node) -> pb::HeartbeatUp {
         let syncs = node.sync_latency.lock();
         (syncs.average_micros(), syncs.is_slow())
     };
-    let (resources, busiest) = (*node.resources.lock(), busiest_leaders(node));
+    let resources = *node.resources.lock();
+    let busiest = busiest_leaders(node);
+    let demands = node.quotas.lock().demands(Instant::now());
     let control = node.control();
     pb::HeartbeatUp {
         cluster: node.config.cluster.clone(),
@@ -415,7 +417,7 @@ fn build_heartbeat(node: &Node) -> pb::HeartbeatUp {
         sync_us,
         slow_syncs,
         busiest,
-        demands: Vec::new(),
+        demands,
     }
 }
 

@@ -161,6 +161,15 @@ impl Node {
         ] {
             text.gauge(&format!("stela_tablet_{name}"), help, value);
         }
+        let rejections = self.quotas.lock().rejections;
+        let help = "Puts rejected because their database has reached its storage quota.";
+        text.counter(
+            "stela_tablet_storage_quota_rejections_total",
+            help,
+            rejections.storage as f64,
+        );
+        let help = "Puts rejected because their database exceeds its write rate quota.";
+        text.counter("stela_tablet_rate_quota_rejections_total", help, rejections.rate as f64);
         let delays = self.delays.lock().clone();
         for (name, help, histogram) in [
             ("sync", "How long syncs of the log took.", self.log.sync_times()),

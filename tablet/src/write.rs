@@ -78,6 +78,15 @@ impl Request {
         }
     }
 
+    /// Returns whether quotas apply. Deletions free space, and a backfill only indexes rows that are already stored.
+    fn is_subject_to_quotas(&self) -> bool {
+        match self {
+            Self::Put(put) => !put.filling,
+            Self::PutIfNewest(..) => true,
+            Self::Delete(_) => false,
+        }
+    }
+
     pub(crate) fn target(&self) -> pb::Target {
         match self {
             Self::Put(r) | Self::PutIfNewest(r, _) => r.target.unwrap_or_default(),
@@ -272,8 +281,22 @@ fn admit(section: &mut Section<'_>, write: QueuedWrite, last_table: &mut Option<
         }
         _ => {}
     }
+    let is_metered = node.has_quotas.load(Ordering::Relaxed)
+        && verdict == RequestStatus::New
+        && request.is_subject_to_quotas();
+    let metered_table = is_metered.then(|| p.store.table().clone());
+    if let Some(table) = &metered_table {
+        // The request ID has not been recorded yet, so the client can send the put again.
+        let checked = node.quotas.lock().check(&table.db, bytes, since);
+        if let Err(refusal) = checked {
+            return refuse(waiter.caller, &refusal, epoch);
+        }
+    }
     match writes::admit(section, key, (id, verdict), body, waiter) {
         Admission::Waits => {
+            if let Some(table) = metered_table {
+                node.quotas.lock().charge(&table.db, bytes, since);
+            }
             if last_table.replace(key.tid) != Some(key.tid) {
                 node.write_activity.lock().record(key.tid, since);
             }

@@ -9,14 +9,18 @@
 //!   are being written on this tablet, as a leader or as a follower.
 //! * `eviction` chooses the write that is rejected when the inbox is full.
 //! * `memory` chooses the tables whose puts are rejected above the memory limit.
+//! * `quota` enforces the quotas of databases, with a `token_bucket` for the write rate and a meter for its `demand`.
 //!
 //! Only `inbox` uses a clock or locks.
 
 mod activity;
+mod demand;
 mod eviction;
 mod inbox;
 mod memory;
 mod queue;
+mod quota;
+mod token_bucket;
 mod window;
 
 pub(crate) use activity::WriteActivity;
@@ -25,3 +29,4 @@ pub use inbox::Inbox;
 pub(crate) use inbox::MAX_INBOX_BYTES;
 pub(crate) use inbox::{QueuedWrite, WritePermit};
 pub(crate) use memory::{MemoryPolicy, RejectedTables};
+pub(crate) use quota::Quotas;

@@ -55,7 +55,7 @@ use stela_types::level::Level;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use crate::admission::{RejectedTables, WriteActivity};
+use crate::admission::{Quotas, RejectedTables, WriteActivity};
 use crate::config::Config;
 use crate::disk::Files;
 use crate::level::{DirectoryLevel, RaiseError};
@@ -95,6 +95,10 @@ pub struct Node {
     pub(crate) recent_writes: RecentWrites,
     /// Tracks whether several tables compete for the log.
     pub(crate) write_activity: Mutex<WriteActivity>,
+    /// The quotas of databases. This lock may be taken while a shard is locked.
+    pub(crate) quotas: Mutex<Quotas>,
+    /// Whether any database has a quota. Without one, puts need not take the lock.
+    pub(crate) has_quotas: AtomicBool,
     /// Stops the tablet.
     pub stop: CancellationToken,
     /// The time by which rows expire.
@@ -214,6 +218,8 @@ impl Node {
             reads: ReadLatencies::default(),
             recent_writes: RecentWrites::default(),
             write_activity: Mutex::default(),
+            quotas: Mutex::default(),
+            has_quotas: AtomicBool::new(false),
             addresses: RwLock::default(),
             known_nameservers: RwLock::default(),
             table_files: Mutex::new(()),

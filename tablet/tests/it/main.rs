@@ -17,6 +17,7 @@ mod keys;
 mod lossy;
 mod lost;
 mod nameserver;
+mod quotas;
 mod rebuild;
 mod removed;
 mod replication;

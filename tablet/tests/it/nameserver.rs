@@ -20,6 +20,8 @@ use tokio::sync::watch;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Request, Response, Status, Streaming};
 
+use crate::cluster::until;
+
 pub const CLUSTER: &str = "test";
 
 /// A registered tablet.
@@ -65,6 +67,8 @@ pub struct State {
     pub terms: BTreeMap<u32, u64>,
     /// The known index that the tablet reported at the start of each heartbeat stream.
     pub stream_start_indexes: Vec<u64>,
+    /// The quota grants, with the index of their last change.
+    pub quotas: (u64, Vec<pb::QuotaGrant>),
     /// The first heartbeat of each tablet.
     pub first_heartbeats: BTreeMap<u32, pb::HeartbeatUp>,
     /// The latest heartbeat of each tablet.
@@ -185,6 +189,15 @@ impl FakeNameserver {
         });
     }
 
+    /// Replaces the quota grants, and waits until the first tablet has them.
+    pub async fn grant(&self, grants: Vec<pb::QuotaGrant>) {
+        let index = self.change(|s| {
+            s.quotas = (s.index, grants);
+            s.index
+        });
+        until("the tablet has the grants", || self.last_heartbeat(1).known_index >= index).await;
+    }
+
     pub fn drop_table(&self, tid: u32) {
         self.change(|s| {
             let created = s.tables.remove(&tid).unwrap().created_index;
@@ -258,6 +271,8 @@ impl State {
                 .collect(),
             status: wire::ok(),
             level: self.level,
+            quotas: (self.quotas.0 > known)
+                .then(|| pb::QuotaGrants { grants: self.quotas.1.clone() }),
             ..Default::default()
         }
     }

@@ -1,0 +1,168 @@
+//! Enforces the quotas of databases, as far as the nameserver has granted them to this tablet.
+//!
+//! A put is first [checked](Quotas::check), and [charged](Quotas::charge) only once its replica has accepted it. A put
+//! that fails for another reason therefore costs nothing.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use stela_proto::heartbeat::{QuotaGrant, WriteDemand};
+use stela_types::code::Refusal;
+use stela_types::quota::Quota;
+
+use super::demand::DemandMeter;
+use super::token_bucket::TokenBucket;
+
+/// The nameserver adapts the shares to the demand within about this many seconds.
+const REDISTRIBUTION_SECONDS: f64 = 1.0;
+
+/// The number of puts that quotas have rejected since the tablet started.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct QuotaRejections {
+    pub(crate) storage: u64,
+    pub(crate) rate: u64,
+}
+
+/// The grants of all databases that have a quota.
+#[derive(Debug, Default)]
+pub(crate) struct Quotas {
+    databases: BTreeMap<String, Grant>,
+    pub(crate) rejections: QuotaRejections,
+}
+
+#[derive(Debug)]
+struct Grant {
+    quota: Quota,
+    is_full: bool,
+    rate: Option<RateShare>,
+}
+
+/// This tablet's share of a write rate.
+#[derive(Debug)]
+struct RateShare {
+    bytes_per_second: u64,
+    bucket: TokenBucket,
+    demand: DemandMeter,
+}
+
+impl RateShare {
+    /// Returns a share of the given rate that continues `previous`, or `None` if the rate is unlimited.
+    fn renew(previous: Option<Self>, bytes_per_second: u64, now: Instant) -> Option<Self> {
+        let (mut bucket, demand) = previous.map_or_else(
+            || (TokenBucket::new(bytes_per_second, now), DemandMeter::new(now)),
+            |previous| (previous.bucket, previous.demand),
+        );
+        bucket.set_rate(bytes_per_second, now);
+        (bytes_per_second != 0).then_some(Self { bytes_per_second, bucket, demand })
+    }
+
+    /// Estimates how long a debt takes to repay. A small share is about to grow, at most to the whole quota.
+    fn repayment_time(&self, debt: f64, quota: Quota) -> Duration {
+        let whole = quota.write_bytes_per_second.max(self.bytes_per_second);
+        let after_growth = REDISTRIBUTION_SECONDS + debt / whole as f64;
+        Duration::from_secs_f64(after_growth.min(debt / self.bytes_per_second as f64))
+    }
+}
+
+impl Quotas {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.databases.is_empty()
+    }
+
+    /// Replaces all grants.
+    pub(crate) fn replace(&mut self, grants: &[QuotaGrant], now: Instant) {
+        let mut before = std::mem::take(&mut self.databases);
+        for grant in grants {
+            let previous = before.remove(&grant.db).and_then(|previous| previous.rate);
+            let rate = RateShare::renew(previous, grant.share_bytes_per_second, now);
+            let quota = grant.quota.unwrap_or_default().into();
+            self.databases.insert(grant.db.clone(), Grant { quota, is_full: grant.full, rate });
+        }
+    }
+
+    /// Checks whether a new put may be admitted.
+    ///
+    /// # Errors
+    /// Fails if the database is full or exceeds this tablet's share of its write rate.
+    pub(crate) fn check(&mut self, db: &str, bytes: usize, now: Instant) -> Result<(), Refusal> {
+        let Some(Grant { quota, is_full, rate }) = self.databases.get_mut(db) else {
+            return Ok(());
+        };
+        if *is_full {
+            self.rejections.storage += 1;
+            return Err(quota.storage_error(db));
+        }
+        let Some(rate) = rate else { return Ok(()) };
+        let Some(debt) = rate.bucket.debt(now) else { return Ok(()) };
+        rate.demand.add(bytes, now);
+        self.rejections.rate += 1;
+        Err(quota.rate_error(db, rate.repayment_time(debt, *quota)))
+    }
+
+    /// Accounts for an admitted put.
+    pub(crate) fn charge(&mut self, db: &str, bytes: usize, now: Instant) {
+        if let Some(rate) = self.databases.get_mut(db).and_then(|grant| grant.rate.as_mut()) {
+            rate.bucket.spend(bytes);
+            rate.demand.add(bytes, now);
+        }
+    }
+
+    /// Returns the demand of the databases that have a limited rate and receive writes. A debt counts as demand, so
+    /// that the share does not shrink while clients wait for it to be repaid.
+    pub(crate) fn demands(&mut self, now: Instant) -> Vec<WriteDemand> {
+        let demands = self.databases.iter_mut().filter_map(|(db, grant)| {
+            let rate = grant.rate.as_mut()?;
+            let debt = rate.bucket.debt(now).unwrap_or_default() / REDISTRIBUTION_SECONDS;
+            let bytes_per_second = rate.demand.bytes_per_second(now).max(debt as u64);
+            (bytes_per_second > 0).then(|| WriteDemand { db: db.clone(), bytes_per_second })
+        });
+        demands.collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use stela_common::clock::ms;
+    use stela_types::code::Code;
+    use stela_types::quota::retry_after;
+
+    use super::*;
+
+    fn grant(full: bool, share_bytes_per_second: u64) -> [QuotaGrant; 1] {
+        let quota = Some(Quota { max_bytes: 1, write_bytes_per_second: 1000 }.into());
+        [QuotaGrant { db: "db".into(), quota, full, share_bytes_per_second }]
+    }
+
+    #[test]
+    fn a_full_database_rejects_puts_until_its_grant_is_removed() {
+        let (mut quotas, now) = (Quotas::default(), Instant::now());
+        quotas.replace(&grant(true, 0), now);
+        assert_eq!(quotas.check("db", 1, now).unwrap_err().code, Code::QuotaExceeded);
+        assert_eq!(quotas.check("other", 1, now), Ok(()));
+        quotas.replace(&[], now);
+        assert_eq!(quotas.check("db", 1, now), Ok(()));
+        assert_eq!(quotas.rejections, QuotaRejections { storage: 1, rate: 0 });
+    }
+
+    #[test]
+    fn a_new_grant_keeps_the_debt_and_rejected_puts_count_as_demand() {
+        let (mut quotas, now) = (Quotas::default(), Instant::now());
+        quotas.replace(&grant(false, 1000), now);
+        assert_eq!(quotas.demands(now), []);
+        assert_eq!(quotas.check("db", 1500, now), Ok(()));
+        quotas.charge("db", 1500, now);
+        quotas.replace(&grant(false, 1000), now);
+        assert_eq!(retry_after(&quotas.check("db", 200, now).unwrap_err()), Some(ms(500)));
+        assert_eq!(quotas.demands(now), [WriteDemand { db: "db".into(), bytes_per_second: 1700 }]);
+        assert_eq!(quotas.check("db", 200, now + ms(501)), Ok(()));
+    }
+
+    #[test]
+    fn a_small_share_does_not_make_clients_wait_for_long() {
+        let (mut quotas, now) = (Quotas::default(), Instant::now());
+        quotas.replace(&grant(false, 1), now);
+        quotas.charge("db", 2001, now);
+        assert_eq!(retry_after(&quotas.check("db", 1, now).unwrap_err()), Some(ms(3000)));
+        assert_eq!(quotas.demands(now + ms(10_000))[0].bytes_per_second, 1990);
+    }
+}
