@@ -55,9 +55,11 @@ pub enum OptionError {
     Duplicate(String),
 }
 
-/// Lists the syntax of all options that can be changed.
+/// Lists the syntax of the basic options that can be changed. The message is released, so newer options are omitted.
 fn mutable_syntax() -> String {
-    let mutable = TableOption::ALL.iter().filter(|option| option.is_mutable());
+    let mutable = TableOption::ALL
+        .iter()
+        .filter(|option| option.is_mutable() && option.is_displayed_at_default);
     let mut forms: Vec<_> =
         mutable.map(|option| format!("{}={}", option.name, option.syntax)).collect();
     let last = forms.pop().unwrap_or_default();
