@@ -303,7 +303,11 @@ impl Step<'_> {
             partition.queue.retain(|queued| *queued != id);
             self.changed.insert(Key::Partition(op.key));
         }
-        let copy = op.copies_to().filter(|_| op.status == OpStatus::Doing);
+        // Once the source of a migration is removed, the new replica has taken its place. Lower levels remove it anyway.
+        let has_replaced_source = self.state.level >= Level(4)
+            && op.kind == OpKind::Migrate
+            && op.task == Task::DropTable.word();
+        let copy = op.copies_to().filter(|_| op.status == OpStatus::Doing && !has_replaced_source);
         if let Some(to) = copy.filter(|_| status != OpStatus::Done) {
             // This fails if the new replica has become the leader or the partition has none. The replica is then kept
             // like any other.
