@@ -166,7 +166,8 @@ impl VolatileState {
     /// waiting for that.
     pub fn record_applied_index(&mut self, tablet: TabletId, run: Incarnation, index: u64) -> bool {
         let before = self.observed.known.insert(tablet, (run, index));
-        let awaited = before != Some((run, index)) && !self.blocked.is_empty();
+        let is_first = before.is_none_or(|(reported, _)| reported != run);
+        let awaited = is_first || (before != Some((run, index)) && !self.blocked.is_empty());
         self.revision += u64::from(awaited);
         awaited
     }
@@ -541,6 +542,10 @@ impl VolatileState {
     /// Marks the tablets that are low on space or slow, and the partitions whose moves are paused. Returns the next time
     /// at which any of that may change.
     fn watch_usage(&mut self, state: &State, now: Millis) -> Option<Millis> {
+        let has_reported =
+            |id: &TabletId, run| self.observed.known.get(id).is_some_and(|(by, _)| *by == run);
+        self.observed.awaits_reports =
+            state.tablets.iter().any(|(id, t)| t.healthy && !has_reported(id, t.incarnation));
         let events = self.recent_operations.update(state, &mut self.observed, now);
         if events.leader_moved {
             self.usage.record_leader_move(now);
@@ -725,6 +730,7 @@ pub(crate) mod tests {
             let serves =
                 Report { incarnation, epoch, leading: true, serving: true, ..Report::default() };
             volatile.report(&state, TabletId(n), [(key, serves)]);
+            volatile.record_applied_index(TabletId(n), incarnation, 0);
         }
         report_loads(&mut volatile, 5, later);
         assert!(volatile.begin_pass(&state, 0, later));

@@ -5,10 +5,12 @@ use std::collections::BTreeSet;
 use stela_types::ids::{TableId, TabletId};
 use stela_types::locality::Zone;
 
+use super::locality_of;
+use super::spread::{Concentration, DomainNumbers, NO_ZONE};
 use crate::job::JobKind;
 use crate::op::OpStatus;
 use crate::plan::Observed;
-use crate::state::State;
+use crate::state::{Partition, State};
 
 /// The reason why a tablet should not lead. Later variants are worse.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -91,6 +93,21 @@ impl<'a> Conditions<'a> {
             impairment: self.impairment(tablet),
             outside_zone: !preferred.is_none() && is_outside(),
         }
+    }
+
+    /// Returns whether the in-sync replicas are spread worse without the one on `from` than without the one on `to`.
+    pub(crate) fn concentrates(&self, partition: &Partition, from: TabletId, to: TabletId) -> bool {
+        let members = partition.in_sync.iter().map(|member| member.tablet);
+        let members = members.filter(|tablet| self.state.is_electable(partition, *tablet));
+        let mut numbers = DomainNumbers::default();
+        let members: Vec<_> = members
+            .map(|id| (id, numbers.domains(locality_of(self.state, self.observed, id))))
+            .collect();
+        let without = |excluded: TabletId| {
+            let others = members.iter().filter(move |(id, _)| *id != excluded);
+            Concentration::of(others.map(|(_, domains)| *domains), NO_ZONE)
+        };
+        without(from) > without(to)
     }
 
     /// Ranks equally suitable candidates by the partitions that they already lead. Lower is better.

@@ -8,12 +8,11 @@ use std::ops::Range;
 
 use stela_types::ids::{PartitionKey, TabletId};
 use stela_types::level::Level;
-use stela_types::locality::Zone;
 use stela_types::schema::{Hidden, Table};
 
 use super::capacity::{self, Footprint, Headroom, Resources};
 use super::conditions::{Conditions, Impairment, LeaderCount, Suitability};
-use super::spread::{Concentration, Domains, NO_ZONE, ZoneId};
+use super::spread::{Concentration, DomainNumbers, Domains, NO_ZONE, ZoneId};
 use super::{Move, MoveKind, locality_of};
 use crate::command::Work;
 use crate::op::OpKind;
@@ -139,7 +138,7 @@ pub(crate) struct Layout<'a> {
     pub(super) partitions: Vec<PartitionModel>,
     /// The memory and disk capacity of all eligible tablets.
     pub(super) total_capacity: [f64; 2],
-    zones: BTreeMap<Zone, ZoneId>,
+    numbers: DomainNumbers,
     moves: Vec<Move>,
     work: Vec<Work>,
     /// The number of partitions with operations in `work`.
@@ -155,7 +154,7 @@ impl<'a> Layout<'a> {
             tables: Vec::new(),
             partitions: Vec::with_capacity(state.partitions.len()),
             total_capacity: [0.0; 2],
-            zones: BTreeMap::from([(Zone::NONE, NO_ZONE)]),
+            numbers: DomainNumbers::default(),
             moves: Vec::new(),
             work: Vec::new(),
             planned: 0,
@@ -176,14 +175,11 @@ impl<'a> Layout<'a> {
         };
         let memory = capacities(|resources| resources.memory_limit, DEFAULT_CAPACITY[0]);
         let disk = capacities(|resources| resources.disk_total, DEFAULT_CAPACITY[1]);
-        let mut hosts: BTreeMap<String, u32> = BTreeMap::new();
+
         for (index, (id, tablet)) in tablets.into_iter().enumerate() {
-            let locality = locality_of(state, observed, *id);
-            let next_host = hosts.len() as u32;
-            let host = *hosts.entry(locality.host).or_insert(next_host);
             let model = TabletModel {
                 id: *id,
-                domains: Domains { zone: self.zone_id(locality.zone), host },
+                domains: self.numbers.domains(locality_of(state, observed, *id)),
                 healthy: tablet.healthy,
                 leaving: tablet.leaving || observed.gone.contains(id),
                 impairment: self.conditions.impairment(*id),
@@ -203,14 +199,9 @@ impl<'a> Layout<'a> {
         }
     }
 
-    fn zone_id(&mut self, zone: Zone) -> ZoneId {
-        let next = self.zones.len() as ZoneId;
-        *self.zones.entry(zone).or_insert(next)
-    }
-
     /// Adds a table whose partitions are added next.
     pub(super) fn add_table(&mut self, table: &Table, partitions: usize) {
-        let leader_zone = self.zone_id(table.options.leader_zone);
+        let leader_zone = self.numbers.zone(table.options.leader_zone);
         self.tables.push(TableModel {
             partitions: self.partitions.len()..self.partitions.len() + partitions,
             leader_zone,

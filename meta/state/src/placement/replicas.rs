@@ -14,6 +14,9 @@ use super::spread::NO_ZONE;
 use super::targets::{IdealConcentrations, Purpose};
 use crate::op::OpKind;
 
+/// A pass stops draining once this many replicas wait for a better target, because each search examines all tablets.
+const MAX_DEFERRED_REPLICAS: usize = 100;
+
 impl Layout<'_> {
     /// Moves all replicas off the given tablets. An offline replica beyond the table's replication factor is only
     /// removed, provided that `may_remove` allows it.
@@ -26,7 +29,7 @@ impl Layout<'_> {
         let sources = self.tablets.iter().filter(|tablet| tablets.contains(&tablet.id));
         let affected: BTreeSet<PartitionIndex> =
             sources.flat_map(|tablet| tablet.replicas.iter().copied()).collect();
-        let mut shortlist = self.shortlist(Purpose::Removal);
+        let (mut shortlist, mut deferred) = (self.shortlist(Purpose::Removal), 0);
         for index in affected {
             if self.planned() >= limit {
                 return;
@@ -50,8 +53,14 @@ impl Layout<'_> {
             } else if self.can_release(index, from, Purpose::Removal)
                 && let Some(to) = self.choose_target(index, from, Purpose::Removal, &shortlist)
             {
-                self.move_replica(index, from, to);
-                shortlist = self.shortlist(Purpose::Removal);
+                if !self.awaits_better_target(index, from, to) {
+                    self.move_replica(index, from, to);
+                    shortlist = self.shortlist(Purpose::Removal);
+                } else if deferred == MAX_DEFERRED_REPLICAS {
+                    return;
+                } else {
+                    deferred += 1;
+                }
             }
         }
     }

@@ -1,8 +1,10 @@
 //! Measures how well the replicas of a partition are spread over failure domains.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-/// The number of a zone within a [`Layout`](super::Layout).
+use stela_types::locality::{Locality, Zone};
+
+/// The number that [`DomainNumbers`] assigns to a zone.
 pub(super) type ZoneId = u32;
 /// The zone of a tablet that has none, and the preferred zone of a table that has no preference.
 pub(super) const NO_ZONE: ZoneId = 0;
@@ -18,6 +20,26 @@ impl Domains {
     /// Returns whether both tablets may be in one zone. A tablet without a zone may be in any.
     fn may_share_zone(self, other: Self) -> bool {
         self.zone == other.zone || self.zone == NO_ZONE || other.zone == NO_ZONE
+    }
+}
+
+/// Assigns numbers to zones and hosts, which are faster to compare than names.
+#[derive(Default)]
+pub(super) struct DomainNumbers {
+    zones: BTreeMap<Zone, ZoneId>,
+    hosts: BTreeMap<String, u32>,
+}
+
+impl DomainNumbers {
+    pub(super) fn zone(&mut self, zone: Zone) -> ZoneId {
+        let next = self.zones.len() as ZoneId + 1;
+        if zone.is_none() { NO_ZONE } else { *self.zones.entry(zone).or_insert(next) }
+    }
+
+    pub(super) fn domains(&mut self, locality: Locality) -> Domains {
+        let next = self.hosts.len() as u32;
+        let host = *self.hosts.entry(locality.host).or_insert(next);
+        Domains { zone: self.zone(locality.zone), host }
     }
 }
 

@@ -219,6 +219,24 @@ impl Layout<'_> {
         })
     }
 
+    /// Returns whether a tablet that would spread the replicas better than `to` is receiving copies. Its free space is
+    /// underestimated until they finish, so the replica waits rather than settle for a worse failure domain.
+    pub(super) fn awaits_better_target(
+        &self,
+        index: PartitionIndex,
+        from: TabletIndex,
+        to: TabletIndex,
+    ) -> bool {
+        let stays = |replica: &ReplicaModel| !self.tablets[replica.tablet].leaving;
+        let chosen = self.concentration_after(index, from, to, stays);
+        self.tablets.iter().enumerate().any(|(other, tablet)| {
+            tablet.is_eligible()
+                && tablet.incoming != Footprint::default()
+                && !self.partitions[index].has_replica_on(other)
+                && self.concentration_after(index, from, other, stays) < chosen
+        })
+    }
+
     /// Returns the tablets of the best possible placement of a partition on the eligible tablets, regardless of their
     /// capacity. There are fewer than `replicas` if there are too few tablets.
     pub(super) fn ideal_placement(&self, replicas: usize, leader_zone: ZoneId) -> Vec<TabletIndex> {

@@ -1,15 +1,12 @@
 //! Aborts replica copies that the cluster or a job started, once they can no longer succeed or would do harm. Aborting
 //! a copy removes the new replica, so the partition is as it was before.
 
-use stela_types::ids::{OpId, PartitionKey, TabletId};
-use stela_types::locality::Locality;
-use stela_types::survival::Survival;
+use stela_types::ids::{OpId, PartitionKey};
 
 use super::Pass;
 use crate::command::Command;
 use crate::job::JobKind;
 use crate::op::{Op, OpKind, OpStatus};
-use crate::placement::locality_of;
 use crate::state::Partition;
 
 impl Pass<'_> {
@@ -42,10 +39,8 @@ impl Pass<'_> {
         let reason = if is_complete {
             (is_optional
                 && op.kind == OpKind::Migrate
-                && self.lowers_survival(partition, source, to))
-            .then_some(
-                "the move would lower the fault tolerance, because another replica is not in sync",
-            )
+                && self.conditions.concentrates(partition, source, to))
+            .then_some("the move would now lower the fault tolerance")
         } else if op.maintains && is_leaving(to) {
             Some("the target tablet is being drained")
         } else if op.maintains && is_optional && self.is_needed_by_job(partition) {
@@ -55,19 +50,6 @@ impl Pass<'_> {
                 .then_some("the leader must move first")
         };
         end(OpStatus::Canceled, reason?.into())
-    }
-
-    /// Returns whether the partition would survive less with its replica on `to` than with the one on `from`.
-    fn lowers_survival(&self, partition: &Partition, from: TabletId, to: TabletId) -> bool {
-        let survival_without = |excluded: TabletId| {
-            let members = partition.in_sync.iter().map(|member| member.tablet);
-            let members =
-                members.filter(|t| *t != excluded && self.state.is_electable(partition, *t));
-            let members: Vec<Locality> =
-                members.map(|t| locality_of(self.state, self.observed, t)).collect();
-            Survival::of(&members.iter().collect::<Vec<_>>(), |left| !left.is_empty())
-        };
-        survival_without(from) < survival_without(to)
     }
 
     /// Returns whether the open job has to move a replica or the leader of this partition.

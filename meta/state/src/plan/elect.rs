@@ -249,7 +249,7 @@ impl Pass<'_> {
     ) -> bool {
         let impairment = self.conditions.impairment(follower);
         impairment >= Impairment::SlowDisk
-            && impairment > self.conditions.impairment(partition.leader)
+            && impairment >= self.conditions.impairment(partition.leader)
             && self.has_leader(key, partition)
             && !self.is_stalled(key, partition)
     }

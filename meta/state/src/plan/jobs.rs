@@ -67,6 +67,11 @@ impl Pass<'_> {
     }
 
     fn advance(&self, id: JobId, job: &Job) -> Option<Command> {
+        let may_copy =
+            matches!(job.kind, JobKind::ScaleOut | JobKind::ScaleIn | JobKind::PreUpgrade);
+        if may_copy && self.observed.awaits_reports {
+            return None;
+        }
         let end = |status, reason: String| Some(Command::EndJob { job: id, status, why: reason });
         let busy: BTreeSet<PartitionKey> = self
             .state

@@ -43,7 +43,7 @@ impl Pass<'_> {
         if evacuates {
             layout.evacuate_leaders(MAX_LEADER_MOVES);
         }
-        if job.is_none() && layout.planned() == 0 {
+        if job.is_none() && layout.planned() == 0 && !observed.awaits_reports {
             self.plan_moves(&mut layout, balances);
         }
         if layout.planned() > 0 {

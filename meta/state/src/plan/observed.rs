@@ -53,6 +53,8 @@ pub struct Observed {
     pub load_shares: BTreeMap<TabletId, BTreeMap<PartitionKey, u32>>,
     /// Whether leaders have moved since the loads were measured.
     pub loads_are_stale: bool,
+    /// Whether a healthy tablet has not sent a heartbeat to this controller yet, so that sizes and free space are unknown.
+    pub awaits_reports: bool,
     /// The partitions whose automatic move an operator has recently canceled.
     pub paused: BTreeSet<PartitionKey>,
     /// Whether an automatic leader switch has failed recently.

@@ -179,7 +179,7 @@ fn a_follower_with_a_full_or_slow_disk_does_not_depose_its_leader() {
     assert!(elects(reports(&w)));
     assert!(!elects(Observed { low_on_space: [b].into(), ..reports(&w) }));
     assert!(!elects(Observed { slow: [b].into(), ..reports(&w) }));
-    assert!(elects(Observed { low_on_space: [a, b].into(), ..reports(&w) }));
+    assert!(elects(Observed { low_on_space: [a].into(), slow: [b].into(), ..reports(&w) }));
 }
 
 #[test]
