@@ -26,7 +26,6 @@ pub use load::{Load, LoadOptions};
 pub use read_back::read_back;
 pub use replication::await_fully_replicated;
 pub use tables::{
-    DB, busiest_leader, create_defined_table, create_table, create_table_with_options,
-    key_per_partition, leaders, plain,
+    DB, busiest_leader, create_defined_table, create_table, key_per_partition, leaders, plain,
 };
 pub use tally::TablePartition;
