@@ -65,6 +65,7 @@ pub fn outcome(status: Option<&pb::Status>) -> Result<(), Refusal> {
 /// skipped.
 pub fn add_tables(all: &mut ns::ShowTableReply, next: ns::ShowTableReply) -> Option<ns::TableName> {
     (all.status, all.index, all.cluster_id) = (next.status, next.index, next.cluster_id);
+    all.level = next.level;
     let last = next.tables.last().and_then(|row| row.table.as_ref());
     let last = last.map(|t| ns::TableName { db: t.db.clone(), name: t.name.clone(), tid: t.tid });
     if next.more {
