@@ -10,12 +10,15 @@ use stela_common::clock::Millis;
 use stela_meta_state::op::{CANCELED_BY_OPERATOR, OpKind, OpStatus};
 use stela_meta_state::plan::Observed;
 use stela_meta_state::state::State;
-use stela_types::ids::{OpId, PartitionKey};
+use stela_types::ids::{OpId, PartitionKey, TabletId};
 
 /// The cluster leaves a partition alone for this long after an operator has canceled its move.
 const CANCELLATION_PAUSE: Duration = Duration::from_secs(600);
 /// Urgent leader moves are suspended for this long after one has failed, because each attempt delays writes.
 const FAILED_SWITCH_PAUSE: Duration = Duration::from_secs(60);
+
+/// A tablet to which a copy has failed gets no new copy of that partition for this long.
+const FAILED_COPY_PAUSE: Duration = Duration::from_secs(300);
 
 /// The operations that this controller has seen.
 #[derive(Debug, Default)]
@@ -25,6 +28,8 @@ pub(super) struct RecentOperations {
     open: BTreeSet<OpId>,
     /// The end of the pause of each partition.
     paused: BTreeMap<PartitionKey, Millis>,
+    /// The end of the pause of each target of a failed copy.
+    failed_copies: BTreeMap<(PartitionKey, TabletId), Millis>,
     switches_resume_at: Option<Millis>,
 }
 
@@ -60,6 +65,11 @@ impl RecentOperations {
             if is_canceled_move && op.reason == CANCELED_BY_OPERATOR {
                 self.paused.insert(op.key, now.plus(CANCELLATION_PAUSE));
             }
+            if let Some(to) =
+                op.copies_to().filter(|to| op.status == OpStatus::Failed && state.is_healthy(*to))
+            {
+                self.failed_copies.insert((op.key, to), now.plus(FAILED_COPY_PAUSE));
+            }
             // A switch to a replica that was never copied fails without having delayed anything.
             let had_target =
                 || state.partitions.get(&op.key).is_some_and(|p| p.replica(op.tablet).is_some());
@@ -69,6 +79,8 @@ impl RecentOperations {
             !op.status.is_final()
         });
         self.paused.retain(|_, until| now < *until);
+        self.failed_copies.retain(|_, until| now < *until);
+        observed.failed_copies = self.failed_copies.keys().copied().collect();
         self.switches_resume_at.take_if(|at| *at <= now);
         observed.paused = self.paused.keys().copied().collect();
         observed.switch_failed = self.switches_resume_at.is_some();
@@ -77,6 +89,11 @@ impl RecentOperations {
 
     /// Returns the time at which the next pause ends.
     pub(super) fn next_deadline(&self) -> Option<Millis> {
-        self.paused.values().copied().chain(self.switches_resume_at).min()
+        self.paused
+            .values()
+            .chain(self.failed_copies.values())
+            .copied()
+            .chain(self.switches_resume_at)
+            .min()
     }
 }

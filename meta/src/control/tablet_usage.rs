@@ -37,7 +37,7 @@ pub(super) struct TabletUsage {
 struct Usage {
     /// Whether the tablet reports that it is near one of its limits.
     near_limit: bool,
-    /// The size of its replicas on disk.
+    /// The size of the live rows of its replicas.
     data_bytes: u64,
     /// The first and the last time of the current shortage of space.
     shortage: Option<(Millis, Millis)>,
@@ -93,7 +93,7 @@ impl TabletUsage {
         self.tablets.values_mut().for_each(|usage| usage.data_bytes = 0);
         for ((_, tablet), report) in &observed.replicas {
             if let Some(usage) = self.tablets.get_mut(tablet) {
-                usage.data_bytes = usage.data_bytes.saturating_add(report.disk);
+                usage.data_bytes = usage.data_bytes.saturating_add(report.live_bytes());
             }
         }
     }

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use stela_common::clock::Millis;
 use stela_meta_state::command::Command;
-use stela_meta_state::job::{Job, JobKind};
+use stela_meta_state::job::Job;
 use stela_meta_state::mutations::{Mutations, NoMutations};
 use stela_meta_state::op::{OpKind, OpStatus};
 use stela_meta_state::order::Order;
@@ -22,7 +22,6 @@ use stela_meta_state::placement;
 use stela_meta_state::plan::{self, Drain, Observed, Report, TabletLiveness};
 use stela_meta_state::state::State;
 use stela_proto::heartbeat::HeartbeatUp;
-use stela_types::code::Refusal;
 use stela_types::ids::{
     Epoch, Incarnation, JobId, Offset, OpId, PartitionKey, TableId, TabletId, Version,
 };
@@ -238,19 +237,6 @@ impl VolatileState {
         placement::place(state, &self.observed, table)
     }
 
-    /// Forecasts the moves of a job without starting it.
-    ///
-    /// # Errors
-    /// Fails if the job has no dry run, or would be rejected for its arguments.
-    pub fn dry_run(
-        &self,
-        state: &State,
-        kind: JobKind,
-        endpoints: &[String],
-    ) -> Result<plan::DryRun, Refusal> {
-        plan::dry_run(state, &self.observed, kind, endpoints)
-    }
-
     /// Starts a planning pass on the local state. Returns whether there are commands, in which case the controller
     /// confirms its leadership and calls [`Self::confirm_pass`]. `wall` is the wall-clock time in ms.
     pub fn begin_pass(&mut self, state: &State, wall: u64, now: Millis) -> bool {
@@ -268,11 +254,6 @@ impl VolatileState {
         let commands = self.plan(state, now);
         self.deny_leases(state, &commands);
         commands
-    }
-
-    /// Ends a pass whose commands have been applied or definitely never will be.
-    pub fn finish_pass(&mut self, _state: &State) {
-        self.allow_leases();
     }
 
     /// Finds the dropped tables whose retention period has expired. `wall` is this nameserver's wall-clock time in ms.

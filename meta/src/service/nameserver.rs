@@ -699,7 +699,7 @@ impl Nameserver for NameserverService {
     ) -> Result<Response<pb::PlanJobReply>, Status> {
         let send_request = |mut there: Peer, r| async move { there.plan_job(r).await };
         let forecast = match self.route_to_controller(request, send_request).await {
-            Ok(Routed::Local(request)) => self.dry_run(&request).await,
+            Ok(Routed::Local(request)) => self.dry_run(request).await,
             Ok(Routed::Forwarded(reply)) => Ok(reply),
             Err(refusal) => Err(refusal),
         };

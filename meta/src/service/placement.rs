@@ -6,10 +6,10 @@ use std::collections::BTreeMap;
 use stela_meta_state::job::JobKind;
 use stela_meta_state::op::{OpKind, OpStatus};
 use stela_meta_state::placement::{self, Move, MoveKind};
-use stela_meta_state::plan::Observed;
+use stela_meta_state::plan::{self, Observed};
 use stela_meta_state::state::State;
 use stela_proto::{common, nameserver as pb};
-use stela_types::code::Refusal;
+use stela_types::code::{Code, Refusal};
 use stela_types::ids::{PartitionKey, TabletId};
 use stela_types::level::Level;
 use stela_types::locality::Locality;
@@ -56,12 +56,17 @@ impl NameserverService {
 
     pub(super) async fn dry_run(
         &self,
-        request: &pb::PlanJobRequest,
+        request: pb::PlanJobRequest,
     ) -> Result<pb::PlanJobReply, Refusal> {
         let kind = JobKind::parse(&request.kind).ok_or(Malformed("kind"))?;
         self.group().linearizable().await?;
-        self.control().read_state(|volatile, state| {
-            let forecast = volatile.dry_run(state, kind, &request.endpoints)?;
+        // The forecast works on a copy, because it can take seconds and heartbeats need the same lock.
+        let (state, observed) = self
+            .control()
+            .read_state(|volatile, state| (state.clone(), volatile.observed().clone()));
+        let forecast = tokio::task::spawn_blocking(move || {
+            let state = &state;
+            let forecast = plan::dry_run(state, &observed, kind, &request.endpoints)?;
             let changes = forecast.changes.iter().filter_map(|change| {
                 let table = state.tables.get(&change.tid).filter(|table| table.hidden.is_none())?;
                 let (before, after) = (number(change.before), number(change.after));
@@ -79,7 +84,10 @@ impl NameserverService {
                 blocked_replicas: count(forecast.blocked_replicas),
                 changes: changes.collect(),
             })
-        })
+        });
+        forecast.await.map_err(|error| {
+            Refusal::new(Code::CreateOpFailed, format!("the dry run failed: {error}"))
+        })?
     }
 }
 

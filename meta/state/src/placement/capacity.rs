@@ -46,6 +46,14 @@ impl Footprint {
         }
     }
 
+    /// Rounds down to a multiple of the size that an empty replica counts.
+    pub(super) fn rounded_down(self) -> Self {
+        Self {
+            memory: self.memory - self.memory % REPLICA_OVERHEAD.memory,
+            disk: self.disk - self.disk % REPLICA_OVERHEAD.disk,
+        }
+    }
+
     /// Returns the memory and disk bytes that `replicas` replicas of this total size count for balancing.
     pub(super) fn weighted(self, replicas: usize) -> [f64; 2] {
         let weigh = |bytes: u64, overhead: u64| bytes as f64 + overhead as f64 * replicas as f64;

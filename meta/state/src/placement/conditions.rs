@@ -31,7 +31,7 @@ impl Impairment {
         match current {
             Self::None | Self::Draining => false,
             Self::SlowDisk => self == Self::None,
-            Self::LowOnSpace => self < current,
+            Self::LowOnSpace => matches!(self, Self::None | Self::SlowDisk),
         }
     }
 }

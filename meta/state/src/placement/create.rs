@@ -36,6 +36,7 @@ pub fn place(state: &State, observed: &Observed, table: &Table) -> Option<Vec<Ve
                 .collect(),
             leader: *tablets.first()?,
             size: Footprint::default(),
+            copy_size: Footprint::default(),
             busy: false,
             paused: false,
             pinned: false,
@@ -66,7 +67,7 @@ impl Layout<'_> {
                     tablet.impairment,
                     tablet.room(Headroom::AMPLE).is_none(),
                     self.relative_to_capacity(self.table_replicas(table, *index), *index),
-                    ordered(self.cost(*index, Footprint::default(), 0.5)),
+                    self.coarse_fullness(*index),
                     distance(*index),
                 )
             })?;
@@ -93,9 +94,17 @@ impl Layout<'_> {
                 if together { 0 } else { self.relative_to_capacity(led.table, *index) },
                 self.conditions.balance_rank(led),
                 self.table_replicas(table, *index),
-                ordered(self.cost(*index, Footprint::default(), 0.5)),
+                self.coarse_fullness(*index),
             )
         })
+    }
+
+    /// Returns the sort key of a tablet's utilization with one more replica. Small amounts of data are ignored, so that
+    /// the placement in a nearly empty cluster is predictable.
+    fn coarse_fullness(&self, tablet: TabletIndex) -> u64 {
+        let tablet = &self.tablets[tablet];
+        let [memory, disk] = tablet.stored.rounded_down().weighted(tablet.replicas.len() + 1);
+        ordered((memory / tablet.capacity[0]).max(disk / tablet.capacity[1]))
     }
 
     /// Returns the sort key of a count on a tablet, relative to the tablet's share of the scarcer resource.

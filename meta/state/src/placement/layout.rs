@@ -102,7 +102,10 @@ pub(super) struct PartitionModel {
     pub(super) table: usize,
     pub(super) replicas: Vec<ReplicaModel>,
     pub(super) leader: TabletIndex,
+    /// The size of a replica's index and live rows, which is balanced.
     pub(super) size: Footprint,
+    /// The size of a replica's index and files, which a copy needs.
+    pub(super) copy_size: Footprint,
     /// Whether the partition has open or planned operations, or is being restored.
     pub(super) busy: bool,
     /// Whether an operator recently canceled a move of this partition.
@@ -222,15 +225,16 @@ impl<'a> Layout<'a> {
             self.add_table(table, state.partitions_of(table.tid).count());
             for (pid, partition) in state.partitions_of(table.tid) {
                 let key = PartitionKey { tid: table.tid, pid };
-                let mut size = Footprint::default();
+                let (mut size, mut file_bytes) = (Footprint::default(), 0);
                 while let Some(((reported, _), report)) =
                     reports.next_if(|((reported, _), _)| *reported <= key)
                 {
                     if *reported == key {
                         size = Footprint {
                             memory: size.memory.max(report.memory),
-                            disk: size.disk.max(report.disk),
+                            disk: size.disk.max(report.live_bytes()),
                         };
+                        file_bytes = report.disk.max(file_bytes);
                     }
                 }
                 let replicas = partition.replicas.iter().filter_map(|replica| {
@@ -248,6 +252,7 @@ impl<'a> Layout<'a> {
                     replicas: replicas.collect(),
                     leader: indexes.get(&partition.leader).copied().unwrap_or_default(),
                     size,
+                    copy_size: Footprint { disk: size.disk.max(file_bytes), ..size },
                     busy: !partition.queue.is_empty()
                         || matches!(table.hidden, Some(Hidden::Restoring(_))),
                     paused: is_automatic && observed.paused.contains(&key),
@@ -297,12 +302,13 @@ impl<'a> Layout<'a> {
 
     pub(super) fn add_replica(&mut self, index: PartitionIndex, to: TabletIndex) {
         let (partition, tablet) = (&mut self.partitions[index], &mut self.tablets[to]);
-        tablet.incoming = tablet.incoming.plus(partition.size);
+        tablet.incoming = tablet.incoming.plus(partition.copy_size);
         if let Err(position) = tablet.replicas.binary_search(&index) {
             tablet.replicas.insert(position, index);
             tablet.stored = tablet.stored.plus(partition.size);
-            partition.replicas.push(ReplicaModel { tablet: to, electable: true });
         }
+        partition.replicas.retain(|replica| replica.tablet != to);
+        partition.replicas.push(ReplicaModel { tablet: to, electable: true });
     }
 
     pub(super) fn remove_replica(&mut self, index: PartitionIndex, from: TabletIndex) {
@@ -310,7 +316,7 @@ impl<'a> Layout<'a> {
         if let Ok(position) = tablet.replicas.binary_search(&index) {
             tablet.replicas.remove(position);
             tablet.stored = tablet.stored.minus(partition.size);
-            tablet.outgoing = tablet.outgoing.plus(partition.size);
+            tablet.outgoing = tablet.outgoing.plus(partition.copy_size);
             partition.replicas.retain(|replica| replica.tablet != from);
         }
     }
@@ -347,7 +353,8 @@ impl<'a> Layout<'a> {
         to: Option<TabletIndex>,
     ) {
         let partition = &self.partitions[index];
-        let bytes = if kind == MoveKind::Replica && to.is_some() { partition.size.disk } else { 0 };
+        let bytes =
+            if kind == MoveKind::Replica && to.is_some() { partition.copy_size.disk } else { 0 };
         let (from, to) = (self.tablets[from].id, to.map(|to| self.tablets[to].id));
         self.moves.push(Move { key: partition.key, kind, from, to, bytes });
     }
@@ -372,14 +379,10 @@ impl<'a> Layout<'a> {
         &self.moves
     }
 
-    /// Assumes that all open and planned operations have finished and that healthy replicas have caught up, so that a
-    /// forecast can plan the next round.
+    /// Assumes that all open and planned operations have finished, so that a forecast can plan the next round.
     pub(crate) fn assume_finished(&mut self) {
         for partition in &mut self.partitions {
             partition.busy = self.tables[partition.table].restoring;
-            for replica in &mut partition.replicas {
-                replica.electable = self.tablets[replica.tablet].healthy;
-            }
         }
         for tablet in &mut self.tablets {
             let (incoming, outgoing) =

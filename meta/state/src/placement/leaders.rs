@@ -105,7 +105,7 @@ impl Layout<'_> {
     }
 
     /// Moves all leaders off the given tablets. A partition with a single replica first gets a temporary second one,
-    /// unless `allow_single_replica` is set.
+    /// unless `allow_single_replica` is set. One whose followers are low on space gets one too, if it fits.
     pub(crate) fn hand_over(
         &mut self,
         tablets: &BTreeSet<TabletId>,
@@ -120,20 +120,27 @@ impl Layout<'_> {
             if self.planned() >= limit || partition.busy {
                 continue;
             }
-            if let Some(next) = self.best_successor(index) {
-                self.move_leader(index, next);
-            } else if partition.replicas.len() == 1
-                && !allow_single_replica
-                && let Some(to) = self.choose_target(
+            let successor = self.best_successor(index);
+            let is_full =
+                |tablet: TabletIndex| self.tablets[tablet].impairment == Impairment::LowOnSpace;
+            let needs_copy = match successor {
+                Some(next) => is_full(next) && !is_full(partition.leader),
+                None => partition.replicas.len() == 1 && !allow_single_replica,
+            };
+            let choose = || {
+                self.choose_target(
                     index,
                     partition.leader,
                     Purpose::Removal,
                     &self.shortlist(Purpose::Removal),
                 )
-            {
+            };
+            if let Some(to) = needs_copy.then(choose).flatten() {
                 self.plan_operation(index, OpKind::AddReplica, to, Some(to));
                 self.add_replica(index, to);
                 self.move_leader(index, to);
+            } else if let Some(next) = successor {
+                self.move_leader(index, next);
             }
         }
     }

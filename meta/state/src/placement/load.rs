@@ -133,6 +133,17 @@ impl Layout<'_> {
         let mut overloaded: Vec<TabletIndex> = (0..self.tablets.len())
             .filter(|t| self.tablets[*t].healthy && loads.tablets[*t].expected >= SHED_LOAD_PERCENT)
             .collect();
+        // A tablet of an earlier version does not report which partitions cause its load, so a busy one could move on
+        // endlessly. Only consolidated leaders must be shed in any case.
+        let (observed, together) =
+            (self.conditions.observed, self.conditions.state.leaders_together());
+        overloaded.retain(|t| {
+            together
+                || observed
+                    .load_shares
+                    .get(&self.tablets[*t].id)
+                    .is_some_and(|shares| !shares.is_empty())
+        });
         overloaded.sort_by_key(|tablet| Reverse(ordered(loads.tablets[*tablet].expected)));
         let planned = self.planned();
         for from in overloaded {
@@ -143,7 +154,7 @@ impl Layout<'_> {
         }
         let is_measured =
             |t: TabletIndex| !self.tablets[t].healthy || loads.tablets[t].measured.is_some();
-        if self.conditions.state.leaders_together() && (0..self.tablets.len()).all(is_measured) {
+        if together && (0..self.tablets.len()).all(is_measured) {
             self.consolidate(&loads, limit);
         }
     }

@@ -86,7 +86,7 @@ impl Layout<'_> {
                 self.tablets[from].resources.is_some_and(|r| r.lacks_memory(Headroom::RELIEVED));
             let mut replicas = self.tablets[from].replicas.clone();
             replicas.sort_by_key(|index| {
-                let Footprint { memory, disk } = self.partitions[*index].size;
+                let Footprint { memory, disk } = self.partitions[*index].copy_size;
                 Reverse(if lacks_memory { memory } else { disk })
             });
             for index in replicas {
@@ -157,8 +157,8 @@ impl Layout<'_> {
         zoned.next().is_some_and(|first| zoned.any(|other| other != first))
     }
 
-    /// Returns whether the replica on `from` can move now. The leader of several replicas must first hand over to one
-    /// of the others, and does so voluntarily only if that replica is no worse a leader.
+    /// Returns whether the replica on `from` can move now. A leader must first hand over, and does so voluntarily only if
+    /// the next leader is no worse.
     pub(super) fn can_release(
         &self,
         index: PartitionIndex,
@@ -173,8 +173,18 @@ impl Layout<'_> {
         let worst =
             if is_voluntary { self.tablets[from].impairment } else { Impairment::LowOnSpace };
         partition.leader != from
-            || partition.replicas.len() == 1
+            || self.needs_new_leader_replica(index)
             || partition.successors().any(|next| self.tablets[next].impairment <= worst)
+    }
+
+    /// Returns whether the leader can hand over only to a new replica, because it has no follower that accepts writes.
+    fn needs_new_leader_replica(&self, index: PartitionIndex) -> bool {
+        let partition = &self.partitions[index];
+        let is_full =
+            |tablet: TabletIndex| self.tablets[tablet].impairment == Impairment::LowOnSpace;
+        let mut followers =
+            partition.replicas.iter().filter(|replica| replica.tablet != partition.leader);
+        followers.all(|follower| self.tablets[partition.leader].healthy && is_full(follower.tablet))
     }
 
     /// Plans the operations that move a replica. The new replica is always in sync before the old one is removed.
@@ -184,7 +194,7 @@ impl Layout<'_> {
         from: TabletIndex,
         to: TabletIndex,
     ) {
-        if self.partitions[index].replicas.len() == 1 {
+        if self.partitions[index].leader == from && self.needs_new_leader_replica(index) {
             self.record_move(index, MoveKind::Replica, from, Some(to));
             self.plan_operation(index, OpKind::AddReplica, to, Some(to));
             self.move_leader(index, to);

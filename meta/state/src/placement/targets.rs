@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::capacity::{Footprint, Headroom};
 use super::conditions::Impairment;
-use super::layout::{Layout, PartitionIndex, ReplicaModel, TabletIndex};
+use super::layout::{Initiator, Layout, PartitionIndex, ReplicaModel, TabletIndex};
 use super::spread::{Concentration, Domains, NO_ZONE, ZoneId, zone_count};
 
 /// A shortlist has about this many of the emptiest tablets, and as many of those with the most free space.
@@ -143,10 +143,18 @@ impl Layout<'_> {
         purpose: Purpose,
     ) -> bool {
         let partition = &self.partitions[index];
-        if partition.size.memory > to.room.memory
-            || partition.size.disk > to.room.disk
+        if partition.copy_size.memory > to.room.memory
+            || partition.copy_size.disk > to.room.disk
             || partition.has_replica_on(to.tablet)
         {
+            return false;
+        }
+        let has_failed = self
+            .conditions
+            .observed
+            .failed_copies
+            .contains(&(partition.key, self.tablets[to.tablet].id));
+        if has_failed && self.initiator == Initiator::Cluster {
             return false;
         }
         let change = || {

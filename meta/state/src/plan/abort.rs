@@ -18,6 +18,13 @@ impl Pass<'_> {
         id: OpId,
         op: &Op,
     ) -> Option<Command> {
+        if self.removes_replica_that_was_not_copied(id, op) {
+            return Some(Command::EndOp {
+                op: id,
+                status: OpStatus::Canceled,
+                why: "the replica was not copied".into(),
+            });
+        }
         let to = op.copies_to().filter(|_| op.is_automatic_move())?;
         let source = if op.kind == OpKind::Migrate { op.tablet } else { partition.leader };
         let is_complete = partition.member(to).is_some();
@@ -46,10 +53,25 @@ impl Pass<'_> {
         } else if op.maintains && is_optional && self.is_needed_by_job(partition) {
             Some("a job needs the partition")
         } else {
-            (op.maintains && is_optional && self.needs_urgent_switch(partition))
-                .then_some("the leader must move first")
+            (op.maintains
+                && is_optional
+                && !self.observed.switch_failed
+                && self.needs_urgent_switch(partition))
+            .then_some("the leader must move first")
         };
         end(OpStatus::Canceled, reason?.into())
+    }
+
+    /// Returns whether the operation is the last of the three steps that move a leader's replica, and the first one, which
+    /// copies it, has not succeeded.
+    fn removes_replica_that_was_not_copied(&self, id: OpId, op: &Op) -> bool {
+        let is_failed_copy = |first: &Op| {
+            (first.key, first.kind) == (op.key, OpKind::AddReplica)
+                && first.status != OpStatus::Done
+        };
+        (op.kind, op.status) == (OpKind::DelReplica, OpStatus::Inited)
+            && op.is_automatic_move()
+            && self.state.ops.get(&OpId(id.0.saturating_sub(2))).is_some_and(is_failed_copy)
     }
 
     /// Returns whether the open job has to move a replica or the leader of this partition.

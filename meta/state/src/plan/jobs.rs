@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use stela_types::ids::{JobId, PartitionKey, TableId, TabletId};
 
 use super::Pass;
-use super::scaling::{MAX_FORECAST_MOVES, plan_round};
+use super::scaling::{MAX_COUNTED_MOVES, plan_round};
 use crate::command::{Command, Work};
 use crate::job::{Job, JobKind, MovedLeader};
 use crate::op::{OpKind, OpStatus};
@@ -136,7 +136,7 @@ impl Pass<'_> {
                 .filter(|(key, _)| self.is_visible(key.tid))
                 .map(|(key, p)| self.unrecovered_replicas(*key, p))
                 .sum(),
-            JobKind::ScaleOut => self.scale_out_moves(MAX_FORECAST_MOVES),
+            JobKind::ScaleOut => self.scale_out_moves(MAX_COUNTED_MOVES),
             JobKind::ScaleIn => {
                 let here = |p: &Partition| {
                     p.replicas.iter().filter(|r| job.tablets.contains(&r.tablet)).count()
@@ -231,6 +231,9 @@ impl Pass<'_> {
             (0, _) => "the last operations end".into(),
             (left, JobKind::RecoverData) => self.not_recovered(left),
             (left, JobKind::ScaleIn) => format!("{left} replicas left to move away"),
+            (left @ MAX_COUNTED_MOVES.., JobKind::ScaleOut) => {
+                format!("at least {left} moves left")
+            }
             (left, JobKind::ScaleOut) => format!("{left} moves left"),
             (left, JobKind::PreUpgrade) => format!("{left} partitions left to hand over"),
             (left, JobKind::PostUpgrade) => format!("{left} partitions left to hand back"),

@@ -57,6 +57,8 @@ pub struct Observed {
     pub awaits_reports: bool,
     /// The partitions whose automatic move an operator has recently canceled.
     pub paused: BTreeSet<PartitionKey>,
+    /// The tablets to which a copy of a partition has recently failed although they were online.
+    pub failed_copies: BTreeSet<(PartitionKey, TabletId)>,
     /// Whether an automatic leader switch has failed recently.
     pub switch_failed: bool,
     /// Whether the cluster is stable: for some time, no tablet has come or gone and no operation has failed.
@@ -164,4 +166,13 @@ pub struct Report {
     pub disk: u64,
     /// The estimated size of the live rows, which counts towards the database's quota.
     pub data_bytes: u64,
+}
+
+impl Report {
+    /// Returns the size of the live rows. Unlike `disk`, it does not rise and fall with each snapshot. Tablets of
+    /// earlier versions report only `disk`.
+    #[must_use]
+    pub fn live_bytes(&self) -> u64 {
+        if self.data_bytes == 0 && self.records > 0 { self.disk } else { self.data_bytes }
+    }
 }

@@ -12,8 +12,10 @@ use crate::job::JobKind;
 use crate::placement::{Initiator, Layout, Move, Tolerance};
 use crate::state::State;
 
-/// A forecast stops after about this many moves, because the controller is blocked while it runs.
-pub(super) const MAX_FORECAST_MOVES: usize = 2_000;
+/// A dry run stops after about this many moves.
+const MAX_DRY_RUN_MOVES: usize = 2_000;
+/// The remaining moves of a running job are counted up to about this many, because the controller is blocked meanwhile.
+pub(super) const MAX_COUNTED_MOVES: usize = 50;
 /// Each round of a forecast examines all partitions, so it plans one move for this many of them, or more.
 const PARTITIONS_PER_FORECAST_MOVE: usize = 100;
 
@@ -56,7 +58,7 @@ pub fn dry_run(
         return Err(Refusal::new(Code::InvalidParameter, text));
     }
     let tablets = state.resolve_job(kind, endpoints)?.into_iter().collect();
-    Ok(forecast(state, observed, kind, &tablets, MAX_FORECAST_MOVES))
+    Ok(forecast(state, observed, kind, &tablets, MAX_DRY_RUN_MOVES))
 }
 
 /// Plans round after round until the job is done or has made `max_moves` moves.

@@ -238,3 +238,72 @@ fn a_move_is_undone_if_a_failure_makes_it_harmful() {
         (OpStatus::Canceled, vec![b1, a1, a2])
     );
 }
+
+#[test]
+fn jobs_do_not_hand_the_leadership_to_a_full_follower() {
+    for kind in [JobKind::ScaleIn, JobKind::PreUpgrade] {
+        let (mut w, [a, b, c]) = zoned(["", "", ""]);
+        let key = create(&mut w, &[a, b]);
+        w.done(order(Order::StartJob {
+            kind,
+            endpoints: vec![w.state.endpoint(a)],
+            allow_single_replica: false,
+        }));
+        for _ in 0..20 {
+            let observed = Observed { low_on_space: [b].into(), ..reports(&w) };
+            pass_as(&mut w, &observed);
+            assert_ne!(w.of(key).leader, b, "{kind:?}");
+        }
+        assert_eq!(
+            (w.of(key).leader, w.of(key).replica(a).is_some()),
+            (c, kind == JobKind::PreUpgrade)
+        );
+    }
+}
+
+#[test]
+fn the_old_replica_stays_if_its_copy_failed_and_the_leader_changed() {
+    let (mut w, [a, b, c]) = zoned(["", "", ""]);
+    let key = create(&mut w, &[a, b]);
+    let steps = [
+        (OpKind::AddReplica, c, Some(c)),
+        (OpKind::ChangeLeader, c, Some(c)),
+        (OpKind::DelReplica, a, None),
+    ];
+    w.done(Command::Maintain {
+        work: steps.map(|(kind, tablet, to)| Work { kind, key, tablet, to }).to_vec(),
+    });
+    w.offline(c);
+    w.done(Command::Elect(w.elect(key, b)));
+    settle(&mut w);
+    assert_eq!(replicas(&w, key), [a, b]);
+}
+
+#[test]
+fn a_replacement_avoids_the_tablet_to_which_its_copy_failed() {
+    let (mut w, [a, b, c, d]) = zoned(["", "", "", ""]);
+    let key = create(&mut w, &[a, b]);
+    w.offline(b);
+    w.shrink(key, &[b]);
+    settle(&mut w);
+    let mut observed = Observed { gone: [b].into(), ..reports(&w) };
+    assert_eq!(maintained(&w, &observed)[0].to, Some(c));
+    observed.failed_copies.insert((key, c));
+    assert_eq!(maintained(&w, &observed)[0].to, Some(d));
+}
+
+#[test]
+fn logs_that_grow_between_snapshots_do_not_move_replicas() {
+    let (mut w, [a, b]) = zoned(["", ""]);
+    w.create("t", &[&[a], &[a], &[a], &[b], &[b], &[b]]);
+    settle(&mut w);
+    let moves = |data_bytes_on_a: u64| {
+        let mut observed = settled(&w);
+        for ((_, tablet), report) in &mut observed.replicas {
+            (report.disk, report.data_bytes) =
+                if *tablet == a { (1 << 30, data_bytes_on_a) } else { (1 << 20, 1 << 20) };
+        }
+        maintained(&w, &observed).len()
+    };
+    assert!(moves(1 << 20) == 0 && moves(1 << 30) > 0);
+}

@@ -65,7 +65,7 @@ impl Cluster {
                 has_applied |= self.apply(batch)?.iter().any(|reply| reply.refusal().is_none());
             }
             let started_at = Instant::now();
-            self.controller.volatile.finish_pass(&self.state);
+            self.controller.volatile.allow_leases();
             planning_time += started_at.elapsed();
         }
         self.controller.slowest_pass = self.controller.slowest_pass.max(planning_time);

@@ -22,7 +22,13 @@ fn manual_cluster(machines: &[Machine]) -> Verdict<Cluster> {
 /// Returns the dry run of a job, and the placement that it predicts.
 fn predict(cluster: &Cluster, kind: JobKind, tablets: &[TabletId]) -> (DryRun, Placement) {
     let endpoints = cluster.endpoints(tablets);
-    let dry_run = cluster.controller.volatile.dry_run(&cluster.state, kind, &endpoints).unwrap();
+    let dry_run = stela_meta_state::plan::dry_run(
+        &cluster.state,
+        cluster.controller.volatile.observed(),
+        kind,
+        &endpoints,
+    )
+    .unwrap();
     let mut placement = cluster.placement();
     for planned in dry_run.moves.iter().filter(|planned| planned.kind == MoveKind::Replica) {
         let tablets = placement.get_mut(&planned.key).unwrap();
