@@ -39,8 +39,9 @@ fn a_dry_run_lists_the_moves_and_changes_nothing() {
 
 #[test]
 fn a_dry_run_of_scalein_fails_if_replicas_fit_nowhere() {
-    let cluster = Cluster::start(2);
-    cluster.command("create t 0 3 2");
+    let mut cluster = Cluster::start(0);
+    cluster.add_tablets_in("zone", &["a", "b", "a"]);
+    cluster.command("create t 0 3 2 min_insync_zones=2");
     let endpoints = format!("--endpoints={}", cluster.tablet_endpoint(1));
     let outcome = cluster.try_stela(&["ops", "scalein", "--dry-run", &endpoints]);
     assert!(outcome.status == 1 && outcome.err.contains("3 replicas: add a tablet"), "{outcome:?}");

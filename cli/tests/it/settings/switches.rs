@@ -72,7 +72,5 @@ pub fn leaders_together() {
     cluster.confset("leaders_together", true);
     assert_eq!(leaders_of_new_table("together"), [0, 4]);
     cluster.confset("leaders_together", false);
-    let leader = usize::from(cluster.led_by(1, "together") == 4);
-    cluster.command("create after 0 4 2");
-    assert_eq!(cluster.led_by(leader, "after"), 0, "the busier tablet still gets new leaders");
+    assert_eq!(leaders_of_new_table("after"), [2, 2]);
 }

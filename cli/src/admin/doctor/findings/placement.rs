@@ -107,7 +107,7 @@ fn check_zone_coverage(reply: &ShowPlacementReply, found: &mut Findings) {
 }
 
 fn check_misplaced(facts: &Facts, repairs: bool, tables: &[PlacedTable<'_>], found: &mut Findings) {
-    let problem = "replicas that needlessly share the same host or zone";
+    let problem = "replicas that needlessly share the same host or zone, or none in leader_zone";
     let Some(title) = summarize_tables(tables, problem, |table| {
         let (misplaced, all) =
             (table.placement.misplaced_partitions, table.definition.partition_num);
