@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use stela_proto::nameserver::ShowLevelReply;
 use stela_types::code::{Code, Refusal};
 use stela_types::level::Level;
 
@@ -15,9 +16,10 @@ const REMEDY: &str = "upgrade all servers; 'stela cluster level' shows what bloc
 const UNKNOWN_METHOD_DENIAL: &str = "there is nothing of that name for users";
 /// The format level that introduced the zone options of tables.
 const ZONE_LEVEL: Level = Level(4);
-/// How long to wait for a higher level. A new cluster raises its level moments after it has started.
-const LEVEL_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
-
+/// How long to wait for a level that nothing blocks. The leader raises it after 5 s without an objection.
+const LEVEL_WAIT_TIMEOUT: Duration = Duration::from_secs(8);
+/// How long to wait for servers that have not reported their level, as in a cluster that has just started.
+const REPORT_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 impl Admin {
     /// Fails if table options of level `needed` could reach a nameserver that ignores them. Once their level is active,
     /// every nameserver knows them.
@@ -31,13 +33,16 @@ impl Admin {
             if needed < ZONE_LEVEL {
                 return Ok(());
             }
-            let deadline = Instant::now() + LEVEL_WAIT_TIMEOUT;
+            let started = Instant::now();
             let mut tries = 0;
             // This request reports the level even if the table does not exist, and needs only a role in its database.
             while Level(self.show_table(db, name, false).await?.level) < needed {
-                if Instant::now() >= deadline {
+                let replies: Vec<_> =
+                    self.show_level().await.into_iter().map(|(_, reply)| reply).collect();
+                let (timeout, reason) = level_wait(&replies, needed);
+                if started.elapsed() >= timeout.min(self.0.timeout) {
                     let text = format!(
-                        "min_insync_zones and leader_zone need format level {needed}: {REMEDY}"
+                        "min_insync_zones and leader_zone need format level {needed}, but {reason}: {REMEDY}"
                     );
                     return Err(Refusal::new(Code::LevelTooLow, text));
                 }
@@ -46,6 +51,26 @@ impl Admin {
             }
             Ok(())
         })
+    }
+}
+
+/// Returns how long it is worth waiting for the level `needed`, and the reason to report after that.
+fn level_wait(replies: &[Result<ShowLevelReply, Refusal>], needed: Level) -> (Duration, &str) {
+    const NOT_RAISED: &str = "the cluster has not raised its level";
+    let Some(reply) = replies.iter().flatten().next() else {
+        // A user with a role in only one database may not ask what blocks the level.
+        let is_denied =
+            replies.iter().any(|r| r.as_ref().is_err_and(|e| e.code == Code::NotAllowed));
+        return (if is_denied { LEVEL_WAIT_TIMEOUT } else { REPORT_WAIT_TIMEOUT }, NOT_RAISED);
+    };
+    let is_old = |known: u32| (1..needed.0).contains(&known);
+    let is_blocked = is_old(reply.next)
+        || reply.rows.iter().any(|row| row.needed && (row.holds || is_old(row.known)));
+    match (is_blocked, reply.waits.as_str()) {
+        (true, "") => (Duration::ZERO, "a server runs an older release"),
+        (true, blockers) => (Duration::ZERO, blockers),
+        (false, "") => (LEVEL_WAIT_TIMEOUT, NOT_RAISED),
+        (false, blockers) => (REPORT_WAIT_TIMEOUT, blockers),
     }
 }
 
@@ -72,6 +97,26 @@ mod tests {
     use tonic::Status;
 
     use super::*;
+
+    #[test]
+    fn only_a_level_that_nothing_blocks_is_awaited() {
+        let timeout = |next, known, holds, waits: &str| {
+            let row = stela_proto::nameserver::LevelRow {
+                known,
+                holds,
+                needed: true,
+                ..Default::default()
+            };
+            let reply =
+                ShowLevelReply { next, rows: vec![row], waits: waits.into(), ..Default::default() };
+            level_wait(&[Ok(reply)], ZONE_LEVEL).0
+        };
+        assert_eq!(timeout(4, 4, false, ""), LEVEL_WAIT_TIMEOUT);
+        assert_eq!(timeout(4, 0, false, "it does not answer"), REPORT_WAIT_TIMEOUT);
+        assert_eq!(timeout(4, 4, true, "it holds it back"), Duration::ZERO);
+        assert_eq!(timeout(4, 3, false, ""), Duration::ZERO);
+        assert_eq!(timeout(3, 4, false, ""), Duration::ZERO);
+    }
 
     #[test]
     fn only_a_denial_of_an_unknown_method_shows_an_old_nameserver() {
