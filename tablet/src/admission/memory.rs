@@ -3,6 +3,8 @@
 //! A table is rejected if it uses more than its max-min fair share of the limit. The other tables continue until they
 //! have together grown by a tenth of the limit. The tables that exceeded their share in the first place do not count
 //! towards that allowance, because they overshoot before a check stops them, and their followers cannot be stopped here.
+//!
+//! Once half of the allowance is used, the tables that consumed it are rejected too, and the others get the second half.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -45,6 +47,10 @@ struct Excess {
     large: BTreeSet<TableId>,
     /// The memory of the other tables.
     baseline: u64,
+    /// The memory of each table.
+    usage: BTreeMap<TableId, u64>,
+    /// The tables that have since consumed the first half of the allowance.
+    consumers: BTreeSet<TableId>,
 }
 
 impl MemoryPolicy {
@@ -73,12 +79,31 @@ impl MemoryPolicy {
         let excess = self.excess.get_or_insert_with(|| Excess {
             baseline: if self.has_fit { usage_without(&large) } else { 0 },
             large: large.clone(),
+            usage: usage.clone(),
+            consumers: BTreeSet::new(),
         });
-        let growth = usage_without(&excess.large).saturating_sub(excess.baseline);
-        if growth.min(total - limit) > limit / OVERSHOOT_DIVISOR {
+        let (allowance, overshoot) = (limit / OVERSHOOT_DIVISOR, total - limit);
+        if overshoot <= allowance / 2 {
+            return RejectedTables::Only(large);
+        }
+        let small = usage.iter().filter(|(tid, _)| !excess.large.contains(tid));
+        let growths: BTreeMap<TableId, u64> = small
+            .map(|(tid, bytes)| (*tid, bytes.saturating_sub(*excess.usage.get(tid).unwrap_or(&0))))
+            .collect();
+        if excess.consumers.is_empty() {
+            let share = fair_share(growths.values().copied().collect(), allowance / 2);
+            excess
+                .consumers
+                .extend(growths.iter().filter(|(_, bytes)| **bytes > share).map(|(tid, _)| *tid));
+        }
+        // The consumers also overshoot before a check stops them, which must not use up the second half.
+        let consumed: u64 = excess.consumers.iter().filter_map(|tid| growths.get(tid)).sum();
+        let exempt = excess.baseline + consumed.saturating_sub(allowance / 2);
+        let growth = usage_without(&excess.large).saturating_sub(exempt);
+        if growth.min(overshoot) > allowance {
             RejectedTables::All
         } else {
-            RejectedTables::Only(large)
+            RejectedTables::Only(&large | &excess.consumers)
         }
     }
 }
@@ -129,10 +154,19 @@ mod tests {
     fn small_tables_share_one_allowance_however_far_the_large_one_overshoots() {
         let mut policy = running();
         assert_eq!(update(&mut policy, &[3000, 200], false), only(&[0]));
-        assert_eq!(update(&mut policy, &[4000, 250, 50], false), only(&[0]));
-        assert_eq!(update(&mut policy, &[4000, 250, 50, 1], false), RejectedTables::All);
-        assert_eq!(update(&mut policy, &[750, 250, 50, 1], false), only(&[0]));
+        assert_eq!(update(&mut policy, &[4000, 240, 10], false), only(&[0]));
+        assert_eq!(update(&mut policy, &[4000, 250, 50], false), only(&[0, 1, 2]));
+        assert_eq!(update(&mut policy, &[4000, 250, 50, 50], false), only(&[0, 1, 2]));
+        assert_eq!(update(&mut policy, &[4000, 250, 50, 51], false), RejectedTables::All);
+        assert_eq!(update(&mut policy, &[749, 250, 50, 1], false), only(&[0]));
         assert_eq!(update(&mut policy, &[600, 250, 50, 1], false), RejectedTables::None);
+    }
+
+    #[test]
+    fn a_second_growing_table_does_not_block_a_tiny_one() {
+        let mut policy = running();
+        assert_eq!(update(&mut policy, &[700, 300, 1], false), only(&[0]));
+        assert_eq!(update(&mut policy, &[700, 402, 2], false), only(&[0, 1]));
     }
 
     #[test]
