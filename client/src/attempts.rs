@@ -7,7 +7,7 @@ use stela_proto::tablet::{answer, call};
 use tokio::sync::watch;
 
 use super::follower_reads::ReplicaChooser;
-use super::link::{CallFailure, Link};
+use super::link::{CallFailure, Deadline, Link};
 use super::{Shared, TableHandle};
 use stela_types::code::{Code, Refusal};
 
@@ -140,7 +140,8 @@ impl<'a> Attempts<'a> {
         size: usize,
     ) -> Result<answer::Kind, CallFailure> {
         let driver = &self.shared.driver;
-        let deadline = (Instant::now() + self.attempt_timeout).min(self.deadline);
+        let at = (Instant::now() + self.attempt_timeout).min(self.deadline);
+        let deadline = Deadline { at, limit: self.deadline };
         link.call(driver.handle(), driver.cluster(), kind, size, deadline).await
     }
 

@@ -120,6 +120,21 @@ impl Driver {
         Box::pin(self.timeout_at(deadline, table.reserve_shared(&self.in_flight, size))).await?
     }
 
+    /// Like [`reserve_in_flight`](Self::reserve_in_flight), but never overtakes earlier requests to the table.
+    pub(super) async fn reserve_for_write<'a>(
+        &'a self,
+        table: &'a TableBudget,
+        size: usize,
+        deadline: Instant,
+    ) -> Option<Reservation<'a>> {
+        if let Some(reservation) = table.try_reserve_in_order(size) {
+            return Some(reservation);
+        }
+        // A cooperative yield before the write has joined the queue would let a later one pass.
+        let queued = tokio::task::unconstrained(table.reserve_shared(&self.in_flight, size));
+        Box::pin(self.timeout_at(deadline, queued)).await?
+    }
+
     /// Waits until `at`, with a timer of this runtime.
     pub(super) fn sleep_until(&self, at: Instant) -> Sleep {
         let _inside = self.handle.enter();

@@ -1,7 +1,8 @@
 //! The limits on the bytes of in-flight requests, which keep a bulk load on one table from delaying the other tables.
 //!
 //! Invariants:
-//! * Each table has a small allowance that no other table can use. A request that fits in it never waits.
+//! * Each table has a small allowance that no other table can use. A read that fits in it never waits, and a write
+//!   that fits waits only for the queued requests of its table.
 //! * All other requests share the budget of the client. At most one request per table queues for it, so tables take turns.
 
 use tokio::sync::{Mutex, Semaphore, SemaphorePermit};
@@ -47,6 +48,12 @@ impl TableBudget {
         Some(Reservation { _permit: permit, is_bulk: false })
     }
 
+    /// Like [`try_reserve`](Self::try_reserve), but fails while earlier requests of the table are queued.
+    pub(super) fn try_reserve_in_order(&self, size: usize) -> Option<Reservation<'_>> {
+        let _first = self.queue.try_lock().ok()?;
+        self.try_reserve(size)
+    }
+
     /// Waits for `size` bytes of the shared budget.
     pub(super) async fn reserve_shared<'a>(
         &self,
@@ -79,6 +86,8 @@ mod tests {
         };
         let mut requests: FuturesUnordered<_> = [0, 0, 0, 0, 1].map(request).into_iter().collect();
         assert!(requests.next().now_or_never().is_none(), "the budget is exhausted");
+        assert!(tables[0].try_reserve_in_order(1).is_none(), "a write overtakes queued ones");
+        assert!(tables[0].try_reserve(1).is_some());
         drop(all);
         assert_eq!(requests.collect::<Vec<_>>().await, [0, 1, 0, 0, 0].map(Some));
     }

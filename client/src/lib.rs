@@ -62,6 +62,7 @@ mod internals;
 mod key;
 mod level;
 mod link;
+mod link_pin;
 mod manage;
 mod nameservers;
 mod rate_limit;

@@ -65,6 +65,20 @@ impl Upload {
 const SWEEP_INTERVAL: Duration = Duration::from_millis(50);
 const HTTP2_WINDOW_BYTES: u32 = 4 << 20;
 
+/// The time at which a call fails without a response.
+#[derive(Clone, Copy)]
+pub(super) struct Deadline {
+    pub(super) at: Instant,
+    /// The latest time to which reports that the call is queued can postpone it.
+    pub(super) limit: Instant,
+}
+
+impl From<Instant> for Deadline {
+    fn from(at: Instant) -> Self {
+        Self { at, limit: at }
+    }
+}
+
 /// The error of a call that got no response.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct CallFailure {
@@ -109,7 +123,7 @@ struct QueuedCall {
 }
 
 struct Waiter {
-    deadline: Instant,
+    deadline: Deadline,
     answer: oneshot::Sender<Reply>,
 }
 
@@ -173,9 +187,9 @@ impl Link {
         cluster: &str,
         kind: call::Kind,
         size: usize,
-        deadline: Instant,
+        deadline: impl Into<Deadline>,
     ) -> Reply {
-        let (id, reply) = self.enqueue(runtime, cluster, kind, size, deadline);
+        let (id, reply) = self.enqueue(runtime, cluster, kind, size, deadline.into());
         let mut forget = CancelGuard(Some((self, id)));
         let reply = reply.await;
         forget.0 = None;
@@ -191,7 +205,7 @@ impl Link {
         cluster: &str,
         kind: call::Kind,
         size: usize,
-        deadline: Instant,
+        deadline: Deadline,
     ) -> (u64, oneshot::Receiver<Reply>) {
         let id = self.next_call_id.fetch_add(1, Ordering::Relaxed);
         let (answer, reply) = oneshot::channel();
@@ -327,7 +341,7 @@ impl Link {
         let (earliest, state) = (Instant::now() + grace, &mut *self.state.lock());
         let queued = state.queue.iter_mut().map(|queued| &mut queued.waiting);
         for waiting in state.sent.values_mut().chain(queued) {
-            waiting.deadline = waiting.deadline.max(earliest);
+            waiting.deadline.at = waiting.deadline.at.max(earliest);
         }
     }
 
@@ -335,8 +349,16 @@ impl Link {
         let mut found = Vec::with_capacity(answers.len());
         let mut state = self.state.lock();
         for answer in answers {
+            let Some(kind) = answer.kind else {
+                // The write is in a queue that advances, so a retry would only add a copy to it.
+                if let Some(Waiter { deadline, .. }) = state.sent.get_mut(&answer.id) {
+                    deadline.at =
+                        deadline.at.max(deadline.limit.min(Instant::now() + TRANSFER_GRACE));
+                }
+                continue;
+            };
             // Drop the response if the caller has stopped waiting.
-            if let (Some(waiting), Some(kind)) = (state.sent.remove(&answer.id), answer.kind) {
+            if let Some(waiting) = state.sent.remove(&answer.id) {
                 found.push((waiting, kind));
             }
         }
@@ -349,13 +371,13 @@ impl Link {
     fn expire_calls(&self) {
         let now = Instant::now();
         let mut state = self.state.lock();
-        for waiting in state.sent.extract_if(|_, w| w.deadline <= now).map(|(_, w)| w) {
+        for waiting in state.sent.extract_if(|_, w| w.deadline.at <= now).map(|(_, w)| w) {
             waiting.fail(true, &format!("{} does not answer", self.endpoint));
         }
-        if state.queue.iter().any(|q| q.waiting.deadline <= now) {
+        if state.queue.iter().any(|q| q.waiting.deadline.at <= now) {
             let (late, rest) = std::mem::take(&mut state.queue)
                 .into_iter()
-                .partition(|q| q.waiting.deadline <= now);
+                .partition(|q| q.waiting.deadline.at <= now);
             let late: VecDeque<QueuedCall> = late;
             state.queue = rest;
             late.into_iter().for_each(|q| {
@@ -463,5 +485,23 @@ pub(super) fn status_message(status: &tonic::Status) -> String {
         status.code().to_string()
     } else {
         status.message().to_owned()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_queue_report_postpones_only_its_call_and_only_up_to_the_limit() {
+        let link = Link::new(String::new(), None, Security::default(), Arc::default());
+        let at = Instant::now();
+        let limit = at + TRANSFER_GRACE / 2;
+        for id in [1, 2] {
+            let waiter = Waiter { deadline: Deadline { at, limit }, answer: oneshot::channel().0 };
+            link.state.lock().sent.insert(id, waiter);
+        }
+        link.dispatch(vec![Answer { id: 1, kind: None }]);
+        assert_eq!([1, 2].map(|id| link.state.lock().sent[&id].deadline.at), [limit, at]);
     }
 }

@@ -13,6 +13,8 @@ use std::collections::BTreeSet;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use super::link_pin::LinkPin;
+
 /// How many numbers of one session a partition remembers.
 pub(super) const DEDUP_WINDOW: u64 = 64;
 
@@ -20,6 +22,7 @@ pub(super) const DEDUP_WINDOW: u64 = 64;
 pub(super) struct Session {
     state: Mutex<State>,
     freed: Notify,
+    pub(super) link_pin: LinkPin,
 }
 
 struct State {
@@ -61,7 +64,7 @@ pub(super) struct Slot<'a> {
 
 impl Session {
     pub(super) fn new() -> Self {
-        Self { state: Mutex::new(State::new()), freed: Notify::new() }
+        Self { state: Mutex::new(State::new()), freed: Notify::new(), link_pin: LinkPin::default() }
     }
 
     /// Waits for a free slot in the window and returns the next request id.

@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use stela_proto::tablet as pb;
 
 use super::attempts::{Attempts, RetryAction};
+use super::link_pin::{LinkPin, PinnedLink};
 use super::rate_limit::{RateLimitRetries, longest_delay};
 use super::requests::Sending;
 use super::session::Slot;
@@ -241,14 +242,19 @@ impl Client {
             let decides = |(_, part): &(u32, PartitionWrite)| part.has_index(first);
             let (pid, part) = parts.swap_remove(parts.iter().position(decides).unwrap_or(0));
             let deciding = vec![(pid, part.if_newest(newest))];
-            outcome = Box::pin(self.write_partitions(table, deciding, size, once, false)).await?;
+            outcome = Box::pin(self.write_partitions(table, deciding, size, once, Stored::Nothing))
+                .await?;
             if outcome.existed {
                 return Ok(outcome);
             }
         }
         if !parts.is_empty() {
-            let is_continuation = options.is_continuation || !outcome.parts.is_empty();
-            let stored = self.write_partitions(table, parts, size, once, is_continuation).await;
+            let before = match (outcome.parts.is_empty(), options.is_continuation) {
+                (false, _) => Stored::OtherParts,
+                (true, true) => Stored::EarlierBatches,
+                (true, false) => Stored::Nothing,
+            };
+            let stored = self.write_partitions(table, parts, size, once, before).await;
             outcome = match stored {
                 Ok(stored) if outcome.parts.is_empty() => stored,
                 Ok(stored) => {
@@ -284,7 +290,7 @@ impl Client {
             rows.iter_mut().for_each(|r| r.dimensions.retain(|(at, _)| added.contains(at)));
             let parts = split_by_partition(table, &newest, rows, ack, |_| PutMode::IfAbsent);
             let stored = self
-                .write_partitions(table, parts, size, once, true)
+                .write_partitions(table, parts, size, once, Stored::OtherParts)
                 .await
                 .map_err(|e| late(&e))?;
             outcome.parts.extend(stored.parts);
@@ -329,7 +335,7 @@ impl Client {
         parts: Vec<(u32, PartitionWrite)>,
         size: usize,
     ) -> Sending<'a, Result<PutOutcome, WriteError>> {
-        Box::pin(self.write_partitions(table, parts, size, None, false))
+        Box::pin(self.write_partitions(table, parts, size, None, Stored::Nothing))
     }
 
     /// Writes to one partition, with a request id derived from the idempotency key `id` if there is one.
@@ -341,10 +347,11 @@ impl Client {
         id: Option<&str>,
     ) -> Result<PutOutcome, WriteError> {
         let once = id.map(|id| IdempotentIds { id: id.to_owned(), ..IdempotentIds::default() });
-        Box::pin(self.write_partitions(table, vec![part], size, once.as_ref(), false)).await
+        Box::pin(self.write_partitions(table, vec![part], size, once.as_ref(), Stored::Nothing))
+            .await
     }
 
-    /// Writes all parts, and sends those again that a write rate quota has rejected. While it waits, the write holds neither
+    /// Writes all parts, and sends those again that a quota has rejected. While it waits, the write holds neither
     /// in-flight budget nor sequence numbers, so it delays no reads, deletes or other tables.
     async fn write_partitions(
         &self,
@@ -352,20 +359,34 @@ impl Client {
         parts: Vec<(u32, PartitionWrite)>,
         size: usize,
         once: Option<&IdempotentIds>,
-        is_continuation: bool,
+        before: Stored,
     ) -> Result<PutOutcome, WriteError> {
         let deadline = Instant::now() + self.0.timeout;
-        let pending = |(pid, part)| PendingWrite { pid, part, once: once.map(|ids| ids.next(pid)) };
+        let pending = |(pid, part)| PendingWrite {
+            pid,
+            part,
+            once: once.map(|ids| ids.next(pid)),
+            is_continuation: before == Stored::OtherParts,
+        };
         let mut pending: Vec<_> = parts.into_iter().map(pending).collect();
         let mut retries = RateLimitRetries::new(&self.0, deadline);
         let (mut results, mut stored) = (vec![], vec![]);
         while let Some(sent) = self.send_parts(table, &mut pending, size, deadline).await {
             results = sent;
-            let Some(delay) = longest_delay(&results) else { break };
+            let delay = longest_delay(&results);
+            let is_first_split = pending.iter().any(|part| !part.is_continuation)
+                && is_split_by_storage_quota(&results);
+            if delay.is_none() && !is_first_split {
+                break;
+            }
             let mut has_failed = results.iter().map(Result::is_err);
             pending.retain(|_| has_failed.next() == Some(true));
             stored.extend(results.extract_if(.., |result| result.is_ok()));
-            if !Box::pin(retries.wait(delay, is_continuation || !stored.is_empty())).await {
+            pending.iter_mut().for_each(|part| part.is_continuation |= !stored.is_empty());
+            let is_partly_stored = before != Stored::Nothing || !stored.is_empty();
+            if let Some(delay) = delay
+                && !Box::pin(retries.wait(delay, is_partly_stored)).await
+            {
                 break;
             }
         }
@@ -384,7 +405,7 @@ impl Client {
         size: usize,
         deadline: Instant,
     ) -> Option<Vec<Result<(WriteToken, bool), WriteError>>> {
-        let reservation = self.0.driver.reserve_in_flight(&table.in_flight, size, deadline).await?;
+        let reservation = self.0.driver.reserve_for_write(&table.in_flight, size, deadline).await?;
         let write = |part| write_part(&self.0, table, part, size, reservation.is_bulk, deadline);
         Some(match parts {
             [part] => vec![write(part).await],
@@ -399,6 +420,26 @@ struct PendingWrite {
     part: PartitionWrite,
     /// The request id that is derived from the idempotency key, if there is one.
     once: Option<u64>,
+    /// Whether other parts of the write are stored, so that quotas should prefer this one to new puts.
+    is_continuation: bool,
+}
+
+/// What a request has stored before a write.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stored {
+    Nothing,
+    EarlierBatches,
+    /// The same rows in other indexes.
+    OtherParts,
+}
+
+/// Returns whether some parts are stored and the storage quota has rejected all others. Tablets learn at different times
+/// that a database is full.
+fn is_split_by_storage_quota<T>(results: &[Result<T, WriteError>]) -> bool {
+    let is_full = |result: &&Result<T, WriteError>| matches!(result, Err(WriteError::Refused(e)) if e.code == Code::QuotaExceeded);
+    let rejected = results.iter().filter(is_full).count();
+    let stored = results.iter().filter(|result| result.is_ok()).count();
+    rejected > 0 && stored > 0 && rejected + stored == results.len()
 }
 
 fn too_large(what: &str, len: usize, limit: usize) -> Refusal {
@@ -510,6 +551,7 @@ fn build_request(
     id: &WriteId<'_>,
     part: &PartitionWrite,
     again: bool,
+    continuation: bool,
 ) -> pb::call::Kind {
     let target = Some(pb::Target { tid: table.tid(), pid, epoch });
     let (session, seq) = id.session_and_seq();
@@ -527,6 +569,7 @@ fn build_request(
                 filling: *when == PutMode::Backfill,
                 once: matches!(id, WriteId::Once(_)),
                 escapes: true,
+                continuation,
             };
             match newest.clone() {
                 None => pb::call::Kind::Put(put),
@@ -582,10 +625,11 @@ async fn write_part(
     is_bulk: bool,
     deadline: Instant,
 ) -> Result<(WriteToken, bool), WriteError> {
-    let PendingWrite { pid, ref mut part, once } = *pending;
+    let PendingWrite { pid, ref mut part, once, is_continuation } = *pending;
     let Some(session) = table.sessions.get(pid as usize) else {
         return Err(WriteError::Refused(Code::PidNotFound.into()));
     };
+    let pinned = pin_link(shared, &session.link_pin, is_bulk, deadline).await?;
     let mut attempts = Attempts::new(shared, table, pid, deadline);
     // Whether an earlier attempt may have been applied, or still may be.
     let mut maybe_applied = false;
@@ -602,9 +646,13 @@ async fn write_part(
             }
             return Err(final_error(attempts, maybe_applied));
         };
-        let link = if is_bulk { link.bulk() } else { link };
+        let link = if pinned.is_bulk { link.bulk() } else { link };
         let reply = match attempts
-            .attempt(&link, build_request(table, pid, epoch, &id, part, maybe_applied), size)
+            .attempt(
+                &link,
+                build_request(table, pid, epoch, &id, part, maybe_applied, is_continuation),
+                size,
+            )
             .await
         {
             Ok(pb::answer::Kind::Put(reply)) => reply,
@@ -678,6 +726,21 @@ async fn write_part(
             }
         }
     }
+}
+
+async fn pin_link<'a>(
+    shared: &Shared,
+    pin: &'a LinkPin,
+    is_bulk: bool,
+    deadline: Instant,
+) -> Result<PinnedLink<'a>, WriteError> {
+    if let Some(pinned) = pin.try_acquire(is_bulk) {
+        return Ok(pinned);
+    }
+    // A cooperative yield before the write has joined the queue would let a later one pass.
+    let queued = tokio::task::unconstrained(pin.acquire(is_bulk));
+    let pinned = Box::pin(shared.driver.timeout_at(deadline, queued)).await;
+    pinned.ok_or_else(|| WriteError::Refused(Code::Busy.into()))
 }
 
 async fn acquire_request_id<'a>(

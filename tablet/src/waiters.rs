@@ -14,9 +14,9 @@ use tokio::sync::oneshot;
 use crate::admission::WritePermit;
 use crate::batch_queue::{BatchQueue, Batchable};
 
-/// Replies queued for the stream of one session.
+/// Replies queued for the stream of one session, their charge, and whether the client has asked for progress reports.
 #[derive(Default)]
-pub struct Answers(pub pb::SessionAnswer, Option<Charge>);
+pub struct Answers(pub pb::SessionAnswer, Option<Charge>, bool);
 
 /// Answers are charged in steps of this size, so that most small ones touch no shared counter.
 const CHARGE_STEP_BYTES: usize = 4 << 10;
@@ -25,6 +25,18 @@ impl Answers {
     /// Charges all future replies to `account`.
     pub fn charge_to(&mut self, account: &Account) {
         self.1 = Some(account.charge(0).in_transfer(true));
+    }
+
+    /// Sets whether the client understands progress reports. Released clients do not.
+    pub(crate) fn set_reports_progress(&mut self, reports_progress: bool) {
+        self.2 = reports_progress;
+    }
+
+    /// Reports that the write with this call ID is still queued, if the client has asked for progress reports.
+    pub(crate) fn report_queued(&mut self, id: u64) {
+        if self.2 {
+            self.add(|to| to.push(&pb::Answer { id, kind: None }));
+        }
     }
 
     /// Adds replies and charges their size to the account.
@@ -43,7 +55,7 @@ impl Batchable for Answers {
 
     fn take_batch(&mut self) -> Self {
         let next = self.1.as_ref().map(|charge| charge.account().charge(0).in_transfer(true));
-        std::mem::replace(self, Self(pb::SessionAnswer::default(), next))
+        std::mem::replace(self, Self(pb::SessionAnswer::default(), next, self.2))
     }
 }
 
@@ -56,6 +68,14 @@ pub enum Caller {
 }
 
 impl Caller {
+    /// Returns the session and the call ID, or `None` for a unary call.
+    pub(crate) fn session_call(&self) -> Option<(BatchQueue<Answers>, u64)> {
+        match self {
+            Self::Unary(_) => None,
+            Self::Session(queue, id) => Some((queue.clone(), *id)),
+        }
+    }
+
     /// Sends the reply to the caller.
     pub fn answer(self, reply: &pb::PutReply) {
         match self {

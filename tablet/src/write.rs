@@ -163,6 +163,36 @@ impl Request {
             }
         }
     }
+
+    /// Returns the memory that the decoded request takes besides its keys and values.
+    pub(crate) fn decoding_overhead(&self) -> usize {
+        fn allocated<T>(items: &Vec<T>) -> usize {
+            items.capacity() * size_of::<T>()
+        }
+        match self {
+            Self::Put(r) | Self::PutIfNewest(r, _) => {
+                allocated(&r.rows)
+                    + r.rows.iter().map(|row| allocated(&row.dimensions)).sum::<usize>()
+            }
+            Self::Delete(r) => allocated(&r.rows) + allocated(&r.dimensions),
+        }
+    }
+}
+
+/// Queues a write in the inbox. A retry of a write that is already in the log adds nothing to it, and skips the queue.
+pub(crate) fn submit(node: &Node, inbox: &Inbox, request: Request, caller: Caller) {
+    let (key, id) = (request.key(), request.id());
+    let is_in_log = |p: &LocalReplica| {
+        let status = p.dedup.lookup(id.session, id.seq, true);
+        matches!(status, RequestStatus::Pending(_) | RequestStatus::Committed(_))
+    };
+    let skips_queue =
+        request.is_retry() && node.shard(key).partitions.get(&key).is_some_and(is_in_log);
+    if !skips_queue {
+        return inbox.offer(request, caller);
+    }
+    let write = QueuedWrite { bytes: request.bytes(), request, caller, permit: None };
+    node.with_section(key, |section| admit(section, write, &mut None));
 }
 
 /// Handles the writes to one shard until the node stops.
@@ -287,7 +317,8 @@ fn admit(section: &mut Section<'_>, write: QueuedWrite, last_table: &mut Option<
     let metered_table = is_metered.then(|| p.store.table().clone());
     if let Some(table) = &metered_table {
         // The request ID has not been recorded yet, so the client can send the put again.
-        let checked = node.quotas.lock().check(&table.db, bytes, since);
+        let is_continuation = request.put().is_some_and(|put| put.continuation);
+        let checked = node.quotas.lock().check(&table.db, bytes, is_continuation, since);
         if let Err(refusal) = checked {
             return refuse(waiter.caller, &refusal, epoch);
         }

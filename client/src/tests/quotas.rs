@@ -50,8 +50,9 @@ async fn a_put_that_cannot_wait_is_rejected_immediately() {
 
 #[tokio::test]
 async fn a_partly_rejected_put_names_the_stored_partitions() {
-    for rejection in [rate_limited(2 * LONG_TIMEOUT), reject(Code::QuotaExceeded, "", 1)] {
-        let (free, limited) = (Tablet::start(|_| stored(1)), Tablet::start(steps(vec![rejection])));
+    let full = || reject(Code::QuotaExceeded, "", 1);
+    for rejections in [vec![rate_limited(2 * LONG_TIMEOUT)], vec![full(), full()]] {
+        let (free, limited) = (Tablet::start(|_| stored(1)), Tablet::start(steps(rejections)));
         let (client, table, _nameserver) = open(&[&free, &limited]).await;
         let error = client.put(&table, rows(&table)).await.unwrap_err();
         let is_clear = |text: &str| text.contains("quota") && text.contains("their part: 0)");
@@ -77,5 +78,18 @@ async fn a_waiting_put_does_not_delay_a_delete() {
         put = client.put(&table, rows(&table)) => panic!("the put did not wait: {put:?}"),
         deleted = client.delete(&table, 0, b"k", Deletion::default()) => assert!(deleted.is_ok(), "{deleted:?}"),
         () = tokio::time::sleep(LONG_DELAY / 10) => panic!("the delete waits for the put"),
+    }
+}
+
+#[tokio::test]
+async fn the_rest_of_a_partly_stored_put_is_sent_as_a_continuation() {
+    let is_continuation =
+        |call: &pb::Call| matches!(&call.kind, Some(pb::call::Kind::Put(put)) if put.continuation);
+    for rejection in [rate_limited(SHORT_DELAY), reject(Code::QuotaExceeded, "", 1)] {
+        let (free, limited) = (Tablet::start(|_| stored(1)), Tablet::start(steps(vec![rejection])));
+        let (client, table, _nameserver) = open(&[&free, &limited]).await;
+        client.put(&table, rows(&table)).await.unwrap();
+        let flags: Vec<_> = limited.calls.lock().iter().map(is_continuation).collect();
+        assert_eq!(flags, [false, true]);
     }
 }

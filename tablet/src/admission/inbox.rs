@@ -4,16 +4,17 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use stela_types::code::Code;
 use stela_types::ids::{Epoch, PartitionKey};
+use stela_types::schema::Ack;
 use tokio::sync::Notify;
 
 use super::eviction::choose_victim;
-use super::queue::{Conditions, FairQueue, Flight, charge};
+use super::queue::{Conditions, FairQueue, Flight, Size};
 use super::window::PERIOD_MS;
 use crate::node::{Node, shard_of};
 use crate::waiters::{Caller, rejected_write_reply};
@@ -21,6 +22,10 @@ use crate::write::Request;
 
 /// The limit on the total size of writes waiting for admission.
 pub(crate) const MAX_INBOX_BYTES: usize = 64 << 20;
+/// No write occupies more than this, so that the largest request fits and leaves room for other tables.
+const MAX_CHARGE_BYTES: usize = MAX_INBOX_BYTES / 4 * 3;
+/// How often clients are told that their writes are still queued. A client retries after a second without a report.
+const REPORT_INTERVAL: Duration = Duration::from_millis(250);
 /// How often writes that a window holds back are reconsidered, because stalls are detected by the passing of time.
 const BACKLOG_POLL_INTERVAL: Duration = Duration::from_millis(25);
 
@@ -30,6 +35,28 @@ struct ShardQueue {
     writes: Mutex<FairQueue<(Request, Caller)>>,
     /// Notified when a write may have become ready.
     changed: Notify,
+    last_report: Mutex<Option<Instant>>,
+}
+
+impl ShardQueue {
+    /// Tells clients periodically which writes are in an advancing queue, so that they do not send copies.
+    fn report_progress(&self, now: Instant) {
+        let mut last_report = self.last_report.lock();
+        if last_report.is_some_and(|at| now.duration_since(at) < REPORT_INTERVAL) {
+            return;
+        }
+        *last_report = Some(now);
+        drop(last_report);
+        let calls: Vec<_> = self
+            .writes
+            .lock()
+            .advancing()
+            .filter_map(|(_, caller)| caller.session_call())
+            .collect();
+        for (queue, id) in calls {
+            queue.fill(|answers| answers.report_queued(id));
+        }
+    }
 }
 
 /// The queue of writes that are waiting for admission.
@@ -37,6 +64,8 @@ pub struct Inbox {
     shards: Vec<Arc<ShardQueue>>,
     /// The capacity that the queued writes occupy.
     bytes: AtomicUsize,
+    /// Whether windows applied to the last batch.
+    is_shared: AtomicBool,
 }
 
 /// A write that has been taken from the inbox.
@@ -58,7 +87,8 @@ pub(crate) struct WritePermit {
 
 impl WritePermit {
     /// Releases the permit, and lets the window adapt to the write's latency.
-    pub(crate) fn acknowledge(mut self, now: Instant) {
+    pub(crate) fn acknowledge(mut self, level: Ack, now: Instant) {
+        self.flight.level = level;
         self.acknowledged_at = Some(now);
     }
 }
@@ -79,20 +109,28 @@ impl Inbox {
     /// Creates an inbox with one queue per shard.
     #[must_use]
     pub fn new(shards: usize) -> Self {
-        Self { shards: (0..shards).map(|_| Arc::default()).collect(), bytes: AtomicUsize::new(0) }
+        Self {
+            shards: (0..shards).map(|_| Arc::default()).collect(),
+            bytes: AtomicUsize::new(0),
+            is_shared: AtomicBool::new(false),
+        }
     }
 
     /// Queues a write. If the inbox is full, the table that occupies the most of it gets `Busy`, either for this write
     /// or for its newest queued ones.
     pub fn offer(&self, request: Request, caller: Caller) {
         let (key, bytes) = (request.key(), request.bytes());
-        while !self.try_reserve_bytes(charge(bytes)) {
-            if !self.evict_for(key, charge(bytes)) {
+        // A backlog persists only while windows hold it back. Otherwise, a client's whole budget must fit.
+        let is_shared = self.is_shared.load(Ordering::Relaxed);
+        let memory = if is_shared { bytes + request.decoding_overhead() } else { bytes };
+        let size = Size::new(bytes, memory.min(MAX_CHARGE_BYTES));
+        while !self.try_reserve_bytes(size.charge) {
+            if !self.evict_for(key, size.charge) {
                 return reject_as_busy(caller);
             }
         }
         let queue = self.queue_of(key);
-        queue.writes.lock().push(key, bytes, (request, caller));
+        queue.writes.lock().push(key, size, (request, caller));
         queue.changed.notify_one();
     }
 
@@ -113,8 +151,8 @@ impl Inbox {
         let Some(victim) = choose_victim(backlogs, (key, bytes)) else { return false };
         // If the victim's writes have been taken in the meantime, that has made room too.
         let evicted = self.queue_of(victim).writes.lock().evict(victim);
-        if let Some((bytes, (_, caller))) = evicted {
-            self.bytes.fetch_sub(charge(bytes), Ordering::Relaxed);
+        if let Some((size, (_, caller))) = evicted {
+            self.bytes.fetch_sub(size.charge, Ordering::Relaxed);
             reject_as_busy(caller);
         }
         true
@@ -141,6 +179,8 @@ impl Inbox {
         let conditions = Conditions { now, period: node.time.now() / PERIOD_MS, is_shared };
         let batch = queue.writes.lock().take(conditions);
         self.bytes.fetch_sub(batch.charge, Ordering::Relaxed);
+        self.is_shared.store(is_shared, Ordering::Relaxed);
+        queue.report_progress(now);
         if batch.is_full {
             queue.changed.notify_one();
         }
@@ -153,4 +193,33 @@ impl Inbox {
 
 fn reject_as_busy(caller: Caller) {
     caller.answer(&rejected_write_reply(&Code::Busy.into(), "", Epoch(0)));
+}
+
+#[cfg(test)]
+mod tests {
+    use stela_proto::tablet as pb;
+    use tokio::sync::oneshot;
+
+    use super::*;
+
+    /// Returns how many of `count` puts with `rows` tiny rows each fit in an empty inbox.
+    fn accepted(is_shared: bool, count: usize, rows: usize) -> usize {
+        let inbox = Inbox::new(1);
+        inbox.is_shared.store(is_shared, Ordering::Relaxed);
+        let row = pb::Row { dimensions: vec![pb::Dimension::default()], ..Default::default() };
+        let is_accepted = |_: &usize| {
+            let (sender, mut receiver) = oneshot::channel();
+            let put = pb::PutRequest { rows: vec![row.clone(); rows], ..Default::default() };
+            inbox.offer(put.into(), Caller::Unary(sender));
+            receiver.try_recv().is_err()
+        };
+        (0..count).filter(is_accepted).count()
+    }
+
+    #[test]
+    fn a_backlog_that_windows_hold_is_limited_by_its_decoded_size() {
+        assert!(accepted(true, 8, 100_000) < 8);
+        assert_eq!(accepted(false, 8, 100_000), 8);
+        assert_eq!(accepted(true, 2, 600_000), 1);
+    }
 }

@@ -16,6 +16,13 @@ use super::token_bucket::TokenBucket;
 /// The nameserver adapts the shares to the demand within about this many seconds.
 const REDISTRIBUTION_SECONDS: f64 = 1.0;
 
+/// A continuation is admitted into a debt that takes this long to repay. New puts wait for all of it, so the average rate
+/// is unchanged.
+const CONTINUATION_DEBT_DURATION: Duration = Duration::from_secs(2);
+/// After a database has become full, continuations are admitted for this long, and up to this many bytes.
+const STORAGE_GRACE_PERIOD: Duration = Duration::from_secs(5);
+const STORAGE_GRACE_BYTES: usize = 16 << 20;
+
 /// The number of puts that quotas have rejected since the tablet started.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct QuotaRejections {
@@ -33,8 +40,23 @@ pub(crate) struct Quotas {
 #[derive(Debug)]
 struct Grant {
     quota: Quota,
-    is_full: bool,
+    full: Option<Full>,
     rate: Option<RateShare>,
+}
+
+/// The state of a database that has reached its storage quota.
+#[derive(Clone, Copy, Debug)]
+struct Full {
+    since: Instant,
+    /// The bytes of the continuations that have been admitted since then.
+    admitted_bytes: usize,
+}
+
+impl Full {
+    fn admits_continuation(self, now: Instant) -> bool {
+        now.duration_since(self.since) < STORAGE_GRACE_PERIOD
+            && self.admitted_bytes < STORAGE_GRACE_BYTES
+    }
 }
 
 /// This tablet's share of a write rate.
@@ -73,35 +95,51 @@ impl Quotas {
     pub(crate) fn replace(&mut self, grants: &[QuotaGrant], now: Instant) {
         let mut before = std::mem::take(&mut self.databases);
         for grant in grants {
-            let previous = before.remove(&grant.db).and_then(|previous| previous.rate);
+            let (full, previous) =
+                before.remove(&grant.db).map_or((None, None), |old| (old.full, old.rate));
+            let full = grant.full.then(|| full.unwrap_or(Full { since: now, admitted_bytes: 0 }));
             let rate = RateShare::renew(previous, grant.share_bytes_per_second, now);
             let quota = grant.quota.unwrap_or_default().into();
-            self.databases.insert(grant.db.clone(), Grant { quota, is_full: grant.full, rate });
+            self.databases.insert(grant.db.clone(), Grant { quota, full, rate });
         }
     }
 
-    /// Checks whether a new put may be admitted.
+    /// Checks whether a new put may be admitted. A continuation completes a put that other partitions have stored.
     ///
     /// # Errors
     /// Fails if the database is full or exceeds this tablet's share of its write rate.
-    pub(crate) fn check(&mut self, db: &str, bytes: usize, now: Instant) -> Result<(), Refusal> {
-        let Some(Grant { quota, is_full, rate }) = self.databases.get_mut(db) else {
+    pub(crate) fn check(
+        &mut self,
+        db: &str,
+        bytes: usize,
+        is_continuation: bool,
+        now: Instant,
+    ) -> Result<(), Refusal> {
+        let Some(Grant { quota, full, rate }) = self.databases.get_mut(db) else {
             return Ok(());
         };
-        if *is_full {
+        if full.is_some_and(|full| !(is_continuation && full.admits_continuation(now))) {
             self.rejections.storage += 1;
             return Err(quota.storage_error(db));
         }
         let Some(rate) = rate else { return Ok(()) };
         let Some(debt) = rate.bucket.debt(now) else { return Ok(()) };
+        let tolerated = if is_continuation { CONTINUATION_DEBT_DURATION } else { Duration::ZERO };
+        let Some(delay) = rate.repayment_time(debt, *quota).checked_sub(tolerated) else {
+            return Ok(());
+        };
         rate.demand.add(bytes, now);
         self.rejections.rate += 1;
-        Err(quota.rate_error(db, rate.repayment_time(debt, *quota)))
+        Err(quota.rate_error(db, delay))
     }
 
     /// Accounts for an admitted put.
     pub(crate) fn charge(&mut self, db: &str, bytes: usize, now: Instant) {
-        if let Some(rate) = self.databases.get_mut(db).and_then(|grant| grant.rate.as_mut()) {
+        let Some(grant) = self.databases.get_mut(db) else { return };
+        if let Some(full) = &mut grant.full {
+            full.admitted_bytes += bytes;
+        }
+        if let Some(rate) = &mut grant.rate {
             rate.bucket.spend(bytes);
             rate.demand.add(bytes, now);
         }
@@ -137,10 +175,10 @@ mod tests {
     fn a_full_database_rejects_puts_until_its_grant_is_removed() {
         let (mut quotas, now) = (Quotas::default(), Instant::now());
         quotas.replace(&grant(true, 0), now);
-        assert_eq!(quotas.check("db", 1, now).unwrap_err().code, Code::QuotaExceeded);
-        assert_eq!(quotas.check("other", 1, now), Ok(()));
+        assert_eq!(quotas.check("db", 1, false, now).unwrap_err().code, Code::QuotaExceeded);
+        assert_eq!(quotas.check("other", 1, false, now), Ok(()));
         quotas.replace(&[], now);
-        assert_eq!(quotas.check("db", 1, now), Ok(()));
+        assert_eq!(quotas.check("db", 1, false, now), Ok(()));
         assert_eq!(quotas.rejections, QuotaRejections { storage: 1, rate: 0 });
     }
 
@@ -149,12 +187,34 @@ mod tests {
         let (mut quotas, now) = (Quotas::default(), Instant::now());
         quotas.replace(&grant(false, 1000), now);
         assert_eq!(quotas.demands(now), []);
-        assert_eq!(quotas.check("db", 1500, now), Ok(()));
+        assert_eq!(quotas.check("db", 1500, false, now), Ok(()));
         quotas.charge("db", 1500, now);
         quotas.replace(&grant(false, 1000), now);
-        assert_eq!(retry_after(&quotas.check("db", 200, now).unwrap_err()), Some(ms(500)));
+        assert_eq!(retry_after(&quotas.check("db", 200, false, now).unwrap_err()), Some(ms(500)));
         assert_eq!(quotas.demands(now), [WriteDemand { db: "db".into(), bytes_per_second: 1700 }]);
-        assert_eq!(quotas.check("db", 200, now + ms(501)), Ok(()));
+        assert_eq!(quotas.check("db", 200, false, now + ms(501)), Ok(()));
+    }
+
+    #[test]
+    fn continuations_may_add_a_bounded_debt_that_new_puts_repay() {
+        let (mut quotas, now) = (Quotas::default(), Instant::now());
+        quotas.replace(&grant(false, 1000), now);
+        quotas.charge("db", 2000, now);
+        assert_eq!(quotas.check("db", 2000, true, now), Ok(()));
+        quotas.charge("db", 2000, now);
+        assert_eq!(retry_after(&quotas.check("db", 1, true, now).unwrap_err()), Some(ms(1000)));
+        assert_eq!(retry_after(&quotas.check("db", 1, false, now).unwrap_err()), Some(ms(3000)));
+    }
+
+    #[test]
+    fn a_full_database_admits_continuations_for_a_limited_time_and_size() {
+        let (mut quotas, now) = (Quotas::default(), Instant::now());
+        quotas.replace(&grant(true, 0), now);
+        assert_eq!(quotas.check("db", 1, true, now), Ok(()));
+        assert!(quotas.check("db", 1, true, now + STORAGE_GRACE_PERIOD).is_err());
+        quotas.charge("db", STORAGE_GRACE_BYTES, now);
+        quotas.replace(&grant(true, 0), now);
+        assert!(quotas.check("db", 1, true, now).is_err());
     }
 
     #[test]
@@ -162,7 +222,7 @@ mod tests {
         let (mut quotas, now) = (Quotas::default(), Instant::now());
         quotas.replace(&grant(false, 1), now);
         quotas.charge("db", 2001, now);
-        assert_eq!(retry_after(&quotas.check("db", 1, now).unwrap_err()), Some(ms(3000)));
+        assert_eq!(retry_after(&quotas.check("db", 1, false, now).unwrap_err()), Some(ms(3000)));
         assert_eq!(quotas.demands(now + ms(10_000))[0].bytes_per_second, 1990);
     }
 }

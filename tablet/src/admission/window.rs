@@ -1,13 +1,17 @@
 //! The congestion window of one table in one shard: how many bytes may be between admission and acknowledgement.
 //!
 //! A fixed limit would be too high for a slow disk and too low for a distant follower, so the window adapts to the
-//! queueing delay, as in FAST TCP. The lowest recent latency is the *base latency*. The window grows while writes take
-//! less than a target slightly above it, and shrinks while they take longer.
+//! queueing delay, as in FAST TCP. The typical latency without a queue is the *base latency*. The window grows while
+//! writes take less than a target slightly above it, and shrinks while they take longer.
 //!
 //! A standing queue would be mistaken for base latency, and the target would creep up. As in BBR, every window
-//! therefore closes for one round trip per period. Periods follow the cluster time, so all tablets do this together.
+//! therefore closes for a few round trips per period, and only these measure the base latency. Periods follow the cluster
+//! time, so all tablets do this together. Each acknowledgement level has its own base latency.
 
+use std::collections::VecDeque;
 use std::time::{Duration, Instant};
+
+use stela_types::schema::Ack;
 
 pub(super) const MIN_WINDOW_BYTES: usize = 64 << 10;
 const MAX_WINDOW_BYTES: usize = 256 << 20;
@@ -18,16 +22,43 @@ const MAX_GROWTH_FACTOR: f64 = 1.5;
 const QUEUEING_DELAY: Duration = Duration::from_millis(5);
 /// The length of a period, in milliseconds of cluster time.
 pub(super) const PERIOD_MS: u64 = 10_000;
+/// The number of round trips for which the window closes in each period.
+const DRAIN_ROUNDS: u8 = 3;
+/// The base latency is the median of this many drain rounds.
+const BASE_SAMPLES: usize = 5;
+
+/// An estimate of the base latency that one unusually fast or slow write does not change.
+#[derive(Debug, Default)]
+struct BaseLatency {
+    samples: VecDeque<Duration>,
+    median: Duration,
+}
+
+impl BaseLatency {
+    fn add(&mut self, latency: Duration) {
+        self.samples.truncate(BASE_SAMPLES - 1);
+        self.samples.push_front(latency);
+        let mut sorted = Vec::from(self.samples.clone());
+        sorted.sort_unstable();
+        self.median = sorted[(sorted.len() - 1) / 2];
+    }
+
+    fn target(&self) -> Duration {
+        self.median * 3 / 2 + QUEUEING_DELAY
+    }
+}
 
 /// A window that adapts to the latency of acknowledged writes.
 #[derive(Debug)]
 pub(super) struct Window {
     bytes: usize,
     period: u64,
-    /// The lowest latency in the current and in the previous period.
-    lowest: [Option<Duration>; 2],
-    /// The time since which the window is closed to measure the base latency.
-    draining_since: Option<Instant>,
+    /// The base latencies of `ack=all` and `ack=leader`.
+    bases: [BaseLatency; 2],
+    /// The time of the last acknowledgement with `ack=all`.
+    last_replicated: Option<Instant>,
+    /// The number of rounds for which the window stays closed to measure the base latency.
+    drain_rounds: u8,
     round: Round,
 }
 
@@ -35,8 +66,8 @@ pub(super) struct Window {
 #[derive(Debug, Default)]
 struct Round {
     started: Option<Instant>,
-    /// The lowest latency in the round, which ignores outliers and slow partitions.
-    lowest: Option<Duration>,
+    /// The lowest latency of each level in the round, which ignores outliers and slow partitions.
+    lowest: [Option<Duration>; 2],
     /// Whether the window has held back a write.
     was_full: bool,
 }
@@ -46,8 +77,9 @@ impl Default for Window {
         Self {
             bytes: MIN_WINDOW_BYTES,
             period: 0,
-            lowest: [None; 2],
-            draining_since: None,
+            bases: Default::default(),
+            last_replicated: None,
+            drain_rounds: DRAIN_ROUNDS,
             round: Round::default(),
         }
     }
@@ -56,20 +88,19 @@ impl Default for Window {
 impl Window {
     /// Returns the bytes in flight from which no further write is admitted.
     pub(super) fn limit(&self) -> usize {
-        if self.draining_since.is_some() { MIN_WINDOW_BYTES } else { self.bytes }
+        if self.drain_rounds > 0 { MIN_WINDOW_BYTES } else { self.bytes }
     }
 
     /// Returns the latency that the window aims for.
     pub(super) fn target_latency(&self) -> Duration {
-        let base = self.lowest.into_iter().flatten().min().unwrap_or_default();
-        base * 3 / 2 + QUEUEING_DELAY
+        self.bases[0].target().max(self.bases[1].target())
     }
 
     /// Starts a new measurement of the base latency if the period has changed.
     pub(super) fn enter_period(&mut self, period: u64, now: Instant) {
         if std::mem::replace(&mut self.period, period) != period {
-            self.lowest = [None, self.lowest[0]];
-            self.draining_since = Some(now);
+            self.drain_rounds = DRAIN_ROUNDS;
+            self.round = Round { started: Some(now), ..Round::default() };
         }
     }
 
@@ -78,25 +109,33 @@ impl Window {
         self.round.was_full = true;
     }
 
-    pub(super) fn on_acknowledged(&mut self, admitted_at: Instant, now: Instant) {
-        let latency = now.duration_since(admitted_at);
-        let lower = |known: Option<Duration>| known.map_or(latency, |known| known.min(latency));
-        self.lowest[0] = Some(lower(self.lowest[0]));
-        let lowest_in_round = lower(self.round.lowest);
-        self.round.lowest = Some(lowest_in_round);
-        if self.draining_since.or(self.round.started).is_some_and(|since| admitted_at < since) {
+    pub(super) fn on_acknowledged(&mut self, level: Ack, admitted_at: Instant, now: Instant) {
+        // Replicated writes measure the whole pipeline, so the faster ones must not end their rounds.
+        let is_recent = |at: Instant| now.duration_since(at) < self.bases[0].target() * 2;
+        if level == Ack::All {
+            self.last_replicated = Some(now);
+        } else if self.last_replicated.is_some_and(is_recent) {
             return;
         }
-        if self.draining_since.take().is_none() {
-            self.adjust(lowest_in_round);
+        let (at, latency) = (usize::from(level == Ack::Leader), now.duration_since(admitted_at));
+        let lowest = self.round.lowest[at].map_or(latency, |known| known.min(latency));
+        self.round.lowest[at] = Some(lowest);
+        if self.round.started.is_some_and(|since| admitted_at < since) {
+            return;
+        }
+        if self.drain_rounds > 0 || self.bases[at].samples.is_empty() {
+            self.drain_rounds = self.drain_rounds.saturating_sub(1);
+            self.bases[at].add(latency);
+        } else {
+            self.adjust(self.bases[at].target(), lowest);
         }
         self.round = Round { started: Some(now), ..Round::default() };
     }
 
     /// Moves halfway to the size that would meet the target. A full step would oscillate, because the latency reflects
     /// the size of the previous round.
-    fn adjust(&mut self, latency: Duration) {
-        let ratio = self.target_latency().as_secs_f64() / latency.as_secs_f64();
+    fn adjust(&mut self, target: Duration, latency: Duration) {
+        let ratio = target.as_secs_f64() / latency.as_secs_f64();
         let factor = f64::midpoint(1.0, ratio).min(MAX_GROWTH_FACTOR);
         let wanted = (self.bytes as f64 * factor) as usize + ADDITIVE_INCREASE_BYTES;
         // A window that is not used up has not shown that a larger one would be harmless.
@@ -126,7 +165,11 @@ mod tests {
                 window.mark_full();
             }
             elapsed += latency(window.limit());
-            window.on_acknowledged(admitted_at, start + elapsed);
+            // An occasional write that only the leader acknowledges must make no difference.
+            if elapsed.as_millis().is_multiple_of(7) {
+                window.on_acknowledged(Ack::Leader, admitted_at, admitted_at + ms(1));
+            }
+            window.on_acknowledged(Ack::All, admitted_at, start + elapsed);
         }
         largest
     }
@@ -146,6 +189,15 @@ mod tests {
     fn the_window_fills_a_link_with_high_latency() {
         let delay = transfer_time(settled_window(true, |bytes| ms(100).max(transfer_time(bytes))));
         assert!(ms(100) < delay && delay < ms(200), "{delay:?}");
+    }
+
+    #[test]
+    fn occasional_fast_syncs_do_not_shrink_the_window() {
+        let syncs = std::cell::Cell::new(0_u32);
+        let sync =
+            || if syncs.replace(syncs.get() + 1).is_multiple_of(20) { ms(2) } else { ms(15) };
+        let delay = transfer_time(settled_window(true, |bytes| sync() + transfer_time(bytes)));
+        assert!(ms(10) < delay && delay < ms(25), "{delay:?}");
     }
 
     #[test]

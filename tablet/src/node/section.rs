@@ -257,7 +257,7 @@ impl Host for Section<'_> {
                 writes.add(now.saturating_duration_since(waiter.admitted_at));
                 waiter.caller.answer(existed.as_ref().unwrap_or(&answer));
                 if let Some(permit) = waiter.permit {
-                    permit.acknowledge(now);
+                    permit.acknowledge(waiter.level, now);
                 }
             }
         }

@@ -171,7 +171,7 @@ impl Service {
         }
         let request = message;
         let (sender, receiver) = oneshot::channel();
-        self.inbox.offer(request, Caller::Unary(sender));
+        crate::write::submit(&self.node, &self.inbox, request, Caller::Unary(sender));
         receiver
             .await
             .map(Response::new)

@@ -22,7 +22,7 @@ use crate::batch_queue::BatchQueue;
 use crate::node::Node;
 use crate::read_latency::{READ_KIND_COUNT, ReadKind};
 use crate::waiters::{Answers, Caller, rejected_write_reply};
-use crate::write::{Inbox, Request};
+use crate::write::{Inbox, Request, submit};
 
 /// The memory that a waiting read takes besides its request.
 const TASK_BYTES: usize = 2 << 10;
@@ -44,6 +44,7 @@ pub(super) fn serve(
 ) -> BoxStream<'static, Result<pb::SessionAnswer, Status>> {
     let queue = BatchQueue::<Answers>::default();
     queue.fill(|answers| answers.charge_to(&account));
+    queue.fill(|answers| answers.set_reports_progress(reports_progress));
     let (end, ended) = oneshot::channel();
     // The last message to a client that sent an invalid frame.
     let last = futures::stream::once(ended).filter_map(async |reason| reason.ok().map(Err));
@@ -185,16 +186,16 @@ fn serve_call(
     caller: Option<&guard::Caller>,
     call: pb::Call,
 ) -> Option<ReadKind> {
-    let SessionReadContext { queue, id, .. } = reads;
+    let SessionReadContext { node, queue, id, .. } = reads;
     match call.kind {
         Some(call::Kind::Put(r)) => {
-            inbox.offer(Request::Put(r), Caller::Session(queue.clone(), id))
+            submit(node, inbox, Request::Put(r), Caller::Session(queue.clone(), id))
         }
         Some(call::Kind::PutIfNewest(r)) => {
-            inbox.offer(r.into(), Caller::Session(queue.clone(), id))
+            submit(node, inbox, r.into(), Caller::Session(queue.clone(), id))
         }
         Some(call::Kind::Delete(r)) => {
-            inbox.offer(Request::Delete(r), Caller::Session(queue.clone(), id))
+            submit(node, inbox, Request::Delete(r), Caller::Session(queue.clone(), id))
         }
         Some(call::Kind::Get(r)) => return reads.serve(r),
         Some(call::Kind::Scan(r)) => return reads.serve(r),

@@ -16,6 +16,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Instant;
 
 use stela_types::ids::{PartitionKey, TableId};
+use stela_types::schema::Ack;
 
 use self::table::TableQueue;
 
@@ -26,9 +27,19 @@ const SHARED_BATCH_BYTES: usize = 512 << 10;
 /// A queued write occupies at least this much of the inbox, which also limits the number of writes.
 const MIN_CHARGE_BYTES: usize = 1 << 10;
 
-/// Returns how much of the inbox's capacity a write of this size occupies.
-pub(super) fn charge(bytes: usize) -> usize {
-    bytes.max(MIN_CHARGE_BYTES)
+/// The size of a queued write.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Size {
+    /// The bytes that count against turns and windows.
+    bytes: usize,
+    /// The capacity that the write occupies in the inbox.
+    pub(super) charge: usize,
+}
+
+impl Size {
+    pub(super) fn new(bytes: usize, memory: usize) -> Self {
+        Self { bytes: bytes.max(1), charge: memory.max(MIN_CHARGE_BYTES) }
+    }
 }
 
 /// The state of the tablet when a batch is taken.
@@ -47,6 +58,8 @@ pub(super) struct Flight {
     pub(super) key: PartitionKey,
     pub(super) bytes: usize,
     pub(super) admitted_at: Instant,
+    /// The level at which the write was acknowledged.
+    pub(super) level: Ack,
 }
 
 /// The writes for one critical section.
@@ -81,12 +94,12 @@ impl<T> FairQueue<T> {
         self.len == 0
     }
 
-    pub(super) fn push(&mut self, key: PartitionKey, bytes: usize, write: T) {
+    pub(super) fn push(&mut self, key: PartitionKey, size: Size, write: T) {
         let table = self.tables.entry(key.tid).or_default();
         if !table.has_backlog() {
             self.ready.push_back(key.tid);
         }
-        table.push(key.pid, bytes.max(1), write);
+        table.push(key.pid, size, write);
         self.len += 1;
     }
 
@@ -127,6 +140,11 @@ impl<T> FairQueue<T> {
         }
     }
 
+    /// Returns the queued writes of the tables that have advanced since the last call, except in stalled partitions.
+    pub(super) fn advancing(&mut self) -> impl Iterator<Item = &T> {
+        self.tables.values_mut().flat_map(TableQueue::advancing)
+    }
+
     /// Returns the capacity that the queued writes of each partition occupy.
     pub(super) fn backlogs(&self) -> impl Iterator<Item = (PartitionKey, usize)> {
         let tables = self.ready.iter().filter_map(|tid| self.tables.get_key_value(tid));
@@ -136,7 +154,7 @@ impl<T> FairQueue<T> {
     }
 
     /// Removes the newest queued write of a partition, and returns it with its size.
-    pub(super) fn evict(&mut self, key: PartitionKey) -> Option<(usize, T)> {
+    pub(super) fn evict(&mut self, key: PartitionKey) -> Option<(Size, T)> {
         let table = self.tables.get_mut(&key.tid)?;
         let evicted = table.evict(key.pid)?;
         self.len -= 1;

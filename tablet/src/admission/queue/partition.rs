@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use super::charge;
+use super::Size;
 
 /// The time without an acknowledgement after which a partition is [`Progress::Stalled`], on a fast pipeline.
 pub(super) const STALL_TIMEOUT: Duration = Duration::from_millis(100);
@@ -26,7 +26,7 @@ pub(super) enum Progress {
 /// The state of one partition.
 pub(super) struct PartitionQueue<T> {
     /// The queued writes with their sizes, oldest first.
-    writes: VecDeque<(usize, T)>,
+    writes: VecDeque<(Size, T)>,
     /// The capacity that the queued writes occupy in the inbox.
     pub(super) charge: usize,
     /// The size of the writes in flight.
@@ -66,17 +66,21 @@ impl<T> PartitionQueue<T> {
         if self.progress == Progress::Normal { self.in_flight } else { 0 }
     }
 
-    pub(super) fn push(&mut self, bytes: usize, write: T) {
-        self.charge += charge(bytes);
-        self.writes.push_back((bytes, write));
+    pub(super) fn push(&mut self, size: Size, write: T) {
+        self.charge += size.charge;
+        self.writes.push_back((size, write));
     }
 
-    pub(super) fn pop_oldest(&mut self) -> Option<(usize, T)> {
-        self.writes.pop_front().inspect(|(bytes, _)| self.charge -= charge(*bytes))
+    pub(super) fn writes(&self) -> impl Iterator<Item = &T> {
+        self.writes.iter().map(|(_, write)| write)
     }
 
-    pub(super) fn pop_newest(&mut self) -> Option<(usize, T)> {
-        self.writes.pop_back().inspect(|(bytes, _)| self.charge -= charge(*bytes))
+    pub(super) fn pop_oldest(&mut self) -> Option<(Size, T)> {
+        self.writes.pop_front().inspect(|(size, _)| self.charge -= size.charge)
+    }
+
+    pub(super) fn pop_newest(&mut self) -> Option<(Size, T)> {
+        self.writes.pop_back().inspect(|(size, _)| self.charge -= size.charge)
     }
 
     /// Frees the memory that a past backlog has left.

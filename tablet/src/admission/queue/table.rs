@@ -7,9 +7,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
 use stela_types::ids::{PartitionId, PartitionKey, TableId};
+use stela_types::schema::Ack;
 
 use super::partition::{PartitionQueue, Progress};
-use super::{Batch, Conditions, Flight, charge};
+use super::{Batch, Conditions, Flight, Size};
 use crate::admission::window::Window;
 
 /// The bytes that a table may take per turn. A larger write is paid for by skipping turns.
@@ -28,6 +29,8 @@ pub(super) struct TableQueue<T> {
     window: Window,
     window_usage: usize,
     last_progress_check: Option<Instant>,
+    /// Whether a write has left since the last call of [`Self::advancing`].
+    has_advanced: bool,
 }
 
 impl<T> Default for TableQueue<T> {
@@ -39,6 +42,7 @@ impl<T> Default for TableQueue<T> {
             window: Window::default(),
             window_usage: 0,
             last_progress_check: None,
+            has_advanced: false,
         }
     }
 }
@@ -56,12 +60,21 @@ impl<T> TableQueue<T> {
         self.ready.iter().filter_map(|pid| Some((*pid, self.partitions.get(pid)?.charge)))
     }
 
-    pub(super) fn push(&mut self, pid: PartitionId, bytes: usize, write: T) {
+    pub(super) fn advancing(&mut self) -> impl Iterator<Item = &T> {
+        let has_advanced = std::mem::take(&mut self.has_advanced);
+        let partitions = self
+            .partitions
+            .values()
+            .filter(move |p| has_advanced && p.progress == Progress::Normal);
+        partitions.flat_map(PartitionQueue::writes)
+    }
+
+    pub(super) fn push(&mut self, pid: PartitionId, size: Size, write: T) {
         let partition = self.partitions.entry(pid).or_default();
         if !partition.has_backlog() {
             self.ready.push_back(pid);
         }
-        partition.push(bytes, write);
+        partition.push(size, write);
     }
 
     /// Moves one turn's writes into `batch`. Returns whether another turn may yield more.
@@ -104,7 +117,8 @@ impl<T> TableQueue<T> {
                 Progress::Stalled if conditions.is_shared => break,
                 _ => {}
             }
-            let Some((bytes, write)) = partition.pop_oldest() else { break };
+            let Some((Size { bytes, charge }, write)) = partition.pop_oldest() else { break };
+            self.has_advanced = true;
             if conditions.is_shared {
                 if partition.in_flight == 0 {
                     partition.last_progress = Some(conditions.now);
@@ -115,8 +129,10 @@ impl<T> TableQueue<T> {
             }
             self.credit -= bytes.cast_signed();
             batch.bytes += bytes;
-            batch.charge += charge(bytes);
-            batch.writes.push((Flight { key, bytes, admitted_at: conditions.now }, write));
+            batch.charge += charge;
+            batch
+                .writes
+                .push((Flight { key, bytes, admitted_at: conditions.now, level: Ack::All }, write));
         }
         if partition.has_backlog() {
             self.ready.push_back(key.pid);
@@ -142,7 +158,7 @@ impl<T> TableQueue<T> {
         partition.in_flight -= flight.bytes;
         if let Some(now) = acknowledged_at {
             (partition.last_progress, partition.is_known) = (Some(now), true);
-            self.window.on_acknowledged(flight.admitted_at, now);
+            self.window.on_acknowledged(flight.level, flight.admitted_at, now);
         }
         if acknowledged_at.is_some() || partition.in_flight == 0 {
             partition.progress = Progress::Normal;
@@ -153,7 +169,7 @@ impl<T> TableQueue<T> {
         }
     }
 
-    pub(super) fn evict(&mut self, pid: PartitionId) -> Option<(usize, T)> {
+    pub(super) fn evict(&mut self, pid: PartitionId) -> Option<(Size, T)> {
         let partition = self.partitions.get_mut(&pid)?;
         let evicted = partition.pop_newest()?;
         if !partition.has_backlog() {

@@ -27,7 +27,7 @@ impl Fixture {
 
     fn push(&mut self, (tid, pid): (u32, u32), count: usize, bytes: usize) {
         for _ in 0..count {
-            self.queue.push(PartitionKey::new(tid, pid), bytes, self.pushed);
+            self.queue.push(PartitionKey::new(tid, pid), Size::new(bytes, bytes), self.pushed);
             self.pushed += 1;
         }
     }
@@ -117,6 +117,16 @@ fn rejected_writes_free_the_window_and_leave_no_state() {
         fixture.queue.finish(taken[0].0, None);
     }
     assert!(fixture.queue.tables.is_empty());
+}
+
+#[test]
+fn only_the_writes_of_an_advancing_queue_are_reported() {
+    let mut fixture = Fixture::new();
+    fixture.push((1, 0), 3, BULK_BYTES);
+    fixture.take(true);
+    assert!(fixture.queue.advancing().eq(&[1, 2]));
+    fixture.take(true);
+    assert_eq!(fixture.queue.advancing().count(), 0);
 }
 
 proptest! {

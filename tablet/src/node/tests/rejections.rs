@@ -166,3 +166,29 @@ async fn unappliable_entry_is_distinguished_from_corruption() {
     drop(shard);
     assert_eq!(observe(&run.node, KEY, &["k"]).rows.len(), 1);
 }
+
+#[tokio::test]
+async fn a_retry_of_a_logged_write_skips_the_inbox() {
+    let dir = tempfile::tempdir().unwrap();
+    let run = Running::on(Disk::recording(Arc::new(Recorder::new())), dir.path());
+    run.lead(KEY, 1).await;
+    let rows = || vec![row("k", 1, b"v")];
+    let offset = run.request(KEY, (7, 1), rows()).await;
+    let target = Some(pb::Target { tid: KEY.tid.0, pid: KEY.pid.0, epoch: 0 });
+    // Nothing drains this inbox.
+    let inbox = Inbox::new(1);
+    let retry = |seq| {
+        let put = pb::PutRequest {
+            target,
+            session: 7,
+            seq,
+            rows: rows(),
+            again: true,
+            ..Default::default()
+        };
+        let (sender, mut receiver) = oneshot::channel();
+        write::submit(&run.node, &inbox, put.into(), Caller::Unary(sender));
+        receiver.try_recv().ok().map(|reply| reply.offset)
+    };
+    assert_eq!((retry(1), retry(2)), (Some(offset), None));
+}
