@@ -1,4 +1,5 @@
-//! Notices how operations end, so that the planner does not repeat a move that failed or that an operator canceled.
+//! Notices how operations end, so that the planner neither repeats a move that failed or that an operator canceled, nor
+//! reverses one that relieved a tablet.
 //!
 //! Everything follows from the applied state. Planning itself has no effects, because the controller plans twice per
 //! pass and may never propose the result.
@@ -8,6 +9,7 @@ use std::time::Duration;
 
 use stela_common::clock::Millis;
 use stela_meta_state::op::{CANCELED_BY_OPERATOR, OpKind, OpStatus};
+use stela_meta_state::placement::SHED_LOAD_PERCENT;
 use stela_meta_state::plan::Observed;
 use stela_meta_state::state::State;
 use stela_types::ids::{OpId, PartitionKey, TabletId};
@@ -20,6 +22,11 @@ const FAILED_SWITCH_PAUSE: Duration = Duration::from_secs(60);
 /// A tablet to which a copy has failed gets no new copy of that partition for this long.
 const FAILED_COPY_PAUSE: Duration = Duration::from_secs(300);
 
+/// A tablet does not get back a leader that it has shed for this long, unless its load falls below `IDLE_LOAD_PERCENT`.
+const SHED_PAUSE: Duration = Duration::from_secs(3_600);
+/// The load below which a tablet may lead again what it has shed.
+const IDLE_LOAD_PERCENT: u32 = 25;
+
 /// The operations that this controller has seen.
 #[derive(Debug, Default)]
 pub(super) struct RecentOperations {
@@ -28,6 +35,8 @@ pub(super) struct RecentOperations {
     open: BTreeSet<OpId>,
     /// The end of the pause of each partition.
     paused: BTreeMap<PartitionKey, Millis>,
+    /// The end of the pause of each tablet that has shed a partition.
+    shed: BTreeMap<(PartitionKey, TabletId), Millis>,
     /// The end of the pause of each target of a failed copy.
     failed_copies: BTreeMap<(PartitionKey, TabletId), Millis>,
     switches_resume_at: Option<Millis>,
@@ -70,6 +79,15 @@ impl RecentOperations {
             {
                 self.failed_copies.insert((op.key, to), now.plus(FAILED_COPY_PAUSE));
             }
+            if is_switch
+                && op.maintains
+                && op.status == OpStatus::Done
+                && let Some(from) =
+                    state.partitions.get(&op.key).and_then(|p| p.history.last()?.surrendered)
+                && observed.loads.get(&from).is_some_and(|load| *load >= SHED_LOAD_PERCENT)
+            {
+                self.shed.insert((op.key, from), now.plus(SHED_PAUSE));
+            }
             // A switch to a replica that was never copied fails without having delayed anything.
             let had_target =
                 || state.partitions.get(&op.key).is_some_and(|p| p.replica(op.tablet).is_some());
@@ -79,6 +97,11 @@ impl RecentOperations {
             !op.status.is_final()
         });
         self.paused.retain(|_, until| now < *until);
+        let is_busy = |tablet: &TabletId| {
+            observed.loads.get(tablet).is_some_and(|load| *load >= IDLE_LOAD_PERCENT)
+        };
+        self.shed.retain(|(_, tablet), until| now < *until && is_busy(tablet));
+        observed.shed = self.shed.keys().copied().collect();
         self.failed_copies.retain(|_, until| now < *until);
         observed.failed_copies = self.failed_copies.keys().copied().collect();
         self.switches_resume_at.take_if(|at| *at <= now);

@@ -93,6 +93,8 @@ pub struct VolatileState {
     recent_operations: RecentOperations,
     next_accounting_at: Millis,
     next_rebalance_at: Millis,
+    /// The operation counter when the planner last found nothing to move.
+    balanced_at_op: Option<u64>,
     /// The running operations, with the time when this nameserver first saw each.
     ops: BTreeMap<OpId, Millis>,
     /// The unfinished jobs, with their last progress and its time.
@@ -153,6 +155,7 @@ impl VolatileState {
             recent_operations: RecentOperations::default(),
             next_accounting_at: now.plus(ACCOUNTING_INTERVAL),
             next_rebalance_at: now,
+            balanced_at_op: None,
             ops: BTreeMap::new(),
             jobs: BTreeMap::new(),
             health: HealthHistory::default(),
@@ -379,6 +382,7 @@ impl VolatileState {
             commands.is_empty() && state.partitions.values().all(|p| p.queue.is_empty());
         if self.observed.settled && is_balanced {
             self.next_rebalance_at = now.plus(REBALANCE_INTERVAL);
+            self.balanced_at_op = Some(state.counters.op);
         }
         self.drains = plan::drains(state, &self.observed);
         self.update_blocked(obstacles, now);
@@ -527,6 +531,7 @@ impl VolatileState {
             |id: &TabletId, run| self.observed.known.get(id).is_some_and(|(by, _)| *by == run);
         self.observed.awaits_reports =
             state.tablets.iter().any(|(id, t)| t.healthy && !has_reported(id, t.incarnation));
+        self.observed.at_rest = self.balanced_at_op == Some(state.counters.op);
         let events = self.recent_operations.update(state, &mut self.observed, now);
         if events.leader_moved {
             self.usage.record_leader_move(now);

@@ -15,6 +15,9 @@ const MOVED_FRACTION: f64 = 0.75;
 /// even out the number of replicas.
 const SIGNIFICANT_FRACTION: f64 = 0.125;
 
+/// At rest, the target of a move counts as this much fuller, and a replica as this much less significant.
+const AT_REST_MARGIN: f64 = 1.04;
+
 /// The imbalance that is not worth moving data for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Tolerance {
@@ -92,9 +95,11 @@ impl Layout<'_> {
         tolerance: Tolerance,
     ) -> Option<f64> {
         let size = self.partitions[index].size;
-        let gain = self.cost(from, size, -MOVED_FRACTION) - self.cost(to, size, MOVED_FRACTION);
+        let margin = if self.is_at_rest() { AT_REST_MARGIN } else { 1.0 };
+        let gain =
+            self.cost(from, size, -MOVED_FRACTION) - margin * self.cost(to, size, MOVED_FRACTION);
         if gain <= 0.0
-            || self.cost(to, size, 0.0) >= self.cost(from, size, 0.0) * tolerance.factor()
+            || margin * self.cost(to, size, 0.0) >= self.cost(from, size, 0.0) * tolerance.factor()
         {
             return None;
         }
@@ -104,7 +109,7 @@ impl Layout<'_> {
             .weighted(1)
             .iter()
             .zip(totals)
-            .any(|(size, total)| *size >= SIGNIFICANT_FRACTION * total / count as f64);
+            .any(|(size, total)| *size >= margin * SIGNIFICANT_FRACTION * total / count as f64);
         (is_significant || count >= self.tablets[to].replicas.len() + 2).then_some(gain)
     }
 }

@@ -82,6 +82,9 @@ impl Headroom {
     /// Moves that can wait leave this headroom.
     pub(super) const AMPLE: Self =
         Self { memory_percent: 80, reserve_percent: 200, data_percent: 25 };
+    /// Moves that can wait leave this headroom if they end a period of rest.
+    pub(super) const AMPLE_AT_REST: Self =
+        Self { memory_percent: 77, reserve_percent: 250, data_percent: 30 };
 }
 
 impl Resources {

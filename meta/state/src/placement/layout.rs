@@ -407,6 +407,12 @@ impl<'a> Layout<'a> {
         }
     }
 
+    /// Returns whether a move must be clearly worthwhile, because it would end a period of rest. Without this
+    /// hysteresis, sizes that fluctuate around a threshold would start moves.
+    pub(super) fn is_at_rest(&self) -> bool {
+        self.initiator == Initiator::Cluster && self.conditions.observed.at_rest
+    }
+
     pub(super) fn table_of(&self, index: PartitionIndex) -> &TableModel {
         &self.tables[self.partitions[index].table]
     }

@@ -29,7 +29,7 @@ impl Layout<'_> {
         partition.is_movable() && !partition.pinned && self.tablets[partition.leader].healthy
     }
 
-    /// Returns the followers that are fit to lead, and as suitable as the current leader.
+    /// Returns the followers that are fit to lead, as suitable as the current leader, and have not shed the partition.
     pub(super) fn peers_of_leader(
         &self,
         index: PartitionIndex,
@@ -37,7 +37,14 @@ impl Layout<'_> {
         let (partition, table) = (&self.partitions[index], self.table_of(index));
         let current = self.suitability(table, partition.leader);
         partition.successors().filter(move |next| {
-            current.impairment == Impairment::None && self.suitability(table, *next) == current
+            current.impairment == Impairment::None
+                && self.suitability(table, *next) == current
+                && (self.initiator == Initiator::Operator
+                    || !self
+                        .conditions
+                        .observed
+                        .shed
+                        .contains(&(partition.key, self.tablets[*next].id)))
         })
     }
 

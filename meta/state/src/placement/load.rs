@@ -5,7 +5,8 @@
 //! rows with fewer and larger batches.
 //!
 //! Invariants: nothing moves until the loads have been measured since the last move. Other leader moves keep their
-//! target well below the threshold for shedding, so leaders do not move back and forth.
+//! target well below the threshold for shedding, so leaders do not move back and forth. Because the
+//! load of a partition is only an estimate, a tablet also does not get back what it has shed while it stays busy.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -14,7 +15,7 @@ use super::layout::{Layout, PartitionIndex, TabletIndex};
 use super::targets::ordered;
 
 /// The load, as a percentage of thread time, at which a tablet sheds leaders.
-const SHED_LOAD_PERCENT: f64 = 70.0;
+pub const SHED_LOAD_PERCENT: u32 = 70;
 /// Shedding starts only if it lowers the highest of the two loads by this many percentage points, or more.
 const MIN_LOAD_GAP_PERCENT: f64 = 10.0;
 /// The load up to which a tablet receives leaders to even out their number.
@@ -106,7 +107,7 @@ impl Loads {
     ) -> bool {
         let from = layout.partitions[index].leader;
         let source = self.tablets[from].expected - self.load_on(layout, index, from);
-        self.is_idle(layout, index)
+        self.share(layout, index) == 0.0
             || self.load_with(layout, index, to) <= BALANCE_LOAD_PERCENT.max(source)
     }
 
@@ -131,7 +132,10 @@ impl Layout<'_> {
             return;
         }
         let mut overloaded: Vec<TabletIndex> = (0..self.tablets.len())
-            .filter(|t| self.tablets[*t].healthy && loads.tablets[*t].expected >= SHED_LOAD_PERCENT)
+            .filter(|t| {
+                self.tablets[*t].healthy
+                    && loads.tablets[*t].expected >= f64::from(SHED_LOAD_PERCENT)
+            })
             .collect();
         // A tablet of an earlier version does not report which partitions cause its load, so a busy one could move on
         // endlessly. Only consolidated leaders must be shed in any case.

@@ -34,6 +34,7 @@ pub use self::capacity::Resources;
 pub(crate) use self::conditions::{Conditions, Impairment, LeaderCount};
 pub use self::create::place;
 pub(crate) use self::layout::{Initiator, Layout};
+pub use self::load::SHED_LOAD_PERCENT;
 pub use self::safety::{TableSafety, locality_of, table_safety, table_survival};
 
 /// The subject of a [`Move`].

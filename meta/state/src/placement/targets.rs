@@ -24,9 +24,10 @@ pub(super) enum Purpose {
 }
 
 impl Purpose {
-    fn headroom(self) -> Headroom {
+    fn headroom(self, at_rest: bool) -> Headroom {
         match self {
             Self::Removal => Headroom::MINIMAL,
+            Self::Relief | Self::Repair if at_rest => Headroom::AMPLE_AT_REST,
             Self::Relief | Self::Repair => Headroom::AMPLE,
         }
     }
@@ -74,8 +75,9 @@ impl Layout<'_> {
     pub(super) fn candidates(&self, purpose: Purpose) -> impl Iterator<Item = Candidate> {
         self.tablets.iter().enumerate().filter_map(move |(index, tablet)| {
             let is_fit = purpose == Purpose::Removal || tablet.impairment == Impairment::None;
-            let room =
-                tablet.room(purpose.headroom()).filter(|_| tablet.is_eligible() && is_fit)?;
+            let room = tablet
+                .room(purpose.headroom(self.is_at_rest()))
+                .filter(|_| tablet.is_eligible() && is_fit)?;
             Some(Candidate { tablet: index, room })
         })
     }

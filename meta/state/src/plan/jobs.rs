@@ -92,7 +92,14 @@ impl Pass<'_> {
             | JobKind::PreUpgrade
             | JobKind::PostUpgrade => self.remaining(job) == 0,
         };
-        if open == 0 && is_done() {
+        let mut work = Vec::new();
+        if open < MAX_CONCURRENT_PARTITIONS {
+            let restoring = self.restoring();
+            let waiting = self.state.partitions.keys().filter(|key| restoring.contains(&key.tid));
+            let busy = busy.iter().chain(waiting).copied().collect();
+            work = self.next_work(job, &busy, MAX_CONCURRENT_PARTITIONS - open);
+        }
+        if work.is_empty() && open == 0 && is_done() {
             return end(OpStatus::Done, String::new());
         }
         if job.failed > MAX_FAILED_OPS && job.failed > job.done {
@@ -101,14 +108,8 @@ impl Pass<'_> {
                 format!("{} operations failed: showopstatus", job.failed),
             );
         }
-        if open < MAX_CONCURRENT_PARTITIONS {
-            let restoring = self.restoring();
-            let waiting = self.state.partitions.keys().filter(|key| restoring.contains(&key.tid));
-            let busy = busy.iter().chain(waiting).copied().collect();
-            let work = self.next_work(job, &busy, MAX_CONCURRENT_PARTITIONS - open);
-            if !work.is_empty() {
-                return Some(Command::ContinueJob { job: id, work });
-            }
+        if !work.is_empty() {
+            return Some(Command::ContinueJob { job: id, work });
         }
         // A replacement that the cluster started may do the job's work, or precede it.
         let awaits_copy = || {

@@ -53,6 +53,8 @@ pub struct Observed {
     pub load_shares: BTreeMap<TabletId, BTreeMap<PartitionKey, u32>>,
     /// Whether leaders have moved since the loads were measured.
     pub loads_are_stale: bool,
+    /// The partitions that a tablet has shed because of its load, and must not get back for now.
+    pub shed: BTreeSet<(PartitionKey, TabletId)>,
     /// Whether a healthy tablet has not sent a heartbeat to this controller yet, so that sizes and free space are unknown.
     pub awaits_reports: bool,
     /// The partitions whose automatic move an operator has recently canceled.
@@ -63,6 +65,8 @@ pub struct Observed {
     pub switch_failed: bool,
     /// Whether the cluster is stable: for some time, no tablet has come or gone and no operation has failed.
     pub settled: bool,
+    /// Whether no operation has started since the planner last found nothing to move.
+    pub at_rest: bool,
     /// The epochs whose leader has not started serving in time (R23).
     pub stalled: BTreeSet<(PartitionKey, Epoch)>,
     /// Replicas that were elected and have not served since (R23).

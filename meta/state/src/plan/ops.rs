@@ -136,7 +136,11 @@ impl Pass<'_> {
                 }
                 let led = || self.is_led(key, partition);
                 let needed = || self.reason_to_keep(key, partition, op.tablet).is_some();
-                if self.state.is_alive(partition, to) && led() && !needed() {
+                // If another replica goes offline in this batch, the next pass decides whether the move is still safe.
+                let is_current =
+                    |tablet| self.state.is_healthy(tablet) == self.healthy.contains(&tablet);
+                let is_stable = partition.replicas.iter().all(|replica| is_current(replica.tablet));
+                if self.state.is_alive(partition, to) && is_stable && led() && !needed() {
                     return Some(Command::RemoveReplica { op: id });
                 }
                 await_catch_up(to, Task::SendSnapshot)
