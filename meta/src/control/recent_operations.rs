@@ -19,8 +19,8 @@ const CANCELLATION_PAUSE: Duration = Duration::from_secs(600);
 /// Urgent leader moves are suspended for this long after one has failed, because each attempt delays writes.
 const FAILED_SWITCH_PAUSE: Duration = Duration::from_secs(60);
 
-/// A tablet to which a copy has failed gets no new copy of that partition for this long.
-const FAILED_COPY_PAUSE: Duration = Duration::from_secs(300);
+/// A tablet that ran out of space during a copy gets no new copy of that partition for this long.
+const FAILED_COPY_PAUSE: Duration = Duration::from_secs(120);
 
 /// A tablet does not get back a leader that it has shed for this long, unless its load falls below `IDLE_LOAD_PERCENT`.
 const SHED_PAUSE: Duration = Duration::from_secs(3_600);
@@ -74,8 +74,9 @@ impl RecentOperations {
             if is_canceled_move && op.reason == CANCELED_BY_OPERATOR {
                 self.paused.insert(op.key, now.plus(CANCELLATION_PAUSE));
             }
-            if let Some(to) =
-                op.copies_to().filter(|to| op.status == OpStatus::Failed && state.is_healthy(*to))
+            if let Some(to) = op
+                .copies_to()
+                .filter(|to| op.status == OpStatus::Failed && observed.low_on_space.contains(to))
             {
                 self.failed_copies.insert((op.key, to), now.plus(FAILED_COPY_PAUSE));
             }

@@ -76,6 +76,9 @@ impl Headroom {
     /// Below this headroom a tablet is low on space. Replicas that must leave their tablet may use all space above it.
     pub(super) const MINIMAL: Self =
         Self { memory_percent: 90, reserve_percent: 125, data_percent: 10 };
+    /// Replicas that must leave their tablet leave this headroom if they end a period of rest.
+    pub(super) const MINIMAL_AT_REST: Self =
+        Self { memory_percent: 88, reserve_percent: 150, data_percent: 14 };
     /// With this headroom a tablet that was low on space is relieved.
     pub(super) const RELIEVED: Self =
         Self { memory_percent: 85, reserve_percent: 150, data_percent: 15 };

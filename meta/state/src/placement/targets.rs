@@ -26,6 +26,7 @@ pub(super) enum Purpose {
 impl Purpose {
     fn headroom(self, at_rest: bool) -> Headroom {
         match self {
+            Self::Removal if at_rest => Headroom::MINIMAL_AT_REST,
             Self::Removal => Headroom::MINIMAL,
             Self::Relief | Self::Repair if at_rest => Headroom::AMPLE_AT_REST,
             Self::Relief | Self::Repair => Headroom::AMPLE,

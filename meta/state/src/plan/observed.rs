@@ -59,7 +59,7 @@ pub struct Observed {
     pub awaits_reports: bool,
     /// The partitions whose automatic move an operator has recently canceled.
     pub paused: BTreeSet<PartitionKey>,
-    /// The tablets to which a copy of a partition has recently failed although they were online.
+    /// The tablets that have recently run out of space during a copy of a partition.
     pub failed_copies: BTreeSet<(PartitionKey, TabletId)>,
     /// Whether an automatic leader switch has failed recently.
     pub switch_failed: bool,

@@ -111,10 +111,9 @@ impl Pass<'_> {
 
     /// Returns whether the replica on `tablet` may be removed now.
     pub(super) fn may_remove(&self, key: PartitionKey, tablet: TabletId) -> bool {
-        self.state
-            .partitions
-            .get(&key)
-            .is_none_or(|p| self.reason_to_keep(key, p, tablet).is_none())
+        self.state.partitions.get(&key).is_none_or(|p| {
+            self.state.is_leader_running(p) && self.reason_to_keep(key, p, tablet).is_none()
+        })
     }
 
     /// Returns whether these operations of one partition may be queued: the first one starts immediately, so it must
