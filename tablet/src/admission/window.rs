@@ -13,17 +13,21 @@ use std::time::{Duration, Instant};
 
 use stela_types::schema::Ack;
 
-pub(super) const MIN_WINDOW_BYTES: usize = 64 << 10;
+pub(super) const MIN_WINDOW_BYTES: usize = 32 << 10;
 const MAX_WINDOW_BYTES: usize = 256 << 20;
 /// Each round adds this much, which makes the windows of competing tables converge to the same size.
 const ADDITIVE_INCREASE_BYTES: usize = 4 << 10;
 const MAX_GROWTH_FACTOR: f64 = 1.5;
-/// The queueing delay that is tolerated, in addition to half of the base latency.
-const QUEUEING_DELAY: Duration = Duration::from_millis(5);
+/// The queueing delay that is tolerated, in addition to a quarter of the base latency.
+const QUEUEING_DELAY: Duration = Duration::from_millis(2);
 /// The length of a period, in milliseconds of cluster time.
 pub(super) const PERIOD_MS: u64 = 10_000;
 /// The number of round trips for which the window closes in each period.
 const DRAIN_ROUNDS: u8 = 3;
+/// A new window stays closed for this many rounds, and at least for `FIRST_DRAIN_DURATION`. Its first writes wait behind
+/// those that were admitted before windows applied, and must not determine the base latency.
+const FIRST_DRAIN_ROUNDS: u8 = 8;
+const FIRST_DRAIN_DURATION: Duration = Duration::from_millis(400);
 /// The base latency is the median of this many drain rounds.
 const BASE_SAMPLES: usize = 5;
 
@@ -44,7 +48,7 @@ impl BaseLatency {
     }
 
     fn target(&self) -> Duration {
-        self.median * 3 / 2 + QUEUEING_DELAY
+        self.median * 5 / 4 + QUEUEING_DELAY
     }
 }
 
@@ -59,6 +63,8 @@ pub(super) struct Window {
     last_replicated: Option<Instant>,
     /// The number of rounds for which the window stays closed to measure the base latency.
     drain_rounds: u8,
+    /// The time of the first acknowledgement.
+    first_acknowledged: Option<Instant>,
     round: Round,
 }
 
@@ -66,8 +72,7 @@ pub(super) struct Window {
 #[derive(Debug, Default)]
 struct Round {
     started: Option<Instant>,
-    /// The lowest latency of each level in the round, which ignores outliers and slow partitions.
-    lowest: [Option<Duration>; 2],
+
     /// Whether the window has held back a write.
     was_full: bool,
 }
@@ -79,7 +84,8 @@ impl Default for Window {
             period: 0,
             bases: Default::default(),
             last_replicated: None,
-            drain_rounds: DRAIN_ROUNDS,
+            drain_rounds: FIRST_DRAIN_ROUNDS,
+            first_acknowledged: None,
             round: Round::default(),
         }
     }
@@ -99,7 +105,7 @@ impl Window {
     /// Starts a new measurement of the base latency if the period has changed.
     pub(super) fn enter_period(&mut self, period: u64, now: Instant) {
         if std::mem::replace(&mut self.period, period) != period {
-            self.drain_rounds = DRAIN_ROUNDS;
+            self.drain_rounds = self.drain_rounds.max(DRAIN_ROUNDS);
             self.round = Round { started: Some(now), ..Round::default() };
         }
     }
@@ -118,16 +124,17 @@ impl Window {
             return;
         }
         let (at, latency) = (usize::from(level == Ack::Leader), now.duration_since(admitted_at));
-        let lowest = self.round.lowest[at].map_or(latency, |known| known.min(latency));
-        self.round.lowest[at] = Some(lowest);
+
         if self.round.started.is_some_and(|since| admitted_at < since) {
             return;
         }
         if self.drain_rounds > 0 || self.bases[at].samples.is_empty() {
-            self.drain_rounds = self.drain_rounds.saturating_sub(1);
+            let is_new = now.duration_since(*self.first_acknowledged.get_or_insert(now))
+                < FIRST_DRAIN_DURATION;
+            self.drain_rounds = self.drain_rounds.saturating_sub(1).max(u8::from(is_new));
             self.bases[at].add(latency);
         } else {
-            self.adjust(self.bases[at].target(), lowest);
+            self.adjust(self.bases[at].target(), latency);
         }
         self.round = Round { started: Some(now), ..Round::default() };
     }
@@ -182,7 +189,7 @@ mod tests {
     #[test]
     fn the_queueing_delay_stays_short_and_does_not_creep_up() {
         let delay = transfer_time(settled_window(true, |bytes| ms(2) + transfer_time(bytes)));
-        assert!(ms(4) < delay && delay < ms(10), "{delay:?}");
+        assert!(ms(2) < delay && delay < ms(5), "{delay:?}");
     }
 
     #[test]
@@ -197,11 +204,23 @@ mod tests {
         let sync =
             || if syncs.replace(syncs.get() + 1).is_multiple_of(20) { ms(2) } else { ms(15) };
         let delay = transfer_time(settled_window(true, |bytes| sync() + transfer_time(bytes)));
-        assert!(ms(10) < delay && delay < ms(25), "{delay:?}");
+        assert!(ms(5) < delay && delay < ms(15), "{delay:?}");
     }
 
     #[test]
     fn an_unused_window_does_not_grow() {
         assert_eq!(settled_window(false, |_| ms(2)), MIN_WINDOW_BYTES);
+    }
+
+    #[test]
+    fn a_backlog_from_before_the_window_does_not_raise_the_base_latency() {
+        let (mut window, start) = (Window::default(), Instant::now());
+        let mut now = start;
+        while window.drain_rounds > 0 {
+            let admitted_at = now;
+            now += if now < start + ms(250) { ms(40) } else { ms(4) };
+            window.on_acknowledged(Ack::All, admitted_at, now);
+        }
+        assert_eq!(window.target_latency(), ms(7));
     }
 }
