@@ -50,7 +50,7 @@ fn numbers(writes: &[(Flight, usize)]) -> Vec<usize> {
 #[test]
 fn a_table_that_is_alone_has_no_window() {
     let mut fixture = Fixture::new();
-    fixture.push((1, 0), 160, BULK_BYTES);
+    fixture.push((1, 0), 10 * BATCH_BYTES / BULK_BYTES, BULK_BYTES);
     (0..10).for_each(|_| assert_eq!(fixture.take(false).len(), BATCH_BYTES / BULK_BYTES));
     assert!(fixture.queue.is_empty() && fixture.queue.tables.is_empty());
 }
