@@ -5,8 +5,10 @@
 //! writes take less than a target slightly above it, and shrinks while they take longer.
 //!
 //! A standing queue would be mistaken for base latency, and the target would creep up. As in BBR, every window
-//! therefore closes for a few round trips per period, and only these measure the base latency. Periods follow the cluster
-//! time, so all tablets do this together. Each acknowledgement level has its own base latency.
+//! therefore closes for a few round trips per period. Periods follow the cluster time, so all tablets do this
+//! together. Only rounds with the smallest window raise the base latency. Any series of faster rounds lowers it, because
+//! other windows may have kept the pipeline full during the measurement. Each acknowledgement level has its own base
+//! latency.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -16,10 +18,12 @@ use stela_types::schema::Ack;
 pub(super) const MIN_WINDOW_BYTES: usize = 32 << 10;
 const MAX_WINDOW_BYTES: usize = 256 << 20;
 /// Each round adds this much, which makes the windows of competing tables converge to the same size.
-const ADDITIVE_INCREASE_BYTES: usize = 4 << 10;
-const MAX_GROWTH_FACTOR: f64 = 1.5;
-/// The queueing delay that is tolerated, in addition to a quarter of the base latency.
-const QUEUEING_DELAY: Duration = Duration::from_millis(2);
+const ADDITIVE_INCREASE_BYTES: usize = 1 << 10;
+/// The fraction of the relative error in latency that one round corrects.
+const GAIN: f64 = 0.5;
+const MIN_SHRINK_FACTOR: f64 = 0.5;
+/// The queueing delay that is tolerated, in addition to a tenth of the base latency.
+const QUEUEING_DELAY: Duration = Duration::from_millis(1);
 /// The length of a period, in milliseconds of cluster time.
 pub(super) const PERIOD_MS: u64 = 10_000;
 /// The number of round trips for which the window closes in each period.
@@ -32,7 +36,7 @@ const FIRST_DRAIN_DURATION: Duration = Duration::from_millis(400);
 const BASE_SAMPLES: usize = 5;
 
 /// An estimate of the base latency that one unusually fast or slow write does not change.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 struct BaseLatency {
     samples: VecDeque<Duration>,
     median: Duration,
@@ -48,7 +52,7 @@ impl BaseLatency {
     }
 
     fn target(&self) -> Duration {
-        self.median * 5 / 4 + QUEUEING_DELAY
+        self.median * 11 / 10 + QUEUEING_DELAY
     }
 }
 
@@ -59,6 +63,8 @@ pub(super) struct Window {
     period: u64,
     /// The base latencies of `ack=all` and `ack=leader`.
     bases: [BaseLatency; 2],
+    /// The latencies of the last rounds, whether or not the window was closed.
+    recent: [BaseLatency; 2],
     /// The time of the last acknowledgement with `ack=all`.
     last_replicated: Option<Instant>,
     /// The number of rounds for which the window stays closed to measure the base latency.
@@ -73,6 +79,8 @@ pub(super) struct Window {
 struct Round {
     started: Option<Instant>,
 
+    /// The total latency and the number of the acknowledgements of each level.
+    acknowledged: [(Duration, u32); 2],
     /// Whether the window has held back a write.
     was_full: bool,
 }
@@ -83,6 +91,7 @@ impl Default for Window {
             bytes: MIN_WINDOW_BYTES,
             period: 0,
             bases: Default::default(),
+            recent: Default::default(),
             last_replicated: None,
             drain_rounds: FIRST_DRAIN_ROUNDS,
             first_acknowledged: None,
@@ -125,25 +134,34 @@ impl Window {
         }
         let (at, latency) = (usize::from(level == Ack::Leader), now.duration_since(admitted_at));
 
+        let (total, count) = &mut self.round.acknowledged[at];
+        (*total, *count) = (*total + latency, *count + 1);
+        let latency = *total / *count;
         if self.round.started.is_some_and(|since| admitted_at < since) {
             return;
         }
+        self.recent[at].add(latency);
         if self.drain_rounds > 0 || self.bases[at].samples.is_empty() {
             let is_new = now.duration_since(*self.first_acknowledged.get_or_insert(now))
                 < FIRST_DRAIN_DURATION;
             self.drain_rounds = self.drain_rounds.saturating_sub(1).max(u8::from(is_new));
             self.bases[at].add(latency);
         } else {
+            if self.bytes == MIN_WINDOW_BYTES {
+                self.bases[at].add(latency);
+            } else if self.recent[at].median < self.bases[at].median {
+                self.bases[at] = self.recent[at].clone();
+            }
             self.adjust(self.bases[at].target(), latency);
         }
         self.round = Round { started: Some(now), ..Round::default() };
     }
 
-    /// Moves halfway to the size that would meet the target. A full step would oscillate, because the latency reflects
-    /// the size of the previous round.
+    /// Changes the size in proportion to the relative error, so that the mean latency meets the target however much the
+    /// latency varies. A full step would oscillate, because the latency reflects the size of the previous round.
     fn adjust(&mut self, target: Duration, latency: Duration) {
-        let ratio = target.as_secs_f64() / latency.as_secs_f64();
-        let factor = f64::midpoint(1.0, ratio).min(MAX_GROWTH_FACTOR);
+        let error = 1.0 - latency.as_secs_f64() / target.as_secs_f64();
+        let factor = (1.0 + GAIN * error).max(MIN_SHRINK_FACTOR);
         let wanted = (self.bytes as f64 * factor) as usize + ADDITIVE_INCREASE_BYTES;
         // A window that is not used up has not shown that a larger one would be harmless.
         let max = if self.round.was_full { MAX_WINDOW_BYTES } else { self.bytes };
@@ -189,7 +207,7 @@ mod tests {
     #[test]
     fn the_queueing_delay_stays_short_and_does_not_creep_up() {
         let delay = transfer_time(settled_window(true, |bytes| ms(2) + transfer_time(bytes)));
-        assert!(ms(2) < delay && delay < ms(5), "{delay:?}");
+        assert!(ms(1) < delay && delay < ms(3), "{delay:?}");
     }
 
     #[test]
@@ -204,7 +222,7 @@ mod tests {
         let sync =
             || if syncs.replace(syncs.get() + 1).is_multiple_of(20) { ms(2) } else { ms(15) };
         let delay = transfer_time(settled_window(true, |bytes| sync() + transfer_time(bytes)));
-        assert!(ms(5) < delay && delay < ms(15), "{delay:?}");
+        assert!(ms(2) < delay && delay < ms(8), "{delay:?}");
     }
 
     #[test]
@@ -221,6 +239,6 @@ mod tests {
             now += if now < start + ms(250) { ms(40) } else { ms(4) };
             window.on_acknowledged(Ack::All, admitted_at, now);
         }
-        assert_eq!(window.target_latency(), ms(7));
+        assert_eq!(window.target_latency(), Duration::from_micros(5_400));
     }
 }
