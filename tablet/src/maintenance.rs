@@ -60,7 +60,7 @@ pub async fn tick(node: Arc<Node>) {
         let check_replicas = now.since(last_check) >= REPLICA_CHECK_INTERVAL;
         if check_replicas {
             last_check = now;
-            node.sync_latency.lock().sample(node.log.sync_totals(), now, &node.config.timing);
+            node.sync_latency.lock().sample(node.log.sync_times(), now, &node.config.timing);
         }
         let mut slow_now = BTreeMap::new();
         node.with_each_section(|section| {

@@ -1,11 +1,11 @@
-//! Tracks how long the tablet's own log syncs take. Leaders time only their followers, so nobody else notices a slow
-//! disk on a tablet that follows no partition.
+//! Tracks how long the tablet's own log syncs take. Leaders time only their followers, so no other server notices a
+//! slow disk on a tablet that follows no partition.
 
 use std::time::Duration;
 
 use stela_common::clock::Millis;
-use stela_common::log::SyncTotals;
 use stela_replica::message::Timing;
+use stela_types::histogram::Histogram;
 
 /// Each sample replaces this fraction (1/n) of the moving average.
 const SMOOTHING_DIVISOR: u32 = 4;
@@ -15,7 +15,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The moving average of the sync duration, and whether it has been too high for too long.
 #[derive(Debug, Default)]
 pub(crate) struct SyncLatency {
-    totals: SyncTotals,
+    syncs: Histogram,
     last_sync: Millis,
     average: Option<Duration>,
     /// The time since which the average has exceeded the limit.
@@ -25,12 +25,12 @@ pub(crate) struct SyncLatency {
 
 impl SyncLatency {
     /// Accounts for the syncs that have finished since the previous call.
-    pub(crate) fn sample(&mut self, totals: SyncTotals, now: Millis, timing: &Timing) {
-        let before = std::mem::replace(&mut self.totals, totals);
-        let count = u32::try_from(totals.count - before.count).unwrap_or(u32::MAX);
-        let Some(sample) = (totals.duration - before.duration).checked_div(count) else {
+    pub(crate) fn sample(&mut self, syncs: Histogram, now: Millis, timing: &Timing) {
+        let before = std::mem::replace(&mut self.syncs, syncs);
+        let count = u32::try_from(self.syncs.count() - before.count()).unwrap_or(u32::MAX);
+        let Some(sample) = (self.syncs.sum() - before.sum()).checked_div(count) else {
             if now.since(self.last_sync) >= IDLE_TIMEOUT {
-                *self = Self { totals, ..Self::default() };
+                *self = Self { syncs: std::mem::take(&mut self.syncs), ..Self::default() };
             }
             return;
         };
@@ -71,7 +71,7 @@ mod tests {
     #[derive(Default)]
     struct Disk {
         latency: SyncLatency,
-        totals: SyncTotals,
+        syncs: Histogram,
         now: Millis,
         timing: Timing,
     }
@@ -81,9 +81,8 @@ mod tests {
         fn run(&mut self, seconds: u64, sync_ms: u64) -> bool {
             for _ in 0..seconds {
                 self.now = self.now.plus(ms(1000));
-                self.totals.count += u64::from(sync_ms > 0);
-                self.totals.duration += ms(sync_ms);
-                self.latency.sample(self.totals, self.now, &self.timing);
+                self.syncs.add_many(ms(sync_ms), u32::from(sync_ms > 0));
+                self.latency.sample(self.syncs.clone(), self.now, &self.timing);
             }
             self.latency.is_slow()
         }

@@ -28,6 +28,18 @@ impl Histogram {
         self.sum += duration * count;
     }
 
+    /// Returns the number of samples.
+    #[must_use]
+    pub fn count(&self) -> u64 {
+        self.buckets.iter().sum()
+    }
+
+    /// Returns the sum of all samples.
+    #[must_use]
+    pub fn sum(&self) -> Duration {
+        self.sum
+    }
+
     /// Adds all samples of `other` to this histogram.
     pub fn merge(&mut self, other: &Self) {
         self.buckets.iter_mut().zip(other.buckets).for_each(|(count, added)| *count += added);

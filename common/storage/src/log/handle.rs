@@ -15,7 +15,7 @@ use stela_types::histogram::Histogram;
 use super::shared::Shared;
 use super::{
     AppendError, Appended, BatchRecord, LogId, NewRecord, Position, ReadError, RecordRef,
-    SegmentRef, SyncTotals, VerifyStep, Walk,
+    SegmentRef, VerifyStep, Walk,
 };
 
 /// An open log. Clones share the same log. If the last one is dropped without [`close`](Self::close), the log stops as
@@ -122,12 +122,6 @@ impl Log {
     #[must_use]
     pub fn sync_times(&self) -> Histogram {
         self.shared().syncing.durations()
-    }
-
-    /// Returns the number and the total duration of all syncs.
-    #[must_use]
-    pub fn sync_totals(&self) -> SyncTotals {
-        self.shared().syncing.totals()
     }
 
     /// Returns when the current sync started, or `None` if no sync is running.

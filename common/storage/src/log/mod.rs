@@ -67,7 +67,6 @@ pub use options::Options;
 pub use record::{Kind, Malformed, NewRecord, RECORD_HEADER, Record, RecordParser, parse};
 pub use recovery_plan::{CorruptRange, TornTail};
 pub use stela_types::position::Position;
-pub use sync::SyncTotals;
 pub use verify::VerifyStep;
 pub use walk::{RecordRef, SegmentRef, Walk};
 

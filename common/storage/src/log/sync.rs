@@ -31,15 +31,6 @@ const IDLE_MARK_DELAY: Duration = Duration::from_millis(500);
 /// The owner's callback for a failed sync.
 pub(super) type OnFatal = Box<dyn Fn(io::Error) + Send + Sync>;
 
-/// The number and the total duration of the syncs since the log was opened.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct SyncTotals {
-    /// The number of finished syncs.
-    pub count: u64,
-    /// The sum of their durations.
-    pub duration: Duration,
-}
-
 /// Tracks the synced position and the files that need a sync.
 pub(super) struct Syncer {
     disk: Disk,
@@ -55,8 +46,8 @@ pub(super) struct Syncer {
     /// When the current sync started, in ms of `CLOCK_BOOTTIME`, or 0 if none is running.
     sync_started_ms: AtomicU64,
     failed: AtomicBool,
-    /// A histogram of sync durations, and their totals.
-    durations: Mutex<(Histogram, SyncTotals)>,
+    /// A histogram of sync durations.
+    durations: Mutex<Histogram>,
     reports: watch::Receiver<Position>,
 }
 
@@ -121,18 +112,7 @@ impl Syncer {
 
     /// Returns a histogram of sync durations.
     pub(super) fn durations(&self) -> Histogram {
-        self.durations.lock().0.clone()
-    }
-
-    pub(super) fn totals(&self) -> SyncTotals {
-        self.durations.lock().1
-    }
-
-    fn record_duration(&self, duration: Duration) {
-        let (histogram, totals) = &mut *self.durations.lock();
-        histogram.add(duration);
-        totals.count += 1;
-        totals.duration += duration;
+        self.durations.lock().clone()
     }
 
     /// Requests a sync of the appended records within `max_delay`.
@@ -225,7 +205,7 @@ impl Syncer {
                 self.sync_started_ms.store(Millis::now().0, Ordering::Release);
                 let started = Instant::now();
                 let synced = self.sync(&rolled, &active);
-                self.record_duration(started.elapsed());
+                self.durations.lock().add(started.elapsed());
                 self.sync_started_ms.store(0, Ordering::Release);
                 match synced {
                     Ok(()) => self.report(end, report),
