@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use stela_client::Client;
 
 const JOB_TIMEOUT: Duration = Duration::from_secs(60);
@@ -10,7 +10,7 @@ const JOB_TIMEOUT: Duration = Duration::from_secs(60);
 /// Starts a job and waits until it has succeeded.
 ///
 /// # Errors
-/// Fails if the job is rejected, fails, or does not end within a minute.
+/// Fails if the job is rejected, fails, or does not end within a minute, in which case it is canceled.
 pub async fn run_job(client: &Client, kind: &str, endpoints: &[String]) -> Result<()> {
     let admin = client.admin();
     let id = admin.start_job(kind, endpoints, false).await?.job;
@@ -22,7 +22,10 @@ pub async fn run_job(client: &Client, kind: &str, endpoints: &[String]) -> Resul
             ensure!(job.status == "kDone", "{kind} did not succeed: {job:?}");
             return Ok(());
         }
-        ensure!(started.elapsed() < JOB_TIMEOUT, "{kind} is still running: {job:?}");
+        if started.elapsed() > JOB_TIMEOUT {
+            admin.cancel_job(id).await?;
+            bail!("{kind} timed out: {job:?}");
+        }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }

@@ -5,9 +5,9 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::Stdio;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
@@ -23,7 +23,7 @@ use crate::cluster::{Role, stela};
 use crate::drills::app_workload::TABLE;
 use crate::drills::promise::Promise;
 use crate::drills::stage::Stage;
-use crate::workload::{DB, plain};
+use crate::workload::{DB, plain, run_job};
 
 /// The maximum pause between two actions.
 const MAX_PAUSE_MS: u64 = 4000;
@@ -33,7 +33,6 @@ const ACTION_KINDS: usize = 6;
 const ROWS_PER_TABLE: u64 = 10;
 /// The maximum number of the operator's tables that exist at the same time.
 const MAX_TABLES: usize = 5;
-const JOB_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A handle to the background task that runs the operator's actions.
 pub(super) struct OperatorWorkload {
@@ -129,7 +128,7 @@ impl Operator {
                     "move the leaders of a tablet away and back",
                     self.move_leaders_and_back().await,
                 ),
-                8 => ("spread replicas", self.run_job("scaleout", &[]).await),
+                8 => ("spread replicas", run_job(&self.client, "scaleout", &[]).await),
                 _ => ("make a backup", self.backup().await),
             };
             let (successes, failures, last_error) = self.outcomes.entry(action).or_default();
@@ -204,28 +203,10 @@ impl Operator {
 
     async fn move_leaders_and_back(&mut self) -> Result<()> {
         let tablet = self.tablets.choose(&mut self.random).context("no tablet")?.clone();
-        let drained = self.run_job("pre-upgrade", std::slice::from_ref(&tablet)).await;
+        let drained = run_job(&self.client, "pre-upgrade", std::slice::from_ref(&tablet)).await;
         // Run this even if the first job failed, or the tablet would never lead again.
-        let restored = self.run_job("post-upgrade", &[tablet]).await;
+        let restored = run_job(&self.client, "post-upgrade", &[tablet]).await;
         drained.and(restored)
-    }
-
-    async fn run_job(&self, kind: &str, tablets: &[String]) -> Result<()> {
-        let (admin, started) = (self.client.admin(), Instant::now());
-        let id = admin.start_job(kind, tablets, false).await?.job;
-        loop {
-            let jobs = admin.show_jobs(id).await?.jobs;
-            let job = jobs.first().context("the nameserver no longer lists the job")?;
-            if job.end_time != 0 {
-                ensure!(job.status == "kDone", "{kind}: {job:?}");
-                return Ok(());
-            }
-            if started.elapsed() > JOB_TIMEOUT {
-                admin.cancel_job(id).await?;
-                bail!("{kind} timed out: {job:?}");
-            }
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
     }
 
     async fn backup(&self) -> Result<()> {
