@@ -2,9 +2,9 @@
 //! minute without a change of tablets, so both clusters run concurrently.
 //!
 //! * An idle cluster starts with its leaders spread over all tablets.
-//! * A busy cluster starts with all leaders on one tablet. Scans saturate that tablet, while a light load writes. Puts
-//!   alone would not reach the threshold of 70% on two cores, because followers and clients need as much CPU time as
-//!   the leader. Filtered reads would not either, because they pause for writes.
+//! * A busy cluster starts with all leaders on one tablet. Counts of distinct timestamps saturate that tablet, while a
+//!   light load writes. Puts and scans would not reach the threshold of 70% on two cores, because followers and clients
+//!   need as much CPU time as the leader. Filtered reads would not either, because they pause for writes.
 //!
 //! Pass: one tablet of the idle cluster ends up leading everything, and the saturated tablet hands some of its leaders
 //! to another one. No tablet goes offline, and no write is lost. With `--rounds 1`, each cluster has two tablets
@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use futures::future::try_join_all;
-use stela_client::{Client, Range, ReadFrom, TableHandle};
+use stela_client::{Client, Filter, ReadFrom, TableHandle};
 use stela_types::schema::Options;
 
 use crate::cluster::{Cluster, Setup};
@@ -31,9 +31,9 @@ use crate::workload::{
 const SETTING: (&str, &str) = ("leaders_together", "true");
 const TABLE: &str = "together";
 const PARTITIONS: u32 = 6;
-/// The number of rows that are stored in each partition, and that each scan returns.
-const ROWS_PER_KEY: u32 = 1000;
-const SCANNERS_PER_PARTITION: usize = 2;
+/// The number of rows that are stored in each partition, and that each count examines.
+const ROWS_PER_KEY: u32 = 50_000;
+const READERS_PER_PARTITION: usize = 2;
 const BATCH_ROWS: usize = 500;
 /// The timeout covers the first minute, and a new measurement of the load after each step.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -77,7 +77,7 @@ async fn gather_leaders(cluster: &Cluster, replicas: u32) -> Result<Vec<Promise>
     let after =
         await_leaders(&client, "one idle tablet leads everything", |tablets| tablets == 1).await?;
     println!("idle: the leaders moved from {before:?} to {after:?} in {:.1?}", started.elapsed());
-    try_join_all(keys.iter().map(|key| scan(&client, &table, key))).await?;
+    try_join_all(keys.iter().map(|key| count_rows(&client, &table, key))).await?;
     Ok(vec![no_failover("idle", cluster)])
 }
 
@@ -91,12 +91,12 @@ async fn shed_leaders(stage: &Stage) -> Result<Vec<Promise>> {
     let cpu_seconds = async || leader.metric("process_cpu_seconds_total", &[]).await;
     let (started, cpu_before) = (Instant::now(), cpu_seconds().await?);
 
-    let scanners = keys.iter().cycle().take(keys.len() * SCANNERS_PER_PARTITION);
-    let scans = try_join_all(scanners.map(|key| scan_forever(&client, &table, key)));
+    let readers = keys.iter().cycle().take(keys.len() * READERS_PER_PARTITION);
+    let counts = try_join_all(readers.map(|key| count_forever(&client, &table, key)));
     let shed =
         await_leaders(&stage.client, "the saturated tablet sheds leaders", |tablets| tablets > 1);
     let after = tokio::select! {
-        Err(error) = scans => Err(error),
+        Err(error) = counts => Err(error),
         after = shed => after,
     };
     let load = 100.0 * (cpu_seconds().await? - cpu_before) / started.elapsed().as_secs_f64();
@@ -112,7 +112,7 @@ async fn shed_leaders(stage: &Stage) -> Result<Vec<Promise>> {
 
 /// Stores [`ROWS_PER_KEY`] rows under one key of each partition, and returns these keys.
 async fn fill_partitions(client: &Client, table: &TableHandle) -> Result<Vec<String>> {
-    let keys = key_per_partition(table, "scanned");
+    let keys = key_per_partition(table, "counted");
     for key in &keys {
         let rows = (1..=ROWS_PER_KEY).map(|time| table.plain(key.clone(), "value", time.into()));
         fill(client, table, rows, BATCH_ROWS).await?;
@@ -120,21 +120,21 @@ async fn fill_partitions(client: &Client, table: &TableHandle) -> Result<Vec<Str
     Ok(keys)
 }
 
-/// Reads the rows of a key at the leader, and fails if any is missing.
-async fn scan(client: &Client, table: &TableHandle, key: &str) -> Result<()> {
-    let range = Range { limit: ROWS_PER_KEY, ..Range::default() };
-    let found = client.scan(table, 0, key.as_bytes(), range, ReadFrom::Leader).await?.rows.len();
+/// Counts the rows of a key at the leader, and fails if any is missing.
+async fn count_rows(client: &Client, table: &TableHandle, key: &str) -> Result<()> {
+    let filter = Filter { distinct: true, ..Filter::default() };
+    let found = client.count(table, 0, key.as_bytes(), Some(filter), ReadFrom::Leader).await?;
     ensure!(
-        found == ROWS_PER_KEY as usize,
+        found == u64::from(ROWS_PER_KEY),
         "{key} has {found} of {ROWS_PER_KEY} acknowledged rows"
     );
     Ok(())
 }
 
-/// Scans a key until a scan fails.
-async fn scan_forever(client: &Client, table: &TableHandle, key: &str) -> Result<()> {
+/// Counts the rows of a key until a request fails.
+async fn count_forever(client: &Client, table: &TableHandle, key: &str) -> Result<()> {
     loop {
-        scan(client, table, key).await?;
+        count_rows(client, table, key).await?;
     }
 }
 
