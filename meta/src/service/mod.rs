@@ -6,6 +6,7 @@
 //! * `registry`: requests from tablets to the active controller.
 
 mod access;
+mod create;
 mod forward;
 mod manual;
 mod members;

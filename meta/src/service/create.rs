@@ -1,0 +1,61 @@
+//! Creates tables, and begins their restores.
+
+use stela_meta_state::command::Command;
+use stela_proto::nameserver as pb;
+use stela_proto::nameserver::nameserver_server::Nameserver;
+use stela_types::code::{Code, Refusal};
+use stela_types::level::Level;
+use stela_types::schema::{Hidden, Table};
+use stela_types::wire;
+use tonic::{Request, Response, Status};
+
+use super::manual;
+use super::nameserver::{NameserverService, Peer, Routed, write_reply};
+
+impl NameserverService {
+    /// Creates a table, or begins its restore if `hidden` is set. The active controller places the replicas, because it
+    /// knows the capacity of the tablets.
+    pub(super) async fn create(
+        &self,
+        request: Request<pb::CreateTableRequest>,
+        hidden: Option<Hidden>,
+    ) -> Result<Response<pb::WriteReply>, Status> {
+        let table =
+            Table::try_from(request.get_ref().table.as_ref().ok_or(wire::Malformed("table"))?)?;
+        let (table, id) = (Table { hidden, ..table }, request.get_ref().request);
+        // An invalid definition is invalid for every retry too, so it can be rejected here.
+        if let Err(what) = table.check() {
+            let refusal =
+                Refusal::new(Code::InvalidParameter, format!("check TableMeta failed! {what}"));
+            return Ok(Response::new(write_reply(Err(refusal))));
+        }
+        let created = async {
+            // The controller raises the level of a new cluster at its next tick. A table that is created before that
+            // would keep the first level's key encoding for good.
+            if self.read(|state| state.tables.is_empty() && state.level < Level::KNOWN).await? {
+                // This fails if a process blocks the next level. The table is then created at the active one.
+                let _ = Nameserver::raise_level(self, Request::new(pb::RaiseLevelRequest {})).await;
+                self.group().linearizable().await?;
+            }
+            // Below the table's level the controller may run an older version, which would ignore the options that it does
+            // not know. The proposal from this nameserver is rejected instead.
+            if table.level() <= self.group().store().read(|state| state.level) {
+                let send_request = |mut there: Peer, r| async move {
+                    if hidden.is_some() {
+                        there.begin_restore(r).await
+                    } else {
+                        there.create_table(r).await
+                    }
+                };
+                if let Routed::Forwarded(reply) =
+                    self.route_to_controller(request, send_request).await?
+                {
+                    return Ok(reply);
+                }
+            }
+            let placement = self.control().place_table(&table).await.unwrap_or_default();
+            Ok(self.write(Command::CreateTable { table, placement }, id).await)
+        };
+        Ok(Response::new(manual::reply_or_error(created.await)))
+    }
+}
