@@ -8,7 +8,7 @@ use super::attempts::backoff;
 use super::{Shared, WriteError};
 
 /// The time that must remain for a retry. If it timed out, a definite rejection would become an unknown outcome.
-const RETRY_MARGIN: Duration = Duration::from_secs(1);
+const MIN_RETRY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The retry state of one rate-limited write.
 pub(super) struct RateLimitRetries<'a> {
@@ -29,7 +29,7 @@ impl<'a> RateLimitRetries<'a> {
         let (now, timeout) = (Instant::now(), self.shared.timeout);
         let waited = now - *self.first_rejection.get_or_insert(now);
         let remaining = self.deadline.saturating_duration_since(now);
-        let remaining = remaining.saturating_sub(RETRY_MARGIN.min(timeout / 4));
+        let remaining = remaining.saturating_sub(MIN_RETRY_TIMEOUT.min(timeout / 4));
         let allowed = match self.shared.completion_timeout.get() {
             None => remaining,
             Some(limit) if is_partly_stored => remaining.min(limit.saturating_sub(waited)),

@@ -424,7 +424,7 @@ struct PendingWrite {
     is_continuation: bool,
 }
 
-/// What a request has stored before a write.
+/// The parts of a request that were stored before the current write.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Stored {
     Nothing,

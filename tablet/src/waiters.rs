@@ -14,9 +14,15 @@ use tokio::sync::oneshot;
 use crate::admission::WritePermit;
 use crate::batch_queue::{BatchQueue, Batchable};
 
-/// Replies queued for the stream of one session, their charge, and whether the client has asked for progress reports.
+/// Replies queued for the stream of one session.
 #[derive(Default)]
-pub struct Answers(pub pb::SessionAnswer, Option<Charge>, bool);
+pub struct Answers {
+    /// The next message of the stream.
+    pub message: pb::SessionAnswer,
+    charge: Option<Charge>,
+    /// Whether the client has asked for progress reports.
+    reports_progress: bool,
+}
 
 /// Answers are charged in steps of this size, so that most small ones touch no shared counter.
 const CHARGE_STEP_BYTES: usize = 4 << 10;
@@ -24,38 +30,45 @@ const CHARGE_STEP_BYTES: usize = 4 << 10;
 impl Answers {
     /// Charges all future replies to `account`.
     pub fn charge_to(&mut self, account: &Account) {
-        self.1 = Some(account.charge(0).in_transfer(true));
+        self.charge = Some(account.charge(0).in_transfer(true));
     }
 
     /// Sets whether the client understands progress reports. Released clients do not.
     pub(crate) fn set_reports_progress(&mut self, reports_progress: bool) {
-        self.2 = reports_progress;
+        self.reports_progress = reports_progress;
     }
 
     /// Reports that the write with this call ID is still queued, if the client has asked for progress reports.
     pub(crate) fn report_queued(&mut self, id: u64) {
-        if self.2 {
+        if self.reports_progress {
             self.add(|to| to.push(&pb::Answer { id, kind: None }));
         }
     }
 
     /// Adds replies and charges their size to the account.
     pub fn add(&mut self, push: impl FnOnce(&mut pb::SessionAnswer)) {
-        push(&mut self.0);
-        if let Some(charge) = &mut self.1 {
-            charge.resize(self.0.bytes().next_multiple_of(CHARGE_STEP_BYTES));
+        push(&mut self.message);
+        if let Some(charge) = &mut self.charge {
+            charge.resize(self.message.bytes().next_multiple_of(CHARGE_STEP_BYTES));
         }
     }
 }
 
 impl Batchable for Answers {
     fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.message.is_empty()
     }
 
     fn take_batch(&mut self) -> Self {
-        let next = self.1.as_ref().map(|charge| charge.account().charge(0).in_transfer(true));
-        std::mem::replace(self, Self(pb::SessionAnswer::default(), next, self.2))
+        let next = self.charge.as_ref().map(|charge| charge.account().charge(0).in_transfer(true));
+        std::mem::replace(
+            self,
+            Self {
+                message: pb::SessionAnswer::default(),
+                charge: next,
+                reports_progress: self.reports_progress,
+            },
+        )
     }
 }
 

@@ -15,15 +15,15 @@ use stela_meta_state::state::State;
 use stela_types::ids::{OpId, PartitionKey, TabletId};
 
 /// The cluster leaves a partition alone for this long after an operator has canceled its move.
-const CANCELLATION_PAUSE: Duration = Duration::from_secs(600);
+const CANCELED_MOVE_RETRY_DELAY: Duration = Duration::from_secs(600);
 /// Urgent leader moves are suspended for this long after one has failed, because each attempt delays writes.
-const FAILED_SWITCH_PAUSE: Duration = Duration::from_secs(60);
+const FAILED_SWITCH_RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// A tablet that ran out of space during a copy gets no new copy of that partition for this long.
-const FAILED_COPY_PAUSE: Duration = Duration::from_secs(120);
+const FAILED_COPY_RETRY_DELAY: Duration = Duration::from_secs(120);
 
 /// A tablet does not get back a leader that it has shed for this long, unless its load falls below `IDLE_LOAD_PERCENT`.
-const SHED_PAUSE: Duration = Duration::from_secs(3_600);
+const SHED_RETURN_DELAY: Duration = Duration::from_secs(3_600);
 /// The load below which a tablet may lead again what it has shed.
 const IDLE_LOAD_PERCENT: u32 = 25;
 
@@ -72,13 +72,13 @@ impl RecentOperations {
             events.disrupted |= op.status == OpStatus::Failed
                 || (is_canceled_move && op.reason == CANCELED_BY_OPERATOR);
             if is_canceled_move && op.reason == CANCELED_BY_OPERATOR {
-                self.paused.insert(op.key, now.plus(CANCELLATION_PAUSE));
+                self.paused.insert(op.key, now.plus(CANCELED_MOVE_RETRY_DELAY));
             }
             if let Some(to) = op
                 .copies_to()
                 .filter(|to| op.status == OpStatus::Failed && observed.low_on_space.contains(to))
             {
-                self.failed_copies.insert((op.key, to), now.plus(FAILED_COPY_PAUSE));
+                self.failed_copies.insert((op.key, to), now.plus(FAILED_COPY_RETRY_DELAY));
             }
             if is_switch
                 && op.maintains
@@ -87,13 +87,13 @@ impl RecentOperations {
                     state.partitions.get(&op.key).and_then(|p| p.history.last()?.surrendered)
                 && observed.loads.get(&from).is_some_and(|load| *load >= SHED_LOAD_PERCENT)
             {
-                self.shed.insert((op.key, from), now.plus(SHED_PAUSE));
+                self.shed.insert((op.key, from), now.plus(SHED_RETURN_DELAY));
             }
             // A switch to a replica that was never copied fails without having delayed anything.
             let had_target =
                 || state.partitions.get(&op.key).is_some_and(|p| p.replica(op.tablet).is_some());
             if is_switch && op.status == OpStatus::Failed && op.job.is_none() && had_target() {
-                self.switches_resume_at = Some(now.plus(FAILED_SWITCH_PAUSE));
+                self.switches_resume_at = Some(now.plus(FAILED_SWITCH_RETRY_DELAY));
             }
             !op.status.is_final()
         });

@@ -15,9 +15,9 @@ use stela_types::ids::{PartitionKey, TabletId};
 /// Replicas leave a tablet that has been low on space for this long. Log compaction often frees the space sooner.
 const EVACUATION_DELAY: Duration = Duration::from_secs(20);
 /// A tablet that stays just within its limits stops counting as low on space after this long.
-const LOW_SPACE_EXPIRY: Duration = Duration::from_secs(600);
+const LOW_SPACE_TIMEOUT: Duration = Duration::from_secs(600);
 /// Load reports are ignored for this long after leaders have moved, because they cover the preceding 10 s.
-const LOAD_COOLDOWN: Duration = Duration::from_secs(15);
+const LOAD_MEASUREMENT_DELAY: Duration = Duration::from_secs(15);
 /// The interval at which a tablet that may be low on space or slow is assessed again.
 const ASSESSMENT_INTERVAL: Duration = Duration::from_secs(1);
 /// A slow disk takes more than this many times as long to sync as the others.
@@ -100,7 +100,7 @@ impl TabletUsage {
 
     /// Ignores load reports until they no longer cover the time before this leader move.
     pub(super) fn record_leader_move(&mut self, now: Millis) {
-        self.loads_from = now.plus(LOAD_COOLDOWN);
+        self.loads_from = now.plus(LOAD_MEASUREMENT_DELAY);
     }
 
     /// Returns the tablets that report being near a limit.
@@ -135,7 +135,7 @@ impl TabletUsage {
             healthy().flat_map(|(_, usage)| usage.slow_followers.iter().copied()).collect();
         observed.slow.extend(healthy().filter(|(_, usage)| is_slow(usage)).map(|(id, _)| *id));
 
-        // Every tablet has sent a new load by the second after the cooldown.
+        // Every tablet has sent a new load by the second after that delay.
         observed.loads_are_stale = now < self.loads_from.plus(ASSESSMENT_INTERVAL);
         let is_suspect = healthy().any(|(_, usage)| usage.slow_syncs || usage.shortage.is_some());
         is_suspect.then(|| now.plus(ASSESSMENT_INTERVAL))
@@ -151,7 +151,7 @@ impl Usage {
         } else if resources.is_none_or(|r| r.is_relieved(self.data_bytes)) {
             self.shortage = None;
         } else {
-            self.shortage.take_if(|(_, last)| now.since(*last) >= LOW_SPACE_EXPIRY);
+            self.shortage.take_if(|(_, last)| now.since(*last) >= LOW_SPACE_TIMEOUT);
         }
     }
 }

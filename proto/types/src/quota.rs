@@ -10,7 +10,7 @@ use crate::code::{Code, Refusal};
 /// The text that precedes the delay in the message of [`Code::RateLimited`].
 const RETRY_AFTER_PREFIX: &str = "; retry after ";
 /// The delay that is assumed if an error does not state one.
-const DEFAULT_RETRY_AFTER: Duration = Duration::from_secs(1);
+const DEFAULT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The limits of a database. 0 means unlimited.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -54,7 +54,7 @@ pub fn retry_after(error: &Refusal) -> Option<Duration> {
         let (_, delay) = error.text.rsplit_once(RETRY_AFTER_PREFIX)?;
         Some(Duration::from_millis(delay.split_once(" ms")?.0.parse().ok()?))
     };
-    (error.code == Code::RateLimited).then(|| stated().unwrap_or(DEFAULT_RETRY_AFTER))
+    (error.code == Code::RateLimited).then(|| stated().unwrap_or(DEFAULT_RETRY_DELAY))
 }
 
 fn describe_database(db: &str) -> String {
@@ -82,7 +82,7 @@ mod tests {
         let quota = Quota { max_bytes: 5, write_bytes_per_second: 7 };
         let delay = Duration::from_millis(2_500);
         assert_eq!(retry_after(&quota.rate_error("db", delay)), Some(delay));
-        assert_eq!(retry_after(&Code::RateLimited.into()), Some(DEFAULT_RETRY_AFTER));
+        assert_eq!(retry_after(&Code::RateLimited.into()), Some(DEFAULT_RETRY_DELAY));
         assert_eq!(retry_after(&quota.storage_error("db")), None);
     }
 }

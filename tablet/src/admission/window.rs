@@ -32,19 +32,19 @@ const DRAIN_ROUNDS: u8 = 3;
 /// those that were admitted before windows applied, and must not determine the base latency.
 const FIRST_DRAIN_ROUNDS: u8 = 8;
 const FIRST_DRAIN_DURATION: Duration = Duration::from_millis(400);
-/// The base latency is the median of this many drain rounds.
-const BASE_SAMPLES: usize = 5;
+/// The number of rounds in a [`MedianLatency`].
+const MEDIAN_ROUNDS: usize = 5;
 
-/// An estimate of the base latency that one unusually fast or slow write does not change.
+/// The median latency of the last few rounds, which one unusually fast or slow round does not change.
 #[derive(Clone, Debug, Default)]
-struct BaseLatency {
+struct MedianLatency {
     samples: VecDeque<Duration>,
     median: Duration,
 }
 
-impl BaseLatency {
+impl MedianLatency {
     fn add(&mut self, latency: Duration) {
-        self.samples.truncate(BASE_SAMPLES - 1);
+        self.samples.truncate(MEDIAN_ROUNDS - 1);
         self.samples.push_front(latency);
         let mut sorted = Vec::from(self.samples.clone());
         sorted.sort_unstable();
@@ -62,9 +62,9 @@ pub(super) struct Window {
     bytes: usize,
     period: u64,
     /// The base latencies of `ack=all` and `ack=leader`.
-    bases: [BaseLatency; 2],
+    bases: [MedianLatency; 2],
     /// The latencies of the last rounds, whether or not the window was closed.
-    recent: [BaseLatency; 2],
+    recent: [MedianLatency; 2],
     /// The time of the last acknowledgement with `ack=all`.
     last_replicated: Option<Instant>,
     /// The number of rounds for which the window stays closed to measure the base latency.

@@ -48,7 +48,7 @@ pub(super) fn serve(
     let (end, ended) = oneshot::channel();
     // The last message to a client that sent an invalid frame.
     let last = futures::stream::once(ended).filter_map(async |reason| reason.ok().map(Err));
-    let answers = queue.stream().map(|a| Ok(a.0)).chain(last);
+    let answers = queue.stream().map(|a| Ok(a.message)).chain(last);
     tokio::spawn(async move {
         let parked = Arc::new(Semaphore::new(MAX_PARKED_SESSION_READS));
         let watching = Arc::new(Semaphore::new(MAX_WATCHERS));

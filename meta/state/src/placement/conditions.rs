@@ -47,7 +47,7 @@ pub(crate) struct Suitability {
 /// The number of partitions that a tablet leads.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub(crate) struct LeaderCount {
-    /// The partitions of the table in question.
+    /// The partitions of the table whose leader is being chosen.
     pub(crate) table: usize,
     /// All partitions.
     pub(crate) total: usize,

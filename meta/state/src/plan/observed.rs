@@ -53,7 +53,7 @@ pub struct Observed {
     pub load_shares: BTreeMap<TabletId, BTreeMap<PartitionKey, u32>>,
     /// Whether leaders have moved since the loads were measured.
     pub loads_are_stale: bool,
-    /// The partitions that a tablet has shed because of its load, and must not get back for now.
+    /// The partitions that a tablet has shed because of its load, and does not get back while it stays busy.
     pub shed: BTreeSet<(PartitionKey, TabletId)>,
     /// Whether a healthy tablet has not sent a heartbeat to this controller yet, so that sizes and free space are unknown.
     pub awaits_reports: bool,
