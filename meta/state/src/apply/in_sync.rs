@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::{Epoch, PartitionKey, TabletId};
+use stela_types::level::Level;
 use stela_types::wire::Member;
 
 use super::{Outcome, Step, check_version, stale};
@@ -24,6 +25,9 @@ pub const SHRINK_REJECTION_INTERVAL_MS: u64 = 10_000;
 /// Retries of a rejected shrink are also rejected for this many wall-clock milliseconds, so that the nameserver can
 /// elect another leader first (R20b).
 pub const SHRINK_REJECTION_DURATION_MS: u64 = 1_000;
+
+/// For this many wall-clock milliseconds after a tablet has returned, its outage explains why it lags (R20b).
+const RETURN_GRACE_PERIOD_MS: u64 = 3_000;
 
 /// The difference between the current and the proposed in-sync set.
 struct InSyncDiff {
@@ -163,7 +167,9 @@ impl Step<'_> {
     ) -> Result<(), Refusal> {
         let partition = self.partition(change.key)?;
         let healthy = diff.removed.iter().all(|t| self.state.is_healthy(*t));
-        let electable = diff.removed.iter().any(|t| self.state.is_electable(partition, *t));
+        let electable = diff.removed.iter().any(|t| {
+            self.state.is_electable(partition, *t) && !self.has_just_returned(change.key, *t)
+        });
         let alone = !diff.removed.is_empty() && change.in_sync.len() == 1;
         if !alone || !healthy || !electable || !self.state.allows_automatic_changes() {
             return Ok(());
@@ -185,6 +191,20 @@ impl Step<'_> {
             Code::NotEnoughInSync,
             "the removed replicas are healthy: one of them is to lead",
         ))
+    }
+
+    /// Returns whether the tablet restarted or came back online moments ago, while it had this partition. Its lag is then no
+    /// evidence that the leader is isolated. Lower levels do not make this exception.
+    fn has_just_returned(&self, key: PartitionKey, id: TabletId) -> bool {
+        let created = self.state.tables.get(&key.tid).map_or(0, |table| table.created_index);
+        self.state.level >= Level(4)
+            && self.state.tablets.get(&id).is_some_and(|tablet| {
+                tablet.version.0 > created
+                    && self
+                        .now
+                        .checked_sub(tablet.since)
+                        .is_some_and(|age| age < RETURN_GRACE_PERIOD_MS)
+            })
     }
 
     fn record_rejected_shrink(&mut self, key: PartitionKey) {

@@ -307,3 +307,17 @@ fn logs_that_grow_between_snapshots_do_not_move_replicas() {
     };
     assert!(moves(1 << 20) == 0 && moves(1 << 30) > 0);
 }
+
+#[test]
+fn a_follower_that_has_just_restarted_does_not_depose_its_leader() {
+    for (age_ms, is_removed) in [(200, true), (3_000, false)] {
+        let (mut w, [a, b]) = zoned(["", ""]);
+        let key = create(&mut w, &[a, b]);
+        w.restart(b);
+        w.now += age_ms;
+        let reply = w.apply(Command::ChangeInSync(w.change(key, &[b], &[])));
+        assert_eq!(reply.refusal().is_none(), is_removed, "after {age_ms} ms");
+        settle(&mut w);
+        assert_eq!(w.of(key).leader, if is_removed { a } else { b });
+    }
+}
