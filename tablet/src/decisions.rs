@@ -298,6 +298,10 @@ fn apply_message(
             control.count_confirmation();
         }
     }
+    if !(down.tables.is_empty() && down.drops.is_empty()) {
+        // The nameserver acknowledges a change to a table only after the tablets have reported its index.
+        node.report.notify_one();
+    }
     if let Some(until) = lease_expiry(down).filter(|until| node.extend_lease(*until)) {
         renew(node, until, |_| true);
     }

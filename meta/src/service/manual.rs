@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use stela_common::clock::Millis;
 use stela_meta_state::command::{Command, Elect};
 use stela_meta_state::order::Order;
+use stela_meta_state::order::TableRef;
 use stela_meta_state::plan::Report;
 use stela_meta_state::state::{Doubt, Partition, State};
 use stela_proto::nameserver as pb;
@@ -60,7 +61,8 @@ impl NameserverService {
     ) -> Result<pb::WriteReply, Refusal> {
         let changes = (&request).try_into()?;
         let pb::SetTableRequest { db, name, request, .. } = request;
-        Ok(self.write(Command::SetTable { db, name, changes }, request).await)
+        let table = TableRef::Name { db: db.clone(), name: name.clone() };
+        Ok(self.change_table(&table, Command::SetTable { db, name, changes }, request).await)
     }
 
     /// Lists the job `id`, or all jobs if `id` is 0, with the number of remaining steps.

@@ -1,8 +1,9 @@
 //! The gRPC services of a nameserver, except those of the Raft group.
 //!
 //! * `nameserver`: client requests, which any nameserver accepts. `access`: users and their roles. `manual`: manual
-//!   elections and table options. `members`: Raft membership. `orders`: operator commands. `copies`: operator commands
-//!   that remove or hold a replica. `show`: the rows of `showtable`. `forward`: forwarding to the active controller.
+//!   elections and table options. `members`: Raft membership. `orders`: operator commands. `replicas`: operator commands
+//!   that remove or hold a replica. `table_changes`: changes that the tablets must apply before the reply. `show`: the
+//!   rows of `showtable`. `forward`: forwarding to the active controller.
 //! * `registry`: requests from tablets to the active controller.
 
 mod access;
@@ -17,6 +18,7 @@ mod quotas;
 mod registry;
 mod replicas;
 mod show;
+mod table_changes;
 
 use std::sync::Arc;
 

@@ -17,7 +17,7 @@ use stela_common::guard::{ALL, Caller, Role, may_read};
 use stela_common::version;
 use stela_meta_state::apply::{ACCESS, BACKUP_SCHEDULE};
 use stela_meta_state::command::{Command, Reply, RequestId};
-use stela_meta_state::order::Order;
+use stela_meta_state::order::{Order, TableRef};
 use stela_meta_state::plan;
 use stela_meta_state::state::{AUTO_BALANCE, LEADERS_TOGETHER, State};
 use stela_proto::nameserver as pb;
@@ -521,7 +521,8 @@ impl Nameserver for NameserverService {
         request: Request<pb::DropTableRequest>,
     ) -> Result<Response<pb::WriteReply>, Status> {
         let pb::DropTableRequest { db, name, request } = request.into_inner();
-        Ok(Response::new(self.write(Command::DropTable { db, name }, request).await))
+        let table = TableRef::Name { db: db.clone(), name: name.clone() };
+        Ok(Response::new(self.change_table(&table, Command::DropTable { db, name }, request).await))
     }
 
     async fn set_table(
@@ -579,8 +580,11 @@ impl Nameserver for NameserverService {
             return Ok(Response::new(write_reply(Err(refusal))));
         }
         let id = request.request;
-        Ok(Response::new(match request.order() {
-            Ok(order) => self.write(Command::Order(order), id).await,
+        Ok(Response::new(match orders::alteration(request) {
+            Ok((table, change)) => {
+                let order = Order::Alter { table: table.clone(), change };
+                self.change_table(&table, Command::Order(order), id).await
+            }
             Err(refusal) => write_reply(Err(refusal)),
         }))
     }

@@ -119,20 +119,19 @@ impl IntoOrder for pb::DeleteOpRequest {
     }
 }
 
-impl IntoOrder for pb::AlterTableRequest {
-    fn order(self) -> Result<Order, Refusal> {
-        use pb::alter_table_request::Change;
-        let change = match self.change.ok_or(Malformed("change"))? {
-            Change::Ttl(pb::SetTtl { ttl, index }) => {
-                let ttl: Ttl = ttl_of(&ttl.ok_or(Malformed("ttl"))?)?;
-                Alter::Ttl { ttl, index }
-            }
-            Change::AddColumn(column) => Alter::AddColumn(Column::try_from(&column)?),
-            Change::AddIndex(index) => Alter::AddIndex(Index::try_from(&index)?),
-            Change::DeleteIndex(name) => Alter::DeleteIndex(name),
-        };
-        Ok(Order::Alter { table: table(self.table)?, change })
-    }
+/// Returns the table that a request alters, and the change.
+pub(super) fn alteration(request: pb::AlterTableRequest) -> Result<(TableRef, Alter), Refusal> {
+    use pb::alter_table_request::Change;
+    let change = match request.change.ok_or(Malformed("change"))? {
+        Change::Ttl(pb::SetTtl { ttl, index }) => {
+            let ttl: Ttl = ttl_of(&ttl.ok_or(Malformed("ttl"))?)?;
+            Alter::Ttl { ttl, index }
+        }
+        Change::AddColumn(column) => Alter::AddColumn(Column::try_from(&column)?),
+        Change::AddIndex(index) => Alter::AddIndex(Index::try_from(&index)?),
+        Change::DeleteIndex(name) => Alter::DeleteIndex(name),
+    };
+    Ok((table(request.table)?, change))
 }
 
 impl IntoOrder for pb::StartJobRequest {

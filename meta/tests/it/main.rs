@@ -19,3 +19,4 @@ mod restored;
 mod slow_disks;
 mod startup_errors;
 mod storage;
+mod table_changes;

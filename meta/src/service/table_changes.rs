@@ -1,0 +1,80 @@
+//! Changes a table's definition, and waits until the change is in effect on the tablets.
+//!
+//! Tablets learn of a change after the Raft group has committed it. Without the wait, a read that follows `setttl` could
+//! still use the previous TTL, and a put that follows a change of `min_insync_zones` the previous option.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use stela_meta_state::command::Command;
+use stela_meta_state::order::TableRef;
+use stela_meta_state::state::State;
+use stela_proto::nameserver as pb;
+use stela_proto::nameserver::nameserver_server::Nameserver as _;
+use stela_types::ids::TabletId;
+use stela_types::wire;
+use tonic::Request;
+
+use super::nameserver::{NameserverService, write_reply};
+
+/// How long a reply waits for the tablets. The change is committed, so the reply reports success after this time too.
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(3);
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(2);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+impl NameserverService {
+    /// Proposes a change to `table`, and replies when all healthy tablets with a replica of it have applied the change.
+    pub(super) async fn change_table(
+        &self,
+        table: &TableRef,
+        command: Command,
+        request: Option<pb::RequestId>,
+    ) -> pb::WriteReply {
+        // The tablets are looked up first, because a dropped table has none.
+        let tablets = match self.read(|state| tablets_of(state, table)).await {
+            Ok(tablets) => tablets,
+            Err(error) => return write_reply(Err(error)),
+        };
+        let reply = self.write(command, request).await;
+        if wire::outcome(reply.status.as_ref()).is_ok() {
+            let applied = self.wait_until_applied(&tablets, reply.index);
+            if tokio::time::timeout(PROPAGATION_TIMEOUT, applied).await.is_err() {
+                tracing::warn!(?table, "not all tablets have confirmed a table change yet");
+            }
+        }
+        reply
+    }
+
+    /// Waits until each of `tablets` is offline or has applied the metadata up to `index`. This polls the list of
+    /// tablets, because the controller that receives their reports may be another nameserver.
+    async fn wait_until_applied(&self, tablets: &BTreeSet<TabletId>, index: u64) {
+        let is_pending = |row: &pb::TabletRow| {
+            row.healthy && row.known_index < index && tablets.contains(&TabletId(row.id))
+        };
+        let mut interval = MIN_POLL_INTERVAL;
+        loop {
+            tokio::time::sleep(interval).await;
+            if let Ok(listed) =
+                self.show_tablet(Request::new(pb::ShowTabletRequest::default())).await
+                && wire::outcome(listed.get_ref().status.as_ref()).is_ok()
+                && !listed.get_ref().tablets.iter().any(is_pending)
+            {
+                return;
+            }
+            interval = (interval * 2).min(MAX_POLL_INTERVAL);
+        }
+    }
+}
+
+/// Returns the tablets that have a replica of the table.
+fn tablets_of(state: &State, table: &TableRef) -> BTreeSet<TabletId> {
+    let tid = match table {
+        TableRef::Name { db, name } => state.table(db, name).map(|table| table.tid),
+        TableRef::Id(tid) => Some(*tid),
+    };
+    let partitions = tid.into_iter().flat_map(|tid| state.partitions_of(tid));
+    partitions
+        .flat_map(|(_, partition)| &partition.replicas)
+        .map(|replica| replica.tablet)
+        .collect()
+}
