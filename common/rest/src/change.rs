@@ -38,7 +38,7 @@ pub(super) async fn alter_table(
     body::read(request, async |bytes| {
         stela_client::extend_idempotency_key(&bytes);
         let changes = body::parse_value::<Changes>(&bytes)?;
-        let table = gateway.table(&name).await?;
+        let table = gateway.regular.table(&name).await?;
         for column in &changes.add_columns {
             if column.not_null {
                 let text = format!("column {}: an added column must be nullable, because it is null in existing rows", column.name);

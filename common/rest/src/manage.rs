@@ -139,7 +139,7 @@ pub(super) async fn create_table(
     body::read(request, async |bytes| {
         stela_client::extend_idempotency_key(&bytes);
         let table = body::parse_value::<Table>(&bytes)?.definition(&name.db)?;
-        gateway.client().await?.create_table(table).await?;
+        gateway.regular.client().await?.create_table(table).await?;
         gateway.clear_table_cache();
         empty_success()
     })
@@ -152,7 +152,7 @@ pub(super) async fn drop_table(
     State(gateway): State<Arc<Gateway>>,
     Path(name): Path<TablePath>,
 ) -> Result {
-    gateway.client().await?.drop_table(&name.db, &name.table).await?;
+    gateway.regular.client().await?.drop_table(&name.db, &name.table).await?;
     gateway.clear_table_cache();
     empty_success()
 }
@@ -167,7 +167,7 @@ pub(super) async fn create_db(State(gateway): State<Arc<Gateway>>, request: Requ
     body::read(request, async |bytes| {
         stela_client::extend_idempotency_key(&bytes);
         let Database { name } = body::parse_value(&bytes)?;
-        gateway.client().await?.create_db(&name).await?;
+        gateway.regular.client().await?.create_db(&name).await?;
         empty_success()
     })
     .await
@@ -179,7 +179,7 @@ pub(super) async fn drop_db(
     State(gateway): State<Arc<Gateway>>,
     Path(name): Path<TablePath>,
 ) -> Result {
-    gateway.client().await?.drop_db(&name.db).await?;
+    gateway.regular.client().await?.drop_db(&name.db).await?;
     empty_success()
 }
 

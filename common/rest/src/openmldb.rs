@@ -13,7 +13,7 @@ use stela_types::schema::{Column, Index, Table};
 
 use super::body::RequestBody;
 use super::reply::{Failure, Result, Stored, ok, response, with_retry_after};
-use super::threads::Disconnected;
+use super::threads::{Disconnected, Lane};
 use super::{Gateway, TablePath, body, rows};
 
 fn openmldb_response(result: Result) -> Response {
@@ -46,7 +46,7 @@ pub(super) async fn databases(
     caller: Option<Extension<Caller>>,
 ) -> Response {
     let names = async || {
-        let mut names = gateway.client().await?.databases().await?;
+        let mut names = gateway.regular.client().await?.databases().await?;
         names.retain(|db| may_read(caller.as_deref(), db));
         Ok(names)
     };
@@ -60,7 +60,7 @@ pub(super) async fn tables(
     caller: Option<Extension<Caller>>,
 ) -> Response {
     let tables = async || {
-        let client = gateway.client().await?;
+        let client = gateway.regular.client().await?;
         check_db(&gateway, &name.db).await?;
         let tables = client.tables(&name.db).await?;
         // The listing for a database also includes tables that belong to no database.
@@ -79,7 +79,7 @@ pub(super) async fn table(
 ) -> Response {
     let table = async || {
         check_db(&gateway, &name.db).await?;
-        let table = gateway.table(&name).await.map_err(not_found)?;
+        let table = gateway.regular.table(&name).await.map_err(not_found)?;
         Ok(ok(json!({ "table": describe_table(table.schema()) })))
     };
     openmldb_response(table().await)
@@ -94,7 +94,8 @@ fn not_found(refusal: Refusal) -> Failure {
 }
 
 async fn check_db(gateway: &Gateway, db: &str) -> Result<()> {
-    let known = db.is_empty() || gateway.client().await?.databases().await?.iter().any(|d| d == db);
+    let known =
+        db.is_empty() || gateway.regular.client().await?.databases().await?.iter().any(|d| d == db);
     if known { Ok(()) } else { Err(openmldb_error("DB not found")) }
 }
 
@@ -105,14 +106,16 @@ pub(super) async fn put(
     Path(name): Path<TablePath>,
     headers: HeaderMap,
     Extension(disconnected): Extension<Disconnected>,
+    Extension(lane): Extension<Lane>,
     request: RequestBody,
 ) -> Response {
     #[derive(serde::Deserialize)]
     struct Put {
         value: Vec<Value>,
     }
+    let upstream = gateway.upstream(lane);
     let put = async || {
-        gateway.table(&name).await.map_err(Failure::nothing_stored)?;
+        upstream.table(&name).await.map_err(Failure::nothing_stored)?;
         body::read(request, async |bytes| {
             let Put { value } = body::parse_value(&bytes)?;
             if value.is_empty() || !value.iter().all(Value::is_array) {
@@ -125,7 +128,7 @@ pub(super) async fn put(
             let put = |table: Arc<_>| async move {
                 rows::put(&table, value, false, headers, disconnected).await
             };
-            gateway.with_table(&name, put).await.map_err(Failure::for_write)
+            upstream.with_table(&name, put).await.map_err(Failure::for_write)
         })
         .await
     };

@@ -22,7 +22,7 @@ use super::body::RequestBody;
 use super::json::{self, InputRow, OutputRow};
 use super::memory::{Memory, Meter};
 use super::reply::{Failure, Result, ok};
-use super::threads::Disconnected;
+use super::threads::{Disconnected, Lane};
 use super::{Gateway, TablePath, body, idempotency};
 
 /// The default and the maximum number of rows per page.
@@ -278,6 +278,7 @@ pub(super) async fn read(
 ) -> Result {
     let (gateway, pairs, memory) = (&gateway, &pairs, &memory);
     gateway
+        .regular
         .with_table(&name, |table| async move { read_from(gateway, &table, pairs, memory).await })
         .await
 }
@@ -391,7 +392,7 @@ async fn read_all_keys(gateway: &Gateway, table: &TableHandle, params: &RowParam
             (pid.parse().map_err(|_| invalid_page())?, bytes(cursor)?.into(), bytes(last)?.into())
         }
     };
-    let client = gateway.client().await?;
+    let client = gateway.regular.client().await?;
     let limit = params.limit.unwrap_or(DEFAULT_PAGE_ROWS);
     let (mut rows, partitions) = (Vec::new(), table.schema().partition_num);
     let mut bytes = 0;
@@ -443,9 +444,11 @@ pub(super) async fn write(
     Query(pairs): UrlParameters,
     headers: HeaderMap,
     Extension(disconnected): Extension<Disconnected>,
+    Extension(lane): Extension<Lane>,
     request: RequestBody,
 ) -> Result {
-    let table = gateway.table(&name).await.map_err(Failure::nothing_stored)?;
+    let upstream = gateway.upstream(lane);
+    let table = upstream.table(&name).await.map_err(Failure::nothing_stored)?;
     let params = RowParams::parse(&table, &pairs, &["if_absent"])
         .map_err(|e| Failure::nothing_stored(e.refusal))?;
     body::read(request, async |bytes| {
@@ -454,7 +457,7 @@ pub(super) async fn write(
         let put = |table: Arc<_>| async move {
             put(&table, rows, params.if_absent, headers, disconnected).await
         };
-        gateway.with_table(&name, put).await.map_err(Failure::for_write)
+        upstream.with_table(&name, put).await.map_err(Failure::for_write)
     })
     .await
 }
@@ -494,7 +497,7 @@ pub(super) async fn replace(
         expected: Value,
         row: Value,
     }
-    gateway.table(&name).await.map_err(Failure::nothing_stored)?;
+    gateway.regular.table(&name).await.map_err(Failure::nothing_stored)?;
     // JavaScript's `fetch` sends this header. Other clients send exact numbers, which are compared exactly.
     let may_round = headers.contains_key("sec-fetch-mode");
     let id = idempotency::key(&headers);
@@ -514,7 +517,7 @@ pub(super) async fn replace(
             let stored = table.put_if_newest_rounded(expected, &row, &rounded, id).await?;
             Ok(ok(Written { stored: stored.into(), existed: false }))
         };
-        gateway.with_table(&name, put).await.map_err(Failure::for_write)
+        gateway.regular.with_table(&name, put).await.map_err(Failure::for_write)
     })
     .await
 }
@@ -538,7 +541,7 @@ pub(super) async fn count(
         let count = params.query.conditions.iter().fold(count, CountRows::filter);
         Ok(ok(Count { count: count.await? }))
     };
-    gateway.with_table(&name, count).await
+    gateway.regular.with_table(&name, count).await
 }
 
 /// `DELETE`: deletes rows of a key from all indexes.
@@ -560,5 +563,5 @@ pub(super) async fn delete(
         delete.await?;
         Ok(ok(serde_json::Map::new()))
     };
-    gateway.with_table(&name, delete).await.map_err(|e| Failure { stored: None, ..e })
+    gateway.regular.with_table(&name, delete).await.map_err(|e| Failure { stored: None, ..e })
 }

@@ -1,12 +1,13 @@
 //! Tests of the gateway that need no running cluster.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use axum::body::{Body, to_bytes};
 use axum::http::{Request, StatusCode};
 use serde::Deserialize as _;
 use serde_json::{Value, json};
-use stela_client::Options;
+use stela_client::{Code, Options, Refusal};
 use stela_types::schema::{Column, ColumnType, Table};
 use tower::ServiceExt as _;
 

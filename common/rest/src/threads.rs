@@ -22,6 +22,13 @@ use super::reply::Failure;
 /// A write with a longer body, or one of unknown length, is a bulk write.
 const MAX_SMALL_BODY_BYTES: u64 = 16 << 10;
 
+/// The class of a request, which selects its threads and its client.
+#[derive(Clone, Copy)]
+pub(crate) enum Lane {
+    Regular,
+    Bulk,
+}
+
 /// The runtimes that run requests.
 #[derive(Default)]
 pub(crate) struct Threads {
@@ -78,10 +85,12 @@ pub(crate) async fn run_on_request_threads(
     request.extensions_mut().insert(Disconnected(disconnected.clone()));
     let _on_disconnect = disconnected.drop_guard();
     let length = request.body().size_hint().upper();
-    let runtime = if changes_rows && length.is_none_or(|bytes| bytes > MAX_SMALL_BODY_BYTES) {
-        gateway.threads.bulk.get("stela-rest-bulk")
-    } else {
-        gateway.threads.regular.get("stela-rest")
+    let is_bulk = changes_rows && length.is_none_or(|bytes| bytes > MAX_SMALL_BODY_BYTES);
+    let lane = if is_bulk { Lane::Bulk } else { Lane::Regular };
+    request.extensions_mut().insert(lane);
+    let runtime = match lane {
+        Lane::Regular => gateway.threads.regular.get("stela-rest"),
+        Lane::Bulk => gateway.threads.bulk.get("stela-rest-bulk"),
     };
     let task = match runtime {
         Ok(runtime) => runtime.spawn(next.run(request)),

@@ -45,6 +45,7 @@ pub(super) async fn watch(
 ) -> Result {
     let (pairs, headers, account) = (&pairs, &headers, &account);
     gateway
+        .regular
         .with_table(&name, |table| async move {
             start_stream(table, pairs, headers, account.clone()).await
         })
