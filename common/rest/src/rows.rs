@@ -489,6 +489,7 @@ pub(super) async fn replace(
     State(gateway): State<Arc<Gateway>>,
     Path(name): Path<TablePath>,
     headers: HeaderMap,
+    Extension(lane): Extension<Lane>,
     request: RequestBody,
 ) -> Result {
     #[derive(serde::Deserialize)]
@@ -497,7 +498,8 @@ pub(super) async fn replace(
         expected: Value,
         row: Value,
     }
-    gateway.regular.table(&name).await.map_err(Failure::nothing_stored)?;
+    let upstream = gateway.upstream(lane);
+    upstream.table(&name).await.map_err(Failure::nothing_stored)?;
     // JavaScript's `fetch` sends this header. Other clients send exact numbers, which are compared exactly.
     let may_round = headers.contains_key("sec-fetch-mode");
     let id = idempotency::key(&headers);
@@ -517,7 +519,7 @@ pub(super) async fn replace(
             let stored = table.put_if_newest_rounded(expected, &row, &rounded, id).await?;
             Ok(ok(Written { stored: stored.into(), existed: false }))
         };
-        gateway.regular.with_table(&name, put).await.map_err(Failure::for_write)
+        upstream.with_table(&name, put).await.map_err(Failure::for_write)
     })
     .await
 }

@@ -21,8 +21,11 @@ use super::reply::Failure;
 
 /// A write with a longer body, or one of unknown length, is a bulk write.
 const MAX_SMALL_BODY_BYTES: u64 = 16 << 10;
+/// The nice value of the threads for bulk writes, which yield the CPU to replication and to other requests.
+const BULK_NICE: i32 = 10;
 
-/// The class of a request, which selects its threads and its client.
+/// The class of a request, which selects its threads and its client. Threads inherit their priority, so a bulk request
+/// must not start the regular client.
 #[derive(Clone, Copy)]
 pub(crate) enum Lane {
     Regular,
@@ -36,19 +39,37 @@ pub(crate) struct Threads {
     bulk: LazyRuntime,
 }
 
+impl Threads {
+    fn runtime(&self, lane: Lane) -> std::io::Result<&Runtime> {
+        match lane {
+            Lane::Regular => self.regular.get("stela-rest", || {}),
+            Lane::Bulk => self.bulk.get("stela-rest-bulk", lower_thread_priority),
+        }
+    }
+}
+
+fn lower_thread_priority() {
+    // On other systems, the priority belongs to the whole process.
+    if cfg!(target_os = "linux")
+        && let Err(error) = rustix::process::setpriority_process(None, BULK_NICE)
+    {
+        tracing::debug!(%error, "cannot lower the priority of a thread for bulk writes");
+    }
+}
+
 /// A runtime that its first request starts.
 #[derive(Default)]
 struct LazyRuntime(OnceLock<Runtime>);
 
 impl LazyRuntime {
-    fn get(&self, name: &str) -> std::io::Result<&Runtime> {
+    fn get(&self, name: &str, on_thread_start: fn()) -> std::io::Result<&Runtime> {
         if let Some(runtime) = self.0.get() {
             return Ok(runtime);
         }
         let mut threads = Builder::new_multi_thread();
-        let runtime = threads.worker_threads(2).thread_name(name).enable_all().build()?;
+        threads.worker_threads(2).thread_name(name).on_thread_start(on_thread_start);
         // If a concurrent request installed its runtime first, shut this one down.
-        if let Err(other) = self.0.set(runtime) {
+        if let Err(other) = self.0.set(threads.enable_all().build()?) {
             other.shutdown_background();
         }
         self.0.get().ok_or_else(|| std::io::Error::other("no threads"))
@@ -85,14 +106,12 @@ pub(crate) async fn run_on_request_threads(
     request.extensions_mut().insert(Disconnected(disconnected.clone()));
     let _on_disconnect = disconnected.drop_guard();
     let length = request.body().size_hint().upper();
-    let is_bulk = changes_rows && length.is_none_or(|bytes| bytes > MAX_SMALL_BODY_BYTES);
+    let is_bulk = changes_rows
+        && request.method() != Method::DELETE
+        && length.is_none_or(|bytes| bytes > MAX_SMALL_BODY_BYTES);
     let lane = if is_bulk { Lane::Bulk } else { Lane::Regular };
     request.extensions_mut().insert(lane);
-    let runtime = match lane {
-        Lane::Regular => gateway.threads.regular.get("stela-rest"),
-        Lane::Bulk => gateway.threads.bulk.get("stela-rest-bulk"),
-    };
-    let task = match runtime {
+    let task = match gateway.threads.runtime(lane) {
         Ok(runtime) => runtime.spawn(next.run(request)),
         Err(e) => return busy_response(format!("cannot start threads: {e}")),
     };
@@ -109,19 +128,23 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn bulk_writes_run_on_their_own_threads() {
-        let thread_name = async || std::thread::current().name().unwrap().to_owned();
+    async fn bulk_writes_run_on_their_own_threads_at_a_lower_priority() {
+        let nice = || rustix::process::getpriority_process(None).unwrap();
+        let describe_thread =
+            move || async move { format!("{} {}", std::thread::current().name().unwrap(), nice()) };
+        let regular = format!("stela-rest {}", nice());
+        let bulk = format!("stela-rest-bulk {}", nice().max(BULK_NICE));
         let layer = from_fn_with_state(Gateway::new(|| "".into()), run_on_request_threads);
-        let router = axum::Router::new().fallback(thread_name).layer(layer);
+        let router = axum::Router::new().fallback(describe_thread).layer(layer);
         let streamed = Body::from_stream(futures::stream::empty::<std::io::Result<Vec<u8>>>());
         for (body, expected) in [
-            (Body::from("{}"), "stela-rest"),
-            (Body::from(vec![b' '; 1 << 20]), "stela-rest-bulk"),
-            (streamed, "stela-rest-bulk"),
+            (Body::from("{}"), &regular),
+            (Body::from(vec![b' '; 1 << 20]), &bulk),
+            (streamed, &bulk),
         ] {
             let request = Request::post("/tables/t/rows").body(body).unwrap();
             let response = router.clone().oneshot(request).await.unwrap();
-            assert_eq!(to_bytes(response.into_body(), 100).await.unwrap(), expected);
+            assert_eq!(to_bytes(response.into_body(), 100).await.unwrap(), *expected);
         }
     }
 }
