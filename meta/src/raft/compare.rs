@@ -27,7 +27,7 @@ use super::types::{CodecError, Image, SnapshotMeta};
 
 /// The interval between two comparisons.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(10);
-/// The delay before the first comparison, and the interval while the local state mismatches.
+/// The interval until the first comparison has succeeded, and while the local state mismatches.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The timeout of a checksum request. The other nameserver may have to apply the entry first.
 const DIGEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -100,7 +100,10 @@ pub(super) async fn run(node: Weak<RaftNode>) {
             return;
         }
         delay = if node.has_state_mismatch() { RECHECK_INTERVAL } else { COMPARE_INTERVAL };
+        // A peer that has restarted knows no checksum before its last applied entry, which may have changed nothing.
+        let applied = node.store().applied();
         let StateChecksum { index, sum: own } = node.store().digest();
+        let index = index.max(applied);
         if index == compared && !node.has_state_mismatch() {
             continue;
         }
@@ -108,6 +111,7 @@ pub(super) async fn run(node: Weak<RaftNode>) {
         let sums: Vec<(u64, bool)> = answers.iter().map(|a| (a.sum, a.leads)).collect();
         let leads = node.leadership().borrow().here;
         match compare_checksums(own, leads, &sums) {
+            Verdict::Unknown if compared == 0 => delay = RECHECK_INTERVAL,
             Verdict::Unknown => {}
             Verdict::Matches => {
                 compared = index;
