@@ -68,8 +68,8 @@ pub struct FakeTabletState {
     /// The number of received messages that were continued in a further message.
     pub partial_messages: usize,
     level: u32,
-    /// The partitions whose views were received on this stream.
-    received_views: BTreeSet<(u32, u32)>,
+    /// The partitions whose views were received on this stream, with the table definition that the last view carried.
+    received_views: BTreeMap<(u32, u32), Option<common::Table>>,
     /// The tables whose definitions were received on this stream.
     received_tables: BTreeSet<u32>,
     reported: BTreeMap<(u32, u32), pb::ReplicaReport>,
@@ -399,15 +399,18 @@ impl FakeTabletState {
         }
         self.controller_epoch = down.controller_epoch;
         self.addresses.extend(down.tablets.into_iter().map(|t| (t.id, t)));
-        for view in down.views.into_iter().filter_map(|v| v.partition) {
+        for pb::PartitionView { partition, table } in down.views {
+            let view = partition.unwrap();
             let key = (view.tid, view.pid);
             let before = self.views.insert(key, view.clone()).map(|b| b.version);
             assert!(
                 before.is_none_or(|b| b <= view.version),
                 "received an outdated view: {view:?}"
             );
+            // At the first format level, a changed table definition is delivered by sending the views again.
+            let has_news = self.received_views.insert(key, table.clone()) != Some(table);
             assert!(
-                self.received_views.insert(key) || before < Some(view.version),
+                has_news || before < Some(view.version),
                 "received a view twice on one stream: {view:?}"
             );
         }
