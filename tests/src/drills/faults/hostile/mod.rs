@@ -196,7 +196,7 @@ async fn call_every_method(cluster: &Cluster, reader: &Security) -> Result<Vec<S
 }
 
 /// The methods that a reader of one database may call. Tablets additionally check access to the requested table.
-const READER_METHODS: [&str; 10] = [
+const READER_METHODS: [&str; 11] = [
     "Aggregate",
     "Changes",
     "Cluster",
@@ -206,6 +206,7 @@ const READER_METHODS: [&str; 10] = [
     "Scan",
     "Session",
     "ShowDb",
+    "ShowQuotas",
     "Traverse",
 ];
 
