@@ -1,6 +1,7 @@
-//! The log filter, which can be changed at run time: `GET /log` returns it, and `PUT /log` sets it.
+//! The log of a process. Its filter can be changed at run time: `GET /log` returns it, and `PUT /log` sets it.
 
 use std::sync::OnceLock;
+use std::sync::atomic::AtomicU64;
 
 use axum::body::{Body, to_bytes};
 
@@ -21,6 +22,19 @@ pub struct LogFilterControl {
 
 /// The log filter control of this process, if it has a log.
 pub static CONTROL: OnceLock<LogFilterControl> = OnceLock::new();
+
+/// The number of log lines that were dropped because the destination was too slow.
+pub static DROPPED_LINES: AtomicU64 = AtomicU64::new(0);
+
+/// Waits a bounded time for the queued log lines to be written, if this process queues them.
+pub static FLUSH: OnceLock<Box<dyn Fn() + Send + Sync>> = OnceLock::new();
+
+/// Writes the queued log lines. A process must call this before it exits.
+pub fn flush() {
+    if let Some(flush) = FLUSH.get() {
+        flush();
+    }
+}
 
 /// Returns the active filter as a line of text.
 pub(crate) fn filter() -> String {

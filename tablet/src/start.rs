@@ -230,6 +230,7 @@ pub(crate) fn open(
     let (log, recovery) = Log::open(disk, &files.log_dir(), options, |e| {
         // After a failed sync, the page cache may differ from the disk, so nothing may be acknowledged any more.
         tracing::error!(error = %e, "a sync of the log failed; the tablet exits");
+        stela_common::logging::flush();
         std::process::exit(74);
     })?;
     for damage in &recovery.corruption {

@@ -4,6 +4,7 @@
 //! * A panic exits the process, because the in-memory state may no longer match the log. A restart rebuilds it.
 //! * The first SIGTERM or SIGINT stops the server cleanly, and the second exits immediately. A dedicated thread handles
 //!   signals, so that the second one works even if the server hangs.
+//! * A standard output or error that nobody reads blocks neither the server nor its exit.
 //! * SIGHUP reopens `--log_file`, and is ignored without one. The exception is a server that logs to a terminal: it
 //!   stops, because the terminal was closed.
 
@@ -20,7 +21,7 @@ use std::sync::Once;
 use std::time::Duration;
 
 use rustix::process::{Resource, getrlimit, setrlimit};
-use stela_common::logging::{CONTROL, LogFilterControl};
+use stela_common::logging::{self, CONTROL, LogFilterControl};
 use stela_meta::StartError;
 use tokio::runtime::{Builder, Runtime};
 use tokio_util::sync::CancellationToken;
@@ -29,6 +30,7 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, Layer as _, reload};
 
 pub use self::config::set_log_segment_bytes;
+use self::log_queue::LogQueue;
 use self::output::{LogOutput, Rotation};
 use crate::flags::{FlagError, Flags, Role};
 use crate::{EXIT_USAGE, fail};
@@ -39,6 +41,8 @@ const EXIT_FAILURE: u8 = 1;
 const EXIT_PANIC: i32 = 70;
 /// How long to wait for the runtime's threads after the server has stopped.
 const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long an exiting process waits for its last output to be written.
+const OUTPUT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs a nameserver until it is stopped.
 pub(crate) fn nameserver(flags: &Flags) -> ExitCode {
@@ -77,9 +81,15 @@ fn announce_ready(role: Role, at: SocketAddr, flags: &Flags) {
     if let Some(warning) = config::insecure_warning(flags) {
         tracing::warn!("{warning}");
     }
-    let mut out = std::io::stdout();
-    // A closed standard output does not stop the server.
-    let _ = writeln!(out, "stela {} ready at {at}", role.word()).and_then(|()| out.flush());
+    let line = format!("stela {} ready at {at}\n", role.word());
+    let print = move || {
+        logging::flush();
+        // A closed standard output does not stop the server.
+        let _ = std::io::stdout().write_all(line.as_bytes());
+    };
+    if let Err(error) = std::thread::Builder::new().name("announce".into()).spawn(print) {
+        tracing::warn!(%error, "cannot print that the server is ready");
+    }
 }
 
 /// The error that stopped a server, and the exit status to report for it.
@@ -119,11 +129,25 @@ where
     match outcome {
         Ok(()) => {
             tracing::info!(role = role.word(), "stopped");
+            logging::flush();
             ExitCode::SUCCESS
         }
         // The messages of the servers already include their causes.
-        Err(ServerFailure { error, status }) => fail(&error.to_string(), status),
+        Err(ServerFailure { error, status }) => {
+            prepare_exit(status.into());
+            fail(&error.to_string(), status)
+        }
     }
+}
+
+/// Writes the queued log lines, and ensures that the process exits with `status` even if printing its error blocks.
+fn prepare_exit(status: i32) {
+    logging::flush();
+    // Without this thread, the process still exits unless its standard error is full.
+    let _ = std::thread::Builder::new().name("exit".into()).spawn(move || {
+        std::thread::sleep(OUTPUT_TIMEOUT);
+        std::process::exit(status);
+    });
 }
 
 fn runtime(threads: usize) -> std::io::Result<Runtime> {
@@ -151,10 +175,12 @@ fn exit_on_panic() {
     ONCE.call_once(|| {
         let previous_hook = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |info| {
-            previous_hook(info);
-            if !is_state_copy_thread(std::thread::current().name()) {
-                std::process::exit(EXIT_PANIC);
+            if is_state_copy_thread(std::thread::current().name()) {
+                return previous_hook(info);
             }
+            prepare_exit(EXIT_PANIC);
+            previous_hook(info);
+            std::process::exit(EXIT_PANIC);
         }));
     });
 }
@@ -184,7 +210,10 @@ fn init_logging(flags: &Flags) -> Result<LogOutput, FlagError> {
         ))
     })?;
     let colour = !output.is_file() && std::io::stderr().is_terminal();
-    let writer = output.clone();
+    let queue = LogQueue::start(output.clone()).map_err(|e| {
+        FlagError::new(format!("cannot start the log's thread: {e}; see ulimit -u"))
+    })?;
+    let writer = queue.clone();
     let (filter, handle) = reload::Layer::new(filter);
     let lines = tracing_subscriber::fmt::layer().with_writer(move || writer.clone());
     let lines = match flags.text("log_format") {
@@ -196,7 +225,10 @@ fn init_logging(flags: &Flags) -> Result<LogOutput, FlagError> {
         tracing_subscriber::registry().with(lines.with_filter(filter)).try_init().is_ok();
     if installed {
         let reader = handle.clone();
-        // This is the only place that sets it.
+        // This is the only place that sets them.
+        let _ = logging::FLUSH.set(Box::new(move || {
+            queue.drain(OUTPUT_TIMEOUT);
+        }));
         let _ = CONTROL.set(LogFilterControl {
             show: Box::new(move || reader.with_current(ToString::to_string).unwrap_or_default()),
             set: Box::new(move |wanted| {

@@ -30,7 +30,9 @@ pub(super) fn watch(role: Role, stop: CancellationToken, log: LogOutput) -> io::
                     _ = term.recv() => {}
                     _ = int.recv() => {}
                     _ = hangup.recv() => if !on_terminal {
-                        log.reopen();
+                        // Reopening waits for the log's disk, and this thread must stay free for the next signal.
+                        let log = log.clone();
+                        tokio::task::spawn_blocking(move || log.reopen());
                         continue;
                     },
                 }

@@ -1,5 +1,6 @@
 //! The process and server metrics that every server exports.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::MetricsText;
@@ -7,6 +8,7 @@ use crate::clock::{process_time, wall_ms};
 use crate::fs;
 use crate::guard::Guard;
 use crate::level::Level;
+use crate::logging::DROPPED_LINES;
 use crate::version;
 
 impl MetricsText {
@@ -50,6 +52,9 @@ impl MetricsText {
         }
         let help = "Seconds since the nameservers confirmed the access policy.";
         self.gauge("stela_rules_age_seconds", help, guard.policy_freshness.age().as_secs_f64());
+        let dropped = DROPPED_LINES.load(Ordering::Relaxed) as f64;
+        let help = "Log lines that were dropped because the log was read or written too slowly.";
+        self.counter("stela_log_lines_dropped_total", help, dropped);
         let time = process_time().as_secs_f64();
         self.counter("process_cpu_seconds_total", "CPU time used by the process.", time);
         let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
