@@ -10,8 +10,10 @@
 
 mod config;
 mod log_dedup;
+mod log_queue;
 mod output;
 mod signals;
+mod systemd;
 
 use std::future::Future;
 use std::io::{IsTerminal as _, Write as _};
@@ -124,6 +126,9 @@ where
     if let Err(e) = signals::watch(role, stop.clone(), output) {
         return fail(&format!("cannot wait for signals: {e}"), 1);
     }
+    let listen =
+        [flags.text("listen"), flags.text("endpoint")].into_iter().find(|at| !at.is_empty());
+    runtime.spawn(systemd::run(listen.unwrap_or_default().to_owned(), stop.clone()));
     let outcome = runtime.block_on(Box::pin(server(stop)));
     runtime.shutdown_timeout(RUNTIME_SHUTDOWN_TIMEOUT);
     match outcome {
