@@ -36,6 +36,8 @@ use stela_types::{endpoint, wire};
 /// The timeout for the first response. It is short, so that an incorrect nameserver list is reported within two
 /// seconds.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
+/// How long a new client waits for the address of any nameserver. This allows for one retry by the system's resolver.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(12);
 /// The timeout of the first attempt. It doubles with each unanswered attempt, so that a slow response eventually
 /// arrives in time.
 const INITIAL_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -173,6 +175,14 @@ impl Nameservers {
             .map(|e| new_peer(&driver, e, true))
             .collect::<Result<Vec<_>, _>>()
             .map_err(|error| no_answer(error.to_string()))?;
+        if !list.is_empty() {
+            // Slow DNS does not use up the connect timeout. The probes report a name that cannot be resolved.
+            let lookups =
+                list.iter().map(|endpoint| Box::pin(crate::secure::resolver::prefetch(endpoint)));
+            driver
+                .timeout_at(Instant::now() + LOOKUP_TIMEOUT, futures::future::select_ok(lookups))
+                .await;
+        }
         let deadline = Instant::now() + CONNECT_TIMEOUT;
         let mut last = String::from("nothing within 1.5 s");
         let mut wrong_cluster = None;

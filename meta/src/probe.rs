@@ -34,7 +34,8 @@ pub enum ProbeResult {
 
 /// Checks whether the given incarnation of a tablet responds at `endpoint`.
 pub async fn probe(endpoint: &str, incarnation: Incarnation) -> ProbeResult {
-    match timeout(CONNECT_TIMEOUT, TcpStream::connect(endpoint)).await {
+    let connect = async { TcpStream::connect(&secure::resolve(endpoint).await?[..]).await };
+    match timeout(CONNECT_TIMEOUT, connect).await {
         Ok(Ok(_)) => {}
         Ok(Err(e)) if e.kind() == std::io::ErrorKind::ConnectionRefused => {
             return ProbeResult::Gone;

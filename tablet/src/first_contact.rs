@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::routing::get;
-use stela_client::secure;
+use stela_client::secure::{self, Security};
 use stela_common::clock::Millis;
 use stela_common::{http, listen};
 use stela_proto::nameserver as ns;
@@ -104,6 +104,8 @@ enum LookupError {
     Unreachable,
     #[error("it does not know this server: --peer_secrets or the certificate is missing or wrong ({})", .0.message())]
     NotAuthenticated(tonic::Status),
+    #[error("it did not accept the secret in --peer_secrets: {0}")]
+    PeerHandshake(String),
     #[error("{}", .0.message())]
     Rpc(tonic::Status),
     #[error("it has not joined a cluster yet")]
@@ -113,13 +115,17 @@ enum LookupError {
 async fn fetch_cluster_name(endpoint: &str) -> Result<String, LookupError> {
     let address = Endpoint::from_shared(format!("http://{endpoint}"))?;
     let address = address.connect_timeout(Duration::from_millis(300));
-    let channel = secure::connect(&address).await.map_err(|_| LookupError::Unreachable)?;
+    let handshake_error = || {
+        Security::process_default().peer_handshake_failure(endpoint).map(LookupError::PeerHandshake)
+    };
+    let channel = secure::connect(&address).await;
+    let channel = channel.map_err(|_| handshake_error().unwrap_or(LookupError::Unreachable))?;
     let mut request = tonic::Request::new(ns::ClusterRequest {});
     request.set_timeout(Duration::from_millis(500));
     let answer = NameserverClient::new(channel).cluster(request).await;
     let refused = |status: tonic::Status| match status.code() {
         tonic::Code::Unauthenticated | tonic::Code::PermissionDenied => {
-            LookupError::NotAuthenticated(status)
+            handshake_error().unwrap_or(LookupError::NotAuthenticated(status))
         }
         _ => LookupError::Rpc(status),
     };

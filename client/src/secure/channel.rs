@@ -12,8 +12,8 @@ use tonic::codegen::http::{HeaderValue, Request, Response};
 use tonic::transport::channel::ResponseFuture;
 use tonic::transport::{self, Endpoint, Error};
 
-use super::Security;
 use super::stream::Connector;
+use super::{Security, resolver};
 use crate::requests::Sending;
 
 /// A connection to a server, for use with the generated gRPC clients.
@@ -77,12 +77,9 @@ impl Security {
     ) -> Sending<'a, Result<Channel, Error>> {
         Box::pin(async move {
             let (sends_auth_header, encrypted) = (Arc::new(AtomicBool::new(true)), Arc::default());
-            let inner = if self.uses_default_connector() {
-                to.clone().local_address(source).connect().await?
-            } else {
-                to.connect_with_connector(self.connector(source, &sends_auth_header, &encrypted))
-                    .await?
-            };
+            prefetch_name(to).await;
+            let connector = self.connector(source, &sends_auth_header, &encrypted);
+            let inner = to.connect_with_connector(connector).await?;
             Ok(Channel {
                 inner,
                 security: self.clone(),
@@ -103,6 +100,7 @@ impl Security {
         let (sends_auth_header, encrypted) = (Arc::new(AtomicBool::new(true)), Arc::default());
         let connector =
             Connector { received, ..self.connector(source, &sends_auth_header, &encrypted) };
+        prefetch_name(to).await;
         let inner = to.connect_with_connector(connector).await?;
         Ok(Channel {
             inner,
@@ -123,11 +121,8 @@ impl Security {
     #[must_use]
     pub fn connect_lazy_from(&self, to: &Endpoint, source: Option<IpAddr>) -> Channel {
         let (sends_auth_header, encrypted) = (Arc::new(AtomicBool::new(true)), Arc::default());
-        let inner = if self.uses_default_connector() {
-            to.clone().local_address(source).connect_lazy()
-        } else {
-            to.connect_with_connector_lazy(self.connector(source, &sends_auth_header, &encrypted))
-        };
+        let inner =
+            to.connect_with_connector_lazy(self.connector(source, &sends_auth_header, &encrypted));
         Channel { inner, security: self.clone(), sends_auth_header, encrypted, cluster_id: None }
     }
 
@@ -145,6 +140,14 @@ impl Security {
             source,
             received: Arc::default(),
         }
+    }
+}
+
+/// Resolves a name for the first time before the connect timeout starts.
+async fn prefetch_name(to: &Endpoint) {
+    if let Some(authority) = to.uri().authority() {
+        // The connector reports an error.
+        let _ = resolver::prefetch(authority.as_str()).await;
     }
 }
 

@@ -15,11 +15,12 @@ mod files;
 mod get;
 mod link;
 pub mod peer;
+pub(crate) mod resolver;
 mod stream;
 mod tls;
 mod wire;
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -36,6 +37,7 @@ pub use self::files::{FileError, Reloaded};
 pub use self::link::{is_link_request, respond_to_link_request};
 #[doc(hidden)]
 pub use self::link::{is_link_request as asks_for_link, respond_to_link_request as answer_link};
+pub use self::resolver::resolve;
 pub use self::stream::canonical;
 pub use self::tls::{SYSTEM, certificates, key, provider, roots, trusted};
 pub use self::wire::Wire;
@@ -118,6 +120,8 @@ struct Inner {
     known_tls_servers: Mutex<HashSet<(String, u16)>>,
     /// Whether to reject servers that cannot prove that they belong to the cluster.
     requires_peer_auth: AtomicBool,
+    /// The reason why the last peer handshake failed, by the address of the server.
+    peer_handshake_failures: Mutex<HashMap<String, String>>,
     sends_secret: Mutex<SendsSecret>,
     anonymous: Option<Security>,
 }
@@ -249,9 +253,22 @@ impl Security {
         }
     }
 
-    /// Returns whether tonic's default connector suffices, which is the case without TLS and peer secrets.
-    fn uses_default_connector(&self) -> bool {
-        self.0.tls.is_none() && !matches!(self.0.auth_method, AuthMethod::Secrets(_))
+    /// Returns the reason that the server at `address` gave for not accepting a peer secret in the last handshake.
+    #[must_use]
+    pub fn peer_handshake_failure(&self, address: &str) -> Option<String> {
+        self.0.peer_handshake_failures.lock().get(address).cloned()
+    }
+
+    /// Records the outcome of a peer handshake, and logs a new reason for a failure.
+    fn record_peer_handshake(&self, address: &str, outcome: &peer::Outcome) {
+        let mut failures = self.0.peer_handshake_failures.lock();
+        let peer::Outcome::Unproven(reason) = outcome else {
+            failures.remove(address);
+            return;
+        };
+        if failures.insert(address.to_owned(), reason.clone()).as_ref() != Some(reason) {
+            tracing::warn!(address, reason, "a server did not accept the peer secret");
+        }
     }
 
     /// Returns the same TLS settings without any credentials.

@@ -5,8 +5,11 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::{Context, Poll};
+use std::time::Duration;
 
+use futures::StreamExt as _;
 use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
 use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
@@ -18,8 +21,12 @@ use tonic::codegen::http::Uri;
 
 use super::counted::CountingStream;
 use super::peer::{self, Binding, Outcome};
+use super::resolver::resolve_host;
 use super::wire::Wire;
 use super::{AuthMethod, Security};
+
+/// How long a connection attempt runs alone before the host's next address is tried too.
+const NEXT_ADDRESS_DELAY: Duration = Duration::from_millis(100);
 
 /// The connector that opens tonic's HTTP/2 connections.
 pub(super) struct Connector {
@@ -78,7 +85,10 @@ pub(super) async fn open(
         Wire::Plain(tcp) => Binding::Address(canonical(tcp.peer_addr()?)),
         Wire::Tls(tls) => Binding::of_tls(tls)?,
     };
-    match peer::prove(&mut wire, &secrets.get(), binding).await? {
+    let outcome = peer::prove(&mut wire, &secrets.get(), binding).await?;
+    let address = to.authority().map_or("", |authority| authority.as_str());
+    security.record_peer_handshake(address, &outcome);
+    match outcome {
         Outcome::Proven => Ok((wire, false)),
         Outcome::Unproven(reason) if security.0.requires_peer_auth.load(Ordering::Relaxed) => Err(
             io::Error::other(format!("{host}:{port} is not a server of this cluster: {reason}")),
@@ -86,7 +96,6 @@ pub(super) async fn open(
         Outcome::Unproven(_) => Ok((wire, false)),
         // An older server expects the secret itself, in a header.
         Outcome::Unsupported => {
-            let address = to.authority().map_or("", |authority| authority.as_str());
             let sends_secret = !fell_back && security.may_send_secret(address);
             Ok((connect_transport(security, source, host, port).await?, sends_secret))
         }
@@ -130,22 +139,32 @@ async fn connect_transport(
     }
 }
 
+/// Connects to the first of a host's addresses that accepts. As in RFC 8305, an address that does not respond delays the
+/// next attempt only briefly.
 async fn connect(source: Option<IpAddr>, host: &str, port: u16) -> io::Result<TcpStream> {
+    let mut addresses = resolve_host(host, port).await?.into_iter();
+    let mut attempts = FuturesUnordered::new();
     let mut last = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
-    for to in tokio::net::lookup_host((host, port)).await? {
-        let socket = if to.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
-        if let Some(source) = source {
-            socket.bind(SocketAddr::new(source, 0))?;
-        }
-        match socket.connect(to).await {
-            Ok(tcp) => {
-                tcp.set_nodelay(true)?;
-                return Ok(tcp);
-            }
-            Err(e) => last = e,
+    loop {
+        attempts.extend(addresses.next().map(|to| connect_to(source, to)));
+        let delay = if addresses.len() > 0 { NEXT_ADDRESS_DELAY } else { Duration::MAX };
+        match tokio::time::timeout(delay, attempts.next()).await {
+            Ok(Some(Ok(tcp))) => return Ok(tcp),
+            Ok(Some(Err(error))) => last = error,
+            Ok(None) => return Err(last),
+            Err(_) => {}
         }
     }
-    Err(last)
+}
+
+async fn connect_to(source: Option<IpAddr>, to: SocketAddr) -> io::Result<TcpStream> {
+    let socket = if to.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+    if let Some(source) = source {
+        socket.bind(SocketAddr::new(source, 0))?;
+    }
+    let tcp = socket.connect(to).await?;
+    tcp.set_nodelay(true)?;
+    Ok(tcp)
 }
 
 async fn tls_handshake(

@@ -1,0 +1,187 @@
+//! Resolves host names, so that a slow DNS server costs time only at the first connection to each name.
+//!
+//! **Invariants**
+//! * Every connection starts a lookup, or joins the one in progress. If DNS answers promptly, that answer is used, so a
+//!   server that has moved is found as soon as DNS knows its address.
+//! * Otherwise the last known addresses are used, and the lookup replaces them when it finishes.
+//! * A lookup continues when its caller times out, so that the caller's retry can use the result.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::FutureExt as _;
+use futures::channel::oneshot;
+use futures::future::Shared;
+use parking_lot::Mutex;
+
+/// How long a lookup may take before the last known addresses are used instead.
+const PROMPT_LOOKUP_TIMEOUT: Duration = Duration::from_millis(50);
+const MAX_CACHED_NAMES: usize = 10_000;
+
+static SYSTEM_RESOLVER: Resolver = Resolver::new(|host| Ok((host, 0).to_socket_addrs()?.collect()));
+
+type Addresses = Vec<SocketAddr>;
+
+struct Resolver {
+    /// The blocking lookup function. The ports of its addresses are ignored.
+    look_up: fn(&str) -> io::Result<Addresses>,
+    names: Mutex<BTreeMap<String, Name>>,
+}
+
+#[derive(Clone, Default)]
+struct Name {
+    /// The result of the last successful lookup.
+    known: Option<Addresses>,
+    running: Option<Lookup>,
+}
+
+#[derive(Clone)]
+struct Lookup {
+    result: Shared<oneshot::Receiver<Result<Addresses, Arc<io::Error>>>>,
+    started: Instant,
+    /// The process that runs the lookup. Its thread does not exist in a forked child.
+    process: u32,
+}
+
+impl Lookup {
+    async fn finish(self) -> io::Result<Addresses> {
+        let result = self.result.await.map_err(io::Error::other)?;
+        result.map_err(|error| io::Error::new(error.kind(), error.to_string()))
+    }
+}
+
+impl Resolver {
+    const fn new(look_up: fn(&str) -> io::Result<Addresses>) -> Self {
+        Self { look_up, names: Mutex::new(BTreeMap::new()) }
+    }
+
+    async fn resolve(&'static self, host: &str) -> io::Result<Addresses> {
+        let (known, lookup) = self.start_lookup(host)?;
+        let Some(known) = known else { return lookup.finish().await };
+        let deadline = lookup.started + PROMPT_LOOKUP_TIMEOUT;
+        tokio::time::timeout_at(deadline.into(), lookup.finish()).await.unwrap_or(Ok(known))
+    }
+
+    async fn prefetch(&'static self, host: &str) -> io::Result<()> {
+        if self.names.lock().get(host).is_some_and(|name| name.known.is_some()) {
+            return Ok(());
+        }
+        self.start_lookup(host)?.1.finish().await.map(drop)
+    }
+
+    /// Starts a lookup unless one is running. Returns the last known addresses and the lookup.
+    fn start_lookup(&'static self, host: &str) -> io::Result<(Option<Addresses>, Lookup)> {
+        let mut names = self.names.lock();
+        if names.len() >= MAX_CACHED_NAMES {
+            names.retain(|_, name| name.running.is_some());
+        }
+        let (name, process) = (names.entry(host.to_owned()).or_default(), std::process::id());
+        if let Some(lookup) = name.running.clone().filter(|lookup| lookup.process == process) {
+            return Ok((name.known.clone(), lookup));
+        }
+        let (sender, result) = oneshot::channel();
+        let host = host.to_owned();
+        // A blocking task would delay the shutdown of its runtime until DNS answers.
+        std::thread::Builder::new().name("stela-dns".into()).spawn(move || {
+            let found = (self.look_up)(&host);
+            let mut names = self.names.lock();
+            let name = names.entry(host).or_default();
+            name.running = None;
+            if let Ok(addresses) = &found {
+                name.known = Some(addresses.clone());
+            }
+            drop(names);
+            // All callers may have timed out.
+            let _ = sender.send(found.map_err(Arc::new));
+        })?;
+        let lookup = Lookup { result: result.shared(), started: Instant::now(), process };
+        name.running = Some(lookup.clone());
+        Ok((name.known.clone(), lookup))
+    }
+}
+
+fn split_endpoint(endpoint: &str) -> io::Result<(&str, u16)> {
+    let parts = endpoint.rsplit_once(':');
+    let parts =
+        parts.and_then(|(host, port)| Some((host.trim_matches(['[', ']']), port.parse().ok()?)));
+    let invalid = || format!("'{endpoint}' is not host:port");
+    parts.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, invalid()))
+}
+
+/// Returns the addresses of `host:port`.
+///
+/// # Errors
+/// Fails if the endpoint is invalid or its name cannot be resolved.
+pub async fn resolve(endpoint: &str) -> io::Result<Vec<SocketAddr>> {
+    let (host, port) = split_endpoint(endpoint)?;
+    resolve_host(host, port).await
+}
+
+pub(super) async fn resolve_host(host: &str, port: u16) -> io::Result<Addresses> {
+    if let Ok(ip) = host.parse::<IpAddr>() {
+        return Ok(vec![SocketAddr::new(ip, port)]);
+    }
+    let mut addresses = SYSTEM_RESOLVER.resolve(host).await?;
+    addresses.iter_mut().for_each(|address| address.set_port(port));
+    Ok(addresses)
+}
+
+/// Waits for the first lookup of an endpoint's name, so that it does not count against a connect timeout. Any executor
+/// can run this function.
+pub(crate) async fn prefetch(endpoint: &str) -> io::Result<()> {
+    let (host, _) = split_endpoint(endpoint)?;
+    if host.parse::<IpAddr>().is_ok() { Ok(()) } else { SYSTEM_RESOLVER.prefetch(host).await }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicU32, Ordering};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_stalled_lookup_is_shared_and_the_last_address_is_used_meanwhile() {
+        static STALL: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+        static LOOKUPS: AtomicU32 = AtomicU32::new(0);
+        // Each lookup finds the next address.
+        static RESOLVER: Resolver = Resolver::new(|_| {
+            drop(STALL.blocking_lock());
+            Ok(address(LOOKUPS.fetch_add(1, Ordering::Relaxed) + 1))
+        });
+        fn address(number: u32) -> Addresses {
+            vec![SocketAddr::new(std::net::Ipv4Addr::from(number).into(), 0)]
+        }
+
+        // The first caller gives up, and the second joins its lookup.
+        let stall = STALL.lock().await;
+        assert!(RESOLVER.resolve("tablet").now_or_never().is_none());
+        let (known, lookup) = RESOLVER.start_lookup("tablet").unwrap();
+        drop(stall);
+        assert_eq!((known, lookup.finish().await.unwrap()), (None, address(1)));
+
+        let stall = STALL.lock().await;
+        for _ in 0..3 {
+            assert_eq!(RESOLVER.resolve("tablet").await.unwrap(), address(1));
+            RESOLVER.prefetch("tablet").await.unwrap();
+        }
+        let (_, lookup) = RESOLVER.start_lookup("tablet").unwrap();
+        drop(stall);
+        assert_eq!(lookup.finish().await.unwrap(), address(2));
+
+        let _stall = STALL.lock().await;
+        assert_eq!(RESOLVER.resolve("tablet").await.unwrap(), address(2));
+    }
+
+    #[tokio::test]
+    async fn an_unknown_name_is_an_error_and_an_ip_address_needs_no_lookup() {
+        static RESOLVER: Resolver = Resolver::new(|_| Err(io::Error::other("no such name")));
+        assert_eq!(RESOLVER.resolve("tablet").await.unwrap_err().to_string(), "no such name");
+        for endpoint in ["127.0.0.1:9527", "[::1]:9527"] {
+            assert_eq!(resolve(endpoint).await.unwrap(), [endpoint.parse().unwrap()]);
+        }
+        assert_eq!(resolve("tablet").await.unwrap_err().kind(), io::ErrorKind::InvalidInput);
+    }
+}
