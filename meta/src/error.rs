@@ -23,7 +23,11 @@ pub enum StartError {
     },
     /// The port is not available.
     #[error(
-        "cannot listen on {endpoint}: {source}; stop what uses the port (ss -ltnp shows it) or give another --endpoint"
+        "cannot listen on {endpoint}: {source}; {}",
+        stela_common::listen::remedy(
+            source,
+            "stop what uses the port (ss -ltnp shows it) or give another --endpoint"
+        )
     )]
     Listen {
         /// The endpoint.

@@ -24,7 +24,6 @@ use tokio::net::TcpListener;
 use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use tonic::service::{Routes, RoutesBuilder};
-use tonic::transport::Server;
 
 use crate::bootstrap;
 use crate::config::Config;
@@ -246,19 +245,15 @@ async fn serve(
 ) -> Result<(), StartError> {
     let Listening { listener, address, routes } = listening;
     let (drain, draining) = oneshot::channel::<()>();
-    let server = Server::builder()
-        // Operators' tools post JSON to this port. The protocol is detected from the first bytes of a connection.
-        .accept_http1(true)
-        .max_concurrent_streams(listen::MAX_CONCURRENT_STREAMS)
-        .http2_keepalive_interval(Some(Duration::from_secs(5)))
-        .http2_keepalive_timeout(Some(Duration::from_secs(5)))
-        .add_routes(routes.routes())
-        .serve_with_incoming_shutdown(
-            listen::incoming(listener, config.guard.clone(), None),
-            async {
-                let _ = draining.await; // shut down in either case
-            },
-        );
+    let options = listen::ServerOptions {
+        idle_timeout: *config.guard.http_idle_timeout.read(),
+        ping_timeout: Duration::from_secs(5),
+        large_windows: false,
+    };
+    let connections = listen::incoming(listener, config.guard.clone(), None);
+    let server = listen::serve(connections, routes.routes(), options, async {
+        let _ = draining.await; // shut down in either case
+    });
     let mut server = std::pin::pin!(server);
     let stop = group.stop();
     let lifecycle = async {
@@ -298,11 +293,8 @@ async fn serve(
     outcome
 }
 
-fn listen_error(config: &Config, ended: Result<(), tonic::transport::Error>) -> StartError {
-    let source = match ended {
-        Ok(()) => io::Error::other("the server has ended"),
-        Err(e) => io::Error::other(e),
-    };
+fn listen_error(config: &Config, ended: io::Result<()>) -> StartError {
+    let source = ended.err().unwrap_or_else(|| io::Error::other("the server has ended"));
     StartError::Listen { endpoint: config.listen().to_owned(), source }
 }
 

@@ -12,7 +12,11 @@ use stela_types::level::Level;
 pub enum StartError {
     /// The address is invalid, or not one of this machine.
     #[error(
-        "cannot listen on {endpoint}: {source}; give --endpoint (or --listen) an address of this machine with a free port (ss -ltnp shows who has it)"
+        "cannot listen on {endpoint}: {source}; {}",
+        stela_common::listen::remedy(
+            source,
+            "give --endpoint (or --listen) an address of this machine with a free port (ss -ltnp shows who has it)"
+        )
     )]
     Listen {
         /// The address.

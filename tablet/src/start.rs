@@ -26,7 +26,6 @@ use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
-use tonic::transport::Server;
 
 use crate::config::Config;
 use crate::disk::{Files, Identity};
@@ -321,19 +320,13 @@ async fn serve(
     let guard = &node.config.guard;
     let (links, opened) = mpsc::unbounded_channel();
     stela_common::http::attach(&mut routes, calls, guard.clone());
-    let server = Server::builder()
-        // Operator tools post JSON to this port. The first bytes of a connection identify its protocol.
-        .accept_http1(true)
-        .initial_stream_window_size(4 << 20)
-        .initial_connection_window_size(8 << 20)
-        .max_frame_size(1 << 20)
-        .max_concurrent_streams(listen::MAX_CONCURRENT_STREAMS)
-        .http2_keepalive_interval(Some(Duration::from_secs(5)))
-        .add_routes(routes.routes())
-        .serve_with_incoming_shutdown(
-            listen::incoming(listener, guard.clone(), Some(links)),
-            node.stop.clone().cancelled_owned(),
-        );
+    let options = listen::ServerOptions {
+        idle_timeout: *guard.http_idle_timeout.read(),
+        ping_timeout: Duration::from_secs(20),
+        large_windows: true,
+    };
+    let connections = listen::incoming(listener, guard.clone(), Some(links));
+    let server = listen::serve(connections, routes.routes(), options, node.stop.cancelled());
     let (registered, mut is_registered) = watch::channel(false);
 
     let mut tasks = tokio::task::JoinSet::new();

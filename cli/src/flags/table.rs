@@ -402,6 +402,13 @@ pub(crate) const FLAGS: &[Flag] = &[
         "MiB of memory for the requests and responses of clients, at least 32; one user gets at most half, and further requests wait",
     ),
     flag(
+        "http_idle_timeout",
+        Kind::Number,
+        "75",
+        SERVERS,
+        "seconds after which an idle HTTP/1.1 connection is closed; it must exceed the idle timeout of a proxy in front of this server",
+    ),
+    flag(
         "cors",
         Kind::Text,
         "",

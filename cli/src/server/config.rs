@@ -122,6 +122,13 @@ fn guard(flags: &Flags, cluster: &str) -> Result<Arc<Guard>, FlagError> {
         )));
     }
     guard.budget.set_limit(buffer_mb << 20);
+    let idle = flags.number("http_idle_timeout");
+    if !(1..=86_400).contains(&idle) {
+        return Err(FlagError::new(format!(
+            "--http_idle_timeout must be between 1 and 86400 seconds, not {idle}"
+        )));
+    }
+    *guard.http_idle_timeout.write() = Duration::from_secs(idle);
     let age = flags.number("access_policy_max_age");
     guard.policy_freshness.set_max_age((age > 0).then(|| Duration::from_secs(age)));
     Ok(Arc::new(guard))

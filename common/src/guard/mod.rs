@@ -145,6 +145,8 @@ pub struct Guard {
     pub refused: AtomicU64,
     /// The memory budget for client requests and responses.
     pub budget: Arc<Budget>,
+    /// How long an HTTP/1.1 connection may be idle. A server reads it once, when it starts.
+    pub http_idle_timeout: RwLock<std::time::Duration>,
 }
 
 impl fmt::Debug for Guard {
@@ -170,6 +172,7 @@ impl Default for Guard {
             requests: RequestLatencies::default(),
             refused: AtomicU64::new(0),
             budget: Arc::default(),
+            http_idle_timeout: RwLock::new(crate::listen::DEFAULT_IDLE_TIMEOUT),
         }
     }
 }

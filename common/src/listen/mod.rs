@@ -10,6 +10,7 @@
 
 mod activity;
 mod linger;
+mod server;
 mod stream;
 
 use std::collections::VecDeque;
@@ -30,6 +31,7 @@ use tonic::transport::server::{Connected, TcpConnectInfo};
 
 pub use self::activity::Activity;
 use self::linger::Linger;
+pub use self::server::{DEFAULT_IDLE_TIMEOUT, ServerOptions, serve};
 use self::stream::Stream;
 use crate::guard::{ConnectionAuth, Guard, Origin};
 use crate::logging::RateLimit;
@@ -71,13 +73,29 @@ pub async fn bind(address: &str) -> io::Result<TcpListener> {
             Err(resolve_error) => resolve_error,
         };
         if Instant::now() >= deadline {
-            let text = format!("the name cannot be resolved ({resolve_error})");
-            return Err(io::Error::new(io::ErrorKind::AddrNotAvailable, text));
+            return Err(io::Error::new(
+                io::ErrorKind::AddrNotAvailable,
+                UnresolvedName(resolve_error),
+            ));
         }
         if !std::mem::replace(&mut has_warned, true) {
             tracing::warn!(address, error = %resolve_error, "waiting until the name can be resolved");
         }
         sleep(RETRY_DELAY).await;
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("the name cannot be resolved ({0})")]
+struct UnresolvedName(io::Error);
+
+/// Returns the remedy for an error of [`bind`]: advice about DNS if the name was not resolved, otherwise `port_remedy`.
+#[must_use]
+pub fn remedy(error: &io::Error, port_remedy: &'static str) -> &'static str {
+    if error.get_ref().is_some_and(|cause| cause.is::<UnresolvedName>()) {
+        "add the name to DNS or /etc/hosts, or give --listen an IP address, such as 0.0.0.0:PORT"
+    } else {
+        port_remedy
     }
 }
 
@@ -466,5 +484,13 @@ mod tests {
         let _next = incoming.next().await.unwrap().unwrap();
         stranger.await.unwrap();
         assert!(!client.is_finished());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_unresolved_name_gets_advice_about_dns() {
+        // The resolver rejects this name without a query, because a label has at most 63 characters.
+        let unresolved = bind(&format!("{}.invalid:6527", "a".repeat(300))).await.unwrap_err();
+        assert!(remedy(&unresolved, "free the port").contains("DNS"), "{unresolved}");
+        assert_eq!(remedy(&io::ErrorKind::AddrInUse.into(), "free the port"), "free the port");
     }
 }
