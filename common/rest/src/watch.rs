@@ -78,7 +78,9 @@ async fn start_stream(
         return Err(refusal.into());
     }
     let events = ReceiverStream::new(queued).map(|(event, _)| Ok::<_, Infallible>(event));
-    Ok(Sse::new(events).keep_alive(KeepAlive::default()).into_response())
+    // By default, nginx holds events back until they fill its buffer.
+    let unbuffered = [("x-accel-buffering", "no")];
+    Ok((unbuffered, Sse::new(events).keep_alive(KeepAlive::default())).into_response())
 }
 
 /// Produces the events of one response. Its functions return `None` when the response has ended.

@@ -17,6 +17,12 @@ use axum::http::{HeaderMap, HeaderValue, Method, Uri, request};
 /// Domain suffixes that never belong to a public Internet host.
 const PRIVATE_SUFFIXES: [&str; 4] = [".localhost", ".local", ".internal", ".home.arpa"];
 
+/// The tokens of which every browser's user agent has at least one.
+const BROWSER_ENGINES: [&str; 3] = ["AppleWebKit/", "Gecko/", "Trident/"];
+
+/// The probes, which any client may request by any host name.
+const PROBE_PATHS: [&str; 2] = ["/livez", "/readyz"];
+
 /// A value of `--cors` that is not a web origin.
 #[derive(Debug, thiserror::Error)]
 #[error("'{0}' is not the origin of a page, such as https://app.example.com")]
@@ -103,7 +109,8 @@ impl BrowserPolicy {
             |name| head.headers.get(name).and_then(|value: &HeaderValue| value.to_str().ok());
         let origin = head.headers.get(ORIGIN);
         let site = text("sec-fetch-site");
-        if origin.is_none() && site.is_none() && !is_browser(&head.headers) {
+        let is_from_browser = origin.is_some() || site.is_some() || is_browser(&head.headers);
+        if !is_from_browser || PROBE_PATHS.contains(&head.uri.path()) {
             return None;
         }
         if origin.is_some_and(|origin| self.allowed_origins().contains(origin)) {
@@ -118,8 +125,16 @@ impl BrowserPolicy {
             ));
         }
         let is_mutating = !matches!(head.method, Method::GET | Method::HEAD | Method::OPTIONS);
+        // A proxy may replace the host that the browser used. A page cannot forge `Sec-Fetch-Site`, and a page of another
+        // origin cannot add `X-Forwarded-Host` without a CORS preflight, which fails.
+        let forwarded = text("x-forwarded-host").and_then(|hosts| hosts.split(',').next());
+        let is_own = |origin| {
+            site == Some("same-origin")
+                || is_same_origin(origin, host)
+                || forwarded.is_some_and(|host| is_same_origin(origin, host.trim()))
+        };
         let is_cross_origin =
-            site == Some("cross-site") || origin.is_some_and(|o| !is_same_origin(o, host));
+            site == Some("cross-site") || origin.is_some_and(|origin| !is_own(origin));
         (is_mutating && is_cross_origin).then(|| {
             "a page of another site may not change anything, unless the server is started with --cors and its address"
                 .to_owned()
@@ -127,8 +142,11 @@ impl BrowserPolicy {
     }
 }
 
+/// Returns whether the user agent names a browser engine. `Mozilla/` alone does not identify a browser, because
+/// PowerShell and many monitors send it too.
 fn is_browser(headers: &HeaderMap) -> bool {
-    headers.get(USER_AGENT).is_some_and(|agent| agent.as_bytes().starts_with(b"Mozilla/"))
+    let agent = String::from_utf8_lossy(headers.get(USER_AGENT).map_or(&[], HeaderValue::as_bytes));
+    agent.starts_with("Mozilla/") && BROWSER_ENGINES.iter().any(|engine| agent.contains(engine))
 }
 
 #[cfg(test)]
@@ -173,7 +191,10 @@ mod tests {
         ] {
             assert!(page(host, origin), "{host} {origin}");
         }
-        let agent = ("user-agent", "Mozilla/5.0 (X11)");
+        let agent = (
+            "user-agent",
+            "Mozilla/5.0 (X11; Linux x86_64; rv:128.0) Gecko/20100101 Firefox/128.0",
+        );
         assert!(with("GET", &[("host", "evil.example:6527"), agent]));
         assert!(!with("GET", &[("host", "10.0.0.1:6527"), agent]));
         assert!(with("DELETE", &[("host", "10.0.0.1:1"), ("sec-fetch-site", "cross-site")]));
@@ -190,5 +211,44 @@ mod tests {
                 .to_string();
             assert!(error.contains("is not the origin"), "{wrong}: {error}");
         }
+    }
+
+    #[test]
+    fn applications_that_call_themselves_mozilla_may_use_any_host_name() {
+        let browsers = BrowserPolicy::default();
+        let chrome = "Mozilla/5.0 (X11; Linux x86_64) AppleWebKit/537.36 (KHTML, like Gecko) Chrome/130.0 Safari/537.36";
+        for (agent, is_rejected) in [
+            ("Mozilla/5.0 (Windows NT 10.0; en-US) PowerShell/7.4.0", false),
+            ("Mozilla/5.0 (compatible; HealthMonitor/1.0)", false),
+            (chrome, true),
+        ] {
+            let headers = [("host", "stela.example.com"), ("user-agent", agent)];
+            assert_eq!(refused(&browsers, "GET", &headers), is_rejected, "{agent}");
+        }
+        let probe = Request::get("/readyz")
+            .header("host", "stela.example.com")
+            .header("user-agent", chrome);
+        assert_eq!(browsers.rejection_reason(&probe.body(()).unwrap().into_parts().0), None);
+    }
+
+    #[test]
+    fn only_a_page_of_the_proxy_may_mutate_through_it() {
+        let browsers = BrowserPolicy::default();
+        let is_rejected = |origin, header| {
+            refused(&browsers, "POST", &[("host", "10.0.0.1:6527"), ("origin", origin), header])
+        };
+        let forwarded = ("x-forwarded-host", "stela.example.com, inner-proxy");
+        assert!(!is_rejected("https://stela.example.com", forwarded));
+        assert!(!is_rejected("https://stela.example.com", ("sec-fetch-site", "same-origin")));
+        assert!(is_rejected("https://other.example", forwarded));
+        assert!(is_rejected("https://other.example.com", ("sec-fetch-site", "same-site")));
+        // These headers do not help a page whose name was rebound to this server.
+        let rebound = [
+            ("host", "evil.example"),
+            ("origin", "http://evil.example"),
+            ("sec-fetch-site", "same-origin"),
+            ("x-forwarded-host", "evil.example"),
+        ];
+        assert!(refused(&browsers, "POST", &rebound));
     }
 }

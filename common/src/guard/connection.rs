@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 
 use stela_client::secure::peer::{self, Binding};
-use stela_client::secure::{Wire, canonical};
+use stela_client::secure::{Wire, canonical, resolve};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
 
@@ -79,8 +79,8 @@ impl Guard {
                 Ok(Binding::Address(to))
             }
             _ => Err(format!(
-                "it is at {}, which is another address: correct its --endpoint",
-                self.endpoint()
+                "it is at {endpoint}, which is another address, and without TLS a peer secret is valid only at a server's own address: connect to {endpoint}, set its --endpoint to the forwarded address, or enable TLS",
+                endpoint = self.endpoint()
             )),
         };
         let accepted =
@@ -100,7 +100,7 @@ impl Guard {
 
     /// Returns whether this server's advertised endpoint resolves to `to`.
     async fn is_own_address(&self, to: SocketAddr) -> bool {
-        let found = tokio::net::lookup_host(self.endpoint().to_owned()).await;
-        found.is_ok_and(|mut found| found.any(|own| canonical(own) == to))
+        let found = resolve(self.endpoint()).await;
+        found.is_ok_and(|found| found.into_iter().any(|own| canonical(own) == to))
     }
 }

@@ -47,10 +47,12 @@ const HTML: &str = "text/html; charset=utf-8";
 const CSS: &str = "text/css; charset=utf-8";
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
+/// The page at `/console`. Its URLs are relative, because a proxy may serve it under a path prefix.
+const PAGE: &str = include_str!("page/console.html");
+
 /// The files of the page, by path.
-const FILES: [(&str, &str, &str); 9] = [
-    ("/console", HTML, include_str!("page/console.html")),
-    ("/console/", HTML, include_str!("page/console.html")),
+const FILES: [(&str, &str, &str); 8] = [
+    ("/console", HTML, PAGE),
     ("/console/console.css", CSS, include_str!("page/console.css")),
     ("/console/console.js", SCRIPT, include_str!("page/console.js")),
     ("/console/elements.js", SCRIPT, include_str!("page/elements.js")),
@@ -70,10 +72,12 @@ pub fn router(service: Arc<NameserverService>) -> Router {
     let add = |router: Router, (path, kind, text)| {
         router.route(path, get(async move || file(kind, text)))
     };
-    FILES.into_iter().fold(Router::new().route("/console/data", get(data)), add)
+    let index = async || file(HTML, PAGE.replace("=\"console/", "=\""));
+    let router = Router::new().route("/console/data", get(data)).route("/console/", get(index));
+    FILES.into_iter().fold(router, add)
 }
 
-fn file(kind: &'static str, text: &'static str) -> impl IntoResponse {
+fn file(kind: &'static str, text: impl IntoResponse) -> impl IntoResponse {
     let headers = [
         (CONTENT_TYPE, kind),
         (CONTENT_SECURITY_POLICY, POLICY),

@@ -210,9 +210,10 @@ fn every_file_that_the_page_loads_is_served_and_none_is_inline() {
     for (path, _, text) in super::FILES {
         let named = text.split('"').filter_map(|word| match word.strip_prefix("./") {
             Some(name) => Some(format!("/console/{name}")),
-            None => word.starts_with("/console/").then(|| word.to_owned()),
+            None => word.starts_with("console/").then(|| format!("/{word}")),
         });
-        for name in named.filter(|name| name != "/console/data") {
+        assert!(!text.contains("\"/console"), "{path} has an absolute URL");
+        for name in named {
             assert!(served.contains(&name.as_str()), "{path} loads {name}");
             loaded += 1;
         }

@@ -5,6 +5,8 @@ import { consoleAt, drawLists } from "./lists.js";
 import { drawMap } from "./map.js";
 import { recordSample } from "./rates.js";
 
+// URLs are relative, because a proxy may serve the console under a path prefix.
+const DATA_URL = new URL("data", import.meta.url);
 const POLL_INTERVAL_MS = 2_000;
 const REQUEST_TIMEOUT_MS = 5_000;
 const STALE_AFTER_MS = 10_000; // Data that has not changed for longer than this is stale.
@@ -33,7 +35,7 @@ function httpErrorMessage(status) {
 async function poll() {
   let response;
   try {
-    response = await fetch("/console/data", { cache: "no-store", signal: AbortSignal.timeout(REQUEST_TIMEOUT_MS) });
+    response = await fetch(DATA_URL, { cache: "no-store", signal: AbortSignal.timeout(REQUEST_TIMEOUT_MS) });
     if (!response.ok) return httpErrorMessage(response.status);
     const next = await response.json();
     if (next.at !== data?.at) [changed, updatedAt] = [performance.now(), new Date()];
