@@ -168,6 +168,7 @@ async fn run_all(
 /// # Errors
 /// Fails if the directory belongs to another server, has a newer format, or is incomplete.
 pub fn check_directory(config: &Config) -> Result<(), StartError> {
+    fs::check_accessible(&config.dir)?;
     identity::check_directory_role(config)?;
     let Some(found) = Identity::read(&config.dir)? else { return Ok(()) };
     found.check(config)?;

@@ -104,6 +104,7 @@ async fn run_all(
     let address = listener.local_addr().map_err(listen_error)?;
 
     let directory = |reason: String| StartError::Directory { dir: config.dir.clone(), why: reason };
+    fs::check_accessible(&config.dir)?;
     let files = Files::new(disk.clone(), config.dir.clone());
     let identity = files.identity().map_err(|e| directory(e.to_string()))?;
     check_identity(&config, identity.as_ref())?;

@@ -51,6 +51,13 @@ pub(super) fn how_to_connect(screen: &mut Screen, cluster: &Cluster) -> Result<(
     let tablet = cluster.endpoints(Role::Tablet).into_iter().next().unwrap_or_default();
     let pids: Vec<String> =
         cluster.servers.iter().filter_map(|s| s.pid()).map(|pid| pid.to_string()).collect();
+    // The image's entry point sets this variable. On the host, the container's process IDs belong to other processes.
+    let stop = match std::env::var_os("IN_STELA_IMAGE") {
+        Some(_) => "# press Ctrl-C, or stop the container with podman stop or docker stop".into(),
+        None => {
+            format!("kill {} && sleep 2 && {}", pids.join(" "), cluster.home().removal_command())
+        }
+    };
     screen.title("The cluster stays up; to continue manually:")?;
     let text = format!(
         "  # see it in a browser\n\
@@ -63,9 +70,7 @@ pub(super) fn how_to_connect(screen: &mut Screen, cluster: &Cluster) -> Result<(
          \x20 echo my.metric,$(date +%s%3N),42 | {program} import --nameservers {nameservers} \\\n\
          \x20   --db {DB} --table {TABLE} --no-header --columns metric,ts,value\n\
          \x20 # stop it, and remove its data\n\
-         \x20 kill {} && sleep 2 && {}\n",
-        pids.join(" "),
-        cluster.home().removal_command(),
+         \x20 {stop}\n"
     );
     screen.lines(&text)?;
     Ok(())

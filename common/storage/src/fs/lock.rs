@@ -1,9 +1,11 @@
 //! Locks a data directory for one process.
 
 use std::io::{self, Read as _, Seek as _, Write as _};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::FlockOperation;
+use rustix::fs::{Access, AtFlags, CWD, FlockOperation, accessat};
+use rustix::io::Errno;
 
 /// An exclusive lock on a directory, held until it is dropped. The kernel releases it when the process exits or
 /// crashes.
@@ -44,6 +46,32 @@ pub enum LockError {
 
 fn holder(pid: Option<u32>) -> String {
     pid.map_or_else(|| "another process".to_owned(), |pid| format!("process {pid}"))
+}
+
+/// Checks that this process may list `dir` and open its entries, if it exists. Without this check, a directory of
+/// another user would look empty.
+pub fn check_accessible(dir: &Path) -> Result<(), LockError> {
+    let is_denied = |path: &Path| {
+        accessat(CWD, path, Access::READ_OK | Access::EXEC_OK, AtFlags::EACCESS)
+            == Err(Errno::ACCESS)
+    };
+    if !is_denied(dir) {
+        return Ok(());
+    }
+    // The permission that is missing may be that of a parent directory.
+    let closed =
+        dir.ancestors().find_map(|path| Some((path.display(), path.metadata().ok()?.uid())));
+    let (path, owner) = closed.unwrap_or((dir.display(), 0));
+    let user = rustix::process::geteuid().as_raw();
+    let text = if owner == user {
+        format!("permission denied: run chmod u+rwx {path}")
+    } else {
+        format!(
+            "permission denied: {path} belongs to user {owner} and this process runs as user {user}, so run it as user {owner} or chown -R the data directory to user {user}"
+        )
+    };
+    let source = io::Error::new(io::ErrorKind::PermissionDenied, text);
+    Err(LockError::Unwritable { dir: dir.to_owned(), source })
 }
 
 /// Checks that [`lock_dir`] will be able to create `dir` and write to it. Leaves nothing behind.

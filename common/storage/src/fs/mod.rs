@@ -23,7 +23,7 @@ mod uncached;
 
 pub use disk::{Disk, File};
 pub use hook::{Hook, Synced, install_hook};
-pub use lock::{DirLock, LockError, check_writable, lock_dir};
+pub use lock::{DirLock, LockError, check_accessible, check_writable, lock_dir};
 pub use operation::{Handle, Op, SyncReason};
 pub use plain::{
     LOST_AND_FOUND, append_line, canonicalize, create, create_dir_all, exists, free_bytes,
