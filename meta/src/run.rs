@@ -19,6 +19,7 @@ use stela_client::secure::SendsSecret;
 use stela_common::fs::{self, DirLock, Disk};
 use stela_common::{discovery, listen};
 use stela_meta_state::command::Command;
+use stela_meta_state::state::State;
 use stela_types::level::PROOFS;
 use tokio::net::TcpListener;
 use tokio::sync::{oneshot, watch};
@@ -42,6 +43,8 @@ use crate::service::{self, NameserverService};
 
 /// The time that in-flight calls get to finish during a clean shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long a stopping leader tries to transfer its leadership. Docker allows a container 10 s to stop.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A watch that receives the error of a failed log sync.
 type SyncFailure = watch::Receiver<Option<Arc<io::Error>>>;
@@ -149,18 +152,42 @@ async fn run_all(
 
     // The lock now excludes other processes, but the directory may have changed since the first check.
     check_directory(&config)?;
-    let stopping = stop.child_token();
+    // The nameserver keeps working between the request to stop and the end of its handover.
+    let stopping = CancellationToken::new();
+    let _stopped = stopping.clone().drop_guard();
     let (node, failed) = open(&config, lock, stopping.clone())?;
     let group = node.clone();
     let mut routes = Routes::builder();
     routes.add_service(raft::service::server(node.clone()));
     attach(&group, &mut routes);
 
-    let ended =
-        serve(&node, &group, &config, Listening { listener, address, routes }, failed, ready).await;
+    let stop_after_handover = async {
+        stop.cancelled().await;
+        hand_over(&node).await;
+        stopping.cancel();
+        std::future::pending().await
+    };
+    let listening = Listening { listener, address, routes };
+    let ended = tokio::select! {
+        ended = serve(&node, &group, &config, listening, failed, ready) => ended,
+        never = stop_after_handover => never,
+    };
     stopping.cancel();
     node.close().await;
     ended
+}
+
+/// Transfers leadership before a shutdown, so that the tablets' leases are renewed without waiting for an election.
+async fn hand_over(node: &RaftNode) {
+    let is_leader = node.leadership().borrow().here;
+    if !is_leader || node.voters().len() < 2 || !node.store().read(State::auto_failover) {
+        return;
+    }
+    match tokio::time::timeout(HANDOVER_TIMEOUT, node.hand_over(None)).await {
+        Ok(Ok(())) => tracing::info!("transferred leadership to another nameserver"),
+        Ok(Err(error)) => tracing::info!(%error, "stopping without a transfer of leadership"),
+        Err(_) => tracing::warn!("the transfer of leadership timed out"),
+    }
 }
 
 /// Validates the data directory without modifying it.

@@ -86,6 +86,7 @@ pub async fn run(node: Arc<Node>, ready: watch::Sender<bool>) -> Result<(), Join
             () = node.stop.cancelled() => break Ok(()),
             ended = run_session(&node, &endpoint, &mut registered, &mut decisions, &leader, &ready) => ended,
         };
+        node.lifecycle.on_stream_closed();
         decisions.discard_and_wait(&node).await;
         leader.send_replace(None);
         match ended {
@@ -293,6 +294,10 @@ async fn exchange_heartbeats(
                 if !down.more && let Some(InitialSyncStats { partitions, messages, largest }) = first.take() {
                     tracing::info!(partitions, messages, largest, "received the list of its replicas");
                 }
+                let has_replicas = !node.control().tables.is_empty();
+                if !down.more && node.lifecycle.on_message(down.lifecycle, has_replicas, Instant::now()) {
+                    node.report.notify_one();
+                }
                 leader.send_if_modified(|l| l.is_none() && { *l = Some(client.clone()); true });
                 ready.send_if_modified(|r| !down.more && !std::mem::replace(r, true));
             }
@@ -418,6 +423,8 @@ fn build_heartbeat(node: &Node) -> pb::HeartbeatUp {
         slow_syncs,
         busiest,
         demands,
+        joining: node.lifecycle.is_joining(),
+        stopping: node.lifecycle.is_stopping(),
     }
 }
 

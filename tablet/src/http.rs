@@ -7,7 +7,7 @@
 //! `LoadTable` behaves like the gRPC call: it opens an existing replica, but never creates one or assigns a role (R22).
 
 use axum::extract::{Request, State};
-use axum::http::HeaderMap;
+use axum::http::{HeaderMap, Uri};
 use axum::response::Response;
 use serde::Deserialize;
 use serde_json::{Map, json};
@@ -18,6 +18,7 @@ use stela_proto::tablet as pb;
 use stela_proto::tablet::tablet_server::Tablet as _;
 use stela_types::wire;
 
+use crate::lifecycle::NotReady;
 use crate::service::Service;
 
 /// Builds the tablet's HTTP router.
@@ -81,11 +82,21 @@ async fn metrics(State(service): State<Service>, headers: HeaderMap) -> Response
     text.into_http_response()
 }
 
-/// Answers the readiness probe of load balancers and supervisors.
-async fn readiness_probe(State(service): State<Service>) -> Response {
+/// Answers the readiness probe of load balancers and supervisors. With `?exclude=in-sync`, the tablet need not wait for
+/// its replicas.
+async fn readiness_probe(State(service): State<Service>, uri: Uri) -> Response {
     let known = service.identity(tonic::Request::new(pb::IdentityRequest {})).await;
-    let registered = known.is_ok_and(|known| known.into_inner().tablet != 0);
-    http::readiness(registered.then_some(()).ok_or("the nameservers do not know this tablet yet"))
+    if !known.is_ok_and(|known| known.into_inner().tablet != 0) {
+        return http::readiness(Err("the nameservers do not know this tablet yet"));
+    }
+    let excludes_replicas =
+        uri.query().unwrap_or_default().split('&').any(|pair| pair == "exclude=in-sync");
+    match service.readiness() {
+        Err(reason) if reason == NotReady::Stopping || !excludes_replicas => {
+            http::readiness(Err(&reason.to_string()))
+        }
+        _ => http::readiness(Ok(())),
+    }
 }
 
 #[cfg(test)]

@@ -63,6 +63,7 @@ pub fn inspect_on(disk: Disk, dir: &Path) -> io::Result<Vec<Item>> {
         let text = format!("{} {what}: name the --db_root_path of a tablet", dir.display());
         io::Error::new(io::ErrorKind::NotFound, text)
     };
+    fs::check_accessible(dir).map_err(io::Error::other)?;
     if !dir.is_dir() {
         return Err(none("is not a directory"));
     }

@@ -39,6 +39,7 @@ pub mod http;
 pub mod inspect;
 mod leaderless;
 pub mod level;
+mod lifecycle;
 pub mod lost;
 pub mod maintenance;
 mod metrics;

@@ -153,6 +153,8 @@ async fn run_all(
     }
 
     let endpoint = config.endpoint.clone();
+    // The tablet keeps working between the request to stop and the end of its handover.
+    let (stop_requested, stop) = (stop, CancellationToken::new());
     // Cancelling on return also aborts a running snapshot.
     let _stopped = stop.clone().drop_guard();
     let (node, pending) = open(config, disk, files, stop.clone())?;
@@ -160,7 +162,7 @@ async fn run_all(
         let node = node.clone();
         move || node.load(pending)
     });
-    let outcome = serve(&node, listener, address, ready).await;
+    let outcome = serve(&node, listener, address, ready, &stop_requested).await;
     stop.cancel();
     // Wait for loading to stop. A panic in that task has already exited the process.
     let _ = loading.await;
@@ -305,6 +307,7 @@ async fn serve(
     listener: TcpListener,
     address: SocketAddr,
     ready: ReadyCallback<'_>,
+    stop_requested: &CancellationToken,
 ) -> Result<(), ServeError> {
     let inbox = Arc::new(Inbox::new(node.shard_count()));
     let service = Service::new(node.clone(), inbox.clone());
@@ -353,10 +356,15 @@ async fn serve(
     // Heartbeats get their own thread, so that data work cannot delay them.
     let heartbeat = on_own_thread("heartbeat", heartbeat::run(node.clone(), registered));
     let mut heartbeat = std::pin::pin!(heartbeat.fuse());
+    let mut handed_over = std::pin::pin!(async {
+        stop_requested.cancelled().await;
+        node.lifecycle.hand_over(|| node.report.notify_one()).await;
+    });
     let mut ready = Some(ready);
     let ended = loop {
         tokio::select! {
             // Do not wait for clients to close their streams; acknowledged writes are already in the log.
+            () = &mut handed_over => break Ok(()),
             () = node.stop.cancelled() => break Ok(()),
             ended = &mut server => break ended.map_err(|e| ServeError::Serve(e.to_string())),
             ended = &mut heartbeat => match ended {

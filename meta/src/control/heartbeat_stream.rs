@@ -18,7 +18,7 @@ use futures::{Stream, StreamExt};
 use stela_common::clock::{Millis, wall_ms};
 use stela_common::log::Position;
 use stela_meta_state::apply::ACCESS;
-use stela_meta_state::plan::{Drain, Report};
+use stela_meta_state::plan::{Drain, Phase, Report};
 use stela_meta_state::state::State;
 use stela_proto::heartbeat as pb;
 use stela_types::code::{Code, Refusal};
@@ -168,11 +168,13 @@ impl VolatileState {
         let has_moved =
             locality.is_some_and(|locality| self.record_locality(tablet, run, locality));
         let is_impaired = self.record_usage(up, now);
+        let has_new_phase = self.record_phase(up);
         Ok(self.logs.pending_command(state, now).is_some()
             || decisive
             || informed
             || has_moved
-            || is_impaired)
+            || is_impaired
+            || has_new_phase)
     }
 
     /// Returns the partitions whose leadership a tablet must surrender (R12). Every message repeats them until they
@@ -409,6 +411,11 @@ impl HeartbeatSession {
         if quotas.is_some() {
             self.quotas.clone_from(&quotas);
         }
+        let pending = |phase| self.control.volatile.lock().pending_partitions(self.tablet, phase);
+        let lifecycle = pb::Lifecycle {
+            replicas_to_join: pending(Phase::Joining),
+            leaders_to_hand_over: pending(Phase::Stopping),
+        };
         let (lease_sent, length) = lease.unwrap_or_default();
         let down = pb::HeartbeatDown {
             controller_epoch: self.active.epoch,
@@ -430,6 +437,7 @@ impl HeartbeatSession {
             time: self.control.volatile.lock().clocks.time(wall_ms(), Millis::now()),
             term: self.control.group.store().last().map_or(0, |id| id.leader_id.term),
             quotas,
+            lifecycle: Some(lifecycle),
         };
         match tokio::time::timeout(STREAM_TIMEOUT, sender.send(Ok(down))).await {
             Ok(_) => Ok(()),

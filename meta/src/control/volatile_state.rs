@@ -19,7 +19,7 @@ use stela_meta_state::mutations::{Mutations, NoMutations};
 use stela_meta_state::op::{OpKind, OpStatus};
 use stela_meta_state::order::Order;
 use stela_meta_state::placement;
-use stela_meta_state::plan::{self, Drain, Observed, Report, TabletLiveness};
+use stela_meta_state::plan::{self, Drain, Observed, Phase, Report, TabletLiveness};
 use stela_meta_state::state::State;
 use stela_proto::heartbeat::HeartbeatUp;
 use stela_types::ids::{
@@ -101,6 +101,8 @@ pub struct VolatileState {
     jobs: BTreeMap<JobId, (plan::JobProgress, Millis)>,
     health: HealthHistory,
     drains: Vec<Drain>,
+    /// The number of partitions that each joining or stopping tablet waited for in the last pass.
+    pending_partitions: BTreeMap<TabletId, (Phase, u32)>,
     timing: Timing,
 }
 
@@ -160,6 +162,7 @@ impl VolatileState {
             jobs: BTreeMap::new(),
             health: HealthHistory::default(),
             drains: Vec::new(),
+            pending_partitions: BTreeMap::new(),
             timing,
         }
     }
@@ -218,6 +221,28 @@ impl VolatileState {
         let has_changed = before.as_ref() != self.observed.localities.get(&tablet);
         self.revision += u64::from(has_changed);
         has_changed
+    }
+
+    /// Records whether a tablet is joining or stopping. Returns whether that has changed.
+    pub(super) fn record_phase(&mut self, heartbeat: &HeartbeatUp) -> bool {
+        let (tablet, run) = (TabletId(heartbeat.tablet), Incarnation(heartbeat.incarnation));
+        let joining = heartbeat.joining.then_some(Phase::Joining);
+        let phase =
+            heartbeat.stopping.then_some(Phase::Stopping).or(joining).map(|phase| (run, phase));
+        let before = match phase {
+            Some(phase) => self.observed.phases.insert(tablet, phase),
+            None => self.observed.phases.remove(&tablet),
+        };
+        if before != phase {
+            self.pending_partitions.remove(&tablet);
+            self.revision += 1;
+        }
+        before != phase
+    }
+
+    /// Returns the number of partitions that a tablet in this phase waits for, once the planner has counted them.
+    pub(super) fn pending_partitions(&self, tablet: TabletId, phase: Phase) -> Option<u32> {
+        self.pending_partitions.get(&tablet).filter(|(of, _)| *of == phase).map(|(_, count)| *count)
     }
 
     /// Records the resources, load and write demand in a heartbeat. Returns whether leaders may have to move.
@@ -385,6 +410,7 @@ impl VolatileState {
             self.balanced_at_op = Some(state.counters.op);
         }
         self.drains = plan::drains(state, &self.observed);
+        self.pending_partitions = plan::pending_partitions(state, &self.observed);
         self.update_blocked(obstacles, now);
         self.idle = commands.is_empty().then_some(inputs);
         commands

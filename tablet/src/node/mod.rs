@@ -59,6 +59,7 @@ use crate::admission::{Quotas, RejectedTables, WriteActivity};
 use crate::config::Config;
 use crate::disk::Files;
 use crate::level::{DirectoryLevel, RaiseError};
+use crate::lifecycle::Lifecycle;
 use crate::pins::Pins;
 use crate::read_latency::ReadLatencies;
 use crate::sync_latency::SyncLatency;
@@ -99,6 +100,8 @@ pub struct Node {
     pub(crate) quotas: Mutex<Quotas>,
     /// Whether any database has a quota. Without one, puts need not take the lock.
     pub(crate) has_quotas: AtomicBool,
+    /// The progress of this tablet's start and stop.
+    pub(crate) lifecycle: Lifecycle,
     /// Stops the tablet.
     pub stop: CancellationToken,
     /// The time by which rows expire.
@@ -220,6 +223,7 @@ impl Node {
             write_activity: Mutex::default(),
             quotas: Mutex::default(),
             has_quotas: AtomicBool::new(false),
+            lifecycle: Lifecycle::default(),
             addresses: RwLock::default(),
             known_nameservers: RwLock::default(),
             table_files: Mutex::new(()),

@@ -91,6 +91,7 @@ impl<Frames: Stream<Item = Result<pb::ToFollower, Status>> + Unpin> FollowerStre
             return Err(Status::failed_precondition("meant for another tablet or incarnation"));
         }
         let (peer, incarnation) = (TabletId(open.tablet), Incarnation(open.incarnation));
+        node.lifecycle.on_leader_connected();
         let conn = node.next_conn_id();
         queue.fill(|b| {
             b.open = Some(pb::Open {

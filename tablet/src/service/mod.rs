@@ -98,6 +98,11 @@ pub struct Service {
 }
 
 impl Service {
+    /// Checks whether this tablet's replicas are in sync and it is not stopping.
+    pub(crate) fn readiness(&self) -> Result<(), crate::lifecycle::NotReady> {
+        self.node.lifecycle.readiness()
+    }
+
     /// Serves `node`, whose writes go through `inbox`.
     #[must_use]
     pub fn new(node: Arc<Node>, inbox: Arc<Inbox>) -> Self {

@@ -9,7 +9,7 @@ use super::locality_of;
 use super::spread::{Concentration, DomainNumbers, NO_ZONE};
 use crate::job::JobKind;
 use crate::op::OpStatus;
-use crate::plan::Observed;
+use crate::plan::{Observed, Phase};
 use crate::state::{Partition, State};
 
 /// The reason why a tablet should not lead. Later variants are worse.
@@ -17,7 +17,7 @@ use crate::state::{Partition, State};
 pub(crate) enum Impairment {
     /// The tablet is fit to lead.
     None,
-    /// The tablet is about to be stopped, after a `pre-upgrade` or a `scalein`.
+    /// The tablet is about to be stopped, after a `pre-upgrade`, a `scalein` or a signal.
     Draining,
     /// Every write would wait for the tablet's disk.
     SlowDisk,
@@ -77,6 +77,7 @@ impl<'a> Conditions<'a> {
         } else if self.observed.slow.contains(&tablet) {
             Impairment::SlowDisk
         } else if self.upgrading.contains(&tablet)
+            || self.observed.phase(self.state, tablet) == Some(Phase::Stopping)
             || self.state.tablets.get(&tablet).is_none_or(|t| t.leaving)
         {
             Impairment::Draining

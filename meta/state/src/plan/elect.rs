@@ -192,9 +192,9 @@ impl Pass<'_> {
     }
 
     /// Selects the best candidate. Any candidate is safe (R13). The criteria, in order: it does not need to be
-    /// replaced; an operator wants it; it was passed over least recently (R23); the placement policy finds it suitable;
-    /// it has the longest known log; it balances the leaders; it comes first in placement order. With `ack=leader` the
-    /// longest log precedes suitability, because it has the most acknowledged writes.
+    /// replaced; an operator wants it; it is not stopping; it was passed over least recently (R23); the placement policy
+    /// finds it suitable; it has the longest known log; it balances the leaders; it comes first in placement order. With
+    /// `ack=leader` the longest log precedes suitability, because it has the most acknowledged writes.
     fn choose<R: Mutations>(
         &self,
         key: PartitionKey,
@@ -220,6 +220,7 @@ impl Pass<'_> {
             (
                 replaced,
                 !wanted,
+                self.is_stopping(*tablet),
                 turn,
                 acks_early.then_some(Reverse(log)),
                 suitability,
@@ -240,7 +241,8 @@ impl Pass<'_> {
     }
 
     /// Returns whether a follower must not depose a working leader that tried to remove it from the in-sync set (R20b).
-    /// A slow or full disk explains why the follower lags, so the leader is not isolated and its retry is accepted.
+    /// A slow or full disk, or a shutdown, explains why the follower lags, so the leader is not isolated and its retry is
+    /// accepted.
     fn should_defer_to_leader(
         &self,
         key: PartitionKey,
@@ -248,8 +250,9 @@ impl Pass<'_> {
         follower: TabletId,
     ) -> bool {
         let impairment = self.conditions.impairment(follower);
-        impairment >= Impairment::SlowDisk
-            && impairment >= self.conditions.impairment(partition.leader)
+        let is_impaired = impairment >= Impairment::SlowDisk
+            && impairment >= self.conditions.impairment(partition.leader);
+        (is_impaired || self.is_stopping(follower))
             && self.has_leader(key, partition)
             && !self.is_stalled(key, partition)
     }

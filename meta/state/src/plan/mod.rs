@@ -12,6 +12,7 @@
 mod abort;
 mod elect;
 mod jobs;
+mod lifecycle;
 mod longest_log;
 mod maintain;
 mod observed;
@@ -29,6 +30,7 @@ use stela_types::ids::{PartitionKey, TabletId};
 use stela_types::level::Level;
 
 pub use self::jobs::{JobProgress, progress, remaining, waits_for};
+pub use self::lifecycle::{Phase, pending_partitions};
 pub use self::observed::{Observed, PassedOver, Report, TabletLiveness};
 pub use self::purge::expired;
 pub use self::replica_safety::{may_remove_replicas, removal_blocker};

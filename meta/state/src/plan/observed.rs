@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use stela_types::ids::{Epoch, Incarnation, JobId, Offset, OpId, PartitionKey, TableId, TabletId};
 use stela_types::locality::Locality;
 
+use super::Phase;
 use crate::placement::Resources;
 use crate::state::{Partition, State};
 
@@ -39,6 +40,8 @@ pub struct Observed {
     pub slow: BTreeSet<TabletId>,
     /// The failure domains that each tablet last reported, and the reporting incarnation.
     pub localities: BTreeMap<TabletId, (Incarnation, Locality)>,
+    /// The tablets that are joining or stopping, and the incarnation that reported it.
+    pub phases: BTreeMap<TabletId, (Incarnation, Phase)>,
     /// The memory and disk usage of the tablets that report it.
     pub resources: BTreeMap<TabletId, Resources>,
     /// The tablets that are running out of memory or disk space.
@@ -80,6 +83,13 @@ impl Observed {
         let tablet = state.tablets.get(&id)?;
         let reported = self.localities.get(&id).filter(|(run, _)| *run == tablet.incarnation);
         Some(reported.map_or(&tablet.locality, |(_, locality)| locality))
+    }
+
+    /// Returns whether a tablet's registered incarnation is joining or stopping.
+    #[must_use]
+    pub fn phase(&self, state: &State, id: TabletId) -> Option<Phase> {
+        let (incarnation, phase) = self.phases.get(&id)?;
+        (state.tablets.get(&id)?.incarnation == *incarnation).then_some(*phase)
     }
 
     /// Iterates over the partitions with their leaders' reports. It walks both maps once, because a lookup per

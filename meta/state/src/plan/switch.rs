@@ -5,7 +5,7 @@ use stela_types::ids::{Epoch, PartitionKey, TabletId};
 use super::{Observed, Pass};
 use crate::command::Command;
 use crate::mutations::NoMutations;
-use crate::state::State;
+use crate::state::{Partition, State};
 
 /// An instruction to a leader to stop accepting writes, commit its tail and surrender (R12).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -18,26 +18,34 @@ pub struct Drain {
     pub epoch: Epoch,
 }
 
-/// Returns the leaders to drain now: those with a planned switch whose successor is ready. Like commands, drains are
-/// level-triggered, so repeating one is harmless.
+/// Returns the leaders to drain now: those that are stopping or have a planned switch, and whose successor is ready. Like
+/// commands, drains are level-triggered, so repeating one is harmless.
 #[must_use]
 pub fn drains(state: &State, observed: &Observed) -> Vec<Drain> {
     let pass = Pass::new(state, observed);
-    let wanted = state.partitions.iter().filter_map(|(key, p)| Some((*key, p, p.switch?)));
-    let ready = wanted.filter(|(key, partition, switch)| {
-        let successors = partition.replicas.iter().map(|r| r.tablet).filter(|id| {
-            *id != partition.leader && switch.target.is_none_or(|target| target == *id)
-        });
-        let mut successors =
-            successors.filter_map(|id| pass.candidate::<NoMutations>(*key, partition, id));
-        pass.is_led(*key, partition) && successors.next().is_some()
+    let ready = state.partitions.iter().filter(|(key, partition)| {
+        (pass.can_switch(**key, partition) || pass.must_hand_over(**key, partition))
+            && pass.is_led(**key, partition)
     });
     ready
-        .map(|(key, partition, _)| Drain { key, leader: partition.leader, epoch: partition.epoch })
+        .map(|(key, partition)| Drain {
+            key: *key,
+            leader: partition.leader,
+            epoch: partition.epoch,
+        })
         .collect()
 }
 
 impl Pass<'_> {
+    /// Returns whether the partition has a planned switch whose successor is ready.
+    fn can_switch(&self, key: PartitionKey, partition: &Partition) -> bool {
+        let Some(switch) = partition.switch else { return false };
+        let mut successors = partition.replicas.iter().map(|r| r.tablet).filter(|id| {
+            *id != partition.leader && switch.target.is_none_or(|target| target == *id)
+        });
+        successors.any(|id| self.candidate::<NoMutations>(key, partition, id).is_some())
+    }
+
     /// Cancels switches that have timed out, unless only the election remains.
     pub(super) fn end_switches(&mut self) {
         for (key, partition) in &self.state.partitions {

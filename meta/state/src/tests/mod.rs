@@ -9,6 +9,7 @@ mod interleavings;
 mod keys;
 mod leader_switch;
 mod level;
+mod lifecycle;
 mod longest_log;
 mod maintenance;
 mod operations;

@@ -1,0 +1,181 @@
+//! Keeps a rolling restart from interrupting writes. A tablet is ready only once its replicas have rejoined their in-sync
+//! sets, and it hands over its leaders before it stops. The nameserver counts the partitions that are still pending.
+//!
+//! **Invariants**
+//! * A tablet that has been ready stays ready until it stops, so a later failover does not fail its probe.
+//! * Stopping never waits long, and does not wait at all without a nameserver that supports the handover.
+
+use std::time::{Duration, Instant};
+
+use stela_proto::heartbeat as pb;
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+/// A tablet that no leader connects to reports that it is ready after this time. An orchestrator may publish a server's
+/// name only once it is ready, and the tablet would wait forever. This is three times a typical DNS cache lifetime.
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(90);
+/// How long a stopping tablet waits for its handover. Docker allows a container 10 s to stop.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a stopping tablet waits for the nameserver's first response.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The reason why a registered tablet is not ready.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+pub(crate) enum NotReady {
+    #[error("this tablet is waiting for the nameservers to report the state of its replicas")]
+    Unknown,
+    #[error(
+        "{0} of this tablet's replicas are not in sync yet, and no leader has connected: check that its --endpoint is reachable"
+    )]
+    Unreachable(u32),
+    #[error("{0} of this tablet's replicas are not in sync yet")]
+    CatchingUp(u32),
+    #[error("this tablet is stopping")]
+    Stopping,
+}
+
+/// The progress of a tablet's start and stop.
+#[derive(Default)]
+pub(crate) struct Lifecycle(watch::Sender<State>);
+
+#[derive(Clone, Copy, Default)]
+struct State {
+    has_joined: bool,
+    is_stopping: bool,
+    /// Whether a leader has connected to this incarnation.
+    was_reached: bool,
+    /// The time when the tablet first received its list of replicas.
+    joining_since: Option<Instant>,
+    /// The last counts on the open heartbeat stream, or `None` if there is no stream or the nameserver sends none.
+    pending: Option<pb::Lifecycle>,
+}
+
+impl Lifecycle {
+    /// Records a complete message from the nameserver. Returns whether to send the next heartbeat immediately, because
+    /// the tablet is waiting for its response.
+    pub(crate) fn on_message(
+        &self,
+        pending: Option<pb::Lifecycle>,
+        has_replicas: bool,
+        now: Instant,
+    ) -> bool {
+        let to_join = pending.map_or(Some(0), |pending| pending.replicas_to_join);
+        self.0.send_modify(|state| {
+            state.pending = pending;
+            let waited = now.duration_since(*state.joining_since.get_or_insert(now));
+            state.has_joined |= to_join == Some(0) || !has_replicas;
+            if !(state.has_joined || state.was_reached) && waited >= UNREACHABLE_TIMEOUT {
+                tracing::warn!("no leader has connected to this tablet: reporting it as ready, although its replicas are not in sync");
+                state.has_joined = true;
+            }
+        });
+        let state = self.0.borrow();
+        pending.is_some() && (state.is_stopping || !state.has_joined && to_join.is_none())
+    }
+
+    pub(crate) fn on_stream_closed(&self) {
+        self.0.send_modify(|state| state.pending = None);
+    }
+
+    pub(crate) fn on_leader_connected(&self) {
+        self.0.send_modify(|state| state.was_reached = true);
+    }
+
+    pub(crate) fn is_joining(&self) -> bool {
+        !self.0.borrow().has_joined
+    }
+
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.0.borrow().is_stopping
+    }
+
+    /// Checks whether the next tablet may be restarted.
+    pub(crate) fn readiness(&self) -> Result<(), NotReady> {
+        let state = *self.0.borrow();
+        match state.pending.and_then(|pending| pending.replicas_to_join) {
+            _ if state.is_stopping => Err(NotReady::Stopping),
+            _ if state.has_joined => Ok(()),
+            Some(replicas) if state.was_reached => Err(NotReady::CatchingUp(replicas)),
+            Some(replicas) => Err(NotReady::Unreachable(replicas)),
+            None => Err(NotReady::Unknown),
+        }
+    }
+
+    /// Asks the nameserver to move this tablet's leaders, and waits until other tablets serve their partitions.
+    /// `send_heartbeat` must trigger a heartbeat.
+    pub(crate) async fn hand_over(&self, send_heartbeat: impl FnOnce()) {
+        self.0.send_modify(|state| state.is_stopping = true);
+        send_heartbeat();
+        let remaining = |state: &State| state.pending.map_or(Some(0), |p| p.leaders_to_hand_over);
+        let mut changes = self.0.subscribe();
+        let has_response =
+            timeout(RESPONSE_TIMEOUT, changes.wait_for(|s| remaining(s).is_some())).await.is_ok();
+        if has_response
+            && timeout(HANDOVER_TIMEOUT, changes.wait_for(|s| remaining(s) == Some(0)))
+                .await
+                .is_ok()
+        {
+            return;
+        }
+        tracing::warn!(
+            "the handover of this tablet's leaders timed out: its partitions will fail over"
+        );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+
+    use super::*;
+
+    fn pending(to_join: Option<u32>, to_hand_over: Option<u32>) -> Option<pb::Lifecycle> {
+        Some(pb::Lifecycle { replicas_to_join: to_join, leaders_to_hand_over: to_hand_over })
+    }
+
+    #[test]
+    fn a_tablet_is_ready_from_the_time_when_its_replicas_have_joined() {
+        let (tablet, now) = (Lifecycle::default(), Instant::now());
+        assert!(tablet.on_message(pending(None, None), true, now), "it asks again immediately");
+        assert_eq!(tablet.readiness(), Err(NotReady::Unknown));
+        assert!(!tablet.on_message(pending(Some(2), None), true, now));
+        assert_eq!(tablet.readiness(), Err(NotReady::Unreachable(2)));
+        tablet.on_leader_connected();
+        tablet.on_message(pending(Some(1), None), true, now + 100 * UNREACHABLE_TIMEOUT);
+        assert_eq!(tablet.readiness(), Err(NotReady::CatchingUp(1)));
+        for to_join in [Some(0), Some(1), None] {
+            tablet.on_message(pending(to_join, None), true, now);
+            assert_eq!(tablet.readiness(), Ok(()));
+        }
+    }
+
+    #[test]
+    fn a_tablet_does_not_wait_for_what_may_never_happen() {
+        let now = Instant::now();
+        for (case, message, has_replicas, delay) in [
+            ("an older nameserver", None, true, Duration::ZERO),
+            ("no replicas", pending(None, None), false, Duration::ZERO),
+            ("no leader connects", pending(Some(1), None), true, UNREACHABLE_TIMEOUT),
+        ] {
+            let tablet = Lifecycle::default();
+            tablet.on_message(message, has_replicas, now);
+            tablet.on_message(message, has_replicas, now + delay);
+            assert_eq!(tablet.readiness(), Ok(()), "{case}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn stopping_waits_for_the_handover_but_not_for_long() {
+        let (tablet, now) = (Lifecycle::default(), Instant::now());
+        assert!(tablet.hand_over(|| {}).now_or_never().is_some(), "there is no nameserver");
+        assert_eq!(tablet.readiness(), Err(NotReady::Stopping));
+        for (remaining, wait) in
+            [(None, RESPONSE_TIMEOUT), (Some(3), HANDOVER_TIMEOUT), (Some(0), Duration::ZERO)]
+        {
+            let started = tokio::time::Instant::now();
+            tablet.on_message(pending(None, remaining), true, now);
+            tablet.hand_over(|| {}).await;
+            assert_eq!(started.elapsed(), wait, "{remaining:?}");
+        }
+    }
+}
