@@ -165,15 +165,25 @@ impl Server {
         let _ = self.child.wait();
     }
 
-    /// Sends SIGTERM, and returns the exit status and the standard error output.
-    pub fn stop(mut self) -> (i32, String) {
+    /// Sends SIGTERM.
+    pub fn terminate(&self) {
         signal(self.child.id(), Signal::TERM);
+    }
+
+    /// Sends SIGTERM, and returns the exit status and the standard error output.
+    pub fn stop(self) -> (i32, String) {
+        self.terminate();
+        self.wait()
+    }
+
+    /// Waits until the process exits, and returns its exit status and its standard error output.
+    pub fn wait(mut self) -> (i32, String) {
         let deadline = Instant::now() + PROCESS_TIMEOUT;
         let status = loop {
             if let Some(status) = self.child.try_wait().unwrap() {
                 break status.code().unwrap_or(-1);
             }
-            assert!(Instant::now() < deadline, "the server did not exit after SIGTERM");
+            assert!(Instant::now() < deadline, "the server did not exit");
             thread::sleep(Duration::from_millis(5));
         };
         let mut err = String::new();

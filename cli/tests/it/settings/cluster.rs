@@ -95,6 +95,12 @@ impl Cluster {
 
     fn add_tablet_with(&mut self, more_flags: &[&str]) {
         let number = self.tablets.len();
+        self.tablets.push(self.start_tablet(number, more_flags));
+        self.wait_for_online_tablets(number + 1);
+    }
+
+    /// Starts the process of a tablet, and waits until it is registered.
+    pub fn start_tablet(&self, number: usize, more_flags: &[&str]) -> Server {
         let flags: [&str; 7] = [
             "--role=tablet",
             &format!("--endpoint={}", self.tablet_endpoint(number)),
@@ -106,8 +112,7 @@ impl Cluster {
         ];
         let mut tablet = Server::start(&[&flags[..], more_flags].concat());
         tablet.wait_for_line("tablet ready");
-        self.tablets.push(tablet);
-        self.wait_for_online_tablets(number + 1);
+        tablet
     }
 
     /// Waits until the nameserver counts exactly this many tablets as online.

@@ -1,0 +1,91 @@
+//! Tests of servers under a supervisor: logs that nobody reads, systemd's notifications, and volumes of another user.
+
+use std::io::Write as _;
+use std::os::unix::net::UnixDatagram;
+use std::os::unix::process::CommandExt as _;
+
+use stela_common::fs::{self, set_mode};
+
+use crate::process::{PROCESS_TIMEOUT, Server, address, stela, wait_for_exit};
+use crate::servers::{as_strs, nameserver, tablet};
+use crate::settings::http::Request;
+
+/// Returns a pipe that is full, so that the next write blocks.
+fn full_pipe() -> (std::io::PipeReader, std::io::PipeWriter) {
+    let (reader, mut writer) = std::io::pipe().unwrap();
+    rustix::io::ioctl_fionbio(&writer, true).unwrap();
+    while writer.write(&[b'\n'; 4096]).is_ok() {}
+    rustix::io::ioctl_fionbio(&writer, false).unwrap();
+    (reader, writer)
+}
+
+#[test]
+fn a_log_that_nobody_reads_blocks_neither_requests_nor_the_exit() {
+    let (root, ip) = (tempfile::tempdir().unwrap(), address());
+    let (_reader, log) = full_pipe();
+    let start = |args: Vec<String>| {
+        let mut command = stela(&as_strs(&args));
+        command.env("STELA_LOG", "info").stderr(log.try_clone().unwrap());
+        Server::spawn(command)
+    };
+    let mut servers = [start(nameserver(&ip, root.path())), start(tablet(&ip, root.path()))];
+    servers.iter_mut().for_each(|server| server.wait_for_line("ready"));
+    let endpoint = format!("{ip}:9527");
+    Request::send(&endpoint, "POST", "/tables", r#"{"name":"t"}"#).expect_ok();
+    Request::send(&endpoint, "POST", "/tables/t/rows", r#"{"key":"k","value":"v"}"#).expect_ok();
+    assert_eq!(start(tablet(&ip, root.path())).wait().0, 1, "its port is in use");
+    assert_eq!(servers.map(|server| server.stop().0), [0, 0]);
+}
+
+#[test]
+fn systemd_is_notified_of_the_start_the_readiness_and_the_stop() {
+    let (root, ip) = (tempfile::tempdir().unwrap(), address());
+    let path = root.path().join("notify");
+    let systemd = UnixDatagram::bind(&path).unwrap();
+    systemd.set_read_timeout(Some(PROCESS_TIMEOUT)).unwrap();
+    let receive = || {
+        let mut message = [0; 1024];
+        let length = systemd.recv(&mut message).unwrap();
+        String::from_utf8_lossy(&message[..length]).into_owned()
+    };
+    let expect = |text: &str| assert!((0..60).any(|_| receive().contains(text)), "no {text}");
+
+    let mut command = stela(&as_strs(&tablet(&ip, root.path())));
+    command.env("NOTIFY_SOCKET", &path);
+    let tablet = Server::spawn(command);
+    assert_eq!(receive(), "READY=1\nSTATUS=not ready: this tablet waits for a nameserver\n");
+    expect("WATCHDOG=1");
+    let _nameserver = Server::start(&as_strs(&nameserver(&ip, root.path())));
+    expect("STATUS=ready");
+    tablet.terminate();
+    expect("STOPPING=1");
+}
+
+#[test]
+fn an_unreadable_directory_is_not_mistaken_for_an_empty_one() {
+    const NOBODY: u32 = 65534;
+    let (root, ip) = (tempfile::tempdir().unwrap(), address());
+    set_mode(root.path(), 0o755);
+    let binary = fs::open_read(env!("CARGO_BIN_EXE_stela")).unwrap();
+    for (role, args) in
+        [("nameserver", nameserver(&ip, root.path())), ("tablet", tablet(&ip, root.path()))]
+    {
+        let dir = root.path().join(role);
+        fs::create_dir_all(&fs::Disk::real(), &dir).unwrap();
+        set_mode(&dir, 0o000);
+        // Root may read everything, and another user may be unable to reach the binary by its path.
+        let mut command = std::process::Command::new("/proc/self/fd/0");
+        crate::process::isolate(command.args(args));
+        command.stdin(binary.try_clone().unwrap()).current_dir("/");
+        if rustix::process::geteuid().is_root() {
+            command.uid(NOBODY);
+        }
+        let outcome = wait_for_exit(command.spawn().unwrap(), "");
+        set_mode(&dir, 0o700);
+        let has_remedy = outcome.err.contains("chown") || outcome.err.contains("chmod");
+        assert!(
+            outcome.status == 1 && outcome.err.contains("permission denied") && has_remedy,
+            "{outcome:?}"
+        );
+    }
+}
