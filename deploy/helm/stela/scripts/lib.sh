@@ -1,0 +1,64 @@
+# shellcheck shell=bash
+# Functions that the chart's scripts share. They need only what the Stela image contains.
+set -euo pipefail
+shopt -s inherit_errexit
+
+fail() {
+    echo "$*" >&2
+    exit 1
+}
+
+# retry DESCRIPTION COMMAND...: runs the command until it succeeds. The pod's owner limits the time.
+retry() {
+    local attempt=0
+    until "${@:2}"; do
+        ((attempt++ % 15)) || echo "Waiting for $1" >&2
+        sleep 2
+    done
+}
+
+# kubernetes_api METHOD PATH [BODY]: prints the body of a successful response. PATCH is a server-side apply. The image
+# has no HTTP client, so this uses openssl, and HTTP/1.0 because its responses are not chunked.
+kubernetes_api() {
+    local account=/var/run/secrets/kubernetes.io/serviceaccount name=kubernetes.default.svc
+    local host=$KUBERNETES_SERVICE_HOST body=${3:-} response
+    [[ $host != *:* ]] || host=[$host]
+    response=$(
+        {
+            printf '%s\r\n' "$1 $2 HTTP/1.0" "Host: $name" "Authorization: Bearer $(<$account/token)" \
+                "Accept: application/json" "Content-Type: application/apply-patch+yaml" "Content-Length: ${#body}" ""
+            printf %s "$body"
+        } | timeout 10 openssl s_client -quiet -verify_quiet -verify_return_error -CAfile $account/ca.crt \
+            -servername $name -verify_hostname $name -connect "$host:$KUBERNETES_SERVICE_PORT"
+    ) || true
+    if [[ $response != HTTP/1.?\ 20[01]\ * ]]; then
+        echo "The Kubernetes API request $1 $2 failed: ${response##*$'\r\n\r\n'}" >&2
+        return 1
+    fi
+    echo "${response#*$'\r\n\r\n'}"
+}
+
+# is_ready HOST:PORT: succeeds if the server answers /readyz with status 200.
+is_ready() {
+    # shellcheck disable=SC2016
+    timeout 3 bash -c 'exec 3<>"/dev/tcp/${0%:*}/${0##*:}" && printf "GET /readyz HTTP/1.0\r\nHost: $0\r\n\r\n" >&3 &&
+        read -r _ status _ <&3 && [ "$status" = 200 ]' "$1" 2>/dev/null
+}
+
+ns_client() { stela ns-client --interactive=false --strict_exit --output=json --cmd="$1"; }
+
+tablet_endpoint() { echo "$RELEASE_NAME-tablet-$1.$TABLET_DOMAIN:9527"; }
+
+# Prints the object of each tablet in `showtablet` on its own line.
+list_tablets() { ns_client showtablet | sed 's/},{/}\n{/g'; }
+
+# Prints the endpoints of the registered tablets whose ordinal is TABLET_REPLICAS or higher.
+surplus_tablets() {
+    local tablets line pattern="\"endpoint\":\"$RELEASE_NAME-tablet-([0-9]+)\\.$TABLET_DOMAIN:"
+    tablets=$(list_tablets) || return
+    while read -r line; do
+        if [[ $line =~ $pattern ]] && ((BASH_REMATCH[1] >= TABLET_REPLICAS)); then
+            tablet_endpoint "${BASH_REMATCH[1]}"
+        fi
+    done <<<"$tablets"
+}

@@ -1,0 +1,22 @@
+# shellcheck shell=bash
+# Starts a server: serve.sh ROLE FLAG...
+set -euo pipefail
+
+if [ -e /run/stela/zone ]; then export STELA_ZONE=${STELA_ZONE:-$(</run/stela/zone)}; fi
+
+# An operator restores metadata next to the directory of a running nameserver, and then restarts it.
+if [[ $1 == nameserver && -e /var/lib/stela/restored/NAMESERVER ]]; then
+    [ ! -e /var/lib/stela/nameserver ] || mv /var/lib/stela/nameserver "/var/lib/stela/replaced-$(date +%s)"
+    mv /var/lib/stela/restored /var/lib/stela/nameserver
+fi
+
+# The kubelet sets BOOTSTRAPPED_AT at every container start, from the ConfigMap that prepare.sh creates.
+if [ "$1" = nameserver ]; then
+    if [ -z "${BOOTSTRAPPED_AT:-}" ]; then
+        export STELA_BOOTSTRAP=true
+    elif [ ! -e /var/lib/stela/nameserver/NAMESERVER ]; then
+        echo "This volume is empty, but the cluster was created at $BOOTSTRAPPED_AT, so this nameserver waits for the" \
+            "others. If all of them lost their volumes, see docs/operate/kubernetes.md#replace-a-lost-volume" >&2
+    fi
+fi
+exec stela-entry "$@"

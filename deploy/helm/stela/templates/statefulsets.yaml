@@ -1,0 +1,146 @@
+{{- range $role := list "nameserver" "tablet" }}
+{{- $values := get $.Values $role }}
+{{- $name := printf "%s-%s" $.Release.Name $role }}
+{{- $port := include "stela.port" $role }}
+{{- $selector := include "stela.roleSelector" (list $ $role) | fromYaml }}
+{{- $placement := $.Values.placement }}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: {{ $name }}
+  labels:
+    {{- include "stela.labels" $ | nindent 4 }}
+    app.kubernetes.io/component: {{ $role }}
+  {{- if eq $role "nameserver" }}
+  annotations:
+    # The size of the Raft group, which checks.yaml protects. `kubectl scale` does not change it.
+    stela/nameservers: {{ quote $values.replicas }}
+  {{- end }}
+spec:
+  serviceName: {{ $name }}
+  replicas: {{ $values.replicas }}
+  # After a cold start, no server can become ready alone.
+  podManagementPolicy: Parallel
+  selector:
+    matchLabels: {{ toJson $selector }}
+  template:
+    metadata:
+      labels: {{ merge (deepCopy $selector) $values.podLabels | toJson }}
+      annotations: {{ merge (dict "kubectl.kubernetes.io/default-container" "stela") $values.podAnnotations | toJson }}
+    spec:
+      {{- include "stela.pod" $ | nindent 6 }}
+      serviceAccountName: {{ $.Release.Name }}
+      terminationGracePeriodSeconds: 60
+      priorityClassName: {{ quote $values.priorityClassName }}
+      nodeSelector: {{ toJson $values.nodeSelector }}
+      tolerations: {{ toJson $values.tolerations }}
+      affinity:
+        podAntiAffinity:
+          {{- $term := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict "matchLabels" $selector) }}
+          {{- if eq $placement.antiAffinity "required" }}
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - {{ toJson $term }}
+          {{- else }}
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - {weight: 100, podAffinityTerm: {{ toJson $term }}}
+          {{- end }}
+      {{- with $placement.zoneLabel }}
+      topologySpreadConstraints:
+        - topologyKey: {{ quote . }}
+          maxSkew: 1
+          whenUnsatisfiable: {{ eq $placement.zoneSpread "required" | ternary "DoNotSchedule" "ScheduleAnyway" }}
+          labelSelector:
+            matchLabels: {{ toJson $selector }}
+      {{- end }}
+      initContainers:
+        - name: prepare
+          {{- include "stela.container" $ | nindent 10 }}
+          command: [bash, /etc/stela/scripts/prepare.sh, {{ $role }}]
+          resources: {{ toJson $values.resources }}
+          env:
+            - {name: STELA_NAMESERVERS, value: {{ include "stela.nameservers" $ | quote }}}
+            - {name: RELEASE_NAME, value: {{ quote $.Release.Name }}}
+            - {name: NAMESPACE, value: {{ quote $.Release.Namespace }}}
+            - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+            - {name: ZONE_LABEL, value: {{ quote $placement.zoneLabel }}}
+            {{- include "stela.bootstrappedEnv" $ | nindent 12 }}
+          volumeMounts:
+            - {name: scripts, mountPath: /etc/stela/scripts, readOnly: true}
+            - {name: run, mountPath: /run/stela}
+            {{- include "stela.apiMount" $ | nindent 12 }}
+      containers:
+        - name: stela
+          {{- include "stela.container" $ | nindent 10 }}
+          command: [bash, /etc/stela/scripts/serve.sh, {{ $role }}]
+          {{- with $values.flags }}
+          args:
+            {{- range $flag, $value := . }}
+            {{- /* toJson keeps large numbers out of exponent notation. */}}
+            - {{ printf "--%s=%s" $flag (kindIs "string" $value | ternary $value (toJson $value)) | quote }}
+            {{- end }}
+          {{- end }}
+          resources: {{ toJson $values.resources }}
+          ports:
+            - {name: stela, containerPort: {{ $port }}}
+          env:
+            - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+            - {name: STELA_ENDPOINT, value: "$(POD_NAME).{{ $name }}.{{ include "stela.domain" $ }}:{{ $port }}"}
+            - {name: STELA_HOST_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+            {{- include "stela.connectionEnv" $ | nindent 12 }}
+            {{- include "stela.bootstrappedEnv" $ | nindent 12 }}
+            {{- range $values.extraEnv }}
+            - {{ toJson . }}
+            {{- end }}
+          {{- with $.Values.backup.credentialsSecretName }}
+          envFrom:
+            - secretRef: {name: {{ quote . }}}
+          {{- end }}
+          startupProbe:
+            httpGet: {path: /livez, port: stela}
+            periodSeconds: 2
+            timeoutSeconds: 2
+            failureThreshold: {{ div $values.startupTimeoutSeconds 2 }}
+          livenessProbe:
+            httpGet: {path: /livez, port: stela}
+            periodSeconds: 10
+            timeoutSeconds: 5
+            failureThreshold: 6
+          readinessProbe:
+            httpGet: {path: /readyz, port: stela}
+            periodSeconds: 2
+            timeoutSeconds: 2
+            failureThreshold: 3
+          {{- if eq $role "nameserver" }}
+          lifecycle:
+            # Nodes route the Service's connections to a terminating pod until they learn of its deletion.
+            preStop:
+              exec: {command: [sleep, "5"]}
+          {{- end }}
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/stela}
+            - {name: run, mountPath: /run/stela, readOnly: true}
+            {{- include "stela.mounts" $ | nindent 12 }}
+            {{- if $.Values.backup.claimName }}
+            - {name: backups, mountPath: /backups}
+            {{- end }}
+      volumes:
+        - name: run
+          emptyDir: {}
+        {{- include "stela.volumes" $ | nindent 8 }}
+        {{- include "stela.apiVolume" $ | nindent 8 }}
+        {{- with $.Values.backup.claimName }}
+        - name: backups
+          persistentVolumeClaim: {claimName: {{ quote . }}}
+        {{- end }}
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with $values.storage.className }}
+        storageClassName: {{ quote . }}
+        {{- end }}
+        resources:
+          requests: {storage: {{ quote $values.storage.size }}}
+{{- end }}

@@ -1,0 +1,129 @@
+# The manual is docs/operate/kubernetes.md.
+
+image:
+  # Required. No image is published, so push your build to a registry that the nodes can reach.
+  repository: ""
+  # The default is the chart's appVersion.
+  tag: ""
+  pullPolicy: IfNotPresent
+  pullSecrets: []
+
+# Stela's --cluster. It cannot change after the installation, and server certificates must name it.
+clusterName: openmldb
+# The DNS domain of the Kubernetes cluster.
+clusterDomain: cluster.local
+
+nameserver:
+  # 1, 3 or 5. It cannot change after the installation.
+  replicas: 3
+  storage:
+    size: 10Gi
+    # Empty selects the default StorageClass.
+    className: ""
+  resources:
+    requests: {cpu: 250m, memory: 1Gi}
+    limits: {memory: 1Gi}
+  # Server flags without the dashes, such as `replace_after: 60`.
+  flags: {}
+  extraEnv: []
+  podAnnotations: {}
+  podLabels: {}
+  nodeSelector: {}
+  tolerations: []
+  priorityClassName: ""
+  # The time in which a starting server must answer /livez.
+  startupTimeoutSeconds: 600
+
+tablet:
+  # Lowering this value drains the surplus tablets first.
+  replicas: 3
+  storage:
+    size: 100Gi
+    className: ""
+  # Indexes may use half of the memory limit.
+  resources:
+    requests: {cpu: "1", memory: 4Gi}
+    limits: {memory: 4Gi}
+  flags: {}
+  extraEnv: []
+  podAnnotations: {}
+  podLabels: {}
+  nodeSelector: {}
+  tolerations: []
+  priorityClassName: ""
+  # A tablet reads its log before it answers /livez, which takes longer the more it stores.
+  startupTimeoutSeconds: 3600
+
+placement:
+  # Whether two servers of one role must (`required`) or should (`preferred`) run on different nodes.
+  antiAffinity: required
+  # Whether each role must (`required`) or should (`preferred`) be spread evenly over the zones. With `required`, pods
+  # are not scheduled on nodes without the zone label.
+  zoneSpread: preferred
+  # The node label that becomes a server's --zone. Reading it needs a ClusterRole. Empty disables zones.
+  zoneLabel: topology.kubernetes.io/zone
+
+# The Service for HTTP clients and the console. Client libraries use it to discover the servers.
+service:
+  type: ClusterIP
+  annotations: {}
+
+tls:
+  # A Secret with the keys tls.crt, tls.key and ca.crt.
+  secretName: ""
+
+auth:
+  # A Secret with the key `password`. If it is set, the chart creates the administrator and requires authentication,
+  # and also TLS if tls.secretName is set.
+  adminSecretName: ""
+  adminUser: root
+  # A Secret with the key `secrets`, for --peer_secrets. Authentication needs it unless the certificate identifies the
+  # servers.
+  peerSecretName: ""
+
+backup:
+  # A URL of s3://, gs:// or az://, or /backups together with claimName. If it is empty, the chart leaves the cluster's
+  # schedule unchanged.
+  location: ""
+  every: 1h
+  keep: 48
+  # Whether to include the log, for point-in-time restore.
+  log: true
+  # The interval between test restores. Empty disables them.
+  testRestore: 7d
+  # A Secret whose keys, such as AWS_ACCESS_KEY_ID, become environment variables of all servers.
+  credentialsSecretName: ""
+  # A ReadWriteMany claim that all servers mount at /backups.
+  claimName: ""
+
+serviceMonitor:
+  # Needs the Prometheus Operator.
+  enabled: false
+  interval: 15s
+  labels: {}
+  # A Secret with any user's token under the key `token`. It is needed if authentication is required.
+  tokenSecretName: ""
+
+serviceAccount:
+  annotations: {}
+
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 10001
+  runAsGroup: 10001
+  fsGroup: 10001
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
+
+containerSecurityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
+
+# The hooks and `helm test`.
+jobs:
+  resources:
+    requests: {cpu: 50m, memory: 128Mi}
+    limits: {memory: 256Mi}
+  nodeSelector: {}
+  tolerations: []
