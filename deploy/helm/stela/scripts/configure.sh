@@ -15,7 +15,7 @@ has_all_tablets() {
 add_admin() {
     local users
     users=$(stela user list --output json) || return
-    [[ $users == *"\"name\":\"$ADMIN_USER\""* ]] || stela user add "$ADMIN_USER" --role admin </etc/stela/admin/password
+    [[ $users == *"\"user\":\"$ADMIN_USER\""* ]] || stela user add "$ADMIN_USER" --role admin </etc/stela/admin/password
 }
 
 # The nameservers reject this while a tablet is running or has replicas.

@@ -108,6 +108,7 @@ terminationMessagePolicy: FallbackToLogsOnError
 {{- define "stela.scriptPod" -}}
 {{- $ := .root }}
 {{- $hasAdmin := and (eq .script "configure") $.Values.auth.adminSecretName }}
+{{- $backupClaim := and (eq .script "configure") $.Values.backup.claimName }}
 {{- $usesApi := eq .script "drain" -}}
 {{ include "stela.pod" $ }}
 serviceAccountName: {{ $.Release.Name }}
@@ -136,6 +137,9 @@ containers:
       {{- if $hasAdmin }}
       - {name: admin, mountPath: /etc/stela/admin, readOnly: true}
       {{- end }}
+      {{- if $backupClaim }}
+      - {name: backups, mountPath: /backups}
+      {{- end }}
 volumes:
   {{- include "stela.volumes" $ | nindent 2 }}
   {{- if $usesApi }}
@@ -144,5 +148,9 @@ volumes:
   {{- if $hasAdmin }}
   - name: admin
     secret: {secretName: {{ quote $.Values.auth.adminSecretName }}, defaultMode: 288}
+  {{- end }}
+  {{- with $backupClaim }}
+  - name: backups
+    persistentVolumeClaim: {claimName: {{ quote . }}}
   {{- end }}
 {{- end }}

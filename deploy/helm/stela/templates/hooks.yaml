@@ -23,6 +23,8 @@ metadata:
     helm.sh/hook-output-log-policy: hook-failed
 spec:
   backoffLimit: 0
+  # The scripts retry by themselves, and may continue after Helm's --timeout. A drain continues in the nameserver.
+  activeDeadlineSeconds: 3600
   template:
     metadata:
       labels:
