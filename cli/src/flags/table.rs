@@ -271,7 +271,7 @@ pub(crate) const FLAGS: &[Flag] = &[
         Kind::Number,
         "64",
         &[Role::Tablet],
-        "MiB per second for sending snapshots to other tablets, in total; 0 means unlimited",
+        "MiB per second for copying replicas to other tablets from snapshots or the log, in total; 0 means unlimited",
     ),
     flag(
         "snapshot_min_log_mb",

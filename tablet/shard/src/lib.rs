@@ -8,8 +8,9 @@
 //! * [`writes`] admits writes, [`waiting`] tracks the callers that wait for them, and [`restart`] suspends and resumes
 //!   replicas.
 //! * [`streams`] handles connections to other tablets. [`outbox`] queues messages, [`wire`] converts them, and
-//!   [`frame`] frames them.
+//!   [`frame`] frames them. [`backlog`] decides which entries of a lagging follower are throttled.
 
+pub mod backlog;
 pub mod batch;
 pub mod core;
 #[expect(clippy::disallowed_types, reason = "nothing depends on the order of its maps")]

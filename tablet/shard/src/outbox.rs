@@ -7,6 +7,7 @@ use stela_replica::message::{ToFollower, ToLeader};
 use stela_types::ids::{Epoch, Offset, PartitionKey};
 use stela_types::level::Level;
 
+use super::backlog::Backlog;
 use super::core::Core;
 use super::wire::starts;
 
@@ -202,9 +203,17 @@ pub struct ShipCursor {
     pub next: Offset,
     /// The offset and epoch of the preceding entry (R5).
     pub prev: (Offset, Epoch),
+    /// The entries that are throttled while the follower is outside the in-sync set.
+    pub backlog: Backlog,
 }
 
 impl ShipCursor {
+    /// Returns the number of entries up to `last` that have not been shipped.
+    #[must_use]
+    pub fn unshipped(&self, last: Offset) -> u64 {
+        last.0.saturating_sub(self.prev.0.0)
+    }
+
     /// Returns the header of a run of entries that starts at the cursor, and advances the cursor past `last`, the run's
     /// last entry.
     pub fn run<C: Core>(
@@ -223,7 +232,7 @@ impl ShipCursor {
             ..pb::Run::default()
         };
         if let Some(last) = last {
-            *self = Self { next: last.0.next(), prev: last };
+            (self.next, self.prev) = (last.0.next(), last);
         }
         run
     }

@@ -4,6 +4,7 @@
 use stela_replica::message::{Output, Write};
 use stela_types::ids::{Offset, PartitionKey};
 
+use super::backlog::Backlog;
 use super::batch::{Record, flush};
 use super::core::Core as _;
 use super::host::{Host, Received, TruncateError, WriteFailure};
@@ -71,7 +72,8 @@ pub(crate) fn execute_output<H: Host>(host: &mut H, key: PartitionKey, output: O
         }
         Output::Ship { conn, from, prev } => {
             if let Some(o) = shard.outgoing.get_mut(&conn) {
-                o.ships.insert(key, ShipCursor { next: from, prev });
+                let lag = replica.map_or(0, |p| p.core.last().0.saturating_sub(prev.0.0));
+                o.ships.insert(key, ShipCursor { next: from, prev, backlog: Backlog::new(lag) });
                 o.queue.fill(|b| b.dirty(key));
             }
         }

@@ -1,4 +1,5 @@
-//! The congestion window of one table in one shard: how many bytes may be between admission and acknowledgement.
+//! A congestion window: how many bytes may be between admission and acknowledgement. Each table has one in each shard,
+//! and so do the copies to each follower.
 //!
 //! A fixed limit would be too high for a slow disk and too low for a distant follower, so the window adapts to the
 //! queueing delay, as in FAST TCP. The typical latency without a queue is the *base latency*. The window grows while
@@ -15,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use stela_types::schema::Ack;
 
-pub(super) const MIN_WINDOW_BYTES: usize = 32 << 10;
+pub(crate) const MIN_WINDOW_BYTES: usize = 32 << 10;
 const MAX_WINDOW_BYTES: usize = 256 << 20;
 /// Each round adds this much, which makes the windows of competing tables converge to the same size.
 const ADDITIVE_INCREASE_BYTES: usize = 1 << 10;
@@ -25,7 +26,7 @@ const MIN_SHRINK_FACTOR: f64 = 0.5;
 /// The queueing delay that is tolerated, in addition to a tenth of the base latency.
 const QUEUEING_DELAY: Duration = Duration::from_millis(1);
 /// The length of a period, in milliseconds of cluster time.
-pub(super) const PERIOD_MS: u64 = 10_000;
+pub(crate) const PERIOD_MS: u64 = 10_000;
 /// The number of round trips for which the window closes in each period.
 const DRAIN_ROUNDS: u8 = 3;
 /// A new window stays closed for this many rounds, and at least for `FIRST_DRAIN_DURATION`. Its first writes wait behind
@@ -58,7 +59,7 @@ impl MedianLatency {
 
 /// A window that adapts to the latency of acknowledged writes.
 #[derive(Debug)]
-pub(super) struct Window {
+pub(crate) struct Window {
     bytes: usize,
     period: u64,
     /// The base latencies of `ack=all` and `ack=leader`.
@@ -102,17 +103,17 @@ impl Default for Window {
 
 impl Window {
     /// Returns the bytes in flight from which no further write is admitted.
-    pub(super) fn limit(&self) -> usize {
+    pub(crate) fn limit(&self) -> usize {
         if self.drain_rounds > 0 { MIN_WINDOW_BYTES } else { self.bytes }
     }
 
     /// Returns the latency that the window aims for.
-    pub(super) fn target_latency(&self) -> Duration {
+    pub(crate) fn target_latency(&self) -> Duration {
         self.bases[0].target().max(self.bases[1].target())
     }
 
     /// Starts a new measurement of the base latency if the period has changed.
-    pub(super) fn enter_period(&mut self, period: u64, now: Instant) {
+    pub(crate) fn enter_period(&mut self, period: u64, now: Instant) {
         if std::mem::replace(&mut self.period, period) != period {
             self.drain_rounds = self.drain_rounds.max(DRAIN_ROUNDS);
             self.round = Round { started: Some(now), ..Round::default() };
@@ -120,11 +121,11 @@ impl Window {
     }
 
     /// Records that a write has to wait for the window.
-    pub(super) fn mark_full(&mut self) {
+    pub(crate) fn mark_full(&mut self) {
         self.round.was_full = true;
     }
 
-    pub(super) fn on_acknowledged(&mut self, level: Ack, admitted_at: Instant, now: Instant) {
+    pub(crate) fn on_acknowledged(&mut self, level: Ack, admitted_at: Instant, now: Instant) {
         // Replicated writes measure the whole pipeline, so the faster ones must not end their rounds.
         let is_recent = |at: Instant| now.duration_since(at) < self.bases[0].target() * 2;
         if level == Ack::All {

@@ -23,5 +23,3 @@ mod send;
 pub(crate) use receive::remove_stale_partial_files;
 pub use receive::run;
 pub use send::serve;
-
-const MAX_CHUNK_BYTES: usize = 1 << 20;

@@ -14,13 +14,14 @@ use stela_types::ids::PartitionKey;
 use tonic::Streaming;
 use tonic::transport::Endpoint;
 
-use super::MAX_CHUNK_BYTES;
 use super::partial_file::{self, PartialSnapshot};
 use super::send::blocking;
 use crate::node::{Address, Node};
 use crate::replica::LocalReplica;
 use crate::snapshot::{Header, Snapshot};
-use crate::transfer::{MAX_CONCURRENT_TRANSFERS, SnapshotRequest, TransferProgress};
+use crate::transfer::{
+    MAX_CHUNK_BYTES, MAX_CONCURRENT_TRANSFERS, SnapshotRequest, TransferProgress,
+};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// How often to check that transfers, and the data retained for followers, are still needed.

@@ -13,7 +13,6 @@ use stela_types::ids::{Offset, PartitionKey, TabletId};
 use tokio::sync::OwnedSemaphorePermit;
 use tonic::Status;
 
-use super::MAX_CHUNK_BYTES;
 use crate::node::Node;
 use crate::pins::Pin;
 use crate::snapshot::Snapshot;
@@ -167,11 +166,11 @@ impl OutgoingTransfer {
     async fn chunk(mut self) -> Result<Option<(pb::FetchChunk, Self)>, Status> {
         let (snapshot_id, total, offset) = (self.source.id, self.source.total, self.next);
         let left = total.saturating_sub(offset);
-        let len = usize::try_from(left).unwrap_or(MAX_CHUNK_BYTES).min(MAX_CHUNK_BYTES);
-        if len == 0 {
+        if left == 0 {
             return Ok(None);
         }
-        self.node.transfers.pace.take(len).await;
+        let throttle = self.node.transfers.throttle(self.peer);
+        let len = throttle.next_chunk_size().await.min(usize::try_from(left).unwrap_or(usize::MAX));
         self.node.transfers.sources.lock().mark_used(self.key, self.peer, Millis::now());
         let file = self.source.file.clone();
         let read = blocking(move || {
@@ -180,6 +179,7 @@ impl OutgoingTransfer {
         });
         let (crc32c, data) = read.await.map_err(|e| Status::data_loss(e.to_string()))?;
         let chunk = pb::FetchChunk { snapshot_id, total, offset, data, crc32c };
+        throttle.on_sent(len);
         self.next += len as u64;
         Ok(Some((chunk, self)))
     }

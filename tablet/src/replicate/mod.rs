@@ -9,6 +9,7 @@
 mod frames;
 mod link;
 mod receive;
+mod runs;
 mod send;
 
 pub use receive::{serve, serve_links};

@@ -25,6 +25,7 @@ use super::link::Link;
 use super::{MAX_PEER_MESSAGE_BYTES, STREAM_IDLE_TIMEOUT};
 use crate::batch_queue::BatchQueue;
 use crate::node::{Address, Node, Outgoing};
+use crate::transfer::CopyThrottle;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// The timeout for opening a link, including mutual authentication.
@@ -88,10 +89,12 @@ async fn maintain_follower_stream(node: Arc<Node>, peer: TabletId) {
 struct ConnectionGuard<'a> {
     node: &'a Node,
     conn: Conn,
+    throttle: &'a CopyThrottle,
 }
 
 impl Drop for ConnectionGuard<'_> {
     fn drop(&mut self) {
+        self.throttle.detach(self.conn);
         self.node.with_each_section(|section| {
             if let Some(outgoing) = disconnected(section, self.conn) {
                 outgoing.queue.close();
@@ -151,7 +154,7 @@ async fn replicate(
             to_incarnation: address.incarnation.0,
         });
     });
-    let frames = FrameStream::new(node, conn, &queues);
+    let frames = FrameStream::new(node, conn, &queues, node.transfers.throttle(peer));
     let stream = LeaderStream { node, peer, address, conn, queues: &queues };
     match link {
         Some(wire) => stream.run(Link::new(wire, frames)).await,
@@ -204,7 +207,9 @@ impl LeaderStream<'_> {
         if (open.tablet, open.incarnation) != (self.peer.0, self.address.incarnation.0) {
             return Err(Status::failed_precondition("a different tablet or incarnation answered"));
         }
-        let _open = ConnectionGuard { node, conn };
+        let throttle = node.transfers.throttle(self.peer);
+        throttle.attach(conn, self.queues[0].clone());
+        let _open = ConnectionGuard { node, conn, throttle: &throttle };
         for (at, queue) in self.queues.iter().enumerate() {
             let (queue, ships) = (queue.clone(), BTreeMap::new());
             let (peer, incarnation) = (self.peer, self.address.incarnation);
@@ -241,6 +246,9 @@ impl LeaderStream<'_> {
                         commits_wait = true;
                         piggyback_timer.as_mut().reset(Instant::now() + COMMIT_PIGGYBACK_DELAY);
                         self.set_defer_commits(true);
+                    }
+                    if answer.granted != 0 {
+                        throttle.on_granted(Millis(answer.granted));
                     }
                     handle_follower_message(node, conn, answer)?;
                 }

@@ -1,12 +1,14 @@
 //! Tracks snapshot transfers: those that this tablet fetches, and the data it retains for followers that fetch from it.
 //!
-//! `job` schedules incoming transfers, `source` retains files and log for followers, and `pace` is the rate limit
-//! shared by all outgoing transfers. [`rebuild`](crate::rebuild) performs the transfers.
+//! `job` schedules incoming transfers, and `source` retains files and log for followers. `throttle` paces the copies to
+//! each follower, within the `rate_limit` that they all share. [`rebuild`](crate::rebuild) performs the transfers.
 
 mod job;
 mod rate_limit;
 mod source;
+mod throttle;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 pub use job::{SnapshotRequest, TransferProgress};
@@ -19,13 +21,15 @@ use self::job::FetchJobs;
 pub(crate) use self::rate_limit::ByteRateLimiter;
 pub(crate) use self::source::SnapshotSource;
 use self::source::SnapshotSources;
+pub(crate) use self::throttle::{CopyThrottle, MAX_CHUNK_BYTES};
 
 /// The limit in each direction. More concurrent transfers would only make each one slower.
 pub(crate) const MAX_CONCURRENT_TRANSFERS: usize = 2;
 
 /// All transfers of a tablet. Their locks are taken after the node's, never before.
 pub struct Transfers {
-    pub(crate) pace: ByteRateLimiter,
+    limiter: Arc<ByteRateLimiter>,
+    throttles: Mutex<BTreeMap<TabletId, Arc<CopyThrottle>>>,
     pub(crate) sending: Arc<Semaphore>,
     pub(crate) sources: Mutex<SnapshotSources>,
     pub(crate) jobs: Mutex<FetchJobs>,
@@ -38,12 +42,19 @@ impl Transfers {
     #[must_use]
     pub fn new(bytes_s: u64) -> Self {
         Self {
-            pace: ByteRateLimiter::new(bytes_s),
+            limiter: Arc::new(ByteRateLimiter::new(bytes_s)),
+            throttles: Mutex::default(),
             sending: Arc::new(Semaphore::new(MAX_CONCURRENT_TRANSFERS)),
             sources: Mutex::default(),
             jobs: Mutex::default(),
             wake: Notify::new(),
         }
+    }
+
+    /// Returns the throttle of the copies to a follower.
+    pub(crate) fn throttle(&self, peer: TabletId) -> Arc<CopyThrottle> {
+        let create = || Arc::new(CopyThrottle::new(self.limiter.clone()));
+        self.throttles.lock().entry(peer).or_insert_with(create).clone()
     }
 
     /// Records a core's request for a snapshot.

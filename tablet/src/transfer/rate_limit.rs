@@ -21,9 +21,15 @@ impl ByteRateLimiter {
     /// Waits until `bytes` may be sent.
     pub(crate) async fn take(&self, bytes: usize) {
         let wait = self.reserve(bytes as u64, Millis::now());
-        if !wait.is_zero() {
+        // Timers are coarser than this. The time is still reserved, so the average rate is kept.
+        if wait >= Duration::from_millis(1) {
             tokio::time::sleep(wait).await;
         }
+    }
+
+    /// Accounts for `bytes` that have been sent, which delays the next sender.
+    pub(crate) fn charge(&self, bytes: usize) {
+        self.reserve(bytes as u64, Millis::now());
     }
 
     /// Reserves time for `bytes` and returns the wait before sending them. Unused time is not saved up, so there are no

@@ -1,0 +1,209 @@
+//! Chooses the records of one shard for the next message to a follower.
+//!
+//! Partitions in which the follower is in sync come first, because writes wait for them. The backlog of the other
+//! partitions is a copy, which gets only the bytes that the [`CopyThrottle`] allows.
+
+use std::collections::BTreeSet;
+use std::ops::Bound;
+
+use stela_common::log::{Log, RecordRef};
+use stela_proto::replication as pb;
+use stela_replica::message::Conn;
+use stela_shard::backlog::Backlog;
+use stela_shard::outbox::ShipCursor;
+use stela_shard::shard::Shard;
+use stela_types::ids::{PartitionKey, TableId};
+
+use crate::replica::LocalReplica;
+use crate::replica::entries::EntryReadError;
+use crate::transfer::CopyThrottle;
+
+/// The records to send for one partition, and the run that will carry them.
+pub(super) struct PendingRun {
+    pub(super) key: PartitionKey,
+    pub(super) run: pb::Run,
+    pub(super) records: Result<Vec<RecordRef>, EntryReadError>,
+}
+
+impl PendingRun {
+    /// Reads at least one record, and then as many as fit into `budget` bytes. Advances the cursor past them.
+    fn read(
+        log: &Log,
+        key: PartitionKey,
+        replica: &LocalReplica,
+        cursor: &mut ShipCursor,
+        budget: usize,
+    ) -> Self {
+        let records = replica.entries.read(log, key, cursor.next, budget);
+        let last = records.as_deref().unwrap_or_default().last();
+        let run = cursor.run(key, &replica.core, last.map(|last| (last.offset(), last.epoch())));
+        Self { key, run, records }
+    }
+
+    /// Returns the number of records and their total size.
+    fn size(&self) -> (usize, usize) {
+        let records = self.records.as_deref().unwrap_or_default();
+        (records.len(), records.iter().map(|record| record.raw().len()).sum())
+    }
+}
+
+/// The records of a message that is being built.
+pub(super) struct Selection<'a> {
+    pub(super) log: &'a Log,
+    pub(super) conn: Conn,
+    pub(super) throttle: &'a CopyThrottle,
+    pub(super) runs: Vec<PendingRun>,
+    /// The bytes that the message can still take outside the throttle.
+    pub(super) capacity_left: usize,
+    /// The throttled bytes of the message, or `None` if all its records are for in-sync partitions.
+    pub(super) copied_bytes: Option<usize>,
+}
+
+impl Selection<'_> {
+    /// Adds a run, or appends its records to the run that the message already has for the partition.
+    fn add_continuation(&mut self, run: PendingRun) {
+        let earlier = self.runs.iter_mut().find(|earlier| earlier.key == run.key);
+        match (earlier.map(|earlier| &mut earlier.records), run) {
+            (Some(Ok(records)), PendingRun { records: Ok(more), .. }) => records.extend(more),
+            (_, run) => self.runs.push(run),
+        }
+    }
+}
+
+/// The round-robin state of one shard on one stream.
+#[derive(Default)]
+pub(super) struct RunScheduler {
+    /// The table that last filled a message. It goes last in the next one.
+    last_filled_by: TableId,
+    /// The partitions that wait for the throttle.
+    throttled: BTreeSet<PartitionKey>,
+    /// The partition that last used up an allowance. It goes last with the next one.
+    last_copied: Option<PartitionKey>,
+}
+
+impl RunScheduler {
+    /// Returns whether a partition waits for the throttle.
+    pub(super) fn has_backlog(&self) -> bool {
+        !self.throttled.is_empty()
+    }
+
+    /// Selects the records of the `dirty` partitions that need no allowance. Partitions with more of them stay dirty.
+    pub(super) fn select_unthrottled(
+        &mut self,
+        shard: &mut Shard<LocalReplica>,
+        dirty: &BTreeSet<PartitionKey>,
+        selection: &mut Selection<'_>,
+    ) {
+        let Some(outgoing) = shard.outgoing.get_mut(&selection.conn) else { return };
+        let mut left = Vec::new();
+        for key in shipping_order(dirty, self.last_filled_by) {
+            let (cursor, replica) = (outgoing.ships.get_mut(&key), shard.partitions.get(&key));
+            let Some((cursor, replica)) = cursor.zip(replica).filter(|(c, r)| can_ship(c, r))
+            else {
+                continue;
+            };
+            let unshipped = cursor.unshipped(replica.last());
+            let is_in_sync =
+                replica.core.followers().any(|f| f.tablet == outgoing.peer && f.in_sync);
+            if is_in_sync {
+                cursor.backlog = Backlog::default();
+            } else if selection.throttle.is_congested() {
+                // The partition is written faster than the link can carry, so none of its entries are exempt.
+                cursor.backlog = Backlog::new(unshipped);
+            }
+            if !cursor.backlog.is_empty() {
+                self.throttled.insert(key);
+            }
+            let exempt = cursor.backlog.exempt_bytes(unshipped);
+            if exempt == 0 {
+                continue;
+            }
+            if selection.capacity_left == 0 {
+                left.push(key);
+                continue;
+            }
+            let budget = exempt.min(selection.capacity_left);
+            let run = PendingRun::read(selection.log, key, replica, cursor, budget);
+            let (entries, bytes) = run.size();
+            cursor.backlog.on_exempt_run(entries, bytes, cursor.unshipped(replica.last()));
+            selection.capacity_left = selection.capacity_left.saturating_sub(bytes);
+            if selection.capacity_left == 0 {
+                self.last_filled_by = key.tid;
+            }
+            if !is_in_sync {
+                selection.copied_bytes.get_or_insert(0);
+            }
+            if entries > 0 && can_ship(cursor, replica) {
+                left.push(key);
+            }
+            selection.runs.push(run);
+        }
+        if !left.is_empty() {
+            outgoing.queue.fill(|outbox| outbox.dirty.extend(left));
+        }
+    }
+
+    /// Spends the allowance on the throttled partitions, round-robin, so that a long copy does not delay a short one.
+    pub(super) fn select_throttled(
+        &mut self,
+        shard: &mut Shard<LocalReplica>,
+        mut allowance: usize,
+        selection: &mut Selection<'_>,
+    ) {
+        let Some(outgoing) = shard.outgoing.get_mut(&selection.conn) else {
+            return self.throttled.clear();
+        };
+        while allowance > 0
+            && let Some(key) = self.next_throttled()
+        {
+            self.throttled.remove(&key);
+            let (cursor, replica) = (outgoing.ships.get_mut(&key), shard.partitions.get(&key));
+            let Some((cursor, replica)) = cursor.zip(replica).filter(|(c, r)| can_ship(c, r))
+            else {
+                continue;
+            };
+            let run = PendingRun::read(selection.log, key, replica, cursor, allowance);
+            let (entries, bytes) = run.size();
+            cursor.backlog.on_throttled_run(entries, bytes);
+            *selection.copied_bytes.get_or_insert(0) += bytes;
+            allowance = allowance.saturating_sub(bytes);
+            selection.add_continuation(run);
+            if entries > 0 && can_ship(cursor, replica) {
+                (self.last_copied, allowance) = (Some(key), 0);
+                outgoing.queue.fill(|outbox| outbox.dirty(key));
+            }
+        }
+    }
+
+    fn next_throttled(&self) -> Option<PartitionKey> {
+        let after = self.last_copied.map_or(Bound::Unbounded, Bound::Excluded);
+        self.throttled.range((after, Bound::Unbounded)).next().or(self.throttled.first()).copied()
+    }
+}
+
+/// Returns whether the log has entries at the cursor. If they have been trimmed, the follower rejoins and learns that
+/// it needs a snapshot.
+fn can_ship(cursor: &ShipCursor, replica: &LocalReplica) -> bool {
+    (replica.entries.floor()..=replica.last()).contains(&cursor.next)
+}
+
+/// Orders the partitions round-robin by table, so that the writes of one table cannot fill every message.
+fn shipping_order(
+    dirty: &BTreeSet<PartitionKey>,
+    last: TableId,
+) -> impl Iterator<Item = PartitionKey> {
+    let later = dirty.iter().skip_while(move |key| key.tid <= last);
+    later.chain(dirty.iter().take_while(move |key| key.tid <= last)).copied()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_table_that_filled_the_last_message_goes_last() {
+        let keys = [(1, 0), (2, 0), (2, 1), (3, 0)].map(|(tid, pid)| PartitionKey::new(tid, pid));
+        let order: Vec<_> = shipping_order(&keys.into(), TableId(2)).collect();
+        assert_eq!(order, [keys[3], keys[0], keys[1], keys[2]]);
+    }
+}
