@@ -50,6 +50,7 @@ fn short_form(drill: Drill) -> Option<&'static str> {
         }
         ZoneLoss | LeadersTogether => "--rounds 1",
         Quotas => "--rounds 2",
+        SlowCopy => "--copied-mb 150",
         NoisyNeighbor => "--rounds 10",
         Backup | BackupS3 | BackupAzure => "--rounds 3",
         PauseLeader => "--rounds 2 --longest 5",

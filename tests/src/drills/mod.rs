@@ -60,6 +60,8 @@ pub enum Drill {
     SlowFollower,
     /// an 8 MB row is replicated over 10 Mbit/s links
     SlowLink,
+    /// a large replica is copied over 100 Mbit/s links, which must not delay writes to another table
+    SlowCopy,
     /// corrupted bytes on the disk of one server
     DiskCorruption,
     /// a tablet loses its disk
@@ -237,7 +239,15 @@ impl fmt::Display for Drill {
 impl Drill {
     /// Returns whether the drill measures the disk, or stores more than fits into memory, so that it cannot use a tmpfs.
     pub fn needs_disk(self) -> bool {
-        matches!(self, Self::Rewrites | Self::BackupSpeed | Self::Larger | Self::Stall)
+        matches!(
+            self,
+            Self::Rewrites
+                | Self::BackupSpeed
+                | Self::Larger
+                | Self::Stall
+                | Self::NoisyNeighbor
+                | Self::SlowCopy
+        )
     }
 
     /// Runs the drill that `plan` names, prints its progress, and returns the verdict.
@@ -299,6 +309,7 @@ impl Drill {
             Self::OpenmldbSpeed => scale::openmldb_speed::run(plan).await?,
             Self::OpenmldbTroubles => compatibility::openmldb_faults::run(plan).await?,
             Self::FarApart => faults::high_latency::run(plan).await?,
+            Self::SlowCopy => faults::slow_copy::run(plan).await?,
             Self::SlowLink => faults::slow_link::run(plan).await?,
             Self::Unread => scale::unread::run(plan).await?,
             Self::Installs => faults::snapshot_installs::run(plan).await?,

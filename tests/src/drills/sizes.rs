@@ -20,6 +20,9 @@ pub struct Sizes {
     /// rewrites, backup-speed: the amount of row data to store, in MB
     #[arg(long, value_name = "MB", default_value_t = 10_000)]
     pub stored_mb: u64,
+    /// slow-copy: the size of the replica that is copied, in MB
+    #[arg(long, value_name = "MB", default_value_t = 1_000)]
+    pub copied_mb: u64,
     /// rewrites: the tablet's --log_keep_mb (default: the tablet's own)
     #[arg(long, value_name = "MB")]
     pub log_keep_mb: Option<u64>,

@@ -17,7 +17,7 @@ mod pump;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use parking_lot::Mutex;
@@ -46,6 +46,8 @@ pub enum Flow {
     Late(Duration),
     /// Each connection carries this many bytes per second.
     Slow(u32),
+    /// All connections share one first-in, first-out queue, which carries this many bytes per second.
+    Bottleneck(u32),
     /// Bytes are held until the link heals.
     Hold,
     /// The connection is reset.
@@ -55,8 +57,16 @@ pub enum Flow {
 /// The interval at which a proxy checks whether its server listens.
 const LISTEN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The number of bytes delivered on each link.
-type DeliveredBytes = Mutex<BTreeMap<(Party, Party), u64>>;
+/// The traffic on one link.
+#[derive(Default)]
+struct LinkTraffic {
+    delivered_bytes: u64,
+    /// The time at which the queue of a [`Flow::Bottleneck`] will be empty.
+    busy_until: Option<Instant>,
+}
+
+/// The traffic on each link.
+type Traffic = Mutex<BTreeMap<(Party, Party), LinkTraffic>>;
 
 /// The state of all links. Links that are not listed are open.
 type Links = BTreeMap<(Party, Party), Flow>;
@@ -70,7 +80,7 @@ pub struct Net {
 
 struct Shared {
     links: watch::Sender<Arc<Links>>,
-    carried: Arc<DeliveredBytes>,
+    carried: Arc<Traffic>,
     /// The process id of each running server.
     pids: Mutex<BTreeMap<usize, u32>>,
     /// The source address of each client group.
@@ -160,7 +170,11 @@ impl Net {
         let to = |(from, to): &(Party, Party)| {
             matches!(from, Party::Server(_)) && *to == Party::Server(server)
         };
-        carried.iter().filter(|(link, _)| to(link)).map(|(_, bytes)| bytes).sum()
+        carried
+            .iter()
+            .filter(|(link, _)| to(link))
+            .map(|(_, traffic)| traffic.delivered_bytes)
+            .sum()
     }
 }
 

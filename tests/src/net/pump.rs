@@ -10,12 +10,14 @@ use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::{mpsc, watch};
 
-use super::{DeliveredBytes, Flow, Links, Party, flow, reset};
+use super::{Flow, Links, Party, Traffic, flow, reset};
 
 /// The maximum number of chunks in flight on a delayed link.
 const MAX_CHUNKS_IN_FLIGHT: usize = 256;
 /// The maximum size of a chunk.
 const MAX_CHUNK_BYTES: usize = 64 << 10;
+/// The average time by which a timer fires late.
+const TIMER_RESOLUTION: Duration = Duration::from_micros(500);
 
 /// One direction of a link.
 #[derive(Clone)]
@@ -23,7 +25,7 @@ struct DirectedLink {
     from: Party,
     to: Party,
     links: watch::Receiver<Arc<Links>>,
-    carried: Arc<DeliveredBytes>,
+    carried: Arc<Traffic>,
 }
 
 /// The link was cut.
@@ -32,6 +34,16 @@ struct Cut;
 impl DirectedLink {
     fn current_flow(&self) -> Flow {
         flow(&self.links.borrow(), self.from, self.to)
+    }
+
+    /// Queues `bytes` at the link's bottleneck, and returns when they leave it. Without a bottleneck, that is now.
+    fn enqueue(&self, bytes: usize) -> Instant {
+        let now = Instant::now();
+        let Flow::Bottleneck(rate) = self.current_flow() else { return now };
+        let mut traffic = self.carried.lock();
+        let busy_until = &mut traffic.entry((self.from, self.to)).or_default().busy_until;
+        let starts_at = busy_until.map_or(now, |until| until.max(now));
+        *busy_until.insert(starts_at + Duration::from_secs(bytes as u64) / rate)
     }
 
     /// Waits until bytes may pass.
@@ -57,7 +69,7 @@ pub(super) async fn forward_connection(
     far: TcpStream,
     (from, to): (Party, Party),
     links: watch::Receiver<Arc<Links>>,
-    carried: Arc<DeliveredBytes>,
+    carried: Arc<Traffic>,
 ) {
     let _ = (near.set_nodelay(true), far.set_nodelay(true));
     let way = |from, to| DirectedLink { from, to, links: links.clone(), carried: carried.clone() };
@@ -85,7 +97,7 @@ async fn forward_direction(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, mut 
                 () = reading.clone().wait_until_cut() => return,
             };
             let Ok(length @ 1..) = read else { return };
-            if send.send((Instant::now(), chunk[..length].to_vec())).await.is_err() {
+            if send.send((reading.enqueue(length), chunk[..length].to_vec())).await.is_err() {
                 return;
             }
         }
@@ -97,6 +109,9 @@ async fn forward_direction(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, mut 
                 () = way.clone().wait_until_cut() => return reset(to.as_ref()),
             };
             let Some((at, chunk)) = next else { break };
+            if at.saturating_duration_since(Instant::now()) > TIMER_RESOLUTION {
+                tokio::time::sleep_until((at - TIMER_RESOLUTION).into()).await;
+            }
             if let Flow::Late(by) = way.current_flow() {
                 tokio::time::sleep_until((at + by).into()).await;
             }
@@ -106,7 +121,8 @@ async fn forward_direction(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, mut 
             if way.wait_until_open().await.is_err() || to.write_all(&chunk).await.is_err() {
                 return reset(to.as_ref());
             }
-            *way.carried.lock().entry((way.from, way.to)).or_default() += chunk.len() as u64;
+            way.carried.lock().entry((way.from, way.to)).or_default().delivered_bytes +=
+                chunk.len() as u64;
         }
         // The end of the stream is subject to the link, like any byte.
         if way.wait_until_open().await.is_ok() {

@@ -1,0 +1,144 @@
+//! Copies a large replica over links of 100 Mbit/s, which is far below the default bandwidth limit of copies. The first
+//! copy is made from the leader's log, and the second from a snapshot. Meanwhile, another table is written across the
+//! same links. Each link has one deep queue for all its connections.
+//!
+//! Pass: the other table keeps its in-sync sets, its p99 put latency is at most three times that without a copy, and the
+//! copy uses at least a third of the link.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, ensure};
+use rand::{Rng as _, SeedableRng as _};
+use stela_client::{Client, TableHandle};
+use stela_proto::nameserver::{PartitionRow, TableName};
+
+use crate::cluster::{Cluster, ExtraSettings, Role, Setup};
+use crate::drills::gaps::Gaps;
+use crate::drills::promise::Promise;
+use crate::drills::{Outcome, Plan, verdict};
+use crate::net::{Flow, Party, between};
+use crate::workload::{DB, await_fully_replicated, create_table, fill, key_per_partition};
+
+const BYTES_PER_SECOND: u32 = 12_500_000;
+const LARGE_TABLE: &str = "archive";
+const LIVE_TABLE: &str = "live";
+const ROW_BYTES: usize = 10_000;
+const ROWS_PER_REQUEST: usize = 50;
+const MAX_LATENCY_RATIO: u32 = 3;
+const MAX_SLOWDOWN: u32 = 3;
+const IDLE_PUTS: usize = 1000;
+const PUT_PAUSE: Duration = Duration::from_millis(5);
+/// The number of puts between two checks of the in-sync sets. A removed replica stays out for at least a second.
+const PUTS_PER_CHECK: usize = 20;
+const REPLICATION_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// What the new replica is copied from.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Source {
+    Log,
+    Snapshot,
+}
+
+pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
+    let mut outcome = Outcome::Pass;
+    for source in [Source::Log, Source::Snapshot] {
+        let log_keep_mb = if source == Source::Log { 2 * plan.sizes.copied_mb + 1024 } else { 1 };
+        let flags = vec![format!("--log_keep_mb={log_keep_mb}")];
+        let tablet = ExtraSettings { flags, ..ExtraSettings::default() };
+        let setup = Setup { links: true, nameservers: 1, tablet, ..Setup::default() };
+        let cluster = Cluster::start(&setup).await?;
+        let promises = Box::pin(copy_under_load(plan, &cluster, source)).await;
+        outcome = outcome.max(verdict::conclude(plan, cluster, promises));
+    }
+    Ok(outcome)
+}
+
+async fn copy_under_load(plan: Plan, cluster: &Cluster, source: Source) -> Result<Vec<Promise>> {
+    let client = cluster.client_of(0, REPLICATION_TIMEOUT).await?;
+    let live = create_table(&client, LIVE_TABLE, 3, 3).await?;
+    let copied_bytes = fill_large_table(plan, &client).await?;
+    if source == Source::Snapshot {
+        client.admin().make_snapshot(large_table(), 0).await?;
+    }
+    await_fully_replicated(&client, REPLICATION_TIMEOUT).await?;
+    let tablets = cluster.servers_with_role(Role::Tablet);
+    let parties: Vec<Party> = tablets.iter().copied().map(Party::Server).collect();
+    cluster.net()?.set(between(&parties, &parties, Flow::Bottleneck(BYTES_PER_SECOND)));
+
+    let (mut idle, mut copying) = (Gaps::default(), Gaps::default());
+    while idle.len() < IDLE_PUTS {
+        measure_puts(&client, &live, &mut idle).await?;
+    }
+    let leader = partitions(&client, LARGE_TABLE).await?[0].replicas[0].endpoint.clone();
+    let mut endpoints = tablets.iter().map(|at| &cluster.servers[*at].endpoint);
+    let target = endpoints.find(|endpoint| **endpoint != leader).context("no second tablet")?;
+    client.admin().add_replica(large_table(), vec![0], target).await?;
+    let (started, line_time) =
+        (Instant::now(), Duration::from_secs(copied_bytes) / BYTES_PER_SECOND);
+    while in_sync_replicas(&client, LARGE_TABLE).await? < 2 {
+        ensure!(started.elapsed() < line_time * 10 + REPLICATION_TIMEOUT, "the copy has stalled");
+        measure_puts(&client, &live, &mut copying).await?;
+    }
+    let took = started.elapsed();
+
+    let (idle_p99, p99) = (idle.quantile(990), copying.quantile(990));
+    println!(
+        "{source:?}: {} MB in {took:.1?}; p50 {:.1?} and p99 {idle_p99:.1?} before, {:.1?} and {p99:.1?} during the copy, a ratio of {:.2}",
+        copied_bytes / 1_000_000,
+        idle.median(),
+        copying.median(),
+        p99.div_duration_f64(idle_p99)
+    );
+    let sent_snapshot = !cluster.log_lines_containing("sends a snapshot").is_empty();
+    Ok(vec![
+        Promise::new(
+            format!("the source was the {source:?}"),
+            sent_snapshot == (source == Source::Snapshot),
+        ),
+        Promise::within("p99 of puts during the copy", p99, MAX_LATENCY_RATIO * idle_p99),
+        Promise::within("the copy", took, MAX_SLOWDOWN * line_time),
+    ])
+}
+
+/// Creates the table that is copied, and returns the size of its rows. Random values cannot be compressed.
+async fn fill_large_table(plan: Plan, client: &Client) -> Result<u64> {
+    let table = create_table(client, LARGE_TABLE, 1, 1).await?;
+    let (count, mut random) = (
+        plan.sizes.copied_mb * 1_000_000 / ROW_BYTES as u64,
+        rand::rngs::StdRng::seed_from_u64(plan.seed),
+    );
+    let rows = (0..count).map(|n| {
+        let mut value = vec![0; ROW_BYTES];
+        random.fill_bytes(&mut value);
+        table.plain(format!("key-{n}"), value, 1)
+    });
+    fill(client, &table, rows, ROWS_PER_REQUEST).await?;
+    Ok(count * ROW_BYTES as u64)
+}
+
+/// Times a few puts to each partition of the live table, and checks that all its replicas are still in sync.
+async fn measure_puts(client: &Client, live: &TableHandle, latencies: &mut Gaps) -> Result<()> {
+    for key in key_per_partition(live, "key").into_iter().cycle().take(PUTS_PER_CHECK) {
+        tokio::time::sleep(PUT_PAUSE).await;
+        let sent = Instant::now();
+        client.put(live, vec![live.plain(key, "value", 1)]).await?;
+        latencies.add(sent.elapsed(), "");
+    }
+    let in_sync = in_sync_replicas(client, LIVE_TABLE).await?;
+    ensure!(in_sync == 9, "only {in_sync} of the 9 replicas of the other table are in sync");
+    Ok(())
+}
+
+async fn in_sync_replicas(client: &Client, table: &str) -> Result<usize> {
+    let partitions = partitions(client, table).await?;
+    Ok(partitions.iter().flat_map(|row| &row.replicas).filter(|replica| replica.in_sync).count())
+}
+
+async fn partitions(client: &Client, table: &str) -> Result<Vec<PartitionRow>> {
+    let shown = client.admin().show_table(DB, table, false).await?;
+    Ok(shown.tables.into_iter().flat_map(|table| table.partitions).collect())
+}
+
+fn large_table() -> TableName {
+    TableName { db: DB.into(), name: LARGE_TABLE.into(), tid: 0 }
+}
