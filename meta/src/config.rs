@@ -10,6 +10,7 @@ use stela_common::guard::Guard;
 use stela_types::endpoint;
 use stela_types::locality::Locality;
 
+use crate::console::Diagnose;
 use crate::error::StartError;
 
 /// The settings of a nameserver process.
@@ -45,6 +46,8 @@ pub struct Config {
     pub min_password: usize,
     /// The disk of the Raft log and its snapshots. Tests replace it with one that they can slow down.
     pub log_disk: Disk,
+    /// Produces the findings that the console shows. Without it, the console shows none.
+    pub diagnose: Option<Diagnose>,
 }
 
 /// Timing and sizes of the Raft group.
@@ -162,6 +165,7 @@ impl Config {
             min_password: 0,
             log_disk: Disk::real(),
             guard: Arc::default(),
+            diagnose: None,
         }
     }
 

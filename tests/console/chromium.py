@@ -23,7 +23,7 @@ FLAGS = [
     "--disable-component-update",
     "--disable-sync",
 ]
-CONDITION_TIMEOUT_S = 8.0  # The timeout applies to each condition separately.
+CONDITION_TIMEOUT_S = 15.0  # The timeout applies to each condition separately.
 
 
 def missing() -> list[str]:

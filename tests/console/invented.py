@@ -30,7 +30,7 @@ def table(name: str, partitions: int, lost: int | None, entries: int) -> dict[st
     return {
         "db": "", "name": name, "replicas": 3, "partitions": counts, "rows": sum(offsets), "memory": sum(offsets) * 60,
         "entries": sum(offsets), "map": {"states": states, "replicas": in_sync, "offsets": offsets, "reasons": []},
-        "survives": "zone" if lost is None else "server",
+        "survives": "zone" if lost is None else "server", "disk": sum(offsets) * 300,
     }  # fmt: skip
 
 
@@ -43,9 +43,10 @@ def cluster(sizes: dict[str, int], lost: int | None = None, reason: str = "", ho
     bad = {"level": "warning", "text": f"1 tablet is offline: {TABLETS[lost or 0]}.", "more": []}
     nameserver = {"endpoint": "127.0.0.1:6527", "leads": True, "votes": True, "answers": True, "behind": 0}
     nameserver["version"] = "0.1.0+3aefb4a12345"
-    tablet = {"age_ms": 90_000, "leads": 1, "follows": 2, "leaving": False, "unreachable": "", "version": ""}
+    tablet: dict[str, Any] = {"age_ms": 90_000, "leads": 1, "follows": 2, "leaving": False, "unreachable": ""}
     nameserver |= {"zone": "eu-west-1a", "host": "node1"}
-    tablet |= {"zone": "eu-west-1b", "host": host}
+    tablet |= {"zone": "eu-west-1b", "host": host, "version": nameserver["version"]}
+    tablet["disk"] = {"total_bytes": 500 << 30, "free_bytes": 125 << 30, "low_on_space": False, "slow": False}
     failed = {
         "id": 7, "kind": "kMigrateOP", "db": "", "table": next(iter(sizes)), "pid": 3, "tablets": TABLETS[:2],
         "task": "kLoadTable", "age_s": 60, "why": reason,
@@ -70,13 +71,32 @@ def cluster(sizes: dict[str, int], lost: int | None = None, reason: str = "", ho
     }
 
 
+def diagnosis(title: str, polls: int) -> dict[str, Any]:
+    """Returns a warning with this title, and histograms in which 2% of the puts take between 1 and 25 ms."""
+    finding = {
+        "row": "tablet-offline", "level": "WARNING", "title": title, "impact": "Its replicas are not in sync.",
+        "remedy": "start the tablet", "commands": [f"deploy/start-all.sh {' '.join(TABLETS)}"],
+    }  # fmt: skip
+    buckets = [[0.001, 98 * polls], [0.025, 100 * polls], [None, 100 * polls]]
+    return {
+        "findings": [finding, finding | {"level": "NOTE", "title": "No backup is scheduled."}] if title else [],
+        "latencies": {tablet: {"write": buckets, "get": []} for tablet in TABLETS},
+    }
+
+
 class MockServer:
-    """The mock server. `scenario` holds the arguments for `cluster`; `status` is the HTTP status of data responses."""
+    """The mock server, whose HTTP API denies access to every table.
+
+    `scenario` holds the arguments for `cluster`, `finding` is the title of the doctor's warning, and `status` is the
+    HTTP status of data responses.
+    """
 
     def __init__(self) -> None:
         """Starts the server on a free port."""
         self.scenario: dict[str, Any] = {"sizes": {"t": 8}}
         self.status = 200
+        self.finding = ""
+        self._diagnoses = 0
         server = self
 
         class Handler(BaseHTTPRequestHandler):
@@ -96,6 +116,11 @@ class MockServer:
         file = CONSOLE / "page" / Path(name).name
         if name == "data":
             status, kind, body = self.status, "application/json", json.dumps(cluster(**self.scenario)).encode()
+        elif name == "diagnosis":
+            self._diagnoses += 1
+            status, kind, body = 200, "application/json", json.dumps(diagnosis(self.finding, self._diagnoses)).encode()
+        elif name.startswith("tables/"):
+            status, kind, body = 403, "application/json", b"{}"
         elif file.exists():
             status, kind, body = 200, CONTENT_TYPES[file.suffix], file.read_bytes()
         else:

@@ -90,6 +90,7 @@ pub(super) fn nameserver(flags: &Flags) -> Result<stela_meta::Config, FlagError>
     config.listen = listen;
     config.locality = locality(flags)?;
     config.bootstrap = flags.boolean("bootstrap");
+    config.diagnose = Some(crate::admin::doctor::diagnose);
     config.heartbeat_ms = flags.number("tablet_heartbeat_interval");
     config.lease_ms = lease(flags);
     let round_trip = flags.number("nameserver_round_trip_ms");

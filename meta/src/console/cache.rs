@@ -3,20 +3,28 @@
 //! **Invariant**: only one response is built at a time. Concurrent requests share it, so many consoles cost no more
 //! than one.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use stela_common::clock::{Millis, ms};
 use tokio::sync::Mutex;
 
-/// The minimum time for which a response is cached.
-const MIN_TTL_MS: u64 = 1_000;
 /// The TTL grows by 1 ms for every this many partitions, because larger responses cost more to build.
 const PARTITIONS_PER_TTL_MS: u64 = 20;
 
-/// The cached response and its expiry time.
-#[derive(Default)]
-pub(super) struct ResponseCache(Mutex<Option<(Millis, Bytes)>>);
+/// The cached response of one route.
+pub(super) struct ResponseCache {
+    /// The minimum time for which a response is cached.
+    min_ttl: Duration,
+    /// The response and its expiry time.
+    last: Mutex<Option<(Millis, Bytes)>>,
+}
 
 impl ResponseCache {
+    pub fn new(min_ttl: Duration) -> Self {
+        Self { min_ttl, last: Mutex::default() }
+    }
+
     /// Returns the cached response if it has not expired. Otherwise awaits `make`, which yields a new response and its
     /// partition count.
     pub async fn get(
@@ -24,7 +32,7 @@ impl ResponseCache {
         now: impl Fn() -> Millis,
         make: impl Future<Output = (Bytes, u32)>,
     ) -> Bytes {
-        let mut last = self.0.lock().await;
+        let mut last = self.last.lock().await;
         if let Some((until, answer)) = &*last
             && now() < *until
         {
@@ -32,7 +40,7 @@ impl ResponseCache {
         }
         let (answer, partitions) = make.await;
         // The TTL starts after the response is built, so that requests that waited for it can use it.
-        let until = now().plus(ms(MIN_TTL_MS + u64::from(partitions) / PARTITIONS_PER_TTL_MS));
+        let until = now().plus(self.min_ttl + ms(u64::from(partitions) / PARTITIONS_PER_TTL_MS));
         *last = Some((until, answer.clone()));
         answer
     }
@@ -46,7 +54,7 @@ mod tests {
 
     #[tokio::test]
     async fn requests_within_ttl_share_one_response() {
-        let (cache, made, time) = (ResponseCache::default(), Cell::new(0), Cell::new(0));
+        let (cache, made, time) = (ResponseCache::new(ms(1000)), Cell::new(0), Cell::new(0));
         let now = || Millis(time.get());
         let send_request = || {
             cache.get(now, async {

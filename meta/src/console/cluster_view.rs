@@ -17,7 +17,7 @@ use stela_types::schema::Table;
 use super::live::LiveStatus;
 use super::operations::{Operations, operations};
 use super::partitions::{self, HealthCounts, Mapper, PartitionHealth, PartitionMap};
-use super::placement::FailureDomains;
+use super::placement::{DiskUsage, FailureDomains};
 use super::verdict::{ClusterFacts, Verdict, verdict};
 use crate::control::backups;
 
@@ -102,6 +102,8 @@ struct TabletSummary {
     leaving: bool,
     /// The reason why connections to the tablet fail. Empty if no failure is known.
     unreachable: String,
+    /// `null` if the tablet has not reported its disk.
+    disk: Option<DiskUsage>,
     /// Empty if the version is unknown or too old to report itself.
     version: String,
 }
@@ -114,10 +116,11 @@ struct TableSummary {
     /// The largest failure domain whose loss the table survives, with the values of `quorum_survives`.
     survives: Option<&'static str>,
     partitions: HealthCounts,
-    /// The row count. Like `memory` (bytes, all replicas) and `entries` (log entries), it is `null` unless every
-    /// partition has reported.
+    /// The row count. Like `memory` and `disk` (bytes, all replicas) and `entries` (log entries), it is `null` unless
+    /// every partition has reported.
     rows: Option<u64>,
     memory: Option<u64>,
+    disk: Option<u64>,
     entries: Option<u64>,
     map: PartitionMap,
 }
@@ -206,6 +209,7 @@ fn tablets(
             follows,
             leaving: t.leaving,
             unreachable: live.unreachable.get(id).cloned().unwrap_or_default(),
+            disk: live.placement.disk(&t.endpoint),
             version: live.versions.get(id).cloned().unwrap_or_default(),
         }
     };
@@ -232,6 +236,7 @@ fn summarize_table(
         partitions,
         rows: known(reported().map(|f| f.rows).sum()),
         memory: known(reported().map(|f| f.memory).sum()),
+        disk: known(reported().map(|f| f.disk).sum()),
         entries: offsets.map(|offsets| offsets.iter().sum()),
         map,
     }

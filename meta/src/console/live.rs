@@ -53,6 +53,8 @@ pub(super) struct PartitionStats {
     pub rows: u64,
     /// The memory used by all replicas, in bytes.
     pub memory: u64,
+    /// The disk space used by all replicas, in bytes.
+    pub disk: u64,
 }
 
 impl LiveStatus {
@@ -149,6 +151,7 @@ fn partition_stats(partition: &pb::PartitionRow) -> PartitionStats {
         offset: longest.map(|replica| replica.offset),
         rows: longest.map_or(0, |replica| replica.record_cnt),
         memory: known().map(|replica| replica.memory).sum(),
+        disk: known().map(|replica| replica.disk).sum(),
     }
 }
 
@@ -163,6 +166,7 @@ mod tests {
             offset,
             record_cnt,
             memory: 10,
+            disk: 100,
             ..Default::default()
         };
         let replicas = vec![replica(true, 7, 5), replica(true, 9, 6), replica(false, 0, 0)];
@@ -172,6 +176,7 @@ mod tests {
             offset: Some(9),
             rows: 6,
             memory: 20,
+            disk: 200,
             ..Default::default()
         };
         assert_eq!(partition_stats(&row), want);

@@ -1,16 +1,19 @@
 //! The console: a read-only page about the cluster, which every nameserver serves at `/console`.
 //!
-//! * `page/`: static files that are compiled into the binary. `test`: a browser test of the page.
-//! * `answer`: the JSON that the page renders, built from `partitions`, `operations` and `verdict` (the headline).
-//! * `live`: data that only the leading nameserver has. `remembered`: a response cache shared by all open consoles.
+//! * `page/`: static files that are compiled into the binary. `tests/console/` tests them in a browser.
+//! * `cluster_view`: the JSON that the page renders, built from `partitions`, `operations` and `verdict` (the headline).
+//! * `live` and `placement`: data that only the leading nameserver has. `diagnosis`: the findings of `stela doctor`.
+//! * `cache`: a response cache shared by all open consoles.
 //!
 //! **Invariants**
 //! * The console never modifies the cluster.
+//! * The page reads schemas and rows through the HTTP API, which checks the viewer's role.
 //! * The page loads nothing from other servers and runs only its own script files (`POLICY`).
 //! * `GET /console/data` also works without a leading nameserver, and then returns this nameserver's local view.
 
 mod cache;
 mod cluster_view;
+mod diagnosis;
 mod live;
 mod operations;
 mod partitions;
@@ -19,8 +22,10 @@ mod placement;
 mod tests;
 mod verdict;
 
+pub use self::diagnosis::Diagnose;
 pub(crate) use self::partitions::PartitionHealth;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::Router;
 use axum::http::header::{
@@ -34,6 +39,7 @@ use stela_proto::nameserver as pb;
 
 use self::cache::ResponseCache;
 use self::cluster_view::{LocalView, answer};
+use self::diagnosis::{DIAGNOSIS_TTL, diagnose};
 use self::live::LiveStatus;
 use crate::group::Group;
 use crate::service::NameserverService;
@@ -41,6 +47,9 @@ use crate::service::NameserverService;
 /// The Content Security Policy of the page.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; base-uri 'none'; \
                       form-action 'none'; frame-ancestors 'none'";
+
+/// How long a response of `/console/data` is reused.
+const DATA_TTL: Duration = Duration::from_secs(1);
 
 /// The content types of the static files.
 const HTML: &str = "text/html; charset=utf-8";
@@ -51,30 +60,44 @@ const SCRIPT: &str = "text/javascript; charset=utf-8";
 const PAGE: &str = include_str!("page/console.html");
 
 /// The files of the page, by path.
-const FILES: [(&str, &str, &str); 8] = [
+const FILES: [(&str, &str, &str); 13] = [
     ("/console", HTML, PAGE),
     ("/console/console.css", CSS, include_str!("page/console.css")),
+    ("/console/chart.js", SCRIPT, include_str!("page/chart.js")),
     ("/console/console.js", SCRIPT, include_str!("page/console.js")),
     ("/console/elements.js", SCRIPT, include_str!("page/elements.js")),
+    ("/console/findings.js", SCRIPT, include_str!("page/findings.js")),
     ("/console/lists.js", SCRIPT, include_str!("page/lists.js")),
     ("/console/map.js", SCRIPT, include_str!("page/map.js")),
     ("/console/partitions.js", SCRIPT, include_str!("page/partitions.js")),
     ("/console/rates.js", SCRIPT, include_str!("page/rates.js")),
+    ("/console/search.js", SCRIPT, include_str!("page/search.js")),
+    ("/console/table_page.js", SCRIPT, include_str!("page/table_page.js")),
+    ("/console/table_rows.js", SCRIPT, include_str!("page/table_rows.js")),
 ];
 
 /// Returns the routes for the page and its data.
 pub fn router(service: Arc<NameserverService>) -> Router {
-    let cache = Arc::new(ResponseCache::default());
-    let data = async move || {
-        let answer = cache.get(Millis::now, Box::pin(build_response(&service))).await;
-        ([(CONTENT_TYPE, "application/json"), (CACHE_CONTROL, "no-store")], answer)
+    let (cache, group) = (Arc::new(ResponseCache::new(DIAGNOSIS_TTL)), service.group().clone());
+    let diagnosis = async move || {
+        let make = async { (diagnose(&group).await, 0) };
+        json(cache.get(Millis::now, Box::pin(make)).await)
     };
+    let cache = Arc::new(ResponseCache::new(DATA_TTL));
+    let data = async move || json(cache.get(Millis::now, Box::pin(build_response(&service))).await);
     let add = |router: Router, (path, kind, text)| {
         router.route(path, get(async move || file(kind, text)))
     };
     let index = async || file(HTML, PAGE.replace("=\"console/", "=\""));
-    let router = Router::new().route("/console/data", get(data)).route("/console/", get(index));
+    let router = Router::new()
+        .route("/console/data", get(data))
+        .route("/console/diagnosis", get(diagnosis))
+        .route("/console/", get(index));
     FILES.into_iter().fold(router, add)
+}
+
+fn json(body: Bytes) -> impl IntoResponse {
+    ([(CONTENT_TYPE, "application/json"), (CACHE_CONTROL, "no-store")], body)
 }
 
 fn file(kind: &'static str, text: impl IntoResponse) -> impl IntoResponse {

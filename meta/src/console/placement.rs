@@ -1,4 +1,4 @@
-//! The failure domains of the servers and the survival of the tables, as the leading nameserver reports them.
+//! The failure domains and disks of the servers and the survival of the tables, as the leading nameserver reports them.
 
 use std::collections::BTreeMap;
 
@@ -15,6 +15,8 @@ pub(super) struct Placement {
     /// The survival of the tables, by database and name.
     tables: BTreeMap<(String, String), pb::Survival>,
     quorum: Option<pb::Survival>,
+    /// The disks of the tablets that have reported them, by endpoint.
+    disks: BTreeMap<String, DiskUsage>,
 }
 
 /// The failure domains of a server. Each is empty if it is unknown or the server has none.
@@ -24,11 +26,26 @@ pub(super) struct FailureDomains {
     host: String,
 }
 
+/// The file system that holds a tablet's data.
+#[derive(Clone, Copy, Serialize, Debug)]
+pub(super) struct DiskUsage {
+    total_bytes: u64,
+    free_bytes: u64,
+    /// Whether the tablet is running out of disk space or memory.
+    low_on_space: bool,
+    slow: bool,
+}
+
 impl Placement {
     /// Returns the failure domains of a tablet or a nameserver.
     pub fn domains(&self, endpoint: &str) -> FailureDomains {
         let Locality { zone, host } = self.servers.get(endpoint).cloned().unwrap_or_default();
         FailureDomains { zone, host }
+    }
+
+    /// Returns the disk of a tablet, if it has been reported.
+    pub fn disk(&self, endpoint: &str) -> Option<DiskUsage> {
+        self.disks.get(endpoint).copied()
     }
 
     /// Returns the largest failure domain whose loss a table survives.
@@ -54,6 +71,17 @@ fn domain_name(survival: pb::Survival) -> &'static str {
 impl From<pb::ShowPlacementReply> for Placement {
     fn from(reply: pb::ShowPlacementReply) -> Self {
         let quorum = Some(reply.quorum_survives());
+        let disk = |tablet: &pb::TabletPlacement| {
+            let resources = tablet.resources.filter(|resources| resources.disk_total > 0)?;
+            let usage = DiskUsage {
+                total_bytes: resources.disk_total,
+                free_bytes: resources.disk_free,
+                low_on_space: tablet.low_on_space,
+                slow: tablet.slow_disk,
+            };
+            Some((tablet.endpoint.clone(), usage))
+        };
+        let disks = reply.tablets.iter().filter_map(disk).collect();
         let tablets = reply.tablets.into_iter().map(|tablet| (tablet.endpoint, tablet.locality));
         let nameservers =
             reply.nameservers.into_iter().map(|server| (server.endpoint, server.locality));
@@ -62,6 +90,6 @@ impl From<pb::ShowPlacementReply> for Placement {
             let survives = table.survives();
             ((table.db, table.name), survives)
         });
-        Self { servers: servers.collect(), tables: tables.collect(), quorum }
+        Self { servers: servers.collect(), tables: tables.collect(), quorum, disks }
     }
 }

@@ -47,6 +47,7 @@ fn live(state: &State) -> LiveStatus {
         serving: true,
         offset: Some(10),
         rows: 8,
+        disk: 500,
         memory: 96,
         ..Default::default()
     };
@@ -82,13 +83,13 @@ fn a_healthy_cluster() {
     assert_eq!((&shown["endpoint"], &shown["at"]), (&json!("n:2"), &json!(61_000)));
     let table = json!({
         "db": "", "name": "<b>t", "replicas": 2, "partitions": [2, 0, 0, 0], "rows": 16, "memory": 192, "entries": 20,
-        "survives": null,
+        "survives": null, "disk": 1000,
         "map": {"states": "00", "replicas": [[0, 1], [1, 0]], "offsets": [10, 10], "reasons": []},
     });
     assert_eq!(shown["tables"], json!({"rows": [table], "all": 1}));
     let tablet = json!({
         "endpoint": "a:1", "healthy": true, "age_ms": 60_000, "leads": 1, "follows": 1, "leaving": false,
-        "unreachable": "", "version": "1.2+a", "zone": "", "host": "",
+        "unreachable": "", "version": "1.2+a", "zone": "", "host": "", "disk": null,
     });
     assert_eq!(shown["tablets"]["rows"][0], tablet);
     let leader = json!({

@@ -334,7 +334,7 @@ impl RaftNode {
         &self.log
     }
 
-    pub(super) fn config(&self) -> &Config {
+    pub(crate) fn config(&self) -> &Config {
         &self.config
     }
 

@@ -1,9 +1,10 @@
 //! `stela doctor`: diagnoses a cluster, and prints each problem with its impact and the command that fixes it.
 //!
 //! `facts` collects the state of all servers, `findings` and `survival` evaluate it without I/O, `watch` repeats both
-//! steps, and `bundle` writes a support archive.
+//! steps, `bundle` writes a support archive, and `console` provides the findings to the web console.
 
 mod bundle;
+mod console;
 mod facts;
 mod findings;
 mod metrics;
@@ -16,6 +17,7 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 
+pub(crate) use self::console::diagnose;
 use self::facts::Facts;
 use self::findings::{Finding, Level, findings};
 use self::survival::statements;

@@ -1,9 +1,12 @@
 // Polls the nameserver every two seconds and renders the response. Reports failed requests and stale data.
 
 import { duration, make, show } from "./elements.js";
+import { findingsNotice, refreshFindings } from "./findings.js";
 import { consoleAt, drawLists } from "./lists.js";
 import { drawMap } from "./map.js";
 import { recordSample } from "./rates.js";
+import { searchField } from "./search.js";
+import { drawTablePage, selectedTable } from "./table_page.js";
 
 // URLs are relative, because a proxy may serve the console under a path prefix.
 const DATA_URL = new URL("data", import.meta.url);
@@ -54,6 +57,7 @@ async function refresh() {
   const problem = await poll();
   polling = false;
   draw(problem);
+  if (!problem) refreshFindings();
   if (!document.hidden && !paused) timer = setTimeout(refresh, POLL_INTERVAL_MS);
 }
 
@@ -70,17 +74,34 @@ function draw(problem) {
     make("div", {},
       make("h1", {}, headline.text),
       problem && data ? make("p", {}, `Everything below is from ${since}. This page goes on asking.`) : null,
+      !problem && findingsNotice() ? make("p", {}, findingsNotice()) : null,
       others.length ? make("p", {}, "Ask another nameserver: ", others.map(link)) : null,
       headline.more.length ? make("ul", {}, headline.more.map((text) => make("li", {}, text))) : null));
   show(fresh, problem ? "no new data" : `updated ${since}`);
   if (!data || problem) return;
-  document.getElementById("content").hidden = false;
   show(document.getElementById("cluster"), data.cluster);
   show(document.getElementById("source"), `as seen by ${data.endpoint}, version ${data.version}`);
   recordSample(data);
+  drawContent();
+}
+
+// Renders the overview, or the page of the table that the URL names.
+function drawContent() {
+  if (!data) return;
+  const table = selectedTable();
+  document.getElementById("content").hidden = searchField.hidden = table !== null;
+  document.getElementById("table-page").hidden = table === null;
+  drawTablePage(table, data);
+  if (table) return;
   drawLists(data);
   drawMap(data);
 }
+
+searchField.addEventListener("input", drawContent);
+addEventListener("hashchange", () => {
+  drawContent();
+  scrollTo(0, 0);
+});
 
 pause.addEventListener("click", () => {
   paused = !paused;

@@ -75,3 +75,20 @@ export const qualifiedName = (db, name) => (db ? `${db}.${name}` : name);
 
 // Returns a unique key for a table. The key is unambiguous because names cannot contain a slash.
 export const key = ({ db, name }) => `${db}/${name}`;
+
+// Returns the URL of a table's page.
+export const tableUrl = ({ db, name }) => `#${encodeURIComponent(db)}/${encodeURIComponent(name)}`;
+
+const SIGNS = { good: "✓", note: "i", warning: "!", bad: "✕" };
+
+// Renders a state as text, preceded by a symbol so that it can be recognized without colour.
+export const state = (level, text) =>
+  make("span", { class: `state ${level}` }, make("span", { "aria-hidden": "true" }, SIGNS[level]), ` ${text}`);
+
+// Creates an HTML table. Each column is a title and a CSS class, and the first cell of a row is its header.
+export function grid(columns, rows) {
+  const cell = (content, at) => make(at ? "td" : "th", { scope: at ? null : "row", class: columns[at][1] }, content);
+  const head = columns.map(([name, kind]) => make("th", { scope: "col", class: kind }, name));
+  const body = rows.map((row) => make("tr", {}, row.map(cell)));
+  return make("table", {}, make("thead", {}, make("tr", {}, head)), make("tbody", {}, body));
+}

@@ -1,7 +1,9 @@
 // Renders the summary metrics and the lists of tablets, nameservers, tables and operations.
 
-import { bytes, pluralize, duration, key, make, qualifiedName, number, show } from "./elements.js";
+import { bytes, duration, grid, key, make, number, pluralize, qualifiedName, show, state, tableUrl } from "./elements.js";
+import { p99Latency } from "./findings.js";
 import { highest, rate, sparkline } from "./rates.js";
+import { query, selectTables, selectTablets } from "./search.js";
 
 // Descriptions of the operations, keyed by their names in `showopstatus`.
 const OPERATION_LABELS = {
@@ -19,34 +21,30 @@ const OPERATION_LABELS = {
   kBackupOP: "Back up the cluster",
 };
 
-// The columns of each list, as a title and a CSS class. Columns of class `minor` are hidden on phones.
-const WRITES = [["Entries/s", "number"], ["Last 2 min", "minor chart"]];
+// The columns of each list, as a title and a CSS class. Columns of class `minor` are hidden on phones, and those of
+// class `extra` in all narrow windows.
+const WRITES = [["Entries/s", "number minor"], ["Last 2 min", "extra chart"]];
 const COLUMNS = {
   tablets: [
-    ["Address"], ["State"], ["For", "number minor"], ["Leads", "number"], ["Follows", "number minor"],
-    ["Version", "minor"], ...WRITES,
+    ["Address", "name"], ["State"], ["For", "number extra"], ["Leads", "number minor"], ["Follows", "number extra"],
+    ["Disk", "number"], ["Put p99", "number"], ["Get p99", "number minor"], ["Version", "extra name"], ...WRITES,
   ],
-  nameservers: [["Address"], ["State"], ["Role"], ["Behind", "number"], ["Version", "minor"]],
+  nameservers: [["Address", "name"], ["State"], ["Role"], ["Behind", "number"], ["Version", "minor name"]],
   tables: [
-    ["Name", "name"], ["Partitions", "number minor"], ["Replicas", "number minor"], ["State"],
-    ["Survives", "minor"], ["Rows", "number"], ["Memory", "number minor"], ...WRITES,
+    ["Name", "name"], ["State"], ["Partitions", "number minor"], ["Replicas", "number extra"], ["Survives", "minor"],
+    ["Rows", "number"], ["Disk", "number minor"], ["Memory", "number extra"], ...WRITES,
   ],
   running: [["Operation"], ["Runs for", "number"], ["Task", "reason"]],
   failed: [["Operation"], ["Ended", "number"], ["Reason", "reason"]],
 };
-const SIGNS = { good: "✓", warning: "!", bad: "✕" };
 
 // Returns the console URL of another nameserver.
 export const consoleAt = (endpoint) => `${location.protocol}//${endpoint}/console`;
 
 const small = (...text) => make("small", {}, ...text);
 
-// Renders a state as text, preceded by a symbol so that it can be recognized without colour.
-const state = (level, text) =>
-  make("span", { class: `state ${level}` }, make("span", { "aria-hidden": "true" }, SIGNS[level]), ` ${text}`);
-
 // Describes the largest failure that is survived. `server` is "tablet" or "nameserver".
-const survival = (domain, server) =>
+export const survival = (domain, server) =>
   !domain ? "not known" : domain === "nothing" ? "nothing" : `the loss of any ${domain === "server" ? server : domain}`;
 
 // Renders the zone and the host of a server, as a line below its address.
@@ -61,13 +59,31 @@ const writes = (name) => [rate(name) === null ? "–" : number(rate(name)), spar
 export function drawLists(data) {
   const { nameservers, running, failed } = data;
   drawMetrics(data);
-  list("tablets", "Tablets", data.tablets, tablet, "No tablet has registered yet.");
+  list("tablets", "Tablets", selectTablets(data.tablets), tablet,
+    query() ? "No tablet matches the search." : "No tablet has registered yet.");
   list("nameservers", "Nameservers", { rows: nameservers, all: nameservers.length },
     (row) => nameserver(row, data.endpoint), "This nameserver knows no group yet.",
     data.quorum_survives ? `The quorum survives ${survival(data.quorum_survives, "nameserver")}.` : null);
-  list("tables", "Tables", data.tables, table, "There are no tables yet.");
+  list("tables", "Tables", selectTables(data.tables), table,
+    query() ? "No table matches the search." : "There are no tables yet.", unlistedTableLink(data.tables));
   list("running", "Running operations", running, (op) => operation(op, op.task, ""), "Nothing runs.");
   list("failed", "Failed operations", failed, (op) => operation(op, op.why || op.task, " ago"), "None has failed.");
+}
+
+// Returns a link to the table that the search names, if the response may have omitted that table.
+function unlistedTableLink({ rows, all }) {
+  if (!query() || rows.length === all) return null;
+  const dot = query().indexOf(".");
+  const named = { db: query().slice(0, Math.max(0, dot)), name: query().slice(dot + 1) };
+  return ["The search covers only the listed tables. ", make("a", { href: tableUrl(named) }, `Open ${query()}`)];
+}
+
+// Returns the number of zones, and a note that names those with an offline tablet.
+function zones(tablets) {
+  const of = (rows) => [...new Set(rows.map(({ zone }) => zone).filter(Boolean))];
+  const [all, impaired] = [of(tablets), of(tablets.filter(({ healthy }) => !healthy))];
+  if (all.length === 0) return ["–", "none is set"];
+  return [number(all.length), impaired.length ? `tablets offline in ${impaired.join(", ")}` : "all tablets online"];
 }
 
 function drawMetrics({ tablets, tables, nameservers, partitions, backup_s: backup }) {
@@ -85,39 +101,36 @@ function drawMetrics({ tablets, tables, nameservers, partitions, backup_s: backu
       peak === null ? "" : `at most ${number(peak)} in the last 2 minutes`, sparkline("all", 400, 56)),
     metric("Partitions served", number(served), `of ${number(all)}, in ${pluralize(tables.all, "table")}`),
     known.length || !tables.all
-      ? metric("Rows", number(sum("rows")), `index of ${bytes(sum("memory"))}`) : metric("Rows", "–", "not known"),
+      ? metric("Rows", number(sum("rows")), `${bytes(sum("disk"))} on disk`) : metric("Rows", "–", "not known"),
     metric("Tablets online", number(online), `of ${number(tablets.all)}`),
     metric("Nameservers", reachable === null ? "–" : number(reachable), `of ${nameservers.length} answer`),
-    backup === null ? null : metric("Last backup", duration(backup), "ago"));
+    metric("Zones", ...zones(tablets.rows)),
+    backup === null ? metric("Last backup", "–", "no schedule") : metric("Last backup", duration(backup), "ago"));
 }
 
 // Renders a list with a heading. `cells` returns the strings and elements of one row. `note` follows the list.
-function list(id, title, { rows, all }, cells, empty, note = null) {
-  const columns = COLUMNS[id];
-  const cell = (content, at) =>
-    make(at ? "td" : "th", { scope: at ? null : "row", class: columns[at][1] }, content);
-  const head = columns.map(([name, kind]) => make("th", { scope: "col", class: kind }, name));
-  const body = rows.map((row) => make("tr", {}, cells(row).map(cell)));
-  const more = rows.length ? all - rows.length : 0;
+function list(id, title, { rows, all, omitted = all - rows.length }, cells, empty, note = null) {
   show(document.getElementById(id),
     make("h2", {}, title, small(` ${number(all)}`)),
-    rows.length
-      ? make("table", {}, make("thead", {}, make("tr", {}, head)), make("tbody", {}, body))
-      : make("p", { class: "empty" }, empty),
-    more ? make("p", { class: "empty" }, `and ${number(more)} more`) : null,
+    rows.length ? grid(COLUMNS[id], rows.map(cells)) : make("p", { class: "empty" }, empty),
+    omitted ? make("p", { class: "empty" }, `and ${number(omitted)} more`) : null,
     note ? make("p", { class: "empty" }, note) : null);
 }
 
 function tablet(row) {
-  const { endpoint, healthy, unreachable, leaving, age_ms: age, leads, follows, version } = row;
-  const status = !healthy ? state("bad", "offline")
-    : unreachable ? state("warning", "cannot be reached") : state("good", "online");
+  const { endpoint, healthy, unreachable, leaving, age_ms: age, leads, follows, disk, version } = row;
+  const warning = unreachable ? "cannot be reached" : disk?.low_on_space ? "low on space" : disk?.slow ? "slow disk" : null;
+  const status = !healthy ? state("bad", "offline") : warning ? state("warning", warning) : state("good", "online");
   return [
     [endpoint, failureDomains(row)], [status, leaving ? small(" gets no new replicas") : null],
-    duration(age / 1000), number(leads),
-    healthy ? number(follows) : `${number(follows)} missing`, version || "–", ...writes(endpoint),
+    duration(age / 1000), number(leads), healthy ? number(follows) : `${number(follows)} missing`,
+    disk ? diskUse(disk) : "–", p99Latency(endpoint, "write"), p99Latency(endpoint, "get"), version || "–",
+    ...writes(endpoint),
   ];
 }
+
+const diskUse = ({ total_bytes: total, free_bytes: free }) =>
+  [`${number(100 * (1 - free / total))}% used`, make("small", { class: "of" }, `${bytes(free)} free`)];
 
 function nameserver(row, currentEndpoint) {
   const { endpoint, answers, leads, votes, behind, version } = row;
@@ -132,15 +145,19 @@ function nameserver(row, currentEndpoint) {
   ];
 }
 
-function table(row) {
-  const [inSync, degraded, starting, leaderless] = row.partitions;
-  const status = leaderless ? state("bad", `${number(leaderless)} without a leader`)
+// Renders the state of a table's worst partitions.
+export function tableState({ partitions: [, degraded, starting, leaderless] }) {
+  return leaderless ? state("bad", `${number(leaderless)} without a leader`)
     : starting ? state("warning", `${number(starting)} not served yet`)
     : degraded ? state("warning", `${number(degraded)} not fully in sync`) : state("good", "in sync");
+}
+
+function table(row) {
+  const sizes = row.rows === null ? ["–", "–", "–"] : [number(row.rows), bytes(row.disk), bytes(row.memory)];
   return [
-    qualifiedName(row.db, row.name), number(inSync + degraded + starting + leaderless), number(row.replicas), status,
-    survival(row.survives, "tablet"),
-    row.rows === null ? "–" : number(row.rows), row.memory === null ? "–" : bytes(row.memory), ...writes(key(row)),
+    make("a", { href: tableUrl(row) }, qualifiedName(row.db, row.name)), tableState(row),
+    number(row.partitions.reduce((sum, n) => sum + n, 0)), number(row.replicas), survival(row.survives, "tablet"),
+    ...sizes, ...writes(key(row)),
   ];
 }
 

@@ -5,6 +5,7 @@
 import { pluralize, key, make, qualifiedName, number, show } from "./elements.js";
 import { STATES, SHADES, description, legend, reasons } from "./partitions.js";
 import { highestPartition, partitionRate } from "./rates.js";
+import { selectTables } from "./search.js";
 
 const [map, tip, colours] = ["map", "tip", "colours"].map((id) => document.getElementById(id));
 const groups = new Map(); // Maps a table key to the table's element and squares.
@@ -15,12 +16,12 @@ let nextSquareId = 0; // Counts the squares created, to give each a unique id.
 
 export function drawMap(response) {
   data = response;
-  const { tables, partitions } = data;
+  const [tables, partitions] = [selectTables(data.tables), data.partitions];
   const total = partitions.reduce((sum, n) => sum + n, 0);
   const highest = colours.querySelector(":checked").value === "writes" ? highestPartition() : null;
   show(document.getElementById("legend"), legend(partitions, highest));
   show(document.getElementById("reasons"), reasons(tables.rows));
-  const hidden = tables.all - tables.rows.length;
+  const hidden = tables.omitted;
   show(document.getElementById("hint"),
     total ? "Point at a square to see its replicas, or move with the arrow keys." : "There are no tables yet.",
     hidden ? ` ${pluralize(hidden, "table")} more are not shown. None of them has worse trouble than these.` : "");

@@ -27,15 +27,21 @@ export function legend(counts, highest) {
   return [item("w0", null, "no writes"), item(`w${SHADES}`, null, peakLabel), ...stateItems.slice(1)];
 }
 
-// Returns lines of text that describe a partition and its replicas.
-export function description(table, pid, tablets) {
-  const { states, replicas, offsets, reasons: tableReasons } = table.map;
-  const lines = replicas[pid].map((replica, n) => {
+// Returns a line of text for each replica of a partition.
+export function replicaLines({ map: { states, replicas } }, pid, tablets) {
+  return replicas[pid].map((replica, n) => {
     const tablet = tablets[replica < 0 ? -1 - replica : replica];
     const leads = n === 0 && states[pid] !== "3";
     const status = leads ? "leads" : replica >= 0 ? "in sync" : tablet && !tablet.healthy ? "offline" : "not in sync";
-    return `${leads ? "★" : replica < 0 ? "✕" : "✓"} ${tablet?.endpoint ?? "another tablet"} ${status}`;
+    const zone = tablet?.zone ? ` (${tablet.zone})` : "";
+    return `${leads ? "★" : replica < 0 ? "✕" : "✓"} ${tablet?.endpoint ?? "another tablet"}${zone} ${status}`;
   });
+}
+
+// Returns lines of text that describe a partition and its replicas.
+export function description(table, pid, tablets) {
+  const { states, offsets, reasons: tableReasons } = table.map;
+  const lines = replicaLines(table, pid, tablets);
   const partitionReasons = tableReasons.filter(([reasonPid]) => reasonPid === pid).map(([, text]) => text);
   const rate = partitionRate(table, pid);
   const now = rate === null ? "" : `, ${number(rate)} per second now`;

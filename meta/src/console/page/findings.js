@@ -1,0 +1,69 @@
+// Renders the findings of `stela doctor`, and computes the latencies of the tablets from the same responses.
+
+import { make, number, pluralize, show, state } from "./elements.js";
+
+const DIAGNOSIS_URL = new URL("diagnosis", import.meta.url);
+const POLL_INTERVAL_MS = 6_000; // The nameserver reuses a diagnosis for 5 s.
+const REQUEST_TIMEOUT_MS = 30_000;
+const LEVELS = { BAD: ["bad", "Problem"], WARNING: ["warning", "Warning"], NOTE: ["note", "Note"] };
+
+const section = document.getElementById("findings");
+const [problemList, notes] = [section.querySelector("div"), section.querySelector("details")];
+let [previous, latest] = [{}, {}]; // The histograms of the last two diagnoses, by tablet address.
+let nextPoll = 0;
+let problemCount = 0;
+
+// Returns a sentence for the headline if the last diagnosis found problems, and null otherwise.
+export const findingsNotice = () =>
+  (problemCount ? `stela doctor has ${pluralize(problemCount, "finding")} that may need attention.` : null);
+
+// Fetches and renders the findings, unless a request is running or the last one is recent.
+export async function refreshFindings() {
+  if (performance.now() < nextPoll) return;
+  nextPoll = Infinity;
+  const diagnosis = await fetchDiagnosis();
+  nextPoll = performance.now() + POLL_INTERVAL_MS;
+  [previous, latest] = [latest, diagnosis.latencies ?? {}];
+  draw(diagnosis);
+}
+
+async function fetchDiagnosis() {
+  try {
+    const response = await fetch(DIAGNOSIS_URL, { cache: "no-store", signal: AbortSignal.timeout(REQUEST_TIMEOUT_MS) });
+    return response.ok ? await response.json() : { error: `the nameserver answers with HTTP status ${response.status}` };
+  } catch {
+    return { error: "the nameserver does not answer" };
+  }
+}
+
+function draw({ findings = [], error }) {
+  const ofNotes = (wanted) => findings.filter(({ level }) => (level === "NOTE") === wanted).map(finding);
+  const [problems, remarks] = [ofNotes(false), ofNotes(true)];
+  problemCount = problems.length;
+  const empty = error ? `The cluster cannot be examined: ${error}. Try stela doctor.` : "stela doctor finds no problem.";
+  show(problemList, problems.length ? problems : make("p", { class: "empty" }, empty));
+  // The element is kept, so that it stays open across refreshes.
+  notes.hidden = remarks.length === 0;
+  show(notes, make("summary", {}, pluralize(remarks.length, "note")), remarks);
+}
+
+function finding({ level, title, impact, remedy, commands }) {
+  return make("article", { class: "finding" },
+    make("h3", {}, state(...LEVELS[level]), " ", title),
+    make("p", {}, impact, " ", make("b", {}, "Remedy:"), " ", remedy),
+    commands.map((command) => make("code", {}, command)));
+}
+
+// Returns the bucket that contains the 99th percentile of a tablet's requests between the last two diagnoses. `kind`
+// is "write" or "get".
+export function p99Latency(endpoint, kind) {
+  const [before, after] = [previous[endpoint]?.[kind], latest[endpoint]?.[kind]];
+  if (!after?.length || before?.length !== after.length) return "–";
+  const counts = after.map(([, count], n) => count - before[n][1]);
+  // The counts decrease when a tablet restarts.
+  if (counts.at(-1) <= 0) return "–";
+  const bucket = counts.findIndex((count) => count >= 0.99 * counts.at(-1));
+  return after[bucket][0] === null ? `> ${seconds(after[bucket - 1][0])}` : `≤ ${seconds(after[bucket][0])}`;
+}
+
+const seconds = (s) => (s >= 1 ? `${s} s` : s >= 0.001 ? `${Number((s * 1e3).toFixed(1))} ms` : `${number(s * 1e6)} µs`);
