@@ -68,6 +68,19 @@ fn the_first_tablet_of_a_cold_start_becomes_ready_alone() {
 }
 
 #[test]
+fn all_tablets_become_ready_after_a_cold_start_with_idle_partitions() {
+    let mut cluster = cluster_with_table();
+    cluster.tablets.iter().for_each(Server::pause);
+    cluster.tablets.clear();
+    let _tablets = [0, 1, 2].map(|number| cluster.start_tablet(number, &[]));
+    for number in 0..3 {
+        wait_until("the tablet is ready", || {
+            probe(&cluster.tablet_endpoint(number), "/readyz").0 == 200
+        });
+    }
+}
+
+#[test]
 fn the_leading_nameserver_hands_over_before_it_stops() {
     let (root, ip) = (tempfile::tempdir().unwrap(), address());
     let endpoints = [6527, 6528, 6529].map(|port| format!("{ip}:{port}"));

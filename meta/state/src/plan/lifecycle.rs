@@ -2,7 +2,7 @@
 //!
 //! **Invariants**
 //! * A tablet waits only for what other, running tablets can do. A cold start therefore cannot deadlock, and neither can
-//!   stopping all tablets at once.
+//!   stopping all tablets concurrently.
 //! * With `auto_failover` off, no replica rejoins and no leader moves automatically (R21), so a tablet never waits.
 
 use std::collections::BTreeMap;
@@ -77,8 +77,9 @@ impl Pass<'_> {
     /// set counts only once a leader has reached it since its tablet started.
     fn is_about_to_join(&self, key: PartitionKey, partition: &Partition, tablet: TabletId) -> bool {
         let report = self.report(key, tablet);
-        let has_joined =
-            self.state.is_electable(partition, tablet) && report.is_some_and(|r| !r.unproven);
+        // A leader of an idle partition stays unproven, because its commit offset does not advance.
+        let has_joined = self.state.is_electable(partition, tablet)
+            && report.is_some_and(|r| !r.unproven || r.serving);
         let is_kept_out = partition.is_held(tablet)
             || report.is_some_and(|r| r.set_aside)
             || self.conditions.impairment(tablet) >= Impairment::SlowDisk;
