@@ -16,7 +16,7 @@ use tokio::time::timeout;
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(90);
 /// How long a stopping tablet waits for its handover. Docker allows a container 10 s to stop.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a stopping tablet waits for the nameserver's first response.
+/// How long a stopping tablet waits for a nameserver's first response, also after its stream has closed.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The reason why a registered tablet is not ready.
@@ -46,7 +46,7 @@ struct State {
     was_reached: bool,
     /// The time when the tablet first received its list of replicas.
     joining_since: Option<Instant>,
-    /// The last counts on the open heartbeat stream, or `None` if there is no stream or the nameserver sends none.
+    /// The last counts on the open heartbeat stream, or `None` if the last nameserver did not support them.
     pending: Option<pb::Lifecycle>,
 }
 
@@ -73,8 +73,9 @@ impl Lifecycle {
         pending.is_some() && (state.is_stopping || !state.has_joined && to_join.is_none())
     }
 
+    /// Forgets the counts. The next nameserver reports them again, for example after its predecessor has been stopped.
     pub(crate) fn on_stream_closed(&self) {
-        self.0.send_modify(|state| state.pending = None);
+        self.0.send_modify(|state| state.pending = state.pending.map(|_| pb::Lifecycle::default()));
     }
 
     pub(crate) fn on_leader_connected(&self) {
@@ -108,13 +109,21 @@ impl Lifecycle {
         send_heartbeat();
         let remaining = |state: &State| state.pending.map_or(Some(0), |p| p.leaders_to_hand_over);
         let mut changes = self.0.subscribe();
-        let has_response =
-            timeout(RESPONSE_TIMEOUT, changes.wait_for(|s| remaining(s).is_some())).await.is_ok();
-        if has_response
-            && timeout(HANDOVER_TIMEOUT, changes.wait_for(|s| remaining(s) == Some(0)))
-                .await
-                .is_ok()
-        {
+        let finished = async {
+            loop {
+                if timeout(RESPONSE_TIMEOUT, changes.wait_for(|s| remaining(s).is_some()))
+                    .await
+                    .is_err()
+                {
+                    return false;
+                }
+                let ended = changes.wait_for(|s| remaining(s).is_none_or(|count| count == 0)).await;
+                if ended.is_ok_and(|state| remaining(&state).is_some()) {
+                    return true;
+                }
+            }
+        };
+        if timeout(HANDOVER_TIMEOUT, finished).await == Ok(true) {
             return;
         }
         tracing::warn!(
@@ -177,5 +186,17 @@ mod tests {
             tablet.hand_over(|| {}).await;
             assert_eq!(started.elapsed(), wait, "{remaining:?}");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_handover_continues_with_the_next_nameserver() {
+        let (tablet, now) = (Lifecycle::default(), Instant::now());
+        tablet.on_message(pending(None, Some(3)), true, now);
+        let mut handover = std::pin::pin!(tablet.hand_over(|| {}));
+        assert!(handover.as_mut().now_or_never().is_none());
+        tablet.on_stream_closed();
+        assert!(handover.as_mut().now_or_never().is_none());
+        tablet.on_message(pending(None, Some(0)), true, now);
+        assert!(handover.now_or_never().is_some());
     }
 }
