@@ -291,7 +291,13 @@ impl Host for Section<'_> {
                 let want = SnapshotRequest { peer, incarnation, common: *common, offset: *offset };
                 return node.transfers.request_snapshot(key, want);
             }
-            Output::Propose { .. } => return node.propose.notify_one(),
+            Output::Propose { .. } => {
+                // Writes now wait for a proposed member, so its remaining entries must bypass the throttle.
+                for outgoing in shard.outgoing.values().filter(|o| o.ships.contains_key(&key)) {
+                    outgoing.queue.fill(|outbox| outbox.dirty(key));
+                }
+                return node.propose.notify_one();
+            }
             Output::Serving { epoch, start } => {
                 tracing::info!(%key, %epoch, %start, "serves as leader");
                 if let Some(p) = shard.partitions.get(&key) {

@@ -16,7 +16,7 @@ use tonic::Status;
 use crate::node::Node;
 use crate::pins::Pin;
 use crate::snapshot::Snapshot;
-use crate::transfer::{MAX_CONCURRENT_TRANSFERS, SnapshotSource};
+use crate::transfer::{CopiedBytes, MAX_CONCURRENT_TRANSFERS, SnapshotSource};
 
 /// Streams the requested snapshot, starting at the byte offset that the follower already has.
 ///
@@ -179,7 +179,7 @@ impl OutgoingTransfer {
         });
         let (crc32c, data) = read.await.map_err(|e| Status::data_loss(e.to_string()))?;
         let chunk = pb::FetchChunk { snapshot_id, total, offset, data, crc32c };
-        throttle.on_sent(len);
+        throttle.on_sent(CopiedBytes { throttled: len, exempt: 0 });
         self.next += len as u64;
         Ok(Some((chunk, self)))
     }

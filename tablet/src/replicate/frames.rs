@@ -22,7 +22,7 @@ use super::runs::{PendingRun, RunScheduler, Selection};
 use crate::batch_queue::{BatchQueue, BatchReceiver};
 use crate::node::Node;
 use crate::replica::entries::EntryReadError;
-use crate::transfer::CopyThrottle;
+use crate::transfer::{CopiedBytes, CopyThrottle};
 
 /// The outgoing messages of a stream. Each message is built, and its records are read, only when the transport polls
 /// for it.
@@ -82,7 +82,7 @@ impl Stream for FrameStream {
                 throttle: &this.throttle,
                 runs: Vec::new(),
                 capacity_left: MAX_FRAME_BYTES,
-                copied_bytes: None,
+                copied: CopiedBytes::default(),
             };
             let (mut batch, mut idle) = (FollowerOutbox::default(), true);
             let shards = this.shards.len();
@@ -112,9 +112,7 @@ impl Stream for FrameStream {
             if idle {
                 return Poll::Pending;
             }
-            if let Some(bytes) = selection.copied_bytes {
-                this.throttle.on_sent(bytes);
-            }
+            this.throttle.on_sent(selection.copied);
             let runs = encode_runs(&node, selection.runs);
             if !runs.is_empty() || !batch.is_empty() {
                 return Poll::Ready(Some(batch.into_message(runs, node.level())));

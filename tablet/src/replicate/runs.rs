@@ -16,7 +16,7 @@ use stela_types::ids::{PartitionKey, TableId};
 
 use crate::replica::LocalReplica;
 use crate::replica::entries::EntryReadError;
-use crate::transfer::CopyThrottle;
+use crate::transfer::{CopiedBytes, CopyThrottle};
 
 /// The records to send for one partition, and the run that will carry them.
 pub(super) struct PendingRun {
@@ -53,10 +53,10 @@ pub(super) struct Selection<'a> {
     pub(super) conn: Conn,
     pub(super) throttle: &'a CopyThrottle,
     pub(super) runs: Vec<PendingRun>,
-    /// The bytes that the message can still take outside the throttle.
+    /// The bytes that the message can still take for in-sync partitions.
     pub(super) capacity_left: usize,
-    /// The throttled bytes of the message, or `None` if all its records are for in-sync partitions.
-    pub(super) copied_bytes: Option<usize>,
+    /// The bytes of the other partitions.
+    pub(super) copied: CopiedBytes,
 }
 
 impl Selection<'_> {
@@ -102,36 +102,33 @@ impl RunScheduler {
             else {
                 continue;
             };
-            let unshipped = cursor.unshipped(replica.last());
             let is_in_sync =
                 replica.core.followers().any(|f| f.tablet == outgoing.peer && f.in_sync);
-            if is_in_sync {
+            let budget = if is_in_sync {
                 cursor.backlog = Backlog::default();
-            } else if selection.throttle.is_congested() {
-                // The partition is written faster than the link can carry, so none of its entries are exempt.
-                cursor.backlog = Backlog::new(unshipped);
-            }
-            if !cursor.backlog.is_empty() {
+                selection.capacity_left
+            } else {
+                let allowance =
+                    selection.throttle.exempt_allowance().saturating_sub(selection.copied.exempt);
+                allowance.min(cursor.backlog.exempt_bytes(cursor.unshipped(replica.last())))
+            };
+            if !is_in_sync && (budget == 0 || !cursor.backlog.is_empty()) {
                 self.throttled.insert(key);
             }
-            let exempt = cursor.backlog.exempt_bytes(unshipped);
-            if exempt == 0 {
+            if budget == 0 {
+                left.extend(is_in_sync.then_some(key));
                 continue;
             }
-            if selection.capacity_left == 0 {
-                left.push(key);
-                continue;
-            }
-            let budget = exempt.min(selection.capacity_left);
             let run = PendingRun::read(selection.log, key, replica, cursor, budget);
             let (entries, bytes) = run.size();
-            cursor.backlog.on_exempt_run(entries, bytes, cursor.unshipped(replica.last()));
-            selection.capacity_left = selection.capacity_left.saturating_sub(bytes);
-            if selection.capacity_left == 0 {
-                self.last_filled_by = key.tid;
-            }
-            if !is_in_sync {
-                selection.copied_bytes.get_or_insert(0);
+            if is_in_sync {
+                selection.capacity_left = selection.capacity_left.saturating_sub(bytes);
+                if selection.capacity_left == 0 {
+                    self.last_filled_by = key.tid;
+                }
+            } else {
+                cursor.backlog.on_exempt_run(entries, bytes, cursor.unshipped(replica.last()));
+                selection.copied.exempt += bytes;
             }
             if entries > 0 && can_ship(cursor, replica) {
                 left.push(key);
@@ -165,7 +162,7 @@ impl RunScheduler {
             let run = PendingRun::read(selection.log, key, replica, cursor, allowance);
             let (entries, bytes) = run.size();
             cursor.backlog.on_throttled_run(entries, bytes);
-            *selection.copied_bytes.get_or_insert(0) += bytes;
+            selection.copied.throttled += bytes;
             allowance = allowance.saturating_sub(bytes);
             selection.add_continuation(run);
             if entries > 0 && can_ship(cursor, replica) {

@@ -4,12 +4,15 @@
 //! sockets and in the network, and every record and permit request would wait behind it. A congestion window therefore
 //! bounds the copied bytes in flight.
 //!
-//! Each chunk is followed by a read permit request on the replication stream, which passes through the same queues.
-//! Its grant acknowledges the chunk and measures the queueing delay. Followers of every version grant permits.
+//! Each chunk is followed by a read permit request on the replication stream, which crosses the same bottleneck even if
+//! the chunk used another connection. Its grant acknowledges the chunk and measures the queueing delay. Followers of
+//! every version grant permits.
+//!
+//! [Exempt](stela_shard::backlog) entries bypass the limit and the window, but have a bound of their own.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use parking_lot::Mutex;
 use stela_common::clock::Millis;
@@ -24,16 +27,22 @@ use crate::batch_queue::BatchQueue;
 
 /// The largest chunk of a copy.
 pub(crate) const MAX_CHUNK_BYTES: usize = 1 << 20;
-/// The link counts as congested once a chunk has been in flight for this much longer than the window's target latency.
-const CONGESTION_DELAY: Duration = Duration::from_millis(50);
+/// The exempt bytes that may always be in flight. They take 20 ms at 100 Mbit/s. A larger window allows twice its size.
+const MIN_EXEMPT_BYTES: usize = 256 << 10;
+
+/// The bytes of a copy, by the limits that apply to them.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct CopiedBytes {
+    pub(crate) throttled: usize,
+    pub(crate) exempt: usize,
+}
 
 /// A chunk whose permit request has not been granted yet.
 #[derive(Clone, Copy)]
 struct Chunk {
     requested_at: Millis,
     sent_at: Instant,
-    /// The bytes that count against the window.
-    bytes: usize,
+    bytes: CopiedBytes,
 }
 
 #[derive(Default)]
@@ -42,13 +51,13 @@ struct ThrottleState {
     stream: Option<(Conn, BatchQueue<FollowerOutbox>)>,
     window: Window,
     in_flight: VecDeque<Chunk>,
-    bytes_in_flight: usize,
+    bytes_in_flight: CopiedBytes,
 }
 
 impl ThrottleState {
     fn available_bytes(&self) -> usize {
         match self.stream {
-            Some(_) => self.window.limit().saturating_sub(self.bytes_in_flight),
+            Some(_) => self.window.limit().saturating_sub(self.bytes_in_flight.throttled),
             None => MAX_CHUNK_BYTES,
         }
     }
@@ -94,18 +103,22 @@ impl CopyThrottle {
         self.state.lock().available_bytes().clamp(MIN_WINDOW_BYTES, MAX_CHUNK_BYTES)
     }
 
-    /// Records a chunk of which `bytes` are throttled, and requests the permit that acknowledges it.
-    pub(crate) fn on_sent(&self, bytes: usize) {
-        self.limiter.charge(bytes);
+    /// Records a chunk, and requests the permit that acknowledges it.
+    pub(crate) fn on_sent(&self, bytes: CopiedBytes) {
+        if bytes.throttled + bytes.exempt == 0 {
+            return;
+        }
+        self.limiter.charge(bytes.throttled);
         let mut state = self.state.lock();
         let Some((_, queue)) = &state.stream else { return };
         let (requested_at, sent_at) = (Millis::now(), Instant::now());
         queue.fill(|outbox| outbox.asked_at = requested_at.0);
         state.window.enter_period(requested_at.0 / PERIOD_MS, sent_at);
         state.in_flight.push_back(Chunk { requested_at, sent_at, bytes });
-        state.bytes_in_flight += bytes;
+        state.bytes_in_flight.throttled += bytes.throttled;
+        state.bytes_in_flight.exempt += bytes.exempt;
         // A chunk ends at a record, so it rarely fills the window exactly.
-        if 2 * state.bytes_in_flight >= state.window.limit() {
+        if 2 * state.bytes_in_flight.throttled >= state.window.limit() {
             state.window.mark_full();
         }
     }
@@ -117,8 +130,9 @@ impl CopyThrottle {
             && chunk.requested_at <= requested_at
         {
             state.in_flight.pop_front();
-            state.bytes_in_flight -= chunk.bytes;
-            if chunk.bytes > 0 {
+            state.bytes_in_flight.throttled -= chunk.bytes.throttled;
+            state.bytes_in_flight.exempt -= chunk.bytes.exempt;
+            if chunk.bytes.throttled > 0 {
                 state.window.on_acknowledged(Ack::All, chunk.sent_at, now);
             }
         }
@@ -127,11 +141,11 @@ impl CopyThrottle {
         }
     }
 
-    /// Returns whether the link cannot keep up with what has been sent.
-    pub(crate) fn is_congested(&self) -> bool {
+    /// Returns how many exempt bytes may be sent now.
+    pub(crate) fn exempt_allowance(&self) -> usize {
         let state = self.state.lock();
-        let timeout = state.window.target_latency() + CONGESTION_DELAY;
-        state.in_flight.front().is_some_and(|chunk| chunk.sent_at.elapsed() > timeout)
+        let bound = MIN_EXEMPT_BYTES.max(2 * state.window.limit());
+        bound.saturating_sub(state.bytes_in_flight.exempt).min(MAX_CHUNK_BYTES)
     }
 }
 
@@ -151,12 +165,13 @@ mod tests {
     #[test]
     fn a_full_window_opens_with_the_grant_of_its_permit_request() {
         let (throttle, queue) = attached();
-        throttle.on_sent(throttle.next_chunk_size().now_or_never().unwrap());
+        let throttled = throttle.next_chunk_size().now_or_never().unwrap();
+        throttle.on_sent(CopiedBytes { throttled, exempt: 0 });
         let requested_at = queue.stream().next().now_or_never().flatten().unwrap().asked_at;
         let mut next = std::pin::pin!(throttle.next_chunk_size());
         assert_eq!(next.as_mut().now_or_never(), None);
         throttle.on_granted(Millis(requested_at - 1));
-        assert_eq!(next.as_mut().now_or_never(), None, "an earlier request says nothing");
+        assert_eq!(next.as_mut().now_or_never(), None, "an earlier request acknowledges nothing");
         throttle.on_granted(Millis(requested_at));
         assert_eq!(next.now_or_never(), Some(MIN_WINDOW_BYTES));
     }
@@ -164,11 +179,21 @@ mod tests {
     #[test]
     fn a_copy_continues_when_the_stream_closes() {
         let (throttle, _queue) = attached();
-        throttle.on_sent(MIN_WINDOW_BYTES);
+        throttle.on_sent(CopiedBytes { throttled: MIN_WINDOW_BYTES, exempt: 0 });
         let mut next = std::pin::pin!(throttle.next_chunk_size());
         throttle.detach(Conn(0));
         assert_eq!(next.as_mut().now_or_never(), None, "an earlier stream has closed");
         throttle.detach(Conn(1));
         assert_eq!(next.now_or_never(), Some(MAX_CHUNK_BYTES));
+    }
+
+    #[test]
+    fn exempt_bytes_are_bounded_without_closing_the_window() {
+        let (throttle, _queue) = attached();
+        throttle.on_sent(CopiedBytes { throttled: 0, exempt: throttle.exempt_allowance() });
+        assert_eq!(throttle.exempt_allowance(), 0);
+        assert_eq!(throttle.next_chunk_size().now_or_never(), Some(MIN_WINDOW_BYTES));
+        throttle.on_granted(Millis::now());
+        assert_eq!(throttle.exempt_allowance(), MIN_EXEMPT_BYTES);
     }
 }
