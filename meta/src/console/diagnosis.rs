@@ -12,7 +12,7 @@ use stela_client::Options;
 
 use crate::group::Group;
 
-/// How long a diagnosis is reused. It costs a request to every server.
+/// The minimum time for which a diagnosis is reused. It costs a request to every server.
 pub(super) const DIAGNOSIS_TTL: Duration = Duration::from_secs(5);
 /// The timeout of each request, which is how long an unreachable server delays a diagnosis.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);

@@ -80,7 +80,9 @@ const FILES: [(&str, &str, &str); 13] = [
 pub fn router(service: Arc<NameserverService>) -> Router {
     let (cache, group) = (Arc::new(ResponseCache::new(DIAGNOSIS_TTL)), service.group().clone());
     let diagnosis = async move || {
-        let make = async { (diagnose(&group).await, 0) };
+        let partitions = group.store().read(|state| state.partitions.len());
+        let make =
+            async { (diagnose(&group).await, u32::try_from(partitions).unwrap_or(u32::MAX)) };
         json(cache.get(Millis::now, Box::pin(make)).await)
     };
     let cache = Arc::new(ResponseCache::new(DATA_TTL));

@@ -1,6 +1,6 @@
 // Renders the schema and the newest rows of a table, and a chart of one column.
 //
-// Everything is read through the HTTP API with the viewer's credentials, so the viewer's role decides what is shown.
+// Everything is read through the HTTP API with the viewer's credentials, so the viewer's role decides what is displayed.
 
 import { chart } from "./chart.js";
 import { grid, make, number, pluralize, show } from "./elements.js";
@@ -46,8 +46,8 @@ export async function openTable({ db, name }) {
     drawSchema(definition);
   } catch (error) {
     if (current !== generation) return;
-    show(schemaSection, make("h2", {}, "Schema"), message(`The schema cannot be shown: ${error.message}.`));
-    return show(rowList, message("Rows cannot be shown without the schema."));
+    show(schemaSection, make("h2", {}, "Schema"), message(`The schema cannot be displayed: ${error.message}.`));
+    return show(rowList, message("Rows cannot be displayed without the schema."));
   }
   const numeric = table.columns.filter(({ name, type }) => NUMERIC_TYPES.has(type) && name !== table.time.name);
   const choices = table.isPlain ? [PLAIN_COLUMNS[1]] : numeric.filter(({ name }) => !table.keys.includes(name));
@@ -101,7 +101,7 @@ async function loadRows() {
   } catch (error) {
     if (current !== generation) return;
     series = null;
-    show(rowList, message(`The rows cannot be shown: ${error.message}.`));
+    show(rowList, message(`The rows cannot be displayed: ${error.message}.`));
   }
   drawChart();
 }
