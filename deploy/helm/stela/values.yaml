@@ -12,6 +12,8 @@ image:
 clusterName: openmldb
 # The DNS domain of the Kubernetes cluster.
 clusterDomain: cluster.local
+# The longest time for which servers and clients may get a pod's previous address from DNS. No pod becomes ready sooner.
+dnsCacheSeconds: 30
 
 nameserver:
   # 1, 3 or 5. It cannot change after the installation.

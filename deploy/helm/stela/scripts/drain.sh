@@ -17,6 +17,6 @@ endpoints=$(surplus_tablets | paste -sd,) || fail "Tablets cannot be removed whi
 [ -n "$endpoints" ] || exit 0
 command=(stela ops scalein --endpoints "$endpoints")
 remedy="Correct the cause above and repeat the upgrade, or drain the tablets yourself:
-    kubectl --namespace $NAMESPACE exec $RELEASE_NAME-nameserver-0 -- ${command[*]} --wait"
+    kubectl --namespace $NAMESPACE exec $RELEASE_NAME-nameserver-0 -- ${command[*]} --wait $PEER_FLAG"
 "${command[@]}" --dry-run || fail "The replicas do not fit on $TABLET_REPLICAS tablets, so none was removed. $remedy"
 "${command[@]}" --wait || fail "Draining failed, so no tablet was removed. $remedy"

@@ -45,6 +45,10 @@ is_ready() {
         read -r _ status _ <&3 && [ "$status" = 200 ]' "$1" 2>/dev/null
 }
 
+# Commands read the certificate's variables, but take the peer secret only as a flag.
+PEER_FLAG=${STELA_PEER_SECRETS:+--peer_secrets=$STELA_PEER_SECRETS}
+stela() { command stela "$@" ${PEER_FLAG:+"$PEER_FLAG"}; }
+
 ns_client() { stela ns-client --interactive=false --strict_exit --output=json --cmd="$1"; }
 
 tablet_endpoint() { echo "$RELEASE_NAME-tablet-$1.$TABLET_DOMAIN:9527"; }

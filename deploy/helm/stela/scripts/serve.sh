@@ -14,7 +14,7 @@ fi
 if [ "$1" = nameserver ]; then
     if [ -z "${BOOTSTRAPPED_AT:-}" ]; then
         export STELA_BOOTSTRAP=true
-    elif [ ! -e /var/lib/stela/nameserver/NAMESERVER ]; then
+    elif ! grep -qs '^node [1-9]' /var/lib/stela/nameserver/NAMESERVER; then
         echo "This volume is empty, but the cluster was created at $BOOTSTRAPPED_AT, so this nameserver waits for the" \
             "others. If all of them lost their volumes, see docs/operate/kubernetes.md#replace-a-lost-volume" >&2
     fi

@@ -108,6 +108,9 @@ spec:
             failureThreshold: 6
           readinessProbe:
             httpGet: {path: /readyz, port: stela}
+            # /readyz shows that the leaders reach this pod. Clients and the other servers may use other DNS caches, and
+            # must also know its address before the next pod hands over to it.
+            initialDelaySeconds: {{ $.Values.dnsCacheSeconds }}
             periodSeconds: 2
             timeoutSeconds: 2
             failureThreshold: 3
