@@ -1,0 +1,216 @@
+"""The events that one release with TLS and authentication goes through, under load."""
+
+import json
+from contextlib import closing
+from pathlib import Path
+
+from load import PARTITIONS, TABLE, Connection, Load
+from node import NODE_ADDRESS, NODE_NAME, NODE_ZONE
+from release import IMAGE_REPOSITORY, NAME, SERVER_PODS, Release, create_namespace
+from shell import apply, expect_error, manifest, run, wait_until
+
+MAX_UPGRADE_PAUSE_SECONDS = 1.0
+NAMESERVERS = [f"{NAME}-nameserver-{ordinal}" for ordinal in range(3)]
+SETTINGS = [
+    "tls.secretName=stela-tls",
+    "auth.adminSecretName=stela-admin",
+    "backup.location=/backups",
+    "backup.claimName=backups",
+    "service.type=NodePort",
+]
+
+
+class PauseError(Exception):
+    """Writes paused for too long. The cluster is intact, so the remaining events can still run."""
+
+
+def install(directory: Path) -> Load:
+    """The release is healthy, requires a login, and knows its node and zone."""
+    release = Release("database", directory)
+    release.prepare()
+    release.install(*SETTINGS)
+    release.wait_until_healthy()
+    release.helm("test", NAME)
+    assert release.query("access", "show")[0] == [{"login": "required", "tls": "required", "users": 1}]
+    nameservers, tablets = release.query("cluster", "placement")[:2]
+    assert [(server["host"], server["zone"]) for server in nameservers + tablets] == [(NODE_NAME, NODE_ZONE)] * 6
+    load = Load(release)
+    with load.running():
+        wait_until("the schedule has made a backup", lambda: release.query("backup", "list", "--from=/backups")[0])
+    written = {row["pid"] for row in release.show(f"showtable {TABLE}") if row["record_cnt"]}
+    assert len(written) == PARTITIONS, f"the load reaches only the partitions {written}"
+    return load
+
+
+def other_clients(load: Load) -> None:
+    """A gRPC client works in another namespace, and an HTTP client outside Kubernetes."""
+    release = load.release
+    create_namespace("application")
+    credentials = {"ca.pem": release.ca.read_text(), "password": release.password.read_text()}
+    container = {
+        "name": "client",
+        "image": f"{IMAGE_REPOSITORY}:latest",
+        "imagePullPolicy": "Never",
+        "command": ["sleep", "infinity"],
+        "securityContext": {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}},
+        "volumeMounts": [{"name": "login", "mountPath": "/login"}],
+    }
+    spec = {
+        "containers": [container],
+        "securityContext": {"runAsNonRoot": True, "seccompProfile": {"type": "RuntimeDefault"}},
+        "volumes": [{"name": "login", "secret": {"secretName": "login"}}],
+    }
+    apply(
+        manifest("Secret", "login", "application", stringData=credentials),
+        manifest("Pod", "client", "application", spec=spec),
+    )
+    kubectl = ["kubectl", "--namespace=application"]
+    run(*kubectl, "wait", "--for=condition=Ready", "pod/client", "--timeout=2m")
+    client = [*kubectl, "exec", "client", "--", "stela", "ns-client", "--strict_exit", "--tls_ca=/login/ca.pem"]
+    client += [f"--nameservers={release.service}:6527", "--user=root", "--password_file=/login/password"]
+    run(*client, f"--cmd=put {TABLE} visitor 1 hello")
+    assert "hello" in run(*client, f"--cmd=get {TABLE} visitor 1")
+
+    port = int(release.kubectl("get", "service", NAME, "--output=jsonpath={.spec.ports[0].nodePort}"))
+    with closing(Connection(release, NODE_ADDRESS, port)) as connection:
+        assert connection.call(f"/tables/{TABLE}/rows?key=visitor")["rows"][0]["value"] == "hello"
+
+
+def rolling_upgrade(load: Load) -> None:
+    """A new image tag replaces every pod, and no partition pauses for more than a second."""
+    release = load.release
+    old_pods = release.pod_ids()
+    with load.running():
+        release.upgrade("image.tag=latest")
+        wait_until("all pods are replaced", lambda: not old_pods & release.pod_ids(), timeout_seconds=600)
+        release.wait_until_healthy()
+    if load.longest_pause_seconds > MAX_UPGRADE_PAUSE_SECONDS:
+        raise PauseError(f"writes paused for {load.longest_pause_seconds:.2f} s, above {MAX_UPGRADE_PAUSE_SECONDS} s")
+
+
+def delete_one_pod(load: Load) -> None:
+    """A tablet that leads partitions is deleted with the shortest grace period."""
+    release = load.release
+    with load.running():
+        busiest = max(release.query("cluster", "placement")[1], key=lambda tablet: tablet["leaders"])
+        release.kubectl("delete", "pod", busiest["endpoint"].partition(".")[0], "--now")
+        release.wait_until_healthy()
+
+
+def delete_all_pods(load: Load) -> None:
+    """All servers return at new addresses, while DNS still has the old ones."""
+    with load.running():
+        load.release.kubectl("delete", "pods", SERVER_PODS, "--now")
+        load.release.wait_until_healthy()
+
+
+def lose_volumes(load: Load) -> None:
+    """A tablet and a nameserver return with empty volumes."""
+    release = load.release
+    pods = [f"{NAME}-tablet-1", NAMESERVERS[1]]
+
+    def volumes() -> set[str]:
+        claims = json.loads(release.kubectl("get", "pvc", *[f"data-{pod}" for pod in pods], "--output=json"))
+        return {claim["spec"]["volumeName"] for claim in claims["items"]}
+
+    old_volumes = volumes()
+    with load.running():
+        release.delete_volumes(*pods)
+        release.wait_until_healthy()
+    assert not old_volumes & volumes()
+
+
+def scale(load: Load) -> None:
+    """Two new tablets receive replicas, and are drained and forgotten when they are removed. No other pod restarts."""
+    release = load.release
+    pods, three_tablets = release.pod_ids(), release.replicas_per_tablet()
+    with load.running():
+        release.upgrade("tablet.replicas=5")
+        wait_until("five tablets have replicas", lambda: sum(map(bool, release.replicas_per_tablet().values())) == 5)
+        release.wait_until_healthy(tablets=5)
+    with load.running():
+        release.upgrade("tablet.replicas=3")
+        assert release.replicas_per_tablet() == three_tablets
+        release.wait_until_healthy()
+    assert release.pod_ids() == pods
+
+
+def reject_unsafe_changes(load: Load) -> None:
+    """Too few tablets, another number of nameservers and a second eviction are rejected."""
+    release = load.release
+    pods = release.pod_ids()
+    with load.running():
+        expect_error("--set nameserver.replicas=3", lambda: release.upgrade("nameserver.replicas=1"))
+        expect_error(f"{NAME}-drain", lambda: release.upgrade("tablet.replicas=2"))
+        assert f"scalein --endpoints {release.endpoint('tablet', 2)}" in release.kubectl("logs", f"job/{NAME}-drain")
+        assert not any(tablet["leaving"] for tablet in release.show("showtablet"))
+        assert release.pod_ids() == pods
+
+        def evict(pod: str) -> None:
+            eviction = json.dumps(manifest("Eviction", pod, release.namespace) | {"apiVersion": "policy/v1"})
+            path = f"/api/v1/namespaces/{release.namespace}/pods/{pod}/eviction"
+            run("kubectl", "create", "--raw", path, "--filename=-", stdin=eviction)
+
+        evict(f"{NAME}-tablet-0")
+        expect_error("disruption budget", lambda: evict(f"{NAME}-tablet-1"))
+        release.wait_until_healthy()
+
+
+def roll_back_with_peer_secret(load: Load) -> None:
+    """A second, minimal release requires a login without TLS. A rollback removes the tablet that an upgrade added."""
+    release = Release("minimal", load.release.directory.parent)
+    release.prepare()
+    sizes = ["nameserver.replicas=1", "tablet.replicas=1", "placement.zoneLabel=", "dnsCacheSeconds=0"]
+    release.install(*sizes, "auth.peerSecretName=stela-peer", "auth.adminSecretName=stela-admin")
+    expect_error("log in", lambda: release.stela("user", "list"))
+    release.upgrade("tablet.replicas=2")
+    release.helm("rollback", NAME, 1)
+    tablets = release.query("ns-client", "--cmd=showtablet", "--peer_secrets=/etc/stela/peer/secrets")[0]
+    assert [tablet["endpoint"] for tablet in tablets] == [release.endpoint("tablet", 0)]
+    release.helm("test", NAME)
+    release.helm("uninstall", NAME)
+
+
+def lose_all_nameservers(load: Load) -> None:
+    """Empty nameservers create no cluster, even in a new installation. The manual's procedure restores them."""
+    release = load.release
+    cluster_id = release.show("confget cluster_id")
+    release.stela("cluster", "backup", "--to=/backups/metadata")
+
+    def check_that_nameservers_wait() -> None:
+        for pod in NAMESERVERS:
+            release.wait_for_log(pod, "This volume is empty")
+            release.wait_for_log(pod, "--bootstrap")
+        assert not release.ready_pods() & set(NAMESERVERS)
+
+    release.delete_volumes(*NAMESERVERS)
+    check_that_nameservers_wait()
+    release.helm("uninstall", NAME, "--cascade=foreground", "--wait")
+    release.install(*SETTINGS, hooks=False)
+    check_that_nameservers_wait()
+
+    first = release.endpoint("nameserver", 0)
+    release.stela("cluster", "restore", "/backups/metadata", "--to=/var/lib/stela/restored", f"--endpoint={first}")
+    release.kubectl("delete", "pod", NAMESERVERS[0])
+    wait_until("the tablets are back", lambda: {t["state"] for t in release.show("showtablet")} == {"kHealthy"})
+    release.stela("cluster", "adopt", "--yes")
+    for ordinal in [1, 2]:
+        release.stela("cluster", "add", release.endpoint("nameserver", ordinal))
+    release.wait_until_healthy()
+    assert release.show("confget cluster_id") == cluster_id
+    load.find_service()
+    with load.running():
+        release.helm("test", NAME)
+
+
+EVENTS = [
+    other_clients,
+    rolling_upgrade,
+    delete_one_pod,
+    delete_all_pods,
+    lose_volumes,
+    scale,
+    reject_unsafe_changes,
+    roll_back_with_peer_secret,
+    lose_all_nameservers,
+]

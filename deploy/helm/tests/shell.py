@@ -1,0 +1,56 @@
+"""Runs commands and waits for conditions."""
+
+import json
+import subprocess
+import time
+from collections.abc import Callable
+from typing import Any
+
+POLL_INTERVAL_SECONDS = 1
+
+
+class CommandError(Exception):
+    """A command exited with an error. The message contains its output."""
+
+
+def run(*command: object, stdin: str = "") -> str:
+    """Returns the standard output of a command that must succeed."""
+    words = [str(word) for word in command]
+    result = subprocess.run(words, input=stdin, capture_output=True, text=True, check=False)
+    if result.returncode != 0:
+        raise CommandError(f"{' '.join(words)} exited with {result.returncode}:\n{result.stdout}{result.stderr}")
+    return result.stdout
+
+
+def expect_error(text: str, action: Callable[[], object]) -> None:
+    """Checks that the action's command fails, and that its output contains the text."""
+    try:
+        action()
+    except CommandError as error:
+        assert text in str(error).partition("\n")[2], f"expected {text!r} in: {error}"
+    else:
+        raise AssertionError(f"the command succeeded, but should have failed with {text!r}")
+
+
+def wait_until(description: str, condition: Callable[[], object], timeout_seconds: int = 300) -> None:
+    """Polls until the condition is true. A failed command or connection counts as false."""
+    deadline = time.monotonic() + timeout_seconds
+    while True:
+        try:
+            if outcome := condition():
+                return
+        except (CommandError, OSError) as error:
+            outcome = error
+        if time.monotonic() > deadline:
+            raise TimeoutError(f"waited {timeout_seconds} s until {description}; the last result was: {outcome}")
+        time.sleep(POLL_INTERVAL_SECONDS)
+
+
+def apply(*objects: dict[str, Any]) -> None:
+    """Creates or updates Kubernetes objects."""
+    run("kubectl", "apply", "--filename=-", stdin=json.dumps({"apiVersion": "v1", "kind": "List", "items": objects}))
+
+
+def manifest(kind: str, name: str, namespace: str = "default", **fields: Any) -> dict[str, Any]:
+    """Returns an object of the core API group. Kubernetes ignores the namespace of cluster-scoped kinds."""
+    return {"apiVersion": "v1", "kind": kind, "metadata": {"name": name, "namespace": namespace}, **fields}
