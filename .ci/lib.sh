@@ -139,9 +139,13 @@ need_package_tools() {
     need_debian_for deploy/package/test deploy/container/test
 }
 
-# test_image [--long]: builds the image on the Debian root of the package test, which saves making a second root.
-test_image() {
+# with_package_root COMMAND...: runs a test that builds the image. It uses the Debian root of the package test, which
+# saves making a second root.
+with_package_root() {
     local root
     root=$(as_root deploy/package/root systemd curl python3-venv)
-    as_root env "BASE_ROOT=$root" deploy/container/test "$@"
+    as_root env "BASE_ROOT=$root" "$@"
 }
+
+# test_image [--long]
+test_image() { with_package_root deploy/container/test "$@"; }

@@ -1,12 +1,14 @@
 # shellcheck shell=bash
-# The packages tier: builds, installs and runs the Debian package, the wheel and the image.
+# The packages tier: builds, installs and runs the Debian package, the wheel, the image and the Helm chart.
 source .ci/lib.sh
 need_rust clippy
 need_package_tools
+need_debian_for deploy/helm/test
 
 step compiling
 build_debug
 
 part as_root deploy/package/test
 part test_image
+part with_package_root deploy/helm/test
 check_parts
