@@ -19,7 +19,7 @@ jobs:
           - { tier: default, timeout: 40, depth: 1, options: "" }
           - { tier: drills, timeout: 120, depth: 0, options: "" }
           - { tier: clients, timeout: 40, depth: 1, options: "" }
-          - { tier: packages, timeout: 60, depth: 1, options: --privileged }
+          - { tier: packages, timeout: 80, depth: 1, options: --privileged }
     runs-on: ubuntu-24.04
     timeout-minutes: ${{ matrix.timeout }}
     # The tiers install packages of Debian 12.
@@ -32,4 +32,10 @@ jobs:
           fetch-depth: ${{ matrix.depth }}
           persist-credentials: false
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      # The test of the Helm chart installs Kubernetes and Helm with micromamba.
+      - if: matrix.tier == 'packages'
+        uses: mamba-org/setup-micromamba@v2
+        with:
+          micromamba-version: 2.9.0-0
+          init-shell: none
       - run: .ci/run ${{ matrix.tier }}
