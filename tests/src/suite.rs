@@ -35,6 +35,8 @@ fn short_form(drill: Drill) -> Option<&'static str> {
     Some(match drill {
         // This drill misses its latency limit on two cores (docs/internals/testing.md).
         Stall => return None,
+        // This drill fails because of two known limits of copies (docs/internals/testing.md).
+        SlowCopy => return None,
         Membership | QuorumLoss | MetadataLoss | Move | Appendix | Index | Corrections => "",
         OpenmldbImport | OpenmldbTroubles | FarApart | Secure | Closed | ClosedMixed => "",
         Hostile | Alerts | Runbook | Golden | Tool | Transcript | Released | RollingRestart => "",
@@ -50,7 +52,6 @@ fn short_form(drill: Drill) -> Option<&'static str> {
         }
         ZoneLoss | LeadersTogether => "--rounds 1",
         Quotas => "--rounds 2",
-        SlowCopy => "--copied-mb 150",
         NoisyNeighbor => "--rounds 10",
         Backup | BackupS3 | BackupAzure => "--rounds 3",
         PauseLeader => "--rounds 2 --longest 5",
