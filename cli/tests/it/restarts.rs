@@ -94,6 +94,8 @@ fn the_leading_nameserver_hands_over_before_it_stops() {
             &dir,
             "--bootstrap",
             "--log=info",
+            // Long timeouts keep a busy machine from causing an election during the test.
+            "--nameserver_round_trip_ms=200",
         ])
     };
     let mut servers: Vec<Server> = endpoints.iter().map(start).collect();
