@@ -8,13 +8,28 @@ use super::cluster::{Cluster, rows, wait_until};
 /// The controller needs planning passes to finish an operation. The second operation starts after the pass that follows the
 /// first one, in which the controller had no other work.
 fn wait_for_planning(cluster: &Cluster, table: &str) {
-    for finished in 1..=2 {
-        cluster.command(&format!("makesnapshot {table} 0"));
-        wait_until("the snapshot operation is done", || {
-            let operations = rows(&cluster.command(&format!("showopstatus {table}")));
-            let snapshots = operations.iter().filter(|op| op["op_type"] == "kMakeSnapshotOP");
-            snapshots.filter(|op| op["status"] == "kDone").count() == finished
-        });
+    let finished = || {
+        let operations = rows(&cluster.command(&format!("showopstatus {table}")));
+        let snapshots = operations.iter().filter(|op| op["op_type"] == "kMakeSnapshotOP");
+        snapshots.filter(|op| op["status"] == "kDone").count()
+    };
+    for _ in 0..2 {
+        let before = finished();
+        let command = format!("--cmd=makesnapshot {table} 0");
+        let outcome = cluster.try_stela(&[
+            "ns-client",
+            "--strict_exit",
+            "--zk_session_timeout=30000",
+            &command,
+        ]);
+        assert_eq!(
+            outcome.status,
+            0,
+            "{outcome:?}\n{}\n{}",
+            cluster.command("showtablet").out,
+            cluster.command("showopstatus").out
+        );
+        wait_until("the snapshot operation is done", || finished() == before + 1);
     }
 }
 
@@ -49,6 +64,8 @@ pub fn auto_balance() {
     cluster.add_tablet();
     cluster.command("create control 0 1 1");
     cluster.command("put control k 1 v");
+    // The jump of the clock would expire the timeout of anything that the nameserver still expects from the new tablet.
+    wait_for_planning(&cluster, "control");
     clock::advance(&mut cluster.nameserver, clock::SETTLE_TIME);
     wait_for_planning(&cluster, "control");
     let operations = rows(&cluster.command("showopstatus t"));
