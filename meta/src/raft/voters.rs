@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::channels::Lane;
 use super::error::{NotLeading, REQUEST_TIMEOUT};
+use super::membership::Leadership;
 use super::node::RaftNode;
 use super::types::{Peer, Raft};
 
@@ -32,6 +33,9 @@ const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(4);
 const VOTER_RESPONSE_TIMEOUT: Duration = Duration::from_millis(800);
 /// The delay between attempts to be elected. The others reject votes until the leader's lease expires.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// By this time the leader's lease has expired. An attempt that still fails was probably too short for a busy machine, so
+/// the delay doubles from then on.
+const RETRY_BACKOFF_AFTER: Duration = Duration::from_millis(450);
 
 /// The status of a Raft member, as the leader sees it.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -348,20 +352,26 @@ impl RaftNode {
         }
     }
 
-    /// Stands for election repeatedly until this nameserver is the leader or the transfer times out. Returns whether it
-    /// is the leader.
+    /// Stands for election repeatedly until a leader is elected or the transfer times out. Returns whether this
+    /// nameserver is the leader.
     pub(super) async fn take_lead(&self) -> bool {
-        let deadline = Instant::now() + self.channels().scale_timeout(LEADERSHIP_TRANSFER_TIMEOUT);
-        // Votes that arrive after the next attempt has started are ignored, so the delay must cover a round trip.
-        let retry_delay = self.channels().scale_timeout(RETRY_DELAY);
+        let started = Instant::now();
+        let scale = |timeout| self.channels().scale_timeout(timeout);
         let Some(member) = self.member() else { return false };
         let mut leadership = self.leadership();
-        while Instant::now() < deadline {
+        let old_term = leadership.borrow().term;
+        let is_decided = |l: &Leadership| l.here || (l.leader.is_some() && l.term > old_term);
+        // Votes that arrive after the next attempt has started are ignored, so the delay must cover a round trip.
+        let mut retry_delay = scale(RETRY_DELAY);
+        while started.elapsed() < scale(LEADERSHIP_TRANSFER_TIMEOUT) {
             if member.raft.trigger().elect().await.is_err() {
                 return false;
             }
-            if let Ok(Ok(_)) = timeout(retry_delay, leadership.wait_for(|l| l.here)).await {
-                return true;
+            if let Ok(Ok(decided)) = timeout(retry_delay, leadership.wait_for(is_decided)).await {
+                return decided.here;
+            }
+            if started.elapsed() > scale(RETRY_BACKOFF_AFTER) {
+                retry_delay *= 2;
             }
         }
         false
