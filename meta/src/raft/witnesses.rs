@@ -326,7 +326,9 @@ impl RaftNode {
 
     /// Publishes why no leader can be elected, and logs each distinct reason once.
     fn report_objection(&self, objection: Option<Objection>) {
-        let has_leader = self.leadership().borrow().leader.is_some();
+        // A leader that the other nameservers know will send the missing entries once it reaches this one.
+        let has_leader = self.leadership().borrow().leader.is_some()
+            || self.witnesses().evidence.lock().leader_reported;
         let Some(Objection::MissingEntry(index, who)) = objection.filter(|_| !has_leader) else {
             return self.end_waiting();
         };
