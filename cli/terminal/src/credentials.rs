@@ -31,7 +31,8 @@ const SENSITIVE_FLAGS: [&str; 2] = ["password", "token"];
 /// The description of these flags, which is appended to the help of each command.
 pub const HELP: &str = "\
 For a cluster with users: --user NAME --password_file FILE, or --token_file FILE. With TLS: --tls_ca FILE, or system; \
-and --tls_cert FILE --tls_key FILE for a certificate of your own. The environment works too, as STELA_USER.";
+and --tls_cert FILE --tls_key FILE for a certificate of your own. The environment works too, as STELA_USER. \
+--peer_secrets FILE authenticates as a server.";
 
 /// Reads the flags and installs them as the credentials of this process. `get` returns the value of a flag, or an empty
 /// string if it was not given.
