@@ -1,9 +1,9 @@
 //! The state of a replica on a tablet: its core, its apply progress, and the callers that wait for its writes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::DerefMut;
 
-use stela_replica::message::{Conn, ToLeader};
+use stela_replica::message::{Conn, ToFollower, ToLeader};
 use stela_types::ids::{Epoch, Offset};
 use stela_types::position::Position;
 use stela_types::schema::Options;
@@ -146,9 +146,9 @@ pub struct ReplicaState<C, W> {
     pub uncleans: u64,
     /// The last epoch in which the replica served as leader, and the end of its log at that election (R10).
     pub served: Option<(Epoch, Offset)>,
-    /// The connections on which `Hello` has been sent without a later `Left`. A permit granted on them covers this
-    /// replica (R11).
-    greeted: BTreeSet<Conn>,
+    /// The connections on which a granted permit may cover this replica (R11), with the nonce of the last `Hello`. That
+    /// ends when the replica sends `Left`, or when the leader replies that it needs a snapshot.
+    greeted: BTreeMap<Conn, u64>,
     /// The entry that cannot be applied until a nameserver sends the definition of its index.
     blocked_at: Offset,
     /// The last entry that should be applied.
@@ -171,7 +171,7 @@ impl<C: Core, W: Waiter> ReplicaState<C, W> {
             joined: Epoch(0),
             uncleans: 0,
             served: None,
-            greeted: BTreeSet::new(),
+            greeted: BTreeMap::new(),
             blocked_at: Offset(0),
             committed: Offset(0),
             acknowledged: Offset(0),
@@ -261,9 +261,19 @@ impl<C: Core, W: Waiter> ReplicaState<C, W> {
     /// Records a message that was sent to the leader on `conn`.
     pub(crate) fn record_sent(&mut self, conn: Conn, message: &ToLeader) {
         match message {
-            ToLeader::Hello { .. } => _ = self.greeted.insert(conn),
+            ToLeader::Hello { nonce, .. } => _ = self.greeted.insert(conn, *nonce),
             ToLeader::Left { .. } => _ = self.greeted.remove(&conn),
             ToLeader::Ack { epoch, .. } => self.mark_joined(*epoch),
+        }
+    }
+
+    /// Records a message from the leader on `conn`. A leader that replies with `NeedSnapshot` does not count the replica
+    /// as joined until its next `Hello`, so the stream can stay open while the snapshot is installed.
+    pub(crate) fn record_received(&mut self, conn: Conn, message: &ToFollower) {
+        if let ToFollower::NeedSnapshot { nonce, .. } = message
+            && self.greeted.get(&conn) == Some(nonce)
+        {
+            self.greeted.remove(&conn);
         }
     }
 
@@ -287,6 +297,6 @@ impl<C: Core, W: Waiter> ReplicaState<C, W> {
 
     /// Removes and returns the connections on which a granted permit covers this replica.
     pub(crate) fn take_greeted(&mut self) -> BTreeSet<Conn> {
-        std::mem::take(&mut self.greeted)
+        std::mem::take(&mut self.greeted).into_keys().collect()
     }
 }

@@ -73,6 +73,9 @@ pub fn handle_leader_messages<H: Host>(
             // the nameserver has sent the definition.
             continue;
         }
+        if let Some(replica) = shard.partitions.get_mut(&key) {
+            replica.record_received(conn, &message);
+        }
         step(host, key, Input::FromLeader { conn, peer, incarnation, message }, &entries);
     }
 }
