@@ -116,6 +116,7 @@ impl FollowerOutbox {
             commits: self.commits.into_values().collect(),
             asked_at: self.asked_at,
             level: level.0,
+            fragment: None,
         }
     }
 }

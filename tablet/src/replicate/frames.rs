@@ -9,6 +9,7 @@ use std::pin::Pin;
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 
+use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{FutureExt as _, Stream};
 use stela_common::log::{self, Position, RecordRef};
@@ -16,13 +17,18 @@ use stela_proto::replication as pb;
 use stela_replica::message::Conn;
 use stela_shard::outbox::FollowerOutbox;
 use stela_shard::restart::quarantine;
+use stela_types::level::Level;
 
 use super::MAX_FRAME_BYTES;
+use super::fragments::SentPrefix;
 use super::runs::{PendingRun, RunScheduler, Selection};
 use crate::batch_queue::{BatchQueue, BatchReceiver};
 use crate::node::Node;
 use crate::replica::entries::EntryReadError;
 use crate::transfer::{CopiedBytes, CopyThrottle};
+
+/// The first format level at which followers reassemble fragments.
+const FRAGMENT_LEVEL: Level = Level(4);
 
 /// The outgoing messages of a stream. Each message is built, and its records are read, only when the transport polls
 /// for it.
@@ -38,6 +44,7 @@ pub struct FrameStream {
     throttle: Arc<CopyThrottle>,
     /// The wait for the throttle's next allowance.
     allowance: Option<BoxFuture<'static, usize>>,
+    prefix: Option<SentPrefix>,
 }
 
 impl FrameStream {
@@ -50,14 +57,27 @@ impl FrameStream {
     ) -> Self {
         let shards = queues.iter().map(|queue| (queue.stream(), RunScheduler::default())).collect();
         let node = Arc::downgrade(node);
-        Self { node, conn, shards, first: 0, last_copied: 0, throttle, allowance: None }
+        Self {
+            node,
+            conn,
+            shards,
+            first: 0,
+            last_copied: 0,
+            throttle,
+            allowance: None,
+            prefix: None,
+        }
     }
 
     /// Returns the next shard with a backlog and the bytes that it may copy, if the throttle allows any.
     fn poll_allowance(&mut self, cx: &mut Context<'_>) -> Option<(usize, usize)> {
         let count = self.shards.len();
         let mut order = (1..=count).map(|step| (self.last_copied + step) % count);
-        let shard = order.find(|at| self.shards[*at].1.has_backlog())?;
+        let shard = if self.shards[self.last_copied].1.continues(self.prefix) {
+            self.last_copied
+        } else {
+            order.find(|at| self.shards[*at].1.has_backlog())?
+        };
         let allowance = self.allowance.get_or_insert_with(|| {
             let throttle = self.throttle.clone();
             async move { throttle.next_chunk_size().await }.boxed()
@@ -83,6 +103,9 @@ impl Stream for FrameStream {
                 runs: Vec::new(),
                 capacity_left: MAX_FRAME_BYTES,
                 copied: CopiedBytes::default(),
+                may_fragment: node.level() >= FRAGMENT_LEVEL,
+                prefix: &mut this.prefix,
+                fragment: None,
             };
             let (mut batch, mut idle) = (FollowerOutbox::default(), true);
             let shards = this.shards.len();
@@ -114,8 +137,13 @@ impl Stream for FrameStream {
             }
             this.throttle.on_sent(selection.copied);
             let runs = encode_runs(&node, selection.runs);
-            if !runs.is_empty() || !batch.is_empty() {
-                return Poll::Ready(Some(batch.into_message(runs, node.level())));
+            let fragment = selection.fragment.map(|(record, range)| pb::Fragment {
+                offset: range.start as u32,
+                data: record.raw()[range].to_vec().into(),
+            });
+            if !runs.is_empty() || !batch.is_empty() || fragment.is_some() {
+                let message = batch.into_message(runs, node.level());
+                return Poll::Ready(Some(pb::ToFollower { fragment, ..message }));
             }
         }
     }
@@ -147,7 +175,10 @@ fn encode_runs(node: &Node, pending: Vec<PendingRun>) -> Vec<pb::Run> {
         });
         match copied {
             Ok(raw) if raw.is_empty() => {}
-            Ok(raw) => runs.push(pb::Run { records: raw.into(), ..run }),
+            Ok(raw) => {
+                let records = Bytes::from(raw).slice(run.prefix_bytes as usize..);
+                runs.push(pb::Run { records, ..run });
+            }
             // A retry would hit the same corruption, so this replica is quarantined and another one has to lead.
             Err(e) => {
                 let reason = format!("entries needed by a follower cannot be read: {e}");

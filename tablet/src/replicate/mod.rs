@@ -6,6 +6,7 @@
 //! All pending messages in one direction are sent together, so batching across partitions and writes happens
 //! automatically.
 
+mod fragments;
 mod frames;
 mod link;
 mod receive;

@@ -23,6 +23,7 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 use tonic::{Status, Streaming};
 
 use super::STREAM_IDLE_TIMEOUT;
+use super::fragments::Reassembler;
 use super::link::Link;
 use crate::batch_queue::BatchQueue;
 use crate::node::{Incoming, Node, ReceivedRecord};
@@ -111,7 +112,8 @@ impl<Frames: Stream<Item = Result<pb::ToFollower, Status>> + Unpin> FollowerStre
     async fn run(mut self) {
         let ConnectionGuard { node, conn, peer } = &self.open;
         let (mut logged_corrupt, mut next) = (BTreeSet::new(), self.first);
-        let mut idle_timer = interval(STREAM_IDLE_TIMEOUT / 4);
+        let mut fragments = Reassembler::default();
+        let mut idle_timer = interval(node.config.keep_alive);
         idle_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut stop = std::pin::pin!(node.stop.cancelled());
         loop {
@@ -119,7 +121,10 @@ impl<Frames: Stream<Item = Result<pb::ToFollower, Status>> + Unpin> FollowerStre
                 tracing::error!(%peer, error = %e, "the stream is closed");
                 return;
             }
-            if let Err(e) = handle_frame(node, *conn, *peer, next, &mut logged_corrupt) {
+            let handled = fragments
+                .receive(&mut next)
+                .and_then(|()| handle_frame(node, *conn, *peer, next, &mut logged_corrupt));
+            if let Err(e) = handled {
                 tracing::warn!(%peer, error = %e, "malformed frame: the stream is closed");
                 return;
             }

@@ -4,7 +4,7 @@
 //! partitions is a copy, which gets only the bytes that the [`CopyThrottle`] allows.
 
 use std::collections::BTreeSet;
-use std::ops::Bound;
+use std::ops::{Bound, Range};
 
 use stela_common::log::{Log, RecordRef};
 use stela_proto::replication as pb;
@@ -14,6 +14,7 @@ use stela_shard::outbox::ShipCursor;
 use stela_shard::shard::Shard;
 use stela_types::ids::{PartitionKey, TableId};
 
+use super::fragments::{Piece, SentPrefix, next_piece};
 use crate::replica::LocalReplica;
 use crate::replica::entries::EntryReadError;
 use crate::transfer::{CopiedBytes, CopyThrottle};
@@ -26,15 +27,13 @@ pub(super) struct PendingRun {
 }
 
 impl PendingRun {
-    /// Reads at least one record, and then as many as fit into `budget` bytes. Advances the cursor past them.
-    fn read(
-        log: &Log,
+    /// Creates the run for the records at the cursor, and advances the cursor past them.
+    fn new(
         key: PartitionKey,
         replica: &LocalReplica,
         cursor: &mut ShipCursor,
-        budget: usize,
+        records: Result<Vec<RecordRef>, EntryReadError>,
     ) -> Self {
-        let records = replica.entries.read(log, key, cursor.next, budget);
         let last = records.as_deref().unwrap_or_default().last();
         let run = cursor.run(key, &replica.core, last.map(|last| (last.offset(), last.epoch())));
         Self { key, run, records }
@@ -57,9 +56,47 @@ pub(super) struct Selection<'a> {
     pub(super) capacity_left: usize,
     /// The bytes of the other partitions.
     pub(super) copied: CopiedBytes,
+    /// Whether the follower can reassemble fragments.
+    pub(super) may_fragment: bool,
+    /// The record that is partly sent on this stream. Its partition gets every allowance until the record is complete.
+    pub(super) prefix: &'a mut Option<SentPrefix>,
+    /// The bytes of a record that the message carries as a fragment.
+    pub(super) fragment: Option<(RecordRef, Range<usize>)>,
 }
 
 impl Selection<'_> {
+    /// Reads the next records of a copy, and returns their run. If the first one exceeds the allowance, a fragment of it
+    /// is added to the message instead.
+    fn read_throttled(
+        &mut self,
+        (key, replica): (PartitionKey, &LocalReplica),
+        cursor: &mut ShipCursor,
+        allowance: usize,
+    ) -> Option<PendingRun> {
+        let prefix = self.prefix.take().filter(|prefix| prefix.key == key);
+        let records = replica.entries.read(self.log, key, cursor.next, allowance);
+        // A continuation is merged into the partition's earlier run, so it cannot omit a prefix.
+        let may_fragment = self.may_fragment && self.runs.iter().all(|run| run.key != key);
+        let first = records.as_deref().unwrap_or_default().first().filter(|_| may_fragment);
+        let Some(first) = first else {
+            return Some(PendingRun::new(key, replica, cursor, records));
+        };
+        let position = first.position();
+        match next_piece(prefix, (position, first.raw().len()), allowance) {
+            Piece::Fragment(range) => {
+                *self.prefix = Some(SentPrefix { key, position, bytes: range.end });
+                self.copied.throttled += range.len();
+                self.fragment = Some((first.clone(), range));
+                None
+            }
+            Piece::Rest { prefix_bytes } => {
+                let mut pending = PendingRun::new(key, replica, cursor, records);
+                pending.run.prefix_bytes = prefix_bytes as u32;
+                Some(pending)
+            }
+        }
+    }
+
     /// Adds a run, or appends its records to the run that the message already has for the partition.
     fn add_continuation(&mut self, run: PendingRun) {
         let earlier = self.runs.iter_mut().find(|earlier| earlier.key == run.key);
@@ -119,7 +156,8 @@ impl RunScheduler {
                 left.extend(is_in_sync.then_some(key));
                 continue;
             }
-            let run = PendingRun::read(selection.log, key, replica, cursor, budget);
+            let records = replica.entries.read(selection.log, key, cursor.next, budget);
+            let run = PendingRun::new(key, replica, cursor, records);
             let (entries, bytes) = run.size();
             if is_in_sync {
                 selection.capacity_left = selection.capacity_left.saturating_sub(bytes);
@@ -151,7 +189,7 @@ impl RunScheduler {
             return self.throttled.clear();
         };
         while allowance > 0
-            && let Some(key) = self.next_throttled()
+            && let Some(key) = self.next_throttled(*selection.prefix)
         {
             self.throttled.remove(&key);
             let (cursor, replica) = (outgoing.ships.get_mut(&key), shard.partitions.get(&key));
@@ -159,9 +197,13 @@ impl RunScheduler {
             else {
                 continue;
             };
-            let run = PendingRun::read(selection.log, key, replica, cursor, allowance);
+            let Some(run) = selection.read_throttled((key, replica), cursor, allowance) else {
+                self.throttled.insert(key);
+                return;
+            };
             let (entries, bytes) = run.size();
             cursor.backlog.on_throttled_run(entries, bytes);
+            let bytes = bytes - run.run.prefix_bytes as usize;
             selection.copied.throttled += bytes;
             allowance = allowance.saturating_sub(bytes);
             selection.add_continuation(run);
@@ -172,7 +214,15 @@ impl RunScheduler {
         }
     }
 
-    fn next_throttled(&self) -> Option<PartitionKey> {
+    /// Returns whether the partition with a partly sent record waits for the throttle.
+    pub(super) fn continues(&self, prefix: Option<SentPrefix>) -> bool {
+        prefix.is_some_and(|prefix| self.throttled.contains(&prefix.key))
+    }
+
+    fn next_throttled(&self, prefix: Option<SentPrefix>) -> Option<PartitionKey> {
+        if self.continues(prefix) {
+            return prefix.map(|prefix| prefix.key);
+        }
         let after = self.last_copied.map_or(Bound::Unbounded, Bound::Excluded);
         self.throttled.range((after, Bound::Unbounded)).next().or(self.throttled.first()).copied()
     }
