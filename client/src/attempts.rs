@@ -8,6 +8,7 @@ use tokio::sync::watch;
 
 use super::follower_reads::ReplicaChooser;
 use super::link::{CallFailure, Deadline, Link};
+use super::routing::Route;
 use super::{Shared, TableHandle};
 use stela_types::code::{Code, Refusal};
 
@@ -15,6 +16,9 @@ use stela_types::code::{Code, Refusal};
 /// arrives in time.
 const INITIAL_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(8);
+/// The shortest interval between route refreshes while a tablet is silent. The interval grows with the silence, so that
+/// long queries cause few refreshes.
+const MIN_ROUTE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long access denials are retried. New users and secrets reach every server within this time.
 pub(super) const DENIAL_RETRY_PERIOD: Duration = Duration::from_secs(1);
 
@@ -61,6 +65,8 @@ pub(super) struct Attempts<'a> {
     pid: u32,
     deadline: Instant,
     attempt_timeout: Duration,
+    /// Whether the server may hold the request, so that its silence is no sign of a failure.
+    is_long_poll: bool,
     tries: u32,
     /// Redirects followed since the last pause.
     redirects: u32,
@@ -69,6 +75,8 @@ pub(super) struct Attempts<'a> {
     /// When the current series of access denials started.
     denied_since: Option<Instant>,
     route_changes: watch::Receiver<u64>,
+    /// The route from which the last target was chosen.
+    route: Option<Arc<Route>>,
     /// The error of the last attempt, or `None` if no attempt was made.
     last_error: Option<Refusal>,
 }
@@ -86,11 +94,13 @@ impl<'a> Attempts<'a> {
             pid,
             deadline,
             attempt_timeout: INITIAL_ATTEMPT_TIMEOUT,
+            is_long_poll: false,
             tries: 0,
             redirects: 0,
             unanswered: 0,
             denied_since: None,
             route_changes: table.routes.changes(),
+            route: None,
             last_error: None,
         }
     }
@@ -98,12 +108,13 @@ impl<'a> Attempts<'a> {
     /// Extends the attempt timeout by `wait`, for requests that the server may hold that long.
     pub(super) fn extend_timeout(&mut self, wait: Duration) {
         self.attempt_timeout += wait;
+        self.is_long_poll = !wait.is_zero();
     }
 
     /// Returns the replica and the epoch for the next attempt of a request to the leader.
     pub(super) fn target(&mut self) -> Option<(Arc<Link>, u64)> {
         self.route_changes.mark_unchanged();
-        let route = self.table.routes.route(self.pid);
+        let route = self.route.insert(self.table.routes.route(self.pid));
         // After two unanswered attempts with no nameserver reachable, try the other replicas, which may know the
         // leader.
         if self.unanswered > 1
@@ -124,7 +135,7 @@ impl<'a> Attempts<'a> {
         chooser: Option<&mut ReplicaChooser>,
     ) -> Option<(Arc<Link>, u64)> {
         self.route_changes.mark_unchanged();
-        let route = self.table.routes.route(self.pid);
+        let route = self.route.insert(self.table.routes.route(self.pid));
         let replica = match chooser {
             Some(chooser) => chooser.choose(&route.replicas),
             None => route.replicas.get(tries % route.replicas.len().max(1)).map(|r| r.link.clone()),
@@ -132,7 +143,7 @@ impl<'a> Attempts<'a> {
         replica.or_else(|| route.leader.clone()).map(|link| (link, 0))
     }
 
-    /// Makes one attempt.
+    /// Makes one attempt. It ends early if the tablet falls silent and the nameservers replace it.
     pub(super) async fn attempt(
         &mut self,
         link: &Arc<Link>,
@@ -142,7 +153,24 @@ impl<'a> Attempts<'a> {
         let driver = &self.shared.driver;
         let at = (Instant::now() + self.attempt_timeout).min(self.deadline);
         let deadline = Deadline { at, limit: self.deadline };
-        link.call(driver.handle(), driver.cluster(), kind, size, deadline).await
+        let until_replaced = || Box::pin(self.wait_until_replaced(link.endpoint())) as _;
+        link.call(driver.handle(), driver.cluster(), (kind, size), deadline, until_replaced).await
+    }
+
+    /// Polls the route until the replica at `endpoint` has left the in-sync set, or has lost the leadership that it had.
+    async fn wait_until_replaced(&self, endpoint: &str) {
+        let (routes, started) = (&self.table.routes, Instant::now());
+        let mut changes = routes.changes();
+        let Some(before) = &self.route else { return std::future::pending().await };
+        while !routes.route(self.pid).replaces(before, endpoint) {
+            if self.is_long_poll {
+                let _ = changes.changed().await;
+                continue;
+            }
+            let interval = MIN_ROUTE_POLL_INTERVAL.max(started.elapsed() / 8);
+            routes.refresh_if_older(self.shared, interval);
+            self.shared.driver.timeout_at(Instant::now() + interval, changes.changed()).await;
+        }
     }
 
     /// Returns the retry action for an error code. `index` is the index that the request reads, or `None` for a write

@@ -17,15 +17,18 @@ use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use futures::Stream;
+use futures::future::{self, BoxFuture, Either};
 use parking_lot::Mutex;
 use stela_proto::tablet::{
-    Answer, Call, IdentityRequest, SessionFrame, answer, call, tablet_client::TabletClient,
+    Answer, Call, IdentityRequest, SessionAnswer, SessionFrame, answer, call,
+    tablet_client::TabletClient,
 };
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
+use tonic::Streaming;
 use tonic::transport::Endpoint;
 
-use super::secure::Security;
+use super::secure::{Channel, Security};
 
 /// The maximum message size in either direction.
 pub(super) const MAX_MESSAGE_BYTES: usize = 64 << 20;
@@ -63,6 +66,8 @@ impl Upload {
 
 /// How often calls are checked for expired deadlines.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(50);
+/// A call is stalled once nothing has arrived from the tablet for this many sweeps while the call was pending.
+const STALLED_AFTER_SWEEPS: u8 = 4;
 const HTTP2_WINDOW_BYTES: u32 = 4 << 20;
 
 /// The time at which a call fails without a response.
@@ -91,6 +96,13 @@ pub(super) struct CallFailure {
 }
 
 type Reply = Result<answer::Kind, CallFailure>;
+
+/// What a waiting caller is woken for. Reporting stalls this way saves a timer for every call.
+enum CallEvent {
+    Completed(Reply),
+    /// The tablet is silent. The reply will arrive on the new channel.
+    Stalled(oneshot::Receiver<CallEvent>),
+}
 
 /// The link to one tablet.
 pub(super) struct Link {
@@ -124,17 +136,30 @@ struct QueuedCall {
 
 struct Waiter {
     deadline: Deadline,
-    answer: oneshot::Sender<Reply>,
+    answer: oneshot::Sender<CallEvent>,
+    /// The number of consecutive sweeps without a message from the tablet.
+    silent_sweeps: u8,
 }
 
 impl Waiter {
+    fn complete(self, reply: Reply) {
+        let _ = self.answer.send(CallEvent::Completed(reply));
+    }
+
     fn fail(self, sent: bool, text: &str) {
-        let _ = self.answer.send(Err(CallFailure { sent, denied: false, text: text.to_owned() }));
+        self.complete(Err(CallFailure { sent, denied: false, text: text.to_owned() }));
     }
 
     fn deny(self, text: &str) {
-        let _ =
-            self.answer.send(Err(CallFailure { sent: false, denied: true, text: text.to_owned() }));
+        self.complete(Err(CallFailure { sent: false, denied: true, text: text.to_owned() }));
+    }
+
+    fn on_sweep(&mut self, is_silent: bool) {
+        self.silent_sweeps = if is_silent { self.silent_sweeps.saturating_add(1) } else { 0 };
+        if self.silent_sweeps == STALLED_AFTER_SWEEPS {
+            let (answer, reply) = oneshot::channel();
+            let _ = std::mem::replace(&mut self.answer, answer).send(CallEvent::Stalled(reply));
+        }
     }
 }
 
@@ -181,21 +206,65 @@ impl Link {
     }
 
     /// Sends a call and waits for the response. The caller must check that the response is of the right kind.
-    pub(super) async fn call(
+    ///
+    /// If the tablet falls silent, `until_replaced` is called. The call is abandoned once the returned future completes.
+    pub(super) async fn call<'a>(
         self: &Arc<Self>,
         runtime: &Handle,
         cluster: &str,
-        kind: call::Kind,
-        size: usize,
+        (kind, size): (call::Kind, usize),
         deadline: impl Into<Deadline>,
+        until_replaced: impl FnOnce() -> BoxFuture<'a, ()>,
     ) -> Reply {
-        let (id, reply) = self.enqueue(runtime, cluster, kind, size, deadline.into());
+        let (id, event) = self.enqueue(runtime, cluster, kind, size, deadline.into());
         let mut forget = CancelGuard(Some((self, id)));
-        let reply = reply.await;
+        let reply = match event.await {
+            Ok(CallEvent::Completed(reply)) => reply,
+            Ok(CallEvent::Stalled(event)) => {
+                Box::pin(self.wait_or_abandon(id, event, until_replaced())).await
+            }
+            Err(_) => Err(closed_client_error()),
+        };
         forget.0 = None;
-        reply.unwrap_or_else(|_| {
-            Err(CallFailure { sent: true, denied: false, text: "the client is closed".into() })
-        })
+        reply
+    }
+
+    /// Waits for the reply to a stalled call, and fails the call once `replaced` completes.
+    async fn wait_or_abandon(
+        &self,
+        id: u64,
+        mut event: oneshot::Receiver<CallEvent>,
+        replaced: BoxFuture<'_, ()>,
+    ) -> Reply {
+        let reply = std::pin::pin!(async move {
+            loop {
+                match event.await {
+                    Ok(CallEvent::Completed(reply)) => return reply,
+                    Ok(CallEvent::Stalled(next)) => event = next,
+                    Err(_) => return Err(closed_client_error()),
+                }
+            }
+        });
+        match future::select(reply, replaced).await {
+            Either::Left((reply, _)) => reply,
+            Either::Right(((), reply)) => {
+                self.abandon(id);
+                reply.await
+            }
+        }
+    }
+
+    /// Fails a call, unless it has already completed.
+    fn abandon(&self, id: u64) {
+        let text = format!("{} does not answer", self.endpoint);
+        let mut state = self.state.lock();
+        if let Some(waiting) = state.sent.remove(&id) {
+            waiting.fail(true, &text);
+        } else if let Some(at) = state.queue.iter().position(|queued| queued.call.id == id)
+            && let Some(queued) = state.queue.remove(at)
+        {
+            queued.waiting.fail(false, &text);
+        }
     }
 
     /// Queues a call, connecting first if necessary. Returns the call's id and the receiver for its response.
@@ -206,13 +275,13 @@ impl Link {
         kind: call::Kind,
         size: usize,
         deadline: Deadline,
-    ) -> (u64, oneshot::Receiver<Reply>) {
+    ) -> (u64, oneshot::Receiver<CallEvent>) {
         let id = self.next_call_id.fetch_add(1, Ordering::Relaxed);
         let (answer, reply) = oneshot::channel();
         let queued = QueuedCall {
             call: Call { id, kind: Some(kind) },
             size,
-            waiting: Waiter { deadline, answer },
+            waiting: Waiter { deadline, answer, silent_sweeps: 0 },
         };
         let (connect, waker) = {
             let mut state = self.state.lock();
@@ -255,11 +324,13 @@ impl Link {
         }
     }
 
-    async fn serve(
+    /// Connects and opens the session. Returns the responses, and counts the received bytes in `received`.
+    async fn open_session(
         self: &Arc<Self>,
         generation: u64,
         cluster: &str,
-    ) -> Result<(), ConnectionFailure> {
+        received: Arc<AtomicU64>,
+    ) -> Result<(TabletClient<Channel>, Streaming<SessionAnswer>), ConnectionFailure> {
         let endpoint = Endpoint::from_shared(format!("http://{}", self.endpoint))
             .map_err(|e| root_cause(&e))?
             .connect_timeout(CONNECT_TIMEOUT)
@@ -269,9 +340,7 @@ impl Link {
             .keep_alive_while_idle(true)
             .initial_stream_window_size(HTTP2_WINDOW_BYTES)
             .initial_connection_window_size(HTTP2_WINDOW_BYTES);
-        let received = Arc::new(AtomicU64::new(0));
-        let channel =
-            self.security.connect_counting(&endpoint, self.source, received.clone()).await;
+        let channel = self.security.connect_counting(&endpoint, self.source, received).await;
         let channel = channel.map_err(|e| root_cause(&e))?;
         let mut client = TabletClient::new(channel)
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
@@ -295,10 +364,25 @@ impl Link {
         }
         let mut frames = tonic::Request::new(Frames { link: self.clone(), generation });
         frames.metadata_mut().insert(stela_proto::PROGRESS_HEADER, 1.into());
-        let mut answers =
-            with_handshake_timeout("session", client.session(frames)).await?.into_inner();
+        let answers = with_handshake_timeout("session", client.session(frames)).await?;
+        Ok((client, answers.into_inner()))
+    }
+
+    async fn serve(
+        self: &Arc<Self>,
+        generation: u64,
+        cluster: &str,
+    ) -> Result<(), ConnectionFailure> {
+        let received = Arc::new(AtomicU64::new(0));
         let mut sweep = tokio::time::interval(SWEEP_INTERVAL);
         sweep.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut opening = std::pin::pin!(self.open_session(generation, cluster, received.clone()));
+        let (_client, mut answers) = loop {
+            tokio::select! {
+                session = &mut opening => break session?,
+                _ = sweep.tick() => self.report_stalled_calls(true),
+            }
+        };
         // Count silence in sweeps rather than elapsed time, so that a suspended process first reads what arrived in the
         // meantime.
         let (mut seen, mut silence, mut has_frame) = (0, Duration::ZERO, false);
@@ -330,6 +414,7 @@ impl Link {
                         self.extend_deadlines(TRANSFER_GRACE);
                     }
                     self.expire_calls();
+                    self.report_stalled_calls(arrived == 0);
                 }
             }
         }
@@ -364,8 +449,14 @@ impl Link {
         }
         drop(state);
         for (waiting, kind) in found {
-            let _ = waiting.answer.send(Ok(kind));
+            waiting.complete(Ok(kind));
         }
+    }
+
+    fn report_stalled_calls(&self, is_silent: bool) {
+        let state = &mut *self.state.lock();
+        let queued = state.queue.iter_mut().map(|queued| &mut queued.waiting);
+        state.sent.values_mut().chain(queued).for_each(|waiting| waiting.on_sweep(is_silent));
     }
 
     fn expire_calls(&self) {
@@ -385,6 +476,10 @@ impl Link {
             });
         }
     }
+}
+
+fn closed_client_error() -> CallFailure {
+    CallFailure { sent: true, denied: false, text: "the client is closed".into() }
 }
 
 /// Removes the call when its caller stops waiting.
@@ -498,7 +593,11 @@ mod tests {
         let at = Instant::now();
         let limit = at + TRANSFER_GRACE / 2;
         for id in [1, 2] {
-            let waiter = Waiter { deadline: Deadline { at, limit }, answer: oneshot::channel().0 };
+            let waiter = Waiter {
+                deadline: Deadline { at, limit },
+                answer: oneshot::channel().0,
+                silent_sweeps: 0,
+            };
             link.state.lock().sent.insert(id, waiter);
         }
         link.dispatch(vec![Answer { id: 1, kind: None }]);

@@ -61,6 +61,17 @@ pub(super) struct Route {
     pub(super) leaderless_reason: String,
 }
 
+impl Route {
+    /// Returns whether the replica at `endpoint` has lost the leadership or the in-sync status that it had in `before`.
+    pub(super) fn replaces(&self, before: &Self, endpoint: &str) -> bool {
+        let leads = |route: &Self| route.leader.as_ref().is_some_and(|l| l.endpoint() == endpoint);
+        let is_in_sync = |route: &Self| {
+            route.replicas.iter().any(|r| r.is_in_sync && r.link.endpoint() == endpoint)
+        };
+        !leads(self) && (leads(before) || (is_in_sync(before) && !is_in_sync(self)))
+    }
+}
+
 /// The routes of a table's partitions.
 pub(super) struct Routes {
     db: String,

@@ -137,6 +137,35 @@ async fn dead_leader_gives_rejection_and_silent_leader_unknown_outcome() {
     assert!(began.elapsed() < Duration::from_secs(10));
 }
 
+/// A long poll shows that no timeout is involved: its attempt outlasts the test.
+#[tokio::test]
+async fn pending_calls_leave_a_silent_leader_once_it_is_replaced() {
+    let (old, new) = (Tablet::start(|_| CallAction::Ignore), Tablet::start(|_| stored(2)));
+    let (client, table, nameserver) =
+        client(table_row(&[&old.endpoint], &[&old.endpoint]), TEST_TIMEOUT).await;
+    let mut attempts = crate::attempts::Attempts::new(
+        &client.0,
+        &table,
+        0,
+        std::time::Instant::now() + Duration::from_secs(3600),
+    );
+    attempts.extend_timeout(Duration::from_secs(3600));
+    let (link, _) = attempts.target().unwrap();
+    let long_poll = attempts.attempt(&link, pb::call::Kind::Get(pb::GetRequest::default()), 1);
+    let put = client.put(&table, vec![table.plain("k", "v", 1)]);
+    let replace_leader = async {
+        stela_test_support::until_async("both calls arrive", || old.calls.lock().len() >= 2).await;
+        let mut row = table_row(&[&new.endpoint], &[&old.endpoint, &new.endpoint]);
+        row.partitions[0].epoch = 2;
+        nameserver.metadata.lock().tables[0] = row;
+    };
+    let all = async { tokio::join!(long_poll, put, replace_leader) };
+    let (long_poll, put, ()) = tokio::time::timeout(TEST_TIMEOUT, all).await.unwrap();
+    assert!(long_poll.unwrap_err().sent);
+    assert_eq!(put.unwrap().parts[0].offset, 2);
+    assert_eq!(ids(&old)[0], ids(&new)[0], "the retry must keep its request id");
+}
+
 #[tokio::test]
 async fn a_new_leader_is_learned_from_the_nameservers() {
     let (old, new) = (Tablet::start(|_| stored(1)), Tablet::start(|_| stored(2)));
