@@ -50,6 +50,22 @@ final class FailoverTest {
         underLoad("pause", server, () -> cluster.signal(server, "STOP"), () -> cluster.signal(server, "CONT"));
     }
 
+    public void leavesAPausedServerBeforeTheAttemptTimeout() throws Exception {
+        String leader = createAndFindLeader("early");
+        String server = otherThan(leader);
+        var builder = Client.builder(server + "," + leader).timeout(Check.DEADLINE).attemptTimeout(Check.DEADLINE);
+        try (Client client = builder.connect()) {
+            var table = client.table("early", Reading.class);
+            cluster.signal(server, "STOP");
+            try {
+                table.putAll(Reading.range("key", 0, BATCH_ROWS));
+            } finally {
+                cluster.signal(server, "CONT");
+            }
+            Check.equal(BATCH_ROWS, table.all().list().size());
+        }
+    }
+
     private String otherThan(String leader) {
         return cluster.tablets.stream().filter(tablet -> !tablet.equals(leader)).findFirst().orElseThrow();
     }

@@ -70,7 +70,9 @@ final class FailoverTransport {
             URI server = addresses.get(current);
             try {
                 long attemptNanos = Math.min(attemptLimit, deadline - System.nanoTime());
-                JsonNode response = http.send(server, request, body, attemptNanos, deadline);
+                boolean mayEndEarly = attempt == 1 && request.idempotent() && addresses.size() > 1;
+                URI standby = mayEndEarly ? addresses.get((current + 1) % addresses.size()) : null;
+                JsonNode response = http.send(server, standby, request, body, attemptNanos, deadline);
                 hasResponded = true;
                 return response;
             } catch (AttemptFailure failure) {

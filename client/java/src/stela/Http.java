@@ -12,6 +12,7 @@ import java.net.http.HttpRequest;
 import java.net.http.HttpResponse;
 import java.time.Duration;
 import java.util.Set;
+import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ExecutionException;
 import java.util.concurrent.ExecutorService;
 import java.util.concurrent.Executors;
@@ -28,6 +29,8 @@ final class Http {
     private static final Duration CONNECT_TIMEOUT = Duration.ofSeconds(5);
     private static final int MAX_BODY_BYTES = 16 << 20;
     private static final int MAX_URL_BYTES = 65_000;
+    /** How long a response may take before the server is probed, and how long the probe may take. */
+    private static final long SILENCE_NANOS = TimeUnit.MILLISECONDS.toNanos(300);
     /** The retryable error codes. The OpenMLDB-compatible routes report them with HTTP status 200. */
     private static final Set<Integer> RETRYABLE_CODES = Set.of(174, 178, 300, 304, 1004);
 
@@ -83,9 +86,12 @@ final class Http {
 
     /**
      * Sends a request and waits up to {@code timeoutNanos} for the response. A read keeps waiting until {@code
-     * deadline}, a {@link System#nanoTime} value, as long as the server passes its readiness probes.
+     * deadline}, a {@link System#nanoTime} value, as long as the server passes its readiness probes. If {@code standby}
+     * is not null, the attempt ends early when that server responds and this one is silent.
      */
-    JsonNode send(URI server, Request request, byte[] bytes, long timeoutNanos, long deadline) throws AttemptFailure {
+    JsonNode send(URI server, URI standby, Request request, byte[] bytes, long timeoutNanos, long deadline)
+            throws AttemptFailure {
+        long timeoutAt = System.nanoTime() + timeoutNanos;
         RequestBody body = new RequestBody(bytes);
         var builder = HttpRequest.newBuilder(URI.create(server + request.target()))
                 .method(request.method(), body)
@@ -98,9 +104,12 @@ final class Http {
         }
         var response = client.sendAsync(builder.build(), HttpResponse.BodyHandlers.ofByteArray());
         try {
+            if (standby != null && timeoutNanos > 2 * SILENCE_NANOS) {
+                failIfSilent(server, standby, response, timeoutAt);
+            }
             // HttpRequest's own timeout is unsuitable, because it covers only the response headers.
             return parseResponse(server, request.isWrite()
-                    ? response.get(timeoutNanos, TimeUnit.NANOSECONDS)
+                    ? response.get(timeoutAt - System.nanoTime(), TimeUnit.NANOSECONDS)
                     : awaitWhileReady(server, response, timeoutNanos, deadline));
         } catch (ExecutionException e) {
             throw connectionFailure(server, body, e.getCause());
@@ -110,9 +119,45 @@ final class Http {
             Thread.currentThread().interrupt();
             throw noResponse(body, "interrupted while waiting for " + server, e);
         } finally {
-            if (!response.isDone()) {
-                response.cancel(true);
+            cancelIfPending(response);
+        }
+    }
+
+    /**
+     * Probes both servers if the response is late, and fails if the standby is ready well before this one responds. The
+     * comparison keeps a slow network or a pause of this process from being mistaken for a frozen server.
+     */
+    private void failIfSilent(URI server, URI standby, CompletableFuture<?> response, long timeoutAt)
+            throws ExecutionException, InterruptedException, TimeoutException {
+        if (isDoneWithin(response, SILENCE_NANOS)) {
+            return;
+        }
+        var own = probe(server, "/livez");
+        var other = probe(standby, "/readyz");
+        try {
+            var anyDone = CompletableFuture.anyOf(own, other, response).exceptionally(e -> null);
+            if (isDoneWithin(anyDone, timeoutAt - SILENCE_NANOS - System.nanoTime()) && hasPassed(other)
+                    && !own.isDone() && !isDoneWithin(response, SILENCE_NANOS) && !own.isDone()) {
+                throw new TimeoutException();
             }
+        } finally {
+            cancelIfPending(own);
+            cancelIfPending(other);
+        }
+    }
+
+    private CompletableFuture<HttpResponse<Void>> probe(URI server, String path) {
+        var request = HttpRequest.newBuilder(server.resolve(path)).build();
+        return client.sendAsync(request, HttpResponse.BodyHandlers.discarding());
+    }
+
+    private static boolean hasPassed(CompletableFuture<HttpResponse<Void>> probe) {
+        return probe.isDone() && !probe.isCompletedExceptionally() && probe.join().statusCode() == 200;
+    }
+
+    private static void cancelIfPending(Future<?> future) {
+        if (!future.isDone()) {
+            future.cancel(true);
         }
     }
 
@@ -123,19 +168,16 @@ final class Http {
             if (isDoneWithin(response, periodNanos / 2)) {
                 return response.get();
             }
-            var probe = client.sendAsync(
-                    HttpRequest.newBuilder(server.resolve("/readyz")).build(), HttpResponse.BodyHandlers.discarding());
+            var probe = probe(server, "/readyz");
             try {
                 if (isDoneWithin(response, periodNanos / 2)) {
                     return response.get();
                 }
-                if (!probe.isDone() || probe.isCompletedExceptionally() || probe.join().statusCode() != 200) {
+                if (!hasPassed(probe)) {
                     throw new TimeoutException();
                 }
             } finally {
-                if (!probe.isDone()) {
-                    probe.cancel(true);
-                }
+                cancelIfPending(probe);
             }
         }
         return response.get(deadline - System.nanoTime(), TimeUnit.NANOSECONDS);
