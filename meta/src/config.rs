@@ -34,6 +34,9 @@ pub struct Config {
     pub lease_ms: u64,
     /// The interval at which tablets send heartbeats, in ms.
     pub heartbeat_ms: u64,
+    /// The minimum silence in ms after which a tablet is offline if its peers confirm it (R18b). 0 always waits for the
+    /// lease. See [`silence_timeout_ms`](Self::silence_timeout_ms) for the default.
+    pub silence_ms: Option<u64>,
     /// How long a tablet may be offline before its replicas are rebuilt on other tablets, in ms. 0 disables rebuilding.
     pub replace_after_ms: u64,
     /// How long a dropped table can still be restored, in ms. 0 makes drops final.
@@ -139,11 +142,22 @@ impl RaftConfig {
     }
 }
 
+const DEFAULT_LEASE_MS: u64 = 2_000;
+const DEFAULT_SILENCE_MS: u64 = 500;
+
 impl Config {
     /// The address to listen on.
     #[must_use]
     pub fn listen(&self) -> &str {
         self.listen.as_deref().unwrap_or(&self.endpoint)
+    }
+
+    /// Returns the minimum silence after which a tablet is suspected, in ms. An operator who has lengthened the lease
+    /// wants pauses to be tolerated, so the default is then 0.
+    #[must_use]
+    pub fn silence_timeout_ms(&self) -> u64 {
+        let default = if self.lease_ms > DEFAULT_LEASE_MS { 0 } else { DEFAULT_SILENCE_MS };
+        self.silence_ms.unwrap_or(default)
     }
 
     /// The required settings, with defaults for all others.
@@ -157,8 +171,9 @@ impl Config {
             cluster,
             bootstrap: false,
             locality: Locality::default(),
-            lease_ms: 2_000,
+            lease_ms: DEFAULT_LEASE_MS,
             heartbeat_ms: 200,
+            silence_ms: None,
             replace_after_ms: 30 * 60_000,
             drop_keep_ms: 24 * 3_600_000,
             raft: RaftConfig::default(),

@@ -119,7 +119,11 @@ impl TableDefinitionCache {
         update.addresses.extend(down.tablets.iter().map(|t| {
             (
                 TabletId(t.id),
-                Address { endpoint: t.endpoint.clone(), incarnation: Incarnation(t.incarnation) },
+                Address {
+                    endpoint: t.endpoint.clone(),
+                    incarnation: Incarnation(t.incarnation),
+                    is_offline: !t.healthy,
+                },
             )
         }));
         update.drains.extend(down.drains.iter().map(|d| DrainOrder {

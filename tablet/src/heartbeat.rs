@@ -425,6 +425,7 @@ fn build_heartbeat(node: &Node) -> pb::HeartbeatUp {
         demands,
         joining: node.lifecycle.is_joining(),
         stopping: node.lifecycle.is_stopping(),
+        peers: node.silence_timers.report(),
     }
 }
 

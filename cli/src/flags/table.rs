@@ -232,6 +232,13 @@ pub(crate) const FLAGS: &[Flag] = &[
         "ms without a heartbeat after which a tablet counts as offline (its lease); more than 10000 means 2000",
     ),
     flag(
+        "tablet_silence_timeout",
+        Kind::Number,
+        "500",
+        &[Role::Nameserver],
+        "minimum ms of silence after which a tablet is offline if its peers confirm it; 0 always waits for --tablet_heartbeat_timeout, and is the default if that exceeds 2000",
+    ),
+    flag(
         "nameserver_round_trip_ms",
         Kind::Number,
         "66",

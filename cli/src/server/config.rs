@@ -93,6 +93,8 @@ pub(super) fn nameserver(flags: &Flags) -> Result<stela_meta::Config, FlagError>
     config.diagnose = Some(crate::admin::doctor::diagnose);
     config.heartbeat_ms = flags.number("tablet_heartbeat_interval");
     config.lease_ms = lease(flags);
+    config.silence_ms =
+        flags.is_given("tablet_silence_timeout").then(|| flags.number("tablet_silence_timeout"));
     let round_trip = flags.number("nameserver_round_trip_ms");
     if round_trip > LONGEST_ROUND_TRIP_MS {
         return Err(FlagError::new(format!(
@@ -300,6 +302,14 @@ mod tests {
         );
         // This is the value in OpenMLDB's own flag files.
         assert_eq!(with(&["--tablet_heartbeat_timeout=60000"]).lease_ms, 2_000);
+        for (flags, silence_ms) in [
+            (&[][..], 500),
+            (&["--tablet_heartbeat_timeout=60000"], 500),
+            (&["--tablet_heartbeat_timeout=5000"], 0),
+            (&["--tablet_heartbeat_timeout=5000", "--tablet_silence_timeout=800"], 800),
+        ] {
+            assert_eq!(with(flags).silence_timeout_ms(), silence_ms, "{flags:?}");
+        }
         let notes = notes(&flags(&[
             "--tablet_heartbeat_timeout=60000",
             "--gc_interval=60",

@@ -263,6 +263,8 @@ fn log_outcomes(control: &Control, commands: &[Command], replies: &[Reply], inde
                 } else if volatile.detector.is_stuck(*tablet, Millis::now()) {
                     "it sends heartbeats, but does not confirm what it was sent: look at its log"
                         .into()
+                } else if volatile.suspicions.is_suspected((*tablet, run)) {
+                    "it sends no heartbeats, and its peers receive nothing from it".into()
                 } else {
                     "it sends no heartbeats".into()
                 };
@@ -270,7 +272,8 @@ fn log_outcomes(control: &Control, commands: &[Command], replies: &[Reply], inde
                 tracing::warn!(index, %tablet, endpoint = control.endpoint_of(*tablet), why = reason, "tablet is offline");
             }
             (Command::Online { tablet, .. }, None) => {
-                tracing::info!(index, %tablet, endpoint = control.endpoint_of(*tablet), "tablet is online again");
+                let silence_timeout = control.volatile.lock().suspicions.min_timeout();
+                tracing::info!(index, %tablet, endpoint = control.endpoint_of(*tablet), ?silence_timeout, "tablet is online again");
             }
             (Command::Elect(Elect { key, leader, unclean: Some(shown), .. }), None) => {
                 let leader = control.endpoint_of(*leader);

@@ -34,6 +34,8 @@ pub struct Timing {
     pub lease: Duration,
     /// The interval between heartbeats of a tablet.
     pub heartbeat: Duration,
+    /// The minimum silence after which a tablet is suspected, if its peers confirm it (R18b). Zero disables suspicions.
+    pub silence: Duration,
     /// How long a tablet may be offline before its replicas are rebuilt on other tablets. Zero disables rebuilding.
     pub replace_after: Duration,
     /// How long a dropped table can still be restored.
@@ -41,12 +43,12 @@ pub struct Timing {
 }
 
 impl Timing {
-    /// Creates a timing from a lease and a heartbeat interval in ms. Rebuilding replicas and restoring dropped tables
-    /// are disabled.
+    /// Creates a timing from a lease and a heartbeat interval in ms. Suspicions, rebuilding replicas and restoring
+    /// dropped tables are disabled.
     #[must_use]
     pub const fn new(lease: u64, heartbeat: u64) -> Self {
-        let (replace_after, drop_keep) = (Duration::ZERO, Duration::ZERO);
-        Self { lease: ms(lease), heartbeat: ms(heartbeat), replace_after, drop_keep }
+        let [silence, replace_after, drop_keep] = [Duration::ZERO; 3];
+        Self { lease: ms(lease), heartbeat: ms(heartbeat), silence, replace_after, drop_keep }
     }
 
     /// Returns the lease duration as the granting nameserver counts it, which includes a 10% margin.
@@ -300,6 +302,7 @@ impl FailureDetector {
                 && silence <= self.timing.liveness_window(),
             silent: now.since(received) > self.timing.lease_with_margin(),
             refused: contact.is_some_and(|c| c.refused),
+            suspected: false,
         }
     }
 

@@ -157,6 +157,7 @@ impl VolatileState {
         if up.ask_lease {
             self.detector.on_heartbeat(tablet, stream, now);
         }
+        let affects_suspicion = self.suspicions.on_heartbeat(up, now);
         let informed = self.record_applied_index(tablet, run, up.known_index);
         self.record_dropped(state, tablet, up.dropped.iter().map(|tid| TableId(*tid)));
         let removed = up.removed.iter();
@@ -174,7 +175,8 @@ impl VolatileState {
             || informed
             || has_moved
             || is_impaired
-            || has_new_phase)
+            || has_new_phase
+            || affects_suspicion)
     }
 
     /// Returns the partitions whose leadership a tablet must surrender (R12). Every message repeats them until they

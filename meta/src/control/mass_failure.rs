@@ -41,8 +41,8 @@ struct Suspicion {
 }
 
 impl MassFailure {
-    /// Clears the `silent` flags while a mass failure is suspected but unconfirmed. `seen` comes from the failure
-    /// detector.
+    /// Clears the `silent` flags while a mass failure is suspected but unconfirmed, and the `suspected` flags of a mass
+    /// failure. `seen` comes from the failure detector.
     pub fn mask_silence(
         &mut self,
         state: &State,
@@ -59,6 +59,9 @@ impl MassFailure {
         let all = state.tablets.values().filter(|t| t.healthy).count();
         let any_timed_out = missing.iter().any(|id| seen.get(id).is_some_and(|s| s.silent));
         let mass = missing.len() >= MIN_SILENT_TABLETS && missing.len() * 2 > all;
+        if mass || self.suspicion.is_some() {
+            seen.values_mut().for_each(|s| s.suspected = false);
+        }
         let suspected =
             if self.suspicion.is_some() { mass || any_timed_out } else { mass && any_timed_out };
         if !suspected {
@@ -233,5 +236,22 @@ mod tests {
         assert!(scene.silent(&lost, 1900).is_empty());
         assert!(scene.silent(&lost, 1900 + LEASE).is_empty());
         assert_eq!(scene.silent(&lost, 1901 + LEASE), lost);
+    }
+
+    #[test]
+    fn r19_also_delays_tablets_that_their_peers_find_silent() {
+        let suspected_among_five = |lost: u32| {
+            let mut scene = Fixture::of(5);
+            let liveness = |n| TabletLiveness {
+                alive: n > lost,
+                suspected: n <= lost,
+                ..TabletLiveness::default()
+            };
+            let mut seen = (1..=5).map(|n| (TabletId(n), liveness(n))).collect();
+            let lease = Duration::from_millis(LEASE);
+            scene.mass_failure.mask_silence(&scene.state, &mut seen, lease, Millis(0));
+            seen.values().filter(|seen| seen.suspected).count()
+        };
+        assert_eq!((suspected_among_five(2), suspected_among_five(3)), (2, 0));
     }
 }

@@ -13,6 +13,7 @@
 //! * [`manual_election`]: manual elections requested by operators.
 //! * `execute`: operations that consist of an RPC to a tablet. [`level`]: raising the format level.
 //! * [`volatile_state`]: the controller's unreplicated state, and planning. [`failure_detector`]: tablet liveness.
+//!   [`suspicion`]: tablets that their peers also find silent (R18b).
 //!   [`reachability`]: tablets that accept no connections. [`mass_failure`]: whether the tablets or this nameserver
 //!   lost the network (R19). [`leader_timeout`]: leaders that do not start serving (R23). [`clocks`]: the cluster time
 //!   used for row expiry. [`synced_logs`]: how far each tablet's log is durable (R14). All of these are pure and take
@@ -40,6 +41,7 @@ pub mod mass_failure;
 pub mod quotas;
 pub mod reachability;
 mod recent_operations;
+pub mod suspicion;
 pub mod synced_logs;
 mod tablet_usage;
 pub mod updates;
@@ -101,6 +103,7 @@ impl Control {
         let timing = Timing {
             lease: ms(config.lease_ms),
             heartbeat: ms(config.heartbeat_ms),
+            silence: ms(config.silence_timeout_ms()),
             replace_after: ms(config.replace_after_ms),
             drop_keep: ms(config.drop_keep_ms),
         };

@@ -37,6 +37,7 @@ use super::mass_failure::MassFailure;
 use super::quotas::Quotas;
 use super::reachability::Reachability;
 use super::recent_operations::RecentOperations;
+use super::suspicion::Suspicions;
 use super::synced_logs::SyncedLogs;
 use super::tablet_usage::TabletUsage;
 
@@ -64,6 +65,8 @@ const LEADERLESS_LOG_INTERVAL: Duration = Duration::from_secs(60);
 pub struct VolatileState {
     /// The liveness of the tablets.
     pub detector: FailureDetector,
+    /// Detects silent tablets before their lease expires (R18b).
+    pub suspicions: Suspicions,
     /// Detects whether many silent tablets indicate a fault in this nameserver's own network (R19).
     pub mass_failure: MassFailure,
     /// Detects tablets that accept no connections.
@@ -139,6 +142,7 @@ impl VolatileState {
     pub fn new(timing: Timing, now: Millis) -> Self {
         Self {
             detector: FailureDetector::new(timing, now),
+            suspicions: Suspicions::new(timing, now),
             mass_failure: MassFailure::default(),
             reachability: Reachability::default(),
             clocks: Clocks::default(),
@@ -297,6 +301,7 @@ impl VolatileState {
 
     /// Advances the time and detects pauses of this nameserver.
     pub fn tick(&mut self, now: Millis) {
+        self.suspicions.tick(now);
         if self.detector.tick(now) {
             self.mass_failure.reset();
         }
@@ -384,6 +389,7 @@ impl VolatileState {
     fn decide<R: Mutations>(&mut self, state: &State, now: Millis) -> Vec<Command> {
         self.detector.track_registered(state, now);
         let mut tablets = self.detector.seen(state, now);
+        self.suspicions.mark_suspected(&mut tablets);
         self.mass_failure.mask_silence(state, &mut tablets, self.timing.lease, now);
         self.reachability.mark_unreachable(&mut tablets);
         let inputs = PlanInputs { applied: state.applied, revision: self.revision, tablets };

@@ -18,6 +18,8 @@ pub struct Address {
     pub endpoint: String,
     /// The tablet's registered incarnation.
     pub incarnation: Incarnation,
+    /// Whether the nameserver has declared that incarnation offline.
+    pub is_offline: bool,
 }
 
 /// A completed removal of a replica that is still reported to the nameserver.

@@ -62,6 +62,7 @@ use crate::level::{DirectoryLevel, RaiseError};
 use crate::lifecycle::Lifecycle;
 use crate::pins::Pins;
 use crate::read_latency::ReadLatencies;
+use crate::replicate::SilenceTimers;
 use crate::sync_latency::SyncLatency;
 use crate::time::ClusterTime;
 use crate::transfer::Transfers;
@@ -116,6 +117,8 @@ pub struct Node {
     pub peers: Notify,
     /// The addresses of the other tablets.
     pub addresses: RwLock<BTreeMap<TabletId, Address>>,
+    /// How long the replication streams have been silent.
+    pub(crate) silence_timers: SilenceTimers,
     /// The nameserver endpoints learned from the cluster, in addition to the configured ones.
     pub known_nameservers: RwLock<Vec<String>>,
     /// Held while table files and their in-memory records are changed. It must be taken before all other locks.
@@ -225,6 +228,7 @@ impl Node {
             has_quotas: AtomicBool::new(false),
             lifecycle: Lifecycle::default(),
             addresses: RwLock::default(),
+            silence_timers: SilenceTimers::default(),
             known_nameservers: RwLock::default(),
             table_files: Mutex::new(()),
             disk_hung: AtomicBool::new(false),

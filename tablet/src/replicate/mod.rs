@@ -12,9 +12,11 @@ mod link;
 mod receive;
 mod runs;
 mod send;
+mod silence;
 
 pub use receive::{serve, serve_links};
 pub use send::maintain_follower_streams;
+pub(crate) use silence::SilenceTimers;
 
 use std::time::Duration;
 

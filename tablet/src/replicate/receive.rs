@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use futures::{Stream, StreamExt};
 use stela_common::clock::Millis;
@@ -25,6 +25,7 @@ use tonic::{Status, Streaming};
 use super::STREAM_IDLE_TIMEOUT;
 use super::fragments::Reassembler;
 use super::link::Link;
+use super::silence::SilenceTimer;
 use crate::batch_queue::BatchQueue;
 use crate::node::{Incoming, Node, ReceivedRecord};
 use crate::store::entry::Entry;
@@ -70,6 +71,7 @@ struct FollowerStream<Frames> {
     open: ConnectionGuard,
     frames: Frames,
     first: pb::ToFollower,
+    silence: Arc<SilenceTimer>,
 }
 
 impl<Frames: Stream<Item = Result<pb::ToFollower, Status>> + Unpin> FollowerStream<Frames> {
@@ -105,7 +107,8 @@ impl<Frames: Stream<Item = Result<pb::ToFollower, Status>> + Unpin> FollowerStre
         });
         let incoming = Incoming { peer, incarnation, queue };
         node.shards().for_each(|mut shard| drop(shard.incoming.insert(conn, incoming.clone())));
-        Ok(Self { open: ConnectionGuard { node, conn, peer }, frames, first })
+        let silence = node.silence_timers.start(peer, incarnation);
+        Ok(Self { open: ConnectionGuard { node, conn, peer }, frames, first, silence })
     }
 
     /// Handles the leader's messages until the stream ends.
@@ -129,7 +132,7 @@ impl<Frames: Stream<Item = Result<pb::ToFollower, Status>> + Unpin> FollowerStre
                 return;
             }
             // Count idle time in ticks, so that a process that was suspended first reads what arrived in the meantime.
-            let mut quiet = Duration::ZERO;
+            self.silence.reset();
             next = loop {
                 tokio::select! {
                     biased;
@@ -143,8 +146,7 @@ impl<Frames: Stream<Item = Result<pb::ToFollower, Status>> + Unpin> FollowerStre
                         None => return,
                     },
                     _ = idle_timer.tick() => {
-                        quiet += STREAM_IDLE_TIMEOUT / 4;
-                        if quiet > STREAM_IDLE_TIMEOUT {
+                        if self.silence.advance(node.config.keep_alive) > STREAM_IDLE_TIMEOUT {
                             tracing::debug!(%peer, "a leader is silent: its stream is closed");
                             return;
                         }

@@ -33,6 +33,9 @@ const LINK_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1);
 const RECONNECT_DELAY: Duration = Duration::from_millis(50);
 /// How long a commit offset may wait to be piggybacked on records.
 const COMMIT_PIGGYBACK_DELAY: Duration = Duration::from_millis(5);
+/// The stream to an offline follower is closed after this much silence, which removes the follower from its in-sync sets
+/// (R18b). An offline follower that still responds has only lost the nameservers, and stays.
+const OFFLINE_SILENCE_TIMEOUT: Duration = Duration::from_millis(300);
 /// The first format level at which tablets replicate over links.
 const LINK_LEVEL: Level = Level(3);
 
@@ -220,7 +223,8 @@ impl LeaderStream<'_> {
         let mut keep_alive = tokio::time::interval(node.config.keep_alive);
         keep_alive.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         // Count idle time in ticks, so that a process that was suspended first reads what arrived in the meantime.
-        let (mut quiet, mut commits_wait) = (Duration::ZERO, false);
+        let silence = node.silence_timers.start(self.peer, self.address.incarnation);
+        let mut commits_wait = false;
         let mut piggyback_timer = std::pin::pin!(sleep(COMMIT_PIGGYBACK_DELAY));
         let mut stop = std::pin::pin!(node.stop.cancelled());
         loop {
@@ -229,8 +233,7 @@ impl LeaderStream<'_> {
                 biased;
                 () = &mut stop => return Ok(()),
                 _ = keep_alive.tick() => {
-                    quiet += node.config.keep_alive;
-                    if quiet > STREAM_IDLE_TIMEOUT {
+                    if self.has_timed_out(silence.advance(node.config.keep_alive)) {
                         return Err(Status::deadline_exceeded("the follower stopped responding"));
                     }
                     self.queues[0].fill(|b| b.asked_at = Millis::now().0);
@@ -241,7 +244,7 @@ impl LeaderStream<'_> {
                 }
                 answer = answers.next() => {
                     let Some(answer) = answer.transpose()? else { return Ok(()) };
-                    quiet = Duration::ZERO;
+                    silence.reset();
                     if !commits_wait && !answer.acks.is_empty() {
                         commits_wait = true;
                         piggyback_timer.as_mut().reset(Instant::now() + COMMIT_PIGGYBACK_DELAY);
@@ -254,6 +257,12 @@ impl LeaderStream<'_> {
                 }
             }
         }
+    }
+
+    fn has_timed_out(&self, silence: Duration) -> bool {
+        let is_offline =
+            || self.node.addresses.read().get(&self.peer).is_some_and(|a| a.is_offline);
+        silence > STREAM_IDLE_TIMEOUT || (silence > OFFLINE_SILENCE_TIMEOUT && is_offline())
     }
 
     /// Sets whether commit offsets wait for records. An acknowledgement advances the commit offset, and under load more

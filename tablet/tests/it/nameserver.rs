@@ -57,6 +57,8 @@ pub struct State {
     pub ignore_proposals: bool,
     /// The tablets that receive leases but no metadata updates.
     pub withhold_updates_from: BTreeSet<u32>,
+    /// The tablets that are announced as offline.
+    pub offline: BTreeSet<u32>,
     /// The incarnations whose next heartbeat is rejected, once, as if they were not registered.
     pub forgotten_incarnations: Vec<u64>,
     /// The active format level.
@@ -266,7 +268,7 @@ impl State {
                     id: *id,
                     endpoint: t.endpoint.clone(),
                     incarnation: t.incarnation,
-                    healthy: true,
+                    healthy: !self.offline.contains(id),
                 })
                 .collect(),
             status: wire::ok(),

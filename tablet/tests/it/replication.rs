@@ -486,3 +486,40 @@ async fn corrupt_record_is_not_replicated_and_blocks_no_other_partition() {
     assert_eq!(nameserver.report(2, TID, 0).offset, 0);
     assert_eq!(code_and_text(&leader.get(&key, 0).await.status).0, Code::Quarantined as i32);
 }
+
+#[tokio::test]
+async fn r18b_silent_follower_is_reported_and_removed_once_it_is_offline() {
+    let (nameserver, _homes, [_first, second]) =
+        start_pair_with(table(1, 2), |config| config.timing.replica_lag = Duration::from_secs(600))
+            .await;
+    let silence_ms = |of| nameserver.last_heartbeat(of).peers.first().map(|peer| peer.silence_ms);
+    until("both tablets report each other", || silence_ms(1).and(silence_ms(2)).is_some()).await;
+    let _paused = second.pause();
+    until("the leader reports the silence", || silence_ms(1) >= Some(500)).await;
+    assert_eq!(nameserver.in_sync(TID, 0), [1, 2]);
+
+    nameserver.change(|state| state.offline.insert(2));
+    let longest = std::cell::Cell::new(None);
+    until("the follower is removed", || {
+        longest.set(longest.get().max(silence_ms(1)));
+        nameserver.in_sync(TID, 0) == [1]
+    })
+    .await;
+    assert!(longest.get() < Some(3500), "only the idle timeout closed the stream");
+}
+
+#[tokio::test]
+async fn large_entries_are_copied_in_fragments_to_a_lagging_follower() {
+    let (nameserver, homes, [first, second]) = start_pair().await;
+    nameserver.change(|state| state.level = 4);
+    let mut leader = first.client().await;
+    second.kill().await;
+    for n in 1..=12 {
+        leader.store("k", n, &format!("{n:05}").repeat(if n % 3 == 0 { 1 } else { 40_000 })).await;
+    }
+    let second = homes[1].start().await;
+    until("the follower catches up", || is_fully_replicated(&nameserver, 1, 2)).await;
+    let rows = leader.rows("k", pb::ReadFrom::Leader).await;
+    assert_eq!(rows.len(), 12);
+    assert!(second.client().await.rows("k", pb::ReadFrom::Any).await == rows);
+}

@@ -270,6 +270,7 @@ impl Nameserver {
 /// Returns the failure detector's timing for this run's profile.
 pub(super) fn timing(context: &Context) -> Timing {
     Timing {
+        silence: ms(context.timeouts.lease_ms / 4),
         replace_after: ms(context.profile.replace_after_ms),
         ..Timing::new(context.timeouts.lease_ms, context.timeouts.heartbeat_interval_ms)
     }

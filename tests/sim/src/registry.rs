@@ -179,6 +179,15 @@ impl World {
         // A tablet whose disk hangs must not be elected, so it requests no lease (R23).
         let hangs = process.syncing.is_some()
             && self.context.now - process.syncing_since > SYNC_HANG_THRESHOLD_MS * MS;
+        // Unlike a real tablet, this one counts its own pauses as silence, which provokes wrong suspicions (R18b).
+        let leaders = process.shard.incoming.values().map(|stream| {
+            let silence = sent.since(process.shard.grants.last(stream.peer));
+            pb::PeerSilence {
+                tablet: stream.peer.0,
+                incarnation: stream.incarnation.0,
+                silence_ms: u32::try_from(silence.as_millis()).unwrap_or(u32::MAX),
+            }
+        });
         let heartbeat = pb::HeartbeatUp {
             tablet: tablet_id_of(node).0,
             incarnation: process.incarnation.0,
@@ -203,6 +212,7 @@ impl World {
                     removal: removing.removal,
                 })
                 .collect(),
+            peers: leaders.collect(),
             ..Default::default()
         };
         let arrives = self.context.now + self.context.latency();

@@ -56,7 +56,10 @@ impl Pass<'_> {
         }
         for key in self.open.clone() {
             let Some(partition) = self.state.partitions.get(&key) else { continue };
-            if self.changes_in_this_batch(partition) || self.awaits_successor::<R>(key, partition) {
+            if self.changes_in_this_batch(partition)
+                || self.awaits_successor::<R>(key, partition)
+                || self.awaits_lease_expiry(key, partition)
+            {
                 continue;
             }
             let Some(elect) = self.election::<R>(key, partition, &load) else {
@@ -167,6 +170,19 @@ impl Pass<'_> {
             .replicas
             .iter()
             .any(|r| self.back_online.contains(&r.tablet) && partition.member(r.tablet).is_none())
+    }
+
+    /// Returns whether the leader is only suspected, and its table uses `ack=leader`. Such a leader serves reads and
+    /// acknowledges writes without its followers, so only the end of its lease stops it (R34).
+    fn awaits_lease_expiry(&self, key: PartitionKey, partition: &Partition) -> bool {
+        let seen = self.observed.tablets.get(&partition.leader);
+        seen.is_some_and(|seen| {
+            seen.incarnation == partition.leader_incarnation
+                && seen.suspected
+                && !seen.silent
+                && !self.has_surrendered(key, partition)
+                && self.state.tables.get(&key.tid).is_some_and(|t| t.options.ack == Ack::Leader)
+        })
     }
 
     /// Returns whether a planned switch waits for the next report of its successor. A replica that has just joined the

@@ -141,7 +141,11 @@ impl<'a> Pass<'a> {
         for (id, tablet) in &self.state.tablets {
             let (tablet_id, incarnation) = (*id, tablet.incarnation);
             match self.seen(*id, tablet) {
-                Some(seen) if tablet.healthy && !seen.alive && (seen.silent || seen.refused) => {
+                Some(seen)
+                    if tablet.healthy
+                        && !seen.alive
+                        && (seen.silent || seen.refused || seen.suspected) =>
+                {
                     self.healthy.remove(id);
                     self.commands.push(Command::Offline {
                         tablet: tablet_id,

@@ -128,12 +128,14 @@ pub struct TabletLiveness {
     /// The incarnation.
     pub incarnation: Incarnation,
     /// Whether the tablet's stream is open and it sent a heartbeat recently, so that it can be given a role. This
-    /// overrides the other two flags.
+    /// overrides the other flags.
     pub alive: bool,
     /// Whether the tablet has been silent for its lease plus 10%, by the local clock (R17).
     pub silent: bool,
     /// Whether the tablet's stream has ended, and its port refuses connections or belongs to another incarnation (R18).
     pub refused: bool,
+    /// Whether the nameserver and the tablet's peers all find it silent. Its lease may still be valid (R18b).
+    pub suspected: bool,
 }
 
 /// The status that a replica reports. Only the latest report is kept.

@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 
 use stela_types::ids::{Epoch, Incarnation, Offset, PartitionKey, TabletId};
+use stela_types::schema::Ack;
 
-use super::{World, three};
+use super::{World, table, three};
 use crate::command::Command;
 use crate::plan::{Observed, PassedOver, Report, TabletLiveness, obstacles, plan};
 
@@ -340,4 +341,21 @@ fn table_deletion_is_confirmed_once() {
     o.dropped = BTreeSet::from([(a, key.tid), (b, key.tid), (b, 77.into())]);
     assert_eq!(apply_plan(&mut w, &o).len(), 2);
     assert_eq!(plan(&w.state, &o), []);
+}
+
+#[test]
+fn r18b_suspected_leader_is_replaced_unless_its_table_relies_on_the_lease() {
+    let (mut w, key, [a, b, c]) = three();
+    let mut unreplicated = table("fast", 1, 3);
+    unreplicated.options.ack = Ack::Leader;
+    let leased = PartitionKey { tid: w.create_as(unreplicated, &[&[a, b, c]]), pid: 0.into() };
+    let partitions = |commands: &[Command]| Vec::from_iter(elected(commands).iter().map(|e| e.0));
+    let mut observed = all_alive(&w);
+    let seen = observed.tablets.get_mut(&a).unwrap();
+    (seen.alive, seen.suspected) = (false, true);
+    assert_eq!(partitions(&apply_plan(&mut w, &observed)), [key]);
+    assert!(!w.state.is_healthy(a));
+    assert_eq!(partitions(&plan(&w.state, &observed)), []);
+    silent(&mut observed, a);
+    assert_eq!(partitions(&apply_plan(&mut w, &observed)), [leased]);
 }

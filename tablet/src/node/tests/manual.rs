@@ -156,7 +156,7 @@ async fn a_snapshot_is_sent_to_a_follower_when_it_has_all_of_it() {
     let run = Running::on(Disk::real(), dir.path());
     let desk = AdminClient::of(&run);
     assert_eq!(desk.send_snapshot(send("b:1")).await, is(100, "table does not exist"));
-    let there = Address { endpoint: "b:1".into(), incarnation: Incarnation(9) };
+    let there = Address { endpoint: "b:1".into(), incarnation: Incarnation(9), is_offline: false };
     run.node.addresses.write().insert(TabletId(2), there);
     run.assign_in_sync(KEY, (1, 1), &[TabletId(2)], schemaless_table());
     assert_eq!(desk.send_snapshot(send("b:1")).await, is(103, "table is follower"));

@@ -36,6 +36,7 @@ impl Controller {
         let timing = Timing {
             lease: 2 * STEP,
             heartbeat: STEP,
+            silence: Duration::ZERO,
             replace_after: REPLACE_AFTER,
             drop_keep: Duration::ZERO,
         };

@@ -2,7 +2,7 @@
 //! the cluster. Redis Sentinel loses writes in this scenario.
 //!
 //! Pass: no write is lost. The isolated leader rejects writes within 2.5 s, which is the lease plus a margin. No client
-//! on either side gets a stale read from a leader.
+//! on either side gets a stale read from a leader. The median write gap on the majority side is under a second.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -67,6 +67,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
             rejection_times.worst(),
             MAX_TIME_TO_REJECT,
         ),
+        Promise::within("the median gap", gaps.median(), Duration::from_secs(1)),
         Promise::within("every gap", gaps.worst(), Duration::from_secs(4)),
     ];
     stage.conclude(&promises).await

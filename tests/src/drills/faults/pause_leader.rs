@@ -1,8 +1,8 @@
 //! Suspends the tablet that leads the most partitions with `SIGSTOP`, and resumes it with `SIGCONT` after a random
 //! time.
 //!
-//! Pass: no write is lost, no read is stale, and the resumed tablet acknowledges nothing in its old epoch. The drill
-//! prints the write gap, which consists of the lease, a margin of a tenth of the lease, and an election.
+//! Pass: no write is lost, no read is stale, and the resumed tablet acknowledges nothing in its old epoch. The median
+//! write gap, which consists of the silence timeout and an election, is under a second.
 
 use std::time::{Duration, Instant};
 
@@ -35,6 +35,9 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         );
     }
     println!("{gaps}");
-    let promises = [Promise::within("every gap", gaps.worst(), Duration::from_secs(5))];
+    let promises = [
+        Promise::within("the median gap", gaps.median(), Duration::from_secs(1)),
+        Promise::within("every gap", gaps.worst(), Duration::from_secs(5)),
+    ];
     stage.conclude(&promises).await
 }
