@@ -35,8 +35,9 @@ fn short_form(drill: Drill) -> Option<&'static str> {
     Some(match drill {
         // This drill misses its latency limit on two cores (docs/internals/testing.md).
         Stall => return None,
-        // This drill fails because of two known limits of copies (docs/internals/testing.md).
-        SlowCopy => return None,
+        SlowCopy => "--copied-mb 150",
+        // This drill runs for ten minutes and occupies every core.
+        BusyMachine => return None,
         Membership | QuorumLoss | MetadataLoss | Move | Appendix | Index | Corrections => "",
         OpenmldbImport | OpenmldbTroubles | FarApart | Secure | Closed | ClosedMixed => "",
         Hostile | Alerts | Runbook | Golden | Tool | Transcript | Released | RollingRestart => "",

@@ -62,6 +62,8 @@ pub enum Drill {
     SlowLink,
     /// a large replica is copied over 100 Mbit/s links, which must not delay writes to another table
     SlowCopy,
+    /// full load while every core is oversubscribed, which must cause at most one failover
+    BusyMachine,
     /// corrupted bytes on the disk of one server
     DiskCorruption,
     /// a tablet loses its disk
@@ -310,6 +312,7 @@ impl Drill {
             Self::OpenmldbTroubles => compatibility::openmldb_faults::run(plan).await?,
             Self::FarApart => faults::high_latency::run(plan).await?,
             Self::SlowCopy => faults::slow_copy::run(plan).await?,
+            Self::BusyMachine => faults::busy_machine::run(plan).await?,
             Self::SlowLink => faults::slow_link::run(plan).await?,
             Self::Unread => scale::unread::run(plan).await?,
             Self::Installs => faults::snapshot_installs::run(plan).await?,

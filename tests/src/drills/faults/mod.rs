@@ -1,6 +1,7 @@
 //! Drills that inject crashes, network partitions, clock errors and disk faults under load.
 
 pub(super) mod applications;
+pub(super) mod busy_machine;
 pub(super) mod clock_skew;
 pub(super) mod corrections;
 pub(super) mod crash_consistency;
