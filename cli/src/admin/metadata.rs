@@ -13,7 +13,7 @@ use stela_common::fs;
 use stela_meta::raft::recovery;
 use stela_proto::nameserver as ns;
 use stela_proto::tablet::tablet_client::TabletClient;
-use stela_proto::tablet::{GetTableStatusRequest, TableSchemaRequest};
+use stela_proto::tablet::{GetTableStatusRequest, IdentityRequest, TableSchemaRequest};
 use stela_types::code::{Code, Refusal};
 use stela_types::schema::Table as Definition;
 use stela_types::wire;
@@ -24,6 +24,9 @@ use crate::print::{Answer, Cell, Table};
 
 /// How long to wait for a running tablet to register with the new nameservers.
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long to wait for a registered tablet to respond. DNS may deny the name of a new pod for 30 s.
+const REACHABILITY_TIMEOUT: Duration = Duration::from_secs(40);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Saves the metadata to a file.
 pub(super) fn backup(to: &Path, cluster: &Cluster) -> Result<ExitCode> {
@@ -148,8 +151,28 @@ async fn tablets(client: &Client, without: &[String]) -> Result<Vec<String>> {
                 "tablet {endpoint} is offline: start it, or add --without {endpoint} if it is lost"
             );
         }
-        tokio::time::sleep(Duration::from_millis(200)).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Waits until a tablet responds. One that has just started can register before others can reach it.
+async fn connect_when_reachable(
+    endpoint: &str,
+    timeout: Duration,
+) -> Result<TabletClient<Channel>> {
+    let (mut tablet, started) = (connect(endpoint)?, Instant::now());
+    while let Err(status) = tablet.identity(IdentityRequest {}).await
+        && status.code() == tonic::Code::Unavailable
+    {
+        if started.elapsed() > timeout {
+            bail!(
+                "tablet {endpoint} does not answer ({}): make it reachable from here, or add --without {endpoint} if it is lost",
+                status.message()
+            );
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    Ok(tablet)
 }
 
 /// Finds the tables that have orphaned replicas or are waiting for [`adopt`].
@@ -178,7 +201,7 @@ async fn find_orphans(
     let known = known.iter().filter_map(|row| Some(row.table.as_ref()?.tid));
     let served: BTreeSet<u32> = known.filter(|tid| !found.contains_key(tid)).collect();
     for endpoint in tablets {
-        let mut tablet = connect(endpoint)?;
+        let mut tablet = connect_when_reachable(endpoint, REACHABILITY_TIMEOUT).await?;
         let failed = || format!("{endpoint} does not answer");
         let all = tablet.get_table_status(GetTableStatusRequest::default()).await;
         for row in all.with_context(failed)?.into_inner().rows {
@@ -209,4 +232,17 @@ fn connect(endpoint: &str) -> Result<TabletClient<Channel>> {
     let address = Endpoint::from_shared(format!("http://{endpoint}"))?;
     let address = address.connect_timeout(Duration::from_secs(2)).timeout(Duration::from_secs(10));
     Ok(TabletClient::new(secure::connect_lazy(&address)).max_decoding_message_size(64 << 20))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn an_unreachable_tablet_is_retried_and_then_reported_with_a_remedy() {
+        let (timeout, started) = (2 * POLL_INTERVAL, Instant::now());
+        let error = connect_when_reachable("127.0.0.1:1", timeout).await.err().unwrap().to_string();
+        assert!(started.elapsed() > timeout);
+        assert!(error.ends_with("add --without 127.0.0.1:1 if it is lost"), "{error}");
+    }
 }
