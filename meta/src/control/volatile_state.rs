@@ -633,6 +633,13 @@ impl VolatileState {
         self.observed.replicas.get(&(key, tablet)).filter(|r| r.incarnation == registered)
     }
 
+    /// Returns whether an incarnation is suspected while its lease may still be valid (R18b).
+    #[must_use]
+    pub fn is_suspected_with_lease(&self, tablet: TabletId, run: Incarnation, now: Millis) -> bool {
+        self.suspicions.is_suspected((tablet, run))
+            && self.detector.liveness_of(tablet, run, now).may_hold_lease()
+    }
+
     /// Returns whether the tablet's registered incarnation has an open stream and a recent heartbeat.
     #[must_use]
     pub fn is_alive(&self, state: &State, tablet: TabletId, now: Millis) -> bool {

@@ -188,6 +188,7 @@ impl NameserverService {
                         .failure_reason(*id, t.incarnation)
                         .unwrap_or_default(),
                     version: volatile.version_of(*id, t.incarnation).to_owned(),
+                    leased: volatile.is_suspected_with_lease(*id, t.incarnation, Millis::now()),
                 })
                 .collect();
             tablets.sort_by(|a, b| a.endpoint.cmp(&b.endpoint));

@@ -45,11 +45,13 @@ impl NameserverService {
         reply
     }
 
-    /// Waits until each of `tablets` is offline or has applied the metadata up to `index`. This polls the list of
-    /// tablets, because the controller that receives their reports may be another nameserver.
+    /// Waits until each of `tablets` has applied the metadata up to `index`, or is offline without a lease. This polls
+    /// the list of tablets, because the controller that receives their reports may be another nameserver.
     async fn wait_until_applied(&self, tablets: &BTreeSet<TabletId>, index: u64) {
         let is_pending = |row: &pb::TabletRow| {
-            row.healthy && row.known_index < index && tablets.contains(&TabletId(row.id))
+            (row.healthy || row.leased)
+                && row.known_index < index
+                && tablets.contains(&TabletId(row.id))
         };
         let mut interval = MIN_POLL_INTERVAL;
         loop {

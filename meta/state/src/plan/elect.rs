@@ -172,14 +172,14 @@ impl Pass<'_> {
             .any(|r| self.back_online.contains(&r.tablet) && partition.member(r.tablet).is_none())
     }
 
-    /// Returns whether the leader is only suspected, and its table uses `ack=leader`. Such a leader serves reads and
-    /// acknowledges writes without its followers, so only the end of its lease stops it (R34).
+    /// Returns whether the leader is offline but may still hold a lease (R18b), and its table uses `ack=leader`. Such a
+    /// leader serves reads and acknowledges writes without its followers, so only the end of its lease stops it (R34).
     fn awaits_lease_expiry(&self, key: PartitionKey, partition: &Partition) -> bool {
         let seen = self.observed.tablets.get(&partition.leader);
         seen.is_some_and(|seen| {
             seen.incarnation == partition.leader_incarnation
-                && seen.suspected
-                && !seen.silent
+                && !self.healthy.contains(&partition.leader)
+                && seen.may_hold_lease()
                 && !self.has_surrendered(key, partition)
                 && self.state.tables.get(&key.tid).is_some_and(|t| t.options.ack == Ack::Leader)
         })

@@ -138,6 +138,14 @@ pub struct TabletLiveness {
     pub suspected: bool,
 }
 
+impl TabletLiveness {
+    /// Returns whether the incarnation may still be running with a valid lease.
+    #[must_use]
+    pub fn may_hold_lease(&self) -> bool {
+        !self.silent && !self.refused
+    }
+}
+
 /// The status that a replica reports. Only the latest report is kept.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Report {

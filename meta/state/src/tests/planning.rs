@@ -355,7 +355,8 @@ fn r18b_suspected_leader_is_replaced_unless_its_table_relies_on_the_lease() {
     (seen.alive, seen.suspected) = (false, true);
     assert_eq!(partitions(&apply_plan(&mut w, &observed)), [key]);
     assert!(!w.state.is_healthy(a));
-    assert_eq!(partitions(&plan(&w.state, &observed)), []);
+    observed.tablets.get_mut(&a).unwrap().suspected = false;
+    assert_eq!(partitions(&plan(&w.state, &observed)), [], "a new controller waits too");
     silent(&mut observed, a);
     assert_eq!(partitions(&apply_plan(&mut w, &observed)), [leased]);
 }
