@@ -25,6 +25,11 @@ const MIN_SILENT_TABLETS: usize = 3;
 /// The interval between cross-checks with another nameserver.
 const CROSS_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
+/// Returns whether `missing` of `all` tablets are so many that this nameserver may be at fault.
+pub(super) fn is_mass_failure(missing: usize, all: usize) -> bool {
+    missing >= MIN_SILENT_TABLETS && missing * 2 > all
+}
+
 /// Decides whether silent tablets may be declared offline yet.
 #[derive(Debug, Default)]
 pub struct MassFailure {
@@ -58,7 +63,7 @@ impl MassFailure {
             .collect();
         let all = state.tablets.values().filter(|t| t.healthy).count();
         let any_timed_out = missing.iter().any(|id| seen.get(id).is_some_and(|s| s.silent));
-        let mass = missing.len() >= MIN_SILENT_TABLETS && missing.len() * 2 > all;
+        let mass = is_mass_failure(missing.len(), all);
         if mass || self.suspicion.is_some() {
             seen.values_mut().for_each(|s| s.suspected = false);
         }

@@ -4,8 +4,8 @@
 //! **Invariants**
 //! * A tablet is suspected only if it has sent no heartbeat for its timeout, at least one peer reports the same silence,
 //!   and no peer has heard from it. Peers that are silent themselves do not count.
-//! * A suspicion lasts until the tablet's next heartbeat.
-//! * A tablet's timeout is at least twice its longest recent gap between heartbeats. Each wrong suspicion doubles the
+//! * A suspicion lasts until the tablet's next heartbeat. None starts while most tablets are overdue (R19).
+//! * A tablet's timeout is at least twice its longest recent gap between heartbeats. Each false suspicion doubles the
 //!   minimum for all tablets, because they usually share its cause, such as an overloaded host.
 //! * Silence counts only while this nameserver runs. It is measured up to the last tick, and restarts after a late tick.
 //!
@@ -21,10 +21,11 @@ use stela_types::ids::{Incarnation, TabletId};
 
 use super::TICK_INTERVAL;
 use super::failure_detector::Timing;
+use super::mass_failure::is_mass_failure;
 
 /// A gap between heartbeats affects the timeout for at least this long, and at most twice as long.
 const JITTER_WINDOW: Duration = Duration::from_secs(30);
-/// How long a wrong suspicion raises the minimum timeout.
+/// How long a false suspicion raises the minimum timeout.
 const BACKOFF_PERIOD: Duration = Duration::from_secs(600);
 /// A longer gap between ticks means that this nameserver was stalled.
 const MAX_TICK_GAP: Duration = TICK_INTERVAL.saturating_mul(2);
@@ -104,7 +105,7 @@ impl Suspicions {
         is_decisive
     }
 
-    /// Adapts the timeouts to a gap between two heartbeats, unless it was a real outage. A suspicion was wrong if the
+    /// Adapts the timeouts to a gap between two heartbeats, unless it was a real outage. A suspicion was false if the
     /// tablet returned so soon that the failover saved little time.
     fn record_gap(&mut self, evidence: &mut Evidence, gap: Duration, now: Millis) {
         let outage_after = if evidence.is_suspected {
@@ -160,13 +161,32 @@ impl Suspicions {
             return;
         }
         self.tablets.retain(|(id, run), _| seen.get(id).is_some_and(|s| s.incarnation == *run));
+        let running = || seen.iter().filter(|(_, seen)| seen.may_hold_lease());
+        let overdue = running().filter(|(id, seen)| self.is_overdue((**id, seen.incarnation)));
+        let overdue: Vec<TabletId> = overdue.map(|(id, _)| *id).collect();
+        let is_mass_failure = is_mass_failure(overdue.len(), running().count());
         for (id, seen) in seen.iter_mut().filter(|(_, seen)| !seen.refused) {
             let tablet = (*id, seen.incarnation);
-            if self.is_suspected(tablet) || (!seen.silent && self.is_confirmed_silent(tablet)) {
+            if self.is_suspected(tablet)
+                || (!seen.silent && !is_mass_failure && self.is_confirmed_silent(tablet))
+            {
                 self.tablets.entry(tablet).or_default().is_suspected = true;
                 (seen.alive, seen.suspected) = (false, true);
             }
         }
+        // A tablet may have failed together with a suspected one, without a peer to confirm it. It must not be elected.
+        if seen.values().any(|seen| seen.suspected && !seen.silent) {
+            for id in overdue {
+                seen.entry(id).and_modify(|seen| seen.alive = false);
+            }
+        }
+    }
+
+    /// Returns whether a heartbeat is late. Tablets that fail together are all overdue before one of them times out.
+    fn is_overdue(&self, tablet: (TabletId, Incarnation)) -> bool {
+        let unknown = Evidence::default();
+        self.silence_of(self.tablets.get(&tablet).unwrap_or(&unknown))
+            > self.timing.heartbeat + self.timing.heartbeat / 4
     }
 
     /// Returns whether an incarnation has been suspected since its last heartbeat.
@@ -230,7 +250,7 @@ mod tests {
             let alive = TabletLiveness { alive: true, ..TabletLiveness::default() };
             let mut seen = ALL.map(|tablet| (TabletId(tablet), alive)).into();
             self.suspicions.mark_suspected(&mut seen);
-            assert!(seen.values().all(|seen| seen.alive != seen.suspected));
+            assert!(!seen.values().any(|seen| seen.alive && seen.suspected));
             seen.iter().filter(|(_, seen)| seen.suspected).map(|(id, _)| id.0).collect()
         }
 
@@ -277,6 +297,36 @@ mod tests {
     }
 
     #[test]
+    fn a_tablet_that_failed_with_a_suspected_one_gets_no_role() {
+        let mut fixture = Fixture::new(TIMING);
+        fixture.last_sent.remove(&2);
+        fixture.run(200, &[2, 3], &[3]);
+        assert_eq!(fixture.run(500, &[3], &[3]), Some(500));
+        let alive = TabletLiveness { alive: true, ..TabletLiveness::default() };
+        let mut seen = ALL.map(|tablet| (TabletId(tablet), alive)).into();
+        fixture.suspicions.mark_suspected(&mut seen);
+        let flags: Vec<_> = seen.values().map(|seen| (seen.alive, seen.suspected)).collect();
+        assert_eq!(flags, [(false, true), (false, false), (true, false)]);
+    }
+
+    #[test]
+    fn r19_no_suspicion_starts_when_most_tablets_fail_one_after_another() {
+        let mut fixture = Fixture::new(TIMING);
+        let alive = TabletLiveness { alive: true, ..TabletLiveness::default() };
+        for elapsed in (100..=1000).step_by(100) {
+            fixture.now += 100;
+            fixture.suspicions.tick(Millis(fixture.now));
+            for tablet in (1..=5).filter(|tablet| *tablet > 3 || elapsed < 100 * tablet) {
+                fixture.last_sent.insert(tablet, fixture.now);
+                fixture.send_heartbeat(tablet);
+            }
+            let mut seen = (1..=5).map(|tablet| (TabletId(tablet), alive)).collect();
+            fixture.suspicions.mark_suspected(&mut seen);
+            assert!(seen.values().all(|seen| !seen.suspected), "after {elapsed} ms");
+        }
+    }
+
+    #[test]
     fn a_suspicion_outlasts_the_streams_of_the_peers() {
         let mut fixture = Fixture::new(TIMING);
         fixture.run(500, &[2, 3], &[2, 3]);
@@ -296,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_suspicion_doubles_the_minimum_for_ten_minutes() {
+    fn a_false_suspicion_doubles_the_minimum_for_ten_minutes() {
         let mut fixture = Fixture::new(TIMING);
         assert_eq!(fixture.freeze(1, 600), Some(500));
         fixture.run(590_000, &ALL, &ALL);

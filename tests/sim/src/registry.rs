@@ -179,7 +179,7 @@ impl World {
         // A tablet whose disk hangs must not be elected, so it requests no lease (R23).
         let hangs = process.syncing.is_some()
             && self.context.now - process.syncing_since > SYNC_HANG_THRESHOLD_MS * MS;
-        // Unlike a real tablet, this one counts its own pauses as silence, which provokes wrong suspicions (R18b).
+        // Unlike a real tablet, this one counts its own pauses as silence, which provokes false suspicions (R18b).
         let leaders = process.shard.incoming.values().map(|stream| {
             let silence = sent.since(process.shard.grants.last(stream.peer));
             pb::PeerSilence {
