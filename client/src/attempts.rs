@@ -18,7 +18,7 @@ const INITIAL_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(8);
 /// The shortest interval between route refreshes while a tablet is silent. The interval grows with the silence, so that
 /// long queries cause few refreshes.
-const MIN_ROUTE_POLL_INTERVAL: Duration = Duration::from_millis(50);
+const MIN_ROUTE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long access denials are retried. New users and secrets reach every server within this time.
 pub(super) const DENIAL_RETRY_PERIOD: Duration = Duration::from_secs(1);
 
