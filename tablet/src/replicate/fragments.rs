@@ -1,6 +1,6 @@
 //! Splits a large record of a copy across several messages, and reassembles it on the follower.
 //!
-//! Sent whole, such a record would occupy a slow link for so long that the writes of other partitions would notice. The
+//! Sent unsplit, such a record would occupy a slow link for so long that the writes of other partitions would notice. The
 //! leader therefore sends its beginning as fragments, and the rest in an ordinary run. The partition's cursor advances
 //! only with that run, so fragments can be abandoned at any time. The record's checksum covers the reassembly.
 
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn the_record_after_an_overtaken_prefix_is_sent_whole() {
+    fn the_record_after_an_overtaken_prefix_is_not_split() {
         let overtaken = SentPrefix { key: KEY, position: Position(1), bytes: 100 };
         let piece = next_piece(Some(overtaken), (Position(2), 1 << 20), 100);
         assert_eq!(piece, Piece::Rest { prefix_bytes: 0 });
