@@ -147,9 +147,7 @@ fn write_metadata_metrics(state: &State, text: &mut MetricsText) {
     let now = wall_ms();
     let age = |time: u64| now.saturating_sub(time) as f64 / 1000.0;
     let made = backups::last_backup(state);
-    // Earlier versions recorded only scheduled backups.
-    let newest = made.map_or(0, |made| made.time).max(backups::last_success_ms(state));
-    if newest != 0 {
+    if let Some(newest) = backups::newest_ms(state) {
         let help = "The age of the last backup of the whole cluster, whoever made it.";
         text.gauge("stela_backup_newest_age_seconds", help, age(newest));
     }

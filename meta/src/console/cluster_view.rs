@@ -60,7 +60,7 @@ pub(super) struct ConsoleData {
     partitions: HealthCounts,
     running: Operations,
     failed: Operations,
-    /// The age of the last scheduled backup in seconds, or `null` if there is no schedule.
+    /// The age of the newest backup of the whole cluster in seconds, or `null` if there is none.
     backup_s: Option<u64>,
 }
 
@@ -170,7 +170,7 @@ pub(super) fn answer(state: &State, live: &LiveStatus, here: LocalView) -> Conso
         partitions: all,
         running,
         failed,
-        backup_s: backup.map(|(age, _)| age),
+        backup_s: backups::newest_ms(state).map(|at| here.now.saturating_sub(at) / 1000),
     }
 }
 
@@ -260,10 +260,7 @@ fn nameservers(live: &LiveStatus, here: &LocalView) -> Vec<NameserverSummary> {
 
 /// Returns the age of the last scheduled backup and the backup interval, both in seconds.
 fn backup(state: &State, now: u64) -> Option<(u64, u64)> {
-    let schedule = backups::schedule(state)?;
-    // Until the first backup succeeds, use the age of the schedule.
-    let set = state.config.get(stela_meta_state::apply::BACKUP_SCHEDULE).map_or(0, |s| s.at);
-    Some((now.saturating_sub(backups::last_success_ms(state).max(set)) / 1000, schedule.every_s))
+    Some((backups::age(state, now)?, backups::schedule(state)?.every_s))
 }
 
 fn facts(

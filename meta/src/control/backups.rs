@@ -98,9 +98,16 @@ pub fn last_verified(state: &State) -> Option<LastVerifiedBackup> {
 #[must_use]
 pub fn age(state: &State, now: u64) -> Option<u64> {
     let set = state.config.get(BACKUP_SCHEDULE).map_or(0, |setting| setting.at);
-    Some(last_success_ms(state).max(set))
-        .filter(|at| *at != 0)
-        .map(|at| now.saturating_sub(at) / 1000)
+    let since = [last_success_ms(state), set].into_iter().find(|at| *at != 0)?;
+    Some(now.saturating_sub(since) / 1000)
+}
+
+/// Returns the time of the newest scheduled or manual backup of the whole cluster, as Unix time in ms.
+#[must_use]
+pub fn newest_ms(state: &State) -> Option<u64> {
+    // Earlier versions recorded only scheduled backups.
+    let newest = last_backup(state).map_or(0, |made| made.time).max(last_success_ms(state));
+    (newest != 0).then_some(newest)
 }
 
 pub(super) async fn run_schedule(control: Arc<Control>) {
@@ -268,6 +275,8 @@ async fn prune(location: &BackupLocation, newest: &Backup, keep: usize) -> Resul
 
 #[cfg(test)]
 mod tests {
+    use stela_meta_state::state::Setting;
+
     use super::*;
 
     #[test]
@@ -288,5 +297,16 @@ mod tests {
         };
         assert_eq!((stored(false), stored(true)), (Some(false), Some(true)));
         assert_eq!(with_admin_flag("", false), "", "there is no schedule any more");
+    }
+
+    #[test]
+    fn setting_the_schedule_again_does_not_reset_the_age_of_a_backup() {
+        let setting = |value: &str, at| Setting { value: value.into(), by: String::new(), at };
+        let mut state = State::default();
+        assert_eq!(age(&state, 10_000), None);
+        state.config.insert(BACKUP_SCHEDULE.into(), setting("{}", 9_000));
+        assert_eq!((age(&state, 10_000), newest_ms(&state)), (Some(1), None));
+        state.config.insert(BACKUP_LAST.into(), setting("2000", 2_000));
+        assert_eq!((age(&state, 10_000), newest_ms(&state)), (Some(8), Some(2_000)));
     }
 }

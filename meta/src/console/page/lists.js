@@ -105,7 +105,7 @@ function drawMetrics({ tablets, tables, nameservers, partitions, backup_s: backu
     metric("Tablets online", number(online), `of ${number(tablets.all)}`),
     metric("Nameservers", reachable === null ? "–" : number(reachable), `of ${nameservers.length} answer`),
     metric("Zones", ...zones(tablets.rows)),
-    backup === null ? metric("Last backup", "–", "no schedule") : metric("Last backup", duration(backup), "ago"));
+    backup === null ? metric("Last backup", "–", "none yet") : metric("Last backup", duration(backup), "ago"));
 }
 
 // Renders a list with a heading. `cells` returns the strings and elements of one row. `note` follows the list.
