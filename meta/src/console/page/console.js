@@ -2,7 +2,7 @@
 
 import { duration, make, show } from "./elements.js";
 import { findingsNotice, refreshFindings } from "./findings.js";
-import { consoleAt, drawLists } from "./lists.js";
+import { consoleLink, drawLists } from "./lists.js";
 import { drawMap } from "./map.js";
 import { recordSample } from "./rates.js";
 import { searchField } from "./search.js";
@@ -61,7 +61,7 @@ async function refresh() {
   if (!document.hidden && !paused) timer = setTimeout(refresh, POLL_INTERVAL_MS);
 }
 
-const link = ({ endpoint }) => [make("a", { href: consoleAt(endpoint) }, endpoint), " "];
+const link = ({ endpoint }) => [consoleLink(endpoint, data.endpoint), " "];
 
 function draw(problem) {
   const headline = problem ? { level: "lost", text: problem, more: [] } : data.verdict;

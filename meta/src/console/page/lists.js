@@ -38,8 +38,12 @@ const COLUMNS = {
   failed: [["Operation"], ["Ended", "number"], ["Reason", "reason"]],
 };
 
-// Returns the console URL of another nameserver.
-export const consoleAt = (endpoint) => `${location.protocol}//${endpoint}/console`;
+// Renders a link to another nameserver's console. Behind a proxy, which has its own port or a path prefix, the
+// browser may not reach that address, so it stays text. `own` is the endpoint that served this page.
+export function consoleLink(endpoint, own) {
+  const isDirect = location.pathname.startsWith("/console") && own.endsWith(`:${location.port}`);
+  return isDirect ? make("a", { href: `${location.protocol}//${endpoint}/console` }, endpoint) : endpoint;
+}
 
 const small = (...text) => make("small", {}, ...text);
 
@@ -135,7 +139,7 @@ const diskUse = ({ total_bytes: total, free_bytes: free }) =>
 function nameserver(row, currentEndpoint) {
   const { endpoint, answers, leads, votes, behind, version } = row;
   const address =
-    endpoint === currentEndpoint ? [endpoint, small(" this one")] : make("a", { href: consoleAt(endpoint) }, endpoint);
+    endpoint === currentEndpoint ? [endpoint, small(" this one")] : consoleLink(endpoint, currentEndpoint);
   return [
     [address, failureDomains(row)],
     answers === null ? "not known" : answers ? state("good", "answers") : state("bad", "does not answer"),
