@@ -110,6 +110,7 @@ struct TabletSummary {
 
 #[derive(Serialize, Debug)]
 struct TableSummary {
+    tid: u32,
     db: String,
     name: String,
     replicas: u32,
@@ -229,6 +230,7 @@ fn summarize_table(
     let offsets = offsets.filter(|offsets| offsets.len() == all);
     let known = |sum: u64| offsets.as_ref().map(|_| sum);
     TableSummary {
+        tid: table.tid.0,
         db: table.db.clone(),
         name: table.name.clone(),
         replicas: table.replica_num,

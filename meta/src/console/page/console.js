@@ -34,11 +34,19 @@ function httpErrorMessage(status) {
   return `The nameserver answers with HTTP status ${status}. Its log may say why.`;
 }
 
+// Hides what the viewer may no longer see.
+function forgetData() {
+  data = null;
+  drawTablePage(null);
+  for (const id of ["content", "table-page"]) document.getElementById(id).hidden = true;
+}
+
 // Fetches the data. Returns a message if the request failed or the data is stale, and null otherwise.
 async function poll() {
   let response;
   try {
     response = await fetch(DATA_URL, { cache: "no-store", signal: AbortSignal.timeout(REQUEST_TIMEOUT_MS) });
+    if (response.status === 401 || response.status === 403) forgetData();
     if (!response.ok) return httpErrorMessage(response.status);
     const next = await response.json();
     if (next.at !== data?.at) [changed, updatedAt] = [performance.now(), new Date()];

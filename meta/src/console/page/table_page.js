@@ -4,7 +4,7 @@ import { bytes, grid, key, make, number, pluralize, qualifiedName, show, state }
 import { survival, tableState } from "./lists.js";
 import { STATES, replicaLines } from "./partitions.js";
 import { partitionRate } from "./rates.js";
-import { openTable } from "./table_rows.js";
+import { closeTable, hasSchemaFailed, openTable } from "./table_rows.js";
 
 const MAX_LISTED_PARTITIONS = 100;
 const COLUMNS = [
@@ -12,7 +12,7 @@ const COLUMNS = [
 ];
 const LEVELS = ["good", "warning", "warning", "bad"];
 
-let opened = null; // The key of the table whose rows are loaded.
+let opened = null; // The key and the ID of the table whose rows are loaded.
 
 // Returns the table that the URL names, or null for the overview.
 export function selectedTable() {
@@ -26,11 +26,12 @@ export function selectedTable() {
 
 // Renders the page of `selected`, or closes the page if it is null.
 export function drawTablePage(selected, data) {
+  const table = selected && data.tables.rows.find((row) => key(row) === key(selected));
   const previous = opened;
-  opened = selected && key(selected);
-  if (!selected) return;
-  if (opened !== previous) openTable(selected);
-  const table = data.tables.rows.find((row) => key(row) === opened);
+  // The ID changes when the table is dropped or created again.
+  opened = selected && JSON.stringify([key(selected), table?.tid]);
+  if (!selected) return closeTable();
+  if (opened !== previous || hasSchemaFailed()) openTable(selected, opened === previous);
   show(document.getElementById("table-summary"),
     make("a", { href: "#" }, "← Overview"), make("h2", { class: "name" }, qualifiedName(selected.db, selected.name)),
     table ? make("p", {}, tableState(table), ` · ${summary(table)}`) : null);

@@ -17,6 +17,7 @@ const [schemaSection, rowList, chartArea, keyField, columnField, controls] =
   ["schema", "row-list", "chart", "row-key", "chart-column", "row-controls"].map((id) => document.getElementById(id));
 let table = null; // The API path, the columns and the first index of the open table.
 let series = null; // The key that the chart shows, and its rows.
+let schemaFailed = false;
 let generation = 0; // Increases with each load, so that the response to an earlier one is ignored.
 
 async function get(path, parameters = {}) {
@@ -24,7 +25,8 @@ async function get(path, parameters = {}) {
   // The slash distinguishes a parameter from a column of the same name.
   url.search = new URLSearchParams(Object.entries(parameters).map(([name, value]) => [`/${name}`, value]));
   const response = await fetch(url, { cache: "no-store", signal: AbortSignal.timeout(REQUEST_TIMEOUT_MS) });
-  if (response.status === 401 || response.status === 403) throw new Error("your role may not read this table");
+  if (response.status === 401) throw new Error("you are not signed in");
+  if (response.status === 403) throw new Error("your role may not read this table");
   const body = await response.json();
   if (body.code !== 0) throw new Error(body.msg);
   return body;
@@ -32,12 +34,23 @@ async function get(path, parameters = {}) {
 
 const message = (text) => make("p", { class: "empty" }, text);
 
-// Loads the schema and the rows of a table.
-export async function openTable({ db, name }) {
+export const hasSchemaFailed = () => schemaFailed;
+
+// Removes the schema and the rows from the page, and ignores pending responses.
+export function closeTable() {
+  generation++;
+  [table, series, schemaFailed, keyField.value, controls.hidden] = [null, null, false, "", true];
+  [schemaSection, rowList, chartArea].forEach((element) => show(element));
+}
+
+// Loads the schema and the rows of a table. During a retry, the last error stays visible.
+export async function openTable({ db, name }, isRetry) {
+  if (!isRetry) {
+    closeTable();
+    show(schemaSection, make("h2", {}, "Schema"), message("Loading …"));
+  }
+  schemaFailed = false;
   const current = ++generation;
-  [table, series, keyField.value, controls.hidden] = [null, null, "", true];
-  show(schemaSection, make("h2", {}, "Schema"), message("Loading …"));
-  [rowList, chartArea].forEach((element) => show(element));
   const path = `${db ? `dbs/${encodeURIComponent(db)}/` : ""}tables/${encodeURIComponent(name)}`;
   try {
     const { table: definition } = await get(path);
@@ -46,6 +59,7 @@ export async function openTable({ db, name }) {
     drawSchema(definition);
   } catch (error) {
     if (current !== generation) return;
+    schemaFailed = true;
     show(schemaSection, make("h2", {}, "Schema"), message(`The schema cannot be displayed: ${error.message}.`));
     return show(rowList, message("Rows cannot be displayed without the schema."));
   }
