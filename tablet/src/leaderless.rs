@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use serde::Deserialize;
-use stela_client::secure::Security;
+use stela_client::secure::{self, Security};
 use stela_common::clock::Millis;
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
@@ -72,7 +72,8 @@ fn is_majority_impossible(all: usize, without: usize) -> bool {
 /// Returns whether a nameserver is down or reports that it has no quorum. A nameserver that does not answer may still
 /// be part of one.
 async fn has_no_majority(endpoint: &str) -> bool {
-    match TcpStream::connect(endpoint).await {
+    let Ok(addresses) = secure::resolve(endpoint).await else { return false };
+    match TcpStream::connect(&addresses[..]).await {
         Err(e) => e.kind() == ErrorKind::ConnectionRefused,
         Ok(_) => {
             let health = Security::process_default().get(endpoint, "/health").await;

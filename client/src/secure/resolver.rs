@@ -3,7 +3,7 @@
 //! **Invariants**
 //! * Every connection starts a lookup, or joins the one in progress. If DNS answers promptly, that answer is used, so a
 //!   server that has moved is found as soon as DNS knows its address.
-//! * Otherwise the last known addresses are used, and the lookup replaces them when it finishes.
+//! * If DNS is slow or unavailable, the last known addresses are used. The lookup replaces them when it succeeds.
 //! * A lookup continues when its caller times out, so that the caller's retry can use the result.
 
 use std::collections::BTreeMap;
@@ -62,7 +62,10 @@ impl Resolver {
         let (known, lookup) = self.start_lookup(host)?;
         let Some(known) = known else { return lookup.finish().await };
         let deadline = lookup.started + PROMPT_LOOKUP_TIMEOUT;
-        tokio::time::timeout_at(deadline.into(), lookup.finish()).await.unwrap_or(Ok(known))
+        match tokio::time::timeout_at(deadline.into(), lookup.finish()).await {
+            Ok(result) if !result.as_ref().is_err_and(is_dns_outage) => result,
+            _ => Ok(known),
+        }
     }
 
     async fn prefetch(&'static self, host: &str) -> io::Result<()> {
@@ -101,6 +104,12 @@ impl Resolver {
         name.running = Some(lookup.clone());
         Ok((name.known.clone(), lookup))
     }
+}
+
+/// Returns whether a lookup failed with `EAI_AGAIN`. The standard library exposes only its text, from glibc or musl.
+fn is_dns_outage(error: &io::Error) -> bool {
+    let text = error.to_string();
+    text.contains("Temporary failure") || text.contains("Try again")
 }
 
 fn split_endpoint(endpoint: &str) -> io::Result<(&str, u16)> {
@@ -183,5 +192,16 @@ mod tests {
             assert_eq!(resolve(endpoint).await.unwrap(), [endpoint.parse().unwrap()]);
         }
         assert_eq!(resolve("tablet").await.unwrap_err().kind(), io::ErrorKind::InvalidInput);
+    }
+
+    #[tokio::test]
+    async fn the_last_address_is_used_while_dns_is_unavailable() {
+        static RESOLVER: Resolver = Resolver::new(|_| {
+            Err(io::Error::other("failed to lookup address: Temporary failure in name resolution"))
+        });
+        assert!(RESOLVER.resolve("tablet").await.is_err());
+        let known: Addresses = vec!["127.0.0.1:0".parse().unwrap()];
+        RESOLVER.names.lock().get_mut("tablet").unwrap().known = Some(known.clone());
+        assert_eq!(RESOLVER.resolve("tablet").await.unwrap(), known);
     }
 }
