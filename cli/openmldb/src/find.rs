@@ -79,10 +79,13 @@ impl FoundPartitions {
         if fs::canonicalize(&path).is_ok_and(|canonical| !known.insert(canonical)) {
             return;
         }
-        if ["table_meta.txt", "binlog", "snapshot"].iter().any(|name| path.join(name).exists()) {
-            self.partitions.push((path, id));
-        } else {
-            self.skipped.push(Skipped { path, reason: "it holds no table".into() });
+        let mut markers = ["table_meta.txt", "binlog", "snapshot"].into_iter();
+        match markers
+            .find_map(|name| path.join(name).try_exists().map(|e| e.then_some(())).transpose())
+        {
+            Some(Ok(())) => self.partitions.push((path, id)),
+            Some(Err(error)) => self.skipped.push(Skipped { path, reason: error.to_string() }),
+            None => self.skipped.push(Skipped { path, reason: "it holds no table".into() }),
         }
     }
 

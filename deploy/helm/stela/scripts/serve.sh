@@ -2,6 +2,8 @@
 # Starts a server: serve.sh ROLE FLAG...
 set -euo pipefail
 
+is_unreadable() { [[ -e $1 && ! -r $1 ]]; }
+
 if [ -e /run/stela/zone ]; then export STELA_ZONE=${STELA_ZONE:-$(</run/stela/zone)}; fi
 
 # An operator restores metadata next to the directory of a running nameserver, and then restarts it.
@@ -14,6 +16,8 @@ fi
 if [ "$1" = nameserver ]; then
     if [ -z "${BOOTSTRAPPED_AT:-}" ]; then
         export STELA_BOOTSTRAP=true
+    elif is_unreadable /var/lib/stela/nameserver || is_unreadable /var/lib/stela/nameserver/NAMESERVER; then
+        : # The nameserver reports the owner of the files.
     elif ! grep -qs '^node [1-9]' /var/lib/stela/nameserver/NAMESERVER; then
         echo "This volume is empty, but the cluster was created at $BOOTSTRAPPED_AT, so this nameserver waits for the" \
             "others. If all of them lost their volumes, see docs/operate/kubernetes.md#replace-a-lost-volume" >&2
