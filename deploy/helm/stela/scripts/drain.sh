@@ -15,6 +15,14 @@ fi
 
 endpoints=$(surplus_tablets | paste -sd,) || fail "Tablets cannot be removed while the nameservers are unavailable."
 [ -n "$endpoints" ] || exit 0
+
+# Only one job can run. The drain of an upgrade that timed out may still be in progress.
+has_no_running_job() {
+    local jobs
+    jobs=$(stela ops list --output json) && [[ $jobs != *'"kDoing"'* && $jobs != *'"kInited"'* ]]
+}
+retry "the running job to end" has_no_running_job
+
 command=(stela ops scalein --endpoints "$endpoints")
 remedy="Correct the cause above and repeat the upgrade, or drain the tablets yourself:
     kubectl --namespace $NAMESPACE exec $RELEASE_NAME-nameserver-0 -- ${command[*]} --wait $PEER_FLAG"
