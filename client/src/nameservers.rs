@@ -42,6 +42,8 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(12);
 /// arrives in time.
 const INITIAL_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(8);
+/// How long an urgent read waits for one nameserver before it asks a second.
+const HEDGE_DELAY: Duration = Duration::from_millis(250);
 
 pub(super) type Client = NameserverClient<Channel>;
 
@@ -245,6 +247,28 @@ impl Nameservers {
     ) -> Sending<'a, Result<R, Refusal>> {
         let answer = self.send_boxed(write, deadline, unary_request::<R>(call, request));
         Box::pin(async move { downcast_reply(answer.await?) })
+    }
+
+    /// Like [`send_request`](Self::send_request), for an urgent read. If the reply is late, the next nameserver is asked
+    /// too, because this one may have failed together with the tablet that the caller is waiting for.
+    pub(super) async fn send_hedged<R: Reply + Message + Default>(
+        &self,
+        deadline: Instant,
+        call: &'static str,
+        request: &impl Message,
+    ) -> Result<R, Refusal> {
+        let (peer, count) = self.pick(false);
+        let mut first = self.send_request(false, deadline, call, request);
+        if count == 1 {
+            return first.await;
+        }
+        if let Some(reply) = self.driver.timeout_at(Instant::now() + HEDGE_DELAY, &mut first).await
+        {
+            return reply;
+        }
+        self.advance_past(&peer);
+        let second = self.send_request(false, deadline, call, request);
+        futures::future::select(first, second).await.factor_first().0
     }
 
     /// Like [`send_request`](Self::send_request), for a read with a streamed reply.

@@ -264,7 +264,7 @@ impl Routes {
         };
         let deadline = Instant::now() + REFRESH_TIMEOUT;
         let reply: pb::ShowTableReply =
-            shared.nameservers.send_request(false, deadline, "show_table", &request).await?;
+            shared.nameservers.send_hedged(deadline, "show_table", &request).await?;
         shared.driver.learn_cluster_id(&reply.cluster_id);
         if Level(reply.level) > self.level() {
             *self.level.lock() = Level(reply.level);

@@ -137,6 +137,38 @@ async fn dead_leader_gives_rejection_and_silent_leader_unknown_outcome() {
     assert!(began.elapsed() < Duration::from_secs(10));
 }
 
+/// The deadline is shorter than the timeout of an attempt, so only a hedged request can meet it. A stalled machine gets
+/// further tries.
+#[tokio::test]
+async fn a_hedged_read_does_not_wait_for_a_frozen_nameserver() {
+    use stela_proto::nameserver::{ShowTableReply, ShowTableRequest};
+    for _ in 0..10 {
+        let servers = [(); 2].map(|()| Nameserver::start(Metadata::default()));
+        let options = Options::new(servers.iter().map(|server| server.endpoint.clone()).collect());
+        let client = Client::connect(options).await.unwrap();
+        let request = ShowTableRequest::default();
+        let read = || {
+            let deadline = Instant::now() + Duration::from_millis(900);
+            client.0.nameservers.send_hedged::<ShowTableReply>(deadline, "show_table", &request)
+        };
+        let _ = read().await;
+        let was_asked = |server: &&Nameserver| server.metadata.lock().show_table_calls > 0;
+        let Some(used) = servers.iter().find(was_asked) else { continue };
+        let (metadata, (channel, signals)) =
+            (used.metadata.clone(), std::sync::mpsc::sync_channel(0));
+        std::thread::spawn(move || {
+            let _frozen = metadata.lock();
+            // The second send blocks until the test drops the receiver.
+            let _ = channel.send(()).and_then(|()| channel.send(()));
+        });
+        signals.recv().unwrap();
+        if read().await.is_ok() {
+            return;
+        }
+    }
+    panic!("every read waited for the frozen nameserver");
+}
+
 /// A long poll shows that no timeout is involved: its attempt outlasts the test.
 #[tokio::test]
 async fn pending_calls_leave_a_silent_leader_once_it_is_replaced() {
