@@ -18,7 +18,6 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::channels::Lane;
 use super::error::{NotLeading, REQUEST_TIMEOUT};
-use super::membership::Leadership;
 use super::node::RaftNode;
 use super::types::{Peer, Raft};
 
@@ -33,9 +32,10 @@ const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(4);
 const VOTER_RESPONSE_TIMEOUT: Duration = Duration::from_millis(800);
 /// The delay between attempts to be elected. The others reject votes until the leader's lease expires.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// By this time the leader's lease has expired. An attempt that still fails was probably too short for a busy machine, so
-/// the delay doubles from then on.
-const RETRY_BACKOFF_AFTER: Duration = Duration::from_millis(450);
+/// An election normally ends within this time. Attempts that still fail are probably too short for a busy machine.
+const SLOW_RETRY_AFTER: Duration = Duration::from_millis(900);
+/// The delay between later attempts. With a longer one, the other voters would stand for election first.
+const SLOW_RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// The status of a Raft member, as the leader sees it.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -342,8 +342,13 @@ impl RaftNode {
             let mut client = self.channels().client(&endpoint, Lane::Control)?;
             client.lead(pb::LeadRequest { from: Some(identity) }).await
         };
-        let took =
-            timeout(self.channels().scale_timeout(LEADERSHIP_TRANSFER_TIMEOUT), request).await;
+        // If any successor will do, the request is canceled once there is one, so that the candidate does not depose it.
+        let mut leadership = self.leadership();
+        let succeeded = leadership.wait_for(|l| !l.here && l.leader.is_some());
+        let took = tokio::select! {
+            took = timeout(self.channels().scale_timeout(LEADERSHIP_TRANSFER_TIMEOUT), request) => took,
+            Ok(_) = succeeded, if to.is_none() => return Ok(()),
+        };
         drop(heartbeat_pause);
         match took {
             Ok(Ok(reply)) if reply.get_ref().leads => Ok(()),
@@ -352,26 +357,22 @@ impl RaftNode {
         }
     }
 
-    /// Stands for election repeatedly until a leader is elected or the transfer times out. Returns whether this
-    /// nameserver is the leader.
+    /// Stands for election repeatedly until this nameserver is the leader, the transfer times out, or the caller cancels
+    /// it. Returns whether it is the leader.
     pub(super) async fn take_lead(&self) -> bool {
         let started = Instant::now();
         let scale = |timeout| self.channels().scale_timeout(timeout);
         let Some(member) = self.member() else { return false };
         let mut leadership = self.leadership();
-        let old_term = leadership.borrow().term;
-        let is_decided = |l: &Leadership| l.here || (l.leader.is_some() && l.term > old_term);
-        // Votes that arrive after the next attempt has started are ignored, so the delay must cover a round trip.
-        let mut retry_delay = scale(RETRY_DELAY);
         while started.elapsed() < scale(LEADERSHIP_TRANSFER_TIMEOUT) {
             if member.raft.trigger().elect().await.is_err() {
                 return false;
             }
-            if let Ok(Ok(decided)) = timeout(retry_delay, leadership.wait_for(is_decided)).await {
-                return decided.here;
-            }
-            if started.elapsed() > scale(RETRY_BACKOFF_AFTER) {
-                retry_delay *= 2;
+            // Votes that arrive after the next attempt has started are ignored, so the delay must cover a round trip.
+            let is_slow = started.elapsed() > scale(SLOW_RETRY_AFTER);
+            let delay = scale(if is_slow { SLOW_RETRY_DELAY } else { RETRY_DELAY });
+            if let Ok(Ok(_)) = timeout(delay, leadership.wait_for(|l| l.here)).await {
+                return true;
             }
         }
         false
