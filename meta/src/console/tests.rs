@@ -83,7 +83,7 @@ fn a_healthy_cluster() {
     assert_eq!((&shown["endpoint"], &shown["at"]), (&json!("n:2"), &json!(61_000)));
     let table = json!({
         "db": "", "name": "<b>t", "replicas": 2, "partitions": [2, 0, 0, 0], "rows": 16, "memory": 192, "entries": 20,
-        "survives": null, "disk": 1000,
+        "survives": null, "disk": 1000, "tid": 1,
         "map": {"states": "00", "replicas": [[0, 1], [1, 0]], "offsets": [10, 10], "reasons": []},
     });
     assert_eq!(shown["tables"], json!({"rows": [table], "all": 1}));

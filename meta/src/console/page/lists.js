@@ -41,7 +41,8 @@ const COLUMNS = {
 // Renders a link to another nameserver's console. Behind a proxy, which has its own port or a path prefix, the
 // browser may not reach that address, so it stays text. `own` is the endpoint that served this page.
 export function consoleLink(endpoint, own) {
-  const isDirect = location.pathname.startsWith("/console") && own.endsWith(`:${location.port}`);
+  const hasPrefix = new URL("..", import.meta.url).pathname !== "/";
+  const isDirect = !hasPrefix && own.endsWith(`:${location.port}`);
   return isDirect ? make("a", { href: `${location.protocol}//${endpoint}/console` }, endpoint) : endpoint;
 }
 
