@@ -28,7 +28,8 @@ def table(name: str, partitions: int, lost: int | None, entries: int) -> dict[st
     in_sync = [[-1 - n if n == lost else n for n in sorted(ids, key=lambda n: n == lost)] for ids in placements]
     offsets = [entries + pid for pid in range(partitions)]
     return {
-        "tid": 1, "db": "", "name": name, "replicas": 3, "partitions": counts, "rows": sum(offsets), "memory": sum(offsets) * 60,
+        "tid": 1, "db": "", "name": name, "replicas": 3, "partitions": counts,
+        "rows": sum(offsets), "memory": sum(offsets) * 60,
         "entries": sum(offsets), "map": {"states": states, "replicas": in_sync, "offsets": offsets, "reasons": []},
         "survives": "zone" if lost is None else "server", "disk": sum(offsets) * 300,
     }  # fmt: skip
