@@ -43,7 +43,11 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let mut outcome = Outcome::Pass;
     for source in [Source::Log, Source::Snapshot] {
         let log_keep_mb = if source == Source::Log { 2 * plan.sizes.copied_mb + 1024 } else { 1 };
-        let flags = vec![format!("--log_keep_mb={log_keep_mb}")];
+        let mut flags = vec![format!("--log_keep_mb={log_keep_mb}")];
+        if source == Source::Log {
+            // An automatic snapshot would let the leader trim the start of the log.
+            flags.push(format!("--snapshot_min_log_mb={log_keep_mb}"));
+        }
         let tablet = ExtraSettings { flags, ..ExtraSettings::default() };
         let setup = Setup { links: true, nameservers: 1, tablet, ..Setup::default() };
         let cluster = Cluster::start(&setup).await?;
