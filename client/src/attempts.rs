@@ -65,7 +65,7 @@ pub(super) struct Attempts<'a> {
     pid: u32,
     deadline: Instant,
     attempt_timeout: Duration,
-    /// Whether the server may hold the request, so that its silence is no sign of a failure.
+    /// Whether the server may hold the request, in which case silence does not indicate a failure.
     is_long_poll: bool,
     tries: u32,
     /// Redirects followed since the last pause.

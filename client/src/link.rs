@@ -97,7 +97,7 @@ pub(super) struct CallFailure {
 
 type Reply = Result<answer::Kind, CallFailure>;
 
-/// What a waiting caller is woken for. Reporting stalls this way saves a timer for every call.
+/// An event that wakes a waiting caller. The link reports stalls, so that calls need no timers of their own.
 enum CallEvent {
     Completed(Reply),
     /// The tablet is silent. The reply will arrive on the new channel.

@@ -22,7 +22,7 @@ pub(super) struct SentPrefix {
     pub(super) bytes: usize,
 }
 
-/// What to send of the next record of a copy.
+/// The byte range of a copy's next record that goes into the next message.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Piece {
     /// These bytes of the record, as a fragment.
