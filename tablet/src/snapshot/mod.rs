@@ -76,9 +76,10 @@ impl Snapshot {
     /// # Errors
     /// Returns `InvalidData` with the file name and the position of the corruption.
     pub fn verify(&self) -> io::Result<()> {
-        check(self.map.all())
-            .map(drop)
-            .map_err(|corruption| self.invalid(&corruption.into_message(&self.map)))
+        self.map.sequential(true);
+        let checked = check(self.map.all());
+        self.map.sequential(false);
+        checked.map(drop).map_err(|corruption| self.invalid(&corruption.into_message(&self.map)))
     }
 
     /// Returns the number of checksummed chunks.
@@ -104,6 +105,7 @@ impl Snapshot {
     /// # Errors
     /// Returns `InvalidData` with the file name and the position of the corruption.
     pub fn verified(&self, chunks: Range<usize>) -> io::Result<&[u8]> {
+        self.map.read_ahead(chunks.start * CHECKSUM_CHUNK_BYTES..chunks.end * CHECKSUM_CHUNK_BYTES);
         checksummed_file::verified(self.map.all(), chunks)
             .map_err(|corruption| self.invalid(&corruption.into_message(&self.map)))
     }
@@ -130,6 +132,12 @@ impl Snapshot {
     #[must_use]
     pub fn header(&self) -> &Header {
         &self.header
+    }
+
+    /// Returns the map of the file.
+    #[must_use]
+    pub fn map(&self) -> &Map {
+        &self.map
     }
 
     /// The path.

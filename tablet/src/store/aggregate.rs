@@ -167,7 +167,7 @@ impl QueryPage {
     pub fn aggregate(self) -> Result<Result<pb::AggregateReply, Refusal>, CorruptValue> {
         let mut accumulator = Aggregator::new(&self.query, &self.table.columns);
         let (mut next, mut read_bytes) = (self.next.clone(), 0);
-        let (mut values, mut at) = (self.values.reader(), 0);
+        let (mut values, mut at) = (self.values.reader().with_read_ahead(), 0);
         while let Some(point) = self.points.get(at) {
             let is_over = |factor: usize| {
                 accumulator.bytes() > factor * REPLY_BYTES || read_bytes > factor * READ_BYTES

@@ -255,6 +255,7 @@ pub(crate) fn inspect(disk: &Disk, dir: &Path) -> Option<(PathBuf, io::Result<St
 
 fn open(disk: &Disk, path: &Path) -> Result<Arc<CheckpointFile>, CheckpointError> {
     let map = disk.open(path).and_then(|file| Map::new(&file))?;
+    map.sequential(true);
     let VerifiedFile { header, header_at, .. } = checksummed_file::check(map.all(), MAGIC, FORMAT)
         .map_err(|invalid| CheckpointError::Corrupt(invalid.into_message(&map)))?;
     let header: Header = serde_json::from_slice(header)?;

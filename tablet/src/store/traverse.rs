@@ -208,7 +208,7 @@ impl FoundPage {
     /// Fails if a value is corrupt.
     pub fn read(mut self) -> Result<Page, CorruptValue> {
         let mut page = Page::default();
-        let mut bytes = 0;
+        let (mut bytes, mut values) = (0, self.values.reader().with_read_ahead());
         for (at, (key, point)) in self.rows.iter().enumerate() {
             if bytes >= MAX_PAGE_BYTES {
                 let same = |(k, p): &&(Bytes, RowPointer)| k == key && p.ts == point.ts;
@@ -217,7 +217,7 @@ impl FoundPage {
                     Some(Cursor::for_unread_rows(key, (point.ts, unread), self.next.as_ref()));
                 break;
             }
-            let value = self.values.value(*point)?;
+            let value = values.with_value(point.position, Bytes::copy_from_slice)?;
             bytes += key.len() + value.len() + ROW_OVERHEAD_BYTES;
             page.rows.push(PageRow { key: key.clone(), ts: point.ts, value });
         }

@@ -12,9 +12,9 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
-use stela_common::log::{Log, Position, SegmentRef, checksum, prefetch};
+use stela_common::log::{Log, Map, Position, SegmentRef, checksum, prefetch};
 use stela_shard::replica::ApplyError;
+use stela_types::schema::limits;
 
 use super::list::RowPointer;
 use crate::snapshot::Snapshot;
@@ -51,6 +51,10 @@ const PREFETCH_DISTANCE_ROWS: usize = 32;
 const MAX_BATCH_ROWS: usize = 128;
 /// The approximate maximum size of the values in a batch.
 const MAX_BATCH_BYTES: usize = 16 << 10;
+/// A value of at least this size is requested from the disk as a whole, instead of page by page.
+const LARGE_VALUE_BYTES: usize = 32 << 10;
+/// Two reads that are at most this far apart count as sequential.
+const MAX_SEQUENTIAL_GAP_BYTES: usize = 64 << 10;
 
 /// The pinned files from which values are read.
 #[derive(Clone, Debug, Default)]
@@ -108,13 +112,22 @@ impl ValueFiles {
     /// Returns a reader that is optimized for reading many values.
     #[must_use]
     pub fn reader(&self) -> ValueReader<'_> {
-        ValueReader { values: self, last: Span::default() }
+        ValueReader { values: self, last: Span::default(), snapshot_read_to: None }
     }
 
     #[inline(always)]
     fn segment(&self, at: Position) -> Option<(&SegmentRef, &[u8])> {
         // The most recently pinned segment is the most likely match.
         self.segments.iter().rev().find_map(|segment| Some((segment, segment.from(at)?)))
+    }
+
+    /// Returns the map that contains `place`, and the offset in it.
+    fn locate(&self, place: u64) -> Option<(&Map, usize)> {
+        if place & IN_SNAPSHOT != 0 {
+            Some((self.snapshot.as_ref()?.map(), usize::try_from(position(place).0).ok()?))
+        } else {
+            self.segment(position(place)).map(|(segment, _)| segment.locate(position(place)))
+        }
     }
 
     fn is_unreadable(&self, place: u64, len: usize) -> bool {
@@ -155,6 +168,11 @@ impl ValueFiles {
         position: u64,
         see: impl FnOnce(&[u8]) -> R,
     ) -> Result<R, CorruptValue> {
+        if let Some(len) = stored_len(bytes).filter(|len| *len >= LARGE_VALUE_BYTES)
+            && let Some((map, at)) = self.locate(position)
+        {
+            map.read_ahead(at..at + len);
+        }
         let value = verified_value(bytes, position)?;
         let result = see(value);
         self.check_readable(position, value).map(|()| result)
@@ -176,14 +194,6 @@ impl ValueFiles {
     pub fn value_len(&self, position: u64) -> Option<usize> {
         let (len, rest) = self.bytes_from(position)?.split_first_chunk()?;
         Some(u32::from_le_bytes(*len) as usize).filter(|len| *len <= rest.len())
-    }
-
-    /// Returns a copy of a row's value, so that a slow client does not keep a segment pinned.
-    ///
-    /// # Errors
-    /// Fails if the value is corrupt.
-    pub fn value(&self, point: RowPointer) -> Result<Bytes, CorruptValue> {
-        self.with_value(point.position, Bytes::copy_from_slice)
     }
 }
 
@@ -217,9 +227,29 @@ impl<'a> Span<'a> {
 pub struct ValueReader<'a> {
     values: &'a ValueFiles,
     last: Span<'a>,
+    /// The offset of the last value that was read from the snapshot, or `None` if read-ahead is disabled.
+    snapshot_read_to: Option<usize>,
 }
 
 impl<'a> ValueReader<'a> {
+    /// Enables read-ahead in the snapshot, for a read that follows the order of an index.
+    #[must_use]
+    pub fn with_read_ahead(self) -> Self {
+        Self { snapshot_read_to: Some(0), ..self }
+    }
+
+    #[inline(always)]
+    fn read_ahead(&mut self, place: u64) {
+        if let Some(read_to) = self.snapshot_read_to.as_mut().filter(|_| place & IN_SNAPSHOT != 0)
+            && let Some((map, at)) = self.values.locate(place)
+        {
+            let from = std::mem::replace(read_to, at);
+            if at.wrapping_sub(from) <= MAX_SEQUENTIAL_GAP_BYTES {
+                map.read_ahead_after(from..at);
+            }
+        }
+    }
+
     /// Returns the bytes from `place` to the end of its file.
     #[inline(always)]
     fn bytes_from(&mut self, position: u64) -> Option<&'a [u8]> {
@@ -265,6 +295,7 @@ impl<'a> ValueReader<'a> {
         position: u64,
         see: impl FnOnce(&[u8]) -> R,
     ) -> Result<R, CorruptValue> {
+        self.read_ahead(position);
         self.values.with_value_in(self.bytes_from(position), position, see)
     }
 
@@ -281,7 +312,9 @@ impl<'a> ValueReader<'a> {
     ) -> Result<R, CorruptValue> {
         let (mut rows, mut count, mut bytes) = ([(0, &[][..]); MAX_BATCH_ROWS], 0, 0);
         // A local copy of the reader can stay in registers.
-        let mut reader = ValueReader { values: self.values, last: self.last };
+        let mut reader =
+            ValueReader { values: self.values, last: self.last, snapshot_read_to: None };
+        self.read_ahead(points.first().map_or(0, |first| first.position));
         while count < MAX_BATCH_ROWS.min(points.len()) && bytes < MAX_BATCH_BYTES {
             if let Some(upcoming) = points.get(count + PREFETCH_DISTANCE_ROWS) {
                 reader.last.prefetch_head(upcoming.position);
@@ -298,6 +331,13 @@ impl<'a> ValueReader<'a> {
         }
         Ok(result)
     }
+}
+
+/// Returns the unverified size, including the header, of the value at the start of `bytes`.
+#[inline(always)]
+fn stored_len(bytes: Option<&[u8]>) -> Option<usize> {
+    let len = u32::from_le_bytes(*bytes?.first_chunk()?) as usize;
+    (len <= limits::VALUE).then_some(MAX_HEADER_BYTES + len)
 }
 
 fn position(position: u64) -> Position {

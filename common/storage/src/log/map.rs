@@ -3,6 +3,9 @@
 //! **Invariants**: a map has the length that the file had when it was mapped, and the file is never shortened while
 //! mapped. Slices cover only bytes that no longer change. Pages that the disk cannot read are replaced with filler,
 //! which fails every checksum.
+//!
+//! Maps are advised for random access, because the kernel would otherwise read its entire read-ahead window for each
+//! row. Sequential readers request their own [read-ahead](Map::read_ahead).
 #![allow(unsafe_code)]
 
 use std::io;
@@ -10,6 +13,9 @@ use std::ops::Range;
 
 use super::unreadable::MapRegistration;
 use crate::fs::File;
+
+/// The unit of explicit read-ahead, which is the smallest window that Linux uses by default.
+const READ_AHEAD_STEP_BYTES: usize = 128 << 10;
 
 /// A read-only map of a whole file, such as a segment or a snapshot.
 pub struct Map {
@@ -32,7 +38,9 @@ impl Map {
         // file or changes bytes that have been handed out as a slice (see above; slices are taken only below the
         // published end).
         let map = unsafe { memmap2::Mmap::map(file.inner())? };
-        Ok(Self { registered: MapRegistration::new(&map), map: Some(map) })
+        let map = Self { registered: MapRegistration::new(&map), map: Some(map) };
+        map.sequential(false);
+        Ok(map)
     }
 
     /// Returns the length of the map in bytes.
@@ -82,11 +90,59 @@ impl Map {
         self.unreadable().is_some_and(|pages| pages.start < range.end && range.start < pages.end)
     }
 
-    /// Advises the kernel whether the map will be read sequentially.
+    /// Advises the kernel whether the entire map will be read sequentially or at random.
     pub fn sequential(&self, sequential: bool) {
-        let advice = if sequential { memmap2::Advice::Sequential } else { memmap2::Advice::Normal };
+        let advice = if sequential { memmap2::Advice::Sequential } else { memmap2::Advice::Random };
         if let Some(Err(error)) = self.map.as_ref().map(|map| map.advise(advice)) {
             tracing::debug!(%error, "madvise");
+        }
+    }
+
+    /// Starts reading a range into the page cache, without waiting for the disk. The range may extend past the end.
+    pub fn read_ahead(&self, range: Range<usize>) {
+        let Some(map) = &self.map else { return };
+        // The kernel truncates each request to the device's limit.
+        for start in (range.start..range.end.min(map.len())).step_by(READ_AHEAD_STEP_BYTES) {
+            let len = READ_AHEAD_STEP_BYTES.min(range.end.min(map.len()) - start);
+            if let Err(error) = map.advise_range(memmap2::Advice::WillNeed, start, len) {
+                tracing::debug!(%error, "madvise");
+            }
+        }
+    }
+
+    /// Requests the read-ahead for a sequential reader that has advanced over `range`. Most calls do nothing.
+    #[inline]
+    pub fn read_ahead_after(&self, range: Range<usize>) {
+        if range.start / READ_AHEAD_STEP_BYTES < range.end / READ_AHEAD_STEP_BYTES {
+            self.read_ahead(range.start..range.end + 2 * READ_AHEAD_STEP_BYTES);
+        }
+    }
+
+    /// Returns whether a range is in the page cache, so that reading it will not wait for the disk. The result is also
+    /// `true` if the kernel cannot tell.
+    #[must_use]
+    pub fn is_resident(&self, range: Range<usize>) -> bool {
+        const PAGES_PER_CALL: usize = 256;
+        let page = rustix::param::page_size();
+        let Some(bytes) = self.get(range.start / page * page..range.end.min(self.len())) else {
+            return true;
+        };
+        bytes.chunks(PAGES_PER_CALL * page).all(|chunk| {
+            let mut states = [0u8; PAGES_PER_CALL];
+            // SAFETY: the chunk is mapped and starts at a page boundary, and `states` has a byte for each of its pages.
+            let result = unsafe {
+                libc::mincore(chunk.as_ptr().cast_mut().cast(), chunk.len(), states.as_mut_ptr())
+            };
+            result != 0 || states[..chunk.len().div_ceil(page)].iter().all(|state| state & 1 == 1)
+        })
+    }
+
+    /// Reads a range into the page cache, and waits until it is there.
+    pub fn load(&self, range: Range<usize>) {
+        let bytes = self.get(range.start..range.end.min(self.len())).unwrap_or_default();
+        self.read_ahead(range);
+        for byte in bytes.iter().step_by(rustix::param::page_size()).chain(bytes.last()) {
+            std::hint::black_box(*byte);
         }
     }
 }

@@ -129,6 +129,12 @@ impl SegmentRef {
         self.segment.map.is_unreadable(byte..byte.saturating_add(len))
     }
 
+    /// Returns the map of the segment and the offset of `at` in it, for a caller that manages the page cache.
+    #[must_use]
+    pub fn locate(&self, at: Position) -> (&super::Map, usize) {
+        (&self.segment.map, at.0.saturating_sub(self.segment.base) as usize)
+    }
+
     /// Prefetches the first bytes of the record at `at` into the CPU cache.
     #[inline]
     pub fn fetch(&self, at: Position) {
@@ -204,12 +210,14 @@ impl Shared {
 pub struct Walk {
     log: Arc<Shared>,
     at: Position,
+    /// The end of the record that was returned last.
+    previous_end: Position,
     segment: Option<SegmentHandle>,
 }
 
 impl Walk {
     pub(super) fn new(log: Arc<Shared>, from: Position) -> Self {
-        Self { log, at: from, segment: None }
+        Self { log, at: from, previous_end: from, segment: None }
     }
 
     /// Returns the next record, or `None` at the current end of the log.
@@ -223,6 +231,11 @@ impl Walk {
         let end = self.seek_next_record()?;
         let at = std::mem::replace(&mut self.at, end);
         let segment = self.segment.as_deref()?;
+        // Batch headers lie between the records, so the range starts at the end of the previous record.
+        let from = std::mem::replace(&mut self.previous_end, end).0.max(segment.base);
+        segment
+            .map
+            .read_ahead_after((from - segment.base) as usize..(end.0 - segment.base) as usize);
         let bytes = segment.bytes(at.0 - segment.base..end.0 - segment.base)?;
         Some((at, record::decode(bytes).ok()?))
     }
