@@ -77,6 +77,18 @@ impl Writer {
         self.format
     }
 
+    /// Returns the file offset of the next byte.
+    #[must_use]
+    pub fn position(&self) -> u64 {
+        self.file.position()
+    }
+
+    /// Returns the number of bytes that a value of length `len` takes in a file of this format.
+    #[must_use]
+    pub fn stored_len(format: Format, len: usize) -> u64 {
+        len as u64 + if format == Format::Plain { 4 } else { 8 }
+    }
+
     /// Appends a value and returns its file offset.
     ///
     /// # Errors

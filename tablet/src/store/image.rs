@@ -143,53 +143,74 @@ impl Store {
         to: &mut Writer,
         keep_going: &dyn Fn() -> bool,
     ) -> io::Result<()> {
-        let indexes: Vec<Vec<(&[u8], &List)>> = self
-            .indexes
-            .iter()
-            .map(|index| {
-                let mut keys: Vec<_> = index.iter_from(b"").collect();
-                if to.format() == Format::Plain {
-                    keys.sort_unstable_by_key(|k| k.0);
-                }
-                keys
-            })
-            .collect();
+        let format = to.format();
         let positions = || {
-            let keys = indexes.iter().flatten();
+            let keys = self.indexes.iter().flat_map(|index| index.iter_from(b""));
             keys.flat_map(|(_, list)| list.iter_from(0).map(|point| point.position))
         };
         let values = ValueFiles::new(log, self.snapshot.as_ref(), positions());
-        let mut moved = Relocations::new(positions());
-        for (at, keys) in indexes.iter().flat_map(|keys| keys.iter().enumerate()) {
+        let mut reader = values.reader().with_read_ahead();
+        // Only rows of different indexes can share a value.
+        let may_share = self.indexes.iter().filter(|index| index.rows() > 0).count() > 1;
+        let mut moved = may_share.then(|| Relocations::new(positions()));
+        let keys = || self.indexes.iter().flat_map(|index| keys_in_file_order(index, format));
+        for (at, (_, list)) in keys().enumerate() {
             if at.is_multiple_of(KEYS_PER_CANCEL_CHECK) && !keep_going() {
                 return Err(io::ErrorKind::Interrupted.into());
             }
-            let (_, list) = keys;
             for point in list.iter_from(0) {
-                moved.write_once(point.position, || {
-                    values
-                        .with_value(point.position, |value| to.value(value))
-                        .map_err(io::Error::other)
-                        .and_then(|written| written)
-                })?;
+                let mut write = || {
+                    let written = reader.with_value(point.position, |value| to.value(value));
+                    written.map_err(io::Error::other)?
+                };
+                match &mut moved {
+                    Some(moved) => moved.write_once(point.position, write)?,
+                    None => _ = write()?,
+                }
             }
         }
-        let mut found = moved.walk();
-        for keys in &indexes {
+        // Unshared values were written back to back, so their lengths determine their positions.
+        let mut next = PREAMBLE_BYTES as u64;
+        let mut relocate = |from: u64| match &moved {
+            Some(moved) => moved.get(from),
+            None => {
+                let stored = Writer::stored_len(format, values.value_len(from).unwrap_or_default());
+                next += stored;
+                next - stored
+            }
+        };
+        let values_end = to.position();
+        for index in &self.indexes {
             to.index();
-            for (key, list) in keys {
-                let rows =
-                    list.iter_from(0).map(|p| RowPointer { ts: p.ts, position: found(p.position) });
+            for (key, list) in keys_in_file_order(index, format) {
+                let rows = list.iter_from(0);
+                let rows = rows.map(|p| RowPointer { ts: p.ts, position: relocate(p.position) });
                 to.key(key, list.len(), rows)?;
             }
+        }
+        if !may_share && next != values_end {
+            return Err(io::Error::other("a value changed while the snapshot was written"));
         }
         Ok(())
     }
 }
 
-/// Maps the old positions of values to their positions in the new snapshot.
+/// Iterates over the keys of an index in the order that a snapshot of this format has.
+fn keys_in_file_order(
+    index: &Index,
+    format: Format,
+) -> Box<dyn Iterator<Item = (&[u8], &List)> + '_> {
+    if format == Format::Summed {
+        return Box::new(index.iter_from(b""));
+    }
+    let mut keys: Vec<_> = index.iter_from(b"").collect();
+    keys.sort_unstable_by_key(|(key, _)| *key);
+    Box::new(keys.into_iter())
+}
+
+/// Maps the old positions of values, which rows may share, to their positions in the new snapshot.
 struct Relocations {
-    /// The old positions, ascending. This is empty if no two rows share a value, in which case `to` is in write order.
+    /// The old positions, ascending.
     from: Vec<u64>,
     /// The new positions, with 0 for a value that has not been written yet.
     to: Vec<u64>,
@@ -199,30 +220,22 @@ impl Relocations {
     fn new(positions: impl Iterator<Item = u64>) -> Self {
         let mut from: Vec<u64> = positions.collect();
         from.sort_unstable();
-        let rows = from.len();
         from.dedup();
-        if from.len() == rows {
-            return Self { from: Vec::new(), to: Vec::with_capacity(rows) };
-        }
+        from.shrink_to_fit();
         Self { to: vec![0; from.len()], from }
     }
 
     /// Writes the value at the old position `from`, unless it has been written already.
     fn write_once(&mut self, from: u64, write: impl FnOnce() -> io::Result<u64>) -> io::Result<()> {
-        match self.from.binary_search(&from) {
-            Ok(at) if self.to[at] != 0 => {}
-            Ok(at) => self.to[at] = write()?,
-            Err(_) => self.to.push(write()?),
+        if let Ok(at) = self.from.binary_search(&from)
+            && self.to[at] == 0
+        {
+            self.to[at] = write()?;
         }
         Ok(())
     }
 
-    /// Returns a function that maps old positions to new ones. It must be called for the rows in write order.
-    fn walk(&self) -> impl FnMut(u64) -> u64 + '_ {
-        let mut in_write_order = self.to.iter();
-        move |from| {
-            let at = self.from.binary_search(&from).ok();
-            at.map(|at| self.to[at]).or_else(|| in_write_order.next().copied()).unwrap_or_default()
-        }
+    fn get(&self, from: u64) -> u64 {
+        self.from.binary_search(&from).map_or(0, |at| self.to[at])
     }
 }
