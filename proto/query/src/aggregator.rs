@@ -2,12 +2,12 @@
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
-use std::ops::RangeInclusive;
 
 use stela_types::code::Refusal;
 use stela_types::row::{self, Field, Locator, RowError, Value};
 use stela_types::schema::{Column, ColumnType};
 
+use super::bucket_table::BucketTable;
 use super::condition::compare;
 use super::filter::Fields;
 use super::memory::check_memory;
@@ -75,23 +75,13 @@ impl PartialResult {
     }
 }
 
-/// The bucket of the previous row, cached because the next row usually belongs to it too.
-struct OpenBucket {
-    group: GroupKey,
-    /// The start of the bucket in ms, and its time range in the unit of the index.
-    start: u64,
-    times: RangeInclusive<u64>,
-    partials: Vec<PartialAggregate>,
-}
-
 /// Accumulates rows into partial aggregates.
 pub struct Aggregator<'a> {
-    query: &'a Query,
-    columns: &'a [Column],
+    pub(crate) query: &'a Query,
+    pub(crate) columns: &'a [Column],
     /// The column of each aggregate.
     locators: Vec<Option<Locator<'a>>>,
-    open: Option<OpenBucket>,
-    closed: PartialResult,
+    pub(crate) buckets: BucketTable<'a>,
 }
 
 impl<'a> Aggregator<'a> {
@@ -100,7 +90,7 @@ impl<'a> Aggregator<'a> {
     pub fn new(query: &'a Query, columns: &'a [Column]) -> Self {
         let locator = |aggregate: &Aggregate| aggregate.column.map(|at| Locator::new(columns, at));
         let locators = query.aggregates.iter().map(locator).collect();
-        Self { query, columns, locators, open: None, closed: PartialResult::default() }
+        Self { query, columns, locators, buckets: BucketTable::new(query, columns) }
     }
 
     /// Adds rows. Among rows with the same key and time, the newest insert must come first.
@@ -115,13 +105,11 @@ impl<'a> Aggregator<'a> {
         // Without a filter or grouping, the time alone determines a row's bucket, so each bucket's rows are added
         // column by column.
         while let Some((time, _)) = rows.first() {
-            if !self.open.as_ref().is_some_and(|open| open.times.contains(time)) {
-                self.open_bucket(*time, &[]);
-            }
-            let Some(OpenBucket { times, partials: parts, .. }) = &mut self.open else { break };
+            let bucket = self.buckets.find(*time, &[]);
+            let times = self.buckets.current_times();
             let more = rows[1..].iter().take_while(|(time, _)| times.contains(time)).count();
             let (inside, rest) = rows.split_at(1 + more);
-            for (part, column) in parts.iter_mut().zip(&self.locators) {
+            for (part, column) in self.buckets.partials(bucket).iter_mut().zip(&self.locators) {
                 part.add_column(column.as_ref(), inside)?;
             }
             rows = rest;
@@ -132,9 +120,7 @@ impl<'a> Aggregator<'a> {
     fn add_row(&mut self, time: u64, bytes: &[u8]) -> Result<(), RowError> {
         let mut fields = Fields::new();
         row::first(self.columns, &self.query.column_mask, bytes, |field| fields.push(field))?;
-        if self.query.condition.as_ref().is_none_or(|condition| condition.holds(&fields)) {
-            self.accumulate(time, &fields);
-        }
+        self.add_fields(time, &fields);
         Ok(())
     }
 
@@ -143,63 +129,42 @@ impl<'a> Aggregator<'a> {
         self.accumulate(time, &[]);
     }
 
+    /// Adds a decoded row if it passes the filter.
+    #[inline]
+    pub(crate) fn add_fields(&mut self, time: u64, fields: &[Field<'_>]) {
+        if self.query.condition.as_ref().is_none_or(|condition| condition.holds(fields)) {
+            self.accumulate(time, fields);
+        }
+    }
+
     #[inline]
     fn accumulate(&mut self, time: u64, fields: &[Field<'_>]) {
-        let Self { query, columns, .. } = *self;
-        let is_in = |GroupKey(values): &GroupKey| {
-            values
-                .iter()
-                .zip(&query.group_by)
-                .all(|(one, at)| compare_nulls_last(one.into(), fields[*at]).is_eq())
-        };
-        let open = match &mut self.open {
-            Some(open) if open.times.contains(&time) && is_in(&open.group) => open,
-            _ => self.open_bucket(time, fields),
-        };
-        for (part, aggregate) in open.partials.iter_mut().zip(&query.aggregates) {
+        let bucket = self.buckets.find(time, fields);
+        for (part, aggregate) in
+            self.buckets.partials(bucket).iter_mut().zip(&self.query.aggregates)
+        {
             let (field, kind) = match aggregate.column {
-                Some(at) => (fields[at], columns[at].kind),
+                Some(at) => (fields[at], self.columns[at].kind),
                 None => (Field::Bool(true), ColumnType::Bool),
             };
             part.add(time, field, kind);
         }
     }
 
-    /// Opens the bucket of a row.
-    #[inline(never)]
-    fn open_bucket(&mut self, time: u64, fields: &[Field<'_>]) -> &mut OpenBucket {
-        let same = self.close().filter(|(_, times)| times.contains(&time));
-        let (start, times) = same.unwrap_or_else(|| {
-            let Query { every, unit, .. } = self.query;
-            let millis = every.bucket_containing(unit.to_millis(time));
-            (*millis.start(), unit.range_of(&millis))
-        });
-        let value = |at: &usize| fields[*at].value(self.columns[*at].kind).unwrap_or(Value::Null);
-        let id = (GroupKey(self.query.group_by.iter().map(value).collect()), start);
-        let parts = self.closed.take(&id).unwrap_or_else(|| self.query.empty_partials());
-        self.open.insert(OpenBucket { group: id.0, start, times, partials: parts })
-    }
-
-    /// Closes the open bucket and returns its start and time range.
-    fn close(&mut self) -> Option<(u64, RangeInclusive<u64>)> {
-        let OpenBucket { group, start, times, partials: parts } = self.open.take()?;
-        self.closed.put((group, start), parts);
-        Some((start, times))
-    }
-
-    /// Returns the approximate memory usage of the partial aggregates in bytes, excluding the open bucket.
+    /// Returns the approximate memory usage of the partial aggregates in bytes, excluding the growth of the bucket that
+    /// was updated last.
     #[must_use]
     #[inline]
     pub fn bytes(&self) -> usize {
-        self.closed.bytes
+        self.buckets.bytes()
     }
 
     /// Returns the partial aggregates of all added rows.
     ///
     /// # Errors
     /// The result exceeds the memory limit.
-    pub fn finish(mut self) -> Result<PartialResult, Refusal> {
-        self.close();
-        check_memory(self.closed.bytes).map(|()| self.closed)
+    pub fn finish(self) -> Result<PartialResult, Refusal> {
+        let result = self.buckets.into_result();
+        check_memory(result.bytes).map(|()| result)
     }
 }

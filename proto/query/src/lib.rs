@@ -10,6 +10,7 @@
 
 mod aggregator;
 mod aliases;
+mod bucket_table;
 mod condition;
 mod distinct;
 mod distribution;

@@ -118,6 +118,11 @@ impl PartialAggregate {
         size_of::<Self>() + heap
     }
 
+    /// Returns whether adding values can allocate memory.
+    pub(crate) fn may_grow(&self) -> bool {
+        !matches!(self, Self::Count(_) | Self::Sum(_))
+    }
+
     /// Adds a value. Among rows with the same time, the newest insert must come first.
     #[inline]
     pub(crate) fn add(&mut self, time: u64, field: Field<'_>, kind: ColumnType) {

@@ -1,0 +1,156 @@
+//! A hash table from groups and time buckets to their partial aggregates.
+
+use std::collections::HashMap;
+use std::ops::RangeInclusive;
+
+use stela_types::row::{Field, Value};
+use stela_types::schema::Column;
+
+use super::Query;
+use super::aggregator::{BucketId, GroupKey, PartialResult, values_bytes};
+use super::partial::{self, PartialAggregate};
+
+/// The buckets of a running query, numbered in the order of their creation.
+pub(crate) struct BucketTable<'a> {
+    query: &'a Query,
+    columns: &'a [Column],
+    /// The number of each bucket, by its encoded start time and group.
+    numbers: HashMap<Box<[u8]>, usize>,
+    ids: Vec<BucketId>,
+    /// The partial aggregates of all buckets, one after the other.
+    partials: Vec<PartialAggregate>,
+    /// The start of the current time bucket in ms, and its time range in the unit of the index.
+    start: u64,
+    times: RangeInclusive<u64>,
+    /// The encoding of the bucket that was found last, and its number. The next row often belongs to it too.
+    last: (Vec<u8>, usize),
+    /// The buffer in which the next bucket is encoded.
+    encoded: Vec<u8>,
+    bytes: usize,
+    /// Whether any partial aggregate allocates memory as rows are added.
+    may_grow: bool,
+    /// The bucket that was updated last, and its size as counted in `bytes`.
+    updated: Option<(usize, usize)>,
+}
+
+impl<'a> BucketTable<'a> {
+    pub(crate) fn new(query: &'a Query, columns: &'a [Column]) -> Self {
+        Self {
+            query,
+            columns,
+            numbers: HashMap::new(),
+            ids: Vec::new(),
+            partials: Vec::new(),
+            start: 0,
+            times: RangeInclusive::new(1, 0),
+            last: (Vec::new(), 0),
+            encoded: Vec::new(),
+            bytes: 0,
+            may_grow: query.empty_partials().iter().any(PartialAggregate::may_grow),
+            updated: None,
+        }
+    }
+
+    /// Makes the time bucket that contains `time` the current one, and returns its start.
+    #[inline]
+    pub(crate) fn enter(&mut self, time: u64) -> u64 {
+        if !self.times.contains(&time) {
+            let Query { every, unit, .. } = self.query;
+            let millis = every.bucket_containing(unit.to_millis(time));
+            (self.start, self.times) = (*millis.start(), unit.range_of(&millis));
+        }
+        self.start
+    }
+
+    /// Returns the time range of the current time bucket.
+    pub(crate) fn current_times(&self) -> RangeInclusive<u64> {
+        self.times.clone()
+    }
+
+    /// Returns the number of a row's bucket, which is created if necessary.
+    #[inline]
+    pub(crate) fn find(&mut self, time: u64, fields: &[Field<'_>]) -> usize {
+        if self.query.group_by.is_empty() && !self.ids.is_empty() && self.times.contains(&time) {
+            let (_, number) = self.last;
+            if self.ids[number].1 == self.start {
+                return number;
+            }
+        }
+        self.look_up(time, fields)
+    }
+
+    fn look_up(&mut self, time: u64, fields: &[Field<'_>]) -> usize {
+        let start = self.enter(time);
+        self.encoded.clear();
+        self.encoded.extend_from_slice(&start.to_le_bytes());
+        self.query.group_by.iter().for_each(|at| encode(fields[*at], &mut self.encoded));
+        if self.encoded != self.last.0 {
+            let known = self.numbers.get(&self.encoded[..]).copied();
+            self.last.1 = known.unwrap_or_else(|| self.create(fields));
+            std::mem::swap(&mut self.last.0, &mut self.encoded);
+        }
+        self.last.1
+    }
+
+    fn create(&mut self, fields: &[Field<'_>]) -> usize {
+        let value = |at: &usize| fields[*at].value(self.columns[*at].kind).unwrap_or(Value::Null);
+        let group = GroupKey(self.query.group_by.iter().map(value).collect());
+        let (number, partials) = (self.ids.len(), self.query.empty_partials());
+        self.bytes += values_bytes(&group.0) + partial::total_bytes(&partials);
+        self.numbers.insert(self.encoded[..].into(), number);
+        self.ids.push((group, self.start));
+        self.partials.extend(partials);
+        number
+    }
+
+    /// Returns the partial aggregates of a bucket, for an update.
+    #[inline]
+    pub(crate) fn partials(&mut self, bucket: usize) -> &mut [PartialAggregate] {
+        if self.may_grow && self.updated.is_none_or(|(updated, _)| updated != bucket) {
+            self.account_for_growth(bucket);
+        }
+        let width = self.query.aggregates.len();
+        &mut self.partials[bucket * width..][..width]
+    }
+
+    /// Counts the growth of the bucket that was updated last, before `next` is updated.
+    fn account_for_growth(&mut self, next: usize) {
+        let width = self.query.aggregates.len();
+        let size = |bucket: usize| partial::total_bytes(&self.partials[bucket * width..][..width]);
+        if let Some((bucket, counted)) = self.updated.replace((next, size(next))) {
+            self.bytes = self.bytes + size(bucket) - counted;
+        }
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Sorts the buckets by group and time.
+    pub(crate) fn into_result(self) -> PartialResult {
+        let (mut result, mut partials) = (PartialResult::default(), self.partials.into_iter());
+        for id in self.ids {
+            result.put(id, partials.by_ref().take(self.query.aggregates.len()).collect());
+        }
+        result
+    }
+}
+
+/// Appends an encoding of a field that is equal exactly for the fields that compare as equal.
+#[inline]
+fn encode(field: Field<'_>, to: &mut Vec<u8>) {
+    to.push(u8::from(field != Field::Null));
+    let number = match field {
+        Field::Null => return,
+        Field::Bool(value) => value.into(),
+        Field::Whole(number) => number.cast_unsigned(),
+        Field::Real(number) if number.is_nan() => f64::NAN.to_bits(),
+        // Adding zero turns a negative zero into a positive one.
+        Field::Real(number) => (number + 0.0).to_bits(),
+        Field::Text(text) => text.len() as u64,
+    };
+    to.extend_from_slice(&number.to_le_bytes());
+    if let Field::Text(text) = field {
+        to.extend_from_slice(text.as_bytes());
+    }
+}
