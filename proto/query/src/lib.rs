@@ -11,6 +11,7 @@
 mod aggregator;
 mod aliases;
 mod bucket_table;
+mod columns;
 mod condition;
 mod distinct;
 mod distribution;
@@ -35,6 +36,7 @@ use stela_types::code::{Code, Refusal};
 pub use aggregator::{Aggregator, PartialResult};
 #[doc(hidden)]
 pub use aliases::{Answer, Every, Gathering, Parts, Question, QuestionText, Test};
+pub use columns::{BatchColumn, ColumnBatch};
 pub use condition::{ColumnPredicate, Comparison, Condition};
 pub use filter::RowFilter;
 pub use function::{Aggregate, Function};

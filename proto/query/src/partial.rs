@@ -50,6 +50,18 @@ impl Sum {
         self.float = sum;
     }
 
+    /// Adds and counts floating-point numbers.
+    #[inline]
+    pub(crate) fn add_floats(&mut self, numbers: impl IntoIterator<Item = f64>) {
+        // A local copy can stay in registers.
+        let mut sum = *self;
+        for number in numbers {
+            sum.add(number);
+            sum.count += 1;
+        }
+        (self.count, self.float, self.compensation) = (sum.count, sum.float, sum.compensation);
+    }
+
     /// The fast path for a numeric column. Adds rows up to the first that needs full decoding, and returns how many it
     /// added.
     fn add_column(&mut self, column: &Locator<'_>, rows: &[TimedRow<'_>]) -> usize {

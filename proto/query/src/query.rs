@@ -89,6 +89,12 @@ impl Query {
         self.column_mask.is_empty()
     }
 
+    /// Returns whether the query reads each column, up to the last one that it reads.
+    #[must_use]
+    pub fn column_mask(&self) -> &[bool] {
+        &self.column_mask
+    }
+
     /// Returns the cost per row as the number of result columns and comparisons, which is at least 1.
     #[must_use]
     pub fn steps_per_row(&self) -> usize {

@@ -1,0 +1,205 @@
+//! Aggregates rows that are stored by column, without encoding them as rows.
+//!
+//! **Invariant**: the result is the same, bit for bit, as if [`Aggregator::add`] had received the rows in this order.
+
+use std::ops::Range;
+
+use stela_types::row::Field;
+use stela_types::schema::ColumnType;
+
+use super::Aggregator;
+use super::filter::Fields;
+use super::partial::PartialAggregate;
+
+/// Marks a string whose bucket has not been looked up yet.
+const UNKNOWN_BUCKET: usize = usize::MAX;
+
+/// The values of one column of a [`ColumnBatch`]. The default is a column of nulls.
+#[derive(Clone, Debug, Default)]
+pub struct BatchColumn {
+    /// For each row: an integer or boolean, the bits of an `f64`, or the number of a string. The value of a null is
+    /// ignored, and rows beyond the end are null.
+    pub values: Vec<u64>,
+    /// Whether each row is null. It is empty if the column has no nulls.
+    pub nulls: Vec<bool>,
+    text: String,
+    string_ends: Vec<usize>,
+}
+
+impl BatchColumn {
+    /// Makes every row null, and keeps the allocations.
+    pub fn clear(&mut self) {
+        self.values.clear();
+        self.nulls.clear();
+        self.text.clear();
+        self.string_ends.clear();
+    }
+
+    /// Stores a string that rows can refer to, and returns its number.
+    pub fn add_string(&mut self, string: &str) -> u64 {
+        self.text.push_str(string);
+        self.string_ends.push(self.text.len());
+        self.string_ends.len() as u64 - 1
+    }
+
+    #[inline]
+    fn field(&self, row: usize, kind: ColumnType) -> Field<'_> {
+        let value = self.values.get(row).filter(|_| self.nulls.get(row) != Some(&true));
+        let Some(&value) = value else { return Field::Null };
+        match kind {
+            ColumnType::Bool => Field::Bool(value != 0),
+            ColumnType::Float | ColumnType::Double => Field::Real(f64::from_bits(value)),
+            ColumnType::Varchar => {
+                let number = value as usize;
+                let start = number.checked_sub(1).map_or(0, |before| self.string_ends[before]);
+                Field::Text(&self.text[start..self.string_ends[number]])
+            }
+            _ => Field::Whole(value.cast_signed()),
+        }
+    }
+
+    /// Returns the values of these rows, unless any row of the column is null.
+    fn without_nulls(&self, rows: &Range<usize>) -> Option<&[u64]> {
+        self.values.get(rows.clone()).filter(|_| self.nulls.is_empty())
+    }
+}
+
+/// Rows by column. A batch belongs to one aggregator until it is [reset](Self::reset).
+#[derive(Clone, Debug, Default)]
+pub struct ColumnBatch {
+    /// The time of each row.
+    pub times: Vec<u64>,
+    /// One entry for each element of the query's [`column_mask`](super::Query::column_mask).
+    pub columns: Vec<BatchColumn>,
+    /// For each string of the group-by column, the start of a time bucket and the number of the string's bucket in it.
+    string_buckets: Vec<(u64, usize)>,
+}
+
+impl ColumnBatch {
+    /// Empties the batch, and gives it `columns` columns of nulls.
+    pub fn reset(&mut self, columns: usize) {
+        self.times.clear();
+        self.string_buckets.clear();
+        self.columns.resize_with(columns, BatchColumn::default);
+        self.columns.iter_mut().for_each(BatchColumn::clear);
+    }
+}
+
+impl Aggregator<'_> {
+    /// Adds a range of the rows in a batch. Among rows with the same key and time, the newest insert must come first.
+    pub fn add_columns(&mut self, batch: &mut ColumnBatch, rows: Range<usize>) {
+        match (&self.query.condition, &self.query.group_by[..]) {
+            (None, []) => self.add_by_time(batch, rows),
+            (None, &[group])
+                if self.columns[group].kind == ColumnType::Varchar
+                    && batch.columns[group].without_nulls(&rows).is_some() =>
+            {
+                self.add_by_string(batch, group, rows);
+            }
+            _ => {
+                for row in rows {
+                    self.add_fields(batch.times[row], &self.fields(batch, row));
+                }
+            }
+        }
+    }
+
+    fn fields<'b>(&self, batch: &'b ColumnBatch, row: usize) -> Fields<'b> {
+        let columns = batch.columns.iter().zip(self.columns);
+        columns.map(|(values, column)| values.field(row, column.kind)).collect()
+    }
+
+    /// Returns the leading rows that are in the current time bucket, and at least one.
+    fn rows_in_time_bucket(&self, batch: &ColumnBatch, rows: &Range<usize>) -> Range<usize> {
+        let times = self.buckets.current_times();
+        if times == (0..=u64::MAX) {
+            return rows.clone();
+        }
+        let later = &batch.times[rows.start + 1..rows.end];
+        rows.start..rows.start + 1 + later.iter().take_while(|time| times.contains(time)).count()
+    }
+
+    fn add_by_time(&mut self, batch: &ColumnBatch, mut rows: Range<usize>) {
+        while !rows.is_empty() {
+            let bucket = self.buckets.find(batch.times[rows.start], &[]);
+            let inside = self.rows_in_time_bucket(batch, &rows);
+            rows.start = inside.end;
+            self.add_to_bucket(batch, bucket, inside);
+        }
+    }
+
+    /// Groups by one string column. Each string's bucket is looked up only once per batch and time bucket.
+    fn add_by_string(&mut self, batch: &mut ColumnBatch, group: usize, mut rows: Range<usize>) {
+        let mut known = std::mem::take(&mut batch.string_buckets);
+        known.resize(batch.columns[group].string_ends.len(), (0, UNKNOWN_BUCKET));
+        let strings = &batch.columns[group].values;
+        while !rows.is_empty() {
+            let start = self.buckets.enter(batch.times[rows.start]);
+            let inside = self.rows_in_time_bucket(batch, &rows);
+            rows.start = inside.end;
+            let mut bucket_of = |this: &mut Self, row: usize| {
+                let known = &mut known[strings[row] as usize];
+                if known.0 != start || known.1 == UNKNOWN_BUCKET {
+                    let fields = this.fields(batch, row);
+                    *known = (start, this.buckets.find(batch.times[row], &fields));
+                }
+                known.1
+            };
+            if strings[inside.clone()].iter().all(|string| *string == strings[inside.start]) {
+                let bucket = bucket_of(self, inside.start);
+                self.add_to_bucket(batch, bucket, inside);
+                continue;
+            }
+            for row in inside {
+                let bucket = bucket_of(self, row);
+                self.add_row_to_bucket(batch, bucket, row);
+            }
+        }
+        batch.string_buckets = known;
+    }
+
+    #[inline(always)]
+    fn add_row_to_bucket(&mut self, batch: &ColumnBatch, bucket: usize, row: usize) {
+        for (part, aggregate) in
+            self.buckets.partials(bucket).iter_mut().zip(&self.query.aggregates)
+        {
+            let Some(at) = aggregate.column else {
+                part.add(batch.times[row], Field::Bool(true), ColumnType::Bool);
+                continue;
+            };
+            let kind = self.columns[at].kind;
+            match (part, batch.columns[at].field(row, kind)) {
+                (PartialAggregate::Sum(sum), Field::Real(number)) => sum.add_floats([number]),
+                (part, field) => part.add(batch.times[row], field, kind),
+            }
+        }
+    }
+
+    fn add_to_bucket(&mut self, batch: &ColumnBatch, bucket: usize, rows: Range<usize>) {
+        for (part, aggregate) in
+            self.buckets.partials(bucket).iter_mut().zip(&self.query.aggregates)
+        {
+            let column = aggregate.column.map(|at| (&batch.columns[at], self.columns[at].kind));
+            let dense =
+                column.and_then(|(column, kind)| Some((column.without_nulls(&rows)?, kind)));
+            match (part, dense) {
+                (PartialAggregate::Count(count), _) if column.is_none() || dense.is_some() => {
+                    *count += rows.len() as u64;
+                }
+                (
+                    PartialAggregate::Sum(sum),
+                    Some((values, ColumnType::Float | ColumnType::Double)),
+                ) => sum.add_floats(values.iter().map(|bits| f64::from_bits(*bits))),
+                (part, _) => {
+                    for row in rows.clone() {
+                        let (field, kind) = column
+                            .map_or((Field::Bool(true), ColumnType::Bool), |(column, kind)| {
+                                (column.field(row, kind), kind)
+                            });
+                        part.add(batch.times[row], field, kind);
+                    }
+                }
+            }
+        }
+    }
+}
