@@ -1,0 +1,129 @@
+//! Decodes one column of a block.
+
+use std::ops::Range;
+
+use stela_types::schema::ColumnType;
+
+use super::{
+    ALL_NULL, Block, DECIMALS, DICTIONARY, HAS_NULLS, INTEGERS, KEY, STRINGS, TIME, is_set,
+    precision,
+};
+use crate::RunError;
+use crate::codec::decimals::read_decimals;
+use crate::codec::input::Input;
+use crate::codec::integers::read_integers;
+use crate::codec::strings::Strings;
+use crate::dictionary::Dictionaries;
+
+/// The values of one column of a block. It keeps its buffers when it is reused.
+#[derive(Default)]
+pub struct DecodedColumn<'a> {
+    index: usize,
+    encoding: u8,
+    values: Vec<u64>,
+    /// The null bitmap, which is empty if no row or every row is null.
+    nulls: &'a [u8],
+    strings: Strings<'a>,
+}
+
+impl<'a> DecodedColumn<'a> {
+    /// Decodes at least the rows in `wanted` of the column with this index and type.
+    pub(crate) fn decode(
+        &mut self,
+        block: &Block<'a>,
+        index: usize,
+        kind: ColumnType,
+        wanted: Range<usize>,
+    ) -> Option<()> {
+        (self.index, self.encoding, self.nulls) = (index, ALL_NULL, &[]);
+        let (rows, mut tag, mut input) = (block.times().len(), ALL_NULL, Input(&[]));
+        if index < block.columns {
+            input = Input(block.body.get(block.column_ends.range(index).start..)?);
+            tag = input.byte()?;
+        }
+        if tag == ALL_NULL {
+            self.values.clear();
+            return Some(());
+        }
+        self.encoding = tag & !HAS_NULLS;
+        self.values.resize(rows, 0);
+        if tag & HAS_NULLS == 0 {
+            return self.decode_values(&mut input, block, kind, &block.row_ends, wanted);
+        }
+        self.nulls = input.take(rows.div_ceil(8))?;
+        let mut count = (0..rows).filter(|row| !is_set(self.nulls, *row)).count();
+        if count == 0 || matches!(self.encoding, TIME | KEY) {
+            return None;
+        }
+        self.decode_values(&mut input, block, kind, &[count], 0..count)?;
+        for row in (0..rows).rev().filter(|row| !is_set(self.nulls, *row)) {
+            count -= 1;
+            self.values[row] = self.values[count];
+        }
+        Some(())
+    }
+
+    /// Decodes the values that are not null into the start of `values`.
+    fn decode_values(
+        &mut self,
+        input: &mut Input<'a>,
+        block: &Block<'a>,
+        kind: ColumnType,
+        segment_ends: &[usize],
+        wanted: Range<usize>,
+    ) -> Option<()> {
+        let out = &mut self.values[..*segment_ends.last()?];
+        match (self.encoding, kind == ColumnType::Varchar) {
+            (INTEGERS, false) | (DICTIONARY, true) => {
+                read_integers(input, segment_ends, wanted, out)?;
+            }
+            (DECIMALS, false) => read_decimals(input, precision(kind)?, segment_ends, wanted, out)?,
+            (TIME, false) => out[wanted.clone()].copy_from_slice(&block.times()[wanted]),
+            (KEY, true) => {
+                (0..block.keys()).for_each(|key| out[block.rows_of_key(key)].fill(key as u64));
+            }
+            (STRINGS, true) => {
+                self.strings.read(input, out.len())?;
+                out.iter_mut().zip(0..).for_each(|(out, code)| *out = code);
+            }
+            _ => return None,
+        }
+        Some(())
+    }
+
+    /// Returns the value of each row, or nothing if every row is null. Integers and the bits of an `f32` are
+    /// sign-extended. A string is a code for [`RunReader::string`](crate::RunReader::string).
+    #[inline]
+    #[must_use]
+    pub fn values(&self) -> &[u64] {
+        &self.values
+    }
+
+    /// Returns whether any row is null.
+    #[inline]
+    #[must_use]
+    pub fn has_nulls(&self) -> bool {
+        self.values.is_empty() || !self.nulls.is_empty()
+    }
+
+    /// Returns whether a row is null, in which case its value is unspecified.
+    #[inline]
+    #[must_use]
+    pub fn is_null(&self, row: usize) -> bool {
+        self.values.is_empty() || is_set(self.nulls, row)
+    }
+
+    #[inline]
+    pub(crate) fn string<'s>(
+        &'s self,
+        block: &Block<'a>,
+        dictionaries: &'s impl Dictionaries,
+        code: u64,
+    ) -> Result<&'s [u8], RunError> {
+        match self.encoding {
+            KEY => Ok(block.key(code as usize)),
+            DICTIONARY => dictionaries.string(self.index, code),
+            _ => self.strings.get(code as usize).ok_or_else(|| block.corrupt()),
+        }
+    }
+}

@@ -1,0 +1,108 @@
+//! Reassembles the rows of a block from its columns.
+
+use std::ops::Range;
+
+use stela_types::schema::{ColumnType, limits};
+
+use super::staged::range_of;
+use super::{Block, DecodedColumn, ROW_FORMAT, field_width};
+use crate::RunError;
+use crate::codec::input::Input;
+use crate::codec::strings::Strings;
+use crate::dictionary::Dictionaries;
+
+/// An upper bound on the rows of a block, which keeps a malformed block from exhausting the memory.
+const MAX_DECODED_BYTES: usize = 2 * limits::REQUEST;
+
+/// The values of consecutive rows of one block. It keeps its buffers when it is reused.
+#[derive(Default)]
+pub struct RowBuffer<'a> {
+    /// The numbers of the rows in the run.
+    rows: Range<u64>,
+    is_opaque: bool,
+    opaque: Strings<'a>,
+    bytes: Vec<u8>,
+    ends: Vec<usize>,
+    columns: Vec<DecodedColumn<'a>>,
+}
+
+impl<'a> RowBuffer<'a> {
+    /// Decodes at least the rows in `wanted`, which are indexes in the block.
+    pub(crate) fn decode(
+        &mut self,
+        block: &Block<'a>,
+        types: &[ColumnType],
+        dictionaries: &impl Dictionaries,
+        wanted: Range<usize>,
+    ) -> Result<(), RunError> {
+        (self.rows, self.is_opaque) = (0..0, !block.has_columns());
+        if self.is_opaque {
+            let decoded = self.opaque.read(&mut Input(block.body), block.times().len());
+            decoded.ok_or_else(|| block.corrupt())?;
+            self.rows = block.rows();
+            return Ok(());
+        }
+        let types = types.get(..block.columns).ok_or_else(|| block.corrupt())?;
+        self.columns.resize_with(types.len(), DecodedColumn::default);
+        for (index, (column, kind)) in self.columns.iter_mut().zip(types).enumerate() {
+            column.decode(block, index, *kind, wanted.clone()).ok_or_else(|| block.corrupt())?;
+        }
+        self.bytes.clear();
+        self.ends.clear();
+        for row in wanted.clone() {
+            self.push_row(block, types, dictionaries, row)?;
+            if self.bytes.len() > MAX_DECODED_BYTES {
+                return Err(block.corrupt());
+            }
+            self.ends.push(self.bytes.len());
+        }
+        self.rows = block.first_row + wanted.start as u64..block.first_row + wanted.end as u64;
+        Ok(())
+    }
+
+    #[inline]
+    fn push_row(
+        &mut self,
+        block: &Block<'a>,
+        types: &[ColumnType],
+        dictionaries: &impl Dictionaries,
+        row: usize,
+    ) -> Result<(), RunError> {
+        let count = block.column_counts.get(row) as usize;
+        let columns = self.columns.get(..count).ok_or_else(|| block.corrupt())?;
+        let bytes = &mut self.bytes;
+        let [low, high] = (count as u16).to_le_bytes();
+        bytes.extend_from_slice(&[ROW_FORMAT, low, high]);
+        let nulls = bytes.len();
+        (0..count.div_ceil(8)).for_each(|_| bytes.push(0));
+        for (at, (column, kind)) in columns.iter().zip(types).enumerate() {
+            if column.is_null(row) {
+                bytes[nulls + at / 8] |= 1 << (at % 8);
+                continue;
+            }
+            let value = column.values()[row];
+            if let Some(width) = field_width(*kind) {
+                // A copy of a constant size is faster than one of the field's size.
+                bytes.extend_from_slice(&value.to_le_bytes());
+                bytes.truncate(bytes.len() - (8 - width));
+            } else if bytes.len() <= MAX_DECODED_BYTES {
+                let string = column.string(block, dictionaries, value)?;
+                bytes.extend_from_slice(&(string.len() as u32).to_le_bytes());
+                bytes.extend_from_slice(string);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the value of a row by its number in the run, or `None` if the buffer does not have it.
+    #[inline]
+    #[must_use]
+    pub fn get(&self, row: u64) -> Option<&[u8]> {
+        let index = self.rows.contains(&row).then(|| (row - self.rows.start) as usize)?;
+        if self.is_opaque {
+            self.opaque.get(index)
+        } else {
+            Some(&self.bytes[range_of(&self.ends, index)])
+        }
+    }
+}

@@ -1,0 +1,85 @@
+//! Integers, stored directly or as differences, whichever is shorter.
+//!
+//! ```text
+//! direct:  0 | packed numbers
+//! delta:   1 | packed first number of each segment | packed differences within the segments
+//! ```
+//!
+//! A segment is the rows of one key, so the newest row of a key is decoded without the others.
+
+use std::ops::Range;
+
+use super::input::Input;
+use super::packed::{Frame, Packed};
+
+const DIRECT: u8 = 0;
+const DELTA: u8 = 1;
+/// The approximate cost of the second frame of the delta encoding.
+const FRAME_BITS: usize = 24;
+
+/// Encodes integers. It keeps its buffers between calls.
+#[derive(Default)]
+pub(crate) struct IntegerEncoder {
+    firsts: Vec<u64>,
+    deltas: Vec<u64>,
+}
+
+impl IntegerEncoder {
+    /// Appends numbers that consist of non-empty segments with these ends.
+    pub(crate) fn put(&mut self, out: &mut Vec<u8>, numbers: &[u64], segment_ends: &[usize]) {
+        let Self { firsts, deltas } = self;
+        firsts.clear();
+        deltas.clear();
+        let mut start = 0;
+        for &end in segment_ends {
+            firsts.push(numbers[start]);
+            deltas.extend(numbers[start..end].windows(2).map(|pair| pair[1].wrapping_sub(pair[0])));
+            start = end;
+        }
+        let (direct, of_firsts, of_deltas) =
+            (Frame::of(numbers), Frame::of(firsts), Frame::of(deltas));
+        let delta_bits = of_firsts.width * firsts.len() + of_deltas.width * deltas.len();
+        if delta_bits + FRAME_BITS < direct.width * numbers.len() {
+            out.push(DELTA);
+            of_firsts.put(out, firsts);
+            of_deltas.put(out, deltas);
+        } else {
+            out.push(DIRECT);
+            direct.put(out, numbers);
+        }
+    }
+}
+
+/// Decodes at least the numbers in `wanted` into the same positions of `out`. The segments must be non-empty and end at
+/// the end of `out`.
+pub(crate) fn read_integers(
+    input: &mut Input<'_>,
+    segment_ends: &[usize],
+    wanted: Range<usize>,
+    out: &mut [u64],
+) -> Option<()> {
+    match input.byte()? {
+        DIRECT => Packed::read(input, out.len())?.unpack(wanted.start, &mut out[wanted]),
+        DELTA => {
+            let firsts = Packed::read(input, segment_ends.len())?;
+            let deltas = Packed::read(input, out.len() - segment_ends.len())?;
+            let first_segment = segment_ends.partition_point(|end| *end <= wanted.start);
+            let mut start = first_segment.checked_sub(1).map_or(0, |before| segment_ends[before]);
+            for (segment, &end) in segment_ends.iter().enumerate().skip(first_segment) {
+                if start >= wanted.end {
+                    break;
+                }
+                let mut number = firsts.get(segment);
+                out[start] = number;
+                let later = &mut out[start + 1..end.min(wanted.end)];
+                for (out, index) in later.iter_mut().zip(start - segment..) {
+                    number = number.wrapping_add(deltas.get(index));
+                    *out = number;
+                }
+                start = end;
+            }
+        }
+        _ => return None,
+    }
+    Some(())
+}

@@ -1,0 +1,83 @@
+//! The fuzz target for runs. It disables the checksums, which random input would almost never pass.
+
+use std::cell::Cell;
+
+use stela_types::schema::ColumnType;
+
+use crate::{DeadRows, DecodedColumn, DiskAccess, RowBuffer, Run, RunError, RunWriter, key_hash};
+
+thread_local! {
+    static ACCEPTS_ANY_CHECKSUM: Cell<bool> = const { Cell::new(false) };
+}
+
+pub(crate) fn accepts_any_checksum() -> bool {
+    ACCEPTS_ANY_CHECKSUM.get()
+}
+
+/// A row's key, time and value.
+pub(crate) type Row = (Vec<u8>, u64, Vec<u8>);
+
+/// Reads the input as a run and as dead rows, and writes its parts as the rows of a new run.
+///
+/// # Panics
+/// Panics if the input triggers a bug, or if written rows are not read back unchanged.
+pub fn run(input: &[u8]) {
+    ACCEPTS_ANY_CHECKSUM.set(true);
+    if let Ok(run) = Run::open(input.to_vec()) {
+        _ = read_all(&run);
+    }
+    ACCEPTS_ANY_CHECKSUM.set(false);
+    if let Some(dead) = DeadRows::decode(input, 1 << 20) {
+        assert_eq!(dead.count_live(0..1 << 20), (1 << 20) - dead.len());
+    }
+    let row = |part: &[u8]| {
+        let [key, time, value @ ..] = part else { return None };
+        Some((vec![key % 4], u64::from(*time) << (key % 57), value.to_vec()))
+    };
+    let mut rows: Vec<Row> = input.split(|byte| *byte == b'\n').filter_map(row).collect();
+    let types = vec![ColumnType::Varchar, ColumnType::Double, ColumnType::Float, ColumnType::Bool];
+    let run = Run::open(write(types, &mut rows)).expect("a written run opens");
+    assert_eq!(read_all(&run).as_ref(), Ok(&rows));
+}
+
+/// Sorts rows into run order, and writes them.
+pub(crate) fn write(types: Vec<ColumnType>, rows: &mut [Row]) -> Vec<u8> {
+    rows.sort_by_cached_key(|(key, time, _)| {
+        (key_hash(key), key.clone(), std::cmp::Reverse(*time))
+    });
+    let mut writer = RunWriter::new(Vec::new(), types).expect("a compressor can be created");
+    for of_key in rows.chunk_by(|a, b| a.0 == b.0) {
+        writer.start_key(&of_key[0].0).expect("the keys are sorted");
+        for (_, time, value) in of_key {
+            writer.push(*time, value).expect("the rows are sorted");
+        }
+    }
+    writer.finish().expect("any rows can be written")
+}
+
+/// Reads every row, and exercises the searches and the columns on the way.
+pub(crate) fn read_all(run: &Run) -> Result<Vec<Row>, RunError> {
+    let (mut reader, mut rows) = (run.reader(DiskAccess::Wait), Vec::new());
+    let (mut values, mut column) = (RowBuffer::default(), DecodedColumn::default());
+    let mut next = reader.seek(0, &[])?;
+    while let Some(entry) = next {
+        let found = reader.find(entry.hash, entry.key)?;
+        assert!(accepts_any_checksum() || found.as_ref() == Some(&entry), "a key is not found");
+        reader.first_row_up_to(&entry, entry.newest / 2)?;
+        let mut start = entry.rows.start;
+        while start < entry.rows.end {
+            if reader.block_of(start)?.has_columns() {
+                (0..=run.column_types().len().min(16))
+                    .try_for_each(|index| reader.read_column(start, index, &mut column))?;
+            }
+            let end = reader.read_rows(start..entry.rows.end, &mut values)?;
+            for row in start..end {
+                let value = values.get(row).expect("the row was decoded").to_vec();
+                rows.push((entry.key.to_vec(), reader.time_of(row)?, value));
+            }
+            start = end;
+        }
+        next = reader.next_key(&entry)?;
+    }
+    Ok(rows)
+}

@@ -1,0 +1,336 @@
+//! Searches a run by key, time or row number.
+
+use std::ops::Range;
+
+use crate::block::{Block, DecodedColumn, RowBuffer};
+use crate::codec::packed::PADDING_BYTES;
+use crate::dictionary::Dictionaries;
+use crate::fence::{FENCE_BYTES, FENCE_CONTENT_BYTES, Fence};
+use crate::footer::{Footer, SECTION_BLOCKS};
+use crate::source::{DiskAccess, Source, verified};
+use crate::{Run, RunError, filter, key_hash};
+
+/// Read-ahead starts once this many consecutive blocks have been read.
+const SEQUENTIAL_BLOCKS: usize = 4;
+const READ_AHEAD_BYTES: usize = 256 << 10;
+/// A block of at least this size is requested from the disk as a whole, instead of page by page.
+const LARGE_BLOCK_BYTES: usize = 32 << 10;
+
+/// A key of a run.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct KeyEntry<'a> {
+    /// The hash of the key.
+    pub hash: u64,
+    /// The key.
+    pub key: &'a [u8],
+    /// The numbers of the key's rows, of which there is at least one.
+    pub rows: Range<u64>,
+    /// The time of the key's first row.
+    pub newest: u64,
+    blocks: Range<usize>,
+    /// The index of the key in its first block.
+    index: usize,
+}
+
+/// A cursor over a run, which keeps the block that it read last.
+///
+/// Every method fails with a [`RunError`] if the data that it needs is corrupt, or is not in memory and the reader must
+/// not wait. The reader stays usable afterwards.
+pub struct RunReader<'a> {
+    footer: &'a Footer,
+    source: Source<'a>,
+    block: Block<'a>,
+    /// The number of `block`, or `None` if it is not valid.
+    current: Option<usize>,
+    /// Whether the next block continues the key of `block`.
+    is_continued: bool,
+    consecutive_blocks: usize,
+    read_ahead_end: usize,
+}
+
+#[allow(clippy::missing_errors_doc, reason = "the type documents the errors")]
+impl<'a> RunReader<'a> {
+    pub(crate) fn new(run: &'a Run, access: DiskAccess) -> Self {
+        Self {
+            footer: &run.footer,
+            source: Source::new(&*run.storage, access),
+            block: Block::default(),
+            current: None,
+            is_continued: false,
+            consecutive_blocks: 0,
+            read_ahead_end: 0,
+        }
+    }
+
+    /// Looks up a key. Most absent keys are excluded by a filter, without reading a block.
+    pub fn find(&mut self, hash: u64, key: &[u8]) -> Result<Option<KeyEntry<'a>>, RunError> {
+        let sections = &self.footer.sections;
+        let next = sections.partition_point(|section| section.first.hash < hash);
+        if sections.get(next).is_none_or(|section| section.first.hash != hash) {
+            let Some(number) = next.checked_sub(1) else { return Ok(None) };
+            let blocks = SECTION_BLOCKS.min(self.footer.blocks - number * SECTION_BLOCKS);
+            let offset = sections[number].fences + blocks * FENCE_BYTES;
+            if !filter::may_contain(&self.source, offset, sections[number].filter_lines, hash)? {
+                return Ok(None);
+            }
+        }
+        Ok(self.seek(hash, key)?.filter(|entry| entry.key == key))
+    }
+
+    /// Returns the first key that is not before this hash and key.
+    pub fn seek(&mut self, hash: u64, key: &[u8]) -> Result<Option<KeyEntry<'a>>, RunError> {
+        let blocks = self.footer.blocks;
+        let next = self.partition_point(0..blocks, |fence| fence.hash < hash)?;
+        if next < blocks && self.fence(next)?.hash == hash && self.open(next)?.key(0) == key {
+            return self.entry(next, 0).map(Some);
+        }
+        let is_before = |other: &[u8]| (key_hash(other), other) < (hash, key);
+        let mut start = (next, 0);
+        if let Some(previous) = next.checked_sub(1) {
+            let fence = self.fence(previous)?;
+            // A block that continues a key has no other keys.
+            if fence.key_row == fence.row {
+                let block = self.open(previous)?;
+                let index = bisect(0..block.keys(), |at| Ok(is_before(block.key(at))))?;
+                if index < block.keys() {
+                    start = (previous, index);
+                }
+            }
+        }
+        let mut entry = if start.0 < blocks { Some(self.entry(start.0, start.1)?) } else { None };
+        // Only keys with the same hash remain to be skipped.
+        while let Some(before) =
+            entry.as_ref().filter(|entry| (entry.hash, entry.key) < (hash, key))
+        {
+            entry = self.next_key(before)?;
+        }
+        Ok(entry)
+    }
+
+    /// Returns the key that follows `entry`.
+    pub fn next_key(&mut self, entry: &KeyEntry<'a>) -> Result<Option<KeyEntry<'a>>, RunError> {
+        let Range { start: first, end: after } = entry.blocks;
+        let next = if after - first == 1 && entry.index + 1 < self.open(first)?.keys() {
+            self.entry(first, entry.index + 1)?
+        } else if after < self.footer.blocks {
+            self.entry(after, 0)?
+        } else {
+            return Ok(None);
+        };
+        let ascends = (next.hash, next.key) > (entry.hash, entry.key);
+        if ascends && next.rows.start == entry.rows.end {
+            Ok(Some(next))
+        } else {
+            Err(self.block.corrupt())
+        }
+    }
+
+    /// Returns the key's first row with a time of at most `time`, or the end of its rows if there is none.
+    pub fn first_row_up_to(&mut self, entry: &KeyEntry<'a>, time: u64) -> Result<u64, RunError> {
+        if entry.newest <= time {
+            return Ok(entry.rows.start);
+        }
+        if time < self.footer.oldest {
+            return Ok(entry.rows.end);
+        }
+        let times = self.block.times();
+        let has_boundary =
+            || times.first().is_some_and(|t| *t > time) && times.last().is_some_and(|t| *t <= time);
+        let number = match self.current {
+            Some(current) if entry.blocks.contains(&current) && has_boundary() => current,
+            _ => {
+                let later = entry.blocks.start + 1..entry.blocks.end;
+                self.partition_point(later, |fence| fence.time > time)? - 1
+            }
+        };
+        let block = self.open(number)?;
+        let start = entry.rows.start.max(block.first_row);
+        let end = entry.rows.end.min(block.rows().end).saturating_sub(block.first_row);
+        let times = block.times().get((start - block.first_row) as usize..end as usize);
+        Ok(start + times.ok_or_else(|| block.corrupt())?.partition_point(|t| *t > time) as u64)
+    }
+
+    /// Returns the block that contains a row.
+    #[inline]
+    pub fn block_of(&mut self, row: u64) -> Result<&Block<'a>, RunError> {
+        if self.current.is_none() || !self.block.rows().contains(&row) {
+            self.open_block_of(row)?;
+        }
+        Ok(&self.block)
+    }
+
+    fn open_block_of(&mut self, row: u64) -> Result<(), RunError> {
+        let number = match self.current {
+            Some(current) if row == self.block.rows().end => current + 1,
+            _ => {
+                let blocks = 0..self.footer.blocks;
+                self.partition_point(blocks, |fence| fence.row <= row)?.saturating_sub(1)
+            }
+        };
+        let block = self.open(number)?;
+        if block.rows().contains(&row) { Ok(()) } else { Err(block.corrupt()) }
+    }
+
+    /// Returns the time of a row.
+    #[inline]
+    pub fn time_of(&mut self, row: u64) -> Result<u64, RunError> {
+        let block = self.block_of(row)?;
+        Ok(block.times()[(row - block.first_row) as usize])
+    }
+
+    /// Decodes the leading rows of a non-empty range that are in one block. Returns the end of these rows.
+    pub fn read_rows(&mut self, rows: Range<u64>, to: &mut RowBuffer<'a>) -> Result<u64, RunError> {
+        let Range { start: first, end } = self.block_of(rows.start)?.rows();
+        let end = end.min(rows.end);
+        let wanted = (rows.start - first) as usize..(end - first) as usize;
+        to.decode(&self.block, &self.footer.types, self, wanted).map(|()| end)
+    }
+
+    /// Decodes one column of the block that contains `row`, which must [have columns](Block::has_columns).
+    pub fn read_column(
+        &mut self,
+        row: u64,
+        column: usize,
+        to: &mut DecodedColumn<'a>,
+    ) -> Result<(), RunError> {
+        // A column that the run does not know is null, whatever its type.
+        let kind = self.footer.types.get(column).copied();
+        let block = self.block_of(row)?;
+        let kind = kind.unwrap_or(stela_types::schema::ColumnType::Bool);
+        to.decode(block, column, kind, 0..block.times().len()).ok_or_else(|| block.corrupt())
+    }
+
+    /// Returns a string of a column of the block that was read last.
+    #[inline]
+    pub fn string<'s>(
+        &'s self,
+        column: &'s DecodedColumn<'a>,
+        code: u64,
+    ) -> Result<&'s [u8], RunError> {
+        column.string(&self.block, self, code)
+    }
+
+    fn entry(&mut self, number: usize, index: usize) -> Result<KeyEntry<'a>, RunError> {
+        let block = self.open(number)?;
+        let (key, in_block) = (block.key(index), block.rows_of_key(index));
+        let newest = block.times()[in_block.start];
+        let mut rows =
+            block.first_row + in_block.start as u64..block.first_row + in_block.end as u64;
+        let mut blocks = number..number + 1;
+        if self.is_continued {
+            let later = number + 1..self.footer.blocks;
+            blocks.end = self.partition_point(later, |fence| fence.key_row <= rows.start)?;
+            let end = self.fence_or_end(blocks.end)?.row;
+            if self.block.keys() > 1 || end <= rows.end || end > self.footer.rows {
+                return Err(self.block.corrupt());
+            }
+            rows.end = end;
+        }
+        Ok(KeyEntry { hash: key_hash(key), key, rows, newest, blocks, index })
+    }
+
+    #[inline]
+    fn open(&mut self, number: usize) -> Result<&Block<'a>, RunError> {
+        if self.current != Some(number) {
+            self.read_block(number)?;
+        }
+        Ok(&self.block)
+    }
+
+    fn read_block(&mut self, number: usize) -> Result<(), RunError> {
+        let (fence, next) = (self.fence(number)?, self.fence_or_end(number + 1)?);
+        let is_last =
+            (number + 1).is_multiple_of(SECTION_BLOCKS) || number + 1 == self.footer.blocks;
+        let section_end = self.footer.sections[number / SECTION_BLOCKS].fences;
+        let (offset, end) =
+            (fence.offset as usize, if is_last { section_end } else { next.offset as usize });
+        let corrupt = || RunError::corrupt("block", offset);
+        let len = end.checked_sub(offset).filter(|_| end <= section_end).ok_or_else(corrupt)?;
+        let padded = self.source.get("block", offset, len + PADDING_BYTES)?;
+        self.read_ahead(number, offset..end);
+        verified(&padded[..len], offset).ok_or_else(corrupt)?;
+        self.current = None;
+        self.block.parse(padded).ok_or_else(corrupt)?;
+        let rows = next.row.checked_sub(fence.row).filter(|_| next.row <= self.footer.rows);
+        if rows != Some(self.block.times().len() as u64) {
+            return Err(corrupt());
+        }
+        (self.block.offset, self.block.len, self.block.first_row) = (offset, len, fence.row);
+        (self.current, self.is_continued) = (Some(number), next.key_row < next.row);
+        Ok(())
+    }
+
+    fn read_ahead(&mut self, number: usize, block: Range<usize>) {
+        let is_consecutive = self.current.is_some_and(|current| current + 1 == number);
+        self.consecutive_blocks = if is_consecutive { self.consecutive_blocks + 1 } else { 0 };
+        if self.consecutive_blocks >= SEQUENTIAL_BLOCKS {
+            if block.end + READ_AHEAD_BYTES > self.read_ahead_end {
+                let start = block.start.max(self.read_ahead_end);
+                self.read_ahead_end = block.end + 2 * READ_AHEAD_BYTES;
+                self.source.read_ahead(start..self.read_ahead_end);
+            }
+        } else if block.len() >= LARGE_BLOCK_BYTES {
+            self.source.read_ahead(block);
+        }
+    }
+
+    fn fence(&self, number: usize) -> Result<Fence, RunError> {
+        let section = self.footer.sections.get(number / SECTION_BLOCKS);
+        let section = section.filter(|_| number < self.footer.blocks);
+        let section = section.ok_or_else(|| RunError::corrupt("footer", 0))?;
+        if number.is_multiple_of(SECTION_BLOCKS) {
+            return Ok(section.first);
+        }
+        let at = section.fences + number % SECTION_BLOCKS * FENCE_BYTES;
+        let content = self.source.get_verified("fence", at, FENCE_CONTENT_BYTES)?;
+        Fence::parse(content).ok_or_else(|| RunError::corrupt("fence", at))
+    }
+
+    /// Like [`fence`](Self::fence), but the number after the last block yields the end of the rows.
+    fn fence_or_end(&self, number: usize) -> Result<Fence, RunError> {
+        let Footer { rows, blocks, .. } = *self.footer;
+        if number == blocks {
+            Ok(Fence { row: rows, key_row: rows, ..Fence::default() })
+        } else {
+            self.fence(number)
+        }
+    }
+
+    /// Returns the first of `blocks` whose fence does not satisfy `is_before`. The footer narrows the search to one
+    /// section, so that it touches at most two pages.
+    fn partition_point(
+        &self,
+        blocks: Range<usize>,
+        is_before: impl Fn(&Fence) -> bool,
+    ) -> Result<usize, RunError> {
+        let (first, end) =
+            (blocks.start.div_ceil(SECTION_BLOCKS), blocks.end.div_ceil(SECTION_BLOCKS));
+        let inside = &self.footer.sections[first..end];
+        let next = first + inside.partition_point(|section| is_before(&section.first));
+        let start = if next > first { (next - 1) * SECTION_BLOCKS + 1 } else { blocks.start };
+        bisect(start..blocks.end.min(next * SECTION_BLOCKS), |at| Ok(is_before(&self.fence(at)?)))
+    }
+}
+
+impl Dictionaries for RunReader<'_> {
+    #[inline]
+    fn string(&self, column: usize, code: u64) -> Result<&[u8], RunError> {
+        self.footer.dictionaries.get(column).copied().unwrap_or_default().read(&self.source, code)
+    }
+}
+
+/// Returns the first number in a range for which `is_before` is false, or the end of the range.
+fn bisect(
+    mut range: Range<usize>,
+    is_before: impl Fn(usize) -> Result<bool, RunError>,
+) -> Result<usize, RunError> {
+    while range.start < range.end {
+        let middle = range.start + (range.end - range.start) / 2;
+        if is_before(middle)? {
+            range.start = middle + 1;
+        } else {
+            range.end = middle;
+        }
+    }
+    Ok(range.start)
+}
