@@ -1,7 +1,9 @@
 """Starts a local cluster for the benchmark scripts in this directory."""
 
 import pathlib
+import random
 import secrets
+import socket
 import subprocess
 import sys
 import tempfile
@@ -26,6 +28,18 @@ def run(command: list[str], stdin: str = "") -> str:
     if result.returncode != 0:
         sys.exit(f"{' '.join(command)}: {result.stderr.strip()}")
     return result.stdout
+
+
+def free_port() -> int:
+    """Returns a free port on 127.0.0.1, below the ephemeral port range."""
+    while True:
+        port = random.randrange(20000, 32000)
+        with socket.socket() as probe:
+            try:
+                probe.bind(("127.0.0.1", port))
+                return port
+            except OSError:
+                continue
 
 
 @contextmanager
@@ -82,9 +96,9 @@ def wait_until_ready(log: pathlib.Path) -> None:
     wait_until(lambda: " ready at " in log.read_text(errors="replace"), f"a server does not start: {log}")
 
 
-def wait_until(condition: Callable[[], bool], timeout_message: str) -> None:
-    """Waits until `condition` is true. Exits with `timeout_message` after one minute."""
-    deadline = time.monotonic() + 60
+def wait_until(condition: Callable[[], bool], timeout_message: str, timeout_seconds: float = 60) -> None:
+    """Waits until `condition` is true. Exits with `timeout_message` after the timeout."""
+    deadline = time.monotonic() + timeout_seconds
     while not condition():
         if time.monotonic() > deadline:
             sys.exit(timeout_message)
