@@ -1,5 +1,6 @@
 """The systems that the storage benchmark measures: Stela with one tablet, VictoriaMetrics and embedded ClickHouse."""
 
+import base64
 import ctypes
 import http.client
 import importlib
@@ -14,6 +15,7 @@ import threading
 import time
 import urllib.parse
 from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from typing import Any
 
@@ -23,7 +25,7 @@ import pyarrow.parquet as pq  # type: ignore[import-untyped]
 from cluster import free_port, run, wait_until, wait_until_ready
 from data_sets import START_MS, TIMESTAMP, Files
 
-PARTITIONS, IMPORT_BATCH_ROWS = 8, 10_000
+PARTITIONS, LOAD_BATCH_ROWS = 8, 10_000
 # Background work is considered finished when nothing has changed for this long.
 QUIET_SECONDS = 2
 BACKGROUND_TIMEOUT_SECONDS = 1800
@@ -130,6 +132,18 @@ def temporary_directory(cleanup: ExitStack) -> pathlib.Path:
     return pathlib.Path(cleanup.enter_context(tempfile.TemporaryDirectory()))
 
 
+def encode_rows(batch: pa.RecordBatch) -> bytes:
+    """Returns the rows as JSON. The strings of the data sets need no escaping."""
+    if pa.binary() in batch.schema.types:
+        rows = zip(*(column.to_pylist() for column in (batch[0], batch[1].cast(pa.int64()), batch[2])), strict=True)
+        template = b'{"key":"%s","time":%d,"value":{"base64":"%s"}}'
+        return b"\n".join(template % (key.encode(), at, base64.b64encode(value)) for key, at, value in rows)
+    # A line of CSV with quoted strings is the content of a JSON array, and pyarrow formats it far faster than Python.
+    numeric = batch.set_column(1, "time", batch[1].cast(pa.int64()))
+    pyarrow.csv.write_csv(numeric, lines := io.BytesIO(), pyarrow.csv.WriteOptions(include_header=False))
+    return b"[[%s]]" % lines.getvalue().rstrip().replace(b"\n", b"],[")
+
+
 class Stela:
     """One nameserver and one tablet with the table `t`. HTTP requests for rows go through the nameserver."""
 
@@ -171,9 +185,17 @@ class Stela:
         self.nameserver.request("/tables", json.dumps(table).encode())
 
     def load(self, files: Files) -> None:
-        """Imports the files in order."""
-        command = [self.binary, "import", self.client_flag, "--table=t", "--strict", f"--batch={IMPORT_BATCH_ROWS}"]
-        run([*command, *map(str, files.paths)])
+        """Writes the rows in order. The next batch is encoded while the servers handle the current one."""
+        with ThreadPoolExecutor(1) as sender:
+            pending = None
+            for path in files.paths:
+                for batch in pq.read_table(path).to_batches(LOAD_BATCH_ROWS):
+                    body = encode_rows(batch)
+                    if pending:
+                        pending.result()
+                    pending = sender.submit(self.nameserver.request, "/tables/t/rows", body)
+            if pending:
+                pending.result()
         self.rows += files.rows
         self.check_row_count()
 
@@ -279,7 +301,7 @@ class VictoriaMetrics:
             table = pq.read_table(path)
             table = table.set_column(1, "time", table.column(1).cast(pa.int64()))
             self.last_time_ms = table.column(1)[-1].as_py()
-            for batch in table.to_batches(IMPORT_BATCH_ROWS):
+            for batch in table.to_batches(LOAD_BATCH_ROWS):
                 pyarrow.csv.write_csv(batch, body := io.BytesIO(), options)
                 server.request("/api/v1/import/csv", body.getvalue(), format=",".join(columns))
 
