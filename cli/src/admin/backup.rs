@@ -599,7 +599,7 @@ fn tables(backup: &Backup) -> Table {
     let mut table =
         Table::new(&["database", "name", "partitions", "replicas", "size", "any_since"]);
     for it in backup.visible_tables() {
-        let bytes = it.partitions.iter().flat_map(|p| &p.chunks).map(|p| p.bytes).sum();
+        let bytes = it.partitions.iter().flat_map(|p| p.all_chunks()).map(|p| p.bytes).sum();
         let mut first = it.partitions.iter().map(|p| p.earliest_restorable());
         let first = first.try_fold(0, |limit, since| since.map(|since| since.max(limit)));
         table.push(vec![

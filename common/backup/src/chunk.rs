@@ -1,7 +1,7 @@
 //! Chunks, the data files of a backup. A chunk is a sequence of independently compressed zstd blocks, with a checksum
 //! over all compressed bytes.
 //!
-//! `zstd -d` decompresses a chunk. The result is either a tablet's snapshot file or a sequence of log records. Both are
+//! `zstd -d` decompresses a chunk. The result is a tablet's snapshot file, a run, or a sequence of log records. All are
 //! storage formats that every later version can read.
 
 use std::io::{self, Read};
@@ -10,6 +10,7 @@ use bytes::Bytes;
 use futures::StreamExt as _;
 use serde::{Deserialize, Serialize};
 use stela_proto::tablet as pb;
+use stela_types::level::Level;
 use tokio::sync::{mpsc, oneshot};
 use zstd::bulk::Compressor;
 use zstd::zstd_safe::CParameter;
@@ -18,6 +19,8 @@ use crate::layout::is_backup_name;
 use crate::location::{BackupLocation, Error, LargeFile, Upload};
 use crate::staged_file::StagedFile;
 
+/// The format level from which snapshots consist of runs.
+pub(crate) const RUNS_LEVEL: Level = Level(4);
 /// A fast compression level, because the tablet keeps serving requests during a backup.
 const COMPRESSION_LEVEL: i32 = 1;
 /// The level for incompressible data, at which zstd barely searches for matches.
@@ -31,12 +34,13 @@ const RANGE_REQUEST_BYTES: u64 = 8 << 20;
 /// The maximum number of downloaded blocks that wait for decompression.
 const MAX_QUEUED_BLOCKS: usize = 2;
 
-/// Describes a backup file that contains a snapshot or a log range of one partition.
+/// Describes a backup file that contains a snapshot, a run or a log range of one partition.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct BackupChunk {
     /// The path within the backup location.
     pub path: String,
-    /// Whether the chunk is a snapshot at offset `last`. Otherwise it contains the log entries from `first` to `last`.
+    /// Whether the chunk is a snapshot at offset `last`. Otherwise it is a run, or contains the log entries from
+    /// `first` to `last`.
     pub rows: bool,
     /// The compressed size in bytes.
     pub bytes: u64,
@@ -57,6 +61,12 @@ pub struct BackupChunk {
     /// For a snapshot, the length of its body.
     #[serde(default)]
     pub body: u64,
+    /// For a run, its ID. A run appears only in the `runs` of snapshots.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub run: Option<u64>,
+    /// For a snapshot, the runs that hold its rows. Runs are immutable, so successive snapshots share their chunks.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub runs: Vec<BackupChunk>,
 }
 
 impl From<&BackupChunk> for pb::BackupPiece {
@@ -72,6 +82,8 @@ impl From<&BackupChunk> for pb::BackupPiece {
             since: p.since,
             until: p.until,
             body: p.body,
+            run: p.run,
+            runs: p.runs.iter().map(Into::into).collect(),
         }
     }
 }
@@ -89,11 +101,18 @@ impl From<pb::BackupPiece> for BackupChunk {
             since: p.since,
             until: p.until,
             body: p.body,
+            run: p.run,
+            runs: p.runs.into_iter().map(Into::into).collect(),
         }
     }
 }
 
 impl BackupChunk {
+    /// Iterates over the chunk's runs and the chunk itself.
+    pub fn with_runs(&self) -> impl Iterator<Item = &Self> {
+        self.runs.iter().chain([self])
+    }
+
     /// Returns whether the path names a file directly inside a backup folder. Manifests are untrusted input.
     pub(crate) fn has_valid_path(&self) -> bool {
         let file = |name: &str| !name.is_empty() && !name.starts_with('.') && !name.contains('/');

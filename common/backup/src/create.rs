@@ -2,8 +2,8 @@
 //! requests and records the results.
 //!
 //! 1. Create a backup folder, or resume an interrupted backup.
-//! 2. Each partition leader uploads what the location lacks: the log since the previous backup, or a full snapshot.
-//!    This is the slow step, so each finished partition is checkpointed.
+//! 2. Each partition leader uploads what the location lacks: the log since the previous backup, or a snapshot with
+//!    the runs that no earlier backup has. This is the slow step, so each finished partition is checkpointed.
 //! 3. Choose a backup time, and let each leader upload the short remainder of its log up to that time, so that all
 //!    partitions are consistent. If a leader had to upload a snapshot, which may be newer, repeat this step with a
 //!    later time.
@@ -27,7 +27,7 @@ use stela_types::level::Level;
 use stela_types::schema::{Hidden, Table};
 
 use crate::catalog::{self, BackupFolder};
-use crate::chunk::BackupChunk;
+use crate::chunk::{BackupChunk, RUNS_LEVEL};
 use crate::layout::{PRIVATE_FILES, TOKEN_FILE};
 use crate::lease::{BackupLease, PartitionCheckpoint};
 use crate::location::{BackupLocation, Error};
@@ -90,7 +90,7 @@ struct PartitionTask {
     stored: PartitionBackup,
     /// The time of the backup that `stored` comes from, or 0 if there is none.
     previous_time: u64,
-    /// Whether to request a full snapshot.
+    /// Whether to request a snapshot.
     needs_snapshot: bool,
     /// Whether the latest pass uploaded a snapshot.
     wrote_snapshot: bool,
@@ -163,7 +163,7 @@ async fn run_backup(
     if options.full {
         // The interrupted attempt may build on corrupt chunks of earlier backups.
         let folder = Backup::path(&started.name, "");
-        parts.retain(|part| part.partition.chunks.iter().all(|p| p.path.starts_with(&folder)));
+        parts.retain(|part| part.partition.all_chunks().all(|p| p.path.starts_with(&folder)));
     }
     let mut known = latest_partition_backups(all, options.full);
     for part in parts {
@@ -201,10 +201,10 @@ async fn run_backup(
             });
         }
     }
-    let missing =
-        catalog::missing_chunks(location, work.iter().flat_map(|work| &work.stored.chunks)).await?;
+    let stored: Vec<&BackupChunk> = work.iter().flat_map(|work| work.stored.all_chunks()).collect();
+    let missing = catalog::missing_chunks(location, stored.into_iter()).await?;
     for work in &mut work {
-        if work.stored.chunks.iter().any(|chunk| missing.contains(&chunk.path)) {
+        if work.stored.all_chunks().any(|chunk| missing.contains(&chunk.path)) {
             let (table, pid) = (&work.table.name, work.pid);
             tracing::warn!(
                 table,
@@ -310,11 +310,11 @@ fn latest_partition_backups(
 }
 
 /// Returns whether the log after the latest snapshot would take too long to restore, because it is larger than the
-/// snapshot or has too many chunks.
+/// snapshot with its runs or has too many chunks.
 fn is_log_too_long(stored: &PartitionBackup) -> bool {
     let rows = stored.chunks.iter().rposition(|p| p.rows);
     let (base, log) = stored.chunks.split_at(rows.map_or(0, |at| at + 1));
-    let base = base.last().map_or(0, |p| p.bytes);
+    let base = base.last().map_or(0, |snapshot| snapshot.with_runs().map(|p| p.bytes).sum());
     log.len() > MAX_LOG_CHUNKS || log.iter().map(|p| p.bytes).sum::<u64>() > base.max(64 << 20)
 }
 
@@ -490,6 +490,8 @@ impl BackupCoordinator<'_> {
             log: self.options.log,
             until,
             bytes_s: self.options.bytes_s,
+            stored_runs: work.stored.runs().into_iter().map(Into::into).collect(),
+            accepts_runs: true,
         };
         let mut replies = match tablet.backup(request).await {
             Ok(replies) => replies.into_inner(),
@@ -607,11 +609,14 @@ impl BackupCoordinator<'_> {
         } else {
             (Vec::new(), Vec::new())
         };
+        // The level may have risen during the backup. A version that ignores runs would delete them as unneeded.
+        let has_runs = tables.iter().any(TableBackup::has_runs);
+        let level = if has_runs { self.level.max(RUNS_LEVEL) } else { self.level };
         let backup = Backup {
             format: Backup::format(),
             name: self.lease.name.clone(),
             cluster: cluster.to_owned(),
-            level: self.level,
+            level,
             time,
             started_at: self.lease.started_at,
             id: self.lease.id.clone(),

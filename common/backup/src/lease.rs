@@ -125,7 +125,7 @@ impl BackupLease {
         let parts = read
             .iter()
             .filter_map(|bytes| serde_json::from_slice::<PartitionCheckpoint>(bytes).ok());
-        Ok(parts.filter(|p| p.partition.chunks.iter().all(BackupChunk::has_valid_path)).collect())
+        Ok(parts.filter(|p| p.partition.all_chunks().all(BackupChunk::has_valid_path)).collect())
     }
 
     /// Returns the paths of the chunks that are required to resume this backup.
@@ -137,8 +137,8 @@ impl BackupLease {
         location: &BackupLocation,
     ) -> Result<BTreeSet<String>, Error> {
         let parts = self.checkpoints(location).await?;
-        let chunks = parts.into_iter().flat_map(|part| part.partition.chunks);
-        Ok(chunks.map(|chunk| chunk.path).collect())
+        let chunks = parts.iter().flat_map(|part| part.partition.all_chunks());
+        Ok(chunks.map(|chunk| chunk.path.clone()).collect())
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! LOCATION/<name>/token       the lease of an unfinished backup; tablets must present its secret
-//! LOCATION/<name>/*.zst       chunks: partition snapshots and log entries
+//! LOCATION/<name>/*.zst       chunks: partition snapshots, their runs, and log entries
 //! LOCATION/<name>/metadata    the cluster metadata; the access policy is in `access`
 //! LOCATION/<name>/backup.json the manifest; lists all required chunks, also of earlier backups
 //! ```

@@ -6,6 +6,8 @@
 //!
 //! The manifest lists all required chunks, including those of earlier backups, so a restore needs no other manifest.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use stela_types::level::Level;
@@ -70,7 +72,7 @@ pub struct PartitionBackup {
     pub epoch: u64,
     /// The number of unclean elections up to the backup.
     pub uncleans: u64,
-    /// The chunks, ordered by their last offset.
+    /// The snapshot and log chunks, ordered by their last offset. [`all_chunks`](Self::all_chunks) includes the runs.
     #[serde(rename = "pieces")]
     pub chunks: Vec<BackupChunk>,
     /// The row count at the end of the backup, if known. Recorded from format level 3.
@@ -92,7 +94,26 @@ pub fn scope(db: Option<&str>, table: Option<&str>) -> String {
     db.map_or_else(String::new, |db| format!("{db}/{}", table.unwrap_or_default()))
 }
 
+impl TableBackup {
+    /// Returns whether a snapshot of the table has runs.
+    pub(crate) fn has_runs(&self) -> bool {
+        self.partitions.iter().flat_map(|p| &p.chunks).any(|chunk| !chunk.runs.is_empty())
+    }
+}
+
 impl PartitionBackup {
+    /// Iterates over all files of the partition. A run that several snapshots share appears once.
+    pub fn all_chunks(&self) -> impl Iterator<Item = &BackupChunk> {
+        self.runs().into_iter().chain(&self.chunks)
+    }
+
+    /// Returns the distinct runs of all snapshots.
+    pub(crate) fn runs(&self) -> Vec<&BackupChunk> {
+        let mut seen = BTreeSet::new();
+        let runs = self.chunks.iter().flat_map(|chunk| &chunk.runs);
+        runs.filter(|run| seen.insert(&run.path)).collect()
+    }
+
     /// Returns the chunks required to restore the state at `until`, or the final state if `until` is `None`: the latest
     /// snapshot before that time, followed by the log after it. The last chunk may extend past `until`. Returns `None`
     /// if the log has a gap.
@@ -242,9 +263,9 @@ impl Backup {
         })
     }
 
-    /// Returns all chunks that the backup depends on.
+    /// Returns all chunks that the backup depends on, including runs.
     pub fn chunks(&self) -> impl Iterator<Item = &BackupChunk> {
-        self.tables.iter().flat_map(|t| &t.partitions).flat_map(|p| &p.chunks)
+        self.tables.iter().flat_map(|t| &t.partitions).flat_map(PartitionBackup::all_chunks)
     }
 
     /// Returns whether the scope of the backup includes the given scope.
@@ -285,6 +306,31 @@ pub(crate) mod tests {
             tables: vec![TableBackup { table: Table::new("t", 1, 3), partitions }],
             scheduled: false,
         }
+    }
+
+    #[tokio::test]
+    async fn shared_runs_are_counted_once_and_their_paths_are_validated() {
+        let file = |name: &str| BackupChunk {
+            path: format!("20261220T060000Z-aaaa/{name}"),
+            bytes: 1,
+            ..BackupChunk::default()
+        };
+        let run = |id: u64| BackupChunk { run: Some(id), ..file(&format!("{id}.run.zst")) };
+        let snapshot = |name, runs| BackupChunk { rows: true, runs, ..file(name) };
+        let mut written = backup("b", &[]);
+        written.tables[0].partitions[0].chunks =
+            vec![snapshot("old", vec![run(0), run(1)]), snapshot("new", vec![run(2), run(1)])];
+        assert_eq!((written.chunks().count(), written.bytes()), (5, 5));
+
+        let dir = tempfile::tempdir().unwrap();
+        let location =
+            BackupLocation::open(dir.path().to_str().unwrap(), Default::default()).unwrap();
+        written.write(&location).await.unwrap();
+        assert_eq!(Backup::read(&location, "b").await.unwrap(), written);
+        written.tables[0].partitions[0].chunks[1].runs[0].path = "../other".into();
+        written.write(&location).await.unwrap();
+        let error = Backup::read(&location, "b").await.unwrap_err().to_string();
+        assert!(error.contains("'../other' is not a file of a backup"), "{error}");
     }
 
     #[test]

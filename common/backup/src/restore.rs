@@ -19,9 +19,11 @@ use stela_proto::nameserver as ns;
 use stela_proto::nameserver::alter_table_request::Change;
 use stela_proto::tablet as pb;
 use stela_types::code::{Code, Refusal};
+use stela_types::level::Level;
 use stela_types::schema::{Index, Table, Ttl};
 
 use crate::catalog::{self, BackupFolder};
+use crate::chunk::RUNS_LEVEL;
 use crate::create::BackupProgress;
 use crate::location::{BackupLocation, Error};
 use crate::manifest::{Backup, PartitionBackup, TableBackup};
@@ -138,6 +140,7 @@ async fn run_restore(
     let is_new = check_names_available(client, &tables).await?;
     restored.notes.extend(zones::lower_options(client, &mut tables).await?);
     let level = source::format_level(client).await?;
+    tables.iter().try_for_each(|saved| check_level(saved, level))?;
     let of_tables = || tables.iter().map(|it| &it.table.db).filter(|db| !db.is_empty());
     let mut created = Vec::new();
     if level < TABLE_HISTORY_LEVEL {
@@ -200,6 +203,17 @@ async fn run_restore(
         }
     }
     Ok(restored)
+}
+
+/// Fails if a cluster at format level `level` cannot store the table's snapshots.
+pub(crate) fn check_level(saved: &TableBackup, level: Level) -> Result<(), Error> {
+    if level >= RUNS_LEVEL || !saved.has_runs() {
+        return Ok(());
+    }
+    Err(Error::Rejected(format!(
+        "the backup of table {} needs format level {RUNS_LEVEL}, but the cluster is at level {level}: upgrade all servers and let the level rise (see stela cluster level), or restore an older backup",
+        saved.table.full_name()
+    )))
 }
 
 /// Creates a database. Returns `false` if it already exists.

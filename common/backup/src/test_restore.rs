@@ -18,7 +18,7 @@ use crate::create::BackupProgress;
 use crate::location::{BackupLocation, Error};
 use crate::manifest::{Backup, TableBackup};
 use crate::records::LastVerifiedBackup;
-use crate::restore::{RestoringTable, create_hidden_table};
+use crate::restore::{RestoringTable, check_level, create_hidden_table};
 use crate::source::{self, TABLE_HISTORY_LEVEL};
 use crate::tablets::{TabletConnections, is_retryable, should_retry};
 
@@ -55,6 +55,8 @@ async fn restore_all_partitions(
     backup: &Backup,
     progress: &(dyn Fn(BackupProgress) + Sync),
 ) -> Result<TestRestoreSummary, Error> {
+    let level = source::format_level(client).await?;
+    backup.visible_tables().try_for_each(|saved| check_level(saved, level))?;
     let tablets = TabletConnections::for_client(client);
     let partitions = backup.visible_tables().map(|it| it.partitions.len()).sum();
     let (bytes, mut summary) = (AtomicU64::new(0), TestRestoreSummary::default());
@@ -100,8 +102,7 @@ async fn restore_all_partitions(
         }
     }
     let is_own = source::identity(client).await.as_ref() == Some(&backup.id);
-    if is_own && backup.of.is_empty() && source::format_level(client).await? >= TABLE_HISTORY_LEVEL
-    {
+    if is_own && backup.of.is_empty() && level >= TABLE_HISTORY_LEVEL {
         LastVerifiedBackup { time: backup.time, at: wall_ms() }.record(client).await;
     }
     Ok(summary)
