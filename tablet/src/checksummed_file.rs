@@ -151,6 +151,20 @@ pub struct VerifiedFile<'a> {
 /// # Errors
 /// Returns the first corruption found.
 pub fn check(file: &[u8], magic: [u8; 8], newest: u32) -> Result<VerifiedFile<'_>, FileCorruption> {
+    let frame = check_frame(file, magic, newest)?;
+    verified(file, 0..chunks(file))?;
+    Ok(frame)
+}
+
+/// Like [`check`], but verifies neither the body nor the header.
+///
+/// # Errors
+/// Returns the first corruption found.
+pub fn check_frame(
+    file: &[u8],
+    magic: [u8; 8],
+    newest: u32,
+) -> Result<VerifiedFile<'_>, FileCorruption> {
     let truncated = || FileCorruption(format!("it ends after {} bytes", file.len()));
     let (body, foot) = file.split_last_chunk::<FILE_FOOTER_BYTES>().ok_or_else(truncated)?;
     let version = u32_at(foot, 8).ok_or_else(truncated)?;
@@ -174,17 +188,8 @@ pub fn check(file: &[u8], magic: [u8; 8], newest: u32) -> Result<VerifiedFile<'_
     if crc32c::crc32c(sums) != sums_crc {
         return corruption(format!("the checksums at byte {sums_at} are damaged"));
     }
-    for ((n, chunk), sum) in (0..).zip(sealed.chunks(CHECKSUM_CHUNK_BYTES)).zip(sums.as_chunks().0)
-    {
-        if crc32c::crc32c(chunk) != u32::from_le_bytes(*sum) {
-            return corruption(format!(
-                "{} bytes at byte {} are damaged",
-                chunk.len(),
-                n * CHECKSUM_CHUNK_BYTES
-            ));
-        }
-    }
     if sealed.get(..12) != file.get(body.len()..body.len() + 12) {
+        verified(file, 0..chunks(file).min(1))?;
         return corruption("the preamble does not match the footer");
     }
     let header = sealed.get(header_at..).unwrap_or_default();
@@ -220,7 +225,8 @@ pub fn verified(file: &[u8], chunks: Range<usize>) -> Result<&[u8], FileCorrupti
         chunks.start * CHECKSUM_CHUNK_BYTES,
         (chunks.end * CHECKSUM_CHUNK_BYTES).min(sealed.len()),
     );
-    for (n, chunk) in (chunks.start..).zip(sealed[from..to].chunks(CHECKSUM_CHUNK_BYTES)) {
+    let Some(bytes) = sealed.get(from..to) else { return corruption("the footer is corrupt") };
+    for (n, chunk) in (chunks.start..).zip(bytes.chunks(CHECKSUM_CHUNK_BYTES)) {
         let sum = sums.as_chunks().0.get(n).map(|sum| u32::from_le_bytes(*sum));
         if sum != Some(crc32c::crc32c(chunk)) {
             return corruption(format!(

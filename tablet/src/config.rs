@@ -47,6 +47,8 @@ pub struct Config {
     pub timing: Timing,
     /// When snapshots are made.
     pub snapshots: Snapshots,
+    /// When memtables are flushed, and how runs are merged.
+    pub runs: Runs,
     /// The target size of the log, in bytes. Partitions that need older entries are snapshotted. A quarter is always
     /// retained for followers that were briefly unreachable.
     pub log_keep: u64,
@@ -67,8 +69,8 @@ pub enum Format {
 /// When snapshots are made.
 #[derive(Clone, Copy, Debug)]
 pub struct Snapshots {
-    /// A snapshot is made when the entries since the last snapshot are larger than both that snapshot and this many
-    /// bytes.
+    /// A snapshot is made when the entries since the last snapshot are larger than this many bytes. A full snapshot
+    /// also waits until they are larger than the previous one.
     pub min_growth_bytes: u64,
     /// A snapshot is made after this many entries; 0 disables this trigger.
     pub entry_threshold: u64,
@@ -76,6 +78,19 @@ pub struct Snapshots {
     pub hour: u32,
     /// How often the tablet checks whether a snapshot is needed.
     pub check_interval: Duration,
+}
+
+/// When memtables are flushed and how runs are merged, from format level 4.
+#[derive(Clone, Copy, Debug)]
+pub struct Runs {
+    /// The total size of the memtables, in bytes, above which the largest are flushed.
+    pub memtable_bytes: u64,
+    /// The combined rate at which merges write, in bytes per second; 0 disables the limit.
+    pub merge_bytes_s: u64,
+    /// The number of runs in an index above which a merge is required.
+    pub max_runs: usize,
+    /// A flush merges the newest runs into its output, as long as they total at most this many bytes.
+    pub flush_merge_bytes: u64,
 }
 
 impl Config {
@@ -111,6 +126,12 @@ impl Config {
                 entry_threshold: 0,
                 hour: 24,
                 check_interval: Duration::from_secs(1),
+            },
+            runs: Runs {
+                memtable_bytes: 64 << 20,
+                merge_bytes_s: 64 << 20,
+                max_runs: 24,
+                flush_merge_bytes: 256 << 10,
             },
             log_keep: 1 << 30,
             guard: Arc::default(),

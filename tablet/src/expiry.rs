@@ -17,11 +17,14 @@ use crate::config::Format;
 use crate::node::{Node, Section};
 use crate::replica::LocalReplica;
 use crate::store::entry::{ExpiryRange, Writer};
-use crate::store::{ExpiryCursor, LOGGED_EXPIRY_LEVEL};
+use crate::store::{ExpiryCursor, ExpiryStep, LOGGED_EXPIRY_LEVEL, RunExpiryScan};
 use crate::write::write_internal_entry;
 
 /// The pause between scans is at least this multiple of the scan time, which bounds the CPU share of expiry.
 const SCAN_PAUSE_FACTOR: u32 = 20;
+/// How long a scan waits for its entry to be applied before it gives up on the replica, and how often it checks.
+const APPLY_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
+const APPLY_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Selects which replica decides that rows have expired.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -32,12 +35,9 @@ enum ExpiryMode {
     Local,
 }
 
-fn expiry_mode(node: &Node) -> ExpiryMode {
-    if node.level() >= LOGGED_EXPIRY_LEVEL && node.config.data_format != Format::Plain {
-        ExpiryMode::Leader
-    } else {
-        ExpiryMode::Local
-    }
+fn expiry_mode(node: &Node, p: &LocalReplica) -> ExpiryMode {
+    let may_log = node.level() >= LOGGED_EXPIRY_LEVEL && node.config.data_format != Format::Plain;
+    if may_log || p.store.has_runs() { ExpiryMode::Leader } else { ExpiryMode::Local }
 }
 
 /// Periodically scans for expired rows until the node stops.
@@ -53,7 +53,7 @@ pub async fn run_expiry_scans(node: Arc<Node>) {
             let mut from = Some(ExpiryCursor::default());
             while let Some(at) = from {
                 let began = Instant::now();
-                from = node.with_section(key, |section| scan_for_expired(section, key, at));
+                from = scan_step(&node, key, at).await;
                 took += began.elapsed();
                 tokio::task::yield_now().await;
             }
@@ -64,24 +64,64 @@ pub async fn run_expiry_scans(node: Arc<Node>) {
 
 /// Scans one range of a replica and expires its rows. Returns the cursor to resume from, or `None` when the scan is
 /// over.
-pub(crate) fn scan_for_expired(
-    section: &mut Section<'_>,
+pub(crate) async fn scan_step(
+    node: &Arc<Node>,
     key: PartitionKey,
     at: ExpiryCursor,
 ) -> Option<ExpiryCursor> {
-    let Section { node, shard, work } = section;
-    let mode = expiry_mode(node);
-    let p = shard.partitions.get_mut(&key)?;
-    // Do not start a new scan until the expiry entries of the previous scan have been applied.
-    if mode == ExpiryMode::Leader
-        && !(p.core.serving() && (at != ExpiryCursor::default() || has_applied_own_entries(p)))
-    {
-        return None;
-    }
     let now = node.time.now();
-    let (part, next) = p.store.find_expired(at, now);
-    remove(mode, p, key, work, part.as_slice(), now);
-    next
+    let scan = node.with_section(key, |section| {
+        let p = section.shard.partitions.get_mut(&key)?;
+        // Do not start a new scan until the expiry entries of the previous scan have been applied.
+        if expiry_mode(node, p) == ExpiryMode::Leader
+            && !(p.core.serving() && (at != ExpiryCursor::default() || has_applied_own_entries(p)))
+        {
+            return None;
+        }
+        let step = p.store.find_expired(at, now);
+        if let ExpiryStep::Scanned(range, _) = &step {
+            remove(node, p, key, &mut section.work, range.as_slice(), now);
+        }
+        Some(step)
+    });
+    match scan? {
+        ExpiryStep::Scanned(_, next) => next,
+        ExpiryStep::Deferred(scan) => scan_runs(node, key, scan, now).await,
+    }
+}
+
+/// Performs a step that reads runs. Its entry is applied before the scan continues, so that writes never queue behind
+/// many of them.
+async fn scan_runs(
+    node: &Arc<Node>,
+    key: PartitionKey,
+    scan: RunExpiryScan,
+    now: u64,
+) -> Option<ExpiryCursor> {
+    let rebuilt = node.shard(key).partitions.get(&key)?.rebuild_count;
+    let (range, next) = match tokio::task::spawn_blocking(move || scan.run()).await.ok()? {
+        Ok(found) => found,
+        Err(error) => {
+            node.quarantine_unless_rebuilt(key, rebuilt, error.to_string());
+            return None;
+        }
+    };
+    let Some(range) = range else { return Some(next) };
+    node.with_section(key, |section| {
+        let p = section.shard.partitions.get_mut(&key)?;
+        // The TTL may have been raised or disabled during the step.
+        let index = p.store.table().indexes.get(usize::from(range.index))?;
+        let is_current = p.store.expires() && index.retention() == range.ttl;
+        is_current.then(|| remove(node, p, key, &mut section.work, &[range], now))
+    })?;
+    let deadline = Instant::now() + APPLY_WAIT_TIMEOUT;
+    while !has_applied_own_entries(node.shard(key).partitions.get(&key)?) {
+        if Instant::now() >= deadline || node.stop.is_cancelled() {
+            return None;
+        }
+        tokio::time::sleep(APPLY_POLL_INTERVAL).await;
+    }
+    Some(next)
 }
 
 fn has_applied_own_entries(p: &LocalReplica) -> bool {
@@ -91,17 +131,16 @@ fn has_applied_own_entries(p: &LocalReplica) -> bool {
 /// Trims keys that have far more rows than their TTL retains, without waiting for the next scan.
 pub fn remove_surplus(section: &mut Section<'_>) {
     let Section { node, shard, work } = section;
-    let mode = expiry_mode(node);
     for (key, p) in &mut shard.partitions {
         let parts = p.store.take_overfull_keys();
         if !parts.is_empty() {
-            remove(mode, p, *key, work, &parts, node.time.now());
+            remove(node, p, *key, work, &parts, node.time.now());
         }
     }
 }
 
 fn remove(
-    mode: ExpiryMode,
+    node: &Node,
     p: &mut LocalReplica,
     key: PartitionKey,
     work: &mut PendingWork<LocalReplica>,
@@ -111,7 +150,7 @@ fn remove(
     if parts.is_empty() || p.health.is_suspended() {
         return;
     }
-    match mode {
+    match expiry_mode(node, p) {
         ExpiryMode::Local => parts.iter().for_each(|part| p.store.expire(part, now)),
         ExpiryMode::Leader if p.core.serving() => {
             let mut writer = Writer::expiry(now);

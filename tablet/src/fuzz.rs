@@ -19,12 +19,12 @@ use crate::checksummed_file::{self, PREAMBLE_BYTES};
 use crate::config::Format;
 use crate::disk::{Fences, Files, Identity};
 use crate::lost::{TailFile, TailFileName, TailReadOutcome};
-use crate::snapshot::{Header, Snapshot, write};
+use crate::snapshot::{Header, IndexRuns, RunFile, RunSink, Snapshot, files, manifest, write};
 use crate::store::Store;
 use crate::store::checkpoint::{self, ReplicaCheckpoint};
 use crate::store::entry::{self, Content, Entry, Expected, PutCondition, ReplaceTerms, Writer};
 use crate::store::offset_index::read_entries;
-use crate::store::traverse::PageRequest;
+use crate::store::traverse::{FoundPage, PageRequest};
 use stela_shard::dedup::Dedup;
 use stela_shard::replica::Applied;
 
@@ -98,7 +98,7 @@ impl FuzzHarness {
         let copy = self.path("3_9.snap");
         let copied =
             write::copy(&Disk::real(), &copy, snapshot.body_end(), &mut &*all, |header| header);
-        if (1..=2).contains(&version) {
+        if (1..=3).contains(&version) {
             copied.expect("a snapshot can be copied");
             let copy = Snapshot::open(&Disk::real(), &copy).expect("a copy is a snapshot");
             assert_eq!(copy.header(), snapshot.header());
@@ -107,7 +107,40 @@ impl FuzzHarness {
         let _ = Dedup::from(&header.dedup);
         let Ok(store) = Store::load(self.table.clone(), Arc::new(snapshot)) else { return };
         let format = if format == 1 { Format::Plain } else { Format::Summed };
-        self.assert_snapshot_round_trip(&store, format, header);
+        if !store.has_runs() {
+            self.assert_snapshot_round_trip(&store, format, Header { manifest: None, ..header });
+        }
+    }
+
+    /// Opens a manifest next to an intact run with the ID 1, loads a store from it, and flushes and reloads the store.
+    ///
+    /// The input is as for [`snapshot`](Self::snapshot). Its body contains the dead rows.
+    ///
+    /// # Panics
+    /// Panics if an accepted manifest has unreadable rows, or does not survive a round trip.
+    pub fn manifest(&self, input: &[u8]) {
+        let Some((repair, _, mut header, body)) = split_input(input) else { return };
+        let runs = self.flush(&self.sample_store(), 1);
+        if repair & 1 == 1 {
+            let mut set = |pointer: &str, value: u64| {
+                header.pointer_mut(pointer).into_iter().for_each(|field| *field = value.into());
+            };
+            set("/values_end", (PREAMBLE_BYTES + body.len()) as u64);
+            set("/manifest/indexes/0/runs/0/bytes", runs[0].layers()[0].file.file().bytes());
+        }
+        let path = self.path("5_9.snap");
+        let writer = checksummed_file::Writer::create(&Disk::real(), &path, *b"STELASNP", 3);
+        let mut writer = writer.expect("files can be written");
+        writer.extend(body);
+        writer.finish(&header).expect("files can be written");
+        if let Ok(snapshot) = Snapshot::open(&Disk::real(), &path).map(Arc::new)
+            && let Ok(store) = Store::load(self.table.clone(), snapshot.clone())
+        {
+            let rows = self.rows(&store).expect("the run is intact");
+            assert_eq!(rows[0].len() as u64, store.records(), "only dead rows are skipped");
+            self.assert_manifest_round_trip(&store, snapshot.header().clone());
+        }
+        let _ = self.log.purge(self.log.end());
     }
 
     /// Restores the indexes of a checkpoint, which is written by `checkpoint::write`.
@@ -204,13 +237,13 @@ impl FuzzHarness {
             dedup: stela_shard::dedup::DedupSnapshot::empty_at(Offset(2)),
             ..Default::default()
         };
-        self.assert_snapshot_round_trip(&store, Format::Summed, header);
+        self.assert_snapshot_round_trip(&store, Format::Summed, header.clone());
+        self.assert_manifest_round_trip(&store, header);
         let _ = self.log.purge(self.log.end());
     }
 
-    /// Pages through rows, starting from an arbitrary client cursor.
-    pub fn cursor(&self, input: &[u8]) {
-        let Some((flags, cursor)) = input.split_first() else { return };
+    /// Returns a store with five rows in its first index.
+    fn sample_store(&self) -> Store {
         let mut store = Store::new(self.table.clone());
         let mut writer = Writer::put(0, 0, 0);
         for (key, ts) in [(b"a", 1), (b"a", 7), (b"a", 7), (b"b", 0), (b"c", u64::MAX)] {
@@ -220,6 +253,13 @@ impl FuzzHarness {
         }
         let body = writer.finish();
         store.apply(&self.log, self.append(&body), &body).expect("it is an entry");
+        store
+    }
+
+    /// Pages through rows, starting from an arbitrary client cursor.
+    pub fn cursor(&self, input: &[u8]) {
+        let Some((flags, cursor)) = input.split_first() else { return };
+        let store = self.sample_store();
         let (mut cursor, mut rows) = (cursor.to_vec(), 0);
         loop {
             let pages = PageRequest {
@@ -229,10 +269,11 @@ impl FuzzHarness {
                 distinct: flags & 2 != 0,
                 newest: flags & 4 != 0,
             };
-            let Ok(found) = store.find_page(&self.log, 0, pages, 0) else { return };
-            rows += found.len();
+            let Ok(view) = store.view_page(0, pages, 0) else { return };
+            let page = view.find(&self.log).and_then(FoundPage::read);
+            let page = page.expect("the values are in the log");
+            rows += page.rows.len();
             assert!(rows <= 5, "no row comes twice");
-            let page = found.read().expect("the values are in the log");
             let Some(next) = page.next else { return };
             cursor = next.to_vec();
         }
@@ -354,6 +395,34 @@ impl FuzzHarness {
         assert_eq!(self.rows(&again), Some(rows), "the snapshot has the same rows");
     }
 
+    /// Flushes a store to runs, whose IDs start at `first_id`.
+    fn flush(&self, store: &Store, first_id: u64) -> Vec<IndexRuns> {
+        let mut next_id = first_id;
+        let runs = store.flush(&self.log, 0, &mut |fill| {
+            let (id, path) = (next_id, files::run(&self.dir, next_id));
+            next_id += 1;
+            if fs::exists(&path) {
+                fs::remove_file(&path)?;
+            }
+            let mut sink = RunSink::create(&Disk::real(), &path, &|_| Ok(()))?;
+            fill(&mut sink)?;
+            sink.finish()?;
+            RunFile::open(&Disk::real(), &path, id)
+        });
+        runs.expect("all values can be read")
+    }
+
+    /// Flushes a store, reloads it from a manifest, and asserts that the rows are unchanged.
+    fn assert_manifest_round_trip(&self, store: &Store, header: Header) {
+        let Some(rows) = self.rows(store) else { return };
+        let path = self.path("6_9.snap");
+        manifest::write(&Disk::real(), &path, header, &self.flush(store, 2))
+            .expect("files can be written");
+        let snapshot = Snapshot::open(&Disk::real(), &path).expect("it is a manifest");
+        let again = Store::load(self.table.clone(), Arc::new(snapshot)).expect("it is in order");
+        assert_eq!(self.rows(&again), Some(rows), "the runs have the same rows");
+    }
+
     /// Returns the rows of every index, or `None` if some cannot be read.
     fn rows(&self, store: &Store) -> Option<Vec<Rows>> {
         let mut all = Vec::new();
@@ -362,8 +431,8 @@ impl FuzzHarness {
             loop {
                 let pages = PageRequest { cursor: &cursor, ..PageRequest::default() };
                 let index = u32::try_from(index).ok()?;
-                let page = store.find_page(&self.log, index, pages, 0).expect("the index exists");
-                let page = page.read().ok()?;
+                let view = store.view_page(index, pages, 0).expect("the index exists");
+                let page = view.find(&self.log).and_then(FoundPage::read).ok()?;
                 rows.extend(page.rows.into_iter().map(|row| (row.key, row.ts, row.value)));
                 let Some(next) = page.next else { break };
                 assert_ne!(next, cursor, "each page goes on");
@@ -418,6 +487,7 @@ fn reencode(entry: &Entry<'_>, body: &[u8]) -> bytes::Bytes {
             PutCondition::Always => Writer::put(session, seq, 0),
         },
         Content::Deletes(_) if body[0] == 2 => Writer::plain_delete(session, seq),
+        Content::Deletes(deletes) if deletes.by_value => Writer::delete_by_value(session, seq, now),
         Content::Deletes(deletes) => Writer::delete(session, seq, now, deletes.everywhere),
         Content::Expiry(_) => Writer::expiry(now),
     };

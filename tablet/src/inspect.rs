@@ -14,14 +14,15 @@ use stela_types::ids::{Offset, PartitionKey};
 
 use crate::disk::Files;
 use crate::lost::TailReadOutcome;
-use crate::snapshot::Snapshot;
 use crate::snapshot::files as snapshots;
+use crate::snapshot::{RunFile, Snapshot, SnapshotFile};
 use crate::store::checkpoint;
 
 /// A file or directory that was found.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Item {
-    /// The kind of item: `identity`, `fences`, `table`, `checkpoint`, `snapshot`, `log`, `segment`, `tail` or `part`.
+    /// The kind of item: `identity`, `fences`, `table`, `checkpoint`, `snapshot`, `run`, `log`, `segment`, `tail` or
+    /// `part`.
     pub kind: &'static str,
     /// The path of the file or directory.
     pub path: PathBuf,
@@ -183,22 +184,57 @@ impl Inspector {
         }
     }
 
+    /// Returns the paths of the runs that the manifests among `paths` list.
+    fn listed_runs(&self, paths: &[PathBuf]) -> BTreeSet<PathBuf> {
+        let mut listed = BTreeSet::new();
+        for path in paths
+            .iter()
+            .filter(|path| !snapshots::is_run(path) && !snapshots::is_merge_output(path))
+        {
+            let (Ok(file), Some(dir)) = (SnapshotFile::open(&self.disk, path), path.parent())
+            else {
+                continue;
+            };
+            let runs = file.header().manifest.iter().flat_map(|manifest| manifest.runs());
+            listed.extend(runs.map(|run| snapshots::run(dir, run.id)));
+        }
+        listed
+    }
+
     fn inspect_snapshots(&mut self) -> io::Result<()> {
         for (key, paths) in snapshots::list(&self.files.snapshots())? {
             let mut newest = None;
+            let listed_runs = self.listed_runs(&paths);
             for path in paths {
-                if path.extension().is_some_and(|e| e == "tmp") {
+                if path.extension().is_some_and(|e| e == "tmp") || snapshots::is_merge_output(&path)
+                {
                     self.add("part", path, Ok("in the making".into()));
+                    continue;
+                }
+                if snapshots::is_run(&path) {
+                    match describe_run(&self.disk, &path) {
+                        Err(_) if !listed_runs.contains(&path) => {
+                            self.add("part", path, Ok("of a flush that was interrupted".into()));
+                        }
+                        outcome => self.add("run", path, outcome),
+                    }
                     continue;
                 }
                 let outcome = Snapshot::open(&self.disk, &path);
                 if let Ok(snapshot) = &outcome {
                     self.partitions_in_log.remove(&key);
-                    newest = newest.max(Some(snapshot.header().replay_from));
+                    newest =
+                        newest.max(Some((snapshot.header().replay_from, snapshot.header().offset)));
                 }
                 self.add("snapshot", path, outcome.and_then(|s| describe_snapshot(&s, key)));
             }
-            if let Some(from) = newest.filter(|from| *from < self.log_start) {
+            // A partition that was idle after its snapshot does not need the log that has been trimmed since.
+            let has_gap = |offset: Offset| {
+                self.first_offsets.get(&key).is_some_and(|first| *first > offset.next())
+            };
+            if let Some((from, _)) =
+                newest.filter(|(from, offset)| *from < self.log_start && has_gap(*offset))
+            {
                 let start = self.log_start;
                 let text =
                     format!("partition {key} needs the log from {from}, which begins at {start}");
@@ -244,12 +280,26 @@ impl Inspector {
     }
 }
 
+fn describe_run(disk: &Disk, path: &Path) -> io::Result<String> {
+    let file = RunFile::open(disk, path, 0)?;
+    file.file().verify()?;
+    let (run, times) = (file.run(), file.run().times());
+    Ok(format!(
+        "{} rows, {} keys, times from {} to {}",
+        run.rows(),
+        run.keys(),
+        times.start(),
+        times.end()
+    ))
+}
+
 fn describe_snapshot(snapshot: &Snapshot, key: PartitionKey) -> io::Result<String> {
     let header = snapshot.header();
     if header.key != key {
         return Err(io::Error::other(format!("it is of partition {}", header.key)));
     }
     let rows: u64 = header.indexes.iter().map(|index| index.rows).sum();
+    let rows = rows + snapshot.runs().iter().map(|runs| runs.rows()).sum::<u64>();
     let (offset, from) = (header.offset, header.replay_from);
     Ok(format!("partition {key}, up to offset {offset}, {rows} index entries, log from {from}"))
 }

@@ -9,8 +9,8 @@
 //! * **Writes**: `admission` queues writes fairly across tables, and [`mod@write`] has the tasks that process them in
 //!   batches. [`waiters`] tracks the clients that wait for a reply.
 //! * **Storage**: [`store`] has the indexes and their checkpoint, which is written at a clean shutdown. [`snapshot`]
-//!   stores the live rows of a partition in one file. [`lost`] reads saved log tails, and [`disk`] manages the other
-//!   files in the data directory.
+//!   stores the rows of a partition in sorted runs. `merge_scheduler` merges them, and `backpressure` slows writes while
+//!   that falls behind. [`lost`] reads saved log tails, and [`disk`] manages the other files in the data directory.
 //! * **Other tablets**: [`replicate`] has the replication streams. [`rebuild`] sends snapshots to replicas that cannot
 //!   catch up from the leader's log, and [`transfer`] tracks these transfers.
 //! * **Nameserver**: [`heartbeat`] is the stream to the nameserver leader. [`directives`] validates its messages, `decisions`
@@ -22,6 +22,7 @@
 
 mod admission;
 pub mod assignments;
+mod backpressure;
 mod backup;
 pub mod batch_queue;
 pub mod checksummed_file;
@@ -42,6 +43,7 @@ pub mod level;
 mod lifecycle;
 pub mod lost;
 pub mod maintenance;
+mod merge_scheduler;
 mod metrics;
 pub mod node;
 mod partition_load;

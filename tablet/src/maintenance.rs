@@ -13,10 +13,12 @@ use stela_shard::step;
 use stela_types::ids::{Offset, PartitionKey, TableId, TabletId};
 use tokio::task::JoinHandle;
 
+use crate::backpressure;
 use crate::expiry;
 use crate::node::{DROP_CONFIRM_HEARTBEATS, Node, RemovalConfirmation, retry_pending_purges};
 use crate::partition_load;
 use crate::rebuild;
+use crate::replica::LocalReplica;
 use crate::snapshot::files as snapshots;
 use crate::write;
 
@@ -37,6 +39,7 @@ pub async fn tick(node: Arc<Node>) {
     timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let (mut purged, mut last_check) = (Millis::default(), Millis::default());
     let (mut confirming, mut slow): (Option<JoinHandle<()>>, _) = (None, BTreeMap::new());
+    let mut checked_end = node.log.end();
     let (mut used, mut measured) = (process_time(), Millis::now());
     loop {
         tokio::select! {
@@ -61,6 +64,10 @@ pub async fn tick(node: Arc<Node>) {
         if check_replicas {
             last_check = now;
             node.sync_latency.lock().sample(node.log.sync_times(), now, &node.config.timing);
+            let end = node.log.end();
+            if std::mem::replace(&mut checked_end, end) != end || node.backpressure.share() > 0.0 {
+                backpressure::update(&node);
+            }
         }
         let mut slow_now = BTreeMap::new();
         node.with_each_section(|section| {
@@ -234,18 +241,21 @@ impl DailySchedule {
 
 /// Periodically makes the snapshots that are needed and deletes obsolete log segments, until the node stops.
 pub async fn run_log_compaction(node: Arc<Node>) {
-    let mut tried: BTreeMap<PartitionKey, (Offset, Millis)> = BTreeMap::new();
+    let mut tried: BTreeMap<PartitionKey, ((Offset, bool), Millis)> = BTreeMap::new();
     let mut daily = DailySchedule { hour: node.config.snapshots.hour, last_run: None };
     loop {
         tokio::select! {
             () = node.stop.cancelled() => return,
             () = tokio::time::sleep(node.config.snapshots.check_interval) => {}
+            () = node.flush_needed.notified() => {}
         }
         if daily.claim_run(stela_query::zones::local_now().naive_local()) {
             node.snapshot_all().await;
         }
         let mut may_try = |key: PartitionKey| {
-            let base = node.shard(key).partitions.get(&key).map_or(Offset(0), |p| p.store.base());
+            // A conversion to runs is progress too, although the offset may stay the same.
+            let progress = |p: &LocalReplica| (p.store.base(), !p.store.has_full_snapshot());
+            let base = node.shard(key).partitions.get(&key).map(progress).unwrap_or_default();
             let now = Millis::now();
             let before = tried.insert(key, (base, now));
             let again =

@@ -20,6 +20,7 @@ struct ReplicaTotals {
     rows: u64,
     index: u64,
     files: u64,
+    runs: usize,
     waiting: u64,
     writes: Histogram,
     waits: Histogram,
@@ -68,6 +69,7 @@ impl ReplicaTotals {
                 sums.rows += p.store.records();
                 sums.index += p.store.memory();
                 sums.files += p.store.disk();
+                sums.runs += p.store.runs().iter().map(|runs| runs.layers().len()).sum::<usize>();
             }
         }
         sums
@@ -135,6 +137,17 @@ impl Node {
                 "The files that replicas read from: snapshots, and the log behind them.",
                 sums.files as f64,
             ),
+            ("runs", "The sorted runs of all indexes.", sums.runs as f64),
+            (
+                "running_merges",
+                "Merges of runs that are in progress.",
+                self.merges.running.load(Ordering::Relaxed) as f64,
+            ),
+            (
+                "write_pause_ratio",
+                "The share of the time for which writes pause because flushes or merges are behind.",
+                self.backpressure.share(),
+            ),
             ("log_bytes", "The files of the log.", self.log.size().bytes as f64),
             ("disk_free_bytes", "The free space of the disk.", free as f64),
             ("disk_bytes", "The size of the disk.", size as f64),
@@ -161,6 +174,12 @@ impl Node {
         ] {
             text.gauge(&format!("stela_tablet_{name}"), help, value);
         }
+        let merged = self.merges.written_bytes.load(Ordering::Relaxed) as f64;
+        text.counter(
+            "stela_tablet_merged_bytes_total",
+            "The size of the runs that merges have written.",
+            merged,
+        );
         let rejections = self.quotas.lock().rejections;
         let help = "Puts rejected because their database has reached its storage quota.";
         text.counter(

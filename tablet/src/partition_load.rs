@@ -20,12 +20,12 @@ const MAX_REPORTED_PARTITIONS: usize = 16;
 pub(crate) struct WorkCounter(Cell<u64>);
 
 impl WorkCounter {
-    pub(crate) fn add_read(&self, examined_rows: usize) {
-        self.add(REQUEST_COST + ROW_COST * examined_rows as u64);
+    pub(crate) fn add_request(&self) {
+        self.add(REQUEST_COST);
     }
 
-    pub(crate) fn add_reply(&self, bytes: usize) {
-        self.add(bytes as u64);
+    pub(crate) fn add_reply(&self, examined_rows: usize, bytes: usize) {
+        self.add(ROW_COST * examined_rows as u64 + bytes as u64);
     }
 
     pub(crate) fn add_write(&self, bytes: usize) {
@@ -77,7 +77,7 @@ mod tests {
     #[test]
     fn requests_and_bytes_both_count() {
         let work = WorkCounter::default();
-        work.add_read(0);
+        work.add_request();
         let read = work.take();
         work.add_write(0);
         let write = work.take();

@@ -124,11 +124,11 @@ pub async fn run(node: Arc<Node>) {
 async fn save_and_delete(node: &Arc<Node>, removal: RemovalOrder) -> Result<(), RemovalError> {
     let key = removal.key;
     let leader_log = fetch_leader_log(node, removal).await?;
-    let _snapshot_lock = node.snapshots.lock().await;
-    let saving = node.clone();
-    let saved =
-        tokio::task::spawn_blocking(move || saving.save_divergent_data(key, &leader_log)).await;
-    let saved = saved??;
+    let (lock, saving) = (node.snapshots.clone().lock_owned().await, node.clone());
+    // The thread owns the lock, because it continues if this task is cancelled.
+    let save = move || (saving.save_divergent_data(key, &leader_log), lock);
+    let (saved, _snapshot_lock) = tokio::task::spawn_blocking(save).await?;
+    let saved = saved?;
     let gone = node.with_section(key, |section| {
         let shard = &section.shard;
         // The replica may have been added back, or the order may name a different leader by now.

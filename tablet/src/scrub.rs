@@ -1,6 +1,6 @@
 //! The scrubber periodically reads all data, so that corruption is found while intact replicas still exist.
 //!
-//! A pass reads the log, then each replica's snapshot and entries, and finally the other files. It reads 1 MiB at a
+//! A pass reads the log, then each replica's snapshot, runs and entries, and finally the other files. It reads 1 MiB at a
 //! time, with pauses that spread the pass over the configured period.
 //!
 //! **Invariants**
@@ -12,7 +12,7 @@
 
 use std::io;
 use std::ops::ControlFlow;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use stela_common::log;
@@ -22,7 +22,7 @@ use stela_types::ids::{Offset, PartitionKey};
 use crate::checksummed_file::CHECKSUM_CHUNK_BYTES;
 use crate::node::{LockedShard, Node};
 use crate::replica::LocalReplica;
-use crate::snapshot::CHUNKS_PER_READ;
+use crate::snapshot::{CHUNKS_PER_READ, MappedFile};
 use crate::store::offset_index::{self, LookupError};
 
 /// About how many bytes are read between two pauses.
@@ -41,7 +41,13 @@ pub async fn scrub(node: Arc<Node>) {
     loop {
         let started = tokio::time::Instant::now();
         let sizes = |shard: LockedShard<'_>| -> Vec<u64> {
-            shard.partitions.values().map(|p| p.store.disk()).collect()
+            // Every run ends with a partial step.
+            let runs = |p: &LocalReplica| p.store.snapshot().map_or(0, |s| s.run_files().count());
+            shard
+                .partitions
+                .values()
+                .map(|p| p.store.disk() + (runs(p) * STEP_BYTES) as u64)
+                .collect()
         };
         let log = node.log.size().bytes;
         let pause = pause(time, node.shards().flat_map(sizes).chain([log]));
@@ -130,29 +136,25 @@ async fn scrub_replica(
     pause: Duration,
     pass: &mut PassStats,
 ) -> ControlFlow<()> {
-    let seen =
-        node.shard(key).partitions.get(&key).filter(|p| p.health.is_intact()).map(|p| {
-            (p.store.snapshot().cloned(), p.store.base().next(), p.applied, p.rebuild_count)
-        });
-    let Some((snapshot, mut next, last, rebuilt)) = seen else { return ControlFlow::Continue(()) };
-    if let Some(snapshot) = snapshot {
-        for chunks in (0..snapshot.chunks()).step_by(CHUNKS_PER_READ) {
-            let (read, disk) = (snapshot.clone(), node.files.disk().clone());
-            let to = snapshot.chunks().min(chunks + CHUNKS_PER_READ);
-            let verify = move || read.verify_on_disk(&disk, chunks..to);
-            if let Err(error) = step(node, pause, verify).await? {
-                if !matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::NotFound) {
-                    tracing::warn!(%error, "the scrub cannot read a snapshot");
-                    break;
-                }
+    // The files are not kept open, so that a long pass does not retain the disk space of those that are replaced.
+    let seen = node.shard(key).partitions.get(&key).filter(|p| p.health.is_intact()).map(|p| {
+        let files = p.store.snapshot().into_iter().flat_map(|snapshot| snapshot.files());
+        let files: Vec<_> = files.map(Arc::downgrade).collect();
+        (files, p.store.base().next(), p.applied, p.rebuild_count)
+    });
+    let Some((files, mut next, last, rebuilt)) = seen else { return ControlFlow::Continue(()) };
+    for file in files {
+        if let Some(reason) = scrub_file(node, &file, pause, pass).await? {
+            let is_active = |p: &LocalReplica| {
+                let mut files =
+                    p.store.snapshot().into_iter().flat_map(|snapshot| snapshot.files());
+                files.any(|active| Arc::as_ptr(active) == file.as_ptr())
+            };
+            if node.shard(key).partitions.get(&key).is_some_and(is_active) {
                 pass.corrupt += 1;
-                let reason = error.to_string();
-                quarantine_if_affected(node, key, reason, |p| {
-                    p.store.snapshot().is_some_and(|now| Arc::ptr_eq(now, &snapshot))
-                });
+                quarantine_if_affected(node, key, reason, is_active);
                 return ControlFlow::Continue(());
             }
-            pass.bytes += ((to - chunks) * CHECKSUM_CHUNK_BYTES) as u64;
         }
     }
     while next <= last {
@@ -171,6 +173,31 @@ async fn scrub_replica(
         }
     }
     ControlFlow::Continue(())
+}
+
+/// Verifies a snapshot file or a run for as long as it is open. Returns the corruption, if there is any.
+async fn scrub_file(
+    node: &Node,
+    file: &Weak<MappedFile>,
+    pause: Duration,
+    pass: &mut PassStats,
+) -> ControlFlow<(), Option<String>> {
+    let chunks = file.upgrade().map_or(0, |file| file.chunks());
+    for from in (0..chunks).step_by(CHUNKS_PER_READ) {
+        let Some(file) = file.upgrade() else { break };
+        let (disk, to) = (node.files.disk().clone(), chunks.min(from + CHUNKS_PER_READ));
+        match step(node, pause, move || file.verify_on_disk(&disk, from..to)).await? {
+            Ok(()) => pass.bytes += ((to - from) * CHECKSUM_CHUNK_BYTES) as u64,
+            Err(e) if matches!(e.kind(), io::ErrorKind::InvalidData | io::ErrorKind::NotFound) => {
+                return ControlFlow::Continue(Some(e.to_string()));
+            }
+            Err(error) => {
+                tracing::warn!(%error, "the scrub cannot read a snapshot");
+                break;
+            }
+        }
+    }
+    ControlFlow::Continue(None)
 }
 
 /// Verifies one step of entries starting at `from`. Returns the last offset and the bytes read, or `Err(None)` if the

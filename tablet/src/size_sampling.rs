@@ -1,4 +1,4 @@
-//! Corrects the replicas' size estimates in the background after rows have been removed.
+//! Corrects the replicas' estimates in the background: their size after rows have been removed, and their number of keys.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use stela_types::ids::PartitionKey;
 
 use crate::node::Node;
+use crate::replica::LocalReplica;
 use crate::store::size::RowSample;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
@@ -39,18 +40,24 @@ pub(crate) async fn run(node: Arc<Node>) {
 fn replicas_to_sample(node: &Node) -> Vec<PartitionKey> {
     let mut keys = Vec::new();
     for shard in node.shards() {
-        let unchecked = shard.partitions.iter().filter(|(_, p)| p.store.needs_size_sample());
+        let unchecked = shard
+            .partitions
+            .iter()
+            .filter(|(_, p)| p.store.needs_size_sample() || p.store.needs_key_sample());
         keys.extend(unchecked.map(|(key, _)| *key));
     }
     keys
 }
 
 fn sample_replica(node: &Node, key: PartitionKey) {
-    let samples = node.shard(key).partitions.get_mut(&key).map(|p| p.store.sample_rows(&node.log));
-    let sizes: Vec<_> = samples.into_iter().flatten().map(RowSample::measure).collect();
+    let sample = |p: &mut LocalReplica| (p.store.sample_rows(&node.log), p.store.sample_keys());
+    let Some((rows, keys)) = node.shard(key).partitions.get_mut(&key).map(sample) else { return };
+    let sizes: Vec<_> = rows.into_iter().map(RowSample::measure).collect();
+    let overlap = keys.map(|keys| keys.measure());
     let mut shard = node.shard(key);
     if let Some(p) = shard.partitions.get_mut(&key) {
         sizes.iter().for_each(|sizes| p.store.correct_size(sizes));
+        overlap.into_iter().for_each(|overlap| p.store.set_key_overlap(overlap));
         shard.mark_report_changed(key);
     }
 }

@@ -283,6 +283,9 @@ pub(crate) fn open(
         tracing::warn!(%key, "found a replica of an unknown partition; it is kept and not served");
         node.shard(key).orphans.insert(key, orphan);
     }
+    if let Err(error) = node.remove_unfinished_merges() {
+        tracing::warn!(%error, "cannot remove the output of an interrupted merge");
+    }
     // Intact replicas do not need the extra snapshots that a crash left behind.
     node.keys().into_iter().for_each(|key| node.remove_obsolete_snapshots(key));
     Ok((node, pending))
@@ -347,6 +350,9 @@ async fn serve(
     tasks.spawn(rebuild::run(node.clone()));
     tasks.spawn(removal::run(node.clone()));
     tasks.spawn(maintenance::run_log_compaction(node.clone()));
+    for lane in crate::merge_scheduler::LANES {
+        tasks.spawn(crate::merge_scheduler::run(node.clone(), lane));
+    }
     tasks.spawn(ResourceMonitor::start(node.clone()).run());
     tasks.spawn(size_sampling::run(node.clone()));
     if !node.config.scrub.is_zero() {

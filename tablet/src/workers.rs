@@ -50,12 +50,18 @@ impl WorkerPermit {
         self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> tokio::task::JoinHandle<T> {
-        let pool = POOL.as_ref().map_or_else(Handle::current, |pool| pool.handle().clone());
-        pool.spawn_blocking(move || {
+        spawn_low_priority(move || {
             let _permit = self;
             work()
         })
     }
+}
+
+/// Runs background work at the priority of the workers, without a permit.
+pub(crate) fn spawn_low_priority<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> tokio::task::JoinHandle<T> {
+    POOL.as_ref().map_or_else(Handle::current, |pool| pool.handle().clone()).spawn_blocking(work)
 }
 
 /// Runs `work`, then sleeps to leave the core to writes.

@@ -285,7 +285,21 @@ pub(crate) const FLAGS: &[Flag] = &[
         Kind::Number,
         "64",
         &[Role::Tablet],
-        "MiB that the log of a partition grows before it gets a new snapshot, or the size of the last one if that is more",
+        "MiB that the log of a partition grows before it gets a new snapshot; below format level 4, the size of the last one if that is more",
+    ),
+    flag(
+        "memtable_mb",
+        Kind::Number,
+        "64",
+        &[Role::Tablet],
+        "MiB of memory for recent rows, above which the largest memtables are flushed to sorted runs",
+    ),
+    flag(
+        "merge_mb_s",
+        Kind::Number,
+        "64",
+        &[Role::Tablet],
+        "MiB per second that merges of sorted runs may write, in total; 0 means unlimited",
     ),
     flag(
         "snapshot_every",

@@ -185,6 +185,8 @@ pub(super) fn tablet(flags: &Flags) -> Result<stela_tablet::Config, FlagError> {
     let bytes = |name: &str| Ok::<_, FlagError>(positive(name)?.saturating_mul(1 << 20));
     config.snapshots.min_growth_bytes = bytes("snapshot_min_log_mb")?;
     config.snapshots.entry_threshold = flags.number("snapshot_every");
+    config.runs.memtable_bytes = bytes("memtable_mb")?;
+    config.runs.merge_bytes_s = flags.number("merge_mb_s").saturating_mul(1 << 20);
     config.log_keep = bytes("log_keep_mb")?;
     config.data_format = match flags.number("data_format") {
         1 => stela_tablet::config::Format::Plain,

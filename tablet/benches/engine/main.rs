@@ -52,7 +52,8 @@ fn bench_reads(log: &Log, stores: &[Store], shape: Shape) {
     let keys: Vec<String> = (0..count).map(key).collect();
     let start = Instant::now();
     for key in &keys {
-        let found = store(key).find(log, 0, key.as_bytes(), &Get::at(0), 0).unwrap();
+        let view = store(key).view_for_get(0, key.as_bytes(), &Get::at(0), 0).unwrap();
+        let found = view.find(log, &Get::at(0)).unwrap();
         std::hint::black_box(found.read().unwrap());
     }
     let get = start.elapsed();
@@ -61,7 +62,8 @@ fn bench_reads(log: &Log, stores: &[Store], shape: Shape) {
     let mut rows = 0;
     for key in &keys[..usize::try_from(scans).unwrap()] {
         let range = Range { limit: 100, bytes: 1 << 20, ..Range::default() };
-        let found = store(key).find_range(log, 0, key.as_bytes(), range, 0).unwrap();
+        let found =
+            store(key).view_key(0, key.as_bytes(), 0).unwrap().find_range(log, range).unwrap();
         rows += found.read().unwrap().rows.len();
     }
     let scan = start.elapsed();

@@ -92,7 +92,8 @@ fn run_concurrently(work: &mut [Workload], each: impl Fn(&mut Workload) + Sync) 
 fn read_keys(work: &Workload) {
     for key in &work.keys {
         let store = &work.partitions.stores[partition_of(key.as_bytes(), PARTITIONS).0 as usize];
-        let found = store.find(&work.log, 0, key.as_bytes(), &Get::at(0), 0).unwrap();
+        let view = store.view_for_get(0, key.as_bytes(), &Get::at(0), 0).unwrap();
+        let found = view.find(&work.log, &Get::at(0)).unwrap();
         std::hint::black_box(found.read().unwrap());
     }
 }

@@ -44,7 +44,7 @@ pub use block::{Block, DecodedColumn, RowBuffer};
 pub use dead_rows::DeadRows;
 pub use error::RunError;
 pub use footer::MAX_ROWS;
-pub use policy::{Merge, MergeRules, RunStats, choose_merge};
+pub use policy::{MAX_DEAD_SHARE, Merge, MergeRules, RunStats, choose_merge};
 pub use reader::{KeyEntry, RunReader};
 pub use run::Run;
 pub use source::{DiskAccess, RunBytes};

@@ -14,7 +14,8 @@ const MIN_TIER_RUNS: usize = 4;
 const MIN_TIER_GROWTH: u64 = 3;
 /// The limit on the inputs of one merge, each of which needs a reader.
 const MAX_MERGED_RUNS: usize = 32;
-const MAX_DEAD_SHARE: f64 = 1.0 / 3.0;
+/// The dead share from which a run is rewritten.
+pub const MAX_DEAD_SHARE: f64 = 1.0 / 3.0;
 /// The runs of an idle index are joined up to this total size, if the largest grows by at least an eighth.
 const MAX_IDLE_MERGE_BYTES: u64 = 32 << 20;
 
@@ -42,8 +43,12 @@ impl RunStats {
 pub struct MergeRules {
     /// The number of runs above which a merge is required.
     pub max_runs: usize,
-    /// The limit on the live bytes of a merge that is not required.
+    /// The free disk space, which even a required merge must fit into.
+    pub spare_bytes: u64,
+    /// The limit on the live bytes of a merge that is neither required nor frees space.
     pub max_bytes: u64,
+    /// The limit on the live bytes of a run that is rewritten to free space.
+    pub max_rewrite_bytes: u64,
     /// Whether the budget for write amplification permits merges that neither are required nor free space.
     pub has_budget: bool,
     /// Whether the index has no rows outside its runs.
@@ -87,7 +92,9 @@ fn windows(runs: &[RunStats]) -> impl Iterator<Item = Window> {
 pub fn choose_merge(runs: &[RunStats], rules: &MergeRules) -> Option<Merge> {
     let cost_per_run = |window: &Window| window.bytes / (window.runs.len() as u64 - 1);
     if runs.len() > rules.max_runs
-        && let Some(window) = windows(runs).filter(|w| w.runs.len() > 1).min_by_key(cost_per_run)
+        && let Some(window) = windows(runs)
+            .filter(|w| w.runs.len() > 1 && w.bytes <= rules.spare_bytes)
+            .min_by_key(cost_per_run)
     {
         return Some(Merge { runs: window.runs, is_required: true });
     }
@@ -104,7 +111,7 @@ pub fn choose_merge(runs: &[RunStats], rules: &MergeRules) -> Option<Merge> {
     };
     let has_garbage = |run: &RunStats| {
         run.dead_share >= MAX_DEAD_SHARE
-            && run.live_bytes() <= rules.max_bytes
+            && run.live_bytes() <= rules.max_rewrite_bytes
             && !run.is_busy
             && !expires_soon(run)
     };
@@ -124,7 +131,9 @@ mod tests {
     const MIB: u64 = 1 << 20;
     const RULES: MergeRules = MergeRules {
         max_runs: 16,
+        spare_bytes: u64::MAX,
         max_bytes: u64::MAX,
+        max_rewrite_bytes: u64::MAX,
         has_budget: true,
         is_idle: false,
         retained_times: None,

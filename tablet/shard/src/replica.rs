@@ -89,12 +89,18 @@ pub trait Replica: DerefMut<Target = ReplicaState<Self::Core, Self::Waiter>> {
         false
     }
 
+    /// Returns whether the next entry is waiting for a disk read. The host resumes it when the read has finished.
+    fn is_waiting_for_disk(&self) -> bool {
+        false
+    }
+
     /// Returns whether committed entries are ready to be applied.
     fn is_behind(&self) -> bool {
         self.applied < self.committed
             && self.blocked_at != self.applied.next()
             && self.health.is_intact()
             && !self.is_loading()
+            && !self.is_waiting_for_disk()
     }
 }
 

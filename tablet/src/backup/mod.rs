@@ -1,7 +1,9 @@
 //! Writes partitions to a backup location, and restores replicas from it.
 //!
-//! `save` backs up the leader's snapshot and log. `restore` fills an empty replica of a table that is being restored.
+//! `save` backs up the leader's snapshot and log. `restore` fills an empty replica of a table that is being restored,
+//! and `download` fetches the snapshot for it.
 
+mod download;
 mod restore;
 mod save;
 
@@ -13,27 +15,19 @@ use futures::StreamExt as _;
 use futures::stream::BoxStream;
 use stela_backup::location::Settings;
 use stela_backup::{BackupLocation, Error};
-use stela_common::fs;
 use stela_proto::tablet as pb;
 use stela_types::code::{Code, Refusal};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
+pub(crate) use self::download::remove_restore_leftovers;
 pub(crate) use self::restore::serve as restore;
 pub(crate) use self::save::serve as save;
 use crate::node::Node;
 
 /// The interval at which progress is reported.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
-
-/// Removes the temporary files of restores that were interrupted by a shutdown or crash.
-pub(crate) fn remove_restore_leftovers(node: &Node) -> std::io::Result<()> {
-    let dir = node.files.incoming_dir();
-    let all = if fs::exists(&dir) { fs::read_dir(&dir)? } else { Vec::new() };
-    let left = all.iter().filter(|path| path.extension().is_some_and(|end| end == "restored"));
-    left.into_iter().try_for_each(|path| fs::remove(node.files.disk(), path))
-}
 
 fn backup_failed(error: &Error) -> Refusal {
     Refusal::new(Code::BackupFailed, error.to_string())

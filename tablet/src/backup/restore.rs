@@ -17,7 +17,6 @@ use bytes::Bytes;
 use futures::stream::BoxStream;
 use stela_backup::chunk::{self, BackupChunk};
 use stela_backup::{BackupLocation, Error};
-use stela_common::fs;
 use stela_common::log::{self, Kind};
 use stela_proto::common::Member;
 use stela_proto::tablet as pb;
@@ -27,13 +26,16 @@ use stela_types::schema::Hidden;
 use stela_types::wire;
 use tonic::Status;
 
+use super::download::SnapshotDownload;
 use super::{backup_failed, open_location, run_with_progress, unreadable_error};
 use crate::node::Node;
 use crate::node::restored::LogRestore;
 use crate::replica::LocalReplica;
+use crate::replica::unmet_conditions::SkippedPuts;
 use crate::resource_limits;
 use crate::snapshot::Header;
-use crate::snapshot::write::copy;
+use crate::snapshot::manifest::Manifest;
+use crate::store::RUNS_LEVEL;
 use crate::store::entry::{admitted_at, without_request_id};
 use crate::store::traverse::PageRequest;
 use stela_shard::dedup::DedupSnapshot;
@@ -67,12 +69,13 @@ async fn restore(
     let (rows, logs): (Vec<BackupChunk>, Vec<BackupChunk>) = chunks.partition(|chunk| chunk.rows);
     if request.rehearsal {
         // The rows need disk space twice: in the snapshot and in the log.
-        let bytes: u64 = rows.iter().chain(&logs).map(|chunk| chunk.content).sum();
+        let chunks = rows.iter().flat_map(BackupChunk::with_runs).chain(&logs);
+        let bytes = chunks.map(|chunk| chunk.content).fold(0, u64::saturating_add);
         resource_limits::check_capacity(&node, request.memory, bytes.saturating_mul(2))?;
     }
     for chunk in rows {
         if chunk.last > restorable_last_offset(&node, key, request.created_index)?.0 {
-            install(&node, key, request.created_index, &location, &chunk).await?;
+            install(&node, key, request.created_index, &location, &chunk, &done).await?;
         }
         done.fetch_add(chunk.content, Ordering::Relaxed);
     }
@@ -105,21 +108,33 @@ async fn read_back(node: &Arc<Node>, key: PartitionKey) -> Result<(), Refusal> {
     let read = tokio::task::spawn_blocking(move || {
         let mut cursor = Bytes::new();
         loop {
-            let found = {
+            let (view, viewed_snapshot) = {
                 let shard = node.shard(key);
                 let p = shard.partitions.get(&key).ok_or(Code::TableNotFound)?;
                 let Some(index) = p.store.table().first_index() else { return Ok(()) };
                 let index = u32::try_from(index).unwrap_or(u32::MAX);
                 let pages = PageRequest { cursor: &cursor, ..PageRequest::default() };
-                p.store.find_page(&node.log, index, pages, 0)?
+                (p.store.view_page(index, pages, 0)?, snapshot_id(p))
             };
-            match found.read().map_err(unreadable_error)?.next {
+            let found = view.find(&node.log).map_err(unreadable_error);
+            let page = found.and_then(|found| found.read().map_err(unreadable_error));
+            let is_stale =
+                || node.shard(key).partitions.get(&key).map(snapshot_id) != Some(viewed_snapshot);
+            // After a snapshot, the log of the view may have been deleted.
+            if page.is_err() && is_stale() {
+                continue;
+            }
+            match page?.next {
                 Some(next) => cursor = next,
                 None => return Ok(()),
             }
         }
     });
     read.await.unwrap_or_else(|e| Err(unreadable_error(e)))
+}
+
+fn snapshot_id(p: &LocalReplica) -> Option<u64> {
+    p.store.snapshot().map(|snapshot| snapshot.header().id)
 }
 
 /// Returns the last offset of the replica, or an error if the replica is not being restored.
@@ -149,34 +164,34 @@ async fn install(
     created_index: u64,
     location: &BackupLocation,
     chunk: &BackupChunk,
+    done: &AtomicU64,
 ) -> Result<(), Refusal> {
-    let dir = node.files.incoming_dir();
-    let path = dir.join(format!("{key}_{:016x}.restored", rand::random::<u64>()));
-    let (to, file, body) = (node.clone(), path.clone(), chunk.body);
-    let received = chunk::read(location, chunk, move |from| {
-        fs::create_dir_all(to.files.disk(), to.files.incoming_dir())?;
-        copy(to.files.disk(), &file, body, from, |old| Header {
-            id: rand::random(),
-            key,
-            created_index,
-            last_epoch: RESTORE_EPOCH,
-            epoch: RESTORE_EPOCH,
-            epochs: [(RESTORE_EPOCH, Offset(1))].into_iter().collect(),
-            dedup: DedupSnapshot::empty_at(old.offset),
-            replay_from: Default::default(),
-            uncleans: 0,
-            ..old
-        })
-    });
-    let installed = match received.await {
-        Ok(()) => node.install_restored(key, path.clone(), is_awaiting_restore).await.map(drop),
-        Err(e) => Err(backup_failed(&e)),
-    };
-    if installed.is_err() && fs::exists(&path) {
-        // Best effort: what stays in that directory is removed at the next start.
-        let _ = fs::remove(node.files.disk(), &path);
+    if !chunk.runs.is_empty() && node.level() < RUNS_LEVEL {
+        let text = format!(
+            "the backup needs format level {RUNS_LEVEL}, but tablet {} is at level {}: upgrade all servers and let the level rise (see stela cluster level)",
+            node.config.endpoint,
+            node.level()
+        );
+        return Err(Refusal::new(Code::LevelTooLow, text));
     }
-    installed
+    let header = move |old: Header| Header {
+        id: rand::random(),
+        key,
+        created_index,
+        last_epoch: RESTORE_EPOCH,
+        epoch: RESTORE_EPOCH,
+        epochs: [(RESTORE_EPOCH, Offset(1))].into_iter().collect(),
+        dedup: DedupSnapshot::empty_at(old.offset),
+        replay_from: Default::default(),
+        uncleans: 0,
+        manifest: old
+            .manifest
+            .map(|manifest| Manifest { skipped_puts: SkippedPuts::after(old.offset), ..manifest }),
+        ..old
+    };
+    let download = SnapshotDownload::fetch(node, key, location, chunk, header, done).await;
+    let download = download.map_err(|e| backup_failed(&e))?;
+    node.install_restored(key, download.path().to_owned(), is_awaiting_restore).await.map(drop)
 }
 
 /// Appends the entries of one log chunk, up to the timestamp `until` (0 means all).

@@ -3,6 +3,7 @@
 //! **Invariants**
 //! * Only the leader writes, and only committed entries. They include every write acknowledged before the request.
 //! * The backup uses the active snapshot and never creates one. The log has all later entries.
+//! * A run that the location already has is not uploaded again. The snapshot's chunk refers to the existing file.
 //! * All data is verified before it is written, so corrupt bytes never get a fresh checksum.
 
 use std::io;
@@ -28,7 +29,8 @@ use super::{backup_failed, open_location, run_with_progress, unreadable_error};
 use crate::node::Node;
 use crate::pins::Pin;
 use crate::service::leader_read_position;
-use crate::snapshot::{CHUNKS_PER_READ, Snapshot};
+use crate::snapshot::{CHUNKS_PER_READ, MappedFile, RunFile, Snapshot};
+use crate::store::RUNS_LEVEL;
 use crate::store::entry::admitted_at;
 use crate::store::offset_index::{self, OffsetIndex};
 use crate::transfer::ByteRateLimiter;
@@ -107,9 +109,17 @@ async fn save(
         done,
     };
     let plan = saving.plan(&request, to, uncleans)?;
+    // An older caller would drop the runs from the reply, and complete a backup that has no rows.
+    if !request.accepts_runs && saving.node.level() >= RUNS_LEVEL {
+        let text = format!(
+            "this version of stela cannot back up a cluster at format level {}: use the version that the servers run",
+            saving.node.level()
+        );
+        return Err(Refusal::new(Code::BackupFailed, text));
+    }
     let mut chunks = Vec::new();
     if let Some(snapshot) = &plan.snapshot {
-        chunks.push(saving.write_snapshot_chunk(snapshot).await?);
+        chunks.push(saving.write_snapshot_chunk(snapshot, &request.stored_runs).await?);
     }
     let mut last = chunks.iter().map(|p| Offset(p.last)).fold(plan.after, Offset::max);
     let mut next = plan.after.next();
@@ -208,12 +218,16 @@ impl PartitionBackupTask {
     /// that is still running.
     async fn start_chunk(
         &self,
-        last: Offset,
+        label: &str,
         kind: &str,
         expected: u64,
     ) -> Result<ChunkWriter, Refusal> {
-        let path =
-            format!("{}/{}_{last}_{:08x}.{kind}.zst", self.folder, self.key, rand::random::<u32>());
+        let path = format!(
+            "{}/{}_{label}_{:08x}.{kind}.zst",
+            self.folder,
+            self.key,
+            rand::random::<u32>()
+        );
         ChunkWriter::create(&self.location, path, expected).await.map_err(|e| backup_failed(&e))
     }
 
@@ -233,27 +247,61 @@ impl PartitionBackupTask {
         }
     }
 
-    /// Writes the active snapshot as one chunk.
-    async fn write_snapshot_chunk(&self, snapshot: &Arc<Snapshot>) -> Result<BackupChunk, Refusal> {
+    /// Writes the snapshot file, and each of its runs that is not among `stored_runs`.
+    async fn write_snapshot_chunk(
+        &self,
+        snapshot: &Snapshot,
+        stored_runs: &[pb::BackupPiece],
+    ) -> Result<BackupChunk, Refusal> {
         let last = snapshot.header().offset;
         let until = self.max_entry_time();
-        let mut writer = self.start_chunk(last, "snapshot", snapshot.bytes()).await?;
-        let chunks = snapshot.chunks();
+        let files: Vec<&Arc<RunFile>> = snapshot.run_files().collect();
+        let mut runs = Vec::new();
+        for run in files {
+            runs.push(self.write_run_chunk(run, stored_runs).await?);
+        }
+        let chunk = self.write_file(snapshot.file(), &last.to_string(), "snapshot").await?;
+        let body = snapshot.body_end();
+        Ok(BackupChunk { rows: true, last: last.0, until, body, runs, ..chunk })
+    }
+
+    /// Returns the chunk of a run, and writes it unless it is among `stored_runs`.
+    async fn write_run_chunk(
+        &self,
+        run: &RunFile,
+        stored_runs: &[pb::BackupPiece],
+    ) -> Result<BackupChunk, Refusal> {
+        let (id, bytes) = (run.id(), run.file().bytes());
+        if let Some(stored) = stored_runs.iter().find(|p| p.run == Some(id) && p.content == bytes) {
+            return Ok(stored.clone().into());
+        }
+        let chunk = self.write_file(run.file(), &format!("{id:016x}"), "run").await?;
+        Ok(BackupChunk { run: Some(id), ..chunk })
+    }
+
+    /// Verifies a file and writes it as one chunk.
+    async fn write_file(
+        &self,
+        file: &Arc<MappedFile>,
+        label: &str,
+        kind: &str,
+    ) -> Result<BackupChunk, Refusal> {
+        let mut writer = self.start_chunk(label, kind, file.bytes()).await?;
+        let chunks = file.chunks();
         let step = CHUNKS_PER_READ * 4;
         for from in (0..chunks).step_by(step) {
-            let (snapshot, to) = (snapshot.clone(), chunks.min(from + step));
+            let (file, to) = (file.clone(), chunks.min(from + step));
             let before = writer.uncompressed_len();
             writer
                 .write(move |out| {
-                    out.extend_from_slice(snapshot.verified(from..to)?);
+                    out.extend_from_slice(file.verified(from..to)?);
                     Ok(())
                 })
                 .await
                 .map_err(save_error)?;
             self.record_and_throttle(writer.uncompressed_len() - before).await;
         }
-        let chunk = writer.finish().await.map_err(save_error)?;
-        Ok(BackupChunk { rows: true, last: last.0, until, body: snapshot.body_end(), ..chunk })
+        writer.finish().await.map_err(save_error)
     }
 
     /// Writes the entries in `from..=to` that were admitted by `until`, or as many as fit into one chunk. Returns
@@ -279,7 +327,7 @@ impl PartitionBackupTask {
             since: admitted_at(first.body()),
             ..BackupChunk::default()
         };
-        let mut writer = self.start_chunk(to, "log", MAX_LOG_CHUNK_BYTES).await?;
+        let mut writer = self.start_chunk(&to.to_string(), "log", MAX_LOG_CHUNK_BYTES).await?;
         let mut next = from;
         while next <= to && writer.uncompressed_len() < MAX_LOG_CHUNK_BYTES {
             let entries = entries.clone();

@@ -11,7 +11,8 @@ use crate::store::checkpoint::{self, ReplicaCheckpoint};
 
 impl Node {
     /// Writes the checkpoint after the log has been closed, and returns its row count. Returns `None` without writing
-    /// if a replica is corrupt, orphaned or not loaded.
+    /// if a replica is corrupt, orphaned or not loaded, or has removed rows from its runs since its snapshot. A checkpoint
+    /// holds only memtables.
     ///
     /// # Errors
     /// Fails on an I/O error.
@@ -19,13 +20,22 @@ impl Node {
         let mut shards: Vec<_> = self.shards().collect();
         for (key, p) in shards.iter_mut().flat_map(|shard| &mut shard.partitions) {
             // A partially applied entry must not be stored.
-            while p.is_behind() {
+            loop {
+                if let Some(read) = p.disk_wait.take_request() {
+                    read.load();
+                }
+                p.disk_wait.finish();
+                if !p.is_behind() {
+                    break;
+                }
                 let applied = p.apply(&self.log, *key, Instant::now());
                 applied.map_err(io::Error::other)?;
             }
         }
-        let is_intact =
-            |p: &LocalReplica| p.health.is_intact() && p.loading().is_none() && !p.entries.released;
+        let is_intact = |p: &LocalReplica| {
+            let is_complete = p.health.is_intact() && p.loading().is_none() && !p.entries.released;
+            is_complete && !p.store.has_changed_runs()
+        };
         let partitions = || shards.iter().flat_map(|shard| &shard.partitions);
         if shards.iter().any(|s| !s.orphans.is_empty()) || !partitions().all(|(_, p)| is_intact(p))
         {

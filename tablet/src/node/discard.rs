@@ -62,7 +62,7 @@ pub(crate) fn retry_pending_purges(section: &mut Section<'_>) {
 }
 
 impl Node {
-    /// Removes the snapshots that the active one has replaced, or all of them if the replica is gone. The snapshots of
+    /// Removes the files that the active snapshot has replaced, or all of them if the replica is gone. The snapshots of
     /// a corrupt replica are kept, because they may hold data that it lacks.
     ///
     /// The caller holds [`Node::snapshots`].
@@ -75,7 +75,7 @@ impl Node {
             let shard = self.shard(key);
             match shard.partitions.get(&key) {
                 Some(p) if !p.health.is_intact() || p.loading().is_some() => return Ok(()),
-                Some(p) => Some(p.store.snapshot().map(|s| s.path().to_owned())),
+                Some(p) => Some(p.store.snapshot().cloned()),
                 None if shard.orphans.contains_key(&key) => return Ok(()),
                 None => {
                     // Until the purge record is synced, a crash would bring the replica back.
@@ -95,9 +95,13 @@ impl Node {
             fs::remove_dir_all(&dir)?;
             return disk.sync_dir(&self.files.snapshots(), SyncReason::Replace);
         };
-        let others = files::list_except(&dir, keep.as_deref())?;
-        others.iter().try_for_each(|path| disk.remove_file(path))?;
-        if others.is_empty() { Ok(()) } else { disk.sync_dir(&dir, SyncReason::Replace) }
+        let remove = |paths: &[std::path::PathBuf]| {
+            paths.iter().try_for_each(|path| disk.remove_file(path))?;
+            if paths.is_empty() { Ok(()) } else { disk.sync_dir(&dir, SyncReason::Replace) }
+        };
+        // In this order, a crash cannot leave a manifest without its runs.
+        let (snapshots, runs) = files::list_except(&dir, keep.as_deref())?;
+        remove(&snapshots).and_then(|()| remove(&runs))
     }
 
     /// Removes obsolete snapshots, logging any failure.

@@ -5,7 +5,7 @@
 //! in doubt, more is saved: for a corrupt replica, everything that the leader is not known to have.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use stela_common::fs::{self, SyncReason};
@@ -13,7 +13,7 @@ use stela_replica::epochs::Epochs;
 use stela_types::ids::{Epoch, Offset, PartitionKey};
 
 use super::Node;
-use crate::snapshot::{Snapshot, files};
+use crate::snapshot::{Snapshot, SnapshotFile, files};
 use crate::store::offset_index::{OffsetIndex, read_entries};
 
 /// Approximate size of one file of saved records.
@@ -28,6 +28,8 @@ pub(crate) struct PeerLog {
     pub epochs: Epochs,
     /// The last offset in the other replica's log.
     pub last: Offset,
+    /// The other replica's runs that have just been added to the partition's directory.
+    pub own_runs: Vec<PathBuf>,
 }
 
 impl PeerLog {
@@ -99,7 +101,7 @@ impl Node {
         }
         let readable = copy.offset_index.first().unwrap_or(copy.last.next());
         if let Some(snapshot) = copy.snapshot.as_ref().filter(|_| readable > first) {
-            self.save_snapshot(key, snapshot.path())?;
+            snapshot.files().try_for_each(|file| self.save_snapshot(key, file.path()))?;
         }
         let mut next = first.max(readable);
         while next <= copy.last {
@@ -120,16 +122,19 @@ impl Node {
         self.save_matching_entries(key, self.log.start(), |offset, epoch| {
             !peer.has(offset, epoch)
         })?;
-        for path in files::list_except(&self.files.snapshots_of(key), None)? {
+        let (mut unknown, runs) = files::list_except(&self.files.snapshots_of(key), None)?;
+        unknown.retain(|path| {
             let unfinished = path.extension().is_some_and(|extension| extension == "tmp");
             // An unreadable snapshot may hold entries that exist nowhere else.
-            let known = Snapshot::open(self.files.disk(), &path)
+            let known = SnapshotFile::open(self.files.disk(), path)
                 .is_ok_and(|s| peer.has(s.header().offset, s.header().last_epoch));
-            if !unfinished && !known {
-                self.save_snapshot(key, &path)?;
-            }
+            !unfinished && !known
+        });
+        if unknown.is_empty() {
+            return Ok(());
         }
-        Ok(())
+        let runs = runs.iter().filter(|run| !peer.own_runs.contains(run));
+        runs.chain(&unknown).try_for_each(|path| self.save_snapshot(key, path))
     }
 
     /// Saves the raw records from offset `first` to `last` as one file.
@@ -151,7 +156,7 @@ impl Node {
         Ok(())
     }
 
-    /// Hard-links a snapshot into `lost+found`.
+    /// Hard-links a snapshot or a run into `lost+found`.
     fn save_snapshot(&self, key: PartitionKey, path: &Path) -> io::Result<()> {
         let (disk, dir) = (self.files.disk(), self.files.lost_and_found());
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();

@@ -13,9 +13,9 @@
 //! * `shard` and `control` hold the state. `section` provides the I/O that [`stela_shard`] needs to execute the cores'
 //!   decisions.
 //! * `restored` appends the log of a backup. `load` fills the stores of replicas at startup.
-//! * `snapshot` makes snapshots, and `install` replaces a replica with its leader's snapshot. `retain` decides how much
-//!   log is kept, and `budget` limits the snapshot writes that this causes. `checkpoint` stores the indexes at a clean
-//!   shutdown.
+//! * `snapshot` makes snapshots, for which `flush` writes runs and `merge` combines them. `install` replaces a replica
+//!   with its leader's snapshot. `snapshot_policy` decides which replicas need a snapshot, `retain` how much log is kept,
+//!   and `budget` limits the writes that this causes. `checkpoint` stores the memtables at a clean shutdown.
 //! * `discard` is the only path by which partition data is deleted. `set_aside` first saves entries that exist nowhere
 //!   else.
 
@@ -23,14 +23,17 @@ mod budget;
 mod checkpoint;
 mod control;
 mod discard;
+mod flush;
 mod install;
 mod load;
 mod lost_found;
+mod merge;
 pub(crate) mod restored;
 mod retain;
 mod section;
 mod shard;
 mod snapshot;
+mod snapshot_policy;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -48,7 +51,7 @@ use stela_replica::message::{Conn, Identity, Write};
 use stela_shard::batch::PendingWork;
 use stela_shard::outputs::commit;
 use stela_shard::replica::RequestId;
-use stela_shard::restart::suspend;
+use stela_shard::restart::{quarantine, suspend};
 use stela_shard::step::finish;
 use stela_types::ids::{Epoch, Incarnation, Offset, PartitionKey, TableId, TabletId};
 use stela_types::level::Level;
@@ -56,6 +59,7 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use crate::admission::{Quotas, RejectedTables, WriteActivity};
+use crate::backpressure::Backpressure;
 use crate::config::Config;
 use crate::disk::Files;
 use crate::level::{DirectoryLevel, RaiseError};
@@ -63,6 +67,7 @@ use crate::lifecycle::Lifecycle;
 use crate::pins::Pins;
 use crate::read_latency::ReadLatencies;
 use crate::replicate::SilenceTimers;
+use crate::store::error::PendingRead;
 use crate::sync_latency::SyncLatency;
 use crate::time::ClusterTime;
 use crate::transfer::Transfers;
@@ -73,8 +78,11 @@ pub(crate) use control::DROP_CONFIRM_HEARTBEATS;
 pub use control::{Address, Control, RemovalConfirmation};
 pub(crate) use discard::{DeletionProof, discard_replica, retry_pending_purges};
 pub(crate) use lost_found::PeerLog;
+pub(crate) use merge::MergePlan;
+use merge::Merges;
 pub use section::Section;
 pub use shard::{Incoming, LockedShard, Outgoing, Shard, shard_of};
+pub(crate) use snapshot::SnapshotError;
 
 /// How long one critical section may apply entries. The rest is deferred, so that other threads can take the lock.
 const SECTION_TIME_LIMIT: Duration = Duration::from_millis(1);
@@ -148,7 +156,13 @@ pub struct Node {
     /// Snapshots that are sent to and received from other tablets.
     pub transfers: Transfers,
     /// Serializes making, installing and removing snapshots.
-    pub snapshots: tokio::sync::Mutex<()>,
+    pub snapshots: Arc<tokio::sync::Mutex<()>>,
+    /// The running merges.
+    pub(crate) merges: Arc<Merges>,
+    /// Slows writes while flushes or merges fall behind.
+    pub(crate) backpressure: Backpressure,
+    /// Notified when the memtables exceed their limit.
+    pub(crate) flush_needed: Notify,
     /// Parts of the log that must be kept (R29).
     pins: Pins,
     shards: Vec<Mutex<Shard>>,
@@ -156,7 +170,7 @@ pub struct Node {
     deferred_work: Vec<Notify>,
     control: Mutex<Control>,
     directory_level: DirectoryLevel,
-    /// The write budget for automatic snapshots.
+    /// The write budget for automatic full snapshots and for merges.
     budget: Mutex<SnapshotBudget>,
     conns: AtomicU64,
     /// The tablet's id; 0 until it is registered.
@@ -242,7 +256,10 @@ impl Node {
             sync_latency: Mutex::default(),
             busiest: Mutex::default(),
             load: AtomicU32::new(0),
-            snapshots: tokio::sync::Mutex::new(()),
+            snapshots: Arc::default(),
+            merges: Arc::new(Merges::new(config.runs.merge_bytes_s)),
+            backpressure: Backpressure::default(),
+            flush_needed: Notify::new(),
             pins: Pins::default(),
             shards: (0..config.threads.max(1)).map(|_| Mutex::new(Shard::new(now))).collect(),
             deferred_work: (0..config.threads.max(1)).map(|_| Notify::new()).collect(),
@@ -407,7 +424,8 @@ impl Node {
                 suspend(&mut section, key, Duration::MAX);
             }
         }
-        if !guard.behind.is_empty() || !guard.needs_rebuild.is_empty() {
+        let Shard { common, needs_rebuild, pending_reads, .. } = &*guard;
+        if !(common.behind.is_empty() && needs_rebuild.is_empty() && pending_reads.is_empty()) {
             self.deferred_work[at].notify_one();
         }
         result
@@ -420,10 +438,15 @@ impl Node {
                 () = self.stop.cancelled() => return,
                 () = self.deferred_work[at].notified() => {}
             }
-            let (behind, void) = {
+            let (behind, void, reads) = {
                 let mut shard = self.shard_at(at);
-                (std::mem::take(&mut shard.behind), std::mem::take(&mut shard.needs_rebuild))
+                let reads = std::mem::take(&mut shard.pending_reads);
+                (std::mem::take(&mut shard.behind), std::mem::take(&mut shard.needs_rebuild), reads)
             };
+            for (key, read) in reads {
+                let node = self.clone();
+                tokio::task::spawn_blocking(move || node.read_and_resume(key, &read));
+            }
             for key in void {
                 let node = self.clone();
                 tokio::task::spawn_blocking(move || node.rebuild_store(key));
@@ -440,6 +463,32 @@ impl Node {
                 }
             }
         }
+    }
+
+    /// Performs the disk read for which a replica is waiting, and continues to apply its entries.
+    fn read_and_resume(&self, key: PartitionKey, read: &PendingRead) {
+        read.load();
+        self.with_section(key, |section| {
+            let Some(p) = section.shard.partitions.get_mut(&key) else { return };
+            p.disk_wait.finish();
+            commit(section, key, Offset(0));
+            section.shard.mark_report_changed(key);
+        });
+    }
+
+    /// Quarantines a replica whose data is corrupt, unless its rebuild count has changed from `rebuilt`.
+    pub(crate) fn quarantine_unless_rebuilt(
+        &self,
+        key: PartitionKey,
+        rebuilt: u64,
+        reason: String,
+    ) {
+        self.with_section(key, |section| {
+            let p = section.shard.partitions.get(&key);
+            if p.is_some_and(|p| p.rebuild_count == rebuilt && p.health.is_intact()) {
+                quarantine(section, key, reason);
+            }
+        });
     }
 
     /// Runs `f` in a critical section of each shard in turn.

@@ -3,7 +3,7 @@
 //! The log is kept from the lowest position still needed by a replica (the entries after its snapshot), by a follower
 //! that is catching up, or by a transfer. Followers count only while the log is within its size limit; a follower that
 //! lags further gets a snapshot. If the log is too long, the partition that needs its oldest part is snapshotted,
-//! however small it is, as soon as the [budget](super::budget) allows. If that is impossible, its records are moved to
+//! however small it is; a full snapshot waits for the [budget](super::budget). If that is impossible, its records are moved to
 //! separate files.
 //!
 //! While disk space is low, the budget is ignored and only the needed part of the log is kept.
@@ -20,9 +20,8 @@ use stela_shard::step::step;
 
 use super::Node;
 use super::lost_found::SAVED_FILE_BYTES;
-use super::snapshot::SnapshotError;
+use super::snapshot::{SnapshotError, SnapshotKind};
 use crate::pins::Pin;
-use crate::replica::LocalReplica;
 
 /// A batch of records that is saved as one file.
 struct RecordBatch {
@@ -46,12 +45,7 @@ impl Node {
         self: &Arc<Self>,
         may_try: &mut impl FnMut(PartitionKey) -> bool,
     ) {
-        for key in self.snapshot_candidates() {
-            if may_try(key) {
-                // The cause of a failure has been logged.
-                let _ = self.make_snapshot(key).await;
-            }
-        }
+        self.make_due_snapshots(may_try).await;
         let mut pinning: Vec<_> = self
             .shards()
             .flat_map(|shard| shard.needed_log_positions().collect::<Vec<_>>())
@@ -68,8 +62,8 @@ impl Node {
             // Entries in the last segment do not make the log longer.
             let last = self.log.end().0 / self.segment_length();
             let next = pinning.next().filter(|(_, at)| at.0 / self.segment_length() < last);
-            let Some((key, _)) =
-                next.filter(|_| self.is_log_over_limit() && self.budget_allows_snapshot())
+            let Some((key, _)) = next
+                .filter(|(key, _)| self.is_log_over_limit() && self.budget_allows_snapshot(*key))
             else {
                 return;
             };
@@ -77,53 +71,6 @@ impl Node {
                 self.unpin_log(key).await;
             }
         }
-    }
-
-    /// Snapshots every replica that has changed since its last snapshot, most changed first, as far as the budget
-    /// allows.
-    pub(crate) async fn snapshot_all(self: &Arc<Self>) {
-        let changed = |p: &LocalReplica| {
-            p.health.is_intact() && !p.snapshots.paused && p.applied > p.store.base()
-        };
-        let mut keys = Vec::new();
-        for shard in self.shards() {
-            let changed = shard.partitions.iter().filter(|(_, p)| changed(p));
-            let share =
-                |p: &LocalReplica| p.store.bytes_since_snapshot() * 1000 / p.store.disk().max(1);
-            keys.extend(changed.map(|(key, p)| (share(p), *key)));
-        }
-        keys.sort_unstable_by(|a, b| b.cmp(a));
-        for (_, key) in keys {
-            if !self.budget_allows_snapshot() {
-                return;
-            }
-            // The cause of a failure has been logged; the next one is tried.
-            let _ = self.make_snapshot(key).await;
-        }
-    }
-
-    /// Returns the replicas that need a snapshot, ordered by descending growth.
-    fn snapshot_candidates(&self) -> Vec<PartitionKey> {
-        let policy = self.config.snapshots;
-        let (may_rewrite, free) = (self.budget_allows_snapshot(), self.free_disk_bytes());
-        let is_due = |p: &LocalReplica| {
-            let entries = p.applied.0.saturating_sub(p.store.base().0);
-            let below = p.store.snapshot().map_or(0, |s| s.bytes());
-            let many = policy.entry_threshold != 0 && entries >= policy.entry_threshold;
-            p.health.is_intact()
-                && !p.snapshots.paused
-                && p.snapshots.may_fit(free, p.store.records())
-                && (many
-                    || (may_rewrite
-                        && p.store.bytes_since_snapshot() > policy.min_growth_bytes.max(below)))
-        };
-        let mut due = Vec::new();
-        for shard in self.shards() {
-            let some = shard.partitions.iter().filter(|(_, p)| is_due(p));
-            due.extend(some.map(|(key, p)| (p.store.bytes_since_snapshot(), *key)));
-        }
-        due.sort_unstable_by(|a, b| b.cmp(a));
-        due.into_iter().map(|(_, key)| key).collect()
     }
 
     /// Frees the log that a replica retains, by snapshotting it or, if it is corrupt or orphaned, by moving its records
@@ -142,17 +89,9 @@ impl Node {
             }
             return;
         }
-        let _snapshot_lock = self.snapshots.lock().await;
-        let node = self.clone();
-        let moved = tokio::task::spawn_blocking(move || node.evacuate_corrupt_replica(key)).await;
-        match moved {
-            Ok(Ok(())) => {}
-            Ok(Err(error)) => {
-                tracing::error!(%key, %error, "a corrupt replica prevents trimming the log")
-            }
-            Err(error) => {
-                tracing::error!(%key, %error, "a corrupt replica prevents trimming the log")
-            }
+        let moved = self.with_snapshot_lock(move |node| node.evacuate_corrupt_replica(key)).await;
+        if let Err(error) = moved {
+            tracing::error!(%key, %error, "a corrupt replica prevents trimming the log");
         }
     }
 
@@ -160,7 +99,7 @@ impl Node {
     /// corrupt, and the remaining records are copied unchanged to `lost+found`.
     fn evacuate_corrupt_replica(&self, key: PartitionKey) -> Result<(), SnapshotError> {
         let here = self.shard(key).partitions.contains_key(&key);
-        let base = if here { self.make_snapshot_blocking(key, true)? } else { Offset(0) };
+        let base = if here { self.snapshot(key, &SnapshotKind::Salvage)? } else { Offset(0) };
         let Some(from) =
             self.shard(key).needed_log_positions().find(|(k, _)| *k == key).map(|(_, at)| at)
         else {
@@ -224,9 +163,16 @@ impl Node {
         self.disk_low.load(Ordering::Relaxed)
     }
 
-    /// Returns whether the budget allows an optional snapshot now.
-    fn budget_allows_snapshot(&self) -> bool {
+    /// Returns whether the budget allows an optional full snapshot or merge now.
+    pub(crate) fn has_write_budget(&self) -> bool {
         self.is_disk_low() || self.budget.lock().allows(self.log.end())
+    }
+
+    /// Returns whether a replica may get an optional snapshot now. A flush needs no budget, because it writes only the
+    /// changes.
+    pub(super) fn budget_allows_snapshot(&self, key: PartitionKey) -> bool {
+        let is_flush = self.shard(key).partitions.get(&key).is_some_and(|p| self.uses_runs(p));
+        is_flush || self.has_write_budget()
     }
 
     fn segment_length(&self) -> u64 {

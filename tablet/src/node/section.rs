@@ -238,8 +238,11 @@ impl Host for Section<'_> {
 
     fn apply(&mut self, key: PartitionKey) -> Result<(), ApplyError> {
         let until = self.shard.section_deadline;
-        let replica = self.shard.partitions.get_mut(&key);
-        replica.map_or(Ok(()), |p| p.apply(&self.node.log, key, until))
+        let Some(p) = self.shard.partitions.get_mut(&key) else { return Ok(()) };
+        let applied = p.apply(&self.node.log, key, until);
+        let read = p.disk_wait.take_request();
+        self.shard.pending_reads.extend(read.map(|read| (key, read)));
+        applied
     }
 
     fn acknowledge(&mut self, key: PartitionKey, done: Vec<(Offset, Vec<Waiter>)>) {

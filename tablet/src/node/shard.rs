@@ -19,6 +19,7 @@ use tokio::sync::Notify;
 use crate::batch_queue::BatchQueue;
 use crate::directives::RemovalOrder;
 use crate::replica::LocalReplica;
+use crate::store::error::PendingRead;
 use crate::store::recover::RecoveredReplica;
 
 /// Returns the index of the shard that owns a partition.
@@ -51,6 +52,8 @@ pub struct Shard {
     pub purging: BTreeMap<PartitionKey, Option<Position>>,
     /// Replicas whose store must be rebuilt.
     pub(crate) needs_rebuild: BTreeSet<PartitionKey>,
+    /// Disk reads for which replicas are waiting, and which have not been started.
+    pub(super) pending_reads: Vec<(PartitionKey, Box<PendingRead>)>,
     /// Time spent waiting for this shard's lock.
     pub(crate) lock_waits: Histogram,
     /// Time spent holding this shard's lock.
@@ -132,6 +135,7 @@ impl Shard {
             leaving: BTreeMap::new(),
             purging: BTreeMap::new(),
             needs_rebuild: BTreeSet::new(),
+            pending_reads: Vec::new(),
             lock_waits: Histogram::default(),
             lock_holds: Histogram::default(),
             writes: Histogram::default(),

@@ -1,9 +1,9 @@
 //! Makes a snapshot of a partition while it keeps serving reads and writes.
 //!
 //! Without holding a lock, a separate store is built from the previous snapshot and the entries up to the current
-//! commit offset (R28). It is written to a file, which is read back and loaded. Entries committed in the meantime are
-//! applied to it, and the result replaces the live store. The previous file is then removed. A failure at any step
-//! leaves the live store unchanged.
+//! commit offset (R28). It is [flushed](super::flush) to runs or, below format level 4, written to a full snapshot. The
+//! files are read back and loaded. Entries committed in the meantime are applied to them, and the result replaces the
+//! live store. Obsolete files are then removed. A failure at any step leaves the live store unchanged.
 //!
 //! **Invariants**
 //! * No snapshot is made while snapshots are paused, except for a corrupt replica that retains too much log (R29).
@@ -13,26 +13,31 @@
 //!   valid.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Instant;
 
 use stela_common::fs;
+use stela_common::log::Position;
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::{Offset, PartitionKey};
 use stela_types::schema::Table;
 
 use stela_replica::message::Input;
-use stela_shard::replica::Applied;
+use stela_runs::DiskAccess;
+use stela_shard::replica::{Applied, ApplyError};
 use stela_shard::step::step;
 
+use super::merge::MergeOutput;
 use super::{Node, SECTION_TIME_LIMIT, Shard};
 use crate::replica::LocalReplica;
+use crate::snapshot::manifest::Manifest;
 use crate::snapshot::write::Writer;
-use crate::snapshot::{Header, Snapshot, files};
+use crate::snapshot::{Header, Snapshot, SnapshotFile, files};
 use crate::store::Store;
+use crate::store::error::ReadError;
 use crate::store::offset_index::OffsetIndex;
-use crate::store::replay::ReplaySource;
+use crate::store::replay::{ReplayError, ReplaySource};
 use stela_shard::dedup::Dedup;
 
 /// The reason why a snapshot could not be made or installed.
@@ -52,6 +57,25 @@ pub enum SnapshotError {
     Aborted(&'static str),
 }
 
+impl SnapshotError {
+    /// Creates the error for data of the replica that is corrupt.
+    fn corrupt(cause: &dyn std::fmt::Display) -> Self {
+        Self::Disk(ReadError::Corrupt(cause.to_string().into()).into())
+    }
+}
+
+impl From<ReplayError> for SnapshotError {
+    fn from(error: ReplayError) -> Self {
+        match error {
+            ReplayError::CorruptRecord { .. }
+            | ReplayError::Apply { cause: ApplyError::LocalCorruption(_), .. } => {
+                Self::corrupt(&error)
+            }
+            _ => Self::Unreadable(error.to_string()),
+        }
+    }
+}
+
 impl From<SnapshotError> for Refusal {
     fn from(error: SnapshotError) -> Self {
         match error {
@@ -62,6 +86,16 @@ impl From<SnapshotError> for Refusal {
             other => Self::new(Code::WriteDataFailed, format!("no snapshot was made: {other}")),
         }
     }
+}
+
+/// The purpose of a snapshot.
+pub(super) enum SnapshotKind<'a> {
+    /// It adds the committed entries to the previous snapshot.
+    Committed,
+    /// It saves the readable data of a corrupt replica, even while snapshots are paused.
+    Salvage,
+    /// It has the same rows as the previous snapshot, and replaces some runs with the output of a merge.
+    Merge(MergeOutput<'a>),
 }
 
 /// The inputs of a snapshot, captured under the shard lock.
@@ -75,6 +109,8 @@ struct SnapshotPlan {
     expires: bool,
     /// Free disk space, in bytes.
     free: u64,
+    /// The limit on the size of the runs that a flush merges into its output.
+    max_merged_bytes: u64,
 }
 
 /// Marks the snapshot as no longer running when dropped.
@@ -97,49 +133,56 @@ impl Node {
     /// # Errors
     /// Fails if the replica is missing, corrupt, loading or paused, or on an I/O error.
     pub async fn make_snapshot(self: &Arc<Self>, key: PartitionKey) -> Result<Offset, Refusal> {
-        let _snapshot_lock = self.snapshots.lock().await;
-        let node = self.clone();
         let made =
-            tokio::task::spawn_blocking(move || node.make_snapshot_blocking(key, false)).await;
-        let made = made.unwrap_or_else(|e| Err(SnapshotError::Unreadable(e.to_string())));
+            self.with_snapshot_lock(move |node| node.snapshot(key, &SnapshotKind::Committed)).await;
         made.inspect_err(|e| tracing::warn!(%key, error = %e, "no snapshot was made"))
             .map_err(Into::into)
     }
 
-    /// Makes a snapshot on the current thread. A corrupt replica gets a snapshot of its readable data only if
-    /// `allow_corrupt` is set.
-    pub(super) fn make_snapshot_blocking(
+    /// Runs `work` on a blocking thread that holds [`Node::snapshots`], even if the caller stops waiting.
+    pub(super) async fn with_snapshot_lock<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&Self) -> Result<T, SnapshotError> + Send + 'static,
+    ) -> Result<T, SnapshotError> {
+        let (lock, node) = (self.snapshots.clone().lock_owned().await, self.clone());
+        let done = tokio::task::spawn_blocking(move || {
+            let _lock = lock;
+            work(&node)
+        });
+        done.await.unwrap_or_else(|e| Err(SnapshotError::Unreadable(e.to_string())))
+    }
+
+    /// Makes a snapshot on the current thread. The caller holds [`Node::snapshots`].
+    pub(super) fn snapshot(
         &self,
         key: PartitionKey,
-        allow_corrupt: bool,
+        kind: &SnapshotKind<'_>,
     ) -> Result<Offset, SnapshotError> {
-        let Some(plan) = self.plan_snapshot(key, allow_corrupt)? else { return Ok(Offset(0)) };
+        let Some(plan) = self.plan_snapshot(key, kind)? else {
+            return match kind {
+                SnapshotKind::Merge(_) => Err(SnapshotError::Aborted("the replica has changed")),
+                _ => Ok(Offset(0)),
+            };
+        };
         let running_guard = RunningSnapshotGuard { node: self, key };
         let (offset, began) = (plan.header.offset, std::time::Instant::now());
-        let path = files::local(&self.files.snapshots_of(key), plan.header.replay_from, offset);
-        let temp_path = files::temp_path_for(&path);
-        let made = self
-            .write_snapshot(key, &plan, &temp_path, &path)
-            .and_then(|snapshot| self.swap_in_snapshot(key, &plan, snapshot));
+        let path = files::local(&self.files.snapshots_of(key), &plan.header);
+        let mut new_runs = Vec::new();
+        let written = self.prepare_directory(key, &path).and_then(|()| match kind {
+            SnapshotKind::Merge(output) => {
+                let active = (plan.previous.as_deref(), plan.rebuilt);
+                self.write_merged_manifest(output, active, (&plan.header, &path), &mut new_runs)
+            }
+            _ => self.write_snapshot(key, &plan, &path, &mut new_runs),
+        });
+        let made = written.and_then(|new| self.swap_in_snapshot(key, &plan, kind, Arc::new(new)));
+        let is_merge = matches!(kind, SnapshotKind::Merge(_));
+        if !is_merge && let Some(p) = self.shard(key).partitions.get_mut(&key) {
+            p.snapshots.record_outcome(made.is_ok());
+        }
         if let Err(reason) = made {
-            // A snapshot that stopped in time to leave the reserve free has not filled the disk.
-            if let SnapshotError::Disk(error) = &reason
-                && error.raw_os_error().is_some()
-            {
-                self.note_write_error(error);
-            }
-            if matches!(&reason, SnapshotError::Disk(e) if e.kind() == io::ErrorKind::StorageFull)
-                && let Some(p) = self.shard(key).partitions.get_mut(&key)
-            {
-                p.snapshots.did_not_fit(plan.free, p.store.records());
-            }
-            // Best effort: the next start removes it too.
-            let _ = self.files.disk().remove_file(&temp_path);
-            let before = plan.previous.as_ref().map(|s| s.path());
-            if before != Some(path.as_path())
-                && fs::exists(&path)
-                && let Err(error) = fs::remove(self.files.disk(), &path)
-            {
+            self.record_snapshot_failure(key, &plan, &reason);
+            if let Err(error) = self.remove_abandoned_files(&plan, &path, &new_runs) {
                 tracing::error!(%key, %error, "a snapshot that is not in force cannot be removed");
                 // The file may survive a crash, so its entries must not be truncated.
                 if let Some(p) = self.shard(key).partitions.get_mut(&key) {
@@ -152,11 +195,77 @@ impl Node {
         // From now on the core, rather than the node, protects the snapshot's entries from truncation.
         self.with_section(key, |section| step(section, key, Input::Snapshot(offset), &[]));
         self.remove_obsolete_snapshots(key);
-        tracing::info!(%key, %offset, ms = began.elapsed().as_millis(), "a snapshot was made");
+        if !is_merge {
+            tracing::info!(%key, %offset, ms = began.elapsed().as_millis(), "a snapshot was made");
+        }
         Ok(offset)
     }
 
-    fn check_not_stopping(&self) -> Result<(), SnapshotError> {
+    /// Creates the partition's directory, and removes the temporary file of an earlier attempt.
+    fn prepare_directory(&self, key: PartitionKey, path: &Path) -> Result<(), SnapshotError> {
+        let (disk, temp_path) = (self.files.disk(), files::temp_path_for(path));
+        fs::create_dir_all(disk, self.files.snapshots_of(key))?;
+        if fs::exists(&temp_path) {
+            disk.remove_file(&temp_path)?;
+        }
+        Ok(())
+    }
+
+    fn record_snapshot_failure(
+        &self,
+        key: PartitionKey,
+        plan: &SnapshotPlan,
+        reason: &SnapshotError,
+    ) {
+        self.quarantine_if_unreadable(key, plan.rebuilt, reason);
+        let SnapshotError::Disk(error) = reason else { return };
+        // A snapshot that stopped in time to leave the reserve free has not filled the disk.
+        if error.raw_os_error().is_some() {
+            self.note_write_error(error);
+        }
+        // A flush is small, and may be the only way to free the disk, so it is always retried.
+        let is_flush =
+            plan.previous.as_ref().map_or(plan.header.manifest.is_some(), |s| s.is_manifest());
+        if error.kind() == io::ErrorKind::StorageFull
+            && !is_flush
+            && let Some(p) = self.shard(key).partitions.get_mut(&key)
+        {
+            p.snapshots.did_not_fit(plan.free, p.store.records());
+        }
+    }
+
+    /// Quarantines a replica if a flush or a merge has failed because its rows are corrupt.
+    pub(super) fn quarantine_if_unreadable(
+        &self,
+        key: PartitionKey,
+        rebuilt: u64,
+        reason: &SnapshotError,
+    ) {
+        if let SnapshotError::Disk(error) = reason
+            && ReadError::is_cause_of(error)
+        {
+            self.quarantine_unless_rebuilt(key, rebuilt, error.to_string());
+        }
+    }
+
+    /// Removes the files of a snapshot that has failed. Its runs stay if the snapshot itself cannot be removed.
+    fn remove_abandoned_files(
+        &self,
+        plan: &SnapshotPlan,
+        path: &Path,
+        new_runs: &[PathBuf],
+    ) -> io::Result<()> {
+        let disk = self.files.disk();
+        // Temporary files and unlisted runs are removed at the next start too, so errors about them are ignored.
+        let _ = disk.remove_file(&files::temp_path_for(path));
+        if plan.previous.as_ref().map(|s| s.path()) != Some(path) && fs::exists(path) {
+            fs::remove(disk, path)?;
+        }
+        new_runs.iter().for_each(|run| _ = disk.remove_file(run));
+        Ok(())
+    }
+
+    pub(super) fn check_not_stopping(&self) -> Result<(), SnapshotError> {
         if self.stop.is_cancelled() {
             Err(SnapshotError::Aborted("the tablet stops"))
         } else {
@@ -167,7 +276,7 @@ impl Node {
     /// Returns a function that reports how many more bytes a snapshot started now may write. A snapshot must not use
     /// the disk reserve, which would make puts fail. If they already fail, it may use most of the reserve, because it
     /// can shorten the log.
-    fn snapshot_space_left(&self) -> impl Fn() -> u64 + '_ {
+    pub(crate) fn snapshot_space_left(&self) -> impl Fn() -> u64 + '_ {
         let reserve = self.config.disk_reserve;
         let kept = if self.free_disk_bytes() < reserve { reserve / 4 } else { reserve };
         move || self.free_disk_bytes().saturating_sub(kept)
@@ -181,8 +290,9 @@ impl Node {
     fn plan_snapshot(
         &self,
         key: PartitionKey,
-        allow_corrupt: bool,
+        kind: &SnapshotKind<'_>,
     ) -> Result<Option<SnapshotPlan>, SnapshotError> {
+        let allow_corrupt = matches!(kind, SnapshotKind::Salvage);
         let free = self.free_disk_bytes();
         let mut shard = self.shard(key);
         let uncleans = |p: &LocalReplica| p.core.view().map_or(0, |v| v.uncleans);
@@ -199,11 +309,17 @@ impl Node {
             return Err(Refusal::new(Code::TableNotNormal, text).into());
         }
         // Only committed entries go into a snapshot, although uncommitted ones may be visible (R28).
-        let offset = p.applied.min(p.core.commit());
+        let offset = match kind {
+            SnapshotKind::Merge(_) => p.store.base(),
+            _ => p.applied.min(p.core.commit()),
+        };
         if offset == Offset(0) || offset < p.store.base() {
             return Ok(None);
         }
-        let replay_from = if p.last() > offset {
+        let keeps_position = matches!(kind, SnapshotKind::Merge(_)) && !p.entries.is_installed();
+        let replay_from = if p.last() > offset && keeps_position {
+            p.entries.replay_from()
+        } else if p.last() > offset {
             p.entries
                 .position_of(&self.log, key, offset.next())
                 .map_err(|e| SnapshotError::Unreadable(e.to_string()))?
@@ -214,6 +330,9 @@ impl Node {
         let mut epochs = p.entries.epochs.clone();
         epochs.truncate(offset);
         let table = p.store.table().clone();
+        let manifest = self.uses_runs(p).then(|| next_manifest(p, offset));
+        // A corrupt replica may be unable to read its runs, and a running merge needs its inputs to remain.
+        let may_merge = !allow_corrupt && !self.merges.is_merging(key);
         p.snapshots.begin(offset);
         Ok(Some(SnapshotPlan {
             header: Header {
@@ -230,6 +349,7 @@ impl Node {
                 corruption: p.health.corruption().map(Into::into),
                 values_end: 0,
                 indexes: Vec::new(),
+                manifest,
             },
             table,
             previous: p.store.snapshot().cloned(),
@@ -237,24 +357,24 @@ impl Node {
             rebuilt: p.rebuild_count,
             expires: p.store.expires(),
             free,
+            max_merged_bytes: if may_merge { self.config.runs.flush_merge_bytes } else { 0 },
         }))
     }
 
-    /// Writes the snapshot to a temporary file, verifies it, and renames it to its final path.
+    /// Writes and verifies the files of a snapshot with the committed entries. New runs are added to `new_runs`.
     fn write_snapshot(
         &self,
         key: PartitionKey,
         plan: &SnapshotPlan,
-        temp_path: &Path,
         path: &Path,
-    ) -> Result<Arc<Snapshot>, SnapshotError> {
+        new_runs: &mut Vec<PathBuf>,
+    ) -> Result<Snapshot, SnapshotError> {
         let space_left = self.snapshot_space_left();
         let go_on = || self.check_not_stopping().is_ok() && space_left() > 0;
-        let disk = self.files.disk();
         let (mut store, mut dedup) = match &plan.previous {
             Some(below) => {
                 // Data that was corrupted since it was opened must not get a new checksum.
-                below.verify()?;
+                below.verify().map_err(|e| SnapshotError::corrupt(&e))?;
                 let dedup = Dedup::from(&below.header().dedup);
                 (Store::load(plan.table.clone(), below.clone())?, dedup)
             }
@@ -263,34 +383,51 @@ impl Node {
         store.set_expires(plan.expires);
         let source = ReplaySource { log: &self.log, offset_index: &plan.offset_index, key };
         let (from, to) = (store.base().next(), plan.header.offset);
-        source
-            .replay(from, to, &mut store, Some(&mut dedup), &go_on)
-            .map_err(|e| SnapshotError::Unreadable(e.to_string()))?;
+        let replayed = source.replay(from, to, &mut store, Some(&mut dedup), &go_on)?;
         self.check_not_stopping()?;
+        let does_not_fit =
+            || io::Error::new(io::ErrorKind::StorageFull, "it does not fit on the disk");
+        if replayed < to {
+            return Err(does_not_fit().into());
+        }
 
-        fs::create_dir_all(disk, self.files.snapshots_of(key))?;
-        if fs::exists(temp_path) {
-            disk.remove_file(temp_path)?;
-        }
-        let mut writer = Writer::create(disk, temp_path, self.config.data_format)?;
-        store.save(&self.log, &mut writer, &go_on).map_err(|error| match space_left() {
-            0 => io::Error::new(io::ErrorKind::StorageFull, "it does not fit on the disk"),
-            _ => error,
-        })?;
-        drop(store);
         let header = Header { dedup: dedup.to_snapshot(), ..plan.header.clone() };
-        writer.finish(header.clone())?;
-        let mut snapshot = Snapshot::open(disk, temp_path)?;
-        snapshot.read_back(disk)?;
-        let found = snapshot.header();
-        if (found.id, found.offset, &found.dedup) != (header.id, header.offset, &header.dedup) {
-            return Err(snapshot.invalid("its header is not the one that was written").into());
+        if header.manifest.is_some() {
+            let dir = self.files.snapshots_of(key);
+            let runs = self.flush_store(&store, &dir, plan.max_merged_bytes, new_runs)?;
+            drop(store);
+            return self.write_manifest(&header, runs, path);
         }
+        let temp_path = files::temp_path_for(path);
+        let mut writer = Writer::create(self.files.disk(), &temp_path, self.config.data_format)?;
+        store
+            .save(&self.log, &mut writer, &go_on)
+            .map_err(|error| if space_left() == 0 { does_not_fit() } else { error })?;
+        drop(store);
+        writer.finish(header.clone())?;
+        Ok(Snapshot::new(self.verify_and_publish(&header, path)?, Vec::new()))
+    }
+
+    /// Reads a snapshot file back from its temporary path, and renames it to `path`.
+    pub(super) fn verify_and_publish(
+        &self,
+        header: &Header,
+        path: &Path,
+    ) -> Result<SnapshotFile, SnapshotError> {
+        let (disk, temp_path) = (self.files.disk(), files::temp_path_for(path));
+        let mut file = SnapshotFile::open(disk, &temp_path)?;
+        file.read_back(disk)?;
+        let found = file.header();
+        if (found.id, found.offset, &found.dedup) != (header.id, header.offset, &header.dedup) {
+            return Err(file.invalid("its header is not the one that was written").into());
+        }
+        // After a power loss, new entries must not be appended before the replay position.
+        self.await_synced(header.replay_from)?;
         self.check_not_stopping()?;
-        self.budget.lock().spend(snapshot.bytes());
-        files::publish(disk, temp_path, path)?;
-        snapshot.set_path(path.to_owned());
-        Ok(Arc::new(snapshot))
+        self.budget.lock().spend(file.bytes());
+        files::publish(disk, &temp_path, path)?;
+        file.set_path(path.to_owned());
+        Ok(file)
     }
 
     /// Replaces the live store with one built from the new snapshot and the entries since.
@@ -298,9 +435,26 @@ impl Node {
         &self,
         key: PartitionKey,
         plan: &SnapshotPlan,
+        kind: &SnapshotKind<'_>,
         snapshot: Arc<Snapshot>,
     ) -> Result<(), SnapshotError> {
         let replay_from = snapshot.header().replay_from;
+        if matches!(kind, SnapshotKind::Merge(_)) {
+            // The memtables stay valid, unless later entries have removed rows from the replaced runs.
+            let mut shard = self.shard(key);
+            let p = unchanged_replica(&mut shard, key, plan)?;
+            if !p.store.has_changed_runs() && !p.store.is_partly_applied() {
+                if p.entries.is_installed() || p.last() == p.store.base() {
+                    let replay_from = self.replay_position(p, key, p.store.base(), replay_from)?;
+                    p.entries.mark_snapshotted(replay_from);
+                }
+                let before = p.store.replace_manifest(snapshot);
+                shard.mark_report_changed(key);
+                drop(shard);
+                drop(before);
+                return Ok(());
+            }
+        }
         let mut store = Store::load(plan.table.clone(), snapshot)?;
         let mut have = store.base();
         loop {
@@ -318,9 +472,12 @@ impl Node {
                         .position_of(&self.log, key, next)
                         .map_err(|e| SnapshotError::Unreadable(e.to_string()))?;
                     let record = self.log.read(at).map_err(io::Error::other)?;
-                    let applied = store.apply_step(&self.log, at, record.body());
+                    let applied =
+                        store.apply_step(&self.log, at, record.body(), DiskAccess::NoWait);
                     match applied.map_err(|e| SnapshotError::Unreadable(e.to_string()))? {
                         Applied::Done | Applied::Existed => have = next,
+                        // The replay below waits for the disk without the lock.
+                        Applied::Partly if store.take_pending_read().is_some() => break,
                         Applied::Partly => {}
                         Applied::NotYet => {
                             let reason = "an entry names an index that is not there";
@@ -329,14 +486,7 @@ impl Node {
                     }
                 }
                 if have >= p.applied {
-                    let first = store.base().next();
-                    let replay_from = match p.last() >= first {
-                        true => p
-                            .entries
-                            .position_of(&self.log, key, first)
-                            .map_err(|e| SnapshotError::Unreadable(e.to_string()))?,
-                        false => replay_from,
-                    };
+                    let replay_from = self.replay_position(p, key, store.base(), replay_from)?;
                     let before = p.swap_store(store, replay_from);
                     shard.mark_report_changed(key);
                     drop(shard);
@@ -347,12 +497,35 @@ impl Node {
             };
             let source = ReplaySource { log: &self.log, offset_index: &places, key };
             let go_on = || self.check_not_stopping().is_ok();
-            have = source
-                .replay(have.next(), to, &mut store, None, &go_on)
-                .map_err(|e| SnapshotError::Unreadable(e.to_string()))?;
+            have = source.replay(have.next(), to, &mut store, None, &go_on)?;
             self.check_not_stopping()?;
         }
     }
+
+    /// Returns the position of the first entry after `base`, or `planned` if there is none.
+    fn replay_position(
+        &self,
+        p: &LocalReplica,
+        key: PartitionKey,
+        base: Offset,
+        planned: Position,
+    ) -> Result<Position, SnapshotError> {
+        if p.last() <= base {
+            return Ok(planned);
+        }
+        let position = p.entries.position_of(&self.log, key, base.next());
+        position.map_err(|e| SnapshotError::Unreadable(e.to_string()))
+    }
+}
+
+/// Returns the manifest that follows the active snapshot of a replica, without its runs.
+fn next_manifest(p: &LocalReplica, offset: Offset) -> Manifest {
+    let active = p.store.snapshot().and_then(|snapshot| snapshot.header().manifest.as_ref());
+    let mut skipped_puts = p.skipped_puts.clone();
+    skipped_puts.forget_up_to(p.entries.last_trimmed());
+    skipped_puts.truncate(offset);
+    let sequence = active.map_or(0, |manifest| manifest.sequence).saturating_add(1);
+    Manifest { sequence, indexes: Vec::new(), skipped_puts }
 }
 
 /// Returns the replica, unless it was rebuilt or its health changed since the plan was made.
@@ -362,7 +535,11 @@ fn unchanged_replica<'a>(
     plan: &SnapshotPlan,
 ) -> Result<&'a mut LocalReplica, SnapshotError> {
     let p = shard.partitions.get_mut(&key).ok_or(Refusal::from(Code::TableNotFound))?;
-    if p.rebuild_count != plan.rebuilt || p.health.is_intact() == plan.header.corruption.is_some() {
+    let id = |snapshot: Option<&Arc<Snapshot>>| snapshot.map(|s| s.header().id);
+    if p.rebuild_count != plan.rebuilt
+        || id(p.store.snapshot()) != id(plan.previous.as_ref())
+        || p.health.is_intact() == plan.header.corruption.is_some()
+    {
         return Err(SnapshotError::Aborted(
             "entries were rolled back, or the replica became corrupt",
         ));

@@ -16,6 +16,7 @@
 //!
 //! `send` is the leader's side, `receive` the follower's side, and `part` the partial file that the follower writes.
 
+mod fetch;
 mod partial_file;
 mod receive;
 mod send;

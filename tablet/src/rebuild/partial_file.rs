@@ -1,7 +1,9 @@
-//! The partial file of an incoming snapshot:
+//! The files of an incoming snapshot:
 //!
 //! ```text
 //! incoming/<tid>_<pid>_<creation>_<snapshot>_<bytes in all>.part
+//! incoming/<tid>_<pid>_<creation>_<run>_<bytes in all>.runpart
+//! incoming/<tid>_<pid>_<run>.run                                  complete and verified
 //! ```
 //!
 //! The name identifies the snapshot and the file length shows how much has arrived, so a transfer can resume after a
@@ -13,6 +15,8 @@ use std::path::{Path, PathBuf};
 
 use stela_common::fs::{self, Disk, File, SyncReason};
 use stela_types::ids::PartitionKey;
+
+use crate::snapshot::files;
 
 /// The file is synced after this many bytes, so that the final sync is short.
 const MAX_UNSYNCED_BYTES: u64 = 16 << 20;
@@ -29,13 +33,29 @@ pub(super) struct PartialSnapshot {
     synced: u64,
 }
 
-fn name(key: PartitionKey, created: u64, id: u64, total: u64) -> String {
-    format!("{key}_{created}_{id:016x}_{total}.part")
+/// What a partial file contains. A partition has at most one of each kind.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum PartKind {
+    Snapshot,
+    Run,
 }
 
-/// Parses the partition, creation index, snapshot ID and total size from a file name.
-fn parse(path: &Path) -> Option<(PartitionKey, u64, u64, u64)> {
-    let mut words = path.file_name()?.to_str()?.strip_suffix(".part")?.split('_');
+impl PartKind {
+    fn suffix(self) -> &'static str {
+        match self {
+            Self::Snapshot => ".part",
+            Self::Run => ".runpart",
+        }
+    }
+}
+
+fn name(kind: PartKind, key: PartitionKey, created: u64, id: u64, total: u64) -> String {
+    format!("{key}_{created}_{id:016x}_{total}{}", kind.suffix())
+}
+
+/// Parses the partition, creation index, ID and total size from a file name.
+fn parse(kind: PartKind, path: &Path) -> Option<(PartitionKey, u64, u64, u64)> {
+    let mut words = path.file_name()?.to_str()?.strip_suffix(kind.suffix())?.split('_');
     let key = PartitionKey::new(words.next()?.parse().ok()?, words.next()?.parse().ok()?);
     let created = words.next()?.parse().ok()?;
     let id = u64::from_str_radix(words.next()?, 16).ok()?;
@@ -48,6 +68,7 @@ impl PartialSnapshot {
     pub(super) fn find(
         disk: &Disk,
         dir: &Path,
+        kind: PartKind,
         key: PartitionKey,
         created: u64,
     ) -> io::Result<Option<Self>> {
@@ -56,7 +77,7 @@ impl PartialSnapshot {
         }
         let mut found = None;
         for path in fs::read_dir(dir)? {
-            let Some((of, creation, id, total)) = parse(&path) else { continue };
+            let Some((of, creation, id, total)) = parse(kind, &path) else { continue };
             if of != key {
                 continue;
             }
@@ -75,22 +96,15 @@ impl PartialSnapshot {
     pub(super) fn begin(
         disk: &Disk,
         dir: &Path,
+        kind: PartKind,
         key: PartitionKey,
         created: u64,
         (id, total): (u64, u64),
     ) -> io::Result<Self> {
         fs::create_dir_all(disk, dir)?;
-        remove(disk, dir, |of| of == key)?;
-        let free = fs::free_bytes(dir)?.available;
-        if total.saturating_add(LOG_RESERVE_BYTES) > free {
-            return Err(io::Error::new(
-                io::ErrorKind::StorageFull,
-                format!(
-                    "it has {total} bytes, and of the {free} bytes that are free {LOG_RESERVE_BYTES} are kept for the log: make room"
-                ),
-            ));
-        }
-        let path = dir.join(name(key, created, id, total));
+        remove_matching(disk, dir, |path| parse(kind, path).is_some_and(|(of, ..)| of == key))?;
+        check_space(dir, total)?;
+        let path = dir.join(name(kind, key, created, id, total));
         let file = disk.create_new(&path)?;
         disk.sync_dir(dir, SyncReason::Replace)?;
         Ok(Self { path, file, id, total, len: 0, synced: 0 })
@@ -141,21 +155,60 @@ impl PartialSnapshot {
     }
 }
 
-/// Removes the partial files of the partitions selected by `matches`.
+/// Checks that the disk has room for `bytes` of incoming files.
+pub(super) fn check_space(dir: &Path, bytes: u64) -> io::Result<()> {
+    let free = fs::free_bytes(dir)?.available;
+    if bytes.saturating_add(LOG_RESERVE_BYTES) <= free {
+        return Ok(());
+    }
+    let text = format!(
+        "it has {bytes} bytes, and of the {free} bytes that are free {LOG_RESERVE_BYTES} are kept for the log: make room"
+    );
+    Err(io::Error::new(io::ErrorKind::StorageFull, text))
+}
+
+/// Parses the partition and the ID from the name of a partial or complete run.
+fn parse_run(path: &Path) -> Option<(PartitionKey, u64)> {
+    if let Some((key, _, id, _)) = parse(PartKind::Run, path) {
+        return Some((key, id));
+    }
+    let mut words = path.file_stem().filter(|_| files::is_run(path))?.to_str()?.split('_');
+    let key = PartitionKey::new(words.next()?.parse().ok()?, words.next()?.parse().ok()?);
+    Some((key, u64::from_str_radix(words.next()?, 16).ok()?))
+}
+
+/// Removes the incoming files of the partitions selected by `matches`.
 pub(super) fn remove(
     disk: &Disk,
     dir: &Path,
     matches: impl Fn(PartitionKey) -> bool,
 ) -> io::Result<()> {
+    remove_matching(disk, dir, |path| {
+        let of_snapshot = parse(PartKind::Snapshot, path).map(|(key, ..)| key);
+        of_snapshot.or(parse_run(path).map(|(key, _)| key)).is_some_and(&matches)
+    })
+}
+
+/// Removes the incoming runs of a partition, except for those with the IDs in `keep`.
+pub(super) fn remove_other_runs(
+    disk: &Disk,
+    dir: &Path,
+    key: PartitionKey,
+    keep: &[u64],
+) -> io::Result<()> {
+    remove_matching(disk, dir, |path| {
+        parse_run(path).is_some_and(|(of, id)| of == key && !keep.contains(&id))
+    })
+}
+
+fn remove_matching(disk: &Disk, dir: &Path, matches: impl Fn(&Path) -> bool) -> io::Result<()> {
     if !fs::exists(dir) {
         return Ok(());
     }
-    for path in fs::read_dir(dir)? {
-        if parse(&path).is_some_and(|(key, ..)| matches(key)) {
-            fs::remove(disk, &path)?;
-        }
-    }
-    Ok(())
+    fs::read_dir(dir)?
+        .iter()
+        .filter(|path| matches(path))
+        .try_for_each(|path| fs::remove(disk, path))
 }
 
 #[cfg(test)]
@@ -168,25 +221,35 @@ mod tests {
     fn resumes_only_for_the_same_creation() {
         let home = tempfile::tempdir().unwrap();
         let (disk, dir) = (Disk::real(), home.path().join("incoming"));
-        assert!(PartialSnapshot::find(&disk, &dir, KEY, 3).unwrap().is_none());
-        let mut part = PartialSnapshot::begin(&disk, &dir, KEY, 3, (0xab, 6)).unwrap();
+        assert!(PartialSnapshot::find(&disk, &dir, PartKind::Snapshot, KEY, 3).unwrap().is_none());
+        let mut part =
+            PartialSnapshot::begin(&disk, &dir, PartKind::Snapshot, KEY, 3, (0xab, 6)).unwrap();
         part.append(b"snap").unwrap();
         drop(part);
         let other = PartitionKey::new(7, 11);
-        drop(PartialSnapshot::begin(&disk, &dir, other, 3, (1, 6)).unwrap());
+        drop(PartialSnapshot::begin(&disk, &dir, PartKind::Snapshot, other, 3, (1, 6)).unwrap());
 
-        let mut part = PartialSnapshot::find(&disk, &dir, KEY, 3).unwrap().unwrap();
+        let mut part =
+            PartialSnapshot::find(&disk, &dir, PartKind::Snapshot, KEY, 3).unwrap().unwrap();
         assert_eq!((part.id(), part.total(), part.len()), (0xab, 6, 4));
         part.append(b"s!").unwrap();
         assert!(part.is_complete());
         assert_eq!(part.append(b"?").unwrap_err().kind(), io::ErrorKind::InvalidData);
         assert_eq!(fs::read(part.finish().unwrap()).unwrap(), b"snaps!");
 
-        drop(PartialSnapshot::begin(&disk, &dir, KEY, 3, (2, 9)).unwrap());
+        drop(PartialSnapshot::begin(&disk, &dir, PartKind::Snapshot, KEY, 3, (2, 9)).unwrap());
         assert_eq!(fs::read_dir(&dir).unwrap().len(), 2, "in place of the one before");
-        assert!(PartialSnapshot::find(&disk, &dir, KEY, 4).unwrap().is_none(), "another creation");
-        assert!(PartialSnapshot::find(&disk, &dir, KEY, 3).unwrap().is_none(), "and so it is gone");
-        assert!(PartialSnapshot::find(&disk, &dir, other, 3).unwrap().is_some());
+        assert!(
+            PartialSnapshot::find(&disk, &dir, PartKind::Snapshot, KEY, 4).unwrap().is_none(),
+            "another creation"
+        );
+        assert!(
+            PartialSnapshot::find(&disk, &dir, PartKind::Snapshot, KEY, 3).unwrap().is_none(),
+            "and so it is gone"
+        );
+        assert!(
+            PartialSnapshot::find(&disk, &dir, PartKind::Snapshot, other, 3).unwrap().is_some()
+        );
     }
 
     #[test]
@@ -194,7 +257,9 @@ mod tests {
         let home = tempfile::tempdir().unwrap();
         let dir = home.path().join("incoming");
         let error =
-            PartialSnapshot::begin(&Disk::real(), &dir, KEY, 3, (1, u64::MAX)).err().unwrap();
+            PartialSnapshot::begin(&Disk::real(), &dir, PartKind::Snapshot, KEY, 3, (1, u64::MAX))
+                .err()
+                .unwrap();
         assert_eq!(error.kind(), io::ErrorKind::StorageFull);
         assert!(error.to_string().contains("make room"), "{error}");
         assert!(fs::read_dir(&dir).unwrap().is_empty());

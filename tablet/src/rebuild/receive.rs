@@ -2,39 +2,35 @@
 //! needed.
 
 use std::io;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use stela_client::secure;
 use stela_common::clock::Millis;
-use stela_proto::replication as pb;
-use stela_proto::replication::replication_client::ReplicationClient;
+use stela_common::fs;
 use stela_types::ids::PartitionKey;
-use tonic::Streaming;
-use tonic::transport::Endpoint;
 
-use super::partial_file::{self, PartialSnapshot};
+use super::fetch::{Source, Wanted};
+use super::partial_file;
 use super::send::blocking;
-use crate::node::{Address, Node};
+use crate::node::Node;
 use crate::replica::LocalReplica;
-use crate::snapshot::{Header, Snapshot};
-use crate::transfer::{
-    MAX_CHUNK_BYTES, MAX_CONCURRENT_TRANSFERS, SnapshotRequest, TransferProgress,
-};
+use crate::snapshot::{Header, SnapshotFile};
+use crate::transfer::{MAX_CONCURRENT_TRANSFERS, SnapshotRequest};
 
-const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// How often to check that transfers, and the data retained for followers, are still needed.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A leader with less free disk space than this many segments retains no log for transfers.
 const MIN_FREE_SEGMENTS: u64 = 4;
 
 /// The reason why a rebuild attempt failed.
 #[derive(Debug, thiserror::Error)]
-enum RebuildError {
+pub(super) enum RebuildError {
     /// A transient failure of the connection or the leader.
     #[error("{0}")]
     Transient(String),
+    /// The leader no longer has the snapshot whose runs are being fetched.
+    #[error("{0}")]
+    Replaced(String),
     /// The replica no longer needs a snapshot.
     #[error("it is no longer wanted")]
     Unwanted,
@@ -49,6 +45,7 @@ impl From<tonic::Status> for RebuildError {
             tonic::Code::FailedPrecondition | tonic::Code::InvalidArgument => {
                 Self::Refused(status.message().into())
             }
+            tonic::Code::NotFound => Self::Replaced(status.message().into()),
             _ => Self::Transient(status.message().into()),
         }
     }
@@ -96,8 +93,7 @@ pub(crate) fn remove_stale_partial_files(node: &Node) {
 
 fn release_stale_sources(node: &Node) {
     let segments = MIN_FREE_SEGMENTS * node.config.segment_bytes;
-    let full = stela_common::fs::free_bytes(node.files.log_dir())
-        .is_ok_and(|space| space.available < segments);
+    let full = fs::free_bytes(node.files.log_dir()).is_ok_and(|space| space.available < segments);
     let tidied = node.transfers.sources.lock().release_stale(node.log.end(), full, Millis::now());
     drop(tidied.released_pins);
     for (key, peer) in tidied.outrun {
@@ -121,7 +117,7 @@ async fn run_attempt(node: Arc<Node>, key: PartitionKey, want: SnapshotRequest) 
             tracing::info!(%key, "a snapshot is no longer wanted");
             jobs.done(key);
         }
-        Err(RebuildError::Transient(reason)) => {
+        Err(RebuildError::Transient(reason) | RebuildError::Replaced(reason)) => {
             let again_ms = jobs.failed(key, Millis::now()).as_millis();
             tracing::info!(%key, %peer, why = reason, again_ms, "snapshot transfer failed; will retry");
         }
@@ -151,25 +147,31 @@ async fn rebuild(
     let address = address
         .filter(|a| a.incarnation == want.incarnation)
         .ok_or_else(|| RebuildError::Transient("the leader's address is not known yet".into()))?;
-    let path = fetch(node, key, created, want, &address).await?;
+    let source = Source { node, key, created, want, address };
+    let path = source.fetch(Wanted::Snapshot).await?;
     let (disk, opened) = (node.files.disk().clone(), path.clone());
     let checked = blocking(move || {
-        let snapshot = Snapshot::open(&disk, &opened)?;
-        check(snapshot.header(), key, created, want)?;
-        Ok(snapshot)
+        let header = SnapshotFile::open(&disk, &opened)?.header().clone();
+        check(&header, key, created, want).map(|()| header)
     });
-    let snapshot = match checked.await {
-        Ok(snapshot) => snapshot,
+    let header = match checked.await {
+        Ok(header) => header,
         Err(e) => {
-            stela_common::fs::remove(node.files.disk(), &path)?;
+            fs::remove(node.files.disk(), &path)?;
             return Err(e.into());
         }
     };
-    let (id, offset) = (snapshot.header().id, snapshot.header().offset);
-    drop(snapshot);
+    if let Err(error) = source.fetch_runs(&header).await {
+        if matches!(error, RebuildError::Replaced(_)) {
+            // The complete runs stay, because the next snapshot probably shares most of them.
+            fs::remove(node.files.disk(), &path)?;
+        }
+        return Err(error);
+    }
+    let (id, offset) = (header.id, header.offset);
     let awaits = |p: &LocalReplica| !p.health.is_suspended() && p.core.awaits_snapshot();
     let installed = node.install_snapshot(key, path.clone(), Some(want.common), awaits).await;
-    installed.map_err(|reason| match stela_common::fs::exists(&path) {
+    installed.map_err(|reason| match fs::exists(&path) {
         true => RebuildError::Transient(reason.text),
         false => RebuildError::Refused(reason.text),
     })?;
@@ -204,122 +206,4 @@ fn check(
         ));
     }
     Ok(())
-}
-
-/// Fetches the snapshot file, resuming an earlier attempt if possible. Returns the path of the complete file.
-async fn fetch(
-    node: &Arc<Node>,
-    key: PartitionKey,
-    created: u64,
-    want: SnapshotRequest,
-    address: &Address,
-) -> Result<PathBuf, RebuildError> {
-    let (disk, dir) = (node.files.disk().clone(), node.files.incoming_dir());
-    let (find_disk, find_dir) = (disk.clone(), dir.clone());
-    let mut part =
-        blocking(move || PartialSnapshot::find(&find_disk, &find_dir, key, created)).await?;
-    if let Some(complete) = part.take_if(|p| p.is_complete()) {
-        // An earlier request fetched this file. Its entries are committed, so it may still be usable.
-        return Ok(blocking(move || complete.finish()).await?);
-    }
-    let mut chunks = request_snapshot(node, key, created, want, address, part.as_ref()).await?;
-    while let Some(chunk) = next_chunk(node, key, &mut chunks).await? {
-        let resumes = part.as_ref().is_some_and(|p| {
-            (p.id(), p.total(), p.len()) == (chunk.snapshot_id, chunk.total, chunk.offset)
-        });
-        let so_far = part.take_if(|_| resumes);
-        if so_far.is_none() && chunk.offset != 0 {
-            return Err(RebuildError::Refused(
-                "the leader sent a chunk at an unexpected offset".into(),
-            ));
-        }
-        if chunk.data.len() > MAX_CHUNK_BYTES || crc32c::crc32c(&chunk.data) != chunk.crc32c {
-            return Err(RebuildError::Transient("received a corrupt snapshot chunk".into()));
-        }
-        let (disk, dir, receiver) = (disk.clone(), dir.clone(), node.clone());
-        let appended = blocking(move || {
-            let mut part = match so_far {
-                Some(part) => part,
-                None => PartialSnapshot::begin(
-                    &disk,
-                    &dir,
-                    key,
-                    created,
-                    (chunk.snapshot_id, chunk.total),
-                )?,
-            };
-            part.append(&chunk.data).inspect_err(|e| receiver.note_write_error(e))?;
-            Ok(part)
-        });
-        let appended = appended.await?;
-        let progress = TransferProgress { done: appended.len(), total: appended.total() };
-        node.transfers.jobs.lock().record_progress(key, progress);
-        part = Some(appended);
-    }
-    match part {
-        Some(part) if part.is_complete() => Ok(blocking(move || part.finish()).await?),
-        _ => Err(RebuildError::Transient("the stream ended before the file was complete".into())),
-    }
-}
-
-async fn request_snapshot(
-    node: &Node,
-    key: PartitionKey,
-    created_index: u64,
-    want: SnapshotRequest,
-    address: &Address,
-    part: Option<&PartialSnapshot>,
-) -> Result<Streaming<pb::FetchChunk>, RebuildError> {
-    let transient = |e: tonic::transport::Error| RebuildError::Transient(e.to_string());
-    let address = Endpoint::from_shared(format!("http://{}", address.endpoint))
-        .map_err(transient)?
-        .connect_timeout(CONNECT_TIMEOUT)
-        .tcp_nodelay(true)
-        .http2_keep_alive_interval(Duration::from_secs(2))
-        .keep_alive_timeout(Duration::from_secs(2))
-        .keep_alive_while_idle(true);
-    let channel = secure::connect(&address).await.map_err(transient)?;
-    let request = pb::FetchRequest {
-        cluster: node.config.cluster.clone(),
-        tid: key.tid.0,
-        pid: key.pid.0,
-        created_index,
-        tablet: node.tablet().0,
-        incarnation: node.incarnation.0,
-        to_tablet: want.peer.0,
-        to_incarnation: want.incarnation.0,
-        snapshot_id: part.map_or(0, PartialSnapshot::id),
-        offset: part.map_or(0, PartialSnapshot::len),
-    };
-    tracing::info!(%key, peer = %want.peer, from = request.offset, "fetches a snapshot");
-    let mut client = ReplicationClient::new(channel);
-    // The leader may have to make the snapshot first, so wait without a timeout for as long as it is needed.
-    let answered = while_wanted(node, key, client.fetch(request)).await?;
-    Ok(answered?.into_inner())
-}
-
-async fn next_chunk(
-    node: &Node,
-    key: PartitionKey,
-    chunks: &mut Streaming<pb::FetchChunk>,
-) -> Result<Option<pb::FetchChunk>, RebuildError> {
-    Ok(while_wanted(node, key, chunks.message()).await??)
-}
-
-async fn while_wanted<T>(
-    node: &Node,
-    key: PartitionKey,
-    work: impl Future<Output = T>,
-) -> Result<T, RebuildError> {
-    let mut work = std::pin::pin!(work);
-    loop {
-        let exists = node.shard(key).partitions.contains_key(&key);
-        if !exists || !node.transfers.jobs.lock().is_wanted(key, Millis::now()) {
-            return Err(RebuildError::Unwanted);
-        }
-        tokio::select! {
-            done = &mut work => return Ok(done),
-            () = tokio::time::sleep(POLL_INTERVAL) => {}
-        }
-    }
 }

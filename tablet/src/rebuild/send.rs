@@ -1,5 +1,5 @@
-//! The leader's side: sends a snapshot file. A new snapshot is made first if the log no longer continues from the last
-//! one.
+//! The leader's side: sends a snapshot file, and each of its runs on request. A new snapshot is made first if the log no
+//! longer continues from the last one.
 
 use std::io;
 use std::sync::Arc;
@@ -15,10 +15,10 @@ use tonic::Status;
 
 use crate::node::Node;
 use crate::pins::Pin;
-use crate::snapshot::Snapshot;
+use crate::snapshot::{MappedFile, Snapshot};
 use crate::transfer::{CopiedBytes, MAX_CONCURRENT_TRANSFERS, SnapshotSource};
 
-/// Streams the requested snapshot, starting at the byte offset that the follower already has.
+/// Streams the requested snapshot or run, starting at the byte offset that the follower already has.
 ///
 /// # Errors
 /// Fails if the request is meant for another tablet, this tablet does not lead the partition, or too many transfers are
@@ -36,12 +36,27 @@ pub async fn serve(
     let key = PartitionKey::new(request.tid, request.pid);
     let peer = TabletId(request.tablet);
     let known = node.transfers.sources.lock().find(key, peer, request.snapshot_id, Millis::now());
-    let (source, from) = match known {
-        Some(source) => (source, request.offset),
-        None => start_transfer(&node, &request, key, peer).await?,
+    let (id, file, from) = match known {
+        known if request.run_id != 0 => {
+            let snapshot = known.map(|source| source.snapshot);
+            let mut runs = snapshot.iter().flat_map(|snapshot| snapshot.run_files());
+            let Some(run) = runs.find(|run| run.id() == request.run_id) else {
+                return Err(Status::not_found("the snapshot has been replaced"));
+            };
+            verify(&node, key, run.file()).await?;
+            (run.id(), run.file().clone(), request.offset)
+        }
+        known => {
+            let source = match known {
+                Some(source) => source,
+                None => start_transfer(&node, key, peer).await?,
+            };
+            let from = if source.id == request.snapshot_id { request.offset } else { 0 };
+            tracing::info!(%key, %peer, from, bytes = source.snapshot.total_bytes(), "sends a snapshot");
+            (source.id, source.snapshot.file().clone(), from)
+        }
     };
-    tracing::info!(%key, %peer, from, bytes = source.total, "sends a snapshot");
-    let sending = OutgoingTransfer { node, key, peer, source, next: from, _permit: permit };
+    let sending = OutgoingTransfer { node, key, peer, id, file, next: from, _permit: permit };
     Ok(futures::stream::try_unfold(sending, OutgoingTransfer::chunk))
 }
 
@@ -75,47 +90,40 @@ fn check(node: &Node, request: &pb::FetchRequest) -> Result<(), Status> {
     Ok(())
 }
 
-/// Starts a transfer of the newest snapshot, and retains the subsequent log for it (R29). Returns the source and the
-/// byte offset to start from.
+/// Verifies a file before it is sent, and quarantines the replica if one of its active files is corrupt.
+async fn verify(node: &Node, key: PartitionKey, file: &Arc<MappedFile>) -> Result<(), Status> {
+    let verified = file.clone();
+    let Err(error) = blocking(move || verified.verify()).await else { return Ok(()) };
+    node.with_section(key, |section| {
+        let active = section.shard.partitions.get(&key).and_then(|p| p.store.snapshot());
+        if active.is_some_and(|snapshot| snapshot.files().any(|own| Arc::ptr_eq(own, file))) {
+            quarantine(section, key, format!("its snapshot is corrupt: {error}"));
+        }
+    });
+    Err(Status::not_found(error.to_string()))
+}
+
+/// Starts a transfer of the newest snapshot, and retains the subsequent log for it (R29).
 async fn start_transfer(
     node: &Arc<Node>,
-    request: &pb::FetchRequest,
     key: PartitionKey,
     peer: TabletId,
-) -> Result<(SnapshotSource, u64), Status> {
-    let failed = |e: io::Error| Status::unavailable(e.to_string());
-    loop {
-        let (snapshot, pin) = newest_usable_snapshot(node, key).await?;
-        let (disk, of) = (node.files.disk().clone(), snapshot.clone());
-        let opened = blocking(move || {
-            // Detect corruption before the transfer starts.
-            of.verify().and_then(|()| disk.open(of.path()))
-        });
-        let file = match opened.await {
-            Ok(file) => Arc::new(file),
-            // A newer snapshot has replaced this one.
-            Err(e) if e.kind() == io::ErrorKind::NotFound => continue,
-            Err(e) if e.kind() == io::ErrorKind::InvalidData => {
-                let reason = format!("its snapshot is corrupt: {e}");
-                node.with_section(key, |section| quarantine(section, key, reason));
-                return Err(failed(e));
-            }
-            Err(e) => return Err(failed(e)),
-        };
-        let resumes = snapshot.header().id == request.snapshot_id;
-        let from = if resumes { request.offset } else { 0 };
-        let source = SnapshotSource { id: snapshot.header().id, total: snapshot.bytes(), file };
-        let (end, now) = (node.log.end(), Millis::now());
-        let retained_until_caught_up =
-            node.transfers.sources.lock().begin(key, peer, source.clone(), pin, end, now);
-        if retained_until_caught_up {
-            tracing::warn!(
-                %key, %peer,
-                "the log grew faster than a follower fetched its snapshot: it is kept until the follower has caught up or the disk is full"
-            );
-        }
-        return Ok((source, from));
+) -> Result<SnapshotSource, Status> {
+    let (snapshot, pin) = newest_usable_snapshot(node, key).await?;
+    verify(node, key, snapshot.file()).await?;
+    let row_bytes: u64 = snapshot.runs().iter().map(|runs| runs.row_bytes()).sum();
+    let total = snapshot.total_bytes().max(row_bytes);
+    let source = SnapshotSource { id: snapshot.header().id, total, snapshot };
+    let (end, now) = (node.log.end(), Millis::now());
+    let retained_until_caught_up =
+        node.transfers.sources.lock().begin(key, peer, source.clone(), pin, end, now);
+    if retained_until_caught_up {
+        tracing::warn!(
+            %key, %peer,
+            "the log grew faster than a follower fetched its snapshot: it is kept until the follower has caught up or the disk is full"
+        );
     }
+    Ok(source)
 }
 
 /// Returns the newest snapshot from which the log continues, and a pin that retains that log. Makes a snapshot if
@@ -157,14 +165,16 @@ struct OutgoingTransfer {
     node: Arc<Node>,
     key: PartitionKey,
     peer: TabletId,
-    source: SnapshotSource,
+    /// The ID of the snapshot or run.
+    id: u64,
+    file: Arc<MappedFile>,
     next: u64,
     _permit: OwnedSemaphorePermit,
 }
 
 impl OutgoingTransfer {
     async fn chunk(mut self) -> Result<Option<(pb::FetchChunk, Self)>, Status> {
-        let (snapshot_id, total, offset) = (self.source.id, self.source.total, self.next);
+        let (snapshot_id, total, offset) = (self.id, self.file.bytes(), self.next);
         let left = total.saturating_sub(offset);
         if left == 0 {
             return Ok(None);
@@ -172,10 +182,10 @@ impl OutgoingTransfer {
         let throttle = self.node.transfers.throttle(self.peer);
         let len = throttle.next_chunk_size().await.min(usize::try_from(left).unwrap_or(usize::MAX));
         self.node.transfers.sources.lock().mark_used(self.key, self.peer, Millis::now());
-        let file = self.source.file.clone();
+        let file = self.file.clone();
         let read = blocking(move || {
-            let mut data = vec![0; len];
-            file.read_at(&mut data, offset).map(|()| (crc32c::crc32c(&data), Bytes::from(data)))
+            let data = file.copy_range(offset, len)?;
+            Ok((crc32c::crc32c(&data), Bytes::from(data)))
         });
         let (crc32c, data) = read.await.map_err(|e| Status::data_loss(e.to_string()))?;
         let chunk = pb::FetchChunk { snapshot_id, total, offset, data, crc32c };

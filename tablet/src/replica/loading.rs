@@ -12,6 +12,7 @@ use stela_types::ids::{Offset, PartitionKey};
 use stela_types::schema::{Ack, Table};
 
 use super::entries::RecentEntry;
+use super::unmet_conditions::SkippedPuts;
 use crate::snapshot::Snapshot;
 use crate::store::Store;
 use crate::store::bulk::InsertBatch;
@@ -78,6 +79,8 @@ pub struct LoadedStore {
     pub store: Store,
     /// The request IDs used for deduplication.
     pub dedup: Dedup,
+    /// The outcomes of conditional puts, or `None` if they were not tracked.
+    pub skipped_puts: Option<SkippedPuts>,
     /// The last entry in the store.
     pub applied: Offset,
     /// The entries after `applied`.
@@ -208,7 +211,7 @@ impl StoreRebuild {
             Ok(store) => (store, None),
             Err(reason) => (Store::new(self.table), Some(reason.to_string())),
         };
-        LoadedStore { store, dedup, applied: self.to, tail, corruption }
+        LoadedStore { store, dedup, skipped_puts: None, applied: self.to, tail, corruption }
     }
 }
 
@@ -239,6 +242,7 @@ struct ReplicaLoader {
     progress: Arc<LoadingProgress>,
     store: Store,
     dedup: Dedup,
+    skipped_puts: SkippedPuts,
     corruption: Option<String>,
     bulk: InsertBatch,
     /// The last offset in the snapshot or checkpoint.
@@ -255,13 +259,28 @@ impl ReplicaLoader {
             pending;
         let base = snapshot.as_ref().map_or(Offset(0), |s| s.header().offset);
         let base = saved.as_ref().map_or(base, SavedIndexes::applied);
+        let manifest = snapshot.as_ref().filter(|s| s.header().offset == base);
+        let manifest = manifest.and_then(|snapshot| snapshot.header().manifest.as_ref());
+        let skipped_puts = manifest.map_or(SkippedPuts::after(base), |m| m.skipped_puts.clone());
         let (store, corruption) = match load_base_store(&table, snapshot, saved.as_ref()) {
             Ok(store) => (store, None),
             Err(reason) => (Store::new(table), Some(reason.to_string())),
         };
         progress.add(progress.total - committed as u64);
         let bulk = InsertBatch::default();
-        Self { key, progress, store, dedup, corruption, bulk, base, entries, committed, done: 0 }
+        Self {
+            key,
+            progress,
+            store,
+            dedup,
+            skipped_puts,
+            corruption,
+            bulk,
+            base,
+            entries,
+            committed,
+            done: 0,
+        }
     }
 
     /// Returns the position of the next entry to load, or `None` if loading has finished or failed.
@@ -286,7 +305,9 @@ impl ReplicaLoader {
                 }
                 self.dedup.appended(entry.offset, body.session(), body.seq());
                 let gathered = self.store.apply_batched(log, &mut self.bulk, entry.at, &body);
-                gathered.map(|()| true).map_err(LoadError::Apply)
+                let applied = gathered.map_err(LoadError::Apply)?;
+                self.skipped_puts.record(entry.offset, applied, &mut self.store);
+                Ok(true)
             });
             match gathered {
                 Ok(true) => self.done += 1,
@@ -310,8 +331,11 @@ impl ReplicaLoader {
 
     fn finish(mut self, reader: &mut Reader<'_>) -> LoadedStore {
         self.store.flush_batch(&mut self.bulk);
-        for sample in self.store.sample_rows(reader.log) {
-            self.store.correct_size(&sample.measure());
+        // Sampling runs would delay the start, so it is left to the background task.
+        if !self.store.has_runs() {
+            for sample in self.store.sample_rows(reader.log) {
+                self.store.correct_size(&sample.measure());
+            }
         }
         let tail = &self.entries[self.done..];
         for entry in tail {
@@ -329,6 +353,7 @@ impl ReplicaLoader {
         LoadedStore {
             store: self.store,
             dedup: self.dedup,
+            skipped_puts: Some(self.skipped_puts),
             applied,
             tail,
             corruption: self.corruption,

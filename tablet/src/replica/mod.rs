@@ -2,15 +2,17 @@
 //!
 //! [`ReplicaState`] holds the state used by the shard's replication logic. [`entries`] locates entries in the log,
 //! [`snapshots`] tracks the running snapshot, [`loading`] builds the store at startup, and [`unmet_conditions`] remembers
-//! conditional puts that stored nothing.
+//! conditional puts that skipped rows. [`disk_wait`] tracks the read that an entry waits for.
 //!
 //! **Invariant**: while a replica is loading, its store is empty and must not be mistaken for its data.
 
+pub mod disk_wait;
 pub mod entries;
 pub mod loading;
 pub mod snapshots;
 pub mod unmet_conditions;
 
+use std::cell::Cell;
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 use std::time::Instant;
@@ -29,6 +31,7 @@ use stela_types::schema::{Options, Table};
 use stela_types::wire::View;
 use tokio::sync::Notify;
 
+use self::disk_wait::DiskWait;
 use self::entries::{RecentEntry, ReplicaLog};
 use self::loading::{LoadedStore, LoadingProgress, StoreRebuild};
 use self::snapshots::SnapshotState;
@@ -50,6 +53,8 @@ pub struct LocalReplica {
     pub entries: ReplicaLog,
     /// Conditional puts that stored nothing.
     pub skipped_puts: SkippedPuts,
+    /// The disk read for which the next entry is waiting.
+    pub disk_wait: DiskWait,
     /// The state of snapshot creation.
     pub snapshots: SnapshotState,
     /// The state last reported to the nameserver.
@@ -113,6 +118,10 @@ impl stela_shard::replica::Replica for LocalReplica {
     fn is_loading(&self) -> bool {
         self.loading.is_some()
     }
+
+    fn is_waiting_for_disk(&self) -> bool {
+        self.disk_wait.is_waiting()
+    }
 }
 
 /// The reporting state of a replica.
@@ -152,6 +161,7 @@ impl LocalReplica {
             store: Store::new(table),
             entries: ReplicaLog::new(&mut loaded),
             skipped_puts: SkippedPuts::default(),
+            disk_wait: DiskWait::default(),
             snapshots: SnapshotState::default(),
             reported: ReportState::default(),
             parked: Arc::new(Notify::new()),
@@ -167,6 +177,18 @@ impl LocalReplica {
     #[must_use]
     pub fn loading(&self) -> Option<&Arc<LoadingProgress>> {
         self.loading.as_ref()
+    }
+
+    /// Returns whether the replica's state permits a snapshot or a merge.
+    #[must_use]
+    pub fn may_snapshot(&self) -> bool {
+        self.health.is_intact() && !self.snapshots.paused && self.loading.is_none()
+    }
+
+    /// Returns whether a snapshot made now would contain more entries than the active one.
+    #[must_use]
+    pub fn has_entries_to_flush(&self) -> bool {
+        self.applied.min(self.core.commit()) > self.store.base()
     }
 
     /// Marks the replica as loading. It must be suspended before its core receives another input.
@@ -190,14 +212,15 @@ impl LocalReplica {
 
     /// Installs a loaded store, which becomes readable. Later entries wait until the leader commits them.
     pub fn install_loaded_store(&mut self, ready: LoadedStore) {
-        let LoadedStore { mut store, dedup, applied, tail, corruption: invalid } = ready;
+        let LoadedStore { mut store, dedup, skipped_puts, applied, tail, corruption: invalid } =
+            ready;
         store.set_expires(self.store.expires());
         if store.table() != self.store.table() {
             store.set_table(self.store.table().clone());
         }
         self.entries.set_recent(tail);
         (self.store, self.dedup, self.applied) = (store, dedup, applied);
-        self.skipped_puts.reset(applied);
+        self.skipped_puts = skipped_puts.unwrap_or_else(|| SkippedPuts::after(applied));
         self.loading = None;
         if self.health.is_intact()
             && let Some(reason) = invalid
@@ -206,7 +229,8 @@ impl LocalReplica {
         }
     }
 
-    /// Makes the committed entries readable. Stops soon after `until`; see [`ReplicaState::apply`].
+    /// Makes the committed entries readable. Stops soon after `until`, or when an entry must
+    /// [wait for the disk](DiskWait); see [`ReplicaState::apply`].
     ///
     /// # Errors
     /// Fails if an entry cannot be read or applied. The replica cannot advance past it.
@@ -216,17 +240,24 @@ impl LocalReplica {
         key: PartitionKey,
         until: Instant,
     ) -> Result<(), ApplyError> {
-        let Self { standing, store, entries, skipped_puts: refused, .. } = self;
-        let late = || Instant::now() >= until;
+        let Self { standing, store, entries, skipped_puts, disk_wait, parked, .. } = self;
+        if disk_wait.is_waiting() {
+            return Ok(());
+        }
+        let (is_waiting, was_interrupted) = (Cell::new(false), store.is_put_interrupted());
+        let late = || is_waiting.get() || Instant::now() >= until;
         let waits = standing.apply(late, |next| {
             let at = entries
                 .position_of(log, key, next)
                 .map_err(|e| ApplyError::LocalCorruption(e.to_string()))?;
             let record = log.read(at).map_err(|e| ApplyError::LocalCorruption(e.to_string()))?;
-            let applied = store.apply_step(log, at, record.body());
+            let applied = store.apply_step(log, at, record.body(), disk_wait.access());
             match &applied {
-                Ok(Applied::Existed) => refused.add(next),
-                Ok(Applied::Done | Applied::Partly) => {}
+                Ok(applied @ (Applied::Done | Applied::Existed | Applied::Partly)) => {
+                    skipped_puts.record(next, *applied, store);
+                    disk_wait.on_step(store.take_pending_read());
+                    is_waiting.set(disk_wait.is_waiting());
+                }
                 // A checksum failure means local corruption, so other replicas still have the entry intact.
                 Ok(Applied::NotYet) | Err(_) => {
                     if let Some(Err(e)) = log::parse(record.raw()).next() {
@@ -236,6 +267,9 @@ impl LocalReplica {
             }
             applied
         })?;
+        if was_interrupted && !store.is_put_interrupted() {
+            parked.notify_waiters();
+        }
         if let Some(entry) = waits {
             tracing::warn!(%key, %entry, "an entry waits for the definition of its index from a nameserver");
         }
@@ -272,11 +306,11 @@ impl LocalReplica {
     /// is marked as loading instead, and is rebuilt later by [`StoreRebuild::fill`].
     fn rebuild_after_truncation(&mut self, log: &Log, key: PartitionKey, to: Offset) {
         self.applied = to;
-        self.skipped_puts.reset(to);
+        self.skipped_puts.truncate(to);
         self.rebuild_count += 1;
         let progress =
             LoadingProgress::new(self.store.records() + to.0 - self.store.base().0.min(to.0));
-        if progress.is_small() {
+        if progress.is_small() && !self.store.has_runs() {
             let ready = self.rebuild_plan().fill(log, key, &|| true);
             self.install_loaded_store(ready);
         } else {
@@ -322,7 +356,8 @@ impl LocalReplica {
         self.dedup = (&header.dedup).into();
         self.entries.installed(header, at);
         self.applied = header.offset;
-        self.skipped_puts.reset(header.offset);
+        let skipped_puts = header.manifest.as_ref().map(|manifest| manifest.skipped_puts.clone());
+        self.skipped_puts = skipped_puts.unwrap_or_else(|| SkippedPuts::after(header.offset));
         self.health.replaced();
         std::mem::replace(&mut self.store, store)
     }

@@ -7,6 +7,10 @@ use stela_types::ids::Offset;
 pub struct SnapshotState {
     /// Whether an operator has paused snapshots. The pause is not persisted across restarts.
     pub paused: bool,
+    /// Whether the last snapshot has failed.
+    pub has_failed: bool,
+    /// Whether the last merge has failed.
+    pub has_merge_failed: bool,
     protected_up_to: Option<Offset>,
     running: bool,
     /// The free disk bytes and the row count at the time the last snapshot ran out of disk space.
@@ -26,6 +30,12 @@ impl SnapshotState {
         if !kept {
             self.protected_up_to = None;
         }
+    }
+
+    /// Records whether a snapshot has succeeded.
+    pub fn record_outcome(&mut self, has_succeeded: bool) {
+        self.has_failed = !has_succeeded;
+        self.last_out_of_space.take_if(|_| has_succeeded);
     }
 
     /// Records that a snapshot ran out of disk space, given the free bytes and row count at that time.

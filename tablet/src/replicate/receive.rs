@@ -124,6 +124,7 @@ impl<Frames: Stream<Item = Result<pb::ToFollower, Status>> + Unpin> FollowerStre
                 tracing::error!(%peer, error = %e, "the stream is closed");
                 return;
             }
+            node.backpressure.wait().await;
             let handled = fragments
                 .receive(&mut next)
                 .and_then(|()| handle_frame(node, *conn, *peer, next, &mut logged_corrupt));

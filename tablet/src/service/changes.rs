@@ -2,18 +2,18 @@
 //!
 //! Rows are read in log order, starting after the offset at which the previous reply ended. A client that resumes from
 //! there, even on another leader, gets each row once. If the log no longer has these entries, the request fails,
-//! because rows must never be skipped silently. Only a client that lags behind the last snapshot may get a row twice,
-//! if it was put again with `if_absent`: it is then unknown which of the two requests stored it.
+//! because rows must never be skipped silently. A client may get a row twice only if it was put again with `if_absent`,
+//! and the replica has [forgotten](crate::replica::unmet_conditions) which of the two requests stored it.
 
 use std::collections::HashSet;
-use std::fmt::Display;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use stela_common::budget::Account;
 use stela_common::clock::Millis;
-use stela_common::log::RecordRef;
+use stela_common::log::{Log, RecordRef};
 use stela_proto::tablet::{self as pb, answer};
 use stela_query::RowFilter;
 use stela_shard::replica::ReadPosition;
@@ -28,7 +28,8 @@ use crate::node::Node;
 use crate::read_latency::ReadKind;
 use crate::replica::LocalReplica;
 use crate::store::entry::{Content, Entry, PutCondition, Row};
-use crate::store::values::CorruptValue;
+use crate::store::error::{ReadError, ReadFailure};
+use crate::store::view::KeyView;
 
 const MAX_WATCH_WAIT: Duration = Duration::from_secs(10);
 /// Approximate amount of log that is read at a time under the shard lock.
@@ -70,8 +71,7 @@ fn next_rows(node: &Node, key: PartitionKey) -> Option<OwnedNotified> {
 
 /// The log entries from which a reply's rows will be decoded.
 pub(super) struct FoundChanges {
-    /// Each record, with the sorted positions of its rows that were skipped because their condition was not met.
-    records: Vec<(RecordRef, Vec<usize>)>,
+    records: Vec<(RecordRef, SkippedRows)>,
     index: usize,
     /// The watched keys; empty means all keys.
     keys: HashSet<Bytes>,
@@ -90,33 +90,56 @@ fn watched_key_and_ts<'a>(
     (keys.is_empty() || keys.contains(dimension.key)).then_some((dimension.key, dimension.ts))
 }
 
-/// Returns the positions of a put's rows whose condition was not met. If the replica no longer knows the outcome, a row
-/// that was stored and later deleted also counts as skipped.
-fn skipped_rows(node: &Node, p: &LocalReplica, record: &RecordRef) -> Result<Vec<usize>, Refusal> {
-    let corrupt = |e: &dyn Display| Refusal::new(Code::Quarantined, e.to_string());
-    let entry = Entry::parse(record.body()).map_err(|e| corrupt(&e))?;
-    let Content::Rows(rows) = entry.content() else { return Ok(Vec::new()) };
-    if rows.when() == PutCondition::Always {
-        return Ok(Vec::new());
+/// The rows of a put that were not stored because their condition was not met.
+enum SkippedRows {
+    /// The positions of the rows, ascending.
+    Known(Vec<Range<u32>>),
+    /// The outcome is forgotten and the entry is in the snapshot. A row counts as stored if its view has it.
+    UnlessInSnapshot(Vec<Option<KeyView>>),
+}
+
+impl SkippedRows {
+    /// If the replica no longer knows the outcome, a row that was stored and later deleted also counts as skipped.
+    fn of(p: &LocalReplica, record: &RecordRef) -> Result<Self, Refusal> {
+        let entry = Entry::parse(record.body());
+        let entry = entry.map_err(|e| Refusal::new(Code::Quarantined, e.to_string()))?;
+        let rows = match entry.content() {
+            Content::Rows(rows) if rows.when() != PutCondition::Always => rows,
+            _ => return Ok(Self::Known(Vec::new())),
+        };
+        let firsts = rows.map(|row| Some((row.dimensions.clone().next()?, row)));
+        Ok(match p.skipped_puts.was_skipped(record.offset()) {
+            Some(true) => Self::Known(std::iter::once(0..u32::MAX).collect()),
+            Some(false) => Self::Known(p.skipped_puts.skipped_rows(record.offset()).collect()),
+            None if record.offset() <= p.store.base() => Self::UnlessInSnapshot(
+                firsts.map(|first| p.store.view_snapshot_rows(&first?.0)).collect(),
+            ),
+            None => {
+                let is_missing = |first: &Option<_>| {
+                    first.as_ref().is_some_and(|(dimension, row)| {
+                        !p.store.contains_row_of_record(record.position(), dimension, row)
+                    })
+                };
+                let missing = (0..).zip(firsts).filter(|(_, first)| is_missing(first));
+                Self::Known(missing.map(|(at, _)| at..at + 1).collect())
+            }
+        })
     }
-    match p.skipped_puts.was_skipped(record.offset()) {
-        Some(true) => return Ok((0..rows.count()).collect()),
-        // A put-if-newest stores all of its rows or none.
-        Some(false) if matches!(rows.when(), PutCondition::Newest(..)) => return Ok(Vec::new()),
-        _ => {}
-    }
-    let mut refused = Vec::new();
-    for (at, row) in rows.enumerate() {
-        let Some(first) = row.dimensions.clone().next() else { continue };
-        if !p
-            .store
-            .has_stored(&node.log, record.position(), &first, &row)
-            .map_err(|e| corrupt(&e))?
-        {
-            refused.push(at);
+
+    fn contains(&self, log: &Log, at: u32, row: &Row<'_>) -> Result<bool, ReadError> {
+        match self {
+            Self::Known(ranges) => {
+                let next = ranges.partition_point(|range| range.end <= at);
+                Ok(ranges.get(next).is_some_and(|range| range.contains(&at)))
+            }
+            Self::UnlessInSnapshot(views) => {
+                match (&views[at as usize], row.dimensions.clone().next()) {
+                    (Some(view), Some(first)) => Ok(!view.contains(log, first.ts, row.value)?),
+                    _ => Ok(false),
+                }
+            }
         }
     }
-    Ok(refused)
 }
 
 impl Read for pb::ChangesRequest {
@@ -160,26 +183,25 @@ impl Read for pb::ChangesRequest {
                 break;
             }
             found.offset = record.offset();
-            let refused = skipped_rows(node, p, &record)?;
+            let refused = SkippedRows::of(p, &record)?;
             found.records.push((record, refused));
         }
         Ok(found)
     }
 
-    fn read(found: FoundChanges) -> Result<pb::ChangesReply, CorruptValue> {
+    fn read(found: FoundChanges, log: &Log) -> Result<(pb::ChangesReply, usize), ReadFailure> {
         let mut rows = Vec::new();
         for (record, refused) in &found.records {
             let Ok(Content::Rows(stored)) = Entry::parse(record.body()).map(|e| e.content()) else {
                 continue;
             };
-            for (at, row) in stored.enumerate() {
+            for (place, row) in (0..).zip(stored) {
                 if let Some((key, ts)) = watched_key_and_ts(&row, found.index, &found.keys)
-                    && refused.binary_search(&at).is_err()
+                    && !refused.contains(log, place, &row)?
                     && found.filter.as_ref().is_none_or(|filter| filter.passes(row.value))
                 {
                     let copy = Bytes::copy_from_slice;
                     let offset = record.offset().0;
-                    let place = u32::try_from(at).unwrap_or(u32::MAX);
                     rows.push(pb::NewRow {
                         key: copy(key),
                         ts,
@@ -191,7 +213,7 @@ impl Read for pb::ChangesRequest {
             }
         }
         let (offset, uncleans) = (found.offset.0, found.uncleans);
-        Ok(pb::ChangesReply { rows, offset, uncleans, ..Default::default() })
+        Ok((pb::ChangesReply { rows, offset, uncleans, ..Default::default() }, 0))
     }
 
     fn reply(outcome: Result<pb::ChangesReply, Refusal>, about: ReplyMetadata) -> pb::ChangesReply {

@@ -1,8 +1,8 @@
 //! The read path. The leader checks its read permit after it has found the rows (R11), and waits if it has none.
 //! Followers serve a read only if the client allows it, and their reply includes the offset that they have applied.
 //!
-//! Rows are located under the shard lock, but their values are read without it, so a page fault delays only the read
-//! that caused it. Reads that are likely to fault run on a separate thread.
+//! A [view](crate::store::view) of the rows is captured under the shard lock, and read without it, so a page fault delays
+//! only the read that caused it. Reads that are likely to fault run on a separate thread.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use stela_common::budget::Account;
 use stela_common::clock::Millis;
+use stela_common::log::Log;
 use stela_proto::tablet as pb;
 use stela_replica::message;
 use stela_shard::replica::ReadPosition;
@@ -23,7 +24,8 @@ use tokio::sync::futures::OwnedNotified;
 use crate::node::{Node, Shard};
 use crate::read_latency::ReadKind;
 use crate::replica::LocalReplica;
-use crate::store::values::CorruptValue;
+use crate::store::error::ReadFailure;
+use crate::store::view::KeyView;
 use crate::workers::WorkerPermit;
 use crate::write::code_of;
 
@@ -39,15 +41,15 @@ pub(super) struct ReplyMetadata {
     pub(super) leader: String,
     pub(super) epoch: Epoch,
     pub(super) commit: Offset,
-    /// The replica's rebuild count at the time of the read.
-    rebuilt: u64,
+    /// The replica's rebuild count and the ID of its snapshot at the time of the read.
+    generation: (u64, Option<u64>),
 }
 
 /// A read of one partition.
 pub(super) trait Read {
     /// The reply.
     type Reply: Send + 'static;
-    /// The rows that were found, without their values.
+    /// The view of the rows.
     type Found: Send + 'static;
     /// The kind under which these reads appear in the metrics.
     const KIND: ReadKind;
@@ -56,7 +58,8 @@ pub(super) trait Read {
 
     fn target(&self) -> pb::Target;
     fn find(&self, node: &Node, partition: &LocalReplica) -> Result<Self::Found, Refusal>;
-    fn read(found: Self::Found) -> Result<Self::Reply, CorruptValue>;
+    /// Returns the reply, and the number of examined rows if that can be much more than it returns.
+    fn read(found: Self::Found, log: &Log) -> Result<(Self::Reply, usize), ReadFailure>;
     fn reply(outcome: Result<Self::Reply, Refusal>, metadata: ReplyMetadata) -> Self::Reply;
 
     /// Returns `Some` if any replica may serve the read, with the minimum position that the replica must have applied:
@@ -76,13 +79,9 @@ pub(super) trait Read {
         false
     }
 
-    /// An upper bound of the rows that a [long](Self::is_long) read examines, if that is cheap to find.
-    fn max_rows(&self, _partition: &LocalReplica) -> Option<usize> {
+    /// Returns the key and the range of time to which a [long](Self::is_long) read is confined, if there is one.
+    fn extent(&self, _partition: &LocalReplica) -> Option<(KeyView, u64, Option<u64>)> {
         None
-    }
-    /// Returns the number of rows that the read examines, if that can be much more than it returns.
-    fn examined_rows(_found: &Self::Found) -> usize {
-        0
     }
 
     /// Returns the approximate size of the rows in a reply.
@@ -120,6 +119,8 @@ enum ReadStep<R: Read> {
     Park(OwnedNotified, Refusal, ReplyMetadata),
     /// Read the values without the lock. The epoch is set if only the leader of that epoch may answer.
     Read(R::Found, Option<Epoch>, ReplyMetadata),
+    /// Start over, because files of the view have been replaced.
+    Retry,
 }
 
 /// Serves a read that arrived at `since`, waiting for a read permit if necessary. The reply is built only while the
@@ -145,11 +146,11 @@ pub(super) async fn serve_read<R: Read>(
             // Many reads can be on other threads at a time, so they are charged in advance.
             let is_deferred = request.is_long() || node.exceeds_page_cache.load(Ordering::Relaxed);
             let _estimate = is_deferred.then(|| account.charge(R::REPLY_BYTES));
-            let work = move || R::read(found);
+            let work = |found, node: Arc<Node>| move || R::read(found, &node.log);
             let read = match worker.take() {
-                Some(worker) => worker.run(work).await,
-                None if is_deferred => tokio::task::spawn_blocking(work).await,
-                None => Ok(work()),
+                Some(worker) => worker.run(work(found, node.clone())).await,
+                None if is_deferred => tokio::task::spawn_blocking(work(found, node.clone())).await,
+                None => Ok(R::read(found, &node.log)),
             };
             let read = read.unwrap_or_else(|e| std::panic::resume_unwind(e.into_panic()));
             step = confirm_read::<R>(node, request, since, read, epoch, about);
@@ -158,7 +159,7 @@ pub(super) async fn serve_read<R: Read>(
         let (parked, refusal, about) = match step {
             ReadStep::Answer(reply) => return reply,
             ReadStep::Park(parked, refusal, about) => (parked, refusal, about),
-            ReadStep::Read(..) => continue,
+            ReadStep::Read(..) | ReadStep::Retry => continue,
         };
         // Changes caused only by the passing of time send no notification, so check again soon.
         let recheck_at = (tokio::time::Instant::now() + Duration::from_millis(20)).min(deadline);
@@ -172,8 +173,12 @@ pub(super) async fn serve_read<R: Read>(
 
 fn needs_worker<R: Read>(node: &Node, request: &R) -> bool {
     let key = key_of(request.target());
-    let max_rows = || request.max_rows(node.shard(key).partitions.get(&key)?);
-    request.is_long() && max_rows().is_none_or(|rows| rows > SHORT_QUERY_ROWS)
+    let is_short = || {
+        let (view, start, end) = request.extent(node.shard(key).partitions.get(&key)?)?;
+        let may_block = view.has_runs() && node.exceeds_page_cache.load(Ordering::Relaxed);
+        Some(!may_block && view.count_between(start, end).ok()? <= SHORT_QUERY_ROWS)
+    };
+    request.is_long() && is_short() != Some(true)
 }
 
 /// Serves a read that arrived at `since` immediately. Returns `None` if it would have to wait.
@@ -191,11 +196,11 @@ pub(super) fn try_serve_read<R: Read>(
         if node.exceeds_page_cache.load(Ordering::Relaxed) {
             return None;
         }
-        step = confirm_read::<R>(node, request, since, R::read(found), epoch, about);
+        step = confirm_read::<R>(node, request, since, R::read(found, &node.log), epoch, about);
     }
     match step {
         ReadStep::Answer(reply) => Some(reply),
-        ReadStep::Park(..) | ReadStep::Read(..) => None,
+        ReadStep::Park(..) | ReadStep::Read(..) | ReadStep::Retry => None,
     }
 }
 
@@ -214,8 +219,12 @@ fn reply_metadata(
         leader: if hint { node.leader_hint(shard, key) } else { String::new() },
         epoch: p.core.epoch(),
         commit: p.applied,
-        rebuilt: p.rebuild_count,
+        generation: generation(p),
     }
+}
+
+fn generation(p: &LocalReplica) -> (u64, Option<u64>) {
+    (p.rebuild_count, p.store.snapshot().map(|snapshot| snapshot.header().id))
 }
 
 fn locate_rows<R: Read>(node: &Node, request: &R, since: Millis) -> ReadStep<R> {
@@ -236,10 +245,13 @@ fn locate_rows<R: Read>(node: &Node, request: &R, since: Millis) -> ReadStep<R> 
         let parked = p.parked.clone().notified_owned();
         return ReadStep::Park(parked, loading.refusal(), about(p, true));
     }
+    if p.store.is_put_interrupted() {
+        let parked = p.parked.clone().notified_owned();
+        return ReadStep::Park(parked, Code::NotServing.into(), about(p, false));
+    }
     let find_and_count = |p: &LocalReplica| {
-        let found = request.find(node, p);
-        p.work.add_read(found.as_ref().map_or(0, R::examined_rows));
-        found
+        p.work.add_request();
+        request.find(node, p)
     };
     let find = |p: &LocalReplica, epoch: Option<Epoch>| match find_and_count(p) {
         Ok(found) => ReadStep::Read(found, epoch, about(p, false)),
@@ -315,25 +327,38 @@ fn confirm_read<R: Read>(
     node: &Node,
     request: &R,
     since: Millis,
-    read: Result<R::Reply, CorruptValue>,
+    read: Result<(R::Reply, usize), ReadFailure>,
     epoch: Option<Epoch>,
     found: ReplyMetadata,
 ) -> ReadStep<R> {
     let key = key_of(request.target());
-    let result = match read {
-        Ok(reply) => reply,
-        Err(corrupt) => {
-            let reason = corrupt.to_string();
+    let (result, examined) = match read {
+        Ok(read) => read,
+        // The permit was valid when the view was captured.
+        Err(ReadFailure::Refused(refusal)) => {
+            return ReadStep::Answer(R::reply(Err(refusal), found));
+        }
+        Err(ReadFailure::Unreadable(error)) => {
+            let reason = error.to_string();
             let refusal = quarantined(&reason);
-            // Quarantine the corrupt replica (R30), unless it has been replaced in the meantime.
-            node.with_section(key, |section| {
-                let here =
-                    |p: &&LocalReplica| p.rebuild_count == found.rebuilt && p.health.is_intact();
-                if section.shard.partitions.get(&key).filter(here).is_some() {
+            // After a snapshot, the log of the view may have been deleted. Otherwise the replica is corrupt (R30).
+            let is_current = node.with_section(key, |section| {
+                let p = section
+                    .shard
+                    .partitions
+                    .get(&key)
+                    .filter(|p| generation(p) == found.generation);
+                let is_current = p.is_some();
+                if p.is_some_and(|p| p.health.is_intact()) {
                     quarantine(section, key, reason);
                 }
+                is_current
             });
-            return ReadStep::Answer(R::reply(Err(refusal), found));
+            return if is_current {
+                ReadStep::Answer(R::reply(Err(refusal), found))
+            } else {
+                ReadStep::Retry
+            };
         }
     };
     let Some(epoch) = epoch else { return ReadStep::Answer(R::reply(Ok(result), found)) };
@@ -344,7 +369,7 @@ fn confirm_read<R: Read>(
             ReplyMetadata::default(),
         ));
     };
-    p.work.add_reply(R::returned_bytes(&result));
+    p.work.add_reply(examined, R::returned_bytes(&result));
     let about = |hint| reply_metadata(node, &shard, p, key, hint);
     if !p.core.leads() || p.core.epoch() != epoch {
         return ReadStep::Answer(R::reply(Err(Code::TableIsFollower.into()), about(true)));

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use stela_common::budget::Account;
 use stela_common::clock::Millis;
+use stela_common::log::Log;
 use stela_proto::tablet as pb;
 use stela_shard::replica::ReadPosition;
 use stela_types::code::Refusal;
@@ -12,7 +13,7 @@ use super::read::{self, Read, ReplyMetadata};
 use crate::node::Node;
 use crate::read_latency::ReadKind;
 use crate::replica::LocalReplica;
-use crate::store::values::CorruptValue;
+use crate::store::error::ReadFailure;
 
 /// A request for the read position. It may refer to a dropped table.
 struct ReadPositionRequest(pb::Target);
@@ -38,8 +39,8 @@ impl Read for ReadPositionRequest {
         Ok(p.visible_position())
     }
 
-    fn read(found: ReadPosition) -> Result<Self::Reply, CorruptValue> {
-        Ok(Ok(found))
+    fn read(found: ReadPosition, _: &Log) -> Result<(Self::Reply, usize), ReadFailure> {
+        Ok((Ok(found), 0))
     }
 
     fn reply(outcome: Result<Self::Reply, Refusal>, _: ReplyMetadata) -> Self::Reply {

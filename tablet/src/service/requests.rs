@@ -3,20 +3,23 @@
 
 use std::time::Instant;
 
+use bytes::Bytes;
+use stela_common::log::Log;
 use stela_proto::tablet::{self as pb, answer};
 use stela_query::RowFilter;
 use stela_types::code::Refusal;
 use stela_types::ids::Offset;
-use stela_types::wire::{self, Malformed};
+use stela_types::wire::Malformed;
 
 use super::read::{Read, ReplyMetadata, SessionRead, check_key, split_outcome};
 use crate::node::Node;
 use crate::read_latency::ReadKind;
 use crate::replica::LocalReplica;
-use crate::store::aggregate::{QueryPage, QueryRange};
-use crate::store::query::{CountFilter, FoundRows, Get, Match, Range, ScanRemainder};
-use crate::store::traverse::{FoundPage, PageRequest, PageRow};
-use crate::store::values::CorruptValue;
+use crate::store::aggregate::{QueryRange, QueryView};
+use crate::store::error::ReadFailure;
+use crate::store::query::{CountFilter, Get, Match, Range, ScanRemainder};
+use crate::store::traverse::{PageRequest, PageRow, PageView};
+use crate::store::view::KeyView;
 use crate::workers::with_pause;
 
 /// The maximum size of a scan reply. The client fetches the rest with further requests.
@@ -30,7 +33,7 @@ impl Read for pb::GetRequest {
     const KIND: ReadKind = ReadKind::Get;
     const REPLY_BYTES: usize = 1 << 20;
     type Reply = pb::GetReply;
-    type Found = FoundRows;
+    type Found = (KeyView, Get);
 
     fn target(&self) -> pb::Target {
         self.target.unwrap_or_default()
@@ -40,7 +43,7 @@ impl Read for pb::GetRequest {
         follower_bound(self.from, self.at_least, self.at_least_uncleans)
     }
 
-    fn find(&self, node: &Node, p: &LocalReplica) -> Result<FoundRows, Refusal> {
+    fn find(&self, node: &Node, p: &LocalReplica) -> Result<Self::Found, Refusal> {
         check_key(p, self.target(), self.index, &self.key)?;
         let kind = |kind, default| decode_time_match(kind).map(|kind| kind.unwrap_or(default));
         let get = Get {
@@ -49,16 +52,19 @@ impl Read for pb::GetRequest {
             oldest: self.et,
             oldest_kind: kind(self.et_type, Match::Ge)?,
         };
-        p.store.find(&node.log, self.index, &self.key, &get, node.time.now())
+        Ok((p.store.view_for_get(self.index, &self.key, &get, node.time.now())?, get))
     }
 
     fn returned_bytes(reply: &pb::GetReply) -> usize {
         reply.value.len()
     }
 
-    fn read(found: FoundRows) -> Result<pb::GetReply, CorruptValue> {
-        let (ts, value) = found.read()?.rows.pop().unwrap_or_default();
-        Ok(pb::GetReply { ts, value, ..Default::default() })
+    fn read((view, get): Self::Found, log: &Log) -> Result<(pb::GetReply, usize), ReadFailure> {
+        let mut reply = pb::GetReply::default();
+        view.find(log, &get)?.visit(|ts, value| {
+            (reply.ts, reply.value) = (ts, Bytes::copy_from_slice(value));
+        })?;
+        Ok((reply, 0))
     }
 
     fn reply(outcome: Result<pb::GetReply, Refusal>, metadata: ReplyMetadata) -> pb::GetReply {
@@ -97,8 +103,8 @@ impl From<EncodedScanReply> for pb::ScanReply {
 impl Read for pb::ScanRequest {
     const KIND: ReadKind = ReadKind::Scan;
     type Reply = EncodedScanReply;
-    /// The rows found, and an optional filter with the maximum number of matches (0 for no limit).
-    type Found = (FoundRows, Option<(RowFilter, u32)>);
+    /// The key's rows, the range, and an optional filter with the maximum number of matches (0 for no limit).
+    type Found = (KeyView, Range, Option<(RowFilter, u32)>);
 
     fn target(&self) -> pb::Target {
         self.target.unwrap_or_default()
@@ -112,8 +118,8 @@ impl Read for pb::ScanRequest {
         self.filter.is_some()
     }
 
-    fn max_rows(&self, p: &LocalReplica) -> Option<usize> {
-        p.store.rows_between(self.index, &self.key, 0, None)
+    fn extent(&self, p: &LocalReplica) -> Option<(KeyView, u64, Option<u64>)> {
+        Some((p.store.view_key(self.index, &self.key, 0).ok()?, 0, None))
     }
 
     fn find(&self, node: &Node, p: &LocalReplica) -> Result<Self::Found, Refusal> {
@@ -135,19 +141,20 @@ impl Read for pb::ScanRequest {
             range.limit = 0;
             range.at_least = if self.et == 0 && self.min_rows > 0 { u32::MAX } else { 0 };
         }
-        let found = p.store.find_range(&node.log, self.index, &self.key, range, node.time.now())?;
-        Ok((found, filter.map(|filter| (filter, self.limit))))
-    }
-
-    fn examined_rows((found, _): &Self::Found) -> usize {
-        found.len()
+        let view = p.store.view_key(self.index, &self.key, node.time.now())?;
+        Ok((view, range, filter.map(|filter| (filter, self.limit))))
     }
 
     fn returned_bytes(reply: &EncodedScanReply) -> usize {
         reply.rows.bytes()
     }
 
-    fn read((found, filter): Self::Found) -> Result<EncodedScanReply, CorruptValue> {
+    fn read(
+        (view, range, filter): Self::Found,
+        log: &Log,
+    ) -> Result<(EncodedScanReply, usize), ReadFailure> {
+        let found = view.find_range(log, range)?;
+        let examined = found.len();
         let (oldest_first, mut last_examined) = (found.oldest_first(), None::<pb::Examined>);
         let (mut rows, mut passed) = (pb::EncodedRows::default(), 0);
         let ScanRemainder { finished, left } = match filter {
@@ -168,7 +175,7 @@ impl Read for pb::ScanRequest {
         let left = u32::try_from(left).ok();
         let reply =
             pb::ScanReply { finished, left, oldest_first, last_examined, ..Default::default() };
-        Ok(EncodedScanReply { reply, rows })
+        Ok((EncodedScanReply { reply, rows }, examined))
     }
 
     fn reply(
@@ -192,7 +199,7 @@ impl Read for pb::CountRequest {
     const KIND: ReadKind = ReadKind::Count;
     const REPLY_BYTES: usize = 0;
     type Reply = pb::CountReply;
-    type Found = u64;
+    type Found = (KeyView, Option<CountFilter>);
 
     fn target(&self) -> pb::Target {
         self.target.unwrap_or_default()
@@ -202,7 +209,7 @@ impl Read for pb::CountRequest {
         follower_bound(self.from, self.at_least, self.at_least_uncleans)
     }
 
-    fn find(&self, node: &Node, p: &LocalReplica) -> Result<u64, Refusal> {
+    fn find(&self, node: &Node, p: &LocalReplica) -> Result<Self::Found, Refusal> {
         check_key(p, self.target(), self.index, &self.key)?;
         let kind = |kind, default| decode_time_match(kind).map(|kind| kind.unwrap_or(default));
         let filter = CountFilter {
@@ -215,12 +222,12 @@ impl Read for pb::CountRequest {
             oldest_kind: kind(self.et_type, Match::Gt)?,
             distinct: self.distinct,
         };
-        let filter = self.filter_expired.then_some(&filter);
-        p.store.count(self.index, &self.key, filter, node.time.now())
+        let view = p.store.view_key(self.index, &self.key, node.time.now())?;
+        Ok((view, self.filter_expired.then_some(filter)))
     }
 
-    fn read(count: u64) -> Result<pb::CountReply, CorruptValue> {
-        Ok(pb::CountReply { count, ..Default::default() })
+    fn read((view, filter): Self::Found, _: &Log) -> Result<(pb::CountReply, usize), ReadFailure> {
+        Ok((pb::CountReply { count: view.count(filter.as_ref())?, ..Default::default() }, 0))
     }
 
     fn reply(outcome: Result<pb::CountReply, Refusal>, metadata: ReplyMetadata) -> pb::CountReply {
@@ -238,7 +245,7 @@ impl SessionRead for pb::CountRequest {
 impl Read for pb::TraverseRequest {
     const KIND: ReadKind = ReadKind::Traverse;
     type Reply = pb::TraverseReply;
-    type Found = (FoundPage, Option<RowFilter>);
+    type Found = (PageView, Option<RowFilter>);
 
     fn target(&self) -> pb::Target {
         self.target.unwrap_or_default()
@@ -253,25 +260,29 @@ impl Read for pb::TraverseRequest {
             newest: self.newest,
         };
         let filter = p.store.filter(self.filter.as_deref())?;
-        Ok((p.store.find_page(&node.log, self.index, pages, node.time.now())?, filter))
+        Ok((p.store.view_page(self.index, pages, node.time.now())?, filter))
     }
 
     fn returned_bytes(reply: &pb::TraverseReply) -> usize {
         reply.rows.iter().map(|row| row.key.len() + row.value.len()).sum()
     }
 
-    fn read((found, filter): Self::Found) -> Result<pb::TraverseReply, CorruptValue> {
-        let mut page = found.read()?;
+    fn read(
+        (view, filter): Self::Found,
+        log: &Log,
+    ) -> Result<(pb::TraverseReply, usize), ReadFailure> {
+        let mut page = view.find(log)?.read()?;
         if let Some(filter) = filter {
             page.rows.retain(|row| filter.passes(&row.value));
         }
         let row = |PageRow { key, ts, value }| pb::TraverseRow { key, ts, value };
-        Ok(pb::TraverseReply {
+        let reply = pb::TraverseReply {
             rows: page.rows.into_iter().map(row).collect(),
             finished: page.next.is_none(),
             cursor: page.next.unwrap_or_default(),
             ..Default::default()
-        })
+        };
+        Ok((reply, 0))
     }
 
     fn reply(
@@ -299,7 +310,7 @@ impl Read for pb::AggregateRequest {
     const KIND: ReadKind = ReadKind::Aggregate;
     type Reply = pb::AggregateReply;
     /// The rows found, and whether to pause afterwards, so that a full-table query does not keep every core busy.
-    type Found = (QueryPage, bool);
+    type Found = (QueryView, bool);
 
     fn target(&self) -> pb::Target {
         self.target.unwrap_or_default()
@@ -313,8 +324,8 @@ impl Read for pb::AggregateRequest {
         true
     }
 
-    fn max_rows(&self, p: &LocalReplica) -> Option<usize> {
-        p.store.rows_between(self.index, self.key.as_deref()?, self.start, self.end)
+    fn extent(&self, p: &LocalReplica) -> Option<(KeyView, u64, Option<u64>)> {
+        Some((p.store.view_key(self.index, self.key.as_deref()?, 0).ok()?, self.start, self.end))
     }
 
     fn find(&self, node: &Node, p: &LocalReplica) -> Result<Self::Found, Refusal> {
@@ -330,20 +341,15 @@ impl Read for pb::AggregateRequest {
             concurrent_writes: node.recent_writes.are_expected(node.log.end(), Instant::now()),
             cursor: &self.cursor,
         };
-        let found =
-            p.store.find_query_page(&node.log, self.index, query, asked, node.time.now())?;
+        let found = p.store.view_query(self.index, query, asked, node.time.now())?;
         Ok((found, asked.concurrent_writes && asked.key.is_none()))
     }
 
-    fn examined_rows((found, _): &Self::Found) -> usize {
-        found.rows()
-    }
-
-    fn read((found, pauses): Self::Found) -> Result<pb::AggregateReply, CorruptValue> {
-        let refused =
-            |refusal| pb::AggregateReply { status: wire::refused(&refusal), ..Default::default() };
-        let answer = if pauses { with_pause(|| found.aggregate()) } else { found.aggregate() };
-        Ok(answer?.unwrap_or_else(refused))
+    fn read(
+        (view, pauses): Self::Found,
+        log: &Log,
+    ) -> Result<(pb::AggregateReply, usize), ReadFailure> {
+        if pauses { with_pause(|| view.aggregate(log)) } else { view.aggregate(log) }
     }
 
     fn reply(
@@ -352,8 +358,7 @@ impl Read for pb::AggregateRequest {
     ) -> pb::AggregateReply {
         let (reply, status) = split_outcome(outcome);
         pb::AggregateReply {
-            // Keep an error that the query raised for a row.
-            status: reply.status.or(status),
+            status,
             leader: metadata.leader,
             epoch: metadata.epoch.0,
             commit: metadata.commit.0,

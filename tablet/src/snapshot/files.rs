@@ -2,31 +2,68 @@
 //!
 //! ```text
 //! snapshots/<tid>_<pid>/<position>_<offset>.snap   made locally: active once renamed; the highest position wins
+//! snapshots/<tid>_<pid>/<position>_<offset>_<sequence>.snap   likewise, for a manifest
+//! snapshots/<tid>_<pid>/<id>.run                   a run: obsolete unless the active manifest lists it
+//! snapshots/<tid>_<pid>/<id>.merging               the output of a running merge: removed at the next start
 //! snapshots/<tid>_<pid>/<id>.installed             from a leader: activated by an `Installed` log record (R26)
 //! snapshots/<tid>_<pid>/*.tmp                      being written: removed at the next start
 //! ```
 //!
-//! A file gets its final name once it is durable, and is removed once its replacement has been verified and activated.
+//! A snapshot gets its final name once it is durable, and is removed once its replacement has been verified and activated.
 //! A crash in between leaves two snapshots, each of which is valid together with the subsequent log.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use stela_common::fs::{self, Disk, SyncReason};
-use stela_common::log::Position;
-use stela_types::ids::{Offset, PartitionKey};
+use stela_types::ids::PartitionKey;
 
-use super::Snapshot;
+use super::{Header, Snapshot};
 
 const LOCAL: &str = "snap";
 const INSTALLED: &str = "installed";
+const RUN: &str = "run";
+const MERGING: &str = "merging";
 
 /// Returns the path of a locally made snapshot.
 #[must_use]
-pub fn local(dir: &Path, replay_from: Position, offset: Offset) -> PathBuf {
-    dir.join(format!("{:020}_{offset}.{LOCAL}", replay_from.0))
+pub fn local(dir: &Path, header: &Header) -> PathBuf {
+    // A manifest must not replace its predecessor, which stays active if the manifest is abandoned.
+    let sequence = header.manifest.as_ref().map(|manifest| format!("_{:010}", manifest.sequence));
+    let (position, offset) = (header.replay_from.0, header.offset);
+    dir.join(format!("{position:020}_{offset}{}.{LOCAL}", sequence.unwrap_or_default()))
+}
+
+/// Returns the path of a run.
+#[must_use]
+pub fn run(dir: &Path, id: u64) -> PathBuf {
+    dir.join(format!("{id:016x}.{RUN}"))
+}
+
+/// Returns the path of a run in a directory that all partitions share, such as that of incoming files.
+#[must_use]
+pub fn run_of_partition(dir: &Path, key: PartitionKey, id: u64) -> PathBuf {
+    dir.join(format!("{key}_{id:016x}.{RUN}"))
+}
+
+/// Returns the path to which a merge writes its run.
+#[must_use]
+pub fn merge_output(dir: &Path, id: u64) -> PathBuf {
+    run(dir, id).with_extension(MERGING)
+}
+
+/// Returns whether the path names a run.
+#[must_use]
+pub fn is_run(path: &Path) -> bool {
+    path.extension().is_some_and(|extension| extension == RUN)
+}
+
+/// Returns whether the path names the output of a merge that has not finished.
+#[must_use]
+pub fn is_merge_output(path: &Path) -> bool {
+    path.extension().is_some_and(|extension| extension == MERGING)
 }
 
 /// The path of a leader's snapshot.
@@ -146,15 +183,17 @@ fn is_snapshot_file(path: &Path) -> bool {
     name.rsplit_once('.').is_some_and(|(_, extension)| [LOCAL, INSTALLED].contains(&extension))
 }
 
-/// Lists the finished and temporary snapshot files in a partition's directory, except `keep`.
+/// Lists the finished and temporary snapshot files in a partition's directory, and its runs. The files of `keep` are
+/// omitted.
 ///
 /// # Errors
 /// The directory cannot be read.
-pub fn list_except(dir: &Path, keep: Option<&Path>) -> io::Result<Vec<PathBuf>> {
-    if !fs::exists(dir) {
-        return Ok(Vec::new());
-    }
-    let mut paths = fs::read_dir(dir)?;
-    paths.retain(|path| is_snapshot_file(path) && Some(path.as_path()) != keep);
-    Ok(paths)
+pub fn list_except(
+    dir: &Path,
+    keep: Option<&Snapshot>,
+) -> io::Result<(Vec<PathBuf>, Vec<PathBuf>)> {
+    let mut paths = if fs::exists(dir) { fs::read_dir(dir)? } else { Vec::new() };
+    let kept: BTreeSet<&Path> = keep.iter().flat_map(|s| s.files()).map(|f| f.path()).collect();
+    paths.retain(|path| (is_snapshot_file(path) || is_run(path)) && !kept.contains(path.as_path()));
+    Ok(paths.into_iter().partition(|path| !is_run(path)))
 }

@@ -6,6 +6,7 @@ use stela_replica::epochs::Epochs;
 use stela_types::ids::{Epoch, Offset, PartitionKey};
 
 use super::keys::Section;
+use super::manifest::Manifest;
 use crate::checksummed_file::PREAMBLE_BYTES;
 use stela_shard::dedup::DedupSnapshot;
 
@@ -43,11 +44,23 @@ pub struct Header {
     pub values_end: u64,
     /// The location of each index, in the table's order.
     pub indexes: Vec<Section>,
+    /// The runs of a manifest, which has no `indexes`. Its body ends at `values_end`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub manifest: Option<Manifest>,
 }
 
 impl Header {
+    /// Returns the number of indexes that the table had.
+    #[must_use]
+    pub fn index_count(&self) -> usize {
+        self.manifest.as_ref().map_or(self.indexes.len(), |manifest| manifest.indexes.len())
+    }
+
     /// Checks that the header is consistent and matches the file's layout.
-    pub(super) fn check(&self, header_at: u64) -> Result<(), &'static str> {
+    pub(super) fn check(&self, header_at: u64, is_manifest: bool) -> Result<(), &'static str> {
+        if self.manifest.is_some() != is_manifest || (is_manifest && !self.indexes.is_empty()) {
+            return Err("it does not match the format version");
+        }
         let mut end = self.values_end;
         if end < PREAMBLE_BYTES as u64 {
             return Err("the values end before they begin");

@@ -1,173 +1,131 @@
-//! Snapshots: the live rows of one partition up to an offset, in one file that is used only if it is intact.
+//! Snapshots: the state of one partition up to an offset, which makes the earlier log unnecessary.
 //!
-//! A snapshot is a [`checksummed_file`] with this body:
+//! A snapshot file is a [`checksummed_file`](crate::checksummed_file) whose header is a [`Header`]. From format level 4
+//! it is a [`manifest`] (version 3), and the rows are in [runs](RunFile) that successive manifests share. Below that
+//! level it is a *full snapshot*, which contains all rows:
 //!
 //! ```text
 //! values    each: length u32, crc32c u32 of the value, value; addressed by the offset of the length
 //! indexes   see keys
 //! ```
 //!
-//! Its header is a [`Header`]. In version 1, values have no checksum of their own and keys are sorted bytewise. Since
-//! version 2, keys are in the order of the in-memory [index](crate::store::index::Index), in which they are also
-//! loaded. **Invariants**
-//! * A value is stored once, no matter how many keys refer to it; loading an index reads no value.
-//! * [`Snapshot::open`] verifies every checksum, so later reads need no further checks. No input makes it panic.
-//! * Before anything relies on a file, it is written under a temporary name, synced, read back from disk and renamed,
-//!   and the directory is synced (R28).
+//! In version 1, values have no checksum of their own and keys are sorted bytewise. In version 2, keys are in the order
+//! of the in-memory [index](crate::store::index::Index), into which they are loaded. A value is stored once, no matter
+//! how many keys refer to it.
+//!
+//! **Invariants**
+//! * [`Snapshot::open`] verifies every checksum of the snapshot file, and the footer of each run. No input makes it
+//!   panic.
+//! * Before anything relies on a snapshot, its runs are durable. It is written under a temporary name, synced, read back
+//!   from disk and renamed, and the directory is synced (R28).
 //! * A snapshot records the log position from which its partition is replayed. Earlier records of the partition are
 //!   obsolete (R26).
 //!
-//! [`header`] describes a snapshot, [`keys`] encodes its indexes, [`write`](mod@write) writes one, and [`files`] names
-//! the files.
+//! [`header`] describes a snapshot, and [`files`] names the files. [`keys`] encodes the indexes of a full snapshot, and
+//! [`write`](mod@write) writes one.
 
 pub mod files;
 pub mod header;
+mod index_runs;
 pub mod keys;
+pub mod manifest;
+mod mapped_file;
+mod run_file;
 pub mod write;
 
 use std::io;
-use std::ops::Range;
+use std::ops::Deref;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use stela_common::fs::Disk;
-use stela_common::log::Map;
 
-pub use header::Header;
-use keys::Keys;
+pub use self::header::Header;
+pub use self::index_runs::{IndexRuns, Layer};
+use self::keys::Keys;
+use self::mapped_file::FileKind;
+pub use self::mapped_file::{CHUNKS_PER_READ, MappedFile};
+pub use self::run_file::{RunFile, RunSink};
+use crate::checksummed_file::{PREAMBLE_BYTES, VerifiedFile};
 
-use crate::checksummed_file::{
-    self, CHECKSUM_CHUNK_BYTES, FileCorruption, PREAMBLE_BYTES, VerifiedFile,
-};
-
-const MAGIC: [u8; 8] = *b"STELASNP";
-/// The format that this version writes, and the newest that it reads.
-const FORMAT: u32 = 2;
+const KIND: FileKind =
+    FileKind { magic: *b"STELASNP", version: MANIFEST, problem: "is not a whole snapshot" };
 /// The first format: values without checksums of their own, keys in the order of their bytes.
 pub const PLAIN: u32 = 1;
-/// The number of checksum chunks that are read from disk at a time (1 MiB).
-pub const CHUNKS_PER_READ: usize = (1 << 20) / CHECKSUM_CHUNK_BYTES;
+/// The format of full snapshots with a checksum for each value.
+const SUMMED: u32 = 2;
+/// The format of manifests.
+const MANIFEST: u32 = 3;
 
-/// An open snapshot: mapped, with every checksum verified.
-pub struct Snapshot {
-    path: PathBuf,
-    map: Map,
+/// A verified snapshot file, whose runs have not been opened.
+pub struct SnapshotFile {
+    file: Arc<MappedFile>,
     header: Header,
     format: u32,
 }
 
-impl Snapshot {
+impl Deref for SnapshotFile {
+    type Target = MappedFile;
+
+    fn deref(&self) -> &MappedFile {
+        &self.file
+    }
+}
+
+impl SnapshotFile {
     /// Maps a file and verifies every checksum of it.
     ///
     /// # Errors
     /// Fails on an I/O error or if the file is corrupt. The message names the file and the position.
     pub fn open(disk: &Disk, path: &Path) -> io::Result<Self> {
-        let named = |e: io::Error| io::Error::new(e.kind(), format!("{}: {e}", path.display()));
-        let map = disk.open(path).and_then(|file| Map::new(&file)).map_err(named)?;
-        map.sequential(true);
-        let (header, format) =
-            check(map.all()).map_err(|corruption| invalid(path, &corruption.into_message(&map)))?;
-        map.sequential(false);
-        Ok(Self { path: path.to_owned(), map, header, format })
+        let file = MappedFile::open(disk, path, &KIND)?;
+        let VerifiedFile { version: format, header, header_at } = file.check()?;
+        let invalid_header = |e: &dyn std::fmt::Display| {
+            file.invalid(&format!("the header at byte {header_at}: {e}"))
+        };
+        let header: Header = serde_json::from_slice(header).map_err(|e| invalid_header(&e))?;
+        header.check(header_at as u64, format == MANIFEST).map_err(|e| invalid_header(&e))?;
+        Ok(Self { file: Arc::new(file), header, format })
     }
 
-    /// Verifies every checksum again. Call this before copying data, which may have been corrupted since the file was
-    /// opened.
-    ///
-    /// # Errors
-    /// Returns `InvalidData` with the file name and the position of the corruption.
-    pub fn verify(&self) -> io::Result<()> {
-        self.map.sequential(true);
-        let checked = check(self.map.all());
-        self.map.sequential(false);
-        checked.map(drop).map_err(|corruption| self.invalid(&corruption.into_message(&self.map)))
-    }
-
-    /// Returns the number of checksummed chunks.
-    #[must_use]
-    pub fn chunks(&self) -> usize {
-        checksummed_file::chunks(self.map.all())
-    }
-
-    /// Verifies a range of chunks by reading from disk instead of the page cache.
-    ///
-    /// # Errors
-    /// Returns `InvalidData` if the file is corrupt, and `NotFound` if it is gone. The message names the file.
-    pub fn verify_on_disk(&self, disk: &Disk, chunks: Range<usize>) -> io::Result<()> {
-        let verified = disk
-            .open(&self.path)
-            .and_then(|file| checksummed_file::verify_on_disk(&file, self.map.all(), chunks));
-        verified.map_err(|e| io::Error::new(e.kind(), format!("{}: {e}", self.path.display())))
-    }
-
-    /// Verifies a range of chunks and returns their bytes. If the range includes the last chunk, the checksums and
-    /// footer are returned too.
-    ///
-    /// # Errors
-    /// Returns `InvalidData` with the file name and the position of the corruption.
-    pub fn verified(&self, chunks: Range<usize>) -> io::Result<&[u8]> {
-        self.map.read_ahead(chunks.start * CHECKSUM_CHUNK_BYTES..chunks.end * CHECKSUM_CHUNK_BYTES);
-        checksummed_file::verified(self.map.all(), chunks)
-            .map_err(|corruption| self.invalid(&corruption.into_message(&self.map)))
-    }
-
-    /// Returns the file offset at which the values and indexes end and the header starts.
-    #[must_use]
-    pub fn body_end(&self) -> u64 {
-        self.header.indexes.last().map_or(self.header.values_end, |section| section.to)
-    }
-
-    /// Verifies the entire file by reading it from disk.
-    ///
-    /// # Errors
-    /// See [`verify_on_disk`](Self::verify_on_disk).
-    pub fn read_back(&self, disk: &Disk) -> io::Result<()> {
-        let chunks = self.chunks();
-        let mut steps = (0..chunks).step_by(CHUNKS_PER_READ);
-        steps.try_for_each(|from| {
-            self.verify_on_disk(disk, from..chunks.min(from + CHUNKS_PER_READ))
-        })
-    }
-
-    /// The header.
+    /// Returns the header.
     #[must_use]
     pub fn header(&self) -> &Header {
         &self.header
     }
 
-    /// Returns the map of the file.
-    #[must_use]
-    pub fn map(&self) -> &Map {
-        &self.map
-    }
-
-    /// The path.
-    #[must_use]
-    pub fn path(&self) -> &Path {
-        &self.path
-    }
-
-    /// Updates the path after the file has been renamed.
-    pub(crate) fn set_path(&mut self, path: PathBuf) {
-        self.path = path;
-    }
-
-    /// The length of the file in bytes.
-    #[must_use]
-    pub fn bytes(&self) -> u64 {
-        self.map.len() as u64
-    }
-
-    /// Returns the format version, 1 or 2.
+    /// Returns the format version.
     #[must_use]
     pub fn format(&self) -> u32 {
         self.format
     }
 
-    /// Returns the value section from file offset `place` onwards.
+    /// Returns whether the file is a manifest, as opposed to a full snapshot.
+    #[must_use]
+    pub fn is_manifest(&self) -> bool {
+        self.header.manifest.is_some()
+    }
+
+    /// Returns the file offset at which the body ends and the header starts.
+    #[must_use]
+    pub fn body_end(&self) -> u64 {
+        self.header.indexes.last().map_or(self.header.values_end, |section| section.to)
+    }
+
+    /// Updates the path after the file has been renamed.
+    pub(crate) fn set_path(&mut self, path: PathBuf) {
+        // Only a `Snapshot` hands out references to the file.
+        if let Some(file) = Arc::get_mut(&mut self.file) {
+            file.path = path;
+        }
+    }
+
+    /// Returns the value section from the file offset `position` onwards.
     #[must_use]
     pub fn values_from(&self, position: u64) -> Option<&[u8]> {
         let at = usize::try_from(position).ok()?;
-        let values = self.map.get(PREAMBLE_BYTES..usize::try_from(self.header.values_end).ok()?)?;
+        let values =
+            self.map().get(PREAMBLE_BYTES..usize::try_from(self.header.values_end).ok()?)?;
         values.get(at.checked_sub(PREAMBLE_BYTES)?..)
     }
 
@@ -181,43 +139,81 @@ impl Snapshot {
     #[must_use]
     pub fn is_unreadable(&self, position: u64, len: usize) -> bool {
         // The offset came from the mapping, so the cast cannot truncate.
-        self.map.is_unreadable(position as usize..(position as usize).saturating_add(len))
+        self.map().is_unreadable(position as usize..(position as usize).saturating_add(len))
     }
 
-    /// The keys of an index with their rows; empty if the snapshot does not have the index.
+    /// Returns the keys of an index of a full snapshot with their rows, or nothing if it does not have the index.
     #[must_use]
     pub fn keys(&self, index: usize) -> Keys<'_> {
         let section = self.header.indexes.get(index);
-        Keys::new(section.and_then(|s| self.map.get(s.range())).unwrap_or_default())
+        Keys::new(section.and_then(|s| self.map().get(s.range())).unwrap_or_default())
+    }
+}
+
+/// An open snapshot with its runs.
+pub struct Snapshot {
+    file: SnapshotFile,
+    runs: Vec<IndexRuns>,
+}
+
+impl Deref for Snapshot {
+    type Target = SnapshotFile;
+
+    fn deref(&self) -> &SnapshotFile {
+        &self.file
+    }
+}
+
+impl Snapshot {
+    /// Opens a snapshot, whose runs are in the same directory.
+    ///
+    /// # Errors
+    /// Fails on an I/O error or if a file is corrupt. The message names the file and the position.
+    pub fn open(disk: &Disk, path: &Path) -> io::Result<Self> {
+        let (file, dir) = (SnapshotFile::open(disk, path)?, path.parent().unwrap_or(path));
+        let runs = file.open_runs(disk, |id| files::run(dir, id))?;
+        Ok(Self { file, runs })
     }
 
-    /// Builds an error that describes why this file is invalid.
-    pub(crate) fn invalid(&self, what: &str) -> io::Error {
-        invalid(&self.path, what)
+    /// Combines a snapshot file with the runs that it lists.
+    #[must_use]
+    pub fn new(file: SnapshotFile, runs: Vec<IndexRuns>) -> Self {
+        Self { file, runs }
+    }
+
+    /// Returns the runs of each index, which is nothing for a full snapshot.
+    #[must_use]
+    pub fn runs(&self) -> &[IndexRuns] {
+        &self.runs
+    }
+
+    /// Iterates over the runs of all indexes.
+    pub fn run_files(&self) -> impl Iterator<Item = &Arc<RunFile>> {
+        self.runs.iter().flat_map(IndexRuns::layers).map(|layer| &layer.file)
+    }
+
+    /// Returns the snapshot file.
+    #[must_use]
+    pub fn file(&self) -> &Arc<MappedFile> {
+        &self.file.file
+    }
+
+    /// Iterates over the runs' files and the snapshot file.
+    pub fn files(&self) -> impl Iterator<Item = &Arc<MappedFile>> {
+        self.run_files().map(|run| run.file()).chain([self.file()])
+    }
+
+    /// Returns the total length of all [files](Self::files).
+    #[must_use]
+    pub fn total_bytes(&self) -> u64 {
+        self.files().map(|file| file.bytes()).sum()
     }
 }
 
 impl std::fmt::Debug for Snapshot {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Snapshot({}, up to {})", self.path.display(), self.header.offset)
+        write!(f, "Snapshot({}, up to {})", self.path().display(), self.header.offset)
     }
-}
-
-fn invalid(path: &Path, what: &str) -> io::Error {
-    io::Error::new(
-        io::ErrorKind::InvalidData,
-        format!("{} is not a whole snapshot: {what}", path.display()),
-    )
-}
-
-/// Verifies an entire file, and returns its header and format version.
-fn check(file: &[u8]) -> Result<(Header, u32), FileCorruption> {
-    let VerifiedFile { version, header, header_at } = checksummed_file::check(file, MAGIC, FORMAT)?;
-    let invalid_header =
-        |e: &dyn std::fmt::Display| FileCorruption(format!("the header at byte {header_at}: {e}"));
-    let header: Header = serde_json::from_slice(header).map_err(|e| invalid_header(&e))?;
-    header.check(header_at as u64).map_err(|e| invalid_header(&e))?;
-    Ok((header, version))
 }
 
 #[cfg(test)]

@@ -184,18 +184,18 @@ proptest! {
 
 /// A file in which every checksum is valid.
 fn seal(body: &[u8], header: &Header) -> Vec<u8> {
-    seal_as(FORMAT, body, header)
+    seal_as(SUMMED, body, header)
 }
 
 fn seal_as(format: u32, body: &[u8], header: &Header) -> Vec<u8> {
-    let mut file = [&MAGIC[..], &format.to_le_bytes(), &[0; 4], body].concat();
+    let mut file = [&KIND.magic[..], &format.to_le_bytes(), &[0; 4], body].concat();
     let header_at = file.len() as u64;
     file.extend(serde_json::to_vec(header).unwrap());
     let sums_at = file.len() as u64;
     let sums: Vec<u8> =
         file.chunks(CHECKSUM_CHUNK_BYTES).flat_map(|c| crc32c::crc32c(c).to_le_bytes()).collect();
     let mut foot = [0; FILE_FOOTER_BYTES];
-    foot[..8].copy_from_slice(&MAGIC);
+    foot[..8].copy_from_slice(&KIND.magic);
     foot[8..12].copy_from_slice(&format.to_le_bytes());
     foot[16..24].copy_from_slice(&header_at.to_le_bytes());
     foot[24..32].copy_from_slice(&sums_at.to_le_bytes());
@@ -248,10 +248,11 @@ fn a_header_that_contradicts_itself_is_refused() {
 #[test]
 fn newer_format_is_reported() {
     let (_dir, path) = path();
-    let file = seal_as(FORMAT + 1, &[], &Header { values_end: PREAMBLE_BYTES as u64, ..header() });
+    let file =
+        seal_as(MANIFEST + 1, &[], &Header { values_end: PREAMBLE_BYTES as u64, ..header() });
     let text = open_error(&path, &file);
     assert!(
-        text.ends_with(&format!("it has format {}, newer than {FORMAT}", FORMAT + 1)),
+        text.ends_with(&format!("it has format {}, newer than {MANIFEST}", MANIFEST + 1)),
         "{text}"
     );
 }
@@ -303,7 +304,7 @@ fn newest_intact_snapshot_is_chosen() {
     let disk = Disk::real();
     stela_common::fs::create_dir_all(&disk, &of).unwrap();
     let made = SnapshotContent { values: vec![vec![1]], indexes: vec![] };
-    let local = |at| files::local(&of, Position(at), Offset(9));
+    let local = |at| files::local(&of, &Header { replay_from: Position(at), ..header() });
     for at in [7, 1 << 30, 1 << 50] {
         write(&made, &local(at));
     }
@@ -330,7 +331,9 @@ fn newest_intact_snapshot_is_chosen() {
     assert_eq!(found.local.as_ref().unwrap().path(), local(1 << 30));
     assert!(found.local_error.unwrap().contains("is not a whole snapshot"));
     // Files with other names are ignored.
-    let others = files::list_except(&of, Some(&local(7))).unwrap();
+    let kept = Snapshot::open(&disk, &local(7)).unwrap();
+    let (others, runs) = files::list_except(&of, Some(&kept)).unwrap();
+    assert!(runs.is_empty());
     assert!(
         others.len() == 5 && !others.contains(&local(7)) && !others.contains(&of.join("other"))
     );

@@ -1,4 +1,4 @@
-//! Writes a snapshot file sequentially.
+//! Writes a full snapshot sequentially, and copies any snapshot file.
 
 use std::io::{self, Read};
 use std::path::Path;
@@ -7,7 +7,7 @@ use stela_common::fs::Disk;
 
 use super::header::Header;
 use super::keys::{RowPointer, Section};
-use super::{FORMAT, MAGIC, PLAIN};
+use super::{KIND, PLAIN, SUMMED};
 use crate::checksummed_file::{self, PREAMBLE_BYTES};
 use crate::config::Format;
 
@@ -29,10 +29,10 @@ pub fn copy(
     let mut head = [0; PREAMBLE_BYTES];
     from.read_exact(&mut head)?;
     let version = head[8..12].try_into().map(u32::from_le_bytes).unwrap_or_default();
-    if head[..8] != MAGIC || !(PLAIN..=FORMAT).contains(&version) {
+    if head[..8] != KIND.magic || !(PLAIN..=KIND.version).contains(&version) {
         return Err(foreign("the data is not a snapshot in a format that this version supports"));
     }
-    let mut file = checksummed_file::Writer::create(disk, path, MAGIC, version)?;
+    let mut file = checksummed_file::Writer::create(disk, path, KIND.magic, version)?;
     let mut left =
         body.checked_sub(PREAMBLE_BYTES as u64).ok_or_else(|| foreign("it has no body"))?;
     let mut block = vec![0; COPY_BLOCK_BYTES];
@@ -65,9 +65,9 @@ impl Writer {
     pub fn create(disk: &Disk, path: &Path, format: Format) -> io::Result<Self> {
         let number = match format {
             Format::Plain => PLAIN,
-            Format::Summed => FORMAT,
+            Format::Summed => SUMMED,
         };
-        let file = checksummed_file::Writer::create(disk, path, MAGIC, number)?;
+        let file = checksummed_file::Writer::create(disk, path, KIND.magic, number)?;
         Ok(Self { format, file, values_end: None, indexes: Vec::new() })
     }
 

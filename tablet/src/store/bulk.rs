@@ -7,13 +7,16 @@
 //! read.
 
 use stela_common::log::{Log, Position, RECORD_HEADER};
+use stela_runs::DiskAccess;
+use stela_shard::replica::{Applied, ApplyError};
 
+use super::Store;
+use super::apply::Step;
 use super::entry::{Content, Entry, PutCondition};
 use super::index::{Index, PendingRow};
 use super::list::RowPointer;
 use super::size::row_bytes;
 use super::values::NO_CHECKSUM;
-use super::{Applied, ApplyError, Store};
 
 /// The number of rows per batch, chosen so that a batch fits into the CPU cache.
 const BATCH_ROWS: usize = 1 << 15;
@@ -30,7 +33,7 @@ pub struct InsertBatch {
 
 impl Store {
     /// Applies an entry whose indexes the store [knows](Self::knows_indexes_of), and whose record is at `at` in the log. Its rows
-    /// may only reach the indexes with the next [`flush_batch`](Self::flush_batch).
+    /// may only reach the indexes with the next [`flush_batch`](Self::flush_batch). The result is never partial.
     ///
     /// # Errors
     /// Fails for the same reasons as [`apply`](Self::apply).
@@ -40,7 +43,7 @@ impl Store {
         bulk: &mut InsertBatch,
         at: Position,
         entry: &Entry<'_>,
-    ) -> Result<(), ApplyError> {
+    ) -> Result<Applied, ApplyError> {
         match entry.content() {
             Content::Rows(rows)
                 if rows.when() == PutCondition::Always && rows.terms().is_none() =>
@@ -64,12 +67,17 @@ impl Store {
                 if bulk.count >= BATCH_ROWS {
                     self.flush_batch(bulk);
                 }
-                Ok(())
+                Ok(Applied::Done)
             }
             _ => {
                 self.flush_batch(bulk);
-                while self.apply_entry(log, at, entry)? == Applied::Partly {}
-                Ok(())
+                let step = Step { log, access: DiskAccess::Wait };
+                loop {
+                    match self.apply_entry(step, at, entry)? {
+                        Applied::Partly => {}
+                        applied => return Ok(applied),
+                    }
+                }
             }
         }
     }

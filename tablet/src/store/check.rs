@@ -5,11 +5,13 @@ use std::borrow::Cow;
 use bytes::Bytes;
 use stela_proto::tablet as pb;
 use stela_types::code::{Code, Refusal};
+use stela_types::level::Level;
 use stela_types::row::{self, Value};
 use stela_types::schema::{Index, Table, limits};
 use stela_types::wire::Malformed;
 
 use super::entry::{Expected, PutCondition, RowSelector, Writer, hash};
+use super::{LOGGED_EXPIRY_LEVEL, RUNS_LEVEL};
 use crate::config::Format;
 
 /// Validates and encodes a put that is admitted at the wall-clock time `now` (ms).
@@ -119,8 +121,8 @@ pub fn put(
     Ok(writer.finish())
 }
 
-/// Validates and encodes a deletion that is admitted at the wall-clock time `now` (ms). With `ttls`, the entry records
-/// the TTL of every affected index, which the first release cannot read.
+/// Validates and encodes a deletion that is admitted at the wall-clock time `now` (ms). From format level 2, the entry
+/// records the TTL of every affected index.
 ///
 /// # Errors
 /// Fails if the request is invalid.
@@ -129,7 +131,7 @@ pub fn delete(
     request: &pb::DeleteRequest,
     format: Format,
     now: u64,
-    ttls: bool,
+    level: Level,
 ) -> Result<Bytes, Refusal> {
     check_id(request.session, request.seq, request.once)?;
     let keys = request.dimensions.iter().map(|d| d.key.len() + ITEM_OVERHEAD_BYTES);
@@ -151,6 +153,9 @@ pub fn delete(
     let (session, seq) = (request.session, request.seq);
     let everywhere = !request.only_there && request.rows.is_empty();
     let mut writer = match format {
+        Format::Summed if everywhere && level >= RUNS_LEVEL => {
+            Writer::delete_by_value(session, seq, now)
+        }
         Format::Summed => Writer::delete(session, seq, now, everywhere),
         Format::Plain if times.is_none() && request.rows.is_empty() => {
             Writer::plain_delete(session, seq)
@@ -201,7 +206,8 @@ pub fn delete(
             return Err(Refusal::new(Code::TsNotFound, Code::TsNotFound.text()));
         }
     }
-    if ttls && everywhere && format == Format::Summed && table.has_schema() {
+    if level >= LOGGED_EXPIRY_LEVEL && everywhere && format == Format::Summed && table.has_schema()
+    {
         for (at, definition) in (0..).zip(&table.indexes) {
             writer.deletion(at, RowSelector::Nothing, &definition.retention());
         }
@@ -444,7 +450,7 @@ mod tests {
         let dimensions = vec![dimension(1, b"b")];
         let gone = pb::DeleteRequest { dimensions, ..Default::default() };
         assert_eq!(
-            delete(&table, &gone, Format::Summed, 0, true).unwrap_err().code,
+            delete(&table, &gone, Format::Summed, 0, Level::KNOWN).unwrap_err().code,
             Code::IndexNotFound
         );
     }

@@ -6,89 +6,76 @@ use stela_common::log::{Log, Position, RECORD_HEADER};
 use stela_types::time_unit::Retention;
 
 use super::Store;
+use super::apply::Step;
 use super::entry::{self, Dimension, Expected, Row, Rows};
+use super::error::ReadError;
+use super::index::Key;
+use super::key_rows::KeyRows;
 use super::list::{List, RowPointer};
-use super::values::{CorruptValue, IN_SNAPSHOT};
+use super::values::IN_SNAPSHOT;
+use super::view::KeyView;
 
 impl Store {
     /// Returns whether the newest row of a put's first key is the expected one at the wall-clock time `now`.
-    ///
-    /// # Errors
-    /// Fails if the value of that row cannot be read.
     pub(super) fn newest_row_matches(
         &mut self,
-        log: &Log,
+        step: Step<'_>,
         mut rows: Rows<'_>,
         expected: &Expected,
         now: u64,
-    ) -> Result<bool, CorruptValue> {
+    ) -> Result<bool, ReadError> {
         let Some(row) = rows.next() else { return Ok(true) };
         let Some(first) = row.dimensions.clone().next() else { return Ok(true) };
-        let has_live_rows =
-            self.expire_key(first.index, first.key, &row.ttl.unwrap_or_default(), now);
-        let newest = self.indexes[first.index].get(first.key).filter(|_| has_live_rows);
-        match (newest.map(List::newest), expected) {
+        self.expire_key(step, first.index, first.key, &row.ttl.unwrap_or_default(), now)?;
+        let mut rows = self.key_rows(step, first.index, first.key);
+        match (rows.next_row()?, expected) {
             (None, Expected::Nothing) => Ok(true),
             (Some(newest), Expected::Row { ts, hash }) if newest.ts == *ts => {
-                self.with_value(log, newest, |value| entry::hash(value) == *hash)
+                let is_expected = |value: &[u8]| entry::hash(value) == *hash;
+                Ok(!self.filter_by_value(step, &mut rows, &[newest], is_expected)?.is_empty())
             }
             _ => Ok(false),
         }
     }
 
     /// Returns whether the row exists and has not expired at the wall-clock time `now`.
-    ///
-    /// # Errors
-    /// Fails if a value that must be compared cannot be read.
     pub(super) fn contains_live_row(
         &mut self,
-        log: &Log,
+        step: Step<'_>,
         dimension: &Dimension<'_>,
         value: &[u8],
         ttl: &Retention,
         now: u64,
-    ) -> Result<bool, CorruptValue> {
-        Ok(self.expire_key(dimension.index, dimension.key, ttl, now)
-            && self.contains_row(log, dimension, value)?)
+    ) -> Result<bool, ReadError> {
+        self.expire_key(step, dimension.index, dimension.key, ttl, now)?;
+        self.contains_row(step, dimension, value)
     }
 
     /// Returns whether a row with this key, timestamp and value is stored, even if it has expired.
-    ///
-    /// # Errors
-    /// Fails if a value that must be compared cannot be read.
     pub(super) fn contains_row(
         &self,
-        log: &Log,
+        step: Step<'_>,
         dimension: &Dimension<'_>,
         value: &[u8],
-    ) -> Result<bool, CorruptValue> {
-        for point in self.rows_at(dimension) {
-            if self.with_value(log, point, |stored| stored == value)? {
-                return Ok(true);
-            }
-        }
-        Ok(false)
+    ) -> Result<bool, ReadError> {
+        let mut rows = self.key_rows(step, dimension.index, dimension.key);
+        Ok(!self.copies_of(step, &mut rows, dimension.ts, value)?.is_empty())
     }
 
-    /// Returns whether a row of the log record at `record` was stored and has not been deleted since.
-    ///
-    /// # Errors
-    /// Fails if a value that must be compared cannot be read.
-    pub fn has_stored(
+    /// Returns the rows with this timestamp and value.
+    pub(super) fn copies_of(
         &self,
-        log: &Log,
-        record: Position,
-        dimension: &Dimension<'_>,
-        row: &Row<'_>,
-    ) -> Result<bool, CorruptValue> {
-        // A row in the snapshot has lost its log position, so compare its value instead.
-        let in_snapshot =
-            || self.rows_at(dimension).iter().any(|point| point.position & IN_SNAPSHOT != 0);
-        Ok(self.contains_row_of_record(record, dimension, row)
-            || (in_snapshot() && self.contains_row(log, dimension, row.value)?))
+        step: Step<'_>,
+        rows: &mut KeyRows<'_>,
+        ts: u64,
+        value: &[u8],
+    ) -> Result<Vec<RowPointer>, ReadError> {
+        let mut candidates = Vec::new();
+        rows.collect_at_time(ts, 0, usize::MAX, &mut candidates)?;
+        self.filter_by_value(step, rows, &candidates, |stored| stored == value)
     }
 
-    /// Returns whether an index entry still points to this row of the log record at `record`.
+    /// Returns whether the memtable still points to this row of the log record at `record`.
     #[must_use]
     pub fn contains_row_of_record(
         &self,
@@ -97,16 +84,43 @@ impl Store {
         row: &Row<'_>,
     ) -> bool {
         let position = record.0 + (RECORD_HEADER + row.value_offset) as u64;
-        self.rows_at(dimension).iter().any(|point| point.position == position)
+        self.memtable_rows_at(dimension).any(|point| point.position == position)
     }
 
-    /// Returns the rows with the key and timestamp of `dimension`.
-    pub(super) fn rows_at(&self, dimension: &Dimension<'_>) -> Vec<RowPointer> {
-        let index = self.indexes.get(dimension.index);
-        let Some(list) = index.and_then(|index| index.get(dimension.key)) else {
-            return Vec::new();
-        };
-        let first = list.newer_than(dimension.ts);
-        list.iter_from(first).take_while(|point| point.ts == dimension.ts).collect()
+    /// Captures the snapshot's rows with the key and timestamp of `dimension`, for [`KeyView::contains`].
+    #[must_use]
+    pub fn view_snapshot_rows(&self, dimension: &Dimension<'_>) -> Option<KeyView> {
+        let runs_exist = dimension.index < self.runs.len();
+        let index = runs_exist.then(|| self.view_with(dimension.index, Retention::default(), 0))?;
+        let in_snapshot =
+            self.memtable_rows_at(dimension).filter(|p| p.position & IN_SNAPSHOT != 0);
+        let memtable = List::ordered(in_snapshot.collect::<Vec<_>>().into_iter());
+        Some(KeyView { key: Key::from_slice(dimension.key), memtable, index })
+    }
+
+    fn memtable_rows_at(&self, dimension: &Dimension<'_>) -> impl Iterator<Item = RowPointer> {
+        let list = self.indexes.get(dimension.index).and_then(|index| index.get(dimension.key));
+        let ts = dimension.ts;
+        let from_ts = list.into_iter().flat_map(move |list| list.iter_from(list.newer_than(ts)));
+        from_ts.take_while(move |point| point.ts == ts)
+    }
+}
+
+impl KeyView {
+    /// Returns whether the view has a row with this timestamp and value.
+    ///
+    /// # Errors
+    /// Fails if a value that must be compared cannot be read.
+    pub fn contains(&self, log: &Log, ts: u64, value: &[u8]) -> Result<bool, ReadError> {
+        let mut points = Vec::new();
+        self.rows().collect_at_time(ts, 0, usize::MAX, &mut points)?;
+        let files = self.index.pin(log, &points);
+        let mut reader = files.reader();
+        for at in 0..points.len() {
+            if reader.with_value(&points[at..], |stored| stored == value)? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 }

@@ -1,60 +1,44 @@
 //! Applies deletions.
 //!
-//! A deletion selects rows by one index, and may also remove them from the other indexes. For that, each row is decoded
-//! to compute its other keys. Under these keys it is identified by its value position, or by its value hash if one of
-//! the two indexes was backfilled.
+//! A deletion selects rows by one index, and may also remove their [twins](super::twins) from the other indexes.
 //!
 //! **Invariants**
 //! * A deletion only matches rows that had not expired according to the time and TTL in its log entry, and it removes
 //!   expired rows first. Replicas therefore end up with the same rows whether or not they have swept before, and a row
 //!   beyond the row limit does not reappear when newer rows are deleted.
-//! * A row that is missing from an index is not an error: it has expired there, or is stored in another partition.
-//! * A large deletion is applied in steps. It is idempotent: restarting it on a partly processed replica gives the same
-//!   result.
+//! * A large deletion is applied in steps. A key loses its rows in one step, after their twins are gone.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::HashSet;
+use std::ops::Range;
 
-use bytes::Bytes;
-use stela_common::log::Log;
-use stela_types::row;
 use stela_types::time_unit::Retention;
 
+use super::Store;
+use super::apply::{EntryProgress, Step};
 use super::entry::{self, Delete, Deletes, RowSelector};
-use super::index::Index;
-use super::list::{List, RowPointer};
-use super::ttl;
-use super::values::{CorruptValue, ValueFiles};
-use super::{EntryProgress, Store};
+use super::error::ReadError;
+use super::index::{Index, start_hash};
+use super::key_rows::{KeyRows, KeyWalk};
+use super::twins::TwinRule;
+use crate::snapshot::IndexRuns;
 
-/// The number of rows that are looked up in the other indexes in one step.
-const LOOKUPS_PER_STEP: usize = 256;
-/// The number of keys that are processed in one step.
+/// The number of keys that are looked up in one step, without and with runs.
 const KEYS_PER_STEP: usize = 256;
+const KEYS_PER_STEP_WITH_RUNS: usize = 64;
 
-/// Identifies a row in another index.
-struct RowIdentity {
-    position: u64,
-    /// The row's timestamp in that index, if known.
-    ts: Option<u64>,
-    /// The hash of the row's value.
-    hash: u64,
-}
-
-/// Returns the range of list positions that a deletion selects.
-fn positions(list: &List, which: &RowSelector<'_>) -> std::ops::Range<usize> {
-    match which {
-        RowSelector::Key(_) => 0..list.len(),
-        RowSelector::Times { newest, oldest, .. } => {
-            let from = if *newest == u64::MAX { 0 } else { list.newer_than(*newest) };
-            from..oldest.map_or(list.len(), |oldest| list.newer_than(oldest))
+/// Returns the range of positions that a deletion selects.
+fn positions(rows: &mut KeyRows<'_>, which: &RowSelector<'_>) -> Result<Range<usize>, ReadError> {
+    Ok(match *which {
+        RowSelector::Key(_) | RowSelector::Row { ts: None, .. } => 0..rows.count()?,
+        RowSelector::Times { newest, oldest: Some(oldest), .. } => {
+            rows.newer_than(newest)?..rows.newer_than(oldest)?
         }
-        RowSelector::Row { ts: Some(ts), .. } => {
-            let older = ts.checked_sub(1).map_or(list.len(), |ts| list.newer_than(ts));
-            list.newer_than(*ts)..older
+        RowSelector::Times { newest, oldest: None, .. } => {
+            rows.newer_than(newest)?..rows.count()?
         }
-        RowSelector::Row { ts: None, .. } => 0..list.len(),
+        RowSelector::Row { ts: Some(ts), .. } => rows.newer_than(ts)?..rows.not_older_than(ts)?,
         RowSelector::Nothing => 0..0,
-    }
+    })
 }
 
 /// An index, a key and a timestamp, where `None` matches any timestamp.
@@ -70,251 +54,153 @@ fn single_row_target<'a>(delete: &Delete<'a>) -> Option<(RowTarget<'a>, u64)> {
 
 impl Store {
     /// Applies the next step of a deletion. Returns whether the deletion is complete.
-    ///
-    /// # Errors
-    /// Fails if a value that it depends on cannot be read.
     pub(super) fn delete_rows(
         &mut self,
-        log: &Log,
+        step: Step<'_>,
         deletes: Deletes<'_>,
-    ) -> Result<bool, CorruptValue> {
-        let (now, everywhere) = (deletes.now, deletes.everywhere);
+        progress: &mut EntryProgress,
+    ) -> Result<bool, ReadError> {
         // Entries of the first release do not record the TTLs of other indexes, so default to this replica's TTLs.
-        let mut other_ttls: Vec<Retention> =
-            self.table.indexes.iter().map(|index| index.retention()).collect();
+        let mut ttls: Vec<Retention> = self.table.indexes.iter().map(|i| i.retention()).collect();
         for delete in deletes.filter(|d| d.which == RowSelector::Nothing) {
-            other_ttls[delete.index] = delete.ttl;
+            ttls[delete.index] = delete.ttl;
         }
-        let other_ttls = everywhere.then_some(&other_ttls[..]);
-        let mut progress = std::mem::take(&mut self.progress);
-        let first = progress.items;
+        let (now, by_value) = (deletes.now, deletes.by_value || self.has_runs());
+        let twins = TwinRule { ttls: &ttls, now, by_value };
+        let twins = (deletes.everywhere && self.may_have_twins()).then_some(twins);
+        let last_item = progress.items + self.keys_per_step();
         let mut remaining =
-            deletes.filter(|d| d.which != RowSelector::Nothing).skip(first).peekable();
+            deletes.filter(|d| d.which != RowSelector::Nothing).skip(progress.items).peekable();
         while let Some(delete) = remaining.next() {
-            if let Some((position, hash)) =
-                single_row_target(&delete).filter(|_| progress.items - first < KEYS_PER_STEP)
-            {
-                // A key may have many rows with the same timestamp. Read them only once for consecutive deletions with
-                // the same target.
-                let mut hashes = HashSet::from([hash]);
-                let has_same_target = |next: &Delete<'_>| {
-                    single_row_target(next).is_some_and(|(at, _)| at == position)
-                };
-                while let Some(next) = remaining.next_if(has_same_target) {
-                    hashes.extend(single_row_target(&next).map(|(_, hash)| hash));
-                    progress.items += 1;
-                }
-                self.delete_by_value_hash(log, &delete, position.1, now, &hashes)?;
-                progress.items += 1;
-                continue;
-            }
-            let done = match delete.which.key() {
-                _ if progress.items - first >= KEYS_PER_STEP => false,
-                Some(key) => {
-                    self.delete_key(log, &delete, key, now, other_ttls, &mut progress.rows)?
-                }
-                None if delete.which == RowSelector::ALL && !everywhere => {
-                    self.indexes[delete.index] = Index::default();
-                    true
-                }
-                None => self.delete_keys(log, &delete, now, other_ttls, &mut progress)?,
-            };
-            if !done {
-                self.progress = progress;
+            if progress.items >= last_item {
                 return Ok(false);
             }
-            progress = EntryProgress { items: progress.items + 1, ..EntryProgress::default() };
+            if let Some((target, hash)) = single_row_target(&delete) {
+                // A key may have many rows with the same timestamp. Read them only once for consecutive deletions with
+                // the same target.
+                let (mut hashes, mut items) = (HashSet::from([hash]), 1);
+                let has_same_target =
+                    |next: &Delete<'_>| single_row_target(next).is_some_and(|(at, _)| at == target);
+                while let Some(next) = remaining.next_if(has_same_target) {
+                    hashes.extend(single_row_target(&next).map(|(_, hash)| hash));
+                    items += 1;
+                }
+                self.delete_by_value_hash(step, &delete, target.1, now, &hashes)?;
+                progress.items += items;
+                continue;
+            }
+            let is_done = match (delete.which.key(), twins) {
+                (Some(key), _) => self.delete_key(step, &delete, key, now, twins, progress)?,
+                (None, _) if delete.which == RowSelector::ALL && !deletes.everywhere => {
+                    self.indexes[delete.index] = Index::default();
+                    self.runs[delete.index] = IndexRuns::default();
+                    true
+                }
+                (None, Some(twins)) => {
+                    self.delete_keys_with_twins(step, &delete, twins, progress)?
+                }
+                (None, None) => {
+                    self.remove_from_keys(step, delete.index, 0..=u64::MAX, progress, |rows| {
+                        let live = rows.count_live(&delete.ttl, now)?;
+                        let selected = positions(rows, &delete.which)?;
+                        Ok([selected.start..selected.end.min(live), live..rows.count()?])
+                    })?
+                }
+            };
+            if !is_done {
+                return Ok(false);
+            }
+            progress.finish_item();
         }
         Ok(true)
     }
 
-    /// Deletes rows from the next batch of keys. Returns whether all keys are done.
-    fn delete_keys(
-        &mut self,
-        log: &Log,
-        delete: &Delete<'_>,
-        now: u64,
-        other_ttls: Option<&[Retention]>,
-        progress: &mut EntryProgress,
-    ) -> Result<bool, CorruptValue> {
-        let last = progress.key.as_deref();
-        let left = self.indexes[delete.index].iter_from(last.unwrap_or_default());
-        let left = left.map(|(key, _)| key).filter(|key| Some(*key) != last);
-        let keys: Vec<Vec<u8>> = left.take(KEYS_PER_STEP).map(<[u8]>::to_vec).collect();
-        let none_left = keys.len() < KEYS_PER_STEP;
-        for key in keys {
-            if !self.delete_key(log, delete, &key, now, other_ttls, &mut progress.rows)? {
-                return Ok(false);
-            }
-            (progress.key, progress.rows) = (Some(key), 0);
-        }
-        Ok(none_left)
+    fn keys_per_step(&self) -> usize {
+        if self.has_runs() { KEYS_PER_STEP_WITH_RUNS } else { KEYS_PER_STEP }
     }
 
-    /// Deletes the selected rows of a key. Returns `false` if another step is needed, in which case `done` counts the
-    /// rows already removed from the other indexes.
+    /// Deletes rows from the next batch of keys. Returns whether all keys are done.
+    fn delete_keys_with_twins(
+        &mut self,
+        step: Step<'_>,
+        delete: &Delete<'_>,
+        twins: TwinRule<'_>,
+        progress: &mut EntryProgress,
+    ) -> Result<bool, ReadError> {
+        let (last, mut keys) = (progress.key.as_deref().unwrap_or_default(), Vec::new());
+        let (memtable, runs) = (&self.indexes[delete.index], &self.runs[delete.index]);
+        let start = (start_hash(last), last);
+        let mut walk = KeyWalk::new(memtable.iter_from(last), runs.layers(), start, step.access)?;
+        while keys.len() < self.keys_per_step() && walk.advance()? {
+            let key = walk.rows().key();
+            keys.extend((Some(key) != progress.key.as_deref()).then(|| key.to_vec()));
+        }
+        drop(walk);
+        let is_last_batch = keys.len() < self.keys_per_step();
+        for key in keys {
+            if !self.delete_key(step, delete, &key, twins.now, Some(twins), progress)? {
+                return Ok(false);
+            }
+            progress.key = Some(key);
+        }
+        Ok(is_last_batch)
+    }
+
+    /// Deletes the selected rows of a key. Returns `false` if another step is needed.
     fn delete_key(
         &mut self,
-        log: &Log,
+        step: Step<'_>,
         delete: &Delete<'_>,
         key: &[u8],
         now: u64,
-        other_ttls: Option<&[Retention]>,
-        done: &mut usize,
-    ) -> Result<bool, CorruptValue> {
-        if !self.expire_key(delete.index, key, &delete.ttl, now) {
-            return Ok(true);
+        twins: Option<TwinRule<'_>>,
+        progress: &mut EntryProgress,
+    ) -> Result<bool, ReadError> {
+        self.expire_key(step, delete.index, key, &delete.ttl, now)?;
+        let mut rows = self.key_rows(step, delete.index, key);
+        let selected = positions(&mut rows, &delete.which)?;
+        if twins.is_some() {
+            self.collect_twins(
+                step,
+                delete.index,
+                &mut rows,
+                selected.clone(),
+                &mut progress.twins,
+            )?;
         }
-        let Some(list) = self.indexes[delete.index].get(key) else { return Ok(true) };
-        let range = positions(list, &delete.which);
-        if let Some(ttls) = other_ttls.filter(|_| self.table.has_schema() && self.indexes.len() > 1)
+        // Removing twins does not change this index, so the plan stays valid.
+        let is_collected = twins.is_none() || progress.twins.collected_rows() >= selected.len();
+        let removal = is_collected.then(|| rows.removal_of_ranges(&[selected])).transpose()?;
+        drop(rows);
+        if let Some(rule) = twins
+            && !self.remove_twins(step, delete.index, rule, &mut progress.twins)?
         {
-            let left = range.len().saturating_sub(*done);
-            let points = list.iter_from(range.start + *done).take(left.min(LOOKUPS_PER_STEP));
-            let points: Vec<RowPointer> = points.collect();
-            self.delete_from_other_indexes(log, delete.index, &points, ttls, now)?;
-            if points.len() < left {
-                *done += points.len();
-                return Ok(false);
-            }
+            return Ok(false);
         }
-        *done = 0;
-        self.indexes[delete.index].change(key, |list| list.remove(range));
+        let Some(removal) = removal else { return Ok(false) };
+        self.remove(delete.index, key, removal);
+        progress.twins = Default::default();
         Ok(true)
     }
 
     /// Deletes the rows of a key and timestamp whose values have one of these hashes.
     fn delete_by_value_hash(
         &mut self,
-        log: &Log,
+        step: Step<'_>,
         delete: &Delete<'_>,
         key: &[u8],
         now: u64,
         hashes: &HashSet<u64>,
-    ) -> Result<(), CorruptValue> {
-        if !self.expire_key(delete.index, key, &delete.ttl, now) {
-            return Ok(());
-        }
-        let Some(list) = self.indexes[delete.index].get(key) else { return Ok(()) };
-        let range = positions(list, &delete.which);
-        let points: Vec<RowPointer> = list.iter_from(range.start).take(range.len()).collect();
-        let mut gone = Vec::new();
-        for point in points {
-            if hashes.contains(&self.with_value(log, point, entry::hash)?) {
-                gone.push(point);
-            }
-        }
-        gone.into_iter().for_each(|point| remove_row(&mut self.indexes[delete.index], key, point));
+    ) -> Result<(), ReadError> {
+        self.expire_key(step, delete.index, key, &delete.ttl, now)?;
+        let mut rows = self.key_rows(step, delete.index, key);
+        let selected = positions(&mut rows, &delete.which)?;
+        let candidates = rows.rows_at(selected)?;
+        let is_named = |value: &[u8]| hashes.contains(&entry::hash(value));
+        let found = self.filter_by_value(step, &mut rows, &candidates, is_named)?;
+        let removal = rows.removal_of_rows(&found)?;
+        drop(rows);
+        self.remove(delete.index, key, removal);
         Ok(())
     }
-
-    /// Removes the rows of a key that have expired at the wall-clock time `now`. Returns whether any rows remain.
-    pub(super) fn expire_key(
-        &mut self,
-        index: usize,
-        key: &[u8],
-        ttl: &Retention,
-        now: u64,
-    ) -> bool {
-        let Some(list) = self.indexes[index].get(key) else { return false };
-        let live = ttl::count_live_rows(list, ttl, now);
-        if live < list.len() {
-            self.indexes[index].change(key, |list| live > 0 && list.keep(live) > 0);
-        }
-        live > 0
-    }
-
-    /// Removes rows from all indexes except `source_index`, including deleted indexes that still have rows.
-    pub(super) fn delete_from_other_indexes(
-        &mut self,
-        log: &Log,
-        source_index: usize,
-        points: &[RowPointer],
-        ttls: &[Retention],
-        now: u64,
-    ) -> Result<(), CorruptValue> {
-        let table = self.table.clone();
-        let others = (0..self.indexes.len()).filter(|at| *at != source_index);
-        let others: Vec<usize> = others.filter(|at| self.indexes[*at].rows() > 0).collect();
-        let mut identities: BTreeMap<(usize, Bytes), Vec<RowIdentity>> = BTreeMap::new();
-        let decode =
-            |value: &[u8]| Some((row::decode(&table.columns, value).ok()?, entry::hash(value)));
-        for point in points {
-            // A value that is not a row is in no other index.
-            let Some((values, hash)) = self.with_value(log, *point, decode)? else { continue };
-            for at in &others {
-                let index = &table.indexes[*at];
-                let ts =
-                    table.time_beside(index, &values, (&table.indexes[source_index], point.ts));
-                let twin = RowIdentity { position: point.position, ts, hash };
-                identities.entry((*at, table.key(index, &values))).or_default().push(twin);
-            }
-        }
-        for ((at, key), identities) in identities {
-            let index = &table.indexes[at];
-            if self.expire_key(at, &key, &ttls[at], now) {
-                let added = index.added.version.max(table.indexes[source_index].added.version) > 0;
-                let may_be_copied = added || !table.options.replace.is_nothing();
-                self.remove_identified_rows(log, at, &key, &identities, may_be_copied)?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Removes the identified rows from a key. With `may_be_copied`, rows are also matched by value hash, because a row
-    /// that was backfilled or that arrived in a later entry has its own copy of the value.
-    fn remove_identified_rows(
-        &mut self,
-        log: &Log,
-        at: usize,
-        key: &[u8],
-        identities: &[RowIdentity],
-        may_be_copied: bool,
-    ) -> Result<(), CorruptValue> {
-        let Some(list) = self.indexes[at].get(key) else { return Ok(()) };
-        let times: Option<BTreeSet<u64>> = identities.iter().map(|twin| twin.ts).collect();
-        let candidates: Vec<RowPointer> = match times {
-            Some(times) => {
-                let of = |ts| list.iter_from(list.newer_than(ts)).take_while(move |p| p.ts == ts);
-                times.into_iter().flat_map(of).collect()
-            }
-            None => list.iter_from(0).collect(),
-        };
-        let positions: HashSet<u64> = identities.iter().map(|twin| twin.position).collect();
-        let (mut gone, others): (Vec<_>, Vec<_>) =
-            candidates.into_iter().partition(|point| positions.contains(&point.position));
-        if may_be_copied && gone.len() < identities.len() {
-            let found: HashSet<u64> = gone.iter().map(|point| point.position).collect();
-            let missing = identities.iter().filter(|twin| !found.contains(&twin.position));
-            let alike: HashSet<(Option<u64>, u64)> = missing.map(|t| (t.ts, t.hash)).collect();
-            for point in others {
-                let hash = self.with_value(log, point, entry::hash)?;
-                if alike.contains(&(Some(point.ts), hash)) || alike.contains(&(None, hash)) {
-                    gone.push(point);
-                }
-            }
-        }
-        gone.into_iter().for_each(|point| remove_row(&mut self.indexes[at], key, point));
-        Ok(())
-    }
-
-    pub(super) fn with_value<R>(
-        &self,
-        log: &Log,
-        point: RowPointer,
-        see: impl FnOnce(&[u8]) -> R,
-    ) -> Result<R, CorruptValue> {
-        let values = ValueFiles::new(log, self.snapshot.as_ref(), std::iter::once(point.position));
-        values.with_value(point.position, see)
-    }
-}
-
-/// Removes one row from an index.
-pub(super) fn remove_row(index: &mut Index, key: &[u8], point: RowPointer) {
-    let newer = index.get(key).map(|list| list.newer_than(point.ts));
-    let Some(newer) = newer else { return };
-    index.change(key, |list| {
-        let at = list.iter_from(newer).take_while(|p| p.ts == point.ts).position(|p| p == point);
-        at.is_none_or(|at| list.remove(newer + at..newer + at + 1))
-    });
 }

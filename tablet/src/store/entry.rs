@@ -49,6 +49,9 @@ const PUT_AT: u8 = 8;
 const REPLACING: u8 = 9;
 const HEADER_BYTES: usize = 1 + 8 + 8 + 4;
 
+/// The value of `everywhere` in a deletion from format level 4.
+const EVERYWHERE_BY_VALUE: u8 = 2;
+
 const SELECT_KEY: u8 = 0;
 const SELECT_TIMES: u8 = 1;
 const SELECT_ALL_TIMES: u8 = 2;
@@ -129,6 +132,15 @@ impl Writer {
         let mut writer = Self::new(DELETE, session, seq, 0);
         writer.bytes.extend(now.to_le_bytes());
         writer.bytes.push(everywhere.into());
+        writer
+    }
+
+    /// Starts a deletion from all indexes that identifies rows [by value](Deletes::by_value).
+    #[must_use]
+    pub fn delete_by_value(session: u64, seq: u64, now: u64) -> Self {
+        let mut writer = Self::new(DELETE, session, seq, 0);
+        writer.bytes.extend(now.to_le_bytes());
+        writer.bytes.push(EVERYWHERE_BY_VALUE);
         writer
     }
 
@@ -362,6 +374,9 @@ pub struct Deletes<'a> {
     pub now: u64,
     /// Whether the rows are removed from all indexes.
     pub everywhere: bool,
+    /// Whether a row is identified in the other indexes by its value, as opposed to the position of its value. Rows in
+    /// runs have no such position.
+    pub by_value: bool,
 }
 
 /// One item of a deletion.
@@ -488,12 +503,14 @@ impl<'a> Entry<'a> {
             }
             REPLACING => Content::Rows(replacing::parse(cursor).ok_or(truncated)?),
             DELETE | PLAIN_DELETE => {
-                let (mut now, mut everywhere) = (0, false);
+                let (mut now, mut scope) = (0, 0);
                 if !plain {
                     now = cursor.u64().ok_or(truncated)?;
-                    everywhere = cursor.array().ok_or(truncated)? == [1];
+                    [scope] = cursor.array().ok_or(truncated)?;
                 }
-                Content::Deletes(Deletes { cursor, plain, now, everywhere })
+                let by_value = scope == EVERYWHERE_BY_VALUE;
+                let everywhere = scope == 1 || by_value;
+                Content::Deletes(Deletes { cursor, plain, now, everywhere, by_value })
             }
             EXPIRY => {
                 let now = cursor.u64().ok_or(truncated)?;

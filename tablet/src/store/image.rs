@@ -1,4 +1,4 @@
-//! Loads a store from a snapshot or an index checkpoint, and writes it to either.
+//! Loads a store from a snapshot or an index checkpoint, and writes it to a full snapshot or a checkpoint.
 //!
 //! **Invariants**
 //! * Loading reads only the indexes. It validates what a checksum cannot, such as the order of keys and rows.
@@ -52,12 +52,22 @@ impl Store {
         // belong to which.
         let value_bytes = header.values_end.saturating_sub(PREAMBLE_BYTES as u64);
         let is_shared = header.indexes.len() > 1;
+        if header.index_count() > store.indexes.len() && snapshot.is_manifest() {
+            return Err(snapshot.invalid("the table does not have all of its indexes"));
+        }
+        for (at, runs) in snapshot.runs().iter().enumerate() {
+            let has_dead_rows = runs.layers().iter().any(|layer| !layer.dead.is_empty());
+            store.sizes[at] = SizeEstimate::new(runs.row_bytes(), runs.rows(), has_dead_rows);
+            store.runs[at] = runs.clone();
+        }
+        snapshot.map().sequential(true);
         for (at, section) in header.indexes.iter().enumerate() {
             let key_bytes = store
                 .load_index(at, snapshot.keys(at), section.rows, ordered, position)
                 .map_err(|what| snapshot.invalid(&format!("{what} (index {at})")))?;
             store.sizes[at] = SizeEstimate::new(key_bytes + value_bytes, section.rows, is_shared);
         }
+        snapshot.map().sequential(false);
         store.snapshot = Some(snapshot);
         Ok(store)
     }
@@ -71,17 +81,23 @@ impl Store {
         snapshot: Option<Arc<Snapshot>>,
         saved: &SavedIndexes,
     ) -> Result<Self, InvalidIndex> {
-        let mut store = Self {
-            snapshot,
-            bytes_since_snapshot: saved.bytes_since_snapshot(),
-            ..Self::new(table)
-        };
+        let bytes_since_snapshot = saved.bytes_since_snapshot();
+        let mut store = Self { bytes_since_snapshot, ..Self::new(table) };
+        if let Some(snapshot) = snapshot {
+            store.replace_manifest(snapshot);
+        }
         for (at, (keys, rows)) in saved.indexes().enumerate() {
             store.load_index(at, keys, rows, Index::key_precedes, Some).map_err(|what| {
                 InvalidIndex { what, index: at, checkpoint: format!("{saved:?}") }
             })?;
             // A checkpoint has no row sizes, so the size of the files serves as a first guess.
-            store.sizes[at] = SizeEstimate::new(store.disk(), rows, true);
+            let runs = &store.runs[at];
+            let guess = if runs.is_empty() {
+                store.disk()
+            } else {
+                bytes_since_snapshot + runs.row_bytes()
+            };
+            store.sizes[at] = SizeEstimate::new(guess, store.rows_in(at), true);
         }
         Ok(store)
     }
@@ -133,7 +149,7 @@ impl Store {
         self.indexes.iter().map(section).collect()
     }
 
-    /// Writes all rows to a snapshot, unless `keep_going` returns `false` in the meantime.
+    /// Writes all rows of a store without runs to a full snapshot, unless `keep_going` returns `false` in the meantime.
     ///
     /// # Errors
     /// Fails on an I/O error, if a value cannot be read, or if the write is cancelled.

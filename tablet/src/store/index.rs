@@ -1,4 +1,4 @@
-//! One index of one partition: a hash table from keys to rows, which grows one bucket at a time.
+//! The memtable of one index: a hash table from keys to rows, which grows one bucket at a time.
 //!
 //! The table uses extendible hashing (Fagin et al., *ACM TODS* 4(3), 1979). A directory indexed by the leading bits of
 //! the key's hash points to buckets of at most `BUCKET_CAPACITY` keys, and a full bucket is split in two. No operation
@@ -13,7 +13,7 @@
 use std::ops::RangeInclusive;
 
 use smallvec::SmallVec;
-use stela_types::route::murmur64;
+use stela_runs::key_hash as hash;
 use stela_types::time_unit::Retention;
 
 use super::list::{List, RowPointer};
@@ -29,14 +29,9 @@ const MAX_DEPTH: u32 = 28;
 const SURPLUS_ROWS: usize = 8;
 /// Allocations above this size are freed in the background.
 const BACKGROUND_FREE_BYTES: usize = 1 << 20;
-/// A list of up to this many rows is trimmed as soon as one row has expired.
-const SHORT_LIST_ROWS: usize = 256;
-/// The hash seed, which is part of the snapshot and cursor formats. It differs from the partitioning seed, which would
-/// leave some buckets empty.
-const SEED: u64 = 0x5e11_a5ed;
 
 /// A key. Short keys are stored inline.
-type Key = SmallVec<[u8; 16]>;
+pub(super) type Key = SmallVec<[u8; 16]>;
 
 /// A hash table from keys to their rows.
 #[derive(Debug, Default)]
@@ -47,6 +42,8 @@ pub struct Index {
     buckets: Vec<Bucket>,
     keys: u64,
     rows: u64,
+    /// The oldest timestamp that was ever inserted.
+    oldest: Option<u64>,
     /// The heap bytes owned by the buckets.
     heap: usize,
 }
@@ -93,11 +90,6 @@ impl PendingRow {
     pub fn hash(&self) -> u64 {
         self.hash
     }
-}
-
-/// Returns the hash of a key, which defines the key order.
-fn hash(key: &[u8]) -> u64 {
-    murmur64(key, SEED)
 }
 
 #[allow(clippy::cast_possible_truncation)] // the truncation is intended
@@ -204,6 +196,7 @@ impl Index {
     /// Inserts a row and returns the key's new row count.
     fn insert_hashed(&mut self, hash: u64, key: &[u8], point: RowPointer) -> usize {
         self.rows += 1;
+        self.note_timestamp(point.ts);
         let Some(at) = self.bucket(hash).and_then(|b| b.find(tag(hash), key)) else {
             self.add(hash, Slot { key: Key::from_slice(key), list: List::new(point) });
             return 1;
@@ -219,7 +212,18 @@ impl Index {
     /// Adds a key with all its rows. The key must not exist yet.
     pub fn load(&mut self, key: &[u8], list: List) {
         self.rows += list.len() as u64;
+        self.note_timestamp(list.iter_from(list.len() - 1).next().map_or(0, |oldest| oldest.ts));
         self.add(hash(key), Slot { key: Key::from_slice(key), list });
+    }
+
+    fn note_timestamp(&mut self, ts: u64) {
+        self.oldest = Some(self.oldest.map_or(ts, |oldest| oldest.min(ts)));
+    }
+
+    /// Returns a lower bound of all timestamps, or `None` if the index is empty.
+    #[must_use]
+    pub fn oldest(&self) -> Option<u64> {
+        self.oldest
     }
 
     /// Adds a key that does not exist.
@@ -323,8 +327,16 @@ impl Index {
 
     /// Iterates over the keys and their rows in key order, starting at `key` or its successor. An empty `key` starts at
     /// the first key.
-    pub fn iter_from(&self, key: &[u8]) -> impl Iterator<Item = (&[u8], &List)> {
-        let first = if key.is_empty() { 0 } else { hash(key) };
+    pub fn iter_from(&self, key: &[u8]) -> impl Iterator<Item = (&[u8], &List)> + use<'_> {
+        self.iter_from_hash(start_hash(key), key)
+    }
+
+    /// Like [`iter_from`](Self::iter_from), but starts at the first key that is not before this hash and key.
+    pub fn iter_from_hash(
+        &self,
+        first: u64,
+        key: &[u8],
+    ) -> impl Iterator<Item = (&[u8], &List)> + use<'_> {
         let key = key.to_vec();
         let mut entry = self.entry(first);
         let buckets = std::iter::from_fn(move || {
@@ -426,12 +438,15 @@ impl Index {
     }
 }
 
-/// Returns the number of rows that remain after removing the expired ones, or `None` if too few have expired to justify
-/// a copy.
+/// Returns the hash at which an iteration from `key` starts. An empty key denotes the start of the index.
+pub(super) fn start_hash(key: &[u8]) -> u64 {
+    if key.is_empty() { 0 } else { hash(key) }
+}
+
+/// Returns the number of rows that remain after removing the expired ones, or `None` if none should be removed.
 fn rows_to_keep(list: &List, ttl: &Retention, now: u64) -> Option<usize> {
-    let (live, len) = (ttl::count_live_rows(list, ttl, now), list.len());
-    let few = len > SHORT_LIST_ROWS && live > 0 && len - live <= live / 8;
-    (live < len && !few).then_some(live)
+    let live = ttl::count_live_rows(list, ttl, now);
+    ttl::should_trim(live, list.len()).then_some(live)
 }
 
 #[cfg(test)]

@@ -8,11 +8,11 @@
 
 use std::ops::Range;
 
-use super::tree::Tree;
+use super::tree::{LEAF_CAPACITY, Tree};
 pub use crate::snapshot::keys::RowPointer;
 
 /// The rows of one key. A list is never empty.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct List {
     newest: RowPointer,
     older: Tree,
@@ -84,6 +84,24 @@ impl List {
         let newest = (position == 0).then_some(self.newest);
         let skip = position.saturating_sub(1);
         newest.into_iter().chain(self.older.descend(self.older.len().saturating_sub(skip)))
+    }
+
+    /// Returns a list that has at least the `count` newest rows, and the number of points that were copied for it.
+    #[must_use]
+    pub fn copy_newest(&self, count: usize) -> (Self, usize) {
+        if count > LEAF_CAPACITY {
+            return (self.clone(), LEAF_CAPACITY);
+        }
+        let count = count.clamp(1, self.len());
+        let older = match &self.older {
+            Tree::Leaf(points) => points[points.len() - (count - 1)..].to_vec(),
+            Tree::Node(_) => {
+                let mut points: Vec<_> = self.iter_from(1).take(count - 1).collect();
+                points.reverse();
+                points
+            }
+        };
+        (Self { newest: self.newest, older: Tree::Leaf(older) }, count)
     }
 
     /// Keeps the `count` newest rows, at least one. Returns how many were removed.

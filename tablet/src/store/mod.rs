@@ -1,7 +1,8 @@
-//! The readable state of a replica: in-memory indexes over its log and snapshot.
+//! The readable state of a replica: for each index, a memtable over sorted runs.
 //!
-//! Values stay on disk: recent ones in the log, older ones in the snapshot. An index entry consists of a timestamp and
-//! the position of the value in one of these files.
+//! The memtable holds the rows since the last snapshot. Each takes a timestamp and the position of its value in the log.
+//! A flush writes them to a new run. Below format level 4 there are no runs: the memtable then holds all rows, and older
+//! values are in a full snapshot.
 //!
 //! **Invariants**
 //! * Only committed entries are applied, in offset order. Readers therefore need no visibility filter, a truncation
@@ -14,27 +15,35 @@
 //! * Entries that refer to a new index may arrive before its definition. The replica applies neither these nor any
 //!   later entries until it has the definition ([`Applied::NotYet`]), because skipped rows would be lost permanently.
 //! * A deletion removes the rows that its keys match at its point in the log.
+//! * No result depends on whether a row is in the memtable or in a run, so each replica flushes and merges on its own.
 //!
 //! **Modules**
-//! * Entries: [`entry`] defines their format, [`check`] validates a write and encodes it, `condition` evaluates
-//!   conditional puts, `delete` applies deletions, `replace` removes replaced rows, and [`offset_index`] locates entries in
-//!   the log.
-//! * Indexes: [`index`], [`list`] and [`tree`]; [`values`] reads the values, and `size` estimates their total size.
-//! * Reads: [`query`] and [`traverse`].
-//! * Startup and snapshots: [`recover`] scans the log, [`checkpoint`] saves the indexes at a clean shutdown, [`image`]
-//!   converts to and from snapshots, [`replay`] reapplies entries, and [`bulk`] inserts rows in batches.
+//! * Entries: [`entry`] defines their format, [`check`] validates a write and encodes it, and [`offset_index`] locates
+//!   entries in the log. `apply` applies them, with `condition`, `replace`, `delete`, `twins` and `expire`.
+//! * Rows: [`index`], [`list`] and [`tree`] are the memtable, and [`values`] reads its values. [`key_rows`] combines it
+//!   with the runs. `size` and `key_count` estimate what cannot be counted without reading.
+//! * Reads: [`view`] captures rows under the lock, for [`query`], [`traverse`] and [`aggregate`].
+//! * Startup and snapshots: [`recover`] scans the log, [`checkpoint`] saves the memtables at a clean shutdown, [`image`]
+//!   converts to and from snapshots, [`flush`] writes runs, [`replay`] reapplies entries, and [`bulk`] inserts rows in
+//!   batches.
 //!
 //! The node calls the store under its lock. Snapshots are built from a separate store.
 
 pub mod aggregate;
+mod apply;
 pub mod bulk;
 pub mod check;
 pub mod checkpoint;
 mod condition;
 mod delete;
 pub mod entry;
+pub mod error;
+mod expire;
+pub mod flush;
 pub mod image;
 pub mod index;
+mod key_count;
+pub mod key_rows;
 pub mod list;
 pub mod offset_index;
 pub mod query;
@@ -46,37 +55,30 @@ mod size_estimate;
 pub mod traverse;
 pub mod tree;
 pub mod ttl;
+mod twins;
 pub mod values;
+pub mod view;
 
 use std::borrow::Cow;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use entry::{Content, Entry, Expected, ExpiryRange, PutCondition, RowSelector};
-use index::Index;
-use list::{List, RowPointer};
-use size_estimate::SizeEstimate;
-use stela_common::log::{Log, Position, RECORD_HEADER};
 use stela_proto::tablet as pb;
-use stela_shard::replica::{Applied, ApplyError};
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::Offset;
 use stela_types::level::Level;
 use stela_types::schema::{Table, Ttl, TtlKind};
 use stela_types::time_unit::Retention;
-use values::NO_CHECKSUM;
 
+use self::apply::EntryProgress;
+use self::entry::{Expected, RowSelector};
+use self::error::PendingRead;
+pub use self::expire::{ExpiryCursor, ExpiryStep, RunExpiryScan};
+use self::index::Index;
+use self::key_count::KeyOverlap;
+use self::size_estimate::SizeEstimate;
 use crate::config::Format;
-use crate::snapshot::Snapshot;
-
-/// The position at which a scan for expired rows continues. The default is the start of the store.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct ExpiryCursor {
-    /// The number of the index.
-    pub index: usize,
-    /// The hash of the next key in that index.
-    pub key_hash: u64,
-}
+use crate::snapshot::{IndexRuns, Snapshot};
 
 /// The indexes of one replica.
 #[derive(Debug)]
@@ -84,7 +86,13 @@ pub struct Store {
     table: Arc<Table>,
     /// The timestamp column of each index.
     ts_columns: Vec<Option<usize>>,
+    /// The memtable of each index.
     indexes: Vec<Index>,
+    /// The runs of each index, which start as those of the snapshot.
+    runs: Vec<IndexRuns>,
+    key_overlap: KeyOverlap,
+    /// Whether rows were removed that `sizes` does not reflect yet.
+    has_removed_rows: bool,
     /// The size of the rows in each index.
     sizes: Vec<SizeEstimate>,
     /// The snapshot with the entries that precede those applied from the log.
@@ -98,20 +106,9 @@ pub struct Store {
     /// The keys that exceed their row limit and should be trimmed soon, as `(index, key hash)`.
     overfull_keys: Vec<(usize, u64)>,
     /// The progress of a partly applied entry.
-    progress: EntryProgress,
-}
-
-/// The progress of an entry that is applied in several steps.
-#[derive(Debug, Default)]
-struct EntryProgress {
-    /// The number of finished rows of a put, or items of a deletion.
-    items: usize,
-    /// Whether any of these rows was stored.
-    stored: bool,
-    /// The last finished key of the current deletion item.
-    key: Option<Vec<u8>>,
-    /// The number of finished rows of the current key.
-    rows: usize,
+    progress: Option<Box<EntryProgress>>,
+    pending_read: Option<Box<PendingRead>>,
+    skipped_rows: Vec<std::ops::Range<u32>>,
 }
 
 impl Store {
@@ -128,7 +125,12 @@ impl Store {
             expires: true,
             row_limits: Vec::new(),
             overfull_keys: Vec::new(),
-            progress: EntryProgress::default(),
+            runs: Vec::new(),
+            key_overlap: KeyOverlap::default(),
+            has_removed_rows: false,
+            progress: None,
+            pending_read: None,
+            skipped_rows: Vec::new(),
         };
         store.set_table(table);
         store
@@ -145,6 +147,7 @@ impl Store {
         self.ts_columns =
             table.indexes.iter().map(|i| i.ts.as_ref().and_then(|ts| table.column(ts))).collect();
         self.indexes.resize_with(table.indexes.len(), Index::default);
+        self.runs.resize_with(table.indexes.len(), IndexRuns::default);
         self.sizes.resize_with(table.indexes.len(), SizeEstimate::default);
         self.table = table;
         self.update_row_limits();
@@ -214,15 +217,15 @@ impl Store {
         if self.table.filling().is_some() {
             return Err(Code::IndexFilling.into());
         }
-        check::delete(&self.effective_table(), request, format, now, level >= LOGGED_EXPIRY_LEVEL)
+        check::delete(&self.effective_table(), request, format, now, level)
     }
 
     /// Returns an entry with the wall-clock time `now` (ms) that removes the rows of deleted indexes, or `None` if they
     /// are all empty.
     #[must_use]
     pub fn purge_deleted_indexes_entry(&self, now: u64) -> Option<Bytes> {
-        let indexes = self.indexes.iter().zip(&self.table.indexes);
-        let left = (0..).zip(indexes).filter(|(_, (index, d))| d.deleted && index.rows() > 0);
+        let indexes = (0u16..).zip(&self.table.indexes);
+        let left = indexes.filter(|(at, index)| index.deleted && self.rows_in((*at).into()) > 0);
         let mut left = left.map(|(at, _)| at).peekable();
         left.peek()?;
         let mut writer = entry::Writer::delete(0, 0, now, false);
@@ -230,183 +233,67 @@ impl Store {
         Some(writer.finish())
     }
 
-    /// Applies the entry whose record is at `at` in the log.
-    ///
-    /// # Errors
-    /// Fails if the body is malformed or data that it depends on cannot be read. The replica cannot proceed past such
-    /// an entry.
-    pub fn apply(&mut self, log: &Log, at: Position, body: &[u8]) -> Result<Applied, ApplyError> {
-        loop {
-            match self.apply_step(log, at, body)? {
-                Applied::Partly => {}
-                applied => return Ok(applied),
-            }
-        }
-    }
-
-    /// Applies the next step of an entry. Each step is short, however many rows the entry affects.
-    ///
-    /// # Errors
-    /// Fails for the same reasons as [`apply`](Self::apply).
-    pub fn apply_step(
-        &mut self,
-        log: &Log,
-        at: Position,
-        body: &[u8],
-    ) -> Result<Applied, ApplyError> {
-        let entry = Entry::parse(body).map_err(|e| ApplyError::InvalidEntry(e.to_string()))?;
-        if self.knows_indexes_of(&entry) {
-            self.apply_entry(log, at, &entry)
-        } else {
-            Ok(Applied::NotYet)
-        }
-    }
-
-    /// Returns whether an entry is only partly applied.
-    #[must_use]
-    pub fn is_partly_applied(&self) -> bool {
-        let EntryProgress { items: parts, key, rows, .. } = &self.progress;
-        *parts > 0 || *rows > 0 || key.is_some()
-    }
-
-    /// Returns whether this replica knows every index that `entry` refers to.
-    #[must_use]
-    pub fn knows_indexes_of(&self, entry: &Entry<'_>) -> bool {
-        entry.indexes() <= self.indexes.len()
-    }
-
-    /// Applies the next step of an entry whose indexes are known.
-    fn apply_entry(
-        &mut self,
-        log: &Log,
-        at: Position,
-        entry: &Entry<'_>,
-    ) -> Result<Applied, ApplyError> {
-        let applied = match entry.content() {
-            Content::Rows(rows) => {
-                let EntryProgress { items: parts, stored, .. } = std::mem::take(&mut self.progress);
-                // The condition is evaluated only once, before the first step.
-                if let PutCondition::Newest(now, expected) = rows.when()
-                    && parts == 0
-                    && !self.newest_row_matches(log, rows, &expected, now)?
-                {
-                    return Ok(Applied::Existed);
-                }
-                let terms = rows.terms();
-                let limit = if terms.is_some() { REPLACING_ROWS_PER_STEP } else { ROWS_PER_STEP };
-                let mut stored = stored || !matches!(rows.when(), PutCondition::Absent(_));
-                for (done, row) in rows.skip(parts).enumerate() {
-                    if done == limit {
-                        let parts = parts + done;
-                        self.progress =
-                            EntryProgress { items: parts, stored, ..EntryProgress::default() };
-                        return Ok(Applied::Partly);
-                    }
-                    if let (PutCondition::Absent(now), Some(ttl)) = (rows.when(), row.ttl)
-                        && let Some(first) = row.dimensions.clone().next()
-                        && self.contains_live_row(log, &first, row.value, &ttl, now)?
-                    {
-                        continue;
-                    }
-                    if let Some(terms) = terms
-                        && !self.remove_replaced_rows(log, &row, terms)?
-                    {
-                        continue;
-                    }
-                    stored = true;
-                    let at = at.0 + (RECORD_HEADER + row.value_offset) as u64;
-                    let position = if row.checksummed { at } else { at | NO_CHECKSUM };
-                    for dimension in row.dimensions {
-                        let limit = self.row_limits.get(dimension.index).copied();
-                        if let (Some(index), Some(limit)) =
-                            (self.indexes.get_mut(dimension.index), limit)
-                        {
-                            let bytes = size::row_bytes(dimension.key.len(), row.value.len());
-                            self.sizes[dimension.index].add_row(bytes);
-                            let point = RowPointer { ts: dimension.ts, position };
-                            if let Some(hash) = index.insert(dimension.key, point, limit)
-                                && self.overfull_keys.len() < MAX_OVERFULL_KEYS
-                            {
-                                self.overfull_keys.push((dimension.index, hash));
-                            }
-                        }
-                    }
-                }
-                if stored { Applied::Done } else { Applied::Existed }
-            }
-            Content::Deletes(deletes) if !self.delete_rows(log, deletes)? => {
-                return Ok(Applied::Partly);
-            }
-            Content::Deletes(_) => Applied::Done,
-            Content::Expiry(expiry) => {
-                expiry.for_each(|part| self.expire(&part, expiry.now));
-                Applied::Done
-            }
-        };
-        self.account_for_removals();
-        self.bytes_since_snapshot += (RECORD_HEADER + entry.bytes()) as u64;
-        Ok(applied)
-    }
-
-    /// Scans a few buckets, starting at `cursor`, for rows that have expired at the wall-clock time `now` (ms). Returns
-    /// the key range that has such rows, if any, and the cursor at which to continue.
-    #[must_use]
-    pub fn find_expired(
-        &self,
-        cursor: ExpiryCursor,
-        now: u64,
-    ) -> (Option<ExpiryRange>, Option<ExpiryCursor>) {
-        let ExpiryCursor { index: at, key_hash: hash } = cursor;
-        let next_index = ExpiryCursor { index: at + 1, key_hash: 0 };
-        let Some((definition, index)) = self.table.indexes.get(at).zip(self.indexes.get(at)) else {
-            return (None, None);
-        };
-        let ttl = definition.retention();
-        if !self.expires || (definition.ttl.abs == 0 && definition.ttl.lat == 0) {
-            return (None, Some(next_index));
-        }
-        let (keys, next) = index.find_expired(hash, EXPIRY_BUCKETS_PER_STEP, &ttl, now);
-        let part =
-            keys.and_then(|keys| Some(ExpiryRange { index: u16::try_from(at).ok()?, keys, ttl }));
-        (part, Some(next.map_or(next_index, |key_hash| ExpiryCursor { index: at, key_hash })))
-    }
-
-    /// Removes and returns the keys that have exceeded their row limit since the last call.
-    pub fn take_overfull_keys(&mut self) -> Vec<ExpiryRange> {
-        let crowded = std::mem::take(&mut self.overfull_keys);
-        let part = |(at, hash): (usize, u64)| {
-            let ttl = self.table.indexes.get(at)?.retention();
-            Some(ExpiryRange { index: u16::try_from(at).ok()?, keys: hash..=hash, ttl })
-        };
-        crowded.into_iter().filter(|_| self.expires).filter_map(part).collect()
-    }
-
-    /// Removes the rows in a key range that have expired at the wall-clock time `now` (ms).
-    pub fn expire(&mut self, part: &ExpiryRange, now: u64) {
-        if let Some(index) = self.indexes.get_mut(usize::from(part.index)) {
-            index.expire(&part.keys, &part.ttl, now);
-        }
-        self.account_for_removals();
+    /// Returns the number of rows in an index.
+    fn rows_in(&self, index: usize) -> u64 {
+        self.indexes[index].rows() + self.runs[index].rows()
     }
 
     /// Returns the number of rows in the first index that is not deleted.
     #[must_use]
     pub fn records(&self) -> u64 {
-        let first = self.table.first_index();
-        first.and_then(|at| self.indexes.get(at)).map_or(0, Index::rows)
+        self.table.first_index().map_or(0, |at| self.rows_in(at))
     }
 
-    /// Returns the number of keys in the first index that is not deleted.
-    #[must_use]
-    pub fn keys(&self) -> u64 {
-        let first = self.table.first_index();
-        first.and_then(|at| self.indexes.get(at)).map_or(0, Index::keys)
-    }
-
-    /// Returns the memory usage of the indexes in bytes.
+    /// Returns the heap usage in bytes.
     #[must_use]
     pub fn memory(&self) -> u64 {
-        self.indexes.iter().map(|i| i.heap() as u64).sum()
+        self.memtable_bytes() + self.runs.iter().map(|runs| runs.heap_bytes() as u64).sum::<u64>()
+    }
+
+    /// Returns the part of the heap usage that a flush frees.
+    #[must_use]
+    pub fn memtable_bytes(&self) -> u64 {
+        self.indexes.iter().map(|index| index.heap() as u64).sum()
+    }
+
+    /// Returns the runs of each index.
+    #[must_use]
+    pub fn runs(&self) -> &[IndexRuns] {
+        &self.runs
+    }
+
+    /// Returns whether any index has a run.
+    #[must_use]
+    pub fn has_runs(&self) -> bool {
+        self.runs.iter().any(|runs| !runs.is_empty())
+    }
+
+    /// Returns whether the snapshot is a full one, as opposed to a manifest.
+    #[must_use]
+    pub fn has_full_snapshot(&self) -> bool {
+        self.snapshot.as_ref().is_some_and(|snapshot| !snapshot.is_manifest())
+    }
+
+    /// Returns whether all rows of an index expire at a certain age.
+    #[must_use]
+    pub fn expires_by_age(&self, index: usize) -> bool {
+        let ttl = self.table.indexes[index].ttl;
+        let keeps_latest = ttl.kind == TtlKind::AbsAndLat;
+        self.expires && Retention::from(ttl).limits_age() && !keeps_latest
+    }
+
+    /// Returns whether rows have been removed from the runs since the snapshot.
+    #[must_use]
+    pub fn has_changed_runs(&self) -> bool {
+        let saved = self.snapshot.as_ref().map_or(&[][..], |snapshot| snapshot.runs());
+        self.runs.iter().zip(saved).any(|(current, saved)| !current.is_clone_of(saved))
+    }
+
+    /// Adopts a manifest with the same rows at the same offset, such as one after a merge. The runs must not have
+    /// [changed](Self::has_changed_runs).
+    pub fn replace_manifest(&mut self, manifest: Arc<Snapshot>) -> Option<Arc<Snapshot>> {
+        self.runs.iter_mut().zip(manifest.runs()).for_each(|(runs, new)| *runs = new.clone());
+        self.snapshot.replace(manifest)
     }
 
     /// Returns the snapshot on which the applied entries build.
@@ -430,16 +317,7 @@ impl Store {
     /// Returns the size of the snapshot plus the entries applied since.
     #[must_use]
     pub fn disk(&self) -> u64 {
-        self.bytes_since_snapshot + self.snapshot.as_ref().map_or(0, |s| s.bytes())
-    }
-
-    /// Returns the number of unexpired rows in a list. These are always the newest ones.
-    fn live_rows(&self, list: &List, ttl: Retention, now: u64) -> usize {
-        if self.expires { ttl::count_live_rows(list, &ttl, now) } else { list.len() }
-    }
-
-    fn has_expired(&self, ttl: Retention, ts: u64, position: u64, now: u64) -> bool {
-        self.expires && ttl.expired(ts, position, now)
+        self.bytes_since_snapshot + self.snapshot.as_ref().map_or(0, |s| s.total_bytes())
     }
 
     /// Checks that an index can be read.
@@ -447,18 +325,18 @@ impl Store {
     /// # Errors
     /// Fails if the index does not exist or is being backfilled.
     pub fn check_index(&self, index: u32) -> Result<(), Refusal> {
-        self.index(index).map(drop)
+        self.retention_of_readable(index).map(drop)
     }
 
-    fn index(&self, index: u32) -> Result<(&Index, Retention), Refusal> {
+    /// Returns the TTL of an index, or an error if it cannot be read.
+    fn retention_of_readable(&self, index: u32) -> Result<Retention, Refusal> {
         let at = index as usize;
         if self.table.filling().is_some_and(|(filling, _)| filling == at) {
             return Err(Code::IndexFilling.into());
         }
-        self.indexes
-            .get(at)
-            .zip(self.table.indexes.get(at).filter(|definition| !definition.deleted))
-            .map(|(index, definition)| (index, definition.retention()))
+        let definition = self.table.indexes.get(at).filter(|definition| !definition.deleted);
+        definition
+            .map(|definition| definition.retention())
             .ok_or_else(|| Code::IndexNotFound.into())
     }
 }
@@ -471,14 +349,8 @@ pub const TIMED_ENTRIES_LEVEL: Level = Level(2);
 pub const SINGLE_REQUEST_LEVEL: Level = Level(2);
 /// The format level from which a put can be conditional on the newest row.
 pub const CONDITIONAL_PUT_LEVEL: Level = Level(2);
-/// The maximum number of rows of a put that are applied in one step.
-const ROWS_PER_STEP: usize = 2048;
-/// The maximum number of rows per step if they replace earlier rows.
-const REPLACING_ROWS_PER_STEP: usize = 256;
-/// The number of buckets that one step scans for expired rows.
-const EXPIRY_BUCKETS_PER_STEP: usize = 32;
-/// The maximum number of overfull keys that are tracked. The periodic sweep finds the others.
-const MAX_OVERFULL_KEYS: usize = 1024;
+/// The format level from which rows are flushed to runs.
+pub const RUNS_LEVEL: Level = Level(4);
 /// The approximate size of a row in a reply, excluding its value.
 const ROW_OVERHEAD_BYTES: usize = 16;
 

@@ -1,16 +1,20 @@
-//! Get, scan and count. Rows are located under the shard's lock, and their values are read after it is released
-//! ([`FoundRows::read`]).
+//! Get, scan and count. Each works on a [view](super::view) of the key, without the shard's lock.
 
 use bytes::Bytes;
 use stela_common::log::Log;
 use stela_types::code::{Code, Refusal};
 
+use super::error::{ReadError, ReadFailure};
+use super::index::Key;
+use super::key_rows::{KeyRows, is_in_run};
 use super::list::{List, RowPointer};
-use super::values::{CorruptValue, ValueFiles};
+use super::view::{KeyView, RowFiles};
 use super::{ROW_OVERHEAD_BYTES, Store};
 
-/// The maximum number of rows located while the lock is held. A scan may exceed it to finish the rows of one timestamp.
+/// The maximum number of rows located for one request. A scan may exceed it to finish the rows of one timestamp.
 const MAX_ROWS_PER_SCAN: usize = 16_384;
+/// The capacity for which a scan allocates before it knows how many rows exist.
+const INITIAL_SCAN_ROWS: usize = 1024;
 
 /// The comparison between a row's timestamp and the requested one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -113,7 +117,7 @@ pub struct FoundRows {
     rest: ScanRemainder,
     oldest_first: bool,
     bytes: usize,
-    values: ValueFiles,
+    files: RowFiles,
 }
 
 impl FoundRows {
@@ -122,7 +126,7 @@ impl FoundRows {
     ///
     /// # Errors
     /// Fails if a value is corrupt.
-    pub fn read(self) -> Result<Scanned, CorruptValue> {
+    pub fn read(self) -> Result<Scanned, ReadError> {
         let mut rows = Vec::with_capacity(self.points.len());
         let rest = self.visit(|ts, value| rows.push((ts, Bytes::copy_from_slice(value))))?;
         Ok(Scanned { rows, finished: rest.finished })
@@ -133,7 +137,7 @@ impl FoundRows {
     ///
     /// # Errors
     /// Fails if a value is corrupt. The caller must then discard the rows that it has received.
-    pub fn visit(self, mut row: impl FnMut(u64, &[u8])) -> Result<ScanRemainder, CorruptValue> {
+    pub fn visit(self, mut row: impl FnMut(u64, &[u8])) -> Result<ScanRemainder, ReadError> {
         self.visit_while(|ts, value| {
             row(ts, value);
             true
@@ -147,9 +151,9 @@ impl FoundRows {
     pub fn visit_while(
         self,
         mut row: impl FnMut(u64, &[u8]) -> bool,
-    ) -> Result<ScanRemainder, CorruptValue> {
+    ) -> Result<ScanRemainder, ReadError> {
         let (mut bytes, mut last, mut wanted) = (0, None, true);
-        let mut values = self.values.reader();
+        let mut values = self.files.reader();
         for (at, point) in self.points.iter().enumerate() {
             let is_new_timestamp = last.is_some_and(|last| last != point.ts);
             if !wanted
@@ -161,7 +165,7 @@ impl FoundRows {
                 return Ok(ScanRemainder { finished: false, left });
             }
             bytes += ROW_OVERHEAD_BYTES
-                + values.with_value(point.position, |value| {
+                + values.with_value(&self.points[at..], |value| {
                     wanted = row(point.ts, value);
                     value.len()
                 })?;
@@ -174,12 +178,16 @@ impl FoundRows {
     /// files, so requesting them together avoids a serial cache miss for each one.
     #[must_use]
     pub fn prefetch(&self) -> usize {
-        let mut values = self.values.reader();
-        for point in &self.points {
-            values.prefetch_head(point.position);
+        let mut values = self.files.values.reader();
+        let in_memtable = || self.points.iter().filter(|point| !is_in_run(point.position));
+        in_memtable().for_each(|point| values.prefetch_head(point.position));
+        let mut bytes: usize =
+            in_memtable().map(|point| values.prefetch_rest(point.position)).sum();
+        if let Some(run) = self.files.runs.layers().first().map(|layer| layer.run()) {
+            let average = (run.row_bytes() / run.rows().max(1)) as usize;
+            bytes += average * (self.points.len() - in_memtable().count());
         }
-        let lens = self.points.iter().map(|p| values.prefetch_rest(p.position));
-        lens.sum::<usize>().min(self.bytes)
+        bytes.min(self.bytes)
     }
 
     /// Returns whether the rows are in ascending order.
@@ -211,152 +219,193 @@ fn invalid(text: &str) -> Refusal {
 const INVALID_MATCH_KIND: &str = "st/et sub key type is invalid";
 const INVALID_ARGS: &str = "invalid args";
 
-/// Returns the oldest unexpired rows of a key in `[oldest, newest]`, in ascending order.
-fn find_oldest_first(
-    list: &List,
-    live: usize,
-    range: &Range,
-) -> Result<(Vec<RowPointer>, ScanRemainder), Refusal> {
-    if range.distinct || range.at_least != 0 {
-        return Err(invalid(INVALID_ARGS));
-    }
-    let from = if range.newest == 0 { 0 } else { list.newer_than(range.newest) };
-    let to = list.not_older_than(range.oldest).min(live);
-    // `skip` only applies to rows with the oldest timestamp.
-    let of_oldest = to.saturating_sub(list.newer_than(range.oldest));
-    let to = to - of_oldest.min(range.skip as usize);
-    let limit = if range.limit == 0 {
-        MAX_ROWS_PER_SCAN
-    } else {
-        MAX_ROWS_PER_SCAN.min(range.limit as usize)
-    };
-    let begin = to.saturating_sub(limit).max(from);
-    let mut points: Vec<RowPointer> =
-        list.iter_from(begin).take(to.saturating_sub(begin)).collect();
-    points.reverse();
-    Ok((points, ScanRemainder { finished: begin <= from, left: 0 }))
+/// Returns the newest timestamp that a request's upper bound admits, where 0 means no bound.
+fn upper_bound(newest: u64) -> u64 {
+    if newest == 0 { u64::MAX } else { newest }
 }
 
 impl Store {
-    /// Finds one row of a key.
+    /// Captures the rows of a key that [`KeyView::find`] needs for a lookup.
     ///
     /// # Errors
-    /// Fails if the index or the row does not exist, or the request is invalid.
-    pub fn find(
+    /// Fails if the index does not exist or is being backfilled.
+    pub fn view_for_get(
         &self,
-        log: &Log,
         index: u32,
         key: &[u8],
         get: &Get,
         now: u64,
-    ) -> Result<FoundRows, Refusal> {
-        let (index, ttl) = self.index(index)?;
+    ) -> Result<KeyView, Refusal> {
+        let (memtable, mut index) = self.view_index(index, now)?;
+        let (list, ts) = (memtable.get(key), get.newest_candidate());
+        let found = list.and_then(|list| list.iter_from(list.newer_than(ts)).next());
+        let memtable = if index.ttl.ttl.lat != 0 {
+            // The position of the row determines whether it has expired.
+            list.map(|list| list.copy_newest(list.newer_than(ts) + 1).0)
+        } else {
+            found.map(List::new)
+        };
+        let is_newest = |point: RowPointer| {
+            index.runs.layers().iter().all(|layer| *layer.run().times().end() <= point.ts)
+        };
+        if found.is_some_and(is_newest) {
+            index.runs = Default::default();
+        }
+        Ok(KeyView { key: Key::from_slice(key), memtable, index })
+    }
+}
+
+impl Get {
+    /// Returns the newest timestamp that the row can have.
+    fn newest_candidate(&self) -> u64 {
+        match self.kind {
+            _ if self.ts == 0 => u64::MAX,
+            Match::Eq | Match::Le => self.ts,
+            Match::Lt => self.ts - 1,
+            Match::Gt | Match::Ge => u64::MAX,
+        }
+    }
+
+    fn matches(&self, found: u64) -> bool {
+        let is_at_time = match self.kind {
+            _ if self.ts == 0 => true,
+            Match::Eq => found == self.ts,
+            Match::Le => found <= self.ts,
+            Match::Lt => found < self.ts,
+            Match::Gt => found > self.ts,
+            Match::Ge => found >= self.ts,
+        };
+        let is_within_bound = match self.oldest_kind {
+            Match::Eq => found == self.oldest,
+            Match::Gt => found > self.oldest,
+            Match::Ge | Match::Le | Match::Lt => found >= self.oldest,
+        };
+        is_at_time && is_within_bound
+    }
+}
+
+impl KeyView {
+    /// Finds one row.
+    ///
+    /// # Errors
+    /// Fails if the row does not exist, the request is invalid, or a run is corrupt.
+    pub fn find(&self, log: &Log, get: &Get) -> Result<FoundRows, ReadFailure> {
         let Get { ts, kind, oldest, oldest_kind } = *get;
         if matches!(oldest_kind, Match::Le | Match::Lt) {
-            return Err(invalid(INVALID_MATCH_KIND));
+            return Err(invalid(INVALID_MATCH_KIND).into());
         }
         let one = kind == Match::Eq && oldest_kind == Match::Eq;
         if ts != 0 && (ts < oldest || (one && ts != oldest)) {
-            return Err(invalid(INVALID_ARGS));
+            return Err(invalid(INVALID_ARGS).into());
         }
-        let list = index.get(key).ok_or(Code::KeyNotFound)?;
-        let position = match kind {
-            _ if ts == 0 => 0,
-            Match::Eq | Match::Le => list.newer_than(ts),
-            Match::Lt => list.newer_than(ts - 1),
-            Match::Gt | Match::Ge => 0,
-        };
-        let matches = |found: u64| match kind {
-            _ if ts == 0 => true,
-            Match::Eq => found == ts,
-            Match::Le => found <= ts,
-            Match::Lt => found < ts,
-            Match::Gt => found > ts,
-            Match::Ge => found >= ts,
-        };
-        let bound = |found: u64| match oldest_kind {
-            Match::Eq => found == oldest,
-            Match::Gt => found > oldest,
-            Match::Ge | Match::Le | Match::Lt => found >= oldest,
-        };
-        let point = list
-            .iter_from(position)
-            .next()
-            .filter(|p| matches(p.ts) && bound(p.ts))
-            .filter(|p| !self.has_expired(ttl, p.ts, position as u64, now))
-            .ok_or(Code::KeyNotFound)?;
-        Ok(self.found(log, vec![point], NO_REMAINDER, usize::MAX))
+        let mut rows = self.rows();
+        let position = self.position_for_ttl(&mut rows, get.newest_candidate())?;
+        rows.seek(get.newest_candidate());
+        let is_live = |p: &RowPointer| !self.index.ttl.expired(p.ts, position, self.index.now);
+        let point = rows.next_row()?.filter(|point| get.matches(point.ts) && is_live(point));
+        Ok(self.found(log, vec![point.ok_or(Code::KeyNotFound)?], NO_REMAINDER, usize::MAX))
     }
 
-    /// Finds the rows of a key in `(oldest, newest]`, newest first.
+    /// Returns the number of rows newer than `ts` if the TTL depends on it, and otherwise 0 without reading anything.
+    fn position_for_ttl(&self, rows: &mut KeyRows<'_>, ts: u64) -> Result<u64, ReadError> {
+        Ok(if self.index.ttl.ttl.lat == 0 { 0 } else { rows.newer_than(ts)? as u64 })
+    }
+
+    /// Finds the rows in `(oldest, newest]`, newest first.
     ///
     /// # Errors
-    /// Fails if the index does not exist or the request is invalid.
-    pub fn find_range(
-        &self,
-        log: &Log,
-        index: u32,
-        key: &[u8],
-        range: Range,
-        now: u64,
-    ) -> Result<FoundRows, Refusal> {
-        let (index, ttl) = self.index(index)?;
+    /// Fails if the request is invalid or a run is corrupt.
+    pub fn find_range(&self, log: &Log, range: Range) -> Result<FoundRows, ReadFailure> {
         if range.newest != 0 && range.newest < range.oldest {
             return Err(Code::StartBeforeEnd.into());
         }
         if range.limit != 0 && range.at_least > range.limit {
-            return Err(invalid(INVALID_ARGS));
+            return Err(invalid(INVALID_ARGS).into());
         }
-        let Some(list) = index.get(key) else {
-            let found = self.found(log, Vec::new(), NO_REMAINDER, range.bytes);
-            return Ok(FoundRows { oldest_first: range.oldest_first, ..found });
+        let (points, rest) = if range.oldest_first {
+            self.find_oldest_first(&range)?
+        } else {
+            self.find_newest_first(&range)?
         };
-        if range.oldest_first {
-            let live = self.live_rows(list, ttl, now);
-            let (points, rest) = find_oldest_first(list, live, &range)?;
-            let found = self.found(log, points, rest, range.bytes);
-            return Ok(FoundRows { oldest_first: true, ..found });
+        let found = self.found(log, points, rest, range.bytes);
+        Ok(FoundRows { oldest_first: range.oldest_first, ..found })
+    }
+
+    /// Returns the oldest unexpired rows in `[oldest, newest]`, in ascending order.
+    fn find_oldest_first(
+        &self,
+        range: &Range,
+    ) -> Result<(Vec<RowPointer>, ScanRemainder), ReadFailure> {
+        let mut rows = self.rows();
+        if (range.distinct || range.at_least != 0) && rows.count()? > 0 {
+            return Err(invalid(INVALID_ARGS).into());
         }
+        let from = rows.newer_than(upper_bound(range.newest))?;
+        let live = rows.count_live(&self.index.ttl, self.index.now)?;
+        let to = rows.not_older_than(range.oldest)?.min(live);
+        // `skip` only applies to rows with the oldest timestamp.
+        let of_oldest = to.saturating_sub(rows.newer_than(range.oldest)?);
+        let to = to - of_oldest.min(range.skip as usize);
+        let limit = match range.limit {
+            0 => MAX_ROWS_PER_SCAN,
+            limit => MAX_ROWS_PER_SCAN.min(limit as usize),
+        };
+        let begin = to.saturating_sub(limit).max(from);
+        let mut points = rows.rows_at(begin..to)?;
+        points.reverse();
+        Ok((points, ScanRemainder { finished: begin <= from, left: 0 }))
+    }
+
+    fn find_newest_first(
+        &self,
+        range: &Range,
+    ) -> Result<(Vec<RowPointer>, ScanRemainder), ReadError> {
+        let (mut rows, newest) = (self.rows(), upper_bound(range.newest));
         let (limit, at_least) = (range.limit as usize, range.at_least as usize);
-        let start = if range.newest == 0 { 0 } else { list.newer_than(range.newest) };
-        let live = self.live_rows(list, ttl, now);
-        let capacity = if limit == 0 { live } else { live.min(limit) }.min(MAX_ROWS_PER_SCAN);
-        let (mut points, mut finished) = (Vec::with_capacity(capacity), true);
-        let (mut last, mut passed) = (None, start);
         let mut skip = match range.left {
             // Since the previous page, rows may have been inserted at the front and removed at the back.
             Some(left) if range.newest != 0 => {
-                let same = list.not_older_than(range.newest) - start;
+                let same = rows.count_between(newest..=newest)?;
                 same.saturating_sub(left as usize).max(range.skip as usize)
             }
             _ => range.skip as usize,
         };
-        for point in list.iter_from(start).take(live.saturating_sub(start)) {
+        let (mut points, mut finished) = (Vec::with_capacity(limit.min(INITIAL_SCAN_ROWS)), true);
+        let (mut last, mut passed) = (None, 0);
+        let (has_ttl, mut position) =
+            (self.index.has_ttl(), self.position_for_ttl(&mut rows, newest)?);
+        rows.seek(newest);
+        rows.visit(usize::MAX, |point| {
+            if has_ttl && self.index.ttl.expired(point.ts, position, self.index.now) {
+                return false;
+            }
+            position += 1;
             if point.ts <= range.oldest && points.len() >= at_least {
                 // A client that wants rows with timestamp 0 sets `at_least` to its limit.
                 finished = range.oldest != 0 || limit == 0 || at_least != limit;
-                break;
+                return false;
             }
             let same_timestamp = last == Some(point.ts);
             if range.distinct && same_timestamp {
-                continue;
+                return true;
             }
             let full = points.len() >= MAX_ROWS_PER_SCAN
                 && (!same_timestamp || points.len() >= MAX_ROWS_PER_SCAN * 4);
             if (limit != 0 && points.len() >= limit) || full {
                 finished = false;
-                break;
+                return false;
             }
             passed += 1;
             if skip > 0 && range.newest != 0 && point.ts == range.newest {
                 skip -= 1;
-                continue;
+            } else {
+                last = Some(point.ts);
+                points.push(point);
             }
-            last = Some(point.ts);
-            points.push(point);
-        }
-        let left = last.map_or(0, |last| list.not_older_than(last).saturating_sub(passed));
-        Ok(self.found(log, points, ScanRemainder { finished, left }, range.bytes))
+            true
+        })?;
+        let up_to_last = last.map_or(Ok(0), |last| rows.count_between(last..=newest))?;
+        Ok((points, ScanRemainder { finished, left: up_to_last.saturating_sub(passed) }))
     }
 
     fn found(
@@ -366,51 +415,59 @@ impl Store {
         rest: ScanRemainder,
         bytes: usize,
     ) -> FoundRows {
-        let positions = points.iter().map(|p| p.position);
-        let values = ValueFiles::new(log, self.snapshot.as_ref(), positions);
-        FoundRows { points, rest, oldest_first: false, bytes, values }
+        let files = self.index.pin(log, &points);
+        FoundRows { points, rest, oldest_first: false, bytes, files }
     }
 
-    /// Counts the rows of a key. Without a filter, expired rows are included. With one, only matching unexpired rows
-    /// count.
+    /// Counts the rows. Without a filter, expired rows are included. With one, only matching unexpired rows count.
     ///
     /// # Errors
-    /// Fails if the index does not exist or the request is invalid.
-    pub fn count(
-        &self,
-        index: u32,
-        key: &[u8],
-        filter: Option<&CountFilter>,
-        now: u64,
-    ) -> Result<u64, Refusal> {
-        let (index, ttl) = self.index(index)?;
-        let list = index.get(key);
-        let Some(filter) = filter else { return Ok(list.map_or(0, List::len) as u64) };
+    /// Fails if the request is invalid or a run is corrupt.
+    pub fn count(&self, filter: Option<&CountFilter>) -> Result<u64, ReadFailure> {
+        let mut rows = self.rows();
+        let Some(filter) = filter else { return Ok(rows.count()? as u64) };
         if matches!(filter.newest_kind, Match::Gt | Match::Ge)
             || !matches!(filter.oldest_kind, Match::Gt | Match::Ge)
         {
-            return Err(invalid(INVALID_MATCH_KIND));
+            return Err(invalid(INVALID_MATCH_KIND).into());
         }
         if filter.newest != 0 && filter.newest < filter.oldest {
-            return Err(invalid(INVALID_ARGS));
+            return Err(invalid(INVALID_ARGS).into());
         }
-        let Some(list) = list else { return Ok(0) };
         let from = match (filter.newest, filter.newest_kind) {
             (0, _) => 0,
-            (newest, Match::Lt) => list.newer_than(newest - 1),
-            (newest, _) => list.newer_than(newest),
+            (newest, Match::Lt) => rows.not_older_than(newest)?,
+            (newest, _) => rows.newer_than(newest)?,
         };
         let to = match (filter.oldest, filter.oldest_kind) {
-            (0, _) => list.len(),
-            (oldest, Match::Ge) => list.newer_than(oldest - 1),
-            (oldest, _) => list.newer_than(oldest),
+            (0, _) | (_, Match::Ge) => rows.not_older_than(filter.oldest)?,
+            (oldest, _) => rows.newer_than(oldest)?,
         };
-        let to = to.min(self.live_rows(list, ttl, now));
+        let count = to.min(rows.count_live(&self.index.ttl, self.index.now)?).saturating_sub(from);
         if !filter.distinct {
-            return Ok(to.saturating_sub(from) as u64);
+            return Ok(count as u64);
         }
-        let mut last = None;
-        let times = list.iter_from(from).take(to.saturating_sub(from));
-        Ok(times.filter(|p| last.replace(p.ts) != Some(p.ts)).count() as u64)
+        let (mut last, mut distinct) = (None, 0);
+        rows.seek_position(from)?;
+        rows.visit(count, |point| {
+            distinct += u64::from(last.replace(point.ts) != Some(point.ts));
+            true
+        })?;
+        Ok(distinct)
+    }
+
+    /// Returns whether the read may wait for the disk, because it involves runs.
+    #[must_use]
+    pub fn has_runs(&self) -> bool {
+        !self.index.runs.is_empty()
+    }
+
+    /// Counts the rows from `start` up to but excluding `end`, including expired ones.
+    ///
+    /// # Errors
+    /// Fails if a run is corrupt.
+    pub fn count_between(&self, start: u64, end: Option<u64>) -> Result<usize, ReadError> {
+        let newest = end.map_or(Some(u64::MAX), |end| end.checked_sub(1));
+        newest.map_or(Ok(0), |newest| self.rows().count_between(start..=newest))
     }
 }

@@ -12,64 +12,76 @@
 //! * As with deletions, the log entry carries the wall-clock time and the TTLs to use. Rows that have expired according
 //!   to these are removed first.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
-use stela_common::log::Log;
 use stela_types::row;
 use stela_types::time_unit::Retention;
 
 use super::Store;
-use super::delete::remove_row;
+use super::apply::Step;
 use super::entry::{Dimension, ReplaceTerms, Row};
-use super::values::CorruptValue;
+use super::error::ReadError;
+use super::twins::{Twins, ValueSearch};
 
 /// The index whose key and timestamp identify a row.
 const IDENTITY_INDEX: usize = 0;
 
 impl Store {
-    /// Removes the rows that `row` replaces. Returns whether `row` should be stored.
-    ///
-    /// # Errors
-    /// Fails if a value cannot be read.
+    /// Removes the rows that `row` replaces. Returns whether `row` should be stored. On an error, only expired rows have
+    /// been removed.
     pub(super) fn remove_replaced_rows(
         &mut self,
-        log: &Log,
+        step: Step<'_>,
         row: &Row<'_>,
         terms: ReplaceTerms<'_>,
-    ) -> Result<bool, CorruptValue> {
+    ) -> Result<bool, ReadError> {
         let Some(first) = identity_dimension(row) else {
-            return self.remove_copies_of_row(log, row);
+            return self.remove_copies_of_row(step, row);
         };
-        let earlier = self.rows_at(&first);
+        let (mut rows, mut earlier) = (self.key_rows(step, IDENTITY_INDEX, first.key), Vec::new());
+        rows.collect_at_time(first.ts, 0, usize::MAX, &mut earlier)?;
         if earlier.is_empty() {
             return Ok(true);
         }
-        if self.table.has_schema() && self.indexes.len() > 1 {
-            // An index that the leader did not know when it wrote the entry has no rows.
-            let mut ttls: Vec<Retention> = terms.ttls().collect();
-            ttls.resize(self.indexes.len(), Retention::default());
-            self.delete_from_other_indexes(log, IDENTITY_INDEX, &earlier, &ttls, terms.now)?;
+        let twins = if self.may_have_twins() {
+            self.twins_of(step, IDENTITY_INDEX, &mut rows, &earlier)?
+        } else {
+            Twins::new()
+        };
+        let removal = rows.removal_of_rows(&earlier)?;
+        drop(rows);
+        // An index that the leader did not know when it wrote the entry has no rows.
+        let mut ttls: Vec<Retention> = terms.ttls().collect();
+        ttls.resize(self.indexes.len(), Retention::default());
+        let mut removals = Vec::new();
+        for ((index, key), twins) in &twins {
+            self.expire_key(step, *index, key, &ttls[*index], terms.now)?;
+            let mut search = ValueSearch::new(twins);
+            removals.push(self.find_by_value(step, *index, key, &mut search, usize::MAX)?.0);
         }
-        earlier
-            .into_iter()
-            .for_each(|point| remove_row(&mut self.indexes[IDENTITY_INDEX], first.key, point));
+        for ((index, key), removal) in twins.keys().zip(removals) {
+            self.remove(*index, key, removal);
+        }
+        self.remove(IDENTITY_INDEX, first.key, removal);
         Ok(true)
     }
 
     /// Handles a row that arrives without its key for the first index. Such a row can replace only a copy of itself.
-    fn remove_copies_of_row(&mut self, log: &Log, row: &Row<'_>) -> Result<bool, CorruptValue> {
+    fn remove_copies_of_row(&mut self, step: Step<'_>, row: &Row<'_>) -> Result<bool, ReadError> {
         let Some(identity_key) = self.identity_key_of(row.value) else { return Ok(true) };
         let Some(any) = row.dimensions.clone().next() else { return Ok(false) };
         let first = Dimension { index: IDENTITY_INDEX, ts: any.ts, key: &identity_key };
-        if !self.contains_row(log, &first, row.value)? {
+        if !self.contains_row(step, &first, row.value)? {
             return Ok(false);
         }
+        let mut removals = BTreeMap::new();
         for dimension in row.dimensions {
-            for point in self.rows_at(&dimension) {
-                if self.with_value(log, point, |value| value == row.value)? {
-                    remove_row(&mut self.indexes[dimension.index], dimension.key, point);
-                }
-            }
+            let mut rows = self.key_rows(step, dimension.index, dimension.key);
+            let copies = self.copies_of(step, &mut rows, dimension.ts, row.value)?;
+            removals.insert((dimension.index, dimension.key), rows.removal_of_rows(&copies)?);
         }
+        removals.into_iter().for_each(|((index, key), removal)| self.remove(index, key, removal));
         Ok(true)
     }
 

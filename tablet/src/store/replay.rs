@@ -4,11 +4,11 @@
 use stela_common::log::{self, Log};
 use stela_types::ids::{Offset, PartitionKey};
 
+use super::Store;
 use super::entry::{Entry, Malformed};
 use super::offset_index::{self, LookupError, OffsetIndex};
-use super::{Applied, Store};
 use stela_shard::dedup::Dedup;
-use stela_shard::replica::ApplyError;
+use stela_shard::replica::{Applied, ApplyError};
 
 /// The number of bytes that are read from the log at a time.
 const READ_BATCH_BYTES: usize = 1 << 20;

@@ -5,11 +5,16 @@
 //! row about once, however many indexes the table has.
 
 use stela_common::log::Log;
+use stela_runs::DiskAccess;
 use stela_types::route::murmur64;
 
 use super::Store;
+use super::error::ReadError;
 use super::index::Index;
+use super::key_rows::{KeyRows, run_position};
+use super::list::RowPointer;
 use super::values::ValueFiles;
+use crate::snapshot::IndexRuns;
 
 const TIMESTAMP_BYTES: usize = 8;
 /// The maximum number of rows in the sample of one index.
@@ -27,6 +32,9 @@ pub(crate) struct RowSample {
     /// The key length and the value position of each row.
     rows: Vec<(usize, u64)>,
     values: ValueFiles,
+    runs: IndexRuns,
+    /// The number of rows to choose from the runs.
+    run_rows: usize,
 }
 
 /// The sizes of the rows in a [`RowSample`].
@@ -41,7 +49,30 @@ impl RowSample {
         let size = |(key, position): &(usize, u64)| {
             Some(row_bytes(*key, self.values.value_len(*position)?))
         };
-        SampledSizes { index: self.index, sizes: self.rows.iter().filter_map(size).collect() }
+        let mut sizes: Vec<usize> = self.rows.iter().filter_map(size).collect();
+        // A sample need not be complete, and the next read of a corrupt block quarantines the replica.
+        _ = self.measure_runs(&mut sizes);
+        SampledSizes { index: self.index, sizes }
+    }
+
+    fn measure_runs(&self, sizes: &mut Vec<usize>) -> Result<(), ReadError> {
+        let mut reader = KeyRows::new(&[], None, self.runs.layers(), DiskAccess::Wait);
+        let (mut picks, mut first) =
+            (picks(self.runs.rows() as usize, self.run_rows).peekable(), 0);
+        for (run, layer) in self.runs.layers().iter().enumerate() {
+            let live = layer.live_rows() as usize;
+            while let Some(at) = picks.next_if(|at| *at < first + live) {
+                let row = layer.dead.skip_live(0..layer.run().rows(), (at - first) as u64);
+                let key = reader.read_run(run, |reader| {
+                    let block = reader.block_of(row)?;
+                    Ok(block.key_of_row((row - block.rows().start) as usize))
+                })?;
+                let point = RowPointer { ts: 0, position: run_position(run, row) };
+                sizes.push(row_bytes(key.len(), reader.run_value(&[point])?.len()));
+            }
+            first += live;
+        }
+        Ok(())
     }
 }
 
@@ -56,6 +87,7 @@ impl Store {
     /// Takes over the estimates of a store that has the same rows.
     pub(crate) fn inherit_sizes(&mut self, from: &Self) {
         self.sizes.iter_mut().zip(&from.sizes).for_each(|(size, known)| *size = *known);
+        self.key_overlap = from.key_overlap.unsampled();
     }
 
     /// Returns whether any estimate needs to be checked with a sample.
@@ -68,10 +100,14 @@ impl Store {
         let mut samples = Vec::new();
         for (at, (index, size)) in self.indexes.iter().zip(&mut self.sizes).enumerate() {
             if std::mem::take(&mut size.needs_sample) {
-                let rows = choose_rows(index);
+                let runs = self.runs[at].clone();
+                let total = (index.rows() + runs.rows()).max(1);
+                let share = |rows: u64| (rows * SAMPLE_ROWS as u64).div_ceil(total) as usize;
+                let (rows, run_rows) =
+                    (choose_rows(index, share(index.rows())), share(runs.rows()));
                 let positions = rows.iter().map(|(_, position)| *position);
                 let values = ValueFiles::new(log, self.snapshot.as_ref(), positions);
-                samples.push(RowSample { index: at, rows, values });
+                samples.push(RowSample { index: at, rows, values, runs, run_rows });
             }
         }
         samples
@@ -86,19 +122,38 @@ impl Store {
 
     /// Updates the estimates after rows may have been removed.
     pub(super) fn account_for_removals(&mut self) {
-        for (size, index) in self.sizes.iter_mut().zip(&self.indexes) {
-            size.shrink_to(index.rows());
+        self.has_removed_rows = false;
+        for at in 0..self.sizes.len() {
+            let rows = self.rows_in(at);
+            self.sizes[at].shrink_to(rows);
+        }
+    }
+
+    /// Estimates the share of the bytes in an index's runs that is dead although their row counts do not show it, because
+    /// the removed rows were larger than the others. The result is 0 while the estimate is being checked.
+    #[must_use]
+    pub fn dead_byte_share(&self, index: usize) -> f64 {
+        let stored = self.runs[index].row_bytes();
+        let size = &self.sizes[index];
+        if size.needs_sample || stored == 0 {
+            0.0
+        } else {
+            (1.0 - size.bytes() as f64 / stored.max(1) as f64).max(0.0)
         }
     }
 }
 
-/// Divides the rows of some keys into equal ranges, and picks one row from each. The position within a range is
+/// Divides `total` rows into `count` equal ranges, and picks one row from each. The position within a range is
 /// pseudo-random, because row sizes may follow a periodic pattern.
-fn choose_rows(index: &Index) -> Vec<(usize, u64)> {
+fn picks(total: usize, count: usize) -> impl Iterator<Item = usize> {
+    let step = total.div_ceil(count.max(1)).max(1);
+    (0..count).map(move |range| range * step + murmur64(&range.to_le_bytes(), 0) as usize % step)
+}
+
+/// Picks about `count` rows from some keys of a memtable.
+fn choose_rows(index: &Index, count: usize) -> Vec<(usize, u64)> {
     let total: usize = index.sample_keys(SAMPLE_KEYS).map(|(_, list)| list.len()).sum();
-    let step = total.div_ceil(SAMPLE_ROWS).max(1);
-    let pick = |range: usize| range * step + murmur64(&range.to_le_bytes(), 0) as usize % step;
-    let mut picks = (0..SAMPLE_ROWS).map(pick).peekable();
+    let mut picks = picks(total, count).peekable();
     let (mut rows, mut first) = (Vec::new(), 0);
     for (key, list) in index.sample_keys(SAMPLE_KEYS) {
         while let Some(at) = picks.next_if(|at| *at < first + list.len()) {

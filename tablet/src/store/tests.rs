@@ -2,21 +2,25 @@
 
 mod queries;
 mod replace;
+mod runs;
 mod steps;
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use proptest::prelude::*;
 use stela_common::fs::Disk;
-use stela_common::log::{Kind, NewRecord, Options, Recovery};
+use stela_common::log::{Kind, Log, NewRecord, Options, Position, Recovery};
+use stela_runs::DiskAccess;
+use stela_shard::replica::Applied;
 use stela_types::ids::{Epoch, Offset, PartitionKey, TableId};
 use stela_types::row::{self, Value};
 use stela_types::schema::{self, Column, ColumnType, TtlKind};
 
-use super::entry::RowSelector;
+use super::entry::{ExpiryRange, RowSelector};
 use super::offset_index::{LookupError, read_entries};
-use super::query::{CountFilter, Get, Match, Range, ScanRemainder, Scanned};
+use super::query::{CountFilter, FoundRows, Get, Match, Range, ScanRemainder, Scanned};
 use super::recover::{RecoveredReplica, replay};
 use super::traverse::{Page, PageRequest};
 use super::*;
@@ -26,6 +30,21 @@ use crate::snapshot::write::Writer;
 use stela_shard::dedup::{Dedup, RequestStatus};
 
 const KEY: PartitionKey = PartitionKey { tid: TableId(7), pid: stela_types::ids::PartitionId(1) };
+
+thread_local! {
+    /// The state of the generator that decides on page faults, or 0 if none are simulated.
+    static PAGE_FAULTS: Cell<u64> = const { Cell::new(0) };
+}
+
+/// Returns whether a residency check on this thread must report that its data is not in memory.
+pub(crate) fn simulates_page_fault() -> bool {
+    let mut state = PAGE_FAULTS.get();
+    state ^= state << 13;
+    state ^= state >> 7;
+    state ^= state << 17;
+    PAGE_FAULTS.set(state);
+    state % 8 == 1
+}
 
 /// Returns a schemaless table with one index.
 pub(crate) fn schemaless_table() -> Table {
@@ -129,6 +148,25 @@ impl LogFixture {
         made.unwrap()
     }
 
+    /// Returns the header of a snapshot of all entries.
+    fn header(&self) -> Header {
+        let offset = Offset(self.entries.len() as u64);
+        let mut dedup = Dedup::default();
+        dedup.committed(offset);
+        Header {
+            id: 1,
+            key: KEY,
+            created_index: 3,
+            offset,
+            last_epoch: Epoch(1),
+            epoch: Epoch(1),
+            epochs: [(Epoch(1), Offset(1))].into_iter().collect(),
+            dedup: dedup.to_snapshot(),
+            replay_from: self.log.end(),
+            ..Default::default()
+        }
+    }
+
     fn store(&self, table: Table) -> Store {
         let mut store = Store::new(Arc::new(table));
         for (_, at, body) in &self.entries {
@@ -141,6 +179,48 @@ impl LogFixture {
 
 /// Test helpers that find the rows and then read their values, as the service does.
 impl Store {
+    pub(crate) fn find(
+        &self,
+        log: &Log,
+        index: u32,
+        key: &[u8],
+        get: &Get,
+        now: u64,
+    ) -> Result<FoundRows, Refusal> {
+        Ok(self.view_for_get(index, key, get, now)?.find(log, get)?)
+    }
+
+    fn find_range(
+        &self,
+        log: &Log,
+        index: u32,
+        key: &[u8],
+        range: Range,
+        now: u64,
+    ) -> Result<FoundRows, Refusal> {
+        Ok(self.view_key(index, key, now)?.find_range(log, range)?)
+    }
+
+    pub(crate) fn count(
+        &self,
+        index: u32,
+        key: &[u8],
+        filter: Option<&CountFilter>,
+        now: u64,
+    ) -> Result<u64, Refusal> {
+        Ok(self.view_key(index, key, now)?.count(filter)?)
+    }
+
+    pub(crate) fn page(
+        &self,
+        log: &Log,
+        index: u32,
+        request: PageRequest<'_>,
+        now: u64,
+    ) -> Result<Page, Refusal> {
+        Ok(self.view_page(index, request, now)?.find(log).unwrap().read().unwrap())
+    }
+
     pub(crate) fn scan(
         &self,
         log: &Log,
@@ -172,8 +252,7 @@ impl Store {
         cursor: &[u8],
         now: u64,
     ) -> Result<Page, Refusal> {
-        let pages = PageRequest { limit, cursor, ..PageRequest::default() };
-        self.find_page(log, index, pages, now).map(|found| found.read().unwrap())
+        self.page(log, index, PageRequest { limit, cursor, ..PageRequest::default() }, now)
     }
 
     /// Counts the stored rows of a key, including expired ones.
@@ -194,14 +273,23 @@ impl Store {
     }
 }
 
-/// Removes all expired rows, as the periodic sweep does.
-pub(crate) fn remove_expired(store: &mut Store, now: u64) {
-    let mut from = Some(super::ExpiryCursor::default());
+/// Returns the key ranges in which the periodic sweep finds expired rows.
+pub(crate) fn expired_ranges(store: &Store, now: u64) -> Vec<ExpiryRange> {
+    let (mut ranges, mut from) = (Vec::new(), Some(ExpiryCursor::default()));
     while let Some(at) = from {
-        let (part, next) = store.find_expired(at, now);
-        part.iter().for_each(|part| store.expire(part, now));
+        let (range, next) = match store.find_expired(at, now) {
+            ExpiryStep::Scanned(range, next) => (range, next),
+            ExpiryStep::Deferred(scan) => scan.run().map(|(range, at)| (range, Some(at))).unwrap(),
+        };
+        ranges.extend(range);
         from = next;
     }
+    ranges
+}
+
+/// Removes all expired rows from a store without runs, as the periodic sweep does.
+pub(crate) fn remove_expired(store: &mut Store, now: u64) {
+    expired_ranges(store, now).iter().for_each(|range| store.expire(range, now));
 }
 
 fn scan(
@@ -459,22 +547,7 @@ fn snapshot_round_trip_as(
     let path = dir.path().join("a");
     let mut writer = Writer::create(&Disk::real(), &path, format).unwrap();
     store.save(&scene.log, &mut writer, &|| true).unwrap();
-    let offset = Offset(scene.entries.len() as u64);
-    let mut dedup = Dedup::default();
-    dedup.committed(offset);
-    let header = Header {
-        id: 1,
-        key: KEY,
-        created_index: 3,
-        offset,
-        last_epoch: Epoch(1),
-        epoch: Epoch(1),
-        epochs: [(Epoch(1), Offset(1))].into_iter().collect(),
-        dedup: dedup.to_snapshot(),
-        replay_from: scene.log.end(),
-        ..Default::default()
-    };
-    writer.finish(header).unwrap();
+    writer.finish(scene.header()).unwrap();
     let snapshot = Arc::new(Snapshot::open(&Disk::real(), &path).unwrap());
     let loaded = Store::load(store.table().clone(), snapshot).unwrap();
     (dir, loaded)

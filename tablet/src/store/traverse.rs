@@ -14,14 +14,15 @@ use stela_common::log::Log;
 use stela_types::code::Refusal;
 use stela_types::wire::Malformed;
 
+use super::error::ReadError;
+use super::index::start_hash;
+use super::key_rows::KeyRows;
 use super::list::{List, RowPointer};
-use super::values::{CorruptValue, ValueFiles};
-use super::{ROW_OVERHEAD_BYTES, Store};
+use super::view::{IndexView, MAX_KEYS_PER_PAGE, MemtableWindow, RowFiles};
+use super::{ROW_OVERHEAD_BYTES, Store, ttl};
 
 /// The maximum number of rows in a page.
 pub const MAX_PAGE_ROWS: usize = 1000;
-/// The maximum number of keys examined for one page. It bounds the work when many keys have only expired rows.
-pub(super) const MAX_KEYS_PER_PAGE: usize = 16_384;
 /// The approximate maximum size of a page.
 const MAX_PAGE_BYTES: usize = 1 << 20;
 /// The first byte of a cursor. Cursors of earlier versions start with a different byte.
@@ -68,10 +69,22 @@ pub struct Page {
 /// The rows of a page whose values have not been read yet.
 #[derive(Debug)]
 pub struct FoundPage {
-    rows: Vec<(Bytes, RowPointer)>,
-    /// The cursor of the first row after `rows`.
+    /// The key of each row.
+    keys: Vec<Bytes>,
+    points: Vec<RowPointer>,
+    /// The cursor of the first row after `points`.
     next: Option<Cursor>,
-    values: ValueFiles,
+    files: RowFiles,
+}
+
+/// The [view](super::view) from which a page is read.
+#[derive(Debug)]
+pub struct PageView {
+    /// The request, with its effective limit and without its cursor.
+    request: PageRequest<'static>,
+    cursor: Cursor,
+    window: MemtableWindow,
+    index: IndexView,
 }
 
 /// The position at which a page starts.
@@ -111,93 +124,138 @@ impl Cursor {
         bytes.into()
     }
 
-    /// Returns the cursor of the row at `position` in `list`, whose timestamp is `ts`.
-    pub(super) fn for_row(key: &Bytes, list: &List, position: usize, ts: u64) -> Self {
-        let same = list.not_older_than(ts).saturating_sub(position);
-        Self { key: key.clone(), at: (ts, u32::try_from(same).unwrap_or(u32::MAX)) }
+    /// Returns the cursor of the row at `position`, or `None` if the key has fewer rows.
+    pub(super) fn for_row(
+        rows: &mut KeyRows<'_>,
+        position: usize,
+    ) -> Result<Option<Self>, ReadError> {
+        rows.seek_position(position)?;
+        let Some(RowPointer { ts, .. }) = rows.next_row()? else { return Ok(None) };
+        let same = rows.not_older_than(ts)?.saturating_sub(position);
+        let at = (ts, u32::try_from(same).unwrap_or(u32::MAX));
+        Ok(Some(Self { key: Bytes::copy_from_slice(rows.key()), at }))
     }
 
     /// Returns a cursor that resumes at rows which were found but not returned. `found` of these rows have this key and
     /// timestamp, and `next` is the cursor after all found rows.
-    pub(super) fn for_unread_rows(
-        key: &Bytes,
-        (ts, found): (u64, usize),
-        next: Option<&Self>,
-    ) -> Self {
+    fn for_unread_rows(key: &Bytes, (ts, found): (u64, usize), next: Option<&Self>) -> Self {
         let after_next =
             next.filter(|next| next.key == *key && next.at.0 == ts).map_or(0, |n| n.at.1);
         let found = u32::try_from(found).unwrap_or(u32::MAX);
         Self { key: key.clone(), at: (ts, found.saturating_add(after_next)) }
     }
 
-    /// Returns the position in the key's list at which the page starts.
-    pub(super) fn position(&self, list: &List) -> usize {
+    /// Returns the position among a key's rows at which the page starts.
+    #[inline]
+    pub(super) fn position(&self, rows: &mut KeyRows<'_>) -> Result<usize, ReadError> {
         let (ts, left) = self.at;
-        let newer = list.newer_than(ts);
-        list.not_older_than(ts).saturating_sub(left as usize).max(newer)
+        if rows.key() != self.key || self.at == NEWEST_ROW {
+            return Ok(0);
+        }
+        Ok(rows.not_older_than(ts)?.saturating_sub(left as usize).max(rows.newer_than(ts)?))
+    }
+
+    /// Returns the hash and the key at which a walk over the index starts.
+    pub(super) fn start(&self) -> (u64, &[u8]) {
+        (start_hash(&self.key), &self.key)
     }
 }
 
 impl Store {
-    /// Finds the rows of a page. A page can be empty even if more pages follow.
+    /// Captures the rows from which a page is read.
     ///
     /// # Errors
     /// Fails if the index does not exist or the cursor is invalid.
-    pub fn find_page(
+    pub fn view_page(
         &self,
-        log: &Log,
         index: u32,
         request: PageRequest<'_>,
         now: u64,
-    ) -> Result<FoundPage, Refusal> {
-        let (index, ttl) = self.index(index)?;
-        let cursor = Cursor::parse(request.cursor)?;
-        let limit = if (1..=MAX_PAGE_ROWS).contains(&request.limit) {
-            request.limit
-        } else {
-            MAX_PAGE_ROWS
+    ) -> Result<PageView, Refusal> {
+        let (memtable, index) = self.view_index(index, now)?;
+        let PageRequest { limit, cursor, skip_key, distinct, newest } = request;
+        let cursor = Cursor::parse(cursor)?;
+        let limit = if (1..=MAX_PAGE_ROWS).contains(&limit) { limit } else { MAX_PAGE_ROWS };
+        let select = |key: &[u8], list: &List| {
+            let live = ttl::count_live_rows(list, &index.ttl, now);
+            // An earlier page may have returned all rows of the cursor's key.
+            let sure = if key == cursor.key { 0 } else { live };
+            (
+                if newest { 1 } else { list.len() },
+                if newest || distinct { sure.min(1) } else { sure },
+            )
         };
-        let (mut rows, mut next) = (Vec::new(), None);
-        for (visit, (key, list)) in index.iter_from(&cursor.key).enumerate() {
-            let first = *key == *cursor.key;
-            if first && request.skip_key {
+        let window = MemtableWindow::copy(memtable, cursor.start(), limit, select);
+        let request = PageRequest { limit, cursor: &[], skip_key, distinct, newest };
+        Ok(PageView { request, cursor, window, index })
+    }
+}
+
+impl PageView {
+    /// Finds the rows of the page. A page can be empty even if more pages follow.
+    ///
+    /// # Errors
+    /// Fails if a run is corrupt.
+    pub fn find(&self, log: &Log) -> Result<FoundPage, ReadError> {
+        let mut walk = self.window.walk(&self.index.runs)?;
+        let (mut keys, mut points, mut visited) = (Vec::new(), Vec::new(), 0);
+        let next = loop {
+            let reached = walk.advance()?.then(|| (walk.hash(), walk.rows().key()));
+            if let Some((_, key)) = self.window.end_before(reached) {
+                break Some(Cursor::first(key));
+            }
+            let Some((_, key)) = reached else { break None };
+            if self.request.skip_key && key == self.cursor.key {
                 continue;
             }
-            let key = Bytes::copy_from_slice(key);
-            if visit == MAX_KEYS_PER_PAGE {
-                next = Some(Cursor::first(&key));
-                break;
+            if visited == MAX_KEYS_PER_PAGE {
+                break Some(Cursor::first(key));
             }
-            let live = self.live_rows(list, ttl, now);
-            if request.newest {
-                if live > 0 && rows.len() >= limit {
-                    next = Some(Cursor::first(&key));
-                    break;
-                }
-                rows.extend((live > 0).then(|| (key, list.newest())));
-                continue;
-            }
-            let start = if first { cursor.position(list) } else { 0 };
-            // The rows before `start` were in an earlier page.
-            let mut last = (start > 0).then(|| list.iter_from(start - 1).next()).flatten();
-            for (position, point) in (start..live).zip(list.iter_from(start)) {
-                let is_duplicate = last.replace(point).is_some_and(|last| last.ts == point.ts);
-                if request.distinct && is_duplicate {
-                    continue;
-                }
-                if rows.len() >= limit {
-                    next = Some(Cursor::for_row(&key, list, position, point.ts));
-                    break;
-                }
-                rows.push((key.clone(), point));
+            visited += 1;
+            let next = self.add_rows(walk.rows(), &mut points)?;
+            if points.len() > keys.len() {
+                keys.resize(points.len(), Bytes::copy_from_slice(key));
             }
             if next.is_some() {
-                break;
+                break next;
             }
+        };
+        Ok(FoundPage { files: self.index.pin(log, &points), keys, points, next })
+    }
+
+    /// Adds the rows of a key to the page. Returns the cursor of the first row that does not fit.
+    fn add_rows(
+        &self,
+        rows: &mut KeyRows<'_>,
+        points: &mut Vec<RowPointer>,
+    ) -> Result<Option<Cursor>, ReadError> {
+        let PageRequest { limit, distinct, newest, .. } = self.request;
+        let live = rows.count_live(&self.index.ttl, self.index.now)?;
+        if newest {
+            if live > 0 && points.len() >= limit {
+                return Ok(Some(Cursor::first(rows.key())));
+            }
+            points.extend(rows.rows_at(0..live.min(1))?);
+            return Ok(None);
         }
-        let values =
-            ValueFiles::new(log, self.snapshot.as_ref(), rows.iter().map(|(_, p)| p.position));
-        Ok(FoundPage { rows, next, values })
+        let mut position = self.cursor.position(rows)?;
+        // The rows before the cursor were in an earlier page.
+        let mut last = rows.rows_at(position.saturating_sub(1)..position)?.pop();
+        let mut is_full = false;
+        rows.seek_position(position)?;
+        rows.visit(live.saturating_sub(position), |point| {
+            let is_duplicate = last.replace(point).is_some_and(|last| last.ts == point.ts);
+            if !(distinct && is_duplicate) {
+                is_full = points.len() >= limit;
+                if is_full {
+                    return false;
+                }
+                points.push(point);
+            }
+            position += 1;
+            true
+        })?;
+        if is_full { Cursor::for_row(rows, position) } else { Ok(None) }
     }
 }
 
@@ -206,41 +264,32 @@ impl FoundPage {
     ///
     /// # Errors
     /// Fails if a value is corrupt.
-    pub fn read(mut self) -> Result<Page, CorruptValue> {
-        let mut page = Page::default();
-        let (mut bytes, mut values) = (0, self.values.reader().with_read_ahead());
-        for (at, (key, point)) in self.rows.iter().enumerate() {
+    pub fn read(self) -> Result<Page, ReadError> {
+        let Self { keys, points, mut next, files } = self;
+        let (mut rows, mut bytes, mut values) = (Vec::new(), 0, files.reader());
+        values.values = files.values.reader().with_read_ahead();
+        for (at, (key, point)) in keys.iter().zip(&points).enumerate() {
             if bytes >= MAX_PAGE_BYTES {
-                let same = |(k, p): &&(Bytes, RowPointer)| k == key && p.ts == point.ts;
-                let unread = self.rows[at..].iter().take_while(same).count();
-                self.next =
-                    Some(Cursor::for_unread_rows(key, (point.ts, unread), self.next.as_ref()));
+                let unread = keys[at..].iter().zip(&points[at..]);
+                let unread = unread.take_while(|(k, p)| *k == key && p.ts == point.ts).count();
+                next = Some(Cursor::for_unread_rows(key, (point.ts, unread), next.as_ref()));
                 break;
             }
-            let value = values.with_value(point.position, Bytes::copy_from_slice)?;
+            let value = values.with_value(&points[at..], Bytes::copy_from_slice)?;
             bytes += key.len() + value.len() + ROW_OVERHEAD_BYTES;
-            page.rows.push(PageRow { key: key.clone(), ts: point.ts, value });
+            rows.push(PageRow { key: key.clone(), ts: point.ts, value });
         }
-        page.next = self.next.as_ref().map(Cursor::encode);
-        Ok(page)
-    }
-
-    /// Returns the number of rows to read.
-    #[must_use]
-    pub fn len(&self) -> usize {
-        self.rows.len()
-    }
-
-    /// Returns whether there are no rows to read.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.rows.is_empty()
+        Ok(Page { rows, next: next.as_ref().map(Cursor::encode) })
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn key_rows(list: &List) -> KeyRows<'_> {
+        KeyRows::new(b"key", Some(list), &[], stela_runs::DiskAccess::Wait)
+    }
 
     #[test]
     fn cursor_is_validated_and_stable_under_inserts() {
@@ -253,16 +302,16 @@ mod tests {
         let mut list = List::ordered(rows.into_iter()).unwrap();
         // The cursor is at the second of three rows with timestamp 7. Two rows remain, however many are inserted before
         // them.
-        let bytes = Cursor::for_row(&Bytes::from_static(b"key"), &list, 2, 7).encode();
+        let bytes = Cursor::for_row(&mut key_rows(&list), 2).unwrap().unwrap().encode();
         let cursor = Cursor::parse(&bytes).unwrap();
         assert_eq!((&cursor.key[..], cursor.at), (&b"key"[..], (7, 2)));
-        assert_eq!(cursor.position(&list), 2);
+        assert_eq!(cursor.position(&mut key_rows(&list)).unwrap(), 2);
         list.insert(point(7));
         list.insert(point(8));
-        assert_eq!(cursor.position(&list), 4);
+        assert_eq!(cursor.position(&mut key_rows(&list)).unwrap(), 4);
         // The older rows expire.
         list.keep(3);
-        assert_eq!(cursor.position(&list), 2);
-        assert_eq!(Cursor::first(&[]).position(&list), 0);
+        assert_eq!(cursor.position(&mut key_rows(&list)).unwrap(), 2);
+        assert_eq!(Cursor::first(&[]).position(&mut key_rows(&list)).unwrap(), 0);
     }
 }

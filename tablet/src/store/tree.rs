@@ -13,32 +13,33 @@
 //! This is an order-statistic tree (Cormen et al., *Introduction to Algorithms*, ch. 14) built on a B+ tree.
 
 use std::ops::Range;
+use std::sync::Arc;
 
 use super::list::RowPointer;
 
 /// The maximum number of points in a leaf.
-const LEAF_CAPACITY: usize = 512;
+pub(super) const LEAF_CAPACITY: usize = 512;
 /// The maximum number of children of a node.
 const MAX_CHILDREN: usize = 64;
 
-/// A tree of points.
-#[derive(Debug)]
+/// A tree of points. A clone copies at most one leaf, and shares the nodes until either tree changes them.
+#[derive(Clone, Debug)]
 pub enum Tree {
     /// All points in one array.
     Leaf(Vec<RowPointer>),
     /// Points in several subtrees.
-    Node(Box<Node>),
+    Node(Arc<Node>),
 }
 
 /// An internal node of the tree.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Node {
     len: usize,
     heap_bytes: usize,
     children: Vec<Child>,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Child {
     /// A lower bound of the timestamps in the subtree.
     min_ts: u64,
@@ -93,7 +94,7 @@ impl Tree {
             trees.into_iter().map(|tree| Child { min_ts: tree.min_ts(), tree }).collect();
         let mut node = Node { len: 0, heap_bytes: 0, children };
         node.recompute_sizes();
-        Self::Node(Box::new(node))
+        Self::Node(Arc::new(node))
     }
 
     fn min_ts(&self) -> u64 {
@@ -139,7 +140,7 @@ impl Tree {
     fn insert_or_split(&mut self, point: RowPointer) -> Option<Self> {
         let points = match self {
             Self::Leaf(points) => points,
-            Self::Node(node) => return node.insert_or_split(point),
+            Self::Node(node) => return Arc::make_mut(node).insert_or_split(point),
         };
         let at = insertion_index(points, point.ts);
         if points.len() < LEAF_CAPACITY {
@@ -220,7 +221,7 @@ impl Tree {
                 points.shrink_to_fit();
             }
             Self::Node(node) => {
-                let mut before = 0;
+                let (node, mut before) = (Arc::make_mut(node), 0);
                 for child in &mut node.children {
                     let len = child.tree.len();
                     let from = ranks.start.saturating_sub(before).min(len);
@@ -276,7 +277,7 @@ impl Node {
                 Self { len: 0, heap_bytes: 0, children: self.children.split_off(split_at) };
             back.recompute_sizes();
             self.children.shrink_to_fit();
-            sibling = Some(Tree::Node(Box::new(back)));
+            sibling = Some(Tree::Node(Arc::new(back)));
         }
         self.recompute_sizes();
         sibling

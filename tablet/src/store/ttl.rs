@@ -2,26 +2,50 @@
 //!
 //! Rows always expire from the oldest end of a list, so a row count describes the result completely.
 
+use std::convert::Infallible;
+
 use stela_types::schema::TtlKind;
 use stela_types::time_unit::Retention;
 
 use super::list::List;
 
+/// A key with up to this many rows is trimmed as soon as one row has expired.
+const SHORT_LIST_ROWS: usize = 256;
+
 /// Returns the number of rows at the newest end of `list` that have not expired at wall-clock time `now` (ms).
 #[must_use]
 pub fn count_live_rows(list: &List, retention: &Retention, now: u64) -> usize {
+    let newer_than = |ts| Ok::<_, Infallible>(list.newer_than(ts));
+    let Ok(live) = count_live(list.len(), retention, now, newer_than);
+    live
+}
+
+/// Like [`count_live_rows`], for a key with `len` rows. `newer_than` counts the rows that are newer than a timestamp.
+pub(super) fn count_live<E>(
+    len: usize,
+    retention: &Retention,
+    now: u64,
+    newer_than: impl FnOnce(u64) -> Result<usize, E>,
+) -> Result<usize, E> {
     let ttl = &retention.ttl;
-    let by_age = || retention.cutoff(now).map_or(list.len(), |cutoff| list.newer_than(cutoff));
-    let by_count = || match ttl.lat {
-        0 => list.len(),
-        lat => usize::try_from(lat).unwrap_or(usize::MAX).min(list.len()),
+    let by_age = || retention.cutoff(now).map_or(Ok(len), newer_than);
+    let by_count = match ttl.lat {
+        0 => len,
+        lat => usize::try_from(lat).unwrap_or(usize::MAX).min(len),
     };
-    match ttl.kind {
-        TtlKind::Absolute => by_age(),
-        TtlKind::Latest => by_count(),
-        TtlKind::AbsAndLat => by_age().max(by_count()),
-        TtlKind::AbsOrLat => by_age().min(by_count()),
-    }
+    Ok(match ttl.kind {
+        TtlKind::Absolute => by_age()?,
+        TtlKind::Latest => by_count,
+        TtlKind::AbsAndLat => by_age()?.max(by_count),
+        TtlKind::AbsOrLat => by_age()?.min(by_count),
+    })
+}
+
+/// Returns whether a sweep removes the expired rows of a key that has `live` unexpired ones among `len`. A long list is
+/// trimmed only once enough rows have expired to justify the work.
+pub(super) fn should_trim(live: usize, len: usize) -> bool {
+    let are_few = len > SHORT_LIST_ROWS && live > 0 && len - live <= live / 8;
+    live < len && !are_few
 }
 
 #[cfg(test)]

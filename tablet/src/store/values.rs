@@ -1,21 +1,20 @@
-//! Reads values from the log and the snapshot. Rows are looked up under the shard lock, but their values are read after
-//! it is released, so a read that waits for the disk does not delay other requests.
+//! Reads the values of a memtable's rows from the log and from a full snapshot.
 //!
 //! A value's location (`place`) is the position of its length prefix in the log or the snapshot. The two highest bits
 //! encode which of these holds the value, and whether a checksum follows the length.
 //!
 //! **Invariants**
-//! * A lookup pins the files that it needs while it holds the lock. A pinned segment is not recycled, and a pinned
-//!   snapshot stays mapped.
+//! * A lookup pins the files that it needs. A pinned segment is not recycled, and a pinned snapshot stays mapped. A
+//!   segment can be deleted before it is pinned only if the replica has a newer snapshot by then.
 //! * A value's checksum is verified on every read. A value without a checksum is rejected if the disk reports a read
 //!   error for it.
 
 use std::sync::Arc;
 
 use stela_common::log::{Log, Map, Position, SegmentRef, checksum, prefetch};
-use stela_shard::replica::ApplyError;
 use stela_types::schema::limits;
 
+use super::key_rows::is_in_run;
 use super::list::RowPointer;
 use crate::snapshot::Snapshot;
 
@@ -33,12 +32,6 @@ pub struct CorruptValue {
     reason: &'static str,
 }
 
-impl From<CorruptValue> for ApplyError {
-    fn from(error: CorruptValue) -> Self {
-        Self::LocalCorruption(error.to_string())
-    }
-}
-
 /// The maximum size of a value's header, which consists of its length and checksum.
 const MAX_HEADER_BYTES: usize = 8;
 /// The number of bytes that are prefetched before the length of a value is known.
@@ -53,6 +46,7 @@ const MAX_BATCH_ROWS: usize = 128;
 const MAX_BATCH_BYTES: usize = 16 << 10;
 /// A value of at least this size is requested from the disk as a whole, instead of page by page.
 const LARGE_VALUE_BYTES: usize = 32 << 10;
+const MIN_PAGE_BYTES: usize = 4096;
 /// Two reads that are at most this far apart count as sequential.
 const MAX_SEQUENTIAL_GAP_BYTES: usize = 64 << 10;
 
@@ -73,7 +67,7 @@ impl ValueFiles {
     ) -> Self {
         let (mut values, mut held) = (Self::default(), 0..0);
         for place in positions {
-            if held.contains(&place) {
+            if held.contains(&place) || is_in_run(place) {
                 continue;
             }
             if place & IN_SNAPSHOT != 0 {
@@ -127,6 +121,29 @@ impl ValueFiles {
             Some((self.snapshot.as_ref()?.map(), usize::try_from(position(place).0).ok()?))
         } else {
             self.segment(position(place)).map(|(segment, _)| segment.locate(position(place)))
+        }
+    }
+
+    /// Returns whether the value at `place` can be read without waiting for the disk.
+    #[must_use]
+    pub fn is_resident(&self, place: u64) -> bool {
+        let Some((map, at)) = self.locate(place) else { return true };
+        #[cfg(test)]
+        if super::tests::simulates_page_fault() {
+            return false;
+        }
+        // A value usually ends in the page of its header, or in the next one.
+        let checked = (at + MAX_HEADER_BYTES).next_multiple_of(MIN_PAGE_BYTES);
+        map.is_resident(at..checked) && {
+            let end = at + stored_len(self.bytes_from(place)).unwrap_or(0);
+            end <= checked || map.is_resident(checked..end)
+        }
+    }
+
+    /// Reads the value at `place` into the page cache.
+    pub fn load(&self, place: u64) {
+        if let Some((map, at)) = self.locate(place) {
+            map.load(at..at + stored_len(self.bytes_from(place)).unwrap_or(0));
         }
     }
 
@@ -211,16 +228,6 @@ impl<'a> Span<'a> {
         let at = usize::try_from(position.wrapping_sub(self.first)).ok()?;
         self.bytes.get(at..).filter(|rest| !rest.is_empty())
     }
-
-    /// Prefetches the first bytes at `place`, if it is inside the span.
-    #[inline(always)]
-    fn prefetch_head(self, position: u64) {
-        if let Some(first) =
-            self.bytes_from(position).and_then(<[u8]>::first_chunk::<BATCH_PREFETCH_BYTES>)
-        {
-            prefetch(first);
-        }
-    }
 }
 
 /// Reads values sequentially. It caches the file of the last value, which usually contains the next one too.
@@ -258,6 +265,15 @@ impl<'a> ValueReader<'a> {
         }
         self.last = self.values.span(position);
         self.values.bytes_from(position)
+    }
+
+    /// Prefetches one cache line at `place`, without changing the cached file.
+    #[inline(always)]
+    fn prefetch_start(&self, position: u64) {
+        let bytes = self.last.bytes_from(position).or_else(|| self.values.bytes_from(position));
+        if let Some(first) = bytes.and_then(<[u8]>::first_chunk::<BATCH_PREFETCH_BYTES>) {
+            prefetch(first);
+        }
     }
 
     /// Prefetches the first bytes at `place`.
@@ -300,7 +316,7 @@ impl<'a> ValueReader<'a> {
     }
 
     /// Passes the timestamps and values of the first rows in `points` to the callback. The batch has at least one row,
-    /// and at most as many as fit in the L1 cache. The following rows are prefetched.
+    /// and at most `max_rows` and as many as fit in the L1 cache. The following rows are prefetched.
     ///
     /// # Errors
     /// Fails if a value is corrupt.
@@ -308,6 +324,7 @@ impl<'a> ValueReader<'a> {
     pub fn with_batch<R>(
         &mut self,
         points: &[RowPointer],
+        max_rows: usize,
         see: impl FnOnce(&[(u64, &[u8])]) -> R,
     ) -> Result<R, CorruptValue> {
         let (mut rows, mut count, mut bytes) = ([(0, &[][..]); MAX_BATCH_ROWS], 0, 0);
@@ -315,9 +332,9 @@ impl<'a> ValueReader<'a> {
         let mut reader =
             ValueReader { values: self.values, last: self.last, snapshot_read_to: None };
         self.read_ahead(points.first().map_or(0, |first| first.position));
-        while count < MAX_BATCH_ROWS.min(points.len()) && bytes < MAX_BATCH_BYTES {
+        while count < MAX_BATCH_ROWS.min(max_rows).min(points.len()) && bytes < MAX_BATCH_BYTES {
             if let Some(upcoming) = points.get(count + PREFETCH_DISTANCE_ROWS) {
-                reader.last.prefetch_head(upcoming.position);
+                reader.prefetch_start(upcoming.position);
             }
             let RowPointer { ts, position } = points[count];
             let value = verified_value(reader.bytes_from(position), position)?;

@@ -1,4 +1,4 @@
-//! The rate limit that all outgoing transfers share.
+//! A rate limit that concurrent transfers, backups or merges can share.
 
 use std::time::Duration;
 
@@ -30,6 +30,11 @@ impl ByteRateLimiter {
     /// Accounts for `bytes` that have been sent, which delays the next sender.
     pub(crate) fn charge(&self, bytes: usize) {
         self.reserve(bytes as u64, Millis::now());
+    }
+
+    /// Accounts for `bytes`, and returns how long the caller must wait before it continues.
+    pub(crate) fn reserve_now(&self, bytes: usize) -> Duration {
+        self.reserve(bytes as u64, Millis::now())
     }
 
     /// Reserves time for `bytes` and returns the wait before sending them. Unused time is not saved up, so there are no

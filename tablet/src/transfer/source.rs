@@ -1,7 +1,7 @@
-//! The data that a leader retains while a follower fetches its snapshot: the file, and the subsequent log (R29).
+//! The data that a leader retains while a follower fetches its snapshot: the files, and the subsequent log (R29).
 //!
 //! An interrupted transfer can resume with the same file for a while, even if a newer snapshot has replaced it. The log
-//! is retained until the follower has joined, or until it has grown by more than twice the file's size, at which point
+//! is retained until the follower has joined, or until it has grown by more than twice the snapshot's size, at which point
 //! the follower would lag too far again. The next attempt then retains the log until it finishes, as long as there is
 //! disk space.
 
@@ -10,27 +10,27 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use stela_common::clock::Millis;
-use stela_common::fs::File;
 use stela_common::log::Position;
 use stela_types::ids::{PartitionKey, TabletId};
 
 use crate::pins::Pin;
+use crate::snapshot::Snapshot;
 
 /// How long data is retained for a follower that has stopped fetching.
 pub(crate) const SOURCE_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A snapshot that is being sent to one follower. The open file stays readable after it is unlinked.
+/// A snapshot that is being sent to one follower. Its files stay readable after they are unlinked.
 #[derive(Clone)]
-pub(crate) struct SnapshotSource {
+pub(crate) struct SnapshotSource<S = Arc<Snapshot>> {
     /// The id of the snapshot.
     pub(crate) id: u64,
-    /// The length of the file.
+    /// The uncompressed size of the snapshot.
     pub(crate) total: u64,
-    pub(crate) file: Arc<File>,
+    pub(crate) snapshot: S,
 }
 
-struct RetainedSource<P> {
-    source: SnapshotSource,
+struct RetainedSource<P, S> {
+    source: SnapshotSource<S>,
     pin: Option<P>,
     /// Whether the log is retained however much it grows.
     unbounded: bool,
@@ -40,8 +40,8 @@ struct RetainedSource<P> {
 }
 
 /// The snapshots and log pins retained for followers.
-pub(crate) struct SnapshotSources<P = Pin> {
-    kept: BTreeMap<(PartitionKey, TabletId), RetainedSource<P>>,
+pub(crate) struct SnapshotSources<P = Pin, S = Arc<Snapshot>> {
+    kept: BTreeMap<(PartitionKey, TabletId), RetainedSource<P, S>>,
     /// Followers whose log pin was released early. Their next transfer retains the log until it finishes.
     outrun: BTreeSet<(PartitionKey, TabletId)>,
     /// Pins to be dropped when no lock is held.
@@ -56,13 +56,13 @@ pub(crate) struct ReleasedSources<P> {
     pub(crate) released_pins: Vec<P>,
 }
 
-impl<P> Default for SnapshotSources<P> {
+impl<P, S> Default for SnapshotSources<P, S> {
     fn default() -> Self {
         Self { kept: BTreeMap::new(), outrun: BTreeSet::new(), released_pins: Vec::new() }
     }
 }
 
-impl<P> SnapshotSources<P> {
+impl<P, S: Clone> SnapshotSources<P, S> {
     /// Returns the snapshot with the given ID, if it is retained for this follower.
     pub(crate) fn find(
         &mut self,
@@ -70,7 +70,7 @@ impl<P> SnapshotSources<P> {
         peer: TabletId,
         id: u64,
         now: Millis,
-    ) -> Option<SnapshotSource> {
+    ) -> Option<SnapshotSource<S>> {
         let kept = self.kept.get_mut(&(key, peer))?;
         if kept.source.id != id {
             return None;
@@ -84,7 +84,7 @@ impl<P> SnapshotSources<P> {
         &mut self,
         key: PartitionKey,
         peer: TabletId,
-        source: SnapshotSource,
+        source: SnapshotSource<S>,
         pin: P,
         began: Position,
         now: Millis,
@@ -141,8 +141,6 @@ impl<P> SnapshotSources<P> {
 
 #[cfg(test)]
 mod tests {
-    use stela_common::fs::Disk;
-
     use super::*;
 
     const KEPT_MS: u64 = SOURCE_IDLE_TIMEOUT.as_millis() as u64;
@@ -151,20 +149,17 @@ mod tests {
     const PEER: TabletId = TabletId(2);
 
     struct Fixture {
-        sources: SnapshotSources<Arc<()>>,
-        source: SnapshotSource,
+        sources: SnapshotSources<Arc<()>, ()>,
+        source: SnapshotSource<()>,
         pin: Arc<()>,
-        _home: tempfile::TempDir,
     }
 
     impl Fixture {
         /// A transfer of 100 bytes that begins when the log ends at 1000.
         fn begun() -> Self {
-            let home = tempfile::tempdir().unwrap();
-            let file = Disk::real().create_new(&home.path().join("snapshot")).unwrap();
-            let source = SnapshotSource { id: 9, total: 100, file: Arc::new(file) };
+            let source = SnapshotSource { id: 9, total: 100, snapshot: () };
             let pin = Arc::new(());
-            let mut b = Self { sources: SnapshotSources::default(), source, pin, _home: home };
+            let mut b = Self { sources: SnapshotSources::default(), source, pin };
             assert!(!b.begin(1000, 0));
             b
         }

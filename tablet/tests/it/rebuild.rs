@@ -303,6 +303,7 @@ async fn snapshot_is_sent_only_to_followers_of_the_same_table() {
         (state.tables[&TID].created_index, (run(1), run(2)))
     };
     let valid = repl::FetchRequest {
+        run_id: 0,
         cluster: crate::nameserver::CLUSTER.into(),
         tid: TID,
         pid: 0,

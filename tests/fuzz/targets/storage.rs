@@ -1,5 +1,5 @@
-//! Fuzzes the data that servers read from storage: the log, snapshots, checkpoints, entries, the small files next to
-//! the log, nameserver files and backups.
+//! Fuzzes the data that servers read from storage: the log, snapshots, manifests, runs, checkpoints, entries, the small
+//! files next to the log, nameserver files and backups.
 #![no_main]
 
 use std::cell::OnceCell;
@@ -23,7 +23,7 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
         let new = || Backups::new(&stela_fuzz::dir("backups"));
         BACKUPS.with(|backups| check(backups.get_or_init(new), input));
     };
-    match which % 12 {
+    match which % 14 {
         0 => log::records(input),
         1 | 2 => log::recovery(input, &stela_fuzz::dir("log")),
         3 => on_tablet(FuzzHarness::snapshot),
@@ -34,6 +34,8 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
         8 => stela_meta::fuzz::files(input, &stela_fuzz::dir("nameserver")),
         9 => backups(Backups::manifest),
         10 => backups(Backups::piece),
-        _ => stela_backup::fuzz::url(&String::from_utf8_lossy(input)),
+        11 => stela_backup::fuzz::url(&String::from_utf8_lossy(input)),
+        12 => on_tablet(FuzzHarness::manifest),
+        _ => stela_runs::fuzz::run(input),
     }
 });

@@ -107,6 +107,11 @@ impl Log {
         self.shared().append(records, max_sync_delay)
     }
 
+    /// Starts the sync of all appended records, including those whose sync may be delayed.
+    pub fn request_sync(&self) {
+        self.shared().syncing.wake(Duration::ZERO);
+    }
+
     /// Returns the total time for which appends have held the append lock since the log was opened.
     #[must_use]
     pub fn append_lock_time(&self) -> Duration {

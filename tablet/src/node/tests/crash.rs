@@ -44,7 +44,7 @@ impl Disks {
 }
 
 /// Opens the tablet after a power cut between any two steps, with each way to lose unsynced data.
-fn check_every_crash_point(
+pub(super) fn check_every_crash_point(
     dir: &Path,
     ops: &[Op],
     from: usize,

@@ -68,10 +68,8 @@ async fn a_follower_keeps_what_its_leader_has_not_removed() {
     running.assign(KEY, 2, TabletId(2), latest(1));
     until("it follows", || !running.node.shard(KEY).partitions[&KEY].core.leads()).await;
     for _ in 0..3 {
-        running.node.with_section(KEY, |section| {
-            assert_eq!(expiry::scan_for_expired(section, KEY, Default::default()), None);
-            expiry::remove_surplus(section);
-        });
+        assert_eq!(expiry::scan_step(&running.node, KEY, Default::default()).await, None);
+        running.node.with_section(KEY, expiry::remove_surplus);
     }
     assert_eq!(records(&running.node), 3);
 }

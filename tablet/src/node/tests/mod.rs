@@ -14,6 +14,7 @@ mod manual;
 mod model;
 mod rejections;
 mod retain;
+mod runs;
 mod snapshots;
 mod stop;
 

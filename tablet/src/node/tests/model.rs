@@ -1,14 +1,18 @@
 //! Tests a replica against a simple model: a list of rows.
 //!
-//! Random puts, deletions of all kinds, reads of all kinds, snapshots, sweeps, clean restarts and crashes. The seed is
-//! printed; `STELA_SEED` and `STELA_STEPS` set another seed and another length.
+//! Random puts, deletions of all kinds, reads of all kinds, snapshots or flushes and merges, sweeps, clean restarts and
+//! crashes. The seed is printed; `STELA_SEED` and `STELA_STEPS` set another seed and another length.
 
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
+use stela_types::level::Level;
 use stela_types::row::{Value, encode};
 use stela_types::schema::{Column, ColumnType, Index, Options, Replace, TtlKind};
 
+use super::runs::{run_count, start_at};
 use super::*;
+use crate::expiry;
+use crate::store::RUNS_LEVEL;
 use crate::store::query::{CountFilter, Get, Match};
 use crate::store::tests::remove_expired;
 use crate::store::traverse::PageRequest;
@@ -342,7 +346,7 @@ impl Scenario {
                 (BTreeMap::<String, Vec<(u64, Bytes)>>::new(), Bytes::new());
             loop {
                 let pages = PageRequest { limit: 97, cursor: &cursor, ..PageRequest::default() };
-                let page = store.find_page(log, at, pages, 0).unwrap().read().unwrap();
+                let page = store.page(log, at, pages, 0).unwrap();
                 for PageRow { key, ts, value } in page.rows {
                     let key = String::from_utf8(key.to_vec()).unwrap();
                     seen.entry(key).or_default().push((ts, value));
@@ -370,14 +374,41 @@ impl Scenario {
         }
     }
 
+    /// Merges random neighboring runs while rows are written. Returns whether the merge took effect.
+    async fn merge(&mut self) -> bool {
+        let (node, index) = (self.running.node.clone(), self.rng.random_range(0..3));
+        let runs = run_count(&node, index);
+        if runs == 0 {
+            return false;
+        }
+        let start = self.rng.random_range(0..runs);
+        let plan = node.plan_merge(KEY, index, start..self.rng.random_range(start + 1..=runs));
+        let Some(plan) = plan else { return false };
+        let (merged, ()) = tokio::join!(node.merge(plan), self.write(MAX_CONCURRENT_REQUESTS));
+        match merged {
+            // The concurrent deletions can remove an entire input.
+            Err(snapshot::SnapshotError::Aborted(_)) => false,
+            merged => merged.map(|()| true).unwrap(),
+        }
+    }
+
+    /// Removes expired rows through the log, as a leader with runs must.
+    async fn sweep(&self) {
+        let mut from = Some(Default::default());
+        while let Some(at) = from {
+            from = expiry::scan_step(&self.running.node, KEY, at).await;
+        }
+    }
+
     async fn restart(self, clean: bool) -> Self {
         let Self { rng, dir, running, model, epoch, made, rows_read } = self;
+        let level = running.node.level();
         if clean {
             running.stop().await;
         } else {
             running.kill().await;
         }
-        let running = Running::on(Disk::real(), dir.path());
+        let running = start_at(level, Disk::real(), config(dir.path()));
         running.lead_table(KEY, epoch + 1, table(model.replace)).await;
         Self { rng, dir, running, model, epoch: epoch + 1, made, rows_read }
     }
@@ -389,26 +420,37 @@ fn number(name: &str, default: u64) -> u64 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn random_steps_agree_with_a_list_of_rows() {
-    agrees(Replace::Nothing, 25_000).await;
+    agrees(Replace::Nothing, Level::FIRST, 25_000).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rows_that_replace_each_other_agree_with_a_list_of_rows() {
-    agrees(Replace::Time, 15_000).await;
+    agrees(Replace::Time, Level::FIRST, 15_000).await;
 }
 
-async fn agrees(replace: Replace, steps: u64) {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rows_in_runs_agree_with_a_list_of_rows() {
+    agrees(Replace::Nothing, RUNS_LEVEL, 12_000).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn replaced_rows_in_runs_agree_with_a_list_of_rows() {
+    agrees(Replace::Time, RUNS_LEVEL, 8000).await;
+}
+
+async fn agrees(replace: Replace, level: Level, steps: u64) {
     let seed = number("STELA_SEED", rand::random());
     let steps = number("STELA_STEPS", steps);
     println!("seed {seed}, {steps} steps");
     let dir = tempfile::tempdir().unwrap();
-    let running = Running::on(Disk::real(), dir.path());
+    let running = start_at(level, Disk::real(), config(dir.path()));
     running.lead_table(KEY, 1, table(replace)).await;
     let rng = StdRng::seed_from_u64(seed);
     let model = Model { replace, ..Model::default() };
     let mut scene = Scenario { rng, dir, running, model, epoch: 1, made: 0, rows_read: 0 };
     let (mut done, mut restarts, mut snapshots) = (0, 0, 0);
-    while done < steps || restarts == 0 || snapshots == 0 {
+    let (has_runs, mut merges) = (level >= RUNS_LEVEL, 0);
+    while done < steps || restarts == 0 || snapshots == 0 || (has_runs && merges == 0) {
         let limit = scene.rng.random_range(1..=MAX_CONCURRENT_REQUESTS);
         scene.write(limit).await;
         done += limit as u64;
@@ -417,10 +459,12 @@ async fn agrees(replace: Replace, steps: u64) {
         }
         done += limit as u64;
         match scene.rng.random_range(0..60) {
-            0 => {
+            choice if choice == 0 || (has_runs && choice >= 50) => {
                 scene.running.node.make_snapshot(KEY).await.unwrap();
                 snapshots += 1;
             }
+            4..10 if has_runs => merges += u32::from(scene.merge().await),
+            1 if has_runs => scene.sweep().await,
             1 => {
                 let mut shard = scene.running.node.shard(KEY);
                 let store = &mut shard.partitions.get_mut(&KEY).unwrap().store;
@@ -437,6 +481,9 @@ async fn agrees(replace: Replace, steps: u64) {
         }
     }
     scene.read_all();
-    println!("{restarts} restarts, {snapshots} snapshots, {} rows read", scene.rows_read);
+    println!(
+        "{restarts} restarts, {snapshots} snapshots, {merges} merges, {} rows read",
+        scene.rows_read
+    );
     assert!(scene.rows_read > done / 2, "too few rows were read");
 }

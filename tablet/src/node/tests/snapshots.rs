@@ -5,7 +5,7 @@ use stela_types::schema::TtlKind;
 
 use super::*;
 use crate::store::entry::Writer;
-use crate::store::tests::table_with_ts_index;
+use crate::store::tests::{expired_ranges, table_with_ts_index};
 use crate::write::write_internal_entry;
 use stela_shard::dedup::{Dedup, RequestStatus};
 
@@ -139,7 +139,7 @@ async fn expired_rows_stay_removed_after_snapshot_and_longer_ttl() {
     running.node.with_section(KEY, |section| {
         let p = section.shard.partitions.get_mut(&KEY).unwrap();
         let mut writer = Writer::expiry(0);
-        writer.expiry_range(&p.store.find_expired(Default::default(), 0).0.unwrap());
+        writer.expiry_range(&expired_ranges(&p.store, 0)[0]);
         write_internal_entry(p, KEY, &mut section.work, writer.finish());
     });
     until("expired rows are removed", || {

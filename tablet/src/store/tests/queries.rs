@@ -16,8 +16,8 @@ fn run_query(store: &Store, log: &Log, key: Option<&[u8]>) -> (Vec<(u64, i64)>, 
         (QueryResult::new(&query, &columns), Bytes::new(), 0);
     loop {
         let range = QueryRange { key, cursor: &cursor, ..QueryRange::default() };
-        let found = store.find_query_page(log, 0, &(&query).into(), range, 0).unwrap();
-        let reply = found.aggregate().unwrap().unwrap();
+        let view = store.view_query(0, &(&query).into(), range, 0).unwrap();
+        let (reply, _) = view.aggregate(log).unwrap();
         assert!(reply.buckets.len() < 50, "a reply is bounded");
         answer.merge(query.decode_partials(&reply.buckets, &columns).unwrap()).unwrap();
         requests += 1;
@@ -46,7 +46,8 @@ fn query_resumes_among_rows_with_equal_timestamps() {
         scene.entry(1, 0, writer.finish());
     }
     let store = scene.store(table_with_ts_index());
-    let between = |key, start, end| store.rows_between(0, key, start, end);
+    let between =
+        |key, start, end| store.view_key(0, key, 0).unwrap().count_between(start, end).ok();
     assert_eq!(
         [
             between(b"a", 0, None),
@@ -89,8 +90,8 @@ fn request_ends_at_a_timestamp_boundary_if_possible() {
         while counts.is_empty() || !cursor.is_empty() {
             let range =
                 QueryRange { cursor: &cursor, concurrent_writes: true, ..QueryRange::default() };
-            let found = store.find_query_page(&scene.log, 0, &(&query).into(), range, 0);
-            let reply = found.unwrap().aggregate().unwrap().unwrap();
+            let view = store.view_query(0, &(&query).into(), range, 0);
+            let (reply, _) = view.unwrap().aggregate(&scene.log).unwrap();
             counts.push(reply.buckets[0].parts[0].count);
             cursor = reply.cursor;
         }

@@ -146,7 +146,10 @@ fn many_rows_are_replaced_step_by_step() {
     let request = pb::PutRequest { rows: rows.collect(), ..Default::default() };
     let body = readings.store.put(&request, None, Format::Summed, 0, Level::KNOWN).unwrap();
     let at = readings.scene.entry(1, 0, body.clone());
-    assert_eq!(readings.store.apply_step(&readings.scene.log, at, &body), Ok(Applied::Partly));
+    assert_eq!(
+        readings.store.apply_step(&readings.scene.log, at, &body, DiskAccess::Wait),
+        Ok(Applied::Partly)
+    );
     assert_eq!(readings.store.apply(&readings.scene.log, at, &body), Ok(Applied::Done));
     assert_eq!(readings.rows(1, "Rome").len(), 500);
     assert_eq!(readings.rows(0, "a")[..2], [(500, 999), (499, 998)]);

@@ -43,7 +43,7 @@ fn apply_in_steps(
     inspect: impl Fn(&Store),
 ) -> usize {
     for step in 1.. {
-        let applied = store.apply_step(&scene.log, at, body).unwrap();
+        let applied = store.apply_step(&scene.log, at, body, DiskAccess::Wait).unwrap();
         inspect(store);
         if applied != Applied::Partly {
             return step;
@@ -93,9 +93,9 @@ fn a_key_with_many_rows_is_deleted_from_all_indexes_step_by_step() {
         assert!([0, ROWS_PER_KEY].contains(&left), "{left}");
     };
     // Apply one step, and then restart the entry from the beginning.
-    assert_eq!(store.apply_step(&scene.log, at, &body), Ok(Applied::Partly));
+    assert_eq!(store.apply_step(&scene.log, at, &body, DiskAccess::Wait), Ok(Applied::Partly));
     assert!(store.is_partly_applied() && rows_in_second_index(&store) < 2 * ROWS_PER_KEY);
-    store.progress = EntryProgress::default();
+    store.progress = None;
     assert!(apply_in_steps(&scene, &mut store, &body, at, all_or_none) > 1);
     assert!(!store.is_partly_applied());
     assert_eq!(store.stored(0, b"even").unwrap_or(0), 0);

@@ -1,0 +1,127 @@
+//! Slows writes gradually while flushes or merges fall behind, so that memory and the number of runs stay bounded without
+//! a sudden stall.
+//!
+//! Writes pause for a share of every short period, which leaves that time to the flush or merge. Replicas whose snapshots
+//! are paused or failing do not count, because waiting would not help them. The memory limit still applies to those.
+
+use std::ops::Range;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use stela_common::clock::Millis;
+
+use crate::node::Node;
+
+const PERIOD_MS: u64 = 20;
+const MAX_PAUSE_MS: u64 = 18;
+/// The memtable limit grows by this much for each replica, so that many replicas do not cause tiny runs.
+const MEMTABLE_BYTES_PER_REPLICA: u64 = 256 << 10;
+/// The number of runs above the target at which the pause begins, and at which it is longest.
+const EXCESS_RUNS: Range<u64> = 8..40;
+
+/// The current pause of writes.
+#[derive(Default)]
+pub(crate) struct Backpressure {
+    pause_ms: AtomicU64,
+}
+
+impl Backpressure {
+    /// Waits until the pause of the current period has ended.
+    pub(crate) async fn wait(&self) {
+        let pause_ms = self.pause_ms.load(Ordering::Relaxed);
+        if pause_ms != 0
+            && let left @ 1.. = pause_ms.saturating_sub(Millis::now().0 % PERIOD_MS)
+        {
+            tokio::time::sleep(Duration::from_millis(left)).await;
+        }
+    }
+
+    /// Returns the share of the time for which writes pause.
+    pub(crate) fn share(&self) -> f64 {
+        self.pause_ms.load(Ordering::Relaxed) as f64 / PERIOD_MS as f64
+    }
+}
+
+/// The work that flushes and merges have yet to do.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Backlog {
+    /// The size of the memtables that can be flushed.
+    pub(crate) memtable_bytes: u64,
+    /// The size above which the largest memtables are flushed.
+    pub(crate) memtable_limit: u64,
+    /// The most runs that any index has above the target.
+    excess_runs: u64,
+    /// Whether full snapshots wait for their conversion, which occupies the flushes.
+    is_converting: bool,
+}
+
+impl Backlog {
+    pub(crate) fn measure(node: &Node) -> Self {
+        let (mut backlog, mut replicas) = (Self::default(), 0);
+        for shard in node.shards() {
+            replicas += shard.partitions.len() as u64;
+            for p in shard.partitions.values() {
+                if !(p.may_snapshot() && node.uses_runs(p)) || p.snapshots.has_failed {
+                    continue;
+                }
+                if p.store.has_full_snapshot() {
+                    backlog.is_converting = true;
+                    continue;
+                }
+                let runs = p.store.runs().iter().map(|runs| runs.layers().len()).max();
+                let excess = runs.unwrap_or(0).saturating_sub(node.config.runs.max_runs);
+                if !p.snapshots.has_merge_failed {
+                    backlog.excess_runs = backlog.excess_runs.max(excess as u64);
+                }
+                if p.has_entries_to_flush() {
+                    backlog.memtable_bytes += p.store.memtable_bytes();
+                }
+            }
+        }
+        let limit = node.config.runs.memtable_bytes.max(replicas * MEMTABLE_BYTES_PER_REPLICA);
+        backlog.memtable_limit = match node.config.max_memory {
+            0 => limit,
+            max_memory => limit.min(max_memory / 4),
+        };
+        backlog
+    }
+
+    fn pause_ms(&self) -> u64 {
+        let ramp = |value: u64, range: Range<u64>| {
+            let excess = value.clamp(range.start, range.end) - range.start;
+            excess.saturating_mul(MAX_PAUSE_MS) / (range.end - range.start).max(1)
+        };
+        let limit = self.memtable_limit;
+        let memtables = limit.saturating_add(limit / 2)..limit.saturating_mul(5) / 2;
+        let for_memtables = match self.is_converting || memtables.is_empty() {
+            true => 0,
+            false => ramp(self.memtable_bytes, memtables),
+        };
+        for_memtables.max(ramp(self.excess_runs, EXCESS_RUNS))
+    }
+}
+
+/// Adjusts the pause to the backlog, and starts a flush if the memtables exceed their limit.
+pub(crate) fn update(node: &Node) {
+    let backlog = Backlog::measure(node);
+    node.backpressure.pause_ms.store(backlog.pause_ms(), Ordering::Relaxed);
+    if backlog.memtable_bytes > backlog.memtable_limit {
+        node.flush_needed.notify_one();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pause_grows_gradually_and_never_fills_the_period() {
+        let idle = Backlog { memtable_limit: 100, ..Backlog::default() };
+        let for_bytes = |memtable_bytes| Backlog { memtable_bytes, ..idle }.pause_ms();
+        assert_eq!([0, 150, 160, 200, 250, u64::MAX].map(for_bytes), [0, 0, 1, 9, 18, 18]);
+        let for_runs = |excess_runs| Backlog { excess_runs, ..idle }.pause_ms();
+        assert_eq!([0, 8, 10, 24, 40, 500].map(for_runs), [0, 0, 1, 9, 18, 18]);
+        assert_eq!(Backlog { memtable_bytes: 900, is_converting: true, ..idle }.pause_ms(), 0);
+        assert_eq!(Backlog { memtable_limit: u64::MAX, ..idle }.pause_ms(), 0);
+    }
+}

@@ -1,0 +1,128 @@
+//! Downloads a snapshot and its runs from a backup location into the directory of incoming files.
+//!
+//! ```text
+//! incoming/<tid>_<pid>_<random>.restored            a snapshot without runs, or a run that is being downloaded
+//! incoming/<tid>_<pid>_<random>.manifest.restored   a manifest with runs
+//! incoming/<tid>_<pid>_<id>.run                     a run that is ready to be installed
+//! ```
+//!
+//! Downloads have random names, because an abandoned attempt may still be writing. Runs get their final names only after
+//! the manifest is durable. Rebuilds use the same names, so after a crash the manifest identifies the runs of a restore.
+
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use stela_backup::chunk::{self, BackupChunk};
+use stela_backup::{BackupLocation, Error};
+use stela_common::fs::{self, Disk, SyncReason};
+use stela_types::ids::PartitionKey;
+
+use crate::node::Node;
+use crate::snapshot::write::copy;
+use crate::snapshot::{Header, SnapshotFile, files};
+
+const DOWNLOAD_SUFFIX: &str = ".restored";
+const MANIFEST_SUFFIX: &str = ".manifest.restored";
+const WRITE_BLOCK_BYTES: u64 = 1 << 20;
+
+/// The downloaded files of a snapshot. Dropping it removes those that have not been installed.
+pub(super) struct SnapshotDownload {
+    disk: Disk,
+    snapshot: PathBuf,
+    runs: Vec<PathBuf>,
+}
+
+impl SnapshotDownload {
+    /// Downloads the snapshot `chunk` with its runs, and transforms its header with `header`. The size of each run is
+    /// added to `done`.
+    pub(super) async fn fetch(
+        node: &Node,
+        key: PartitionKey,
+        location: &BackupLocation,
+        chunk: &BackupChunk,
+        header: impl FnOnce(Header) -> Header + Send + 'static,
+        done: &AtomicU64,
+    ) -> Result<Self, Error> {
+        let (disk, dir) = (node.files.disk(), node.files.incoming_dir());
+        let random_path =
+            |suffix: &str| dir.join(format!("{key}_{:016x}{suffix}", rand::random::<u64>()));
+        let suffix = if chunk.runs.is_empty() { DOWNLOAD_SUFFIX } else { MANIFEST_SUFFIX };
+        let mut download =
+            Self { disk: disk.clone(), snapshot: random_path(suffix), runs: Vec::new() };
+        let write_snapshot = {
+            let (disk, dir, path) = (disk.clone(), dir.clone(), download.snapshot.clone());
+            let body = chunk.body;
+            move |from: &mut dyn Read| {
+                fs::create_dir_all(&disk, &dir)?;
+                copy(&disk, &path, body, from, header)?;
+                disk.sync_dir(&dir, SyncReason::Replace)
+            }
+        };
+        chunk::read(location, chunk, write_snapshot).await?;
+
+        let mut final_paths = Vec::new();
+        for run in &chunk.runs {
+            let missing_id = || Error::Corrupt(format!("the run {} has no ID", run.path));
+            final_paths.push(files::run_of_partition(&dir, key, run.run.ok_or_else(missing_id)?));
+            let (disk, path) = (disk.clone(), random_path(DOWNLOAD_SUFFIX));
+            download.runs.push(path.clone());
+            chunk::read(location, run, move |from| write_run(&disk, &path, from)).await?;
+            done.fetch_add(run.content, Ordering::Relaxed);
+        }
+        for (path, final_path) in download.runs.iter_mut().zip(final_paths) {
+            disk.rename(path, &final_path)
+                .map_err(|e| Error::Rejected(format!("cannot rename {}: {e}", path.display())))?;
+            *path = final_path;
+        }
+        Ok(download)
+    }
+
+    /// Returns the path of the snapshot file.
+    pub(super) fn path(&self) -> &Path {
+        &self.snapshot
+    }
+}
+
+impl Drop for SnapshotDownload {
+    fn drop(&mut self) {
+        for path in self.runs.iter().chain([&self.snapshot]).filter(|path| fs::exists(path)) {
+            // Best effort: leftovers are removed at the next start.
+            let _ = self.disk.remove_file(path);
+        }
+    }
+}
+
+/// Copies a run to a new file. The installation syncs it.
+fn write_run(disk: &Disk, path: &Path, from: &mut dyn Read) -> io::Result<()> {
+    let file = disk.create_new(path)?;
+    let (mut block, mut position) = (Vec::new(), 0);
+    while (&mut *from).take(WRITE_BLOCK_BYTES).read_to_end(&mut block)? > 0 {
+        file.write_paced(&block, position)?;
+        position += block.len() as u64;
+        block.clear();
+    }
+    Ok(())
+}
+
+/// Removes the files of restores that were interrupted by a shutdown or crash.
+pub(crate) fn remove_restore_leftovers(node: &Node) -> io::Result<()> {
+    let (disk, dir) = (node.files.disk(), node.files.incoming_dir());
+    let paths = if fs::exists(&dir) { fs::read_dir(&dir)? } else { Vec::new() };
+    for path in paths {
+        let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+        // A manifest that cannot be opened was not downloaded completely, so it has no runs yet.
+        if name.ends_with(MANIFEST_SUFFIX)
+            && let Ok(file) = SnapshotFile::open(disk, &path)
+        {
+            let header = file.header();
+            let runs = header.manifest.iter().flat_map(|manifest| manifest.runs());
+            let runs = runs.map(|run| files::run_of_partition(&dir, header.key, run.id));
+            runs.filter(|run| fs::exists(run)).try_for_each(|run| fs::remove(disk, run))?;
+        }
+        if name.ends_with(DOWNLOAD_SUFFIX) {
+            fs::remove(disk, &path)?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,104 @@
+//! Writes the files of a snapshot at format level 4: the new runs, and then the manifest that lists them.
+
+use std::cell::Cell;
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+
+use stela_common::fs::SyncReason;
+
+use super::Node;
+use super::snapshot::SnapshotError;
+use crate::config::Format;
+use crate::replica::LocalReplica;
+use crate::snapshot::{Header, IndexRuns, RunFile, RunSink, Snapshot, files, manifest};
+use crate::store::key_rows::MAX_RUNS;
+use crate::store::{RUNS_LEVEL, Store};
+
+/// A flush checks whether it may continue whenever it has written this many bytes.
+const CHECK_INTERVAL_BYTES: usize = 1 << 20;
+
+impl Node {
+    /// Returns whether the next snapshot of a replica is a manifest. Runs are never converted back.
+    pub(crate) fn uses_runs(&self, p: &LocalReplica) -> bool {
+        (self.level() >= RUNS_LEVEL && self.config.data_format != Format::Plain)
+            || p.store.snapshot().is_some_and(|snapshot| snapshot.is_manifest())
+    }
+
+    /// Writes the memtables of `store` to runs in `dir`, and returns the resulting runs. The path of every new file is
+    /// added to `created`, even after a failure.
+    pub(super) fn flush_store(
+        &self,
+        store: &Store,
+        dir: &Path,
+        max_merged_bytes: u64,
+        created: &mut Vec<PathBuf>,
+    ) -> Result<Vec<IndexRuns>, SnapshotError> {
+        let (check, unchecked) = (self.write_check(), Cell::new(CHECK_INTERVAL_BYTES));
+        let on_write = |bytes: usize| {
+            unchecked.set(unchecked.get() + bytes);
+            if unchecked.get() < CHECK_INTERVAL_BYTES {
+                return Ok(());
+            }
+            unchecked.set(0);
+            check()
+        };
+        let runs = store.flush(&self.log, max_merged_bytes, &mut |fill| {
+            let id = new_run_id();
+            let path = files::run(dir, id);
+            created.push(path.clone());
+            self.write_run(&path, id, &on_write, fill)
+        })?;
+        if runs.iter().any(|runs| runs.layers().len() > MAX_RUNS) {
+            return Err(SnapshotError::Aborted("an index has too many runs, because merges fail"));
+        }
+        Ok(runs)
+    }
+
+    /// Returns a function that fails once the tablet is stopping, or writing more would use up the disk reserve.
+    pub(super) fn write_check(&self) -> impl Fn() -> io::Result<()> + '_ {
+        let space_left = self.snapshot_space_left();
+        move || {
+            self.check_not_stopping().map_err(io::Error::other)?;
+            match space_left() {
+                0 => Err(io::Error::new(io::ErrorKind::StorageFull, "it does not fit on the disk")),
+                _ => Ok(()),
+            }
+        }
+    }
+
+    /// Writes a run, syncs it and reads it back from disk.
+    pub(super) fn write_run(
+        &self,
+        path: &Path,
+        id: u64,
+        on_write: &dyn Fn(usize) -> io::Result<()>,
+        fill: &mut dyn FnMut(&mut dyn Write) -> io::Result<()>,
+    ) -> io::Result<RunFile> {
+        let disk = self.files.disk();
+        let mut sink = RunSink::create(disk, path, on_write)?;
+        fill(&mut sink)?;
+        sink.finish()?;
+        let run = RunFile::open(disk, path, id)?;
+        run.file().read_back(disk)?;
+        self.budget.lock().spend(run.file().bytes());
+        Ok(run)
+    }
+
+    /// Makes the names of the runs durable, and then writes their manifest to `path`, which activates it.
+    pub(super) fn write_manifest(
+        &self,
+        header: &Header,
+        runs: Vec<IndexRuns>,
+        path: &Path,
+    ) -> Result<Snapshot, SnapshotError> {
+        let disk = self.files.disk();
+        disk.sync_dir(&self.files.snapshots_of(header.key), SyncReason::Replace)?;
+        manifest::write(disk, &files::temp_path_for(path), header.clone(), &runs)?;
+        Ok(Snapshot::new(self.verify_and_publish(header, path)?, runs))
+    }
+}
+
+/// Returns a random ID. Wire messages use 0 to mean "no run".
+pub(super) fn new_run_id() -> u64 {
+    rand::random::<u64>().max(1)
+}

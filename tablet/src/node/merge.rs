@@ -1,0 +1,232 @@
+//! Merges neighboring runs of an index while the partition keeps serving reads and writes.
+//!
+//! The merge reads the runs of the active manifest without holding a lock, and writes its output under a temporary name.
+//! It then writes a manifest at the same offset, in which the output replaces the inputs. Flushes continue meanwhile.
+//!
+//! **Invariants**
+//! * The inputs are removed only after the new manifest is active, so a crash or a full disk loses nothing.
+//! * A row that is removed from an input during the merge is dead in the output.
+
+use std::cell::Cell;
+use std::collections::BTreeSet;
+use std::io;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use stela_common::fs;
+use stela_types::code::{Code, Refusal};
+use stela_types::ids::PartitionKey;
+use stela_types::schema::Table;
+
+use super::Node;
+use super::flush::new_run_id;
+use super::snapshot::{SnapshotError, SnapshotKind};
+use crate::snapshot::{Header, IndexRuns, Layer, RunFile, Snapshot, files};
+use crate::store::flush::{merge_runs, rows_removed_during_merge};
+use crate::transfer::ByteRateLimiter;
+use crate::workers;
+
+/// How long a merge works between two pauses.
+const WORK_SLICE: Duration = Duration::from_millis(10);
+/// The limit on one pause, so that a merge notices soon that the tablet is stopping.
+const MAX_PAUSE: Duration = Duration::from_millis(200);
+
+/// The state of a tablet's merges.
+pub(crate) struct Merges {
+    /// The partition and the ID of each run that a merge is reading. The lock may be taken while a shard is locked.
+    inputs: Mutex<BTreeSet<(PartitionKey, u64)>>,
+    rate_limit: ByteRateLimiter,
+    /// The number of merges that are running.
+    pub(crate) running: AtomicU64,
+    /// The total size of the runs that merges have written.
+    pub(crate) written_bytes: AtomicU64,
+}
+
+impl Merges {
+    pub(super) fn new(bytes_s: u64) -> Self {
+        Self {
+            inputs: Mutex::default(),
+            rate_limit: ByteRateLimiter::new(bytes_s),
+            running: AtomicU64::new(0),
+            written_bytes: AtomicU64::new(0),
+        }
+    }
+
+    /// Returns whether a merge is reading a run.
+    pub(crate) fn is_reading(&self, key: PartitionKey, run: u64) -> bool {
+        self.inputs.lock().contains(&(key, run))
+    }
+
+    /// Returns whether a merge is reading any run of a partition.
+    pub(crate) fn is_merging(&self, key: PartitionKey) -> bool {
+        self.inputs.lock().range((key, 0)..=(key, u64::MAX)).next().is_some()
+    }
+}
+
+/// The inputs of a merge. No other merge reads them until the plan is dropped.
+pub(crate) struct MergePlan {
+    merges: Arc<Merges>,
+    key: PartitionKey,
+    index: usize,
+    inputs: Vec<Layer>,
+    table: Arc<Table>,
+    rebuilt: u64,
+    /// Whether the index has too many runs, in which case the merge does not pause for writes.
+    pub(crate) is_required: bool,
+}
+
+impl Drop for MergePlan {
+    fn drop(&mut self) {
+        let mut busy = self.merges.inputs.lock();
+        self.inputs.iter().for_each(|layer| _ = busy.remove(&(self.key, layer.file.id())));
+        self.merges.running.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// The output of a merge, under its temporary name.
+pub(super) struct MergeOutput<'a> {
+    plan: &'a MergePlan,
+    id: u64,
+}
+
+impl Node {
+    /// Reserves the runs at these positions in an index of the active manifest. Returns `None` if they do not exist, or
+    /// if another merge is reading one of them.
+    pub(crate) fn plan_merge(
+        &self,
+        key: PartitionKey,
+        index: usize,
+        runs: Range<usize>,
+    ) -> Option<MergePlan> {
+        let shard = self.shard(key);
+        let p = shard.partitions.get(&key)?;
+        let inputs = p.store.snapshot()?.runs().get(index)?.layers().get(runs)?.to_vec();
+        let mut busy = self.merges.inputs.lock();
+        let ids = || inputs.iter().map(|layer| (key, layer.file.id()));
+        if inputs.is_empty() || ids().any(|id| busy.contains(&id)) {
+            return None;
+        }
+        busy.extend(ids());
+        self.merges.running.fetch_add(1, Ordering::Relaxed);
+        let (merges, table) = (self.merges.clone(), p.store.table().clone());
+        let rebuilt = p.rebuild_count;
+        Some(MergePlan { merges, key, index, inputs, table, rebuilt, is_required: false })
+    }
+
+    /// Performs a merge. A replica whose runs turn out to be corrupt is quarantined.
+    ///
+    /// # Errors
+    /// Fails on an I/O error, or if the replica has changed so that the output is obsolete. The inputs then stay active.
+    pub(crate) async fn merge(self: &Arc<Self>, plan: MergePlan) -> Result<(), SnapshotError> {
+        let (key, rebuilt, plan) = (plan.key, plan.rebuilt, Arc::new(plan));
+        let (id, began) = (new_run_id(), Instant::now());
+        let path = files::merge_output(&self.files.snapshots_of(key), id);
+        let merged = async {
+            let (node, inputs, to) = (self.clone(), plan.clone(), path.clone());
+            let write = move || node.write_merged_run(&inputs, &to, id);
+            let bytes = workers::spawn_low_priority(write).await.map_err(io::Error::other)??;
+            let plan = plan.clone();
+            let install = move |node: &Self| {
+                node.snapshot(key, &SnapshotKind::Merge(MergeOutput { plan: &plan, id }))
+            };
+            self.with_snapshot_lock(install).await?;
+            Ok(bytes)
+        };
+        let merged = merged.await;
+        if let Some(p) = self.shard(key).partitions.get_mut(&key) {
+            p.snapshots.has_merge_failed = matches!(merged, Err(SnapshotError::Disk(_)));
+        }
+        match merged {
+            Ok(bytes) => {
+                self.merges.written_bytes.fetch_add(bytes, Ordering::Relaxed);
+                let (runs, ms) = (plan.inputs.len(), began.elapsed().as_millis());
+                tracing::info!(%key, index = plan.index, runs, bytes, ms, "merged runs");
+                Ok(())
+            }
+            Err(error) => {
+                self.quarantine_if_unreadable(key, rebuilt, &error);
+                let disk = self.files.disk().clone();
+                // Best effort: the next start removes the file too.
+                let _ = tokio::task::spawn_blocking(move || disk.remove_file(&path)).await;
+                Err(error)
+            }
+        }
+    }
+
+    /// Writes the output of a merge, within the budgets for CPU time and disk bandwidth. Returns its size.
+    fn write_merged_run(&self, plan: &MergePlan, path: &Path, id: u64) -> io::Result<u64> {
+        let check = self.write_check();
+        let (slice_start, slice_bytes) = (Cell::new(Instant::now()), Cell::new(0));
+        let on_write = |bytes: usize| {
+            slice_bytes.set(slice_bytes.get() + bytes);
+            let worked = slice_start.get().elapsed();
+            if worked < WORK_SLICE {
+                return Ok(());
+            }
+            let mut pause = self.merges.rate_limit.reserve_now(slice_bytes.take());
+            if !plan.is_required && self.recent_writes.are_expected(self.log.end(), Instant::now())
+            {
+                pause = pause.max(worked.min(MAX_PAUSE));
+            }
+            loop {
+                check()?;
+                if !self.shard(plan.key).partitions.contains_key(&plan.key) {
+                    return Err(io::Error::other(Refusal::from(Code::TableNotFound)));
+                }
+                if pause.is_zero() {
+                    slice_start.set(Instant::now());
+                    return Ok(());
+                }
+                std::thread::sleep(pause.min(MAX_PAUSE));
+                pause = pause.saturating_sub(MAX_PAUSE);
+            }
+        };
+        check()?;
+        let mut fill = |sink: &mut dyn io::Write| merge_runs(sink, &plan.table, &plan.inputs);
+        Ok(self.write_run(path, id, &on_write, &mut fill)?.file().bytes())
+    }
+
+    /// Gives the output of a merge its final name, which is added to `created`, and writes the manifest that follows
+    /// `active`.
+    pub(super) fn write_merged_manifest(
+        &self,
+        MergeOutput { plan, id }: &MergeOutput<'_>,
+        (active, rebuilt): (Option<&Snapshot>, u64),
+        (header, path): (&Header, &Path),
+        created: &mut Vec<PathBuf>,
+    ) -> Result<Snapshot, SnapshotError> {
+        let obsolete = || SnapshotError::Aborted("the runs were replaced during the merge");
+        let active = active.filter(|_| rebuilt == plan.rebuilt).ok_or_else(obsolete)?;
+        let mut runs = active.runs().to_vec();
+        let index = runs.get_mut(plan.index).ok_or_else(obsolete)?;
+        let mut layers = index.layers().to_vec();
+        let are_inputs = |current: &[Layer]| {
+            current.iter().zip(&plan.inputs).all(|(a, b)| a.file.id() == b.file.id())
+        };
+        let start = layers.windows(plan.inputs.len()).position(are_inputs).ok_or_else(obsolete)?;
+        let replaced = start..start + plan.inputs.len();
+        let dead = rows_removed_during_merge(&plan.inputs, &layers[replaced.clone()]);
+        let dead = dead.map_err(io::Error::from)?;
+
+        let (disk, dir) = (self.files.disk(), self.files.snapshots_of(plan.key));
+        let run_path = files::run(&dir, *id);
+        created.push(run_path.clone());
+        disk.rename(&files::merge_output(&dir, *id), &run_path)?;
+        let output = Layer { file: Arc::new(RunFile::open(disk, &run_path, *id)?), dead };
+        layers.splice(replaced, (output.live_rows() > 0).then_some(output));
+        *index = IndexRuns::new(layers, index.keys);
+        let header = Header { dedup: active.header().dedup.clone(), ..header.clone() };
+        self.write_manifest(&header, runs, path)
+    }
+
+    /// Removes the outputs of merges that a crash has interrupted. No merge may be running.
+    pub(crate) fn remove_unfinished_merges(&self) -> io::Result<()> {
+        let paths = files::list(&self.files.snapshots())?.into_values().flatten();
+        let mut unfinished = paths.filter(|path| files::is_merge_output(path));
+        unfinished.try_for_each(|path| fs::remove(self.files.disk(), &path))
+    }
+}

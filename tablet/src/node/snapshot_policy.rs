@@ -1,0 +1,144 @@
+//! Decides which replicas need a snapshot, apart from those that [retain too much log](super::retain).
+//!
+//! A replica needs a flush if its log has grown enough, if it has one of the largest memtables while they exceed their
+//! limit, or if a flush would free disk space. A full snapshot from before format level 4 is converted by a flush too.
+
+use std::cmp::Reverse;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use stela_runs::MAX_DEAD_SHARE;
+use stela_types::ids::PartitionKey;
+
+use super::Node;
+use crate::backpressure::Backlog;
+use crate::replica::LocalReplica;
+use crate::snapshot::{IndexRuns, Layer};
+
+/// Conversions stop after this time in each round, so that flushes and log trimming do not wait for all of them.
+const CONVERSION_TIME_SLICE: Duration = Duration::from_millis(500);
+
+/// The replicas that need a snapshot.
+#[derive(Default)]
+struct DueSnapshots {
+    /// The replicas that need one now, ordered by descending growth.
+    urgent: Vec<PartitionKey>,
+    /// The replicas that need one only to convert their format or to free disk space.
+    deferrable: Vec<PartitionKey>,
+}
+
+impl Node {
+    /// Makes the snapshots that are due. `may_try` decides whether a partition is attempted.
+    pub(super) async fn make_due_snapshots(
+        self: &Arc<Self>,
+        may_try: &mut impl FnMut(PartitionKey) -> bool,
+    ) {
+        // The cause of a failure has been logged, and the next replica is tried.
+        let DueSnapshots { urgent, deferrable } = self.due_snapshots();
+        for key in urgent {
+            if may_try(key) {
+                let _ = self.make_snapshot(key).await;
+            }
+        }
+        let until = Instant::now() + CONVERSION_TIME_SLICE;
+        for key in deferrable {
+            if Instant::now() < until && may_try(key) {
+                let _ = self.make_snapshot(key).await;
+            }
+        }
+    }
+
+    /// Snapshots every replica that has changed since its last snapshot, most changed first, as far as the budget
+    /// allows.
+    pub(crate) async fn snapshot_all(self: &Arc<Self>) {
+        let changed = |p: &LocalReplica| p.may_snapshot() && p.applied > p.store.base();
+        let mut keys = Vec::new();
+        for shard in self.shards() {
+            let changed = shard.partitions.iter().filter(|(_, p)| changed(p));
+            let share =
+                |p: &LocalReplica| p.store.bytes_since_snapshot() * 1000 / p.store.disk().max(1);
+            keys.extend(changed.map(|(key, p)| (share(p), *key)));
+        }
+        keys.sort_unstable_by(|a, b| b.cmp(a));
+        for (_, key) in keys {
+            if self.budget_allows_snapshot(key) {
+                // The cause of a failure has been logged; the next one is tried.
+                let _ = self.make_snapshot(key).await;
+            }
+        }
+    }
+
+    fn due_snapshots(&self) -> DueSnapshots {
+        let policy = self.config.snapshots;
+        let (may_rewrite, free) = (self.has_write_budget(), self.free_disk_bytes());
+        let Backlog { mut memtable_bytes, memtable_limit, .. } = Backlog::measure(self);
+        let (mut due, mut grown, mut memtables) = (DueSnapshots::default(), Vec::new(), Vec::new());
+        for shard in self.shards() {
+            for (key, p) in &shard.partitions {
+                if !p.may_snapshot() || !p.snapshots.may_fit(free, p.store.records()) {
+                    continue;
+                }
+                let (uses_runs, growth) = (self.uses_runs(p), p.store.bytes_since_snapshot());
+                let entries = p.applied.0.saturating_sub(p.store.base().0);
+                let is_worth_rewriting =
+                    || may_rewrite && growth > p.store.snapshot().map_or(0, |s| s.bytes());
+                let is_converted = uses_runs && !p.store.has_full_snapshot();
+                if is_converted && !p.has_entries_to_flush() {
+                    continue;
+                }
+                if (policy.entry_threshold != 0 && entries >= policy.entry_threshold)
+                    || (growth > policy.min_growth_bytes && (uses_runs || is_worth_rewriting()))
+                {
+                    grown.push((Reverse(growth), *key));
+                    if is_converted {
+                        memtable_bytes = memtable_bytes.saturating_sub(p.store.memtable_bytes());
+                    }
+                } else if uses_runs {
+                    if !is_converted || self.flush_frees_space(*key, p) {
+                        due.deferrable.push(*key);
+                    }
+                    if is_converted && !p.snapshots.has_failed {
+                        memtables.push((Reverse(p.store.memtable_bytes()), *key));
+                    }
+                }
+            }
+        }
+        grown.sort_unstable();
+        due.urgent.extend(grown.into_iter().map(|(_, key)| key));
+        memtables.sort_unstable();
+        for (Reverse(bytes), key) in memtables {
+            if memtable_bytes <= memtable_limit {
+                break;
+            }
+            memtable_bytes = memtable_bytes.saturating_sub(bytes);
+            due.deferrable.retain(|other| *other != key);
+            due.urgent.push(key);
+        }
+        due
+    }
+
+    /// Returns whether a flush would let a run be deleted or rewritten. A removal takes effect on disk only once a
+    /// manifest records it.
+    fn flush_frees_space(&self, key: PartitionKey, p: &LocalReplica) -> bool {
+        let Some(active) = p.store.snapshot().filter(|_| p.store.has_changed_runs()) else {
+            return false;
+        };
+        let is_large =
+            |layer: &Layer| layer.file.file().bytes() > self.config.runs.flush_merge_bytes;
+        let frees_space = |(index, (current, saved)): (usize, (&IndexRuns, &IndexRuns))| {
+            let has_dead_bytes =
+                !p.store.expires_by_age(index) && p.store.dead_byte_share(index) >= MAX_DEAD_SHARE;
+            let mut layers = current.layers().iter().zip(saved.layers());
+            layers.any(|(current, saved)| {
+                let has_become_garbage =
+                    current.dead_share() >= MAX_DEAD_SHARE && saved.dead_share() < MAX_DEAD_SHARE;
+                is_large(current)
+                    && (current.live_rows() == 0
+                        || has_become_garbage
+                        || (has_dead_bytes && saved.dead.is_empty() && !current.dead.is_empty()))
+            })
+        };
+        !self.merges.is_merging(key)
+            && p.store.runs().iter().zip(active.runs()).enumerate().any(frees_space)
+    }
+}

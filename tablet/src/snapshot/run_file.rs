@@ -1,0 +1,146 @@
+//! The file of a sorted run: a [`checksummed_file`] whose body is a [run](stela_runs) and whose header is `null`.
+//!
+//! Reads rely on the run's own checksums. The checksums of the file serve scrubs, transfers and backups.
+
+use std::io;
+use std::ops::Range;
+use std::path::Path;
+use std::sync::Arc;
+
+use stela_common::fs::Disk;
+use stela_runs::{Run, RunBytes, RunError};
+
+use super::mapped_file::{FileKind, MappedFile};
+use crate::checksummed_file::{self, FileCorruption, PREAMBLE_BYTES};
+
+const KIND: FileKind =
+    FileKind { magic: *b"STELARUN", version: 1, problem: "is not an intact run" };
+/// A run of up to this size is verified entirely when it is opened, because that costs about one disk read.
+const MAX_VERIFIED_ON_OPEN_BYTES: u64 = 1 << 20;
+
+/// An open run. Its content never changes, so its random ID identifies it on every tablet and in every backup.
+pub struct RunFile {
+    id: u64,
+    body: Body,
+    run: Run,
+}
+
+/// The part of a file that is the run.
+#[derive(Clone)]
+struct Body {
+    file: Arc<MappedFile>,
+    end: usize,
+}
+
+fn in_file(range: Range<usize>) -> Range<usize> {
+    range.start + PREAMBLE_BYTES..range.end + PREAMBLE_BYTES
+}
+
+impl RunBytes for Body {
+    fn bytes(&self) -> &[u8] {
+        self.file.map().get(PREAMBLE_BYTES..self.end).unwrap_or_default()
+    }
+
+    fn is_resident(&self, range: Range<usize>) -> bool {
+        #[cfg(test)]
+        if crate::store::tests::simulates_page_fault() {
+            return false;
+        }
+        self.file.map().is_resident(in_file(range))
+    }
+
+    fn read_ahead(&self, range: Range<usize>) {
+        self.file.map().read_ahead(in_file(range));
+    }
+}
+
+impl RunFile {
+    /// Maps a run and verifies its footer.
+    ///
+    /// # Errors
+    /// Fails on an I/O error or if the file is corrupt. The message names the file.
+    pub fn open(disk: &Disk, path: &Path, id: u64) -> io::Result<Self> {
+        let file = Arc::new(MappedFile::open(disk, path, &KIND)?);
+        let is_small = file.bytes() <= MAX_VERIFIED_ON_OPEN_BYTES;
+        let end = if is_small { file.check()? } else { file.check_frame()? }.header_at;
+        let body = Body { file, end };
+        let run = Run::open(body.clone());
+        let run = run.map_err(|error| body.file.corrupt(FileCorruption(error.to_string())))?;
+        Ok(Self { id, body, run })
+    }
+
+    /// Returns the ID.
+    #[must_use]
+    pub fn id(&self) -> u64 {
+        self.id
+    }
+
+    /// Returns the run.
+    #[must_use]
+    pub fn run(&self) -> &Run {
+        &self.run
+    }
+
+    /// Returns the file.
+    #[must_use]
+    pub fn file(&self) -> &Arc<MappedFile> {
+        &self.body.file
+    }
+
+    /// Reads a range of the run into memory, and waits for the disk.
+    pub(crate) fn load(&self, range: Range<usize>) {
+        self.body.file.map().load(in_file(range));
+    }
+
+    /// Returns a message that names the file and the corruption.
+    pub(crate) fn describe(&self, error: &RunError) -> String {
+        self.body.file.corrupt(FileCorruption(error.to_string())).to_string()
+    }
+}
+
+impl std::fmt::Debug for RunFile {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{:?} in {}", self.run, self.file().path().display())
+    }
+}
+
+/// The destination of a [`RunWriter`](stela_runs::RunWriter).
+pub struct RunSink<'a> {
+    file: checksummed_file::Writer,
+    on_write: &'a dyn Fn(usize) -> io::Result<()>,
+}
+
+impl<'a> RunSink<'a> {
+    /// Creates the file, which must not exist yet. `on_write` gets the size of each write, and can delay or fail it.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be created.
+    pub fn create(
+        disk: &Disk,
+        path: &Path,
+        on_write: &'a dyn Fn(usize) -> io::Result<()>,
+    ) -> io::Result<Self> {
+        let file = checksummed_file::Writer::create(disk, path, KIND.magic, KIND.version)?;
+        Ok(Self { file, on_write })
+    }
+
+    /// Completes the file and syncs it.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn finish(self) -> io::Result<()> {
+        self.file.finish(&())
+    }
+}
+
+impl io::Write for RunSink<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        (self.on_write)(bytes.len())?;
+        self.file.extend(bytes);
+        self.file.flush_if_full().map(|()| bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

@@ -1,0 +1,189 @@
+//! Locates the rows of one page of a query.
+
+use std::ops::Range;
+
+use super::{QueryKeys, QueryView};
+use crate::store::error::{ReadError, ReadFailure};
+use crate::store::key_rows::{KeyRows, Span, SpanLimit};
+use crate::store::list::RowPointer;
+use crate::store::traverse::Cursor;
+use crate::store::view::MAX_KEYS_PER_PAGE;
+
+/// A page has this many times as many rows from runs as from the memtable, because they are cheaper to read.
+const RUN_ROWS_FACTOR: usize = 8;
+/// A page is extended to the last row with the same timestamp, so that the cursor does not point between rows that may
+/// be deleted or replaced. This constant limits the additional rows.
+const MAX_EXTRA_ROWS: usize = 65_536;
+
+/// Consecutive rows of a page that are stored together. They may belong to several keys.
+pub(super) enum Stretch {
+    /// This many of the page's points.
+    Memtable(usize),
+    /// The number of a run, and rows of it.
+    Run(usize, Range<u64>),
+}
+
+impl Stretch {
+    #[inline]
+    pub(super) fn rows(&self) -> usize {
+        match self {
+            Self::Memtable(count) => *count,
+            Self::Run(_, rows) => (rows.end - rows.start) as usize,
+        }
+    }
+}
+
+/// A key that has rows in a page.
+struct PageKey {
+    /// The end of the key in [`LocatedPage::key_bytes`].
+    end: usize,
+    /// The number of the page's rows before the key's first one, and the position of that row in the key.
+    first_row: usize,
+    position: usize,
+}
+
+/// The rows of a page, whose values have not been read.
+#[derive(Default)]
+pub(super) struct LocatedPage {
+    pub(super) stretches: Vec<Stretch>,
+    /// The rows that are in the memtable.
+    pub(super) points: Vec<RowPointer>,
+    pub(super) rows: usize,
+    pub(super) next: Option<Cursor>,
+    keys: Vec<PageKey>,
+    key_bytes: Vec<u8>,
+}
+
+impl LocatedPage {
+    #[inline]
+    fn push(&mut self, span: Span<'_>) {
+        self.rows += span.rows();
+        if let Span::Memtable(list, positions) = &span {
+            self.points.extend(list.iter_from(positions.start).take(positions.len()));
+        }
+        match (self.stretches.last_mut(), span) {
+            (Some(Stretch::Memtable(count)), Span::Memtable(_, more)) => *count += more.len(),
+            (Some(Stretch::Run(run, rows)), Span::Run(same, more))
+                if *run == same && rows.end == more.start =>
+            {
+                rows.end = more.end;
+            }
+            (_, Span::Memtable(_, positions)) => {
+                self.stretches.push(Stretch::Memtable(positions.len()));
+            }
+            (_, Span::Run(run, rows)) => self.stretches.push(Stretch::Run(run, rows)),
+        }
+    }
+
+    /// Returns how many more rows the page may take, or `None` if it is full.
+    #[inline]
+    fn capacity(&self, max_rows: usize) -> Option<SpanLimit> {
+        let memtable = max_rows.saturating_sub(self.points.len());
+        let run = (max_rows * RUN_ROWS_FACTOR).saturating_sub(self.rows - self.points.len());
+        (memtable > 0 && run > 0).then_some(SpanLimit { memtable, run })
+    }
+}
+
+impl QueryView {
+    pub(super) fn locate(&self) -> Result<LocatedPage, ReadFailure> {
+        let mut page = LocatedPage::default();
+        let window = match &self.keys {
+            QueryKeys::One(key, _) => {
+                return self.locate_key(&mut self.rows_of(key), &mut page).map(|()| page);
+            }
+            QueryKeys::All(window) => window,
+        };
+        let mut walk = window.walk(&self.index.runs)?;
+        for visited in 0.. {
+            let reached = walk.advance()?.then(|| (walk.hash(), walk.rows().key()));
+            let is_full = visited == MAX_KEYS_PER_PAGE || page.capacity(self.max_rows).is_none();
+            if let Some((_, key)) = window.end_before(reached).or(reached.filter(|_| is_full)) {
+                page.next = Some(Cursor::first(key));
+            } else if reached.is_some() {
+                self.locate_key(walk.rows(), &mut page)?;
+            }
+            if reached.is_none() || page.next.is_some() {
+                break;
+            }
+        }
+        Ok(page)
+    }
+
+    /// Adds the rows of a key to the page, and sets the page's cursor if they do not all fit.
+    #[inline]
+    fn locate_key(
+        &self,
+        rows: &mut KeyRows<'_>,
+        page: &mut LocatedPage,
+    ) -> Result<(), ReadFailure> {
+        if let Some(index) = self.unchecked_unit
+            && let Some(newest) = rows.next_row()?
+        {
+            self.table.check_millis(
+                &self.table.indexes[index],
+                newest.ts,
+                "a query with 'every'",
+            )?;
+        }
+        let newest = self.end.map_or(Ok(0), |end| rows.not_older_than(end))?;
+        let mut position = self.cursor.position(rows)?.max(newest);
+        let mut to = rows.not_older_than(self.start)?;
+        if self.index.has_ttl() {
+            to = to.min(rows.count_live(&self.index.ttl, self.index.now)?);
+        }
+        if position >= to {
+            return Ok(());
+        }
+        page.key_bytes.extend_from_slice(rows.key());
+        page.keys.push(PageKey { end: page.key_bytes.len(), first_row: page.rows, position });
+        rows.seek_position(position)?;
+        while position < to
+            && let Some(SpanLimit { memtable, run }) = page.capacity(self.max_rows)
+        {
+            let left = to - position;
+            let limit = SpanLimit { memtable: memtable.min(left), run: run.min(left) };
+            let Some(span) = rows.next_span(limit)? else { return Ok(()) };
+            position += span.rows();
+            page.push(span);
+        }
+        if position < to {
+            let end = extend_to_timestamp_boundary(rows, position..to, page)?;
+            page.next = if end < to { Cursor::for_row(rows, end)? } else { None };
+        }
+        Ok(())
+    }
+
+    /// Returns the cursor that continues after the first `added` rows of a page.
+    pub(super) fn cursor_at(
+        &self,
+        page: &LocatedPage,
+        added: usize,
+    ) -> Result<Option<Cursor>, ReadError> {
+        let number = page.keys.partition_point(|key| key.first_row <= added) - 1;
+        let start = number.checked_sub(1).map_or(0, |before| page.keys[before].end);
+        let PageKey { end, first_row, position } = page.keys[number];
+        Cursor::for_row(
+            &mut self.rows_of(&page.key_bytes[start..end]),
+            position + added - first_row,
+        )
+    }
+}
+
+/// Adds those of the `remaining` positions that have the timestamp of the preceding row. Returns the next position.
+#[cold]
+fn extend_to_timestamp_boundary(
+    rows: &mut KeyRows<'_>,
+    mut remaining: Range<usize>,
+    page: &mut LocatedPage,
+) -> Result<usize, ReadError> {
+    let last = rows.rows_at(remaining.start.saturating_sub(1)..remaining.start)?.pop();
+    let Some(last) = last else { return Ok(remaining.start) };
+    let boundary = rows.not_older_than(last.ts)?;
+    remaining.end = remaining.end.min(boundary).min(remaining.start + MAX_EXTRA_ROWS);
+    while !remaining.is_empty() {
+        let Some(span) = rows.next_span(remaining.len().into())? else { break };
+        remaining.start += span.rows();
+        page.push(span);
+    }
+    Ok(remaining.start)
+}

@@ -1,0 +1,272 @@
+//! Applies log entries to a store, in short steps.
+//!
+//! A step that runs under the shard lock must not wait for the disk. Each change is therefore planned first, which only
+//! reads, and then made. If the plan needs data that is not in memory, the step ends with a [`PendingRead`]. Another
+//! thread performs the read, and the next step repeats the plan.
+
+use std::ops::Range;
+
+use stela_common::log::{Log, Position, RECORD_HEADER};
+use stela_runs::DiskAccess;
+use stela_shard::replica::{Applied, ApplyError};
+
+use super::entry::{Content, Entry, PutCondition, Row, Rows};
+use super::error::{PendingRead, ReadError};
+use super::key_rows::{KeyRows, Removal, is_in_run};
+use super::list::RowPointer;
+use super::twins::TwinSearch;
+use super::values::{NO_CHECKSUM, ValueFiles};
+use super::{Store, size};
+
+/// The maximum number of rows of a put that are applied in one step.
+const ROWS_PER_STEP: usize = 2048;
+/// The maximum number of rows per step if each needs a lookup.
+const LOOKUP_ROWS_PER_STEP: usize = 256;
+/// The maximum number of overfull keys that are tracked. The periodic sweep finds the others.
+const MAX_OVERFULL_KEYS: usize = 1024;
+
+/// The progress of an entry that is applied in several steps.
+#[derive(Debug, Default)]
+pub(super) struct EntryProgress {
+    /// Whether a put is waiting for the disk between two of its rows.
+    is_put_interrupted: bool,
+    /// The number of finished rows of a put, or items of another entry.
+    pub(super) items: usize,
+    /// The rows of a put-if-absent that existed already.
+    skipped_rows: Vec<Range<u32>>,
+    /// The last finished key of the current item.
+    pub(super) key: Option<Vec<u8>>,
+    /// The rows of the current key that are being removed from the other indexes.
+    pub(super) twins: TwinSearch,
+}
+
+impl EntryProgress {
+    pub(super) fn finish_item(&mut self) {
+        (self.items, self.key, self.twins) = (self.items + 1, None, TwinSearch::default());
+    }
+}
+
+/// The log from which a step reads values, and whether it may wait for the disk.
+#[derive(Clone, Copy)]
+pub(super) struct Step<'a> {
+    pub(super) log: &'a Log,
+    pub(super) access: DiskAccess,
+}
+
+impl Store {
+    /// Applies the entry whose record is at `at` in the log. This may wait for the disk.
+    ///
+    /// # Errors
+    /// Fails if the body is malformed or data that it depends on cannot be read. The replica cannot proceed past such
+    /// an entry.
+    pub fn apply(&mut self, log: &Log, at: Position, body: &[u8]) -> Result<Applied, ApplyError> {
+        loop {
+            match self.apply_step(log, at, body, DiskAccess::Wait)? {
+                Applied::Partly => {}
+                applied => return Ok(applied),
+            }
+        }
+    }
+
+    /// Applies the next step of an entry. With [`DiskAccess::NoWait`], the caller must check for a
+    /// [pending read](Self::take_pending_read) if the entry is only partly applied.
+    ///
+    /// # Errors
+    /// Fails for the same reasons as [`apply`](Self::apply).
+    pub fn apply_step(
+        &mut self,
+        log: &Log,
+        at: Position,
+        body: &[u8],
+        access: DiskAccess,
+    ) -> Result<Applied, ApplyError> {
+        let entry = Entry::parse(body).map_err(|e| ApplyError::InvalidEntry(e.to_string()))?;
+        if self.knows_indexes_of(&entry) {
+            self.apply_entry(Step { log, access }, at, &entry)
+        } else {
+            Ok(Applied::NotYet)
+        }
+    }
+
+    /// Returns whether an entry is only partly applied.
+    #[must_use]
+    pub fn is_partly_applied(&self) -> bool {
+        self.progress.is_some()
+    }
+
+    /// Returns whether a put is waiting for the disk between two of its rows. Reads must wait too, because a put is
+    /// atomic.
+    #[must_use]
+    pub fn is_put_interrupted(&self) -> bool {
+        self.progress.as_ref().is_some_and(|progress| progress.is_put_interrupted)
+    }
+
+    /// Returns the data that the last step found missing from memory.
+    pub fn take_pending_read(&mut self) -> Option<Box<PendingRead>> {
+        self.pending_read.take()
+    }
+
+    /// Returns the rows that the last entry skipped, if it was a put-if-absent that stored others.
+    pub fn take_skipped_rows(&mut self) -> Vec<Range<u32>> {
+        std::mem::take(&mut self.skipped_rows)
+    }
+
+    /// Returns whether this replica knows every index that `entry` refers to.
+    #[must_use]
+    pub fn knows_indexes_of(&self, entry: &Entry<'_>) -> bool {
+        entry.indexes() <= self.indexes.len()
+    }
+
+    /// Applies the next step of an entry whose indexes are known.
+    pub(super) fn apply_entry(
+        &mut self,
+        step: Step<'_>,
+        at: Position,
+        entry: &Entry<'_>,
+    ) -> Result<Applied, ApplyError> {
+        let mut progress = self.progress.take().map(|progress| *progress).unwrap_or_default();
+        let finished = |is_done| if is_done { Applied::Done } else { Applied::Partly };
+        self.skipped_rows.clear();
+        let outcome = match entry.content() {
+            Content::Rows(rows) => self.put_rows(step, at, rows, &mut progress),
+            Content::Deletes(deletes) => {
+                self.delete_rows(step, deletes, &mut progress).map(finished)
+            }
+            Content::Expiry(expiry) => self.expire_rows(step, expiry, &mut progress).map(finished),
+        };
+        let is_put = matches!(entry.content(), Content::Rows(_));
+        progress.is_put_interrupted = is_put && outcome.is_err() && progress.items > 0;
+        match outcome {
+            Ok(Applied::Partly) => {}
+            Ok(applied) => {
+                if !is_put || self.has_removed_rows {
+                    self.account_for_removals();
+                }
+                self.bytes_since_snapshot += (RECORD_HEADER + entry.bytes()) as u64;
+                return Ok(applied);
+            }
+            Err(ReadError::NotResident(read)) => self.pending_read = Some(read),
+            Err(corrupt) => return Err(corrupt.into()),
+        }
+        self.progress = Some(Box::new(progress));
+        Ok(Applied::Partly)
+    }
+
+    fn put_rows(
+        &mut self,
+        step: Step<'_>,
+        at: Position,
+        rows: Rows<'_>,
+        progress: &mut EntryProgress,
+    ) -> Result<Applied, ReadError> {
+        if let PutCondition::Newest(now, expected) = rows.when()
+            && progress.items == 0
+            && !self.newest_row_matches(step, rows, &expected, now)?
+        {
+            return Ok(Applied::Existed);
+        }
+        let is_if_absent = matches!(rows.when(), PutCondition::Absent(_));
+        let terms = rows.terms();
+        let needs_lookups = terms.is_some() || (is_if_absent && self.has_runs());
+        let limit = if needs_lookups { LOOKUP_ROWS_PER_STEP } else { ROWS_PER_STEP };
+        for (done, row) in rows.skip(progress.items).enumerate() {
+            if done == limit {
+                return Ok(Applied::Partly);
+            }
+            let exists = match (rows.when(), row.ttl, row.dimensions.clone().next()) {
+                (PutCondition::Absent(now), Some(ttl), Some(first)) => {
+                    self.contains_live_row(step, &first, row.value, &ttl, now)?
+                }
+                _ => false,
+            };
+            let is_stored = !exists
+                && terms.map_or(Ok(true), |terms| self.remove_replaced_rows(step, &row, terms))?;
+            let number = progress.items as u32;
+            match progress.skipped_rows.last_mut() {
+                _ if is_stored => self.insert_row(at, &row),
+                Some(last) if last.end == number => last.end += 1,
+                _ if is_if_absent => progress.skipped_rows.push(number..number + 1),
+                _ => {}
+            }
+            progress.items += 1;
+        }
+        let skipped = std::mem::take(&mut progress.skipped_rows);
+        if is_if_absent && skipped.iter().map(Range::len).sum::<usize>() == progress.items {
+            return Ok(Applied::Existed);
+        }
+        self.skipped_rows = skipped;
+        Ok(Applied::Done)
+    }
+
+    /// Adds a row of the record at `record` to the memtables.
+    #[inline]
+    fn insert_row(&mut self, record: Position, row: &Row<'_>) {
+        let at = record.0 + (RECORD_HEADER + row.value_offset) as u64;
+        let position = if row.checksummed { at } else { at | NO_CHECKSUM };
+        for dimension in row.dimensions {
+            let (index, point) = (dimension.index, RowPointer { ts: dimension.ts, position });
+            self.sizes[index].add_row(size::row_bytes(dimension.key.len(), row.value.len()));
+            if let Some(hash) =
+                self.indexes[index].insert(dimension.key, point, self.row_limits[index])
+                && self.overfull_keys.len() < MAX_OVERFULL_KEYS
+            {
+                self.overfull_keys.push((index, hash));
+            }
+        }
+    }
+
+    /// Returns the rows of a key.
+    pub(super) fn key_rows<'a>(
+        &'a self,
+        step: Step<'_>,
+        index: usize,
+        key: &'a [u8],
+    ) -> KeyRows<'a> {
+        KeyRows::new(key, self.indexes[index].get(key), self.runs[index].layers(), step.access)
+    }
+
+    /// Removes rows of a key, without reading anything.
+    pub(super) fn remove(&mut self, index: usize, key: &[u8], removal: Removal) {
+        self.has_removed_rows |= !removal.is_empty();
+        removal.apply(key, &mut self.indexes[index], &mut self.runs[index]);
+    }
+
+    /// Passes each of `points`, which are rows of `rows`, to the callback with its value.
+    pub(super) fn visit_values(
+        &self,
+        step: Step<'_>,
+        rows: &mut KeyRows<'_>,
+        points: &[RowPointer],
+        mut visit: impl FnMut(RowPointer, &[u8]),
+    ) -> Result<(), ReadError> {
+        let positions = || points.iter().map(|point| point.position).filter(|at| !is_in_run(*at));
+        let files = ValueFiles::new(step.log, self.snapshot.as_ref(), positions());
+        if step.access == DiskAccess::NoWait && !positions().all(|at| files.is_resident(at)) {
+            let read = PendingRead::Values(files, positions().collect());
+            return Err(ReadError::NotResident(Box::new(read)));
+        }
+        for (at, &point) in points.iter().enumerate() {
+            if is_in_run(point.position) {
+                visit(point, rows.run_value(&points[at..])?);
+            } else {
+                files.with_value(point.position, |value| visit(point, value))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns those of `points` whose values satisfy a predicate.
+    pub(super) fn filter_by_value(
+        &self,
+        step: Step<'_>,
+        rows: &mut KeyRows<'_>,
+        points: &[RowPointer],
+        mut predicate: impl FnMut(&[u8]) -> bool,
+    ) -> Result<Vec<RowPointer>, ReadError> {
+        let mut found = Vec::new();
+        self.visit_values(step, rows, points, |point, value| {
+            found.extend(predicate(value).then_some(point));
+        })?;
+        Ok(found)
+    }
+}

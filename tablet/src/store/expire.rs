@@ -1,0 +1,245 @@
+//! Finds and removes expired rows.
+//!
+//! Expiry removes the same rows wherever they are stored: in a run, it marks them as dead. A run whose rows are all dead
+//! is deleted at the next flush, without being rewritten.
+
+use std::ops::{Range, RangeInclusive};
+
+use stela_types::schema::TtlKind;
+use stela_types::time_unit::Retention;
+
+use super::apply::{EntryProgress, Step};
+use super::entry::{Expiry, ExpiryRange};
+use super::error::ReadError;
+use super::index::start_hash;
+use super::key_rows::{KeyRows, KeyWalk, Removal};
+use super::view::{IndexView, MemtableWindow};
+use super::{Store, ttl};
+
+/// The number of buckets that one step scans in an index without runs.
+const BUCKETS_PER_STEP: usize = 32;
+/// The number of keys that one step scans in an index with runs. It bounds the time for which the resulting entry
+/// delays writes.
+const SCANNED_KEYS_PER_STEP: usize = 512;
+/// The number of keys that one step of an entry visits.
+const REMOVED_KEYS_PER_STEP: usize = 128;
+
+/// The position at which a scan for expired rows continues. The default is the start of the store.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct ExpiryCursor {
+    /// The number of the index.
+    pub index: usize,
+    /// The hash of the next key in that index.
+    pub key_hash: u64,
+}
+
+impl ExpiryCursor {
+    /// Returns the cursor at a hash of the same index, or at the next index if there is no hash.
+    fn continue_at(self, key_hash: Option<u64>) -> Self {
+        let next_index = Self { index: self.index + 1, key_hash: 0 };
+        key_hash.map_or(next_index, |key_hash| Self { key_hash, ..self })
+    }
+}
+
+/// One step of a scan for expired rows.
+pub enum ExpiryStep {
+    /// The key range that has expired rows, if any, and the cursor at which to continue.
+    Scanned(Option<ExpiryRange>, Option<ExpiryCursor>),
+    /// The step must read runs, which it does without the shard lock.
+    Deferred(RunExpiryScan),
+}
+
+/// A step of a scan in an index that has runs.
+pub struct RunExpiryScan {
+    cursor: ExpiryCursor,
+    window: MemtableWindow,
+    index: IndexView,
+}
+
+/// Returns the positions that a sweep removes from a key.
+fn swept_rows(
+    rows: &mut KeyRows<'_>,
+    ttl: &Retention,
+    now: u64,
+) -> Result<Range<usize>, ReadError> {
+    let (live, len) = (rows.count_live(ttl, now)?, rows.count()?);
+    Ok(if ttl::should_trim(live, len) { live..len } else { 0..0 })
+}
+
+impl RunExpiryScan {
+    /// Performs the step, which may wait for the disk. Returns the key range that has expired rows, if any, and the
+    /// cursor at which to continue.
+    ///
+    /// # Errors
+    /// Fails if a run is corrupt.
+    pub fn run(&self) -> Result<(Option<ExpiryRange>, ExpiryCursor), ReadError> {
+        let IndexView { ttl, now, .. } = self.index;
+        let (mut walk, mut found, mut visited) = (self.window.walk(&self.index.runs)?, None, 0);
+        let next = loop {
+            let reached = walk.advance()?.then(|| (walk.hash(), walk.rows().key()));
+            let limit = reached.filter(|_| visited == SCANNED_KEYS_PER_STEP);
+            if let Some((hash, _)) = self.window.end_before(reached).or(limit) {
+                // The scan must advance even if all keys of the step have the same hash.
+                break self.cursor.key_hash.checked_add(1).map(|lowest| hash.max(lowest));
+            }
+            let Some((hash, _)) = reached else { break None };
+            if !swept_rows(walk.rows(), &ttl, now)?.is_empty() {
+                found = Some(found.map_or(hash, |keys: RangeInclusive<u64>| *keys.start())..=hash);
+            }
+            visited += 1;
+        };
+        Ok((expiry_range(self.cursor.index, found, ttl), self.cursor.continue_at(next)))
+    }
+}
+
+fn expiry_range(
+    index: usize,
+    keys: Option<RangeInclusive<u64>>,
+    ttl: Retention,
+) -> Option<ExpiryRange> {
+    Some(ExpiryRange { index: u16::try_from(index).ok()?, keys: keys?, ttl })
+}
+
+impl Store {
+    /// Starts a step of a scan, at `cursor`, for rows that have expired at the wall-clock time `now` (ms).
+    #[must_use]
+    pub fn find_expired(&self, cursor: ExpiryCursor, now: u64) -> ExpiryStep {
+        let ExpiryCursor { index: at, key_hash } = cursor;
+        let Some((definition, memtable)) = self.table.indexes.get(at).zip(self.indexes.get(at))
+        else {
+            return ExpiryStep::Scanned(None, None);
+        };
+        let ttl = definition.retention();
+        if !self.expires || !self.may_have_expired_rows(at, &ttl, now) {
+            return ExpiryStep::Scanned(None, Some(cursor.continue_at(None)));
+        }
+        if self.runs[at].is_empty() {
+            let (keys, next) = memtable.find_expired(key_hash, BUCKETS_PER_STEP, &ttl, now);
+            return ExpiryStep::Scanned(
+                expiry_range(at, keys, ttl),
+                Some(cursor.continue_at(next)),
+            );
+        }
+        let start = (key_hash, &[][..]);
+        let window =
+            MemtableWindow::copy(memtable, start, SCANNED_KEYS_PER_STEP, |_, list| (list.len(), 1));
+        ExpiryStep::Deferred(RunExpiryScan { cursor, window, index: self.view_with(at, ttl, now) })
+    }
+
+    /// Returns `false` if the TTL or the time ranges of the memtable and the runs prove that no row has expired.
+    fn may_have_expired_rows(&self, index: usize, retention: &Retention, now: u64) -> bool {
+        let by_age = || {
+            let layers = self.runs[index].layers().iter().filter(|layer| layer.live_rows() > 0);
+            let oldest = layers.map(|layer| *layer.run().times().start());
+            let mut oldest = oldest.chain(self.indexes[index].oldest());
+            retention.cutoff(now).is_some_and(|cutoff| oldest.any(|ts| ts <= cutoff))
+        };
+        let by_count = retention.ttl.lat != 0;
+        match retention.ttl.kind {
+            TtlKind::Absolute => by_age(),
+            TtlKind::Latest => by_count,
+            TtlKind::AbsAndLat => by_count && by_age(),
+            TtlKind::AbsOrLat => by_count || by_age(),
+        }
+    }
+
+    /// Removes and returns the keys that have exceeded their row limit since the last call.
+    pub fn take_overfull_keys(&mut self) -> Vec<ExpiryRange> {
+        let overfull = std::mem::take(&mut self.overfull_keys);
+        let range = |(at, hash): (usize, u64)| {
+            expiry_range(at, Some(hash..=hash), self.table.indexes.get(at)?.retention())
+        };
+        overfull.into_iter().filter(|_| self.expires).filter_map(range).collect()
+    }
+
+    /// Removes the rows in a key range that have expired at the wall-clock time `now` (ms). The index must have no runs.
+    pub fn expire(&mut self, range: &ExpiryRange, now: u64) {
+        if let Some(index) = self.indexes.get_mut(usize::from(range.index)) {
+            index.expire(&range.keys, &range.ttl, now);
+        }
+        self.account_for_removals();
+    }
+
+    /// Applies the next step of an expiry entry. Returns whether the entry is complete.
+    pub(super) fn expire_rows(
+        &mut self,
+        step: Step<'_>,
+        expiry: Expiry<'_>,
+        progress: &mut EntryProgress,
+    ) -> Result<bool, ReadError> {
+        let now = expiry.now;
+        for (done, range) in expiry.skip(progress.items).enumerate() {
+            let index = usize::from(range.index);
+            if self.runs[index].is_empty() {
+                self.expire(&range, now);
+            } else if done >= REMOVED_KEYS_PER_STEP
+                || !self.remove_from_keys(step, index, range.keys, progress, |rows| {
+                    Ok([swept_rows(rows, &range.ttl, now)?])
+                })?
+            {
+                return Ok(false);
+            }
+            progress.finish_item();
+        }
+        Ok(true)
+    }
+
+    /// Removes the rows of a key that have expired at the wall-clock time `now`.
+    pub(super) fn expire_key(
+        &mut self,
+        step: Step<'_>,
+        index: usize,
+        key: &[u8],
+        ttl: &Retention,
+        now: u64,
+    ) -> Result<(), ReadError> {
+        if !self.may_have_expired_rows(index, ttl, now) {
+            return Ok(());
+        }
+        let mut rows = self.key_rows(step, index, key);
+        let expired = rows.count_live(ttl, now)?..rows.count()?;
+        let removal = rows.removal_of_ranges(&[expired])?;
+        drop(rows);
+        self.remove(index, key, removal);
+        Ok(())
+    }
+
+    /// Removes the positions that `select` returns from the next keys in a range of hashes, after `progress.key`.
+    /// Returns whether all keys are done.
+    pub(super) fn remove_from_keys<const RANGES: usize>(
+        &mut self,
+        step: Step<'_>,
+        index: usize,
+        hashes: RangeInclusive<u64>,
+        progress: &mut EntryProgress,
+        select: impl Fn(&mut KeyRows<'_>) -> Result<[Range<usize>; RANGES], ReadError>,
+    ) -> Result<bool, ReadError> {
+        let finished = progress.key.as_deref();
+        let start = finished.map_or((*hashes.start(), &[][..]), |key| (start_hash(key), key));
+        let (mut removals, mut last) = (Vec::<(Vec<u8>, Removal)>::new(), None);
+        let mut plan = || {
+            let memtable = self.indexes[index].iter_from_hash(start.0, start.1);
+            let mut walk = KeyWalk::new(memtable, self.runs[index].layers(), start, step.access)?;
+            for _ in 0..REMOVED_KEYS_PER_STEP {
+                if !walk.advance()? || walk.hash() > *hashes.end() {
+                    return Ok(true);
+                }
+                let rows = walk.rows();
+                if Some(rows.key()) != finished {
+                    let selected = select(rows)?;
+                    let removal = rows.removal_of_ranges(&selected)?;
+                    removals.extend((!removal.is_empty()).then(|| (rows.key().to_vec(), removal)));
+                    last = Some(rows.key());
+                }
+            }
+            Ok(false)
+        };
+        // The keys that were planned before an error are done too.
+        let outcome = plan();
+        if let Some(last) = last {
+            progress.key = Some(last.to_vec());
+        }
+        removals.into_iter().for_each(|(key, removal)| self.remove(index, &key, removal));
+        outcome
+    }
+}

@@ -1,0 +1,113 @@
+//! Determines which rows of the memtable and of each run a removal affects.
+//!
+//! Planning a removal may read runs, and applying it never does. An entry that has to wait for the disk therefore
+//! changes nothing until it has all that it needs.
+
+use std::collections::HashSet;
+use std::ops::Range;
+
+use smallvec::SmallVec;
+
+use super::{KeyRows, is_in_run, run_and_row};
+use crate::snapshot::IndexRuns;
+use crate::store::error::ReadError;
+use crate::store::index::Index;
+use crate::store::list::RowPointer;
+
+/// Rows to remove from one key. It is valid until the key changes.
+#[derive(Debug, Default)]
+pub struct Removal {
+    /// Positions in the memtable's list, ascending.
+    memtable: SmallVec<[Range<usize>; 1]>,
+    /// The numbers of runs, and rows of them.
+    runs: SmallVec<[(usize, Range<u64>); 2]>,
+    /// Whether the key loses its last live row in the runs.
+    empties_runs: bool,
+}
+
+impl Removal {
+    /// Returns whether no row is removed.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.memtable.is_empty() && self.runs.is_empty()
+    }
+
+    /// Removes the rows from an index.
+    pub fn apply(self, key: &[u8], memtable: &mut Index, runs: &mut IndexRuns) {
+        if !self.memtable.is_empty() {
+            let mut ranges = self.memtable.into_iter().rev();
+            memtable.change(key, |list| ranges.all(|positions| list.remove(positions)));
+        }
+        self.runs.into_iter().for_each(|(run, rows)| runs.remove(run, rows));
+        runs.keys = runs.keys.saturating_sub(self.empties_runs.into());
+    }
+}
+
+#[allow(clippy::missing_errors_doc, reason = "the type documents the errors")]
+impl KeyRows<'_> {
+    /// Plans the removal of ranges of positions, which must be ascending and disjoint.
+    pub fn removal_of_ranges(&mut self, ranges: &[Range<usize>]) -> Result<Removal, ReadError> {
+        let mut removal = Removal::default();
+        for range in ranges.iter().filter(|range| !range.is_empty()) {
+            let (first, starts) = self.split_at(range.start)?;
+            let (last, ends) = self.split_at(range.end)?;
+            if first < last {
+                removal.memtable.push(first..last);
+            }
+            let rows = starts.into_iter().zip(ends).map(|(start, end)| start..end);
+            removal.runs.extend(rows.enumerate().filter(|(_, rows)| !rows.is_empty()));
+        }
+        self.complete(removal)
+    }
+
+    /// Returns the first row at or after a position, in the memtable and in each run.
+    fn split_at(&mut self, position: usize) -> Result<(usize, SmallVec<[u64; 8]>), ReadError> {
+        let is_end = position >= self.count()?;
+        if !is_end {
+            self.seek_position(position)?;
+        }
+        let mut rows = SmallVec::new();
+        for run in &mut self.runs {
+            let remaining = if is_end { 0..0 } else { run.remaining(self.key, self.cursor_ts)? };
+            rows.push(if remaining.is_empty() {
+                run.locate(self.key)?.end
+            } else {
+                remaining.start
+            });
+        }
+        let in_memtable = self.memtable.map_or(0, |list| list.len());
+        Ok((if is_end { in_memtable } else { self.memtable_position }, rows))
+    }
+
+    /// Plans the removal of distinct rows of the key.
+    pub fn removal_of_rows(&mut self, points: &[RowPointer]) -> Result<Removal, ReadError> {
+        let mut removal = Removal::default();
+        let (in_runs, mut in_memtable): (Vec<RowPointer>, Vec<_>) =
+            points.iter().partition(|point| is_in_run(point.position));
+        let rows = in_runs.iter().map(|point| run_and_row(point.position));
+        removal.runs.extend(rows.map(|(run, row)| (run, row..row + 1)));
+        in_memtable.sort_unstable_by_key(|point| std::cmp::Reverse(point.ts));
+        for same_ts in in_memtable.chunk_by(|a, b| a.ts == b.ts) {
+            let Some(list) = self.memtable else { break };
+            let wanted: HashSet<u64> = same_ts.iter().map(|point| point.position).collect();
+            let (ts, first) = (same_ts[0].ts, list.newer_than(same_ts[0].ts));
+            let candidates = (first..).zip(list.iter_from(first)).take_while(|(_, p)| p.ts == ts);
+            let found = candidates.filter(|(_, point)| wanted.contains(&point.position));
+            for (position, _) in found.take(same_ts.len()) {
+                match removal.memtable.last_mut() {
+                    Some(last) if last.end == position => last.end += 1,
+                    _ => removal.memtable.push(position..position + 1),
+                }
+            }
+        }
+        self.complete(removal)
+    }
+
+    fn complete(&mut self, mut removal: Removal) -> Result<Removal, ReadError> {
+        let live =
+            |(run, rows): &(usize, Range<u64>)| self.runs[*run].layer.dead.count_live(rows.clone());
+        let removed: u64 = removal.runs.iter().map(live).sum();
+        removal.empties_runs = removed > 0 && !self.has_more_in_runs(removed)?;
+        Ok(removal)
+    }
+}

@@ -1,0 +1,277 @@
+//! Removes the *twins* of deleted rows: their entries in the partition's other indexes.
+//!
+//! Each row is decoded to compute its other keys. Under such a key, the twin is the newest row with the same value, and
+//! with the same timestamp if that is known. Entries from before format level 4 instead match the position of the value,
+//! which gives a different result only for rows whose bytes are identical.
+//!
+//! A missing twin is not an error: it has expired, or is stored in another partition.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::ops::Range;
+
+use bytes::Bytes;
+use stela_types::row;
+use stela_types::time_unit::Retention;
+
+use super::apply::Step;
+use super::error::ReadError;
+use super::key_rows::{KeyRows, Removal};
+use super::list::RowPointer;
+use super::{Store, entry};
+
+/// The number of deleted rows that are decoded in one step.
+const ROWS_PER_STEP: usize = 256;
+/// The number of rows of other indexes that are examined in one step. Looking up a key counts as `KEY_COST` rows.
+const CANDIDATES_PER_STEP: usize = 2048;
+const KEY_COST: usize = 4;
+/// If finding a batch of twins examines many other rows, later batches grow up to this size to share that work.
+const MAX_BATCH_ROWS: usize = 16_384;
+
+/// The terms under which an entry removes twins.
+#[derive(Clone, Copy)]
+pub(super) struct TwinRule<'a> {
+    /// The TTL of each index, and the wall-clock time at which it applies.
+    pub(super) ttls: &'a [Retention],
+    pub(super) now: u64,
+    pub(super) by_value: bool,
+}
+
+/// A deleted row as another index knows it.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Twin {
+    /// The position of the deleted row's value.
+    position: u64,
+    /// The row's timestamp in that index, if known.
+    ts: Option<u64>,
+    hash: u64,
+}
+
+/// Twins by their index and key.
+pub(super) type Twins = BTreeMap<(usize, Bytes), Vec<Twin>>;
+
+/// The search for twins by value under one key.
+#[derive(Debug)]
+pub(super) struct ValueSearch {
+    /// The number of rows to find for each timestamp and value hash.
+    wanted: HashMap<(Option<u64>, u64), usize>,
+    /// The timestamps that remain to be searched, last one first. `None` stands for all rows.
+    times: Vec<Option<u64>>,
+    /// The rows of the current timestamp that have been examined and kept.
+    passed: usize,
+}
+
+impl ValueSearch {
+    pub(super) fn new(twins: &[Twin]) -> Self {
+        let mut wanted = HashMap::new();
+        twins.iter().for_each(|twin| *wanted.entry((twin.ts, twin.hash)).or_default() += 1);
+        let times: BTreeSet<Option<u64>> = twins.iter().map(|twin| twin.ts).collect();
+        let times = if times.contains(&None) { vec![None] } else { times.into_iter().collect() };
+        Self { wanted, times, passed: 0 }
+    }
+
+    fn is_done(&self) -> bool {
+        self.wanted.is_empty() || self.times.is_empty()
+    }
+}
+
+/// The progress of removing the twins of one key's deleted rows. They are collected and removed in batches.
+#[derive(Debug, Default)]
+pub(super) struct TwinSearch {
+    /// The number of deleted rows whose twins have been collected, in total and in the current batch.
+    collected: usize,
+    in_batch: usize,
+    /// The number of rows by which a batch may exceed one step.
+    batch_growth: usize,
+    is_batch_complete: bool,
+    twins: Twins,
+    /// The search under the first key of `twins`.
+    current: Option<ValueSearch>,
+    /// The number of rows that the current batch has examined.
+    examined: usize,
+}
+
+impl TwinSearch {
+    pub(super) fn collected_rows(&self) -> usize {
+        self.collected
+    }
+}
+
+impl Store {
+    /// Returns whether a row can be in more than one index.
+    pub(super) fn may_have_twins(&self) -> bool {
+        self.table.has_schema() && self.indexes.len() > 1
+    }
+
+    /// Returns the twins of rows of the index `source`, including those in deleted indexes that still have rows.
+    pub(super) fn twins_of(
+        &self,
+        step: Step<'_>,
+        source: usize,
+        rows: &mut KeyRows<'_>,
+        points: &[RowPointer],
+    ) -> Result<Twins, ReadError> {
+        let others = (0..self.indexes.len()).filter(|at| *at != source && self.rows_in(*at) > 0);
+        let (others, table, mut twins) = (others.collect::<Vec<_>>(), &self.table, Twins::new());
+        self.visit_values(step, rows, points, |point, value| {
+            // A value that is not a row is in no other index.
+            let Ok(values) = row::decode(&table.columns, value) else { return };
+            let (position, hash) = (point.position, entry::hash(value));
+            for &at in &others {
+                let index = &table.indexes[at];
+                let ts = table.time_beside(index, &values, (&table.indexes[source], point.ts));
+                let of_key = twins.entry((at, table.key(index, &values))).or_default();
+                of_key.push(Twin { position, ts, hash });
+            }
+        })?;
+        Ok(twins)
+    }
+
+    /// Adds the twins of the next rows at the positions `selected` to the current batch, unless it is complete.
+    pub(super) fn collect_twins(
+        &self,
+        step: Step<'_>,
+        source: usize,
+        rows: &mut KeyRows<'_>,
+        selected: Range<usize>,
+        search: &mut TwinSearch,
+    ) -> Result<(), ReadError> {
+        if search.is_batch_complete {
+            return Ok(());
+        }
+        let start = selected.start + search.collected;
+        let points = rows.rows_at(start..selected.end.min(start + ROWS_PER_STEP))?;
+        for (key, twins) in self.twins_of(step, source, rows, &points)? {
+            search.twins.entry(key).or_default().extend(twins);
+        }
+        search.collected += points.len();
+        search.in_batch += points.len();
+        search.is_batch_complete = search.in_batch > search.batch_growth
+            || search.collected >= selected.len()
+            || points.is_empty();
+        Ok(())
+    }
+
+    /// Removes twins of a complete batch. Returns whether none remain.
+    pub(super) fn remove_twins(
+        &mut self,
+        step: Step<'_>,
+        source: usize,
+        rule: TwinRule<'_>,
+        search: &mut TwinSearch,
+    ) -> Result<bool, ReadError> {
+        if !search.is_batch_complete {
+            return Ok(false);
+        }
+        let mut cost = 0;
+        while let Some(first) = search.twins.first_entry() {
+            if cost >= CANDIDATES_PER_STEP {
+                return Ok(false);
+            }
+            let ((index, key), twins) = (first.key().clone(), first.get());
+            self.expire_key(step, index, &key, &rule.ttls[index], rule.now)?;
+            let (removal, examined) = if rule.by_value {
+                let current = search.current.get_or_insert_with(|| ValueSearch::new(twins));
+                self.find_by_value(step, index, &key, current, CANDIDATES_PER_STEP)?
+            } else {
+                (self.find_by_position(step, (source, index), &key, twins)?, twins.len())
+            };
+            self.remove(index, &key, removal);
+            (cost, search.examined) = (cost + KEY_COST + examined, search.examined + examined);
+            if search.current.as_ref().is_none_or(ValueSearch::is_done) {
+                search.current = None;
+                first.remove();
+            }
+        }
+        if search.examined > 4 * search.in_batch * self.indexes.len() {
+            search.batch_growth = (2 * search.in_batch).min(MAX_BATCH_ROWS);
+        }
+        (search.in_batch, search.examined, search.is_batch_complete) = (0, 0, false);
+        Ok(true)
+    }
+
+    /// Examines up to `limit` more rows of a key. Returns the removal of the twins among them, which the caller must
+    /// apply before it continues, and the number of examined rows. On an error, `search` is unchanged.
+    pub(super) fn find_by_value(
+        &self,
+        step: Step<'_>,
+        index: usize,
+        key: &[u8],
+        search: &mut ValueSearch,
+        limit: usize,
+    ) -> Result<(Removal, usize), ReadError> {
+        let (mut rows, mut candidates) = (self.key_rows(step, index, key), Vec::new());
+        // The timestamps that are finished, and the rows of the last one that precede its candidates.
+        let (mut finished, mut passed, mut first_of_last) = (0, search.passed, 0);
+        for time in search.times.iter().rev() {
+            let capacity = limit - candidates.len();
+            first_of_last = candidates.len();
+            match time {
+                Some(ts) => rows.collect_at_time(*ts, passed, capacity, &mut candidates)?,
+                None => candidates = rows.rows_at(passed..passed.saturating_add(capacity))?,
+            }
+            if candidates.len() == limit {
+                break;
+            }
+            (finished, passed, first_of_last) = (finished + 1, 0, candidates.len());
+        }
+        let (mut taken, mut found, mut examined) = (HashMap::new(), Vec::new(), 0);
+        self.visit_values(step, &mut rows, &candidates, |point, value| {
+            let hash = entry::hash(value);
+            let is_wanted = |id: &(Option<u64>, u64)| search.wanted.get(id) > taken.get(id);
+            match [(Some(point.ts), hash), (None, hash)].into_iter().find(is_wanted) {
+                Some(id) => {
+                    *taken.entry(id).or_insert(0) += 1;
+                    found.push(point);
+                }
+                None => passed += usize::from(examined >= first_of_last),
+            }
+            examined += 1;
+        })?;
+        let removal = rows.removal_of_rows(&found)?;
+        for (id, count) in taken {
+            let left = search.wanted.remove(&id).unwrap_or(count) - count;
+            search.wanted.extend((left > 0).then_some((id, left)));
+        }
+        search.times.truncate(search.times.len() - finished);
+        search.passed = passed;
+        Ok((removal, examined))
+    }
+
+    /// Finds twins in the memtable by the position of their value. A row that was backfilled or replaced has its own
+    /// copy of the value, so in such tables the remaining twins match every row with the same hash.
+    fn find_by_position(
+        &self,
+        step: Step<'_>,
+        (source, index): (usize, usize),
+        key: &[u8],
+        twins: &[Twin],
+    ) -> Result<Removal, ReadError> {
+        let (mut rows, mut candidates) = (self.key_rows(step, index, key), Vec::new());
+        match twins.iter().map(|twin| twin.ts).collect::<Option<BTreeSet<u64>>>() {
+            Some(times) => {
+                for ts in times {
+                    rows.collect_at_time(ts, 0, usize::MAX, &mut candidates)?;
+                }
+            }
+            None => candidates = rows.rows_at(0..usize::MAX)?,
+        }
+        let positions: HashSet<u64> = twins.iter().map(|twin| twin.position).collect();
+        let (mut found, others): (Vec<_>, Vec<_>) =
+            candidates.into_iter().partition(|point| positions.contains(&point.position));
+        let was_added = |at: usize| self.table.indexes[at].added.version > 0;
+        let may_be_copied =
+            was_added(source) || was_added(index) || !self.table.options.replace.is_nothing();
+        if may_be_copied && found.len() < twins.len() {
+            let matched: HashSet<u64> = found.iter().map(|point| point.position).collect();
+            let missing = twins.iter().filter(|twin| !matched.contains(&twin.position));
+            let alike: HashSet<(Option<u64>, u64)> = missing.map(|t| (t.ts, t.hash)).collect();
+            self.visit_values(step, &mut rows, &others, |point, value| {
+                let hash = entry::hash(value);
+                if alike.contains(&(Some(point.ts), hash)) || alike.contains(&(None, hash)) {
+                    found.push(point);
+                }
+            })?;
+        }
+        rows.removal_of_rows(&found)
+    }
+}
