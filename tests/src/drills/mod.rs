@@ -154,6 +154,8 @@ pub enum Drill {
     BackupS3,
     /// the drill `backup` with an Azure container; needs Azurite
     BackupAzure,
+    /// successive backups share their runs, which survive the deletion of the older backup
+    BackupRuns,
     /// backup and restore throughput, compared with that of the disk
     BackupSpeed,
     /// authentication, TLS and peer secrets are enabled under load; secrets and certificates are rotated; a user is
@@ -321,6 +323,7 @@ impl Drill {
             Self::Backup => operations::backup::run(plan).await?,
             Self::BackupS3 => operations::backup::run_with_s3(plan).await?,
             Self::BackupAzure => operations::backup::run_with_azure(plan).await?,
+            Self::BackupRuns => operations::backup_runs::run(plan).await?,
             Self::BackupSpeed => scale::backup_speed::run(plan).await?,
             Self::Secure => operations::secure::run(plan).await?,
             Self::Closed => operations::authorization::run(plan).await?,

@@ -115,6 +115,11 @@ fn a_backup_is_restored_to_a_point_in_time() {
     drill(&["backup", "--rounds", "1"]);
 }
 
+#[test]
+fn a_backup_copies_each_run_once() {
+    drill(&["backup-runs"]);
+}
+
 /// Runs the recovery procedures of OpenMLDB's manual, with `auto_failover` on and off.
 #[test]
 fn the_recovery_procedures_print_the_golden_transcripts() {

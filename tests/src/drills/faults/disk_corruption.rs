@@ -1,5 +1,5 @@
 //! Corrupts a file of one server while it is down, by flipping a bit, zeroing a page or truncating the file. The target
-//! is a segment of a tablet's log, a snapshot, a tablet's `fences` file, or the log of a nameserver, which also holds
+//! is a segment of a tablet's log, a snapshot or run, a tablet's `fences` file, or the log of a nameserver, which also holds
 //! its votes.
 //!
 //! Pass: the server detects the corruption every time and reports it in its output, whether or not it starts. No write
@@ -124,7 +124,7 @@ fn pick_file(dir: &Path, target: Target, random: &mut StdRng) -> Result<PathBuf>
             files
         }
     };
-    files.retain(|file| file.extension().is_none_or(|e| e != "tmp"));
+    files.retain(|file| file.extension().is_none_or(|e| e != "tmp" && e != "merging"));
     if matches!(target, Target::TabletLog | Target::RaftLog) {
         // Skip preallocated segments, which are still empty.
         let mut used = Vec::new();

@@ -47,6 +47,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         if source == Source::Log {
             // An automatic snapshot would let the leader trim the start of the log.
             flags.push(format!("--snapshot_min_log_mb={log_keep_mb}"));
+            flags.push(format!("--memtable_mb={log_keep_mb}"));
         }
         let tablet = ExtraSettings { flags, ..ExtraSettings::default() };
         let setup = Setup { links: true, nameservers: 1, tablet, ..Setup::default() };

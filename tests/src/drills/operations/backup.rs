@@ -164,7 +164,11 @@ fn stela_command(nameservers: &str, location: &Location, args: &[&str]) -> Resul
 }
 
 /// Runs a `stela` command, and returns an error unless it succeeds.
-async fn run_checked(nameservers: &str, location: &Location, args: &[&str]) -> Result<Output> {
+pub(super) async fn run_checked(
+    nameservers: &str,
+    location: &Location,
+    args: &[&str],
+) -> Result<Output> {
     let started = Instant::now();
     let output = stela_command(nameservers, location, args)?.output().await?;
     let stderr = String::from_utf8_lossy(&output.stderr);

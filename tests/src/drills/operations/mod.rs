@@ -5,6 +5,7 @@ pub(super) mod alerts;
 pub(super) mod authorization;
 pub(super) mod backup;
 pub(super) mod backup_location;
+pub(super) mod backup_runs;
 pub(super) mod failover_switch;
 pub(super) mod index;
 pub(super) mod leaders_together;

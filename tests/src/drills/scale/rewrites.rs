@@ -1,7 +1,7 @@
-//! Measures write amplification. A tablet writes each byte once to the log, and again in each snapshot of its
-//! partition.
+//! Measures write amplification. A tablet writes each byte once to the log, and again in each flush or merge of
+//! its row.
 //!
-//! One tablet stores rows of 1,000 bytes with ascending timestamps, in 24 partitions with one replica each. At several
+//! One tablet stores rows of 1,000 random bytes with ascending timestamps, in 24 partitions with one replica each. At several
 //! checkpoints, the drill waits until the tablet has finished its snapshots and reads how many bytes the process has
 //! written.
 //!
@@ -12,6 +12,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
+use rand::rngs::SmallRng;
+use rand::{Rng as _, SeedableRng as _};
 use stela_common::fs;
 use stela_proto::tablet as pb;
 
@@ -22,8 +24,8 @@ use crate::workload::{create_table, fill};
 
 const PARTITIONS: u32 = 24;
 const KEYS: u64 = 24_000;
-/// The value of every row. Keys and timestamps do not count as stored bytes.
-const VALUE: &[u8] = &[b'x'; 1000];
+/// The size of every value. Keys and timestamps do not count as stored bytes.
+const VALUE_BYTES: usize = 1000;
 /// The number of rows per request.
 const BATCH_ROWS: usize = 1000;
 /// The free disk space that the drill requires, as a multiple of the stored bytes.
@@ -49,8 +51,13 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
 
     let client = cluster.client().await?;
     let table = create_table(&client, "rewrites", PARTITIONS, 1).await?;
-    let row = |n: u64| table.plain(format!("key{}", n % KEYS), Bytes::from_static(VALUE), 1 + n);
-    let size = VALUE.len() as u64;
+    let row = |n: u64| {
+        // Compressible values would hide the cost of merges.
+        let mut value = vec![0; VALUE_BYTES];
+        SmallRng::seed_from_u64(n).fill_bytes(&mut value);
+        table.plain(format!("key{}", n % KEYS), Bytes::from(value), 1 + n)
+    };
+    let size = VALUE_BYTES as u64;
     let (mut before, mut promises) = (Checkpoint::default(), Vec::new());
     for tenths in [1, 5, 9, 10] {
         let (started, stored) = (Instant::now(), total / 10 * tenths);

@@ -5,7 +5,8 @@
 //! * a table of 6 million keys is dropped,
 //! * a key of 1 million rows is deleted from a table with two indexes,
 //! * `stela import` reads a file at full speed into one partition,
-//! * each replica makes a snapshot of that partition.
+//! * each replica makes a snapshot of that partition,
+//! * more rows are imported and flushed, until each replica has merged the runs.
 //!
 //! Pass: no small table gets a new leader or epoch, no tablet is declared offline, and no request of the workload
 //! fails. In each phase, the p99 put latency is at most 50 ms, and the longest time without an acknowledged put is at
@@ -43,6 +44,9 @@ const TRAILING_PUTS: usize = 2_000;
 const BATCH_ROWS: usize = 500;
 /// How long to wait until all tablets have dropped a table.
 const DROP_TIMEOUT: Duration = Duration::from_secs(60);
+/// The number of runs of equal size that are certain to be merged.
+const MERGED_RUNS: u64 = 4;
+const MERGE_TIMEOUT: Duration = Duration::from_secs(120);
 /// The key whose rows are deleted.
 const LARGE_KEY: &str = "large";
 
@@ -126,7 +130,26 @@ async fn run_operations(observer: &mut Observer<'_>, plan: Plan) -> Result<()> {
     write_rows(&file, sizes.imported)?;
     let what = format!("a file of {} rows is imported", sizes.imported);
     observer.phase(&what, import(cluster, &file)).await?;
-    observer.phase("snapshots of them are made", make_snapshots(cluster, table.tid())).await
+    observer.phase("snapshots of them are made", make_snapshots(cluster, table.tid())).await?;
+
+    write_rows(&file, sizes.imported / MERGED_RUNS)?;
+    observer.phase("runs are flushed and merged", merge_runs(cluster, &file, table.tid())).await
+}
+
+/// Adds enough runs of equal size to partition 0 to cause a merge, and waits until each tablet has finished one.
+async fn merge_runs(cluster: &Cluster, file: &Path, tid: u32) -> Result<()> {
+    let merges = || cluster.log_lines_containing(&format!("merged runs key={tid}_0 ")).len();
+    let expected = merges() + cluster.servers_with_role(Role::Tablet).len();
+    for _ in 0..MERGED_RUNS {
+        import(cluster, file).await?;
+        make_snapshots(cluster, tid).await?;
+    }
+    let started = Instant::now();
+    while merges() < expected {
+        ensure!(started.elapsed() < MERGE_TIMEOUT, "a tablet has not merged its runs");
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
+    Ok(())
 }
 
 impl Observer<'_> {

@@ -189,7 +189,8 @@ async fn cause_problem(site: &mut Site, row: &str) -> Result<()> {
         }
         "disk-full" => site.restart_with(TABLET_PORT, "--disk_reserve_mb=4294967295", "").await?,
         "memory-full" => {
-            site.restart_with(TABLET_PORT, "--max_memory_mb=1", "").await?;
+            // The first data format has no runs, so the tablet cannot free memory by a flush.
+            site.restart_with(TABLET_PORT, "--max_memory_mb=1\n--data_format=1", "").await?;
             let row = |n| {
                 let time = 1_766_000_000_000_u64 + n;
                 format!("{{\"key\":\"k{n}\",\"time\":{time},\"value\":\"v\"}}\n")

@@ -4,9 +4,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use stela_client::{Client, Code, TableHandle, WriteError};
+use stela_proto::tablet as pb;
+use stela_types::wire;
 
 use super::{BULK_TABLE, PUT_PAUSE, SMALL_TABLE};
-use crate::cluster::{Cluster, Setup};
+use crate::cluster::{Cluster, Role, Setup};
 use crate::drills::promise::Promise;
 use crate::drills::{Outcome, Plan, verdict};
 use crate::workload::create_table;
@@ -32,6 +34,10 @@ async fn run_scenario(cluster: &Cluster) -> Result<Vec<Promise>> {
     let client = cluster.client().await?;
     let small = create_table(&client, SMALL_TABLE, 1, 1).await?;
     let large = create_table(&client, BULK_TABLE, 1, 1).await?;
+    // Flushes would keep the table below the limit.
+    let replica = pb::ReplicaRequest { tid: large.tid(), pid: 0 };
+    let mut tablet = cluster.tablet_at(cluster.servers_with_role(Role::Tablet)[0], 0)?;
+    wire::outcome(tablet.pause_snapshot(replica).await?.into_inner().status.as_ref())?;
     let mut keys = 0;
     while put_keys(&client, &large, keys).await? {
         keys += KEYS_PER_REQUEST;
