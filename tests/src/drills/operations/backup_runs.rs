@@ -104,7 +104,8 @@ async fn back_up_and_restore(cluster: &Cluster) -> Result<Vec<Promise>> {
 
     let (nameservers, url) = (cluster.nameservers(), location.url.as_str());
     run_checked("", &location, &["backup", "verify", "--from", url]).await?;
-    run_checked(nameservers, &location, &["backup", "verify", "--restore", "--from", url]).await?;
+    let args = ["backup", "verify", &second.name, "--restore", "--from", url];
+    run_checked(nameservers, &location, &args).await?;
     let (source, target) = (format!("{DB}/{TABLE}"), format!("{DB}/{RESTORED_TABLE}"));
     let args = ["restore", "--from", url, "--table", &source, "--as", &target];
     run_checked(nameservers, &location, &args).await?;
