@@ -155,9 +155,7 @@ async fn new_rows_are_reported_once_and_in_order() {
     client.0.make_snapshot(pb::MakeSnapshotRequest { tid: TID, pid: 0 }).await.unwrap();
     let after = changes(&mut client, resume_after(&first)).await;
     if code_and_text(&after.status).0 != Code::HistoryGone as i32 {
-        // After the snapshot, the ignored duplicate put is reported as if it had been stored.
-        let duplicate = (2, "a".to_owned());
-        assert_eq!(new_rows(&after), [vec![duplicate], new_rows(&all)].concat());
+        assert_eq!(new_rows(&after), new_rows(&all));
     }
 
     let ahead = pb::ChangesRequest { after: Some(99), ..Default::default() };
