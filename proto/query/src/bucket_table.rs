@@ -104,7 +104,7 @@ impl<'a> BucketTable<'a> {
     }
 
     /// Returns the partial aggregates of a bucket, for an update.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn partials(&mut self, bucket: usize) -> &mut [PartialAggregate] {
         if self.may_grow && self.updated.is_none_or(|(updated, _)| updated != bucket) {
             self.account_for_growth(bucket);
@@ -114,6 +114,7 @@ impl<'a> BucketTable<'a> {
     }
 
     /// Counts the growth of the bucket that was updated last, before `next` is updated.
+    #[inline(never)]
     fn account_for_growth(&mut self, next: usize) {
         let width = self.query.aggregates.len();
         let size = |bucket: usize| partial::total_bytes(&self.partials[bucket * width..][..width]);

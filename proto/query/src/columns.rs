@@ -73,6 +73,8 @@ pub struct ColumnBatch {
     pub columns: Vec<BatchColumn>,
     /// For each string of the group-by column, the start of a time bucket and the number of the string's bucket in it.
     string_buckets: Vec<(u64, usize)>,
+    /// A buffer for the number of each row's bucket.
+    row_buckets: Vec<usize>,
 }
 
 impl ColumnBatch {
@@ -131,6 +133,7 @@ impl Aggregator<'_> {
     /// Groups by one string column. Each string's bucket is looked up only once per batch and time bucket.
     fn add_by_string(&mut self, batch: &mut ColumnBatch, group: usize, mut rows: Range<usize>) {
         let mut known = std::mem::take(&mut batch.string_buckets);
+        let mut row_buckets = std::mem::take(&mut batch.row_buckets);
         known.resize(batch.columns[group].string_ends.len(), (0, UNKNOWN_BUCKET));
         let strings = &batch.columns[group].values;
         while !rows.is_empty() {
@@ -140,8 +143,7 @@ impl Aggregator<'_> {
             let mut bucket_of = |this: &mut Self, row: usize| {
                 let known = &mut known[strings[row] as usize];
                 if known.0 != start || known.1 == UNKNOWN_BUCKET {
-                    let fields = this.fields(batch, row);
-                    *known = (start, this.buckets.find(batch.times[row], &fields));
+                    *known = (start, this.bucket_of_string(batch, group, row));
                 }
                 known.1
             };
@@ -150,27 +152,39 @@ impl Aggregator<'_> {
                 self.add_to_bucket(batch, bucket, inside);
                 continue;
             }
-            for row in inside {
-                let bucket = bucket_of(self, row);
-                self.add_row_to_bucket(batch, bucket, row);
-            }
+            row_buckets.clear();
+            row_buckets.extend(inside.clone().map(|row| bucket_of(self, row)));
+            self.add_to_buckets(batch, &row_buckets, inside);
         }
-        batch.string_buckets = known;
+        (batch.string_buckets, batch.row_buckets) = (known, row_buckets);
     }
 
-    #[inline(always)]
-    fn add_row_to_bucket(&mut self, batch: &ColumnBatch, bucket: usize, row: usize) {
-        for (part, aggregate) in
-            self.buckets.partials(bucket).iter_mut().zip(&self.query.aggregates)
-        {
-            let Some(at) = aggregate.column else {
-                part.add(batch.times[row], Field::Bool(true), ColumnType::Bool);
-                continue;
-            };
-            let kind = self.columns[at].kind;
-            match (part, batch.columns[at].field(row, kind)) {
-                (PartialAggregate::Sum(sum), Field::Real(number)) => sum.add_floats([number]),
-                (part, field) => part.add(batch.times[row], field, kind),
+    #[inline(never)]
+    fn bucket_of_string(&mut self, batch: &ColumnBatch, group: usize, row: usize) -> usize {
+        let mut fields = Fields::from_elem(Field::Null, group + 1);
+        fields[group] = batch.columns[group].field(row, ColumnType::Varchar);
+        self.buckets.find(batch.times[row], &fields)
+    }
+
+    /// Adds each row to its element of `buckets`, one aggregate at a time.
+    fn add_to_buckets(&mut self, batch: &ColumnBatch, buckets: &[usize], rows: Range<usize>) {
+        for (number, aggregate) in self.query.aggregates.iter().enumerate() {
+            let column = aggregate.column.map(|at| (&batch.columns[at], self.columns[at].kind));
+            let floats = column
+                .filter(|(_, kind)| matches!(kind, ColumnType::Float | ColumnType::Double))
+                .and_then(|(column, _)| column.without_nulls(&rows));
+            for (at, (bucket, row)) in buckets.iter().zip(rows.clone()).enumerate() {
+                match (&mut self.buckets.partials(*bucket)[number], floats, column) {
+                    (PartialAggregate::Sum(sum), Some(floats), _) => {
+                        sum.add_floats([f64::from_bits(floats[at])]);
+                    }
+                    (part, _, Some((column, kind))) => {
+                        part.add(batch.times[row], column.field(row, kind), kind);
+                    }
+                    (part, _, None) => {
+                        part.add(batch.times[row], Field::Bool(true), ColumnType::Bool)
+                    }
+                }
             }
         }
     }

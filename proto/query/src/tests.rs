@@ -1,6 +1,6 @@
 //! Checks that results match the definition of each aggregate, however the rows are divided among tablets and requests.
 
-use super::{Aggregate, Aggregator, Function, Query, QueryResult, QueryText};
+use super::{Aggregate, Aggregator, ColumnBatch, Function, Query, QueryResult, QueryText};
 use proptest::prelude::*;
 use stela_proto::tablet as pb;
 use stela_types::row::{Value, encode};
@@ -307,4 +307,56 @@ fn invalid_or_expensive_queries_are_rejected() {
         assert!(refusal.contains(expected), "{words}: {refusal}");
     }
     assert!(run_query(&list(10_000), &rows, 1).is_ok() && run_query(&tests(100), &rows, 1).is_ok());
+}
+
+/// Stores the first `width` columns of the rows in a batch.
+fn to_batch(rows: &[Row], width: usize) -> ColumnBatch {
+    let mut batch = ColumnBatch::default();
+    batch.reset(width);
+    batch.times.extend(rows.iter().map(|row| row.0));
+    for (at, column) in batch.columns.iter_mut().enumerate() {
+        let mut strings = std::collections::HashMap::new();
+        for row in rows {
+            let stored = match values(row)[at].clone() {
+                Value::SmallInt(number) => Some(i64::from(number).cast_unsigned()),
+                Value::Double(number) => Some(number.to_bits()),
+                Value::Varchar(text) => {
+                    Some(*strings.entry(text).or_insert_with_key(|text| column.add_string(text)))
+                }
+                _ => None,
+            };
+            column.values.push(stored.unwrap_or_default());
+            column.nulls.push(stored.is_none());
+        }
+        if !column.nulls.contains(&true) {
+            column.nulls.clear();
+        }
+    }
+    batch
+}
+
+proptest! {
+    #[test]
+    fn columns_give_the_same_partials_as_rows(mut rows in rows(), has_nulls: bool, step in 1..70usize) {
+        if !has_nulls {
+            rows.retain(|row| row.1.is_some() && row.2.is_some() && row.3.is_some());
+        }
+        let columns = columns();
+        let bytes: Vec<_> = rows.iter().map(|row| encode(&columns, &values(row)).unwrap()).collect();
+        let timed: Vec<_> = rows.iter().zip(&bytes).map(|(row, bytes)| (row.0, &bytes[..])).collect();
+        for grouping in ["", "every=10s", "by=room", "by=room&every=10s", "by=n"] {
+            let words = format!("count=true&avg=x&sum=n&max=x&first=room&last=n&{grouping}");
+            let query = text(&words).to_query(&columns, None).unwrap();
+            let (mut by_row, mut by_column) =
+                (Aggregator::new(&query, &columns), Aggregator::new(&query, &columns));
+            by_row.add(&timed).unwrap();
+            let mut batch = to_batch(&rows, query.column_mask().len());
+            for start in (0..rows.len()).step_by(step) {
+                by_column.add_columns(&mut batch, start..rows.len().min(start + step));
+            }
+            let [by_row, by_column] =
+                [by_row, by_column].map(|done| Query::encode_partials(done.finish().unwrap()).unwrap());
+            prop_assert_eq!(by_row, by_column, "{}", words);
+        }
+    }
 }
