@@ -189,7 +189,8 @@ async fn cause_problem(site: &mut Site, row: &str) -> Result<()> {
         }
         "disk-full" => site.restart_with(TABLET_PORT, "--disk_reserve_mb=4294967295", "").await?,
         "memory-full" => {
-            // The first data format has no runs, so the tablet cannot free memory by a flush.
+            // In the first data format, a new table gets no runs, so the tablet cannot free memory by a flush.
+            site.ns_client("create large 0 4 3").await?;
             site.restart_with(TABLET_PORT, "--max_memory_mb=1\n--data_format=1", "").await?;
             let row = |n| {
                 let time = 1_766_000_000_000_u64 + n;
@@ -197,7 +198,7 @@ async fn cause_problem(site: &mut Site, row: &str) -> Result<()> {
             };
             fs::write(site.path("rows.jsonl"), (0..30_000).map(row).collect::<String>())?;
             let (rows, nameservers) = (site.path("rows.jsonl"), site.nameservers());
-            let to = format!("--db db --table t --nameservers {nameservers}");
+            let to = format!("--db db --table large --nameservers {nameservers}");
             // The import is expected to be rejected once the memory limit is reached.
             let import = format!("timeout 20 stela import -q {} {to}", rows.display());
             let _ = site.run(&import).await;
