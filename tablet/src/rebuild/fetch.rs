@@ -136,14 +136,18 @@ impl Source<'_> {
             });
             let appended = appended.await?;
             let progress = match wanted {
+                // The file may be a small manifest, whose completion says nothing about the runs that follow.
+                Wanted::Snapshot if appended.is_complete() => None,
                 Wanted::Snapshot => {
-                    TransferProgress { done: appended.len(), total: appended.total() }
+                    Some(TransferProgress { done: appended.len(), total: appended.total() })
                 }
                 Wanted::Run { progress, .. } => {
-                    TransferProgress { done: progress.done + appended.len(), ..progress }
+                    Some(TransferProgress { done: progress.done + appended.len(), ..progress })
                 }
             };
-            node.transfers.jobs.lock().record_progress(key, progress);
+            if let Some(progress) = progress {
+                node.transfers.jobs.lock().record_progress(key, progress);
+            }
             part = Some(appended);
         }
         match part {
