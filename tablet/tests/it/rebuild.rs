@@ -4,6 +4,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
+use rand::SeedableRng;
+use rand::distr::{Alphanumeric, SampleString};
+use rand::rngs::StdRng;
 use stela_common::fs::{self, Disk};
 use stela_proto::replication as repl;
 use stela_proto::replication::replication_client::ReplicationClient;
@@ -155,23 +158,44 @@ async fn wait_for_received_bytes(client: &mut Client, at_least: u64) -> u64 {
     }
 }
 
-/// Bytes that were already received are not sent again, whether the follower or the leader crashes.
 #[tokio::test]
 async fn interrupted_snapshot_transfer_resumes() {
+    check_that_transfer_resumes(3).await;
+}
+
+#[tokio::test]
+async fn interrupted_run_transfer_resumes() {
+    check_that_transfer_resumes(4).await;
+}
+
+/// Bytes that were already received are not sent again, whether the follower or the leader crashes.
+async fn check_that_transfer_resumes(level: u32) {
     const MIB: u64 = 1 << 20;
     let (nameserver, homes, [first, second]) = start_pair().await;
-    // Throttle the transfer to about three chunks per second.
-    let slow = || Config { transfer_bytes_s: 3 * MIB, ..short_log_config(&homes[0]) };
+    nameserver.change(|state| state.level = level);
+    let slow = || {
+        let mut config = short_log_config(&homes[0]);
+        // Throttle the transfer to about three chunks per second.
+        config.transfer_bytes_s = 3 * MIB;
+        // Each flush leaves a single run, so no background merge replaces a run that is being sent.
+        config.runs.flush_merge_bytes = u64::MAX;
+        config
+    };
     first.stop().await;
     let first = homes[0].start_with(slow()).await;
     nameserver.elect(TID, 1, &[1, 2]);
     let mut leader = first.client().await;
     leader.store("k", 1, "before").await;
     second.kill().await;
-    // Make every row different, so that the snapshot is large.
+    // Random values keep the snapshot large in spite of compression.
+    let mut random = StdRng::seed_from_u64(1);
     for n in 2..=2000 {
-        leader.store("k", n, &format!("{n:05}").repeat(1000)).await;
+        leader.store("k", n, &Alphanumeric.sample_string(&mut random, 6000)).await;
     }
+    // A restarted leader has only its newest snapshot, so the transfer must begin with that one.
+    let request = pb::MakeSnapshotRequest { tid: TID, pid: 0 };
+    let made = leader.0.make_snapshot(request).await.unwrap().into_inner();
+    assert_eq!(code_and_text(&made.status), OK);
     let second = homes[1].start_with(follower_config(&homes[1])).await;
     let so_far = wait_for_received_bytes(&mut second.client().await, 2 * MIB).await;
     second.kill().await;
@@ -196,6 +220,9 @@ async fn interrupted_snapshot_transfer_resumes() {
     nameserver.elect(TID, 1, &[1]);
     until("the follower is in sync again", || is_fully_replicated(&nameserver)).await;
     assert_same_rows(&mut first.client().await, &second).await;
+    let received = files(&homes[1].path().join("snapshots").join(format!("{TID}_0")));
+    let has_runs = received.iter().any(|path| path.extension().is_some_and(|e| e == "run"));
+    assert_eq!(has_runs, level >= 4, "{received:?}");
 }
 
 #[tokio::test]
